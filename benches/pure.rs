@@ -60,6 +60,7 @@ fn registrations() -> Batch {
             headers: None,
             schedule: None,
             over_quota: false,
+            on_conflict: Default::default(),
             timetable: None,
         })
     };

@@ -172,6 +172,9 @@ struct LedShard {
     /// the destination's wait queue. A task that was put on hold and released can be in the wait
     /// queue more than once.
     waiting: IdSet,
+    /// Due tasks that wait for the previous holder of their key. They are neither in the wheel nor
+    /// in flight.
+    blocked: IdSet,
     rows: RowCache,
     /// Slots whose tasks may be dispatched: the owned slots, minus any that are about to migrate
     /// away. During a migration the store can also hold tasks of other slots.
@@ -611,6 +614,7 @@ impl LeaderState {
             long_running: IdMap::default(),
             inherited,
             waiting: IdSet::default(),
+            blocked: IdSet::default(),
             rows: RowCache::default(),
             slots: owned.slots.clone(),
             owned,
@@ -1228,6 +1232,26 @@ impl LeaderState {
         expired.into_iter().try_for_each(|id| self.reinsert_timer(group, term, id))
     }
 
+    /// Sets aside a queued task that waits for the previous holder of its key.
+    /// [`Effect::Rescheduled`] returns it to the wheel. If that effect has arrived since the task
+    /// was read, the task is no longer queued and nothing changes.
+    pub(crate) fn mark_blocked(&self, group: GroupId, term: u64, id: TaskId) {
+        let mut shard = self.shard(group);
+        let Some(leading) = shard.led(term) else { return };
+        if leading.in_flight.get(&id) == Some(&AttemptStage::Queued { read_started: true }) {
+            leading.in_flight.remove(&id);
+            leading.notify_completion();
+            leading.blocked.insert(id);
+            self.release_capacity(leading.capacity_used_by(1));
+        }
+    }
+
+    /// The shard's due tasks that wait for the previous holder of their key.
+    pub fn blocked_tasks(&self, group: GroupId) -> Vec<TaskId> {
+        let shard = self.shard(group);
+        shard.leading.iter().flat_map(|leading| leading.blocked.iter().copied()).collect()
+    }
+
     /// Marks a queued task as waiting for its destination, which frees its in-flight capacity.
     pub(crate) fn mark_waiting(&self, group: GroupId, term: u64, id: TaskId) {
         let mut shard = self.shard(group);
@@ -1540,16 +1564,32 @@ impl Observer for LeaderState {
                         leading.in_flight.retain(|id, _| slots.contains(id.slot()));
                         settled_count += count_before - leading.in_flight.len();
                         leading.long_running.retain(|id, _| slots.contains(id.slot()));
+                        leading.blocked.retain(|id| slots.contains(id.slot()));
                     }
                 }
             }
-            let (Effect::Scheduled { id, .. } | Effect::Ended { id }) = effect else { continue };
+            let (Effect::Scheduled { id, .. }
+            | Effect::Rescheduled { id, .. }
+            | Effect::Ended { id }) = effect
+            else {
+                continue;
+            };
+            if !leading.blocked.is_empty() {
+                leading.blocked.remove(id);
+            }
+            if matches!(effect, Effect::Rescheduled { .. })
+                && (matches!(leading.in_flight.get(id), Some(AttemptStage::Dispatched { .. }))
+                    || leading.long_running.contains_key(id))
+            {
+                continue;
+            }
             // `Scheduled` and `Ended` both imply that the previous attempt is settled.
             settled_count += usize::from(leading.in_flight.remove(id).is_some());
             leading.long_running.remove(id);
             leading.rows.invalidate(*id);
             match effect {
-                Effect::Scheduled { id, due_ms, client } => {
+                Effect::Scheduled { id, due_ms, client }
+                | Effect::Rescheduled { id, due_ms, client } => {
                     if !held.is_held(leading.term, *id)
                         && is_before(*due_ms, *id, leading.window_end)
                     {
@@ -1655,7 +1695,9 @@ impl DispatchTracker for LeaderState {
         };
         match inherited_watermark {
             Some(inherited_watermark_ms)
-                if ignore_watermark || cursor.watermark_due_ms() > inherited_watermark_ms =>
+                if ignore_watermark
+                    || cursor.is_blocked
+                    || cursor.watermark_due_ms() > inherited_watermark_ms =>
             {
                 DispatchStatus::NotDispatched
             }

@@ -169,6 +169,8 @@ fn find_expired(
     let history_before = now_ms.saturating_sub(deps.leader_state.settings().history_ms);
     let (from, until) = Key::history_range(group, history_before);
     let has_old_history = from < until && !deps.store.scan_state(&from, &until, 1)?.is_empty();
+    let (from, until) = Key::finished_task_key_range(group, history_before);
+    let has_old_history = has_old_history || !deps.store.scan_state(&from, &until, 1)?.is_empty();
     let history_before = if has_old_history { history_before } else { 0 };
     let senders = find_senders(group, deps, now_ms.saturating_sub(SENDER_RETENTION_MS))?;
     let has_expired_data = has_old_history || !dedup.is_empty() || !senders.is_empty();

@@ -4,6 +4,7 @@
 //! ```text
 //!   due -------> mark -> read -> decide -+-> start -> deliver
 //!                                        +-> join the destination's wait queue
+//!                                        +-> wait for the previous holder of its key
 //!                                        '-> advance in the state machine
 //!   admitted --> mark -> read -> start -> deliver
 //!   destination down -> end wait -> mark -> read -> start -> fail
@@ -400,6 +401,10 @@ impl Dispatcher {
             }
             DispatchStep::Decide(ready) => {
                 let ReadyTask { id, due_ms, ref task, ref cursor, .. } = *ready;
+                if cursor.is_blocked {
+                    leader_state.mark_blocked(group, term, id);
+                    return Ok(Some(StepOutput::Nothing));
+                }
                 if let Some(restore) = self.restore
                     && boomerang_shard::withheld_by(self.restore, id, task, cursor).is_some()
                     && !boomerang_shard::may_have_restored_job(
@@ -1062,6 +1067,20 @@ mod tests {
                 "the row should be read again only after a hold"
             );
         }
+    }
+
+    #[tokio::test]
+    async fn rescheduled_task_is_not_dispatched_twice() {
+        let mut fixture = Fixture::new();
+        let id = fixture.store_due_tasks(1, NOW_MS, None)[0];
+        assert!(matches!(fixture.dispatch()[..], [StepOutput::Deliver(_)]));
+        // The dispatcher can read an unblocked task before the effect arrives.
+        let meta = ShardMetaRow { watermark_ms: InstantMs::MAX, ..ShardMetaRow::default() };
+        let client = boomerang_task::ClientNumber(0);
+        let effect = Effect::Rescheduled { id, due_ms: NOW_MS, client };
+        fixture.leader_state.applied(GROUP, &meta, &[effect]);
+        assert!(fixture.dispatch().is_empty(), "the attempt should stay in flight");
+        assert_eq!(fixture.leader_state.counts().in_flight, 1);
     }
 
     #[tokio::test]

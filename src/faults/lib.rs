@@ -93,6 +93,8 @@ faults! {
     TrustOldState = "trust-old-state",
     /// A replaced schedule keeps running beside its replacement (`src/shard`).
     KeepReplaced = "keep-replaced",
+    /// A task that has started is replaced in place through its key.
+    ReplaceStarted = "replace-started",
     /// The planner skips an occurrence without recording it.
     DropOccurrence = "drop-occurrence",
     /// The planner creates two occurrences for one due time.

@@ -209,6 +209,9 @@ impl Filter {
                         Some(TaskRef::Schedule(name)) => {
                             self.caller == audience.owner && subject.tags.name() == Some(name)
                         }
+                        Some(TaskRef::Key(key)) => {
+                            self.caller == audience.owner && subject.tags.key.as_ref() == Some(key)
+                        }
                     }
                     && self.labels.iter().all(|label| label.matches(&subject.tags))
             }

@@ -210,8 +210,21 @@ pub struct Register {
     pub schedule: Option<NewSchedule>,
     pub timetable: Option<Box<NewTimetable>>,
     /// Whether the client's quota is used up. If so, the registration succeeds only if it
-    /// duplicates an earlier one, or replaces a schedule that uses at least as many bytes.
+    /// duplicates an earlier one, or takes the place of a task that uses at least as many bytes.
     pub over_quota: bool,
+    /// Applies if `tags` has a key. `id` must then be in the slot that the key hashes to.
+    pub on_conflict: OnKeyConflict,
+}
+
+/// What a registration does if an unfinished task holds its key.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub enum OnKeyConflict {
+    #[default]
+    Keep,
+    /// The leader fills in the task that holds the key when it proposes the command, with that
+    /// task's dispatch status.
+    Replace(Option<Box<(TaskId, DispatchStatus)>>),
+    Reject,
 }
 
 /// Makes the new task a named schedule, replacing the client's existing schedule of that name.
@@ -497,10 +510,10 @@ pub enum Reply {
     Registered {
         id: TaskId,
         due_ms: InstantMs,
-        /// The task was stored by an earlier, equivalent registration.
+        /// The task was stored by an earlier, equivalent registration, or it holds the key.
         duplicate: bool,
     },
-    /// A schedule was registered and replaced an existing one.
+    /// The task or schedule replaced an existing one with the same key or name.
     Replaced {
         id: TaskId,
         due_ms: InstantMs,
@@ -574,6 +587,10 @@ pub enum Reply {
     /// A different request already used the idempotency key, and created the task `id`. Nothing
     /// was stored.
     DedupKeyConflict {
+        id: TaskId,
+    },
+    /// The unfinished task `id` holds the key. Nothing was stored.
+    KeyHeld {
         id: TaskId,
     },
     /// The request refers to a slot that this shard has released or not yet acquired. Nothing was

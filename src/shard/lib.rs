@@ -57,6 +57,7 @@ mod schedule;
 mod sender;
 mod settle;
 mod slots;
+mod task_keys;
 #[cfg(test)]
 mod tests;
 mod timetable;
@@ -64,7 +65,7 @@ mod trigger;
 mod usage;
 pub mod workflows;
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use boomerang_schema::keys::Key;
@@ -88,8 +89,8 @@ pub use clients::api_key_expiry;
 pub use command::{
     AdminAction, Administer, AuditBatch, Backfill, Batch, BulkStep, Cancel, CatchUp, Change, Dedup,
     Detach, DispatchStatus, DueIndexProbe, Edit, InFlightAttempt, InFlightAttempts, NewSchedule,
-    Pause, Prune, Purge, PutApiKey, PutClient, RaiseFence, Register, Replay, Reply, Request,
-    RewindClock, SenderSequence, Settle, ShardClock, Trigger,
+    OnKeyConflict, Pause, Prune, Purge, PutApiKey, PutClient, RaiseFence, Register, Replay, Reply,
+    Request, RewindClock, SenderSequence, Settle, ShardClock, Trigger,
 };
 use jobs::WorkEffect;
 use labels::LabelChanges;
@@ -119,6 +120,9 @@ const PREFETCH_BATCH_SIZE: usize = 128;
 pub enum Effect {
     /// The task's next attempt is due at `due_ms`. All earlier attempts are settled.
     Scheduled { id: TaskId, due_ms: InstantMs, client: ClientNumber },
+    /// The task was replaced in place or unblocked, and is due at `due_ms`. Unlike `Scheduled`,
+    /// this settles no attempt: the dispatcher may already have started one from the new rows.
+    Rescheduled { id: TaskId, due_ms: InstantMs, client: ClientNumber },
     /// The task was removed.
     Ended { id: TaskId },
     /// A client was created, updated or removed. Processed on every node.
@@ -228,6 +232,7 @@ pub fn apply(
         labels,
         expiries,
         senders,
+        new_key_holders: BTreeSet::new(),
         entry,
         partitions: BTreeMap::new(),
         run_units: 0,
@@ -285,6 +290,8 @@ struct Shard<'a, 'b> {
     /// The deduplication state of each sender (client instance) that has registrations in this
     /// batch.
     senders: BTreeMap<DedupHash, SenderRow>,
+    /// The tasks with a key that this batch has added. They cannot have been dispatched.
+    new_key_holders: BTreeSet<TaskId>,
     /// Term and index of the log entry.
     entry: rows::Applied,
     /// The queue partitions whose jobs this batch changes.
@@ -444,7 +451,7 @@ impl Shard<'_, '_> {
         self.put_task(id, after)
     }
 
-    /// Removes a task together with its cursor, index entries and schedule name.
+    /// Removes a task together with its cursor, index entries, schedule name and key.
     fn remove(&mut self, id: TaskId, task: &TaskRow, cursor: &CursorRow) -> Result<(), StoreError> {
         self.unschedule(id, task, cursor);
         self.delete_task(id, task)?;
@@ -458,7 +465,7 @@ impl Shard<'_, '_> {
         self.meta.pending =
             self.meta.pending.checked_sub(1).expect("pending count includes every stored task");
         self.effects.push(Effect::Ended { id });
-        Ok(())
+        self.release_key(id, task)
     }
 
     /// Writes the cursor and index entries of a task whose task row is already stored.
@@ -508,6 +515,7 @@ impl Shard<'_, '_> {
         mut to: CursorRow,
     ) -> Result<(), StoreError> {
         to.note = from.note.clone().filter(|_| to.is_paused());
+        to.is_blocked = from.is_blocked;
         self.exempt_from_overdue(id, task, &mut to);
         self.unschedule(id, task, from);
         self.schedule(id, task, &to);
@@ -575,6 +583,7 @@ fn first_attempt(due_ms: InstantMs, occurrence: u64) -> CursorRow {
         in_flight_due_ms: None,
         timing: None,
         note: None,
+        is_blocked: false,
     }
 }
 

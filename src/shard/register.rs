@@ -1,7 +1,7 @@
 //! Task registration.
 //!
 //! Rows changed: task, payload, due-time index, policy, idempotency key, expiry index, sender,
-//! schedule.
+//! schedule, task key.
 
 use boomerang_faults::Fault;
 use boomerang_schema::StoreError;
@@ -9,7 +9,7 @@ use boomerang_schema::keys::Key;
 use boomerang_schema::rows::{CursorRow, DedupRow, NEVER, ScheduleRow, TaskKind, TaskRow};
 use boomerang_task::{InstantMs, TaskId};
 
-use crate::{Dedup, NewTimetable, Register, Reply, Shard, first_attempt};
+use crate::{Dedup, NewTimetable, OnKeyConflict, Register, Reply, Shard, first_attempt};
 
 impl Shard<'_, '_> {
     pub(crate) fn register(&mut self, register: Register) -> Result<Reply, StoreError> {
@@ -54,6 +54,7 @@ impl Shard<'_, '_> {
             sequence,
             payload,
             headers,
+            on_conflict,
             ..
         } = register;
         if let Some(sequence) = sequence
@@ -66,15 +67,37 @@ impl Shard<'_, '_> {
         {
             return Ok(reply);
         }
+        let replacement = match (self.find_key_holder(owner, tags.as_ref())?, on_conflict) {
+            (None, _) => None,
+            (Some(holder), OnKeyConflict::Keep) => {
+                let (id, due_ms) = (holder.id, holder.cursor.due_ms);
+                // A repeated request must not create a task once the holder has finished.
+                if let Some(dedup) = dedup {
+                    self.put_idempotency_key(dedup, id, due_ms);
+                }
+                return Ok(Reply::Registered { id, due_ms, duplicate: true });
+            }
+            (Some(holder), OnKeyConflict::Reject) => return Ok(Reply::KeyHeld { id: holder.id }),
+            (Some(holder), OnKeyConflict::Replace(held)) => {
+                Some(self.plan_replacement(holder, held.map(|held| *held))?)
+            }
+        };
+        let fits_holder = replacement.as_ref().is_some_and(|replacement| {
+            replacement.has_capacity_for(payload.len() + timetable_bytes)
+        });
         // Check the quota after deduplication, so that a retry succeeds even when the client is
         // over quota.
-        if over_quota {
+        if over_quota && !fits_holder {
             return Ok(Reply::OverQuota);
         }
         let (policy, _) = *self.policies.get(usize::from(policy)).ok_or_else(|| {
             StoreError::corrupt("a log entry", "a registration's policy index is out of range")
         })?;
-        let payload = self.add_payload(id, 1, payload);
+        let (id, version) = match &replacement {
+            Some(replacement) => self.begin_replacement(replacement, id)?,
+            None => (id, 1),
+        };
+        let payload = self.add_payload(id, version, payload);
         let (kind, initial_cursor) = match register.timetable {
             Some(new) => {
                 let NewTimetable { timetable, mut timing } = *new;
@@ -93,7 +116,7 @@ impl Shard<'_, '_> {
             first_due_ms: start_ms,
             first_occurrence: 0,
             recurrence,
-            version: 1,
+            version,
             tags,
             kind,
             payload,
@@ -119,6 +142,14 @@ impl Shard<'_, '_> {
                 false => Reply::Replaced { id, due_ms },
             });
         }
+        if let Some(replacement) = replacement {
+            let due_ms = self.finish_replacement(replacement, id, task, initial_cursor)?;
+            if let Some(dedup) = dedup {
+                self.put_idempotency_key(dedup, id, due_ms);
+            }
+            return Ok(Reply::Replaced { id, due_ms });
+        }
+        self.acquire_key(id, owner, task.tags.as_ref())?;
         self.add_at(id, &task, &initial_cursor)?;
         if let Some(dedup) = dedup {
             self.put_idempotency_key(dedup, id, due_ms);

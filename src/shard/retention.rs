@@ -1,6 +1,7 @@
 //! Deletes rows whose retention period has passed.
 //!
-//! Rows changed: idempotency key, expiry index, sender, task history, hourly history count.
+//! Rows changed: idempotency key, expiry index, sender, task history, hourly history count,
+//! finished task key.
 
 use boomerang_schema::StoreError;
 use boomerang_schema::keys::Key;
@@ -35,6 +36,9 @@ impl Shard<'_, '_> {
             self.rows.delete_range(from, until);
             let (from, until) =
                 Key::history_use_range(self.group, history_before.min(self.meta.now_ms));
+            self.rows.delete_range(from, until);
+            let (from, until) =
+                Key::finished_task_key_range(self.group, history_before.min(self.meta.now_ms));
             self.rows.delete_range(from, until);
         }
         Ok(Reply::Stored)

@@ -146,24 +146,7 @@ impl Shard<'_, '_> {
         let is_in_progress = self.is_in_progress(&previous);
         let ExistingSchedule { id, task: old, cursor } = previous;
         if is_in_progress || Fault::KeepReplaced.is_on() {
-            let mut retired = TaskRow {
-                first_due_ms: occurrence_due(&old, cursor.occurrence),
-                first_occurrence: cursor.occurrence,
-                recurrence: if Fault::KeepReplaced.is_on() { old.recurrence } else { None },
-                schedule: None,
-                ..old.clone()
-            };
-            if let TaskKind::Timetable(timetable) = &mut retired.kind
-                && !Fault::KeepReplaced.is_on()
-            {
-                timetable.own.timetable.count = Some(cursor.occurrence + 1);
-                // Invalidate plans that the leader has already computed, because they ignore the
-                // `count` limit that was just set.
-                retired.version += 1;
-            }
-            self.unschedule(id, &old, &cursor);
-            self.replace(id, &old, &retired)?;
-            self.schedule(id, &retired, &cursor);
+            self.end_after_occurrence(id, &old, &cursor)?;
         } else {
             let maybe_in_flight = self.is_covered_by_watermark(&cursor);
             self.remove_cancelled(
@@ -175,5 +158,33 @@ impl Shard<'_, '_> {
             )?;
         }
         Ok(cursor.is_paused())
+    }
+
+    /// Makes the current occurrence the task's last one, and takes away its schedule name.
+    pub(crate) fn end_after_occurrence(
+        &mut self,
+        id: TaskId,
+        old: &TaskRow,
+        cursor: &CursorRow,
+    ) -> Result<(), StoreError> {
+        let mut retired = TaskRow {
+            first_due_ms: occurrence_due(old, cursor.occurrence),
+            first_occurrence: cursor.occurrence,
+            recurrence: if Fault::KeepReplaced.is_on() { old.recurrence } else { None },
+            schedule: None,
+            ..old.clone()
+        };
+        if let TaskKind::Timetable(timetable) = &mut retired.kind
+            && !Fault::KeepReplaced.is_on()
+        {
+            timetable.own.timetable.count = Some(cursor.occurrence + 1);
+            // Invalidate plans that the leader has already computed, because they ignore the
+            // `count` limit that was just set.
+            retired.version += 1;
+        }
+        self.unschedule(id, old, cursor);
+        self.replace(id, old, &retired)?;
+        self.schedule(id, &retired, cursor);
+        Ok(())
     }
 }

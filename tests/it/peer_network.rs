@@ -264,6 +264,7 @@ fn register(number: u64, payload_bytes: usize) -> Command {
         headers: None,
         schedule: None,
         over_quota: false,
+        on_conflict: Default::default(),
         timetable: None,
     };
     let requests = vec![Request::Register(register)];

@@ -812,8 +812,7 @@ impl Router {
             part.indexes.push(index);
             part.tasks.push(task);
         }
-        // Tasks without an idempotency key stay together, so that they go to one shard in one log
-        // entry.
+        // Tasks that may go to any shard stay together, so that they share a log entry.
         if !unkeyed.tasks.is_empty() {
             let node = map.round_robin_leader(self.round_robin.fetch_add(1, Ordering::Relaxed));
             unkeyed.sequence = self.assign_sequence(&map, node, unkeyed.tasks.len());
@@ -848,7 +847,8 @@ impl Router {
         let first_attempt = self.send(Box::new(payload), deadline).await?;
         // Give each task its own sequence number, in case it has to be retried individually.
         if let Some((origin, _)) = &sequence {
-            for (task, offset) in tasks.iter_mut().zip(0..) {
+            for (task, offset) in tasks.iter_mut().zip(0..).filter(|(task, _)| task.key.is_empty())
+            {
                 task.origin =
                     Some(proto::Origin { number: origin.number + offset, ..origin.clone() });
             }

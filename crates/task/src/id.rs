@@ -87,13 +87,16 @@ impl fmt::Debug for TaskId {
     }
 }
 
-/// A client's reference to a task: a task ID, or `@` and a schedule name, as in `@nightly`.
+/// A client's reference to a task: a task ID, a schedule name as in `@nightly`, or a key as in
+/// `key:order-17`.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum TaskRef {
     /// The task with this ID.
     Id(TaskId),
     /// The caller's schedule with this name.
     Schedule(String),
+    /// The caller's newest unfinished task with this key, or else the one that finished last.
+    Key(String),
 }
 
 impl From<TaskId> for TaskRef {
@@ -107,6 +110,7 @@ impl fmt::Display for TaskRef {
         match self {
             Self::Id(id) => id.fmt(f),
             Self::Schedule(name) => write!(f, "@{name}"),
+            Self::Key(key) => write!(f, "key:{key}"),
         }
     }
 }
@@ -120,7 +124,11 @@ impl FromStr for TaskRef {
                 Err(Invalid::new("task_id: '@' must be followed by the name of a schedule"))
             }
             Some(name) => Ok(Self::Schedule(name.to_owned())),
-            None => text.parse().map(Self::Id),
+            None => match text.strip_prefix("key:") {
+                Some("") => Err(Invalid::new("task_id: 'key:' must be followed by a key")),
+                Some(key) => Ok(Self::Key(key.to_owned())),
+                None => text.parse().map(Self::Id),
+            },
         }
     }
 }
@@ -185,6 +193,27 @@ impl DedupHash {
     pub fn for_schedule(owner: Owner, name: &str) -> Result<Self, Invalid> {
         Self::new(owner, name)
             .map_err(|_| Invalid::new(format!("name: is too long ({} bytes)", name.len())))
+    }
+
+    /// Hashes a task's key. Fails if the key is longer than 256 bytes.
+    pub fn for_task_key(owner: Owner, key: &str) -> Result<Self, Invalid> {
+        Self::new(owner, key).map_err(|_| {
+            Invalid::new(format!("key: {} bytes, the limit is {}", key.len(), Self::KEY_BYTES_MAX))
+        })
+    }
+
+    /// Scopes the hash of an idempotency key to a task's key. The result differs for each task key
+    /// and maps to that key's slot.
+    pub fn scoped_to(self, task_key: Self) -> Self {
+        // 0xfe never occurs in UTF-8, so this cannot collide with an unscoped hash.
+        let digest = Sha256::new()
+            .chain_update(self.0)
+            .chain_update(task_key.0)
+            .chain_update([0xfe])
+            .finalize();
+        let mut hash = [0; 16];
+        hash.copy_from_slice(&digest[..16]);
+        Self(hash).in_slot(task_key.slot())
     }
 
     /// Hashes a sender ID so that the result maps to `slot`. A sender is a client instance that
@@ -345,6 +374,9 @@ mod tests {
         assert_eq!(id.to_string().parse(), Ok(TaskRef::Id(id)));
         assert_eq!("@nightly".parse(), Ok(TaskRef::Schedule("nightly".into())));
         assert_eq!(TaskRef::Schedule("nightly".into()).to_string(), "@nightly");
+        assert_eq!("key:@a/b".parse(), Ok(TaskRef::Key("@a/b".into())));
+        assert_eq!(TaskRef::Key("a".into()).to_string(), "key:a");
+        assert!("key:".parse::<TaskRef>().is_err());
         for (text, expected) in
             [("nightly", "is not a UUID"), ("@", "name of a schedule"), ("", "is empty")]
         {

@@ -2,7 +2,7 @@
 
 use serde::{Deserialize, Serialize};
 
-use super::Invalid;
+use super::{DedupHash, Invalid, Owner};
 
 const TEXT_BYTES_MAX: usize = 128;
 const LABELS_MAX: usize = 16;
@@ -51,6 +51,12 @@ impl Tags {
     pub fn with_key(self, key: &str) -> Result<Self, Invalid> {
         check_text("key", key, KEY_BYTES_MAX)?;
         Ok(Self { key: (!key.is_empty()).then(|| key.to_owned()), ..self })
+    }
+
+    /// The hash under which `owner`'s task with these tags holds its key. `None` if it has no valid
+    /// key.
+    pub fn key_hash(&self, owner: Owner) -> Option<DedupHash> {
+        DedupHash::for_task_key(owner, self.key.as_deref()?).ok()
     }
 
     /// The tags for a copy of the task, which does not hold the key. `None` if they would be empty.

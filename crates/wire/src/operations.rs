@@ -156,11 +156,19 @@ fn keyed_effect(idempotency_key: &str) -> Effect {
     if idempotency_key.is_empty() { Effect::NonIdempotent } else { Effect::Idempotent }
 }
 
-/// A registration is safe to resend if the shard deduplicates it. The exception is a one-shot
-/// schedule: it may already have fired and been deleted, so the resent one would fire again.
+/// A registration is safe to resend if the shard deduplicates it. One exception is a one-shot
+/// schedule: it may already have fired and been deleted, so the resent one would fire again. The
+/// other is [`has_only_key`].
 fn is_safe_to_resend(task: &proto::Task) -> bool {
     is_deduplicated(task)
+        && !has_only_key(task)
         && !(task.schedule && task.repeat_interval_ms == 0 && task.timetable.is_none())
+}
+
+/// Whether the task has a key but no idempotency key. Resending it could undo a later replacement,
+/// or create a second task after the first has finished. A batch's origin does not cover it.
+fn has_only_key(task: &proto::Task) -> bool {
+    !task.key.is_empty() && task.idempotency_key.is_empty()
 }
 
 fn registration_effect(task: &proto::Task) -> Effect {
@@ -168,7 +176,8 @@ fn registration_effect(task: &proto::Task) -> Effect {
 }
 
 fn batch_effect(batch: &proto::RegistrationBatch) -> Effect {
-    let is_deduplicated = batch.origin.is_some() || batch.tasks.iter().all(is_safe_to_resend);
+    let is_deduplicated = (batch.origin.is_some() && !batch.tasks.iter().any(has_only_key))
+        || batch.tasks.iter().all(is_safe_to_resend);
     if is_deduplicated { Effect::Idempotent } else { Effect::NonIdempotent }
 }
 
@@ -423,6 +432,10 @@ mod tests {
         proto::Task { idempotency_key: key.into(), ..Default::default() }
     }
 
+    fn with_key(key: &str, idempotency_key: &str) -> proto::Task {
+        proto::Task { key: key.into(), ..keyed(idempotency_key) }
+    }
+
     fn schedule(name: &str) -> proto::Task {
         proto::Task {
             name: name.into(),
@@ -501,6 +514,12 @@ mod tests {
                 Payload::RegistrationRequest(schedule("k")),
                 Target::Leader(key_group, Access::Write),
             ),
+            ("a task read by key", get("key:k".into()), Target::Leader(key_group, Access::Read)),
+            (
+                "a key takes precedence over an idempotency key",
+                Payload::RegistrationRequest(with_key("k", "other")),
+                Target::Leader(key_group, Access::Write),
+            ),
             ("a schedule read by name", get("@k".into()), Target::Leader(key_group, Access::Read)),
             ("one dead letter", purge(vec![dead_letter_in(4_000)]), two(Access::Write)),
             (
@@ -553,6 +572,16 @@ mod tests {
             (
                 "a batch with one key missing",
                 batch(vec![keyed("a"), proto::Task::default()]),
+                false,
+            ),
+            ("only a key", Payload::RegistrationRequest(with_key("k", "")), false),
+            ("both keys", Payload::RegistrationRequest(with_key("k", "i")), true),
+            (
+                "only a key, in a batch from a sender",
+                Payload::RegistrationBatch(proto::RegistrationBatch {
+                    tasks: vec![with_key("k", "")],
+                    ..sender_batch.clone()
+                }),
                 false,
             ),
             ("a batch from a sender", Payload::RegistrationBatch(sender_batch), true),

@@ -135,6 +135,9 @@ impl RoutingContext<'_> {
             (Ok(TaskRef::Schedule(name)), Some(owner)) => {
                 self.leader(DedupHash::for_schedule(owner, &name).ok().map(DedupHash::slot), access)
             }
+            (Ok(TaskRef::Key(key)), Some(owner)) => {
+                self.leader(DedupHash::for_task_key(owner, &key).ok().map(DedupHash::slot), access)
+            }
             _ => Target::Any,
         }
     }
@@ -183,9 +186,9 @@ impl RoutingContext<'_> {
 
 /// Returns the shard that must store a new task, or `None` if the node may choose.
 ///
-/// A schedule is placed by the hash of its name, and a task with an idempotency key by the hash of
-/// that key. Any other task goes to the slot that its sender chose, if it has one. A sender is a
-/// client instance that numbers its registrations to make retries idempotent.
+/// A schedule is placed by the hash of its name, and a task by the hash of its key or else of its
+/// idempotency key. Any other task goes to the slot that its sender chose, if it has one. A sender
+/// is a client instance that numbers its registrations to make retries idempotent.
 pub fn group_of_task(
     task: &proto::Task,
     owner: Option<Owner>,
@@ -197,6 +200,11 @@ pub fn group_of_task(
             .transpose()
             .map_err(|_| Unroutable)?;
         return Ok(hash.map(|hash| slots.group_of(hash.slot())));
+    }
+    if !task.key.is_empty() {
+        let Some(owner) = owner else { return Ok(None) };
+        let hash = DedupHash::for_task_key(owner, &task.key).map_err(|_| Unroutable)?;
+        return Ok(Some(slots.group_of(hash.slot())));
     }
     if task.idempotency_key.is_empty() {
         return task
@@ -215,9 +223,13 @@ pub fn slot_of_origin(origin: &proto::Origin) -> Result<Slot, Unroutable> {
     u16::try_from(origin.slot).ok().filter(|slot| *slot < SLOTS).map(Slot).ok_or(Unroutable)
 }
 
-/// Whether the shard recognizes a repeated registration of this task and stores it only once.
+/// Whether the task has an identity of its own, by which its shard is chosen and a repeated
+/// registration is recognized. Such a task must not be given an origin or an idempotency key.
 pub fn is_deduplicated(task: &proto::Task) -> bool {
-    !task.idempotency_key.is_empty() || task.origin.is_some() || task.schedule
+    !task.idempotency_key.is_empty()
+        || task.origin.is_some()
+        || task.schedule
+        || !task.key.is_empty()
 }
 
 /// Chooses the response to return to the caller after retries. `earlier` is the response to an

@@ -211,6 +211,7 @@ impl TestNode {
             schedule: None,
             timetable: None,
             over_quota: false,
+            on_conflict: Default::default(),
         };
         Box::pin(self.parts.proposer.submit_and_wait(SHARD, proposal)).await.map(drop)
     }

@@ -9,13 +9,15 @@ use boomerang_schema::codec::can_encode;
 use boomerang_schema::format::Format;
 use boomerang_schema::keys::Key;
 use boomerang_schema::overlay::get_row;
-use boomerang_schema::rows::ShardMetaRow;
+use boomerang_schema::rows::{ShardMetaRow, TaskKeyRow};
 use boomerang_shard::{
-    Backfill, Batch, CHILD_TASKS_MAX, Cancel, Change, Dedup, Detach, Edit, MigrationStep, Pause,
-    Register, Replay, Reply, Request, RewindClock, ShardClock, Trigger,
+    Backfill, Batch, CHILD_TASKS_MAX, Cancel, Change, Dedup, Detach, Edit, MigrationStep,
+    OnKeyConflict, Pause, Register, Replay, Reply, Request, RewindClock, ShardClock, Trigger,
 };
 use boomerang_store::Store;
-use boomerang_task::{GroupId, InstantMs, Policy, PolicyId, SLOTS, Slot, SlotSet, TaskId};
+use boomerang_task::{
+    DedupHash, GroupId, InstantMs, Policy, PolicyId, SLOTS, Slot, SlotSet, TaskId,
+};
 use bytes::Bytes;
 use rand::Rng;
 use rand::rngs::SmallRng;
@@ -200,6 +202,13 @@ impl BatchBuilder {
         TaskId::new(now_ms, slot, self.random.next_u64())
     }
 
+    /// The task that holds a key according to the applied entries. A storage error can be ignored
+    /// here, because `apply` also hits it.
+    fn key_holder(&self, key: DedupHash) -> Option<TaskId> {
+        let row = get_row::<TaskKeyRow>(self.slots.store(), &Key::task_key(self.group, key));
+        row.ok().flatten().map(|row| row.holder)
+    }
+
     /// Picks a slot from `owned` uniformly at random.
     fn random_slot(&mut self, owned: Option<&Arc<SlotSet>>) -> Option<Slot> {
         let (random, owned) = (self.random.next_u32() as usize, owned?);
@@ -270,6 +279,7 @@ impl BatchBuilder {
                     schedule,
                     timetable,
                     over_quota,
+                    mut on_conflict,
                 } => {
                     // Consecutive registrations usually share a policy, and comparing with the
                     // previous policy is much cheaper than computing the policy's ID.
@@ -283,8 +293,16 @@ impl BatchBuilder {
                     };
                     last_policy = Some((policy, position));
                     let random_slot = self.random_slot(owned.as_ref()).unwrap_or(Slot(0));
-                    let slot =
-                        schedule.map_or(random_slot, |schedule| schedule.identity.name.slot());
+                    let key = tags.as_ref().and_then(|tags| tags.key_hash(owner));
+                    let slot = schedule
+                        .map(|schedule| schedule.identity.name)
+                        .or(key)
+                        .map_or(random_slot, DedupHash::slot);
+                    if let (Some(key), OnKeyConflict::Replace(held)) = (key, &mut on_conflict) {
+                        held_task = self.key_holder(key);
+                        *held = held_task
+                            .map(|id| Box::new((id, self.tracker.hold(self.group, self.term, id))));
+                    }
                     let (id, due_ms) = (self.new_id(now_ms, slot), due.at(now_ms));
                     let dedup = dedup.map(|(hash, ttl_ms, request_hash)| Dedup {
                         hash,
@@ -307,6 +325,7 @@ impl BatchBuilder {
                         schedule,
                         timetable,
                         over_quota,
+                        on_conflict,
                     })
                 }
                 Proposal::Cancel { id, access_scope } => {

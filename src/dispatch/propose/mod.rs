@@ -44,7 +44,7 @@ use boomerang_raft::{Group, Groups, LEASE};
 use boomerang_schema::rows::RequestHash;
 use boomerang_shard::{
     AdminAction, CHILD_TASKS_MAX, Change, DispatchStatus, MapStep, MigrationStep, NewSchedule,
-    NewTimetable, Plan, Reply, Request, SenderSequence, Settle,
+    NewTimetable, OnKeyConflict, Plan, Reply, Request, SenderSequence, Settle,
 };
 use boomerang_store::Store;
 use boomerang_task::locks::Mutex;
@@ -140,6 +140,8 @@ pub enum Proposal {
         timetable: Option<Box<NewTimetable>>,
         /// The client's quota is used up, so only a duplicate of an earlier registration succeeds.
         over_quota: bool,
+        /// Applies if `tags` has a key.
+        on_conflict: OnKeyConflict,
     },
     Cancel {
         id: TaskId,

@@ -56,6 +56,10 @@ pub struct SlotOwners {
 }
 
 impl SlotOwners {
+    pub(super) fn store(&self) -> &Store {
+        &self.store
+    }
+
     /// `initial_shards` is the number of shards that the cluster was bootstrapped with.
     pub fn new(store: Store, initial_shards: u16) -> Result<Arc<Self>, StoreError> {
         let slot_map = watch::Sender::new(Arc::new(SlotMap::even(initial_shards)));

@@ -307,6 +307,7 @@ impl Incarnation {
             headers: None,
             schedule: None,
             over_quota: false,
+            on_conflict: Default::default(),
             timetable: None,
         };
         match self.proposer.submit_and_wait(GROUP, proposal).await {

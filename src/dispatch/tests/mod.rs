@@ -825,6 +825,7 @@ fn paused_task_under_previous_watermark_may_be_in_flight() {
             in_flight_due_ms,
             timing: None,
             note: None,
+            is_blocked: false,
         };
         fixture
             .store

@@ -586,6 +586,7 @@ impl<'r> Simulation<'r> {
                     headers: None,
                     schedule,
                     over_quota: false,
+                    on_conflict: Default::default(),
                     timetable: None,
                 }
             }

@@ -21,7 +21,7 @@ use boomerang_schema::rows::{
     AccessMetaRow, ApiKeyRow, Applied, AuditRow, BulkRow, ChildTasksRow, ClientRow, CursorRow,
     DeadLetterRow, DedupRow, DueIndexRow, HistoryRow, HistoryUseRow, LabelUseRow, MigrationRow,
     NamespaceRow, OwnedRow, Payload, PayloadId, PayloadRow, PayloadUsesRow, PolicyRow, QuotaRow,
-    ScheduleRow, SenderRow, ShardMetaRow, SlotsRow, TaskKind, TaskRow, UsageRow,
+    ScheduleRow, SenderRow, ShardMetaRow, SlotsRow, TaskKeyRow, TaskKind, TaskRow, UsageRow,
 };
 use boomerang_schema::{StoreError, codec};
 use boomerang_shard::Batch;
@@ -178,6 +178,7 @@ pub enum StateRow {
     DeadLetter(Box<DeadLetterRow>),
     Dedup(DedupRow),
     Schedule(ScheduleRow),
+    TaskKey(TaskKeyRow),
     DedupExpiry(Vec<DedupHash>),
     Sender(SenderRow),
     History(HistoryRow),
@@ -221,6 +222,7 @@ pub fn decode_state(key: &Parsed, value: &[u8]) -> Result<StateRow, StoreError> 
         Parsed::DeadLetter(_) => StateRow::DeadLetter(Box::new(read(value)?)),
         Parsed::Dedup(_) => StateRow::Dedup(read(value)?),
         Parsed::Schedule(_) => StateRow::Schedule(read(value)?),
+        Parsed::TaskKey(_) | Parsed::FinishedTaskKey(..) => StateRow::TaskKey(read(value)?),
         Parsed::DedupExpiry(..) => StateRow::DedupExpiry(read(value)?),
         Parsed::Sender(_) => StateRow::Sender(read(value)?),
         Parsed::History(..) => StateRow::History(read(value)?),
@@ -265,6 +267,8 @@ pub fn kind(key: &Parsed) -> &'static str {
         Parsed::DeadLetter(_) => "dead-letter",
         Parsed::Dedup(_) => "dedup",
         Parsed::Schedule(_) => "schedule",
+        Parsed::TaskKey(_) => "task-key",
+        Parsed::FinishedTaskKey(..) => "finished-task-key",
         Parsed::DedupExpiry(..) => "dedup-expiry",
         Parsed::Sender(_) => "sender",
         Parsed::History(..) => "history",
@@ -307,11 +311,14 @@ fn state_key_text(key: &Parsed) -> String {
         Parsed::DueIndex(due_ms, id) => format!("{kind} {due_ms} {id}"),
         Parsed::Policy(id) => format!("{kind} {}", short_policy_id(*id)),
         Parsed::DeadLetter(dead_letter_id) => format!("{kind} {dead_letter_id}"),
-        Parsed::Dedup(hash) | Parsed::Sender(hash) | Parsed::Schedule(hash) => {
+        Parsed::Dedup(hash)
+        | Parsed::Sender(hash)
+        | Parsed::Schedule(hash)
+        | Parsed::TaskKey(hash) => {
             format!("{kind} {}", HEXLOWER.encode(&hash.0))
         }
-        Parsed::DedupExpiry(at_ms, first) => {
-            format!("{kind} {at_ms} {}", HEXLOWER.encode(&first.0))
+        Parsed::DedupExpiry(at_ms, hash) | Parsed::FinishedTaskKey(at_ms, hash) => {
+            format!("{kind} {at_ms} {}", HEXLOWER.encode(&hash.0))
         }
         Parsed::History(id, n, ended_ms) => format!("{kind} {id} {n} ended={ended_ms}"),
         Parsed::ByClient(row_owner, due_ms, id) => {
@@ -364,6 +371,10 @@ impl StateRow {
             Self::DeadLetter(row) => dead_letter_text(*row),
             Self::Dedup(row) => dedup_text(row),
             Self::Schedule(ScheduleRow(id)) => format!("task={id}"),
+            Self::TaskKey(TaskKeyRow { holder, predecessor }) => match predecessor {
+                Some(predecessor) => format!("task={holder} predecessor={predecessor}"),
+                None => format!("task={holder}"),
+            },
             Self::DedupExpiry(keys) => {
                 keys.iter().map(|key| HEXLOWER.encode(&key.0)).collect::<Vec<_>>().join(" ")
             }
@@ -527,6 +538,9 @@ fn task_text(row: TaskRow) -> String {
     }
     if let Some(tags) = tags {
         append(format!(" name={:?} labels={:?}", tags.name(), tags.labels()));
+        if let Some(key) = &tags.key {
+            append(format!(" key={key:?}"));
+        }
     }
     if let Some(headers) = headers {
         append(headers_text(&headers));
@@ -584,7 +598,17 @@ fn due_index_text(row: DueIndexRow) -> String {
 }
 
 fn cursor_text(row: CursorRow) -> String {
-    let CursorRow { due_ms, occurrence, attempt, failure, in_flight_due_ms, timing, note } = row;
+    let CursorRow {
+        due_ms,
+        occurrence,
+        attempt,
+        failure,
+        in_flight_due_ms,
+        timing,
+        note,
+        is_blocked,
+    } = row;
+    let blocked = if is_blocked { " blocked" } else { "" };
     let timing = timing.map_or_else(String::new, |timing| format!(" {timing:?}"));
     let note = note.map_or_else(String::new, |note| format!(" note={note:?}"));
     let failure = failure.map_or_else(String::new, |(failure, failed_ms)| {
@@ -593,7 +617,8 @@ fn cursor_text(row: CursorRow) -> String {
     let in_flight =
         in_flight_due_ms.map_or_else(String::new, |due_ms| format!(" in-flight-due={due_ms}"));
     format!(
-        "due={due_ms} occurrence={occurrence} attempt={attempt}{in_flight}{failure}{timing}{note}"
+        "due={due_ms} occurrence={occurrence} attempt={attempt}{in_flight}{failure}{timing}{note}\
+         {blocked}"
     )
 }
 

@@ -129,6 +129,8 @@ fn key_refers_to(key: &Parsed, id: TaskId) -> bool {
         Parsed::Policy(_)
         | Parsed::Dedup(_)
         | Parsed::Schedule(_)
+        | Parsed::TaskKey(_)
+        | Parsed::FinishedTaskKey(..)
         | Parsed::DedupExpiry(..)
         | Parsed::Sender(_)
         | Parsed::Applied

@@ -144,6 +144,7 @@ impl GroupModel {
                         headers: None,
                         schedule: None,
                         over_quota: false,
+                        on_conflict: Default::default(),
                         timetable: None,
                     })
                 }

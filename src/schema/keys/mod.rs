@@ -35,6 +35,8 @@
 //!      50 to 66               workflows and runs: see workflows.rs
 //!      70 logouts             client:u64           (system shard only)
 //!      71 to 73               dedup pointers, closed queue versions: see jobs.rs
+//!      80 task key            key-hash
+//!      81 finished task key   hour:u64 key-hash
 //!
 //!   log: group:u16 kind:u8 [index:u64]
 //!
@@ -89,6 +91,8 @@ const PAYLOAD_USES: u8 = 20;
 const USAGE: u8 = 21;
 const HISTORY_USE: u8 = 22;
 const SCHEDULE: u8 = 23;
+const TASK_KEY: u8 = 80;
+const FINISHED_TASK_KEY: u8 = 81;
 const QUOTA: u8 = 24;
 const BY_LABEL: u8 = 25;
 const LABEL_USE: u8 = 26;
@@ -106,7 +110,7 @@ pub const PREFIX_EXTRACTOR_NAME: &str = "read-alone-2";
 /// Whether rows with this key's tag are read by point lookup. All other rows are only scanned, and
 /// gain nothing from Bloom filters.
 pub fn is_point_lookup(key: &[u8]) -> bool {
-    const POINT_LOOKUP_TAGS: [u8; 19] = [
+    const POINT_LOOKUP_TAGS: [u8; 21] = [
         TASK,
         CURSOR,
         POLICY,
@@ -123,6 +127,8 @@ pub fn is_point_lookup(key: &[u8]) -> bool {
         USAGE,
         HISTORY_USE,
         SCHEDULE,
+        TASK_KEY,
+        FINISHED_TASK_KEY,
         QUOTA,
         LABEL_USE,
         BULK,
@@ -318,6 +324,25 @@ impl Key {
     /// Maps the hash of a schedule's name to its task.
     pub fn schedule(group: GroupId, name: DedupHash) -> Self {
         Self::new(group.0, SCHEDULE, &[&name.0])
+    }
+
+    /// Maps the hash of a task key to the unfinished tasks that have it.
+    pub fn task_key(group: GroupId, key: DedupHash) -> Self {
+        Self::new(group.0, TASK_KEY, &[&key.0])
+    }
+
+    /// Maps the hash of a task key to the last task that finished with it in the hour containing
+    /// `ended_ms`.
+    pub fn finished_task_key(group: GroupId, ended_ms: InstantMs, key: DedupHash) -> Self {
+        Self::new(group.0, FINISHED_TASK_KEY, &[&history_hour(ended_ms).to_be_bytes(), &key.0])
+    }
+
+    /// All finished task keys of the hours that ended at or before `before_ms`.
+    pub fn finished_task_key_range(group: GroupId, before_ms: InstantMs) -> (Self, Self) {
+        (
+            Self::new(group.0, FINISHED_TASK_KEY, &[]),
+            Self::new(group.0, FINISHED_TASK_KEY, &[&history_hour(before_ms).to_be_bytes()]),
+        )
     }
 
     pub fn dedup_expiry(group: GroupId, expires_ms: InstantMs, hash: DedupHash) -> Self {
@@ -728,6 +753,9 @@ pub enum Parsed {
     DedupExpiry(InstantMs, DedupHash),
     Sender(DedupHash),
     Schedule(DedupHash),
+    TaskKey(DedupHash),
+    /// The start of the hour, and the hash of the key.
+    FinishedTaskKey(InstantMs, DedupHash),
     /// Task, occurrence number and end time.
     History(TaskId, u64, InstantMs),
     ByClient(Owner, InstantMs, TaskId),
@@ -777,6 +805,7 @@ impl Parsed {
                 Some(dead_letter_id.task.slot())
             }
             Self::Dedup(hash) | Self::Sender(hash) | Self::Schedule(hash) => Some(hash.slot()),
+            Self::TaskKey(hash) | Self::FinishedTaskKey(_, hash) => Some(hash.slot()),
             Self::Calendar(key) => key.task().map(|id| id.slot()),
             Self::Payload(id) | Self::PayloadUses(id) => Some(id.task.slot()),
             Self::Run(key) => key.slot(),
@@ -854,6 +883,11 @@ pub fn parse_state(bytes: &[u8]) -> Option<(GroupId, Parsed)> {
         }
         SENDER => Parsed::Sender(DedupHash(rest.try_into().ok()?)),
         SCHEDULE => Parsed::Schedule(DedupHash(rest.try_into().ok()?)),
+        TASK_KEY => Parsed::TaskKey(DedupHash(rest.try_into().ok()?)),
+        FINISHED_TASK_KEY => {
+            let (hour, hash) = rest.split_first_chunk::<8>()?;
+            Parsed::FinishedTaskKey(u64::from_be_bytes(*hour), DedupHash(hash.try_into().ok()?))
+        }
         HISTORY => {
             let (_bucket, rest) = rest.split_first_chunk::<8>()?;
             let (task, rest) = rest.split_first_chunk::<16>()?;
@@ -974,7 +1008,7 @@ mod tests {
                 &[
                     1, 3, 4, 5, 6, 8, 9, 10, 14, 16, 17, 19, 20, 21, 22, 23, 24, 26, 27, 28, 29,
                     30, 31, 32, 33, 34, 35, 36, 37, 38, 39, 43, 44, 45, 46, 50, 51, 52, 53, 54, 55,
-                    56, 57, 58, 59, 60, 61, 64, 65, 66, 71, 73
+                    56, 57, 58, 59, 60, 61, 64, 65, 66, 71, 73, 80, 81
                 ][..]
             ),
             "changing the set of point-lookup tags requires a new extractor name"

@@ -102,6 +102,16 @@ pub struct Schedule {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ScheduleRow(pub TaskId);
 
+/// Maps a task key to the tasks that have it. In the task history, `holder` is the last task that
+/// finished with the key.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub struct TaskKeyRow {
+    /// The newest unfinished task.
+    pub holder: TaskId,
+    /// The task that had already started when `holder` replaced it.
+    pub predecessor: Option<TaskId>,
+}
+
 impl TaskRow {
     /// The task's contribution to [`UsageRow::task_bytes`].
     pub fn counted_bytes(&self) -> usize {
@@ -229,6 +239,8 @@ pub struct CursorRow {
     pub timing: Option<Box<TimetableCursor>>,
     /// The reason given for pausing the task.
     pub note: Option<Box<str>>,
+    /// The task is not dispatched until the previous holder of its key has finished.
+    pub is_blocked: bool,
 }
 
 impl CursorRow {
@@ -763,6 +775,7 @@ stored! {
     HistoryUseRow: "a history counter",
     PolicyRow: "a policy",
     ScheduleRow: "a schedule name",
+    TaskKeyRow: "a task key",
     Vec<DedupHash>: "a dedup expiry entry",
     SenderRow: "a sender",
     ChildTasksRow: "a child task list",

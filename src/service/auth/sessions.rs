@@ -411,6 +411,7 @@ impl Observer for SessionRevoker {
                 }
                 Effect::SealingChanged => self.load_sealing_key(),
                 Effect::Scheduled { .. }
+                | Effect::Rescheduled { .. }
                 | Effect::Ended { .. }
                 | Effect::OwnedSlotsChanged { .. }
                 | Effect::QuotasChanged

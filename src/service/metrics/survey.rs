@@ -111,7 +111,9 @@ pub(super) fn read_unsent(
 ) -> Result<Vec<InstantMs>, StoreError> {
     // Take this set before the scan. Otherwise an attempt that is settled in between would be in
     // the scan but not in the set, and would appear overdue.
-    let sent = node.cluster.leader_state().sent_tasks(group);
+    let mut sent = node.cluster.leader_state().sent_tasks(group);
+    // A task that waits for the previous holder of its key is late by design.
+    sent.extend(node.cluster.leader_state().blocked_tasks(group));
     let owned = node.proposer.slots().owned(group)?;
     let meta: Option<ShardMetaRow> = get_row(&node.store, &Key::shard_meta(group))?;
     let from = Key::due_index_from(group, meta.unwrap_or_default().due_index_start.due_ms);

@@ -11,6 +11,7 @@ mod history;
 mod index_intersection;
 #[cfg(test)]
 mod instruction_tests;
+mod keys;
 pub(crate) mod labels;
 pub(crate) mod list;
 mod list_labels;
@@ -52,8 +53,8 @@ pub(crate) struct TaskService {
     pub quotas: Arc<Quotas>,
 }
 
-/// Resolves a task ID or `@schedule` name to the task's ID and shard. A name is resolved once, when
-/// the request arrives.
+/// Resolves a task ID, `@schedule` or `key:KEY` to the task's ID and shard. A name or key is
+/// resolved once, when the request arrives.
 pub(crate) async fn resolve_task(
     node: &Node,
     session: &Session,
@@ -62,6 +63,7 @@ pub(crate) async fn resolve_task(
     let name = match task.parse()? {
         TaskRef::Id(id) => return Ok((id, node.slots().group_of(id.slot()))),
         TaskRef::Schedule(name) => name,
+        TaskRef::Key(key) => return keys::resolve(node, session, key).await,
     };
     let hash = DedupHash::for_schedule(session.caller.owner, &name)?;
     let group = node.slots().group_of(hash.slot());
@@ -168,7 +170,7 @@ impl ChangeEvent {
 pub(crate) fn state(node: &Node, group: GroupId, id: TaskId, cursor: &CursorRow) -> TaskState {
     if cursor.is_paused() {
         TaskState::Paused
-    } else if node.dispatches.is_in_flight(group, id) {
+    } else if !cursor.is_blocked && node.dispatches.is_in_flight(group, id) {
         TaskState::Running
     } else if cursor.attempt > 1 {
         TaskState::Retrying
@@ -211,6 +213,7 @@ pub(crate) fn details(
         version: task.version,
         name: tags.name().unwrap_or_default().to_owned(),
         labels: tags.labels().iter().cloned().collect(),
+        key: tags.key.clone().unwrap_or_default(),
         recurrence: task.recurrence.as_ref().map(recurrence_to),
         retry: policy.as_ref().map(|policy| retry_to(&policy.retry)),
         dlq: policy

@@ -19,7 +19,7 @@ use futures::FutureExt;
 use prost::Message;
 use sha2::{Digest, Sha256};
 
-use super::due_or_zero;
+use super::{due_or_zero, keys};
 use crate::auth::authenticator::random_hex;
 use crate::auth::sessions::Session;
 use crate::node::Node;
@@ -201,7 +201,7 @@ impl TaskRoute {
 
 /// Validates one task and adds its proposal to `admission`. Calls `respond` exactly once.
 ///
-/// `route` selects the shard, unless the task is a schedule or has an idempotency key.
+/// `route` selects the shard, unless the task is a schedule or has a key or an idempotency key.
 /// `reservation` is the quota reserved for the client. `task` is borrowed because moving such a
 /// large struct for each item of a batch is slow. Its payload and labels are moved out.
 pub(crate) async fn register(
@@ -318,6 +318,7 @@ pub(crate) async fn register(
                 );
                 Err(Problem::new(Code::Conflict, text))
             }
+            Ok(Reply::KeyHeld { id }) => Err(keys::conflict(id)),
             Ok(Reply::StaleSequence) => Err(Problem::invalid(
                 "origin.number: already completed or abandoned by this sender; nothing was stored",
             )),
@@ -358,7 +359,8 @@ fn build_proposal(
         // If the schedule keeps its phase, only the shard knows the first due time.
         recurrence.validate((!keeps_phase).then(|| due.at(node.clock.now_ms())))?;
     }
-    let tags = Tags::new(&task.name, std::mem::take(&mut task.labels))?;
+    let tags = Tags::new(&task.name, std::mem::take(&mut task.labels))?.with_key(&task.key)?;
+    let on_conflict = keys::on_conflict(task)?;
     let headers = headers_from(task.headers.as_ref())?;
     let policy = if task.callback.is_some() || task.retry.is_some() || task.dlq.is_some() {
         let overrides = (task.callback.as_ref(), task.retry.as_ref(), task.dlq.as_ref());
@@ -407,6 +409,11 @@ fn build_proposal(
         }
         schedule = Some(NewSchedule { identity: Schedule { name, definition }, keeps_phase });
     }
+    let key = tags.key_hash(session.caller.owner);
+    if let Some(key) = key {
+        sequence = None;
+        group = node.slots().group_of(key.slot());
+    }
     let mut dedup = None;
     if !task.idempotency_key.is_empty() {
         if task.origin.is_some() {
@@ -416,6 +423,7 @@ fn build_proposal(
         }
         sequence = None;
         let hash = DedupHash::new(session.caller.owner, &task.idempotency_key)?;
+        let hash = key.map_or(hash, |key| hash.scoped_to(key));
         let ttl_ms = if task.idempotency_ttl_ms == 0 {
             DEDUP_TTL_MS_DEFAULT
         } else {
@@ -462,6 +470,7 @@ fn build_proposal(
         timetable: planned
             .map(|(stored, timing, _)| Box::new(NewTimetable { timetable: stored, timing })),
         over_quota,
+        on_conflict,
     };
     Ok((group, proposal))
 }

@@ -1,5 +1,5 @@
 //! Registers a batch of tasks. They all go to one shard, so they share a Raft log entry. The
-//! exception is a task with an idempotency key, which goes to the shard that owns the key.
+//! exception is a task with a key or an idempotency key, which goes to the shard that owns it.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -120,8 +120,9 @@ async fn register_all(
     respond: Respond<RegistrationBatch>,
 ) {
     let mut admission = service.node.proposer.admission();
-    let same_shard =
-        batch.tasks.iter().all(|task| task.idempotency_key.is_empty() && task.origin.is_none());
+    let same_shard = batch.tasks.iter().all(|task| {
+        task.idempotency_key.is_empty() && task.key.is_empty() && task.origin.is_none()
+    });
     if same_shard && let Some(error) = admission.check_backpressure(first.group) {
         return respond(Err(error.into()));
     }

@@ -9,6 +9,7 @@
 mod golden;
 mod restore;
 mod script;
+mod task_keys;
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -20,7 +21,7 @@ use boomerang_schema::overlay::{MemoryRows, get_row};
 use boomerang_schema::rows::{
     AuditRow, ChildTasksRow, ClientRow, CopyState, DeadLetterRow, DedupRow, HistoryUseRow,
     LabelUseRow, NEVER, PayloadId, PayloadRow, PayloadUsesRow, Schedule, ScheduleRow, SenderRow,
-    UsageRow,
+    TaskKeyRow, UsageRow,
 };
 use boomerang_seed as seed;
 use boomerang_task::{
@@ -148,6 +149,8 @@ impl TestShard {
         let (mut payloads, mut expected_usage, mut stored_usage) =
             (0, BTreeMap::<Owner, UsageRow>::new(), BTreeMap::new());
         let (mut stored_schedules, mut expected_schedules) = (BTreeMap::new(), BTreeMap::new());
+        // Each task that has a key, with the key and whether the task is blocked.
+        let (mut stored_keys, mut expected_keys) = (BTreeSet::new(), BTreeSet::new());
         for key in self.rows.0.keys() {
             match parse_state(key.as_ref()).expect("valid row key").1 {
                 Parsed::Task(id) => {
@@ -167,6 +170,11 @@ impl TestShard {
                             same_name_task, None,
                             "the schedule name of {id} should be unique"
                         );
+                    }
+                    if let Some(hash) =
+                        task.tags.as_ref().and_then(|tags| tags.key_hash(task.owner))
+                    {
+                        expected_keys.insert((id, hash, cursor.is_blocked));
                     }
                     use_payload(&task.payload);
                     let row: DueIndexRow = self
@@ -307,6 +315,12 @@ impl TestShard {
                     let ScheduleRow(id) = self.get(key).unwrap();
                     stored_schedules.insert(name, id);
                 }
+                Parsed::TaskKey(hash) => {
+                    let TaskKeyRow { holder, predecessor } = self.get(key).unwrap();
+                    stored_keys.insert((holder, hash, predecessor.is_some()));
+                    stored_keys.extend(predecessor.map(|id| (id, hash, false)));
+                }
+                Parsed::FinishedTaskKey(..) => {}
                 Parsed::Sender(_) => {
                     let row: SenderRow = self.get(key).unwrap();
                     let numbers: Vec<u64> = row.stored.iter().map(|entry| entry.number).collect();
@@ -331,6 +345,7 @@ impl TestShard {
             assert_eq!(stored_count, Some(tasks), "reference count of policy {id:?}");
         }
         assert_eq!(stored_schedules, expected_schedules, "schedule rows should match task rows");
+        assert_eq!(stored_keys, expected_keys, "task key rows should match task rows");
         assert_eq!(stored_usage, expected_usage, "usage per client and namespace");
         assert_eq!(payload_uses.len(), payloads, "every payload should be referenced");
         for (id, rows) in payload_uses {
@@ -466,6 +481,9 @@ scripts! {
     dead_letter_is_replayed_or_purged
     schedule_replaces_previous_one_with_same_name
     trigger_and_backfill_deliver_off_schedule
+    key_is_kept_replaced_or_rejected
+    follower_waits_for_started_holder
+    recurring_holder_ends_after_its_occurrence
     full_quota_rejects_only_new_tasks
 }
 
@@ -582,6 +600,7 @@ fn edit_exceeding_datagram_size_is_rejected() {
         headers: None,
         schedule: None,
         over_quota: false,
+        on_conflict: Default::default(),
         timetable: None,
     }));
     let edit = |bytes, callback| {
@@ -868,6 +887,7 @@ fn stale_migration_step_deletes_nothing() {
         headers: None,
         schedule: None,
         over_quota: false,
+        on_conflict: Default::default(),
         timetable: None,
     });
     shard.apply(vec![Batch {
@@ -1028,6 +1048,7 @@ fn random_log(rng: &mut StdRng) -> Vec<Batch> {
                         headers: Headers::new(["", "text/plain"].choose(rng).unwrap(), "", "")
                             .unwrap(),
                         over_quota: rng.random_ratio(1, 20),
+                        on_conflict: Default::default(),
                         schedule: rng.random_ratio(1, 4).then(|| {
                             let definition = [rng.random_range(1..4); 16];
                             NewSchedule {
@@ -1387,6 +1408,7 @@ fn history_is_limited_per_client_and_hour() {
                 headers: None,
                 schedule: None,
                 over_quota: false,
+                on_conflict: Default::default(),
                 timetable: None,
             }));
             let outcome = Outcome::Acknowledged;
@@ -1468,6 +1490,7 @@ fn history_is_optional_and_pruned_by_hour() {
                 headers: None,
                 schedule: None,
                 over_quota: false,
+                on_conflict: Default::default(),
                 timetable: None,
             };
             let settle = Settle {

@@ -17,6 +17,7 @@
 //! register a due=5 [every=3 [missed=skip|all:2] [count=4] [until=9] [overlap]] [name=n]
 //!                  [key=k..expiry] [request-hash=2] [sequence=sender.number/acknowledged-below]
 //!                  [schedule=n.definition [keep-phase]] [over-quota]
+//!                  [task-key=k [reject | replace [held=a STATUS]]]
 //! trigger a copy STATUS [by=client]    backfill a from..until child,child [by=client]
 //! cancel a STATUS [by=client]          pause a STATUS [by=client]    resume a STATUS [by=client]
 //! edit a STATUS [by=client] [version=1] [due=9] [payload=p] [to=host:1]
@@ -410,6 +411,19 @@ fn parse_request(words: &mut Words<'_>) -> Result<Request, String> {
 fn parse_register(id: TaskId, words: &mut Words<'_>) -> Result<Register, String> {
     let tags = |name: &str| Tags::new(name, []).map_err(|error| format!("name={name}: {error}"));
     let request_hash = words.optional("request-hash")?.map(|request_hash: u8| [request_hash; 8]);
+    let mut tags = words.named("name").map(tags).transpose()?;
+    if let Some(key) = words.named("task-key") {
+        tags.get_or_insert_default().key = Some(key.to_owned());
+    }
+    let held = match words.named("held") {
+        Some(held) => Some(Box::new((parse_task(held)?, words.dispatch_status()?))),
+        None => None,
+    };
+    let on_conflict = match (words.flag("replace"), words.flag("reject")) {
+        (true, _) => OnKeyConflict::Replace(held),
+        (false, true) => OnKeyConflict::Reject,
+        (false, false) => OnKeyConflict::Keep,
+    };
     Ok(Register {
         id,
         owner: owner("me"),
@@ -417,7 +431,8 @@ fn parse_register(id: TaskId, words: &mut Words<'_>) -> Result<Register, String>
         policy: 0,
         due_ms: words.required("due")?,
         recurrence: parse_recurrence(words)?,
-        tags: words.named("name").map(tags).transpose()?,
+        tags,
+        on_conflict,
         dedup: words
             .named("key")
             .map(parse_key)
@@ -624,6 +639,7 @@ fn reply_and_effects(reply: &Reply, effects: &[Effect]) -> String {
         Reply::StaleSequence => "stale sequence".into(),
         Reply::OverQuota => "over quota".into(),
         Reply::DedupKeyConflict { id } => format!("the key was used for {}", name_of(*id)),
+        Reply::KeyHeld { id } => format!("the key is held by {}", name_of(*id)),
         Reply::TooLate { occurrence, attempt } => format!("too late {occurrence}.{attempt}"),
         other => format!("{other:?}").to_lowercase(),
     };
@@ -631,6 +647,9 @@ fn reply_and_effects(reply: &Reply, effects: &[Effect]) -> String {
         text += &match effect {
             Effect::Scheduled { id, due_ms, .. } => {
                 format!(", {} at {}", name_of(*id), format_due(*due_ms))
+            }
+            Effect::Rescheduled { id, due_ms, .. } => {
+                format!(", {} moved to {}", name_of(*id), format_due(*due_ms))
             }
             Effect::Ended { id } => format!(", {} ended", name_of(*id)),
             Effect::ClientChanged { client } => format!(", client {client} changed"),
@@ -700,6 +719,8 @@ fn show_rows(shard: &TestShard) -> String {
             Parsed::DeadLetter(_) => "dead letter",
             Parsed::Dedup(_) => "dedup",
             Parsed::Schedule(_) => "schedule",
+            Parsed::TaskKey(_) => "task key",
+            Parsed::FinishedTaskKey(..) => "finished task key",
             Parsed::DedupExpiry(..) => "dedup expiry",
             Parsed::Sender(_) => "sender",
             Parsed::History(..) => "history",
@@ -745,7 +766,8 @@ fn show_task(shard: &TestShard, id: TaskId) -> String {
         .map(|(failure, at_ms)| format!(", failed at {at_ms}: {}", failure.text.as_str()));
     let in_flight =
         cursor.in_flight_due_ms.map(|due_ms| format!(", may be in flight since {due_ms}"));
-    for suffix in [every, name, failed, in_flight].into_iter().flatten() {
+    let blocked = cursor.is_blocked.then(|| ", blocked".to_owned());
+    for suffix in [every, name, failed, in_flight, blocked].into_iter().flatten() {
         text += &suffix;
     }
     text

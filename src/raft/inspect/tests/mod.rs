@@ -17,8 +17,8 @@ use boomerang_schema::rows::{
     BulkSpec, BulkState, ChildTasksRow, ClientRow, CopyState, CursorRow, DeadLetterRow, DedupRow,
     DueIndexRow, HistoryRow, HistoryUseRow, LabelUseRow, MigrationRow, NamespaceRow, OccurrenceEnd,
     OwnedRow, Payload, PayloadId, PayloadRow, PayloadUsesRow, PolicyRow, QuotaRow, Schedule,
-    ScheduleRow, SenderRow, ShardMetaRow, SlotsRow, StoredRegistration, TaskKind, TaskRow,
-    UsageRow,
+    ScheduleRow, SenderRow, ShardMetaRow, SlotsRow, StoredRegistration, TaskKeyRow, TaskKind,
+    TaskRow, UsageRow,
 };
 use boomerang_schema::sealing::{KeyFingerprint, WrappedKey};
 use boomerang_shard::{
@@ -137,6 +137,7 @@ fn every_request() -> Vec<Request> {
             headers: headers(),
             schedule: Some(NewSchedule { identity: schedule(hash), keeps_phase: true }),
             over_quota: true,
+            on_conflict: Default::default(),
             timetable: None,
         }),
         Request::AuditBatch(AuditBatch {
@@ -381,6 +382,7 @@ pub fn fill(store: &Store) {
         in_flight_due_ms: None,
         timing: None,
         note: None,
+        is_blocked: false,
     };
     put(store, Key::cursor(GROUP, id()), &cursor);
     let key = DedupHash::new(owner, "key").unwrap();
@@ -391,6 +393,13 @@ pub fn fill(store: &Store) {
     );
     put(store, Key::dedup_expiry(GROUP, 50, key), &vec![key]);
     put(store, Key::schedule(GROUP, key), &ScheduleRow(id()));
+    let task_key = TaskKeyRow { holder: id(), predecessor: Some(id()) };
+    put(store, Key::task_key(GROUP, key), &task_key);
+    put(
+        store,
+        Key::finished_task_key(GROUP, 4, key),
+        &TaskKeyRow { predecessor: None, ..task_key },
+    );
     put(store, Key::child_tasks(GROUP, id()), &ChildTasksRow(vec![id()]));
     let history = HistoryRow {
         owner,

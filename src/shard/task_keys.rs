@@ -1,0 +1,232 @@
+//! Task keys: names that an application chooses for its tasks.
+//!
+//! The *holder* of a key is the client's newest unfinished task with that key. It is stored in the
+//! slot that the key hashes to. Replacing the holder has one of three results:
+//!
+//! - If it has not started, it is changed *in place* and keeps its ID.
+//! - If it has started, it becomes the *predecessor* and finishes its current occurrence. The new
+//!   holder is its *follower*, which is *blocked* until then: it has its real due time in all
+//!   indexes, but the dispatcher skips it. A blocked follower has not started, so a key never has
+//!   more than two unfinished tasks.
+//! - If only its child tasks have started, it ends at once and they finish. The new holder gets a
+//!   new ID, so that one ID never delivers old content after new content was acknowledged.
+//!
+//! When the last unfinished task of a key ends, a row in the current hour of the task history
+//! records its ID. That row is deleted with the history.
+//!
+//! Rows changed: task key, finished task key, task, payload, due-time index, cursor, policy.
+
+use boomerang_faults::Fault;
+use boomerang_schema::StoreError;
+use boomerang_schema::keys::Key;
+use boomerang_schema::rows::{CursorRow, HistoryUseRow, NEVER, TaskKeyRow, TaskKind, TaskRow};
+use boomerang_task::{DedupHash, InstantMs, Owner, Tags, TaskId};
+
+use crate::{DispatchStatus, Effect, Shard};
+
+/// The task that holds a key.
+pub(crate) struct KeyHolder {
+    pub id: TaskId,
+    pub cursor: CursorRow,
+    key: DedupHash,
+    task: TaskRow,
+}
+
+/// A holder that is about to be replaced.
+pub(crate) struct Replacement {
+    holder: KeyHolder,
+    has_started: bool,
+    is_in_place: bool,
+}
+
+impl Replacement {
+    /// Whether a new task with `bytes` of payload and timetable needs no additional quota.
+    pub fn has_capacity_for(&self, bytes: usize) -> bool {
+        !self.has_started && bytes <= self.holder.task.counted_bytes()
+    }
+}
+
+impl Shard<'_, '_> {
+    fn task_key_row(&self, key: DedupHash) -> Result<Option<TaskKeyRow>, StoreError> {
+        self.rows.get(&Key::task_key(self.group, key))
+    }
+
+    fn keyed_task(&self, id: TaskId) -> Result<(TaskRow, CursorRow), StoreError> {
+        let task = self.task(id)?.ok_or_else(|| {
+            StoreError::corrupt("a task key", format!("its task {id} is missing"))
+        })?;
+        let cursor = self.cursor(id, &task)?;
+        Ok((task, cursor))
+    }
+
+    pub(crate) fn find_key_holder(
+        &self,
+        owner: Owner,
+        tags: Option<&Tags>,
+    ) -> Result<Option<KeyHolder>, StoreError> {
+        let Some(key) = tags.and_then(|tags| tags.key_hash(owner)) else { return Ok(None) };
+        let Some(TaskKeyRow { holder: id, .. }) = self.task_key_row(key)? else { return Ok(None) };
+        let (task, cursor) = self.keyed_task(id)?;
+        Ok(Some(KeyHolder { id, cursor, key, task }))
+    }
+
+    /// Gives the key in `tags`, if any, to the task `id`, which the caller must then add. If
+    /// another task holds the key, returns that task and changes nothing.
+    pub(crate) fn acquire_key(
+        &mut self,
+        id: TaskId,
+        owner: Owner,
+        tags: Option<&Tags>,
+    ) -> Result<Option<TaskId>, StoreError> {
+        let Some(key) = tags.and_then(|tags| tags.key_hash(owner)) else { return Ok(None) };
+        if let Some(row) = self.task_key_row(key)? {
+            return Ok(Some(row.holder));
+        }
+        self.put_new_holder(key, TaskKeyRow { holder: id, predecessor: None });
+        Ok(None)
+    }
+
+    fn put_new_holder(&mut self, key: DedupHash, row: TaskKeyRow) {
+        self.new_key_holders.insert(row.holder);
+        self.rows.put(Key::task_key(self.group, key), &row);
+    }
+
+    /// Decides how to replace `holder`. `held` is the task that the leader put on hold, with its
+    /// dispatch status. An earlier request may have given the key to another task since then.
+    pub(crate) fn plan_replacement(
+        &self,
+        holder: KeyHolder,
+        held: Option<(TaskId, DispatchStatus)>,
+    ) -> Result<Replacement, StoreError> {
+        let status = match held {
+            _ if self.new_key_holders.contains(&holder.id) => DispatchStatus::NotDispatched,
+            Some((id, status)) if id == holder.id => status,
+            _ => DispatchStatus::Unknown,
+        };
+        let cursor = &holder.cursor;
+        // The leader's status also counts a task that the dispatcher is only reading.
+        let maybe_in_flight = !cursor.is_blocked
+            && cursor.is_planned()
+            && self.is_covered_by_watermark(cursor)
+            && self.maybe_in_flight(status, cursor).is_some();
+        let has_started = (maybe_in_flight || cursor.attempt > 1) && !Fault::ReplaceStarted.is_on();
+        let is_in_place = !has_started && self.child_tasks(holder.id)?.is_empty();
+        Ok(Replacement { holder, has_started, is_in_place })
+    }
+
+    /// Ends or removes the old holder. Returns the ID and version of the task that
+    /// [`Self::finish_replacement`] must add. The ID is `new_id`, unless the replacement is in
+    /// place.
+    pub(crate) fn begin_replacement(
+        &mut self,
+        replacement: &Replacement,
+        new_id: TaskId,
+    ) -> Result<(TaskId, u64), StoreError> {
+        let KeyHolder { id, cursor, task, .. } = &replacement.holder;
+        if replacement.is_in_place {
+            self.unschedule(*id, task, cursor);
+            self.delete_task(*id, task)?;
+            self.remove_calendar_user(*id, task);
+            return Ok((*id, task.version + 1));
+        }
+        if !replacement.has_started {
+            self.remove_cancelled(*id, task, cursor, 0, false)?;
+        } else if task.is_recurring() {
+            self.end_after_occurrence(*id, task, cursor)?;
+        }
+        Ok((new_id, 1))
+    }
+
+    /// Adds the new holder at its initial `cursor`, and returns its due time. It is paused if the
+    /// old holder was.
+    pub(crate) fn finish_replacement(
+        &mut self,
+        replacement: Replacement,
+        id: TaskId,
+        mut task: TaskRow,
+        mut cursor: CursorRow,
+    ) -> Result<InstantMs, StoreError> {
+        let KeyHolder { cursor: old, key, .. } = replacement.holder;
+        let due_ms = if old.is_paused() { NEVER } else { task.first_due_ms };
+        if old.is_paused() {
+            (cursor.due_ms, cursor.note) = (NEVER, old.note);
+        }
+        if replacement.is_in_place {
+            continue_from_occurrence(&mut task, old.occurrence);
+            (cursor.occurrence, cursor.is_blocked) = (old.occurrence, old.is_blocked);
+            self.exempt_from_overdue(id, &task, &mut cursor);
+            self.put_task(id, &task)?;
+            self.schedule(id, &task, &cursor);
+            self.emit_rescheduled(id, &task, cursor.due_ms);
+        } else {
+            let predecessor = self.task_key_row(key)?.map(|row| row.holder);
+            self.put_new_holder(key, TaskKeyRow { holder: id, predecessor });
+            cursor.is_blocked = predecessor.is_some();
+            self.add_at(id, &task, &cursor)?;
+            self.emit_scheduled(id, &task, cursor.due_ms);
+        }
+        Ok(due_ms)
+    }
+
+    /// Releases the key of a task that has been removed, and unblocks its follower.
+    pub(crate) fn release_key(&mut self, id: TaskId, task: &TaskRow) -> Result<(), StoreError> {
+        let Some(key) = task.tags.as_ref().and_then(|tags| tags.key_hash(task.owner)) else {
+            return Ok(());
+        };
+        let Some(TaskKeyRow { holder, predecessor }) = self.task_key_row(key)? else {
+            return Ok(());
+        };
+        let remaining = match predecessor {
+            Some(predecessor) if id == holder => predecessor,
+            Some(predecessor) if id == predecessor => {
+                let (follower, blocked) = self.keyed_task(holder)?;
+                let cursor = CursorRow { is_blocked: false, ..blocked.clone() };
+                self.unschedule(holder, &follower, &blocked);
+                self.schedule(holder, &follower, &cursor);
+                self.emit_rescheduled(holder, &follower, cursor.due_ms);
+                holder
+            }
+            None if id == holder => {
+                self.rows.delete(Key::task_key(self.group, key));
+                return self.record_finished_key(key, id, task.owner);
+            }
+            _ => return Ok(()),
+        };
+        let row = TaskKeyRow { holder: remaining, predecessor: None };
+        self.rows.put(Key::task_key(self.group, key), &row);
+        Ok(())
+    }
+
+    /// Records the last task of a key, unless the owner has reached its history limit for the hour.
+    fn record_finished_key(
+        &mut self,
+        key: DedupHash,
+        id: TaskId,
+        owner: Owner,
+    ) -> Result<(), StoreError> {
+        let now_ms = self.meta.now_ms;
+        let HistoryUseRow { ended } =
+            self.rows.get(&Key::history_use(self.group, now_ms, owner))?.unwrap_or_default();
+        if ended < self.history_per_client_max {
+            let row = TaskKeyRow { holder: id, predecessor: None };
+            self.rows.put(Key::finished_task_key(self.group, now_ms, key), &row);
+        }
+        Ok(())
+    }
+
+    fn emit_rescheduled(&mut self, id: TaskId, task: &TaskRow, due_ms: InstantMs) {
+        self.effects.push(Effect::Rescheduled { id, due_ms, client: task.owner.client });
+    }
+}
+
+/// Makes `occurrence` the task's first one, because a receiver would discard a reused number as a
+/// duplicate. A `count` limits the occurrence number, so it rises by the same amount.
+fn continue_from_occurrence(task: &mut TaskRow, occurrence: u64) {
+    task.first_occurrence = occurrence;
+    let count = match (&mut task.kind, &mut task.recurrence) {
+        (TaskKind::Timetable(stored), _) => &mut stored.own.timetable.count,
+        (_, Some(recurrence)) => &mut recurrence.count,
+        (_, None) => return,
+    };
+    *count = count.map(|count| count.saturating_add(occurrence));
+}
