@@ -97,7 +97,7 @@ fn progress_text(history: &History) -> String {
         let kind = match &event.kind {
             EventType::End(_, Completion::Ok(_)) => 0,
             EventType::End(_, _) => 1,
-            EventType::Delivered(_) | EventType::Reached(_) => 2,
+            EventType::Delivered(_) | EventType::Reached(_) | EventType::ReachedByKey(_) => 2,
             EventType::Fault(note) if note.stage == FaultStage::Begin => 3,
             _ => continue,
         };
@@ -211,6 +211,7 @@ fn missing_activity(verdicts: &[Verdict], skip_task_counts: bool) -> Vec<String>
         ("ledger", "instants"),
         ("steps", "followed"),
         ("outputs", "stored"),
+        ("keys", "delivered"),
     ];
     required_counts.extend(
         flow_counts

@@ -5,7 +5,9 @@ use std::io::Write;
 use std::ops::Range;
 
 use boomerang_faults::Fault;
-use jepsen::sim::{BatchSettings, FLOWS_SEED, FlowPlan, Outcome, Plan, StateLoss, run, run_batch};
+use jepsen::sim::{
+    BatchSettings, FLOWS_SEED, FlowPlan, KEYS_SEED, Outcome, Plan, StateLoss, run, run_batch,
+};
 
 const WORKFLOW_SEEDS: Range<u64> = FLOWS_SEED..FLOWS_SEED + 60;
 
@@ -65,6 +67,7 @@ injected_faults! {
     wrong_output: WrongOutput, ["outputs"], FLOWS_SEED, WORKFLOW_SEEDS;
     deliver_cancelled_step: DeliverCancelledStep, ["cancels"], FLOWS_SEED, WORKFLOW_SEEDS;
     lose_in_flight_in_workflow: LoseInFlight, ["once"], FLOWS_SEED, WORKFLOW_SEEDS;
+    replace_started: ReplaceStarted, ["keys"], KEYS_SEED, KEYS_SEED..2 * FLOWS_SEED;
 }
 
 #[test]
@@ -172,6 +175,20 @@ fn simulated_schedules_and_workflows_keep_invariants() {
     }
 
     assert_reproducible(&outcomes[0]);
+}
+
+#[test]
+#[ignore = "ci: slow"]
+fn simulated_keys_keep_invariants() {
+    // The first seed migrates slots. The second moves replicas and skews clocks.
+    let outcomes =
+        [KEYS_SEED, KEYS_SEED + 1].map(|seed| run_and_assert_holds(seed, &Plan::from_seed(seed)));
+    for name in ["delivered", "in_place", "followers"] {
+        assert!(
+            outcomes.iter().any(|outcome| count(outcome, "keys", name) > 0),
+            "the count '{name}' of the keys checker should not be 0"
+        );
+    }
 }
 
 #[test]

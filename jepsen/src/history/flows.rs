@@ -52,6 +52,26 @@ pub enum WorkflowCall {
         token: Token,
         run: String,
     },
+    /// Registers a one-time task with a key. It has no idempotency key, and is not retried.
+    PutKey {
+        token: Token,
+        key: String,
+        on_conflict: OnConflict,
+        delay_ms: u64,
+        /// Number of attempts that the receiver rejects before it accepts one.
+        refusals: u32,
+    },
+    CancelKey {
+        key: String,
+    },
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum OnConflict {
+    Keep,
+    Replace,
+    Reject,
 }
 
 impl WorkflowCall {
@@ -65,6 +85,8 @@ impl WorkflowCall {
             WorkflowCall::PauseRun { .. } => "pause-run",
             WorkflowCall::CancelRun { .. } => "cancel-run",
             WorkflowCall::GetRun { .. } => "get-run",
+            WorkflowCall::PutKey { .. } => "put-key",
+            WorkflowCall::CancelKey { .. } => "cancel-key",
         }
     }
 }
@@ -73,10 +95,20 @@ impl WorkflowCall {
 #[serde(rename_all = "snake_case")]
 pub enum WorkflowCallResult {
     Done,
-    /// A timetable or workflow run was created.
+    /// A timetable, workflow run or task with a key was created.
     Made {
         id: String,
     },
+    /// The task `id` holds the key, and nothing was stored.
+    Kept {
+        id: String,
+    },
+    /// The task `id` now has the request's content. It is either the old holder or its follower.
+    Replaced {
+        id: String,
+    },
+    /// The request was rejected because the key is held.
+    Conflict,
     /// A workflow definition was stored.
     Stored {
         version: u64,
@@ -96,7 +128,8 @@ pub enum WorkflowCallResult {
         steps: Vec<StepView>,
     },
     NotFound,
-    /// The request was rejected because the workflow run had ended or was already ending.
+    /// The request was rejected because the workflow run had ended or was already ending. For a
+    /// key, the task was cancelled after it may have been dispatched.
     TooLate,
 }
 

@@ -71,6 +71,8 @@ pub enum EventType {
     Delivered(Delivery),
     /// A receiver got an attempt of a timetable occurrence or workflow step.
     Reached(flows::Attempt),
+    /// A receiver got an attempt of a task that has a key.
+    ReachedByKey(flows::Attempt),
     /// A fault was injected or removed.
     Fault(FaultEvent),
     /// All faults are healed: every node is up, every link works and every clock is correct.

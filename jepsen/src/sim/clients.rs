@@ -298,6 +298,7 @@ impl Client {
             headers: None,
             schedule: None,
             over_quota: false,
+            on_conflict: Default::default(),
             timetable: None,
         };
         let recurring = registration.every_ms.is_some();

@@ -107,12 +107,17 @@ const FLOWS_TIMEOUT: Duration = Duration::from_secs(30);
 /// The first seed with timetables and workflows. Seeds form blocks of this size, and every third
 /// block runs those workloads.
 pub const FLOWS_SEED: u64 = 128;
+/// The first seed with task keys. They replace timetables and workflows in the last quarter of each
+/// of those blocks.
+pub const KEYS_SEED: u64 = 2 * FLOWS_SEED - FLOWS_SEED / 4;
 
 /// The timetables and workflows that a simulation runs.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum FlowPlan {
     /// The same timetable and workflow workloads as in a real test run.
     Mixed,
+    /// The same key workload as in a real test run.
+    Keys,
     /// Cron expressions on the days around one zone's daylight saving time transitions.
     ClockChanges,
     /// Cron expressions on every day of a year, in three zones.
@@ -165,6 +170,7 @@ impl Plan {
     pub fn from_seed(seed: u64) -> Self {
         let moves = matches!(seed % 8, 1 | 4);
         let flows = seed / FLOWS_SEED % 3 == 1;
+        let keys = seed % FLOWS_SEED >= KEYS_SEED % FLOWS_SEED;
         let five_replicas = seed % 8 == 7;
         let clock_jumps = matches!(seed % 16, 10 | 11 | 15);
         Self {
@@ -174,7 +180,7 @@ impl Plan {
             moves,
             upgrades: seed % 4 == 2,
             slots: matches!(seed % 8, 0 | 3 | 4 | 7),
-            flows: flows.then_some(FlowPlan::Mixed),
+            flows: flows.then_some(if keys { FlowPlan::Keys } else { FlowPlan::Mixed }),
             clients: if flows { 1 } else { 4 },
             // A running node follows a clock jump only gradually. It takes five seconds until its
             // time is far enough off for other nodes to notice.
@@ -292,15 +298,19 @@ async fn simulate(seed: u64, plan: &Plan) -> (History, Vec<String>, Vec<String>)
     for process in 1..=plan.clients {
         clients.spawn(Client::new(world.clone(), process).run(stop.clone()));
     }
-    let flows = (plan.flows == Some(FlowPlan::Mixed)).then(|| {
+    let flows = matches!(plan.flows, Some(FlowPlan::Mixed | FlowPlan::Keys)).then(|| {
         let mut flows =
             FlowWorkloads::new(transport::caller(&world), seed, FLOWS_PAUSE, stop.clone());
-        flows.start_timetables();
-        flows.start_workflows();
+        if plan.flows == Some(FlowPlan::Keys) {
+            flows.start_keys();
+        } else {
+            flows.start_timetables();
+            flows.start_workflows();
+        }
         flows
     });
     match plan.flows {
-        None | Some(FlowPlan::Mixed) => faults::run(&world, 0).await,
+        None | Some(FlowPlan::Mixed | FlowPlan::Keys) => faults::run(&world, 0).await,
         Some(flow_plan) => Box::pin(year::run(&world, flow_plan == FlowPlan::WholeYear)).await,
     }
     stop_migrations.cancel();

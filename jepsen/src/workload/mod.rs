@@ -12,7 +12,7 @@
 //! - [`fenced`]: tasks whose receiver tracks fencing tokens, and sometimes responds late or not at
 //!   all
 //! - [`jobs`]: jobs, and workers that die, pause and disconnect
-//! - [`flows`]: timetables and workflows
+//! - [`flows`]: timetables, workflows and task keys
 //!
 //! The first six are the *task workloads*. Supporting modules:
 //!
@@ -56,7 +56,7 @@ use crate::history::{Due, Recorder, Registration, Token};
 use crate::payload::Payload;
 
 /// The names of all workloads.
-pub const NAMES: [&str; 9] = [
+pub const NAMES: [&str; 10] = [
     "one-shot",
     "races",
     "recurring",
@@ -66,14 +66,16 @@ pub const NAMES: [&str; 9] = [
     WORKERS,
     TIMETABLES,
     WORKFLOWS,
+    KEYS,
 ];
 /// The name of the job queue workload.
 pub const WORKERS: &str = "workers";
 const TIMETABLES: &str = "timetables";
 const WORKFLOWS: &str = "workflows";
+const KEYS: &str = "keys";
 
 pub fn is_task_workload(workload: &str) -> bool {
-    ![WORKERS, TIMETABLES, WORKFLOWS].contains(&workload)
+    ![WORKERS, TIMETABLES, WORKFLOWS, KEYS].contains(&workload)
 }
 
 /// A request with no response after this long has an unknown outcome.
@@ -292,7 +294,7 @@ impl Workloads {
         }
         let is_enabled = |workload: &'static str| other_workloads.contains(&workload);
         let mut flows = None;
-        if is_enabled(TIMETABLES) || is_enabled(WORKFLOWS) {
+        if is_enabled(TIMETABLES) || is_enabled(WORKFLOWS) || is_enabled(KEYS) {
             let client_id: ClientId = "jepsen-flows".parse()?;
             admin.register_client(ClientSettings::new(client_id.clone(), PASSWORD)).await?;
             let client = connect(target, &client_id, PASSWORD, true).await?;
@@ -328,6 +330,9 @@ impl Workloads {
             }
             if is_enabled(WORKFLOWS) {
                 flows.start_workflows();
+            }
+            if is_enabled(KEYS) {
+                flows.start_keys();
             }
         }
         Ok(Self { shared, admin, processes, jobs, flows })

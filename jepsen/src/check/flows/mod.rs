@@ -1,10 +1,11 @@
-//! Checkers for timetables and workflows. [`observed`] groups a history by timetable and by
-//! workflow run, and each checker has its own module.
+//! Checkers for timetables, workflows and task keys. [`observed`] groups a history by timetable and
+//! by workflow run, and each checker has its own module.
 
 mod cancels;
 #[cfg(test)]
 mod fixtures;
 mod instants;
+mod keys;
 mod ledger;
 mod observed;
 mod once;
@@ -20,8 +21,7 @@ const TIMETABLE_CHECKERS: [Checker; 2] = [instants::check, ledger::check];
 const WORKFLOW_CHECKERS: [Checker; 5] =
     [runs::check, steps::check, outputs::check, cancels::check, once::check];
 
-/// Runs the timetable checkers if the history contains timetables, and the workflow checkers if it
-/// contains workflows.
+/// Runs the checkers of the workloads that the history contains.
 pub(super) fn all(history: &History, limits: &Limits) -> Vec<Verdict> {
     let has_call = |predicate: fn(&WorkflowCall) -> bool| {
         history.events.iter().any(
@@ -34,6 +34,9 @@ pub(super) fn all(history: &History, limits: &Limits) -> Vec<Verdict> {
     }
     if has_call(|call| matches!(call, WorkflowCall::PutWorkflow { .. })) {
         checkers.extend(WORKFLOW_CHECKERS);
+    }
+    if has_call(|call| matches!(call, WorkflowCall::PutKey { .. })) {
+        checkers.push(keys::check);
     }
     checkers.into_iter().map(|checker| checker(history, limits)).collect()
 }

@@ -9,7 +9,8 @@ use serde_json::{Value, json};
 
 use crate::history::Token;
 use crate::history::flows::{
-    BacklogPolicy, FINALLY, LedgerEntry, Rule, STEP_ATTEMPTS, State, Step, StepView, TimetableSpec,
+    BacklogPolicy, FINALLY, LedgerEntry, OnConflict, Rule, STEP_ATTEMPTS, State, Step, StepView,
+    TimetableSpec,
 };
 
 const CALLBACK_TIMEOUT_MS: u64 = 1_500;
@@ -18,6 +19,33 @@ const RETRY_INTERVAL_MS: u64 = 300;
 const OCCURRENCE_ATTEMPTS: u32 = 1_000;
 
 pub(super) fn task(token: Token, table: &TimetableSpec, url: &str) -> proto::Task {
+    proto::Task {
+        payload: json!({"token": token, "refusals": table.refusals}).to_string().into(),
+        idempotency_key: token.to_string(),
+        timetable: Some(timetable(table).into()),
+        ..task_with_callback(url)
+    }
+}
+
+pub(super) fn keyed_task(
+    token: Token,
+    refusals: u32,
+    on_conflict: OnConflict,
+    url: &str,
+) -> proto::Task {
+    let on_conflict = match on_conflict {
+        OnConflict::Keep => proto::OnConflict::Keep,
+        OnConflict::Replace => proto::OnConflict::Replace,
+        OnConflict::Reject => proto::OnConflict::Reject,
+    };
+    proto::Task {
+        payload: json!({"token": token, "refusals": refusals, "has_key": true}).to_string().into(),
+        on_conflict: on_conflict.into(),
+        ..task_with_callback(url)
+    }
+}
+
+fn task_with_callback(url: &str) -> proto::Task {
     let callback = proto::CallbackConfig {
         protocol: callback_config::Protocol::Http.into(),
         endpoint: url.to_owned(),
@@ -29,14 +57,7 @@ pub(super) fn task(token: Token, table: &TimetableSpec, url: &str) -> proto::Tas
         interval_ms: RETRY_INTERVAL_MS,
         ..Default::default()
     };
-    proto::Task {
-        payload: json!({"token": token, "refusals": table.refusals}).to_string().into(),
-        idempotency_key: token.to_string(),
-        callback: Some(callback),
-        retry: Some(retry),
-        timetable: Some(timetable(table).into()),
-        ..Default::default()
-    }
+    proto::Task { callback: Some(callback), retry: Some(retry), ..Default::default() }
 }
 
 fn timetable(table: &TimetableSpec) -> proto::Timetable {

@@ -1,14 +1,16 @@
-//! The timetable and workflow workloads, together called "flows". Real and simulated clusters both
-//! use them.
+//! The timetable, workflow and key workloads, together called "flows". Real and simulated clusters
+//! both use them.
 //!
 //! Each process (a logical client, as in Jepsen) repeatedly creates a timetable or workflow run,
 //! waits for it to finish, and reads the result.
 //!
 //! - [`timetables`], [`workflows`]: generate random timetables and workflows
+//! - [`keys`]: generates concurrent requests for one task key
 //! - [`requests`]: sends, retries and records requests
 //! - [`messages`]: converts between history types and protobuf messages
 //! - [`receiver`]: receives the callbacks
 
+mod keys;
 mod messages;
 pub(crate) mod receiver;
 pub(crate) mod requests;
@@ -25,7 +27,7 @@ use tokio::task::JoinSet;
 use tokio::time::timeout;
 use tokio_util::sync::CancellationToken;
 
-/// Number of processes in each of the two workloads.
+/// Number of processes in each of the workloads.
 const PROCESSES: u32 = 3;
 
 /// The running processes of the timetable and workflow workloads.
@@ -61,6 +63,13 @@ impl<D: Transport> FlowWorkloads<D> {
         for _ in 0..PROCESSES {
             let pacer = self.new_pacer();
             self.processes.spawn(timetables::run(self.caller.clone(), pacer));
+        }
+    }
+
+    pub fn start_keys(&mut self) {
+        for _ in 0..PROCESSES {
+            let pacer = self.new_pacer();
+            self.processes.spawn(keys::run(self.caller.clone(), pacer));
         }
     }
 

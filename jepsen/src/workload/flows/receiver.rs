@@ -19,6 +19,7 @@ struct Body {
     index: Option<u32>,
     /// How many attempts to reject before accepting one.
     refusals: u32,
+    has_key: bool,
     inputs: BTreeMap<String, (State, Value)>,
 }
 
@@ -38,7 +39,7 @@ impl IncomingAttempt<'_> {
         let Self { payload, task, occurrence, attempt: number, due_ms, fence } = self;
         // The payload's token identifies the timetable or workflow run in the history. An
         // unparsable payload gets token 0, which the checkers report as never requested.
-        let Body { token, step, index, refusals: rejections, inputs } =
+        let Body { token, step, index, refusals: rejections, has_key, inputs } =
             serde_json::from_slice(payload).unwrap_or_default();
         let step =
             step.map(|step| index.map_or_else(|| step.clone(), |index| format!("{step}[{index}]")));
@@ -46,7 +47,8 @@ impl IncomingAttempt<'_> {
             .then(|| format!("{token} {} {fence}", step.as_deref().unwrap_or_default()));
         let body = output.as_deref().map(|output| Bytes::from(Value::from(output).to_string()));
         let task = task.to_string();
-        recorder.record(EventType::Reached(Attempt {
+        let event = if has_key { EventType::ReachedByKey } else { EventType::Reached };
+        recorder.record(event(Attempt {
             token,
             step,
             task,

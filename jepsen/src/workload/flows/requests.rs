@@ -97,6 +97,9 @@ impl<D: Transport> Caller<D> {
                 Ok(WorkflowCallResult::NotFound)
             }
             Some(Status::TooLate) => Ok(WorkflowCallResult::TooLate),
+            Some(Status::Conflict) if matches!(call, WorkflowCall::PutKey { .. }) => {
+                Ok(WorkflowCallResult::Conflict)
+            }
             _ => Err(error),
         });
         let end = match &result {
@@ -138,6 +141,18 @@ impl<D: Transport> Caller<D> {
                 Ok(state) if messages::state(state.as_str_name()) != State::Open => return,
                 Err(error) if error.status() == Some(Status::NotFound) => return,
                 _ => {}
+            }
+        }
+    }
+
+    /// Waits until no unfinished task has the key.
+    pub async fn wait_for_key(&self, key: &str) {
+        while self.wait_to_retry().await {
+            let request =
+                proto::GetTaskRequest { task_id: format!("key:{key}"), ..Default::default() };
+            let result = self.transport.send(request).await;
+            if result.is_err_and(|error| error.status() == Some(Status::NotFound)) {
+                return;
             }
         }
     }
@@ -202,6 +217,22 @@ impl<D: Transport> Caller<D> {
                 }
             }
             WorkflowCall::GetRun { run, .. } => self.read_run(run).await?,
+            WorkflowCall::PutKey { token, key, on_conflict, delay_ms, refusals } => {
+                let task = messages::keyed_task(token, refusals, on_conflict, url);
+                let proto::RegistrationResponse { task_id: id, duplicate, replaced, .. } =
+                    transport.send(proto::Task { key, delay_ms, ..task }).await?;
+                match (duplicate, replaced) {
+                    (true, _) => WorkflowCallResult::Kept { id },
+                    (false, true) => WorkflowCallResult::Replaced { id },
+                    (false, false) => WorkflowCallResult::Made { id },
+                }
+            }
+            WorkflowCall::CancelKey { key } => {
+                transport
+                    .send(proto::CancellationRequest { task_id: format!("key:{key}") })
+                    .await?;
+                WorkflowCallResult::Done
+            }
         })
     }
 
