@@ -1,5 +1,5 @@
-//! Tracks the progress of bulk changes, which apply one action to every task that matches a filter.
-//! The progress is stored in the system shard. The tasks themselves are changed by ordinary
+//! Tracks the progress of bulk changes, which apply one action to every item that matches a filter.
+//! The progress is stored in the system shard. The items themselves are changed by ordinary
 //! requests to their shards.
 
 use boomerang_schema::StoreError;
@@ -60,7 +60,7 @@ fn apply_step(
         (BulkStep::Advance(progress), Some(change))
             if progress.steps == change.progress.steps + 1 =>
         {
-            // A page of tasks may finish after the change was stopped. Store its counts, but do not
+            // A page of items may finish after the change was stopped. Store its counts, but do not
             // restart the change.
             let state = if change.is_running() { progress.state } else { change.progress.state };
             (change.progress, change.updated_ms) = (BulkProgress { state, ..progress }, now_ms);
@@ -78,13 +78,17 @@ fn apply_step(
 
 #[cfg(test)]
 mod tests {
-    use boomerang_schema::rows::{BulkAction, BulkSpec};
+    use boomerang_schema::rows::{BulkAction, BulkResource, BulkSpec};
 
     use super::*;
 
     fn start() -> BulkStep {
-        let spec =
-            BulkSpec { action: BulkAction::Cancel, filter: Default::default(), dry_run: false };
+        let spec = BulkSpec {
+            action: BulkAction::Cancel,
+            resource: BulkResource::Tasks,
+            filter: Default::default(),
+            dry_run: false,
+        };
         BulkStep::Start(spec, "orders".parse().unwrap(), Default::default())
     }
 

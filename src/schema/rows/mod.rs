@@ -364,7 +364,7 @@ pub struct QuotaRow(pub Quota);
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct BulkRow(pub Vec<BulkChange>);
 
-/// A bulk change: an action applied to all tasks that match a filter.
+/// A bulk change: an action applied to all tasks, jobs or workflow runs that match a filter.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct BulkChange {
     /// Identifies the change among its owner's changes. Either random, or a hash of an idempotency
@@ -385,7 +385,8 @@ pub struct BulkChange {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct BulkSpec {
     pub action: BulkAction,
-    /// An encoded `ListTasksRequest` from `proto/client.proto`.
+    pub resource: BulkResource,
+    /// The encoded list request of `resource`, from `proto/client.proto`.
     pub filter: Bytes,
     pub dry_run: bool,
 }
@@ -396,16 +397,24 @@ pub enum BulkAction {
     Pause,
     Resume,
     Trigger,
+    Retry,
 }
 
-/// The progress of a bulk change. The task counts have the same meaning as those of `BulkChange` in
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub enum BulkResource {
+    Tasks,
+    Jobs,
+    Runs,
+}
+
+/// The progress of a bulk change. The counts have the same meaning as those of `BulkChange` in
 /// `proto/client.proto`.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct BulkProgress {
     /// Number of progress updates stored. An out-of-sequence update is rejected.
     pub steps: u64,
     pub state: BulkState,
-    /// Page cursor for the next page of tasks; empty for the first.
+    /// Page cursor for the next page of items; empty for the first.
     pub cursor: String,
     /// Whether recurring tasks are being scanned a second time. The first pass can miss a recurring
     /// task if its due time moves it to a page that was already read.
@@ -416,7 +425,7 @@ pub struct BulkProgress {
     pub too_late: u64,
     pub rejected: u64,
     /// Why the change failed or is stalled; otherwise empty.
-    pub problem: String,
+    pub error: String,
     pub test_field: TestField,
 }
 

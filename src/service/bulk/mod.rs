@@ -1,6 +1,7 @@
-//! A bulk change cancels, pauses, resumes or triggers all tasks that match a filter. The system
-//! shard stores each change and its progress, and [`runner`] executes it.
+//! A bulk change applies one action to all tasks, jobs or workflow runs that match a filter. The
+//! system shard stores each change and its progress, and [`runner`] executes it.
 
+mod items;
 mod list;
 pub mod runner;
 mod start;
@@ -12,13 +13,15 @@ use boomerang_base::blocking;
 use boomerang_dispatch::propose::Proposal;
 use boomerang_schema::keys::{Key, Parsed, parse_state};
 use boomerang_schema::overlay::get_row;
-use boomerang_schema::rows::{BulkAction, BulkChange, BulkProgress, BulkRow, BulkState};
+use boomerang_schema::rows::{
+    BulkAction, BulkChange, BulkProgress, BulkResource, BulkRow, BulkState,
+};
 use boomerang_schema::{StoreError, codec};
 use boomerang_shard::{BulkStep, Reply, Request};
 use boomerang_task::{ClientNumber, GroupId, Owner, Permission};
 use boomerang_wire::problems::Code;
 use boomerang_wire::proto;
-use boomerang_wire::proto::bulk_change::{Action, State};
+use boomerang_wire::proto::bulk_change::{Action, Resource, State};
 use tokio::sync::watch;
 
 use crate::admin::scan_page;
@@ -128,12 +131,18 @@ pub(crate) fn find_change(
 
 pub(crate) fn to_proto(owner: Owner, change: BulkChange) -> proto::BulkChange {
     let BulkChange { number, spec, client, started_ms, updated_ms, progress, .. } = change;
-    let BulkProgress { state, found, done, not_found, too_late, rejected, problem, .. } = progress;
+    let BulkProgress { state, found, done, not_found, too_late, rejected, error, .. } = progress;
     let action = match spec.action {
         BulkAction::Cancel => Action::Cancel,
         BulkAction::Pause => Action::Pause,
         BulkAction::Resume => Action::Resume,
         BulkAction::Trigger => Action::Trigger,
+        BulkAction::Retry => Action::Retry,
+    };
+    let resource = match spec.resource {
+        BulkResource::Tasks => Resource::Tasks,
+        BulkResource::Jobs => Resource::Jobs,
+        BulkResource::Runs => Resource::Runs,
     };
     let state = match state {
         BulkState::Running => State::Running,
@@ -151,9 +160,10 @@ pub(crate) fn to_proto(owner: Owner, change: BulkChange) -> proto::BulkChange {
         done,
         not_found,
         too_late,
-        refused: rejected,
+        rejected,
         started_ms,
         updated_ms,
-        problem,
+        error,
+        resource: resource.into(),
     }
 }

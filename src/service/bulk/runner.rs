@@ -1,10 +1,11 @@
 //! Executes bulk changes on the leader of the system shard.
 //!
-//! Each step lists one page of tasks, changes them through [`crate::api`] on behalf of the client
+//! Each step lists one page of items, changes them through [`crate::api`] on behalf of the client
 //! that started the change, and then stores the page cursor and the counts. A new leader resumes
 //! from the stored cursor, so it may repeat one page. That is safe: cancel, pause and resume are
-//! idempotent, and each trigger carries an idempotency key. However, the counts may omit the tasks
-//! on that page that the old leader had already changed.
+//! idempotent, each trigger carries an idempotency key, and a retry skips the items that ended
+//! after the change started. However, the counts may omit the items on that page that the old
+//! leader had already changed.
 //!
 //! Namespaces are served round-robin, one step each, and so are the clients within a namespace. A
 //! client's changes run in the order in which they were started.
@@ -13,29 +14,20 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use boomerang_base::blocking;
-use boomerang_schema::rows::{BulkAction, BulkChange, BulkProgress, BulkRow, BulkState};
-use boomerang_shard::BulkStep;
-use boomerang_task::{ClientLimits, GroupId, InstantMs, Owner, Permission};
-use boomerang_wire::operations::Request;
-use boomerang_wire::problems::Code;
-use boomerang_wire::proto::{
-    CancellationBatch, ListTasksRequest, PauseTaskRequest, TaskDetails, TaskState,
-    TriggerTaskRequest,
+use boomerang_schema::rows::{
+    BulkAction, BulkChange, BulkProgress, BulkResource, BulkRow, BulkState,
 };
+use boomerang_shard::BulkStep;
+use boomerang_task::{ClientLimits, GroupId, Owner, Permission};
+use boomerang_wire::problems::Code;
 use boomerang_wire::routing::Access;
-use futures::{StreamExt, stream};
-use prost::Message;
 
+use super::items::Items;
 use super::{RUNNING_MS_MAX, owners_page, read, store};
 use crate::auth::sessions::Session;
 use crate::bulk::BulkService;
-use crate::node::Node;
 use crate::problem::Problem;
-use crate::routing::erased::call;
 
-const TASKS_PER_STEP: u32 = 1_000;
-/// Maximum concurrent requests for actions that have no batch operation.
-const CONCURRENT_REQUESTS_MAX: usize = 128;
 /// Backoff before a page is retried after a transient error. Also the longest that a new leader
 /// takes to notice pending changes.
 const POLL_INTERVAL_MS: u64 = 500;
@@ -78,7 +70,7 @@ async fn run_round(service: &Arc<BulkService>) -> Result<(), Problem> {
             let Some(oldest_running) = changes.iter().find(|change| change.is_running()) else {
                 continue;
             };
-            if oldest_running.progress.problem.is_empty()
+            if oldest_running.progress.error.is_empty()
                 || idle_ms(oldest_running) >= POLL_INTERVAL_MS
             {
                 runnable_changes.push((owner, oldest_running.updated_ms, oldest_running.number));
@@ -109,12 +101,13 @@ async fn run_step(
 ) -> BulkProgress {
     let mut progress = BulkProgress {
         steps: change.progress.steps + 1,
-        problem: String::new(),
+        error: String::new(),
         ..change.progress.clone()
     };
     let page = async {
         let session = owner_session(service, owner, change)?;
-        Step { node: &service.node, term, session, change }.process_page(&mut progress).await
+        let items = Items { node: &service.node, term, session, change };
+        process_page(&items, &mut progress).await
     };
     match page.await {
         Ok(cursor) if cursor.is_empty() && needs_second_pass(change) => {
@@ -122,12 +115,8 @@ async fn run_step(
         }
         Ok(cursor) if cursor.is_empty() => BulkProgress { state: BulkState::Done, ..progress },
         Ok(cursor) => BulkProgress { cursor, ..progress },
-        Err(problem) if is_transient(&problem) => {
-            BulkProgress { problem: problem.text, ..progress }
-        }
-        Err(problem) => {
-            BulkProgress { state: BulkState::Failed, problem: problem.text, ..progress }
-        }
+        Err(problem) if is_transient(&problem) => BulkProgress { error: problem.text, ..progress },
+        Err(problem) => BulkProgress { state: BulkState::Failed, error: problem.text, ..progress },
     }
 }
 
@@ -135,8 +124,9 @@ async fn run_step(
 /// skipped one. Tasks are listed by due time. After a retry, a recurring task can go back to a
 /// missed occurrence, and that earlier due time can move it to a page that was already read.
 fn needs_second_pass(BulkChange { spec, progress, .. }: &BulkChange) -> bool {
-    let stops_dispatch =
-        matches!(spec.action, BulkAction::Cancel | BulkAction::Pause) && !spec.dry_run;
+    let stops_dispatch = spec.resource == BulkResource::Tasks
+        && matches!(spec.action, BulkAction::Cancel | BulkAction::Pause)
+        && !spec.dry_run;
     stops_dispatch && !progress.cursor.is_empty() && !progress.is_second_pass
 }
 
@@ -163,130 +153,42 @@ fn owner_session(
     Ok(Arc::new(session))
 }
 
-struct Step<'a> {
-    node: &'a Arc<Node>,
-    /// The system shard's Raft term when the change was read.
-    term: u64,
-    session: Arc<Session>,
-    change: &'a BulkChange,
-}
-
-impl Step<'_> {
-    async fn call_as_leader<O: Request>(&self, request: O) -> Result<O::Response, Problem> {
-        // A new leader may already be running a later change, which this one must not undo.
-        if self.node.router.leads(GroupId::SYSTEM) != Some(self.term) {
-            return Err(self.node.router.not_leader(GroupId::SYSTEM));
-        }
-        call(self.node, self.session.clone(), request).await
+/// Processes one page and updates the counts in `progress`, even if some items are rejected.
+/// Returns the next page cursor, which is empty after the last page.
+async fn process_page(items: &Items<'_>, progress: &mut BulkProgress) -> Result<String, Problem> {
+    let BulkChange { spec, started_ms, .. } = items.change;
+    if items.node.clock.now_ms() > started_ms + RUNNING_MS_MAX {
+        return Err(Problem::new(
+            Code::Failed,
+            format!("bulk change did not finish within {} hours", RUNNING_MS_MAX / 3_600_000),
+        ));
     }
-
-    /// Processes one page and updates the counts in `progress`, even if some tasks are rejected.
-    /// Returns the next page cursor, which is empty after the last page.
-    async fn process_page(&self, progress: &mut BulkProgress) -> Result<String, Problem> {
-        let BulkChange { spec, started_ms, .. } = self.change;
-        if self.node.clock.now_ms() > started_ms + RUNNING_MS_MAX {
-            return Err(Problem::new(
-                Code::Failed,
-                format!("bulk change did not finish within {} hours", RUNNING_MS_MAX / 3_600_000),
-            ));
-        }
-        let filter = ListTasksRequest::decode(spec.filter.clone());
-        let filter = filter.map_err(|error| {
-            Problem::new(Code::Failed, format!("cannot decode the stored filter: {error}"))
-        })?;
-        let is_recurring = filter.is_recurring.or(progress.is_second_pass.then_some(true));
-        let page = self
-            .call_as_leader(ListTasksRequest {
-                limit: TASKS_PER_STEP,
-                next_token: progress.cursor.clone(),
-                is_recurring,
-                ..filter
-            })
-            .await?;
-        let now_ms = self.node.clock.now_ms();
-        let ids: Vec<String> = page
-            .tasks
-            .into_iter()
-            .filter(|task| self.needs_change(task, now_ms))
-            .map(|task| task.task_id)
-            .collect();
-        if spec.dry_run || ids.is_empty() {
-            progress.found += ids.len() as u64;
-            return Ok(page.next_token);
-        }
-        let (mut rejection, mut over_quota) = (None, 0);
-        for result in self.change_all(ids).await? {
-            match result {
-                Ok(true) => progress.done += 1,
-                Ok(false) => {}
-                Err(Problem { code: Code::NotFound, .. }) => progress.not_found += 1,
-                Err(Problem { code: Code::TooLate, .. }) => progress.too_late += 1,
-                Err(problem) if problem.code == Code::LimitReached && !is_transient(&problem) => {
-                    over_quota += 1
-                }
-                Err(problem) => rejection = rejection.or(Some(problem)),
+    let (ids, next_cursor) = Box::pin(items.list_page()).await?;
+    if spec.dry_run || ids.is_empty() {
+        progress.found += ids.len() as u64;
+        return Ok(next_cursor);
+    }
+    let (mut error, mut rejected) = (None, 0);
+    for result in Box::pin(items.change_all(ids)).await? {
+        match result {
+            Ok(true) => progress.done += 1,
+            Ok(false) => {}
+            Err(Problem { code: Code::NotFound, .. }) => progress.not_found += 1,
+            Err(Problem { code: Code::TooLate, .. }) => progress.too_late += 1,
+            Err(problem)
+                if matches!(problem.code, Code::LimitReached | Code::Conflict)
+                    && !is_transient(&problem) =>
+            {
+                rejected += 1
             }
-        }
-        // After a rejection the page is retried, so counting the over-quota tasks now would count
-        // them twice.
-        progress.rejected += if rejection.is_none() { over_quota } else { 0 };
-        progress.found = progress.done + progress.not_found + progress.too_late + progress.rejected;
-        rejection.map_or(Ok(page.next_token), Err)
-    }
-
-    fn needs_change(&self, task: &TaskDetails, now_ms: InstantMs) -> bool {
-        let is_paused = task.state() == TaskState::Paused;
-        match self.change.spec.action {
-            BulkAction::Cancel => true,
-            BulkAction::Pause => !is_paused,
-            BulkAction::Resume => is_paused,
-            BulkAction::Trigger => {
-                // Skip one-off tasks that are already due. These include the one-off copies that
-                // this change created by triggering recurring tasks.
-                let already_due = task.expiration_ms <= now_ms
-                    || (self.change.started_ms..=now_ms).contains(&task.first_due_ms);
-                is_paused || task.repeat_interval_ms > 0 || task.timetable.is_some() || !already_due
-            }
+            Err(problem) => error = error.or(Some(problem)),
         }
     }
-
-    /// Applies the action to each task. A result is `Ok(false)` if an earlier step already
-    /// triggered the task.
-    async fn change_all(
-        &self,
-        task_ids: Vec<String>,
-    ) -> Result<Vec<Result<bool, Problem>>, Problem> {
-        let action = self.change.spec.action;
-        if action == BulkAction::Cancel {
-            let responses = self.call_as_leader(CancellationBatch { task_ids }).await?.responses;
-            return Ok(responses
-                .into_iter()
-                .map(|response| Problem::check_response(response).map(|_| true))
-                .collect());
-        }
-        let change_one = |task_id| async move {
-            if action == BulkAction::Trigger {
-                let idempotency_key =
-                    format!("bulk-{}-{}", self.change.number, self.change.started_ms);
-                return Ok(!self
-                    .call_as_leader(TriggerTaskRequest { task_id, idempotency_key })
-                    .await?
-                    .duplicate);
-            }
-            self.call_as_leader(PauseTaskRequest {
-                task_id,
-                paused: action == BulkAction::Pause,
-                ..Default::default()
-            })
-            .await
-            .map(|_| true)
-        };
-        Ok(stream::iter(task_ids)
-            .map(change_one)
-            .buffer_unordered(CONCURRENT_REQUESTS_MAX)
-            .collect()
-            .await)
-    }
+    // After an error the page is retried, so counting the rejected items now would count them
+    // twice.
+    progress.rejected += if error.is_none() { rejected } else { 0 };
+    progress.found = progress.done + progress.not_found + progress.too_late + progress.rejected;
+    error.map_or(Ok(next_cursor), Err)
 }
 
 #[cfg(test)]
@@ -294,7 +196,10 @@ mod tests {
     use boomerang_faults::Fault;
     use boomerang_wire::proto;
     use boomerang_wire::proto::bulk_change::{Action, State};
-    use boomerang_wire::proto::{ListBulkRequest, StartBulkRequest, StopBulkRequest};
+    use boomerang_wire::proto::start_bulk_request::Filter;
+    use boomerang_wire::proto::{
+        ListBulkRequest, ListTasksRequest, StartBulkRequest, StopBulkRequest,
+    };
 
     use super::*;
     use crate::test_util::{
@@ -402,7 +307,7 @@ mod tests {
             .unwrap();
         fixture.call(&shop, start_for_all(Action::Trigger)).await.unwrap();
         let change = next_round(&fixture).await.remove(0);
-        assert_eq!((change.state(), change.done, change.refused), (State::Done, 0, 5));
+        assert_eq!((change.state(), change.done, change.rejected), (State::Done, 0, 5));
     }
 
     /// Triggers ten recurring tasks, simulates a leader crash before the progress is stored, and
@@ -444,8 +349,8 @@ mod tests {
         let blocked_change = next_round(&fixture).await.remove(0);
         assert_eq!((blocked_change.state(), blocked_change.done), (State::Running, 0));
         assert!(
-            blocked_change.problem.contains(DISK_FULL_REASON)
-                || blocked_change.problem.contains("quota"),
+            blocked_change.error.contains(DISK_FULL_REASON)
+                || blocked_change.error.contains("quota"),
             "{blocked_change:?}"
         );
         fixture.set_disk_ok();
@@ -493,6 +398,142 @@ mod tests {
             let changes =
                 fixture.call(&other_admin, ListBulkRequest::default()).await.unwrap().changes;
             assert_eq!(progress(&changes), [(State::Done, 0)]);
+        }
+    }
+
+    fn start_for_filter(action: Action, filter: Filter) -> StartBulkRequest {
+        StartBulkRequest { action: action.into(), filter: Some(filter), ..Default::default() }
+    }
+
+    /// Starts a run with each name. Its only step fails as soon as it is executed.
+    async fn start_failing_runs(
+        fixture: &TestNode,
+        session: &Arc<Session>,
+        names: &[&str],
+        delay_ms: u64,
+    ) {
+        let text = r#"{"steps": [{"id": "a", "sleep": "{{input.missing}}"}]}"#.to_owned();
+        let put = proto::PutWorkflowRequest { name: "w".into(), text, ..Default::default() };
+        fixture.call(session, put).await.unwrap();
+        for name in names {
+            let start = proto::StartWorkflowRequest {
+                name: "w".into(),
+                run_name: (*name).to_owned(),
+                delay_ms,
+                ..Default::default()
+            };
+            fixture.call(session, start).await.unwrap();
+        }
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn repeated_page_does_not_retry_run_that_failed_again() {
+        let (fixture, shop) = with_tasks(0).await;
+        start_failing_runs(&fixture, &shop, &["a"], 0).await;
+        let filter = Some(Filter::Runs(proto::ListWorkflowRunsRequest::default()));
+        let retry = StartBulkRequest { filter, ..start_for_all(Action::Retry) };
+        fixture.call(&shop, retry).await.unwrap();
+        let (owner, BulkRow(changes)) =
+            owners_page(&fixture.node, None, |_| true).unwrap().0.remove(0);
+        let term = fixture.node.router.leads(GroupId::SYSTEM).unwrap();
+        let lost = Box::pin(run_step(&fixture.service.bulk, term, owner, &changes[0])).await;
+        assert_eq!(lost.done, 1);
+        assert_eq!(progress(&next_round(&fixture).await), [(State::Done, 0)]);
+        let runs = fixture.call(&shop, proto::ListWorkflowRunsRequest::default()).await.unwrap();
+        assert_eq!(runs.runs[0].state(), proto::workflow_run::State::Failed);
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn cancel_selects_unfinished_runs_that_caller_may_cancel() {
+        let (fixture, shop) = with_tasks(0).await;
+        start_failing_runs(&fixture, &shop, &["order-1"], 0).await;
+        start_failing_runs(&fixture, &shop, &["order-1", "order-17"], HOUR_MS).await;
+        let start = proto::StartWorkflowRequest {
+            name: "w".into(),
+            run_name: "order-1".into(),
+            delay_ms: HOUR_MS,
+            ..Default::default()
+        };
+        fixture.call(&fixture.client(), start).await.unwrap();
+        let filter =
+            proto::ListWorkflowRunsRequest { name: "order-1".into(), ..Default::default() };
+        let cancel = start_for_filter(Action::Cancel, Filter::Runs(filter));
+        // A starter can read its run, but only the author can cancel it.
+        for (session, expected) in [(fixture.client(), 0), (shop, 2)] {
+            let id = fixture.call(&session, cancel.clone()).await.unwrap().change.unwrap().id;
+            let changes = next_round(&fixture).await;
+            let change = changes.iter().find(|change| change.id == id).unwrap();
+            assert_eq!(
+                (change.state(), change.found, change.done),
+                (State::Done, expected, expected)
+            );
+        }
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn jobs_are_cancelled_and_retried() {
+        let (fixture, shop) = with_tasks(0).await;
+        let jobs = vec![proto::NewJob::default(); 3];
+        fixture.call(&shop, proto::SubmitJobsRequest { queue: "q".into(), jobs }).await.unwrap();
+        let filter = |state: proto::job::State| {
+            let (queue, state) = ("q".into(), state.into());
+            Filter::Jobs(proto::ListJobsRequest { queue, state, ..Default::default() })
+        };
+        for (action, state, expected) in [
+            (Action::Cancel, proto::job::State::Any, 3),
+            (Action::Retry, proto::job::State::Any, 0),
+            (Action::Retry, proto::job::State::Cancelled, 3),
+        ] {
+            fixture.call(&shop, start_for_filter(action, filter(state))).await.unwrap();
+            let change = next_round(&fixture).await.pop().unwrap();
+            assert_eq!(
+                (change.resource(), change.state(), change.done),
+                (proto::bulk_change::Resource::Jobs, State::Done, expected),
+                "{action:?} {state:?}"
+            );
+        }
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn failed_task_is_retried() {
+        let fixture = TestNode::start().await.with_all_shards().await;
+        set_role(&fixture, "producer").await;
+        let shop = fixture.session_of("shop");
+        fixture.set_receiver_behavior(ReceiverBehavior::Reject);
+        fixture.call(&shop, proto::Task { delay_ms: 1, ..unrouted_task() }).await.unwrap();
+        let dead_letter = async || {
+            let list = proto::ListDeadLettersRequest::default();
+            fixture.call(&shop, list).await.unwrap().dead_letters.pop()
+        };
+        fixture.wait_until("the task should fail", dead_letter).await;
+        fixture.call(&shop, start_for_all(Action::Retry)).await.unwrap();
+        assert_eq!(progress(&next_round(&fixture).await), [(State::Done, 1)]);
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn empty_or_contradictory_filter_is_rejected() {
+        let (fixture, shop) = with_tasks(0).await;
+        let runs = |workflow: &str, finished: proto::Finished| {
+            let (workflow, finished) = (workflow.into(), finished.into());
+            Filter::Runs(proto::ListWorkflowRunsRequest {
+                workflow,
+                finished,
+                ..Default::default()
+            })
+        };
+        let jobs = Filter::Jobs(proto::ListJobsRequest { with_work: true, ..Default::default() });
+        let bad_label =
+            proto::ListWorkflowRunsRequest { labels: vec!["x".into()], ..Default::default() };
+        for (action, filter, text) in [
+            (Action::Cancel, runs("", proto::Finished::Exclude), "every run"),
+            (Action::Retry, jobs, "every job"),
+            (Action::Cancel, runs("w", proto::Finished::Only), "filter.finished"),
+            (Action::Retry, runs("w", proto::Finished::Exclude), "filter.finished"),
+            (Action::Pause, runs("w", proto::Finished::Default), "CANCEL or RETRY"),
+            (Action::Cancel, Filter::Runs(bad_label), "filter.labels"),
+        ] {
+            let problem = fixture.expect_rejection(&shop, start_for_filter(action, filter)).await;
+            assert_problem(text, &problem, Code::InvalidRequest, text);
         }
     }
 

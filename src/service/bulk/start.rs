@@ -2,12 +2,16 @@
 
 use std::sync::Arc;
 
-use boomerang_schema::rows::{BulkAction, BulkSpec};
+use boomerang_schema::rows::{BulkAction, BulkResource, BulkSpec};
 use boomerang_shard::{BULK_RETAINED_MAX, BulkStep, Reply};
 use boomerang_task::{AccessScope, DedupHash, Permission};
 use boomerang_wire::problems::Code;
 use boomerang_wire::proto::bulk_change::Action;
-use boomerang_wire::proto::{ListTasksRequest, StartBulkRequest, StartBulkResponse, TaskState};
+use boomerang_wire::proto::start_bulk_request::Filter;
+use boomerang_wire::proto::{
+    Finished, ListJobsRequest, ListTasksRequest, ListWorkflowRunsRequest, StartBulkRequest,
+    StartBulkResponse, TaskState, job, workflow_run,
+};
 use prost::Message;
 
 use super::{read, store, to_proto};
@@ -17,10 +21,11 @@ use crate::bulk::BulkService;
 use crate::node::Node;
 use crate::operation::{Operation, Respond};
 use crate::problem::Problem;
+use crate::routing::pages::ScatterGather;
 use crate::tasks::list::check_filter;
 
 /// Maximum size of the encoded filter, which is written to the store again after every page of
-/// tasks.
+/// items.
 const FILTER_BYTES_MAX: usize = 4_096;
 
 impl Operation<BulkService> for StartBulkRequest {
@@ -75,43 +80,147 @@ fn build_spec(
         Action::Pause => BulkAction::Pause,
         Action::Resume => BulkAction::Resume,
         Action::Trigger => BulkAction::Trigger,
+        Action::Retry => BulkAction::Retry,
         Action::Unspecified => {
-            return Err(Problem::invalid("action: must be CANCEL, PAUSE, RESUME or TRIGGER"));
+            return Err(Problem::invalid(
+                "action: must be CANCEL, PAUSE, RESUME, TRIGGER or RETRY",
+            ));
         }
     };
-    let mut filter = ListTasksRequest {
-        limit: 0,
-        next_token: String::new(),
-        ..request.filter.clone().unwrap_or_default()
-    };
-    match filter.encoded_len() {
-        0 if !request.all => {
-            return Err(Problem::invalid("filter: is empty; set 'all' to change every task"));
+    let builder = FilterBuilder { node, session, action, all: request.all };
+    let (resource, filter) = match request.filter.clone() {
+        None => (BulkResource::Tasks, builder.tasks(ListTasksRequest::default())?),
+        Some(Filter::Tasks(filter)) => (BulkResource::Tasks, builder.tasks(filter)?),
+        Some(_) if !matches!(action, BulkAction::Cancel | BulkAction::Retry) => {
+            return Err(Problem::invalid("action: must be CANCEL or RETRY for jobs and runs"));
         }
-        ..=FILTER_BYTES_MAX => {}
-        bytes => {
-            return Err(Problem::invalid(format!(
+        Some(Filter::Jobs(filter)) => (BulkResource::Jobs, builder.jobs(filter)?),
+        Some(Filter::Runs(filter)) => (BulkResource::Runs, builder.runs(filter)?),
+    };
+    Ok(BulkSpec { action, resource, filter: filter.into(), dry_run: request.dry_run })
+}
+
+/// Validates a request's filter and encodes the list request that the runner sends.
+struct FilterBuilder<'a> {
+    node: &'a Node,
+    session: &'a Session,
+    action: BulkAction,
+    all: bool,
+}
+
+impl FilterBuilder<'_> {
+    fn tasks(&self, given: ListTasksRequest) -> Result<Vec<u8>, Problem> {
+        let finished = given.finished();
+        let mut filter =
+            ListTasksRequest { limit: 0, next_token: String::new(), finished: 0, ..given };
+        self.check_size(filter.encoded_len(), "task")?;
+        check_filter(self.node, self.session, &filter).map_err(in_filter)?;
+        if filter.state() == TaskState::Unspecified {
+            self.check_finished(finished)?;
+            match self.action {
+                BulkAction::Retry => filter.set_state(TaskState::Failed),
+                // Paused tasks sort after all others, so the scan can skip the rest.
+                BulkAction::Resume => filter.set_state(TaskState::Paused),
+                _ => filter.set_finished(Finished::Exclude),
+            }
+        }
+        // The runner lists tasks as the caller, who may be able to view more clients' tasks than it
+        // can change. Jobs and runs need no such restriction, because their lists report the
+        // caller's permissions.
+        filter.client_id = self.resolve_client(&filter.client_id)?;
+        Ok(filter.encode_to_vec())
+    }
+
+    fn jobs(&self, given: ListJobsRequest) -> Result<Vec<u8>, Problem> {
+        let finished = given.finished();
+        let mut filter = ListJobsRequest {
+            limit: 0,
+            next_token: String::new(),
+            finished: 0,
+            with_work: false,
+            ..given
+        };
+        self.check_size(filter.encoded_len(), "job")?;
+        self.check_list(&filter)?;
+        if filter.state() == job::State::Any {
+            self.check_finished(finished)?;
+            match self.action {
+                BulkAction::Retry => filter.set_state(job::State::Failed),
+                _ => filter.set_finished(Finished::Exclude),
+            }
+        }
+        if !filter.client_id.is_empty() {
+            filter.client_id = self.resolve_client(&filter.client_id)?;
+        }
+        Ok(filter.encode_to_vec())
+    }
+
+    fn runs(&self, given: ListWorkflowRunsRequest) -> Result<Vec<u8>, Problem> {
+        let finished = given.finished();
+        let mut filter =
+            ListWorkflowRunsRequest { limit: 0, next_token: String::new(), finished: 0, ..given };
+        self.check_size(filter.encoded_len(), "run")?;
+        self.check_list(&filter)?;
+        if filter.state() == workflow_run::State::Any {
+            self.check_finished(finished)?;
+            match self.action {
+                BulkAction::Retry => filter.set_state(workflow_run::State::Failed),
+                _ => filter.set_finished(Finished::Exclude),
+            }
+        }
+        if !filter.client_id.is_empty() {
+            filter.client_id = self.resolve_client(&filter.client_id)?;
+        }
+        Ok(filter.encode_to_vec())
+    }
+
+    fn check_size(&self, bytes: usize, item: &str) -> Result<(), Problem> {
+        match bytes {
+            0 if !self.all => {
+                Err(Problem::invalid(format!("filter: is empty; set 'all' to change every {item}")))
+            }
+            ..=FILTER_BYTES_MAX => Ok(()),
+            _ => Err(Problem::invalid(format!(
                 "filter: {bytes} bytes, the limit is {FILTER_BYTES_MAX}"
-            )));
+            ))),
         }
     }
-    check_filter(node, session, &filter).map_err(|problem| match problem.code {
+
+    /// Validates a list request by reading it from no shards.
+    fn check_list(&self, filter: &impl ScatterGather) -> Result<(), Problem> {
+        ScatterGather::read(filter, self.node, self.session, &[]).map(drop).map_err(in_filter)
+    }
+
+    /// Rejects a `finished` that excludes every item to which the action applies. Overriding it
+    /// would change exactly the items that the caller meant to leave alone.
+    fn check_finished(&self, finished: Finished) -> Result<(), Problem> {
+        match (self.action == BulkAction::Retry, finished) {
+            (true, Finished::Exclude) => Err(Problem::invalid(
+                "filter.finished: only finished items can be retried; omit it",
+            )),
+            (false, Finished::Only) => Err(Problem::invalid(
+                "filter.finished: this action applies only to unfinished items; omit it",
+            )),
+            _ => Ok(()),
+        }
+    }
+
+    /// Resolves a client filter to the clients whose items the caller may change. This is done
+    /// once, because a client name may be reassigned while the change runs.
+    fn resolve_client(&self, client: &str) -> Result<String, Problem> {
+        let caller = &self.session.caller;
+        Ok(match self.node.directory.scope(self.session, client, Permission::Change)? {
+            AccessScope::Own(owner) if owner == caller.owner => caller.client.to_string(),
+            AccessScope::Own(owner) => owner.client.to_string(),
+            AccessScope::Namespace(_) => String::new(),
+        })
+    }
+}
+
+/// Prefixes the field name in a list request's validation error.
+fn in_filter(problem: Problem) -> Problem {
+    match problem.code {
         Code::InvalidRequest => Problem::invalid(format!("filter.{}", problem.text)),
         _ => problem,
-    })?;
-    if action == BulkAction::Resume && filter.state() == TaskState::Unspecified {
-        // Paused tasks sort after all others, so the scan can skip the rest.
-        filter.set_state(TaskState::Paused);
     }
-    // Resolve the filter's client now. The runner lists tasks as the caller, who may be able to
-    // view more clients' tasks than it can change. Also, a client name may be reassigned while the
-    // change runs.
-    filter.client_id = match node.directory.scope(session, &filter.client_id, Permission::Change)? {
-        AccessScope::Own(owner) if owner == session.caller.owner => {
-            session.caller.client.to_string()
-        }
-        AccessScope::Own(owner) => owner.client.to_string(),
-        AccessScope::Namespace(_) => String::new(),
-    };
-    Ok(BulkSpec { action, filter: filter.encode_to_vec().into(), dry_run: request.dry_run })
 }

@@ -13,12 +13,7 @@ use boomerang_schema::overlay::Write as StateWrite;
 use boomerang_schema::rows::logouts::LogoutsRow;
 use boomerang_schema::rows::restore::{OverdueAction, RestoreState, Resume};
 use boomerang_schema::rows::{
-    AccessMetaRow, ApiKeyRow, Applied, AuditRow, BulkAction, BulkChange, BulkProgress, BulkRow,
-    BulkSpec, BulkState, ChildTasksRow, ClientRow, CopyState, CursorRow, DeadLetterRow, DedupRow,
-    DueIndexRow, HistoryRow, HistoryUseRow, LabelUseRow, MigrationRow, NamespaceRow, OccurrenceEnd,
-    OwnedRow, Payload, PayloadId, PayloadRow, PayloadUsesRow, PolicyRow, QuotaRow, Schedule,
-    ScheduleRow, SenderRow, ShardMetaRow, SlotsRow, StoredRegistration, TaskKeyRow, TaskKind,
-    TaskRow, UsageRow,
+    AccessMetaRow, ApiKeyRow, Applied, AuditRow, BulkAction, BulkChange, BulkProgress, BulkRow, BulkSpec, BulkState, ChildTasksRow, ClientRow, CopyState, CursorRow, DeadLetterRow, DedupRow, DueIndexRow, HistoryRow, HistoryUseRow, LabelUseRow, MigrationRow, NamespaceRow, OccurrenceEnd, OwnedRow, Payload, PayloadId, PayloadRow, PayloadUsesRow, PolicyRow, QuotaRow, Schedule, ScheduleRow, SenderRow, ShardMetaRow, SlotsRow, StoredRegistration, TaskKeyRow, TaskKind, TaskRow, UsageRow, BulkResource,
 };
 use boomerang_schema::sealing::{KeyFingerprint, WrappedKey};
 use boomerang_shard::{
@@ -291,7 +286,12 @@ fn bulk_changes() -> BulkRow {
     let states = [BulkState::Running, BulkState::Done, BulkState::Stopped, BulkState::Failed];
     let change = |(action, state)| BulkChange {
         number: 1,
-        spec: BulkSpec { action, filter: "filter".into(), dry_run: true },
+        spec: BulkSpec {
+            action,
+            resource: BulkResource::Tasks,
+            filter: "filter".into(),
+            dry_run: true,
+        },
         client: "orders".parse().unwrap(),
         roles: Grants::administrator().everywhere,
         started_ms: 2,
@@ -306,7 +306,7 @@ fn bulk_changes() -> BulkRow {
             too_late: 7,
             rejected: 8,
             is_second_pass: true,
-            problem: "busy".into(),
+            error: "busy".into(),
             ..BulkProgress::default()
         },
     };

@@ -1,0 +1,196 @@
+//! Lists and changes the items of a bulk change, through the same operations that clients use.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use boomerang_schema::rows::{BulkAction, BulkChange, BulkResource};
+use boomerang_task::{GroupId, InstantMs};
+use boomerang_wire::operations::Request;
+use boomerang_wire::problems::Code;
+use boomerang_wire::proto::{
+    self, Job, ListJobsRequest, ListTasksRequest, ListWorkflowRunsRequest, TaskDetails, TaskState,
+    WorkflowRun, job, workflow_run,
+};
+use futures::future::BoxFuture;
+use futures::{FutureExt, StreamExt, stream};
+use prost::Message;
+
+use crate::auth::sessions::Session;
+use crate::node::Node;
+use crate::problem::Problem;
+use crate::routing::erased::call;
+
+const ITEMS_PER_STEP: u32 = 1_000;
+/// Maximum concurrent requests for actions that have no batch operation.
+const CONCURRENT_REQUESTS_MAX: u32 = 128;
+/// The difference between two shards' clocks that a retry tolerates. It selects the items that
+/// ended up to this long after the change started, and retries none until twice this long after. An
+/// item that fails again has then ended too late to be selected a second time.
+const CLOCK_SKEW_MS: u64 = 100;
+
+/// The items of one change, during one step.
+pub(super) struct Items<'a> {
+    pub node: &'a Arc<Node>,
+    /// The system shard's Raft term when the change was read.
+    pub term: u64,
+    pub session: Arc<Session>,
+    pub change: &'a BulkChange,
+}
+
+impl Items<'_> {
+    async fn call_as_leader<O: Request>(&self, request: O) -> Result<O::Response, Problem> {
+        // A new leader may already be running a later change, which this one must not undo.
+        if self.node.router.leads(GroupId::SYSTEM) != Some(self.term) {
+            return Err(self.node.router.not_leader(GroupId::SYSTEM));
+        }
+        call(self.node, self.session.clone(), request).await
+    }
+
+    fn filter<F: Message + Default>(&self) -> Result<F, Problem> {
+        F::decode(self.change.spec.filter.clone()).map_err(|error| {
+            Problem::new(Code::Failed, format!("cannot decode the stored filter: {error}"))
+        })
+    }
+
+    /// Lists the page at the change's cursor. Returns the IDs of the items that need changing, and
+    /// the next cursor.
+    pub async fn list_page(&self) -> Result<(Vec<String>, String), Problem> {
+        let BulkChange { spec, progress, started_ms, .. } = self.change;
+        if spec.action == BulkAction::Retry && !spec.dry_run {
+            let elapsed_ms = self.node.clock.now_ms().saturating_sub(*started_ms);
+            if let Some(wait_ms) = (2 * CLOCK_SKEW_MS).checked_sub(elapsed_ms) {
+                tokio::time::sleep(Duration::from_millis(wait_ms + 1)).await;
+            }
+        }
+        let (limit, next_token) = (ITEMS_PER_STEP, progress.cursor.clone());
+        match spec.resource {
+            BulkResource::Tasks => {
+                let filter: ListTasksRequest = self.filter()?;
+                let is_recurring = filter.is_recurring.or(progress.is_second_pass.then_some(true));
+                let request = ListTasksRequest { limit, next_token, is_recurring, ..filter };
+                let page = self.call_as_leader(request).await?;
+                let now_ms = self.node.clock.now_ms();
+                let tasks = page.tasks.into_iter().filter(|task| self.selects_task(task, now_ms));
+                Ok((tasks.map(|task| task.task_id).collect(), page.next_token))
+            }
+            BulkResource::Jobs => {
+                let filter: ListJobsRequest = self.filter()?;
+                let request = ListJobsRequest { limit, next_token, ..filter };
+                let page = self.call_as_leader(request).await?;
+                let jobs = page.jobs.into_iter().filter(|job| self.selects_job(job));
+                Ok((jobs.map(|job| job.job_id).collect(), page.next_token))
+            }
+            BulkResource::Runs => {
+                // Changing a large run can take seconds, and other namespaces wait for this step.
+                // So list no more runs than are changed concurrently.
+                let limit = if spec.dry_run { limit } else { CONCURRENT_REQUESTS_MAX };
+                let filter: ListWorkflowRunsRequest = self.filter()?;
+                let request = ListWorkflowRunsRequest { limit, next_token, ..filter };
+                let page = self.call_as_leader(request).await?;
+                let runs = page.runs.into_iter().filter(|run| self.selects_run(run));
+                Ok((runs.map(|run| run.run_id).collect(), page.next_token))
+            }
+        }
+    }
+
+    fn ended_before_change(&self, ended_ms: InstantMs) -> bool {
+        ended_ms <= self.change.started_ms + CLOCK_SKEW_MS
+    }
+
+    fn selects_task(&self, task: &TaskDetails, now_ms: InstantMs) -> bool {
+        let is_paused = task.state() == TaskState::Paused;
+        match self.change.spec.action {
+            BulkAction::Retry => {
+                task.state() == TaskState::Failed && self.ended_before_change(task.ended_ms)
+            }
+            _ if task.ended_ms > 0 => false,
+            BulkAction::Cancel => true,
+            BulkAction::Pause => !is_paused,
+            BulkAction::Resume => is_paused,
+            BulkAction::Trigger => {
+                // Skip one-off tasks that are already due. These include the one-off copies that
+                // this change created by triggering recurring tasks.
+                let already_due = task.expiration_ms <= now_ms
+                    || (self.change.started_ms..=now_ms).contains(&task.first_due_ms);
+                is_paused || task.repeat_interval_ms > 0 || task.timetable.is_some() || !already_due
+            }
+        }
+    }
+
+    fn selects_job(&self, job: &Job) -> bool {
+        if self.change.spec.action != BulkAction::Retry {
+            return job.may_control && job.ended_ms == 0 && !job.cancelling;
+        }
+        job.may_control
+            && matches!(job.state(), job::State::Failed | job::State::Cancelled)
+            && self.ended_before_change(job.ended_ms)
+    }
+
+    fn selects_run(&self, run: &WorkflowRun) -> bool {
+        if self.change.spec.action != BulkAction::Retry {
+            return run.may_cancel && run.ended_ms == 0;
+        }
+        // Retrying a parent starts a new child run, so retrying the old one would repeat its work.
+        let is_child = run.started_by.starts_with("run:");
+        run.may_control
+            && !is_child
+            && matches!(run.state(), workflow_run::State::Failed | workflow_run::State::Cancelled)
+            && self.ended_before_change(run.ended_ms)
+    }
+
+    /// Applies the action to each item. A result is `Ok(false)` if an earlier step already
+    /// triggered the task.
+    pub async fn change_all(
+        &self,
+        ids: Vec<String>,
+    ) -> Result<Vec<Result<bool, Problem>>, Problem> {
+        let spec = &self.change.spec;
+        if (spec.resource, spec.action) == (BulkResource::Tasks, BulkAction::Cancel) {
+            let batch = proto::CancellationBatch { task_ids: ids };
+            let responses = self.call_as_leader(batch).await?.responses;
+            return Ok(responses
+                .into_iter()
+                .map(|response| Problem::check_response(response).map(|_| true))
+                .collect());
+        }
+        Ok(stream::iter(ids)
+            .map(|id| self.change_one(id))
+            .buffer_unordered(CONCURRENT_REQUESTS_MAX as usize)
+            .collect()
+            .await)
+    }
+
+    fn change_one(&self, id: String) -> BoxFuture<'_, Result<bool, Problem>> {
+        let BulkChange { spec, number, started_ms, .. } = self.change;
+        match (spec.resource, spec.action) {
+            (BulkResource::Tasks, BulkAction::Retry) => {
+                self.apply(proto::RetryTaskRequest { task_id: id })
+            }
+            (BulkResource::Tasks, BulkAction::Trigger) => {
+                let idempotency_key = format!("bulk-{number}-{started_ms}");
+                let trigger = proto::TriggerTaskRequest { task_id: id, idempotency_key };
+                async move { self.call_as_leader(trigger).await.map(|response| !response.duplicate) }
+                    .boxed()
+            }
+            (BulkResource::Tasks, action) => self.apply(proto::PauseTaskRequest {
+                task_id: id,
+                paused: action == BulkAction::Pause,
+                ..Default::default()
+            }),
+            (BulkResource::Jobs, BulkAction::Retry) => {
+                self.apply(proto::RetryJobRequest { job_id: id })
+            }
+            (BulkResource::Jobs, _) => self.apply(proto::CancelJobRequest { job_id: id }),
+            (BulkResource::Runs, BulkAction::Retry) => {
+                self.apply(proto::RetryWorkflowRunRequest { run_id: id, step: String::new() })
+            }
+            (BulkResource::Runs, _) => {
+                self.apply(proto::CancelWorkflowRunRequest { run_id: id, ..Default::default() })
+            }
+        }
+    }
+
+    fn apply<O: Request>(&self, request: O) -> BoxFuture<'_, Result<bool, Problem>> {
+        async move { self.call_as_leader(request).await.map(|_| true) }.boxed()
+    }
+}
