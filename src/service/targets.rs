@@ -185,7 +185,11 @@ impl TaskTargets {
     ) -> Result<AttemptOutcome, Problem> {
         let (task, step) = (delivery.task, origin.step);
         let traceparent = delivery.headers.as_deref().and_then(Headers::traceparent);
+        // The task of a step is named after the step, which says nothing about the child run.
+        let tags = if step.is_none() { origin.tags } else { Tags::default() };
         let request = PlaceRunRequest {
+            run_name: tags.name().unwrap_or_default().to_owned(),
+            labels: tags.labels().iter().cloned().collect(),
             traceparent: traceparent.unwrap_or_default().to_owned(),
             name: delivery.policy.callback.endpoint.to_string(),
             version: step.map_or(0, |step| step.version),
@@ -240,7 +244,7 @@ impl TaskTargets {
             .await;
             return Ok(Ok(Bytes::new()));
         }
-        drop(request);
+        drop((request, tags));
         if step.is_some() {
             self.run_limited(
                 session,

@@ -235,7 +235,7 @@ impl DedupHash {
     }
 
     /// Overwrites the first 12 bits, which select the slot.
-    fn in_slot(self, slot: Slot) -> Self {
+    pub fn in_slot(self, slot: Slot) -> Self {
         let Self(mut hash) = self;
         let rest = u16::from_be_bytes([hash[0], hash[1]]) & 0xf;
         hash[..2].copy_from_slice(&(slot.0 << 4 | rest).to_be_bytes());

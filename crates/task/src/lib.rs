@@ -44,6 +44,7 @@ mod queue;
 mod quota;
 mod recurrence;
 mod role;
+mod run_ref;
 pub mod since;
 mod slot;
 mod tags;
@@ -66,6 +67,7 @@ pub use queue::{JobState, Partition, QueueName, QueueSettings, Resources, Worker
 pub use quota::{Quota, QuotaResource};
 pub use recurrence::{Missed, Recurrence};
 pub use role::{Grants, Permission, PermissionExtent, Role, RoleScope, Roles, ScopedRole};
+pub use run_ref::{RunRef, run_placement_hash, run_placement_text};
 pub use slot::{GroupId, SHARDS_MAX, SLOTS, ShardId, Slot, SlotMove, SlotRange, SlotSet, Slots};
 pub use tags::Tags;
 pub use timetable::Timetable;

@@ -125,15 +125,16 @@ macro_rules! for_each_operation {
             StartWorkflowRequest: StartWorkflowRequest => StartWorkflowResponse, |request| keyed_effect(&request.idempotency_key), Register, |_, _| Target::Any;
             PublishEventRequest: PublishEventRequest => PublishEventResponse, |request| keyed_effect(&request.idempotency_key), Register, |_, _| Target::Any;
             PlaceRunRequest: PlaceRunRequest => PlaceRunResponse, place_run_effect, Internal, |request, context| context.place_run(request);
-            GetWorkflowRunRequest: GetWorkflowRunRequest => GetWorkflowRunResponse, read_only, See, |request, context| context.job(&request.run_id, Access::Read);
+            GetWorkflowRunRequest: GetWorkflowRunRequest => GetWorkflowRunResponse, read_only, See, |request, context| context.run(&request.run_id, Access::Read);
             ListWorkflowRunsRequest: ListWorkflowRunsRequest => ListWorkflowRunsResponse, read_only, See, |_, _| Target::Page;
-            ListWorkflowStepsRequest: ListWorkflowStepsRequest => ListWorkflowStepsResponse, read_only, See, |request, context| context.job(&request.run_id, Access::Read);
-            WorkflowHistoryRequest: WorkflowHistoryRequest => WorkflowHistoryResponse, read_only, See, |request, context| context.job(&request.run_id, Access::Read);
-            CancelWorkflowRunRequest: CancelWorkflowRunRequest => CancelWorkflowRunResponse, idempotent, Change, |request, context| context.job(&request.run_id, Access::Write);
-            PauseWorkflowRunRequest: PauseWorkflowRunRequest => PauseWorkflowRunResponse, idempotent, Change, |request, context| context.job(&request.run_id, Access::Write);
-            RetryWorkflowRunRequest: RetryWorkflowRunRequest => RetryWorkflowRunResponse, non_idempotent, Change, |request, context| context.job(&request.run_id, Access::Write);
-            SignalWorkflowRunRequest: SignalWorkflowRunRequest => SignalWorkflowRunResponse, idempotent, Change, |request, context| context.job(&request.run_id, Access::Write);
-            ApproveStepRequest: ApproveStepRequest => ApproveStepResponse, non_idempotent, Change, |request, context| context.job(&request.run_id, Access::Write);
+            ListWorkflowStepsRequest: ListWorkflowStepsRequest => ListWorkflowStepsResponse, read_only, See, |request, context| context.run(&request.run_id, Access::Read);
+            WorkflowHistoryRequest: WorkflowHistoryRequest => WorkflowHistoryResponse, read_only, See, |request, context| context.run(&request.run_id, Access::Read);
+            CancelWorkflowRunRequest: CancelWorkflowRunRequest => CancelWorkflowRunResponse, |request| run_effect(&request.run_id), Change, |request, context| context.run(&request.run_id, Access::Write);
+            UpdateWorkflowRunRequest: UpdateWorkflowRunRequest => UpdateWorkflowRunResponse, non_idempotent, Change, |request, context| context.run(&request.run_id, Access::Write);
+            PauseWorkflowRunRequest: PauseWorkflowRunRequest => PauseWorkflowRunResponse, |request| run_effect(&request.run_id), Change, |request, context| context.run(&request.run_id, Access::Write);
+            RetryWorkflowRunRequest: RetryWorkflowRunRequest => RetryWorkflowRunResponse, non_idempotent, Change, |request, context| context.run(&request.run_id, Access::Write);
+            SignalWorkflowRunRequest: SignalWorkflowRunRequest => SignalWorkflowRunResponse, |request| run_effect(&request.run_id), Change, |request, context| context.run(&request.run_id, Access::Write);
+            ApproveStepRequest: ApproveStepRequest => ApproveStepResponse, non_idempotent, Change, |request, context| context.run(&request.run_id, Access::Write);
             CompleteStepRequest: CompleteStepRequest => CompleteStepResponse, non_idempotent, Connect, |request, context| context.job(request.token.split('.').next().unwrap_or_default(), Access::Write);
         }
     };
@@ -195,6 +196,16 @@ fn submit_effect(request: &proto::SubmitJobsRequest) -> Effect {
 
 fn jobs_effect(jobs: &[proto::NewJob]) -> Effect {
     if jobs.iter().any(|job| job.idempotency_key.is_empty()) {
+        Effect::NonIdempotent
+    } else {
+        Effect::Idempotent
+    }
+}
+
+/// The effect of a change that is idempotent for one run. A key may refer to another run by the
+/// time that the request is resent.
+fn run_effect(run_id: &str) -> Effect {
+    if run_id.starts_with(boomerang_task::RunRef::KEY_PREFIX) {
         Effect::NonIdempotent
     } else {
         Effect::Idempotent
@@ -547,6 +558,19 @@ mod tests {
             &RoutingContext { owner: None, slots: &slots },
         );
         assert_eq!(without_owner, Target::AnyLeader, "without an owner, the key should be ignored");
+    }
+
+    #[test]
+    fn run_key_is_routed_to_its_shard_and_not_resent() {
+        let (slots, run_id) = (Slots::even(16), "key:ship/order-17");
+        let slot = run_id.parse::<boomerang_task::RunRef>().unwrap().slot(owner().namespace);
+        let cancel =
+            proto::CancelWorkflowRunRequest { run_id: run_id.into(), ..Default::default() };
+        assert_eq!(
+            cancel.target(&RoutingContext { owner: Some(owner()), slots: &slots }),
+            Target::Leader(slots.group_of(slot), Access::Write)
+        );
+        assert_eq!(cancel.effect(), Effect::NonIdempotent);
     }
 
     #[test]

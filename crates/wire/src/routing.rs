@@ -5,7 +5,7 @@
 //! from a response whether the request was executed.
 
 use boomerang_task::{
-    DeadLetterId, DedupHash, GroupId, Owner, Partition, SLOTS, Slot, Slots, TaskId, TaskRef,
+    DeadLetterId, DedupHash, GroupId, Owner, Partition, RunRef, SLOTS, Slot, Slots, TaskId, TaskRef,
 };
 
 use crate::proto;
@@ -156,6 +156,14 @@ impl RoutingContext<'_> {
             Some(Partition::new(self.owner?.namespace, &queue, number).slot)
         };
         self.leader(slot(), Access::Read)
+    }
+
+    pub(crate) fn run(&self, id: &str, access: Access) -> Target {
+        match (id.parse::<RunRef>(), self.owner) {
+            (Ok(RunRef::Id(id)), _) => self.leader(Some(id.slot()), access),
+            (Ok(run), Some(owner)) => self.leader(Some(run.slot(owner.namespace)), access),
+            _ => Target::Any,
+        }
     }
 
     pub(crate) fn place_run(&self, request: &proto::PlaceRunRequest) -> Target {

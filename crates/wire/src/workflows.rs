@@ -61,6 +61,7 @@ pub fn nodes(graph: &Graph) -> Vec<proto::WorkflowNode> {
             fans_out: step.fan_out.is_some(),
             compensates: step.compensated_id().unwrap_or_default().to_owned(),
             is_finally: graph.head.finally == Some(number),
+            compensates: String::new(),
         }
     });
     nodes.collect()
@@ -69,7 +70,7 @@ pub fn nodes(graph: &Graph) -> Vec<proto::WorkflowNode> {
 impl From<StepState> for workflow_step::State {
     fn from(state: StepState) -> Self {
         match state {
-            StepState::Waiting => Self::Waiting,
+            StepState::Waiting => Self::Pending,
             StepState::Ready => Self::Ready,
             StepState::Running => Self::Running,
             StepState::Succeeded => Self::Succeeded,

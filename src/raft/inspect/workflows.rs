@@ -7,8 +7,8 @@ use boomerang_schema::StoreError;
 use boomerang_schema::codec::{Stored, decode};
 use boomerang_schema::keys::workflows::{RunKey, RunRowKind};
 use boomerang_schema::rows::workflows::{
-    CatalogRow, ConcurrencyLimitRow, HeadRow, ItemsRow, RunHistoryRow, RunKeyHolderRow, RunRow,
-    RunSpec, StepDefinitionRow, StepRow, ValueRow, VersionRow, WorkflowRow, WorklistRow,
+    AppKeyRow, CatalogRow, ConcurrencyLimitRow, HeadRow, ItemsRow, RunHistoryRow, RunKeyHolderRow,
+    RunRow, RunSpec, StepDefinitionRow, StepRow, ValueRow, VersionRow, WorkflowRow, WorklistRow,
 };
 use data_encoding::HEXLOWER;
 
@@ -34,14 +34,20 @@ pub(super) fn kind(key: &RunKey) -> &'static str {
         RunKey::Workflow(..) => "workflow",
         RunKey::Version(..) => "workflow-version",
         RunKey::Catalog(_) => "workflow-catalog",
+        RunKey::AppKey(..) => "run-app-key",
+        RunKey::WaitingStep(..) => "step-waiting",
     }
 }
 
 /// Formats the fields of a key.
 pub(super) fn key_text(key: &RunKey) -> String {
     match key {
-        RunKey::Row(_, id, step_ref) => step_ref.name(&format!("{id} {}", step_ref.step)),
-        RunKey::KeyHolder(_, hash) | RunKey::ConcurrencyLimit(hash) => HEXLOWER.encode(&hash.0),
+        RunKey::Row(_, id, step_ref) | RunKey::WaitingStep(id, step_ref) => {
+            step_ref.name(&format!("{id} {}", step_ref.step))
+        }
+        RunKey::KeyHolder(_, hash) | RunKey::AppKey(_, hash) | RunKey::ConcurrencyLimit(hash) => {
+            HEXLOWER.encode(&hash.0)
+        }
         RunKey::Listed(list, id) => format!("{id} list={}", HEXLOWER.encode(&list.0)),
         RunKey::Expiry(at_ms, id) => format!("{id} at={at_ms}"),
         RunKey::Workflow(namespace, name) => format!("{name} namespace={}", namespace.0),
@@ -78,7 +84,10 @@ pub(super) fn value_text(key: &RunKey, value: &[u8]) -> Result<String, StoreErro
         },
         RunKey::KeyHolder(..) => debug_text::<RunKeyHolderRow>(value),
         RunKey::ConcurrencyLimit(_) => debug_text::<ConcurrencyLimitRow>(value),
-        RunKey::Listed(..) | RunKey::Expiry(..) => decode(value).map(|()| String::new()),
+        RunKey::AppKey(..) => debug_text::<AppKeyRow>(value),
+        RunKey::Listed(..) | RunKey::Expiry(..) | RunKey::WaitingStep(..) => {
+            decode(value).map(|()| String::new())
+        }
         RunKey::Workflow(..) => debug_text::<WorkflowRow>(value),
         RunKey::Version(..) => size_text::<VersionRow>(value),
         RunKey::Catalog(_) => debug_text::<CatalogRow>(value),

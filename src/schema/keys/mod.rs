@@ -37,6 +37,7 @@
 //!      71 to 73               dedup pointers, closed queue versions: see jobs.rs
 //!      80 task key            key-hash
 //!      81 finished task key   hour:u64 key-hash
+//!      95 to 96               keys and waiting steps of runs: see workflows.rs
 //!
 //!   log: group:u16 kind:u8 [index:u64]
 //!
@@ -943,7 +944,7 @@ pub fn parse_state(bytes: &[u8]) -> Option<(GroupId, Parsed)> {
         HISTORY_USE => {
             Parsed::HistoryUse(Owner::from_bytes(rest.split_first_chunk::<8>()?.1.try_into().ok()?))
         }
-        tag if workflows::TAGS.contains(&tag) => Parsed::Run(RunKey::parse(tag, rest)?),
+        tag if workflows::has_tag(tag) => Parsed::Run(RunKey::parse(tag, rest)?),
         tag => Parsed::Work(WorkKey::parse(tag, rest)?),
     };
     Some((GroupId(group), parsed))
@@ -1008,7 +1009,7 @@ mod tests {
                 &[
                     1, 3, 4, 5, 6, 8, 9, 10, 14, 16, 17, 19, 20, 21, 22, 23, 24, 26, 27, 28, 29,
                     30, 31, 32, 33, 34, 35, 36, 37, 38, 39, 43, 44, 45, 46, 50, 51, 52, 53, 54, 55,
-                    56, 57, 58, 59, 60, 61, 64, 65, 66, 71, 73, 80, 81
+                    56, 57, 58, 59, 60, 61, 64, 65, 66, 71, 73, 80, 81, 95
                 ][..]
             ),
             "changing the set of point-lookup tags requires a new extractor name"

@@ -9,12 +9,12 @@
 //!       64 workflow             namespace name                (system shard only)
 //!       65 version              namespace version:u64 name    (system shard only)
 //!       66 catalog              namespace                     (system shard only)
+//!       95 application key      slot:u16 hash
+//!       96 waiting step         id step:u32 child:u32
 //! ```
 
-use std::ops::RangeInclusive;
-
 use boomerang_task::workflow::StepNumber;
-use boomerang_task::{DedupHash, InstantMs, NamespaceId, Slot, TaskId, WorkflowName};
+use boomerang_task::{DedupHash, InstantMs, NamespaceId, Owner, Slot, TaskId, WorkflowName};
 use serde::{Deserialize, Serialize};
 use sha2::{Digest, Sha256};
 
@@ -26,10 +26,15 @@ const EXPIRY: u8 = 63;
 const WORKFLOW: u8 = 64;
 const VERSION: u8 = 65;
 const CATALOG: u8 = 66;
-pub(crate) const TAGS: RangeInclusive<u8> = RUN_ROWS..=CATALOG;
+const APP_KEY: u8 = 95;
+const WAITING_STEP: u8 = 96;
+
+pub(crate) fn has_tag(tag: u8) -> bool {
+    matches!(tag, RUN_ROWS..=CATALOG | APP_KEY | WAITING_STEP)
+}
 
 pub(crate) fn is_point_lookup(tag: u8) -> bool {
-    TAGS.contains(&tag) && ![LISTED, EXPIRY].contains(&tag)
+    has_tag(tag) && ![LISTED, EXPIRY, WAITING_STEP].contains(&tag)
 }
 
 /// Identifies a step of a run, or one child step of a fan-out.
@@ -107,6 +112,10 @@ pub enum RunKey {
     Workflow(NamespaceId, WorkflowName),
     Version(NamespaceId, WorkflowName, u64),
     Catalog(NamespaceId),
+    /// The runs that have an application key; see [`app_key_hash`]. The slot is that of the runs.
+    AppKey(Slot, DedupHash),
+    /// Indexes the steps of a run that wait for a signal, a step token or an approval.
+    WaitingStep(TaskId, StepRef),
 }
 
 /// Key prefixes for range scans.
@@ -115,6 +124,7 @@ pub enum RunPrefix {
     Listed(DedupHash),
     Expiries,
     Workflows(NamespaceId),
+    WaitingSteps(TaskId),
 }
 
 /// Hashes several fields. The result never equals the hash of a task's idempotency key, because
@@ -135,6 +145,25 @@ pub fn list(namespace: NamespaceId, workflow: &str) -> DedupHash {
     hash_fields(&[&namespace.0.to_be_bytes(), workflow.as_bytes()])
 }
 
+/// Identifies the list of the namespace's runs that have a step waiting for approval.
+pub fn approval_list(namespace: NamespaceId) -> DedupHash {
+    hash_fields(&[&namespace.0.to_be_bytes(), b"approval", b""])
+}
+
+/// Identifies the list of the namespace's runs with an application key, of any client and workflow.
+pub fn app_key_list(namespace: NamespaceId, key: &str) -> DedupHash {
+    hash_fields(&[&namespace.0.to_be_bytes(), b"key", key.as_bytes()])
+}
+
+pub fn app_key_hash(owner: Owner, workflow: &WorkflowName, key: &str) -> DedupHash {
+    hash_fields(&[&owner.to_bytes(), workflow.as_str().as_bytes(), key.as_bytes()])
+}
+
+fn step_key(tag: u8, id: TaskId, StepRef { step, child }: StepRef) -> Vec<u8> {
+    let child = child.map_or(0, |index| index.saturating_add(1));
+    join(tag, &[id.as_bytes(), &step.to_be_bytes(), &child.to_be_bytes()])
+}
+
 fn join(tag: u8, fields: &[&[u8]]) -> Vec<u8> {
     let mut bytes = Vec::with_capacity(48);
     bytes.push(tag);
@@ -148,6 +177,7 @@ impl RunPrefix {
             Self::Listed(list) => join(LISTED, &[&list.0]),
             Self::Expiries => vec![EXPIRY],
             Self::Workflows(namespace) => join(WORKFLOW, &[&namespace.0.to_be_bytes()]),
+            Self::WaitingSteps(id) => join(WAITING_STEP, &[id.as_bytes()]),
         }
     }
 }
@@ -155,13 +185,7 @@ impl RunPrefix {
 impl RunKey {
     pub(crate) fn bytes(&self) -> Vec<u8> {
         match self {
-            Self::Row(kind, id, StepRef { step, child }) => {
-                let child = child.map_or(0, |index| index.saturating_add(1));
-                join(
-                    RUN_ROWS + *kind as u8,
-                    &[id.as_bytes(), &step.to_be_bytes(), &child.to_be_bytes()],
-                )
-            }
+            Self::Row(kind, id, step_ref) => step_key(RUN_ROWS + *kind as u8, *id, *step_ref),
             Self::KeyHolder(slot, hash) => join(KEY_HOLDER, &[&slot.0.to_be_bytes(), &hash.0]),
             Self::ConcurrencyLimit(hash) => join(CONCURRENCY_LIMIT, &[&hash.0]),
             Self::Listed(list, id) => {
@@ -176,6 +200,8 @@ impl RunKey {
                 &[&namespace.0.to_be_bytes(), &version.to_be_bytes(), name.as_str().as_bytes()],
             ),
             Self::Catalog(namespace) => join(CATALOG, &[&namespace.0.to_be_bytes()]),
+            Self::AppKey(slot, hash) => join(APP_KEY, &[&slot.0.to_be_bytes(), &hash.0]),
+            Self::WaitingStep(id, step_ref) => step_key(WAITING_STEP, *id, *step_ref),
         }
     }
 
@@ -188,6 +214,7 @@ impl RunKey {
         let name = |offset: usize| {
             std::str::from_utf8(fields.get(offset..)?).ok()?.parse::<WorkflowName>().ok()
         };
+        let step_ref = || Some(StepRef { step: number(16)?, child: number(20)?.checked_sub(1) });
         let key = match tag {
             KEY_HOLDER => Self::KeyHolder(
                 Slot(u16::from_be_bytes(bytes_at(fields, 0)?)),
@@ -203,13 +230,14 @@ impl RunKey {
                 u64::from_be_bytes(bytes_at(fields, 4)?),
             ),
             CATALOG => Self::Catalog(NamespaceId(number(0)?)),
+            APP_KEY => Self::AppKey(
+                Slot(u16::from_be_bytes(bytes_at(fields, 0)?)),
+                DedupHash(bytes_at(fields, 2)?),
+            ),
+            WAITING_STEP => Self::WaitingStep(id(0)?, step_ref()?),
             _ => {
                 let kind = *RunRowKind::ALL.get(usize::from(tag.checked_sub(RUN_ROWS)?))?;
-                Self::Row(
-                    kind,
-                    id(0)?,
-                    StepRef { step: number(16)?, child: number(20)?.checked_sub(1) },
-                )
+                Self::Row(kind, id(0)?, step_ref()?)
             }
         };
         (key.bytes()[1..] == *fields).then_some(key)
@@ -218,7 +246,10 @@ impl RunKey {
     /// The run that the key refers to, if any.
     pub fn run(&self) -> Option<TaskId> {
         match self {
-            Self::Row(_, id, _) | Self::Listed(_, id) | Self::Expiry(_, id) => Some(*id),
+            Self::Row(_, id, _)
+            | Self::Listed(_, id)
+            | Self::Expiry(_, id)
+            | Self::WaitingStep(id, _) => Some(*id),
             _ => None,
         }
     }
@@ -226,7 +257,7 @@ impl RunKey {
     /// The slot that the row migrates with, if any.
     pub fn slot(&self) -> Option<Slot> {
         match self {
-            Self::KeyHolder(slot, _) => Some(*slot),
+            Self::KeyHolder(slot, _) | Self::AppKey(slot, _) => Some(*slot),
             Self::ConcurrencyLimit(hash) => Some(hash.slot()),
             _ => self.run().map(TaskId::slot),
         }

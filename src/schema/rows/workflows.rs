@@ -9,7 +9,7 @@ use boomerang_task::workflow::{
     Budget, Child, Edges, Head, StarterAction, Step, StepNumber, StepState, Tally,
 };
 use boomerang_task::{
-    AccessScope, ClientId, ClientNumber, DedupHash, InstantMs, Owner, Quota, Secret, TaskId,
+    AccessScope, ClientId, ClientNumber, DedupHash, InstantMs, Owner, Quota, Secret, Tags, TaskId,
     WorkflowName,
 };
 use bytes::Bytes;
@@ -36,6 +36,7 @@ stored! {
     RunHistoryRow: "a run's history",
     RunKeyHolderRow: "a run's idempotency key",
     ConcurrencyLimitRow: "a concurrency key",
+    AppKeyRow: "a run's key",
 }
 
 /// Totals for a namespace's workflows.
@@ -103,7 +104,7 @@ pub struct VersionRow {
     pub approvers: BTreeMap<String, ClientNumber>,
 }
 
-/// A run's immutable fields.
+/// The fields of a run that do not change once it has started.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct RunSpec {
     /// The client that started this run. For a sub-workflow, it is the client that started the
@@ -125,6 +126,10 @@ pub struct RunSpec {
     pub step_budget: Budget,
     pub workflow: WorkflowName,
     pub version: u64,
+    /// The version's [`RetainedVersion::serial`].
+    pub serial: u64,
+    pub tags: Tags,
+    pub key: Option<AppKey>,
     pub started_by: String,
     /// Number of ancestor runs.
     pub depth: u32,
@@ -155,6 +160,33 @@ impl RunSpec {
     }
 }
 
+/// The application's own name for a run.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct AppKey {
+    pub text: String,
+    /// See [`crate::keys::workflows::app_key_hash`].
+    pub hash: DedupHash,
+    pub on_conflict: OnConflict,
+}
+
+/// What a start does if an unfinished run has its key.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub enum OnConflict {
+    Keep,
+    Replace,
+    Reject,
+}
+
+/// The runs that have one [`AppKey`].
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct AppKeyRow {
+    /// The newest unfinished run.
+    pub holder: Option<TaskId>,
+    /// The started run that `holder` replaced. `holder` starts after it has ended.
+    pub predecessor: Option<TaskId>,
+    pub last_finished: Option<TaskId>,
+}
+
 /// A concurrency key and the maximum number of concurrent runs with that key.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ConcurrencyLimit {
@@ -172,9 +204,9 @@ pub struct ConcurrencyLimitRow {
     pub queued: VecDeque<TaskId>,
 }
 
-/// The ID and workflow version of the run that holds an idempotency key.
+/// The run that holds an idempotency key.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
-pub struct RunKeyHolderRow(pub TaskId, pub u64);
+pub struct RunKeyHolderRow(pub TaskId);
 
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Phase {
@@ -189,6 +221,8 @@ pub enum Phase {
     Ended,
     /// The run's rows are being deleted. Hidden from clients.
     Deleting,
+    /// Follows `Loading`. Waiting for the due time, or for the previous holder of the run's key.
+    Scheduled,
 }
 
 impl Phase {
@@ -226,6 +260,8 @@ pub struct Progress {
     pub compensation_failure: Option<String>,
     /// Whether the run counts in [`ConcurrencyLimitRow::running`].
     pub holds_concurrency_permit: bool,
+    /// When the run is due or, if it was retried, the time of the last retry.
+    pub due_ms: InstantMs,
     pub started_ms: InstantMs,
     /// When the time limit of `finally` started: at the start of [`Phase::Closing`], or at the last
     /// resume if that is later.
@@ -263,6 +299,36 @@ pub struct Progress {
     pub active_steps: u32,
     /// A range that contains all steps waiting for quota.
     pub waiting_for_quota: Range<StepNumber>,
+    pub waits: WaitCounts,
+}
+
+impl Progress {
+    /// Whether any step may have executed.
+    pub fn has_started(&self) -> bool {
+        self.started_ms > 0 || self.retries > 0
+    }
+
+    /// Whether the run has neither started nor been cancelled.
+    pub fn may_reschedule(&self) -> bool {
+        matches!(self.phase, Phase::Scheduled | Phase::Queued) && !self.has_started()
+    }
+}
+
+/// The kind of external input that a step waits for.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub enum Wait {
+    Signal,
+    Token,
+    Approval,
+}
+
+/// Counts the steps and child steps that have a [`StepRow::wait`].
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct WaitCounts {
+    pub steps: u32,
+    /// Those that have a timer task, and therefore count in [`Progress::active_steps`].
+    pub with_timeout: u32,
+    pub approvals: u32,
 }
 
 impl Progress {
@@ -343,6 +409,8 @@ pub struct StepRow {
     pub report: Option<Result<(), String>>,
     /// The reason that a client gave for cancelling the step.
     pub cancel: Option<String>,
+    /// Set while the step is running and waits for external input.
+    pub wait: Option<Wait>,
 }
 
 impl StepRow {
@@ -362,6 +430,7 @@ impl StepRow {
             attempts: 0,
             report: None,
             cancel: None,
+            wait: None,
         }
     }
 

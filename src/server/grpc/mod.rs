@@ -395,6 +395,7 @@ serve_workflows! {
     list_workflow_steps: ListWorkflowStepsRequest => ListWorkflowStepsResponse;
     workflow_history: WorkflowHistoryRequest => WorkflowHistoryResponse;
     cancel_workflow_run: CancelWorkflowRunRequest => CancelWorkflowRunResponse;
+    update_workflow_run: UpdateWorkflowRunRequest => UpdateWorkflowRunResponse;
     pause_workflow_run: PauseWorkflowRunRequest => PauseWorkflowRunResponse;
     retry_workflow_run: RetryWorkflowRunRequest => RetryWorkflowRunResponse;
     signal_workflow_run: SignalWorkflowRunRequest => SignalWorkflowRunResponse;

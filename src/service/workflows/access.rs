@@ -24,6 +24,8 @@ pub(super) enum RunAccess {
     ReadStepOutputs,
     /// An action that the definition can grant to the starter with `allow_starter`.
     Delegable(StarterAction),
+    /// Change the due time, which the starter chose.
+    Reschedule,
     /// Pause, retry, cancel one step, or decide an approval that names no approvers.
     Control,
 }
@@ -33,6 +35,7 @@ pub(super) fn allows(caller: &Caller, run: &RunSpec, access: RunAccess) -> bool 
         RunAccess::Read => (Permission::See, true),
         RunAccess::ReadStepOutputs => (Permission::See, false),
         RunAccess::Delegable(action) => (Permission::Change, run.allow_starter.contains(&action)),
+        RunAccess::Reschedule => (Permission::Change, true),
         RunAccess::Control => (Permission::Change, false),
     };
     let is_in_scope = caller.access_scope(permission).contains(run.author)

@@ -1,15 +1,15 @@
-//! Controls a run: cancel, pause, retry, signal, approve and complete a step.
+//! Controls a run: cancel, reschedule, pause, retry, signal, approve and complete a step.
 //!
 //! These handlers run on the leader of the run's shard. They check what depends only on the run's
 //! definition, and the state machine checks the rest.
 
 use boomerang_base::blocking;
 use boomerang_schema::keys::workflows::{StepRef, hash_fields};
-use boomerang_schema::rows::workflows::Phase;
-use boomerang_shard::workflows::{RunAction, RunRejection, RunReply, RunRequest, Wait};
+use boomerang_schema::rows::workflows::{Phase, RunSpec};
+use boomerang_shard::workflows::{RunAction, RunRejection, RunReply, RunRequest, Wait, run_state};
 use boomerang_task::TaskId;
 use boomerang_task::workflow::{
-    Json, NOTE_BYTES_MAX, StarterAction, StepNumber, StepState, Work, approval_output,
+    Json, NOTE_BYTES_MAX, StarterAction, Step, StepNumber, StepState, Work, approval_output,
 };
 use boomerang_wire::problems::Code;
 use boomerang_wire::proto;
@@ -18,13 +18,16 @@ use bytes::Bytes;
 
 use super::access::{self, RunAccess};
 use super::read::run_details;
-use super::state::{self, Run, propose, quotas_of};
+use super::state::{Run, propose, quotas_of, resolve_run_id};
 use crate::auth::sessions::Session;
 use crate::jobs::{WAIT_SLICE, check_field_size};
 use crate::node::Node;
 use crate::problem::Problem;
 use crate::routing::pages::{ITEM_OVERHEAD_BYTES, page_bytes};
 use crate::workflows::WorkflowService;
+
+/// Maximum number of a run's signals that an error message lists.
+const LISTED_SIGNALS_MAX: usize = 10;
 
 async fn propose_action(
     run: &Run<'_>,
@@ -80,8 +83,10 @@ pub(crate) async fn cancel(
             Some(step_ref) => Ok(run.step(step_ref)?.state.has_ended()),
             None => Ok(matches!(run.row.progress.phase, Phase::Closing | Phase::Ended)),
         });
-    if !stopped.await.map_err(after_commit_error)? {
-        return Ok(CancelWorkflowRunResponse { in_progress: true, ..Default::default() });
+    let has_stopped = stopped.await.map_err(after_commit_error)?;
+    let state = run_state(&current_run.row.progress, service.node.clock.now_ms()).into();
+    if !has_stopped {
+        return Ok(CancelWorkflowRunResponse { in_progress: true, state, ..Default::default() });
     }
     let response =
         blocking::in_place(|| cancelled_steps(&run, target_step)).map_err(after_commit_error)?;
@@ -89,7 +94,7 @@ pub(crate) async fn cancel(
     {
         return Err(RunRejection::TooLate("the step has ended").into());
     }
-    Ok(response)
+    Ok(CancelWorkflowRunResponse { state, ..response })
 }
 
 fn cancelled_steps(
@@ -115,6 +120,20 @@ fn cancelled_steps(
     })?;
     run.check_unchanged()?;
     Ok(response)
+}
+
+pub(crate) async fn reschedule(
+    node: &Node,
+    session: &Session,
+    request: proto::UpdateWorkflowRunRequest,
+) -> Result<proto::UpdateWorkflowRunResponse, Problem> {
+    let due_ms = node
+        .due(session, request.delay_ms, request.due_ms.map_or(0, |due_ms| due_ms.max(1)))?
+        .ok_or_else(|| Problem::invalid("delay_ms: is missing; give a delay or a due time"))?
+        .at(node.clock.now_ms());
+    let run = Run::open(node, session, &request.run_id, RunAccess::Reschedule)?;
+    propose_action(&run, session, RunAction::Reschedule(due_ms)).await?;
+    Ok(proto::UpdateWorkflowRunResponse { due_ms, ..Default::default() })
 }
 
 pub(crate) async fn pause(
@@ -178,6 +197,29 @@ fn validate_output(work: &Work, field: &str, text: String) -> Result<Bytes, Prob
     Ok(work.output(text.as_bytes())?.as_str().to_owned().into())
 }
 
+/// Finds the step that waits for `signal`. The error lists the signals that the run does have.
+fn signal_step(run: &Run<'_>, signal: &str) -> Result<(StepNumber, Step), Problem> {
+    let mut others = Vec::new();
+    for number in 0..run.row.spec.step_count {
+        let step = run.step_definition(number)?.step;
+        let Some(name) = step.work[0].signal() else { continue };
+        if name == signal {
+            return Ok((number, step));
+        }
+        others.push(format!("'{name}'"));
+    }
+    let hint = match others.len() {
+        0 => "it has no signal steps".to_owned(),
+        1..=LISTED_SIGNALS_MAX => format!("use {}", others.join(" or ")),
+        _ => format!("its signals include {}", others[..LISTED_SIGNALS_MAX].join(", ")),
+    };
+    let RunSpec { workflow, version, .. } = &run.row.spec;
+    let text = format!(
+        "signal: version {version} of workflow '{workflow}' has no signal '{signal:.128}'; {hint}"
+    );
+    Err(Problem::new(Code::NotFound, text))
+}
+
 pub(crate) async fn signal(
     node: &Node,
     session: &Session,
@@ -185,15 +227,7 @@ pub(crate) async fn signal(
 ) -> Result<proto::SignalWorkflowRunResponse, Problem> {
     let run =
         Run::open(node, session, &request.run_id, RunAccess::Delegable(StarterAction::Signal))?;
-    let found = blocking::in_place(|| {
-        run.find(|step| step.work[0].signal() == Some(request.signal.as_str()))
-    })?;
-    let (number, step) = found.ok_or_else(|| {
-        Problem::new(
-            Code::NotFound,
-            "signal: no step of this run waits for a signal with this name",
-        )
-    })?;
+    let (number, step) = blocking::in_place(|| signal_step(&run, &request.signal))?;
     let payload = validate_output(&step.work[0], "payload", request.payload)?;
     propose_action(&run, session, RunAction::Resolve(number.into(), Wait::Signal, Ok(payload)))
         .await?;
@@ -207,7 +241,7 @@ pub(crate) async fn approve(
 ) -> Result<proto::ApproveStepResponse, Problem> {
     let proto::ApproveStepRequest { run_id, step, approved, comment } = request;
     check_field_size("comment", comment.len(), NOTE_BYTES_MAX)?;
-    let run = Run::open_if(node, state::run_id(&run_id)?, |spec| {
+    let run = Run::open_if(node, resolve_run_id(node, session, &run_id)?, |spec| {
         spec.owner.namespace == session.caller.owner.namespace
     })?;
     // A named approver needs no access to the run. Any other caller without read access gets "not

@@ -51,7 +51,11 @@ pub(super) fn catalog_serial(node: &Node, namespace: NamespaceId) -> Result<u64,
 }
 
 fn unknown_workflow(name: &WorkflowName) -> Problem {
-    Problem::new(Code::NotFound, format!("workflow '{name}' not found"))
+    let text = format!(
+        "workflow '{name}' not found in this namespace; check the name, or store its definition \
+         first"
+    );
+    Problem::new(Code::NotFound, text)
 }
 
 /// Looks up a version, where 0 means the latest. Also returns the latest version number.
@@ -241,9 +245,6 @@ pub(crate) async fn put(
             ..Default::default()
         }
     };
-    if validate_only {
-        return Ok(proto::PutWorkflowResponse { graph, ..response(row.summary, false) });
-    }
     let (owner, access_scope) =
         (session.caller.owner, session.caller.access_scope(Permission::Change));
     // If another version is stored concurrently, the proposal is rejected as busy. The loop then
@@ -251,20 +252,27 @@ pub(crate) async fn put(
     loop {
         let existing: Option<WorkflowRow> =
             read(&service.node, &RunKey::Workflow(owner.namespace, name.clone()))?;
-        if existing.as_ref().is_some_and(|existing| !access_scope.contains(existing.owner)) {
+        let is_own = existing.as_ref().is_some_and(|existing| existing.owner == owner);
+        let latest = existing.as_ref().map_or(0, |existing| existing.latest.version);
+        let latest_key = RunKey::Version(owner.namespace, name.clone(), latest);
+        let identical = read::<VersionRow>(&service.node, &latest_key)?.filter(|previous| {
+            is_own
+                && previous.document == row.document
+                && previous.approvers == row.approvers
+                && previous
+                    .secret
+                    .as_ref()
+                    .and_then(|secret| service.node.keyring.open(secret).ok())
+                    == plain_secret
+        });
+        if validate_only {
+            let created = identical.is_none();
+            return Ok(proto::PutWorkflowResponse { graph, ..response(row.summary, created) });
+        }
+        if existing.is_some_and(|existing| !access_scope.contains(existing.owner)) {
             return Err(RunRejection::NotOwner.into());
         }
-        let is_own = existing.as_ref().is_some_and(|existing| existing.owner == owner);
-        let latest = existing.map_or(0, |existing| existing.latest.version);
-        if let Some(previous) = read::<VersionRow>(
-            &service.node,
-            &RunKey::Version(owner.namespace, name.clone(), latest),
-        )? && is_own
-            && previous.document == row.document
-            && previous.approvers == row.approvers
-            && previous.secret.as_ref().and_then(|secret| service.node.keyring.open(secret).ok())
-                == plain_secret
-        {
+        if let Some(previous) = identical {
             return Ok(response(previous.summary, false));
         }
         row.summary.version = latest + 1;

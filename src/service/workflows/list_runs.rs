@@ -1,20 +1,25 @@
 //! Lists workflow runs, newest first.
 //!
-//! The filter by workflow uses an index. The filters by state and by the caller's access are
-//! applied while scanning a bounded number of rows.
+//! The filters by key, pending approval and workflow each have an index, and the first of them that
+//! is set selects the rows to scan. All filters and the caller's access are then checked on a
+//! bounded number of rows.
 
 use std::sync::Arc;
 
 use boomerang_schema::keys::workflows::RunPrefix;
 use boomerang_schema::keys::{Key, workflows};
 use boomerang_schema::overlay::get_row;
-use boomerang_schema::rows::workflows::RunRow;
-use boomerang_task::{GroupId, TaskId};
+use boomerang_schema::rows::workflows::{Phase, RunRow};
+use boomerang_shard::workflows::run_state;
+use boomerang_task::{AccessScope, DedupHash, GroupId, InstantMs, NamespaceId, Permission, TaskId};
 use boomerang_wire::proto::workflow_run::State;
-use boomerang_wire::proto::{ListWorkflowRunsRequest, ListWorkflowRunsResponse, WorkflowRun};
+use boomerang_wire::proto::{
+    Finished, ListWorkflowRunsRequest, ListWorkflowRunsResponse, WorkflowRun,
+};
 use prost::Message;
 
 use super::access::{self, RunAccess};
+use super::state::Run;
 use crate::auth::sessions::Session;
 use crate::jobs::page_limit;
 use crate::node::Node;
@@ -26,12 +31,13 @@ use crate::routing::pages::{ITEM_OVERHEAD_BYTES, ScatterGather, gather, page_byt
 use crate::scan::{
     IndexPosition, PageBudget, Part, Scan, ScanSpec, ShardRange, encode_page_token, position_after,
 };
+use crate::tasks::labels::LabelFilter;
 use crate::workflows::read::run_summary;
 
 /// First character of this list's page tokens.
 const TOKEN_PREFIX: char = 'r';
-/// Maximum runs that one node scans for one page.
-const SCANNED_RUNS_MAX: usize = 5_000;
+/// Maximum runs and waiting steps that one node reads for one page.
+const SCANNED_ROWS_MAX: usize = 5_000;
 
 impl Operation<Node> for ListWorkflowRunsRequest {
     async fn execute_local(self, node: &Arc<Node>, session: Arc<Session>, respond: Respond<Self>) {
@@ -74,16 +80,14 @@ impl ScatterGather for ListWorkflowRunsRequest {
         session: &Session,
         groups: &[GroupId],
     ) -> Result<Part<WorkflowRun>, Problem> {
-        let state_filter = State::try_from(self.state)
-            .map_err(|_| Problem::invalid("state: unknown enum value"))?;
+        let filter = Filter::new(node, session, self)?;
         let from = match self.next_token.as_str() {
             "" => IndexPosition::new(),
             token => position_after(TOKEN_PREFIX, token).ok_or_else(|| {
                 Problem::invalid("next_token: is invalid; use the value from the previous page")
             })?,
         };
-        let list =
-            RunPrefix::Listed(workflows::list(session.caller.owner.namespace, &self.workflow));
+        let list = RunPrefix::Listed(filter.list(session.caller.owner.namespace));
         let ranges = groups.iter().map(|&group| ShardRange {
             group,
             prefix: Key::run_range(group, list).0,
@@ -96,7 +100,9 @@ impl ScatterGather for ListWorkflowRunsRequest {
             ScanSpec { ranges: ranges.collect(), from, owners, with_values: false },
         )?;
         let (mut part, budget, mut bytes) = (Part::default(), self.page_budget(node), 0);
-        for _ in 0..SCANNED_RUNS_MAX {
+        let (mut scanned, now_ms) = (0, node.clock.now_ms());
+        while scanned < SCANNED_ROWS_MAX {
+            scanned += 1;
             let Some((group, position, _)) = scan.next()? else {
                 return Ok(Part { resume_after: None, ..part });
             };
@@ -106,11 +112,11 @@ impl ScatterGather for ListWorkflowRunsRequest {
             let row = row.filter(|row| {
                 row.progress.phase.is_visible()
                     && access::allows(&session.caller, &row.spec, RunAccess::Read)
+                    && filter.matches(row, now_ms)
             });
-            if let Some(run) = row
-                .map(|row| run_summary(id, row, &session.caller))
-                .filter(|run| [State::Any, run.state()].contains(&state_filter))
-            {
+            if let Some(row) = row {
+                let run = run_summary(&Run { node, group, id, row }, &session.caller)?;
+                scanned += run.waiting_for.len();
                 bytes += ITEM_OVERHEAD_BYTES + run.encoded_len();
                 if part.items.len() == budget.items
                     || bytes > budget.bytes && !part.items.is_empty()
@@ -126,6 +132,65 @@ impl ScatterGather for ListWorkflowRunsRequest {
 
     fn page_budget(&self, node: &Node) -> PageBudget {
         PageBudget { items: page_limit(self.limit), bytes: page_bytes(node) }
+    }
+}
+
+struct Filter<'a> {
+    request: &'a ListWorkflowRunsRequest,
+    state: State,
+    finished: Finished,
+    labels: Vec<LabelFilter>,
+    client: Option<AccessScope>,
+}
+
+impl<'a> Filter<'a> {
+    fn new(
+        node: &Node,
+        session: &Session,
+        request: &'a ListWorkflowRunsRequest,
+    ) -> Result<Self, Problem> {
+        Ok(Self {
+            request,
+            state: State::try_from(request.state)
+                .map_err(|_| Problem::invalid("state: unknown enum value"))?,
+            finished: Finished::try_from(request.finished)
+                .map_err(|_| Problem::invalid("finished: unknown enum value"))?,
+            labels: LabelFilter::parse_all(&request.labels)?,
+            client: (!request.client_id.is_empty())
+                .then(|| node.directory.scope(session, &request.client_id, Permission::See))
+                .transpose()?,
+        })
+    }
+
+    /// The list to scan.
+    fn list(&self, namespace: NamespaceId) -> DedupHash {
+        if !self.request.key.is_empty() {
+            workflows::app_key_list(namespace, &self.request.key)
+        } else if self.request.awaiting_approval {
+            workflows::approval_list(namespace)
+        } else {
+            workflows::list(namespace, &self.request.workflow)
+        }
+    }
+
+    /// Does not check the key, because [`Self::list`] then contains only runs with that key.
+    fn matches(&self, RunRow { spec, progress }: &RunRow, now_ms: InstantMs) -> bool {
+        let ListWorkflowRunsRequest { workflow, name, name_prefix, awaiting_approval, .. } =
+            self.request;
+        let has_state = match (self.state, self.finished) {
+            (State::Any, Finished::Exclude) => progress.phase != Phase::Ended,
+            (State::Any, Finished::Only) => progress.phase == Phase::Ended,
+            (State::Any, _) => true,
+            (state, _) => run_state(progress, now_ms) == state,
+        };
+        let run_name = spec.tags.name().unwrap_or_default();
+        has_state
+            && (workflow.is_empty() || spec.workflow.as_str() == workflow.as_str())
+            && (name.is_empty() || run_name == name.as_str())
+            && run_name.starts_with(name_prefix.as_str())
+            && (!*awaiting_approval || progress.waits.approvals > 0)
+            && self.labels.iter().all(|label| label.matches(&spec.tags))
+            && self.client.is_none_or(|client| client.contains(spec.owner))
     }
 }
 

@@ -34,6 +34,7 @@ sequential_operations! {
     DeleteWorkflowRequest, WorkflowService => definitions::delete;
     PlaceRunRequest, WorkflowService => start::place_run;
     CancelWorkflowRunRequest, WorkflowService => control::cancel;
+    UpdateWorkflowRunRequest, Node => control::reschedule;
     PauseWorkflowRunRequest, Node => control::pause;
     RetryWorkflowRunRequest, WorkflowService => control::retry;
     SignalWorkflowRunRequest, Node => control::signal;

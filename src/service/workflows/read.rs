@@ -3,10 +3,12 @@
 use std::collections::hash_map::{Entry, HashMap};
 use std::sync::Arc;
 
-use boomerang_schema::keys::workflows::{RunRowKind, StepRef};
+use boomerang_schema::keys::workflows::{RunKey, RunPrefix, RunRowKind, StepRef};
+use boomerang_schema::keys::{Key, Parsed, parse_state};
 use boomerang_schema::rows::workflows::{Phase, RunHistoryRow, RunRow, StepDefinitionRow, StepRow};
-use boomerang_task::TaskId;
+use boomerang_shard::workflows::run_state;
 use boomerang_task::workflow::{StarterAction, StepNumber, StepState};
+use boomerang_task::{RunRef, TaskId};
 use boomerang_wire::proto;
 use boomerang_wire::proto::workflow_run::State;
 use boomerang_wire::proto::{
@@ -17,7 +19,7 @@ use prost::Message;
 use tokio::time::Instant;
 
 use super::access::{self, RunAccess};
-use super::state::{Run, run_id};
+use super::state::Run;
 use crate::auth::caller::Caller;
 use crate::auth::sessions::Session;
 use crate::jobs::state::call_leader;
@@ -29,21 +31,41 @@ use crate::workflows::WorkflowService;
 
 /// Maximum steps scanned for one page.
 const SCANNED_STEPS_MAX: usize = 25_000;
+/// Maximum length of a run's `waiting_for`.
+const WAITING_STEPS_MAX: usize = 16;
+
+/// The first steps that wait for a signal, a step token or an approval.
+fn waiting_steps(run: &Run<'_>, caller: &Caller) -> Result<Vec<proto::WaitingStep>, Problem> {
+    let mut waiting = Vec::new();
+    let count = (run.row.progress.waits.steps as usize).min(WAITING_STEPS_MAX);
+    if count == 0 {
+        return Ok(waiting);
+    }
+    let (from, until) = Key::run_range(run.group, RunPrefix::WaitingSteps(run.id));
+    for (key, _) in run.node.store.scan_state(&from, &until, count)? {
+        let Some((_, Parsed::Run(RunKey::WaitingStep(_, step_ref)))) = parse_state(&key) else {
+            continue;
+        };
+        let row = run.step(step_ref)?;
+        // The step may have ended since the scan.
+        if row.wait.is_some() {
+            let step = run.step_definition(step_ref.step)?.step;
+            let work = run.work(step_ref, &step)?;
+            waiting.push(proto::WaitingStep {
+                step: step_ref.name(&step.id),
+                kind: work.kind().to_owned(),
+                since_ms: row.started_ms,
+                may_decide: work.is_approval() && access::may_decide(caller, &run.row.spec, work),
+            });
+        }
+    }
+    Ok(waiting)
+}
 
 /// Converts a run to protobuf, without its input and output.
-pub(crate) fn run_summary(
-    id: TaskId,
-    RunRow { spec, progress: run }: RunRow,
-    caller: &Caller,
-) -> WorkflowRun {
-    let state = match (run.phase, run.verdict) {
-        (Phase::Ended, Some(StepState::Succeeded)) => State::Succeeded,
-        (Phase::Ended, Some(StepState::Cancelled)) => State::Cancelled,
-        (Phase::Ended, _) => State::Failed,
-        _ if run.is_paused => State::Paused,
-        (Phase::Queued, _) => State::Queued,
-        _ => State::Running,
-    };
+pub(super) fn run_summary(handle: &Run<'_>, caller: &Caller) -> Result<WorkflowRun, Problem> {
+    let (id, RunRow { spec, progress: run }) = (handle.id, handle.row.clone());
+    let state = run_state(&run, handle.node.clock.now_ms());
     let [waiting, ready, running, succeeded, failed, skipped, omitted, cancelled] = run.counts;
     let [may_cancel, may_signal, may_control] = [
         RunAccess::Delegable(StarterAction::Cancel),
@@ -51,7 +73,7 @@ pub(crate) fn run_summary(
         RunAccess::Control,
     ]
     .map(|required| access::allows(caller, &spec, required));
-    WorkflowRun {
+    Ok(WorkflowRun {
         run_id: id.to_string(),
         workflow: spec.workflow.to_string(),
         version: spec.version,
@@ -64,7 +86,7 @@ pub(crate) fn run_summary(
         concurrency_key: spec.concurrency_limit.map(|limit| limit.key).unwrap_or_default(),
         started_by: spec.started_by,
         steps: Some(proto::StepCounts {
-            waiting: waiting + ready,
+            pending: waiting + ready,
             running,
             succeeded,
             failed,
@@ -75,16 +97,19 @@ pub(crate) fn run_summary(
         may_cancel,
         may_signal,
         may_control,
+        name: spec.tags.name().unwrap_or_default().to_owned(),
+        labels: spec.tags.labels().iter().cloned().collect(),
+        key: spec.key.map(|key| key.text).unwrap_or_default(),
+        due_ms: run.due_ms,
+        waiting_for: waiting_steps(handle, caller)?,
         ..Default::default()
-    }
+    })
 }
 
 /// Converts a run to protobuf, including its input and, if it succeeded, its output.
 pub(super) fn run_details(run: &Run<'_>, caller: &Caller) -> Result<WorkflowRun, Problem> {
-    let mut details = WorkflowRun {
-        input: run.json(RunRowKind::Input, 0)?,
-        ..run_summary(run.id, run.row.clone(), caller)
-    };
+    let mut details =
+        WorkflowRun { input: run.json(RunRowKind::Input, 0)?, ..run_summary(run, caller)? };
     if details.state() == State::Succeeded {
         details.output = run.json(RunRowKind::Result, 0)?;
     }
@@ -119,8 +144,8 @@ pub(crate) async fn get(
     session: &Arc<Session>,
     mut request: GetWorkflowRunRequest,
 ) -> Result<GetWorkflowRunResponse, Problem> {
-    let (slot, deadline) =
-        (run_id(&request.run_id)?.slot(), Instant::now() + wait_duration(request.wait_ms)?);
+    let slot = request.run_id.parse::<RunRef>()?.slot(session.caller.owner.namespace);
+    let deadline = Instant::now() + wait_duration(request.wait_ms)?;
     let permits = if request.wait_ms > 0 {
         &service.jobs.tracker.wait_permits
     } else {
@@ -139,6 +164,10 @@ pub(crate) async fn get(
         request.wait_ms = millis(deadline.saturating_duration_since(Instant::now()));
         if response.run.as_ref().is_some_and(|run| run.ended_ms > 0) || request.wait_ms == 0 {
             return Ok(response);
+        }
+        // Keep waiting for the same run, even if its key moves to another one.
+        if let Some(run) = response.run {
+            request.run_id = run.run_id;
         }
     }
 }
@@ -196,6 +225,10 @@ fn parse_page_token(token: &str) -> Result<(u32, u32), Problem> {
     })
 }
 
+fn step_state(row: &StepRow) -> workflow_step::State {
+    if row.wait.is_some() { workflow_step::State::Waiting } else { row.state.into() }
+}
+
 fn step_to_proto(
     run: &Run<'_>,
     caller: &Caller,
@@ -228,7 +261,7 @@ fn step_to_proto(
             .map(|step| names.get(run, StepRef::from(*step)))
             .collect::<Result<_, _>>()?,
         parent: step_ref.child.map(|_| definition.step.id.clone()).unwrap_or_default(),
-        state: workflow_step::State::from(row.state).into(),
+        state: step_state(&row).into(),
         children: row.children(),
         reason: row.reason,
         started_ms: row.started_ms,
@@ -241,6 +274,7 @@ fn step_to_proto(
         compensates: definition.step.compensated_id().unwrap_or_default().to_owned(),
         is_finally: run.row.spec.finally == Some(step_ref.step),
         may_decide: is_open_approval && access::may_decide(caller, &run.row.spec, work),
+        compensates: String::new(),
     })
 }
 
@@ -267,7 +301,7 @@ pub(crate) fn steps(
             if scan_budget.next().is_none() {
                 return Ok(false);
             }
-            if ![workflow_step::State::Any, row.state.into()].contains(&state_filter) {
+            if ![workflow_step::State::Any, step_state(&row)].contains(&state_filter) {
                 return Ok(true);
             }
             let has_output = with_outputs && row.state == StepState::Succeeded;

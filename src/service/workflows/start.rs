@@ -1,19 +1,20 @@
 //! Starts workflow runs.
 //!
-//! A run is stored in the slot of its concurrency key if it has one, otherwise in the slot of its
-//! idempotency key, otherwise in any slot. The node that receives the request picks the slot. That
-//! slot's leader reads the definition from its own replica of the system shard and proposes it in
-//! chunks.
+//! A run is stored in the slot of its key or concurrency key if it has one, otherwise in the slot
+//! of its idempotency key, otherwise in any slot. The node that receives the request picks the
+//! slot. That slot's leader reads the definition from its own replica of the system shard and
+//! proposes it in chunks.
 
 use std::sync::Arc;
 
 use boomerang_base::{blocking, random};
-use boomerang_schema::keys::workflows::hash_fields;
-use boomerang_schema::rows::workflows::{ConcurrencyLimit, RunSpec};
+use boomerang_schema::keys::workflows::{app_key_hash, hash_fields};
+use boomerang_schema::rows::workflows::{AppKey, ConcurrencyLimit, OnConflict, RunSpec};
 use boomerang_shard::workflows::{ChunkedDefinition, NewRun, RunRejection, RunReply, RunRequest};
 use boomerang_task::workflow::{Budget, Document, Json, NESTING_MAX};
 use boomerang_task::{
-    ClientNumber, DedupHash, GroupId, Headers, Owner, SLOTS, Slot, TaskId, WorkflowName,
+    ClientNumber, DedupHash, Due, GroupId, Headers, Owner, SLOTS, Slot, Tags, TaskId, WorkflowName,
+    run_placement_hash, run_placement_text,
 };
 use boomerang_wire::problems::Code;
 use boomerang_wire::proto;
@@ -49,14 +50,58 @@ const PLACEHOLDER: &str = r#"{"steps": [{"id": "recalled", "sleep": 0}]}"#;
 struct ValidatedStart {
     workflow: WorkflowName,
     version: u64,
+    serial: u64,
     definition: Arc<ChunkedDefinition>,
     input: Json,
+    tags: Tags,
+    due: Due,
+    key: Option<AppKey>,
     concurrency_limit: Option<ConcurrencyLimit>,
+    /// The slot that the run's key or concurrency key requires.
+    required_slot: Option<Slot>,
     author: Owner,
     may_sign: bool,
     /// The run's own budget, and the budget of each step that starts sub-workflows. See
     /// [`Budget::divide`].
     budgets: (Budget, Budget),
+}
+
+fn validate_key(
+    owner: Owner,
+    workflow: &WorkflowName,
+    request: &PlaceRunRequest,
+    concurrency_limit: Option<&ConcurrencyLimit>,
+) -> Result<Option<AppKey>, Problem> {
+    let on_conflict = match proto::OnConflict::try_from(request.on_conflict) {
+        Ok(proto::OnConflict::Keep) => OnConflict::Keep,
+        Ok(proto::OnConflict::Replace) => OnConflict::Replace,
+        Ok(proto::OnConflict::Reject) => OnConflict::Reject,
+        Err(_) => return Err(Problem::invalid("on_conflict: unknown enum value")),
+    };
+    let text = request.key.as_str();
+    if text.is_empty() {
+        return match on_conflict {
+            OnConflict::Keep => Ok(None),
+            _ => Err(Problem::invalid("on_conflict: requires a key")),
+        };
+    }
+    check_field_size("key", text.len(), KEY_BYTES_MAX)?;
+    if text.chars().any(char::is_control) {
+        return Err(Problem::invalid("key: contains control characters"));
+    }
+    if let Some(ConcurrencyLimit { key: concurrency_key, .. }) = concurrency_limit
+        && concurrency_key.as_str() != run_placement_text(text)
+    {
+        return Err(Problem::invalid(format!(
+            "key: must equal the concurrency key that workflow '{workflow}' gives this run, or \
+             start with it in braces, as in '{{{concurrency_key}}}{text}'"
+        )));
+    }
+    Ok(Some(AppKey {
+        text: text.to_owned(),
+        hash: app_key_hash(owner, workflow, text),
+        on_conflict,
+    }))
 }
 
 async fn validate(
@@ -80,15 +125,20 @@ async fn validate(
     let concurrency_limit =
         head.concurrency_key(&input)?.zip(head.concurrency.as_ref()).map(|(key, concurrency)| {
             ConcurrencyLimit {
-                hash: hash_fields(&[
-                    &namespace.0.to_be_bytes(),
-                    request.name.as_bytes(),
-                    key.as_bytes(),
-                ]),
+                hash: run_placement_hash(namespace, &workflow, &key),
                 key,
                 limit: concurrency.limit,
             }
         });
+    let tags = Tags::new(&request.run_name, request.labels.clone())?;
+    let delay_ms = (request.delay_ms > 0).then_some(request.delay_ms);
+    let due = service.node.due(session, delay_ms, request.due_ms)?.unwrap_or_default();
+    let key = validate_key(session.caller.owner, &workflow, request, concurrency_limit.as_ref())?;
+    let required_slot = key
+        .as_ref()
+        .map(|key| run_placement_hash(namespace, &workflow, run_placement_text(&key.text)))
+        .or(concurrency_limit.as_ref().map(|limit| limit.hash))
+        .map(DedupHash::slot);
     let budget = request
         .parent
         .map_or(Budget::TREE, |parent| Budget { steps: parent.steps, bytes: parent.bytes });
@@ -107,9 +157,14 @@ async fn validate(
     Ok(ValidatedStart {
         workflow,
         version: retained.version,
+        serial: retained.serial,
         definition,
         input,
+        tags,
+        due,
+        key,
         concurrency_limit,
+        required_slot,
         author: retained.author,
         may_sign,
         budgets,
@@ -203,11 +258,14 @@ async fn resolve_run(
         response =
             call_slot_leader(service, session, parse_slot(reserved)?, Ask::Find, request).await?;
     }
-    let PlaceRunResponse { run_id, version, duplicate, .. } = response;
+    let PlaceRunResponse { run_id, version, duplicate, replaced, due_ms, state, .. } = response;
     Ok((!run_id.is_empty()).then(|| StartWorkflowResponse {
         run_id,
         version,
         duplicate,
+        replaced,
+        due_ms,
+        state,
         ..Default::default()
     }))
 }
@@ -232,7 +290,7 @@ pub(crate) async fn start(
     check_field_size("idempotency_key", request.idempotency_key.len(), KEY_BYTES_MAX)?;
     Headers::new("", "", &request.traceparent)?;
     sync_catalog(service, session).await?;
-    let ValidatedStart { version, concurrency_limit, .. } =
+    let ValidatedStart { version, required_slot, .. } =
         match validate(service, session, &request).await {
             Ok(validated) => validated,
             // This may be a retry of a start that succeeded before the definition changed.
@@ -241,10 +299,7 @@ pub(crate) async fn start(
     (request.version, request.serial) =
         (version, catalog_serial(&service.node, session.caller.owner.namespace)?);
     let key_slot = idempotency_key(session, &request).map(DedupHash::slot);
-    let run_slot = concurrency_limit
-        .map(|concurrency_limit| concurrency_limit.hash.slot())
-        .or(key_slot)
-        .unwrap_or_else(|| any_slot(&service.node));
+    let run_slot = required_slot.or(key_slot).unwrap_or_else(|| any_slot(&service.node));
     // If the run goes to another slot than its idempotency key, first record the run's slot under
     // the key. If the key already has a run or a different slot, an earlier request used it.
     let mut earlier_start = None;
@@ -260,8 +315,8 @@ pub(crate) async fn start(
     let key_conflict = || {
         Problem::new(
             Code::Conflict,
-            "idempotency_key: was already used to start a run with a different concurrency key; use a \
-             new key",
+            "idempotency_key: was already used to start a run with a different key or concurrency \
+             key; use a new idempotency key",
         )
     };
     resolve_run(service, session, &request, response).await?.ok_or_else(key_conflict)
@@ -272,7 +327,19 @@ pub(crate) async fn by_request(
     session: &Arc<Session>,
     request: StartWorkflowRequest,
 ) -> Result<StartWorkflowResponse, Problem> {
-    let StartWorkflowRequest { name, version, input, idempotency_key, traceparent } = request;
+    let StartWorkflowRequest {
+        name,
+        version,
+        input,
+        idempotency_key,
+        traceparent,
+        run_name,
+        labels,
+        delay_ms,
+        due_ms,
+        key,
+        on_conflict,
+    } = request;
     let (input, started_by) = (input.into(), "request".to_owned());
     start(
         service,
@@ -284,6 +351,12 @@ pub(crate) async fn by_request(
             idempotency_key,
             started_by,
             traceparent,
+            run_name,
+            labels,
+            delay_ms,
+            due_ms,
+            key,
+            on_conflict,
             ..Default::default()
         },
     )
@@ -395,9 +468,17 @@ pub(crate) async fn place_run(
     };
     match reply {
         RunReply::Done => {}
-        RunReply::Started { id, version, duplicate } => {
-            (response.run_id, response.version, response.duplicate) =
-                (id.to_string(), version, duplicate);
+        RunReply::Started { id, version, duplicate, replaced, due_ms, state } => {
+            let (run_id, state) = (id.to_string(), state.into());
+            response = PlaceRunResponse {
+                run_id,
+                version,
+                duplicate,
+                replaced,
+                due_ms,
+                state,
+                ..response
+            };
         }
         RunReply::Reserved(slot) => response.reserved = Some(slot.0.into()),
         RunReply::Rejected(rejection) => return Err(rejection.into()),
@@ -415,23 +496,25 @@ async fn store(
     // The requesting node already ran this validation, so a failure means that the definition has
     // changed since. Reject as busy, so that the start is retried.
     let validated = validate(service, session, &request).await.ok();
-    let validated = validated.filter(|validated| {
-        validated
-            .concurrency_limit
-            .as_ref()
-            .is_none_or(|concurrency_limit| concurrency_limit.hash.slot() == slot)
-    });
+    let validated = validated
+        .filter(|validated| validated.required_slot.is_none_or(|required| required == slot));
     let ValidatedStart {
         workflow,
         version,
+        serial,
         mut definition,
         mut input,
+        tags,
+        due,
+        key,
         concurrency_limit,
         author,
         may_sign,
         budgets,
+        ..
     } = validated.ok_or(RunRejection::Busy)?;
-    let (owner, bytes) = (session.caller.owner, definition.bytes + input.as_str().len());
+    let (owner, bytes) =
+        (session.caller.owner, definition.bytes + input.as_str().len() + tags.bytes());
     let mut quota = service.jobs.quotas.reserve_capacity(&service.node, owner, 1, bytes).await;
     let reservation = quota.take_task(bytes);
     if reservation.is_err() && request.recalled {
@@ -455,6 +538,9 @@ async fn store(
         finally_timeout_ms: definition.finally_timeout_ms,
         workflow,
         version,
+        serial,
+        tags,
+        key,
         dedup: idempotency_key(session, &request),
         started_by: request.started_by,
         depth: request.depth,
@@ -470,6 +556,7 @@ async fn store(
         spec,
         head,
         input: input.as_str().to_owned().into(),
+        due,
         step_definitions: definition.chunks[0].clone(),
         quotas: quotas_of(service, owner),
         over_quota: reservation.is_err() && !request.recalled,

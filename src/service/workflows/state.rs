@@ -7,15 +7,16 @@ use boomerang_base::blocking;
 use boomerang_dispatch::propose::Proposal;
 use boomerang_schema::codec::Stored;
 use boomerang_schema::keys::Key;
-use boomerang_schema::keys::workflows::{RunRowKind, StepRef};
+use boomerang_schema::keys::workflows::{RunKey, RunRowKind, StepRef, app_key_hash};
 use boomerang_schema::overlay::get_row;
 use boomerang_schema::rows::workflows::{
-    ITEMS_PER_PAGE, ItemsRow, RunQuotas, RunRow, RunSpec, StepDefinitionRow, StepRow, ValueRow,
+    AppKeyRow, ITEMS_PER_PAGE, ItemsRow, RunQuotas, RunRow, RunSpec, StepDefinitionRow, StepRow,
+    ValueRow,
 };
 use boomerang_shard::workflows::{RunRejection, RunReply, RunRequest};
 use boomerang_shard::{Reply, Request};
 use boomerang_task::workflow::{Step, StepNumber, Work};
-use boomerang_task::{GroupId, Invalid, Owner, TaskId};
+use boomerang_task::{GroupId, Owner, RunRef, TaskId};
 use boomerang_wire::problems::Code;
 use tokio::time::{Instant, timeout_at};
 
@@ -49,6 +50,13 @@ impl From<RunRejection> for Problem {
             RunRejection::Conflict(reason) => {
                 Self::new(Code::Conflict, format!("{reason}; nothing was changed"))
             }
+            RunRejection::KeyInUse(holder) => Self::new(
+                Code::Conflict,
+                format!(
+                    "key: the unfinished run {holder} has this key; cancel that run or wait for it \
+                     to finish"
+                ),
+            ),
             RunRejection::Limit(limit, unit) => {
                 Self::new(Code::LimitReached, format!("the limit of {limit} {unit} is reached"))
             }
@@ -79,9 +87,32 @@ pub(super) fn quotas_of(service: &WorkflowService, owner: Owner) -> RunQuotas {
     }
 }
 
-pub(super) fn run_id(text: &str) -> Result<TaskId, Problem> {
-    text.parse()
-        .map_err(|Invalid(reason)| Problem::invalid(reason.replacen("task_id", "run_id", 1)))
+/// Resolves a `run_id` field on the leader of the run's shard. A key is resolved once, when the
+/// request arrives.
+pub(super) fn resolve_run_id(
+    node: &Node,
+    session: &Session,
+    text: &str,
+) -> Result<TaskId, Problem> {
+    let (run, owner) = (text.parse::<RunRef>()?, session.caller.owner);
+    let (workflow, key) = match &run {
+        RunRef::Id(id) => return Ok(*id),
+        RunRef::Key(workflow, key) => (workflow, key),
+    };
+    let slot = run.slot(owner.namespace);
+    let (group, hash) = (node.slots().group_of(slot), app_key_hash(owner, workflow, key));
+    node.check_still_owned(group, slot)?;
+    let row: Option<AppKeyRow> =
+        get_row(&node.store, &Key::run(group, &RunKey::AppKey(slot, hash)))?;
+    node.check_still_owned(group, slot)?;
+    row.and_then(|row| row.holder.or(row.last_finished)).ok_or_else(|| {
+        let text = format!(
+            "run not found: client '{}' has no retained run of workflow '{workflow}' with the key \
+             '{key:.256}'",
+            session.caller.client
+        );
+        Problem::new(Code::NotFound, text)
+    })
 }
 
 /// A handle for reading a run on its shard's leader. Reads are not a snapshot: the run may advance
@@ -102,7 +133,7 @@ impl<'a> Run<'a> {
         id: &str,
         required_access: RunAccess,
     ) -> Result<Self, Problem> {
-        let run = Self::open_if(node, run_id(id)?, |spec| {
+        let run = Self::open_if(node, resolve_run_id(node, session, id)?, |spec| {
             access::allows(&session.caller, spec, RunAccess::Read)
         })?;
         if !access::allows(&session.caller, &run.row.spec, required_access) {

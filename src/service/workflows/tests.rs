@@ -1,5 +1,7 @@
 //! Tests of the workflow operations on an in-process node without networking.
 
+mod common_rules;
+
 use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;

@@ -1,5 +1,5 @@
 //! Routes workflow requests to their handlers, and implements client operations on a run: cancel,
-//! pause, retry, and resolving a waiting step.
+//! reschedule, pause, retry, and resolving a waiting step.
 
 use boomerang_schema::StoreError;
 use boomerang_schema::keys::workflows::{RunRowKind, StepRef};
@@ -73,6 +73,14 @@ impl Shard<'_, '_> {
             RunAction::Retry(from, quotas) => driver.retry(from, quotas, caller)?,
             RunAction::Resolve(step_ref, wait, result) => {
                 driver.resolve(step_ref, wait, result, caller)?
+            }
+            RunAction::Reschedule(_) if !driver.run.may_reschedule() => {
+                Some(RunRejection::TooLate("the run has already started or ended"))
+            }
+            RunAction::Reschedule(due_ms) => {
+                driver.record(None, "rescheduled", "", Some(caller));
+                driver.reschedule(due_ms)?;
+                None
             }
         };
         if rejection.is_none() {
@@ -194,6 +202,14 @@ impl Driver<'_, '_, '_> {
                  compensation to finish undoing the run, or to another step to retry regardless",
             )));
         }
+        if from.is_none() && self.run.verdict == Some(StepState::Succeeded) {
+            return Ok(Some(RunRejection::Conflict(
+                "the run has succeeded, so a retry must name the step to repeat",
+            )));
+        }
+        if let Some(holder) = self.key_holder()? {
+            return Ok(Some(RunRejection::KeyInUse(holder)));
+        }
         if retries == RETRIES_MAX {
             return Ok(Some(RunRejection::Limit(RETRIES_MAX.into(), "retries of a run")));
         }
@@ -212,6 +228,7 @@ impl Driver<'_, '_, '_> {
             tasks_created,
             stored_bytes,
             quotas,
+            due_ms: self.now_ms,
             ..Progress::default()
         };
         if compensation.is_some() {
@@ -223,6 +240,7 @@ impl Driver<'_, '_, '_> {
         }
         self.delete(RunRowKind::Result, 0);
         self.record(from.map(StepRef::from), "retried", "", Some(caller));
+        self.take_key()?;
         self.activate()?;
         Ok(None)
     }

@@ -39,6 +39,7 @@ impl Driver<'_, '_, '_> {
                 None => self.stop(StepState::Failed, "the run has timed out".to_owned())?,
             }
         }
+        let start_ms = self.start_if_due()?;
         let mut has_work = true;
         while has_work && self.has_budget() {
             self.spend(1);
@@ -56,7 +57,7 @@ impl Driver<'_, '_, '_> {
         let wake_ms = if has_work {
             self.run.wake_ms.unwrap_or(NEVER).min(self.now_ms)
         } else {
-            self.deadline_ms().min(recheck_ms)
+            self.deadline_ms().min(recheck_ms).min(start_ms)
         };
         self.set_wake(self.run.phase.is_live().then_some(wake_ms))?;
         self.store()
@@ -119,7 +120,7 @@ impl Driver<'_, '_, '_> {
         if self.run.verdict.is_some() {
             return Ok(());
         }
-        if self.run.phase == Phase::Queued {
+        if matches!(self.run.phase, Phase::Scheduled | Phase::Queued) {
             // Skip `finally` for a queued run. The run has nothing to clean up, and running
             // `finally` now would exceed the concurrency key's limit.
             self.release_concurrency_key()?;
@@ -182,6 +183,7 @@ impl Driver<'_, '_, '_> {
         let reason = self.run.full_reason();
         self.record(None, self.run.verdict.map_or("", StepState::name), &reason, None);
         self.set_expiry(Some(self.now_ms.saturating_add(RETENTION_MS)));
+        self.release_key()?;
         self.release_concurrency_key()
     }
 }

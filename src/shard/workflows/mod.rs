@@ -11,6 +11,9 @@
 //!
 //! - [`catalog`]: definitions, stored in the system shard
 //! - [`start`]: new runs, with their idempotency and concurrency keys
+//! - [`keys`]: application keys, and replacing a run
+//! - [`delay`]: runs that are not due yet
+//! - [`waits`]: steps that wait for a client, and the state that clients see
 //! - [`control`]: client operations on a run
 //! - [`tasks`]: the tasks that steps create, and their outcomes
 //! - [`lifecycle`]: a run's state transitions
@@ -23,8 +26,10 @@
 mod catalog;
 mod compensation;
 mod control;
+mod delay;
 mod driver;
 mod fan_out;
+mod keys;
 mod lifecycle;
 mod quota;
 mod rewind;
@@ -33,19 +38,25 @@ mod step;
 mod tasks;
 #[cfg(test)]
 pub(crate) mod tests;
+mod waits;
 
 use boomerang_schema::codec::write_fields;
 use boomerang_schema::keys::workflows::StepRef;
 use boomerang_schema::rows::AuditRow;
+pub use boomerang_schema::rows::workflows::Wait;
 use boomerang_schema::rows::workflows::{
     HeadRow, RunQuotas, RunSpec, StepDefinitionRow, VersionRow,
 };
 use boomerang_task::workflow::{Graph, StepNumber, StepState, Work};
 use boomerang_task::{
-    AccessScope, ClientId, DedupHash, InstantMs, NamespaceId, Owner, Slot, TaskId, WorkflowName,
+    AccessScope, ClientId, DedupHash, Due, InstantMs, NamespaceId, Owner, Slot, TaskId,
+    WorkflowName,
 };
+use boomerang_wire::proto::workflow_run;
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
+
+pub use self::waits::run_state;
 
 /// How long a finished run can be read and retried.
 pub const RETENTION_MS: u64 = 7 * 24 * 3_600_000;
@@ -102,6 +113,7 @@ pub struct NewRun {
     pub spec: RunSpec,
     pub head: HeadRow,
     pub input: Bytes,
+    pub due: Due,
     /// The first chunk of step definitions.
     pub step_definitions: Vec<StepDefinitionRow>,
     pub quotas: RunQuotas,
@@ -126,14 +138,8 @@ pub enum RunAction {
     Retry(Option<StepNumber>, RunQuotas),
     /// Completes a waiting step with an output, or fails it with a reason.
     Resolve(StepRef, Wait, Result<Bytes, String>),
-}
-
-/// The kind of external input that a step waits for.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
-pub enum Wait {
-    Signal,
-    Token,
-    Approval,
+    /// Changes the due time of a run that has not started.
+    Reschedule(InstantMs),
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -143,6 +149,9 @@ pub enum RunReply {
         id: TaskId,
         version: u64,
         duplicate: bool,
+        replaced: bool,
+        due_ms: InstantMs,
+        state: workflow_run::State,
     },
     /// The run with this idempotency key must be stored in the given slot.
     Reserved(Slot),
@@ -160,6 +169,8 @@ pub enum RunRejection {
     OverQuota,
     TooLate(&'static str),
     Conflict(&'static str),
+    /// This unfinished run holds the key.
+    KeyInUse(TaskId),
     /// A limit was reached. Contains the limit and a description of what it counts.
     Limit(u64, &'static str),
 }
@@ -239,6 +250,7 @@ impl RunRequest {
             Self::Start(_, new_run) => {
                 new_run.head.bytes
                     + new_run.input.len()
+                    + new_run.spec.tags.bytes()
                     + new_run.step_definitions.iter().map(charged_bytes).sum::<usize>()
             }
             Self::Load(_, step_definitions) => step_definitions.iter().map(charged_bytes).sum(),

@@ -111,6 +111,7 @@ impl Driver<'_, '_, '_> {
             for key in self.list_keys().into_iter().chain(self.idempotency_row_key()) {
                 self.shard.rows.delete(key);
             }
+            self.forget_key()?;
         }
         while self.has_budget() {
             self.spend(1);

@@ -11,21 +11,26 @@
 //! key hashes to. The reservation names the run's slot. Every request with that idempotency key
 //! checks for a reservation first, and so finds the run.
 //!
-//! Rows used: the run with its definition and input, both of its keys, the run listings, and
-//! reservations (stored as dedup rows).
+//! The same applies to a run with an [application key](super::keys). A start that keeps or replaces
+//! the holder of that key stores no run of its own. Its idempotency key is then recorded in an
+//! *alias*, which names the holder.
+//!
+//! Rows used: the run with its definition and input, its keys, the run listings, and reservations
+//! and aliases (both stored as dedup rows).
 
 use boomerang_faults::Fault;
 use boomerang_schema::StoreError;
 use boomerang_schema::keys::Key;
-use boomerang_schema::keys::workflows::{RunKey, RunRowKind, list};
+use boomerang_schema::keys::workflows::{RunKey, RunRowKind, app_key_list, hash_fields, list};
 use boomerang_schema::rows::workflows::{
     ConcurrencyLimitRow, Phase, Progress, RunKeyHolderRow, RunRow, StepDefinitionRow, ValueRow,
 };
 use boomerang_task::workflow::StepState;
 use boomerang_task::{DedupHash, Slot, TaskId};
+use bytes::Bytes;
 
 use super::driver::Driver;
-use super::{NewRun, RETENTION_MS, RunRejection, RunReply, charged_bytes};
+use super::{NewRun, RETENTION_MS, RunRejection, RunReply, charged_bytes, run_state};
 use crate::{Dedup, Shard};
 
 /// A run is deleted if its definition is still incomplete this long after the last chunk arrived.
@@ -51,17 +56,20 @@ impl Shard<'_, '_> {
     ) -> Result<Option<RunReply>, StoreError> {
         let holder: Option<RunKeyHolderRow> =
             self.rows.get(&Key::run(self.group, &RunKey::KeyHolder(slot, hash)))?;
-        if let Some(RunKeyHolderRow(id, version)) = holder.filter(|_| !Fault::SkipDedup.is_on()) {
-            return Ok(Some(RunReply::Started { id, version, duplicate: true }));
+        let existing_id = match holder.filter(|_| !Fault::SkipDedup.is_on()) {
+            Some(RunKeyHolderRow(id)) => Some(id),
+            None => self.dedup_row(self.alias(hash, slot))?.map(|alias| alias.id),
+        };
+        // An alias normally expires before its run, but not if the shard's clock was set back.
+        if let Some(id) = existing_id
+            && Driver::open(self, id)?.is_some_and(|driver| driver.run.phase.is_visible())
+        {
+            return self.started_reply(id, true, false).map(Some);
         }
         if slot != hash.slot() {
             return Ok(None);
         }
-        let dedup = Dedup {
-            hash,
-            expires_ms: self.meta.now_ms.saturating_add(RETENTION_MS),
-            request_hash: None,
-        };
+        let dedup = self.run_dedup(hash);
         if let Some(existing) = self.dedup_row(dedup)? {
             return Ok(Some(RunReply::Reserved(existing.id.slot())));
         }
@@ -71,27 +79,70 @@ impl Shard<'_, '_> {
         Ok(Some(RunReply::Reserved(reserve)))
     }
 
+    fn run_dedup(&self, hash: DedupHash) -> Dedup {
+        Dedup {
+            hash,
+            expires_ms: self.meta.now_ms.saturating_add(RETENTION_MS),
+            request_hash: None,
+        }
+    }
+
+    /// The key is hashed again, so that its alias differs from its reservation.
+    fn alias(&self, hash: DedupHash, slot: Slot) -> Dedup {
+        self.run_dedup(hash_fields(&[&hash.0]).in_slot(slot))
+    }
+
+    pub(super) fn put_idempotency_alias(&mut self, hash: DedupHash, id: TaskId) {
+        let alias = self.alias(hash, id.slot());
+        self.put_idempotency_key(alias, id, 0);
+    }
+
+    pub(super) fn started_reply(
+        &mut self,
+        id: TaskId,
+        duplicate: bool,
+        replaced: bool,
+    ) -> Result<RunReply, StoreError> {
+        let Driver { spec, run, now_ms, .. } = Driver::open_existing(self, id)?;
+        let (version, due_ms, state) = (spec.version, run.due_ms, run_state(&run, now_ms));
+        Ok(RunReply::Started { id, version, duplicate, replaced, due_ms, state })
+    }
+
     pub(super) fn start_run(
         &mut self,
         id: TaskId,
         new_run: NewRun,
     ) -> Result<RunReply, StoreError> {
-        let NewRun { spec, head, input, step_definitions, quotas, over_quota, is_precancelled } =
-            new_run;
-        let mut progress =
-            Progress { skips_finally: is_precancelled, quotas, ..Progress::default() };
+        let NewRun {
+            spec,
+            head,
+            input,
+            due,
+            step_definitions,
+            quotas,
+            over_quota,
+            is_precancelled,
+        } = new_run;
+        let mut progress = Progress {
+            skips_finally: is_precancelled,
+            due_ms: due.at(self.meta.now_ms),
+            quotas,
+            ..Progress::default()
+        };
         progress.counts[StepState::Waiting as usize] = spec.step_count;
         let mut driver = Driver::new(self, id, RunRow { spec, progress });
-        if let Some(reply) = driver.check_start()? {
+        // A replacement can enlarge a run, so it needs quota too.
+        if let Some(reply) = driver.check_start((!over_quota).then_some(&input))? {
             return Ok(reply);
         }
         if over_quota {
             return Ok(RunReply::Rejected(RunRejection::OverQuota));
         }
-        driver.add_stored_bytes(head.bytes + input.len());
+        driver.add_stored_bytes(head.bytes + input.len() + driver.spec.tags.bytes());
         driver.put(RunRowKind::Head, 0, &head);
         driver.put(RunRowKind::Input, 0, &ValueRow(input));
-        driver.load(&step_definitions)
+        let replaced = driver.load(&step_definitions)?;
+        replaced.map_or(Ok(RunReply::Done), |replaced| self.started_reply(id, false, replaced))
     }
 
     pub(super) fn load_run(
@@ -104,27 +155,36 @@ impl Shard<'_, '_> {
         else {
             return Ok(RunReply::Rejected(RunRejection::Busy));
         };
-        match driver.check_start()? {
-            Some(reply) => Ok(reply),
-            None => driver.load(step_definitions),
+        if let Some(reply) = driver.check_start(None)? {
+            return Ok(reply);
         }
+        let replaced = driver.load(step_definitions)?;
+        replaced.map_or(Ok(RunReply::Done), |replaced| self.started_reply(id, false, replaced))
     }
 }
 
 impl Driver<'_, '_, '_> {
-    /// Returns the reply to send instead of starting the run, if its idempotency key is already in
-    /// use or its concurrency key's wait queue is full.
-    fn check_start(&mut self) -> Result<Option<RunReply>, StoreError> {
+    /// Returns the reply to send instead of storing the run: if its idempotency key is in use, if
+    /// the holder of its key takes its place, or if it is due and its concurrency key's wait queue
+    /// is full. See [`Self::resolve_key_conflict`] for `input`.
+    fn check_start(&mut self, input: Option<&Bytes>) -> Result<Option<RunReply>, StoreError> {
         if let Some(key) = self.spec.dedup
             && let Some(existing) = self.shard.find_run(self.id.slot(), key, None)?
         {
             return Ok(Some(existing));
         }
+        if let Some(reply) = self.resolve_key_conflict(input)? {
+            return Ok(Some(reply));
+        }
+        if self.run.due_ms > self.now_ms {
+            return Ok(None);
+        }
         Ok(self.check_wait_queue_limit()?.map(RunReply::Rejected))
     }
 
-    /// Stores one chunk of step definitions. After the last chunk, starts or queues the run.
-    fn load(mut self, step_definitions: &[StepDefinitionRow]) -> Result<RunReply, StoreError> {
+    /// Stores one chunk of step definitions, and returns `None` unless it is the last. After the
+    /// last chunk, makes the run visible and returns whether it replaced the holder of its key.
+    fn load(mut self, step_definitions: &[StepDefinitionRow]) -> Result<Option<bool>, StoreError> {
         for definition in step_definitions {
             self.put(RunRowKind::StepDefinition, self.run.loaded, definition);
             self.add_stored_bytes(charged_bytes(definition));
@@ -133,28 +193,36 @@ impl Driver<'_, '_, '_> {
         if self.run.loaded < self.spec.step_count {
             self.set_expiry(Some(self.now_ms.saturating_add(LOAD_TIMEOUT_MS)));
             self.store()?;
-            return Ok(RunReply::Done);
+            return Ok(None);
         }
-        let (id, version) = (self.id, self.spec.version);
         for key in self.list_keys() {
             self.shard.rows.put(key, &());
         }
         if let Some(key) = self.idempotency_row_key() {
-            self.shard.rows.put(key, &RunKeyHolderRow(id, version));
+            self.shard.rows.put(key, &RunKeyHolderRow(self.id));
         }
-        self.activate()?;
+        let replaced = self.take_key()?;
+        self.set_expiry(None);
+        self.run.phase = Phase::Scheduled;
+        if self.run.due_ms > self.now_ms || self.has_predecessor()? {
+            self.record(None, "scheduled", "", None);
+        }
         if self.run.skips_finally {
             self.stop(StepState::Cancelled, "the run was cancelled before it started".to_owned())?;
         }
         self.drive()?;
-        Ok(RunReply::Started { id, version, duplicate: false })
+        Ok(Some(replaced))
     }
 
-    /// Row keys of the run's entries in two listings: all runs of its namespace, and the runs of
-    /// its workflow.
-    pub fn list_keys(&self) -> [Key; 2] {
+    /// Row keys of the run's entries in the listings of its namespace, its workflow and its key.
+    pub fn list_keys(&self) -> Vec<Key> {
+        let namespace = self.spec.owner.namespace;
         ["", self.spec.workflow.as_str()]
-            .map(|name| self.key(&RunKey::Listed(list(self.spec.owner.namespace, name), self.id)))
+            .into_iter()
+            .map(|name| list(namespace, name))
+            .chain(self.spec.key.as_ref().map(|key| app_key_list(namespace, &key.text)))
+            .map(|hash| self.key(&RunKey::Listed(hash, self.id)))
+            .collect()
     }
 
     pub fn idempotency_row_key(&self) -> Option<Key> {

@@ -166,6 +166,7 @@ impl Driver<'_, '_, '_> {
         state: StepState,
         reason: String,
     ) -> Result<(), StoreError> {
+        self.end_wait(step_ref, row);
         self.remove_step_tasks(row)?;
         if Fault::DeliverCancelledStep.is_on()
             && state == StepState::Cancelled

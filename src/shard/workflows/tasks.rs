@@ -5,7 +5,7 @@
 use boomerang_schema::StoreError;
 use boomerang_schema::keys::workflows::{RunRowKind, StepRef};
 use boomerang_schema::rows::workflows::{
-    Delegation, StepRow, StepTask, ValueRow, WorkflowTaskKind,
+    Delegation, StepRow, StepTask, ValueRow, Wait, WorkflowTaskKind,
 };
 use boomerang_schema::rows::{CursorRow, Payload, TaskKind, TaskRow};
 use boomerang_task::workflow::{Budget, ResolvedWork, Scope, Step, StepState};
@@ -153,6 +153,12 @@ impl Driver<'_, '_, '_> {
             ResolvedWork::Sleep { until_ms } => Some((self.now_ms.max(*until_ms), false)),
             _ => work.timeout_ms.map(|timeout_ms| (self.now_ms.saturating_add(timeout_ms), true)),
         };
+        let wait = match &resolved {
+            ResolvedWork::Signal(_) => Some(Wait::Signal),
+            ResolvedWork::Token => Some(Wait::Token),
+            ResolvedWork::Approval { .. } => Some(Wait::Approval),
+            _ => None,
+        };
         let mut budget = Budget::default();
         if work.is_workflow() {
             // Each attempt of each child step starts a separate child run, so the step's budget is
@@ -223,6 +229,9 @@ impl Driver<'_, '_, '_> {
                 due_ms,
             )?;
             row.timer_task = Some(id);
+        }
+        if let Some(wait) = wait.filter(|_| row.report.is_none()) {
+            self.begin_wait(step_ref, row, wait);
         }
         self.run.active_steps += u32::from(row.has_created_task());
         Ok(())

@@ -1,6 +1,8 @@
 //! End-to-end tests of workflow runs on in-memory rows. The fixture acts as the leader, and finds
 //! due tasks only through the due-time index.
 
+mod starts;
+
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::atomic::{AtomicUsize, Ordering};
 
@@ -136,6 +138,9 @@ impl TestShard {
             finally_timeout_ms,
             workflow,
             version: 1,
+            serial: 1,
+            tags: Default::default(),
+            key: None,
             started_by: "request".into(),
             depth: 0,
             dedup: None,
@@ -155,6 +160,7 @@ impl TestShard {
             spec,
             head,
             input: "{}".into(),
+            due: Due::default(),
             step_definitions: chunks.remove(0),
             quotas: RunQuotas::default(),
             over_quota: false,
@@ -372,6 +378,7 @@ pub(crate) fn sample_log() -> Vec<Bytes> {
         .start(&json!({"steps": [{"id": "each", "for_each": 300, "limit": 1, "sleep": 9_000}]}));
     shard.apply(vec![Request::Wake(wide_run)]);
     shard.control(wide_run, cancel());
+    starts::extend_sample_log(&mut shard);
     shard.log
 }
 
@@ -889,9 +896,10 @@ fn start_overtaken_by_its_cancellation_runs_no_steps() {
     let id = shard.start_with(&diamond(1), |new_run| {
         (new_run.spec.dedup, new_run.is_precancelled) = (Some(KEY), true)
     });
-    assert_eq!(
-        shard.request(slow_requests.remove(0)),
-        RunReply::Started { id, version: 1, duplicate: true }
+    let reply = shard.request(slow_requests.remove(0));
+    assert!(
+        matches!(reply, RunReply::Started { id: found, duplicate: true, .. } if found == id),
+        "{reply:?}"
     );
     assert_eq!((shard.run_until_idle(&[]).len(), shard.outcome(id)), (0, Some(Cancelled)));
     shard.assert_pruned_after_retention(&[slow_id, id]);

@@ -223,7 +223,7 @@ pub async fn steps_wait_for_tokens_approvals_and_signals(nodes: &Nodes<'_>) {
     let forged = format!("{}{}", &token[..token.len() - 1], u8::from(token.ends_with('0')));
     nodes.post("/v1/runs/complete", json!({"token": forged}), 404).await;
     nodes.post("/v1/runs/complete", json!({"token": token, "output": 5}), 204).await;
-    assert_eq!(run.wait_for_step("yes", "running").await["reason"], "Is 5 enough?");
+    assert_eq!(run.wait_for_step("yes", "waiting").await["reason"], "Is 5 enough?");
     run.post("/steps/yes/approve", json!({"comment": "fine"}), 204).await;
     run.post("/steps/no/reject", json!({}), 204).await;
     assert_eq!(
@@ -254,9 +254,9 @@ pub async fn run_is_paused_and_cancelled_then_queued_run_starts(nodes: &Nodes<'_
     .await;
     let (run, queued_run) =
         (Run::start(nodes, json!("a")).await, Run::start(nodes, json!("a")).await);
-    Run::start(nodes, json!("b")).await.wait_for_step("gate", "running").await;
+    Run::start(nodes, json!("b")).await.wait_for_step("gate", "waiting").await;
     assert_eq!(nodes.get(&queued_run.path("")).await["state"], "queued");
-    run.wait_for_step("gate", "running").await;
+    run.wait_for_step("gate", "waiting").await;
     assert_eq!(run.post("/pause", json!({}), 200).await["state"], "paused");
     run.post("/signals/go", json!({}), 204).await;
     run.wait_for_step("out", "ready").await;
@@ -267,7 +267,7 @@ pub async fn run_is_paused_and_cancelled_then_queued_run_starts(nodes: &Nodes<'_
     assert_eq!(receiver.next().await.payload, r#""cancelled""#);
     run.expect_final_state("cancelled").await;
     assert_eq!(run.post("/pause", json!({}), 409).await["code"], "too_late");
-    queued_run.wait_for_step("gate", "running").await;
+    queued_run.wait_for_step("gate", "waiting").await;
     queued_run.post("/cancel", json!({"step": "gate"}), 200).await;
     queued_run.wait_for_step("last", "omitted").await;
     queued_run.expect_final_state("cancelled").await;
@@ -320,7 +320,7 @@ pub async fn invalid_workflows_and_run_actions_are_rejected(nodes: &Nodes<'_>) {
     let steps = json!([{"id": "a", "approval": {"approvers": [approver]}}]);
     put(nodes, "w", json!({"input": {"type": "object"}, "steps": steps})).await;
     let (run, start) = (Run::start(nodes, json!({})).await, "/v1/workflows/w/runs".to_owned());
-    run.wait_for_step("a", "running").await;
+    run.wait_for_step("a", "waiting").await;
     for (path, body, status) in [
         (start.clone(), json!({"input": 1}), 400),
         (start.clone(), json!({"input": {"a": "x".repeat(70_000)}}), 400),
@@ -339,7 +339,7 @@ pub async fn invalid_workflows_and_run_actions_are_rejected(nodes: &Nodes<'_>) {
     expect_status(nodes.request(Method::GET, &run.path("?wait=51s")), 400).await;
     assert_eq!(
         nodes.get(&run.path("?wait=1ms")).await["state"],
-        "running",
+        "waiting",
         "rejected requests should not change the run"
     );
 }

@@ -188,7 +188,7 @@ impl<D: Transport> Caller<D> {
                             version,
                             input,
                             idempotency_key,
-                            traceparent: String::new(),
+                            ..Default::default()
                         })
                         .await?
                         .run_id,

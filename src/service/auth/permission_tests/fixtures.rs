@@ -70,6 +70,9 @@ pub(super) enum Object {
     /// output. The owner both wrote the workflow and started the run.
     Run,
     CancelledRun,
+    /// A run with the key `k` that the owner started and that is not due yet. Another client wrote
+    /// the workflow.
+    ScheduledRun,
     /// A workflow run with a step that waits to be completed with its step token.
     TokenRun,
     /// A `Run` that the owner started, of a workflow that another client wrote.
@@ -264,7 +267,7 @@ impl Fixture {
                 let action = proto::bulk_change::Action::Pause.into();
                 let start = proto::StartBulkRequest {
                     action,
-                    filter: self.task_filter(),
+                    filter: self.task_filter().map(proto::start_bulk_request::Filter::Tasks),
                     ..Default::default()
                 };
                 self.id = node
@@ -300,6 +303,16 @@ impl Fixture {
             | Object::StartedRun
             | Object::DelegatedRun
             | Object::ApproverRun => Box::pin(self.create_run(node)).await?,
+            Object::ScheduledRun => {
+                Box::pin(self.put_workflow(node)).await?;
+                let start = proto::StartWorkflowRequest {
+                    name: self.name(),
+                    key: "k".into(),
+                    delay_ms: HOUR_MS,
+                    ..Default::default()
+                };
+                self.id = node.call(&self.owner, start).await?.run_id;
+            }
             Object::Client => self.id = self.client(),
             Object::ApiKey => {
                 let key = proto::ApiKeyRequest { client_id: self.client(), ..Default::default() };
@@ -370,8 +383,10 @@ impl Fixture {
     }
 
     async fn put_workflow(&self, node: &TestNode) -> Result<(), Problem> {
-        let owner_only_starts =
-            matches!(self.object, Object::StartedRun | Object::DelegatedRun | Object::ApproverRun);
+        let owner_only_starts = matches!(
+            self.object,
+            Object::ScheduledRun | Object::StartedRun | Object::DelegatedRun | Object::ApproverRun
+        );
         let author = if owner_only_starts { &self.admin } else { &self.owner };
         let secret = if self.object == Object::SignedWorkflow {
             "whsec_c2VjcmV0IG9mIHRoZSBzaG9w"
@@ -432,7 +447,7 @@ impl Fixture {
             let is_ready = if is_cancelled {
                 run.ended_ms > 0
             } else {
-                steps.succeeded == 1 && steps.waiting == 0
+                steps.succeeded == 1 && steps.pending == 0
             };
             if is_ready {
                 return Ok(());
@@ -473,6 +488,7 @@ impl Fixture {
             | Object::TokenRun
             | Object::StartedRun
             | Object::DelegatedRun
+            | Object::ScheduledRun
             | Object::ApproverRun => proto::GetWorkflowRunRequest { run_id: id, wait_ms: 0 }.into(),
             Object::Client => {
                 proto::ListClientsRequest { limit: 1_000, ..Default::default() }.into()
@@ -549,6 +565,16 @@ impl Fixture {
 
     pub fn task_filter(&self) -> Option<proto::ListTasksRequest> {
         Some(proto::ListTasksRequest { name_prefix: self.name(), ..Default::default() })
+    }
+
+    pub fn job_filter(&self) -> proto::start_bulk_request::Filter {
+        let filter = proto::ListJobsRequest { queue: self.name(), ..Default::default() };
+        proto::start_bulk_request::Filter::Jobs(filter)
+    }
+
+    pub fn run_filter(&self) -> proto::start_bulk_request::Filter {
+        let filter = proto::ListWorkflowRunsRequest { workflow: self.name(), ..Default::default() };
+        proto::start_bulk_request::Filter::Runs(filter)
     }
 
     pub fn dead_letter_filter(&self) -> Option<proto::DeadLetterFilter> {

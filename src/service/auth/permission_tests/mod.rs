@@ -76,6 +76,7 @@ fn table() -> Vec<Row> {
     use proto::backup_request::Step;
     use proto::bulk_change::Action;
     use proto::finish_job_request::Outcome;
+    use proto::start_bulk_request::Filter;
 
     rows! {
         x;
@@ -109,7 +110,11 @@ fn table() -> Vec<Row> {
         "VOP-AG VO--AG ------" Shows Bulk: ListBulkRequest { id: x.id() };
         "-OP-AG -O--AG ------" Changes Bulk: StopBulkRequest { id: x.id() };
         "-OP-AG -O--AG ------" Changes Task:
-            StartBulkRequest { action: Action::Cancel.into(), filter: x.task_filter() };
+            StartBulkRequest { action: Action::Cancel.into(), filter: x.task_filter().map(Filter::Tasks) };
+        "-OP-AG -O--AG ------" Changes Job:
+            StartBulkRequest { action: Action::Cancel.into(), filter: Some(x.job_filter()) };
+        "-O--AG -O--AG ------" Changes StartedRun:
+            StartBulkRequest { action: Action::Cancel.into(), filter: Some(x.run_filter()) };
 
         // Dead letters
         "VOP-AG VO--AG ------" Shows DeadLetter: GetDeadLetterRequest { dead_letter_id: x.id() };
@@ -176,6 +181,8 @@ fn table() -> Vec<Row> {
         "VOP-AG VO--AG ------" Succeeds Run: WorkflowHistoryRequest { run_id: x.id() };
         "-OP-AG -O--AG ------" Changes Run: CancelWorkflowRunRequest { run_id: x.id() };
         "-OP-AG -O--AG ------" Changes Run: PauseWorkflowRunRequest { run_id: x.id(), paused: true };
+        "-OP-AG -O--AG ------" Changes ScheduledRun: UpdateWorkflowRunRequest { run_id: x.id(), delay_ms: Some(2 * HOUR_MS) };
+        "VOP-AG ------ ------" Shows ScheduledRun: GetWorkflowRunRequest { run_id: format!("key:{}/k", x.name) };
         "-OP-AG -O--AG ------" Changes CancelledRun: RetryWorkflowRunRequest { run_id: x.id() };
         "-OP-AG -O--AG ------" Changes Run: SignalWorkflowRunRequest { run_id: x.id(), signal: "go".into() };
         "-OP-AG -O--AG ------" Changes Run: ApproveStepRequest { run_id: x.id(), step: "ok".into(), approved: true };

@@ -1,0 +1,190 @@
+//! Tests of the rules that runs share with tasks and jobs: due times, keys, states and filters.
+
+use boomerang_wire::proto::{Finished, ListWorkflowRunsRequest, OnConflict, workflow_step};
+
+use super::*;
+use crate::test_util::HOUR_MS;
+
+fn signal_workflow() -> Value {
+    json!({"steps": [{"id": "a", "signal": "go"}], "output": "{{input}}"})
+}
+
+fn replacing(key: &str, input: &str, delay_ms: u64) -> StartWorkflowRequest {
+    StartWorkflowRequest {
+        key: key.into(),
+        on_conflict: OnConflict::Replace.into(),
+        input: input.into(),
+        delay_ms,
+        ..start_request("w")
+    }
+}
+
+async fn get_run(fixture: &TestNode, run_id: &str) -> WorkflowRun {
+    let get = proto::GetWorkflowRunRequest { run_id: run_id.into(), wait_ms: 0 };
+    fixture.call(&fixture.client(), get).await.unwrap().run.unwrap()
+}
+
+#[tokio::test(start_paused = true)]
+async fn repeated_request_replaces_nothing() {
+    let fixture = start_node().await;
+    put(&fixture, "w", signal_workflow()).await;
+    let mut responses = Vec::new();
+    for input in ["1", "2", "3", "1", "2"] {
+        let request = StartWorkflowRequest {
+            idempotency_key: input.into(),
+            ..replacing("k", input, HOUR_MS)
+        };
+        let response = fixture.call(&fixture.client(), request).await.unwrap();
+        assert_eq!(response.state(), State::Scheduled);
+        responses.push((response.replaced, response.duplicate));
+    }
+    assert_eq!(
+        responses,
+        [(false, false), (true, false), (true, false), (false, true), (false, true)]
+    );
+    assert_eq!(get_run(&fixture, "key:w/k").await.input, "3");
+}
+
+#[tokio::test(start_paused = true)]
+async fn key_resolves_to_follower_then_predecessor_then_last_finished() {
+    let fixture = start_node().await;
+    put(&fixture, "w", signal_workflow()).await;
+    let first = fixture.call(&fixture.client(), replacing("k", "1", 0)).await.unwrap();
+    let follower = fixture.call(&fixture.client(), replacing("k", "2", 0)).await.unwrap();
+    assert_eq!((first.state(), follower.state()), (State::Waiting, State::Queued));
+    for expected in [&follower.run_id, &first.run_id, &first.run_id] {
+        assert_eq!(&get_run(&fixture, "key:w/k").await.run_id, expected);
+        let cancel = cancel_request("key:w/k", "");
+        let response = fixture.call(&fixture.client(), cancel).await.unwrap();
+        assert_eq!(response.state(), State::Cancelled);
+    }
+    let problem =
+        fixture.expect_rejection(&fixture.other_client(), cancel_request("key:w/k", "")).await;
+    assert_problem("another client's key", &problem, Code::NotFound, "the key 'k'");
+}
+
+#[tokio::test(start_paused = true)]
+async fn key_must_share_its_slot_with_the_concurrency_key() {
+    let fixture = start_node().await;
+    let definition = json!({"concurrency": {"key": "{{input}}", "limit": 1}, "steps": [{"id": "a", "signal": "go"}]});
+    put(&fixture, "w", definition).await;
+    let problem = fixture.expect_rejection(&fixture.client(), replacing("o-1", "5", 0)).await;
+    assert_problem("plain key", &problem, Code::InvalidRequest, "'{5}o-1'");
+    for (key, state) in [("5", State::Waiting), ("{5}o-1", State::Queued)] {
+        fixture.call(&fixture.client(), replacing(key, "5", 0)).await.unwrap();
+        assert_eq!(get_run(&fixture, &format!("key:w/{key}")).await.state(), state);
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn finished_run_is_not_rescheduled_cancelled_or_retried() {
+    let fixture = start_node().await;
+    put(&fixture, "w", single_callback()).await;
+    let client = fixture.client();
+    let run_id = fixture.call(&client, replacing("k", "1", HOUR_MS)).await.unwrap().run_id;
+    let update = proto::UpdateWorkflowRunRequest {
+        run_id: run_id.clone(),
+        delay_ms: Some(500),
+        due_ms: None,
+    };
+    let due_ms = fixture.call(&client, update.clone()).await.unwrap().due_ms;
+    let run = wait_for_end(&fixture, "key:w/k").await;
+    assert_eq!((run.state(), run.due_ms), (State::Succeeded, due_ms));
+    assert!(run.started_ms >= due_ms, "{run:?}");
+    let retry = proto::RetryWorkflowRunRequest { run_id: run_id.clone(), step: String::new() };
+    let codes = [
+        fixture.expect_rejection(&client, update).await.code,
+        fixture.expect_rejection(&client, cancel_request(&run_id, "")).await.code,
+        fixture.expect_rejection(&client, retry).await.code,
+    ];
+    assert_eq!(codes, [Code::TooLate, Code::TooLate, Code::Conflict]);
+}
+
+#[tokio::test(start_paused = true)]
+async fn list_filters_runs_and_shows_what_they_wait_for() {
+    let fixture = start_node().await;
+    let definition_steps =
+        json!([{"id": "ok", "approval": {}}, {"id": "z", "after": ["ok"], "sleep": 0}]);
+    put(&fixture, "w", json!({"steps": definition_steps})).await;
+    for (name, delay_ms) in [("o-1", 0), ("o-17", 0), ("x", HOUR_MS)] {
+        let labels = [("name".to_owned(), name.to_owned())].into();
+        let start = StartWorkflowRequest {
+            run_name: name.into(),
+            labels,
+            ..replacing(name, "1", delay_ms)
+        };
+        fixture.call(&fixture.client(), start).await.unwrap();
+    }
+    fixture.call(&fixture.client(), approve_request("key:w/o-17", "ok")).await.unwrap();
+    wait_for_end(&fixture, "key:w/o-17").await;
+
+    let any = ListWorkflowRunsRequest::default;
+    let inbox = ListWorkflowRunsRequest { awaiting_approval: true, ..any() };
+    for (filter, expected) in [
+        (ListWorkflowRunsRequest { name: "o-1".into(), ..any() }, "o-1"),
+        (ListWorkflowRunsRequest { name_prefix: "o-1".into(), ..any() }, "o-1 o-17"),
+        (ListWorkflowRunsRequest { labels: vec!["name=o*".into()], ..any() }, "o-1 o-17"),
+        (ListWorkflowRunsRequest { key: "o-17".into(), ..any() }, "o-17"),
+        (ListWorkflowRunsRequest { key: "x".into(), workflow: "other".into(), ..any() }, ""),
+        (ListWorkflowRunsRequest { finished: Finished::Exclude.into(), ..any() }, "o-1 x"),
+        (ListWorkflowRunsRequest { finished: Finished::Only.into(), ..any() }, "o-17"),
+        (ListWorkflowRunsRequest { state: State::Scheduled.into(), ..any() }, "x"),
+        (ListWorkflowRunsRequest { state: State::Waiting.into(), ..any() }, "o-1"),
+        (ListWorkflowRunsRequest { client_id: "admin".into(), ..any() }, ""),
+        (inbox.clone(), "o-1"),
+    ] {
+        let runs = fixture.call(&fixture.admin(), filter.clone()).await.unwrap().runs;
+        let names: BTreeSet<String> = runs.into_iter().map(|run| run.name).collect();
+        assert_eq!(Vec::from_iter(names).join(" "), expected, "{filter:?}");
+    }
+    let run = fixture.call(&fixture.client(), inbox).await.unwrap().runs.remove(0);
+    let waiting = proto::WaitingStep {
+        step: "ok".into(),
+        kind: "approval".into(),
+        since_ms: run.started_ms,
+        may_decide: true,
+    };
+    assert_eq!(run.waiting_for, [waiting]);
+    let states: Vec<_> =
+        steps(&fixture, &run.run_id).await.iter().map(WorkflowStep::state).collect();
+    assert_eq!(states, [workflow_step::State::Waiting, workflow_step::State::Pending]);
+}
+
+#[tokio::test(start_paused = true)]
+async fn run_gets_name_and_labels_of_its_task() {
+    let fixture = start_node().await;
+    put(&fixture, "w", single_callback()).await;
+    let labels = [("team".to_owned(), "blue".to_owned())].into();
+    let task = proto::Task { name: "nightly".into(), labels, ..task_for("w") };
+    fixture.call(&fixture.client(), task).await.unwrap();
+    let listed = async || {
+        fixture
+            .call(&fixture.client(), ListWorkflowRunsRequest::default())
+            .await
+            .unwrap()
+            .runs
+            .pop()
+    };
+    let run = fixture.wait_until("the task should start a run", listed).await;
+    assert_eq!((run.name.as_str(), run.labels["team"].as_str()), ("nightly", "blue"));
+}
+
+#[tokio::test(start_paused = true)]
+async fn validation_reports_whether_a_version_would_be_stored() {
+    let fixture = start_node().await;
+    put(&fixture, "w", single_callback()).await;
+    for (definition, created) in [(signal_workflow(), true), (single_callback(), false)] {
+        let request =
+            proto::PutWorkflowRequest { validate_only: true, ..put_request("w", &definition) };
+        assert_eq!(fixture.call(&fixture.client(), request).await.unwrap().created, created);
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn mistyped_signal_lists_the_valid_ones() {
+    let fixture = start_node().await;
+    let run_id = put_and_start(&fixture, signal_workflow()).await;
+    let signal = proto::SignalWorkflowRunRequest { signal: "og".into(), ..signal_request(&run_id) };
+    let problem = fixture.expect_rejection(&fixture.client(), signal).await;
+    assert_problem("signal", &problem, Code::NotFound, "no signal 'og'; use 'go'");
+}

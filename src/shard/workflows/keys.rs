@@ -1,0 +1,134 @@
+//! Application keys of runs. Rows used: application key, dedup.
+//!
+//! All runs with one key are stored in the same slot, together with the key's row. The row names
+//! the key's *holder*, which is its newest unfinished run. A holder that replaced a started run is
+//! a *follower*, and does not start until that *predecessor* has ended. Only a holder that has not
+//! started can have a predecessor, so a key never has more than one.
+
+use boomerang_schema::StoreError;
+use boomerang_schema::keys::Key;
+use boomerang_schema::keys::workflows::{RunKey, RunRowKind};
+use boomerang_schema::rows::workflows::{AppKeyRow, OnConflict, RunSpec, ValueRow};
+use boomerang_task::workflow::StepState;
+use boomerang_task::{InstantMs, TaskId};
+use bytes::Bytes;
+
+use super::driver::Driver;
+use super::{RunRejection, RunReply};
+
+impl Driver<'_, '_, '_> {
+    /// The row of the run's key, or `None` if the run has no key.
+    fn app_key_row(&self) -> Result<Option<(Key, AppKeyRow)>, StoreError> {
+        let Some(app_key) = &self.spec.key else { return Ok(None) };
+        let key = self.key(&RunKey::AppKey(self.id.slot(), app_key.hash));
+        let row = self.shard.rows.get(&key)?.unwrap_or_default();
+        Ok(Some((key, row)))
+    }
+
+    pub fn key_holder(&self) -> Result<Option<TaskId>, StoreError> {
+        Ok(self.app_key_row()?.and_then(|(_, row)| row.holder))
+    }
+
+    pub fn has_predecessor(&self) -> Result<bool, StoreError> {
+        Ok(self.app_key_row()?.is_some_and(|(_, row)| row.predecessor.is_some()))
+    }
+
+    /// Applies a new run's `on_conflict` if its key has a holder. Returns `None` if the new run
+    /// must be stored. `input` is given with the first chunk of the definition, and without it the
+    /// holder is not replaced in place.
+    pub fn resolve_key_conflict(
+        &mut self,
+        input: Option<&Bytes>,
+    ) -> Result<Option<RunReply>, StoreError> {
+        let (Some(holder_id), Some(app_key)) = (self.key_holder()?, &self.spec.key) else {
+            return Ok(None);
+        };
+        let replaced = match (app_key.on_conflict, input) {
+            (OnConflict::Reject, _) => {
+                return Ok(Some(RunReply::Rejected(RunRejection::KeyInUse(holder_id))));
+            }
+            (OnConflict::Keep, _) => false,
+            (OnConflict::Replace, None) => return Ok(None),
+            (OnConflict::Replace, Some(input)) => {
+                let holder = Driver::open_existing(self.shard, holder_id)?;
+                // A run keeps its definition, which may be too large to rewrite in one command.
+                if !holder.run.may_reschedule() || holder.spec.serial != self.spec.serial {
+                    return Ok(None);
+                }
+                holder.replace(self.spec.clone(), input.clone(), self.run.due_ms)?;
+                true
+            }
+        };
+        if let Some(hash) = self.spec.dedup {
+            self.shard.put_idempotency_alias(hash, holder_id);
+        }
+        self.shard.started_reply(holder_id, !replaced, replaced).map(Some)
+    }
+
+    /// Replaces the content and due time of a run that has not started. The run keeps its pause and
+    /// any signals that it has received.
+    fn replace(mut self, spec: RunSpec, input: Bytes, due_ms: InstantMs) -> Result<(), StoreError> {
+        let old_bytes = self.value(RunRowKind::Input, 0)?.len() + self.spec.tags.bytes();
+        self.run.stored_bytes -= old_bytes as u64;
+        self.add_stored_bytes(input.len() + spec.tags.bytes());
+        // Update the usage now, because the quota checks assume that a run does not shrink.
+        self.shard.count_run(self.spec.owner, self.counted_bytes, self.run.stored_bytes)?;
+        self.counted_bytes = self.run.stored_bytes;
+        self.put(RunRowKind::Input, 0, &ValueRow(input));
+        self.spec = RunSpec { dedup: self.spec.dedup, ..spec };
+        let client = self.spec.client.clone();
+        self.record(None, "replaced", "", Some(&client));
+        self.reschedule(due_ms)?;
+        self.drive()
+    }
+
+    /// Makes this run the holder of its key, and returns whether the key had a holder. That holder
+    /// becomes the predecessor if it has started, and is cancelled otherwise.
+    pub fn take_key(&mut self) -> Result<bool, StoreError> {
+        let Some((key, mut row)) = self.app_key_row()? else { return Ok(false) };
+        let Some(previous_id) = row.holder.replace(self.id) else {
+            self.shard.rows.put(key, &row);
+            return Ok(false);
+        };
+        let mut previous = Driver::open_existing(self.shard, previous_id)?;
+        if previous.run.has_started() {
+            row.predecessor = Some(previous_id);
+            self.shard.rows.put(key, &row);
+        } else {
+            previous.shard.rows.put(key, &row);
+            previous.stop(StepState::Cancelled, format!("replaced by run {}", self.id))?;
+            previous.drive()?;
+        }
+        Ok(true)
+    }
+
+    /// Records in the key's row that this run has ended, and wakes the run's follower.
+    pub fn release_key(&mut self) -> Result<(), StoreError> {
+        let Some((key, mut row)) = self.app_key_row()? else { return Ok(()) };
+        row.last_finished = Some(self.id);
+        if row.holder == Some(self.id) {
+            row.holder = row.predecessor.take();
+        } else if row.predecessor.take_if(|id| *id == self.id).is_some()
+            && let Some(follower_id) = row.holder
+        {
+            let mut follower = Driver::open_existing(self.shard, follower_id)?;
+            follower.set_wake(Some(follower.now_ms))?;
+            follower.store()?;
+        }
+        self.shard.rows.put(key, &row);
+        Ok(())
+    }
+
+    /// Removes an expired run from its key's row.
+    pub fn forget_key(&mut self) -> Result<(), StoreError> {
+        if let Some((key, mut row)) = self.app_key_row()?
+            && row.last_finished.take_if(|id| *id == self.id).is_some()
+        {
+            match row.holder {
+                Some(_) => self.shard.rows.put(key, &row),
+                None => self.shard.rows.delete(key),
+            }
+        }
+        Ok(())
+    }
+}

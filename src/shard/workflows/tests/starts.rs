@@ -1,0 +1,190 @@
+//! Tests of due times, keys and waiting steps.
+
+use boomerang_schema::keys::workflows::RunKey;
+use boomerang_schema::rows::workflows::{AppKey, OnConflict};
+use boomerang_wire::proto::workflow_run::State;
+
+use super::*;
+
+const DELAY_MS: u64 = 10_000;
+
+/// One callback whose payload is the input, with a concurrency limit and a short timeout.
+fn echo() -> Value {
+    let step = json!({"id": "a", "callback": URL, "payload": "{{input}}"});
+    json!({"concurrency": {"key": "k", "limit": 1}, "timeout": 5_000, "steps": [step]})
+}
+
+fn with_key(new_run: &mut NewRun, on_conflict: OnConflict) {
+    new_run.spec.key = Some(AppKey { text: "k".into(), hash: KEY, on_conflict });
+}
+
+impl TestShard {
+    fn start_keyed(&mut self, on_conflict: OnConflict, input: &'static str, due: Due) -> RunReply {
+        let mut requests = self.start_requests(&echo(), |new_run| {
+            with_key(new_run, on_conflict);
+            (new_run.input, new_run.due) = (input.into(), due);
+        });
+        self.request(requests.remove(0))
+    }
+
+    /// Returns the run's ID and whether it replaced another.
+    fn start_replacing(&mut self, input: &'static str, due: Due) -> (TaskId, bool) {
+        match self.start_keyed(OnConflict::Replace, input, due) {
+            RunReply::Started { id, replaced, duplicate: false, .. } => (id, replaced),
+            other => panic!("the run should start: {other:?}"),
+        }
+    }
+
+    fn client_state(&self, id: TaskId) -> State {
+        run_state(&self.run(id), self.now_ms)
+    }
+
+    fn due_payloads(&mut self) -> Vec<Bytes> {
+        self.apply(self.due().0);
+        self.due().1.into_iter().map(|call| call.payload).collect()
+    }
+}
+
+/// Adds the requests and rows of keys and waiting steps to the golden log.
+pub(super) fn extend_sample_log(shard: &mut TestShard) {
+    let definition = json!({"steps": [{"id": "ok", "approval": {}, "timeout": 9_000}]});
+    let [_, follower] = [(); 2]
+        .map(|()| shard.start_with(&definition, |new_run| with_key(new_run, OnConflict::Replace)));
+    shard.control(follower, RunAction::Reschedule(DELAY_MS));
+}
+
+#[test]
+fn scheduled_run_has_no_timeout_or_concurrency_slot_until_due() {
+    let mut shard = TestShard::default();
+    let later = shard.start_with(&echo(), |new_run| new_run.due = Due::In(DELAY_MS));
+    let now = shard.start(&echo());
+    assert_eq!([later, now].map(|id| shard.client_state(id)), [State::Scheduled, State::Running]);
+    assert_eq!(shard.run_until_idle(&[]), ["a"]);
+    shard.now_ms += DELAY_MS;
+    assert_eq!(shard.run_until_idle(&[]), ["a"]);
+    assert_eq!(shard.outcome(later), Some(Succeeded));
+    shard.assert_pruned_after_retention(&[later, now]);
+}
+
+#[test]
+fn paused_run_stays_scheduled_and_cancelled_run_skips_finally() {
+    let mut shard = TestShard::default();
+    let definition = json!({"steps": [call("a", &[])], "finally": {"callback": URL}});
+    let id = shard.start_with(&definition, |new_run| new_run.due = Due::In(DELAY_MS));
+    shard.control(id, RunAction::Pause(true));
+    shard.now_ms += DELAY_MS;
+    shard.run_until_idle(&[]);
+    assert_eq!(shard.run(id).phase, Phase::Scheduled);
+    shard.control(id, cancel());
+    assert_eq!((shard.run_until_idle(&[]).len(), shard.outcome(id)), (0, Some(Cancelled)));
+    shard.assert_pruned_after_retention(&[id]);
+}
+
+#[test]
+fn queued_run_is_rescheduled_but_started_run_is_not() {
+    let mut shard = TestShard::default();
+    let [running, queued] = [(); 2].map(|()| shard.start(&echo()));
+    let reply = shard.control(running, RunAction::Reschedule(DELAY_MS));
+    assert!(matches!(reply, RunReply::Rejected(RunRejection::TooLate(_))), "{reply:?}");
+    shard.control(queued, RunAction::Reschedule(DELAY_MS));
+    assert_eq!(shard.run_until_idle(&[]), ["a"]);
+    assert_eq!(shard.client_state(queued), State::Scheduled);
+    shard.now_ms = DELAY_MS;
+    assert_eq!(shard.run_until_idle(&[]), ["a"]);
+    shard.assert_pruned_after_retention(&[running, queued]);
+}
+
+#[test]
+fn replace_keeps_id_and_restarts_delay() {
+    let mut shard = TestShard::default();
+    let (id, _) = shard.start_replacing("1000", Due::In(DELAY_MS));
+    shard.now_ms += DELAY_MS / 2;
+    assert_eq!(shard.start_replacing("2", Due::In(DELAY_MS)), (id, true));
+    let kept = shard.start_keyed(OnConflict::Keep, "3", Due::default());
+    assert!(
+        matches!(kept, RunReply::Started { id: found, duplicate: true, .. } if found == id),
+        "{kept:?}"
+    );
+    assert_eq!(
+        shard.start_keyed(OnConflict::Reject, "4", Due::default()),
+        RunReply::Rejected(RunRejection::KeyInUse(id))
+    );
+    shard.now_ms += DELAY_MS / 2;
+    assert!(shard.due_payloads().is_empty(), "the first due time should no longer apply");
+    shard.now_ms += DELAY_MS / 2;
+    assert_eq!(shard.due_payloads(), ["2"]);
+    shard.run_until_idle(&[]);
+    shard.assert_pruned_after_retention(&[id]);
+}
+
+#[test]
+fn follower_waits_for_its_predecessor() {
+    let mut shard = TestShard::default();
+    let definition = json!({"steps": [{"id": "a", "callback": URL, "payload": "{{input}}"}]});
+    let [first, follower, replacement] = ["1", "2", "3"].map(|input| {
+        shard.start_with(&definition, |new_run| {
+            with_key(new_run, OnConflict::Replace);
+            new_run.input = input.into();
+        })
+    });
+    assert!(first != follower && follower == replacement);
+    assert_eq!(shard.client_state(follower), State::Queued);
+    assert_eq!(shard.due_payloads(), ["1"]);
+    shard.apply(vec![shard.due().1[0].settle(true)]);
+    assert_eq!(shard.due_payloads(), ["3"]);
+    shard.run_until_idle(&[]);
+    shard.assert_pruned_after_retention(&[first, follower]);
+}
+
+#[test]
+fn predecessor_holds_key_again_after_follower_is_cancelled() {
+    let mut shard = TestShard::default();
+    let (first, _) = shard.start_replacing("1", Due::default());
+    let (follower, replaced) = shard.start_replacing("2", Due::default());
+    assert!(replaced);
+    shard.control(follower, cancel());
+    assert_eq!(
+        shard.control(follower, retry_from(None)),
+        RunReply::Rejected(RunRejection::KeyInUse(first))
+    );
+    shard.run_until_idle(&[]);
+    assert_eq!(shard.control(follower, retry_from(None)), RunReply::Done);
+    assert_eq!(
+        shard.start_keyed(OnConflict::Reject, "3", Due::default()),
+        RunReply::Rejected(RunRejection::KeyInUse(follower))
+    );
+    shard.run_until_idle(&[]);
+    shard.assert_pruned_after_retention(&[first, follower]);
+}
+
+#[test]
+fn replace_with_another_definition_cancels_unstarted_holder() {
+    let mut shard = TestShard::default();
+    let (old, _) = shard.start_replacing("1", Due::In(DELAY_MS));
+    let new = shard.start_with(&diamond(300), |new_run| {
+        with_key(new_run, OnConflict::Replace);
+        new_run.spec.serial = 2;
+    });
+    assert_eq!(shard.run_until_idle(&[]).len(), 302);
+    assert_eq!([old, new].map(|id| shard.outcome(id)), [Some(Cancelled), Some(Succeeded)]);
+    shard.assert_pruned_after_retention(&[old, new]);
+}
+
+#[test]
+fn run_is_waiting_only_while_no_step_executes() {
+    let mut shard = TestShard::default();
+    let id = shard.start(&json!({"steps": [
+        {"id": "go", "signal": "go", "timeout": 9_000},
+        {"id": "each", "for_each": 2, "approval": {}},
+        call("a", &[]),
+    ]}));
+    assert_eq!(shard.client_state(id), State::Running);
+    shard.run_until_idle(&[]);
+    assert_eq!(shard.client_state(id), State::Waiting);
+    let is_waiting_step = |key: &&Key| {
+        matches!(parse_state(key.as_ref()), Some((_, Parsed::Run(RunKey::WaitingStep(..)))))
+    };
+    assert_eq!(shard.rows.0.keys().filter(is_waiting_step).count(), 3);
+    shard.control(id, cancel());
+    shard.assert_pruned_after_retention(&[id]);
+}
