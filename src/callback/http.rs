@@ -25,7 +25,7 @@ use base64::engine::general_purpose::STANDARD as BASE64;
 use boomerang_base::metric_types::LatenessTimer;
 use boomerang_schema::sealing::Keyring;
 use boomerang_task::workflow::VALUE_BYTES_MAX;
-use boomerang_task::{Delivery, Failure, FailureClass, Headers, Secret};
+use boomerang_task::{Delivery, FailedResponse, Failure, FailureClass, Headers, Secret};
 use bytes::Bytes;
 use futures::future::BoxFuture;
 use hmac::{Hmac, KeyInit, Mac};
@@ -55,8 +55,6 @@ const REDIRECTS_MAX: usize = 5;
 /// Size and time limits for reading a response body.
 const BODY_BYTES_MAX: usize = 16 * 1024;
 const BODY_TIMEOUT: Duration = Duration::from_millis(250);
-/// Maximum characters of the body included in a failure message.
-const BODY_EXCERPT_CHARS_MAX: usize = 300;
 /// HTTP/2 flow control windows, which limit the unread data that a receiver can send.
 const STREAM_WINDOW_BYTES: u32 = 64 * 1024;
 const CONNECTION_WINDOW_BYTES: u32 = 1024 * 1024;
@@ -403,12 +401,14 @@ async fn check_status(
     if let Some(location) = location {
         let _ = write!(text, ", a redirect to {location}, which was not followed");
     }
-    let excerpt = one_line(&body);
-    if !excerpt.is_empty() {
-        let _ = write!(text, ": {excerpt}");
-    }
+    let response = Some(Box::new(FailedResponse::new(status.as_u16(), &body)));
     let is_final = status == StatusCode::GONE;
-    Err(Failure { retry_after_ms, is_final, ..Failure::new(FailureClass::BadStatus, text) })
+    Err(Failure {
+        retry_after_ms,
+        is_final,
+        response,
+        ..Failure::new(FailureClass::BadStatus, text)
+    })
 }
 
 /// Reads the response envelope, whose status decides the result. The HTTP status is not enough:
@@ -460,26 +460,6 @@ async fn read_body_prefix(mut response: Response<Incoming>, deadline: Instant) -
         }
     }
     body
-}
-
-/// Collapses a body into one truncated line for logs and tables.
-fn one_line(body: &[u8]) -> String {
-    let text = String::from_utf8_lossy(body);
-    let mut line = String::new();
-    for word in
-        text.split(|c: char| c.is_whitespace() || c.is_control()).filter(|word| !word.is_empty())
-    {
-        if !line.is_empty() {
-            line.push(' ');
-        }
-        line.push_str(word);
-        if let Some((end, _)) = line.char_indices().nth(BODY_EXCERPT_CHARS_MAX) {
-            line.truncate(end);
-            line.push_str("...");
-            break;
-        }
-    }
-    line
 }
 
 /// Parses `Retry-After`, which is either a number of seconds or an HTTP date.

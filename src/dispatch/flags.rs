@@ -38,13 +38,13 @@ pub struct DispatchFlags {
     #[arg(long, value_name = "N", env = "BOOMERANG_BURST_RATE")]
     #[arg(default_value_t = default_burst_rate(), value_parser = range::<u64>(1_000, 1_000_000_000))]
     pub burst_rate: u64,
-    /// How long to keep the outcome of each occurrence for `boomtool task get`; 0s keeps none
+    /// How long to keep finished tasks and the outcome of each occurrence; 0s keeps none
     #[arg(long, value_name = "DURATION", env = "BOOMERANG_HISTORY_RETENTION")]
     #[arg(default_value_t = DurationMs(DispatchSettings::default().history_ms), value_parser = duration("0s", "31d"))]
     pub history_retention: DurationMs,
-    /// Maximum number of finished tasks recorded in the history, per client and hour. The
-    /// history_limit_usage_ratio metric and the audit log warn near the limit [default: as many as
-    /// fit in 10% of the disk]
+    /// Maximum number of history entries, of about 100 bytes each, per client and hour. Tasks that
+    /// finish beyond it are not retained. The history_limit_usage_ratio metric and the audit log
+    /// warn near the limit [default: as many as fit in 10% of the disk]
     #[arg(long, value_name = "N", env = "BOOMERANG_HISTORY_PER_CLIENT_MAX", value_parser = range::<u64>(1, 1 << 40))]
     pub history_per_client_max: Option<u64>,
     /// How long to keep dead letters; forever if unset. Must match on all nodes. The audit log and

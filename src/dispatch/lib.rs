@@ -62,6 +62,7 @@ use boomerang_base::metrics::Metrics;
 use boomerang_callback::Callbacks;
 use boomerang_raft::Groups;
 use boomerang_schema::keys::HISTORY_BUCKET_MS;
+use boomerang_schema::rows::HISTORY_ENTRY_BYTES;
 use boomerang_shard::Settle;
 use boomerang_store::Store;
 use boomerang_store::space::DiskSpace;
@@ -80,8 +81,6 @@ use crate::propose::Proposer;
 const DEFAULT_HISTORY_MS: u64 = 24 * 3600 * 1000;
 /// By default, one client's history may use at most a tenth of the disk.
 const HISTORY_DISK_DIVISOR: u64 = 10;
-/// Approximate size of a history row and its key before compaction.
-const HISTORY_ROW_BYTES: u64 = 100;
 /// Default burst rate per CPU core, in tasks per second. Well below what one core can deliver and
 /// settle, so that the core is usually idle when another client's task becomes due.
 const BURST_RATE_PER_CORE: u64 = 2_000;
@@ -107,8 +106,7 @@ pub struct DispatchSettings {
     pub burst_rate: u64,
     /// How long to retain the outcome of each occurrence. 0 disables history.
     pub history_ms: u64,
-    /// Maximum number of finished occurrences that the history records per client and hour, across
-    /// all shards.
+    /// Maximum number of history entries per client and hour, across all shards.
     pub history_per_client_max: u64,
     pub dead_letters: DeadLetterRetention,
 }
@@ -123,7 +121,7 @@ impl DispatchSettings {
         if let Some(total) = total.filter(|_| self.history_per_client_max == u64::MAX) {
             let hours = self.history_ms.div_ceil(HISTORY_BUCKET_MS).max(1);
             self.history_per_client_max =
-                (total / HISTORY_DISK_DIVISOR / HISTORY_ROW_BYTES / hours).max(1);
+                (total / HISTORY_DISK_DIVISOR / HISTORY_ENTRY_BYTES / hours).max(1);
         }
         self
     }

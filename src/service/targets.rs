@@ -86,11 +86,13 @@ impl JobRunner for TaskTargets {
             }
             .await;
             let Callback { protocol, endpoint, .. } = &policy.callback;
-            let (outcome, retries) =
-                outcome.unwrap_or_else(|problem| (Err((FailureClass::BadStatus, problem.text)), 0));
+            let (outcome, retries) = outcome.unwrap_or_else(|problem| {
+                let text = format!("{protocol}://{endpoint}: {}", problem.text);
+                (Err((FailureClass::BadStatus, text)), 0)
+            });
             let outcome = outcome.map_err(|(class, reason)| Failure {
                 is_final: policy.callback.is_queue(),
-                ..Failure::new(class, format!("{protocol}://{endpoint}: {reason}"))
+                ..Failure::new(class, reason)
             });
             (outcome, retries)
         }
@@ -530,7 +532,7 @@ fn build_job(
     idempotency_key: String,
 ) -> Result<(QueueName, NewJob), Invalid> {
     let mut job = job_from_payload(payload, headers)?;
-    if let Some(name) = tags.name() {
+    if let Some(name) = tags.name().filter(|_| job.name.is_empty()) {
         job.name = name.to_owned();
     }
     job.labels.extend(tags.labels().iter().cloned());
@@ -551,8 +553,13 @@ fn job_failure(job: &Job) -> (FailureClass, String) {
     };
     let code =
         last_run.exit_code.map_or_else(String::new, |code| format!(" with exit code {code}"));
-    let colon = if last_run.error.is_empty() { "" } else { ": " };
-    (class, format!("job {} {status}{code}{colon}{}", job.job_id, last_run.error))
+    let text = match (status, last_run.error.as_str()) {
+        (_, "") => format!("the job {status}{code}"),
+        // The handler's error says it all.
+        ("failed", error) => error.to_owned(),
+        (_, error) => format!("the job {status}{code}: {error}"),
+    };
+    (class, text)
 }
 
 #[cfg(test)]
@@ -666,10 +673,7 @@ mod tests {
         }
         let copy = work(&fixture, "dead", Outcome::Complete).await;
         let dead_letter = fixture.dead_letters().await.remove(0);
-        assert!(
-            format!("{dead_letter:?}").contains("failed: out of paper"),
-            "the dead letter should contain the job run's error: {dead_letter:?}"
-        );
+        assert_eq!(dead_letter.failure.as_ref().unwrap().text, "out of paper");
         assert!(copy.idempotency_key.ends_with(&dead_letter.dead_letter_id), "{copy:?}");
         assert_eq!(dead_letter.attempts, 2);
         let get =
@@ -700,12 +704,65 @@ mod tests {
         let fixture = TestNode::start().await.with_all_shards().await;
         let retry = Some(RetryPolicy { max_attempts: 4, ..Default::default() });
         fixture.call(&fixture.client(), Task { retry, ..task_for("mail") }).await.unwrap();
-        let job_id = finish(&fixture, "mail", Outcome::Fail, true).await.job_id;
+        finish(&fixture, "mail", Outcome::Fail, true).await;
         assert_eq!(poll(&fixture, "mail").await, []);
         assert_eq!(wait_for_dead_letter(&fixture).await.attempts, 1);
-        let problem =
-            fixture.expect_rejection(&fixture.client(), proto::RetryJobRequest { job_id }).await;
-        test_util::assert_problem("a manual retry", &problem, Code::Conflict, "dead letter");
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn each_retry_of_a_task_submits_a_new_job() {
+        let fixture = TestNode::start().await.with_all_shards().await;
+        let task_id = fixture.call(&fixture.client(), task_for("mail")).await.unwrap().task_id;
+        for _ in 0..3 {
+            finish(&fixture, "mail", Outcome::Fail, true).await;
+            wait_for_dead_letter(&fixture).await;
+            let retry = proto::RetryTaskRequest { task_id: task_id.clone() };
+            fixture.call(&fixture.client(), retry).await.unwrap();
+        }
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn schedule_shows_its_job_and_leaves_a_failure_to_the_queue() {
+        let fixture = TestNode::start().await.with_all_shards().await;
+        let work = Some(proto::Work { handler: "send".into(), ..Default::default() });
+        let schedule = |job: NewJob| Task {
+            name: "s".into(),
+            schedule: true,
+            delay_ms: 1,
+            repeat_interval_ms: 3_600_000,
+            callback: task_for("mail").callback,
+            job: Some(job),
+            ..Task::default()
+        };
+        let job = || {
+            let labels = (0..8).map(|n| (format!("k{n}"), String::new())).collect();
+            NewJob { work: work.clone(), labels, ..Default::default() }
+        };
+        let invalid = schedule(NewJob { delay_ms: 5, ..job() });
+        let problem = fixture.expect_rejection(&fixture.client(), invalid).await;
+        test_util::assert_problem("a delay", &problem, Code::InvalidRequest, "job.delay_ms");
+        for is_duplicate in [false, true] {
+            let response = fixture.call(&fixture.client(), schedule(job())).await.unwrap();
+            assert_eq!(response.duplicate, is_duplicate);
+        }
+        let edit = proto::UpdateTaskRequest {
+            task_id: "@s".into(),
+            payload: Some("x".into()),
+            ..Default::default()
+        };
+        let problem = fixture.expect_rejection(&fixture.client(), edit).await;
+        test_util::assert_problem("an edit", &problem, Code::InvalidRequest, "submits a job");
+
+        let job_id = finish(&fixture, "mail", Outcome::Fail, true).await.job_id;
+        let get = proto::GetTaskRequest { task_id: "@s".into(), ..Default::default() };
+        let advanced = async || {
+            let task = fixture.call(&fixture.client(), get.clone()).await.unwrap().task;
+            task.filter(|task| task.occurrence == 1)
+        };
+        let task = fixture.wait_until("the next occurrence", advanced).await;
+        assert_eq!((task.payload.len(), task.job.unwrap().work), (0, work));
+        assert_eq!(fixture.dead_letters().await, []);
+        fixture.call(&fixture.client(), proto::RetryJobRequest { job_id }).await.unwrap();
     }
 
     #[tokio::test(start_paused = true)]

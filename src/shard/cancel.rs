@@ -100,7 +100,7 @@ impl Shard<'_, '_> {
         attempts: u32,
         maybe_in_flight: bool,
     ) -> Result<(), StoreError> {
-        let failure = cursor.failure.as_ref().map(|(failure, _)| failure.clone());
+        let failure = cursor.last_failure().cloned();
         let history_cursor = CursorRow { attempt: attempts, ..cursor.clone() };
         self.record(id, task, &history_cursor, OccurrenceEnd::Cancelled, 0, failure);
         self.remove(id, task, cursor)?;

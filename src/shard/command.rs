@@ -386,7 +386,8 @@ pub struct Backfill {
     pub timetable: Option<Box<NewTimetable>>,
 }
 
-/// Turns a dead letter back into a task with the ID `child_task`.
+/// Turns a dead letter back into a task. A one-time task gets its ID and key back. Any other
+/// occurrence becomes a child task with the ID `child_task`.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 pub struct Replay {
     pub dead_letter_id: DeadLetterId,
@@ -394,6 +395,9 @@ pub struct Replay {
     pub child_task: TaskId,
     /// Replaces the stored payload.
     pub payload: Option<Bytes>,
+    /// Rejects the request if the task cannot get its ID and key back, instead of creating a child
+    /// task.
+    pub is_retry: bool,
 }
 
 /// Deletes a dead letter.

@@ -1,26 +1,51 @@
 //! Replays, purges and expires dead letters.
 //!
-//! Rows changed: dead letter, task, due-time index, policy.
+//! Rows changed: dead letter, task, due-time index, policy, task key, history.
 
 use boomerang_schema::StoreError;
-use boomerang_schema::keys::Key;
-use boomerang_schema::rows::{DeadLetterRow, TaskKind, TaskRow};
+use boomerang_schema::keys::{HistoryId, Key};
+use boomerang_schema::rows::{DeadLetterRow, EndedTask, TaskKind, TaskRow};
 use boomerang_task::{AccessScope, DeadLetterId, Tags};
 
 use crate::{Purge, Replay, Reply, Shard};
 
 impl Shard<'_, '_> {
-    /// Replaces a dead letter with a child task that is due immediately, has a full set of
-    /// attempts, and is delivered under the original task's ID.
+    /// Replaces a dead letter with a task that is due immediately, has a full set of attempts, and
+    /// is delivered under the original task's ID. If possible, it is also stored under that ID.
     pub(crate) fn replay(&mut self, replay: Replay) -> Result<Reply, StoreError> {
-        let Replay { dead_letter_id, access_scope, child_task, payload: new_payload } = replay;
-        let Some(row) = self.take_dead_letter(dead_letter_id, Some(access_scope))? else {
+        let Replay { dead_letter_id, access_scope, child_task, payload: new_payload, is_retry } =
+            replay;
+        let original_id = dead_letter_id.task;
+        let row: Option<DeadLetterRow> =
+            self.rows.get(&Key::dead_letter(self.group, dead_letter_id))?;
+        let Some(row) = row.filter(|row| access_scope.contains(row.owner)) else {
             return Ok(Reply::NotFound);
         };
+        let mut ended_task = row.ended_task;
+        if ended_task.is_none() && is_retry {
+            return Ok(Reply::NotFound);
+        }
+        if ended_task.is_some()
+            && let Some(holder) = self.acquire_key(original_id, row.owner, row.tags.as_ref())?
+        {
+            if is_retry {
+                return Ok(Reply::KeyHeld { id: holder });
+            }
+            ended_task = None;
+        }
+        self.delete_dead_letter(dead_letter_id, &row)?;
         let DeadLetterRow {
             owner, client, policy, payload, tags, headers, occurrence, due_ms, ..
         } = row;
-        let payload = new_payload.map_or(payload, |bytes| self.add_payload(child_task, 1, bytes));
+        let (id, version, first_occurrence, tags) = match ended_task {
+            Some(EndedTask { version, cursor_occurrence }) => {
+                let ended_ms = dead_letter_id.died_ms;
+                self.clear_finished(owner, HistoryId { task: original_id, occurrence, ended_ms })?;
+                (original_id, version + 1, cursor_occurrence + 1, tags)
+            }
+            None => (child_task, 1, 0, tags.and_then(Tags::without_key)),
+        };
+        let payload = new_payload.map_or(payload, |bytes| self.add_payload(id, version, bytes));
         let policy = self.add_policy(policy);
         let now_ms = self.meta.now_ms;
         let task = TaskRow {
@@ -28,18 +53,18 @@ impl Shard<'_, '_> {
             client,
             policy,
             first_due_ms: now_ms,
-            first_occurrence: 0,
+            first_occurrence,
             recurrence: None,
-            version: 1,
-            tags: tags.and_then(Tags::without_key),
-            kind: TaskKind::ChildTask { task: dead_letter_id.task, occurrence, due_ms },
+            version,
+            tags,
+            kind: TaskKind::ChildTask { task: original_id, occurrence, due_ms },
             payload,
             headers,
             schedule: None,
         };
-        self.add(child_task, &task)?;
-        self.emit_scheduled(child_task, &task, now_ms);
-        Ok(Reply::Replayed { id: child_task })
+        self.add(id, &task)?;
+        self.emit_scheduled(id, &task, now_ms);
+        Ok(Reply::Replayed { id })
     }
 
     pub(crate) fn purge(&mut self, purge: Purge) -> Result<Reply, StoreError> {
@@ -79,15 +104,24 @@ impl Shard<'_, '_> {
         else {
             return Ok(None);
         };
+        self.delete_dead_letter(dead_letter_id, &row)?;
+        Ok(Some(row))
+    }
+
+    fn delete_dead_letter(
+        &mut self,
+        dead_letter_id: DeadLetterId,
+        row: &DeadLetterRow,
+    ) -> Result<(), StoreError> {
         self.use_payload(&row.payload, -1);
-        self.uncount_dead_letter(&row)?;
-        self.rows.delete(key);
+        self.uncount_dead_letter(row)?;
+        self.rows.delete(Key::dead_letter(self.group, dead_letter_id));
         self.rows.delete(Key::client_dead_letter(self.group, row.owner, dead_letter_id));
         self.meta.dead_letters = self
             .meta
             .dead_letters
             .checked_sub(1)
             .expect("dead letter count includes every stored dead letter");
-        Ok(Some(row))
+        Ok(())
     }
 }

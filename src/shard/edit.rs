@@ -8,9 +8,10 @@
 use boomerang_schema::StoreError;
 use boomerang_schema::keys::Key;
 use boomerang_schema::rows::{CursorRow, NEVER, Schedule, TaskRow};
-use boomerang_task::{Invalid, Policy};
+use boomerang_task::{Headers, Invalid, Policy};
+use boomerang_wire::convert::has_job_payload;
 
-use crate::{Change, DispatchStatus, Edit, Pause, Reply, Shard};
+use crate::{Change, DispatchStatus, Edit, Pause, Reply, Shard, delivered_as};
 
 impl Shard<'_, '_> {
     pub(crate) fn edit(&mut self, edit: Edit) -> Result<Reply, StoreError> {
@@ -26,6 +27,7 @@ impl Shard<'_, '_> {
         }
         let cursor = self.cursor(id, &before)?;
         if let Some((occurrence, attempt)) = self.maybe_in_flight(dispatch_status, &cursor) {
+            let (_, occurrence) = delivered_as(id, &before, occurrence);
             return Ok(Reply::TooLate { occurrence, attempt });
         }
         let Change { due_ms, payload, callback, retry, dead_letter, headers } = change;
@@ -83,6 +85,15 @@ impl Shard<'_, '_> {
                  timetable",
             )));
         }
+        if change.payload.is_some()
+            && has_job_payload(task.headers.as_deref())
+            && change.headers.as_deref().and_then(Headers::content_type).is_none()
+        {
+            return Ok(Err(Invalid::new(
+                "payload: the task submits a job, which cannot be edited; create the schedule or \
+                 task again with the new job",
+            )));
+        }
         if let (Some(recurrence), Some(due_ms)) = (&task.recurrence, change.due_ms)
             && let Err(error) = recurrence.validate(Some(due_ms))
         {
@@ -128,6 +139,8 @@ impl Shard<'_, '_> {
         } else if note.is_some() {
             self.rows.put(Key::cursor(self.group, id), &CursorRow { note, ..cursor });
         }
+        let in_flight =
+            in_flight.map(|(occurrence, attempt)| (delivered_as(id, &task, occurrence).1, attempt));
         Ok(Reply::Paused { in_flight })
     }
 

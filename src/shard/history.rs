@@ -1,13 +1,67 @@
 //! Records the outcomes of occurrences, up to an hourly limit per client.
 //!
-//! Rows changed: task history, and each client's hourly count of history entries.
+//! The row with which a task finishes also describes the task, and is indexed by the task's name,
+//! labels and key. That is all that remains of a finished task.
+//!
+//! Rows changed: task history, its index, and each client's hourly count of history entries.
 
 use boomerang_schema::StoreError;
-use boomerang_schema::keys::Key;
-use boomerang_schema::rows::{CursorRow, HistoryRow, HistoryUseRow, OccurrenceEnd, TaskRow};
-use boomerang_task::{Failure, InstantMs, TaskId};
+use boomerang_schema::keys::{HistoryId, HistoryTag, Key};
+use boomerang_schema::rows::{
+    CursorRow, END_OF_TASK, FinishedTask, HISTORY_ENTRY_BYTES, HistoryRow, HistoryUseRow,
+    OccurrenceEnd, TaskRow,
+};
+use boomerang_task::{Failure, GroupId, InstantMs, Owner, Tags, TaskId};
 
 use crate::{Effect, Incident, Shard, delivered_as, delivered_due, occurrence_due};
+
+/// A row for occurrences without attempts.
+pub(crate) fn unattempted(
+    owner: Owner,
+    ended: OccurrenceEnd,
+    count: u64,
+    due_ms: InstantMs,
+) -> HistoryRow {
+    HistoryRow {
+        owner,
+        ended,
+        count,
+        due_ms,
+        dispatched_ms: 0,
+        attempts: 0,
+        failure: None,
+        timing: None,
+        failed_attempts: Vec::new(),
+        finished: None,
+    }
+}
+
+/// The keys of a row's index entries.
+fn index_keys(group: GroupId, id: HistoryId, row: &HistoryRow) -> Vec<Key> {
+    let Some(task) = &row.finished else { return Vec::new() };
+    let key = |tag: HistoryTag<'_>| Key::history_by_tag(group, row.owner.namespace, tag, id);
+    let mut keys = Vec::new();
+    if row.ended == OccurrenceEnd::Dead {
+        keys.push(key(HistoryTag::Failed));
+    }
+    if let Some(tags) = &task.tags {
+        keys.extend(tags.name().map(|name| key(HistoryTag::Name(name))));
+        keys.extend(tags.key.as_deref().map(|text| key(HistoryTag::Key(text))));
+        for (name, value) in tags.labels() {
+            keys.push(key(HistoryTag::Label(&format!("{name}={value}"))));
+        }
+    }
+    keys
+}
+
+/// How many entries a row and its index entries count as. See [`HISTORY_ENTRY_BYTES`].
+fn entries(row: &HistoryRow, index_entries: usize) -> u64 {
+    let tags = row.finished.as_ref().and_then(|task| task.tags.as_ref()).map_or(0, Tags::bytes);
+    let failures = row.failed_attempts.iter().map(|attempt| &attempt.failure).chain(&row.failure);
+    // Tags are stored in the row and in the index.
+    let bytes = 2 * tags + failures.map(Failure::bytes).sum::<usize>();
+    1 + index_entries as u64 + bytes as u64 / HISTORY_ENTRY_BYTES
+}
 
 impl Shard<'_, '_> {
     /// Records the outcome of the task's current occurrence.
@@ -30,8 +84,50 @@ impl Shard<'_, '_> {
             attempts: cursor.attempt,
             failure,
             timing: cursor.timing.as_ref().map(|timing| timing.to_history(None)),
+            failed_attempts: cursor.failed_attempts.clone(),
+            finished: None,
         };
         self.push_history(delivered_id, occurrence, row);
+    }
+
+    /// Marks a task that is being removed as finished, with the outcome that was just recorded for
+    /// its current occurrence. Without such an outcome, the task has succeeded: it is recurring and
+    /// has no occurrence left.
+    pub(crate) fn record_finished(&mut self, id: TaskId, task: &TaskRow, cursor: &CursorRow) {
+        let (delivered_id, occurrence) = delivered_as(id, task, cursor.occurrence);
+        if self.history_per_client_max == 0 || delivered_id != id || task.kind.is_internal() {
+            return;
+        }
+        let finished = Some(Box::new(FinishedTask {
+            client: task.client.clone(),
+            tags: task.tags.clone(),
+            is_recurring: task.is_recurring(),
+            is_schedule: task.schedule.is_some(),
+        }));
+        let rows = self.history.entry(task.owner).or_default();
+        let mut own_rows = rows.iter_mut().rev().take_while(|(row_id, _)| row_id.task == id);
+        if let Some((_, row)) = own_rows.find(|(row_id, _)| row_id.occurrence == occurrence) {
+            row.finished = finished;
+        } else {
+            let due_ms = delivered_due(task, cursor);
+            let row = unattempted(task.owner, OccurrenceEnd::Acknowledged, 0, due_ms);
+            self.push_history(id, END_OF_TASK, HistoryRow { finished, ..row });
+        }
+    }
+
+    /// Reverses [`Self::record_finished`]. The row's index entries stay until they expire, and
+    /// readers skip them.
+    pub(crate) fn clear_finished(&mut self, owner: Owner, id: HistoryId) -> Result<(), StoreError> {
+        for (row_id, row) in self.history.get_mut(&owner).into_iter().flatten() {
+            if *row_id == id {
+                row.finished = None;
+            }
+        }
+        let key = Key::history(self.group, owner.namespace, id);
+        if let Some(row) = self.rows.get::<HistoryRow>(&key)? {
+            self.rows.put(key, &HistoryRow { finished: None, ..row });
+        }
+        Ok(())
     }
 
     /// Records `count` occurrences, starting at `first`, as missed, and emits an [`Incident`] for
@@ -79,23 +175,14 @@ impl Shard<'_, '_> {
         outcome: OccurrenceEnd,
     ) {
         self.meta.missed = self.meta.missed.saturating_add(count);
-        let row = HistoryRow {
-            owner: task.owner,
-            ended: outcome,
-            count,
-            due_ms: occurrence_due(task, first),
-            dispatched_ms: 0,
-            attempts: 0,
-            failure: None,
-            timing: None,
-        };
+        let row = unattempted(task.owner, outcome, count, occurrence_due(task, first));
         self.push_history(id, first, row);
     }
 
     pub(crate) fn push_history(&mut self, id: TaskId, occurrence: u64, row: HistoryRow) {
         if self.history_per_client_max > 0 {
-            let key = Key::history(self.group, self.meta.now_ms, id, occurrence);
-            self.history.entry(row.owner).or_default().push((key, row));
+            let id = HistoryId { task: id, occurrence, ended_ms: self.meta.now_ms };
+            self.history.entry(row.owner).or_default().push((id, row));
         }
     }
 
@@ -103,14 +190,18 @@ impl Shard<'_, '_> {
     pub(crate) fn store_history(&mut self) -> Result<(), StoreError> {
         for (owner, rows) in std::mem::take(&mut self.history) {
             let key = Key::history_use(self.group, self.meta.now_ms, owner);
-            let HistoryUseRow { ended } = self.rows.get(&key)?.unwrap_or_default();
-            let remaining = self.history_per_client_max.saturating_sub(ended);
-            self.rows.put(key, &HistoryUseRow { ended: ended.saturating_add(rows.len() as u64) });
-            for (key, row) in
-                rows.into_iter().take(usize::try_from(remaining).unwrap_or(usize::MAX))
-            {
-                self.rows.put(key, &row);
+            let HistoryUseRow { mut ended } = self.rows.get(&key)?.unwrap_or_default();
+            for (id, row) in rows {
+                let index_keys = index_keys(self.group, id, &row);
+                ended = ended.saturating_add(entries(&row, index_keys.len()));
+                if ended <= self.history_per_client_max {
+                    self.rows.put(Key::history(self.group, owner.namespace, id), &row);
+                    for index_key in index_keys {
+                        self.rows.put(index_key, &());
+                    }
+                }
             }
+            self.rows.put(key, &HistoryUseRow { ended });
         }
         Ok(())
     }

@@ -1,4 +1,4 @@
-//! Indexes tasks by name and label, and counts the tasks that have each label.
+//! Indexes tasks by name, key and label, and counts the tasks that have each label.
 //!
 //! The label index is ordered by due time, so a task's entries move whenever it is rescheduled.
 //!
@@ -28,12 +28,16 @@ fn labels(task: &TaskRow) -> Vec<String> {
     labels.map(|(key, value)| format!("{key}={value}")).collect()
 }
 
-/// A task's row keys in the task name index and, for a schedule, the schedule name index.
+/// A task's row keys in the indexes of task names, schedule names and task keys.
 pub(crate) fn tag_keys(group: GroupId, id: TaskId, task: &TaskRow) -> impl Iterator<Item = Key> {
     let name = |kind| {
         tags(task).and_then(Tags::name).map(|name| Key::by_tag(group, task.owner, kind, name, id))
     };
-    name(TagKind::Name).into_iter().chain(task.schedule.and_then(|_| name(TagKind::Schedule)))
+    let key = tags(task).and_then(|tags| tags.key.as_deref());
+    name(TagKind::Name)
+        .into_iter()
+        .chain(task.schedule.and_then(|_| name(TagKind::Schedule)))
+        .chain(key.map(|key| Key::by_tag(group, task.owner, TagKind::Key, key, id)))
 }
 
 impl Shard<'_, '_> {

@@ -29,7 +29,8 @@
 //! with a different definition replaces the task. If a task's occurrences may overlap, each
 //! occurrence is *detached* when it starts: it becomes a *child task*, delivered under its parent's
 //! ID, and the parent advances to the next occurrence. Child tasks also replay dead letters and
-//! deliver backfills (redeliveries of past occurrences).
+//! deliver backfills (redeliveries of past occurrences). A failed one-time task is retried as its
+//! own child, under the same ID.
 //!
 //! [`jobs`] and [`workflows`] have their own state diagrams.
 //!
@@ -68,8 +69,8 @@ pub mod workflows;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
-use boomerang_schema::keys::Key;
 use boomerang_schema::keys::jobs::WorkKey;
+use boomerang_schema::keys::{HistoryId, Key};
 use boomerang_schema::overlay::{Overlay, Rows};
 use boomerang_schema::rows::jobs::PartitionRow;
 use boomerang_schema::rows::schedules::TimetableCursor;
@@ -275,7 +276,7 @@ struct Shard<'a, 'b> {
     /// The maximum number of occurrences recorded in the task history per client and hour.
     history_per_client_max: u64,
     /// History rows of the occurrences that ended in this batch.
-    history: BTreeMap<Owner, Vec<(Key, HistoryRow)>>,
+    history: BTreeMap<Owner, Vec<(HistoryId, HistoryRow)>>,
     /// The slots that the shard owns. `None` if it still has its initial slots.
     owned: Option<OwnedRow>,
     /// The batch's policies, plus those that its requests create or import.
@@ -455,6 +456,7 @@ impl Shard<'_, '_> {
     fn remove(&mut self, id: TaskId, task: &TaskRow, cursor: &CursorRow) -> Result<(), StoreError> {
         self.unschedule(id, task, cursor);
         self.delete_task(id, task)?;
+        self.record_finished(id, task, cursor);
         self.remove_calendar_user(id, task);
         if let Some(parent_id) = task.parent_task() {
             self.unlink_child_task(parent_id, id)?;
@@ -579,7 +581,7 @@ fn first_attempt(due_ms: InstantMs, occurrence: u64) -> CursorRow {
         due_ms,
         occurrence,
         attempt: 1,
-        failure: None,
+        failed_attempts: Vec::new(),
         in_flight_due_ms: None,
         timing: None,
         note: None,
@@ -616,6 +618,8 @@ pub fn job_keys(id: TaskId, task: &TaskRow, cursor: &CursorRow) -> (String, Vec<
             _ => key,
         },
         TaskKind::Timetable(_) if delivered_id == id => key,
+        // A retried task keeps its ID, but each retry has a higher occurrence in its cursor.
+        TaskKind::ChildTask { .. } if delivered_id == id => format!("{key}/{}", cursor.occurrence),
         TaskKind::ChildTask { .. } | TaskKind::Timetable(_) => format!("{key}/{id}"),
         TaskKind::Copy(copy) => format!("{key}/{}", copy.dead_letter_id),
         TaskKind::CancelJob(cancellation) => {

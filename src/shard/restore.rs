@@ -112,7 +112,10 @@ pub(crate) fn merged(
 
 /// Whether the task is a client's task from the backup. Only such a task can be overdue.
 pub fn is_restored_task(restore: RestoreState, id: TaskId, task: &TaskRow) -> bool {
-    id.created_at() < restore.restored_ms && !task.kind.is_internal()
+    // A retried task keeps its ID, and is first due at the time of the retry.
+    let is_retried = task.parent_task() == Some(id);
+    let created_ms = if is_retried { task.first_due_ms } else { id.created_at() };
+    created_ms < restore.restored_ms && !task.kind.is_internal()
 }
 
 /// Returns the resume if the task is overdue and the operator chose not to fire overdue tasks.
@@ -184,7 +187,7 @@ impl Shard<'_, '_> {
         // An unplanned task has no current occurrence.
         if cursor.is_planned() {
             let reported = CursorRow { attempt: cursor.attempt - 1, ..cursor.clone() };
-            let previous_failure = cursor.failure.as_ref().map(|(failure, _)| failure.clone());
+            let previous_failure = cursor.last_failure().cloned();
             if resume.overdue == OverdueAction::DeadLetter {
                 let failure = overdue_failure(previous_failure);
                 self.record(id, &task, &reported, OccurrenceEnd::Dead, 0, Some(failure.clone()));

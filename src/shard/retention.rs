@@ -1,7 +1,7 @@
 //! Deletes rows whose retention period has passed.
 //!
-//! Rows changed: idempotency key, expiry index, sender, task history, hourly history count,
-//! finished task key.
+//! Rows changed: idempotency key, expiry index, sender, task history and its index, hourly history
+//! count, finished task key.
 
 use boomerang_schema::StoreError;
 use boomerang_schema::keys::Key;
@@ -33,6 +33,9 @@ impl Shard<'_, '_> {
         }
         let (from, until) = Key::history_range(self.group, history_before.min(self.meta.now_ms));
         if from < until && history_before > 0 {
+            self.rows.delete_range(from, until);
+            let (from, until) =
+                Key::history_by_tag_range(self.group, history_before.min(self.meta.now_ms));
             self.rows.delete_range(from, until);
             let (from, until) =
                 Key::history_use_range(self.group, history_before.min(self.meta.now_ms));

@@ -9,7 +9,8 @@
 use boomerang_schema::StoreError;
 use boomerang_schema::keys::Key;
 use boomerang_schema::rows::{
-    CopyOf, CopyState, CursorRow, DeadLetterRow, NEVER, OccurrenceEnd, TaskKind, TaskRow,
+    CopyOf, CopyState, CursorRow, DeadLetterRow, EndedTask, FailedAttempt, NEVER, OccurrenceEnd,
+    TaskKind, TaskRow,
 };
 use boomerang_task::{DeadLetterId, Failure, Outcome, Tags, TaskId};
 
@@ -74,15 +75,19 @@ impl Shard<'_, '_> {
                     } else {
                         due_ms.max(cursor.due_ms.saturating_add(1)).min(NEVER - 1)
                     };
-                    let failure = Some((failure, self.meta.now_ms));
-                    let attempt = attempt + 1;
-                    let to = CursorRow {
+                    let mut to = CursorRow {
                         due_ms,
-                        attempt,
-                        failure,
+                        attempt: attempt + 1,
                         in_flight_due_ms: None,
                         ..cursor.clone()
                     };
+                    let ended_ms = self.meta.now_ms;
+                    to.add_failed_attempt(FailedAttempt {
+                        attempt,
+                        dispatched_ms,
+                        ended_ms,
+                        failure,
+                    });
                     self.advance(id, &task, &cursor, to)?;
                     return Ok(Reply::Settled);
                 }
@@ -97,12 +102,25 @@ impl Shard<'_, '_> {
                         dispatched_ms,
                         Some(failure.clone()),
                     );
-                    self.add_dead_letter(id, &task, &reported_cursor, failure)?;
+                    // The failed job or workflow run of a schedule is retained and can be retried,
+                    // so it needs a dead letter only to send a copy.
+                    let needs_dead_letter = !policy.callback.is_long_running()
+                        || policy.dead_letter.is_some()
+                        || !self.belongs_to_schedule(&task)?;
+                    if needs_dead_letter {
+                        self.add_dead_letter(id, &task, &reported_cursor, failure)?;
+                    }
                 }
             }
         }
         self.finish_occurrence(id, &task, &cursor, plan)?;
         Ok(Reply::Settled)
+    }
+
+    /// Whether the task is a schedule, or delivers an occurrence of one.
+    fn belongs_to_schedule(&self, task: &TaskRow) -> Result<bool, StoreError> {
+        let parent = task.parent_task().map(|parent| self.task(parent)).transpose()?.flatten();
+        Ok(parent.as_ref().unwrap_or(task).schedule.is_some())
     }
 
     /// Passes the proposing leader's in-flight attempts to the next leader as an effect, and stores
@@ -154,8 +172,11 @@ impl Shard<'_, '_> {
         let copy = policy.for_dead_letter_copy();
         // The dead letter of a recurring task or child task shares a payload that is already
         // counted for the original task, so it adds no bytes to the quota usage.
-        let own_bytes =
-            if delivered_id == id && !task.is_recurring() { task.payload.size() } else { 0 };
+        let ends_task = delivered_id == id && !task.is_recurring();
+        let own_bytes = if ends_task { task.payload.size() } else { 0 };
+        // A retry finds the task's last history row by the dead letter's time.
+        let ended_task = (ends_task && dead_letter_id.died_ms == self.meta.now_ms)
+            .then_some(EndedTask { version: task.version, cursor_occurrence: cursor.occurrence });
         let row = DeadLetterRow {
             owner: task.owner,
             client: task.client.clone(),
@@ -169,6 +190,7 @@ impl Shard<'_, '_> {
             copy: if copy.is_some() { CopyState::InProgress } else { CopyState::None },
             policy,
             counted_bytes: own_bytes as u64,
+            ended_task,
         };
         self.use_payload(&row.payload, 1);
         self.count_dead_letter(&row)?;

@@ -23,6 +23,7 @@ use boomerang_schema::rows::{
 use boomerang_task::timetable::{BACKFILL_BASE, Overlap};
 use boomerang_task::{InstantMs, Invalid, TaskId};
 
+use crate::history::unattempted;
 use crate::plan::{NewTimetable, Plan, SkippedRange};
 use crate::recur::{CHILD_TASKS_MAX, one_shot_copy};
 use crate::{Reply, Shard, first_attempt};
@@ -50,8 +51,10 @@ fn superseded(
         due_ms,
         dispatched_ms: 0,
         attempts: cursor.attempt - u32::from(!maybe_in_flight),
-        failure: cursor.failure.as_ref().map(|(failure, _)| failure.clone()),
+        failure: cursor.last_failure().cloned(),
         timing: Some(timing.to_history(Some(Reason::Superseded))),
+        failed_attempts: cursor.failed_attempts.clone(),
+        finished: None,
     }
 }
 
@@ -139,16 +142,7 @@ impl Shard<'_, '_> {
             last_due_ms: last_ms,
             ..TimetableHistory::default()
         });
-        let row = HistoryRow {
-            owner: task.owner,
-            ended,
-            count,
-            due_ms,
-            dispatched_ms: 0,
-            attempts: 0,
-            failure: None,
-            timing,
-        };
+        let row = HistoryRow { timing, ..unattempted(task.owner, ended, count, due_ms) };
         self.push_history(id, occurrence, row);
         if reason != Reason::Paused {
             self.emit_missed(id, task, occurrence, due_ms, count);

@@ -9,7 +9,7 @@ use boomerang_schema::rows::{CursorRow, DedupRow, TaskRow};
 use boomerang_task::{InstantMs, Invalid};
 
 use crate::recur::{CHILD_TASKS_MAX, one_shot_copy};
-use crate::{Backfill, Reply, Shard, Trigger};
+use crate::{Backfill, Reply, Shard, Trigger, delivered_as};
 
 /// The finished occurrences that were due from `from_ms` to `until_ms` inclusive, as offsets from
 /// the task's `first_occurrence`. Returns `None` for a one-shot task.
@@ -59,6 +59,7 @@ impl Shard<'_, '_> {
         }
         let cursor = self.cursor(id, &task)?;
         if let Some((occurrence, attempt)) = self.maybe_in_flight(dispatch_status, &cursor) {
+            let (_, occurrence) = delivered_as(id, &task, occurrence);
             return Ok(Reply::TooLate { occurrence, attempt });
         }
         let moved_task = TaskRow {

@@ -18,7 +18,7 @@ use boomerang_task::{AccessScope, GroupId, Owner};
 use crate::Store;
 use crate::engine::Engine;
 
-/// Maximum number of cached owners per index. An owner with rows of both tag kinds counts twice. An
+/// Maximum number of cached owners per index. An owner counts once for each tag kind. An
 /// index that has exceeded this limit is searched every time.
 const CACHED_OWNERS_MAX: usize = 64;
 /// Maximum number of seeks per search, including those for owners outside the caller's access

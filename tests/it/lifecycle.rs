@@ -320,7 +320,7 @@ async fn dead_letters_are_listed_replayed_and_purged() {
         (chosen.task_id, 0, chosen.due_ms),
         "a replay should be delivered under the original task's ID"
     );
-    assert_ne!(replay_task_id, chosen.task_id, "a replay should be stored as a separate task");
+    assert_eq!(replay_task_id, chosen.task_id, "a one-time task should keep its ID");
     let filter = DeadLetterFilter { class: Some(FailureClass::BadStatus), ..Default::default() };
     let mut token = String::new();
     let mut replayed = 0;

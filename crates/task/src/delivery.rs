@@ -103,6 +103,36 @@ pub struct Failure {
     /// The occurrence fails now, even if it has attempts left. Set for HTTP 410, and for a failed
     /// job, because its queue has already done the retries.
     pub is_final: bool,
+    /// Set if an HTTP receiver responded with an error status.
+    pub response: Option<Box<FailedResponse>>,
+}
+
+/// The response to a failed HTTP attempt. The body may hold the receiver's private data, so it is
+/// kept out of [`Failure::text`], which appears in logs and events.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct FailedResponse {
+    /// The HTTP status code.
+    pub status: u16,
+    /// The start of the body, at most [`FailedResponse::BODY_BYTES_MAX`] bytes.
+    pub body: String,
+}
+
+impl FailedResponse {
+    /// Longer bodies are truncated.
+    pub const BODY_BYTES_MAX: usize = 1024;
+
+    /// Truncates `body` and replaces invalid UTF-8.
+    pub fn new(status: u16, body: &[u8]) -> Self {
+        let body = &body[..body.len().min(Self::BODY_BYTES_MAX)];
+        let mut body = String::from_utf8_lossy(body).into_owned();
+        truncate(&mut body, Self::BODY_BYTES_MAX);
+        Self { status, body }
+    }
+}
+
+fn truncate(text: &mut String, bytes_max: usize) {
+    let end = (0..=bytes_max.min(text.len())).rev().find(|end| text.is_char_boundary(*end));
+    text.truncate(end.unwrap_or(0));
 }
 
 impl Failure {
@@ -116,13 +146,30 @@ impl Failure {
             text.truncate(end);
             text.push_str("...");
         }
-        Self { class, text, retry_after_ms: None, is_final: false }
+        Self { class, text, retry_after_ms: None, is_final: false, response: None }
+    }
+
+    /// The size of the text and the response body.
+    pub fn bytes(&self) -> usize {
+        self.text.len() + self.response.as_ref().map_or(0, |response| response.body.len())
+    }
+
+    /// Truncates the text and the response body to `bytes_max` bytes each.
+    pub fn truncate(&mut self, bytes_max: usize) {
+        truncate(&mut self.text, bytes_max);
+        if let Some(response) = &mut self.response {
+            truncate(&mut response.body, bytes_max);
+        }
     }
 }
 
 impl fmt::Display for Failure {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "{}: {}", self.class, self.text)
+        match self.class {
+            // The text is the receiver's status or the error of a job, and needs no category.
+            FailureClass::BadStatus => f.write_str(&self.text),
+            class => write!(f, "{class}: {}", self.text),
+        }
     }
 }
 

@@ -53,7 +53,9 @@ pub mod timetable;
 pub mod workflow;
 
 pub use backoff::JitteredBackoff;
-pub use delivery::{DeadLetterNotice, Delivery, Failure, FailureClass, Fence, Outcome};
+pub use delivery::{
+    DeadLetterNotice, Delivery, FailedResponse, Failure, FailureClass, Fence, Outcome,
+};
 pub use due::Due;
 pub use headers::Headers;
 pub use id::{ClientId, DeadLetterId, DedupHash, TaskId, TaskRef};

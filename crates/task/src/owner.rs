@@ -221,6 +221,14 @@ pub enum AccessScope {
 }
 
 impl AccessScope {
+    /// The namespace that contains all objects in this scope.
+    pub fn namespace(self) -> NamespaceId {
+        match self {
+            Self::Own(owner) => owner.namespace,
+            Self::Namespace(namespace) => namespace,
+        }
+    }
+
     /// Whether the objects of `owner` are in this scope.
     pub fn contains(self, owner: Owner) -> bool {
         match self {

@@ -173,10 +173,13 @@ pub fn redacted_dead_letter(destination: &str) -> proto::DlqPolicy {
 
 /// Encodes a failure that occurred at `at_ms`.
 pub fn failure_to(failure: &Failure, at_ms: InstantMs) -> proto::Failure {
+    let response = failure.response.as_deref();
     proto::Failure {
         class: failure_class_to(failure.class).into(),
         text: failure.text.clone(),
         at_ms,
+        http_status: response.map_or(0, |response| response.status.into()),
+        response_body: response.map(|response| response.body.clone()).unwrap_or_default(),
     }
 }
 
@@ -376,15 +379,80 @@ pub fn task_for_job(queue: &str, job: &proto::NewJob) -> proto::Task {
     }
 }
 
-/// Encodes a job deterministically. `job.labels` must be empty. The other maps would be encoded in
-/// arbitrary order, so their entries are removed, sorted, and appended as one message each.
-/// Protobuf merges concatenated messages when decoding.
+/// Moves `task.job`, if set, into the task's payload, which is how it is stored. Leaves the task
+/// unchanged on an error.
+pub fn move_job_to_payload(task: &mut proto::Task) -> Result<(), Invalid> {
+    let Some(job) = &task.job else { return Ok(()) };
+    let queue = i32::from(callback_config::Protocol::Queue);
+    if task.callback.as_ref().is_none_or(|callback| callback.protocol != queue) {
+        return Err(Invalid::new("job: requires a callback that names a queue"));
+    }
+    if !task.payload.is_empty() {
+        return Err(Invalid::new("payload: cannot be given with job; use job.payload"));
+    }
+    for (field, is_set) in [
+        ("delay_ms", job.delay_ms > 0),
+        ("due_ms", job.due_ms > 0),
+        ("retry", job.retry.is_some()),
+        ("idempotency_key", !job.idempotency_key.is_empty()),
+        ("key", !job.key.is_empty()),
+        ("on_conflict", job.on_conflict != 0),
+    ] {
+        if is_set {
+            return Err(Invalid::new(format!(
+                "job.{field}: not allowed; the schedule or task decides when its jobs are \
+                 submitted and how they are retried"
+            )));
+        }
+    }
+    let mut job = task.job.take().unwrap_or_default();
+    let (of_task, of_job) =
+        (task.headers.take().unwrap_or_default(), job.headers.take().unwrap_or_default());
+    let or = |first: String, second: String| if first.is_empty() { second } else { first };
+    let content_type = or(of_job.content_type, of_task.content_type);
+    job.headers = Some(proto::Headers { content_type, ..Default::default() });
+    // The trace context differs on each request, so it must not be part of the payload.
+    task.headers = Some(proto::Headers {
+        content_type: JOB_CONTENT_TYPE.to_owned(),
+        correlation_id: or(of_task.correlation_id, of_job.correlation_id),
+        traceparent: or(of_task.traceparent, of_job.traceparent),
+    });
+    task.payload = encode_deterministic(job);
+    Ok(())
+}
+
+/// Whether a task with these headers has an encoded job as its payload.
+pub fn has_job_payload(headers: Option<&Headers>) -> bool {
+    headers.and_then(Headers::content_type) == Some(JOB_CONTENT_TYPE)
+}
+
+/// Encodes a stored payload and its headers for a response. If the payload is an encoded job,
+/// returns that job and an empty payload.
+pub fn content_to(
+    payload: Bytes,
+    headers: Option<&Headers>,
+) -> (Bytes, Option<proto::Headers>, Option<proto::NewJob>) {
+    let message = headers.map(headers_to);
+    let job = has_job_payload(headers).then(|| job_from_payload(payload.clone(), headers));
+    let Some(Ok(job)) = job else { return (payload, message, None) };
+    let message = message.map(|message| proto::Headers { content_type: String::new(), ..message });
+    (Bytes::new(), message, Some(job))
+}
+
+/// Encodes a job deterministically. Maps would be encoded in arbitrary order, so their entries are
+/// removed, sorted, and appended as one message each. Protobuf merges concatenated messages when
+/// decoding.
 fn encode_deterministic(mut job: proto::NewJob) -> Bytes {
     let command = job.work.as_mut().and_then(|work| work.command.as_mut());
     let env: BTreeMap<_, _> = command.into_iter().flat_map(|command| command.env.drain()).collect();
     let labels: BTreeMap<_, _> =
         job.needs.iter_mut().flat_map(|needs| needs.labels.drain()).collect();
+    let job_labels: BTreeMap<_, _> = job.labels.drain().collect();
     let mut bytes = job.encode_to_vec();
+    for entry in job_labels {
+        let labels = [entry].into();
+        bytes.extend(proto::NewJob { labels, ..Default::default() }.encode_to_vec());
+    }
     for entry in env {
         let command = Some(proto::Command { env: [entry].into(), ..Default::default() });
         let work = Some(proto::Work { command, ..Default::default() });
@@ -403,8 +471,7 @@ pub fn job_from_payload(
     payload: Bytes,
     headers: Option<&Headers>,
 ) -> Result<proto::NewJob, Invalid> {
-    let Some(headers) = headers.filter(|headers| headers.content_type() == Some(JOB_CONTENT_TYPE))
-    else {
+    let Some(headers) = headers.filter(|_| has_job_payload(headers)) else {
         let work = Some(proto::Work { payload, ..Default::default() });
         return Ok(proto::NewJob { work, headers: headers.map(headers_to), ..Default::default() });
     };

@@ -256,7 +256,7 @@ mod tests {
     #[test]
     fn largest_valid_batches_are_accepted() {
         let timetable =
-            proto::Timetable { every: vec![Default::default(); 16], ..Default::default() };
+            proto::Timetable { cron: vec!["@daily".to_owned(); 16], ..Default::default() };
         let labels = (0..16).map(|n| (n.to_string(), String::new())).collect();
         let task = Task { labels, timetable: Some(Box::new(timetable)), ..Default::default() };
         let command = proto::Command { argv: vec!["word".to_owned(); 100], ..Default::default() };

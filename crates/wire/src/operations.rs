@@ -62,6 +62,7 @@ macro_rules! for_each_operation {
             UpdateTaskRequest: UpdateTaskRequest => UpdateTaskResponse, non_idempotent, Change, |request, context| context.task(&request.task_id, Access::Write);
             PauseTaskRequest: PauseTaskRequest => PauseTaskResponse, non_idempotent, Change, |request, context| context.task(&request.task_id, Access::Write);
             TriggerTaskRequest: TriggerTaskRequest => TriggerTaskResponse, non_idempotent, Change, |request, context| context.task(&request.task_id, Access::Write);
+            RetryTaskRequest: RetryTaskRequest => RetryTaskResponse, non_idempotent, Change, |request, context| context.task(&request.task_id, Access::Write);
             BackfillTaskRequest: BackfillTaskRequest => BackfillTaskResponse, non_idempotent, Change, |request, context| context.task(&request.task_id, Access::Write);
             PreviewScheduleRequest: PreviewScheduleRequest => PreviewScheduleResponse, read_only, See, |request, context| context.task(&request.task_id, Access::Read);
             ZoneStatusRequest: ZoneStatusRequest => ZoneStatusResponse, read_only, See, |_, _| Target::SYSTEM_READ;

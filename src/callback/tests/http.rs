@@ -269,7 +269,7 @@ async fn open_breaker_does_not_affect_other_namespace() {
 }
 
 #[tokio::test]
-async fn non_2xx_status_fails_with_body_excerpt() {
+async fn non_2xx_status_fails_with_status_and_body() {
     let callbacks = loopback_callbacks(settings());
     let (address, _recorded) = receiver(|recorded| match &*recorded.path {
         "/none?secret=1" => (StatusCode::NOT_FOUND, "no such\n\n  hook\u{7}").into_response(),
@@ -280,10 +280,9 @@ async fn non_2xx_status_fails_with_body_excerpt() {
     deliver_once(&callbacks, &webhook(address, "/created")).await.unwrap();
     let result = deliver_once(&callbacks, &webhook(address, "/none?secret=1")).await;
     let failure = assert_failed(result, FailureClass::BadStatus, &[]);
-    assert_eq!(
-        failure.text,
-        format!("http://{address}/none: the receiver returned 404 Not Found: no such hook")
-    );
+    assert_eq!(failure.text, format!("http://{address}/none: the receiver returned 404 Not Found"));
+    let response = failure.response.unwrap();
+    assert_eq!((response.status, &*response.body), (404, "no such\n\n  hook\u{7}"));
     let target = callback(&format!("http://user:password@{address}/x"));
     let failure = assert_failed(
         deliver_once(&callbacks, &target).await,
@@ -469,9 +468,9 @@ async fn endless_response_body_does_not_block_attempt() {
         let failure = assert_failed(
             deliver_once(&callbacks, &target("/bad")).await,
             FailureClass::BadStatus,
-            &["400", "xxx..."],
+            &["400"],
         );
-        assert!(failure.text.len() < 500);
+        assert_eq!(failure.response.unwrap().body, "x".repeat(1024));
     }
     // The status line is enough, even though the body never completes.
     deliver_once(

@@ -383,6 +383,7 @@ impl BatchBuilder {
                     access_scope,
                     payload_bytes: _,
                     edited_payload,
+                    is_retry,
                 } => {
                     let child_task = self.new_id(now_ms, dead_letter_id.task.slot());
                     Request::Replay(Replay {
@@ -390,6 +391,7 @@ impl BatchBuilder {
                         access_scope,
                         child_task,
                         payload: edited_payload,
+                        is_retry,
                     })
                 }
                 Proposal::Settle(settle) => Request::Settle(settle),

@@ -192,6 +192,8 @@ pub enum Proposal {
         payload_bytes: usize,
         /// Delivered in place of the stored payload.
         edited_payload: Option<Bytes>,
+        /// See [`boomerang_shard::Replay::is_retry`].
+        is_retry: bool,
     },
     Settle(Settle),
     /// A request that is logged as given, without timestamps or IDs from the leader.
@@ -230,6 +232,7 @@ impl Proposal {
             Proposal::Settle(Settle {
                 outcome: Outcome::AcknowledgedWithOutput(output), ..
             }) => output.len(),
+            Proposal::Settle(Settle { outcome: Outcome::Failed(failure), .. }) => failure.bytes(),
             Proposal::Replay { payload_bytes, .. } => *payload_bytes,
             // The IDs of the child tasks, plus the data needed to create them.
             Proposal::Backfill { timetable, .. } => {

@@ -180,6 +180,7 @@ fn replayed_payloads_count_towards_entry_size() {
             access_scope: AccessScope::Own(Owner::default()),
             payload_bytes,
             edited_payload: None,
+            is_retry: false,
         };
         let submission = Submission { proposal, on_reply: Box::new(|_| {}), payload_permit: None };
         QueuedProposal {

@@ -821,7 +821,7 @@ fn paused_task_under_previous_watermark_may_be_in_flight() {
             due_ms: NEVER,
             occurrence: 0,
             attempt: 1,
-            failure: None,
+            failed_attempts: Vec::new(),
             in_flight_due_ms,
             timing: None,
             note: None,

@@ -226,7 +226,7 @@ pub fn decode_state(key: &Parsed, value: &[u8]) -> Result<StateRow, StoreError> 
         Parsed::DedupExpiry(..) => StateRow::DedupExpiry(read(value)?),
         Parsed::Sender(_) => StateRow::Sender(read(value)?),
         Parsed::History(..) => StateRow::History(read(value)?),
-        Parsed::ClientDeadLetter(..) | Parsed::ByTag(..) => {
+        Parsed::ClientDeadLetter(..) | Parsed::ByTag(..) | Parsed::HistoryByTag(_) => {
             read(value).map(|()| StateRow::Index)?
         }
         Parsed::ChildTasks(_) => StateRow::ChildTasks(read(value)?),
@@ -272,6 +272,7 @@ pub fn kind(key: &Parsed) -> &'static str {
         Parsed::DedupExpiry(..) => "dedup-expiry",
         Parsed::Sender(_) => "sender",
         Parsed::History(..) => "history",
+        Parsed::HistoryByTag(_) => "history-by-tag",
         Parsed::ByClient(..) => "by-client",
         Parsed::ClientDeadLetter(..) => "dead-letter-by-client",
         Parsed::ByTag(..) => "by-tag",
@@ -320,6 +321,7 @@ fn state_key_text(key: &Parsed) -> String {
         Parsed::DedupExpiry(at_ms, hash) | Parsed::FinishedTaskKey(at_ms, hash) => {
             format!("{kind} {at_ms} {}", HEXLOWER.encode(&hash.0))
         }
+        Parsed::HistoryByTag(id) => format!("{kind} {id}"),
         Parsed::History(id, n, ended_ms) => format!("{kind} {id} {n} ended={ended_ms}"),
         Parsed::ByClient(row_owner, due_ms, id) => {
             format!("{kind} {} {due_ms} {id}", owner_text(*row_owner))
@@ -602,7 +604,7 @@ fn cursor_text(row: CursorRow) -> String {
         due_ms,
         occurrence,
         attempt,
-        failure,
+        failed_attempts,
         in_flight_due_ms,
         timing,
         note,
@@ -611,8 +613,8 @@ fn cursor_text(row: CursorRow) -> String {
     let blocked = if is_blocked { " blocked" } else { "" };
     let timing = timing.map_or_else(String::new, |timing| format!(" {timing:?}"));
     let note = note.map_or_else(String::new, |note| format!(" note={note:?}"));
-    let failure = failure.map_or_else(String::new, |(failure, failed_ms)| {
-        format!(" failed={failed_ms} error={:?}", failure.text)
+    let failure = failed_attempts.last().map_or_else(String::new, |last| {
+        format!(" failed={} error={:?}", last.ended_ms, last.failure.text)
     });
     let in_flight =
         in_flight_due_ms.map_or_else(String::new, |due_ms| format!(" in-flight-due={due_ms}"));
@@ -656,12 +658,15 @@ fn history_text(row: HistoryRow) -> String {
         attempts,
         failure,
         timing,
+        failed_attempts: _,
+        finished,
     } = row;
+    let finished = finished.map_or_else(String::new, |task| format!(" {task:?}"));
     let timing = timing.map_or_else(String::new, |timing| format!(" {timing:?}"));
     let failure = failure.map_or_else(String::new, |failure| format!(" error={:?}", failure.text));
     format!(
         "{ended:?} owner={} count={count} due={due_ms} dispatched={dispatched_ms} \
-         attempts={attempts}{failure}{timing}",
+         attempts={attempts}{failure}{timing}{finished}",
         owner_text(task_owner)
     )
 }
@@ -724,6 +729,7 @@ fn dead_letter_text(row: DeadLetterRow) -> String {
         copy,
         counted_bytes,
         headers,
+        ended_task: _,
     } = row;
     let name = tags.as_ref().and_then(|tags| tags.name());
     format!(

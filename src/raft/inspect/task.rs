@@ -117,6 +117,7 @@ fn key_refers_to(key: &Parsed, id: TaskId) -> bool {
         | Parsed::DueIndex(_, task)
         | Parsed::Cursor(task)
         | Parsed::History(task, ..)
+        | Parsed::HistoryByTag(task)
         | Parsed::ByClient(_, _, task)
         | Parsed::ByTag(_, task)
         | Parsed::ByLabel(.., task)

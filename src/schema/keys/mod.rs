@@ -9,7 +9,7 @@
 //!       4 policy              hash
 //!       5 dead letter         died:u64 id
 //!       6 dedup               key-hash
-//!       7 history             hour:u64 id occurrence:u64 ended:u64
+//!       7 history             hour:u64 namespace:u32 id occurrence:u64 ended:u64
 //!       8 meta                name:u8
 //!       9 client              name                 (system shard only)
 //!      10 API key             key-id               (system shard only)
@@ -37,6 +37,7 @@
 //!      71 to 73               dedup pointers, closed queue versions: see jobs.rs
 //!      80 task key            key-hash
 //!      81 finished task key   hour:u64 key-hash
+//!      85 history by tag      hour:u64 namespace:u32 kind:u8 text 0 id occurrence:u64 ended:u64
 //!      95 to 96               keys and waiting steps of runs: see workflows.rs
 //!
 //!   log: group:u16 kind:u8 [index:u64]
@@ -59,8 +60,8 @@ pub mod workflows;
 use std::sync::LazyLock;
 
 use boomerang_task::{
-    ClientNumber, DeadLetterId, DedupHash, GroupId, InstantMs, NamespaceName, Owner, PolicyId,
-    Slot, TaskId,
+    ClientNumber, DeadLetterId, DedupHash, GroupId, InstantMs, NamespaceId, NamespaceName, Owner,
+    PolicyId, Slot, TaskId,
 };
 use calendar::{CalendarKey, CalendarPrefix};
 use jobs::{WorkKey, WorkPrefix};
@@ -98,6 +99,7 @@ const QUOTA: u8 = 24;
 const BY_LABEL: u8 = 25;
 const LABEL_USE: u8 = 26;
 const BULK: u8 = 27;
+const HISTORY_BY_TAG: u8 = 85;
 
 /// Names the set of tags that [`is_point_lookup`] accepts. Only rows with these tags are added to
 /// Bloom filters.
@@ -154,12 +156,44 @@ pub fn history_hour(at_ms: InstantMs) -> InstantMs {
     at_ms - at_ms % HISTORY_BUCKET_MS
 }
 
-/// Selects one of the two indexes of task names ("by tag" in the key layout).
+/// What a finished task can be looked up by ("history by tag" in the key layout).
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum HistoryTag<'a> {
+    Name(&'a str),
+    /// Has the form `key=value`.
+    Label(&'a str),
+    Key(&'a str),
+    Failed,
+}
+
+/// Identifies a history row within a namespace.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct HistoryId {
+    pub task: TaskId,
+    pub occurrence: u64,
+    pub ended_ms: InstantMs,
+}
+
+impl HistoryId {
+    /// Parses the end of a key of the history or its index.
+    pub fn parse(key: &[u8]) -> Option<Self> {
+        let (rest, ended) = key.split_last_chunk()?;
+        let (rest, occurrence) = rest.split_last_chunk()?;
+        Some(Self {
+            task: TaskId::from_stored(*rest.last_chunk()?),
+            occurrence: u64::from_be_bytes(*occurrence),
+            ended_ms: u64::from_be_bytes(*ended),
+        })
+    }
+}
+
+/// Selects an index of the names or keys of unfinished tasks ("by tag" in the key layout).
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub enum TagKind {
     Name = 0,
     /// Names of schedules, which are also in the `Name` index.
     Schedule = 1,
+    Key = 2,
 }
 
 /// An index whose keys start with an owner. To list the rows of several clients, a request first
@@ -172,7 +206,7 @@ pub enum Index {
 }
 
 impl Index {
-    /// The key bytes before the owner. Both [`TagKind`]s share one prefix.
+    /// The key bytes before the owner. All [`TagKind`]s share one prefix.
     pub fn prefix(self, group: GroupId) -> [u8; 3] {
         let [high, low] = group.0.to_be_bytes();
         [high, low, self.tag()]
@@ -205,6 +239,7 @@ pub fn parse_index_prefix(key: &[u8]) -> Option<(GroupId, Index, Owner)> {
     let index = match (tag, rest.first()) {
         (BY_TAG, Some(0)) => Index::Tags(TagKind::Name),
         (BY_TAG, Some(1)) => Index::Tags(TagKind::Schedule),
+        (BY_TAG, Some(2)) => Index::Tags(TagKind::Key),
         (LABEL_USE, _) => Index::LabelUses,
         (USAGE, _) => Index::Usage,
         _ => return None,
@@ -368,18 +403,50 @@ impl Key {
         )
     }
 
-    pub fn history(group: GroupId, ended_ms: InstantMs, id: TaskId, occurrence: u64) -> Self {
-        let bucket = history_hour(ended_ms);
+    pub fn history(group: GroupId, namespace: NamespaceId, id: HistoryId) -> Self {
+        let HistoryId { task, occurrence, ended_ms } = id;
+        let (hour, namespace) = (history_hour(ended_ms).to_be_bytes(), namespace.0.to_be_bytes());
         let (occurrence, ended) = (occurrence.to_be_bytes(), ended_ms.to_be_bytes());
-        Self::new(group.0, HISTORY, &[&bucket.to_be_bytes(), id.as_bytes(), &occurrence, &ended])
+        Self::new(group.0, HISTORY, &[&hour, &namespace, task.as_bytes(), &occurrence, &ended])
     }
 
-    /// One task's history in the hour that starts at `bucket_ms`.
-    pub fn task_history_range(group: GroupId, bucket_ms: InstantMs, id: TaskId) -> (Self, Self) {
-        let from = Self::new(group.0, HISTORY, &[&bucket_ms.to_be_bytes(), id.as_bytes()]);
-        let mut until = from.0.clone();
-        until.extend_from_slice(&[u8::MAX; 17]);
-        (from, Self(until))
+    /// An entry in the index of finished tasks. It refers to the task's last history row.
+    pub fn history_by_tag(
+        group: GroupId,
+        namespace: NamespaceId,
+        tag: HistoryTag<'_>,
+        id: HistoryId,
+    ) -> Self {
+        let mut key = Self::history_prefix(group, id.ended_ms, namespace, Some(tag));
+        key.0.extend_from_slice(id.task.as_bytes());
+        key.0.extend_from_slice(&id.occurrence.to_be_bytes());
+        key.0.extend_from_slice(&id.ended_ms.to_be_bytes());
+        key
+    }
+
+    /// The prefix of a namespace's history rows in the hour containing `at_ms`, or with a `tag`, of
+    /// that tag's index entries. A [`HistoryId`] follows it.
+    pub fn history_prefix(
+        group: GroupId,
+        at_ms: InstantMs,
+        namespace: NamespaceId,
+        tag: Option<HistoryTag<'_>>,
+    ) -> Self {
+        let (hour, namespace) = (history_hour(at_ms).to_be_bytes(), namespace.0.to_be_bytes());
+        let (kind, text) = match tag {
+            None => return Self::new(group.0, HISTORY, &[&hour, &namespace]),
+            Some(HistoryTag::Name(text)) => (0, text),
+            Some(HistoryTag::Label(text)) => (1, text),
+            Some(HistoryTag::Key(text)) => (2, text),
+            Some(HistoryTag::Failed) => (3, ""),
+        };
+        Self::new(group.0, HISTORY_BY_TAG, &[&hour, &namespace, &[kind], text.as_bytes(), &[0]])
+    }
+
+    /// The index entries of finished tasks in the hours that ended at or before `before_ms`.
+    pub fn history_by_tag_range(group: GroupId, before_ms: InstantMs) -> (Self, Self) {
+        let hour = history_hour(before_ms).to_be_bytes();
+        (Self::new(group.0, HISTORY_BY_TAG, &[]), Self::new(group.0, HISTORY_BY_TAG, &[&hour]))
     }
 
     /// All history in the hours that ended at or before `before_ms`.
@@ -759,6 +826,7 @@ pub enum Parsed {
     FinishedTaskKey(InstantMs, DedupHash),
     /// Task, occurrence number and end time.
     History(TaskId, u64, InstantMs),
+    HistoryByTag(TaskId),
     ByClient(Owner, InstantMs, TaskId),
     ByTag(Owner, TaskId),
     ByLabel(Owner, String, InstantMs, TaskId),
@@ -798,6 +866,7 @@ impl Parsed {
             | Self::DueIndex(_, id)
             | Self::Cursor(id)
             | Self::History(id, ..)
+            | Self::HistoryByTag(id)
             | Self::ByClient(_, _, id)
             | Self::ByTag(_, id)
             | Self::ByLabel(.., id)
@@ -890,12 +959,10 @@ pub fn parse_state(bytes: &[u8]) -> Option<(GroupId, Parsed)> {
             Parsed::FinishedTaskKey(u64::from_be_bytes(*hour), DedupHash(hash.try_into().ok()?))
         }
         HISTORY => {
-            let (_bucket, rest) = rest.split_first_chunk::<8>()?;
-            let (task, rest) = rest.split_first_chunk::<16>()?;
-            let (occurrence, ended) = rest.split_first_chunk::<8>()?;
-            let ended = u64::from_be_bytes(ended.try_into().ok()?);
-            Parsed::History(TaskId::from_stored(*task), u64::from_be_bytes(*occurrence), ended)
+            let HistoryId { task, occurrence, ended_ms } = HistoryId::parse(rest)?;
+            Parsed::History(task, occurrence, ended_ms)
         }
+        HISTORY_BY_TAG => Parsed::HistoryByTag(HistoryId::parse(rest)?.task),
         BY_CLIENT => {
             let (owner, rest) = rest.split_first_chunk()?;
             time_and_id(rest)

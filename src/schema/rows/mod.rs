@@ -142,7 +142,7 @@ pub enum TaskKind {
     /// Registered by a client.
     Registered,
     /// Delivers one occurrence under its parent's ID: an occurrence that overlaps the next one, or
-    /// a replayed dead letter.
+    /// a replayed dead letter. A retried one-time task has this kind too, and is its own parent.
     ChildTask { task: TaskId, occurrence: u64, due_ms: InstantMs },
     /// Delivers a copy of a dead letter to the dead-letter destination.
     Copy(Box<CopyOf>),
@@ -224,8 +224,8 @@ pub struct CursorRow {
     pub due_ms: InstantMs,
     pub occurrence: u64,
     pub attempt: u32,
-    /// The previous attempt's failure and its time.
-    pub failure: Option<(Failure, InstantMs)>,
+    /// The occurrence's latest failed attempts, oldest first. See [`Self::add_failed_attempt`].
+    pub failed_attempts: Vec<FailedAttempt>,
     /// Replaces `due_ms` in comparisons with the dispatch watermark. It is set in three cases:
     ///
     /// - The task was paused while its attempt may have been in flight. The value is the due time
@@ -243,7 +243,38 @@ pub struct CursorRow {
     pub is_blocked: bool,
 }
 
+/// The number of attempts per occurrence that can be listed.
+pub const ATTEMPTS_RETAINED: usize = 10;
+/// The limit on the text, and on the response body, of each [`FailedAttempt`] except the latest.
+const EARLIER_FAILURE_BYTES_MAX: usize = 256;
+
+/// An attempt that failed and was to be retried.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct FailedAttempt {
+    pub attempt: u32,
+    pub dispatched_ms: InstantMs,
+    pub ended_ms: InstantMs,
+    pub failure: Failure,
+}
+
 impl CursorRow {
+    /// Why the previous attempt failed.
+    pub fn last_failure(&self) -> Option<&Failure> {
+        self.failed_attempts.last().map(|attempt| &attempt.failure)
+    }
+
+    /// Appends an attempt, and drops or truncates earlier ones. That bounds the size of the row,
+    /// which every retry rewrites and no quota counts.
+    pub fn add_failed_attempt(&mut self, attempt: FailedAttempt) {
+        if let Some(previous) = self.failed_attempts.last_mut() {
+            previous.failure.truncate(EARLIER_FAILURE_BYTES_MAX);
+        }
+        if self.failed_attempts.len() == ATTEMPTS_RETAINED {
+            self.failed_attempts.remove(0);
+        }
+        self.failed_attempts.push(attempt);
+    }
+
     pub fn is_paused(&self) -> bool {
         self.due_ms == NEVER
     }
@@ -286,6 +317,17 @@ pub struct DeadLetterRow {
     /// The dead letter's contribution to [`UsageRow::dead_letter_bytes`].
     pub counted_bytes: u64,
     pub headers: Option<Box<Headers>>,
+    /// Set if the failure ended a one-time task, which a replay restores under the same ID.
+    pub ended_task: Option<EndedTask>,
+}
+
+/// The counters that a restored task continues from, so that requests and outcomes that were meant
+/// for it before it failed do not apply to it.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub struct EndedTask {
+    pub version: u64,
+    /// See [`CursorRow::occurrence`]. Receivers see [`DeadLetterRow::occurrence`] instead.
+    pub cursor_occurrence: u64,
 }
 
 /// Delivery state of the copy sent to the dead-letter destination. Stored by position: add variants
@@ -444,10 +486,11 @@ impl BulkChange {
     }
 }
 
-/// Counts an owner's occurrences in one shard and hour. Expires with that hour's history.
+/// Counts an owner's history entries in one shard and hour. Expires with that hour's history.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct HistoryUseRow {
-    /// Occurrences that ended, whether or not they were recorded in the history.
+    /// Includes the entries that exceeded the limit and were not stored. See
+    /// [`HISTORY_ENTRY_BYTES`].
     pub ended: u64,
 }
 
@@ -499,6 +542,14 @@ pub struct StoredRegistration {
     pub due_ms: InstantMs,
 }
 
+/// Approximate size of a plain history row and its key before compaction. A larger row counts as
+/// several entries toward the hourly limit, and so does a row with index entries.
+pub const HISTORY_ENTRY_BYTES: u64 = 100;
+
+/// The occurrence number of a history row that records only the end of a recurring task, because no
+/// occurrence ended at the same time. It sorts after all regular occurrences.
+pub const END_OF_TASK: u64 = boomerang_task::timetable::BACKFILL_BASE - 1;
+
 /// The outcome of `count` consecutive occurrences, starting with the one in the key.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct HistoryRow {
@@ -512,6 +563,19 @@ pub struct HistoryRow {
     pub failure: Option<Failure>,
     /// Present for a task with a timetable.
     pub timing: Option<TimetableHistory>,
+    /// See [`CursorRow::failed_attempts`].
+    pub failed_attempts: Vec<FailedAttempt>,
+    /// Set in the row with which the task finished. A retry of the task clears it.
+    pub finished: Option<Box<FinishedTask>>,
+}
+
+/// What is retained of a finished task, besides the outcome of its last occurrence.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct FinishedTask {
+    pub client: ClientId,
+    pub tags: Option<Tags>,
+    pub is_recurring: bool,
+    pub is_schedule: bool,
 }
 
 /// How an occurrence ended. Stored by position: add variants only at the end.

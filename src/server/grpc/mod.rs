@@ -34,9 +34,9 @@ use boomerang_wire::proto::{
     NamespaceRequest, NamespaceResponse, PauseTaskRequest, PauseTaskResponse,
     PurgeDeadLettersRequest, PurgeDeadLettersResponse, QuotaRequest, QuotaResponse,
     RegistrationBatch, RegistrationBatchResponse, RegistrationResponse, ReplayDeadLettersRequest,
-    ReplayDeadLettersResponse, StartBulkRequest, StartBulkResponse, StopBulkRequest,
-    StopBulkResponse, Task, TriggerTaskRequest, TriggerTaskResponse, UpdateTaskRequest,
-    UpdateTaskResponse, UsageRequest, UsageResponse,
+    ReplayDeadLettersResponse, RetryTaskRequest, RetryTaskResponse, StartBulkRequest,
+    StartBulkResponse, StopBulkRequest, StopBulkResponse, Task, TriggerTaskRequest,
+    TriggerTaskResponse, UpdateTaskRequest, UpdateTaskResponse, UsageRequest, UsageResponse,
 };
 use boomerang_wire::responses::ResponseMessage;
 use futures::{Stream, StreamExt, stream};
@@ -249,6 +249,7 @@ serve! {
     update_task: UpdateTaskRequest => UpdateTaskResponse;
     pause_task: PauseTaskRequest => PauseTaskResponse;
     trigger_task: TriggerTaskRequest => TriggerTaskResponse;
+    retry_task: RetryTaskRequest => RetryTaskResponse;
     backfill_task: BackfillTaskRequest => BackfillTaskResponse;
     cancel_task: CancellationRequest => CancellationResponse;
     cancel_tasks: CancellationBatch => CancellationBatchResponse;

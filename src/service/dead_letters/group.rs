@@ -1,5 +1,5 @@
-//! Counts dead letters by failure class and callback. Each node scans a bounded number of rows, so
-//! the counts may be incomplete.
+//! Counts dead letters by failure class, callback and error. Each node scans a bounded number of
+//! rows, so the counts may be incomplete.
 
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
@@ -19,7 +19,7 @@ use crate::routing::pages;
 use crate::routing::pages::{ITEM_OVERHEAD_BYTES, ScatterGather, aggregate_part, page_bytes};
 use crate::scan::{PageBudget, Part};
 
-/// A group here is a pair of failure class and callback URL, not a Raft group.
+/// A group here is a set of similar dead letters, not a Raft group.
 const RETURNED_GROUPS_MAX: usize = 100;
 /// A node stops counting once it has this many groups in memory.
 const COUNTED_GROUPS_MAX: usize = 1_000;
@@ -74,14 +74,35 @@ impl ScatterGather for GroupDeadLettersRequest {
     }
 }
 
-/// Dead letter counts, keyed by failure class and callback URL.
+/// Replaces each word that contains a digit with `#`, so that errors that differ only in an ID, a
+/// time or an amount are equal. Status and exit codes stay, because they identify the error.
+pub(super) fn error_pattern(text: &str) -> String {
+    let is_separator = |c: char| !c.is_alphanumeric() && c != '-' && c != '_';
+    let (mut pattern, mut previous) = (String::new(), "");
+    for piece in text.split_inclusive(is_separator) {
+        let word = piece.trim_end_matches(is_separator);
+        let is_code =
+            word.len() <= 3 && matches!(previous, "returned" | "code" | "status" | "HTTP");
+        let is_variable = !is_code && word.contains(|c: char| c.is_ascii_digit());
+        pattern.push_str(if is_variable { "#" } else { word });
+        pattern.push_str(&piece[word.len()..]);
+        if !word.is_empty() {
+            previous = word;
+        }
+    }
+    pattern
+}
+
+/// Dead letter counts, keyed by failure class, callback URL and [`error_pattern`].
 #[derive(Default)]
-struct GroupCounts(BTreeMap<(Option<i32>, String), DeadLetterGroup>);
+struct GroupCounts(BTreeMap<(i32, String, String), DeadLetterGroup>);
 
 impl GroupCounts {
     fn add(&mut self, addition: DeadLetterGroup) {
-        let key =
-            (addition.failure.as_ref().map(|failure| failure.class), addition.callback.clone());
+        let failure = addition.failure.as_ref();
+        let (class, text) =
+            failure.map_or((0, ""), |failure| (failure.class, failure.text.as_str()));
+        let key = (class, addition.callback.clone(), error_pattern(text));
         let entry = self.0.entry(key).and_modify(|group| {
             group.count += addition.count;
             group.first_died_ms = group.first_died_ms.min(addition.first_died_ms);
@@ -114,4 +135,29 @@ fn sum(node: &Node, parts: Vec<GroupDeadLettersResponse>) -> GroupDeadLettersRes
     let mut totals = GroupCounts::default();
     parts.into_iter().flat_map(|part| part.groups).for_each(|group| totals.add(group));
     totals.largest(node, count, complete)
+}
+
+#[cfg(test)]
+mod tests {
+    use boomerang_wire::proto::Failure;
+
+    use super::*;
+
+    #[test]
+    fn errors_share_a_group_only_if_they_differ_in_ids() {
+        for (first, second, groups) in [
+            ("order 17 not found", "order 2048 not found", 1),
+            ("run 01a2-7f failed: no stock", "run 9bc3-e0 failed: no stock", 1),
+            ("KeyError: 'a'", "card declined", 2),
+            ("the receiver returned 500", "the receiver returned 404", 2),
+            ("exit code 1", "exit code 2", 2),
+        ] {
+            let mut counts = GroupCounts::default();
+            for text in [first, second] {
+                let failure = Some(Failure { text: text.into(), ..Default::default() });
+                counts.add(DeadLetterGroup { failure, count: 1, ..Default::default() });
+            }
+            assert_eq!(counts.0.len(), groups, "{first} and {second}");
+        }
+    }
 }

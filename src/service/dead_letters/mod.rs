@@ -21,7 +21,7 @@ use boomerang_task::{
     AccessScope, DeadLetterId, FailureClass, GroupId, InstantMs, Invalid, Permission, TaskId,
 };
 use boomerang_wire::convert::{
-    failure_class_from, failure_to, headers_to, redacted_callback, redacted_url, retry_to,
+    content_to, failure_class_from, failure_to, redacted_callback, redacted_url, retry_to,
 };
 use boomerang_wire::problems::Code;
 use boomerang_wire::proto::{DeadLetter, DeadLetterFilter};
@@ -93,6 +93,7 @@ pub(crate) trait ChangeRequest: ScatterGather<Item = ()> {
 pub(crate) struct Selector<'a> {
     pub ids: &'a [String],
     pub filter: Option<&'a DeadLetterFilter>,
+    pub all: bool,
     pub limit: u32,
     pub next_token: &'a str,
 }
@@ -127,6 +128,12 @@ impl<'a> Selector<'a> {
     fn by_ids(self, node: &Node) -> Result<Option<Selection>, Problem> {
         let count = self.ids.len();
         if count == 0 {
+            if !self.all && self.filter.is_none_or(|filter| *filter == DeadLetterFilter::default())
+            {
+                return Err(Problem::invalid(
+                    "all: is required to select every dead letter; otherwise give IDs or a filter",
+                ));
+            }
             return Ok(None);
         }
         if count > PAGE_MAX as usize {
@@ -329,8 +336,11 @@ pub(crate) struct Filter {
     until_ms: InstantMs,
     task: Option<TaskId>,
     class: Option<FailureClass>,
+    name: String,
     name_prefix: String,
     callback: String,
+    /// See [`group::error_pattern`].
+    error_pattern: Option<String>,
 }
 
 impl Filter {
@@ -353,6 +363,9 @@ impl Filter {
             },
             task: (!message.task_id.is_empty()).then(|| message.task_id.parse()).transpose()?,
             class: failure_class_from(message.failure_class)?,
+            name: message.name.clone(),
+            error_pattern: (!message.error.is_empty())
+                .then(|| group::error_pattern(&message.error)),
             name_prefix: message.name_prefix.clone(),
             callback: message.callback.clone(),
         })
@@ -364,6 +377,11 @@ impl Filter {
             && self.task.is_none_or(|task| task == id.task)
             && (self.callback.is_empty() || redacted_url(&row.policy.callback) == self.callback)
             && self.class.is_none_or(|class| class == row.failure.class)
+            && (self.name.is_empty() || name() == self.name)
+            && self
+                .error_pattern
+                .as_ref()
+                .is_none_or(|pattern| *pattern == group::error_pattern(&row.failure.text))
             && (self.name_prefix.is_empty() || name().starts_with(&self.name_prefix))
     }
 }
@@ -393,6 +411,7 @@ pub(crate) fn to_proto(
         copy,
         ..
     } = row;
+    let (payload, headers, job) = content_to(payload, headers.as_deref());
     let tags = tags.unwrap_or_default();
     Ok(Some(DeadLetter {
         dead_letter_id: id.to_string(),
@@ -418,7 +437,8 @@ pub(crate) fn to_proto(
         },
         name: tags.name().unwrap_or_default().to_owned(),
         labels: tags.labels().iter().cloned().collect(),
-        headers: headers.as_deref().map(headers_to),
+        headers,
+        job,
     }))
 }
 

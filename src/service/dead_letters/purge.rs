@@ -70,8 +70,8 @@ impl ScatterGather for PurgeDeadLettersRequest {
 
 impl ChangeRequest for PurgeDeadLettersRequest {
     fn selector(&self) -> Selector<'_> {
-        let Self { dead_letter_ids: ids, filter, limit, next_token } = self;
-        Selector { ids, filter: filter.as_ref(), limit: *limit, next_token }
+        let Self { dead_letter_ids: ids, filter, all, limit, next_token } = self;
+        Selector { ids, filter: filter.as_ref(), all: *all, limit: *limit, next_token }
     }
 
     fn with_page_token(&self, next_token: String) -> Self {
@@ -95,6 +95,7 @@ impl ChangeRequest for PurgeDeadLettersRequest {
 #[cfg(test)]
 mod tests {
     use boomerang_wire::problems::Code;
+    use boomerang_wire::proto::DeadLetterFilter;
 
     use super::*;
     use crate::test_util::{DISK_FULL_REASON, REMOTE_SHARD, TestNode, assert_problem, unknown_id};
@@ -126,7 +127,17 @@ mod tests {
         );
         // Purging frees disk space, so it is still accepted when disk space is low.
         fixture.set_disk_low();
-        assert_eq!(fixture.call(&fixture.admin(), purge(&[])).await.unwrap().purged, 2);
+        let rejection = fixture.expect_rejection(&fixture.admin(), purge(&[])).await;
+        assert_problem("no selection", &rejection, Code::InvalidRequest, "all: is required");
+        for filter in [
+            DeadLetterFilter { name: "other".into(), ..Default::default() },
+            DeadLetterFilter { error: "other".into(), ..Default::default() },
+        ] {
+            let request = PurgeDeadLettersRequest { filter: Some(filter), ..purge(&[]) };
+            assert_eq!(fixture.call(&fixture.admin(), request).await.unwrap().purged, 0);
+        }
+        let all = PurgeDeadLettersRequest { all: true, ..purge(&[]) };
+        assert_eq!(fixture.call(&fixture.admin(), all).await.unwrap().purged, 2);
         assert_eq!(fixture.dead_letters().await, []);
     }
 

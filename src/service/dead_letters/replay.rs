@@ -1,4 +1,4 @@
-//! Replays dead letters as new tasks, either by ID or one page of filter matches at a time.
+//! Replays dead letters as tasks, either by ID or one page of filter matches at a time.
 //!
 //! Quotas do not apply: a replay stores no new data, and it is how a client gets back under its
 //! dead letter quota. The exception is an edited payload, which needs quota for the bytes that it
@@ -13,6 +13,7 @@ use boomerang_schema::overlay::get_row;
 use boomerang_schema::rows::DeadLetterRow;
 use boomerang_shard::Reply;
 use boomerang_task::{AccessScope, DeadLetterId, GroupId};
+use boomerang_wire::convert::has_job_payload;
 use boomerang_wire::proto::{ReplayDeadLettersRequest, ReplayDeadLettersResponse, Replayed};
 
 use super::{ChangeRequest, Selector, change_distributed, change_local, group_of, select_local};
@@ -156,6 +157,11 @@ async fn reserve_quota_for_edit(
     else {
         return Ok(None);
     };
+    if has_job_payload(row.headers.as_deref()) {
+        return Err(Problem::invalid(
+            "payload: the dead letter holds a job, which cannot be edited; submit a new job",
+        ));
+    }
     row.policy.check_payload(payload.len())?;
     let added_bytes = payload.len().saturating_sub(row.payload.size());
     if added_bytes == 0 || service.quotas.is_empty() {
@@ -189,8 +195,8 @@ impl ScatterGather for ReplayDeadLettersRequest {
 
 impl ChangeRequest for ReplayDeadLettersRequest {
     fn selector(&self) -> Selector<'_> {
-        let Self { dead_letter_ids: ids, filter, limit, next_token, .. } = self;
-        Selector { ids, filter: filter.as_ref(), limit: *limit, next_token }
+        let Self { dead_letter_ids: ids, filter, all, limit, next_token, .. } = self;
+        Selector { ids, filter: filter.as_ref(), all: *all, limit: *limit, next_token }
     }
 
     fn with_page_token(&self, next_token: String) -> Self {
@@ -222,6 +228,7 @@ impl ChangeRequest for ReplayDeadLettersRequest {
             access_scope,
             payload_bytes,
             edited_payload: self.payload.clone(),
+            is_retry: false,
         })
     }
 }
@@ -243,6 +250,7 @@ mod tests {
     fn replay(ids: &[&str]) -> ReplayDeadLettersRequest {
         ReplayDeadLettersRequest {
             dead_letter_ids: ids.iter().map(|id| (*id).to_owned()).collect(),
+            all: ids.is_empty(),
             ..Default::default()
         }
     }
@@ -324,7 +332,7 @@ mod tests {
         for _ in 0..3 {
             fixture.create_dead_letter().await;
         }
-        let mut request = ReplayDeadLettersRequest { limit: 2, ..Default::default() };
+        let mut request = ReplayDeadLettersRequest { limit: 2, ..replay(&[]) };
         let mut replayed_count = 0;
         loop {
             // The receiver still rejects every attempt. The resulting dead letters are not replayed
@@ -337,10 +345,7 @@ mod tests {
             request.next_token = response.next_token;
         }
         assert_eq!(replayed_count, 3);
-        let response = fixture
-            .call(&fixture.other_client(), ReplayDeadLettersRequest::default())
-            .await
-            .unwrap();
+        let response = fixture.call(&fixture.other_client(), replay(&[])).await.unwrap();
         assert_eq!(
             response.replayed,
             [],
@@ -388,7 +393,7 @@ mod tests {
             Code::Unauthorized,
             "its own objects",
         );
-        let bad_token = ReplayDeadLettersRequest { next_token: "x".into(), ..Default::default() };
+        let bad_token = ReplayDeadLettersRequest { next_token: "x".into(), ..replay(&[]) };
         assert_problem(
             "invalid page token",
             &fixture.expect_rejection(&fixture.client(), bad_token).await,

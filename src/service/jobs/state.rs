@@ -98,8 +98,8 @@ pub(super) fn rejection_to_problem(rejection: WorkRejection, group: GroupId) -> 
         ),
         WorkRejection::OwnedByTask => Problem::new(
             Code::Conflict,
-            "the job belongs to a task or a workflow step; replay the task's dead letter, or \
-             retry the workflow run",
+            "the job belongs to a workflow step, or to a task and was cancelled; retry the \
+             workflow run or the task instead",
         ),
         WorkRejection::Misplaced => Problem::overloaded(
             "idempotency_key: a submission with this key and a different concurrency or unique key may \

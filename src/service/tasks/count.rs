@@ -1,4 +1,4 @@
-//! Counts the tasks that match a filter, optionally bucketed by due time, at a bounded cost.
+//! Counts the unfinished tasks that match a filter, optionally by due time, at a bounded cost.
 //!
 //! A node scans the index shard by shard until it has spent its work [`Budget`], then extrapolates
 //! to its remaining shards. If the index alone cannot decide whether a task matches, the node reads
@@ -95,6 +95,9 @@ fn count(
         list.scheduled_before = end_ms;
     }
     let filter = Filter::new(node, session, &list)?;
+    if !filter.includes_unfinished {
+        return Err(Problem::invalid("state: finished tasks cannot be counted; list them instead"));
+    }
     let mut shards = Vec::new();
     for group in groups {
         let meta: Option<ShardMetaRow> = get_row(&node.store, &Key::shard_meta(*group))?;

@@ -1,13 +1,13 @@
-//! Returns a task and, on request, the history of its occurrences.
+//! Returns a task and, on request, its latest attempts and the history of its occurrences.
 
 use std::sync::Arc;
 
 use boomerang_base::blocking;
 use boomerang_task::{GroupId, Permission, TaskId};
-use boomerang_wire::proto::{GetTaskRequest, GetTaskResponse};
+use boomerang_wire::proto::{GetTaskRequest, GetTaskResponse, TaskDetails};
 
 use super::history::History;
-use super::{details, not_found, resolve_task};
+use super::{attempts, details, finished, not_found, resolve_task};
 use crate::auth::sessions::Session;
 use crate::node::Node;
 use crate::operation::{Operation, Respond};
@@ -36,39 +36,55 @@ fn get(
     group: GroupId,
     request: &GetTaskRequest,
 ) -> Result<GetTaskResponse, Problem> {
-    let found = boomerang_shard::read_task(&node.store, group, id)?;
-    let found =
-        found.filter(|(task, _)| session.caller.access_scope(Permission::See).contains(task.owner));
-    // Hide workflow tasks: the payload of a step may contain a callback token.
-    let found = found.filter(|(task, _)| task.kind.workflow_kind().is_none());
-    let timetable_task = found.as_ref().filter(|(task, _)| {
-        task.timetable().is_some_and(|timetable| timetable.backfills.is_none())
-    });
-    let current_occurrence = timetable_task.map(|(_, cursor)| cursor.occurrence);
-    let found =
-        found.map(|found| boomerang_shard::read_payload(&node.store, group, id, found)).transpose();
-    let task = found
-        .map_err(Problem::from)
-        .and_then(|found| found.flatten().map(|found| details(node, group, id, found)).transpose());
-    let task_bytes =
-        task.as_ref().ok().and_then(Option::as_ref).map_or(0, prost::Message::encoded_len);
-    let history = History {
-        node,
-        access_scope: session.caller.access_scope(Permission::See),
-        group,
-        id,
-        current_occurrence,
-    };
-    let page =
-        request.history.then(|| history.page(request, page_bytes(node).saturating_sub(task_bytes)));
+    let access_scope = session.caller.access_scope(Permission::See);
+    let response =
+        read(History { node, access_scope, group, id, current_occurrence: None }, request);
     // If the slot is migrating, rows may be missing here, so check ownership before trusting the
     // reads.
     node.check_still_owned(group, id.slot())?;
-    let (task, (history, next_history_token)) = (task?, page.transpose()?.unwrap_or_default());
-    if task.is_none() && history.is_empty() && request.history_token.is_empty() {
+    response
+}
+
+fn read(mut history: History<'_>, request: &GetTaskRequest) -> Result<GetTaskResponse, Problem> {
+    let History { node, access_scope, group, id, .. } = history;
+    let mut task = read_unfinished(&mut history)?;
+    if task.is_none() && request.include_finished {
+        task = match finished::read(node, access_scope, group, id)? {
+            // The task may have been retried between the two reads.
+            None => read_unfinished(&mut history)?,
+            found => found,
+        };
+    }
+    let mut response = GetTaskResponse { task, ..Default::default() };
+    if request.attempts && response.task.is_some() {
+        response.attempts = attempts::latest(&history)?;
+    }
+    if request.history {
+        let bytes_max = page_bytes(node).saturating_sub(prost::Message::encoded_len(&response));
+        (response.history, response.next_history_token) = history.page(request, bytes_max)?;
+    }
+    if response.task.is_none() && response.history.is_empty() && request.history_token.is_empty() {
         return Err(not_found(id));
     }
-    Ok(GetTaskResponse { task, history, next_history_token, ..Default::default() })
+    Ok(response)
+}
+
+/// Also sets `history.current_occurrence`.
+fn read_unfinished(history: &mut History<'_>) -> Result<Option<TaskDetails>, Problem> {
+    let History { node, access_scope, group, id, .. } = *history;
+    // Hide workflow tasks: the payload of a step may contain a callback token.
+    let Some((task, cursor)) =
+        boomerang_shard::read_task(&node.store, group, id)?.filter(|(task, _)| {
+            access_scope.contains(task.owner) && task.kind.workflow_kind().is_none()
+        })
+    else {
+        return Ok(None);
+    };
+    if task.timetable().is_some_and(|timetable| timetable.backfills.is_none()) {
+        history.current_occurrence = Some(cursor.occurrence);
+    }
+    let found = boomerang_shard::read_payload(&node.store, group, id, (task, cursor))?;
+    found.map(|found| details(node, group, id, found)).transpose()
 }
 
 #[cfg(test)]

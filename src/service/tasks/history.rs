@@ -7,10 +7,12 @@
 use std::cmp::Reverse;
 use std::ops::Range;
 
-use boomerang_schema::keys::{HISTORY_BUCKET_MS, Key, Parsed, history_hour, parse_state};
+use boomerang_schema::keys::{HISTORY_BUCKET_MS, Key, Parsed, parse_state};
 use boomerang_schema::overlay::get_row;
 use boomerang_schema::rows::schedules::{Reason, TimetableHistory};
-use boomerang_schema::rows::{ChildTasksRow, HistoryRow, OccurrenceEnd, ShardMetaRow, TaskRow};
+use boomerang_schema::rows::{
+    ChildTasksRow, END_OF_TASK, HistoryRow, OccurrenceEnd, ShardMetaRow, TaskRow,
+};
 use boomerang_schema::{StoreError, codec};
 use boomerang_task::timetable::BACKFILL_BASE;
 use boomerang_task::{AccessScope, GroupId, InstantMs, TaskId};
@@ -25,6 +27,24 @@ use crate::routing::pages::ITEM_OVERHEAD_BYTES;
 
 /// An occurrence number and its end time.
 type HistoryPosition = (u64, InstantMs);
+
+/// How many rows [`History::latest_rows`] returns. Only a few rows for skipped occurrences can sort
+/// after the row of the last attempt, or after the row with which the task finished.
+const LATEST_ROWS: usize = 16;
+
+/// The hours, counted from the Unix epoch, for which the shard may have retained history.
+pub(super) fn retained_hours(node: &Node, group: GroupId) -> Result<Range<u64>, StoreError> {
+    if node.config.history_ms == 0 {
+        return Ok(0..0);
+    }
+    // Rows carry the shard's time, which may be ahead of this node's clock.
+    let meta: ShardMetaRow = get_row(&node.store, &Key::shard_meta(group))?.unwrap_or_default();
+    let now_ms = node.clock.now_ms().max(meta.now_ms);
+    // Include one extra hour: a Raft log entry may have advanced the shard's time since `meta` was
+    // read, or that time may have been rewound slightly after a row was written.
+    let first_ms = now_ms.saturating_sub(node.config.history_ms);
+    Ok(first_ms / HISTORY_BUCKET_MS..now_ms / HISTORY_BUCKET_MS + 2)
+}
 
 /// Reads the history of one task, limited to the caller's access scope.
 pub(crate) struct History<'a> {
@@ -70,6 +90,11 @@ impl History<'_> {
         Ok((entries, token))
     }
 
+    /// The rows of the last few regular occurrences, in descending order.
+    pub fn latest_rows(&self) -> Result<Vec<(HistoryPosition, HistoryRow)>, StoreError> {
+        self.rows((0, 0)..(BACKFILL_BASE, 0), LATEST_ROWS)
+    }
+
     fn regular_entries(
         &self,
         before: Option<HistoryPosition>,
@@ -78,7 +103,7 @@ impl History<'_> {
         // Read the in-flight occurrences before the history rows, so that an occurrence that
         // finishes between the two reads appears in at least one of them.
         let in_flight = self.in_flight_occurrences()?;
-        let rows = self.rows((0, 0)..before.unwrap_or((BACKFILL_BASE, 0)), limit)?;
+        let rows = self.rows((0, 0)..before.unwrap_or((END_OF_TASK, 0)), limit)?;
         let reports_gaps =
             self.current_occurrence.is_some() || rows.iter().any(|(_, row)| row.timing.is_some());
         let gap_limit = if reports_gaps { self.current_occurrence.unwrap_or(u64::MAX) } else { 0 };
@@ -123,20 +148,16 @@ impl History<'_> {
         mut range: Range<HistoryPosition>,
         limit: usize,
     ) -> Result<Vec<(HistoryPosition, HistoryRow)>, StoreError> {
-        let Node { clock, store, config, .. } = self.node;
-        // Rows carry the shard's time, which may be ahead of this node's clock.
-        let meta: ShardMetaRow = get_row(store, &Key::shard_meta(self.group))?.unwrap_or_default();
-        let (now_ms, mut rows) = (clock.now_ms().max(meta.now_ms), Vec::new());
-        let first_hour_ms =
-            history_hour(self.id.created_at().max(now_ms.saturating_sub(config.history_ms)));
-        // Scan one extra hour: a Raft log entry may have advanced the shard's time since `meta` was
-        // read, or that time may have been rewound slightly after a row was written.
-        for hour in (first_hour_ms / HISTORY_BUCKET_MS..=now_ms / HISTORY_BUCKET_MS + 1).rev() {
-            if range.is_empty() || config.history_ms == 0 {
+        let (store, mut rows) = (&self.node.store, Vec::new());
+        let hours = retained_hours(self.node, self.group)?;
+        let first_hour = hours.start.max(self.id.created_at() / HISTORY_BUCKET_MS);
+        for hour in (first_hour..hours.end).rev() {
+            if range.is_empty() {
                 break;
             }
-            let (prefix, _) =
-                Key::task_history_range(self.group, hour * HISTORY_BUCKET_MS, self.id);
+            let namespace = self.access_scope.namespace();
+            let prefix = Key::history_prefix(self.group, hour * HISTORY_BUCKET_MS, namespace, None)
+                .join(self.id.as_bytes());
             let key_at = |(occurrence, ended_ms): HistoryPosition| {
                 prefix.join(&occurrence.to_be_bytes()).join(&ended_ms.to_be_bytes())
             };
@@ -186,8 +207,7 @@ fn push_gaps(range: Range<u64>, in_flight: &[u64], entries: &mut Vec<Occurrence>
 }
 
 fn to_proto((number, ended_ms): HistoryPosition, row: HistoryRow) -> Occurrence {
-    let HistoryRow { owner: _, ended, count, due_ms, dispatched_ms, attempts, failure, timing } =
-        row;
+    let HistoryRow { ended, count, due_ms, dispatched_ms, attempts, failure, timing, .. } = row;
     let default_timing = TimetableHistory {
         fired_ms: if attempts == 1 { dispatched_ms } else { 0 },
         ..TimetableHistory::default()

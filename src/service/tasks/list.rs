@@ -7,6 +7,8 @@
 //! ends early, with a page token, if it would scan too many rows or exceed the frame size. The cost
 //! of a page is therefore bounded by the page size, regardless of the number of tasks.
 //!
+//! [Finished tasks](super::finished) follow the unfinished ones.
+//!
 //! A page token marks the boundary between two index positions. Its first letter identifies the
 //! index: lowercase requests the page after the boundary, and uppercase the page before it.
 
@@ -14,22 +16,25 @@ use std::cell::RefCell;
 use std::collections::HashMap;
 use std::sync::Arc;
 
-use boomerang_schema::keys::{Index, Key, TagKind};
+use boomerang_schema::keys::{HistoryTag, Index, Key, TagKind};
 use boomerang_schema::overlay::{Rows, get_row};
 use boomerang_schema::rows::{
-    CursorRow, DueIndexRow, LabelUseRow, NEVER, PolicyRow, ShardMetaRow, TaskRow,
+    CursorRow, DueIndexRow, HistoryRow, LabelUseRow, NEVER, PolicyRow, ShardMetaRow, TaskRow,
 };
 use boomerang_schema::{StoreError, codec};
 use boomerang_store::Store;
 use boomerang_task::{
-    AccessScope, GroupId, InstantMs, Invalid, Owner, Permission, PolicyId, Tags, TaskId,
+    AccessScope, GroupId, InstantMs, Invalid, NamespaceId, Owner, Permission, PolicyId, Tags,
+    TaskId,
 };
 use boomerang_wire::convert::redacted_url;
-use boomerang_wire::proto::{ListTasksRequest, ListTasksResponse, TaskDetails, TaskState};
+use boomerang_wire::proto::{
+    Finished, ListTasksRequest, ListTasksResponse, TaskDetails, TaskState,
+};
 use prost::Message;
 
 use super::labels::LabelFilter;
-use super::{details, state};
+use super::{details, finished, state};
 use crate::auth::sessions::Session;
 use crate::node::Node;
 use crate::operation::{Operation, PartFuture, Respond};
@@ -133,6 +138,67 @@ fn scan_page(
             )
         })?,
     };
+    let mut page =
+        Page { part: Part::default(), budget: request.page_budget(node), bytes: 0, scanned: 0 };
+    let starts_in_finished = finished::contains(&from);
+    let add_unfinished = |page: &mut Page| {
+        if !filter.includes_unfinished || (starts_in_finished && !is_backwards) {
+            return Ok(true);
+        }
+        scan_unfinished(node, &filter, groups, from.clone(), is_backwards, page)
+    };
+    let add_finished = |page: &mut Page| {
+        if !filter.includes_finished || (is_backwards && !starts_in_finished) {
+            return Ok(true);
+        }
+        finished::scan(node, &filter, groups, &from, is_backwards, page)
+    };
+    let is_last_page = match is_backwards {
+        true => add_finished(&mut page)? && add_unfinished(&mut page)?,
+        false => add_unfinished(&mut page)? && add_finished(&mut page)?,
+    };
+    Ok(if is_last_page { Part { resume_after: None, ..page.part } } else { page.part })
+}
+
+/// A page that is being filled.
+pub(super) struct Page {
+    part: Part<TaskDetails>,
+    budget: PageBudget,
+    bytes: usize,
+    scanned: usize,
+}
+
+impl Page {
+    pub fn is_full(&self) -> bool {
+        self.part.items.len() >= self.budget.items
+            || self.scanned >= SCAN_LIMIT_MIN.max(SCAN_LIMIT_PER_TASK * self.budget.items)
+    }
+
+    /// Records a scanned position, with its task if that matches the filter. Returns false if the
+    /// task is too large, and so starts the next page.
+    pub fn add(&mut self, position: IndexPosition, task: Option<TaskDetails>) -> bool {
+        self.scanned += 1;
+        if let Some(task) = task {
+            self.bytes += ITEM_OVERHEAD_BYTES + task.encoded_len();
+            if self.bytes > self.budget.bytes && !self.part.items.is_empty() {
+                return false;
+            }
+            self.part.items.push((position.clone(), task));
+        }
+        self.part.resume_after = Some(position);
+        true
+    }
+}
+
+/// Adds unfinished tasks to the page. Returns false if the page ended before the tasks did.
+fn scan_unfinished(
+    node: &Node,
+    filter: &Filter,
+    groups: &[GroupId],
+    from: IndexPosition,
+    is_backwards: bool,
+    page: &mut Page,
+) -> Result<bool, Problem> {
     let mut shard_ranges = Vec::new();
     for group in groups {
         shard_ranges.extend(filter.shard_ranges(node, *group)?);
@@ -149,36 +215,20 @@ fn scan_page(
         _ => &[],
     };
     let mut intersection = IndexIntersection::new(&node.store, labels);
-    let budget = request.page_budget(node);
-    let mut part = Part::default();
-    let mut bytes = 0;
-    let mut scanned = 0;
-    while part.items.len() < budget.items
-        && scanned < SCAN_LIMIT_MIN.max(SCAN_LIMIT_PER_TASK * budget.items)
-    {
-        let Some((group, position, row)) = scan.next()? else {
-            return Ok(Part { resume_after: None, ..part });
-        };
-        scanned += 1;
+    while !page.is_full() {
+        let Some((group, position, row)) = scan.next()? else { return Ok(true) };
         let stored_position = is_backwards.then(|| inverted(&position));
-        if intersection.may_match(scan.last_prefix(), &position)?
-            && let Some(task) = filter.matching_details(
-                node,
-                group,
-                stored_position.as_ref().unwrap_or(&position),
-                &row,
-            )?
-        {
-            bytes += ITEM_OVERHEAD_BYTES + task.encoded_len();
-            if bytes > budget.bytes && !part.items.is_empty() {
-                // This task starts the next page.
-                break;
-            }
-            part.items.push((position.clone(), task));
+        let task = if intersection.may_match(scan.last_prefix(), &position)? {
+            let stored_position = stored_position.as_ref().unwrap_or(&position);
+            filter.matching_details(node, group, stored_position, &row)?
+        } else {
+            None
+        };
+        if !page.add(position, task) {
+            break;
         }
-        part.resume_after = Some(position);
     }
-    Ok(part)
+    Ok(false)
 }
 
 /// Validates a filter exactly as a list request would.
@@ -235,6 +285,8 @@ enum Order {
     LabelPrefix(AccessScope, String),
     /// Tasks whose name has this prefix, by name.
     Name(AccessScope, String),
+    /// Tasks whose key, followed by a zero, is this text.
+    Key(AccessScope, String),
 }
 
 impl Order {
@@ -249,9 +301,9 @@ impl Order {
                 page_token.starts_with(self.token_prefix().to_ascii_uppercase()),
             ));
         };
-        if matches!(self, Order::Name(..) | Order::LabelPrefix(..)) {
+        if matches!(self, Order::Name(..) | Order::Key(..) | Order::LabelPrefix(..)) {
             return Err(Invalid::new(
-                "next_token: a list ordered by name or label cannot start at a due time",
+                "next_token: a list ordered by name, key or label cannot start at a due time",
             ));
         }
         let first = [&due_ms.to_be_bytes()[..], &[0; TaskId::LEN]].concat();
@@ -264,6 +316,7 @@ impl Order {
             Order::Client(_) => 'c',
             Order::Labels(..) => 'd',
             Order::Name(..) => 'n',
+            Order::Key(..) => 'k',
             Order::LabelPrefix(..) => 'l',
         }
     }
@@ -309,8 +362,12 @@ pub(crate) struct Filter {
     recurring: Option<bool>,
     is_schedule: Option<bool>,
     state: TaskState,
+    pub includes_unfinished: bool,
+    includes_finished: bool,
     from_ms: InstantMs,
     until_ms: InstantMs,
+    name: String,
+    key: String,
     name_prefix: String,
     name_part: String,
     labels: Vec<LabelFilter>,
@@ -328,6 +385,14 @@ impl Filter {
         let access_scope = node.directory.scope(session, &request.client_id, Permission::See)?;
         let state = TaskState::try_from(request.state)
             .map_err(|_| Invalid::new(format!("state: {} is unknown", request.state)))?;
+        let finished = Finished::try_from(request.finished)
+            .map_err(|_| Invalid::new(format!("finished: {} is unknown", request.finished)))?;
+        let (includes_unfinished, includes_finished) = match (state, finished) {
+            (TaskState::Succeeded | TaskState::Failed | TaskState::Cancelled, _)
+            | (TaskState::Unspecified, Finished::Only) => (false, true),
+            (TaskState::Unspecified, Finished::Include) => (true, true),
+            _ => (true, false),
+        };
         let mut labels = LabelFilter::parse_all(&request.labels)?;
         if !request.label_prefix.is_empty() {
             if !request.label_prefix.contains('=') {
@@ -339,6 +404,10 @@ impl Filter {
         let exact_labels: Vec<String> =
             labels.iter().filter_map(LabelFilter::exact).map(str::to_owned).collect();
         let order = match (labels.first(), access_scope) {
+            _ if !request.key.is_empty() => Order::Key(access_scope, format!("{}\0", request.key)),
+            _ if !request.name.is_empty() => {
+                Order::Name(access_scope, format!("{}\0", request.name))
+            }
             _ if !exact_labels.is_empty() => Order::Labels(access_scope, exact_labels),
             (Some(label), _) => Order::LabelPrefix(access_scope, label.position_prefix()),
             // Only named tasks can match.
@@ -355,14 +424,25 @@ impl Filter {
         // 0 means that the field was omitted.
         let until_ms =
             if request.scheduled_before == 0 { InstantMs::MAX } else { request.scheduled_before };
+        let (from_ms, not_due_ms) = (request.scheduled_after, node.clock.now_ms() + 1);
+        let (from_ms, until_ms) = match state {
+            TaskState::Scheduled => (from_ms.max(not_due_ms), until_ms),
+            TaskState::Queued => (from_ms, until_ms.min(not_due_ms)),
+            _ => (from_ms, until_ms),
+        };
         Ok(Self {
             order,
             access_scope,
             recurring: request.is_recurring,
             is_schedule: request.is_schedule,
             state,
-            from_ms: request.scheduled_after,
+            includes_unfinished,
+            // The callback of a finished task is not retained.
+            includes_finished: includes_finished && request.callback_prefix.is_empty(),
+            from_ms,
             until_ms,
+            name: request.name.clone(),
+            key: request.key.clone(),
             name_prefix,
             name_part,
             labels,
@@ -398,12 +478,12 @@ impl Filter {
 
     /// Whether tasks can be counted from index rows alone: positions start with the due time, and
     /// [`Self::may_match`] is the only check needed. Index rows do not show attempts in flight, so
-    /// a task with such an attempt counts as scheduled or retrying.
+    /// a retry that is in flight counts as retrying.
     pub fn is_decided_by_index(&self) -> bool {
         matches!(self.order, Order::DueIndex | Order::Client(_))
             && self.callback_prefix.is_empty()
             && self.is_schedule.is_none()
-            && self.state != TaskState::Running
+            && !matches!(self.state, TaskState::Running | TaskState::Queued)
     }
 
     /// The index ranges to scan in a shard.
@@ -446,9 +526,12 @@ impl Filter {
                     shard_ranges.push(by_text(Key::by_label_prefix(group, owner), text));
                 }
             }
-            Order::Name(access_scope, text) => {
-                let kind =
-                    if self.is_schedule == Some(true) { TagKind::Schedule } else { TagKind::Name };
+            Order::Name(access_scope, text) | Order::Key(access_scope, text) => {
+                let kind = match self.order {
+                    Order::Key(..) => TagKind::Key,
+                    _ if self.is_schedule == Some(true) => TagKind::Schedule,
+                    _ => TagKind::Name,
+                };
                 for owner in owners(store, group, Index::Tags(kind), *access_scope)? {
                     shard_ranges.push(by_text(Key::by_tag_prefix(group, owner, kind), text));
                 }
@@ -486,7 +569,8 @@ impl Filter {
             if matches!(self.access_scope, AccessScope::Namespace(namespace) if namespace != row.namespace)
                 || self.recurring.is_some_and(|wanted| wanted != row.recurring)
                 || (self.state == TaskState::Retrying && row.attempt == 1)
-                || (self.state == TaskState::Scheduled && row.attempt > 1)
+                || (matches!(self.state, TaskState::Scheduled | TaskState::Queued)
+                    && row.attempt > 1)
             {
                 return Ok(false);
             }
@@ -578,19 +662,50 @@ impl Filter {
     }
 
     fn matches(&self, task: &TaskRow, cursor: &CursorRow) -> bool {
-        let in_range = cursor.due_ms >= self.from_ms
-            && (cursor.due_ms < self.until_ms || self.until_ms == InstantMs::MAX);
+        self.matches_shared_fields(task.owner, task.tags.as_ref(), cursor.due_ms)
+            && self.is_schedule.is_none_or(|wanted| wanted == task.schedule.is_some())
+            && self.recurring.is_none_or(|wanted| wanted == task.is_recurring())
+            && !task.kind.is_internal()
+    }
+
+    /// Whether a task finished with this history row, and matches the filter.
+    pub fn matches_finished(&self, row: &HistoryRow) -> bool {
+        let Some(task) = &row.finished else { return false };
+        self.matches_shared_fields(row.owner, task.tags.as_ref(), row.due_ms)
+            && self.is_schedule.is_none_or(|wanted| wanted == task.is_schedule)
+            && self.recurring.is_none_or(|wanted| wanted == task.is_recurring)
+            && (self.state == TaskState::Unspecified || self.state == finished::state_of(row.ended))
+    }
+
+    fn matches_shared_fields(&self, owner: Owner, tags: Option<&Tags>, due_ms: InstantMs) -> bool {
+        let in_range =
+            due_ms >= self.from_ms && (due_ms < self.until_ms || self.until_ms == InstantMs::MAX);
         let no_tags = Tags::default();
-        let tags = task.tags.as_ref().unwrap_or(&no_tags);
+        let tags = tags.unwrap_or(&no_tags);
         let name = tags.name().unwrap_or_default();
-        self.access_scope.contains(task.owner)
+        self.access_scope.contains(owner)
+            && (self.name.is_empty() || name == self.name)
+            && (self.key.is_empty() || tags.key.as_ref() == Some(&self.key))
             && name.starts_with(&self.name_prefix)
             && name.contains(&self.name_part)
             && self.labels.iter().all(|label| label.matches(tags))
-            && self.is_schedule.is_none_or(|wanted| wanted == task.schedule.is_some())
-            && self.recurring.is_none_or(|wanted| wanted == task.is_recurring())
             && in_range
-            && !task.kind.is_internal()
+    }
+
+    pub fn namespace(&self) -> NamespaceId {
+        self.access_scope.namespace()
+    }
+
+    /// The index in which to look up finished tasks, if one applies.
+    pub fn history_tag(&self) -> Option<HistoryTag<'_>> {
+        if !self.key.is_empty() {
+            Some(HistoryTag::Key(&self.key))
+        } else if !self.name.is_empty() {
+            Some(HistoryTag::Name(&self.name))
+        } else {
+            let label = self.labels.iter().find_map(LabelFilter::exact).map(HistoryTag::Label);
+            label.or((self.state == TaskState::Failed).then_some(HistoryTag::Failed))
+        }
     }
 }
 

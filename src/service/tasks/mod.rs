@@ -1,11 +1,13 @@
 //! Task operations, one per file, and their shared lookups and conversions.
 
 mod activity;
+mod attempts;
 mod backfill;
 mod batch_results;
 mod cancel;
 mod cancel_batch;
 mod count;
+mod finished;
 mod get;
 mod history;
 mod index_intersection;
@@ -19,6 +21,7 @@ mod pause;
 pub(crate) mod planning;
 pub(crate) mod register;
 mod register_batch;
+mod retry;
 pub(crate) mod trigger;
 mod update;
 
@@ -34,7 +37,7 @@ use boomerang_task::{
     AccessScope, DedupHash, GroupId, InstantMs, Owner, Permission, TaskId, TaskRef,
 };
 use boomerang_wire::convert::{
-    failure_to, headers_to, recurrence_to, redacted_callback, redacted_dead_letter, retry_to,
+    content_to, failure_to, recurrence_to, redacted_callback, redacted_dead_letter, retry_to,
     timetable_to,
 };
 use boomerang_wire::problems::Code;
@@ -174,8 +177,33 @@ pub(crate) fn state(node: &Node, group: GroupId, id: TaskId, cursor: &CursorRow)
         TaskState::Running
     } else if cursor.attempt > 1 {
         TaskState::Retrying
+    } else if cursor.due_ms <= node.clock.now_ms() {
+        TaskState::Queued
     } else {
         TaskState::Scheduled
+    }
+}
+
+/// The state of an unfinished or finished task, and when it finished (0 if it has not). `None` if
+/// the task is unknown or no longer retained.
+pub(crate) fn current_state(
+    node: &Node,
+    access_scope: AccessScope,
+    group: GroupId,
+    id: TaskId,
+) -> Result<Option<(TaskState, InstantMs)>, Problem> {
+    let unfinished = || -> Result<_, Problem> {
+        Ok(boomerang_shard::read_task(&node.store, group, id)?
+            .filter(|(task, _)| access_scope.contains(task.owner) && !task.kind.is_internal())
+            .map(|(_, cursor)| (state(node, group, id, &cursor), 0)))
+    };
+    if let Some(found) = unfinished()? {
+        return Ok(Some(found));
+    }
+    match finished::read(node, access_scope, group, id)? {
+        Some(task) => Ok(Some((task.state(), task.ended_ms))),
+        // The task may have been retried between the two reads.
+        None => unfinished(),
     }
 }
 
@@ -193,6 +221,7 @@ pub(crate) fn details(
         .timetable()
         .map(|stored| (Box::new(timetable_to(&stored.own.timetable)), stored.own.anchor_ms))
         .unzip();
+    let (payload, headers, job) = content_to(payload, task.headers.as_deref());
     let tags = task.tags.unwrap_or_default();
     Ok(TaskDetails {
         task_id: id.to_string(),
@@ -201,6 +230,9 @@ pub(crate) fn details(
         expiration_ms: due_or_zero(cursor.due_ms),
         repeat_interval_ms: task.recurrence.map_or(0, |recurrence| recurrence.interval_ms),
         payload,
+        job,
+        created_ms: id.created_at(),
+        ended_ms: 0,
         first_due_ms: task.first_due_ms,
         occurrence,
         attempt: cursor.attempt,
@@ -220,8 +252,11 @@ pub(crate) fn details(
             .as_ref()
             .and_then(|policy| policy.dead_letter.as_deref())
             .map(redacted_dead_letter),
-        last_failure: cursor.failure.as_ref().map(|(failure, at_ms)| failure_to(failure, *at_ms)),
-        headers: task.headers.as_deref().map(headers_to),
+        last_failure: cursor
+            .failed_attempts
+            .last()
+            .map(|last| failure_to(&last.failure, last.ended_ms)),
+        headers,
         schedule: task.schedule.is_some(),
         timetable,
         anchor_ms: anchor_ms.unwrap_or(0),

@@ -10,11 +10,12 @@ use boomerang_schema::keys::Key;
 use boomerang_schema::keys::calendar::CalendarKey;
 use boomerang_schema::overlay::get_row;
 use boomerang_schema::rows::schedules::{AnchoredTimetable, StoredTimetable, TimetableCursor};
-use boomerang_schema::rows::{ScheduleRow, TaskRow};
+use boomerang_schema::rows::{CursorRow, ScheduleRow, TaskRow};
 use boomerang_shard::{NewTimetable, Plan};
 use boomerang_task::timetable::{Every, Overlap, Timetable};
 use boomerang_task::{
-    ClientLimits, DedupHash, GroupId, InstantMs, NamespaceId, NamespaceName, Owner, timetable,
+    ClientLimits, DedupHash, GroupId, InstantMs, NamespaceId, NamespaceName, Owner, TaskId,
+    timetable,
 };
 use boomerang_wire::convert::{task_timetable, timetable_from};
 use boomerang_wire::problems::Code;
@@ -57,7 +58,7 @@ pub(crate) async fn first_plan(
         seed_zones(node, session).await?;
     }
     if task.schedule
-        && let Some(old) = stored_schedule(node, owner, &task.name)?
+        && let Some((_, old, _)) = stored_schedule(node, owner, &task.name)?
         && let Some(old) = old.timetable().filter(|old| old.has_same_due_times(&stored))
     {
         stored.own.anchor_ms = old.own.anchor_ms;
@@ -90,13 +91,17 @@ pub(crate) async fn first_plan(
     )))
 }
 
-fn stored_schedule(node: &Node, owner: Owner, name: &str) -> Result<Option<TaskRow>, Problem> {
+pub(crate) fn stored_schedule(
+    node: &Node,
+    owner: Owner,
+    name: &str,
+) -> Result<Option<(TaskId, TaskRow, CursorRow)>, Problem> {
     let name = DedupHash::for_schedule(owner, name)?;
     let group = node.slots().group_of(name.slot());
     let Some(ScheduleRow(id)) = get_row(&node.store, &Key::schedule(group, name))? else {
         return Ok(None);
     };
-    Ok(get_row(&node.store, &Key::task(group, id))?)
+    Ok(boomerang_shard::read_task(&node.store, group, id)?.map(|(task, cursor)| (id, task, cursor)))
 }
 
 /// Builds the stored form of the timetable for the task `name`. It includes a copy of the timetable

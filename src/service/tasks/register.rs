@@ -2,6 +2,7 @@
 
 use std::sync::Arc;
 
+use boomerang_base::blocking;
 use boomerang_base::events::{Details, EventType, Events, Subject};
 use boomerang_dispatch::propose::{Admission, Proposal, ProposeError};
 use boomerang_schema::codec::write_fields;
@@ -9,17 +10,18 @@ use boomerang_schema::rows::Schedule;
 use boomerang_schema::rows::schedules::{StoredTimetable, TimetableCursor};
 use boomerang_shard::{CHILD_TASKS_MAX, NewSchedule, NewTimetable, Reply, SenderSequence};
 use boomerang_task::{
-    DedupHash, Due, GroupId, Invalid, Policy, PolicyId, QuotaResource, Retry, SLOTS, Tags,
+    AccessScope, DedupHash, Due, GroupId, InstantMs, Invalid, Owner, Policy, PolicyId,
+    QuotaResource, Retry, SLOTS, Tags, TaskId,
 };
-use boomerang_wire::convert::{headers_from, recurrence_from};
+use boomerang_wire::convert::{headers_from, move_job_to_payload, recurrence_from};
 use boomerang_wire::problems::Code;
-use boomerang_wire::proto::{Headers, Origin, RegistrationResponse, Task};
+use boomerang_wire::proto::{Headers, Origin, RegistrationResponse, Task, TaskState};
 use boomerang_wire::routing::{Access, Unroutable, group_of_task, is_deduplicated, slot_of_origin};
 use futures::FutureExt;
 use prost::Message;
 use sha2::{Digest, Sha256};
 
-use super::{due_or_zero, keys};
+use super::{current_state, due_or_zero, keys};
 use crate::auth::authenticator::random_hex;
 use crate::auth::sessions::Session;
 use crate::node::Node;
@@ -29,7 +31,7 @@ use crate::quotas::QuotaReservation;
 use crate::routing::leader::{respond_in_background, send_to_leader, spawn_holding};
 use crate::targets;
 use crate::tasks::TaskService;
-use crate::tasks::planning::first_plan;
+use crate::tasks::planning::{first_plan, stored_schedule};
 
 /// Maximum length of `origin.sender`.
 const SENDER_BYTES_MAX: usize = 64;
@@ -63,9 +65,10 @@ impl Operation<TaskService> for Task {
         // connection's next request.
         let service_clone = service.clone();
         let work = async move {
+            let bytes = stored_payload_bytes(&mut self);
             let reservation = service_clone
                 .quotas
-                .reserve_capacity(&service_clone.node, session.caller.owner, 1, self.payload.len())
+                .reserve_capacity(&service_clone.node, session.caller.owner, 1, bytes)
                 .await;
             let (respond, response) = response_channel();
             register_one(&service_clone, &session, &mut self, reservation, respond).await;
@@ -120,6 +123,13 @@ async fn register_one(
     let mut admission = service.node.proposer.admission();
     register(service, session, task, route, &mut reservation, &mut admission, respond).await;
     admission.send();
+}
+
+/// The size of the payload once the task's job, if it has one, is encoded in it.
+pub(crate) fn stored_payload_bytes(task: &mut Task) -> usize {
+    // `register` reports an invalid job.
+    let _ = move_job_to_payload(task);
+    task.payload.len()
 }
 
 /// Forwards the task to a shard leader. A generated idempotency key selects the shard and makes
@@ -213,6 +223,11 @@ pub(crate) async fn register(
     admission: &mut Admission<'_>,
     respond: impl FnOnce(Result<RegistrationResponse, Problem>) + Send + 'static,
 ) {
+    if let Err(error) = move_job_to_payload(task) {
+        return respond(Err(error.into()));
+    }
+    // Clear the flag, so that it is not part of the schedule's definition hash.
+    let is_dry_run = std::mem::take(&mut task.dry_run);
     // Check `route` too: a task without its own origin may have a sequence number from the batch's
     // origin.
     let may_be_duplicate =
@@ -261,6 +276,10 @@ pub(crate) async fn register(
     };
     let now_ms = service.node.clock.now_ms();
     let owner = session.caller.owner;
+    let respond = with_state(service.node.clone(), owner, now_ms, respond);
+    if is_dry_run {
+        return respond(dry_run(&service.node, owner, &task.name, group, &proposal).boxed().await);
+    }
     let event_subject = match &proposal {
         Proposal::Register { client, tags, .. }
             if service.node.metrics.events.has_capacity(now_ms, owner) =>
@@ -334,6 +353,72 @@ pub(crate) async fn register(
         });
     };
     admission.put_new(group, proposal, Box::new(reply));
+}
+
+/// Wraps `respond` to fill in the task's state.
+fn with_state(
+    node: Arc<Node>,
+    owner: Owner,
+    now_ms: InstantMs,
+    respond: impl FnOnce(Result<RegistrationResponse, Problem>) + Send + 'static,
+) -> impl FnOnce(Result<RegistrationResponse, Problem>) + Send + 'static {
+    move |result: Result<RegistrationResponse, Problem>| {
+        let mut response = match result {
+            Ok(response) => response,
+            Err(problem) => return respond(Err(problem)),
+        };
+        if !response.duplicate {
+            response.set_state(match response.scheduled_time_ms {
+                0 => TaskState::Paused,
+                due_ms if due_ms <= now_ms => TaskState::Queued,
+                _ => TaskState::Scheduled,
+            });
+            return respond(Ok(response));
+        }
+        // Spawned, because the proposer calls this function and must not wait for the disk.
+        tokio::spawn(async move {
+            // The registration has succeeded, so a failed read only leaves the state unspecified.
+            let found = response.task_id.parse().ok().and_then(|id: TaskId| {
+                let group = node.slots().group_of(id.slot());
+                blocking::in_place(|| current_state(&node, AccessScope::Own(owner), group, id))
+                    .ok()?
+            });
+            response.set_state(found.map_or(TaskState::Unspecified, |(state, _)| state));
+            respond(Ok(response));
+        });
+    }
+}
+
+/// Reports whether a schedule would be created, replaced or left unchanged. The due time is that of
+/// a new schedule, although a replacement may keep the due times of its predecessor.
+async fn dry_run(
+    node: &Node,
+    owner: Owner,
+    name: &str,
+    group: GroupId,
+    proposal: &Proposal,
+) -> Result<RegistrationResponse, Problem> {
+    let Proposal::Register { schedule: Some(schedule), due, .. } = proposal else {
+        return Err(Problem::invalid("dry_run: requires a schedule"));
+    };
+    if !node.router.is_single_node() && !node.router.can_serve(group, Access::Read).await {
+        return Err(node.router.not_leader(group));
+    }
+    let stored = blocking::in_place(|| stored_schedule(node, owner, name));
+    node.check_still_owned(group, schedule.identity.name.slot())?;
+    let mut response = RegistrationResponse {
+        scheduled_time_ms: due.at(node.clock.now_ms()),
+        ..Default::default()
+    };
+    if let Some((id, task, cursor)) = stored? {
+        response.task_id = id.to_string();
+        response.duplicate = task.schedule == Some(schedule.identity);
+        response.replaced = !response.duplicate;
+        if response.duplicate || cursor.is_paused() {
+            response.scheduled_time_ms = due_or_zero(cursor.due_ms);
+        }
+    }
+    Ok(response)
 }
 
 fn build_proposal(
@@ -686,6 +771,25 @@ mod tests {
             Code::InvalidRequest,
             "cannot be combined with idempotency_key",
         );
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn dry_run_stores_nothing() {
+        let fixture = TestNode::start().await.with_all_shards().await;
+        let put = async |payload: &'static str, dry_run: bool| {
+            let (name, payload) = ("s".to_owned(), payload.into());
+            let hourly = Task { schedule: true, repeat_interval_ms: HOUR_MS, ..Task::default() };
+            let task = Task { name, payload, dry_run, ..hourly };
+            let response = fixture.call(&fixture.client(), task).await.unwrap();
+            (response.duplicate, response.replaced)
+        };
+        assert_eq!(put("a", true).await, (false, false));
+        assert_eq!(put("a", false).await, (false, false));
+        assert_eq!(put("b", true).await, (false, true));
+        assert_eq!(put("a", true).await, (true, false));
+        let plain = Task { dry_run: true, ..local_task() };
+        let rejection = fixture.expect_rejection(&fixture.client(), plain).await;
+        assert_problem("no schedule", &rejection, Code::InvalidRequest, "dry_run");
     }
 
     #[tokio::test(start_paused = true)]

@@ -15,7 +15,7 @@ use boomerang_wire::routing::{
 };
 
 use super::batch_results::BatchResults;
-use super::register::{TaskRoute, generate_idempotency_key, register};
+use super::register::{TaskRoute, generate_idempotency_key, register, stored_payload_bytes};
 use crate::auth::sessions::Session;
 use crate::node::Node;
 use crate::operation;
@@ -31,7 +31,7 @@ const ITEM_RESPONSE_BYTES: usize = 160;
 
 impl Operation<TaskService> for RegistrationBatch {
     async fn execute_local(
-        self,
+        mut self,
         service: &Arc<TaskService>,
         session: Arc<Session>,
         respond: Respond<Self>,
@@ -59,7 +59,7 @@ impl Operation<TaskService> for RegistrationBatch {
         // connection's next request.
         let service_clone = service.clone();
         let work = async move {
-            let bytes = self.tasks.iter().map(|task| task.payload.len()).sum();
+            let bytes = self.tasks.iter_mut().map(stored_payload_bytes).sum();
             let reservation = service_clone
                 .quotas
                 .reserve_capacity(&service_clone.node, session.caller.owner, count, bytes)

@@ -241,7 +241,7 @@ fn step_to_proto(
         && let Some((_, cursor)) = boomerang_shard::read_task(&run.node.store, run.group, task)?
     {
         row.attempts = cursor.attempt;
-        if let Some((failure, _)) = cursor.failure.filter(|_| row.reason.is_empty()) {
+        if let Some(failure) = cursor.last_failure().filter(|_| row.reason.is_empty()) {
             row.reason = format!("the previous attempt failed: {failure}");
         }
     }

@@ -18,8 +18,8 @@ use crate::{Effect, Shard};
 /// How long a job submitted by a task is retained after it finishes, so that the task can read the
 /// outcome. Overrides the queue's retention.
 const TASK_JOB_RETENTION_MS: u64 = 24 * 3_600_000;
-/// A job that a task submitted never runs again after it finishes. Its `WorkRow` (the input for the
-/// worker) is then emptied if it is larger than this.
+/// Once a job [is final](JobRow::is_final), its `WorkRow` (the input for the worker) is emptied if
+/// it is larger than this.
 const TASK_JOB_RETAINED_WORK_BYTES_MAX: u64 = 4 * 1024;
 /// Estimated size of a job's names, IDs and job run in a poll response. The job's spec, work and
 /// progress are counted separately.
@@ -188,7 +188,7 @@ impl Shard<'_, '_> {
                         &WorkKey::Ended(partition, job.number),
                         &EndedRow { id, ended_ms: job.ended_ms },
                     );
-                } else if job.work_bytes > TASK_JOB_RETAINED_WORK_BYTES_MAX {
+                } else if job.is_final() && job.work_bytes > TASK_JOB_RETAINED_WORK_BYTES_MAX {
                     self.erase(&WorkKey::Work(id));
                     self.write(&WorkKey::Work(id), &WorkRow(Bytes::new()));
                     job.work_bytes = 0;

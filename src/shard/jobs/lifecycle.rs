@@ -274,7 +274,7 @@ impl Shard<'_, '_> {
         if !matches!(job.state, JobState::Failed | JobState::Cancelled) {
             return Ok(WorkReply::Rejected(WorkRejection::WrongState(job.state)));
         }
-        if job.spec.task.is_some() {
+        if job.is_final() {
             return Ok(WorkReply::Rejected(WorkRejection::OwnedByTask));
         }
         if self.key_holder(job.partition, KeyKind::Unique.hash_key(&job.spec.unique_key))?.is_some()

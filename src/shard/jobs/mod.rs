@@ -325,8 +325,8 @@ pub enum WorkRejection {
     /// The key or worker ID is in use by another client. In reply to `Retry`, it means that another
     /// job now holds the job's unique key.
     InUse,
-    /// The job cannot be retried, because a task or step submitted it and treats its outcome as
-    /// final.
+    /// The job cannot be retried, because it belongs to a workflow step, or to a task and was
+    /// cancelled.
     OwnedByTask,
     OverQuota,
     /// The job's idempotency key is not in this partition, and the key's owning partition does

@@ -109,7 +109,9 @@ impl TestShard {
     fn history(&self, task: TaskId) -> String {
         let entries =
             self.rows.0.keys().filter_map(|key| match parse_state(key.as_ref()).unwrap().1 {
-                Parsed::History(id, occurrence, _) if id == task => {
+                Parsed::History(id, occurrence, _)
+                    if id == task && occurrence != rows::END_OF_TASK =>
+                {
                     let HistoryRow { ended, count, .. } = self.get(key).unwrap();
                     let last = if count > 1 {
                         format!("-{}", occurrence + count - 1)
@@ -265,7 +267,7 @@ impl TestShard {
                     assert_eq!(hashes[0], first, "an expiry row should be keyed by its first hash");
                     dedup_expiries.extend(hashes.into_iter().map(|hash| (expires_ms, hash)));
                 }
-                Parsed::History(..) | Parsed::Calendar(_) => {}
+                Parsed::History(..) | Parsed::HistoryByTag(_) | Parsed::Calendar(_) => {}
                 Parsed::DueIndex(due_ms, id) => {
                     due_index += 1;
                     assert!(
@@ -1101,6 +1103,7 @@ fn random_log(rng: &mut StdRng) -> Vec<Batch> {
                         access_scope: AccessScope::Namespace(NamespaceId::DEFAULT),
                         child_task,
                         payload: None,
+                        is_retry: false,
                     })
                 }
                 11 => Request::Purge(Purge {
@@ -1466,6 +1469,21 @@ fn history_is_limited_per_client_and_hour() {
         .keys()
         .filter(|key| matches!(parse_state(key.as_ref()), Some((_, Parsed::HistoryUse(_)))));
     assert_eq!(remaining.count(), 2, "the first hour's counters should be pruned too");
+}
+
+#[test]
+fn history_index_is_pruned_with_its_hour() {
+    const HOUR: u64 = 3_600_000;
+    let mut shard = TestShard::default();
+    for ended_ms in [HOUR - 1, HOUR] {
+        let id = HistoryId { task: TaskId::new(0, Slot(0), 1), occurrence: 0, ended_ms };
+        let tag = boomerang_schema::keys::HistoryTag::Name("n");
+        let key = Key::history_by_tag(GROUP, NamespaceId::DEFAULT, tag, id);
+        shard.rows.0.insert(key, codec::encode(Format::NEWEST, &()));
+    }
+    let requests = vec![Request::Prune(Prune { history_before: HOUR, ..Prune::default() })];
+    shard.apply(vec![Batch { now_ms: 2 * HOUR, requests, ..Batch::default() }]);
+    assert_eq!(shard.rows.0.len(), 1);
 }
 
 #[test]

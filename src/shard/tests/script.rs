@@ -356,6 +356,7 @@ fn parse_request(words: &mut Words<'_>) -> Result<Request, String> {
                 access_scope: words.access_scope(),
                 child_task,
                 payload: None,
+                is_retry: false,
             })
         }
         "purge" => {
@@ -724,6 +725,7 @@ fn show_rows(shard: &TestShard) -> String {
             Parsed::DedupExpiry(..) => "dedup expiry",
             Parsed::Sender(_) => "sender",
             Parsed::History(..) => "history",
+            Parsed::HistoryByTag(_) => "history by tag",
             Parsed::ByClient(..) => "by client",
             Parsed::ByTag(..) => "by tag",
             Parsed::ByLabel(..) => "by label",
@@ -762,8 +764,9 @@ fn show_task(shard: &TestShard, id: TaskId) -> String {
     let every = task.recurrence.map(|recurrence| format!(", every {}", recurrence.interval_ms));
     let name = task.tags.and_then(|tags| tags.name().map(|name| format!(", name {name}")));
     let failed = cursor
-        .failure
-        .map(|(failure, at_ms)| format!(", failed at {at_ms}: {}", failure.text.as_str()));
+        .failed_attempts
+        .last()
+        .map(|failed| format!(", failed at {}: {}", failed.ended_ms, failed.failure.text));
     let in_flight =
         cursor.in_flight_due_ms.map(|due_ms| format!(", may be in flight since {due_ms}"));
     let blocked = cursor.is_blocked.then(|| ", blocked".to_owned());

@@ -800,7 +800,7 @@ fn retry_reruns_only_unsuccessful_steps() {
     shard.now_ms += 1_000;
     assert_eq!(shard.run_until_idle(&["e[1]"]), ["e[1]"]);
     assert_eq!(shard.states(id), [Succeeded, Failed, Cancelled]);
-    assert_eq!(shard.run(id).reason, "step 'e[1]' failed: bad status: no");
+    assert_eq!(shard.run(id).reason, "step 'e[1]' failed: no");
     assert_eq!(shard.meta.active_runs, 0);
     shard.control(id, retry_from(None));
     assert_eq!(shard.meta.active_runs, 1);

@@ -151,7 +151,7 @@ impl Timetable {
             ));
         }
         for (field, count, max) in [
-            ("cron, timetable.every", self.cron.len() + self.every.len(), Self::LINES_MAX),
+            ("cron", self.cron.len() + self.every.len(), Self::LINES_MAX),
             ("at_ms", self.at_ms.len(), Self::INSTANTS_MAX),
             ("except_cron", self.except_cron.len(), Self::LINES_MAX),
             ("except_schedules", self.except_schedules.len(), Self::NAMES_MAX),
@@ -173,7 +173,7 @@ impl Timetable {
         check_range("grace_ms", self.grace_ms, 0, LAST_MS)?;
         check_range("count", self.count, 1, u64::MAX)?;
         if self.end_ms.is_some() && self.end_ms < self.start_ms {
-            return Err(Invalid::new("timetable.end_ms: is before the start"));
+            return Err(Invalid::new("timetable.until_ms: is before the start"));
         }
         if let Missed::All { max } = self.missed {
             check_range("missed_max", Some(max.into()), 1, Missed::MAX_LIMIT.into())?;

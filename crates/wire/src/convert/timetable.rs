@@ -53,7 +53,7 @@ pub fn timetable_from(message: &proto::Timetable) -> Result<Timetable, Invalid> 
         },
         spread_ms: message.spread_ms,
         start_ms: nonzero(message.start_ms),
-        end_ms: nonzero(message.end_ms),
+        end_ms: nonzero(message.until_ms),
         count: nonzero(message.count),
         missed: match parse_enum("missed", message.missed)? {
             recurrence::Missed::Once => Missed::Once,
@@ -94,7 +94,7 @@ pub fn timetable_to(source: &Timetable) -> proto::Timetable {
     // 0 means unset on the wire, so `Some(0)` is encoded as 1.
     let number = |number: Option<u64>| number.map_or(0, |number| number.max(1));
     proto::Timetable {
-        every: source.every.iter().map(every).collect(),
+        every: source.every.first().map(every),
         cron: source.cron.clone(),
         at_ms: source.at_ms.clone(),
         except_cron: source.except_cron.clone(),
@@ -111,7 +111,7 @@ pub fn timetable_to(source: &Timetable) -> proto::Timetable {
         },
         spread_ms: source.spread_ms,
         start_ms: number(source.start_ms),
-        end_ms: number(source.end_ms),
+        until_ms: number(source.end_ms),
         count: number(source.count),
         missed: missed.into(),
         missed_max,

@@ -74,7 +74,7 @@ fn timetable(table: &TimetableSpec) -> proto::Timetable {
         dst_overlap: i32::from(if table.repeats { DstOverlap::Both } else { DstOverlap::First }),
         spread_ms: table.spread_ms,
         start_ms: table.start_ms,
-        end_ms: table.end_ms,
+        until_ms: table.end_ms,
         missed: missed.into(),
         overlap: overlap.into(),
         ..Default::default()
@@ -82,7 +82,7 @@ fn timetable(table: &TimetableSpec) -> proto::Timetable {
     for rule in &table.rules {
         match *rule {
             Rule::Every { interval_ms, phase_ms } => {
-                timetable.every.push(Every { interval_ms, phase_ms: Some(phase_ms) })
+                timetable.every = Some(Every { interval_ms, phase_ms: Some(phase_ms) })
             }
             Rule::At(at_ms) => timetable.at_ms.push(at_ms),
             Rule::Seconds(step) => timetable.cron.push(format!("*/{step} * * * * *")),

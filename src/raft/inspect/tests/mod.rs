@@ -8,12 +8,12 @@ use std::collections::{BTreeMap, BTreeSet};
 use boomerang_schema::codec;
 use boomerang_schema::codec::Stored;
 use boomerang_schema::format::Format;
-use boomerang_schema::keys::{Key, TagKind, parse_state};
+use boomerang_schema::keys::{HistoryId, Key, TagKind, parse_state};
 use boomerang_schema::overlay::Write as StateWrite;
 use boomerang_schema::rows::logouts::LogoutsRow;
 use boomerang_schema::rows::restore::{OverdueAction, RestoreState, Resume};
 use boomerang_schema::rows::{
-    AccessMetaRow, ApiKeyRow, Applied, AuditRow, BulkAction, BulkChange, BulkProgress, BulkRow, BulkSpec, BulkState, ChildTasksRow, ClientRow, CopyState, CursorRow, DeadLetterRow, DedupRow, DueIndexRow, HistoryRow, HistoryUseRow, LabelUseRow, MigrationRow, NamespaceRow, OccurrenceEnd, OwnedRow, Payload, PayloadId, PayloadRow, PayloadUsesRow, PolicyRow, QuotaRow, Schedule, ScheduleRow, SenderRow, ShardMetaRow, SlotsRow, StoredRegistration, TaskKeyRow, TaskKind, TaskRow, UsageRow, BulkResource,
+    AccessMetaRow, ApiKeyRow, Applied, AuditRow, BulkAction, BulkChange, BulkProgress, BulkRow, BulkSpec, BulkState, ChildTasksRow, ClientRow, CopyState, CursorRow, DeadLetterRow, DedupRow, DueIndexRow, HistoryRow, HistoryUseRow, LabelUseRow, MigrationRow, NamespaceRow, OccurrenceEnd, OwnedRow, Payload, PayloadId, PayloadRow, PayloadUsesRow, PolicyRow, QuotaRow, Schedule, ScheduleRow, SenderRow, ShardMetaRow, SlotsRow, StoredRegistration, TaskKeyRow, TaskKind, TaskRow, UsageRow, BulkResource, EndedTask, FailedAttempt, FinishedTask,
 };
 use boomerang_schema::sealing::{KeyFingerprint, WrappedKey};
 use boomerang_shard::{
@@ -188,6 +188,7 @@ fn every_request() -> Vec<Request> {
         access_scope,
         child_task: id(),
         payload: Some("edited".into()),
+        is_retry: true,
     }));
     let resume = |overdue| Resume { at_ms: 5, overdue };
     let overdue_actions = [OverdueAction::Fire, OverdueAction::Skip, OverdueAction::DeadLetter];
@@ -373,12 +374,13 @@ pub fn fill(store: &Store) {
     let uses = LabelUseRow { scheduled: 1, retrying: 300, paused: 0 };
     put(store, Key::label_use(GROUP, owner, "env=test"), &uses);
     let failure = Failure::new(FailureClass::Refused, "refused");
-    let last_failure = Some((failure.clone(), 4));
+    let failed_attempt =
+        FailedAttempt { attempt: 1, dispatched_ms: 3, ended_ms: 4, failure: failure.clone() };
     let cursor = CursorRow {
         due_ms: 5,
         occurrence: 1,
         attempt: 2,
-        failure: last_failure,
+        failed_attempts: vec![failed_attempt.clone()],
         in_flight_due_ms: None,
         timing: None,
         note: None,
@@ -410,8 +412,16 @@ pub fn fill(store: &Store) {
         attempts: 1,
         failure: None,
         timing: None,
+        failed_attempts: vec![failed_attempt],
+        finished: Some(Box::new(FinishedTask {
+            client: client.clone(),
+            tags: None,
+            is_recurring: true,
+            is_schedule: false,
+        })),
     };
-    put(store, Key::history(GROUP, 4, id(), 0), &history);
+    let history_id = HistoryId { task: id(), occurrence: 0, ended_ms: 4 };
+    put(store, Key::history(GROUP, owner.namespace, history_id), &history);
     put(store, Key::policy(GROUP, policy().id()), &PolicyRow { policy: policy(), tasks: 1 });
     let payload_id = PayloadId { task: id(), version: 2 };
     put(store, Key::payload(GROUP, payload_id), &PayloadRow(payload));
@@ -431,6 +441,7 @@ pub fn fill(store: &Store) {
         tags: None,
         copy: CopyState::InProgress,
         counted_bytes: 100,
+        ended_task: Some(EndedTask { version: 2, cursor_occurrence: 1 }),
         headers: headers(),
     };
     let dead_letter_id = DeadLetterId { died_ms: 6, task: id() };

@@ -1,7 +1,7 @@
 //! One sample of each row and request related to timetables.
 
-use boomerang_schema::keys::Key;
 use boomerang_schema::keys::calendar::CalendarKey;
+use boomerang_schema::keys::{HistoryId, Key};
 use boomerang_schema::overlay::get_row;
 use boomerang_schema::rows::schedules::{
     AnchoredTimetable, CalendarRow, DatesRow, MovedRow, NextDue, Reason, ReviewRow,
@@ -46,7 +46,9 @@ pub fn fill(store: &Store) {
         supersedes: vec![(id(), 1, 2)],
     };
     let (task, cursor) = read_task(store, GROUP, id()).unwrap().unwrap();
-    let history: HistoryRow = get_row(store, &Key::history(GROUP, 4, id(), 0)).unwrap().unwrap();
+    let history_id = HistoryId { task: id(), occurrence: 0, ended_ms: 4 };
+    let history_key = |group| Key::history(group, NamespaceId(3), history_id);
+    let history: HistoryRow = get_row(store, &history_key(GROUP)).unwrap().unwrap();
     put(
         store,
         Key::task(group, id()),
@@ -62,7 +64,7 @@ pub fn fill(store: &Store) {
         timing: Some(timetable_cursor.to_history(Some(Reason::Superseded))),
         ..history
     };
-    put(store, Key::history(group, 4, id(), 0), &history);
+    put(store, history_key(group), &history);
 
     let key = |key| Key::calendar(group, &key);
     let version = CalendarRow {

@@ -3,7 +3,7 @@
 //! recurring job.
 
 use boomerang_task::TaskId;
-use boomerang_wire::convert::{headers_from, job_from_payload, task_for_job};
+use boomerang_wire::convert::task_for_job;
 use boomerang_wire::problems::Code;
 use boomerang_wire::proto;
 use boomerang_wire::proto::{GetTaskRequest, Job, ListJobsRequest, ListTasksRequest, TaskDetails};
@@ -38,9 +38,7 @@ pub(super) async fn register(
 /// Represents a task as a pending job. Both `job_id` and `task_id` are set to the task's ID.
 fn task_as_job(task: TaskDetails) -> Option<Job> {
     task.timetable.as_ref()?;
-    let headers = headers_from(task.headers.as_ref()).ok()?;
-    let proto::NewJob { work, headers, .. } =
-        job_from_payload(task.payload, headers.as_deref()).ok()?;
+    let proto::NewJob { work, headers, .. } = task.job?;
     Some(Job {
         submitted_ms: task.task_id.parse::<TaskId>().ok()?.created_at(),
         job_id: task.task_id.clone(),

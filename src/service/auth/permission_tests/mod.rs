@@ -103,6 +103,7 @@ fn table() -> Vec<Row> {
         "--P-AG ----AG ------" Changes Task: UpdateTaskRequest { task_id: x.id(), payload: Some("new".into()) };
         "-OP-AG -O--AG ------" Changes Task: PauseTaskRequest { task_id: x.id(), paused: true };
         "-OP-AG -O--AG ------" Changes Task: TriggerTaskRequest { task_id: x.id() };
+        "-OP-AG -O--AG ------" Changes DeadLetter: RetryTaskRequest { task_id: x.id().chars().take_while(|c| *c != '@').collect() };
         "-OP-AG -O--AG ------" Succeeds Schedule: BackfillTaskRequest { task_id: x.id(), until_ms: u64::MAX };
 
         // Bulk operations

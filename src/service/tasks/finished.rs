@@ -1,0 +1,358 @@
+//! Reads and lists finished tasks. Each is described by the history row with which it finished.
+//!
+//! History is stored by hour, so a list visits one hour after another, and merges the rows of that
+//! hour in all shards by descending task ID. For an exact key, name or label, or for failed tasks,
+//! it scans the history's index instead of the history.
+//!
+//! The list position of a finished task is [`SECTION`], followed by the inverted hour and row key.
+//! Finished tasks therefore follow all unfinished ones, newest first, and share their page tokens.
+
+use std::collections::BTreeMap;
+
+use boomerang_schema::keys::{HISTORY_BUCKET_MS, HistoryId, Key};
+use boomerang_schema::overlay::get_row;
+use boomerang_schema::rows::{END_OF_TASK, HistoryRow, OccurrenceEnd};
+use boomerang_schema::{StoreError, codec};
+use boomerang_task::{AccessScope, GroupId, InstantMs, TaskId};
+use boomerang_wire::convert::failure_to;
+use boomerang_wire::proto::{TaskDetails, TaskState};
+
+use super::history::{History, retained_hours};
+use super::list::{Filter, Page};
+use crate::node::Node;
+use crate::problem::Problem;
+use crate::scan::{Scan, ScanSpec, ShardRange, inverted};
+
+/// Sorts after the position of every unfinished task, which starts with UTF-8 text, or with a due
+/// time and an ID.
+const SECTION: [u8; 9] = [u8::MAX; 9];
+/// A page ends early once it has searched this many pairs of a shard and an hour.
+const SEEKS_MAX: usize = 2_048;
+
+pub(super) fn state_of(ended: OccurrenceEnd) -> TaskState {
+    match ended {
+        OccurrenceEnd::Acknowledged => TaskState::Succeeded,
+        OccurrenceEnd::Dead => TaskState::Failed,
+        OccurrenceEnd::Cancelled | OccurrenceEnd::Skipped | OccurrenceEnd::Merged => {
+            TaskState::Cancelled
+        }
+    }
+}
+
+/// Returns the task if it has finished and is still retained.
+pub(super) fn read(
+    node: &Node,
+    access_scope: AccessScope,
+    group: GroupId,
+    task: TaskId,
+) -> Result<Option<TaskDetails>, StoreError> {
+    let history = History { node, access_scope, group, id: task, current_occurrence: None };
+    Ok(history.latest_rows()?.into_iter().find_map(|((occurrence, ended_ms), row)| {
+        details(HistoryId { task, occurrence, ended_ms }, row)
+    }))
+}
+
+/// Returns `None` unless the task finished with this row.
+fn details(id: HistoryId, row: HistoryRow) -> Option<TaskDetails> {
+    let task = *row.finished?;
+    let tags = task.tags.unwrap_or_default();
+    let last_retried =
+        row.failed_attempts.last().map(|last| failure_to(&last.failure, last.ended_ms));
+    let last_failure = match &row.failure {
+        Some(failure) if row.ended == OccurrenceEnd::Dead => Some(failure_to(failure, id.ended_ms)),
+        _ => last_retried,
+    };
+    Some(TaskDetails {
+        task_id: id.task.to_string(),
+        client_id: task.client.to_string(),
+        client_number: row.owner.client.0,
+        state: state_of(row.ended).into(),
+        name: tags.name().unwrap_or_default().to_owned(),
+        labels: tags.labels().iter().cloned().collect(),
+        key: tags.key.unwrap_or_default(),
+        schedule: task.is_schedule,
+        created_ms: id.task.created_at(),
+        expiration_ms: row.due_ms,
+        ended_ms: id.ended_ms,
+        occurrence: if id.occurrence == END_OF_TASK { 0 } else { id.occurrence },
+        attempt: row.attempts,
+        last_failure,
+        ..Default::default()
+    })
+}
+
+/// Whether a list position is among the finished tasks.
+pub(super) fn contains(position: &[u8]) -> bool {
+    position.starts_with(&SECTION)
+}
+
+/// Adds the finished tasks at or after the position `from` to the page or, if `is_backwards`, those
+/// before it. Returns false if the page ended before the tasks did.
+pub(super) fn scan(
+    node: &Node,
+    filter: &Filter,
+    groups: &[GroupId],
+    from: &[u8],
+    is_backwards: bool,
+    page: &mut Page,
+) -> Result<bool, Problem> {
+    // `from` is the page token's position, followed by a zero.
+    let boundary = from.strip_prefix(&SECTION).and_then(<[u8]>::split_last);
+    let boundary = boundary.map(|(_, position)| inverted(position)).unwrap_or_default();
+    let (first_hour_ms, first_key) = match boundary.split_first_chunk() {
+        Some((hour, key)) => (InstantMs::from_be_bytes(*hour), key),
+        None => (InstantMs::MAX, &[][..]),
+    };
+    let mut groups_by_hour = BTreeMap::<InstantMs, Vec<GroupId>>::new();
+    let mut owned_slots = BTreeMap::new();
+    for &group in groups {
+        owned_slots.insert(group, node.proposer.slots().owned(group)?);
+        for hour in retained_hours(node, group)? {
+            groups_by_hour.entry(hour * HISTORY_BUCKET_MS).or_default().push(group);
+        }
+    }
+    let hours: Vec<_> = match is_backwards {
+        true => groups_by_hour.range(first_hour_ms..).collect(),
+        false => groups_by_hour.range(..=first_hour_ms).rev().collect(),
+    };
+    let (namespace, tag) = (filter.namespace(), filter.history_tag());
+    let mut seeks = 0;
+    for (&hour_ms, groups) in hours {
+        // The positions in a page always ascend, so they are inverted when paging backwards.
+        let head = [&SECTION[..], &inverted(&hour_ms.to_be_bytes())[..]].concat();
+        let head = if is_backwards { inverted(&head) } else { head };
+        if seeks >= SEEKS_MAX {
+            page.add([&head[..], &[0]].concat(), None);
+            return Ok(false);
+        }
+        seeks += groups.len();
+        let range = |&group: &GroupId| {
+            let prefix = Key::history_prefix(group, hour_ms, namespace, tag);
+            ShardRange { group, prefix, from: Vec::new(), until: None }
+        };
+        let from = match (hour_ms == first_hour_ms, is_backwards) {
+            (true, _) => first_key.to_vec(),
+            (false, true) => Vec::new(),
+            (false, false) => vec![u8::MAX],
+        };
+        // `Scan` cannot check slot ownership, because these keys do not end with the task ID.
+        let ranges = groups.iter().map(range).collect();
+        let spec = ScanSpec { ranges, from, owners: None, with_values: true };
+        let mut scan = match is_backwards {
+            true => Scan::new(&node.store, spec)?,
+            false => Scan::backwards(&node.store, spec)?,
+        };
+        while let Some((group, position, value)) = scan.next()? {
+            if page.is_full() {
+                return Ok(false);
+            }
+            let key = if is_backwards { position.clone() } else { inverted(&position) };
+            let id = HistoryId::parse(&key)
+                .ok_or_else(|| StoreError::corrupt("history", "row key is too short"))?;
+            let row: Option<HistoryRow> = match tag {
+                _ if !owned_slots[&group].contains(id.task.slot()) => None,
+                Some(_) => get_row(&node.store, &Key::history(group, namespace, id))?,
+                None => Some(codec::decode(&value)?),
+            };
+            let task =
+                row.filter(|row| filter.matches_finished(row)).and_then(|row| details(id, row));
+            if !page.add([&head[..], &position[..]].concat(), task) {
+                return Ok(false);
+            }
+        }
+    }
+    Ok(true)
+}
+
+#[cfg(test)]
+mod tests {
+    use std::time::Duration;
+
+    use boomerang_dispatch::DispatchSettings;
+    use boomerang_wire::problems::Code;
+    use boomerang_wire::proto::{
+        CancellationRequest, CountTasksRequest, Finished, GetTaskRequest, ListTasksRequest,
+        RetryPolicy, Task,
+    };
+
+    use super::*;
+    use crate::test_util::{HOUR_MS, ReceiverBehavior, TestNode, local_task, unrouted_task};
+
+    fn get(task_id: &str) -> GetTaskRequest {
+        let task_id = task_id.to_owned();
+        GetTaskRequest { task_id, include_finished: true, attempts: true, ..Default::default() }
+    }
+
+    async fn wait_for_end(fixture: &TestNode, id: &str) -> TaskDetails {
+        let ended = async || {
+            let task = fixture.call(&fixture.client(), get(id)).await.unwrap().task;
+            task.filter(|task| task.ended_ms > 0)
+        };
+        fixture.wait_until("the task should finish", ended).await
+    }
+
+    async fn register(fixture: &TestNode, task: Task) -> String {
+        fixture.call(&fixture.client(), task).await.unwrap().task_id
+    }
+
+    async fn register_and_cancel(fixture: &TestNode, task: Task) -> String {
+        let task_id = register(fixture, task).await;
+        let cancellation = CancellationRequest { task_id: task_id.clone() };
+        fixture.call(&fixture.client(), cancellation).await.unwrap();
+        tokio::time::sleep(Duration::from_millis(5)).await;
+        task_id
+    }
+
+    fn named(name: &str) -> Task {
+        let labels = [("order".to_owned(), name.to_owned())].into();
+        Task { name: name.into(), labels, key: format!("key of {name}"), ..unrouted_task() }
+    }
+
+    fn names(tasks: &[TaskDetails]) -> String {
+        tasks.iter().map(|task| task.name.as_str()).collect::<Vec<_>>().join(" ")
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn finished_task_is_returned_only_on_request_and_to_its_owner() {
+        let fixture = TestNode::start().await.with_all_shards().await;
+        fixture.set_receiver_behavior(ReceiverBehavior::Accept);
+        let id = register(&fixture, Task { delay_ms: 1, ..named("a") }).await;
+        let task = wait_for_end(&fixture, &id).await;
+        assert_eq!((task.state(), task.attempt, task.payload.len()), (TaskState::Succeeded, 1, 0));
+        assert_eq!((&*task.name, &*task.key, &*task.client_id), ("a", "key of a", "orders"));
+        assert!(0 < task.created_ms && task.created_ms <= task.expiration_ms, "{task:?}");
+        let original = GetTaskRequest { task_id: id.clone(), ..Default::default() };
+        for (session, request) in [(fixture.client(), original), (fixture.other_client(), get(&id))]
+        {
+            assert_eq!(fixture.expect_rejection(&session, request).await.code, Code::NotFound);
+        }
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn recurring_task_finishes_with_its_last_occurrence() {
+        let fixture = TestNode::start().await;
+        fixture.set_receiver_behavior(ReceiverBehavior::Accept);
+        for overlap in [false, true] {
+            let recurrence =
+                boomerang_wire::proto::Recurrence { count: 2, overlap, ..Default::default() };
+            let recurrence = Some(recurrence);
+            let task = Task { delay_ms: 1, repeat_interval_ms: 1_000, recurrence, ..local_task() };
+            let id = register(&fixture, task).await;
+            assert_eq!(wait_for_end(&fixture, &id).await.state(), TaskState::Succeeded);
+            tokio::time::sleep(Duration::from_secs(1)).await;
+            let request = GetTaskRequest { history: true, ..get(&id) };
+            let history = fixture.call(&fixture.client(), request).await.unwrap().history;
+            assert_eq!(history.len(), 2, "overlap {overlap}: {history:?}");
+        }
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn last_ten_attempts_are_retained() {
+        let fixture = TestNode::start().await;
+        fixture.set_receiver_behavior(ReceiverBehavior::Reject);
+        let retry = Some(RetryPolicy { max_attempts: 12, interval_ms: 10, ..Default::default() });
+        let id = register(&fixture, Task { delay_ms: 1, retry, ..local_task() }).await;
+        assert_eq!(wait_for_end(&fixture, &id).await.last_failure.unwrap().text, "no");
+        let attempts = fixture.call(&fixture.client(), get(&id)).await.unwrap().attempts;
+        let numbers: Vec<u32> = attempts.iter().map(|attempt| attempt.attempt).collect();
+        assert_eq!(numbers, (3..=12).rev().collect::<Vec<u32>>());
+        for attempt in attempts {
+            assert!(attempt.state() == TaskState::Failed && attempt.failure.is_some());
+            assert!((1..=attempt.ended_ms).contains(&attempt.started_ms), "{attempt:?}");
+        }
+        let id = fixture.register_and_dispatch(ReceiverBehavior::Hang).await;
+        let attempts = fixture.call(&fixture.client(), get(&id)).await.unwrap().attempts;
+        assert_eq!((attempts.len(), attempts[0].state()), (1, TaskState::Running));
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn duplicate_reports_the_state_of_the_original() {
+        let fixture = TestNode::start().await.with_all_shards().await;
+        let task = Task { idempotency_key: "k".into(), ..unrouted_task() };
+        let first = fixture.call(&fixture.client(), task.clone()).await.unwrap();
+        assert_eq!(first.state(), TaskState::Scheduled);
+        register_and_cancel(&fixture, task.clone()).await;
+        let again = fixture.call(&fixture.client(), task).await.unwrap();
+        assert_eq!((again.duplicate, again.state()), (true, TaskState::Cancelled));
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn filters_select_finished_and_unfinished_tasks() {
+        let fixture = TestNode::start().await.with_all_shards().await;
+        fixture.set_receiver_behavior(ReceiverBehavior::Reject);
+        wait_for_end(&fixture, &register(&fixture, Task { delay_ms: 1, ..named("x") }).await).await;
+        for name in ["o-1", "o-17"] {
+            register_and_cancel(&fixture, named(name)).await;
+        }
+        register(&fixture, named("o-1")).await;
+        register(&fixture, Task { delay_ms: 2 * HOUR_MS, ..named("o-100") }).await;
+        let all = || ListTasksRequest { finished: Finished::Include.into(), ..Default::default() };
+        let in_state = |state: TaskState| ListTasksRequest { state: state.into(), ..all() };
+        for (request, expected) in [
+            (ListTasksRequest::default(), "o-1 o-100"),
+            (all(), "o-1 o-100 o-17 o-1 x"),
+            (ListTasksRequest { finished: Finished::Only.into(), ..all() }, "o-17 o-1 x"),
+            (ListTasksRequest { name: "o-1".into(), ..all() }, "o-1 o-1"),
+            (ListTasksRequest { name_prefix: "o-1".into(), ..all() }, "o-1 o-100 o-17 o-1"),
+            (ListTasksRequest { key: "key of o-1".into(), ..all() }, "o-1 o-1"),
+            (ListTasksRequest { labels: vec!["order=o-17".into()], ..all() }, "o-17"),
+            (in_state(TaskState::Failed), "x"),
+            (in_state(TaskState::Cancelled), "o-17 o-1"),
+            (in_state(TaskState::Scheduled), "o-1 o-100"),
+            (in_state(TaskState::Queued), ""),
+        ] {
+            for session in [fixture.client(), fixture.admin()] {
+                let tasks = fixture.call(&session, request.clone()).await.unwrap().tasks;
+                assert_eq!(names(&tasks), expected, "{request:?}");
+            }
+            assert_eq!(fixture.call(&fixture.other_client(), request).await.unwrap().tasks, []);
+        }
+        let count = |filter| CountTasksRequest { filter: Some(filter), ..Default::default() };
+        let by_key = count(ListTasksRequest { key: "key of o-1".into(), ..Default::default() });
+        assert_eq!(fixture.call(&fixture.admin(), by_key).await.unwrap().count, 1);
+        let failed = count(in_state(TaskState::Failed));
+        let rejection = fixture.expect_rejection(&fixture.admin(), failed).await;
+        assert_eq!(rejection.code, Code::InvalidRequest);
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn pages_continue_across_hours_in_both_directions() {
+        let fixture = TestNode::start().await;
+        let task = |name: &str| Task { name: name.into(), delay_ms: 9 * HOUR_MS, ..local_task() };
+        for name in ["e", "d", "c", "b"] {
+            register_and_cancel(&fixture, task(name)).await;
+            if name == "c" {
+                fixture.advance_shard_time(2 * HOUR_MS).await;
+            }
+        }
+        register(&fixture, task("a")).await;
+        let page = async |next_token: String| {
+            let finished = Finished::Include.into();
+            let request = ListTasksRequest { finished, limit: 2, next_token, ..Default::default() };
+            fixture.call(&fixture.client(), request).await.unwrap()
+        };
+        let first = page(String::new()).await;
+        let second = page(first.next_token.clone()).await;
+        let third = page(second.next_token.clone()).await;
+        let second_again = page(third.previous_token.clone()).await;
+        let first_again = page(second_again.previous_token.clone()).await;
+        assert_eq!(third.next_token, "");
+        assert_eq!(
+            [first, second, third, second_again, first_again].map(|page| names(&page.tasks)),
+            ["a b", "c d", "e", "c d", "a b"]
+        );
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn task_beyond_the_hourly_limit_is_not_retained() {
+        // Each of the two shards has half of the limit. Index entries count toward it.
+        let settings = DispatchSettings { history_per_client_max: 8, ..Default::default() };
+        let fixture = TestNode::start_with(settings).await;
+        let mut is_retained = Vec::new();
+        for _ in 0..3 {
+            let id = register_and_cancel(&fixture, Task { name: "a".into(), ..local_task() }).await;
+            is_retained.push(fixture.call(&fixture.client(), get(&id)).await.is_ok());
+        }
+        assert_eq!(is_retained, [true, true, false]);
+    }
+}
