@@ -1610,6 +1610,7 @@ impl Observer for LeaderState {
                 | Effect::KeyChanged { .. }
                 | Effect::SealingChanged
                 | Effect::QuotasChanged
+                | Effect::DestinationChanged { .. }
                 | Effect::Run(_)
                 | Effect::Work(_)
                 | Effect::OwnedSlotsChanged { .. }

@@ -81,8 +81,8 @@ use boomerang_schema::rows::{
 };
 use boomerang_schema::{StoreError, codec, rows};
 use boomerang_task::{
-    AccessScope, ClientId, ClientNumber, DeadLetterId, DedupHash, Failure, GroupId, InstantMs,
-    Owner, Partition, Policy, PolicyId, SlotSet, Tags, TaskId,
+    AccessScope, ClientId, ClientNumber, DeadLetterId, DedupHash, DestinationName, Failure,
+    GroupId, InstantMs, NamespaceId, Owner, Partition, Policy, PolicyId, SlotSet, Tags, TaskId,
 };
 pub use bulk::BULK_RETAINED_MAX;
 use bytes::Bytes;
@@ -132,6 +132,8 @@ pub enum Effect {
     KeyChanged { key_id: String },
     /// A quota changed. Processed on every node.
     QuotasChanged,
+    /// A destination was created, changed, paused, resumed or deleted. Processed on every node.
+    DestinationChanged { namespace: NamespaceId, name: DestinationName },
     /// The key that encrypts webhook secrets was replaced, or was rewrapped (encrypted with another
     /// operator key). Processed on every node.
     SealingChanged,

@@ -33,6 +33,7 @@
 
 mod backoff;
 mod delivery;
+mod destination;
 mod due;
 mod headers;
 mod id;
@@ -56,6 +57,7 @@ pub use backoff::JitteredBackoff;
 pub use delivery::{
     DeadLetterNotice, Delivery, FailedResponse, Failure, FailureClass, Fence, Outcome,
 };
+pub use destination::DestinationName;
 pub use due::Due;
 pub use headers::Headers;
 pub use id::{ClientId, DeadLetterId, DedupHash, TaskId, TaskRef};

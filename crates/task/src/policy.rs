@@ -11,7 +11,8 @@ use base64::Engine as _;
 use serde::{Deserialize, Serialize};
 use sha2::{Digest, Sha256};
 
-use super::{InstantMs, Invalid, QueueName, WorkflowName};
+use super::destination::split_endpoint;
+use super::{DestinationName, InstantMs, Invalid, QueueName, WorkflowName};
 
 const ENDPOINT_BYTES_MAX: usize = 2048;
 const ENVELOPE_SUFFIX: &str = "#envelope";
@@ -45,6 +46,9 @@ pub enum Protocol {
     /// One workflow run per attempt, with the payload as its input. The endpoint names a workflow
     /// in the task's namespace.
     Workflow,
+    /// Whatever the named destination specifies when the attempt is made. The endpoint is the name
+    /// of a destination in the task's namespace, optionally followed by a path.
+    Destination,
 }
 
 impl Protocol {
@@ -57,6 +61,7 @@ impl Protocol {
             Protocol::Udp => "udp",
             Protocol::Queue => "queue",
             Protocol::Workflow => "workflow",
+            Protocol::Destination => "destination",
         }
     }
 }
@@ -236,8 +241,14 @@ impl Callback {
         self.protocol == Protocol::Queue
     }
 
-    /// Parses a `tcp://`, `udp://`, `grpc://`, `queue://`, `workflow://`, `http://` or `https://`
-    /// URL. Returns `None` for any other text.
+    /// The destination that this callback refers to, if any.
+    pub fn destination(&self) -> Option<DestinationName> {
+        (self.protocol == Protocol::Destination)
+            .then(|| DestinationName(split_endpoint(self.endpoint.as_str()).0.to_owned()))
+    }
+
+    /// Parses a `tcp://`, `udp://`, `grpc://`, `queue://`, `workflow://`, `destination://`,
+    /// `http://` or `https://` URL. Returns `None` for any other text.
     pub fn from_url(url: &str) -> Option<Result<Self, Invalid>> {
         let (scheme, rest) = url.split_once("://")?;
         Some(match scheme {
@@ -246,6 +257,7 @@ impl Callback {
             "grpc" => Self::new(Protocol::Grpc, rest),
             "queue" => Self::new(Protocol::Queue, rest),
             "workflow" => Self::new(Protocol::Workflow, rest),
+            "destination" => Self::new(Protocol::Destination, rest),
             "http" | "https" => Self::new(Protocol::Http, url),
             _ => return None,
         })
@@ -278,11 +290,13 @@ impl Callback {
             Protocol::Http => endpoint,
             Protocol::Queue => endpoint.strip_prefix("queue://").unwrap_or(endpoint),
             Protocol::Workflow => endpoint.strip_prefix("workflow://").unwrap_or(endpoint),
+            Protocol::Destination => endpoint.strip_prefix("destination://").unwrap_or(endpoint),
         };
         match protocol {
             Protocol::Tcp => check_host_port(endpoint)?,
             Protocol::Queue => drop(endpoint.parse::<QueueName>()?),
             Protocol::Workflow => drop(endpoint.parse::<WorkflowName>()?),
+            Protocol::Destination => drop(split_endpoint(endpoint).0.parse::<DestinationName>()?),
             Protocol::Udp => {
                 check_host_port(endpoint.strip_suffix(ENVELOPE_SUFFIX).unwrap_or(endpoint))?
             }

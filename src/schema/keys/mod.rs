@@ -39,6 +39,7 @@
 //!      81 finished task key   hour:u64 key-hash
 //!      85 history by tag      hour:u64 namespace:u32 kind:u8 text 0 id occurrence:u64 ended:u64
 //!      95 to 96               keys and waiting steps of runs: see workflows.rs
+//!     100 destination         namespace:u32 name   (system shard only)
 //!
 //!   log: group:u16 kind:u8 [index:u64]
 //!
@@ -60,8 +61,7 @@ pub mod workflows;
 use std::sync::LazyLock;
 
 use boomerang_task::{
-    ClientNumber, DeadLetterId, DedupHash, GroupId, InstantMs, NamespaceId, NamespaceName, Owner,
-    PolicyId, Slot, TaskId,
+    ClientNumber, DeadLetterId, DedupHash, GroupId, InstantMs, NamespaceId, NamespaceName, Owner, PolicyId, Slot, TaskId, DestinationName,
 };
 use calendar::{CalendarKey, CalendarPrefix};
 use jobs::{WorkKey, WorkPrefix};
@@ -80,6 +80,7 @@ const META: u8 = 8;
 const CLIENT: u8 = 9;
 const API_KEY: u8 = 10;
 const LOGOUTS: u8 = 70;
+const DESTINATION: u8 = 100;
 const BY_CLIENT: u8 = 11;
 const BY_TAG: u8 = 12;
 const DEDUP_EXPIRY: u8 = 13;
@@ -333,6 +334,7 @@ impl Key {
     pub fn is_rarely_written(&self) -> bool {
         match self.0[..] {
             [_, _, META, name] => name == META_OWNED,
+            [_, _, DESTINATION, ..] => true,
             [_, _, tag, ..] => {
                 jobs::RARELY_WRITTEN_TAGS.contains(&tag)
                     || calendar::RARELY_WRITTEN_TAGS.contains(&tag)
@@ -723,6 +725,17 @@ impl Key {
         )
     }
 
+    pub fn destination(namespace: NamespaceId, name: &DestinationName) -> Self {
+        Self::destination_range(namespace).0.join(name.as_str().as_bytes())
+    }
+
+    /// The destinations of one namespace. Relies on names never containing the byte 255.
+    pub fn destination_range(namespace: NamespaceId) -> (Self, Self) {
+        let from = Self::new(GroupId::SYSTEM.0, DESTINATION, &[&namespace.0.to_be_bytes()]);
+        let until = from.join(&[u8::MAX]);
+        (from, until)
+    }
+
     /// An audit log entry.
     pub fn audit(number: u64) -> Self {
         Self::new(GroupId::SYSTEM.0, AUDIT, &[&number.to_be_bytes()])
@@ -842,6 +855,7 @@ pub enum Parsed {
     Client(String),
     ApiKey(String),
     Namespace(String),
+    Destination(NamespaceId, DestinationName),
     Audit(u64),
     Payload(PayloadId),
     PayloadUses(PayloadId),
@@ -891,6 +905,7 @@ impl Parsed {
             | Self::Client(_)
             | Self::ApiKey(_)
             | Self::Namespace(_)
+            | Self::Destination(..)
             | Self::Audit(_)
             | Self::Usage(_)
             | Self::LabelUse(..)
@@ -1001,6 +1016,11 @@ pub fn parse_state(bytes: &[u8]) -> Option<(GroupId, Parsed)> {
         API_KEY => Parsed::ApiKey(text(rest)?),
         LOGOUTS => Parsed::Logouts(ClientNumber(u64::from_be_bytes(rest.try_into().ok()?))),
         NAMESPACE => Parsed::Namespace(text(rest)?),
+        DESTINATION => {
+            let (namespace, name) = rest.split_first_chunk::<4>()?;
+            let namespace = NamespaceId(u32::from_be_bytes(*namespace));
+            Parsed::Destination(namespace, text(name)?.parse().ok()?)
+        }
         AUDIT => Parsed::Audit(u64::from_be_bytes(rest.try_into().ok()?)),
         PAYLOAD => Parsed::Payload(payload(rest)?),
         PAYLOAD_USES => Parsed::PayloadUses(payload(rest)?),

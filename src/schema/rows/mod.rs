@@ -2,6 +2,7 @@
 //! the storage format (see [`crate::codec`]). Enum variants are stored by position, so add new ones
 //! only at the end.
 
+pub mod destinations;
 pub mod jobs;
 pub mod lineage;
 pub mod logouts;

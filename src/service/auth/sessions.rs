@@ -415,6 +415,7 @@ impl Observer for SessionRevoker {
                 | Effect::Ended { .. }
                 | Effect::OwnedSlotsChanged { .. }
                 | Effect::QuotasChanged
+                | Effect::DestinationChanged { .. }
                 | Effect::Run(_)
                 | Effect::Work(_)
                 | Effect::SlotsChanged

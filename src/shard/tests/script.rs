@@ -661,6 +661,7 @@ fn reply_and_effects(reply: &Reply, effects: &[Effect]) -> String {
             Effect::Run(update) => format!(", {update:?}"),
             Effect::Work(effect) => format!(", {effect:?}"),
             Effect::QuotasChanged => ", quotas changed".into(),
+            Effect::DestinationChanged { name, .. } => format!(", destination {name} changed"),
             Effect::DigestRequested { marker } => format!(", marked {marker}"),
             Effect::ClockRewound => ", clock rewound".into(),
             // Scripts check incidents through the stored history and dead letters.
