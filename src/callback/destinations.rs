@@ -71,7 +71,7 @@ impl TransportKind {
             Protocol::Http => TransportKind::Http,
             Protocol::Udp if callback.options.acknowledge => TransportKind::UdpAcknowledged,
             Protocol::Udp => TransportKind::Udp,
-            Protocol::Queue | Protocol::Workflow => TransportKind::Queue,
+            Protocol::Queue | Protocol::Workflow | Protocol::Destination => TransportKind::Queue,
         }
     }
 

@@ -20,6 +20,7 @@ use std::str::FromStr;
 use std::sync::Arc;
 
 use boomerang_faults::Fault;
+use boomerang_task::{Callback, Protocol};
 use ipnet::IpNet;
 
 /// An arbitrary port for the routing check in [`is_local_address`]. Nothing is sent to it.
@@ -180,6 +181,29 @@ impl AddressGuard {
                 _ => {}
             }
         }
+        self.check_allowlist(ip, port, kind)
+    }
+
+    /// Checks a callback whose host is an IP address in standard notation, so that a task that can
+    /// never be delivered is rejected when it is created. Does no I/O, and therefore misses some
+    /// addresses that [`Self::check`] blocks.
+    pub fn check_literal(&self, callback: &Callback) -> Result<(), BlockedAddress> {
+        let address = literal_address(callback).filter(|_| !Fault::SkipAddressGuard.is_on());
+        let Some(address) = address else { return Ok(()) };
+        let ip = canonical_ip(address.ip());
+        if ip.is_unspecified() {
+            return Err(BlockedAddress::Unspecified);
+        }
+        self.check_allowlist(ip, address.port(), non_public_kind(ip))
+    }
+
+    /// `kind` describes the address if it is not public.
+    fn check_allowlist(
+        &self,
+        ip: IpAddr,
+        port: u16,
+        kind: Option<&'static str>,
+    ) -> Result<(), BlockedAddress> {
         match kind {
             Some(kind) if !self.allowed.iter().any(|allowed| allowed.allows(ip, port)) => {
                 Err(BlockedAddress::NotPublic(kind))
@@ -187,6 +211,20 @@ impl AddressGuard {
             _ => Ok(()),
         }
     }
+}
+
+/// The address in the callback's endpoint, or `None` if the endpoint has a name instead.
+fn literal_address(callback: &Callback) -> Option<SocketAddr> {
+    if callback.is_long_running() || callback.protocol == Protocol::Destination {
+        return None;
+    }
+    let endpoint = callback.endpoint.address();
+    let (scheme, rest) = endpoint.split_once("://").unwrap_or(("", endpoint));
+    let host = rest.split(['/', '\\', '?', '#']).next()?.rsplit('@').next()?;
+    host.parse::<SocketAddr>().ok().or_else(|| {
+        let ip: IpAddr = host.trim_matches(['[', ']']).parse().ok()?;
+        Some(SocketAddr::new(ip, if scheme == "https" { 443 } else { 80 }))
+    })
 }
 
 /// A protected address after DNS resolution.

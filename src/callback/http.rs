@@ -1,4 +1,4 @@
-//! HTTP callbacks. Each attempt is one POST whose body is the raw payload, unless the endpoint
+//! HTTP callbacks. Each attempt is one request whose body is the raw payload, unless the endpoint
 //! requests an [`envelope`].
 //!
 //! Delivery metadata is sent in headers, with `%` and any byte that is not printable ASCII
@@ -6,9 +6,10 @@
 //! time limit, so an endless body causes the connection to be closed but does not fail the attempt.
 //! The exceptions are an envelope and a workflow step's output, which must arrive in full.
 //!
-//! This module follows redirects itself, because the request must remain a POST of the payload.
+//! This module follows redirects itself, because the request must keep its method and payload.
 //! Redirects are followed only if the callback enables them. A 303 (which requests a GET) and a
-//! redirect from `https` to `http` are never followed.
+//! redirect from `https` to `http` are never followed. A redirect to another origin drops the
+//! callback's own headers.
 //!
 //! Proxy environment variables are ignored: they belong to the node's operator, not to the client
 //! that owns the callback.
@@ -25,7 +26,9 @@ use base64::engine::general_purpose::STANDARD as BASE64;
 use boomerang_base::metric_types::LatenessTimer;
 use boomerang_schema::sealing::Keyring;
 use boomerang_task::workflow::VALUE_BYTES_MAX;
-use boomerang_task::{Delivery, FailedResponse, Failure, FailureClass, Headers, Secret};
+use boomerang_task::{
+    CallbackOptions, Delivery, FailedResponse, Failure, FailureClass, Headers, HttpMethod, Secret,
+};
 use bytes::Bytes;
 use futures::future::BoxFuture;
 use hmac::{Hmac, KeyInit, Mac};
@@ -55,6 +58,9 @@ const REDIRECTS_MAX: usize = 5;
 /// Size and time limits for reading a response body.
 const BODY_BYTES_MAX: usize = 16 * 1024;
 const BODY_TIMEOUT: Duration = Duration::from_millis(250);
+/// Shorter header values are not redacted from responses. They are unlikely to be credentials, and
+/// likely to match unrelated text.
+const REDACTED_BYTES_MIN: usize = 8;
 /// HTTP/2 flow control windows, which limit the unread data that a receiver can send.
 const STREAM_WINDOW_BYTES: u32 = 64 * 1024;
 const CONNECTION_WINDOW_BYTES: u32 = 1024 * 1024;
@@ -140,19 +146,15 @@ impl HttpTransport {
         let mut url = Url::parse(callback.endpoint.as_str()).map_err(|error| {
             Failure::new(FailureClass::Unreachable, format!("{target}: invalid URL: {error}"))
         })?;
-        let secret =
-            callback.options.secret.as_ref().map(|secret| self.keyring.open(secret)).transpose();
-        // Failing to decrypt the secret is this node's problem. Use `CircuitOpen`, because that
-        // class does not count against the receiver's circuit breaker.
-        let secret =
-            secret.map_err(|error| Failure::new(FailureClass::CircuitOpen, error.to_string()))?;
+        let (secrets, own_headers) = self.open_credentials(&callback.options)?;
+        let (method, mut is_same_origin) = (callback.options.method.unwrap_or_default(), true);
         let wants_envelope = callback.endpoint.wants_envelope();
         let body = if wants_envelope {
             Bytes::from(envelope::encode_request(delivery))
         } else {
             delivery.payload.clone()
         };
-        let mut headers = headers(delivery, &body, secret.as_ref());
+        let mut headers = headers(delivery, &body, &secrets);
         if wants_envelope {
             headers.insert(CONTENT_TYPE, HeaderValue::from_static(envelope::CONTENT_TYPE));
         }
@@ -160,12 +162,19 @@ impl HttpTransport {
         for redirects in 0..=REDIRECTS_MAX {
             let target = redacted_url(url.as_str());
             let client = self.client(&url, callback.options.http2);
+            let build_request = || {
+                let mut request = request(method, &url, &headers, &body, lateness)?;
+                if is_same_origin {
+                    request.headers_mut().extend(own_headers.clone());
+                }
+                Ok::<_, Failure>(request)
+            };
             let exchange = async {
-                let first_result = client.request(request(&url, &headers, &body, lateness)?).await;
+                let first_result = client.request(build_request()?).await;
                 match first_result {
                     // Safe to resend: the receiver reported that it did not process the request.
                     Err(error) if was_not_processed(&error) => {
-                        Ok(client.request(request(&url, &headers, &body, lateness)?).await)
+                        Ok(client.request(build_request()?).await)
                     }
                     first_result => Ok(first_result),
                 }
@@ -192,7 +201,9 @@ impl HttpTransport {
             let next =
                 if callback.options.follow_redirects { redirect(&url, &response) } else { None };
             let Some(next) = next else {
-                return check_status(target, response, deadline).await.map_err(SendError::Other);
+                return check_status(target, response, deadline, &own_headers)
+                    .await
+                    .map_err(SendError::Other);
             };
             if url.scheme() == "https" && next.scheme() != "https" {
                 let text =
@@ -200,10 +211,37 @@ impl HttpTransport {
                 return Err(Failure::new(FailureClass::BadStatus, text).into());
             }
             read_body_prefix(response, deadline).await;
+            // Once dropped, the headers stay dropped. Otherwise the other origin could choose the
+            // path to which they are sent.
+            is_same_origin &= next.origin() == url.origin();
             url = next;
         }
         let text = format!("{target}: more than {REDIRECTS_MAX} redirects");
         Err(Failure::new(FailureClass::BadStatus, text).into())
+    }
+
+    /// Decrypts the signing secrets and the callback's own headers.
+    fn open_credentials(
+        &self,
+        options: &CallbackOptions,
+    ) -> Result<(Vec<Secret>, HeaderMap), Failure> {
+        // Failing to decrypt a secret is this node's problem. Use `CircuitOpen`, because that class
+        // does not count against the receiver's circuit breaker.
+        let failure = |text: String| Failure::new(FailureClass::CircuitOpen, text);
+        let open =
+            |secret: &Secret| self.keyring.open(secret).map_err(|error| failure(error.to_string()));
+        let mut headers = HeaderMap::new();
+        for (name, value) in options.headers.iter() {
+            let (Ok(header_name), Ok(mut value)) =
+                (HeaderName::try_from(name), HeaderValue::from_str(open(value)?.expose()))
+            else {
+                return Err(failure(format!("header '{name}' is not valid")));
+            };
+            value.set_sensitive(true);
+            headers.insert(header_name, value);
+        }
+        let secrets: Result<Vec<Secret>, Failure> = options.signing_secrets().map(open).collect();
+        Ok((secrets?, headers))
     }
 
     fn client(&self, url: &Url, http2: bool) -> &Client {
@@ -271,6 +309,7 @@ impl Service<Uri> for TimeoutConnector {
 }
 
 fn request(
+    method: HttpMethod,
     url: &Url,
     headers: &HeaderMap,
     payload: &Bytes,
@@ -287,8 +326,15 @@ fn request(
     })?;
     let mut request =
         Request::new(TimedBody { body: Full::new(payload.clone()), lateness: lateness.clone() });
+    let method = match method {
+        HttpMethod::Post => Method::POST,
+        HttpMethod::Put => Method::PUT,
+        HttpMethod::Patch => Method::PATCH,
+        HttpMethod::Delete => Method::DELETE,
+        HttpMethod::Get => Method::GET,
+    };
     (*request.method_mut(), *request.uri_mut(), *request.headers_mut()) =
-        (Method::POST, uri, headers.clone());
+        (method, uri, headers.clone());
     if let Some(credentials) = credentials(url) {
         request.headers_mut().insert(AUTHORIZATION, credentials);
     }
@@ -361,7 +407,7 @@ fn is_parse_error(error: &legacy::Error) -> bool {
     false
 }
 
-/// Returns the redirect target if the POST should be repeated there.
+/// Returns the redirect target if the request should be repeated there.
 fn redirect(from: &Url, response: &Response<Incoming>) -> Option<Url> {
     let is_followable = matches!(
         response.status(),
@@ -379,6 +425,7 @@ async fn check_status(
     target: &str,
     response: Response<Incoming>,
     deadline: Instant,
+    own_headers: &HeaderMap,
 ) -> AttemptResult {
     let status = response.status();
     let honors_retry_after =
@@ -397,6 +444,7 @@ async fn check_status(
     if status.is_success() {
         return Ok(());
     }
+    let body = redact_header_values(body, own_headers);
     let mut text = format!("{target}: the receiver returned {status}");
     if let Some(location) = location {
         let _ = write!(text, ", a redirect to {location}, which was not followed");
@@ -409,6 +457,25 @@ async fn check_status(
         response,
         ..Failure::new(FailureClass::BadStatus, text)
     })
+}
+
+/// Replaces the header values that an error response quotes. The task's owner sees the response,
+/// but may not know the credentials of a destination.
+fn redact_header_values(body: Vec<u8>, headers: &HeaderMap) -> Vec<u8> {
+    if headers.is_empty() {
+        return body;
+    }
+    let mut text = String::from_utf8_lossy(&body).into_owned();
+    for value in headers.values().filter_map(|value| value.to_str().ok()) {
+        // A receiver may quote only the token of `Bearer <token>`.
+        let token = value.rsplit(' ').next().unwrap_or_default();
+        for secret in [value, token] {
+            if secret.len() >= REDACTED_BYTES_MIN {
+                text = text.replace(secret, "***");
+            }
+        }
+    }
+    text.into_bytes()
 }
 
 /// Reads the response envelope, whose status decides the result. The HTTP status is not enough:
@@ -473,8 +540,8 @@ fn retry_after_ms(value: &HeaderValue) -> Option<u64> {
     Some(u64::try_from(delay.as_millis()).unwrap_or(u64::MAX))
 }
 
-/// Builds the request headers, including a signature if there is a secret.
-fn headers(delivery: &Delivery, body: &Bytes, secret: Option<&Secret>) -> HeaderMap {
+/// Builds the request headers, including one signature per secret.
+fn headers(delivery: &Delivery, body: &Bytes, secrets: &[Secret]) -> HeaderMap {
     let mut headers = HeaderMap::with_capacity(16);
     let mut put = |name: &'static str, text: &str| {
         headers.insert(HeaderName::from_static(name), encode_header_value(text));
@@ -500,11 +567,13 @@ fn headers(delivery: &Delivery, body: &Bytes, secret: Option<&Secret>) -> Header
     if let Some(traceparent) = task_headers.and_then(Headers::traceparent) {
         put("traceparent", traceparent);
     }
-    if let Some(secret) = secret {
+    if !secrets.is_empty() {
         let now =
             SystemTime::now().duration_since(SystemTime::UNIX_EPOCH).unwrap_or_default().as_secs();
         let id = message_id(delivery);
-        put("webhook-signature", &signature(secret, &id, now, body));
+        let signatures: Vec<_> =
+            secrets.iter().map(|secret| signature(secret, &id, now, body)).collect();
+        put("webhook-signature", &signatures.join(" "));
         put("webhook-id", &id);
         put("webhook-timestamp", &now.to_string());
     }
@@ -514,7 +583,7 @@ fn headers(delivery: &Delivery, body: &Bytes, secret: Option<&Secret>) -> Header
     let default_type = HeaderValue::from_static("application/octet-stream");
     headers.insert(CONTENT_TYPE, content_type.unwrap_or(default_type));
     // hyper omits the length of an empty body, and some servers reject such a POST with 411.
-    if body.is_empty() {
+    if body.is_empty() && delivery.policy.callback.options.method != Some(HttpMethod::Get) {
         headers.insert(CONTENT_LENGTH, HeaderValue::from_static("0"));
     }
     headers.insert(ACCEPT, HeaderValue::from_static("*/*"));

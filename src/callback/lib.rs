@@ -591,6 +591,10 @@ impl SocketTransport {
             Protocol::Udp => Box::pin(self.udp.deliver(delivery, time_limit, lateness))
                 .await
                 .map_err(SendError::from_class),
+            Protocol::Destination => {
+                Err(Failure::new(FailureClass::Unreachable, "the destination is not resolved")
+                    .into())
+            }
             Protocol::Queue | Protocol::Workflow => {
                 unreachable!("attempts that target a queue or workflow run as jobs")
             }

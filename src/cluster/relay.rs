@@ -52,7 +52,7 @@ struct RelayedDelivery {
     attempt: u32,
     due_ms: InstantMs,
     fence: Fence,
-    /// As stored, so a sealed webhook secret stays sealed.
+    /// As stored, so sealed secrets and header values stay sealed.
     callback: Callback,
     /// The fields of [`DeadLetterNotice`].
     dead_letter: Option<(DeadLetterId, u32, Failure)>,
@@ -377,7 +377,11 @@ mod tests {
 
     #[test]
     fn attempt_arrives_unchanged_with_its_secret_sealed() {
-        let sent = attempt();
+        let mut sent = attempt();
+        let options = &mut Arc::make_mut(&mut sent.delivery.policy).callback.options;
+        options.method = Some(boomerang_task::HttpMethod::Put);
+        options.headers = boomerang_task::HttpHeaders::new([("x-key", "k")]).unwrap();
+        options.extra_secrets = Box::new([Secret::from_sealed("y")]);
         let received = from_request(to_request("c", Format::OLDEST, &sent, 0)).unwrap();
         assert_eq!(format!("{received:?}"), format!("{sent:?}"));
         // The debug output omits the secret.
@@ -389,7 +393,7 @@ mod tests {
         const FIELDS: &str = "00000000000170028000000000000003\
                               0473686f7001016e0100010163000405060708\
                               0208687474703a2f2f68\
-                              0112626f6f6d6572616e672d7365616c65643a7800000000\
+                              0112626f6f6d6572616e672d7365616c65643a780000000000000000\
                               0109000000000001700280000000000000030a010174000000";
         let request = to_request("c", Format::OLDEST, &attempt(), 0);
         assert_fields_are(&codec::decode::<RelayedDelivery>(&request.delivery).unwrap(), FIELDS);

@@ -43,6 +43,7 @@ mod ids;
 mod leader_state;
 pub mod leader_transfer;
 pub mod propose;
+mod resolve;
 mod retention;
 mod row_cache;
 mod settle_replies;

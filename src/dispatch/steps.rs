@@ -49,6 +49,7 @@ use crate::leader_state::{DispatchMessage, DueIds, LeaderState};
 use crate::propose::Proposal;
 use crate::propose::limiter::WorkKind;
 use crate::propose::planner::PlanInput;
+use crate::resolve::{NamedDestination, Resolver};
 use crate::row_cache::is_cacheable;
 use crate::spans::AttemptSpans;
 
@@ -139,6 +140,10 @@ pub(crate) struct ReadyTask {
     pub task: TaskRow,
     pub cursor: CursorRow,
     pub policy: Arc<Policy>,
+    /// The named destination that supplied the callback in `policy`.
+    pub destination: Option<Arc<NamedDestination>>,
+    /// Why the task cannot use the named destination that it refers to.
+    pub unresolved: Option<Box<Failure>>,
     /// The encoded row, if it may be cached while the task waits.
     row: Option<Vec<u8>>,
 }
@@ -383,7 +388,8 @@ impl Dispatcher {
                         (None, _) => DispatchStep::Requeue(id),
                         (Some(ready), ReadReason::Due) => DispatchStep::Decide(ready),
                         (Some(ready), ReadReason::Admitted(permit))
-                            if permit.is_valid_for(&ready.policy.callback) =>
+                            if permit.is_valid_for(&ready.policy.callback)
+                                && ready.unresolved.is_none() =>
                         {
                             DispatchStep::Start(ready, permit)
                         }
@@ -466,8 +472,10 @@ impl Dispatcher {
                         Transition::Detach { id, occurrence },
                     )));
                 }
-                if ready.policy.callback.is_client_default() {
-                    let failure = Failure::new(FailureClass::Unreachable, NO_CALLBACK);
+                if ready.policy.callback.is_client_default() || ready.unresolved.is_some() {
+                    let failure = ready.unresolved.as_deref().cloned();
+                    let failure = failure
+                        .unwrap_or_else(|| Failure::new(FailureClass::Unreachable, NO_CALLBACK));
                     let destination = DestinationName::new(&ready.policy.callback);
                     self.pending.push_front(DispatchStep::FailUnsent(
                         ready,
@@ -826,9 +834,21 @@ fn read(
             policy => policy,
         };
         ready.push(policy.map(|policy| {
-            Box::new(ReadyTask { id, due_ms, task, cursor: task_cursor, policy, row })
+            let (destination, unresolved) = (None, None);
+            Box::new(ReadyTask {
+                id,
+                due_ms,
+                task,
+                cursor: task_cursor,
+                policy,
+                destination,
+                unresolved,
+                row,
+            })
         }));
     }
+    let mut resolver = Resolver::default();
+    ready.iter_mut().flatten().try_for_each(|ready| resolver.resolve(store, ready))?;
     Ok(ready)
 }
 

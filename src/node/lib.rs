@@ -435,11 +435,9 @@ impl Node {
         // Start dispatching for the shards this node leads, even if other shards still lack a
         // quorum.
         let internal_addresses = Arc::new(InternalAddresses::new(&settings, &start_line, &cluster));
-        let callbacks = Callbacks::new(
-            settings.callback,
-            AddressGuard::new(settings.callback_allowed.clone(), internal_addresses),
-            keyring.clone(),
-        );
+        let address_guard =
+            AddressGuard::new(settings.callback_allowed.clone(), internal_addresses);
+        let callbacks = Callbacks::new(settings.callback, address_guard.clone(), keyring.clone());
         if peers.is_some() {
             relays.set_callbacks(callbacks.clone());
             let relay = PeerRelay::new(cluster.clone(), clock.clone(), metrics.clone());
@@ -480,6 +478,7 @@ impl Node {
                 retry: settings.service.retry,
                 history_ms: settings.dispatch.history_ms,
                 frame_bytes_max: settings.server.tcp.frame_bytes_max,
+                address_guard: Some(address_guard),
             },
             store: store.clone(),
             readers: ReadPool::new(reader_threads.handle().clone(), READER_THREADS),

@@ -1,4 +1,5 @@
-//! Encrypts ("seals") webhook secrets at rest, using envelope encryption with two keys:
+//! Encrypts ("seals") webhook secrets and header values at rest, using envelope encryption with two
+//! keys:
 //!
 //! - The *operator key* is in a file on every node. It encrypts ("wraps") the cluster key.
 //! - The *cluster key* is stored in the system shard, only in wrapped form. It seals each secret
@@ -179,31 +180,34 @@ impl Keyring {
         Ok(Some(WrappedKey { wrapped_by: newest.fingerprint(), sealed: newest.seal(&key) }))
     }
 
-    /// Encrypts the callback's secret for storage. Does nothing if the cluster has no key or the
-    /// secret is already sealed.
+    /// Encrypts the callback's secrets and header values for storage, unless they are already
+    /// sealed. Does nothing if the cluster has no key.
     pub fn seal(&self, mut callback: Callback) -> Callback {
-        let secret =
-            callback.options.secret.as_mut().filter(|secret| secret.sealed_text().is_none());
-        if let (Some(secret), Some(key)) = (secret, &*self.cluster_key.read()) {
-            *secret = Secret::from_sealed(&BASE64.encode(&key.seal(secret.expose().as_bytes())));
+        for secret in callback.options.credentials_mut() {
+            if secret.sealed_text().is_none()
+                && let Some(key) = &*self.cluster_key.read()
+            {
+                *secret =
+                    Secret::from_sealed(&BASE64.encode(&key.seal(secret.expose().as_bytes())));
+            }
         }
         callback
     }
 
-    /// Decrypts a secret for signing. Returns a plaintext secret unchanged.
+    /// Decrypts a secret for use in a request. Returns a plaintext secret unchanged.
     pub fn open(&self, secret: &Secret) -> Result<Secret, SealingError> {
         let Some(sealed) = secret.sealed_text() else { return Ok(secret.clone()) };
         let key = self.cluster_key.read().clone().ok_or(SealingError::Corrupt)?;
         let bytes = BASE64.decode(sealed.as_bytes()).ok().and_then(|sealed| key.open(&sealed));
         let text =
             bytes.and_then(|bytes| String::from_utf8(bytes).ok()).ok_or(SealingError::Corrupt)?;
-        Secret::new(&text).map_err(|_| SealingError::Corrupt)
+        Ok(Secret::from_plaintext(text))
     }
 }
 
 #[cfg(test)]
 mod tests {
-    use boomerang_task::{CallbackOptions, Protocol};
+    use boomerang_task::{CallbackOptions, HttpHeaders, Protocol};
 
     use super::*;
 
@@ -256,6 +260,22 @@ mod tests {
             Err(SealingError::Corrupt),
             "another cluster's key should not open the secret"
         );
+    }
+
+    #[test]
+    fn header_values_and_extra_secrets_are_sealed() {
+        let (keyring, _) = initialized_keyring(&key('1'));
+        // The header value is longer than a signing secret may be.
+        let (mut plain, token) = (signed_with("swordfish"), "swordfish".repeat(100));
+        plain.options.headers = HttpHeaders::new([("authorization", token)]).unwrap();
+        plain.options.extra_secrets = Box::new([Secret::new("old swordfish").unwrap()]);
+        let mut sealed = keyring.seal(plain.clone());
+        assert_eq!(sealed.options.credentials_mut().count(), 3);
+        for secret in sealed.options.credentials_mut() {
+            assert!(!secret.expose().contains("swordfish"));
+            *secret = keyring.open(secret).unwrap();
+        }
+        assert_eq!(sealed, plain);
     }
 
     #[test]

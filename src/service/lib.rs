@@ -7,7 +7,7 @@
 //! 2. [`auth`]: credentials, sessions and permissions
 //! 3. [`operation`]: the traits for request handlers and the request dispatcher
 //! 4. [`node`]: access to replicated state
-//! 5. [`routing`]: gets a request to the leader
+//! 5. [`routing`]: gets a request to the leader; then [`references`]: checks callback targets
 //! 6. The features: [`audit`], [`login`], [`quotas`], [`jobs`], [`workflows`], [`targets`],
 //!    [`admin`], [`tasks`], [`schedules`], [`dead_letters`], [`events`], [`bulk`], [`alerts`],
 //!    [`backup`], [`metrics`]
@@ -35,6 +35,7 @@ mod operation;
 pub mod peer;
 pub mod problem;
 pub mod quotas;
+mod references;
 pub mod routing;
 mod scan;
 mod schedules;

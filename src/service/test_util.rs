@@ -106,10 +106,17 @@ pub enum ReceiverBehavior {
     Wait,
 }
 
-struct FakeTransport(watch::Receiver<ReceiverBehavior>, watch::Sender<u64>);
+struct FakeTransport(watch::Receiver<ReceiverBehavior>, watch::Sender<u64>, LastCallback);
+
+type LastCallback = Arc<Mutex<Option<boomerang_task::Callback>>>;
 
 impl CallbackTransport for FakeTransport {
-    fn send(&self, _: Delivery, timeout: Duration) -> BoxFuture<'static, Result<(), Failure>> {
+    fn send(
+        &self,
+        delivery: Delivery,
+        timeout: Duration,
+    ) -> BoxFuture<'static, Result<(), Failure>> {
+        *self.2.lock() = Some(delivery.policy.callback.clone());
         let behavior = *self.0.borrow();
         let mut updates = self.0.clone();
         self.1.send_modify(|count| *count += 1);
@@ -291,6 +298,7 @@ pub struct TestNode {
     pub(crate) node: Arc<Node>,
     receiver_behavior: watch::Sender<ReceiverBehavior>,
     attempts: watch::Receiver<u64>,
+    last_callback: LastCallback,
     applied: watch::Receiver<()>,
     disk: watch::Sender<DiskState>,
     sync_enabled: watch::Sender<bool>,
@@ -478,9 +486,10 @@ impl TestNode {
         }
         let (receiver_behavior, behavior_rx) = watch::channel(ReceiverBehavior::Accept);
         let (attempts_tx, attempts) = watch::channel(0);
+        let last_callback = LastCallback::default();
         let callbacks = Callbacks::with_transport(
             CallbackSettings::default(),
-            Arc::new(FakeTransport(behavior_rx, attempts_tx)),
+            Arc::new(FakeTransport(behavior_rx, attempts_tx, last_callback.clone())),
         );
         let (disk, disk_rx) = watch::channel(DiskState::Normal);
         let log_dir = tempfile::tempdir().unwrap();
@@ -518,6 +527,7 @@ impl TestNode {
             service,
             receiver_behavior,
             attempts,
+            last_callback,
             applied,
             disk,
             sync_enabled,
@@ -655,6 +665,11 @@ impl TestNode {
             .await
             .expect("the attempts should be made before the timeout")
             .unwrap();
+    }
+
+    /// The callback of the latest attempt.
+    pub fn last_callback(&self) -> Option<boomerang_task::Callback> {
+        self.last_callback.lock().clone()
     }
 
     /// Reports low disk space, so that new work is rejected.

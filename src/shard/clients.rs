@@ -39,6 +39,7 @@ impl Shard<'_, '_> {
                 Reply::Stored
             }
             AdminAction::Calendar(action) => self.change_calendar(action)?,
+            AdminAction::Destination(change) => self.change_destination(*change)?,
             AdminAction::SetShardCount(shards, initial_shards) => {
                 self.set_shard_count(shards, initial_shards)?
             }

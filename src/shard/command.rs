@@ -18,6 +18,7 @@ use boomerang_task::{
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 
+use crate::destinations::DestinationChange;
 use crate::jobs::{WorkReply, WorkRequest};
 use crate::plan::{CalendarChange, NewTimetable, Plan, Review};
 use crate::slots::{Migration, MigrationWatermarks, SlotMapUpdate};
@@ -458,6 +459,7 @@ pub enum AdminAction {
     PutNotices(NamespaceName, Option<Policy>),
     PutRetryDefaults(NamespaceName, NamespaceRetry),
     Calendar(CalendarChange),
+    Destination(Box<DestinationChange>),
 }
 
 /// The authentication activity that a node has buffered since its last report, and the audit log

@@ -44,6 +44,7 @@ mod clients;
 mod clock_repair;
 mod command;
 mod dead_letters;
+mod destinations;
 mod edit;
 mod history;
 pub mod jobs;
@@ -93,6 +94,7 @@ pub use command::{
     OnKeyConflict, Pause, Prune, Purge, PutApiKey, PutClient, RaiseFence, Register, Replay, Reply,
     Request, RewindClock, SenderSequence, Settle, ShardClock, Trigger,
 };
+pub use destinations::DestinationChange;
 use jobs::WorkEffect;
 use labels::LabelChanges;
 use payloads::PayloadChanges;

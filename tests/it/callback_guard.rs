@@ -1,5 +1,8 @@
 //! The outbound address guard for callbacks (SSRF protection), on real nodes with typical settings.
 //! Listeners count connections to detect forbidden callbacks.
+//!
+//! A blocked address in standard notation is rejected when the task is created. To reach the check
+//! at delivery time, the tests use host names and short notations such as `10.1` for `10.0.0.1`.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -53,6 +56,15 @@ impl Fixture {
 
     /// Registers a task that calls `url` and has at most two attempts.
     async fn register(&self, url: &str) -> TaskId {
+        self.try_register(url).await.unwrap()
+    }
+
+    async fn assert_rejected(&self, url: &str, expected: &str) {
+        let error = self.try_register(url).await.expect_err("the task should be rejected");
+        assert!(error.contains(expected), "{url}: {error}");
+    }
+
+    async fn try_register(&self, url: &str) -> Result<TaskId, String> {
         let retry = Retry {
             attempts_max: 2,
             backoff: Backoff::Fixed,
@@ -71,7 +83,8 @@ impl Fixture {
             },
             ..Registration::default()
         };
-        self.client.register(task).await.unwrap().task_id
+        let registered = self.client.register(task).await;
+        registered.map(|registered| registered.task_id).map_err(|error| error.to_string())
     }
 
     /// Registers a task for `url`, waits until both attempts fail, and returns the last failure's
@@ -128,9 +141,12 @@ async fn local_callbacks_require_callback_allow() {
     .await;
     let (address, count) = counting_listener(ANY_LOCAL_PORT).await;
     for scheme in ["tcp", "grpc", "http", "https", "udp"] {
-        fixture.assert_forbidden(&format!("{scheme}://{address}"), NOT_ALLOWED_ERROR).await;
+        fixture.assert_rejected(&format!("{scheme}://{address}"), NOT_ALLOWED_ERROR).await;
+        let url = format!("{scheme}://localhost:{}", address.port());
+        fixture.assert_forbidden(&url, NOT_ALLOWED_ERROR).await;
     }
-    fixture.assert_forbidden("http://169.254.169.254/latest/meta-data", NOT_ALLOWED_ERROR).await;
+    fixture.assert_rejected("http://169.254.169.254/latest/meta-data", NOT_ALLOWED_ERROR).await;
+    fixture.assert_forbidden("http://169.254.43518/latest/meta-data", NOT_ALLOWED_ERROR).await;
     assert_eq!(count.load(Ordering::Relaxed), 0, "the node connected to a forbidden address");
 }
 
@@ -169,8 +185,8 @@ async fn callbacks_to_cluster_nodes_and_etcd_are_forbidden() {
         let port = endpoint.rsplit_once(':').unwrap().1;
         // All of 127.0.0.0/8 reaches this machine, and so does the unspecified address.
         fixture.assert_forbidden(&format!("http://127.0.0.2:{port}/"), CLUSTER_ADDRESS_ERROR).await;
-        fixture.assert_forbidden(&format!("http://0.0.0.0:{port}/"), "unspecified").await;
-        fixture.assert_forbidden(&format!("tcp://[::]:{port}"), "unspecified").await;
+        fixture.assert_forbidden(&format!("http://0:{port}/"), "unspecified").await;
+        fixture.assert_rejected(&format!("tcp://[::]:{port}"), "unspecified").await;
     }
     // Other addresses are allowed.
     let (address, count) = counting_listener(ANY_LOCAL_PORT).await;
@@ -288,7 +304,7 @@ async fn dev_node_allows_loopback_callbacks_except_to_itself() {
     for endpoint in [started.tcp, started.http] {
         fixture.assert_forbidden(&format!("http://{endpoint}/"), CLUSTER_ADDRESS_ERROR).await;
     }
-    fixture.assert_forbidden("http://10.0.0.1/", NOT_ALLOWED_ERROR).await;
+    fixture.assert_forbidden("http://10.1/", NOT_ALLOWED_ERROR).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -300,7 +316,9 @@ async fn guard_applies_to_dead_letter_copies() {
     .await;
     let (address, count) = counting_listener(ANY_LOCAL_PORT).await;
     fixture.dead_letter_url = format!("tcp://{address}");
-    let task_id = fixture.register("tcp://10.0.0.1:1").await;
+    fixture.assert_rejected("tcp://10.1:1", "dead_letters: callback address blocked").await;
+    fixture.dead_letter_url = format!("tcp://localhost:{}", address.port());
+    let task_id = fixture.register("tcp://10.1:1").await;
     // Expect two failed attempts of the task, and at least one of the dead letter copy.
     let node = node.as_ref().unwrap();
     tokio::task::block_in_place(|| {

@@ -644,7 +644,7 @@ fn all_original_callback_protocols_deliver() {
             Protocol::Http => format!("http://{address}/callback"),
             Protocol::Grpc => format!("http://{address}"),
             Protocol::Tcp | Protocol::Udp => address.to_string(),
-            Protocol::Queue | Protocol::Workflow => {
+            Protocol::Queue | Protocol::Workflow | Protocol::Destination => {
                 unreachable!("not a callback protocol of the original server")
             }
         };

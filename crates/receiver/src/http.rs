@@ -1,4 +1,4 @@
-//! Receives callbacks as POST requests to any path, over plaintext HTTP/1.1 or HTTP/2 (with prior
+//! Receives callbacks as requests to any path, over plaintext HTTP/1.1 or HTTP/2 (with prior
 //! knowledge).
 //!
 //! The body is the payload, and the `X-Boomerang-*` headers carry the metadata. An accepted
@@ -13,7 +13,7 @@ use std::time::SystemTime;
 use axum::Router;
 use axum::body::to_bytes;
 use axum::extract::{ConnectInfo, Request, State};
-use axum::http::{HeaderMap, Method, StatusCode, header};
+use axum::http::{HeaderMap, StatusCode, header};
 use axum::response::{IntoResponse, Response};
 use axum::serve::ListenerExt;
 use tokio::net::TcpListener;
@@ -73,10 +73,10 @@ async fn parse_delivery<H: Handler>(
     arrived_at: SystemTime,
 ) -> Result<Received, Rejection> {
     let (parts, body) = request.into_parts();
-    if parts.method != Method::POST {
+    if parts.method.as_str().parse::<boomerang_task::HttpMethod>().is_err() {
         let rejection = Rejection::with_status(
             Status::InvalidRequest,
-            format!("method {} is not allowed; use POST", parts.method),
+            format!("method {} is not allowed; use POST, PUT, PATCH, DELETE or GET", parts.method),
         );
         return Err(Rejection { http_status: Some(405), ..rejection });
     }
@@ -316,7 +316,8 @@ mod tests {
     async fn malformed_requests_are_rejected() {
         let (_receiver, recording, url) = start(None, Reply::Accept).await;
         let client = client(false);
-        assert_eq!(client.get(&url).send().await.unwrap().status(), 405);
+        assert_eq!(client.head(&url).send().await.unwrap().status(), 405);
+        assert_eq!(client.put(&url).send().await.unwrap().status(), 400);
         assert_eq!(client.post(&url).send().await.unwrap().status(), 400);
         for (name, value) in
             [("X-Boomerang-Task-Id", "x"), ("X-Boomerang-Due", "soon"), ("X-Boomerang-Fence", "3")]

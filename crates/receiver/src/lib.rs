@@ -363,10 +363,10 @@ impl Receiver {
                 Protocol::Grpc => connections.spawn(grpc::serve(listener, shared)),
                 Protocol::Http => connections.spawn(http::serve(listener, shared)),
                 Protocol::Udp => unreachable!("UDP is handled above"),
-                Protocol::Queue | Protocol::Workflow => {
+                Protocol::Queue | Protocol::Workflow | Protocol::Destination => {
                     return Err(io::Error::new(
                         io::ErrorKind::InvalidInput,
-                        "queues and workflows have no receivers",
+                        "queues, workflows and destinations have no receivers",
                     ));
                 }
             };

@@ -149,7 +149,7 @@ fn is_media_type(text: &str) -> bool {
 }
 
 /// Whether `text` is a token as defined in RFC 9110.
-fn is_token(text: &str) -> bool {
+pub(crate) fn is_token(text: &str) -> bool {
     !text.is_empty()
         && text
             .bytes()

@@ -7,6 +7,7 @@
 //! - [`id`]: task, dead letter and client IDs
 //! - [`slot`]: slots, shards and Raft groups
 //! - [`policy`]: callback, retry and dead-letter settings
+//! - [`http`](HttpHeaders), [`destination`](DestinationName): HTTP options and named destinations
 //! - [`due`](Due), [`recurrence`]: a task's first due time and repeat interval
 //! - [`timetable`]: due times from cron expressions, time zones and exclusions
 //! - [`delivery`]: one outgoing attempt, its fencing token and its outcome
@@ -36,6 +37,7 @@ mod delivery;
 mod destination;
 mod due;
 mod headers;
+mod http;
 mod id;
 mod limits;
 pub mod locks;
@@ -57,9 +59,10 @@ pub use backoff::JitteredBackoff;
 pub use delivery::{
     DeadLetterNotice, Delivery, FailedResponse, Failure, FailureClass, Fence, Outcome,
 };
-pub use destination::DestinationName;
+pub use destination::{DestinationName, DestinationUser};
 pub use due::Due;
 pub use headers::Headers;
+pub use http::{HttpHeaders, HttpMethod};
 pub use id::{ClientId, DeadLetterId, DedupHash, TaskId, TaskRef};
 pub use limits::{ClientLimits, Limits};
 pub use owner::{AccessScope, ClientNumber, ClientRef, NamespaceId, NamespaceName, Owner};

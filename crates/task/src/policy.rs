@@ -11,8 +11,10 @@ use base64::Engine as _;
 use serde::{Deserialize, Serialize};
 use sha2::{Digest, Sha256};
 
-use super::destination::split_endpoint;
-use super::{DestinationName, InstantMs, Invalid, QueueName, WorkflowName};
+use super::destination::check_endpoint;
+use super::{
+    DestinationUser, HttpHeaders, HttpMethod, InstantMs, Invalid, QueueName, WorkflowName,
+};
 
 const ENDPOINT_BYTES_MAX: usize = 2048;
 const ENVELOPE_SUFFIX: &str = "#envelope";
@@ -36,7 +38,7 @@ pub enum Protocol {
     Tcp,
     /// A call to the `boomerang.BoomerangCallback` service. The endpoint is `host:port` or a URL.
     Grpc,
-    /// A `POST` with the payload as its body and the metadata in headers. The endpoint is a URL.
+    /// A request with the payload as its body and the metadata in headers. The endpoint is a URL.
     Http,
     /// A single datagram. The endpoint is `host:port`.
     Udp,
@@ -96,15 +98,49 @@ pub struct CallbackOptions {
     pub http2: bool,
     /// HTTP only: follow redirect responses.
     pub follow_redirects: bool,
+    /// HTTP and destinations only. `None` uses the destination's method, or else `POST`.
+    pub method: Option<HttpMethod>,
+    /// HTTP and destinations only. A redirect to another origin drops them.
+    pub headers: HttpHeaders,
+    /// A destination's signing secrets after the first, which is `secret`. Set only by the server.
+    pub extra_secrets: Box<[Secret]>,
+    /// `None` means the task's owner. Set only by the server.
+    pub destination_user: Option<Box<DestinationUser>>,
 }
 
 impl CallbackOptions {
+    /// The secrets that each sign a delivery.
+    pub fn signing_secrets(&self) -> impl Iterator<Item = &Secret> {
+        self.secret.iter().chain(self.extra_secrets.iter())
+    }
+
+    /// Everything that must be sealed for storage: the signing secrets and the header values.
+    pub fn credentials_mut(&mut self) -> impl Iterator<Item = &mut Secret> {
+        self.secret.iter_mut().chain(self.extra_secrets.iter_mut()).chain(self.headers.values_mut())
+    }
+
     fn validate(&self, protocol: Protocol) -> Result<(), Invalid> {
         let unsupported = |option: &str, required: Protocol| {
             Err(Invalid::new(format!(
                 "callback.{option}: applies only to {required} callbacks, not {protocol}"
             )))
         };
+        if !matches!(protocol, Protocol::Http | Protocol::Destination) {
+            if self.method.is_some() {
+                return unsupported("method", Protocol::Http);
+            }
+            if !self.headers.is_empty() {
+                return unsupported("headers", Protocol::Http);
+            }
+        }
+        if protocol == Protocol::Destination
+            && let Some(name) = self.headers.routing_header()
+        {
+            return Err(Invalid::new(format!(
+                "callback.headers: '{name}' cannot be used with a destination, because it can \
+                 direct the request to another host or path"
+            )));
+        }
         if self.secret.is_some() && protocol != Protocol::Http {
             return unsupported("secret", Protocol::Http);
         }
@@ -127,7 +163,7 @@ impl CallbackOptions {
     }
 }
 
-/// The secret used to sign deliveries. It is redacted in output, and a node may seal it (encrypt it
+/// A signing secret or a header value. It is redacted in output, and a node may seal it (encrypt it
 /// at rest).
 #[derive(Clone, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub struct Secret(String);
@@ -154,6 +190,11 @@ impl Secret {
 
     const BASE64_PREFIX: &str = "whsec_";
     const SEALED_PREFIX: &str = "boomerang-sealed:";
+
+    /// Wraps text that has already been validated, such as a secret that a node has decrypted.
+    pub fn from_plaintext(text: String) -> Self {
+        Self(text)
+    }
 
     /// Wraps the ciphertext of a secret that a node has encrypted for storage.
     pub fn from_sealed(text: &str) -> Self {
@@ -187,8 +228,8 @@ impl fmt::Debug for Secret {
     }
 }
 
-/// `host:port` for TCP and UDP, a URL for HTTP, either for gRPC, or the name of a queue or
-/// workflow.
+/// `host:port` for TCP and UDP, a URL for HTTP, either for gRPC, or the name of a queue,
+/// workflow or destination.
 #[derive(Debug, Clone, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub struct Endpoint(String);
 
@@ -241,12 +282,6 @@ impl Callback {
         self.protocol == Protocol::Queue
     }
 
-    /// The destination that this callback refers to, if any.
-    pub fn destination(&self) -> Option<DestinationName> {
-        (self.protocol == Protocol::Destination)
-            .then(|| DestinationName(split_endpoint(self.endpoint.as_str()).0.to_owned()))
-    }
-
     /// Parses a `tcp://`, `udp://`, `grpc://`, `queue://`, `workflow://`, `destination://`,
     /// `http://` or `https://` URL. Returns `None` for any other text.
     pub fn from_url(url: &str) -> Option<Result<Self, Invalid>> {
@@ -296,7 +331,7 @@ impl Callback {
             Protocol::Tcp => check_host_port(endpoint)?,
             Protocol::Queue => drop(endpoint.parse::<QueueName>()?),
             Protocol::Workflow => drop(endpoint.parse::<WorkflowName>()?),
-            Protocol::Destination => drop(split_endpoint(endpoint).0.parse::<DestinationName>()?),
+            Protocol::Destination => check_endpoint(endpoint)?,
             Protocol::Udp => {
                 check_host_port(endpoint.strip_suffix(ENVELOPE_SUFFIX).unwrap_or(endpoint))?
             }
@@ -550,7 +585,7 @@ impl Policy {
     /// The policy for delivering a copy of a dead letter, or `None` if the destination is not a
     /// supported URL.
     pub fn for_dead_letter_copy(&self) -> Option<Policy> {
-        let mut callback = Callback::from_url(self.dead_letter.as_deref()?)?.ok()?;
+        let mut callback = Callback::from_dead_letter(self.dead_letter.as_deref()?)?;
         if callback.protocol == Protocol::Http {
             // Reuse the callback's secret, so that one key verifies both the deliveries and the
             // copies.
@@ -563,9 +598,11 @@ impl Policy {
     pub fn bytes(&self) -> usize {
         let secret =
             self.callback.options.secret.as_ref().map_or(0, |secret| secret.expose().len());
+        let headers = self.callback.options.headers.iter();
         self.callback.endpoint.as_str().len()
             + self.dead_letter.as_ref().map_or(0, String::len)
             + secret
+            + headers.map(|(name, value)| name.len() + value.expose().len()).sum::<usize>()
     }
 
     /// Whether a payload of this size fits every protocol, including UDP.
@@ -604,12 +641,33 @@ impl Policy {
             self.dead_letter.as_deref().unwrap_or(""),
         ));
         hash.update([0, retry.jitter_percent]);
-        let CallbackOptions { secret, timeout_ms, acknowledge, http2, follow_redirects } =
-            &self.callback.options;
+        let CallbackOptions {
+            secret,
+            timeout_ms,
+            acknowledge,
+            http2,
+            follow_redirects,
+            method,
+            headers,
+            extra_secrets,
+            destination_user,
+        } = &self.callback.options;
         hash.update(format!(
             "\0{}\0{timeout_ms:?}\0{acknowledge}{http2}{follow_redirects}",
             secret.as_ref().map_or("", Secret::expose)
         ));
+        // These fields end with a zero byte and those above do not, so no secret can imitate them.
+        let mut add = |parts: [&str; 3]| hash.update(format!("\0{}\0", parts.join("\0")));
+        if let Some(method) = method {
+            add(["method", method.as_str(), ""]);
+        }
+        headers.iter().for_each(|(name, value)| add(["header", name, value.expose()]));
+        extra_secrets.iter().for_each(|secret| add(["secret", secret.expose(), ""]));
+        match destination_user.as_deref() {
+            Some(DestinationUser::Administrator) => add(["administrator", "", ""]),
+            Some(DestinationUser::Client(client)) => add(["client", client.as_str(), ""]),
+            None => {}
+        }
         let digest = hash.finalize();
         let mut id = [0u8; PolicyId::LEN];
         id.copy_from_slice(&digest[..PolicyId::LEN]);
@@ -759,6 +817,41 @@ mod tests {
         let signed = http.clone().with_options(options).unwrap();
         let policy = |callback| Policy { callback, retry: Retry::default(), dead_letter: None };
         assert_ne!(policy(http).id(), policy(signed).id());
+    }
+
+    #[test]
+    fn method_headers_and_destination_user_distinguish_policies() {
+        let headers = |value: &str| HttpHeaders::new([("X-Key", value)]).unwrap();
+        let none = CallbackOptions::default;
+        let destination_user = Some(Box::new(DestinationUser::Administrator));
+        let ids = [
+            none(),
+            CallbackOptions { method: Some(HttpMethod::Put), ..none() },
+            CallbackOptions { headers: headers("a"), ..none() },
+            CallbackOptions { headers: headers("b"), ..none() },
+            CallbackOptions { destination_user, ..none() },
+        ]
+        .map(|options| {
+            let callback = Callback::new(Protocol::Destination, "crm").unwrap();
+            let callback = callback.with_options(options).unwrap();
+            Policy { callback, retry: Retry::default(), dead_letter: None }.id()
+        });
+        assert_eq!(std::collections::BTreeSet::from(ids).len(), ids.len());
+    }
+
+    #[test]
+    fn dead_letter_copy_does_not_get_the_callback_headers() {
+        let headers = HttpHeaders::new([("X-Key", "a")]).unwrap();
+        let options = CallbackOptions { headers, ..CallbackOptions::default() };
+        let tcp = Callback::new(Protocol::Tcp, "h:1").unwrap();
+        assert!(tcp.with_options(options.clone()).is_err());
+        let callback = Callback::new(Protocol::Http, "http://h").unwrap();
+        let policy = Policy {
+            callback: callback.with_options(options).unwrap(),
+            retry: Retry::default(),
+            dead_letter: Some("http://other".into()),
+        };
+        assert!(policy.for_dead_letter_copy().unwrap().callback.options.headers.is_empty());
     }
 
     #[test]

@@ -10,8 +10,8 @@ use prost::Message;
 
 use super::proto::{self, callback_config, recurrence, retry_policy};
 use boomerang_task::{
-    Backoff, Callback, CallbackOptions, Delivery, Failure, FailureClass, Headers, InstantMs,
-    Invalid, Missed, Policy, Protocol, Recurrence, Retry, Secret,
+    Backoff, Callback, CallbackOptions, Delivery, Failure, FailureClass, Headers, HttpHeaders,
+    HttpMethod, InstantMs, Invalid, Missed, Policy, Protocol, Recurrence, Retry, Secret,
 };
 
 pub use timetable::{preview_count, preview_to, task_timetable, timetable_from, timetable_to};
@@ -33,6 +33,7 @@ pub fn callback_from(message: &proto::CallbackConfig) -> Result<Callback, Invali
         Ok(callback_config::Protocol::Udp) => Protocol::Udp,
         Ok(callback_config::Protocol::Queue) => Protocol::Queue,
         Ok(callback_config::Protocol::Workflow) => Protocol::Workflow,
+        Ok(callback_config::Protocol::Destination) => Protocol::Destination,
         Err(_) => {
             return Err(Invalid::new(format!(
                 "callback.protocol: {} is unknown",
@@ -46,8 +47,16 @@ pub fn callback_from(message: &proto::CallbackConfig) -> Result<Callback, Invali
         acknowledge: message.acknowledge,
         http2: message.http2,
         follow_redirects: message.follow_redirects,
+        method: method_from(&message.method)?,
+        headers: HttpHeaders::new(&message.headers)?,
+        ..CallbackOptions::default()
     };
     Callback::new(protocol, &message.endpoint)?.with_options(options)
+}
+
+/// Parses an HTTP method. Returns `None` for an empty string.
+pub fn method_from(text: &str) -> Result<Option<HttpMethod>, Invalid> {
+    (!text.is_empty()).then(|| text.parse()).transpose()
 }
 
 /// Encodes a callback including its secrets, for requests that set it.
@@ -57,8 +66,13 @@ pub fn callback_to(callback: &Callback) -> proto::CallbackConfig {
         .secret
         .as_ref()
         .map_or_else(String::new, |secret| secret.expose().to_owned());
+    let headers = callback.options.headers.iter();
     proto::CallbackConfig {
         secret,
+        headers: headers
+            .map(|(name, value)| (name.to_owned(), value.expose().to_owned()))
+            .collect(),
+        header_names: Vec::new(),
         endpoint: callback.endpoint.to_string(),
         ..redacted_callback(callback)
     }
@@ -73,8 +87,9 @@ pub fn redacted_callback(callback: &Callback) -> proto::CallbackConfig {
         Protocol::Udp => callback_config::Protocol::Udp,
         Protocol::Queue => callback_config::Protocol::Queue,
         Protocol::Workflow => callback_config::Protocol::Workflow,
+        Protocol::Destination => callback_config::Protocol::Destination,
     };
-    let CallbackOptions { secret: _, timeout_ms, acknowledge, http2, follow_redirects } =
+    let CallbackOptions { timeout_ms, acknowledge, http2, follow_redirects, method, .. } =
         callback.options;
     proto::CallbackConfig {
         protocol: protocol.into(),
@@ -84,6 +99,9 @@ pub fn redacted_callback(callback: &Callback) -> proto::CallbackConfig {
         acknowledge,
         http2,
         follow_redirects,
+        method: method.map_or("", HttpMethod::as_str).to_owned(),
+        headers: Default::default(),
+        header_names: callback.options.headers.names().map(str::to_owned).collect(),
     }
 }
 
@@ -91,16 +109,18 @@ pub fn redacted_callback(callback: &Callback) -> proto::CallbackConfig {
 /// client's default callback.
 pub fn redacted_url(callback: &Callback) -> String {
     let endpoint = redacted_endpoint(callback);
-    match endpoint.contains("://") || callback.is_client_default() {
+    // A destination's path or query can contain "://" too.
+    let has_scheme = endpoint.contains("://") && callback.protocol != Protocol::Destination;
+    match has_scheme || callback.is_client_default() {
         true => endpoint,
         false => format!("{}://{endpoint}", callback.protocol),
     }
 }
 
-/// The endpoint without credentials. Queue and workflow endpoints (long-running callbacks) are
-/// returned unchanged, because an `@` in them is part of the name.
+/// The endpoint without credentials. Queue, workflow and destination endpoints are returned
+/// unchanged, because an `@` in them is part of the name or path.
 fn redacted_endpoint(callback: &Callback) -> String {
-    if callback.is_long_running() {
+    if callback.is_long_running() || callback.protocol == Protocol::Destination {
         callback.endpoint.to_string()
     } else {
         strip_credentials(callback.endpoint.as_str())
@@ -168,7 +188,7 @@ pub fn redacted_dead_letter(destination: &str) -> proto::DlqPolicy {
     if destination.starts_with("queue://") || destination.starts_with("workflow://") {
         return dead_letter_to(destination);
     }
-    proto::DlqPolicy { destination: strip_credentials(destination) }
+    proto::DlqPolicy { destination: strip_credentials(Callback::dead_letter_url(destination)) }
 }
 
 /// Encodes a failure that occurred at `at_ms`.
@@ -574,5 +594,24 @@ mod tests {
         );
         let headers = headers_from(task.headers.as_ref()).unwrap();
         assert_eq!(job_from_payload(task.payload, headers.as_deref()).unwrap(), job());
+    }
+
+    #[test]
+    fn header_values_are_sent_in_requests_but_never_displayed() {
+        let message = proto::CallbackConfig {
+            protocol: callback_config::Protocol::Destination.into(),
+            endpoint: "crm?next=http://a@b".into(),
+            method: "PUT".into(),
+            headers: [("x-key".to_owned(), "hunter2".to_owned())].into(),
+            ..Default::default()
+        };
+        let callback = callback_from(&message).unwrap();
+        assert_eq!(callback_to(&callback), message);
+        let (headers, header_names) = (Default::default(), vec!["x-key".to_owned()]);
+        assert_eq!(
+            redacted_callback(&callback),
+            proto::CallbackConfig { headers, header_names, ..message }
+        );
+        assert_eq!(redacted_url(&callback), "destination://crm?next=http://a@b");
     }
 }

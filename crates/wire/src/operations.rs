@@ -71,6 +71,10 @@ macro_rules! for_each_operation {
             PutDateListRequest: PutDateListRequest => PutDateListResponse, idempotent, Administer, |_, _| Target::SYSTEM_WRITE;
             ListDateListsRequest: ListDateListsRequest => ListDateListsResponse, read_only, See, |_, _| Target::SYSTEM_READ;
             DeleteDateListRequest: DeleteDateListRequest => DeleteDateListResponse, non_idempotent, Administer, |_, _| Target::SYSTEM_WRITE;
+            PutDestinationRequest: PutDestinationRequest => PutDestinationResponse, idempotent, Administer, |_, _| Target::SYSTEM_WRITE;
+            ListDestinationsRequest: ListDestinationsRequest => ListDestinationsResponse, read_only, See, |_, _| Target::SYSTEM_READ;
+            PauseDestinationRequest: PauseDestinationRequest => PauseDestinationResponse, idempotent, Operate, |_, _| Target::SYSTEM_WRITE;
+            DeleteDestinationRequest: DeleteDestinationRequest => DeleteDestinationResponse, non_idempotent, Administer, |_, _| Target::SYSTEM_WRITE;
             StartBulkRequest: StartBulkRequest => StartBulkResponse, |request| keyed_effect(&request.idempotency_key), Change, |_, _| Target::SYSTEM_WRITE;
             ListBulkRequest: ListBulkRequest => ListBulkResponse, read_only, See, |_, _| Target::SYSTEM_READ;
             StopBulkRequest: StopBulkRequest => StopBulkResponse, idempotent, Change, |_, _| Target::SYSTEM_READ;

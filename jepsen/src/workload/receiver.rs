@@ -83,8 +83,8 @@ impl Receivers {
         let endpoint = match protocol {
             Protocol::Http | Protocol::Grpc => format!("http://{address}"),
             Protocol::Tcp | Protocol::Udp => address.to_string(),
-            Protocol::Queue | Protocol::Workflow => {
-                unreachable!("queue and workflow callbacks have no receiver")
+            Protocol::Queue | Protocol::Workflow | Protocol::Destination => {
+                unreachable!("queue, workflow and destination callbacks have no receiver")
             }
         };
         Callback::new(protocol, &endpoint).expect("an address is a valid endpoint")

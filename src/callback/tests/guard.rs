@@ -16,9 +16,13 @@ fn public_only_callbacks() -> Callbacks {
 /// Listens on one port for both TCP and UDP. Returns the port and a count of connections and
 /// datagrams received.
 async fn counting_server() -> (u16, Arc<AtomicUsize>) {
+    counting_server_on("127.0.0.1").await
+}
+
+async fn counting_server_on(ip: &str) -> (u16, Arc<AtomicUsize>) {
     let count = Arc::new(AtomicUsize::new(0));
     let (tcp, udp) = loop {
-        let tcp = TcpListener::bind("127.0.0.1:0").await.unwrap();
+        let tcp = TcpListener::bind((ip, 0)).await.unwrap();
         // Another process may be using this port for UDP.
         if let Ok(udp) = UdpSocket::bind(tcp.local_addr().unwrap()).await {
             break (tcp, udp);
@@ -95,7 +99,8 @@ async fn blocked_attempts_do_not_open_breaker() {
 /// blocked target can leak.
 #[tokio::test]
 async fn redirect_to_blocked_address_is_not_followed() {
-    let (port, count) = counting_server().await;
+    // Listen on the blocked address, so that a followed redirect would be counted.
+    let (port, count) = counting_server_on("127.0.0.2").await;
     let locations = [
         "http://169.254.169.254/latest/meta-data".to_owned(),
         format!("http://0x7f.0.0.2:{port}/"),
@@ -120,6 +125,26 @@ async fn redirect_to_blocked_address_is_not_followed() {
         assert_failed(result, FailureClass::Forbidden, &["callback address blocked"]);
     }
     assert_eq!(count.load(Ordering::Relaxed), 0, "no blocked address should be contacted");
+}
+
+#[test]
+fn literal_address_is_checked_without_connecting() {
+    let guard = AddressGuard::new(vec!["10.1.0.0/16:443".parse().unwrap()], Arc::new(()));
+    for (url, is_allowed) in [
+        ("http://10.0.0.1/x", false),
+        ("http://user:password@169.254.169.254?a=@8.8.8.8", false),
+        ("https://[::1]/", false),
+        ("udp://[::ffff:127.0.0.1]:9#envelope", false),
+        ("grpc://0.0.0.0:9", false),
+        ("http://10.1.0.1/", false),
+        ("https://10.1.0.1/", true),
+        ("tcp://8.8.8.8:9", true),
+        ("http://localhost/", true),
+        ("queue://10.0.0.1", true),
+        ("destination://10.0.0.1", true),
+    ] {
+        assert_eq!(guard.check_literal(&callback(url)).is_ok(), is_allowed, "{url}");
+    }
 }
 
 struct ProtectedPort(u16);

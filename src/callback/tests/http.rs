@@ -9,7 +9,7 @@ use axum::extract::Request;
 use axum::http::{HeaderMap, StatusCode, Version};
 use axum::response::{IntoResponse, Response};
 use base64::Engine as _;
-use boomerang_task::{DeadLetterId, DeadLetterNotice, Headers, Secret};
+use boomerang_task::{DeadLetterId, DeadLetterNotice, Headers, HttpHeaders, HttpMethod, Secret};
 use rustls::RootCertStore;
 use sha2::{Digest, Sha256};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
@@ -230,6 +230,86 @@ async fn signature_verifies_and_id_is_stable_across_attempts() {
         assert_eq!(ids[0], ids[1]);
         assert_eq!(ids[0], format!("{}.7", waiting_attempt(1).task));
     }
+}
+
+#[tokio::test]
+async fn each_secret_adds_a_signature() {
+    let callbacks = loopback_callbacks(settings());
+    let (address, mut recorded) = receiver(|_| StatusCode::OK.into_response()).await;
+    let options = CallbackOptions {
+        secret: Secret::new("new").ok(),
+        extra_secrets: Box::new([Secret::new("old").unwrap()]),
+        ..CallbackOptions::default()
+    };
+    deliver_once(&callbacks, &callback_with(&format!("http://{address}/"), options)).await.unwrap();
+    let recorded = recorded.recv().await.unwrap();
+    let (id, timestamp) = (recorded.header("webhook-id"), recorded.header("webhook-timestamp"));
+    let message = format!("{id}.{timestamp}.payload 1");
+    let [new, old] = ["new", "old"].map(|key| {
+        base64::engine::general_purpose::STANDARD.encode(hmac(key.as_bytes(), message.as_bytes()))
+    });
+    assert_eq!(recorded.header("webhook-signature"), format!("v1,{new} v1,{old}"));
+}
+
+fn with_token(address: SocketAddr, method: HttpMethod) -> Callback {
+    let headers = [("Authorization", "Bearer swordfish"), ("User-Agent", "shop")];
+    let options = CallbackOptions {
+        method: Some(method),
+        headers: HttpHeaders::new(headers).unwrap(),
+        follow_redirects: true,
+        ..CallbackOptions::default()
+    };
+    callback_with(&format!("http://{address}/"), options)
+}
+
+#[tokio::test]
+async fn delivery_uses_callback_method_and_headers() {
+    let callbacks = loopback_callbacks(settings());
+    let (address, mut recorded) = receiver(|_| StatusCode::OK.into_response()).await;
+    for method in [HttpMethod::Put, HttpMethod::Patch, HttpMethod::Delete, HttpMethod::Get] {
+        deliver_once(&callbacks, &with_token(address, method)).await.unwrap();
+        let recorded = recorded.recv().await.unwrap();
+        assert_eq!(recorded.method, method.as_str());
+        assert_eq!(recorded.body, "payload 1", "{method}");
+        assert_eq!(recorded.header("authorization"), "Bearer swordfish");
+        assert_eq!(recorded.header("user-agent"), "shop");
+    }
+}
+
+#[tokio::test]
+async fn redirect_to_another_origin_drops_headers_for_good() {
+    let redirect_to = |url: &str| {
+        (StatusCode::TEMPORARY_REDIRECT, [("location", url.to_owned())]).into_response()
+    };
+    // Redirects to the URL in the query.
+    let (other, mut other_recorded) =
+        receiver(move |recorded| redirect_to(recorded.path.split_once('?').unwrap().1)).await;
+    let (address, mut recorded) = receiver(move |recorded| match &*recorded.path {
+        "/" => redirect_to("/moved"),
+        "/moved" => {
+            redirect_to(&format!("http://{other}/?http://{}/back", recorded.header("host")))
+        }
+        _ => StatusCode::OK.into_response(),
+    })
+    .await;
+    let callbacks = loopback_callbacks(settings());
+    deliver_once(&callbacks, &with_token(address, HttpMethod::Put)).await.unwrap();
+    assert!(!other_recorded.recv().await.unwrap().headers.contains_key("authorization"));
+    for expected in [("/", true), ("/moved", true), ("/back", false)] {
+        let request = recorded.recv().await.unwrap();
+        assert_eq!((&*request.path, request.headers.contains_key("authorization")), expected);
+        assert_eq!(request.method, "PUT");
+    }
+}
+
+#[tokio::test]
+async fn failure_omits_header_values_that_the_response_quotes() {
+    let (address, _recorded) =
+        receiver(|_| (StatusCode::UNAUTHORIZED, "token swordfish expired").into_response()).await;
+    let callbacks = loopback_callbacks(settings());
+    let result = deliver_once(&callbacks, &with_token(address, HttpMethod::Post)).await;
+    let failure = format!("{:?}", assert_failed(result, FailureClass::BadStatus, &[]));
+    assert!(failure.contains("token *** expired") && !failure.contains("swordfish"), "{failure}");
 }
 
 #[tokio::test]

@@ -14,6 +14,7 @@ use std::io::{self, Write};
 
 use boomerang_schema::codec::Stored;
 use boomerang_schema::keys::{Key, Parsed, ParsedLog, parse_log, parse_state};
+use boomerang_schema::rows::destinations::DestinationRow;
 use boomerang_schema::rows::lineage::{LineageRow, MarksRow};
 use boomerang_schema::rows::logouts::LogoutsRow;
 use boomerang_schema::rows::restore::{RestoreState, Resume};
@@ -194,6 +195,7 @@ pub enum StateRow {
     Client(Box<ClientRow>),
     ApiKey(ApiKeyRow),
     Namespace(NamespaceRow),
+    Destination(Box<DestinationRow>),
     Audit(AuditRow),
     Payload(PayloadRow),
     PayloadUses(PayloadUsesRow),
@@ -240,6 +242,7 @@ pub fn decode_state(key: &Parsed, value: &[u8]) -> Result<StateRow, StoreError> 
         Parsed::ApiKey(_) => StateRow::ApiKey(read(value)?),
         Parsed::AccessMeta => StateRow::AccessMeta(read(value)?),
         Parsed::Namespace(_) => StateRow::Namespace(read(value)?),
+        Parsed::Destination(..) => StateRow::Destination(Box::new(read(value)?)),
         Parsed::Audit(_) => StateRow::Audit(read(value)?),
         Parsed::Payload(_) => StateRow::Payload(read(value)?),
         Parsed::PayloadUses(_) => StateRow::PayloadUses(read(value)?),
@@ -287,6 +290,7 @@ pub fn kind(key: &Parsed) -> &'static str {
         Parsed::Logouts(_) => "logouts",
         Parsed::AccessMeta => "access-meta",
         Parsed::Namespace(_) => "namespace",
+        Parsed::Destination(..) => "destination",
         Parsed::Audit(_) => "audit",
         Parsed::Payload(_) => "payload",
         Parsed::PayloadUses(_) => "payload-uses",
@@ -340,6 +344,7 @@ fn state_key_text(key: &Parsed) -> String {
             format!("{kind} {name:?}")
         }
         Parsed::Calendar(key) => calendar::key_text(key),
+        Parsed::Destination(namespace, name) => format!("{kind} {name} namespace={}", namespace.0),
         Parsed::Audit(number) => format!("{kind} {number}"),
         Parsed::Payload(PayloadId { task, version })
         | Parsed::PayloadUses(PayloadId { task, version }) => {
@@ -398,6 +403,8 @@ impl StateRow {
             Self::ApiKey(row) => api_key_text(row),
             Self::AccessMeta(row) => access_meta_text(row),
             Self::Namespace(row) => namespace_text(row),
+            // The debug format omits secrets, and the URL has no credentials.
+            Self::Destination(row) => format!("{row:?}"),
             Self::Audit(row) => audit_text(row),
             Self::Payload(PayloadRow(payload)) => bytes_preview(&payload),
             Self::PayloadUses(PayloadUsesRow(uses)) => format!("rows={uses}"),
@@ -899,7 +906,7 @@ mod tests {
         assert!(!text.contains('?'), "{text}");
         // The fixture has no membership row. The tests in `src/raft/tests` cover it by dumping real
         // groups.
-        assert_eq!(lines.len(), 32 + 1 + 6, "{text}");
+        assert_eq!(lines.len(), 33 + 1 + 6, "{text}");
         for expected in [
             "state shard=0 task ",
             "payload=100 bytes \"xxxxxxxxxxxxxxxxxxxxxxxxxxxxxxxx\"...",
@@ -928,6 +935,7 @@ mod tests {
              from=0 to=1",
             "state shard=0 owned slots=7-8,300 migration=4 importing=3 fence-base=9",
             "state shard=system namespace \"shop\" number=3",
+            "state shard=system destination crm namespace=3",
             "state shard=system quota #2@3 tasks=Some(1)",
             "state shard=0 payload ",
             "version=2 100 bytes \"xxx",

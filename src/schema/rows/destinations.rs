@@ -1,6 +1,6 @@
 //! Named destinations, which are stored in the system shard.
 
-use boomerang_task::{Callback, InstantMs};
+use boomerang_task::{Callback, ClientId, InstantMs};
 use serde::{Deserialize, Serialize};
 
 use crate::codec::stored;
@@ -19,7 +19,15 @@ pub struct DestinationRow {
     /// Maximum attempts in flight in the whole cluster. 0 means no limit.
     pub concurrency: u32,
     pub paused: bool,
+    /// Increases with each change.
     pub updated_ms: InstantMs,
+}
+
+impl DestinationRow {
+    /// Whether `allowed_clients` covers the client. Administrators need no entry.
+    pub fn allows(&self, client: &ClientId) -> bool {
+        self.allowed_clients.iter().any(|name| name == "*" || name == client.as_str())
+    }
 }
 
 stored! { DestinationRow: "a destination" }

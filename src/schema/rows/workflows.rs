@@ -77,7 +77,7 @@ pub struct RetainedVersion {
     pub bytes: u64,
     /// The client that stored it.
     pub author: Owner,
-    /// Whether the version has a signing secret.
+    /// Whether the version has a signing secret or uses a destination, which lends its credentials.
     pub is_signed: bool,
 }
 
@@ -102,6 +102,8 @@ pub struct VersionRow {
     /// Maps each name in an `approvers` list to the client that had that name when the version was
     /// stored.
     pub approvers: BTreeMap<String, ClientNumber>,
+    /// Whose permission the steps need to use their destinations. `None` if no step has one.
+    pub destination_user: Option<boomerang_task::DestinationUser>,
 }
 
 /// The fields of a run that do not change once it has started.

@@ -263,6 +263,10 @@ serve! {
     put_date_list: proto::PutDateListRequest => proto::PutDateListResponse;
     list_date_lists: proto::ListDateListsRequest => proto::ListDateListsResponse;
     delete_date_list: proto::DeleteDateListRequest => proto::DeleteDateListResponse;
+    put_destination: proto::PutDestinationRequest => proto::PutDestinationResponse;
+    list_destinations: proto::ListDestinationsRequest => proto::ListDestinationsResponse;
+    pause_destination: proto::PauseDestinationRequest => proto::PauseDestinationResponse;
+    delete_destination: proto::DeleteDestinationRequest => proto::DeleteDestinationResponse;
     list_events: ListEventsRequest => ListEventsResponse;
     list_dead_letters: ListDeadLettersRequest => ListDeadLettersResponse;
     get_dead_letter: GetDeadLetterRequest => GetDeadLetterResponse;

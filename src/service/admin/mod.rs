@@ -1,10 +1,11 @@
-//! Administration of clients, API keys, namespaces, quotas and the cluster.
+//! Administration of clients, API keys, namespaces, quotas, destinations and the cluster.
 //!
 //! [`administer`] commits a change and its audit entry atomically.
 
 pub mod alarms;
 pub(crate) mod cluster;
 mod create_key;
+mod destinations;
 mod list_audit;
 mod list_clients;
 mod list_keys;
@@ -97,6 +98,7 @@ pub(crate) async fn administer(
         // These actions never produce `Reply::NotFound`.
         AdminAction::Upgrade(_)
         | AdminAction::SetShardCount(..)
+        | AdminAction::Destination(_)
         | AdminAction::PutQuota(..)
         | AdminAction::Calendar(_) => Problem::new(Code::NotFound, "resource not found"),
         AdminAction::PutSealing(..) => unreachable!("only nodes propose sealing keys"),

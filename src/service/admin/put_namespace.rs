@@ -5,7 +5,7 @@ use std::sync::Arc;
 
 use boomerang_schema::rows::NamespaceRetry;
 use boomerang_shard::AdminAction;
-use boomerang_task::{Invalid, NamespaceName, Policy};
+use boomerang_task::{DestinationUser, Invalid, NamespaceId, NamespaceName, Policy};
 use boomerang_wire::convert::{redacted_url, retry_from};
 use boomerang_wire::problems::Code;
 use boomerang_wire::proto;
@@ -16,6 +16,7 @@ use crate::auth::sessions::Session;
 use crate::node::Node;
 use crate::operation::{Operation, Respond};
 use crate::problem::Problem;
+use crate::references;
 
 const NOTE_BYTES_MAX: usize = 256;
 /// Low enough that a list of all namespaces fits in one response.
@@ -46,7 +47,15 @@ async fn put(
         return Err(Problem::new(Code::LimitReached, text));
     }
     // Validate the notice settings before storing anything.
-    let notices = notices.map(|notices| notice_policy(node, &notices)).transpose()?;
+    let mut notices = notices.map(|notices| notice_policy(node, &notices)).transpose()?;
+    if let Some(Some(policy)) = &mut notices {
+        // A new namespace has no workflows or destinations, just like an unused namespace ID.
+        let mut caller = session.caller.clone();
+        caller.owner.namespace = existing.get(&name).map_or(NamespaceId(u32::MAX), |row| row.id);
+        references::check_addresses(node, policy)?;
+        references::check_references(node, &caller, policy)?;
+        policy.callback.set_destination_user(&DestinationUser::Administrator);
+    }
     let retry = retry.as_ref().map(retry_defaults).transpose()?;
     let change = AdminAction::PutNamespace(name.clone(), note.clone());
     administer(node, session, change, "namespace.put", &name, note).await?;

@@ -3,14 +3,17 @@
 use std::sync::Arc;
 
 use boomerang_shard::{AdminAction, PutClient};
-use boomerang_task::{ClientId, ClientLimits, Grants, Role};
+use boomerang_task::{ClientId, ClientLimits, Grants, Owner, Role};
+use boomerang_wire::convert::merge_policy;
 use boomerang_wire::proto::{ClientRegistrationRequest, ClientRegistrationResponse};
 
 use super::{administer, format_grants, namespace_names, parse_grants};
 use crate::admin::AdminService;
+use crate::auth::caller::Caller;
 use crate::auth::sessions::Session;
-use crate::operation::{Operation, Respond};
+use crate::operation::{LongPoll, Operation, Respond};
 use crate::problem::Problem;
+use crate::references;
 
 impl Operation<AdminService> for ClientRegistrationRequest {
     async fn execute_local(
@@ -20,6 +23,21 @@ impl Operation<AdminService> for ClientRegistrationRequest {
         respond: Respond<Self>,
     ) {
         respond(register(service, &session, self).await);
+    }
+
+    /// Not a long poll. This hook rejects blocked addresses, except for clients of the original
+    /// protocol. Only the node that has the session knows the client's protocol.
+    fn long_poll(
+        self,
+        service: &Arc<AdminService>,
+        session: &Arc<Session>,
+    ) -> Result<LongPoll<Self>, Self> {
+        let policy = merge_policy(None, self.callback.as_ref(), None, self.dlq.as_ref());
+        let policy = policy.ok().flatten().filter(|_| session.extended);
+        match policy.map(|policy| references::check_addresses(&service.node, &policy)) {
+            Some(Err(problem)) => Ok(Box::pin(std::future::ready(Err(problem)))),
+            _ => Err(self),
+        }
     }
 }
 
@@ -51,6 +69,13 @@ async fn register(
         request.retry.as_ref(),
         request.dlq.as_ref(),
     )?;
+    if let Some(policy) = &policy {
+        // The defaults are checked again for each task, in the namespace of that task.
+        let namespace = grants.sole_namespace().unwrap_or(session.caller.owner.namespace);
+        let owner = Owner { namespace, ..session.caller.owner };
+        let user = Caller::new(client.clone(), owner, &grants, session.caller.address);
+        references::check_references(&service.node, &user, policy)?;
+    }
     let limits = request.limits.unwrap_or_default();
     let limits = ClientLimits {
         delay_max_ms: (limits.delay_max_ms > 0).then_some(limits.delay_max_ms),

@@ -21,7 +21,7 @@ use boomerang_task::{
     AccessScope, DeadLetterId, FailureClass, GroupId, InstantMs, Invalid, Permission, TaskId,
 };
 use boomerang_wire::convert::{
-    content_to, failure_class_from, failure_to, redacted_callback, redacted_url, retry_to,
+    content_to, failure_class_from, failure_to, redacted_callback, redacted_url, retry_to, headers_to, redacted_dead_letter,
 };
 use boomerang_wire::problems::Code;
 use boomerang_wire::proto::{DeadLetter, DeadLetterFilter};
@@ -428,7 +428,8 @@ pub(crate) fn to_proto(
             .filter(|callback| !callback.is_client_default())
             .map(redacted_callback),
         retry: Some(retry_to(&policy.retry)),
-        destination: policy.dead_letter.unwrap_or_default(),
+        destination: redacted_dead_letter(policy.dead_letter.as_deref().unwrap_or_default())
+            .destination,
         copy: match copy {
             CopyState::None => String::new(),
             CopyState::InProgress => "in progress".into(),

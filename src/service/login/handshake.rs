@@ -23,6 +23,7 @@ use crate::auth::sessions::NewSession;
 use crate::login::LoginService;
 use crate::node::Node;
 use crate::problem::Problem;
+use crate::references;
 use crate::routing::forward;
 
 /// Maximum session lifetime on a new or drained node. Such a node has no system shard replica and
@@ -114,6 +115,10 @@ fn open_session(
         request.retry.as_ref(),
         request.dlq.as_ref(),
     )?;
+    let sets_address = request.callback.is_some() || request.dlq.is_some();
+    if let Some(policy) = policy.as_ref().filter(|_| extended && sets_address) {
+        references::check_addresses(&service.node, policy)?;
+    }
     // Clients of the original protocol may register tasks before a callback is configured.
     let policy = policy.or_else(|| (!extended).then(deferred_callback_policy));
     let owner = Owner { client: identity.number, namespace };

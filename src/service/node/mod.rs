@@ -9,6 +9,7 @@ use std::time::Duration;
 
 use boomerang_base::clock::Clock;
 use boomerang_base::metrics::Metrics;
+use boomerang_callback::guard::AddressGuard;
 use boomerang_cluster::Cluster;
 use boomerang_dispatch::propose::{DispatchTracker, ProposeError, Proposer};
 use boomerang_schema::sealing::Keyring;
@@ -40,6 +41,8 @@ pub struct Config {
     pub history_ms: u64,
     /// Maximum size of a request or response.
     pub frame_bytes_max: usize,
+    /// Rejects new callbacks to blocked IP addresses. `None` accepts all.
+    pub address_guard: Option<AddressGuard>,
 }
 
 impl Config {
@@ -51,6 +54,7 @@ impl Config {
             retry: RetryDefaults::default(),
             history_ms,
             frame_bytes_max,
+            address_guard: None,
         }
     }
 }

@@ -28,6 +28,7 @@ use crate::node::Node;
 use crate::operation::{Operation, Respond, response_channel};
 use crate::problem::Problem;
 use crate::quotas::QuotaReservation;
+use crate::references;
 use crate::routing::leader::{respond_in_background, send_to_leader, spawn_holding};
 use crate::targets;
 use crate::tasks::TaskService;
@@ -243,6 +244,11 @@ pub(crate) async fn register(
         }
         Err(shortfall) => return respond(Err(shortfall.into())),
     };
+    if references::has_references(session, task)
+        && let Err(problem) = references::check_task(&service.node, session, task).boxed().await
+    {
+        return respond(Err(problem));
+    }
     let planned = if task.timetable.is_some() {
         first_plan(&service.node, session, task).boxed().await
     } else {
@@ -460,6 +466,11 @@ fn build_proposal(
              handshake, or when registering the client",
         )
     })?;
+    // The session's own addresses were checked when they were set.
+    if task.callback.is_some() || task.dlq.is_some() {
+        references::check_addresses(node, &policy)?;
+    }
+    references::mark_administrator(&session.caller, &mut policy);
     policy.check_payload(task.payload.len())?;
     if policy.callback.is_long_running() {
         targets::check(

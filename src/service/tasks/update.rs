@@ -15,6 +15,7 @@ use crate::auth::sessions::Session;
 use crate::operation::{Operation, Respond};
 use crate::problem::Problem;
 use crate::quotas::QuotaReservation;
+use crate::references;
 use crate::tasks::TaskService;
 
 impl Operation<TaskService> for UpdateTaskRequest {
@@ -91,7 +92,7 @@ async fn prepare(
     if let Some(payload) = &request.payload {
         service.node.config.limits.for_client(session.limits).check_payload(payload.len())?;
     }
-    let change = Change {
+    let mut change = Change {
         due_ms: None,
         payload: request.payload,
         callback: request
@@ -110,6 +111,7 @@ async fn prepare(
         )
         .into());
     }
+    Box::pin(references::check_change(&service.node, &session.caller, &mut change)).await?;
     let version = (request.expected_version > 0).then_some(request.expected_version);
     let bytes = change.payload.as_ref().map_or(0, Bytes::len);
     let reservation =

@@ -72,7 +72,7 @@ pub(super) fn check_complete(caller: &Caller) -> Result<(), Problem> {
 }
 
 /// Returns whether the new run may use its author's secrets. Fails if it may not and the version
-/// has a secret.
+/// has a secret or uses a destination.
 pub(super) fn check_start(
     caller: &Caller,
     request: &PlaceRunRequest,
@@ -89,8 +89,8 @@ pub(super) fn check_start(
     };
     if version.is_signed && !may_sign {
         return Err(Problem::unauthorized(format!(
-            "version {} of workflow '{}' uses another client's secret; only that client or an \
-             operator can start it",
+            "version {} of workflow '{}' uses another client's secret or destination; only that \
+             client or an operator can start it",
             version.version, request.name
         )));
     }

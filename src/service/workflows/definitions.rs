@@ -2,8 +2,8 @@
 //!
 //! Definitions are stored in the system shard, and each node reads its local replica. Like queues,
 //! they belong to a namespace. Any producer in the namespace may read and start them, except that
-//! it may not start another client's workflow that has a secret. A producer may replace or delete
-//! only its own workflows.
+//! it may not start another client's workflow that has a secret or uses a destination. A producer
+//! may replace or delete only its own workflows.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -20,7 +20,8 @@ use boomerang_schema::{StoreError, codec};
 use boomerang_shard::workflows::{ChunkedDefinition, RunRejection, RunReply, RunRequest};
 use boomerang_task::workflow::{Document, Graph, Head};
 use boomerang_task::{
-    Callback, ClientId, ClientNumber, GroupId, NamespaceId, Permission, Secret, WorkflowName,
+    Callback, ClientId, ClientNumber, DestinationUser, GroupId, NamespaceId, Permission, Secret,
+    WorkflowName,
 };
 use boomerang_wire::problems::Code;
 use boomerang_wire::proto;
@@ -35,6 +36,7 @@ use crate::jobs::page_limit;
 use crate::login::LoginService;
 use crate::node::Node;
 use crate::problem::Problem;
+use crate::references;
 use crate::routing::pages::{ITEM_OVERHEAD_BYTES, page_bytes};
 use crate::workflows::WorkflowService;
 
@@ -90,8 +92,12 @@ fn compile_version(
     // The workflow may have been deleted and recreated since `retained` was read.
     let is_same = find_version(node, namespace, name, retained.version)?.0 == retained;
     let row = row.filter(|_| is_same).ok_or(RunRejection::Busy)?;
-    let graph = Document::from_json(&row.document)?.compile(name, row.secret.as_ref())?;
-    let graph = graph.with_approvers(&row.approvers);
+    let mut graph = Document::from_json(&row.document)?.compile(name, row.secret.as_ref())?;
+    if let Some(user) = &row.destination_user {
+        graph.set_destination_user(user);
+    }
+    let graph =
+        graph.with_approvers(&row.approvers);
     Ok((row, graph))
 }
 
@@ -195,6 +201,25 @@ fn resolve_approvers(
     names.into_iter().map(resolve).collect()
 }
 
+/// Rejects callback steps that can never work. Returns the value for
+/// [`VersionRow::destination_user`].
+fn check_callbacks(
+    node: &Node,
+    session: &Session,
+    graph: &Graph,
+) -> Result<Option<DestinationUser>, Problem> {
+    let mut uses_destination = false;
+    for step in &graph.steps {
+        for callback in step.work.iter().filter_map(|work| work.callback()) {
+            let field = format!("steps.{}.callback", step.id);
+            references::check_address(node, &field, callback)?;
+            references::check_reference(node, &session.caller, &field, callback)?;
+            uses_destination |= callback.destination().is_some();
+        }
+    }
+    Ok(uses_destination.then(|| references::destination_user(&session.caller)))
+}
+
 /// Builds the audit entry for a change. Also rate-limits the client's changes, because each one
 /// leaves an audit entry that is retained for a long time.
 fn audit_entry(
@@ -228,11 +253,18 @@ pub(crate) async fn put(
         let graph = document.compile(&owned_name, secret.as_ref())?;
         let nodes = if validate_only { nodes(&graph) } else { Vec::new() };
         let approvers = resolve_approvers(&login, session.caller.owner.namespace, &graph)?;
+        let destination_user = check_callbacks(node, session, &graph)?;
         let Head { description, step_count, events, .. } = graph.head;
         let (client, created_ms) = (session.caller.client.clone(), node.clock.now_ms());
         let summary = Summary { version: 0, client, created_ms, description, step_count, events };
         Ok((
-            VersionRow { summary, document: document.as_str().to_owned(), secret, approvers },
+            VersionRow {
+                summary,
+                document: document.as_str().to_owned(),
+                secret,
+                approvers,
+                destination_user,
+            },
             nodes,
         ))
     };
@@ -258,7 +290,7 @@ pub(crate) async fn put(
         let identical = read::<VersionRow>(&service.node, &latest_key)?.filter(|previous| {
             is_own
                 && previous.document == row.document
-                && previous.approvers == row.approvers
+                && previous.approvers == row.approvers && previous.destination_user == row.destination_user
                 && previous
                     .secret
                     .as_ref()

@@ -67,7 +67,7 @@ impl Shard<'_, '_> {
             serial: catalog.serial,
             bytes,
             author: owner,
-            is_signed: row.secret.is_some(),
+            is_signed: row.secret.is_some() || row.destination_user.is_some(),
         });
         self.rows
             .put(key, &WorkflowRow { owner, access_scope, latest: row.summary.clone(), retained });

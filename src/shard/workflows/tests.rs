@@ -333,8 +333,13 @@ pub(crate) fn sample_log() -> Vec<Bytes> {
         events: vec!["e".into()],
     };
     let approvers = [("me".to_owned(), OWNER.client)].into();
-    let version =
-        Box::new(VersionRow { summary, document: definition.to_string(), secret: None, approvers });
+    let version = Box::new(VersionRow {
+        summary,
+        document: definition.to_string(),
+        secret: None,
+        approvers,
+        destination_user: None,
+    });
     let entry = Box::new(AuditRow {
         at_ms: 0,
         client: "me".into(),

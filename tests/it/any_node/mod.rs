@@ -6,6 +6,7 @@
 //! node. A failed check is reported by name and does not stop the others.
 
 mod compat_jobs;
+mod destinations;
 mod events;
 mod grpc;
 mod invalid_input;
@@ -88,6 +89,7 @@ async fn run_common_checks(all: &[NodeProcess]) -> Vec<&'static str> {
         tasks::recurring_task_has_history_next_times_and_backfill,
         tasks::filters_find_tasks,
         tasks::dead_letters_are_replayed_and_purged,
+        destinations::new_destination_is_usable_at_once,
         timetables::cron_schedule_fires_and_records_history,
         timetables::preview_shows_dst_gaps_and_holidays,
         timetables::invalid_timetables_are_rejected,

@@ -296,9 +296,11 @@ fn callback(protocol: Protocol, endpoint: &str) -> Result<Callback, Invalid> {
         // it.
         Protocol::Udp => Callback::new(protocol, endpoint)?
             .with_options(CallbackOptions { acknowledge: true, ..CallbackOptions::default() }),
-        Protocol::Tcp | Protocol::Grpc | Protocol::Queue | Protocol::Workflow => {
-            Callback::new(protocol, endpoint)
-        }
+        Protocol::Tcp
+        | Protocol::Grpc
+        | Protocol::Queue
+        | Protocol::Workflow
+        | Protocol::Destination => Callback::new(protocol, endpoint),
     }
 }
 

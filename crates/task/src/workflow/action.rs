@@ -258,6 +258,19 @@ impl Work {
         if let Action::Signal(name) = &self.action { Some(name) } else { None }
     }
 
+    /// The callback of a callback step, with its URL truncated at the first reference.
+    pub fn callback(&self) -> Option<&Callback> {
+        if let Action::Callback(template) = &self.action { Some(&template.fixed) } else { None }
+    }
+
+    pub(super) fn callback_mut(&mut self) -> Option<&mut Callback> {
+        if let Action::Callback(template) = &mut self.action {
+            Some(&mut template.fixed)
+        } else {
+            None
+        }
+    }
+
     /// Whether this resolves to [`ResolvedWork::Token`].
     pub fn is_token(&self) -> bool {
         self.action == Action::Token

@@ -1,18 +1,18 @@
-//! The callback of a step. The host must be a literal in the definition. Values from a run can
-//! appear only in the URL's path and query.
+//! The callback of a step. The host or destination must be a literal in the definition. Values
+//! from a run can appear only in the URL's path and query.
 
 use serde::{Deserialize, Serialize};
 
 use super::json::Kind;
-use super::reader::Reader;
+use super::reader::{Fields, Reader};
 use super::resolver::Resolver;
 use super::template::{Scope, Text};
-use crate::{Callback, CallbackOptions, Invalid, Protocol, Secret};
+use crate::{Callback, CallbackOptions, DestinationName, HttpMethod, Invalid, Secret};
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct CallbackTemplate {
     /// The callback, with its URL truncated at the first reference.
-    fixed: Callback,
+    pub fixed: Callback,
     /// The full URL template, if it has references.
     url: Option<Text>,
 }
@@ -25,7 +25,7 @@ impl CallbackTemplate {
         resolver: &mut Resolver<'_>,
     ) -> Result<Self, Invalid> {
         let mut options = CallbackOptions { timeout_ms, ..CallbackOptions::default() };
-        let mut address = reader.clone();
+        let (mut address, mut destination_url) = (reader.clone(), None);
         if reader.node.kind() == Kind::Object {
             let fields = reader.fields()?;
             if let Some(inline_secret) = fields.get("secret") {
@@ -34,7 +34,31 @@ impl CallbackTemplate {
                      secret separately",
                 ));
             }
-            fields.allow_only(&["url", "signed", "acknowledge", "http2", "follow_redirects"])?;
+            if let Some(headers) = fields.get("headers") {
+                return Err(headers.invalid(
+                    "other clients can read the definition; store the headers in a destination, \
+                     and set 'destination' instead of 'url'",
+                ));
+            }
+            if fields.has("destination") {
+                fields.allow_only(&["destination", "path", "method"])?;
+                destination_url = Some(read_destination(&fields, resolver)?);
+            } else {
+                fields.allow_only(&[
+                    "url",
+                    "destination",
+                    "method",
+                    "signed",
+                    "acknowledge",
+                    "http2",
+                    "follow_redirects",
+                ])?;
+                address = fields.require("url")?;
+            }
+            options.method = fields.read("method", |method| {
+                let parsed = method.literal()?.parse::<HttpMethod>();
+                parsed.map_err(|_| method.invalid("must be POST, PUT, PATCH, DELETE or GET"))
+            })?;
             let flag = |key| fields.or_default(key, Reader::boolean);
             if flag("signed")? {
                 let missing_secret =
@@ -44,17 +68,19 @@ impl CallbackTemplate {
             options.acknowledge = flag("acknowledge")?;
             options.http2 = flag("http2")?;
             options.follow_redirects = flag("follow_redirects")?;
-            address = fields.require("url")?;
         }
-        let url = resolver.text(&address)?;
-        let unknown_scheme =
-            || address.invalid("must begin with http://, https://, grpc://, tcp:// or udp://");
+        let url = destination_url.map_or_else(|| resolver.text(&address), Ok)?;
+        let unknown_scheme = || {
+            address.invalid(
+                "must begin with http://, https://, grpc://, tcp://, udp:// or destination://",
+            )
+        };
         let (scheme, rest) = url.start.split_once("://").ok_or_else(unknown_scheme)?;
-        let is_http = matches!(scheme, "http" | "https");
-        if !(is_http || matches!(scheme, "grpc" | "tcp" | "udp")) {
+        let has_path = matches!(scheme, "http" | "https" | "destination");
+        if !(has_path || matches!(scheme, "grpc" | "tcp" | "udp")) {
             return Err(unknown_scheme());
         }
-        if !(url.is_fixed() || is_http && rest.contains(['/', '?'])) {
+        if !(url.is_fixed() || has_path && rest.contains(['/', '?'])) {
             return Err(
                 address.invalid("references are allowed only in the path and query of an HTTP URL")
             );
@@ -72,14 +98,30 @@ impl CallbackTemplate {
         };
         if !url.is_fixed() {
             // Validate the literal text after the references too.
-            parse(&url.rest.iter().fold(url.start.clone(), |all, (_, suffix)| all + suffix))?;
+            parse(&url.rest.iter().fold(url.start.clone(), |all, (_, suffix)| all + "x" + suffix))?;
         }
         Ok(Self { fixed: parse(&url.start)?, url: (!url.is_fixed()).then_some(url) })
     }
 
     pub fn render(&self, scope: &Scope) -> Result<Callback, Invalid> {
         let Some(url) = &self.url else { return Ok(self.fixed.clone()) };
-        Callback::new(Protocol::Http, &url.render_url(scope)?)?
+        Callback::new(self.fixed.protocol, &url.render_url(scope)?)?
             .with_options(self.fixed.options.clone())
     }
+}
+
+/// Builds the `destination://` URL from the fields `destination` and `path`.
+fn read_destination(fields: &Fields<'_>, resolver: &mut Resolver<'_>) -> Result<Text, Invalid> {
+    let reader = fields.require("destination")?;
+    let name: DestinationName =
+        reader.literal()?.parse().map_err(|error: Invalid| reader.invalid(error))?;
+    let mut url = Text::default();
+    if let Some(path) = fields.get("path") {
+        url = resolver.text(&path)?;
+        if !url.start.starts_with(['/', '?']) {
+            return Err(path.invalid("must begin with '/' or '?'"));
+        }
+    }
+    url.start.insert_str(0, &format!("destination://{name}"));
+    Ok(url)
 }

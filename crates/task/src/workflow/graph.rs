@@ -14,7 +14,7 @@ use super::rules::{OnFailure, When};
 use super::schema::Schema;
 use super::template::{Scope, Template, Text};
 use super::{CHILDREN_MAX, StepNumber};
-use crate::{ClientNumber, Invalid, Retry, RetryDefaults};
+use crate::{ClientNumber, DestinationUser, Invalid, Retry, RetryDefaults};
 
 const KEY_BYTES_MAX: usize = 256;
 pub(super) const COMPENSATION_SUFFIX: &str = ".compensate";
@@ -42,6 +42,14 @@ impl Graph {
             }
         }
         self
+    }
+
+    /// Sets whose permission the steps need to use destinations. Call it before starting a run.
+    pub fn set_destination_user(&mut self, user: &DestinationUser) {
+        let work = self.steps.iter_mut().flat_map(|step| &mut step.work);
+        for callback in work.filter_map(Work::callback_mut) {
+            callback.set_destination_user(user);
+        }
     }
 
     /// The names in all `approvers` lists.

@@ -131,6 +131,12 @@ fn step_error_includes_field_path() {
         "callback": "http://me:word@h/" | cannot contain credentials
         "callback": {"url": "http://h", "secret": "x"} | steps.s.callback.secret: other clients can read
         "callback": {"url": "http://h", "signed": true} | no secret was sent
+        "callback": {"url": "http://h", "headers": {}} | store the headers in a destination
+        "callback": {"url": "http://h", "method": "TRACE"} | steps.s.callback.method: must be POST
+        "callback": {"destination": "{{input}}"} | cannot contain references
+        "callback": {"destination": "crm", "path": "{{input}}"} | steps.s.callback.path: must begin with
+        "callback": {"destination": "crm", "follow_redirects": true} | unknown field
+        "callback": "destination://crm{{input}}" | only in the path and query
         "command": [] | steps.s.command: must begin with a program
         "command": "" | steps.s.command: must begin with a program
         "command": ["echo", "\u0000"] | steps.s.command[1]: cannot contain a NUL
@@ -359,6 +365,19 @@ fn values_cannot_inject_into_urls_or_commands() {
     assert_eq!(job.argv, ["show", "", "{{.Id}}"]);
     assert_eq!(job.env["A"], "a; b");
     assert_rejected(resolve(command, json!("\0")), "NUL");
+}
+
+#[test]
+fn values_cannot_leave_a_destination() {
+    let call = json!({"callback": {"destination": "crm", "path": "/{{input}}/a", "method": "PUT"}});
+    let Ok(ResolvedWork::Callback { callback, .. }) = resolve(call.clone(), json!("b/c")) else {
+        panic!("the step should resolve to a callback")
+    };
+    assert_eq!(
+        (callback.protocol, callback.endpoint.as_str(), callback.options.method),
+        (crate::Protocol::Destination, "crm/b%2Fc/a", Some(crate::HttpMethod::Put))
+    );
+    assert_rejected(resolve(call, json!("../b")), "'..' segments");
 }
 
 #[test]

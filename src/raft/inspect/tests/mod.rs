@@ -10,6 +10,7 @@ use boomerang_schema::codec::Stored;
 use boomerang_schema::format::Format;
 use boomerang_schema::keys::{HistoryId, Key, TagKind, parse_state};
 use boomerang_schema::overlay::Write as StateWrite;
+use boomerang_schema::rows::destinations::DestinationRow;
 use boomerang_schema::rows::logouts::LogoutsRow;
 use boomerang_schema::rows::restore::{OverdueAction, RestoreState, Resume};
 use boomerang_schema::rows::{
@@ -265,6 +266,12 @@ fn every_request() -> Vec<Request> {
     ];
     requests.extend(steps.map(|step| Request::Bulk(owner, number, Box::new(step))));
     let actions = [
+        AdminAction::Destination(Box::new(boomerang_shard::DestinationChange {
+            namespace: owner.namespace,
+            name: "crm".parse().unwrap(),
+            old: None,
+            new: Some(destination()),
+        })),
         AdminAction::PutQuota(owner, quota()),
         AdminAction::PutNotices("shop".parse().unwrap(), Some(policy())),
     ];
@@ -276,6 +283,26 @@ fn every_request() -> Vec<Request> {
         }))
     }));
     requests
+}
+
+fn destination() -> DestinationRow {
+    let options = CallbackOptions {
+        secret: Secret::new("swordfish").ok(),
+        method: Some(boomerang_task::HttpMethod::Put),
+        headers: boomerang_task::HttpHeaders::new([("x-key", "swordfish")]).unwrap(),
+        extra_secrets: Box::new([Secret::new("old swordfish").unwrap()]),
+        ..Default::default()
+    };
+    let callback = Callback::new(Protocol::Http, "http://h/hooks").unwrap();
+    DestinationRow {
+        callback: callback.with_options(options).unwrap(),
+        allowed_clients: vec!["orders".into()],
+        rate_limit: 1,
+        rate_period_ms: 2,
+        concurrency: 3,
+        paused: true,
+        updated_ms: 4,
+    }
 }
 
 fn schedule(name: DedupHash) -> Schedule {
@@ -506,6 +533,7 @@ pub fn fill(store: &Store) {
         retry: Default::default(),
     };
     put(store, Key::namespace(&"shop".parse().unwrap()), &row);
+    put(store, Key::destination(NamespaceId(3), &"crm".parse().unwrap()), &destination());
     let mut logouts = LogoutsRow::default();
     logouts.add(5, 6);
     put(store, Key::logouts(owner.client), &logouts);

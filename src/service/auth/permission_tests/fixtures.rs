@@ -51,6 +51,8 @@ pub(super) enum Object {
     /// A schedule whose due time was changed by new time zone data.
     ZoneChange,
     DateList,
+    /// A destination whose only allowed client is the owner.
+    Destination,
     DeadLetter,
     /// A bulk change that is in progress.
     Bulk,
@@ -243,6 +245,15 @@ impl Fixture {
                 {
                     sleep(POLL_INTERVAL).await;
                 }
+            }
+            Object::Destination => {
+                let settings = self.destination("http://old/");
+                let put = proto::PutDestinationRequest {
+                    name: self.name(),
+                    settings,
+                    ..Default::default()
+                };
+                node.call(&self.admin, put).await?;
             }
             Object::DateList => {
                 let dates = vec!["2030-12-25".into()];
@@ -469,6 +480,7 @@ impl Fixture {
             Object::Task | Object::RecentTask | Object::Schedule | Object::ZoneChange => {
                 proto::GetTaskRequest { task_id: id, ..Default::default() }.into()
             }
+            Object::Destination => proto::ListDestinationsRequest { name }.into(),
             Object::DateList => proto::ListDateListsRequest { name, ..Default::default() }.into(),
             Object::DeadLetter => proto::GetDeadLetterRequest { dead_letter_id: id }.into(),
             Object::Bulk => proto::ListBulkRequest { id, ..Default::default() }.into(),
@@ -557,6 +569,11 @@ impl Fixture {
             callback: Some(proto::CallbackConfig { protocol, endpoint, ..Default::default() }),
             ..Default::default()
         }
+    }
+
+    pub fn destination(&self, url: &str) -> Option<proto::DestinationSettings> {
+        let allowed_clients = vec![self.client()];
+        Some(proto::DestinationSettings { url: url.into(), allowed_clients, ..Default::default() })
     }
 
     pub fn schedule(&self, repeat_interval_ms: u64) -> proto::Task {

@@ -138,6 +138,14 @@ fn table() -> Vec<Row> {
             PutDateListRequest { name: x.name(), dates: vec!["2031-01-01".into()] };
         "----AG ----AG ------" Changes DateList: DeleteDateListRequest { name: x.name() };
 
+        // Destinations
+        "VOP-AG VO--AG ------" Shows Destination: ListDestinationsRequest {};
+        "VOP-AG VO--AG ------" Shows Destination: ListDestinationsRequest { name: x.name() };
+        "----AG ----AG ------" Changes Destination:
+            PutDestinationRequest { name: x.name(), settings: x.destination("http://new/") };
+        "-O--AG -O--AG ------" Changes Destination: PauseDestinationRequest { name: x.name(), paused: true };
+        "----AG ----AG ------" Changes Destination: DeleteDestinationRequest { name: x.name() };
+
         // Queues and workers
         "VOP-AG VOP-AG ------" Shows EmptyQueue: ListQueuesRequest {};
         "VOP-AG VOP-AG ------" Shows EmptyQueue: ListQueuesRequest { name: x.name() };

@@ -1,0 +1,398 @@
+//! Stores, lists, pauses and deletes a namespace's named destinations.
+
+#[cfg(test)]
+mod tests;
+
+use std::sync::Arc;
+
+use boomerang_base::blocking;
+use boomerang_dispatch::propose::Proposal;
+use boomerang_schema::keys::{Key, Parsed, parse_state};
+use boomerang_schema::rows::AuditRow;
+use boomerang_schema::rows::destinations::DestinationRow;
+use boomerang_schema::{StoreError, codec};
+use boomerang_shard::{AdminAction, Administer, DestinationChange, Reply, Request};
+use boomerang_task::{
+    Callback, CallbackOptions, ClientId, DestinationName, GroupId, HttpHeaders, HttpMethod,
+    InstantMs, Invalid, NamespaceId, Permission, PermissionExtent, Protocol, Secret,
+};
+use boomerang_wire::convert::method_from;
+use boomerang_wire::problems::Code;
+use boomerang_wire::proto::{
+    DeleteDestinationRequest, DeleteDestinationResponse, Destination, DestinationSettings,
+    ListDestinationsRequest, ListDestinationsResponse, PauseDestinationRequest,
+    PauseDestinationResponse, PutDestinationRequest, PutDestinationResponse,
+};
+use prost::Message;
+use url::Url;
+
+use super::{AdminService, scan_page};
+use crate::audit::caller_entry;
+use crate::auth::sessions::Session;
+use crate::node::Node;
+use crate::operation::{Operation, Respond};
+use crate::problem::Problem;
+use crate::references::{check_address, read_destination};
+use crate::routing::pages::page_bytes;
+
+/// Maximum number of destinations per namespace.
+const DESTINATIONS_MAX: usize = 1_000;
+const SECRETS_MAX: usize = 4;
+const ALLOWED_CLIENTS_MAX: usize = 100;
+const RATE_PERIOD_MS_DEFAULT: u64 = 1_000;
+const RATE_PERIOD_MS_MAX: u64 = 24 * 3_600_000;
+
+impl Operation<Node> for PutDestinationRequest {
+    async fn execute_local(self, node: &Arc<Node>, session: Arc<Session>, respond: Respond<Self>) {
+        respond(put(node, &session, self).await);
+    }
+}
+
+impl Operation<Node> for ListDestinationsRequest {
+    async fn execute_local(self, node: &Arc<Node>, session: Arc<Session>, respond: Respond<Self>) {
+        respond(blocking::in_place(|| list(node, &session, &self.name)));
+    }
+
+    fn response_bytes_max(&self, frame_bytes_max: usize) -> usize {
+        frame_bytes_max
+    }
+}
+
+impl Operation<AdminService> for PauseDestinationRequest {
+    async fn execute_local(
+        self,
+        service: &Arc<AdminService>,
+        session: Arc<Session>,
+        respond: Respond<Self>,
+    ) {
+        respond(pause(service, &session, self).await);
+    }
+}
+
+impl Operation<Node> for DeleteDestinationRequest {
+    async fn execute_local(self, node: &Arc<Node>, session: Arc<Session>, respond: Respond<Self>) {
+        respond(delete(node, &session, &self.name).await);
+    }
+}
+
+async fn put(
+    node: &Node,
+    session: &Session,
+    request: PutDestinationRequest,
+) -> Result<PutDestinationResponse, Problem> {
+    let (namespace, name) =
+        (session.caller.owner.namespace, request.name.parse::<DestinationName>()?);
+    // A destination has a callback's fields at the top level.
+    let requested = parse(&request).map_err(|Invalid(text)| {
+        Problem::invalid(text.replacen("callback.endpoint", "url", 1).replacen("callback.", "", 1))
+    })?;
+    check_address(node, "url", &requested.callback)?;
+    loop {
+        let old = read_destination(node, namespace, &name)?;
+        let mut new = requested.clone();
+        if let Some(old) = &old {
+            keep_credentials(&request, &old.callback, &mut new.callback)?;
+            (new.paused, new.updated_ms) = (old.paused, old.updated_ms);
+        }
+        new.callback = node.keyring.seal(new.callback);
+        let changed_fields =
+            old.as_ref().map_or_else(Vec::new, |old| changed_fields(node, old, &new));
+        if old.as_ref() != Some(&new) {
+            new.updated_ms = next_updated_ms(node, &new);
+        }
+        let destination = to_proto(&name, &new);
+        blocking::in_place(|| check_capacity(node, namespace, &destination))?;
+        let created = old.is_none();
+        let note = match created {
+            true => format!("created with url {}", redacted_url(&new.callback)),
+            false => format!(
+                "changed [{}], url {}",
+                changed_fields.join(", "),
+                redacted_url(&new.callback)
+            ),
+        };
+        let change = DestinationChange { namespace, name: name.clone(), old, new: Some(new) };
+        if request.dry_run || commit(node, session, change, "destination.put", &note).await? {
+            return Ok(PutDestinationResponse {
+                destination: Some(destination),
+                created,
+                changed_fields,
+                ..Default::default()
+            });
+        }
+    }
+}
+
+/// Builds the row for a new destination, with plaintext credentials.
+fn parse(request: &PutDestinationRequest) -> Result<DestinationRow, Invalid> {
+    let settings = request.settings.clone().unwrap_or_default();
+    let secrets = request.secrets.as_ref().map_or(&[][..], |secrets| &secrets.values[..]);
+    if secrets.len() > SECRETS_MAX {
+        return Err(Invalid::new(format!("secrets: at most {SECRETS_MAX} are allowed")));
+    }
+    let mut secrets = secrets.iter().map(|text| {
+        Secret::new(text).map_err(|error| Invalid(error.0.replacen("secret", "secrets", 1)))
+    });
+    let headers = request.headers.as_ref().map(|headers| HttpHeaders::new(&headers.values));
+    let options = CallbackOptions {
+        secret: secrets.next().transpose()?,
+        extra_secrets: secrets.collect::<Result<_, _>>()?,
+        timeout_ms: (settings.timeout_ms > 0).then_some(settings.timeout_ms),
+        method: method_from(&settings.method)?,
+        headers: headers.transpose()?.unwrap_or_default(),
+        ..CallbackOptions::default()
+    };
+    if settings.rate_period_ms > RATE_PERIOD_MS_MAX {
+        return Err(Invalid::new("rate_period: must be at most 1 day"));
+    }
+    let mut allowed_clients = settings.allowed_clients;
+    if allowed_clients.len() > ALLOWED_CLIENTS_MAX {
+        return Err(Invalid::new(format!(
+            "allowed_clients: at most {ALLOWED_CLIENTS_MAX} names are allowed; use '*' for all \
+             clients of the namespace"
+        )));
+    }
+    for name in &allowed_clients {
+        name.parse::<ClientId>()
+            .map_err(|error| Invalid(error.0.replacen("client_id", "allowed_clients", 1)))?;
+    }
+    allowed_clients.sort();
+    allowed_clients.dedup();
+    Ok(DestinationRow {
+        callback: parse_url(&settings.url)?.with_options(options)?,
+        allowed_clients,
+        rate_limit: settings.rate_limit,
+        rate_period_ms: match settings.rate_period_ms {
+            0 => RATE_PERIOD_MS_DEFAULT,
+            rate_period_ms => rate_period_ms,
+        },
+        concurrency: settings.concurrency,
+        paused: false,
+        updated_ms: 0,
+    })
+}
+
+fn parse_url(url: &str) -> Result<Callback, Invalid> {
+    let callback = Callback::from_url(url).transpose()?.filter(|callback| {
+        matches!(callback.protocol, Protocol::Http | Protocol::Grpc | Protocol::Tcp | Protocol::Udp)
+    });
+    let callback = callback.ok_or_else(|| {
+        Invalid::new("url: must begin with http://, https://, grpc://, tcp:// or udp://")
+    })?;
+    // A fragment would swallow the path that a task appends.
+    if url.contains(['#', '\\']) {
+        return Err(Invalid::new("url: must not contain '#' or '\\'"));
+    }
+    let endpoint = callback.endpoint.as_str();
+    let rest = endpoint.split_once("://").map_or(endpoint, |(_, rest)| rest);
+    if rest.split(['/', '?']).next().is_some_and(|authority| authority.contains('@')) {
+        return Err(Invalid::new(
+            "url: must not contain credentials, because other clients can read it; use headers",
+        ));
+    }
+    if callback.protocol == Protocol::Http {
+        Url::parse(endpoint).map_err(|error| Invalid::new(format!("url: {error}")))?;
+    }
+    Ok(callback)
+}
+
+/// The URL as an administrator writes it.
+fn url_of(callback: &Callback) -> String {
+    match callback.protocol {
+        Protocol::Http => callback.endpoint.to_string(),
+        protocol => format!("{protocol}://{}", callback.endpoint),
+    }
+}
+
+/// The URL without its query, for the audit log.
+fn redacted_url(callback: &Callback) -> String {
+    url_of(callback).split('?').next().unwrap_or_default().to_owned()
+}
+
+/// Copies the credentials that the request omits from `old` to `new`. They are never kept for
+/// another origin: the caller could otherwise read them by pointing the URL at its own server.
+fn keep_credentials(
+    request: &PutDestinationRequest,
+    old: &Callback,
+    new: &mut Callback,
+) -> Result<(), Problem> {
+    let origin = |callback: &Callback| {
+        let url = Url::parse(callback.endpoint.as_str()).ok();
+        url.filter(|_| callback.protocol == Protocol::Http).map(|url| url.origin())
+    };
+    let is_same_origin = origin(old) == origin(new);
+    let check_origin = |field: &str| match is_same_origin {
+        true => Ok(()),
+        false => Err(Problem::invalid(format!(
+            "{field}: must be given again, because the scheme, host or port of url changes; give \
+             an empty value to remove them"
+        ))),
+    };
+    let (old, new) = (&old.options, &mut new.options);
+    if request.secrets.is_none() && old.secret.is_some() {
+        check_origin("secrets")?;
+        new.secret.clone_from(&old.secret);
+        new.extra_secrets.clone_from(&old.extra_secrets);
+    }
+    if request.headers.is_none() && !old.headers.is_empty() {
+        check_origin("headers")?;
+        new.headers.clone_from(&old.headers);
+    }
+    Ok(())
+}
+
+/// The REST names of the fields that differ. `new` must be sealed.
+fn changed_fields(node: &Node, old: &DestinationRow, new: &DestinationRow) -> Vec<String> {
+    // The old credentials are in plaintext if they were stored before the cluster had a key.
+    let (before, after) = (node.keyring.seal(old.callback.clone()), &new.callback);
+    [
+        ("url", url_of(&before) != url_of(after)),
+        ("method", before.options.method != after.options.method),
+        ("timeout", before.options.timeout_ms != after.options.timeout_ms),
+        ("secrets", before.options.signing_secrets().ne(after.options.signing_secrets())),
+        ("headers", before.options.headers != after.options.headers),
+        ("rate_limit", old.rate_limit != new.rate_limit),
+        ("rate_period", old.rate_period_ms != new.rate_period_ms),
+        ("concurrency", old.concurrency != new.concurrency),
+        ("allowed_clients", old.allowed_clients != new.allowed_clients),
+    ]
+    .into_iter()
+    .filter(|(_, has_changed)| *has_changed)
+    .map(|(field, _)| field.to_owned())
+    .collect()
+}
+
+/// Always increases, because other nodes compare it to tell whether they have applied a change.
+fn next_updated_ms(node: &Node, row: &DestinationRow) -> InstantMs {
+    node.clock.now_ms().max(row.updated_ms + 1)
+}
+
+/// Limits the number of destinations, and ensures that their list fits in one response. Half of the
+/// response is left for the encoding's overhead and for concurrent requests.
+fn check_capacity(node: &Node, namespace: NamespaceId, new: &Destination) -> Result<(), Problem> {
+    let mut others = scan(node, namespace, |_| true)?;
+    others.retain(|other| other.name != new.name);
+    let bytes = new.encoded_len() + others.iter().map(Destination::encoded_len).sum::<usize>();
+    let bytes_max = page_bytes(node) / 2;
+    if others.len() < DESTINATIONS_MAX && bytes <= bytes_max {
+        return Ok(());
+    }
+    let text = format!(
+        "a namespace can have {DESTINATIONS_MAX} destinations, with {bytes_max} bytes of settings \
+         in total; delete one first"
+    );
+    Err(Problem::new(Code::LimitReached, text))
+}
+
+/// Commits the change with an audit entry, unless it changes nothing. Returns false if another
+/// change came first, in which case the caller must read the destination again.
+async fn commit(
+    node: &Node,
+    session: &Session,
+    change: DestinationChange,
+    action: &str,
+    note: &str,
+) -> Result<bool, Problem> {
+    let entry = AuditRow {
+        namespace: Some(change.namespace),
+        ..caller_entry(&session.caller, action, &change.name, note)
+    };
+    let action = AdminAction::Destination(Box::new(change));
+    let request =
+        Request::Administer(Box::new(Administer { action, entry, admin_namespace: None }));
+    let reply = node.proposer.submit_and_wait(GroupId::SYSTEM, Proposal::Plain(request)).await?;
+    Ok(reply != Reply::Stale)
+}
+
+async fn pause(
+    service: &AdminService,
+    session: &Session,
+    request: PauseDestinationRequest,
+) -> Result<PauseDestinationResponse, Problem> {
+    let (node, owner, paused) = (&service.node, session.caller.owner, request.paused);
+    let (namespace, name) = (owner.namespace, request.name.parse::<DestinationName>()?);
+    service.throttle.admit(owner.client, "destination changes", node.clock.now_ms())?;
+    let action = if paused { "destination.pause" } else { "destination.resume" };
+    loop {
+        let old = read_destination(node, namespace, &name)?.ok_or_else(|| not_found(&name))?;
+        let updated_ms =
+            if old.paused == paused { old.updated_ms } else { next_updated_ms(node, &old) };
+        let new = DestinationRow { paused, updated_ms, ..old.clone() };
+        let destination = Some(to_proto(&name, &new));
+        let change =
+            DestinationChange { namespace, name: name.clone(), old: Some(old), new: Some(new) };
+        if commit(node, session, change, action, "").await? {
+            return Ok(PauseDestinationResponse { destination, ..Default::default() });
+        }
+    }
+}
+
+async fn delete(
+    node: &Node,
+    session: &Session,
+    name: &str,
+) -> Result<DeleteDestinationResponse, Problem> {
+    let (namespace, name) = (session.caller.owner.namespace, name.parse::<DestinationName>()?);
+    loop {
+        let old = read_destination(node, namespace, &name)?.ok_or_else(|| not_found(&name))?;
+        let change = DestinationChange { namespace, name: name.clone(), old: Some(old), new: None };
+        if commit(node, session, change, "destination.delete", "").await? {
+            return Ok(DeleteDestinationResponse::default());
+        }
+    }
+}
+
+/// A producer sees only the destinations that it may use.
+fn list(node: &Node, session: &Session, name: &str) -> Result<ListDestinationsResponse, Problem> {
+    let (caller, namespace) = (&session.caller, session.caller.owner.namespace);
+    let sees_all = caller.roles.extent_of(Permission::See) == Some(PermissionExtent::All);
+    let is_visible = |row: &DestinationRow| sees_all || row.allows(&caller.client);
+    let destinations = if name.is_empty() {
+        scan(node, namespace, is_visible)?
+    } else {
+        let name: DestinationName = name.parse()?;
+        let row = read_destination(node, namespace, &name)?.filter(is_visible);
+        vec![to_proto(&name, &row.ok_or_else(|| not_found(&name))?)]
+    };
+    Ok(ListDestinationsResponse { destinations, ..Default::default() })
+}
+
+fn scan(
+    node: &Node,
+    namespace: NamespaceId,
+    is_included: impl Fn(&DestinationRow) -> bool,
+) -> Result<Vec<Destination>, StoreError> {
+    let decode = |key: &[u8], value: &[u8]| {
+        let Some((_, Parsed::Destination(_, name))) = parse_state(key) else {
+            return Err(StoreError::corrupt("a destination", "invalid row key"));
+        };
+        let row: DestinationRow = codec::decode(value)?;
+        Ok(is_included(&row).then(|| to_proto(&name, &row)))
+    };
+    Ok(scan_page(node, Key::destination_range(namespace), usize::MAX, decode)?.0)
+}
+
+fn to_proto(name: &DestinationName, row: &DestinationRow) -> Destination {
+    let options = &row.callback.options;
+    let settings = DestinationSettings {
+        url: url_of(&row.callback),
+        method: options.method.map_or("", HttpMethod::as_str).to_owned(),
+        timeout_ms: options.timeout_ms.unwrap_or(0),
+        rate_limit: row.rate_limit,
+        rate_period_ms: row.rate_period_ms,
+        concurrency: row.concurrency,
+        allowed_clients: row.allowed_clients.clone(),
+    };
+    Destination {
+        name: name.to_string(),
+        settings: Some(settings),
+        header_names: options.headers.names().map(str::to_owned).collect(),
+        secret_count: options.signing_secrets().count() as u32,
+        paused: row.paused,
+        updated_ms: row.updated_ms,
+    }
+}
+
+fn not_found(name: &DestinationName) -> Problem {
+    Problem::new(Code::NotFound, format!("destination '{name}' not found"))
+}

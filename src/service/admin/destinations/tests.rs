@@ -1,0 +1,268 @@
+//! Tests of destinations, from storage to delivery, on an in-process node.
+
+use std::time::Duration;
+
+use boomerang_dispatch::DispatchSettings;
+use boomerang_task::Role;
+use boomerang_wire::convert::callback_to;
+use boomerang_wire::proto;
+use boomerang_wire::proto::put_destination_request::{HttpHeaders as Headers, Secrets};
+use serde_json::json;
+use tokio::time::sleep;
+
+use super::*;
+use crate::test_util::{HOUR_MS, TestNode, assert_problem, local_task};
+
+const URL: &str = "https://crm.example/hooks";
+
+/// Keeps the stored credentials.
+fn put_request(url: &str, allowed_clients: &[&str]) -> PutDestinationRequest {
+    let allowed_clients = allowed_clients.iter().map(ToString::to_string).collect();
+    let settings = DestinationSettings { url: url.into(), allowed_clients, ..Default::default() };
+    PutDestinationRequest { name: "crm".into(), settings: Some(settings), ..Default::default() }
+}
+
+fn with_credentials(request: PutDestinationRequest, token: &str) -> PutDestinationRequest {
+    PutDestinationRequest {
+        secrets: Some(Secrets { values: vec![format!("new {token}"), format!("old {token}")] }),
+        headers: Some(Headers { values: [("X-Key".to_owned(), token.to_owned())].into() }),
+        ..request
+    }
+}
+
+async fn store(fixture: &TestNode, request: PutDestinationRequest) -> PutDestinationResponse {
+    fixture.call(&fixture.admin(), request).await.unwrap()
+}
+
+/// Starts a node with the destination `crm`, which only the default client may use.
+async fn start_node() -> TestNode {
+    let fixture = TestNode::start().await.with_all_shards().await;
+    store(&fixture, with_credentials(put_request(URL, &["orders"]), "swordfish")).await;
+    fixture
+}
+
+fn callback(url: &str) -> Option<proto::CallbackConfig> {
+    Some(callback_to(&Callback::from_url(url).unwrap().unwrap()))
+}
+
+fn dlq(url: &str) -> Option<proto::DlqPolicy> {
+    Some(proto::DlqPolicy { destination: url.into() })
+}
+
+/// A task that is due in a second.
+fn task(url: &str) -> proto::Task {
+    proto::Task { callback: callback(url), delay_ms: 1_000, payload: "{}".into(), ..local_task() }
+}
+
+/// Waits for the given number of attempts in total, and returns the last one's callback.
+async fn delivered(fixture: &TestNode, attempts: u64) -> Callback {
+    fixture.wait_for_attempts(attempts).await;
+    fixture.last_callback().expect("an attempt was made")
+}
+
+async fn audit_actions(fixture: &TestNode) -> Vec<String> {
+    let request = proto::ListAuditRequest::default();
+    let entries = fixture.call(&fixture.admin(), request).await.unwrap().entries;
+    assert!(!format!("{entries:?}").contains("swordfish"), "{entries:?}");
+    let actions = entries.into_iter().rev().map(|entry| entry.action);
+    actions.filter(|action| action.starts_with("destination.")).collect()
+}
+
+#[tokio::test(start_paused = true)]
+async fn put_reports_changes_and_keeps_pause_and_credentials() {
+    let fixture = start_node().await;
+    let pause = PauseDestinationRequest { name: "crm".into(), paused: true };
+    fixture.call(&fixture.with_role(Role::Operator), pause).await.unwrap();
+    let same = with_credentials(put_request(URL, &["orders"]), "swordfish");
+    let unchanged = store(&fixture, same).await;
+    assert!(!unchanged.created && unchanged.changed_fields.is_empty(), "{unchanged:?}");
+
+    let moved = put_request("https://CRM.example:443/v2", &["*"]);
+    for dry_run in [true, false] {
+        let response = store(&fixture, PutDestinationRequest { dry_run, ..moved.clone() }).await;
+        assert_eq!(response.changed_fields, ["url", "allowed_clients"], "dry_run: {dry_run}");
+    }
+    let listed = fixture.call(&fixture.admin(), ListDestinationsRequest::default()).await.unwrap();
+    let Destination { paused, secret_count, header_names, .. } = &listed.destinations[0];
+    assert_eq!((*paused, *secret_count, header_names.join(",")), (true, 2, "x-key".to_owned()));
+    assert!(!format!("{listed:?}").contains("swordfish"), "{listed:?}");
+
+    let rekeyed = store(&fixture, with_credentials(moved, "marlin")).await;
+    assert_eq!(rekeyed.changed_fields, ["secrets", "headers"]);
+    fixture.call(&fixture.admin(), DeleteDestinationRequest { name: "crm".into() }).await.unwrap();
+    let expected =
+        ["put", "pause", "put", "put", "delete"].map(|verb| format!("destination.{verb}"));
+    assert_eq!(audit_actions(&fixture).await, expected);
+}
+
+#[tokio::test(start_paused = true)]
+async fn new_origin_requires_credentials_again() {
+    let fixture = start_node().await;
+    for url in ["https://evil.example/hooks", "http://crm.example/hooks", "tcp://crm.example:443"] {
+        let request = put_request(url, &[]);
+        let problem = fixture.expect_rejection(&fixture.admin(), request.clone()).await;
+        assert_problem(url, &problem, Code::InvalidRequest, "secrets: must be given again");
+        let request = PutDestinationRequest { secrets: Some(Secrets::default()), ..request };
+        let problem = fixture.expect_rejection(&fixture.admin(), request).await;
+        assert_problem(url, &problem, Code::InvalidRequest, "headers: must be given again");
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn change_based_on_an_outdated_row_is_not_applied() {
+    let fixture = start_node().await;
+    let (namespace, name) = (NamespaceId::DEFAULT, "crm".parse::<DestinationName>().unwrap());
+    let old = read_destination(&fixture.node, namespace, &name).unwrap();
+    store(&fixture, with_credentials(put_request(URL, &[]), "marlin")).await;
+    let change = DestinationChange { namespace, name, old, new: None };
+    assert!(!commit(&fixture.node, &fixture.admin(), change, "test", "").await.unwrap());
+}
+
+#[tokio::test(start_paused = true)]
+async fn invalid_settings_are_rejected() {
+    let fixture = TestNode::start().await;
+    for (request, expected) in [
+        (put_request("queue://mail", &[]), "url: must begin with"),
+        (put_request("destination://crm", &[]), "url: must begin with"),
+        (put_request("https://me:word@h/", &[]), "url: must not contain credentials"),
+        (put_request("https://h/#", &[]), "url: must not contain '#'"),
+        (put_request("tcp://h", &[]), "url: 'h' is not host:port"),
+        (put_request(URL, &[""]), "allowed_clients: is empty"),
+        (with_credentials(put_request("tcp://h:1", &[]), "k"), "applies only to http"),
+    ] {
+        let problem = fixture.expect_rejection(&fixture.admin(), request).await;
+        assert_problem(expected, &problem, Code::InvalidRequest, expected);
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn backup_contains_destinations() {
+    let fixture = start_node().await;
+    let fixture = Box::pin(fixture.restore_after(1_000, DispatchSettings::default())).await;
+    let listed = fixture.call(&fixture.admin(), ListDestinationsRequest::default()).await.unwrap();
+    assert_eq!(listed.destinations[0].secret_count, 2);
+}
+
+#[tokio::test(start_paused = true)]
+async fn attempt_uses_the_current_destination() {
+    let fixture = start_node().await;
+    fixture.call(&fixture.client(), task("destination://crm/orders/17")).await.unwrap();
+    let moved = put_request("https://new.example/v2/", &["orders"]);
+    store(&fixture, with_credentials(moved, "marlin")).await;
+    let Callback { endpoint, options, .. } = delivered(&fixture, 1).await;
+    assert_eq!(endpoint.as_str(), "https://new.example/v2/orders/17");
+    assert_eq!(options.headers, HttpHeaders::new([("x-key", "marlin")]).unwrap());
+    let secrets: Vec<_> = options.signing_secrets().map(Secret::expose).collect();
+    assert_eq!(secrets, ["new marlin", "old marlin"]);
+}
+
+#[tokio::test(start_paused = true)]
+async fn missing_destination_is_retried() {
+    let fixture = start_node().await;
+    let retry = proto::RetryPolicy { max_attempts: 2, interval_ms: 10_000, ..Default::default() };
+    let retried = proto::Task { retry: Some(retry), ..task("destination://crm") };
+    fixture.call(&fixture.client(), retried).await.unwrap();
+    fixture.call(&fixture.client(), task("destination://crm")).await.unwrap();
+    fixture.call(&fixture.admin(), DeleteDestinationRequest { name: "crm".into() }).await.unwrap();
+    sleep(Duration::from_secs(5)).await;
+    let [dead_letter]: [_; 1] = fixture.dead_letters().await.try_into().unwrap();
+    assert_eq!(dead_letter.failure.unwrap().text, "destination 'crm' does not exist");
+    store(&fixture, put_request(URL, &["*"])).await;
+    assert_eq!(delivered(&fixture, 1).await.endpoint.as_str(), URL);
+}
+
+#[tokio::test(start_paused = true)]
+async fn revoked_client_fails_at_delivery_but_administrator_does_not() {
+    let fixture = start_node().await;
+    fixture.call(&fixture.client(), task("destination://crm/client")).await.unwrap();
+    fixture.call(&fixture.admin(), task("destination://crm/admin")).await.unwrap();
+    store(&fixture, put_request(URL, &[])).await;
+    let dead_letter = fixture
+        .wait_until("the task should fail", async || fixture.dead_letters().await.pop())
+        .await;
+    assert_eq!(dead_letter.failure.unwrap().class(), proto::FailureClass::Forbidden);
+    assert_eq!(delivered(&fixture, 1).await.endpoint.as_str(), format!("{URL}/admin"));
+}
+
+#[tokio::test(start_paused = true)]
+async fn administrator_sends_dead_letters_to_any_destination() {
+    let fixture = start_node().await;
+    fixture.set_receiver_behavior(crate::test_util::ReceiverBehavior::Reject);
+    let task_id = fixture.call(&fixture.admin(), task("http://shop/")).await.unwrap().task_id;
+    let dlq = dlq("destination://crm/dead");
+    let update = proto::UpdateTaskRequest { task_id, dlq, ..Default::default() };
+    fixture.call(&fixture.admin(), update).await.unwrap();
+    assert_eq!(delivered(&fixture, 2).await.endpoint.as_str(), format!("{URL}/dead"));
+    let request = proto::ListDeadLettersRequest::default();
+    let dead_letters = fixture.call(&fixture.admin(), request).await.unwrap().dead_letters;
+    assert_eq!(dead_letters[0].destination, "destination://crm/dead");
+}
+
+#[tokio::test(start_paused = true)]
+async fn unusable_target_is_rejected_wherever_it_can_be_set() {
+    let fixture = start_node().await;
+    let (client, admin) = (fixture.other_client(), fixture.admin());
+    let task_id = fixture.call(&client, local_task()).await.unwrap().task_id;
+    for (url, code, text) in [
+        ("destination://crm", Code::Unauthorized, "may not use destination 'crm'"),
+        ("destination://nope", Code::InvalidRequest, "destination 'nope' does not exist"),
+        ("workflow://nope", Code::InvalidRequest, "workflow 'nope' does not exist"),
+    ] {
+        let schedule = proto::Task {
+            name: "nightly".into(),
+            schedule: true,
+            repeat_interval_ms: HOUR_MS,
+            origin: None,
+            ..task(url)
+        };
+        for request in [task(url), schedule, proto::Task { dlq: dlq(url), ..local_task() }] {
+            assert_problem(url, &fixture.expect_rejection(&client, request).await, code, text);
+        }
+        let task_id = task_id.clone();
+        let update =
+            proto::UpdateTaskRequest { task_id, callback: callback(url), ..Default::default() };
+        assert_problem(url, &fixture.expect_rejection(&client, update).await, code, text);
+        let defaults = proto::ClientRegistrationRequest {
+            client_id: "billing".into(),
+            password: "a password".into(),
+            callback: callback(url),
+            ..Default::default()
+        };
+        assert_problem(url, &fixture.expect_rejection(&admin, defaults).await, code, text);
+    }
+    let notices = Some(proto::Notices { callback: callback("destination://nope"), retry: None });
+    let request = proto::NamespaceRequest { name: "default".into(), notices, ..Default::default() };
+    let problem = fixture.expect_rejection(&admin, request).await;
+    assert_problem("notices", &problem, Code::InvalidRequest, "does not exist");
+}
+
+#[tokio::test(start_paused = true)]
+async fn notices_can_use_a_destination() {
+    let fixture = start_node().await;
+    let notices = Some(proto::Notices { callback: callback("destination://crm"), retry: None });
+    let request = proto::NamespaceRequest { name: "default".into(), notices, ..Default::default() };
+    fixture.call(&fixture.admin(), request).await.unwrap();
+    tokio::spawn(crate::alerts::run(fixture.node.clone(), fixture.service.alerts.clone()));
+    fixture.create_dead_letter().await;
+    assert_eq!(delivered(&fixture, 2).await.endpoint.as_str(), URL);
+}
+
+#[tokio::test(start_paused = true)]
+async fn workflow_step_uses_a_destination_with_its_authors_permission() {
+    let fixture = start_node().await;
+    let (author, other) = (fixture.client(), fixture.other_client());
+    let step =
+        json!({"id": "a", "callback": {"destination": "crm", "path": "/a", "method": "PUT"}});
+    let text = json!({"steps": [step]}).to_string();
+    let put = proto::PutWorkflowRequest { name: "w".into(), text, ..Default::default() };
+    let problem = fixture.expect_rejection(&other, put.clone()).await;
+    assert_problem("another author", &problem, Code::Unauthorized, "steps.a.callback: client");
+    fixture.call(&author, put).await.unwrap();
+    let start = proto::StartWorkflowRequest { name: "w".into(), ..Default::default() };
+    let problem = fixture.expect_rejection(&other, start.clone()).await;
+    assert_problem("another starter", &problem, Code::Unauthorized, "destination");
+    // The starter is not in `allowed_clients`, but the author is.
+    fixture.call(&fixture.admin(), start).await.unwrap();
+    let Callback { endpoint, options, .. } = delivered(&fixture, 1).await;
+    assert_eq!((endpoint.to_string(), options.method), (format!("{URL}/a"), Some(HttpMethod::Put)));
+}

@@ -1,0 +1,251 @@
+//! Rejects a callback or dead-letter destination that can never work: a blocked IP address, an
+//! unknown workflow or destination, or a destination that the caller may not use.
+//!
+//! These checks give early errors. They do not replace the checks at delivery time, because the
+//! target can change after a task is created.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use boomerang_schema::StoreError;
+use boomerang_schema::keys::Key;
+use boomerang_schema::keys::workflows::RunKey;
+use boomerang_schema::overlay::get_row;
+use boomerang_schema::rows::destinations::DestinationRow;
+use boomerang_shard::Change;
+use boomerang_task::{
+    Callback, ClientLimits, DestinationName, DestinationUser, GroupId, NamespaceId, Policy,
+    Protocol, Role, Roles,
+};
+use boomerang_wire::convert::merge_policy;
+use boomerang_wire::problems::Code;
+use boomerang_wire::proto::{GetWorkflowRequest, ListDestinationsRequest, Task, callback_config};
+use boomerang_wire::routing::Access;
+
+use crate::auth::caller::Caller;
+use crate::auth::sessions::Session;
+use crate::node::Node;
+use crate::problem::Problem;
+use crate::routing::leader::send_to_leader;
+
+/// How often to poll for a system shard row that the leader has but this node has not applied yet.
+const POLLS_MAX: usize = 300;
+const POLL_INTERVAL: Duration = Duration::from_millis(10);
+const RETRY_AFTER: Duration = Duration::from_secs(1);
+
+/// Reads a destination from the local replica of the system shard.
+pub(crate) fn read_destination(
+    node: &Node,
+    namespace: NamespaceId,
+    name: &DestinationName,
+) -> Result<Option<DestinationRow>, StoreError> {
+    get_row(&node.store, &Key::destination(namespace, name))
+}
+
+fn workflow_exists(node: &Node, namespace: NamespaceId, name: &str) -> Result<bool, Problem> {
+    let key = Key::run(GroupId::SYSTEM, &RunKey::Workflow(namespace, name.parse()?));
+    Ok(node.store.get_state(&key)?.is_some())
+}
+
+/// Rejects an IP address that the address guard blocks. `field` names the callback in the error.
+pub(crate) fn check_address(node: &Node, field: &str, callback: &Callback) -> Result<(), Problem> {
+    let Some(guard) = &node.config.address_guard else { return Ok(()) };
+    guard.check_literal(callback).map_err(|blocked| Problem::invalid(format!("{field}: {blocked}")))
+}
+
+/// Like [`check_address`], for a policy's callback and dead-letter destination.
+pub(crate) fn check_addresses(node: &Node, policy: &Policy) -> Result<(), Problem> {
+    check_address(node, "callback", &policy.callback)?;
+    let copy = policy.dead_letter.as_deref().and_then(Callback::from_dead_letter);
+    copy.map_or(Ok(()), |copy| check_address(node, "dead_letters", &copy))
+}
+
+/// Checks a reference to a workflow or destination against the local replica of the system shard.
+/// That is enough on the system shard's leader.
+pub(crate) fn check_reference(
+    node: &Node,
+    caller: &Caller,
+    field: &str,
+    callback: &Callback,
+) -> Result<(), Problem> {
+    let namespace = caller.owner.namespace;
+    let unknown = |kind: &str, name: &str| {
+        Problem::invalid(format!("{field}: {kind} '{name}' does not exist; create it first"))
+    };
+    let endpoint = callback.endpoint.as_str();
+    if callback.protocol == Protocol::Workflow && !workflow_exists(node, namespace, endpoint)? {
+        return Err(unknown("workflow", endpoint));
+    }
+    let Some(name) = callback.destination() else { return Ok(()) };
+    let row = read_destination(node, namespace, &name)?
+        .ok_or_else(|| unknown("destination", name.as_str()))?;
+    if !is_administrator(caller) && !row.allows(&caller.client) {
+        return Err(Problem::unauthorized(format!(
+            "{field}: client '{}' may not use destination '{name}'; an administrator must add it \
+             to allowed_clients",
+            caller.client
+        )));
+    }
+    let resolved = callback.resolve(&row.callback);
+    resolved.map(drop).map_err(|error| Problem::invalid(format!("{field}: {error}")))
+}
+
+/// Like [`check_reference`], for a policy's callback and dead-letter destination.
+pub(crate) fn check_references(
+    node: &Node,
+    caller: &Caller,
+    policy: &Policy,
+) -> Result<(), Problem> {
+    targets(Some(&policy.callback), policy.dead_letter.as_deref())
+        .iter()
+        .try_for_each(|(field, callback)| check_reference(node, caller, field, callback))
+}
+
+/// The callbacks to check, each with the name of its field.
+fn targets(
+    callback: Option<&Callback>,
+    dead_letter: Option<&str>,
+) -> Vec<(&'static str, Callback)> {
+    let callback = callback.map(|callback| ("callback", callback.clone()));
+    let copy = dead_letter.and_then(Callback::from_dead_letter).map(|copy| ("dead_letters", copy));
+    callback.into_iter().chain(copy).collect()
+}
+
+fn is_administrator(caller: &Caller) -> bool {
+    caller.roles.has(Role::Admin)
+}
+
+/// Whose permission a workflow's steps need to use destinations, if `caller` stores the workflow.
+pub(crate) fn destination_user(caller: &Caller) -> DestinationUser {
+    match is_administrator(caller) {
+        true => DestinationUser::Administrator,
+        false => DestinationUser::Client(caller.client.clone()),
+    }
+}
+
+/// Whether a new task needs [`check_task`]. Most do not, so this avoids parsing the callback.
+pub(crate) fn has_references(session: &Session, task: &Task) -> bool {
+    use callback_config::Protocol::{Destination, Workflow};
+    let defaults = session.policy.as_deref();
+    let in_callback = match &task.callback {
+        Some(callback) => matches!(callback.protocol(), Destination | Workflow),
+        None => defaults.is_some_and(|policy| {
+            matches!(policy.callback.protocol, Protocol::Destination | Protocol::Workflow)
+        }),
+    };
+    let dead_letter = match &task.dlq {
+        Some(dlq) => Some(dlq.destination.as_str()),
+        None => defaults.and_then(|policy| policy.dead_letter.as_deref()),
+    };
+    let is_reference =
+        |url: &str| Callback::is_destination_url(url) || url.starts_with("workflow://");
+    // A notice has no caller to read the error, so it is stored and retried instead.
+    (in_callback || dead_letter.is_some_and(is_reference)) && !session.caller.owner.is_notices()
+}
+
+/// Checks the references of a new task, including those that it inherits from the session.
+pub(crate) async fn check_task(
+    node: &Arc<Node>,
+    session: &Session,
+    task: &Task,
+) -> Result<(), Problem> {
+    let policy =
+        merge_policy(session.policy.as_deref(), task.callback.as_ref(), None, task.dlq.as_ref())?;
+    let Some(policy) = policy else { return Ok(()) };
+    for (field, callback) in targets(Some(&policy.callback), policy.dead_letter.as_deref()) {
+        check_on_any_node(node, &session.caller, field, &callback).await?;
+    }
+    Ok(())
+}
+
+/// Exempts an administrator's task from `allowed_clients`.
+pub(crate) fn mark_administrator(caller: &Caller, policy: &mut Arc<Policy>) {
+    let uses_destination = policy.callback.protocol == Protocol::Destination
+        || policy.dead_letter.as_deref().is_some_and(Callback::is_destination_url);
+    if uses_destination && is_administrator(caller) {
+        let Policy { callback, dead_letter, .. } = Arc::make_mut(policy);
+        callback.set_destination_user(&DestinationUser::Administrator);
+        dead_letter.iter_mut().for_each(Callback::set_dead_letter_administrator);
+    }
+}
+
+/// Checks the targets that an update sets, and exempts an administrator's from `allowed_clients`.
+pub(crate) async fn check_change(
+    node: &Arc<Node>,
+    caller: &Caller,
+    change: &mut Change,
+) -> Result<(), Problem> {
+    let Change { callback, dead_letter, .. } = change;
+    let dead_letter = dead_letter.as_mut().and_then(Option::as_mut);
+    let new_targets = targets(callback.as_ref(), dead_letter.as_deref().map(String::as_str));
+    for (field, target) in new_targets {
+        check_address(node, field, &target)?;
+        check_on_any_node(node, caller, field, &target).await?;
+    }
+    if is_administrator(caller) {
+        if let Some(callback) = callback {
+            callback.set_destination_user(&DestinationUser::Administrator);
+        }
+        if let Some(dead_letter) = dead_letter {
+            Callback::set_dead_letter_administrator(dead_letter);
+        }
+    }
+    Ok(())
+}
+
+/// Like [`check_reference`], but rejects only after catching up with the system shard's leader. The
+/// workflow or destination may have been stored a moment ago.
+async fn check_on_any_node(
+    node: &Arc<Node>,
+    caller: &Caller,
+    field: &str,
+    callback: &Callback,
+) -> Result<(), Problem> {
+    let local_result = check_reference(node, caller, field, callback);
+    if local_result.is_ok()
+        || node.router.is_single_node()
+        || node.router.may_serve(GroupId::SYSTEM, Access::Read)
+    {
+        return local_result;
+    }
+    match catch_up(node, caller, callback).await {
+        // Other errors could be a redirect or an unknown outcome, which the client would take to be
+        // about its own request.
+        Err(problem) if problem.code != Code::NotFound => Err(Problem::overloaded(
+            format!("{field}: cannot be checked right now: {}", problem.text),
+            RETRY_AFTER,
+        )),
+        _ => check_reference(node, caller, field, callback),
+    }
+}
+
+/// Waits until this node has the leader's version of the workflow or destination in `callback`.
+async fn catch_up(node: &Arc<Node>, caller: &Caller, callback: &Callback) -> Result<(), Problem> {
+    let (client, roles) = (caller.client.clone(), Roles::of(Role::Viewer));
+    let session =
+        Arc::new(Session::on_behalf_of(client, caller.owner, roles, ClientLimits::default()));
+    let (namespace, endpoint) = (caller.owner.namespace, callback.endpoint.as_str());
+    let Some(name) = callback.destination() else {
+        let request = GetWorkflowRequest { name: endpoint.to_owned(), version: 0 };
+        send_to_leader(node, &session, request, GroupId::SYSTEM, Access::Read).await?;
+        return wait_until(|| workflow_exists(node, namespace, endpoint)).await;
+    };
+    let request = ListDestinationsRequest { name: name.to_string() };
+    let found = send_to_leader(node, &session, request, GroupId::SYSTEM, Access::Read).await?;
+    let updated_ms = found.destinations.first().map_or(0, |destination| destination.updated_ms);
+    wait_until(|| {
+        let row = read_destination(node, namespace, &name)?;
+        Ok(row.is_some_and(|row| row.updated_ms >= updated_ms))
+    })
+    .await
+}
+
+async fn wait_until(is_applied: impl Fn() -> Result<bool, Problem>) -> Result<(), Problem> {
+    for _ in 0..POLLS_MAX {
+        if is_applied()? {
+            return Ok(());
+        }
+        tokio::time::sleep(POLL_INTERVAL).await;
+    }
+    Err(Problem::overloaded("this node's replica of the system shard is lagging", RETRY_AFTER))
+}
