@@ -72,7 +72,7 @@ impl SpanKey {
         Self(split_mix(split_mix(self.0) ^ number))
     }
 
-    /// Derives the key of the wait that precedes this attempt or job run.
+    /// Derives the key of the wait that precedes this attempt.
     pub fn wait(self) -> Self {
         self.with(u64::MAX)
     }

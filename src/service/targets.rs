@@ -24,7 +24,7 @@ use boomerang_wire::operations::Request;
 use boomerang_wire::problems::Code;
 use boomerang_wire::proto::{
     CancelJobRequest, CancelWorkflowRunRequest, GetJobRequest, GetWorkflowRunRequest, Job, NewJob,
-    PlaceRunRequest, job, place_run_request, run, workflow_run,
+    PlaceRunRequest, job, job_attempt, place_run_request, workflow_run,
 };
 use bytes::Bytes;
 use futures::FutureExt;
@@ -118,6 +118,7 @@ impl TaskTargets {
         let task_origin = TaskOrigin {
             task,
             author: origin.step.map(|step| step.delegation.author),
+            run: origin.step.map(|step| step.run),
             is_cancellation: false,
         };
         let (queue, job) =
@@ -159,24 +160,21 @@ impl TaskTargets {
             read::get(
                 &self.service.jobs,
                 &reader,
-                GetJobRequest { job_id: job_id.clone(), all_runs: false, wait_ms: 0 },
+                GetJobRequest { job_id: job_id.clone(), all_attempts: false, wait_ms: 0 },
             )
             .boxed()
         };
-        let job = self
-            .wait_for_end(session, job_id.parse()?, fetch, |job| {
-                !matches!(job.state(), job::State::Waiting | job::State::Running)
-            })
-            .await?;
+        let job =
+            self.wait_for_end(session, job_id.parse()?, fetch, |job| job.ended_ms > 0).await?;
         let outcome = match job.state() {
             job::State::Succeeded => {
-                Ok(job.runs.first().map(|run| run.result.clone()).unwrap_or_default())
+                Ok(job.attempts.first().map(|last| last.result.clone()).unwrap_or_default())
             }
             _ => Err(job_failure(&job)),
         };
-        // Count from the last job run, not from `job.attempt`. During a backoff, `job.attempt` is
+        // Count from the last attempt, not from `job.attempt`. During a backoff, `job.attempt` is
         // already the next attempt, which never happens if the job is cancelled.
-        Ok((outcome, job.runs.first().map_or(0, |run| run.attempt.saturating_sub(1))))
+        Ok((outcome, job.attempts.first().map_or(0, |last| last.attempt.saturating_sub(1))))
     }
 
     async fn run_workflow(
@@ -544,16 +542,16 @@ fn build_job(
 
 /// The failure class and message for a job that finished unsuccessfully.
 fn job_failure(job: &Job) -> (FailureClass, String) {
-    let last_run = job.runs.first().cloned().unwrap_or_default();
-    let (class, status) = match (job.state(), last_run.state()) {
+    let last_attempt = job.attempts.first().cloned().unwrap_or_default();
+    let (class, status) = match (job.state(), last_attempt.state()) {
         (job::State::Cancelled, _) => (FailureClass::BadStatus, "was cancelled"),
-        (_, run::State::Expired) => (FailureClass::Timeout, "lost its lease"),
-        (_, run::State::TimedOut) => (FailureClass::Timeout, "timed out"),
+        (_, job_attempt::State::Expired) => (FailureClass::Timeout, "lost its lease"),
+        (_, job_attempt::State::TimedOut) => (FailureClass::Timeout, "timed out"),
         _ => (FailureClass::BadStatus, "failed"),
     };
     let code =
-        last_run.exit_code.map_or_else(String::new, |code| format!(" with exit code {code}"));
-    let text = match (status, last_run.error.as_str()) {
+        last_attempt.exit_code.map_or_else(String::new, |code| format!(" with exit code {code}"));
+    let text = match (status, last_attempt.error.as_str()) {
         (_, "") => format!("the job {status}{code}"),
         // The handler's error says it all.
         ("failed", error) => error.to_owned(),
@@ -707,6 +705,9 @@ mod tests {
         finish(&fixture, "mail", Outcome::Fail, true).await;
         assert_eq!(poll(&fixture, "mail").await, []);
         assert_eq!(wait_for_dead_letter(&fixture).await.attempts, 1);
+        let retry = proto::RetryJobRequest { job_id: job_id.clone() };
+        fixture.call(&fixture.client(), retry).await.unwrap();
+        assert_eq!(work(&fixture, "mail", Outcome::Complete).await.job_id, job_id);
     }
 
     #[tokio::test(start_paused = true)]
@@ -852,31 +853,21 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn cancellation_task_ignores_held_unique_key_and_full_queue() {
-        for (unique_key, max_length) in [("report", 0), ("", 1)] {
-            let fixture = TestNode::start().await.with_all_shards().await;
-            let settings = Some(proto::QueueSettings {
-                partitions: Some(1),
-                max_length: Some(max_length),
-                ..Default::default()
-            });
-            fixture
-                .call(&fixture.admin(), proto::PutQueueRequest { name: "mail".into(), settings })
-                .await
-                .unwrap();
-            let job = NewJob { unique_key: unique_key.into(), ..Default::default() };
-            let blocker =
-                proto::SubmitJobsRequest { queue: "mail".into(), jobs: vec![job.clone()] };
-            fixture.call(&fixture.client(), blocker).await.unwrap();
-            cancel_blocked_task(&fixture, &job).await;
-            let [lease]: [Lease; 1] =
-                poll(&fixture, "mail").await.try_into().expect("exactly one job");
-            assert_eq!(
-                lease.job.unwrap().task_id,
-                "",
-                "only the job that was submitted directly should run"
-            );
-        }
+    async fn cancellation_task_ignores_full_queue() {
+        let fixture = TestNode::start().await.with_all_shards().await;
+        let settings = Some(proto::QueueSettings { max_length: Some(1), ..Default::default() });
+        let put = proto::PutQueueRequest { name: "mail".into(), settings, ..Default::default() };
+        fixture.call(&fixture.admin(), put).await.unwrap();
+        let job = NewJob::default();
+        let blocker = proto::SubmitJobsRequest { queue: "mail".into(), jobs: vec![job.clone()] };
+        fixture.call(&fixture.client(), blocker).await.unwrap();
+        cancel_blocked_task(&fixture, &job).await;
+        let [lease]: [Lease; 1] = poll(&fixture, "mail").await.try_into().expect("exactly one job");
+        assert_eq!(
+            lease.job.unwrap().task_id,
+            "",
+            "only the job that was submitted directly should run"
+        );
     }
 
     #[tokio::test(start_paused = true)]
@@ -927,8 +918,11 @@ mod tests {
         let leader = TestNode::start().await.with_all_shards().await;
         let (fixture, peer) = TestNode::start().await.with_remote_shard(&leader);
         let queue = fixture.queue_in(REMOTE_SHARD);
-        let put =
-            proto::PutQueueRequest { name: queue.clone(), settings: Some(Default::default()) };
+        let put = proto::PutQueueRequest {
+            name: queue.clone(),
+            settings: Some(Default::default()),
+            ..Default::default()
+        };
         leader.call(&leader.admin(), put).await.unwrap();
         for _ in 0..TASKS {
             fixture.call(&fixture.client(), task_for(&queue)).await.unwrap();

@@ -8,7 +8,7 @@ use boomerang_task::ClientId;
 use boomerang_testkit::{Process, ProcessHandle, Signal, clear_boomerang_env};
 use boomerang_wire::proto::event::What;
 use boomerang_wire::proto::job::State;
-use boomerang_wire::proto::run::State as Run;
+use boomerang_wire::proto::job_attempt::State as Attempt;
 use boomerang_wire::proto::{self};
 use tempfile::TempDir;
 
@@ -108,23 +108,27 @@ impl Fixture {
         ProcessHandle::open(self.first_output(job_id).await.parse().unwrap()).unwrap()
     }
 
-    /// Waits for the job to finish, then checks its state and its job runs, given as (worker,
+    /// Waits for the job to finish, then checks its state and its attempts, given as (worker,
     /// state), oldest first.
     async fn assert_finishes(
         &self,
         job_id: &str,
         state: State,
-        runs: &[(&str, Run)],
+        attempts: &[(&str, Attempt)],
     ) -> proto::Job {
         let request = proto::GetJobRequest {
             job_id: job_id.into(),
-            all_runs: true,
+            all_attempts: true,
             wait_ms: TIMEOUT.as_millis() as u64,
         };
         let job = self.client.call(request).await.unwrap().job.unwrap();
-        let actual_runs: Vec<_> =
-            job.runs.iter().rev().map(|run| (run.worker_id.as_str(), run.state())).collect();
-        assert_eq!((job.state(), &actual_runs[..]), (state, runs), "{job:?}");
+        let actual: Vec<_> = job
+            .attempts
+            .iter()
+            .rev()
+            .map(|attempt| (attempt.worker_id.as_str(), attempt.state()))
+            .collect();
+        assert_eq!((job.state(), &actual[..]), (state, attempts), "{job:?}");
         job
     }
 }
@@ -142,9 +146,9 @@ async fn shell_job_failure_cancellation_and_timeout_are_reported() {
             proto::NewJob { headers, ..Default::default() },
         )
         .await;
-    let job = fixture.assert_finishes(&id, State::Failed, &[("first", Run::Failed)]).await;
+    let job = fixture.assert_finishes(&id, State::Failed, &[("first", Attempt::Failed)]).await;
     assert_eq!(
-        (job.runs[0].exit_code, fixture.first_output(&id).await.as_str()),
+        (job.attempts[0].exit_code, fixture.first_output(&id).await.as_str()),
         (Some(3), "order-7")
     );
     let failure_event = || async {
@@ -174,13 +178,13 @@ async fn shell_job_failure_cancellation_and_timeout_are_reported() {
     let id = fixture.submit(HANGS_ON_FIRST, 3, Default::default()).await;
     let process = fixture.job_process(&id).await;
     fixture.client.call(proto::CancelJobRequest { job_id: id.clone() }).await.unwrap();
-    fixture.assert_finishes(&id, State::Cancelled, &[("first", Run::Cancelled)]).await;
+    fixture.assert_finishes(&id, State::Cancelled, &[("first", Attempt::Cancelled)]).await;
     assert!(process.exits_within(Duration::ZERO), "the cancelled job's process should have exited");
 
     let id = fixture
         .submit(HANGS_ON_FIRST, 1, proto::NewJob { timeout_ms: 300, ..Default::default() })
         .await;
-    fixture.assert_finishes(&id, State::Failed, &[("first", Run::TimedOut)]).await;
+    fixture.assert_finishes(&id, State::Failed, &[("first", Attempt::TimedOut)]).await;
 }
 
 #[tokio::test]
@@ -207,8 +211,9 @@ async fn worker_role_agent_connects_over_tls_with_key_or_certificate() {
     for (worker, flags) in [("by-key", key_flags), ("by-certificate", certificate_flags)] {
         let agent = fixture.start_agent(worker, flags);
         let id = fixture.submit(&format!("echo '{RESULT}'"), 1, Default::default()).await;
-        let job = fixture.assert_finishes(&id, State::Succeeded, &[(worker, Run::Succeeded)]).await;
-        assert_eq!(job.runs[0].result, RESULT, "the result of {worker}");
+        let job =
+            fixture.assert_finishes(&id, State::Succeeded, &[(worker, Attempt::Succeeded)]).await;
+        assert_eq!(job.attempts[0].result, RESULT, "the result of {worker}");
         assert_eq!(fixture.first_output(&id).await, RESULT, "the output of {worker}");
         // Stop the agent so that it does not lease the next job.
         assert!(
@@ -232,11 +237,11 @@ async fn killed_agents_job_moves_to_another_agent() {
         .assert_finishes(
             &id,
             State::Succeeded,
-            &[("first", Run::Expired), ("second", Run::Succeeded)],
+            &[("first", Attempt::Expired), ("second", Attempt::Succeeded)],
         )
         .await;
     assert!(
-        job.runs[0].started_ms >= job.runs[1].lease_until_ms,
+        job.attempts[0].started_ms >= job.attempts[1].lease_until_ms,
         "the leases should not overlap: {job:?}"
     );
     assert!(process.exits_within(Duration::ZERO), "the first run's process should have exited");
@@ -255,7 +260,7 @@ async fn agent_shutdown_drains_jobs_and_releases_unfinished_ones() {
     fixture.job_process(&short_job).await;
     fixture.job_process(&long_job).await;
     first.signal(Signal::TERM);
-    fixture.assert_finishes(&short_job, State::Succeeded, &[("first", Run::Succeeded)]).await;
+    fixture.assert_finishes(&short_job, State::Succeeded, &[("first", Attempt::Succeeded)]).await;
     assert!(
         first.stop(TIMEOUT).await.is_some_and(|status| status.success()),
         "a second signal must end the drain"
@@ -265,7 +270,7 @@ async fn agent_shutdown_drains_jobs_and_releases_unfinished_ones() {
         .assert_finishes(
             &long_job,
             State::Succeeded,
-            &[("first", Run::Released), ("second", Run::Succeeded)],
+            &[("first", Attempt::Released), ("second", Attempt::Succeeded)],
         )
         .await;
 }

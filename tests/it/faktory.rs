@@ -138,7 +138,17 @@ fn jobs_are_pushed_fetched_and_reported() {
     );
 
     assert_eq!(client.fetch("empty default")["jid"], "urgent");
-    client.assert_reply(r#"FAIL {"jid":"urgent","errtype":"Oops","message":"no"}"#, "+OK");
+    client.assert_reply(
+        r#"FAIL {"jid":"urgent","errtype":"Oops","message":"no","backtrace":["a","b"]}"#,
+        "+OK",
+    );
+    let list = proto::ListJobsRequest { idempotency_key: "urgent".into(), ..Default::default() };
+    let Payload::ListJobsResponse(mut page) = call_native(&node, list) else {
+        panic!("expected a page of jobs")
+    };
+    let get = proto::GetJobRequest { job_id: page.jobs.remove(0).job_id, ..Default::default() };
+    let Payload::GetJobResponse(failed) = call_native(&node, get) else { panic!("expected a job") };
+    assert_eq!(failed.job.unwrap().attempts[0].stack, "a\nb");
     let first = client.fetch("");
     assert_eq!(
         json!([first["jobtype"], first["args"], first["custom"]]),

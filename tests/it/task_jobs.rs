@@ -107,7 +107,11 @@ fn jobs_leases_and_keys_migrate_with_their_slots() {
         lease_ms: Some(3_600_000),
         ..Default::default()
     };
-    let put = proto::PutQueueRequest { name: "mail".into(), settings: Some(settings) };
+    let put = proto::PutQueueRequest {
+        name: "mail".into(),
+        settings: Some(settings),
+        ..Default::default()
+    };
     call_with_retry(client, &put);
     let jobs = (0..200)
         .map(|key| proto::NewJob { idempotency_key: key.to_string(), ..Default::default() })

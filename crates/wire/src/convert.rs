@@ -504,6 +504,9 @@ pub fn job_from_payload(
             "payload: delay_ms, due_ms, idempotency_key and retry belong to the task, not to its job",
         ));
     }
+    if !job.key.is_empty() {
+        return Err(Invalid::new("payload: the job of a task cannot have a key"));
+    }
     let job_headers = job.headers.take().unwrap_or_default();
     job.headers = Some(proto::Headers {
         content_type: job_headers.content_type,

@@ -108,8 +108,9 @@ macro_rules! for_each_operation {
             SubmitJobsRequest: SubmitJobsRequest => SubmitJobsResponse, submit_effect, Register, |_, _| Target::Any;
             GetJobRequest: GetJobRequest => GetJobResponse, read_only, See, |request, context| context.job(&request.job_id, Access::Read);
             ListJobsRequest: ListJobsRequest => ListJobsResponse, read_only, Connect, |_, _| Target::Page;
-            CancelJobRequest: CancelJobRequest => CancelJobResponse, idempotent, Change, |request, context| context.job(&request.job_id, Access::Write);
+            CancelJobRequest: CancelJobRequest => CancelJobResponse, cancel_job_effect, Change, |request, context| context.job(&request.job_id, Access::Write);
             RetryJobRequest: RetryJobRequest => RetryJobResponse, non_idempotent, Change, |request, context| context.job(&request.job_id, Access::Write);
+            UpdateJobRequest: UpdateJobRequest => UpdateJobResponse, non_idempotent, Change, |request, context| context.job(&request.job_id, Access::Write);
             PollRequest: PollRequest => PollResponse, non_idempotent, Work, |_, _| Target::Any;
             HeartbeatRequest: HeartbeatRequest => HeartbeatResponse, idempotent, Work, |request, context| context.job(&request.job_id, Access::Write);
             FinishJobRequest: FinishJobRequest => FinishJobResponse, idempotent, Work, |request, context| context.job(&request.job_id, Access::Write);
@@ -195,6 +196,11 @@ fn backup_effect(request: &proto::BackupRequest) -> Effect {
     }
 }
 
+/// After a job was cancelled by key, the key may refer to another job.
+fn cancel_job_effect(request: &proto::CancelJobRequest) -> Effect {
+    if request.job_id.starts_with("key:") { Effect::NonIdempotent } else { Effect::Idempotent }
+}
+
 fn submit_effect(request: &proto::SubmitJobsRequest) -> Effect {
     jobs_effect(&request.jobs)
 }
@@ -232,7 +238,9 @@ fn partition_effect(request: &proto::PartitionRequest) -> Effect {
         Some(Ask::Claim(claim)) if claim.slots > 0 => Effect::NonIdempotent,
         Some(Ask::Purge(_)) => Effect::NonIdempotent,
         Some(Ask::Put(_) | Ask::Keys(_) | Ask::Close(_) | Ask::Renew(_)) => Effect::Idempotent,
-        Some(Ask::Claim(_) | Ask::Count(_) | Ask::LookUp(_)) | None => Effect::ReadOnly,
+        Some(Ask::Claim(_) | Ask::Count(_) | Ask::LookUp(_) | Ask::FindKey(_)) | None => {
+            Effect::ReadOnly
+        }
     }
 }
 

@@ -12,7 +12,7 @@ type Handler = Box<dyn Fn(Job) -> BoxFuture<'static, Result<Bytes, Failure>> + S
 /// Handler functions by name.
 ///
 /// A handler's future is dropped when [`Job::overdue`] completes. The handler itself must stop any
-/// Tokio tasks it spawned and any blocking work. A panic counts as a failed attempt.
+/// Tokio tasks it spawned and any blocking work. A panic fails the attempt with a stack trace.
 #[derive(Default)]
 pub struct Handlers(HashMap<String, Handler>);
 
@@ -32,7 +32,7 @@ impl Runner for Handlers {
     async fn run(&self, job: Job) -> Outcome {
         let name = job.details().work.as_ref().map_or("", |work| &work.handler);
         let Some(handler) = self.0.get(name) else {
-            return Outcome::Failed(format!("this worker has no handler '{name}'").into());
+            return Outcome::Failed(Failure::new(format!("this worker has no handler '{name}'")));
         };
         tokio::select! {
             biased;

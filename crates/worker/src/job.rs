@@ -1,10 +1,11 @@
 //! The interface between the worker and a [`Runner`]: the job and its possible outcomes.
 
+use std::error::Error;
+use std::panic::Location;
 use std::sync::Arc;
 use std::time::Duration;
 
 use boomerang_task::Invalid;
-use boomerang_task::locks::Mutex;
 use boomerang_wire::proto;
 use bytes::Bytes;
 use tokio::sync::watch;
@@ -23,7 +24,7 @@ pub trait Runner: Send + Sync + 'static {
     fn run(&self, job: Job) -> impl Future<Output = Outcome> + Send;
 }
 
-/// The outcome of a job run.
+/// The outcome of an attempt.
 #[derive(Debug)]
 pub enum Outcome {
     /// Succeeded with a result of at most 64 KiB.
@@ -44,11 +45,13 @@ pub enum Outcome {
     Unknown,
 }
 
-/// Why an attempt failed. Any error converts into it, so `?` works in a handler.
+/// Why an attempt failed. Any error or string converts into it, so `?` works in a handler.
 #[derive(Debug, Default)]
 pub struct Failure {
     /// Human-readable message. Truncated to 2 KiB.
     pub error: String,
+    /// Where the failure happened, and what caused it. Truncated to 8 KiB.
+    pub stack: String,
     /// If true, the job is not retried.
     pub permanent: bool,
     /// Delay before the next attempt. Overrides the retry policy.
@@ -57,9 +60,25 @@ pub struct Failure {
     pub exit_code: Option<i32>,
 }
 
-impl<E: std::fmt::Display> From<E> for Failure {
-    fn from(error: E) -> Self {
+impl Failure {
+    /// A failure without a stack.
+    pub fn new(error: impl std::fmt::Display) -> Self {
         Self { error: error.to_string(), ..Default::default() }
+    }
+}
+
+/// The stack holds the location of the conversion, such as a `?`, and the error's chain of sources.
+impl<E: Into<Box<dyn Error + Send + Sync>>> From<E> for Failure {
+    #[track_caller]
+    fn from(error: E) -> Self {
+        let error: Box<dyn Error + Send + Sync> = error.into();
+        let mut lines = vec![error.to_string(), format!("at {}", Location::caller())];
+        let mut source = error.source();
+        while let Some(cause) = source {
+            lines.push(format!("caused by: {cause}"));
+            source = cause.source();
+        }
+        Self { stack: lines.join("\n"), ..Self::new(error) }
     }
 }
 
@@ -71,13 +90,13 @@ pub(crate) struct JobInner {
     pub details: proto::Job,
     pub token: String,
     pub lease: watch::Sender<Lease>,
-    pub progress: Mutex<Option<Bytes>>,
+    pub progress: watch::Sender<Option<Bytes>>,
     pub log: Log,
 }
 
 impl Job {
     /// The job as it was when claimed, including its ID, attempt, headers, and the progress saved
-    /// by earlier job runs.
+    /// by earlier attempts.
     pub fn details(&self) -> &proto::Job {
         &self.0.details
     }
@@ -87,8 +106,8 @@ impl Job {
         self.0.details.work.as_ref().map(|work| work.payload.clone()).unwrap_or_default()
     }
 
-    /// The lease token of this job run, `<term>.<index>`. It is also a fencing token: a database
-    /// can use it to reject writes from earlier runs of the job.
+    /// The lease token of this attempt, `<term>.<index>`. It is also a fencing token: a database
+    /// can use it to reject writes from earlier attempts of the job.
     pub fn token(&self) -> &str {
         &self.0.token
     }
@@ -103,15 +122,15 @@ impl Job {
         self.0.log.write(data, true).await;
     }
 
-    /// Sets the progress to send with later heartbeats, at most 4 KiB. Later runs of the job can
-    /// read it from [`Job::details`].
+    /// Sets the job's progress, at most 4 KiB. It is sent within a second, and before a failure or
+    /// a release is reported. Later attempts of the job can read it from [`Job::details`].
     pub fn set_progress(&self, progress: Bytes) -> Result<(), Invalid> {
         if progress.len() > PROGRESS_BYTES_MAX {
             return Err(Invalid::new(format!(
                 "progress: must be at most {PROGRESS_BYTES_MAX} bytes"
             )));
         }
-        *self.0.progress.lock() = Some(progress);
+        self.0.progress.send_replace(Some(progress));
         Ok(())
     }
 

@@ -8,9 +8,10 @@
 //!
 //! - `worker`: registration, polling and graceful shutdown
 //! - `connection`: reconnects and retries
-//! - `run`: one job run, from claim to report
+//! - `attempt`: one attempt, from claim to report
 //! - `lease`: the job's deadlines
 //! - `log`: job log shipping
+//! - `panics`: stack traces of panics
 //! - `job`: the [`Runner`] interface
 //! - `handlers`: the runner for Rust functions
 //! - [`agent`]: the runner for commands and containers
@@ -35,12 +36,13 @@
 #![warn(missing_docs)]
 
 pub mod agent;
+mod attempt;
 mod connection;
 mod handlers;
 mod job;
 mod lease;
 mod log;
-mod run;
+mod panics;
 mod settings;
 mod worker;
 

@@ -1,4 +1,4 @@
-//! Ships the output of a job run to the cluster. Applies backpressure to a job that writes faster
+//! Ships the output of an attempt to the cluster. Applies backpressure to a job that writes faster
 //! than the cluster can store.
 
 use std::collections::VecDeque;
@@ -36,7 +36,7 @@ impl Log {
     pub async fn write(&self, data: &[u8], stderr: bool) {
         for part in data.chunks(CHUNK_BYTES) {
             self.keep_tail(part);
-            // Fails only after the job run has finished.
+            // Fails only after the attempt has finished.
             let _ = self.chunks.send(LogChunk { data: Bytes::copy_from_slice(part), stderr }).await;
         }
     }

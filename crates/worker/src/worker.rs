@@ -16,10 +16,10 @@ use tokio::time::{sleep, timeout};
 use tokio_util::sync::CancellationToken;
 use tracing::{info, warn};
 
+use crate::attempt::{self, Shared};
 use crate::connection::{Backoff, Connection, is_permanent};
 use crate::job::Runner;
 use crate::lease;
-use crate::run::{self, Shared};
 use crate::settings::{self, Settings};
 
 /// Maximum jobs requested in one poll or listed in one heartbeat.
@@ -209,9 +209,9 @@ impl Worker {
     }
 
     async fn work(&self, runner: Arc<impl Runner>) {
-        let (mut runs, mut changes) = (JoinSet::new(), self.active.subscribe());
+        let (mut attempts, mut changes) = (JoinSet::new(), self.active.subscribe());
         while !self.stopping.is_cancelled() {
-            while runs.try_join_next().is_some() {}
+            while attempts.try_join_next().is_some() {}
             changes.mark_unchanged();
             let slots = self.free_slots();
             if slots == 0 {
@@ -229,27 +229,27 @@ impl Worker {
                 // next job with that key and claim a less urgent one.
                 let frees_slot = job.concurrency_key.is_empty();
                 let (shared, runner) = (self.shared.clone(), runner.clone());
-                runs.spawn(async move {
+                attempts.spawn(async move {
                     let on_work_done = || {
                         if frees_slot {
                             guard.set(None);
                         }
                     };
-                    Box::pin(run::run(&shared, runner, claim, polled_at, on_work_done)).await;
+                    Box::pin(attempt::run(&shared, runner, claim, polled_at, on_work_done)).await;
                 });
             }
         }
         // Disconnect first, or a pending poll could claim the jobs that are released below.
         self.polls.disconnect().await;
         info!(running = self.active.borrow().len(), "worker stopping");
-        let all_finished = async { while runs.join_next().await.is_some() {} };
+        let all_finished = async { while attempts.join_next().await.is_some() {} };
         let _ = timeout(
             self.shared.settings.shutdown_timeout,
             self.force_stop.run_until_cancelled(all_finished),
         )
         .await;
         self.shared.release_jobs.cancel();
-        runs.join_all().await;
+        attempts.join_all().await;
     }
 
     /// Polls until it gets jobs, and returns them with the time the poll was sent. Returns `None`

@@ -95,7 +95,11 @@ impl Load {
                 }),
                 ..Default::default()
             };
-            let put = proto::PutQueueRequest { name: queue.to_owned(), settings: Some(settings) };
+            let put = proto::PutQueueRequest {
+                name: queue.to_owned(),
+                settings: Some(settings),
+                ..Default::default()
+            };
             retry(|| Box::pin(self.client.call(put.clone()))).await?;
             let policy =
                 json!({"attempts": ATTEMPTS, "backoff": "fixed", "interval": RETRY_INTERVAL_MS});

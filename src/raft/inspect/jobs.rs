@@ -7,8 +7,9 @@ use boomerang_schema::StoreError;
 use boomerang_schema::codec::{Stored, decode};
 use boomerang_schema::keys::jobs::WorkKey;
 use boomerang_schema::rows::jobs::{
-    EndedRow, JobRow, JobRunRow, KeyHolderRow, LaneRow, NamespaceCountersRow, OutputRow,
-    PartitionRow, PointerCheckRow, PointerRow, QueueRow, WorkRow, WorkerRow,
+    ApplicationKeyRow, EndedRow, JobAttemptRow, JobRow, KeyHolderRow, LaneRow,
+    NamespaceCountersRow, OutputRow, PartitionRow, PointerCheckRow, PointerRow, QueueRow, WorkRow,
+    WorkerRow,
 };
 use boomerang_task::Partition;
 use data_encoding::HEXLOWER;
@@ -18,13 +19,15 @@ pub(super) fn kind(key: &WorkKey) -> &'static str {
     match key {
         WorkKey::Job(_) => "job",
         WorkKey::Work(_) => "job-work",
-        WorkKey::Run(..) => "job-run",
+        WorkKey::Attempt(..) => "job-attempt",
         WorkKey::Output(..) => "job-output",
         WorkKey::Partition(_) => "partition",
         WorkKey::Lane(..) => "lane",
         WorkKey::Count(..) => "count",
         WorkKey::Ended(..) => "job-ended",
-        WorkKey::KeyHolder(..) => "job-key",
+        WorkKey::KeyHolder(..) => "job-idempotency-key",
+        WorkKey::ApplicationKey(..) => "job-key",
+        WorkKey::ByKey(..) => "job-by-key",
         WorkKey::Queue(..) => "queue",
         WorkKey::Worker(..) => "worker",
         WorkKey::NamespaceCounters(_) => "namespace-counters",
@@ -42,7 +45,9 @@ pub(super) fn key_text(key: &WorkKey) -> String {
     let partition_hex = |partition: &Partition| HEXLOWER.encode(&partition.to_bytes());
     match key {
         WorkKey::Job(id) | WorkKey::Work(id) => id.to_string(),
-        WorkKey::Run(id, number) | WorkKey::Output(id, number) => format!("{id} run={number}"),
+        WorkKey::Attempt(id, number) | WorkKey::Output(id, number) => {
+            format!("{id} claim={number}")
+        }
         WorkKey::Partition(partition) => partition_hex(partition),
         WorkKey::Lane(partition, hash)
         | WorkKey::Count(partition, hash)
@@ -57,6 +62,10 @@ pub(super) fn key_text(key: &WorkKey) -> String {
         WorkKey::Waiting(_, lane, position) => {
             format!("{} due={} lane={}", position.id, position.due_ms, HEXLOWER.encode(lane))
         }
+        WorkKey::ApplicationKey(partition, hash, client) => {
+            format!("{} {} client={}", partition_hex(partition), HEXLOWER.encode(hash), client.0)
+        }
+        WorkKey::ByKey(_, hash, id) => format!("{id} key={}", HEXLOWER.encode(hash)),
         WorkKey::ByState(_, state, id) => format!("{id} {state:?}"),
         WorkKey::Deadline(at_ms, id) => format!("{id} at={at_ms}"),
         WorkKey::PointerCheck(at_ms, partition, hash) => {
@@ -75,7 +84,7 @@ pub(super) fn value_text(key: &WorkKey, value: &[u8]) -> Result<String, StoreErr
     match key {
         WorkKey::Job(_) => debug_text::<JobRow>(value),
         WorkKey::Work(_) => decode(value).map(|WorkRow(work)| format!("{} bytes", work.len())),
-        WorkKey::Run(..) => debug_text::<JobRunRow>(value),
+        WorkKey::Attempt(..) => debug_text::<JobAttemptRow>(value),
         WorkKey::Output(..) => {
             decode(value).map(|output: OutputRow| format!("{} bytes", output.bytes()))
         }
@@ -91,6 +100,9 @@ pub(super) fn value_text(key: &WorkKey, value: &[u8]) -> Result<String, StoreErr
         WorkKey::Queue(..) => debug_text::<QueueRow>(value),
         WorkKey::Worker(..) => debug_text::<WorkerRow>(value),
         WorkKey::NamespaceCounters(_) => debug_text::<NamespaceCountersRow>(value),
-        WorkKey::ByState(..) | WorkKey::Deadline(..) => decode(value).map(|()| String::new()),
+        WorkKey::ApplicationKey(..) => debug_text::<ApplicationKeyRow>(value),
+        WorkKey::ByState(..) | WorkKey::ByKey(..) | WorkKey::Deadline(..) => {
+            decode(value).map(|()| String::new())
+        }
     }
 }

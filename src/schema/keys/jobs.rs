@@ -11,8 +11,8 @@
 //! ```text
 //!   tag 28 job                 id
 //!       29 work                id
-//!       30 job run             id number:u32
-//!       31 output              id number:u32
+//!       30 attempt             id claim:u32
+//!       31 output              id claim:u32
 //!       32 partition           partition
 //!       33 lane                partition hash
 //!       34 count               partition hash
@@ -27,15 +27,18 @@
 //!       71 dedup pointer       partition hash
 //!       72 pointer check       at:u64 partition hash
 //!       73 closed version      namespace:u32 slot:u16
+//!       90 application key     partition hash client:u64
+//!       91 by key              partition hash !id
 //! ```
 
 use boomerang_task::{
-    InstantMs, JobState, NamespaceId, Partition, QueueName, SLOTS, Slot, TaskId, WorkerId,
+    ClientNumber, InstantMs, JobState, NamespaceId, Partition, QueueName, SLOTS, Slot, TaskId,
+    WorkerId,
 };
 
 const JOB: u8 = 28;
 const WORK: u8 = 29;
-const RUN: u8 = 30;
+const ATTEMPT: u8 = 30;
 const OUTPUT: u8 = 31;
 const PARTITION: u8 = 32;
 const LANE: u8 = 33;
@@ -51,17 +54,19 @@ const DEADLINE: u8 = 42;
 const POINTER: u8 = 71;
 const POINTER_CHECK: u8 = 72;
 const CLOSED_VERSION: u8 = 73;
+const APPLICATION_KEY: u8 = 90;
+const BY_KEY: u8 = 91;
 
 /// Whether rows with this tag are read by point lookup.
 pub(crate) fn is_point_lookup(tag: u8) -> bool {
-    matches!(tag, JOB..=NAMESPACE_COUNTERS | POINTER | CLOSED_VERSION)
+    matches!(tag, JOB..=NAMESPACE_COUNTERS | POINTER | CLOSED_VERSION | APPLICATION_KEY)
 }
 
 /// See [`super::Key::is_rarely_written`].
 pub(crate) const RARELY_WRITTEN_TAGS: [u8; 4] = [QUEUE, WORKER, NAMESPACE_COUNTERS, CLOSED_VERSION];
 
-/// Identifies a [lane](crate::rows::jobs::LaneRow), or a job's deduplication, unique or concurrency
-/// key.
+/// Identifies a [lane](crate::rows::jobs::LaneRow), or a job's key, idempotency key or
+/// concurrency key.
 pub type Hash = [u8; 16];
 
 /// Position of a waiting job in its lane.
@@ -80,9 +85,9 @@ pub enum WorkKey {
     Job(TaskId),
     /// What the job's worker must do: the command, container or handler, and the payload.
     Work(TaskId),
-    /// An earlier job run, by run number. The latest run is stored in the job row instead.
-    Run(TaskId, u32),
-    /// A job run's result and the end of its log, by run number.
+    /// An earlier attempt, by claim number. The latest attempt is stored in the job row instead.
+    Attempt(TaskId, u32),
+    /// An attempt's result and the end of its log, by claim number.
     Output(TaskId, u32),
     Partition(Partition),
     Lane(Partition, Hash),
@@ -93,7 +98,7 @@ pub enum WorkKey {
     Count(Partition, Hash),
     /// A finished job. The number increases in the order in which the partition's jobs finished.
     Ended(Partition, u64),
-    /// The job that holds the idempotency key or unique key with this hash.
+    /// The job that holds the idempotency key with this hash.
     KeyHolder(Partition, Hash),
     Queue(NamespaceId, QueueName),
     Worker(NamespaceId, WorkerId),
@@ -118,6 +123,10 @@ pub enum WorkKey {
     /// Each such request carries the settings version that the leader read. The state machine
     /// rejects the request unless that version is greater than the one in this row.
     ClosedVersion(NamespaceId, Slot),
+    /// The jobs that a client's `key` with this hash refers to.
+    ApplicationKey(Partition, Hash, ClientNumber),
+    /// Index entry without a value, for every retained job that has a `key`.
+    ByKey(Partition, Hash, TaskId),
 }
 
 /// Key prefixes for range scans.
@@ -131,6 +140,7 @@ pub enum WorkPrefix {
     Workers(Option<NamespaceId>),
     Waiting(Partition, Hash),
     ByState(Partition, JobState),
+    ByKey(Partition, Hash),
     Deadlines(InstantMs),
     Pointers(Partition),
     PointerChecks(InstantMs),
@@ -163,6 +173,7 @@ impl WorkPrefix {
             Self::ByState(partition, state) => {
                 join(BY_STATE, &[&partition.to_bytes(), &[state as u8]])
             }
+            Self::ByKey(partition, hash) => join(BY_KEY, &[&partition.to_bytes(), &hash]),
             Self::Deadlines(at_ms) => join(DEADLINE, &[&at_ms.to_be_bytes()]),
             Self::Pointers(owning_partition) => join(POINTER, &[&owning_partition.to_bytes()]),
             Self::PointerChecks(at_ms) => join(POINTER_CHECK, &[&at_ms.to_be_bytes()]),
@@ -175,7 +186,7 @@ impl WorkKey {
         match self {
             Self::Job(id) => join(JOB, &[id.as_bytes()]),
             Self::Work(id) => join(WORK, &[id.as_bytes()]),
-            Self::Run(id, number) => join(RUN, &[id.as_bytes(), &number.to_be_bytes()]),
+            Self::Attempt(id, number) => join(ATTEMPT, &[id.as_bytes(), &number.to_be_bytes()]),
             Self::Output(id, number) => join(OUTPUT, &[id.as_bytes(), &number.to_be_bytes()]),
             Self::Partition(partition) => join(PARTITION, &[&partition.to_bytes()]),
             Self::Lane(partition, hash) => join(LANE, &[&partition.to_bytes(), hash]),
@@ -216,6 +227,12 @@ impl WorkKey {
             Self::ClosedVersion(namespace, slot) => {
                 join(CLOSED_VERSION, &[&namespace.0.to_be_bytes(), &slot.0.to_be_bytes()])
             }
+            Self::ApplicationKey(partition, hash, client) => {
+                join(APPLICATION_KEY, &[&partition.to_bytes(), hash, &client.0.to_be_bytes()])
+            }
+            Self::ByKey(partition, hash, id) => {
+                join(BY_KEY, &[&partition.to_bytes(), hash, &inverted(id.as_bytes())])
+            }
         }
     }
 
@@ -224,7 +241,7 @@ impl WorkKey {
         let key = match tag {
             JOB => Self::Job(reader.id()?),
             WORK => Self::Work(reader.id()?),
-            RUN => Self::Run(reader.id()?, reader.u32()?),
+            ATTEMPT => Self::Attempt(reader.id()?, reader.u32()?),
             OUTPUT => Self::Output(reader.id()?, reader.u32()?),
             PARTITION => Self::Partition(reader.partition()?),
             LANE => Self::Lane(reader.partition()?, reader.bytes()?),
@@ -253,6 +270,16 @@ impl WorkKey {
                 Self::PointerCheck(reader.u64()?, reader.partition()?, reader.bytes()?)
             }
             CLOSED_VERSION => Self::ClosedVersion(NamespaceId(reader.u32()?), reader.slot()?),
+            APPLICATION_KEY => Self::ApplicationKey(
+                reader.partition()?,
+                reader.bytes()?,
+                ClientNumber(reader.u64()?),
+            ),
+            BY_KEY => Self::ByKey(
+                reader.partition()?,
+                reader.bytes()?,
+                TaskId::from_stored(inverted(&reader.bytes()?)),
+            ),
             _ => return None,
         };
         reader.0.is_empty().then_some(key)
@@ -263,9 +290,10 @@ impl WorkKey {
         match self {
             Self::Job(id)
             | Self::Work(id)
-            | Self::Run(id, _)
+            | Self::Attempt(id, _)
             | Self::Output(id, _)
             | Self::ByState(.., id)
+            | Self::ByKey(.., id)
             | Self::Deadline(_, id) => Some(*id),
             Self::Waiting(.., position) => Some(position.id),
             _ => None,
@@ -280,6 +308,7 @@ impl WorkKey {
             | Self::Count(partition, _)
             | Self::Ended(partition, _)
             | Self::KeyHolder(partition, _)
+            | Self::ApplicationKey(partition, ..)
             | Self::Pointer(partition, _)
             | Self::PointerCheck(_, partition, _) => Some(partition.slot),
             Self::ClosedVersion(_, slot) => Some(*slot),
@@ -295,6 +324,7 @@ impl WorkKey {
                 | Self::Ended(..)
                 | Self::Waiting(..)
                 | Self::ByState(..)
+                | Self::ByKey(..)
                 | Self::Deadline(..)
                 | Self::PointerCheck(..)
         )

@@ -38,6 +38,7 @@
 //!      80 task key            key-hash
 //!      81 finished task key   hour:u64 key-hash
 //!      85 history by tag      hour:u64 namespace:u32 kind:u8 text 0 id occurrence:u64 ended:u64
+//!      90 to 91               keys of jobs: see jobs.rs
 //!      95 to 96               keys and waiting steps of runs: see workflows.rs
 //!     100 destination         namespace:u32 name   (system shard only)
 //!
@@ -1096,7 +1097,7 @@ mod tests {
                 &[
                     1, 3, 4, 5, 6, 8, 9, 10, 14, 16, 17, 19, 20, 21, 22, 23, 24, 26, 27, 28, 29,
                     30, 31, 32, 33, 34, 35, 36, 37, 38, 39, 43, 44, 45, 46, 50, 51, 52, 53, 54, 55,
-                    56, 57, 58, 59, 60, 61, 64, 65, 66, 71, 73, 80, 81, 95
+                    56, 57, 58, 59, 60, 61, 64, 65, 66, 71, 73, 80, 81, 90, 95
                 ][..]
             ),
             "changing the set of point-lookup tags requires a new extractor name"

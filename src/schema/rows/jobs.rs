@@ -12,8 +12,8 @@ use sha2::{Digest, Sha256};
 use crate::codec::stored;
 use crate::keys::jobs::Hash;
 
-/// A job's settings, fixed at submission. `idempotency_key`, `unique_key` and `concurrency_key` are empty
-/// if the job does not use them.
+/// A job's settings, fixed once the job has started. `idempotency_key`, `key` and `concurrency_key`
+/// are empty if the job does not use them.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct JobSpec {
     pub tags: Tags,
@@ -23,15 +23,17 @@ pub struct JobSpec {
     pub needs: Resources,
     pub retry: Retry,
     pub lease_ms: u64,
-    /// Time limit for one job run; 0 means no limit.
+    /// Time limit for one attempt; 0 means no limit.
     pub timeout_ms: u64,
     pub idempotency_key: String,
-    pub unique_key: String,
+    pub key: String,
     pub concurrency_key: String,
     /// The task that submitted the job, if any.
     pub task: Option<TaskId>,
     /// For the job of a workflow step, the workflow's author. See [`JobRow::controller`].
     pub author: Option<ClientNumber>,
+    /// For the job of a workflow step, the workflow run.
+    pub run: Option<TaskId>,
 }
 
 impl JobSpec {
@@ -39,7 +41,7 @@ impl JobSpec {
     pub fn bytes(&self) -> usize {
         let needs: usize =
             self.needs.labels.iter().map(|(key, value)| key.len() + value.len()).sum();
-        let keys = self.idempotency_key.len() + self.unique_key.len() + self.concurrency_key.len();
+        let keys = self.idempotency_key.len() + self.key.len() + self.concurrency_key.len();
         256 + self.tags.bytes()
             + self.headers.as_ref().map_or(0, |headers| headers.bytes())
             + needs
@@ -51,7 +53,7 @@ impl JobSpec {
 #[derive(Debug, Clone, Copy)]
 pub enum KeyKind {
     Dedup = 0,
-    Unique = 1,
+    Application = 1,
     Concurrency = 2,
     Lane = 3,
 }
@@ -71,7 +73,7 @@ impl KeyKind {
 
 /// A job. Its work (what the worker executes) and its output are stored in separate rows.
 ///
-/// Invariant: the job is `Running` if and only if its last job run is `Running`.
+/// Invariant: the job is `Running` if and only if its last attempt is `Running`.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct JobRow {
     pub owner: Owner,
@@ -90,18 +92,26 @@ pub struct JobRow {
     pub ended_ms: InstantMs,
     /// Whether the job was cancelled while running.
     pub cancelling: bool,
+    /// Whether the job waits for the previous holder of its key to finish. Such a job is `Waiting`,
+    /// but is not in its lane.
+    pub is_follower: bool,
+    /// Hashes of the idempotency keys, other than the one in `spec`, whose requests replaced or
+    /// returned this job because of its key. Oldest first.
+    pub other_idempotency_keys: Vec<Hash>,
     /// Opaque progress data that a worker saved with a heartbeat. Later attempts can read it.
     pub progress: Bytes,
-    pub last_run: Option<JobRunRow>,
+    pub last_attempt: Option<JobAttemptRow>,
     /// Size of the job's [`WorkRow`].
     pub work_bytes: u64,
-    /// Approximate size of the retained job runs, including their errors and output.
-    pub run_bytes: u64,
+    /// Whether the [`WorkRow`] was emptied when the job finished. The job then cannot be retried.
+    pub is_work_dropped: bool,
+    /// Approximate size of the retained attempts, including their errors and output.
+    pub attempt_bytes: u64,
 }
 
 impl JobRow {
-    /// Maximum number of job runs retained per job.
-    pub const RUNS_RETAINED: u32 = 100;
+    /// Maximum number of attempts retained per job.
+    pub const ATTEMPTS_RETAINED: u32 = 100;
 
     /// Whether this finished job can never run again, because a task or workflow step submitted it.
     /// A task's failed job is the exception, since a schedule leaves no dead letter for it.
@@ -115,16 +125,21 @@ impl JobRow {
         Owner { client: self.spec.author.unwrap_or(self.owner.client), ..self.owner }
     }
 
-    /// The job run that holds the lease, if any.
-    pub fn running(&self) -> Option<&JobRunRow> {
-        self.last_run.as_ref().filter(|run| run.state == JobRunState::Running)
+    /// The attempt that holds the lease, if any.
+    pub fn running(&self) -> Option<&JobAttemptRow> {
+        self.last_attempt.as_ref().filter(|attempt| attempt.state == JobAttemptState::Running)
     }
 
-    /// Numbers of the retained job runs, newest first.
-    pub fn run_numbers(&self) -> impl Iterator<Item = u32> + use<> {
-        (1..=self.last_run.as_ref().map_or(0, |run| run.number))
+    /// Whether a worker has ever claimed the job.
+    pub fn has_started(&self) -> bool {
+        self.last_attempt.is_some()
+    }
+
+    /// Claim numbers of the retained attempts, newest first.
+    pub fn claims(&self) -> impl Iterator<Item = u32> + use<> {
+        (1..=self.last_attempt.as_ref().map_or(0, |attempt| attempt.claim))
             .rev()
-            .take(Self::RUNS_RETAINED as usize)
+            .take(Self::ATTEMPTS_RETAINED as usize)
     }
 }
 
@@ -132,13 +147,14 @@ impl JobRow {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct WorkRow(pub Bytes);
 
-/// A job run: one worker's lease of a job.
+/// An attempt: one worker's lease of a job.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct JobRunRow {
-    /// Starts at 1.
-    pub number: u32,
+pub struct JobAttemptRow {
+    /// Counts the job's claims, starting at 1.
+    pub claim: u32,
+    /// The job's [`JobRow::attempt`] at the time of the claim.
     pub attempt: u32,
-    pub state: JobRunState,
+    pub state: JobAttemptState,
     pub worker: WorkerId,
     /// The client that claimed the job. No other client may use the lease token.
     pub holder: ClientNumber,
@@ -154,7 +170,7 @@ pub struct JobRunRow {
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
-pub enum JobRunState {
+pub enum JobAttemptState {
     Running,
     Succeeded,
     Failed,
@@ -164,7 +180,7 @@ pub enum JobRunState {
     Cancelled,
 }
 
-/// The outcome that a worker reports for a job run.
+/// The outcome that a worker reports for an attempt.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Report {
     Complete,
@@ -174,16 +190,17 @@ pub enum Report {
     Release,
 }
 
-/// A job run's output. Not stored if empty.
+/// An attempt's output. Not stored if empty.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct OutputRow {
     pub result: Bytes,
     pub log_tail: Bytes,
+    pub stack: String,
 }
 
 impl OutputRow {
     pub fn bytes(&self) -> usize {
-        self.result.len() + self.log_tail.len()
+        self.result.len() + self.log_tail.len() + self.stack.len()
     }
 }
 
@@ -200,6 +217,8 @@ pub struct PartitionRow {
     pub ended: std::ops::Range<u64>,
     /// Approximate size of the ended jobs.
     pub ended_bytes: u64,
+    /// Size of the large [`WorkRow`]s that ended jobs of tasks retain so that they can be retried.
+    pub retryable_bytes: u64,
 }
 
 /// A lane: the waiting jobs of a partition that have the same [`Flow`] and need the same resources.
@@ -255,9 +274,30 @@ pub struct EndedRow {
     pub ended_ms: InstantMs,
 }
 
-/// The job that holds an idempotency key or a unique key.
+/// The job that holds an idempotency key.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub struct KeyHolderRow(pub TaskId);
+
+/// The jobs that one client's `key` refers to. Not stored if there are none.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct ApplicationKeyRow {
+    /// At most two jobs, oldest first. The second is a follower: see [`JobRow::is_follower`].
+    pub unfinished: Vec<TaskId>,
+    /// The job that finished last, while it is retained.
+    pub last_finished: Option<TaskId>,
+}
+
+impl ApplicationKeyRow {
+    /// The job that holds the key.
+    pub fn holder(&self) -> Option<TaskId> {
+        self.unfinished.last().copied()
+    }
+
+    /// The job that `key:QUEUE/KEY` refers to.
+    pub fn latest(&self) -> Option<TaskId> {
+        self.holder().or(self.last_finished)
+    }
+}
 
 /// A dedup pointer. Each idempotency key hashes to one partition, called its owning partition. A
 /// job can be stored in a different partition than the one that owns its key. The owning partition
@@ -340,12 +380,13 @@ pub enum Drain {
 stored! {
     JobRow: "a job",
     WorkRow: "a job's work",
-    JobRunRow: "a job run",
-    OutputRow: "a job run's output",
+    JobAttemptRow: "a job's attempt",
+    OutputRow: "an attempt's output",
     PartitionRow: "a partition",
     LaneRow: "a lane",
     EndedRow: "an ended job",
     KeyHolderRow: "a key holder",
+    ApplicationKeyRow: "a job's key",
     PointerRow: "a dedup pointer",
     PointerCheckRow: "a dedup pointer check",
     QueueRow: "a queue",

@@ -339,6 +339,7 @@ serve_workers! {
         list_jobs: ListJobsRequest => ListJobsResponse;
         cancel_job: CancelJobRequest => CancelJobResponse;
         retry_job: RetryJobRequest => RetryJobResponse;
+        update_job: UpdateJobRequest => UpdateJobResponse;
         heartbeat: HeartbeatRequest => HeartbeatResponse;
         finish_job: FinishJobRequest => FinishJobResponse;
         append_log: AppendLogRequest => AppendLogResponse;

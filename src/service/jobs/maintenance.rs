@@ -129,7 +129,7 @@ async fn expire_leases_in_range(
                 WorkReply::Job { job, .. } => {
                     node.metrics.job_leases_expired.inc();
                     read::report_state_change(node, id, &job);
-                    spans::end_run(node, id, &job);
+                    spans::end_attempt(node, id, &job);
                 }
                 // The lease did not expire. For example, a lease granted by an earlier leader gets
                 // a grace period for clock skew. Check the lease again on the next tick.
@@ -154,7 +154,7 @@ pub(crate) async fn rewind_jobs(node: &Node, group: GroupId) -> Result<(), Probl
         let unfinished_jobs = rows.iter().filter(|(_, job)| !job.state.has_ended());
         let ids: Vec<_> = unfinished_jobs
             .filter_map(|(key, job)| {
-                key.job().filter(|id| job.last_run.is_some() || id.created_at() > now_ms)
+                key.job().filter(|id| job.last_attempt.is_some() || id.created_at() > now_ms)
             })
             .collect();
         for reply in join_all(

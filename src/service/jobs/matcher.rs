@@ -24,7 +24,7 @@ use boomerang_schema::keys::Key;
 use boomerang_schema::keys::jobs::{Hash, LanePosition, WorkKey, WorkPrefix};
 use boomerang_schema::rows::jobs::{LaneRow, OutputRow, Report};
 use boomerang_shard::jobs::{ClaimJobs, Finish, Lease, PartitionUpdate, WorkReply, WorkRequest};
-use boomerang_task::{GroupId, Owner, Partition, Resources, TaskId};
+use boomerang_task::{GroupId, Owner, Partition, Resources};
 use boomerang_wire::proto;
 use boomerang_wire::proto::{PartitionResponse, partition_request, worker};
 use boomerang_wire::routing::Access;
@@ -59,7 +59,7 @@ const RATE_BURST: Duration = Duration::from_millis(100);
 /// Above this many lanes (see [`super::ready`]), a round is run as blocking work, because it may
 /// take long enough to delay other Tokio tasks on its thread.
 const BLOCKING_LANES_THRESHOLD: usize = 1_000;
-/// Error recorded for a job run whose lease never reached the worker.
+/// Error recorded for an attempt whose lease never reached the worker.
 pub(super) const UNDELIVERED_ERROR: &str =
     "the poll ended before the job was delivered to the worker";
 
@@ -259,14 +259,14 @@ impl Matcher {
             return Ok(());
         }
         // A job's work (its handler and payload) can be read before the job is claimed, because the
-        // work does not change until the job has finished.
-        let ids = assignments.iter().flat_map(|(_, jobs)| jobs).copied();
+        // claim fails if the job has been replaced since it was chosen.
+        let ids = assignments.iter().flat_map(|(_, jobs)| jobs).map(|position| position.id);
         let mut works = read::read_work(&self.context.node, self.context.group, ids)?.into_iter();
         let claims = assignments.into_iter().map(|(poll, jobs)| {
             let jobs = jobs
                 .into_iter()
                 .zip(&mut works)
-                .filter_map(|(id, work)| Some((id, work?)))
+                .filter_map(|(position, work)| Some((position, work?)))
                 .collect();
             let reserved = self.ready.is_reserved(&poll.offer.worker);
             self.context.claim(poll, jobs, reserved)
@@ -276,7 +276,7 @@ impl Matcher {
 
     /// Assigns jobs to polls and returns the assignments. Polls that got no job and have timed out
     /// receive an empty response.
-    fn choose(&mut self) -> Result<Vec<(Poll, Vec<TaskId>)>, StoreError> {
+    fn choose(&mut self) -> Result<Vec<(Poll, Vec<LanePosition>)>, StoreError> {
         let (now, mut assignments) = (Instant::now(), Vec::new());
         self.polls.retain(|poll| !poll.responder.is_closed());
         // Workers often have identical resources. If no job fits one of them, the search is skipped
@@ -331,7 +331,7 @@ impl Matcher {
         index: usize,
         now: Instant,
         unmatched_offers: &mut UnmatchedOffers,
-    ) -> Result<Vec<TaskId>, StoreError> {
+    ) -> Result<Vec<LanePosition>, StoreError> {
         let mut jobs = Vec::new();
         if self.polls[index].slots == 0 || !self.has_job_for(index, unmatched_offers)? {
             return Ok(jobs);
@@ -357,7 +357,7 @@ impl Matcher {
             self.ready.take(head, offer, &self.context)?;
             self.rate_limiter.take(self.rate(), now);
             bytes_left = bytes_left.saturating_sub(bytes);
-            jobs.push(head.0.id);
+            jobs.push(head.0);
         }
         Ok(jobs)
     }
@@ -408,7 +408,7 @@ impl PartitionContext {
     async fn claim(
         &self,
         poll: Poll,
-        jobs: Vec<(TaskId, proto::Work)>,
+        jobs: Vec<(LanePosition, proto::Work)>,
         reserved: bool,
     ) -> Result<(), Problem> {
         let leases = self.acquire_leases(&poll, jobs).await;
@@ -425,7 +425,7 @@ impl PartitionContext {
     async fn acquire_leases(
         &self,
         poll: &Poll,
-        works: Vec<(TaskId, proto::Work)>,
+        works: Vec<(LanePosition, proto::Work)>,
     ) -> Result<Vec<proto::Lease>, Problem> {
         let Self { node, group, partition, queue, number, .. } = self;
         // The worker measures `valid_for_ms` from when it sent the poll, so `valid_for_ms` is the
@@ -435,13 +435,15 @@ impl PartitionContext {
         let waited_ms = millis(poll.received_at.elapsed());
         let (worker, concurrency_per_key) =
             (poll.offer.worker.clone(), queue.settings.concurrency_per_key);
-        let jobs = works.iter().map(|(id, _)| *id).collect();
+        let (jobs, numbers) =
+            works.iter().map(|(position, _)| (position.id, position.number)).unzip();
         let claim = ClaimJobs {
             partition: *partition,
             holder: poll.holder,
             worker,
             concurrency_per_key,
             jobs,
+            numbers,
         };
         let WorkReply::Claimed(claimed_jobs) =
             propose_and_wait(node, *group, WorkRequest::Claim(claim)).await?
@@ -451,16 +453,16 @@ impl PartitionContext {
         let (mut leases, mut works) = (Vec::with_capacity(claimed_jobs.len()), works.into_iter());
         for (id, mut job) in claimed_jobs {
             let (_, work) = works
-                .find(|(requested, _)| *requested == id)
+                .find(|(position, _)| (position.id, position.number) == (id, job.number))
                 .expect("jobs are claimed in request order");
             read::report_state_change(node, id, &job);
-            spans::start_run(node, id, &mut job, &queue.name);
+            spans::start_attempt(node, id, &mut job, &queue.name);
             let job = proto::Job {
                 work: Some(work),
-                ..read::job_to_proto(id, job, &queue.name, *number)
+                ..read::job_to_proto(id, job, &queue.name, *number, node.clock.now_ms())
             };
             leases.push(proto::Lease {
-                token: job.runs[0].token.clone(),
+                token: job.attempts[0].token.clone(),
                 valid_for_ms: waited_ms + job.lease_ms - 1,
                 job: Some(job),
             });

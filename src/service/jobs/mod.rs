@@ -12,6 +12,7 @@
 //! module keeps only a cache of that state in memory, and the cache is valid for one leader term.
 
 pub(crate) mod ends;
+mod keys;
 pub mod logs;
 pub(crate) mod maintenance;
 pub(crate) mod matcher;

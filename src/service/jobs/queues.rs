@@ -174,7 +174,7 @@ pub(super) fn retry_if_deleted(problem: Problem) -> Problem {
 pub(super) fn total_counts(responses: &[PartitionResponse]) -> proto::QueueCounts {
     let mut total = proto::QueueCounts::default();
     for counts in responses.iter().filter_map(|response| response.counts) {
-        total.waiting += counts.waiting;
+        total.pending += counts.pending;
         total.running += counts.running;
         total.succeeded += counts.succeeded;
         total.failed += counts.failed;
@@ -258,6 +258,38 @@ fn settings_to_proto(settings: &QueueSettings) -> proto::QueueSettings {
     }
 }
 
+/// Sets the absent settings to their defaults, except `partitions` and `paused`.
+pub(super) fn with_defaults(
+    requested: &proto::QueueSettings,
+) -> Result<proto::QueueSettings, Problem> {
+    Ok(proto::QueueSettings {
+        partitions: requested.partitions,
+        paused: requested.paused,
+        ..settings_to_proto(&merge_settings(None, requested)?)
+    })
+}
+
+/// Returns the queue as [`Queue::put`] would leave it, without storing anything.
+pub(super) async fn preview(
+    service: &Arc<JobService>,
+    session: &Arc<Session>,
+    name: &QueueName,
+    requested: &proto::QueueSettings,
+) -> Result<proto::Queue, Problem> {
+    refresh(service, session).await?;
+    let current = Queue::find(&service.node, session.caller.owner.namespace, name)?;
+    let settings = merge_settings(current.as_ref().map(|queue| queue.settings), requested)?;
+    let queue = match current {
+        Some(queue) => queue.describe(service, session).await?,
+        None => proto::Queue {
+            name: name.to_string(),
+            counts: Some(proto::QueueCounts::default()),
+            ..Default::default()
+        },
+    };
+    Ok(proto::Queue { settings: Some(settings_to_proto(&settings)), ..queue })
+}
+
 impl Queue {
     pub fn find(
         node: &Node,
@@ -278,7 +310,15 @@ impl Queue {
         namespace: NamespaceId,
         name: &QueueName,
     ) -> Result<Self, Problem> {
-        let not_found = || Problem::new(Code::NotFound, format!("queue '{name}' not found"));
+        let not_found = || {
+            Problem::new(
+                Code::NotFound,
+                format!(
+                    "queue '{name}' not found; check its name and the namespace. A queue is \
+                     created by its first job."
+                ),
+            )
+        };
         Self::find(node, namespace, name)?.ok_or_else(not_found)
     }
 

@@ -7,14 +7,16 @@ use boomerang_base::events::{Audience, Details, EventType, Subject};
 use boomerang_schema::keys::Key;
 use boomerang_schema::keys::jobs::WorkKey;
 use boomerang_schema::rows::jobs::{
-    JobRow, JobRunRow, JobRunState, OutputRow, PartitionRow, WorkRow,
+    JobAttemptRow, JobAttemptState, JobRow, OutputRow, PartitionRow, WorkRow,
 };
 use boomerang_schema::{StoreError, codec};
 use boomerang_shard::jobs::{Lease, WorkRejection, WorkReply, WorkRequest};
-use boomerang_task::{GroupId, Headers, Invalid, JobState, Permission, QueueName, TaskId};
+use boomerang_task::{
+    GroupId, Headers, InstantMs, Invalid, JobState, Permission, QueueName, TaskId,
+};
 use boomerang_wire::convert::headers_to;
 use boomerang_wire::proto;
-use boomerang_wire::proto::{GetJobRequest, job, run};
+use boomerang_wire::proto::{GetJobRequest, job, job_attempt};
 use prost::Message;
 use tokio::time::Instant;
 
@@ -40,7 +42,7 @@ pub(crate) fn lease(session: &Session, id: &str, token: &str) -> Result<Lease, P
 pub(crate) fn is_visible(session: &Session, job: &JobRow) -> bool {
     let caller = session.caller.owner;
     let is_leased = job.owner.namespace == caller.namespace
-        && job.running().is_some_and(|run| run.holder == caller.client);
+        && job.running().is_some_and(|attempt| attempt.holder == caller.client);
     is_leased
         || session.caller.check(Permission::See).is_ok()
             && session.caller.access_scope(Permission::See).contains(job.controller())
@@ -61,9 +63,14 @@ pub(crate) fn correlation_id(id: TaskId, job: &JobRow) -> String {
         .map_or_else(|| job.spec.task.unwrap_or(id).to_string(), str::to_owned)
 }
 
-pub(crate) fn state_to_proto(state: JobState) -> job::State {
-    match state {
-        JobState::Waiting => job::State::Waiting,
+/// The state that clients see. A job becomes due without a write, so the three states of a waiting
+/// job are derived from the time.
+pub(crate) fn state_to_proto(id: TaskId, job: &JobRow, now_ms: InstantMs) -> job::State {
+    match job.state {
+        JobState::Waiting if job.attempt > 1 => job::State::Retrying,
+        // The shard's time, from which the ID was made, can be slightly ahead of this node's clock.
+        JobState::Waiting if job.due_ms > now_ms.max(id.created_at()) => job::State::Scheduled,
+        JobState::Waiting => job::State::Queued,
         JobState::Running => job::State::Running,
         JobState::Succeeded => job::State::Succeeded,
         JobState::Failed => job::State::Failed,
@@ -71,51 +78,53 @@ pub(crate) fn state_to_proto(state: JobState) -> job::State {
     }
 }
 
-fn run_to_proto(run: JobRunRow) -> proto::Run {
-    let state = match run.state {
-        JobRunState::Running => run::State::Running,
-        JobRunState::Succeeded => run::State::Succeeded,
-        JobRunState::Failed => run::State::Failed,
-        JobRunState::Released => run::State::Released,
-        JobRunState::Expired => run::State::Expired,
-        JobRunState::TimedOut => run::State::TimedOut,
-        JobRunState::Cancelled => run::State::Cancelled,
+fn attempt_to_proto(attempt: JobAttemptRow) -> proto::JobAttempt {
+    let state = match attempt.state {
+        JobAttemptState::Running => job_attempt::State::Running,
+        JobAttemptState::Succeeded => job_attempt::State::Succeeded,
+        JobAttemptState::Failed => job_attempt::State::Failed,
+        JobAttemptState::Released => job_attempt::State::Released,
+        JobAttemptState::Expired => job_attempt::State::Expired,
+        JobAttemptState::TimedOut => job_attempt::State::TimedOut,
+        JobAttemptState::Cancelled => job_attempt::State::Cancelled,
     };
-    proto::Run {
-        number: run.number,
-        attempt: run.attempt,
+    proto::JobAttempt {
+        claim: attempt.claim,
+        attempt: attempt.attempt,
         state: state.into(),
-        worker_id: run.worker.to_string(),
-        token: run.token.to_string(),
-        started_ms: run.started_ms,
-        lease_until_ms: run.lease_until_ms,
-        ended_ms: run.ended_ms,
-        exit_code: run.exit_code,
-        error: run.error,
+        worker_id: attempt.worker.to_string(),
+        token: attempt.token.to_string(),
+        started_ms: attempt.started_ms,
+        lease_until_ms: attempt.lease_until_ms,
+        ended_ms: attempt.ended_ms,
+        exit_code: attempt.exit_code,
+        error: attempt.error,
         ..Default::default()
     }
 }
 
-/// Converts a job for a response. Includes only the latest job run, without that run's result and
+/// Converts a job for a response. Includes only the latest attempt, without its result, stack and
 /// log tail. Leaves `work` and `may_control` unset.
 pub(crate) fn job_to_proto(
     id: TaskId,
     job: JobRow,
     queue: &QueueName,
     partition: u8,
+    now_ms: InstantMs,
 ) -> proto::Job {
+    let state = state_to_proto(id, &job, now_ms);
     let (correlation_id, spec) = (correlation_id(id, &job), job.spec);
     proto::Job {
         job_id: id.to_string(),
         queue: queue.to_string(),
         partition: partition.into(),
         client_id: job.client.to_string(),
-        state: state_to_proto(job.state).into(),
+        state: state.into(),
         name: spec.tags.name().unwrap_or_default().to_owned(),
         labels: spec.tags.labels().iter().cloned().collect(),
         priority: spec.priority.into(),
         needs: Some(resources_to_proto(spec.needs)),
-        submitted_ms: id.created_at(),
+        created_ms: id.created_at(),
         due_ms: job.due_ms,
         ended_ms: job.ended_ms,
         attempt: job.attempt,
@@ -123,7 +132,7 @@ pub(crate) fn job_to_proto(
         lease_ms: spec.lease_ms,
         timeout_ms: spec.timeout_ms,
         idempotency_key: spec.idempotency_key,
-        unique_key: spec.unique_key,
+        key: spec.key,
         concurrency_key: spec.concurrency_key,
         headers: Some(proto::Headers {
             correlation_id,
@@ -132,9 +141,10 @@ pub(crate) fn job_to_proto(
         work: None,
         progress: job.progress,
         cancelling: job.cancelling,
-        runs: job.last_run.into_iter().map(run_to_proto).collect(),
+        attempts: job.last_attempt.into_iter().map(attempt_to_proto).collect(),
         task_id: spec.task.map(|task| task.to_string()).unwrap_or_default(),
         may_control: false,
+        run_id: spec.run.map(|run| run.to_string()).unwrap_or_default(),
     }
 }
 
@@ -159,7 +169,7 @@ fn read_job_details(
     session: &Session,
     group: GroupId,
     id: TaskId,
-    all_runs: bool,
+    all_attempts: bool,
 ) -> Result<Option<proto::Job>, Problem> {
     let store = &node.store;
     let Some(job) = read(store, group, &WorkKey::Job(id))?.filter(|job| is_visible(session, job))
@@ -170,22 +180,25 @@ fn read_job_details(
     else {
         return Ok(None);
     };
-    let earlier_runs = job.run_numbers().skip(1).filter(|_| all_runs);
+    let earlier_claims = job.claims().skip(1).filter(|_| all_attempts);
     let mut job = proto::Job {
         may_control: may_control(session, &job),
-        ..job_to_proto(id, job, &partition.queue, partition.number)
+        ..job_to_proto(id, job, &partition.queue, partition.number, node.clock.now_ms())
     };
-    for number in earlier_runs {
-        job.runs.extend(read(store, group, &WorkKey::Run(id, number))?.map(run_to_proto));
+    for claim in earlier_claims {
+        job.attempts
+            .extend(read(store, group, &WorkKey::Attempt(id, claim))?.map(attempt_to_proto));
     }
     job.work = read_work(node, group, [id])?.remove(0);
     let mut bytes_left = page_bytes(node).saturating_sub(job.encoded_len());
-    for run in job.runs.iter_mut().filter(|run| run.ended_ms > 0) {
+    for attempt in job.attempts.iter_mut().filter(|attempt| attempt.ended_ms > 0) {
         let output: OutputRow =
-            read(store, group, &WorkKey::Output(id, run.number))?.unwrap_or_default();
-        // The extra 16 bytes cover the protobuf tags and lengths of `result` and `log_tail`.
+            read(store, group, &WorkKey::Output(id, attempt.claim))?.unwrap_or_default();
+        // The extra 16 bytes cover the protobuf tags and lengths of the three fields.
         let Some(remaining) = bytes_left.checked_sub(output.bytes() + 16) else { break };
-        (bytes_left, run.result, run.log_tail) = (remaining, output.result, output.log_tail);
+        bytes_left = remaining;
+        (attempt.result, attempt.log_tail, attempt.stack) =
+            (output.result, output.log_tail, output.stack);
     }
     // If the job was removed during these reads, the result is incomplete, so discard it.
     Ok(read::<JobRow>(store, group, &WorkKey::Job(id))?.map(|_| job))
@@ -216,7 +229,7 @@ pub(crate) async fn get_local(
         }
     }
     service.node.check_still_owned(group, id.slot())?;
-    let job = read_job_details(&service.node, session, group, id, request.all_runs)?;
+    let job = read_job_details(&service.node, session, group, id, request.all_attempts)?;
     service.node.check_still_owned(group, id.slot())?;
     job.ok_or_else(|| rejection_to_problem(WorkRejection::NotFound, group))
 }
@@ -251,13 +264,13 @@ pub(crate) async fn get(
     }
 }
 
-/// Proposes a change to one job. `to_response` builds the response from the resulting job and a
-/// flag that is true if the job changed.
+/// Proposes a change to one job. `to_response` builds the response from the resulting job, its
+/// state, and a flag that is true if the job changed.
 pub(crate) async fn change_job<A: 'static>(
     node: &Arc<Node>,
     request: Result<WorkRequest, Problem>,
     respond: Box<dyn FnOnce(Result<A, Problem>) + Send>,
-    to_response: fn(&JobRow, bool) -> A,
+    to_response: fn(&JobRow, job::State, bool) -> A,
 ) {
     let request = match request {
         Ok(request) => request,
@@ -265,17 +278,20 @@ pub(crate) async fn change_job<A: 'static>(
     };
     let (id, callback_node) = (request.jobs()[0], node.clone());
     let is_finish = matches!(request, WorkRequest::Finish(..));
+    let is_reschedule = matches!(request, WorkRequest::Reschedule(..));
     let to_response = move |reply| {
         let WorkReply::Job { job, changed } = reply else {
             unreachable!("unexpected reply to a job change: {reply:?}")
         };
-        if changed && !job.cancelling {
+        if is_reschedule {
+            emit_event(&callback_node, id, &job, EventType::Changed);
+        } else if changed && !job.cancelling {
             report_state_change(&callback_node, id, &job);
         }
         if changed && is_finish {
-            spans::end_run(&callback_node, id, &job);
+            spans::end_attempt(&callback_node, id, &job);
         }
-        to_response(&job, changed)
+        to_response(&job, state_to_proto(id, &job, callback_node.clock.now_ms()), changed)
     };
     propose(node, node.slots().group_of(id.slot()), request, move |reply| {
         respond(reply.map(to_response))
@@ -285,16 +301,16 @@ pub(crate) async fn change_job<A: 'static>(
 
 /// Logs a job that has failed and will not be retried.
 fn log_failure(node: &Node, id: TaskId, job: &JobRow) {
-    let Some(run) = &job.last_run else { return };
+    let Some(attempt) = &job.last_attempt else { return };
     let group = node.slots().group_of(id.slot());
     let queue = || {
         let partition =
             read::<PartitionRow>(&node.store, group, &WorkKey::Partition(job.partition));
         Some(partition.ok()??.queue.to_string())
     };
-    let cause = match run.state {
-        JobRunState::Expired => "lease expired",
-        JobRunState::TimedOut => "timeout",
+    let cause = match attempt.state {
+        JobAttemptState::Expired => "lease expired",
+        JobAttemptState::TimedOut => "timeout",
         _ => "worker reported failure",
     };
     tracing::warn!(
@@ -304,13 +320,13 @@ fn log_failure(node: &Node, id: TaskId, job: &JobRow) {
         queue = queue(),
         name = job.spec.tags.name(),
         task_id = job.spec.task.map(tracing::field::display),
-        attempts = run.attempt,
-        worker = run.worker.as_str(),
+        attempts = attempt.attempt,
+        worker = attempt.worker.as_str(),
         trace_id = job.spec.headers.as_deref().and_then(Headers::trace_id),
         correlation_id = correlation_id(id, job),
         cause,
-        exit_code = run.exit_code,
-        error = run.error.as_str(),
+        exit_code = attempt.exit_code,
+        error = attempt.error.as_str(),
         "job failed"
     );
 }
@@ -318,9 +334,9 @@ fn log_failure(node: &Node, id: TaskId, job: &JobRow) {
 /// Reports that a job has just entered its current state. The report goes to the metrics, the event
 /// stream and the server log.
 pub(super) fn report_state_change(node: &Node, id: TaskId, job: &JobRow) {
-    let (metrics, now_ms, run) = (&node.metrics, node.clock.now_ms(), job.last_run.as_ref());
+    let (metrics, attempt) = (&node.metrics, job.last_attempt.as_ref());
     let (event_type, counter) = match job.state {
-        JobState::Waiting if run.is_none() => {
+        JobState::Waiting if attempt.is_none() => {
             (EventType::Registered, Some(&metrics.jobs_submitted))
         }
         JobState::Waiting => (EventType::Retried, None),
@@ -332,7 +348,7 @@ pub(super) fn report_state_change(node: &Node, id: TaskId, job: &JobRow) {
     if let Some(counter) = counter {
         counter.inc();
     }
-    let worker = run.map(|run| run.worker.as_str());
+    let worker = attempt.map(|attempt| attempt.worker.as_str());
     tracing::debug!(
         job_id = %id,
         namespace = node.directory.namespace_label(job.owner.namespace),
@@ -345,11 +361,20 @@ pub(super) fn report_state_change(node: &Node, id: TaskId, job: &JobRow) {
     if job.state == JobState::Failed {
         log_failure(node, id, job);
     }
+    emit_event(node, id, job, event_type);
+}
+
+pub(super) fn emit_event(node: &Node, id: TaskId, job: &JobRow, event_type: EventType) {
+    let (metrics, now_ms) = (&node.metrics, node.clock.now_ms());
     let audience = Audience { owner: job.owner, controller: job.controller(), starter: None };
     if !metrics.events.has_capacity(now_ms, job.owner) {
         return metrics.events.count(now_ms, event_type, audience, 1);
     }
-    let (attempt, failure) = run.map(|run| (run.attempt, run.error.clone())).unwrap_or_default();
+    let (attempt, failure) = job
+        .last_attempt
+        .as_ref()
+        .map(|last| (last.attempt, last.error.clone()))
+        .unwrap_or_default();
     let subject = Subject::new(id, &job.client, Some(&job.spec.tags));
     metrics.events.emit(
         now_ms,

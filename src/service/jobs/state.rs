@@ -73,15 +73,16 @@ pub(super) fn rejection_to_problem(rejection: WorkRejection, group: GroupId) -> 
         }
         WorkRejection::NotFound => Problem::new(
             Code::NotFound,
-            "job not found: it was never submitted, or has already been removed",
+            "job not found: the ID is wrong, the job belongs to another client or namespace, or \
+             its retention has ended",
         ),
         WorkRejection::StaleLease => Problem::stale_lease(
-            "stale lease: it has expired, or the token does not match the job's current run; \
-             nothing was changed",
+            "stale lease: it has expired, or the token does not match the job's current \
+             attempt; nothing was changed",
         ),
         WorkRejection::WrongState(state) => {
             let state = match state {
-                JobState::Waiting => "is waiting",
+                JobState::Waiting => "has not finished",
                 JobState::Running => "is running",
                 JobState::Succeeded => "has succeeded",
                 JobState::Failed => "has failed",
@@ -94,16 +95,31 @@ pub(super) fn rejection_to_problem(rejection: WorkRejection, group: GroupId) -> 
         }
         WorkRejection::InUse => Problem::new(
             Code::Conflict,
-            "another job in the queue has this key; nothing was changed",
+            "idempotency_key: another client's job in the queue has this key; use a different key",
         ),
-        WorkRejection::OwnedByTask => Problem::new(
+        WorkRejection::KeyHeld(holder) => Problem::new(
             Code::Conflict,
-            "the job belongs to a workflow step, or to a task and was cancelled; retry the \
-             workflow run or the task instead",
+            format!(
+                "key: the unfinished job {holder} has this key; cancel that job, or wait for \
+                 it to finish"
+            ),
+        ),
+        WorkRejection::Started => {
+            Problem::new(Code::TooLate, "the job has already started, so it cannot be rescheduled")
+        }
+        WorkRejection::OwnedByRun(run) => Problem::new(
+            Code::Conflict,
+            format!("the job is a step of workflow run {run}; retry that run instead"),
+        ),
+        WorkRejection::WorkDropped(task) => Problem::new(
+            Code::Conflict,
+            format!(
+                "the job's payload was too large to retain; retry or trigger task {task} instead"
+            ),
         ),
         WorkRejection::Misplaced => Problem::overloaded(
-            "idempotency_key: a submission with this key and a different concurrency or unique key may \
-             still be in progress",
+            "idempotency_key: a submission with this idempotency key and a different key or \
+             concurrency_key may still be in progress",
             MISPLACED_RETRY_AFTER,
         ),
         WorkRejection::Closed => Problem::overloaded(
@@ -114,6 +130,14 @@ pub(super) fn rejection_to_problem(rejection: WorkRejection, group: GroupId) -> 
         WorkRejection::Limit(limit, resource) => {
             Problem::new(Code::LimitReached, format!("the limit of {limit} {resource} is reached"))
         }
+    }
+}
+
+/// Converts the error of a request that conflicts only with a job that has already finished.
+pub(super) fn conflict_is_too_late(problem: Problem) -> Problem {
+    match problem.code {
+        Code::Conflict => Problem { code: Code::TooLate, ..problem },
+        _ => problem,
     }
 }
 
@@ -158,7 +182,7 @@ pub(crate) async fn propose_and_wait(
 /// Executes a request on the shard's leader.
 ///
 /// If the leader is another node, the request takes one of `permits`, or fails if none is free. A
-/// request to another node runs to completion even if this future is dropped, because that node
+/// request to another node attempts to completion even if this future is dropped, because that node
 /// would close the connection if many requests were cancelled.
 pub(crate) async fn call_leader<O: Request>(
     node: &Arc<Node>,

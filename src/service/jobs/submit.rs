@@ -7,10 +7,12 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
+use boomerang_base::events::EventType;
 use boomerang_schema::keys::jobs::Hash;
 use boomerang_schema::rows::jobs::{JobSpec, KeyKind};
 use boomerang_shard::jobs::{
-    KeyLocation, NewJob, Submit, Submitted, WorkRejection, WorkReply, WorkRequest,
+    KeyLocation, NewJob, OnConflict, Submit, SubmitOutcome, Submitted, WorkRejection, WorkReply,
+    WorkRequest,
 };
 use boomerang_task::{
     ClientNumber, GroupId, InstantMs, Invalid, QueueName, QueueSettings, Tags, TaskId,
@@ -26,7 +28,7 @@ use futures::future::join_all;
 use prost::Message;
 
 use super::queues::{self, Queue};
-use super::read::report_state_change;
+use super::read::{emit_event, report_state_change, state_to_proto};
 use super::state::{propose_and_wait, rejection_to_problem};
 use super::workers::resources_from_proto;
 use super::{check_field_size, pointers};
@@ -40,7 +42,7 @@ use crate::quotas::QuotaReservation;
 /// to their partitions. A job may need one round to discover that its key has a dedup pointer, one
 /// to follow the pointer, and one more if it races with another submission.
 const ROUNDS_MAX: usize = 3;
-const KEY_BYTES_MAX: usize = 256;
+pub(super) const KEY_BYTES_MAX: usize = 256;
 const TIMEOUT_MS_MAX: u64 = 366 * 24 * 3_600_000;
 /// Maximum encoded size of a job's work, excluding the payload.
 const COMMAND_BYTES_MAX: usize = 64 * 1024;
@@ -76,34 +78,36 @@ pub(crate) fn check(
     job: proto::NewJob,
 ) -> Result<NewJob, Problem> {
     let proto::NewJob {
-        delay_ms,
-        due_ms,
-        timeout_ms,
-        idempotency_key,
-        unique_key,
-        concurrency_key,
-        ..
+        delay_ms, due_ms, timeout_ms, idempotency_key, key, concurrency_key, ..
     } = job;
     let work = job.work.unwrap_or_default();
     check_work(&work)?;
     node.config.limits.for_client(session.limits).check_payload(work.payload.len())?;
     node.due(session, (delay_ms > 0).then_some(delay_ms), due_ms)?;
-    for (field, key) in [
+    for (field, value) in [
         ("idempotency_key", &idempotency_key),
-        ("unique_key", &unique_key),
+        ("key", &key),
         ("concurrency_key", &concurrency_key),
     ] {
-        check_field_size(field, key.len(), KEY_BYTES_MAX)?;
+        check_field_size(field, value.len(), KEY_BYTES_MAX)?;
     }
     if queue.partitions > 1
-        && !unique_key.is_empty()
+        && !key.is_empty()
         && !concurrency_key.is_empty()
-        && unique_key != concurrency_key
+        && key != concurrency_key
     {
-        let text = "unique_key: must equal concurrency_key in a queue with several partitions, \
-                    because both keys determine the partition";
+        let text = "key: must equal concurrency_key in a queue with several partitions, because \
+                    each of them selects the job's partition. Omit one of them, or use a queue \
+                    with one partition.";
         return Err(Problem::invalid(text));
     }
+    let on_conflict = match proto::OnConflict::try_from(job.on_conflict) {
+        Ok(proto::OnConflict::Keep) => OnConflict::Keep,
+        Ok(_) if key.is_empty() => return Err(Problem::invalid("on_conflict: requires key")),
+        Ok(proto::OnConflict::Replace) => OnConflict::Replace,
+        Ok(proto::OnConflict::Reject) => OnConflict::Reject,
+        Err(_) => return Err(Problem::invalid("on_conflict: unknown enum value")),
+    };
     let priority_error = || {
         Problem::invalid(format!(
             "priority: must be from 0 to {} in this queue",
@@ -127,10 +131,11 @@ pub(crate) fn check(
         lease_ms,
         timeout_ms,
         idempotency_key,
-        unique_key,
+        key,
         concurrency_key,
         task: None,
         author: None,
+        run: None,
     };
     Ok(NewJob {
         spec,
@@ -139,6 +144,7 @@ pub(crate) fn check(
         delay_ms,
         over_quota: false,
         is_precancelled: false,
+        on_conflict,
     })
 }
 
@@ -172,12 +178,17 @@ fn owning_partition([high, low, ..]: Hash, partitions: u8) -> u8 {
         .expect("the remainder is below the partition count")
 }
 
+/// The partition that stores the jobs with this `key`, which must not be empty.
+pub(super) fn partition_of_key(key: &str, partitions: u8) -> u8 {
+    KeyKind::Dedup.hash_key(key).map_or(0, |hash| owning_partition(hash, partitions))
+}
+
 /// A job whose submission has no final result yet.
 struct PendingJob {
     request_index: usize,
     job: proto::NewJob,
-    /// The partition that owns the job's concurrency key, or else its unique key, or else its
-    /// idempotency key. Chosen round-robin if the job has no key.
+    /// The partition that owns the job's concurrency key, or else its `key`, or else its
+    /// idempotency key. Chosen round-robin if the job has none of them.
     preferred_partition: u8,
     /// The hash of the idempotency key, and the partition that owns it. `None` if the job has no
     /// idempotency key or the queue has only one partition.
@@ -198,7 +209,7 @@ impl PendingJob {
         };
         let dedup = key_owner(&job.idempotency_key);
         let preferred_partition = key_owner(&job.concurrency_key)
-            .or_else(|| key_owner(&job.unique_key))
+            .or_else(|| key_owner(&job.key))
             .or(dedup)
             .map_or(round_robin_partition, |(_, partition)| partition);
         let location = KeyLocation { partition: preferred_partition, until_ms: InstantMs::MAX };
@@ -239,7 +250,13 @@ impl Submission<'_> {
         let task_id = self.origin.map(|origin| origin.task.to_string()).unwrap_or_default();
         let author = self.origin.and_then(|origin| origin.author).map(|author| author.0);
         let recalled = self.origin.is_some_and(|origin| origin.is_cancellation);
-        let submit = partition_request::Submit { jobs, task_id, until_ms, author, recalled };
+        let run_id = self
+            .origin
+            .and_then(|origin| origin.run)
+            .map(|run| run.to_string())
+            .unwrap_or_default();
+        let submit =
+            partition_request::Submit { jobs, task_id, until_ms, author, recalled, run_id };
         self.queue.call(self.service, self.session, partition, Ask::Submit(submit)).await
     }
 
@@ -337,6 +354,8 @@ pub(crate) struct TaskOrigin {
     pub task: TaskId,
     /// See [`JobSpec::author`].
     pub author: Option<ClientNumber>,
+    /// See [`JobSpec::run`].
+    pub run: Option<TaskId>,
     /// Set for a cancellation task, whose job is stored as already cancelled (see
     /// [`NewJob::is_precancelled`]). If such a submission fails with `LimitReached`, the queue does
     /// not exist and cannot be created.
@@ -507,8 +526,8 @@ pub(crate) async fn store(
     (group, partition): (GroupId, u8),
     submission: partition_request::Submit,
 ) -> Result<PartitionResponse, Problem> {
-    let task =
-        Some(&submission.task_id).filter(|id| !id.is_empty()).map(|id| id.parse()).transpose()?;
+    let parse_id = |id: &str| (!id.is_empty()).then(|| id.parse::<TaskId>()).transpose();
+    let (task, run) = (parse_id(&submission.task_id)?, parse_id(&submission.run_id)?);
     let (owner, settings) = (session.caller.owner, validation_settings(queue.settings, task));
     let mut jobs = check_all(&service.node, session, &settings, submission.jobs)?;
     let bytes = jobs.iter().map(|job| job.work.len()).sum();
@@ -520,7 +539,8 @@ pub(crate) async fn store(
     let mut reservations = Vec::with_capacity(jobs.len());
     for job in &mut jobs {
         let reservation = quota.take_task(job.work.len());
-        (job.spec.task, job.spec.author) = (task, submission.author.map(ClientNumber));
+        (job.spec.task, job.spec.run, job.spec.author) =
+            (task, run, submission.author.map(ClientNumber));
         (job.over_quota, job.is_precancelled) = (reservation.is_err(), submission.recalled);
         reservations.push(reservation);
     }
@@ -546,14 +566,20 @@ pub(crate) async fn store(
         .map(|(index, _)| index)
         .collect();
     let results = replies.into_iter().zip(reservations).map(|reply| match reply {
-        (Ok(Submitted { id, job, duplicate }), _) => {
-            if !duplicate {
-                report_state_change(&service.node, id, &job);
+        (Ok(Submitted { id, job, outcome }), _) => {
+            match outcome {
+                SubmitOutcome::Created | SubmitOutcome::Follower => {
+                    report_state_change(&service.node, id, &job)
+                }
+                SubmitOutcome::Replaced => emit_event(&service.node, id, &job, EventType::Changed),
+                SubmitOutcome::Duplicate => {}
             }
             SubmittedJob {
                 job_id: id.to_string(),
                 due_ms: job.due_ms,
-                duplicate,
+                duplicate: outcome == SubmitOutcome::Duplicate,
+                replaced: matches!(outcome, SubmitOutcome::Replaced | SubmitOutcome::Follower),
+                state: state_to_proto(id, &job, service.node.clock.now_ms()).into(),
                 ..Default::default()
             }
         }

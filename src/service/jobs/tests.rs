@@ -61,7 +61,11 @@ impl Fixture {
             .test_node
             .call(
                 &self.test_node.admin(),
-                PutQueueRequest { name: "q".into(), settings: Some(settings) },
+                PutQueueRequest {
+                    name: "q".into(),
+                    settings: Some(settings),
+                    ..Default::default()
+                },
             )
             .await?;
         Ok(response.queue.unwrap().counts.unwrap())
@@ -125,7 +129,7 @@ impl Fixture {
             .test_node
             .call(
                 &self.test_node.client(),
-                GetJobRequest { job_id: job_id.into(), all_runs: true, wait_ms },
+                GetJobRequest { job_id: job_id.into(), all_attempts: true, wait_ms },
             )
             .await?
             .job
@@ -214,9 +218,16 @@ async fn expired_lease_requeues_job() {
         "the waiting request should return as soon as the job finishes"
     );
     assert!(fixture.finish(&second, Outcome::Complete).await.unwrap().duplicate);
-    let runs: Vec<_> =
-        finished_job.unwrap().runs.into_iter().map(|run| (run.state(), run.result)).collect();
-    assert_eq!(runs, [(run::State::Succeeded, "42".into()), (run::State::Expired, "".into())]);
+    let attempts: Vec<_> = finished_job
+        .unwrap()
+        .attempts
+        .into_iter()
+        .map(|attempt| (attempt.state(), attempt.result))
+        .collect();
+    assert_eq!(
+        attempts,
+        [(job_attempt::State::Succeeded, "42".into()), (job_attempt::State::Expired, "".into())]
+    );
     let foreign_get = GetJobRequest { job_id: id, ..Default::default() };
     assert_eq!(
         fixture
@@ -301,7 +312,7 @@ async fn worker_gets_oldest_jobs_that_fit() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn expired_lease_ends_the_span_of_its_run() {
+async fn expired_lease_ends_the_span_of_its_attempt() {
     let fixture =
         Fixture::start(QueueSettings { lease_ms: Some(1_000), ..Default::default() }).await;
     let sampler = boomerang_base::trace::Sampler { parent_based: true, ratio: 1.0 };
@@ -319,23 +330,15 @@ async fn expired_lease_ends_the_span_of_its_run() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn expired_lease_frees_concurrency_and_unique_keys() {
+async fn expired_lease_frees_key_and_concurrency_key() {
     let settings =
         QueueSettings { concurrency_per_key: Some(1), lease_ms: Some(1_000), ..Default::default() };
     let fixture = Fixture::start(settings).await;
     let retry = Some(RetryPolicy { max_attempts: 1, ..Default::default() });
-    let keyed = |name: &str| NewJob {
-        concurrency_key: "k".into(),
-        unique_key: name.into(),
-        retry,
-        ..named(name)
-    };
+    let keyed =
+        |name: &str| NewJob { concurrency_key: "k".into(), key: name.into(), retry, ..named(name) };
     let first = fixture.submit([keyed("a"), keyed("b"), named("free"), keyed("a")]).await;
     assert_eq!((first[3].duplicate, &first[3].job_id), (true, &first[0].job_id));
-    assert_eq!(
-        fixture.submit_as(&fixture.test_node.other_client(), "q", [keyed("a")]).await[0].status(),
-        Status::Conflict
-    );
     let leases = fixture.poll(poll_request(10, 0)).await;
     assert_eq!(names(&leases), "a free");
     fixture.finish(&leases[1], Outcome::Complete).await.unwrap();
@@ -579,7 +582,7 @@ async fn poll_waits_on_all_partitions_and_claims_nothing_once_cancelled() {
         let leases = futures::future::join_all((0..12).map(|_| fixture.claim_one())).await;
         assert!(
             started.elapsed() < SECOND * 6 / 10
-                && leases.iter().all(|lease| job(lease).runs[0].number == 1)
+                && leases.iter().all(|lease| job(lease).attempts[0].claim == 1)
         );
         let (mut listed_ids, mut request) =
             (Vec::new(), ListJobsRequest { limit: 5, ..Default::default() });
@@ -666,7 +669,7 @@ async fn job_is_cancelled_retried_timed_out_and_removed() {
         .await
         .unwrap();
     fixture.test_node.set_disk_low();
-    for state in [job::State::Waiting, job::State::Waiting, job::State::Failed] {
+    for state in [job::State::Retrying, job::State::Retrying, job::State::Failed] {
         let lease = fixture.claim_one().await;
         sleep(SECOND).await;
         assert!(fixture.heartbeat(&lease).await.unwrap().cancel);
@@ -674,7 +677,7 @@ async fn job_is_cancelled_retried_timed_out_and_removed() {
     }
     assert_eq!(cancel().await.unwrap_err().code, Code::TooLate);
     let finished_job = fixture.get(&job_id, 0).await.unwrap();
-    assert_eq!(finished_job.runs[0].state(), run::State::TimedOut);
+    assert_eq!(finished_job.attempts[0].state(), job_attempt::State::TimedOut);
     let error = fixture
         .test_node
         .wait_until("the job is removed", async || fixture.get(&job_id, 0).await.err())
@@ -721,7 +724,7 @@ async fn finished_job_counts_against_byte_quota_until_removed() {
     assert_eq!(usage().await, (1, work_bytes));
     let lease = fixture.claim_one().await;
     fixture.finish(&lease, Outcome::Complete).await.unwrap();
-    assert!(usage().await.1 > work_bytes, "the job run and its result should count too");
+    assert!(usage().await.1 > work_bytes, "the attempt and its result should count too");
     node.call(&node.admin(), PurgeQueueRequest { name: "q".into(), everything: true })
         .await
         .unwrap();
@@ -772,7 +775,7 @@ async fn only_an_empty_queue_is_deleted() {
         "open jobs",
         &fixture.delete().await.unwrap_err(),
         Code::Conflict,
-        "1 waiting, 1 running and 0 finished",
+        "1 pending, 1 running and 0 finished",
     );
     fixture.purge_everything().await;
     fixture.finish(&lease, Outcome::Fail).await.unwrap();
@@ -780,7 +783,7 @@ async fn only_an_empty_queue_is_deleted() {
         "finished job",
         &fixture.delete().await.unwrap_err(),
         Code::Conflict,
-        "0 waiting, 0 running and 1 finished",
+        "0 pending, 0 running and 1 finished",
     );
     fixture.purge_everything().await;
     fixture.delete().await.unwrap();
@@ -924,7 +927,8 @@ async fn invalid_job_error_names_the_field() {
         ("lease_ms", NewJob { lease_ms: 1, ..named("") }),
         ("timeout_ms", NewJob { timeout_ms: u64::MAX, ..named("") }),
         ("due_ms", NewJob { due_ms: u64::MAX, ..named("") }),
-        ("unique_key", NewJob { unique_key: "k".repeat(257), ..named("") }),
+        ("on_conflict", NewJob { on_conflict: OnConflict::Replace.into(), ..named("") }),
+        ("key", NewJob { key: "k".repeat(257), ..named("") }),
         (
             "command",
             NewJob {
@@ -945,4 +949,211 @@ async fn invalid_job_error_names_the_field() {
             "{field}: {problem:?}"
         );
     }
+}
+
+/// A job with key `k` that replaces the key's holder. Its payload is its name.
+fn replacement(name: &str) -> NewJob {
+    NewJob {
+        key: "k".into(),
+        on_conflict: OnConflict::Replace.into(),
+        work: Some(Work { payload: name.to_owned().into(), ..Default::default() }),
+        ..named(name)
+    }
+}
+
+impl Fixture {
+    async fn submit_one(&self, job: NewJob) -> SubmittedJob {
+        self.submit([job]).await.remove(0)
+    }
+
+    async fn cancel_by_key(&self) -> job::State {
+        let request = CancelJobRequest { job_id: "key:q/k".into() };
+        self.test_node.call(&self.test_node.client(), request).await.unwrap().state()
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn replacement_keeps_the_id_and_is_not_undone_by_a_repeated_request() {
+    let fixture = Fixture::start(with_partitions(4)).await;
+    let version =
+        |name: &str| NewJob { idempotency_key: name.into(), delay_ms: 5_000, ..replacement(name) };
+    let first = fixture.submit_one(version("a")).await;
+    assert_eq!((first.replaced, first.state()), (false, job::State::Scheduled));
+    sleep(3 * SECOND).await;
+    let second = fixture.submit_one(version("b")).await;
+    assert_eq!((&second.job_id, second.replaced), (&first.job_id, true));
+    assert!(second.due_ms >= first.due_ms + 3_000, "the delay should restart: {second:?}");
+    let keep = || NewJob { on_conflict: OnConflict::Keep.into(), ..version("c") };
+    for request in [version("a"), version("b"), keep()] {
+        let response = fixture.submit_one(request).await;
+        assert_eq!(
+            (response.duplicate, response.replaced, response.due_ms),
+            (true, false, second.due_ms)
+        );
+    }
+    let reject = || NewJob { on_conflict: OnConflict::Reject.into(), ..replacement("d") };
+    let rejected = fixture.submit_one(reject()).await;
+    assert!(
+        rejected.status() == Status::Conflict && rejected.error_message.contains(&first.job_id),
+        "{rejected:?}"
+    );
+    let other_client = fixture.test_node.other_client();
+    let other =
+        fixture.submit_as(&other_client, "q", [NewJob { delay_ms: 60_000, ..reject() }]).await;
+    assert_eq!(other[0].status(), Status::Ok, "each client should have its own keys");
+
+    let lease = fixture.claim_one().await;
+    assert_eq!(job(&lease).work.as_ref().unwrap().payload, "b");
+    fixture.finish(&lease, Outcome::Complete).await.unwrap();
+    for request in [version("a"), keep()] {
+        let response = fixture.submit_one(request).await;
+        assert_eq!(
+            (response.state(), response.job_id),
+            (job::State::Succeeded, first.job_id.clone())
+        );
+    }
+    assert_eq!(fixture.get("key:q/k", 0).await.unwrap().job_id, first.job_id);
+    let read_log = ReadLogRequest { job_id: "key:q/k".into(), ..Default::default() };
+    assert!(fixture.test_node.call(&fixture.test_node.client(), read_log).await.unwrap().ended);
+}
+
+#[tokio::test(start_paused = true)]
+async fn follower_starts_after_its_predecessor_has_finished() {
+    let fixture = Fixture::start(QueueSettings::default()).await;
+    let first = fixture.submit_one(replacement("a")).await;
+    let lease = fixture.claim_one().await;
+    let follower = fixture.submit_one(replacement("b")).await;
+    assert_ne!(follower.job_id, first.job_id);
+    assert_eq!((follower.replaced, follower.state()), (true, job::State::Queued));
+    assert_eq!(fixture.finish(&lease, Outcome::Fail).await.unwrap().state(), job::State::Retrying);
+    assert_eq!(fixture.submit_one(replacement("c")).await.job_id, follower.job_id);
+    let leases = fixture.poll(poll_request(10, 50_000)).await;
+    assert_eq!(names(&leases), "a");
+    assert_eq!(fixture.poll(poll_request(10, 1_000)).await, []);
+    fixture.finish(&leases[0], Outcome::Complete).await.unwrap();
+    assert_eq!(job(&fixture.claim_one().await).name, "c");
+}
+
+#[tokio::test(start_paused = true)]
+async fn key_refers_to_newest_unfinished_job_or_else_last_finished() {
+    let fixture = Fixture::start(with_partitions(4)).await;
+    let (node, client) = (&fixture.test_node, fixture.test_node.client());
+    let first = fixture.submit_one(replacement("a")).await;
+    let lease = fixture.claim_one().await;
+    let follower = fixture.submit_one(replacement("b")).await;
+    assert_eq!(fixture.cancel_by_key().await, job::State::Cancelled);
+    let problem = node.expect_rejection(&client, RetryJobRequest { job_id: follower.job_id }).await;
+    assert_problem("the key is held", &problem, Code::Conflict, &first.job_id);
+    assert_eq!(fixture.cancel_by_key().await, job::State::Running);
+    fixture.finish(&lease, Outcome::Fail).await.unwrap();
+    node.call(&client, RetryJobRequest { job_id: "key:q/k".into() }).await.unwrap();
+    assert_eq!(job(&fixture.claim_one().await).name, "a");
+    for (job_id, code, text) in [
+        ("key:q/x", Code::NotFound, "no job with key 'x' in queue 'q'"),
+        ("key:p/k", Code::NotFound, "queue 'p' not found"),
+        ("key:k", Code::InvalidRequest, "key:QUEUE/KEY"),
+    ] {
+        assert_problem(job_id, &fixture.get(job_id, 0).await.unwrap_err(), code, text);
+    }
+    let jobs = vec![NewJob { concurrency_key: "c".into(), ..replacement("c") }];
+    let problem =
+        node.expect_rejection(&client, SubmitJobsRequest { queue: "q".into(), jobs }).await;
+    assert_problem("two keys", &problem, Code::InvalidRequest, "must equal concurrency_key");
+}
+
+#[tokio::test(start_paused = true)]
+async fn job_is_rescheduled_until_it_starts() {
+    let fixture = Fixture::start(QueueSettings::default()).await;
+    let update = async |delay_ms: Option<u64>| {
+        let request = UpdateJobRequest { job_id: "key:q/k".into(), due_ms: None, delay_ms };
+        fixture
+            .test_node
+            .call(&fixture.test_node.client(), request)
+            .await
+            .map(drop)
+            .map_err(|problem| problem.code)
+    };
+    fixture.submit_one(replacement("a")).await;
+    assert_eq!(update(None).await, Err(Code::InvalidRequest));
+    assert_eq!(update(Some(5_000)).await, Ok(()));
+    assert_eq!(fixture.poll(poll_request(1, 4_000)).await, []);
+    let lease = fixture.claim_one().await;
+    assert_eq!(update(Some(0)).await, Err(Code::TooLate));
+    fixture.finish(&lease, Outcome::Complete).await.unwrap();
+    assert_eq!(update(Some(0)).await, Err(Code::TooLate));
+}
+
+#[tokio::test(start_paused = true)]
+async fn list_filters_select_jobs() {
+    let fixture = Fixture::start(QueueSettings::default()).await;
+    for (name, outcome) in [("done", Outcome::Complete), ("again", Outcome::Fail)] {
+        fixture.submit_one(replacement(name)).await;
+        fixture.finish(&fixture.claim_one().await, outcome).await.unwrap();
+    }
+    let labels = [("shop".to_owned(), "berlin".to_owned())].into();
+    fixture
+        .submit([
+            NewJob { labels, ..named("order-1") },
+            NewJob { delay_ms: 60_000, ..named("order-17") },
+        ])
+        .await;
+    let all = ListJobsRequest::default;
+    for (request, expected) in [
+        (ListJobsRequest { state: job::State::Scheduled.into(), ..all() }, "order-17"),
+        (ListJobsRequest { state: job::State::Queued.into(), ..all() }, "order-1"),
+        (ListJobsRequest { state: job::State::Retrying.into(), ..all() }, "again"),
+        (ListJobsRequest { name: "order-1".into(), ..all() }, "order-1"),
+        (ListJobsRequest { name_prefix: "order-1".into(), ..all() }, "order-17 order-1"),
+        (ListJobsRequest { labels: vec!["shop=ber*".into()], ..all() }, "order-1"),
+        (ListJobsRequest { key: "k".into(), ..all() }, "again done"),
+        (ListJobsRequest { finished: Finished::Only.into(), ..all() }, "done"),
+        (ListJobsRequest { finished: Finished::Exclude.into(), ..all() }, "order-17 order-1 again"),
+    ] {
+        let page =
+            fixture.test_node.call(&fixture.test_node.client(), request.clone()).await.unwrap();
+        let names: Vec<_> = page.jobs.into_iter().map(|job| job.name).collect();
+        assert_eq!(names.join(" "), expected, "{request:?}");
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn failed_attempt_keeps_the_start_of_its_stack() {
+    let fixture = Fixture::start(QueueSettings::default()).await;
+    let job_id = fixture.submit_one(named("a")).await.job_id;
+    let finish = FinishJobRequest {
+        job_id: job_id.clone(),
+        token: fixture.claim_one().await.token,
+        outcome: Outcome::Fail.into(),
+        stack: "x".repeat(9_000),
+        ..Default::default()
+    };
+    fixture.test_node.call(&fixture.worker, finish).await.unwrap();
+    fixture.claim_one().await;
+    let attempts = fixture.get(&job_id, 0).await.unwrap().attempts;
+    let stacks: Vec<_> =
+        attempts.iter().map(|attempt| (attempt.claim, attempt.stack.len())).collect();
+    assert_eq!(stacks, [(2, 0), (1, 8 * 1024)]);
+}
+
+#[tokio::test(start_paused = true)]
+async fn put_queue_replaces_settings_unless_it_is_a_dry_run() {
+    let fixture = Fixture::start(QueueSettings {
+        rate_limit: Some(5),
+        paused: Some(true),
+        ..with_partitions(2)
+    })
+    .await;
+    let put = async |name: &str, dry_run: bool| {
+        let request = PutQueueRequest { name: name.into(), settings: None, replace: true, dry_run };
+        let response = fixture.test_node.call(&fixture.test_node.admin(), request).await.unwrap();
+        let settings = response.queue.unwrap().settings.unwrap();
+        (settings.rate_limit(), settings.partitions(), settings.paused())
+    };
+    for (dry_run, stored_rate_limit) in [(true, 5), (false, 0)] {
+        assert_eq!(put("q", dry_run).await, (0, 2, true));
+        assert_eq!(fixture.queue().settings.rate_limit, stored_rate_limit);
+    }
+    assert_eq!(put("new", true).await, (0, 1, false));
+    let problem = fixture.get("key:new/k", 0).await.unwrap_err();
+    assert_problem("after a dry run", &problem, Code::NotFound, "queue 'new' not found");
 }

@@ -101,7 +101,7 @@ async fn claim(fixture: &TestNode) -> proto::Lease {
     fixture.call(&fixture.admin(), poll).await.unwrap().leases.remove(0)
 }
 
-/// Ends a job run, and returns the trace context that the worker received.
+/// Ends an attempt, and returns the trace context that the worker received.
 async fn finish(fixture: &TestNode, lease: proto::Lease, outcome: Outcome) -> String {
     let (job, token, outcome) = (lease.job.unwrap(), lease.token, outcome.into());
     let request =

@@ -316,7 +316,7 @@ async fn cancel_reports_steps_and_propagates_to_jobs_and_child_runs() {
     );
     let job = proto::GetJobRequest {
         job_id: started_steps[0].job_id.clone(),
-        all_runs: false,
+        all_attempts: false,
         wait_ms: 50_000,
     };
     assert_eq!(
@@ -378,6 +378,12 @@ async fn step_keeps_one_job_until_a_permanent_failure_and_retry_gets_another() {
     assert_eq!(attempt(Outcome::Fail, true).await, (first.clone(), 2));
     assert_eq!(wait_for_end(&fixture, &run_id).await.state(), State::Failed);
     assert_eq!(steps(&fixture, &run_id).await[0].attempts, 2);
+
+    let get = proto::GetJobRequest { job_id: first.clone(), ..Default::default() };
+    assert_eq!(fixture.call(&fixture.client(), get).await.unwrap().job.unwrap().run_id, run_id);
+    let retry_job = proto::RetryJobRequest { job_id: first.clone() };
+    let problem = fixture.expect_rejection(&fixture.client(), retry_job).await;
+    assert!(problem.code == Code::Conflict && problem.text.contains(&run_id), "{problem:?}");
 
     let retry = proto::RetryWorkflowRunRequest { run_id: run_id.clone(), step: String::new() };
     fixture.call(&fixture.client(), retry).await.unwrap();
@@ -949,7 +955,10 @@ async fn step_shows_why_its_job_is_not_accepted() {
     let fixture = start_node().await;
     let settings = Some(proto::QueueSettings { max_length: Some(1), ..Default::default() });
     fixture
-        .call(&fixture.admin(), proto::PutQueueRequest { name: "q".into(), settings })
+        .call(
+            &fixture.admin(),
+            proto::PutQueueRequest { name: "q".into(), settings, ..Default::default() },
+        )
         .await
         .unwrap();
     let fill = proto::SubmitJobsRequest { queue: "q".into(), jobs: vec![proto::NewJob::default()] };

@@ -1,13 +1,13 @@
 //! Maintains the rows derived from a job's state. Every state change calls [`Shard::unindex_job`]
-//! with the old job and then [`Shard::store_job`] with the new one, so no index entry, counter or
-//! unique-key holder can go stale.
+//! with the old job and then [`Shard::store_job`] with the new one, so no index entry or counter
+//! can go stale.
 
 use boomerang_schema::StoreError;
 use boomerang_schema::codec::Stored;
 use boomerang_schema::keys::Key;
 use boomerang_schema::keys::jobs::{Hash, LanePosition, WorkKey};
 use boomerang_schema::rows::jobs::{
-    EndedRow, Flow, JobRow, KeyHolderRow, KeyKind, LaneRow, PartitionRow, WorkRow,
+    EndedRow, Flow, JobRow, KeyKind, LaneRow, PartitionRow, WorkRow,
 };
 use boomerang_task::{InstantMs, JobState, Partition, Resources, TaskId};
 use bytes::Bytes;
@@ -18,10 +18,13 @@ use crate::{Effect, Shard};
 /// How long a job submitted by a task is retained after it finishes, so that the task can read the
 /// outcome. Overrides the queue's retention.
 const TASK_JOB_RETENTION_MS: u64 = 24 * 3_600_000;
-/// Once a job [is final](JobRow::is_final), its `WorkRow` (the input for the worker) is emptied if
-/// it is larger than this.
-const TASK_JOB_RETAINED_WORK_BYTES_MAX: u64 = 4 * 1024;
-/// Estimated size of a job's names, IDs and job run in a poll response. The job's spec, work and
+/// The finished job of a task keeps a larger `WorkRow` (the input for the worker) only if the job
+/// can be retried.
+const SMALL_WORK_BYTES_MAX: u64 = 4 * 1024;
+/// Limit on the total size of those larger rows in a partition. Neither a quota nor the queue's
+/// retention limits the jobs of tasks, so a failing schedule could otherwise fill the disk.
+const RETRYABLE_BYTES_MAX: u64 = 16 << 20;
+/// Estimated size of a job's names, IDs and attempt in a poll response. The job's spec, work and
 /// progress are counted separately.
 const LEASE_OVERHEAD_BYTES: u64 = 1024;
 
@@ -34,7 +37,7 @@ pub(super) fn deadline(job: &JobRow) -> Option<InstantMs> {
             .filter(|_| job.state.has_ended())
             .map(|_| job.ended_ms + TASK_JOB_RETENTION_MS)
     };
-    job.running().map(|run| run.lease_until_ms).or_else(removal)
+    job.running().map(|attempt| attempt.lease_until_ms).or_else(removal)
 }
 
 fn lane_position(id: TaskId, job: &JobRow) -> LanePosition {
@@ -46,7 +49,7 @@ fn lease_bytes(job: &JobRow) -> u64 {
 }
 
 fn retained_bytes(job: &JobRow) -> u64 {
-    job.work_bytes + job.run_bytes + (job.spec.bytes() + job.progress.len()) as u64
+    job.work_bytes + job.attempt_bytes + (job.spec.bytes() + job.progress.len()) as u64
 }
 
 /// Key of the counter that tracks how many of a flow's lanes have resource requirements. [`super`]
@@ -160,10 +163,11 @@ impl Shard<'_, '_> {
     }
 
     /// Writes a job and all rows derived from its state. For a finished job, also sets its end time
-    /// and its position in the removal order.
+    /// and its position in the removal order, and releases its key.
     pub(super) fn store_job(&mut self, id: TaskId, job: &mut JobRow) -> Result<(), StoreError> {
         let partition = job.partition;
         match job.state {
+            JobState::Waiting if job.is_follower => {}
             JobState::Waiting => {
                 self.add_to_lane(job, 1)?;
                 self.write(
@@ -178,7 +182,8 @@ impl Shard<'_, '_> {
                 }
             }
             JobState::Succeeded | JobState::Failed | JobState::Cancelled => {
-                (job.ended_ms, job.cancelling) = (self.meta.now_ms, false);
+                (job.ended_ms, job.cancelling, job.is_follower) = (self.meta.now_ms, false, false);
+                self.release_job_key(id, job, true)?;
                 if job.spec.task.is_none() {
                     let counters = self.partition_mut(partition)?;
                     job.number = counters.ended.end;
@@ -188,18 +193,11 @@ impl Shard<'_, '_> {
                         &WorkKey::Ended(partition, job.number),
                         &EndedRow { id, ended_ms: job.ended_ms },
                     );
-                } else if job.is_final() && job.work_bytes > TASK_JOB_RETAINED_WORK_BYTES_MAX {
-                    self.erase(&WorkKey::Work(id));
-                    self.write(&WorkKey::Work(id), &WorkRow(Bytes::new()));
-                    job.work_bytes = 0;
+                } else if job.work_bytes > SMALL_WORK_BYTES_MAX {
+                    self.retain_or_drop_work(id, job)?;
                 }
                 self.emit_work_effect(WorkEffect::Ended { id, has_task: job.spec.task.is_some() });
             }
-        }
-        if let Some(key) =
-            KeyKind::Unique.hash_key(&job.spec.unique_key).filter(|_| !job.state.has_ended())
-        {
-            self.write(&WorkKey::KeyHolder(partition, key), &KeyHolderRow(id));
         }
         if let Some(at_ms) = deadline(job) {
             self.write(&WorkKey::Deadline(at_ms, id), &());
@@ -211,10 +209,25 @@ impl Shard<'_, '_> {
         self.count_job(job, 1)
     }
 
-    /// Reverses [`Shard::store_job`], but leaves the job row itself in place.
+    /// Decides whether a task's finished job keeps its large work.
+    fn retain_or_drop_work(&mut self, id: TaskId, job: &mut JobRow) -> Result<(), StoreError> {
+        let may_be_retried = job.state != JobState::Succeeded && job.spec.run.is_none();
+        let counters = self.partition_mut(job.partition)?;
+        if may_be_retried && counters.retryable_bytes + job.work_bytes <= RETRYABLE_BYTES_MAX {
+            counters.retryable_bytes += job.work_bytes;
+        } else {
+            self.erase(&WorkKey::Work(id));
+            self.write(&WorkKey::Work(id), &WorkRow(Bytes::new()));
+            (job.work_bytes, job.is_work_dropped) = (0, true);
+        }
+        Ok(())
+    }
+
+    /// Reverses [`Shard::store_job`], but leaves the job row and the rows of its keys in place.
     pub(super) fn unindex_job(&mut self, id: TaskId, job: &JobRow) -> Result<(), StoreError> {
         let partition = job.partition;
         match job.state {
+            JobState::Waiting if job.is_follower => {}
             JobState::Waiting => {
                 self.add_to_lane(job, -1)?;
                 self.erase(&WorkKey::Waiting(partition, job.lane, lane_position(id, job)));
@@ -236,13 +249,10 @@ impl Shard<'_, '_> {
                 if job.spec.task.is_none() {
                     self.partition_mut(partition)?.ended_bytes -= retained_bytes(job);
                     self.erase(&WorkKey::Ended(partition, job.number));
+                } else if job.work_bytes > SMALL_WORK_BYTES_MAX {
+                    self.partition_mut(partition)?.retryable_bytes -= job.work_bytes;
                 }
             }
-        }
-        if let Some(key) =
-            KeyKind::Unique.hash_key(&job.spec.unique_key).filter(|_| !job.state.has_ended())
-        {
-            self.erase(&WorkKey::KeyHolder(partition, key));
         }
         if let Some(at_ms) = deadline(job) {
             self.erase(&WorkKey::Deadline(at_ms, id));

@@ -12,7 +12,9 @@
 use boomerang_faults::Fault;
 use boomerang_schema::StoreError;
 use boomerang_schema::keys::jobs::WorkKey;
-use boomerang_schema::rows::jobs::{JobRow, JobRunRow, JobRunState, KeyKind, OutputRow, Report};
+use boomerang_schema::rows::jobs::{
+    JobAttemptRow, JobAttemptState, JobRow, KeyKind, OutputRow, Report,
+};
 use boomerang_task::{Fence, InstantMs, JobState, TaskId};
 use bytes::Bytes;
 
@@ -21,8 +23,8 @@ use super::{ClaimJobs, Finish, Lease, WorkEffect, WorkRejection, WorkReply};
 use crate::Shard;
 use crate::settle::deterministic_random;
 
-/// Approximate size of a job run, excluding its error and output.
-const RUN_BYTES: u64 = 128;
+/// Approximate size of an attempt, excluding its error and output.
+const ATTEMPT_BYTES: u64 = 128;
 /// Grace period before expiring a lease that another leader granted. Each leader's clock may be off
 /// by half a second, so the two clocks may differ by a second.
 const CLOCK_SKEW_GRACE_MS: u64 = 1_000;
@@ -31,14 +33,14 @@ const OUTCOME_READ_MS_MAX: u64 = 10 * 60_000;
 const STALE: WorkReply = WorkReply::Rejected(WorkRejection::StaleLease);
 
 impl Lease {
-    fn matches_run(&self, run: &JobRunRow) -> bool {
-        run.token == self.token && run.holder == self.holder.client
+    fn matches_attempt(&self, attempt: &JobAttemptRow) -> bool {
+        attempt.token == self.token && attempt.holder == self.holder.client
     }
 }
 
 fn has_timed_out(job: &JobRow, at_ms: InstantMs) -> bool {
-    job.running().is_some_and(|run| {
-        (1..=at_ms.saturating_sub(run.started_ms)).contains(&job.spec.timeout_ms)
+    job.running().is_some_and(|attempt| {
+        (1..=at_ms.saturating_sub(attempt.started_ms)).contains(&job.spec.timeout_ms)
     })
 }
 
@@ -51,11 +53,13 @@ impl Shard<'_, '_> {
     }
 
     pub(super) fn claim(&mut self, claim: ClaimJobs) -> Result<WorkReply, StoreError> {
-        let ClaimJobs { partition, holder, worker, concurrency_per_key, jobs } = claim;
+        let ClaimJobs { partition, holder, worker, concurrency_per_key, jobs, numbers } = claim;
         let (now_ms, token) = (self.meta.now_ms, self.fence());
         let mut claimed = Vec::with_capacity(jobs.len());
-        for id in jobs {
-            let Some(mut job) = self.job(id)?.filter(|job| job.state == JobState::Waiting) else {
+        for (id, number) in jobs.into_iter().zip(numbers) {
+            let Some(mut job) = self.job(id)?.filter(|job| {
+                job.state == JobState::Waiting && !job.is_follower && job.number == number
+            }) else {
                 continue;
             };
             let running_count = KeyKind::Concurrency
@@ -71,13 +75,13 @@ impl Shard<'_, '_> {
                 continue;
             }
             self.unindex_job(id, &job)?;
-            let number = self.archive_last_run(id, &mut job)? + 1;
+            let last_claim = self.archive_last_attempt(id, &mut job)?;
             job.state = JobState::Running;
-            job.run_bytes += RUN_BYTES;
-            job.last_run = Some(JobRunRow {
-                number,
+            job.attempt_bytes += ATTEMPT_BYTES;
+            job.last_attempt = Some(JobAttemptRow {
+                claim: last_claim + 1,
                 attempt: job.attempt,
-                state: JobRunState::Running,
+                state: JobAttemptState::Running,
                 worker: worker.clone(),
                 holder: holder.client,
                 token,
@@ -94,21 +98,22 @@ impl Shard<'_, '_> {
         Ok(WorkReply::Claimed(claimed))
     }
 
-    /// Copies the last job run to its own row before a new run replaces it, and drops the oldest
-    /// run if the job would otherwise retain too many. Returns the last run's number, or 0 if there
-    /// is none.
-    fn archive_last_run(&mut self, id: TaskId, job: &mut JobRow) -> Result<u32, StoreError> {
-        let Some(run) = &job.last_run else { return Ok(0) };
-        self.write(&WorkKey::Run(id, run.number), run);
-        if run.number >= JobRow::RUNS_RETAINED {
-            let oldest = run.number + 1 - JobRow::RUNS_RETAINED;
-            let dropped_run: JobRunRow = self.must_read(&WorkKey::Run(id, oldest))?;
+    /// Copies the last attempt to its own row before a new one replaces it, and drops the oldest
+    /// attempt if the job would otherwise retain too many. Returns the last attempt's claim number,
+    /// or 0 if there is none.
+    fn archive_last_attempt(&mut self, id: TaskId, job: &mut JobRow) -> Result<u32, StoreError> {
+        let Some(attempt) = &job.last_attempt else { return Ok(0) };
+        self.write(&WorkKey::Attempt(id, attempt.claim), attempt);
+        if attempt.claim >= JobRow::ATTEMPTS_RETAINED {
+            let oldest = attempt.claim + 1 - JobRow::ATTEMPTS_RETAINED;
+            let dropped_attempt: JobAttemptRow = self.must_read(&WorkKey::Attempt(id, oldest))?;
             let output: OutputRow = self.read(&WorkKey::Output(id, oldest))?.unwrap_or_default();
-            job.run_bytes -= RUN_BYTES + (output.bytes() + dropped_run.error.len()) as u64;
-            self.erase(&WorkKey::Run(id, oldest));
+            job.attempt_bytes -=
+                ATTEMPT_BYTES + (output.bytes() + dropped_attempt.error.len()) as u64;
+            self.erase(&WorkKey::Attempt(id, oldest));
             self.erase(&WorkKey::Output(id, oldest));
         }
-        Ok(run.number)
+        Ok(attempt.claim)
     }
 
     fn job_for_lease(&self, lease: Lease) -> Result<Option<JobRow>, StoreError> {
@@ -116,8 +121,9 @@ impl Shard<'_, '_> {
     }
 
     fn is_lease_valid(&self, lease: Lease, job: &JobRow) -> bool {
-        job.running()
-            .is_some_and(|run| lease.matches_run(run) && self.meta.now_ms < run.lease_until_ms)
+        job.running().is_some_and(|attempt| {
+            lease.matches_attempt(attempt) && self.meta.now_ms < attempt.lease_until_ms
+        })
     }
 
     pub(super) fn heartbeat(
@@ -132,13 +138,14 @@ impl Shard<'_, '_> {
         };
         let now_ms = self.meta.now_ms;
         let cancel = job.cancelling || has_timed_out(&job, now_ms);
-        let run = job.last_run.as_mut().expect("the lease is valid");
-        let until_ms = run.lease_until_ms.max(if cancel { 0 } else { now_ms + job.spec.lease_ms });
-        if until_ms > run.lease_until_ms && !Fault::LoseLeaseExtension.is_on() {
-            self.erase(&WorkKey::Deadline(run.lease_until_ms, lease.id));
+        let attempt = job.last_attempt.as_mut().expect("the lease is valid");
+        let until_ms =
+            attempt.lease_until_ms.max(if cancel { 0 } else { now_ms + job.spec.lease_ms });
+        if until_ms > attempt.lease_until_ms && !Fault::LoseLeaseExtension.is_on() {
+            self.erase(&WorkKey::Deadline(attempt.lease_until_ms, lease.id));
             self.write(&WorkKey::Deadline(until_ms, lease.id), &());
             self.emit_work_effect(WorkEffect::Deadline(until_ms));
-            run.lease_until_ms = until_ms;
+            attempt.lease_until_ms = until_ms;
         }
         job.progress = progress.unwrap_or(job.progress);
         self.write(&WorkKey::Job(lease.id), &job);
@@ -152,8 +159,9 @@ impl Shard<'_, '_> {
             || Fault::IgnoreTokens.is_on() && job.running().is_some())
         {
             // The worker may be repeating a report that was already applied. Acknowledge it again.
-            let is_repeated =
-                self.run_for_lease(lease, &job)?.is_some_and(|run| run.report == Some(report));
+            let is_repeated = self
+                .attempt_for_lease(lease, &job)?
+                .is_some_and(|attempt| attempt.report == Some(report));
             return Ok(if is_repeated {
                 WorkReply::Job { job: Box::new(job), changed: false }
             } else {
@@ -162,14 +170,17 @@ impl Shard<'_, '_> {
         }
         let (id, now_ms) = (lease.id, self.meta.now_ms);
         self.unindex_job(id, &job)?;
-        let failure_state =
-            if has_timed_out(&job, now_ms) { JobRunState::TimedOut } else { JobRunState::Failed };
+        let failure_state = if has_timed_out(&job, now_ms) {
+            JobAttemptState::TimedOut
+        } else {
+            JobAttemptState::Failed
+        };
         let requested_due_ms = delay_ms.map(|delay_ms| now_ms.saturating_add(delay_ms));
         let (state, next_due_ms) = match report {
-            Report::Complete => (JobRunState::Succeeded, None),
-            _ if job.cancelling => (JobRunState::Cancelled, None),
+            Report::Complete => (JobAttemptState::Succeeded, None),
+            _ if job.cancelling => (JobAttemptState::Cancelled, None),
             Report::Release => {
-                (JobRunState::Released, Some(requested_due_ms.unwrap_or(job.due_ms)))
+                (JobAttemptState::Released, Some(requested_due_ms.unwrap_or(job.due_ms)))
             }
             Report::FailPermanently => (failure_state, None),
             Report::Fail => {
@@ -182,22 +193,26 @@ impl Shard<'_, '_> {
                 (failure_state, next.map(|next| requested_due_ms.unwrap_or(next)))
             }
         };
-        job.run_bytes += (output.bytes() + error.len()) as u64;
-        let run = job.last_run.as_mut().expect("the job is running");
-        (run.report, run.exit_code, run.error) = (Some(report), exit_code, error);
+        job.attempt_bytes += (output.bytes() + error.len()) as u64;
+        let attempt = job.last_attempt.as_mut().expect("the job is running");
+        (attempt.report, attempt.exit_code, attempt.error) = (Some(report), exit_code, error);
         if output.bytes() > 0 && !Fault::DropResults.is_on() {
-            self.write(&WorkKey::Output(id, run.number), &output);
+            self.write(&WorkKey::Output(id, attempt.claim), &output);
         }
-        self.end_run(id, job, state, next_due_ms)
+        self.end_job_attempt(id, job, state, next_due_ms)
     }
 
-    /// Finds the job run that a lease belongs to, if that run is still retained.
-    fn run_for_lease(&self, lease: Lease, job: &JobRow) -> Result<Option<JobRunRow>, StoreError> {
-        let mut run = job.last_run.clone();
-        while let Some(later_run) = run.as_ref().filter(|run| run.token > lease.token) {
-            run = self.read(&WorkKey::Run(lease.id, later_run.number - 1))?;
+    /// Finds the attempt that a lease belongs to, if that attempt is still retained.
+    fn attempt_for_lease(
+        &self,
+        lease: Lease,
+        job: &JobRow,
+    ) -> Result<Option<JobAttemptRow>, StoreError> {
+        let mut attempt = job.last_attempt.clone();
+        while let Some(later) = attempt.as_ref().filter(|attempt| attempt.token > lease.token) {
+            attempt = self.read(&WorkKey::Attempt(lease.id, later.claim - 1))?;
         }
-        Ok(run.filter(|run| lease.matches_run(run)))
+        Ok(attempt.filter(|attempt| lease.matches_attempt(attempt)))
     }
 
     pub(super) fn handle_job_deadline(&mut self, id: TaskId) -> Result<WorkReply, StoreError> {
@@ -207,8 +222,9 @@ impl Shard<'_, '_> {
         else {
             return Ok(WorkReply::Changed(0));
         };
-        if job.running().is_some_and(|run| {
-            run.token.term != self.fence().term && now_ms < run.lease_until_ms + CLOCK_SKEW_GRACE_MS
+        if job.running().is_some_and(|attempt| {
+            attempt.token.term != self.fence().term
+                && now_ms < attempt.lease_until_ms + CLOCK_SKEW_GRACE_MS
         }) {
             return Ok(WorkReply::Changed(0));
         }
@@ -233,40 +249,43 @@ impl Shard<'_, '_> {
         // Keep the due time, so that the job keeps its queue position and the next poll gets it.
         let next_due_ms =
             (job.attempt < job.spec.retry.attempts_max && !job.cancelling).then_some(job.due_ms);
-        let state =
-            if has_timed_out(&job, now_ms) { JobRunState::TimedOut } else { JobRunState::Expired };
-        let run = job.last_run.as_mut().expect("the job is running");
-        // A lease from the backup runs out because of the outage, so its run uses no attempt.
-        let (state, next_due_ms) = if run.started_ms < restored_ms && !job.cancelling {
-            run.error =
-                format!("the cluster was restored while worker '{}' had the job", run.worker);
-            (JobRunState::Released, Some(job.due_ms))
+        let state = if has_timed_out(&job, now_ms) {
+            JobAttemptState::TimedOut
         } else {
-            run.error = format!("the lease of worker '{}' ran out", run.worker);
+            JobAttemptState::Expired
+        };
+        let attempt = job.last_attempt.as_mut().expect("the job is running");
+        // A lease from the backup attempts out because of the outage, so it uses no attempt.
+        let (state, next_due_ms) = if attempt.started_ms < restored_ms && !job.cancelling {
+            attempt.error =
+                format!("the cluster was restored while worker '{}' had the job", attempt.worker);
+            (JobAttemptState::Released, Some(job.due_ms))
+        } else {
+            attempt.error = format!("the lease of worker '{}' ran out", attempt.worker);
             (state, next_due_ms)
         };
-        job.run_bytes += run.error.len() as u64;
-        self.end_run(id, job, state, next_due_ms)
+        job.attempt_bytes += attempt.error.len() as u64;
+        self.end_job_attempt(id, job, state, next_due_ms)
     }
 
-    /// Ends the job's current run in `state` and stores the job. If `next_due_ms` is set, the job
-    /// is requeued with that due time.
-    fn end_run(
+    /// Ends the job's current attempt in `state` and stores the job. If `next_due_ms` is set, the
+    /// job is requeued with that due time.
+    fn end_job_attempt(
         &mut self,
         id: TaskId,
         mut job: JobRow,
-        state: JobRunState,
+        state: JobAttemptState,
         next_due_ms: Option<InstantMs>,
     ) -> Result<WorkReply, StoreError> {
-        let run = job.last_run.as_mut().expect("the job has a run");
-        (run.state, run.ended_ms) = (state, self.meta.now_ms);
+        let attempt = job.last_attempt.as_mut().expect("the job has an attempt");
+        (attempt.state, attempt.ended_ms) = (state, self.meta.now_ms);
         job.state = match next_due_ms {
             Some(due_ms) => {
                 job.due_ms = due_ms;
-                job.attempt += u32::from(state != JobRunState::Released);
+                job.attempt += u32::from(state != JobAttemptState::Released);
                 JobState::Waiting
             }
-            None if state == JobRunState::Succeeded => JobState::Succeeded,
+            None if state == JobAttemptState::Succeeded => JobState::Succeeded,
             None if job.cancelling => JobState::Cancelled,
             None => JobState::Failed,
         };

@@ -1,5 +1,5 @@
-//! Routes job requests to their handlers, and implements submit, cancel, retry, purge and
-//! retention.
+//! Routes job requests to their handlers, and implements submit, reschedule, cancel, retry, purge
+//! and retention.
 
 use std::iter::repeat;
 
@@ -7,13 +7,16 @@ use boomerang_faults::Fault;
 use boomerang_schema::StoreError;
 use boomerang_schema::keys::jobs::{Hash, WorkKey};
 use boomerang_schema::rows::jobs::{
-    EndedRow, Flow, JobRow, JobSpec, KeyHolderRow, KeyKind, LaneRow, PartitionRow, WorkRow,
+    EndedRow, Flow, JobRow, KeyHolderRow, KeyKind, LaneRow, PartitionRow, WorkRow,
 };
-use boomerang_task::{AccessScope, InstantMs, JobState, Partition, TaskId};
+use boomerang_task::{AccessScope, Due, InstantMs, JobState, Partition, TaskId};
 use bytes::Bytes;
 
 use super::indexes::needs_counter;
-use super::{NewJob, Retention, Submit, Submitted, WorkRejection, WorkReply, WorkRequest};
+use super::{
+    NewJob, OnConflict, Retention, Submit, SubmitOutcome, Submitted, WorkRejection, WorkReply,
+    WorkRequest,
+};
 use crate::Shard;
 
 /// Maximum number of lanes per partition. The leader keeps the first jobs of each lane in memory,
@@ -44,6 +47,9 @@ impl Shard<'_, '_> {
             WorkRequest::Finish(lease, finish) => self.finish(lease, finish),
             WorkRequest::Cancel(id, access_scope) => self.cancel_job(id, access_scope),
             WorkRequest::Retry(id, access_scope) => self.retry_job(id, access_scope),
+            WorkRequest::Reschedule(id, access_scope, due) => {
+                self.reschedule_job(id, access_scope, due)
+            }
             WorkRequest::Deadline(id) => self.handle_job_deadline(id),
             WorkRequest::RewindClock(id) => self.rewind_job_clock(id),
             WorkRequest::Trim(partition, retention) => self.trim(partition, retention),
@@ -87,6 +93,7 @@ impl Shard<'_, '_> {
                 lanes: 0,
                 ended: 0..0,
                 ended_bytes: 0,
+                retryable_bytes: 0,
             };
             let row = self.read(&WorkKey::Partition(partition))?.unwrap_or(empty_row);
             self.partitions.insert(partition, row);
@@ -116,40 +123,56 @@ impl Shard<'_, '_> {
         new_job: NewJob,
         until_ms: InstantMs,
     ) -> Result<Result<Submitted, WorkRejection>, StoreError> {
-        let NewJob { spec, work, due_ms, delay_ms, over_quota, is_precancelled } = new_job;
+        let NewJob { spec, work, due_ms, delay_ms, over_quota, is_precancelled, on_conflict } =
+            new_job;
         let dedup =
             KeyKind::Dedup.hash_key(&spec.idempotency_key).filter(|_| !Fault::SkipDedup.is_on());
-        let duplicate_id = self.key_holder(partition, dedup)?;
-        if duplicate_id.is_none()
-            && let Some(rejection) = self.check_key_placement(partition, dedup, until_ms)?
-        {
-            return Ok(Err(rejection));
-        }
-        let unique = KeyKind::Unique.hash_key(&spec.unique_key).filter(|_| !is_precancelled);
-        if let Some(id) = duplicate_id.or(self.key_holder(partition, unique)?) {
+        if let Some(id) = self.key_holder(partition, dedup)? {
             let job: JobRow = self.must_read(&WorkKey::Job(id))?;
-            // Another job holds the unique key. Each attempt of a task needs its own job, so do not
-            // return the other job as a duplicate. The task retries the submission until the other
-            // job has finished.
-            if spec.task.is_some() && job.spec.idempotency_key != spec.idempotency_key {
-                return Ok(Err(WorkRejection::Limit(1, "job with this unique key")));
-            }
             return Ok((job.owner == submit.owner)
-                .then_some(Submitted { id, job, duplicate: true })
+                .then_some(Submitted { id, job, outcome: SubmitOutcome::Duplicate })
                 .ok_or(WorkRejection::InUse));
         }
+        if let Some(rejection) = self.check_key_placement(partition, dedup, until_ms)? {
+            return Ok(Err(rejection));
+        }
+        // The outcome, and the job whose content is replaced.
+        let (outcome, replaced) = match self.job_key_holder(partition, submit.owner, &spec.key)? {
+            None => (SubmitOutcome::Created, None),
+            Some(id) => {
+                let mut job: JobRow = self.must_read(&WorkKey::Job(id))?;
+                match on_conflict {
+                    OnConflict::Reject => return Ok(Err(WorkRejection::KeyHeld(id))),
+                    OnConflict::Keep => {
+                        if let Some(key) = dedup {
+                            self.add_job_idempotency_key(id, &mut job, key);
+                            self.write(&WorkKey::Job(id), &job);
+                        }
+                        return Ok(Ok(Submitted { id, job, outcome: SubmitOutcome::Duplicate }));
+                    }
+                    OnConflict::Replace if job.has_started() => (SubmitOutcome::Follower, None),
+                    OnConflict::Replace => (SubmitOutcome::Replaced, Some((id, job))),
+                }
+            }
+        };
         // Check the quota after deduplication, so that a duplicate returns the existing job even if
-        // the quota is exhausted.
-        if over_quota {
+        // the quota is exhausted. A replacement needs quota only if it is larger.
+        let work_bytes = work.len() as u64;
+        if over_quota && replaced.as_ref().is_none_or(|(_, old)| work_bytes > old.work_bytes) {
             return Ok(Err(WorkRejection::OverQuota));
         }
-        let lane = Flow::new(submit.owner.client, &spec).lane(&spec.needs);
+        let flow = Flow::new(submit.owner.client, &spec);
+        let lane = flow.lane(&spec.needs);
+        let length_max = if replaced.is_some() { 0 } else { submit.length_max };
         if !is_precancelled
-            && let Some(rejection) = self.limit_reached(partition, submit, &spec, lane)?
+            && let Some(rejection) = self.limit_reached(partition, length_max, flow, lane)?
         {
             return Ok(Err(rejection));
         }
-        let (id, number) = self.next_id(partition)?;
+        let (id, number) = match &replaced {
+            Some((id, _)) => (*id, self.next_number(partition)?),
+            None => self.next_id(partition)?,
+        };
         let mut job = JobRow {
             owner: submit.owner,
             client: submit.client.clone(),
@@ -162,31 +185,40 @@ impl Shard<'_, '_> {
             attempt: 1,
             ended_ms: 0,
             cancelling: false,
+            is_follower: outcome == SubmitOutcome::Follower,
+            other_idempotency_keys: Vec::new(),
             progress: Bytes::new(),
-            last_run: None,
-            work_bytes: work.len() as u64,
-            run_bytes: 0,
+            last_attempt: None,
+            work_bytes,
+            is_work_dropped: false,
+            attempt_bytes: 0,
         };
+        if let Some((_, old)) = replaced {
+            self.replace_job(id, &mut job, old)?;
+        } else if let Some(key) = KeyKind::Application.hash_key(&job.spec.key) {
+            self.write(&WorkKey::ByKey(partition, key, id), &());
+            self.acquire_job_key(id, &job)?;
+        }
         self.write(&WorkKey::Work(id), &WorkRow(work));
         if let Some(key) = dedup {
             self.write(&WorkKey::KeyHolder(partition, key), &KeyHolderRow(id));
         }
         self.store_job(id, &mut job)?;
-        Ok(Ok(Submitted { id, job, duplicate: false }))
+        Ok(Ok(Submitted { id, job, outcome }))
     }
 
     fn limit_reached(
         &mut self,
         partition: Partition,
-        submit: &Submit,
-        spec: &JobSpec,
+        length_max: u64,
+        flow: Flow,
         lane: Hash,
     ) -> Result<Option<WorkRejection>, StoreError> {
         let PartitionRow { counts, lanes, .. } = *self.partition_mut(partition)?;
-        if (1..=counts[JobState::Waiting as usize]).contains(&submit.length_max) {
+        if (1..=counts[JobState::Waiting as usize]).contains(&length_max) {
             return Ok(Some(WorkRejection::Limit(
-                submit.length_max,
-                "waiting jobs in this partition (max_length)",
+                length_max,
+                "pending jobs in this partition (max_length)",
             )));
         }
         if u64::from(lanes) < NEEDS_MAX
@@ -196,14 +228,13 @@ impl Shard<'_, '_> {
         }
         if lanes >= LANES_MAX {
             let description = "combinations of client, priority, concurrency key and needs among \
-                               the waiting jobs of a partition";
+                               the pending jobs of a partition";
             return Ok(Some(WorkRejection::Limit(LANES_MAX.into(), description)));
         }
-        let distinct_needs =
-            self.count(partition, needs_counter(Flow::new(submit.owner.client, spec)))?;
+        let distinct_needs = self.count(partition, needs_counter(flow))?;
         Ok((distinct_needs >= NEEDS_MAX).then_some(WorkRejection::Limit(
             NEEDS_MAX,
-            "distinct values of needs among a client's waiting jobs",
+            "distinct values of needs among a client's pending jobs",
         )))
     }
 
@@ -262,6 +293,28 @@ impl Shard<'_, '_> {
         self.store_job(id, job).map(|()| true)
     }
 
+    fn reschedule_job(
+        &mut self,
+        id: TaskId,
+        access_scope: AccessScope,
+        due: Due,
+    ) -> Result<WorkReply, StoreError> {
+        let Some(mut job) = self.job(id)?.filter(|job| access_scope.contains(job.controller()))
+        else {
+            return Ok(WorkReply::Rejected(WorkRejection::NotFound));
+        };
+        if job.state.has_ended() {
+            return Ok(WorkReply::Rejected(WorkRejection::WrongState(job.state)));
+        }
+        if job.has_started() {
+            return Ok(WorkReply::Rejected(WorkRejection::Started));
+        }
+        self.unindex_job(id, &job)?;
+        (job.due_ms, job.number) = (due.at(self.meta.now_ms), self.next_number(job.partition)?);
+        self.store_job(id, &mut job)?;
+        Ok(WorkReply::Job { job: Box::new(job), changed: true })
+    }
+
     fn retry_job(
         &mut self,
         id: TaskId,
@@ -274,13 +327,17 @@ impl Shard<'_, '_> {
         if !matches!(job.state, JobState::Failed | JobState::Cancelled) {
             return Ok(WorkReply::Rejected(WorkRejection::WrongState(job.state)));
         }
-        if job.is_final() {
-            return Ok(WorkReply::Rejected(WorkRejection::OwnedByTask));
+        if let Some(run) = job.spec.run {
+            return Ok(WorkReply::Rejected(WorkRejection::OwnedByRun(run)));
         }
-        if self.key_holder(job.partition, KeyKind::Unique.hash_key(&job.spec.unique_key))?.is_some()
-        {
-            return Ok(WorkReply::Rejected(WorkRejection::InUse));
+        // A task that has not read the job's outcome yet keeps waiting, and gets the new outcome.
+        if let Some(task) = job.spec.task.filter(|_| job.is_work_dropped) {
+            return Ok(WorkReply::Rejected(WorkRejection::WorkDropped(task)));
         }
+        if let Some(holder) = self.job_key_holder(job.partition, job.owner, &job.spec.key)? {
+            return Ok(WorkReply::Rejected(WorkRejection::KeyHeld(holder)));
+        }
+        self.acquire_job_key(id, &job)?;
         self.unindex_job(id, &job)?;
         let number = self.next_number(job.partition)?;
         job = JobRow {
@@ -307,14 +364,15 @@ impl Shard<'_, '_> {
         if job.due_ms == id.created_at() {
             job.due_ms = job.due_ms.min(now_ms);
         }
-        if let Some(run) = &mut job.last_run {
+        if let Some(attempt) = &mut job.last_attempt {
             // A worker's lease never has more than `lease_ms` left, so this cap cannot cut it
             // short.
-            run.lease_until_ms = run.lease_until_ms.min(now_ms + job.spec.lease_ms);
+            attempt.lease_until_ms = attempt.lease_until_ms.min(now_ms + job.spec.lease_ms);
             job.due_ms = job
                 .due_ms
-                .min(now_ms + job.due_ms.saturating_sub(run.started_ms.max(run.ended_ms)));
-            (run.started_ms, run.ended_ms) = (run.started_ms.min(now_ms), run.ended_ms.min(now_ms));
+                .min(now_ms + job.due_ms.saturating_sub(attempt.started_ms.max(attempt.ended_ms)));
+            (attempt.started_ms, attempt.ended_ms) =
+                (attempt.started_ms.min(now_ms), attempt.ended_ms.min(now_ms));
         }
         self.store_job(id, &mut job).map(|()| WorkReply::Changed(1))
     }
@@ -362,10 +420,15 @@ impl Shard<'_, '_> {
 
     pub(super) fn remove_job(&mut self, id: TaskId, job: &JobRow) -> Result<(), StoreError> {
         self.unindex_job(id, job)?;
-        job.run_numbers().for_each(|number| self.erase(&WorkKey::Output(id, number)));
-        job.run_numbers().skip(1).for_each(|number| self.erase(&WorkKey::Run(id, number)));
-        if let Some(key) = KeyKind::Dedup.hash_key(&job.spec.idempotency_key) {
-            self.erase(&WorkKey::KeyHolder(job.partition, key));
+        job.claims().for_each(|number| self.erase(&WorkKey::Output(id, number)));
+        job.claims().skip(1).for_each(|number| self.erase(&WorkKey::Attempt(id, number)));
+        let idempotency_key = KeyKind::Dedup.hash_key(&job.spec.idempotency_key);
+        for key in idempotency_key.iter().chain(&job.other_idempotency_keys) {
+            self.erase(&WorkKey::KeyHolder(job.partition, *key));
+        }
+        self.release_job_key(id, job, false)?;
+        if let Some(key) = KeyKind::Application.hash_key(&job.spec.key) {
+            self.erase(&WorkKey::ByKey(job.partition, key, id));
         }
         self.erase(&WorkKey::Work(id));
         self.erase(&WorkKey::Job(id));

@@ -19,7 +19,8 @@
 //! priority and concurrency key form a *flow*, the unit of fair queueing. The jobs of a flow that
 //! need the same resources form a *lane*.
 //!
-//! - [`lifecycle`]: submit, cancel, retry and remove
+//! - [`lifecycle`]: submit, reschedule, cancel, retry and remove
+//! - [`keys`]: application keys, replacement and followers
 //! - [`leases`]: claim, heartbeat, finish and expire
 //! - [`indexes`]: rows derived from a job's state
 //! - [`registry`]: queues and workers, stored in the system shard
@@ -28,6 +29,7 @@
 
 pub(crate) mod deletion;
 mod indexes;
+mod keys;
 mod leases;
 mod lifecycle;
 pub mod pointers;
@@ -41,8 +43,8 @@ use boomerang_schema::rows::jobs::{
     Drain, EndedRow, JobRow, JobSpec, OutputRow, Report, WorkerLoad, WorkerProfile,
 };
 use boomerang_task::{
-    AccessScope, ClientId, Fence, InstantMs, JobState, NamespaceId, Owner, Partition, QueueName,
-    QueueSettings, Slot, TaskId, WorkerId,
+    AccessScope, ClientId, Due, Fence, InstantMs, JobState, NamespaceId, Owner, Partition,
+    QueueName, QueueSettings, Slot, TaskId, WorkerId,
 };
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
@@ -95,6 +97,8 @@ pub enum WorkRequest {
     /// Deletes a queue's settings if its version still matches the `u64`, the version that was
     /// passed to `Close`. System shard only.
     DeleteQueue(NamespaceId, QueueName, u64, Box<AuditRow>),
+    /// Changes the due time of a job that has not started.
+    Reschedule(TaskId, AccessScope, Due),
 }
 
 /// The partition that stores, or will store, the job with an idempotency key.
@@ -141,10 +145,20 @@ pub struct NewJob {
     /// The client's quota is exhausted. A duplicate still returns the existing job, but a new job
     /// is rejected.
     pub over_quota: bool,
-    /// Stores the job as already cancelled, so that a late submission with the same deduplication
-    /// key is treated as a duplicate. The job never waits in the queue, so neither its unique key
-    /// nor the partition's limits are checked.
+    /// Stores the job as already cancelled, so that a late submission with the same idempotency key
+    /// is treated as a duplicate. The job never waits in the queue, so the partition's limits are
+    /// not checked. Only tasks submit such jobs, and their jobs have no `key`.
     pub is_precancelled: bool,
+    pub on_conflict: OnConflict,
+}
+
+/// What a submission does if an unfinished job holds its key.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub enum OnConflict {
+    #[default]
+    Keep,
+    Replace,
+    Reject,
 }
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -155,6 +169,9 @@ pub struct ClaimJobs {
     /// Maximum number of running jobs per concurrency key. 0 means no limit.
     pub concurrency_per_key: u32,
     pub jobs: Vec<TaskId>,
+    /// Each job's [`JobRow::number`] when the leader chose it. Replacing a job changes its number,
+    /// so a job is never leased with the work or the needs that it had before.
+    pub numbers: Vec<u64>,
 }
 
 /// The lease credentials that a worker sends with a heartbeat or a result.
@@ -168,7 +185,7 @@ pub struct Lease {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Finish {
     pub report: Report,
-    /// Delay before the next job run. Overrides the retry policy's backoff.
+    /// Delay before the next attempt. Overrides the retry policy's backoff.
     pub delay_ms: Option<u64>,
     pub exit_code: Option<i32>,
     pub error: String,
@@ -237,6 +254,7 @@ impl WorkRequest {
             | Self::Finish(Lease { id, .. }, _)
             | Self::Cancel(id, _)
             | Self::Retry(id, _)
+            | Self::Reschedule(id, ..)
             | Self::RewindClock(id)
             | Self::Deadline(id) => std::slice::from_ref(id),
             Self::Submit(_)
@@ -311,8 +329,18 @@ pub enum WorkReply {
 pub struct Submitted {
     pub id: TaskId,
     pub job: JobRow,
-    /// True if an existing job with the same idempotency key or unique key was returned.
-    pub duplicate: bool,
+    pub outcome: SubmitOutcome,
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum SubmitOutcome {
+    Created,
+    /// An existing job with the same idempotency key or key was returned.
+    Duplicate,
+    /// The holder of the key got the new content and due time.
+    Replaced,
+    /// The holder of the key has started, so a new job follows it.
+    Follower,
 }
 
 /// The reason a request was rejected. A rejected request changes nothing.
@@ -322,12 +350,17 @@ pub enum WorkRejection {
     StaleLease,
     /// The job's current state does not allow the operation. Contains that state.
     WrongState(JobState),
-    /// The key or worker ID is in use by another client. In reply to `Retry`, it means that another
-    /// job now holds the job's unique key.
+    /// The idempotency key or worker ID is in use by another client.
     InUse,
-    /// The job cannot be retried, because it belongs to a workflow step, or to a task and was
-    /// cancelled.
-    OwnedByTask,
+    /// This unfinished job holds the key.
+    KeyHeld(TaskId),
+    /// The job cannot be rescheduled, because a worker has claimed it at least once.
+    Started,
+    /// The job cannot be retried, because it belongs to a step of this workflow run.
+    OwnedByRun(TaskId),
+    /// The job cannot be retried, because its work was dropped. Contains the task that submitted
+    /// it.
+    WorkDropped(TaskId),
     OverQuota,
     /// The job's idempotency key is not in this partition, and the key's owning partition does
     /// not currently allow storing the job here; see [`pointers`]. The later jobs in the same

@@ -1,10 +1,9 @@
 //! Dedup pointers, which deduplicate jobs across partitions. Rows used: pointer, pointer check.
 //!
 //! Each idempotency key has an *owning partition*, which normally stores the key's job. But a job
-//! with a concurrency key or a unique key must be stored in the partition of that other key. If
-//! this *target partition* is not the owning one, the owning partition first stores a *pointer* to
-//! it. While the pointer exists, only the target partition can store a job with that deduplication
-//! key.
+//! with a `concurrency_key` or a `key` must be stored in the partition of that other key. If this
+//! *target partition* is not the owning one, the owning partition first stores a *pointer* to it.
+//! While the pointer exists, only the target partition can store a job with that idempotency key.
 //!
 //! ```text
 //! 1. owning partition   LocateKeys       stores the pointer "partition 3, open until T"

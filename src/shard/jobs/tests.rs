@@ -8,7 +8,7 @@ use boomerang_schema::codec::decode;
 use boomerang_schema::keys::jobs::WorkKey;
 use boomerang_schema::keys::{Parsed, parse_state};
 use boomerang_schema::overlay::{MemoryRows, Overlay};
-use boomerang_schema::rows::jobs::{KeyKind, LaneRow, PartitionRow};
+use boomerang_schema::rows::jobs::{ApplicationKeyRow, KeyKind, LaneRow, PartitionRow};
 use boomerang_schema::rows::restore::RestoreState;
 use boomerang_schema::rows::{Applied, ShardMetaRow};
 use boomerang_seed::rounds;
@@ -25,6 +25,19 @@ const CONCURRENCY_PER_KEY: u32 = 2;
 
 fn partition() -> Partition {
     Partition::new(OWNER.namespace, &"q".parse().unwrap(), 0)
+}
+
+fn submission(job: NewJob, length_max: u64) -> WorkRequest {
+    WorkRequest::Submit(Submit {
+        owner: OWNER,
+        client: "c".parse().unwrap(),
+        queue: "q".parse().unwrap(),
+        version: 1,
+        partition: 0,
+        length_max,
+        jobs: vec![job],
+        until_ms: Vec::new(),
+    })
 }
 
 /// Applies a whole log in a single write batch and returns the resulting rows.
@@ -82,17 +95,31 @@ impl TestShard {
             .collect()
     }
 
+    /// A claim of the jobs as they are now.
+    fn claim(&self, ids: Vec<TaskId>) -> ClaimJobs {
+        let jobs = self.jobs();
+        ClaimJobs {
+            partition: partition(),
+            holder: OWNER,
+            worker: "w".parse().unwrap(),
+            concurrency_per_key: CONCURRENCY_PER_KEY,
+            numbers: ids.iter().map(|id| jobs[id].number).collect(),
+            jobs: ids,
+        }
+    }
+
+    fn submit(&mut self, job: NewJob) -> Submitted {
+        let WorkReply::Submitted(mut replies) = self.request(1, submission(job, 0)) else {
+            panic!("the submission was rejected")
+        };
+        replies.remove(0).unwrap()
+    }
+
     fn random_request(&self, rng: &mut StdRng) -> WorkRequest {
         let (ids, access_scope) = (self.jobs().into_keys().sample(rng, 3), AccessScope::Own(OWNER));
         let lease = self.leases.iter().rev().take(5).choose(rng).copied();
-        match (rng.random_range(0..20), ids.first().copied(), lease) {
-            (0..3, Some(_), _) => WorkRequest::Claim(ClaimJobs {
-                partition: partition(),
-                holder: OWNER,
-                worker: "w".parse().unwrap(),
-                concurrency_per_key: CONCURRENCY_PER_KEY,
-                jobs: ids,
-            }),
+        match (rng.random_range(0..21), ids.first().copied(), lease) {
+            (0..3, Some(_), _) => WorkRequest::Claim(self.claim(ids)),
             (3..6, _, Some(lease)) => {
                 WorkRequest::Heartbeat(lease, rng.random_bool(0.5).then(|| "half".into()))
             }
@@ -101,7 +128,8 @@ impl TestShard {
                     *[Report::Complete, Report::Fail, Report::FailPermanently, Report::Release]
                         .choose(rng)
                         .unwrap();
-                let output = OutputRow { result: "42".into(), log_tail: "end".into() };
+                let output =
+                    OutputRow { result: "42".into(), log_tail: "end".into(), stack: "at".into() };
                 WorkRequest::Finish(
                     lease,
                     Finish {
@@ -124,16 +152,8 @@ impl TestShard {
                 WorkRequest::Purge(partition(), *JobState::ALL.choose(rng).unwrap(), ids)
             }
             (16, ..) => random_registry_request(rng),
-            _ => WorkRequest::Submit(Submit {
-                owner: OWNER,
-                client: "c".parse().unwrap(),
-                queue: "q".parse().unwrap(),
-                version: 1,
-                partition: 0,
-                length_max: 8,
-                jobs: vec![random_job(rng)],
-                until_ms: Vec::new(),
-            }),
+            (17, Some(id), _) => WorkRequest::Reschedule(id, access_scope, Due::In(2_000)),
+            _ => submission(random_job(rng), 8),
         }
     }
 
@@ -211,7 +231,8 @@ impl TestShard {
         let count = |predicate: &dyn Fn(&JobRow) -> bool| {
             jobs.values().filter(|job| predicate(job)).count() as u64
         };
-        let (mut waiting, mut deadlines) = (0, 0);
+        let (mut waiting, mut deadlines, mut by_key) = (0, 0, 0);
+        let mut key_row = ApplicationKeyRow::default();
         for (key, value) in self.rows() {
             let job = key.job().map(|id| {
                 jobs.get(&id).unwrap_or_else(|| panic!("{key:?} references a missing job"))
@@ -223,9 +244,13 @@ impl TestShard {
                 ),
                 WorkKey::Lane(_, lane) => assert_eq!(
                     decode::<LaneRow>(value).unwrap().waiting,
-                    count(&|job| job.lane == lane && job.state == JobState::Waiting)
+                    count(&|job| job.lane == lane
+                        && job.state == JobState::Waiting
+                        && !job.is_follower)
                 ),
                 WorkKey::ByState(_, state, _) => assert_eq!(job.unwrap().state, state),
+                WorkKey::ByKey(..) => by_key += 1,
+                WorkKey::ApplicationKey(..) => key_row = decode(value).unwrap(),
                 WorkKey::Waiting(.., position) => {
                     waiting += u64::from(position.due_ms == job.unwrap().due_ms)
                 }
@@ -238,21 +263,36 @@ impl TestShard {
             }
         }
         assert_eq!(
-            [waiting, deadlines],
+            [waiting + count(&|job| job.is_follower), deadlines],
             [JobState::Waiting, JobState::Running].map(|state| count(&|job| job.state == state))
         );
         assert!(
             count(&|job| job.running().is_some() && job.spec.concurrency_key == "a")
                 <= CONCURRENCY_PER_KEY.into()
         );
-        let unique = jobs
+        assert_eq!(by_key, count(&|job| !job.spec.key.is_empty()));
+        assert_eq!(
+            key_row.unfinished.len() as u64,
+            count(&|job| !job.spec.key.is_empty() && !job.state.has_ended())
+        );
+        let unfinished: Vec<_> = key_row.unfinished.iter().map(|id| &jobs[id]).collect();
+        assert!(
+            match unfinished[..] {
+                [] => true,
+                [job] => !job.is_follower,
+                [first, second] =>
+                    first.has_started() && second.is_follower && !second.has_started(),
+                _ => false,
+            },
+            "only a follower may share its key with an unfinished job: {unfinished:?}"
+        );
+        assert!(key_row.last_finished.is_none_or(|id| jobs.contains_key(&id)));
+        let mut keys: Vec<_> = jobs
             .values()
-            .filter(|job| !job.state.has_ended())
-            .filter_map(|job| KeyKind::Unique.hash_key(&job.spec.unique_key));
-        let mut keys: Vec<_> = unique
-            .chain(
-                jobs.values().filter_map(|job| KeyKind::Dedup.hash_key(&job.spec.idempotency_key)),
-            )
+            .flat_map(|job| {
+                let own = KeyKind::Dedup.hash_key(&job.spec.idempotency_key);
+                own.into_iter().chain(job.other_idempotency_keys.iter().copied())
+            })
             .collect();
         keys.sort_unstable();
         let held: BTreeSet<_> = self
@@ -266,7 +306,10 @@ impl TestShard {
 }
 
 fn random_job(rng: &mut StdRng) -> NewJob {
-    let [idempotency_key, unique_key, concurrency_key] = [0.1, 0.2, 0.6]
+    let task = rng.random_bool(0.1).then(|| TaskId::new(1, Slot(1), 1));
+    let idempotency_key =
+        if rng.random_bool(0.3) { rng.random_range(0..9u8).to_string() } else { String::new() };
+    let [key, concurrency_key] = [if task.is_some() { 0.0 } else { 0.4 }, 0.6]
         .map(|probability| if rng.random_bool(probability) { "a" } else { "" }.to_owned());
     let spec = JobSpec {
         tags: Tags::new("n", []).unwrap(),
@@ -277,12 +320,23 @@ fn random_job(rng: &mut StdRng) -> NewJob {
         lease_ms: 20_000,
         timeout_ms: rng.random_range(0..2) * 25_000,
         idempotency_key,
-        unique_key,
+        key,
         concurrency_key,
-        task: rng.random_bool(0.1).then(|| TaskId::new(1, Slot(1), 1)),
+        task,
         author: Some(OWNER.client),
+        run: task.filter(|_| rng.random_bool(0.5)),
     };
-    NewJob { spec, work: "work".into(), delay_ms: rng.random_range(0..5_000), ..NewJob::default() }
+    let on_conflict =
+        *[OnConflict::Keep, OnConflict::Replace, OnConflict::Replace, OnConflict::Reject]
+            .choose(rng)
+            .unwrap();
+    NewJob {
+        spec,
+        on_conflict,
+        work: "work".into(),
+        delay_ms: rng.random_range(0..5_000),
+        ..NewJob::default()
+    }
 }
 
 fn random_registry_request(rng: &mut StdRng) -> WorkRequest {
@@ -374,13 +428,7 @@ fn shard_with_leased_job(at_ms: InstantMs) -> (TestShard, TaskId) {
         )
         .unwrap();
     let id = shard.jobs().into_keys().next().unwrap();
-    let claim = ClaimJobs {
-        partition: partition(),
-        holder: OWNER,
-        worker: "w".parse().unwrap(),
-        concurrency_per_key: 0,
-        jobs: vec![id],
-    };
+    let claim = shard.claim(vec![id]);
     shard.apply_and_check(0, WorkRequest::Claim(claim)).unwrap();
     (shard, id)
 }
@@ -412,13 +460,7 @@ fn restored_job_keeps_its_attempt_and_is_not_leased_while_paused() {
         Some(RestoreState { restored_ms: 50_000, backup_watermark_ms: 0, resume: None });
     shard.request(50_000, WorkRequest::Deadline(id));
     assert_eq!((shard.jobs()[&id].state, shard.jobs()[&id].attempt), (JobState::Waiting, 1));
-    let claim = ClaimJobs {
-        partition: partition(),
-        holder: OWNER,
-        worker: "w".parse().unwrap(),
-        concurrency_per_key: 0,
-        jobs: vec![id],
-    };
+    let claim = shard.claim(vec![id]);
     assert_eq!(shard.request(1, WorkRequest::Claim(claim)), WorkReply::Claimed(Vec::new()));
 }
 
@@ -456,22 +498,16 @@ fn finished_job_is_kept_while_paused_if_its_task_may_not_have_read_it() {
 }
 
 #[test]
-fn dropped_runs_stop_counting_against_quota() {
+fn dropped_attempts_stop_counting_against_quota() {
     let (mut shard, id) = shard_with_leased_job(1);
-    let claim = ClaimJobs {
-        partition: partition(),
-        holder: OWNER,
-        worker: "w".parse().unwrap(),
-        concurrency_per_key: 0,
-        jobs: vec![id],
-    };
-    // Let the first job run's lease expire. The shard then writes the error text instead of the
+    let claim = shard.claim(vec![id]);
+    // Let the first attempt's lease expire. The shard then writes the error text instead of the
     // worker, so the test covers both sources.
     shard.apply_and_check(20_000, WorkRequest::Deadline(id)).unwrap();
     let mut sizes = Vec::new();
-    for _ in 0..JobRow::RUNS_RETAINED + 2 {
+    for _ in 0..JobRow::ATTEMPTS_RETAINED + 2 {
         shard.apply_and_check(1, WorkRequest::Claim(claim.clone())).unwrap();
-        let output = OutputRow { result: "42".into(), log_tail: "end".into() };
+        let output = OutputRow { result: "42".into(), log_tail: "end".into(), stack: "at".into() };
         let release = Finish {
             report: Report::Release,
             delay_ms: None,
@@ -481,7 +517,80 @@ fn dropped_runs_stop_counting_against_quota() {
         };
         let lease = *shard.leases.last().unwrap();
         shard.apply_and_check(1, WorkRequest::Finish(lease, release)).unwrap();
-        sizes.push(shard.jobs()[&id].run_bytes);
+        sizes.push(shard.jobs()[&id].attempt_bytes);
     }
-    assert_eq!(sizes[sizes.len() - 3..], [u64::from(JobRow::RUNS_RETAINED) * (128 + 8); 3]);
+    assert_eq!(sizes[sizes.len() - 3..], [u64::from(JobRow::ATTEMPTS_RETAINED) * (128 + 10); 3]);
+}
+
+fn replacement(idempotency_key: usize) -> NewJob {
+    let spec = JobSpec {
+        key: "k".into(),
+        idempotency_key: idempotency_key.to_string(),
+        ..JobSpec::default()
+    };
+    NewJob { spec, on_conflict: OnConflict::Replace, ..NewJob::default() }
+}
+
+#[test]
+fn job_replaced_after_it_was_chosen_is_not_claimed() {
+    let mut shard = TestShard::default();
+    let id = shard.submit(replacement(0)).id;
+    let stale_claim = shard.claim(vec![id]);
+    assert_eq!(shard.submit(replacement(1)).id, id);
+    assert_eq!(shard.request(1, WorkRequest::Claim(stale_claim)), WorkReply::Claimed(Vec::new()));
+}
+
+#[test]
+fn replaced_job_remembers_a_bounded_number_of_idempotency_keys() {
+    let mut shard = TestShard::default();
+    for number in 0..keys::OTHER_IDEMPOTENCY_KEYS_MAX + 2 {
+        shard.submit(replacement(number));
+    }
+    shard.check_indexes();
+    assert_eq!(shard.submit(replacement(1)).outcome, SubmitOutcome::Duplicate);
+    assert_eq!(shard.submit(replacement(0)).outcome, SubmitOutcome::Replaced);
+}
+
+#[test]
+fn replacement_needs_no_quota_or_room_unless_it_grows() {
+    let mut shard = TestShard::default();
+    shard.submit(NewJob { work: "ab".into(), ..replacement(0) });
+    for (number, work, expected) in
+        [(1, "cd", Ok(SubmitOutcome::Replaced)), (2, "efg", Err(WorkRejection::OverQuota))]
+    {
+        let job = NewJob { work: work.into(), over_quota: true, ..replacement(number) };
+        let WorkReply::Submitted(mut replies) = shard.request(1, submission(job, 1)) else {
+            panic!("the submission was rejected")
+        };
+        assert_eq!(replies.remove(0).map(|submitted| submitted.outcome), expected);
+    }
+}
+
+#[test]
+fn job_of_a_task_is_retried_unless_it_is_a_step_or_lost_its_work() {
+    let (mut shard, task) = (TestShard::default(), TaskId::new(0, Slot(0), 1));
+    let mut store_cancelled = |run, bytes| {
+        let spec = JobSpec { task: Some(task), run, ..JobSpec::default() };
+        let work = vec![0u8; bytes].into();
+        shard.submit(NewJob { spec, work, is_precancelled: true, ..NewJob::default() }).id
+    };
+    let ids = [
+        store_cancelled(None, 16 << 20),
+        store_cancelled(None, 5_000),
+        store_cancelled(Some(task), 1),
+    ];
+    let rejections =
+        ids.map(|id| match shard.request(1, WorkRequest::Retry(id, AccessScope::Own(OWNER))) {
+            WorkReply::Rejected(rejection) => Some(rejection),
+            _ => None,
+        });
+    assert_eq!(
+        rejections,
+        [None, Some(WorkRejection::WorkDropped(task)), Some(WorkRejection::OwnedByRun(task))]
+    );
+    shard.request(1, WorkRequest::Cancel(ids[0], AccessScope::Own(OWNER)));
+    assert!(
+        !shard.jobs()[&ids[0]].is_work_dropped,
+        "a retry should free the job's share of the limit"
+    );
 }

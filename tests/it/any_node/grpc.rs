@@ -212,7 +212,7 @@ pub async fn grpc_worker_polls_and_streams_job_log(nodes: &Nodes<'_>) {
         AppendLogRequest { job_id: job_id.clone(), token: token.clone(), offset: 0, chunks };
     call!(nodes, WorkersClient, append_log, append.clone()).unwrap();
     assert_eq!(log.next().await.unwrap().unwrap().chunks, append.chunks);
-    let get = GetJobRequest { job_id: job_id.clone(), all_runs: false, wait_ms: 20_000 };
+    let get = GetJobRequest { job_id: job_id.clone(), all_attempts: false, wait_ms: 20_000 };
     let finish = FinishJobRequest {
         job_id,
         token,
@@ -230,10 +230,10 @@ pub async fn grpc_worker_polls_and_streams_job_log(nodes: &Nodes<'_>) {
     call!(nodes, WorkersClient, finish_job, finish.clone()).unwrap();
     assert!(
         log.next().await.unwrap().unwrap().ended && log.next().await.is_none(),
-        "the log stream should end with the job run"
+        "the log stream should end with the attempt"
     );
     assert_eq!(
-        call!(nodes, WorkersClient, get_job, get.clone()).unwrap().job.unwrap().runs[0].result,
+        call!(nodes, WorkersClient, get_job, get.clone()).unwrap().job.unwrap().attempts[0].result,
         "sent"
     );
 }

@@ -296,7 +296,7 @@ async fn start_workflow(client: &Client, name: &str, key: u64) -> Result<String,
 
 async fn waiting_jobs(client: &Client) -> Result<u64, ToolError> {
     let queues = client.call(proto::ListQueuesRequest::default()).await?.queues;
-    Ok(queues.into_iter().filter_map(|queue| queue.counts).map(|counts| counts.waiting).sum())
+    Ok(queues.into_iter().filter_map(|queue| queue.counts).map(|counts| counts.pending).sum())
 }
 
 /// Creates a namespace and a client with the producer role in it, both called `name`. Returns the

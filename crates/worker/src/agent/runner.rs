@@ -27,6 +27,10 @@ use crate::job::{Failure, Job, Outcome, Runner};
 use crate::log;
 use crate::settings::Settings;
 
+/// A job with a handler fails an attempt at every multiple of this many claims. That takes at least
+/// eight minutes, in which a worker that has the handler can claim the job.
+const HANDLER_CLAIMS_MAX: u32 = 100;
+
 pub(super) struct ProcessRunner {
     settings: Settings,
     allowlist: Allowlist,
@@ -38,7 +42,7 @@ pub(super) struct ProcessRunner {
 
 impl Runner for ProcessRunner {
     async fn run(&self, job: Job) -> Outcome {
-        self.try_run(&job).await.unwrap_or_else(|error| Outcome::Failed(error.into()))
+        self.try_run(&job).await.unwrap_or_else(|error| Outcome::Failed(Failure::new(error)))
     }
 }
 
@@ -71,7 +75,7 @@ impl ProcessRunner {
         let needs = job.details().needs.clone().unwrap_or_default();
         let command = work.command.unwrap_or_default();
         if work.container.is_none() && command.argv.is_empty() && command.shell.is_empty() {
-            return Ok(Outcome::Declined("this worker runs only commands and containers".into()));
+            return Ok(outcome_without_command(job, &work.handler));
         }
         let capacity = &self.settings.capacity;
         self.allowlist.check(&command, work.container.as_ref())?;
@@ -207,7 +211,7 @@ impl ProcessRunner {
         let outcome = match report {
             Some(report) => outcome(&report),
             None if shim::clean_up_after_failure(pid, &spec).await => {
-                Outcome::Failed("the job's shim process died".into())
+                Outcome::Failed(Failure::new("the job's shim process died"))
             }
             None => Outcome::Unknown,
         };
@@ -221,6 +225,24 @@ impl ProcessRunner {
             (Outcome::Exited(0), Some(result)) => Outcome::Printed(result),
             (outcome, _) => outcome,
         })
+    }
+}
+
+/// The outcome of a job that has neither a command nor a container.
+fn outcome_without_command(job: &Job, handler: &str) -> Outcome {
+    if handler.is_empty() {
+        return Outcome::Failed(Failure::new(
+            "the job has no command or container for boomerang-worker to run; add one, or submit \
+             the job to another worker's queue",
+        ));
+    }
+    let error = format!(
+        "boomerang-worker runs only commands and containers; start a worker that has the handler \
+         '{handler}'"
+    );
+    match job.details().attempts.first().map(|attempt| attempt.claim % HANDLER_CLAIMS_MAX) {
+        Some(0) => Outcome::Failed(Failure::new(error)),
+        _ => Outcome::Declined(error),
     }
 }
 
@@ -240,7 +262,7 @@ fn outcome(report: &ExitReport) -> Outcome {
     match report.code {
         _ if report.stopped && report.container_leaked => Outcome::Unknown,
         Some(1..) if report.out_of_memory => {
-            Outcome::Failed(Failure { exit_code: report.code, .."out of memory".into() })
+            Outcome::Failed(Failure { exit_code: report.code, ..Failure::new("out of memory") })
         }
         Some(code) if !report.stopped => Outcome::Exited(code),
         code => Outcome::Stopped(code),

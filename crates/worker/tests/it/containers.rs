@@ -42,6 +42,18 @@ async fn unsupported_job_is_released() {
 }
 
 #[tokio::test]
+async fn job_without_command_is_not_released_forever() {
+    let fixture = Fixture::new().await;
+    let _agent = fixture.agent(&["--allow-image=a"]);
+    for (handler, claim, error) in [("", 1, "no command"), ("mail", 100, "handler 'mail'")] {
+        let attempts = vec![proto::JobAttempt { claim, ..Default::default() }];
+        let work = proto::Work { handler: handler.into(), ..Default::default() };
+        let report = fixture.run(proto::Job { attempts, ..job(work) }).await;
+        assert!(report.outcome() == Outcome::Fail && report.error.contains(error), "{report:?}");
+    }
+}
+
+#[tokio::test]
 async fn docker_container_is_removed_if_agent_is_killed() {
     let fixture = Fixture::new().await;
     let engine = fixture.dir.path().join("engine").display().to_string();

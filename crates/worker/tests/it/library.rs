@@ -94,3 +94,46 @@ async fn pending_report_frees_slot_unless_job_has_concurrency_key() {
         }
     }
 }
+
+#[derive(Debug, thiserror::Error)]
+#[error("cannot load the order")]
+struct LoadError(#[source] std::io::Error);
+
+#[tokio::test]
+async fn progress_is_sent_early_and_failure_has_a_stack() {
+    let fixture = Fixture::new().await;
+    let handlers = Handlers::default()
+        .on("fail", async |job: Job| {
+            job.set_progress("last".into())?;
+            Err(LoadError(std::io::Error::other("disk on fire")).into())
+        })
+        .on("panic", async |_| panic!("on purpose"))
+        .on("hang", async |job: Job| {
+            job.set_progress("half".into())?;
+            std::future::pending().await
+        });
+    // No regular heartbeat is sent during the test.
+    let settings = Settings { heartbeat_interval: Duration::from_secs(600), ..Default::default() };
+    let worker = Worker::new(fixture.options.clone(), settings).unwrap();
+    let call = |name: &str| job(proto::Work { handler: name.into(), ..Default::default() });
+    let scenario = async {
+        let stack = fixture.run(call("fail")).await.stack;
+        assert!(
+            stack.contains("library.rs") && stack.ends_with("caused by: disk on fire"),
+            "{stack}"
+        );
+        assert_eq!(fixture.node.borrow().heartbeats[0].progress(), b"last");
+        let stack = fixture.run(call("panic")).await.stack;
+        assert!(stack.contains("library.rs") && stack.lines().count() > 5, "{stack}");
+        fixture.submit(call("hang"));
+        fixture
+            .wait_until("progress", |node| {
+                node.heartbeats.iter().any(|heartbeat| heartbeat.progress() == b"half")
+            })
+            .await;
+    };
+    tokio::select! {
+        result = worker.run(handlers) => panic!("{result:?}"),
+        () = scenario => {}
+    }
+}

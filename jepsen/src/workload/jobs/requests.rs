@@ -86,7 +86,13 @@ async fn send(client: &Client, job_call: JobCall) -> Result<JobCallResult, Clien
                 keep_ms: Some(RETENTION_MS),
                 ..Default::default()
             };
-            client.call(proto::PutQueueRequest { name: queue, settings: Some(settings) }).await?;
+            client
+                .call(proto::PutQueueRequest {
+                    name: queue,
+                    settings: Some(settings),
+                    ..Default::default()
+                })
+                .await?;
             JobCallResult::Done
         }
         JobCall::Submit { token, queue, due, priority, key } => {
@@ -158,13 +164,16 @@ async fn send(client: &Client, job_call: JobCall) -> Result<JobCallResult, Clien
                     ..finish(outcome)
                 })
                 .await?;
-            // The response to a duplicate request may carry the due time set by a later job run.
-            let has_own_due_time = response.state() == job::State::Waiting && !response.duplicate;
+            // The response to a duplicate request may carry the due time set by a later attempt.
+            let has_own_due_time = matches!(
+                response.state(),
+                job::State::Scheduled | job::State::Queued | job::State::Retrying
+            ) && !response.duplicate;
             JobCallResult::Finished { due_ms: if has_own_due_time { response.due_ms } else { 0 } }
         }
         JobCall::GetJob { job } => {
             match client
-                .call(proto::GetJobRequest { job_id: job, all_runs: true, wait_ms: 0 })
+                .call(proto::GetJobRequest { job_id: job, all_attempts: true, wait_ms: 0 })
                 .await
             {
                 Err(error) if error.code() == Some(Code::NotFound) => JobCallResult::NotFound,
@@ -202,9 +211,9 @@ fn new_job(token: Token, due: Due, priority: u32, key: Option<Key>) -> proto::Ne
     match key {
         Some(Key::Dedup(key)) => job.idempotency_key = key,
         Some(Key::DedupAndUnique(dedup, unique)) => {
-            (job.idempotency_key, job.unique_key) = (dedup, unique)
+            (job.idempotency_key, job.key) = (dedup, unique)
         }
-        Some(Key::Unique(key)) => job.unique_key = key,
+        Some(Key::Unique(key)) => job.key = key,
         Some(Key::Concurrency(key)) => job.concurrency_key = key,
         None => {}
     }
@@ -253,16 +262,16 @@ fn view(job: Option<proto::Job>) -> Result<JobView, ClientError> {
     let job = job.ok_or_else(|| missing("the job"))?;
     let state = match job.state() {
         job::State::Any => return Err(missing("the job state")),
-        job::State::Waiting => State::Waiting,
+        job::State::Scheduled | job::State::Queued | job::State::Retrying => State::Waiting,
         job::State::Running => State::Running,
         job::State::Succeeded => State::Succeeded,
         job::State::Failed => State::Failed,
         job::State::Cancelled => State::Cancelled,
     };
     let mut runs = Vec::new();
-    for run in &job.runs {
+    for run in &job.attempts {
         let result = String::from_utf8_lossy(&run.result).into_owned();
-        runs.push(JobRun { number: run.number, lease: fence(&run.token)?, result });
+        runs.push(JobRun { number: run.claim, lease: fence(&run.token)?, result });
     }
     Ok(JobView {
         origin: origin(&job),

@@ -57,7 +57,7 @@ const PURGES_MAX: usize = 20;
 const JOBS_PER_SUBMIT: usize = 1_000;
 const HOST_BYTES_MAX: usize = 128;
 /// A reported error and its backtrace are each truncated to this size.
-const REPORT_BYTES_MAX: usize = 4 * 1024;
+const REPORT_BYTES_MAX: usize = 8 * 1024;
 
 /// The authenticated client of one connection. Dropping it ends its session.
 pub(super) struct Client {
@@ -243,8 +243,9 @@ impl Client {
             return Ok(Reply::NoJob);
         };
         if job.attempt > 1 {
-            // Best effort: the job runs are needed only for the previous failure's message.
-            job.runs = self.get(&job.job_id, true).await.map(|job| job.runs).unwrap_or_default();
+            // Best effort: the attempts are needed only for the previous failure's message.
+            job.attempts =
+                self.get(&job.job_id, true).await.map(|job| job.attempts).unwrap_or_default();
         }
         let claim = Claim { job_id: job.job_id.clone(), token: token.clone() };
         let delay_ms = match (job::encode_fetched(&job), closed.now_or_never()) {
@@ -305,14 +306,13 @@ impl Client {
                 errtype.into_iter().chain(message).collect::<Vec<_>>().join(": "),
                 REPORT_BYTES_MAX,
             ),
-            log_tail: truncate_utf8(backtrace.unwrap_or_default().join("\n"), REPORT_BYTES_MAX)
-                .into(),
+            stack: truncate_utf8(backtrace.unwrap_or_default().join("\n"), REPORT_BYTES_MAX),
             ..Default::default()
         };
         let cached = self.shared.claims.lock().remove(&(self.worker_id.clone(), jid.clone()));
         let mut is_duplicate = false;
         if let Some(claim) = cached {
-            // If the cached job run has ended, the worker may have fetched the job again through
+            // If the cached attempt has ended, the worker may have fetched the job again through
             // another node, so fall through and look for a newer lease.
             match self.finish(claim, request.clone()).await {
                 Ok(response) if response.duplicate => is_duplicate = true,
@@ -365,15 +365,15 @@ impl Client {
     }
 
     fn own_claim(&self, job: &proto::Job, jid: &str) -> Option<Claim> {
-        let run = job.runs.first()?;
+        let attempt = job.attempts.first()?;
         let is_ours = job::jid(job) == jid
-            && run.state() == proto::run::State::Running
-            && run.worker_id == self.worker_id;
-        is_ours.then(|| Claim { job_id: job.job_id.clone(), token: run.token.clone() })
+            && attempt.state() == proto::job_attempt::State::Running
+            && attempt.worker_id == self.worker_id;
+        is_ours.then(|| Claim { job_id: job.job_id.clone(), token: attempt.token.clone() })
     }
 
-    async fn get(&self, job_id: &str, all_runs: bool) -> Result<proto::Job, Problem> {
-        let request = proto::GetJobRequest { job_id: job_id.to_owned(), all_runs, wait_ms: 0 };
+    async fn get(&self, job_id: &str, all_attempts: bool) -> Result<proto::Job, Problem> {
+        let request = proto::GetJobRequest { job_id: job_id.to_owned(), all_attempts, wait_ms: 0 };
         Box::pin(self.shared.service.get_job_for_worker(&self.session, request)).await
     }
 
@@ -424,7 +424,7 @@ impl Client {
             counts.clone().map(|(_, stats)| count(stats)).sum::<u64>()
         };
         let waiting: BTreeMap<_, _> =
-            counts.clone().map(|(name, stats)| (name, stats.waiting)).collect();
+            counts.clone().map(|(name, stats)| (name, stats.pending)).collect();
         let Shared { service, started, commands, .. } = &*self.shared;
         let now = format_instant(service.now_ms());
         let info = json!({
@@ -433,7 +433,7 @@ impl Client {
             "faktory": {
                 "queues": waiting,
                 "total_queues": queues.len(),
-                "total_enqueued": sum(|stats| stats.waiting),
+                "total_enqueued": sum(|stats| stats.pending),
                 "total_processed": sum(|stats| stats.succeeded + stats.failed),
                 "total_failures": sum(|stats| stats.failed),
                 "tasks": { "Busy": { "size": sum(|stats| stats.running) }, "Dead": { "size": sum(|stats| stats.failed) } },
@@ -462,7 +462,7 @@ impl Client {
 
     async fn pause(&self, name: String, paused: bool) -> Result<(), Problem> {
         let settings = Some(proto::QueueSettings { paused: Some(paused), ..Default::default() });
-        self.call(proto::PutQueueRequest { name, settings }).await.map(drop)
+        self.call(proto::PutQueueRequest { name, settings, ..Default::default() }).await.map(drop)
     }
 
     async fn purge(&self, name: String, everything: bool) -> Result<(), Problem> {

@@ -176,7 +176,7 @@ pub(super) fn encode_fetched(job: &proto::Job) -> Option<String> {
         priority: job.priority.clamp(1, 9),
         reserve_for: job.lease_ms / 1_000,
         retry: job.max_attempts.saturating_sub(1),
-        created_at: format_instant(job.submitted_ms),
+        created_at: format_instant(job.created_ms),
         enqueued_at: format_instant(job.due_ms),
         failure: failure(job),
         body: pushed_body
@@ -212,13 +212,13 @@ fn raw(value: &impl Serialize) -> Box<RawValue> {
 /// Describes the previous attempt's failure. `None` on the first attempt.
 fn failure(job: &proto::Job) -> Option<Value> {
     let retry_count = job.attempt.checked_sub(2)?;
-    let run = job.runs.iter().find(|run| run.attempt < job.attempt);
-    let error = run.map_or("", |run| run.error.as_str());
+    let previous = job.attempts.iter().find(|earlier| earlier.attempt < job.attempt);
+    let error = previous.map_or("", |previous| previous.error.as_str());
     let (errtype, message) = error.split_once(": ").unwrap_or(("unknown", error));
     Some(json!({
         "retry_count": retry_count,
         "remaining": job.max_attempts.saturating_sub(job.attempt - 1),
-        "failed_at": format_instant(run.map_or(job.due_ms, |run| run.ended_ms)),
+        "failed_at": format_instant(previous.map_or(job.due_ms, |previous| previous.ended_ms)),
         "errtype": errtype,
         "message": message,
     }))

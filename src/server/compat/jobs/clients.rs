@@ -61,9 +61,9 @@ fn generate_id(now_ms: u64) -> u64 {
     ((time << RANDOM_BITS) | (rand::random::<u64>() >> (64 - RANDOM_BITS))).max(1)
 }
 
-async fn fetch(caller: &Caller, job_id: String, all_runs: bool) -> Result<proto::Job, Failure> {
+async fn fetch(caller: &Caller, job_id: String, all_attempts: bool) -> Result<proto::Job, Failure> {
     caller
-        .retry_request(GetJobRequest { job_id, all_runs, wait_ms: 0 })
+        .retry_request(GetJobRequest { job_id, all_attempts, wait_ms: 0 })
         .await?
         .job
         .ok_or_else(Failure::incomplete)
@@ -176,7 +176,7 @@ pub(super) async fn get_job(caller: Caller, Id(id): Id) -> Result<Response, Comp
     } else {
         // Fetch two occurrences, because the newest occurrence may still be waiting for a worker.
         let latest = recurring::occurrences(&caller, &job.task_id, 2).await?;
-        if let Some(claimed) = latest.iter().find(|candidate| !candidate.runs.is_empty()) {
+        if let Some(claimed) = latest.iter().find(|candidate| !candidate.attempts.is_empty()) {
             occurrence = Some(fetch(&caller, claimed.job_id.clone(), false).await?);
             job.state = latest[0].state;
         }
@@ -200,7 +200,7 @@ pub(super) async fn list_runs(
     let (job, mut runs) = (recurring::find_job(&caller, id).await?, Vec::<Run>::new());
     if job.task_id.is_empty() {
         let job = fetch(&caller, job.job_id, true).await?;
-        runs.extend(job.runs.iter().map(|run| Run::from_proto(id, run, &job)));
+        runs.extend(job.attempts.iter().map(|run| Run::from_proto(id, run, &job)));
     } else {
         for occurrence in recurring::occurrences(&caller, &job.task_id, OCCURRENCES_MAX).await? {
             match fetch(&caller, occurrence.job_id, false).await {

@@ -1,8 +1,9 @@
-//! This API's representation of jobs and job runs, and how its fields are stored in Boomerang jobs.
+//! This API's representation of jobs and their *runs* (its name for attempts), and how its fields
+//! are stored in Boomerang jobs.
 
 use boomerang_model::times::Instant;
 use boomerang_wire::proto;
-use boomerang_wire::proto::{job, run};
+use boomerang_wire::proto::{job, job_attempt};
 use bytes::Bytes;
 use serde::Serialize;
 
@@ -25,12 +26,12 @@ pub(super) fn integer_id(job: &proto::Job) -> Option<i64> {
 /// Returns the job's latest run. For an occurrence of a recurring job, the run number is the
 /// occurrence number plus 1. The occurrence number comes from the job's idempotency key, which
 /// has the form `TASK/OCCURRENCE/ATTEMPT`.
-pub(super) fn last_run(job: &proto::Job) -> Option<proto::Run> {
-    let run = job.runs.first()?.clone();
+pub(super) fn last_run(job: &proto::Job) -> Option<proto::JobAttempt> {
+    let run = job.attempts.first()?.clone();
     let occurrence =
         job.idempotency_key.split('/').nth(1).and_then(|number| number.parse::<u32>().ok());
-    Some(proto::Run {
-        number: occurrence.map_or(run.number, |number| number.saturating_add(1)),
+    Some(proto::JobAttempt {
+        claim: occurrence.map_or(run.claim, |number| number.saturating_add(1)),
         ..run
     })
 }
@@ -60,18 +61,22 @@ pub(super) fn was_delivered(token: &str, progress: &[u8]) -> bool {
 }
 
 /// Maps a status string to a run state, ignoring case. `None` if the string is unknown.
-pub(super) fn parse_status(status: &str) -> Option<run::State> {
+pub(super) fn parse_status(status: &str) -> Option<job_attempt::State> {
     match status.to_ascii_lowercase().as_str() {
-        "running" | "started" => Some(run::State::Running),
-        "success" | "succeeded" | "completed" | "done" => Some(run::State::Succeeded),
-        "failed" | "failure" | "error" | "timeout" | "cancelled" => Some(run::State::Failed),
+        "running" | "started" => Some(job_attempt::State::Running),
+        "success" | "succeeded" | "completed" | "done" => Some(job_attempt::State::Succeeded),
+        "failed" | "failure" | "error" | "timeout" | "cancelled" => {
+            Some(job_attempt::State::Failed)
+        }
         _ => None,
     }
 }
 
 fn job_status(job: &proto::Job) -> &'static str {
     match job.state() {
-        job::State::Any | job::State::Waiting => "pending",
+        job::State::Any | job::State::Scheduled | job::State::Queued | job::State::Retrying => {
+            "pending"
+        }
         job::State::Running => "running",
         job::State::Succeeded => "success",
         job::State::Failed => "failed",
@@ -112,8 +117,8 @@ impl Job {
             command: command.shell.clone(),
             schedule,
             status: job_status(job),
-            created_at: Instant(job.submitted_ms),
-            updated_at: Instant(job.submitted_ms),
+            created_at: Instant(job.created_ms),
+            updated_at: Instant(job.created_ms),
             correlation_id,
             traceparent,
             last_run: None,
@@ -152,18 +157,18 @@ impl Run {
     /// `pending` placeholder instead of the failed run, because clients treat `failed` as final.
     pub fn current(job_id: i64, job: &proto::Job) -> Option<Self> {
         let run = last_run(job)?;
-        if job.state() != job::State::Waiting {
+        if job.state() == job::State::Running || job.ended_ms > 0 {
             return Some(Self::from_proto(job_id, &run, job));
         }
-        let next = proto::Run { number: run.number.saturating_add(1), ..Default::default() };
+        let next = proto::JobAttempt { claim: run.claim.saturating_add(1), ..Default::default() };
         Some(Self { status: job_status(job).to_owned(), ..Self::from_proto(job_id, &next, job) })
     }
 
-    pub fn from_proto(job_id: i64, run: &proto::Run, job: &proto::Job) -> Self {
+    pub fn from_proto(job_id: i64, run: &proto::JobAttempt, job: &proto::Job) -> Self {
         let status = match run.state() {
-            run::State::Running => "running",
-            run::State::Succeeded => "success",
-            run::State::Cancelled => "cancelled",
+            job_attempt::State::Running => "running",
+            job_attempt::State::Succeeded => "success",
+            job_attempt::State::Cancelled => "cancelled",
             _ => "failed",
         };
         let log_tail = String::from_utf8_lossy(&run.log_tail);
@@ -174,7 +179,7 @@ impl Run {
         let (status, logs) = reported.unwrap_or((status, &*log_tail));
         let logs = if logs.is_empty() { progress_logs.unwrap_or_default() } else { logs };
         Self {
-            run_id: run.number,
+            run_id: run.claim,
             job_id,
             worker_id: run.worker_id.clone(),
             status: status.to_owned(),
@@ -183,7 +188,7 @@ impl Run {
             error: run.error.clone(),
             start_time: Instant::unless_zero(run.started_ms),
             end_time: Instant::unless_zero(run.ended_ms),
-            created_at: Instant(job.submitted_ms),
+            created_at: Instant(job.created_ms),
         }
     }
 }

@@ -15,8 +15,8 @@ use crate::rest::error::Failure;
 /// Maximum number of pages read per lookup.
 const PAGES_MAX: usize = 20;
 
-/// Registers the task for a recurring job. `job.idempotency_key` holds the job's integer ID. Fails with a
-/// conflict if a different job has that ID.
+/// Registers the task for a recurring job. `job.idempotency_key` holds the job's integer ID. Fails
+/// with a conflict if a different job has that ID.
 pub(super) async fn register(
     caller: &Caller,
     job: &proto::NewJob,
@@ -40,7 +40,7 @@ fn task_as_job(task: TaskDetails) -> Option<Job> {
     task.timetable.as_ref()?;
     let proto::NewJob { work, headers, .. } = task.job?;
     Some(Job {
-        submitted_ms: task.task_id.parse::<TaskId>().ok()?.created_at(),
+        created_ms: task.task_id.parse::<TaskId>().ok()?.created_at(),
         job_id: task.task_id.clone(),
         task_id: task.task_id,
         name: task.name,

@@ -18,7 +18,7 @@ use boomerang_wire::proto;
 use boomerang_wire::proto::finish_job_request::Outcome;
 use boomerang_wire::proto::{
     AppendLogRequest, FinishJobRequest, HeartbeatRequest, ListJobsRequest, PollRequest,
-    WorkerHeartbeatRequest, job, run,
+    WorkerHeartbeatRequest, job, job_attempt,
 };
 use bytes::Bytes;
 use futures::StreamExt;
@@ -72,7 +72,7 @@ fn worker_id(value: Option<String>, missing_message: &str) -> Result<String, Fai
 async fn open_runs(
     caller: &Caller,
     worker_id: &str,
-) -> Result<Vec<(proto::Run, proto::Job)>, Failure> {
+) -> Result<Vec<(proto::JobAttempt, proto::Job)>, Failure> {
     let filter = ListJobsRequest {
         state: job::State::Running.into(),
         worker_id: worker_id.to_owned(),
@@ -256,10 +256,10 @@ async fn verify_open_run(caller: &Caller, id: i64) -> Result<(String, String), F
         .list_jobs(ListJobsRequest { idempotency_key: id.to_string(), ..running() }, 0, 1)
         .await?;
     if found.is_empty() {
-        let labels = [(RECURRING_ID_LABEL.to_owned(), id.to_string())].into();
+        let labels = vec![format!("{RECURRING_ID_LABEL}={id}")];
         found = caller.list_jobs(ListJobsRequest { labels, ..running() }, 0, 1).await?;
     }
-    let found = found.pop().and_then(|job| Some((job.job_id, job.runs.first()?.token.clone())));
+    let found = found.pop().and_then(|job| Some((job.job_id, job.attempts.first()?.token.clone())));
     let (job_id, token) =
         found.ok_or_else(|| Problem::stale_lease(format!("job {id} has no open run")))?;
     caller
@@ -314,7 +314,7 @@ async fn reported_run(
     caller: &Caller,
     id: i64,
     worker_id: &str,
-) -> Result<(proto::Run, proto::Job), Failure> {
+) -> Result<(proto::JobAttempt, proto::Job), Failure> {
     let found = open_runs(caller, worker_id)
         .await?
         .into_iter()
@@ -369,8 +369,8 @@ pub(super) async fn report(
         (worker_id(report.worker_id, missing_message)?, required(report.status, missing_message)?);
     let (state, status) = match (parse_status(&status), report.exit_code) {
         (Some(state), _) => (state, status),
-        (None, Some(0)) => (run::State::Succeeded, "success".to_owned()),
-        (None, Some(_)) => (run::State::Failed, "failed".to_owned()),
+        (None, Some(0)) => (job_attempt::State::Succeeded, "success".to_owned()),
+        (None, Some(_)) => (job_attempt::State::Failed, "failed".to_owned()),
         (None, None) => {
             return Err(
                 Failure::invalid("status: must be running, success, failed or cancelled").into()
@@ -380,7 +380,7 @@ pub(super) async fn report(
     let (logs, exit_code) = (report.logs.unwrap_or_default(), report.exit_code);
     let (run, mut job) = reported_run(&caller, id, &worker_id).await?;
     let (job_id, token) = (job.job_id.clone(), run.token.clone());
-    if state == run::State::Running {
+    if state == job_attempt::State::Running {
         let progress = (!logs.is_empty()).then(|| pack(&token, &logs, PROGRESS_BYTES_MAX));
         caller
             .retry_request(HeartbeatRequest { job_id, token, progress: progress.clone() })
@@ -396,7 +396,8 @@ pub(super) async fn report(
         let namespace_number = caller.0.namespace().0;
         tracing::warn!(%job_id, namespace_number, cause, "cannot store the full job log, keeping only its tail");
     }
-    let outcome = if state == run::State::Succeeded { Outcome::Complete } else { Outcome::Fail };
+    let outcome =
+        if state == job_attempt::State::Succeeded { Outcome::Complete } else { Outcome::Fail };
     let result = pack(&status, &logs, RESULT_BYTES_MAX);
     let request = FinishJobRequest {
         job_id,
@@ -413,8 +414,8 @@ pub(super) async fn report(
     // Respond with the stored state rather than the reported one. If the job was cancelled or timed
     // out, the stored state may be a failure even though the worker reported success.
     let succeeded = caller.retry_request(request).await?.state() == job::State::Succeeded;
-    let state = if succeeded { run::State::Succeeded } else { run::State::Failed };
-    let ended_run = proto::Run {
+    let state = if succeeded { job_attempt::State::Succeeded } else { job_attempt::State::Failed };
+    let ended_run = proto::JobAttempt {
         state: state.into(),
         ended_ms: rest.service.now_ms(),
         exit_code,

@@ -291,7 +291,7 @@ impl Fixture {
             Object::EmptyQueue => {
                 node.call(
                     &self.admin,
-                    proto::PutQueueRequest { name: self.name(), settings: None },
+                    proto::PutQueueRequest { name: self.name(), ..Default::default() },
                 )
                 .await?;
             }

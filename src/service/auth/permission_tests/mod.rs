@@ -166,6 +166,8 @@ fn table() -> Vec<Row> {
         "--P-AG --P-AG ------" Changes EmptyQueue: SubmitJobsRequest { queue: x.name(), jobs: vec![x.job()] };
         "-OP-AG -O--AG ------" Changes Job: CancelJobRequest { job_id: x.id() };
         "-OP-AG -O--AG ------" Changes CancelledJob: RetryJobRequest { job_id: x.id() };
+        "-OP-AG -O--AG ------" Changes Job:
+            UpdateJobRequest { job_id: x.id(), delay_ms: Some(86_400_000) };
         "---WAG ---WAG ------" Changes Job: PollRequest { queues: vec![x.name()], worker_id: x.name(), wait_ms: 200 };
         "---WAG ------ ------" Changes Lease:
             HeartbeatRequest { job_id: x.id(), token: x.token(), progress: Some("half".into()) };

@@ -1,7 +1,7 @@
 //! A node's job log files, `<namespace>/<queue>/<job>_<run>_<offset>.log`, and their in-memory
 //! index.
 //!
-//! Each file is a *segment*: a contiguous byte range of one job run's log. This node's copy of a
+//! Each file is a *segment*: a contiguous byte range of one attempt's log. This node's copy of a
 //! log may have gaps, because some appends may have gone only to other nodes. Every call blocks,
 //! and closes its files before it returns.
 

@@ -32,7 +32,7 @@ impl Default for LogSettings {
 
 type QueueId = (NamespaceId, QueueName);
 
-/// Identifies the log of one job run.
+/// Identifies the log of one attempt.
 #[derive(Debug, Clone)]
 pub(crate) struct LogId {
     pub queue: QueueId,

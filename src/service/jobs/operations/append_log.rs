@@ -1,10 +1,12 @@
-//! Appends to a job run's log on behalf of the lease holder. The tests are in [`super::read_log`].
+//! Appends to an attempt's log on behalf of the lease holder. The tests are in [`super::read_log`].
 
 use std::sync::Arc;
 
 use boomerang_task::{Fence, Role, Roles};
 use boomerang_wire::problems::Code;
-use boomerang_wire::proto::{AppendLogRequest, AppendLogResponse, GetJobRequest, LogChunk, run};
+use boomerang_wire::proto::{
+    AppendLogRequest, AppendLogResponse, GetJobRequest, LogChunk, job_attempt,
+};
 
 use crate::auth::sessions::Session;
 use crate::jobs::logs::local::{RETRY_AFTER, check_append};
@@ -68,12 +70,13 @@ async fn append(
         let job = job.map_err(|problem| {
             if problem.code == Code::NotFound { stale_lease_error() } else { problem }
         })?;
-        let run =
-            job.runs.first().filter(|run| run.state() == run::State::Running && run.token == token);
+        let attempt = job.attempts.first().filter(|attempt| {
+            attempt.state() == job_attempt::State::Running && attempt.token == token
+        });
         LogId {
             queue: (owner.namespace, job.queue.parse()?),
             job: id,
-            run: run.ok_or_else(stale_lease_error)?.number,
+            run: attempt.ok_or_else(stale_lease_error)?.claim,
         }
     };
     if !chunks.is_empty() {

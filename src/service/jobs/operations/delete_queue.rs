@@ -73,13 +73,13 @@ async fn delete(
 }
 
 fn check_empty(name: &QueueName, responses: &[PartitionResponse]) -> Result<(), Problem> {
-    let QueueCounts { waiting, running, succeeded, failed, cancelled } = total_counts(responses);
+    let QueueCounts { pending, running, succeeded, failed, cancelled } = total_counts(responses);
     let finished = succeeded + failed + cancelled;
-    if waiting + running + finished == 0 {
+    if pending + running + finished == 0 {
         return Ok(());
     }
     let text = format!(
-        "queue '{name}' has {waiting} waiting, {running} running and {finished} finished jobs. \
+        "queue '{name}' has {pending} pending, {running} running and {finished} finished jobs. \
          Purge it first with the option 'everything'. Finished jobs of tasks and workflow steps \
          cannot be purged; they expire after a day."
     );

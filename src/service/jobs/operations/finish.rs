@@ -1,4 +1,4 @@
-//! Ends a job run with the outcome that its worker reports: complete, fail or release.
+//! Ends an attempt with the outcome that its worker reports: complete, fail or release.
 
 use std::sync::Arc;
 
@@ -6,10 +6,10 @@ use boomerang_schema::rows::jobs::{JobRow, OutputRow, Report};
 use boomerang_shard::jobs::{Finish, WorkRequest};
 use boomerang_task::JobState;
 use boomerang_wire::proto::finish_job_request::Outcome;
-use boomerang_wire::proto::{FinishJobRequest, FinishJobResponse};
+use boomerang_wire::proto::{FinishJobRequest, FinishJobResponse, job};
 
 use crate::auth::sessions::Session;
-use crate::jobs::read::{change_job, lease, state_to_proto};
+use crate::jobs::read::{change_job, lease};
 use crate::jobs::{check_field_size, truncate_utf8};
 use crate::node::Node;
 use crate::operation::{Operation, Respond};
@@ -17,6 +17,7 @@ use crate::problem::Problem;
 
 const RESULT_BYTES_MAX: usize = 64 * 1024;
 const STORED_ERROR_BYTES_MAX: usize = 2 * 1024;
+const STORED_STACK_BYTES_MAX: usize = 8 * 1024;
 const STORED_LOG_TAIL_BYTES_MAX: usize = 4 * 1024;
 
 impl Operation<Node> for FinishJobRequest {
@@ -39,14 +40,16 @@ fn validate(
             return Err(Problem::invalid("outcome: must be COMPLETE, FAIL or RELEASE"));
         }
     };
-    let FinishJobRequest { job_id, token, result, exit_code, error, log_tail, delay_ms, .. } =
-        request;
+    let FinishJobRequest {
+        job_id, token, result, exit_code, error, log_tail, stack, delay_ms, ..
+    } = request;
     check_field_size("result", result.len(), RESULT_BYTES_MAX)?;
     node.config.limits.check_delay(delay_ms.unwrap_or(0))?;
     let error = truncate_utf8(error, STORED_ERROR_BYTES_MAX);
     let output = OutputRow {
         result,
         log_tail: log_tail.slice(log_tail.len().saturating_sub(STORED_LOG_TAIL_BYTES_MAX)..),
+        stack: truncate_utf8(stack, STORED_STACK_BYTES_MAX),
     };
     Ok(WorkRequest::Finish(
         lease(session, &job_id, &token)?,
@@ -54,12 +57,7 @@ fn validate(
     ))
 }
 
-fn to_response(job: &JobRow, changed: bool) -> FinishJobResponse {
+fn to_response(job: &JobRow, state: job::State, changed: bool) -> FinishJobResponse {
     let due_ms = if job.state == JobState::Waiting { job.due_ms } else { 0 };
-    FinishJobResponse {
-        state: state_to_proto(job.state).into(),
-        due_ms,
-        duplicate: !changed,
-        ..Default::default()
-    }
+    FinishJobResponse { state: state.into(), due_ms, duplicate: !changed, ..Default::default() }
 }

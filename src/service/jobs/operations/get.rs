@@ -1,12 +1,12 @@
-//! Returns one job with its work, runs and results, optionally waiting for it to finish.
+//! Returns one job with its work, attempts and results, optionally waiting for it to finish.
 
 use std::sync::Arc;
 
 use boomerang_wire::proto::{GetJobRequest, GetJobResponse, Job};
 
 use crate::auth::sessions::Session;
-use crate::jobs::JobService;
 use crate::jobs::read::{get, get_local};
+use crate::jobs::{JobService, keys};
 use crate::operation::{LongPoll, Operation, Respond};
 
 impl Operation<JobService> for GetJobRequest {
@@ -24,11 +24,14 @@ impl Operation<JobService> for GetJobRequest {
         service: &Arc<JobService>,
         session: &Arc<Session>,
     ) -> Result<LongPoll<Self>, Self> {
-        if self.wait_ms == 0 {
+        if self.wait_ms == 0 && !keys::is_key(&self.job_id) {
             return Err(self);
         }
         let (service, session) = (service.clone(), session.clone());
-        Ok(Box::pin(async move { get(&service, &session, self).await.map(to_response) }))
+        Ok(Box::pin(async move {
+            let job_id = Box::pin(keys::resolve(&service, &session, self.job_id)).await?;
+            get(&service, &session, Self { job_id, ..self }).await.map(to_response)
+        }))
     }
 
     fn response_bytes_max(&self, frame_bytes_max: usize) -> usize {

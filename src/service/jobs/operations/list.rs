@@ -1,4 +1,4 @@
-//! Lists jobs, newest first. Filtering by queue, state or idempotency key uses an index. Other
+//! Lists jobs, newest first. Filtering by queue, state, key or idempotency key uses an index. Other
 //! filters are applied by scanning a bounded number of rows per page.
 
 use std::collections::BTreeMap;
@@ -8,7 +8,7 @@ use boomerang_schema::keys::Key;
 use boomerang_schema::keys::jobs::{WorkKey, WorkPrefix, inverted};
 use boomerang_schema::rows::jobs::{JobRow, KeyHolderRow, KeyKind, PartitionRow};
 use boomerang_task::{GroupId, JobState, Partition, Permission, QueueName, TaskId};
-use boomerang_wire::proto::{Job, ListJobsRequest, ListJobsResponse, job};
+use boomerang_wire::proto::{Finished, Job, ListJobsRequest, ListJobsResponse, job};
 use prost::Message;
 
 use crate::auth::sessions::Session;
@@ -26,6 +26,7 @@ use crate::routing::pages::{ITEM_OVERHEAD_BYTES, ScatterGather, gather, page_byt
 use crate::scan::{
     IndexPosition, PageBudget, Part, Scan, ScanSpec, ShardRange, encode_page_token, position_after,
 };
+use crate::tasks::labels::LabelFilter;
 
 /// Identifies this index in page tokens.
 const INDEX: char = 'j';
@@ -77,6 +78,9 @@ impl ScatterGather for ListJobsRequest {
     ) -> Result<Part<Job>, Problem> {
         job::State::try_from(self.state)
             .map_err(|_| Problem::invalid("state: unknown enum value"))?;
+        Finished::try_from(self.finished)
+            .map_err(|_| Problem::invalid("finished: unknown enum value"))?;
+        let (labels, now_ms) = (LabelFilter::parse_all(&self.labels)?, node.clock.now_ms());
         let client = (!self.client_id.is_empty())
             .then(|| node.directory.scope(session, &self.client_id, Permission::See))
             .transpose()?;
@@ -97,6 +101,8 @@ impl ScatterGather for ListJobsRequest {
                     .filter(|job| is_visible(session, job))
                 && client.is_none_or(|client| client.contains(job.owner))
                 && task.is_none_or(|task| job.spec.task == Some(task))
+                && labels.iter().all(|label| label.matches(&job.spec.tags))
+                && [job::State::Any, state_to_proto(id, &job, now_ms)].contains(&self.state())
                 && matches(self, id, &job)
             {
                 let (_, partition) = &partitions[&job.partition];
@@ -105,7 +111,7 @@ impl ScatterGather for ListJobsRequest {
                 let job = Job {
                     work,
                     may_control: may_control(session, &job),
-                    ..job_to_proto(id, job, &partition.queue, partition.number)
+                    ..job_to_proto(id, job, &partition.queue, partition.number, now_ms)
                 };
                 bytes += ITEM_OVERHEAD_BYTES + job.encoded_len();
                 if bytes > budget.bytes && !part.items.is_empty() {
@@ -173,8 +179,18 @@ fn candidates<'a>(
         }
         return Ok(Box::new(found.split_off(&from).into_values().map(Ok)));
     }
-    let mut ranges = Vec::new();
+    let (mut ranges, key) = (Vec::new(), KeyKind::Application.hash_key(&request.key));
     for (partition, (group, row)) in partitions {
+        let range = |prefix: WorkPrefix| ShardRange {
+            group: *group,
+            prefix: Key::work_range(*group, prefix).0,
+            from: IndexPosition::new(),
+            until: None,
+        };
+        if let Some(key) = key {
+            ranges.push(range(WorkPrefix::ByKey(*partition, key)));
+            continue;
+        }
         // A state that has no jobs is normally skipped. It is scanned anyway if the request lists
         // all states and the partition has unfinished jobs, because those jobs may enter that state
         // while the page is being read.
@@ -185,13 +201,7 @@ fn candidates<'a>(
                 && (row.counts[state as usize] > 0
                     || has_unfinished && request.state() == job::State::Any)
             {
-                let (prefix, _) = Key::work_range(*group, WorkPrefix::ByState(*partition, state));
-                ranges.push(ShardRange {
-                    group: *group,
-                    prefix,
-                    from: IndexPosition::new(),
-                    until: None,
-                });
+                ranges.push(range(WorkPrefix::ByState(*partition, state)));
             }
         }
     }
@@ -205,19 +215,35 @@ fn candidates<'a>(
     })))
 }
 
+/// Whether the request may select jobs that are stored in this state.
 fn matches_state(request: &ListJobsRequest, state: JobState) -> bool {
-    [job::State::Any, state_to_proto(state)].contains(&request.state())
+    match request.state() {
+        job::State::Any => match request.finished() {
+            Finished::Default | Finished::Include => true,
+            Finished::Exclude => !state.has_ended(),
+            Finished::Only => state.has_ended(),
+        },
+        job::State::Scheduled | job::State::Queued | job::State::Retrying => {
+            state == JobState::Waiting
+        }
+        job::State::Running => state == JobState::Running,
+        job::State::Succeeded => state == JobState::Succeeded,
+        job::State::Failed => state == JobState::Failed,
+        job::State::Cancelled => state == JobState::Cancelled,
+    }
 }
 
 fn matches(request: &ListJobsRequest, id: TaskId, job: &JobRow) -> bool {
-    let ListJobsRequest { name, labels, worker_id, .. } = request;
+    let ListJobsRequest { name, name_prefix, key, worker_id, .. } = request;
     matches_state(request, job.state)
         && (name.is_empty() || job.spec.tags.name() == Some(name))
-        && labels
-            .iter()
-            .all(|label| job.spec.tags.labels().iter().any(|(key, value)| (key, value) == label))
+        && job.spec.tags.name().unwrap_or_default().starts_with(name_prefix.as_str())
+        && (key.is_empty() || job.spec.key == *key)
         && (worker_id.is_empty()
-            || job.last_run.as_ref().is_some_and(|run| run.worker.as_str() == worker_id))
+            || job
+                .last_attempt
+                .as_ref()
+                .is_some_and(|attempt| attempt.worker.as_str() == worker_id))
         && (request.correlation_id.is_empty() || correlation_id(id, job) == request.correlation_id)
 }
 

@@ -17,4 +17,5 @@ mod put_queue;
 mod read_log;
 mod retry;
 mod submit;
+mod update;
 mod worker_heartbeat;

@@ -8,7 +8,7 @@ use boomerang_base::blocking;
 use boomerang_dispatch::propose::limiter::WorkKind;
 use boomerang_schema::keys::jobs::{WorkKey, WorkPrefix};
 use boomerang_schema::keys::{Key, Parsed, parse_state};
-use boomerang_schema::rows::jobs::PartitionRow;
+use boomerang_schema::rows::jobs::{ApplicationKeyRow, KeyKind, PartitionRow};
 use boomerang_shard::jobs::{WorkReply, WorkRequest};
 use boomerang_task::{GroupId, JobState, Partition};
 use boomerang_wire::problems::Code;
@@ -131,6 +131,19 @@ async fn handle(
             let (queue, group, number) = found.map_err(queues::retry_if_deleted)?;
             response.keys = pointers::handle(&service.node, queue, (group, number), keys).await?;
         }
+        Ask::FindKey(key) => {
+            let (queue, group, number) = find(service, session, &request).await?;
+            let (partition, client) = (queue.partition(number), session.caller.owner.client);
+            let hash = KeyKind::Application.hash_key(&key).unwrap_or_default();
+            let row: Option<ApplicationKeyRow> = read(
+                &service.node.store,
+                group,
+                &WorkKey::ApplicationKey(partition, hash, client),
+            )?;
+            service.node.check_still_owned(group, partition.slot)?;
+            response.job_id =
+                row.and_then(|row| row.latest()).map(|id| id.to_string()).unwrap_or_default();
+        }
         Ask::Claim(claim) => {
             let (queue, group, number) = find(service, session, &request).await?;
             response = matcher::claim(service, session, queue, (group, number), claim).await?;
@@ -139,10 +152,10 @@ async fn handle(
             let (queue, group, number) = find(service, session, &request).await?;
             let row: Option<PartitionRow> =
                 read(&service.node.store, group, &WorkKey::Partition(queue.partition(number)))?;
-            let [waiting, running, succeeded, failed, cancelled] =
+            let [pending, running, succeeded, failed, cancelled] =
                 row.map_or([0; 5], |row| row.counts);
-            response.counts = Some(QueueCounts { waiting, running, succeeded, failed, cancelled });
-            if waiting > 0 {
+            response.counts = Some(QueueCounts { pending, running, succeeded, failed, cancelled });
+            if pending > 0 {
                 let (from, until) = Key::work_range(
                     group,
                     WorkPrefix::ByState(queue.partition(number), JobState::Waiting),
@@ -171,8 +184,8 @@ async fn handle(
             else {
                 unreachable!("unexpected reply to closing a partition")
             };
-            let [waiting, running, succeeded, failed, cancelled] = counts;
-            response.counts = Some(QueueCounts { waiting, running, succeeded, failed, cancelled });
+            let [pending, running, succeeded, failed, cancelled] = counts;
+            response.counts = Some(QueueCounts { pending, running, succeeded, failed, cancelled });
             if counts == [0; 5] {
                 response.more =
                     Box::pin(pointers::remove_unused(service, session, &queue, (group, number)))

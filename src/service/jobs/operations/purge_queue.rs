@@ -1,4 +1,4 @@
-//! Removes a queue's waiting jobs, or all its jobs if `everything` is set.
+//! Removes a queue's pending jobs, or all its jobs if `everything` is set.
 
 use std::sync::Arc;
 

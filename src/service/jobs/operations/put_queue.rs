@@ -2,11 +2,12 @@
 
 use std::sync::Arc;
 
+use boomerang_task::QueueName;
 use boomerang_wire::proto::{PutQueueRequest, PutQueueResponse};
 
 use crate::auth::sessions::Session;
 use crate::jobs::JobService;
-use crate::jobs::queues::Queue;
+use crate::jobs::queues::{self, Queue};
 use crate::operation::{Operation, Respond};
 use crate::problem::Problem;
 use crate::routing::leader::respond_in_background;
@@ -20,13 +21,17 @@ impl Operation<JobService> for PutQueueRequest {
     ) {
         let task_service = service.clone();
         let work = async move {
-            let queue = Queue::put(
-                &task_service,
-                &session,
-                &self.name.parse()?,
-                self.settings.unwrap_or_default(),
-            )
-            .await?;
+            let name: QueueName = self.name.parse()?;
+            let mut settings = self.settings.unwrap_or_default();
+            if self.replace {
+                settings = queues::with_defaults(&settings)?;
+            }
+            if self.dry_run {
+                let queue =
+                    Box::pin(queues::preview(&task_service, &session, &name, &settings)).await?;
+                return Ok(PutQueueResponse { queue: Some(queue), ..Default::default() });
+            }
+            let queue = Queue::put(&task_service, &session, &name, settings).await?;
             let unconfirmed = |problem: Problem| {
                 Problem::maybe_done(format!(
                     "the settings were saved, but may not be in effect on all partitions yet: {}",

@@ -1,20 +1,22 @@
-//! Reads a byte range of a job run's log, optionally waiting for data.
+//! Reads a byte range of an attempt's log, optionally waiting for data.
 
 use std::sync::Arc;
 use std::time::Duration;
 
-use boomerang_wire::proto::{GetJobRequest, Job, LogChunk, ReadLogRequest, ReadLogResponse, run};
+use boomerang_wire::proto::{
+    GetJobRequest, Job, LogChunk, ReadLogRequest, ReadLogResponse, job_attempt,
+};
 use bytes::Bytes;
 use tokio::time::Instant;
 
 use crate::auth::sessions::Session;
 use crate::jobs::logs::{BYTES_MAX, LogId, length, replicas};
-use crate::jobs::{JobService, read};
+use crate::jobs::{JobService, keys, read};
 use crate::operation::{LongPoll, Operation, Respond};
 use crate::problem::Problem;
 use crate::routing::pages::page_bytes;
 
-/// How often a waiting reader checks whether the job run has started or ended. New log data wakes
+/// How often a waiting reader checks whether the attempt has started or ended. New log data wakes
 /// the reader immediately.
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
 /// Upper bound on a chunk's size in a response, excluding its data.
@@ -52,6 +54,7 @@ async fn read(
     // Any node can serve this request, so the job lookup must not redirect the client to the job's
     // leader. An internal session is never redirected.
     let session = Arc::new(Session::internal(session.caller.clone(), None, session.limits));
+    request.job_id = Box::pin(keys::resolve(&service, &session, request.job_id)).await?;
     let deadline = Instant::now() + Duration::from_millis(request.wait_ms);
     loop {
         let (response, log) = read_once(&service, &session, &request).await?;
@@ -61,9 +64,9 @@ async fn read(
         }
         match log {
             Some(log) => {
-                // Keep reading this job run even if a new one starts during the wait, because the
-                // offset refers to this run's log.
-                request.run = log.run;
+                // Keep reading this attempt even if a new one starts during the wait, because the
+                // offset refers to this attempt's log.
+                request.claim = log.run;
                 replicas::wait(&service, &log, request.offset, wait).await;
             }
             None => tokio::time::sleep(wait).await,
@@ -71,48 +74,53 @@ async fn read(
     }
 }
 
-/// Fetches the job, including the requested run if it is still retained.
+/// Fetches the job, including the requested attempt if it is still retained.
 async fn fetch_job(
     service: &Arc<JobService>,
     session: &Arc<Session>,
     request: &ReadLogRequest,
 ) -> Result<Job, Problem> {
-    let get =
-        |all_runs| GetJobRequest { job_id: request.job_id.clone(), all_runs, ..Default::default() };
+    let get = |all_attempts| GetJobRequest {
+        job_id: request.job_id.clone(),
+        all_attempts,
+        ..Default::default()
+    };
     let job = Box::pin(read::get(service, session, get(false))).await?;
-    if job.runs.first().is_some_and(|last| (1..last.number).contains(&request.run)) {
+    if job.attempts.first().is_some_and(|last| (1..last.claim).contains(&request.claim)) {
         return Box::pin(read::get(service, session, get(true))).await;
     }
     Ok(job)
 }
 
-/// Reads without waiting. Also returns the log's ID if the run has started.
+/// Reads without waiting. Also returns the log's ID if the attempt has started.
 async fn read_once(
     service: &Arc<JobService>,
     session: &Arc<Session>,
     request: &ReadLogRequest,
 ) -> Result<(ReadLogResponse, Option<LogId>), Problem> {
     let id = read::job_id(&request.job_id)?;
-    // Read the job before the log. If the job shows that the run has ended, all of the run's log
-    // data is already stored, so the log read cannot miss any.
-    let Job { queue, runs, headers, ended_ms, .. } = fetch_job(service, session, request).await?;
+    // Read the job before the log. If the job shows that the attempt has ended, all of the
+    // attempt's log data is already stored, so the log read cannot miss any.
+    let Job { queue, attempts, headers, ended_ms, .. } =
+        fetch_job(service, session, request).await?;
     let mut response = ReadLogResponse {
         offset: request.offset,
         next_offset: request.offset,
         correlation_id: headers.unwrap_or_default().correlation_id,
         ..Default::default()
     };
-    let Some(last) = runs.first().map(|last| last.number).filter(|last| request.run <= *last)
+    let Some(last) = attempts.first().map(|last| last.claim).filter(|last| request.claim <= *last)
     else {
         return Ok((ReadLogResponse { ended: ended_ms > 0, ..response }, None));
     };
-    response.run = if request.run == 0 { last } else { request.run };
-    let run = runs.into_iter().find(|run| run.number == response.run).unwrap_or_default();
-    let tail = (run.state() != run::State::Running).then_some(run.log_tail);
+    response.claim = if request.claim == 0 { last } else { request.claim };
+    let attempt =
+        attempts.into_iter().find(|attempt| attempt.claim == response.claim).unwrap_or_default();
+    let tail = (attempt.state() != job_attempt::State::Running).then_some(attempt.log_tail);
     let log = LogId {
         queue: (session.caller.owner.namespace, queue.parse()?),
         job: id,
-        run: response.run,
+        run: response.claim,
     };
     let limit = if request.limit_bytes == 0 {
         BYTES_MAX
@@ -125,9 +133,9 @@ async fn read_once(
 
 /// Adds data to the response until the limit, the next gap or the end of the log.
 ///
-/// `tail` holds the last bytes of the log, as reported by the worker when it finished the job run.
-/// It is `None` while the run is in progress, and `Some` (possibly empty) afterwards. If no node
-/// has the log, the response contains the tail instead.
+/// `tail` holds the last bytes of the log, as reported by the worker when it finished the attempt.
+/// It is `None` while the attempt is in progress, and `Some` (possibly empty) afterwards. If no
+/// node has the log, the response contains the tail instead.
 async fn fill_response(
     service: &JobService,
     log: &LogId,
@@ -244,11 +252,11 @@ mod tests {
             self.test_node.call(&self.worker, self.append_request(offset, text)).await.unwrap();
         }
 
-        /// Formats the response as the run number, the byte range, the text with stderr in
+        /// Formats the response as the claim number, the byte range, the text with stderr in
         /// brackets, and `$` if the log has ended.
-        async fn read(&self, run: u32, offset: u64, limit_bytes: u32, wait_ms: u64) -> String {
+        async fn read(&self, claim: u32, offset: u64, limit_bytes: u32, wait_ms: u64) -> String {
             let request =
-                ReadLogRequest { job_id: self.job_id.clone(), run, offset, limit_bytes, wait_ms };
+                ReadLogRequest { job_id: self.job_id.clone(), claim, offset, limit_bytes, wait_ms };
             let response = self.test_node.call(&self.test_node.client(), request).await.unwrap();
             assert!(
                 response.encoded_len() < page_bytes(&self.test_node.node),
@@ -256,7 +264,7 @@ mod tests {
             );
             assert_eq!(response.correlation_id, self.job_id);
             let mut formatted =
-                format!("{} {}..{} ", response.run, response.offset, response.next_offset);
+                format!("{} {}..{} ", response.claim, response.offset, response.next_offset);
             for chunk in &response.chunks {
                 let text = std::str::from_utf8(&chunk.data).unwrap();
                 formatted.extend(if chunk.stderr { ["[", text, "]"] } else { ["", text, ""] });
@@ -266,7 +274,7 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn reads_each_run_by_range_or_falls_back_to_tail() {
+    async fn reads_each_attempt_by_range_or_falls_back_to_tail() {
         let mut job = RunningJob::start().await;
         job.append(0, "ab|cd").await;
         job.append(2, "|XX|ef").await;
@@ -276,7 +284,7 @@ mod tests {
         assert_eq!(job.read(0, 0, 0, 0).await, "2 0..0 ");
         assert_eq!(job.read(3, 0, 0, 700).await, "0 0..0 ");
         job.finish(Outcome::Complete).await;
-        for (run, offset, limit, expected) in [
+        for (claim, offset, limit, expected) in [
             (1, 0, 0, "1 0..6 ab[cd]ef"),
             (1, 1, 2, "1 1..3 b[c]"),
             (1, 6, 0, "1 10..11 z$"),
@@ -285,12 +293,12 @@ mod tests {
             (0, 4, 0, "2 4..8 tail$"),
             (3, 0, 0, "0 0..0 $"),
         ] {
-            assert_eq!(job.read(run, offset, limit, 0).await, expected);
+            assert_eq!(job.read(claim, offset, limit, 0).await, expected);
         }
     }
 
     #[tokio::test(start_paused = true)]
-    async fn reader_waits_for_data_and_for_end_of_run() {
+    async fn reader_waits_for_data_and_for_end_of_attempt() {
         let job = RunningJob::start().await;
         let (started, mut read) = (Instant::now(), Box::pin(job.read(0, 0, 0, 9_000)));
         tokio::time::timeout(POLL_INTERVAL / 5, &mut read)
@@ -302,12 +310,12 @@ mod tests {
         let mut read = Box::pin(job.read(0, 2, 0, 9_000));
         tokio::time::timeout(POLL_INTERVAL / 5, &mut read)
             .await
-            .expect_err("the reader should wait for the run to end");
+            .expect_err("the reader should wait for the attempt to end");
         job.finish(Outcome::Complete).await;
         assert_eq!(read.await, "1 2..2 $");
         assert!(
             started.elapsed() < 3 * POLL_INTERVAL,
-            "the reader should return soon after the run ends"
+            "the reader should return soon after the attempt ends"
         );
     }
 
@@ -366,7 +374,7 @@ mod tests {
         test_node.set_disk_ok();
         job.finish(Outcome::Complete).await;
         assert_problem(
-            "finished run",
+            "finished attempt",
             &test_node.expect_rejection(worker, valid_request()).await,
             Code::StaleLease,
             "token",

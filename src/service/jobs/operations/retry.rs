@@ -10,9 +10,10 @@ use boomerang_wire::proto::{RetryJobRequest, RetryJobResponse};
 
 use crate::auth::sessions::Session;
 use crate::jobs::JobService;
+use crate::jobs::keys::route_by_key;
 use crate::jobs::read::{change_job, job_id};
 use crate::jobs::state::read;
-use crate::operation::{Operation, Respond};
+use crate::operation::{LongPoll, Operation, Respond};
 use crate::problem::Problem;
 use crate::quotas::QuotaReservation;
 
@@ -33,10 +34,21 @@ impl Operation<JobService> for RetryJobRequest {
             drop(reservation);
             respond(response);
         });
-        change_job(&service.node, Ok(WorkRequest::Retry(id, access_scope)), respond, |job, _| {
-            RetryJobResponse { due_ms: job.due_ms, ..Default::default() }
-        })
+        change_job(
+            &service.node,
+            Ok(WorkRequest::Retry(id, access_scope)),
+            respond,
+            |job, _, _| RetryJobResponse { due_ms: job.due_ms, ..Default::default() },
+        )
         .await;
+    }
+
+    fn long_poll(
+        self,
+        service: &Arc<JobService>,
+        session: &Arc<Session>,
+    ) -> Result<LongPoll<Self>, Self> {
+        route_by_key(service, session, self, |request| &mut request.job_id)
     }
 }
 

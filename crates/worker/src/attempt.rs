@@ -1,14 +1,16 @@
-//! One job run: executes the work while sending heartbeats and logs, then reports the outcome.
+//! One attempt: executes the work while sending heartbeats and logs, then reports the outcome.
 
 use std::convert::Infallible;
 use std::sync::Arc;
 use std::time::Duration;
 
+use boomerang_task::locks::Mutex;
 use boomerang_task::{Headers, NamespaceName};
 use boomerang_wire::problems::Code;
 use boomerang_wire::proto::{self, finish_job_request::Outcome as ReportKind};
+use bytes::Bytes;
 use tokio::sync::{mpsc, watch};
-use tokio::time::sleep;
+use tokio::time::{sleep, timeout};
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::AbortOnDropHandle;
 use tracing::{Instrument, info, warn};
@@ -17,16 +19,23 @@ use crate::connection::{Backoff, Connection};
 use crate::job::{Failure, Job, JobInner, Outcome, RESULT_BYTES_MAX, Runner};
 use crate::lease::{self, Lease, StopReason, now};
 use crate::log::{self, Log};
+use crate::panics;
 use crate::settings::Settings;
 
 const ERROR_CHARS_MAX: usize = 2 << 10;
+const STACK_CHARS_MAX: usize = 8 << 10;
+/// New progress triggers an early heartbeat, but no sooner than this after the previous heartbeat
+/// or the start of the attempt.
+const PROGRESS_INTERVAL: Duration = Duration::from_millis(500);
+/// How long saving the last progress may delay the report of a failure or a release.
+const LAST_PROGRESS_TIMEOUT: Duration = Duration::from_secs(2);
 /// Delay before a declined job is available again. Without it, this worker would claim the job
 /// again immediately.
 const DECLINED_DELAY_MS: u64 = 5_000;
 /// How long to keep trying to report an outcome after shutdown or lease expiry.
 const FINAL_REPORT_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// State shared by all job runs of a worker.
+/// State shared by all attempts of a worker.
 pub(crate) struct Shared {
     pub settings: Settings,
     /// `None` if the server chooses the namespace.
@@ -74,18 +83,23 @@ pub(crate) async fn run(
         details,
         token: claim.token,
         lease,
-        progress: Default::default(),
+        progress: watch::Sender::new(None),
         log,
     }));
-    Run { shared, job }.run_and_report(runner, chunks, on_work_done).instrument(span).await;
+    Attempt { shared, job, saved_progress: Mutex::default() }
+        .run_and_report(runner, chunks, on_work_done)
+        .instrument(span)
+        .await;
 }
 
-struct Run<'a> {
+struct Attempt<'a> {
     shared: &'a Shared,
     job: Job,
+    /// The progress that the cluster is known to have stored.
+    saved_progress: Mutex<Option<Bytes>>,
 }
 
-impl Run<'_> {
+impl Attempt<'_> {
     async fn run_and_report(
         &self,
         runner: Arc<impl Runner>,
@@ -113,10 +127,12 @@ impl Run<'_> {
             error = Some(&report.error).filter(|error| !error.is_empty()),
             "job finished"
         );
+        if report.outcome() != ReportKind::Complete && self.has_unsaved_progress() {
+            let time_limit = LAST_PROGRESS_TIMEOUT.min(self.lease_remaining() / 2);
+            let _ = timeout(time_limit, Box::pin(self.heartbeat())).await;
+        }
         let give_up = async {
-            let _ =
-                tokio::time::timeout(self.lease_remaining(), self.shared.release_jobs.cancelled())
-                    .await;
+            let _ = timeout(self.lease_remaining(), self.shared.release_jobs.cancelled()).await;
             sleep(FINAL_REPORT_TIMEOUT).await;
         };
         tokio::select! {
@@ -133,6 +149,21 @@ impl Run<'_> {
 
     fn lease_remaining(&self) -> Duration {
         self.lease().end.saturating_sub(now())
+    }
+
+    fn has_unsaved_progress(&self) -> bool {
+        let progress = self.job.0.progress.borrow().clone();
+        progress != *self.saved_progress.lock()
+    }
+
+    /// Completes when new progress calls for an early heartbeat.
+    async fn progress_due(&self) {
+        let mut changes = self.job.0.progress.subscribe();
+        sleep(PROGRESS_INTERVAL).await;
+        while !self.has_unsaved_progress() {
+            // Cannot fail, because `self.job` holds the sender.
+            let _ = changes.changed().await;
+        }
     }
 
     fn id_and_token(&self) -> (String, String) {
@@ -153,7 +184,7 @@ impl Run<'_> {
         let (job, guard) = (self.job.clone(), finished.clone().drop_guard());
         let work_task = async move {
             let _guard = guard;
-            runner.run(job).await
+            panics::catch(Box::pin(async move { runner.run(job).await })).await
         };
         let work_task = AbortOnDropHandle::new(tokio::spawn(work_task.in_current_span()));
         let (job_id, token) = self.id_and_token();
@@ -171,7 +202,7 @@ impl Run<'_> {
             () = log::ship(&self.shared.logs, template, chunks, &finished) => {}
             () = report_deadline => {}
         }
-        work_task.await.unwrap_or_else(|panic| Outcome::Failed(panic.into()))
+        work_task.await.unwrap_or_else(|error| Outcome::Failed(Failure::new(error)))
     }
 
     async fn stop_on_shutdown(&self) -> Infallible {
@@ -184,12 +215,10 @@ impl Run<'_> {
         let length = self.lease().length;
         // `heartbeat` sets `end` to zero when the lease is lost.
         while !self.lease().end.is_zero() {
-            sleep(
-                (self.lease_remaining() / 3)
-                    .max(length / 20)
-                    .min(self.shared.settings.heartbeat_interval),
-            )
-            .await;
+            let interval = (self.lease_remaining() / 3)
+                .max(length / 20)
+                .min(self.shared.settings.heartbeat_interval);
+            let _ = timeout(interval, self.progress_due()).await;
             let mut backoff = Backoff::up_to(Duration::from_secs(2).min(length / 10));
             while !self.heartbeat().await {
                 backoff.wait().await;
@@ -201,15 +230,20 @@ impl Run<'_> {
     /// Sends one heartbeat. Returns false if it failed and should be retried.
     async fn heartbeat(&self) -> bool {
         let (job_id, token) = self.id_and_token();
-        let progress = self.job.0.progress.lock().clone();
+        let progress = self.job.0.progress.borrow().clone();
+        let request = proto::HeartbeatRequest { job_id, token, progress: progress.clone() };
+        *self.saved_progress.lock() = None;
         let sent = now();
-        match self.shared.control.call(proto::HeartbeatRequest { job_id, token, progress }).await {
-            Ok(response) => self.job.0.lease.send_modify(|lease| {
-                lease.extend(sent, response.valid_for_ms);
-                if response.cancel {
-                    lease.stop_at(now(), StopReason::Cancelled);
-                }
-            }),
+        match self.shared.control.call(request).await {
+            Ok(response) => {
+                *self.saved_progress.lock() = progress;
+                self.job.0.lease.send_modify(|lease| {
+                    lease.extend(sent, response.valid_for_ms);
+                    if response.cancel {
+                        lease.stop_at(now(), StopReason::Cancelled);
+                    }
+                });
+            }
             Err(error) if error.code() == Some(Code::StaleLease) => {
                 self.job.0.lease.send_modify(|lease| lease.end = Duration::ZERO);
                 warn!(%error, "job lease lost");
@@ -245,7 +279,7 @@ impl Run<'_> {
             Outcome::Done(result) | Outcome::Printed(result) if result.len() > RESULT_BYTES_MAX => {
                 Failure {
                     permanent: true,
-                    ..format!("the result is larger than {RESULT_BYTES_MAX} bytes").into()
+                    ..Failure::new(format!("the result is larger than {RESULT_BYTES_MAX} bytes"))
                 }
             }
             Outcome::Done(result) => {
@@ -265,16 +299,17 @@ impl Run<'_> {
                 });
             }
             Outcome::Exited(code) => {
-                Failure { exit_code: Some(code), ..format!("exit code {code}").into() }
+                Failure { exit_code: Some(code), ..Failure::new(format!("exit code {code}")) }
             }
             Outcome::Stopped(exit_code) => match self.lease().reason() {
                 StopReason::Shutdown => return Some(base(ReportKind::Release)),
-                reason => Failure { exit_code, ..reason.into() },
+                reason => Failure { exit_code, ..Failure::new(reason) },
             },
             Outcome::Failed(failure) => failure,
         };
         Some(proto::FinishJobRequest {
             error: failure.error.chars().take(ERROR_CHARS_MAX).collect(),
+            stack: failure.stack.chars().take(STACK_CHARS_MAX).collect(),
             exit_code: failure.exit_code,
             permanent: failure.permanent,
             delay_ms: failure.retry_after.map(|delay| delay.as_millis() as u64),
