@@ -10,12 +10,13 @@ use serde::{Deserialize, Serialize};
 use utoipa::{IntoParams, ToSchema};
 
 use crate::json::{object, optional_object};
-use crate::tasks::policy::{Callback, Retry, dlq_policy};
+use crate::tasks::policy::{Callback, CallbackDetails, Retry, dlq_policy};
 use crate::times::{Instant, Span};
 
 /// Per-client limits. Absent fields use the node's limits
 #[derive(Debug, Default, Serialize, Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
+#[schema(as = ClientLimits)]
 pub struct Limits {
     /// Maximum delay until a task is due
     #[serde(skip_serializing_if = "Option::is_none")]
@@ -50,6 +51,7 @@ impl Limits {
 
 /// The account of an application or person
 #[derive(Debug, Serialize, ToSchema)]
+#[schema(as = ClientAccount)]
 pub struct Client {
     pub name: String,
     /// Unique number that distinguishes clients that have had the same name
@@ -60,7 +62,7 @@ pub struct Client {
     pub api_keys: u32,
     pub limits: Limits,
     #[serde(skip_serializing_if = "Option::is_none")]
-    pub callback: Option<Callback>,
+    pub callback: Option<CallbackDetails>,
     #[serde(skip_serializing_if = "Option::is_none")]
     pub retry: Option<Retry>,
     #[serde(skip_serializing_if = "Option::is_none")]
@@ -76,7 +78,7 @@ impl From<ClientDetails> for Client {
             since: Instant(client.since_ms),
             api_keys: client.api_keys,
             limits: Limits::from_message(&client.limits.unwrap_or_default()),
-            callback: client.callback.as_ref().map(Callback::from_message),
+            callback: client.callback.as_ref().map(CallbackDetails::from_message),
             retry: client.retry.as_ref().map(Retry::from_message),
             dead_letters: client
                 .dlq
@@ -88,6 +90,7 @@ impl From<ClientDetails> for Client {
 
 /// A page of clients
 #[derive(Debug, Serialize, ToSchema)]
+#[schema(as = ClientAccounts)]
 pub struct Clients {
     pub clients: Vec<Client>,
     #[serde(skip_serializing_if = "Option::is_none")]
@@ -98,6 +101,7 @@ pub struct Clients {
 #[derive(Debug, Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
 #[schema(example = json!({"password": "a long password", "roles": ["producer"]}))]
+#[schema(as = ClientSettings)]
 pub struct NewClient {
     #[schema(min_length = 1, max_length = 1024)]
     pub password: String,
@@ -155,6 +159,7 @@ pub enum TasksLeft {
 
 /// Result of removing a client
 #[derive(Debug, Serialize, ToSchema)]
+#[schema(as = ClientDeleted)]
 pub struct ClientGone {
     /// Number of the client's tasks that were kept or cancelled
     pub tasks: u64,
@@ -165,6 +170,7 @@ pub struct ClientGone {
 
 /// Metadata of an API key, without the secret
 #[derive(Debug, Serialize, ToSchema)]
+#[schema(as = ApiKey)]
 pub struct Key {
     /// Public prefix of the key, used to revoke it
     pub id: String,
@@ -212,6 +218,7 @@ pub struct KeyFilter {
 
 /// A page of API keys
 #[derive(Debug, Serialize, ToSchema)]
+#[schema(as = ApiKeys)]
 pub struct Keys {
     pub keys: Vec<Key>,
     #[serde(skip_serializing_if = "Option::is_none")]
@@ -222,6 +229,7 @@ pub struct Keys {
 #[derive(Debug, Default, Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
 #[schema(example = json!({"client": "orders", "valid_for": "90d"}))]
+#[schema(as = NewApiKey)]
 pub struct NewKey {
     /// Client that owns the key. Required unless `replaces` is set
     pub client: Option<String>,
@@ -250,6 +258,7 @@ impl NewKey {
 
 /// A new API key. This is the only response that contains the secret
 #[derive(Debug, Serialize, ToSchema)]
+#[schema(as = ApiKeyCreated)]
 pub struct KeyMade {
     pub id: String,
     /// The secret, for use in `Authorization: Bearer`
@@ -268,7 +277,8 @@ pub struct Namespace {
     pub roles: Vec<String>,
     /// Alert settings; visible only to the namespace's administrators
     #[serde(skip_serializing_if = "Option::is_none")]
-    pub notices: Option<Alerts>,
+    pub notices: Option<NoticeDetails>,
+    pub retry: RetryDefaults,
 }
 
 impl From<NamespaceDetails> for Namespace {
@@ -278,8 +288,9 @@ impl From<NamespaceDetails> for Namespace {
             note: namespace.note,
             since: Instant(namespace.since_ms),
             roles: namespace.roles,
-            notices: namespace.notices.map(|notices| Alerts {
-                callback: notices.callback.as_ref().map(Callback::from_message),
+            retry: RetryDefaults::from_message(&namespace.retry.unwrap_or_default()),
+            notices: namespace.notices.map(|notices| NoticeDetails {
+                callback: notices.callback.as_ref().map(CallbackDetails::from_message),
                 retry: notices.retry.as_ref().map(Retry::from_message),
             }),
         }
@@ -303,16 +314,71 @@ pub struct NewNamespace {
     /// setting; `{}` disables alerts
     #[serde(default, deserialize_with = "optional_object")]
     pub notices: Option<Alerts>,
+    /// Replaces both default retry policies. Omit to keep the current ones
+    #[serde(default, deserialize_with = "optional_object")]
+    pub retry: Option<RetryDefaults>,
+}
+
+impl NewNamespace {
+    pub fn into_message(self, name: String) -> Result<proto::NamespaceRequest, Invalid> {
+        let notices = self.notices.map(Alerts::into_message).transpose();
+        Ok(proto::NamespaceRequest {
+            name,
+            note: self.note,
+            notices: notices.map_err(|error| error.within("notices"))?,
+            retry: self.retry.map(RetryDefaults::into_message).transpose()?,
+        })
+    }
+}
+
+/// A namespace's retry policies for work that has none of its own. An absent policy uses the
+/// server's default
+#[derive(Debug, Default, Serialize, Deserialize, ToSchema)]
+#[serde(deny_unknown_fields)]
+pub struct RetryDefaults {
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub callbacks: Option<Retry>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub jobs: Option<Retry>,
+}
+
+impl RetryDefaults {
+    pub fn into_message(self) -> Result<proto::RetryDefaults, Invalid> {
+        let error_in = |field: &str, Invalid(text): Invalid| {
+            Invalid::new(text.replacen("retry.", &format!("retry.{field}."), 1))
+        };
+        let callbacks = self.callbacks.map(|retry| retry.into_message_for(None)).transpose();
+        let jobs = self.jobs.map(Retry::into_message).transpose();
+        Ok(proto::RetryDefaults {
+            callbacks: callbacks.map_err(|error| error_in("callbacks", error))?,
+            jobs: jobs.map_err(|error| error_in("jobs", error))?,
+        })
+    }
+
+    pub fn from_message(message: &proto::RetryDefaults) -> Self {
+        Self {
+            callbacks: message.callbacks.as_ref().map(Retry::from_message),
+            jobs: message.jobs.as_ref().map(Retry::from_message),
+        }
+    }
+}
+
+/// A namespace's stored alert settings, without secrets
+#[derive(Debug, Serialize, ToSchema)]
+pub struct NoticeDetails {
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub callback: Option<CallbackDetails>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub retry: Option<Retry>,
 }
 
 /// Callback for alerts. It receives at most one JSON message per second. Each message counts the
 /// dead letters and missed occurrences since the previous one, and gives details of the first few
-#[derive(Debug, Serialize, Deserialize, ToSchema)]
+#[derive(Debug, Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
+#[schema(as = NoticeSettings)]
 pub struct Alerts {
-    #[serde(skip_serializing_if = "Option::is_none")]
     pub callback: Option<Callback>,
-    #[serde(skip_serializing_if = "Option::is_none")]
     pub retry: Option<Retry>,
 }
 
@@ -330,6 +396,7 @@ impl Alerts {
 
 /// An audit log entry: an administrative action or a rejected login
 #[derive(Debug, Serialize, ToSchema)]
+#[schema(as = AuditEntry)]
 pub struct Entry {
     /// Sequence number. Gaps indicate deleted entries
     pub number: u64,
@@ -368,6 +435,7 @@ impl From<AuditEntry> for Entry {
 
 /// A page of the audit log
 #[derive(Debug, Serialize, ToSchema)]
+#[schema(as = AuditEntries)]
 pub struct Audit {
     pub entries: Vec<Entry>,
     /// `cursor` for the next page; absent on the last page
@@ -403,6 +471,7 @@ pub struct Role {
 /// namespace
 #[derive(Debug, Serialize, ToSchema)]
 #[serde(rename_all = "snake_case")]
+#[schema(as = PermissionScope)]
 pub enum Extent {
     None,
     Own,
@@ -436,6 +505,7 @@ impl From<boomerang_task::Role> for Role {
 
 /// Available login methods
 #[derive(Debug, Serialize, ToSchema)]
+#[schema(as = LoginMethods)]
 pub struct LoginWays {
     /// Whether the node requires no credentials, as with `boomerang dev`
     pub open: bool,
@@ -460,6 +530,7 @@ pub struct Session {
 
 /// Combined permissions of the caller's roles; see `GET /v1/roles`
 #[derive(Debug, Serialize, ToSchema)]
+#[schema(as = Permissions)]
 pub struct Rights {
     pub register: bool,
     pub see: Extent,
@@ -478,6 +549,7 @@ pub struct Rights {
 #[derive(Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
 #[schema(example = json!({"client": "orders", "password": "a password"}))]
+#[schema(as = LoginCredentials)]
 pub struct Credentials {
     pub client: Option<String>,
     pub password: Option<String>,

@@ -8,10 +8,12 @@ use boomerang_wire::proto::DeadLetterFilter;
 use serde::{Deserialize, Serialize};
 use utoipa::{IntoParams, ToSchema};
 
+use crate::common::check_not_empty;
+use crate::jobs::JobTemplate;
 use crate::json::optional_object;
 use crate::page_limit;
 use crate::tasks::Payload;
-use crate::tasks::policy::{AttemptFailure, Callback, Retry};
+use crate::tasks::policy::{AttemptFailure, CallbackDetails, Retry};
 use crate::times::Instant;
 
 /// An occurrence whose attempts have all failed
@@ -28,13 +30,16 @@ pub struct DeadLetter {
     pub occurrence: u64,
     pub due: Instant,
     /// When the occurrence became a dead letter
-    pub died: Instant,
+    pub failed: Instant,
     pub attempts: u32,
     /// Why the last attempt failed
     #[serde(skip_serializing_if = "Option::is_none")]
     pub failure: Option<AttemptFailure>,
     #[serde(skip_serializing_if = "Option::is_none")]
-    pub callback: Option<Callback>,
+    pub callback: Option<CallbackDetails>,
+    /// The job that the task submits, instead of a payload
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub job: Option<JobTemplate>,
     #[serde(skip_serializing_if = "Option::is_none")]
     pub retry: Option<Retry>,
     /// Destination for a copy of the dead letter
@@ -49,6 +54,7 @@ pub struct DeadLetter {
 
 impl From<proto::DeadLetter> for DeadLetter {
     fn from(dead_letter: proto::DeadLetter) -> Self {
+        let (callback, has_job) = (dead_letter.callback.as_ref(), dead_letter.job.is_some());
         Self {
             id: dead_letter.dead_letter_id,
             task: dead_letter.task_id,
@@ -57,14 +63,16 @@ impl From<proto::DeadLetter> for DeadLetter {
             labels: dead_letter.labels.into_iter().collect(),
             occurrence: dead_letter.occurrence,
             due: Instant(dead_letter.due_ms),
-            died: Instant(dead_letter.died_ms),
+            failed: Instant(dead_letter.died_ms),
             attempts: dead_letter.attempts,
             failure: dead_letter.failure.map(AttemptFailure::from),
-            callback: dead_letter.callback.as_ref().map(Callback::from_message),
+            callback: callback.map(CallbackDetails::from_message),
+            job: dead_letter.job.map(|job| JobTemplate::from_message(job, callback)),
             retry: dead_letter.retry.as_ref().map(Retry::from_message),
             destination: dead_letter.destination,
             copy: dead_letter.copy,
-            payload: Payload::from_bytes(&dead_letter.payload, dead_letter.headers),
+            payload: Payload::from_bytes(&dead_letter.payload, dead_letter.headers)
+                .omit_if(has_job),
         }
     }
 }
@@ -83,12 +91,14 @@ pub struct Filter {
     pub client: Option<String>,
     /// Filter by task ID
     pub task: Option<String>,
-    pub died_after: Option<Instant>,
-    pub died_before: Option<Instant>,
+    pub failed_after: Option<Instant>,
+    pub failed_before: Option<Instant>,
     /// Filter by the failure class of the last attempt, such as `refused` or `timeout`
     pub class: Option<String>,
-    /// Filter by task name prefix
+    /// Filter by exact task name
     pub name: Option<String>,
+    /// Filter by the start of the task name
+    pub name_prefix: Option<String>,
     /// Filter by exact callback URL, as reported in a dead letter group
     pub callback: Option<String>,
     /// Maximum number of dead letters per page or request
@@ -100,19 +110,14 @@ pub struct Filter {
 
 impl Filter {
     pub fn to_message(&self) -> Result<DeadLetterFilter, Invalid> {
-        // Reject empty values: they often come from an unset script variable, and would match every
-        // dead letter.
-        for (name, text) in [
+        check_not_empty(&[
             ("client", &self.client),
             ("task", &self.task),
             ("name", &self.name),
+            ("name_prefix", &self.name_prefix),
             ("class", &self.class),
             ("callback", &self.callback),
-        ] {
-            if text.as_deref() == Some("") {
-                return Err(Invalid::new(format!("{name}: is empty; omit it to match any value")));
-            }
-        }
+        ])?;
         let class = match &self.class {
             None => proto::FailureClass::UnknownFailure,
             Some(name) => proto::FailureClass::from_str_name(&name.to_ascii_uppercase())
@@ -125,12 +130,13 @@ impl Filter {
         };
         Ok(DeadLetterFilter {
             client_id: self.client.clone().unwrap_or_default(),
-            died_after_ms: self.died_after.map_or(0, |died| died.0),
+            died_after_ms: self.failed_after.map_or(0, |time| time.0),
             // 0 would mean no limit.
-            died_before_ms: self.died_before.map_or(0, |died| died.0.max(1)),
+            died_before_ms: self.failed_before.map_or(0, |time| time.0.max(1)),
             task_id: self.task.clone().unwrap_or_default(),
             failure_class: class.into(),
-            name_prefix: self.name.clone().unwrap_or_default(),
+            name: self.name.clone().unwrap_or_default(),
+            name_prefix: self.name_prefix.clone().unwrap_or_default(),
             callback: self.callback.clone().unwrap_or_default(),
         })
     }
@@ -160,14 +166,14 @@ pub struct DeadLetterGroups {
 impl From<proto::GroupDeadLettersResponse> for DeadLetterGroups {
     fn from(response: proto::GroupDeadLettersResponse) -> Self {
         let groups = response.groups.into_iter().map(|group| {
-            let AttemptFailure { class, text: error, .. } =
+            let AttemptFailure { class, error, .. } =
                 AttemptFailure::from(group.failure.unwrap_or_default());
             DeadLetterGroup {
                 class,
                 callback: group.callback,
                 count: group.count,
-                first_died: Instant(group.first_died_ms),
-                last_died: Instant(group.last_died_ms),
+                first_failed: Instant(group.first_died_ms),
+                last_failed: Instant(group.last_died_ms),
                 example: group.example_id,
                 error,
             }
@@ -182,8 +188,8 @@ pub struct DeadLetterGroup {
     pub class: String,
     pub callback: String,
     pub count: u64,
-    pub first_died: Instant,
-    pub last_died: Instant,
+    pub first_failed: Instant,
+    pub last_failed: Instant,
     /// ID of one dead letter in the group
     pub example: String,
     /// Error message of the `example` dead letter
@@ -194,17 +200,20 @@ pub struct DeadLetterGroup {
 /// namespace
 #[derive(Debug, Default, Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
+#[schema(as = DeadLetterFilter)]
 pub struct Filtered {
     /// Filter by client name, or by client number such as `#17`
     pub client: Option<String>,
     /// Filter by task ID
     pub task: Option<String>,
-    pub died_after: Option<Instant>,
-    pub died_before: Option<Instant>,
+    pub failed_after: Option<Instant>,
+    pub failed_before: Option<Instant>,
     /// Filter by the failure class of the last attempt, such as `refused` or `timeout`
     pub class: Option<String>,
-    /// Filter by task name prefix
+    /// Filter by exact task name
     pub name: Option<String>,
+    /// Filter by the start of the task name
+    pub name_prefix: Option<String>,
     /// Filter by exact callback URL, as reported in a dead letter group
     pub callback: Option<String>,
     /// Maximum number of dead letters to process in one request
@@ -219,10 +228,11 @@ impl From<Filtered> for Filter {
         let Filtered {
             client,
             task,
-            died_after,
-            died_before,
+            failed_after,
+            failed_before,
             class,
             name,
+            name_prefix,
             callback,
             limit,
             cursor,
@@ -231,10 +241,11 @@ impl From<Filtered> for Filter {
             _namespace: None,
             client,
             task,
-            died_after,
-            died_before,
+            failed_after,
+            failed_before,
             class,
             name,
+            name_prefix,
             callback,
             limit,
             cursor,
@@ -242,45 +253,57 @@ impl From<Filtered> for Filter {
     }
 }
 
-/// Selects dead letters by either `ids` or `filter`
+/// Selects dead letters by `ids`, `filter` or `all`
 #[derive(Debug, Default, Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
 #[schema(example = json!({"filter": {"class": "timeout"}}))]
+#[schema(as = DeadLetterSelection)]
 pub struct Choice {
     #[schema(max_items = 1000)]
     pub ids: Option<Vec<String>>,
     #[serde(default, deserialize_with = "optional_object")]
     pub filter: Option<Filtered>,
+    /// Allow a request without `ids` and with an empty filter, which selects every dead letter
+    #[serde(default)]
+    pub all: bool,
 }
 
 impl Choice {
     pub fn into_ids_and_filter(self) -> Result<(Vec<String>, Filter), Invalid> {
         match (self.ids, self.filter) {
             (Some(ids), None) if !ids.is_empty() => Ok((ids, Filter::default())),
-            (None, Some(filter)) => {
-                let filter = Filter::from(filter);
-                filter
-                    .to_message()
-                    .and(page_limit(filter.limit))
+            (Some(_), None) => Err(Invalid::new("ids: must not be empty")),
+            (Some(_), Some(_)) => Err(Invalid::new("ids, filter: only one of them can be given")),
+            (None, filter) => {
+                let filter = Filter::from(filter.unwrap_or_default());
+                let message = page_limit(filter.limit)
+                    .and(filter.to_message())
                     .map_err(|error| error.within("filter"))?;
+                if !self.all && message == DeadLetterFilter::default() {
+                    return Err(Invalid::new(
+                        "ids, filter, all: one of them must be given; to select every dead \
+                         letter, set all to true",
+                    ));
+                }
                 Ok((Vec::new(), filter))
             }
-            _ => Err(Invalid::new(
-                "ids, filter: exactly one is required; the filter {} matches all dead letters",
-            )),
         }
     }
 }
 
-/// Selects dead letters to replay, by either `ids` or `filter`
+/// Selects dead letters to replay, by `ids`, `filter` or `all`
 #[derive(Debug, Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
 #[schema(example = json!({"filter": {"class": "timeout"}}))]
+#[schema(as = DeadLetterReplay)]
 pub struct ReplayChoice {
     #[schema(max_items = 1000)]
     pub ids: Option<Vec<String>>,
     #[serde(default, deserialize_with = "optional_object")]
     pub filter: Option<Filtered>,
+    /// Allow a request without `ids` and with an empty filter, which selects every dead letter
+    #[serde(default)]
+    pub all: bool,
     /// List the dead letters that would be replayed without changing anything
     pub dry_run: Option<bool>,
     /// Payload to deliver instead of the stored one. Requires exactly one ID
@@ -291,6 +314,7 @@ pub struct ReplayChoice {
 
 /// Result of a replay
 #[derive(Debug, Serialize, ToSchema)]
+#[schema(as = ReplayResult)]
 pub struct ReplayedLetters {
     pub replayed: Vec<ReplayedLetter>,
     /// Present if more dead letters may match. Repeat the request with this as the filter's
@@ -300,6 +324,7 @@ pub struct ReplayedLetters {
 }
 
 #[derive(Debug, Serialize, ToSchema)]
+#[schema(as = ReplayedDeadLetter)]
 pub struct ReplayedLetter {
     pub id: String,
     /// ID of the task that delivers the replay; absent in a dry run or if the dead letter no longer
@@ -310,6 +335,7 @@ pub struct ReplayedLetter {
 
 /// Result of a purge
 #[derive(Debug, Serialize, ToSchema)]
+#[schema(as = DeadLettersPurged)]
 pub struct Purged {
     pub purged: u64,
     /// Present if more dead letters may match. Repeat the request with this as the filter's

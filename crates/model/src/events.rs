@@ -201,6 +201,7 @@ impl Filter {
 
 /// A page of events
 #[derive(Debug, Serialize, ToSchema)]
+#[schema(as = Events)]
 pub struct Page {
     /// Events in chronological order
     pub events: Vec<Event>,

@@ -5,7 +5,9 @@
 
 pub mod admin;
 pub mod auth;
+pub mod common;
 pub mod dead_letters;
+pub mod destinations;
 pub mod error;
 pub mod events;
 pub mod jobs;
@@ -20,7 +22,7 @@ use boomerang_task::Invalid;
 use serde::Deserialize;
 use utoipa::IntoParams;
 
-/// Query of a list without filters
+/// Query that selects a page of a list
 #[derive(Debug, Deserialize, IntoParams)]
 #[serde(deny_unknown_fields)]
 #[into_params(parameter_in = Query)]
@@ -33,8 +35,15 @@ pub struct Page {
     /// Page size. Default: 100
     #[param(minimum = 1, maximum = 1000)]
     pub limit: Option<u32>,
-    /// `next` from the previous page
+    /// `next` from the previous page; use the same filter
     pub cursor: Option<String>,
+}
+
+impl Page {
+    /// Returns the `limit` and `next_token` of a protobuf request.
+    pub fn into_limit_and_token(self) -> Result<(u32, String), Invalid> {
+        Ok((page_limit(self.limit)?, self.cursor.unwrap_or_default()))
+    }
 }
 
 /// Query of a list with a fixed page size

@@ -90,6 +90,7 @@ impl From<proto::Usage> for Usage {
 
 /// Usage and quotas
 #[derive(Debug, Serialize, ToSchema)]
+#[schema(as = UsageReport)]
 pub struct Stats {
     /// Usage of the requested client, or else of the caller
     pub client: Usage,

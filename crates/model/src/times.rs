@@ -1,4 +1,5 @@
-//! Durations and timestamps: read from strings or milliseconds, written as strings.
+//! Durations and timestamps: strings in requests and responses. A timestamp in a request may also
+//! be a number of milliseconds.
 
 use std::borrow::Cow;
 
@@ -6,7 +7,7 @@ use boomerang_task::InstantMs;
 use boomerang_task::time_format::{format_duration, format_instant, parse_duration, parse_instant};
 use serde::de::{Deserializer, Error, Unexpected, Visitor};
 use serde::{Deserialize, Serialize, Serializer};
-use utoipa::openapi::schema::{ObjectBuilder, OneOfBuilder, SchemaType, Type};
+use utoipa::openapi::schema::{ObjectBuilder, SchemaType, Type};
 use utoipa::openapi::{KnownFormat, RefOr, Schema, SchemaFormat};
 use utoipa::{PartialSchema, ToSchema};
 
@@ -17,6 +18,13 @@ pub struct Span(pub u64);
 /// A timestamp in milliseconds since the Unix epoch.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Instant(pub InstantMs);
+
+impl Span {
+    /// Converts a protobuf duration field, where 0 means unset.
+    pub fn unless_zero(ms: u64) -> Option<Self> {
+        (ms > 0).then_some(Self(ms))
+    }
+}
 
 impl Instant {
     /// Converts a protobuf timestamp field, where 0 means unset.
@@ -44,7 +52,8 @@ impl<F: Fn(&str) -> Result<u64, String>> Visitor<'_> for TextOrNumber<F> {
     }
 
     fn visit_i64<E: Error>(self, ms: i64) -> Result<u64, E> {
-        u64::try_from(ms).map_err(|_| E::invalid_value(Unexpected::Signed(ms), &self))
+        let ms = u64::try_from(ms).map_err(|_| E::invalid_value(Unexpected::Signed(ms), &self))?;
+        self.visit_u64(ms)
     }
 
     fn visit_str<E: Error>(self, text: &str) -> Result<u64, E> {
@@ -55,13 +64,11 @@ impl<F: Fn(&str) -> Result<u64, String>> Visitor<'_> for TextOrNumber<F> {
 impl<'de> Deserialize<'de> for Span {
     fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
         let read = |text: &str| {
-            let ms = match text.parse() {
-                Ok(ms) => ms,
-                Err(_) => u64::try_from(parse_duration(text)?.as_millis()).unwrap_or(u64::MAX),
-            };
+            let ms = u64::try_from(parse_duration(text)?.as_millis()).unwrap_or(u64::MAX);
             if ms > MS_MAX { Err(format!("'{text}' extends beyond the year 9999")) } else { Ok(ms) }
         };
-        let visitor = TextOrNumber { expected: "a duration like '1h30m', or milliseconds", read };
+        // A number reaches `parse_duration` too, whose error suggests a unit.
+        let visitor = TextOrNumber { expected: "a duration like '1h30m' or '3 days'", read };
         deserializer.deserialize_any(visitor).map(Self)
     }
 }
@@ -88,52 +95,47 @@ impl Serialize for Instant {
     }
 }
 
-fn text_or_number(text: ObjectBuilder, ms_min: u64) -> RefOr<Schema> {
-    let number = ObjectBuilder::new()
-        .schema_type(SchemaType::new(Type::Integer))
-        .minimum(Some(ms_min))
-        .maximum(Some(MS_MAX));
-    OneOfBuilder::new().item(text.schema_type(SchemaType::new(Type::String))).item(number).into()
-}
-
-/// Smallest accepted numeric timestamp. Smaller values were probably given in seconds instead of
-/// milliseconds.
-const MS_MIN: u64 = 100_000_000_000;
 /// The latest time that RFC 3339 can represent.
 pub const MS_MAX: u64 = 253_402_300_799_999;
 
 impl PartialSchema for Span {
     fn schema() -> RefOr<Schema> {
-        // A string of digits means milliseconds, because a query string has no numbers.
-        let pattern = r"^([0-9]{1,15}|([0-9]{1,4}w)?([0-9]{1,4}d)?([0-9]{1,4}h)?([0-9]{1,6}m)?([0-9]{1,6}s)?([0-9]{1,9}ms)?)$";
-        text_or_number(
-            ObjectBuilder::new()
-                .pattern(Some(pattern))
-                .min_length(Some(1))
-                .description(Some("A duration such as `1s`, `2h30m` or `7d`")),
-            0,
-        )
+        let pattern = concat!(
+            "^([0-9]{1,4} ?(w|weeks?) ?)?([0-9]{1,4} ?(d|days?) ?)?([0-9]{1,4} ?(h|hours?) ?)?",
+            "([0-9]{1,6} ?(m|min|minutes?) ?)?([0-9]{1,6} ?(s|sec|seconds?) ?)?",
+            "([0-9]{1,9} ?(ms|milliseconds?))?$",
+        );
+        ObjectBuilder::new()
+            .schema_type(SchemaType::new(Type::String))
+            .pattern(Some(pattern))
+            .min_length(Some(1))
+            .description(Some("A duration with a unit, such as `90s`, `2h30m` or `3 days`"))
+            .into()
     }
 }
 
 impl ToSchema for Span {
     fn name() -> Cow<'static, str> {
-        "Span".into()
+        "Duration".into()
     }
 }
 
+/// The schema omits the numeric form, so that generated clients use their language's time type.
 impl PartialSchema for Instant {
     fn schema() -> RefOr<Schema> {
-        text_or_number(
-            ObjectBuilder::new().format(Some(SchemaFormat::KnownFormat(KnownFormat::DateTime))),
-            MS_MIN,
-        )
+        ObjectBuilder::new()
+            .schema_type(SchemaType::new(Type::String))
+            .format(Some(SchemaFormat::KnownFormat(KnownFormat::DateTime)))
+            .description(Some(
+                "An RFC 3339 timestamp. Requests may also use milliseconds since the Unix epoch",
+            ))
+            .into()
     }
 }
 
 impl ToSchema for Instant {
     fn name() -> Cow<'static, str> {
-        "Instant".into()
+        "Timestamp".into()
     }
 }
 
@@ -142,19 +144,21 @@ mod tests {
     use super::*;
 
     #[test]
-    fn times_parse_from_strings_or_milliseconds() {
+    fn durations_need_a_unit() {
         let span = |text: &str| {
             serde_json::from_str::<Span>(text).map(|span| span.0).map_err(|error| error.to_string())
         };
-        assert_eq!(
-            [span("\"1h30m\""), span("250"), span("\"250\"")],
-            [Ok(5_400_000), Ok(250), Ok(250)]
-        );
-        for invalid in
-            ["-1", "1.5", "true", "\"1 hour\"", "\"\"", "253402300800000", "\"9999999w\""]
-        {
+        assert_eq!([span("\"1h30m\""), span("\"1 hour\"")], [Ok(5_400_000), Ok(3_600_000)]);
+        for bare in ["250", "\"250\""] {
+            assert!(span(bare).unwrap_err().contains("write 250s"), "{bare}");
+        }
+        for invalid in ["-1", "1.5", "true", "\"\"", "\"9999999w\""] {
             assert!(span(invalid).is_err(), "{invalid}");
         }
+    }
+
+    #[test]
+    fn timestamps_parse_from_strings_or_milliseconds() {
         let instant =
             |text: &str| serde_json::from_str::<Instant>(text).map(|instant| instant.0).ok();
         let new_year = 1_893_456_000_000;

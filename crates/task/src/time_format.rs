@@ -17,14 +17,15 @@ const EPOCH: DateTime = datetime(1970, 1, 1, 0, 0, 0, 0);
 const SECOND_MS: u64 = 1000;
 const DAY_MS: u64 = 24 * 3600 * SECOND_MS;
 
-/// Largest unit first, which is also the required order within a duration.
-const UNITS: [(&str, u64); 6] = [
-    ("w", 7 * DAY_MS),
-    ("d", DAY_MS),
-    ("h", 3600 * SECOND_MS),
-    ("m", 60 * SECOND_MS),
-    ("s", SECOND_MS),
-    ("ms", 1),
+/// The names and the length of each unit. The first name is used for output. The largest unit is
+/// first, which is also the required order within a duration.
+const UNITS: [(&[&str], u64); 6] = [
+    (&["w", "week", "weeks"], 7 * DAY_MS),
+    (&["d", "day", "days"], DAY_MS),
+    (&["h", "hour", "hours"], 3600 * SECOND_MS),
+    (&["m", "min", "minute", "minutes"], 60 * SECOND_MS),
+    (&["s", "sec", "second", "seconds"], SECOND_MS),
+    (&["ms", "millisecond", "milliseconds"], 1),
 ];
 
 /// The smallest number accepted as Unix milliseconds (March 1973). A smaller one is rejected,
@@ -34,13 +35,16 @@ const UNIX_MS_MIN: u64 = 100_000_000_000;
 /// The latest time that RFC 3339 can represent: 9999-12-31T23:59:59.999Z.
 const UNIX_MS_MAX: u64 = 253_402_300_799_999;
 
-/// Parses a duration such as `250ms`, `5s`, `1h30m` or `2d`. Units must go from largest to
-/// smallest, and each may appear once.
+/// Parses a duration such as `250ms`, `1h30m`, `3 days` or `1 hour 30 minutes`. Units must go from
+/// largest to smallest, and each may appear once.
 pub fn parse_duration(text: &str) -> Result<Duration, String> {
     const HINT: &str = "write it like 250ms, 5s, 1h30m or 2d (units: w d h m s ms)";
     let mut rest = text.trim();
     if rest.is_empty() {
         return Err(format!("is empty; {HINT}"));
+    }
+    if rest.bytes().all(|byte| byte.is_ascii_digit()) {
+        return Err(format!("{rest} has no unit; write {rest}s, {rest}ms or similar"));
     }
     let mut total_ms = 0u64;
     let mut units_left = &UNITS[..];
@@ -50,12 +54,13 @@ pub fn parse_duration(text: &str) -> Result<Duration, String> {
         if digits.is_empty() {
             return Err(format!("'{text}': a number is missing before '{rest}'; {HINT}"));
         }
+        let tail = tail.trim_start();
         let unit_end = tail.find(|c: char| !c.is_ascii_alphabetic()).unwrap_or(tail.len());
         let (unit, tail) = tail.split_at(unit_end);
         if unit.is_empty() {
             return Err(format!("'{text}': {digits} has no unit; {HINT}"));
         }
-        let Some(unit_index) = UNITS.iter().position(|(name, _)| *name == unit) else {
+        let Some(unit_index) = UNITS.iter().position(|(names, _)| names.contains(&unit)) else {
             return Err(format!("'{text}': '{unit}' is not a unit; {HINT}"));
         };
         if unit_index < UNITS.len() - units_left.len() {
@@ -69,7 +74,7 @@ pub fn parse_duration(text: &str) -> Result<Duration, String> {
         total_ms = part_ms
             .and_then(|part_ms| total_ms.checked_add(part_ms))
             .ok_or_else(|| format!("'{text}': duration is too long"))?;
-        rest = tail;
+        rest = tail.trim_start();
     }
     Ok(Duration::from_millis(total_ms))
 }
@@ -197,9 +202,9 @@ pub fn format_duration(duration_ms: u64) -> String {
     let mut text = String::new();
     let mut remaining_ms = duration_ms;
     // Weeks are accepted as input, but days are easier to read in output.
-    for (name, unit_ms) in &UNITS[1..] {
+    for (names, unit_ms) in &UNITS[1..] {
         if remaining_ms >= *unit_ms {
-            text.push_str(&format!("{}{name}", remaining_ms / unit_ms));
+            text.push_str(&format!("{}{}", remaining_ms / unit_ms, names[0]));
             remaining_ms %= unit_ms;
         }
     }
@@ -230,15 +235,29 @@ mod tests {
     }
 
     #[test]
+    fn units_can_be_spelled_out() {
+        for (text, short) in [
+            ("3 days", "3d"),
+            ("90 seconds", "90s"),
+            ("1 hour 30 minutes", "1h30m"),
+            ("1week 2 d 5 min", "9d5m"),
+            ("250 milliseconds", "250ms"),
+        ] {
+            assert_eq!(parse_duration(text).unwrap(), parse_duration(short).unwrap(), "{text}");
+        }
+    }
+
+    #[test]
     fn invalid_duration_error_gives_the_cause() {
         for (text, expected) in [
             ("", "is empty"),
-            ("30", "30 has no unit"),
+            ("30", "30 has no unit; write 30s"),
             ("s", "a number is missing"),
             ("-5s", "a number is missing"),
             ("1.5h", "1 has no unit"),
             ("5y", "'y' is not a unit"),
-            ("5 s", "5 has no unit"),
+            ("3 months", "'months' is not a unit"),
+            ("1 hour 30", "30 has no unit"),
             ("30m1h", "large to small"),
             ("1h1h", "large to small"),
             ("99999999999999999999s", "duration is too long"),

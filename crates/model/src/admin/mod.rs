@@ -160,12 +160,14 @@ pub struct Setting {
 
 /// All Raft groups
 #[derive(Debug, Serialize, ToSchema)]
+#[schema(as = RaftGroups)]
 pub struct Groups {
     pub groups: Vec<Group>,
 }
 
 /// A Raft group: the replicas of one shard
 #[derive(Debug, Serialize, ToSchema)]
+#[schema(as = RaftGroup)]
 pub struct Group {
     /// Raft group ID. Group 0 holds the system shard (cluster-wide data); group n holds shard n - 1
     pub id: u32,
@@ -301,6 +303,7 @@ pub struct Rebalance {
 
 /// Result of comparing the replicas of a Raft group
 #[derive(Serialize, ToSchema)]
+#[schema(as = ReplicaComparison)]
 pub struct Verdict {
     pub group: u32,
     /// The shard that the group holds; absent for group 0

@@ -6,7 +6,6 @@ use boomerang_wire::proto;
 use serde::{Deserialize, Serialize};
 use utoipa::{IntoParams, ToSchema};
 
-use crate::tasks::State;
 use crate::times::{Instant, Span};
 
 /// Seconds over which rates are averaged.
@@ -67,6 +66,7 @@ pub struct ActivitySecond {
 
 /// Per-second averages of the event counts over the last ten seconds
 #[derive(Debug, Serialize, ToSchema)]
+#[schema(as = ActivityRates)]
 pub struct Rates {
     pub registered: f64,
     pub fired: f64,
@@ -83,7 +83,7 @@ fn percentile_ms(lateness_us: &BTreeMap<u64, u64>, percent: u64) -> Option<f64> 
     })
 }
 
-/// Filter and histogram options for counting tasks
+/// Histogram options for counting tasks
 #[derive(Debug, Deserialize, IntoParams)]
 #[serde(deny_unknown_fields)]
 #[into_params(parameter_in = Query)]
@@ -93,16 +93,6 @@ pub struct TaskCountQuery {
     #[serde(rename = "namespace")]
     #[param(pattern = "^[a-z0-9._-]{1,64}$", example = "default")]
     _namespace: Option<String>,
-    pub client: Option<String>,
-    pub state: Option<State>,
-    pub recurring: Option<bool>,
-    pub due_after: Option<Instant>,
-    pub due_before: Option<Instant>,
-    pub name: Option<String>,
-    pub name_part: Option<String>,
-    #[serde(default)]
-    pub label: Vec<String>,
-    pub callback: Option<String>,
     /// Bucket width for a histogram of due times, up to 366 days; requires `buckets`. The first
     /// bucket starts at `due_after`, which then defaults to now
     pub bucket: Option<Span>,
@@ -125,6 +115,7 @@ pub struct TaskCount {
 /// because there were too many tasks to scan to the end
 #[derive(Debug, Serialize, ToSchema)]
 #[serde(rename_all = "snake_case")]
+#[schema(as = CountAccuracy)]
 pub enum Accuracy {
     Exact,
     Estimated,
@@ -199,6 +190,7 @@ pub enum AlarmKind {
 /// Urgency of an alarm
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, ToSchema)]
 #[serde(rename_all = "snake_case")]
+#[schema(as = AlarmSeverity)]
 pub enum Severity {
     Critical,
     Warning,

@@ -70,9 +70,10 @@ pub struct Lease {
 #[derive(Debug, Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
 #[schema(example = json!({"token": "1.17", "progress": {"percent": 40}}))]
+#[schema(as = LeaseHeartbeat)]
 pub struct Heartbeat {
     pub token: String,
-    /// Progress as any JSON value, up to 4 KiB. It is retained for later runs of the job
+    /// Progress as any JSON value, up to 4 KiB. It is retained for later attempts of the job
     #[serde(default, deserialize_with = "keep_null")]
     #[schema(value_type = Option<Value>)]
     pub progress: Option<Box<RawValue>>,
@@ -83,6 +84,7 @@ pub struct Heartbeat {
 
 /// State of a lease after a heartbeat
 #[derive(Debug, Serialize, ToSchema)]
+#[schema(as = LeaseExtended)]
 pub struct Extended {
     /// The lease is valid for at least this many milliseconds, measured from when the heartbeat was
     /// sent
@@ -104,11 +106,11 @@ pub fn stored_bytes(
     text_or_base64(field, value.map(|value| value.get().to_owned()), base64)
 }
 
-/// A worker's final report for a job run
+/// A worker's final report for an attempt
 #[derive(Debug, Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
 #[schema(example = json!({"token": "1.17", "result": {"sent": 3}}))]
-pub struct RunEnd {
+pub struct AttemptEnd {
     pub token: String,
     /// Result as any JSON value, up to 64 KiB
     #[serde(default, deserialize_with = "keep_null")]
@@ -120,15 +122,17 @@ pub struct RunEnd {
     pub exit_code: Option<i32>,
     /// Error message; only the first 2 KiB are stored
     pub error: Option<String>,
+    /// Only for `fail`: the stack trace; at most 8 KiB are stored
+    pub stack: Option<String>,
     /// End of the job log. The last 4 KiB are replicated with the result
     pub log_tail: Option<String>,
     /// Only for `fail`: whether the job may be retried. Default: `true`
     pub retryable: Option<bool>,
-    /// Only for `fail` and `release`: delay before the next run, overriding the retry policy
+    /// Only for `fail` and `release`: delay before the next attempt, overriding the retry policy
     pub delay: Option<Span>,
 }
 
-impl RunEnd {
+impl AttemptEnd {
     pub fn into_message(
         self,
         job_id: String,
@@ -136,6 +140,9 @@ impl RunEnd {
     ) -> Result<FinishJobRequest, Invalid> {
         if self.retryable.is_some() && outcome != Outcome::Fail {
             return Err(Invalid::new("retryable: is allowed only when failing a job"));
+        }
+        if self.stack.is_some() && outcome != Outcome::Fail {
+            return Err(Invalid::new("stack: is allowed only when failing a job"));
         }
         if self.delay.is_some() && outcome == Outcome::Complete {
             return Err(Invalid::new("delay: is not allowed when completing a job"));
@@ -147,6 +154,7 @@ impl RunEnd {
             result: stored_bytes("result", self.result, self.result_base64)?.unwrap_or_default(),
             exit_code: self.exit_code,
             error: self.error.unwrap_or_default(),
+            stack: self.stack.unwrap_or_default(),
             log_tail: self.log_tail.unwrap_or_default().into(),
             permanent: self.retryable == Some(false),
             delay_ms: self.delay.map(|delay| delay.0),
@@ -154,11 +162,11 @@ impl RunEnd {
     }
 }
 
-/// State of a job after a run
+/// State of a job after an attempt
 #[derive(Debug, Serialize, ToSchema)]
-pub struct RunEnded {
+pub struct AttemptEnded {
     pub state: JobState,
-    /// When the next run is due
+    /// When the next attempt is due
     #[serde(skip_serializing_if = "Option::is_none")]
     pub due: Option<Instant>,
     /// Whether this report had already been received

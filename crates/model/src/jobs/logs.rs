@@ -32,13 +32,13 @@ impl From<proto::LogChunk> for LogChunk {
     }
 }
 
-/// Request to append to a job run's log
+/// Request to append to an attempt's log
 #[derive(Debug, Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
 #[schema(example = json!({"token": "1.17", "offset": 0, "chunks": [{"text": "hello\n"}]}))]
 pub struct LogAppend {
     pub token: String,
-    /// Byte offset in the job run's log at which the first chunk starts
+    /// Byte offset in the attempt's log at which the first chunk starts
     #[schema(format = "uint64")]
     pub offset: u64,
     /// Up to 256 KiB in total
@@ -55,9 +55,11 @@ pub struct LogRange {
     #[serde(rename = "namespace")]
     #[param(pattern = "^[a-z0-9._-]{1,64}$", example = "default")]
     _namespace: Option<String>,
-    /// Job run number, starting at 1. Default: the latest run
+    /// If `id` is a key: the job's queue. Default: `default`
+    pub queue: Option<String>,
+    /// The attempt's `claim`. Default: the latest attempt
     #[param(format = "uint32")]
-    pub run: Option<u32>,
+    pub claim: Option<u32>,
     /// Byte offset to start reading at
     #[param(format = "uint64")]
     pub offset: Option<u64>,
@@ -68,11 +70,12 @@ pub struct LogRange {
     pub wait: Option<Span>,
 }
 
-/// A range of a job run's log
+/// A range of an attempt's log
 #[derive(Debug, Serialize, ToSchema)]
+#[schema(as = JobLog)]
 pub struct Log {
-    /// Job run number; 0 if the run has not started
-    pub run: u32,
+    /// The attempt's `claim`; 0 if the attempt has not started
+    pub claim: u32,
     /// Byte offset of the first chunk. Larger than requested if the earlier bytes are no longer
     /// retained
     #[schema(format = "uint64")]
@@ -88,9 +91,9 @@ pub struct Log {
 
 impl From<ReadLogResponse> for Log {
     fn from(response: ReadLogResponse) -> Self {
-        let ReadLogResponse { run, offset, chunks, next_offset, ended, correlation_id, .. } =
+        let ReadLogResponse { claim, offset, chunks, next_offset, ended, correlation_id, .. } =
             response;
         let chunks = chunks.into_iter().map(LogChunk::from).collect();
-        Self { run, offset, chunks, next_offset, ended, correlation_id }
+        Self { claim, offset, chunks, next_offset, ended, correlation_id }
     }
 }

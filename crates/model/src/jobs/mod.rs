@@ -1,33 +1,36 @@
-//! Jobs and job runs. A job run is one worker's lease of a job. A new job field goes into
-//! [`NewJob`], [`Job`] and their conversions.
+//! Jobs and their attempts. A new job field goes into [`NewJob`], [`JobTemplate`], [`Job`] and
+//! their conversions.
 
 pub mod leases;
 pub mod logs;
 pub mod queues;
 pub mod workers;
 
-use std::collections::{BTreeMap, HashMap};
+use std::collections::BTreeMap;
 
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD as BASE64;
 use boomerang_task::{Invalid, QueueName};
-use boomerang_wire::convert::task_for_job;
 use boomerang_wire::proto;
-use boomerang_wire::proto::{ListJobsRequest, container, job, run};
+use boomerang_wire::proto::{ListJobsRequest, container, job, job_attempt};
 use serde::{Deserialize, Serialize};
 use serde_json::value::{RawValue, to_raw_value};
 use utoipa::{IntoParams, ToSchema};
 
+use crate::common::{
+    KEY_PREFIX, OnConflict, check_not_empty, due_fields, finished_field, key_fields, non_empty,
+};
 use crate::error::ProblemDetails;
 use crate::json::{keep_null, optional_object};
-use crate::page_limit;
-use crate::schedules::spec::{Missed, Timetable};
 use crate::tasks::policy::Retry;
-use crate::tasks::{NewTask, Payload, decode_payload};
+use crate::tasks::{Payload, decode_payload};
 use crate::times::{Instant, Span};
 
-/// A job to submit: a command, a container, a handler call, or only a payload
-#[derive(Debug, Deserialize, ToSchema)]
+/// The queue of a job that names none.
+pub const DEFAULT_QUEUE: &str = "default";
+
+/// A job to create: a command, a container, a handler call, or only a payload
+#[derive(Debug, Default, Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
 #[schema(example = json!({"name": "greeting", "command": "echo hello", "timeout": "1m"}))]
 pub struct NewJob {
@@ -63,36 +66,48 @@ pub struct NewJob {
     pub delay: Option<Span>,
     /// Absolute due time; alternative to `delay`
     pub due: Option<Instant>,
-    #[serde(default, deserialize_with = "optional_object")]
-    pub schedule: Option<Schedule>,
     /// From 0 to the queue's `priorities` minus 1. Higher priorities run first
     #[schema(format = "uint32")]
     pub priority: Option<u32>,
     #[serde(default, deserialize_with = "optional_object")]
     pub resources: Option<Resources>,
     /// Default: the queue's retry policy
-    #[serde(default, deserialize_with = "optional_object")]
     pub retry: Option<Retry>,
     /// How long a claim or heartbeat reserves the job. Default: the queue's `lease`
     pub lease: Option<Span>,
-    /// Maximum duration of one run
+    /// Maximum duration of one attempt
     pub timeout: Option<Span>,
-    /// Submitting the same key again returns the existing job while the queue retains it.
-    /// Equivalent to the `Idempotency-Key` header
+    /// Repeating the request with the same idempotency key returns the original job while the queue
+    /// retains it. Equivalent to the `Idempotency-Key` header
     pub idempotency_key: Option<String>,
-    /// Submitting the same key again returns the existing job until that job ends
-    pub unique_key: Option<String>,
-    /// Jobs with different keys are served round-robin. The queue's `concurrency_per_key` limits
-    /// the running jobs per key
+    /// Your own name for the job, such as `order-17`. At most one unfinished job of the client
+    /// in the queue has the key. Paths accept `key:KEY` in place of an ID
+    #[schema(min_length = 1, max_length = 256)]
+    pub key: Option<String>,
+    pub on_conflict: Option<OnConflict>,
+    /// Jobs with different concurrency keys are served round-robin. The queue's
+    /// `concurrency_per_key` limits the running jobs per key
     pub concurrency_key: Option<String>,
 }
 
 /// A command for `sh -c`, or an array of a program and its arguments
 #[derive(Debug, Serialize, Deserialize, ToSchema)]
 #[serde(untagged, expecting = "must be a shell command, or a list of a program and its arguments")]
+#[schema(as = JobCommand)]
 pub enum Command {
     Shell(String),
     Argv(Vec<String>),
+}
+
+impl Command {
+    /// `None` if both are empty.
+    fn new(shell: String, argv: Vec<String>) -> Option<Self> {
+        match (shell.is_empty(), argv.is_empty()) {
+            (false, _) => Some(Self::Shell(shell)),
+            (true, false) => Some(Self::Argv(argv)),
+            (true, true) => None,
+        }
+    }
 }
 
 /// The container that a job runs in
@@ -107,6 +122,7 @@ pub struct Container {
 /// When to pull the image
 #[derive(Debug, Default, Serialize, Deserialize, ToSchema)]
 #[serde(rename_all = "snake_case")]
+#[schema(as = PullPolicy)]
 pub enum Pull {
     #[default]
     IfMissing,
@@ -164,44 +180,117 @@ impl From<proto::Resources> for Resources {
     }
 }
 
-/// Makes a job recur; the fields work as for a task. Requires `every`, `cron` or `timetable`. With
-/// `every`, the first job is due after one interval unless `delay` or `due` is set
-#[derive(Debug, Deserialize, ToSchema)]
+/// The job that a schedule submits at each due time. The fields work as in a new job. The job gets
+/// the schedule's name, labels and retry policy
+#[derive(Debug, Default, Serialize, Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
-#[schema(as = JobSchedule)]
-pub struct Schedule {
-    pub every: Option<Span>,
-    /// Cron expression with five fields, or six with seconds first. Cannot be combined with
-    /// `delay`, `due` or `every`
-    #[schema(max_length = 512)]
-    pub cron: Option<String>,
-    /// Time zone for `cron`, such as `Europe/Berlin`. Default: UTC
-    #[schema(max_length = 64)]
-    pub zone: Option<String>,
-    /// Full timing rules, such as several cron expressions, exclusions and a spread (a
-    /// deterministic delay). Use it instead of all other timing fields
-    #[serde(default, deserialize_with = "optional_object")]
-    pub timetable: Option<Box<Timetable>>,
-    pub missed: Option<Missed>,
+pub struct JobTemplate {
+    /// Default: `default`
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub queue: Option<String>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub handler: Option<String>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub command: Option<Command>,
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub env: BTreeMap<String, String>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub working_dir: Option<String>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub user: Option<String>,
+    #[serde(
+        default,
+        deserialize_with = "optional_object",
+        skip_serializing_if = "Option::is_none"
+    )]
+    pub container: Option<Container>,
+    #[serde(default, deserialize_with = "keep_null", skip_serializing_if = "Option::is_none")]
+    #[schema(value_type = Option<Value>)]
+    pub payload: Option<Box<RawValue>>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    #[schema(content_encoding = "base64")]
+    pub payload_base64: Option<String>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub content_type: Option<String>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub correlation_id: Option<String>,
+    #[serde(skip_serializing_if = "Option::is_none")]
     #[schema(format = "uint32")]
-    pub missed_max: Option<u32>,
-    /// Submit a job even if the previous one has not ended
-    #[serde(default)]
-    pub overlap: bool,
-    #[schema(format = "uint64")]
-    pub count: Option<u64>,
-    pub until: Option<Instant>,
+    pub priority: Option<u32>,
+    #[serde(
+        default,
+        deserialize_with = "optional_object",
+        skip_serializing_if = "Option::is_none"
+    )]
+    pub resources: Option<Resources>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub lease: Option<Span>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub timeout: Option<Span>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub concurrency_key: Option<String>,
+}
+
+impl JobTemplate {
+    /// Converts the job to its protobuf message, ignoring `queue`.
+    pub fn into_message(self) -> Result<proto::NewJob, Invalid> {
+        let job = NewJob {
+            handler: self.handler,
+            command: self.command,
+            env: self.env,
+            working_dir: self.working_dir,
+            user: self.user,
+            container: self.container,
+            payload: self.payload,
+            payload_base64: self.payload_base64,
+            content_type: self.content_type,
+            correlation_id: self.correlation_id,
+            priority: self.priority,
+            resources: self.resources,
+            lease: self.lease,
+            timeout: self.timeout,
+            concurrency_key: self.concurrency_key,
+            ..NewJob::default()
+        };
+        job.into_message("")
+    }
+
+    /// `callback` belongs to the task that submits the job, and names the queue.
+    pub fn from_message(job: proto::NewJob, callback: Option<&proto::CallbackConfig>) -> Self {
+        let work = job.work.unwrap_or_default();
+        let proto::Command { argv, shell, env, working_dir, user } =
+            work.command.unwrap_or_default();
+        let payload =
+            Payload::from_bytes(&work.payload, job.headers).omit_if(work.payload.is_empty());
+        Self {
+            queue: callback.map(|callback| callback.endpoint.clone()),
+            handler: non_empty(work.handler),
+            command: Command::new(shell, argv),
+            env: env.into_iter().collect(),
+            working_dir: non_empty(working_dir),
+            user: non_empty(user),
+            container: work.container.map(Container::from),
+            payload: payload.payload,
+            payload_base64: payload.payload_base64,
+            content_type: payload.content_type,
+            correlation_id: payload.correlation_id,
+            priority: (job.priority > 0).then_some(job.priority),
+            resources: job.needs.map(Resources::from),
+            lease: Span::unless_zero(job.lease_ms),
+            timeout: Span::unless_zero(job.timeout_ms),
+            concurrency_key: non_empty(job.concurrency_key),
+        }
+    }
 }
 
 impl NewJob {
-    /// Converts the job to its protobuf message, ignoring `queue` and `schedule`.
-    /// `correlation_id` applies if the job has none.
+    /// Converts the job to its protobuf message, ignoring `queue`. `correlation_id` applies if the
+    /// job has none.
     pub fn into_message(self, correlation_id: &str) -> Result<proto::NewJob, Invalid> {
         let (payload, content_type) =
             decode_payload(self.payload, self.payload_base64, self.content_type.as_deref())?;
-        if self.delay.is_some() && self.due.is_some() {
-            return Err(Invalid::new("delay, due: only one of them can be given"));
-        }
+        let (delay_ms, due_ms) = due_fields(self.delay, self.due)?;
+        let (key, on_conflict) = key_fields(self.key, self.on_conflict)?;
         let has_command = self.command.is_some()
             || !self.env.is_empty()
             || self.working_dir.is_some()
@@ -227,16 +316,17 @@ impl NewJob {
             }),
             name: self.name.unwrap_or_default(),
             labels: self.labels.into_iter().collect(),
-            delay_ms: self.delay.map_or(0, |delay| delay.0),
+            delay_ms,
+            due_ms,
             // 0 would mean unset.
-            due_ms: self.due.map_or(0, |due| due.0.max(1)),
             lease_ms: self.lease.map_or(0, |lease| lease.0.max(1)),
             timeout_ms: self.timeout.map_or(0, |timeout| timeout.0),
             priority: self.priority.unwrap_or(0),
             needs: self.resources.map(Into::into),
             retry: self.retry.map(Retry::into_message).transpose()?,
             idempotency_key: self.idempotency_key.unwrap_or_default(),
-            unique_key: self.unique_key.unwrap_or_default(),
+            key,
+            on_conflict,
             concurrency_key: self.concurrency_key.unwrap_or_default(),
             headers: Some(proto::Headers {
                 content_type: self.content_type.unwrap_or_else(|| content_type.to_owned()),
@@ -245,52 +335,51 @@ impl NewJob {
             }),
         })
     }
-
-    /// Builds the recurring task that submits this job at each occurrence.
-    pub fn into_task(
-        self,
-        queue: &QueueName,
-        schedule: Schedule,
-        correlation_id: &str,
-    ) -> Result<proto::Task, Invalid> {
-        let Schedule { every, cron, zone, timetable, missed, missed_max, overlap, count, until } =
-            schedule;
-        if every.is_none() && cron.is_none() && timetable.is_none() {
-            return Err(Invalid::new(
-                "schedule.every: is required unless 'cron' or 'timetable' is set",
-            ));
-        }
-        let (delay, due) = (self.delay, self.due);
-        let task = task_for_job(queue.as_str(), &self.into_message(correlation_id)?);
-        let timing = NewTask {
-            delay,
-            due,
-            every,
-            cron,
-            zone,
-            timetable,
-            missed,
-            missed_max,
-            overlap,
-            count,
-            until,
-            ..NewTask::default()
-        };
-        let proto::Task { delay_ms, due_ms, repeat_interval_ms, recurrence, timetable, .. } =
-            timing.into_message().map_err(|error| error.within("schedule"))?;
-        Ok(proto::Task { delay_ms, due_ms, repeat_interval_ms, recurrence, timetable, ..task })
-    }
 }
 
+/// Path of the workers' endpoints, which take no key
 #[derive(Debug, Deserialize, IntoParams)]
 #[into_params(parameter_in = Path)]
-pub struct JobPath {
+pub struct LeasePath {
     /// Job ID
     #[param(
         pattern = "^[0-9a-f]{8}-[0-9a-f]{4}-7[0-9a-f]{3}-[89ab][0-9a-f]{3}-[0-9a-f]{12}$",
         example = "01a1fcdf-d301-7000-838b-2ee828ed8c5d"
     )]
     pub id: String,
+}
+
+#[derive(Debug, Deserialize, IntoParams)]
+#[into_params(parameter_in = Path)]
+pub struct JobPath {
+    /// Job ID, or `key:` followed by the job's key
+    #[param(
+        pattern = "^([0-9a-f]{8}-[0-9a-f]{4}-7[0-9a-f]{3}-[89ab][0-9a-f]{3}-[0-9a-f]{12}|key:.+)$",
+        example = "01a1fcdf-d301-7000-838b-2ee828ed8c5d"
+    )]
+    pub id: String,
+}
+
+/// Query of a request for one job
+#[derive(Debug, Deserialize, IntoParams)]
+#[serde(deny_unknown_fields)]
+#[into_params(parameter_in = Query)]
+pub struct JobQuery {
+    /// Namespace to use. If omitted: the namespace `default` if the client has a role in it,
+    /// otherwise the oldest namespace in which the client has a role
+    #[serde(rename = "namespace")]
+    #[param(pattern = "^[a-z0-9._-]{1,64}$", example = "default")]
+    _namespace: Option<String>,
+    /// If `id` is a key: the job's queue. Default: `default`
+    pub queue: Option<String>,
+}
+
+/// Returns the `job_id` of a protobuf request. A key is qualified with its queue, and any other
+/// `id` is returned unchanged.
+pub fn job_reference(id: String, queue: Option<&str>) -> Result<String, Invalid> {
+    let Some(key) = id.strip_prefix(KEY_PREFIX) else { return Ok(id) };
+    let queue: QueueName = queue.unwrap_or(DEFAULT_QUEUE).parse()?;
+    Ok(format!("{KEY_PREFIX}{queue}/{key}"))
 }
 
 /// A job and its current state
@@ -325,7 +414,7 @@ pub struct Job {
     pub priority: u32,
     #[serde(skip_serializing_if = "Option::is_none")]
     pub resources: Option<Resources>,
-    pub submitted: Instant,
+    pub created: Instant,
     #[serde(skip_serializing_if = "Option::is_none")]
     pub due: Option<Instant>,
     #[serde(skip_serializing_if = "Option::is_none")]
@@ -339,43 +428,55 @@ pub struct Job {
     #[serde(skip_serializing_if = "String::is_empty")]
     pub idempotency_key: String,
     #[serde(skip_serializing_if = "String::is_empty")]
-    pub unique_key: String,
+    pub key: String,
     #[serde(skip_serializing_if = "String::is_empty")]
     pub concurrency_key: String,
     /// ID of the task that submitted the job
     #[serde(skip_serializing_if = "String::is_empty")]
     pub task: String,
-    /// Most recent progress reported by a heartbeat of any run
+    /// ID of the workflow run whose step submitted the job. Retry that run instead of the job
+    #[serde(skip_serializing_if = "String::is_empty")]
+    pub run: String,
+    /// Most recent progress reported by a heartbeat of any attempt
     #[schema(value_type = Option<Value>)]
     #[serde(skip_serializing_if = "Option::is_none")]
     pub progress: Option<Box<RawValue>>,
     /// The progress in base64, if it is neither JSON nor text
     #[serde(skip_serializing_if = "Option::is_none")]
     pub progress_base64: Option<String>,
-    /// The latest run; absent until a worker claims the job. Job lists omit the run's `result` and
-    /// `log_tail`
+    /// Absent until a worker claims the job. Lists omit its `result`, `stack` and `log_tail`
     #[serde(skip_serializing_if = "Option::is_none")]
-    pub last_run: Option<Run>,
+    pub last_attempt: Option<JobAttempt>,
     #[serde(flatten)]
     pub payload: Payload,
 }
 
-/// State of a job
+/// State of a job. `scheduled`: not due yet. `queued`: due, and waiting for a worker or for the
+/// previous holder of its key. `retrying`: waiting for the next attempt after a failure
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(rename_all = "snake_case")]
 pub enum JobState {
-    /// Waiting for its due time or for a worker
-    Waiting,
+    Scheduled,
+    Queued,
     Running,
+    Retrying,
     Succeeded,
     Failed,
     Cancelled,
 }
 
+impl JobState {
+    pub fn is_finished(self) -> bool {
+        matches!(self, Self::Succeeded | Self::Failed | Self::Cancelled)
+    }
+}
+
 impl From<job::State> for JobState {
     fn from(state: job::State) -> Self {
         match state {
-            job::State::Any | job::State::Waiting => Self::Waiting,
+            job::State::Scheduled => Self::Scheduled,
+            job::State::Any | job::State::Queued => Self::Queued,
+            job::State::Retrying => Self::Retrying,
             job::State::Running => Self::Running,
             job::State::Succeeded => Self::Succeeded,
             job::State::Failed => Self::Failed,
@@ -387,7 +488,9 @@ impl From<job::State> for JobState {
 impl From<JobState> for job::State {
     fn from(state: JobState) -> Self {
         match state {
-            JobState::Waiting => Self::Waiting,
+            JobState::Scheduled => Self::Scheduled,
+            JobState::Queued => Self::Queued,
+            JobState::Retrying => Self::Retrying,
             JobState::Running => Self::Running,
             JobState::Succeeded => Self::Succeeded,
             JobState::Failed => Self::Failed,
@@ -413,11 +516,7 @@ impl From<proto::Job> for Job {
             may_control: job.may_control,
             name: job.name,
             labels: job.labels.into_iter().collect(),
-            command: match (shell.is_empty(), argv.is_empty()) {
-                (false, _) => Some(Command::Shell(shell)),
-                (true, false) => Some(Command::Argv(argv)),
-                (true, true) => None,
-            },
+            command: Command::new(shell, argv),
             env: env.into_iter().collect(),
             working_dir,
             user,
@@ -425,34 +524,35 @@ impl From<proto::Job> for Job {
             handler: work.handler,
             priority: job.priority,
             resources: job.needs.map(Resources::from),
-            submitted: Instant(job.submitted_ms),
+            created: Instant(job.created_ms),
             due: Instant::unless_zero(job.due_ms),
             ended: Instant::unless_zero(job.ended_ms),
             attempt: job.attempt,
             attempts_max: job.max_attempts,
             lease: Span(job.lease_ms),
-            timeout: (job.timeout_ms > 0).then_some(Span(job.timeout_ms)),
+            timeout: Span::unless_zero(job.timeout_ms),
             idempotency_key: job.idempotency_key,
-            unique_key: job.unique_key,
+            key: job.key,
             concurrency_key: job.concurrency_key,
             task: job.task_id,
+            run: job.run_id,
             progress,
             progress_base64,
-            last_run: job.runs.into_iter().next().map(Run::from),
+            last_attempt: job.attempts.into_iter().next().map(JobAttempt::from),
             payload: Payload::from_bytes(&work.payload, job.headers),
         }
     }
 }
 
-/// A job run: one worker's lease of a job
+/// One worker's try to execute a job, from the claim until the lease ends
 #[derive(Debug, Serialize, ToSchema)]
-pub struct Run {
-    /// Run number, starting at 1
-    pub number: u32,
-    /// Attempt number, starting at 1. A run whose worker returns the job to the queue does not use
-    /// up an attempt
+pub struct JobAttempt {
+    /// Attempt number, starting at 1. If the worker releases the job, the next claim has the same
+    /// attempt number
     pub attempt: u32,
-    pub status: RunStatus,
+    /// Counts the job's claims, starting at 1, and identifies the log
+    pub claim: u32,
+    pub state: JobAttemptState,
     pub worker_id: String,
     /// Lease token: the Raft term and log index, as `<term>.<index>`. It also serves as a fencing
     /// token. Only the client that claimed the job can use it
@@ -463,13 +563,13 @@ pub struct Run {
     #[serde(skip_serializing_if = "Option::is_none")]
     pub ended: Option<Instant>,
     #[serde(flatten)]
-    pub report: RunReport,
+    pub report: AttemptReport,
 }
 
-/// State or outcome of a job run
+/// State or outcome of a job's attempt
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(rename_all = "snake_case")]
-pub enum RunStatus {
+pub enum JobAttemptState {
     Running,
     Succeeded,
     Failed,
@@ -481,33 +581,33 @@ pub enum RunStatus {
     Cancelled,
 }
 
-impl From<proto::Run> for Run {
-    fn from(run: proto::Run) -> Self {
+impl From<proto::JobAttempt> for JobAttempt {
+    fn from(attempt: proto::JobAttempt) -> Self {
         Self {
-            report: RunReport::from_message(&run),
-            status: match run.state() {
-                run::State::Any | run::State::Running => RunStatus::Running,
-                run::State::Succeeded => RunStatus::Succeeded,
-                run::State::Failed => RunStatus::Failed,
-                run::State::Released => RunStatus::Released,
-                run::State::Expired => RunStatus::Expired,
-                run::State::TimedOut => RunStatus::TimedOut,
-                run::State::Cancelled => RunStatus::Cancelled,
+            report: AttemptReport::from_message(&attempt),
+            state: match attempt.state() {
+                job_attempt::State::Any | job_attempt::State::Running => JobAttemptState::Running,
+                job_attempt::State::Succeeded => JobAttemptState::Succeeded,
+                job_attempt::State::Failed => JobAttemptState::Failed,
+                job_attempt::State::Released => JobAttemptState::Released,
+                job_attempt::State::Expired => JobAttemptState::Expired,
+                job_attempt::State::TimedOut => JobAttemptState::TimedOut,
+                job_attempt::State::Cancelled => JobAttemptState::Cancelled,
             },
-            number: run.number,
-            attempt: run.attempt,
-            worker_id: run.worker_id,
-            token: run.token,
-            started: Instant(run.started_ms),
-            lease_until: Instant::unless_zero(run.lease_until_ms),
-            ended: Instant::unless_zero(run.ended_ms),
+            claim: attempt.claim,
+            attempt: attempt.attempt,
+            worker_id: attempt.worker_id,
+            token: attempt.token,
+            started: Instant(attempt.started_ms),
+            lease_until: Instant::unless_zero(attempt.lease_until_ms),
+            ended: Instant::unless_zero(attempt.ended_ms),
         }
     }
 }
 
-/// Result, error and final output of a job run
+/// Result, error and final output of an attempt
 #[derive(Debug, Default, Serialize, ToSchema)]
-pub struct RunReport {
+pub struct AttemptReport {
     #[schema(value_type = Option<Value>)]
     #[serde(skip_serializing_if = "Option::is_none")]
     pub result: Option<Box<RawValue>>,
@@ -518,16 +618,26 @@ pub struct RunReport {
     pub exit_code: Option<i32>,
     #[serde(skip_serializing_if = "String::is_empty")]
     pub error: String,
+    /// Stack trace of the failure, as reported by the worker
+    #[serde(skip_serializing_if = "String::is_empty")]
+    pub stack: String,
     /// The last 4 KiB of the log, as reported by the worker
     #[serde(skip_serializing_if = "String::is_empty")]
     pub log_tail: String,
 }
 
-impl RunReport {
-    pub fn from_message(run: &proto::Run) -> Self {
-        let (result, result_base64) = value_or_base64(&run.result);
-        let log_tail = String::from_utf8_lossy(&run.log_tail).into_owned();
-        Self { result, result_base64, exit_code: run.exit_code, error: run.error.clone(), log_tail }
+impl AttemptReport {
+    pub fn from_message(attempt: &proto::JobAttempt) -> Self {
+        let (result, result_base64) = value_or_base64(&attempt.result);
+        let log_tail = String::from_utf8_lossy(&attempt.log_tail).into_owned();
+        Self {
+            result,
+            result_base64,
+            exit_code: attempt.exit_code,
+            error: attempt.error.clone(),
+            stack: attempt.stack.clone(),
+            log_tail,
+        }
     }
 }
 
@@ -541,37 +651,28 @@ fn value_or_base64(bytes: &[u8]) -> (Option<Box<RawValue>>, Option<String>) {
     }
 }
 
-/// Result of a submission, returned once a quorum of replicas has stored the job or, if `schedule`
-/// was set, the recurring task
+/// Result of creating a job, returned once a quorum of replicas has stored it
 #[derive(Debug, Serialize, ToSchema)]
+#[schema(as = JobCreated)]
 pub struct Submitted {
-    /// Job ID; absent if `schedule` was set
-    #[serde(skip_serializing_if = "Option::is_none")]
-    pub id: Option<String>,
-    /// If `schedule` was set: ID of the recurring task under `/v1/tasks`. `/v1/jobs?task=` lists
-    /// its jobs
-    #[serde(skip_serializing_if = "Option::is_none")]
-    pub task: Option<String>,
+    pub id: String,
+    pub state: JobState,
     #[serde(skip_serializing_if = "Option::is_none")]
     pub due: Option<Instant>,
-    /// Whether the job or task already existed with the same idempotency key or unique key
+    /// Nothing was stored, because this job already has the `idempotency_key` or `key`
     pub duplicate: bool,
-}
-
-impl From<proto::RegistrationResponse> for Submitted {
-    fn from(task: proto::RegistrationResponse) -> Self {
-        let due = Instant::unless_zero(task.scheduled_time_ms);
-        Self { id: None, task: Some(task.task_id), due, duplicate: task.duplicate }
-    }
+    /// The job replaced or follows another one with the same `key`
+    pub replaced: bool,
 }
 
 impl From<proto::SubmittedJob> for Submitted {
     fn from(job: proto::SubmittedJob) -> Self {
         Self {
-            id: Some(job.job_id),
-            task: None,
+            state: job.state().into(),
+            id: job.job_id,
             due: Instant::unless_zero(job.due_ms),
             duplicate: job.duplicate,
+            replaced: job.replaced,
         }
     }
 }
@@ -583,84 +684,88 @@ impl From<proto::SubmittedJob> for Submitted {
 pub struct NewJobs {
     /// Queue name; the queue is created on first use. Default: `default`
     pub queue: Option<String>,
-    /// Jobs without `schedule`. If any job is invalid, none is stored. A full queue may accept some
-    /// jobs and reject the rest
+    /// If any job is invalid, none is stored. A full queue may accept some jobs and reject the rest
     #[schema(min_items = 1, max_items = 1_000)]
     pub jobs: Vec<NewJob>,
 }
 
 /// Result for each job, in request order
 #[derive(Debug, Serialize, ToSchema)]
+#[schema(as = JobBatchResult)]
 pub struct SubmittedJobs {
-    pub results: Vec<SubmittedOrRefused>,
+    pub results: Vec<JobBatchItem>,
     /// Number of rejected jobs
-    pub refused: usize,
+    pub rejected: usize,
 }
 
 #[derive(Debug, Serialize, ToSchema)]
 #[serde(untagged)]
-pub enum SubmittedOrRefused {
+pub enum JobBatchItem {
     Submitted(Submitted),
-    Refused { problem: ProblemDetails },
+    Rejected { problem: ProblemDetails },
 }
 
-/// Filter for listing jobs
-#[derive(Debug, Deserialize, IntoParams)]
+/// Selects jobs
+#[derive(Debug, Default, Deserialize, IntoParams, ToSchema)]
 #[serde(deny_unknown_fields)]
 #[into_params(parameter_in = Query)]
+#[schema(as = JobFilter)]
 pub struct Filter {
-    /// Namespace to use. If omitted: the namespace `default` if the client has a role in it,
-    /// otherwise the oldest namespace in which the client has a role
-    #[serde(rename = "namespace")]
-    #[param(pattern = "^[a-z0-9._-]{1,64}$", example = "default")]
-    _namespace: Option<String>,
-    pub queue: Option<String>,
     pub state: Option<JobState>,
-    /// Filter by client
-    pub client: Option<String>,
+    /// `true` selects items that have succeeded, failed or been cancelled, and `false` the others.
+    /// Ignored if `state` is set
+    pub finished: Option<bool>,
+    /// Filter by exact name
     pub name: Option<String>,
-    /// Filter by label, `key=value`. Repeat to require several labels
+    /// Filter by the start of the name
+    pub name_prefix: Option<String>,
+    /// Filter by label: `key=value`, or `key=prefix*`. An item must have all of the labels
     #[serde(default)]
     pub label: Vec<String>,
-    /// Filter by the worker of the last run
+    /// Filter by application key
+    pub key: Option<String>,
+    /// Filter by client name, or by client number such as `#17`
+    pub client: Option<String>,
+    pub queue: Option<String>,
+    /// Filter by the worker of the last attempt
     pub worker_id: Option<String>,
     pub idempotency_key: Option<String>,
     pub correlation_id: Option<String>,
     /// Filter by the ID of the task that submitted the job
-    #[serde(alias = "task_id")]
     pub task: Option<String>,
-    /// Page size. Default: 100
-    #[param(minimum = 1, maximum = 1000)]
-    pub limit: Option<u32>,
-    /// `next` from the previous page; use the same filter
-    pub cursor: Option<String>,
 }
 
 impl Filter {
-    pub fn into_message(self) -> Result<ListJobsRequest, Invalid> {
-        let mut labels = HashMap::new();
-        for label in &self.label {
-            let (key, value) = label.split_once('=').ok_or_else(|| {
-                Invalid::new(format!("label: '{label}' must have the form key=value"))
-            })?;
-            if labels.insert(key.to_owned(), value.to_owned()).is_some() {
-                return Err(Invalid::new(format!("label: the key '{key}' is given twice")));
-            }
-        }
-        Ok(ListJobsRequest {
-            queue: self.queue.unwrap_or_default(),
-            state: self.state.map_or(0, |state| proto::job::State::from(state).into()),
-            client_id: self.client.unwrap_or_default(),
+    pub fn into_message(self) -> ListJobsRequest {
+        ListJobsRequest {
+            state: self.state.map_or(0, |state| job::State::from(state).into()),
+            finished: finished_field(self.finished),
             name: self.name.unwrap_or_default(),
-            labels,
+            name_prefix: self.name_prefix.unwrap_or_default(),
+            labels: self.label,
+            key: self.key.unwrap_or_default(),
+            client_id: self.client.unwrap_or_default(),
+            queue: self.queue.unwrap_or_default(),
             worker_id: self.worker_id.unwrap_or_default(),
             idempotency_key: self.idempotency_key.unwrap_or_default(),
             correlation_id: self.correlation_id.unwrap_or_default(),
             task_id: self.task.unwrap_or_default(),
-            with_work: true,
-            limit: page_limit(self.limit)?,
-            next_token: self.cursor.unwrap_or_default(),
-        })
+            ..ListJobsRequest::default()
+        }
+    }
+
+    pub(crate) fn check_not_empty(&self) -> Result<(), Invalid> {
+        check_not_empty(&[
+            ("name", &self.name),
+            ("name_prefix", &self.name_prefix),
+            ("key", &self.key),
+            ("client", &self.client),
+            ("queue", &self.queue),
+            ("worker_id", &self.worker_id),
+            ("idempotency_key", &self.idempotency_key),
+            ("correlation_id", &self.correlation_id),
+            ("task", &self.task),
+        ])
     }
 }
 
@@ -684,6 +789,8 @@ pub struct Wait {
     #[serde(rename = "namespace")]
     #[param(pattern = "^[a-z0-9._-]{1,64}$", example = "default")]
     _namespace: Option<String>,
+    /// If `id` is a key: the job's queue. Default: `default`
+    pub queue: Option<String>,
     /// How long to wait for the job to end, up to 50s. Default: 0
     pub wait: Option<Span>,
 }
@@ -694,30 +801,55 @@ pub struct JobResult {
     pub state: JobState,
     pub correlation_id: String,
     #[serde(flatten)]
-    pub report: RunReport,
+    pub report: AttemptReport,
 }
 
-/// Filter for listing job runs
+/// Filter for listing a job's attempts
 #[derive(Debug, Deserialize, IntoParams)]
 #[serde(deny_unknown_fields)]
 #[into_params(parameter_in = Query)]
-pub struct RunFilter {
+pub struct AttemptFilter {
     /// Namespace to use. If omitted: the namespace `default` if the client has a role in it,
     /// otherwise the oldest namespace in which the client has a role
     #[serde(rename = "namespace")]
     #[param(pattern = "^[a-z0-9._-]{1,64}$", example = "default")]
     _namespace: Option<String>,
-    pub status: Option<RunStatus>,
+    /// If `id` is a key: the job's queue. Default: `default`
+    pub queue: Option<String>,
+    pub state: Option<JobAttemptState>,
 }
 
-/// Runs of one job, newest first
+/// Attempts of one job, newest first
 #[derive(Debug, Serialize, ToSchema)]
-pub struct Runs {
-    pub runs: Vec<Run>,
+pub struct JobAttempts {
+    pub attempts: Vec<JobAttempt>,
 }
 
-/// State of a job after it was cancelled or retried
+/// Result of cancelling a job
 #[derive(Debug, Serialize, ToSchema)]
-pub struct JobChanged {
+pub struct JobCancelled {
+    /// `cancelled`, or `running` until the job's worker has stopped it
     pub state: JobState,
+    /// Whether a worker may still be executing the job. No further attempt follows
+    pub in_flight: bool,
+}
+
+impl From<proto::CancelJobResponse> for JobCancelled {
+    fn from(response: proto::CancelJobResponse) -> Self {
+        let state = JobState::from(response.state());
+        Self { state, in_flight: state == JobState::Running }
+    }
+}
+
+/// Result of retrying a job
+#[derive(Debug, Serialize, ToSchema)]
+pub struct JobRetried {
+    pub state: JobState,
+    pub due: Instant,
+}
+
+impl From<proto::RetryJobResponse> for JobRetried {
+    fn from(response: proto::RetryJobResponse) -> Self {
+        Self { state: JobState::Queued, due: Instant(response.due_ms) }
+    }
 }

@@ -5,7 +5,6 @@ use boomerang_wire::proto;
 use serde::{Deserialize, Serialize};
 use utoipa::{IntoParams, ToSchema};
 
-use crate::json::optional_object;
 use crate::tasks::policy::Retry;
 use crate::times::{Instant, Span};
 
@@ -18,7 +17,7 @@ pub struct QueuePath {
 }
 
 /// Queue settings. Fields omitted from a request are unchanged; responses include all fields
-#[derive(Debug, Serialize, Deserialize, ToSchema)]
+#[derive(Debug, Default, Serialize, Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
 #[schema(example = json!({"lease": "1m", "retry": {"attempts": 5}, "rate_limit": 100}))]
 pub struct QueueSettings {
@@ -31,7 +30,6 @@ pub struct QueueSettings {
     /// Lease duration, from 100ms to 1 day. Default: 30s. Changes apply only to new jobs
     pub lease: Option<Span>,
     /// Retry policy. Default: 3 attempts. Changes apply only to new jobs
-    #[serde(default, deserialize_with = "optional_object")]
     pub retry: Option<Retry>,
     /// Maximum number of jobs that workers may claim per `rate_period`; 0 means no limit
     #[schema(format = "uint32")]
@@ -41,7 +39,7 @@ pub struct QueueSettings {
     /// Maximum running jobs per concurrency key; 0 means no limit
     #[schema(format = "uint32")]
     pub concurrency_per_key: Option<u32>,
-    /// Maximum waiting jobs; 0 means no limit
+    /// Maximum pending jobs; 0 means no limit
     #[schema(format = "uint64")]
     pub max_length: Option<u64>,
     /// A paused queue accepts jobs but leases none to workers
@@ -99,7 +97,7 @@ pub struct Queue {
     pub name: String,
     pub settings: QueueSettings,
     pub counts: QueueCounts,
-    /// When the oldest waiting job was submitted; absent if no job is waiting
+    /// When the oldest pending job was created; absent if no job is pending
     #[serde(skip_serializing_if = "Option::is_none")]
     pub oldest: Option<Instant>,
 }
@@ -107,7 +105,8 @@ pub struct Queue {
 /// Job counts by state. Finished jobs count only while they are retained
 #[derive(Debug, Serialize, ToSchema)]
 pub struct QueueCounts {
-    pub waiting: u64,
+    /// Jobs that are scheduled, queued or retrying
+    pub pending: u64,
     pub running: u64,
     pub succeeded: u64,
     pub failed: u64,
@@ -116,13 +115,13 @@ pub struct QueueCounts {
 
 impl From<proto::Queue> for Queue {
     fn from(queue: proto::Queue) -> Self {
-        let proto::QueueCounts { waiting, running, succeeded, failed, cancelled } =
+        let proto::QueueCounts { pending, running, succeeded, failed, cancelled } =
             queue.counts.unwrap_or_default();
         Self {
             name: queue.name,
             oldest: queue.oldest_ms.map(Instant),
             settings: QueueSettings::from_message(&queue.settings.unwrap_or_default()),
-            counts: QueueCounts { waiting, running, succeeded, failed, cancelled },
+            counts: QueueCounts { pending, running, succeeded, failed, cancelled },
         }
     }
 }

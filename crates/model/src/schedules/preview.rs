@@ -7,48 +7,39 @@ use boomerang_wire::proto::{PreviewScheduleRequest, PreviewScheduleResponse};
 use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
 
-use crate::json::optional_object;
-use crate::schedules::spec::{Timetable, resolve_timetable};
+use crate::page_limit;
+use crate::schedules::spec::{DstGap, DstOverlap, Missed, Overlap, Timetable, with_timing_fields};
 use crate::times::{Instant, Span};
 
-/// A timetable to preview without storing it, given as `cron` and `zone` or as `timetable`
-#[derive(Debug, Deserialize, ToSchema)]
-#[serde(deny_unknown_fields)]
-#[schema(example = json!({"cron": "30 2 * * *", "zone": "America/New_York", "from": "2030-03-09T00:00:00Z", "count": 3}))]
-pub struct PreviewRequest {
-    #[schema(max_length = 512)]
-    pub cron: Option<String>,
-    #[schema(max_length = 64)]
-    pub zone: Option<String>,
-    #[serde(default, deserialize_with = "optional_object")]
-    pub timetable: Option<Box<Timetable>>,
-    /// Name that the schedule will have. It determines the values of `H` and `~` in cron
-    /// expressions, and the offset chosen for `spread`
-    pub name: Option<String>,
-    /// Return times strictly after this one. Default: now
-    pub from: Option<Instant>,
-    /// Number of due times to return. Default: 10
-    #[schema(minimum = 1, maximum = 1000)]
-    pub count: Option<u32>,
-    /// Additional time zone in which to format the times
-    pub viewer_zone: Option<String>,
+with_timing_fields! {
+    /// The timing fields of a schedule, to preview without storing anything
+    #[derive(Debug, Deserialize, ToSchema)]
+    #[serde(deny_unknown_fields)]
+    #[schema(example = json!({
+        "cron": "30 2 * * *", "zone": "America/New_York", "from": "2030-03-09T00:00:00Z", "limit": 3
+    }))]
+    pub struct PreviewRequest {
+        /// Name that the schedule will have. It determines the values of `H` and `~` in cron
+        /// expressions, and the offset chosen for `spread`
+        pub name: Option<String>,
+        /// Return times strictly after this one. Default: now
+        pub from: Option<Instant>,
+        /// Number of due times to return. Default: 10
+        #[schema(minimum = 1, maximum = 1000)]
+        pub limit: Option<u32>,
+        /// Additional time zone in which to format the times
+        pub viewer_zone: Option<String>,
+    }
 }
 
 impl PreviewRequest {
-    pub fn into_message(self) -> Result<PreviewScheduleRequest, Invalid> {
-        let timetable = resolve_timetable(self.cron, self.zone, self.timetable)?;
-        if timetable.is_none() {
-            return Err(Invalid::new("cron, timetable: one of them must be given"));
-        }
-        if self.count == Some(0) {
-            return Err(Invalid::new("count: must be from 1 to 1000"));
-        }
+    pub fn into_message(mut self) -> Result<PreviewScheduleRequest, Invalid> {
         Ok(PreviewScheduleRequest {
-            timetable,
+            timetable: Some(self.take_timetable().into_message()?),
             task_id: String::new(),
             name: self.name.unwrap_or_default(),
             from_ms: self.from.map_or(0, |from| from.0.max(1)),
-            count: self.count.unwrap_or(0),
+            count: page_limit(self.limit)?,
             viewer_zone: self.viewer_zone.unwrap_or_default(),
         })
     }
@@ -76,6 +67,7 @@ pub struct NextTimes {
 
 /// A time that a timetable produces
 #[derive(Debug, Serialize, ToSchema)]
+#[schema(as = PreviewedTime)]
 pub struct PreviewedInstant {
     pub due: Instant,
     /// The time in RFC 3339 format, with the offset of the timetable's zone
@@ -102,6 +94,7 @@ pub struct PreviewedInstant {
 /// previous due time
 #[derive(Debug, Serialize, ToSchema)]
 #[serde(rename_all = "snake_case")]
+#[schema(as = DstEffect)]
 pub enum DstMark {
     Shifted,
     First,

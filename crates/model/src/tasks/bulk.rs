@@ -1,127 +1,126 @@
-//! Bulk changes to the tasks that match a filter.
+//! Bulk changes to the tasks, jobs or runs that match a filter.
 
 use boomerang_task::Invalid;
 use boomerang_wire::proto;
-use boomerang_wire::proto::ListTasksRequest;
+use boomerang_wire::proto::StartBulkRequest;
+use boomerang_wire::proto::bulk_change::Action;
+use boomerang_wire::proto::start_bulk_request::Filter as BulkFilter;
 use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
 
+use crate::common::non_empty;
+use crate::jobs::Filter as JobFilter;
 use crate::json::object;
-use crate::tasks::{State, due_before};
+use crate::tasks::Filter as TaskFilter;
 use crate::times::Instant;
+use crate::workflows::runs::RunFilter;
 
-/// Selects tasks. At least one field is required
-#[derive(Debug, Default, Deserialize, ToSchema)]
-#[serde(deny_unknown_fields, default)]
-#[schema(as = TaskFilter)]
-pub struct Chosen {
-    /// Select all tasks that the caller may change
-    pub all: bool,
-    /// Filter by client name, or by client number such as `#17`
-    pub client: Option<String>,
-    pub state: Option<State>,
-    /// `true` selects recurring tasks, `false` one-time tasks
-    pub recurring: Option<bool>,
-    pub due_after: Option<Instant>,
-    pub due_before: Option<Instant>,
-    /// Filter by task name prefix
-    pub name: Option<String>,
-    /// Filter by a substring of the task name
-    pub name_part: Option<String>,
-    /// Labels that a task must all have, each as `key=value` or `key=prefix*`
-    pub labels: Vec<String>,
-    /// Filter by callback URL prefix; passwords in the URL are ignored
-    pub callback: Option<String>,
-}
-
-impl Chosen {
-    pub fn into_message(self) -> Result<ListTasksRequest, Invalid> {
-        let Chosen {
-            all: _,
-            client,
-            state,
-            recurring,
-            due_after,
-            due_before: before,
-            name,
-            name_part,
-            labels,
-            callback,
-        } = self;
-        // Reject empty values: they often come from an unset script variable, and would match every
-        // task.
-        for (field, text) in [
-            ("client", &client),
-            ("name", &name),
-            ("name_part", &name_part),
-            ("callback", &callback),
-        ] {
-            if text.as_deref() == Some("") {
-                return Err(Invalid::new(format!(
-                    "filter.{field}: is empty, which would match every task"
-                )));
-            }
-        }
-        Ok(ListTasksRequest {
-            client_id: client.unwrap_or_default(),
-            scheduled_after: due_after.map_or(0, |due| due.0),
-            scheduled_before: due_before(before),
-            is_recurring: recurring,
-            state: state.map_or(0, |state| proto::TaskState::from(state).into()),
-            name_prefix: name.unwrap_or_default(),
-            name_part: name_part.unwrap_or_default(),
-            labels,
-            callback_prefix: callback.unwrap_or_default(),
-            ..Default::default()
-        })
-    }
+fn request(action: Action, filter: BulkFilter, all: bool, dry_run: bool) -> StartBulkRequest {
+    let (action, filter) = (action.into(), Some(filter));
+    StartBulkRequest { action, filter, all, dry_run, idempotency_key: String::new() }
 }
 
 /// Request to apply an action to all tasks that match a filter
 #[derive(Debug, Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
-#[schema(example = json!({"filter": {"labels": ["team=blue"]}, "dry_run": true}))]
+#[schema(as = TaskBulkRequest, example = json!({"filter": {"label": ["team=blue"]}, "dry_run": true}))]
 pub struct Bulk {
-    #[serde(deserialize_with = "object")]
-    pub filter: Chosen,
+    #[serde(default, deserialize_with = "object")]
+    pub filter: TaskFilter,
+    /// Allow an empty filter, which selects all tasks that the caller may change
+    #[serde(default)]
+    pub all: bool,
     /// Count the matching tasks without changing them. The count is reported in `found`
     #[serde(default)]
     pub dry_run: bool,
 }
 
-/// An action applied to all tasks that match a filter, and its progress
+impl Bulk {
+    pub fn into_message(self, action: Action) -> Result<StartBulkRequest, Invalid> {
+        self.filter.check_not_empty().map_err(|error| error.within("filter"))?;
+        Ok(request(action, BulkFilter::Tasks(self.filter.into_message()), self.all, self.dry_run))
+    }
+}
+
+/// Request to apply an action to all jobs that match a filter
+#[derive(Debug, Deserialize, ToSchema)]
+#[serde(deny_unknown_fields)]
+#[schema(as = JobBulkRequest, example = json!({"filter": {"label": ["team=blue"]}, "dry_run": true}))]
+pub struct JobBulk {
+    #[serde(default, deserialize_with = "object")]
+    pub filter: JobFilter,
+    /// Allow an empty filter, which selects all jobs that the caller may change
+    #[serde(default)]
+    pub all: bool,
+    /// Count the matching jobs without changing them. The count is reported in `found`
+    #[serde(default)]
+    pub dry_run: bool,
+}
+
+impl JobBulk {
+    pub fn into_message(self, action: Action) -> Result<StartBulkRequest, Invalid> {
+        self.filter.check_not_empty().map_err(|error| error.within("filter"))?;
+        Ok(request(action, BulkFilter::Jobs(self.filter.into_message()), self.all, self.dry_run))
+    }
+}
+
+/// Request to apply an action to all runs that match a filter
+#[derive(Debug, Deserialize, ToSchema)]
+#[serde(deny_unknown_fields)]
+#[schema(as = RunBulkRequest, example = json!({"filter": {"label": ["team=blue"]}, "dry_run": true}))]
+pub struct RunBulk {
+    #[serde(default, deserialize_with = "object")]
+    pub filter: RunFilter,
+    /// Allow an empty filter, which selects all runs that the caller may change
+    #[serde(default)]
+    pub all: bool,
+    /// Count the matching runs without changing them. The count is reported in `found`
+    #[serde(default)]
+    pub dry_run: bool,
+}
+
+impl RunBulk {
+    pub fn into_message(self, action: Action) -> Result<StartBulkRequest, Invalid> {
+        self.filter.check_not_empty().map_err(|error| error.within("filter"))?;
+        Ok(request(action, BulkFilter::Runs(self.filter.into_message()), self.all, self.dry_run))
+    }
+}
+
+/// An action applied to all tasks, jobs or runs that match a filter, and its progress
 #[derive(Debug, Serialize, ToSchema)]
 pub struct BulkChange {
     pub id: String,
     /// The client that started it
     pub client: String,
-    /// `cancel`, `pause`, `resume` or `trigger`
+    /// `tasks`, `jobs` or `runs`
+    pub resource: String,
+    /// `cancel`, `retry`, `pause`, `resume` or `trigger`
     pub action: String,
     pub dry_run: bool,
     /// `running`, then one of `done`, `stopped` and `failed`
     pub state: String,
-    /// Matching tasks found so far that needed the action. Except in a dry run, this is the sum of
-    /// `done`, `not_found`, `too_late` and `refused`
+    /// Matching items found so far that needed the action. Except in a dry run, this is the sum of
+    /// `done`, `not_found`, `too_late` and `rejected`
     pub found: u64,
-    /// Tasks that were changed
+    /// Items that were changed
     pub done: u64,
-    /// Tasks that ended between being found and being changed
+    /// Items that ended between being found and being changed
     pub not_found: u64,
-    /// Tasks that were not changed because an attempt may be in flight
+    /// Items that were not changed because an attempt may be in flight
     pub too_late: u64,
-    /// Recurring tasks that were not triggered because the one-time copy that a trigger creates
-    /// would exceed their client's quota
-    pub refused: u64,
+    /// Items that were not changed because of a quota or a conflict
+    pub rejected: u64,
     pub started: Instant,
     pub updated: Instant,
     /// Why the bulk change failed or is stalled
     #[serde(skip_serializing_if = "Option::is_none")]
-    pub problem: Option<String>,
+    pub error: Option<String>,
 }
 
 impl From<proto::BulkChange> for BulkChange {
     fn from(change: proto::BulkChange) -> Self {
         Self {
+            resource: change.resource().as_str_name().to_ascii_lowercase(),
             action: change.action().as_str_name().to_ascii_lowercase(),
             state: change.state().as_str_name().to_ascii_lowercase(),
             id: change.id,
@@ -131,10 +130,10 @@ impl From<proto::BulkChange> for BulkChange {
             done: change.done,
             not_found: change.not_found,
             too_late: change.too_late,
-            refused: change.refused,
+            rejected: change.rejected,
             started: Instant(change.started_ms),
             updated: Instant(change.updated_ms),
-            problem: Some(change.problem).filter(|text| !text.is_empty()),
+            error: non_empty(change.error),
         }
     }
 }

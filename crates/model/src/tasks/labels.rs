@@ -27,6 +27,7 @@ pub struct Filter {
 
 /// Number of tasks with a label, by state
 #[derive(Debug, Serialize, ToSchema)]
+#[schema(as = LabelCount)]
 pub struct Label {
     /// The label, as `key=value`
     pub label: String,
@@ -46,6 +47,7 @@ impl From<LabelCount> for Label {
 
 /// A page of labels
 #[derive(Debug, Serialize, ToSchema)]
+#[schema(as = LabelCounts)]
 pub struct Labels {
     pub labels: Vec<Label>,
     /// `cursor` for the next page; absent on the last page

@@ -11,7 +11,6 @@ use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD as BASE64;
 use boomerang_task::Invalid;
 use boomerang_wire::proto;
-use boomerang_wire::proto::timetable::Overlap;
 use boomerang_wire::proto::{
     Headers, ListTasksRequest, RegistrationResponse, TaskDetails, TaskState, UpdateTaskRequest,
     occurrence,
@@ -21,14 +20,29 @@ use serde::{Deserialize, Serialize};
 use serde_json::value::RawValue;
 use utoipa::{IntoParams, ToSchema};
 
+use crate::common::{
+    OnConflict, check_delay_or_due, check_not_empty, due_fields, finished_field, key_fields,
+    non_empty,
+};
 use crate::error::ProblemDetails;
-use crate::json::{is_false, keep_null, optional_object};
-use crate::page_limit;
-use crate::schedules::spec::{Missed, Timetable, resolve_timetable};
-use crate::tasks::policy::{AttemptFailure, Callback, Retry, dlq_policy};
+use crate::jobs::JobTemplate;
+use crate::json::{is_false, keep_null};
+use crate::schedules::spec::{Missed, Overlap, Timetable};
+use crate::tasks::policy::{AttemptFailure, Callback, CallbackDetails, Retry, dlq_policy};
 use crate::times::{Instant, Span};
 
-/// A task to register: its payload, due time and receiver
+#[derive(Debug, Deserialize, IntoParams)]
+#[into_params(parameter_in = Path)]
+pub struct TaskPath {
+    /// Task ID, or `key:` followed by the task's key
+    #[param(
+        pattern = "^([0-9a-f]{8}-[0-9a-f]{4}-7[0-9a-f]{3}-[89ab][0-9a-f]{3}-[0-9a-f]{12}|key:.+)$",
+        example = "01a1fcdf-d301-7000-838b-2ee828ed8c5d"
+    )]
+    pub id: String,
+}
+
+/// A task to create: its payload, due time and receiver
 #[derive(Debug, Default, Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
 #[schema(example = json!({
@@ -58,26 +72,14 @@ pub struct NewTask {
     /// Absolute due time; alternative to `delay`
     pub due: Option<Instant>,
     /// Repeat at this interval. The first occurrence is one interval from now unless `delay` or
-    /// `due` is set
+    /// `due` is set. For cron expressions and other timing rules, create a schedule
     pub every: Option<Span>,
-    /// Cron expression with five fields, or six with seconds first. Cannot be combined with
-    /// `delay`, `due` or `every`
-    #[schema(max_length = 512)]
-    pub cron: Option<String>,
-    /// Time zone for `cron`, such as `Europe/Berlin`. Default: UTC
-    #[schema(max_length = 64)]
-    pub zone: Option<String>,
-    /// Full timing rules, such as several cron expressions, exclusions and a spread (a
-    /// deterministic delay). Use it instead of all other timing fields
-    #[serde(default, deserialize_with = "optional_object")]
-    pub timetable: Option<Box<Timetable>>,
     /// How to handle occurrences that could not start on time. Default: `once`
     pub missed: Option<Missed>,
     /// If `missed` is `all`: how many of the latest missed occurrences to run. Default: 100
     pub missed_max: Option<u32>,
-    /// Start an occurrence even if the previous one is still in flight or being retried
-    #[serde(default)]
-    pub overlap: bool,
+    /// `buffer_one` (the default) or `allow`. The other values require a schedule
+    pub overlap: Option<Overlap>,
     /// Number of due times after which the task ends
     #[schema(minimum = 1, format = "uint64")]
     pub count: Option<u64>,
@@ -96,16 +98,21 @@ pub struct NewTask {
     /// Key-value pairs for filtering
     #[serde(default)]
     pub labels: BTreeMap<String, String>,
-    /// Registering the same key again returns the existing task. Equivalent to the
-    /// `Idempotency-Key` header
+    /// Repeating the request with the same idempotency key returns the original task. Equivalent to
+    /// the `Idempotency-Key` header
     #[schema(max_length = 256)]
     pub idempotency_key: Option<String>,
     /// How long the idempotency key is retained. Default: 1 day
     pub idempotency_ttl: Option<Span>,
+    /// Your own name for the task, such as `order-17`. At most one unfinished task of the client
+    /// has the key. Paths accept `key:KEY` in place of an ID
+    #[schema(min_length = 1, max_length = 256)]
+    pub key: Option<String>,
+    pub on_conflict: Option<OnConflict>,
 }
 
 const TEXT: &str = "text/plain; charset=utf-8";
-const JSON: &str = "application/json";
+pub(crate) const JSON: &str = "application/json";
 const OCTETS: &str = "application/octet-stream";
 
 /// Whether the type is `application/json` or ends in `+json`, like `application/cloudevents+json`.
@@ -143,23 +150,17 @@ impl NewTask {
     pub fn into_message(self) -> Result<proto::Task, Invalid> {
         let (payload, content_type) =
             decode_payload(self.payload, self.payload_base64, self.content_type.as_deref())?;
-        let (delay, due) = match (self.delay, self.due) {
-            (Some(_), Some(_)) => {
-                return Err(Invalid::new("delay, due: only one of them can be given"));
-            }
-            (None, None) => (self.every, None),
-            timing => timing,
-        };
-        let every_ms = self.every.map_or(0, |every| every.0);
+        // Without a due time, a recurring task is first due after one interval.
+        let delay = self.delay.or(self.every.filter(|_| self.due.is_none()));
+        let (delay_ms, due_ms) = due_fields(delay, self.due)?;
+        let (key, on_conflict) = key_fields(self.key, self.on_conflict)?;
         let has_recurrence_options = self.missed.is_some()
             || self.missed_max.is_some()
-            || self.overlap
-            || self.count.is_some();
-        let has_recurrence_options = has_recurrence_options || self.until.is_some();
-        if has_recurrence_options && self.every.is_none() && self.cron.is_none() {
-            return Err(Invalid::new(
-                "missed, missed_max, overlap, count, until: require 'every' or 'cron'",
-            ));
+            || self.overlap.is_some()
+            || self.count.is_some()
+            || self.until.is_some();
+        if has_recurrence_options && self.every.is_none() {
+            return Err(Invalid::new("missed, missed_max, overlap, count, until: require 'every'"));
         }
         if self.every.is_some_and(|every| every.0 == 0) {
             return Err(Invalid::new("every: must be greater than zero"));
@@ -167,40 +168,30 @@ impl NewTask {
         if self.idempotency_ttl.is_some() && self.idempotency_key.is_none() {
             return Err(Invalid::new("idempotency_ttl: requires an idempotency key"));
         }
+        let overlap = match self.overlap {
+            None | Some(Overlap::BufferOne) => false,
+            Some(Overlap::Allow) => true,
+            Some(Overlap::Skip | Overlap::BufferAll | Overlap::CancelPrevious) => {
+                return Err(Invalid::new(
+                    "overlap: must be 'buffer_one' or 'allow'; the other values require a schedule",
+                ));
+            }
+        };
         let recurrence = proto::Recurrence {
             missed: self.missed.map_or(0, Missed::number),
             missed_max: self.missed_max.unwrap_or(0),
-            overlap: self.overlap,
+            overlap,
             count: self.count.unwrap_or(0),
             until_ms: self.until.map_or(0, |until| until.0),
         };
-        let mut timetable = resolve_timetable(self.cron, self.zone, self.timetable)?;
-        if timetable.is_some() && (delay.is_some() || due.is_some()) {
-            return Err(Invalid::new(
-                "delay, due, every: cannot be given with 'cron' or 'timetable'",
-            ));
-        }
-        if has_recurrence_options {
-            let proto::Recurrence { missed, missed_max, overlap, count, until_ms: end_ms } =
-                recurrence;
-            let overlap = i32::from(if overlap { Overlap::Allow } else { Overlap::BufferOne });
-            timetable = timetable.map(|base| proto::Timetable {
-                missed,
-                missed_max,
-                overlap,
-                count,
-                end_ms,
-                ..base
-            });
-        }
         Ok(proto::Task {
             payload,
-            delay_ms: delay.map_or(0, |delay| delay.0),
-            // 0 would mean unset.
-            due_ms: due.map_or(0, |due| due.0.max(1)),
-            repeat_interval_ms: every_ms,
+            delay_ms,
+            due_ms,
+            repeat_interval_ms: self.every.map_or(0, |every| every.0),
             recurrence: self.every.map(|_| recurrence),
-            timetable: timetable.map(Box::new),
+            key,
+            on_conflict,
             idempotency_key: self.idempotency_key.unwrap_or_default(),
             idempotency_ttl_ms: self.idempotency_ttl.map_or(0, |ttl| ttl.0),
             name: self.name.unwrap_or_default(),
@@ -211,20 +202,19 @@ impl NewTask {
                 .transpose()?,
             callback: self.callback.map(Callback::into_message).transpose()?,
             dlq: dlq_policy(self.dead_letters),
-            origin: None,
-            schedule: false,
             headers: Some(Headers {
                 content_type: self.content_type.unwrap_or_else(|| content_type.to_owned()),
                 correlation_id: self.correlation_id.unwrap_or_default(),
                 traceparent: String::new(),
             }),
+            ..proto::Task::default()
         })
     }
 }
 
 /// A payload and its headers, encoded as in a request: as `payload` if possible, else
 /// `payload_base64`
-#[derive(Debug, Serialize, ToSchema)]
+#[derive(Debug, Default, Serialize, ToSchema)]
 pub struct Payload {
     /// The payload, if it is JSON or text
     #[serde(skip_serializing_if = "Option::is_none")]
@@ -248,7 +238,6 @@ impl Payload {
         let text = || serde_json::value::to_raw_value(std::str::from_utf8(bytes).ok()?).ok();
         let payload =
             if is_json(&content_type) { serde_json::from_slice(bytes).ok() } else { text() };
-        let non_empty = |text: String| Some(text).filter(|text| !text.is_empty());
         Self {
             payload_base64: payload.is_none().then(|| BASE64.encode(bytes)),
             payload,
@@ -257,9 +246,14 @@ impl Payload {
             traceparent: non_empty(traceparent),
         }
     }
+
+    /// Keeps only the headers, for an item whose payload is no longer stored or is part of a job.
+    pub(crate) fn omit_if(self, omit: bool) -> Self {
+        if omit { Self { payload: None, payload_base64: None, ..self } } else { self }
+    }
 }
 
-/// A task and its current state
+/// A task and its current state. A finished task has no payload
 #[derive(Debug, Serialize, ToSchema)]
 pub struct Task {
     pub id: String,
@@ -274,9 +268,15 @@ pub struct Task {
     #[serde(skip_serializing_if = "is_false")]
     pub schedule: bool,
     pub labels: BTreeMap<String, String>,
+    #[serde(skip_serializing_if = "String::is_empty")]
+    pub key: String,
+    pub created: Instant,
     /// Next due time; absent while paused
     #[serde(skip_serializing_if = "Option::is_none")]
     pub due: Option<Instant>,
+    /// When the task succeeded, failed or was cancelled
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub ended: Option<Instant>,
     /// Due time of the first occurrence
     pub first_due: Instant,
     /// Interval of a recurring task
@@ -287,13 +287,13 @@ pub struct Task {
     /// If `missed` is `all`: the maximum number of missed occurrences to run
     #[serde(skip_serializing_if = "Option::is_none")]
     pub missed_max: Option<u32>,
-    #[serde(skip_serializing_if = "is_false")]
-    pub overlap: bool,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub overlap: Option<Overlap>,
     #[serde(skip_serializing_if = "Option::is_none")]
     pub count: Option<u64>,
     #[serde(skip_serializing_if = "Option::is_none")]
     pub until: Option<Instant>,
-    /// Timing rules; also set for a task registered with `cron`
+    /// Timing rules of a schedule
     #[serde(skip_serializing_if = "Option::is_none")]
     pub timetable: Option<Timetable>,
     /// Reason given when the task was paused
@@ -304,83 +304,211 @@ pub struct Task {
     /// Number of the next or in-flight attempt, starting at 1
     pub attempt: u32,
     #[serde(skip_serializing_if = "Option::is_none")]
-    pub callback: Option<Callback>,
+    pub callback: Option<CallbackDetails>,
+    /// The job that the task submits, instead of a payload
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub job: Option<JobTemplate>,
     #[serde(skip_serializing_if = "Option::is_none")]
     pub retry: Option<Retry>,
     #[serde(skip_serializing_if = "Option::is_none")]
     pub dead_letters: Option<String>,
-    /// Why the previous attempt failed; present while the task is being retried
+    /// Why the last attempt failed
     #[serde(skip_serializing_if = "Option::is_none")]
     pub last_failure: Option<AttemptFailure>,
     #[serde(flatten)]
     pub payload: Payload,
 }
 
-/// State of a task. `out` means that an attempt is in flight
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, serde::Deserialize, ToSchema)]
+/// State of a task. `scheduled`: not due yet. `queued`: due, but waiting for a limit, a paused
+/// destination or the previous holder of its key. `running`: an attempt is in flight. `retrying`:
+/// waiting for the next attempt after a failure
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(rename_all = "snake_case")]
+#[schema(as = TaskState)]
 pub enum State {
-    /// Waiting for its first attempt
     Scheduled,
-    /// Waiting to retry a failed attempt
+    Queued,
+    Running,
     Retrying,
-    /// An attempt is in flight
-    Out,
-    /// Waiting to be resumed
     Paused,
+    Succeeded,
+    Failed,
+    Cancelled,
+}
+
+impl State {
+    pub fn is_finished(self) -> bool {
+        matches!(self, Self::Succeeded | Self::Failed | Self::Cancelled)
+    }
 }
 
 impl From<State> for TaskState {
     fn from(state: State) -> Self {
         match state {
             State::Scheduled => Self::Scheduled,
+            State::Queued => Self::Queued,
+            State::Running => Self::Running,
             State::Retrying => Self::Retrying,
-            State::Out => Self::Out,
             State::Paused => Self::Paused,
+            State::Succeeded => Self::Succeeded,
+            State::Failed => Self::Failed,
+            State::Cancelled => Self::Cancelled,
+        }
+    }
+}
+
+impl From<TaskState> for State {
+    fn from(state: TaskState) -> Self {
+        match state {
+            TaskState::Unspecified | TaskState::Scheduled => Self::Scheduled,
+            TaskState::Queued => Self::Queued,
+            TaskState::Running => Self::Running,
+            TaskState::Retrying => Self::Retrying,
+            TaskState::Paused => Self::Paused,
+            TaskState::Succeeded => Self::Succeeded,
+            TaskState::Failed => Self::Failed,
+            TaskState::Cancelled => Self::Cancelled,
         }
     }
 }
 
 impl From<TaskDetails> for Task {
     fn from(task: TaskDetails) -> Self {
+        let state = State::from(task.state());
         let recurrence = task.recurrence.as_ref().filter(|_| task.repeat_interval_ms > 0);
+        let omits_payload = state.is_finished() || task.job.is_some();
         Self {
-            state: match task.state() {
-                TaskState::Unspecified | TaskState::Scheduled => State::Scheduled,
-                TaskState::Retrying => State::Retrying,
-                TaskState::Running => State::Out,
-                TaskState::Paused => State::Paused,
-            },
+            state,
             client: task.client_id,
             version: task.version,
             name: task.name,
             schedule: task.schedule,
             labels: task.labels.into_iter().collect(),
-            due: (task.expiration_ms > 0).then_some(Instant(task.expiration_ms)),
+            key: task.key,
+            created: Instant(task.created_ms),
+            due: Instant::unless_zero(task.expiration_ms),
+            ended: Instant::unless_zero(task.ended_ms),
             first_due: Instant(task.first_due_ms),
             every: recurrence.map(|_| Span(task.repeat_interval_ms)),
             missed: recurrence.map(|recurrence| recurrence.missed().into()),
             missed_max: recurrence.map(|recurrence| recurrence.missed_max).filter(|max| *max > 0),
-            overlap: recurrence.is_some_and(|recurrence| recurrence.overlap),
+            overlap: recurrence.map(|recurrence| match recurrence.overlap {
+                true => Overlap::Allow,
+                false => Overlap::BufferOne,
+            }),
             count: recurrence.map(|recurrence| recurrence.count).filter(|count| *count > 0),
-            until: recurrence
-                .map(|recurrence| recurrence.until_ms)
-                .filter(|until| *until > 0)
-                .map(Instant),
+            until: recurrence.and_then(|recurrence| Instant::unless_zero(recurrence.until_ms)),
             timetable: task.timetable.map(|boxed| Timetable::from(*boxed)),
             pause_note: task.pause_note,
             occurrence: task.occurrence,
             attempt: task.attempt,
-            callback: task.callback.as_ref().map(Callback::from_message),
+            job: task.job.map(|job| JobTemplate::from_message(job, task.callback.as_ref())),
+            callback: task.callback.as_ref().map(CallbackDetails::from_message),
             retry: task.retry.as_ref().map(Retry::from_message),
-            dead_letters: task
-                .dlq
-                .map(|dlq| dlq.destination)
-                .filter(|destination| !destination.is_empty()),
+            dead_letters: task.dlq.and_then(|dlq| non_empty(dlq.destination)),
             last_failure: task.last_failure.map(AttemptFailure::from),
-            payload: Payload::from_bytes(&task.payload, task.headers),
+            payload: Payload::from_bytes(&task.payload, task.headers).omit_if(omits_payload),
             id: task.task_id,
         }
+    }
+}
+
+/// One try to deliver an occurrence
+#[derive(Debug, Serialize, ToSchema)]
+pub struct TaskAttempt {
+    /// Occurrence number, starting at 0
+    pub occurrence: u64,
+    /// Attempt number, starting at 1
+    pub attempt: u32,
+    /// `running`, `succeeded`, `failed`, or `cancelled` if the task was cancelled during the
+    /// attempt
+    pub state: State,
+    /// Absent if unknown
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub started: Option<Instant>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub ended: Option<Instant>,
+    #[serde(skip_serializing_if = "String::is_empty")]
+    pub error: String,
+    /// Failure class, such as `refused`, `timeout` or `bad_status`
+    #[serde(skip_serializing_if = "String::is_empty")]
+    pub class: String,
+    /// Status code, if an HTTP receiver responded with an error
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub http_status: Option<u32>,
+    /// The first 1,024 bytes of that response's body
+    #[serde(skip_serializing_if = "String::is_empty")]
+    pub response_body: String,
+}
+
+impl From<proto::TaskAttempt> for TaskAttempt {
+    fn from(attempt: proto::TaskAttempt) -> Self {
+        let state = attempt.state().into();
+        let (error, class, http_status, response_body) = attempt
+            .failure
+            .map(AttemptFailure::from)
+            .map(|failure| {
+                (failure.error, failure.class, failure.http_status, failure.response_body)
+            })
+            .unwrap_or_default();
+        Self {
+            occurrence: attempt.occurrence,
+            attempt: attempt.attempt,
+            state,
+            started: Instant::unless_zero(attempt.started_ms),
+            ended: Instant::unless_zero(attempt.ended_ms),
+            error,
+            class,
+            http_status,
+            response_body,
+        }
+    }
+}
+
+/// The last ten attempts of a task's latest occurrence that has any, newest first
+#[derive(Debug, Serialize, ToSchema)]
+pub struct TaskAttempts {
+    pub attempts: Vec<TaskAttempt>,
+}
+
+/// Result of cancelling a task
+#[derive(Debug, Serialize, ToSchema)]
+pub struct TaskCancelled {
+    pub state: State,
+    /// Whether an attempt may be in flight or may have been delivered. No further attempt follows
+    pub in_flight: bool,
+    /// With `in_flight`: the occurrence, starting at 0
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub occurrence: Option<u64>,
+    /// With `in_flight`: the attempt, starting at 1
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub attempt: Option<u32>,
+}
+
+impl TaskCancelled {
+    /// `in_flight` is the occurrence and attempt that may be in flight.
+    pub fn new(in_flight: Option<(u64, u32)>) -> Self {
+        let (occurrence, attempt) = in_flight.unzip();
+        Self { state: State::Cancelled, in_flight: in_flight.is_some(), occurrence, attempt }
+    }
+
+    /// The result for a task that was already cancelled. `attempts` is newest first.
+    pub fn from_attempts(attempts: &[proto::TaskAttempt]) -> Self {
+        let interrupted = attempts.first().filter(|last| last.state() == TaskState::Cancelled);
+        Self::new(interrupted.map(|last| (last.occurrence, last.attempt)))
+    }
+}
+
+/// Result of retrying a task
+#[derive(Debug, Serialize, ToSchema)]
+pub struct TaskRetried {
+    pub state: State,
+    pub due: Instant,
+}
+
+impl From<proto::RetryTaskResponse> for TaskRetried {
+    fn from(response: proto::RetryTaskResponse) -> Self {
+        Self { state: State::Queued, due: Instant(response.due_ms) }
     }
 }
 
@@ -430,6 +558,7 @@ pub enum OccurrenceReason {
 /// How an occurrence ended
 #[derive(Debug, Serialize, ToSchema)]
 #[serde(rename_all = "snake_case")]
+#[schema(as = OccurrenceOutcome)]
 pub enum Outcome {
     Unknown,
     Succeeded,
@@ -457,7 +586,7 @@ impl From<proto::Occurrence> for Occurrence {
             count: message.count.max(1),
             due: Instant(message.due_ms),
             last_due: Instant::unless_zero(message.last_due_ms),
-            spread: (message.spread_ms > 0).then_some(Span(message.spread_ms)),
+            spread: Span::unless_zero(message.spread_ms),
             fired: Instant::unless_zero(message.fired_ms),
             dispatched: Instant::unless_zero(message.dispatched_ms),
             reason: match message.reason() {
@@ -475,27 +604,37 @@ impl From<proto::Occurrence> for Occurrence {
     }
 }
 
-/// Result of a registration, returned once a quorum of replicas has stored the task
+/// Result of creating a task, returned once a quorum of replicas has stored it
 #[derive(Debug, Serialize, ToSchema)]
+#[schema(as = TaskCreated)]
 pub struct Registered {
     pub id: String,
-    /// Due time
-    pub due: Instant,
-    /// Whether the task already existed with the same idempotency key
+    /// Absent if the request repeats one whose task is no longer retained
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub state: Option<State>,
+    /// Absent if the task is paused
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub due: Option<Instant>,
+    /// Nothing was stored, because this task already has the `idempotency_key` or `key`
     pub duplicate: bool,
+    /// The task replaced or follows another one with the same `key`
+    pub replaced: bool,
 }
 
 impl From<RegistrationResponse> for Registered {
     fn from(response: RegistrationResponse) -> Self {
+        let state = response.state();
         Self {
             id: response.task_id,
-            due: Instant(response.scheduled_time_ms),
+            state: (state != TaskState::Unspecified).then_some(state.into()),
+            due: Instant::unless_zero(response.scheduled_time_ms),
             duplicate: response.duplicate,
+            replaced: response.replaced,
         }
     }
 }
 
-/// A batch of tasks to register
+/// A batch of tasks to create
 #[derive(Debug, Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
 pub struct NewTasks {
@@ -506,45 +645,94 @@ pub struct NewTasks {
 
 /// Result for each task, in request order
 #[derive(Debug, Serialize, ToSchema)]
+#[schema(as = TaskBatchResult)]
 pub struct BatchResult {
     pub results: Vec<OneOfBatch>,
     /// Number of rejected tasks
-    pub refused: usize,
+    pub rejected: usize,
 }
 
 #[derive(Debug, Serialize, ToSchema)]
 #[serde(untagged)]
+#[schema(as = TaskBatchItem)]
 pub enum OneOfBatch {
     Registered(Registered),
-    Refused { problem: ProblemDetails },
+    Rejected { problem: ProblemDetails },
 }
 
-/// Filter for listing tasks
-#[derive(Debug, Default, Deserialize, IntoParams)]
+/// Selects tasks
+#[derive(Debug, Default, Deserialize, IntoParams, ToSchema)]
 #[serde(deny_unknown_fields)]
 #[into_params(parameter_in = Query)]
+#[schema(as = TaskFilter)]
 pub struct Filter {
+    pub state: Option<State>,
+    /// `true` selects items that have succeeded, failed or been cancelled, and `false` the others.
+    /// Ignored if `state` is set
+    pub finished: Option<bool>,
+    /// Filter by exact name
+    pub name: Option<String>,
+    /// Filter by the start of the name
+    pub name_prefix: Option<String>,
+    /// Filter by label: `key=value`, or `key=prefix*`. An item must have all of the labels
+    #[serde(default)]
+    pub label: Vec<String>,
+    /// Filter by application key
+    pub key: Option<String>,
+    /// Filter by client name, or by client number such as `#17`
+    pub client: Option<String>,
+    /// Filter by a substring of the name
+    pub name_part: Option<String>,
+    /// `true` selects recurring tasks, `false` one-time tasks
+    pub recurring: Option<bool>,
+    pub due_after: Option<Instant>,
+    pub due_before: Option<Instant>,
+    /// Filter by callback URL prefix; passwords in the URL are ignored
+    pub callback: Option<String>,
+}
+
+impl Filter {
+    /// Without `state` or `finished`, the message selects only unfinished tasks.
+    pub fn into_message(self) -> ListTasksRequest {
+        ListTasksRequest {
+            state: self.state.map_or(0, |state| TaskState::from(state).into()),
+            finished: finished_field(self.finished),
+            name: self.name.unwrap_or_default(),
+            name_prefix: self.name_prefix.unwrap_or_default(),
+            labels: self.label,
+            key: self.key.unwrap_or_default(),
+            client_id: self.client.unwrap_or_default(),
+            name_part: self.name_part.unwrap_or_default(),
+            is_recurring: self.recurring,
+            scheduled_after: self.due_after.map_or(0, |due| due.0),
+            scheduled_before: due_before(self.due_before),
+            callback_prefix: self.callback.unwrap_or_default(),
+            ..ListTasksRequest::default()
+        }
+    }
+
+    pub(crate) fn check_not_empty(&self) -> Result<(), Invalid> {
+        check_not_empty(&[
+            ("name", &self.name),
+            ("name_prefix", &self.name_prefix),
+            ("key", &self.key),
+            ("client", &self.client),
+            ("name_part", &self.name_part),
+            ("callback", &self.callback),
+        ])
+    }
+}
+
+/// Query that selects a page of tasks or schedules
+#[derive(Debug, Deserialize, IntoParams)]
+#[serde(deny_unknown_fields)]
+#[into_params(parameter_in = Query)]
+pub struct TaskPage {
     /// Namespace to use. If omitted: the namespace `default` if the client has a role in it,
     /// otherwise the oldest namespace in which the client has a role
     #[serde(rename = "namespace")]
     #[param(pattern = "^[a-z0-9._-]{1,64}$", example = "default")]
     _namespace: Option<String>,
-    /// Filter by client name, or by client number such as `#17`
-    pub client: Option<String>,
-    pub state: Option<State>,
-    /// `true` selects recurring tasks, `false` one-time tasks
-    pub recurring: Option<bool>,
-    pub due_after: Option<Instant>,
-    pub due_before: Option<Instant>,
-    /// Filter by task name prefix. Results are then sorted by name
-    pub name: Option<String>,
-    /// Filter by a substring of the task name. Results are then sorted by name
-    pub name_part: Option<String>,
-    /// Filter by label: `key=value`, or `key=prefix*`. Repeat to require several labels
-    #[serde(default)]
-    pub label: Vec<String>,
-    /// Filter by callback URL prefix; passwords in the URL are ignored
-    pub callback: Option<String>,
     /// Page size. Default: 100
     #[param(minimum = 1, maximum = 1000)]
     pub limit: Option<u32>,
@@ -553,26 +741,6 @@ pub struct Filter {
     /// Without `cursor`, start the page at this due time. Not supported when results are sorted by
     /// name
     pub at: Option<Instant>,
-}
-
-impl Filter {
-    pub fn into_message(self, schedules: Option<bool>) -> Result<ListTasksRequest, Invalid> {
-        Ok(ListTasksRequest {
-            client_id: self.client.unwrap_or_default(),
-            scheduled_after: self.due_after.map_or(0, |due| due.0),
-            scheduled_before: due_before(self.due_before),
-            is_recurring: self.recurring,
-            limit: page_limit(self.limit)?,
-            next_token: self.cursor.unwrap_or_default(),
-            state: self.state.map_or(0, |state| proto::TaskState::from(state).into()),
-            name_prefix: self.name.unwrap_or_default(),
-            label_prefix: String::new(),
-            labels: self.label,
-            name_part: self.name_part.unwrap_or_default(),
-            is_schedule: schedules,
-            callback_prefix: self.callback.unwrap_or_default(),
-        })
-    }
 }
 
 /// A page of tasks
@@ -597,12 +765,13 @@ pub fn due_before(time: Option<Instant>) -> u64 {
 #[derive(Debug, Default, Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
 #[schema(example = json!({"delay": "10m"}))]
+#[schema(as = TaskUpdate)]
 pub struct TaskChange {
     /// Delay from now until the next occurrence. Later occurrences follow at the task's interval
     pub delay: Option<Span>,
     /// Absolute due time; alternative to `delay`
     pub due: Option<Instant>,
-    /// New payload, encoded as in a registration
+    /// New payload, encoded as in a new task
     #[serde(default, deserialize_with = "keep_null")]
     #[schema(value_type = Option<Value>)]
     pub payload: Option<Box<RawValue>>,
@@ -628,9 +797,7 @@ impl TaskChange {
         if self.content_type.is_some() && !has_payload {
             return Err(Invalid::new("content_type: requires a new payload"));
         }
-        if self.delay.is_some() && self.due.is_some() {
-            return Err(Invalid::new("delay, due: only one of them can be given"));
-        }
+        check_delay_or_due(self.delay, self.due)?;
         let new_headers = has_payload.then(|| Headers {
             content_type: self.content_type.unwrap_or_else(|| content_type.to_owned()),
             ..Headers::default()
@@ -654,6 +821,7 @@ impl TaskChange {
 
 /// Result of updating a task
 #[derive(Debug, Serialize, ToSchema)]
+#[schema(as = TaskUpdated)]
 pub struct Changed {
     pub version: u64,
     /// Next due time; absent while paused
@@ -663,6 +831,7 @@ pub struct Changed {
 
 /// Result of pausing or resuming a task
 #[derive(Debug, Serialize, ToSchema)]
+#[schema(as = PauseResult)]
 pub struct Paused {
     pub paused: bool,
     /// Next due time; absent while paused

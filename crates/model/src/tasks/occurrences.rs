@@ -8,6 +8,7 @@ use crate::times::Instant;
 
 /// A page of a task's history
 #[derive(Debug, Serialize, ToSchema)]
+#[schema(as = TaskHistory)]
 pub struct History {
     /// Newest first
     pub occurrences: Vec<Occurrence>,
@@ -38,6 +39,7 @@ pub struct NextTimesQuery {
 
 /// The task that a trigger made due
 #[derive(Debug, Serialize, ToSchema)]
+#[schema(as = TriggerResult)]
 pub struct Triggered {
     /// ID of the task itself or, for a recurring task, of the one-time copy that the trigger
     /// created
@@ -49,6 +51,7 @@ pub struct Triggered {
 #[derive(Debug, Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
 #[schema(example = json!({"from": "2026-01-01T00:00:00Z", "until": "2026-01-02T00:00:00Z"}))]
+#[schema(as = BackfillRange)]
 pub struct Past {
     /// Start of the range, inclusive
     pub from: Instant,
@@ -58,6 +61,7 @@ pub struct Past {
 
 /// Result of a backfill
 #[derive(Debug, Serialize, ToSchema)]
+#[schema(as = BackfillResult)]
 pub struct Backfilled {
     /// Number of occurrences that will be delivered
     pub occurrences: u32,

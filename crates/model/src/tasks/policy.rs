@@ -1,45 +1,113 @@
 //! Callbacks, retry policies and failed attempts.
 
+use std::collections::BTreeMap;
+use std::fmt;
+
 use boomerang_task::Invalid;
 use boomerang_wire::proto;
 use boomerang_wire::proto::callback_config::Protocol;
 use boomerang_wire::proto::retry_policy::Strategy;
 use boomerang_wire::proto::{CallbackConfig, DlqPolicy, RetryPolicy};
-use serde::{Deserialize, Serialize};
+use serde::de::value::MapAccessDeserializer;
+use serde::de::{Error, MapAccess, Visitor};
+use serde::{Deserialize, Deserializer, Serialize, Serializer};
 use utoipa::ToSchema;
 
+use crate::common::non_empty;
 use crate::json::is_false;
 use crate::times::{Instant, Span};
 
-/// Where and how a task is delivered
-#[derive(Debug, Clone, Serialize, Deserialize, ToSchema)]
-#[serde(deny_unknown_fields)]
+const DESTINATION_SCHEME: &str = "destination://";
+
+/// Where and how a task is delivered. Set either `url` or `destination`. A URL string is accepted
+/// in place of this object
+#[derive(Debug, Clone, Default, Deserialize, ToSchema)]
+// With `remote`, the derive generates an inherent function, which the trait implementation calls.
+#[serde(remote = "Self", deny_unknown_fields)]
 pub struct Callback {
-    /// Receiver URL: `http://`, `https://`, `grpc://`, `tcp://`, `udp://`, `queue://` or
-    /// `workflow://`
+    /// Receiver URL: `http://`, `https://`, `grpc://`, `tcp://`, `udp://`, `queue://`,
+    /// `workflow://` or `destination://`
     #[schema(example = "http://127.0.0.1:9000/due")]
-    pub url: String,
+    pub url: Option<String>,
+    /// Name of a destination, which is looked up for each attempt
+    pub destination: Option<String>,
+    /// Path to append to the destination's URL, such as `/orders/17`
+    pub path: Option<String>,
+    /// HTTP only: `POST`, `PUT`, `PATCH`, `DELETE` or `GET`. Default: `POST`
+    pub method: Option<String>,
+    /// HTTP only: additional request headers. Their values are never returned
+    #[serde(default)]
+    pub headers: BTreeMap<String, String>,
     /// HTTP only: Standard Webhooks secret for signing deliveries, either `whsec_` followed by
     /// base64 or any other text. Never returned
-    #[serde(default, skip_serializing_if = "Option::is_none")]
     pub secret: Option<String>,
     /// How long to wait for the receiver's response
-    #[serde(default, skip_serializing_if = "Option::is_none")]
     pub timeout: Option<Span>,
     /// UDP only: wait for a reply datagram. Otherwise an attempt succeeds once it is sent
-    #[serde(default, skip_serializing_if = "is_false")]
+    #[serde(default)]
     pub acknowledge: bool,
     /// HTTP without TLS only: use HTTP/2 with prior knowledge
-    #[serde(default, skip_serializing_if = "is_false")]
+    #[serde(default)]
     pub http2: bool,
     /// HTTP only: follow redirects. Otherwise a redirect fails the attempt
-    #[serde(default, skip_serializing_if = "is_false")]
+    #[serde(default)]
+    pub follow_redirects: bool,
+}
+
+impl<'de> Deserialize<'de> for Callback {
+    fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
+        struct UrlOrObject;
+
+        impl<'de> Visitor<'de> for UrlOrObject {
+            type Value = Callback;
+
+            fn expecting(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+                f.write_str("a URL, or an object with `url` or `destination`")
+            }
+
+            fn visit_str<E: Error>(self, url: &str) -> Result<Callback, E> {
+                Ok(Callback::new(url.to_owned(), None))
+            }
+
+            fn visit_map<A: MapAccess<'de>>(self, members: A) -> Result<Callback, A::Error> {
+                Callback::deserialize(MapAccessDeserializer::new(members))
+            }
+        }
+
+        deserializer.deserialize_any(UrlOrObject)
+    }
+}
+
+/// A stored callback, without its secret and header values. It has either `url` or `destination`
+#[derive(Debug, Serialize, ToSchema)]
+pub struct CallbackDetails {
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub url: Option<String>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub destination: Option<String>,
+    /// Path that is appended to the destination's URL
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub path: Option<String>,
+    /// Absent for the default
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub method: Option<String>,
+    /// Names of the additional request headers, in lowercase and sorted
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub header_names: Vec<String>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub timeout: Option<Span>,
+    #[serde(skip_serializing_if = "is_false")]
+    pub acknowledge: bool,
+    #[serde(skip_serializing_if = "is_false")]
+    pub http2: bool,
+    #[serde(skip_serializing_if = "is_false")]
     pub follow_redirects: bool,
 }
 
 /// Retry policy
 #[derive(Debug, Clone, Serialize, Deserialize, ToSchema)]
-#[serde(deny_unknown_fields)]
+#[serde(remote = "Self", deny_unknown_fields)]
+#[schema(as = RetryPolicy)]
 pub struct Retry {
     /// Maximum number of attempts, including the first. If the last one fails, the occurrence
     /// becomes a dead letter
@@ -60,6 +128,33 @@ pub struct Retry {
     pub jitter_percent: Option<u32>,
 }
 
+impl Serialize for Retry {
+    fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
+        Retry::serialize(self, serializer)
+    }
+}
+
+/// Accepts only an object, and shows an example if it gets anything else, such as a number.
+impl<'de> Deserialize<'de> for Retry {
+    fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
+        struct RetryVisitor;
+
+        impl<'de> Visitor<'de> for RetryVisitor {
+            type Value = Retry;
+
+            fn expecting(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+                f.write_str(r#"an object such as {"attempts": 3}"#)
+            }
+
+            fn visit_map<A: MapAccess<'de>>(self, members: A) -> Result<Retry, A::Error> {
+                Retry::deserialize(MapAccessDeserializer::new(members))
+            }
+        }
+
+        deserializer.deserialize_map(RetryVisitor)
+    }
+}
+
 fn one_second() -> Span {
     Span(1_000)
 }
@@ -75,49 +170,100 @@ pub enum Backoff {
 
 impl Callback {
     pub fn new(url: String, secret: Option<String>) -> Self {
-        Self {
-            url,
-            secret,
-            timeout: None,
-            acknowledge: false,
-            http2: false,
-            follow_redirects: false,
-        }
+        Self { url: Some(url), secret, ..Self::default() }
     }
 
     pub fn into_message(self) -> Result<CallbackConfig, Invalid> {
-        let parsed = boomerang_task::Callback::from_url(&self.url);
-        let parsed = parsed.ok_or_else(|| {
-            Invalid::new(
-                "callback.url: must begin with http://, https://, grpc://, tcp://, udp://, \
-                 queue:// or workflow://",
-            )
-        })?;
-        let parsed = parsed.map_err(|error| Invalid::new(format!("callback.url: {error}")))?;
+        let target = match (self.url, self.destination, self.path) {
+            (Some(url), None, None) => target_of_url(&url)?,
+            (None, Some(name), path) => target_of_destination(name, path.unwrap_or_default())?,
+            (Some(_), None, Some(_)) => {
+                return Err(Invalid::new("callback.path: requires 'destination'"));
+            }
+            _ => {
+                return Err(Invalid::new(
+                    "callback.url, callback.destination: exactly one of them must be given",
+                ));
+            }
+        };
         Ok(CallbackConfig {
+            method: self.method.unwrap_or_default(),
+            headers: self.headers.into_iter().collect(),
             secret: self.secret.unwrap_or_default(),
             timeout_ms: self.timeout.map_or(0, |timeout| timeout.0.max(1)),
             acknowledge: self.acknowledge,
             http2: self.http2,
             follow_redirects: self.follow_redirects,
-            ..boomerang_wire::convert::callback_to(&parsed)
+            ..target
         })
     }
 
+    /// Whether the callback submits a job or starts a run.
+    fn is_long_running(&self) -> bool {
+        let url = self.url.as_deref().unwrap_or_default();
+        url.starts_with("queue://") || url.starts_with("workflow://")
+    }
+}
+
+/// A callback with default options.
+pub(crate) fn target(protocol: Protocol, endpoint: String) -> CallbackConfig {
+    CallbackConfig { protocol: protocol.into(), endpoint, ..CallbackConfig::default() }
+}
+
+fn target_of_url(url: &str) -> Result<CallbackConfig, Invalid> {
+    if let Some(endpoint) = url.strip_prefix(DESTINATION_SCHEME) {
+        return Ok(target(Protocol::Destination, endpoint.to_owned()));
+    }
+    let parsed = boomerang_task::Callback::from_url(url).ok_or_else(|| {
+        Invalid::new(
+            "callback.url: must begin with http://, https://, grpc://, tcp://, udp://, queue://, \
+             workflow:// or destination://",
+        )
+    })?;
+    let parsed = parsed.map_err(|Invalid(error)| {
+        let reason = error.strip_prefix("callback.endpoint: ").unwrap_or(&error);
+        Invalid::new(format!("callback.url: {reason}"))
+    })?;
+    Ok(boomerang_wire::convert::callback_to(&parsed))
+}
+
+fn target_of_destination(name: String, path: String) -> Result<CallbackConfig, Invalid> {
+    if name.is_empty() || name.contains('/') {
+        return Err(Invalid::new(
+            "callback.destination: must be the name of a destination; put a path in 'path'",
+        ));
+    }
+    // Otherwise the start of the path would become part of the name.
+    if !path.is_empty() && !path.starts_with('/') {
+        return Err(Invalid::new("callback.path: must begin with '/'"));
+    }
+    Ok(target(Protocol::Destination, format!("{name}{path}")))
+}
+
+impl CallbackDetails {
     pub fn from_message(message: &CallbackConfig) -> Self {
-        let scheme = match message.protocol() {
-            Protocol::Tcp => "tcp://",
-            Protocol::Grpc => "grpc://",
-            Protocol::Udp => "udp://",
-            Protocol::Queue => "queue://",
-            Protocol::Workflow => "workflow://",
+        let endpoint = message.endpoint.as_str();
+        let url = |scheme: &str| (Some(format!("{scheme}{endpoint}")), "", "");
+        let (url, destination, path) = match message.protocol() {
+            Protocol::Tcp => url("tcp://"),
+            Protocol::Grpc => url("grpc://"),
+            Protocol::Udp => url("udp://"),
+            Protocol::Queue => url("queue://"),
+            Protocol::Workflow => url("workflow://"),
             // An HTTP endpoint already includes its scheme.
-            Protocol::Http => "",
+            Protocol::Http => url(""),
+            Protocol::Destination => {
+                let (name, path) = endpoint.split_at(endpoint.find('/').unwrap_or(endpoint.len()));
+                (None, name, path)
+            }
         };
         Self {
-            url: format!("{scheme}{}", message.endpoint),
-            secret: None,
-            timeout: (message.timeout_ms > 0).then_some(Span(message.timeout_ms)),
+            url,
+            destination: non_empty(destination.to_owned()),
+            path: non_empty(path.to_owned()),
+            method: non_empty(message.method.clone()),
+            header_names: message.header_names.clone(),
+            timeout: Span::unless_zero(message.timeout_ms),
             acknowledge: message.acknowledge,
             http2: message.http2,
             follow_redirects: message.follow_redirects,
@@ -135,8 +281,6 @@ impl Retry {
     /// Like [`Retry::into_message`], but an exponential policy without `jitter_percent` gets the
     /// default jitter for callbacks, unless `target` is a queue or a workflow.
     pub fn into_message_for(mut self, target: Option<&Callback>) -> Result<RetryPolicy, Invalid> {
-        let target =
-            target.and_then(|target| boomerang_task::Callback::from_url(&target.url)?.ok());
         if matches!(self.backoff, Backoff::Exponential)
             && target.is_none_or(|target| !target.is_long_running())
         {
@@ -188,23 +332,30 @@ pub fn dlq_policy(destination: Option<String>) -> Option<DlqPolicy> {
 
 /// Why an attempt failed
 #[derive(Debug, Serialize, ToSchema)]
-#[schema(as = AttemptFailure)]
 pub struct AttemptFailure {
     /// Failure class, such as `refused`, `timeout` or `bad_status`
     pub class: String,
     /// Human-readable error message
-    pub text: String,
+    pub error: String,
     /// When the attempt ended
     #[serde(skip_serializing_if = "Option::is_none")]
     pub at: Option<Instant>,
+    /// Status code, if an HTTP receiver responded
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub http_status: Option<u32>,
+    /// The first 1,024 bytes of that response's body
+    #[serde(skip_serializing_if = "String::is_empty")]
+    pub response_body: String,
 }
 
 impl From<proto::Failure> for AttemptFailure {
     fn from(failure: proto::Failure) -> Self {
         Self {
             class: failure.class().as_str_name().to_ascii_lowercase(),
-            text: failure.text,
-            at: (failure.at_ms > 0).then_some(Instant(failure.at_ms)),
+            error: failure.text,
+            at: Instant::unless_zero(failure.at_ms),
+            http_status: (failure.http_status > 0).then_some(failure.http_status),
+            response_body: failure.response_body,
         }
     }
 }

@@ -6,11 +6,14 @@ use serde_json::value::RawValue;
 use utoipa::ToSchema;
 
 use crate::json::keep_null;
+use crate::times::Instant;
+use crate::workflows::runs::{WorkflowRun, WorkflowRunState};
 
 /// Request to cancel a run or one of its steps
-#[derive(Debug, Deserialize, ToSchema)]
+#[derive(Debug, Default, Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
 #[schema(example = json!({"reason": "the order was withdrawn"}))]
+#[schema(as = RunCancellation)]
 pub struct WorkflowCancellation {
     /// Cancel only this step and its child steps. Default: the whole run
     pub step: Option<String>,
@@ -18,9 +21,14 @@ pub struct WorkflowCancellation {
     pub reason: Option<String>,
 }
 
-/// The cancelled steps. The lists may be truncated, but the counts are complete
+/// Result of cancelling a run or a step. The lists may be truncated, but the counts are complete
 #[derive(Debug, Serialize, ToSchema)]
+#[schema(as = RunCancelled)]
 pub struct WorkflowCancelled {
+    /// The run's state, which is `running` until its compensations and `finally` step have finished
+    pub state: WorkflowRunState,
+    /// Whether a step may still be executing or may have been delivered
+    pub in_flight: bool,
     /// Steps that were not dispatched and never will be
     pub not_started: Vec<String>,
     /// Steps that may be in flight: an attempt may have reached its receiver or worker
@@ -36,6 +44,7 @@ pub struct WorkflowCancelled {
 
 impl From<proto::CancelWorkflowRunResponse> for WorkflowCancelled {
     fn from(response: proto::CancelWorkflowRunResponse) -> Self {
+        let state = response.state().into();
         let proto::CancelWorkflowRunResponse {
             not_started,
             possibly_in_flight,
@@ -45,6 +54,8 @@ impl From<proto::CancelWorkflowRunResponse> for WorkflowCancelled {
             ..
         } = response;
         Self {
+            state,
+            in_flight: in_progress || possibly_in_flight_count > 0,
             not_started,
             possibly_in_flight,
             not_started_count,
@@ -55,18 +66,34 @@ impl From<proto::CancelWorkflowRunResponse> for WorkflowCancelled {
 }
 
 /// Request to retry a run
-#[derive(Debug, Deserialize, ToSchema)]
+#[derive(Debug, Default, Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
 #[schema(example = json!({"step": "doze"}))]
+#[schema(as = RunRetry)]
 pub struct WorkflowRetry {
     /// Also rerun this step and all steps that depend on it, even if they succeeded
     pub step: Option<String>,
 }
 
+/// Result of retrying a run
+#[derive(Debug, Serialize, ToSchema)]
+pub struct RunRetried {
+    pub state: WorkflowRunState,
+    pub due: Instant,
+}
+
+impl From<proto::WorkflowRun> for RunRetried {
+    fn from(run: proto::WorkflowRun) -> Self {
+        let WorkflowRun { state, due, .. } = WorkflowRun::from(run);
+        Self { state, due }
+    }
+}
+
 /// A signal sent to a run
-#[derive(Debug, Deserialize, ToSchema)]
+#[derive(Debug, Default, Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
 #[schema(example = json!({"payload": {"parcel": 7}}))]
+#[schema(as = RunSignal)]
 pub struct WorkflowSignal {
     /// Becomes the output of the step that waits for the signal. Up to 64 KiB
     #[serde(default, deserialize_with = "keep_null")]
@@ -75,7 +102,7 @@ pub struct WorkflowSignal {
 }
 
 /// Details of an approval or rejection. The deciding client is recorded automatically
-#[derive(Debug, Deserialize, ToSchema)]
+#[derive(Debug, Default, Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
 #[schema(example = json!({"comment": "checked by phone"}))]
 pub struct StepDecision {

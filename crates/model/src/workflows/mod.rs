@@ -3,6 +3,9 @@
 pub mod control;
 pub mod runs;
 
+use std::collections::BTreeMap;
+
+use boomerang_task::{Invalid, WorkflowName};
 use boomerang_wire::proto;
 use serde::{Deserialize, Serialize};
 use serde_json::value::RawValue;
@@ -10,8 +13,10 @@ use utoipa::openapi::schema::{AdditionalProperties, ObjectBuilder};
 use utoipa::openapi::{RefOr, Schema};
 use utoipa::{IntoParams, PartialSchema, ToSchema};
 
+use crate::common::{OnConflict, due_fields, key_fields};
 use crate::json::keep_null;
-use crate::times::Instant;
+use crate::times::{Instant, Span};
+use crate::workflows::runs::{WorkflowRunState, to_json_field};
 
 #[derive(Debug, Deserialize, IntoParams)]
 #[into_params(parameter_in = Path)]
@@ -73,6 +78,9 @@ pub struct WorkflowNode {
     pub when: String,
     pub fans_out: bool,
     pub finally: bool,
+    /// If the step is a compensation: ID of the step that it undoes
+    #[serde(skip_serializing_if = "String::is_empty")]
+    pub compensates: String,
 }
 
 impl Workflow {
@@ -95,6 +103,7 @@ impl Workflow {
             when: node.when.clone(),
             fans_out: node.fans_out,
             finally: node.is_finally,
+            compensates: node.compensates.clone(),
         });
         Self {
             name: workflow.name,
@@ -149,11 +158,13 @@ pub struct Workflows {
     pub next: Option<String>,
 }
 
-/// Request to start a run
-#[derive(Debug, Deserialize, ToSchema)]
+/// A run to create
+#[derive(Debug, Default, Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
-#[schema(example = json!({"input": {"order": 7}}))]
+#[schema(as = NewRun, example = json!({"workflow": "nap", "input": {"order": 7}}))]
 pub struct NewWorkflowRun {
+    /// Name of the workflow
+    pub workflow: String,
     /// Run input, up to 64 KiB. Default: `{}`
     #[serde(default, deserialize_with = "keep_null")]
     #[schema(value_type = Option<Value>)]
@@ -161,18 +172,73 @@ pub struct NewWorkflowRun {
     /// Workflow version. Omit it or pass 0 for the latest
     #[schema(format = "uint32")]
     pub version: Option<u32>,
-    /// Using the same key again returns the existing run, as long as that run is retained.
-    /// Equivalent to the `Idempotency-Key` header
+    /// Name for display and filtering; need not be unique
+    pub name: Option<String>,
+    /// Key-value pairs for filtering
+    #[serde(default)]
+    pub labels: BTreeMap<String, String>,
+    /// Delay from now until the due time. Default: due immediately
+    pub delay: Option<Span>,
+    /// Absolute due time; alternative to `delay`
+    pub due: Option<Instant>,
+    /// Repeating the request with the same idempotency key returns the original run while it is
+    /// retained. Equivalent to the `Idempotency-Key` header
     pub idempotency_key: Option<String>,
+    /// Your own name for the run, such as `order-17`. At most one unfinished run of the client
+    /// and the workflow has the key. Paths accept `key:KEY` in place of an ID
+    #[schema(min_length = 1, max_length = 256)]
+    pub key: Option<String>,
+    pub on_conflict: Option<OnConflict>,
 }
 
-/// Confirms that a run was started and is stored on a quorum of replicas
+impl NewWorkflowRun {
+    pub fn into_message(self) -> Result<proto::StartWorkflowRequest, Invalid> {
+        self.workflow.parse::<WorkflowName>()?;
+        let (delay_ms, due_ms) = due_fields(self.delay, self.due)?;
+        let (key, on_conflict) = key_fields(self.key, self.on_conflict)?;
+        Ok(proto::StartWorkflowRequest {
+            name: self.workflow,
+            version: self.version.map_or(0, u64::from),
+            input: to_json_field(self.input),
+            run_name: self.name.unwrap_or_default(),
+            labels: self.labels.into_iter().collect(),
+            delay_ms,
+            due_ms,
+            idempotency_key: self.idempotency_key.unwrap_or_default(),
+            key,
+            on_conflict,
+            traceparent: String::new(),
+        })
+    }
+}
+
+/// Result of creating a run, returned once a quorum of replicas has stored it
 #[derive(Debug, Serialize, ToSchema)]
+#[schema(as = RunCreated)]
 pub struct WorkflowStarted {
     pub id: String,
-    pub version: u64,
-    /// Whether the run already existed with the same idempotency key
+    pub state: WorkflowRunState,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub due: Option<Instant>,
+    /// Nothing was stored, because this run already has the `idempotency_key` or `key`
     pub duplicate: bool,
+    /// The run replaced or follows another one with the same `key`
+    pub replaced: bool,
+    /// The workflow version that the run uses
+    pub version: u64,
+}
+
+impl From<proto::StartWorkflowResponse> for WorkflowStarted {
+    fn from(response: proto::StartWorkflowResponse) -> Self {
+        Self {
+            state: response.state().into(),
+            id: response.run_id,
+            due: Instant::unless_zero(response.due_ms),
+            duplicate: response.duplicate,
+            replaced: response.replaced,
+            version: response.version,
+        }
+    }
 }
 
 /// An event to publish, with the input for the runs that it starts

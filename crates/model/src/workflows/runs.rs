@@ -1,11 +1,15 @@
 //! Workflow runs, steps and history.
 
+use std::collections::BTreeMap;
+
+use boomerang_task::{Invalid, WorkflowName};
 use boomerang_wire::proto;
 use boomerang_wire::proto::{workflow_history_response, workflow_run, workflow_step};
 use serde::{Deserialize, Serialize};
 use serde_json::value::RawValue;
 use utoipa::{IntoParams, ToSchema};
 
+use crate::common::{KEY_PREFIX, check_not_empty, finished_field};
 use crate::times::{Instant, Span};
 
 /// Parses a protobuf field that holds JSON text. An empty field gives `None`.
@@ -18,26 +22,34 @@ pub fn to_json_field(value: Option<Box<RawValue>>) -> String {
     value.map(|value| value.get().to_owned()).unwrap_or_default()
 }
 
-/// State of a workflow run. A `queued` run waits for other runs with the same concurrency key
+/// State of a workflow run. `scheduled`: not due yet. `queued`: due, but waiting for other runs
+/// with the same `key` or concurrency key. `waiting`: every active step is waiting for a signal, a
+/// step token or an approval
 #[derive(Debug, Clone, Copy, Serialize, Deserialize, ToSchema)]
 #[serde(rename_all = "snake_case")]
+#[schema(as = RunState)]
 pub enum WorkflowRunState {
+    Scheduled,
     Queued,
     Running,
+    Waiting,
     Paused,
     Succeeded,
     Failed,
     Cancelled,
 }
 
-/// State of a step. `ready`: blocked by a pause or a limit. `skipped`: its `if` condition was
-/// false. `omitted`: its `when` rule was not met
+/// State of a step. `pending`: waiting for the steps that it depends on. `ready`: blocked by a
+/// pause or a limit. `waiting`: waiting for a signal, a step token or an approval. `skipped`: its
+/// `if` condition was false. `omitted`: its `when` rule was not met
 #[derive(Debug, Clone, Copy, Serialize, Deserialize, ToSchema)]
 #[serde(rename_all = "snake_case")]
+#[schema(as = StepState)]
 pub enum WorkflowStepState {
-    Waiting,
+    Pending,
     Ready,
     Running,
+    Waiting,
     Succeeded,
     Failed,
     Skipped,
@@ -69,11 +81,14 @@ macro_rules! proto_states {
     };
 }
 
-proto_states!(WorkflowRunState, workflow_run: Queued, Running, Paused, Succeeded, Failed, Cancelled);
-proto_states!(WorkflowStepState, workflow_step: Waiting, Ready, Running, Succeeded, Failed, Skipped, Omitted, Cancelled);
+proto_states!(WorkflowRunState, workflow_run:
+    Scheduled, Queued, Running, Waiting, Paused, Succeeded, Failed, Cancelled);
+proto_states!(WorkflowStepState, workflow_step:
+    Pending, Ready, Running, Waiting, Succeeded, Failed, Skipped, Omitted, Cancelled);
 
 /// A workflow run and its current state
 #[derive(Debug, Serialize, ToSchema)]
+#[schema(as = Run)]
 pub struct WorkflowRun {
     pub id: String,
     pub workflow: String,
@@ -84,7 +99,13 @@ pub struct WorkflowRun {
     pub reason: String,
     /// The client whose quota the run uses
     pub client: String,
+    #[serde(skip_serializing_if = "String::is_empty")]
+    pub name: String,
+    pub labels: BTreeMap<String, String>,
+    #[serde(skip_serializing_if = "String::is_empty")]
+    pub key: String,
     pub created: Instant,
+    pub due: Instant,
     #[serde(skip_serializing_if = "Option::is_none")]
     pub started: Option<Instant>,
     #[serde(skip_serializing_if = "Option::is_none")]
@@ -102,6 +123,8 @@ pub struct WorkflowRun {
     /// `request`, `event:NAME`, `task:ID` (a task or a schedule) or `run:ID` (the parent run)
     pub started_by: String,
     pub steps: StepCounts,
+    /// The first 16 steps that are waiting for a signal, a step token or an approval
+    pub waiting_for: Vec<WaitingStep>,
     /// Whether the caller has permission to cancel the run, whatever its state
     pub may_cancel: bool,
     /// Whether the caller has permission to send the run a signal
@@ -110,11 +133,30 @@ pub struct WorkflowRun {
     pub may_control: bool,
 }
 
+/// A step that is waiting for a client's request
+#[derive(Debug, Serialize, ToSchema)]
+pub struct WaitingStep {
+    /// Step ID
+    pub step: String,
+    /// `signal`, `token` or `approval`
+    pub kind: String,
+    pub since: Instant,
+    /// Whether the step is an approval that the caller may approve or reject
+    pub may_decide: bool,
+}
+
+impl From<proto::WaitingStep> for WaitingStep {
+    fn from(proto::WaitingStep { step, kind, since_ms, may_decide }: proto::WaitingStep) -> Self {
+        Self { step, kind, since: Instant(since_ms), may_decide }
+    }
+}
+
 /// Step counts by state, including child steps
 #[derive(Debug, Serialize, ToSchema)]
 pub struct StepCounts {
-    /// Steps that are `waiting` or `ready`
-    pub waiting: u32,
+    /// Steps that are `pending` or `ready`
+    pub pending: u32,
+    /// Steps that are `running` or `waiting`
     pub running: u32,
     pub succeeded: u32,
     pub failed: u32,
@@ -125,7 +167,7 @@ pub struct StepCounts {
 
 impl From<proto::WorkflowRun> for WorkflowRun {
     fn from(run: proto::WorkflowRun) -> Self {
-        let proto::StepCounts { waiting, running, succeeded, failed, skipped, omitted, cancelled } =
+        let proto::StepCounts { pending, running, succeeded, failed, skipped, omitted, cancelled } =
             run.steps.unwrap_or_default();
         Self {
             state: run.state().into(),
@@ -134,14 +176,19 @@ impl From<proto::WorkflowRun> for WorkflowRun {
             version: run.version,
             reason: run.reason,
             client: run.client_id,
+            name: run.name,
+            labels: run.labels.into_iter().collect(),
+            key: run.key,
             created: Instant(run.created_ms),
+            due: Instant::unless_zero(run.due_ms).unwrap_or(Instant(run.created_ms)),
+            waiting_for: run.waiting_for.into_iter().map(WaitingStep::from).collect(),
             started: Instant::unless_zero(run.started_ms),
             ended: Instant::unless_zero(run.ended_ms),
             input: parse_json_field(run.input),
             output: parse_json_field(run.output),
             concurrency_key: run.concurrency_key,
             started_by: run.started_by,
-            steps: StepCounts { waiting, running, succeeded, failed, skipped, omitted, cancelled },
+            steps: StepCounts { pending, running, succeeded, failed, skipped, omitted, cancelled },
             may_cancel: run.may_cancel,
             may_signal: run.may_signal,
             may_control: run.may_control,
@@ -151,6 +198,7 @@ impl From<proto::WorkflowRun> for WorkflowRun {
 
 /// A step or child step of a run
 #[derive(Debug, Serialize, ToSchema)]
+#[schema(as = Step)]
 pub struct WorkflowStep {
     /// Step ID. A child step's ID includes its index, such as `resize[3]`
     pub id: String,
@@ -183,6 +231,9 @@ pub struct WorkflowStep {
     /// Number of child steps
     pub children: u32,
     pub finally: bool,
+    /// If the step is a compensation: ID of the step that it undoes
+    #[serde(skip_serializing_if = "String::is_empty")]
+    pub compensates: String,
     /// Whether the step is a pending approval that the caller may approve or reject
     pub may_decide: bool,
 }
@@ -205,6 +256,7 @@ impl From<proto::WorkflowStep> for WorkflowStep {
             child_run: step.child_run_id,
             children: step.children,
             finally: step.is_finally,
+            compensates: step.compensates,
             may_decide: step.may_decide,
         }
     }
@@ -212,6 +264,7 @@ impl From<proto::WorkflowStep> for WorkflowStep {
 
 /// An event in a run's history
 #[derive(Debug, Serialize, ToSchema)]
+#[schema(as = RunHistoryEntry)]
 pub struct WorkflowHistoryEntry {
     pub at: Instant,
     /// ID of the affected step; absent for events of the run itself
@@ -236,12 +289,36 @@ impl From<workflow_history_response::Entry> for WorkflowHistoryEntry {
 #[derive(Debug, Deserialize, IntoParams)]
 #[into_params(parameter_in = Path)]
 pub struct RunPath {
-    /// Run ID
+    /// Run ID, or `key:` followed by the run's key
     #[param(
-        pattern = "^[0-9a-f]{8}-[0-9a-f]{4}-7[0-9a-f]{3}-[89ab][0-9a-f]{3}-[0-9a-f]{12}$",
+        pattern = "^([0-9a-f]{8}-[0-9a-f]{4}-7[0-9a-f]{3}-[89ab][0-9a-f]{3}-[0-9a-f]{12}|key:.+)$",
         example = "01a1fcdf-d301-7000-838b-2ee828ed8c5d"
     )]
     pub id: String,
+}
+
+/// Query of a request for one run
+#[derive(Debug, Deserialize, IntoParams)]
+#[serde(deny_unknown_fields)]
+#[into_params(parameter_in = Query)]
+pub struct RunQuery {
+    /// Namespace to use. If omitted: the namespace `default` if the client has a role in it,
+    /// otherwise the oldest namespace in which the client has a role
+    #[serde(rename = "namespace")]
+    #[param(pattern = "^[a-z0-9._-]{1,64}$", example = "default")]
+    _namespace: Option<String>,
+    /// Required if `id` is a key: the run's workflow
+    pub workflow: Option<String>,
+}
+
+/// Returns the `run_id` of a protobuf request. A key is qualified with its workflow, and any other
+/// `id` is returned unchanged.
+pub fn run_reference(id: String, workflow: Option<&str>) -> Result<String, Invalid> {
+    let Some(key) = id.strip_prefix(KEY_PREFIX) else { return Ok(id) };
+    let workflow =
+        workflow.ok_or_else(|| Invalid::new("workflow: is required to find a run by its key"))?;
+    workflow.parse::<WorkflowName>()?;
+    Ok(format!("{KEY_PREFIX}{workflow}/{key}"))
 }
 
 /// Query for waiting until a run ends
@@ -254,31 +331,67 @@ pub struct Wait {
     #[serde(rename = "namespace")]
     #[param(pattern = "^[a-z0-9._-]{1,64}$", example = "default")]
     _namespace: Option<String>,
+    /// Required if `id` is a key: the run's workflow
+    pub workflow: Option<String>,
     /// How long to wait for the run to end, up to 50s. Default: 0
     pub wait: Option<Span>,
 }
 
-/// Filter for listing runs
-#[derive(Debug, Deserialize, IntoParams)]
+/// Selects runs
+#[derive(Debug, Default, Deserialize, IntoParams, ToSchema)]
 #[serde(deny_unknown_fields)]
 #[into_params(parameter_in = Query)]
 pub struct RunFilter {
-    /// Namespace to use. If omitted: the namespace `default` if the client has a role in it,
-    /// otherwise the oldest namespace in which the client has a role
-    #[serde(rename = "namespace")]
-    #[param(pattern = "^[a-z0-9._-]{1,64}$", example = "default")]
-    _namespace: Option<String>,
-    pub workflow: Option<String>,
     pub state: Option<WorkflowRunState>,
-    /// Page size. Default: 100
-    #[param(minimum = 1, maximum = 1000)]
-    pub limit: Option<u32>,
-    /// `next` from the previous page; use the same filter
-    pub cursor: Option<String>,
+    /// `true` selects items that have succeeded, failed or been cancelled, and `false` the others.
+    /// Ignored if `state` is set
+    pub finished: Option<bool>,
+    /// Filter by exact name
+    pub name: Option<String>,
+    /// Filter by the start of the name
+    pub name_prefix: Option<String>,
+    /// Filter by label: `key=value`, or `key=prefix*`. An item must have all of the labels
+    #[serde(default)]
+    pub label: Vec<String>,
+    /// Filter by application key
+    pub key: Option<String>,
+    /// Filter by client name, or by client number such as `#17`
+    pub client: Option<String>,
+    pub workflow: Option<String>,
+    /// If `true`, select only runs with an approval step that is waiting for a decision
+    pub awaiting_approval: Option<bool>,
+}
+
+impl RunFilter {
+    pub fn into_message(self) -> proto::ListWorkflowRunsRequest {
+        proto::ListWorkflowRunsRequest {
+            state: self.state.map_or(0, WorkflowRunState::number),
+            finished: finished_field(self.finished),
+            name: self.name.unwrap_or_default(),
+            name_prefix: self.name_prefix.unwrap_or_default(),
+            labels: self.label,
+            key: self.key.unwrap_or_default(),
+            client_id: self.client.unwrap_or_default(),
+            workflow: self.workflow.unwrap_or_default(),
+            awaiting_approval: self.awaiting_approval.unwrap_or(false),
+            ..proto::ListWorkflowRunsRequest::default()
+        }
+    }
+
+    pub(crate) fn check_not_empty(&self) -> Result<(), Invalid> {
+        check_not_empty(&[
+            ("name", &self.name),
+            ("name_prefix", &self.name_prefix),
+            ("key", &self.key),
+            ("client", &self.client),
+            ("workflow", &self.workflow),
+        ])
+    }
 }
 
 /// A page of runs
 #[derive(Debug, Serialize, ToSchema)]
+#[schema(as = Runs)]
 pub struct WorkflowRuns {
     pub runs: Vec<WorkflowRun>,
     /// `cursor` for the next page; absent on the last page. Other pages may be short or empty
@@ -296,6 +409,8 @@ pub struct StepFilter {
     #[serde(rename = "namespace")]
     #[param(pattern = "^[a-z0-9._-]{1,64}$", example = "default")]
     _namespace: Option<String>,
+    /// Required if `id` is a key: the run's workflow
+    pub workflow: Option<String>,
     /// Filter by step ID
     pub step: Option<String>,
     pub state: Option<WorkflowStepState>,
@@ -310,6 +425,7 @@ pub struct StepFilter {
 
 /// A page of a run's steps
 #[derive(Debug, Serialize, ToSchema)]
+#[schema(as = Steps)]
 pub struct WorkflowSteps {
     pub steps: Vec<WorkflowStep>,
     /// `cursor` for the next page; absent on the last page. Other pages may be short or empty
@@ -317,8 +433,28 @@ pub struct WorkflowSteps {
     pub next: Option<String>,
 }
 
+/// Query for a page of a run's history
+#[derive(Debug, Deserialize, IntoParams)]
+#[serde(deny_unknown_fields)]
+#[into_params(parameter_in = Query)]
+pub struct HistoryQuery {
+    /// Namespace to use. If omitted: the namespace `default` if the client has a role in it,
+    /// otherwise the oldest namespace in which the client has a role
+    #[serde(rename = "namespace")]
+    #[param(pattern = "^[a-z0-9._-]{1,64}$", example = "default")]
+    _namespace: Option<String>,
+    /// Required if `id` is a key: the run's workflow
+    pub workflow: Option<String>,
+    /// Page size. Default: 100
+    #[param(minimum = 1, maximum = 1000)]
+    pub limit: Option<u32>,
+    /// `next` from the previous page
+    pub cursor: Option<String>,
+}
+
 /// A page of a run's history
 #[derive(Debug, Serialize, ToSchema)]
+#[schema(as = RunHistory)]
 pub struct WorkflowHistory {
     pub entries: Vec<WorkflowHistoryEntry>,
     /// `cursor` for the next page; absent on the last page. Other pages may be short or empty
