@@ -62,7 +62,8 @@ pub mod workflows;
 use std::sync::LazyLock;
 
 use boomerang_task::{
-    ClientNumber, DeadLetterId, DedupHash, GroupId, InstantMs, NamespaceId, NamespaceName, Owner, PolicyId, Slot, TaskId, DestinationName,
+    ClientNumber, DeadLetterId, DedupHash, DestinationName, GroupId, InstantMs, NamespaceId,
+    NamespaceName, Owner, PolicyId, Slot, TaskId,
 };
 use calendar::{CalendarKey, CalendarPrefix};
 use jobs::{WorkKey, WorkPrefix};

@@ -113,12 +113,6 @@ impl JobRow {
     /// Maximum number of attempts retained per job.
     pub const ATTEMPTS_RETAINED: u32 = 100;
 
-    /// Whether this finished job can never run again, because a task or workflow step submitted it.
-    /// A task's failed job is the exception, since a schedule leaves no dead letter for it.
-    pub fn is_final(&self) -> bool {
-        self.spec.task.is_some() && (self.spec.author.is_some() || self.state != JobState::Failed)
-    }
-
     /// The client that may read and cancel the job. For a workflow step this is the workflow's
     /// author; the job still counts against the quota of the client that started the workflow run.
     pub fn controller(&self) -> Owner {

@@ -10,7 +10,7 @@ use std::time::Duration;
 use boomerang_schema::keys::jobs::WorkKey;
 use boomerang_schema::rows::jobs::{NamespaceCountersRow, QueueRow};
 use boomerang_shard::jobs::{WorkReply, WorkRequest};
-use boomerang_task::{GroupId, NamespaceId, Partition, QueueName, QueueSettings};
+use boomerang_task::{GroupId, NamespaceId, Partition, QueueName, QueueSettings, RetryDefaults};
 use boomerang_wire::convert::{retry_from, retry_to};
 use boomerang_wire::problems::Code;
 use boomerang_wire::proto;
@@ -193,7 +193,7 @@ pub(crate) async fn store(
     loop {
         let current = Queue::find(node, namespace, name)?;
         let before = current.as_ref().map(|queue| queue.settings);
-        let settings = merge_settings(before, requested)?;
+        let settings = merge_settings(before, node.retry_defaults(namespace)?, requested)?;
         if before == Some(settings) {
             return Ok(());
         }
@@ -212,9 +212,10 @@ pub(crate) async fn store(
 
 fn merge_settings(
     before: Option<QueueSettings>,
+    defaults: RetryDefaults,
     requested: &proto::QueueSettings,
 ) -> Result<QueueSettings, Problem> {
-    let old = before.unwrap_or_default();
+    let old = before.unwrap_or(QueueSettings { retry: defaults.job, ..QueueSettings::default() });
     let saturating_u8 = |number: u32| u8::try_from(number).unwrap_or(u8::MAX);
     let new = QueueSettings {
         partitions: requested.partitions.map_or(old.partitions, saturating_u8),
@@ -260,12 +261,13 @@ fn settings_to_proto(settings: &QueueSettings) -> proto::QueueSettings {
 
 /// Sets the absent settings to their defaults, except `partitions` and `paused`.
 pub(super) fn with_defaults(
+    defaults: RetryDefaults,
     requested: &proto::QueueSettings,
 ) -> Result<proto::QueueSettings, Problem> {
     Ok(proto::QueueSettings {
         partitions: requested.partitions,
         paused: requested.paused,
-        ..settings_to_proto(&merge_settings(None, requested)?)
+        ..settings_to_proto(&merge_settings(None, defaults, requested)?)
     })
 }
 
@@ -278,7 +280,9 @@ pub(super) async fn preview(
 ) -> Result<proto::Queue, Problem> {
     refresh(service, session).await?;
     let current = Queue::find(&service.node, session.caller.owner.namespace, name)?;
-    let settings = merge_settings(current.as_ref().map(|queue| queue.settings), requested)?;
+    let defaults = service.node.retry_defaults(session.caller.owner.namespace)?;
+    let settings =
+        merge_settings(current.as_ref().map(|queue| queue.settings), defaults, requested)?;
     let queue = match current {
         Some(queue) => queue.describe(service, session).await?,
         None => proto::Queue {

@@ -96,8 +96,7 @@ fn compile_version(
     if let Some(user) = &row.destination_user {
         graph.set_destination_user(user);
     }
-    let graph =
-        graph.with_approvers(&row.approvers);
+    let graph = graph.with_approvers(&row.approvers);
     Ok((row, graph))
 }
 
@@ -290,7 +289,8 @@ pub(crate) async fn put(
         let identical = read::<VersionRow>(&service.node, &latest_key)?.filter(|previous| {
             is_own
                 && previous.document == row.document
-                && previous.approvers == row.approvers && previous.destination_user == row.destination_user
+                && previous.approvers == row.approvers
+                && previous.destination_user == row.destination_user
                 && previous
                     .secret
                     .as_ref()

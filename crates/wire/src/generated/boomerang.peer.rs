@@ -1054,7 +1054,7 @@ pub struct LogRequest {
     pub queue: ::prost::alloc::string::String,
     #[prost(string, tag = "4")]
     pub job_id: ::prost::alloc::string::String,
-    /// Job run number.
+    /// The attempt's claim number.
     #[prost(uint32, tag = "5")]
     pub run: u32,
     /// Byte offset in the log at which to append or read.

@@ -3473,7 +3473,8 @@ pub struct ListTasksRequest {
     /// Matches tasks with this key.
     #[prost(string, tag = "28")]
     pub key: ::prost::alloc::string::String,
-    /// Finished tasks follow the unfinished ones, newest first.
+    /// Finished tasks follow the unfinished ones, newest first: by the hour in which they finished,
+    /// and then by creation time. They never match a `callback_prefix`.
     #[prost(enumeration = "Finished", tag = "29")]
     pub finished: i32,
 }
@@ -3534,8 +3535,8 @@ pub struct ListLabelsResponse {
     #[prost(message, optional, tag = "20")]
     pub detail: ::core::option::Option<Detail>,
 }
-/// Counts the tasks that match a filter, optionally as a histogram of due times. The work per
-/// request is bounded, so large counts are estimates.
+/// Counts the unfinished tasks that match a filter, optionally as a histogram of due times. The work
+/// per request is bounded, so large counts are estimates.
 #[allow(clippy::all)]
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct CountTasksRequest {
@@ -3657,7 +3658,7 @@ pub struct ActivitySecond {
     #[prost(uint64, tag = "5")]
     pub dead: u64,
 }
-/// Counts dead letters, grouped by failure class and callback.
+/// Counts dead letters, grouped by failure class, callback and error.
 #[allow(clippy::all)]
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct GroupDeadLettersRequest {
@@ -3684,7 +3685,8 @@ pub struct GroupDeadLettersResponse {
     #[prost(message, optional, tag = "20")]
     pub detail: ::core::option::Option<Detail>,
 }
-/// Dead letters with the same failure class and callback.
+/// Dead letters with the same failure class, callback and error text. Words that contain a digit are
+/// ignored in the comparison, except for status and exit codes.
 #[allow(clippy::all)]
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct DeadLetterGroup {
@@ -4325,6 +4327,10 @@ pub struct DeadLetterFilter {
     /// Matches dead letters whose task has exactly this name.
     #[prost(string, tag = "8")]
     pub name: ::prost::alloc::string::String,
+    /// Matches dead letters with this error text, ignoring the IDs and numbers in it, as
+    /// `DeadLetterGroup` does.
+    #[prost(string, tag = "9")]
+    pub error: ::prost::alloc::string::String,
 }
 /// Lists dead letters, oldest first.
 #[allow(clippy::all)]
@@ -4425,7 +4431,8 @@ pub struct ReplayDeadLettersResponse {
 pub struct Replayed {
     #[prost(string, tag = "1")]
     pub dead_letter_id: ::prost::alloc::string::String,
-    /// ID of the new task, or empty if the dead letter no longer existed. The new task's deliveries
+    /// ID of the task that delivers the occurrence again, or empty if the dead letter no longer
+    /// existed. A one-time task keeps its ID, unless another task now holds its key. Deliveries always
     /// carry the original task ID and occurrence number.
     #[prost(string, tag = "2")]
     pub task_id: ::prost::alloc::string::String,
@@ -5331,7 +5338,7 @@ pub struct NewJob {
     /// Lease duration, from 100 ms to one day. 0 uses the queue's setting.
     #[prost(uint64, tag = "9")]
     pub lease_ms: u64,
-    /// Time limit for one job run, at most one year. 0 means no limit.
+    /// Time limit for one attempt, at most one year. 0 means no limit.
     #[prost(uint64, tag = "10")]
     pub timeout_ms: u64,
     /// Idempotency key, at most 256 bytes. While the queue retains a job with this key, even a
@@ -5340,7 +5347,8 @@ pub struct NewJob {
     #[prost(string, tag = "11")]
     pub idempotency_key: ::prost::alloc::string::String,
     /// The application's own name for the job, at most 256 bytes. At most one unfinished job of the
-    /// client in the queue holds the key.
+    /// client in the queue holds the key. In a queue with several partitions, a job that also has a
+    /// `concurrency_key` must use the same value for both.
     #[prost(string, tag = "12")]
     pub key: ::prost::alloc::string::String,
     /// Groups jobs for fair queueing: different keys are served round-robin. The queue's
@@ -5383,8 +5391,8 @@ pub struct SubmitJobsResponse {
 #[allow(clippy::all)]
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct SubmittedJob {
-    /// `OVERLOADED` if the queue is full. `CONFLICT` if another client's job holds the deduplication
-    /// key or key.
+    /// `OVERLOADED` if the queue is full. `CONFLICT` if another client's job holds the idempotency
+    /// key, or if the key is held and `on_conflict` is `ON_CONFLICT_REJECT`.
     #[prost(enumeration = "Status", tag = "1")]
     pub status: i32,
     #[prost(string, tag = "2")]
@@ -5438,8 +5446,8 @@ pub struct Job {
     /// 0 until the job has finished.
     #[prost(uint64, tag = "12")]
     pub ended_ms: u64,
-    /// Number of the upcoming, current or final attempt, starting at 1. A job run that its worker
-    /// releases back to the queue does not consume an attempt.
+    /// Number of the upcoming, current or final attempt, starting at 1. It does not increase if a
+    /// worker releases the job back to the queue.
     #[prost(uint32, tag = "13")]
     pub attempt: u32,
     #[prost(uint32, tag = "14")]
@@ -5460,7 +5468,7 @@ pub struct Job {
     /// In lists, set only if `with_work` was requested.
     #[prost(message, optional, tag = "21")]
     pub work: ::core::option::Option<Work>,
-    /// The latest progress reported by a heartbeat, in any run of the job.
+    /// The latest progress reported by a heartbeat, in any attempt of the job.
     #[prost(bytes = "bytes", tag = "22")]
     pub progress: ::prost::bytes::Bytes,
     /// The job was cancelled while running, and its worker has not stopped yet.
@@ -5559,8 +5567,8 @@ pub struct JobAttempt {
     #[prost(string, tag = "4")]
     pub worker_id: ::prost::alloc::string::String,
     /// The lease token, in the form `term.index` with two decimal numbers. It is also a fencing token:
-    /// compared as a pair of numbers, it is larger than the token of every earlier run of the job. It
-    /// is not a secret, because only the client that claimed the job can use it.
+    /// compared as a pair of numbers, it is larger than the token of every earlier attempt of the job.
+    /// It is not a secret, because only the client that claimed the job can use it.
     #[prost(string, tag = "5")]
     pub token: ::prost::alloc::string::String,
     #[prost(uint64, tag = "6")]
@@ -5576,7 +5584,7 @@ pub struct JobAttempt {
     pub error: ::prost::alloc::string::String,
     #[prost(bytes = "bytes", tag = "11")]
     pub result: ::prost::bytes::Bytes,
-    /// The end of the run's output, as reported in `FinishJobRequest`.
+    /// The end of the attempt's output, as reported in `FinishJobRequest`.
     #[prost(bytes = "bytes", tag = "12")]
     pub log_tail: ::prost::bytes::Bytes,
     /// The stack trace of the failure, as reported in `FinishJobRequest`.
@@ -5585,7 +5593,7 @@ pub struct JobAttempt {
 }
 /// Nested message and enum types in `JobAttempt`.
 pub mod job_attempt {
-    /// The state or outcome of a job run.
+    /// The state or outcome of an attempt.
     #[allow(clippy::all)]
     #[derive(
         Clone,
@@ -5608,7 +5616,7 @@ pub mod job_attempt {
         Released = 4,
         /// The lease expired.
         Expired = 5,
-        /// The run exceeded the job's `timeout_ms`.
+        /// The attempt exceeded the job's `timeout_ms`.
         TimedOut = 6,
         Cancelled = 7,
     }
@@ -5651,8 +5659,8 @@ pub mod job_attempt {
 pub struct GetJobRequest {
     #[prost(string, tag = "1")]
     pub job_id: ::prost::alloc::string::String,
-    /// Returns all retained job runs. A job retains its last 100. Older runs omit `result` and
-    /// `log_tail` if the response would be too large.
+    /// Returns all retained attempts. A job retains its last 100. Older ones omit `result`, `stack`
+    /// and `log_tail` if the response would be too large.
     #[prost(bool, tag = "2")]
     pub all_attempts: bool,
     /// How long to wait for the job to finish before responding. At most 50,000.
@@ -5690,7 +5698,7 @@ pub struct ListJobsRequest {
     /// As in `ListTasksRequest`.
     #[prost(string, repeated, tag = "5")]
     pub labels: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
-    /// Matches the worker of the job's latest run.
+    /// Matches the worker of the job's latest attempt.
     #[prost(string, tag = "6")]
     pub worker_id: ::prost::alloc::string::String,
     /// Looked up directly, so the cost does not depend on the number of jobs.
@@ -5713,7 +5721,7 @@ pub struct ListJobsRequest {
     /// Matches jobs whose name starts with this text.
     #[prost(string, tag = "13")]
     pub name_prefix: ::prost::alloc::string::String,
-    /// Matches jobs with this key.
+    /// Matches jobs with this key. Uses an index.
     #[prost(string, tag = "14")]
     pub key: ::prost::alloc::string::String,
     #[prost(enumeration = "Finished", tag = "15")]
@@ -5735,7 +5743,7 @@ pub struct ListJobsResponse {
     #[prost(string, tag = "4")]
     pub next_token: ::prost::alloc::string::String,
 }
-/// Cancels a waiting or running job.
+/// Cancels an unfinished job.
 #[allow(clippy::all)]
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct CancelJobRequest {
@@ -5769,7 +5777,8 @@ pub struct RetryJobRequest {
 #[allow(clippy::all)]
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct RetryJobResponse {
-    /// `CONFLICT` if the job is not failed or cancelled, or if another job now holds its key.
+    /// `CONFLICT` if the job is not failed or cancelled, if another job now holds its key, or if it
+    /// belongs to a workflow step.
     #[prost(enumeration = "Status", tag = "1")]
     pub status: i32,
     #[prost(string, tag = "2")]
@@ -5847,7 +5856,7 @@ pub struct PollResponse {
 #[allow(clippy::all)]
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct Lease {
-    /// The job, including its `work` and the new job run.
+    /// The job, including its `work` and the new attempt.
     #[prost(message, optional, tag = "1")]
     pub job: ::core::option::Option<Job>,
     /// The lease token. Pass it in heartbeats, log appends and `FinishJobRequest`.
@@ -5868,7 +5877,7 @@ pub struct HeartbeatRequest {
     /// The lease token.
     #[prost(string, tag = "2")]
     pub token: ::prost::alloc::string::String,
-    /// Progress data, at most 4 KiB. Later runs of the job can read it.
+    /// Progress data, at most 4 KiB. Later attempts of the job can read it.
     #[prost(bytes = "bytes", optional, tag = "3")]
     pub progress: ::core::option::Option<::prost::bytes::Bytes>,
 }
@@ -5895,7 +5904,7 @@ pub struct HeartbeatResponse {
     #[prost(bool, tag = "5")]
     pub cancel: bool,
 }
-/// Ends a job run. The request is idempotent: repeating it returns a response with `duplicate` set.
+/// Ends an attempt. The request is idempotent: repeating it returns a response with `duplicate` set.
 #[allow(clippy::all)]
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct FinishJobRequest {
@@ -5914,13 +5923,14 @@ pub struct FinishJobRequest {
     /// Error message. Only the first 2 KiB are stored.
     #[prost(string, tag = "6")]
     pub error: ::prost::alloc::string::String,
-    /// The end of the run's output. Only the last 4 KiB are stored.
+    /// The end of the attempt's output. Only the last 4 KiB are stored.
     #[prost(bytes = "bytes", tag = "7")]
     pub log_tail: ::prost::bytes::Bytes,
     /// With `FAIL`: fails the job without further attempts.
     #[prost(bool, tag = "8")]
     pub permanent: bool,
-    /// With `FAIL` or `RELEASE`: the delay before the next run. Overrides the retry policy's backoff.
+    /// With `FAIL` or `RELEASE`: the delay before the next attempt. Overrides the retry policy's
+    /// backoff.
     #[prost(uint64, optional, tag = "9")]
     pub delay_ms: ::core::option::Option<u64>,
     /// With `FAIL`: the stack trace. At most 8 KiB are stored.
@@ -5929,7 +5939,7 @@ pub struct FinishJobRequest {
 }
 /// Nested message and enum types in `FinishJobRequest`.
 pub mod finish_job_request {
-    /// How the job run ended.
+    /// How the attempt ended.
     #[allow(clippy::all)]
     #[derive(
         Clone,
@@ -5994,12 +6004,12 @@ pub struct FinishJobResponse {
     /// If the job has not finished: when its next attempt is due.
     #[prost(uint64, tag = "4")]
     pub due_ms: u64,
-    /// An earlier request already finished this run.
+    /// An earlier request already finished this attempt.
     #[prost(bool, tag = "5")]
     pub duplicate: bool,
 }
-/// Part of a job log. The log of a job run is a single byte sequence, in which each chunk comes from
-/// either standard output or standard error.
+/// Part of a job log. The log of an attempt is a single byte sequence, in which each chunk comes
+/// from either standard output or standard error.
 #[allow(clippy::all)]
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct LogChunk {
@@ -6008,8 +6018,8 @@ pub struct LogChunk {
     #[prost(bool, tag = "2")]
     pub stderr: bool,
 }
-/// Appends to the log of a job run. It requires a valid lease, so send it before finishing the run.
-/// Bytes that are already stored are skipped, which makes retries safe.
+/// Appends to the log of an attempt. It requires a valid lease, so send it before finishing the
+/// attempt. Bytes that are already stored are skipped, which makes retries safe.
 #[allow(clippy::all)]
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct AppendLogRequest {
@@ -6018,7 +6028,7 @@ pub struct AppendLogRequest {
     /// The lease token.
     #[prost(string, tag = "2")]
     pub token: ::prost::alloc::string::String,
-    /// Byte offset of the first chunk in the run's log.
+    /// Byte offset of the first chunk in the attempt's log.
     #[prost(uint64, tag = "3")]
     pub offset: u64,
     /// At most 256 KiB in total.
@@ -6036,7 +6046,7 @@ pub struct AppendLogResponse {
     #[prost(message, optional, tag = "20")]
     pub detail: ::core::option::Option<Detail>,
 }
-/// Reads part of the log of a job run.
+/// Reads part of the log of an attempt.
 #[allow(clippy::all)]
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct ReadLogRequest {
@@ -6051,7 +6061,7 @@ pub struct ReadLogRequest {
     /// Maximum number of bytes to return. 0 means 256 KiB, which is also the maximum.
     #[prost(uint32, tag = "4")]
     pub limit_bytes: u32,
-    /// How long to wait if the run has not started or there is no data at `offset` yet. At most
+    /// How long to wait if the attempt has not started or there is no data at `offset` yet. At most
     /// 50,000.
     #[prost(uint64, tag = "5")]
     pub wait_ms: u64,
@@ -6078,8 +6088,8 @@ pub struct ReadLogResponse {
     /// The offset for the next request.
     #[prost(uint64, tag = "6")]
     pub next_offset: u64,
-    /// No more data will follow: the requested job run has ended, or the job finished without ever
-    /// starting that run.
+    /// No more data will follow: the requested attempt has ended, or the job finished without ever
+    /// starting that attempt.
     #[prost(bool, tag = "7")]
     pub ended: bool,
     #[prost(string, tag = "8")]
@@ -6114,7 +6124,7 @@ pub struct QueueSettings {
     /// Maximum number of running jobs per concurrency key. 0, the default, means no limit.
     #[prost(uint32, optional, tag = "7")]
     pub concurrency_per_key: ::core::option::Option<u32>,
-    /// Maximum number of waiting jobs, divided equally among the partitions. 0 means no limit.
+    /// Maximum number of pending jobs, divided equally among the partitions. 0 means no limit.
     #[prost(uint64, optional, tag = "8")]
     pub max_length: ::core::option::Option<u64>,
     /// A paused queue accepts jobs but leases none to workers.
@@ -6158,7 +6168,7 @@ pub struct Queue {
     pub settings: ::core::option::Option<QueueSettings>,
     #[prost(message, optional, tag = "3")]
     pub counts: ::core::option::Option<QueueCounts>,
-    /// When the oldest waiting job was submitted. Absent if no job is waiting.
+    /// When the oldest pending job was submitted. Absent if no job is pending.
     #[prost(uint64, optional, tag = "4")]
     pub oldest_ms: ::core::option::Option<u64>,
 }
@@ -6212,7 +6222,7 @@ pub struct ListQueuesResponse {
     #[prost(message, repeated, tag = "3")]
     pub queues: ::prost::alloc::vec::Vec<Queue>,
 }
-/// Removes the waiting jobs of a queue. One request runs for at most a few seconds.
+/// Removes the pending jobs of a queue. One request runs for at most a few seconds.
 #[allow(clippy::all)]
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct PurgeQueueRequest {
@@ -6473,7 +6483,7 @@ pub struct PartitionRequest {
     #[prost(uint32, tag = "13")]
     pub partitions: u32,
     /// The operation to perform.
-    #[prost(oneof = "partition_request::Ask", tags = "4, 5, 6, 7, 8, 9, 10, 11, 12")]
+    #[prost(oneof = "partition_request::Ask", tags = "4, 5, 6, 7, 8, 9, 10, 11, 12, 14")]
     pub ask: ::core::option::Option<partition_request::Ask>,
 }
 /// Nested message and enum types in `PartitionRequest`.
@@ -6499,6 +6509,9 @@ pub mod partition_request {
         /// stored as already cancelled, so that a delayed submission with that key cannot start it.
         #[prost(bool, tag = "5")]
         pub recalled: bool,
+        /// For the job of a workflow step: the workflow run.
+        #[prost(string, tag = "6")]
+        pub run_id: ::prost::alloc::string::String,
     }
     /// An operation on idempotency keys. Each key has an owning partition, chosen by the key's hash.
     /// If the key's job is stored in a different partition, the owning partition keeps a dedup
@@ -6610,6 +6623,9 @@ pub mod partition_request {
         /// this value. This reopens a queue that `close` has closed to that version.
         #[prost(uint64, tag = "12")]
         Renew(u64),
+        /// Returns the ID of the caller's job that this `NewJob.key` refers to.
+        #[prost(string, tag = "14")]
+        FindKey(::prost::alloc::string::String),
     }
 }
 /// Internal: an idempotency key, as exchanged between partitions.
@@ -6667,6 +6683,9 @@ pub struct PartitionResponse {
     /// partition of their idempotency key.
     #[prost(uint32, repeated, tag = "12")]
     pub misplaced: ::prost::alloc::vec::Vec<u32>,
+    /// With `find_key`: the job, or empty if there is none.
+    #[prost(string, tag = "13")]
+    pub job_id: ::prost::alloc::string::String,
 }
 /// The metadata of one version of a workflow definition.
 #[allow(clippy::all)]
@@ -6864,7 +6883,8 @@ pub struct StartWorkflowRequest {
     #[prost(uint64, tag = "8")]
     pub due_ms: u64,
     /// The application's own name for the run, at most 256 bytes. At most one unfinished run of the
-    /// client and the workflow holds the key.
+    /// client and the workflow holds the key. If the run has a concurrency key, this key must equal
+    /// it, or start with it in braces: `{customer-5}order-17`.
     #[prost(string, tag = "9")]
     pub key: ::prost::alloc::string::String,
     #[prost(enumeration = "OnConflict", tag = "10")]
@@ -6900,7 +6920,7 @@ pub struct StartWorkflowResponse {
 /// Internal, sent only between nodes: the part of starting a workflow run that one shard's leader
 /// executes.
 #[allow(clippy::all)]
-#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+#[derive(Clone, PartialEq, ::prost::Message)]
 pub struct PlaceRunRequest {
     #[prost(enumeration = "place_run_request::Ask", tag = "1")]
     pub ask: i32,
@@ -6935,6 +6955,22 @@ pub struct PlaceRunRequest {
     pub recalled: bool,
     #[prost(message, optional, tag = "12")]
     pub parent: ::core::option::Option<place_run_request::Parent>,
+    /// `run_name` to `on_conflict` are as in `StartWorkflowRequest`.
+    #[prost(string, tag = "13")]
+    pub run_name: ::prost::alloc::string::String,
+    #[prost(map = "string, string", tag = "14")]
+    pub labels: ::std::collections::HashMap<
+        ::prost::alloc::string::String,
+        ::prost::alloc::string::String,
+    >,
+    #[prost(uint64, tag = "15")]
+    pub delay_ms: u64,
+    #[prost(uint64, tag = "16")]
+    pub due_ms: u64,
+    #[prost(string, tag = "17")]
+    pub key: ::prost::alloc::string::String,
+    #[prost(enumeration = "OnConflict", tag = "18")]
+    pub on_conflict: i32,
     /// As in `StartWorkflowRequest`.
     #[prost(string, tag = "90")]
     pub traceparent: ::prost::alloc::string::String,
@@ -7027,6 +7063,13 @@ pub struct PlaceRunResponse {
     /// With `CATALOG`: the sequence number of the latest change to the namespace's workflows.
     #[prost(uint64, tag = "7")]
     pub serial: u64,
+    /// `replaced`, `due_ms` and `state` are as in `StartWorkflowResponse`.
+    #[prost(bool, tag = "8")]
+    pub replaced: bool,
+    #[prost(uint64, tag = "9")]
+    pub due_ms: u64,
+    #[prost(enumeration = "workflow_run::State", tag = "10")]
+    pub state: i32,
 }
 /// Starts a run of every workflow whose latest version subscribes to the event, provided that the
 /// caller or an administrator stored that version.
@@ -7159,7 +7202,8 @@ pub mod workflow_run {
     pub enum State {
         /// In a filter, matches any state.
         Any = 0,
-        /// Waiting for other runs with the same concurrency key.
+        /// Due, and waiting for other runs with the same concurrency key or for the previous holder of
+        /// its key.
         Queued = 1,
         Running = 2,
         Paused = 3,
@@ -7226,7 +7270,7 @@ pub struct WaitingStep {
 #[allow(clippy::all)]
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct StepCounts {
-    /// Steps that are `WAITING` or `READY`.
+    /// Steps that are `PENDING` or `READY`.
     #[prost(uint32, tag = "1")]
     pub pending: u32,
     #[prost(uint32, tag = "2")]
@@ -7317,7 +7361,7 @@ pub mod workflow_step {
         Pending = 1,
         /// Ready to start, but blocked by a pause or a limit.
         Ready = 2,
-        /// Executing, sleeping, or waiting for a signal, step token or approval.
+        /// Executing or sleeping.
         Running = 3,
         Succeeded = 4,
         Failed = 5,
@@ -7626,7 +7670,7 @@ pub struct UpdateWorkflowRunResponse {
 }
 /// Retries a finished workflow run. Its failed and cancelled steps run again, as do the `finally`
 /// step and all steps that depend on the rerun steps. Fails with `CONFLICT` if the run has not
-/// finished.
+/// finished, if it succeeded and no `step` is given, or if another run now holds its key.
 #[allow(clippy::all)]
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct RetryWorkflowRunRequest {

@@ -397,6 +397,31 @@ pub mod boomerang_client {
                 .insert(GrpcMethod::new("boomerang.v1.Boomerang", "TriggerTask"));
             self.inner.unary(req, path, codec).await
         }
+        /// Retries a failed task under the same ID.
+        pub async fn retry_task(
+            &mut self,
+            request: impl tonic::IntoRequest<super::super::RetryTaskRequest>,
+        ) -> std::result::Result<
+            tonic::Response<super::super::RetryTaskResponse>,
+            tonic::Status,
+        > {
+            self.inner
+                .ready()
+                .await
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
+            let codec = tonic_prost::ProstCodec::default();
+            let path = http::uri::PathAndQuery::from_static(
+                "/boomerang.v1.Boomerang/RetryTask",
+            );
+            let mut req = request.into_request();
+            req.extensions_mut()
+                .insert(GrpcMethod::new("boomerang.v1.Boomerang", "RetryTask"));
+            self.inner.unary(req, path, codec).await
+        }
         /// Delivers the past occurrences of a recurring task within a time range.
         pub async fn backfill_task(
             &mut self,
@@ -720,6 +745,106 @@ pub mod boomerang_client {
             let mut req = request.into_request();
             req.extensions_mut()
                 .insert(GrpcMethod::new("boomerang.v1.Boomerang", "DeleteDateList"));
+            self.inner.unary(req, path, codec).await
+        }
+        /// Creates or replaces a destination: a named endpoint that callbacks can refer to.
+        pub async fn put_destination(
+            &mut self,
+            request: impl tonic::IntoRequest<super::super::PutDestinationRequest>,
+        ) -> std::result::Result<
+            tonic::Response<super::super::PutDestinationResponse>,
+            tonic::Status,
+        > {
+            self.inner
+                .ready()
+                .await
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
+            let codec = tonic_prost::ProstCodec::default();
+            let path = http::uri::PathAndQuery::from_static(
+                "/boomerang.v1.Boomerang/PutDestination",
+            );
+            let mut req = request.into_request();
+            req.extensions_mut()
+                .insert(GrpcMethod::new("boomerang.v1.Boomerang", "PutDestination"));
+            self.inner.unary(req, path, codec).await
+        }
+        /// Lists the destinations of the namespace.
+        pub async fn list_destinations(
+            &mut self,
+            request: impl tonic::IntoRequest<super::super::ListDestinationsRequest>,
+        ) -> std::result::Result<
+            tonic::Response<super::super::ListDestinationsResponse>,
+            tonic::Status,
+        > {
+            self.inner
+                .ready()
+                .await
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
+            let codec = tonic_prost::ProstCodec::default();
+            let path = http::uri::PathAndQuery::from_static(
+                "/boomerang.v1.Boomerang/ListDestinations",
+            );
+            let mut req = request.into_request();
+            req.extensions_mut()
+                .insert(GrpcMethod::new("boomerang.v1.Boomerang", "ListDestinations"));
+            self.inner.unary(req, path, codec).await
+        }
+        /// Pauses or resumes a destination.
+        pub async fn pause_destination(
+            &mut self,
+            request: impl tonic::IntoRequest<super::super::PauseDestinationRequest>,
+        ) -> std::result::Result<
+            tonic::Response<super::super::PauseDestinationResponse>,
+            tonic::Status,
+        > {
+            self.inner
+                .ready()
+                .await
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
+            let codec = tonic_prost::ProstCodec::default();
+            let path = http::uri::PathAndQuery::from_static(
+                "/boomerang.v1.Boomerang/PauseDestination",
+            );
+            let mut req = request.into_request();
+            req.extensions_mut()
+                .insert(GrpcMethod::new("boomerang.v1.Boomerang", "PauseDestination"));
+            self.inner.unary(req, path, codec).await
+        }
+        /// Deletes a destination.
+        pub async fn delete_destination(
+            &mut self,
+            request: impl tonic::IntoRequest<super::super::DeleteDestinationRequest>,
+        ) -> std::result::Result<
+            tonic::Response<super::super::DeleteDestinationResponse>,
+            tonic::Status,
+        > {
+            self.inner
+                .ready()
+                .await
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
+            let codec = tonic_prost::ProstCodec::default();
+            let path = http::uri::PathAndQuery::from_static(
+                "/boomerang.v1.Boomerang/DeleteDestination",
+            );
+            let mut req = request.into_request();
+            req.extensions_mut()
+                .insert(GrpcMethod::new("boomerang.v1.Boomerang", "DeleteDestination"));
             self.inner.unary(req, path, codec).await
         }
         /// Lists recent events.
@@ -1325,6 +1450,14 @@ pub mod boomerang_server {
             tonic::Response<super::super::TriggerTaskResponse>,
             tonic::Status,
         >;
+        /// Retries a failed task under the same ID.
+        async fn retry_task(
+            &self,
+            request: tonic::Request<super::super::RetryTaskRequest>,
+        ) -> std::result::Result<
+            tonic::Response<super::super::RetryTaskResponse>,
+            tonic::Status,
+        >;
         /// Delivers the past occurrences of a recurring task within a time range.
         async fn backfill_task(
             &self,
@@ -1427,6 +1560,38 @@ pub mod boomerang_server {
             request: tonic::Request<super::super::DeleteDateListRequest>,
         ) -> std::result::Result<
             tonic::Response<super::super::DeleteDateListResponse>,
+            tonic::Status,
+        >;
+        /// Creates or replaces a destination: a named endpoint that callbacks can refer to.
+        async fn put_destination(
+            &self,
+            request: tonic::Request<super::super::PutDestinationRequest>,
+        ) -> std::result::Result<
+            tonic::Response<super::super::PutDestinationResponse>,
+            tonic::Status,
+        >;
+        /// Lists the destinations of the namespace.
+        async fn list_destinations(
+            &self,
+            request: tonic::Request<super::super::ListDestinationsRequest>,
+        ) -> std::result::Result<
+            tonic::Response<super::super::ListDestinationsResponse>,
+            tonic::Status,
+        >;
+        /// Pauses or resumes a destination.
+        async fn pause_destination(
+            &self,
+            request: tonic::Request<super::super::PauseDestinationRequest>,
+        ) -> std::result::Result<
+            tonic::Response<super::super::PauseDestinationResponse>,
+            tonic::Status,
+        >;
+        /// Deletes a destination.
+        async fn delete_destination(
+            &self,
+            request: tonic::Request<super::super::DeleteDestinationRequest>,
+        ) -> std::result::Result<
+            tonic::Response<super::super::DeleteDestinationResponse>,
             tonic::Status,
         >;
         /// Lists recent events.
@@ -2208,6 +2373,51 @@ pub mod boomerang_server {
                     };
                     Box::pin(fut)
                 }
+                "/boomerang.v1.Boomerang/RetryTask" => {
+                    #[allow(non_camel_case_types)]
+                    struct RetryTaskSvc<T: Boomerang>(pub Arc<T>);
+                    impl<
+                        T: Boomerang,
+                    > tonic::server::UnaryService<super::super::RetryTaskRequest>
+                    for RetryTaskSvc<T> {
+                        type Response = super::super::RetryTaskResponse;
+                        type Future = BoxFuture<
+                            tonic::Response<Self::Response>,
+                            tonic::Status,
+                        >;
+                        fn call(
+                            &mut self,
+                            request: tonic::Request<super::super::RetryTaskRequest>,
+                        ) -> Self::Future {
+                            let inner = Arc::clone(&self.0);
+                            let fut = async move {
+                                <T as Boomerang>::retry_task(&inner, request).await
+                            };
+                            Box::pin(fut)
+                        }
+                    }
+                    let accept_compression_encodings = self.accept_compression_encodings;
+                    let send_compression_encodings = self.send_compression_encodings;
+                    let max_decoding_message_size = self.max_decoding_message_size;
+                    let max_encoding_message_size = self.max_encoding_message_size;
+                    let inner = self.inner.clone();
+                    let fut = async move {
+                        let method = RetryTaskSvc(inner);
+                        let codec = tonic_prost::ProstCodec::default();
+                        let mut grpc = tonic::server::Grpc::new(codec)
+                            .apply_compression_config(
+                                accept_compression_encodings,
+                                send_compression_encodings,
+                            )
+                            .apply_max_message_size_config(
+                                max_decoding_message_size,
+                                max_encoding_message_size,
+                            );
+                        let res = grpc.unary(method, req).await;
+                        Ok(res)
+                    };
+                    Box::pin(fut)
+                }
                 "/boomerang.v1.Boomerang/BackfillTask" => {
                     #[allow(non_camel_case_types)]
                     struct BackfillTaskSvc<T: Boomerang>(pub Arc<T>);
@@ -2778,6 +2988,192 @@ pub mod boomerang_server {
                     let inner = self.inner.clone();
                     let fut = async move {
                         let method = DeleteDateListSvc(inner);
+                        let codec = tonic_prost::ProstCodec::default();
+                        let mut grpc = tonic::server::Grpc::new(codec)
+                            .apply_compression_config(
+                                accept_compression_encodings,
+                                send_compression_encodings,
+                            )
+                            .apply_max_message_size_config(
+                                max_decoding_message_size,
+                                max_encoding_message_size,
+                            );
+                        let res = grpc.unary(method, req).await;
+                        Ok(res)
+                    };
+                    Box::pin(fut)
+                }
+                "/boomerang.v1.Boomerang/PutDestination" => {
+                    #[allow(non_camel_case_types)]
+                    struct PutDestinationSvc<T: Boomerang>(pub Arc<T>);
+                    impl<
+                        T: Boomerang,
+                    > tonic::server::UnaryService<super::super::PutDestinationRequest>
+                    for PutDestinationSvc<T> {
+                        type Response = super::super::PutDestinationResponse;
+                        type Future = BoxFuture<
+                            tonic::Response<Self::Response>,
+                            tonic::Status,
+                        >;
+                        fn call(
+                            &mut self,
+                            request: tonic::Request<super::super::PutDestinationRequest>,
+                        ) -> Self::Future {
+                            let inner = Arc::clone(&self.0);
+                            let fut = async move {
+                                <T as Boomerang>::put_destination(&inner, request).await
+                            };
+                            Box::pin(fut)
+                        }
+                    }
+                    let accept_compression_encodings = self.accept_compression_encodings;
+                    let send_compression_encodings = self.send_compression_encodings;
+                    let max_decoding_message_size = self.max_decoding_message_size;
+                    let max_encoding_message_size = self.max_encoding_message_size;
+                    let inner = self.inner.clone();
+                    let fut = async move {
+                        let method = PutDestinationSvc(inner);
+                        let codec = tonic_prost::ProstCodec::default();
+                        let mut grpc = tonic::server::Grpc::new(codec)
+                            .apply_compression_config(
+                                accept_compression_encodings,
+                                send_compression_encodings,
+                            )
+                            .apply_max_message_size_config(
+                                max_decoding_message_size,
+                                max_encoding_message_size,
+                            );
+                        let res = grpc.unary(method, req).await;
+                        Ok(res)
+                    };
+                    Box::pin(fut)
+                }
+                "/boomerang.v1.Boomerang/ListDestinations" => {
+                    #[allow(non_camel_case_types)]
+                    struct ListDestinationsSvc<T: Boomerang>(pub Arc<T>);
+                    impl<
+                        T: Boomerang,
+                    > tonic::server::UnaryService<super::super::ListDestinationsRequest>
+                    for ListDestinationsSvc<T> {
+                        type Response = super::super::ListDestinationsResponse;
+                        type Future = BoxFuture<
+                            tonic::Response<Self::Response>,
+                            tonic::Status,
+                        >;
+                        fn call(
+                            &mut self,
+                            request: tonic::Request<
+                                super::super::ListDestinationsRequest,
+                            >,
+                        ) -> Self::Future {
+                            let inner = Arc::clone(&self.0);
+                            let fut = async move {
+                                <T as Boomerang>::list_destinations(&inner, request).await
+                            };
+                            Box::pin(fut)
+                        }
+                    }
+                    let accept_compression_encodings = self.accept_compression_encodings;
+                    let send_compression_encodings = self.send_compression_encodings;
+                    let max_decoding_message_size = self.max_decoding_message_size;
+                    let max_encoding_message_size = self.max_encoding_message_size;
+                    let inner = self.inner.clone();
+                    let fut = async move {
+                        let method = ListDestinationsSvc(inner);
+                        let codec = tonic_prost::ProstCodec::default();
+                        let mut grpc = tonic::server::Grpc::new(codec)
+                            .apply_compression_config(
+                                accept_compression_encodings,
+                                send_compression_encodings,
+                            )
+                            .apply_max_message_size_config(
+                                max_decoding_message_size,
+                                max_encoding_message_size,
+                            );
+                        let res = grpc.unary(method, req).await;
+                        Ok(res)
+                    };
+                    Box::pin(fut)
+                }
+                "/boomerang.v1.Boomerang/PauseDestination" => {
+                    #[allow(non_camel_case_types)]
+                    struct PauseDestinationSvc<T: Boomerang>(pub Arc<T>);
+                    impl<
+                        T: Boomerang,
+                    > tonic::server::UnaryService<super::super::PauseDestinationRequest>
+                    for PauseDestinationSvc<T> {
+                        type Response = super::super::PauseDestinationResponse;
+                        type Future = BoxFuture<
+                            tonic::Response<Self::Response>,
+                            tonic::Status,
+                        >;
+                        fn call(
+                            &mut self,
+                            request: tonic::Request<
+                                super::super::PauseDestinationRequest,
+                            >,
+                        ) -> Self::Future {
+                            let inner = Arc::clone(&self.0);
+                            let fut = async move {
+                                <T as Boomerang>::pause_destination(&inner, request).await
+                            };
+                            Box::pin(fut)
+                        }
+                    }
+                    let accept_compression_encodings = self.accept_compression_encodings;
+                    let send_compression_encodings = self.send_compression_encodings;
+                    let max_decoding_message_size = self.max_decoding_message_size;
+                    let max_encoding_message_size = self.max_encoding_message_size;
+                    let inner = self.inner.clone();
+                    let fut = async move {
+                        let method = PauseDestinationSvc(inner);
+                        let codec = tonic_prost::ProstCodec::default();
+                        let mut grpc = tonic::server::Grpc::new(codec)
+                            .apply_compression_config(
+                                accept_compression_encodings,
+                                send_compression_encodings,
+                            )
+                            .apply_max_message_size_config(
+                                max_decoding_message_size,
+                                max_encoding_message_size,
+                            );
+                        let res = grpc.unary(method, req).await;
+                        Ok(res)
+                    };
+                    Box::pin(fut)
+                }
+                "/boomerang.v1.Boomerang/DeleteDestination" => {
+                    #[allow(non_camel_case_types)]
+                    struct DeleteDestinationSvc<T: Boomerang>(pub Arc<T>);
+                    impl<
+                        T: Boomerang,
+                    > tonic::server::UnaryService<super::super::DeleteDestinationRequest>
+                    for DeleteDestinationSvc<T> {
+                        type Response = super::super::DeleteDestinationResponse;
+                        type Future = BoxFuture<
+                            tonic::Response<Self::Response>,
+                            tonic::Status,
+                        >;
+                        fn call(
+                            &mut self,
+                            request: tonic::Request<
+                                super::super::DeleteDestinationRequest,
+                            >,
+                        ) -> Self::Future {
+                            let inner = Arc::clone(&self.0);
+                            let fut = async move {
+                                <T as Boomerang>::delete_destination(&inner, request).await
+                            };
+                            Box::pin(fut)
+                        }
+                    }
+                    let accept_compression_encodings = self.accept_compression_encodings;
+                    let send_compression_encodings = self.send_compression_encodings;
+                    let max_decoding_message_size = self.max_decoding_message_size;
+                    let max_encoding_message_size = self.max_encoding_message_size;
+                    let inner = self.inner.clone();
+                    let fut = async move {
+                        let method = DeleteDestinationSvc(inner);
                         let codec = tonic_prost::ProstCodec::default();
                         let mut grpc = tonic::server::Grpc::new(codec)
                             .apply_compression_config(
@@ -3868,7 +4264,7 @@ pub mod workers_client {
                 .insert(GrpcMethod::new("boomerang.v1.Workers", "ListJobs"));
             self.inner.unary(req, path, codec).await
         }
-        /// Cancels a waiting or running job.
+        /// Cancels an unfinished job.
         pub async fn cancel_job(
             &mut self,
             request: impl tonic::IntoRequest<super::super::CancelJobRequest>,
@@ -3916,6 +4312,31 @@ pub mod workers_client {
             let mut req = request.into_request();
             req.extensions_mut()
                 .insert(GrpcMethod::new("boomerang.v1.Workers", "RetryJob"));
+            self.inner.unary(req, path, codec).await
+        }
+        /// Reschedules a job that has not started.
+        pub async fn update_job(
+            &mut self,
+            request: impl tonic::IntoRequest<super::super::UpdateJobRequest>,
+        ) -> std::result::Result<
+            tonic::Response<super::super::UpdateJobResponse>,
+            tonic::Status,
+        > {
+            self.inner
+                .ready()
+                .await
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
+            let codec = tonic_prost::ProstCodec::default();
+            let path = http::uri::PathAndQuery::from_static(
+                "/boomerang.v1.Workers/UpdateJob",
+            );
+            let mut req = request.into_request();
+            req.extensions_mut()
+                .insert(GrpcMethod::new("boomerang.v1.Workers", "UpdateJob"));
             self.inner.unary(req, path, codec).await
         }
         /// Leases due jobs to a worker, optionally waiting until one is available.
@@ -3992,7 +4413,7 @@ pub mod workers_client {
                 .insert(GrpcMethod::new("boomerang.v1.Workers", "FinishJob"));
             self.inner.unary(req, path, codec).await
         }
-        /// Appends output to the log of a job run.
+        /// Appends output to the log of an attempt.
         pub async fn append_log(
             &mut self,
             request: impl tonic::IntoRequest<super::super::AppendLogRequest>,
@@ -4017,7 +4438,7 @@ pub mod workers_client {
                 .insert(GrpcMethod::new("boomerang.v1.Workers", "AppendLog"));
             self.inner.unary(req, path, codec).await
         }
-        /// Reads part of the log of a job run.
+        /// Reads part of the log of an attempt.
         pub async fn read_log(
             &mut self,
             request: impl tonic::IntoRequest<super::super::ReadLogRequest>,
@@ -4246,7 +4667,7 @@ pub mod workers_client {
                 .insert(GrpcMethod::new("boomerang.v1.Workers", "PollStream"));
             self.inner.streaming(req, path, codec).await
         }
-        /// Streams the log of one job run until the run ends.
+        /// Streams the log of one attempt until the attempt ends.
         pub async fn follow_log(
             &mut self,
             request: impl tonic::IntoRequest<super::super::ReadLogRequest>,
@@ -4311,7 +4732,7 @@ pub mod workers_server {
             tonic::Response<super::super::ListJobsResponse>,
             tonic::Status,
         >;
-        /// Cancels a waiting or running job.
+        /// Cancels an unfinished job.
         async fn cancel_job(
             &self,
             request: tonic::Request<super::super::CancelJobRequest>,
@@ -4325,6 +4746,14 @@ pub mod workers_server {
             request: tonic::Request<super::super::RetryJobRequest>,
         ) -> std::result::Result<
             tonic::Response<super::super::RetryJobResponse>,
+            tonic::Status,
+        >;
+        /// Reschedules a job that has not started.
+        async fn update_job(
+            &self,
+            request: tonic::Request<super::super::UpdateJobRequest>,
+        ) -> std::result::Result<
+            tonic::Response<super::super::UpdateJobResponse>,
             tonic::Status,
         >;
         /// Leases due jobs to a worker, optionally waiting until one is available.
@@ -4351,7 +4780,7 @@ pub mod workers_server {
             tonic::Response<super::super::FinishJobResponse>,
             tonic::Status,
         >;
-        /// Appends output to the log of a job run.
+        /// Appends output to the log of an attempt.
         async fn append_log(
             &self,
             request: tonic::Request<super::super::AppendLogRequest>,
@@ -4359,7 +4788,7 @@ pub mod workers_server {
             tonic::Response<super::super::AppendLogResponse>,
             tonic::Status,
         >;
-        /// Reads part of the log of a job run.
+        /// Reads part of the log of an attempt.
         async fn read_log(
             &self,
             request: tonic::Request<super::super::ReadLogRequest>,
@@ -4442,7 +4871,7 @@ pub mod workers_server {
             >
             + std::marker::Send
             + 'static;
-        /// Streams the log of one job run until the run ends.
+        /// Streams the log of one attempt until the attempt ends.
         async fn follow_log(
             &self,
             request: tonic::Request<super::super::ReadLogRequest>,
@@ -4735,6 +5164,51 @@ pub mod workers_server {
                     let inner = self.inner.clone();
                     let fut = async move {
                         let method = RetryJobSvc(inner);
+                        let codec = tonic_prost::ProstCodec::default();
+                        let mut grpc = tonic::server::Grpc::new(codec)
+                            .apply_compression_config(
+                                accept_compression_encodings,
+                                send_compression_encodings,
+                            )
+                            .apply_max_message_size_config(
+                                max_decoding_message_size,
+                                max_encoding_message_size,
+                            );
+                        let res = grpc.unary(method, req).await;
+                        Ok(res)
+                    };
+                    Box::pin(fut)
+                }
+                "/boomerang.v1.Workers/UpdateJob" => {
+                    #[allow(non_camel_case_types)]
+                    struct UpdateJobSvc<T: Workers>(pub Arc<T>);
+                    impl<
+                        T: Workers,
+                    > tonic::server::UnaryService<super::super::UpdateJobRequest>
+                    for UpdateJobSvc<T> {
+                        type Response = super::super::UpdateJobResponse;
+                        type Future = BoxFuture<
+                            tonic::Response<Self::Response>,
+                            tonic::Status,
+                        >;
+                        fn call(
+                            &mut self,
+                            request: tonic::Request<super::super::UpdateJobRequest>,
+                        ) -> Self::Future {
+                            let inner = Arc::clone(&self.0);
+                            let fut = async move {
+                                <T as Workers>::update_job(&inner, request).await
+                            };
+                            Box::pin(fut)
+                        }
+                    }
+                    let accept_compression_encodings = self.accept_compression_encodings;
+                    let send_compression_encodings = self.send_compression_encodings;
+                    let max_decoding_message_size = self.max_decoding_message_size;
+                    let max_encoding_message_size = self.max_encoding_message_size;
+                    let inner = self.inner.clone();
+                    let fut = async move {
+                        let method = UpdateJobSvc(inner);
                         let codec = tonic_prost::ProstCodec::default();
                         let mut grpc = tonic::server::Grpc::new(codec)
                             .apply_compression_config(
@@ -5792,6 +6266,31 @@ pub mod workflows_client {
                 .insert(GrpcMethod::new("boomerang.v1.Workflows", "CancelWorkflowRun"));
             self.inner.unary(req, path, codec).await
         }
+        /// Reschedules a run that has not started.
+        pub async fn update_workflow_run(
+            &mut self,
+            request: impl tonic::IntoRequest<super::super::UpdateWorkflowRunRequest>,
+        ) -> std::result::Result<
+            tonic::Response<super::super::UpdateWorkflowRunResponse>,
+            tonic::Status,
+        > {
+            self.inner
+                .ready()
+                .await
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
+            let codec = tonic_prost::ProstCodec::default();
+            let path = http::uri::PathAndQuery::from_static(
+                "/boomerang.v1.Workflows/UpdateWorkflowRun",
+            );
+            let mut req = request.into_request();
+            req.extensions_mut()
+                .insert(GrpcMethod::new("boomerang.v1.Workflows", "UpdateWorkflowRun"));
+            self.inner.unary(req, path, codec).await
+        }
         /// Pauses or resumes a run.
         pub async fn pause_workflow_run(
             &mut self,
@@ -6019,6 +6518,14 @@ pub mod workflows_server {
             request: tonic::Request<super::super::CancelWorkflowRunRequest>,
         ) -> std::result::Result<
             tonic::Response<super::super::CancelWorkflowRunResponse>,
+            tonic::Status,
+        >;
+        /// Reschedules a run that has not started.
+        async fn update_workflow_run(
+            &self,
+            request: tonic::Request<super::super::UpdateWorkflowRunRequest>,
+        ) -> std::result::Result<
+            tonic::Response<super::super::UpdateWorkflowRunResponse>,
             tonic::Status,
         >;
         /// Pauses or resumes a run.
@@ -6625,6 +7132,53 @@ pub mod workflows_server {
                     let inner = self.inner.clone();
                     let fut = async move {
                         let method = CancelWorkflowRunSvc(inner);
+                        let codec = tonic_prost::ProstCodec::default();
+                        let mut grpc = tonic::server::Grpc::new(codec)
+                            .apply_compression_config(
+                                accept_compression_encodings,
+                                send_compression_encodings,
+                            )
+                            .apply_max_message_size_config(
+                                max_decoding_message_size,
+                                max_encoding_message_size,
+                            );
+                        let res = grpc.unary(method, req).await;
+                        Ok(res)
+                    };
+                    Box::pin(fut)
+                }
+                "/boomerang.v1.Workflows/UpdateWorkflowRun" => {
+                    #[allow(non_camel_case_types)]
+                    struct UpdateWorkflowRunSvc<T: Workflows>(pub Arc<T>);
+                    impl<
+                        T: Workflows,
+                    > tonic::server::UnaryService<super::super::UpdateWorkflowRunRequest>
+                    for UpdateWorkflowRunSvc<T> {
+                        type Response = super::super::UpdateWorkflowRunResponse;
+                        type Future = BoxFuture<
+                            tonic::Response<Self::Response>,
+                            tonic::Status,
+                        >;
+                        fn call(
+                            &mut self,
+                            request: tonic::Request<
+                                super::super::UpdateWorkflowRunRequest,
+                            >,
+                        ) -> Self::Future {
+                            let inner = Arc::clone(&self.0);
+                            let fut = async move {
+                                <T as Workflows>::update_workflow_run(&inner, request).await
+                            };
+                            Box::pin(fut)
+                        }
+                    }
+                    let accept_compression_encodings = self.accept_compression_encodings;
+                    let send_compression_encodings = self.send_compression_encodings;
+                    let max_decoding_message_size = self.max_decoding_message_size;
+                    let max_encoding_message_size = self.max_encoding_message_size;
+                    let inner = self.inner.clone();
+                    let fut = async move {
+                        let method = UpdateWorkflowRunSvc(inner);
                         let codec = tonic_prost::ProstCodec::default();
                         let mut grpc = tonic::server::Grpc::new(codec)
                             .apply_compression_config(

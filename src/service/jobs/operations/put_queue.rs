@@ -24,7 +24,8 @@ impl Operation<JobService> for PutQueueRequest {
             let name: QueueName = self.name.parse()?;
             let mut settings = self.settings.unwrap_or_default();
             if self.replace {
-                settings = queues::with_defaults(&settings)?;
+                let defaults = service.node.retry_defaults(session.caller.owner.namespace)?;
+                settings = queues::with_defaults(defaults, &settings)?;
             }
             if self.dry_run {
                 let queue =
