@@ -61,7 +61,6 @@ pub fn nodes(graph: &Graph) -> Vec<proto::WorkflowNode> {
             fans_out: step.fan_out.is_some(),
             compensates: step.compensated_id().unwrap_or_default().to_owned(),
             is_finally: graph.head.finally == Some(number),
-            compensates: String::new(),
         }
     });
     nodes.collect()

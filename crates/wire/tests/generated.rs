@@ -15,8 +15,9 @@ fn generated_code_is_up_to_date() {
     tonic_prost_build::configure()
         // Use reference-counted bytes, so that a batch is decoded without copying each payload.
         .bytes(".")
-        // Few tasks have a timetable, and storing it inline would make every request larger.
+        // Few tasks have a timetable or job, and storing it inline would make every request larger.
         .boxed(".boomerang.Task.timetable")
+        .boxed(".boomerang.Task.job")
         .boxed(".boomerang.TaskDetails.timetable")
         .client_mod_attribute(".", "#[cfg(feature = \"grpc\")]")
         .server_mod_attribute(".", "#[cfg(feature = \"grpc\")]")

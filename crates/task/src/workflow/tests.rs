@@ -1,7 +1,7 @@
 use serde_json::{Value, json};
 
 use super::*;
-use crate::{Invalid, Retry, Secret};
+use crate::{Invalid, Secret};
 
 fn compile(definition: &Value) -> Result<Graph, Invalid> {
     Document::from_json(&definition.to_string())?.compile(&"w".parse()?, None)

@@ -1158,8 +1158,8 @@ pub struct Task {
     pub on_conflict: i32,
     /// With a `QUEUE` callback: the job to submit for each occurrence, instead of `payload`. It cannot
     /// have a due time, retry policy, key or idempotency key of its own.
-    #[prost(message, optional, tag = "35")]
-    pub job: ::core::option::Option<NewJob>,
+    #[prost(message, optional, boxed, tag = "35")]
+    pub job: ::core::option::Option<::prost::alloc::boxed::Box<NewJob>>,
     /// With `schedule`: stores nothing, and reports through `duplicate` and `replaced` what would
     /// happen.
     #[prost(bool, tag = "36")]
