@@ -83,9 +83,8 @@ pub struct Event {
     pub at: Instant,
     /// Node that reported the event
     pub node: u64,
-    /// If `task`, `group`, `worker` and `about_node` are all absent, this event is a summary: it
-    /// stands for `count` events of this type that were not reported individually, all from one
-    /// client within one second
+    /// Normally 1. An event about a client without a `task` or `worker` is a summary: it stands for
+    /// `count` events of this type that were not reported individually, all within one second
     pub count: u64,
     #[serde(skip_serializing_if = "String::is_empty")]
     pub task: String,
@@ -109,9 +108,9 @@ pub struct Event {
     /// Correlation ID of the affected job
     #[serde(skip_serializing_if = "String::is_empty")]
     pub correlation_id: String,
-    /// Raft group whose leadership changed
+    /// Shard whose leadership changed; absent for the system shard
     #[serde(skip_serializing_if = "Option::is_none")]
-    pub group: Option<u32>,
+    pub shard: Option<u32>,
     /// Node that went up or down
     #[serde(skip_serializing_if = "Option::is_none")]
     pub about_node: Option<u64>,
@@ -135,7 +134,7 @@ impl From<proto::Event> for Event {
             occurrence: has_attempt.then_some(event.occurrence),
             attempt: has_attempt.then_some(event.attempt),
             due: (event.due_ms > 0 && event.due_ms < u64::MAX).then_some(Instant(event.due_ms)),
-            group: event.group,
+            shard: event.group.and_then(|group| group.checked_sub(1)),
             about_node: event.about_node,
             worker: event.worker_id,
             labels: event.labels.into_iter().collect(),

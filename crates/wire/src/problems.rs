@@ -48,7 +48,7 @@ problems! {
     /// The session has expired. The request was not executed.
     SessionExpired = "session_expired", SessionExpired, "open a new session and retry";
     /// The object does not exist, or is not visible to the caller.
-    NotFound = "not_found", NotFound, "check the name or ID, and whether it has finished or been cancelled or deleted";
+    NotFound = "not_found", NotFound, "check the name or ID, and the namespace";
     /// The change came too late, because an attempt of the task may already be in flight.
     TooLate = "too_late", TooLate, "wait for the attempt to finish, then retry if still needed";
     /// The object has changed since it was read.

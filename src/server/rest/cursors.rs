@@ -5,8 +5,6 @@
 //! parts: a hash of the filter, then the token. This catches mistakes, not forgery. A forged cursor
 //! is harmless, because no position reveals more than the caller may read.
 
-use std::collections::{BTreeMap, HashMap};
-
 use boomerang_wire::operations::Request as Operation;
 use boomerang_wire::proto;
 use data_encoding::HEXLOWER;
@@ -49,30 +47,12 @@ macro_rules! paged {
 paged!(ListTasksRequest, ListLabelsRequest, ListApiKeysRequest, ListWorkersRequest);
 paged!(ListDeadLettersRequest, ReplayDeadLettersRequest, PurgeDeadLettersRequest);
 paged!(
+    ListJobsRequest,
     ListWorkflowsRequest,
     ListWorkflowRunsRequest,
     ListWorkflowStepsRequest,
     WorkflowHistoryRequest
 );
-
-impl Paged for proto::ListJobsRequest {
-    fn filter(&self) -> Vec<u8> {
-        // Sort the labels, because a hash map's encoding order is not deterministic.
-        let labels: BTreeMap<_, _> = self.labels.iter().collect();
-        let rest =
-            Self { limit: 0, next_token: String::new(), labels: HashMap::new(), ..self.clone() };
-        [rest.encode_to_vec(), serde_json::to_vec(&labels).expect("labels serialize to JSON")]
-            .concat()
-    }
-
-    fn token(&mut self) -> &mut String {
-        &mut self.next_token
-    }
-
-    fn next_token(response: &mut Self::Response) -> &mut String {
-        &mut response.next_token
-    }
-}
 
 impl HttpCaller {
     /// Returns the hash of the namespace and the request's filter, which prefixes every cursor.

@@ -113,8 +113,10 @@ pub(super) async fn replay(
     Json(selection): Json<ReplayChoice>,
 ) -> Result<Response, Failure> {
     let (dead_letter_ids, filter) =
-        Choice { ids: selection.ids, filter: selection.filter }.into_ids_and_filter()?;
+        Choice { ids: selection.ids, filter: selection.filter, all: selection.all }
+            .into_ids_and_filter()?;
     let request = ReplayDeadLettersRequest {
+        all: selection.all,
         dry_run: selection.dry_run.unwrap_or_default(),
         payload: text_or_base64("payload", selection.payload, selection.payload_base64)?,
         dead_letter_ids,
@@ -143,8 +145,10 @@ pub(super) async fn purge(
     caller: HttpCaller,
     Json(selection): Json<Choice>,
 ) -> Result<Response, Failure> {
+    let all = selection.all;
     let (dead_letter_ids, filter) = selection.into_ids_and_filter()?;
     let request = PurgeDeadLettersRequest {
+        all,
         dead_letter_ids,
         filter: Some(filter.to_message()?),
         limit: page_limit(filter.limit)?,

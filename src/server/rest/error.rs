@@ -31,10 +31,11 @@ const FIELD_NAMES: &[(&str, &str)] = &[
     ("task_id", "id"),
     ("key_id", "id"),
     ("client_id", "client"),
-    ("name_prefix", "name"),
+    ("run_id", "id"),
+    ("run_name", "name"),
+    ("died_after_ms", "failed_after"),
+    ("died_before_ms", "failed_before"),
     ("labels: '", "label: '"),
-    // Undo the previous replacement for a filter in a request body, where the field is `labels`.
-    ("filter.label: ", "filter.labels: "),
     ("from_ms", "from"),
     ("until_ms", "until"),
     ("next_token", "cursor"),
@@ -44,10 +45,10 @@ const FIELD_NAMES: &[(&str, &str)] = &[
     ("recurrence.until_ms", "until"),
     ("recurrence.", ""),
     ("timetable.at_ms", "timetable.at"),
-    ("timetable.every.phase_ms", "timetable.every.phase"),
+    ("timetable.every.phase_ms", "timetable.phase"),
+    ("timetable.every.interval_ms", "timetable.every"),
     ("timetable.spread_ms", "timetable.spread"),
     ("timetable.start_ms", "timetable.start"),
-    ("timetable.end_ms", "timetable.end"),
     ("timetable.grace_ms", "timetable.grace"),
     ("history_token", "cursor"),
     ("callback.endpoint", "callback.url"),
@@ -67,6 +68,19 @@ const FIELD_NAMES: &[(&str, &str)] = &[
     ("rate_period_ms", "rate_period"),
     ("keep_ms", "keep"),
 ];
+
+/// Rewrites a message about a part of the protobuf API that REST does not have.
+fn rest_message(text: String) -> String {
+    if text.starts_with("callback: not set") {
+        return "callback: is missing; set it to the receiver's URL, or give the client a default \
+                callback"
+            .to_owned();
+    }
+    if let Some(reason) = text.strip_prefix("timetable: ") {
+        return format!("cron, every, at: the timetable is invalid: {reason}");
+    }
+    text.strip_prefix("timetable.").map(str::to_owned).unwrap_or(text)
+}
 
 impl From<Problem> for Failure {
     fn from(mut problem: Problem) -> Self {
@@ -136,6 +150,12 @@ impl Failure {
         self.problem.code
     }
 
+    /// For `too_late`: the occurrence and attempt that may be in flight.
+    pub fn attempt_in_flight(&self) -> Option<(u64, u32)> {
+        let detail = self.problem.detail.as_ref().filter(|_| self.code() == Code::TooLate)?;
+        (detail.attempt > 0).then_some((detail.occurrence, detail.attempt))
+    }
+
     pub fn text(&self) -> &str {
         &self.problem.text
     }
@@ -181,6 +201,7 @@ fn field_path(text: &str) -> Option<&str> {
 
 impl From<Failure> for ProblemDetails {
     fn from(Failure { problem: Problem { code, text, detail }, status }: Failure) -> Self {
+        let text = if code == Code::InvalidRequest { rest_message(text) } else { text };
         let detail_if = |applies| detail.as_ref().filter(|_| applies);
         let is_retryable = matches!(code, Code::Overloaded | Code::NotLeader | Code::LimitReached);
         let quota = detail_if(code == Code::LimitReached).filter(|detail| detail.used_up != 0);
@@ -243,7 +264,7 @@ const ERROR_RESPONSES: [(u16, &str, &str); 11] = [
     (
         409,
         "Conflict",
-        "An attempt may be in flight, the resource has changed, or the lease is stale",
+        "The item has started or finished, its state or key conflicts, or the lease is stale",
     ),
     (413, "ContentTooLarge", "The request body is too large"),
     (415, "UnsupportedMediaType", "`Content-Type` is not `application/json`"),

@@ -6,11 +6,14 @@ use std::time::Duration;
 
 use axum::body::{Body, to_bytes};
 use axum::extract::{FromRequest, FromRequestParts, Request};
-use axum::http::StatusCode;
-use axum::http::header::CONTENT_TYPE;
+use axum::http::header::{CONTENT_TYPE, LOCATION};
 use axum::http::request::Parts;
+use axum::http::{HeaderMap, StatusCode};
 use axum::response::{IntoResponse, Response};
+use boomerang_model::Page;
+use boomerang_model::admin::overview::TaskCountQuery;
 use boomerang_model::json::Object;
+use boomerang_model::tasks::TaskPage;
 use boomerang_wire::decoded_size;
 use bytes::Bytes;
 use futures::future::BoxFuture;
@@ -31,29 +34,52 @@ impl<T: DeserializeOwned> FromRequest<Rest> for Json<T> {
     type Rejection = Failure;
 
     async fn from_request(request: Request<Body>, rest: &Rest) -> Result<Self, Failure> {
-        let content_type = request
-            .headers()
-            .get(CONTENT_TYPE)
-            .and_then(|value| value.to_str().ok())
-            .unwrap_or_default();
-        let is_json = content_type
-            .split(';')
-            .next()
-            .is_some_and(|media_type| media_type.trim().eq_ignore_ascii_case("application/json"));
-        if !is_json {
-            let text = format!("Content-Type: must be 'application/json', got '{content_type}'");
-            return Err(Failure::invalid(text).with_status(StatusCode::UNSUPPORTED_MEDIA_TYPE));
-        }
+        check_content_type(request.headers())?;
         let RawBody(body) = RawBody::from_request(request, rest).await?;
-        let budget = Cell::new(decoded_size::budget(body.len()));
-        let mut body = serde_json::Deserializer::from_slice(&body);
-        let parsed = serde_path_to_error::deserialize(Metered::new(&mut body, &budget));
-        let Object(value) = parsed.map_err(|error| {
-            Failure::invalid(error_with_path(&error.path().to_string(), error.inner()))
-        })?;
-        body.end().map_err(|error| Failure::invalid(format!("invalid request body: {error}")))?;
-        Ok(Self(value))
+        parse_json(&body).map(Self)
     }
+}
+
+/// Like [`Json`], but an empty body means `{}`.
+pub(crate) struct OptionalJson<T>(pub T);
+
+impl<T: DeserializeOwned + Default> FromRequest<Rest> for OptionalJson<T> {
+    type Rejection = Failure;
+
+    async fn from_request(request: Request<Body>, rest: &Rest) -> Result<Self, Failure> {
+        let content_type = check_content_type(request.headers());
+        let RawBody(body) = RawBody::from_request(request, rest).await?;
+        if body.is_empty() {
+            return Ok(Self(T::default()));
+        }
+        content_type?;
+        parse_json(&body).map(Self)
+    }
+}
+
+fn check_content_type(headers: &HeaderMap) -> Result<(), Failure> {
+    let content_type =
+        headers.get(CONTENT_TYPE).and_then(|value| value.to_str().ok()).unwrap_or_default();
+    let is_json = content_type
+        .split(';')
+        .next()
+        .is_some_and(|media_type| media_type.trim().eq_ignore_ascii_case("application/json"));
+    if !is_json {
+        let text = format!("Content-Type: must be 'application/json', got '{content_type}'");
+        return Err(Failure::invalid(text).with_status(StatusCode::UNSUPPORTED_MEDIA_TYPE));
+    }
+    Ok(())
+}
+
+fn parse_json<T: DeserializeOwned>(body: &[u8]) -> Result<T, Failure> {
+    let budget = Cell::new(decoded_size::budget(body.len()));
+    let mut body = serde_json::Deserializer::from_slice(body);
+    let parsed = serde_path_to_error::deserialize(Metered::new(&mut body, &budget));
+    let Object(value) = parsed.map_err(|error| {
+        Failure::invalid(error_with_path(&error.path().to_string(), error.inner()))
+    })?;
+    body.end().map_err(|error| Failure::invalid(format!("invalid request body: {error}")))?;
+    Ok(value)
 }
 
 /// Extracts the unparsed body, regardless of its content type.
@@ -104,14 +130,54 @@ impl<T: DeserializeOwned> FromRequestParts<Rest> for Query<T> {
     type Rejection = Failure;
 
     async fn from_request_parts(parts: &mut Parts, _: &Rest) -> Result<Self, Failure> {
-        let query = parts.uri.query().unwrap_or_default();
-        let query =
-            serde_html_form::Deserializer::new(url::form_urlencoded::parse(query.as_bytes()));
-        let parsed = serde_path_to_error::deserialize(query);
-        let value = parsed.map_err(|error| {
-            Failure::invalid(error_with_path(&error.path().to_string(), error.inner()))
+        parse_query(parts.uri.query().unwrap_or_default()).map(Self).map_err(Failure::invalid)
+    }
+}
+
+fn parse_query<T: DeserializeOwned>(query: &str) -> Result<T, String> {
+    let query = serde_html_form::Deserializer::new(url::form_urlencoded::parse(query.as_bytes()));
+    serde_path_to_error::deserialize(query)
+        .map_err(|error| error_with_path(&error.path().to_string(), error.inner()))
+}
+
+/// Query parameters that accompany a filter.
+pub(crate) trait QueryOptions: DeserializeOwned {
+    const NAMES: &'static [&'static str];
+}
+
+impl QueryOptions for Page {
+    const NAMES: &'static [&'static str] = &["namespace", "limit", "cursor"];
+}
+
+impl QueryOptions for TaskPage {
+    const NAMES: &'static [&'static str] = &["namespace", "limit", "cursor", "at"];
+}
+
+impl QueryOptions for TaskCountQuery {
+    const NAMES: &'static [&'static str] = &["namespace", "bucket", "buckets"];
+}
+
+/// Extracts a filter and its options from the query. They are separate types so that a bulk change
+/// can take the same filter in its body.
+pub(crate) struct FilterQuery<F, O>(pub F, pub O);
+
+impl<F: DeserializeOwned, O: QueryOptions> FromRequestParts<Rest> for FilterQuery<F, O> {
+    type Rejection = Failure;
+
+    async fn from_request_parts(parts: &mut Parts, _: &Rest) -> Result<Self, Failure> {
+        let pairs = parts.uri.query().unwrap_or_default().split('&');
+        let (options, filter): (Vec<&str>, Vec<&str>) = pairs.partition(|pair| {
+            let decoded = url::form_urlencoded::parse(pair.as_bytes()).next();
+            decoded.is_some_and(|(name, _)| O::NAMES.contains(&&*name))
+        });
+        let filter = parse_query(&filter.join("&")).map_err(|mut text| {
+            // Complete the list of expected names.
+            if text.contains("unknown field") {
+                text = format!("{text}, `{}`", O::NAMES.join("`, `"));
+            }
+            Failure::invalid(text)
         })?;
-        Ok(Self(value))
+        Ok(Self(filter, parse_query(&options.join("&")).map_err(Failure::invalid)?))
     }
 }
 
@@ -140,6 +206,12 @@ fn error_with_path(path: &str, error: &impl ToString) -> String {
 pub(crate) fn json_response(status: StatusCode, value: &impl Serialize) -> Response {
     let text = serde_json::to_string(value).expect("our types always encode");
     (status, [(CONTENT_TYPE, "application/json")], text).into_response()
+}
+
+/// The response to a create request: 200 if it returned or replaced an existing item, else 201.
+pub(crate) fn created(location: String, existed: bool, value: &impl Serialize) -> Response {
+    let status = if existed { StatusCode::OK } else { StatusCode::CREATED };
+    ([(LOCATION, location)], json_response(status, value)).into_response()
 }
 
 pub(crate) fn ok(value: &impl Serialize) -> Response {

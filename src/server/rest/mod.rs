@@ -10,6 +10,7 @@ mod admin;
 pub(crate) mod auth;
 mod cursors;
 mod dead_letters;
+mod destinations;
 mod docs;
 pub(crate) mod error;
 pub(crate) mod events;
@@ -33,7 +34,7 @@ use std::sync::Arc;
 use auth::caller::HttpAuthenticator;
 use axum::Router;
 use axum::extract::Path;
-use axum::http::{HeaderValue, StatusCode, Uri, header};
+use axum::http::{HeaderValue, Method, StatusCode, Uri, header};
 use axum::response::{IntoResponse, Response};
 use axum::routing::get;
 use boomerang_service::Service;
@@ -86,16 +87,17 @@ pub(crate) struct RestState {
 #[openapi(
     info(
         title = "Boomerang",
-        description = "A durable, replicated scheduler: register a payload and a due time, and Boomerang calls you back.\n\n\
-            Durations are strings such as `1s`, `2h30m` or `7d`, or a number of milliseconds. \
-            Timestamps are RFC 3339 strings, or milliseconds since the Unix epoch. \
+        description = "A durable, replicated scheduler. A task calls you back at a due time, a job waits in a queue for one of your workers, \
+            a run executes the steps of a workflow, and a schedule does any of these repeatedly.\n\n\
+            Durations are strings with a unit, such as `90s`, `2h30m` or `3 days`. Timestamps are RFC 3339 strings. \
             Errors are returned as `application/problem+json`, with a stable `code` and a suggested fix in `advice`.",
         license(name = "Apache-2.0", identifier = "Apache-2.0")
     ),
     tags(
         (name = "tasks", description = "Callbacks that are delivered at a due time, once or repeatedly"),
-        (name = "bulk", description = "Apply one action to all tasks that match a filter. A bulk change survives client and node failures"),
-        (name = "schedules", description = "Tasks with a name that is unique per client"),
+        (name = "bulk", description = "Apply one action to all tasks, jobs or runs that match a filter. A bulk change survives client and node failures"),
+        (name = "schedules", description = "Named timetables that repeatedly call back, submit a job or start a run"),
+        (name = "destinations", description = "Named endpoints with credentials and limits, which callbacks refer to"),
         (name = "dead letters", description = "Occurrences that have exhausted their attempts"),
         (name = "jobs", description = "Work that waits in a queue until a worker claims it"),
         (name = "queues", description = "Job queues and their settings"),
@@ -122,6 +124,7 @@ fn api_router() -> ApiRouter {
     let features = [
         tasks::routes,
         schedules::routes,
+        destinations::routes,
         dead_letters::routes,
         jobs::routes,
         workflows::routes,
@@ -143,8 +146,17 @@ const OPENAPI_JSON: &str = include_str!("../../../docs/openapi.json");
 #[cfg(test)]
 fn generate_openapi() -> String {
     use utoipa::openapi::security::{HttpAuthScheme, HttpBuilder, SecurityScheme};
+    use utoipa::openapi::{RefOr, Required};
 
     let mut openapi = api_router().into_openapi();
+    // `request_body = Option<T>` would make the schema nullable, which generators handle poorly.
+    for path in workflows::control::PATHS_WITH_OPTIONAL_BODY {
+        let operation = openapi.paths.paths.get_mut(path).and_then(|item| item.post.as_mut());
+        let Some(RefOr::T(body)) = operation.and_then(|post| post.request_body.as_mut()) else {
+            panic!("POST {path} has no request body");
+        };
+        body.required = Some(Required::False);
+    }
     let scheme = |scheme| SecurityScheme::Http(HttpBuilder::new().scheme(scheme).build());
     let components = openapi.components.get_or_insert_default();
     components.add_security_scheme("password", scheme(HttpAuthScheme::Basic));
@@ -175,11 +187,26 @@ pub(crate) async fn not_found(uri: Uri) -> Response {
     Failure::from(Problem::new(Code::NotFound, text)).into_response()
 }
 
+/// Fallback handler for a known path with an unsupported method. axum adds the `Allow` header.
+async fn method_not_allowed(method: Method, uri: Uri) -> Failure {
+    let path = uri.path();
+    let is_item = ["/v1/tasks/", "/v1/jobs/", "/v1/runs/"]
+        .iter()
+        .any(|prefix| path.strip_prefix(prefix).is_some_and(|id| !id.contains('/')));
+    let fix = match method == Method::DELETE && is_item {
+        true => format!("to cancel, send POST {path}/cancel"),
+        false => "the Allow header lists the supported methods".to_owned(),
+    };
+    Failure::invalid(format!("{path} does not support {method}; {fix}"))
+        .with_status(StatusCode::METHOD_NOT_ALLOWED)
+}
+
 /// Builds the router for `/v1`, its documentation, the gRPC API and, if enabled, the panel and the
 /// compatibility APIs.
 pub(crate) fn routes(service: Arc<Service>, settings: RestSettings) -> Router {
     let RestSettings { open, original_web, compat_jobs_timeout_ms, origins, panel } = settings;
     let (routes, _) = api_router().split_for_parts();
+    let routes = routes.method_not_allowed_fallback(method_not_allowed);
     let serve_openapi = || async { ([(header::CONTENT_TYPE, "application/json")], OPENAPI_JSON) };
     let routes = middleware::with_compression(middleware::with_security_headers(routes));
     // Added after the compression layer, so that these pages are not compressed: they need no

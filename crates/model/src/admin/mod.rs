@@ -122,8 +122,7 @@ pub struct StopCheck {
 /// A shard that might have no quorum if the node stopped
 #[derive(Debug, Serialize, ToSchema)]
 pub struct StopBlocker {
-    pub group: u32,
-    /// The shard that the group holds; absent for group 0
+    /// Shard number; absent for the system shard
     #[serde(skip_serializing_if = "Option::is_none")]
     pub shard: Option<u32>,
     pub reason: String,
@@ -133,7 +132,7 @@ impl From<proto::StopCheck> for StopCheck {
     fn from(check: proto::StopCheck) -> Self {
         let ok = check.blockers.is_empty();
         let blockers = check.blockers.into_iter().map(|proto::StopBlocker { group, reason }| {
-            StopBlocker { group, shard: group.checked_sub(1), reason }
+            StopBlocker { shard: group.checked_sub(1), reason }
         });
         Self { node: check.node_id, ok, blockers: blockers.collect() }
     }
@@ -169,9 +168,7 @@ pub struct Groups {
 #[derive(Debug, Serialize, ToSchema)]
 #[schema(as = RaftGroup)]
 pub struct Group {
-    /// Raft group ID. Group 0 holds the system shard (cluster-wide data); group n holds shard n - 1
-    pub id: u32,
-    /// The shard that the group holds; absent for group 0
+    /// Shard number; absent for the system shard, which holds cluster-wide data
     #[serde(skip_serializing_if = "Option::is_none")]
     pub shard: Option<u32>,
     /// `ok`, `moving` (replicas are being added or removed), `under_replicated` or `no_leader`
@@ -216,7 +213,6 @@ impl From<ClusterGroup> for Group {
             lag: replica.lag,
         });
         Self {
-            id: group.group,
             shard: group.group.checked_sub(1),
             state: match group.state() {
                 State::Ok => "ok",
@@ -275,9 +271,9 @@ pub struct NodePath {
 #[derive(Deserialize, IntoParams)]
 #[into_params(parameter_in = Path)]
 pub struct GroupPath {
-    /// Raft group ID. Group 0 holds the system shard (cluster-wide data); group n holds shard n - 1
-    #[param(maximum = 65535, example = 1)]
-    pub id: u16,
+    /// Shard number, or `system`
+    #[param(pattern = "^([0-9]{1,4}|system)$", example = "0")]
+    pub shard: String,
 }
 
 /// Source and target node of a replica move
@@ -305,8 +301,7 @@ pub struct Rebalance {
 #[derive(Serialize, ToSchema)]
 #[schema(as = ReplicaComparison)]
 pub struct Verdict {
-    pub group: u32,
-    /// The shard that the group holds; absent for group 0
+    /// Shard number; absent for the system shard
     #[serde(skip_serializing_if = "Option::is_none")]
     pub shard: Option<u32>,
     /// Whether all replicas responded with the same digest
@@ -338,7 +333,6 @@ impl From<proto::ClusterVerdict> for Verdict {
             failed: non_empty(replica.failed),
         });
         Self {
-            group: message.group,
             shard: message.group.checked_sub(1),
             agree,
             failed: non_empty(message.failed),

@@ -181,13 +181,18 @@ impl From<proto::Resources> for Resources {
 }
 
 /// The job that a schedule submits at each due time. The fields work as in a new job. The job gets
-/// the schedule's name, labels and retry policy
+/// the schedule's labels and retry policy
 #[derive(Debug, Default, Serialize, Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
 pub struct JobTemplate {
     /// Default: `default`
     #[serde(skip_serializing_if = "Option::is_none")]
     pub queue: Option<String>,
+    /// Default: the schedule's name
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub name: Option<String>,
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub labels: BTreeMap<String, String>,
     #[serde(skip_serializing_if = "Option::is_none")]
     pub handler: Option<String>,
     #[serde(skip_serializing_if = "Option::is_none")]
@@ -235,6 +240,8 @@ impl JobTemplate {
     /// Converts the job to its protobuf message, ignoring `queue`.
     pub fn into_message(self) -> Result<proto::NewJob, Invalid> {
         let job = NewJob {
+            name: self.name,
+            labels: self.labels,
             handler: self.handler,
             command: self.command,
             env: self.env,
@@ -264,6 +271,8 @@ impl JobTemplate {
             Payload::from_bytes(&work.payload, job.headers).omit_if(work.payload.is_empty());
         Self {
             queue: callback.map(|callback| callback.endpoint.clone()),
+            name: non_empty(job.name),
+            labels: job.labels.into_iter().collect(),
             handler: non_empty(work.handler),
             command: Command::new(shell, argv),
             env: env.into_iter().collect(),

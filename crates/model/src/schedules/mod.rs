@@ -21,7 +21,6 @@ use crate::schedules::spec::{DstGap, DstOverlap, Missed, Overlap, Timetable, wit
 use crate::tasks::policy::{AttemptFailure, Callback, CallbackDetails, Retry, dlq_policy, target};
 use crate::tasks::{JSON, NewTask, Payload, State, Task};
 use crate::times::{Instant, Span};
-use crate::workflows::runs::to_json_field;
 
 with_timing_fields! {
     /// A schedule's target and timing. Set exactly one of `callback`, `job` and `workflow`, and at
@@ -145,10 +144,11 @@ fn job_task(job: JobTemplate) -> Result<proto::Task, Invalid> {
 
 fn workflow_task(WorkflowTarget { name, input }: WorkflowTarget) -> Result<proto::Task, Invalid> {
     name.parse::<WorkflowName>()?;
-    let content_type = if input.is_some() { JSON.to_owned() } else { String::new() };
+    let input = input.map_or_else(|| "{}".to_owned(), |input| input.get().to_owned());
+    let content_type = JSON.to_owned();
     Ok(proto::Task {
         callback: Some(target(Protocol::Workflow, name)),
-        payload: to_json_field(input).into(),
+        payload: input.into(),
         headers: Some(proto::Headers { content_type, ..proto::Headers::default() }),
         ..proto::Task::default()
     })

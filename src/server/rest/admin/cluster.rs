@@ -70,7 +70,7 @@ pub(crate) async fn settings(caller: HttpCaller) -> Result<Response, Failure> {
 
 /// List Raft groups
 ///
-/// Group 0 is the system shard, and group N + 1 replicates shard N.
+/// Each group replicates one shard. The first is the system shard, which has no number.
 #[utoipa::path(
     get, path = "/v1/groups", tag = "cluster", operation_id = "list_groups", params(NamespaceParam),
     responses((status = 200, description = "The groups, as seen by the responding node", body = Groups), ErrorResponses)

@@ -3,6 +3,7 @@
 use axum::http::StatusCode;
 use axum::response::Response;
 use boomerang_model::admin::{GroupPath, NodePath, Rebalance, ReplicaMove, StopCheck, Verdict};
+use boomerang_task::GroupId;
 use boomerang_wire::proto;
 use boomerang_wire::proto::cluster_request::Ask;
 use boomerang_wire::proto::cluster_response::Answer;
@@ -115,7 +116,7 @@ pub(crate) async fn undo_transfer_leaders(
 ///
 /// `GET /v1/groups` shows the progress. Requires placement by etcd.
 #[utoipa::path(
-    post, path = "/v1/groups/{id}/move", tag = "cluster", operation_id = "move_replica", params(GroupPath, NamespaceParam),
+    post, path = "/v1/groups/{shard}/move", tag = "cluster", operation_id = "move_replica", params(GroupPath, NamespaceParam),
     request_body = ReplicaMove, responses((status = 204, description = "The move has started"), ErrorResponses)
 )]
 pub(crate) async fn move_replica(
@@ -123,14 +124,12 @@ pub(crate) async fn move_replica(
     Path(group): Path<GroupPath>,
     Json(body): Json<ReplicaMove>,
 ) -> Result<StatusCode, Failure> {
-    let shard = group.id.checked_sub(1).ok_or_else(|| {
-        Failure::invalid(
-            "id: group 0 is the system shard, which every node hosts, so it cannot be moved",
-        )
+    let shard = group.shard.parse::<GroupId>()?.shard().ok_or_else(|| {
+        Failure::invalid("shard: every node hosts the system shard, so it cannot be moved")
     })?;
     change_cluster(
         &caller,
-        Ask::Move(MoveReplica { shard: shard.into(), from_node: body.from, to_node: body.to }),
+        Ask::Move(MoveReplica { shard: shard.0.into(), from_node: body.from, to_node: body.to }),
     )
     .await
 }
@@ -154,15 +153,16 @@ pub(crate) async fn rebalance(
 /// Each replica reads all its rows to compute a digest, which can take a long time for a large
 /// shard.
 #[utoipa::path(
-    post, path = "/v1/groups/{id}/verify", tag = "cluster", operation_id = "verify_group", params(GroupPath, NamespaceParam),
+    post, path = "/v1/groups/{shard}/verify", tag = "cluster", operation_id = "verify_group", params(GroupPath, NamespaceParam),
     responses((status = 200, description = "The digest of each replica", body = Verdict), ErrorResponses)
 )]
 pub(crate) async fn verify(
     caller: HttpCaller,
     Path(group): Path<GroupPath>,
 ) -> Result<Response, Failure> {
+    let group: GroupId = group.shard.parse()?;
     let Answer::Verdict(verdict) =
-        call_cluster(&caller, Ask::Verify(ClusterVerifyRequest { group: group.id.into() })).await?
+        call_cluster(&caller, Ask::Verify(ClusterVerifyRequest { group: group.0.into() })).await?
     else {
         return Err(Failure::incomplete());
     };

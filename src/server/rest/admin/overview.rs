@@ -3,9 +3,8 @@
 use axum::extract;
 use axum::response::Response;
 use boomerang_model::admin::overview::{Accuracy, Activity, DueBucket, TaskCount, TaskCountQuery};
-use boomerang_model::tasks::due_before;
+use boomerang_model::tasks::Filter;
 use boomerang_model::times::{Instant, MS_MAX, Span};
-use boomerang_wire::proto;
 use boomerang_wire::proto::{
     ActivityRequest, CountTasksRequest, ListTasksRequest, count_tasks_response,
 };
@@ -13,7 +12,7 @@ use boomerang_wire::proto::{
 use crate::rest::Rest;
 use crate::rest::auth::caller::{HttpCaller, NamespaceParam};
 use crate::rest::error::{ErrorResponses, Failure};
-use crate::rest::json::{Query, ok};
+use crate::rest::json::{FilterQuery, ok};
 
 const BUCKET_MS_MAX: u64 = 366 * 24 * 3_600_000;
 
@@ -30,18 +29,19 @@ pub(crate) async fn activity(caller: HttpCaller) -> Result<Response, Failure> {
 
 /// Count tasks
 ///
-/// Accepts the filters of `GET /v1/tasks`. The cost is bounded, so large counts are estimates.
+/// Accepts the filters of `GET /v1/tasks`, but counts only unfinished tasks. The cost is
+/// bounded, so large counts are estimates.
 ///
 /// A task with an attempt in flight may also be counted as scheduled or retrying. Internal tasks,
 /// such as copies of dead letters, may be included.
 #[utoipa::path(
-    get, path = "/v1/tasks/count", tag = "tasks", operation_id = "count_tasks", params(TaskCountQuery),
+    get, path = "/v1/tasks/count", tag = "tasks", operation_id = "count_tasks", params(Filter, TaskCountQuery),
     responses((status = 200, description = "The number of matching tasks", body = TaskCount), ErrorResponses)
 )]
 pub(crate) async fn count(
     extract::State(rest): extract::State<Rest>,
     caller: HttpCaller,
-    Query(query): Query<TaskCountQuery>,
+    FilterQuery(filter, query): FilterQuery<Filter, TaskCountQuery>,
 ) -> Result<Response, Failure> {
     let (buckets, bucket_ms, default_from_ms) = match (query.buckets, query.bucket) {
         (None, None) => (0, 0, 0),
@@ -55,19 +55,8 @@ pub(crate) async fn count(
             ));
         }
     };
-    let from_ms = query.due_after.map_or(default_from_ms, |due| due.0);
-    let filter = Some(ListTasksRequest {
-        client_id: query.client.unwrap_or_default(),
-        scheduled_after: from_ms,
-        scheduled_before: due_before(query.due_before),
-        is_recurring: query.recurring,
-        state: query.state.map_or(0, |state| proto::TaskState::from(state).into()),
-        name_prefix: query.name.unwrap_or_default(),
-        name_part: query.name_part.unwrap_or_default(),
-        labels: query.label,
-        callback_prefix: query.callback.unwrap_or_default(),
-        ..Default::default()
-    });
+    let from_ms = filter.due_after.map_or(default_from_ms, |due| due.0);
+    let filter = Some(ListTasksRequest { scheduled_after: from_ms, ..filter.into_message() });
     let response = caller.call(CountTasksRequest { filter, buckets, bucket_ms }).await?;
     let accuracy = match response.accuracy() {
         count_tasks_response::Accuracy::Exact => Accuracy::Exact,

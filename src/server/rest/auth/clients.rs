@@ -3,7 +3,7 @@
 use axum::http::StatusCode;
 use axum::response::Response;
 use boomerang_model::auth::{
-    Alerts, Audit, Client, ClientGone, Clients, Entry, Key, KeyFilter, KeyMade, Keys, Namespace,
+    Audit, Client, ClientGone, Clients, Entry, Key, KeyFilter, KeyMade, Keys, Namespace,
     Namespaces, NewClient, NewKey, NewNamespace, RemoveClientQuery, TasksLeft,
 };
 use boomerang_model::times::Instant;
@@ -11,7 +11,7 @@ use boomerang_model::{Page, page_cursor, page_limit};
 use boomerang_wire::proto::client_deregistration_request::Tasks;
 use boomerang_wire::proto::{
     ApiKeyRevocation, ClientDeregistrationRequest, ListApiKeysRequest, ListAuditRequest,
-    ListClientsRequest, ListNamespacesRequest, NamespaceRequest,
+    ListClientsRequest, ListNamespacesRequest,
 };
 
 use super::caller::{HttpCaller, NamespaceParam};
@@ -154,17 +154,7 @@ pub(crate) async fn put_namespace(
     Path(name): Path<String>,
     Json(namespace): Json<NewNamespace>,
 ) -> Result<StatusCode, Failure> {
-    caller
-        .call(NamespaceRequest {
-            name,
-            note: namespace.note,
-            notices: namespace
-                .notices
-                .map(Alerts::into_message)
-                .transpose()
-                .map_err(|failure| failure.within("notices"))?,
-        })
-        .await?;
+    caller.call(namespace.into_message(name)?).await?;
     Ok(StatusCode::NO_CONTENT)
 }
 

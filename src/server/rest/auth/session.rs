@@ -31,7 +31,7 @@ const ROUTE_BYTES_MAX: usize = 1024;
 
 /// List login methods
 #[utoipa::path(
-    get, path = "/v1/login", tag = "session", operation_id = "get_login_ways", security(()),
+    get, path = "/v1/login", tag = "session", operation_id = "list_login_methods", security(()),
     responses((status = 200, description = "The methods available in addition to passwords and API keys", body = LoginWays))
 )]
 pub(crate) async fn login_methods(State(rest): State<Rest>) -> Response {

@@ -1,9 +1,10 @@
-//! Endpoints with which workers claim jobs, extend leases and finish job runs.
+//! Endpoints with which workers claim jobs, extend leases and finish attempts.
 
 use axum::response::Response;
-use boomerang_model::jobs::JobPath;
+use boomerang_model::jobs::LeasePath;
 use boomerang_model::jobs::leases::{
-    Extended, Heartbeat, Lease, Leases, QueuePoll, RunEnd, RunEnded, WorkerPoll, stored_bytes,
+    AttemptEnd, AttemptEnded, Extended, Heartbeat, Lease, Leases, QueuePoll, WorkerPoll,
+    stored_bytes,
 };
 use boomerang_model::jobs::queues::QueuePath;
 use boomerang_model::jobs::workers::WorkerPath;
@@ -78,12 +79,12 @@ pub(crate) async fn poll_queues(
 /// Fails with `stale_lease` if this worker no longer holds the job.
 #[utoipa::path(
     post, path = "/v1/jobs/{id}/heartbeat", tag = "leases", operation_id = "heartbeat_job",
-    params(JobPath, NamespaceParam), request_body = Heartbeat,
+    params(LeasePath, NamespaceParam), request_body = Heartbeat,
     responses((status = 200, description = "The extended lease, as replicated", body = Extended), ErrorResponses)
 )]
 pub(crate) async fn heartbeat(
     caller: HttpCaller,
-    Path(job): Path<JobPath>,
+    Path(job): Path<LeasePath>,
     Json(body): Json<Heartbeat>,
 ) -> Result<Response, Failure> {
     let progress = stored_bytes("progress", body.progress, body.progress_base64)?;
@@ -97,10 +98,10 @@ async fn finish(
     caller: &HttpCaller,
     job_id: String,
     outcome: Outcome,
-    end: RunEnd,
+    end: AttemptEnd,
 ) -> Result<Response, Failure> {
     let response = caller.call(end.into_message(job_id, outcome)?).await?;
-    Ok(ok(&RunEnded {
+    Ok(ok(&AttemptEnded {
         state: response.state().into(),
         due: Instant::unless_zero(response.due_ms),
         duplicate: response.duplicate,
@@ -112,29 +113,29 @@ async fn finish(
 /// Safe to retry, like `fail` and `release`. If it fails with `stale_lease`, nothing was changed.
 #[utoipa::path(
     post, path = "/v1/jobs/{id}/complete", tag = "leases", operation_id = "complete_job",
-    params(JobPath, NamespaceParam), request_body = RunEnd,
-    responses((status = 200, description = "The job run has ended", body = RunEnded), ErrorResponses)
+    params(LeasePath, NamespaceParam), request_body = AttemptEnd,
+    responses((status = 200, description = "The attempt has ended", body = AttemptEnded), ErrorResponses)
 )]
 pub(crate) async fn complete(
     caller: HttpCaller,
-    Path(job): Path<JobPath>,
-    Json(end): Json<RunEnd>,
+    Path(job): Path<LeasePath>,
+    Json(end): Json<AttemptEnd>,
 ) -> Result<Response, Failure> {
     finish(&caller, job.id, Outcome::Complete, end).await
 }
 
-/// Fail a job run
+/// Fail a job's attempt
 ///
 /// The job is retried if it has attempts left.
 #[utoipa::path(
     post, path = "/v1/jobs/{id}/fail", tag = "leases", operation_id = "fail_job",
-    params(JobPath, NamespaceParam), request_body = RunEnd,
-    responses((status = 200, description = "The job run has ended", body = RunEnded), ErrorResponses)
+    params(LeasePath, NamespaceParam), request_body = AttemptEnd,
+    responses((status = 200, description = "The attempt has ended", body = AttemptEnded), ErrorResponses)
 )]
 pub(crate) async fn fail(
     caller: HttpCaller,
-    Path(job): Path<JobPath>,
-    Json(end): Json<RunEnd>,
+    Path(job): Path<LeasePath>,
+    Json(end): Json<AttemptEnd>,
 ) -> Result<Response, Failure> {
     finish(&caller, job.id, Outcome::Fail, end).await
 }
@@ -145,13 +146,13 @@ pub(crate) async fn fail(
 /// position in the queue.
 #[utoipa::path(
     post, path = "/v1/jobs/{id}/release", tag = "leases", operation_id = "release_job",
-    params(JobPath, NamespaceParam), request_body = RunEnd,
-    responses((status = 200, description = "The job run has ended", body = RunEnded), ErrorResponses)
+    params(LeasePath, NamespaceParam), request_body = AttemptEnd,
+    responses((status = 200, description = "The attempt has ended", body = AttemptEnded), ErrorResponses)
 )]
 pub(crate) async fn release(
     caller: HttpCaller,
-    Path(job): Path<JobPath>,
-    Json(end): Json<RunEnd>,
+    Path(job): Path<LeasePath>,
+    Json(end): Json<AttemptEnd>,
 ) -> Result<Response, Failure> {
     finish(&caller, job.id, Outcome::Release, end).await
 }

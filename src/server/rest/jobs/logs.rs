@@ -7,13 +7,14 @@ use axum::body::Body;
 use axum::http::header::{ACCEPT, CACHE_CONTROL, CONTENT_TYPE};
 use axum::http::{HeaderMap, StatusCode};
 use axum::response::{IntoResponse, Response};
+use boomerang_model::common::KEY_PREFIX;
 use boomerang_model::error::ProblemDetails;
-use boomerang_model::jobs::JobPath;
 use boomerang_model::jobs::logs::{Log, LogAppend, LogRange};
+use boomerang_model::jobs::{JobPath, LeasePath, job_reference};
 use boomerang_model::json::text_or_base64;
 use boomerang_service::problem::Problem;
 use boomerang_wire::proto;
-use boomerang_wire::proto::{AppendLogRequest, ReadLogRequest, ReadLogResponse};
+use boomerang_wire::proto::{AppendLogRequest, GetJobRequest, ReadLogRequest, ReadLogResponse};
 use futures::stream;
 use futures::stream::{BoxStream, StreamExt};
 use serde_json::json;
@@ -32,18 +33,18 @@ const KEEPALIVE_INTERVAL_MS: u64 = 15_000;
 /// Delay after an empty read, so that a stream never busy-loops.
 const EMPTY_READ_DELAY: Duration = Duration::from_millis(100);
 
-/// Append to the log of a job run
+/// Append to the log of a job's attempt
 ///
 /// Requires a valid lease. Bytes that are already stored are skipped, so the request is safe to
 /// retry.
 #[utoipa::path(
-    post, path = "/v1/jobs/{id}/logs", tag = "leases", operation_id = "append_log",
-    params(JobPath, NamespaceParam), request_body = LogAppend,
+    post, path = "/v1/jobs/{id}/logs", tag = "leases", operation_id = "append_job_log",
+    params(LeasePath, NamespaceParam), request_body = LogAppend,
     responses((status = 204, description = "The data was stored"), ErrorResponses)
 )]
 pub(crate) async fn append(
     caller: HttpCaller,
-    Path(job): Path<JobPath>,
+    Path(job): Path<LeasePath>,
     Json(body): Json<LogAppend>,
 ) -> Result<StatusCode, Failure> {
     let mut chunks = Vec::new();
@@ -59,7 +60,7 @@ pub(crate) async fn append(
     Ok(StatusCode::NO_CONTENT)
 }
 
-/// Read the log of a job run
+/// Read the log of a job's attempt
 ///
 /// With `Accept: text/event-stream`, the response follows the log as it grows. Each `log` event has
 /// the same content as a JSON response. The last one has `ended` set, and the client should then
@@ -68,7 +69,7 @@ pub(crate) async fn append(
 /// If the stream cannot continue, a `problem` event gives the reason. Resume on any node with
 /// `Last-Event-ID`.
 #[utoipa::path(
-    get, path = "/v1/jobs/{id}/logs", tag = "jobs", operation_id = "read_log",
+    get, path = "/v1/jobs/{id}/logs", tag = "jobs", operation_id = "read_job_log",
     params(JobPath, LogRange, ("Last-Event-ID" = Option<String>, Header, description = "For streams: resume after the event with this ID")),
     responses(
         (status = 200, description = "A range of the log, or an event stream", content((Log = "application/json"), (String = "text/event-stream"))),
@@ -83,8 +84,8 @@ pub(crate) async fn read(
 ) -> Result<Response, Failure> {
     let caller = caller.without_redirect();
     let mut request = ReadLogRequest {
-        job_id: job.id,
-        run: range.run.unwrap_or(0),
+        job_id: job_reference(job.id, range.queue.as_deref())?,
+        claim: range.claim.unwrap_or(0),
         offset: range.offset.unwrap_or(0),
         limit_bytes: range.limit_bytes.unwrap_or(0),
         wait_ms: wait_ms(range.wait)?,
@@ -94,7 +95,7 @@ pub(crate) async fn read(
     }
     let last_event_id = header(&headers, LAST_EVENT_ID)?;
     if !last_event_id.is_empty() {
-        (request.run, request.offset) = parse_event_id(last_event_id)
+        (request.claim, request.offset) = parse_event_id(last_event_id)
             .ok_or_else(|| Failure::invalid("Last-Event-ID: must be the ID of a log event"))?;
     }
     let events = follow(caller, request).await?.map(format_event).map(Ok::<_, Infallible>);
@@ -102,10 +103,10 @@ pub(crate) async fn read(
         .into_response())
 }
 
-/// Parses an event ID into the job run number and the byte offset.
+/// Parses an event ID into the claim number and the byte offset.
 fn parse_event_id(id: &str) -> Option<(u32, u64)> {
-    let (run, offset) = id.split_once(':')?;
-    Some((run.parse().ok()?, offset.parse().ok()?))
+    let (claim, offset) = id.split_once(':')?;
+    Some((claim.parse().ok()?, offset.parse().ok()?))
 }
 
 fn format_event(response: Result<ReadLogResponse, Failure>) -> String {
@@ -113,7 +114,7 @@ fn format_event(response: Result<ReadLogResponse, Failure>) -> String {
         Ok(response) if is_keepalive(&response) => ":\n\n".to_owned(),
         Ok(response) => {
             let log = Log::from(response);
-            format!("id: {}:{}\nevent: log\ndata: {}\n\n", log.run, log.next_offset, json!(log))
+            format!("id: {}:{}\nevent: log\ndata: {}\n\n", log.claim, log.next_offset, json!(log))
         }
         Err(failure) => {
             format!("event: problem\ndata: {}\n\n", json!(ProblemDetails::from(failure)))
@@ -126,16 +127,21 @@ pub(crate) fn is_keepalive(response: &ReadLogResponse) -> bool {
     response.chunks.is_empty() && !response.ended
 }
 
-/// Streams the log of one job run until it ends or a read fails. Empty responses are included as
+/// Streams the log of one attempt until it ends or a read fails. Empty responses are included as
 /// keepalives.
 ///
 /// The next read starts only after the previous response is consumed, so a slow reader uses no
 /// extra memory. An invalid request fails before the stream starts.
 pub(crate) async fn follow(
     caller: HttpCaller,
-    request: ReadLogRequest,
+    mut request: ReadLogRequest,
 ) -> Result<BoxStream<'static, Result<ReadLogResponse, Failure>>, Failure> {
     let _permit = StreamPermit::acquire(caller.stream_limiter(), caller.client())?;
+    // Resolve a key once: it can pass to another job while the stream is open.
+    if request.job_id.starts_with(KEY_PREFIX) {
+        let get = GetJobRequest { job_id: request.job_id.clone(), ..Default::default() };
+        request.job_id = caller.call(get).await?.job.ok_or_else(Failure::incomplete)?.job_id;
+    }
     let first = caller.call(ReadLogRequest { wait_ms: 0, ..request.clone() }).await?;
     let follower = LogFollower {
         caller,
@@ -159,11 +165,11 @@ struct LogFollower {
 }
 
 impl LogFollower {
-    /// Advances past `response` and pins the stream to the job run that `response` came from.
+    /// Advances past `response` and pins the stream to the attempt that `response` came from.
     /// Returns `None` at the end of the log.
     fn advance(mut self, response: &ReadLogResponse) -> Option<Self> {
-        if response.run > 0 {
-            (self.request.run, self.request.offset) = (response.run, response.next_offset);
+        if response.claim > 0 {
+            (self.request.claim, self.request.offset) = (response.claim, response.next_offset);
         }
         (!response.ended).then_some(self)
     }

@@ -1,43 +1,49 @@
-//! Job endpoints: submit, get, list, cancel and retry. Workers use [`leases`] and [`workers`].
+//! Job endpoints: create, get, list, reschedule, cancel and retry. Workers use [`leases`] and
+//! [`workers`].
 
 pub(crate) mod leases;
 pub(crate) mod logs;
 pub(crate) mod queues;
 pub(crate) mod workers;
 
-use axum::http::header::LOCATION;
 use axum::http::{HeaderMap, StatusCode};
-use axum::response::{IntoResponse, Response};
+use axum::response::Response;
+use boomerang_model::common::{Reschedule, Rescheduled};
 use boomerang_model::jobs::{
-    Filter, Job, JobChanged, JobPath, JobResult, JobState, Jobs, NewJob, NewJobs, Run, RunFilter,
-    RunReport, Runs, Submitted, SubmittedJobs, SubmittedOrRefused, Wait,
+    AttemptFilter, AttemptReport, DEFAULT_QUEUE, Filter, Job, JobAttempt, JobAttempts,
+    JobBatchItem, JobCancelled, JobPath, JobQuery, JobResult, JobRetried, JobState, Jobs, NewJob,
+    NewJobs, Submitted, SubmittedJobs, Wait, job_reference,
 };
-use boomerang_model::page_cursor;
-use boomerang_model::times::Span;
+use boomerang_model::times::{Instant, Span};
+use boomerang_model::{Page, page_cursor};
 use boomerang_service::problem::Problem;
 use boomerang_task::QueueName;
 use boomerang_wire::proto;
-use boomerang_wire::proto::{CancelJobRequest, GetJobRequest, RetryJobRequest, SubmitJobsRequest};
+use boomerang_wire::proto::{
+    CancelJobRequest, GetJobRequest, ListJobsRequest, RetryJobRequest, SubmitJobsRequest,
+};
 use utoipa_axum::routes;
 
 use super::ApiRouter;
 use super::auth::caller::{HttpCaller, NamespaceParam, TraceParam};
 use super::error::{ErrorResponses, Failure};
-use super::json::{Json, Path, Query, json_response, ok};
+use super::json::{FilterQuery, Json, Path, Query, created, json_response, ok};
 use super::long_poll::{get_job, wait_ms};
-use super::tasks::{IDEMPOTENCY_KEY, header, take_idempotency_key};
+use super::tasks::{IDEMPOTENCY_KEY, bulk, header, take_idempotency_key};
 
 pub(crate) const CORRELATION_ID: &str = "x-correlation-id";
 
 pub(super) fn routes(router: ApiRouter) -> ApiRouter {
     router
-        .routes(routes!(submit, list))
-        .routes(routes!(submit_batch))
-        .routes(routes!(show))
+        .routes(routes!(create, list))
+        .routes(routes!(create_batch))
+        .routes(routes!(show, update))
         .routes(routes!(show_result))
-        .routes(routes!(runs))
+        .routes(routes!(attempts))
         .routes(routes!(cancel))
         .routes(routes!(retry))
+        .routes(routes!(bulk::cancel_jobs))
+        .routes(routes!(bulk::retry_jobs))
         .routes(routes!(logs::read, logs::append))
         .routes(routes!(queues::list))
         .routes(routes!(queues::put, queues::show, queues::remove))
@@ -59,7 +65,7 @@ pub(super) fn routes(router: ApiRouter) -> ApiRouter {
 }
 
 fn queue_name(name: Option<&str>) -> Result<QueueName, Failure> {
-    Ok(name.unwrap_or("default").parse::<QueueName>()?)
+    Ok(name.unwrap_or(DEFAULT_QUEUE).parse::<QueueName>()?)
 }
 
 /// Submits a single job as a batch of one. Fails if that job is rejected.
@@ -73,53 +79,40 @@ pub(crate) async fn submit_one(
     Ok(Problem::check_response(stored.jobs.pop().ok_or_else(Failure::incomplete)?)?)
 }
 
-/// Submit a job
+/// Create a job
 ///
-/// Responds after a quorum of replicas has stored the job on disk. With `schedule`, registers a
-/// recurring task instead, which submits the job at each occurrence.
+/// Responds after a quorum of replicas has stored the job on disk.
 #[utoipa::path(
-    post, path = "/v1/jobs", tag = "jobs", operation_id = "submit_job",
+    post, path = "/v1/jobs", tag = "jobs", operation_id = "create_job",
     params(NamespaceParam, ("Idempotency-Key" = Option<String>, Header, description = "Makes retries safe: requests with the same key return the same job"),
         ("X-Correlation-Id" = Option<String>, Header, description = "Default `correlation_id`, used if the job has none"), TraceParam),
     request_body = NewJob,
     responses(
-        (status = 201, description = "The job was stored", body = Submitted, headers(("Location" = String, description = "Path of the job, or of the recurring task"))),
-        (status = 200, description = "A job with the same idempotency key or unique key already exists", body = Submitted),
+        (status = 201, description = "The job was stored", body = Submitted, headers(("Location" = String, description = "Path of the job"))),
+        (status = 200, description = "A job with the same `idempotency_key` or `key` was returned or replaced", body = Submitted),
         ErrorResponses,
     )
 )]
-pub(super) async fn submit(
+pub(super) async fn create(
     caller: HttpCaller,
     headers: HeaderMap,
     Json(mut job): Json<NewJob>,
 ) -> Result<Response, Failure> {
     take_idempotency_key(&headers, &mut job.idempotency_key)?;
     let (caller, queue) = (caller.without_redirect(), queue_name(job.queue.as_deref())?);
-    let correlation_id = header(&headers, CORRELATION_ID)?;
-    let (location, submitted) = match job.schedule.take() {
-        Some(schedule) => {
-            let task = job.into_task(&queue, schedule, correlation_id)?;
-            let task = caller.call(task).await.inspect_err(|_| caller.count_rejected(1))?;
-            (format!("/v1/tasks/{}", task.task_id), Submitted::from(task))
-        }
-        None => {
-            let job =
-                submit_one(&caller, queue.as_str(), job.into_message(correlation_id)?).await?;
-            (format!("/v1/jobs/{}", job.job_id), Submitted::from(job))
-        }
-    };
-    let status = if submitted.duplicate { StatusCode::OK } else { StatusCode::CREATED };
-    Ok(([(LOCATION, location)], json_response(status, &submitted)).into_response())
+    let job = job.into_message(header(&headers, CORRELATION_ID)?)?;
+    let job = Submitted::from(submit_one(&caller, queue.as_str(), job).await?);
+    Ok(created(format!("/v1/jobs/{}", job.id), job.duplicate || job.replaced, &job))
 }
 
-/// Submit a batch of jobs
+/// Create a batch of jobs
 ///
 /// The `X-Correlation-Id` and `traceparent` headers apply to every job in the batch.
 #[utoipa::path(
-    post, path = "/v1/jobs/batch", tag = "jobs", operation_id = "submit_jobs", params(NamespaceParam, TraceParam), request_body = NewJobs,
+    post, path = "/v1/jobs/batch", tag = "jobs", operation_id = "create_jobs", params(NamespaceParam, TraceParam), request_body = NewJobs,
     responses((status = 200, description = "The result for each job", body = SubmittedJobs), ErrorResponses)
 )]
-pub(super) async fn submit_batch(
+pub(super) async fn create_batch(
     caller: HttpCaller,
     headers: HeaderMap,
     Json(batch): Json<NewJobs>,
@@ -132,9 +125,7 @@ pub(super) async fn submit_batch(
     let queue = queue_name(batch.queue.as_deref())?.to_string();
     let mut jobs = Vec::new();
     for (position, job) in batch.jobs.into_iter().enumerate() {
-        let message = if job.schedule.is_some() {
-            Err(Failure::invalid("schedule: not supported in a batch; submit this job separately"))
-        } else if job.queue.as_ref().is_some_and(|job_queue| *job_queue != queue) {
+        let message = if job.queue.as_ref().is_some_and(|job_queue| *job_queue != queue) {
             Err(Failure::invalid("queue: must match the queue of the batch"))
         } else {
             header(&headers, CORRELATION_ID).and_then(|id| Ok(job.into_message(id)?))
@@ -143,15 +134,13 @@ pub(super) async fn submit_batch(
     }
     let responses = caller.without_redirect().call(SubmitJobsRequest { queue, jobs }).await?.jobs;
     let results = responses.into_iter().map(|response| match Problem::check_response(response) {
-        Ok(response) => SubmittedOrRefused::Submitted(response.into()),
-        Err(problem) => SubmittedOrRefused::Refused { problem: Failure::from(problem).into() },
+        Ok(response) => JobBatchItem::Submitted(response.into()),
+        Err(problem) => JobBatchItem::Rejected { problem: Failure::from(problem).into() },
     });
     let results: Vec<_> = results.collect();
-    let rejected = results
-        .iter()
-        .filter(|result| matches!(result, SubmittedOrRefused::Refused { .. }))
-        .count();
-    Ok(ok(&SubmittedJobs { results, refused: rejected }))
+    let rejected =
+        results.iter().filter(|result| matches!(result, JobBatchItem::Rejected { .. })).count();
+    Ok(ok(&SubmittedJobs { results, rejected }))
 }
 
 /// List jobs
@@ -159,14 +148,16 @@ pub(super) async fn submit_batch(
 /// Returns the newest first. A client with only the worker role may use `state=running` to list the
 /// jobs that it has claimed.
 #[utoipa::path(
-    get, path = "/v1/jobs", tag = "jobs", operation_id = "list_jobs", params(Filter),
+    get, path = "/v1/jobs", tag = "jobs", operation_id = "list_jobs", params(Filter, Page),
     responses((status = 200, description = "A page of jobs", body = Jobs), ErrorResponses)
 )]
 pub(super) async fn list(
     caller: HttpCaller,
-    Query(filter): Query<Filter>,
+    FilterQuery(filter, page): FilterQuery<Filter, Page>,
 ) -> Result<Response, Failure> {
-    let page = caller.without_redirect().call_paged(filter.into_message()?).await?;
+    let (limit, next_token) = page.into_limit_and_token()?;
+    let request = ListJobsRequest { with_work: true, limit, next_token, ..filter.into_message() };
+    let page = caller.without_redirect().call_paged(request).await?;
     Ok(ok(&Jobs {
         jobs: page.jobs.into_iter().map(Job::from).collect(),
         next: page_cursor(page.next_token),
@@ -175,11 +166,13 @@ pub(super) async fn list(
 
 async fn fetch(
     caller: &HttpCaller,
-    job_id: String,
-    all_runs: bool,
+    job: JobPath,
+    queue: Option<String>,
+    all_attempts: bool,
     wait: Option<Span>,
 ) -> Result<proto::Job, Failure> {
-    let request = GetJobRequest { job_id, all_runs, wait_ms: wait_ms(wait)? };
+    let job_id = job_reference(job.id, queue.as_deref())?;
+    let request = GetJobRequest { job_id, all_attempts, wait_ms: wait_ms(wait)? };
     get_job(caller, request).await?.job.ok_or_else(Failure::incomplete)
 }
 
@@ -188,14 +181,14 @@ async fn fetch(
 /// A finished job is available until its queue's retention period ends.
 #[utoipa::path(
     get, path = "/v1/jobs/{id}", tag = "jobs", operation_id = "get_job", params(JobPath, Wait),
-    responses((status = 200, description = "The job, with its latest run", body = Job), ErrorResponses)
+    responses((status = 200, description = "The job, with its latest attempt", body = Job), ErrorResponses)
 )]
 pub(super) async fn show(
     caller: HttpCaller,
     Path(job): Path<JobPath>,
     Query(query): Query<Wait>,
 ) -> Result<Response, Failure> {
-    Ok(ok(&Job::from(fetch(&caller, job.id, false, query.wait).await?)))
+    Ok(ok(&Job::from(fetch(&caller, job, query.queue, false, query.wait).await?)))
 }
 
 /// Get the result of a job
@@ -212,12 +205,11 @@ pub(super) async fn show_result(
     Path(job): Path<JobPath>,
     Query(query): Query<Wait>,
 ) -> Result<Response, Failure> {
-    let job = fetch(&caller, job.id, false, query.wait).await?;
+    let job = fetch(&caller, job, query.queue, false, query.wait).await?;
     let state = JobState::from(job.state());
-    let (status, report) = match state {
-        JobState::Waiting | JobState::Running => (StatusCode::ACCEPTED, RunReport::default()),
-        _ => (StatusCode::OK, job.runs.first().map(RunReport::from_message).unwrap_or_default()),
-    };
+    let last_attempt = job.attempts.first().filter(|_| state.is_finished());
+    let report = last_attempt.map(AttemptReport::from_message).unwrap_or_default();
+    let status = if state.is_finished() { StatusCode::OK } else { StatusCode::ACCEPTED };
     Ok(json_response(
         status,
         &JobResult {
@@ -228,55 +220,74 @@ pub(super) async fn show_result(
     ))
 }
 
-/// List the runs of a job
+/// List the attempts of a job
 ///
-/// The last 100 runs are retained. If the response would be too large, older runs omit `result` and
-/// `log_tail`.
+/// The last 100 attempts are retained. If the response would be too large, older attempts omit
+/// `result` and `log_tail`.
 #[utoipa::path(
-    get, path = "/v1/jobs/{id}/runs", tag = "jobs", operation_id = "list_runs", params(JobPath, RunFilter),
-    responses((status = 200, description = "The job's runs", body = Runs), ErrorResponses)
+    get, path = "/v1/jobs/{id}/attempts", tag = "jobs", operation_id = "list_job_attempts", params(JobPath, AttemptFilter),
+    responses((status = 200, description = "The job's attempts", body = JobAttempts), ErrorResponses)
 )]
-pub(super) async fn runs(
+pub(super) async fn attempts(
     caller: HttpCaller,
     Path(job): Path<JobPath>,
-    Query(filter): Query<RunFilter>,
+    Query(filter): Query<AttemptFilter>,
 ) -> Result<Response, Failure> {
-    let all_runs = fetch(&caller, job.id, true, None).await?.runs.into_iter().map(Run::from);
-    Ok(ok(&Runs {
-        runs: all_runs
-            .filter(|run| filter.status.is_none_or(|status| status == run.status))
-            .collect(),
-    }))
+    let all = fetch(&caller, job, filter.queue, true, None).await?.attempts;
+    let is_selected =
+        |attempt: &JobAttempt| filter.state.is_none_or(|state| state == attempt.state);
+    let selected = all.into_iter().map(JobAttempt::from).filter(is_selected).collect();
+    Ok(ok(&JobAttempts { attempts: selected }))
+}
+
+/// Reschedule a job
+///
+/// Fails with `too_late` if the job has started or finished.
+#[utoipa::path(
+    patch, path = "/v1/jobs/{id}", tag = "jobs", operation_id = "update_job", params(JobPath, JobQuery), request_body = Reschedule,
+    responses((status = 200, description = "The job was rescheduled", body = Rescheduled), ErrorResponses)
+)]
+pub(super) async fn update(
+    caller: HttpCaller,
+    Path(job): Path<JobPath>,
+    Query(query): Query<JobQuery>,
+    Json(body): Json<Reschedule>,
+) -> Result<Response, Failure> {
+    let request = body.into_job_message(job_reference(job.id, query.queue.as_deref())?)?;
+    Ok(ok(&Rescheduled { due: Instant(caller.call(request).await?.due_ms) }))
 }
 
 /// Cancel a job
 ///
 /// A running job stays `running` until its worker has stopped it. The worker is notified at its
-/// next heartbeat, and no further run starts. Fails with `too_late` if the job has already
-/// succeeded or failed.
+/// next heartbeat, and no further attempt starts. Succeeds if the job is already cancelled, and
+/// fails with `too_late` if it has succeeded or failed.
 #[utoipa::path(
-    post, path = "/v1/jobs/{id}/cancel", tag = "jobs", operation_id = "cancel_job", params(JobPath, NamespaceParam),
-    responses((status = 200, description = "The job was cancelled or is being stopped", body = JobChanged), ErrorResponses)
+    post, path = "/v1/jobs/{id}/cancel", tag = "jobs", operation_id = "cancel_job", params(JobPath, JobQuery),
+    responses((status = 200, description = "The job was cancelled or is being stopped", body = JobCancelled), ErrorResponses)
 )]
 pub(super) async fn cancel(
     caller: HttpCaller,
     Path(job): Path<JobPath>,
+    Query(query): Query<JobQuery>,
 ) -> Result<Response, Failure> {
-    let response = caller.call(CancelJobRequest { job_id: job.id }).await?;
-    Ok(ok(&JobChanged { state: response.state().into() }))
+    let job_id = job_reference(job.id, query.queue.as_deref())?;
+    Ok(ok(&JobCancelled::from(caller.call(CancelJobRequest { job_id }).await?)))
 }
 
 /// Retry a job
 ///
-/// The job must have failed or been cancelled. Its attempt count is reset.
+/// Resets the job's attempt count. Fails with `conflict` unless the job has failed or been
+/// cancelled.
 #[utoipa::path(
-    post, path = "/v1/jobs/{id}/retry", tag = "jobs", operation_id = "retry_job", params(JobPath, NamespaceParam),
-    responses((status = 200, description = "The job is due immediately", body = JobChanged), ErrorResponses)
+    post, path = "/v1/jobs/{id}/retry", tag = "jobs", operation_id = "retry_job", params(JobPath, JobQuery),
+    responses((status = 200, description = "The job is due immediately", body = JobRetried), ErrorResponses)
 )]
 pub(super) async fn retry(
     caller: HttpCaller,
     Path(job): Path<JobPath>,
+    Query(query): Query<JobQuery>,
 ) -> Result<Response, Failure> {
-    caller.call(RetryJobRequest { job_id: job.id }).await?;
-    Ok(ok(&JobChanged { state: JobState::Waiting }))
+    let job_id = job_reference(job.id, query.queue.as_deref())?;
+    Ok(ok(&JobRetried::from(caller.call(RetryJobRequest { job_id }).await?)))
 }

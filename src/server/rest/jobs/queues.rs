@@ -41,7 +41,8 @@ async fn store(
     name: String,
     settings: proto::QueueSettings,
 ) -> Result<Response, Failure> {
-    let stored = caller.call(PutQueueRequest { name, settings: Some(settings) }).await;
+    let stored =
+        caller.call(PutQueueRequest { name, settings: Some(settings), ..Default::default() }).await;
     let queue = stored.map_err(|failure| failure.strip_path("settings"))?.queue;
     Ok(ok(&Queue::from(queue.ok_or_else(Failure::incomplete)?)))
 }
@@ -93,7 +94,7 @@ pub(crate) async fn resume(
     set_paused(&caller.without_redirect(), queue.name, false).await
 }
 
-/// Remove the waiting jobs of a queue
+/// Remove the pending jobs of a queue
 #[utoipa::path(
     post, path = "/v1/queues/{name}/purge", tag = "queues", operation_id = "purge_queue", params(QueuePath, Purge),
     responses((status = 200, description = "The number of removed jobs", body = QueuePurged), ErrorResponses)

@@ -1,29 +1,28 @@
-//! Schedule endpoints. A schedule is a task with a name that is unique per client.
+//! Schedule endpoints. A schedule is stored as a task with a name that is unique per client.
 
 pub(crate) mod date_lists;
 pub(crate) mod preview;
 pub(crate) mod zones;
 
+use axum::http::header::ETAG;
 use axum::http::{HeaderMap, StatusCode};
-use axum::response::Response;
-use boomerang_model::Page;
+use axum::response::{IntoResponse, Response};
 use boomerang_model::schedules::preview::NextTimes;
-use boomerang_model::schedules::{Change, Put};
+use boomerang_model::schedules::{Change, NewSchedule, Put, Schedule, Schedules};
 use boomerang_model::tasks::occurrences::{Backfilled, History, NextTimesQuery, Past, Triggered};
-use boomerang_model::tasks::{Filter, NewTask, PauseQuery, Paused, Task, Tasks};
-use boomerang_model::times::Span;
-use boomerang_wire::proto;
-use boomerang_wire::proto::CancellationRequest;
+use boomerang_model::tasks::{Filter, PauseQuery, Paused, TaskPage};
+use boomerang_model::{Page, page_cursor};
+use boomerang_wire::proto::{CancellationRequest, GetTaskRequest, ListTasksRequest};
 use utoipa_axum::routes;
 
 use super::ApiRouter;
 use super::auth::caller::{HttpCaller, NamespaceParam, TraceParam};
 use super::error::{ErrorResponses, Failure};
-use super::json::{Json, Path, Query, json_response};
+use super::json::{FilterQuery, Json, Path, Query, json_response, ok};
 use super::tasks::occurrences::{
     history_response, next_times_response, start_backfill, trigger_now,
 };
-use super::tasks::{list_page, set_paused, task_response};
+use super::tasks::{etag, fetch, list_page, set_paused};
 
 pub(super) fn routes(router: ApiRouter) -> ApiRouter {
     router
@@ -53,16 +52,13 @@ fn by_name(name: &str) -> String {
 /// A client has at most one schedule per name. Sending the same definition again changes nothing,
 /// so a program can send it each time it starts.
 ///
-/// A different definition replaces the existing one. The next due time is kept, unless `every`
-/// changes or the request sets `delay` or `due`. A paused schedule stays paused, and a delivery in
+/// A different definition replaces the existing one. The due times are kept, unless the timing
+/// rules or the time zone change. A paused schedule stays paused, and a delivery in
 /// progress finishes with the old definition. The name can be reused after the schedule has ended.
 #[utoipa::path(
     put, path = "/v1/schedules/{name}", tag = "schedules", operation_id = "put_schedule",
     params(("name" = String, Path, min_length = 1, max_length = 128, example = "nightly"), NamespaceParam, TraceParam),
-    request_body(content = NewTask, example = json!({
-        "payload": "make the report", "every": "1d", "due": "2030-01-31T03:00:00Z",
-        "callback": {"url": "http://127.0.0.1:9000/due"}
-    })),
+    request_body = NewSchedule,
     responses(
         (status = 201, description = "The schedule was created", body = Put),
         (status = 200, description = "The schedule was replaced, or already had this definition", body = Put),
@@ -72,86 +68,67 @@ fn by_name(name: &str) -> String {
 pub(super) async fn put(
     caller: HttpCaller,
     Path(name): Path<String>,
-    Json(task): Json<NewTask>,
+    Json(schedule): Json<NewSchedule>,
 ) -> Result<Response, Failure> {
-    if task.name.as_ref().is_some_and(|body_name| *body_name != name) {
-        return Err(Failure::invalid("name: must match the name in the path"));
-    }
-    if task.idempotency_key.is_some() {
-        return Err(Failure::invalid(
-            "idempotency_key: not supported for schedules, which are already unique by name",
-        ));
-    }
-    if [".", ".."].contains(&&*name) {
-        return Err(Failure::invalid(
-            "name: must not be '.' or '..', which cannot be used in a URL path",
-        ));
-    }
-    if task.delay == Some(Span(0)) {
-        return Err(Failure::invalid(
-            "delay: must be greater than zero; to deliver now, trigger the schedule after \
-             creating it",
-        ));
-    }
-    let has_due_time = task.delay.is_some() || task.due.is_some();
-    let message = task.into_message()?;
-    // A delay of 0 keeps the due time of the existing schedule.
-    let delay_ms = if has_due_time { message.delay_ms } else { 0 };
-    let response = caller.call(proto::Task { name, schedule: true, delay_ms, ..message }).await;
-    let response = response.inspect_err(|_| caller.count_rejected(1))?;
-    let put = Put::new(
-        response.task_id,
-        response.scheduled_time_ms,
-        response.duplicate,
-        response.replaced,
-    );
+    let response = caller.call(schedule.into_message(name)?).await;
+    let put = Put::from(response.inspect_err(|_| caller.count_rejected(1))?);
     let status =
-        if matches!(put.change, Change::Made) { StatusCode::CREATED } else { StatusCode::OK };
+        if matches!(put.change, Change::Created) { StatusCode::CREATED } else { StatusCode::OK };
     Ok(json_response(status, &put))
 }
 
 /// List schedules
 ///
-/// Sorted by name, unless the filter implies another order.
+/// Sorted by name, unless the filter implies another order. Schedules that have ended are listed
+/// only if `state` or `finished` selects them.
 #[utoipa::path(
-    get, path = "/v1/schedules", tag = "schedules", operation_id = "list_schedules", params(Filter),
-    responses((status = 200, description = "A page of schedules", body = Tasks), ErrorResponses)
+    get, path = "/v1/schedules", tag = "schedules", operation_id = "list_schedules", params(Filter, TaskPage),
+    responses((status = 200, description = "A page of schedules", body = Schedules), ErrorResponses)
 )]
 pub(super) async fn list(
     caller: HttpCaller,
-    Query(filter): Query<Filter>,
+    FilterQuery(filter, page): FilterQuery<Filter, TaskPage>,
 ) -> Result<Response, Failure> {
-    list_page(&caller, filter, Some(true)).await
+    let filter = ListTasksRequest { is_schedule: Some(true), ..filter.into_message() };
+    let page = list_page(&caller, filter, page).await?;
+    Ok(ok(&Schedules {
+        schedules: page.tasks.into_iter().map(Schedule::from).collect(),
+        previous: page_cursor(page.previous_token),
+        next: page_cursor(page.next_token),
+    }))
 }
 
 /// Get a schedule
 #[utoipa::path(
     get, path = "/v1/schedules/{name}", tag = "schedules", operation_id = "get_schedule",
     params(("name" = String, Path, min_length = 1, max_length = 128, example = "nightly"), NamespaceParam),
-    responses((status = 200, description = "The task that currently has this name", body = Task, headers(("ETag" = String, description = "The task's version"))), ErrorResponses)
+    responses((status = 200, description = "The schedule", body = Schedule, headers(("ETag" = String, description = "The version of the schedule's task"))), ErrorResponses)
 )]
 pub(super) async fn show(
     caller: HttpCaller,
     Path(name): Path<String>,
 ) -> Result<Response, Failure> {
-    task_response(&caller, by_name(&name)).await
+    let request = GetTaskRequest { task_id: by_name(&name), ..Default::default() };
+    let schedule = Schedule::from(fetch(&caller, request).await?);
+    Ok(([(ETAG, etag(schedule.version))], ok(&schedule)).into_response())
 }
 
 /// Delete a schedule
 ///
-/// The schedule ends even if the response is `too_late`. That error means only that an attempt may
-/// already be in flight.
+/// No attempt starts afterwards, but one that is in flight may still be delivered.
 #[utoipa::path(
     delete, path = "/v1/schedules/{name}", tag = "schedules", operation_id = "delete_schedule",
     params(("name" = String, Path, min_length = 1, max_length = 128, example = "nightly"), NamespaceParam),
-    responses((status = 204, description = "The schedule ended before any attempt of its next occurrence was dispatched"), ErrorResponses)
+    responses((status = 204, description = "The schedule was deleted"), ErrorResponses)
 )]
 pub(super) async fn remove(
     caller: HttpCaller,
     Path(name): Path<String>,
 ) -> Result<StatusCode, Failure> {
-    caller.call(CancellationRequest { task_id: by_name(&name) }).await?;
-    Ok(StatusCode::NO_CONTENT)
+    match caller.call(CancellationRequest { task_id: by_name(&name) }).await {
+        Err(failure) if failure.attempt_in_flight().is_none() => Err(failure),
+        _ => Ok(StatusCode::NO_CONTENT),
+    }
 }
 
 /// Pause a schedule

@@ -1,12 +1,12 @@
 //! Endpoints that start, monitor and stop bulk changes. A bulk change applies one action to all
-//! tasks that match a filter.
+//! tasks, jobs or runs that match a filter.
 
 use std::time::Duration;
 
 use axum::http::header::LOCATION;
 use axum::http::{HeaderMap, StatusCode};
 use axum::response::{IntoResponse, Response};
-use boomerang_model::tasks::bulk::{Bulk, BulkChange, BulkChanges};
+use boomerang_model::tasks::bulk::{Bulk, BulkChange, BulkChanges, JobBulk, RunBulk};
 use boomerang_model::{Cursor, page_cursor};
 use boomerang_wire::proto;
 use boomerang_wire::proto::bulk_change::Action;
@@ -37,12 +37,10 @@ enum StartResponses {
 async fn start(
     caller: HttpCaller,
     headers: &HeaderMap,
-    Bulk { filter, dry_run }: Bulk,
-    action: Action,
+    request: StartBulkRequest,
 ) -> Result<Response, Failure> {
-    let (all, filter) = (filter.all, Some(filter.into_message()?));
     let idempotency_key = header(headers, IDEMPOTENCY_KEY)?.to_owned();
-    let request = StartBulkRequest { action: action.into(), filter, all, dry_run, idempotency_key };
+    let request = StartBulkRequest { idempotency_key, ..request };
     let mut change = caller.call(request).await?.change.unwrap_or_default();
     let is_running = |change: &proto::BulkChange| change.state() == bulk_change::State::Running;
     let mut delays = POLL_DELAYS_MS.into_iter();
@@ -70,7 +68,21 @@ pub(crate) async fn cancel(
     headers: HeaderMap,
     Json(body): Json<Bulk>,
 ) -> Result<Response, Failure> {
-    start(caller, &headers, body, Action::Cancel).await
+    start(caller, &headers, body.into_message(Action::Cancel)?).await
+}
+
+/// Retry tasks that match a filter
+#[utoipa::path(
+    post, path = "/v1/tasks/retry", tag = "bulk", operation_id = "retry_tasks", request_body = Bulk,
+    params(NamespaceParam, ("Idempotency-Key" = Option<String>, Header, description = "Makes retries safe: requests with the same key return the same bulk change")),
+    responses(StartResponses, ErrorResponses)
+)]
+pub(crate) async fn retry(
+    caller: HttpCaller,
+    headers: HeaderMap,
+    Json(body): Json<Bulk>,
+) -> Result<Response, Failure> {
+    start(caller, &headers, body.into_message(Action::Retry)?).await
 }
 
 /// Pause tasks that match a filter
@@ -84,7 +96,7 @@ pub(crate) async fn pause(
     headers: HeaderMap,
     Json(body): Json<Bulk>,
 ) -> Result<Response, Failure> {
-    start(caller, &headers, body, Action::Pause).await
+    start(caller, &headers, body.into_message(Action::Pause)?).await
 }
 
 /// Resume tasks that match a filter
@@ -98,7 +110,7 @@ pub(crate) async fn resume(
     headers: HeaderMap,
     Json(body): Json<Bulk>,
 ) -> Result<Response, Failure> {
-    start(caller, &headers, body, Action::Resume).await
+    start(caller, &headers, body.into_message(Action::Resume)?).await
 }
 
 /// Trigger tasks that match a filter
@@ -114,7 +126,63 @@ pub(crate) async fn trigger(
     headers: HeaderMap,
     Json(body): Json<Bulk>,
 ) -> Result<Response, Failure> {
-    start(caller, &headers, body, Action::Trigger).await
+    start(caller, &headers, body.into_message(Action::Trigger)?).await
+}
+
+/// Cancel jobs that match a filter
+#[utoipa::path(
+    post, path = "/v1/jobs/cancel", tag = "bulk", operation_id = "cancel_jobs", request_body = JobBulk,
+    params(NamespaceParam, ("Idempotency-Key" = Option<String>, Header, description = "Makes retries safe: requests with the same key return the same bulk change")),
+    responses(StartResponses, ErrorResponses)
+)]
+pub(crate) async fn cancel_jobs(
+    caller: HttpCaller,
+    headers: HeaderMap,
+    Json(body): Json<JobBulk>,
+) -> Result<Response, Failure> {
+    start(caller, &headers, body.into_message(Action::Cancel)?).await
+}
+
+/// Retry jobs that match a filter
+#[utoipa::path(
+    post, path = "/v1/jobs/retry", tag = "bulk", operation_id = "retry_jobs", request_body = JobBulk,
+    params(NamespaceParam, ("Idempotency-Key" = Option<String>, Header, description = "Makes retries safe: requests with the same key return the same bulk change")),
+    responses(StartResponses, ErrorResponses)
+)]
+pub(crate) async fn retry_jobs(
+    caller: HttpCaller,
+    headers: HeaderMap,
+    Json(body): Json<JobBulk>,
+) -> Result<Response, Failure> {
+    start(caller, &headers, body.into_message(Action::Retry)?).await
+}
+
+/// Cancel runs that match a filter
+#[utoipa::path(
+    post, path = "/v1/runs/cancel", tag = "bulk", operation_id = "cancel_runs", request_body = RunBulk,
+    params(NamespaceParam, ("Idempotency-Key" = Option<String>, Header, description = "Makes retries safe: requests with the same key return the same bulk change")),
+    responses(StartResponses, ErrorResponses)
+)]
+pub(crate) async fn cancel_runs(
+    caller: HttpCaller,
+    headers: HeaderMap,
+    Json(body): Json<RunBulk>,
+) -> Result<Response, Failure> {
+    start(caller, &headers, body.into_message(Action::Cancel)?).await
+}
+
+/// Retry runs that match a filter
+#[utoipa::path(
+    post, path = "/v1/runs/retry", tag = "bulk", operation_id = "retry_runs", request_body = RunBulk,
+    params(NamespaceParam, ("Idempotency-Key" = Option<String>, Header, description = "Makes retries safe: requests with the same key return the same bulk change")),
+    responses(StartResponses, ErrorResponses)
+)]
+pub(crate) async fn retry_runs(
+    caller: HttpCaller,
+    headers: HeaderMap,
+    Json(body): Json<RunBulk>,
+) -> Result<Response, Failure> {
+    start(caller, &headers, body.into_message(Action::Retry)?).await
 }
 
 /// List bulk changes
@@ -158,7 +226,7 @@ async fn fetch(caller: &HttpCaller, id: String) -> Result<proto::BulkChange, Fai
 
 /// Stop a bulk change
 ///
-/// Changes already made are not undone. Tasks are processed in batches of up to 1,000, and the
+/// Changes already made are not undone. Items are processed in batches of up to 1,000, and the
 /// current batch is still completed.
 #[utoipa::path(
     post, path = "/v1/bulk/{id}/stop", tag = "bulk", operation_id = "stop_bulk_change",

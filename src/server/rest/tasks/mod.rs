@@ -1,33 +1,35 @@
-//! Task endpoints: register, get, list, update, pause, resume and cancel.
+//! Task endpoints: create, get, list, update, pause, resume, cancel and retry.
 
 pub(crate) mod bulk;
 pub(crate) mod labels;
 pub(crate) mod occurrences;
 pub(crate) mod publish;
 
-use axum::http::header::{ETAG, IF_MATCH, LOCATION};
+use axum::http::header::{ETAG, IF_MATCH};
 use axum::http::{HeaderMap, StatusCode};
 use axum::response::{IntoResponse, Response};
 use axum::routing::post;
 use boomerang_model::error::ProblemDetails;
-use boomerang_model::page_cursor;
 use boomerang_model::tasks::{
     BatchResult, Changed, Filter, NewTask, NewTasks, OneOfBatch, PauseQuery, Paused, Registered,
-    Task, TaskChange, Tasks,
+    State, Task, TaskAttempt, TaskAttempts, TaskCancelled, TaskChange, TaskPage, TaskPath,
+    TaskRetried, Tasks,
 };
 use boomerang_model::times::Instant;
+use boomerang_model::{page_cursor, page_limit};
 use boomerang_service::problem::Problem;
 use boomerang_wire::problems::Code;
 use boomerang_wire::proto;
 use boomerang_wire::proto::{
-    CancellationRequest, GetTaskRequest, PauseTaskRequest, RegistrationBatch,
+    CancellationRequest, Finished, GetTaskRequest, ListTasksRequest, ListTasksResponse,
+    PauseTaskRequest, RegistrationBatch, RetryTaskRequest, TaskDetails, TaskState,
 };
 use utoipa_axum::routes;
 
 use super::ApiRouter;
 use super::auth::caller::{HttpCaller, NamespaceParam, TraceParam};
 use super::error::{ErrorResponses, Failure};
-use super::json::{Json, Path, Query, json_response, ok};
+use super::json::{FilterQuery, Json, Path, Query, created, ok};
 
 pub(super) const IDEMPOTENCY_KEY: &str = "idempotency-key";
 
@@ -35,9 +37,13 @@ pub(super) fn routes(router: ApiRouter) -> ApiRouter {
     router
         .routes(routes!(create, list))
         .routes(routes!(create_batch))
-        .routes(routes!(show, change, cancel))
+        .routes(routes!(show, update))
+        .routes(routes!(cancel))
+        .routes(routes!(retry))
+        .routes(routes!(attempts))
         .routes(routes!(labels::list))
         .routes(routes!(bulk::cancel))
+        .routes(routes!(bulk::retry))
         .routes(routes!(bulk::pause))
         .routes(routes!(bulk::resume))
         .routes(routes!(bulk::trigger))
@@ -75,12 +81,11 @@ pub(super) fn take_idempotency_key(
 pub(super) async fn register(caller: &HttpCaller, task: proto::Task) -> Result<Response, Failure> {
     let registered =
         Registered::from(caller.call(task).await.inspect_err(|_| caller.count_rejected(1))?);
-    let status = if registered.duplicate { StatusCode::OK } else { StatusCode::CREATED };
     let location = format!("/v1/tasks/{}", registered.id);
-    Ok(([(LOCATION, location)], json_response(status, &registered)).into_response())
+    Ok(created(location, registered.duplicate || registered.replaced, &registered))
 }
 
-/// Register a task
+/// Create a task
 ///
 /// Responds after a quorum of replicas has stored the task on disk.
 #[utoipa::path(
@@ -89,7 +94,7 @@ pub(super) async fn register(caller: &HttpCaller, task: proto::Task) -> Result<R
     request_body = NewTask,
     responses(
         (status = 201, description = "The task was stored", body = Registered, headers(("Location" = String, description = "Path of the task"))),
-        (status = 200, description = "A task with the same idempotency key already exists", body = Registered),
+        (status = 200, description = "A task with the same `idempotency_key` or `key` was returned or replaced", body = Registered),
         ErrorResponses,
     )
 )]
@@ -102,7 +107,7 @@ pub(super) async fn create(
     register(&caller, task.into_message()?).await
 }
 
-/// Register a batch of tasks
+/// Create a batch of tasks
 #[utoipa::path(
     post, path = "/v1/tasks/batch", tag = "tasks", operation_id = "create_tasks",
     params(NamespaceParam, TraceParam), request_body = NewTasks,
@@ -131,86 +136,130 @@ pub(super) async fn create_batch(
     let responses = batch_result.inspect_err(|_| caller.count_rejected(count))?.responses;
     let results = responses.into_iter().map(|response| match Problem::check_response(response) {
         Ok(response) => OneOfBatch::Registered(response.into()),
-        Err(problem) => OneOfBatch::Refused { problem: Failure::from(problem).into() },
+        Err(problem) => OneOfBatch::Rejected { problem: Failure::from(problem).into() },
     });
     let results: Vec<OneOfBatch> = results.collect();
     let rejected_count =
-        results.iter().filter(|result| matches!(result, OneOfBatch::Refused { .. })).count();
+        results.iter().filter(|result| matches!(result, OneOfBatch::Rejected { .. })).count();
     caller.count_rejected(rejected_count);
-    Ok(ok(&BatchResult { results, refused: rejected_count }))
+    Ok(ok(&BatchResult { results, rejected: rejected_count }))
 }
 
 /// List tasks
 ///
-/// Sorted by due time, unless the filter implies another order.
+/// Unfinished tasks come first, sorted by due time unless the filter implies another order.
+/// Finished tasks follow, newest first.
 #[utoipa::path(
-    get, path = "/v1/tasks", tag = "tasks", operation_id = "list_tasks", params(Filter),
+    get, path = "/v1/tasks", tag = "tasks", operation_id = "list_tasks", params(Filter, TaskPage),
     responses((status = 200, description = "A page of tasks", body = Tasks), ErrorResponses)
 )]
 pub(super) async fn list(
     caller: HttpCaller,
-    Query(filter): Query<Filter>,
+    FilterQuery(filter, page): FilterQuery<Filter, TaskPage>,
 ) -> Result<Response, Failure> {
-    list_page(&caller, filter, None).await
-}
-
-/// Lists one page of tasks. `schedules` selects only schedules (`Some(true)`), only other tasks
-/// (`Some(false)`) or both (`None`).
-pub(super) async fn list_page(
-    caller: &HttpCaller,
-    filter: Filter,
-    schedules: Option<bool>,
-) -> Result<Response, Failure> {
-    let at = filter.at;
-    let mut request = filter.into_message(schedules)?;
-    let prefix = caller.cursor_prefix(&request);
-    if let Some(Instant(at_ms)) = at.filter(|_| request.next_token.is_empty()) {
-        request.next_token = format!("{prefix}@{at_ms}");
+    let mut request = filter.into_message();
+    if request.finished() == Finished::Default {
+        request.set_finished(Finished::Include);
     }
-    let page = caller.call_paged(request).await?;
-    let previous = page_cursor(page.previous_token).map(|token| format!("{prefix}{token}"));
+    let page = list_page(&caller, request, page).await?;
     Ok(ok(&Tasks {
-        previous,
         tasks: page.tasks.into_iter().map(Task::from).collect(),
+        previous: page_cursor(page.previous_token),
         next: page_cursor(page.next_token),
     }))
 }
 
+/// Lists one page of tasks. Both tokens in the response are cursors.
+pub(super) async fn list_page(
+    caller: &HttpCaller,
+    filter: ListTasksRequest,
+    page: TaskPage,
+) -> Result<ListTasksResponse, Failure> {
+    let prefix = caller.cursor_prefix(&filter);
+    let next_token = match (page.cursor.filter(|cursor| !cursor.is_empty()), page.at) {
+        (None, Some(Instant(at_ms))) => format!("{prefix}@{at_ms}"),
+        (cursor, _) => cursor.unwrap_or_default(),
+    };
+    let request = ListTasksRequest { limit: page_limit(page.limit)?, next_token, ..filter };
+    let mut response = caller.call_paged(request).await?;
+    if !response.previous_token.is_empty() {
+        response.previous_token.insert_str(0, &prefix);
+    }
+    Ok(response)
+}
+
 /// Get a task
 ///
-/// Fails with `not_found` if the task has ended. The task's history can still be read until the
-/// history expires.
+/// A finished task is available, without its payload, until its retention period ends.
 #[utoipa::path(
-    get, path = "/v1/tasks/{id}", tag = "tasks", operation_id = "get_task",
-    params(("id" = String, Path, description = "Task ID", pattern = "^[0-9a-f]{8}-[0-9a-f]{4}-7[0-9a-f]{3}-[89ab][0-9a-f]{3}-[0-9a-f]{12}$", example = "01a1fcdf-d301-7000-838b-2ee828ed8c5d"), NamespaceParam),
+    get, path = "/v1/tasks/{id}", tag = "tasks", operation_id = "get_task", params(TaskPath, NamespaceParam),
     responses((status = 200, description = "The task", body = Task, headers(("ETag" = String, description = "The task's version"))), ErrorResponses)
 )]
 pub(super) async fn show(caller: HttpCaller, Path(id): Path<String>) -> Result<Response, Failure> {
-    task_response(&caller, id).await
-}
-
-pub(super) async fn task_response(caller: &HttpCaller, id: String) -> Result<Response, Failure> {
-    let found = caller
-        .call(GetTaskRequest { task_id: id, history: false, ..Default::default() })
-        .await?
-        .task;
-    let task = Task::from(found.ok_or_else(|| {
-        Problem::new(Code::Failed, "internal error: the response contains no task")
-    })?);
+    let request = GetTaskRequest { task_id: id, include_finished: true, ..Default::default() };
+    let task = Task::from(fetch(&caller, request).await?);
     Ok(([(ETAG, etag(task.version))], ok(&task)).into_response())
 }
 
-fn etag(version: u64) -> axum::http::HeaderValue {
+pub(super) async fn fetch(
+    caller: &HttpCaller,
+    request: GetTaskRequest,
+) -> Result<TaskDetails, Failure> {
+    caller.call(request).await?.task.ok_or_else(Failure::incomplete)
+}
+
+/// List the attempts of a task
+#[utoipa::path(
+    get, path = "/v1/tasks/{id}/attempts", tag = "tasks", operation_id = "list_task_attempts", params(TaskPath, NamespaceParam),
+    responses((status = 200, description = "The task's latest attempts", body = TaskAttempts), ErrorResponses)
+)]
+pub(super) async fn attempts(
+    caller: HttpCaller,
+    Path(id): Path<String>,
+) -> Result<Response, Failure> {
+    let found = caller.call(attempts_request(id)).await?;
+    Ok(ok(&TaskAttempts { attempts: found.attempts.into_iter().map(TaskAttempt::from).collect() }))
+}
+
+fn attempts_request(task_id: String) -> GetTaskRequest {
+    GetTaskRequest { task_id, include_finished: true, attempts: true, ..Default::default() }
+}
+
+/// Explains why a change failed. The service reports a finished task as not found, as the original
+/// protocol requires, so this returns the state and attempts of such a task. Otherwise it returns
+/// the error.
+async fn find_finished(
+    caller: &HttpCaller,
+    id: String,
+    failure: Failure,
+) -> Result<(TaskState, Vec<proto::TaskAttempt>), Failure> {
+    if failure.code() != Code::NotFound {
+        return Err(failure);
+    }
+    let found = caller.call(attempts_request(id)).await?;
+    match found.task.map(|task| task.state()) {
+        Some(state) if State::from(state).is_finished() => Ok((state, found.attempts)),
+        _ => Err(failure),
+    }
+}
+
+fn already_finished(state: TaskState) -> Failure {
+    let state = state.as_str_name().to_ascii_lowercase();
+    let text = format!("the task has already finished with state {state}; nothing was changed");
+    Problem::new(Code::TooLate, text).into()
+}
+
+pub(super) fn etag(version: u64) -> axum::http::HeaderValue {
     format!("\"v{version}\"").try_into().expect("ETag is visible ASCII")
 }
 
 /// Update a task
 ///
-/// Succeeds only if no attempt is in flight. Otherwise nothing is changed, and the `too_late` error
-/// identifies the attempt that may be in flight.
+/// Fails with `too_late` and changes nothing if an attempt may be in flight or the task has
+/// finished.
 #[utoipa::path(
-    patch, path = "/v1/tasks/{id}", tag = "tasks", operation_id = "change_task",
-    params(("id" = String, Path, description = "Task ID", pattern = "^[0-9a-f]{8}-[0-9a-f]{4}-7[0-9a-f]{3}-[89ab][0-9a-f]{3}-[0-9a-f]{12}$", example = "01a1fcdf-d301-7000-838b-2ee828ed8c5d"), NamespaceParam,
+    patch, path = "/v1/tasks/{id}", tag = "tasks", operation_id = "update_task",
+    params(TaskPath, NamespaceParam,
         ("If-Match" = Option<String>, Header, description = "Update the task only if it still has this `ETag`")),
     request_body = TaskChange,
     responses(
@@ -219,7 +268,7 @@ fn etag(version: u64) -> axum::http::HeaderValue {
         ErrorResponses,
     )
 )]
-pub(super) async fn change(
+pub(super) async fn update(
     caller: HttpCaller,
     Path(id): Path<String>,
     headers: HeaderMap,
@@ -237,13 +286,13 @@ pub(super) async fn change(
             })?
         }
     };
-    let request = change.into_message(id, expected_version)?;
-    let changed = caller.call(request).await.map_err(|failure| match failure.code() {
-        Code::Conflict if expected_version > 0 => {
-            failure.with_status(StatusCode::PRECONDITION_FAILED)
+    let changed = match caller.call(change.into_message(id.clone(), expected_version)?).await {
+        Ok(changed) => changed,
+        Err(failure) if failure.code() == Code::Conflict && expected_version > 0 => {
+            return Err(failure.with_status(StatusCode::PRECONDITION_FAILED));
         }
-        _ => failure,
-    })?;
+        Err(failure) => return Err(already_finished(find_finished(&caller, id, failure).await?.0)),
+    };
     let due = (changed.scheduled_time_ms > 0).then_some(Instant(changed.scheduled_time_ms));
     Ok(([(ETAG, etag(changed.version))], ok(&Changed { version: changed.version, due }))
         .into_response())
@@ -251,20 +300,38 @@ pub(super) async fn change(
 
 /// Cancel a task
 ///
-/// The task ends whether the response is `204` or `too_late`. `204` means that no attempt of the
-/// next occurrence was or will be dispatched. `too_late` means that an attempt may be in flight,
-/// but no further attempt follows.
+/// No attempt starts afterwards, but `in_flight` reports one that may still be delivered. Succeeds
+/// if the task is already cancelled, and fails with `too_late` if it has succeeded or failed.
 #[utoipa::path(
-    delete, path = "/v1/tasks/{id}", tag = "tasks", operation_id = "cancel_task",
-    params(("id" = String, Path, description = "Task ID", pattern = "^[0-9a-f]{8}-[0-9a-f]{4}-7[0-9a-f]{3}-[89ab][0-9a-f]{3}-[0-9a-f]{12}$", example = "01a1fcdf-d301-7000-838b-2ee828ed8c5d"), NamespaceParam),
-    responses((status = 204, description = "The task was cancelled before any attempt of its next occurrence was dispatched"), ErrorResponses)
+    post, path = "/v1/tasks/{id}/cancel", tag = "tasks", operation_id = "cancel_task", params(TaskPath, NamespaceParam),
+    responses((status = 200, description = "The task is cancelled", body = TaskCancelled), ErrorResponses)
 )]
 pub(super) async fn cancel(
     caller: HttpCaller,
     Path(id): Path<String>,
-) -> Result<StatusCode, Failure> {
-    caller.call(CancellationRequest { task_id: id }).await?;
-    Ok(StatusCode::NO_CONTENT)
+) -> Result<Response, Failure> {
+    let Err(failure) = caller.call(CancellationRequest { task_id: id.clone() }).await else {
+        return Ok(ok(&TaskCancelled::new(None)));
+    };
+    if let Some(in_flight) = failure.attempt_in_flight() {
+        return Ok(ok(&TaskCancelled::new(Some(in_flight))));
+    }
+    match find_finished(&caller, id, failure).await? {
+        (TaskState::Cancelled, last) => Ok(ok(&TaskCancelled::from_attempts(&last))),
+        (state, _) => Err(already_finished(state)),
+    }
+}
+
+/// Retry a task
+///
+/// The task keeps its ID, is due immediately and has its full number of attempts. Fails with
+/// `conflict` unless the task has failed and its dead letter is still stored.
+#[utoipa::path(
+    post, path = "/v1/tasks/{id}/retry", tag = "tasks", operation_id = "retry_task", params(TaskPath, NamespaceParam),
+    responses((status = 200, description = "The task is due immediately", body = TaskRetried), ErrorResponses)
+)]
+pub(super) async fn retry(caller: HttpCaller, Path(id): Path<String>) -> Result<Response, Failure> {
+    Ok(ok(&TaskRetried::from(caller.call(RetryTaskRequest { task_id: id }).await?)))
 }
 
 pub(super) async fn set_paused(
@@ -287,7 +354,7 @@ pub(super) async fn set_paused(
 /// Due times that pass while the task is paused are skipped.
 #[utoipa::path(
     post, path = "/v1/tasks/{id}/pause", tag = "tasks", operation_id = "pause_task",
-    params(("id" = String, Path, description = "Task ID", pattern = "^[0-9a-f]{8}-[0-9a-f]{4}-7[0-9a-f]{3}-[89ab][0-9a-f]{3}-[0-9a-f]{12}$", example = "01a1fcdf-d301-7000-838b-2ee828ed8c5d"), PauseQuery),
+    params(TaskPath, PauseQuery),
     responses((status = 200, description = "The task is paused", body = Paused), ErrorResponses)
 )]
 pub(super) async fn pause(
@@ -301,7 +368,7 @@ pub(super) async fn pause(
 /// Resume a task
 #[utoipa::path(
     post, path = "/v1/tasks/{id}/resume", tag = "tasks", operation_id = "resume_task",
-    params(("id" = String, Path, description = "Task ID", pattern = "^[0-9a-f]{8}-[0-9a-f]{4}-7[0-9a-f]{3}-[89ab][0-9a-f]{3}-[0-9a-f]{12}$", example = "01a1fcdf-d301-7000-838b-2ee828ed8c5d"), NamespaceParam),
+    params(TaskPath, NamespaceParam),
     responses((status = 200, description = "The task was resumed", body = Paused), ErrorResponses)
 )]
 pub(super) async fn resume(

@@ -3,19 +3,18 @@
 use axum::http::HeaderMap;
 use axum::response::Response;
 use boomerang_model::schedules::preview::NextTimes;
-use boomerang_model::tasks::Occurrence;
 use boomerang_model::tasks::occurrences::{Backfilled, History, NextTimesQuery, Past, Triggered};
+use boomerang_model::tasks::{Occurrence, TaskPath};
 use boomerang_model::times::Instant;
 use boomerang_model::{Page, page_cursor, page_limit};
 use boomerang_service::problem::Problem;
 use boomerang_task::Recurrence;
 use boomerang_wire::convert::recurrence_from;
-use boomerang_wire::problems::Code;
 use boomerang_wire::proto::{
     BackfillTaskRequest, GetTaskRequest, PreviewScheduleRequest, TaskState, TriggerTaskRequest,
 };
 
-use super::{IDEMPOTENCY_KEY, header};
+use super::{IDEMPOTENCY_KEY, fetch, header};
 use crate::rest::auth::caller::{HttpCaller, NamespaceParam};
 use crate::rest::error::{ErrorResponses, Failure};
 use crate::rest::json::{Json, Path, Query, ok};
@@ -25,7 +24,7 @@ use crate::rest::json::{Json, Path, Query, ok};
 /// Also works for a task that has ended, until its history expires.
 #[utoipa::path(
     get, path = "/v1/tasks/{id}/history", tag = "tasks", operation_id = "get_task_history",
-    params(("id" = String, Path, description = "Task ID", pattern = "^[0-9a-f]{8}-[0-9a-f]{4}-7[0-9a-f]{3}-[89ab][0-9a-f]{3}-[0-9a-f]{12}$", example = "01a1fcdf-d301-7000-838b-2ee828ed8c5d"), Page),
+    params(TaskPath, Page),
     responses((status = 200, description = "The task's finished occurrences", body = History), ErrorResponses)
 )]
 pub(crate) async fn history(
@@ -43,7 +42,13 @@ pub(crate) async fn history_response(
 ) -> Result<Response, Failure> {
     let (history_limit, history_token) = (page_limit(page.limit)?, page.cursor.unwrap_or_default());
     let found = caller
-        .call(GetTaskRequest { task_id, history: true, history_limit, history_token })
+        .call(GetTaskRequest {
+            task_id,
+            history: true,
+            history_limit,
+            history_token,
+            ..Default::default()
+        })
         .await?;
     let occurrences = found.history.into_iter().map(Occurrence::from).collect();
     Ok(ok(&History { occurrences, next: page_cursor(found.next_history_token) }))
@@ -52,7 +57,7 @@ pub(crate) async fn history_response(
 /// List the next due times of a task
 #[utoipa::path(
     get, path = "/v1/tasks/{id}/next-times", tag = "tasks", operation_id = "get_task_next_times",
-    params(("id" = String, Path, description = "Task ID", pattern = "^[0-9a-f]{8}-[0-9a-f]{4}-7[0-9a-f]{3}-[89ab][0-9a-f]{3}-[0-9a-f]{12}$", example = "01a1fcdf-d301-7000-838b-2ee828ed8c5d"), NextTimesQuery),
+    params(TaskPath, NextTimesQuery),
     responses((status = 200, description = "The next due times", body = NextTimes), ErrorResponses)
 )]
 pub(crate) async fn next_times(
@@ -72,13 +77,7 @@ pub(crate) async fn next_times_response(
         0 => 10,
         limit => limit as usize,
     };
-    let found = caller
-        .call(GetTaskRequest { task_id: id, history: false, ..Default::default() })
-        .await?
-        .task;
-    let task = found.ok_or_else(|| {
-        Problem::new(Code::Failed, "internal error: the response contains no task")
-    })?;
+    let task = fetch(caller, GetTaskRequest { task_id: id, ..Default::default() }).await?;
     if task.timetable.is_some() {
         let request = PreviewScheduleRequest {
             task_id: task.task_id.clone(),
@@ -124,7 +123,7 @@ pub(crate) async fn trigger_now(
 /// created and delivered immediately, and the regular due times do not change.
 #[utoipa::path(
     post, path = "/v1/tasks/{id}/trigger", tag = "tasks", operation_id = "trigger_task",
-    params(("id" = String, Path, description = "Task ID", pattern = "^[0-9a-f]{8}-[0-9a-f]{4}-7[0-9a-f]{3}-[89ab][0-9a-f]{3}-[0-9a-f]{12}$", example = "01a1fcdf-d301-7000-838b-2ee828ed8c5d"), NamespaceParam,
+    params(TaskPath, NamespaceParam,
         ("Idempotency-Key" = Option<String>, Header, description = "Makes retries safe: for one day, requests with the same key return the same copy of a recurring task")),
     responses((status = 200, description = "The task that is now due", body = Triggered), ErrorResponses)
 )]
@@ -143,7 +142,7 @@ pub(crate) async fn trigger(
 /// it has already processed.
 #[utoipa::path(
     post, path = "/v1/tasks/{id}/backfill", tag = "tasks", operation_id = "backfill_task",
-    params(("id" = String, Path, description = "Task ID", pattern = "^[0-9a-f]{8}-[0-9a-f]{4}-7[0-9a-f]{3}-[89ab][0-9a-f]{3}-[0-9a-f]{12}$", example = "01a1fcdf-d301-7000-838b-2ee828ed8c5d"), NamespaceParam),
+    params(TaskPath, NamespaceParam),
     request_body = Past,
     responses((status = 200, description = "The number of occurrences that are now due", body = Backfilled), ErrorResponses)
 )]

@@ -1,4 +1,4 @@
-//! `POST /v1/publish/{url}` registers a task whose payload is the raw request body and whose
+//! `POST /v1/publish/{receiver_url}` creates a task whose payload is the raw request body and whose
 //! settings come from headers. Any program that posts to a URL can delay that request by prefixing
 //! the URL with this server's address and `/v1/publish/`.
 
@@ -17,7 +17,7 @@ use crate::rest::error::{ErrorResponses, Failure};
 use crate::rest::json::RawBody;
 
 /// All supported `Boomerang-*` headers. They are not forwarded to the receiver.
-const HEADERS: [&str; 7] = [
+const HEADERS: [&str; 10] = [
     NAMESPACE,
     "boomerang-delay",
     "boomerang-due",
@@ -25,6 +25,9 @@ const HEADERS: [&str; 7] = [
     "boomerang-attempts",
     "boomerang-secret",
     "boomerang-name",
+    "boomerang-key",
+    "boomerang-on-conflict",
+    "boomerang-method",
 ];
 
 /// Parses a header in the same way as the JSON field of the same name. Returns `None` if it is
@@ -41,14 +44,14 @@ fn parse_header<T: for<'de> Deserialize<'de>>(
     parsed.map(Some).map_err(|error| Failure::invalid(format!("{name}: {error}")))
 }
 
-/// Register a task by its receiver's URL
+/// Create a task by its receiver's URL
 ///
-/// The request body is delivered to the URL unchanged, as a `POST` with the same content type. The
+/// The request body is delivered to the URL unchanged, with the same content type. The
 /// URL may be written literally or percent-encoded. The query string is part of the receiver's URL.
 #[utoipa::path(
-    post, path = "/v1/publish/{url}", tag = "tasks", operation_id = "publish",
+    post, path = "/v1/publish/{receiver_url}", tag = "tasks", operation_id = "publish_task",
     params(
-        ("url" = String, Path, description = "URL of the receiver", example = "http://127.0.0.1:9000/due"),
+        ("receiver_url" = String, Path, description = "URL of the receiver", example = "http://127.0.0.1:9000/due"),
         ("Boomerang-Namespace" = Option<String>, Header, description = "Namespace to operate in. Defaults to the namespace in which the client has a role"),
         ("Boomerang-Delay" = Option<String>, Header, description = "Delay until the task is due, such as `1h30m`. If no header sets a due time, the task is due immediately"),
         ("Boomerang-Due" = Option<String>, Header, description = "Due time, instead of a delay: RFC 3339, or milliseconds since the Unix epoch"),
@@ -56,13 +59,16 @@ fn parse_header<T: for<'de> Deserialize<'de>>(
         ("Boomerang-Attempts" = Option<String>, Header, description = "Maximum number of attempts. Retries use exponential backoff, starting at one second"),
         ("Boomerang-Secret" = Option<String>, Header, description = "Secret for signing deliveries according to Standard Webhooks"),
         ("Boomerang-Name" = Option<String>, Header, description = "Name by which the task can be searched"),
+        ("Boomerang-Key" = Option<String>, Header, description = "Your own name for the task. At most one unfinished task of the client has the key"),
+        ("Boomerang-On-Conflict" = Option<String>, Header, description = "If an unfinished task has the key: `keep` (the default), `replace` or `reject`"),
+        ("Boomerang-Method" = Option<String>, Header, description = "HTTP method of the delivery. Default: `POST`"),
         ("Idempotency-Key" = Option<String>, Header, description = "Makes retries safe: requests with the same key return the same task"),
         TraceParam,
     ),
     request_body(content(("*/*")), description = "The payload, of any type"),
     responses(
         (status = 201, description = "The task was stored", body = Registered, headers(("Location" = String, description = "Path of the task"))),
-        (status = 200, description = "A task with the same idempotency key already exists", body = Registered),
+        (status = 200, description = "A task with the same idempotency key or key was returned or replaced", body = Registered),
         ErrorResponses,
     )
 )]
@@ -91,12 +97,12 @@ pub(crate) async fn publish(
         true => raw_url.to_owned(),
         false if uri.query().is_some() => {
             return Err(Failure::invalid(
-                "url: if the URL is percent-encoded, its '?' and query must be encoded too",
+                "receiver_url: if the URL is percent-encoded, its '?' and query must be encoded too",
             ));
         }
         false => percent_encoding::percent_decode_str(path)
             .decode_utf8()
-            .map_err(|_| Failure::invalid("url: must be valid UTF-8"))?
+            .map_err(|_| Failure::invalid("receiver_url: must be valid UTF-8"))?
             .into_owned(),
     };
     let attempts = header(&headers, "boomerang-attempts")?;
@@ -113,9 +119,14 @@ pub(crate) async fn publish(
         delay: parse_header(&headers, "boomerang-delay")?,
         due: parse_header(&headers, "boomerang-due")?,
         every: parse_header(&headers, "boomerang-every")?,
-        callback: Some(Callback::new(url, text("boomerang-secret")?)),
+        callback: Some(Callback {
+            method: text("boomerang-method")?,
+            ..Callback::new(url, text("boomerang-secret")?)
+        }),
         retry,
         name: text("boomerang-name")?,
+        key: text("boomerang-key")?,
+        on_conflict: parse_header(&headers, "boomerang-on-conflict")?,
         idempotency_key: text(IDEMPOTENCY_KEY)?,
         content_type: text(CONTENT_TYPE.as_str())?,
         ..NewTask::default()

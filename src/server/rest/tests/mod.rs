@@ -1,5 +1,6 @@
 //! Tests of the `/v1` API against the in-memory store, without sockets.
 
+mod definitions;
 mod logins;
 mod overview;
 mod resource_limits;
@@ -11,7 +12,7 @@ use axum::http::{HeaderMap, HeaderValue, Method, Request, Response, StatusCode};
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD as BASE64;
 use boomerang_service::auth::Origin;
-use boomerang_service::test_util::TestNode;
+use boomerang_service::test_util::{ReceiverBehavior, TestNode};
 use boomerang_wire::problems::Code;
 use boomerang_wire::proto::{ClientRegistrationRequest, GetTaskRequest};
 use hyper::service::Service as _;
@@ -197,6 +198,26 @@ fn operation_ids_are_unique() {
     );
 }
 
+#[test]
+fn openapi_names_do_not_collide_with_generated_code() {
+    let document: Value = serde_json::from_str(&generate_openapi()).unwrap();
+    let schemas = document["components"]["schemas"].as_object().unwrap();
+    // Names that oapi-codegen declares, or that Java clients import.
+    for name in ["Client", "NewClient", "Instant", "Entry", "Page", "Pair", "Configuration"] {
+        assert!(!schemas.contains_key(name), "{name}");
+    }
+    // oapi-codegen declares `GetTaskResponse`, `GetTaskParams` and `NewGetTaskRequest`.
+    for name in schemas.keys() {
+        let is_constructor = name.starts_with("New") && name.ends_with("Request");
+        assert!(
+            !is_constructor && !name.ends_with("Response") && !name.ends_with("Params"),
+            "{name}"
+        );
+    }
+    // In Go, this path parameter would shadow the package `url`.
+    assert!(document["paths"].as_object().unwrap().keys().all(|path| !path.contains("{url}")));
+}
+
 #[tokio::test(start_paused = true)]
 async fn task_lifecycle() {
     let server = TestServer::start().await;
@@ -237,18 +258,28 @@ async fn task_lifecycle() {
     );
     assert_eq!(server.get("/v1/tasks?state=paused").await.body["tasks"][0]["id"], id);
     assert_eq!(server.post(&format!("{location}/resume"), Value::Null).await.body["paused"], false);
-    assert_eq!(
-        server.call("shop", Method::DELETE, &location, &[], &Value::Null).await.status,
-        StatusCode::NO_CONTENT
-    );
-    let (status, code, _) = (404, "not_found", ());
-    assert_eq!(server.get(&location).await.problem().0, status);
-    assert_eq!(
-        server.call("shop", Method::DELETE, &location, &[], &Value::Null).await.problem().1,
-        code
-    );
+    let deleted = server.call("shop", Method::DELETE, &location, &[], &Value::Null).await;
+    let (status, _, detail) = deleted.problem();
+    assert!(status == 405 && detail.ends_with(&format!("POST {location}/cancel")), "{detail}");
+    assert!(deleted.header("allow").contains("PATCH"));
+    let cancelled = server.post(&format!("{location}/cancel"), Value::Null).await.body;
+    assert_eq!(cancelled, json!({"state": "cancelled", "in_flight": false}));
+    let found = server.get(&location).await.body;
+    assert_eq!((&found["state"], found.get("payload")), (&json!("cancelled"), None), "{found}");
     let history = server.get(&format!("{location}/history")).await;
     assert_eq!(history.body["occurrences"][0]["outcome"], "cancelled");
+}
+
+#[tokio::test(start_paused = true)]
+async fn cancel_reports_attempt_in_flight() {
+    let node = TestNode::start().await;
+    let id = node.register_and_dispatch(ReceiverBehavior::Hang).await;
+    let server = TestServer::with_node(node, PanelSettings::default()).await;
+    let path = format!("/v1/tasks/{id}/cancel");
+    assert_eq!(
+        server.call("root", Method::POST, &path, &[], &Value::Null).await.body,
+        json!({"state": "cancelled", "in_flight": true, "occurrence": 0, "attempt": 1})
+    );
 }
 
 #[tokio::test(start_paused = true)]
@@ -260,7 +291,11 @@ async fn named_tasks_do_not_push_schedules_off_first_page() {
     let nightly = json!({"payload": "report", "every": "1d", "callback": {"url": "http://10.0.0.2:9000/due"}});
     server.call("shop", Method::PUT, "/v1/schedules/nightly", &[], &nightly).await;
     let page = server.get("/v1/schedules?limit=2").await.body;
-    assert_eq!((&page["tasks"][0]["name"], page.get("next")), (&json!("nightly"), None), "{page}");
+    assert_eq!(
+        (&page["schedules"][0]["name"], page.get("next")),
+        (&json!("nightly"), None),
+        "{page}"
+    );
 }
 
 #[tokio::test(start_paused = true)]
@@ -273,14 +308,14 @@ async fn put_schedule_is_idempotent() {
     let created = put(nightly.clone()).await;
     assert_eq!(
         (created.status, &created.body["change"]),
-        (StatusCode::CREATED, &json!("made")),
+        (StatusCode::CREATED, &json!("created")),
         "{}",
         created.body
     );
     let again = put(nightly.clone()).await;
     assert_eq!(
         (again.status, &again.body["change"], &again.body["id"]),
-        (StatusCode::OK, &json!("none"), &created.body["id"])
+        (StatusCode::OK, &json!("unchanged"), &created.body["id"])
     );
     let replaced = put(merged(nightly.clone(), json!({"payload": "another report"}))).await;
     assert_eq!(
@@ -289,12 +324,12 @@ async fn put_schedule_is_idempotent() {
     );
     let found = server.get("/v1/schedules/at%20night").await.body;
     assert_eq!(
-        (&found["id"], &found["name"], &found["schedule"]),
-        (&replaced.body["id"], &json!("at night"), &json!(true))
+        (&found["id"], &found["name"], &found["every"]),
+        (&replaced.body["id"], &json!("at night"), &json!("1d"))
     );
     server.post("/v1/tasks", merged(task(), json!({"name": "at noon"}))).await;
     let all = server.get("/v1/schedules").await.body;
-    assert_eq!(all["tasks"].as_array().map(Vec::len), Some(1), "{all}");
+    assert_eq!(all["schedules"].as_array().map(Vec::len), Some(1), "{all}");
     let triggered = server.post("/v1/schedules/at%20night/trigger", Value::Null).await.body;
     assert!(triggered["id"].is_string() && triggered["id"] != replaced.body["id"], "{triggered}");
     assert_eq!(
@@ -337,11 +372,13 @@ async fn publish_registers_task_from_url_and_headers() {
     {
         let request =
             publish(url).header("content-type", "image/png").header("boomerang-delay", "1h");
+        let request = request.header("boomerang-key", url).header("boomerang-method", "PUT");
         let request =
             request.header("boomerang-attempts", "3").body(Body::from(&b"\xff\0"[..])).unwrap();
         let created = server.send(request).await;
         assert_eq!(created.status, StatusCode::CREATED, "{}", created.body);
         let found = server.get(created.header("location")).await.body;
+        assert_eq!((&found["key"], &found["callback"]["method"]), (&json!(url), &json!("PUT")));
         let actual = (
             &found["callback"]["url"],
             &found["payload_base64"],
@@ -359,7 +396,8 @@ async fn publish_registers_task_from_url_and_headers() {
     for (header, value, text) in [
         ("boomerang-delay", "soon", "boomerang-delay: "),
         ("boomerang-attempts", "many", "boomerang-attempts: "),
-        ("boomerang-every", "0", "every: "),
+        ("boomerang-every", "0s", "every: "),
+        ("boomerang-on-conflict", "merge", "boomerang-on-conflict: "),
         ("boomerang-dely", "1h", "boomerang-dely: "),
     ] {
         let rejected = server
@@ -377,7 +415,7 @@ async fn publish_registers_task_from_url_and_headers() {
     );
     let half_encoded =
         server.send(publish("http%3A%2F%2Fx?a=http://y").body(Body::empty()).unwrap()).await;
-    assert!(half_encoded.problem().2.starts_with("url: "), "{}", half_encoded.body);
+    assert!(half_encoded.problem().2.starts_with("receiver_url: "), "{}", half_encoded.body);
     let other_namespace =
         publish("http://x").header("boomerang-namespace", "nowhere").body(Body::empty()).unwrap();
     assert_eq!(server.send(other_namespace).await.problem().0, 401);
@@ -444,15 +482,7 @@ async fn events_are_paged_and_streamed() {
     let blue = merged(task(), json!({"name": "n", "labels": {"team": "blue"}}));
     let id = server.post("/v1/tasks", blue).await.body["id"].clone();
     server.post("/v1/tasks", task()).await;
-    server
-        .call(
-            "shop",
-            Method::DELETE,
-            &format!("/v1/tasks/{}", id.as_str().unwrap()),
-            &[],
-            &Value::Null,
-        )
-        .await;
+    server.post(&format!("/v1/tasks/{}/cancel", id.as_str().unwrap()), Value::Null).await;
     tokio::time::advance(std::time::Duration::from_millis(5)).await;
     let events = async |client: &str, query: &str| {
         let page = server
@@ -469,21 +499,21 @@ async fn events_are_paged_and_streamed() {
         )
     };
     let (kinds, page) = events("shop", "").await;
-    assert_eq!(kinds, "registered registered cancelled", "{page}");
-    assert_eq!(events("shop", "?label=team%3Dblue").await.0, "registered cancelled");
-    assert_eq!(events("shop", "?event=cancelled&event=dead").await.0, "cancelled");
+    assert_eq!(kinds, "created created cancelled", "{page}");
+    assert_eq!(events("shop", "?label=team%3Dblue").await.0, "created cancelled");
+    assert_eq!(events("shop", "?event=cancelled&event=failed").await.0, "cancelled");
     let (first_kind, first_page) = events("shop", "?limit=1").await;
     assert_eq!(
         (
             first_kind.as_str(),
             events("shop", &format!("?cursor={}", first_page["next"].as_str().unwrap())).await.0
         ),
-        ("registered", "registered cancelled".into())
+        ("created", "created cancelled".into())
     );
     assert_eq!(events("shop", &format!("?cursor={}", page["next"].as_str().unwrap())).await.0, "");
     assert_eq!(
         events("visitor", "").await.0,
-        "registered registered cancelled",
+        "created created cancelled",
         "a client that can read tasks should see their events"
     );
     assert_eq!(server.get("/v1/events?cursor=x").await.problem().0, 400);
@@ -504,7 +534,7 @@ async fn events_are_paged_and_streamed() {
             .unwrap();
     let event_names: Vec<&str> =
         text.lines().filter_map(|line| line.strip_prefix("event: ")).collect();
-    assert_eq!(event_names, ["registered", "cancelled"], "{text}");
+    assert_eq!(event_names, ["created", "cancelled"], "{text}");
     assert!(text.contains("\n:\n"), "an idle stream should send keepalives: {text}");
 }
 
@@ -653,11 +683,20 @@ async fn validation_errors_name_the_field() {
         (json!({"payload_base64": "AA=="}), "payload, payload_base64: "),
         (json!({"missed": "all"}), "missed, "),
         (json!({"every": "1h", "missed": "sometimes"}), "missed: "),
-        (json!({"every": 0}), "every: "),
+        (json!({"every": "0s"}), "every: "),
+        (json!({"every": "1h", "overlap": "skip"}), "overlap: "),
+        (json!({"delay": 3600}), "delay: 3600 has no unit; write 3600s"),
+        (json!({"retry": 3}), "retry: invalid type: integer `3`, expected an object such as {"),
+        (json!({"callback": null}), "callback: is missing; set it to the receiver's URL"),
+        (json!({"callback": {}}), "callback.url, callback.destination: "),
+        (json!({"callback": {"url": "http://x", "path": "/a"}}), "callback.path: "),
+        (json!({"callback": {"destination": "crm", "path": "a"}}), "callback.path: "),
+        (json!({"key": ""}), "key: "),
+        (json!({"on_conflict": "replace"}), "on_conflict: "),
         (json!({"labels": {"a": 1}}), "labels.a: "),
         (json!({"content_type": "json"}), "content_type: "),
         (json!({"crontab": "* * * * *"}), "crontab: "),
-        (json!({"cron": "* * * * *"}), "delay, due, every: "),
+        (json!({"cron": "* * * * *"}), "cron: "),
         (json!({"name": "x".repeat(200)}), "name: "),
     ] {
         let rejected = server.post("/v1/tasks", merged(task(), overrides.clone())).await;
@@ -735,7 +774,7 @@ async fn bulk_change_applies_to_matching_tasks() {
             json!({"tasks": [team_task("blue"), team_task("blue"), team_task("red")]}),
         )
         .await;
-    let blue = json!({"filter": {"labels": ["team=blue"]}});
+    let blue = json!({"filter": {"label": ["team=blue"]}});
     let dry_run =
         server.post("/v1/tasks/cancel", merged(blue.clone(), json!({"dry_run": true}))).await;
     assert_eq!((dry_run.status, outcome(&dry_run.body)), (StatusCode::OK, json!(["done", 2, 0])));
@@ -746,8 +785,8 @@ async fn bulk_change_applies_to_matching_tasks() {
     );
     assert_eq!(server.get("/v1/bulk").await.body, json!({"changes": [dry_run.body]}));
     assert_eq!(
-        server.post("/v1/tasks/cancel", json!({"filter": {"labels": ["blue"]}})).await.body["field"],
-        "filter.labels"
+        server.post("/v1/tasks/cancel", json!({"filter": {"label": ["blue"]}})).await.body["field"],
+        "filter.label"
     );
     assert_eq!(server.post("/v1/tasks/pause", blue.clone()).await.body["done"], 2);
     assert_eq!(
@@ -768,7 +807,7 @@ async fn bulk_change_applies_to_matching_tasks() {
     let epoch = "1970-01-01T00:00:00Z";
     for filter in [
         json!({}),
-        json!({"all": false}),
+        json!({"all": true}),
         json!({"client": ""}),
         json!({"name": ""}),
         json!({"due_after": epoch}),
@@ -781,7 +820,7 @@ async fn bulk_change_applies_to_matching_tasks() {
         0
     );
     assert_eq!(
-        server.get(&format!("/v1/tasks?due_before={epoch}")).await.body,
+        server.get(&format!("/v1/tasks?finished=false&due_before={epoch}")).await.body,
         json!({"tasks": []})
     );
     let request = ClientRegistrationRequest {
@@ -791,18 +830,16 @@ async fn bulk_change_applies_to_matching_tasks() {
         ..Default::default()
     };
     server.node.call(&server.node.admin(), request).await.unwrap();
-    let all = json!({"filter": {"all": true}});
+    let all = json!({"all": true});
     let by_clerk = server.call("clerk", Method::POST, "/v1/tasks/cancel", &[], &all).await.body;
     assert_eq!(
         outcome(&by_clerk),
         json!(["done", 0, 0]),
         "the clerk should not cancel a task that it can only read"
     );
-    assert_eq!(server.get("/v1/tasks").await.body["tasks"].as_array().map(Vec::len), Some(1));
-    assert_eq!(
-        server.post("/v1/tasks/cancel", json!({"filter": {"all": true}})).await.body["done"],
-        1
-    );
+    let unfinished = server.get("/v1/tasks?finished=false").await.body;
+    assert_eq!(unfinished["tasks"].as_array().map(Vec::len), Some(1));
+    assert_eq!(server.post("/v1/tasks/cancel", json!({"all": true})).await.body["done"], 1);
 }
 
 #[tokio::test(start_paused = true)]
@@ -835,7 +872,7 @@ async fn batch_reports_each_result() {
     let large = merged(task(), json!({"payload": "x".repeat(600 * 1024)}));
     let response = server.post("/v1/tasks/batch", json!({"tasks": [task(), large]})).await;
     assert_eq!(
-        (response.status, &response.body["refused"]),
+        (response.status, &response.body["rejected"]),
         (StatusCode::OK, &json!(1)),
         "{}",
         response.body
@@ -1062,6 +1099,7 @@ async fn dead_letters_can_be_replayed_and_deleted() {
             .await;
     assert_eq!(ids_and_filter.problem().0, 400);
     for (filter, path) in [
+        (json!({}), "ids, filter, all: "),
         (json!({"client": ""}), "filter.client: "),
         (json!({"class": "unknown_failure"}), "filter.class: "),
         (json!({"namespace": "shop"}), "filter"),
@@ -1088,6 +1126,11 @@ async fn admin_manages_clients_and_namespaces() {
         async |method, path: &str, body| server.call("root", method, path, &[], &body).await;
     let put = as_admin(Method::PUT, "/v1/namespaces/shop", json!({"note": "the shop's"})).await;
     assert_eq!(put.status, StatusCode::NO_CONTENT, "{}", put.body);
+    let retry = json!({"retry": {"jobs": {"attempts": 7}}});
+    as_admin(Method::PUT, "/v1/namespaces/shop", retry).await;
+    let listed = as_admin(Method::GET, "/v1/namespaces", Value::Null).await.body;
+    let shop = listed["namespaces"].as_array().unwrap().iter().find(|item| item["name"] == "shop");
+    assert_eq!(shop.unwrap()["retry"]["jobs"]["attempts"], 7, "{listed}");
     let client =
         json!({"password": PASSWORD, "roles": ["producer@shop"], "limits": {"delay_max": "1d"}});
     assert_eq!(

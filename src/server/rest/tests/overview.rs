@@ -3,8 +3,6 @@
 use std::io::Read;
 use std::time::Duration;
 
-use boomerang_service::test_util::ReceiverBehavior;
-
 use super::*;
 
 impl TestServer {
@@ -34,7 +32,7 @@ async fn task_list_pages_both_ways_and_seeks_to_time() {
             json!({"delay": format!("{n}h"), "name": "n".repeat(n), "labels": {"a": "b"}});
         server.post("/v1/tasks", merged(task(), overrides)).await;
     }
-    for filter in ["limit=3", "limit=19", "limit=7&name=n", "limit=7&label=a=b"] {
+    for filter in ["limit=3", "limit=19", "limit=7&name_prefix=n", "limit=7&label=a=b"] {
         let get_page = async |cursor: &str| {
             server.get(&format!("/v1/tasks?{filter}&cursor={cursor}")).await.body
         };
@@ -153,7 +151,7 @@ async fn cluster_control_requires_global_admin() {
         ("nodes/1/forget", Value::Null),
         ("nodes/1/transfer-leaders", Value::Null),
         ("groups/999/verify", Value::Null),
-        ("groups/1/move", json!({"from": 1, "to": 2})),
+        ("groups/0/move", json!({"from": 1, "to": 2})),
         ("cluster/rebalance", json!({"shards": 1})),
     ];
     for (path, body) in cases {
@@ -250,7 +248,7 @@ async fn events_about_jobs_carry_their_correlation_id() {
     server.post("/v1/jobs", json!({"handler": "send", "correlation_id": "order-7"})).await;
     let job_without_correlation_id = server.post("/v1/jobs", json!({"handler": "send"})).await.body;
     server.post("/v1/tasks", task()).await;
-    let page = server.get("/v1/events?event=registered").await.body;
+    let page = server.get("/v1/events?event=created").await.body;
     assert_eq!(
         field_values(&page["events"], "correlation_id"),
         [json!("order-7"), job_without_correlation_id["id"].clone(), Value::Null]

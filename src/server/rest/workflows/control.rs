@@ -1,19 +1,33 @@
-//! Endpoints that control a workflow run: cancel, pause, resume, retry, signal, and approve, reject
-//! or complete a step.
+//! Endpoints that control a workflow run: reschedule, cancel, pause, resume, retry, signal, and
+//! approve, reject or complete a step.
 
 use axum::http::StatusCode;
 use axum::response::Response;
+use boomerang_model::common::{Reschedule, Rescheduled};
+use boomerang_model::times::Instant;
 use boomerang_model::workflows::control::{
-    StepCompletion, StepDecision, WorkflowCancellation, WorkflowCancelled, WorkflowRetry,
-    WorkflowSignal,
+    RunRetried, StepCompletion, StepDecision, WorkflowCancellation, WorkflowCancelled,
+    WorkflowRetry, WorkflowSignal,
 };
-use boomerang_model::workflows::runs::{RunPath, WorkflowRun, to_json_field};
+use boomerang_model::workflows::runs::{
+    RunPath, RunQuery, WorkflowRun, run_reference, to_json_field,
+};
 use boomerang_wire::proto;
 
 use super::runs::run_response;
 use crate::rest::auth::caller::{HttpCaller, NamespaceParam};
 use crate::rest::error::{ErrorResponses, Failure};
-use crate::rest::json::{Json, Path, ok};
+use crate::rest::json::{Json, OptionalJson, Path, Query, ok};
+
+/// The endpoints that use [`OptionalJson`].
+#[cfg(test)]
+pub(crate) const PATHS_WITH_OPTIONAL_BODY: [&str; 5] = [
+    "/v1/runs/{id}/cancel",
+    "/v1/runs/{id}/retry",
+    "/v1/runs/{id}/signals/{signal}",
+    "/v1/runs/{id}/steps/{step}/approve",
+    "/v1/runs/{id}/steps/{step}/reject",
+];
 
 /// Rejects an empty string, because the protobuf request would treat it as an omitted field, which
 /// has a different meaning.
@@ -24,24 +38,42 @@ fn not_empty(field: &str, text: Option<String>) -> Result<String, Failure> {
     }
 }
 
+/// Reschedule a run
+///
+/// Fails with `too_late` if the run has started or finished.
+#[utoipa::path(
+    patch, path = "/v1/runs/{id}", tag = "runs", operation_id = "update_run", params(RunPath, RunQuery), request_body = Reschedule,
+    responses((status = 200, description = "The run was rescheduled", body = Rescheduled), ErrorResponses)
+)]
+pub(crate) async fn update(
+    caller: HttpCaller,
+    Path(run): Path<RunPath>,
+    Query(query): Query<RunQuery>,
+    Json(body): Json<Reschedule>,
+) -> Result<Response, Failure> {
+    let request = body.into_run_message(run_reference(run.id, query.workflow.as_deref())?)?;
+    Ok(ok(&Rescheduled { due: Instant(caller.call(request).await?.due_ms) }))
+}
+
 /// Cancel a run or a step
 ///
 /// No cancelled step starts after the response is sent, unless the response has `in_progress` set.
 /// The `finally` steps still run. Fails with `too_late` if the run or step has already ended with
 /// another outcome.
 #[utoipa::path(
-    post, path = "/v1/runs/{id}/cancel", tag = "runs", operation_id = "cancel_workflow_run", params(RunPath, NamespaceParam),
+    post, path = "/v1/runs/{id}/cancel", tag = "runs", operation_id = "cancel_run", params(RunPath, RunQuery),
     request_body = WorkflowCancellation,
     responses((status = 200, description = "The run or step was cancelled", body = WorkflowCancelled), ErrorResponses)
 )]
 pub(crate) async fn cancel(
     caller: HttpCaller,
     Path(run): Path<RunPath>,
-    Json(body): Json<WorkflowCancellation>,
+    Query(query): Query<RunQuery>,
+    OptionalJson(body): OptionalJson<WorkflowCancellation>,
 ) -> Result<Response, Failure> {
+    let run_id = run_reference(run.id, query.workflow.as_deref())?;
     let (step, reason) = (not_empty("step", body.step)?, body.reason.unwrap_or_default());
-    let cancelled =
-        caller.call(proto::CancelWorkflowRunRequest { run_id: run.id, step, reason }).await?;
+    let cancelled = caller.call(proto::CancelWorkflowRunRequest { run_id, step, reason }).await?;
     Ok(ok(&WorkflowCancelled::from(cancelled)))
 }
 
@@ -49,49 +81,51 @@ pub(crate) async fn cancel(
 ///
 /// No new steps start. Steps that have already started continue.
 #[utoipa::path(
-    post, path = "/v1/runs/{id}/pause", tag = "runs", operation_id = "pause_workflow_run", params(RunPath, NamespaceParam),
+    post, path = "/v1/runs/{id}/pause", tag = "runs", operation_id = "pause_run", params(RunPath, RunQuery),
     responses((status = 200, description = "The paused run", body = WorkflowRun), ErrorResponses)
 )]
 pub(crate) async fn pause(
     caller: HttpCaller,
     Path(run): Path<RunPath>,
+    Query(query): Query<RunQuery>,
 ) -> Result<Response, Failure> {
-    run_response(
-        caller.call(proto::PauseWorkflowRunRequest { run_id: run.id, paused: true }).await?.run,
-    )
+    let run_id = run_reference(run.id, query.workflow.as_deref())?;
+    run_response(caller.call(proto::PauseWorkflowRunRequest { run_id, paused: true }).await?.run)
 }
 
 /// Resume a run
 #[utoipa::path(
-    post, path = "/v1/runs/{id}/resume", tag = "runs", operation_id = "resume_workflow_run", params(RunPath, NamespaceParam),
+    post, path = "/v1/runs/{id}/resume", tag = "runs", operation_id = "resume_run", params(RunPath, RunQuery),
     responses((status = 200, description = "The resumed run", body = WorkflowRun), ErrorResponses)
 )]
 pub(crate) async fn resume(
     caller: HttpCaller,
     Path(run): Path<RunPath>,
+    Query(query): Query<RunQuery>,
 ) -> Result<Response, Failure> {
-    run_response(
-        caller.call(proto::PauseWorkflowRunRequest { run_id: run.id, paused: false }).await?.run,
-    )
+    let run_id = run_reference(run.id, query.workflow.as_deref())?;
+    run_response(caller.call(proto::PauseWorkflowRunRequest { run_id, paused: false }).await?.run)
 }
 
 /// Retry a run
 ///
 /// Reruns the failed and cancelled steps, all steps that depend on them, and the `finally` steps.
-/// Fails with `conflict` if the run has not ended.
+/// Fails with `conflict` unless the run has failed or been cancelled. With `step`, the run may also
+/// have succeeded.
 #[utoipa::path(
-    post, path = "/v1/runs/{id}/retry", tag = "runs", operation_id = "retry_workflow_run", params(RunPath, NamespaceParam),
+    post, path = "/v1/runs/{id}/retry", tag = "runs", operation_id = "retry_run", params(RunPath, RunQuery),
     request_body = WorkflowRetry,
-    responses((status = 200, description = "The restarted run", body = WorkflowRun), ErrorResponses)
+    responses((status = 200, description = "The run was restarted", body = RunRetried), ErrorResponses)
 )]
 pub(crate) async fn retry(
     caller: HttpCaller,
     Path(run): Path<RunPath>,
-    Json(body): Json<WorkflowRetry>,
+    Query(query): Query<RunQuery>,
+    OptionalJson(body): OptionalJson<WorkflowRetry>,
 ) -> Result<Response, Failure> {
-    let request =
-        proto::RetryWorkflowRunRequest { run_id: run.id, step: not_empty("step", body.step)? };
-    run_response(caller.call(request).await?.run)
+    let run_id = run_reference(run.id, query.workflow.as_deref())?;
+    let request = proto::RetryWorkflowRunRequest { run_id, step: not_empty("step", body.step)? };
+    Ok(ok(&RunRetried::from(caller.call(request).await?.run.ok_or_else(Failure::incomplete)?)))
 }
 
 /// Send a signal to a run
@@ -99,16 +133,18 @@ pub(crate) async fn retry(
 /// If no step is waiting for the signal yet, it is stored until one is. If the same signal is sent
 /// several times, only the first takes effect.
 #[utoipa::path(
-    post, path = "/v1/runs/{id}/signals/{signal}", tag = "runs", operation_id = "signal_workflow_run",
-    params(RunPath, ("signal" = String, Path, description = "Signal name, as specified by the waiting step", example = "collected"), NamespaceParam),
+    post, path = "/v1/runs/{id}/signals/{signal}", tag = "runs", operation_id = "signal_run",
+    params(RunPath, ("signal" = String, Path, description = "Signal name, as specified by the waiting step", example = "collected"), RunQuery),
     request_body = WorkflowSignal,
     responses((status = 204, description = "The run received the signal"), ErrorResponses)
 )]
 pub(crate) async fn signal(
     caller: HttpCaller,
-    Path((run_id, signal)): Path<(String, String)>,
-    Json(body): Json<WorkflowSignal>,
+    Path((id, signal)): Path<(String, String)>,
+    Query(query): Query<RunQuery>,
+    OptionalJson(body): OptionalJson<WorkflowSignal>,
 ) -> Result<StatusCode, Failure> {
+    let run_id = run_reference(id, query.workflow.as_deref())?;
     caller
         .call(proto::SignalWorkflowRunRequest {
             run_id,
@@ -125,15 +161,17 @@ pub(crate) async fn signal(
 /// ended.
 #[utoipa::path(
     post, path = "/v1/runs/{id}/steps/{step}/approve", tag = "runs", operation_id = "approve_step",
-    params(RunPath, ("step" = String, Path, description = "Step ID", example = "review"), NamespaceParam),
+    params(RunPath, ("step" = String, Path, description = "Step ID", example = "review"), RunQuery),
     request_body = StepDecision,
     responses((status = 204, description = "The step has succeeded"), ErrorResponses)
 )]
 pub(crate) async fn approve(
     caller: HttpCaller,
-    Path((run_id, step)): Path<(String, String)>,
-    Json(body): Json<StepDecision>,
+    Path((id, step)): Path<(String, String)>,
+    Query(query): Query<RunQuery>,
+    OptionalJson(body): OptionalJson<StepDecision>,
 ) -> Result<StatusCode, Failure> {
+    let run_id = run_reference(id, query.workflow.as_deref())?;
     let comment = body.comment.unwrap_or_default();
     caller.call(proto::ApproveStepRequest { run_id, step, approved: true, comment }).await?;
     Ok(StatusCode::NO_CONTENT)
@@ -145,15 +183,17 @@ pub(crate) async fn approve(
 /// ended.
 #[utoipa::path(
     post, path = "/v1/runs/{id}/steps/{step}/reject", tag = "runs", operation_id = "reject_step",
-    params(RunPath, ("step" = String, Path, description = "Step ID", example = "review"), NamespaceParam),
+    params(RunPath, ("step" = String, Path, description = "Step ID", example = "review"), RunQuery),
     request_body = StepDecision,
     responses((status = 204, description = "The step has failed"), ErrorResponses)
 )]
 pub(crate) async fn reject(
     caller: HttpCaller,
-    Path((run_id, step)): Path<(String, String)>,
-    Json(body): Json<StepDecision>,
+    Path((id, step)): Path<(String, String)>,
+    Query(query): Query<RunQuery>,
+    OptionalJson(body): OptionalJson<StepDecision>,
 ) -> Result<StatusCode, Failure> {
+    let run_id = run_reference(id, query.workflow.as_deref())?;
     let comment = body.comment.unwrap_or_default();
     caller.call(proto::ApproveStepRequest { run_id, step, approved: false, comment }).await?;
     Ok(StatusCode::NO_CONTENT)

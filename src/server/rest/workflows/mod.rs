@@ -3,9 +3,8 @@
 pub(crate) mod control;
 pub(crate) mod runs;
 
-use axum::http::header::LOCATION;
 use axum::http::{HeaderMap, StatusCode};
-use axum::response::{IntoResponse, Response};
+use axum::response::Response;
 use boomerang_model::workflows::runs::to_json_field;
 use boomerang_model::workflows::{
     NewWorkflowRun, PutWorkflowQuery, Version, Workflow, WorkflowDefinition, WorkflowEvent,
@@ -18,23 +17,24 @@ use utoipa_axum::routes;
 use super::ApiRouter;
 use super::auth::caller::{HttpCaller, NamespaceParam, TraceParam};
 use super::error::{ErrorResponses, Failure};
-use super::json::{Json, Path, Query, RawBody, json_response, ok};
-use super::tasks::{header, take_idempotency_key};
+use super::json::{Json, Path, Query, RawBody, created, json_response, ok};
+use super::tasks::{bulk, header, take_idempotency_key};
 
 pub(super) fn routes(router: ApiRouter) -> ApiRouter {
     router
         .routes(routes!(list))
         .routes(routes!(put, show, remove))
-        .routes(routes!(start))
         .routes(routes!(publish))
-        .routes(routes!(runs::list))
-        .routes(routes!(runs::show))
+        .routes(routes!(start, runs::list))
+        .routes(routes!(runs::show, control::update))
         .routes(routes!(runs::steps))
         .routes(routes!(runs::history))
         .routes(routes!(control::cancel))
         .routes(routes!(control::pause))
         .routes(routes!(control::resume))
         .routes(routes!(control::retry))
+        .routes(routes!(bulk::cancel_runs))
+        .routes(routes!(bulk::retry_runs))
         .routes(routes!(control::signal))
         .routes(routes!(control::approve))
         .routes(routes!(control::reject))
@@ -71,7 +71,8 @@ pub(super) async fn put(
         secret: header(&headers, "boomerang-secret")?.to_owned(),
     };
     let stored = caller.call(request).await?;
-    let status = if stored.created { StatusCode::CREATED } else { StatusCode::OK };
+    let is_new = stored.created && query.validate_only != Some(true);
+    let status = if is_new { StatusCode::CREATED } else { StatusCode::OK };
     Ok(json_response(
         status,
         &Workflow::new(stored.workflow.ok_or_else(Failure::incomplete)?, &stored.graph),
@@ -130,38 +131,28 @@ pub(super) async fn remove(
     Ok(StatusCode::NO_CONTENT)
 }
 
-/// Start a run
+/// Create a run
+///
+/// Responds after a quorum of replicas has stored the run on disk.
 #[utoipa::path(
-    post, path = "/v1/workflows/{name}/runs", tag = "workflows", operation_id = "start_workflow",
-    params(WorkflowPath, NamespaceParam,
+    post, path = "/v1/runs", tag = "runs", operation_id = "create_run",
+    params(NamespaceParam,
         ("Idempotency-Key" = Option<String>, Header, description = "Makes retries safe: requests with the same key return the same run"), TraceParam),
     request_body = NewWorkflowRun,
     responses(
         (status = 201, description = "The run was stored", body = WorkflowStarted, headers(("Location" = String, description = "Path of the run"))),
-        (status = 200, description = "A run with the same idempotency key already exists", body = WorkflowStarted),
+        (status = 200, description = "A run with the same `idempotency_key` or `key` was returned or replaced", body = WorkflowStarted),
         ErrorResponses,
     )
 )]
 pub(super) async fn start(
     caller: HttpCaller,
-    Path(path): Path<WorkflowPath>,
     headers: HeaderMap,
     Json(mut run): Json<NewWorkflowRun>,
 ) -> Result<Response, Failure> {
     take_idempotency_key(&headers, &mut run.idempotency_key)?;
-    let request = proto::StartWorkflowRequest {
-        name: path.name,
-        version: run.version.map_or(0, u64::from),
-        input: to_json_field(run.input),
-        idempotency_key: run.idempotency_key.unwrap_or_default(),
-        traceparent: String::new(),
-    };
-    let proto::StartWorkflowResponse { run_id: id, version, duplicate, .. } =
-        caller.without_redirect().call(request).await?;
-    let status = if duplicate { StatusCode::OK } else { StatusCode::CREATED };
-    let location = format!("/v1/runs/{id}");
-    Ok(([(LOCATION, location)], json_response(status, &WorkflowStarted { id, version, duplicate }))
-        .into_response())
+    let run = WorkflowStarted::from(caller.without_redirect().call(run.into_message()?).await?);
+    Ok(created(format!("/v1/runs/{}", run.id), run.duplicate || run.replaced, &run))
 }
 
 /// Publish an event

@@ -2,15 +2,15 @@
 
 use axum::response::Response;
 use boomerang_model::workflows::runs::{
-    RunFilter, RunPath, StepFilter, Wait, WorkflowHistory, WorkflowRun, WorkflowRunState,
-    WorkflowRuns, WorkflowStepState, WorkflowSteps,
+    HistoryQuery, RunFilter, RunPath, StepFilter, Wait, WorkflowHistory, WorkflowRun, WorkflowRuns,
+    WorkflowStepState, WorkflowSteps, run_reference,
 };
 use boomerang_model::{Page, page_cursor, page_limit};
 use boomerang_wire::proto;
 
 use crate::rest::auth::caller::HttpCaller;
 use crate::rest::error::{ErrorResponses, Failure};
-use crate::rest::json::{Path, Query, ok};
+use crate::rest::json::{FilterQuery, Path, Query, ok};
 use crate::rest::long_poll::{get_workflow_run, wait_ms};
 
 pub(crate) fn run_response(run: Option<proto::WorkflowRun>) -> Result<Response, Failure> {
@@ -19,7 +19,7 @@ pub(crate) fn run_response(run: Option<proto::WorkflowRun>) -> Result<Response, 
 
 /// Get a run
 #[utoipa::path(
-    get, path = "/v1/runs/{id}", tag = "runs", operation_id = "get_workflow_run", params(RunPath, Wait),
+    get, path = "/v1/runs/{id}", tag = "runs", operation_id = "get_run", params(RunPath, Wait),
     responses((status = 200, description = "The run", body = WorkflowRun), ErrorResponses)
 )]
 pub(crate) async fn show(
@@ -27,7 +27,8 @@ pub(crate) async fn show(
     Path(run): Path<RunPath>,
     Query(query): Query<Wait>,
 ) -> Result<Response, Failure> {
-    let request = proto::GetWorkflowRunRequest { run_id: run.id, wait_ms: wait_ms(query.wait)? };
+    let run_id = run_reference(run.id, query.workflow.as_deref())?;
+    let request = proto::GetWorkflowRunRequest { run_id, wait_ms: wait_ms(query.wait)? };
     run_response(get_workflow_run(&caller, request).await?.run)
 }
 
@@ -35,19 +36,15 @@ pub(crate) async fn show(
 ///
 /// Returns the newest first.
 #[utoipa::path(
-    get, path = "/v1/runs", tag = "runs", operation_id = "list_workflow_runs", params(RunFilter),
+    get, path = "/v1/runs", tag = "runs", operation_id = "list_runs", params(RunFilter, Page),
     responses((status = 200, description = "A page of runs", body = WorkflowRuns), ErrorResponses)
 )]
 pub(crate) async fn list(
     caller: HttpCaller,
-    Query(filter): Query<RunFilter>,
+    FilterQuery(filter, page): FilterQuery<RunFilter, Page>,
 ) -> Result<Response, Failure> {
-    let request = proto::ListWorkflowRunsRequest {
-        workflow: filter.workflow.unwrap_or_default(),
-        state: filter.state.map_or(0, WorkflowRunState::number),
-        limit: page_limit(filter.limit)?,
-        next_token: filter.cursor.unwrap_or_default(),
-    };
+    let (limit, next_token) = page.into_limit_and_token()?;
+    let request = proto::ListWorkflowRunsRequest { limit, next_token, ..filter.into_message() };
     let page = caller.without_redirect().call_paged(request).await?;
     Ok(ok(&WorkflowRuns {
         runs: page.runs.into_iter().map(Into::into).collect(),
@@ -59,7 +56,7 @@ pub(crate) async fn list(
 ///
 /// Returns the steps in definition order, and their child steps.
 #[utoipa::path(
-    get, path = "/v1/runs/{id}/steps", tag = "runs", operation_id = "list_workflow_steps", params(RunPath, StepFilter),
+    get, path = "/v1/runs/{id}/steps", tag = "runs", operation_id = "list_run_steps", params(RunPath, StepFilter),
     responses((status = 200, description = "A page of steps", body = WorkflowSteps), ErrorResponses)
 )]
 pub(crate) async fn steps(
@@ -68,7 +65,7 @@ pub(crate) async fn steps(
     Query(filter): Query<StepFilter>,
 ) -> Result<Response, Failure> {
     let request = proto::ListWorkflowStepsRequest {
-        run_id: run.id,
+        run_id: run_reference(run.id, filter.workflow.as_deref())?,
         step: filter.step.unwrap_or_default(),
         state: filter.state.map_or(0, WorkflowStepState::number),
         with_outputs: filter.outputs.unwrap_or(false),
@@ -86,18 +83,18 @@ pub(crate) async fn steps(
 ///
 /// Returns the oldest entries first.
 #[utoipa::path(
-    get, path = "/v1/runs/{id}/history", tag = "runs", operation_id = "get_workflow_history", params(RunPath, Page),
+    get, path = "/v1/runs/{id}/history", tag = "runs", operation_id = "get_run_history", params(RunPath, HistoryQuery),
     responses((status = 200, description = "A page of history entries", body = WorkflowHistory), ErrorResponses)
 )]
 pub(crate) async fn history(
     caller: HttpCaller,
     Path(run): Path<RunPath>,
-    Query(page): Query<Page>,
+    Query(page): Query<HistoryQuery>,
 ) -> Result<Response, Failure> {
+    let run_id = run_reference(run.id, page.workflow.as_deref())?;
     let (limit, next_token) = (page_limit(page.limit)?, page.cursor.unwrap_or_default());
-    let page = caller
-        .call_paged(proto::WorkflowHistoryRequest { run_id: run.id, limit, next_token })
-        .await?;
+    let page =
+        caller.call_paged(proto::WorkflowHistoryRequest { run_id, limit, next_token }).await?;
     let entries = page.entries.into_iter().map(Into::into).collect();
     Ok(ok(&WorkflowHistory { entries, next: page_cursor(page.next_token) }))
 }
