@@ -34,7 +34,7 @@ function init(args)
     -- status is enough, and wrk is faster without a response callback.
     if batch > 1 then
         function response(status, _, body)
-            if status == 200 and not body:find('"refused":0', 1, true) then incomplete_batches = incomplete_batches + 1 end
+            if status == 200 and not body:find('"rejected":0', 1, true) then incomplete_batches = incomplete_batches + 1 end
         end
     end
 end

@@ -21,7 +21,7 @@ EXEMPT = re.compile(r"POST /v1/(session|cluster/rebalance|nodes/.*|groups/.*/mov
 document, har = (json.loads(Path(name).read_text()) for name in sys.argv[1:])
 # Literal paths take precedence over paths with parameters, as in the router.
 paths = sorted(document["paths"], key=lambda path: "{" in path)
-patterns = {path: re.sub(r"\{\w+\}", "[^/]+", path.replace("{url}", ".+")) for path in paths}
+patterns = {path: re.sub(r"\{\w+\}", "[^/]+", path.replace("{receiver_url}", ".+")) for path in paths}
 operations = {f"{method.upper()} {path}": [] for path in paths for method in document["paths"][path] if method in METHODS}
 for entry in har["log"]["entries"]:
     request_path = urlsplit(entry["request"]["url"]).path

@@ -242,9 +242,9 @@ class Cluster:
             ("POST", "/v1/jobs", {"command": "true"}),
             ("POST", "/v1/jobs", {"command": "false", "retry": once}),
             ("POST", "/v1/jobs", {"command": "true", "queue": "unattended"}),
-            ("POST", "/v1/workflows/succeeds/runs", {"input": {}}),
-            ("POST", "/v1/workflows/fails/runs", {"input": {}}),
-            ("POST", "/v1/workflows/missing/runs", {"input": {}}),
+            ("POST", "/v1/runs", {"workflow": "succeeds"}),
+            ("POST", "/v1/runs", {"workflow": "fails"}),
+            ("POST", "/v1/runs", {"workflow": "missing"}),
         ]
         stopped = threading.Event()
 

@@ -67,8 +67,8 @@ async fn assert_bulk_change_survives_kill(node: SocketAddr, kill: impl FnOnce() 
     request_with_retry(node, Method::PUT, quota, json!({})).await;
     wait_for_change(node, &change, |change| change["state"] == "done").await;
     until("all triggered copies are delivered", || async {
-        let remaining =
-            request_with_retry(node, Method::GET, "/v1/tasks?recurring=false", Value::Null).await;
+        let path = "/v1/tasks?recurring=false&finished=false";
+        let remaining = request_with_retry(node, Method::GET, path, Value::Null).await;
         (remaining["tasks"] == json!([])).then_some(())
     })
     .await;

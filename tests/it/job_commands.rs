@@ -232,7 +232,7 @@ fn cli_json_equals_rest_response() {
     let job = create("/v1/jobs", json!({"command": ["ls", "-l"], "payload": {"order": 7}}));
     fixture.finish(fixture.claim("ann"), Outcome::Complete, Some(0));
     request(Method::PUT, "/v1/workflows/nap", json!({"steps": [{"id": "doze", "sleep": "1s"}]}));
-    let run = create("/v1/workflows/nap/runs", json!({"input": {"order": 7}}));
+    let run = create("/v1/runs", json!({"workflow": "nap", "input": {"order": 7}}));
     assert_eq!(
         request(Method::GET, &format!("/v1/runs/{run}?wait=30s"), Value::Null)["state"],
         "succeeded"

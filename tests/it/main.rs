@@ -18,6 +18,7 @@ mod bulk;
 mod callback_guard;
 mod clock;
 mod config_check;
+mod conformance;
 mod data_dir;
 mod dispatch;
 mod doctor;

@@ -156,7 +156,7 @@ async fn any_node_serves_all_shards() {
     }
     let batch = json!({"tasks": vec![task; 20]});
     let (status, created) = call(&client, nodes[1], Method::POST, "/v1/tasks/batch", &batch).await;
-    assert_eq!((status, &created["refused"]), (StatusCode::OK, &json!(0)), "{created}");
+    assert_eq!((status, &created["rejected"]), (StatusCode::OK, &json!(0)), "{created}");
     ids.extend(
         created["results"]
             .as_array()
@@ -198,12 +198,12 @@ async fn any_node_serves_all_shards() {
         let (status, _) = call(
             &client,
             nodes[(n + 1) % 3],
-            Method::DELETE,
-            &format!("/v1/tasks/{id}"),
+            Method::POST,
+            &format!("/v1/tasks/{id}/cancel"),
             &Value::Null,
         )
         .await;
-        assert_eq!(status, StatusCode::NO_CONTENT);
+        assert_eq!(status, StatusCode::OK);
     }
 
     // A schedule's shard depends on the hash of its name, so every node leads some of these.
@@ -214,13 +214,13 @@ async fn any_node_serves_all_shards() {
         let (status, created) = call(&client, nodes[n % 3], Method::PUT, &path, &body).await;
         assert_eq!(
             (status, &created["change"]),
-            (StatusCode::CREATED, &json!("made")),
+            (StatusCode::CREATED, &json!("created")),
             "{created}"
         );
         let (status, again) = call(&client, nodes[(n + 1) % 3], Method::PUT, &path, &body).await;
         assert_eq!(
             (status, &again["change"], &again["id"]),
-            (StatusCode::OK, &json!("none"), &created["id"]),
+            (StatusCode::OK, &json!("unchanged"), &created["id"]),
             "{again}"
         );
         let (status, triggered) = call(
@@ -242,10 +242,10 @@ async fn any_node_serves_all_shards() {
         let (_, page) =
             call(&client, *node, Method::GET, "/v1/schedules?label=team%3Dblue", &Value::Null)
                 .await;
-        assert_eq!(ids(&page, "tasks", "id"), schedules);
+        assert_eq!(ids(&page, "schedules", "id"), schedules);
         // Every node serves the events of all nodes. It delays other nodes' events slightly to
         // allow for clock skew, so read the remaining ones from a stream.
-        let path = "/v1/events?event=registered&label=team%3Dblue";
+        let path = "/v1/events?event=created&label=team%3Dblue";
         let (_, page) =
             call(&client, *node, Method::GET, &format!("{path}&limit=1"), &Value::Null).await;
         let mut seen = ids(&page, "events", "task");
@@ -287,7 +287,7 @@ async fn events_survive_leader_changes_and_node_faults() {
         until("a task is registered", try_register).await
     };
     let has_event = async |node, id: &Value| {
-        let page = get(node, "/v1/events?event=registered").await;
+        let page = get(node, "/v1/events?event=created").await;
         page["events"].as_array()?.iter().any(|event| event["task"] == *id).then_some(())
     };
 
@@ -357,8 +357,8 @@ async fn every_node_serves_stats_quotas_and_redirects() {
             let (status, response) =
                 call(&client, *node, Method::POST, "/v1/tasks", &blue_task).await;
             if status == StatusCode::CREATED {
-                let path = format!("/v1/tasks/{}", response["id"].as_str().unwrap());
-                call(&client, *node, Method::DELETE, &path, &Value::Null).await;
+                let path = format!("/v1/tasks/{}/cancel", response["id"].as_str().unwrap());
+                call(&client, *node, Method::POST, &path, &Value::Null).await;
                 return None;
             }
             Some((status, response))
@@ -426,7 +426,7 @@ async fn every_node_serves_stats_quotas_and_redirects() {
             .body(batch.to_string());
         let result: Value =
             serde_json::from_str(&request.send().await.unwrap().text().await.unwrap()).unwrap();
-        (result["refused"] == 0).then_some(())
+        (result["rejected"] == 0).then_some(())
     })
     .await;
 }

@@ -34,8 +34,7 @@ async fn default_depends_on_target_and_recurrence() {
     for (target, task, attempts, jitter) in [
         (URL, json!({"delay": "1h"}), 36, 20),
         (URL, json!({"every": "1m"}), 6, 20),
-        (URL, json!({"every": "1m", "overlap": true}), 13, 20),
-        (URL, json!({"cron": "0 * * * *"}), 12, 20),
+        (URL, json!({"every": "1m", "overlap": "allow"}), 13, 20),
         (URL, json!({"every": "1m", "count": 1}), 36, 20),
         (URL, json!({"every": "1m", "retry": {"attempts": 36}}), 36, 20),
         (URL, json!({"delay": "1h", "retry": {"attempts": 2, "jitter_percent": 0}}), 2, 0),
@@ -46,6 +45,9 @@ async fn default_depends_on_target_and_recurrence() {
         assert_eq!(task["retry"]["attempts"], attempts, "{task}");
         assert_eq!(task["retry"]["jitter_percent"], jitter, "{task}");
     }
+    let hourly = "/v1/schedules/hourly";
+    send(&node, Method::PUT, hourly, json!({"cron": "0 * * * *", "callback": URL})).await;
+    assert_eq!(get(&node, hourly).await["retry"]["attempts"], 12);
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -94,7 +96,7 @@ async fn retries_end_with_the_window_or_a_410() {
             json!({"steps": [{"id": "a", "callback": url}]}),
         )
         .await;
-        let run = send(&node, Method::POST, "/v1/workflows/w/runs", json!({})).await;
+        let run = send(&node, Method::POST, "/v1/runs", json!({"workflow": "w"})).await;
         let path = format!("/v1/runs/{}", run["id"].as_str().unwrap());
         assert_eq!(get(&node, &format!("{path}?wait=20s")).await["state"], "failed");
         assert_eq!(get(&node, &format!("{path}/steps")).await["steps"][0]["attempts"], attempts);

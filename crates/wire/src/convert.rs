@@ -437,7 +437,7 @@ pub fn move_job_to_payload(task: &mut proto::Task) -> Result<(), Invalid> {
         correlation_id: or(of_task.correlation_id, of_job.correlation_id),
         traceparent: or(of_task.traceparent, of_job.traceparent),
     });
-    task.payload = encode_deterministic(job);
+    task.payload = encode_deterministic(*job);
     Ok(())
 }
 

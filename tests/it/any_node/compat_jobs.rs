@@ -66,7 +66,8 @@ pub async fn compat_worker_runs_job(nodes: &Nodes<'_>) {
             expect_status(post("/workers/heartbeat", json!({"worker_id": "w"})), 200).await,
             json!({"status": "ok"})
         );
-        (nodes.get(&path).await["last_run"]["lease_until"] != native_job["last_run"]["lease_until"])
+        (nodes.get(&path).await["last_attempt"]["lease_until"]
+            != native_job["last_attempt"]["lease_until"])
             .then_some(())
     }))
     .await;

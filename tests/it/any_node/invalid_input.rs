@@ -88,7 +88,7 @@ pub async fn wrong_type_in_any_field_is_rejected_with_path(nodes: &Nodes<'_>) {
     for (path, operations) in spec["paths"].as_object().unwrap() {
         // Path parameters need not name real objects, because the query and the body are parsed
         // before any lookup.
-        let path = path.replace("groups/{id}", "groups/1").replace(['{', '}'], "");
+        let path = path.replace(['{', '}'], "");
         for (method, operation) in operations.as_object().unwrap() {
             let method: Method = method.to_uppercase().parse().unwrap();
             let schema = &operation["requestBody"]["content"]["application/json"]["schema"];

@@ -82,12 +82,12 @@ pub async fn job_reaches_worker_and_returns_result(nodes: &Nodes<'_>) {
     assert_eq!(nodes.post(&job_path("/cancel"), json!({}), 409).await["code"], "too_late");
 }
 
-pub async fn job_runs_are_released_failed_and_retried(nodes: &Nodes<'_>) {
+pub async fn job_attempts_are_released_failed_and_retried(nodes: &Nodes<'_>) {
     let job = submit(nodes, json!({"handler": "send"})).await;
     for (verb, mut body, state) in [
-        ("release", json!({}), "waiting"),
-        ("fail", json!({"error": "busy", "delay": 0}), "waiting"),
-        ("fail", json!({"error": "broken", "retryable": false}), "failed"),
+        ("release", json!({}), "queued"),
+        ("fail", json!({"error": "busy", "delay": "100ms"}), "retrying"),
+        ("fail", json!({"error": "broken", "stack": "at main", "retryable": false}), "failed"),
     ] {
         body["token"] = claim(nodes).await["token"].clone();
         assert_eq!(
@@ -96,14 +96,18 @@ pub async fn job_runs_are_released_failed_and_retried(nodes: &Nodes<'_>) {
             "after {verb}"
         );
     }
-    let failed = nodes.get(&format!("{job}/runs?status=failed")).await;
+    let failed = nodes.get(&format!("{job}/attempts?state=failed")).await;
     assert_eq!(
-        list(&failed["runs"]).iter().map(|run| text(&run["error"])).collect::<Vec<_>>(),
+        list(&failed["attempts"]).iter().map(|item| text(&item["error"])).collect::<Vec<_>>(),
         ["broken", "busy"]
     );
+    assert_eq!(failed["attempts"][0]["stack"], "at main");
     nodes.post(&format!("{job}/retry"), json!({}), 200).await;
     let heartbeat = json!({"token": claim(nodes).await["token"]});
-    assert_eq!(nodes.post(&format!("{job}/cancel"), json!({}), 200).await["state"], "running");
+    assert_eq!(
+        nodes.post(&format!("{job}/cancel"), json!({}), 200).await,
+        json!({"state": "running", "in_flight": true})
+    );
     assert_eq!(nodes.post(&format!("{job}/heartbeat"), heartbeat, 200).await["cancel"], true);
 }
 
@@ -142,8 +146,8 @@ pub async fn job_log_is_read_followed_and_resumed(nodes: &Nodes<'_>) {
 pub async fn queue_is_filled_paged_paused_and_purged(nodes: &Nodes<'_>) {
     nodes.call(Method::PUT, "/v1/queues/default", json!({"max_length": 3}), 200).await;
     let jobs = vec![json!({"handler": "send", "labels": {"a": "1", "b": "2", "c": "3"}}); 4];
-    assert_eq!(nodes.post("/v1/jobs/batch", json!({"jobs": jobs}), 200).await["refused"], 1);
-    let filter = "/v1/jobs?label=a%3D1&label=b%3D2&label=c%3D3&state=waiting&limit=1";
+    assert_eq!(nodes.post("/v1/jobs/batch", json!({"jobs": jobs}), 200).await["rejected"], 1);
+    let filter = "/v1/jobs?label=a%3D1&label=b%3D2&label=c%3D3&state=queued&limit=1";
     let mut page = nodes.get(filter).await;
     let mut listed = list(&page["jobs"]).len();
     expect_status(
@@ -203,9 +207,8 @@ pub async fn worker_registers_drains_and_leaves(nodes: &Nodes<'_>) {
 }
 
 pub async fn schedule_submits_job_per_occurrence(nodes: &Nodes<'_>) {
-    let job =
-        json!({"command": "date", "schedule": {"every": "100ms", "count": 2, "missed": "all"}});
-    let created = nodes.post("/v1/jobs", job, 201).await;
+    let schedule = json!({"job": {"command": "date"}, "every": "100ms", "count": 2, "missed": "all", "overlap": "buffer_all"});
+    let created = nodes.call(Method::PUT, "/v1/schedules/date", schedule, 201).await;
     for _ in 0..2 {
         let lease = claim(nodes).await;
         assert_eq!(lease["job"]["command"], "date", "{lease}");
@@ -213,7 +216,7 @@ pub async fn schedule_submits_job_per_occurrence(nodes: &Nodes<'_>) {
         nodes.post(&path, json!({"token": lease["token"]}), 200).await;
     }
     submit(nodes, json!({"command": "another"})).await;
-    let page = nodes.get(&format!("/v1/jobs?task={}", text(&created["task"]))).await;
+    let page = nodes.get(&format!("/v1/jobs?task={}", text(&created["id"]))).await;
     assert_eq!(list(&page["jobs"]).len(), 2, "{page}");
 }
 
@@ -222,14 +225,8 @@ pub async fn invalid_job_request_reports_field(nodes: &Nodes<'_>) {
     let mut mismatches = Vec::new();
     for (method, path, body, field) in [
         (Method::POST, "/v1/jobs", json!({"queue": "a/b"}), "queue"),
-        (Method::POST, "/v1/jobs", json!({"handler": "h", "lease": 0}), "lease"),
-        (Method::POST, "/v1/jobs", json!({"schedule": {"every": 0}}), "schedule.every"),
-        (
-            Method::POST,
-            "/v1/jobs/batch",
-            json!({"jobs": [{"schedule": {"every": "1s"}}]}),
-            "jobs[0].schedule",
-        ),
+        (Method::POST, "/v1/jobs", json!({"handler": "h", "lease": "0s"}), "lease"),
+        (Method::POST, "/v1/jobs", json!({"schedule": {"every": "1s"}}), "schedule"),
         (
             Method::POST,
             "/v1/jobs/batch",
@@ -249,6 +246,7 @@ pub async fn invalid_job_request_reports_field(nodes: &Nodes<'_>) {
             "result_base64",
         ),
         (Method::POST, complete.as_str(), json!({"token": "1.1", "retryable": true}), "retryable"),
+        (Method::POST, complete.as_str(), json!({"token": "1.1", "stack": "at main"}), "stack"),
     ] {
         let (status, problem) =
             read_response(send(with_json(nodes.request(method, path), &body)).await).await;

@@ -119,7 +119,7 @@ async fn run_common_checks(all: &[NodeProcess]) -> Vec<&'static str> {
         grpc::grpc_serves_health_and_reflection,
         grpc::grpc_worker_polls_and_streams_job_log,
         jobs::job_reaches_worker_and_returns_result,
-        jobs::job_runs_are_released_failed_and_retried,
+        jobs::job_attempts_are_released_failed_and_retried,
         jobs::job_log_is_read_followed_and_resumed,
         jobs::queue_is_filled_paged_paused_and_purged,
         jobs::worker_registers_drains_and_leaves,

@@ -120,11 +120,11 @@ async fn assert_each_node_rejects(nodes: &Nodes<'_>, task: &Value, quota: &str, 
             if status != 201 {
                 return Some((status, body));
             }
-            // A node admits the task if its peers are too busy to report their usage. Delete it and
+            // A node admits the task if its peers are too busy to report their usage. Cancel it and
             // retry.
             expect_status(
-                nodes.request(Method::DELETE, &format!("/v1/tasks/{}", text(&body["id"]))),
-                204,
+                nodes.request(Method::POST, &format!("/v1/tasks/{}/cancel", text(&body["id"]))),
+                200,
             )
             .await;
             None
@@ -178,7 +178,7 @@ pub async fn dead_letters_are_limited(nodes: &Nodes<'_>) {
     nodes.get_until("/v1/stats", |stats| stats["namespace"]["dead_letters"] == 1).await;
     set_quota(nodes, json!({"dead_letters": 1})).await;
     assert_each_node_rejects(nodes, &task_in_an_hour("x"), "dead_letters", 1).await;
-    nodes.call(Method::POST, "/v1/dead-letters/purge", json!({"filter": {}}), 200).await;
+    nodes.call(Method::POST, "/v1/dead-letters/purge", json!({"all": true}), 200).await;
     register_until_admitted(nodes, &task_in_an_hour("x")).await;
 }
 

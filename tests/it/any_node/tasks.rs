@@ -51,7 +51,7 @@ pub async fn delivery_is_signed_and_recorded(nodes: &Nodes<'_>) {
     assert!(delivery.http.unwrap().signed, "a callback with a secret should be signed");
     nodes
         .get_until(&format!("/v1/tasks/{id}/history"), |history| {
-            history["occurrences"][0]["outcome"] == "acknowledged"
+            history["occurrences"][0]["outcome"] == "succeeded"
         })
         .await;
 }
@@ -122,7 +122,8 @@ pub async fn filters_find_tasks(nodes: &Nodes<'_>) {
     }
     let range = format!("due_after={}&due_before={}", in_hours(3), in_hours(5));
     for (query, expected) in [
-        ("name=mail", "mail-daily mail-weekly"),
+        ("name=mail", ""),
+        ("name_prefix=mail", "mail-daily mail-weekly"),
         ("name_part=daily", "mail-daily report-daily"),
         ("callback=http://127.0.0.1:1/", "mail-daily report-daily"),
         (range.as_str(), "mail-weekly"),
@@ -161,7 +162,7 @@ pub async fn dead_letters_are_replayed_and_purged(nodes: &Nodes<'_>) {
     expect_status(nodes.request(Method::DELETE, &path), 204).await;
     expect_status(nodes.request(Method::GET, &path), 404).await;
     assert_eq!(
-        nodes.call(Method::POST, "/v1/dead-letters/purge", json!({"filter": {}}), 200).await["purged"],
+        nodes.call(Method::POST, "/v1/dead-letters/purge", json!({"all": true}), 200).await["purged"],
         2
     );
     assert_eq!(nodes.get("/v1/dead-letters").await["dead_letters"], json!([]));

@@ -12,7 +12,7 @@ pub async fn cron_schedule_fires_and_records_history(nodes: &Nodes<'_>) {
     let (mut receiver, path) = (TestReceiver::start().await, "/v1/schedules/tick");
     let task = json!({"cron": "* * * * * *", "zone": "Asia/Kolkata", "missed": "all", "callback": receiver.callback()});
     nodes.call(Method::PUT, path, task.clone(), 201).await;
-    assert_eq!(nodes.call(Method::PUT, path, task, 200).await["change"], "none");
+    assert_eq!(nodes.call(Method::PUT, path, task, 200).await["change"], "unchanged");
     let next = nodes.get(&format!("{path}/next-times?limit=2")).await;
     assert!(
         list(&next["times"]).len() == 2 && text(&next["instants"][0]["local"]).ends_with("+05:30"),
@@ -22,11 +22,8 @@ pub async fn cron_schedule_fires_and_records_history(nodes: &Nodes<'_>) {
     nodes.get_until(&format!("{path}/history"), |page| list(&page["occurrences"]).len() >= 2).await;
 
     nodes.post(&format!("{path}/pause?note=moving"), json!({}), 200).await;
-    let schedule = &nodes.get("/v1/schedules").await["tasks"][0];
-    assert!(
-        schedule["pause_note"] == "moving" && schedule["timetable"]["missed"] == "all",
-        "{schedule}"
-    );
+    let schedule = &nodes.get("/v1/schedules").await["schedules"][0];
+    assert!(schedule["pause_note"] == "moving" && schedule["missed"] == "all", "{schedule}");
     assert_eq!(nodes.get(&format!("{path}/next-times")).await["times"], json!([]));
 
     let latest = nodes.get(&format!("{path}/history?limit=1")).await;
@@ -46,9 +43,10 @@ pub async fn preview_shows_dst_gaps_and_holidays(nodes: &Nodes<'_>) {
         nodes.get("/v1/date-lists").await["lists"][0]["dates"],
         json!(["2026-01-01", "2026-03-09"])
     );
-    let timetable =
-        json!({"cron": "30 2 * * *", "zone": "America/New_York", "except_dates": ["holidays"]});
-    let body = json!({"timetable": timetable, "from": "2026-03-08T00:00:00Z", "count": 2, "viewer_zone": "Asia/Tokyo"});
+    let body = json!({
+        "cron": "30 2 * * *", "zone": "America/New_York", "except_dates": ["holidays"],
+        "from": "2026-03-08T00:00:00Z", "limit": 2, "viewer_zone": "Asia/Tokyo"
+    });
     let request = with_json(nodes.request(Method::POST, "/v1/schedules/preview"), &body);
     let preview = poll_until(request, |status, _| status == 200).await;
     assert_eq!(preview["times"], json!(["2026-03-08T07:00:00.000Z", "2026-03-10T06:30:00.000Z"]));
@@ -72,14 +70,13 @@ pub async fn invalid_timetables_are_rejected(nodes: &Nodes<'_>) {
     for (mut task, expected) in [
         (json!({"cron": "0 0 30 2 *"}), "never matches"),
         (json!({"cron": "@daily", "zone": "Mars/Olympus"}), "Mars/Olympus"),
-        (json!({"cron": "@daily", "every": "1h"}), "delay, due, every"),
-        (json!({"zone": "UTC"}), "zone: requires 'cron'"),
-        (json!({"timetable": {"cron": "@daily"}, "count": 3}), "count"),
-        (json!({"timetable": {"cron": "@daily", "spread": "2d"}}), "timetable.spread:"),
-        (json!({"timetable": {"cron": "@daily", "except_cron": ["* * * * *"]}}), "never due"),
+        (json!({"zone": "UTC"}), "cron, every, at:"),
+        (json!({"cron": "@daily", "count": 0}), "count:"),
+        (json!({"cron": "@daily", "spread": "2d"}), "spread:"),
+        (json!({"cron": "@daily", "except_cron": "* * * * *"}), "never due"),
     ] {
         task["callback"] = json!({"url": "tcp://127.0.0.1:1"});
-        let problem = nodes.post("/v1/tasks", task, 400).await;
+        let problem = nodes.call(Method::PUT, "/v1/schedules/invalid", task, 400).await;
         assert!(
             text(&problem["detail"]).contains(expected),
             "{problem} should contain '{expected}'"
@@ -91,9 +88,10 @@ pub async fn invalid_timetables_are_rejected(nodes: &Nodes<'_>) {
 /// `events::new_leader_emits_event`, which kills the third node, so both checks share one failover.
 pub async fn zone_update_survives_failover(nodes: &Nodes<'_>) {
     const SCHEDULES: usize = 16;
-    let timetable =
-        json!({"cron": "0 12 * * *", "zone": "Etc/GMT+1", "start": now_ms() + 24 * HOUR_MS});
-    let task = json!({"timetable": timetable, "callback": {"url": "tcp://127.0.0.1:1"}});
+    let task = json!({
+        "cron": "0 12 * * *", "zone": "Etc/GMT+1", "start": now_ms() + 24 * HOUR_MS,
+        "callback": "tcp://127.0.0.1:1"
+    });
     for number in 0..SCHEDULES {
         nodes.call(Method::PUT, &format!("/v1/schedules/noon-{number}"), task.clone(), 201).await;
     }
@@ -112,10 +110,11 @@ pub async fn zone_update_survives_failover(nodes: &Nodes<'_>) {
     survivors
         .get_until("/v1/zones/changes", |page| list(&page["changes"]).len() == SCHEDULES)
         .await;
-    let page =
-        survivors.get_until("/v1/schedules", |page| list(&page["tasks"]).len() == SCHEDULES).await;
+    let page = survivors
+        .get_until("/v1/schedules", |page| list(&page["schedules"]).len() == SCHEDULES)
+        .await;
     assert!(
-        list(&page["tasks"]).iter().all(|task| text(&task["due"]).ends_with("T14:00:00.000Z")),
+        list(&page["schedules"]).iter().all(|task| text(&task["due"]).ends_with("T14:00:00.000Z")),
         "{page}"
     );
 }

@@ -49,14 +49,14 @@ pub async fn boomtool_bulk_cancels_and_watches(nodes: &Nodes<'_>) {
         blue_ids,
         "a dry run should list the matching tasks"
     );
-    let page = nodes.get("/v1/tasks").await;
+    let page = nodes.get("/v1/tasks?finished=false").await;
     assert_eq!(list(&page["tasks"]).len(), 3, "a dry run should cancel nothing: {page}");
     assert_eq!(
         printed_ids(nodes, &format!("{cancel} --yes")),
         blue_ids,
         "the tasks that the dry run listed should be cancelled"
     );
-    let page = nodes.get("/v1/tasks").await;
+    let page = nodes.get("/v1/tasks?finished=false").await;
     assert!(
         list(&page["tasks"]).len() == 1 && page["tasks"][0]["id"] == unlabelled_id,
         "only {unlabelled_id} should remain: {page}"

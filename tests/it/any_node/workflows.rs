@@ -41,7 +41,7 @@ impl<'a> Run<'a> {
     async fn start(nodes: &'a Nodes<'a>, input: Value) -> Self {
         Self::new(
             nodes,
-            &nodes.post("/v1/workflows/w/runs", json!({"input": input}), 201).await["id"],
+            &nodes.post("/v1/runs", json!({"workflow": "w", "input": input}), 201).await["id"],
         )
     }
 
@@ -113,16 +113,13 @@ pub async fn run_keeps_its_workflow_version(nodes: &Nodes<'_>) {
     assert_eq!(nodes.get("/v1/workflows/w?version=1").await["definition"], first_definition);
     assert_eq!(nodes.get("/v1/workflows").await["workflows"][0]["version"], 2);
 
-    let keyed_request = json!({"version": 1, "idempotency_key": "k"});
-    let old_run = Run::new(
-        nodes,
-        &nodes.post("/v1/workflows/w/runs", keyed_request.clone(), 201).await["id"],
-    );
-    assert_eq!(nodes.post("/v1/workflows/w/runs", keyed_request, 200).await["id"], old_run.id);
+    let keyed_request = json!({"workflow": "w", "version": 1, "idempotency_key": "k"});
+    let old_run = Run::new(nodes, &nodes.post("/v1/runs", keyed_request.clone(), 201).await["id"]);
+    assert_eq!(nodes.post("/v1/runs", keyed_request, 200).await["id"], old_run.id);
     assert_eq!(all_pages(nodes, "/v1/runs?workflow=w&limit=1", "runs").await.len(), 2);
     assert_eq!(all_pages(nodes, "/v1/runs?state=succeeded", "runs").await.len(), 1);
     expect_status(nodes.request(Method::DELETE, "/v1/workflows/w"), 204).await;
-    nodes.post("/v1/workflows/w/runs", json!({}), 404).await;
+    nodes.post("/v1/runs", json!({"workflow": "w"}), 404).await;
     old_run.post("/signals/go", json!({}), 204).await;
     assert_eq!(old_run.expect_final_state("succeeded").await["output"], 1);
 }
@@ -224,6 +221,12 @@ pub async fn steps_wait_for_tokens_approvals_and_signals(nodes: &Nodes<'_>) {
     nodes.post("/v1/runs/complete", json!({"token": forged}), 404).await;
     nodes.post("/v1/runs/complete", json!({"token": token, "output": 5}), 204).await;
     assert_eq!(run.wait_for_step("yes", "waiting").await["reason"], "Is 5 enough?");
+    let inbox = nodes.get("/v1/runs?awaiting_approval=true").await;
+    let waiting_for = list(&inbox["runs"][0]["waiting_for"]);
+    assert!(
+        waiting_for.iter().any(|item| item["step"] == "yes" && item["may_decide"] == true),
+        "{inbox}"
+    );
     run.post("/steps/yes/approve", json!({"comment": "fine"}), 204).await;
     run.post("/steps/no/reject", json!({}), 204).await;
     assert_eq!(
@@ -262,8 +265,11 @@ pub async fn run_is_paused_and_cancelled_then_queued_run_starts(nodes: &Nodes<'_
     run.wait_for_step("out", "ready").await;
     run.post("/resume", json!({}), 200).await;
     claim(nodes).await;
-    let cancelled = json!({"not_started": ["last"], "possibly_in_flight": ["out"], "not_started_count": 1, "possibly_in_flight_count": 1});
-    assert_eq!(run.post("/cancel", json!({"reason": "withdrawn"}), 200).await, cancelled);
+    let cancelled = json!({"in_flight": true, "not_started": ["last"], "possibly_in_flight": ["out"], "not_started_count": 1, "possibly_in_flight_count": 1});
+    let response = run.post("/cancel", json!({"reason": "withdrawn"}), 200).await;
+    for (field, value) in cancelled.as_object().unwrap() {
+        assert_eq!(&response[field], value, "{response}");
+    }
     assert_eq!(receiver.next().await.payload, r#""cancelled""#);
     run.expect_final_state("cancelled").await;
     assert_eq!(run.post("/pause", json!({}), 409).await["code"], "too_late");
@@ -319,12 +325,12 @@ pub async fn invalid_workflows_and_run_actions_are_rejected(nodes: &Nodes<'_>) {
     let approver = register_approver(nodes, "other-approver").await;
     let steps = json!([{"id": "a", "approval": {"approvers": [approver]}}]);
     put(nodes, "w", json!({"input": {"type": "object"}, "steps": steps})).await;
-    let (run, start) = (Run::start(nodes, json!({})).await, "/v1/workflows/w/runs".to_owned());
+    let (run, start) = (Run::start(nodes, json!({})).await, "/v1/runs".to_owned());
     run.wait_for_step("a", "waiting").await;
     for (path, body, status) in [
-        (start.clone(), json!({"input": 1}), 400),
-        (start.clone(), json!({"input": {"a": "x".repeat(70_000)}}), 400),
-        (start, json!({"version": 9}), 404),
+        (start.clone(), json!({"workflow": "w", "input": 1}), 400),
+        (start.clone(), json!({"workflow": "w", "input": {"a": "x".repeat(70_000)}}), 400),
+        (start, json!({"workflow": "w", "version": 9}), 404),
         (run.path("/steps/a/approve"), json!({}), 403),
         (run.path("/steps/x/approve"), json!({}), 404),
         (run.path("/signals/x"), json!({}), 404),
