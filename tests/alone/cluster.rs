@@ -49,7 +49,7 @@ fn failover_with_etcd_loses_nothing() {
     let mut cluster = Cluster::with_etcd(3, &etcd.url(), &["--shards", "2"]);
     cluster.wait_until_replicated(3);
     let shards = cluster.ok(&["cluster", "shards"]);
-    let leader = &shards.iter().find(|group| group["id"] == 1).unwrap()["leader"];
+    let leader = &shards.iter().find(|group| group["shard"] == 0).unwrap()["leader"];
     let victim = cluster.nodes.iter().position(|node| *leader == node.started.node_id).unwrap();
     let load = cluster.load(&["--tasks", "300", "--spread", "6s", "--lead", "2s"]);
     cluster.wait_for_count(FIRED, 20);
@@ -222,7 +222,7 @@ fn adding_shards_under_load_survives_node_crash() {
     };
     eventually("some slots have moved", || (shards_with_slots(&cluster) > 9).then_some(()));
     let system_leader =
-        |group: &Value| (group["id"] == 0).then(|| group["leader"].as_u64()).flatten();
+        |group: &Value| group["shard"].is_null().then(|| group["leader"].as_u64()).flatten();
     let coordinator = eventually("the system shard has a leader", || {
         cluster.ok(&["cluster", "shards"]).iter().find_map(system_leader)
     });
@@ -273,7 +273,7 @@ fn replica_moves_away_and_back() {
     let load = cluster.load(&["--tasks", "2000", "--spread", "10s", "--lead", "2s"]);
     let hosts = || -> Vec<u64> {
         let shards = cluster.ok(&["cluster", "shards"]);
-        let shard = shards.iter().find(|group| group["id"] == 1).unwrap();
+        let shard = shards.iter().find(|group| group["shard"] == 0).unwrap();
         shard["replicas"]
             .as_array()
             .unwrap()

@@ -122,7 +122,7 @@ async fn bulk_change_resumes_on_new_leader() {
         tokio::task::block_in_place(|| Cluster::with_peers(3, &["--insecure-plaintext"]));
     assert_bulk_change_survives_kill(cluster.nodes[1].started.http, || {
         let leader = crate::common::eventually("the system shard has a leader", || {
-            cluster.ok(&["cluster", "shards"]).iter().find(|group| group["id"] == 0)?["leader"]
+            cluster.ok(&["cluster", "shards"]).iter().find(|group| group["shard"].is_null())?["leader"]
                 .as_u64()
         });
         let leader = usize::try_from(leader).unwrap() - 1;

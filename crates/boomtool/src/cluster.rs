@@ -670,7 +670,7 @@ mod tests {
         );
         let printed = run("shards --json").await.0;
         let object: Value = serde_json::from_str(&printed).unwrap();
-        assert_eq!((&object["id"], &object["state"]), (&json!(4), &json!("moving")));
+        assert_eq!((&object["shard"], &object["state"]), (&json!(3), &json!("moving")));
         assert_eq!(run("slots").await.0, "slots 0 to 1023  shard 0\nslots 1024 to 4095  shard 1\n");
         assert_eq!(
             run("slots --json").await.0.lines().last().unwrap(),

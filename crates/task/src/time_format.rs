@@ -44,7 +44,7 @@ pub fn parse_duration(text: &str) -> Result<Duration, String> {
         return Err(format!("is empty; {HINT}"));
     }
     if rest.bytes().all(|byte| byte.is_ascii_digit()) {
-        return Err(format!("{rest} has no unit; write {rest}s, {rest}ms or similar"));
+        return Err(format!("'{text}': {rest} has no unit; write {rest}s, {rest}ms or similar"));
     }
     let mut total_ms = 0u64;
     let mut units_left = &UNITS[..];

@@ -25,10 +25,15 @@ const LAG_MAX: u64 = 32;
 /// A group ID and a replica ID. Replica IDs are unique only within their group.
 pub type ReplicaKey = (u16, u64);
 
+/// Reads a shard number as a group ID. The system shard has no number, and gets the default of 0.
+fn group_of_shard<'de, D: serde::Deserializer<'de>>(deserializer: D) -> Result<u16, D::Error> {
+    u16::deserialize(deserializer).map(|shard| shard + 1)
+}
+
 /// A Raft group, as listed by `boomtool cluster shards`.
 #[derive(Debug, Clone, Deserialize)]
 pub struct Group {
-    #[serde(rename = "id")]
+    #[serde(rename = "shard", default, deserialize_with = "group_of_shard")]
     pub group: u16,
     pub state: String,
     pub replicas: Vec<Replica>,
@@ -51,6 +56,7 @@ pub struct Replica {
 
 #[derive(Debug, Deserialize)]
 struct GroupVerification {
+    #[serde(rename = "shard", default, deserialize_with = "group_of_shard")]
     group: u16,
     agree: bool,
     failed: Option<String>,
@@ -289,9 +295,9 @@ mod tests {
         let busy_replica =
             json!({"id": 4, "node": 7, "rows": 0, "digest": "", "applied": 0, "failed": "busy"});
         let results = json!([
-            {"group": 2, "agree": true, "replicas": []},
-            {"group": 3, "agree": false, "replicas": [busy_replica]},
-            {"group": 4, "agree": false, "failed": "the shard has no leader", "replicas": []},
+            {"shard": 1, "agree": true, "replicas": []},
+            {"shard": 2, "agree": false, "replicas": [busy_replica]},
+            {"shard": 3, "agree": false, "failed": "the shard has no leader", "replicas": []},
         ]);
         let results: Vec<GroupVerification> = serde_json::from_value(results).unwrap();
         let output =

@@ -685,7 +685,7 @@ async fn validation_errors_name_the_field() {
         (json!({"every": "1h", "missed": "sometimes"}), "missed: "),
         (json!({"every": "0s"}), "every: "),
         (json!({"every": "1h", "overlap": "skip"}), "overlap: "),
-        (json!({"delay": 3600}), "delay: 3600 has no unit; write 3600s"),
+        (json!({"delay": 3600}), "delay: '3600': 3600 has no unit; write 3600s"),
         (json!({"retry": 3}), "retry: invalid type: integer `3`, expected an object such as {"),
         (json!({"callback": null}), "callback: is missing; set it to the receiver's URL"),
         (json!({"callback": {}}), "callback.url, callback.destination: "),
