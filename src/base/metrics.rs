@@ -85,6 +85,8 @@ pub struct Metrics {
     pub backup_interval_seconds: Gauge,
     pub dead_letters: Gauge,
     pub tasks_pending: Gauge,
+    pub tasks_parked: Gauge,
+    pub destination_grant_failures: Counter,
     pub tasks_overdue: Gauge,
     pub oldest_overdue_task_age_seconds: Gauge<f64, AtomicU64>,
     pub store_metrics_age_seconds: Gauge<f64, AtomicU64>,
@@ -409,6 +411,18 @@ impl Metrics {
                 r,
                 "namespace_dead_letters",
                 "Dead letters in the shards that this node leads",
+            ),
+            tasks_parked: gauge(
+                r,
+                "tasks_parked",
+                "Due tasks that wait for a destination's pause or limits, in the shards that this \
+                 node leads",
+            ),
+            destination_grant_failures: counter(
+                r,
+                "destination_grant_failures",
+                "Failed requests for a share of the destinations' limits. Their tasks wait \
+                 meanwhile",
             ),
             tasks_overdue: gauge(
                 r,

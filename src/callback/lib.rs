@@ -453,6 +453,13 @@ impl Callbacks {
             .admit_to_queue(&callback.endpoint, attempt)
     }
 
+    /// The longest time that an attempt to `callback` can take, including connecting.
+    pub fn attempt_timeout(&self, callback: &Callback) -> Duration {
+        let CallbackSettings { connect_timeout, response_timeout, .. } = self.inner.settings;
+        connect_timeout
+            + callback.options.timeout_ms.map_or(response_timeout, Duration::from_millis)
+    }
+
     pub fn counts(&self) -> CallbackCounts {
         let counts = self.inner.destinations.counts();
         let waiting_in_pools: usize =

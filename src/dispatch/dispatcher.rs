@@ -30,7 +30,9 @@ use boomerang_callback::{Callbacks, WaitingAttempt};
 use boomerang_faults::Fault;
 use boomerang_raft::Group;
 use boomerang_schema::StoreError;
-use boomerang_shard::{InFlightAttempt, Plan, Reply, Settle};
+use boomerang_schema::keys::Key;
+use boomerang_schema::keys::parking::DestinationId;
+use boomerang_shard::{InFlightAttempt, Park, ParkingRequest, Plan, Reply, Request, Settle};
 use boomerang_task::{GroupId, InstantMs, NamespaceId, Outcome, TaskId};
 use futures::future::join_all;
 use futures::stream::FuturesUnordered;
@@ -243,6 +245,10 @@ fn run_steps(
                 }
             }
             StepOutput::Failed(settle) => failed.push((settle, None)),
+            StepOutput::Park(namespace, request) => {
+                let parked = park(group, namespace, *request, deps.clone());
+                deps.deliveries.spawn_on(parked, &deps.work_runtime);
+            }
             StepOutput::AdvanceWithPlan(id, transition, mut plan_input) => {
                 if matches!(transition, Transition::Detach { .. }) {
                     plan_input.advance(deps.clock.now_ms());
@@ -322,6 +328,27 @@ async fn advance_task(
     let _panic_guard = deps.groups.panic_guard("task advancement");
     if propose_until_stored(&deps, group, term, id, make_proposal, None).await == Some(Reply::Stale)
         && let Err(error) = deps.leader_state.requeue(group, term, id)
+    {
+        deps.groups.fail(&error.to_string());
+    }
+}
+
+/// Parks a task instead of delivering it, and adds it to its destination's backlog.
+async fn park(group: GroupId, namespace: NamespaceId, request: Park, deps: Arc<DispatchDeps>) {
+    let _panic_guard = deps.groups.panic_guard("task advancement");
+    let Park { id, due_ms, term, .. } = request;
+    let make_proposal =
+        || Proposal::Plain(Request::Parking(Box::new(ParkingRequest::Park(request.clone()))));
+    let Some(reply) = propose_until_stored(&deps, group, term, id, make_proposal, None).await
+    else {
+        return;
+    };
+    // A request that was retried is also stale if its first try has parked the task.
+    let destination = DestinationId { namespace, name: request.destination };
+    let key = Key::parked(group, &destination, due_ms, id);
+    deps.leader_state.gates().add_backlog(&destination, group, term, key, 1);
+    if reply == Reply::Stale
+        && let Err(error) = deps.leader_state.abort_parking(group, term, id)
     {
         deps.groups.fail(&error.to_string());
     }
@@ -524,6 +551,7 @@ pub(crate) async fn attempt(
             0,
         ),
     };
+    drop(outgoing.gate_pass);
     if let Some(attempt_events) = outgoing.attempt_events {
         attempt_events.emit_outcome(clock.now_ms(), &outcome, job_retries, &metrics.events);
     }

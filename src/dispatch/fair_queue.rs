@@ -1,6 +1,6 @@
 //! Fair queueing of due tasks that wait for dispatch capacity. Each client has its own queue, and
 //! the queues are served round-robin, so a client with a million tasks due at midnight delays only
-//! itself.
+//! itself. A client's tasks for a named destination have a separate queue.
 //!
 //! Round-robin alone is not enough. Many tasks of one client that are due at once form a *burst*.
 //! Dispatched at full speed, a burst saturates the CPUs and fills every downstream queue, and other
@@ -12,10 +12,13 @@ use std::hash::{Hash, Hasher};
 use std::time::Duration;
 
 use boomerang_base::rate_limit::{Rate, TokenBucket};
+use boomerang_schema::rows::TaskRow;
 use boomerang_task::{ClientNumber, InstantMs, TaskId};
 
 /// Queue ID for requeued tasks of any client. This queue is served before all others.
 const REQUEUED: u32 = u32::MAX;
+/// Spreads a client's subqueues over the queue IDs, away from the small numbers of other clients.
+const SUBQUEUE_FACTOR: u64 = 0x9e37_79b1;
 /// The length at which a client's queue becomes a burst. It then remains a burst until it is empty.
 const BURST_TASKS_MIN: usize = 256;
 /// A burst consists of the tasks due within this duration of the queue's first task. Later tasks
@@ -37,12 +40,22 @@ pub(crate) struct Timer {
 
 impl Timer {
     pub fn new(id: TaskId, client: ClientNumber) -> Self {
+        Self::in_subqueue(id, client, 0)
+    }
+
+    /// See [`PolicyId::subqueue`](boomerang_task::PolicyId::subqueue).
+    pub fn in_subqueue(id: TaskId, client: ClientNumber, subqueue: u16) -> Self {
         // The number of an unregistered client is a hash, which can exceed 32 bits.
+        let number = client.0 ^ (u64::from(subqueue) * SUBQUEUE_FACTOR);
         Self {
             id,
-            queue_id: u32::try_from(client.0 % u64::from(REQUEUED))
+            queue_id: u32::try_from(number % u64::from(REQUEUED))
                 .expect("the remainder fits in 32 bits"),
         }
+    }
+
+    pub fn of_task(id: TaskId, task: &TaskRow) -> Self {
+        Self::in_subqueue(id, task.owner.client, task.policy.subqueue())
     }
 }
 
@@ -328,6 +341,14 @@ mod tests {
     #[test]
     fn timers_compare_by_task_id() {
         assert_eq!(Timer::new(id(1), ClientNumber(7)), Timer::from(id(1)));
+    }
+
+    #[test]
+    fn destination_backlog_does_not_delay_the_same_client() {
+        let timer = |n, subqueue| (5, Timer::in_subqueue(id(n), ClientNumber(1), subqueue));
+        let due = (0..1_000).map(|n| timer(n, 9)).chain([timer(1_000, 0)]).collect();
+        let batch = FairQueue::default().next_batch(due, 2, &mut BurstThrottle::new(1_000));
+        assert!(batch.contains(&(5, id(1_000))), "{batch:?}");
         assert_ne!(Timer::from(id(1)), Timer::from(id(2)));
         assert!(size_of::<Timer>() <= 20, "a timer must fit in a wheel entry");
     }

@@ -53,6 +53,7 @@ use crate::activity::DispatchActivity;
 use crate::fair_queue::{BurstThrottle, FairQueue, Timer};
 use crate::held::HeldTasks;
 use crate::ids::{IdMap, IdSet};
+use crate::limits::gates::{Gates, LedShards};
 use crate::propose::DispatchTracker;
 use crate::row_cache::{CACHE_BYTES_MAX, RowCache};
 
@@ -113,6 +114,8 @@ enum AttemptStage {
     Admitted {
         read_started: bool,
     },
+    /// A request to park the task is pending, so no attempt may start.
+    Parking,
     Dispatched {
         occurrence: u64,
         attempt: u32,
@@ -414,6 +417,7 @@ pub struct LeaderState {
     throttle: Mutex<BurstThrottle>,
     sleep: DriverSleep,
     activity: DispatchActivity,
+    gates: Arc<Gates>,
     /// Cancelled when the node stops, which ends all waits for jobs.
     stopping: CancellationToken,
     store: Store,
@@ -445,6 +449,7 @@ impl LeaderState {
             throttle: Mutex::new(BurstThrottle::new(settings.burst_rate)),
             sleep: DriverSleep::new(),
             activity: DispatchActivity::default(),
+            gates: Arc::default(),
             stopping: CancellationToken::new(),
             store,
             clock,
@@ -467,6 +472,11 @@ impl LeaderState {
 
     pub fn activity(&self) -> &DispatchActivity {
         &self.activity
+    }
+
+    /// This node's share of the limits of named destinations.
+    pub fn gates(&self) -> &Arc<Gates> {
+        &self.gates
     }
 
     /// See [`DispatchActivity::backlog_progress`]. Always `None` once dispatch has stopped.
@@ -1136,6 +1146,47 @@ impl LeaderState {
         self.reinsert_timer(group, term, id)
     }
 
+    /// Keeps a queued task from starting while a request to park it is pending. Returns whether
+    /// another leader may have dispatched the attempt, given its
+    /// [`watermark_due_ms`](boomerang_schema::rows::CursorRow::watermark_due_ms). Returns `None` if
+    /// the dispatcher's copy of the task is not current.
+    pub(crate) fn start_parking(
+        &self,
+        group: GroupId,
+        term: u64,
+        id: TaskId,
+        watermark_due_ms: InstantMs,
+    ) -> Option<bool> {
+        let mut shard = self.shard(group);
+        let leading = shard.led(term)?;
+        let stage = leading.in_flight.get_mut(&id)?;
+        let (AttemptStage::Queued { read_started: true }
+        | AttemptStage::Admitted { read_started: true }) = stage
+        else {
+            return None;
+        };
+        *stage = AttemptStage::Parking;
+        Some(watermark_due_ms <= leading.inherited_watermark_ms)
+    }
+
+    /// Requeues a task after the request to park it turned out to be stale.
+    pub(crate) fn abort_parking(
+        &self,
+        group: GroupId,
+        term: u64,
+        id: TaskId,
+    ) -> Result<(), StoreError> {
+        {
+            let mut shard = self.shard(group);
+            let stage = shard.led(term).and_then(|leading| leading.in_flight.get_mut(&id));
+            let Some(stage) = stage.filter(|stage| **stage == AttemptStage::Parking) else {
+                return Ok(());
+            };
+            *stage = AttemptStage::Queued { read_started: true };
+        }
+        self.requeue(group, term, id)
+    }
+
     /// Returns a task to the wheel after it was removed from `in_flight`.
     fn reinsert_timer(&self, group: GroupId, term: u64, id: TaskId) -> Result<(), StoreError> {
         // Read the task only after it has left `in_flight`. Releasing a hold inserts no timer for a
@@ -1147,12 +1198,12 @@ impl LeaderState {
         };
         let mut shard = self.shard(group);
         let Some((leading, held)) = shard.led_and_held(term) else { return Ok(()) };
-        if is_before(cursor.due_ms, id, leading.window_end)
+        if is_before(cursor.timer_ms(), id, leading.window_end)
             && leading.slots.contains(id.slot())
             && !leading.in_flight.contains_key(&id)
             && !held.is_held(term, id)
         {
-            let timer = Timer::new(id, task.owner.client);
+            let timer = Timer::of_task(id, &task);
             self.add_timers(usize::from(leading.wheel.insert(cursor.due_ms, timer)));
             self.sleep.wake_at(cursor.due_ms.saturating_sub(WATERMARK_LEAD_MS));
         }
@@ -1169,7 +1220,9 @@ impl LeaderState {
             AttemptStage::Dispatched { occurrence, attempt } => {
                 Some(InFlightAttempt { id: *id, occurrence, attempt })
             }
-            AttemptStage::Queued { .. } | AttemptStage::Admitted { .. } => None,
+            AttemptStage::Queued { .. } | AttemptStage::Admitted { .. } | AttemptStage::Parking => {
+                None
+            }
         });
         // Inherited attempts are already recorded in the log with a deadline.
         let is_ours = |sent: &InFlightAttempt| {
@@ -1588,12 +1641,12 @@ impl Observer for LeaderState {
             leading.long_running.remove(id);
             leading.rows.invalidate(*id);
             match effect {
-                Effect::Scheduled { id, due_ms, client }
-                | Effect::Rescheduled { id, due_ms, client } => {
+                Effect::Scheduled { id, due_ms, client, subqueue }
+                | Effect::Rescheduled { id, due_ms, client, subqueue } => {
                     if !held.is_held(leading.term, *id)
                         && is_before(*due_ms, *id, leading.window_end)
                     {
-                        let timer = Timer::new(*id, *client);
+                        let timer = Timer::in_subqueue(*id, *client, *subqueue);
                         self.add_timers(usize::from(
                             leading.wheel.reschedule(*due_ms, timer).is_none(),
                         ));
@@ -1680,8 +1733,12 @@ impl DispatchTracker for LeaderState {
                     };
                 }
                 // A queued task counts as in flight. Its cursor identifies the attempt.
-                Some(AttemptStage::Queued { .. } | AttemptStage::Admitted { .. }) => None,
-                None => Some(leading.inherited_watermark_ms),
+                Some(
+                    AttemptStage::Queued { .. }
+                    | AttemptStage::Admitted { .. }
+                    | AttemptStage::Parking,
+                ) => None,
+                None => Some((leading.inherited_watermark_ms, leading.owned.fence_base)),
             }
         };
         // The task belongs to a shard that this node leads, so the local store is current. A
@@ -1695,10 +1752,9 @@ impl DispatchTracker for LeaderState {
             }
         };
         match inherited_watermark {
-            Some(inherited_watermark_ms)
-                if ignore_watermark
-                    || cursor.is_blocked
-                    || cursor.watermark_due_ms() > inherited_watermark_ms =>
+            Some((inherited_watermark_ms, fence_base))
+                if ignore_watermark || cursor.is_blocked
+                    || cursor.fenced_watermark_due_ms(fence_base) > inherited_watermark_ms =>
             {
                 DispatchStatus::NotDispatched
             }
@@ -1714,9 +1770,7 @@ impl DispatchTracker for LeaderState {
         // Read the due time from the store, because the task may never have been in the wheel or
         // may have been rescheduled.
         let due = match boomerang_shard::read_task(&self.store, group, id) {
-            Ok(found) => {
-                found.map(|(task, cursor)| (cursor.due_ms, Timer::new(id, task.owner.client)))
-            }
+            Ok(found) => found.map(|(task, cursor)| (cursor.timer_ms(), Timer::of_task(id, &task))),
             Err(error) => {
                 tracing::error!(task_id = %id, shard = %group, %error, "cannot read a task");
                 None
@@ -1741,6 +1795,20 @@ impl DispatchTracker for LeaderState {
     fn is_in_flight(&self, group: GroupId, id: TaskId) -> bool {
         self.shard(group).leading.as_ref().is_some_and(|leading| {
             leading.in_flight.contains_key(&id) || leading.long_running.contains_key(&id)
+        })
+    }
+}
+
+impl LedShards for LeaderState {
+    fn is_dispatching(&self, group: GroupId, term: u64) -> Option<bool> {
+        self.shard(group).led(term).map(|leading| {
+            leading.draining.is_none() && leading.suspended.is_none() && !leading.is_paused()
+        })
+    }
+
+    fn is_in_progress(&self, group: GroupId, term: u64, id: TaskId) -> bool {
+        self.shard(group).led(term).is_some_and(|leading| {
+            leading.in_flight.contains_key(&id) || leading.waiting.contains(&id)
         })
     }
 }

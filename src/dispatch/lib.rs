@@ -42,6 +42,7 @@ mod history;
 mod ids;
 mod leader_state;
 pub mod leader_transfer;
+pub mod limits;
 pub mod propose;
 mod resolve;
 mod retention;
@@ -193,6 +194,7 @@ impl Dispatch {
         let deps = Arc::new(deps);
         let mut shard_watchers = tokio::task::JoinSet::new();
         shard_watchers.spawn(window::watch_shards(deps.clone()));
+        shard_watchers.spawn(limits::unparker::run(deps.clone()));
         let (leader_state, deliveries) = (deps.leader_state.clone(), deps.deliveries.clone());
         let panic_guard = deps.groups.panic_guard("timer driver");
         let driver =

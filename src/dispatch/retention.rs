@@ -6,13 +6,14 @@
 //! removed.
 
 use std::convert::Infallible;
+use std::ops::ControlFlow;
 use std::sync::Arc;
 use std::time::Duration;
 
 use boomerang_base::blocking;
 use boomerang_schema::keys::{Key, Parsed, parse_state};
 use boomerang_schema::overlay::get_row;
-use boomerang_schema::rows::{SenderRow, ShardMetaRow};
+use boomerang_schema::rows::{DueIndexRow, SenderRow, ShardMetaRow};
 use boomerang_schema::{StoreError, codec};
 use boomerang_shard::{DueIndexProbe, Prune, Request};
 use boomerang_store::Store;
@@ -100,8 +101,8 @@ pub(crate) async fn run(
     }
 }
 
-/// Finds the first row of the due-time index. Returns `None` if that row is due less than
-/// `min_gap_ms` after the recorded start of the index.
+/// Finds the first row of the due-time index, and the first that is not parked. Returns `None` if
+/// both are due less than `min_gap_ms` after the starts that the shard has recorded for them.
 pub(crate) fn probe_index_start(
     group: GroupId,
     store: &Store,
@@ -124,8 +125,40 @@ pub(crate) fn probe_index_start(
             ));
         }
     };
-    let exceeds_gap = first_ms.saturating_sub(meta.due_index_start.due_ms) >= min_gap_ms;
-    Ok(exceeds_gap.then_some(DueIndexProbe { probes: meta.due_index_start.probes, first_ms }))
+    let start = meta.due_index_start;
+    let unparked_ms = match meta.parked {
+        0 => first_ms,
+        _ => first_unparked_ms(group, store, start.unparked_ms.max(first_ms))?,
+    };
+    let gap_ms =
+        first_ms.saturating_sub(start.due_ms).max(unparked_ms.saturating_sub(start.unparked_ms));
+    Ok((gap_ms >= min_gap_ms).then_some(DueIndexProbe {
+        probes: start.probes,
+        first_ms,
+        unparked_ms,
+    }))
+}
+
+/// The due time of the first task at or after `from_ms` that is not parked, or [`InstantMs::MAX`].
+fn first_unparked_ms(
+    group: GroupId,
+    store: &Store,
+    from_ms: InstantMs,
+) -> Result<InstantMs, StoreError> {
+    let (from, until) = (Key::due_index_from(group, from_ms), Key::due_index_end(group));
+    let mut found_ms = InstantMs::MAX;
+    store.visit_state(&from, &until, |(key, value)| {
+        if codec::decode::<DueIndexRow>(value).is_ok_and(|row| row.is_parked) {
+            return ControlFlow::Continue(());
+        }
+        // The window loader reports a corrupt row.
+        found_ms = match parse_state(key) {
+            Some((_, Parsed::DueIndex(due_ms, _))) => due_ms,
+            _ => from_ms,
+        };
+        ControlFlow::Break(())
+    })?;
+    Ok(found_ms)
 }
 
 /// Finds expired idempotency keys, senders and history. `from` is the scan position in the expiry

@@ -5,6 +5,7 @@
 //!   due -------> mark -> read -> decide -+-> start -> deliver
 //!                                        +-> join the destination's wait queue
 //!                                        +-> wait for the previous holder of its key
+//!                                        +-> park until the named destination allows it
 //!                                        '-> advance in the state machine
 //!   admitted --> mark -> read -> start -> deliver
 //!   destination down -> end wait -> mark -> read -> start -> fail
@@ -18,6 +19,7 @@
 //! start.
 
 use std::collections::{HashMap, VecDeque};
+use std::ops::ControlFlow;
 use std::sync::Arc;
 
 use boomerang_base::blocking;
@@ -29,13 +31,16 @@ use boomerang_callback::{
     Callbacks, DestinationName, JobOrigin, Permit, StepOrigin, WaitingAttempt,
 };
 use boomerang_schema::keys::Key;
+use boomerang_schema::keys::parking::DestinationId;
 use boomerang_schema::overlay::get_row;
 use boomerang_schema::rows::restore::RestoreState;
 use boomerang_schema::rows::schedules::StoredTimetable;
 use boomerang_schema::rows::workflows::{StepTask, WorkflowTaskKind};
-use boomerang_schema::rows::{ClientRow, CursorRow, Payload, PolicyRow, TaskKind, TaskRow};
+use boomerang_schema::rows::{
+    ClientRow, CursorRow, Parking, Payload, PolicyRow, TaskKind, TaskRow,
+};
 use boomerang_schema::{StoreError, codec};
-use boomerang_shard::{CatchUp, Plan, Request, Settle};
+use boomerang_shard::{CatchUp, Park, Plan, Request, Settle};
 use boomerang_store::Store;
 use boomerang_task::timetable::BACKFILL_BASE;
 use boomerang_task::{
@@ -43,9 +48,12 @@ use boomerang_task::{
     Outcome, Owner, Policy, PolicyId, TaskId,
 };
 use bytes::Bytes;
+use tokio::time::Instant;
 
 use crate::fair_queue::Timer;
 use crate::leader_state::{DispatchMessage, DueIds, LeaderState};
+use crate::limits::DestinationLimits;
+use crate::limits::gates::GatePass;
 use crate::propose::Proposal;
 use crate::propose::limiter::WorkKind;
 use crate::propose::planner::PlanInput;
@@ -148,6 +156,26 @@ pub(crate) struct ReadyTask {
     row: Option<Vec<u8>>,
 }
 
+impl ReadyTask {
+    /// Whether the task's destination is paused, or has limits that the task has not waited for.
+    fn must_park(&self) -> bool {
+        self.destination.as_ref().is_some_and(|destination| {
+            let limits = DestinationLimits::of(&destination.row);
+            let has_waited = match &self.cursor.parking {
+                Parking::Unparked(name) => *name == destination.name,
+                Parking::None | Parking::Parked(_) => false,
+            };
+            limits.paused || (limits.is_limited() && !has_waited)
+        })
+    }
+
+    /// The destination whose gate has unparked the task.
+    fn unparked_by(&self) -> Option<DestinationId> {
+        let Parking::Unparked(name) = &self.cursor.parking else { return None };
+        Some(DestinationId { namespace: self.task.owner.namespace, name: name.clone() })
+    }
+}
+
 /// Asynchronous work that a step leaves to its caller.
 pub(crate) enum StepOutput {
     /// No follow-up work.
@@ -155,6 +183,8 @@ pub(crate) enum StepOutput {
     Deliver(Box<OutgoingAttempt>),
     /// The attempt failed without being sent and must be settled.
     Failed(Settle),
+    /// Propose to park a task of this namespace.
+    Park(NamespaceId, Box<Park>),
     /// Propose this transition, and requeue the task if the reply is `Stale`.
     Advance(TaskId, Transition),
     /// Like `Advance`, for a task with a timetable, whose proposal must include a plan.
@@ -166,6 +196,8 @@ pub(crate) struct OutgoingAttempt {
     pub attempt: Attempt,
     pub delivery: Delivery,
     pub permit: Permit,
+    /// Set if the attempt counts against the limits of a named destination.
+    pub gate_pass: Option<Box<GatePass>>,
     pub lateness: LatenessTimer,
     pub attempt_events: Option<AttemptEvents>,
     /// Set if the attempt is sampled for tracing.
@@ -395,7 +427,8 @@ impl Dispatcher {
                         }
                         // The task's callback may have changed while it waited.
                         (Some(ready), ReadReason::DestinationDown(down))
-                            if down.destination.matches(&ready.policy.callback) =>
+                            if down.destination.matches(&ready.policy.callback)
+                                && !ready.must_park() =>
                         {
                             DispatchStep::FailUnsent(ready, down)
                         }
@@ -420,6 +453,7 @@ impl Dispatcher {
                         &ready.policy.callback,
                     )
                 {
+                    self.forget_unparked(&ready);
                     return Ok(Some(StepOutput::Advance(id, Transition::Overdue(id))));
                 }
                 if let Some(
@@ -441,7 +475,7 @@ impl Dispatcher {
                 if task.recurrence.is_some_and(|rule| {
                     now_ms.saturating_sub(due_ms) > rule.interval_ms / THROTTLE_INTERVAL_DIVISOR
                 }) {
-                    leader_state.unthrottle(group, term, Timer::new(id, task.owner.client));
+                    leader_state.unthrottle(group, term, Timer::of_task(id, task));
                 }
                 if let Some(transition) = self.timetable_transition(&ready, now_ms)
                     && let Some(plan_input) = PlanInput::from_task(task, cursor)
@@ -460,7 +494,12 @@ impl Dispatcher {
                         term,
                         cursor.watermark_due_ms(),
                     );
-                if !may_have_job && boomerang_shard::must_catch_up(task, cursor, now_ms) {
+                // An occurrence that has waited for its destination is delivered however late it
+                // is. Otherwise a task could miss every occurrence while there is a backlog.
+                if !may_have_job
+                    && !cursor.is_unparked()
+                    && boomerang_shard::must_catch_up(task, cursor, now_ms)
+                {
                     return Ok(Some(StepOutput::Advance(
                         id,
                         Transition::CatchUp { id, occurrence },
@@ -482,6 +521,9 @@ impl Dispatcher {
                         Arc::new(DownDestination { failure, destination }),
                     ));
                     return Ok(Some(StepOutput::Nothing));
+                }
+                if ready.must_park() {
+                    return Ok(Some(self.park(&ready)));
                 }
                 let waiter = WaitingAttempt {
                     namespace: task.owner.namespace,
@@ -516,6 +558,9 @@ impl Dispatcher {
             }
             DispatchStep::Start(ready, permit) => {
                 let CursorRow { occurrence, attempt, .. } = ready.cursor;
+                let ControlFlow::Continue(gate_pass) = self.pass_gate(&ready) else {
+                    return Ok(Some(self.park(&ready)));
+                };
                 // Read the payload first. Once the attempt starts, the task may finish and its
                 // payload may be deleted.
                 if let Some(payload) = self.payload(&ready)?
@@ -523,13 +568,14 @@ impl Dispatcher {
                         leader_state.start_attempt(group, term, ready.id, occurrence, attempt)
                 {
                     return Ok(Some(StepOutput::Deliver(Box::new(
-                        self.build_outgoing(*ready, payload, fence, permit),
+                        self.build_outgoing(*ready, payload, fence, permit, gate_pass),
                     ))));
                 }
                 // A leader transfer is in progress, or this attempt is no longer current.
                 self.pending.push_front(DispatchStep::Requeue(ready.id));
             }
             DispatchStep::FailUnsent(mut ready, down) => {
+                self.forget_unparked(&ready);
                 let ReadyTask {
                     id,
                     ref task,
@@ -586,11 +632,62 @@ impl Dispatcher {
         Ok(Some(StepOutput::Nothing))
     }
 
+    /// Takes a token and a permit if the task's destination has limits. Returns `Break` if the task
+    /// must be parked instead.
+    fn pass_gate(&self, ready: &ReadyTask) -> ControlFlow<(), Option<Box<GatePass>>> {
+        if ready.must_park() {
+            return ControlFlow::Break(());
+        }
+        let Some(destination) = ready.unparked_by() else { return ControlFlow::Continue(None) };
+        let StepContext { leader_state, callbacks, .. } = &self.context;
+        let limits = ready.destination.as_ref().map(|named| DestinationLimits::of(&named.row));
+        let Some(limits) = limits.filter(|limits| limits.is_limited()) else {
+            leader_state.gates().forget_unparked(&destination, &[ready.id]);
+            return ControlFlow::Continue(None);
+        };
+        let timeout = callbacks.attempt_timeout(&ready.policy.callback);
+        match leader_state.gates().start(destination, ready.id, limits, timeout, Instant::now()) {
+            Some(pass) => ControlFlow::Continue(Some(Box::new(pass))),
+            None => ControlFlow::Break(()),
+        }
+    }
+
+    /// Tells the gate that has unparked the task, if any, that the attempt will not start.
+    fn forget_unparked(&self, ready: &ReadyTask) {
+        if let Some(destination) = ready.unparked_by() {
+            self.context.leader_state.gates().forget_unparked(&destination, &[ready.id]);
+        }
+    }
+
+    /// Parks a task that has a named destination, unless `ready` is out of date.
+    fn park(&self, ready: &ReadyTask) -> StepOutput {
+        let ReadyTask { id, ref task, ref cursor, .. } = *ready;
+        let destination = ready.destination.as_ref().expect("only a named destination has limits");
+        self.forget_unparked(ready);
+        let Self { group, term, .. } = *self;
+        let Some(maybe_in_flight) =
+            self.context.leader_state.start_parking(group, term, id, cursor.watermark_due_ms())
+        else {
+            return StepOutput::Nothing;
+        };
+        let park = Park {
+            id,
+            version: task.version,
+            due_ms: cursor.due_ms,
+            occurrence: cursor.occurrence,
+            attempt: cursor.attempt,
+            destination: destination.name.clone(),
+            maybe_in_flight,
+            term,
+        };
+        StepOutput::Park(task.owner.namespace, Box::new(park))
+    }
+
     /// The transition to propose for a task with a timetable, or `None` to deliver it.
     fn timetable_transition(&self, ready: &ReadyTask, now_ms: InstantMs) -> Option<Transition> {
         let ReadyTask { id, due_ms, ref task, ref cursor, .. } = *ready;
-        let timetable_cursor =
-            boomerang_shard::timing_of(task, cursor).filter(|_| cursor.attempt == 1)?;
+        let timetable_cursor = boomerang_shard::timing_of(task, cursor)
+            .filter(|_| cursor.attempt == 1 && !cursor.is_unparked())?;
         let (leader_state, occurrence) = (&self.context.leader_state, cursor.occurrence);
         // Stop throttling this task's burst before occurrences are missed (see
         // `THROTTLE_INTERVAL_DIVISOR`). A timetable has no fixed interval, so the threshold is a
@@ -600,7 +697,7 @@ impl Dispatcher {
         if timetable_cursor
             .needs_plan(due_ms + now_ms.saturating_sub(due_ms) * THROTTLE_INTERVAL_DIVISOR)
         {
-            leader_state.unthrottle(self.group, self.term, Timer::new(id, task.owner.client));
+            leader_state.unthrottle(self.group, self.term, Timer::of_task(id, task));
         }
         let detaches = task.timetable().is_some_and(StoredTimetable::detaches);
         // Redeliver an occurrence that a previous leader may have sent, so that the history does
@@ -653,6 +750,7 @@ impl Dispatcher {
         payload: Bytes,
         fence: Fence,
         mut permit: Permit,
+        gate_pass: Option<Box<GatePass>>,
     ) -> OutgoingAttempt {
         let spans = self.start_spans(&mut ready, fence);
         let ReadyTask { id, task, cursor, policy, .. } = ready;
@@ -719,6 +817,7 @@ impl Dispatcher {
             attempt,
             delivery,
             permit,
+            gate_pass,
             lateness,
             attempt_events,
             spans,
@@ -760,8 +859,8 @@ impl Attempt {
 /// plus a timetable's spread, but not before the task was created. The cursor's due time would hide
 /// delays, because catching up moves it.
 ///
-/// `None` for an attempt that is late by design: a retry, a backfill, a copy of a dead letter or a
-/// job cancellation.
+/// `None` for an attempt that is late by design: a retry, a backfill, a copy of a dead letter, a
+/// job cancellation, or one that has waited for a destination's pause or limits.
 fn on_time_ms(
     task: &TaskRow,
     cursor: &CursorRow,
@@ -769,6 +868,7 @@ fn on_time_ms(
     delivered_occurrence: u64,
 ) -> Option<InstantMs> {
     if cursor.attempt > 1
+        || cursor.is_unparked()
         || delivered_occurrence >= BACKFILL_BASE
         || matches!(task.kind, TaskKind::Copy(_) | TaskKind::CancelJob(_))
     {
@@ -826,7 +926,7 @@ fn read(
             None => boomerang_shard::first_cursor(&task),
         };
         let policy =
-            policies.get(store, group, task.policy)?.filter(|_| task_cursor.due_ms <= due_ms);
+            policies.get(store, group, task.policy)?.filter(|_| task_cursor.timer_ms() <= due_ms);
         let policy = match policy {
             Some(policy) if policy.callback.is_client_default() => {
                 Some(with_client_callback(store, &task, policy)?)
@@ -1014,6 +1114,7 @@ mod tests {
                     id: *id,
                     due_ms: first_due_ms,
                     client: boomerang_task::ClientNumber(0),
+                    subqueue: 0,
                 })
                 .collect();
             self.leader_state.applied(GROUP, &meta, &scheduled);

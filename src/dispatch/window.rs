@@ -15,6 +15,7 @@
 //! scan, or through both, with the same result.
 
 use std::collections::BTreeSet;
+use std::ops::ControlFlow;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -34,6 +35,7 @@ use tokio::task::JoinSet;
 
 use crate::fair_queue::Timer;
 use crate::leader_state::{LeaderState, WindowBound, WindowSignals};
+use crate::limits::unparker;
 use crate::{DispatchDeps, calendar_review, dispatcher, retention};
 
 /// Number of rows read and loaded into the wheel at a time. Loading this many holds the shard lock
@@ -178,6 +180,7 @@ async fn lead(group: &Group, term: u64, server: &mut ServerMetrics, deps: &Arc<D
         // Returns on a storage error.
         () = dispatcher::run(group, term, messages, deps) => {}
         Err(error) = Box::pin(calendar_review::run(group.id, deps)) => deps.groups.fail(&error.to_string()),
+        Err(error) = unparker::find_backlogs(group.id, term, deps) => deps.groups.fail(&error.to_string()),
         Err(error) = retention::run(group.id, deps) => deps.groups.fail(&error.to_string()),
         Err(error) = dispatcher::redeliver_inherited(group.id, term, deps) => deps.groups.fail(&error.to_string()),
     }
@@ -269,7 +272,7 @@ impl WindowLoader {
         Some(Self { group, term, from, until, rows_max })
     }
 
-    /// Reads the next chunk from the current state.
+    /// Reads the next chunk from the current state. Skips parked tasks.
     pub fn read(&self, store: &Store) -> Result<Vec<(InstantMs, Timer)>, StoreError> {
         let until = Key::due_index_from(self.group, self.until.0);
         // Skip the tombstones before the recorded start of the index. A task may still be scheduled
@@ -277,22 +280,30 @@ impl WindowLoader {
         // wheel, so this scan need not find it.
         let meta: Option<ShardMetaRow> = get_row(store, &Key::shard_meta(self.group))?;
         let index_start =
-            Key::due_index_from(self.group, meta.unwrap_or_default().due_index_start.due_ms);
+            Key::due_index_from(self.group, meta.unwrap_or_default().due_index_start.unparked_ms);
         let from = index_start.max(self.from.clone());
         if from >= until {
             return Ok(Vec::new());
         }
-        let rows = store.scan_state(&from, &until, self.rows_max)?;
         let timer = |key: &[u8], value: &[u8]| match parse_state(key) {
             Some((_, Parsed::DueIndex(due_ms, id))) => {
                 let row: DueIndexRow = codec::decode(value)?;
-                Ok((due_ms, Timer::new(id, row.client)))
+                let timer = Timer::in_subqueue(id, row.client, row.subqueue);
+                Ok((!row.is_parked).then_some((due_ms, timer)))
             }
             other => {
                 Err(StoreError::corrupt("the due-time index", format!("unexpected key {other:?}")))
             }
         };
-        rows.iter().map(|(key, value)| timer(key, value)).collect()
+        let (mut timers, mut result) = (Vec::new(), Ok(()));
+        store.visit_state(&from, &until, |(key, value)| {
+            result = timer(key, value).map(|found| timers.extend(found));
+            match result.is_ok() && timers.len() < self.rows_max {
+                true => ControlFlow::Continue(()),
+                false => ControlFlow::Break(()),
+            }
+        })?;
+        result.map(|()| timers)
     }
 
     pub fn load(&mut self, leader_state: &LeaderState, rows: &[(InstantMs, Timer)]) -> LoadStatus {

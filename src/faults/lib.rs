@@ -103,6 +103,9 @@ faults! {
     AcceptStalePlan = "accept-stale-plan",
     /// Quotas count only the shards that this node leads (`tests/it/quotas.rs`).
     CountLocalOnly = "count-local-only",
+    /// A new coordinator of destination limits ignores what its predecessor has granted
+    /// (`src/dispatch`).
+    ForgetGrants = "forget-grants",
     /// A job heartbeat grants a lease extension without storing it.
     LoseLeaseExtension = "lose-lease-extension",
     /// Any lease token can complete a running job.

@@ -111,6 +111,19 @@ impl Requests for PeerRequestServer {
         }))
     }
 
+    async fn grant_attempts(
+        &self,
+        request: Request<peer::GrantAttemptsRequest>,
+    ) -> Result<Response<peer::GrantAttemptsResponse>, Status> {
+        Ok(Response::new(match self.handler() {
+            Some(handler) => {
+                self.serve(async move { handler.grant_attempts(request.into_inner()).await })
+                    .await?
+            }
+            None => peer::GrantAttemptsResponse::default(),
+        }))
+    }
+
     async fn grant_quota(
         &self,
         request: Request<peer::GrantQuotaRequest>,

@@ -10,7 +10,7 @@
 //! 5. [`routing`]: gets a request to the leader; then [`references`]: checks callback targets
 //! 6. The features: [`audit`], [`login`], [`quotas`], [`jobs`], [`workflows`], [`targets`],
 //!    [`admin`], [`tasks`], [`schedules`], [`dead_letters`], [`events`], [`bulk`], [`alerts`],
-//!    [`backup`], [`metrics`]
+//!    [`backup`], [`grants`], [`metrics`]
 //! 7. The entry points ([`Service`], its request dispatcher [`api`], and [`peer`]), their tracing
 //!    ([`spans`]) and the settings ([`flags`])
 //!
@@ -27,6 +27,7 @@ mod bulk;
 mod dead_letters;
 mod events;
 pub mod flags;
+mod grants;
 pub mod jobs;
 pub mod login;
 mod metrics;
@@ -78,6 +79,7 @@ use crate::auth::jwt::JwtVerifier;
 use crate::auth::sessions::{Session, Sessions};
 use crate::backup::BackupService;
 use crate::bulk::BulkService;
+use crate::grants::GrantService;
 use crate::jobs::logs::local::Logs;
 use crate::jobs::{JobService, JobTracker};
 use crate::login::LoginService;
@@ -127,6 +129,7 @@ pub struct Service {
     admin: Arc<AdminService>,
     alerts: Arc<Alerts>,
     surveyor: Arc<Surveyor>,
+    grants: Arc<GrantService>,
 }
 
 /// Selects the component that an [`operation::Operation`] needs.
@@ -225,6 +228,7 @@ impl Service {
                 settings,
             };
             Self {
+                grants: Arc::new(GrantService::new(node.clone())),
                 node,
                 login,
                 tasks,
@@ -269,6 +273,7 @@ impl Service {
             groups.panic_guarded("queue maintenance", jobs::maintenance::run(self.jobs.clone())),
             groups.panic_guarded("alerting", alerts::run(self.node.clone(), self.alerts.clone())),
             groups.panic_guarded("bulk runner", bulk::runner::run(self.bulk.clone())),
+            groups.panic_guarded("destination grants", self.grants.clone().run()),
             groups.panic_guarded("node liveness", admin::liveness::run(self.node.clone())),
             groups.panic_guarded("audit reporting", audit::run(self.login.audit.clone(), limits)),
             groups.panic_guarded("removal auditing", audit_removals),

@@ -224,6 +224,16 @@ impl PeerHandler {
         })
     }
 
+    /// Grants another node a share of the destinations' limits, if this node is the coordinator.
+    pub async fn grant_attempts(
+        &self,
+        request: peer::GrantAttemptsRequest,
+    ) -> Result<peer::GrantAttemptsResponse, Status> {
+        self.check_cluster(&request.cluster)?;
+        let response = self.service.grants.serve(request).await;
+        response.map_err(|error| Status::invalid_argument(error.to_string()))
+    }
+
     /// Returns this node's share of the owners' quota usage.
     pub fn usage(&self, request: peer::UsageRequest) -> Result<peer::UsageResponse, Status> {
         let peer::UsageRequest { cluster, owners } = request;

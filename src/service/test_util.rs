@@ -250,6 +250,13 @@ impl Requests for FakePeer {
         Err(tonic::Status::unimplemented("not scripted"))
     }
 
+    async fn grant_attempts(
+        &self,
+        _: tonic::Request<peer::GrantAttemptsRequest>,
+    ) -> Result<tonic::Response<peer::GrantAttemptsResponse>, tonic::Status> {
+        Err(tonic::Status::unimplemented("not scripted"))
+    }
+
     async fn grant_quota(
         &self,
         _: tonic::Request<peer::GrantQuotaRequest>,

@@ -20,6 +20,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::destinations::DestinationChange;
 use crate::jobs::{WorkReply, WorkRequest};
+use crate::parking::ParkingRequest;
 use crate::plan::{CalendarChange, NewTimetable, Plan, Review};
 use crate::slots::{Migration, MigrationWatermarks, SlotMapUpdate};
 use crate::workflows::{RunReply, RunRequest};
@@ -116,6 +117,7 @@ pub enum Request {
     /// Skips or dead-letters a task that was overdue when delivery resumed. The dispatcher proposes
     /// it instead of delivering the task.
     SettleOverdue(TaskId),
+    Parking(Box<ParkingRequest>),
 }
 
 /// Raises the fencing terms and the dispatch watermark as a restore does, for a shard that may have
@@ -190,6 +192,8 @@ pub struct DueIndexProbe {
     pub probes: u64,
     /// The due time of the first row, or [`InstantMs::MAX`] if the index is empty.
     pub first_ms: InstantMs,
+    /// Like `first_ms`, but ignoring parked tasks.
+    pub unparked_ms: InstantMs,
 }
 
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]

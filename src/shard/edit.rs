@@ -7,7 +7,7 @@
 
 use boomerang_schema::StoreError;
 use boomerang_schema::keys::Key;
-use boomerang_schema::rows::{CursorRow, NEVER, Schedule, TaskRow};
+use boomerang_schema::rows::{CursorRow, NEVER, Parking, Schedule, TaskRow};
 use boomerang_task::{Headers, Invalid, Policy};
 use boomerang_wire::convert::has_job_payload;
 
@@ -31,6 +31,7 @@ impl Shard<'_, '_> {
             return Ok(Reply::TooLate { occurrence, attempt });
         }
         let Change { due_ms, payload, callback, retry, dead_letter, headers } = change;
+        let stays_parked = cursor.is_parked() && due_ms.is_none() && callback.is_none();
         let mut task = before.clone();
         task.version += 1;
         // Clear the definition hash, so that registering the original definition again replaces the
@@ -54,6 +55,9 @@ impl Shard<'_, '_> {
         // The attempt is not in flight (checked above), so clear any `in_flight_due_ms` that a
         // pause or a clock repair has left in the cursor.
         let mut new_cursor = CursorRow { in_flight_due_ms: None, ..cursor.clone() };
+        if !stays_parked {
+            new_cursor.parking = Parking::None;
+        }
         if let Some(due_ms) = due_ms {
             // Move the current occurrence. Later occurrences are counted from its new due time.
             task.first_due_ms = due_ms.min(NEVER - 1);
@@ -69,7 +73,7 @@ impl Shard<'_, '_> {
         self.unschedule(id, &before, &cursor);
         self.replace(id, &before, &task)?;
         self.schedule(id, &task, &new_cursor);
-        self.emit_scheduled(id, &task, new_cursor.due_ms);
+        self.emit_scheduled(id, &task, new_cursor.timer_ms());
         Ok(Reply::Edited { version: task.version, due_ms: new_cursor.due_ms })
     }
 
@@ -129,7 +133,8 @@ impl Shard<'_, '_> {
             let paused_cursor = CursorRow {
                 due_ms: NEVER,
                 note,
-                in_flight_due_ms: in_flight.map(|_| cursor.watermark_due_ms()),
+                parking: Parking::None,
+                in_flight_due_ms: in_flight.map(|_| self.watermark_due_ms(&cursor)),
                 ..cursor.clone()
             };
             self.unschedule(id, &task, &cursor);

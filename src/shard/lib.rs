@@ -49,6 +49,7 @@ mod edit;
 mod history;
 pub mod jobs;
 mod labels;
+mod parking;
 mod payloads;
 mod plan;
 mod recur;
@@ -77,8 +78,8 @@ use boomerang_schema::rows::jobs::PartitionRow;
 use boomerang_schema::rows::schedules::TimetableCursor;
 use boomerang_schema::rows::workflows::{StepTask, WorkflowTaskKind};
 use boomerang_schema::rows::{
-    CursorRow, DueIndexRow, HistoryRow, OwnedRow, Payload, PolicyRow, SenderRow, ShardMetaRow,
-    TaskKind, TaskRow,
+    CursorRow, DueIndexRow, HistoryRow, OwnedRow, Parking, Payload, PolicyRow, SenderRow,
+    ShardMetaRow, TaskKind, TaskRow,
 };
 use boomerang_schema::{StoreError, codec, rows};
 use boomerang_task::{
@@ -97,6 +98,7 @@ pub use command::{
 pub use destinations::DestinationChange;
 use jobs::WorkEffect;
 use labels::LabelChanges;
+pub use parking::{Park, ParkingRequest};
 use payloads::PayloadChanges;
 pub use payloads::with_payload;
 pub use plan::{CalendarChange, NewTimetable, Plan, Review, SkippedRange};
@@ -121,11 +123,12 @@ const PREFETCH_BATCH_SIZE: usize = 128;
 /// otherwise.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Effect {
-    /// The task's next attempt is due at `due_ms`. All earlier attempts are settled.
-    Scheduled { id: TaskId, due_ms: InstantMs, client: ClientNumber },
+    /// The task's next attempt is due at `due_ms`. All earlier attempts are settled. `client` and
+    /// `subqueue` select the queue in which the task waits for the dispatcher.
+    Scheduled { id: TaskId, due_ms: InstantMs, client: ClientNumber, subqueue: u16 },
     /// The task was replaced in place or unblocked, and is due at `due_ms`. Unlike `Scheduled`,
     /// this settles no attempt: the dispatcher may already have started one from the new rows.
-    Rescheduled { id: TaskId, due_ms: InstantMs, client: ClientNumber },
+    Rescheduled { id: TaskId, due_ms: InstantMs, client: ClientNumber, subqueue: u16 },
     /// The task was removed.
     Ended { id: TaskId },
     /// A client was created, updated or removed. Processed on every node.
@@ -318,6 +321,12 @@ impl Shard<'_, '_> {
                 Request::Settle(Settle { id, .. }) | Request::SettleOverdue(id) => {
                     keys.extend([Key::task(self.group, *id), Key::cursor(self.group, *id)]);
                 }
+                Request::Parking(request) => keys.extend(
+                    request
+                        .tasks()
+                        .iter()
+                        .flat_map(|id| [Key::task(self.group, *id), Key::cursor(self.group, *id)]),
+                ),
                 Request::Register(Register { dedup: Some(dedup), .. }) => {
                     keys.push(Key::dedup(self.group, dedup.hash))
                 }
@@ -364,11 +373,12 @@ impl Shard<'_, '_> {
             Request::Expire(dead_letter_ids) => self.expire(dead_letter_ids),
             Request::Migration(command) => self.apply_migration_step(*command),
             Request::SlotMapUpdate(command) => self.update_slot_map(*command),
-            Request::DueIndexProbe(DueIndexProbe { probes, first_ms }) => {
-                self.meta.due_index_start.apply_probe(probes, first_ms);
+            Request::DueIndexProbe(DueIndexProbe { probes, first_ms, unparked_ms }) => {
+                self.meta.due_index_start.apply_probe(probes, first_ms, unparked_ms);
                 Ok(Reply::Stored)
             }
             Request::Replan(id) => self.replan(id),
+            Request::Parking(request) => self.apply_parking_request(*request),
             Request::RewindClock(rewind) => self.rewind_clock(rewind),
             Request::RaiseFence(command) => self.raise_fence(command),
             Request::ResumeDelivery(resume) => Ok(self.resume_delivery(resume)),
@@ -397,7 +407,11 @@ impl Shard<'_, '_> {
     /// Whether the cursor's attempt may have been dispatched. No attempt is dispatched until the
     /// dispatch watermark has reached its due time.
     fn is_covered_by_watermark(&self, cursor: &CursorRow) -> bool {
-        cursor.watermark_due_ms() <= self.meta.watermark_ms
+        self.watermark_due_ms(cursor) <= self.meta.watermark_ms
+    }
+
+    fn watermark_due_ms(&self, cursor: &CursorRow) -> InstantMs {
+        cursor.fenced_watermark_due_ms(self.owned.as_ref().map_or(0, |owned| owned.fence_base))
     }
 
     /// Returns the task if the caller may access it. Internal and out-of-scope tasks are reported
@@ -482,7 +496,10 @@ impl Shard<'_, '_> {
             recurring: task.is_recurring(),
             namespace: task.owner.namespace,
             client: task.owner.client,
+            subqueue: task.policy.subqueue(),
+            is_parked: cursor.is_parked(),
         };
+        self.index_parked(id, task, cursor);
         self.meta.due_index_start.schedule(cursor.due_ms);
         self.rows.put_once(
             Key::due_index(self.group, cursor.due_ms, id),
@@ -507,6 +524,7 @@ impl Shard<'_, '_> {
             self.rows.delete_once(Key::by_client(self.group, task.owner, cursor.due_ms, id));
         }
         self.unschedule_labels(id, task, cursor);
+        self.unindex_parked(id, task, cursor);
         if *cursor != first_cursor(task) {
             self.rows.delete(Key::cursor(self.group, id));
         }
@@ -522,6 +540,7 @@ impl Shard<'_, '_> {
     ) -> Result<(), StoreError> {
         to.note = from.note.clone().filter(|_| to.is_paused());
         to.is_blocked = from.is_blocked;
+        to.parking = Parking::None;
         self.exempt_from_overdue(id, task, &mut to);
         self.unschedule(id, task, from);
         self.schedule(id, task, &to);
@@ -530,7 +549,8 @@ impl Shard<'_, '_> {
     }
 
     fn emit_scheduled(&mut self, id: TaskId, task: &TaskRow, due_ms: InstantMs) {
-        self.effects.push(Effect::Scheduled { id, due_ms, client: task.owner.client });
+        let (client, subqueue) = (task.owner.client, task.policy.subqueue());
+        self.effects.push(Effect::Scheduled { id, due_ms, client, subqueue });
     }
 
     /// Adds a policy that a request has created or imported, so that tasks can refer to it.
@@ -590,6 +610,7 @@ fn first_attempt(due_ms: InstantMs, occurrence: u64) -> CursorRow {
         timing: None,
         note: None,
         is_blocked: false,
+        parking: Parking::None,
     }
 }
 

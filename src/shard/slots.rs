@@ -146,6 +146,7 @@ fn slots_of(request: &Request) -> [Option<Slot>; 3] {
         | Request::AuditBatch(_)
         | Request::Bulk(..)
         | Request::Review(_)
+        | Request::Parking(_)
         | Request::Prune(_)
         | Request::DigestMarker(_)
         | Request::Expire(_)
@@ -295,6 +296,7 @@ impl Shard<'_, '_> {
                     self.count_run(run.spec.owner, 0, run.progress.stored_bytes)?;
                     self.meta.active_runs += u64::from(run.progress.phase.is_live());
                 }
+                Parsed::Parked(..) => self.meta.parked += 1,
                 Parsed::DueIndex(due_ms, _) => self.meta.due_index_start.schedule(*due_ms),
                 Parsed::ByLabel(owner, label, due_ms, _) => {
                     let row: DueIndexRow = codec::decode(&value)?;
@@ -336,6 +338,7 @@ impl Shard<'_, '_> {
                     *self.policy_changes.entry(task.policy).or_default() -= 1;
                     self.meta.pending -= 1;
                 }
+                Parsed::Parked(..) => self.meta.parked -= 1,
                 Parsed::Work(WorkKey::Job(_)) => {
                     self.count_job(&self.rows.get(&key)?.expect("row exists"), -1)?
                 }

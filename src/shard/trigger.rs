@@ -5,7 +5,7 @@
 use std::ops::Range;
 
 use boomerang_schema::StoreError;
-use boomerang_schema::rows::{CursorRow, DedupRow, TaskRow};
+use boomerang_schema::rows::{CursorRow, DedupRow, Parking, TaskRow};
 use boomerang_task::{InstantMs, Invalid};
 
 use crate::recur::{CHILD_TASKS_MAX, one_shot_copy};
@@ -68,7 +68,13 @@ impl Shard<'_, '_> {
             version: task.version + 1,
             ..task.clone()
         };
-        let to = CursorRow { due_ms, in_flight_due_ms: None, note: None, ..cursor.clone() };
+        let to = CursorRow {
+            due_ms,
+            in_flight_due_ms: None,
+            note: None,
+            parking: Parking::None,
+            ..cursor.clone()
+        };
         self.unschedule(id, &task, &cursor);
         self.replace(id, &task, &moved_task)?;
         self.schedule(id, &moved_task, &to);

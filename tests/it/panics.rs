@@ -18,10 +18,12 @@ use crate::common::node::{
 use crate::common::{TIMEOUT, eventually};
 
 /// Components that run on every node.
-const ALWAYS: [&str; 23] = [
+const ALWAYS: [&str; 25] = [
     "dispatcher",
     "shard leadership watcher",
     "shard discovery",
+    "unparker",
+    "destination grants",
     "proposer",
     "watchdog",
     "Raft ticker",

@@ -101,6 +101,8 @@ pub struct Filter {
     pub name_prefix: Option<String>,
     /// Filter by exact callback URL, as reported in a dead letter group
     pub callback: Option<String>,
+    /// Filter by the `error` of a dead letter group. Numbers and IDs in it match any others
+    pub error: Option<String>,
     /// Maximum number of dead letters per page or request
     #[param(minimum = 1, maximum = 1000)]
     pub limit: Option<u32>,
@@ -117,6 +119,7 @@ impl Filter {
             ("name_prefix", &self.name_prefix),
             ("class", &self.class),
             ("callback", &self.callback),
+            ("error", &self.error),
         ])?;
         let class = match &self.class {
             None => proto::FailureClass::UnknownFailure,
@@ -138,6 +141,7 @@ impl Filter {
             name: self.name.clone().unwrap_or_default(),
             name_prefix: self.name_prefix.clone().unwrap_or_default(),
             callback: self.callback.clone().unwrap_or_default(),
+            error: self.error.clone().unwrap_or_default(),
         })
     }
 }
@@ -216,6 +220,8 @@ pub struct Filtered {
     pub name_prefix: Option<String>,
     /// Filter by exact callback URL, as reported in a dead letter group
     pub callback: Option<String>,
+    /// Filter by the `error` of a dead letter group. Numbers and IDs in it match any others
+    pub error: Option<String>,
     /// Maximum number of dead letters to process in one request
     #[schema(minimum = 1, maximum = 1000)]
     pub limit: Option<u32>,

@@ -671,15 +671,27 @@ impl Policy {
         let digest = hash.finalize();
         let mut id = [0u8; PolicyId::LEN];
         id.copy_from_slice(&digest[..PolicyId::LEN]);
+        let subqueue = self.callback.destination().map_or(0, |name| {
+            let digest = Sha256::digest(name.as_str());
+            u16::from_be_bytes([digest[0], digest[1]]).clamp(1, u16::MAX - 1)
+        });
+        id[PolicyId::LEN - 2..].copy_from_slice(&subqueue.to_be_bytes());
         PolicyId(id)
     }
 }
 
-/// The hash of a policy's content.
+/// The hash of a policy's content. The last two bytes are the [`PolicyId::subqueue`].
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub struct PolicyId(pub [u8; 16]);
 
 impl PolicyId {
+    /// Separates a client's due tasks by destination, so that one destination's backlog does not
+    /// delay the others: 0 without a named destination, otherwise a hash of its name. Never
+    /// `u16::MAX`. It is part of the ID so that scheduling a task need not read its policy.
+    pub fn subqueue(self) -> u16 {
+        u16::from_be_bytes([self.0[Self::LEN - 2], self.0[Self::LEN - 1]])
+    }
+
     /// Length in bytes.
     pub const LEN: usize = 16;
 }
@@ -731,6 +743,16 @@ mod tests {
         };
         assert_eq!(policy("tcp://h:1").id(), policy("h:1").id());
         assert_ne!(policy("h:2").id(), policy("h:1").id());
+    }
+
+    #[test]
+    fn subqueue_depends_only_on_the_destination() {
+        let urls = ["tcp://h:1", "destination://crm", "destination://crm/17", "destination://erp"];
+        let [plain, crm, crm_path, erp] = urls.map(|url| {
+            let callback = Callback::from_url(url).unwrap().unwrap();
+            Policy { callback, retry: Retry::default(), dead_letter: None }.id().subqueue()
+        });
+        assert!(plain == 0 && crm == crm_path && crm != 0 && crm != erp);
     }
 
     /// Time from the first attempt to the last.

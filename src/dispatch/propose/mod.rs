@@ -223,6 +223,7 @@ impl Proposal {
             }
             Proposal::Edit { change: Change { payload: Some(payload), .. }, .. } => payload.len(),
             Proposal::Plain(Request::Work(request)) => request.bytes(),
+            Proposal::Plain(Request::Parking(request)) => size_of_val(request.tasks()),
             Proposal::Pause { note: Some(note), .. } => note.len(),
             Proposal::Plain(Request::Administer(administer)) => match &administer.action {
                 AdminAction::Calendar(change) => change.bytes(),
@@ -305,6 +306,7 @@ impl Proposal {
                     Request::CatchUp(_)
                     | Request::Review(_)
                     | Request::Wake(_)
+                    | Request::Parking(_)
                     | Request::SettleOverdue(_),
                 ),
                 _,

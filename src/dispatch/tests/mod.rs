@@ -19,7 +19,7 @@ use boomerang_schema::keys::Key;
 use boomerang_schema::overlay::Write;
 use boomerang_schema::rows::restore::{OverdueAction, RestoreState, Resume};
 use boomerang_schema::rows::{
-    CursorRow, NEVER, OwnedRow, Payload, ShardMetaRow, TaskKind, TaskRow,
+    CursorRow, NEVER, OwnedRow, Parking, Payload, ShardMetaRow, TaskKind, TaskRow,
 };
 use boomerang_shard::{DispatchStatus, Effect, InFlightAttempt, InFlightAttempts};
 use boomerang_store::Store;
@@ -114,7 +114,12 @@ impl Fixture {
     }
 
     fn schedule(&self, n: u64, due_ms: InstantMs) {
-        self.applied(&[Effect::Scheduled { id: id(n), due_ms, client: ClientNumber(0) }]);
+        self.applied(&[Effect::Scheduled {
+            id: id(n),
+            due_ms,
+            client: ClientNumber(0),
+            subqueue: 0,
+        }]);
     }
 
     fn raise_watermark(&mut self, watermark_ms: InstantMs) {
@@ -490,8 +495,12 @@ fn burst_yields_to_other_clients_until_unthrottled() {
     let mut fixture =
         Fixture::new(DispatchSettings { burst_rate: 10_000, ..DispatchSettings::default() }, 0);
     fixture.raise_watermark(10_000);
-    let scheduled =
-        |n, due_ms, client| Effect::Scheduled { id: id(n), due_ms, client: ClientNumber(client) };
+    let scheduled = |n, due_ms, client| Effect::Scheduled {
+        id: id(n),
+        due_ms,
+        client: ClientNumber(client),
+        subqueue: 0,
+    };
     fixture.applied(&(0..1_000).map(|n| scheduled(n, 2_000, 1)).collect::<Vec<_>>());
     fixture.applied(&[scheduled(5_000, 1_900, 2), scheduled(5_001, 2_001, 2)]);
     assert_eq!(fixture.advance_to(1_900), [5_000]);
@@ -813,6 +822,19 @@ fn overdue_tasks_wait_for_watermark() {
 }
 
 #[test]
+fn parked_task_under_previous_watermark_is_not_dispatched() {
+    let fixture = Fixture::new(DispatchSettings::default(), 1_500);
+    fixture.store_task(1, 1_200);
+    let (_, cursor) = boomerang_shard::read_task(&fixture.store, GROUP, id(1)).unwrap().unwrap();
+    let parked = CursorRow { parking: Parking::Parked("crm".parse().unwrap()), ..cursor };
+    let row = Write::Put(codec::encode(Format::NEWEST, &parked));
+    fixture.store.write_state([(Key::cursor(GROUP, id(1)), row)]).unwrap();
+    assert_eq!(fixture.leader_state.hold(GROUP, TERM, id(1)), DispatchStatus::NotDispatched);
+    fixture.leader_state.release(GROUP, TERM, id(1));
+    assert_eq!(fixture.leader_state.counts().timers, 0, "a parked task should get no timer");
+}
+
+#[test]
 fn paused_task_under_previous_watermark_may_be_in_flight() {
     let fixture = Fixture::new(DispatchSettings::default(), 1_500);
     for (n, in_flight_due_ms) in [(1, Some(1_500)), (2, Some(1_501)), (3, None)] {
@@ -826,6 +848,7 @@ fn paused_task_under_previous_watermark_may_be_in_flight() {
             timing: None,
             note: None,
             is_blocked: false,
+            parking: Parking::None,
         };
         fixture
             .store
@@ -1143,7 +1166,12 @@ fn suspended_shard_uses_no_in_flight_capacity() {
     assert_eq!(fixture.advance_to(1_100), [0]);
     assert_eq!(fixture.advance_to(1_200).len(), 9);
     let scheduled: Vec<_> = (0..20)
-        .map(|n| Effect::Scheduled { id: id(100 + n), due_ms: 1_150, client: ClientNumber(0) })
+        .map(|n| Effect::Scheduled {
+            id: id(100 + n),
+            due_ms: 1_150,
+            client: ClientNumber(0),
+            subqueue: 0,
+        })
         .collect();
     fixture.leader_state.applied(other_group, &fixture.meta, &scheduled);
     fixture.advance_to(1_200);
@@ -1382,7 +1410,7 @@ fn concurrently_scheduled_tasks_are_dispatched_once() {
                     leader_state.applied(
                         GROUP,
                         &meta(),
-                        &[Effect::Scheduled { id, due_ms, client: ClientNumber(0) }],
+                        &[Effect::Scheduled { id, due_ms, client: ClientNumber(0), subqueue: 0 }],
                     );
                     due_times.insert(number(id), due_ms);
                     if n % 10 == 9 {
@@ -1392,7 +1420,12 @@ fn concurrently_scheduled_tasks_are_dispatched_once() {
                         leader_state.applied(
                             GROUP,
                             &meta(),
-                            &[Effect::Scheduled { id: far_id, due_ms, client: ClientNumber(0) }],
+                            &[Effect::Scheduled {
+                                id: far_id,
+                                due_ms,
+                                client: ClientNumber(0),
+                                subqueue: 0,
+                            }],
                         );
                         leader_state.applied(
                             GROUP,
@@ -1401,6 +1434,7 @@ fn concurrently_scheduled_tasks_are_dispatched_once() {
                                 id: far_id,
                                 due_ms: due_ms + 5,
                                 client: ClientNumber(0),
+                                subqueue: 0,
                             }],
                         );
                         leader_state.applied(GROUP, &meta(), &[Effect::Ended { id: far_id }]);
@@ -1473,8 +1507,12 @@ fn concurrent_shards_lose_no_driver_wakeup() {
                     tokio::runtime::Builder::new_current_thread().enable_time().build().unwrap();
                 for round in 0..ROUNDS {
                     let due_ms = clock.now_ms() + round % 2;
-                    let scheduled =
-                        |n| Effect::Scheduled { id: id(n), due_ms, client: ClientNumber(0) };
+                    let scheduled = |n| Effect::Scheduled {
+                        id: id(n),
+                        due_ms,
+                        client: ClientNumber(0),
+                        subqueue: 0,
+                    };
                     leader_state.applied(
                         group,
                         &meta,
@@ -1523,7 +1561,12 @@ fn adjacent_shards_share_capacity_equally() {
         let (dispatch_rx, _) = leader_state.become_leader(group, TERM).unwrap();
         leader_state.extend_window(group, TERM, (InstantMs::MAX, None)).unwrap();
         let scheduled: Vec<Effect> = (0..100)
-            .map(|n| Effect::Scheduled { id: id(n), due_ms: 1_000 + n, client: ClientNumber(0) })
+            .map(|n| Effect::Scheduled {
+                id: id(n),
+                due_ms: 1_000 + n,
+                client: ClientNumber(0),
+                subqueue: 0,
+            })
             .collect();
         leader_state.applied(group, &meta, &scheduled);
         dispatch_rx

@@ -1057,6 +1057,7 @@ impl<'r> Simulation<'r> {
                 self.coverage.failed += 1;
                 self.pending.push(PendingRequest::Settle(dispatcher.term, settle));
             }
+            Some(StepOutput::Park(..)) => unreachable!("no task here has a named destination"),
             Some(StepOutput::AdvanceWithPlan(..)) => unreachable!("no task here has a timetable"),
             Some(StepOutput::Advance(_, transition)) => {
                 self.pending.push(PendingRequest::Transition(dispatcher.term, transition))

@@ -189,6 +189,8 @@ mod tests {
                 recurring: false,
                 namespace: NamespaceId::DEFAULT,
                 client: boomerang_task::ClientNumber::default(),
+                subqueue: 0,
+                is_parked: false,
             },
         );
         assert_ne!(digest(&store, GROUP).unwrap().hash, before.hash);

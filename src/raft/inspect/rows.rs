@@ -21,8 +21,7 @@ use boomerang_schema::rows::restore::{RestoreState, Resume};
 use boomerang_schema::rows::{
     AccessMetaRow, ApiKeyRow, Applied, AuditRow, BulkRow, ChildTasksRow, ClientRow, CursorRow,
     DeadLetterRow, DedupRow, DueIndexRow, HistoryRow, HistoryUseRow, LabelUseRow, MigrationRow,
-    NamespaceRow, OwnedRow, Payload, PayloadId, PayloadRow, PayloadUsesRow, PolicyRow, QuotaRow,
-    ScheduleRow, SenderRow, ShardMetaRow, SlotsRow, TaskKeyRow, TaskKind, TaskRow, UsageRow,
+    NamespaceRow, OwnedRow, Payload, PayloadId, PayloadRow, PayloadUsesRow, PolicyRow, QuotaRow, ScheduleRow, SenderRow, ShardMetaRow, SlotsRow, TaskKeyRow, TaskKind, TaskRow, UsageRow, Parking,
 };
 use boomerang_schema::{StoreError, codec};
 use boomerang_shard::Batch;
@@ -228,7 +227,8 @@ pub fn decode_state(key: &Parsed, value: &[u8]) -> Result<StateRow, StoreError> 
         Parsed::DedupExpiry(..) => StateRow::DedupExpiry(read(value)?),
         Parsed::Sender(_) => StateRow::Sender(read(value)?),
         Parsed::History(..) => StateRow::History(read(value)?),
-        Parsed::ClientDeadLetter(..) | Parsed::ByTag(..) | Parsed::HistoryByTag(_) => {
+        Parsed::RateGrant(_) => StateRow::Work(format!("at={}", read::<u64>(value)?)),
+        Parsed::ClientDeadLetter(..) | Parsed::ByTag(..) | Parsed::HistoryByTag(_) | Parsed::Parked(..) => {
             read(value).map(|()| StateRow::Index)?
         }
         Parsed::ChildTasks(_) => StateRow::ChildTasks(read(value)?),
@@ -265,6 +265,8 @@ pub fn kind(key: &Parsed) -> &'static str {
     match key {
         Parsed::Task(_) => "task",
         Parsed::DueIndex(..) => "due-index",
+        Parsed::Parked(..) => "parked",
+        Parsed::RateGrant(_) => "rate-grant",
         Parsed::Cursor(_) => "cursor",
         Parsed::Policy(_) => "policy",
         Parsed::DeadLetter(_) => "dead-letter",
@@ -314,6 +316,15 @@ fn state_key_text(key: &Parsed) -> String {
             format!("{kind} {id}")
         }
         Parsed::DueIndex(due_ms, id) => format!("{kind} {due_ms} {id}"),
+        Parsed::Parked(destination, due_ms, id) => {
+            format!(
+                "{kind} namespace={} {} {due_ms} {id}",
+                destination.namespace.0, destination.name
+            )
+        }
+        Parsed::RateGrant(destination) => {
+            format!("{kind} namespace={} {}", destination.namespace.0, destination.name)
+        }
         Parsed::Policy(id) => format!("{kind} {}", short_policy_id(*id)),
         Parsed::DeadLetter(dead_letter_id) => format!("{kind} {dead_letter_id}"),
         Parsed::Dedup(hash)
@@ -599,10 +610,19 @@ fn slot_map_text(row: SlotsRow) -> String {
 }
 
 fn due_index_text(row: DueIndexRow) -> String {
-    let DueIndexRow { occurrence, attempt, recurring, namespace: _, client: _ } = row;
+    let DueIndexRow {
+        occurrence,
+        attempt,
+        recurring,
+        namespace: _,
+        client: _,
+        subqueue: _,
+        is_parked,
+    } = row;
     format!(
-        "occurrence={occurrence} attempt={attempt}{}",
-        if recurring { " recurring" } else { "" }
+        "occurrence={occurrence} attempt={attempt}{}{}",
+        if recurring { " recurring" } else { "" },
+        if is_parked { " parked" } else { "" }
     )
 }
 
@@ -615,9 +635,14 @@ fn cursor_text(row: CursorRow) -> String {
         in_flight_due_ms,
         timing,
         note,
-        is_blocked,
+        is_blocked, parking,
     } = row;
     let blocked = if is_blocked { " blocked" } else { "" };
+    let parking = match parking {
+        Parking::None => String::new(),
+        Parking::Parked(destination) => format!(" parked={destination}"),
+        Parking::Unparked(destination) => format!(" unparked={destination}"),
+    };
     let timing = timing.map_or_else(String::new, |timing| format!(" {timing:?}"));
     let note = note.map_or_else(String::new, |note| format!(" note={note:?}"));
     let failure = failed_attempts.last().map_or_else(String::new, |last| {
@@ -627,7 +652,7 @@ fn cursor_text(row: CursorRow) -> String {
         in_flight_due_ms.map_or_else(String::new, |due_ms| format!(" in-flight-due={due_ms}"));
     format!(
         "due={due_ms} occurrence={occurrence} attempt={attempt}{in_flight}{failure}{timing}{note}\
-         {blocked}"
+         {blocked}{parking}"
     )
 }
 
@@ -760,6 +785,7 @@ fn shard_meta_text(row: ShardMetaRow) -> String {
         now_ms,
         watermark_ms,
         pending,
+        parked,
         dead_letters,
         missed,
         format,
@@ -777,10 +803,14 @@ fn shard_meta_text(row: ShardMetaRow) -> String {
         );
         format!(" restored={restored_ms} backup-watermark={backup_watermark_ms} {delivery}")
     });
+    let parked = match parked {
+        0 => String::new(),
+        _ => format!(" parked={parked} unparked-start={}", due_index_start.unparked_ms),
+    };
     format!(
         "now={now_ms} watermark={watermark_ms} pending={pending} dead-letters={dead_letters} \
          missed={missed} expired={expired} active-runs={active_runs} format={} \
-         due-index-start={}{restore}",
+         due-index-start={}{parked}{restore}",
         format.0, due_index_start.due_ms
     )
 }
@@ -906,7 +936,7 @@ mod tests {
         assert!(!text.contains('?'), "{text}");
         // The fixture has no membership row. The tests in `src/raft/tests` cover it by dumping real
         // groups.
-        assert_eq!(lines.len(), 33 + 1 + 6, "{text}");
+        assert_eq!(lines.len(), 35 + 1 + 6, "{text}");
         for expected in [
             "state shard=0 task ",
             "payload=100 bytes \"xxxxxxxxxxxxxxxxxxxxxxxxxxxxxxxx\"...",

@@ -115,6 +115,7 @@ fn key_refers_to(key: &Parsed, id: TaskId) -> bool {
     match key {
         Parsed::Task(task)
         | Parsed::DueIndex(_, task)
+        | Parsed::Parked(.., task)
         | Parsed::Cursor(task)
         | Parsed::History(task, ..)
         | Parsed::HistoryByTag(task)
@@ -133,6 +134,7 @@ fn key_refers_to(key: &Parsed, id: TaskId) -> bool {
         | Parsed::TaskKey(_)
         | Parsed::FinishedTaskKey(..)
         | Parsed::DedupExpiry(..)
+        | Parsed::RateGrant(_)
         | Parsed::Sender(_)
         | Parsed::Applied
         | Parsed::Membership
@@ -168,6 +170,7 @@ fn value_refers_to(row: &StateRow, id: TaskId) -> bool {
         },
         StateRow::ChildTasks(ChildTasksRow(ids)) => ids.contains(&id),
         StateRow::Dedup(row) => row.id == id,
+        StateRow::TaskKey(row) => row.holder == id || row.predecessor == Some(id),
         StateRow::Schedule(row) => row.0 == id,
         StateRow::Sender(row) => row.stored.iter().any(|stored| stored.id == id),
         StateRow::DueIndex(_)
@@ -210,6 +213,7 @@ fn referenced_tasks(request: &Request) -> Vec<TaskId> {
             return dead_letter_ids.iter().map(|dead_letter_id| dead_letter_id.task).collect();
         }
         Request::Review(review) => return review.plans.iter().map(|(id, ..)| *id).collect(),
+        Request::Parking(request) => return request.tasks().to_vec(),
         Request::RewindClock(rewind) => return rewind.maybe_in_flight.clone(),
         Request::InFlightAttempts(in_flight) => {
             return in_flight.attempts.iter().map(|in_flight| in_flight.id).collect();
@@ -266,6 +270,7 @@ fn request_name(request: &Request) -> &'static str {
         Request::Review(_) => "review",
         Request::Run(_) => "workflow",
         Request::Replan(_) => "replan",
+        Request::Parking(_) => "parking",
         Request::Wake(_) => "wake",
         Request::Expire(_) => "expire",
         Request::Migration(_) => "migrate slots",

@@ -41,6 +41,7 @@
 //!      90 to 91               keys of jobs: see jobs.rs
 //!      95 to 96               keys and waiting steps of runs: see workflows.rs
 //!     100 destination         namespace:u32 name   (system shard only)
+//!     105 and 106             parked tasks, rate limit grants: see parking.rs
 //!
 //!   log: group:u16 kind:u8 [index:u64]
 //!
@@ -57,6 +58,7 @@
 
 pub mod calendar;
 pub mod jobs;
+pub mod parking;
 pub mod workflows;
 
 use std::sync::LazyLock;
@@ -67,6 +69,7 @@ use boomerang_task::{
 };
 use calendar::{CalendarKey, CalendarPrefix};
 use jobs::{WorkKey, WorkPrefix};
+use parking::DestinationId;
 use workflows::{RunKey, RunPrefix, RunRowKind, StepRef};
 
 use crate::rows::PayloadId;
@@ -829,6 +832,8 @@ impl Key {
 pub enum Parsed {
     Task(TaskId),
     DueIndex(InstantMs, TaskId),
+    Parked(DestinationId, InstantMs, TaskId),
+    RateGrant(DestinationId),
     Cursor(TaskId),
     Policy(PolicyId),
     DeadLetter(DeadLetterId),
@@ -880,6 +885,7 @@ impl Parsed {
         match self {
             Self::Task(id)
             | Self::DueIndex(_, id)
+            | Self::Parked(.., id)
             | Self::Cursor(id)
             | Self::History(id, ..)
             | Self::HistoryByTag(id)
@@ -898,6 +904,7 @@ impl Parsed {
             Self::Work(key) => key.slot(),
             Self::Policy(_)
             | Self::DedupExpiry(..)
+            | Self::RateGrant(_)
             | Self::Applied
             | Self::Membership
             | Self::ShardMeta
@@ -928,6 +935,7 @@ impl Parsed {
             self,
             Self::Task(_)
                 | Self::DueIndex(..)
+                | Self::Parked(..)
                 | Self::ByClient(..)
                 | Self::ByTag(..)
                 | Self::ByLabel(..)
@@ -959,6 +967,11 @@ pub fn parse_state(bytes: &[u8]) -> Option<(GroupId, Parsed)> {
     let parsed = match *tag {
         TASK => Parsed::Task(id(rest)?),
         DUE_INDEX => time_and_id(rest).map(|(due, id)| Parsed::DueIndex(due, id))?,
+        parking::PARKED => {
+            let (destination, rest) = DestinationId::parse(rest)?;
+            time_and_id(rest).map(|(due, id)| Parsed::Parked(destination, due, id))?
+        }
+        parking::RATE_GRANT => Parsed::RateGrant(DestinationId::parse(rest)?.0),
         CURSOR => Parsed::Cursor(id(rest)?),
         POLICY => Parsed::Policy(PolicyId(rest.try_into().ok()?)),
         DEAD_LETTER => time_and_id(rest)

@@ -14,9 +14,9 @@ use std::net::IpAddr;
 
 use boomerang_faults::Fault;
 use boomerang_task::{
-    ClientId, ClientLimits, ClientNumber, DeadLetterId, DedupHash, Failure, Grants, Headers,
-    InstantMs, NamespaceId, Owner, Policy, PolicyId, Quota, Recurrence, Roles, ShardId, Slot,
-    SlotMove, SlotRange, SlotSet, Slots, Tags, TaskId,
+    ClientId, ClientLimits, ClientNumber, DeadLetterId, DedupHash, DestinationName, Failure,
+    Grants, Headers, InstantMs, NamespaceId, Owner, Policy, PolicyId, Quota, Recurrence, Roles,
+    ShardId, Slot, SlotMove, SlotRange, SlotSet, Slots, Tags, TaskId,
 };
 use bytes::Bytes;
 use restore::RestoreState;
@@ -213,6 +213,10 @@ pub struct DueIndexRow {
     pub namespace: NamespaceId,
     /// Used to dispatch due attempts round-robin between clients.
     pub client: ClientNumber,
+    /// See [`PolicyId::subqueue`].
+    pub subqueue: u16,
+    /// See [`Parking::Parked`].
+    pub is_parked: bool,
 }
 
 /// The due time of a paused task.
@@ -229,8 +233,8 @@ pub struct CursorRow {
     pub failed_attempts: Vec<FailedAttempt>,
     /// Replaces `due_ms` in comparisons with the dispatch watermark. It is set in three cases:
     ///
-    /// - The task was paused while its attempt may have been in flight. The value is the due time
-    ///   before the pause.
+    /// - The task was paused or parked while its attempt may have been in flight. The value is the
+    ///   due time before that.
     /// - A clock repair lowered the watermark while the attempt may have been in flight. The value
     ///   is 0, which every watermark covers.
     /// - `due_ms` was raised so that the task does not count as overdue after a restore. The value
@@ -242,7 +246,22 @@ pub struct CursorRow {
     pub note: Option<Box<str>>,
     /// The task is not dispatched until the previous holder of its key has finished.
     pub is_blocked: bool,
+    /// Reset this whenever the attempt, its due time or the task's callback changes.
+    pub parking: Parking,
 }
+
+/// Whether an attempt waits for a destination that is paused or has limits. Stored by position: add
+/// variants only at the end.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub enum Parking {
+    None,
+    /// The attempt is due, but is not dispatched until it is unparked. The task has an entry in the
+    /// destination's index of parked tasks.
+    Parked(DestinationName),
+    /// The attempt's turn has come. Its due time is the time at which it was unparked.
+    Unparked(DestinationName),
+}
+
 
 /// The number of attempts per occurrence that can be listed.
 pub const ATTEMPTS_RETAINED: usize = 10;
@@ -276,6 +295,19 @@ impl CursorRow {
         self.failed_attempts.push(attempt);
     }
 
+    pub fn is_parked(&self) -> bool {
+        matches!(self.parking, Parking::Parked(_))
+    }
+
+    pub fn is_unparked(&self) -> bool {
+        matches!(self.parking, Parking::Unparked(_))
+    }
+
+    /// When the task's timer expires: at the due time, or never if the task is parked.
+    pub fn timer_ms(&self) -> InstantMs {
+        if self.is_parked() { NEVER } else { self.due_ms }
+    }
+
     pub fn is_paused(&self) -> bool {
         self.due_ms == NEVER
     }
@@ -289,7 +321,15 @@ impl CursorRow {
     /// have dispatched this attempt. Pausing the task or repairing the shard's clock does not
     /// change the outcome of that comparison.
     pub fn watermark_due_ms(&self) -> InstantMs {
-        self.in_flight_due_ms.unwrap_or(self.due_ms)
+        self.in_flight_due_ms.unwrap_or(self.timer_ms())
+    }
+
+    /// Like [`Self::watermark_due_ms`], but also right for a parked task in a shard that has lost
+    /// log entries, which may have unparked the task. `fence_base` is [`OwnedRow::fence_base`],
+    /// which a restore or recovery raises to the current time.
+    pub fn fenced_watermark_due_ms(&self, fence_base: u64) -> InstantMs {
+        let is_before_loss = self.due_ms <= fence_base;
+        self.in_flight_due_ms.unwrap_or(if is_before_loss { self.due_ms } else { self.timer_ms() })
     }
 }
 
@@ -605,6 +645,8 @@ pub struct ShardMetaRow {
     pub watermark_ms: InstantMs,
     /// Number of tasks stored in the shard.
     pub pending: u64,
+    /// Number of those tasks that are parked.
+    pub parked: u64,
     pub dead_letters: u64,
     /// Total number of occurrences that were skipped or merged.
     pub missed: u64,
@@ -640,6 +682,9 @@ impl ShardMetaRow {
 pub struct DueIndexStart {
     /// No task is due before this time.
     pub due_ms: InstantMs,
+    /// Only parked tasks are due before this time. They can stay for weeks, so scans that have no
+    /// use for them start here.
+    pub unparked_ms: InstantMs,
     /// Number of probes applied. A probe scans for the first row of the index.
     pub probes: u64,
     /// The earliest due time scheduled since the last probe.
@@ -649,22 +694,22 @@ pub struct DueIndexStart {
 impl DueIndexStart {
     pub fn schedule(&mut self, due_ms: InstantMs) {
         self.due_ms = self.due_ms.min(due_ms);
+        self.unparked_ms = self.unparked_ms.min(due_ms);
         self.earliest_since_probe_ms = self.earliest_since_probe_ms.min(due_ms);
     }
 
     /// Applies the result of a probe. `first_ms` is the due time of the first row that it found,
-    /// and `probes` is the probe count at the time of its scan.
+    /// `unparked_ms` that of the first row that is not parked, and `probes` is the probe count at
+    /// the time of its scan.
     ///
     /// A task may have been scheduled before `first_ms` after the scan, so the new start is capped
     /// at `earliest_since_probe_ms`. If another probe was applied after the scan, it has reset that
     /// field, and this result is ignored.
-    pub fn apply_probe(&mut self, probes: u64, first_ms: InstantMs) {
+    pub fn apply_probe(&mut self, probes: u64, first_ms: InstantMs, unparked_ms: InstantMs) {
         if probes == self.probes {
-            self.due_ms = if Fault::StaleIndexStart.is_on() {
-                first_ms
-            } else {
-                first_ms.min(self.earliest_since_probe_ms)
-            };
+            let cap_ms =
+                if Fault::StaleIndexStart.is_on() { NEVER } else { self.earliest_since_probe_ms };
+            (self.due_ms, self.unparked_ms) = (first_ms.min(cap_ms), unparked_ms.min(cap_ms));
         }
         *self = Self { probes: self.probes + 1, earliest_since_probe_ms: InstantMs::MAX, ..*self };
     }

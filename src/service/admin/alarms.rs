@@ -283,7 +283,7 @@ impl AlarmCollector {
                 state: state.into(),
                 ..Default::default()
             });
-            proto::CountTasksRequest { filter, ..Default::default() }
+            proto::CountTasksRequest { filter, without_parked: true, ..Default::default() }
         };
         let mut overdue_count =
             call(node, session.clone(), count_request(proto::TaskState::Unspecified)).await?.count;

@@ -125,11 +125,14 @@ pub(crate) fn refresh(admin: &AdminService, surveyor: &Surveyor, names_max: usiz
 
     let reported = reported_shards(node);
     let (mut pending, mut dead_letters, mut active_runs) = (0_u64, 0_u64, 0_u64);
+    let mut parked = 0_u64;
     for meta in reported.iter().filter_map(|group| node.cluster.leader_state().meta(*group)) {
+        parked += meta.parked;
         pending += meta.pending;
         dead_letters += meta.dead_letters;
         active_runs += meta.active_runs;
     }
+    metrics.tasks_parked.set(to_gauge(parked));
     metrics.tasks_pending.set(to_gauge(pending));
     metrics.dead_letters.set(to_gauge(dead_letters));
     metrics.runs_active.set(to_gauge(active_runs));

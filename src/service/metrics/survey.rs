@@ -7,7 +7,7 @@ use boomerang_schema::keys::jobs::{WorkKey, WorkPrefix};
 use boomerang_schema::keys::{Key, Parsed, parse_state};
 use boomerang_schema::overlay::get_row;
 use boomerang_schema::rows::jobs::{PartitionRow, WorkerRow};
-use boomerang_schema::rows::{ShardMetaRow, UsageRow};
+use boomerang_schema::rows::{DueIndexRow, ShardMetaRow, UsageRow};
 use boomerang_schema::{StoreError, codec};
 use boomerang_task::{GroupId, InstantMs, NamespaceId, Owner, Partition, QueueName};
 use boomerang_wire::proto::worker::State;
@@ -44,7 +44,7 @@ pub(super) struct Survey {
 
 pub(super) struct ShardSurvey {
     pub group: GroupId,
-    /// The due times of the earliest tasks that have not been sent, in ascending order.
+    /// The due times of the earliest tasks that are neither sent nor parked, in ascending order.
     pub unsent_due_ms: Vec<InstantMs>,
     /// Indexed like [`Survey::namespaces`].
     pub usage: Vec<UsageRow>,
@@ -116,17 +116,19 @@ pub(super) fn read_unsent(
     sent.extend(node.cluster.leader_state().blocked_tasks(group));
     let owned = node.proposer.slots().owned(group)?;
     let meta: Option<ShardMetaRow> = get_row(&node.store, &Key::shard_meta(group))?;
-    let from = Key::due_index_from(group, meta.unwrap_or_default().due_index_start.due_ms);
+    let from = Key::due_index_from(group, meta.unwrap_or_default().due_index_start.unparked_ms);
     let until = Key::due_index_from(group, now_ms + UPCOMING_MS);
     let (mut due_times, mut rows, mut upcoming) = (Vec::new(), 0, 0);
     if from < until {
-        node.store.visit_state(&from, &until, |(key, _)| {
+        node.store.visit_state(&from, &until, |(key, value)| {
             if let Some((_, Parsed::DueIndex(due_ms, id))) = parse_state(key)
                 && !sent.contains(&id)
             {
                 rows += 1;
                 upcoming += usize::from(due_ms > now_ms);
-                if owned.contains(id.slot()) {
+                if owned.contains(id.slot())
+                    && !codec::decode::<DueIndexRow>(value).is_ok_and(|row| row.is_parked)
+                {
                     due_times.push(due_ms);
                 }
             }

@@ -8,9 +8,10 @@ use std::cmp::Reverse;
 use std::ops::ControlFlow;
 use std::sync::Arc;
 
+use boomerang_schema::codec;
 use boomerang_schema::keys::Key;
 use boomerang_schema::overlay::get_row;
-use boomerang_schema::rows::{NEVER, ShardMetaRow};
+use boomerang_schema::rows::{DueIndexRow, NEVER, ShardMetaRow};
 use boomerang_task::{GroupId, InstantMs};
 use boomerang_wire::proto::count_tasks_response::Accuracy;
 use boomerang_wire::proto::{CountTasksRequest, CountTasksResponse};
@@ -105,8 +106,14 @@ fn count(
     }
     shards.sort_by_key(|(pending, _)| Reverse(*pending));
     let response = CountTasksResponse { buckets: vec![0; buckets as usize], ..Default::default() };
-    let mut counter =
-        Counter { response, from_ms: list.scheduled_after, bucket_ms, budget, spent: 0 };
+    let mut counter = Counter {
+        response,
+        from_ms: list.scheduled_after,
+        bucket_ms,
+        without_parked: request.without_parked,
+        budget,
+        spent: 0,
+    };
     let (mut pending_scanned, mut pending_skipped) = (0, 0);
     for (pending, group) in shards {
         if counter.spent < budget.soft_limit {
@@ -131,6 +138,7 @@ struct Counter {
     response: CountTasksResponse,
     from_ms: InstantMs,
     bucket_ms: u64,
+    without_parked: bool,
     budget: Budget,
     spent: u64,
 }
@@ -150,7 +158,14 @@ impl Counter {
         let (owned_slots, is_decided) =
             (node.proposer.slots().owned(group)?, filter.is_decided_by_index());
         let mut sample = Sample { positions: Vec::new(), offered: 0, step: 1 };
-        for range in filter.namespace_ranges(node, group)? {
+        // Only the indexes that are ordered by due time show which tasks are parked.
+        let skips_parked = self.without_parked && is_decided;
+        for mut range in filter.namespace_ranges(node, group)? {
+            if skips_parked {
+                let meta: Option<ShardMetaRow> = get_row(&node.store, &Key::shard_meta(group))?;
+                let start_ms = meta.unwrap_or_default().due_index_start.unparked_ms;
+                range.from = range.from.max(start_ms.to_be_bytes().to_vec());
+            }
             let (from, until) = (range.prefix.join(&range.from), range.end());
             if from >= until {
                 continue;
@@ -162,6 +177,10 @@ impl Counter {
                 if self.spent > self.budget.hard_limit {
                     self.response.set_accuracy(Accuracy::AtLeast);
                     return ControlFlow::Break(());
+                }
+                if skips_parked && codec::decode::<DueIndexRow>(row).is_ok_and(|row| row.is_parked)
+                {
+                    return ControlFlow::Continue(());
                 }
                 let position = &key[range.prefix.as_ref().len()..];
                 match filter.may_match(position, row) {
@@ -189,7 +208,9 @@ impl Counter {
         }
         for position in &sample.positions {
             self.spent += LOOKUP_COST;
-            if let Some((_, _, cursor)) = filter.find(node, group, position)? {
+            if let Some((_, _, cursor)) = filter.find(node, group, position)?
+                && !(self.without_parked && cursor.is_parked())
+            {
                 self.add(cursor.due_ms, sample.step);
             }
         }

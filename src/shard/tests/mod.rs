@@ -7,6 +7,7 @@
 //! Tests that need many requests, random requests or hand-built rows are written in Rust.
 
 mod golden;
+mod parking;
 mod restore;
 mod script;
 mod task_keys;
@@ -76,10 +77,8 @@ impl TestShard {
             Parsed::DueIndex(due_ms, _) => Some(due_ms),
             _ => None,
         });
-        DueIndexProbe {
-            probes: self.meta.due_index_start.probes,
-            first_ms: due.min().unwrap_or(InstantMs::MAX),
-        }
+        let first_ms = due.min().unwrap_or(InstantMs::MAX);
+        DueIndexProbe { probes: self.meta.due_index_start.probes, first_ms, unparked_ms: first_ms }
     }
 
     /// Whether a leader could have seen the task as due. This includes tasks that have since ended
@@ -132,7 +131,7 @@ impl TestShard {
     /// Checks all invariants between rows.
     fn validate(&self) {
         let (mut tasks, mut indexed_tasks) = (0, 0);
-        let mut due_index = 0;
+        let (mut due_index, mut parked, mut parked_index) = (0, 0, 0);
         let (mut dead_letters, mut client_dead_letters) = (0, 0);
         let (mut tags, mut by_client, mut by_tag) = (0, 0, 0);
         let (mut labels, mut by_label) = (BTreeMap::<Key, LabelUseRow>::new(), 0);
@@ -188,6 +187,8 @@ impl TestShard {
                         index_entry, expected,
                         "due-time index entry of {id} should match its cursor and task"
                     );
+                    assert_eq!(row.is_parked, cursor.is_parked(), "index entry of {id}");
+                    parked += u64::from(cursor.is_parked());
                     let client_index_key = Key::by_client(GROUP, task.owner, cursor.due_ms, id);
                     let client_entry = task.kind.is_indexed_by_client().then_some(row);
                     assert_eq!(
@@ -236,6 +237,12 @@ impl TestShard {
                         parent_id.slot(),
                         "{id} must be in the same slot as its parent {parent_id}"
                     );
+                }
+                Parsed::Parked(destination, due_ms, id) => {
+                    let (_, cursor) = read_task(&self.rows, GROUP, id).unwrap().unwrap();
+                    let expected = (Parking::Parked(destination.name), due_ms);
+                    assert_eq!((cursor.parking, cursor.due_ms), expected, "cursor of {id}");
+                    parked_index += 1;
                 }
                 Parsed::ByClient(..) => by_client += 1,
                 Parsed::ByTag(..) => by_tag += 1,
@@ -370,6 +377,7 @@ impl TestShard {
             (tasks, indexed_tasks),
             "each task should be indexed exactly once"
         );
+        assert_eq!((parked_index, self.meta.parked), (parked, parked), "parked tasks");
         assert_eq!(by_tag, tags, "every tag index entry should belong to a task");
         assert_eq!(label_uses, labels, "task count per label");
         let total: u64 = labels.into_values().map(LabelUseRow::total).sum();

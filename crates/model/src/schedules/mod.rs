@@ -137,7 +137,7 @@ fn job_task(job: JobTemplate) -> Result<proto::Task, Invalid> {
     let queue: QueueName = job.queue.as_deref().unwrap_or(DEFAULT_QUEUE).parse()?;
     Ok(proto::Task {
         callback: Some(target(Protocol::Queue, queue.to_string())),
-        job: Some(job.into_message()?),
+        job: Some(Box::new(job.into_message()?)),
         ..proto::Task::default()
     })
 }

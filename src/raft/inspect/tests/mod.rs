@@ -8,26 +8,22 @@ use std::collections::{BTreeMap, BTreeSet};
 use boomerang_schema::codec;
 use boomerang_schema::codec::Stored;
 use boomerang_schema::format::Format;
+use boomerang_schema::keys::parking::DestinationId;
 use boomerang_schema::keys::{HistoryId, Key, TagKind, parse_state};
 use boomerang_schema::overlay::Write as StateWrite;
 use boomerang_schema::rows::destinations::DestinationRow;
 use boomerang_schema::rows::logouts::LogoutsRow;
 use boomerang_schema::rows::restore::{OverdueAction, RestoreState, Resume};
 use boomerang_schema::rows::{
-    AccessMetaRow, ApiKeyRow, Applied, AuditRow, BulkAction, BulkChange, BulkProgress,
-    BulkResource, BulkRow, BulkSpec, BulkState, ChildTasksRow, ClientRow, CopyState, CursorRow,
-    DeadLetterRow, DedupRow, DueIndexRow, EndedTask, FailedAttempt, FinishedTask, HistoryRow,
-    HistoryUseRow, LabelUseRow, MigrationRow, NamespaceRow, OccurrenceEnd, OwnedRow, Payload,
-    PayloadId, PayloadRow, PayloadUsesRow, PolicyRow, QuotaRow, Schedule, ScheduleRow, SenderRow,
-    ShardMetaRow, SlotsRow, StoredRegistration, TaskKeyRow, TaskKind, TaskRow, UsageRow,
+    AccessMetaRow, ApiKeyRow, Applied, AuditRow, BulkAction, BulkChange, BulkProgress, BulkResource, BulkRow, BulkSpec, BulkState, ChildTasksRow, ClientRow, CopyState, CursorRow, DeadLetterRow, DedupRow, DueIndexRow, EndedTask, FailedAttempt, FinishedTask, HistoryRow, HistoryUseRow, LabelUseRow, MigrationRow, NamespaceRow, OccurrenceEnd, OwnedRow, Payload, PayloadId, PayloadRow, PayloadUsesRow, PolicyRow, QuotaRow, Schedule, ScheduleRow, SenderRow, ShardMetaRow, SlotsRow, StoredRegistration, TaskKeyRow, TaskKind, TaskRow, UsageRow, Parking,
 };
 use boomerang_schema::sealing::{KeyFingerprint, WrappedKey};
 use boomerang_shard::{
     AdminAction, Administer, AuditBatch, Backfill, Batch, BulkStep, Cancel, CatchUp, Change, Dedup,
     Detach, DispatchStatus, DueIndexProbe, Edit, InFlightAttempt, InFlightAttempts, MapStep,
-    Migration, MigrationStep, MigrationWatermarks, NewSchedule, Pause, Prune, Purge, PutApiKey,
-    PutClient, RaiseFence, Register, Replay, Request, RewindClock, SenderSequence, Settle,
-    ShardClock, SlotMapUpdate, Trigger,
+    Migration, MigrationStep, MigrationWatermarks, NewSchedule, Park, ParkingRequest, Pause, Prune,
+    Purge, PutApiKey, PutClient, RaiseFence, Register, Replay, Request, RewindClock,
+    SenderSequence, Settle, ShardClock, SlotMapUpdate, Trigger,
 };
 use boomerang_store::{LogWrite, Store};
 use boomerang_task::{
@@ -240,7 +236,23 @@ fn every_request() -> Vec<Request> {
         entry: entry.clone(),
         admin_namespace: None,
     })));
-    requests.push(Request::DueIndexProbe(DueIndexProbe { probes: 2, first_ms: 5 }));
+    requests.push(Request::DueIndexProbe(DueIndexProbe { probes: 2, first_ms: 5, unparked_ms: 6 }));
+    let park = Park {
+        id: id(),
+        version: 1,
+        due_ms: 5,
+        occurrence: 1,
+        attempt: 2,
+        destination: destination_id().name,
+        maybe_in_flight: true,
+        term: 3,
+    };
+    let parking = [
+        ParkingRequest::Park(park),
+        ParkingRequest::Unpark(vec![id()]),
+        ParkingRequest::RecordGrant(destination_id()),
+    ];
+    requests.extend(parking.map(|request| Request::Parking(Box::new(request))));
     let attempts = vec![InFlightAttempt { id: id(), occurrence: 1, attempt: 2 }];
     requests.push(Request::InFlightAttempts(InFlightAttempts { attempts, until_ms: 9 }));
     let to = Some(ShardClock { now_ms: 5, watermark_ms: 6 });
@@ -312,6 +324,10 @@ fn destination() -> DestinationRow {
 
 fn schedule(name: DedupHash) -> Schedule {
     Schedule { name, definition: [9; 16] }
+}
+
+fn destination_id() -> DestinationId {
+    DestinationId { namespace: NamespaceId::DEFAULT, name: "crm".parse().unwrap() }
 }
 
 fn bulk_changes() -> BulkRow {
@@ -398,7 +414,11 @@ pub fn fill(store: &Store) {
         recurring: true,
         namespace: owner.namespace,
         client: owner.client,
+        subqueue: 9,
+        is_parked: true,
     };
+    put(store, Key::parked(GROUP, &destination_id(), 5, id()), &());
+    put(store, Key::rate_grant(&destination_id()), &5u64);
     put(store, Key::due_index(GROUP, 5, id()), &row);
     put(store, Key::by_client(GROUP, owner, 5, id()), &row);
     put(store, Key::by_tag(GROUP, owner, TagKind::Name, "nightly", id()), &());
@@ -417,6 +437,7 @@ pub fn fill(store: &Store) {
         timing: None,
         note: None,
         is_blocked: false,
+        parking: Parking::Parked(destination_id().name),
     };
     put(store, Key::cursor(GROUP, id()), &cursor);
     let key = DedupHash::new(owner, "key").unwrap();

@@ -1,0 +1,248 @@
+//! Divides each destination's limits among the nodes. The coordinator runs on the system shard's
+//! leader, and its state lasts for one term. It has no I/O: the caller passes in the time.
+//!
+//! **Rate.** Tokens accrue evenly, and at most [`BURST`] worth of them is saved up. They expire
+//! after [`TOKEN_LIFETIME`], so any 10 s contain at most 10.8 s worth of attempts, plus one. A new
+//! coordinator assumes that its predecessor granted a token just before the term began, which
+//! keeps that bound across a failover. For a slow rate, that would cause a long wait. The caller
+//! therefore stores the time of each such grant ([`is_slow`]).
+//!
+//! **Concurrency.** The permits that all nodes hold never exceed the limit. A permit is granted to
+//! another node only after its holder reports that it has given it up, or has been silent for so
+//! long that the permit has expired and its last attempt has timed out. A new coordinator does not
+//! know who holds what. Until every node has reported, or that much time has passed, it only renews
+//! permits.
+//!
+//! **Fairness.** Nodes get equal shares, as far as they need them. Whatever cannot be divided goes
+//! to the nodes at the front of a queue, and a node moves to the back a [`TURN`] after it is
+//! served.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
+
+use boomerang_faults::Fault;
+use boomerang_schema::keys::parking::DestinationId;
+
+use super::{Demand, DestinationLimits, Grant, PERMIT_LIFETIME};
+
+/// Must cover the time between requests, or the rate falls short of the limit.
+const BURST: Duration = Duration::from_millis(200);
+/// Must cover a request and the log entry that unparks a task. For a slow rate, a token lasts a
+/// tenth of the interval instead, if that is longer.
+const TOKEN_LIFETIME: Duration = Duration::from_millis(600);
+const TURN: Duration = Duration::from_secs(2);
+/// Nothing is set aside for a node that has been silent for this long.
+const DEMAND_LIFETIME: Duration = Duration::from_millis(300);
+const FAST_INTERVAL_MAX: Duration = Duration::from_secs(1);
+
+/// Whether the time of each grant of a token must be stored before the token is used.
+pub fn is_slow(limits: DestinationLimits) -> bool {
+    limits.interval.is_some_and(|interval| interval > FAST_INTERVAL_MAX)
+}
+
+/// A node's demand, with what the coordinator's store says about the destination.
+pub struct Claim {
+    pub destination: DestinationId,
+    pub demand: Demand,
+    pub limits: DestinationLimits,
+    /// For a slow rate, the time since the stored grant, if there is one.
+    pub last_grant_age: Option<Duration>,
+}
+
+/// All times are measured from the creation of the coordinator.
+#[derive(Default)]
+pub struct Coordinator {
+    /// The sequence number of each node's latest request, and when it arrived.
+    requests: BTreeMap<u64, (u64, Duration)>,
+    accounts: BTreeMap<DestinationId, Account>,
+}
+
+#[derive(Default)]
+struct Account {
+    /// When the last granted token accrued, in nanoseconds. Negative for an earlier term.
+    last_token_ns: Option<i128>,
+    /// The longest that any node has reported.
+    attempt_timeout: Duration,
+    queue: Vec<Share>,
+}
+
+/// One node's part of an account.
+#[derive(Default)]
+struct Share {
+    node_id: u64,
+    demand: Demand,
+    requested_at: Duration,
+    /// The permits in the last grant.
+    permits: u32,
+    /// When the node was first served in its current turn.
+    served_at: Option<Duration>,
+}
+
+impl Share {
+    fn is_current(&self, now: Duration) -> bool {
+        now < self.requested_at + DEMAND_LIFETIME
+    }
+
+    /// The response may have been lost, so a smaller grant counts only once the node confirms it.
+    fn held(&self) -> u32 {
+        self.demand.held.max(self.permits)
+    }
+}
+
+fn nanos(duration: Duration) -> i128 {
+    i128::try_from(duration.as_nanos()).expect("a duration has fewer than 127 bits")
+}
+
+impl Coordinator {
+    /// Returns one grant per claim, or `None` if the request was overtaken by a later one. The node
+    /// gives up its permits for all destinations that `claims` does not list. `nodes` are the IDs
+    /// of all nodes in the cluster.
+    pub fn grant(
+        &mut self,
+        now: Duration,
+        nodes: &[u64],
+        node_id: u64,
+        sequence: u64,
+        claims: &[Claim],
+    ) -> Option<Vec<Grant>> {
+        // A node whose clock was set back while it was down restarts with lower sequence numbers.
+        if self
+            .requests
+            .get(&node_id)
+            .is_some_and(|(latest, at)| sequence <= *latest && now < *at + PERMIT_LIFETIME)
+        {
+            return None;
+        }
+        self.requests.insert(node_id, (sequence, now));
+        let knows_all_nodes = Fault::ForgetGrants.is_on()
+            || nodes.iter().all(|node| self.requests.contains_key(node));
+        let claimed: BTreeSet<&DestinationId> =
+            claims.iter().map(|claim| &claim.destination).collect();
+        self.accounts.retain(|destination, account| {
+            let hold_time = account.hold_time();
+            account.queue.retain(|share| match share.node_id == node_id {
+                true => claimed.contains(destination),
+                false => now < share.requested_at + hold_time,
+            });
+            let is_recent = |last_ns: i128| nanos(now) < last_ns + nanos(FAST_INTERVAL_MAX + BURST);
+            !account.queue.is_empty() || account.last_token_ns.is_some_and(is_recent)
+        });
+        let grants = claims.iter().map(|claim| {
+            let account = self.accounts.entry(claim.destination.clone()).or_default();
+            account.grant(now, node_id, claim, knows_all_nodes)
+        });
+        Some(grants.collect())
+    }
+}
+
+impl Account {
+    /// How long after its last grant a node can have attempts in flight.
+    fn hold_time(&self) -> Duration {
+        PERMIT_LIFETIME.saturating_add(self.attempt_timeout)
+    }
+
+    fn grant(
+        &mut self,
+        now: Duration,
+        node_id: u64,
+        claim: &Claim,
+        knows_all_nodes: bool,
+    ) -> Grant {
+        let Claim { demand, limits, .. } = *claim;
+        self.attempt_timeout = self.attempt_timeout.max(demand.attempt_timeout);
+        let position = self.enqueue(now, node_id, demand);
+        let mut grant = Grant::default();
+        if let Some(limit) = limits.concurrency.filter(|_| !limits.paused) {
+            let others = self.queue.iter().filter(|share| share.node_id != node_id);
+            let free = others.fold(limit, |free, share| free.saturating_sub(share.held()));
+            grant.permits = self.fair_permits(now, limit, position).min(free);
+            if !knows_all_nodes && now < self.hold_time() {
+                grant.permits = grant.permits.min(demand.held);
+            }
+        }
+        self.queue[position].permits = grant.permits;
+        // A token would be wasted on a node without a permit.
+        let may_start = !limits.paused && (limits.concurrency.is_none() || grant.permits > 0);
+        if let Some(interval) = limits.interval.filter(|_| may_start) {
+            grant.tokens = self.take_tokens(now, interval, claim, position);
+            grant.token_lifetime = TOKEN_LIFETIME.max(interval / 10);
+        }
+        if may_start && (limits.interval.is_none() || grant.tokens > 0) {
+            self.queue[position].served_at.get_or_insert(now);
+        }
+        grant
+    }
+
+    /// Records a node's demand, and returns the node's position in the queue.
+    fn enqueue(&mut self, now: Duration, node_id: u64, demand: Demand) -> usize {
+        self.queue.retain(|share| {
+            share.node_id != node_id || share.served_at.is_none_or(|at| now < at + TURN)
+        });
+        let position = self.queue.iter().position(|share| share.node_id == node_id);
+        let position = position.unwrap_or_else(|| {
+            self.queue.push(Share { node_id, ..Share::default() });
+            self.queue.len() - 1
+        });
+        let share = &mut self.queue[position];
+        (share.demand, share.requested_at) = (demand, now);
+        position
+    }
+
+    /// The max-min fair share of `limit` for the node at `position`.
+    fn fair_permits(&self, now: Duration, limit: u32, position: usize) -> u32 {
+        let need = |share: &Share| match share.is_current(now) {
+            true => share.demand.in_flight.saturating_add(share.demand.waiting),
+            false => 0,
+        };
+        let needs: Vec<u32> = self.queue.iter().map(need).collect();
+        let mut ascending = needs.clone();
+        ascending.sort_unstable();
+        let mut left = limit;
+        for (index, smallest) in ascending.into_iter().enumerate() {
+            let nodes = u32::try_from(needs.len() - index).unwrap_or(u32::MAX);
+            let (level, remainder) = (left / nodes, left % nodes);
+            if smallest > level {
+                let ahead = needs[..position].iter().filter(|need| **need > level).count();
+                return needs[position].min(level + u32::from(ahead < remainder as usize));
+            }
+            left -= smallest;
+        }
+        needs[position]
+    }
+
+    /// Takes the accrued tokens, except for a fair share for each node that is further ahead.
+    fn take_tokens(
+        &mut self,
+        now: Duration,
+        interval: Duration,
+        claim: &Claim,
+        position: usize,
+    ) -> u32 {
+        let (now_ns, interval_ns) = (nanos(now), nanos(interval));
+        let long_ago_ns = now_ns - interval_ns - nanos(BURST);
+        let last_ns = *self.last_token_ns.get_or_insert_with(|| match claim.last_grant_age {
+            _ if Fault::ForgetGrants.is_on() => long_ago_ns,
+            _ if !is_slow(claim.limits) => 0,
+            Some(age) => now_ns - nanos(age),
+            None => long_ago_ns,
+        });
+        let last_ns = last_ns.max(long_ago_ns);
+        let accrued = u32::try_from((now_ns - last_ns) / interval_ns).unwrap_or(u32::MAX);
+        let competes = |share: &&Share| {
+            share.is_current(now)
+                && share.demand.tokens > 0
+                && (claim.limits.concurrency.is_none() || share.permits > 0)
+        };
+        let nodes = u32::try_from(self.queue.iter().filter(competes).count()).unwrap_or(u32::MAX);
+        let fair_share = accrued.div_ceil(nodes.max(1));
+        let tokens = self.queue[..position]
+            .iter()
+            .filter(competes)
+            .fold(accrued, |left, share| left.saturating_sub(share.demand.tokens.min(fair_share)))
+            .min(claim.demand.tokens);
+        if tokens > 0 {
+            self.last_token_ns = Some(last_ns + i128::from(tokens) * interval_ns);
+        }
+        tokens
+    }
+}

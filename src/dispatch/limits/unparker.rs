@@ -1,0 +1,166 @@
+//! Unparks tasks when their destination has capacity, and finds the tasks that earlier leaders
+//! have parked.
+
+use std::convert::Infallible;
+use std::sync::Arc;
+use std::time::Duration;
+
+use boomerang_base::blocking;
+use boomerang_schema::StoreError;
+use boomerang_schema::keys::parking::DestinationId;
+use boomerang_schema::keys::{Key, Parsed, parse_state};
+use boomerang_schema::overlay::get_row;
+use boomerang_schema::rows::ShardMetaRow;
+use boomerang_shard::{ParkingRequest, Request};
+use boomerang_store::Store;
+use boomerang_task::{GroupId, TaskId};
+use futures::StreamExt;
+use futures::future::BoxFuture;
+use futures::stream::FuturesUnordered;
+use tokio::time::{Instant, sleep, sleep_until};
+
+use super::gates::Page;
+use super::{DestinationLimits, read_destination};
+use crate::DispatchDeps;
+use crate::propose::{Proposal, ProposeError};
+
+/// How often all gates are checked. A resume or a new limit takes effect within this time.
+const SWEEP_INTERVAL: Duration = Duration::from_millis(200);
+/// How often a leader checks whether slots have migrated.
+const SLOTS_POLL_INTERVAL: Duration = Duration::from_secs(1);
+
+fn parse_parked(key: &[u8]) -> Result<(DestinationId, TaskId), StoreError> {
+    match parse_state(key) {
+        Some((_, Parsed::Parked(destination, _, id))) => Ok((destination, id)),
+        other => Err(StoreError::corrupt("a parked task", format!("unexpected key {other:?}"))),
+    }
+}
+
+/// Tells the gates which destinations have parked tasks in the shard, at the start of the term and
+/// whenever the shard's slots change. Returns only on a storage error.
+pub(crate) async fn find_backlogs(
+    group: GroupId,
+    term: u64,
+    deps: &DispatchDeps,
+) -> Result<Infallible, StoreError> {
+    loop {
+        let owned = deps.proposer.slots().owned(group)?;
+        let meta: Option<ShardMetaRow> = get_row(&deps.store, &Key::shard_meta(group))?;
+        let parked = u32::try_from(meta.unwrap_or_default().parked).unwrap_or(u32::MAX);
+        if parked > 0 {
+            let store = deps.store.clone();
+            let found = blocking::spawn(move || first_parked_keys(&store, group)).await;
+            for (destination, from) in found.expect("parked task scan panicked")? {
+                deps.leader_state.gates().add_backlog(&destination, group, term, from, parked);
+            }
+        }
+        while Arc::ptr_eq(&owned, &deps.proposer.slots().owned(group)?) {
+            sleep(SLOTS_POLL_INTERVAL).await;
+        }
+    }
+}
+
+/// The key of each destination's first parked task.
+fn first_parked_keys(
+    store: &Store,
+    group: GroupId,
+) -> Result<Vec<(DestinationId, Key)>, StoreError> {
+    let ((mut from, until), mut found) = (Key::parked_range(group), Vec::new());
+    while let Some((key, _)) = store.scan_state(&from, &until, 1)?.pop() {
+        let (destination, _) = parse_parked(&key)?;
+        from = Key::parked_end(group, &destination);
+        found.push((destination, Key::from_stored(key)));
+    }
+    Ok(found)
+}
+
+/// Unparks the tasks of all shards that this node leads, until dispatch stops.
+pub(crate) async fn run(deps: Arc<DispatchDeps>) {
+    let _panic_guard = deps.groups.panic_guard("unparker");
+    let Err(error) = unpark_forever(&deps).await;
+    deps.groups.fail(&error.to_string());
+}
+
+async fn unpark_forever(deps: &DispatchDeps) -> Result<Infallible, StoreError> {
+    let gates = deps.leader_state.gates();
+    // The gates' capacities bound the number of proposals.
+    let mut proposals: FuturesUnordered<BoxFuture<'_, ()>> = FuturesUnordered::new();
+    let (mut next_sweep, mut has_gates) = (Instant::now(), false);
+    loop {
+        tokio::select! {
+            biased;
+            Some(()) = proposals.next() => continue,
+            () = gates.changed() => {}
+            () = sleep_until(next_sweep), if has_gates => {}
+        }
+        let mut destinations = gates.take_changed();
+        has_gates = true;
+        if next_sweep <= Instant::now() {
+            let all = gates.sweep(&*deps.leader_state, Instant::now());
+            (next_sweep, has_gates) = (Instant::now() + SWEEP_INTERVAL, !all.is_empty());
+            destinations.extend(all);
+        }
+        // Each destination gets one page per round.
+        for destination in destinations {
+            if let Some((page, tasks)) = read_page(&destination, deps).await? {
+                let mut proposal: BoxFuture<'_, ()> =
+                    Box::pin(propose(destination, page, tasks, deps));
+                // Submit it now, rather than after the other destinations have been read.
+                if futures::poll!(&mut proposal).is_pending() {
+                    proposals.push(proposal);
+                }
+            }
+        }
+    }
+}
+
+/// Returns the destination's next tasks, if it has any and has capacity for them.
+async fn read_page(
+    destination: &DestinationId,
+    deps: &DispatchDeps,
+) -> Result<Option<(Page, Vec<TaskId>)>, StoreError> {
+    let gates = deps.leader_state.gates();
+    // The tasks of a deleted destination are unparked, and their attempts fail.
+    let row = read_destination(&deps.store, destination)?;
+    let limits = row.as_ref().map(DestinationLimits::of).unwrap_or_default();
+    let timeout = row.map_or(Duration::ZERO, |row| deps.callbacks.attempt_timeout(&row.callback));
+    let Some(page) = gates.next_page(destination, limits, timeout, Instant::now()) else {
+        return Ok(None);
+    };
+    let (store, from, count) = (deps.store.clone(), page.from.clone(), page.count);
+    let until = Key::parked_end(page.group, destination);
+    let rows = blocking::spawn(move || store.scan_state(&from, &until, count + 1)).await;
+    let mut rows = rows.expect("parked task scan panicked")?;
+    let next = if rows.len() > count { rows.pop() } else { None };
+    let owned = deps.proposer.slots().owned(page.group)?;
+    let mut tasks = Vec::with_capacity(rows.len());
+    for (key, _) in rows {
+        let (_, id) = parse_parked(&key)?;
+        if owned.contains(id.slot()) {
+            tasks.push(id);
+        }
+    }
+    let next = next.map(|(key, _)| Key::from_stored(key));
+    gates.finish_page(destination, &page, &tasks, next);
+    Ok((!tasks.is_empty()).then_some((page, tasks)))
+}
+
+async fn propose(destination: DestinationId, page: Page, tasks: Vec<TaskId>, deps: &DispatchDeps) {
+    let gates = deps.leader_state.gates();
+    let request = Request::Parking(Box::new(ParkingRequest::Unpark(tasks.clone())));
+    match deps.proposer.submit_and_wait(page.group, Proposal::Plain(request)).await {
+        Ok(_) => gates.confirm_unparked(&destination, &tasks, Instant::now()),
+        Err(error) => {
+            tracing::debug!(shard = %page.group, %error, "failed to unpark tasks, retrying");
+            // The shard has probably lost its lease. Suspending it leaves the gate's capacity to
+            // the other shards.
+            if matches!(error, ProposeError::NotLeader { .. }) {
+                let _ = deps.leader_state.suspend(page.group, page.term);
+            }
+            sleep(SWEEP_INTERVAL).await;
+            gates.forget_unparked(&destination, &tasks);
+            let count = u32::try_from(tasks.len()).expect("a page is small");
+            gates.add_backlog(&destination, page.group, page.term, page.from, count);
+        }
+    }
+}

@@ -1,0 +1,145 @@
+//! Parks the due tasks of a destination that is paused or has limits, and unparks them when their
+//! turn comes.
+//!
+//! A parked task keeps its due time and all its index entries, so clients see an ordinary due task.
+//! But it has no timer, and no leader dispatches it. The dispatch watermark therefore does not
+//! cover it, and it can be cancelled or edited even after a leader change.
+//!
+//! Rows changed: cursor, due-time index, parked task index, rate grant.
+
+use boomerang_schema::StoreError;
+use boomerang_schema::keys::Key;
+use boomerang_schema::keys::parking::DestinationId;
+use boomerang_schema::rows::{CursorRow, NEVER, Parking, TaskRow};
+use boomerang_task::{DestinationName, GroupId, InstantMs, TaskId};
+use serde::{Deserialize, Serialize};
+
+use crate::{Effect, Reply, Shard, withheld_by};
+
+/// Unparked tasks have their own subqueue. Otherwise they would wait behind the tasks of their
+/// destination that are yet to be parked.
+const UNPARKED_SUBQUEUE: u16 = u16::MAX;
+
+/// Stored by position: add variants only at the end.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub enum ParkingRequest {
+    Park(Park),
+    /// Makes these tasks due now. Ignores those that are not parked.
+    Unpark(Vec<TaskId>),
+    /// Records in the system shard that an attempt is being granted under the destination's rate
+    /// limit.
+    RecordGrant(DestinationId),
+}
+
+impl ParkingRequest {
+    pub fn tasks(&self) -> &[TaskId] {
+        match self {
+            Self::Park(park) => std::slice::from_ref(&park.id),
+            Self::Unpark(ids) => ids,
+            Self::RecordGrant(_) => &[],
+        }
+    }
+}
+
+/// Parks a task. The dispatcher proposes it instead of delivering the task. It applies only if the
+/// task's version, due time, occurrence and attempt are unchanged.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Park {
+    pub id: TaskId,
+    pub version: u64,
+    pub due_ms: InstantMs,
+    pub occurrence: u64,
+    pub attempt: u32,
+    pub destination: DestinationName,
+    /// Whether an earlier leader may have dispatched the attempt.
+    pub maybe_in_flight: bool,
+    /// The Raft term for which `maybe_in_flight` holds. The request is stale in any other term.
+    pub term: u64,
+}
+
+fn parked_key(group: GroupId, id: TaskId, task: &TaskRow, cursor: &CursorRow) -> Option<Key> {
+    let Parking::Parked(name) = &cursor.parking else { return None };
+    let destination = DestinationId { namespace: task.owner.namespace, name: name.clone() };
+    Some(Key::parked(group, &destination, cursor.due_ms, id))
+}
+
+impl Shard<'_, '_> {
+    pub(crate) fn apply_parking_request(
+        &mut self,
+        request: ParkingRequest,
+    ) -> Result<Reply, StoreError> {
+        match request {
+            ParkingRequest::Park(park) => return self.park(park),
+            ParkingRequest::Unpark(ids) => ids.into_iter().try_for_each(|id| self.unpark(id))?,
+            ParkingRequest::RecordGrant(destination) => {
+                self.rows.put(Key::rate_grant(&destination), &self.meta.now_ms);
+            }
+        }
+        Ok(Reply::Settled)
+    }
+
+    /// Returns the task and its cursor, unless the task is gone or its slot has migrated.
+    fn task_in_owned_slot(&self, id: TaskId) -> Result<Option<(TaskRow, CursorRow)>, StoreError> {
+        if self.owned.as_ref().is_some_and(|owned| !owned.slots.contains(id.slot())) {
+            return Ok(None);
+        }
+        let Some(task) = self.task(id)? else { return Ok(None) };
+        let cursor = self.cursor(id, &task)?;
+        Ok(Some((task, cursor)))
+    }
+
+    fn park(&mut self, park: Park) -> Result<Reply, StoreError> {
+        let Park { id, version, due_ms, occurrence, attempt, destination, maybe_in_flight, term } =
+            park;
+        let Some((task, cursor)) = self.task_in_owned_slot(id)? else { return Ok(Reply::Stale) };
+        if (term, version, due_ms) != (self.entry.term, task.version, cursor.timer_ms())
+            || (occurrence, attempt) != (cursor.occurrence, cursor.attempt)
+        {
+            return Ok(Reply::Stale);
+        }
+        let parked = CursorRow {
+            in_flight_due_ms: maybe_in_flight.then(|| cursor.watermark_due_ms()),
+            parking: Parking::Parked(destination),
+            ..cursor.clone()
+        };
+        self.unschedule(id, &task, &cursor);
+        self.schedule(id, &task, &parked);
+        self.emit_scheduled(id, &task, NEVER);
+        Ok(Reply::Settled)
+    }
+
+    fn unpark(&mut self, id: TaskId) -> Result<(), StoreError> {
+        let Some((task, cursor)) = self.task_in_owned_slot(id)? else { return Ok(()) };
+        let Parking::Parked(destination) = &cursor.parking else { return Ok(()) };
+        // With its old due time, the task would look overdue, and would move the start of index
+        // scans back before all parked tasks. The due time always changes, so that a repeated
+        // `Park` is stale. A task that is overdue after a restore must stay overdue.
+        let due_ms = match withheld_by(self.meta.restore, id, &task, &cursor) {
+            Some(_) => cursor.due_ms,
+            None => self.meta.now_ms.max(cursor.due_ms + 1),
+        };
+        let parking = Parking::Unparked(destination.clone());
+        let in_flight_due_ms = Some(self.watermark_due_ms(&cursor)).filter(|at_ms| *at_ms != NEVER);
+        self.unschedule(id, &task, &cursor);
+        self.schedule(id, &task, &CursorRow { due_ms, in_flight_due_ms, parking, ..cursor });
+        let (client, subqueue) = (task.owner.client, UNPARKED_SUBQUEUE);
+        self.effects.push(Effect::Scheduled { id, due_ms, client, subqueue });
+        Ok(())
+    }
+
+    /// Adds the task to its destination's index if it is parked.
+    pub(crate) fn index_parked(&mut self, id: TaskId, task: &TaskRow, cursor: &CursorRow) {
+        if let Some(key) = parked_key(self.group, id, task, cursor) {
+            self.rows.put_once(key, &(), 1);
+            self.meta.parked += 1;
+        }
+    }
+
+    /// Reverses [`Self::index_parked`].
+    pub(crate) fn unindex_parked(&mut self, id: TaskId, task: &TaskRow, cursor: &CursorRow) {
+        if let Some(key) = parked_key(self.group, id, task, cursor) {
+            self.rows.delete_once(key);
+            self.meta.parked -= 1;
+        }
+    }
+}

@@ -1,0 +1,101 @@
+//! Tests of parking. Other requests are written in script syntax.
+
+use boomerang_schema::rows::restore::{OverdueAction, RestoreState, Resume};
+
+use super::*;
+
+fn submit(shard: &mut TestShard, now_ms: InstantMs, request: Request) -> Reply {
+    shard.apply(vec![script::batch(three_attempts(), now_ms, request)]).remove(0).replies.remove(0)
+}
+
+fn run(shard: &mut TestShard, now_ms: InstantMs, request: &str) -> Reply {
+    submit(shard, now_ms, script::request(request))
+}
+
+fn cursor(shard: &TestShard) -> CursorRow {
+    read_task(&shard.rows, GROUP, id_of("a")).unwrap().expect("the task should exist").1
+}
+
+fn park(maybe_in_flight: bool) -> Park {
+    Park {
+        id: id_of("a"),
+        version: 1,
+        due_ms: 2_000,
+        occurrence: 0,
+        attempt: 1,
+        destination: "crm".parse().unwrap(),
+        maybe_in_flight,
+        term: 0,
+    }
+}
+
+fn park_request(park: Park) -> Request {
+    Request::Parking(Box::new(ParkingRequest::Park(park)))
+}
+
+fn unpark_request() -> Request {
+    Request::Parking(Box::new(ParkingRequest::Unpark(vec![id_of("a"), id_of("b")])))
+}
+
+/// A shard whose task `a` was parked at its due time, 2,000 ms.
+fn parked(maybe_in_flight: bool) -> TestShard {
+    let mut shard = TestShard::default();
+    run(&mut shard, 1_000, "register a due=2000");
+    assert_eq!(submit(&mut shard, 2_000, park_request(park(maybe_in_flight))), Reply::Settled);
+    shard
+}
+
+#[test]
+fn parked_task_is_in_flight_only_if_it_was_before_or_is_unparked() {
+    let too_late = Reply::TooLate { occurrence: 0, attempt: 1 };
+    assert_eq!(run(&mut parked(false), 3_000, "cancel a unknown"), Reply::Cancelled);
+    assert_eq!(run(&mut parked(true), 3_000, "cancel a unknown"), too_late);
+    let mut shard = parked(false);
+    submit(&mut shard, 3_000, unpark_request());
+    let CursorRow { due_ms, attempt, .. } = cursor(&shard);
+    assert_eq!((due_ms, attempt, shard.meta.parked), (3_000, 1, 0));
+    assert_eq!(run(&mut shard, 3_000, "cancel a unknown"), too_late);
+}
+
+#[test]
+fn outdated_park_request_is_stale() {
+    let mut shard = TestShard::default();
+    run(&mut shard, 1_000, "register a due=2000");
+    for outdated in [
+        Park { term: 1, ..park(false) },
+        Park { version: 2, ..park(false) },
+        Park { due_ms: 1_999, ..park(false) },
+        Park { attempt: 2, ..park(false) },
+    ] {
+        assert_eq!(submit(&mut shard, 2_000, park_request(outdated)), Reply::Stale);
+    }
+    let mut shard = parked(false);
+    assert_eq!(submit(&mut shard, 2_000, park_request(park(false))), Reply::Stale);
+    submit(&mut shard, 2_000, unpark_request());
+    assert_eq!(submit(&mut shard, 2_000, park_request(park(false))), Reply::Stale);
+}
+
+#[test]
+fn task_stays_parked_only_if_attempt_due_time_and_callback_are_unchanged() {
+    for (request, stays_parked) in [
+        ("edit a payload=new unknown", true),
+        ("edit a due=9000 unknown", false),
+        ("edit a to=elsewhere:1 unknown", false),
+        ("pause a unknown", false),
+        ("settle a 0.1 failed", false),
+    ] {
+        let mut shard = parked(false);
+        run(&mut shard, 3_000, request);
+        assert_eq!(cursor(&shard).is_parked(), stays_parked, "after {request}");
+    }
+}
+
+#[test]
+fn unparked_task_is_still_overdue_after_a_restore() {
+    let mut shard = parked(false);
+    let resume = Some(Resume { at_ms: 6_000, overdue: OverdueAction::Skip });
+    shard.meta.restore =
+        Some(RestoreState { restored_ms: 5_000, backup_watermark_ms: 2_000, resume });
+    submit(&mut shard, 7_000, unpark_request());
+    assert_eq!(submit(&mut shard, 7_000, Request::SettleOverdue(id_of("a"))), Reply::Settled);
+}
