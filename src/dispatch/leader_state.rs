@@ -1753,7 +1753,8 @@ impl DispatchTracker for LeaderState {
         };
         match inherited_watermark {
             Some((inherited_watermark_ms, fence_base))
-                if ignore_watermark || cursor.is_blocked
+                if ignore_watermark
+                    || cursor.is_blocked
                     || cursor.fenced_watermark_due_ms(fence_base) > inherited_watermark_ms =>
             {
                 DispatchStatus::NotDispatched

@@ -2,6 +2,7 @@
 
 use boomerang_schema::StoreError;
 use boomerang_schema::keys::Key;
+use boomerang_schema::keys::parking::DestinationId;
 use boomerang_schema::rows::destinations::DestinationRow;
 use boomerang_task::{DestinationName, NamespaceId};
 use serde::{Deserialize, Serialize};
@@ -36,7 +37,10 @@ impl Shard<'_, '_> {
         }
         match new {
             Some(row) => self.rows.put(key, &row),
-            None => self.rows.delete(key),
+            None => {
+                self.rows.delete(key);
+                self.rows.delete(Key::rate_grant(&DestinationId { namespace, name }));
+            }
         }
         self.effects.push(Effect::DestinationChanged { namespace, name });
         Ok(Reply::Stored)

@@ -215,7 +215,8 @@ impl Shard<'_, '_> {
     }
 
     fn emit_rescheduled(&mut self, id: TaskId, task: &TaskRow, due_ms: InstantMs) {
-        self.effects.push(Effect::Rescheduled { id, due_ms, client: task.owner.client });
+        let (client, subqueue) = (task.owner.client, task.policy.subqueue());
+        self.effects.push(Effect::Rescheduled { id, due_ms, client, subqueue });
     }
 }
 

@@ -21,7 +21,9 @@ use boomerang_schema::rows::restore::{RestoreState, Resume};
 use boomerang_schema::rows::{
     AccessMetaRow, ApiKeyRow, Applied, AuditRow, BulkRow, ChildTasksRow, ClientRow, CursorRow,
     DeadLetterRow, DedupRow, DueIndexRow, HistoryRow, HistoryUseRow, LabelUseRow, MigrationRow,
-    NamespaceRow, OwnedRow, Payload, PayloadId, PayloadRow, PayloadUsesRow, PolicyRow, QuotaRow, ScheduleRow, SenderRow, ShardMetaRow, SlotsRow, TaskKeyRow, TaskKind, TaskRow, UsageRow, Parking,
+    NamespaceRow, OwnedRow, Parking, Payload, PayloadId, PayloadRow, PayloadUsesRow, PolicyRow,
+    QuotaRow, ScheduleRow, SenderRow, ShardMetaRow, SlotsRow, TaskKeyRow, TaskKind, TaskRow,
+    UsageRow,
 };
 use boomerang_schema::{StoreError, codec};
 use boomerang_shard::Batch;
@@ -228,9 +230,10 @@ pub fn decode_state(key: &Parsed, value: &[u8]) -> Result<StateRow, StoreError> 
         Parsed::Sender(_) => StateRow::Sender(read(value)?),
         Parsed::History(..) => StateRow::History(read(value)?),
         Parsed::RateGrant(_) => StateRow::Work(format!("at={}", read::<u64>(value)?)),
-        Parsed::ClientDeadLetter(..) | Parsed::ByTag(..) | Parsed::HistoryByTag(_) | Parsed::Parked(..) => {
-            read(value).map(|()| StateRow::Index)?
-        }
+        Parsed::ClientDeadLetter(..)
+        | Parsed::ByTag(..)
+        | Parsed::HistoryByTag(_)
+        | Parsed::Parked(..) => read(value).map(|()| StateRow::Index)?,
         Parsed::ChildTasks(_) => StateRow::ChildTasks(read(value)?),
         Parsed::Applied => StateRow::Applied(read(value)?),
         Parsed::Membership => StateRow::Membership(decode_membership(value)?),
@@ -635,7 +638,8 @@ fn cursor_text(row: CursorRow) -> String {
         in_flight_due_ms,
         timing,
         note,
-        is_blocked, parking,
+        is_blocked,
+        parking,
     } = row;
     let blocked = if is_blocked { " blocked" } else { "" };
     let parking = match parking {

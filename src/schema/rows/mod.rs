@@ -262,7 +262,6 @@ pub enum Parking {
     Unparked(DestinationName),
 }
 
-
 /// The number of attempts per occurrence that can be listed.
 pub const ATTEMPTS_RETAINED: usize = 10;
 /// The limit on the text, and on the response body, of each [`FailedAttempt`] except the latest.

@@ -1226,6 +1226,69 @@ pub struct BackupStepResponse {
     #[prost(string, tag = "7")]
     pub origin: ::prost::alloc::string::String,
 }
+/// Requests a share of the limits of named destinations. The request goes to the system shard's
+/// leader. The node gives up its permits for all destinations that it does not list.
+#[allow(clippy::all)]
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct GrantAttemptsRequest {
+    #[prost(string, tag = "1")]
+    pub cluster: ::prost::alloc::string::String,
+    #[prost(uint64, tag = "2")]
+    pub node_id: u64,
+    /// Sequence number. It increases with each request from the node, including across restarts.
+    #[prost(uint64, tag = "3")]
+    pub sequence: u64,
+    #[prost(message, repeated, tag = "4")]
+    pub demands: ::prost::alloc::vec::Vec<AttemptDemand>,
+}
+/// What a node needs and holds of one destination's limits.
+#[allow(clippy::all)]
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct AttemptDemand {
+    #[prost(uint32, tag = "1")]
+    pub namespace: u32,
+    #[prost(string, tag = "2")]
+    pub destination: ::prost::alloc::string::String,
+    /// Attempts that could start now.
+    #[prost(uint32, tag = "3")]
+    pub waiting: u32,
+    #[prost(uint32, tag = "4")]
+    pub in_flight: u32,
+    /// Additional tokens that the node can use.
+    #[prost(uint32, tag = "5")]
+    pub tokens: u32,
+    /// The most attempts that the node can have in flight unless it is granted more permits.
+    #[prost(uint32, tag = "6")]
+    pub held: u32,
+    /// How long an attempt can stay in flight.
+    #[prost(uint64, tag = "7")]
+    pub attempt_timeout_ms: u64,
+}
+/// The result of a `GrantAttemptsRequest`.
+#[allow(clippy::all)]
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct GrantAttemptsResponse {
+    /// False if the receiver does not lead the system shard, or has seen a later request.
+    #[prost(bool, tag = "1")]
+    pub granted: bool,
+    /// One per `AttemptDemand`, in request order.
+    #[prost(message, repeated, tag = "2")]
+    pub grants: ::prost::alloc::vec::Vec<AttemptGrant>,
+}
+/// A node's share of one destination's limits.
+#[allow(clippy::all)]
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct AttemptGrant {
+    /// Each token lets one attempt start.
+    #[prost(uint32, tag = "1")]
+    pub tokens: u32,
+    /// Measured from the time at which the node sent its request.
+    #[prost(uint64, tag = "2")]
+    pub token_lifetime_ms: u64,
+    /// The number of attempts that may be in flight. Replaces the previous number.
+    #[prost(uint32, tag = "3")]
+    pub permits: u32,
+}
 /// Generated client implementations.
 #[cfg(feature = "grpc")]
 pub mod peer_client {
@@ -3664,6 +3727,31 @@ pub mod requests_client {
             self.inner = self.inner.max_encoding_message_size(limit);
             self
         }
+        /// Grants a share of the limits of named destinations.
+        pub async fn grant_attempts(
+            &mut self,
+            request: impl tonic::IntoRequest<super::GrantAttemptsRequest>,
+        ) -> std::result::Result<
+            tonic::Response<super::GrantAttemptsResponse>,
+            tonic::Status,
+        > {
+            self.inner
+                .ready()
+                .await
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
+            let codec = tonic_prost::ProstCodec::default();
+            let path = http::uri::PathAndQuery::from_static(
+                "/boomerang.peer.Requests/GrantAttempts",
+            );
+            let mut req = request.into_request();
+            req.extensions_mut()
+                .insert(GrpcMethod::new("boomerang.peer.Requests", "GrantAttempts"));
+            self.inner.unary(req, path, codec).await
+        }
         /// Reserves quota at the quota coordinator.
         pub async fn grant_quota(
             &mut self,
@@ -3896,6 +3984,14 @@ pub mod requests_server {
     /// Generated trait containing gRPC methods that should be implemented for use with RequestsServer.
     #[async_trait]
     pub trait Requests: std::marker::Send + std::marker::Sync + 'static {
+        /// Grants a share of the limits of named destinations.
+        async fn grant_attempts(
+            &self,
+            request: tonic::Request<super::GrantAttemptsRequest>,
+        ) -> std::result::Result<
+            tonic::Response<super::GrantAttemptsResponse>,
+            tonic::Status,
+        >;
         /// Reserves quota at the quota coordinator.
         async fn grant_quota(
             &self,
@@ -4034,6 +4130,51 @@ pub mod requests_server {
         }
         fn call(&mut self, req: http::Request<B>) -> Self::Future {
             match req.uri().path() {
+                "/boomerang.peer.Requests/GrantAttempts" => {
+                    #[allow(non_camel_case_types)]
+                    struct GrantAttemptsSvc<T: Requests>(pub Arc<T>);
+                    impl<
+                        T: Requests,
+                    > tonic::server::UnaryService<super::GrantAttemptsRequest>
+                    for GrantAttemptsSvc<T> {
+                        type Response = super::GrantAttemptsResponse;
+                        type Future = BoxFuture<
+                            tonic::Response<Self::Response>,
+                            tonic::Status,
+                        >;
+                        fn call(
+                            &mut self,
+                            request: tonic::Request<super::GrantAttemptsRequest>,
+                        ) -> Self::Future {
+                            let inner = Arc::clone(&self.0);
+                            let fut = async move {
+                                <T as Requests>::grant_attempts(&inner, request).await
+                            };
+                            Box::pin(fut)
+                        }
+                    }
+                    let accept_compression_encodings = self.accept_compression_encodings;
+                    let send_compression_encodings = self.send_compression_encodings;
+                    let max_decoding_message_size = self.max_decoding_message_size;
+                    let max_encoding_message_size = self.max_encoding_message_size;
+                    let inner = self.inner.clone();
+                    let fut = async move {
+                        let method = GrantAttemptsSvc(inner);
+                        let codec = tonic_prost::ProstCodec::default();
+                        let mut grpc = tonic::server::Grpc::new(codec)
+                            .apply_compression_config(
+                                accept_compression_encodings,
+                                send_compression_encodings,
+                            )
+                            .apply_max_message_size_config(
+                                max_decoding_message_size,
+                                max_encoding_message_size,
+                            );
+                        let res = grpc.unary(method, req).await;
+                        Ok(res)
+                    };
+                    Box::pin(fut)
+                }
                 "/boomerang.peer.Requests/GrantQuota" => {
                     #[allow(non_camel_case_types)]
                     struct GrantQuotaSvc<T: Requests>(pub Arc<T>);

@@ -3550,6 +3550,9 @@ pub struct CountTasksRequest {
     /// Width of each bucket.
     #[prost(uint64, tag = "3")]
     pub bucket_ms: u64,
+    /// Leaves out the tasks that wait for a destination's pause or limits.
+    #[prost(bool, tag = "4")]
+    pub without_parked: bool,
 }
 /// The result of a `CountTasksRequest`.
 #[allow(clippy::all)]

@@ -15,7 +15,12 @@ use boomerang_schema::rows::destinations::DestinationRow;
 use boomerang_schema::rows::logouts::LogoutsRow;
 use boomerang_schema::rows::restore::{OverdueAction, RestoreState, Resume};
 use boomerang_schema::rows::{
-    AccessMetaRow, ApiKeyRow, Applied, AuditRow, BulkAction, BulkChange, BulkProgress, BulkResource, BulkRow, BulkSpec, BulkState, ChildTasksRow, ClientRow, CopyState, CursorRow, DeadLetterRow, DedupRow, DueIndexRow, EndedTask, FailedAttempt, FinishedTask, HistoryRow, HistoryUseRow, LabelUseRow, MigrationRow, NamespaceRow, OccurrenceEnd, OwnedRow, Payload, PayloadId, PayloadRow, PayloadUsesRow, PolicyRow, QuotaRow, Schedule, ScheduleRow, SenderRow, ShardMetaRow, SlotsRow, StoredRegistration, TaskKeyRow, TaskKind, TaskRow, UsageRow, Parking,
+    AccessMetaRow, ApiKeyRow, Applied, AuditRow, BulkAction, BulkChange, BulkProgress,
+    BulkResource, BulkRow, BulkSpec, BulkState, ChildTasksRow, ClientRow, CopyState, CursorRow,
+    DeadLetterRow, DedupRow, DueIndexRow, EndedTask, FailedAttempt, FinishedTask, HistoryRow,
+    HistoryUseRow, LabelUseRow, MigrationRow, NamespaceRow, OccurrenceEnd, OwnedRow, Parking,
+    Payload, PayloadId, PayloadRow, PayloadUsesRow, PolicyRow, QuotaRow, Schedule, ScheduleRow,
+    SenderRow, ShardMetaRow, SlotsRow, StoredRegistration, TaskKeyRow, TaskKind, TaskRow, UsageRow,
 };
 use boomerang_schema::sealing::{KeyFingerprint, WrappedKey};
 use boomerang_shard::{

@@ -57,7 +57,8 @@ pub(crate) async fn count(
     };
     let from_ms = filter.due_after.map_or(default_from_ms, |due| due.0);
     let filter = Some(ListTasksRequest { scheduled_after: from_ms, ..filter.into_message() });
-    let response = caller.call(CountTasksRequest { filter, buckets, bucket_ms, ..Default::default() }).await?;
+    let response =
+        caller.call(CountTasksRequest { filter, buckets, bucket_ms, ..Default::default() }).await?;
     let accuracy = match response.accuracy() {
         count_tasks_response::Accuracy::Exact => Accuracy::Exact,
         count_tasks_response::Accuracy::Estimated => Accuracy::Estimated,
