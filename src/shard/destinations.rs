@@ -39,7 +39,7 @@ impl Shard<'_, '_> {
             Some(row) => self.rows.put(key, &row),
             None => {
                 self.rows.delete(key);
-                self.rows.delete(Key::rate_grant(&DestinationId { namespace, name }));
+                self.rows.delete(Key::rate_grant(&DestinationId { namespace, name: name.clone() }));
             }
         }
         self.effects.push(Effect::DestinationChanged { namespace, name });

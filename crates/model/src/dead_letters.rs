@@ -240,6 +240,7 @@ impl From<Filtered> for Filter {
             name,
             name_prefix,
             callback,
+            error,
             limit,
             cursor,
         } = filtered;
@@ -253,6 +254,7 @@ impl From<Filtered> for Filter {
             name,
             name_prefix,
             callback,
+            error,
             limit,
             cursor,
         }
