@@ -406,21 +406,21 @@ async fn idempotency_key_is_honored_across_restart() {
     };
     let first = client.register(with_key("order-7", None)).await.unwrap();
     assert!(!first.duplicate, "the first use of a key should not be a duplicate: {first:?}");
+    // A duplicate reports the task's current state, which changes during the test.
+    let assert_repeats_first = |again: Registered, case: &str| {
+        assert_eq!(again, Registered { duplicate: true, state: again.state, ..first }, "{case}");
+    };
     let duplicates =
         client.register_batch((0..50).map(|_| with_key("order-7", None)).collect()).await.unwrap();
     for registered in duplicates {
-        assert_eq!(
-            registered.unwrap(),
-            Registered { duplicate: true, ..first },
-            "the same key in a batch"
-        );
+        assert_repeats_first(registered.unwrap(), "the same key in a batch");
     }
     let other_task = other_client.register(with_key("order-7", None)).await.unwrap();
     assert_ne!(other_task.task_id, first.task_id, "keys should be scoped to their client");
     node.kill();
     tokio::task::block_in_place(|| node.restart());
     let again = client.register(with_key("order-7", None)).await.unwrap();
-    assert_eq!(again, Registered { duplicate: true, ..first }, "the same key after a restart");
+    assert_repeats_first(again, "the same key after a restart");
     let delivered =
         [deliveries.recv().await.unwrap().task_id, deliveries.recv().await.unwrap().task_id];
     assert!(
@@ -430,11 +430,7 @@ async fn idempotency_key_is_honored_across_restart() {
     );
     // The key outlives its task. Once the key expires, it can be used for a new task.
     let again = client.register(with_key("order-7", None)).await.unwrap();
-    assert_eq!(
-        again,
-        Registered { duplicate: true, ..first },
-        "the same key after its task finished"
-    );
+    assert_repeats_first(again, "the same key after its task finished");
     let short = client.register(with_key("short", Some(50))).await.unwrap();
     let again = until("the key expires", async || {
         Some(client.register(with_key("short", Some(50))).await.unwrap())

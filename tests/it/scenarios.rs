@@ -451,6 +451,7 @@ fn registration(arguments: &Value, schedule: bool) -> Result<Registration, Value
         schedule,
         headers: Headers::new(content_type, text(arguments, "correlation_id"), "").unwrap(),
         settings: TaskSettings { callback, retry, dead_letters: None },
+        ..Registration::default()
     })
 }
 

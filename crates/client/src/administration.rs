@@ -214,9 +214,8 @@ impl Client {
 
     /// Creates a namespace, or updates its note.
     pub async fn put_namespace(&self, name: &NamespaceName, note: &str) -> Result<(), ClientError> {
-        self.call(NamespaceRequest { name: name.to_string(), note: note.to_owned(), notices: None })
-            .await
-            .map(drop)
+        let (name, note) = (name.to_string(), note.to_owned());
+        self.call(NamespaceRequest { name, note, ..Default::default() }).await.map(drop)
     }
 
     /// Sets the callback for a namespace's notices: JSON alerts to its operators about dead letters
@@ -229,9 +228,8 @@ impl Client {
     ) -> Result<(), ClientError> {
         let notices =
             Some(proto::Notices { callback: callback.map(convert::callback_to), retry: None });
-        self.call(NamespaceRequest { name: name.to_string(), note: note.to_owned(), notices })
-            .await
-            .map(drop)
+        let (name, note) = (name.to_string(), note.to_owned());
+        self.call(NamespaceRequest { name, note, notices, retry: None }).await.map(drop)
     }
 
     /// Replaces the quota of a client in the caller's namespace. If `client_id` is `None`, replaces

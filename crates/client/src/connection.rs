@@ -320,6 +320,12 @@ impl Connection {
         input: &mut BytesMut,
         responses: &mut Vec<(u64, TimedResponse)>,
     ) -> Result<(), ClientError> {
+        // As a length prefix, these bytes exceed the limit, so they cannot start a valid frame.
+        if input.starts_with(b"HTTP") && self.session_number() == 0 {
+            let reason = "this is an HTTP port, but the client uses the node's TCP port";
+            let source = std::io::Error::new(std::io::ErrorKind::Unsupported, reason);
+            return Err(ClientError::connect(&self.address, source));
+        }
         let now = Instant::now();
         while let Some(frame) =
             codec.decode(input).map_err(|error| ClientError::Protocol(error.to_string()))?

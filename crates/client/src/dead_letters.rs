@@ -25,6 +25,8 @@ pub struct DeadLetterFilter {
     pub task_id: Option<TaskId>,
     /// Only dead letters whose last attempt failed with this class.
     pub class: Option<FailureClass>,
+    /// Only dead letters whose task has exactly this name. Empty matches all.
+    pub name: String,
     /// Only dead letters whose task name has this prefix.
     pub name_prefix: String,
 }
@@ -85,6 +87,7 @@ impl DeadLetterFilter {
             died_before_ms: self.died_before_ms.map_or(0, |died_ms| died_ms.max(1)),
             task_id: self.task_id.map(|task_id| task_id.to_string()).unwrap_or_default(),
             failure_class: class.into(),
+            name: self.name.clone(),
             name_prefix: self.name_prefix.clone(),
             callback: String::new(),
         }
@@ -92,8 +95,7 @@ impl DeadLetterFilter {
 }
 
 impl DeadLetterSelection {
-    /// Returns the ID list and the filter for a request. An empty ID list is rejected, because the
-    /// node would treat it as "match all".
+    /// Returns the ID list and the filter for a request. An empty ID list is rejected.
     fn request_fields(&self) -> Result<(Vec<String>, Option<proto::DeadLetterFilter>), Invalid> {
         match self {
             DeadLetterSelection::Ids(ids) if ids.is_empty() => {
@@ -159,6 +161,7 @@ impl Client {
     ) -> Result<ReplayPage, ClientError> {
         let (dead_letter_ids, filter) = selection.request_fields()?;
         let request = proto::ReplayDeadLettersRequest {
+            all: filter.is_some(),
             dead_letter_ids,
             filter,
             limit,
@@ -184,6 +187,7 @@ impl Client {
     ) -> Result<PurgePage, ClientError> {
         let (dead_letter_ids, filter) = selection.request_fields()?;
         let request = proto::PurgeDeadLettersRequest {
+            all: filter.is_some(),
             dead_letter_ids,
             filter,
             limit,

@@ -607,6 +607,7 @@ pub fn dead_letter(random: u64) -> proto::DeadLetter {
             class: proto::FailureClass::Refused.into(),
             text: "port is closed".into(),
             at_ms: dead_letter_id(random).died_ms,
+            ..Default::default()
         }),
         callback: task.callback,
         ..Default::default()

@@ -87,12 +87,18 @@ impl Client {
         &self,
         payload: &Payload,
     ) -> Result<OwnedSemaphorePermit, ClientError> {
-        let bytes = payload.encoded_len() + ENVELOPE_BYTES;
+        self.check_size(payload.encoded_len())?;
+        self.router.inflight().clone().acquire_owned().await.map_err(|_| ClientError::Closed)
+    }
+
+    /// Fails if a request of this size does not fit in a frame.
+    pub(super) fn check_size(&self, request_bytes: usize) -> Result<(), ClientError> {
+        let bytes = request_bytes + ENVELOPE_BYTES;
         let bytes_max = self.router.options().frame_bytes_max;
         if bytes > bytes_max {
             return Err(ClientError::TooLarge { bytes, bytes_max });
         }
-        self.router.inflight().clone().acquire_owned().await.map_err(|_| ClientError::Closed)
+        Ok(())
     }
 
     /// Sends a request and waits for its response. A rejection is returned as an error.
@@ -576,6 +582,28 @@ mod tests {
         let (client, mut peer) = fake.connect(fake.options()).await;
         drop(client);
         assert!(peer.next().await.is_none());
+    }
+
+    #[tokio::test]
+    async fn http_port_and_url_are_explained() {
+        use tokio::io::{AsyncReadExt, AsyncWriteExt};
+
+        let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
+        let address = listener.local_addr().unwrap().to_string();
+        let options =
+            Options { addresses: vec![address.clone()], ..FakeNode::start().await.options() };
+        let (result, _stream) = tokio::join!(Client::connect(options.clone()), async {
+            let (mut stream, _) = listener.accept().await.unwrap();
+            stream.read_u8().await.unwrap();
+            stream.write_all(b"HTTP/1.1 400 Bad Request\r\n\r\n").await.unwrap();
+            stream
+        });
+        let Err(ClientError::Connect { source, .. }) = &result else { panic!("{result:?}") };
+        assert!(source.to_string().contains("this is an HTTP port"), "{source}");
+
+        let options = Options { addresses: vec![format!("http://{address}")], ..options };
+        let error = Client::connect(options).await.unwrap_err().to_string();
+        assert!(error.contains("is a URL") && error.contains("9973"), "{error}");
     }
 
     #[tokio::test]

@@ -20,6 +20,9 @@
 //! # }
 //! ```
 //!
+//! Jobs, queues, workflows and destinations have no methods of their own: pass their protobuf
+//! requests to [`Client::call`].
+//!
 //! # Retries
 //!
 //! With a single node, a request is resent only if the node rejected it without executing it:
@@ -94,7 +97,8 @@ pub use boomerang_wire::proto::{
     ReplicaDigest, StopBlocker, StopCheck,
 };
 pub use boomerang_wire::proto::{
-    Event, LabelCount, TaskState, event::What, occurrence::Outcome, occurrence::Reason,
+    Event, Finished, LabelCount, OnConflict, TaskAttempt, TaskState, event::What,
+    occurrence::Outcome, occurrence::Reason,
 };
 pub use dead_letters::{
     DeadLetterFilter, DeadLetterPage, DeadLetterSelection, PurgePage, ReplayPage, Replayed,

@@ -115,6 +115,12 @@ impl Options {
             return invalid("addresses: is empty; specify at least one node as host:port".into());
         }
         for address in &self.addresses {
+            if address.contains("://") {
+                return invalid(format!(
+                    "addresses: '{address}' is a URL; use host:port with the node's TCP port (9973 \
+                     by default), not its HTTP port"
+                ));
+            }
             let port = address
                 .rsplit_once(':')
                 .map(|(host, port)| (!host.is_empty(), port.parse::<u16>()));

@@ -14,7 +14,7 @@ use boomerang_task::{
     Callback, Due, Headers, InstantMs, Recurrence, Retry, Tags, TaskId, Timetable,
 };
 use boomerang_wire::convert;
-use boomerang_wire::proto::{self, boomerang_envelope::Payload};
+use boomerang_wire::proto::{self, OnConflict, TaskState, boomerang_envelope::Payload};
 use boomerang_wire::responses::ResponseMessage;
 
 /// A task to register. By default it has an empty payload and is due immediately.
@@ -43,6 +43,11 @@ pub struct Registration {
     pub timetable: Option<Box<Timetable>>,
     /// Makes the registration idempotent.
     pub dedup: Option<Dedup>,
+    /// The application's own name for the task, such as `order-17`. At most one unfinished task of
+    /// the client has a given key. Requests accept `key:order-17` in place of the task's ID.
+    pub key: Option<String>,
+    /// What happens if an unfinished task already has `key`.
+    pub on_conflict: OnConflict,
     /// Name and labels, for finding the task later.
     pub tags: Tags,
     /// Registers the task as a schedule: a task whose name is unique among the client's schedules.
@@ -50,8 +55,10 @@ pub struct Registration {
     ///
     /// If `due` is left at "immediately", a recurring schedule takes over the next due time of the
     /// schedule that it replaces. If there is none, it is due one interval from now. A schedule
-    /// cannot be combined with `dedup`.
+    /// cannot be combined with `dedup` or `key`.
     pub schedule: bool,
+    /// With a queue as the callback: the job to submit for each occurrence, instead of `payload`.
+    pub job: Option<Box<proto::NewJob>>,
     /// Sent to the receiver with the payload.
     pub headers: Option<Box<Headers>>,
     /// Overrides the session's and client's settings for this task.
@@ -71,7 +78,8 @@ pub struct Dedup {
 /// Per-task settings. Each overrides the session's setting, which in turn overrides the client's.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct TaskSettings {
-    /// Where the task is delivered.
+    /// Where the task is delivered: a URL, or `destination://NAME/PATH`. Its options include the
+    /// HTTP method and headers.
     pub callback: Option<Callback>,
     /// The retry policy. If neither the task, the session nor the client has one, the server
     /// retries a callback for at least 24 hours. For a callback, start from [`Retry::CALLBACK`],
@@ -102,11 +110,14 @@ pub struct Registered {
     pub task_id: TaskId,
     /// The first due time.
     pub due_ms: InstantMs,
-    /// Whether the idempotency key was already used, in which case this is the original result.
-    /// Also set if an identical schedule already existed.
+    /// Whether nothing was stored, and `task_id` refers to an existing task: the one with the same
+    /// idempotency key or key, or an identical schedule.
     pub duplicate: bool,
-    /// Whether the schedule replaced an existing one with the same name.
+    /// Whether the task replaced one with the same key, or the schedule one with the same name.
     pub replaced: bool,
+    /// The task's current state. [`TaskState::Unspecified`] if a duplicate's task is no longer
+    /// retained.
+    pub state: TaskState,
 }
 
 impl Registration {
@@ -141,6 +152,10 @@ impl Registration {
             headers: self.headers.as_deref().map(convert::headers_to),
             schedule: self.schedule,
             timetable: self.timetable.as_deref().map(convert::timetable_to).map(Box::new),
+            key: self.key.unwrap_or_default(),
+            on_conflict: self.on_conflict.into(),
+            job: self.job.map(|job| *job),
+            dry_run: false,
         }
     }
 }
@@ -190,10 +205,17 @@ impl Client {
         let count = tasks.len();
         let mut parts = JoinSet::new();
         for BatchPart { indexes, tasks, sequence } in self.router.split(tasks).await? {
-            let payload = Payload::RegistrationBatch(proto::RegistrationBatch::default());
-            let permit = self.permit(&payload).await?;
+            let bytes: usize = tasks
+                .iter()
+                .map(prost::Message::encoded_len)
+                .map(|bytes| 1 + prost::length_delimiter_len(bytes) + bytes)
+                .sum();
+            let permit = self.permit(&Payload::RegistrationBatch(Default::default())).await?;
             let (size, has_sequence) = (indexes.len(), sequence.is_some());
-            let submitted = self.router.clone().submit_part(tasks, sequence).await;
+            let submitted = match self.check_size(bytes) {
+                Ok(()) => self.router.clone().submit_part(tasks, sequence).await,
+                Err(error) => Err(error),
+            };
             parts.spawn(async move {
                 let responses = match submitted {
                     Ok(pending) => pending.await,
@@ -293,7 +315,7 @@ fn registered(response: &proto::RegistrationResponse) -> Result<Registered, Clie
         .map_err(|error: boomerang_task::Invalid| unexpected(&error.to_string()))?;
     let proto::RegistrationResponse { scheduled_time_ms: due_ms, duplicate, replaced, .. } =
         *response;
-    Ok(Registered { task_id, due_ms, duplicate, replaced })
+    Ok(Registered { task_id, due_ms, duplicate, replaced, state: response.state() })
 }
 
 #[cfg(test)]
@@ -316,6 +338,7 @@ mod tests {
                 due_ms: 42,
                 duplicate: false,
                 replaced: false,
+                state: TaskState::Unspecified,
             };
             assert_eq!(result.unwrap(), registered);
         }
@@ -326,6 +349,7 @@ mod tests {
         let response = Payload::RegistrationResponse(proto::RegistrationResponse {
             task_id: fake::task_id(1).to_string(),
             duplicate: true,
+            state: TaskState::Running.into(),
             ..Default::default()
         });
         let label = ("team".to_owned(), "blue".to_owned());
@@ -337,6 +361,8 @@ mod tests {
                 ..Recurrence::every(500)
             }),
             dedup: Some(Dedup { key: "order-1".into(), ttl_ms: Some(60_000) }),
+            key: Some("cart-7".into()),
+            on_conflict: OnConflict::Replace,
             tags: Tags::new("nightly", [label.clone()]).unwrap(),
             settings: TaskSettings {
                 callback: Some(Callback::new(Protocol::Http, "http://h/x").unwrap()),
@@ -347,8 +373,10 @@ mod tests {
         };
         let register = async |client: Client| client.register(registration).await;
         let (request, result) = exchange(response, register).await;
-        assert!(result.unwrap().duplicate);
+        let registered = result.unwrap();
+        assert_eq!((registered.duplicate, registered.state), (true, TaskState::Running));
         let Payload::RegistrationRequest(task) = request else { panic!("{request:?}") };
+        assert_eq!((task.key.as_str(), task.on_conflict()), ("cart-7", OnConflict::Replace));
         assert_eq!((task.idempotency_key.as_str(), task.idempotency_ttl_ms), ("order-1", 60_000));
         assert_eq!((task.name.as_str(), task.labels.get(&label.0)), ("nightly", Some(&label.1)));
         assert_eq!(task.callback.unwrap().endpoint, "http://h/x");
@@ -359,6 +387,19 @@ mod tests {
         let recurrence = task.recurrence.unwrap();
         assert_eq!(task.repeat_interval_ms, 500);
         assert_eq!((recurrence.missed_max, recurrence.overlap, recurrence.count), (7, true, 3));
+    }
+
+    #[tokio::test]
+    async fn oversized_part_of_a_split_batch_is_not_sent() {
+        let cluster = fake::FakeCluster::start(2).await;
+        cluster.set_leader(0, 1);
+        let options = crate::Options { frame_bytes_max: 1024, ..cluster.options() };
+        let client = Client::connect(options).await.unwrap();
+        client.register(Registration::default()).await.unwrap();
+        let task = Registration { payload: vec![0; 500].into(), ..Default::default() };
+        let results = client.register_batch(vec![task; 3]).await.unwrap();
+        assert!(matches!(results[0], Err(ClientError::TooLarge { .. })), "{results:?}");
+        assert_eq!(cluster.stored().len(), 1);
     }
 
     fn batch_response(responses: Vec<proto::RegistrationResponse>) -> Payload {

@@ -16,7 +16,9 @@ use boomerang_task::{
     ClientRef, Due, Headers, InstantMs, Invalid, ShardId, Slots, TaskId, TaskRef,
 };
 use boomerang_wire::convert;
-use boomerang_wire::proto::{self, Detail, Status, TaskState, boomerang_envelope::Payload};
+use boomerang_wire::proto::{
+    self, Detail, Finished, Status, TaskState, boomerang_envelope::Payload,
+};
 use boomerang_wire::responses::ResponseMessage;
 
 /// Maximum number of redirected cancellations from one batch that are retried concurrently.
@@ -114,7 +116,7 @@ pub struct Resumed {
     pub due_ms: InstantMs,
 }
 
-/// Selects tasks to list. The default matches all tasks.
+/// Selects tasks to list. The default matches all unfinished tasks.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct TaskFilter {
     /// Only the given client's tasks. Selecting another client requires administrator permission.
@@ -127,6 +129,12 @@ pub struct TaskFilter {
     pub recurring: Option<bool>,
     /// Only tasks in this state.
     pub state: Option<TaskState>,
+    /// Whether finished tasks are listed. Ignored if `state` is set.
+    pub finished: Finished,
+    /// Only tasks with this key. Empty matches all.
+    pub key: String,
+    /// Only tasks with exactly this name. Empty matches all.
+    pub name: String,
     /// Only tasks whose name has this prefix. Results are then sorted by name. Empty matches all.
     pub name_prefix: String,
     /// Only tasks whose name contains this substring. Empty matches all.
@@ -142,6 +150,30 @@ pub struct TaskFilter {
     pub limit: u32,
     /// The previous page's [`Page::next_token`], or empty for the first page.
     pub token: String,
+}
+
+impl From<TaskFilter> for proto::ListTasksRequest {
+    fn from(filter: TaskFilter) -> Self {
+        Self {
+            client_id: filter.client_id.map(|client| client.to_string()).unwrap_or_default(),
+            scheduled_after: filter.due_after_ms.unwrap_or(0),
+            // 0 would mean no limit.
+            scheduled_before: filter.due_before_ms.map_or(0, |due_ms| due_ms.max(1)),
+            is_recurring: filter.recurring,
+            limit: filter.limit,
+            next_token: filter.token,
+            state: filter.state.unwrap_or(TaskState::Unspecified).into(),
+            name_prefix: filter.name_prefix,
+            label_prefix: String::new(),
+            labels: filter.labels,
+            name_part: filter.name_part,
+            is_schedule: filter.schedule,
+            callback_prefix: filter.callback_prefix,
+            name: filter.name,
+            key: filter.key,
+            finished: filter.finished.into(),
+        }
+    }
 }
 
 /// Selects labels to list. The default matches all labels.
@@ -177,7 +209,8 @@ pub struct Page {
 }
 
 impl Client {
-    /// Returns a task, or `None` if it does not exist or is not visible to this client.
+    /// Returns an unfinished task, or `None` if there is none or it is not visible to this client.
+    /// [`Client::describe`] also returns finished tasks.
     pub async fn get(&self, task: impl Into<TaskRef>) -> Result<Option<TaskView>, ClientError> {
         let request = proto::GetTaskRequest {
             task_id: task.into().to_string(),
@@ -195,15 +228,34 @@ impl Client {
         }
     }
 
-    /// Returns a task and the history of its occurrences. A finished task may still have a history.
-    /// Returns `None` if the node has no record of the task, or it belongs to another client.
+    /// Returns a task and the history of its occurrences. For a finished task, returns only the
+    /// history. Returns `None` if the node has no record of the task, or it belongs to another
+    /// client.
     pub async fn get_with_history(
         &self,
         task: impl Into<TaskRef>,
     ) -> Result<Option<TaskHistory>, ClientError> {
+        self.read_task(task.into(), false).await
+    }
+
+    /// Like [`Client::get_with_history`], but also returns a finished task until its retention
+    /// ends.
+    pub async fn describe(
+        &self,
+        task: impl Into<TaskRef>,
+    ) -> Result<Option<TaskHistory>, ClientError> {
+        self.read_task(task.into(), true).await
+    }
+
+    async fn read_task(
+        &self,
+        task: TaskRef,
+        include_finished: bool,
+    ) -> Result<Option<TaskHistory>, ClientError> {
         let request = proto::GetTaskRequest {
-            task_id: task.into().to_string(),
+            task_id: task.to_string(),
             history: true,
+            include_finished,
             ..Default::default()
         };
         match self.request(Payload::GetTaskRequest(request)).await {
@@ -217,25 +269,31 @@ impl Client {
         }
     }
 
+    /// Returns the last ten attempts of the task's latest occurrence that has any, newest first.
+    /// Fails with `NOT_FOUND` if the task is no longer retained.
+    pub async fn attempts(
+        &self,
+        task: impl Into<TaskRef>,
+    ) -> Result<Vec<proto::TaskAttempt>, ClientError> {
+        let request = proto::GetTaskRequest {
+            task_id: task.into().to_string(),
+            include_finished: true,
+            attempts: true,
+            ..Default::default()
+        };
+        Ok(self.call(request).await?.attempts)
+    }
+
+    /// Retries a failed task now, with its full number of attempts, and returns its due time. Fails
+    /// with `CONFLICT` unless the task has failed and its dead letter is still stored.
+    pub async fn retry(&self, task: impl Into<TaskRef>) -> Result<InstantMs, ClientError> {
+        let request = proto::RetryTaskRequest { task_id: task.into().to_string() };
+        Ok(self.call(request).await?.due_ms)
+    }
+
     /// Lists one page of tasks.
     pub async fn list(&self, filter: TaskFilter) -> Result<Page, ClientError> {
-        let request = proto::ListTasksRequest {
-            client_id: filter.client_id.map(|client| client.to_string()).unwrap_or_default(),
-            scheduled_after: filter.due_after_ms.unwrap_or(0),
-            // 0 would mean no limit.
-            scheduled_before: filter.due_before_ms.map_or(0, |due_ms| due_ms.max(1)),
-            is_recurring: filter.recurring,
-            limit: filter.limit,
-            next_token: filter.token,
-            state: filter.state.unwrap_or(TaskState::Unspecified).into(),
-            name_prefix: filter.name_prefix,
-            label_prefix: String::new(),
-            labels: filter.labels,
-            name_part: filter.name_part,
-            is_schedule: filter.schedule,
-            callback_prefix: filter.callback_prefix,
-        };
-        match self.request(Payload::ListTasksRequest(request)).await? {
+        match self.request(Payload::ListTasksRequest(filter.into())).await? {
             Payload::ListTasksResponse(response) => Ok(Page {
                 tasks: response
                     .tasks
@@ -667,7 +725,7 @@ mod tests {
             occurrence: 3,
             outcome: proto::occurrence::Outcome::Failed.into(),
             attempts: 5,
-            failure: Some(proto::Failure { class: 99, text: "new".into(), at_ms: 8 }),
+            failure: Some(proto::Failure { class: 99, text: "new".into(), ..Default::default() }),
             ..Default::default()
         };
         let response = proto::GetTaskResponse { history: vec![past], ..Default::default() };

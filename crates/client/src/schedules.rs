@@ -60,7 +60,13 @@ impl Client {
     ) -> Result<HistoryPage, ClientError> {
         let (task_id, history_token) = (task.into().to_string(), token.to_owned());
         let response = self
-            .call(GetTaskRequest { task_id, history: true, history_limit: limit, history_token })
+            .call(GetTaskRequest {
+                task_id,
+                history: true,
+                history_limit: limit,
+                history_token,
+                ..Default::default()
+            })
             .await?;
         Ok(HistoryPage {
             past: response.history.into_iter().map(PastOccurrence::from).collect(),

@@ -14,7 +14,7 @@ use boomerang_task::{
 use boomerang_wire::convert;
 use boomerang_wire::proto::{self, TaskState, occurrence};
 
-/// The current state of a stored task.
+/// The current state of a stored task. A finished task has no payload.
 #[derive(Debug, Clone, PartialEq)]
 pub struct TaskView {
     /// The task's ID.
@@ -27,6 +27,12 @@ pub struct TaskView {
     pub version: u64,
     /// Name and labels.
     pub tags: Tags,
+    /// See [`Registration::key`](super::Registration::key).
+    pub key: Option<String>,
+    /// When the task was registered.
+    pub created_ms: InstantMs,
+    /// When the task succeeded, failed or was cancelled. `None` if it has not finished.
+    pub ended_ms: Option<InstantMs>,
     /// Whether the task is a schedule, whose name is unique among its client's schedules.
     pub schedule: bool,
     /// The next due time.
@@ -70,12 +76,16 @@ pub struct FailureView {
     pub text: String,
     /// When the attempt ended, in Unix milliseconds by the node's clock.
     pub at_ms: InstantMs,
+    /// The status code, if an HTTP receiver responded.
+    pub http_status: Option<u32>,
+    /// The first 1,024 bytes of that response's body.
+    pub response_body: String,
 }
 
 /// A task and its history.
 #[derive(Debug, Clone, PartialEq)]
 pub struct TaskHistory {
-    /// `None` if the task has finished and only its history remains.
+    /// `None` if only the history remains, or if finished tasks were not requested.
     pub task: Option<TaskView>,
     /// Past occurrences, newest first.
     pub past: Vec<PastOccurrence>,
@@ -143,8 +153,8 @@ pub struct DeadLetter {
     pub retry: Option<Retry>,
     /// The destination that receives a copy of the dead letter. Empty if there is none.
     pub destination: String,
-    /// The delivery status of the copy: empty, `in progress` (in progress), `delivered`, or the error
-    /// if delivery failed.
+    /// The delivery status of the copy: empty, `in progress`, `delivered`, or the error if
+    /// delivery failed.
     pub copy: String,
     /// The message that the other fields were parsed from.
     pub message: Box<proto::DeadLetter>,
@@ -171,6 +181,9 @@ impl TaskView {
             state: TaskState::try_from(details.state).unwrap_or(TaskState::Unspecified),
             version: details.version,
             tags: or_protocol_error(Tags::new(&details.name, details.labels))?,
+            key: Some(details.key).filter(|key| !key.is_empty()),
+            created_ms: details.created_ms,
+            ended_ms: (details.ended_ms > 0).then_some(details.ended_ms),
             schedule: details.schedule,
             due_ms: details.expiration_ms,
             first_due_ms: details.first_due_ms,
@@ -206,7 +219,13 @@ impl TaskView {
 impl From<proto::Failure> for FailureView {
     fn from(failure: proto::Failure) -> Self {
         let class = convert::failure_class_from(failure.class).unwrap_or(None);
-        Self { class, text: failure.text, at_ms: failure.at_ms }
+        Self {
+            class,
+            text: failure.text,
+            at_ms: failure.at_ms,
+            http_status: (failure.http_status > 0).then_some(failure.http_status),
+            response_body: failure.response_body,
+        }
     }
 }
 
