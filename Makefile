@@ -29,7 +29,7 @@ run: setup ## Build and run one development node on loopback
 	@echo
 	@echo "Try it from another terminal:"
 	@echo "  $(DEBUG)/boomtool listen --tcp 127.0.0.1:9000 --count 1 &"
-	@echo "  $(DEBUG)/boomtool task register 'hello, future me' --in 3s --callback tcp://127.0.0.1:9000"
+	@echo "  $(DEBUG)/boomtool task create 'hello, future me' --delay 3s --callback tcp://127.0.0.1:9000"
 	@echo
 	@$(DEBUG)/boomerang dev $(ARGS)
 

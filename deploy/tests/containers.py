@@ -257,7 +257,7 @@ class Container:
         """Returns a command line that runs `command` in the container, like `docker exec`."""
         if command[0] == "boomtool":
             # The default is too short for debug builds on a busy machine.
-            command = ["boomtool", "--timeout=60s", *command[1:]]
+            command = ["boomtool", "--request-timeout=60s", *command[1:]]
         enter = ["nsenter", f"--target={self.pid}", "--mount", "--pid", "--uts", "--net"]
         return [*enter, *self._launch, *command]
 

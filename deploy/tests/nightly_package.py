@@ -88,9 +88,9 @@ class Installation(unittest.TestCase):
         node = self.start_node()
         receiver = Process(self.addCleanup, *self.command("boomtool", "listen", "--http", "127.0.0.1:9000"))
         until("the receiver", lambda: "127.0.0.1:9000" in receiver.output())
-        self.boomtool("task register packaged --in 100ms --callback http://127.0.0.1:9000")
+        self.boomtool("task create packaged --delay 100ms --callback http://127.0.0.1:9000")
         until("the delivery", lambda: "packaged" in receiver.output())
-        pending = json.loads(self.boomtool("task register later --in 1d --callback http://127.0.0.1:9000 --json"))
+        pending = json.loads(self.boomtool("task create later --delay 1d --callback http://127.0.0.1:9000 --json"))
 
         self.boomtool("client add workers --new-password unused-password --role worker")
         key = json.loads(self.boomtool("client key workers --json"))["key"]
@@ -105,7 +105,7 @@ class Installation(unittest.TestCase):
         # The job also prints each secret file that it can read.
         secrets = "/etc/boomerang/node.toml /etc/boomerang/*.env /var/lib/boomerang"
         job = f"id -un; touch output; for file in {secrets}; do ! test -r $file || echo $file; done"
-        self.assertEqual(self.boomtool(f"job submit --follow --shell '{job}'"), "boomerang-worker\n")
+        self.assertEqual(self.boomtool(f"job create --follow --shell '{job}'"), "boomerang-worker\n")
         self.assertEqual((worker.stop(), node.stop()), (0, 0))
 
         self.inside("dpkg", "--remove", "boomerang")

@@ -136,13 +136,13 @@ class ComposeTest(unittest.TestCase):
     def assert_delivers(self, node, receiver_command, host):
         listen = ["listen", "--http=0.0.0.0:9980", "--count=1"]
         receiver = Process(self.addCleanup, *receiver_command, *listen)
-        register = ["boomtool", "task", "register", "hello", "--in=1s"]
+        register = ["boomtool", "task", "create", "hello", "--delay=1s"]
         node.exec(*register, f"--callback=http://{host}:9980/")
         until(f"a delivery to {host}", lambda: "hello" in receiver.output())
 
     def assert_runs_job_without_secrets(self, project, node):
         script = "grep -rh '' /etc/boomerang; env; id -u"
-        output = node.exec("boomtool", "job", "submit", "--follow", "--shell", script).stdout
+        output = node.exec("boomtool", "job", "create", "--follow", "--shell", script).stdout
         self.assertIn("10001\n", output)
         self.assertNotIn("PRIVATE KEY", output)
         for name, text in project.secrets().items():
@@ -206,7 +206,7 @@ class ComposeTest(unittest.TestCase):
         run(*on_host, "--addr", address, "--password", password, "task", "list")
 
         # Recreating the containers keeps the tasks and the credentials.
-        register = ["boomtool", "task", "register", "later", "--in=1h", "--json"]
+        register = ["boomtool", "task", "create", "later", "--delay=1h", "--json"]
         task = json.loads(node.exec(*register, "--callback=http://boomerang:9980/").stdout)
         secrets = project.secrets()
         project.stop("worker", "boomerang")
@@ -244,7 +244,7 @@ class ComposeTest(unittest.TestCase):
                 *node.network.enter, BIN / "boomtool", "--addr=localhost:9973",
                 "--ca", secrets / "ca.pem",
                 "--password", (secrets / "admin-password").read_text().strip(),
-                "task", "register", "outside", "--in=1h", "--callback=http://node-1:9980/",
+                "task", "create", "outside", "--delay=1h", "--callback=http://node-1:9980/",
             )
 
         def curl(source, host, port, path, *flags, scheme="http"):

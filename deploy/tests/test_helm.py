@@ -283,7 +283,7 @@ class HelmTest(unittest.TestCase):
         address = f"{Network.GATEWAY}:8080"
         listen = [BIN / "boomtool", "listen", "--http", address]
         receiver = Process(self.addCleanup, *gateway, *listen)
-        boomtool(first, f"task register hello-helm --in 1ms --callback http://{address}")
+        boomtool(first, f"task create hello-helm --delay 1ms --callback http://{address}")
         until("the delivery", lambda: "hello-helm" in receiver.output())
 
         self.assertEqual(job.container.wait(), 0)
@@ -292,7 +292,7 @@ class HelmTest(unittest.TestCase):
         job.start()  # An upgrade repeats it while workers run.
         self.assertEqual(job.container.wait(), 0)
         script = "echo $(id -u) /etc/boomerang/*/*"
-        output = first.exec("boomtool", "job", "submit", "--follow", "--shell", script).stdout
+        output = first.exec("boomtool", "job", "create", "--follow", "--shell", script).stdout
         self.assertIn("10001 /etc/boomerang/config/worker.toml /etc/boomerang/tls/ca.crt\n", output)
         self.assertNotIn("boomerang-credentials", json.dumps(worker.spec))
         self.assertNotIn("serviceAccountToken", json.dumps(worker.spec))

@@ -56,12 +56,12 @@ class ImageTest(unittest.TestCase):
 
         listen = server.exec_command("boomtool", "listen", "--tcp=127.0.0.1:9980", "--count=1")
         receiver = Process(self.addCleanup, *listen)
-        register = ["boomtool", "task", "register", "hello", "--in=1s"]
+        register = ["boomtool", "task", "create", "hello", "--delay=1s"]
         server.exec(*register, "--callback=tcp://127.0.0.1:9980")
         until("the delivery", lambda: "hello" in receiver.output())
 
         def run_job(script):
-            submit = ["boomtool", "job", "submit", "--follow", "--attempts=1", "--shell", script]
+            submit = ["boomtool", "job", "create", "--follow", "--attempts=1", "--shell", script]
             return server.exec(*submit, check=False)
 
         run_job("echo done >output")
@@ -70,7 +70,7 @@ class ImageTest(unittest.TestCase):
 
         # A job that kills its shim leaves its processes to the worker, which is process 1.
         script = "sleep 999 & echo $! >pid; kill -9 $PPID; wait"
-        server.exec("boomtool", "job", "submit", "--attempts=1", "--shell", script)
+        server.exec("boomtool", "job", "create", "--attempts=1", "--shell", script)
         pid = int(until("the job", lambda: worker.exec("cat", "pid", check=False).stdout))
         find_orphan = ["ls", f"/proc/{pid}"]
         until("the orphan to be reaped", lambda: worker.exec(*find_orphan, check=False).returncode)

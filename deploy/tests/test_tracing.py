@@ -213,7 +213,7 @@ class TracingTest(unittest.TestCase):
         callback = self.webhook(lambda _: None)
         (directory / "ship.yaml").write_text(
             f"""steps:
-              - {{id: pack, queue: shell, command: "{" ".join(boomtool)} job submit --handler x"}}
+              - {{id: pack, queue: shell, command: "{" ".join(boomtool)} job create --handler x"}}
               - {{id: notify, after: [pack], callback: {{url: "{callback["url"]}", signed: true}}}}"""
         )
         run(*boomtool, "workflow", "apply", directory / "ship.yaml", "--secret", SECRET)

@@ -241,7 +241,12 @@ async fn tasks_surviving_blackout(inject: &[Fault]) -> usize {
     let hosts: Vec<usize> = cluster.node_hosts().collect();
     cluster.cut_power(&hosts).await.unwrap();
     fault::heal(&cluster).await.unwrap();
-    let surviving = cluster.boomtool_checked(&["task", "list", "--all"]).await.unwrap().lines.len();
+    let surviving = cluster
+        .boomtool_checked(&["task", "list", "--all", "--finished=false"])
+        .await
+        .unwrap()
+        .lines
+        .len();
     cluster.stop().await;
     surviving
 }

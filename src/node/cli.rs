@@ -41,7 +41,7 @@ use crate::{Node, NodeError, file_limits};
 Try it:
   boomerang dev
   boomtool listen --tcp 127.0.0.1:9000
-  boomtool task register 'hello' --in 3s --callback tcp://127.0.0.1:9000"
+  boomtool task create 'hello' --delay 3s --callback tcp://127.0.0.1:9000"
 )]
 struct Cli {
     #[command(subcommand)]
@@ -88,7 +88,7 @@ Examples:
     --peers 1=10.0.0.1:9975,2=10.0.0.2:9975 --peer-addr 10.0.0.1:9975 \\
     --peer-cert certs/node-1.pem --peer-key certs/node-1.key --peer-ca certs/ca.pem
   boomerang certs --out certs --client orders
-  boomtool --ca certs/ca.pem --cert certs/orders.pem --key certs/orders.key task list")]
+  boomtool --ca certs/ca.pem --cert certs/orders.pem --cert-key certs/orders.key task list")]
     Certs(certs::CertsOptions),
     /// Inspect the data directory of a stopped node without modifying it
     #[command(after_help = "\

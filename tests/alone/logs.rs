@@ -93,7 +93,7 @@ fn healthy_cluster_is_quiet_and_changes_are_logged_once() {
     });
 
     // A dead letter, which two replicas apply.
-    let register = "task register x --in 0s --attempts 1 --callback tcp://127.0.0.1:1";
+    let register = "task create x --delay 0s --attempts 1 --callback tcp://127.0.0.1:1";
     cluster.ok(&register.split(' ').collect::<Vec<_>>());
     let dead_letter = json!({"message": "task dead-lettered"});
     assert_fields(&wait_for(&cluster, &dead_letter), &json!({"namespace": "default"}));

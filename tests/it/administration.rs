@@ -58,9 +58,9 @@ fn boomtool_manages_clients_keys_and_namespaces() {
     let mut command = boomtool();
     command.args([
         "task",
-        "register",
+        "create",
         "hello",
-        "--in",
+        "--delay",
         "1h",
         "--addr",
         &node.started.tcp.to_string(),

@@ -88,12 +88,12 @@ async fn restored_node_continues_all_work() {
     let old = single(NodeProcess::start(&[&key_flag[..], &["--shards", "2"]].concat()));
     ok(&old, "client add orders --new-password s3cret");
     let api_key = field(&old, "client key orders", "key");
-    ok(&old, &format!("schedule create nightly x --every 1d --callback {UNUSED_CALLBACK}"));
-    let job = field(&old, "job submit --handler mail", "id");
+    ok(&old, &format!("schedule create nightly --every 1d --callback {UNUSED_CALLBACK}"));
+    let job = field(&old, "job create --handler mail", "id");
     ok(&old, &format!("workflow apply {}", workflow.display()));
-    let run = field(&old, "workflow run wait", "id");
+    let run = field(&old, "run create --workflow wait", "id");
     let callback = format!("--callback http://{}/due --secret sealed", receiver.local_addr());
-    let task = field(&old, &format!("task register x --in 1h {callback}"), "id");
+    let task = field(&old, &format!("task create x --delay 1h {callback}"), "id");
     let create = format!("backup create --to file://{}", repository.display());
     let refused = run_tool(&format!("{create} --addr {} --token {api_key}", old.addresses()));
     assert_fails(&refused, "UNAUTHORIZED");
@@ -113,11 +113,11 @@ async fn restored_node_continues_all_work() {
         assert_succeeds(&listed, "");
     }
     assert_eq!(field(&new, "schedule get nightly", "state"), "scheduled");
-    assert_eq!(field(&new, &format!("job status {job}"), "id"), job);
+    assert_eq!(field(&new, &format!("job get {job}"), "id"), job);
     ok(&new, "cluster resume --overdue fire");
-    ok(&new, &format!("workflow signal {run} go {{}}"));
+    ok(&new, &format!("run signal {run} go {{}}"));
     eventually("the workflow run succeeds", || {
-        (field(&new, &format!("workflow status {run}"), "state") == "succeeded").then_some(())
+        (field(&new, &format!("run get {run}"), "state") == "succeeded").then_some(())
     });
     ok(&new, &format!("task trigger {task}"));
     let received = tokio::time::timeout(TIMEOUT, deliveries.recv()).await.unwrap().unwrap();
@@ -284,7 +284,7 @@ fn cluster_backed_up_while_adding_a_shard_is_restored_to_three_nodes() {
     let [repository, data_dir] = ["backups", "data"].map(|name| temp.path().join(name));
     let old = Cluster::with_peers(3, &["--shards", "2"]);
     old.preload(&["--tasks", "300", "--batch", "100"]);
-    let tasks = ok(&old, "task list --all");
+    let tasks = ok(&old, "task list --all --finished=false");
     assert!(tasks.len() >= 300, "{} tasks", tasks.len());
     ok(&old, "cluster rebalance --shards 3 --no-wait");
     eventually_within(TIMEOUT, "the new shard has a leader and the backup succeeds", || {
@@ -306,7 +306,10 @@ fn cluster_backed_up_while_adding_a_shard_is_restored_to_three_nodes() {
     // Waits for the restored rebalance to finish.
     ok(&new, "cluster rebalance --shards 3");
     new.assert_replicas_agree();
-    assert!(ok(&new, "task list --all") == tasks, "the restored tasks should be identical");
+    assert!(
+        ok(&new, "task list --all --finished=false") == tasks,
+        "the restored tasks should be identical"
+    );
 }
 
 #[test]
@@ -321,7 +324,7 @@ fn restored_and_old_nodes_do_not_mix() {
     };
     let mut old = single(NodeProcess::start(&flags("2")));
     ok(&old, &format!("backup create --to {}", repository.display()));
-    let task = field(&old, &format!("task register x --in 1h --callback {UNUSED_CALLBACK}"), "id");
+    let task = field(&old, &format!("task create x --delay 1h --callback {UNUSED_CALLBACK}"), "id");
     assert_succeeds(&restore(&repository, &data_dir, &[]), "Restored");
     assert_fails(&serve_until_exit(&data_dir, &flags("1")), "data was restored from a backup");
 
@@ -333,7 +336,7 @@ fn restored_and_old_nodes_do_not_mix() {
     assert_eq!(eventually("the old node stops", || old.nodes[0].exit_code()), Some(1));
     assert!(old.nodes[0].log().contains("not part of that restore"));
     assert_fails(&serve_until_exit(&old.nodes[0].data_dir(), &flags("2")), "not part of that");
-    assert_eq!(ok(&new, "task list --all"), Vec::<Value>::new());
+    assert_eq!(ok(&new, "task list --all --finished=false"), Vec::<Value>::new());
 
     drop(new);
     etcd.wipe_and_restart();
@@ -357,7 +360,7 @@ fn backups_work_on_s3() {
     command.envs([("MINIO_UPDATE", "off"), ("MINIO_BROWSER", "off")]);
     let _minio = Process::start("MinIO", &mut command, &log).unwrap();
     let old = single(NodeProcess::start(&["--shards", "2"]));
-    let task = field(&old, &format!("task register x --in 1h --callback {UNUSED_CALLBACK}"), "id");
+    let task = field(&old, &format!("task create x --delay 1h --callback {UNUSED_CALLBACK}"), "id");
     eventually_within(TIMEOUT, "MinIO is ready", || {
         blocking(http_get(&address, "/minio/health/cluster"))
     });

@@ -149,6 +149,11 @@ fn workers() {
 }
 
 #[test]
+fn apply() {
+    run_guide("apply.md");
+}
+
+#[test]
 fn workflows() {
     run_guide("workflows.md");
 }

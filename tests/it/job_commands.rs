@@ -1,4 +1,4 @@
-//! Runs `boomtool job`, `queue` and `worker` against a node. The tests act as the workers.
+//! Runs `boomtool job`, `queue`, `worker` and `apply` against a node. The tests act as the workers.
 
 use std::process::Command;
 
@@ -60,7 +60,7 @@ impl Fixture {
     }
 
     fn submit(&self, flags: &str) -> String {
-        self.json(&format!("job submit {flags}"))[0]["id"].as_str().unwrap().to_owned()
+        self.json(&format!("job create {flags}"))[0]["id"].as_str().unwrap().to_owned()
     }
 
     fn call<R: Request>(&self, request: R) -> R::Response {
@@ -106,7 +106,7 @@ impl Fixture {
 #[test]
 fn follow_tracks_job_across_workers_to_exit_code() {
     let (fixture, dir) = (Fixture::start(), tempfile::tempdir().unwrap());
-    let mut command = fixture.command("job submit --follow --attempts 1 --lease 10m --shell make");
+    let mut command = fixture.command("job create --follow --attempts 1 --lease 10m --shell make");
     let tool = Process::start("boomtool", &mut command, &dir.path().join("stderr")).unwrap();
     let wait_for_stderr = |text: &str| {
         eventually_within(TIMEOUT, text, || {
@@ -121,7 +121,7 @@ fn follow_tracks_job_across_workers_to_exit_code() {
     assert_eq!(
         fixture.runtime.block_on(tool.first_line(TIMEOUT)).unwrap(),
         "one\n",
-        "output must stream while the job runs"
+        "output must stream while the job attempts"
     );
     fixture.assert_prints(&format!("job logs {id}"), &["one\n"]);
     fixture.finish(first, Outcome::Release, None);
@@ -130,22 +130,22 @@ fn follow_tracks_job_across_workers_to_exit_code() {
     fixture.append_log(&second, 0, "two\n", false);
     fixture.append_log(&second, 4, "oops\n", true);
     fixture.finish(second, Outcome::Fail, Some(3));
-    wait_for_stderr("run 2: worker bob takes over from ann");
+    wait_for_stderr("attempt 1 of 1: worker bob takes over from ann");
     wait_for_stderr("two\n");
-    wait_for_stderr("job failed: run 2 on worker bob failed with exit code 3");
+    wait_for_stderr("job failed: attempt 1 on worker bob failed with exit code 3");
     assert_eq!(fixture.runtime.block_on(tool.wait(TIMEOUT)).unwrap().code(), Some(1));
 
     let logs = fixture.assert_exit_code(0, &format!("job logs {id}"));
     assert_eq!((logs.stdout.as_str(), logs.stderr.as_str()), ("two\n", "oops\n"));
-    assert_eq!(fixture.json(&format!("job logs {id} --run 1"))[0]["text"], "one\n");
-    fixture.assert_prints(&format!("job status {id}"), &["make", "exit code 3"]);
-    fixture.assert_prints(&format!("job runs {id}"), &["WORKER", "released", "failed"]);
-    assert_eq!(fixture.json(&format!("job runs {id} --state released"))[0]["worker_id"], "ann");
+    assert_eq!(fixture.json(&format!("job logs {id} --claim 1"))[0]["text"], "one\n");
+    fixture.assert_prints(&format!("job get {id}"), &["make", "exit code 3"]);
+    fixture.assert_prints(&format!("job attempts {id}"), &["WORKER", "released", "failed"]);
+    assert_eq!(fixture.json(&format!("job attempts {id} --state released"))[0]["worker_id"], "ann");
 
     fixture.assert_prints(&format!("job retry {id}"), &["retried"]);
     fixture.finish(fixture.claim("bob"), Outcome::Complete, Some(0));
     assert_eq!(
-        fixture.json(&format!("job logs {id} --follow")).last().unwrap()["last_run"]["exit_code"],
+        fixture.json(&format!("job logs {id} --follow")).last().unwrap()["last_attempt"]["exit_code"],
         0
     );
     fixture.assert_exit_code(1, &format!("job cancel {id}"));
@@ -153,7 +153,7 @@ fn follow_tracks_job_across_workers_to_exit_code() {
     let id = fixture.submit("--attempts 2 --retry-interval 10ms --lease 100ms --shell make");
     fixture.claim("ann");
     fixture.claim("bob");
-    let printed = fixture.assert_exit_code(1, &format!("job logs {id} --run 1 --follow")).stderr;
+    let printed = fixture.assert_exit_code(1, &format!("job logs {id} --claim 1 --follow")).stderr;
     assert!(
         printed.contains("worker ann lost its lease")
             && printed.contains("bob takes over from ann"),
@@ -168,10 +168,10 @@ fn boomtool_manages_queues_jobs_and_workers() {
     fixture.assert_prints("queue pause mail", &["mail  paused"]);
     fixture.assert_exit_code(1, "queue pause mial");
     let id = fixture.submit("--queue mail --label team=blue --cpu 0.5 -- ls -l");
-    fixture.submit("--queue mail --handler send --in 1h");
-    fixture.assert_exit_code(1, "job submit --queue mail --handler one-too-many");
+    fixture.submit("--queue mail --handler send --delay 1h");
+    fixture.assert_exit_code(1, "job create --queue mail --handler one-too-many");
     assert_eq!(fixture.assert_exit_code(0, "queue depth mail").stdout, "2\n");
-    fixture.assert_prints("queue list", &["WAITING", "mail", "paused"]);
+    fixture.assert_prints("queue list", &["PENDING", "mail", "paused"]);
     fixture.assert_prints("job list --all", &["JOB", "ls -l", "send()", "1 of 7"]);
     assert_eq!(fixture.json("job list --limit 1").len(), 1);
 
@@ -190,10 +190,10 @@ fn boomtool_manages_queues_jobs_and_workers() {
     fixture.assert_exit_code(0, "queue set unused");
     fixture.assert_prints("queue delete unused", &["unused  deleted"]);
 
-    let task = fixture.json("job submit --every 1h --in 1ms --shell date");
+    let schedule = fixture.json("schedule create tick --every 1s --count 1 --shell date");
     let (job, _) = fixture.claim("ann");
-    assert_eq!(task[0]["task"], job.task_id);
-    fixture.assert_prints(&format!("task get {}", job.task_id), &["every 1h"]);
+    assert_eq!(schedule[0]["id"], job.task_id);
+    fixture.assert_prints("schedule list", &["queue://default date"]);
 
     let profile = Some(proto::WorkerProfile {
         slots: 4,
@@ -209,6 +209,80 @@ fn boomtool_manages_queues_jobs_and_workers() {
     fixture.assert_prints("worker list", &["LAST POLL", "draining", "0 of 4"]);
     fixture.assert_prints("worker drain ann --resume", &["ann  resumed"]);
     assert_eq!(fixture.json("worker list")[0]["state"], "active");
+}
+
+#[test]
+fn job_is_created_with_json_and_changed_by_key() {
+    let fixture = Fixture::start();
+    let id = fixture.submit(r#"--handler h --payload {"n":1} --key a/b --delay 1h"#);
+    assert_eq!(fixture.json("job get key:a/b")[0]["payload"], json!({"n": 1}));
+    fixture.assert_prints("job update key:a/b --delay 0s", &["updated"]);
+    let (job, token) = fixture.claim("ann");
+    assert_eq!(
+        (&job.job_id, job.headers.unwrap().content_type.as_str()),
+        (&id, "application/json")
+    );
+    fixture.call(proto::FinishJobRequest {
+        job_id: id,
+        token,
+        outcome: Outcome::Fail.into(),
+        permanent: true,
+        stack: "line 1\nline 2".into(),
+        ..Default::default()
+    });
+    fixture.assert_prints("job attempts key:a/b", &["failed", "\n  line 1\n  line 2\n"]);
+    fixture.assert_prints("job retry --state failed --yes", &["1 of 1 jobs retried"]);
+    fixture.assert_prints("job cancel key:a/b", &["key:a/b  cancelled"]);
+
+    let http = fixture.node.started.http.to_string();
+    let output = run_to_exit(boomtool().args(["--addr", &http, "task", "list"]), TOOL_TIMEOUT);
+    assert!(output.stderr.contains("this is an HTTP port"), "{}", output.stderr);
+}
+
+/// `docs/guides/apply.md` covers the text output and the field-level differences.
+#[test]
+fn apply_is_validated_first_and_idempotent() {
+    let (fixture, dir) = (Fixture::start(), tempfile::tempdir().unwrap());
+    let path = dir.path().join("boomerang.yaml");
+    let line = |text: &str, flags: &str| {
+        std::fs::write(&path, text).unwrap();
+        format!("apply -f {} {flags}", path.display())
+    };
+    let actions = |text: &str, flags: &str| -> Vec<String> {
+        let steps = fixture.json(&line(text, flags));
+        steps.iter().map(|step| step["action"].as_str().unwrap().to_owned()).collect()
+    };
+    let text = "
+destinations: {crm: {url: 'http://127.0.0.1:9/', secrets: [hunter1]}}
+queues: {mail: {lease: 1m}}
+workflows: {sync: {steps: [{id: nap, sleep: 1s}]}}
+schedules:
+  call: {cron: '@yearly', callback: 'destination://crm/x'}
+  start: {every: 30d, workflow: {name: sync}}
+";
+    assert_eq!(actions(text, "--dry-run"), ["create"; 5]);
+    let invalid = line(&text.replace("name: sync", "name: missing"), "");
+    let error = fixture.assert_exit_code(2, &invalid).stderr;
+    assert!(error.contains("schedule start: "), "{error}");
+    assert!(fixture.json("destination list").is_empty(), "nothing should be stored yet");
+    assert_eq!(actions(text, ""), ["create"; 5]);
+    assert_eq!(actions(text, "--prune"), ["unchanged"; 5]);
+
+    let changed = text.replace("hunter1", "hunter2").replace("lease: 1m", "").replace("1s", "2s");
+    let printed = fixture.assert_exit_code(0, &line(&changed, "")).stdout;
+    for expected in ["secrets: changed", r#"lease: "1m" -> "30s""#, "steps.nap.sleep: changed"] {
+        assert!(printed.contains(expected) && !printed.contains("hunter"), "{expected}: {printed}");
+    }
+    assert_eq!(actions(&changed, ""), ["unchanged"; 5]);
+
+    fixture.submit("--queue used --handler h");
+    let empty = "{queues: {}, schedules: {}}";
+    let pruned = ["delete", "delete", "delete", "keep"];
+    assert_eq!(actions(empty, "--prune --dry-run"), pruned);
+    assert_eq!(actions(empty, "--prune"), pruned);
+    assert_eq!(actions(empty, "--prune"), ["keep"]);
+    fixture.assert_prints("destination pause crm", &["crm  paused"]);
+    fixture.assert_prints("destination delete crm --yes", &["crm  deleted"]);
 }
 
 #[test]
@@ -238,17 +312,15 @@ fn cli_json_equals_rest_response() {
         "succeeded"
     );
 
-    for (command, path, id) in [
-        ("task get", "tasks", &task),
-        ("job status", "jobs", &job),
-        ("workflow status", "runs", &run),
-    ] {
+    for (command, path, id) in
+        [("task get", "tasks", &task), ("job get", "jobs", &job), ("run get", "runs", &run)]
+    {
         let response = request(Method::GET, &format!("/v1/{path}/{id}"), Value::Null);
         assert_eq!(fixture.json(&format!("{command} {id}")), [response], "{command}");
     }
     let steps = request(Method::GET, &format!("/v1/runs/{run}/steps?outputs=true"), Value::Null);
     assert_eq!(
-        fixture.json(&format!("workflow status {run} --outputs"))[0]["step_details"],
+        fixture.json(&format!("run get {run} --outputs"))[0]["step_details"],
         steps["steps"]
     );
 }

@@ -100,7 +100,16 @@ fn failures_are_logged_with_their_ids_and_cause() {
     boomtool(&node, &["workflow", "apply", definition.to_str().unwrap(), "--namespace", "shop"]);
     boomtool(
         &node,
-        &["workflow", "run", "broken", "--namespace", "shop", "--traceparent", &traceparent],
+        &[
+            "run",
+            "create",
+            "--workflow",
+            "broken",
+            "--namespace",
+            "shop",
+            "--traceparent",
+            &traceparent,
+        ],
     );
     let line = wait_for("workflow run failed");
     assert_fields(&line, &json!({"namespace": "shop", "workflow": "broken", "trace_id": TRACE_ID}));
@@ -115,7 +124,7 @@ fn dead_letter_flood_is_counted_and_hides_no_other_namespace() {
     for (namespace, count) in [("shop", FLOOD), ("default", 1)] {
         let batch = dir.path().join(namespace);
         std::fs::write(&batch, "{\"payload\": \"x\"}\n".repeat(count)).unwrap();
-        let register = "task register --in 0s --attempts 1 --callback http://127.0.0.1:1/";
+        let register = "task create --delay 0s --attempts 1 --callback http://127.0.0.1:1/";
         let mut args: Vec<&str> = register.split(' ').collect();
         args.extend(["--namespace", namespace, "--batch", batch.to_str().unwrap()]);
         boomtool(&node, &args);

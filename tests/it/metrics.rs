@@ -87,12 +87,12 @@ fn cluster_sums_are_true_totals_and_show_failures() {
     }
     wait_for_sums(&cluster.nodes, &[("tasks_pending", 10)]);
 
-    cluster.ok(&["job", "submit", "--queue", "mail", "--shell", "true"]);
+    cluster.ok(&["job", "create", "--queue", "mail", "--shell", "true"]);
     let directory = tempfile::tempdir().unwrap();
     let file = directory.path().join("waits.json");
     std::fs::write(&file, r#"{"name": "waits", "steps": [{"id": "a", "signal": "a"}]}"#).unwrap();
     cluster.ok(&["workflow", "apply", file.to_str().unwrap()]);
-    cluster.ok(&["workflow", "run", "waits"]);
+    cluster.ok(&["run", "create", "--workflow", "waits"]);
     let stored = [
         (r#"queue_jobs{namespace="default",queue="mail",state="waiting"}"#, 1),
         ("workflow_runs_active", 1),

@@ -22,7 +22,7 @@ fn ok(cluster: &Cluster, line: &str) -> Vec<Value> {
 
 /// Registers a task that is not due during the test, and returns its ID.
 fn register(cluster: &Cluster, callback: &str) -> String {
-    let results = ok(cluster, &format!("task register x --in 1h --callback {callback}"));
+    let results = ok(cluster, &format!("task create x --delay 1h --callback {callback}"));
     results[0]["id"].as_str().unwrap_or_else(|| panic!("{results:?}")).to_owned()
 }
 
@@ -147,7 +147,7 @@ fn two_discarded_stores_can_be_put_back_or_recovered() {
         cluster.nodes.iter().for_each(NodeProcess::wait_until_ready);
         cluster.wait_until_replicated(3);
         cluster.assert_replicas_agree();
-        assert_eq!(ok(cluster, "task list --all").len(), 1);
+        assert_eq!(ok(cluster, "task list --all --finished=false").len(), 1);
     };
     let discard_two_stores = |cluster: &mut Cluster| {
         cluster.nodes.iter_mut().for_each(NodeProcess::kill);
@@ -196,5 +196,5 @@ fn two_of_five_nodes_recover_the_cluster_with_empty_etcd() {
     cluster.assert_replicas_agree();
     // A list succeeds only if every slot has an owner.
     register(&cluster, "tcp://127.0.0.1:1");
-    assert_eq!(ok(&cluster, "task list --all").len(), 1);
+    assert_eq!(ok(&cluster, "task list --all --finished=false").len(), 1);
 }

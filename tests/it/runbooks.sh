@@ -72,14 +72,14 @@ run() {
 }
 
 # Registers a task that is not due during the test, and prints its ID.
-register() { boomtool task register x --in 1h --callback tcp://127.0.0.1:1 --json | jq -er .id; }
+register() { boomtool task create x --delay 1h --callback tcp://127.0.0.1:1 --json | jq -er .id; }
 
 has_three_equal_replicas() {
     boomtool cluster verify --json | jq -se 'length == 3 and all(.replicas | length == 3)'
 }
 
 has_only_expected_tasks() {
-    boomtool task list --all --json | jq -r .id | sort | diff <(sort tasks) -
+    boomtool task list --all --finished false --json | jq -r .id | sort | diff <(sort tasks) -
 }
 
 is_delivering() { boomtool cluster status --json | jq -se 'all(.reachable and .paused_shards == 0)'; }

@@ -233,7 +233,7 @@ fn client_certificate_authenticates_client() {
     tool.args([
         "--cert",
         &file("admin.pem"),
-        "--key",
+        "--cert-key",
         &file("admin.key"),
         "client",
         "remove",

@@ -23,7 +23,7 @@ use super::{Context, ToolError, interrupted};
 
 /// Interval between progress lines when stderr is not a terminal.
 const PROGRESS_LINE_INTERVAL: Duration = Duration::from_secs(5);
-/// Lower bound for `--timeout`, because a snapshot involves every shard.
+/// Lower bound for `--request-timeout`, because a snapshot involves every shard.
 const REQUEST_TIMEOUT_MIN: Duration = Duration::from_secs(60);
 
 pub(super) async fn run(command: BackupCommand, context: &Context) -> Result<(), ToolError> {

@@ -1,4 +1,4 @@
-//! `boomtool task register --batch`: registers tasks from a file with one JSON object per line.
+//! `boomtool task create --batch`: registers tasks from a file with one JSON object per line.
 //!
 //! All lines are validated before anything is sent, so an invalid line cannot cause a partial
 //! registration. Tasks are then sent in concurrent batches, and results are printed in input order.
@@ -15,12 +15,15 @@ use futures::StreamExt;
 use serde::Deserialize;
 use serde_json::{Value, json};
 
-use super::args::delivery::{BackoffArg, parse_callback};
-use super::args::task::{TaskSpec, parse_missed};
+use super::args::delivery::{HeaderLines, parse_callback, parse_destination};
+use super::args::item::DueArgs;
+use super::args::parse_timeout;
+use super::args::task::TaskSpec;
 use super::output::{merged, note, progress};
 use super::task::{registered_object, registered_text};
-use super::{Context, ToolError};
+use super::{Context, ToolError, payload};
 use boomerang_client::{ClientError, Registered, Registration};
+use boomerang_model::tasks::is_json;
 use boomerang_task::time_format::{parse_duration, parse_instant};
 use boomerang_task::{InstantMs, Invalid, Secret};
 use boomerang_wire::FRAME_BYTES_MAX;
@@ -39,19 +42,22 @@ const TASK_OVERHEAD_BYTES: usize = 8;
 /// Maximum number of concurrent batch requests.
 const BATCHES_IN_FLIGHT: usize = 16;
 
-/// One input line. Field names match the flags of `task register`.
+/// One input line. Field names match the flags of `task create`.
 #[derive(Deserialize)]
 #[serde(deny_unknown_fields)]
 struct Line {
     payload: Option<Value>,
     payload_base64: Option<String>,
-    r#in: Option<Time>,
-    at: Option<Time>,
+    delay: Option<Time>,
+    due: Option<Time>,
     every: Option<Time>,
     missed: Option<String>,
-    overlap: Option<bool>,
+    missed_max: Option<u32>,
+    overlap: Option<String>,
     count: Option<u64>,
     until: Option<Time>,
+    key: Option<String>,
+    on_conflict: Option<String>,
     idempotency_key: Option<String>,
     idempotency_ttl: Option<Time>,
     name: Option<String>,
@@ -59,42 +65,54 @@ struct Line {
     content_type: Option<String>,
     correlation_id: Option<String>,
     callback: Option<String>,
+    destination: Option<String>,
+    path: Option<String>,
+    method: Option<String>,
+    headers: Option<BTreeMap<String, String>>,
     secret: Option<String>,
-    callback_timeout: Option<Time>,
-    ack: Option<bool>,
+    timeout: Option<Time>,
+    acknowledge: Option<bool>,
     http2: Option<bool>,
     follow_redirects: Option<bool>,
     attempts: Option<u32>,
     backoff: Option<String>,
     retry_interval: Option<Time>,
-    retry_max_interval: Option<Time>,
-    jitter: Option<u8>,
+    retry_interval_max: Option<Time>,
+    jitter_percent: Option<u8>,
     dead_letters: Option<String>,
 }
 
-/// A duration or timestamp, as text or in milliseconds.
+/// A duration or timestamp. Numbers are parsed as text, so they get the same errors as in a flag.
 #[derive(Deserialize)]
 #[serde(untagged)]
 enum Time {
     Text(String),
-    Millis(u64),
+    Number(u64),
 }
 
 impl Time {
-    fn duration(self) -> Result<Duration, String> {
+    fn text(self) -> String {
         match self {
-            Time::Text(text) => parse_duration(&text),
-            Time::Millis(ms) => Ok(Duration::from_millis(ms)),
+            Time::Text(text) => text,
+            Time::Number(number) => number.to_string(),
         }
     }
 
-    fn timestamp(self) -> Result<InstantMs, String> {
-        match self {
-            Time::Text(text) => parse_instant(&text),
-            // Use the flag's parser, which detects a timestamp given in seconds by mistake.
-            Time::Millis(ms) => parse_instant(&ms.to_string()),
-        }
+    fn duration(self) -> Result<Duration, String> {
+        parse_duration(&self.text())
     }
+
+    fn nonzero_duration(self) -> Result<Duration, String> {
+        parse_timeout(&self.text())
+    }
+
+    fn timestamp(self) -> Result<InstantMs, String> {
+        parse_instant(&self.text())
+    }
+}
+
+fn parse_choice<T: ValueEnum>(text: String) -> Result<T, String> {
+    T::from_str(&text, true)
 }
 
 /// If `value` is set, parses it with `parse` and stores it in `target`. Errors are prefixed with
@@ -112,85 +130,106 @@ fn override_field<T, U>(
 }
 
 impl Line {
-    /// Builds the registration. Fields of this line override `defaults`.
-    fn registration(self, defaults: &TaskSpec) -> Result<Registration, String> {
-        let payload = match (self.payload, self.payload_base64) {
+    /// Builds the registration. Fields of this line override `defaults` and `content_type`.
+    fn registration(
+        self,
+        defaults: &TaskSpec,
+        content_type: Option<&str>,
+    ) -> Result<Registration, String> {
+        let content_type = self.content_type.as_deref().or(content_type);
+        let (bytes, default_type) = match (self.payload, self.payload_base64) {
             (Some(_), Some(_)) => {
                 return Err("payload, payload_base64: only one of them can be given".into());
             }
-            (Some(Value::String(text)), None) => text.into_bytes(),
-            (Some(value), None) => value.to_string().into_bytes(),
-            (None, Some(text)) => BASE64
-                .decode(text.as_bytes())
-                .map_err(|error| format!("payload_base64: {error}"))?,
+            (Some(Value::String(text)), None) if !content_type.is_some_and(is_json) => {
+                (text.into_bytes(), payload::TEXT)
+            }
+            (Some(value), None) => (value.to_string().into_bytes(), payload::JSON),
+            (None, Some(text)) => {
+                let bytes = BASE64.decode(text.as_bytes());
+                (bytes.map_err(|error| format!("payload_base64: {error}"))?, payload::BINARY)
+            }
             (None, None) => return Err("payload: is missing; use \"\" for an empty payload".into()),
         };
         let mut spec = defaults.clone();
-        match (&self.r#in, &self.at) {
-            (Some(_), Some(_)) => return Err("in, at: only one of them can be given".into()),
+        let (item, repeat, policy) = (&mut spec.item, &mut spec.repeat, &mut spec.policy);
+        match (&self.delay, &self.due) {
+            (Some(_), Some(_)) => return Err("delay, due: only one of them can be given".into()),
             (None, None) => {}
-            // Either `in` or `at` overrides both `--in` and `--at` from the command line.
-            _ => (spec.delay, spec.at) = (None, None),
+            // Either field overrides both flags.
+            _ => item.time = DueArgs::default(),
         }
-        override_field(&mut spec.delay, "in", self.r#in, Time::duration)?;
-        override_field(&mut spec.at, "at", self.at, Time::timestamp)?;
-        override_field(&mut spec.every, "every", self.every, |every| match every.duration()? {
-            Duration::ZERO => Err("must be greater than zero".into()),
-            every => Ok(every),
+        match (&self.callback, &self.destination) {
+            (Some(_), Some(_)) => {
+                return Err("callback, destination: only one of them can be given".into());
+            }
+            (Some(_), None) => (policy.destination, policy.path) = (None, None),
+            (None, Some(_)) => policy.callback = None,
+            (None, None) => {}
+        }
+        override_field(&mut item.time.delay, "delay", self.delay, Time::duration)?;
+        override_field(&mut item.time.due, "due", self.due, Time::timestamp)?;
+        override_field(&mut item.key, "key", self.key, Ok)?;
+        override_field(&mut item.on_conflict, "on_conflict", self.on_conflict, parse_choice)?;
+        override_field(&mut item.idempotency_key, "idempotency_key", self.idempotency_key, Ok)?;
+        override_field(&mut item.name, "name", self.name, Ok)?;
+        if let Some(labels) = self.labels {
+            item.labels.retain(|(key, _)| !labels.contains_key(key));
+            item.labels.extend(labels);
+        }
+        override_field(&mut repeat.missed, "missed", self.missed, parse_choice)?;
+        override_field(&mut repeat.missed_max, "missed_max", self.missed_max, Ok)?;
+        override_field(&mut repeat.overlap, "overlap", self.overlap, parse_choice)?;
+        override_field(&mut repeat.count, "count", self.count, |count| match count {
+            0 => Err("must be at least 1".into()),
+            count => Ok(count),
         })?;
-        override_field(&mut spec.missed, "missed", self.missed, |text| parse_missed(&text))?;
-        override_field(&mut spec.count, "count", self.count, Ok)?;
+        override_field(&mut policy.callback, "callback", self.callback, |url| {
+            parse_callback(&url)
+        })?;
+        override_field(&mut policy.destination, "destination", self.destination, |name| {
+            parse_destination(&name)
+        })?;
+        override_field(&mut policy.path, "path", self.path, Ok)?;
+        override_field(&mut policy.method, "method", self.method, Ok)?;
+        if let Some(headers) = self.headers {
+            policy.headers = vec![HeaderLines(headers.into_iter().collect())];
+        }
+        override_field(&mut policy.secret, "secret", self.secret, |text| {
+            Secret::new(&text).map_err(|error| error.to_string())
+        })?;
+        override_field(&mut policy.timeout, "timeout", self.timeout, Time::nonzero_duration)?;
+        policy.acknowledge = self.acknowledge.unwrap_or(policy.acknowledge);
+        policy.http2 = self.http2.unwrap_or(policy.http2);
+        policy.follow_redirects = self.follow_redirects.unwrap_or(policy.follow_redirects);
+        override_field(&mut policy.dead_letters, "dead_letters", self.dead_letters, Ok)?;
+        let retry = &mut policy.retry;
+        override_field(&mut retry.attempts, "attempts", self.attempts, Ok)?;
+        override_field(&mut retry.backoff, "backoff", self.backoff, parse_choice)?;
+        override_field(
+            &mut retry.retry_interval,
+            "retry_interval",
+            self.retry_interval,
+            Time::duration,
+        )?;
+        override_field(
+            &mut retry.retry_interval_max,
+            "retry_interval_max",
+            self.retry_interval_max,
+            Time::duration,
+        )?;
+        override_field(&mut retry.jitter_percent, "jitter_percent", self.jitter_percent, Ok)?;
+        override_field(&mut spec.every, "every", self.every, Time::nonzero_duration)?;
         override_field(&mut spec.until, "until", self.until, Time::timestamp)?;
-        override_field(&mut spec.idempotency_key, "idempotency_key", self.idempotency_key, Ok)?;
         override_field(
             &mut spec.idempotency_ttl,
             "idempotency_ttl",
             self.idempotency_ttl,
             Time::duration,
         )?;
-        override_field(&mut spec.name, "name", self.name, Ok)?;
-        override_field(&mut spec.content_type, "content_type", self.content_type, Ok)?;
         override_field(&mut spec.correlation_id, "correlation_id", self.correlation_id, Ok)?;
-        spec.overlap = self.overlap.unwrap_or(spec.overlap);
-        if let Some(labels) = self.labels {
-            spec.labels.retain(|(key, _)| !labels.contains_key(key));
-            spec.labels.extend(labels);
-        }
-        let policy = &mut spec.policy;
-        override_field(&mut policy.callback, "callback", self.callback, |url| {
-            parse_callback(&url)
-        })?;
-        override_field(&mut policy.secret, "secret", self.secret, |text| {
-            Secret::new(&text).map_err(|error| error.to_string())
-        })?;
-        override_field(
-            &mut policy.callback_timeout,
-            "callback_timeout",
-            self.callback_timeout,
-            Time::duration,
-        )?;
-        policy.ack = self.ack.unwrap_or(policy.ack);
-        policy.http2 = self.http2.unwrap_or(policy.http2);
-        policy.follow_redirects = self.follow_redirects.unwrap_or(policy.follow_redirects);
-        override_field(&mut policy.retry.attempts, "attempts", self.attempts, Ok)?;
-        override_field(&mut policy.retry.backoff, "backoff", self.backoff, |text| {
-            BackoffArg::from_str(&text, true)
-        })?;
-        override_field(
-            &mut policy.retry.retry_interval,
-            "retry_interval",
-            self.retry_interval,
-            Time::duration,
-        )?;
-        override_field(
-            &mut policy.retry.retry_max_interval,
-            "retry_max_interval",
-            self.retry_max_interval,
-            Time::duration,
-        )?;
-        override_field(&mut policy.retry.jitter, "jitter", self.jitter, Ok)?;
-        override_field(&mut policy.dead_letters, "dead_letters", self.dead_letters, Ok)?;
-        spec.registration(Bytes::from(payload)).map_err(|error| error.to_string())
+        spec.registration(Bytes::from(bytes), content_type.unwrap_or(default_type))
+            .map_err(|error| error.to_string())
     }
 }
 
@@ -202,6 +241,7 @@ fn read(
     input: impl BufRead,
     path: &Path,
     defaults: &TaskSpec,
+    content_type: Option<&str>,
 ) -> Result<Vec<NumberedTask>, ToolError> {
     let mut tasks = Vec::new();
     for (index, line) in input.lines().enumerate() {
@@ -216,7 +256,7 @@ fn read(
             .map_err(|error| {
                 format!("column {}: {}", error.column(), strip_position(&error.to_string()))
             })
-            .and_then(|line| line.registration(defaults))
+            .and_then(|line| line.registration(defaults, content_type))
             .map_err(|reason| Invalid(format!("line {number}: {reason}; nothing was sent")))?;
         tasks.push((number, registration));
     }
@@ -251,12 +291,13 @@ fn batches(tasks: Vec<NumberedTask>) -> Vec<Vec<NumberedTask>> {
 pub(super) async fn run(
     path: &Path,
     defaults: &TaskSpec,
+    content_type: Option<&str>,
     context: &Context,
 ) -> Result<(), ToolError> {
-    let tasks = read(BufReader::new(context.open_input(path)?), path, defaults)?;
+    let tasks = read(BufReader::new(context.open_input(path)?), path, defaults, content_type)?;
     let total = tasks.len();
     let client = context.connect().await?;
-    let bar = progress("registering", Some(total as u64));
+    let bar = progress("creating", Some(total as u64));
     let send = |batch: Vec<NumberedTask>| {
         let client = client.clone();
         async move {
@@ -280,33 +321,32 @@ pub(super) async fn run(
                     .entry(error.code().map(Code::name))
                     .or_insert_with(|| ToolError::Client(error.clone()));
             }
-            bar.suspend(|| print(number, result, defaults.schedule, context))?;
+            bar.suspend(|| print(number, result, context))?;
             bar.inc(1);
         }
     }
     drop(in_flight);
     bar.finish_and_clear();
     context.release(client).await;
-    note(&format!("{} of {total} tasks registered", total - failed_count));
+    note(&format!("{} of {total} tasks created", total - failed_count));
     for line in first_error_by_code.values().flat_map(ToolError::explanation) {
         note(&line);
     }
     match failed_count {
         0 => Ok(()),
-        _ => Err(ToolError::Failed(format!("{failed_count} of {total} tasks were not registered"))),
+        _ => Err(ToolError::Failed(format!("{failed_count} of {total} tasks were not created"))),
     }
 }
 
 fn print(
     number: usize,
     result: Result<Registered, ClientError>,
-    schedule: bool,
     context: &Context,
 ) -> Result<(), ToolError> {
     match result {
         Ok(registered) => context.output.line(
             || format!("line {number}  {}", registered_text(&registered)),
-            || merged(registered_object(&registered, schedule), json!({ "line": number })),
+            || merged(registered_object(&registered), json!({ "line": number })),
         ),
         Err(error) => context.output.line(
             || format!("line {number}  failed: {error}"),
@@ -328,22 +368,20 @@ mod tests {
     use boomerang_wire::proto::{self, Status, boomerang_envelope::Payload};
 
     fn read_text(text: &str, defaults: &TaskSpec) -> Result<Vec<NumberedTask>, ToolError> {
-        read(text.as_bytes(), Path::new("-"), defaults)
+        read(text.as_bytes(), Path::new("-"), defaults, None)
     }
 
     #[test]
     fn line_fields_override_flag_defaults() {
         let text = r#"
-            {"payload":"a","in":"5s"}
-            {"payload":{"k":1},"at":"2030-01-31T08:00:00Z","name":"n","labels":{"a":"2"},"idempotency_key":"d","idempotency_ttl":1000}
-            {"payload_base64":"/wA=","every":60000,"missed":"all:3","overlap":true,"callback":"http://h/x","secret":"s"}
+            {"payload":"a","delay":"5s"}
+            {"payload":{"k":1},"due":"2030-01-31T08:00:00Z","name":"n","labels":{"a":"2"},"idempotency_key":"d","idempotency_ttl":"1s"}
+            {"payload_base64":"/wA=","every":"1m","missed":"all","overlap":"allow","callback":"http://h/x","secret":"s"}
             {"payload":"","attempts":2,"backoff":"fixed","dead_letters":"ops"}"#;
-        let defaults = TaskSpec {
-            delay: Some(Duration::from_secs(9)),
-            name: Some("many".into()),
-            labels: vec![("a".into(), "1".into()), ("b".into(), "1".into())],
-            ..Default::default()
-        };
+        let mut defaults = TaskSpec::default();
+        defaults.item.time.delay = Some(Duration::from_secs(9));
+        defaults.item.name = Some("many".into());
+        defaults.item.labels = vec![("a".into(), "1".into()), ("b".into(), "1".into())];
         let tasks = read_text(text, &defaults).unwrap();
         assert_eq!(tasks.iter().map(|(number, _)| *number).collect::<Vec<_>>(), [2, 3, 4, 5]);
         let [a, b, c, d] = <[NumberedTask; 4]>::try_from(tasks).unwrap().map(|(_, task)| task);
@@ -356,6 +394,7 @@ mod tests {
             (b.tags.name(), b.tags.labels()[0].1.as_str(), b.tags.labels().len()),
             (Some("n"), "2", 2)
         );
+        assert_eq!(b.headers.unwrap().content_type(), Some(payload::JSON));
         assert_eq!(b.dedup.unwrap().ttl_ms, Some(1_000));
         assert_eq!(
             (c.payload.as_ref(), c.recurrence.unwrap().interval_ms),
@@ -370,20 +409,20 @@ mod tests {
     fn invalid_line_error_includes_line_number() {
         for (line, expected) in [
             ("{", "column"),
-            (r#"{"payload":"x"}"#, "one of them is required"),
-            (r#"{"in":"1s"}"#, "payload: is missing"),
-            (r#"{"payload":"x","payload_base64":"AA==","in":"1s"}"#, "only one"),
-            (r#"{"payload_base64":"0","in":"1s"}"#, "payload_base64"),
-            (r#"{"payload":"x","in":"1s","at":"2030-01-31T08:00:00Z"}"#, "only one"),
-            (r#"{"payload":"x","in":"1"}"#, "in: '1': 1 has no unit"),
-            (r#"{"payload":"x","at":1896076800}"#, "at: '1896076800' looks like seconds"),
-            (r#"{"payload":"x","in":"1s","nmae":"n"}"#, "unknown field `nmae`"),
-            (r#"{"payload":"x","in":"1s","backoff":"never"}"#, "backoff"),
-            (r#"{"payload":"x","in":"1s","callback":"h:1"}"#, "callback: 'h:1' has no scheme"),
-            (r#"{"payload":"x","in":"1s","secret":"s"}"#, "--callback"),
-            (r#"{"payload":"x","in":"1s","attempts":0}"#, "max_attempts"),
+            (r#"{"payload":"x","delay":3600}"#, "has no unit"),
+            (r#"{"delay":"1s"}"#, "payload: is missing"),
+            (r#"{"payload":"x","payload_base64":"AA==","delay":"1s"}"#, "only one"),
+            (r#"{"payload_base64":"0","delay":"1s"}"#, "payload_base64"),
+            (r#"{"payload":"x","delay":"1s","due":"2030-01-31T08:00:00Z"}"#, "only one"),
+            (r#"{"payload":"x","delay":"1"}"#, "delay: '1'"),
+            (r#"{"payload":"x","due":1896076800}"#, "due: '1896076800' looks like seconds"),
+            (r#"{"payload":"x","delay":"1s","nmae":"n"}"#, "unknown field `nmae`"),
+            (r#"{"payload":"x","delay":"1s","backoff":"never"}"#, "backoff"),
+            (r#"{"payload":"x","delay":"1s","callback":"h:1"}"#, "callback: 'h:1' has no scheme"),
+            (r#"{"payload":"x","delay":"1s","secret":"s"}"#, "--callback"),
+            (r#"{"payload":"x","delay":"1s","attempts":0}"#, "--attempts"),
         ] {
-            let text = format!("{{\"payload\":\"good\",\"in\":\"1s\"}}\n\n{line}\n");
+            let text = format!("{{\"payload\":\"good\",\"delay\":\"1s\"}}\n\n{line}\n");
             let error = read_text(&text, &TaskSpec::default()).unwrap_err();
             assert_eq!(error.exit_code(), 2);
             let error = error.to_string();
@@ -441,15 +480,15 @@ mod tests {
         });
         let mut file = tempfile::NamedTempFile::new().unwrap();
         for line in [
-            r#"{"payload":"a","in":1}"#,
-            r#"{"payload":"bad","in":5}"#,
-            r#"{"payload":"b","in":2}"#,
+            r#"{"payload":"a","delay":"1ms"}"#,
+            r#"{"payload":"bad","delay":"5ms"}"#,
+            r#"{"payload":"b","delay":"2ms"}"#,
         ] {
             writeln!(file, "{line}").unwrap();
         }
-        let line = format!("task register --batch {} --addr {address}", file.path().display());
+        let line = format!("task create --batch {} --addr {address}", file.path().display());
         let (printed, result) = boomtool(&line).await;
-        assert_eq!(result.unwrap_err().to_string(), "1 of 3 tasks were not registered");
+        assert_eq!(result.unwrap_err().to_string(), "1 of 3 tasks were not created");
         let due = "due 2030-01-31T08:00:00.000Z  1896076800000 ms";
         let [first, third] = [1, 2].map(fake::task_id);
         let lines = [

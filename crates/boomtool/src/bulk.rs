@@ -1,261 +1,246 @@
-//! `boomtool task trigger`, `pause`, `resume` and `cancel`: applies an action to several tasks
-//! concurrently and prints the results in input order.
+//! Applies an action to several tasks, jobs or runs, selected by ID or by filter.
 
-use std::collections::BTreeSet;
+use std::fmt::Display;
 use std::future::ready;
 use std::pin::pin;
 use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::Duration;
 
 use futures::{StreamExt, stream};
+use indicatif::ProgressBar;
 use serde::Serialize;
 use serde_json::{Value, json};
 
-use super::args::task::TaskSelection;
+use super::args::item::BulkArgs;
 use super::display::due_text;
 use super::output::{merged, note, progress};
-use super::pages::{for_each_page, print_page};
-use super::{Context, ToolError};
-use boomerang_client::{Cancelled, Client, TaskFilter, Triggered};
-use boomerang_model::tasks as model;
+use super::watch::with_retries;
+use super::{Context, ToolError, interrupted, random_key};
+use boomerang_client::{Client, ClientError};
+use boomerang_model::common::Rescheduled;
+use boomerang_model::tasks::bulk as model;
 use boomerang_model::times::Instant;
-use boomerang_task::{Invalid, TaskRef};
+use boomerang_wire::problems::Code;
+use boomerang_wire::proto::bulk_change::{Action, State};
+use boomerang_wire::proto::start_bulk_request::Filter;
+use boomerang_wire::proto::{self, BulkChange};
 
 /// Maximum number of concurrent requests.
 const IN_FLIGHT_MAX: usize = 64;
 
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum Action {
-    Trigger,
-    Pause,
-    Resume,
-    Cancel,
-}
+/// Delay between requests for the progress of a bulk change.
+const POLL_INTERVAL: Duration = Duration::from_millis(100);
 
-/// The result of the action for one task.
-struct TaskResult {
+/// The result of an action for one item.
+pub(super) struct ItemResult {
     succeeded: bool,
     text: String,
-    object: Value,
+    /// The JSON output, except for `id`.
+    fields: Value,
 }
 
-impl TaskResult {
-    fn not_found(id: &str) -> Self {
-        let object = json!({ "id": id, "result": "not_found" });
-        Self { succeeded: false, text: format!("{id}  not found"), object }
+impl ItemResult {
+    /// `model` is the REST response. If it has an `id`, the item's own is printed as `target`.
+    pub fn success(result: &str, text: impl Into<String>, model: impl Serialize) -> Self {
+        let fields = json!(merged(model, json!({ "result": result })));
+        Self { succeeded: true, text: text.into(), fields }
     }
 
-    fn too_late(id: &str, occurrence: u64, attempt: u32) -> Self {
-        let object =
-            json!({ "id": id, "result": "too_late", "occurrence": occurrence, "attempt": attempt });
-        let text = format!(
-            "{id}  too late: attempt {attempt} of occurrence {occurrence} may be in flight"
-        );
-        Self { succeeded: false, text, object }
+    pub fn failure(result: &str, text: impl Into<String>, details: Value) -> Self {
+        Self { succeeded: false, ..Self::success(result, text, details) }
     }
 
-    fn failed(id: &str, error: &ToolError) -> Self {
-        let object = json!({ "id": id, "result": "failed", "error": error.to_string(), "code": error.code() });
-        Self { succeeded: false, text: format!("{id}  failed: {error}"), object }
+    /// The result of a request whose REST response has no body.
+    pub fn done(result: &str) -> Self {
+        Self::success(result, result, json!({}))
     }
 
-    fn success(text: String, object: impl Serialize) -> Self {
-        Self { succeeded: true, text, object: json!(object) }
-    }
-}
-
-impl Action {
-    /// The action's "-ing" and "-ed" forms, for progress and summary messages.
-    fn verb_forms(self) -> (&'static str, &'static str) {
-        match self {
-            Action::Trigger => ("triggering", "triggered"),
-            Action::Pause => ("pausing", "paused"),
-            Action::Resume => ("resuming", "resumed"),
-            Action::Cancel => ("cancelling", "cancelled"),
-        }
+    pub fn rescheduled(due_ms: u64) -> Self {
+        let text = format!("updated  due {}  {due_ms} ms", due_text(due_ms));
+        Self::success("updated", text, Rescheduled { due: Instant(due_ms) })
     }
 
-    async fn apply(
-        self,
-        client: &Client,
-        task: TaskRef,
-        pause_note: &str,
-    ) -> Result<TaskResult, ToolError> {
-        let id = task.to_string();
-        Ok(match self {
-            Action::Trigger => match client.trigger(task).await? {
-                Triggered::Triggered { task_id, due_ms } => {
-                    let triggered_id = task_id.to_string();
-                    let text = if triggered_id == id {
-                        format!("{id}  due now")
-                    } else {
-                        format!("{id}  due now as {triggered_id}")
-                    };
-                    let triggered =
-                        model::occurrences::Triggered { id: triggered_id, due: Instant(due_ms) };
-                    TaskResult::success(
-                        text,
-                        merged(triggered, json!({ "target": id, "result": "triggered" })),
-                    )
-                }
-                Triggered::TooLate { occurrence, attempt } => {
-                    TaskResult::too_late(&id, occurrence, attempt)
-                }
-                Triggered::NotFound => TaskResult::not_found(&id),
-            },
-            Action::Pause => match client
-                .pause_with_note(task, pause_note)
-                .await?
-                .map(|paused| paused.maybe_in_flight)
-            {
-                Some(in_flight) => {
-                    let text = match in_flight {
-                        None => format!("{id}  paused"),
-                        Some((occurrence, attempt)) => {
-                            format!(
-                                "{id}  paused; attempt {attempt} of occurrence {occurrence} may \
-                                 be in flight"
-                            )
-                        }
-                    };
-                    let attempt_in_flight = in_flight.map(|(_, attempt)| attempt);
-                    let paused = model::Paused { paused: true, due: None, attempt_in_flight };
-                    TaskResult::success(
-                        text,
-                        merged(paused, json!({ "id": id, "result": "paused" })),
-                    )
-                }
-                None => TaskResult::not_found(&id),
-            },
-            Action::Resume => match client.resume(task).await?.map(|resumed| resumed.due_ms) {
-                Some(due_ms) => {
-                    let (result, text) = if due_ms == 0 {
-                        (
-                            "ended",
-                            format!(
-                                "{id}  resumed and ended: its last due time passed while it was \
-                                 paused"
-                            ),
-                        )
-                    } else {
-                        ("resumed", format!("{id}  resumed  due {}  {due_ms} ms", due_text(due_ms)))
-                    };
-                    let resumed = model::Paused {
-                        paused: false,
-                        due: Instant::unless_zero(due_ms),
-                        attempt_in_flight: None,
-                    };
-                    TaskResult::success(
-                        text,
-                        merged(resumed, json!({ "id": id, "result": result })),
-                    )
-                }
-                None => TaskResult::not_found(&id),
-            },
-            Action::Cancel => match client.cancel(task).await? {
-                Cancelled::Cancelled => TaskResult::success(
-                    format!("{id}  cancelled"),
-                    json!({ "id": id, "result": "cancelled" }),
-                ),
-                Cancelled::TooLate { occurrence, attempt } => {
-                    TaskResult::too_late(&id, occurrence, attempt)
-                }
-                Cancelled::NotFound => TaskResult::not_found(&id),
-            },
-        })
+    pub fn not_found() -> Self {
+        Self::failure("not_found", "not found", json!({}))
+    }
+
+    pub fn too_late(occurrence: u64, attempt: u32) -> Self {
+        Self::failure(
+            "too_late",
+            format!("too late: {}", in_flight_text(occurrence, attempt)),
+            json!({ "occurrence": occurrence, "attempt": attempt }),
+        )
+    }
+
+    pub fn print(&self, id: &str, context: &Context) -> Result<(), ToolError> {
+        let id_field = if self.fields.get("id").is_some() { "target" } else { "id" };
+        context.output.line(
+            || format!("{id}  {}", self.text),
+            || merged(&self.fields, json!({ id_field: id })),
+        )
     }
 }
 
-/// Lists the IDs of all matching tasks, and prints the tasks if `print_to` is set.
+pub(super) fn in_flight_text(occurrence: u64, attempt: u32) -> String {
+    format!("attempt {attempt} of occurrence {occurrence} may be in flight")
+}
+
+/// Applies `action` to each item concurrently, and prints the results in input order. `noun` and
+/// `verb` complete the sentence "1 of 2 tasks were not cancelled".
 ///
-/// Listing must finish before any task is changed. Otherwise a change could move a task to a later
-/// page, where it would be listed again.
-async fn list_matching(
-    client: &Client,
-    filter: TaskFilter,
-    print_to: Option<&Context>,
-) -> Result<Vec<TaskRef>, ToolError> {
-    let (mut ids, mut seen_ids) = (Vec::new(), BTreeSet::new());
-    for_each_page(client, filter, u64::MAX, |page| {
-        if let Some(context) = print_to {
-            print_page(&page, ids.is_empty(), context)?;
-        }
-        let new_ids = page.into_iter().map(|task| task.task_id).filter(|id| seen_ids.insert(*id));
-        ids.extend(new_ids.map(TaskRef::Id));
-        Ok(())
-    })
-    .await?;
-    Ok(ids)
-}
-
-pub(super) async fn run(
-    selection: TaskSelection,
-    action: Action,
+/// A rejection that concerns only one item, such as "not found", does not affect the others. After
+/// any other error, no new request is sent.
+pub(super) async fn change_each<'a, T: Display, F>(
+    items: &'a [T],
+    (noun, verb): (&str, &str),
+    action: impl Fn(&'a T) -> F,
     context: &Context,
-) -> Result<(), ToolError> {
-    let TaskSelection { task_ids, all, dry_run, yes, pause_note, filter } = selection;
-    let pause_note = pause_note.unwrap_or_default();
-    let (filter, (progress_label, past_tense)) = (filter.filter(), action.verb_forms());
-    let is_unfiltered = filter == TaskFilter::default();
-    if !all && !is_unfiltered {
-        return Err(
-            Invalid::new("filters require --all and cannot be combined with task IDs").into()
-        );
-    }
-    // Cancel and trigger are irreversible, so they need confirmation.
-    if all && !dry_run && !yes && matches!(action, Action::Cancel | Action::Trigger) {
-        let scope = if is_unfiltered { "all tasks" } else { "all tasks that match the filters" };
-        context
-            .confirm("--all", &format!("{scope} will be {past_tense}; this cannot be undone"))?;
-    }
-    let client = context.connect().await?;
-    let tasks = if all {
-        list_matching(&client, filter, dry_run.then_some(context)).await?
-    } else {
-        task_ids
-    };
-    let count = tasks.len();
-    if dry_run {
-        context.release(client).await;
-        note(&format!("{count} tasks would be {past_tense}"));
-        return Ok(());
-    }
-    let bar = progress(progress_label, Some(count as u64));
+) -> Result<(), ToolError>
+where
+    F: Future<Output = Result<ItemResult, ClientError>>,
+{
     let (mut success_count, mut first_error) = (0, None);
-    // After an error, send no new requests, but still report the ones in flight.
     let keep_going = AtomicBool::new(true);
-    let pending = stream::iter(tasks).take_while(|_| ready(keep_going.load(Ordering::Relaxed)));
-    let apply_one = |task: TaskRef| async {
-        let id = task.to_string();
-        action.apply(&client, task, &pause_note).await.map_err(|error| (id, error))
-    };
-    {
-        let mut results = pin!(pending.map(apply_one).buffered(IN_FLIGHT_MAX));
-        while let Some(result) = results.next().await {
-            let TaskResult { succeeded, text, object } = result.unwrap_or_else(|(id, error)| {
+    let pending = stream::iter(items).take_while(|_| ready(keep_going.load(Ordering::Relaxed)));
+    let mut results = pin!(pending.map(|item| Box::pin(action(item))).buffered(IN_FLIGHT_MAX));
+    for item in items {
+        let result = match results.next().await {
+            None => break,
+            Some(Ok(result)) => result,
+            Some(Err(ClientError::Server {
+                code: code @ (Code::NotFound | Code::TooLate | Code::Conflict),
+                message,
+                ..
+            })) => ItemResult::failure(code.name(), &message, json!({ "error": message })),
+            Some(Err(error)) => {
                 keep_going.store(false, Ordering::Relaxed);
-                let result = TaskResult::failed(&id, &error);
+                let details =
+                    json!({ "error": error.to_string(), "code": error.code().map(Code::name) });
+                let result = ItemResult::failure("failed", format!("failed: {error}"), details);
                 first_error.get_or_insert(error);
                 result
-            });
-            success_count += usize::from(succeeded);
-            bar.inc(1);
-            bar.suspend(|| context.output.line(|| text, || object))?;
-        }
+            }
+        };
+        success_count += usize::from(result.succeeded);
+        result.print(&item.to_string(), context)?;
     }
+    let summary =
+        format!("{} of {} {noun} were not {verb}", items.len() - success_count, items.len());
+    match first_error {
+        Some(error) => {
+            note(&summary);
+            Err(error.into())
+        }
+        None if success_count < items.len() => Err(ToolError::Failed(summary)),
+        None => Ok(()),
+    }
+}
+
+pub(super) fn past_tense(action: Action) -> &'static str {
+    match action {
+        Action::Cancel => "cancelled",
+        Action::Pause => "paused",
+        Action::Resume => "resumed",
+        Action::Trigger => "triggered",
+        Action::Retry => "retried",
+        Action::Unspecified => "changed",
+    }
+}
+
+/// Has the cluster apply `action` to all items that match `filter`, and waits for the result.
+/// Ctrl-C stops the change.
+pub(super) async fn change_matching(
+    client: &Client,
+    action: Action,
+    filter: Filter,
+    args: BulkArgs,
+    context: &Context,
+) -> Result<(), ToolError> {
+    let (noun, is_unfiltered) = match &filter {
+        Filter::Tasks(filter) => ("tasks", *filter == proto::ListTasksRequest::default()),
+        Filter::Jobs(filter) => ("jobs", *filter == proto::ListJobsRequest::default()),
+        Filter::Runs(filter) => ("runs", *filter == proto::ListWorkflowRunsRequest::default()),
+    };
+    let verb = past_tense(action);
+    if !args.dry_run && !args.yes && !matches!(action, Action::Pause | Action::Resume) {
+        let scope = if is_unfiltered { "" } else { " that match the filters" };
+        let warning = format!("all {noun}{scope} will be {verb}; this cannot be undone");
+        context.confirm("a change by filter", &warning)?;
+    }
+    let request = proto::StartBulkRequest {
+        action: action.into(),
+        filter: Some(filter),
+        all: args.all,
+        dry_run: args.dry_run,
+        idempotency_key: random_key(),
+    };
+    let started = client.call(request).await?.change.ok_or_else(no_change)?;
+    let (id, bar) = (started.id.clone(), progress("found", None));
+    let finished = tokio::select! {
+        change = Box::pin(wait(client, started, &bar)) => Some(change),
+        () = interrupted() => None,
+    };
     bar.finish_and_clear();
-    if all || first_error.is_some() {
-        note(&format!("{success_count} of {count} tasks {past_tense}"));
+    let change = match finished {
+        Some(change) => {
+            change.inspect_err(|_| note(&format!("bulk change {id} continues in the cluster")))?
+        }
+        None => client.call(proto::StopBulkRequest { id }).await?.change.ok_or_else(no_change)?,
+    };
+    context
+        .output
+        .line(|| summary(&change, noun, verb), || model::BulkChange::from(change.clone()))?;
+    let problem = match change.state() {
+        State::Done if change.rejected == 0 => return Ok(()),
+        State::Done => format!("{} {noun} were not {verb}", change.rejected),
+        State::Failed => format!("the bulk change failed: {}", change.error),
+        _ => "the bulk change was stopped before it finished; nothing is undone".to_owned(),
+    };
+    Err(ToolError::Failed(problem))
+}
+
+/// Polls a bulk change until it is no longer running.
+async fn wait(
+    client: &Client,
+    mut change: BulkChange,
+    bar: &ProgressBar,
+) -> Result<BulkChange, ClientError> {
+    let request = proto::ListBulkRequest { id: change.id.clone(), ..Default::default() };
+    while change.state() == State::Running {
+        tokio::time::sleep(POLL_INTERVAL).await;
+        let mut response = with_retries(|| client.call(request.clone())).await?;
+        let latest = response.changes.pop().ok_or_else(no_change)?;
+        if latest.state() == State::Running
+            && !latest.error.is_empty()
+            && latest.error != change.error
+        {
+            bar.suspend(|| note(&format!("waiting: {}", latest.error)));
+        }
+        bar.set_position(latest.found);
+        change = latest;
     }
-    if let Some(error) = first_error {
-        return Err(error);
+    Ok(change)
+}
+
+fn no_change() -> ClientError {
+    ClientError::Protocol("the response has no bulk change".into())
+}
+
+fn summary(change: &BulkChange, noun: &str, verb: &str) -> String {
+    if change.dry_run {
+        return format!("{} {noun} would be {verb}", change.found);
     }
-    context.release(client).await;
-    match count - success_count {
-        0 => Ok(()),
-        unchanged => {
-            Err(ToolError::Failed(format!("{unchanged} of {count} tasks were not {past_tense}")))
+    let mut text = format!("{} of {} {noun} {verb}", change.done, change.found);
+    for (count, reason) in [
+        (change.too_late, "may have been in flight"),
+        (change.not_found, "ended first"),
+        (change.rejected, "rejected because of a quota or a conflict"),
+    ] {
+        if count > 0 {
+            text.push_str(&format!(", {count} {reason}"));
         }
     }
+    text
 }
 
 #[cfg(test)]
@@ -264,90 +249,83 @@ mod tests {
 
     use boomerang_client::fake::{self, FakeNode};
     use boomerang_task::locks::Mutex;
-    use boomerang_wire::proto::{self, Status, boomerang_envelope::Payload};
+    use boomerang_wire::proto::{Status, boomerang_envelope::Payload};
 
     use super::super::tests::boomtool;
-    use super::IN_FLIGHT_MAX;
+    use super::*;
 
-    const TASKS: u64 = 250;
-
-    /// Starts a fake node that has `TASKS` tasks. It rejects the cancellation of task number
-    /// `rejected`, and records all other cancellations. Returns its address and the cancelled IDs.
-    async fn fake_node(rejected: Option<u64>) -> (String, Arc<Mutex<Vec<String>>>) {
-        let rejected = rejected.map(|n| fake::task_id(n).to_string());
+    #[tokio::test]
+    async fn filter_starts_a_bulk_change_and_waits_for_it() {
         let fake = FakeNode::start().await;
-        let (address, cancelled) = (fake.address(), Arc::new(Mutex::new(Vec::new())));
-        let recorded = cancelled.clone();
+        let (address, started) = (fake.address(), Arc::new(Mutex::new(Vec::new())));
+        let recorded = started.clone();
         fake.serve(move |request| match request {
-            Payload::ListTasksRequest(request) => {
-                assert_eq!(
-                    (request.labels, request.client_id.as_str()),
-                    (vec!["team=blue".to_owned()], "")
-                );
-                let from: u64 = request.next_token.parse().unwrap_or(0);
-                let until = (from + u64::from(request.limit)).min(TASKS);
-                // Pages overlap by one task, to test deduplication.
-                let next_token =
-                    if until < TASKS { (until - 1).to_string() } else { String::new() };
-                let labels = || [("team".to_owned(), "blue".to_owned())].into();
-                let blue = |n| proto::TaskDetails { labels: labels(), ..fake::details(n, b"x") };
-                let tasks = (from..until).map(blue).collect();
-                Payload::ListTasksResponse(proto::ListTasksResponse {
-                    tasks,
-                    next_token,
+            Payload::StartBulkRequest(request) => {
+                recorded.lock().push(request);
+                let change = BulkChange { state: State::Running.into(), ..Default::default() };
+                let change = Some(change);
+                Payload::StartBulkResponse(proto::StartBulkResponse {
+                    change,
                     ..Default::default()
                 })
             }
-            Payload::CancellationRequest(request)
-                if rejected.as_ref() == Some(&request.task_id) =>
-            {
-                fake::rejection(Status::Unauthorized, "permission denied")
+            Payload::ListBulkRequest(_) => {
+                let dry_run = recorded.lock().last().unwrap().dry_run;
+                let state = State::Done.into();
+                let change = BulkChange { state, dry_run, found: 3, done: 3, ..Default::default() };
+                let changes = vec![change];
+                Payload::ListBulkResponse(proto::ListBulkResponse { changes, ..Default::default() })
             }
-            Payload::CancellationRequest(request) => {
-                recorded.lock().push(request.task_id);
-                Payload::CancellationResponse(proto::CancellationResponse::default())
-            }
-            _ => fake::rejection(Status::InvalidRequest, "not in this test"),
+            other => panic!("{other:?}"),
         });
-        (address, cancelled)
+        let id = fake::task_id(1);
+        for resource in ["task", "job", "run"] {
+            let run = async |flags: &str| {
+                boomtool(&format!("{resource} cancel {flags} --addr {address}")).await
+            };
+            for flags in
+                ["--yes", "--name n", &format!("{id} --name n"), &format!("{id} --dry-run")]
+            {
+                assert_eq!(run(flags).await.1.unwrap_err().exit_code(), 2, "{resource} {flags}");
+            }
+            assert!(started.lock().is_empty(), "a usage error should change nothing");
+            assert_eq!(
+                run("--name n --dry-run").await.0,
+                format!("3 {resource}s would be cancelled\n")
+            );
+            assert_eq!(run("--name n --yes").await.0, format!("3 of 3 {resource}s cancelled\n"));
+            let request = started.lock().split_off(0).pop().unwrap();
+            assert_eq!((request.action(), request.all), (Action::Cancel, false));
+            let selected = match request.filter.unwrap() {
+                Filter::Tasks(filter) => ("task", filter.name),
+                Filter::Jobs(filter) => ("job", filter.name),
+                Filter::Runs(filter) => ("run", filter.name),
+            };
+            assert_eq!(selected, (resource, "n".to_owned()));
+        }
     }
 
     #[tokio::test]
-    async fn cancel_all_cancels_each_matching_task_once() {
-        let (address, cancelled) = fake_node(None).await;
-        let line = format!("task cancel --all --label team=blue --addr {address}");
-        let error = boomtool(&line).await.1.unwrap_err();
-        assert_eq!((error.exit_code(), error.to_string().contains("--yes")), (2, true), "{error}");
-        let (printed, result) = boomtool(&format!("{line} --dry-run")).await;
-        result.unwrap();
-        assert!(printed.starts_with("TASK ") && cancelled.lock().is_empty(), "{printed}");
-        let (printed, result) = boomtool(&format!("{line} --yes")).await;
-        result.unwrap();
-        let expected: Vec<String> = (0..TASKS).map(|n| fake::task_id(n).to_string()).collect();
-        let reported: Vec<&str> =
-            printed.lines().filter_map(|line| line.strip_suffix("  cancelled")).collect();
-        assert_eq!(reported, expected, "results should be printed in input order");
-        let mut cancelled = cancelled.lock().clone();
-        cancelled.sort();
-        assert_eq!(cancelled, expected);
-    }
-    #[tokio::test]
     async fn error_stops_new_requests_and_reports_completed_ones() {
-        let (address, cancelled) = fake_node(Some(100)).await;
-        let line = format!("task cancel --all --label team=blue --yes --addr {address}");
-        let (printed, result) = boomtool(&line).await;
+        let fake = FakeNode::start().await;
+        let (address, cancelled) = (fake.address(), Arc::new(Mutex::new(0)));
+        let (counter, rejected) = (cancelled.clone(), fake::task_id(100).to_string());
+        fake.serve(move |request| match request {
+            Payload::CancellationRequest(request) if request.task_id == rejected => {
+                fake::rejection(Status::InvalidRequest, "no")
+            }
+            _ => {
+                *counter.lock() += 1;
+                Payload::CancellationResponse(proto::CancellationResponse::default())
+            }
+        });
+        let ids: Vec<String> = (0..250).map(|n| fake::task_id(n).to_string()).collect();
+        let (printed, result) =
+            boomtool(&format!("task cancel {} --addr {address}", ids.join(" "))).await;
         assert_eq!(result.unwrap_err().exit_code(), 1);
-        let mut reported: Vec<&str> =
-            printed.lines().filter_map(|line| line.strip_suffix("  cancelled")).collect();
-        reported.sort_unstable();
-        let mut cancelled = cancelled.lock().clone();
-        cancelled.sort();
-        assert_eq!(reported, cancelled, "{printed}");
-        assert!(
-            (100..=100 + IN_FLIGHT_MAX).contains(&reported.len()),
-            "cancelling should stop soon after task 100, but {} of {TASKS} were cancelled",
-            reported.len()
-        );
-        assert!(printed.contains(&format!("{}  failed: ", fake::task_id(100))), "{printed}");
+        let reported = printed.lines().filter(|line| line.ends_with("  cancelled")).count();
+        assert_eq!(reported, *cancelled.lock(), "{printed}");
+        assert!((100..=100 + IN_FLIGHT_MAX).contains(&reported), "{reported} were cancelled");
+        assert!(printed.contains(&format!("{}  failed: ", ids[100])), "{printed}");
     }
 }

@@ -6,8 +6,10 @@ use std::path::Path;
 
 use serde_json::{Value, json};
 
-use super::args::client::{AuditArgs, ClientAdd, ClientCommand, NamespaceCommand, RemovedTasksArg};
-use super::display::due_text;
+use super::args::client::{
+    AuditArgs, ClientAdd, ClientCommand, NamespaceCommand, RemovedTasksArg, WorkKind,
+};
+use super::display::{due_text, retry_text};
 use super::output::{merged, note, progress};
 use super::{Context, ToolError};
 use boomerang_client::{
@@ -17,7 +19,8 @@ use boomerang_client::{
 use boomerang_model::auth as model;
 use boomerang_model::times::Instant;
 use boomerang_task::{ClientId, ClientNumber, Invalid, Role, RoleScope, ScopedRole};
-use boomerang_wire::proto::Status;
+use boomerang_wire::convert::retry_to;
+use boomerang_wire::proto::{NamespaceRequest, Status};
 
 /// Limits how much is read if a large file is piped in by mistake.
 const PASSWORD_BYTES_MAX: u64 = 4096;
@@ -191,6 +194,33 @@ pub(super) async fn run_namespace(
                 .output
                 .line(|| format!("{name}  stored"), || json!({ "name": name, "result": "stored" }))
         }
+        NamespaceCommand::Retry { name, kind, retry } => {
+            // The request replaces the note and both policies, so start from the stored ones.
+            let name = name.to_string();
+            let stored = client.namespaces().await?.into_iter().find(|stored| stored.name == name);
+            let stored = stored.ok_or_else(|| {
+                ToolError::Failed(format!(
+                    "namespace '{name}' not found; see 'boomtool namespace list'"
+                ))
+            })?;
+            let mut defaults = stored.retry.unwrap_or_default();
+            let (field, policy) = match kind {
+                WorkKind::Callbacks => (&mut defaults.callbacks, retry.callback_retry()?),
+                WorkKind::Jobs => (&mut defaults.jobs, retry.retry()?),
+            };
+            *field = policy.as_ref().map(retry_to);
+            let (note, retry) = (stored.note, Some(defaults));
+            client
+                .call(NamespaceRequest { name: name.clone(), note, notices: None, retry })
+                .await?;
+            context.release(client).await;
+            let text = policy.as_ref().map_or("the server's default".into(), retry_text);
+            let defaults = model::RetryDefaults::from_message(&defaults);
+            context.output.line(
+                || format!("{name}  {text}"),
+                || json!({ "name": name, "retry": defaults, "result": "stored" }),
+            )
+        }
         NamespaceCommand::List => {
             let details = client.namespaces().await?;
             context.release(client).await;
@@ -326,6 +356,32 @@ mod tests {
         let error = result.unwrap_err();
         assert_eq!((printed.as_str(), error.exit_code()), ("", 1));
         assert!(error.hint().unwrap().contains("BOOMERANG_PASSWORD"));
+    }
+
+    #[tokio::test]
+    async fn namespace_retry_keeps_the_note_and_the_other_policy() {
+        let fake = FakeNode::start().await;
+        let address = fake.address();
+        let callbacks = Some(proto::RetryPolicy { max_attempts: 9, ..Default::default() });
+        fake.serve(move |request| match request {
+            Payload::NamespaceRequest(request) => {
+                let retry = request.retry.unwrap();
+                assert_eq!((request.note.as_str(), retry.callbacks), ("orders", callbacks));
+                assert_eq!(retry.jobs.unwrap().max_attempts, 1);
+                Payload::NamespaceResponse(Default::default())
+            }
+            _ => {
+                let retry = Some(proto::RetryDefaults { callbacks, jobs: None });
+                let (name, note) = ("shop".to_owned(), "orders".to_owned());
+                let namespaces = vec![NamespaceDetails { name, note, retry, ..Default::default() }];
+                Payload::ListNamespacesResponse(proto::ListNamespacesResponse {
+                    namespaces,
+                    ..Default::default()
+                })
+            }
+        });
+        let line = format!("namespace retry shop jobs --attempts 1 --addr {address}");
+        assert_eq!(boomtool(&line).await.0, "shop  one attempt\n");
     }
 
     #[test]

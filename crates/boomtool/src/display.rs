@@ -1,5 +1,6 @@
 //! Formats tasks, their history and dead letters.
 
+use super::job::display::work_text;
 use super::output::{payload_text, table};
 use super::timetable::{self, missed_text};
 use boomerang_client::{DeadLetter, FailureView, Outcome, PastOccurrence, TaskState, TaskView};
@@ -7,6 +8,7 @@ use boomerang_model as model;
 use boomerang_task::time_format::{format_duration, format_instant};
 use boomerang_task::{Backoff, Callback, Headers, InstantMs, Protocol, Recurrence, Retry, Tags};
 use boomerang_wire::proto::occurrence::Reason;
+use boomerang_wire::proto::{CallbackConfig, NewJob, TaskAttempt};
 
 /// Maximum characters of a payload in a table cell.
 const PAYLOAD_WIDTH: usize = 40;
@@ -15,11 +17,21 @@ const PAYLOAD_WIDTH: usize = 40;
 const FAILURE_WIDTH: usize = 60;
 
 pub const TASK_TITLES: [&str; 9] =
-    ["TASK", "CLIENT", "NAME", "STATE", "DUE", "EVERY", "ATTEMPT", "CALLBACK", "PAYLOAD"];
+    ["TASK", "CLIENT", "NAME", "STATE", "DUE", "EVERY", "ATTEMPT", "TARGET", "PAYLOAD"];
 
 /// Formats a timestamp. Zero, such as the due time of a paused task, is displayed as `-`.
 pub fn due_text(due_ms: InstantMs) -> String {
     if due_ms == 0 { "-".into() } else { format_instant(due_ms) }
+}
+
+/// The line that every `create` command prints.
+pub fn created_text(id: &str, due_ms: InstantMs, duplicate: bool, replaced: bool) -> String {
+    let suffix = match (duplicate, replaced) {
+        (true, _) => "  already exists",
+        (_, true) => "  replaced",
+        _ => "",
+    };
+    format!("{id}  due {}  {due_ms} ms{suffix}", due_text(due_ms))
 }
 
 pub fn task_row(task: &TaskView) -> Vec<String> {
@@ -34,9 +46,39 @@ pub fn task_row(task: &TaskView) -> Vec<String> {
             |recurrence| format_duration(recurrence.interval_ms),
         ),
         task.attempt.to_string(),
-        callback_text(task.callback.as_ref()),
-        payload_text(&task.payload, PAYLOAD_WIDTH),
+        target_text(task.callback.as_ref(), task.message.job.as_ref()),
+        match task.ended_ms {
+            Some(_) => "-".to_owned(),
+            None => {
+                payload_text(payload_of(&task.payload, task.message.job.as_ref()), PAYLOAD_WIDTH)
+            }
+        },
     ]
+}
+
+/// The callback, followed by the work of the job that it creates, if any.
+fn target_text(callback: Option<&Callback>, job: Option<&NewJob>) -> String {
+    match job.and_then(|job| job.work.as_ref()) {
+        Some(work) => {
+            format!("{} {}", callback_text(callback), truncate(&work_text(work), PAYLOAD_WIDTH))
+        }
+        None => callback_text(callback),
+    }
+}
+
+/// The payload of the job that a task creates, or else the task's own.
+fn payload_of<'a>(payload: &'a [u8], job: Option<&'a NewJob>) -> &'a [u8] {
+    job.and_then(|job| job.work.as_ref()).map_or(payload, |work| &work.payload[..])
+}
+
+fn job_rows(job: Option<&NewJob>) -> Vec<(&'static str, String)> {
+    let Some(job) = job else { return Vec::new() };
+    let rows = [
+        ("job", job.work.as_ref().map(work_text)),
+        ("job priority", non_zero(job.priority.into()).map(|priority| priority.to_string())),
+        ("job timeout", non_zero(job.timeout_ms).map(format_duration)),
+    ];
+    rows.into_iter().filter_map(|(name, text)| Some((name, text?))).collect()
 }
 
 fn timetable_text(task: &TaskView) -> String {
@@ -51,11 +93,14 @@ pub fn task_text(task: &TaskView) -> String {
     ];
     rows.extend(non_empty(&task.pause_note).map(|note| ("pause note", note.to_owned())));
     rows.extend(tags_rows(&task.tags));
+    rows.extend(task.key.clone().map(|key| ("key", key)));
     if task.schedule {
         rows.push(("schedule", "yes (unique by name)".to_owned()));
     }
     rows.extend(headers_rows(task.headers.as_deref()));
+    rows.extend(task.ended_ms.map(|ended_ms| ("ended", timestamp_text(ended_ms))));
     rows.extend([
+        ("created", due_text(task.created_ms)),
         ("due", if task.due_ms == 0 { due_text(0) } else { timestamp_text(task.due_ms) }),
         ("first due", timestamp_text(task.first_due_ms)),
         (
@@ -68,17 +113,44 @@ pub fn task_text(task: &TaskView) -> String {
     rows.extend([
         ("occurrence", task.occurrence.to_string()),
         ("attempt", task.attempt.to_string()),
-        ("callback", callback_details(task.callback.as_ref())),
+        ("callback", callback_details(task.callback.as_ref(), task.message.callback.as_ref())),
         ("retries", task.retry.map_or("-".into(), |retry| retry_text(&retry))),
     ]);
     rows.extend(task.dead_letters.iter().map(|destination| ("dead letters", destination.clone())));
     rows.extend(task.last_failure.iter().map(|failure| ("last failure", failure_details(failure))));
-    rows.push(("payload", payload_text(&task.payload, usize::MAX)));
+    let job = task.message.job.as_ref();
+    rows.extend(job_rows(job));
+    if task.ended_ms.is_none() {
+        rows.push(("payload", payload_text(payload_of(&task.payload, job), usize::MAX)));
+    }
     key_value_table(rows)
 }
 
-pub fn task_object(task: &TaskView) -> model::tasks::Task {
-    (*task.message).clone().into()
+pub const ATTEMPT_TITLES: [&str; 7] =
+    ["OCCURRENCE", "ATTEMPT", "STATE", "STARTED", "TOOK", "HTTP", "ERROR"];
+
+pub fn attempt_row(attempt: &TaskAttempt) -> Vec<String> {
+    let failure = attempt.failure.clone().map(FailureView::from);
+    let took = non_zero(attempt.started_ms).zip(non_zero(attempt.ended_ms));
+    vec![
+        attempt.occurrence.to_string(),
+        attempt.attempt.to_string(),
+        state_text(attempt.state()).to_owned(),
+        due_text(attempt.started_ms),
+        took.map_or("-".into(), |(start, end)| format_elapsed(end.saturating_sub(start))),
+        failure
+            .as_ref()
+            .and_then(|failure| failure.http_status)
+            .map_or("-".into(), |status| status.to_string()),
+        failure.as_ref().map_or("-".into(), failure_text),
+    ]
+}
+
+/// Formats untrusted text of several lines under a title, to be appended to other text. `None` if
+/// the text is empty.
+pub fn text_block(title: &str, text: &str) -> Option<String> {
+    let lines: Vec<String> = text.lines().map(printable).collect();
+    (!lines.is_empty()).then(|| format!("\n\n{title}:\n  {}", lines.join("\n  ")))
 }
 
 /// One row per occurrence, or per range of skipped occurrences.
@@ -132,10 +204,10 @@ pub const DEAD_LETTER_TITLES: [&str; 9] = [
     "DEAD LETTER",
     "CLIENT",
     "NAME",
-    "DIED",
+    "FAILED",
     "OCCURRENCE",
     "ATTEMPTS",
-    "CALLBACK",
+    "TARGET",
     "COPY",
     "FAILURE",
 ];
@@ -148,7 +220,7 @@ pub fn dead_letter_row(dead_letter: &DeadLetter) -> Vec<String> {
         format_instant(dead_letter.died_ms),
         dead_letter.occurrence.to_string(),
         dead_letter.attempts.to_string(),
-        callback_text(dead_letter.callback.as_ref()),
+        target_text(dead_letter.callback.as_ref(), dead_letter.message.job.as_ref()),
         if dead_letter.copy.is_empty() {
             "-".to_owned()
         } else {
@@ -171,11 +243,14 @@ pub fn dead_letter_text(dead_letter: &DeadLetter) -> String {
     rows.extend(headers_rows(dead_letter.headers.as_deref()));
     rows.extend([
         ("due", timestamp_text(dead_letter.due_ms)),
-        ("died", timestamp_text(dead_letter.died_ms)),
+        ("failed", timestamp_text(dead_letter.died_ms)),
         ("occurrence", dead_letter.occurrence.to_string()),
         ("attempts", dead_letter.attempts.to_string()),
         ("failure", dead_letter.failure.as_ref().map_or("-".into(), failure_details)),
-        ("callback", callback_details(dead_letter.callback.as_ref())),
+        (
+            "callback",
+            callback_details(dead_letter.callback.as_ref(), dead_letter.message.callback.as_ref()),
+        ),
         ("retries", dead_letter.retry.map_or("-".into(), |retry| retry_text(&retry))),
     ]);
     if !dead_letter.destination.is_empty() {
@@ -186,8 +261,12 @@ pub fn dead_letter_text(dead_letter: &DeadLetter) -> String {
         };
         rows.push(("copy", format!("for {}: {copy}", printable(&dead_letter.destination))));
     }
-    rows.push(("payload", payload_text(&dead_letter.payload, usize::MAX)));
-    key_value_table(rows)
+    let job = dead_letter.message.job.as_ref();
+    rows.extend(job_rows(job));
+    rows.push(("payload", payload_text(payload_of(&dead_letter.payload, job), usize::MAX)));
+    let failure = dead_letter.failure.as_ref();
+    let response = failure.and_then(|failure| text_block("response", &failure.response_body));
+    key_value_table(rows) + &response.unwrap_or_default()
 }
 
 pub fn dead_letter_object(dead_letter: &DeadLetter) -> model::dead_letters::DeadLetter {
@@ -199,16 +278,20 @@ pub fn state_text(state: TaskState) -> &'static str {
         TaskState::Unspecified => "-",
         TaskState::Scheduled => "scheduled",
         TaskState::Retrying => "retrying",
-        TaskState::Running => "out",
+        TaskState::Queued => "queued",
+        TaskState::Running => "running",
         TaskState::Paused => "paused",
+        TaskState::Succeeded => "succeeded",
+        TaskState::Failed => "failed",
+        TaskState::Cancelled => "cancelled",
     }
 }
 
 pub fn outcome_name(outcome: Outcome) -> &'static str {
     match outcome {
         Outcome::Unknown => "unknown",
-        Outcome::Acknowledged => "acknowledged",
-        Outcome::Dead => "dead",
+        Outcome::Succeeded => "succeeded",
+        Outcome::Failed => "failed",
         Outcome::Cancelled => "cancelled",
         Outcome::Skipped => "skipped",
         Outcome::Merged => "merged",
@@ -240,11 +323,18 @@ pub fn callback_text(callback: Option<&Callback>) -> String {
     }
 }
 
-fn callback_details(callback: Option<&Callback>) -> String {
+/// `options` is the message that `callback` was parsed from. Only that has the header names.
+fn callback_details(callback: Option<&Callback>, options: Option<&CallbackConfig>) -> String {
     let mut text = callback_text(callback);
-    let Some(options) = callback.map(|callback| &callback.options) else { return text };
-    if let Some(timeout_ms) = options.timeout_ms {
-        text.push_str(&format!(", timeout {}", format_duration(timeout_ms)));
+    let Some(options) = options else { return text };
+    if !options.method.is_empty() {
+        text = format!("{} {text}", options.method);
+    }
+    if !options.header_names.is_empty() {
+        text.push_str(&format!(", headers {}", options.header_names.join(" ")));
+    }
+    if options.timeout_ms > 0 {
+        text.push_str(&format!(", timeout {}", format_duration(options.timeout_ms)));
     }
     for (is_set, label) in [
         (options.acknowledge, ", acknowledged"),
@@ -393,15 +483,17 @@ mod tests {
                 class: None,
                 text: format!("x\u{1b}{}", "y".repeat(100)),
                 at_ms: 0,
+                http_status: None,
+                response_body: String::new(),
             }),
         };
         let rows = history_table(&[
-            past(7, 1, Outcome::Dead, Some(1_896_076_800_020)),
+            past(7, 1, Outcome::Failed, Some(1_896_076_800_020)),
             past(2, 5, Outcome::Skipped, None),
         ]);
         assert_eq!(rows.len(), 3);
         assert!(
-            rows[1].starts_with("7           dead")
+            rows[1].starts_with("7           failed")
                 && rows[1].contains("20ms")
                 && rows[1].ends_with("y..."),
             "{rows:?}"
@@ -427,17 +519,19 @@ mod tests {
         let text = recurrence_text(&recurrence);
         assert_eq!(
             text,
-            "every 1m, missed: all:3, may overlap, 9 times, until 2030-01-31T08:00:00.000Z"
+            "every 1m, missed: all (at most 3), may overlap, 9 times, until 2030-01-31T08:00:00.000Z"
         );
         let callback = parse_callback("http://h/x").unwrap();
-        let options = boomerang_task::CallbackOptions {
-            timeout_ms: Some(2_000),
+        let options = CallbackConfig {
+            method: "PUT".into(),
+            header_names: vec!["authorization".into()],
+            timeout_ms: 2_000,
             http2: true,
             ..Default::default()
         };
         assert_eq!(
-            callback_details(Some(&callback.with_options(options).unwrap())),
-            "http://h/x, timeout 2s, HTTP/2"
+            callback_details(Some(&callback), Some(&options)),
+            "PUT http://h/x, headers authorization, timeout 2s, HTTP/2"
         );
     }
 }

@@ -5,13 +5,13 @@ use serde_json::json;
 use super::args::dlq::{DlqCommand, DlqList, DlqSelection};
 use super::display::{DEAD_LETTER_TITLES, dead_letter_object, dead_letter_row, dead_letter_text};
 use super::output::{note, progress};
-use super::{Context, ToolError};
+use super::{Context, ToolError, pages};
 use crate::output::merged;
 use boomerang_client::DeadLetterSelection;
 use boomerang_model::dead_letters::{Purged, ReplayedLetter};
 use boomerang_task::DeadLetterId;
 
-/// Page size for `list`, and the maximum number of IDs in one request.
+/// Maximum number of IDs in one request.
 const PAGE_SIZE: usize = 100;
 
 pub(super) async fn run(command: DlqCommand, context: &Context) -> Result<(), ToolError> {
@@ -26,38 +26,12 @@ pub(super) async fn run(command: DlqCommand, context: &Context) -> Result<(), To
 async fn list(args: DlqList, context: &Context) -> Result<(), ToolError> {
     let client = context.connect().await?;
     let filter = args.filter.filter();
-    let mut remaining = if args.all { u64::MAX } else { args.limit };
-    let (mut token, mut needs_header) = (String::new(), true);
-    loop {
-        let limit =
-            u32::try_from(remaining.min(PAGE_SIZE as u64)).expect("the page size fits in u32");
-        let mut page = client.list_dead_letters(&filter, limit, &token).await?;
-        // The node may return more items than requested.
-        let truncated = page.dead_letters.len() as u64 > remaining;
-        page.dead_letters.truncate(usize::try_from(remaining).unwrap_or(usize::MAX));
-        remaining -= page.dead_letters.len() as u64;
-        let dead_letters = &page.dead_letters;
-        context.output.page(
-            &DEAD_LETTER_TITLES,
-            needs_header && !dead_letters.is_empty(),
-            dead_letters,
-            dead_letter_row,
-            dead_letter_object,
-        )?;
-        needs_header &= page.dead_letters.is_empty();
-        match page.next_token {
-            Some(next) if remaining > 0 && !truncated => token = next,
-            next => {
-                if truncated || next.is_some() {
-                    note(&format!(
-                        "there are more than {}: --limit N shows more, --all shows all",
-                        args.limit
-                    ));
-                }
-                break;
-            }
-        }
-    }
+    let fetch = async |limit: u32, token: String| {
+        let page = client.list_dead_letters(&filter, limit, &token).await;
+        page.map(|page| (page.dead_letters, page.next_token.unwrap_or_default()))
+    };
+    let (output, titles) = (&context.output, &DEAD_LETTER_TITLES);
+    pages::print(output, args.length, fetch, titles, dead_letter_row, dead_letter_object).await?;
     context.release(client).await;
     Ok(())
 }
@@ -152,7 +126,7 @@ async fn purge(args: DlqSelection, yes: bool, context: &Context) -> Result<(), T
         } else {
             "all dead letters that match the filters"
         };
-        context.confirm("--all", &format!("{scope} will be permanently deleted"))?;
+        context.confirm("a purge by filter", &format!("{scope} will be permanently deleted"))?;
     }
     let client = context.connect().await?;
     let bar = progress("purging", total);

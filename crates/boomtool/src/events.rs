@@ -157,16 +157,16 @@ mod tests {
             })
         });
         let (command, context, printed) =
-            prepare(&format!("watch --event registered --addr {address}"));
+            prepare(&format!("watch --event created --addr {address}"));
         let Command::Watch(args) = command else { unreachable!() };
         run(args, &context, all_received.notified()).await.unwrap();
         let at = "2030-01-31T08:00:00.000Z";
         let expected = [
-            format!("{at}  registered    t1  orders  due {at}"),
+            format!("{at}  created       t1  orders  due {at}"),
             format!("{at}  cancelled     t1  orders  correlation \"order-7\""),
             format!("{at}  retried       t1  orders  attempt 1 of occurrence 0  refused: no"),
             format!("{at}  dispatched    7 more within a second"),
-            format!("{at}  leads         shard 2, node 2"),
+            format!("{at}  leadership-gained  shard 2, node 2"),
             format!("{at}  node-down     node 1"),
         ];
         assert_eq!(printed.text().lines().collect::<Vec<_>>(), expected);

@@ -5,17 +5,21 @@
 //! code is 0 for success, 1 for failure and 2 for a usage error.
 //!
 //! - [`args`]: commands, flags and help text
-//! - `task`, `schedule`, `tz`, `workflow`, `dlq`, `job`, `queue`, `worker`, `events`, `client`,
-//!   `quota`, `cluster`, `backup`, `profile`, `listen`, `shell`: one module per command group
-//! - `batch`, `bulk`, `pages`: registering, changing and listing many tasks
+//! - `task`, `job`, `run`, `schedule`, `apply`, `destination`, `tz`, `workflow`, `dlq`, `queue`,
+//!   `worker`, `events`, `client`, `quota`, `cluster`, `backup`, `profile`, `listen`, `shell`: one
+//!   module per command group
+//! - `batch`, `bulk`, `pages`: creating, changing and listing many items
+//! - `payload`, `secrets`: reading payloads and credentials
 //! - `output`: output formats; `display`, `timetable`: text formatting; `watch`: `--watch` support
 
+mod apply;
 mod args;
 mod backup;
 mod batch;
 mod bulk;
 mod client;
 mod cluster;
+mod destination;
 mod display;
 mod dlq;
 mod events;
@@ -23,11 +27,14 @@ mod job;
 mod listen;
 mod output;
 mod pages;
+mod payload;
 mod profile;
 mod queue;
 mod quota;
 mod resume;
+mod run;
 mod schedule;
+mod secrets;
 mod shell;
 mod task;
 mod timetable;
@@ -132,12 +139,17 @@ impl ToolError {
         let hint = match self {
             ToolError::Client(ClientError::Connect { source, .. }) => match source.kind() {
                 io::ErrorKind::TimedOut => {
-                    "check that --addr is correct and the node is reachable, or raise --timeout"
+                    "check that --addr is correct and the node is reachable, or raise \
+                     --request-timeout"
+                }
+                io::ErrorKind::Unsupported => {
+                    "set --addr to the node's TCP port, by default 9973; the HTTP port is for the \
+                     REST API and the panel"
                 }
                 _ => "is a node running? start one with: boomerang dev",
             },
             ToolError::Client(ClientError::Timeout { .. }) => {
-                "the node may be overloaded; raise --timeout to wait longer"
+                "the node may be overloaded; raise --request-timeout to wait longer"
             }
             ToolError::Client(ClientError::ConnectionLost { .. }) => {
                 "check what was stored with 'boomtool task list' or 'boomtool job list'"
@@ -291,15 +303,18 @@ fn report(error: &ToolError) {
 
 async fn execute(command: Command, context: Context) -> Result<(), ToolError> {
     match command {
-        Command::Task(command) => task::run(command, &context).await,
+        Command::Task(command) => Box::pin(task::run(command, &context)).await,
+        Command::Run(command) => Box::pin(run::run(command, &context)).await,
+        Command::Apply(args) => Box::pin(apply::run(args, &context)).await,
+        Command::Destination(command) => Box::pin(destination::run(command, &context)).await,
         Command::Schedule(command) => Box::pin(schedule::run(command, &context)).await,
         Command::Tz(command) => Box::pin(tz::run(command, &context)).await,
         Command::Workflow(command) => Box::pin(workflow::run(command, &context)).await,
-        Command::Dlq(command) => dlq::run(command, &context).await,
+        Command::Dlq(command) => Box::pin(dlq::run(command, &context)).await,
         Command::Job(command) => Box::pin(job::run(command, &context)).await,
         Command::Queue(command) => Box::pin(queue::run(command, &context)).await,
         Command::Worker(command) => Box::pin(worker::run(command, &context)).await,
-        Command::Client(command) => client::run(command, &context).await,
+        Command::Client(command) => Box::pin(client::run(command, &context)).await,
         Command::Namespace(command) => client::run_namespace(command, &context).await,
         Command::Quota(command) => quota::run(command, &context).await,
         Command::Audit(args) => client::run_audit(args, &context).await,
@@ -341,6 +356,11 @@ pub async fn interrupted() {
     if signal.await.is_err() {
         std::future::pending().await
     }
+}
+
+/// A default idempotency key, which lets the client resend a request whose response was lost.
+fn random_key() -> String {
+    format!("{:032x}", rand::random::<u128>())
 }
 
 /// Wall-clock time in milliseconds since the Unix epoch.
@@ -424,8 +444,8 @@ mod tests {
         let pages = dir.path().join("man1");
         let (_, result) = boomtool(&format!("manual {}", pages.display())).await;
         result.unwrap();
-        let page = std::fs::read_to_string(pages.join("boomtool-task-register.1")).unwrap();
-        assert!(page.contains("dedup\\-key") && page.contains("Examples"), "{page}");
+        let page = std::fs::read_to_string(pages.join("boomtool-task-create.1")).unwrap();
+        assert!(page.contains("idempotency\\-key") && page.contains("Examples"), "{page}");
         let (_, result) = boomtool(&format!("manual {}", pages.join("boomtool.1").display())).await;
         assert!(error_chain(&result.unwrap_err()).starts_with("cannot write to "));
     }

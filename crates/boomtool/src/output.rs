@@ -98,6 +98,15 @@ impl Output {
             .try_for_each(|line| self.raw(&format!("{line}\n")))
     }
 
+    /// Prints the text blocks that follow a table. Prints nothing in the structured formats.
+    pub fn blocks(&self, blocks: impl Iterator<Item = String>) -> Result<(), ToolError> {
+        let text: String = blocks.collect();
+        match text.strip_prefix('\n') {
+            Some(text) if !self.json => self.raw(&format!("{text}\n")),
+            _ => Ok(()),
+        }
+    }
+
     /// Writes text unchanged.
     pub fn raw(&self, text: &str) -> Result<(), ToolError> {
         self.bytes(text.as_bytes())

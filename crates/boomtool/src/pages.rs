@@ -1,54 +1,63 @@
-//! Paginated task listing.
+//! Paginated listing.
 
-use super::display::{TASK_TITLES, task_object, task_row};
-use super::{Context, ToolError};
-use boomerang_client::{Client, TaskFilter, TaskView};
+use serde::Serialize;
 
-/// Tasks per request. A page, including its payloads, must fit in one protocol frame.
-const PAGE_TASKS: u64 = 100;
+use super::ToolError;
+use super::args::item::LimitArgs;
+use super::output::{Output, note};
+use boomerang_client::ClientError;
 
-/// Calls `on_page` with each page until `remaining` tasks have been listed. Returns true if there
-/// may be further matching tasks.
-pub(super) async fn for_each_page(
-    client: &Client,
-    mut filter: TaskFilter,
+/// Items per request. A page, including its payloads, must fit in one protocol frame.
+const PAGE_ITEMS: u64 = 100;
+
+/// Calls `on_page` with each page until `remaining` items have been listed. Returns true if there
+/// may be further items.
+///
+/// `fetch` takes a page size and a page token. It returns the items and the next token, which is
+/// empty on the last page.
+pub(super) async fn for_each<T>(
     mut remaining: u64,
-    mut on_page: impl FnMut(Vec<TaskView>) -> Result<(), ToolError>,
+    fetch: impl AsyncFn(u32, String) -> Result<(Vec<T>, String), ClientError>,
+    mut on_page: impl FnMut(Vec<T>) -> Result<(), ToolError>,
 ) -> Result<bool, ToolError> {
+    let mut token = String::new();
     loop {
-        filter.limit = u32::try_from(remaining.min(PAGE_TASKS)).expect("the page size fits in u32");
-        let mut page = client.list(filter.clone()).await?;
-        // The node may return more tasks than requested.
-        let truncated = page.tasks.len() as u64 > remaining;
-        page.tasks.truncate(usize::try_from(remaining).unwrap_or(usize::MAX));
-        remaining -= page.tasks.len() as u64;
-        on_page(page.tasks)?;
-        match page.next_token {
-            Some(token) if remaining > 0 && !truncated => {
-                if token == filter.token {
-                    return Err(ToolError::Failed(format!(
-                        "the node returned page token '{token}' twice"
-                    )));
-                }
-                filter.token = token;
-            }
-            token => return Ok(truncated || token.is_some()),
+        let limit = u32::try_from(remaining.min(PAGE_ITEMS)).expect("the page size fits in u32");
+        let (mut items, next_token) = fetch(limit, token.clone()).await?;
+        // The node may return more items than requested.
+        let truncated = items.len() as u64 > remaining;
+        items.truncate(usize::try_from(remaining).unwrap_or(usize::MAX));
+        remaining -= items.len() as u64;
+        on_page(items)?;
+        if next_token.is_empty() || remaining == 0 {
+            return Ok(truncated || !next_token.is_empty());
         }
+        if next_token == token {
+            return Err(ToolError::Failed(format!("the node returned page token '{token}' twice")));
+        }
+        token = next_token;
     }
 }
 
-/// Prints one page as a table. Column widths are computed per page, because later pages are not
-/// known yet.
-pub(super) fn print_page(
-    tasks: &[TaskView],
-    with_header: bool,
-    context: &Context,
+/// Prints the pages of `fetch` (see [`for_each`]). Column widths are computed per page, because
+/// later pages are not known yet.
+pub(super) async fn print<T, O: Serialize>(
+    output: &Output,
+    length: LimitArgs,
+    fetch: impl AsyncFn(u32, String) -> Result<(Vec<T>, String), ClientError>,
+    titles: &[&str],
+    row: impl Fn(&T) -> Vec<String>,
+    object: impl Fn(&T) -> O,
 ) -> Result<(), ToolError> {
-    context.output.page(
-        &TASK_TITLES,
-        with_header && !tasks.is_empty(),
-        tasks,
-        task_row,
-        task_object,
-    )
+    let (limit, mut needs_header) = (length.items_max(), true);
+    let print_page = |items: Vec<T>| {
+        // An empty page is not necessarily the last one, so the header waits for the first item.
+        let with_header = needs_header && !items.is_empty();
+        needs_header &= items.is_empty();
+        output.page(titles, with_header, &items, &row, &object)
+    };
+    if for_each(limit, fetch, print_page).await? {
+        note(&format!("there may be more than {limit}: --limit N shows more, --all shows all"));
+    }
+    Ok(())
 }

@@ -85,7 +85,7 @@ fn fill_from(path: &Path, global: &mut Global, matches: &ArgMatches) -> Result<(
         (global.password, global.token) = (profile.password, profile.token);
     }
     if !["tls", "ca", "cert"].into_iter().any(is_overridden) {
-        (global.tls, global.ca, global.cert, global.key) =
+        (global.tls, global.ca, global.cert, global.cert_key) =
             (profile.tls, profile.ca, profile.cert, profile.key);
     }
     Ok(())
@@ -157,7 +157,8 @@ fn run_with_file(path: &Path, command: ProfileCommand, context: &Context) -> Res
 /// Builds a profile from the global flags. Reads a password if the flags include no credentials.
 fn profile_from_flags(context: &Context) -> Result<Profile, ToolError> {
     let by_certificate = context.global.uses_certificate_auth();
-    let Global { addr, client, password, token, tls, ca, cert, key, .. } = context.global.clone();
+    let Global { addr, client, password, token, tls, ca, cert, cert_key, .. } =
+        context.global.clone();
     let password = match (&token, password) {
         (Some(_), _) => String::new(),
         (None, password) if by_certificate || !password.is_empty() => password,
@@ -165,7 +166,7 @@ fn profile_from_flags(context: &Context) -> Result<Profile, ToolError> {
     };
     let absolute =
         |path: Option<PathBuf>| path.map(|path| std::path::absolute(&path).unwrap_or(path));
-    let (ca, cert, key) = (absolute(ca), absolute(cert), absolute(key));
+    let (ca, cert, key) = (absolute(ca), absolute(cert), absolute(cert_key));
     Ok(Profile { addr, client: client.to_string(), password, token, tls, ca, cert, key })
 }
 

@@ -15,11 +15,11 @@ use boomerang_wire::convert::retry_from;
 use boomerang_wire::proto::{self, Queue, QueueSettings};
 
 const TITLES: [&str; 8] =
-    ["QUEUE", "STATE", "PARTITIONS", "WAITING", "RUNNING", "SUCCEEDED", "FAILED", "CANCELLED"];
+    ["QUEUE", "STATE", "PARTITIONS", "PENDING", "RUNNING", "SUCCEEDED", "FAILED", "CANCELLED"];
 
 pub(super) async fn run(command: QueueCommand, context: &Context) -> Result<(), ToolError> {
     if let QueueCommand::Purge { name, everything, yes: false } = &command {
-        let scope = if *everything { "all jobs" } else { "all waiting jobs" };
+        let scope = if *everything { "all jobs" } else { "all pending jobs" };
         context
             .confirm("purge", &format!("{scope} in queue '{name}' will be permanently deleted"))?;
     }
@@ -59,7 +59,7 @@ pub(super) async fn run(command: QueueCommand, context: &Context) -> Result<(), 
         QueueCommand::Depth(QueueNameArg { name }) => {
             let queue = get(&client, name.as_str()).await?;
             output
-                .line(|| queue.counts.unwrap_or_default().waiting.to_string(), || object(&queue))?;
+                .line(|| queue.counts.unwrap_or_default().pending.to_string(), || object(&queue))?;
         }
     }
     context.release(client).await;
@@ -80,7 +80,11 @@ pub async fn put(
     name: &str,
     settings: QueueSettings,
 ) -> Result<Queue, ClientError> {
-    let request = proto::PutQueueRequest { name: name.to_owned(), settings: Some(settings) };
+    let request = proto::PutQueueRequest {
+        name: name.to_owned(),
+        settings: Some(settings),
+        ..Default::default()
+    };
     client.call(request).await?.queue.ok_or_else(no_queue)
 }
 
@@ -135,10 +139,10 @@ fn retry(settings: &QueueSettings) -> Option<Retry> {
 }
 
 fn row(queue: &Queue) -> Vec<String> {
-    let proto::QueueCounts { waiting, running, succeeded, failed, cancelled } =
+    let proto::QueueCounts { pending, running, succeeded, failed, cancelled } =
         queue.counts.unwrap_or_default();
     let partitions = u64::from(queue.settings.unwrap_or_default().partitions());
-    let numbers = [partitions, waiting, running, succeeded, failed, cancelled]
+    let numbers = [partitions, pending, running, succeeded, failed, cancelled]
         .map(|number| number.to_string());
     [queue.name.clone(), state(queue).to_owned()].into_iter().chain(numbers).collect()
 }

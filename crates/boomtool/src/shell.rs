@@ -15,7 +15,9 @@ use rustyline::history::FileHistory;
 use rustyline::{Behavior, Config, Editor};
 
 use super::args::backup::BackupCommand;
-use super::args::schedule::{ScheduleCommand, TaskAlias};
+use super::args::job::JobCommand;
+use super::args::run::RunCommand;
+use super::args::schedule::ScheduleCommand;
 use super::args::task::TaskCommand;
 use super::args::{Cli, Command, Global, ShellArgs};
 use super::output::note;
@@ -25,23 +27,27 @@ use boomerang_client::Client;
 const PROMPT: &str = "boomtool> ";
 
 /// Lines that contain any of these flags are not saved in the history.
-const SECRET_FLAGS: [&str; 4] = ["--password", "--new-password", "--token", "--secret"];
+const SECRET_FLAGS: [&str; 5] = ["--password", "--new-password", "--token", "--secret", "--header"];
 
 const HELP: &str = "\
 Type any boomtool command without the leading 'boomtool':
 
-  task         register, get, list, labels, update, trigger, backfill, pause, resume, cancel
-  schedule     create, next, explain, ledger, put, list, get, pause, resume, trigger, backfill,
-               delete, dates
+  task         create, get, list, attempts, labels, update, trigger, backfill, pause, resume,
+               cancel, retry
+  job          create, get, list, attempts, logs, update, cancel, retry
+  run          create, get, list, history, graph, update, cancel, retry, pause, resume, signal,
+               approve, reject, complete
+  schedule     create, next, explain, history, list, get, pause, resume, trigger, backfill, delete,
+               dates
+  apply        make destinations, queues, workflows and schedules match a file
+  destination  put, get, list, pause, resume, delete
   tz           status, update, changes
-  workflow     apply, list, get, delete, run, event, runs, status, history, graph, cancel, pause,
-               resume, retry, signal, approve, complete
+  workflow     apply, list, get, delete, event, graph
   dlq          list, get, replay, purge
-  job          submit, list, status, logs, runs, cancel, retry
   queue        list, set, pause, resume, purge, delete, depth
   worker       list, drain
   client       add, list, remove, key, keys, rotate-key, revoke-key
-  namespace    add, list
+  namespace    add, retry, list
   quota        set, show
   cluster      status, shards, slots, verify, move, drain, undrain, forget, rebalance, upgrade,
                repair-clock, resume, ok-to-stop, transfer-leaders
@@ -248,7 +254,8 @@ async fn run_line(line: &str, shell: &Context) -> LineOutcome {
                 let handles_interrupt = matches!(
                     &command,
                     Command::Listen(_) | Command::Backup(BackupCommand::Create { .. })
-                ) || is_watch(&command);
+                ) || is_watch(&command)
+                    || is_bulk_change(&command);
                 let execution = Box::pin(execute(command, context));
                 tokio::select! {
                     result = execution => result,
@@ -277,9 +284,27 @@ fn is_watch(command: &Command) -> bool {
     match command {
         Command::Task(TaskCommand::Get(args)) => args.watch.is_some(),
         Command::Task(TaskCommand::List(args)) => args.watch.is_some(),
-        Command::Schedule(ScheduleCommand::TaskAlias(TaskAlias::List(args))) => {
-            args.watch.is_some()
+        Command::Schedule(ScheduleCommand::List(args)) => args.watch.is_some(),
+        _ => false,
+    }
+}
+
+/// Whether the command changes items by filter, which the cluster continues unless it is stopped.
+fn is_bulk_change(command: &Command) -> bool {
+    match command {
+        Command::Task(
+            TaskCommand::Cancel(selection)
+            | TaskCommand::Retry(selection)
+            | TaskCommand::Trigger(selection)
+            | TaskCommand::Pause(selection)
+            | TaskCommand::Resume(selection),
+        ) => selection.task_ids.is_empty(),
+        Command::Job(JobCommand::Cancel(selection) | JobCommand::Retry(selection)) => {
+            selection.ids.is_empty()
         }
+        Command::Run(
+            RunCommand::Cancel { selection, .. } | RunCommand::Retry { selection, .. },
+        ) => selection.ids.is_empty(),
         _ => false,
     }
 }
@@ -353,14 +378,14 @@ mod tests {
         let lines = "
             # a comment, and an empty line
 
-            task register 'two words' --in 5s
-            task register --in
-            task register 'open
-            boomtool task register y --in 5s --json
+            task create 'two words' --delay 5s
+            task create --delay
+            task create 'open
+            boomtool task create y --delay 5s --json
             shell
-            task register - --in 5s
+            task create - --delay 5s
             exit
-            task register z --in 5s
+            task create z --delay 5s
         ";
         let (printed, result) = shell(&format!("--addr {address}"), lines).await;
         assert_eq!(result.unwrap_err().to_string(), "4 of the commands failed");
@@ -383,7 +408,7 @@ mod tests {
 
     #[tokio::test]
     async fn help_succeeds() {
-        let (printed, result) = shell("", "help\nhelp task register\ntask list --help\n").await;
+        let (printed, result) = shell("", "help\nhelp task create\ntask list --help\n").await;
         result.unwrap();
         for part in ["exit, or Ctrl-D", "--idempotency-key", "--watch"] {
             assert!(printed.contains(part), "{part}: {printed}");

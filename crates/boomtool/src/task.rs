@@ -1,119 +1,131 @@
-//! `boomtool task`: register, get, list, labels, update and backfill. Commands that act on several
-//! tasks are in [`bulk`].
+//! `boomtool task`. `boomtool schedule` shares the commands that read and change a stored task.
 
 use std::collections::BTreeSet;
-use std::path::Path;
 use std::pin::pin;
 use std::time::Duration;
 
 use bytes::Bytes;
 use serde::Serialize;
-use serde_json::{Value, json};
+use serde_json::json;
 
-use super::args::millis;
-use super::args::task::{Backfill, Get, Labels, List, Register, TaskCommand, Update};
-use super::bulk::{self, Action};
+use super::args::item::PayloadArgs;
+use super::args::task::{Backfill, Create, Get, Labels, List, TaskCommand, TaskSelection, Update};
+use super::bulk::{self, ItemResult, in_flight_text};
 use super::display::{
-    TASK_TITLES, due_text, failure_text, history_table, occurrence_object, outcome_name,
-    state_text, task_object, task_row, task_text,
+    ATTEMPT_TITLES, TASK_TITLES, attempt_row, created_text, due_text, failure_text, history_table,
+    occurrence_object, outcome_name, state_text, task_row, task_text, text_block,
 };
 use super::output::{json_line, merged, note};
-use super::pages::{for_each_page, print_page};
 use super::watch::{LiveView, Row, should_retry, sleep_unless_stopped};
-use super::{Context, ToolError, batch, interrupted};
+use super::{Context, ToolError, batch, interrupted, pages, payload};
 use boomerang_client::{
-    Client, Due, LabelCount, LabelFilter, PastOccurrence, Registered, TaskHistory, TaskUpdate,
-    TaskView, Updated,
+    Cancelled, Client, ClientError, Finished, LabelCount, LabelFilter, Registered, TaskFilter,
+    TaskHistory, TaskState, TaskUpdate, TaskView, Triggered, Updated,
 };
 use boomerang_model as model;
+use boomerang_model::tasks::TaskCancelled;
 use boomerang_model::times::Instant;
 use boomerang_task::time_format::format_instant;
-use boomerang_task::{InstantMs, Invalid, TaskRef};
+use boomerang_task::{Headers, InstantMs, Invalid, TaskRef};
+use boomerang_wire::proto::bulk_change::Action;
+use boomerang_wire::proto::start_bulk_request::Filter;
+use boomerang_wire::proto::{self, Status};
 
 pub(super) async fn run(command: TaskCommand, context: &Context) -> Result<(), ToolError> {
-    match command {
-        TaskCommand::Register(args) => match &args.batch {
-            Some(path) => batch::run(path, &args.spec, context).await,
-            None => register(*args, context).await,
-        },
-        TaskCommand::Get(args) => get(args, context, interrupted()).await,
-        TaskCommand::List(args) => list(args, context, interrupted()).await,
-        TaskCommand::Labels(args) => labels(args, context).await,
-        TaskCommand::Update(args) => update(*args, context).await,
-        TaskCommand::Trigger(choice) => bulk::run(choice, Action::Trigger, context).await,
-        TaskCommand::Backfill(args) => backfill(args, context).await,
-        TaskCommand::Pause(choice) => bulk::run(choice, Action::Pause, context).await,
-        TaskCommand::Resume(choice) => bulk::run(choice, Action::Resume, context).await,
-        TaskCommand::Cancel(choice) => bulk::run(choice, Action::Cancel, context).await,
+    let (selection, action) = match command {
+        TaskCommand::Create(args) => return Box::pin(create(*args, context)).await,
+        TaskCommand::Get(args) => {
+            return Box::pin(get(args, Shape::Task, context, interrupted())).await;
+        }
+        TaskCommand::List(args) => {
+            return Box::pin(list(*args, Shape::Task, context, interrupted())).await;
+        }
+        TaskCommand::Attempts { task_id } => return Box::pin(attempts(task_id, context)).await,
+        TaskCommand::Labels(args) => return Box::pin(labels(args, context)).await,
+        TaskCommand::Update(args) => return Box::pin(update(*args, context)).await,
+        TaskCommand::Backfill(args) => return Box::pin(backfill(args, context)).await,
+        TaskCommand::Trigger(selection) => (selection, Action::Trigger),
+        TaskCommand::Pause(selection) => (selection, Action::Pause),
+        TaskCommand::Resume(selection) => (selection, Action::Resume),
+        TaskCommand::Cancel(selection) => (selection, Action::Cancel),
+        TaskCommand::Retry(selection) => (selection, Action::Retry),
+    };
+    Box::pin(change_selected(*selection, action, context)).await
+}
+
+/// The REST resource as which JSON output shows a task.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum Shape {
+    Task,
+    Schedule,
+}
+
+#[derive(Serialize)]
+#[serde(untagged)]
+enum TaskObject {
+    Task(Box<model::tasks::Task>),
+    Schedule(Box<model::schedules::Schedule>),
+}
+
+impl Shape {
+    fn object(self, task: &TaskView) -> TaskObject {
+        let details = (*task.message).clone();
+        match self {
+            Shape::Task => TaskObject::Task(Box::new(details.into())),
+            Shape::Schedule => TaskObject::Schedule(Box::new(details.into())),
+        }
     }
 }
 
-/// Reads the payload from an argument, a file or stdin. `None` if no payload was given.
-pub(super) fn payload(
-    text: Option<&str>,
-    file: Option<&Path>,
-    context: &Context,
-) -> Result<Option<Bytes>, ToolError> {
-    let bytes = match (text, file) {
-        (_, Some(path)) => context.read_input(path)?,
-        (Some("-"), None) => context.read_input(Path::new("-"))?,
-        (Some(text), None) => text.as_bytes().to_vec(),
-        (None, None) => return Ok(None),
-    };
-    Ok(Some(bytes.into()))
-}
-
-async fn register(args: Register, context: &Context) -> Result<(), ToolError> {
+async fn create(args: Create, context: &Context) -> Result<(), ToolError> {
+    let Create { text, batch: batch_file, body, spec } = args;
+    if let Some(path) = batch_file {
+        return Box::pin(batch::run(&path, &spec, body.content_type.as_deref(), context)).await;
+    }
     // Validate the flags before reading input or connecting.
-    args.spec.registration(Bytes::new())?;
-    let payload =
-        payload(args.payload.as_deref(), args.file.as_deref(), context)?.unwrap_or_default();
-    let registration = args.spec.registration(payload)?;
+    spec.registration(Bytes::new(), "")?;
+    let body = PayloadArgs { payload: text.or(body.payload), ..body };
+    let (payload, content_type) = payload::read(&body, context)?;
+    let registration = spec.registration(payload, &content_type)?;
     let client = context.connect().await?;
     let registered = client.register(registration).await?;
     context.release(client).await;
-    context.output.line(
-        || registered_text(&registered),
-        || registered_object(&registered, args.spec.schedule),
-    )
+    context.output.line(|| registered_text(&registered), || registered_object(&registered))
 }
 
 pub(super) fn registered_text(registered: &Registered) -> String {
-    let Registered { task_id, due_ms, duplicate, replaced } = registered;
-    let suffix = match (duplicate, replaced) {
-        (true, _) => "  already exists",
-        (_, true) => "  replaced",
-        _ => "",
-    };
-    format!("{task_id}  due {}  {due_ms} ms{suffix}", due_text(*due_ms))
+    let Registered { task_id, due_ms, duplicate, replaced, .. } = *registered;
+    created_text(&task_id.to_string(), due_ms, duplicate, replaced)
 }
 
-/// Builds the same JSON as the REST API: the response of `PUT /v1/schedules/{name}` for a schedule,
-/// and of `POST /v1/tasks` for any other task.
-pub(super) fn registered_object(registered: &Registered, schedule: bool) -> Value {
-    let &Registered { task_id, due_ms, duplicate, replaced } = registered;
-    if schedule {
-        json!(model::schedules::Put::new(task_id.to_string(), due_ms, duplicate, replaced))
-    } else {
-        json!(model::tasks::Registered { id: task_id.to_string(), due: Instant(due_ms), duplicate })
+pub(super) fn registered_object(registered: &Registered) -> model::tasks::Registered {
+    let Registered { task_id, due_ms, duplicate, replaced, state } = *registered;
+    model::tasks::Registered {
+        id: task_id.to_string(),
+        state: (state != TaskState::Unspecified).then(|| state.into()),
+        due: Instant::unless_zero(due_ms),
+        duplicate,
+        replaced,
     }
 }
 
 /// The error for a task that does not exist and has no history.
 fn task_not_found(task_id: &TaskRef) -> ToolError {
     ToolError::Failed(match task_id {
-        TaskRef::Id(id) => format!(
-            "task {id} not found: it never existed, its history has expired, or it belongs to \
+        TaskRef::Schedule(name) => format!(
+            "schedule '{name}' not found; see 'boomtool schedule list'. To find a task, use \
+             key:{name} or 'boomtool task list --name {name}'"
+        ),
+        _ => format!(
+            "task {task_id} not found: it never existed, its retention has ended, or it belongs to \
              another client"
         ),
-        TaskRef::Schedule(name) => {
-            format!("schedule '{name}' not found; see 'boomtool schedule list'")
-        }
     })
 }
 
-async fn get(
+pub(super) async fn get(
     args: Get,
+    shape: Shape,
     context: &Context,
     stop: impl Future<Output = ()>,
 ) -> Result<(), ToolError> {
@@ -121,12 +133,12 @@ async fn get(
     if let Some(interval) = args.watch {
         watch_task(&client, &args.task_id, interval, context, stop).await?;
     } else {
-        let details = client.get_with_history(args.task_id.clone()).await?;
+        let details = client.describe(args.task_id.clone()).await?;
         let details = details.filter(|details| details.task.is_some() || !details.past.is_empty());
         let details = details.ok_or_else(|| task_not_found(&args.task_id))?;
         context.output.line(
             || details_text(&args.task_id, &details),
-            || details_object(&args.task_id, &details, args.history),
+            || details_object(&args.task_id, &details, shape, args.history),
         )?;
     }
     context.release(client).await;
@@ -136,7 +148,7 @@ async fn get(
 fn details_text(task_id: &TaskRef, details: &TaskHistory) -> String {
     let mut text = match &details.task {
         Some(task) => task_text(task),
-        None => ended_text(task_id, &details.past),
+        None => ended_text(task_id, details),
     };
     if !details.past.is_empty() {
         text.push_str("\n\n");
@@ -145,30 +157,33 @@ fn details_text(task_id: &TaskRef, details: &TaskHistory) -> String {
     text
 }
 
-fn details_object(task_id: &TaskRef, details: &TaskHistory, with_history: bool) -> impl Serialize {
+fn details_object(
+    task_id: &TaskRef,
+    details: &TaskHistory,
+    shape: Shape,
+    with_history: bool,
+) -> impl Serialize {
     let history: Vec<_> = details.past.iter().map(occurrence_object).collect();
     let extra = match details.task {
-        None => json!({ "id": task_id.to_string(), "ended": true, "history": history }),
+        None => json!({ "id": task_id.to_string(), "history": history }),
         Some(_) if with_history => json!({ "history": history }),
         Some(_) => json!({}),
     };
-    merged(details.task.as_ref().map(task_object), extra)
+    merged(details.task.as_ref().map(|task| shape.object(task)), extra)
 }
 
-/// Describes how a task ended, based on its latest occurrence.
-fn ended_text(task_id: &TaskRef, past: &[PastOccurrence]) -> String {
-    match past.first() {
-        Some(last) => {
-            let failure = last
-                .failure
-                .as_ref()
-                .map(|failure| format!(" ({})", failure_text(failure)))
-                .unwrap_or_default();
-            let (outcome, at) = (outcome_name(last.outcome), format_instant(last.ended_ms));
-            format!("{task_id}  ended: {outcome}{failure} at {at}")
-        }
-        None => format!("{task_id}  ended"),
-    }
+/// Describes how a task ended. If only its history remains, uses the latest occurrence.
+fn ended_text(task_id: &TaskRef, details: &TaskHistory) -> String {
+    let last = details.past.first();
+    let (outcome, ended_ms) = match (&details.task, last) {
+        (Some(task), _) => (state_text(task.state), task.ended_ms.unwrap_or(0)),
+        (None, Some(last)) => (outcome_name(last.outcome), last.ended_ms),
+        (None, None) => return format!("{task_id}  ended"),
+    };
+    let failure = last.and_then(|last| last.failure.as_ref());
+    let failure =
+        failure.map(|failure| format!(" ({})", failure_text(failure))).unwrap_or_default();
+    format!("{task_id}  ended: {outcome}{failure} at {}", format_instant(ended_ms))
 }
 
 /// Polls a task until it ends, then prints its outcome.
@@ -186,8 +201,8 @@ async fn watch_task(
     );
     let mut was_found = false;
     loop {
-        match client.get_with_history(task_id.clone()).await {
-            Ok(Some(TaskHistory { task: Some(task), past })) => {
+        match client.describe(task_id.clone()).await {
+            Ok(Some(TaskHistory { task: Some(task), past })) if task.ended_ms.is_none() => {
                 was_found = true;
                 let history = if past.is_empty() { Vec::new() } else { history_table(&past) };
                 let (heading, footer) =
@@ -195,13 +210,14 @@ async fn watch_task(
                 view.update(&heading, vec![watch_row(&task)], &footer)?;
             }
             Ok(details) => {
-                let past = details.map(|details| details.past).unwrap_or_default();
-                if past.is_empty() && !was_found {
+                let ended = details.unwrap_or(TaskHistory { task: None, past: Vec::new() });
+                if ended.task.is_none() && ended.past.is_empty() && !was_found {
                     return Err(task_not_found(task_id));
                 }
-                let ended = TaskHistory { task: None, past };
-                let text = || ended_text(task_id, &ended.past);
-                return context.output.line(text, || details_object(task_id, &ended, true));
+                return context.output.line(
+                    || ended_text(task_id, &ended),
+                    || details_object(task_id, &ended, Shape::Task, true),
+                );
             }
             Err(error) if should_retry(&error) => {}
             Err(error) => return Err(error.into()),
@@ -226,7 +242,20 @@ fn watch_row(task: &TaskView) -> Row {
     {
         last.push_str(&format!("  after {}", failure_text(failure)));
     }
-    Row { key: task.task_id.to_string(), cells, object: json_line(&task_object(task)) }
+    Row { key: task.task_id.to_string(), cells, object: json_line(&Shape::Task.object(task)) }
+}
+
+async fn attempts(task_id: TaskRef, context: &Context) -> Result<(), ToolError> {
+    let client = context.connect().await?;
+    let attempts = client.attempts(task_id).await?;
+    context.release(client).await;
+    context.output.rows(&ATTEMPT_TITLES, &attempts, attempt_row, |attempt| {
+        model::tasks::TaskAttempt::from(attempt.clone())
+    })?;
+    context.output.blocks(attempts.iter().filter_map(|attempt| {
+        let title = format!("response to attempt {}", attempt.attempt);
+        text_block(&title, &attempt.failure.as_ref()?.response_body)
+    }))
 }
 
 async fn labels(args: Labels, context: &Context) -> Result<(), ToolError> {
@@ -255,35 +284,32 @@ async fn labels(args: Labels, context: &Context) -> Result<(), ToolError> {
     Ok(())
 }
 
-fn effective_limit(args: &List) -> u64 {
-    if args.all { u64::MAX } else { args.limit }
-}
-
-async fn list(
+pub(super) async fn list(
     args: List,
+    shape: Shape,
     context: &Context,
     stop: impl Future<Output = ()>,
 ) -> Result<(), ToolError> {
+    let mut filter = args.filter.filter();
+    if shape == Shape::Schedule {
+        filter.schedule = Some(true);
+    } else if filter.finished == Finished::Default {
+        // As for jobs and runs. The protocol's default for tasks is to omit finished ones.
+        filter.finished = Finished::Include;
+    }
     let client = context.connect().await?;
+    let fetch = async |limit: u32, token: String| {
+        let page = client.list(TaskFilter { limit, token, ..filter.clone() }).await;
+        page.map(|page| (page.tasks, page.next_token.unwrap_or_default()))
+    };
     match args.watch {
-        Some(interval) => watch_list(&client, &args, interval, context, stop).await?,
+        Some(interval) => {
+            watch_list(fetch, args.length.items_max(), shape, interval, context, stop).await?
+        }
         None => {
-            let mut needs_header = true;
-            let more =
-                for_each_page(&client, args.filter.filter(), effective_limit(&args), |page| {
-                    let with_header = needs_header;
-                    // An empty page is not necessarily the last one, so the header waits for the
-                    // first page that has tasks.
-                    needs_header &= page.is_empty();
-                    print_page(&page, with_header, context)
-                })
-                .await?;
-            if more {
-                note(&format!(
-                    "there are more than {}: --limit N shows more, --all shows all",
-                    args.limit
-                ));
-            }
+            let object = |task: &TaskView| shape.object(task);
+            pages::print(&context.output, args.length, fetch, &TASK_TITLES, task_row, object)
+                .await?
         }
     }
     context.release(client).await;
@@ -291,8 +317,9 @@ async fn list(
 }
 
 async fn watch_list(
-    client: &Client,
-    args: &List,
+    fetch: impl AsyncFn(u32, String) -> Result<(Vec<TaskView>, String), ClientError>,
+    limit: u64,
+    shape: Shape,
     interval: Duration,
     context: &Context,
     stop: impl Future<Output = ()>,
@@ -300,8 +327,8 @@ async fn watch_list(
     let mut stop = pin!(stop);
     let mut view = LiveView::new(&context.output, &TASK_TITLES);
     loop {
-        let mut tasks = Vec::new();
-        let listing = for_each_page(client, args.filter.filter(), effective_limit(args), |page| {
+        let mut tasks: Vec<TaskView> = Vec::new();
+        let listing = pages::for_each(limit, &fetch, |page: Vec<TaskView>| {
             tasks.extend(page);
             Ok(())
         });
@@ -318,7 +345,7 @@ async fn watch_list(
                 let rows = tasks.iter().map(|task| Row {
                     key: task.task_id.to_string(),
                     cells: task_row(task),
-                    object: json_line(&task_object(task)),
+                    object: json_line(&shape.object(task)),
                 });
                 view.update(&heading, rows.collect(), &[])?;
             }
@@ -332,60 +359,184 @@ async fn watch_list(
 }
 
 async fn update(args: Update, context: &Context) -> Result<(), ToolError> {
-    let due = args.at.map(Due::At).or(args.delay.map(|delay| Due::In(millis(delay))));
+    let has_payload = args.body.payload.is_some() || args.body.file.is_some();
+    if args.body.content_type.is_some() && !has_payload {
+        return Err(Invalid::new("--content-type: requires --payload or --file").into());
+    }
+    let (payload, content_type) = payload::read(&args.body, context)?;
     let update = TaskUpdate {
         expected_version: args.if_version,
-        due,
-        payload: payload(args.payload.as_deref(), args.file.as_deref(), context)?,
-        headers: None,
+        due: args.time.to_due(),
+        payload: has_payload.then_some(payload),
+        headers: Headers::new(&content_type, "", "")?,
         settings: args.policy.settings()?,
     };
-    if due.is_none() && update.payload.is_none() && update.settings == Default::default() {
+    if update.due.is_none() && !has_payload && update.settings == Default::default() {
         return Err(Invalid::new(
-            "nothing to update: specify --in, --at, --payload, --file or a delivery flag",
+            "nothing to update: specify --delay, --due, --payload, --file or a delivery flag",
         )
         .into());
     }
     let client = context.connect().await?;
     let updated = client.update(args.task_id.clone(), update).await?;
-    context.release(client).await;
-    let id = args.task_id.to_string();
-    let output = &context.output;
-    let reason = match updated {
-        Updated::Updated { version, due_ms } => {
-            let due = due_text(due_ms);
-            let changed = model::tasks::Changed { version, due: Instant::unless_zero(due_ms) };
-            return output.line(
-                || format!("{id}  updated to version {version}  due {due}  {due_ms} ms"),
-                || merged(changed, json!({ "id": id, "result": "updated" })),
-            );
+    let result = match updated {
+        Updated::Updated { version, due_ms } => ItemResult::success(
+            "updated",
+            format!("updated to version {version}  due {}  {due_ms} ms", due_text(due_ms)),
+            model::tasks::Changed { version, due: Instant::unless_zero(due_ms) },
+        ),
+        Updated::TooLate { occurrence, attempt } if attempt > 0 => {
+            ItemResult::too_late(occurrence, attempt)
         }
-        Updated::TooLate { occurrence, attempt } => {
-            output.line(
-                || format!("{id}  too late: attempt {attempt} of occurrence {occurrence} may be in flight"),
-                || json!({ "id": id, "result": "too_late", "occurrence": occurrence, "attempt": attempt }),
-            )?;
-            "an attempt may be in flight"
-        }
-        Updated::Conflict { version } => {
-            output.line(
-                || format!("{id}  conflict: the current version is {version}"),
-                || json!({ "id": id, "result": "conflict", "version": version }),
-            )?;
-            "its version does not match --if-version"
-        }
-        Updated::NotFound => {
-            output.line(
-                || format!("{id}  not found"),
-                || json!({ "id": id, "result": "not_found" }),
-            )?;
-            "it was not found"
+        Updated::Conflict { version } => ItemResult::failure(
+            "conflict",
+            format!("conflict: the current version is {version}"),
+            json!({ "version": version }),
+        ),
+        Updated::TooLate { .. } | Updated::NotFound => {
+            let finished = find_finished(&client, &args.task_id).await?;
+            finished.map_or_else(ItemResult::not_found, |(state, _)| already_finished(state))
         }
     };
-    Err(ToolError::Failed(format!("the task was not updated: {reason}")))
+    context.release(client).await;
+    result.print(&args.task_id.to_string(), context)?;
+    match updated {
+        Updated::Updated { .. } => Ok(()),
+        _ => Err(ToolError::Failed("the task was not updated".into())),
+    }
 }
 
-async fn backfill(args: Backfill, context: &Context) -> Result<(), ToolError> {
+/// Returns the final state and the attempts of a finished task. The requests that change a task
+/// report such a task as not found, as the original protocol requires.
+async fn find_finished(
+    client: &Client,
+    task: &TaskRef,
+) -> Result<Option<(TaskState, Vec<proto::TaskAttempt>)>, ClientError> {
+    let request = proto::GetTaskRequest {
+        task_id: task.to_string(),
+        include_finished: true,
+        attempts: true,
+        ..Default::default()
+    };
+    match client.call(request).await {
+        Ok(proto::GetTaskResponse { task: Some(task), attempts, .. }) if task.ended_ms > 0 => {
+            Ok(Some((task.state(), attempts)))
+        }
+        Err(error) if error.status() != Some(Status::NotFound) => Err(error),
+        _ => Ok(None),
+    }
+}
+
+fn already_finished(state: TaskState) -> ItemResult {
+    let state = state_text(state);
+    ItemResult::failure("too_late", format!("too late: already {state}"), json!({ "state": state }))
+}
+
+async fn change_selected(
+    TaskSelection { task_ids, bulk: args, filter }: TaskSelection,
+    action: Action,
+    context: &Context,
+) -> Result<(), ToolError> {
+    let filter = filter.filter();
+    if !args.selects_by_filter(!task_ids.is_empty(), filter != TaskFilter::default())? {
+        return change_each(&task_ids, action, "", context).await;
+    }
+    let client = context.connect().await?;
+    bulk::change_matching(&client, action, Filter::Tasks(filter.into()), args, context).await?;
+    context.release(client).await;
+    Ok(())
+}
+
+pub(super) async fn change_each(
+    tasks: &[TaskRef],
+    action: Action,
+    pause_note: &str,
+    context: &Context,
+) -> Result<(), ToolError> {
+    let client = context.connect().await?;
+    let change_one = |task: &TaskRef| change(&client, task.clone(), action, pause_note);
+    bulk::change_each(tasks, ("tasks", bulk::past_tense(action)), change_one, context).await?;
+    context.release(client).await;
+    Ok(())
+}
+
+async fn change(
+    client: &Client,
+    task: TaskRef,
+    action: Action,
+    pause_note: &str,
+) -> Result<ItemResult, ClientError> {
+    let with_attempt = |result: &str, in_flight: Option<(u64, u32)>| match in_flight {
+        Some((occurrence, attempt)) => format!("{result}; {}", in_flight_text(occurrence, attempt)),
+        None => result.to_owned(),
+    };
+    Ok(match action {
+        Action::Cancel => {
+            let cancelled = match client.cancel(task.clone()).await? {
+                Cancelled::Cancelled => TaskCancelled::new(None),
+                Cancelled::TooLate { occurrence, attempt } => {
+                    TaskCancelled::new(Some((occurrence, attempt)))
+                }
+                Cancelled::NotFound => match find_finished(client, &task).await? {
+                    Some((TaskState::Cancelled, attempts)) => {
+                        TaskCancelled::from_attempts(&attempts)
+                    }
+                    Some((state, _)) => return Ok(already_finished(state)),
+                    None => return Ok(ItemResult::not_found()),
+                },
+            };
+            let text = with_attempt("cancelled", cancelled.occurrence.zip(cancelled.attempt));
+            ItemResult::success("cancelled", text, cancelled)
+        }
+        Action::Retry => {
+            let due = Instant(client.retry(task).await?);
+            let retried = model::tasks::TaskRetried { state: model::tasks::State::Queued, due };
+            ItemResult::success("retried", "retried", retried)
+        }
+        Action::Trigger => match client.trigger(task.clone()).await? {
+            Triggered::Triggered { task_id, due_ms } => {
+                let text = match task == TaskRef::Id(task_id) {
+                    true => "due now".to_owned(),
+                    false => format!("due now as {task_id}"),
+                };
+                let (id, due) = (task_id.to_string(), Instant(due_ms));
+                ItemResult::success(
+                    "triggered",
+                    text,
+                    model::tasks::occurrences::Triggered { id, due },
+                )
+            }
+            Triggered::TooLate { occurrence, attempt } => ItemResult::too_late(occurrence, attempt),
+            Triggered::NotFound => ItemResult::not_found(),
+        },
+        Action::Pause => match client.pause_with_note(task, pause_note).await? {
+            Some(paused) => {
+                let attempt_in_flight = paused.maybe_in_flight.map(|(_, attempt)| attempt);
+                ItemResult::success(
+                    "paused",
+                    with_attempt("paused", paused.maybe_in_flight),
+                    model::tasks::Paused { paused: true, due: None, attempt_in_flight },
+                )
+            }
+            None => ItemResult::not_found(),
+        },
+        Action::Resume => match client.resume(task).await?.map(|resumed| resumed.due_ms) {
+            Some(due_ms) => {
+                let (result, text) = match due_ms {
+                    0 => ("ended", "resumed and ended: it has no further due time".to_owned()),
+                    _ => ("resumed", format!("resumed  due {}  {due_ms} ms", due_text(due_ms))),
+                };
+                let due = Instant::unless_zero(due_ms);
+                let resumed = model::tasks::Paused { paused: false, due, attempt_in_flight: None };
+                ItemResult::success(result, text, resumed)
+            }
+            None => ItemResult::not_found(),
+        },
+        Action::Unspecified => unreachable!("every command has an action"),
+    })
+}
+
+pub(super) async fn backfill(args: Backfill, context: &Context) -> Result<(), ToolError> {
     let client = context.connect().await?;
     // Without `--until`, leave the range open-ended. This is safe, because the server delivers only
     // past occurrences.
@@ -403,11 +554,13 @@ mod tests {
     use boomerang_task::locks::Mutex;
     use std::sync::Arc;
 
+    use serde_json::Value;
+
     use super::super::args::Command;
     use super::super::tests::{boomtool, prepare};
     use super::*;
     use boomerang_client::fake::{self, FakeNode};
-    use boomerang_wire::proto::{self, Status, boomerang_envelope::Payload};
+    use boomerang_wire::proto::boomerang_envelope::Payload;
 
     /// Starts a stateless fake node that records requests and returns canned responses.
     async fn fake_node() -> (String, Arc<Mutex<Vec<Payload>>>) {
@@ -430,19 +583,6 @@ mod tests {
                     Payload::ListTasksResponse(proto::ListTasksResponse {
                         tasks: (from..until).map(|n| fake::details(n, &[0xff])).collect(),
                         next_token: if until < 5 { until.to_string() } else { String::new() },
-                        ..Default::default()
-                    })
-                }
-                Payload::CancellationRequest(request) => {
-                    let is_too_late = request.task_id.ends_with('2');
-                    let status = if is_too_late { Status::TooLate } else { Status::Ok };
-                    Payload::CancellationResponse(proto::CancellationResponse {
-                        status: status.into(),
-                        detail: Some(proto::Detail {
-                            occurrence: 3,
-                            attempt: 1,
-                            ..Default::default()
-                        }),
                         ..Default::default()
                     })
                 }
@@ -490,10 +630,10 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn register_prints_id_and_due() {
+    async fn create_prints_id_and_due() {
         let (address, requests) = fake_node().await;
         let (printed, result) =
-            boomtool(&format!("task register hello --every 1m --addr {address}")).await;
+            boomtool(&format!("task create hello --every 1m --addr {address}")).await;
         result.unwrap();
         let id = fake::task_id(1_896_076_800_000);
         assert_eq!(printed, format!("{id}  due 2030-01-31T08:00:00.000Z  1896076800000 ms\n"));
@@ -506,10 +646,10 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn register_prints_json() {
+    async fn create_prints_json() {
         let (address, _) = fake_node().await;
         let (printed, result) =
-            boomtool(&format!("task register x --in 1s --json --addr {address}")).await;
+            boomtool(&format!("task create x --delay 1s --json --addr {address}")).await;
         result.unwrap();
         let object: serde_json::Value = serde_json::from_str(&printed).unwrap();
         assert_eq!(object["due"], "2030-01-31T08:00:00.000Z");
@@ -517,9 +657,23 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn invalid_retry_flags_fail_before_connecting() {
-        let (_, result) = boomtool("task register x --in 1s --attempts 0 --addr 127.0.0.1:1").await;
-        assert_eq!(result.unwrap_err().exit_code(), 2);
+    async fn invalid_flags_fail_before_connecting() {
+        for (flags, expected) in [
+            ("--attempts 0", "--attempts"),
+            ("--idempotency-ttl 1s", "--idempotency-key"),
+            ("--on-conflict replace", "--key"),
+            ("--overlap allow", "--every"),
+            ("--every 1s --overlap skip", "schedule create"),
+            ("--every 1s --missed-max 3", "--missed all"),
+            ("--callback http://h/ --path /x", "--destination"),
+            ("--method PUT", "--callback"),
+            ("--content-type application/json", "not JSON"),
+        ] {
+            let line = format!("task create x {flags} --addr 127.0.0.1:1");
+            let error = boomtool(&line).await.1.unwrap_err();
+            assert_eq!(error.exit_code(), 2, "{flags}: {error}");
+            assert!(error.to_string().contains(expected), "{flags}: {error}");
+        }
     }
 
     #[tokio::test]
@@ -547,7 +701,8 @@ mod tests {
         assert_eq!(printed.lines().count(), 1 + 5, "{printed}");
         assert!(printed.starts_with("TASK "), "{printed}");
         let (printed, result) =
-            boomtool(&format!("task list --limit 3 --json --once --addr {address}")).await;
+            boomtool(&format!("task list --limit 3 --json --recurring false --addr {address}"))
+                .await;
         result.unwrap();
         assert_eq!(printed.lines().count(), 3);
         assert!(
@@ -566,31 +721,103 @@ mod tests {
 
     #[tokio::test]
     async fn cancel_reports_result_per_task() {
-        let (address, _) = fake_node().await;
-        let (id, late_id) = (fake::task_id(1), fake::task_id(2));
-        let (printed, result) =
-            boomtool(&format!("task cancel {id} {late_id} --addr {address}")).await;
-        assert_eq!(
-            printed,
-            format!(
-                "{id}  cancelled\n{late_id}  too late: attempt 1 of occurrence 3 may be in flight\n"
-            )
-        );
-        let error = result.unwrap_err();
-        assert_eq!(
-            (error.to_string().as_str(), error.exit_code()),
-            ("1 of 2 tasks were not cancelled", 1)
-        );
-        let (_, result) = boomtool(&format!("task cancel {id} --addr {address}")).await;
-        result.unwrap();
+        let fake = FakeNode::start().await;
+        let address = fake.address();
+        fake.serve(|request| match request {
+            Payload::CancellationRequest(request) => {
+                let status = match request.task_id.as_str() {
+                    "key:scheduled" => Status::Ok,
+                    "key:running" => Status::TooLate,
+                    _ => Status::NotFound,
+                };
+                Payload::CancellationResponse(proto::CancellationResponse {
+                    status: status.into(),
+                    detail: Some(proto::Detail { occurrence: 3, attempt: 1, ..Default::default() }),
+                    ..Default::default()
+                })
+            }
+            Payload::GetTaskRequest(request) => {
+                let state = match request.task_id.as_str() {
+                    "key:cancelled" => TaskState::Cancelled,
+                    "key:succeeded" => TaskState::Succeeded,
+                    _ => return fake::rejection(Status::NotFound, ""),
+                };
+                let task = proto::TaskDetails {
+                    state: state.into(),
+                    ended_ms: 1,
+                    ..fake::details(1, b"")
+                };
+                Payload::GetTaskResponse(proto::GetTaskResponse {
+                    task: Some(task),
+                    ..Default::default()
+                })
+            }
+            other => panic!("{other:?}"),
+        });
+        let keys = "key:scheduled key:running key:cancelled key:succeeded key:unknown";
+        let (printed, result) = boomtool(&format!("task cancel {keys} --addr {address}")).await;
+        let expected = [
+            "key:scheduled  cancelled",
+            "key:running  cancelled; attempt 1 of occurrence 3 may be in flight",
+            "key:cancelled  cancelled",
+            "key:succeeded  too late: already succeeded",
+            "key:unknown  not found",
+        ];
+        assert_eq!(printed.lines().collect::<Vec<_>>(), expected);
+        assert_eq!(result.unwrap_err().to_string(), "2 of 5 tasks were not cancelled");
     }
 
     #[tokio::test]
-    async fn register_sends_all_flags() {
+    async fn attempts_show_http_status_and_response_body() {
+        let fake = FakeNode::start().await;
+        let address = fake.address();
+        fake.serve(|_| {
+            let response_body = "no such\n\x1border".to_owned();
+            let failure = proto::Failure { http_status: 503, response_body, ..Default::default() };
+            let attempt =
+                proto::TaskAttempt { attempt: 2, failure: Some(failure), ..Default::default() };
+            Payload::GetTaskResponse(proto::GetTaskResponse {
+                attempts: vec![attempt],
+                ..Default::default()
+            })
+        });
+        let (printed, result) = boomtool(&format!("task attempts key:k --addr {address}")).await;
+        result.unwrap();
+        assert!(printed.contains(" 503"), "{printed}");
+        assert!(
+            printed.ends_with("\n\nresponse to attempt 2:\n  no such\n   order\n"),
+            "{printed}"
+        );
+    }
+
+    #[tokio::test]
+    async fn create_sends_key_json_and_destination() {
         let (address, requests) = fake_node().await;
-        let line = "task register x --every 1m --missed all:5 --idempotency-key k --idempotency-ttl 1h --name \
-                    n --label a=b --callback udp://h:1 --ack --callback-timeout 2s --attempts 3 \
-                    --jitter 10 --dead-letters ops";
+        let flags =
+            "--key k --on-conflict replace --destination crm --path /orders/17 --method put";
+        let line =
+            format!("task create --payload '[1]' {flags} --header 'X-A: b' --addr {address}");
+        boomtool(&line).await.1.unwrap();
+        let Payload::RegistrationRequest(task) = requests.lock().remove(0) else { panic!() };
+        assert_eq!((task.key.as_str(), task.on_conflict()), ("k", proto::OnConflict::Replace));
+        assert_eq!(task.headers.unwrap().content_type, "application/json");
+        let callback = task.callback.unwrap();
+        assert_eq!(
+            (
+                callback.endpoint.as_str(),
+                callback.method.as_str(),
+                callback.headers["x-a"].as_str()
+            ),
+            ("crm/orders/17", "PUT", "b")
+        );
+    }
+
+    #[tokio::test]
+    async fn create_sends_all_flags() {
+        let (address, requests) = fake_node().await;
+        let line = "task create x --every 1m --missed all --missed-max 5 --idempotency-key k \
+                    --idempotency-ttl 1h --name n --label a=b --callback udp://h:1 --acknowledge \
+                    --timeout 2s --attempts 3 --jitter-percent 10 --dead-letters ops";
         boomtool(&format!("{line} --addr {address}")).await.1.unwrap();
         let requests = requests.lock();
         let Payload::RegistrationRequest(task) = &requests[0] else { panic!("{requests:?}") };
@@ -617,10 +844,14 @@ mod tests {
         let (address, requests) = fake_node().await;
         let id = fake::task_id(1);
         for (flags, line, code) in [
-            ("--in 5s", "updated to version 9  due 2030-01-31T08:00:00.000Z  1896076800000 ms", 0),
+            (
+                "--delay 5s",
+                "updated to version 9  due 2030-01-31T08:00:00.000Z  1896076800000 ms",
+                0,
+            ),
             ("--payload y --if-version 1", "conflict: the current version is 8", 1),
             (
-                "--at 1896076800000 --if-version 2",
+                "--due 1896076800000 --if-version 2",
                 "too late: attempt 1 of occurrence 3 may be in flight",
                 1,
             ),
@@ -684,7 +915,11 @@ mod tests {
                 ended_ms: 1_896_076_801_000,
                 dispatched_ms: 1_896_076_800_004,
                 attempts: 2,
-                failure: Some(proto::Failure { class: 1, text: "port is closed".into(), at_ms: 5 }),
+                failure: Some(proto::Failure {
+                    class: 1,
+                    text: "port is closed".into(),
+                    ..Default::default()
+                }),
                 ..Default::default()
             };
             let task = proto::TaskDetails {
@@ -712,7 +947,7 @@ mod tests {
         assert!(lines[1].ends_with("  0  2"), "{printed}");
         assert_eq!(
             lines[2],
-            format!("{id}  ended: dead (refused: port is closed) at 2030-01-31T08:00:01.000Z")
+            format!("{id}  ended: failed (refused: port is closed) at 2030-01-31T08:00:01.000Z")
         );
     }
 
@@ -721,17 +956,14 @@ mod tests {
         let (id, address) = (fake::task_id(1), node_with_ending_task(0).await);
         let (printed, result) = boomtool(&format!("task get {id} --addr {address}")).await;
         result.unwrap();
-        assert!(printed.starts_with(&format!("{id}  ended: dead")), "{printed}");
+        assert!(printed.starts_with(&format!("{id}  ended: failed")), "{printed}");
         assert!(
             printed.contains("\nOCCURRENCE  OUTCOME") && printed.contains("  4ms  "),
             "{printed}"
         );
         let (printed, _) = boomtool(&format!("task get {id} --json --addr {address}")).await;
         let object: Value = serde_json::from_str(&printed).unwrap();
-        assert_eq!(
-            (&object["ended"], &object["history"][0]["failure"]["class"]),
-            (&json!(true), &json!("refused"))
-        );
+        assert_eq!(object["history"][0]["failure"]["class"], "refused");
     }
 
     #[tokio::test]
@@ -755,7 +987,7 @@ mod tests {
         let (command, context, printed) =
             prepare(&format!("task list --watch 1ms --addr {address}"));
         let Command::Task(TaskCommand::List(args)) = command else { unreachable!() };
-        list(args, &context, async { stopped.await.unwrap() }).await.unwrap();
+        list(*args, Shape::Task, &context, async { stopped.await.unwrap() }).await.unwrap();
         let lines = printed.text();
         assert_eq!(lines.lines().count(), 3, "expected two tasks and one removal: {lines}");
         assert_eq!(lines.lines().last(), Some(format!("{}  gone", fake::task_id(2)).as_str()));

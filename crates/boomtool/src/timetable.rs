@@ -34,11 +34,11 @@ pub fn rows(timetable: &Timetable) -> Vec<(&'static str, String)> {
         ("DST", Some(format!("gap: {gap}, overlap: {overlap}"))),
         ("spread", (*spread_ms > 0).then(|| format_duration(*spread_ms))),
         ("start", timetable.start_ms.map(format_instant)),
-        ("end", timetable.end_ms.map(format_instant)),
+        ("until", timetable.end_ms.map(format_instant)),
         ("count", timetable.count.map(|count| count.to_string())),
         ("missed", Some(missed_text(timetable.missed))),
         ("grace", timetable.grace_ms.map(format_duration)),
-        ("if running", Some(if_running(timetable.overlap))),
+        ("overlap", Some(overlap_text(timetable.overlap))),
     ];
     rows.extend(optional_rows.into_iter().filter_map(|(name, text)| Some((name, text?))));
     rows
@@ -48,7 +48,7 @@ pub fn missed_text(missed: Missed) -> String {
     match missed {
         Missed::Skip => "skip".to_owned(),
         Missed::Once => "once".to_owned(),
-        Missed::All { max } => format!("all:{max}"),
+        Missed::All { max } => format!("all (at most {max})"),
     }
 }
 
@@ -57,11 +57,11 @@ fn dst_rules(timetable: &Timetable) -> (&'static str, &'static str) {
     (gap, if timetable.dst_overlap == DstOverlap::Both { "both" } else { "first" })
 }
 
-fn if_running(overlap: Overlap) -> String {
+fn overlap_text(overlap: Overlap) -> String {
     match overlap {
         Overlap::Skip => "skip".to_owned(),
         Overlap::BufferOne => "buffer-one".to_owned(),
-        Overlap::BufferAll { max } => format!("buffer-all:{max}"),
+        Overlap::BufferAll { max } => format!("buffer-all (at most {max})"),
         Overlap::Allow => "allow".to_owned(),
         Overlap::CancelPrevious => "cancel-previous".to_owned(),
     }

@@ -12,9 +12,13 @@ use serde_json::json;
 use super::ToolError;
 use super::output::{Output, note, table};
 use boomerang_client::ClientError;
+use boomerang_wire::problems::Code;
 
 /// ANSI sequence that moves the cursor to the top left and clears the screen.
 const CLEAR: &str = "\x1b[H\x1b[2J";
+
+/// Delay before retrying after a transient error.
+const RETRY_DELAY: Duration = Duration::from_millis(500);
 
 /// One watched item.
 pub struct Row {
@@ -84,6 +88,28 @@ pub fn should_retry(error: &ClientError) -> bool {
         note(&format!("{error}; retrying"));
     }
     is_transient
+}
+
+/// Retries on transient errors indefinitely, so that waiting for a result survives node restarts
+/// and leader elections.
+pub async fn with_retries<T, F: Future<Output = Result<T, ClientError>>>(
+    call: impl Fn() -> F,
+) -> Result<T, ClientError> {
+    loop {
+        match Box::pin(call()).await {
+            Err(error)
+                if matches!(
+                    error.code(),
+                    Some(Code::NotLeader | Code::Overloaded | Code::MaybeDone)
+                ) =>
+            {
+                note(&format!("{error}; retrying"));
+            }
+            Err(error) if should_retry(&error) => {}
+            response => return response,
+        }
+        tokio::time::sleep(RETRY_DELAY).await;
+    }
 }
 
 /// Sleeps for `interval`. Returns false if `stop` completes first.

@@ -37,7 +37,7 @@ fn results_go_to_stdout_and_errors_to_stderr() {
 fn invalid_traceparent_is_ignored_in_the_environment_but_not_as_a_flag() {
     let rejects = |flags: &[&str]| {
         let mut command = Command::new(env!("CARGO_BIN_EXE_boomtool"));
-        command.args("--addr 127.0.0.1:1 --password x task register x --in 1s".split(' '));
+        command.args("--addr 127.0.0.1:1 --password x task create x --delay 1s".split(' '));
         let output = command.args(flags).env("TRACEPARENT", "invalid").output().unwrap();
         String::from_utf8_lossy(&output.stderr).contains("traceparent: must be")
     };

@@ -39,6 +39,11 @@ pub struct Group {
     pub replicas: Vec<Replica>,
 }
 
+/// Converts a shard number to its Raft group. The system shard has no number, and is group 0.
+fn group_of_shard<'de, D: serde::Deserializer<'de>>(deserializer: D) -> Result<u16, D::Error> {
+    Ok(Option::<u16>::deserialize(deserializer)?.map_or(0, |shard| shard + 1))
+}
+
 #[derive(Debug, Clone, Deserialize)]
 pub struct Replica {
     pub id: u64,

@@ -27,12 +27,6 @@ fn run_boomtool(nodes: &Nodes<'_>, line: &str) -> String {
     output.stdout
 }
 
-/// Runs `boomtool` with JSON output and returns the task IDs that it prints.
-fn printed_ids(nodes: &Nodes<'_>, line: &str) -> BTreeSet<String> {
-    let id = |object: &str| text(&serde_json::from_str::<Value>(object).unwrap()["id"]).to_owned();
-    run_boomtool(nodes, &format!("{line} --output json")).lines().map(id).collect()
-}
-
 pub async fn boomtool_bulk_cancels_and_watches(nodes: &Nodes<'_>) {
     let unlabelled_id = nodes.register(task_in_an_hour("other")).await;
     let mut task = task_in_an_hour("blue");
@@ -43,19 +37,11 @@ pub async fn boomtool_bulk_cancels_and_watches(nodes: &Nodes<'_>) {
     let dir = tempfile::tempdir().unwrap();
     let watch = Process::start("boomtool watch", &mut watch, &dir.path().join("log")).unwrap();
 
-    let cancel = "task cancel --all --label team=blue";
-    assert_eq!(
-        printed_ids(nodes, &format!("{cancel} --dry-run")),
-        blue_ids,
-        "a dry run should list the matching tasks"
-    );
+    let cancel = "task cancel --label team=blue";
+    assert_eq!(run_boomtool(nodes, &format!("{cancel} --dry-run")), "2 tasks would be cancelled\n");
     let page = nodes.get("/v1/tasks?finished=false").await;
     assert_eq!(list(&page["tasks"]).len(), 3, "a dry run should cancel nothing: {page}");
-    assert_eq!(
-        printed_ids(nodes, &format!("{cancel} --yes")),
-        blue_ids,
-        "the tasks that the dry run listed should be cancelled"
-    );
+    assert_eq!(run_boomtool(nodes, &format!("{cancel} --yes")), "2 of 2 tasks cancelled\n");
     let page = nodes.get("/v1/tasks?finished=false").await;
     assert!(
         list(&page["tasks"]).len() == 1 && page["tasks"][0]["id"] == unlabelled_id,

@@ -1059,7 +1059,7 @@ mod tests {
             "drain --tasks 10 --lead 1s --listen 0.0.0.0:0 --advertise bench.internal",
             "register --nodes 3 --shards 2 --boomerang b --node-flag=--timer-window=10m \
              --node-flag --tick-ms=2",
-            "fire --nodes 1 --timeout 3s --json",
+            "fire --nodes 1 --request-timeout 3s --json",
             "drain --nodes 9",
             "failover --nodes 2 --shards 64 --kills 1",
             "overload --factor 1.5 --time 30s --nodes 1 --memory-max 512MiB --shards 4",

@@ -226,7 +226,7 @@ impl LocalCluster {
             is_temporary: false,
             nodes: Vec::new(),
             certs: None,
-            request_timeout: global.timeout,
+            request_timeout: global.request_timeout,
             tls,
             startup_time: Duration::ZERO,
         };

@@ -4,7 +4,8 @@ use std::time::Duration;
 
 use clap::{Args, Subcommand, ValueEnum};
 
-use super::delivery::{PolicyArgs, parse_callback};
+use super::delivery::{PolicyArgs, RetryArgs, parse_callback};
+use super::queue::parse_rate;
 use super::{millis, parse_bytes, parse_timeout};
 use boomerang_client::TaskDisposition;
 use boomerang_task::time_format::parse_duration;
@@ -187,11 +188,35 @@ Examples:
         #[arg(long, conflicts_with = "notices")]
         no_notices: bool,
     },
+    /// Set the namespace's default retry policy for callbacks or for jobs
+    ///
+    /// The policy applies to work that has none of its own. Without retry flags, the namespace
+    /// returns to the server's default.
+    #[command(after_help = "\
+Examples:
+  boomtool namespace retry shop callbacks --attempts 50 --retry-interval-max 10m
+  boomtool namespace retry shop jobs    # use the server's default again")]
+    Retry {
+        /// Namespace name
+        #[arg(value_name = "NAME")]
+        name: NamespaceName,
+        /// Kind of work
+        kind: WorkKind,
+        #[command(flatten)]
+        retry: RetryArgs,
+    },
     /// List the namespaces in which you have a role
     #[command(after_help = "\
 Examples:
   boomtool namespace list")]
     List,
+}
+
+/// The kinds of work that have a default retry policy.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
+pub enum WorkKind {
+    Callbacks,
+    Jobs,
 }
 
 #[derive(Debug, Subcommand)]
@@ -240,8 +265,19 @@ pub struct QuotaSet {
     #[arg(long, value_name = "N", value_parser = clap::value_parser!(u64).range(1..))]
     pub dead_letters: Option<u64>,
     /// Maximum registrations per second
-    #[arg(long, value_name = "N", value_parser = clap::value_parser!(u64).range(1..))]
+    #[arg(long, value_name = "N", value_parser = parse_per_second)]
     pub rate: Option<u64>,
+}
+
+/// Parses `5` or `5/s`.
+fn parse_per_second(text: &str) -> Result<u64, String> {
+    match parse_rate(text)? {
+        (0, _) => Err("must not be zero".into()),
+        (_, Some(period)) if period != Duration::from_secs(1) => {
+            Err("a quota counts per second; use a value like 5/s".into())
+        }
+        (count, _) => Ok(count.into()),
+    }
 }
 
 /// Arguments of `audit`.

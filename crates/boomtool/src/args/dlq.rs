@@ -3,6 +3,7 @@
 use clap::builder::NonEmptyStringValueParser;
 use clap::{Args, Subcommand, ValueEnum};
 
+use super::item::{BulkArgs, LimitArgs};
 use boomerang_client::{DeadLetterFilter, DeadLetterSelection};
 use boomerang_task::time_format::parse_instant;
 use boomerang_task::{ClientRef, DeadLetterId, FailureClass, InstantMs, Invalid, TaskId};
@@ -12,7 +13,7 @@ pub enum DlqCommand {
     /// List dead letters, oldest first
     #[command(after_help = "\
 Examples:
-  boomtool dlq list --died-after 2030-01-01T00:00:00Z --class timeout
+  boomtool dlq list --failed-after 2030-01-01T00:00:00Z --class timeout
   boomtool dlq list --all --json | jq -r .id")]
     List(DlqList),
     /// Show one dead letter
@@ -33,16 +34,16 @@ Examples:
         after_help = "\
 Examples:
   boomtool dlq replay 0190b2c4-...@1896076800000
-  boomtool dlq replay --all --class refused --name-prefix night"
+  boomtool dlq replay --class refused --name-prefix night"
     )]
     Replay(DlqSelection),
     /// Delete dead letters permanently
     #[command(after_help = "\
 Examples:
   boomtool dlq purge 0190b2c4-...@1896076800000
-  boomtool dlq purge --all --died-before 2030-01-01T00:00:00Z --yes")]
+  boomtool dlq purge --failed-before 2030-01-01T00:00:00Z --yes")]
     Purge {
-        /// Skip the confirmation prompt for --all
+        /// Skip the confirmation prompt for a purge by filter
         #[arg(long)]
         yes: bool,
         #[command(flatten)]
@@ -53,12 +54,8 @@ Examples:
 /// Arguments of `dlq list`.
 #[derive(Debug, Args)]
 pub struct DlqList {
-    /// Maximum number of dead letters to show
-    #[arg(long, value_name = "N", default_value_t = 100, value_parser = clap::value_parser!(u64).range(1..))]
-    pub limit: u64,
-    /// Show all matching dead letters
-    #[arg(long, conflicts_with = "limit")]
-    pub all: bool,
+    #[command(flatten)]
+    pub length: LimitArgs,
     #[command(flatten)]
     pub filter: FilterArgs,
 }
@@ -67,9 +64,9 @@ pub struct DlqList {
 #[derive(Debug, Args)]
 pub struct DlqSelection {
     /// Dead letter IDs, as printed by 'dlq list': TASK@MILLISECONDS
-    #[arg(value_name = "ID", required_unless_present = "all")]
+    #[arg(value_name = "ID")]
     pub ids: Vec<DeadLetterId>,
-    /// Select all dead letters that match the filters
+    /// Select every dead letter if there is no filter
     #[arg(long, conflicts_with = "ids")]
     pub all: bool,
     #[command(flatten)]
@@ -79,12 +76,11 @@ pub struct DlqSelection {
 impl DlqSelection {
     /// Converts to the client library's type. Fails if filters are combined with IDs.
     pub fn selection(&self) -> Result<DeadLetterSelection, Invalid> {
-        match (self.all, self.filter.filter()) {
-            (true, filter) => Ok(DeadLetterSelection::Filter(filter)),
-            (false, filter) if filter != DeadLetterFilter::default() => Err(Invalid::new(
-                "filters require --all and cannot be combined with dead letter IDs",
-            )),
-            (false, _) => Ok(DeadLetterSelection::Ids(self.ids.clone())),
+        let (filter, bulk) =
+            (self.filter.filter(), BulkArgs { all: self.all, ..Default::default() });
+        match bulk.selects_by_filter(!self.ids.is_empty(), filter != DeadLetterFilter::default())? {
+            true => Ok(DeadLetterSelection::Filter(filter)),
+            false => Ok(DeadLetterSelection::Ids(self.ids.clone())),
         }
     }
 }
@@ -98,16 +94,19 @@ pub struct FilterArgs {
     pub client_id: Option<ClientRef>,
     /// Only dead letters created after this time: RFC 3339 or Unix milliseconds
     #[arg(long, value_name = "TIME", value_parser = parse_instant)]
-    pub died_after: Option<InstantMs>,
+    pub failed_after: Option<InstantMs>,
     /// Only dead letters created before this time
     #[arg(long, value_name = "TIME", value_parser = parse_instant)]
-    pub died_before: Option<InstantMs>,
+    pub failed_before: Option<InstantMs>,
     /// Only dead letters of this task
     #[arg(long, value_name = "ID")]
     pub task: Option<TaskId>,
     /// Only dead letters whose last attempt failed in this way
     #[arg(long, value_name = "CLASS")]
     pub class: Option<ClassArg>,
+    /// Only dead letters whose task has exactly this name
+    #[arg(long, value_name = "TEXT", value_parser = NonEmptyStringValueParser::new())]
+    pub name: Option<String>,
     /// Only dead letters whose task name starts with this text
     #[arg(long, value_name = "TEXT", value_parser = NonEmptyStringValueParser::new())]
     pub name_prefix: Option<String>,
@@ -117,10 +116,11 @@ impl FilterArgs {
     pub fn filter(&self) -> DeadLetterFilter {
         DeadLetterFilter {
             client_id: self.client_id.clone(),
-            died_after_ms: self.died_after,
-            died_before_ms: self.died_before,
+            died_after_ms: self.failed_after,
+            died_before_ms: self.failed_before,
             task_id: self.task,
             class: self.class.map(FailureClass::from),
+            name: self.name.clone().unwrap_or_default(),
             name_prefix: self.name_prefix.clone().unwrap_or_default(),
         }
     }

@@ -2,7 +2,7 @@
 
 use clap::{Args, ValueEnum};
 
-use super::task::parse_label;
+use super::item::parse_label;
 use boomerang_client::What;
 use boomerang_task::{ClientRef, TaskRef};
 
@@ -29,7 +29,7 @@ pub struct Watch {
 /// The values of `--event`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
 pub enum EventKindArg {
-    /// A task was registered
+    /// A task was created
     Created,
     /// A client updated a task
     Changed,

@@ -4,19 +4,22 @@
 //! it prints a message and exits with code 2. Then the code that runs the command performs the
 //! checks that involve several arguments or read a file. Defaults match those of [`Options`].
 //!
-//! Each command family has its own module. [`delivery`] holds the callback and retry flags that
-//! several commands share, and [`timetable`] the flags for a schedule's due times.
+//! Each command family has its own module. [`item`] holds the flags that tasks, jobs and runs
+//! share, [`delivery`] the callback and retry flags, and [`timetable`] those for recurring work.
 
 pub mod backup;
 pub mod client;
 pub mod cluster;
 pub mod delivery;
+pub mod destination;
 pub mod dlq;
 pub mod events;
+pub mod item;
 pub mod job;
 pub mod listen;
 pub mod profile;
 pub mod queue;
+pub mod run;
 pub mod schedule;
 pub mod task;
 pub mod timetable;
@@ -39,12 +42,14 @@ use boomerang_task::time_format::parse_duration;
 use boomerang_task::{ClientId, Headers, Invalid, NamespaceName};
 use client::{AuditArgs, ClientCommand, NamespaceCommand, QuotaCommand};
 use cluster::ClusterCommand;
+use destination::DestinationCommand;
 use dlq::DlqCommand;
 use events::Watch;
 use job::JobCommand;
 use listen::Listen;
 use profile::ProfileCommand;
 use queue::QueueCommand;
+use run::RunCommand;
 use schedule::ScheduleCommand;
 use task::TaskCommand;
 use tz::TzCommand;
@@ -68,12 +73,10 @@ const CONNECTION_HEADING: &str = "Connection";
     after_help = "\
 Examples:
   boomtool listen --tcp 127.0.0.1:9980                 # in another terminal
-  boomtool task register hello --in 5s --callback tcp://127.0.0.1:9980
-  boomtool task list --watch
-  boomtool job submit --follow --shell 'echo hello'    # runs on a worker
+  boomtool task create hello --delay 5s --callback tcp://127.0.0.1:9980
+  boomtool job create --follow --shell 'echo hello'    # runs on a worker
   boomtool schedule next --cron '0 9 * * MON-FRI' --zone Europe/Berlin
-  boomtool dlq list
-  boomtool shell
+  boomtool apply -f boomerang.yaml --dry-run
   BOOMERANG_ADDR=10.0.0.7:9973 BOOMERANG_TOKEN=... boomtool task get 0190b2c4-...
 
 Run 'boomtool <command> --help' for details on a command."
@@ -92,7 +95,7 @@ pub struct Global {
     #[arg(long, global = true, env = "BOOMERANG_PROFILE", value_name = "NAME", help_heading = CONNECTION_HEADING)]
     #[arg(hide_short_help = true)]
     pub profile: Option<String>,
-    /// Node to connect to, or a comma-separated list of nodes in one cluster
+    /// TCP address of a node, or a comma-separated list of nodes in one cluster
     #[arg(
         long,
         global = true,
@@ -160,13 +163,13 @@ pub struct Global {
     pub ca: Option<PathBuf>,
     /// PEM client certificate. Without a password or token, it identifies the client and --client
     /// is ignored
-    #[arg(long, global = true, env = "BOOMERANG_CERT", value_name = "FILE", requires = "key", help_heading = CONNECTION_HEADING)]
+    #[arg(long, global = true, env = "BOOMERANG_CERT", value_name = "FILE", requires = "cert_key", help_heading = CONNECTION_HEADING)]
     #[arg(hide_short_help = true)]
     pub cert: Option<PathBuf>,
     /// PEM private key for --cert
-    #[arg(long, global = true, env = "BOOMERANG_KEY", value_name = "FILE", requires = "cert", help_heading = CONNECTION_HEADING)]
+    #[arg(long, global = true, env = "BOOMERANG_CERT_KEY", value_name = "FILE", requires = "cert", help_heading = CONNECTION_HEADING)]
     #[arg(hide_short_help = true)]
-    pub key: Option<PathBuf>,
+    pub cert_key: Option<PathBuf>,
     /// Request timeout, such as 500ms or 10s
     #[arg(
         long,
@@ -177,7 +180,7 @@ pub struct Global {
         help_heading = CONNECTION_HEADING
     )]
     #[arg(hide_short_help = true)]
-    pub timeout: Duration,
+    pub request_timeout: Duration,
     /// Print one JSON object per line; same as --output json
     #[arg(long, global = true)]
     pub json: bool,
@@ -202,24 +205,42 @@ pub enum Format {
 
 #[derive(Debug, Subcommand)]
 pub enum Command {
-    /// Register, inspect, update, pause and cancel tasks
+    /// Manage tasks, which call a receiver at a given time
     #[command(subcommand)]
     Task(TaskCommand),
-    /// Manage schedules: named tasks driven by cron expressions or intervals
+    /// Manage jobs, which workers take from a queue
+    #[command(subcommand)]
+    Job(JobCommand),
+    /// Manage runs, which execute the steps of a workflow
+    #[command(subcommand)]
+    Run(RunCommand),
+    /// Manage schedules, which repeat a callback, job or run
     #[command(subcommand)]
     Schedule(ScheduleCommand),
+    /// Make destinations, queues, workflows and schedules match a YAML file
+    ///
+    /// The file has the maps 'destinations', 'queues', 'workflows' and 'schedules'. Each key is a
+    /// name, and each value is the body of that resource's PUT request in the REST API. In secrets
+    /// and header values, ${VARIABLE} is replaced from the environment. See docs/guides/apply.md.
+    ///
+    /// Nothing is changed unless the whole file is valid. Applying it again changes nothing.
+    #[command(after_help = "\
+Examples:
+  boomtool apply -f boomerang.yaml --dry-run
+  boomtool apply -f boomerang.yaml --prune")]
+    Apply(ApplyArgs),
+    /// Manage destinations: named receivers with credentials and limits
+    #[command(subcommand)]
+    Destination(DestinationCommand),
     /// Manage the time zone data that schedules use
     #[command(subcommand)]
     Tz(TzCommand),
-    /// Manage workflows and their runs
+    /// Manage workflow definitions
     #[command(subcommand)]
     Workflow(WorkflowCommand),
     /// Inspect, replay and purge dead letters (deliveries that ran out of attempts)
     #[command(subcommand)]
     Dlq(DlqCommand),
-    /// Submit jobs, and view their output and results
-    #[command(subcommand)]
-    Job(JobCommand),
     /// Manage job queues
     #[command(subcommand)]
     Queue(QueueCommand),
@@ -256,7 +277,7 @@ pub enum Command {
         after_help = "\
 Examples:
   boomtool watch
-  boomtool watch --event dead --event retried
+  boomtool watch --event failed --event retried
   boomtool watch --label team=blue --json | jq .event
   boomtool watch --recent"
     )]
@@ -317,12 +338,26 @@ Examples:
     /// Write man pages for all commands to a directory
     #[command(after_help = "\
 Examples:
-  boomtool manual ~/.local/share/man/man1      # then: man boomtool-task-register")]
+  boomtool manual ~/.local/share/man/man1      # then: man boomtool-task-create")]
     Manual {
         /// Output directory; created if missing
         #[arg(value_name = "DIR")]
         dir: PathBuf,
     },
+}
+
+/// Arguments of `apply`.
+#[derive(Debug, Args)]
+pub struct ApplyArgs {
+    /// YAML or JSON file; '-' is standard input
+    #[arg(long, short, value_name = "FILE")]
+    pub file: PathBuf,
+    /// Show the differences without changing anything
+    #[arg(long)]
+    pub dry_run: bool,
+    /// Also delete what is missing from the sections that the file has
+    #[arg(long)]
+    pub prune: bool,
 }
 
 /// Arguments of `shell`.
@@ -373,12 +408,12 @@ impl Global {
         if !is_explicit("namespace") {
             self.namespace = shell.namespace.clone();
         }
-        if !is_explicit("timeout") {
-            self.timeout = shell.timeout;
+        if !is_explicit("request_timeout") {
+            self.request_timeout = shell.request_timeout;
         }
         if !is_explicit("tls") && !is_explicit("ca") && !is_explicit("cert") {
             (self.tls, self.ca) = (shell.tls, shell.ca.clone());
-            (self.cert, self.key) = (shell.cert.clone(), shell.key.clone());
+            (self.cert, self.cert_key) = (shell.cert.clone(), shell.cert_key.clone());
         }
         if self.format() == Format::Table {
             (self.json, self.output) = (shell.json, shell.output);
@@ -402,12 +437,12 @@ impl Global {
             },
         };
         let options = Options::new(self.addr.clone(), credentials);
-        let connect_timeout = options.connect_timeout.min(self.timeout);
+        let connect_timeout = options.connect_timeout.min(self.request_timeout);
         Ok(Options {
             namespace: self.namespace.clone(),
             tls: self.tls()?,
             connect_timeout,
-            request_timeout: self.timeout,
+            request_timeout: self.request_timeout,
             ..options
         })
     }
@@ -422,7 +457,7 @@ impl Global {
             std::fs::read(path).map_err(|source| ToolError::File { path: path.to_owned(), source })
         };
         let ca = self.ca.as_deref().map(read).transpose()?;
-        let tls = match (&self.cert, &self.key, ca) {
+        let tls = match (&self.cert, &self.cert_key, ca) {
             (Some(cert), Some(key), ca) => {
                 Tls::with_identity(ca.as_deref(), &read(cert)?, &read(key)?)
             }
@@ -431,7 +466,7 @@ impl Global {
             _ => return Ok(None),
         };
         tls.map(Some).map_err(|error| {
-            ToolError::Usage(Invalid::new(format!("--ca, --cert, --key: {error}")))
+            ToolError::Usage(Invalid::new(format!("--ca, --cert, --cert-key: {error}")))
         })
     }
 }
@@ -504,27 +539,32 @@ mod tests {
     #[test]
     fn valid_command_lines_parse() {
         for line in [
-            "task register hello --in 5s",
-            "task register --file - --at 2030-01-31T08:00:00Z --every 1h",
-            "task register - --every 1m",
-            "task register x --in 1s --callback grpc://h:1 --attempts 3 --backoff fixed --retry-interval 1s",
-            "--json task list --after 1896076800000 --recurring --limit 5",
-            "task list --all --once --addr a:1,b:2",
+            "task create hello --delay 5s",
+            "task create --file - --due 2030-01-31T08:00:00Z --every 1h",
+            "task create - --every 1m",
+            "task create x --delay 1s --callback grpc://h:1 --attempts 3 --backoff fixed --retry-interval 1s",
+            "--json task list --due-after 1896076800000 --recurring --limit 5",
+            "task list --all --recurring false --addr a:1,b:2",
             "client add orders --new-password x --admin --callback https://h/x",
             "client key orders --label ci --token k",
             "client revoke-key k1",
-            "task register --batch - --in 5s",
-            "task register x --every 5s --missed all:3 --overlap --count 9 --until 2030-01-31T08:00:00Z",
-            "task register x --in 1s --idempotency-key k --idempotency-ttl 1h --name n --label a=b --label c=",
-            "task register x --in 1s --callback udp://h:1 --ack --callback-timeout 2s --attempts 3 --jitter 20% --dead-letters http://d",
+            "task create --batch - --delay 5s",
+            "task create x --every 5s --missed all --missed-max 3 --overlap allow --count 9 --until 2030-01-31T08:00:00Z",
+            "task create x --delay 1s --idempotency-key k --idempotency-ttl 1h --name n --label a=b --label c=",
+            "task create x --delay 1s --callback udp://h:1 --acknowledge --timeout 2s --attempts 3 --jitter-percent 20% --dead-letters http://d",
             "task list --state retrying --name-prefix n --label a=b --watch",
             "task list --watch 500ms",
-            "dlq list --client-id orders --died-after 1896076800000 --class bad-status --name-prefix n --limit 3",
+            "dlq list --client-id orders --failed-after 1896076800000 --class bad-status --name-prefix n --limit 3",
             "dlq replay --all --class timeout",
             "dlq purge --all --yes",
             "client add guest --new-password x --delay-max 7d --payload-max 4KiB",
             "listen --tcp 127.0.0.1:0 --count 3 --status error --delay 10ms --quiet --json",
             "listen --tcp a:1 --tcp a:2 --grpc a:3 --http a:4 --udp a:5 --fail-rate 0.5 --status 503 --status overloaded",
+            "task register x",
+            "job submit --handler h",
+            "job status key:k",
+            "quota set orders --rate 5/s",
+            "schedule create n --cron @daily --overlap cancel_previous -- ls -l",
             "completions zsh",
             "shell --no-history",
         ] {
@@ -535,7 +575,7 @@ mod tests {
         for line in [
             format!("task get {ID} --history"),
             format!("task get {ID} --watch"),
-            format!("task update {ID} --in 5s --payload x --if-version 3"),
+            format!("task update {ID} --delay 5s --payload x --if-version 3"),
             format!("task pause {ID} {ID}"),
             format!("task resume {ID}"),
             format!("dlq get {ID}@5"),
@@ -549,43 +589,39 @@ mod tests {
     #[test]
     fn invalid_command_lines_report_the_cause() {
         for (line, expected) in [
-            ("task register hello", "--in"),
-            ("task register --in 5s", "PAYLOAD"),
-            ("task register x --in 5s --at 1896076800000", "cannot be used with"),
-            ("task register x --file f --in 5s", "cannot be used with"),
-            ("task register x --in 30", "has no unit"),
-            ("task register x --every 0s", "must not be zero"),
-            ("task register x --at tomorrow", "not a valid timestamp"),
-            ("task register x --in 1s --callback h:1", "has no scheme"),
-            ("task register x --in 1s --callback tcp://h", "not host:port"),
-            ("task register x --in 1s --callback ftp://h:1", "not a callback protocol"),
-            ("task get nonsense", "is not a UUID"),
-            ("task cancel", "required"),
+            ("task create x --delay 5s --due 1896076800000", "cannot be used with"),
+            ("task create x --file f --delay 5s", "cannot be used with"),
+            ("task create x --delay 30", "has no unit"),
+            ("task create x --every 0s", "must not be zero"),
+            ("task create x --due tomorrow", "not a valid timestamp"),
+            ("task create x --delay 1s --callback h:1", "has no scheme"),
+            ("task create x --delay 1s --callback tcp://h", "not host:port"),
+            ("task create x --delay 1s --callback ftp://h:1", "not a callback protocol"),
+            ("task get nonsense", "invalid value"),
+            ("job get nonsense", "neither an ID nor key:KEY"),
+            ("run cancel --name=", "a value is required"),
+            ("task create --destination crm/orders", "not a destination name"),
             ("cluster resume", "--overdue"),
             ("schedule delete", "required"),
             ("schedule next nightly --cron @daily", "cannot be used with"),
-            ("schedule create n --every 1h+5", "has no unit"),
-            ("schedule create n --every 1h --if-running buffer-all:0", "from 1 to"),
-            ("schedule put nightly x --every 1d --name other", "cannot be used with"),
-            ("task list --recurring --once", "cannot be used with"),
+            ("schedule create n --every 1h --buffer-max 0", "0 is not in"),
             ("task list --all --limit 3", "cannot be used with"),
             ("listen", "--tcp"),
             ("listen --tcp h:1 --count 0", "0 is not in"),
-            ("task list --timeout 0s", "must not be zero"),
+            ("task list --request-timeout 0s", "must not be zero"),
             ("task list --state asleep", "possible values: scheduled"),
             ("task list --label blue", "is not KEY=VALUE"),
-            ("task register x --every 1s --missed never", "not one of: once, skip"),
-            ("task register x --in 1s --jitter 101", "not a percentage"),
-            ("task register x --in 1s --secret whsec_!", "not base64"),
-            ("task register x --batch f", "cannot be used with"),
-            ("job submit", "--shell"),
-            ("job submit --shell x -- y", "cannot be used with"),
-            ("job submit --handler h --env a=b", "cannot be used with"),
-            ("job submit --shell x --every 1m --follow", "cannot be used with"),
-            ("job submit --shell x --cpu 500m", "like 2 or 0.5"),
+            ("task create x --every 1s --missed never", "invalid value"),
+            ("task create x --delay 1s --jitter-percent 101", "not a percentage"),
+            ("task create x --delay 1s --secret whsec_!", "not base64"),
+            ("task create x --batch f", "cannot be used with"),
+            ("job create", "--shell"),
+            ("job create --shell x -- y", "cannot be used with"),
+            ("job create --handler h --env a=b", "cannot be used with"),
+            ("job create --shell x --every 1m", "unexpected argument"),
+            ("job create --shell x --cpu 500m", "like 2 or 0.5"),
             ("queue pause a/b", "letters, digits"),
             ("dlq get 5", "<task id>@<milliseconds>"),
-            ("dlq replay", "required"),
             ("dlq purge 018bcfe5-6800-7003-8000-000000000001@5 --all", "cannot be used with"),
             ("client add x --new-password y --payload-max 4KB", "unknown size unit"),
             ("listen --http a:1 --fail-rate 30", "30%"),
@@ -600,7 +636,7 @@ mod tests {
             assert_eq!(error.exit_code(), 2, "{line}");
         }
         assert_eq!(
-            parse("task register --help").unwrap_err().kind(),
+            parse("task create --help").unwrap_err().kind(),
             clap::error::ErrorKind::DisplayHelp
         );
     }
@@ -619,12 +655,35 @@ mod tests {
     }
 
     #[test]
-    fn register_help_describes_batch_format() {
-        let help = parse("task register --help").unwrap_err().to_string();
+    fn create_help_describes_batch_format() {
+        let help = parse("task create --help").unwrap_err().to_string();
         assert!(
             help.contains("--batch reads one JSON object") && help.contains("payload_base64"),
             "{help}"
         );
+    }
+
+    #[test]
+    fn tasks_jobs_and_runs_share_verbs_and_flags() {
+        let program = Cli::command();
+        let selection = "all dry-run yes state finished name name-prefix label key client-id";
+        for resource in ["task", "job", "run"] {
+            for (verb, flags) in [
+                ("create", "delay due key on-conflict idempotency-key name label"),
+                ("get", ""),
+                ("list", "limit all state finished name name-prefix label key client-id"),
+                ("update", "delay due"),
+                ("cancel", selection),
+                ("retry", selection),
+            ] {
+                let command = program.find_subcommand(resource).unwrap().find_subcommand(verb);
+                let command = command.unwrap_or_else(|| panic!("{resource} {verb} is missing"));
+                for flag in flags.split_whitespace() {
+                    let has_flag = command.get_arguments().any(|arg| arg.get_long() == Some(flag));
+                    assert!(has_flag, "{resource} {verb} has no --{flag}");
+                }
+            }
+        }
     }
 
     #[test]
@@ -653,7 +712,7 @@ mod tests {
 
     #[test]
     fn shell_line_inherits_unspecified_flags() {
-        let shell = parse("shell --addr a:1 --token t --timeout 3s --json").unwrap().global;
+        let shell = parse("shell --addr a:1 --token t --request-timeout 3s --json").unwrap().global;
         let inherited = |line: &str| {
             let words = std::iter::once("boomtool").chain(line.split_whitespace());
             let matches = Cli::command().try_get_matches_from(words).unwrap();
@@ -673,7 +732,7 @@ mod tests {
 
     #[test]
     fn token_or_certificate_replaces_password() {
-        let cli = parse("task list --client orders --password p --timeout 2s").unwrap();
+        let cli = parse("task list --client orders --password p --request-timeout 2s").unwrap();
         let options = cli.global.options().unwrap();
         assert!(
             matches!(&options.credentials, Credentials::Password { client_id, .. } if client_id.as_str() == "orders")
@@ -684,9 +743,9 @@ mod tests {
             matches!(cli.global.options().unwrap().credentials, Credentials::Token(token) if token == "t")
         );
         for (line, uses_certificate_auth) in [
-            ("task list --cert c --key k", true),
-            ("task list --cert c --key k --password p", false),
-            ("task list --cert c --key k --token t", false),
+            ("task list --cert c --cert-key k", true),
+            ("task list --cert c --cert-key k --password p", false),
+            ("task list --cert c --cert-key k --token t", false),
             ("task list", false),
         ] {
             assert_eq!(
@@ -716,6 +775,6 @@ mod tests {
         assert!(error.contains("contains no PEM certificate"), "{error}");
         let error = options("task list --ca none.pem").unwrap_err().to_string();
         assert_eq!(error, "cannot read none.pem");
-        assert!(parse("task list --cert c").is_err(), "--cert should require --key");
+        assert!(parse("task list --cert c").is_err(), "--cert should require --cert-key");
     }
 }

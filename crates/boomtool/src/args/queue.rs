@@ -21,7 +21,7 @@ Examples:
     /// Create or update a queue and show its settings; omitted settings are unchanged
     #[command(after_help = "\
 Examples:
-  boomtool queue set mail --rate 100 --rate-period 1m --attempts 10
+  boomtool queue set mail --rate-limit 100/m --attempts 10
   boomtool queue set video --partitions 4 --lease 2m --keep 7d")]
     Set(Box<QueueSet>),
     /// Stop leasing jobs to workers; running jobs continue and new jobs are accepted
@@ -34,7 +34,7 @@ Examples:
 Examples:
   boomtool queue resume mail")]
     Resume(QueueNameArg),
-    /// Permanently delete a queue's waiting jobs
+    /// Permanently delete a queue's pending jobs
     #[command(after_help = "\
 Examples:
   boomtool queue purge mail
@@ -56,11 +56,11 @@ Examples:
   boomtool queue purge mail --everything --yes    # finished jobs count too
   boomtool queue delete mail")]
     Delete(QueueNameArg),
-    /// Print the number of waiting jobs, including those not yet due
+    /// Print the number of pending jobs: those that are scheduled, queued or retrying
     #[command(after_help = "\
 Examples:
   boomtool queue depth mail
-  boomtool queue depth mail --json | jq '.counts.waiting + .counts.running'")]
+  boomtool queue depth mail --json | jq '.counts.pending + .counts.running'")]
     Depth(QueueNameArg),
 }
 
@@ -87,16 +87,12 @@ pub struct QueueSet {
     /// Time without a heartbeat before a job is reassigned; applies to new jobs [initially: 30s]
     #[arg(long, value_name = "DURATION", value_parser = parse_timeout)]
     lease: Option<Duration>,
-    /// Maximum jobs leased per --rate-period; 0 means no limit
-    #[arg(long, value_name = "N")]
-    rate: Option<u32>,
-    /// Period for --rate [initially: 1s]
-    #[arg(long, value_name = "DURATION", value_parser = parse_timeout)]
-    rate_period: Option<Duration>,
+    #[command(flatten)]
+    rate: RateArgs,
     /// Maximum running jobs per concurrency key; 0 means no limit
     #[arg(long, value_name = "N")]
     concurrency_per_key: Option<u32>,
-    /// Maximum waiting jobs; further jobs are rejected. 0 means no limit
+    /// Maximum pending jobs; further jobs are rejected. 0 means no limit
     #[arg(long, value_name = "N")]
     max_length: Option<u64>,
     /// Retention of finished jobs, results and logs [initially: 1d]
@@ -115,13 +111,14 @@ pub struct QueueSet {
 impl QueueSet {
     /// The settings given on the command line. Omitted ones are `None`.
     pub fn settings(&self) -> Result<proto::QueueSettings, Invalid> {
+        let (rate_limit, rate_period_ms) = self.rate.fields()?;
         Ok(proto::QueueSettings {
             partitions: self.partitions,
             priorities: self.priorities,
             lease_ms: self.lease.map(millis),
             retry: self.retry.retry()?.as_ref().map(retry_to),
-            rate_limit: self.rate,
-            rate_period_ms: self.rate_period.map(millis),
+            rate_limit,
+            rate_period_ms,
             concurrency_per_key: self.concurrency_per_key,
             max_length: self.max_length,
             paused: None,
@@ -129,5 +126,56 @@ impl QueueSet {
             keep_bytes: self.keep_bytes,
             log_bytes: self.log_bytes,
         })
+    }
+}
+
+/// The rate limit of a queue or destination.
+#[derive(Debug, Args)]
+pub struct RateArgs {
+    /// Maximum attempts per period: 5/s, 100/10m, or 0 for no limit
+    #[arg(long, value_name = "RATE", value_parser = parse_rate)]
+    rate_limit: Option<(u32, Option<Duration>)>,
+    /// Period of a --rate-limit that names none [initially: 1s]
+    #[arg(long, value_name = "DURATION", value_parser = parse_timeout)]
+    #[arg(hide_short_help = true)]
+    rate_period: Option<Duration>,
+}
+
+impl RateArgs {
+    /// `rate_limit` and `rate_period_ms`. Omitted ones are `None`.
+    pub(super) fn fields(&self) -> Result<(Option<u32>, Option<u64>), Invalid> {
+        let period = self.rate_limit.and_then(|(_, period)| period);
+        if period.is_some() && self.rate_period.is_some() {
+            return Err(Invalid::new("--rate-period: --rate-limit already names a period"));
+        }
+        Ok((self.rate_limit.map(|(limit, _)| limit), period.or(self.rate_period).map(millis)))
+    }
+}
+
+/// Parses `5`, `5/s` or `100/10m` into a count and its period.
+pub(super) fn parse_rate(text: &str) -> Result<(u32, Option<Duration>), String> {
+    let (count, period) = match text.split_once('/') {
+        Some((count, unit)) if unit.starts_with(char::is_alphabetic) => {
+            (count, Some(parse_timeout(&format!("1{unit}"))?))
+        }
+        Some((count, period)) => (count, Some(parse_timeout(period)?)),
+        None => (text, None),
+    };
+    let count = count.parse().map_err(|_| "is not a rate; use a value like 5/s or 100/10m")?;
+    Ok((count, period))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn rate_may_name_its_period() {
+        let seconds = |seconds| Some(Duration::from_secs(seconds));
+        assert_eq!(
+            ["5", "5/s", "100/10m"].map(parse_rate),
+            [Ok((5, None)), Ok((5, seconds(1))), Ok((100, seconds(600)))]
+        );
+        assert!(["", "x/s", "5/", "5/0s", "5/x"].into_iter().all(|text| parse_rate(text).is_err()));
     }
 }

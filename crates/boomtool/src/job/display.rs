@@ -1,34 +1,35 @@
-//! Formats jobs and their runs as text.
+//! Formats jobs and their attempts as text.
 
 use std::collections::HashMap;
 
 use indicatif::HumanBytes;
 
 use crate::display::{
-    due_text, format_elapsed, key_value_table, non_empty, non_zero, or_dash, printable, truncate,
+    due_text, format_elapsed, key_value_table, non_empty, non_zero, or_dash, printable, text_block,
+    truncate,
 };
 use crate::output::payload_text;
 use boomerang_task::time_format::{format_duration, format_instant};
-use boomerang_wire::proto::{Job, Resources, Run, Work, run::State};
+use boomerang_wire::proto::{Job, JobAttempt, Resources, Work, job_attempt::State};
 
 /// Maximum characters of a command or error in a table cell.
 const CELL_WIDTH: usize = 60;
 
 pub const JOB_TITLES: [&str; 9] =
     ["JOB", "QUEUE", "NAME", "STATE", "DUE", "ATTEMPT", "WORKER", "EXIT", "WORK"];
-pub const RUN_TITLES: [&str; 8] =
-    ["RUN", "ATTEMPT", "STATE", "WORKER", "STARTED", "TOOK", "EXIT", "ERROR"];
+pub const ATTEMPT_TITLES: [&str; 8] =
+    ["ATTEMPT", "CLAIM", "STATE", "WORKER", "STARTED", "TOOK", "EXIT", "ERROR"];
 
 pub fn job_state(job: &Job) -> String {
     if job.cancelling { "cancelling".into() } else { job.state().as_str_name().to_lowercase() }
 }
 
-pub fn run_state(run: &Run) -> String {
-    run.state().as_str_name().to_lowercase()
+pub fn attempt_state(attempt: &JobAttempt) -> String {
+    attempt.state().as_str_name().to_lowercase()
 }
 
 pub fn job_row(job: &Job) -> Vec<String> {
-    let latest_run = job.runs.first();
+    let latest = job.attempts.first();
     vec![
         job.job_id.clone(),
         job.queue.clone(),
@@ -36,8 +37,8 @@ pub fn job_row(job: &Job) -> Vec<String> {
         job_state(job),
         due_text(job.due_ms),
         format!("{} of {}", job.attempt, job.max_attempts),
-        latest_run.map_or("-".into(), |run| run.worker_id.clone()),
-        latest_run.map_or("-".into(), exit_text),
+        latest.map_or("-".into(), |attempt| attempt.worker_id.clone()),
+        latest.map_or("-".into(), exit_text),
         job.work.as_ref().map_or("-".into(), |work| truncate(&work_text(work), CELL_WIDTH)),
     ]
 }
@@ -55,52 +56,56 @@ pub fn job_text(job: &Job) -> String {
         ("queue", format!("{}, partition {}, priority {}", job.queue, job.partition, job.priority)),
         ("client", job.client_id.clone()),
         ("task", job.task_id.clone()),
+        ("run", job.run_id.clone()),
         ("name", job.name.clone()),
+        ("key", job.key.clone()),
         ("labels", labels_text(&job.labels)),
         ("work", work_text(&work)),
         ("payload", bytes_text(&work.payload)),
+        ("content type", headers.content_type),
         ("needs", job.needs.as_ref().map(resources_text).unwrap_or_default()),
-        ("submitted", format_instant(job.submitted_ms)),
+        ("created", format_instant(job.created_ms)),
         ("due", due_text(job.due_ms)),
         ("ended", non_zero(job.ended_ms).map(format_instant).unwrap_or_default()),
         ("attempt", format!("{} of {}", job.attempt, job.max_attempts)),
         ("lease", format_duration(job.lease_ms)),
-        ("time limit", non_zero(job.timeout_ms).map(format_duration).unwrap_or_default()),
-        ("dedup key", job.idempotency_key.clone()),
-        ("unique key", job.unique_key.clone()),
+        ("timeout", non_zero(job.timeout_ms).map(format_duration).unwrap_or_default()),
+        ("idempotency key", job.idempotency_key.clone()),
         ("concurrency key", job.concurrency_key.clone()),
         ("correlation id", headers.correlation_id),
         ("traceparent", headers.traceparent),
         ("progress", bytes_text(&job.progress)),
     ];
-    if let Some(run) = job.runs.first() {
+    if let Some(attempt) = job.attempts.first() {
         rows.extend([
-            ("last run", run_text(run)),
-            ("result", bytes_text(&run.result)),
-            ("log tail", bytes_text(&run.log_tail)),
+            ("last attempt", attempt_text(attempt)),
+            ("result", bytes_text(&attempt.result)),
+            ("log tail", bytes_text(&attempt.log_tail)),
         ]);
     }
     rows.retain(|(_, value)| !value.is_empty());
-    key_value_table(rows)
+    let stack = job.attempts.first().and_then(|attempt| text_block("stack", &attempt.stack));
+    key_value_table(rows) + &stack.unwrap_or_default()
 }
 
-pub fn run_row(run: &Run) -> Vec<String> {
+pub fn attempt_row(attempt: &JobAttempt) -> Vec<String> {
     vec![
-        run.number.to_string(),
-        run.attempt.to_string(),
-        run_state(run),
-        run.worker_id.clone(),
-        format_instant(run.started_ms),
-        non_zero(run.ended_ms)
-            .map_or("-".into(), |ended_ms| format_elapsed(ended_ms.saturating_sub(run.started_ms))),
-        exit_text(run),
-        or_dash(&truncate(&run.error, CELL_WIDTH)),
+        attempt.attempt.to_string(),
+        attempt.claim.to_string(),
+        attempt_state(attempt),
+        attempt.worker_id.clone(),
+        format_instant(attempt.started_ms),
+        non_zero(attempt.ended_ms).map_or("-".into(), |ended_ms| {
+            format_elapsed(ended_ms.saturating_sub(attempt.started_ms))
+        }),
+        exit_text(attempt),
+        or_dash(&truncate(&attempt.error, CELL_WIDTH)),
     ]
 }
 
-/// A sentence such as `run 2 on worker b failed with exit code 3`.
-pub fn run_text(run: &Run) -> String {
-    let outcome = match run.state() {
+/// A sentence such as `attempt 2 on worker b failed with exit code 3`.
+pub fn attempt_text(attempt: &JobAttempt) -> String {
+    let outcome = match attempt.state() {
         State::Running => "is running",
         State::Succeeded => "succeeded",
         State::Failed => "failed",
@@ -110,22 +115,22 @@ pub fn run_text(run: &Run) -> String {
         State::Cancelled => "was cancelled",
         State::Any => "is in an unknown state",
     };
-    let mut text = format!("run {} on worker {} {outcome}", run.number, run.worker_id);
-    if let Some(code) = run.exit_code {
+    let mut text = format!("attempt {} on worker {} {outcome}", attempt.attempt, attempt.worker_id);
+    if let Some(code) = attempt.exit_code {
         text.push_str(&format!(" with exit code {code}"));
     }
     // Omit the error if it is empty or just repeats the end of the sentence.
-    if !text.ends_with(&run.error) {
-        text.push_str(&format!(" ({})", run.error));
+    if !text.ends_with(&attempt.error) {
+        text.push_str(&format!(" ({})", attempt.error));
     }
     printable(&text)
 }
 
-fn exit_text(run: &Run) -> String {
-    run.exit_code.map_or("-".into(), |code| code.to_string())
+fn exit_text(attempt: &JobAttempt) -> String {
+    attempt.exit_code.map_or("-".into(), |code| code.to_string())
 }
 
-fn work_text(work: &Work) -> String {
+pub fn work_text(work: &Work) -> String {
     let mut words: Vec<String> = Vec::new();
     words.extend(non_empty(&work.handler).map(|handler| format!("{handler}()")));
     words.extend(work.container.as_ref().map(|container| format!("[{}]", container.image)));
@@ -151,7 +156,7 @@ pub fn resources_text(resources: &Resources) -> String {
     parts.into_iter().flatten().collect::<Vec<_>>().join(", ")
 }
 
-fn labels_text(labels: &HashMap<String, String>) -> String {
+pub fn labels_text(labels: &HashMap<String, String>) -> String {
     let mut labels: Vec<_> = labels.iter().map(|(key, value)| format!("{key}={value}")).collect();
     labels.sort();
     labels.join("  ")

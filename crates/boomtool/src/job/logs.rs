@@ -1,5 +1,5 @@
-//! Prints a job's log. Each lease of the job by a worker is a job run with its own log. This module
-//! prints the log of one run, or follows successive runs until the job ends.
+//! Prints a job's log. Each claim of the job by a worker has its own log. This module prints the
+//! log of one claim, or follows successive claims until the job ends.
 
 use std::borrow::Cow;
 use std::io::{self, IsTerminal, Write};
@@ -7,17 +7,15 @@ use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use serde_json::json;
 
-use super::display::{job_state, resources_text, run_text};
+use super::display::{attempt_text, job_state, resources_text};
 use super::get;
 use crate::display::{due_text, printable};
 use crate::output::{Output, merged, note};
-use crate::watch::should_retry;
+use crate::watch::with_retries;
 use crate::{ToolError, queue};
 use boomerang_client::{Client, ClientError};
 use boomerang_model as model;
-use boomerang_task::TaskId;
-use boomerang_wire::problems::Code;
-use boomerang_wire::proto::{self, Job, LogChunk, ReadLogRequest, Run, job::State};
+use boomerang_wire::proto::{self, Job, JobAttempt, LogChunk, ReadLogRequest, job::State};
 
 /// Long-poll timeout for more log output.
 const OUTPUT_WAIT_MS: u64 = 20_000;
@@ -25,38 +23,38 @@ const OUTPUT_WAIT_MS: u64 = 20_000;
 /// How long a due job may wait for a worker before the reason for the delay is printed.
 const WORKER_WAIT_MS: u64 = 2_000;
 
-/// Delay before retrying after a transient error.
-const RETRY_DELAY: Duration = Duration::from_millis(500);
-
-/// Streams the logs of all runs, starting at run number `first_run` or else at the latest run.
-/// Returns an error unless the job succeeds.
+/// Streams the logs of all claims, starting at `first_claim` or else at the latest one. Returns an
+/// error unless the job succeeds.
 pub(super) async fn follow(
     client: &Client,
-    id: TaskId,
-    first_run: Option<u32>,
+    reference: &str,
+    first_claim: Option<u32>,
     output: &Output,
 ) -> Result<(), ToolError> {
-    let mut job = with_retries(|| get(client, id)).await?;
-    let mut next_run = first_run.or(job.runs.first().map(|run| run.number)).unwrap_or(1);
+    let mut job = with_retries(|| get(client, reference)).await?;
+    // Use the ID from here on, because a key can pass to another job.
+    let id = job.job_id.clone();
+    let mut next_claim =
+        first_claim.or(job.attempts.first().map(|latest| latest.claim)).unwrap_or(1);
     loop {
-        // Runs are ordered newest first, so this finds the oldest run that is still to be printed.
-        let run_to_print = job.runs.iter().rfind(|run| run.number >= next_run);
-        match run_to_print {
-            Some(run) => {
-                note(&run_start_text(&job, run));
-                print(client, id, run.number, true, output).await?;
-                next_run = run.number.saturating_add(1);
+        // Attempts are ordered newest first, so this finds the oldest that is still to be printed.
+        let to_print = job.attempts.iter().rfind(|attempt| attempt.claim >= next_claim);
+        match to_print {
+            Some(attempt) => {
+                note(&start_text(&job, attempt));
+                print(client, &id, attempt.claim, true, output).await?;
+                next_claim = attempt.claim.saturating_add(1);
             }
             None if has_ended(&job) => break,
-            None => await_run(client, &job, next_run).await?,
+            None => await_claim(client, &job, next_claim).await?,
         }
-        let printed_run = run_to_print.map(|run| run.number);
-        job = with_retries(|| get(client, id)).await?;
-        // Report how the printed run ended. Skip the job's final run, whose outcome is printed
-        // after the loop.
-        let mut runs = job.runs.iter().skip(usize::from(has_ended(&job)));
-        if let Some(run) = runs.find(|run| Some(run.number) == printed_run) {
-            note(&run_text(run));
+        let printed_claim = to_print.map(|attempt| attempt.claim);
+        job = with_retries(|| get(client, &id)).await?;
+        // Report how the printed attempt ended. Skip the job's final attempt, whose outcome is
+        // printed after the loop.
+        let mut attempts = job.attempts.iter().skip(usize::from(has_ended(&job)));
+        if let Some(attempt) = attempts.find(|attempt| Some(attempt.claim) == printed_claim) {
+            note(&attempt_text(attempt));
         }
     }
     if output.json {
@@ -65,7 +63,7 @@ pub(super) async fn follow(
     let summary = format!(
         "job {}: {}",
         job_state(&job),
-        job.runs.first().map_or("it never ran".into(), run_text)
+        job.attempts.first().map_or("it never ran".into(), attempt_text)
     );
     if job.state() != State::Succeeded {
         return Err(ToolError::Failed(summary));
@@ -75,28 +73,29 @@ pub(super) async fn follow(
 }
 
 fn has_ended(job: &Job) -> bool {
-    !matches!(job.state(), State::Waiting | State::Running)
+    matches!(job.state(), State::Succeeded | State::Failed | State::Cancelled)
 }
 
-fn run_start_text(job: &Job, run: &Run) -> String {
-    let previous = job.runs.iter().find(|previous| previous.number < run.number);
-    let action = match previous.filter(|previous| previous.worker_id != run.worker_id) {
-        Some(previous) if previous.state() != proto::run::State::Failed => {
+fn start_text(job: &Job, attempt: &JobAttempt) -> String {
+    let previous = job.attempts.iter().find(|previous| previous.claim < attempt.claim);
+    let action = match previous.filter(|previous| previous.worker_id != attempt.worker_id) {
+        Some(previous) if previous.state() != proto::job_attempt::State::Failed => {
             format!("takes over from {}", previous.worker_id)
         }
         _ => "started the job".to_owned(),
     };
     format!(
-        "run {}: worker {} {action} (attempt {} of {})",
-        run.number, run.worker_id, run.attempt, job.max_attempts
+        "attempt {} of {}: worker {} {action}",
+        attempt.attempt, job.max_attempts, attempt.worker_id
     )
 }
 
-/// Waits until run number `run` starts or the job ends. If that takes a while, prints the reason.
-async fn await_run(client: &Client, job: &Job, run: u32) -> Result<(), ClientError> {
+/// Waits until claim number `claim` starts or the job ends. If that takes a while, prints the
+/// reason.
+async fn await_claim(client: &Client, job: &Job, claim: u32) -> Result<(), ClientError> {
     let request = ReadLogRequest {
         job_id: job.job_id.clone(),
-        run,
+        claim,
         offset: 0,
         limit_bytes: 1,
         wait_ms: WORKER_WAIT_MS,
@@ -105,12 +104,12 @@ async fn await_run(client: &Client, job: &Job, run: u32) -> Result<(), ClientErr
     loop {
         let was_due = UNIX_EPOCH + Duration::from_millis(job.due_ms) <= SystemTime::now();
         let response = with_retries(|| client.call(request.clone())).await?;
-        if response.run > 0 || response.ended {
+        if response.claim > 0 || response.ended {
             return Ok(());
         }
         let name = &job.queue;
         let reason = if job.state() == State::Running {
-            format!("run {run} has not started")
+            format!("claim {claim} has not started")
         } else if !was_due {
             format!("the job is due at {}", due_text(job.due_ms))
         } else if queue::get(client, name).await.is_ok_and(|queue| queue::is_paused(&queue)) {
@@ -131,24 +130,25 @@ async fn await_run(client: &Client, job: &Job, run: u32) -> Result<(), ClientErr
     }
 }
 
-/// Prints the log of one run (0 means the latest). With `wait`, keeps streaming until the run ends.
+/// Prints the log of one claim (0 means the latest). With `wait`, streams until the claim ends.
 pub(super) async fn print(
     client: &Client,
-    id: TaskId,
-    run: u32,
+    id: &str,
+    claim: u32,
     wait: bool,
     output: &Output,
 ) -> Result<(), ToolError> {
     let wait_ms = if wait { OUTPUT_WAIT_MS } else { 0 };
-    let mut request = ReadLogRequest { job_id: id.to_string(), run, wait_ms, ..Default::default() };
+    let mut request =
+        ReadLogRequest { job_id: id.to_owned(), claim, wait_ms, ..Default::default() };
     loop {
         let read = || client.call(request.clone());
         let response = if wait { with_retries(read).await? } else { read().await? };
-        if response.run == 0 && !wait {
+        if response.claim == 0 && !wait {
             let reason =
-                if run == 0 { "has not run".to_owned() } else { format!("has no run {run}") };
+                if claim == 0 { "has not run".to_owned() } else { format!("has no claim {claim}") };
             return Err(ToolError::Failed(format!(
-                "the job {reason}; see 'boomtool job status {id}'"
+                "the job {reason}; see 'boomtool job get {id}'"
             )));
         }
         if response.offset > request.offset {
@@ -159,22 +159,27 @@ pub(super) async fn print(
         }
         let mut offset = response.offset;
         for chunk in &response.chunks {
-            print_chunk(chunk, response.run, offset, output)?;
+            print_chunk(chunk, response.claim, offset, output)?;
             offset += chunk.data.len() as u64;
         }
         if response.ended || (!wait && response.next_offset <= request.offset) {
             return Ok(());
         }
-        // Replace 0 (the latest run) with the actual run number, so that later requests read the
-        // same run even if a newer one starts.
-        request.run = request.run.max(response.run);
+        // Replace 0 (the latest claim) with the actual number, so that later requests read the
+        // same log even if a newer one starts.
+        request.claim = request.claim.max(response.claim);
         request.offset = request.offset.max(response.next_offset);
     }
 }
 
-fn print_chunk(chunk: &LogChunk, run: u32, offset: u64, output: &Output) -> Result<(), ToolError> {
+fn print_chunk(
+    chunk: &LogChunk,
+    claim: u32,
+    offset: u64,
+    output: &Output,
+) -> Result<(), ToolError> {
     if output.json {
-        let position = json!({ "run": run, "offset": offset });
+        let position = json!({ "claim": claim, "offset": offset });
         output.line(String::new, || {
             merged(model::jobs::logs::LogChunk::from(chunk.clone()), position)
         })
@@ -202,28 +207,6 @@ fn escape_for_terminal(data: &[u8], terminal: bool) -> Cow<'_, [u8]> {
         }
     }
     Cow::Owned(escaped)
-}
-
-/// Retries on transient errors indefinitely, so that following a job survives node restarts and
-/// leader elections.
-async fn with_retries<T, F: Future<Output = Result<T, ClientError>>>(
-    call: impl Fn() -> F,
-) -> Result<T, ClientError> {
-    loop {
-        match Box::pin(call()).await {
-            Err(error)
-                if matches!(
-                    error.code(),
-                    Some(Code::NotLeader | Code::Overloaded | Code::MaybeDone)
-                ) =>
-            {
-                note(&format!("{error}; retrying"));
-            }
-            Err(error) if should_retry(&error) => {}
-            response => return response,
-        }
-        tokio::time::sleep(RETRY_DELAY).await;
-    }
 }
 
 #[cfg(test)]

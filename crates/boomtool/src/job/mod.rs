@@ -1,99 +1,96 @@
-//! `boomtool job`: submit, list, status, logs, runs, cancel, retry.
+//! `boomtool job`: create, get, list, attempts, logs, update, cancel, retry.
 //!
 //! - `logs`: printing and following job logs
-//! - `display`: text formatting of jobs and job runs
+//! - `display`: text formatting of jobs and attempts
 
 pub mod display;
 mod logs;
 
-use serde_json::json;
-
-use super::args::job::{JobCommand, JobIds, JobList, Submit};
-use super::args::millis;
-use super::output::{merged, note};
-use super::task::{payload, registered_text};
-use super::{Context, ToolError};
-use boomerang_client::{Client, ClientError, Registered};
-use boomerang_model as model;
-use boomerang_model::jobs::{JobChanged, JobState};
+use super::args::item::ItemRef;
+use super::args::job::{Create, JobCommand, JobList, JobSelection};
+use super::bulk::{self, ItemResult};
+use super::display::{created_text, text_block};
+use super::output::note;
+use super::{Context, ToolError, pages, payload};
+use boomerang_client::{Client, ClientError, Registered, TaskState};
+use boomerang_model::jobs as model;
 use boomerang_task::TaskId;
-use boomerang_wire::convert::task_for_job;
-use boomerang_wire::problems::Code;
-use boomerang_wire::proto::{self, Job, job::State};
+use boomerang_wire::proto::bulk_change::Action;
+use boomerang_wire::proto::start_bulk_request::Filter;
+use boomerang_wire::proto::{self, Job};
 use boomerang_wire::responses::ResponseStatus;
-use display::{JOB_TITLES, RUN_TITLES, job_row, job_text, run_row, run_state};
-
-/// Jobs per `list` request.
-const PAGE_SIZE: u64 = 100;
+use display::{ATTEMPT_TITLES, JOB_TITLES, attempt_row, attempt_state, job_row, job_text};
 
 pub(super) async fn run(command: JobCommand, context: &Context) -> Result<(), ToolError> {
     let (client, output) = (context.connect().await?, &context.output);
     match command {
-        JobCommand::Submit(args) => Box::pin(submit(&client, *args, context)).await?,
-        JobCommand::List(args) => list(&client, *args, context).await?,
-        JobCommand::Status { id } => {
-            let job = get(&client, id).await?;
-            output.line(|| job_text(&job), || model::jobs::Job::from(job.clone()))?;
+        JobCommand::Create(args) => Box::pin(create(&client, *args, context)).await?,
+        JobCommand::Get(job) => {
+            let job = get(&client, &job.reference()).await?;
+            output.line(|| job_text(&job), || model::Job::from(job.clone()))?;
         }
-        JobCommand::Logs { id, run, follow: true } => {
-            logs::follow(&client, id, run, output).await?
+        JobCommand::List(args) => Box::pin(list(&client, *args, context)).await?,
+        JobCommand::Attempts { job, state } => {
+            let mut attempts = get(&client, &job.reference()).await?.attempts;
+            attempts.retain(|attempt| {
+                state.as_ref().is_none_or(|state| *state == attempt_state(attempt))
+            });
+            output.rows(&ATTEMPT_TITLES, &attempts, attempt_row, |attempt| {
+                model::JobAttempt::from(attempt.clone())
+            })?;
+            output.blocks(attempts.iter().filter_map(|attempt| {
+                let title =
+                    format!("stack of attempt {} (claim {})", attempt.attempt, attempt.claim);
+                text_block(&title, &attempt.stack)
+            }))?;
         }
-        JobCommand::Logs { id, run, follow: false } => {
-            logs::print(&client, id, run.unwrap_or(0), false, output).await?
+        JobCommand::Logs { job, claim, follow: true } => {
+            Box::pin(logs::follow(&client, &job.reference(), claim, output)).await?
         }
-        JobCommand::Runs { id, state } => {
-            let mut runs = get(&client, id).await?.runs;
-            runs.retain(|run| state.as_ref().is_none_or(|state| *state == run_state(run)));
-            output.rows(&RUN_TITLES, &runs, run_row, |run| model::jobs::Run::from(run.clone()))?;
+        JobCommand::Logs { job, claim, follow: false } => {
+            // Resolve a key once, because it can pass to another job between two pages of the log.
+            let id = match &job.id {
+                ItemRef::Id(id) => id.to_string(),
+                ItemRef::Key(_) => get(&client, &job.reference()).await?.job_id,
+            };
+            Box::pin(logs::print(&client, &id, claim.unwrap_or(0), false, output)).await?
         }
-        JobCommand::Cancel(JobIds { ids }) => {
-            for_each_job(&ids, "cancelled", |id| cancel(&client, id), context).await?
+        JobCommand::Update { job, time } => {
+            let (delay_ms, due_ms) = time.update_fields()?;
+            let request = proto::UpdateJobRequest { job_id: job.reference(), delay_ms, due_ms };
+            let due_ms = client.call(request).await?.due_ms;
+            ItemResult::rescheduled(due_ms).print(&job.id.to_string(), context)?;
         }
-        JobCommand::Retry(JobIds { ids }) => {
-            for_each_job(&ids, "retried", |id| retry(&client, id), context).await?
+        JobCommand::Cancel(selection) => {
+            Box::pin(change(&client, *selection, Action::Cancel, context)).await?
+        }
+        JobCommand::Retry(selection) => {
+            Box::pin(change(&client, *selection, Action::Retry, context)).await?
         }
     }
     context.release(client).await;
     Ok(())
 }
 
-async fn submit(client: &Client, args: Submit, context: &Context) -> Result<(), ToolError> {
-    let (queue, every, follow, output) =
-        (args.queue.to_string(), args.every, args.follow, &context.output);
-    let payload =
-        payload(args.payload.as_deref(), args.file.as_deref(), context)?.unwrap_or_default();
-    let job = args.into_job(payload)?;
-    if let Some(every) = every {
-        let task = proto::Task { repeat_interval_ms: millis(every), ..task_for_job(&queue, &job) };
-        let response = client.call(task).await?;
-        let proto::RegistrationResponse { task_id, scheduled_time_ms, duplicate, replaced, .. } =
-            response.clone();
-        let task = Registered {
-            task_id: parse_id(&task_id)?,
-            due_ms: scheduled_time_ms,
-            duplicate,
-            replaced,
-        };
-        output.line(|| registered_text(&task), || model::jobs::Submitted::from(response))?;
-        note(
-            "created a recurring task: list its jobs with 'boomtool job list --task ID', stop it \
-             with 'boomtool task cancel ID'",
-        );
-        return Ok(());
-    }
-    let mut submit_response =
-        client.call(proto::SubmitJobsRequest { queue, jobs: vec![job] }).await?;
-    let response = submit_response.jobs.pop().ok_or_else(no_job)?;
-    let job = submitted(&response)?;
-    let Registered { task_id: id, duplicate, .. } = job;
+async fn create(client: &Client, args: Create, context: &Context) -> Result<(), ToolError> {
+    let (queue, follow, output) = (args.work.queue_name(), args.follow, &context.output);
+    let (payload, content_type) = payload::read(&args.body, context)?;
+    let jobs = vec![args.into_job(payload, content_type)?];
+    let mut response = client.call(proto::SubmitJobsRequest { queue, jobs }).await?;
+    let job = response.jobs.pop().ok_or_else(no_job)?;
+    submitted(&job)?;
+    let text = created_text(&job.job_id, job.due_ms, job.duplicate, job.replaced);
     if follow && !output.json {
         // Reserve stdout for the job's output.
-        note(&format!("job {}", registered_text(&job)));
+        note(&format!("job {text}"));
     } else {
-        output.line(|| registered_text(&job), || model::jobs::Submitted::from(response))?;
+        output.line(|| text, || model::Submitted::from(job.clone()))?;
     }
-    // Follow a new job from its first run, and an existing job from its latest run.
-    if follow { logs::follow(client, id, (!duplicate).then_some(1), output).await } else { Ok(()) }
+    if !follow {
+        return Ok(());
+    }
+    // Follow a new job from its first claim, and an existing job from its latest claim.
+    logs::follow(client, &job.job_id, (!job.duplicate).then_some(1), output).await
 }
 
 /// Converts one job's entry in a submit response. Returns an error if the job was rejected.
@@ -107,7 +104,9 @@ pub fn submitted(job: &proto::SubmittedJob) -> Result<Registered, ClientError> {
         task_id: parse_id(&job.job_id)?,
         due_ms: job.due_ms,
         duplicate: job.duplicate,
-        replaced: false,
+        replaced: job.replaced,
+        // Every job state is also a task state.
+        state: TaskState::from_str_name(job.state().as_str_name()).unwrap_or_default(),
     })
 }
 
@@ -119,79 +118,58 @@ fn no_job() -> ClientError {
     ClientError::Protocol("the response has no job".into())
 }
 
-/// Fetches a job with all its runs.
-async fn get(client: &Client, id: TaskId) -> Result<Job, ClientError> {
-    let request = proto::GetJobRequest { job_id: id.to_string(), all_runs: true, wait_ms: 0 };
+/// Fetches a job with all its attempts.
+async fn get(client: &Client, reference: &str) -> Result<Job, ClientError> {
+    let request =
+        proto::GetJobRequest { job_id: reference.to_owned(), all_attempts: true, wait_ms: 0 };
     client.call(request).await?.job.ok_or_else(no_job)
 }
 
 async fn list(client: &Client, args: JobList, context: &Context) -> Result<(), ToolError> {
-    let JobList { limit, all, filter } = args;
-    let (mut request, mut listed) = (filter.request(), 0);
-    while all || listed < limit {
-        request.limit = u32::try_from(if all { PAGE_SIZE } else { PAGE_SIZE.min(limit - listed) })
-            .expect("the page size fits in u32");
-        let page = client.call(request.clone()).await?;
-        let is_first = listed == 0 && !page.jobs.is_empty();
-        context.output.page(&JOB_TITLES, is_first, &page.jobs, job_row, |job| {
-            model::jobs::Job::from(job.clone())
-        })?;
-        listed += page.jobs.len() as u64;
-        if page.next_token.is_empty() {
-            return Ok(());
-        }
-        request.next_token = page.next_token;
-    }
-    note(&format!("there may be more than {limit}: --limit N shows more, --all shows all"));
-    Ok(())
+    let filter = proto::ListJobsRequest { with_work: true, ..args.filter.request() };
+    let fetch = async |limit: u32, next_token: String| {
+        let request = proto::ListJobsRequest { limit, next_token, ..filter.clone() };
+        client.call(request).await.map(|page| (page.jobs, page.next_token))
+    };
+    let object = |job: &Job| model::Job::from(job.clone());
+    pages::print(&context.output, args.length, fetch, &JOB_TITLES, job_row, object).await
 }
 
-async fn cancel(client: &Client, id: TaskId) -> Result<(&'static str, JobState), ClientError> {
-    let response = client.call(proto::CancelJobRequest { job_id: id.to_string() }).await?;
-    let result = if response.state() == State::Running { "cancelling" } else { "cancelled" };
-    Ok((result, response.state().into()))
-}
-
-async fn retry(client: &Client, id: TaskId) -> Result<(&'static str, JobState), ClientError> {
-    client
-        .call(proto::RetryJobRequest { job_id: id.to_string() })
-        .await
-        .map(|_| ("retried", JobState::Waiting))
-}
-
-/// Applies `action` to each job and prints the results. If a rejection concerns only one job, such
-/// as "not found", the remaining jobs are still processed.
-async fn for_each_job<F: Future<Output = Result<(&'static str, JobState), ClientError>>>(
-    ids: &[TaskId],
-    past_tense: &str,
-    action: impl Fn(TaskId) -> F,
+/// Cancels or retries jobs.
+async fn change(
+    client: &Client,
+    JobSelection { ids, bulk: args, filter }: JobSelection,
+    action: Action,
     context: &Context,
 ) -> Result<(), ToolError> {
-    let mut rejected_count = 0;
-    for id in ids {
-        let (result, changed, reason) = match action(*id).await {
-            Ok((result, state)) => (result, Some(JobChanged { state }), None),
-            Err(ClientError::Server {
-                code: code @ (Code::NotFound | Code::TooLate | Code::Conflict),
-                message,
-                ..
-            }) => {
-                rejected_count += 1;
-                (code.name(), None, Some(message))
-            }
-            Err(error) => return Err(error.into()),
-        };
-        context.output.line(
-            || format!("{id}  {}", reason.as_deref().unwrap_or(result)),
-            || merged(changed, json!({ "id": id.to_string(), "result": result, "error": reason })),
-        )?;
+    let filter = filter.request();
+    // With IDs, `--queue` is not a filter. It names the queue that keys belong to.
+    let mut no_filter = proto::ListJobsRequest::default();
+    if !ids.is_empty() {
+        no_filter.queue.clone_from(&filter.queue);
     }
-    if rejected_count == 0 {
-        Ok(())
-    } else {
-        Err(ToolError::Failed(format!(
-            "{rejected_count} of {} jobs were not {past_tense}",
-            ids.len()
-        )))
+    if args.selects_by_filter(!ids.is_empty(), filter != no_filter)? {
+        return bulk::change_matching(client, action, Filter::Jobs(filter), args, context).await;
     }
+    let queue = if filter.queue.is_empty() { model::DEFAULT_QUEUE } else { filter.queue.as_str() };
+    let change_one = |id: &ItemRef| change_job(client, id.within(queue), action);
+    bulk::change_each(&ids, ("jobs", bulk::past_tense(action)), change_one, context).await
+}
+
+async fn change_job(
+    client: &Client,
+    job_id: String,
+    action: Action,
+) -> Result<ItemResult, ClientError> {
+    if action == Action::Retry {
+        let response = client.call(proto::RetryJobRequest { job_id }).await?;
+        return Ok(ItemResult::success("retried", "retried", model::JobRetried::from(response)));
+    }
+    let cancelled =
+        model::JobCancelled::from(client.call(proto::CancelJobRequest { job_id }).await?);
+    let text = match cancelled.in_flight {
+        true => "cancelled; its worker stops at the next heartbeat",
+        false => "cancelled",
+    };
+    Ok(ItemResult::success("cancelled", text, cancelled))
 }

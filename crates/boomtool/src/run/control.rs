@@ -1,112 +1,103 @@
-//! `boomtool workflow cancel`, `pause`, `resume`, `retry`, `signal`, `approve` and `complete`.
+//! `boomtool run cancel`, `retry`, `pause`, `resume`, `approve` and `reject`.
 
 use serde_json::json;
 
-use crate::ToolError;
-use crate::args::workflow::RunControl;
+use crate::args::item::ItemRef;
+use crate::args::run::{Decision, RunId, RunSelection, run_reference};
+use crate::bulk::{self, ItemResult};
 use crate::display::{key_value_table, or_dash};
-use crate::output::{Output, merged};
+use crate::output::merged;
+use crate::{Context, ToolError};
 use boomerang_client::{Client, ClientError};
-use boomerang_model::workflows::control::WorkflowCancelled;
+use boomerang_model::workflows::control::{RunRetried, WorkflowCancelled};
 use boomerang_model::workflows::runs::WorkflowRun;
 use boomerang_wire::proto;
+use boomerang_wire::proto::bulk_change::Action;
+use boomerang_wire::proto::start_bulk_request::Filter;
 
-pub(super) async fn run(
-    client: &Client,
-    command: RunControl,
-    output: &Output,
-) -> Result<(), ToolError> {
-    let (run, result) = match command {
-        RunControl::Cancel { run, step, reason } => {
-            let (step, reason) = (step.unwrap_or_default(), reason.unwrap_or_default());
-            let cancelled = client
-                .call(proto::CancelWorkflowRunRequest { run_id: run.clone(), step, reason })
-                .await?;
-            let text = match cancelled.in_progress {
-                true => "cancellation stored and in progress; repeat the command to list the steps"
-                    .to_owned(),
-                false => key_value_table(vec![
-                    ("not started", step_list(&cancelled.not_started, cancelled.not_started_count)),
-                    (
-                        "may be in flight",
-                        step_list(
-                            &cancelled.possibly_in_flight,
-                            cancelled.possibly_in_flight_count,
-                        ),
-                    ),
-                ]),
-            };
-            let object = merged(
-                WorkflowCancelled::from(cancelled),
-                json!({ "id": run, "result": "cancelled" }),
-            );
-            return output.line(|| text, || object);
-        }
-        RunControl::Pause { run } => {
-            let response = client
-                .call(proto::PauseWorkflowRunRequest { run_id: run.clone(), paused: true })
-                .await?;
-            return print_run(&run, response.run, "paused", output);
-        }
-        RunControl::Resume { run } => {
-            let response = client
-                .call(proto::PauseWorkflowRunRequest { run_id: run.clone(), paused: false })
-                .await?;
-            return print_run(&run, response.run, "resumed", output);
-        }
-        RunControl::Retry { run, from } => {
-            let request = proto::RetryWorkflowRunRequest {
-                run_id: run.clone(),
-                step: from.unwrap_or_default(),
-            };
-            let response = client.call(request).await?;
-            return print_run(&run, response.run, "retried", output);
-        }
-        RunControl::Signal { run, signal, payload } => {
-            client
-                .call(proto::SignalWorkflowRunRequest { run_id: run.clone(), signal, payload })
-                .await?;
-            (run, "signalled")
-        }
-        RunControl::Approve { run, step, reject, comment } => {
-            let comment = comment.unwrap_or_default();
-            client
-                .call(proto::ApproveStepRequest {
-                    run_id: run.clone(),
-                    step,
-                    approved: !reject,
-                    comment,
-                })
-                .await?;
-            (run, if reject { "rejected" } else { "approved" })
-        }
-        RunControl::Complete { step_token: token, result, error } => {
-            // A step token starts with the run ID and a dot.
-            let run = token.split('.').next().unwrap_or_default().to_owned();
-            client
-                .call(proto::CompleteStepRequest {
-                    token,
-                    output: result,
-                    error: error.unwrap_or_default(),
-                })
-                .await?;
-            (run, "reported")
-        }
-    };
-    output.line(|| format!("{run}  {result}"), || json!({ "id": run, "result": result }))
+/// What `run cancel` or `run retry` does to each run.
+pub(super) struct Change {
+    pub action: Action,
+    pub step: Option<String>,
+    pub reason: Option<String>,
 }
 
-fn print_run(
-    id: &str,
-    run: Option<proto::WorkflowRun>,
-    result: &str,
-    output: &Output,
+pub(super) async fn change(
+    client: &Client,
+    RunSelection { ids, bulk: args, filter }: RunSelection,
+    change: Change,
+    context: &Context,
 ) -> Result<(), ToolError> {
-    let run = run.ok_or_else(|| ClientError::Protocol("the response has no run".into()))?;
-    output.line(
-        || format!("{id}  {result}"),
-        || merged(WorkflowRun::from(run), json!({ "result": result })),
+    let (filter, action) = (filter.request(), change.action);
+    // With IDs, `--workflow` is not a filter. It names the workflow that keys belong to.
+    let mut no_filter = proto::ListWorkflowRunsRequest::default();
+    if !ids.is_empty() {
+        no_filter.workflow.clone_from(&filter.workflow);
+    }
+    if args.selects_by_filter(!ids.is_empty(), filter != no_filter)? {
+        return bulk::change_matching(client, action, Filter::Runs(filter), args, context).await;
+    }
+    for id in &ids {
+        run_reference(id, &filter.workflow)?;
+    }
+    let change_one = |id: &ItemRef| change_run(client, id.within(&filter.workflow), &change);
+    bulk::change_each(&ids, ("runs", bulk::past_tense(action)), change_one, context).await
+}
+
+async fn change_run(
+    client: &Client,
+    run_id: String,
+    change: &Change,
+) -> Result<ItemResult, ClientError> {
+    let step = change.step.clone().unwrap_or_default();
+    if change.action == Action::Retry {
+        let run = client.call(proto::RetryWorkflowRunRequest { run_id, step }).await?.run;
+        let retried = RunRetried::from(run.ok_or_else(no_run)?);
+        return Ok(ItemResult::success("retried", "retried", retried));
+    }
+    let reason = change.reason.clone().unwrap_or_default();
+    let cancelled = client.call(proto::CancelWorkflowRunRequest { run_id, step, reason }).await?;
+    let text = if cancelled.in_progress {
+        "cancellation stored and in progress; repeat the command to list the steps".to_owned()
+    } else {
+        let not_started = step_list(&cancelled.not_started, cancelled.not_started_count);
+        let in_flight =
+            step_list(&cancelled.possibly_in_flight, cancelled.possibly_in_flight_count);
+        let steps = vec![("  not started", not_started), ("  may be in flight", in_flight)];
+        format!("cancelled\n{}", key_value_table(steps))
+    };
+    Ok(ItemResult::success("cancelled", text, WorkflowCancelled::from(cancelled)))
+}
+
+pub(super) async fn pause(
+    client: &Client,
+    run: RunId,
+    paused: bool,
+    context: &Context,
+) -> Result<(), ToolError> {
+    let request = proto::PauseWorkflowRunRequest { run_id: run.reference()?, paused };
+    let changed = client.call(request).await?.run.ok_or_else(no_run)?;
+    let result = if paused { "paused" } else { "resumed" };
+    context.output.line(
+        || format!("{}  {result}", run.id),
+        || merged(WorkflowRun::from(changed), json!({ "result": result })),
     )
+}
+
+pub(super) async fn decide(
+    client: &Client,
+    Decision { run, step, comment }: Decision,
+    approved: bool,
+    context: &Context,
+) -> Result<(), ToolError> {
+    let (run_id, comment) = (run.reference()?, comment.unwrap_or_default());
+    client.call(proto::ApproveStepRequest { run_id, step, approved, comment }).await?;
+    let result = if approved { "approved" } else { "rejected" };
+    ItemResult::done(result).print(&run.id.to_string(), context)
+}
+
+fn no_run() -> ClientError {
+    ClientError::Protocol("the response has no run".into())
 }
 
 /// Joins step names. `count` is the total number of steps: if the server listed fewer, appends how

@@ -1,23 +1,12 @@
-//! Formats workflows, runs and steps as text.
+//! Formats runs and steps as text.
 
 use crate::display::{due_text, format_elapsed, key_value_table, non_empty, or_dash};
-use boomerang_wire::proto::{StepCounts, Workflow, WorkflowRun, WorkflowStep};
+use crate::job::display::labels_text;
+use boomerang_wire::proto::{StepCounts, WorkflowRun, WorkflowStep};
 
-pub const WORKFLOW_TITLES: [&str; 6] =
-    ["WORKFLOW", "VERSION", "STEPS", "STORED", "EVENTS", "DESCRIPTION"];
-pub const RUN_TITLES: [&str; 6] = ["RUN", "WORKFLOW", "STATE", "CREATED", "TOOK", "STEPS"];
+pub const RUN_TITLES: [&str; 8] =
+    ["RUN", "WORKFLOW", "NAME", "STATE", "DUE", "TOOK", "STEPS", "WAITING FOR"];
 pub const STEP_TITLES: [&str; 6] = ["STEP", "KIND", "STATE", "ATTEMPTS", "TOOK", "REASON"];
-
-pub fn workflow_row(workflow: &Workflow) -> Vec<String> {
-    vec![
-        workflow.name.clone(),
-        workflow.version.to_string(),
-        workflow.step_count.to_string(),
-        due_text(workflow.created_ms),
-        or_dash(&workflow.events.join(",")),
-        or_dash(&workflow.description),
-    ]
-}
 
 pub fn run_state(run: &WorkflowRun) -> String {
     run.state().as_str_name().to_lowercase()
@@ -29,21 +18,34 @@ pub fn run_row(run: &WorkflowRun) -> Vec<String> {
     vec![
         run.run_id.clone(),
         workflow,
+        or_dash(&run.name),
         run_state(run),
-        due_text(run.created_ms),
+        due_text(run.due_ms.max(run.created_ms)),
         elapsed,
         counts_text(run),
+        or_dash(&waiting_text(run)),
     ]
 }
 
+/// Text such as `review (approval), collect (signal)`.
+fn waiting_text(run: &WorkflowRun) -> String {
+    let steps = run.waiting_for.iter().map(|step| format!("{} ({})", step.step, step.kind));
+    steps.collect::<Vec<_>>().join(", ")
+}
+
 pub fn run_text(run: &WorkflowRun) -> String {
-    let mut rows: Vec<_> = ["run", "workflow", "state", "created", "took", "steps"]
-        .into_iter()
-        .zip(run_row(run))
-        .collect();
+    let mut rows: Vec<_> =
+        ["run", "workflow", "name", "state", "due", "took", "steps", "waiting for"]
+            .into_iter()
+            .zip(run_row(run))
+            .collect();
+    let (labels, created) = (labels_text(&run.labels), due_text(run.created_ms));
     let optional_rows = [
+        ("created", &created),
+        ("key", &run.key),
+        ("labels", &labels),
         ("started by", &run.started_by),
-        ("key", &run.concurrency_key),
+        ("concurrency key", &run.concurrency_key),
         ("reason", &run.reason),
         ("input", &run.input),
         ("output", &run.output),
@@ -77,10 +79,10 @@ pub fn step_row(step: &WorkflowStep) -> Vec<String> {
 }
 
 fn counts(run: &WorkflowRun) -> impl Iterator<Item = (&'static str, u32)> {
-    let StepCounts { waiting, running, succeeded, failed, skipped, omitted, cancelled } =
+    let StepCounts { pending, running, succeeded, failed, skipped, omitted, cancelled } =
         run.steps.unwrap_or_default();
-    let names = ["waiting", "running", "succeeded", "failed", "skipped", "omitted", "cancelled"];
-    names.into_iter().zip([waiting, running, succeeded, failed, skipped, omitted, cancelled])
+    let names = ["pending", "running", "succeeded", "failed", "skipped", "omitted", "cancelled"];
+    names.into_iter().zip([pending, running, succeeded, failed, skipped, omitted, cancelled])
 }
 
 fn counts_text(run: &WorkflowRun) -> String {

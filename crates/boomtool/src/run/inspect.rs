@@ -1,14 +1,15 @@
-//! `boomtool workflow runs`, `status` and `history`.
+//! `boomtool run list`, `get` and `history`.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
 
 use super::display::{RUN_TITLES, STEP_TITLES, run_row, run_state, run_text, step_row};
+use crate::args::item::LimitArgs;
 use crate::args::millis;
 use crate::display::{due_text, or_dash, printable};
-use crate::output::{Output, json_line, merged, note};
+use crate::output::{Output, json_line, merged};
 use crate::watch::{LiveView, Row, should_retry};
-use crate::{ToolError, interrupted};
+use crate::{ToolError, interrupted, pages};
 use boomerang_client::{Client, ClientError};
 use boomerang_model::workflows::runs as model;
 use boomerang_wire::operations::WAIT_MS_MAX;
@@ -22,46 +23,22 @@ const DISPLAYED_STEPS_MAX: usize = 30;
 
 pub(super) async fn list(
     client: &Client,
-    workflow: Option<String>,
-    state: Option<String>,
-    limit: u32,
+    length: LimitArgs,
+    filter: proto::ListWorkflowRunsRequest,
     output: &Output,
 ) -> Result<(), ToolError> {
-    let state = state
-        .and_then(|state| State::from_str_name(&state.to_uppercase()))
-        .unwrap_or_default()
-        .into();
-    let mut request = proto::ListWorkflowRunsRequest {
-        workflow: workflow.unwrap_or_default(),
-        state,
-        ..Default::default()
+    let fetch = async |limit: u32, next_token: String| {
+        let request = proto::ListWorkflowRunsRequest { limit, next_token, ..filter.clone() };
+        client.call(request).await.map(|page| (page.runs, page.next_token))
     };
-    let mut remaining = limit;
-    while remaining > 0 {
-        request.limit = remaining.min(PAGE_SIZE);
-        let page = client.call(request.clone()).await?;
-        output.page(
-            &RUN_TITLES,
-            remaining == limit && !page.runs.is_empty(),
-            &page.runs,
-            run_row,
-            run_object,
-        )?;
-        if page.next_token.is_empty() {
-            return Ok(());
-        }
-        remaining = remaining.saturating_sub(page.runs.len() as u32);
-        request.next_token = page.next_token;
-    }
-    note(&format!("there may be more than {limit}: --limit N shows more"));
-    Ok(())
+    pages::print(output, length, fetch, &RUN_TITLES, run_row, run_object).await
 }
 
 fn run_object(run: &WorkflowRun) -> model::WorkflowRun {
     run.clone().into()
 }
 
-pub(super) async fn status(
+pub(super) async fn get(
     client: &Client,
     id: &str,
     outputs: bool,
@@ -87,7 +64,8 @@ pub(super) async fn watch(
         () = interrupted() => return Err(ToolError::Failed("interrupted; the run continues".into())),
     };
     let result = printable(if run.state() == State::Succeeded { &run.output } else { &run.reason });
-    output.line(|| format!("{id}  {}  {result}", run_state(&run)), || run_object(&run))?;
+    output
+        .line(|| format!("{}  {}  {result}", run.run_id, run_state(&run)), || run_object(&run))?;
     if run.state() == State::Succeeded {
         Ok(())
     } else {
@@ -102,10 +80,14 @@ async fn poll_until_ended(
     output: &Output,
 ) -> Result<WorkflowRun, ToolError> {
     let (mut view, mut wait_ms) = (LiveView::new(output, &STEP_TITLES), 0);
+    let mut id = id.to_owned();
     loop {
         let next_poll = tokio::time::Instant::now() + Duration::from_millis(wait_ms);
-        match fetch_run(client, id, wait_ms, false).await {
+        let fetched = fetch_run(client, &id, wait_ms, false).await;
+        match fetched {
             Ok((run, steps)) => {
+                // Stay with this run, even if its key passes to another one.
+                id.clone_from(&run.run_id);
                 draw(&mut view, &run, steps)?;
                 if matches!(run.state(), State::Succeeded | State::Failed | State::Cancelled) {
                     return Ok(run);
@@ -128,11 +110,14 @@ fn draw(
 ) -> Result<(), ToolError> {
     let mut footer = Vec::new();
     if view.redraws() && steps.len() > DISPLAYED_STEPS_MAX {
-        // Not all steps fit, so show the failed ones first, then the running ones.
+        // Not all steps fit, so show the failed ones first, then the active ones.
         steps.sort_by_key(|step| {
             (
                 step.state() != workflow_step::State::Failed,
-                step.state() != workflow_step::State::Running,
+                !matches!(
+                    step.state(),
+                    workflow_step::State::Running | workflow_step::State::Waiting
+                ),
             )
         });
         footer.push(format!("and {} more", steps.len() - DISPLAYED_STEPS_MAX));
@@ -160,7 +145,7 @@ pub(super) async fn fetch_run(
         client.call(proto::GetWorkflowRunRequest { run_id: id.to_owned(), wait_ms }).await?.run;
     let run = run.ok_or_else(|| ClientError::Protocol("the response has no run".into()))?;
     let mut request = proto::ListWorkflowStepsRequest {
-        run_id: id.to_owned(),
+        run_id: run.run_id.clone(),
         with_outputs,
         limit: PAGE_SIZE,
         ..Default::default()

@@ -1,4 +1,4 @@
-//! `boomtool schedule ledger`: prints a schedule's task history, with the outcome of each
+//! `boomtool schedule history`: prints a schedule's task history, with the outcome of each
 //! occurrence.
 
 use crate::display::{
@@ -102,7 +102,7 @@ mod tests {
             })
         });
         let (printed, result) =
-            boomtool(&format!("schedule ledger nightly --addr {address}")).await;
+            boomtool(&format!("schedule history nightly --addr {address}")).await;
         result.unwrap();
         let gaps: Vec<&str> = printed.lines().filter(|line| line.contains("NO RECORD")).collect();
         assert!(matches!(gaps[..], [gap] if gap.starts_with("7-8 ")), "{printed}");

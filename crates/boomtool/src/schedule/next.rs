@@ -9,7 +9,7 @@ use crate::{Context, ToolError, now_ms};
 use boomerang_model::schedules::preview as model;
 use boomerang_task::time_format::format_duration;
 use boomerang_task::timetable::{self, Zone};
-use boomerang_wire::convert::{preview_to, timetable_to};
+use boomerang_wire::convert::{preview_to, timetable_from};
 use boomerang_wire::proto::{PreviewScheduleRequest, PreviewedInstant, previewed_instant::Dst};
 
 pub(super) async fn run(args: Next, context: &Context) -> Result<(), ToolError> {
@@ -29,7 +29,8 @@ pub(super) async fn run(args: Next, context: &Context) -> Result<(), ToolError> 
         )
         .await?
     } else {
-        let timetable = timing.timetable()?;
+        let message = timing.timetable()?;
+        let timetable = timetable_from(&message)?;
         if timetable.except_dates.is_empty() && timetable.except_schedules.is_empty() {
             let (zone, from_ms) =
                 (Zone::bundled(timetable.zone_name())?, from.unwrap_or_else(now_ms));
@@ -48,7 +49,7 @@ pub(super) async fn run(args: Next, context: &Context) -> Result<(), ToolError> 
             )
         } else {
             preview_on_server(
-                PreviewScheduleRequest { timetable: Some(timetable_to(&timetable)), ..request },
+                PreviewScheduleRequest { timetable: Some(message), ..request },
                 context,
             )
             .await?
@@ -137,7 +138,11 @@ mod tests {
         for (flags, extra_flags, expected) in [
             (spring, "", ["2026-03-08T03:00:00-04:00", "2026-03-09T02:30:00-04:00"]),
             (spring, "--dst-gap skip", ["2026-03-09T02:30:00-04:00", "2026-03-10T02:30:00-04:00"]),
-            (spring, "--every 1h+15m", ["2026-03-07T03:15:00-05:00", "2026-03-07T04:15:00-05:00"]),
+            (
+                spring,
+                "--every 1h --phase 15m",
+                ["2026-03-07T03:15:00-05:00", "2026-03-07T04:15:00-05:00"],
+            ),
             (autumn, "", ["2026-11-01T01:30:00-04:00", "2026-11-02T01:30:00-05:00"]),
             (
                 autumn,

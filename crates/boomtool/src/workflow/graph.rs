@@ -1,19 +1,16 @@
-//! `boomtool workflow graph`: renders a definition or a run as a table, Mermaid or DOT. A fan-out
+//! `boomtool workflow graph` and `run graph`: render steps as a table, Mermaid or DOT. A fan-out
 //! step and all its child steps are drawn as one node.
 
 use std::collections::{HashMap, HashSet};
 
 use serde_json::json;
 
-use super::display::step_state;
-use super::runs::fetch_run;
 use crate::ToolError;
-use crate::args::workflow::{GraphFormat, WorkflowRef};
+use crate::args::workflow::GraphFormat;
 use crate::display::{non_empty, or_dash};
 use crate::output::{Output, table};
-use boomerang_client::Client;
-use boomerang_task::TaskId;
-use boomerang_wire::proto::{self, WorkflowNode, WorkflowStep};
+use crate::run::display::step_state;
+use boomerang_wire::proto::{WorkflowNode, WorkflowStep};
 
 /// A step in the graph. Its strings need no escaping, because the server allows only letters,
 /// digits, `-` and `_` in step IDs.
@@ -27,21 +24,26 @@ struct Node {
     is_finally: bool,
 }
 
-pub(super) async fn run(
-    client: &Client,
-    target: WorkflowRef,
+pub(super) fn print_definition(
+    graph: Vec<WorkflowNode>,
     format: GraphFormat,
     output: &Output,
 ) -> Result<(), ToolError> {
-    let WorkflowRef { name, version } = target;
-    let nodes = if version == 0 && name.parse::<TaskId>().is_ok() {
-        run_nodes(fetch_run(client, &name, 0, false).await?.1)
-    } else {
-        definition_nodes(client.call(proto::GetWorkflowRequest { name, version }).await?.graph)
-    };
-    let object = |node: &Node| json!({ "id": node.id, "kind": node.kind, "state": non_empty(&node.state), "after": dependency_ids(node, &nodes) });
+    print(&definition_nodes(graph), format, output)
+}
+
+pub fn print_run(
+    steps: Vec<WorkflowStep>,
+    format: GraphFormat,
+    output: &Output,
+) -> Result<(), ToolError> {
+    print(&run_nodes(steps), format, output)
+}
+
+fn print(nodes: &[Node], format: GraphFormat, output: &Output) -> Result<(), ToolError> {
+    let object = |node: &Node| json!({ "id": node.id, "kind": node.kind, "state": non_empty(&node.state), "after": dependency_ids(node, nodes) });
     output.line(
-        || draw(&nodes, format),
+        || draw(nodes, format),
         || json!({ "steps": nodes.iter().map(object).collect::<Vec<_>>() }),
     )
 }
@@ -165,7 +167,7 @@ fn label(node: &Node, line_break: &str) -> String {
 
 fn colour(node: &Node) -> Option<&'static str> {
     match node.state.as_str() {
-        "running" => Some("#a5d8ff"),
+        "running" | "waiting" => Some("#a5d8ff"),
         "succeeded" => Some("#b2f2bb"),
         "failed" => Some("#ffc9c9"),
         "skipped" | "omitted" | "cancelled" => Some("#dee2e6"),

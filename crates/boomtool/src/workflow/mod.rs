@@ -1,31 +1,25 @@
-//! `boomtool workflow`: manages definitions and starts runs.
+//! `boomtool workflow`: manages definitions and publishes events.
 //!
-//! - `runs`: lists, inspects and watches runs
-//! - `control`: cancels, pauses, retries and signals runs
 //! - `graph`: renders the step graph
-//! - `display`: text formatting
 
-mod control;
-mod display;
-mod graph;
-mod runs;
+pub mod graph;
 
 use std::path::Path;
-use std::time::Duration;
 
 use serde_json::{Value, json};
 
-use super::args::traceparent;
-use super::args::workflow::{Apply, Start, WorkflowCommand, WorkflowRef};
-use super::display::{non_empty, or_dash};
-use super::task::payload;
-use super::{Context, ToolError};
+use super::args::workflow::{Apply, WorkflowCommand, WorkflowRef};
+use super::display::{due_text, non_empty, or_dash};
+use super::payload::{read_input, utf8};
+use super::{Context, ToolError, args, random_key};
 use crate::output::merged;
 use boomerang_client::Client;
 use boomerang_model::workflows as model;
-use boomerang_task::Invalid;
-use boomerang_wire::proto::{self, publish_event_response::Started};
-use display::{WORKFLOW_TITLES, workflow_row};
+use boomerang_task::{Invalid, Secret};
+use boomerang_wire::proto::{self, Workflow, publish_event_response::Started};
+
+const WORKFLOW_TITLES: [&str; 6] =
+    ["WORKFLOW", "VERSION", "STEPS", "STORED", "EVENTS", "DESCRIPTION"];
 
 pub(super) async fn run(command: WorkflowCommand, context: &Context) -> Result<(), ToolError> {
     if let WorkflowCommand::Delete { name, yes: false } = &command {
@@ -64,44 +58,33 @@ pub(super) async fn run(command: WorkflowCommand, context: &Context) -> Result<(
                 || json!({ "name": name, "result": "deleted" }),
             )?;
         }
-        WorkflowCommand::Run { workflow: WorkflowRef { name, version }, start, watch } => {
-            let traceparent = traceparent(start.traceparent.as_deref());
-            let (input, idempotency_key) = input_and_key(start, context)?;
-            let proto::StartWorkflowResponse { run_id, version, duplicate, .. } = client
-                .call(proto::StartWorkflowRequest {
-                    name,
-                    version,
-                    input,
-                    idempotency_key,
-                    traceparent,
-                })
-                .await?;
-            output.line(
-                || format!("{run_id}  version {version}  {}", started_text(duplicate)),
-                || model::WorkflowStarted { id: run_id.clone(), version, duplicate },
-            )?;
-            if watch {
-                Box::pin(runs::watch(&client, &run_id, Duration::from_secs(1), output)).await?;
-            }
+        WorkflowCommand::Event { event, input, idempotency_key, traceparent } => {
+            let request = proto::PublishEventRequest {
+                event,
+                input: read_input(input.input.as_deref(), input.file.as_deref(), context)?,
+                idempotency_key: idempotency_key.unwrap_or_else(random_key),
+                traceparent: args::traceparent(traceparent.as_deref()),
+            };
+            publish(&client, request, context).await?
         }
-        WorkflowCommand::Event { event, start } => publish(&client, event, start, context).await?,
-        WorkflowCommand::Runs { name, state, limit } => {
-            runs::list(&client, name, state, limit, output).await?
+        WorkflowCommand::Graph { workflow: WorkflowRef { name, version }, format } => {
+            let response = client.call(proto::GetWorkflowRequest { name, version }).await?;
+            graph::print_definition(response.graph, format, output)?
         }
-        WorkflowCommand::Status { run, watch: Some(every), .. } => {
-            Box::pin(runs::watch(&client, &run, every, output)).await?
-        }
-        WorkflowCommand::Status { run, watch: None, outputs } => {
-            runs::status(&client, &run, outputs, output).await?
-        }
-        WorkflowCommand::History { run } => runs::history(&client, run, output).await?,
-        WorkflowCommand::Graph { target, format } => {
-            graph::run(&client, target, format, output).await?
-        }
-        WorkflowCommand::RunControl(command) => control::run(&client, command, output).await?,
     }
     context.release(client).await;
     Ok(())
+}
+
+fn workflow_row(workflow: &Workflow) -> Vec<String> {
+    vec![
+        workflow.name.clone(),
+        workflow.version.to_string(),
+        workflow.step_count.to_string(),
+        due_text(workflow.created_ms),
+        or_dash(&workflow.events.join(",")),
+        or_dash(&workflow.description),
+    ]
 }
 
 async fn apply(client: &Client, args: Apply, context: &Context) -> Result<(), ToolError> {
@@ -113,7 +96,7 @@ async fn apply(client: &Client, args: Apply, context: &Context) -> Result<(), To
         name,
         text,
         validate_only: args.dry_run,
-        secret: args.secret.unwrap_or_default(),
+        secret: args.secret.as_ref().map_or("", Secret::expose).to_owned(),
     };
     let response = client.call(request).await?;
     let workflow = response.workflow.unwrap_or_default();
@@ -124,7 +107,7 @@ async fn apply(client: &Client, args: Apply, context: &Context) -> Result<(), To
     };
     let object = merged(
         model::Workflow::new(workflow.clone(), &response.graph),
-        json!({ "stored": response.created }),
+        json!({ "stored": response.created && !args.dry_run }),
     );
     context.output.line(|| format!("{}  {result}", workflow.name), || object)
 }
@@ -140,16 +123,10 @@ fn workflow_name(text: &str, file: &Path) -> Option<String> {
 
 async fn publish(
     client: &Client,
-    event: String,
-    start: Start,
+    request: proto::PublishEventRequest,
     context: &Context,
 ) -> Result<(), ToolError> {
-    let traceparent = traceparent(start.traceparent.as_deref());
-    let (input, idempotency_key) = input_and_key(start, context)?;
-    let runs = client
-        .call(proto::PublishEventRequest { event, input, idempotency_key, traceparent })
-        .await?
-        .runs;
+    let runs = client.call(request).await?.runs;
     let row = |run: &Started| {
         let result = non_empty(&run.error).unwrap_or(started_text(run.duplicate));
         vec![or_dash(&run.run_id), run.workflow.clone(), result.to_owned()]
@@ -163,19 +140,6 @@ async fn publish(
             runs.len()
         ))),
     }
-}
-
-/// Returns the run's input and idempotency key. The key defaults to a random one, so that the
-/// client can safely retry if a response is lost.
-fn input_and_key(start: Start, context: &Context) -> Result<(String, String), ToolError> {
-    let input =
-        payload(start.input.as_deref(), start.file.as_deref(), context)?.unwrap_or_default();
-    let key = start.idempotency_key.unwrap_or_else(|| format!("{:032x}", rand::random::<u128>()));
-    Ok((utf8("the input", input.to_vec())?, key))
-}
-
-fn utf8(subject: &str, bytes: Vec<u8>) -> Result<String, Invalid> {
-    String::from_utf8(bytes).map_err(|_| Invalid::new(format!("{subject} is not valid UTF-8")))
 }
 
 fn started_text(duplicate: bool) -> &'static str {

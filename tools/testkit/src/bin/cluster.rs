@@ -168,7 +168,7 @@ Logs are in {dir}/logs. Try it (the password of 'admin' is '{password}'):
   export BOOMERANG_ADDR={} BOOMERANG_CLIENT=admin BOOMERANG_PASSWORD={password}
   {bin}/boomtool cluster status
   {bin}/boomtool listen --tcp 127.0.0.1:9000 --count 1 &
-  {bin}/boomtool task register 'hello from a cluster' --in 3s --callback tcp://127.0.0.1:9000
+  {bin}/boomtool task create 'hello from a cluster' --delay 3s --callback tcp://127.0.0.1:9000
   kill -9 $(cat {dir}/node-1.pid)     # then register again: two of three nodes are a quorum
   make cluster                           # restarts stopped nodes
   make cluster-down",

@@ -1,0 +1,221 @@
+//! `boomtool apply`: makes destinations, queues, workflows and schedules match a file.
+//!
+//! Nothing is changed until every resource has passed a dry run. The changes are then made one at a
+//! time, in dependency order. They are not atomic, but repeating the command completes them.
+//!
+//! - `file`: parsing and dependency order
+//! - `plan`: dry runs, and finding what to prune
+//! - `diff`: field-level differences
+
+mod diff;
+mod file;
+mod plan;
+
+use std::collections::BTreeSet;
+use std::fmt;
+
+use serde_json::json;
+
+use super::args::ApplyArgs;
+use super::display::printable;
+use super::output::{Output, note, progress};
+use super::{Context, ToolError};
+use boomerang_client::{Client, ClientError};
+use boomerang_task::{Invalid, TaskRef};
+use boomerang_wire::proto::{self, Status};
+use diff::Change;
+use file::{Request, Resource};
+
+/// A kind of resource. A resource refers only to its own kind and to earlier ones.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+enum Kind {
+    Destination,
+    Queue,
+    Workflow,
+    Schedule,
+}
+
+impl Kind {
+    const ALL: [Kind; 4] = [Kind::Destination, Kind::Queue, Kind::Workflow, Kind::Schedule];
+}
+
+impl fmt::Display for Kind {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(match self {
+            Kind::Destination => "destination",
+            Kind::Queue => "queue",
+            Kind::Workflow => "workflow",
+            Kind::Schedule => "schedule",
+        })
+    }
+}
+
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
+struct Id {
+    kind: Kind,
+    name: String,
+}
+
+impl Id {
+    fn new(kind: Kind, name: &str) -> Self {
+        Self { kind, name: name.to_owned() }
+    }
+}
+
+impl fmt::Display for Id {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "{} {}", self.kind, printable(&self.name))
+    }
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum Action {
+    Create,
+    Update,
+    Unchanged,
+    Delete,
+    /// The resource is missing from the file, but is still in use.
+    Keep,
+}
+
+/// What happens to one resource.
+struct Step {
+    id: Id,
+    action: Action,
+    changes: Vec<Change>,
+    note: Option<String>,
+}
+
+impl Step {
+    fn new(id: Id, action: Action) -> Self {
+        Self { id, action, changes: Vec::new(), note: None }
+    }
+
+    fn print(&self, output: &Output) -> Result<(), ToolError> {
+        let Self { id, changes, note, .. } = self;
+        let action = match self.action {
+            Action::Create => "create",
+            Action::Update => "update",
+            Action::Unchanged => "unchanged",
+            Action::Delete => "delete",
+            Action::Keep => "keep",
+        };
+        let details = changes.iter().map(ToString::to_string).chain(note.clone());
+        let lines: Vec<String> = std::iter::once(format!("{action} {id}")).chain(details).collect();
+        let kind = id.kind.to_string();
+        output.line(
+            || lines.join("\n  "),
+            || json!({ "kind": kind, "name": id.name, "action": action, "changes": changes, "note": note }),
+        )
+    }
+}
+
+pub(super) async fn run(args: ApplyArgs, context: &Context) -> Result<(), ToolError> {
+    let manifest = file::load(&args.file, context)?;
+    let client = context.connect().await?;
+    let steps = Box::pin(check_all(&client, &manifest.resources)).await?;
+    let pruned = match args.prune {
+        true => Box::pin(plan::prune(&client, &manifest)).await?,
+        false => Vec::new(),
+    };
+    if args.dry_run {
+        steps.iter().chain(&pruned).try_for_each(|step| step.print(&context.output))?;
+        note("dry run: nothing was changed");
+    } else {
+        let (mut changed, output) = (BTreeSet::new(), &context.output);
+        // A closed pipe exits with 0, so it must not leave the file partly applied.
+        let mut printed = Ok(());
+        for (resource, step) in manifest.resources.iter().zip(steps) {
+            let step = Box::pin(store(&client, resource, step, &changed)).await;
+            let step = step.inspect_err(|_| note_failure(&resource.id))?;
+            printed = printed.and_then(|()| step.print(output));
+            if step.action != Action::Unchanged {
+                changed.insert(step.id);
+            }
+        }
+        for step in pruned {
+            if step.action == Action::Delete {
+                let deleted = Box::pin(delete(&client, &step.id)).await;
+                plan::unless_missing(deleted).inspect_err(|_| note_failure(&step.id))?;
+            }
+            printed = printed.and_then(|()| step.print(output));
+        }
+        printed?;
+    }
+    context.release(client).await;
+    Ok(())
+}
+
+fn note_failure(id: &Id) {
+    note(&format!("stopped at {id}; the earlier changes remain, and applying again is safe"));
+}
+
+fn invalid_file(errors: &[String]) -> Invalid {
+    Invalid::new(format!("nothing was changed:\n  {}", errors.join("\n  ")))
+}
+
+/// Plans a step for each resource. Fails with a list of all resources that the server rejects.
+async fn check_all(client: &Client, resources: &[Resource]) -> Result<Vec<Step>, ToolError> {
+    let (mut steps, mut pending, mut errors) = (Vec::new(), BTreeSet::new(), Vec::new());
+    let bar = progress("checking", Some(resources.len() as u64));
+    for resource in resources {
+        let compared = Box::pin(plan::compare(client, resource, &pending)).await;
+        match compared {
+            Ok(step) => {
+                if step.action == Action::Create {
+                    pending.insert(step.id.clone());
+                }
+                steps.push(step);
+            }
+            Err(ClientError::Server {
+                status: Status::InvalidRequest | Status::NotFound | Status::Conflict,
+                message,
+                ..
+            }) => {
+                errors.push(format!("{}: {message}", resource.id));
+                // Do not report the same problem again for everything that refers to it.
+                pending.insert(resource.id.clone());
+            }
+            Err(error) => {
+                bar.finish_and_clear();
+                note(&format!("cannot check {}; nothing was changed", resource.id));
+                return Err(error.into());
+            }
+        }
+        bar.inc(1);
+    }
+    bar.finish_and_clear();
+    if errors.is_empty() { Ok(steps) } else { Err(invalid_file(&errors).into()) }
+}
+
+/// Stores a resource unless it is unchanged, and returns what was done.
+async fn store(
+    client: &Client,
+    resource: &Resource,
+    mut step: Step,
+    changed: &BTreeSet<Id>,
+) -> Result<Step, ClientError> {
+    // The first comparison did not see the changes to what this resource refers to.
+    if !resource.references.is_disjoint(changed) {
+        step = Box::pin(plan::compare(client, resource, &BTreeSet::new())).await?;
+    }
+    match &resource.request {
+        _ if step.action == Action::Unchanged => {}
+        Request::Destination(request) => client.call((**request).clone()).await.map(drop)?,
+        Request::Queue(request) => client.call((**request).clone()).await.map(drop)?,
+        Request::Workflow { request, .. } => client.call((**request).clone()).await.map(drop)?,
+        Request::Schedule(task) => client.call((**task).clone()).await.map(drop)?,
+    }
+    Ok(step)
+}
+
+async fn delete(client: &Client, id: &Id) -> Result<(), ClientError> {
+    let name = id.name.clone();
+    match id.kind {
+        Kind::Destination => client.call(proto::DeleteDestinationRequest { name }).await.map(drop),
+        Kind::Queue => client.call(proto::DeleteQueueRequest { name }).await.map(drop),
+        Kind::Workflow => client.call(proto::DeleteWorkflowRequest { name }).await.map(drop),
+        // The schedule ends even if an attempt is in flight.
+        Kind::Schedule => client.cancel(TaskRef::Schedule(name)).await.map(drop),
+    }
+}

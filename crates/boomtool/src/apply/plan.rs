@@ -1,0 +1,246 @@
+//! Works out what `boomtool apply` has to change, using only reads and dry runs.
+//!
+//! The server decides whether a resource changes, because only the server can compare secrets. The
+//! field-level differences come from comparing the REST form of both versions.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use serde::Serialize;
+use serde_json::Value;
+
+use super::diff::{Change, changes};
+use super::file::{Manifest, Request, Resource};
+use super::{Action, Id, Kind, Step};
+use crate::{ToolError, destination, pages, queue};
+use boomerang_client::{Client, ClientError, TaskFilter, TaskView};
+use boomerang_model::destinations::Destination;
+use boomerang_model::jobs::queues::QueueSettings;
+use boomerang_model::schedules::Schedule;
+use boomerang_task::TaskRef;
+use boomerang_wire::convert;
+use boomerang_wire::proto::{self, Status};
+
+/// The fields of a schedule that describe its state rather than its definition.
+const SCHEDULE_STATE: [&str; 12] = [
+    "id",
+    "client",
+    "state",
+    "version",
+    "created",
+    "due",
+    "ended",
+    "pause_note",
+    "occurrence",
+    "attempt",
+    "last_failure",
+    "traceparent",
+];
+
+/// Compares a resource with its stored version. `pending` holds the resources that the file will
+/// create first, but which do not exist yet.
+pub(super) async fn compare(
+    client: &Client,
+    resource: &Resource,
+    pending: &BTreeSet<Id>,
+) -> Result<Step, ClientError> {
+    let name = resource.id.name.as_str();
+    // The server rejects a dry run that refers to a pending resource. Assume a change in that case.
+    let assume_change = |error: ClientError| match &error {
+        ClientError::Server {
+            status: Status::InvalidRequest | Status::NotFound, message, ..
+        } if resource.references.intersection(pending).any(|id| message.contains(&id.name)) => {
+            Ok(true)
+        }
+        _ => Err(error),
+    };
+    let (is_changed, differences) = match &resource.request {
+        Request::Destination(request) => {
+            let request = proto::PutDestinationRequest { dry_run: true, ..(**request).clone() };
+            let response = client.call(request).await?;
+            let stored = unless_missing(destination::get(client, name).await)?;
+            let view = |destination: proto::Destination| {
+                to_value(
+                    Destination::from(destination),
+                    &["updated", "secret_count", "header_names"],
+                )
+            };
+            let desired = view(response.destination.unwrap_or_default());
+            let differences = stored.map(|stored| {
+                let secrets = response
+                    .changed_fields
+                    .iter()
+                    .filter(|field| ["secrets", "headers"].contains(&field.as_str()));
+                let mut found = changes(&view(stored), &desired, true);
+                found.extend(secrets.cloned().map(Change::without_values));
+                found
+            });
+            (!response.changed_fields.is_empty(), differences)
+        }
+        Request::Queue(request) => {
+            let request = proto::PutQueueRequest { dry_run: true, ..(**request).clone() };
+            let desired = client.call(request).await?.queue.unwrap_or_default();
+            let stored = unless_missing(queue::get(client, name).await)?;
+            let view = |queue: proto::Queue| {
+                to_value(QueueSettings::from_message(&queue.settings.unwrap_or_default()), &[])
+            };
+            let differences = stored.map(|stored| changes(&view(stored), &view(desired), true));
+            (differences.as_ref().is_some_and(|found| !found.is_empty()), differences)
+        }
+        Request::Workflow { request, definition } => {
+            let request = proto::PutWorkflowRequest { validate_only: true, ..(**request).clone() };
+            let response = client.call(request).await;
+            let is_changed = response.map(|response| response.created).or_else(assume_change)?;
+            let request = proto::GetWorkflowRequest { name: name.to_owned(), version: 0 };
+            let differences = unless_missing(client.call(request).await)?.map(|stored| {
+                let stored: Value = serde_json::from_str(&stored.definition).unwrap_or_default();
+                // Commands and URLs in a definition may contain credentials.
+                changes(&with_steps_by_id(stored), &with_steps_by_id(definition.clone()), false)
+            });
+            (is_changed, differences)
+        }
+        Request::Schedule(task) => {
+            let response = client.call(proto::Task { dry_run: true, ..(**task).clone() }).await;
+            let is_changed = response.map(|response| !response.duplicate).or_else(assume_change)?;
+            let stored = client.get(TaskRef::Schedule(name.to_owned())).await?;
+            (is_changed, stored.map(|stored| schedule_changes(*stored.message, task)))
+        }
+    };
+    let step = |action| Step::new(resource.id.clone(), action);
+    Ok(match differences {
+        None => step(Action::Create),
+        Some(_) if !is_changed => step(Action::Unchanged),
+        Some(found) if found.is_empty() => Step {
+            note: Some("a secret, a header value, an order or a default differs".into()),
+            ..step(Action::Update)
+        },
+        Some(found) => Step { changes: found, ..step(Action::Update) },
+    })
+}
+
+pub(super) fn unless_missing<T>(result: Result<T, ClientError>) -> Result<Option<T>, ClientError> {
+    match result {
+        Err(error) if error.status() == Some(Status::NotFound) => Ok(None),
+        result => result.map(Some),
+    }
+}
+
+fn to_value(model: impl Serialize, omitted_fields: &[&str]) -> Value {
+    let mut value = serde_json::to_value(model).unwrap_or_default();
+    if let Value::Object(fields) = &mut value {
+        fields.retain(|field, _| !omitted_fields.contains(&field.as_str()));
+    }
+    value
+}
+
+/// Turns the list of steps into a map, so that a difference names the step.
+fn with_steps_by_id(mut definition: Value) -> Value {
+    if let Some(steps) = definition.get_mut("steps")
+        && let Value::Array(list) = steps.take()
+    {
+        let entry = |step: Value| (step["id"].as_str().unwrap_or_default().to_owned(), step);
+        *steps = Value::Object(list.into_iter().map(entry).collect());
+    }
+    definition
+}
+
+fn schedule_changes(mut stored: proto::TaskDetails, task: &proto::Task) -> Vec<Change> {
+    // The stored schedule shows inherited settings, which the file does not have.
+    stored.retry = stored.retry.filter(|_| task.retry.is_some());
+    stored.dlq = stored.dlq.filter(|_| task.dlq.is_some());
+    // Fill in defaults and remove secrets, as the server does.
+    let callback =
+        task.callback.as_ref().and_then(|callback| convert::callback_from(callback).ok());
+    let retry = task.retry.as_ref().and_then(|retry| convert::retry_from(retry).ok());
+    let timetable = task.timetable.as_deref().and_then(|rules| convert::timetable_from(rules).ok());
+    let desired = proto::TaskDetails {
+        name: task.name.clone(),
+        schedule: true,
+        labels: task.labels.clone(),
+        payload: task.payload.clone(),
+        headers: task.headers.clone(),
+        job: task.job.clone(),
+        callback: callback.as_ref().map(convert::redacted_callback),
+        retry: retry.as_ref().map(convert::retry_to),
+        dlq: task.dlq.as_ref().map(|dlq| convert::redacted_dead_letter(&dlq.destination)),
+        timetable: timetable.as_ref().map(convert::timetable_to).map(Box::new),
+        ..Default::default()
+    };
+    let view = |details: proto::TaskDetails| to_value(Schedule::from(details), &SCHEDULE_STATE);
+    changes(&view(stored), &view(desired), true)
+}
+
+/// Finds what is stored but missing from the file's sections. Schedules come first, and
+/// destinations last.
+pub(super) async fn prune(client: &Client, manifest: &Manifest) -> Result<Vec<Step>, ToolError> {
+    let defined: BTreeSet<&Id> = manifest.resources.iter().map(|resource| &resource.id).collect();
+    let mut users: BTreeMap<&Id, &Id> = BTreeMap::new();
+    for resource in &manifest.resources {
+        users.extend(resource.references.iter().map(|id| (id, &resource.id)));
+    }
+    let mut steps = Vec::new();
+    for &kind in manifest.sections.iter().rev() {
+        for (name, has_jobs) in stored_names(client, kind).await? {
+            let id = Id { kind, name };
+            if defined.contains(&id) {
+                continue;
+            }
+            // The list includes other clients' schedules, but a name refers to the caller's own.
+            if kind == Kind::Schedule
+                && client.get(TaskRef::Schedule(id.name.clone())).await?.is_none()
+            {
+                continue;
+            }
+            let note = match users.get(&id) {
+                Some(user) => Some(format!("{user} refers to it")),
+                None => {
+                    has_jobs.then(|| "it still has jobs; see 'boomtool queue purge'".to_owned())
+                }
+            };
+            let action = if note.is_some() { Action::Keep } else { Action::Delete };
+            steps.push(Step { note, ..Step::new(id, action) });
+        }
+    }
+    Ok(steps)
+}
+
+/// Maps each name to whether it is a queue that has jobs.
+async fn stored_names(client: &Client, kind: Kind) -> Result<BTreeMap<String, bool>, ToolError> {
+    let mut names: BTreeMap<String, bool> = BTreeMap::new();
+    match kind {
+        Kind::Destination => {
+            let response = client.call(proto::ListDestinationsRequest::default()).await?;
+            names.extend(response.destinations.into_iter().map(|stored| (stored.name, false)));
+        }
+        Kind::Queue => {
+            for stored in client.call(proto::ListQueuesRequest::default()).await?.queues {
+                let has_jobs = stored.counts.unwrap_or_default() != proto::QueueCounts::default();
+                names.insert(stored.name, has_jobs);
+            }
+        }
+        Kind::Workflow => {
+            let fetch = async |limit: u32, next_token: String| {
+                let page = client.call(proto::ListWorkflowsRequest { limit, next_token }).await;
+                page.map(|page| (page.workflows, page.next_token))
+            };
+            let add = |page: Vec<proto::Workflow>| {
+                names.extend(page.into_iter().map(|stored| (stored.name, false)));
+                Ok(())
+            };
+            pages::for_each(u64::MAX, fetch, add).await?;
+        }
+        Kind::Schedule => {
+            let fetch = async |limit: u32, token: String| {
+                let filter =
+                    TaskFilter { schedule: Some(true), limit, token, ..Default::default() };
+                let page = client.list(filter).await;
+                page.map(|page| (page.tasks, page.next_token.unwrap_or_default()))
+            };
+            let add = |page: Vec<TaskView>| {
+                names.extend(page.into_iter().map(|stored| (stored.message.name, false)));
+                Ok(())
+            };
+            pages::for_each(u64::MAX, fetch, add).await?;
+        }
+    }
+    Ok(names)
+}
