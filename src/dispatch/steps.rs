@@ -1198,7 +1198,7 @@ mod tests {
         // The dispatcher can read an unblocked task before the effect arrives.
         let meta = ShardMetaRow { watermark_ms: InstantMs::MAX, ..ShardMetaRow::default() };
         let client = boomerang_task::ClientNumber(0);
-        let effect = Effect::Rescheduled { id, due_ms: NOW_MS, client };
+        let effect = Effect::Rescheduled { id, due_ms: NOW_MS, client, subqueue: 0 };
         fixture.leader_state.applied(GROUP, &meta, &[effect]);
         assert!(fixture.dispatch().is_empty(), "the attempt should stay in flight");
         assert_eq!(fixture.leader_state.counts().in_flight, 1);

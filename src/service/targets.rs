@@ -702,7 +702,7 @@ mod tests {
         let fixture = TestNode::start().await.with_all_shards().await;
         let retry = Some(RetryPolicy { max_attempts: 4, ..Default::default() });
         fixture.call(&fixture.client(), Task { retry, ..task_for("mail") }).await.unwrap();
-        finish(&fixture, "mail", Outcome::Fail, true).await;
+        let job_id = finish(&fixture, "mail", Outcome::Fail, true).await.job_id;
         assert_eq!(poll(&fixture, "mail").await, []);
         assert_eq!(wait_for_dead_letter(&fixture).await.attempts, 1);
         let retry = proto::RetryJobRequest { job_id: job_id.clone() };
@@ -732,7 +732,7 @@ mod tests {
             delay_ms: 1,
             repeat_interval_ms: 3_600_000,
             callback: task_for("mail").callback,
-            job: Some(job),
+            job: Some(Box::new(job)),
             ..Task::default()
         };
         let job = || {

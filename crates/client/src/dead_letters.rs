@@ -89,7 +89,7 @@ impl DeadLetterFilter {
             failure_class: class.into(),
             name: self.name.clone(),
             name_prefix: self.name_prefix.clone(),
-            callback: String::new(),
+            ..Default::default()
         }
     }
 }

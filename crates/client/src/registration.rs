@@ -154,7 +154,7 @@ impl Registration {
             timetable: self.timetable.as_deref().map(convert::timetable_to).map(Box::new),
             key: self.key.unwrap_or_default(),
             on_conflict: self.on_conflict.into(),
-            job: self.job.map(|job| *job),
+            job: self.job,
             dry_run: false,
         }
     }

@@ -101,8 +101,7 @@ impl Load {
                 ..Default::default()
             };
             retry(|| Box::pin(self.client.call(put.clone()))).await?;
-            let policy =
-                json!({"attempts": ATTEMPTS, "backoff": "fixed", "interval": RETRY_INTERVAL_MS});
+            let policy = json!({"attempts": ATTEMPTS, "backoff": "fixed", "interval": format!("{RETRY_INTERVAL_MS}ms")});
             let text = json!({"steps": [
                 {"id": "first", "callback": self.receiver_url, "retry": policy},
                 {"id": "job", "after": ["first"], "queue": queue, "retry": policy},

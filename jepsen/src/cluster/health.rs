@@ -25,11 +25,6 @@ const LAG_MAX: u64 = 32;
 /// A group ID and a replica ID. Replica IDs are unique only within their group.
 pub type ReplicaKey = (u16, u64);
 
-/// Reads a shard number as a group ID. The system shard has no number, and gets the default of 0.
-fn group_of_shard<'de, D: serde::Deserializer<'de>>(deserializer: D) -> Result<u16, D::Error> {
-    u16::deserialize(deserializer).map(|shard| shard + 1)
-}
-
 /// A Raft group, as listed by `boomtool cluster shards`.
 #[derive(Debug, Clone, Deserialize)]
 pub struct Group {

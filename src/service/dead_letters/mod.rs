@@ -21,8 +21,8 @@ use boomerang_task::{
     AccessScope, DeadLetterId, FailureClass, GroupId, InstantMs, Invalid, Permission, TaskId,
 };
 use boomerang_wire::convert::{
-    content_to, failure_class_from, failure_to, headers_to, redacted_callback,
-    redacted_dead_letter, redacted_url, retry_to,
+    content_to, failure_class_from, failure_to, redacted_callback, redacted_dead_letter,
+    redacted_url, retry_to,
 };
 use boomerang_wire::problems::Code;
 use boomerang_wire::proto::{DeadLetter, DeadLetterFilter};

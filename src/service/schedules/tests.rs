@@ -61,8 +61,13 @@ async fn move_berlin_to_london(fixture: &TestNode) {
 async fn full_history(fixture: &TestNode) -> Vec<Occurrence> {
     let (mut entries, mut history_token) = (Vec::new(), String::new());
     loop {
-        let request =
-            GetTaskRequest { task_id: "@s".into(), history: true, history_limit: 2, history_token };
+        let request = GetTaskRequest {
+            task_id: "@s".into(),
+            history: true,
+            history_limit: 2,
+            history_token,
+            ..Default::default()
+        };
         let page = fixture.call(&fixture.client(), request).await.unwrap();
         entries.extend(page.history);
         history_token = page.next_history_token;

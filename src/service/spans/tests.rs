@@ -194,7 +194,7 @@ async fn workflow_trace_includes_steps_child_runs_and_jobs() {
     let fixture = start_node().await;
     let mut queue = enable(&fixture, DEFAULT_SAMPLER);
     let child = json!({"steps": [{"id": "c", "queue": "q"}]});
-    let parent = json!({"steps": [{"id": "a", "sleep": 1}, {"id": "b", "workflow": "child"}]});
+    let parent = json!({"steps": [{"id": "a", "sleep": "1ms"}, {"id": "b", "workflow": "child"}]});
     for (name, definition) in [("child", child), ("parent", parent)] {
         let (name, text) = (name.into(), definition.to_string());
         let put = proto::PutWorkflowRequest { name, text, ..Default::default() };

@@ -68,7 +68,7 @@ mod tests {
     #[tokio::test]
     async fn namespace_cannot_evict_a_smaller_one() {
         let cache = DefinitionCache::default();
-        let document = Document::from_json(r#"{"steps": [{"id": "a", "sleep": 0}]}"#).unwrap();
+        let document = Document::from_json(r#"{"steps": [{"id": "a", "sleep": "0s"}]}"#).unwrap();
         let add = async |namespace, serial, bytes| {
             let graph = document.compile(&"w".parse().unwrap(), None);
             let compile = || graph.map(|graph| ChunkedDefinition { bytes, ..graph.into() });

@@ -274,7 +274,6 @@ fn step_to_proto(
         compensates: definition.step.compensated_id().unwrap_or_default().to_owned(),
         is_finally: run.row.spec.finally == Some(step_ref.step),
         may_decide: is_open_approval && access::may_decide(caller, &run.row.spec, work),
-        compensates: String::new(),
     })
 }
 

@@ -44,7 +44,7 @@ const SECRET_BYTES: usize = 16;
 /// A minimal definition for a run that was cancelled before it started and whose client is over
 /// quota. Such a run must still be stored, so that a late start with the same idempotency key is a
 /// duplicate and does nothing.
-const PLACEHOLDER: &str = r#"{"steps": [{"id": "recalled", "sleep": 0}]}"#;
+const PLACEHOLDER: &str = r#"{"steps": [{"id": "recalled", "sleep": "0s"}]}"#;
 
 /// A start request that has been validated against its workflow definition.
 struct ValidatedStart {

@@ -228,8 +228,12 @@ async fn idempotency_key_survives_concurrency_key_changes() {
 async fn outputs_pass_through_jobs_tokens_and_sub_workflows() {
     let fixture = start_node().await;
     let boss = register(&fixture, "boss").await;
-    put(&fixture, "echo", json!({"steps": [{"id": "nap", "sleep": 100}], "output": "{{input.n}}"}))
-        .await;
+    put(
+        &fixture,
+        "echo",
+        json!({"steps": [{"id": "nap", "sleep": "100ms"}], "output": "{{input.n}}"}),
+    )
+    .await;
     let definition = json!({"output": ["{{steps.sub.output}}", "{{steps.paid.output}}"], "steps": [
         {"id": "job", "queue": "q", "payload": "{{steps.paid.token}}"},
         {"id": "paid", "after": ["job"], "token": {}},
@@ -371,7 +375,7 @@ async fn step_keeps_one_job_until_a_permanent_failure_and_retry_gets_another() {
     };
     let run_id = put_and_start(
         &fixture,
-        json!({"steps": [{"id": "a", "queue": "q", "retry": {"attempts": 4, "interval": 0}}]}),
+        json!({"steps": [{"id": "a", "queue": "q", "retry": {"attempts": 4, "interval": "0s"}}]}),
     )
     .await;
     let (first, _) = attempt(Outcome::Fail, false).await;
@@ -435,8 +439,7 @@ async fn tasks_and_events_start_runs_and_nesting_is_limited() {
 #[tokio::test(start_paused = true)]
 async fn producer_does_not_receive_other_producers_events() {
     let fixture = start_node().await;
-    let subscriber =
-        |sleep: u32| json!({"events": ["paid"], "steps": [{"id": "a", "sleep": sleep}]});
+    let subscriber = |sleep: u32| json!({"events": ["paid"], "steps": [{"id": "a", "sleep": format!("{sleep}ms")}]});
     for (author, name, sleep) in [
         (fixture.admin(), "audit", 0),
         (fixture.client(), "own", 0),
@@ -496,7 +499,7 @@ async fn finished_runs_count_against_byte_quota() {
         .unwrap();
     let fan_out_run = wait_for_end(
         &fixture,
-        &put_and_start(&fixture, json!({"steps": [{"id": "a", "for_each": 100, "sleep": 0}]}))
+        &put_and_start(&fixture, json!({"steps": [{"id": "a", "for_each": 100, "sleep": "0s"}]}))
             .await,
     )
     .await;
@@ -915,7 +918,7 @@ async fn cancel_succeeds_behind_a_backlog() {
 async fn stuck_finally_times_out_and_releases_the_concurrency_key() {
     let fixture = start_node().await;
     let (definition_steps, finally) =
-        (json!([{"id": "a", "sleep": 1}]), json!({"queue": "no-workers"}));
+        (json!([{"id": "a", "sleep": "1ms"}]), json!({"queue": "no-workers"}));
     let first = put_and_start(
         &fixture,
         json!({"timeout": "1s", "concurrency": {}, "steps": definition_steps, "finally": finally}),

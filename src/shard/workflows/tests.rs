@@ -316,9 +316,9 @@ pub(crate) fn sample_log() -> Vec<Bytes> {
     let definition = json!({
         "concurrency": {"key": "k", "limit": 1},
         "steps": [
-            {"id": "go", "signal": "go", "timeout": 9_000},
+            {"id": "go", "signal": "go", "timeout": "9s"},
             {"id": "each", "for_each": 2, "queue": "q", "handler": "h", "payload": "{{item}}"},
-            {"id": "nap", "sleep": 1, "if": {"value": "{{input.n?}}", "equals": 1}},
+            {"id": "nap", "sleep": "1ms", "if": {"value": "{{input.n?}}", "equals": 1}},
             {"id": "sub", "after": ["each"], "workflow": "other", "input": {"all": "{{steps.each.output}}"}},
         ],
         "finally": {"callback": URL},
@@ -380,7 +380,7 @@ pub(crate) fn sample_log() -> Vec<Bytes> {
     shard.request(RunRequest::Prune(id));
     shard.start(&definition);
     let wide_run = shard
-        .start(&json!({"steps": [{"id": "each", "for_each": 300, "limit": 1, "sleep": 9_000}]}));
+        .start(&json!({"steps": [{"id": "each", "for_each": 300, "limit": 1, "sleep": "9s"}]}));
     shard.apply(vec![Request::Wake(wide_run)]);
     shard.control(wide_run, cancel());
     starts::extend_sample_log(&mut shard);
@@ -794,7 +794,7 @@ fn cancelling_step_early_preserves_step_order() {
 #[test]
 fn retry_reruns_only_unsuccessful_steps() {
     let mut shard = TestShard::default();
-    let retry = json!({"attempts": 2, "interval": 100});
+    let retry = json!({"attempts": 2, "interval": "100ms"});
     let each = json!({"id": "e", "after": ["a"], "for_each": 3, "limit": 1, "callback": URL, "retry": retry});
     let id = shard.start(&json!({"steps": [call("a", &[]), each, call("z", &["e"])]}));
     assert_eq!(shard.run_until_idle(&["e[1]"]), ["a", "e[0]", "e[1]"]);
@@ -818,7 +818,7 @@ fn retry_reruns_only_unsuccessful_steps() {
 #[test]
 fn run_does_not_time_out_while_delivery_is_paused() {
     let mut shard = TestShard::default();
-    let id = shard.start(&json!({"timeout": 25_000, "steps": [
+    let id = shard.start(&json!({"timeout": "25s", "steps": [
         {"id": "a", "signal": "a"},
         {"id": "b", "signal": "b"},
     ]}));
@@ -835,10 +835,10 @@ fn run_does_not_time_out_while_delivery_is_paused() {
 #[test]
 fn timers_fire_when_due_and_early_signal_is_buffered() {
     let mut shard = TestShard::default();
-    let id = shard.start(&json!({"timeout": 25_000, "steps": [
-        {"id": "nap", "sleep": 10_000},
+    let id = shard.start(&json!({"timeout": "25s", "steps": [
+        {"id": "nap", "sleep": "10s"},
         {"id": "early", "after": ["nap"], "signal": "early"},
-        {"id": "late", "after": ["early"], "signal": "late", "timeout": 5_000, "on_failure": "continue"},
+        {"id": "late", "after": ["early"], "signal": "late", "timeout": "5s", "on_failure": "continue"},
         {"id": "never", "after": ["late"], "signal": "never"},
     ]}));
     for payload in ["1", "2"] {

@@ -89,7 +89,7 @@ async fn all_pages(nodes: &Nodes<'_>, path: &str, field: &str) -> Vec<Value> {
 }
 
 pub async fn run_keeps_its_workflow_version(nodes: &Nodes<'_>) {
-    let yaml = "steps: [{id: b, after: [a], sleep: 0}, {id: a, signal: go}]\noutput: 1";
+    let yaml = "steps: [{id: b, after: [a], sleep: 0s}, {id: a, signal: go}]\noutput: 1";
     let put_yaml = |path: &str| {
         nodes.request(Method::PUT, path).header("content-type", "application/yaml").body(yaml)
     };
@@ -105,7 +105,7 @@ pub async fn run_keeps_its_workflow_version(nodes: &Nodes<'_>) {
         1,
         "the same definition in JSON should create no new version"
     );
-    put(nodes, "w", json!({"steps": [{"id": "a", "sleep": 0}], "output": 2})).await;
+    put(nodes, "w", json!({"steps": [{"id": "a", "sleep": "0s"}], "output": 2})).await;
     assert_eq!(
         Run::start(nodes, json!({})).await.expect_final_state("succeeded").await["output"],
         2
@@ -166,7 +166,7 @@ pub async fn outputs_pass_through_callbacks_children_and_workflows(nodes: &Nodes
 
 pub async fn workers_execute_steps_and_failed_run_is_retried(nodes: &Nodes<'_>) {
     let steps = json!([
-        {"id": "a", "handler": "count", "payload": "{{input}}", "retry": {"attempts": 2, "interval": 0}},
+        {"id": "a", "handler": "count", "payload": "{{input}}", "retry": {"attempts": 2, "interval": "0s"}},
         {"id": "b", "after": ["a"], "command": "echo $N", "env": {"N": "{{steps.a.output.n}}"}, "output": {"type": "array"}},
         {"id": "c", "after": ["b"], "container": {"image": "tool"}, "command": ["show"], "env": {"WORD": "{{steps.b.output.0}}"}},
     ]);
@@ -205,7 +205,7 @@ pub async fn steps_wait_for_tokens_approvals_and_signals(nodes: &Nodes<'_>) {
         {"id": "paid", "after": ["ask"], "token": {}},
         {"id": "yes", "after": ["paid"], "approval": {"prompt": "Is {{steps.paid.output}} enough?"}},
         {"id": "no", "approval": {}, "on_failure": "continue"},
-        {"id": "theirs", "approval": {"approvers": [approver]}, "on_failure": "continue", "timeout": 1},
+        {"id": "theirs", "approval": {"approvers": [approver]}, "on_failure": "continue", "timeout": "1ms"},
         {"id": "early", "after": ["yes", "no"], "when": "any_failed", "signal": "go"},
     ]);
     let output =
@@ -283,7 +283,7 @@ pub async fn events_and_tasks_start_runs(nodes: &Nodes<'_>) {
     for (name, event, input) in
         [("a", "paid", "object"), ("b", "paid", "array"), ("c", "other", "object")]
     {
-        let steps = json!([{"id": "s", "sleep": 0}]);
+        let steps = json!([{"id": "s", "sleep": "0s"}]);
         put(nodes, name, json!({"events": [event], "input": {"type": input}, "steps": steps}))
             .await;
     }
@@ -314,7 +314,7 @@ pub async fn invalid_workflows_and_run_actions_are_rejected(nodes: &Nodes<'_>) {
     for (definition, expected) in [
         ("steps: [", "JSON or YAML"),
         ("steps: [{id: a, approval: {approvers: [unknown]}}]", "no client 'unknown'"),
-        ("steps: [{id: a, after: [b], sleep: 0}, {id: b, after: [a], sleep: 0}]", "a -> b -> a"),
+        ("steps: [{id: a, after: [b], sleep: 0s}, {id: b, after: [a], sleep: 0s}]", "a -> b -> a"),
         ("steps: [{id: a, command: 'rm {{input}}'}]", "steps.a.command"),
     ] {
         let problem =

@@ -158,7 +158,7 @@ fn schedule_changes(mut stored: proto::TaskDetails, task: &proto::Task) -> Vec<C
         labels: task.labels.clone(),
         payload: task.payload.clone(),
         headers: task.headers.clone(),
-        job: task.job.clone(),
+        job: task.job.clone().map(|job| *job),
         callback: callback.as_ref().map(convert::redacted_callback),
         retry: retry.as_ref().map(convert::retry_to),
         dlq: task.dlq.as_ref().map(|dlq| convert::redacted_dead_letter(&dlq.destination)),

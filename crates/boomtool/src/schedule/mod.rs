@@ -114,7 +114,8 @@ fn request(args: Create, context: &Context) -> Result<proto::Task, ToolError> {
             }
             let (bytes, content_type) = payload::read(&body, context)?;
             let headers = headers(content_type);
-            task.job = Some(proto::NewJob { timeout_ms, headers, ..work.into_job(bytes) });
+            task.job =
+                Some(Box::new(proto::NewJob { timeout_ms, headers, ..work.into_job(bytes) }));
             (Some(queue), retry)
         }
         (false, false, Some(workflow)) => {

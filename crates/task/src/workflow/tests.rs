@@ -25,7 +25,7 @@ fn resolve(step: Value, input: impl ToString) -> Result<ResolvedWork, Invalid> {
 }
 
 fn render(template: Value, input: impl ToString) -> Result<Json, Invalid> {
-    compile(&json!({"steps": [{"id": "s", "sleep": 0}], "output": template}))?
+    compile(&json!({"steps": [{"id": "s", "sleep": "0s"}], "output": template}))?
         .head
         .output(&scope(input))
 }
@@ -58,7 +58,7 @@ fn steps_are_numbered_in_dependency_order() {
         "steps": [
             {"id": "join", "after": ["right", "left", "left"], "queue": "q", "payload": "{{steps.top.output.0}}"},
             {"id": "left", "after": ["top"], "for_each": 2, "queue": "q", "payload": "{{steps.right.token}}"},
-            {"id": "top", "for_each": 2, "sleep": 0},
+            {"id": "top", "for_each": 2, "sleep": "0s"},
             {"id": "right", "token": {}},
         ],
         "finally": {"queue": "q", "payload": ["{{run.state}}", "{{steps.left.state}}: {{steps.left.reason}}"]},
@@ -87,16 +87,16 @@ fn steps_are_numbered_in_dependency_order() {
 #[test]
 fn step_error_includes_field_path() {
     let table = r#"
-        "timeout": 1 | steps.s: requires one of callback,
-        "sleep": 1, "signal": "x" | steps.s.signal: unknown field
-        "sleep": 1, "retry": {"attempts": 2} | steps.s.retry: unknown field
-        "sleep": 1, "id": "a" | steps[2]: duplicate step id 'a'
-        "sleep": 1, "id": "finally" | steps[2].id: must be 1 to 64
-        "sleep": 1, "after": ["x"] | steps.s.after[0]: there is no step 'x'
-        "sleep": 1, "after": ["s"] | the next: s -> s
-        "sleep": 1, "when": "always" | steps.s.when: 'always' is not one of all_succeeded,
-        "sleep": 1, "when": "any_failed" | steps.s: would never run
-        "sleep": 1, "when": "any_succeeded", "after": [] | steps.s: would never run
+        "timeout": "1ms" | steps.s: requires one of callback,
+        "sleep": "1ms", "signal": "x" | steps.s.signal: unknown field
+        "sleep": "1ms", "retry": {"attempts": 2} | steps.s.retry: unknown field
+        "sleep": "1ms", "id": "a" | steps[2]: duplicate step id 'a'
+        "sleep": "1ms", "id": "finally" | steps[2].id: must be 1 to 64
+        "sleep": "1ms", "after": ["x"] | steps.s.after[0]: there is no step 'x'
+        "sleep": "1ms", "after": ["s"] | the next: s -> s
+        "sleep": "1ms", "when": "always" | steps.s.when: 'always' is not one of all_succeeded,
+        "sleep": "1ms", "when": "any_failed" | steps.s: would never run
+        "sleep": "1ms", "when": "any_succeeded", "after": [] | steps.s: would never run
         "sleep": "soon" | steps.s.sleep: must be a duration
         "sleep_until": 1800000000 | steps.s.sleep_until: must be a timestamp
         "sleep": "{{steps.x.output}}" | there is no step 'x'
@@ -111,11 +111,11 @@ fn step_error_includes_field_path() {
         "sleep": "{{run.state}}" | only in finally
         "sleep": "{{input.a + 1}}" | expressions are not supported
         "sleep": "{{input" | is not closed
-        "sleep": 1, "for_each": "{{steps.a.output.name}}" | steps.s.for_each: must be array or integer, not string
-        "sleep": 1, "for_each": 10001 | more than 10000 children
-        "sleep": 1, "for_each": 1, "limit": 0 | steps.s.limit: must be a whole number from 1 to 10000
-        "sleep": 1, "if": "{{input.a}} == 1" | steps.s.if: must be boolean or null, not string
-        "sleep": 1, "if": {"value": "{{steps.a.output.name}}", "less_than": 1} | steps.s.if.value: must be number
+        "sleep": "1ms", "for_each": "{{steps.a.output.name}}" | steps.s.for_each: must be array or integer, not string
+        "sleep": "1ms", "for_each": 10001 | more than 10000 children
+        "sleep": "1ms", "for_each": 1, "limit": 0 | steps.s.limit: must be a whole number from 1 to 10000
+        "sleep": "1ms", "if": "{{input.a}} == 1" | steps.s.if: must be boolean or null, not string
+        "sleep": "1ms", "if": {"value": "{{steps.a.output.name}}", "less_than": 1} | steps.s.if.value: must be number
         "children": [], "templates": {} | steps.s.templates: must have 1 to 32
         "signal": "go" | the same signal as 'b'
         "signal": "x", "for_each": 2 | cannot fan out
@@ -162,12 +162,12 @@ fn workflow_level_error_includes_field_path() {
         "event": "x" | event: unknown field
         "events": ["a b"] | events[0]: must be 1 to 128
         "concurrency": {"key": "{{run.id}}"} | concurrency.key: can refer only to the input
-        "finally": {"sleep": 0, "when": "any_failed"} | finally.when: unknown field
+        "finally": {"sleep": "0s", "when": "any_failed"} | finally.when: unknown field
         "steps": [{"id":"x","after":["a"]}, {"id":"a","after":["b"]}, {"id":"b","after":["c"]}, {"id":"c","after":["a"]}] | next: a -> b -> c -> a
     "#;
     for [fields, expected] in rows(table) {
         assert_rejected(
-            compile(&object(&format!(r#""steps": [{{"id": "s", "sleep": 0}}], {fields}"#))),
+            compile(&object(&format!(r#""steps": [{{"id": "s", "sleep": "0s"}}], {fields}"#))),
             expected,
         );
     }
@@ -266,7 +266,8 @@ fn long_chain_compiles_on_a_small_stack() {
             )
         };
         let rest: String = (1..STEPS_MAX).map(step).collect();
-        let text = format!(r#"{{"steps":[{{"id":"0","after":[{first_after}],"sleep":0}}{rest}]}}"#);
+        let text =
+            format!(r#"{{"steps":[{{"id":"0","after":[{first_after}],"sleep":"0s"}}{rest}]}}"#);
         let compile = move || Document::from_json(&text)?.compile(&"w".parse()?, None);
         std::thread::Builder::new().stack_size(256 * 1024).spawn(compile).unwrap().join().unwrap()
     };
@@ -409,7 +410,7 @@ fn sleep_ends_between_now_and_five_years() {
         Ok(ResolvedWork::Sleep { until_ms: 1_800_000_000_000 })
     );
     assert_rejected(until(json!("2100-01-01T00:00:00Z")), "five years");
-    assert_rejected(resolve(json!({"sleep": "{{input}}"}), u64::MAX), "sleep: must be from 0");
+    assert_rejected(resolve(json!({"sleep": "{{input}}d"}), 9_999), "sleep: must be from 0");
 }
 
 #[test]
@@ -453,7 +454,7 @@ fn conditions_compare_values() {
         {"any": [false, {"value": "{{input}}", "greater_than": 2}]} | 10 | 2
     "#;
     let evaluate = |condition: &str, input| {
-        only_step(object(&format!(r#""sleep": 0, "if": {condition}"#)))
+        only_step(object(&format!(r#""sleep": "0s", "if": {condition}"#)))
             .condition_holds(&scope(input))
     };
     for [condition, true_input, false_input] in rows(table) {
@@ -529,7 +530,7 @@ fn dynamic_children_can_only_pick_from_the_templates() {
 fn condition_limits_compared_bytes() {
     let evaluate = |count: usize| {
         let all = vec![json!({"value": "{{input}}", "equals": "{{input}}"}); count];
-        only_step(json!({"sleep": 0, "if": {"all": all}}))
+        only_step(json!({"sleep": "0s", "if": {"all": all}}))
             .condition_holds(&scope(json!("x".repeat(60_000))))
     };
     assert_eq!(evaluate(2), Ok(true));

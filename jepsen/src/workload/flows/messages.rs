@@ -135,8 +135,8 @@ fn callback(step: &Step, url: &str) -> Value {
     json!({
         "callback": url,
         "payload": {"token": "{{input.token}}", "step": step.id, "refusals": step.refusals},
-        "retry": {"attempts": STEP_ATTEMPTS, "backoff": "fixed", "interval": RETRY_INTERVAL_MS},
-        "timeout": CALLBACK_TIMEOUT_MS,
+        "retry": {"attempts": STEP_ATTEMPTS, "backoff": "fixed", "interval": format!("{RETRY_INTERVAL_MS}ms")},
+        "timeout": format!("{CALLBACK_TIMEOUT_MS}ms"),
     })
 }
 

@@ -149,7 +149,7 @@ async fn all_jobs_finished(admin: &Client) -> bool {
         .queues
         .into_iter()
         .filter_map(|queue| queue.counts)
-        .all(|counts| counts.waiting + counts.running == 0)
+        .all(|counts| counts.pending + counts.running == 0)
 }
 
 async fn call_with_retry(

@@ -247,7 +247,7 @@ fn table() -> Vec<Row> {
     }
 }
 
-const NEW_VERSION: &str = r#"{"steps": [{"id": "a", "sleep": 0}]}"#;
+const NEW_VERSION: &str = r#"{"steps": [{"id": "a", "sleep": "0s"}]}"#;
 
 fn paused() -> Option<proto::QueueSettings> {
     Some(proto::QueueSettings { paused: Some(true), ..Default::default() })

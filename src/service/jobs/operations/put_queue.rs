@@ -24,7 +24,7 @@ impl Operation<JobService> for PutQueueRequest {
             let name: QueueName = self.name.parse()?;
             let mut settings = self.settings.unwrap_or_default();
             if self.replace {
-                let defaults = service.node.retry_defaults(session.caller.owner.namespace)?;
+                let defaults = task_service.node.retry_defaults(session.caller.owner.namespace)?;
                 settings = queues::with_defaults(defaults, &settings)?;
             }
             if self.dry_run {

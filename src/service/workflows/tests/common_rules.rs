@@ -104,7 +104,7 @@ async fn finished_run_is_not_rescheduled_cancelled_or_retried() {
 async fn list_filters_runs_and_shows_what_they_wait_for() {
     let fixture = start_node().await;
     let definition_steps =
-        json!([{"id": "ok", "approval": {}}, {"id": "z", "after": ["ok"], "sleep": 0}]);
+        json!([{"id": "ok", "approval": {}}, {"id": "z", "after": ["ok"], "sleep": "0s"}]);
     put(&fixture, "w", json!({"steps": definition_steps})).await;
     for (name, delay_ms) in [("o-1", 0), ("o-17", 0), ("x", HOUR_MS)] {
         let labels = [("name".to_owned(), name.to_owned())].into();

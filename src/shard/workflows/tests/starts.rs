@@ -11,7 +11,7 @@ const DELAY_MS: u64 = 10_000;
 /// One callback whose payload is the input, with a concurrency limit and a short timeout.
 fn echo() -> Value {
     let step = json!({"id": "a", "callback": URL, "payload": "{{input}}"});
-    json!({"concurrency": {"key": "k", "limit": 1}, "timeout": 5_000, "steps": [step]})
+    json!({"concurrency": {"key": "k", "limit": 1}, "timeout": "5s", "steps": [step]})
 }
 
 fn with_key(new_run: &mut NewRun, on_conflict: OnConflict) {
@@ -47,7 +47,7 @@ impl TestShard {
 
 /// Adds the requests and rows of keys and waiting steps to the golden log.
 pub(super) fn extend_sample_log(shard: &mut TestShard) {
-    let definition = json!({"steps": [{"id": "ok", "approval": {}, "timeout": 9_000}]});
+    let definition = json!({"steps": [{"id": "ok", "approval": {}, "timeout": "9s"}]});
     let [_, follower] = [(); 2]
         .map(|()| shard.start_with(&definition, |new_run| with_key(new_run, OnConflict::Replace)));
     shard.control(follower, RunAction::Reschedule(DELAY_MS));
@@ -174,7 +174,7 @@ fn replace_with_another_definition_cancels_unstarted_holder() {
 fn run_is_waiting_only_while_no_step_executes() {
     let mut shard = TestShard::default();
     let id = shard.start(&json!({"steps": [
-        {"id": "go", "signal": "go", "timeout": 9_000},
+        {"id": "go", "signal": "go", "timeout": "9s"},
         {"id": "each", "for_each": 2, "approval": {}},
         call("a", &[]),
     ]}));
