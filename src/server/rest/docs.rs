@@ -1,43 +1,24 @@
-//! Serves the API reference at `/docs`, without loading any external resource.
-//!
-//! `docs/redoc.js.gz` is the gzipped `redoc.standalone.js` from the npm package `redoc` 2.5.1. Its
-//! license is in the same directory.
+//! Serves the API reference at `/docs`. The page renders `/v1/openapi.json` in the browser, and
+//! loads no external resource. `web/e2e/reference.mjs` tests it.
 
 use axum::Router;
-use axum::http::HeaderMap;
-use axum::http::header::{CACHE_CONTROL, CONTENT_ENCODING, CONTENT_SECURITY_POLICY, CONTENT_TYPE};
-use axum::response::{Html, IntoResponse, Response};
+use axum::http::header::{CONTENT_SECURITY_POLICY, CONTENT_TYPE};
 use axum::routing::get;
 
-const SCRIPT: &[u8] = include_bytes!("docs/redoc.js.gz");
-const PAGE: &str = r#"<!doctype html>
-<html lang="en">
-<meta charset="utf-8">
-<meta name="viewport" content="width=device-width">
-<title>Boomerang</title>
-<style>body { margin: 0 }</style>
-<redoc spec-url="/v1/openapi.json" hide-download-button disable-search></redoc>
-<script src="/docs/redoc.js"></script>
-</html>
-"#;
-/// Content security policy: allows Redoc's inline styles, and requests to this node only.
-const POLICY: &str = "default-src 'none'; script-src 'self'; style-src 'unsafe-inline'; img-src \
-                      'self' data:; connect-src 'self'";
-
-async fn page() -> Response {
-    ([(CONTENT_SECURITY_POLICY, POLICY)], Html(PAGE)).into_response()
-}
-
-/// Always responds with gzip, which every browser that can render the page supports.
-async fn script(_: HeaderMap) -> Response {
-    let headers = [
-        (CONTENT_TYPE, "text/javascript"),
-        (CONTENT_ENCODING, "gzip"),
-        (CACHE_CONTROL, "max-age=86400"),
-    ];
-    (headers, SCRIPT).into_response()
-}
+/// The path, media type and content of each file.
+const FILES: [(&str, &str, &str); 3] = [
+    ("/docs", "text/html; charset=utf-8", include_str!("docs/index.html")),
+    ("/docs/reference.css", "text/css; charset=utf-8", include_str!("docs/reference.css")),
+    ("/docs/reference.js", "text/javascript; charset=utf-8", include_str!("docs/reference.js")),
+];
+const POLICY: &str = "default-src 'none'; script-src 'self'; style-src 'self'; img-src data:; \
+                      connect-src 'self'; base-uri 'none'; frame-ancestors 'none'";
 
 pub(super) fn routes<S: Clone + Send + Sync + 'static>() -> Router<S> {
-    Router::new().route("/docs", get(page)).route("/docs/redoc.js", get(script))
+    FILES.into_iter().fold(Router::new(), |router, (path, media_type, content)| {
+        let serve = move || async move {
+            ([(CONTENT_TYPE, media_type), (CONTENT_SECURITY_POLICY, POLICY)], content)
+        };
+        router.route(path, get(serve))
+    })
 }

@@ -85,16 +85,14 @@ pub async fn responses_have_request_ids(nodes: &Nodes<'_>) {
 pub async fn documentation_needs_no_authentication(nodes: &Nodes<'_>) {
     let get = |path: &str| nodes.client.get(nodes.url(path));
     let page = expect_status(get("/docs"), 200).await;
-    assert!(
-        text(&page).contains("/docs/redoc.js") && !text(&page).contains("//"),
-        "the page must load no external resources: {page}"
-    );
-    let script = send(get("/docs/redoc.js")).await;
-    assert_eq!(script.headers()["content-encoding"], "gzip");
-    assert!(
-        script.bytes().await.unwrap().starts_with(&GZIP_MAGIC),
-        "the body should match its content-encoding"
-    );
+    assert!(!text(&page).contains("//"), "the page must load no external resources: {page}");
+    for (file, media_type) in
+        [("docs/reference.js", "text/javascript"), ("docs/reference.css", "text/css")]
+    {
+        assert!(text(&page).contains(file), "the page should load {file}: {page}");
+        let response = send(get(&format!("/{file}"))).await;
+        assert_eq!(response.headers()["content-type"], format!("{media_type}; charset=utf-8"));
+    }
     assert_eq!(expect_status(get("/v1/openapi.json"), 200).await["info"]["title"], "Boomerang");
     let problem = expect_status(get("/v1/tasks"), 401).await;
     let error_page = expect_status(get(text(&problem["type"])), 200).await;
