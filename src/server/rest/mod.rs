@@ -161,12 +161,32 @@ fn generate_openapi() -> String {
     let components = openapi.components.get_or_insert_default();
     components.add_security_scheme("password", scheme(HttpAuthScheme::Basic));
     components.add_security_scheme("key", scheme(HttpAuthScheme::Bearer));
+    components.schemas.values_mut().for_each(wrap_untyped_properties);
     let requirements = ["password", "key"]
         .map(|name| utoipa::openapi::SecurityRequirement::new(name, Vec::<String>::new()));
     openapi.security = Some(requirements.into());
     let mut text = openapi.to_pretty_json().expect("OpenAPI document serializes to JSON");
     text.push('\n');
     text
+}
+
+/// Writes each property that accepts any JSON value as `allOf: [{}]`, which means the same as `{}`.
+/// For `{}`, Java clients that are generated for Jackson send `null` when the property is unset, so
+/// rescheduling a task would overwrite its payload.
+#[cfg(test)]
+fn wrap_untyped_properties(schema: &mut utoipa::openapi::RefOr<utoipa::openapi::Schema>) {
+    use utoipa::openapi::schema::AllOfBuilder;
+    use utoipa::openapi::{RefOr, Schema};
+
+    let RefOr::T(Schema::Object(object)) = schema else { return };
+    for property in object.properties.values_mut() {
+        if let RefOr::T(Schema::Object(value)) = property
+            && value.schema_type.is_any_value()
+        {
+            let wrapper = AllOfBuilder::new().description(value.description.take());
+            *property = wrapper.item(property.clone()).into();
+        }
+    }
 }
 
 /// Serves the documentation of an error code. The `type` field of an error response links here.

@@ -65,7 +65,8 @@ fn parse_header<T: for<'de> Deserialize<'de>>(
         ("Idempotency-Key" = Option<String>, Header, description = "Makes retries safe: requests with the same key return the same task"),
         TraceParam,
     ),
-    request_body(content(("*/*")), description = "The payload, of any type"),
+    // Generated Java clients can send neither `*/*` nor a body without a schema.
+    request_body(content((String = "text/plain")), description = "The payload. Any other content type is also accepted"),
     responses(
         (status = 201, description = "The task was stored", body = Registered, headers(("Location" = String, description = "Path of the task"))),
         (status = 200, description = "A task with the same idempotency key or key was returned or replaced", body = Registered),
