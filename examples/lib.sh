@@ -1,0 +1,125 @@
+# Functions for the `run` scripts. Sourcing this file changes to the example's directory.
+#
+# BIN overrides the directory of Boomerang's programs (default: the output of `make build`).
+set -eu
+ROOT=$(realpath "$(dirname "$0")/../..")
+TARGET=$(cd "$ROOT" && realpath -m "${CARGO_TARGET_DIR:-target}")
+BIN=$(realpath -m "${BIN:-$TARGET/debug}")
+cd "$(dirname "$0")"
+# The example's installed dependencies.
+INSTALL=$TARGET/examples/$(basename "$PWD")
+# Node data and logs. Removed on exit.
+WORK=$(mktemp -d)
+# A loopback network for this script alone, so that its fixed ports are free.
+LOOPBACK=127.$(($$ / 256 % 254 + 1)).$(($$ % 256))
+export PATH="$BIN:$PATH" PYTHONDONTWRITEBYTECODE=1 PYTHONUNBUFFERED=1
+
+pids=
+cleanup() {
+    status=$?
+    trap '' INT TERM
+    for pid in $pids; do
+        kill "$pid" 2>/dev/null || true
+        wait "$pid" 2>/dev/null || true
+    done
+    if [ $status != 0 ]; then
+        find "$WORK" -maxdepth 1 -name '*.log' -size +0 -exec tail -v -n 20 {} + >&2
+    fi
+    rm -rf "$WORK"
+    exit $status
+}
+trap cleanup EXIT
+trap 'exit 130' HUP INT PIPE TERM
+
+fail() {
+    echo "error: $*" >&2
+    exit 1
+}
+
+require() { # require <program...>
+    for program; do
+        command -v "$program" >/dev/null && continue
+        case $program in
+        boom*) fail "$BIN/$program is missing; run 'make build'" ;;
+        *) fail "this example needs $program; install it and try again" ;;
+        esac
+    done
+}
+
+random_hex() {
+    od -An -N32 -tx1 /dev/urandom | tr -d ' \n'
+}
+
+# Starts a command that is stopped on exit, before the ones that were started earlier.
+background() {
+    "$@" &
+    pids="$! $pids"
+}
+
+# Repeats a command until it succeeds, for up to 60 seconds.
+wait_for() { # wait_for <description> <command...>
+    description=$1 deadline=$(($(date +%s) + 60))
+    shift
+    until "$@" >/dev/null 2>&1; do
+        [ "$(date +%s)" -lt $deadline ] || fail "timed out waiting for $description"
+        sleep 0.2
+    done
+}
+
+# Succeeds once a node has printed its addresses, which means that it is ready.
+node_started() { # node_started <PID> <file with its output>
+    [ -s "$2" ] || ! kill -0 "$1"
+}
+
+wait_for_node() { # wait_for_node <PID> <file with its output>
+    wait_for "the node" node_started "$1" "$2"
+    [ -s "$2" ] || fail "the node did not start"
+}
+
+# Starts a temporary node unless BOOMERANG_URL is set. Exports the node's HTTP URL as BOOMERANG_URL,
+# and its TCP address, which boomtool uses, as BOOMERANG_ADDR.
+start_node() {
+    require curl jq
+    if [ -n "${BOOMERANG_URL:-}" ]; then
+        nodes=$(curl -fsS "$BOOMERANG_URL/v1/nodes") ||
+            fail "BOOMERANG_URL must be the URL of a running 'boomerang dev' node"
+        BOOMERANG_ADDR=$(echo "$nodes" | jq -r '.nodes[0].tcp')
+    else
+        require boomerang
+        background boomerang dev --data-dir "$WORK/data" --tcp-addr 127.0.0.1:0 \
+            --http-addr 127.0.0.1:0 >"$WORK/node.json" 2>"$WORK/node.log"
+        wait_for_node $! "$WORK/node.json"
+        BOOMERANG_URL=http://$(jq -r .http "$WORK/node.json")
+        BOOMERANG_ADDR=$(jq -r .tcp "$WORK/node.json")
+    fi
+    export BOOMERANG_URL BOOMERANG_ADDR
+}
+
+# Installs the SDK and the given packages in a virtual environment, and activates it.
+install_python() { # install_python [pip argument...]
+    require python3
+    wanted=$(echo "$ROOT $*" && cat "$ROOT/sdk/python/pyproject.toml")
+    if [ "$wanted" != "$(cat "$INSTALL/installed" 2>/dev/null)" ]; then
+        echo "Installing in $INSTALL"
+        python3 -m venv --clear "$INSTALL"
+        "$INSTALL/bin/pip" install --quiet --disable-pip-version-check \
+            --editable "$ROOT/sdk/python" "$@"
+        echo "$wanted" >"$INSTALL/installed"
+    fi
+    PATH=$INSTALL/bin:$PATH
+}
+
+# Installs the packages in package.json.
+install_npm() {
+    require node npm
+    if ! cmp -s package.json "$INSTALL/installed"; then
+        echo "Installing in $INSTALL"
+        rm -rf "$INSTALL"
+        mkdir -p "$INSTALL"
+        cp package.json "$INSTALL"
+        npm install --prefix "$INSTALL" --ignore-scripts --no-package-lock --no-audit --no-fund \
+            --loglevel error
+        cp package.json "$INSTALL/installed"
+    fi
+    PATH=$INSTALL/node_modules/.bin:$PATH
+}
