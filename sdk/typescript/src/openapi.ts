@@ -4,7 +4,7 @@
  */
 
 export interface paths {
-    "/v1/publish/{url}": {
+    "/v1/publish/{receiver_url}": {
         parameters: {
             query?: never;
             header?: never;
@@ -14,11 +14,11 @@ export interface paths {
         get?: never;
         put?: never;
         /**
-         * Register a task by its receiver's URL
-         * @description The request body is delivered to the URL unchanged, as a `POST` with the same content type. The
+         * Create a task by its receiver's URL
+         * @description The request body is delivered to the URL unchanged, with the same content type. The
          *     URL may be written literally or percent-encoded. The query string is part of the receiver's URL.
          */
-        post: operations["publish"];
+        post: operations["publish_task"];
         delete?: never;
         options?: never;
         head?: never;
@@ -34,12 +34,13 @@ export interface paths {
         };
         /**
          * List tasks
-         * @description Sorted by due time, unless the filter implies another order.
+         * @description Unfinished tasks come first, sorted by due time unless the filter implies another order.
+         *     Finished tasks follow, newest first.
          */
         get: operations["list_tasks"];
         put?: never;
         /**
-         * Register a task
+         * Create a task
          * @description Responds after a quorum of replicas has stored the task on disk.
          */
         post: operations["create_task"];
@@ -58,7 +59,7 @@ export interface paths {
         };
         get?: never;
         put?: never;
-        /** Register a batch of tasks */
+        /** Create a batch of tasks */
         post: operations["create_tasks"];
         delete?: never;
         options?: never;
@@ -75,27 +76,79 @@ export interface paths {
         };
         /**
          * Get a task
-         * @description Fails with `not_found` if the task has ended. The task's history can still be read until the
-         *     history expires.
+         * @description A finished task is available, without its payload, until its retention period ends.
          */
         get: operations["get_task"];
         put?: never;
         post?: never;
-        /**
-         * Cancel a task
-         * @description The task ends whether the response is `204` or `too_late`. `204` means that no attempt of the
-         *     next occurrence was or will be dispatched. `too_late` means that an attempt may be in flight,
-         *     but no further attempt follows.
-         */
-        delete: operations["cancel_task"];
+        delete?: never;
         options?: never;
         head?: never;
         /**
          * Update a task
-         * @description Succeeds only if no attempt is in flight. Otherwise nothing is changed, and the `too_late` error
-         *     identifies the attempt that may be in flight.
+         * @description Fails with `too_late` and changes nothing if an attempt may be in flight or the task has
+         *     finished.
          */
-        patch: operations["change_task"];
+        patch: operations["update_task"];
+        trace?: never;
+    };
+    "/v1/tasks/{id}/cancel": {
+        parameters: {
+            query?: never;
+            header?: never;
+            path?: never;
+            cookie?: never;
+        };
+        get?: never;
+        put?: never;
+        /**
+         * Cancel a task
+         * @description No attempt starts afterwards, but `in_flight` reports one that may still be delivered. Succeeds
+         *     if the task is already cancelled, and fails with `too_late` if it has succeeded or failed.
+         */
+        post: operations["cancel_task"];
+        delete?: never;
+        options?: never;
+        head?: never;
+        patch?: never;
+        trace?: never;
+    };
+    "/v1/tasks/{id}/retry": {
+        parameters: {
+            query?: never;
+            header?: never;
+            path?: never;
+            cookie?: never;
+        };
+        get?: never;
+        put?: never;
+        /**
+         * Retry a task
+         * @description The task keeps its ID, is due immediately and has its full number of attempts. Fails with
+         *     `conflict` unless the task has failed and its dead letter is still stored.
+         */
+        post: operations["retry_task"];
+        delete?: never;
+        options?: never;
+        head?: never;
+        patch?: never;
+        trace?: never;
+    };
+    "/v1/tasks/{id}/attempts": {
+        parameters: {
+            query?: never;
+            header?: never;
+            path?: never;
+            cookie?: never;
+        };
+        /** List the attempts of a task */
+        get: operations["list_task_attempts"];
+        put?: never;
+        post?: never;
+        delete?: never;
+        options?: never;
+        head?: never;
+        patch?: never;
         trace?: never;
     };
     "/v1/labels": {
@@ -129,6 +182,23 @@ export interface paths {
         put?: never;
         /** Cancel tasks that match a filter */
         post: operations["cancel_tasks"];
+        delete?: never;
+        options?: never;
+        head?: never;
+        patch?: never;
+        trace?: never;
+    };
+    "/v1/tasks/retry": {
+        parameters: {
+            query?: never;
+            header?: never;
+            path?: never;
+            cookie?: never;
+        };
+        get?: never;
+        put?: never;
+        /** Retry tasks that match a filter */
+        post: operations["retry_tasks"];
         delete?: never;
         options?: never;
         head?: never;
@@ -237,7 +307,7 @@ export interface paths {
         put?: never;
         /**
          * Stop a bulk change
-         * @description Changes already made are not undone. Tasks are processed in batches of up to 1,000, and the
+         * @description Changes already made are not undone. Items are processed in batches of up to 1,000, and the
          *     current batch is still completed.
          */
         post: operations["stop_bulk_change"];
@@ -373,7 +443,8 @@ export interface paths {
         };
         /**
          * List schedules
-         * @description Sorted by name, unless the filter implies another order.
+         * @description Sorted by name, unless the filter implies another order. Schedules that have ended are listed
+         *     only if `state` or `finished` selects them.
          */
         get: operations["list_schedules"];
         put?: never;
@@ -398,16 +469,15 @@ export interface paths {
          * @description A client has at most one schedule per name. Sending the same definition again changes nothing,
          *     so a program can send it each time it starts.
          *
-         *     A different definition replaces the existing one. The next due time is kept, unless `every`
-         *     changes or the request sets `delay` or `due`. A paused schedule stays paused, and a delivery in
+         *     A different definition replaces the existing one. The due times are kept, unless the timing
+         *     rules or the time zone change. A paused schedule stays paused, and a delivery in
          *     progress finishes with the old definition. The name can be reused after the schedule has ended.
          */
         put: operations["put_schedule"];
         post?: never;
         /**
          * Delete a schedule
-         * @description The schedule ends even if the response is `too_late`. That error means only that an attempt may
-         *     already be in flight.
+         * @description No attempt starts afterwards, but one that is in flight may still be delivered.
          */
         delete: operations["delete_schedule"];
         options?: never;
@@ -640,6 +710,86 @@ export interface paths {
         patch?: never;
         trace?: never;
     };
+    "/v1/destinations": {
+        parameters: {
+            query?: never;
+            header?: never;
+            path?: never;
+            cookie?: never;
+        };
+        /** List destinations */
+        get: operations["list_destinations"];
+        put?: never;
+        post?: never;
+        delete?: never;
+        options?: never;
+        head?: never;
+        patch?: never;
+        trace?: never;
+    };
+    "/v1/destinations/{name}": {
+        parameters: {
+            query?: never;
+            header?: never;
+            path?: never;
+            cookie?: never;
+        };
+        /** Get a destination */
+        get: operations["get_destination"];
+        /**
+         * Create or replace a destination
+         * @description The change also applies to the tasks that already refer to the destination. A paused destination
+         *     stays paused.
+         */
+        put: operations["put_destination"];
+        post?: never;
+        /**
+         * Delete a destination
+         * @description The attempts of tasks that still refer to it fail and are retried.
+         */
+        delete: operations["delete_destination"];
+        options?: never;
+        head?: never;
+        patch?: never;
+        trace?: never;
+    };
+    "/v1/destinations/{name}/pause": {
+        parameters: {
+            query?: never;
+            header?: never;
+            path?: never;
+            cookie?: never;
+        };
+        get?: never;
+        put?: never;
+        /**
+         * Pause a destination
+         * @description Tasks that become due wait until it is resumed, without using an attempt.
+         */
+        post: operations["pause_destination"];
+        delete?: never;
+        options?: never;
+        head?: never;
+        patch?: never;
+        trace?: never;
+    };
+    "/v1/destinations/{name}/resume": {
+        parameters: {
+            query?: never;
+            header?: never;
+            path?: never;
+            cookie?: never;
+        };
+        get?: never;
+        put?: never;
+        /** Resume a destination */
+        post: operations["resume_destination"];
+        delete?: never;
+        options?: never;
+        head?: never;
+        patch?: never;
+        trace?: never;
+    };
     "/v1/dead-letters": {
         parameters: {
             query?: never;
@@ -730,11 +880,10 @@ export interface paths {
         get: operations["list_jobs"];
         put?: never;
         /**
-         * Submit a job
-         * @description Responds after a quorum of replicas has stored the job on disk. With `schedule`, registers a
-         *     recurring task instead, which submits the job at each occurrence.
+         * Create a job
+         * @description Responds after a quorum of replicas has stored the job on disk.
          */
-        post: operations["submit_job"];
+        post: operations["create_job"];
         delete?: never;
         options?: never;
         head?: never;
@@ -751,10 +900,10 @@ export interface paths {
         get?: never;
         put?: never;
         /**
-         * Submit a batch of jobs
+         * Create a batch of jobs
          * @description The `X-Correlation-Id` and `traceparent` headers apply to every job in the batch.
          */
-        post: operations["submit_jobs"];
+        post: operations["create_jobs"];
         delete?: never;
         options?: never;
         head?: never;
@@ -778,7 +927,11 @@ export interface paths {
         delete?: never;
         options?: never;
         head?: never;
-        patch?: never;
+        /**
+         * Reschedule a job
+         * @description Fails with `too_late` if the job has started or finished.
+         */
+        patch: operations["update_job"];
         trace?: never;
     };
     "/v1/jobs/{id}/result": {
@@ -798,7 +951,7 @@ export interface paths {
         patch?: never;
         trace?: never;
     };
-    "/v1/jobs/{id}/runs": {
+    "/v1/jobs/{id}/attempts": {
         parameters: {
             query?: never;
             header?: never;
@@ -806,11 +959,11 @@ export interface paths {
             cookie?: never;
         };
         /**
-         * List the runs of a job
-         * @description The last 100 runs are retained. If the response would be too large, older runs omit `result` and
-         *     `log_tail`.
+         * List the attempts of a job
+         * @description The last 100 attempts are retained. If the response would be too large, older attempts omit
+         *     `result` and `log_tail`.
          */
-        get: operations["list_runs"];
+        get: operations["list_job_attempts"];
         put?: never;
         post?: never;
         delete?: never;
@@ -831,8 +984,8 @@ export interface paths {
         /**
          * Cancel a job
          * @description A running job stays `running` until its worker has stopped it. The worker is notified at its
-         *     next heartbeat, and no further run starts. Fails with `too_late` if the job has already
-         *     succeeded or failed.
+         *     next heartbeat, and no further attempt starts. Succeeds if the job is already cancelled, and
+         *     fails with `too_late` if it has succeeded or failed.
          */
         post: operations["cancel_job"];
         delete?: never;
@@ -852,9 +1005,44 @@ export interface paths {
         put?: never;
         /**
          * Retry a job
-         * @description The job must have failed or been cancelled. Its attempt count is reset.
+         * @description Resets the job's attempt count. Fails with `conflict` unless the job has failed or been
+         *     cancelled.
          */
         post: operations["retry_job"];
+        delete?: never;
+        options?: never;
+        head?: never;
+        patch?: never;
+        trace?: never;
+    };
+    "/v1/jobs/cancel": {
+        parameters: {
+            query?: never;
+            header?: never;
+            path?: never;
+            cookie?: never;
+        };
+        get?: never;
+        put?: never;
+        /** Cancel jobs that match a filter */
+        post: operations["cancel_jobs"];
+        delete?: never;
+        options?: never;
+        head?: never;
+        patch?: never;
+        trace?: never;
+    };
+    "/v1/jobs/retry": {
+        parameters: {
+            query?: never;
+            header?: never;
+            path?: never;
+            cookie?: never;
+        };
+        get?: never;
+        put?: never;
+        /** Retry jobs that match a filter */
+        post: operations["retry_jobs"];
         delete?: never;
         options?: never;
         head?: never;
@@ -869,7 +1057,7 @@ export interface paths {
             cookie?: never;
         };
         /**
-         * Read the log of a job run
+         * Read the log of a job's attempt
          * @description With `Accept: text/event-stream`, the response follows the log as it grows. Each `log` event has
          *     the same content as a JSON response. The last one has `ended` set, and the client should then
          *     close the stream.
@@ -877,14 +1065,14 @@ export interface paths {
          *     If the stream cannot continue, a `problem` event gives the reason. Resume on any node with
          *     `Last-Event-ID`.
          */
-        get: operations["read_log"];
+        get: operations["read_job_log"];
         put?: never;
         /**
-         * Append to the log of a job run
+         * Append to the log of a job's attempt
          * @description Requires a valid lease. Bytes that are already stored are skipped, so the request is safe to
          *     retry.
          */
-        post: operations["append_log"];
+        post: operations["append_job_log"];
         delete?: never;
         options?: never;
         head?: never;
@@ -977,7 +1165,7 @@ export interface paths {
         };
         get?: never;
         put?: never;
-        /** Remove the waiting jobs of a queue */
+        /** Remove the pending jobs of a queue */
         post: operations["purge_queue"];
         delete?: never;
         options?: never;
@@ -1076,7 +1264,7 @@ export interface paths {
         get?: never;
         put?: never;
         /**
-         * Fail a job run
+         * Fail a job's attempt
          * @description The job is retried if it has attempts left.
          */
         post: operations["fail_job"];
@@ -1267,23 +1455,6 @@ export interface paths {
         patch?: never;
         trace?: never;
     };
-    "/v1/workflows/{name}/runs": {
-        parameters: {
-            query?: never;
-            header?: never;
-            path?: never;
-            cookie?: never;
-        };
-        get?: never;
-        put?: never;
-        /** Start a run */
-        post: operations["start_workflow"];
-        delete?: never;
-        options?: never;
-        head?: never;
-        patch?: never;
-        trace?: never;
-    };
     "/v1/workflow-events/{event}": {
         parameters: {
             query?: never;
@@ -1316,9 +1487,13 @@ export interface paths {
          * List runs
          * @description Returns the newest first.
          */
-        get: operations["list_workflow_runs"];
+        get: operations["list_runs"];
         put?: never;
-        post?: never;
+        /**
+         * Create a run
+         * @description Responds after a quorum of replicas has stored the run on disk.
+         */
+        post: operations["create_run"];
         delete?: never;
         options?: never;
         head?: never;
@@ -1333,13 +1508,17 @@ export interface paths {
             cookie?: never;
         };
         /** Get a run */
-        get: operations["get_workflow_run"];
+        get: operations["get_run"];
         put?: never;
         post?: never;
         delete?: never;
         options?: never;
         head?: never;
-        patch?: never;
+        /**
+         * Reschedule a run
+         * @description Fails with `too_late` if the run has started or finished.
+         */
+        patch: operations["update_run"];
         trace?: never;
     };
     "/v1/runs/{id}/steps": {
@@ -1353,7 +1532,7 @@ export interface paths {
          * List the steps of a run
          * @description Returns the steps in definition order, and their child steps.
          */
-        get: operations["list_workflow_steps"];
+        get: operations["list_run_steps"];
         put?: never;
         post?: never;
         delete?: never;
@@ -1373,7 +1552,7 @@ export interface paths {
          * Get the history of a run
          * @description Returns the oldest entries first.
          */
-        get: operations["get_workflow_history"];
+        get: operations["get_run_history"];
         put?: never;
         post?: never;
         delete?: never;
@@ -1397,7 +1576,7 @@ export interface paths {
          *     The `finally` steps still run. Fails with `too_late` if the run or step has already ended with
          *     another outcome.
          */
-        post: operations["cancel_workflow_run"];
+        post: operations["cancel_run"];
         delete?: never;
         options?: never;
         head?: never;
@@ -1417,7 +1596,7 @@ export interface paths {
          * Pause a run
          * @description No new steps start. Steps that have already started continue.
          */
-        post: operations["pause_workflow_run"];
+        post: operations["pause_run"];
         delete?: never;
         options?: never;
         head?: never;
@@ -1434,7 +1613,7 @@ export interface paths {
         get?: never;
         put?: never;
         /** Resume a run */
-        post: operations["resume_workflow_run"];
+        post: operations["resume_run"];
         delete?: never;
         options?: never;
         head?: never;
@@ -1453,9 +1632,44 @@ export interface paths {
         /**
          * Retry a run
          * @description Reruns the failed and cancelled steps, all steps that depend on them, and the `finally` steps.
-         *     Fails with `conflict` if the run has not ended.
+         *     Fails with `conflict` unless the run has failed or been cancelled. With `step`, the run may also
+         *     have succeeded.
          */
-        post: operations["retry_workflow_run"];
+        post: operations["retry_run"];
+        delete?: never;
+        options?: never;
+        head?: never;
+        patch?: never;
+        trace?: never;
+    };
+    "/v1/runs/cancel": {
+        parameters: {
+            query?: never;
+            header?: never;
+            path?: never;
+            cookie?: never;
+        };
+        get?: never;
+        put?: never;
+        /** Cancel runs that match a filter */
+        post: operations["cancel_runs"];
+        delete?: never;
+        options?: never;
+        head?: never;
+        patch?: never;
+        trace?: never;
+    };
+    "/v1/runs/retry": {
+        parameters: {
+            query?: never;
+            header?: never;
+            path?: never;
+            cookie?: never;
+        };
+        get?: never;
+        put?: never;
+        /** Retry runs that match a filter */
+        post: operations["retry_runs"];
         delete?: never;
         options?: never;
         head?: never;
@@ -1476,7 +1690,7 @@ export interface paths {
          * @description If no step is waiting for the signal yet, it is stored until one is. If the same signal is sent
          *     several times, only the first takes effect.
          */
-        post: operations["signal_workflow_run"];
+        post: operations["signal_run"];
         delete?: never;
         options?: never;
         head?: never;
@@ -1831,7 +2045,7 @@ export interface paths {
         };
         /**
          * List Raft groups
-         * @description Group 0 is the system shard, and group N + 1 replicates shard N.
+         * @description Each group replicates one shard. The first is the system shard, which has no number.
          */
         get: operations["list_groups"];
         put?: never;
@@ -1980,7 +2194,7 @@ export interface paths {
         patch?: never;
         trace?: never;
     };
-    "/v1/groups/{id}/move": {
+    "/v1/groups/{shard}/move": {
         parameters: {
             query?: never;
             header?: never;
@@ -2000,7 +2214,7 @@ export interface paths {
         patch?: never;
         trace?: never;
     };
-    "/v1/groups/{id}/verify": {
+    "/v1/groups/{shard}/verify": {
         parameters: {
             query?: never;
             header?: never;
@@ -2070,7 +2284,8 @@ export interface paths {
         };
         /**
          * Count tasks
-         * @description Accepts the filters of `GET /v1/tasks`. The cost is bounded, so large counts are estimates.
+         * @description Accepts the filters of `GET /v1/tasks`, but counts only unfinished tasks. The cost is
+         *     bounded, so large counts are estimates.
          *
          *     A task with an attempt in flight may also be counted as scheduled or retrying. Internal tasks,
          *     such as copies of dead letters, may be included.
@@ -2135,7 +2350,7 @@ export interface paths {
             cookie?: never;
         };
         /** List login methods */
-        get: operations["get_login_ways"];
+        get: operations["list_login_methods"];
         put?: never;
         post?: never;
         delete?: never;
@@ -2234,17 +2449,11 @@ export interface paths {
 export type webhooks = Record<string, never>;
 export interface components {
     schemas: {
-        /**
-         * @description Accuracy of a count. `estimated` is extrapolated from a sample. `at_least` is a lower bound,
-         *     because there were too many tasks to scan to the end
-         * @enum {string}
-         */
-        Accuracy: "exact" | "estimated" | "at_least";
         /** @description Activity in the last minute, for the tasks and jobs that the caller can read */
         Activity: {
             /** @description The last 60 whole seconds, oldest first */
             seconds: components["schemas"]["ActivitySecond"][];
-            per_second: components["schemas"]["Rates"];
+            per_second: components["schemas"]["ActivityRates"];
             /**
              * Format: double
              * @description Median delay from a task's due time until its first attempt is sent, in milliseconds; absent
@@ -2257,10 +2466,21 @@ export interface components {
              */
             lateness_p99_ms?: number | null;
         };
+        /** @description Per-second averages of the event counts over the last ten seconds */
+        ActivityRates: {
+            /** Format: double */
+            registered: number;
+            /** Format: double */
+            fired: number;
+            /** Format: double */
+            retried: number;
+            /** Format: double */
+            dead: number;
+        };
         /** @description Event counts for one second */
         ActivitySecond: {
             /** @description Start of the second */
-            at: components["schemas"]["Instant"];
+            at: components["schemas"]["Timestamp"];
             /** Format: int64 */
             registered: number;
             /**
@@ -2282,7 +2502,7 @@ export interface components {
         /** @description A condition that needs an operator's attention */
         Alarm: {
             kind: components["schemas"]["AlarmKind"];
-            severity: components["schemas"]["Severity"];
+            severity: components["schemas"]["AlarmSeverity"];
             text: string;
             /** @description Recommended action */
             advice: string;
@@ -2310,35 +2530,146 @@ export interface components {
          * @enum {string}
          */
         AlarmKind: "no_leader" | "paused" | "quorum_lost" | "node_down" | "node_stalled" | "store_corrupt" | "disk_low" | "clock_skew" | "relaying" | "under_replicated" | "overdue" | "dead_letters" | "backup_failing" | "quota" | "incomplete";
+        /**
+         * @description Urgency of an alarm
+         * @enum {string}
+         */
+        AlarmSeverity: "critical" | "warning";
         /** @description Active alarms */
         Alarms: {
             /** @description Critical alarms first; empty if the cluster is healthy */
             alarms: components["schemas"]["Alarm"][];
         };
+        /** @description Metadata of an API key, without the secret */
+        ApiKey: {
+            /** @description Public prefix of the key, used to revoke it */
+            id: string;
+            client: string;
+            label: string;
+            since: components["schemas"]["Timestamp"];
+            expires?: components["schemas"]["Timestamp"] | null;
+            used?: components["schemas"]["Timestamp"] | null;
+        };
+        /** @description A new API key. This is the only response that contains the secret */
+        ApiKeyCreated: {
+            id: string;
+            /** @description The secret, for use in `Authorization: Bearer` */
+            key: string;
+            expires?: components["schemas"]["Timestamp"] | null;
+        };
+        /** @description A page of API keys */
+        ApiKeys: {
+            keys: components["schemas"]["ApiKey"][];
+            next?: string | null;
+        };
         /**
-         * @description Callback for alerts. It receives at most one JSON message per second. Each message counts the
-         *     dead letters and missed occurrences since the previous one, and gives details of the first few
+         * @description A worker's final report for an attempt
+         * @example {
+         *       "result": {
+         *         "sent": 3
+         *       },
+         *       "token": "1.17"
+         *     }
          */
-        Alerts: {
-            callback?: components["schemas"]["Callback"] | null;
-            retry?: components["schemas"]["Retry"] | null;
+        AttemptEnd: {
+            token: string;
+            /** @description Result as any JSON value, up to 64 KiB */
+            result?: unknown;
+            /** @description Base64 alternative to `result`, for binary data */
+            result_base64?: string | null;
+            /** Format: int32 */
+            exit_code?: number | null;
+            /** @description Error message; only the first 2 KiB are stored */
+            error?: string | null;
+            /** @description Only for `fail`: the stack trace; at most 8 KiB are stored */
+            stack?: string | null;
+            /** @description End of the job log. The last 4 KiB are replicated with the result */
+            log_tail?: string | null;
+            /** @description Only for `fail`: whether the job may be retried. Default: `true` */
+            retryable?: boolean | null;
+            delay?: components["schemas"]["Duration"] | null;
+        };
+        /** @description State of a job after an attempt */
+        AttemptEnded: {
+            state: components["schemas"]["JobState"];
+            due?: components["schemas"]["Timestamp"] | null;
+            /** @description Whether this report had already been received */
+            duplicate: boolean;
         };
         /** @description Why an attempt failed */
         AttemptFailure: {
             /** @description Failure class, such as `refused`, `timeout` or `bad_status` */
             class: string;
             /** @description Human-readable error message */
-            text: string;
-            at?: components["schemas"]["Instant"] | null;
+            error: string;
+            at?: components["schemas"]["Timestamp"] | null;
+            /**
+             * Format: int32
+             * @description Status code, if an HTTP receiver responded
+             */
+            http_status?: number | null;
+            /** @description The first 1,024 bytes of that response's body */
+            response_body?: string;
+        };
+        /** @description Result, error and final output of an attempt */
+        AttemptReport: {
+            result?: unknown;
+            /** @description The result in base64, if it is neither JSON nor text */
+            result_base64?: string | null;
+            /** Format: int32 */
+            exit_code?: number | null;
+            error?: string;
+            /** @description Stack trace of the failure, as reported by the worker */
+            stack?: string;
+            /** @description The last 4 KiB of the log, as reported by the worker */
+            log_tail?: string;
         };
         /** @description A page of the audit log */
-        Audit: {
-            entries: components["schemas"]["Entry"][];
+        AuditEntries: {
+            entries: components["schemas"]["AuditEntry"][];
             /** @description `cursor` for the next page; absent on the last page */
             next?: string | null;
         };
+        /** @description An audit log entry: an administrative action or a rejected login */
+        AuditEntry: {
+            /**
+             * Format: int64
+             * @description Sequence number. Gaps indicate deleted entries
+             */
+            number: number;
+            at: components["schemas"]["Timestamp"];
+            /** @description Client that performed the action. For a rejected login, the claimed identity */
+            client: string;
+            /** @description Client number such as `#17`, which distinguishes clients that have had the same name */
+            client_number?: string | null;
+            /** @description Source address of the request; empty for actions that a node initiated */
+            address: string;
+            /** @description Stable action name, such as `client.register` */
+            action: string;
+            /** @description Target of the action */
+            subject: string;
+            note: string;
+            /**
+             * Format: int64
+             * @description Number of times that the action occurred. Repeats within one minute can share an entry
+             */
+            count: number;
+        };
+        /**
+         * @description Past time range to backfill: the occurrences that were due in it are delivered now
+         * @example {
+         *       "from": "2026-01-01T00:00:00Z",
+         *       "until": "2026-01-02T00:00:00Z"
+         *     }
+         */
+        BackfillRange: {
+            /** @description Start of the range, inclusive */
+            from: components["schemas"]["Timestamp"];
+            /** @description End of the range, inclusive */
+            until: components["schemas"]["Timestamp"];
+        };
         /** @description Result of a backfill */
-        Backfilled: {
+        BackfillResult: {
             /**
              * Format: int32
              * @description Number of occurrences that will be delivered
@@ -2350,69 +2681,48 @@ export interface components {
          * @enum {string}
          */
         Backoff: "fixed" | "exponential";
-        /** @description Result for each task, in request order */
-        BatchResult: {
-            results: components["schemas"]["OneOfBatch"][];
-            /** @description Number of rejected tasks */
-            refused: number;
-        };
-        /**
-         * @description Request to apply an action to all tasks that match a filter
-         * @example {
-         *       "dry_run": true,
-         *       "filter": {
-         *         "labels": [
-         *           "team=blue"
-         *         ]
-         *       }
-         *     }
-         */
-        Bulk: {
-            filter: components["schemas"]["TaskFilter"];
-            /** @description Count the matching tasks without changing them. The count is reported in `found` */
-            dry_run?: boolean;
-        };
-        /** @description An action applied to all tasks that match a filter, and its progress */
+        /** @description An action applied to all tasks, jobs or runs that match a filter, and its progress */
         BulkChange: {
             id: string;
             /** @description The client that started it */
             client: string;
-            /** @description `cancel`, `pause`, `resume` or `trigger` */
+            /** @description `tasks`, `jobs` or `runs` */
+            resource: string;
+            /** @description `cancel`, `retry`, `pause`, `resume` or `trigger` */
             action: string;
             dry_run: boolean;
             /** @description `running`, then one of `done`, `stopped` and `failed` */
             state: string;
             /**
              * Format: int64
-             * @description Matching tasks found so far that needed the action. Except in a dry run, this is the sum of
-             *     `done`, `not_found`, `too_late` and `refused`
+             * @description Matching items found so far that needed the action. Except in a dry run, this is the sum of
+             *     `done`, `not_found`, `too_late` and `rejected`
              */
             found: number;
             /**
              * Format: int64
-             * @description Tasks that were changed
+             * @description Items that were changed
              */
             done: number;
             /**
              * Format: int64
-             * @description Tasks that ended between being found and being changed
+             * @description Items that ended between being found and being changed
              */
             not_found: number;
             /**
              * Format: int64
-             * @description Tasks that were not changed because an attempt may be in flight
+             * @description Items that were not changed because an attempt may be in flight
              */
             too_late: number;
             /**
              * Format: int64
-             * @description Recurring tasks that were not triggered because the one-time copy that a trigger creates
-             *     would exceed their client's quota
+             * @description Items that were not changed because of a quota or a conflict
              */
-            refused: number;
-            started: components["schemas"]["Instant"];
-            updated: components["schemas"]["Instant"];
+            rejected: number;
+            started: components["schemas"]["Timestamp"];
+            updated: components["schemas"]["Timestamp"];
             /** @description Why the bulk change failed or is stalled */
-            problem?: string | null;
+            error?: string | null;
         };
         /** @description A page of bulk changes */
         BulkChanges: {
@@ -2420,20 +2730,33 @@ export interface components {
             /** @description `cursor` for the next page; absent on the last page */
             next?: string | null;
         };
-        /** @description Where and how a task is delivered */
+        /**
+         * @description Where and how a task is delivered. Set either `url` or `destination`. A URL string is accepted
+         *     in place of this object
+         */
         Callback: {
             /**
-             * @description Receiver URL: `http://`, `https://`, `grpc://`, `tcp://`, `udp://`, `queue://` or
-             *     `workflow://`
+             * @description Receiver URL: `http://`, `https://`, `grpc://`, `tcp://`, `udp://`, `queue://`,
+             *     `workflow://` or `destination://`
              * @example http://127.0.0.1:9000/due
              */
-            url: string;
+            url?: string | null;
+            /** @description Name of a destination, which is looked up for each attempt */
+            destination?: string | null;
+            /** @description Path to append to the destination's URL, such as `/orders/17` */
+            path?: string | null;
+            /** @description HTTP only: `POST`, `PUT`, `PATCH`, `DELETE` or `GET`. Default: `POST` */
+            method?: string | null;
+            /** @description HTTP only: additional request headers. Their values are never returned */
+            headers?: {
+                [key: string]: string;
+            };
             /**
              * @description HTTP only: Standard Webhooks secret for signing deliveries, either `whsec_` followed by
              *     base64 or any other text. Never returned
              */
             secret?: string | null;
-            timeout?: components["schemas"]["Span"] | null;
+            timeout?: components["schemas"]["Duration"] | null;
             /** @description UDP only: wait for a reply datagram. Otherwise an attempt succeeds once it is sent */
             acknowledge?: boolean;
             /** @description HTTP without TLS only: use HTTP/2 with prior knowledge */
@@ -2441,31 +2764,23 @@ export interface components {
             /** @description HTTP only: follow redirects. Otherwise a redirect fails the attempt */
             follow_redirects?: boolean;
         };
-        /**
-         * @description Effect of the request on the schedule
-         * @enum {string}
-         */
-        Change: "made" | "replaced" | "none";
-        /** @description Result of updating a task */
-        Changed: {
-            /** Format: int64 */
-            version: number;
-            due?: components["schemas"]["Instant"] | null;
-        };
-        /**
-         * @description Selects dead letters by either `ids` or `filter`
-         * @example {
-         *       "filter": {
-         *         "class": "timeout"
-         *       }
-         *     }
-         */
-        Choice: {
-            ids?: string[] | null;
-            filter?: components["schemas"]["Filtered"] | null;
+        /** @description A stored callback, without its secret and header values. It has either `url` or `destination` */
+        CallbackDetails: {
+            url?: string | null;
+            destination?: string | null;
+            /** @description Path that is appended to the destination's URL */
+            path?: string | null;
+            /** @description Absent for the default */
+            method?: string | null;
+            /** @description Names of the additional request headers, in lowercase and sorted */
+            header_names?: string[];
+            timeout?: components["schemas"]["Duration"] | null;
+            acknowledge?: boolean;
+            http2?: boolean;
+            follow_redirects?: boolean;
         };
         /** @description The account of an application or person */
-        Client: {
+        ClientAccount: {
             name: string;
             /**
              * @description Unique number that distinguishes clients that have had the same name
@@ -2473,16 +2788,21 @@ export interface components {
              */
             number: string;
             roles: string[];
-            since: components["schemas"]["Instant"];
+            since: components["schemas"]["Timestamp"];
             /** Format: int32 */
             api_keys: number;
-            limits: components["schemas"]["Limits"];
-            callback?: components["schemas"]["Callback"] | null;
-            retry?: components["schemas"]["Retry"] | null;
+            limits: components["schemas"]["ClientLimits"];
+            callback?: components["schemas"]["CallbackDetails"] | null;
+            retry?: components["schemas"]["RetryPolicy"] | null;
             dead_letters?: string | null;
         };
+        /** @description A page of clients */
+        ClientAccounts: {
+            clients: components["schemas"]["ClientAccount"][];
+            next?: string | null;
+        };
         /** @description Result of removing a client */
-        ClientGone: {
+        ClientDeleted: {
             /**
              * Format: int64
              * @description Number of the client's tasks that were kept or cancelled
@@ -2494,10 +2814,30 @@ export interface components {
              */
             more: boolean;
         };
-        /** @description A page of clients */
-        Clients: {
-            clients: components["schemas"]["Client"][];
-            next?: string | null;
+        /** @description Per-client limits. Absent fields use the node's limits */
+        ClientLimits: {
+            delay_max?: components["schemas"]["Duration"] | null;
+            /** Format: uint64 */
+            payload_bytes_max?: number | null;
+            interval_min?: components["schemas"]["Duration"] | null;
+        };
+        /**
+         * @description A client's credentials, roles, limits and task defaults
+         * @example {
+         *       "password": "a long password",
+         *       "roles": [
+         *         "producer"
+         *       ]
+         *     }
+         */
+        ClientSettings: {
+            password: string;
+            /** @description Roles such as `producer`, `operator@shop` or `admin@*`. Default: `producer` */
+            roles?: string[];
+            limits?: components["schemas"]["ClientLimits"];
+            callback?: components["schemas"]["Callback"] | null;
+            retry?: components["schemas"]["RetryPolicy"] | null;
+            dead_letters?: string | null;
         };
         /** @description Summary of cluster health */
         Cluster: {
@@ -2519,38 +2859,24 @@ export interface components {
             /** @description Number of groups without a leader. They cannot store or deliver tasks */
             groups_without_leader: number;
         };
-        /** @description A command for `sh -c`, or an array of a program and its arguments */
-        Command: string | string[];
         /** @description The container that a job runs in */
         Container: {
             image: string;
-            pull?: components["schemas"]["Pull"];
+            pull?: components["schemas"]["PullPolicy"];
         };
         /**
-         * @description Login credentials: either `client` and `password`, or `key`
-         * @example {
-         *       "client": "orders",
-         *       "password": "a password"
-         *     }
+         * @description Accuracy of a count. `estimated` is extrapolated from a sample. `at_least` is a lower bound,
+         *     because there were too many tasks to scan to the end
+         * @enum {string}
          */
-        Credentials: {
-            client?: string | null;
-            password?: string | null;
-            /** @description An API key or a JSON Web Token */
-            key?: string | null;
-        };
-        /**
-         * @description One or more cron expressions with five fields, or six with seconds first. Responses always use a
-         *     list
-         */
-        CronLines: string | string[];
+        CountAccuracy: "exact" | "estimated" | "at_least";
         /** @description A named list of dates, such as holidays, that schedules in the namespace can exclude */
         DateList: {
             name: string;
             /** @description Sorted dates, such as `2030-12-25` */
             dates: string[];
             note: string;
-            updated: components["schemas"]["Instant"];
+            updated: components["schemas"]["Timestamp"];
         };
         /** @description A page of date lists */
         DateLists: {
@@ -2573,18 +2899,48 @@ export interface components {
              * @description Occurrence number, starting at 0
              */
             occurrence: number;
-            due: components["schemas"]["Instant"];
+            due: components["schemas"]["Timestamp"];
             /** @description When the occurrence became a dead letter */
-            died: components["schemas"]["Instant"];
+            failed: components["schemas"]["Timestamp"];
             /** Format: int32 */
             attempts: number;
             failure?: components["schemas"]["AttemptFailure"] | null;
-            callback?: components["schemas"]["Callback"] | null;
-            retry?: components["schemas"]["Retry"] | null;
+            callback?: components["schemas"]["CallbackDetails"] | null;
+            job?: components["schemas"]["JobTemplate"] | null;
+            retry?: components["schemas"]["RetryPolicy"] | null;
             /** @description Destination for a copy of the dead letter */
             destination?: string;
             /** @description Delivery status of the copy */
             copy?: string;
+        };
+        /**
+         * @description Filter for dead letters, with the same fields as the list query. It applies to the request's
+         *     namespace
+         */
+        DeadLetterFilter: {
+            /** @description Filter by client name, or by client number such as `#17` */
+            client?: string | null;
+            /** @description Filter by task ID */
+            task?: string | null;
+            failed_after?: components["schemas"]["Timestamp"] | null;
+            failed_before?: components["schemas"]["Timestamp"] | null;
+            /** @description Filter by the failure class of the last attempt, such as `refused` or `timeout` */
+            class?: string | null;
+            /** @description Filter by exact task name */
+            name?: string | null;
+            /** @description Filter by the start of the task name */
+            name_prefix?: string | null;
+            /** @description Filter by exact callback URL, as reported in a dead letter group */
+            callback?: string | null;
+            /** @description Filter by the `error` of a dead letter group. Numbers and IDs in it match any others */
+            error?: string | null;
+            /**
+             * Format: int32
+             * @description Maximum number of dead letters to process in one request
+             */
+            limit?: number | null;
+            /** @description `next` from the previous response; use the same filter */
+            cursor?: string | null;
         };
         /** @description The dead letters that share a `class` and `callback`. Filter by both to list them */
         DeadLetterGroup: {
@@ -2592,8 +2948,8 @@ export interface components {
             callback: string;
             /** Format: int64 */
             count: number;
-            first_died: components["schemas"]["Instant"];
-            last_died: components["schemas"]["Instant"];
+            first_failed: components["schemas"]["Timestamp"];
+            last_failed: components["schemas"]["Timestamp"];
             /** @description ID of one dead letter in the group */
             example: string;
             /** @description Error message of the `example` dead letter */
@@ -2611,6 +2967,40 @@ export interface components {
              */
             complete: boolean;
         };
+        /**
+         * @description Selects dead letters to replay, by `ids`, `filter` or `all`
+         * @example {
+         *       "filter": {
+         *         "class": "timeout"
+         *       }
+         *     }
+         */
+        DeadLetterReplay: {
+            ids?: string[] | null;
+            filter?: components["schemas"]["DeadLetterFilter"] | null;
+            /** @description Allow a request without `ids` and with an empty filter, which selects every dead letter */
+            all?: boolean;
+            /** @description List the dead letters that would be replayed without changing anything */
+            dry_run?: boolean | null;
+            /** @description Payload to deliver instead of the stored one. Requires exactly one ID */
+            payload?: string | null;
+            /** @description Base64 alternative to `payload`, for binary data */
+            payload_base64?: string | null;
+        };
+        /**
+         * @description Selects dead letters by `ids`, `filter` or `all`
+         * @example {
+         *       "filter": {
+         *         "class": "timeout"
+         *       }
+         *     }
+         */
+        DeadLetterSelection: {
+            ids?: string[] | null;
+            filter?: components["schemas"]["DeadLetterFilter"] | null;
+            /** @description Allow a request without `ids` and with an empty filter, which selects every dead letter */
+            all?: boolean;
+        };
         /** @description A page of dead letters */
         DeadLetters: {
             dead_letters: components["schemas"]["DeadLetter"][];
@@ -2620,12 +3010,50 @@ export interface components {
              */
             next?: string | null;
         };
-        /**
-         * @description How to handle a fixed time of day that daylight saving time skips. Default: `shift`, which moves
-         *     it to the end of the gap
-         * @enum {string}
-         */
-        DstGap: "shift" | "skip";
+        /** @description Result of a purge */
+        DeadLettersPurged: {
+            /** Format: int64 */
+            purged: number;
+            /**
+             * @description Present if more dead letters may match. Repeat the request with this as the filter's
+             *     `cursor`
+             */
+            next?: string | null;
+        };
+        /** @description A named endpoint, without its credentials */
+        Destination: {
+            name: string;
+            url: string;
+            /** @description Absent for the default, `POST` */
+            method?: string;
+            timeout?: components["schemas"]["Duration"] | null;
+            /**
+             * Format: int32
+             * @description Maximum number of attempts per `rate_period`; 0 means no limit
+             */
+            rate_limit: number;
+            rate_period: components["schemas"]["Duration"];
+            /**
+             * Format: int32
+             * @description Maximum number of attempts in flight; 0 means no limit
+             */
+            concurrency: number;
+            allowed_clients: string[];
+            /** @description Names of the stored headers, in lowercase and sorted */
+            header_names: string[];
+            /**
+             * Format: int32
+             * @description Number of stored signing secrets
+             */
+            secret_count: number;
+            /** @description Whether attempts wait until the destination is resumed */
+            paused: boolean;
+            updated: components["schemas"]["Timestamp"];
+        };
+        /** @description All destinations in a namespace, sorted by name */
+        Destinations: {
+            destinations: components["schemas"]["Destination"][];
+        };
         /**
          * @description How daylight saving time affects a due time. `shifted`: the clock change skips the local time,
          *     so the due time moved to the end of the gap. `first`, `second`: the local time occurs twice, and
@@ -2633,7 +3061,13 @@ export interface components {
          *     previous due time
          * @enum {string}
          */
-        DstMark: "shifted" | "first" | "second" | "offset_changed";
+        DstEffect: "shifted" | "first" | "second" | "offset_changed";
+        /**
+         * @description How to handle a fixed time of day that daylight saving time skips. Default: `shift`, which moves
+         *     it to the end of the gap
+         * @enum {string}
+         */
+        DstGap: "shift" | "skip";
         /**
          * @description How to handle a fixed time of day that daylight saving time repeats. Default: `first`
          * @enum {string}
@@ -2641,42 +3075,19 @@ export interface components {
         DstOverlap: "first" | "both";
         /** @description Number of tasks whose next due time is at or after `from` and before `until` */
         DueBucket: {
-            from: components["schemas"]["Instant"];
-            until: components["schemas"]["Instant"];
+            from: components["schemas"]["Timestamp"];
+            until: components["schemas"]["Timestamp"];
             /** Format: int64 */
             count: number;
         };
-        /** @description An audit log entry: an administrative action or a rejected login */
-        Entry: {
-            /**
-             * Format: int64
-             * @description Sequence number. Gaps indicate deleted entries
-             */
-            number: number;
-            at: components["schemas"]["Instant"];
-            /** @description Client that performed the action. For a rejected login, the claimed identity */
-            client: string;
-            /** @description Client number such as `#17`, which distinguishes clients that have had the same name */
-            client_number?: string | null;
-            /** @description Source address of the request; empty for actions that a node initiated */
-            address: string;
-            /** @description Stable action name, such as `client.register` */
-            action: string;
-            /** @description Target of the action */
-            subject: string;
-            note: string;
-            /**
-             * Format: int64
-             * @description Number of times that the action occurred. Repeats within one minute can share an entry
-             */
-            count: number;
-        };
+        /** @description A duration with a unit, such as `90s`, `2h30m` or `3 days` */
+        Duration: string;
         /** @description A task, worker, workflow or cluster event */
         Event: {
             /** @description Event ID. Pass it as a cursor to resume a list or stream after this event */
             id: string;
             event: components["schemas"]["EventKind"];
-            at: components["schemas"]["Instant"];
+            at: components["schemas"]["Timestamp"];
             /**
              * Format: int64
              * @description Node that reported the event
@@ -2684,9 +3095,8 @@ export interface components {
             node: number;
             /**
              * Format: int64
-             * @description If `task`, `group`, `worker` and `about_node` are all absent, this event is a summary: it
-             *     stands for `count` events of this type that were not reported individually, all from one
-             *     client within one second
+             * @description Normally 1. An event about a client without a `task` or `worker` is a summary: it stands for
+             *     `count` events of this type that were not reported individually, all within one second
              */
             count: number;
             task?: string;
@@ -2705,16 +3115,16 @@ export interface components {
              * @description Attempt number, starting at 1
              */
             attempt?: number | null;
-            due?: components["schemas"]["Instant"] | null;
+            due?: components["schemas"]["Timestamp"] | null;
             /** @description Why an attempt failed */
             failure?: string;
             /** @description Correlation ID of the affected job */
             correlation_id?: string;
             /**
              * Format: int32
-             * @description Raft group whose leadership changed
+             * @description Shard whose leadership changed; absent for the system shard
              */
-            group?: number | null;
+            shard?: number | null;
             /**
              * Format: int64
              * @description Node that went up or down
@@ -2727,110 +3137,14 @@ export interface components {
          * @description Type of an event
          * @enum {string}
          */
-        EventKind: "unknown" | "registered" | "changed" | "paused" | "resumed" | "cancelled" | "dispatched" | "acknowledged" | "retried" | "dead" | "missed" | "leads" | "leads_no_more" | "node_up" | "node_down" | "worker_up" | "worker_dead" | "run_started" | "run_changed" | "run_ended";
-        /** @description Due times at a fixed interval */
-        Every: {
-            interval: components["schemas"]["Span"];
-            phase?: components["schemas"]["Span"] | null;
+        EventKind: "unknown" | "created" | "changed" | "paused" | "resumed" | "cancelled" | "dispatched" | "succeeded" | "retried" | "failed" | "missed" | "leadership_gained" | "leadership_lost" | "node_up" | "node_down" | "worker_up" | "worker_dead" | "run_started" | "run_changed" | "run_ended";
+        /** @description A page of events */
+        Events: {
+            /** @description Events in chronological order */
+            events: components["schemas"]["Event"][];
+            /** @description `cursor` for the events after this page */
+            next: string;
         };
-        /** @description State of a lease after a heartbeat */
-        Extended: {
-            /**
-             * Format: int64
-             * @description The lease is valid for at least this many milliseconds, measured from when the heartbeat was
-             *     sent
-             */
-            valid_for_ms: number;
-            /** @description Replicated lease expiry, on the cluster's clock */
-            lease_until: components["schemas"]["Instant"];
-            /**
-             * @description `true` if the job was cancelled or timed out. The lease was not extended: stop the job and
-             *     report a failure
-             */
-            cancel: boolean;
-        };
-        /**
-         * @description Which tasks, jobs and dead letters a permission covers: none, the client's own, or all in the
-         *     namespace
-         * @enum {string}
-         */
-        Extent: "none" | "own" | "all";
-        /**
-         * @description Filter for dead letters, with the same fields as the list query. It applies to the request's
-         *     namespace
-         */
-        Filtered: {
-            /** @description Filter by client name, or by client number such as `#17` */
-            client?: string | null;
-            /** @description Filter by task ID */
-            task?: string | null;
-            died_after?: components["schemas"]["Instant"] | null;
-            died_before?: components["schemas"]["Instant"] | null;
-            /** @description Filter by the failure class of the last attempt, such as `refused` or `timeout` */
-            class?: string | null;
-            /** @description Filter by task name prefix */
-            name?: string | null;
-            /** @description Filter by exact callback URL, as reported in a dead letter group */
-            callback?: string | null;
-            /**
-             * Format: int32
-             * @description Maximum number of dead letters to process in one request
-             */
-            limit?: number | null;
-            /** @description `next` from the previous response; use the same filter */
-            cursor?: string | null;
-        };
-        /** @description A Raft group: the replicas of one shard */
-        Group: {
-            /**
-             * Format: int32
-             * @description Raft group ID. Group 0 holds the system shard (cluster-wide data); group n holds shard n - 1
-             */
-            id: number;
-            /**
-             * Format: int32
-             * @description The shard that the group holds; absent for group 0
-             */
-            shard?: number | null;
-            /** @description `ok`, `moving` (replicas are being added or removed), `under_replicated` or `no_leader` */
-            state: string;
-            /**
-             * Format: int64
-             * @description ID of the leader's node
-             */
-            leader?: number | null;
-            /** Format: int64 */
-            term: number;
-            replicas: components["schemas"]["Replica"][];
-        };
-        /** @description All Raft groups */
-        Groups: {
-            groups: components["schemas"]["Group"][];
-        };
-        /**
-         * @description Request to extend a job's lease
-         * @example {
-         *       "progress": {
-         *         "percent": 40
-         *       },
-         *       "token": "1.17"
-         *     }
-         */
-        Heartbeat: {
-            token: string;
-            /** @description Progress as any JSON value, up to 4 KiB. It is retained for later runs of the job */
-            progress?: unknown;
-            /** @description Base64 alternative to `progress`, for binary data */
-            progress_base64?: string | null;
-        };
-        /** @description A page of a task's history */
-        History: {
-            /** @description Newest first */
-            occurrences: components["schemas"]["Occurrence"][];
-            /** @description `cursor` for the next, older page; absent on the last page */
-            next?: string | null;
-        };
-        Instant: string | number;
         /** @description A job and its current state */
         Job: components["schemas"]["Payload"] & {
             id: string;
@@ -2851,7 +3165,7 @@ export interface components {
             labels: {
                 [key: string]: string;
             };
-            command?: components["schemas"]["Command"] | null;
+            command?: components["schemas"]["JobCommand"] | null;
             env?: {
                 [key: string]: string;
             };
@@ -2862,9 +3176,9 @@ export interface components {
             /** Format: int32 */
             priority: number;
             resources?: components["schemas"]["Resources"] | null;
-            submitted: components["schemas"]["Instant"];
-            due?: components["schemas"]["Instant"] | null;
-            ended?: components["schemas"]["Instant"] | null;
+            created: components["schemas"]["Timestamp"];
+            due?: components["schemas"]["Timestamp"] | null;
+            ended?: components["schemas"]["Timestamp"] | null;
             /**
              * Format: int32
              * @description Number of the next, current or final attempt, starting at 1
@@ -2872,142 +3186,133 @@ export interface components {
             attempt: number;
             /** Format: int32 */
             attempts_max: number;
-            lease: components["schemas"]["Span"];
-            timeout?: components["schemas"]["Span"] | null;
+            lease: components["schemas"]["Duration"];
+            timeout?: components["schemas"]["Duration"] | null;
             idempotency_key?: string;
-            unique_key?: string;
+            key?: string;
             concurrency_key?: string;
             /** @description ID of the task that submitted the job */
             task?: string;
-            /** @description Most recent progress reported by a heartbeat of any run */
+            /** @description ID of the workflow run whose step submitted the job. Retry that run instead of the job */
+            run?: string;
+            /** @description Most recent progress reported by a heartbeat of any attempt */
             progress?: unknown;
             /** @description The progress in base64, if it is neither JSON nor text */
             progress_base64?: string | null;
-            last_run?: components["schemas"]["Run"] | null;
+            last_attempt?: components["schemas"]["JobAttempt"] | null;
         };
-        /** @description State of a job after it was cancelled or retried */
-        JobChanged: {
-            state: components["schemas"]["JobState"];
-        };
-        /** @description Outcome of a job */
-        JobResult: components["schemas"]["RunReport"] & {
-            state: components["schemas"]["JobState"];
-            correlation_id: string;
-        };
-        /**
-         * @description Makes a job recur; the fields work as for a task. Requires `every`, `cron` or `timetable`. With
-         *     `every`, the first job is due after one interval unless `delay` or `due` is set
-         */
-        JobSchedule: {
-            every?: components["schemas"]["Span"] | null;
-            /**
-             * @description Cron expression with five fields, or six with seconds first. Cannot be combined with
-             *     `delay`, `due` or `every`
-             */
-            cron?: string | null;
-            /** @description Time zone for `cron`, such as `Europe/Berlin`. Default: UTC */
-            zone?: string | null;
-            timetable?: components["schemas"]["Timetable"] | null;
-            missed?: components["schemas"]["Missed"] | null;
-            /** Format: uint32 */
-            missed_max?: number | null;
-            /** @description Submit a job even if the previous one has not ended */
-            overlap?: boolean;
-            /** Format: uint64 */
-            count?: number | null;
-            until?: components["schemas"]["Instant"] | null;
-        };
-        /**
-         * @description State of a job
-         * @enum {string}
-         */
-        JobState: "waiting" | "running" | "succeeded" | "failed" | "cancelled";
-        /** @description A page of jobs */
-        Jobs: {
-            jobs: components["schemas"]["Job"][];
-            /**
-             * @description `cursor` for the next page; absent on the last page. A page may be short or empty without
-             *     being the last
-             */
-            next?: string | null;
-        };
-        /** @description Metadata of an API key, without the secret */
-        Key: {
-            /** @description Public prefix of the key, used to revoke it */
-            id: string;
-            client: string;
-            label: string;
-            since: components["schemas"]["Instant"];
-            expires?: components["schemas"]["Instant"] | null;
-            used?: components["schemas"]["Instant"] | null;
-        };
-        /** @description A new API key. This is the only response that contains the secret */
-        KeyMade: {
-            id: string;
-            /** @description The secret, for use in `Authorization: Bearer` */
-            key: string;
-            expires?: components["schemas"]["Instant"] | null;
-        };
-        /** @description A page of API keys */
-        Keys: {
-            keys: components["schemas"]["Key"][];
-            next?: string | null;
-        };
-        /** @description Number of tasks with a label, by state */
-        Label: {
-            /** @description The label, as `key=value` */
-            label: string;
-            /**
-             * Format: int64
-             * @description Tasks on the first attempt of an occurrence, whether waiting or in flight
-             */
-            scheduled: number;
-            /**
-             * Format: int64
-             * @description Tasks on a later attempt
-             */
-            retrying: number;
-            /** Format: int64 */
-            paused: number;
-        };
-        /** @description A page of labels */
-        Labels: {
-            labels: components["schemas"]["Label"][];
-            /** @description `cursor` for the next page; absent on the last page */
-            next?: string | null;
-        };
-        /** @description A worker's exclusive, time-limited claim on a job */
-        Lease: {
-            job: components["schemas"]["Job"];
-            /** @description Lease token. Send it with every heartbeat, log append and final report */
-            token: string;
-            /**
-             * Format: int64
-             * @description The lease is valid for at least this many milliseconds, measured on the worker's clock from
-             *     when the poll was sent
-             */
-            valid_for_ms: number;
-        };
-        /** @description Jobs claimed by a poll */
-        Leases: {
-            /** @description Empty if no job arrived within `wait`, or if the worker is draining or marked dead */
-            leases: components["schemas"]["Lease"][];
-            worker_state: components["schemas"]["WorkerState"];
-        };
-        /** @description Per-client limits. Absent fields use the node's limits */
-        Limits: {
-            delay_max?: components["schemas"]["Span"] | null;
-            /** Format: uint64 */
-            payload_bytes_max?: number | null;
-            interval_min?: components["schemas"]["Span"] | null;
-        };
-        /** @description A range of a job run's log */
-        Log: {
+        /** @description One worker's try to execute a job, from the claim until the lease ends */
+        JobAttempt: components["schemas"]["AttemptReport"] & {
             /**
              * Format: int32
-             * @description Job run number; 0 if the run has not started
+             * @description Attempt number, starting at 1. If the worker releases the job, the next claim has the same
+             *     attempt number
              */
-            run: number;
+            attempt: number;
+            /**
+             * Format: int32
+             * @description Counts the job's claims, starting at 1, and identifies the log
+             */
+            claim: number;
+            state: components["schemas"]["JobAttemptState"];
+            worker_id: string;
+            /**
+             * @description Lease token: the Raft term and log index, as `<term>.<index>`. It also serves as a fencing
+             *     token. Only the client that claimed the job can use it
+             */
+            token: string;
+            started: components["schemas"]["Timestamp"];
+            lease_until?: components["schemas"]["Timestamp"] | null;
+            ended?: components["schemas"]["Timestamp"] | null;
+        };
+        /**
+         * @description State or outcome of a job's attempt
+         * @enum {string}
+         */
+        JobAttemptState: "running" | "succeeded" | "failed" | "released" | "expired" | "timed_out" | "cancelled";
+        /** @description Attempts of one job, newest first */
+        JobAttempts: {
+            attempts: components["schemas"]["JobAttempt"][];
+        };
+        JobBatchItem: components["schemas"]["JobCreated"] | {
+            problem: components["schemas"]["Problem"];
+        };
+        /** @description Result for each job, in request order */
+        JobBatchResult: {
+            results: components["schemas"]["JobBatchItem"][];
+            /** @description Number of rejected jobs */
+            rejected: number;
+        };
+        /**
+         * @description Request to apply an action to all jobs that match a filter
+         * @example {
+         *       "dry_run": true,
+         *       "filter": {
+         *         "label": [
+         *           "team=blue"
+         *         ]
+         *       }
+         *     }
+         */
+        JobBulkRequest: {
+            filter?: components["schemas"]["JobFilter"];
+            /** @description Allow an empty filter, which selects all jobs that the caller may change */
+            all?: boolean;
+            /** @description Count the matching jobs without changing them. The count is reported in `found` */
+            dry_run?: boolean;
+        };
+        /** @description Result of cancelling a job */
+        JobCancelled: {
+            /** @description `cancelled`, or `running` until the job's worker has stopped it */
+            state: components["schemas"]["JobState"];
+            /** @description Whether a worker may still be executing the job. No further attempt follows */
+            in_flight: boolean;
+        };
+        /** @description A command for `sh -c`, or an array of a program and its arguments */
+        JobCommand: string | string[];
+        /** @description Result of creating a job, returned once a quorum of replicas has stored it */
+        JobCreated: {
+            id: string;
+            state: components["schemas"]["JobState"];
+            due?: components["schemas"]["Timestamp"] | null;
+            /** @description Nothing was stored, because this job already has the `idempotency_key` or `key` */
+            duplicate: boolean;
+            /** @description The job replaced or follows another one with the same `key` */
+            replaced: boolean;
+        };
+        /** @description Selects jobs */
+        JobFilter: {
+            state?: components["schemas"]["JobState"] | null;
+            /**
+             * @description `true` selects items that have succeeded, failed or been cancelled, and `false` the others.
+             *     Ignored if `state` is set
+             */
+            finished?: boolean | null;
+            /** @description Filter by exact name */
+            name?: string | null;
+            /** @description Filter by the start of the name */
+            name_prefix?: string | null;
+            /** @description Filter by label: `key=value`, or `key=prefix*`. An item must have all of the labels */
+            label?: string[];
+            /** @description Filter by application key */
+            key?: string | null;
+            /** @description Filter by client name, or by client number such as `#17` */
+            client?: string | null;
+            queue?: string | null;
+            /** @description Filter by the worker of the last attempt */
+            worker_id?: string | null;
+            idempotency_key?: string | null;
+            correlation_id?: string | null;
+            /** @description Filter by the ID of the task that submitted the job */
+            task?: string | null;
+        };
+        /** @description A range of an attempt's log */
+        JobLog: {
+            /**
+             * Format: int32
+             * @description The attempt's `claim`; 0 if the attempt has not started
+             */
+            claim: number;
             /**
              * Format: uint64
              * @description Byte offset of the first chunk. Larger than requested if the earlier bytes are no longer
@@ -3024,8 +3329,137 @@ export interface components {
             ended: boolean;
             correlation_id: string;
         };
+        /** @description Outcome of a job */
+        JobResult: components["schemas"]["AttemptReport"] & {
+            state: components["schemas"]["JobState"];
+            correlation_id: string;
+        };
+        /** @description Result of retrying a job */
+        JobRetried: {
+            state: components["schemas"]["JobState"];
+            due: components["schemas"]["Timestamp"];
+        };
         /**
-         * @description Request to append to a job run's log
+         * @description State of a job. `scheduled`: not due yet. `queued`: due, and waiting for a worker or for the
+         *     previous holder of its key. `retrying`: waiting for the next attempt after a failure
+         * @enum {string}
+         */
+        JobState: "scheduled" | "queued" | "running" | "retrying" | "succeeded" | "failed" | "cancelled";
+        /**
+         * @description The job that a schedule submits at each due time. The fields work as in a new job. The job gets
+         *     the schedule's labels and retry policy
+         */
+        JobTemplate: {
+            /** @description Default: `default` */
+            queue?: string | null;
+            /** @description Default: the schedule's name */
+            name?: string | null;
+            labels?: {
+                [key: string]: string;
+            };
+            handler?: string | null;
+            command?: components["schemas"]["JobCommand"] | null;
+            env?: {
+                [key: string]: string;
+            };
+            working_dir?: string | null;
+            user?: string | null;
+            container?: components["schemas"]["Container"] | null;
+            payload?: unknown;
+            payload_base64?: string | null;
+            content_type?: string | null;
+            correlation_id?: string | null;
+            /** Format: uint32 */
+            priority?: number | null;
+            resources?: components["schemas"]["Resources"] | null;
+            lease?: components["schemas"]["Duration"] | null;
+            timeout?: components["schemas"]["Duration"] | null;
+            concurrency_key?: string | null;
+        };
+        /** @description A page of jobs */
+        Jobs: {
+            jobs: components["schemas"]["Job"][];
+            /**
+             * @description `cursor` for the next page; absent on the last page. A page may be short or empty without
+             *     being the last
+             */
+            next?: string | null;
+        };
+        /** @description Number of tasks with a label, by state */
+        LabelCount: {
+            /** @description The label, as `key=value` */
+            label: string;
+            /**
+             * Format: int64
+             * @description Tasks on the first attempt of an occurrence, whether waiting or in flight
+             */
+            scheduled: number;
+            /**
+             * Format: int64
+             * @description Tasks on a later attempt
+             */
+            retrying: number;
+            /** Format: int64 */
+            paused: number;
+        };
+        /** @description A page of labels */
+        LabelCounts: {
+            labels: components["schemas"]["LabelCount"][];
+            /** @description `cursor` for the next page; absent on the last page */
+            next?: string | null;
+        };
+        /** @description A worker's exclusive, time-limited claim on a job */
+        Lease: {
+            job: components["schemas"]["Job"];
+            /** @description Lease token. Send it with every heartbeat, log append and final report */
+            token: string;
+            /**
+             * Format: int64
+             * @description The lease is valid for at least this many milliseconds, measured on the worker's clock from
+             *     when the poll was sent
+             */
+            valid_for_ms: number;
+        };
+        /** @description State of a lease after a heartbeat */
+        LeaseExtended: {
+            /**
+             * Format: int64
+             * @description The lease is valid for at least this many milliseconds, measured from when the heartbeat was
+             *     sent
+             */
+            valid_for_ms: number;
+            /** @description Replicated lease expiry, on the cluster's clock */
+            lease_until: components["schemas"]["Timestamp"];
+            /**
+             * @description `true` if the job was cancelled or timed out. The lease was not extended: stop the job and
+             *     report a failure
+             */
+            cancel: boolean;
+        };
+        /**
+         * @description Request to extend a job's lease
+         * @example {
+         *       "progress": {
+         *         "percent": 40
+         *       },
+         *       "token": "1.17"
+         *     }
+         */
+        LeaseHeartbeat: {
+            token: string;
+            /** @description Progress as any JSON value, up to 4 KiB. It is retained for later attempts of the job */
+            progress?: unknown;
+            /** @description Base64 alternative to `progress`, for binary data */
+            progress_base64?: string | null;
+        };
+        /** @description Jobs claimed by a poll */
+        Leases: {
+            /** @description Empty if no job arrived within `wait`, or if the worker is draining or marked dead */
+            leases: components["schemas"]["Lease"][];
+            worker_state: components["schemas"]["WorkerState"];
+        };
+        /**
+         * @description Request to append to an attempt's log
          * @example {
          *       "chunks": [
          *         {
@@ -3040,7 +3474,7 @@ export interface components {
             token: string;
             /**
              * Format: uint64
-             * @description Byte offset in the job run's log at which the first chunk starts
+             * @description Byte offset in the attempt's log at which the first chunk starts
              */
             offset: number;
             /** @description Up to 256 KiB in total */
@@ -3058,8 +3492,21 @@ export interface components {
             /** @description Whether the chunk came from standard error */
             stderr?: boolean;
         };
+        /**
+         * @description Login credentials: either `client` and `password`, or `key`
+         * @example {
+         *       "client": "orders",
+         *       "password": "a password"
+         *     }
+         */
+        LoginCredentials: {
+            client?: string | null;
+            password?: string | null;
+            /** @description An API key or a JSON Web Token */
+            key?: string | null;
+        };
         /** @description Available login methods */
-        LoginWays: {
+        LoginMethods: {
             /** @description Whether the node requires no credentials, as with `boomerang dev` */
             open: boolean;
             /** @description Whether users can log in through an OpenID Connect provider */
@@ -3070,37 +3517,37 @@ export interface components {
          *     previous one was still in flight
          * @enum {string}
          */
-        Missed: "once" | "skip" | "all";
+        MissedPolicy: "once" | "skip" | "all";
         /** @description An isolated set of clients and tasks */
         Namespace: {
             name: string;
             note: string;
-            since: components["schemas"]["Instant"];
+            since: components["schemas"]["Timestamp"];
             /** @description The caller's roles in this namespace */
             roles: string[];
-            notices?: components["schemas"]["Alerts"] | null;
+            notices?: components["schemas"]["NoticeDetails"] | null;
+            retry: components["schemas"]["RetryDefaults"];
         };
         /** @description A list of namespaces */
         Namespaces: {
             namespaces: components["schemas"]["Namespace"][];
         };
         /**
-         * @description A client's credentials, roles, limits and task defaults
+         * @description Request to create or rotate an API key
          * @example {
-         *       "password": "a long password",
-         *       "roles": [
-         *         "producer"
-         *       ]
+         *       "client": "orders",
+         *       "valid_for": "90d"
          *     }
          */
-        NewClient: {
-            password: string;
-            /** @description Roles such as `producer`, `operator@shop` or `admin@*`. Default: `producer` */
-            roles?: string[];
-            limits?: components["schemas"]["Limits"];
-            callback?: components["schemas"]["Callback"] | null;
-            retry?: components["schemas"]["Retry"] | null;
-            dead_letters?: string | null;
+        NewApiKey: {
+            /** @description Client that owns the key. Required unless `replaces` is set */
+            client?: string | null;
+            /** @description Description of the key's purpose */
+            label?: string | null;
+            valid_for?: components["schemas"]["Duration"] | null;
+            /** @description `id` of the key to replace */
+            replaces?: string | null;
+            overlap?: components["schemas"]["Duration"] | null;
         };
         /**
          * @description Complete contents of a date list
@@ -3118,7 +3565,54 @@ export interface components {
             note?: string | null;
         };
         /**
-         * @description A job to submit: a command, a container, a handler call, or only a payload
+         * @description Settings and credentials of a destination. Omitted settings are reset to their defaults. Limits
+         *     apply to the whole cluster, and waiting for a limit does not use an attempt
+         * @example {
+         *       "headers": {
+         *         "Authorization": "Bearer 7f3a"
+         *       },
+         *       "rate_limit": 50,
+         *       "url": "http://127.0.0.1:9000/hooks"
+         *     }
+         */
+        NewDestination: {
+            /** @description An `http`, `https`, `grpc`, `tcp` or `udp` URL without credentials */
+            url: string;
+            /** @description HTTP only: the method for callbacks that set none. Default: `POST` */
+            method?: string | null;
+            timeout?: components["schemas"]["Duration"] | null;
+            /**
+             * @description Standard Webhooks secrets. Each delivery carries one signature per secret, which allows
+             *     rotation. Never returned. If omitted, the stored secrets are kept, which is rejected if the
+             *     origin of `url` changes
+             */
+            secrets?: string[] | null;
+            /**
+             * @description Additional HTTP request headers. Their values are never returned. If omitted, they are kept
+             *     like `secrets`
+             */
+            headers?: {
+                [key: string]: string;
+            } | null;
+            /**
+             * Format: uint32
+             * @description Maximum number of attempts per `rate_period`. Default: 0, which means no limit
+             */
+            rate_limit?: number | null;
+            rate_period?: components["schemas"]["Duration"] | null;
+            /**
+             * Format: uint32
+             * @description Maximum number of attempts in flight. Default: 0, which means no limit
+             */
+            concurrency?: number | null;
+            /**
+             * @description The clients that may use the destination, or `*` for all clients of the namespace. A client
+             *     that may change destinations can always use them
+             */
+            allowed_clients?: string[];
+        };
+        /**
+         * @description A job to create: a command, a container, a handler call, or only a payload
          * @example {
          *       "command": "echo hello",
          *       "name": "greeting",
@@ -3136,7 +3630,7 @@ export interface components {
             labels?: {
                 [key: string]: string;
             };
-            command?: components["schemas"]["Command"] | null;
+            command?: components["schemas"]["JobCommand"] | null;
             /** @description Complete environment of the command; nothing is inherited from the worker */
             env?: {
                 [key: string]: string;
@@ -3156,28 +3650,31 @@ export interface components {
              *     `X-Correlation-Id` header, else the job ID
              */
             correlation_id?: string | null;
-            delay?: components["schemas"]["Span"] | null;
-            due?: components["schemas"]["Instant"] | null;
-            schedule?: components["schemas"]["JobSchedule"] | null;
+            delay?: components["schemas"]["Duration"] | null;
+            due?: components["schemas"]["Timestamp"] | null;
             /**
              * Format: uint32
              * @description From 0 to the queue's `priorities` minus 1. Higher priorities run first
              */
             priority?: number | null;
             resources?: components["schemas"]["Resources"] | null;
-            retry?: components["schemas"]["Retry"] | null;
-            lease?: components["schemas"]["Span"] | null;
-            timeout?: components["schemas"]["Span"] | null;
+            retry?: components["schemas"]["RetryPolicy"] | null;
+            lease?: components["schemas"]["Duration"] | null;
+            timeout?: components["schemas"]["Duration"] | null;
             /**
-             * @description Submitting the same key again returns the existing job while the queue retains it.
-             *     Equivalent to the `Idempotency-Key` header
+             * @description Repeating the request with the same idempotency key returns the original job while the queue
+             *     retains it. Equivalent to the `Idempotency-Key` header
              */
             idempotency_key?: string | null;
-            /** @description Submitting the same key again returns the existing job until that job ends */
-            unique_key?: string | null;
             /**
-             * @description Jobs with different keys are served round-robin. The queue's `concurrency_per_key` limits
-             *     the running jobs per key
+             * @description Your own name for the job, such as `order-17`. At most one unfinished job of the client
+             *     in the queue has the key. Paths accept `key:KEY` in place of an ID
+             */
+            key?: string | null;
+            on_conflict?: components["schemas"]["OnConflict"] | null;
+            /**
+             * @description Jobs with different concurrency keys are served round-robin. The queue's
+             *     `concurrency_per_key` limits the running jobs per key
              */
             concurrency_key?: string | null;
         };
@@ -3198,37 +3695,135 @@ export interface components {
         NewJobs: {
             /** @description Queue name; the queue is created on first use. Default: `default` */
             queue?: string | null;
-            /**
-             * @description Jobs without `schedule`. If any job is invalid, none is stored. A full queue may accept some
-             *     jobs and reject the rest
-             */
+            /** @description If any job is invalid, none is stored. A full queue may accept some jobs and reject the rest */
             jobs: components["schemas"]["NewJob"][];
-        };
-        /**
-         * @description Request to create or rotate an API key
-         * @example {
-         *       "client": "orders",
-         *       "valid_for": "90d"
-         *     }
-         */
-        NewKey: {
-            /** @description Client that owns the key. Required unless `replaces` is set */
-            client?: string | null;
-            /** @description Description of the key's purpose */
-            label?: string | null;
-            valid_for?: components["schemas"]["Span"] | null;
-            /** @description `id` of the key to replace */
-            replaces?: string | null;
-            overlap?: components["schemas"]["Span"] | null;
         };
         /** @description Settings of a namespace */
         NewNamespace: {
             /** @description Description of the namespace */
             note?: string;
-            notices?: components["schemas"]["Alerts"] | null;
+            notices?: components["schemas"]["NoticeSettings"] | null;
+            retry?: components["schemas"]["RetryDefaults"] | null;
         };
         /**
-         * @description A task to register: its payload, due time and receiver
+         * @description A run to create
+         * @example {
+         *       "input": {
+         *         "order": 7
+         *       },
+         *       "workflow": "nap"
+         *     }
+         */
+        NewRun: {
+            /** @description Name of the workflow */
+            workflow: string;
+            /** @description Run input, up to 64 KiB. Default: `{}` */
+            input?: unknown;
+            /**
+             * Format: uint32
+             * @description Workflow version. Omit it or pass 0 for the latest
+             */
+            version?: number | null;
+            /** @description Name for display and filtering; need not be unique */
+            name?: string | null;
+            /** @description Key-value pairs for filtering */
+            labels?: {
+                [key: string]: string;
+            };
+            delay?: components["schemas"]["Duration"] | null;
+            due?: components["schemas"]["Timestamp"] | null;
+            /**
+             * @description Repeating the request with the same idempotency key returns the original run while it is
+             *     retained. Equivalent to the `Idempotency-Key` header
+             */
+            idempotency_key?: string | null;
+            /**
+             * @description Your own name for the run, such as `order-17`. At most one unfinished run of the client
+             *     and the workflow has the key. Paths accept `key:KEY` in place of an ID
+             */
+            key?: string | null;
+            on_conflict?: components["schemas"]["OnConflict"] | null;
+        };
+        /**
+         * @description A schedule's target and timing. Set exactly one of `callback`, `job` and `workflow`, and at
+         *     least one of `cron`, `every` and `at`
+         * @example {
+         *       "cron": "0 3 * * *",
+         *       "job": {
+         *         "handler": "nightly",
+         *         "payload": {
+         *           "full": true
+         *         },
+         *         "queue": "reports"
+         *       },
+         *       "zone": "Europe/Berlin"
+         *     }
+         */
+        NewSchedule: {
+            callback?: components["schemas"]["Callback"] | null;
+            /** @description With `callback`: the payload to deliver, encoded like a task's payload */
+            payload?: unknown;
+            /** @description Base64 alternative to `payload`, for binary data */
+            payload_base64?: string | null;
+            /** @description With `callback`: content type of the payload */
+            content_type?: string | null;
+            /** @description With `callback`: correlation ID of your choice, sent to the receiver */
+            correlation_id?: string | null;
+            job?: components["schemas"]["JobTemplate"] | null;
+            workflow?: components["schemas"]["WorkflowTarget"] | null;
+            /** @description Key-value pairs for filtering */
+            labels?: {
+                [key: string]: string;
+            };
+            retry?: components["schemas"]["RetryPolicy"] | null;
+            /** @description URL that receives a copy of the dead letter if all attempts of an occurrence fail */
+            dead_letters?: string | null;
+            /**
+             * @description Cron expression with five fields, or six with seconds first. Separate up to 15
+             *     expressions with `;`
+             */
+            cron?: string | null;
+            every?: components["schemas"]["Duration"] | null;
+            phase?: components["schemas"]["Duration"] | null;
+            /** @description Explicit due times */
+            at?: components["schemas"]["Timestamp"][];
+            /** @description Time zone, such as `Europe/Berlin`. Default: `CRON_TZ=` in `cron`, else UTC */
+            zone?: string | null;
+            start?: components["schemas"]["Timestamp"] | null;
+            until?: components["schemas"]["Timestamp"] | null;
+            /**
+             * Format: uint64
+             * @description Number of due times after which the schedule ends
+             */
+            count?: number | null;
+            spread?: components["schemas"]["Duration"] | null;
+            grace?: components["schemas"]["Duration"] | null;
+            missed?: components["schemas"]["MissedPolicy"] | null;
+            /**
+             * Format: int32
+             * @description If `missed` is `all`: how many of the latest missed occurrences to run. Default: 100
+             */
+            missed_max?: number | null;
+            overlap?: components["schemas"]["OverlapPolicy"] | null;
+            /**
+             * Format: int32
+             * @description If `overlap` is `buffer_all`: how many occurrences may wait. Default: 100
+             */
+            buffer_max?: number | null;
+            dst_gap?: components["schemas"]["DstGap"] | null;
+            dst_overlap?: components["schemas"]["DstOverlap"] | null;
+            /**
+             * @description Cron expression for local times to exclude. Five fields exclude whole minutes.
+             *     Separate up to 16 expressions with `;`
+             */
+            except_cron?: string | null;
+            /** @description Names of other schedules of the same client. Their due times are excluded */
+            except_schedules?: string[];
+            /** @description Names of date lists. Their dates are excluded, in the schedule's time zone */
+            except_dates?: string[];
+        };
+        /**
+         * @description A task to create: its payload, due time and receiver
          * @example {
          *       "callback": {
          *         "secret": "whsec_c2VjcmV0IG9mIHRoZSBzaG9w",
@@ -3256,33 +3851,24 @@ export interface components {
             content_type?: string | null;
             /** @description Correlation ID of your choice, sent to the receiver */
             correlation_id?: string | null;
-            delay?: components["schemas"]["Span"] | null;
-            due?: components["schemas"]["Instant"] | null;
-            every?: components["schemas"]["Span"] | null;
-            /**
-             * @description Cron expression with five fields, or six with seconds first. Cannot be combined with
-             *     `delay`, `due` or `every`
-             */
-            cron?: string | null;
-            /** @description Time zone for `cron`, such as `Europe/Berlin`. Default: UTC */
-            zone?: string | null;
-            timetable?: components["schemas"]["Timetable"] | null;
-            missed?: components["schemas"]["Missed"] | null;
+            delay?: components["schemas"]["Duration"] | null;
+            due?: components["schemas"]["Timestamp"] | null;
+            every?: components["schemas"]["Duration"] | null;
+            missed?: components["schemas"]["MissedPolicy"] | null;
             /**
              * Format: int32
              * @description If `missed` is `all`: how many of the latest missed occurrences to run. Default: 100
              */
             missed_max?: number | null;
-            /** @description Start an occurrence even if the previous one is still in flight or being retried */
-            overlap?: boolean;
+            overlap?: components["schemas"]["OverlapPolicy"] | null;
             /**
              * Format: uint64
              * @description Number of due times after which the task ends
              */
             count?: number | null;
-            until?: components["schemas"]["Instant"] | null;
+            until?: components["schemas"]["Timestamp"] | null;
             callback?: components["schemas"]["Callback"] | null;
-            retry?: components["schemas"]["Retry"] | null;
+            retry?: components["schemas"]["RetryPolicy"] | null;
             /** @description URL that receives a copy of the dead letter if all attempts fail */
             dead_letters?: string | null;
             /** @description Name for display and filtering; need not be unique */
@@ -3292,38 +3878,22 @@ export interface components {
                 [key: string]: string;
             };
             /**
-             * @description Registering the same key again returns the existing task. Equivalent to the
-             *     `Idempotency-Key` header
+             * @description Repeating the request with the same idempotency key returns the original task. Equivalent to
+             *     the `Idempotency-Key` header
              */
             idempotency_key?: string | null;
-            idempotency_ttl?: components["schemas"]["Span"] | null;
+            idempotency_ttl?: components["schemas"]["Duration"] | null;
+            /**
+             * @description Your own name for the task, such as `order-17`. At most one unfinished task of the client
+             *     has the key. Paths accept `key:KEY` in place of an ID
+             */
+            key?: string | null;
+            on_conflict?: components["schemas"]["OnConflict"] | null;
         };
-        /** @description A batch of tasks to register */
+        /** @description A batch of tasks to create */
         NewTasks: {
             /** @description Each task is stored independently, so some may be rejected while others succeed */
             tasks: components["schemas"]["NewTask"][];
-        };
-        /**
-         * @description Request to start a run
-         * @example {
-         *       "input": {
-         *         "order": 7
-         *       }
-         *     }
-         */
-        NewWorkflowRun: {
-            /** @description Run input, up to 64 KiB. Default: `{}` */
-            input?: unknown;
-            /**
-             * Format: uint32
-             * @description Workflow version. Omit it or pass 0 for the latest
-             */
-            version?: number | null;
-            /**
-             * @description Using the same key again returns the existing run, as long as that run is retained.
-             *     Equivalent to the `Idempotency-Key` header
-             */
-            idempotency_key?: string | null;
         };
         /** @description Upcoming due times of a task. For a task without a timetable, only `times` is set */
         NextTimes: {
@@ -3331,12 +3901,12 @@ export interface components {
              * @description Currently known due times in ascending order, before the `spread` offset is added; empty
              *     while the task is paused
              */
-            times: components["schemas"]["Instant"][];
+            times: components["schemas"]["Timestamp"][];
             /**
              * @description Details of each time, even while the task is paused. Also lists times that the timetable
              *     excludes, at most as many as the requested number of due times
              */
-            instants?: components["schemas"]["PreviewedInstant"][] | null;
+            instants?: components["schemas"]["PreviewedTime"][] | null;
             /** @description Plain-English description of the timetable */
             explanation?: string;
             zone?: string;
@@ -3349,8 +3919,8 @@ export interface components {
             id: number;
             version: string;
             /** @description Whether the node has responded in the last few seconds */
-            answers: boolean;
-            away_since?: components["schemas"]["Instant"] | null;
+            reachable: boolean;
+            unreachable_since?: components["schemas"]["Timestamp"] | null;
             /** @description Whether the node's replicas are being moved to other nodes so that it can be removed */
             draining: boolean;
             /** @description Whether the node is transferring its leaderships and is about to shut down */
@@ -3413,6 +3983,19 @@ export interface components {
             format: number;
             nodes: components["schemas"]["Node"][];
         };
+        /** @description A namespace's stored alert settings, without secrets */
+        NoticeDetails: {
+            callback?: components["schemas"]["CallbackDetails"] | null;
+            retry?: components["schemas"]["RetryPolicy"] | null;
+        };
+        /**
+         * @description Callback for alerts. It receives at most one JSON message per second. Each message counts the
+         *     dead letters and missed occurrences since the previous one, and gives details of the first few
+         */
+        NoticeSettings: {
+            callback?: components["schemas"]["Callback"] | null;
+            retry?: components["schemas"]["RetryPolicy"] | null;
+        };
         /** @description Outcome of one occurrence, or of several consecutive ones */
         Occurrence: {
             /**
@@ -3425,18 +4008,23 @@ export interface components {
              * @description Number of consecutive occurrences that this entry covers, starting with `occurrence`
              */
             count: number;
-            outcome: components["schemas"]["Outcome"];
-            due: components["schemas"]["Instant"];
-            last_due?: components["schemas"]["Instant"] | null;
-            spread?: components["schemas"]["Span"] | null;
-            fired?: components["schemas"]["Instant"] | null;
-            dispatched?: components["schemas"]["Instant"] | null;
+            outcome: components["schemas"]["OccurrenceOutcome"];
+            due: components["schemas"]["Timestamp"];
+            last_due?: components["schemas"]["Timestamp"] | null;
+            spread?: components["schemas"]["Duration"] | null;
+            fired?: components["schemas"]["Timestamp"] | null;
+            dispatched?: components["schemas"]["Timestamp"] | null;
             reason?: components["schemas"]["OccurrenceReason"] | null;
-            ended: components["schemas"]["Instant"];
+            ended: components["schemas"]["Timestamp"];
             /** Format: int32 */
             attempts: number;
             failure?: components["schemas"]["AttemptFailure"] | null;
         };
+        /**
+         * @description How an occurrence ended
+         * @enum {string}
+         */
+        OccurrenceOutcome: "unknown" | "succeeded" | "failed" | "cancelled" | "skipped" | "merged";
         /**
          * @description Why occurrences were skipped, merged or cancelled. `missed`: they could not start on time.
          *     `overlap`: the previous occurrence was still in flight. `paused`: the task was paused.
@@ -3445,44 +4033,23 @@ export interface components {
          * @enum {string}
          */
         OccurrenceReason: "missed" | "overlap" | "paused" | "over_cap" | "superseded";
-        OneOfBatch: components["schemas"]["Registered"] | {
-            problem: components["schemas"]["Problem"];
-        };
         /**
-         * @description How an occurrence ended
+         * @description What to do if an unfinished item already has the `key`. `keep` (the default) returns that item.
+         *     `replace` replaces its content and due time; if it has already started, it finishes, and a new
+         *     item follows it. `reject` fails with `conflict`
          * @enum {string}
          */
-        Outcome: "unknown" | "acknowledged" | "dead" | "cancelled" | "skipped" | "merged";
+        OnConflict: "keep" | "replace" | "reject";
         /**
          * @description How to handle an occurrence that becomes due while the previous one is in flight or being
          *     retried. Default: `buffer_one`, which lets one occurrence wait
          * @enum {string}
          */
-        Overlap: "buffer_one" | "skip" | "buffer_all" | "allow" | "cancel_previous";
-        /** @description A page of events */
-        Page: {
-            /** @description Events in chronological order */
-            events: components["schemas"]["Event"][];
-            /** @description `cursor` for the events after this page */
-            next: string;
-        };
-        /**
-         * @description Past time range to backfill: the occurrences that were due in it are delivered now
-         * @example {
-         *       "from": "2026-01-01T00:00:00Z",
-         *       "until": "2026-01-02T00:00:00Z"
-         *     }
-         */
-        Past: {
-            /** @description Start of the range, inclusive */
-            from: components["schemas"]["Instant"];
-            /** @description End of the range, inclusive */
-            until: components["schemas"]["Instant"];
-        };
+        OverlapPolicy: "buffer_one" | "skip" | "buffer_all" | "allow" | "cancel_previous";
         /** @description Result of pausing or resuming a task */
-        Paused: {
+        PauseResult: {
             paused: boolean;
-            due?: components["schemas"]["Instant"] | null;
+            due?: components["schemas"]["Timestamp"] | null;
             /**
              * Format: int32
              * @description Number of an attempt that may be in flight despite the pause, starting at 1
@@ -3504,48 +4071,110 @@ export interface components {
             traceparent?: string | null;
         };
         /**
-         * @description A timetable to preview without storing it, given as `cron` and `zone` or as `timetable`
+         * @description Which tasks, jobs and dead letters a permission covers: none, the client's own, or all in the
+         *     namespace
+         * @enum {string}
+         */
+        PermissionScope: "none" | "own" | "all";
+        /** @description Combined permissions of the caller's roles; see `GET /v1/roles` */
+        Permissions: {
+            register: boolean;
+            see: components["schemas"]["PermissionScope"];
+            change: components["schemas"]["PermissionScope"];
+            /**
+             * @description The tasks in which the caller may replace the payload, headers, callback and dead-letter
+             *     destination
+             */
+            edit_content: components["schemas"]["PermissionScope"];
+            work: boolean;
+            operate: boolean;
+            administer: boolean;
+            /** @description Permission to inspect and manage the cluster */
+            steer: boolean;
+        };
+        /**
+         * @description The timing fields of a schedule, to preview without storing anything
          * @example {
-         *       "count": 3,
          *       "cron": "30 2 * * *",
          *       "from": "2030-03-09T00:00:00Z",
+         *       "limit": 3,
          *       "zone": "America/New_York"
          *     }
          */
         PreviewRequest: {
-            cron?: string | null;
-            zone?: string | null;
-            timetable?: components["schemas"]["Timetable"] | null;
             /**
              * @description Name that the schedule will have. It determines the values of `H` and `~` in cron
              *     expressions, and the offset chosen for `spread`
              */
             name?: string | null;
-            from?: components["schemas"]["Instant"] | null;
+            from?: components["schemas"]["Timestamp"] | null;
             /**
              * Format: int32
              * @description Number of due times to return. Default: 10
              */
-            count?: number | null;
+            limit?: number | null;
             /** @description Additional time zone in which to format the times */
             viewer_zone?: string | null;
+            /**
+             * @description Cron expression with five fields, or six with seconds first. Separate up to 15
+             *     expressions with `;`
+             */
+            cron?: string | null;
+            every?: components["schemas"]["Duration"] | null;
+            phase?: components["schemas"]["Duration"] | null;
+            /** @description Explicit due times */
+            at?: components["schemas"]["Timestamp"][];
+            /** @description Time zone, such as `Europe/Berlin`. Default: `CRON_TZ=` in `cron`, else UTC */
+            zone?: string | null;
+            start?: components["schemas"]["Timestamp"] | null;
+            until?: components["schemas"]["Timestamp"] | null;
+            /**
+             * Format: uint64
+             * @description Number of due times after which the schedule ends
+             */
+            count?: number | null;
+            spread?: components["schemas"]["Duration"] | null;
+            grace?: components["schemas"]["Duration"] | null;
+            missed?: components["schemas"]["MissedPolicy"] | null;
+            /**
+             * Format: int32
+             * @description If `missed` is `all`: how many of the latest missed occurrences to run. Default: 100
+             */
+            missed_max?: number | null;
+            overlap?: components["schemas"]["OverlapPolicy"] | null;
+            /**
+             * Format: int32
+             * @description If `overlap` is `buffer_all`: how many occurrences may wait. Default: 100
+             */
+            buffer_max?: number | null;
+            dst_gap?: components["schemas"]["DstGap"] | null;
+            dst_overlap?: components["schemas"]["DstOverlap"] | null;
+            /**
+             * @description Cron expression for local times to exclude. Five fields exclude whole minutes.
+             *     Separate up to 16 expressions with `;`
+             */
+            except_cron?: string | null;
+            /** @description Names of other schedules of the same client. Their due times are excluded */
+            except_schedules?: string[];
+            /** @description Names of date lists. Their dates are excluded, in the schedule's time zone */
+            except_dates?: string[];
         };
         /** @description A time that a timetable produces */
-        PreviewedInstant: {
-            due: components["schemas"]["Instant"];
+        PreviewedTime: {
+            due: components["schemas"]["Timestamp"];
             /** @description The time in RFC 3339 format, with the offset of the timetable's zone */
             local: string;
             /** @description The time in RFC 3339 format, with the offset of `viewer_zone` */
             viewer_local?: string;
             /** @description Time zone abbreviation, such as `CEST` */
             abbreviation: string;
-            dst?: components["schemas"]["DstMark"] | null;
+            dst?: components["schemas"]["DstEffect"] | null;
             /**
              * @description The rule that excludes this time: `cron:`, `schedule:` or `dates:`, followed by the
              *     expression or name. Absent if the time is not excluded
              */
             excluded_by?: string;
-            spread?: components["schemas"]["Span"] | null;
+            spread?: components["schemas"]["Duration"] | null;
         };
         /** @description An error response (RFC 9457) */
         Problem: {
@@ -3610,35 +4239,21 @@ export interface components {
          * @description When to pull the image
          * @enum {string}
          */
-        Pull: "if_missing" | "always" | "never";
-        /** @description Result of a purge */
-        Purged: {
-            /** Format: int64 */
-            purged: number;
-            /**
-             * @description Present if more dead letters may match. Repeat the request with this as the filter's
-             *     `cursor`
-             */
-            next?: string | null;
-        };
-        /** @description Result of creating or replacing a schedule, returned once a quorum of replicas has stored it */
-        Put: {
-            /** @description ID of the task that now holds the schedule's name */
-            id: string;
-            due?: components["schemas"]["Instant"] | null;
-            change: components["schemas"]["Change"];
-        };
+        PullPolicy: "if_missing" | "always" | "never";
         /** @description A queue with its settings and job counts */
         Queue: {
             name: string;
             settings: components["schemas"]["QueueSettings"];
             counts: components["schemas"]["QueueCounts"];
-            oldest?: components["schemas"]["Instant"] | null;
+            oldest?: components["schemas"]["Timestamp"] | null;
         };
         /** @description Job counts by state. Finished jobs count only while they are retained */
         QueueCounts: {
-            /** Format: int64 */
-            waiting: number;
+            /**
+             * Format: int64
+             * @description Jobs that are scheduled, queued or retrying
+             */
+            pending: number;
             /** Format: int64 */
             running: number;
             /** Format: int64 */
@@ -3663,7 +4278,7 @@ export interface components {
              * @description Maximum number of jobs to claim, up to 256. Default: 1
              */
             slots?: number | null;
-            wait?: components["schemas"]["Span"] | null;
+            wait?: components["schemas"]["Duration"] | null;
             free?: components["schemas"]["Resources"] | null;
         };
         /** @description Result of purging a queue */
@@ -3694,14 +4309,14 @@ export interface components {
              * @description Number of priority levels. Default: 10
              */
             priorities?: number | null;
-            lease?: components["schemas"]["Span"] | null;
-            retry?: components["schemas"]["Retry"] | null;
+            lease?: components["schemas"]["Duration"] | null;
+            retry?: components["schemas"]["RetryPolicy"] | null;
             /**
              * Format: uint32
              * @description Maximum number of jobs that workers may claim per `rate_period`; 0 means no limit
              */
             rate_limit?: number | null;
-            rate_period?: components["schemas"]["Span"] | null;
+            rate_period?: components["schemas"]["Duration"] | null;
             /**
              * Format: uint32
              * @description Maximum running jobs per concurrency key; 0 means no limit
@@ -3709,12 +4324,12 @@ export interface components {
             concurrency_per_key?: number | null;
             /**
              * Format: uint64
-             * @description Maximum waiting jobs; 0 means no limit
+             * @description Maximum pending jobs; 0 means no limit
              */
             max_length?: number | null;
             /** @description A paused queue accepts jobs but leases none to workers */
             paused?: boolean | null;
-            keep?: components["schemas"]["Span"] | null;
+            keep?: components["schemas"]["Duration"] | null;
             /**
              * Format: uint64
              * @description Size limit for finished jobs, above which the oldest are deleted early. Default: 256 MiB
@@ -3763,16 +4378,27 @@ export interface components {
              */
             registrations_per_second?: number | null;
         };
-        /** @description Per-second averages of the event counts over the last ten seconds */
-        Rates: {
-            /** Format: double */
-            registered: number;
-            /** Format: double */
-            fired: number;
-            /** Format: double */
-            retried: number;
-            /** Format: double */
-            dead: number;
+        /** @description A Raft group: the replicas of one shard */
+        RaftGroup: {
+            /**
+             * Format: int32
+             * @description Shard number; absent for the system shard, which holds cluster-wide data
+             */
+            shard?: number | null;
+            /** @description `ok`, `moving` (replicas are being added or removed), `under_replicated` or `no_leader` */
+            state: string;
+            /**
+             * Format: int64
+             * @description ID of the leader's node
+             */
+            leader?: number | null;
+            /** Format: int64 */
+            term: number;
+            replicas: components["schemas"]["Replica"][];
+        };
+        /** @description All Raft groups */
+        RaftGroups: {
+            groups: components["schemas"]["RaftGroup"][];
         };
         /**
          * @description Target number of shards
@@ -3787,48 +4413,22 @@ export interface components {
              */
             shards: number;
         };
-        /** @description Result of a registration, returned once a quorum of replicas has stored the task */
-        Registered: {
-            id: string;
-            /** @description Due time */
-            due: components["schemas"]["Instant"];
-            /** @description Whether the task already existed with the same idempotency key */
-            duplicate: boolean;
+        /** @description Result of a replay */
+        ReplayResult: {
+            replayed: components["schemas"]["ReplayedDeadLetter"][];
+            /**
+             * @description Present if more dead letters may match. Repeat the request with this as the filter's
+             *     `cursor`
+             */
+            next?: string | null;
         };
-        /**
-         * @description Selects dead letters to replay, by either `ids` or `filter`
-         * @example {
-         *       "filter": {
-         *         "class": "timeout"
-         *       }
-         *     }
-         */
-        ReplayChoice: {
-            ids?: string[] | null;
-            filter?: components["schemas"]["Filtered"] | null;
-            /** @description List the dead letters that would be replayed without changing anything */
-            dry_run?: boolean | null;
-            /** @description Payload to deliver instead of the stored one. Requires exactly one ID */
-            payload?: string | null;
-            /** @description Base64 alternative to `payload`, for binary data */
-            payload_base64?: string | null;
-        };
-        ReplayedLetter: {
+        ReplayedDeadLetter: {
             id: string;
             /**
              * @description ID of the task that delivers the replay; absent in a dry run or if the dead letter no longer
              *     exists
              */
             task?: string | null;
-        };
-        /** @description Result of a replay */
-        ReplayedLetters: {
-            replayed: components["schemas"]["ReplayedLetter"][];
-            /**
-             * @description Present if more dead letters may match. Repeat the request with this as the filter's
-             *     `cursor`
-             */
-            next?: string | null;
         };
         /** @description One replica of a Raft group */
         Replica: {
@@ -3853,6 +4453,19 @@ export interface components {
              * @description Number of Raft log entries that the replica has not stored yet; absent if unknown
              */
             lag?: number | null;
+        };
+        /** @description Result of comparing the replicas of a Raft group */
+        ReplicaComparison: {
+            /**
+             * Format: int32
+             * @description Shard number; absent for the system shard
+             */
+            shard?: number | null;
+            /** @description Whether all replicas responded with the same digest */
+            agree: boolean;
+            /** @description Why the replicas could not be compared */
+            failed?: string | null;
+            replicas: components["schemas"]["ReplicaDigest"][];
         };
         /** @description Digest of one replica's data */
         ReplicaDigest: {
@@ -3888,6 +4501,20 @@ export interface components {
             to: number;
         };
         /**
+         * @description A new due time for a job or run that has not started. Set exactly one field
+         * @example {
+         *       "delay": "10m"
+         *     }
+         */
+        Reschedule: {
+            delay?: components["schemas"]["Duration"] | null;
+            due?: components["schemas"]["Timestamp"] | null;
+        };
+        /** @description Result of rescheduling a job or run */
+        Rescheduled: {
+            due: components["schemas"]["Timestamp"];
+        };
+        /**
          * @description Resources that a job requires or a worker offers. A job fits a worker that has at least as much
          *     CPU and memory, and all of the job's labels
          */
@@ -3903,8 +4530,16 @@ export interface components {
                 [key: string]: string;
             };
         };
+        /**
+         * @description A namespace's retry policies for work that has none of its own. An absent policy uses the
+         *     server's default
+         */
+        RetryDefaults: {
+            callbacks?: components["schemas"]["RetryPolicy"] | null;
+            jobs?: components["schemas"]["RetryPolicy"] | null;
+        };
         /** @description Retry policy */
-        Retry: {
+        RetryPolicy: {
             /**
              * Format: int32
              * @description Maximum number of attempts, including the first. If the last one fails, the occurrence
@@ -3913,30 +4548,14 @@ export interface components {
             attempts: number;
             backoff?: components["schemas"]["Backoff"];
             /** @description Delay before the first retry. Default: 1s */
-            interval?: components["schemas"]["Span"];
-            interval_max?: components["schemas"]["Span"] | null;
+            interval?: components["schemas"]["Duration"];
+            interval_max?: components["schemas"]["Duration"] | null;
             /**
              * Format: int32
              * @description Maximum random increase of each delay, in percent. Default: 20 for a callback with
              *     exponential backoff, else 0
              */
             jitter_percent?: number | null;
-        };
-        /** @description Combined permissions of the caller's roles; see `GET /v1/roles` */
-        Rights: {
-            register: boolean;
-            see: components["schemas"]["Extent"];
-            change: components["schemas"]["Extent"];
-            /**
-             * @description The tasks in which the caller may replace the payload, headers, callback and dead-letter
-             *     destination
-             */
-            edit_content: components["schemas"]["Extent"];
-            work: boolean;
-            operate: boolean;
-            administer: boolean;
-            /** @description Permission to inspect and manage the cluster */
-            steer: boolean;
         };
         /**
          * @description The permissions that a role grants in a namespace. A client has the union of its roles'
@@ -3947,8 +4566,8 @@ export interface components {
             name: string;
             /** @description Permission to register tasks and submit jobs */
             register: boolean;
-            see: components["schemas"]["Extent"];
-            change: components["schemas"]["Extent"];
+            see: components["schemas"]["PermissionScope"];
+            change: components["schemas"]["PermissionScope"];
             /** @description Permission to claim jobs from any queue and report on them */
             work: boolean;
             /** @description Permission to configure and purge queues, and to drain workers */
@@ -3960,81 +4579,248 @@ export interface components {
         Roles: {
             roles: components["schemas"]["Role"][];
         };
-        /** @description A job run: one worker's lease of a job */
-        Run: components["schemas"]["RunReport"] & {
-            /**
-             * Format: int32
-             * @description Run number, starting at 1
-             */
-            number: number;
-            /**
-             * Format: int32
-             * @description Attempt number, starting at 1. A run whose worker returns the job to the queue does not use
-             *     up an attempt
-             */
-            attempt: number;
-            status: components["schemas"]["RunStatus"];
-            worker_id: string;
-            /**
-             * @description Lease token: the Raft term and log index, as `<term>.<index>`. It also serves as a fencing
-             *     token. Only the client that claimed the job can use it
-             */
-            token: string;
-            started: components["schemas"]["Instant"];
-            lease_until?: components["schemas"]["Instant"] | null;
-            ended?: components["schemas"]["Instant"] | null;
+        /** @description A workflow run and its current state */
+        Run: {
+            id: string;
+            workflow: string;
+            /** Format: int64 */
+            version: number;
+            state: components["schemas"]["RunState"];
+            /** @description Why the run failed or was cancelled; already set while the `finally` step runs */
+            reason?: string;
+            /** @description The client whose quota the run uses */
+            client: string;
+            name?: string;
+            labels: {
+                [key: string]: string;
+            };
+            key?: string;
+            created: components["schemas"]["Timestamp"];
+            due: components["schemas"]["Timestamp"];
+            started?: components["schemas"]["Timestamp"] | null;
+            ended?: components["schemas"]["Timestamp"] | null;
+            /** @description Omitted in lists */
+            input?: unknown;
+            /** @description Omitted in lists */
+            output?: unknown;
+            concurrency_key?: string;
+            /** @description `request`, `event:NAME`, `task:ID` (a task or a schedule) or `run:ID` (the parent run) */
+            started_by: string;
+            steps: components["schemas"]["StepCounts"];
+            /** @description The first 16 steps that are waiting for a signal, a step token or an approval */
+            waiting_for: components["schemas"]["WaitingStep"][];
+            /** @description Whether the caller has permission to cancel the run, whatever its state */
+            may_cancel: boolean;
+            /** @description Whether the caller has permission to send the run a signal */
+            may_signal: boolean;
+            /** @description Whether the caller has permission to pause, resume or retry the run, or to cancel one step */
+            may_control: boolean;
         };
         /**
-         * @description A worker's final report for a job run
+         * @description Request to apply an action to all runs that match a filter
          * @example {
-         *       "result": {
-         *         "sent": 3
-         *       },
-         *       "token": "1.17"
+         *       "dry_run": true,
+         *       "filter": {
+         *         "label": [
+         *           "team=blue"
+         *         ]
+         *       }
          *     }
          */
-        RunEnd: {
-            token: string;
-            /** @description Result as any JSON value, up to 64 KiB */
-            result?: unknown;
-            /** @description Base64 alternative to `result`, for binary data */
-            result_base64?: string | null;
-            /** Format: int32 */
-            exit_code?: number | null;
-            /** @description Error message; only the first 2 KiB are stored */
-            error?: string | null;
-            /** @description End of the job log. The last 4 KiB are replicated with the result */
-            log_tail?: string | null;
-            /** @description Only for `fail`: whether the job may be retried. Default: `true` */
-            retryable?: boolean | null;
-            delay?: components["schemas"]["Span"] | null;
-        };
-        /** @description State of a job after a run */
-        RunEnded: {
-            state: components["schemas"]["JobState"];
-            due?: components["schemas"]["Instant"] | null;
-            /** @description Whether this report had already been received */
-            duplicate: boolean;
-        };
-        /** @description Result, error and final output of a job run */
-        RunReport: {
-            result?: unknown;
-            /** @description The result in base64, if it is neither JSON nor text */
-            result_base64?: string | null;
-            /** Format: int32 */
-            exit_code?: number | null;
-            error?: string;
-            /** @description The last 4 KiB of the log, as reported by the worker */
-            log_tail?: string;
+        RunBulkRequest: {
+            filter?: components["schemas"]["RunFilter"];
+            /** @description Allow an empty filter, which selects all runs that the caller may change */
+            all?: boolean;
+            /** @description Count the matching runs without changing them. The count is reported in `found` */
+            dry_run?: boolean;
         };
         /**
-         * @description State or outcome of a job run
+         * @description Request to cancel a run or one of its steps
+         * @example {
+         *       "reason": "the order was withdrawn"
+         *     }
+         */
+        RunCancellation: {
+            /** @description Cancel only this step and its child steps. Default: the whole run */
+            step?: string | null;
+            /** @description Reason for the cancellation, up to 1,024 bytes */
+            reason?: string | null;
+        };
+        /** @description Result of cancelling a run or a step. The lists may be truncated, but the counts are complete */
+        RunCancelled: {
+            /** @description The run's state, which is `running` until its compensations and `finally` step have finished */
+            state: components["schemas"]["RunState"];
+            /** @description Whether a step may still be executing or may have been delivered */
+            in_flight: boolean;
+            /** @description Steps that were not dispatched and never will be */
+            not_started: string[];
+            /** @description Steps that may be in flight: an attempt may have reached its receiver or worker */
+            possibly_in_flight: string[];
+            /** Format: int32 */
+            not_started_count: number;
+            /** Format: int32 */
+            possibly_in_flight_count: number;
+            /**
+             * @description True if the cancellation is durable but had not reached every step within five seconds. The
+             *     lists and counts are then empty; repeat the request to get them
+             */
+            in_progress?: boolean;
+        };
+        /** @description Result of creating a run, returned once a quorum of replicas has stored it */
+        RunCreated: {
+            id: string;
+            state: components["schemas"]["RunState"];
+            due?: components["schemas"]["Timestamp"] | null;
+            /** @description Nothing was stored, because this run already has the `idempotency_key` or `key` */
+            duplicate: boolean;
+            /** @description The run replaced or follows another one with the same `key` */
+            replaced: boolean;
+            /**
+             * Format: int64
+             * @description The workflow version that the run uses
+             */
+            version: number;
+        };
+        /** @description Selects runs */
+        RunFilter: {
+            state?: components["schemas"]["RunState"] | null;
+            /**
+             * @description `true` selects items that have succeeded, failed or been cancelled, and `false` the others.
+             *     Ignored if `state` is set
+             */
+            finished?: boolean | null;
+            /** @description Filter by exact name */
+            name?: string | null;
+            /** @description Filter by the start of the name */
+            name_prefix?: string | null;
+            /** @description Filter by label: `key=value`, or `key=prefix*`. An item must have all of the labels */
+            label?: string[];
+            /** @description Filter by application key */
+            key?: string | null;
+            /** @description Filter by client name, or by client number such as `#17` */
+            client?: string | null;
+            workflow?: string | null;
+            /** @description If `true`, select only runs with an approval step that is waiting for a decision */
+            awaiting_approval?: boolean | null;
+        };
+        /** @description A page of a run's history */
+        RunHistory: {
+            entries: components["schemas"]["RunHistoryEntry"][];
+            /** @description `cursor` for the next page; absent on the last page. Other pages may be short or empty */
+            next?: string | null;
+        };
+        /** @description An event in a run's history */
+        RunHistoryEntry: {
+            at: components["schemas"]["Timestamp"];
+            /** @description ID of the affected step; absent for events of the run itself */
+            step?: string;
+            /** @description The new state, or an action such as `resumed`, `retried` or `signalled` */
+            what: string;
+            reason?: string;
+            /** @description Client that caused the event, if any */
+            client?: string;
+        };
+        /** @description Result of retrying a run */
+        RunRetried: {
+            state: components["schemas"]["RunState"];
+            due: components["schemas"]["Timestamp"];
+        };
+        /**
+         * @description Request to retry a run
+         * @example {
+         *       "step": "doze"
+         *     }
+         */
+        RunRetry: {
+            /** @description Also rerun this step and all steps that depend on it, even if they succeeded */
+            step?: string | null;
+        };
+        /**
+         * @description A signal sent to a run
+         * @example {
+         *       "payload": {
+         *         "parcel": 7
+         *       }
+         *     }
+         */
+        RunSignal: {
+            /** @description Becomes the output of the step that waits for the signal. Up to 64 KiB */
+            payload?: unknown;
+        };
+        /**
+         * @description State of a workflow run. `scheduled`: not due yet. `queued`: due, but waiting for other runs
+         *     with the same `key` or concurrency key. `waiting`: every active step is waiting for a signal, a
+         *     step token or an approval
          * @enum {string}
          */
-        RunStatus: "running" | "succeeded" | "failed" | "released" | "expired" | "timed_out" | "cancelled";
-        /** @description Runs of one job, newest first */
+        RunState: "scheduled" | "queued" | "running" | "waiting" | "paused" | "succeeded" | "failed" | "cancelled";
+        /** @description A page of runs */
         Runs: {
             runs: components["schemas"]["Run"][];
+            /** @description `cursor` for the next page; absent on the last page. Other pages may be short or empty */
+            next?: string | null;
+        };
+        /** @description A schedule and its current state. It has exactly one of `callback`, `job` and `workflow` */
+        Schedule: components["schemas"]["Timetable"] & components["schemas"]["Payload"] & {
+            name: string;
+            /** @description ID of the task that stores the schedule. It changes when the schedule is replaced */
+            id: string;
+            /** @description Owning client */
+            client: string;
+            /** @description State of the current occurrence */
+            state: components["schemas"]["TaskState"];
+            /**
+             * Format: int64
+             * @description Version of the task. Also returned in the `ETag` header
+             */
+            version: number;
+            labels: {
+                [key: string]: string;
+            };
+            created: components["schemas"]["Timestamp"];
+            due?: components["schemas"]["Timestamp"] | null;
+            ended?: components["schemas"]["Timestamp"] | null;
+            /** @description Reason given when the schedule was paused */
+            pause_note?: string;
+            /**
+             * Format: int64
+             * @description Number of the next occurrence, starting at 0
+             */
+            occurrence: number;
+            /**
+             * Format: int32
+             * @description Number of the next or in-flight attempt, starting at 1
+             */
+            attempt: number;
+            callback?: components["schemas"]["CallbackDetails"] | null;
+            job?: components["schemas"]["JobTemplate"] | null;
+            workflow?: components["schemas"]["WorkflowTarget"] | null;
+            retry?: components["schemas"]["RetryPolicy"] | null;
+            dead_letters?: string | null;
+            last_failure?: components["schemas"]["AttemptFailure"] | null;
+        };
+        /**
+         * @description Effect of the request on the schedule
+         * @enum {string}
+         */
+        ScheduleChange: "created" | "replaced" | "unchanged";
+        /** @description Result of creating or replacing a schedule, returned once a quorum of replicas has stored it */
+        ScheduleStored: {
+            /** @description ID of the task that now holds the schedule's name */
+            id: string;
+            due?: components["schemas"]["Timestamp"] | null;
+            change: components["schemas"]["ScheduleChange"];
+        };
+        /** @description A page of schedules */
+        Schedules: {
+            schedules: components["schemas"]["Schedule"][];
+            /** @description `cursor` for the previous page; absent on the first page. The previous page may be empty */
+            previous?: string | null;
+            /**
+             * @description `cursor` for the next page; absent on the last page. A page may be short or empty without
+             *     being the last
+             */
+            next?: string | null;
         };
         /** @description The caller's identity and permissions */
         Session: {
@@ -4044,8 +4830,8 @@ export interface components {
             /** @description All namespaces in which the client has a role */
             namespaces: string[];
             roles: string[];
-            rights: components["schemas"]["Rights"];
-            expires?: components["schemas"]["Instant"] | null;
+            rights: components["schemas"]["Permissions"];
+            expires?: components["schemas"]["Timestamp"] | null;
         };
         /** @description A configuration setting */
         Setting: {
@@ -4065,27 +4851,38 @@ export interface components {
             node: number;
             settings: components["schemas"]["Setting"][];
         };
-        /**
-         * @description Urgency of an alarm
-         * @enum {string}
-         */
-        Severity: "critical" | "warning";
-        Span: string | number;
-        /**
-         * @description State of a task. `out` means that an attempt is in flight
-         * @enum {string}
-         */
-        State: "scheduled" | "retrying" | "out" | "paused";
-        /** @description Usage and quotas */
-        Stats: {
-            /** @description Usage of the requested client, or else of the caller */
-            client: components["schemas"]["Usage"];
-            namespace?: components["schemas"]["Usage"] | null;
+        /** @description A step or child step of a run */
+        Step: {
+            /** @description Step ID. A child step's ID includes its index, such as `resize[3]` */
+            id: string;
+            kind: string;
+            /** @description IDs of the steps that this step depends on */
+            after: string[];
+            /** @description For a child step: the step that fanned out */
+            parent?: string;
+            state: components["schemas"]["StepState"];
+            /** @description Why the step ended as it did, or what it is waiting for. For a pending approval, the prompt */
+            reason?: string;
+            started?: components["schemas"]["Timestamp"] | null;
+            ended?: components["schemas"]["Timestamp"] | null;
+            /** Format: int32 */
+            attempts: number;
+            /** @description Present only with `outputs=true` */
+            output?: unknown;
+            /** @description ID of the task that executes the step; `/v1/jobs?task=` lists its jobs */
+            task?: string;
+            job?: string;
+            child_run?: string;
             /**
-             * @description With `each`: usage of up to 1,000 clients that are registered in the namespace or have a
-             *     quota there
+             * Format: int32
+             * @description Number of child steps
              */
-            clients?: components["schemas"]["Usage"][];
+            children: number;
+            finally: boolean;
+            /** @description If the step is a compensation: ID of the step that it undoes */
+            compensates?: string;
+            /** @description Whether the step is a pending approval that the caller may approve or reject */
+            may_decide: boolean;
         };
         /**
          * @description Request to complete a step that is waiting on a step token
@@ -4111,10 +4908,13 @@ export interface components {
         StepCounts: {
             /**
              * Format: int32
-             * @description Steps that are `waiting` or `ready`
+             * @description Steps that are `pending` or `ready`
              */
-            waiting: number;
-            /** Format: int32 */
+            pending: number;
+            /**
+             * Format: int32
+             * @description Steps that are `running` or `waiting`
+             */
             running: number;
             /** Format: int32 */
             succeeded: number;
@@ -4137,13 +4937,24 @@ export interface components {
             /** @description Comment stored with the decision, up to 1,024 bytes */
             comment?: string | null;
         };
+        /**
+         * @description State of a step. `pending`: waiting for the steps that it depends on. `ready`: blocked by a
+         *     pause or a limit. `waiting`: waiting for a signal, a step token or an approval. `skipped`: its
+         *     `if` condition was false. `omitted`: its `when` rule was not met
+         * @enum {string}
+         */
+        StepState: "pending" | "ready" | "running" | "waiting" | "succeeded" | "failed" | "skipped" | "omitted" | "cancelled";
+        /** @description A page of a run's steps */
+        Steps: {
+            steps: components["schemas"]["Step"][];
+            /** @description `cursor` for the next page; absent on the last page. Other pages may be short or empty */
+            next?: string | null;
+        };
         /** @description A shard that might have no quorum if the node stopped */
         StopBlocker: {
-            /** Format: int32 */
-            group: number;
             /**
              * Format: int32
-             * @description The shard that the group holds; absent for group 0
+             * @description Shard number; absent for the system shard
              */
             shard?: number | null;
             reason: string;
@@ -4157,37 +4968,12 @@ export interface components {
             /** @description The shards that need the node */
             blockers: components["schemas"]["StopBlocker"][];
         };
-        /**
-         * @description Result of a submission, returned once a quorum of replicas has stored the job or, if `schedule`
-         *     was set, the recurring task
-         */
-        Submitted: {
-            /** @description Job ID; absent if `schedule` was set */
-            id?: string | null;
-            /**
-             * @description If `schedule` was set: ID of the recurring task under `/v1/tasks`. `/v1/jobs?task=` lists
-             *     its jobs
-             */
-            task?: string | null;
-            due?: components["schemas"]["Instant"] | null;
-            /** @description Whether the job or task already existed with the same idempotency key or unique key */
-            duplicate: boolean;
-        };
-        /** @description Result for each job, in request order */
-        SubmittedJobs: {
-            results: components["schemas"]["SubmittedOrRefused"][];
-            /** @description Number of rejected jobs */
-            refused: number;
-        };
-        SubmittedOrRefused: components["schemas"]["Submitted"] | {
-            problem: components["schemas"]["Problem"];
-        };
-        /** @description A task and its current state */
+        /** @description A task and its current state. A finished task has no payload */
         Task: components["schemas"]["Payload"] & {
             id: string;
             /** @description Owning client */
             client: string;
-            state: components["schemas"]["State"];
+            state: components["schemas"]["TaskState"];
             /**
              * Format: int64
              * @description Increases each time a client changes the task. Also returned in the `ETag` header
@@ -4199,20 +4985,23 @@ export interface components {
             labels: {
                 [key: string]: string;
             };
-            due?: components["schemas"]["Instant"] | null;
+            key?: string;
+            created: components["schemas"]["Timestamp"];
+            due?: components["schemas"]["Timestamp"] | null;
+            ended?: components["schemas"]["Timestamp"] | null;
             /** @description Due time of the first occurrence */
-            first_due: components["schemas"]["Instant"];
-            every?: components["schemas"]["Span"] | null;
-            missed?: components["schemas"]["Missed"] | null;
+            first_due: components["schemas"]["Timestamp"];
+            every?: components["schemas"]["Duration"] | null;
+            missed?: components["schemas"]["MissedPolicy"] | null;
             /**
              * Format: int32
              * @description If `missed` is `all`: the maximum number of missed occurrences to run
              */
             missed_max?: number | null;
-            overlap?: boolean;
+            overlap?: components["schemas"]["OverlapPolicy"] | null;
             /** Format: int64 */
             count?: number | null;
-            until?: components["schemas"]["Instant"] | null;
+            until?: components["schemas"]["Timestamp"] | null;
             timetable?: components["schemas"]["Timetable"] | null;
             /** @description Reason given when the task was paused */
             pause_note?: string;
@@ -4226,81 +5015,177 @@ export interface components {
              * @description Number of the next or in-flight attempt, starting at 1
              */
             attempt: number;
-            callback?: components["schemas"]["Callback"] | null;
-            retry?: components["schemas"]["Retry"] | null;
+            callback?: components["schemas"]["CallbackDetails"] | null;
+            job?: components["schemas"]["JobTemplate"] | null;
+            retry?: components["schemas"]["RetryPolicy"] | null;
             dead_letters?: string | null;
             last_failure?: components["schemas"]["AttemptFailure"] | null;
         };
+        /** @description One try to deliver an occurrence */
+        TaskAttempt: {
+            /**
+             * Format: int64
+             * @description Occurrence number, starting at 0
+             */
+            occurrence: number;
+            /**
+             * Format: int32
+             * @description Attempt number, starting at 1
+             */
+            attempt: number;
+            /**
+             * @description `running`, `succeeded`, `failed`, or `cancelled` if the task was cancelled during the
+             *     attempt
+             */
+            state: components["schemas"]["TaskState"];
+            started?: components["schemas"]["Timestamp"] | null;
+            ended?: components["schemas"]["Timestamp"] | null;
+            error?: string;
+            /** @description Failure class, such as `refused`, `timeout` or `bad_status` */
+            class?: string;
+            /**
+             * Format: int32
+             * @description Status code, if an HTTP receiver responded with an error
+             */
+            http_status?: number | null;
+            /** @description The first 1,024 bytes of that response's body */
+            response_body?: string;
+        };
+        /** @description The last ten attempts of a task's latest occurrence that has any, newest first */
+        TaskAttempts: {
+            attempts: components["schemas"]["TaskAttempt"][];
+        };
+        TaskBatchItem: components["schemas"]["TaskCreated"] | {
+            problem: components["schemas"]["Problem"];
+        };
+        /** @description Result for each task, in request order */
+        TaskBatchResult: {
+            results: components["schemas"]["TaskBatchItem"][];
+            /** @description Number of rejected tasks */
+            rejected: number;
+        };
+        /**
+         * @description Request to apply an action to all tasks that match a filter
+         * @example {
+         *       "dry_run": true,
+         *       "filter": {
+         *         "label": [
+         *           "team=blue"
+         *         ]
+         *       }
+         *     }
+         */
+        TaskBulkRequest: {
+            filter?: components["schemas"]["TaskFilter"];
+            /** @description Allow an empty filter, which selects all tasks that the caller may change */
+            all?: boolean;
+            /** @description Count the matching tasks without changing them. The count is reported in `found` */
+            dry_run?: boolean;
+        };
+        /** @description Result of cancelling a task */
+        TaskCancelled: {
+            state: components["schemas"]["TaskState"];
+            /** @description Whether an attempt may be in flight or may have been delivered. No further attempt follows */
+            in_flight: boolean;
+            /**
+             * Format: int64
+             * @description With `in_flight`: the occurrence, starting at 0
+             */
+            occurrence?: number | null;
+            /**
+             * Format: int32
+             * @description With `in_flight`: the attempt, starting at 1
+             */
+            attempt?: number | null;
+        };
+        /** @description Number of matching tasks */
+        TaskCount: {
+            /** Format: int64 */
+            count: number;
+            accuracy: components["schemas"]["CountAccuracy"];
+            /** @description Histogram of due times; empty unless the request sets `bucket` and `buckets` */
+            buckets: components["schemas"]["DueBucket"][];
+        };
+        /** @description Result of creating a task, returned once a quorum of replicas has stored it */
+        TaskCreated: {
+            id: string;
+            state?: components["schemas"]["TaskState"] | null;
+            due?: components["schemas"]["Timestamp"] | null;
+            /** @description Nothing was stored, because this task already has the `idempotency_key` or `key` */
+            duplicate: boolean;
+            /** @description The task replaced or follows another one with the same `key` */
+            replaced: boolean;
+        };
+        /** @description Selects tasks */
+        TaskFilter: {
+            state?: components["schemas"]["TaskState"] | null;
+            /**
+             * @description `true` selects items that have succeeded, failed or been cancelled, and `false` the others.
+             *     Ignored if `state` is set
+             */
+            finished?: boolean | null;
+            /** @description Filter by exact name */
+            name?: string | null;
+            /** @description Filter by the start of the name */
+            name_prefix?: string | null;
+            /** @description Filter by label: `key=value`, or `key=prefix*`. An item must have all of the labels */
+            label?: string[];
+            /** @description Filter by application key */
+            key?: string | null;
+            /** @description Filter by client name, or by client number such as `#17` */
+            client?: string | null;
+            /** @description Filter by a substring of the name */
+            name_part?: string | null;
+            /** @description `true` selects recurring tasks, `false` one-time tasks */
+            recurring?: boolean | null;
+            due_after?: components["schemas"]["Timestamp"] | null;
+            due_before?: components["schemas"]["Timestamp"] | null;
+            /** @description Filter by callback URL prefix; passwords in the URL are ignored */
+            callback?: string | null;
+        };
+        /** @description A page of a task's history */
+        TaskHistory: {
+            /** @description Newest first */
+            occurrences: components["schemas"]["Occurrence"][];
+            /** @description `cursor` for the next, older page; absent on the last page */
+            next?: string | null;
+        };
+        /** @description Result of retrying a task */
+        TaskRetried: {
+            state: components["schemas"]["TaskState"];
+            due: components["schemas"]["Timestamp"];
+        };
+        /**
+         * @description State of a task. `scheduled`: not due yet. `queued`: due, but waiting for a limit, a paused
+         *     destination or the previous holder of its key. `running`: an attempt is in flight. `retrying`:
+         *     waiting for the next attempt after a failure
+         * @enum {string}
+         */
+        TaskState: "scheduled" | "queued" | "running" | "retrying" | "paused" | "succeeded" | "failed" | "cancelled";
         /**
          * @description Changes to a task. Omitted fields are unchanged
          * @example {
          *       "delay": "10m"
          *     }
          */
-        TaskChange: {
-            delay?: components["schemas"]["Span"] | null;
-            due?: components["schemas"]["Instant"] | null;
-            /** @description New payload, encoded as in a registration */
+        TaskUpdate: {
+            delay?: components["schemas"]["Duration"] | null;
+            due?: components["schemas"]["Timestamp"] | null;
+            /** @description New payload, encoded as in a new task */
             payload?: unknown;
             payload_base64?: string | null;
             /** @description Content type of the new payload */
             content_type?: string | null;
             callback?: components["schemas"]["Callback"] | null;
-            retry?: components["schemas"]["Retry"] | null;
+            retry?: components["schemas"]["RetryPolicy"] | null;
             /** @description URL that receives copies of dead letters. An empty string disables copies */
             dead_letters?: string | null;
         };
-        /** @description Number of matching tasks */
-        TaskCount: {
+        /** @description Result of updating a task */
+        TaskUpdated: {
             /** Format: int64 */
-            count: number;
-            accuracy: components["schemas"]["Accuracy"];
-            /** @description Histogram of due times; empty unless the request sets `bucket` and `buckets` */
-            buckets: components["schemas"]["DueBucket"][];
-        };
-        /** @description Selects tasks. At least one field is required */
-        TaskFilter: {
-            /**
-             * @description Select all tasks that the caller may change
-             * @default false
-             */
-            all: boolean;
-            /**
-             * @description Filter by client name, or by client number such as `#17`
-             * @default null
-             */
-            client: string | null;
-            /** @default null */
-            state: components["schemas"]["State"] | null;
-            /**
-             * @description `true` selects recurring tasks, `false` one-time tasks
-             * @default null
-             */
-            recurring: boolean | null;
-            /** @default null */
-            due_after: components["schemas"]["Instant"] | null;
-            /** @default null */
-            due_before: components["schemas"]["Instant"] | null;
-            /**
-             * @description Filter by task name prefix
-             * @default null
-             */
-            name: string | null;
-            /**
-             * @description Filter by a substring of the task name
-             * @default null
-             */
-            name_part: string | null;
-            /**
-             * @description Labels that a task must all have, each as `key=value` or `key=prefix*`
-             * @default []
-             */
-            labels: string[];
-            /**
-             * @description Filter by callback URL prefix; passwords in the URL are ignored
-             * @default null
-             */
-            callback: string | null;
+            version: number;
+            due?: components["schemas"]["Timestamp"] | null;
         };
         /** @description A page of tasks */
         Tasks: {
@@ -4314,64 +5199,67 @@ export interface components {
             next?: string | null;
         };
         /**
-         * @description Rules for a task's due times: every time that matches `cron`, `every` or `at` and is not
+         * Format: date-time
+         * @description An RFC 3339 timestamp. Requests may also use milliseconds since the Unix epoch
+         */
+        Timestamp: string;
+        /**
+         * @description Rules for a schedule's due times: every time that matches `cron`, `every` or `at` and is not
          *     excluded
-         * @example {
-         *       "cron": [
-         *         "0 9 * * MON-FRI"
-         *       ],
-         *       "except_cron": [
-         *         "* * 24-26 DEC *"
-         *       ],
-         *       "zone": "Europe/Berlin"
-         *     }
          */
         Timetable: {
-            cron?: components["schemas"]["CronLines"] | null;
-            /** @description Fixed intervals. `every` and `cron` can have at most 16 entries in total */
-            every?: components["schemas"]["Every"][];
+            /**
+             * @description Cron expression with five fields, or six with seconds first. Separate up to 15
+             *     expressions with `;`
+             */
+            cron?: string | null;
+            every?: components["schemas"]["Duration"] | null;
+            phase?: components["schemas"]["Duration"] | null;
             /** @description Explicit due times */
-            at?: components["schemas"]["Instant"][];
-            /** @description Cron expressions for local times to exclude. A five-field expression excludes whole minutes */
-            except_cron?: string[];
-            /** @description Names of other schedules of the same client. Their due times are excluded */
-            except_schedules?: string[];
-            /** @description Names of date lists. Their dates are excluded, in the timetable's time zone */
-            except_dates?: string[];
-            /** @description Time zone, such as `Europe/Berlin`. Default: `CRON_TZ=` in a cron expression, else UTC */
+            at?: components["schemas"]["Timestamp"][];
+            /** @description Time zone, such as `Europe/Berlin`. Default: `CRON_TZ=` in `cron`, else UTC */
             zone?: string | null;
-            dst_gap?: components["schemas"]["DstGap"] | null;
-            dst_overlap?: components["schemas"]["DstOverlap"] | null;
-            spread?: components["schemas"]["Span"] | null;
-            start?: components["schemas"]["Instant"] | null;
-            end?: components["schemas"]["Instant"] | null;
+            start?: components["schemas"]["Timestamp"] | null;
+            until?: components["schemas"]["Timestamp"] | null;
             /**
              * Format: uint64
-             * @description Number of due times after which the task ends
+             * @description Number of due times after which the schedule ends
              */
             count?: number | null;
-            missed?: components["schemas"]["Missed"] | null;
+            spread?: components["schemas"]["Duration"] | null;
+            grace?: components["schemas"]["Duration"] | null;
+            missed?: components["schemas"]["MissedPolicy"] | null;
             /**
              * Format: int32
              * @description If `missed` is `all`: how many of the latest missed occurrences to run. Default: 100
              */
             missed_max?: number | null;
-            grace?: components["schemas"]["Span"] | null;
-            overlap?: components["schemas"]["Overlap"] | null;
+            overlap?: components["schemas"]["OverlapPolicy"] | null;
             /**
              * Format: int32
              * @description If `overlap` is `buffer_all`: how many occurrences may wait. Default: 100
              */
             buffer_max?: number | null;
+            dst_gap?: components["schemas"]["DstGap"] | null;
+            dst_overlap?: components["schemas"]["DstOverlap"] | null;
+            /**
+             * @description Cron expression for local times to exclude. Five fields exclude whole minutes.
+             *     Separate up to 16 expressions with `;`
+             */
+            except_cron?: string | null;
+            /** @description Names of other schedules of the same client. Their due times are excluded */
+            except_schedules?: string[];
+            /** @description Names of date lists. Their dates are excluded, in the schedule's time zone */
+            except_dates?: string[];
         };
         /** @description The task that a trigger made due */
-        Triggered: {
+        TriggerResult: {
             /**
              * @description ID of the task itself or, for a recurring task, of the one-time copy that the trigger
              *     created
              */
             id: string;
-            due: components["schemas"]["Instant"];
+            due: components["schemas"]["Timestamp"];
         };
         /** @description Resource usage of a client, or of all clients in a namespace */
         Usage: {
@@ -4388,20 +5276,26 @@ export interface components {
             /** @description The limits that apply */
             quota: components["schemas"]["Quota"];
         };
-        /** @description Result of comparing the replicas of a Raft group */
-        Verdict: {
-            /** Format: int32 */
-            group: number;
+        /** @description Usage and quotas */
+        UsageReport: {
+            /** @description Usage of the requested client, or else of the caller */
+            client: components["schemas"]["Usage"];
+            namespace?: components["schemas"]["Usage"] | null;
             /**
-             * Format: int32
-             * @description The shard that the group holds; absent for group 0
+             * @description With `each`: usage of up to 1,000 clients that are registered in the namespace or have a
+             *     quota there
              */
-            shard?: number | null;
-            /** @description Whether all replicas responded with the same digest */
-            agree: boolean;
-            /** @description Why the replicas could not be compared */
-            failed?: string | null;
-            replicas: components["schemas"]["ReplicaDigest"][];
+            clients?: components["schemas"]["Usage"][];
+        };
+        /** @description A step that is waiting for a client's request */
+        WaitingStep: {
+            /** @description Step ID */
+            step: string;
+            /** @description `signal`, `token` or `approval` */
+            kind: string;
+            since: components["schemas"]["Timestamp"];
+            /** @description Whether the step is an approval that the caller may approve or reject */
+            may_decide: boolean;
         };
         /** @description A worker and its current state */
         Worker: {
@@ -4413,9 +5307,15 @@ export interface components {
             terminate: boolean;
             profile: components["schemas"]["WorkerProfile"];
             load: components["schemas"]["WorkerLoad"];
-            registered: components["schemas"]["Instant"];
-            last_heartbeat: components["schemas"]["Instant"];
-            last_poll?: components["schemas"]["Instant"] | null;
+            registered: components["schemas"]["Timestamp"];
+            last_heartbeat: components["schemas"]["Timestamp"];
+            last_poll?: components["schemas"]["Timestamp"] | null;
+        };
+        /** @description Instructions for a worker */
+        WorkerInstructions: {
+            state: components["schemas"]["WorkerState"];
+            /** @description Whether the worker should exit once it is drained */
+            terminate: boolean;
         };
         /**
          * @description A worker's current resource usage
@@ -4433,12 +5333,6 @@ export interface components {
             memory_bytes?: number;
             /** @description IDs of the running jobs; only the first 256 are stored */
             jobs?: string[];
-        };
-        /** @description Instructions for a worker */
-        WorkerOrders: {
-            state: components["schemas"]["WorkerState"];
-            /** @description Whether the worker should exit once it is drained */
-            terminate: boolean;
         };
         /**
          * @description Request to claim jobs from several queues
@@ -4459,7 +5353,7 @@ export interface components {
              * @description Maximum number of jobs to claim, up to 256. Default: 1
              */
             slots?: number | null;
-            wait?: components["schemas"]["Span"] | null;
+            wait?: components["schemas"]["Duration"] | null;
             free?: components["schemas"]["Resources"] | null;
         };
         /**
@@ -4488,7 +5382,7 @@ export interface components {
             host?: string;
             /** @description Queues that the worker polls, up to 32 */
             queues?: string[];
-            heartbeat_interval?: components["schemas"]["Span"] | null;
+            heartbeat_interval?: components["schemas"]["Duration"] | null;
         };
         /**
          * @description State of a worker
@@ -4514,7 +5408,7 @@ export interface components {
             description: string;
             /** @description Client that stored this version */
             client: string;
-            created?: components["schemas"]["Instant"] | null;
+            created?: components["schemas"]["Timestamp"] | null;
             /** Format: int32 */
             step_count: number;
             /** @description Events that start the workflow */
@@ -4522,34 +5416,6 @@ export interface components {
             definition?: components["schemas"]["WorkflowDefinition"] | null;
             /** @description The steps in dependency order. Present only when getting or validating a single workflow */
             graph?: components["schemas"]["WorkflowNode"][] | null;
-        };
-        /**
-         * @description Request to cancel a run or one of its steps
-         * @example {
-         *       "reason": "the order was withdrawn"
-         *     }
-         */
-        WorkflowCancellation: {
-            /** @description Cancel only this step and its child steps. Default: the whole run */
-            step?: string | null;
-            /** @description Reason for the cancellation, up to 1,024 bytes */
-            reason?: string | null;
-        };
-        /** @description The cancelled steps. The lists may be truncated, but the counts are complete */
-        WorkflowCancelled: {
-            /** @description Steps that were not dispatched and never will be */
-            not_started: string[];
-            /** @description Steps that may be in flight: an attempt may have reached its receiver or worker */
-            possibly_in_flight: string[];
-            /** Format: int32 */
-            not_started_count: number;
-            /** Format: int32 */
-            possibly_in_flight_count: number;
-            /**
-             * @description True if the cancellation is durable but had not reached every step within five seconds. The
-             *     lists and counts are then empty; repeat the request to get them
-             */
-            in_progress?: boolean;
         };
         /**
          * @description Steps and their dependencies, in the format of docs/reference/workflows.md
@@ -4594,23 +5460,6 @@ export interface components {
         WorkflowEventRuns: {
             runs: components["schemas"]["WorkflowEventRun"][];
         };
-        /** @description A page of a run's history */
-        WorkflowHistory: {
-            entries: components["schemas"]["WorkflowHistoryEntry"][];
-            /** @description `cursor` for the next page; absent on the last page. Other pages may be short or empty */
-            next?: string | null;
-        };
-        /** @description An event in a run's history */
-        WorkflowHistoryEntry: {
-            at: components["schemas"]["Instant"];
-            /** @description ID of the affected step; absent for events of the run itself */
-            step?: string;
-            /** @description The new state, or an action such as `resumed`, `retried` or `signalled` */
-            what: string;
-            reason?: string;
-            /** @description Client that caused the event, if any */
-            client?: string;
-        };
         /** @description A step in a workflow definition */
         WorkflowNode: {
             id: string;
@@ -4623,119 +5472,15 @@ export interface components {
             when: string;
             fans_out: boolean;
             finally: boolean;
+            /** @description If the step is a compensation: ID of the step that it undoes */
+            compensates?: string;
         };
-        /**
-         * @description Request to retry a run
-         * @example {
-         *       "step": "doze"
-         *     }
-         */
-        WorkflowRetry: {
-            /** @description Also rerun this step and all steps that depend on it, even if they succeeded */
-            step?: string | null;
-        };
-        /** @description A workflow run and its current state */
-        WorkflowRun: {
-            id: string;
-            workflow: string;
-            /** Format: int64 */
-            version: number;
-            state: components["schemas"]["WorkflowRunState"];
-            /** @description Why the run failed or was cancelled; already set while the `finally` step runs */
-            reason?: string;
-            /** @description The client whose quota the run uses */
-            client: string;
-            created: components["schemas"]["Instant"];
-            started?: components["schemas"]["Instant"] | null;
-            ended?: components["schemas"]["Instant"] | null;
-            /** @description Omitted in lists */
+        /** @description The workflow that a schedule runs */
+        WorkflowTarget: {
+            /** @description Name of the workflow. Each run uses the latest version */
+            name: string;
+            /** @description Run input. Default: `{}` */
             input?: unknown;
-            /** @description Omitted in lists */
-            output?: unknown;
-            concurrency_key?: string;
-            /** @description `request`, `event:NAME`, `task:ID` (a task or a schedule) or `run:ID` (the parent run) */
-            started_by: string;
-            steps: components["schemas"]["StepCounts"];
-            /** @description Whether the caller has permission to cancel the run, whatever its state */
-            may_cancel: boolean;
-            /** @description Whether the caller has permission to send the run a signal */
-            may_signal: boolean;
-            /** @description Whether the caller has permission to pause, resume or retry the run, or to cancel one step */
-            may_control: boolean;
-        };
-        /**
-         * @description State of a workflow run. A `queued` run waits for other runs with the same concurrency key
-         * @enum {string}
-         */
-        WorkflowRunState: "queued" | "running" | "paused" | "succeeded" | "failed" | "cancelled";
-        /** @description A page of runs */
-        WorkflowRuns: {
-            runs: components["schemas"]["WorkflowRun"][];
-            /** @description `cursor` for the next page; absent on the last page. Other pages may be short or empty */
-            next?: string | null;
-        };
-        /**
-         * @description A signal sent to a run
-         * @example {
-         *       "payload": {
-         *         "parcel": 7
-         *       }
-         *     }
-         */
-        WorkflowSignal: {
-            /** @description Becomes the output of the step that waits for the signal. Up to 64 KiB */
-            payload?: unknown;
-        };
-        /** @description Confirms that a run was started and is stored on a quorum of replicas */
-        WorkflowStarted: {
-            id: string;
-            /** Format: int64 */
-            version: number;
-            /** @description Whether the run already existed with the same idempotency key */
-            duplicate: boolean;
-        };
-        /** @description A step or child step of a run */
-        WorkflowStep: {
-            /** @description Step ID. A child step's ID includes its index, such as `resize[3]` */
-            id: string;
-            kind: string;
-            /** @description IDs of the steps that this step depends on */
-            after: string[];
-            /** @description For a child step: the step that fanned out */
-            parent?: string;
-            state: components["schemas"]["WorkflowStepState"];
-            /** @description Why the step ended as it did, or what it is waiting for. For a pending approval, the prompt */
-            reason?: string;
-            started?: components["schemas"]["Instant"] | null;
-            ended?: components["schemas"]["Instant"] | null;
-            /** Format: int32 */
-            attempts: number;
-            /** @description Present only with `outputs=true` */
-            output?: unknown;
-            /** @description ID of the task that executes the step; `/v1/jobs?task=` lists its jobs */
-            task?: string;
-            job?: string;
-            child_run?: string;
-            /**
-             * Format: int32
-             * @description Number of child steps
-             */
-            children: number;
-            finally: boolean;
-            /** @description Whether the step is a pending approval that the caller may approve or reject */
-            may_decide: boolean;
-        };
-        /**
-         * @description State of a step. `ready`: blocked by a pause or a limit. `skipped`: its `if` condition was
-         *     false. `omitted`: its `when` rule was not met
-         * @enum {string}
-         */
-        WorkflowStepState: "waiting" | "ready" | "running" | "succeeded" | "failed" | "skipped" | "omitted" | "cancelled";
-        /** @description A page of a run's steps */
-        WorkflowSteps: {
-            steps: components["schemas"]["WorkflowStep"][];
-            /** @description `cursor` for the next page; absent on the last page. Other pages may be short or empty */
-            next?: string | null;
         };
         /** @description A page of workflows */
         Workflows: {
@@ -4754,8 +5499,8 @@ export interface components {
              * @description Revision of the time zone data that moved the due time
              */
             revision: number;
-            old_due: components["schemas"]["Instant"];
-            new_due?: components["schemas"]["Instant"] | null;
+            old_due: components["schemas"]["Timestamp"];
+            new_due?: components["schemas"]["Timestamp"] | null;
         };
         /** @description A page of tasks moved by time zone updates */
         ZoneChanges: {
@@ -4791,7 +5536,7 @@ export interface components {
              * @description Increases with each update that changes the data
              */
             revision: number;
-            updated?: components["schemas"]["Instant"] | null;
+            updated?: components["schemas"]["Timestamp"] | null;
             /** @description Version bundled with the responding node */
             bundled_version: string;
             /** @description The names of all zones, sorted */
@@ -4817,7 +5562,7 @@ export interface components {
                 "application/problem+json": components["schemas"]["Problem"];
             };
         };
-        /** @description An attempt may be in flight, the resource has changed, or the lease is stale */
+        /** @description The item has started or finished, its state or key conflicts, or the lease is stale */
         Conflict: {
             headers: {
                 [name: string]: unknown;
@@ -4915,7 +5660,7 @@ export interface components {
 }
 export type $defs = Record<string, never>;
 export interface operations {
-    publish: {
+    publish_task: {
         parameters: {
             query?: never;
             header?: {
@@ -4933,6 +5678,12 @@ export interface operations {
                 "Boomerang-Secret"?: string | null;
                 /** @description Name by which the task can be searched */
                 "Boomerang-Name"?: string | null;
+                /** @description Your own name for the task. At most one unfinished task of the client has the key */
+                "Boomerang-Key"?: string | null;
+                /** @description If an unfinished task has the key: `keep` (the default), `replace` or `reject` */
+                "Boomerang-On-Conflict"?: string | null;
+                /** @description HTTP method of the delivery. Default: `POST` */
+                "Boomerang-Method"?: string | null;
                 /** @description Makes retries safe: requests with the same key return the same task */
                 "Idempotency-Key"?: string | null;
                 /**
@@ -4946,24 +5697,24 @@ export interface operations {
                  * @description URL of the receiver
                  * @example http://127.0.0.1:9000/due
                  */
-                url: string;
+                receiver_url: string;
             };
             cookie?: never;
         };
-        /** @description The payload, of any type */
-        requestBody?: {
+        /** @description The payload. Any other content type is also accepted */
+        requestBody: {
             content: {
-                "*/*": unknown;
+                "text/plain": string;
             };
         };
         responses: {
-            /** @description A task with the same idempotency key already exists */
+            /** @description A task with the same idempotency key or key was returned or replaced */
             200: {
                 headers: {
                     [name: string]: unknown;
                 };
                 content: {
-                    "application/json": components["schemas"]["Registered"];
+                    "application/json": components["schemas"]["TaskCreated"];
                 };
             };
             /** @description The task was stored */
@@ -4974,7 +5725,7 @@ export interface operations {
                     [name: string]: unknown;
                 };
                 content: {
-                    "application/json": components["schemas"]["Registered"];
+                    "application/json": components["schemas"]["TaskCreated"];
                 };
             };
             307: components["responses"]["TemporaryRedirect"];
@@ -4993,27 +5744,36 @@ export interface operations {
     list_tasks: {
         parameters: {
             query?: {
+                state?: components["schemas"]["TaskState"];
+                /**
+                 * @description `true` selects items that have succeeded, failed or been cancelled, and `false` the others.
+                 *     Ignored if `state` is set
+                 */
+                finished?: boolean;
+                /** @description Filter by exact name */
+                name?: string;
+                /** @description Filter by the start of the name */
+                name_prefix?: string;
+                /** @description Filter by label: `key=value`, or `key=prefix*`. An item must have all of the labels */
+                label?: string[];
+                /** @description Filter by application key */
+                key?: string;
+                /** @description Filter by client name, or by client number such as `#17` */
+                client?: string;
+                /** @description Filter by a substring of the name */
+                name_part?: string;
+                /** @description `true` selects recurring tasks, `false` one-time tasks */
+                recurring?: boolean;
+                due_after?: components["schemas"]["Timestamp"];
+                due_before?: components["schemas"]["Timestamp"];
+                /** @description Filter by callback URL prefix; passwords in the URL are ignored */
+                callback?: string;
                 /**
                  * @description Namespace to use. If omitted: the namespace `default` if the client has a role in it,
                  *     otherwise the oldest namespace in which the client has a role
                  * @example default
                  */
                 namespace?: string;
-                /** @description Filter by client name, or by client number such as `#17` */
-                client?: string;
-                state?: components["schemas"]["State"];
-                /** @description `true` selects recurring tasks, `false` one-time tasks */
-                recurring?: boolean;
-                due_after?: components["schemas"]["Instant"];
-                due_before?: components["schemas"]["Instant"];
-                /** @description Filter by task name prefix. Results are then sorted by name */
-                name?: string;
-                /** @description Filter by a substring of the task name. Results are then sorted by name */
-                name_part?: string;
-                /** @description Filter by label: `key=value`, or `key=prefix*`. Repeat to require several labels */
-                label?: string[];
-                /** @description Filter by callback URL prefix; passwords in the URL are ignored */
-                callback?: string;
                 /** @description Page size. Default: 100 */
                 limit?: number;
                 /** @description `next` or `previous` from another page; use the same filter */
@@ -5022,7 +5782,7 @@ export interface operations {
                  * @description Without `cursor`, start the page at this due time. Not supported when results are sorted by
                  *     name
                  */
-                at?: components["schemas"]["Instant"];
+                at?: components["schemas"]["Timestamp"];
             };
             header?: never;
             path?: never;
@@ -5080,13 +5840,13 @@ export interface operations {
             };
         };
         responses: {
-            /** @description A task with the same idempotency key already exists */
+            /** @description A task with the same `idempotency_key` or `key` was returned or replaced */
             200: {
                 headers: {
                     [name: string]: unknown;
                 };
                 content: {
-                    "application/json": components["schemas"]["Registered"];
+                    "application/json": components["schemas"]["TaskCreated"];
                 };
             };
             /** @description The task was stored */
@@ -5097,7 +5857,7 @@ export interface operations {
                     [name: string]: unknown;
                 };
                 content: {
-                    "application/json": components["schemas"]["Registered"];
+                    "application/json": components["schemas"]["TaskCreated"];
                 };
             };
             307: components["responses"]["TemporaryRedirect"];
@@ -5145,7 +5905,7 @@ export interface operations {
                     [name: string]: unknown;
                 };
                 content: {
-                    "application/json": components["schemas"]["BatchResult"];
+                    "application/json": components["schemas"]["TaskBatchResult"];
                 };
             };
             307: components["responses"]["TemporaryRedirect"];
@@ -5174,7 +5934,7 @@ export interface operations {
             header?: never;
             path: {
                 /**
-                 * @description Task ID
+                 * @description Task ID, or `key:` followed by the task's key
                  * @example 01a1fcdf-d301-7000-838b-2ee828ed8c5d
                  */
                 id: string;
@@ -5207,49 +5967,7 @@ export interface operations {
             504: components["responses"]["GatewayTimeout"];
         };
     };
-    cancel_task: {
-        parameters: {
-            query?: {
-                /**
-                 * @description Namespace to operate in. Defaults to the namespace in which the client has a role. Can also
-                 *     be set with the `Boomerang-Namespace` header
-                 * @example default
-                 */
-                namespace?: string;
-            };
-            header?: never;
-            path: {
-                /**
-                 * @description Task ID
-                 * @example 01a1fcdf-d301-7000-838b-2ee828ed8c5d
-                 */
-                id: string;
-            };
-            cookie?: never;
-        };
-        requestBody?: never;
-        responses: {
-            /** @description The task was cancelled before any attempt of its next occurrence was dispatched */
-            204: {
-                headers: {
-                    [name: string]: unknown;
-                };
-                content?: never;
-            };
-            307: components["responses"]["TemporaryRedirect"];
-            400: components["responses"]["BadRequest"];
-            401: components["responses"]["Unauthorized"];
-            403: components["responses"]["Forbidden"];
-            404: components["responses"]["NotFound"];
-            409: components["responses"]["Conflict"];
-            413: components["responses"]["ContentTooLarge"];
-            415: components["responses"]["UnsupportedMediaType"];
-            429: components["responses"]["TooManyRequests"];
-            503: components["responses"]["ServiceUnavailable"];
-            504: components["responses"]["GatewayTimeout"];
-        };
-    };
-    change_task: {
+    update_task: {
         parameters: {
             query?: {
                 /**
@@ -5265,7 +5983,7 @@ export interface operations {
             };
             path: {
                 /**
-                 * @description Task ID
+                 * @description Task ID, or `key:` followed by the task's key
                  * @example 01a1fcdf-d301-7000-838b-2ee828ed8c5d
                  */
                 id: string;
@@ -5274,7 +5992,7 @@ export interface operations {
         };
         requestBody: {
             content: {
-                "application/json": components["schemas"]["TaskChange"];
+                "application/json": components["schemas"]["TaskUpdate"];
             };
         };
         responses: {
@@ -5284,7 +6002,7 @@ export interface operations {
                     [name: string]: unknown;
                 };
                 content: {
-                    "application/json": components["schemas"]["Changed"];
+                    "application/json": components["schemas"]["TaskUpdated"];
                 };
             };
             307: components["responses"]["TemporaryRedirect"];
@@ -5302,6 +6020,138 @@ export interface operations {
                     "application/problem+json": components["schemas"]["Problem"];
                 };
             };
+            413: components["responses"]["ContentTooLarge"];
+            415: components["responses"]["UnsupportedMediaType"];
+            429: components["responses"]["TooManyRequests"];
+            503: components["responses"]["ServiceUnavailable"];
+            504: components["responses"]["GatewayTimeout"];
+        };
+    };
+    cancel_task: {
+        parameters: {
+            query?: {
+                /**
+                 * @description Namespace to operate in. Defaults to the namespace in which the client has a role. Can also
+                 *     be set with the `Boomerang-Namespace` header
+                 * @example default
+                 */
+                namespace?: string;
+            };
+            header?: never;
+            path: {
+                /**
+                 * @description Task ID, or `key:` followed by the task's key
+                 * @example 01a1fcdf-d301-7000-838b-2ee828ed8c5d
+                 */
+                id: string;
+            };
+            cookie?: never;
+        };
+        requestBody?: never;
+        responses: {
+            /** @description The task is cancelled */
+            200: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/json": components["schemas"]["TaskCancelled"];
+                };
+            };
+            307: components["responses"]["TemporaryRedirect"];
+            400: components["responses"]["BadRequest"];
+            401: components["responses"]["Unauthorized"];
+            403: components["responses"]["Forbidden"];
+            404: components["responses"]["NotFound"];
+            409: components["responses"]["Conflict"];
+            413: components["responses"]["ContentTooLarge"];
+            415: components["responses"]["UnsupportedMediaType"];
+            429: components["responses"]["TooManyRequests"];
+            503: components["responses"]["ServiceUnavailable"];
+            504: components["responses"]["GatewayTimeout"];
+        };
+    };
+    retry_task: {
+        parameters: {
+            query?: {
+                /**
+                 * @description Namespace to operate in. Defaults to the namespace in which the client has a role. Can also
+                 *     be set with the `Boomerang-Namespace` header
+                 * @example default
+                 */
+                namespace?: string;
+            };
+            header?: never;
+            path: {
+                /**
+                 * @description Task ID, or `key:` followed by the task's key
+                 * @example 01a1fcdf-d301-7000-838b-2ee828ed8c5d
+                 */
+                id: string;
+            };
+            cookie?: never;
+        };
+        requestBody?: never;
+        responses: {
+            /** @description The task is due immediately */
+            200: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/json": components["schemas"]["TaskRetried"];
+                };
+            };
+            307: components["responses"]["TemporaryRedirect"];
+            400: components["responses"]["BadRequest"];
+            401: components["responses"]["Unauthorized"];
+            403: components["responses"]["Forbidden"];
+            404: components["responses"]["NotFound"];
+            409: components["responses"]["Conflict"];
+            413: components["responses"]["ContentTooLarge"];
+            415: components["responses"]["UnsupportedMediaType"];
+            429: components["responses"]["TooManyRequests"];
+            503: components["responses"]["ServiceUnavailable"];
+            504: components["responses"]["GatewayTimeout"];
+        };
+    };
+    list_task_attempts: {
+        parameters: {
+            query?: {
+                /**
+                 * @description Namespace to operate in. Defaults to the namespace in which the client has a role. Can also
+                 *     be set with the `Boomerang-Namespace` header
+                 * @example default
+                 */
+                namespace?: string;
+            };
+            header?: never;
+            path: {
+                /**
+                 * @description Task ID, or `key:` followed by the task's key
+                 * @example 01a1fcdf-d301-7000-838b-2ee828ed8c5d
+                 */
+                id: string;
+            };
+            cookie?: never;
+        };
+        requestBody?: never;
+        responses: {
+            /** @description The task's latest attempts */
+            200: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/json": components["schemas"]["TaskAttempts"];
+                };
+            };
+            307: components["responses"]["TemporaryRedirect"];
+            400: components["responses"]["BadRequest"];
+            401: components["responses"]["Unauthorized"];
+            403: components["responses"]["Forbidden"];
+            404: components["responses"]["NotFound"];
+            409: components["responses"]["Conflict"];
             413: components["responses"]["ContentTooLarge"];
             415: components["responses"]["UnsupportedMediaType"];
             429: components["responses"]["TooManyRequests"];
@@ -5339,7 +6189,7 @@ export interface operations {
                     [name: string]: unknown;
                 };
                 content: {
-                    "application/json": components["schemas"]["Labels"];
+                    "application/json": components["schemas"]["LabelCounts"];
                 };
             };
             307: components["responses"]["TemporaryRedirect"];
@@ -5374,7 +6224,61 @@ export interface operations {
         };
         requestBody: {
             content: {
-                "application/json": components["schemas"]["Bulk"];
+                "application/json": components["schemas"]["TaskBulkRequest"];
+            };
+        };
+        responses: {
+            /** @description The bulk change finished within one second, and `state` gives the outcome */
+            200: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/json": components["schemas"]["BulkChange"];
+                };
+            };
+            /** @description The bulk change is stored and still running. Poll `Location` for its progress */
+            202: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/json": components["schemas"]["BulkChange"];
+                };
+            };
+            307: components["responses"]["TemporaryRedirect"];
+            400: components["responses"]["BadRequest"];
+            401: components["responses"]["Unauthorized"];
+            403: components["responses"]["Forbidden"];
+            404: components["responses"]["NotFound"];
+            409: components["responses"]["Conflict"];
+            413: components["responses"]["ContentTooLarge"];
+            415: components["responses"]["UnsupportedMediaType"];
+            429: components["responses"]["TooManyRequests"];
+            503: components["responses"]["ServiceUnavailable"];
+            504: components["responses"]["GatewayTimeout"];
+        };
+    };
+    retry_tasks: {
+        parameters: {
+            query?: {
+                /**
+                 * @description Namespace to operate in. Defaults to the namespace in which the client has a role. Can also
+                 *     be set with the `Boomerang-Namespace` header
+                 * @example default
+                 */
+                namespace?: string;
+            };
+            header?: {
+                /** @description Makes retries safe: requests with the same key return the same bulk change */
+                "Idempotency-Key"?: string | null;
+            };
+            path?: never;
+            cookie?: never;
+        };
+        requestBody: {
+            content: {
+                "application/json": components["schemas"]["TaskBulkRequest"];
             };
         };
         responses: {
@@ -5428,7 +6332,7 @@ export interface operations {
         };
         requestBody: {
             content: {
-                "application/json": components["schemas"]["Bulk"];
+                "application/json": components["schemas"]["TaskBulkRequest"];
             };
         };
         responses: {
@@ -5482,7 +6386,7 @@ export interface operations {
         };
         requestBody: {
             content: {
-                "application/json": components["schemas"]["Bulk"];
+                "application/json": components["schemas"]["TaskBulkRequest"];
             };
         };
         responses: {
@@ -5536,7 +6440,7 @@ export interface operations {
         };
         requestBody: {
             content: {
-                "application/json": components["schemas"]["Bulk"];
+                "application/json": components["schemas"]["TaskBulkRequest"];
             };
         };
         responses: {
@@ -5710,13 +6614,13 @@ export interface operations {
                 namespace?: string;
                 /** @description Page size. Default: 100 */
                 limit?: number;
-                /** @description `next` from the previous page */
+                /** @description `next` from the previous page; use the same filter */
                 cursor?: string;
             };
             header?: never;
             path: {
                 /**
-                 * @description Task ID
+                 * @description Task ID, or `key:` followed by the task's key
                  * @example 01a1fcdf-d301-7000-838b-2ee828ed8c5d
                  */
                 id: string;
@@ -5731,7 +6635,7 @@ export interface operations {
                     [name: string]: unknown;
                 };
                 content: {
-                    "application/json": components["schemas"]["History"];
+                    "application/json": components["schemas"]["TaskHistory"];
                 };
             };
             307: components["responses"]["TemporaryRedirect"];
@@ -5759,7 +6663,7 @@ export interface operations {
                 /** @description Number of due times to return. Default: 10 */
                 limit?: number;
                 /** @description For a task with a timetable: return times strictly after this one. Default: now */
-                from?: components["schemas"]["Instant"];
+                from?: components["schemas"]["Timestamp"];
                 /**
                  * @description For a task with a timetable: additional time zone in which to format the times
                  * @example Europe/Berlin
@@ -5769,7 +6673,7 @@ export interface operations {
             header?: never;
             path: {
                 /**
-                 * @description Task ID
+                 * @description Task ID, or `key:` followed by the task's key
                  * @example 01a1fcdf-d301-7000-838b-2ee828ed8c5d
                  */
                 id: string;
@@ -5816,7 +6720,7 @@ export interface operations {
             };
             path: {
                 /**
-                 * @description Task ID
+                 * @description Task ID, or `key:` followed by the task's key
                  * @example 01a1fcdf-d301-7000-838b-2ee828ed8c5d
                  */
                 id: string;
@@ -5831,7 +6735,7 @@ export interface operations {
                     [name: string]: unknown;
                 };
                 content: {
-                    "application/json": components["schemas"]["Triggered"];
+                    "application/json": components["schemas"]["TriggerResult"];
                 };
             };
             307: components["responses"]["TemporaryRedirect"];
@@ -5860,7 +6764,7 @@ export interface operations {
             header?: never;
             path: {
                 /**
-                 * @description Task ID
+                 * @description Task ID, or `key:` followed by the task's key
                  * @example 01a1fcdf-d301-7000-838b-2ee828ed8c5d
                  */
                 id: string;
@@ -5869,7 +6773,7 @@ export interface operations {
         };
         requestBody: {
             content: {
-                "application/json": components["schemas"]["Past"];
+                "application/json": components["schemas"]["BackfillRange"];
             };
         };
         responses: {
@@ -5879,7 +6783,7 @@ export interface operations {
                     [name: string]: unknown;
                 };
                 content: {
-                    "application/json": components["schemas"]["Backfilled"];
+                    "application/json": components["schemas"]["BackfillResult"];
                 };
             };
             307: components["responses"]["TemporaryRedirect"];
@@ -5910,7 +6814,7 @@ export interface operations {
             header?: never;
             path: {
                 /**
-                 * @description Task ID
+                 * @description Task ID, or `key:` followed by the task's key
                  * @example 01a1fcdf-d301-7000-838b-2ee828ed8c5d
                  */
                 id: string;
@@ -5925,7 +6829,7 @@ export interface operations {
                     [name: string]: unknown;
                 };
                 content: {
-                    "application/json": components["schemas"]["Paused"];
+                    "application/json": components["schemas"]["PauseResult"];
                 };
             };
             307: components["responses"]["TemporaryRedirect"];
@@ -5954,7 +6858,7 @@ export interface operations {
             header?: never;
             path: {
                 /**
-                 * @description Task ID
+                 * @description Task ID, or `key:` followed by the task's key
                  * @example 01a1fcdf-d301-7000-838b-2ee828ed8c5d
                  */
                 id: string;
@@ -5969,7 +6873,7 @@ export interface operations {
                     [name: string]: unknown;
                 };
                 content: {
-                    "application/json": components["schemas"]["Paused"];
+                    "application/json": components["schemas"]["PauseResult"];
                 };
             };
             307: components["responses"]["TemporaryRedirect"];
@@ -5988,27 +6892,36 @@ export interface operations {
     list_schedules: {
         parameters: {
             query?: {
+                state?: components["schemas"]["TaskState"];
+                /**
+                 * @description `true` selects items that have succeeded, failed or been cancelled, and `false` the others.
+                 *     Ignored if `state` is set
+                 */
+                finished?: boolean;
+                /** @description Filter by exact name */
+                name?: string;
+                /** @description Filter by the start of the name */
+                name_prefix?: string;
+                /** @description Filter by label: `key=value`, or `key=prefix*`. An item must have all of the labels */
+                label?: string[];
+                /** @description Filter by application key */
+                key?: string;
+                /** @description Filter by client name, or by client number such as `#17` */
+                client?: string;
+                /** @description Filter by a substring of the name */
+                name_part?: string;
+                /** @description `true` selects recurring tasks, `false` one-time tasks */
+                recurring?: boolean;
+                due_after?: components["schemas"]["Timestamp"];
+                due_before?: components["schemas"]["Timestamp"];
+                /** @description Filter by callback URL prefix; passwords in the URL are ignored */
+                callback?: string;
                 /**
                  * @description Namespace to use. If omitted: the namespace `default` if the client has a role in it,
                  *     otherwise the oldest namespace in which the client has a role
                  * @example default
                  */
                 namespace?: string;
-                /** @description Filter by client name, or by client number such as `#17` */
-                client?: string;
-                state?: components["schemas"]["State"];
-                /** @description `true` selects recurring tasks, `false` one-time tasks */
-                recurring?: boolean;
-                due_after?: components["schemas"]["Instant"];
-                due_before?: components["schemas"]["Instant"];
-                /** @description Filter by task name prefix. Results are then sorted by name */
-                name?: string;
-                /** @description Filter by a substring of the task name. Results are then sorted by name */
-                name_part?: string;
-                /** @description Filter by label: `key=value`, or `key=prefix*`. Repeat to require several labels */
-                label?: string[];
-                /** @description Filter by callback URL prefix; passwords in the URL are ignored */
-                callback?: string;
                 /** @description Page size. Default: 100 */
                 limit?: number;
                 /** @description `next` or `previous` from another page; use the same filter */
@@ -6017,7 +6930,7 @@ export interface operations {
                  * @description Without `cursor`, start the page at this due time. Not supported when results are sorted by
                  *     name
                  */
-                at?: components["schemas"]["Instant"];
+                at?: components["schemas"]["Timestamp"];
             };
             header?: never;
             path?: never;
@@ -6031,7 +6944,7 @@ export interface operations {
                     [name: string]: unknown;
                 };
                 content: {
-                    "application/json": components["schemas"]["Tasks"];
+                    "application/json": components["schemas"]["Schedules"];
                 };
             };
             307: components["responses"]["TemporaryRedirect"];
@@ -6066,15 +6979,15 @@ export interface operations {
         };
         requestBody?: never;
         responses: {
-            /** @description The task that currently has this name */
+            /** @description The schedule */
             200: {
                 headers: {
-                    /** @description The task's version */
+                    /** @description The version of the schedule's task */
                     ETag?: string;
                     [name: string]: unknown;
                 };
                 content: {
-                    "application/json": components["schemas"]["Task"];
+                    "application/json": components["schemas"]["Schedule"];
                 };
             };
             307: components["responses"]["TemporaryRedirect"];
@@ -6115,17 +7028,7 @@ export interface operations {
         };
         requestBody: {
             content: {
-                /**
-                 * @example {
-                 *       "callback": {
-                 *         "url": "http://127.0.0.1:9000/due"
-                 *       },
-                 *       "due": "2030-01-31T03:00:00Z",
-                 *       "every": "1d",
-                 *       "payload": "make the report"
-                 *     }
-                 */
-                "application/json": components["schemas"]["NewTask"];
+                "application/json": components["schemas"]["NewSchedule"];
             };
         };
         responses: {
@@ -6135,7 +7038,7 @@ export interface operations {
                     [name: string]: unknown;
                 };
                 content: {
-                    "application/json": components["schemas"]["Put"];
+                    "application/json": components["schemas"]["ScheduleStored"];
                 };
             };
             /** @description The schedule was created */
@@ -6144,7 +7047,7 @@ export interface operations {
                     [name: string]: unknown;
                 };
                 content: {
-                    "application/json": components["schemas"]["Put"];
+                    "application/json": components["schemas"]["ScheduleStored"];
                 };
             };
             307: components["responses"]["TemporaryRedirect"];
@@ -6179,7 +7082,7 @@ export interface operations {
         };
         requestBody?: never;
         responses: {
-            /** @description The schedule ended before any attempt of its next occurrence was dispatched */
+            /** @description The schedule was deleted */
             204: {
                 headers: {
                     [name: string]: unknown;
@@ -6226,7 +7129,7 @@ export interface operations {
                     [name: string]: unknown;
                 };
                 content: {
-                    "application/json": components["schemas"]["Paused"];
+                    "application/json": components["schemas"]["PauseResult"];
                 };
             };
             307: components["responses"]["TemporaryRedirect"];
@@ -6267,7 +7170,7 @@ export interface operations {
                     [name: string]: unknown;
                 };
                 content: {
-                    "application/json": components["schemas"]["Paused"];
+                    "application/json": components["schemas"]["PauseResult"];
                 };
             };
             307: components["responses"]["TemporaryRedirect"];
@@ -6311,7 +7214,7 @@ export interface operations {
                     [name: string]: unknown;
                 };
                 content: {
-                    "application/json": components["schemas"]["Triggered"];
+                    "application/json": components["schemas"]["TriggerResult"];
                 };
             };
             307: components["responses"]["TemporaryRedirect"];
@@ -6338,7 +7241,7 @@ export interface operations {
                 namespace?: string;
                 /** @description Page size. Default: 100 */
                 limit?: number;
-                /** @description `next` from the previous page */
+                /** @description `next` from the previous page; use the same filter */
                 cursor?: string;
             };
             header?: never;
@@ -6356,7 +7259,7 @@ export interface operations {
                     [name: string]: unknown;
                 };
                 content: {
-                    "application/json": components["schemas"]["History"];
+                    "application/json": components["schemas"]["TaskHistory"];
                 };
             };
             307: components["responses"]["TemporaryRedirect"];
@@ -6384,7 +7287,7 @@ export interface operations {
                 /** @description Number of due times to return. Default: 10 */
                 limit?: number;
                 /** @description For a task with a timetable: return times strictly after this one. Default: now */
-                from?: components["schemas"]["Instant"];
+                from?: components["schemas"]["Timestamp"];
                 /**
                  * @description For a task with a timetable: additional time zone in which to format the times
                  * @example Europe/Berlin
@@ -6441,7 +7344,7 @@ export interface operations {
         };
         requestBody: {
             content: {
-                "application/json": components["schemas"]["Past"];
+                "application/json": components["schemas"]["BackfillRange"];
             };
         };
         responses: {
@@ -6451,7 +7354,7 @@ export interface operations {
                     [name: string]: unknown;
                 };
                 content: {
-                    "application/json": components["schemas"]["Backfilled"];
+                    "application/json": components["schemas"]["BackfillResult"];
                 };
             };
             307: components["responses"]["TemporaryRedirect"];
@@ -6600,7 +7503,7 @@ export interface operations {
                 namespace?: string;
                 /** @description Page size. Default: 100 */
                 limit?: number;
-                /** @description `next` from the previous page */
+                /** @description `next` from the previous page; use the same filter */
                 cursor?: string;
             };
             header?: never;
@@ -6796,6 +7699,275 @@ export interface operations {
             504: components["responses"]["GatewayTimeout"];
         };
     };
+    list_destinations: {
+        parameters: {
+            query?: {
+                /**
+                 * @description Namespace to operate in. Defaults to the namespace in which the client has a role. Can also
+                 *     be set with the `Boomerang-Namespace` header
+                 * @example default
+                 */
+                namespace?: string;
+            };
+            header?: never;
+            path?: never;
+            cookie?: never;
+        };
+        requestBody?: never;
+        responses: {
+            /** @description All destinations in the namespace */
+            200: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/json": components["schemas"]["Destinations"];
+                };
+            };
+            307: components["responses"]["TemporaryRedirect"];
+            400: components["responses"]["BadRequest"];
+            401: components["responses"]["Unauthorized"];
+            403: components["responses"]["Forbidden"];
+            404: components["responses"]["NotFound"];
+            409: components["responses"]["Conflict"];
+            413: components["responses"]["ContentTooLarge"];
+            415: components["responses"]["UnsupportedMediaType"];
+            429: components["responses"]["TooManyRequests"];
+            503: components["responses"]["ServiceUnavailable"];
+            504: components["responses"]["GatewayTimeout"];
+        };
+    };
+    get_destination: {
+        parameters: {
+            query?: {
+                /**
+                 * @description Namespace to operate in. Defaults to the namespace in which the client has a role. Can also
+                 *     be set with the `Boomerang-Namespace` header
+                 * @example default
+                 */
+                namespace?: string;
+            };
+            header?: never;
+            path: {
+                /**
+                 * @description Name of the destination
+                 * @example crm
+                 */
+                name: string;
+            };
+            cookie?: never;
+        };
+        requestBody?: never;
+        responses: {
+            /** @description The destination */
+            200: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/json": components["schemas"]["Destination"];
+                };
+            };
+            307: components["responses"]["TemporaryRedirect"];
+            400: components["responses"]["BadRequest"];
+            401: components["responses"]["Unauthorized"];
+            403: components["responses"]["Forbidden"];
+            404: components["responses"]["NotFound"];
+            409: components["responses"]["Conflict"];
+            413: components["responses"]["ContentTooLarge"];
+            415: components["responses"]["UnsupportedMediaType"];
+            429: components["responses"]["TooManyRequests"];
+            503: components["responses"]["ServiceUnavailable"];
+            504: components["responses"]["GatewayTimeout"];
+        };
+    };
+    put_destination: {
+        parameters: {
+            query?: {
+                /**
+                 * @description Namespace to operate in. Defaults to the namespace in which the client has a role. Can also
+                 *     be set with the `Boomerang-Namespace` header
+                 * @example default
+                 */
+                namespace?: string;
+            };
+            header?: never;
+            path: {
+                /**
+                 * @description Name of the destination
+                 * @example crm
+                 */
+                name: string;
+            };
+            cookie?: never;
+        };
+        requestBody: {
+            content: {
+                "application/json": components["schemas"]["NewDestination"];
+            };
+        };
+        responses: {
+            /** @description The destination was replaced, or already had these settings */
+            200: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/json": components["schemas"]["Destination"];
+                };
+            };
+            /** @description The destination was created */
+            201: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/json": components["schemas"]["Destination"];
+                };
+            };
+            307: components["responses"]["TemporaryRedirect"];
+            400: components["responses"]["BadRequest"];
+            401: components["responses"]["Unauthorized"];
+            403: components["responses"]["Forbidden"];
+            404: components["responses"]["NotFound"];
+            409: components["responses"]["Conflict"];
+            413: components["responses"]["ContentTooLarge"];
+            415: components["responses"]["UnsupportedMediaType"];
+            429: components["responses"]["TooManyRequests"];
+            503: components["responses"]["ServiceUnavailable"];
+            504: components["responses"]["GatewayTimeout"];
+        };
+    };
+    delete_destination: {
+        parameters: {
+            query?: {
+                /**
+                 * @description Namespace to operate in. Defaults to the namespace in which the client has a role. Can also
+                 *     be set with the `Boomerang-Namespace` header
+                 * @example default
+                 */
+                namespace?: string;
+            };
+            header?: never;
+            path: {
+                /**
+                 * @description Name of the destination
+                 * @example crm
+                 */
+                name: string;
+            };
+            cookie?: never;
+        };
+        requestBody?: never;
+        responses: {
+            /** @description The destination was deleted */
+            204: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content?: never;
+            };
+            307: components["responses"]["TemporaryRedirect"];
+            400: components["responses"]["BadRequest"];
+            401: components["responses"]["Unauthorized"];
+            403: components["responses"]["Forbidden"];
+            404: components["responses"]["NotFound"];
+            409: components["responses"]["Conflict"];
+            413: components["responses"]["ContentTooLarge"];
+            415: components["responses"]["UnsupportedMediaType"];
+            429: components["responses"]["TooManyRequests"];
+            503: components["responses"]["ServiceUnavailable"];
+            504: components["responses"]["GatewayTimeout"];
+        };
+    };
+    pause_destination: {
+        parameters: {
+            query?: {
+                /**
+                 * @description Namespace to operate in. Defaults to the namespace in which the client has a role. Can also
+                 *     be set with the `Boomerang-Namespace` header
+                 * @example default
+                 */
+                namespace?: string;
+            };
+            header?: never;
+            path: {
+                /**
+                 * @description Name of the destination
+                 * @example crm
+                 */
+                name: string;
+            };
+            cookie?: never;
+        };
+        requestBody?: never;
+        responses: {
+            /** @description The paused destination */
+            200: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/json": components["schemas"]["Destination"];
+                };
+            };
+            307: components["responses"]["TemporaryRedirect"];
+            400: components["responses"]["BadRequest"];
+            401: components["responses"]["Unauthorized"];
+            403: components["responses"]["Forbidden"];
+            404: components["responses"]["NotFound"];
+            409: components["responses"]["Conflict"];
+            413: components["responses"]["ContentTooLarge"];
+            415: components["responses"]["UnsupportedMediaType"];
+            429: components["responses"]["TooManyRequests"];
+            503: components["responses"]["ServiceUnavailable"];
+            504: components["responses"]["GatewayTimeout"];
+        };
+    };
+    resume_destination: {
+        parameters: {
+            query?: {
+                /**
+                 * @description Namespace to operate in. Defaults to the namespace in which the client has a role. Can also
+                 *     be set with the `Boomerang-Namespace` header
+                 * @example default
+                 */
+                namespace?: string;
+            };
+            header?: never;
+            path: {
+                /**
+                 * @description Name of the destination
+                 * @example crm
+                 */
+                name: string;
+            };
+            cookie?: never;
+        };
+        requestBody?: never;
+        responses: {
+            /** @description The resumed destination */
+            200: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/json": components["schemas"]["Destination"];
+                };
+            };
+            307: components["responses"]["TemporaryRedirect"];
+            400: components["responses"]["BadRequest"];
+            401: components["responses"]["Unauthorized"];
+            403: components["responses"]["Forbidden"];
+            404: components["responses"]["NotFound"];
+            409: components["responses"]["Conflict"];
+            413: components["responses"]["ContentTooLarge"];
+            415: components["responses"]["UnsupportedMediaType"];
+            429: components["responses"]["TooManyRequests"];
+            503: components["responses"]["ServiceUnavailable"];
+            504: components["responses"]["GatewayTimeout"];
+        };
+    };
     list_dead_letters: {
         parameters: {
             query?: {
@@ -6809,14 +7981,18 @@ export interface operations {
                 client?: string;
                 /** @description Filter by task ID */
                 task?: string;
-                died_after?: components["schemas"]["Instant"];
-                died_before?: components["schemas"]["Instant"];
+                failed_after?: components["schemas"]["Timestamp"];
+                failed_before?: components["schemas"]["Timestamp"];
                 /** @description Filter by the failure class of the last attempt, such as `refused` or `timeout` */
                 class?: string;
-                /** @description Filter by task name prefix */
+                /** @description Filter by exact task name */
                 name?: string;
+                /** @description Filter by the start of the task name */
+                name_prefix?: string;
                 /** @description Filter by exact callback URL, as reported in a dead letter group */
                 callback?: string;
+                /** @description Filter by the `error` of a dead letter group. Numbers and IDs in it match any others */
+                error?: string;
                 /** @description Maximum number of dead letters per page or request */
                 limit?: number;
                 /** @description `next` from the previous page; use the same filter */
@@ -6952,7 +8128,7 @@ export interface operations {
         };
         requestBody: {
             content: {
-                "application/json": components["schemas"]["ReplayChoice"];
+                "application/json": components["schemas"]["DeadLetterReplay"];
             };
         };
         responses: {
@@ -6962,7 +8138,7 @@ export interface operations {
                     [name: string]: unknown;
                 };
                 content: {
-                    "application/json": components["schemas"]["ReplayedLetters"];
+                    "application/json": components["schemas"]["ReplayResult"];
                 };
             };
             307: components["responses"]["TemporaryRedirect"];
@@ -6994,7 +8170,7 @@ export interface operations {
         };
         requestBody: {
             content: {
-                "application/json": components["schemas"]["Choice"];
+                "application/json": components["schemas"]["DeadLetterSelection"];
             };
         };
         responses: {
@@ -7004,7 +8180,7 @@ export interface operations {
                     [name: string]: unknown;
                 };
                 content: {
-                    "application/json": components["schemas"]["Purged"];
+                    "application/json": components["schemas"]["DeadLettersPurged"];
                 };
             };
             307: components["responses"]["TemporaryRedirect"];
@@ -7023,25 +8199,35 @@ export interface operations {
     list_jobs: {
         parameters: {
             query?: {
+                state?: components["schemas"]["JobState"];
+                /**
+                 * @description `true` selects items that have succeeded, failed or been cancelled, and `false` the others.
+                 *     Ignored if `state` is set
+                 */
+                finished?: boolean;
+                /** @description Filter by exact name */
+                name?: string;
+                /** @description Filter by the start of the name */
+                name_prefix?: string;
+                /** @description Filter by label: `key=value`, or `key=prefix*`. An item must have all of the labels */
+                label?: string[];
+                /** @description Filter by application key */
+                key?: string;
+                /** @description Filter by client name, or by client number such as `#17` */
+                client?: string;
+                queue?: string;
+                /** @description Filter by the worker of the last attempt */
+                worker_id?: string;
+                idempotency_key?: string;
+                correlation_id?: string;
+                /** @description Filter by the ID of the task that submitted the job */
+                task?: string;
                 /**
                  * @description Namespace to use. If omitted: the namespace `default` if the client has a role in it,
                  *     otherwise the oldest namespace in which the client has a role
                  * @example default
                  */
                 namespace?: string;
-                queue?: string;
-                state?: components["schemas"]["JobState"];
-                /** @description Filter by client */
-                client?: string;
-                name?: string;
-                /** @description Filter by label, `key=value`. Repeat to require several labels */
-                label?: string[];
-                /** @description Filter by the worker of the last run */
-                worker_id?: string;
-                idempotency_key?: string;
-                correlation_id?: string;
-                /** @description Filter by the ID of the task that submitted the job */
-                task?: string;
                 /** @description Page size. Default: 100 */
                 limit?: number;
                 /** @description `next` from the previous page; use the same filter */
@@ -7075,7 +8261,7 @@ export interface operations {
             504: components["responses"]["GatewayTimeout"];
         };
     };
-    submit_job: {
+    create_job: {
         parameters: {
             query?: {
                 /**
@@ -7105,24 +8291,24 @@ export interface operations {
             };
         };
         responses: {
-            /** @description A job with the same idempotency key or unique key already exists */
+            /** @description A job with the same `idempotency_key` or `key` was returned or replaced */
             200: {
                 headers: {
                     [name: string]: unknown;
                 };
                 content: {
-                    "application/json": components["schemas"]["Submitted"];
+                    "application/json": components["schemas"]["JobCreated"];
                 };
             };
             /** @description The job was stored */
             201: {
                 headers: {
-                    /** @description Path of the job, or of the recurring task */
+                    /** @description Path of the job */
                     Location?: string;
                     [name: string]: unknown;
                 };
                 content: {
-                    "application/json": components["schemas"]["Submitted"];
+                    "application/json": components["schemas"]["JobCreated"];
                 };
             };
             307: components["responses"]["TemporaryRedirect"];
@@ -7138,7 +8324,7 @@ export interface operations {
             504: components["responses"]["GatewayTimeout"];
         };
     };
-    submit_jobs: {
+    create_jobs: {
         parameters: {
             query?: {
                 /**
@@ -7170,7 +8356,7 @@ export interface operations {
                     [name: string]: unknown;
                 };
                 content: {
-                    "application/json": components["schemas"]["SubmittedJobs"];
+                    "application/json": components["schemas"]["JobBatchResult"];
                 };
             };
             307: components["responses"]["TemporaryRedirect"];
@@ -7195,13 +8381,15 @@ export interface operations {
                  * @example default
                  */
                 namespace?: string;
+                /** @description If `id` is a key: the job's queue. Default: `default` */
+                queue?: string;
                 /** @description How long to wait for the job to end, up to 50s. Default: 0 */
-                wait?: components["schemas"]["Span"];
+                wait?: components["schemas"]["Duration"];
             };
             header?: never;
             path: {
                 /**
-                 * @description Job ID
+                 * @description Job ID, or `key:` followed by the job's key
                  * @example 01a1fcdf-d301-7000-838b-2ee828ed8c5d
                  */
                 id: string;
@@ -7210,13 +8398,63 @@ export interface operations {
         };
         requestBody?: never;
         responses: {
-            /** @description The job, with its latest run */
+            /** @description The job, with its latest attempt */
             200: {
                 headers: {
                     [name: string]: unknown;
                 };
                 content: {
                     "application/json": components["schemas"]["Job"];
+                };
+            };
+            307: components["responses"]["TemporaryRedirect"];
+            400: components["responses"]["BadRequest"];
+            401: components["responses"]["Unauthorized"];
+            403: components["responses"]["Forbidden"];
+            404: components["responses"]["NotFound"];
+            409: components["responses"]["Conflict"];
+            413: components["responses"]["ContentTooLarge"];
+            415: components["responses"]["UnsupportedMediaType"];
+            429: components["responses"]["TooManyRequests"];
+            503: components["responses"]["ServiceUnavailable"];
+            504: components["responses"]["GatewayTimeout"];
+        };
+    };
+    update_job: {
+        parameters: {
+            query?: {
+                /**
+                 * @description Namespace to use. If omitted: the namespace `default` if the client has a role in it,
+                 *     otherwise the oldest namespace in which the client has a role
+                 * @example default
+                 */
+                namespace?: string;
+                /** @description If `id` is a key: the job's queue. Default: `default` */
+                queue?: string;
+            };
+            header?: never;
+            path: {
+                /**
+                 * @description Job ID, or `key:` followed by the job's key
+                 * @example 01a1fcdf-d301-7000-838b-2ee828ed8c5d
+                 */
+                id: string;
+            };
+            cookie?: never;
+        };
+        requestBody: {
+            content: {
+                "application/json": components["schemas"]["Reschedule"];
+            };
+        };
+        responses: {
+            /** @description The job was rescheduled */
+            200: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/json": components["schemas"]["Rescheduled"];
                 };
             };
             307: components["responses"]["TemporaryRedirect"];
@@ -7241,13 +8479,15 @@ export interface operations {
                  * @example default
                  */
                 namespace?: string;
+                /** @description If `id` is a key: the job's queue. Default: `default` */
+                queue?: string;
                 /** @description How long to wait for the job to end, up to 50s. Default: 0 */
-                wait?: components["schemas"]["Span"];
+                wait?: components["schemas"]["Duration"];
             };
             header?: never;
             path: {
                 /**
-                 * @description Job ID
+                 * @description Job ID, or `key:` followed by the job's key
                  * @example 01a1fcdf-d301-7000-838b-2ee828ed8c5d
                  */
                 id: string;
@@ -7287,7 +8527,7 @@ export interface operations {
             504: components["responses"]["GatewayTimeout"];
         };
     };
-    list_runs: {
+    list_job_attempts: {
         parameters: {
             query?: {
                 /**
@@ -7296,12 +8536,14 @@ export interface operations {
                  * @example default
                  */
                 namespace?: string;
-                status?: components["schemas"]["RunStatus"];
+                /** @description If `id` is a key: the job's queue. Default: `default` */
+                queue?: string;
+                state?: components["schemas"]["JobAttemptState"];
             };
             header?: never;
             path: {
                 /**
-                 * @description Job ID
+                 * @description Job ID, or `key:` followed by the job's key
                  * @example 01a1fcdf-d301-7000-838b-2ee828ed8c5d
                  */
                 id: string;
@@ -7310,13 +8552,13 @@ export interface operations {
         };
         requestBody?: never;
         responses: {
-            /** @description The job's runs */
+            /** @description The job's attempts */
             200: {
                 headers: {
                     [name: string]: unknown;
                 };
                 content: {
-                    "application/json": components["schemas"]["Runs"];
+                    "application/json": components["schemas"]["JobAttempts"];
                 };
             };
             307: components["responses"]["TemporaryRedirect"];
@@ -7336,16 +8578,18 @@ export interface operations {
         parameters: {
             query?: {
                 /**
-                 * @description Namespace to operate in. Defaults to the namespace in which the client has a role. Can also
-                 *     be set with the `Boomerang-Namespace` header
+                 * @description Namespace to use. If omitted: the namespace `default` if the client has a role in it,
+                 *     otherwise the oldest namespace in which the client has a role
                  * @example default
                  */
                 namespace?: string;
+                /** @description If `id` is a key: the job's queue. Default: `default` */
+                queue?: string;
             };
             header?: never;
             path: {
                 /**
-                 * @description Job ID
+                 * @description Job ID, or `key:` followed by the job's key
                  * @example 01a1fcdf-d301-7000-838b-2ee828ed8c5d
                  */
                 id: string;
@@ -7360,7 +8604,7 @@ export interface operations {
                     [name: string]: unknown;
                 };
                 content: {
-                    "application/json": components["schemas"]["JobChanged"];
+                    "application/json": components["schemas"]["JobCancelled"];
                 };
             };
             307: components["responses"]["TemporaryRedirect"];
@@ -7380,16 +8624,18 @@ export interface operations {
         parameters: {
             query?: {
                 /**
-                 * @description Namespace to operate in. Defaults to the namespace in which the client has a role. Can also
-                 *     be set with the `Boomerang-Namespace` header
+                 * @description Namespace to use. If omitted: the namespace `default` if the client has a role in it,
+                 *     otherwise the oldest namespace in which the client has a role
                  * @example default
                  */
                 namespace?: string;
+                /** @description If `id` is a key: the job's queue. Default: `default` */
+                queue?: string;
             };
             header?: never;
             path: {
                 /**
-                 * @description Job ID
+                 * @description Job ID, or `key:` followed by the job's key
                  * @example 01a1fcdf-d301-7000-838b-2ee828ed8c5d
                  */
                 id: string;
@@ -7404,7 +8650,7 @@ export interface operations {
                     [name: string]: unknown;
                 };
                 content: {
-                    "application/json": components["schemas"]["JobChanged"];
+                    "application/json": components["schemas"]["JobRetried"];
                 };
             };
             307: components["responses"]["TemporaryRedirect"];
@@ -7420,7 +8666,115 @@ export interface operations {
             504: components["responses"]["GatewayTimeout"];
         };
     };
-    read_log: {
+    cancel_jobs: {
+        parameters: {
+            query?: {
+                /**
+                 * @description Namespace to operate in. Defaults to the namespace in which the client has a role. Can also
+                 *     be set with the `Boomerang-Namespace` header
+                 * @example default
+                 */
+                namespace?: string;
+            };
+            header?: {
+                /** @description Makes retries safe: requests with the same key return the same bulk change */
+                "Idempotency-Key"?: string | null;
+            };
+            path?: never;
+            cookie?: never;
+        };
+        requestBody: {
+            content: {
+                "application/json": components["schemas"]["JobBulkRequest"];
+            };
+        };
+        responses: {
+            /** @description The bulk change finished within one second, and `state` gives the outcome */
+            200: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/json": components["schemas"]["BulkChange"];
+                };
+            };
+            /** @description The bulk change is stored and still running. Poll `Location` for its progress */
+            202: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/json": components["schemas"]["BulkChange"];
+                };
+            };
+            307: components["responses"]["TemporaryRedirect"];
+            400: components["responses"]["BadRequest"];
+            401: components["responses"]["Unauthorized"];
+            403: components["responses"]["Forbidden"];
+            404: components["responses"]["NotFound"];
+            409: components["responses"]["Conflict"];
+            413: components["responses"]["ContentTooLarge"];
+            415: components["responses"]["UnsupportedMediaType"];
+            429: components["responses"]["TooManyRequests"];
+            503: components["responses"]["ServiceUnavailable"];
+            504: components["responses"]["GatewayTimeout"];
+        };
+    };
+    retry_jobs: {
+        parameters: {
+            query?: {
+                /**
+                 * @description Namespace to operate in. Defaults to the namespace in which the client has a role. Can also
+                 *     be set with the `Boomerang-Namespace` header
+                 * @example default
+                 */
+                namespace?: string;
+            };
+            header?: {
+                /** @description Makes retries safe: requests with the same key return the same bulk change */
+                "Idempotency-Key"?: string | null;
+            };
+            path?: never;
+            cookie?: never;
+        };
+        requestBody: {
+            content: {
+                "application/json": components["schemas"]["JobBulkRequest"];
+            };
+        };
+        responses: {
+            /** @description The bulk change finished within one second, and `state` gives the outcome */
+            200: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/json": components["schemas"]["BulkChange"];
+                };
+            };
+            /** @description The bulk change is stored and still running. Poll `Location` for its progress */
+            202: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/json": components["schemas"]["BulkChange"];
+                };
+            };
+            307: components["responses"]["TemporaryRedirect"];
+            400: components["responses"]["BadRequest"];
+            401: components["responses"]["Unauthorized"];
+            403: components["responses"]["Forbidden"];
+            404: components["responses"]["NotFound"];
+            409: components["responses"]["Conflict"];
+            413: components["responses"]["ContentTooLarge"];
+            415: components["responses"]["UnsupportedMediaType"];
+            429: components["responses"]["TooManyRequests"];
+            503: components["responses"]["ServiceUnavailable"];
+            504: components["responses"]["GatewayTimeout"];
+        };
+    };
+    read_job_log: {
         parameters: {
             query?: {
                 /**
@@ -7429,14 +8783,16 @@ export interface operations {
                  * @example default
                  */
                 namespace?: string;
-                /** @description Job run number, starting at 1. Default: the latest run */
-                run?: number;
+                /** @description If `id` is a key: the job's queue. Default: `default` */
+                queue?: string;
+                /** @description The attempt's `claim`. Default: the latest attempt */
+                claim?: number;
                 /** @description Byte offset to start reading at */
                 offset?: number;
                 /** @description Maximum number of bytes to read. Default and upper limit: 256 KiB */
                 limit_bytes?: number;
                 /** @description How long to wait for data at `offset`, up to 50s. Default: 0 */
-                wait?: components["schemas"]["Span"];
+                wait?: components["schemas"]["Duration"];
             };
             header?: {
                 /** @description For streams: resume after the event with this ID */
@@ -7444,7 +8800,7 @@ export interface operations {
             };
             path: {
                 /**
-                 * @description Job ID
+                 * @description Job ID, or `key:` followed by the job's key
                  * @example 01a1fcdf-d301-7000-838b-2ee828ed8c5d
                  */
                 id: string;
@@ -7459,7 +8815,7 @@ export interface operations {
                     [name: string]: unknown;
                 };
                 content: {
-                    "application/json": components["schemas"]["Log"];
+                    "application/json": components["schemas"]["JobLog"];
                     "text/event-stream": string;
                 };
             };
@@ -7476,7 +8832,7 @@ export interface operations {
             504: components["responses"]["GatewayTimeout"];
         };
     };
-    append_log: {
+    append_job_log: {
         parameters: {
             query?: {
                 /**
@@ -7946,7 +9302,7 @@ export interface operations {
         };
         requestBody: {
             content: {
-                "application/json": components["schemas"]["Heartbeat"];
+                "application/json": components["schemas"]["LeaseHeartbeat"];
             };
         };
         responses: {
@@ -7956,7 +9312,7 @@ export interface operations {
                     [name: string]: unknown;
                 };
                 content: {
-                    "application/json": components["schemas"]["Extended"];
+                    "application/json": components["schemas"]["LeaseExtended"];
                 };
             };
             307: components["responses"]["TemporaryRedirect"];
@@ -7994,17 +9350,17 @@ export interface operations {
         };
         requestBody: {
             content: {
-                "application/json": components["schemas"]["RunEnd"];
+                "application/json": components["schemas"]["AttemptEnd"];
             };
         };
         responses: {
-            /** @description The job run has ended */
+            /** @description The attempt has ended */
             200: {
                 headers: {
                     [name: string]: unknown;
                 };
                 content: {
-                    "application/json": components["schemas"]["RunEnded"];
+                    "application/json": components["schemas"]["AttemptEnded"];
                 };
             };
             307: components["responses"]["TemporaryRedirect"];
@@ -8042,17 +9398,17 @@ export interface operations {
         };
         requestBody: {
             content: {
-                "application/json": components["schemas"]["RunEnd"];
+                "application/json": components["schemas"]["AttemptEnd"];
             };
         };
         responses: {
-            /** @description The job run has ended */
+            /** @description The attempt has ended */
             200: {
                 headers: {
                     [name: string]: unknown;
                 };
                 content: {
-                    "application/json": components["schemas"]["RunEnded"];
+                    "application/json": components["schemas"]["AttemptEnded"];
                 };
             };
             307: components["responses"]["TemporaryRedirect"];
@@ -8090,17 +9446,17 @@ export interface operations {
         };
         requestBody: {
             content: {
-                "application/json": components["schemas"]["RunEnd"];
+                "application/json": components["schemas"]["AttemptEnd"];
             };
         };
         responses: {
-            /** @description The job run has ended */
+            /** @description The attempt has ended */
             200: {
                 headers: {
                     [name: string]: unknown;
                 };
                 content: {
-                    "application/json": components["schemas"]["RunEnded"];
+                    "application/json": components["schemas"]["AttemptEnded"];
                 };
             };
             307: components["responses"]["TemporaryRedirect"];
@@ -8127,7 +9483,7 @@ export interface operations {
                 namespace?: string;
                 /** @description Page size. Default: 100 */
                 limit?: number;
-                /** @description `next` from the previous page */
+                /** @description `next` from the previous page; use the same filter */
                 cursor?: string;
             };
             header?: never;
@@ -8234,7 +9590,7 @@ export interface operations {
                     [name: string]: unknown;
                 };
                 content: {
-                    "application/json": components["schemas"]["WorkerOrders"];
+                    "application/json": components["schemas"]["WorkerInstructions"];
                 };
             };
             307: components["responses"]["TemporaryRedirect"];
@@ -8282,7 +9638,7 @@ export interface operations {
                     [name: string]: unknown;
                 };
                 content: {
-                    "application/json": components["schemas"]["WorkerOrders"];
+                    "application/json": components["schemas"]["WorkerInstructions"];
                 };
             };
             307: components["responses"]["TemporaryRedirect"];
@@ -8437,7 +9793,7 @@ export interface operations {
                 namespace?: string;
                 /** @description Page size. Default: 100 */
                 limit?: number;
-                /** @description `next` from the previous page */
+                /** @description `next` from the previous page; use the same filter */
                 cursor?: string;
             };
             header?: never;
@@ -8610,70 +9966,6 @@ export interface operations {
             504: components["responses"]["GatewayTimeout"];
         };
     };
-    start_workflow: {
-        parameters: {
-            query?: {
-                /**
-                 * @description Namespace to operate in. Defaults to the namespace in which the client has a role. Can also
-                 *     be set with the `Boomerang-Namespace` header
-                 * @example default
-                 */
-                namespace?: string;
-            };
-            header?: {
-                /** @description Makes retries safe: requests with the same key return the same run */
-                "Idempotency-Key"?: string | null;
-                /**
-                 * @description W3C Trace Context of the caller's span. The tasks, jobs or runs that the request creates
-                 *     belong to that trace. An invalid value is ignored
-                 */
-                traceparent?: string | null;
-            };
-            path: {
-                /** @example nap */
-                name: string;
-            };
-            cookie?: never;
-        };
-        requestBody: {
-            content: {
-                "application/json": components["schemas"]["NewWorkflowRun"];
-            };
-        };
-        responses: {
-            /** @description A run with the same idempotency key already exists */
-            200: {
-                headers: {
-                    [name: string]: unknown;
-                };
-                content: {
-                    "application/json": components["schemas"]["WorkflowStarted"];
-                };
-            };
-            /** @description The run was stored */
-            201: {
-                headers: {
-                    /** @description Path of the run */
-                    Location?: string;
-                    [name: string]: unknown;
-                };
-                content: {
-                    "application/json": components["schemas"]["WorkflowStarted"];
-                };
-            };
-            307: components["responses"]["TemporaryRedirect"];
-            400: components["responses"]["BadRequest"];
-            401: components["responses"]["Unauthorized"];
-            403: components["responses"]["Forbidden"];
-            404: components["responses"]["NotFound"];
-            409: components["responses"]["Conflict"];
-            413: components["responses"]["ContentTooLarge"];
-            415: components["responses"]["UnsupportedMediaType"];
-            429: components["responses"]["TooManyRequests"];
-            503: components["responses"]["ServiceUnavailable"];
-            504: components["responses"]["GatewayTimeout"];
-        };
-    };
     publish_workflow_event: {
         parameters: {
             query?: {
@@ -8730,17 +10022,34 @@ export interface operations {
             504: components["responses"]["GatewayTimeout"];
         };
     };
-    list_workflow_runs: {
+    list_runs: {
         parameters: {
             query?: {
+                state?: components["schemas"]["RunState"];
+                /**
+                 * @description `true` selects items that have succeeded, failed or been cancelled, and `false` the others.
+                 *     Ignored if `state` is set
+                 */
+                finished?: boolean;
+                /** @description Filter by exact name */
+                name?: string;
+                /** @description Filter by the start of the name */
+                name_prefix?: string;
+                /** @description Filter by label: `key=value`, or `key=prefix*`. An item must have all of the labels */
+                label?: string[];
+                /** @description Filter by application key */
+                key?: string;
+                /** @description Filter by client name, or by client number such as `#17` */
+                client?: string;
+                workflow?: string;
+                /** @description If `true`, select only runs with an approval step that is waiting for a decision */
+                awaiting_approval?: boolean;
                 /**
                  * @description Namespace to use. If omitted: the namespace `default` if the client has a role in it,
                  *     otherwise the oldest namespace in which the client has a role
                  * @example default
                  */
                 namespace?: string;
-                workflow?: string;
-                state?: components["schemas"]["WorkflowRunState"];
                 /** @description Page size. Default: 100 */
                 limit?: number;
                 /** @description `next` from the previous page; use the same filter */
@@ -8758,7 +10067,7 @@ export interface operations {
                     [name: string]: unknown;
                 };
                 content: {
-                    "application/json": components["schemas"]["WorkflowRuns"];
+                    "application/json": components["schemas"]["Runs"];
                 };
             };
             307: components["responses"]["TemporaryRedirect"];
@@ -8774,7 +10083,68 @@ export interface operations {
             504: components["responses"]["GatewayTimeout"];
         };
     };
-    get_workflow_run: {
+    create_run: {
+        parameters: {
+            query?: {
+                /**
+                 * @description Namespace to operate in. Defaults to the namespace in which the client has a role. Can also
+                 *     be set with the `Boomerang-Namespace` header
+                 * @example default
+                 */
+                namespace?: string;
+            };
+            header?: {
+                /** @description Makes retries safe: requests with the same key return the same run */
+                "Idempotency-Key"?: string | null;
+                /**
+                 * @description W3C Trace Context of the caller's span. The tasks, jobs or runs that the request creates
+                 *     belong to that trace. An invalid value is ignored
+                 */
+                traceparent?: string | null;
+            };
+            path?: never;
+            cookie?: never;
+        };
+        requestBody: {
+            content: {
+                "application/json": components["schemas"]["NewRun"];
+            };
+        };
+        responses: {
+            /** @description A run with the same `idempotency_key` or `key` was returned or replaced */
+            200: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/json": components["schemas"]["RunCreated"];
+                };
+            };
+            /** @description The run was stored */
+            201: {
+                headers: {
+                    /** @description Path of the run */
+                    Location?: string;
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/json": components["schemas"]["RunCreated"];
+                };
+            };
+            307: components["responses"]["TemporaryRedirect"];
+            400: components["responses"]["BadRequest"];
+            401: components["responses"]["Unauthorized"];
+            403: components["responses"]["Forbidden"];
+            404: components["responses"]["NotFound"];
+            409: components["responses"]["Conflict"];
+            413: components["responses"]["ContentTooLarge"];
+            415: components["responses"]["UnsupportedMediaType"];
+            429: components["responses"]["TooManyRequests"];
+            503: components["responses"]["ServiceUnavailable"];
+            504: components["responses"]["GatewayTimeout"];
+        };
+    };
+    get_run: {
         parameters: {
             query?: {
                 /**
@@ -8783,13 +10153,15 @@ export interface operations {
                  * @example default
                  */
                 namespace?: string;
+                /** @description Required if `id` is a key: the run's workflow */
+                workflow?: string;
                 /** @description How long to wait for the run to end, up to 50s. Default: 0 */
-                wait?: components["schemas"]["Span"];
+                wait?: components["schemas"]["Duration"];
             };
             header?: never;
             path: {
                 /**
-                 * @description Run ID
+                 * @description Run ID, or `key:` followed by the run's key
                  * @example 01a1fcdf-d301-7000-838b-2ee828ed8c5d
                  */
                 id: string;
@@ -8804,7 +10176,7 @@ export interface operations {
                     [name: string]: unknown;
                 };
                 content: {
-                    "application/json": components["schemas"]["WorkflowRun"];
+                    "application/json": components["schemas"]["Run"];
                 };
             };
             307: components["responses"]["TemporaryRedirect"];
@@ -8820,7 +10192,7 @@ export interface operations {
             504: components["responses"]["GatewayTimeout"];
         };
     };
-    list_workflow_steps: {
+    update_run: {
         parameters: {
             query?: {
                 /**
@@ -8829,9 +10201,61 @@ export interface operations {
                  * @example default
                  */
                 namespace?: string;
+                /** @description Required if `id` is a key: the run's workflow */
+                workflow?: string;
+            };
+            header?: never;
+            path: {
+                /**
+                 * @description Run ID, or `key:` followed by the run's key
+                 * @example 01a1fcdf-d301-7000-838b-2ee828ed8c5d
+                 */
+                id: string;
+            };
+            cookie?: never;
+        };
+        requestBody: {
+            content: {
+                "application/json": components["schemas"]["Reschedule"];
+            };
+        };
+        responses: {
+            /** @description The run was rescheduled */
+            200: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/json": components["schemas"]["Rescheduled"];
+                };
+            };
+            307: components["responses"]["TemporaryRedirect"];
+            400: components["responses"]["BadRequest"];
+            401: components["responses"]["Unauthorized"];
+            403: components["responses"]["Forbidden"];
+            404: components["responses"]["NotFound"];
+            409: components["responses"]["Conflict"];
+            413: components["responses"]["ContentTooLarge"];
+            415: components["responses"]["UnsupportedMediaType"];
+            429: components["responses"]["TooManyRequests"];
+            503: components["responses"]["ServiceUnavailable"];
+            504: components["responses"]["GatewayTimeout"];
+        };
+    };
+    list_run_steps: {
+        parameters: {
+            query?: {
+                /**
+                 * @description Namespace to use. If omitted: the namespace `default` if the client has a role in it,
+                 *     otherwise the oldest namespace in which the client has a role
+                 * @example default
+                 */
+                namespace?: string;
+                /** @description Required if `id` is a key: the run's workflow */
+                workflow?: string;
                 /** @description Filter by step ID */
                 step?: string;
-                state?: components["schemas"]["WorkflowStepState"];
+                state?: components["schemas"]["StepState"];
                 /** @description Include each step's output */
                 outputs?: boolean;
                 /** @description Page size. Default: 100 */
@@ -8842,7 +10266,7 @@ export interface operations {
             header?: never;
             path: {
                 /**
-                 * @description Run ID
+                 * @description Run ID, or `key:` followed by the run's key
                  * @example 01a1fcdf-d301-7000-838b-2ee828ed8c5d
                  */
                 id: string;
@@ -8857,7 +10281,7 @@ export interface operations {
                     [name: string]: unknown;
                 };
                 content: {
-                    "application/json": components["schemas"]["WorkflowSteps"];
+                    "application/json": components["schemas"]["Steps"];
                 };
             };
             307: components["responses"]["TemporaryRedirect"];
@@ -8873,7 +10297,7 @@ export interface operations {
             504: components["responses"]["GatewayTimeout"];
         };
     };
-    get_workflow_history: {
+    get_run_history: {
         parameters: {
             query?: {
                 /**
@@ -8882,6 +10306,8 @@ export interface operations {
                  * @example default
                  */
                 namespace?: string;
+                /** @description Required if `id` is a key: the run's workflow */
+                workflow?: string;
                 /** @description Page size. Default: 100 */
                 limit?: number;
                 /** @description `next` from the previous page */
@@ -8890,7 +10316,7 @@ export interface operations {
             header?: never;
             path: {
                 /**
-                 * @description Run ID
+                 * @description Run ID, or `key:` followed by the run's key
                  * @example 01a1fcdf-d301-7000-838b-2ee828ed8c5d
                  */
                 id: string;
@@ -8905,7 +10331,7 @@ export interface operations {
                     [name: string]: unknown;
                 };
                 content: {
-                    "application/json": components["schemas"]["WorkflowHistory"];
+                    "application/json": components["schemas"]["RunHistory"];
                 };
             };
             307: components["responses"]["TemporaryRedirect"];
@@ -8921,29 +10347,31 @@ export interface operations {
             504: components["responses"]["GatewayTimeout"];
         };
     };
-    cancel_workflow_run: {
+    cancel_run: {
         parameters: {
             query?: {
                 /**
-                 * @description Namespace to operate in. Defaults to the namespace in which the client has a role. Can also
-                 *     be set with the `Boomerang-Namespace` header
+                 * @description Namespace to use. If omitted: the namespace `default` if the client has a role in it,
+                 *     otherwise the oldest namespace in which the client has a role
                  * @example default
                  */
                 namespace?: string;
+                /** @description Required if `id` is a key: the run's workflow */
+                workflow?: string;
             };
             header?: never;
             path: {
                 /**
-                 * @description Run ID
+                 * @description Run ID, or `key:` followed by the run's key
                  * @example 01a1fcdf-d301-7000-838b-2ee828ed8c5d
                  */
                 id: string;
             };
             cookie?: never;
         };
-        requestBody: {
+        requestBody?: {
             content: {
-                "application/json": components["schemas"]["WorkflowCancellation"];
+                "application/json": components["schemas"]["RunCancellation"];
             };
         };
         responses: {
@@ -8953,7 +10381,7 @@ export interface operations {
                     [name: string]: unknown;
                 };
                 content: {
-                    "application/json": components["schemas"]["WorkflowCancelled"];
+                    "application/json": components["schemas"]["RunCancelled"];
                 };
             };
             307: components["responses"]["TemporaryRedirect"];
@@ -8969,20 +10397,22 @@ export interface operations {
             504: components["responses"]["GatewayTimeout"];
         };
     };
-    pause_workflow_run: {
+    pause_run: {
         parameters: {
             query?: {
                 /**
-                 * @description Namespace to operate in. Defaults to the namespace in which the client has a role. Can also
-                 *     be set with the `Boomerang-Namespace` header
+                 * @description Namespace to use. If omitted: the namespace `default` if the client has a role in it,
+                 *     otherwise the oldest namespace in which the client has a role
                  * @example default
                  */
                 namespace?: string;
+                /** @description Required if `id` is a key: the run's workflow */
+                workflow?: string;
             };
             header?: never;
             path: {
                 /**
-                 * @description Run ID
+                 * @description Run ID, or `key:` followed by the run's key
                  * @example 01a1fcdf-d301-7000-838b-2ee828ed8c5d
                  */
                 id: string;
@@ -8997,7 +10427,7 @@ export interface operations {
                     [name: string]: unknown;
                 };
                 content: {
-                    "application/json": components["schemas"]["WorkflowRun"];
+                    "application/json": components["schemas"]["Run"];
                 };
             };
             307: components["responses"]["TemporaryRedirect"];
@@ -9013,20 +10443,22 @@ export interface operations {
             504: components["responses"]["GatewayTimeout"];
         };
     };
-    resume_workflow_run: {
+    resume_run: {
         parameters: {
             query?: {
                 /**
-                 * @description Namespace to operate in. Defaults to the namespace in which the client has a role. Can also
-                 *     be set with the `Boomerang-Namespace` header
+                 * @description Namespace to use. If omitted: the namespace `default` if the client has a role in it,
+                 *     otherwise the oldest namespace in which the client has a role
                  * @example default
                  */
                 namespace?: string;
+                /** @description Required if `id` is a key: the run's workflow */
+                workflow?: string;
             };
             header?: never;
             path: {
                 /**
-                 * @description Run ID
+                 * @description Run ID, or `key:` followed by the run's key
                  * @example 01a1fcdf-d301-7000-838b-2ee828ed8c5d
                  */
                 id: string;
@@ -9041,7 +10473,7 @@ export interface operations {
                     [name: string]: unknown;
                 };
                 content: {
-                    "application/json": components["schemas"]["WorkflowRun"];
+                    "application/json": components["schemas"]["Run"];
                 };
             };
             307: components["responses"]["TemporaryRedirect"];
@@ -9057,39 +10489,41 @@ export interface operations {
             504: components["responses"]["GatewayTimeout"];
         };
     };
-    retry_workflow_run: {
+    retry_run: {
         parameters: {
             query?: {
                 /**
-                 * @description Namespace to operate in. Defaults to the namespace in which the client has a role. Can also
-                 *     be set with the `Boomerang-Namespace` header
+                 * @description Namespace to use. If omitted: the namespace `default` if the client has a role in it,
+                 *     otherwise the oldest namespace in which the client has a role
                  * @example default
                  */
                 namespace?: string;
+                /** @description Required if `id` is a key: the run's workflow */
+                workflow?: string;
             };
             header?: never;
             path: {
                 /**
-                 * @description Run ID
+                 * @description Run ID, or `key:` followed by the run's key
                  * @example 01a1fcdf-d301-7000-838b-2ee828ed8c5d
                  */
                 id: string;
             };
             cookie?: never;
         };
-        requestBody: {
+        requestBody?: {
             content: {
-                "application/json": components["schemas"]["WorkflowRetry"];
+                "application/json": components["schemas"]["RunRetry"];
             };
         };
         responses: {
-            /** @description The restarted run */
+            /** @description The run was restarted */
             200: {
                 headers: {
                     [name: string]: unknown;
                 };
                 content: {
-                    "application/json": components["schemas"]["WorkflowRun"];
+                    "application/json": components["schemas"]["RunRetried"];
                 };
             };
             307: components["responses"]["TemporaryRedirect"];
@@ -9105,7 +10539,7 @@ export interface operations {
             504: components["responses"]["GatewayTimeout"];
         };
     };
-    signal_workflow_run: {
+    cancel_runs: {
         parameters: {
             query?: {
                 /**
@@ -9115,10 +10549,120 @@ export interface operations {
                  */
                 namespace?: string;
             };
+            header?: {
+                /** @description Makes retries safe: requests with the same key return the same bulk change */
+                "Idempotency-Key"?: string | null;
+            };
+            path?: never;
+            cookie?: never;
+        };
+        requestBody: {
+            content: {
+                "application/json": components["schemas"]["RunBulkRequest"];
+            };
+        };
+        responses: {
+            /** @description The bulk change finished within one second, and `state` gives the outcome */
+            200: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/json": components["schemas"]["BulkChange"];
+                };
+            };
+            /** @description The bulk change is stored and still running. Poll `Location` for its progress */
+            202: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/json": components["schemas"]["BulkChange"];
+                };
+            };
+            307: components["responses"]["TemporaryRedirect"];
+            400: components["responses"]["BadRequest"];
+            401: components["responses"]["Unauthorized"];
+            403: components["responses"]["Forbidden"];
+            404: components["responses"]["NotFound"];
+            409: components["responses"]["Conflict"];
+            413: components["responses"]["ContentTooLarge"];
+            415: components["responses"]["UnsupportedMediaType"];
+            429: components["responses"]["TooManyRequests"];
+            503: components["responses"]["ServiceUnavailable"];
+            504: components["responses"]["GatewayTimeout"];
+        };
+    };
+    retry_runs: {
+        parameters: {
+            query?: {
+                /**
+                 * @description Namespace to operate in. Defaults to the namespace in which the client has a role. Can also
+                 *     be set with the `Boomerang-Namespace` header
+                 * @example default
+                 */
+                namespace?: string;
+            };
+            header?: {
+                /** @description Makes retries safe: requests with the same key return the same bulk change */
+                "Idempotency-Key"?: string | null;
+            };
+            path?: never;
+            cookie?: never;
+        };
+        requestBody: {
+            content: {
+                "application/json": components["schemas"]["RunBulkRequest"];
+            };
+        };
+        responses: {
+            /** @description The bulk change finished within one second, and `state` gives the outcome */
+            200: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/json": components["schemas"]["BulkChange"];
+                };
+            };
+            /** @description The bulk change is stored and still running. Poll `Location` for its progress */
+            202: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/json": components["schemas"]["BulkChange"];
+                };
+            };
+            307: components["responses"]["TemporaryRedirect"];
+            400: components["responses"]["BadRequest"];
+            401: components["responses"]["Unauthorized"];
+            403: components["responses"]["Forbidden"];
+            404: components["responses"]["NotFound"];
+            409: components["responses"]["Conflict"];
+            413: components["responses"]["ContentTooLarge"];
+            415: components["responses"]["UnsupportedMediaType"];
+            429: components["responses"]["TooManyRequests"];
+            503: components["responses"]["ServiceUnavailable"];
+            504: components["responses"]["GatewayTimeout"];
+        };
+    };
+    signal_run: {
+        parameters: {
+            query?: {
+                /**
+                 * @description Namespace to use. If omitted: the namespace `default` if the client has a role in it,
+                 *     otherwise the oldest namespace in which the client has a role
+                 * @example default
+                 */
+                namespace?: string;
+                /** @description Required if `id` is a key: the run's workflow */
+                workflow?: string;
+            };
             header?: never;
             path: {
                 /**
-                 * @description Run ID
+                 * @description Run ID, or `key:` followed by the run's key
                  * @example 01a1fcdf-d301-7000-838b-2ee828ed8c5d
                  */
                 id: string;
@@ -9130,9 +10674,9 @@ export interface operations {
             };
             cookie?: never;
         };
-        requestBody: {
+        requestBody?: {
             content: {
-                "application/json": components["schemas"]["WorkflowSignal"];
+                "application/json": components["schemas"]["RunSignal"];
             };
         };
         responses: {
@@ -9160,16 +10704,18 @@ export interface operations {
         parameters: {
             query?: {
                 /**
-                 * @description Namespace to operate in. Defaults to the namespace in which the client has a role. Can also
-                 *     be set with the `Boomerang-Namespace` header
+                 * @description Namespace to use. If omitted: the namespace `default` if the client has a role in it,
+                 *     otherwise the oldest namespace in which the client has a role
                  * @example default
                  */
                 namespace?: string;
+                /** @description Required if `id` is a key: the run's workflow */
+                workflow?: string;
             };
             header?: never;
             path: {
                 /**
-                 * @description Run ID
+                 * @description Run ID, or `key:` followed by the run's key
                  * @example 01a1fcdf-d301-7000-838b-2ee828ed8c5d
                  */
                 id: string;
@@ -9181,7 +10727,7 @@ export interface operations {
             };
             cookie?: never;
         };
-        requestBody: {
+        requestBody?: {
             content: {
                 "application/json": components["schemas"]["StepDecision"];
             };
@@ -9211,16 +10757,18 @@ export interface operations {
         parameters: {
             query?: {
                 /**
-                 * @description Namespace to operate in. Defaults to the namespace in which the client has a role. Can also
-                 *     be set with the `Boomerang-Namespace` header
+                 * @description Namespace to use. If omitted: the namespace `default` if the client has a role in it,
+                 *     otherwise the oldest namespace in which the client has a role
                  * @example default
                  */
                 namespace?: string;
+                /** @description Required if `id` is a key: the run's workflow */
+                workflow?: string;
             };
             header?: never;
             path: {
                 /**
-                 * @description Run ID
+                 * @description Run ID, or `key:` followed by the run's key
                  * @example 01a1fcdf-d301-7000-838b-2ee828ed8c5d
                  */
                 id: string;
@@ -9232,7 +10780,7 @@ export interface operations {
             };
             cookie?: never;
         };
-        requestBody: {
+        requestBody?: {
             content: {
                 "application/json": components["schemas"]["StepDecision"];
             };
@@ -9335,7 +10883,7 @@ export interface operations {
                     [name: string]: unknown;
                 };
                 content: {
-                    "application/json": components["schemas"]["Page"];
+                    "application/json": components["schemas"]["Events"];
                     "text/event-stream": string;
                 };
             };
@@ -9363,7 +10911,7 @@ export interface operations {
                 namespace?: string;
                 /** @description Page size. Default: 100 */
                 limit?: number;
-                /** @description `next` from the previous page */
+                /** @description `next` from the previous page; use the same filter */
                 cursor?: string;
             };
             header?: never;
@@ -9378,7 +10926,7 @@ export interface operations {
                     [name: string]: unknown;
                 };
                 content: {
-                    "application/json": components["schemas"]["Clients"];
+                    "application/json": components["schemas"]["ClientAccounts"];
                 };
             };
             307: components["responses"]["TemporaryRedirect"];
@@ -9416,7 +10964,7 @@ export interface operations {
         };
         requestBody: {
             content: {
-                "application/json": components["schemas"]["NewClient"];
+                "application/json": components["schemas"]["ClientSettings"];
             };
         };
         responses: {
@@ -9470,7 +11018,7 @@ export interface operations {
                     [name: string]: unknown;
                 };
                 content: {
-                    "application/json": components["schemas"]["ClientGone"];
+                    "application/json": components["schemas"]["ClientDeleted"];
                 };
             };
             307: components["responses"]["TemporaryRedirect"];
@@ -9513,7 +11061,7 @@ export interface operations {
                     [name: string]: unknown;
                 };
                 content: {
-                    "application/json": components["schemas"]["Keys"];
+                    "application/json": components["schemas"]["ApiKeys"];
                 };
             };
             307: components["responses"]["TemporaryRedirect"];
@@ -9545,7 +11093,7 @@ export interface operations {
         };
         requestBody: {
             content: {
-                "application/json": components["schemas"]["NewKey"];
+                "application/json": components["schemas"]["NewApiKey"];
             };
         };
         responses: {
@@ -9555,7 +11103,7 @@ export interface operations {
                     [name: string]: unknown;
                 };
                 content: {
-                    "application/json": components["schemas"]["KeyMade"];
+                    "application/json": components["schemas"]["ApiKeyCreated"];
                 };
             };
             307: components["responses"]["TemporaryRedirect"];
@@ -9708,7 +11256,7 @@ export interface operations {
                 namespace?: string;
                 /** @description Page size. Default: 100 */
                 limit?: number;
-                /** @description `next` from the previous page */
+                /** @description `next` from the previous page; use the same filter */
                 cursor?: string;
             };
             header?: never;
@@ -9723,7 +11271,7 @@ export interface operations {
                     [name: string]: unknown;
                 };
                 content: {
-                    "application/json": components["schemas"]["Audit"];
+                    "application/json": components["schemas"]["AuditEntries"];
                 };
             };
             307: components["responses"]["TemporaryRedirect"];
@@ -9806,7 +11354,7 @@ export interface operations {
                     [name: string]: unknown;
                 };
                 content: {
-                    "application/json": components["schemas"]["Stats"];
+                    "application/json": components["schemas"]["UsageReport"];
                 };
             };
             307: components["responses"]["TemporaryRedirect"];
@@ -10012,7 +11560,7 @@ export interface operations {
                     [name: string]: unknown;
                 };
                 content: {
-                    "application/json": components["schemas"]["Groups"];
+                    "application/json": components["schemas"]["RaftGroups"];
                 };
             };
             307: components["responses"]["TemporaryRedirect"];
@@ -10333,10 +11881,10 @@ export interface operations {
             header?: never;
             path: {
                 /**
-                 * @description Raft group ID. Group 0 holds the system shard (cluster-wide data); group n holds shard n - 1
-                 * @example 1
+                 * @description Shard number, or `system`
+                 * @example 0
                  */
-                id: number;
+                shard: string;
             };
             cookie?: never;
         };
@@ -10379,10 +11927,10 @@ export interface operations {
             header?: never;
             path: {
                 /**
-                 * @description Raft group ID. Group 0 holds the system shard (cluster-wide data); group n holds shard n - 1
-                 * @example 1
+                 * @description Shard number, or `system`
+                 * @example 0
                  */
-                id: number;
+                shard: string;
             };
             cookie?: never;
         };
@@ -10394,7 +11942,7 @@ export interface operations {
                     [name: string]: unknown;
                 };
                 content: {
-                    "application/json": components["schemas"]["Verdict"];
+                    "application/json": components["schemas"]["ReplicaComparison"];
                 };
             };
             307: components["responses"]["TemporaryRedirect"];
@@ -10491,26 +12039,41 @@ export interface operations {
     count_tasks: {
         parameters: {
             query?: {
+                state?: components["schemas"]["TaskState"];
+                /**
+                 * @description `true` selects items that have succeeded, failed or been cancelled, and `false` the others.
+                 *     Ignored if `state` is set
+                 */
+                finished?: boolean;
+                /** @description Filter by exact name */
+                name?: string;
+                /** @description Filter by the start of the name */
+                name_prefix?: string;
+                /** @description Filter by label: `key=value`, or `key=prefix*`. An item must have all of the labels */
+                label?: string[];
+                /** @description Filter by application key */
+                key?: string;
+                /** @description Filter by client name, or by client number such as `#17` */
+                client?: string;
+                /** @description Filter by a substring of the name */
+                name_part?: string;
+                /** @description `true` selects recurring tasks, `false` one-time tasks */
+                recurring?: boolean;
+                due_after?: components["schemas"]["Timestamp"];
+                due_before?: components["schemas"]["Timestamp"];
+                /** @description Filter by callback URL prefix; passwords in the URL are ignored */
+                callback?: string;
                 /**
                  * @description Namespace to use. If omitted: the namespace `default` if the client has a role in it,
                  *     otherwise the oldest namespace in which the client has a role
                  * @example default
                  */
                 namespace?: string;
-                client?: string;
-                state?: components["schemas"]["State"];
-                recurring?: boolean;
-                due_after?: components["schemas"]["Instant"];
-                due_before?: components["schemas"]["Instant"];
-                name?: string;
-                name_part?: string;
-                label?: string[];
-                callback?: string;
                 /**
                  * @description Bucket width for a histogram of due times, up to 366 days; requires `buckets`. The first
                  *     bucket starts at `due_after`, which then defaults to now
                  */
-                bucket?: components["schemas"]["Span"];
+                bucket?: components["schemas"]["Duration"];
                 /**
                  * @description Number of histogram buckets; requires `bucket`. Tasks due after the last bucket are not
                  *     counted
@@ -10596,14 +12159,18 @@ export interface operations {
                 client?: string;
                 /** @description Filter by task ID */
                 task?: string;
-                died_after?: components["schemas"]["Instant"];
-                died_before?: components["schemas"]["Instant"];
+                failed_after?: components["schemas"]["Timestamp"];
+                failed_before?: components["schemas"]["Timestamp"];
                 /** @description Filter by the failure class of the last attempt, such as `refused` or `timeout` */
                 class?: string;
-                /** @description Filter by task name prefix */
+                /** @description Filter by exact task name */
                 name?: string;
+                /** @description Filter by the start of the task name */
+                name_prefix?: string;
                 /** @description Filter by exact callback URL, as reported in a dead letter group */
                 callback?: string;
+                /** @description Filter by the `error` of a dead letter group. Numbers and IDs in it match any others */
+                error?: string;
                 /** @description Maximum number of dead letters per page or request */
                 limit?: number;
                 /** @description `next` from the previous page; use the same filter */
@@ -10637,7 +12204,7 @@ export interface operations {
             504: components["responses"]["GatewayTimeout"];
         };
     };
-    get_login_ways: {
+    list_login_methods: {
         parameters: {
             query?: never;
             header?: never;
@@ -10652,7 +12219,7 @@ export interface operations {
                     [name: string]: unknown;
                 };
                 content: {
-                    "application/json": components["schemas"]["LoginWays"];
+                    "application/json": components["schemas"]["LoginMethods"];
                 };
             };
         };
@@ -10704,7 +12271,7 @@ export interface operations {
         };
         requestBody: {
             content: {
-                "application/json": components["schemas"]["Credentials"];
+                "application/json": components["schemas"]["LoginCredentials"];
             };
         };
         responses: {
