@@ -336,7 +336,7 @@ async fn advance_task(
 /// Parks a task instead of delivering it, and adds it to its destination's backlog.
 async fn park(group: GroupId, namespace: NamespaceId, request: Park, deps: Arc<DispatchDeps>) {
     let _panic_guard = deps.groups.panic_guard("task advancement");
-    let Park { id, due_ms, term, .. } = request;
+    let Park { id, version, due_ms, term, .. } = request;
     let make_proposal =
         || Proposal::Plain(Request::Parking(Box::new(ParkingRequest::Park(request.clone()))));
     let Some(reply) = propose_until_stored(&deps, group, term, id, make_proposal, None).await
@@ -348,7 +348,7 @@ async fn park(group: GroupId, namespace: NamespaceId, request: Park, deps: Arc<D
     let key = Key::parked(group, &destination, due_ms, id);
     deps.leader_state.gates().add_backlog(&destination, group, term, key, 1);
     if reply == Reply::Stale
-        && let Err(error) = deps.leader_state.abort_parking(group, term, id)
+        && let Err(error) = deps.leader_state.abort_parking(group, term, id, version)
     {
         deps.groups.fail(&error.to_string());
     }

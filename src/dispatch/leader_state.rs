@@ -114,8 +114,11 @@ enum AttemptStage {
     Admitted {
         read_started: bool,
     },
-    /// A request to park the task is pending, so no attempt may start.
-    Parking,
+    /// A request to park this version of the task is pending. No attempt can start until the task
+    /// has been through the wheel again, so it does not count as possibly dispatched.
+    Parking {
+        version: u64,
+    },
     Dispatched {
         occurrence: u64,
         attempt: u32,
@@ -1155,6 +1158,7 @@ impl LeaderState {
         group: GroupId,
         term: u64,
         id: TaskId,
+        version: u64,
         watermark_due_ms: InstantMs,
     ) -> Option<bool> {
         let mut shard = self.shard(group);
@@ -1165,26 +1169,29 @@ impl LeaderState {
         else {
             return None;
         };
-        *stage = AttemptStage::Parking;
+        *stage = AttemptStage::Parking { version };
         Some(watermark_due_ms <= leading.inherited_watermark_ms)
     }
 
-    /// Requeues a task after the request to park it turned out to be stale.
+    /// Requeues a task after the request to park its `version` turned out to be stale.
     pub(crate) fn abort_parking(
         &self,
         group: GroupId,
         term: u64,
         id: TaskId,
+        version: u64,
     ) -> Result<(), StoreError> {
         {
             let mut shard = self.shard(group);
-            let stage = shard.led(term).and_then(|leading| leading.in_flight.get_mut(&id));
-            let Some(stage) = stage.filter(|stage| **stage == AttemptStage::Parking) else {
+            let Some(leading) = shard.led(term) else { return Ok(()) };
+            if leading.in_flight.get(&id) != Some(&AttemptStage::Parking { version }) {
                 return Ok(());
-            };
-            *stage = AttemptStage::Queued { read_started: true };
+            }
+            leading.in_flight.remove(&id);
+            leading.notify_completion();
+            self.release_capacity(leading.capacity_used_by(1));
         }
-        self.requeue(group, term, id)
+        self.reinsert_timer(group, term, id)
     }
 
     /// Returns a task to the wheel after it was removed from `in_flight`.
@@ -1220,9 +1227,9 @@ impl LeaderState {
             AttemptStage::Dispatched { occurrence, attempt } => {
                 Some(InFlightAttempt { id: *id, occurrence, attempt })
             }
-            AttemptStage::Queued { .. } | AttemptStage::Admitted { .. } | AttemptStage::Parking => {
-                None
-            }
+            AttemptStage::Queued { .. }
+            | AttemptStage::Admitted { .. }
+            | AttemptStage::Parking { .. } => None,
         });
         // Inherited attempts are already recorded in the log with a deadline.
         let is_ours = |sent: &InFlightAttempt| {
@@ -1733,12 +1740,10 @@ impl DispatchTracker for LeaderState {
                     };
                 }
                 // A queued task counts as in flight. Its cursor identifies the attempt.
-                Some(
-                    AttemptStage::Queued { .. }
-                    | AttemptStage::Admitted { .. }
-                    | AttemptStage::Parking,
-                ) => None,
-                None => Some((leading.inherited_watermark_ms, leading.owned.fence_base)),
+                Some(AttemptStage::Queued { .. } | AttemptStage::Admitted { .. }) => None,
+                Some(AttemptStage::Parking { .. }) | None => {
+                    Some((leading.inherited_watermark_ms, leading.owned.fence_base))
+                }
             }
         };
         // The task belongs to a shard that this node leads, so the local store is current. A
@@ -1795,7 +1800,9 @@ impl DispatchTracker for LeaderState {
 
     fn is_in_flight(&self, group: GroupId, id: TaskId) -> bool {
         self.shard(group).leading.as_ref().is_some_and(|leading| {
-            leading.in_flight.contains_key(&id) || leading.long_running.contains_key(&id)
+            let stage = leading.in_flight.get(&id);
+            stage.is_some_and(|stage| !matches!(stage, AttemptStage::Parking { .. }))
+                || leading.long_running.contains_key(&id)
         })
     }
 }

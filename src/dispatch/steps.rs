@@ -665,9 +665,13 @@ impl Dispatcher {
         let destination = ready.destination.as_ref().expect("only a named destination has limits");
         self.forget_unparked(ready);
         let Self { group, term, .. } = *self;
-        let Some(maybe_in_flight) =
-            self.context.leader_state.start_parking(group, term, id, cursor.watermark_due_ms())
-        else {
+        let Some(maybe_in_flight) = self.context.leader_state.start_parking(
+            group,
+            term,
+            id,
+            task.version,
+            cursor.watermark_due_ms(),
+        ) else {
             return StepOutput::Nothing;
         };
         let park = Park {
@@ -1188,6 +1192,32 @@ mod tests {
                 "the row should be read again only after a hold"
             );
         }
+    }
+
+    #[tokio::test]
+    async fn task_that_is_being_parked_is_not_in_flight() {
+        use boomerang_shard::DispatchStatus;
+
+        use crate::propose::DispatchTracker;
+
+        let mut fixture = Fixture::new();
+        let id = fixture.store_due_tasks(1, NOW_MS, None)[0];
+        let state = fixture.leader_state.clone();
+        state.run_iteration(&|_, _, _| panic!("unexpected watermark request"));
+        let Ok(DispatchMessage::Due(due)) = fixture.receiver.try_recv() else {
+            panic!("the task should be due")
+        };
+        state.mark_read(GROUP, TERM, &due);
+        assert_eq!(state.start_parking(GROUP, TERM, id, 2, NOW_MS), Some(false));
+        assert!(!state.is_in_flight(GROUP, id));
+        assert_eq!(state.hold(GROUP, TERM, id), DispatchStatus::NotDispatched);
+
+        state.abort_parking(GROUP, TERM, id, 1).unwrap();
+        assert_eq!(state.counts().in_flight, 1, "a reply for an older version should be ignored");
+        state.abort_parking(GROUP, TERM, id, 2).unwrap();
+        assert!(fixture.dispatch().is_empty(), "the task should stay on hold");
+        state.release(GROUP, TERM, id);
+        assert!(matches!(fixture.dispatch()[..], [StepOutput::Deliver(_)]));
     }
 
     #[tokio::test]

@@ -3,13 +3,14 @@
 //! The row with which a task finishes also describes the task, and is indexed by the task's name,
 //! labels and key. That is all that remains of a finished task.
 //!
-//! Rows changed: task history, its index, and each client's hourly count of history entries.
+//! Rows changed: task history, its index, finished task key, and each client's hourly count of
+//! history entries.
 
 use boomerang_schema::StoreError;
 use boomerang_schema::keys::{HistoryId, HistoryTag, Key};
 use boomerang_schema::rows::{
     CursorRow, END_OF_TASK, FinishedTask, HISTORY_ENTRY_BYTES, HistoryRow, HistoryUseRow,
-    OccurrenceEnd, TaskRow,
+    OccurrenceEnd, TaskKeyRow, TaskRow,
 };
 use boomerang_task::{Failure, GroupId, InstantMs, Owner, Tags, TaskId};
 
@@ -193,11 +194,20 @@ impl Shard<'_, '_> {
             let HistoryUseRow { mut ended } = self.rows.get(&key)?.unwrap_or_default();
             for (id, row) in rows {
                 let index_keys = index_keys(self.group, id, &row);
-                ended = ended.saturating_add(entries(&row, index_keys.len()));
+                let tags = row.finished.as_ref().and_then(|task| task.tags.as_ref());
+                let task_key = tags.and_then(|tags| tags.key_hash(owner));
+                let index_entries = index_keys.len() + usize::from(task_key.is_some());
+                ended = ended.saturating_add(entries(&row, index_entries));
                 if ended <= self.history_per_client_max {
                     self.rows.put(Key::history(self.group, owner.namespace, id), &row);
                     for index_key in index_keys {
                         self.rows.put(index_key, &());
+                    }
+                    if let Some(task_key) = task_key {
+                        self.rows.put(
+                            Key::finished_task_key(self.group, id.ended_ms, task_key),
+                            &TaskKeyRow { holder: id.task, predecessor: None },
+                        );
                     }
                 }
             }

@@ -11,15 +11,14 @@
 //! - If only its child tasks have started, it ends at once and they finish. The new holder gets a
 //!   new ID, so that one ID never delivers old content after new content was acknowledged.
 //!
-//! When the last unfinished task of a key ends, a row in the current hour of the task history
-//! records its ID. That row is deleted with the history.
+//! The task history records which task with a key finished last (see `history.rs`).
 //!
-//! Rows changed: task key, finished task key, task, payload, due-time index, cursor, policy.
+//! Rows changed: task key, task, payload, due-time index, cursor, policy.
 
 use boomerang_faults::Fault;
 use boomerang_schema::StoreError;
 use boomerang_schema::keys::Key;
-use boomerang_schema::rows::{CursorRow, HistoryUseRow, NEVER, TaskKeyRow, TaskKind, TaskRow};
+use boomerang_schema::rows::{CursorRow, NEVER, TaskKeyRow, TaskKind, TaskRow};
 use boomerang_task::{DedupHash, InstantMs, Owner, Tags, TaskId};
 
 use crate::{DispatchStatus, Effect, Shard};
@@ -188,29 +187,12 @@ impl Shard<'_, '_> {
             }
             None if id == holder => {
                 self.rows.delete(Key::task_key(self.group, key));
-                return self.record_finished_key(key, id, task.owner);
+                return Ok(());
             }
             _ => return Ok(()),
         };
         let row = TaskKeyRow { holder: remaining, predecessor: None };
         self.rows.put(Key::task_key(self.group, key), &row);
-        Ok(())
-    }
-
-    /// Records the last task of a key, unless the owner has reached its history limit for the hour.
-    fn record_finished_key(
-        &mut self,
-        key: DedupHash,
-        id: TaskId,
-        owner: Owner,
-    ) -> Result<(), StoreError> {
-        let now_ms = self.meta.now_ms;
-        let HistoryUseRow { ended } =
-            self.rows.get(&Key::history_use(self.group, now_ms, owner))?.unwrap_or_default();
-        if ended < self.history_per_client_max {
-            let row = TaskKeyRow { holder: id, predecessor: None };
-            self.rows.put(Key::finished_task_key(self.group, now_ms, key), &row);
-        }
         Ok(())
     }
 

@@ -82,6 +82,7 @@ fn task_stays_parked_only_if_attempt_due_time_and_callback_are_unchanged() {
         ("edit a due=9000 unknown", false),
         ("edit a to=elsewhere:1 unknown", false),
         ("pause a unknown", false),
+        ("trigger a b unknown", false),
         ("settle a 0.1 failed", false),
     ] {
         let mut shard = parked(false);
@@ -98,4 +99,68 @@ fn unparked_task_is_still_overdue_after_a_restore() {
         Some(RestoreState { restored_ms: 5_000, backup_watermark_ms: 2_000, resume });
     submit(&mut shard, 7_000, unpark_request());
     assert_eq!(submit(&mut shard, 7_000, Request::SettleOverdue(id_of("a"))), Reply::Settled);
+}
+
+/// A shard whose task `a` has the key `k`, and was parked at 2,000 ms.
+fn parked_with_key(maybe_in_flight: bool) -> TestShard {
+    let mut shard = TestShard::default();
+    run(&mut shard, 1_000, "register a due=2000 task-key=k");
+    assert_eq!(submit(&mut shard, 2_000, park_request(park(maybe_in_flight))), Reply::Settled);
+    shard
+}
+
+#[test]
+fn parked_task_is_replaced_in_place() {
+    let mut shard = parked_with_key(false);
+    let reply = run(&mut shard, 3_000, "register b due=2000 task-key=k replace");
+    assert_eq!(reply, Reply::Replaced { id: id_of("a"), due_ms: 2_000 });
+    assert_eq!((shard.meta.pending, shard.meta.parked), (1, 0));
+    let reply = submit(&mut shard, 3_000, park_request(park(false)));
+    assert_eq!(reply, Reply::Stale, "a request for the old content should not apply");
+}
+
+#[test]
+fn parked_task_and_its_follower_migrate() {
+    let mut source = parked_with_key(true);
+    let reply = run(&mut source, 3_000, "register b due=3000 task-key=k replace");
+    assert_eq!(reply, Reply::Replaced { id: id_of("b"), due_ms: 3_000 });
+    run(&mut source, 3_000, "register c due=3000 task-key=finished");
+    run(&mut source, 3_000, "settle c 0.1 ok");
+    run(&mut source, 3_000, "register d due=3000");
+    let park_d = Park { id: id_of("d"), due_ms: 3_000, ..park(false) };
+    assert_eq!(submit(&mut source, 3_000, park_request(park_d)), Reply::Settled);
+
+    let [_, mut target] = empty_shards();
+    let slots: SlotSet = (0..SLOTS).map(Slot).collect();
+    let release = MigrationStep::Release { slots: slots.clone(), term: 5 };
+    let Reply::SlotsReleased(watermarks) = source.step(release) else {
+        panic!("the source should release the slots")
+    };
+    let (rows, policies) = (source.slot_rows(), source.policies());
+    for _ in 0..2 {
+        target.step(MigrationStep::Import { policies: policies.clone(), rows: rows.clone() });
+    }
+    for shard in [&mut source, &mut target] {
+        submit(shard, 4_000, unpark_request());
+        assert_eq!(shard.meta.parked, 2, "a shard should not unpark tasks of other slots");
+    }
+    target.step(MigrationStep::Acquire { slots, watermarks });
+    source.step(MigrationStep::Clear { keys: rows.into_iter().map(|(key, _)| key).collect() });
+    source.validate();
+    assert_eq!((source.slot_rows().len(), source.meta.parked), (0, 0));
+
+    let finished = DedupHash::for_task_key(owner("me"), "finished").unwrap();
+    let row = target.get::<TaskKeyRow>(&Key::finished_task_key(GROUP, 3_000, finished));
+    assert_eq!(row.map(|row| row.holder), Some(id_of("c")));
+    let reply = run(&mut target, 5_000, "cancel d unknown");
+    assert_eq!(reply, Reply::Cancelled, "the source's watermark should not cover a parked task");
+    let reply = run(&mut target, 5_000, "register e due=5000 task-key=k replace");
+    assert_eq!(reply, Reply::Replaced { id: id_of("b"), due_ms: 5_000 });
+    submit(&mut target, 6_000, unpark_request());
+    assert!(cursor(&target).is_unparked());
+    let settle = script::batch(three_attempts(), 6_000, script::request("settle a 0.1 ok"));
+    let effects = target.apply(vec![settle]).remove(0).effects;
+    let wakes_follower =
+        |effect: &Effect| matches!(effect, Effect::Rescheduled { id, .. } if *id == id_of("b"));
+    assert!(effects.iter().any(wakes_follower), "{effects:?}");
 }

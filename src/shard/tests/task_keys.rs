@@ -41,8 +41,10 @@ fn finished_key_follows_history_retention_and_limit() {
         shard
     };
     assert_eq!(finish(0).rows, MemoryRows::default(), "without history, no row should remain");
-    let mut shard = finish(10);
     let key = DedupHash::for_task_key(owner("me"), "k").unwrap();
+    let row = finish(2).get::<TaskKeyRow>(&Key::finished_task_key(GROUP, 5, key));
+    assert!(row.is_none(), "the key should not refer to a task that the limit has dropped");
+    let mut shard = finish(3);
     let row = shard.get::<TaskKeyRow>(&Key::finished_task_key(GROUP, 5, key));
     assert_eq!(row.map(|row| row.holder), Some(id_of("a")));
     let prune = Request::Prune(Prune { history_before: HISTORY_BUCKET_MS, ..Prune::default() });
