@@ -73,6 +73,7 @@ fn details(id: HistoryId, row: HistoryRow) -> Option<TaskDetails> {
         schedule: task.is_schedule,
         created_ms: id.task.created_at(),
         expiration_ms: row.due_ms,
+        first_due_ms: if task.is_recurring { 0 } else { row.due_ms },
         ended_ms: id.ended_ms,
         occurrence: if id.occurrence == END_OF_TASK { 0 } else { id.occurrence },
         attempt: row.attempts,
