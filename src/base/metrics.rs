@@ -317,7 +317,7 @@ impl Metrics {
             attempts_waiting: gauge(
                 r,
                 "attempts_waiting",
-                "Due attempts waiting for their destination",
+                "Due attempts waiting for capacity at their callback's origin",
             ),
             occurrences_missed: counter(
                 r,
@@ -327,12 +327,12 @@ impl Metrics {
             destinations_down: gauge(
                 r,
                 "destinations_down",
-                "Destinations with an open circuit breaker, which receive only probes",
+                "Callback origins with an open circuit breaker, which receive only probes",
             ),
             destinations_relayed: gauge(
                 r,
                 "destinations_relayed",
-                "Destinations that this node reaches only through another node",
+                "Callback origins that this node reaches only through another node",
             ),
             shards_led: gauge(
                 r,

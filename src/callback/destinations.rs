@@ -340,10 +340,10 @@ impl Destination {
         let namespace_number = self.namespace.0;
         match (was_open, is_open) {
             (false, true) => {
-                tracing::warn!(namespace_number, destination = %self, error = error.as_deref(), "destination unreachable, circuit breaker opened")
+                tracing::warn!(namespace_number, origin = %self, error = error.as_deref(), "origin unreachable, circuit breaker opened")
             }
             (true, false) => {
-                tracing::info!(namespace_number, destination = %self, "destination recovered, circuit breaker closed")
+                tracing::info!(namespace_number, origin = %self, "origin recovered, circuit breaker closed")
             }
             _ => {}
         }

@@ -12,7 +12,8 @@ pub struct CallbackFlags {
     #[arg(long, value_name = "DURATION", env = "BOOMERANG_CALLBACK_TIMEOUT")]
     #[arg(default_value_t = CallbackSettings::default().response_timeout.into(), value_parser = duration("10ms", "1h"))]
     pub callback_timeout: DurationMs,
-    /// Maximum callbacks in flight per destination; at most 256 if each needs its own connection
+    /// Maximum callbacks in flight per origin (protocol, host and port); at most 256 if each needs
+    /// its own connection
     #[arg(long, value_name = "N", env = "BOOMERANG_DESTINATION_IN_FLIGHT_MAX")]
     #[arg(default_value_t = CallbackSettings::default().in_flight_max, value_parser = range::<usize>(1, 1 << 20))]
     pub destination_in_flight_max: usize,
@@ -40,7 +41,7 @@ impl CallbackFlags {
             .collect()
     }
 
-    /// `total_in_flight_max` limits the attempts in flight across all destinations.
+    /// `total_in_flight_max` limits the attempts in flight across all origins.
     pub fn settings(self, total_in_flight_max: usize) -> CallbackSettings {
         CallbackSettings {
             response_timeout: self.callback_timeout.into(),

@@ -190,7 +190,7 @@ pub enum FailureClass {
     Unreachable,
     /// The message exceeds the protocol's size limit.
     TooLarge,
-    /// Not sent: the destination's circuit breaker was open, or the node had run out of sockets,
+    /// Not sent: the origin's circuit breaker was open, or the node had run out of sockets,
     /// could not decrypt the signing secret, or could not hand the attempt to its relay node.
     CircuitOpen,
     /// Not sent: callbacks to this address are not allowed.

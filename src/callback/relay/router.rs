@@ -340,10 +340,10 @@ impl Router {
         if self.may_log() {
             tracing::warn!(
                 namespace_number = destination.namespace.0,
-                %destination,
+                origin = %destination,
                 error = state.connect_error.as_str(),
                 relay_node = node,
-                "cannot connect to destination, relaying through another node"
+                "cannot connect to origin, relaying through another node"
             );
         }
     }
@@ -358,7 +358,7 @@ impl Router {
         self.relay.on_route_changed(false);
         if self.may_log() {
             let namespace_number = destination.namespace.0;
-            tracing::info!(namespace_number, %destination, reason, "stopped relaying");
+            tracing::info!(namespace_number, origin = %destination, reason, "stopped relaying");
         }
     }
 

@@ -50,13 +50,13 @@ pub(super) async fn list(
     Ok(ok(&DeadLetters { dead_letters, next: page_cursor(page.next_token) }))
 }
 
-/// Count dead letters by error and destination
+/// Count dead letters by error and callback
 ///
 /// Each node examines its oldest 10,000 dead letters. The result is not paginated, so `limit` and
 /// `cursor` have no effect.
 #[utoipa::path(
     get, path = "/v1/dead-letters/groups", tag = "dead letters", operation_id = "group_dead_letters", params(Filter),
-    responses((status = 200, description = "The dead letter counts, grouped by error and destination", body = DeadLetterGroups), ErrorResponses)
+    responses((status = 200, description = "The dead letter counts, grouped by error and callback", body = DeadLetterGroups), ErrorResponses)
 )]
 pub(super) async fn groups(
     caller: HttpCaller,

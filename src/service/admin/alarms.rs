@@ -192,11 +192,10 @@ impl AlarmCollector {
             );
         }
         if node.destinations_relayed > 0 {
-            let destinations =
-                pluralize(node.destinations_relayed.into(), "destination", "destinations");
+            let origins = pluralize(node.destinations_relayed.into(), "origin", "origins");
             raise(
                 AlarmKind::Relaying,
-                format!("Node {id} cannot connect to {destinations} and relays its callbacks."),
+                format!("Node {id} cannot connect to {origins} and relays its callbacks."),
             );
         }
         if node.reachable && skew_ms >= CLOCK_SKEW_MS {

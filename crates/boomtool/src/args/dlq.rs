@@ -143,7 +143,7 @@ pub enum ClassArg {
     Unreachable,
     /// The payload is too large for the protocol
     TooLarge,
-    /// Not sent: the destination's circuit breaker was open
+    /// Not sent: the origin's circuit breaker was open
     CircuitOpen,
     /// Not sent: callbacks to this address are not allowed
     Forbidden,
