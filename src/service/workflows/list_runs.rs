@@ -32,7 +32,7 @@ use crate::scan::{
     IndexPosition, PageBudget, Part, Scan, ScanSpec, ShardRange, encode_page_token, position_after,
 };
 use crate::tasks::labels::LabelFilter;
-use crate::workflows::read::run_summary;
+use crate::workflows::read::{APPROVER_SCANNED_STEPS_MAX, run_summary, summary_for_approver};
 
 /// First character of this list's page tokens.
 const TOKEN_PREFIX: char = 'r';
@@ -100,7 +100,7 @@ impl ScatterGather for ListWorkflowRunsRequest {
             ScanSpec { ranges: ranges.collect(), from, owners, with_values: false },
         )?;
         let (mut part, budget, mut bytes) = (Part::default(), self.page_budget(node), 0);
-        let (mut scanned, now_ms) = (0, node.clock.now_ms());
+        let (mut scanned, now_ms, caller) = (0, node.clock.now_ms(), &session.caller);
         while scanned < SCANNED_ROWS_MAX {
             scanned += 1;
             let Some((group, position, _)) = scan.next()? else {
@@ -109,14 +109,24 @@ impl ScatterGather for ListWorkflowRunsRequest {
             let id = TaskId::from_stored(position.last_chunk().copied().unwrap_or_default());
             let row: Option<RunRow> =
                 get_row(&node.store, &Key::run_row(group, workflows::RunRowKind::Run, id, 0))?;
-            let row = row.filter(|row| {
-                row.progress.phase.is_visible()
-                    && access::allows(&session.caller, &row.spec, RunAccess::Read)
-                    && filter.matches(row, now_ms)
-            });
-            if let Some(row) = row {
-                let run = run_summary(&Run { node, group, id, row }, &session.caller)?;
-                scanned += run.waiting_for.len();
+            let row =
+                row.filter(|row| row.progress.phase.is_visible() && filter.matches(row, now_ms));
+            let run = match row {
+                Some(row) if access::allows(caller, &row.spec, RunAccess::Read) => {
+                    let run = run_summary(&Run { node, group, id, row }, caller)?;
+                    scanned += run.waiting_for.len();
+                    Some(run)
+                }
+                Some(row)
+                    if filter.is_approval_inbox()
+                        && row.spec.owner.namespace == caller.owner.namespace =>
+                {
+                    scanned += (row.progress.waits.steps as usize).min(APPROVER_SCANNED_STEPS_MAX);
+                    summary_for_approver(&Run { node, group, id, row }, caller)?
+                }
+                _ => None,
+            };
+            if let Some(run) = run {
                 bytes += ITEM_OVERHEAD_BYTES + run.encoded_len();
                 if part.items.len() == budget.items
                     || bytes > budget.bytes && !part.items.is_empty()
@@ -171,6 +181,17 @@ impl<'a> Filter<'a> {
         } else {
             workflows::list(namespace, &self.request.workflow)
         }
+    }
+
+    /// Whether the list also has the runs that the caller cannot read, but is asked to approve. A
+    /// filter on a field that is hidden from such a caller would reveal the field's value.
+    fn is_approval_inbox(&self) -> bool {
+        let request = self.request;
+        request.awaiting_approval
+            && request.name.is_empty()
+            && request.name_prefix.is_empty()
+            && request.key.is_empty()
+            && request.labels.is_empty()
     }
 
     /// Does not check the key, because [`Self::list`] then contains only runs with that key.

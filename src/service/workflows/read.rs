@@ -5,10 +5,13 @@ use std::sync::Arc;
 
 use boomerang_schema::keys::workflows::{RunKey, RunPrefix, RunRowKind, StepRef};
 use boomerang_schema::keys::{Key, Parsed, parse_state};
-use boomerang_schema::rows::workflows::{Phase, RunHistoryRow, RunRow, StepDefinitionRow, StepRow};
-use boomerang_shard::workflows::run_state;
+use boomerang_schema::rows::workflows::{
+    Phase, RunHistoryRow, RunRow, StepDefinitionRow, StepRow, Wait,
+};
+use boomerang_shard::workflows::{RunRejection, run_state};
 use boomerang_task::workflow::{StarterAction, StepNumber, StepState};
 use boomerang_task::{RunRef, TaskId};
+use boomerang_wire::problems::Code;
 use boomerang_wire::proto;
 use boomerang_wire::proto::workflow_run::State;
 use boomerang_wire::proto::{
@@ -19,7 +22,7 @@ use prost::Message;
 use tokio::time::Instant;
 
 use super::access::{self, RunAccess};
-use super::state::Run;
+use super::state::{Run, resolve_run_id};
 use crate::auth::caller::Caller;
 use crate::auth::sessions::Session;
 use crate::jobs::state::call_leader;
@@ -33,11 +36,17 @@ use crate::workflows::WorkflowService;
 const SCANNED_STEPS_MAX: usize = 25_000;
 /// Maximum length of a run's `waiting_for`.
 const WAITING_STEPS_MAX: usize = 16;
+/// Maximum waiting steps of one run that are searched for an approval that names the caller.
+pub(super) const APPROVER_SCANNED_STEPS_MAX: usize = 256;
 
 /// The first steps that wait for a signal, a step token or an approval.
-fn waiting_steps(run: &Run<'_>, caller: &Caller) -> Result<Vec<proto::WaitingStep>, Problem> {
+fn waiting_steps(
+    run: &Run<'_>,
+    caller: &Caller,
+    limit: usize,
+) -> Result<Vec<proto::WaitingStep>, Problem> {
     let mut waiting = Vec::new();
-    let count = (run.row.progress.waits.steps as usize).min(WAITING_STEPS_MAX);
+    let count = (run.row.progress.waits.steps as usize).min(limit);
     if count == 0 {
         return Ok(waiting);
     }
@@ -101,7 +110,65 @@ pub(super) fn run_summary(handle: &Run<'_>, caller: &Caller) -> Result<WorkflowR
         labels: spec.tags.labels().iter().cloned().collect(),
         key: spec.key.map(|key| key.text).unwrap_or_default(),
         due_ms: run.due_ms,
-        waiting_for: waiting_steps(handle, caller)?,
+        waiting_for: waiting_steps(handle, caller, WAITING_STEPS_MAX)?,
+        ..Default::default()
+    })
+}
+
+/// What a caller that cannot read the run may know in order to decide its approvals. Returns `None`
+/// if no waiting approval names the caller. The run must be in the caller's namespace.
+pub(super) fn summary_for_approver(
+    run: &Run<'_>,
+    caller: &Caller,
+) -> Result<Option<WorkflowRun>, Problem> {
+    let mut waiting_for = waiting_steps(run, caller, APPROVER_SCANNED_STEPS_MAX)?;
+    waiting_for.retain(|step| step.may_decide);
+    waiting_for.truncate(WAITING_STEPS_MAX);
+    if waiting_for.is_empty() {
+        return Ok(None);
+    }
+    let RunRow { spec, progress } = &run.row;
+    Ok(Some(WorkflowRun {
+        run_id: run.id.to_string(),
+        workflow: spec.workflow.to_string(),
+        version: spec.version,
+        state: run_state(progress, run.node.clock.now_ms()).into(),
+        client_id: spec.client.to_string(),
+        created_ms: run.id.created_at(),
+        due_ms: progress.due_ms,
+        steps: Some(proto::StepCounts::default()),
+        waiting_for,
+        ..Default::default()
+    }))
+}
+
+/// Returns a step to a caller that cannot read the run, if it is a waiting approval that names the
+/// caller. Otherwise the run is reported as not found. The run must be in the caller's namespace.
+fn step_for_approver(
+    run: &Run<'_>,
+    caller: &Caller,
+    name: &str,
+) -> Result<proto::WorkflowStep, Problem> {
+    if name.is_empty() || run.row.progress.waits.approvals == 0 {
+        return Err(RunRejection::NotFound.into());
+    }
+    let (step_ref, step) = run.step_by_name(name).map_err(|problem| match problem.code {
+        Code::NotFound => Problem::from(RunRejection::NotFound),
+        _ => problem,
+    })?;
+    let row = run.step(step_ref)?;
+    if row.wait != Some(Wait::Approval)
+        || !access::may_decide(caller, &run.row.spec, run.work(step_ref, &step)?)
+    {
+        return Err(RunRejection::NotFound.into());
+    }
+    Ok(proto::WorkflowStep {
+        id: step_ref.name(&step.id),
+        kind: "approval".to_owned(),
+        state: workflow_step::State::Waiting.into(),
+        started_ms: row.started_ms,
+        reason: row.reason,
+        may_decide: true,
         ..Default::default()
     })
 }
@@ -285,7 +352,14 @@ pub(crate) fn steps(
     let state_filter = workflow_step::State::try_from(request.state)
         .map_err(|_| Problem::invalid("state: unknown enum value"))?;
     let (step, child) = parse_page_token(&request.next_token)?;
-    let run = Run::open(node, session, &request.run_id, RunAccess::Read)?;
+    let run = Run::open_if(node, resolve_run_id(node, session, &request.run_id)?, |spec| {
+        spec.owner.namespace == session.caller.owner.namespace
+    })?;
+    if !access::allows(&session.caller, &run.row.spec, RunAccess::Read) {
+        let mut steps = vec![step_for_approver(&run, &session.caller, &request.step)?];
+        steps.retain(|step| [workflow_step::State::Any, step.state()].contains(&state_filter));
+        return Ok(proto::ListWorkflowStepsResponse { steps, ..Default::default() });
+    }
     let target_step = (!request.step.is_empty())
         .then(|| run.step_by_name(&request.step))
         .transpose()?

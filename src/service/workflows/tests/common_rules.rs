@@ -151,6 +151,48 @@ async fn list_filters_runs_and_shows_what_they_wait_for() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn named_approver_sees_only_its_approval_of_an_unreadable_run() {
+    let fixture = start_node().await;
+    let (boss, stranger) = (register(&fixture, "boss").await, fixture.other_client());
+    let definition_steps = json!([
+        {"id": "named", "approval": {"prompt": "Go?", "approvers": ["boss"]}},
+        {"id": "open", "approval": {}},
+    ]);
+    put(&fixture, "w", json!({"steps": definition_steps})).await;
+    let start = StartWorkflowRequest { run_name: "hidden".into(), ..replacing("hidden", "1", 0) };
+    let run_id = fixture.call(&fixture.client(), start).await.unwrap().run_id;
+
+    let inbox = ListWorkflowRunsRequest { awaiting_approval: true, ..Default::default() };
+    let run = fixture.call(&boss, inbox.clone()).await.unwrap().runs.remove(0);
+    let waiting: Vec<_> = run.waiting_for.iter().map(|waiting| waiting.step.as_str()).collect();
+    assert_eq!(waiting, ["named"]);
+    assert!(run.run_id == run_id && !format!("{run:?}").contains("hidden"), "{run:?}");
+    for (session, filter) in [
+        (&stranger, inbox.clone()),
+        (&boss, ListWorkflowRunsRequest::default()),
+        (&boss, ListWorkflowRunsRequest { name_prefix: "h".into(), ..inbox.clone() }),
+        (&boss, ListWorkflowRunsRequest { key: "hidden".into(), ..inbox.clone() }),
+    ] {
+        let runs = fixture.call(session, filter.clone()).await.unwrap().runs;
+        assert!(runs.is_empty(), "{filter:?}");
+    }
+
+    let get_step = |step: &str| proto::ListWorkflowStepsRequest {
+        run_id: run_id.clone(),
+        step: step.into(),
+        ..Default::default()
+    };
+    assert_eq!(fixture.call(&boss, get_step("named")).await.unwrap().steps[0].reason, "Go?");
+    for (session, step) in [(&stranger, "named"), (&boss, "open"), (&boss, "nope"), (&boss, "")] {
+        let problem = fixture.expect_rejection(session, get_step(step)).await;
+        assert_problem(step, &problem, Code::NotFound, "run not found");
+    }
+    fixture.call(&boss, approve_request(&run_id, "named")).await.unwrap();
+    assert!(fixture.call(&boss, inbox).await.unwrap().runs.is_empty());
+    assert_eq!(fixture.expect_rejection(&boss, get_step("named")).await.code, Code::NotFound);
+}
+
+#[tokio::test(start_paused = true)]
 async fn run_gets_name_and_labels_of_its_task() {
     let fixture = start_node().await;
     put(&fixture, "w", single_callback()).await;
