@@ -193,6 +193,24 @@ pub(crate) async fn check_change(
     Ok(())
 }
 
+/// Checks that the caller may use the destinations that an edited payload or edited headers will be
+/// sent to. The check at delivery is not enough, because it applies to the task's owner, and not at
+/// all if an administrator set the target.
+pub(crate) fn check_edited_content(
+    node: &Node,
+    caller: &Caller,
+    callback: Option<&Callback>,
+    dead_letter: Option<&str>,
+) -> Result<(), Problem> {
+    if is_administrator(caller) {
+        return Ok(());
+    }
+    targets(callback, dead_letter)
+        .iter()
+        .filter(|(_, target)| target.protocol == Protocol::Destination)
+        .try_for_each(|(field, target)| check_reference(node, caller, field, target))
+}
+
 /// Like [`check_reference`], but rejects only after catching up with the system shard's leader. The
 /// workflow or destination may have been stored a moment ago.
 async fn check_on_any_node(

@@ -22,6 +22,7 @@ use crate::node::Node;
 use crate::operation::{LongPoll, Operation, PartFuture, Respond};
 use crate::problem::Problem;
 use crate::quotas;
+use crate::references::check_edited_content;
 use crate::routing::leader::respond_in_background;
 use crate::routing::pages;
 use crate::routing::pages::ScatterGather;
@@ -163,6 +164,8 @@ async fn reserve_quota_for_edit(
         ));
     }
     row.policy.check_payload(payload.len())?;
+    let (callback, dead_letter) = (Some(&row.policy.callback), row.policy.dead_letter.as_deref());
+    check_edited_content(&service.node, &session.caller, callback, dead_letter)?;
     let added_bytes = payload.len().saturating_sub(row.payload.size());
     if added_bytes == 0 || service.quotas.is_empty() {
         return Ok(None);

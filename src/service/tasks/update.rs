@@ -1,9 +1,14 @@
 //! Updates a task's due time, payload, headers or policy.
 
 use std::sync::Arc;
+use std::time::Duration;
 
+use boomerang_base::blocking;
 use boomerang_base::events::EventType;
 use boomerang_dispatch::propose::{Proposal, ProposeError};
+use boomerang_schema::keys::Key;
+use boomerang_schema::overlay::get_row;
+use boomerang_schema::rows::{PolicyRow, TaskRow};
 use boomerang_shard::{Change, Reply};
 use boomerang_task::Invalid;
 use boomerang_wire::convert::{callback_from, dead_letter_from, headers_from, retry_from};
@@ -12,11 +17,14 @@ use bytes::Bytes;
 
 use super::{ChangeEvent, TargetTask, due_or_zero, not_found, reserve_quota};
 use crate::auth::sessions::Session;
+use crate::node::Node;
 use crate::operation::{Operation, Respond};
 use crate::problem::Problem;
 use crate::quotas::QuotaReservation;
 use crate::references;
 use crate::tasks::TaskService;
+
+const BUSY_RETRY: Duration = Duration::from_millis(100);
 
 impl Operation<TaskService> for UpdateTaskRequest {
     async fn execute_local(
@@ -73,6 +81,27 @@ fn edits_content(request: &UpdateTaskRequest) -> bool {
     payload.is_some() || callback.is_some() || dlq.is_some() || headers.is_some()
 }
 
+/// Checks that the caller may send new content to the targets that `change` does not replace.
+fn check_kept_targets(
+    node: &Node,
+    session: &Session,
+    target: &TargetTask,
+    change: &Change,
+) -> Result<(), Problem> {
+    let task: Option<TaskRow> = get_row(&node.store, &Key::task(target.group, target.id))?;
+    // The state machine reports a task that is missing or out of scope.
+    let Some(task) = task.filter(|task| target.access_scope.contains(task.owner)) else {
+        return Ok(());
+    };
+    let row: Option<PolicyRow> = get_row(&node.store, &Key::policy(target.group, task.policy))?;
+    let PolicyRow { policy, .. } = row.ok_or_else(|| {
+        Problem::overloaded("the task is being changed; nothing was changed", BUSY_RETRY)
+    })?;
+    let callback = change.callback.is_none().then_some(&policy.callback);
+    let dead_letter = policy.dead_letter.as_deref().filter(|_| change.dead_letter.is_none());
+    references::check_edited_content(node, &session.caller, callback, dead_letter)
+}
+
 async fn prepare(
     service: &TaskService,
     session: &Session,
@@ -112,6 +141,9 @@ async fn prepare(
         .into());
     }
     Box::pin(references::check_change(&service.node, &session.caller, &mut change)).await?;
+    if change.payload.is_some() || change.headers.is_some() {
+        blocking::in_place(|| check_kept_targets(&service.node, session, &target, &change))?;
+    }
     let version = (request.expected_version > 0).then_some(request.expected_version);
     let bytes = change.payload.as_ref().map_or(0, Bytes::len);
     let reservation =

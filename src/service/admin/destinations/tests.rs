@@ -199,6 +199,35 @@ async fn administrator_sends_dead_letters_to_any_destination() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn owner_cannot_edit_what_an_administrator_sends_to_a_destination() {
+    let fixture = start_node().await;
+    fixture.set_receiver_behavior(crate::test_util::ReceiverBehavior::Reject);
+    let (owner, admin, url) = (fixture.other_client(), fixture.admin(), "destination://crm");
+    let task_id = fixture.call(&owner, task("http://shop/")).await.unwrap().task_id;
+    for (callback, dlq) in [(None, dlq(url)), (callback(url), dlq(""))] {
+        let update = proto::UpdateTaskRequest { task_id: task_id.clone(), ..Default::default() };
+        let retarget = proto::UpdateTaskRequest { callback, dlq, ..update.clone() };
+        fixture.call(&admin, retarget).await.unwrap();
+        let edit = proto::UpdateTaskRequest { payload: Some("forged".into()), ..update };
+        let problem = fixture.expect_rejection(&owner, edit).await;
+        assert_problem("update", &problem, Code::Unauthorized, "may not use destination");
+    }
+    let failed = async || {
+        let request = proto::ListDeadLettersRequest::default();
+        fixture.call(&owner, request).await.unwrap().dead_letters.pop()
+    };
+    let dead_letter = fixture.wait_until("the task should fail", failed).await;
+    let replay = proto::ReplayDeadLettersRequest {
+        dead_letter_ids: vec![dead_letter.dead_letter_id],
+        ..Default::default()
+    };
+    let edit = proto::ReplayDeadLettersRequest { payload: Some("forged".into()), ..replay.clone() };
+    let problem = fixture.expect_rejection(&owner, edit).await;
+    assert_problem("replay", &problem, Code::Unauthorized, "may not use destination");
+    fixture.call(&owner, replay).await.unwrap();
+}
+
+#[tokio::test(start_paused = true)]
 async fn unusable_target_is_rejected_wherever_it_can_be_set() {
     let fixture = start_node().await;
     let (client, admin) = (fixture.other_client(), fixture.admin());
