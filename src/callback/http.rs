@@ -444,12 +444,13 @@ async fn check_status(
     if status.is_success() {
         return Ok(());
     }
-    let body = redact_header_values(body, own_headers);
+    let body = redact_header_values(&String::from_utf8_lossy(&body), own_headers);
     let mut text = format!("{target}: the receiver returned {status}");
     if let Some(location) = location {
+        let location = redact_header_values(&location, own_headers);
         let _ = write!(text, ", a redirect to {location}, which was not followed");
     }
-    let response = Some(Box::new(FailedResponse::new(status.as_u16(), &body)));
+    let response = Some(Box::new(FailedResponse::new(status.as_u16(), body.as_bytes())));
     let is_final = status == StatusCode::GONE;
     Err(Failure {
         retry_after_ms,
@@ -461,21 +462,25 @@ async fn check_status(
 
 /// Replaces the header values that an error response quotes. The task's owner sees the response,
 /// but may not know the credentials of a destination.
-fn redact_header_values(body: Vec<u8>, headers: &HeaderMap) -> Vec<u8> {
-    if headers.is_empty() {
-        return body;
-    }
-    let mut text = String::from_utf8_lossy(&body).into_owned();
+///
+/// The task's owner can add headers of its own, and may control parts of the response. So:
+///
+/// - The destination's headers come first in `headers`. Replacing an overlapping value before them
+///   would leave the rest of a credential visible.
+/// - The text keeps its length. If it shrank, a credential that [`BODY_BYTES_MAX`] cut short could
+///   move into the part that is stored.
+fn redact_header_values(text: &str, headers: &HeaderMap) -> String {
+    let mut text = text.to_owned();
     for value in headers.values().filter_map(|value| value.to_str().ok()) {
         // A receiver may quote only the token of `Bearer <token>`.
         let token = value.rsplit(' ').next().unwrap_or_default();
         for secret in [value, token] {
             if secret.len() >= REDACTED_BYTES_MIN {
-                text = text.replace(secret, "***");
+                text = text.replace(secret, &"*".repeat(secret.len()));
             }
         }
     }
-    text.into_bytes()
+    text
 }
 
 /// Reads the response envelope, whose status decides the result. The HTTP status is not enough:

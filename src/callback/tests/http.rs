@@ -309,7 +309,25 @@ async fn failure_omits_header_values_that_the_response_quotes() {
     let callbacks = loopback_callbacks(settings());
     let result = deliver_once(&callbacks, &with_token(address, HttpMethod::Post)).await;
     let failure = format!("{:?}", assert_failed(result, FailureClass::BadStatus, &[]));
-    assert!(failure.contains("token *** expired") && !failure.contains("swordfish"), "{failure}");
+    assert!(failure.contains("token ********* expired"), "{failure}");
+}
+
+#[tokio::test]
+async fn own_headers_cannot_expose_those_of_a_destination() {
+    let padding = "p".repeat(1_023);
+    let callbacks = loopback_callbacks(settings());
+    // An own value overlaps the credential, or pads the body until the credential is cut short.
+    let cut_short = format!("{} token: swordfish", padding.repeat(16));
+    for (own_value, body) in [("token: s", "token: swordfish".to_owned()), (&*padding, cut_short)] {
+        let (address, _recorded) =
+            receiver(move |_| (StatusCode::UNAUTHORIZED, body.clone()).into_response()).await;
+        let mut reference = Callback::from_url("destination://crm").unwrap().unwrap();
+        reference.options.headers = HttpHeaders::new([("a", own_value)]).unwrap();
+        let resolved = reference.resolve(&with_token(address, HttpMethod::Post)).unwrap();
+        let result = deliver_once(&callbacks, &resolved).await;
+        let failure = format!("{:?}", assert_failed(result, FailureClass::BadStatus, &[]));
+        assert!(!failure.contains("wordfis"), "{failure}");
+    }
 }
 
 #[tokio::test]
