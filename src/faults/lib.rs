@@ -135,6 +135,10 @@ faults! {
     StoreLate = "store-late",
     /// A node with a hung disk or a stuck dispatcher keeps its leaderships.
     IgnoreStall = "ignore-stall",
+    /// Compensations run in dependency order instead of in reverse (`src/shard`).
+    CompensateForward = "compensate-forward",
+    /// Retrying a workflow run does not repeat the steps that were compensated (`src/shard`).
+    KeepCompensated = "keep-compensated",
 }
 
 #[cfg(not(any(test, feature = "fault-injection")))]

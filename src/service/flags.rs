@@ -89,8 +89,7 @@ pub struct TaskFlags {
     #[arg(default_value = "24h", value_parser = duration("0s", "30d"))]
     // The maximum is 30 days, so that hourly retries stay below the limit of 1,000 attempts.
     pub callback_retry_window: DurationMs,
-    /// Attempts of a job that has no retry policy. Applies to new queues, schedules and workflow
-    /// runs
+    /// Attempts per job in a new queue that has no retry policy
     #[arg(long, value_name = "N", env = "BOOMERANG_JOB_ATTEMPTS")]
     #[arg(default_value_t = RetryDefaults::default().job.attempts_max)]
     #[arg(value_parser = clap::value_parser!(u32).range(1..=1_000))]

@@ -1,8 +1,8 @@
 //! Runs tasks and workflow steps whose target is a queue or a workflow.
 //!
 //! For a queue, the task makes one attempt. That attempt submits a job with the task's retry
-//! policy. The job handles its own retries, so a failure of the attempt is final. For a workflow,
-//! each attempt starts its own workflow run.
+//! policy, or else the queue's. The job handles its own retries, so a failure of the attempt is
+//! final. For a workflow, each attempt starts its own workflow run.
 //!
 //! An attempt fails only on a definite response. If it is unknown whether a request created the job
 //! or workflow run, the request is retried indefinitely. Giving up could leave the job or run
@@ -19,7 +19,7 @@ use boomerang_task::{
     Callback, ClientId, ClientLimits, Delivery, Failure, FailureClass, Headers, Invalid, QueueName,
     Role, Roles, Tags, TaskId,
 };
-use boomerang_wire::convert::{job_from_payload, retry_to};
+use boomerang_wire::convert::{job_from_payload, optional_retry_to};
 use boomerang_wire::operations::Request;
 use boomerang_wire::problems::Code;
 use boomerang_wire::proto::{
@@ -88,7 +88,8 @@ impl JobRunner for TaskTargets {
             let Callback { protocol, endpoint, .. } = &policy.callback;
             let (outcome, retries) = outcome.unwrap_or_else(|problem| {
                 let text = format!("{protocol}://{endpoint}: {}", problem.text);
-                (Err((FailureClass::BadStatus, text)), 0)
+                // This class tells the shard that there is no job or run to retry.
+                (Err((FailureClass::Refused, text)), 0)
             });
             let outcome = outcome.map_err(|(class, reason)| Failure {
                 is_final: policy.callback.is_queue(),
@@ -123,7 +124,7 @@ impl TaskTargets {
         };
         let (queue, job) =
             build_job(&policy.callback, payload, headers.as_deref(), &origin.tags, origin.key)?;
-        let job = NewJob { retry: Some(retry_to(&policy.retry)), ..job };
+        let job = NewJob { retry: optional_retry_to(&policy.retry), ..job };
         // To cancel by idempotency key, first submit a job with that key that is already marked
         // as cancelled. If a job with the key exists, the submission returns its ID, which is then
         // used to cancel it. Otherwise the cancelled job takes the key, which blocks a late
@@ -764,6 +765,24 @@ mod tests {
         assert_eq!((task.payload.len(), task.job.unwrap().work), (0, work));
         assert_eq!(fixture.dead_letters().await, []);
         fixture.call(&fixture.client(), proto::RetryJobRequest { job_id }).await.unwrap();
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn job_of_task_without_policy_gets_its_queues() {
+        let fixture = TestNode::start().await.with_all_shards().await;
+        let retry = Some(RetryPolicy { max_attempts: 7, ..Default::default() });
+        let settings = Some(proto::QueueSettings { retry, ..Default::default() });
+        let put = proto::PutQueueRequest { name: "mail".into(), settings, ..Default::default() };
+        fixture.call(&fixture.admin(), put).await.unwrap();
+        // This session has no default policy.
+        let session = Session::on_behalf_of(
+            fixture.client().caller.client.clone(),
+            fixture.client().caller.owner,
+            Roles::of(Role::Producer),
+            ClientLimits::default(),
+        );
+        fixture.call(&Arc::new(session), task_for("mail")).await.unwrap();
+        assert_eq!(work(&fixture, "mail", Outcome::Complete).await.max_attempts, 7);
     }
 
     #[tokio::test(start_paused = true)]

@@ -12,7 +12,7 @@ use boomerang_schema::rows::{
     CopyOf, CopyState, CursorRow, DeadLetterRow, EndedTask, FailedAttempt, NEVER, OccurrenceEnd,
     TaskKind, TaskRow,
 };
-use boomerang_task::{DeadLetterId, Failure, Outcome, Tags, TaskId};
+use boomerang_task::{DeadLetterId, Failure, FailureClass, Outcome, Tags, TaskId};
 
 use crate::{
     DeadLetterInfo, Effect, InFlightAttempts, Incident, Reply, Settle, Shard, delivered_as,
@@ -103,8 +103,11 @@ impl Shard<'_, '_> {
                         Some(failure.clone()),
                     );
                     // The failed job or workflow run of a schedule is retained and can be retried,
-                    // so it needs a dead letter only to send a copy.
-                    let needs_dead_letter = !policy.callback.is_long_running()
+                    // so it needs a dead letter only to send a copy. Other failure classes mean that
+                    // there is no such job or run, for example because it was rejected.
+                    let is_retained = policy.callback.is_long_running()
+                        && matches!(failure.class, FailureClass::BadStatus | FailureClass::Timeout);
+                    let needs_dead_letter = !is_retained
                         || policy.dead_letter.is_some()
                         || !self.belongs_to_schedule(&task)?;
                     if needs_dead_letter {

@@ -176,7 +176,7 @@ impl fmt::Display for Failure {
 /// Category of a failed attempt. Stored by position: add variants only at the end.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub enum FailureClass {
-    /// Connection refused.
+    /// The connection was refused, or a queue or workflow rejected the job or run.
     Refused,
     /// Timed out while connecting or waiting for the response.
     Timeout,

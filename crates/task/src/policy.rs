@@ -413,7 +413,8 @@ impl Retry {
     };
 
     /// Marks a client, session or workflow step without a retry policy. It is replaced by a default
-    /// when a task or workflow run is created. It fails validation, so no request can contain it.
+    /// when a task or workflow run is created, unless the target is a queue. It fails validation,
+    /// so no request can contain it.
     ///
     /// Do not change it: it is stored with clients and hashed for idempotency keys.
     pub const UNSET: Self = Self {
@@ -522,7 +523,7 @@ impl Retry {
 pub struct RetryDefaults {
     /// For deliveries to a receiver.
     pub callback: Retry,
-    /// For new queues, and for the jobs of tasks and workflow steps.
+    /// For new queues.
     pub job: Retry,
 }
 
@@ -568,12 +569,11 @@ const COPY_RETRY: Retry = Retry {
 };
 
 impl Policy {
-    /// The retry policy, or the default for this kind of target if it is [`Retry::UNSET`].
+    /// The retry policy, or the default for this kind of target if it is [`Retry::UNSET`]. It stays
+    /// unset for a job, which then gets its queue's policy.
     pub fn effective_retry(&self, defaults: RetryDefaults) -> Retry {
-        if self.retry != Retry::UNSET {
+        if self.retry != Retry::UNSET || self.callback.is_queue() {
             self.retry
-        } else if self.callback.is_queue() {
-            defaults.job
         } else if self.callback.is_long_running() {
             // A run's steps have their own retries.
             Retry { attempts_max: 1, ..Retry::default() }

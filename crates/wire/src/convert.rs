@@ -178,6 +178,11 @@ pub fn retry_to(retry: &Retry) -> proto::RetryPolicy {
     }
 }
 
+/// Encodes a retry policy, unless it is [`Retry::UNSET`].
+pub fn optional_retry_to(retry: &Retry) -> Option<proto::RetryPolicy> {
+    (*retry != Retry::UNSET).then(|| retry_to(retry))
+}
+
 /// Encodes a dead-letter destination including its credentials, for requests that set it.
 pub fn dead_letter_to(destination: &str) -> proto::DlqPolicy {
     proto::DlqPolicy { destination: destination.to_owned() }

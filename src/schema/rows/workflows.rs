@@ -297,7 +297,7 @@ pub struct Progress {
     pub stored_bytes: u64,
     /// The quotas at the run's start or last retry.
     pub quotas: RunQuotas,
-    /// Number of running steps and child steps that have created a task.
+    /// Number of running or stopping steps and child steps that have created a task.
     pub active_steps: u32,
     /// A range that contains all steps waiting for quota.
     pub waiting_for_quota: Range<StepNumber>,
@@ -434,6 +434,12 @@ impl StepRow {
             cancel: None,
             wait: None,
         }
+    }
+
+    /// Whether the step has ended, but waits for its existing task `task` to report that the job or
+    /// child run has stopped.
+    pub fn is_stopping(&self, task: TaskId) -> bool {
+        self.state.has_ended() && self.task == Some(task)
     }
 
     pub fn has_created_task(&self) -> bool {

@@ -7,7 +7,7 @@ use boomerang_base::blocking;
 use boomerang_schema::keys::{Key, Parsed, parse_state};
 use boomerang_schema::rows::ClientRow;
 use boomerang_schema::{StoreError, codec};
-use boomerang_wire::convert::{redacted_callback, redacted_dead_letter, retry_to};
+use boomerang_wire::convert::{optional_retry_to, redacted_callback, redacted_dead_letter};
 use boomerang_wire::proto::{ClientDetails, ClientLimits, ListClientsRequest, ListClientsResponse};
 
 use super::{format_grants, namespace_names, page_limit, scan_page};
@@ -79,7 +79,9 @@ fn to_proto(node: &Node, client_id: String, row: &ClientRow, roles: Vec<String>)
             interval_min_ms: limits.interval_min_ms.unwrap_or_default(),
         }),
         callback: policy.as_ref().map(|policy| redacted_callback(&policy.callback)),
-        retry: policy.as_ref().map(|policy| retry_to(&policy.effective_retry(node.config.retry))),
+        retry: policy
+            .as_ref()
+            .and_then(|policy| optional_retry_to(&policy.effective_retry(node.config.retry))),
         dlq: policy
             .as_ref()
             .and_then(|policy| policy.dead_letter.as_deref())

@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use boomerang_base::blocking;
 use boomerang_task::{Role, Roles};
-use boomerang_wire::convert::{redacted_callback, retry_to};
+use boomerang_wire::convert::{optional_retry_to, redacted_callback, retry_to};
 use boomerang_wire::proto::{
     ListNamespacesRequest, ListNamespacesResponse, NamespaceDetails, Notices,
 };
@@ -45,7 +45,7 @@ fn list(node: &Node, session: &Session) -> Result<ListNamespacesResponse, Proble
             notices: row.notices.as_ref().filter(|_| roles.has(Role::Admin)).map(|policy| {
                 Notices {
                     callback: Some(redacted_callback(&policy.callback)),
-                    retry: Some(retry_to(&policy.retry)),
+                    retry: optional_retry_to(&policy.retry),
                 }
             }),
             retry: (row.retry != Default::default()).then(|| {

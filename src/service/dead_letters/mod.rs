@@ -21,8 +21,8 @@ use boomerang_task::{
     AccessScope, DeadLetterId, FailureClass, GroupId, InstantMs, Invalid, Permission, TaskId,
 };
 use boomerang_wire::convert::{
-    content_to, failure_class_from, failure_to, redacted_callback, redacted_dead_letter,
-    redacted_url, retry_to,
+    content_to, failure_class_from, failure_to, optional_retry_to, redacted_callback,
+    redacted_dead_letter, redacted_url,
 };
 use boomerang_wire::problems::Code;
 use boomerang_wire::proto::{DeadLetter, DeadLetterFilter};
@@ -428,7 +428,7 @@ pub(crate) fn to_proto(
         callback: Some(&policy.callback)
             .filter(|callback| !callback.is_client_default())
             .map(redacted_callback),
-        retry: Some(retry_to(&policy.retry)),
+        retry: optional_retry_to(&policy.retry),
         destination: redacted_dead_letter(policy.dead_letter.as_deref().unwrap_or_default())
             .destination,
         copy: match copy {

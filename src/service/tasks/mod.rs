@@ -37,8 +37,8 @@ use boomerang_task::{
     AccessScope, DedupHash, GroupId, InstantMs, Owner, Permission, TaskId, TaskRef,
 };
 use boomerang_wire::convert::{
-    content_to, failure_to, recurrence_to, redacted_callback, redacted_dead_letter, retry_to,
-    timetable_to,
+    content_to, failure_to, optional_retry_to, recurrence_to, redacted_callback,
+    redacted_dead_letter, timetable_to,
 };
 use boomerang_wire::problems::Code;
 use boomerang_wire::proto::{TaskDetails, TaskState};
@@ -247,7 +247,7 @@ pub(crate) fn details(
         labels: tags.labels().iter().cloned().collect(),
         key: tags.key.clone().unwrap_or_default(),
         recurrence: task.recurrence.as_ref().map(recurrence_to),
-        retry: policy.as_ref().map(|policy| retry_to(&policy.retry)),
+        retry: policy.as_ref().and_then(|policy| optional_retry_to(&policy.retry)),
         dlq: policy
             .as_ref()
             .and_then(|policy| policy.dead_letter.as_deref())

@@ -81,7 +81,11 @@ pub(crate) async fn cancel(
     let stopped =
         current_run.wait_until(&service.jobs.tracker, WAIT_SLICE, |run| match target_step {
             Some(step_ref) => Ok(run.step(step_ref)?.state.has_ended()),
-            None => Ok(matches!(run.row.progress.phase, Phase::Closing | Phase::Ended)),
+            None if run.row.spec.compensations.is_empty() => {
+                Ok(matches!(run.row.progress.phase, Phase::Closing | Phase::Ended))
+            }
+            // Compensations can take much longer, so do not wait for them.
+            None => Ok(run.row.progress.ended.ended() == run.row.spec.compensations.start),
         });
     let has_stopped = stopped.await.map_err(after_commit_error)?;
     let state = run_state(&current_run.row.progress, service.node.clock.now_ms()).into();

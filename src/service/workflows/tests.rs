@@ -330,6 +330,24 @@ async fn cancel_reports_steps_and_propagates_to_jobs_and_child_runs() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn cancel_responds_before_compensations_end() {
+    let fixture = start_node().await;
+    let step = json!({"id": "job", "queue": "q", "compensate": {"signal": "undone"}});
+    let run_id = put_and_start(&fixture, json!({"steps": [step]})).await;
+    let linked = async || steps(&fixture, &run_id).await.into_iter().find(|s| !s.job_id.is_empty());
+    fixture.wait_until("the job should be submitted", linked).await;
+    let response = fixture.call(&fixture.client(), cancel_request(&run_id, "")).await.unwrap();
+    assert_eq!(
+        (response.in_progress, response.possibly_in_flight.join(" ")),
+        (false, "job".into())
+    );
+    let signal =
+        proto::SignalWorkflowRunRequest { signal: "undone".into(), ..signal_request(&run_id) };
+    fixture.call(&fixture.client(), signal).await.unwrap();
+    assert_eq!(wait_for_end(&fixture, &run_id).await.state(), State::Cancelled);
+}
+
+#[tokio::test(start_paused = true)]
 async fn run_larger_than_one_command_fails_and_is_retried() {
     let fixture = start_node().await;
     fixture.set_receiver_behavior(ReceiverBehavior::Reject);
@@ -402,6 +420,27 @@ fn task_for(workflow: &str) -> proto::Task {
     let callback =
         Some(proto::CallbackConfig { protocol, endpoint: workflow.into(), ..Default::default() });
     proto::Task { callback, delay_ms: 1, payload: "{}".into(), ..local_task() }
+}
+
+#[tokio::test(start_paused = true)]
+async fn rejected_occurrence_of_schedule_becomes_dead_letter() {
+    let fixture = start_node().await;
+    put(&fixture, "w", single_callback()).await;
+    let schedule = proto::Task {
+        name: "s".into(),
+        schedule: true,
+        delay_ms: 1_000,
+        repeat_interval_ms: 3_600_000,
+        payload: "{}".into(),
+        callback: task_for("w").callback,
+        ..Default::default()
+    };
+    fixture.call(&fixture.client(), schedule).await.unwrap();
+    let input = json!({"type": "object", "required": ["order"], "properties": {"order": {"type": "string"}}});
+    put(&fixture, "w", json!({"input": input, "steps": [{"id": "a", "callback": URL}]})).await;
+    let dead_letter =
+        fixture.wait_until("a dead letter", async || fixture.dead_letters().await.pop()).await;
+    assert!(dead_letter.failure.unwrap().text.starts_with("workflow://w: "));
 }
 
 #[tokio::test(start_paused = true)]

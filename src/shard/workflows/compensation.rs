@@ -4,11 +4,16 @@
 //! ordinary steps, in reverse topological order. They have no edges: once the ordinary steps have
 //! ended, [`Progress::compensation`] visits them one at a time.
 //!
+//! A job or child run can go on executing after its step was cancelled or timed out. In a run that
+//! has compensations, such a step is *stopping*: it has ended, but keeps its task until that task
+//! reports the end of the job or child run. No compensation starts while a step is stopping.
+//!
 //! [`Progress::compensation`]: boomerang_schema::rows::workflows::Progress::compensation
 
+use boomerang_faults::Fault;
 use boomerang_schema::StoreError;
 use boomerang_schema::keys::workflows::StepRef;
-use boomerang_schema::rows::workflows::StepRow;
+use boomerang_schema::rows::workflows::{Phase, StepRow};
 use boomerang_task::workflow::{Compensates, OnFailure, Step, StepNumber, StepState};
 
 use super::driver::Driver;
@@ -19,15 +24,30 @@ impl Driver<'_, '_, '_> {
         step >= self.spec.compensations.start
     }
 
-    /// Whether the run must wait for its current compensation.
-    pub fn is_compensation_active(&self) -> Result<bool, StoreError> {
+    /// Whether a step that ends now must wait for its job or child run to stop.
+    pub fn may_compensate(&self) -> bool {
+        !self.spec.compensations.is_empty()
+            && self.run.phase == Phase::Running
+            && !self.run.skips_finally
+    }
+
+    /// Whether the run must wait for its current compensation or for a stopping step. Call it only
+    /// after the ordinary steps have ended.
+    pub fn is_compensation_blocked(&self) -> Result<bool, StoreError> {
+        if !self.spec.compensations.is_empty() && self.run.active_steps > 0 {
+            return Ok(true);
+        }
         let Some(step) = self.run.compensation else { return Ok(false) };
         Ok(!self.step(step)?.state.has_ended())
     }
 
     /// Schedules the next compensation. Returns false if none is left.
     pub fn next_compensation(&mut self) -> bool {
-        let next = self.run.compensation.map_or(self.spec.compensations.start, |step| step + 1);
+        let next = if Fault::CompensateForward.is_on() {
+            self.run.compensation.unwrap_or(self.spec.compensations.end).wrapping_sub(1)
+        } else {
+            self.run.compensation.map_or(self.spec.compensations.start, |step| step + 1)
+        };
         let exists = self.spec.compensations.contains(&next);
         if exists {
             // Compensations get a byte budget of their own, so that a run that failed by exceeding
@@ -80,6 +100,6 @@ impl Driver<'_, '_, '_> {
     /// Whether `step` may have been undone, so that a retry of the run must repeat it.
     pub fn is_compensated(&self, step: &Step) -> Result<bool, StoreError> {
         let Some(compensation) = step.compensation else { return Ok(false) };
-        Ok(self.step(compensation)?.started_ms > 0)
+        Ok(self.step(compensation)?.started_ms > 0 && !Fault::KeepCompensated.is_on())
     }
 }

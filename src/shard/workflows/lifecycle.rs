@@ -97,7 +97,7 @@ impl Driver<'_, '_, '_> {
             self.evaluate_step(step.into())?;
         } else if self.run.phase == Phase::Running
             && self.run.ended.ended() == ordinary_steps
-            && !self.is_compensation_active()?
+            && !self.is_compensation_blocked()?
         {
             self.close()?;
         } else {

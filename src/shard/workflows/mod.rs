@@ -7,7 +7,7 @@
 //! resumes the run in a later command. Evaluating a step acts only on the step's stored state, so a
 //! redundant evaluation is harmless.
 //!
-//! A workflow may have a `finally` step for cleanup, which runs after all other steps have ended.
+//! A workflow may have compensations and a `finally` step, which run after the other steps.
 //!
 //! - [`catalog`]: definitions, stored in the system shard
 //! - [`start`]: new runs, with their idempotency and concurrency keys

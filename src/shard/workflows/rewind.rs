@@ -59,7 +59,11 @@ impl Driver<'_, '_, '_> {
                 .fan_out
                 .filter(|_| !is_outdated)
                 .map(|fan_out| FanOut { count: fan_out.count, ..FanOut::default() });
-            row = StepRow { predecessors, fan_out, ..StepRow::new(step.into()) };
+            // An earlier attempt of a compensation may have undone its step, even if the
+            // compensation never starts again. `is_compensated` reads that from the start time.
+            let is_kept = keeps_compensations && definition.step.compensates.is_some();
+            let started_ms = if is_kept { row.started_ms } else { 0 };
+            row = StepRow { predecessors, fan_out, started_ms, ..StepRow::new(step.into()) };
         }
         self.put(RunRowKind::Step, step, &row);
         Ok(Some(Rewind { from, step: step + 1, ..Rewind::default() }))

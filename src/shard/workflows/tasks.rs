@@ -51,7 +51,8 @@ impl Shard<'_, '_> {
             Outcome::AcknowledgedWithOutput(output) => Ok(output.clone()),
             Outcome::Failed(failure)
                 if !failure.is_final
-                    && cursor.attempt < self.policy(task.policy)?.retry.attempts_max =>
+                    && cursor.attempt < self.policy(task.policy)?.retry.attempts_max
+                    && !self.is_stopping(id, step_task)? =>
             {
                 return Ok(false);
             }
@@ -61,10 +62,16 @@ impl Shard<'_, '_> {
         if step_task.cancels.is_none() {
             let mut driver = Driver::open_existing(self, step_task.run)?;
             let row = StepRow { attempts, ..driver.step(step_task.step_ref)? };
+            driver.run.active_steps -= u32::from(row.is_stopping(id));
             driver.report(step_task.step_ref, row, result);
             driver.drive()?;
         }
         Ok(true)
+    }
+
+    fn is_stopping(&mut self, id: TaskId, step_task: StepTask) -> Result<bool, StoreError> {
+        let Some(driver) = Driver::open(self, step_task.run)? else { return Ok(false) };
+        Ok(driver.step(step_task.step_ref)?.is_stopping(id))
     }
 
     /// Handles a timer task or a run's main task that has become due. Neither is delivered to a
@@ -111,8 +118,17 @@ impl Shard<'_, '_> {
             self.task(task)?.and_then(|task| task.kind.workflow_kind())
         {
             let mut driver = Driver::open_existing(self, run)?;
-            let row = StepRow { link, reason, ..driver.step(step_ref)? };
-            driver.put(RunRowKind::Step, step_ref, &row);
+            let row = driver.step(step_ref)?;
+            if !row.is_stopping(task) {
+                driver.put(RunRowKind::Step, step_ref, &StepRow { link, reason, ..row });
+            } else if link.is_some() {
+                driver.put(RunRowKind::Step, step_ref, &StepRow { link, ..row });
+            } else if let Some((id, task, cursor)) = driver.shard.task_with_cursor(Some(task))? {
+                // There is no job to wait for, and the queue may never accept one.
+                driver.shard.remove(id, &task, &cursor)?;
+                driver.run.active_steps -= 1;
+                driver.drive()?;
+            }
         }
         Ok(())
     }
@@ -238,7 +254,8 @@ impl Driver<'_, '_, '_> {
     }
 
     /// Removes a step's remaining tasks. If one of them may already have started a job or child
-    /// run, creates a new task to cancel that job or run.
+    /// run, creates a new task to cancel that job or run. A [stopping](super::compensation) step
+    /// keeps its task.
     pub fn remove_step_tasks(&mut self, row: &mut StepRow) -> Result<(), StoreError> {
         self.run.active_steps -= u32::from(row.has_created_task());
         if let Some((id, task, cursor)) = self.shard.task_with_cursor(row.timer_task.take())? {
@@ -249,10 +266,16 @@ impl Driver<'_, '_, '_> {
         };
         let maybe_in_flight = self.shard.is_covered_by_watermark(&cursor);
         row.attempts = cursor.attempt - u32::from(!maybe_in_flight);
-        self.shard.remove(id, &task, &cursor)?;
+        let must_cancel =
+            maybe_in_flight && self.shard.policy(task.policy)?.callback.is_long_running();
+        // A running step has a reason only if its queue has not accepted its job.
+        if must_cancel && self.may_compensate() && row.reason.is_empty() {
+            self.run.active_steps += 1;
+        } else {
+            self.shard.remove(id, &task, &cursor)?;
+        }
         if let Some(WorkflowTaskKind::Deliver(step_task)) = task.kind.workflow_kind()
-            && maybe_in_flight
-            && self.shard.policy(task.policy)?.callback.is_long_running()
+            && must_cancel
         {
             let kind = TaskKind::Run(Box::new(WorkflowTaskKind::Deliver(StepTask {
                 cancels: Some((id, cursor.attempt)),

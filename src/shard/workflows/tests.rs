@@ -1,6 +1,7 @@
 //! End-to-end tests of workflow runs on in-memory rows. The fixture acts as the leader, and finds
 //! due tasks only through the due-time index.
 
+mod compensations;
 mod starts;
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -385,110 +386,6 @@ pub(crate) fn sample_log() -> Vec<Bytes> {
     shard.control(wide_run, cancel());
     starts::extend_sample_log(&mut shard);
     shard.log
-}
-
-fn compensated(id: &str, after: &[&str]) -> Value {
-    let payload = format!("{{{{steps.{id}.output?}}}}");
-    json!({"id": id, "after": after, "callback": URL, "compensate": {"callback": URL, "payload": payload}})
-}
-
-/// Steps 0 to 3, then `ship.compensate` (4), `charge.compensate` (5) and `reserve.compensate` (6).
-fn order() -> Value {
-    json!({
-        "steps": [
-            call("check", &[]),
-            compensated("reserve", &["check"]),
-            compensated("charge", &["reserve"]),
-            compensated("ship", &["charge"]),
-        ],
-        "finally": {"callback": URL},
-    })
-}
-
-#[test]
-fn failed_run_is_undone_in_reverse_and_retry_repeats_compensated_steps() {
-    let mut shard = TestShard::default();
-    let id = shard.start(&order());
-    assert_eq!(
-        shard.run_until_idle(&["ship"]).join(" "),
-        "check reserve charge ship charge.compensate reserve.compensate finally"
-    );
-    assert_eq!(shard.outcome(id), Some(Failed));
-    assert_eq!(shard.states(id)[4..], [Omitted, Succeeded, Succeeded, Succeeded]);
-    shard.control(id, retry_from(None));
-    assert_eq!(shard.run_until_idle(&[]).join(" "), "reserve charge ship finally");
-    assert_eq!(shard.outcome(id), Some(Succeeded));
-    assert_eq!(shard.states(id)[4..], [Omitted, Omitted, Omitted, Succeeded]);
-    shard.assert_pruned_after_retention(&[id]);
-}
-
-#[test]
-fn failed_compensation_stops_the_others_until_it_is_retried() {
-    let mut shard = TestShard::default();
-    let id = shard.start(&order());
-    let called = shard.run_until_idle(&["ship", "charge.compensate"]);
-    assert_eq!(called[4..], ["charge.compensate", "finally"]);
-    assert!(shard.run(id).full_reason().contains("incomplete: step 'charge.compensate' failed"));
-    for step in [None, Some(6)] {
-        let reply = shard.control(id, retry_from(step));
-        assert!(matches!(reply, RunReply::Rejected(RunRejection::Conflict(_))), "{reply:?}");
-    }
-    shard.control(id, retry_from(Some(5)));
-    let called = shard.run_until_idle(&["reserve.compensate"]);
-    assert_eq!(called, ["charge.compensate", "reserve.compensate", "finally"]);
-    shard.control(id, retry_from(Some(6)));
-    assert_eq!(shard.run_until_idle(&[]), ["reserve.compensate", "finally"]);
-    assert_eq!(shard.outcome(id), Some(Failed));
-    assert_eq!(shard.run(id).full_reason(), shard.run(id).reason);
-    shard.control(id, retry_from(None));
-    assert_eq!(shard.run_until_idle(&[]).join(" "), "reserve charge ship finally");
-    shard.assert_pruned_after_retention(&[id]);
-}
-
-#[test]
-fn cancellation_compensates_a_step_that_was_in_flight() {
-    let mut shard = TestShard::default();
-    let id = shard.start(&order());
-    for _ in ["check", "reserve"] {
-        shard.apply(vec![shard.due().1[0].settle(true)]);
-    }
-    shard.control(id, cancel());
-    shard.apply(vec![shard.due().1[0].settle(true)]);
-    let calls = shard.due().1;
-    assert_eq!(calls.len(), 1, "compensations run one at a time");
-    assert_eq!((&*calls[0].name, &*calls[0].payload), ("reserve.compensate", &b"\"reserve\""[..]));
-    shard.run_until_idle(&[]);
-    assert_eq!(shard.outcome(id), Some(Cancelled));
-    assert_eq!(shard.states(id)[4..7], [Omitted, Succeeded, Succeeded]);
-}
-
-#[test]
-fn compensation_options_and_fan_out() {
-    let undo = json!({"callback": URL, "for_each": 2, "on_failure": "continue"});
-    let definition = json!({"steps": [
-        compensated("first", &[]),
-        {"id": "each", "after": ["first"], "for_each": 2, "limit": 1, "callback": URL, "compensate": undo},
-        {"id": "last", "after": ["each"], "callback": URL, "compensate": {"callback": URL, "include_failed": true}},
-    ]});
-    let rest = "each.compensate[0] each.compensate[1] first.compensate";
-    for (failing, expected) in [
-        (&["each[1]"][..], format!("first each[0] each[1] {rest}")),
-        (
-            &["last", "each.compensate[0]"],
-            format!("first each[0] each[1] last last.compensate {rest}"),
-        ),
-    ] {
-        let mut shard = TestShard::default();
-        let id = shard.start(&definition);
-        let mut called = shard.run_until_idle(failing);
-        // The children of one step are called in no particular order.
-        let count = called.len();
-        called[count - 3..count - 1].sort();
-        assert_eq!(called.join(" "), expected);
-        shard.control(id, retry_from(None));
-        assert_eq!(shard.run_until_idle(&[]).join(" "), "first each[0] each[1] last");
-        shard.assert_pruned_after_retention(&[id]);
-    }
 }
 
 /// A step in the reference model.

@@ -32,13 +32,12 @@ pub struct Graph {
 }
 
 impl Graph {
-    /// Sets the retry policy of the callback and job steps that have none. Call it before starting
-    /// a run.
+    /// Sets the retry policy of the callback steps that have none. Call it before starting a run. A
+    /// job step without a policy gets its queue's.
     pub fn with_retry_defaults(mut self, defaults: RetryDefaults) -> Self {
         for work in self.steps.iter_mut().flat_map(|step| &mut step.work) {
-            if work.retry == Retry::UNSET {
-                work.retry =
-                    if work.kind() == "callback" { defaults.callback } else { defaults.job };
+            if work.retry == Retry::UNSET && work.kind() == "callback" {
+                work.retry = defaults.callback;
             }
         }
         self

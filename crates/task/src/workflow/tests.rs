@@ -542,7 +542,7 @@ fn retry_defaults_depend_on_the_kind_of_step() {
     for (step, expected) in [
         (json!({"id": "s", "callback": "http://h/"}), (36, 20)),
         (json!({"id": "s", "callback": "http://h/", "retry": {"attempts": 2}}), (2, 20)),
-        (json!({"id": "s", "queue": "q"}), (3, 0)),
+        (json!({"id": "s", "queue": "q"}), (crate::Retry::UNSET.attempts_max, 0)),
         (json!({"id": "s", "queue": "q", "retry": {"attempts": 2}}), (2, 0)),
         (json!({"id": "s", "workflow": "child"}), (1, 0)),
     ] {

@@ -1,0 +1,253 @@
+//! Tests of compensation.
+
+use super::*;
+
+fn compensated(id: &str, after: &[&str]) -> Value {
+    let payload = format!("{{{{steps.{id}.output?}}}}");
+    json!({"id": id, "after": after, "callback": URL, "compensate": {"callback": URL, "payload": payload}})
+}
+
+/// Steps 0 to 3, then `ship.compensate` (4), `charge.compensate` (5) and `reserve.compensate` (6).
+fn order() -> Value {
+    json!({
+        "steps": [
+            call("check", &[]),
+            compensated("reserve", &["check"]),
+            compensated("charge", &["reserve"]),
+            compensated("ship", &["charge"]),
+        ],
+        "finally": {"callback": URL},
+    })
+}
+
+#[test]
+fn failed_run_is_undone_in_reverse_and_retry_repeats_compensated_steps() {
+    let mut shard = TestShard::default();
+    let id = shard.start(&order());
+    assert_eq!(
+        shard.run_until_idle(&["ship"]).join(" "),
+        "check reserve charge ship charge.compensate reserve.compensate finally"
+    );
+    assert_eq!(shard.outcome(id), Some(Failed));
+    assert_eq!(shard.states(id)[4..], [Omitted, Succeeded, Succeeded, Succeeded]);
+    shard.control(id, retry_from(None));
+    assert_eq!(shard.run_until_idle(&[]).join(" "), "reserve charge ship finally");
+    assert_eq!(shard.outcome(id), Some(Succeeded));
+    assert_eq!(shard.states(id)[4..], [Omitted, Omitted, Omitted, Succeeded]);
+    shard.assert_pruned_after_retention(&[id]);
+}
+
+#[test]
+fn failed_compensation_stops_the_others_until_it_is_retried() {
+    let mut shard = TestShard::default();
+    let id = shard.start(&order());
+    let called = shard.run_until_idle(&["ship", "charge.compensate"]);
+    assert_eq!(called[4..], ["charge.compensate", "finally"]);
+    assert!(shard.run(id).full_reason().contains("incomplete: step 'charge.compensate' failed"));
+    for step in [None, Some(6)] {
+        let reply = shard.control(id, retry_from(step));
+        assert!(matches!(reply, RunReply::Rejected(RunRejection::Conflict(_))), "{reply:?}");
+    }
+    shard.control(id, retry_from(Some(5)));
+    let called = shard.run_until_idle(&["reserve.compensate"]);
+    assert_eq!(called, ["charge.compensate", "reserve.compensate", "finally"]);
+    shard.control(id, retry_from(Some(6)));
+    assert_eq!(shard.run_until_idle(&[]), ["reserve.compensate", "finally"]);
+    assert_eq!(shard.outcome(id), Some(Failed));
+    assert_eq!(shard.run(id).full_reason(), shard.run(id).reason);
+    shard.control(id, retry_from(None));
+    assert_eq!(shard.run_until_idle(&[]).join(" "), "reserve charge ship finally");
+    shard.assert_pruned_after_retention(&[id]);
+}
+
+#[test]
+fn cancellation_compensates_a_step_that_was_in_flight() {
+    let mut shard = TestShard::default();
+    let id = shard.start(&order());
+    for _ in ["check", "reserve"] {
+        shard.apply(vec![shard.due().1[0].settle(true)]);
+    }
+    shard.control(id, cancel());
+    shard.apply(vec![shard.due().1[0].settle(true)]);
+    let calls = shard.due().1;
+    assert_eq!(calls.len(), 1, "compensations run one at a time");
+    assert_eq!((&*calls[0].name, &*calls[0].payload), ("reserve.compensate", &b"\"reserve\""[..]));
+    shard.run_until_idle(&[]);
+    assert_eq!(shard.outcome(id), Some(Cancelled));
+    assert_eq!(shard.states(id)[4..7], [Omitted, Succeeded, Succeeded]);
+}
+
+#[test]
+fn compensation_options_and_fan_out() {
+    let undo = json!({"callback": URL, "for_each": 2, "on_failure": "continue"});
+    let definition = json!({"steps": [
+        compensated("first", &[]),
+        {"id": "each", "after": ["first"], "for_each": 2, "limit": 1, "callback": URL, "compensate": undo},
+        {"id": "last", "after": ["each"], "callback": URL, "compensate": {"callback": URL, "include_failed": true}},
+    ]});
+    let rest = "each.compensate[0] each.compensate[1] first.compensate";
+    for (failing, expected) in [
+        (&["each[1]"][..], format!("first each[0] each[1] {rest}")),
+        (
+            &["last", "each.compensate[0]"],
+            format!("first each[0] each[1] last last.compensate {rest}"),
+        ),
+    ] {
+        let mut shard = TestShard::default();
+        let id = shard.start(&definition);
+        let mut called = shard.run_until_idle(failing);
+        // The children of one step are called in no particular order.
+        let count = called.len();
+        called[count - 3..count - 1].sort();
+        assert_eq!(called.join(" "), expected);
+        shard.control(id, retry_from(None));
+        assert_eq!(shard.run_until_idle(&[]).join(" "), "first each[0] each[1] last");
+        shard.assert_pruned_after_retention(&[id]);
+    }
+}
+
+#[test]
+fn retry_repeats_step_whose_compensation_was_reset_and_then_skipped() {
+    let mut shard = TestShard::default();
+    let definition = json!({"concurrency": {"key": "k", "limit": 1}, "steps": [
+        compensated("reserve", &[]),
+        call("ship", &["reserve"]),
+    ]});
+    let id = shard.start(&definition);
+    shard.run_until_idle(&["ship", "reserve.compensate"]);
+    // The second run keeps the retry queued, so the compensation does not start again.
+    shard.start(&definition);
+    shard.control(id, retry_from(Some(2)));
+    shard.control(id, RunAction::Cancel(Some(StepRef::from(2)), "skip".into()));
+    shard.run_until_idle(&[]);
+    shard.control(id, retry_from(None));
+    assert_eq!(shard.run_until_idle(&[]), ["reserve", "ship"]);
+}
+
+/// Starts a run, and cancels it while its second step executes `work`. Returns that step's call.
+fn cancel_during(shard: &mut TestShard, mut work: Value) -> (TaskId, Call) {
+    (work["id"], work["after"]) = (json!("ship"), json!(["reserve"]));
+    let id = shard.start(&json!({"steps": [compensated("reserve", &[]), work]}));
+    shard.apply(vec![shard.due().1[0].settle(true)]);
+    let ship = shard.due().1.remove(0);
+    shard.control(id, cancel());
+    let cancellation = shard.due().1.into_iter().find(|call| call.name == "cancel ship").unwrap();
+    shard.apply(vec![cancellation.settle(true)]);
+    assert_eq!(shard.states(id), [Succeeded, Cancelled, StepState::Waiting]);
+    (id, ship)
+}
+
+#[test]
+fn compensation_waits_for_cancelled_job_or_child_run() {
+    for work in [json!({"queue": "q"}), json!({"workflow": "child", "retry": {"attempts": 2}})] {
+        let mut shard = TestShard::default();
+        let (id, ship) = cancel_during(&mut shard, work);
+        shard.request(RunRequest::Link { task: ship.id, to: id });
+        assert_eq!(shard.steps(id)[1].reason, "the run was cancelled");
+        shard.apply(vec![ship.settle(false)]);
+        assert_eq!(shard.run_until_idle(&[]), ["reserve.compensate"]);
+        assert_eq!(shard.outcome(id), Some(Cancelled));
+        shard.assert_pruned_after_retention(&[id]);
+    }
+}
+
+#[test]
+fn compensation_does_not_wait_for_job_that_was_not_accepted() {
+    let mut shard = TestShard::default();
+    let (id, ship) = cancel_during(&mut shard, json!({"queue": "q"}));
+    shard.request(RunRequest::Blocked { task: ship.id, reason: "too many queues".into() });
+    assert_eq!(shard.run_until_idle(&[]), ["reserve.compensate"]);
+    shard.assert_pruned_after_retention(&[id]);
+}
+
+/// Runs a random graph with random failures and cancellations, and retries it until it succeeds.
+/// Models the receivers as the set of steps whose effect is in place, and checks each call and each
+/// outcome against that set.
+fn check_effects(rng: &mut StdRng) -> Result<(), String> {
+    let count = rng.random_range(1..8usize);
+    let (mut steps, mut ancestors) = (Vec::new(), Vec::<BTreeSet<usize>>::new());
+    let undoable: BTreeSet<usize> = (0..count).filter(|_| rng.random_bool(0.7)).collect();
+    for number in 0..count {
+        let after: Vec<usize> = (0..number).filter(|_| rng.random_bool(0.4)).collect();
+        let names: Vec<String> = after.iter().map(|step| format!("s{step}")).collect();
+        let mut step =
+            json!({"id": format!("s{number}"), "after": names, "retry": {"attempts": 1}});
+        let (kind, target) = if rng.random_bool(0.5) { ("queue", "q") } else { ("callback", URL) };
+        step[kind] = json!(target);
+        step["on_failure"] = json!(if rng.random_bool(0.5) { "fail_run" } else { "fail_branch" });
+        if undoable.contains(&number) {
+            step["compensate"] = json!({"callback": URL});
+        }
+        steps.push(step);
+        let mut all: BTreeSet<usize> = after.iter().copied().collect();
+        all.extend(after.iter().flat_map(|step| ancestors[*step].iter().copied()));
+        ancestors.push(all);
+    }
+    let (definition, mut shard) = (json!({"steps": steps}), TestShard::default());
+    let ensure = |holds: bool, problem: &str| {
+        if holds { Ok(()) } else { Err(format!("{problem}: {definition}")) }
+    };
+    let (id, mut effects) = (shard.start(&definition), BTreeSet::<usize>::new());
+    for failure_rate in [0.2, 0.2, 0.0] {
+        let mut called = BTreeSet::new();
+        while shard.outcome(id).is_none() {
+            let (mut requests, mut calls) = shard.due();
+            ensure(requests.len() + calls.len() > 0, "the run is stuck")?;
+            calls.shuffle(rng);
+            if let Some(call) = calls.first() {
+                ensure(called.insert(call.name.clone()), "a call was repeated")?;
+                let mut succeeds = true;
+                if let Some(name) = call.name.strip_suffix(".compensate") {
+                    let step: usize = name[1..].parse().unwrap();
+                    let is_needed = effects
+                        .intersection(&undoable)
+                        .any(|other| ancestors[*other].contains(&step));
+                    ensure(!is_needed, "a step was undone before a step that depends on it")?;
+                    effects.remove(&step);
+                } else if let Some(name) = call.name.strip_prefix('s') {
+                    let step: usize = name.parse().unwrap();
+                    ensure(ancestors[step].is_subset(&effects), "a dependency was not repeated")?;
+                    succeeds = !rng.random_bool(failure_rate);
+                    effects.extend(succeeds.then_some(step));
+                }
+                requests.push(call.settle(succeeds));
+            }
+            shard.apply(requests);
+            if rng.random_bool(failure_rate / 4.0) {
+                shard.control(id, cancel());
+            }
+        }
+        // Settle the remaining cancellation tasks.
+        shard.run_until_idle(&[]);
+        if shard.outcome(id) == Some(Succeeded) {
+            break;
+        }
+        ensure(effects.is_disjoint(&undoable), "a step was not undone")?;
+        shard.control(id, retry_from(None));
+    }
+    ensure(effects.len() == count, "a step was not repeated")?;
+    shard.assert_pruned_after_retention(&[id]);
+    Ok(())
+}
+
+#[test]
+fn random_graphs_are_undone_in_reverse_and_repeated() {
+    for seed in rounds(100) {
+        check_effects(&mut seed.rng()).unwrap();
+    }
+}
+
+#[test]
+fn injected_compensation_faults_are_detected() {
+    for (fault, expected) in
+        [(Fault::CompensateForward, "undone before"), (Fault::KeepCompensated, "not repeated")]
+    {
+        boomerang_faults::on_this_thread(&[fault]);
+        let is_detected = (0..100).any(|seed| {
+            check_effects(&mut rand::SeedableRng::seed_from_u64(seed))
+                .is_err_and(|problem| problem.contains(expected))
+        });
+        assert!(is_detected, "{fault} should be detected");
+    }
+    boomerang_faults::on_this_thread(&[]);
+}
