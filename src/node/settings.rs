@@ -55,7 +55,7 @@ pub struct NodeFlags {
     /// Listen address for clients; port 0 picks a free port
     #[arg(long, value_name = "ADDR", env = "BOOMERANG_TCP_ADDR", default_value = "127.0.0.1:9973")]
     pub tcp_addr: String,
-    /// Listen address for HTTP, including health, readiness and metrics
+    /// Listen address for the REST API, panel, health checks and metrics
     #[arg(
         long,
         value_name = "ADDR",

@@ -166,7 +166,7 @@ async fn send_notices(node: &Arc<Node>, unsent: &mut HashMap<NamespaceId, Incide
         let session = Session::internal(caller, Some(policy), ClientLimits::default());
         let body = json!({
             "namespace": name.as_str(),
-            "dead": summary.dead,
+            "failed": summary.dead,
             "missed": summary.missed,
             "first": summary.first.iter().map(to_json).collect::<Vec<_>>(),
         });
@@ -194,7 +194,7 @@ fn to_json(incident: &Incident) -> Value {
         incident;
     let tags = tags.clone().unwrap_or_default();
     let mut event = json!({
-        "event": if dead.is_some() { "dead" } else { "missed" },
+        "event": if dead.is_some() { "failed" } else { "missed" },
         "task": task.to_string(),
         "client": client.as_str(),
         "occurrence": occurrence,
@@ -253,7 +253,7 @@ mod tests {
         );
         let body: Value = serde_json::from_slice(&pending_tasks[0].payload).unwrap();
         assert_eq!(
-            (&body["namespace"], &body["dead"], &body["missed"]),
+            (&body["namespace"], &body["failed"], &body["missed"]),
             (&json!("default"), &json!(1), &json!(0))
         );
         let first = body["first"].as_array().unwrap();

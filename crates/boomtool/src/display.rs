@@ -86,10 +86,14 @@ fn timetable_text(task: &TaskView) -> String {
 }
 
 pub fn task_text(task: &TaskView) -> String {
+    let state = match task.ended_ms {
+        Some(_) => state_text(task.state).to_owned(),
+        None => format!("{}, version {}", state_text(task.state), task.version),
+    };
     let mut rows = vec![
         ("task", task.task_id.to_string()),
         ("client", task.client_id.clone()),
-        ("state", format!("{}, version {}", state_text(task.state), task.version)),
+        ("state", state),
     ];
     rows.extend(non_empty(&task.pause_note).map(|note| ("pause note", note.to_owned())));
     rows.extend(tags_rows(&task.tags));
@@ -122,6 +126,9 @@ pub fn task_text(task: &TaskView) -> String {
     rows.extend(job_rows(job));
     if task.ended_ms.is_none() {
         rows.push(("payload", payload_text(payload_of(&task.payload, job), usize::MAX)));
+    } else {
+        // These are not retained for a finished task.
+        rows.retain(|(name, _)| !["first due", "repeats", "callback", "retries"].contains(name));
     }
     key_value_table(rows)
 }

@@ -23,6 +23,14 @@ pub fn is_false(value: &bool) -> bool {
     !value
 }
 
+/// Rewords serde_json's "expected value", which it also reports for an enum that is not a string.
+pub fn explain_error(message: &str) -> &str {
+    match message {
+        "expected value" => "must be valid JSON; a choice is written as a string in double quotes",
+        other => other,
+    }
+}
+
 /// A value that must be a JSON object. Serde's derive would also accept an array of the fields.
 pub struct Object<T>(pub T);
 

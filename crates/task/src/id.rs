@@ -127,6 +127,12 @@ impl FromStr for TaskRef {
             None => match text.strip_prefix("key:") {
                 Some("") => Err(Invalid::new("task_id: 'key:' must be followed by a key")),
                 Some(key) => Ok(Self::Key(key.to_owned())),
+                None if !text.is_empty() && uuid::Uuid::try_parse(text).is_err() => {
+                    Err(Invalid::new(format!(
+                        "task_id: '{}' is not a UUID; to use a key, write key:KEY",
+                        excerpt(text)
+                    )))
+                }
                 None => text.parse().map(Self::Id),
             },
         }
@@ -378,7 +384,7 @@ mod tests {
         assert_eq!(TaskRef::Key("a".into()).to_string(), "key:a");
         assert!("key:".parse::<TaskRef>().is_err());
         for (text, expected) in
-            [("nightly", "is not a UUID"), ("@", "name of a schedule"), ("", "is empty")]
+            [("nightly", "write key:KEY"), ("@", "name of a schedule"), ("", "is empty")]
         {
             let error = text.parse::<TaskRef>().unwrap_err().to_string();
             assert!(error.contains(expected), "{text:?}: {error}");

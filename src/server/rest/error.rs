@@ -76,6 +76,10 @@ fn rest_message(text: String) -> String {
                 callback"
             .to_owned();
     }
+    // A schedule's `workflow` is stored as a callback, so that field name could mislead.
+    if text.starts_with("callback: workflow '") {
+        return text["callback: ".len()..].to_owned();
+    }
     if let Some(reason) = text.strip_prefix("timetable: ") {
         return format!("cron, every, at: the timetable is invalid: {reason}");
     }

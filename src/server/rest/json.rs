@@ -12,7 +12,7 @@ use axum::http::{HeaderMap, StatusCode};
 use axum::response::{IntoResponse, Response};
 use boomerang_model::Page;
 use boomerang_model::admin::overview::TaskCountQuery;
-use boomerang_model::json::Object;
+use boomerang_model::json::{Object, explain_error};
 use boomerang_model::tasks::TaskPage;
 use boomerang_wire::decoded_size;
 use bytes::Bytes;
@@ -198,7 +198,7 @@ fn error_with_path(path: &str, error: &impl ToString) -> String {
         // The path locates the error, so drop the line and column.
         false => format!(
             "{path}: {}",
-            text.split_once(" at line ").map_or(&*text, |(message, _)| message)
+            explain_error(text.split_once(" at line ").map_or(&*text, |(message, _)| message))
         ),
     }
 }

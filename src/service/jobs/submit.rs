@@ -91,6 +91,9 @@ pub(crate) fn check(
     ] {
         check_field_size(field, value.len(), KEY_BYTES_MAX)?;
     }
+    if key.chars().any(char::is_control) {
+        return Err(Problem::invalid("key: contains control characters"));
+    }
     if queue.partitions > 1
         && !key.is_empty()
         && !concurrency_key.is_empty()
@@ -103,7 +106,7 @@ pub(crate) fn check(
     }
     let on_conflict = match proto::OnConflict::try_from(job.on_conflict) {
         Ok(proto::OnConflict::Keep) => OnConflict::Keep,
-        Ok(_) if key.is_empty() => return Err(Problem::invalid("on_conflict: requires key")),
+        Ok(_) if key.is_empty() => return Err(Problem::invalid("on_conflict: requires a key")),
         Ok(proto::OnConflict::Replace) => OnConflict::Replace,
         Ok(proto::OnConflict::Reject) => OnConflict::Reject,
         Err(_) => return Err(Problem::invalid("on_conflict: unknown enum value")),

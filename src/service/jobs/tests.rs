@@ -929,6 +929,7 @@ async fn invalid_job_error_names_the_field() {
         ("due_ms", NewJob { due_ms: u64::MAX, ..named("") }),
         ("on_conflict", NewJob { on_conflict: OnConflict::Replace.into(), ..named("") }),
         ("key", NewJob { key: "k".repeat(257), ..named("") }),
+        ("key", NewJob { key: "a\n".into(), ..named("") }),
         (
             "command",
             NewJob {

@@ -73,7 +73,8 @@ fn details(id: HistoryId, row: HistoryRow) -> Option<TaskDetails> {
         schedule: task.is_schedule,
         created_ms: id.task.created_at(),
         expiration_ms: row.due_ms,
-        first_due_ms: if task.is_recurring { 0 } else { row.due_ms },
+        // The history keeps only this occurrence's due time.
+        first_due_ms: row.due_ms,
         ended_ms: id.ended_ms,
         occurrence: if id.occurrence == END_OF_TASK { 0 } else { id.occurrence },
         attempt: row.attempts,
@@ -222,6 +223,7 @@ mod tests {
         assert_eq!((task.state(), task.attempt, task.payload.len()), (TaskState::Succeeded, 1, 0));
         assert_eq!((&*task.name, &*task.key, &*task.client_id), ("a", "key of a", "orders"));
         assert!(0 < task.created_ms && task.created_ms <= task.expiration_ms, "{task:?}");
+        assert_eq!(task.first_due_ms, task.expiration_ms);
         let original = GetTaskRequest { task_id: id.clone(), ..Default::default() };
         for (session, request) in [(fixture.client(), original), (fixture.other_client(), get(&id))]
         {

@@ -90,7 +90,10 @@ pub(crate) async fn resolve_task(
 pub(crate) fn not_found(id: TaskId) -> Problem {
     Problem::new(
         Code::NotFound,
-        format!("task {id} not found: it was never registered, has finished, or was cancelled"),
+        format!(
+            "task {id} not found: check the ID and the namespace. A finished task cannot be \
+             changed, and can be read only while its history is retained"
+        ),
     )
 }
 

@@ -33,7 +33,9 @@ impl From<RunRejection> for Problem {
     fn from(rejection: RunRejection) -> Self {
         match rejection {
             RunRejection::NotFound => {
-                Self::new(Code::NotFound, "run not found: it was never started or has expired")
+                let text = "run not found: the ID is wrong, the run belongs to another client or \
+                            namespace, or its retention has ended";
+                Self::new(Code::NotFound, text)
             }
             RunRejection::NotOwner => {
                 Self::new(Code::Conflict, "another client owns a workflow with this name")

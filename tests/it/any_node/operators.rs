@@ -96,7 +96,7 @@ pub async fn each_incident_sends_one_notice(nodes: &Nodes<'_>) {
         };
         let actual = json!([
             notice["namespace"],
-            notice["dead"],
+            notice["failed"],
             notice["missed"],
             notice["first"][0]["task"]
         ]);

@@ -68,8 +68,11 @@ fn parse_yaml(text: &str) -> Result<Value, String> {
         // A snippet could show a secret.
         with_snippet: false,
     };
-    serde_saphyr::from_str_with_options(text, options)
-        .map_err(|error| format!("invalid YAML: {error}"))
+    serde_saphyr::from_str_with_options(text, options).map_err(|error| {
+        // The library's advice is for programmers.
+        let advice = ", set DuplicateKeyPolicy in Options if acceptable";
+        format!("invalid YAML: {error}").replace(advice, "")
+    })
 }
 
 /// Returns one error for each invalid resource. `file:` paths are relative to `directory`.
@@ -175,6 +178,7 @@ fn from_body<T: DeserializeOwned>(body: Map<String, Value>) -> Result<T, String>
             let cause = error.inner().to_string();
             // The position refers to the generated JSON, not to the file.
             let cause = cause.rsplit_once(" at line ").map_or(cause.as_str(), |(cause, _)| cause);
+            let cause = boomerang_model::json::explain_error(cause);
             match error.path().to_string().as_str() {
                 "." => cause.to_owned(),
                 path => format!("{path}: {cause}"),
@@ -312,7 +316,7 @@ mod tests {
             ("[]", "must be a map"),
             ("queue: {}", "queue: unknown section"),
             ("queues:", "write {} for none"),
-            ("queues: {q: {}, q: {}}", "invalid YAML"),
+            ("queues: {q: {}, q: {}}", "duplicate mapping key: q at line 1"),
             ("queues: {q: {lease: 5}}", "queue q: lease: "),
             ("queues: {q: {leese: 5s}}", "unknown field `leese`"),
             ("destinations: {d: {url: u, secrets: hunter2}}", "secrets: must be a list"),

@@ -209,11 +209,13 @@ impl From<proto::TaskDetails> for Schedule {
         });
         let task = Task::from(details);
         let has_callback = workflow.is_none() && task.job.is_none();
-        // Over TCP and gRPC, a schedule can also have a plain interval or a single due time.
+        // Over TCP and gRPC, a schedule can also have a plain interval or a single due time. A
+        // finished schedule has no timing rules.
+        let is_single = task.every.is_none() && task.ended.is_none();
         let timetable = task.timetable.unwrap_or_else(|| Timetable {
             every: task.every,
             start: task.every.map(|_| task.first_due),
-            at: if task.every.is_none() { vec![task.first_due] } else { Vec::new() },
+            at: if is_single { vec![task.first_due] } else { Vec::new() },
             until: task.until,
             count: task.count,
             missed_max: task.missed_max,

@@ -260,7 +260,8 @@ pub struct Task {
     /// Owning client
     pub client: String,
     pub state: State,
-    /// Increases each time a client changes the task. Also returned in the `ETag` header
+    /// Increases each time a client changes the task. Also returned in the `ETag` header. 0 once
+    /// the task has finished
     pub version: u64,
     #[serde(skip_serializing_if = "String::is_empty")]
     pub name: String,
@@ -277,7 +278,7 @@ pub struct Task {
     /// When the task succeeded, failed or was cancelled
     #[serde(skip_serializing_if = "Option::is_none")]
     pub ended: Option<Instant>,
-    /// Due time of the first occurrence
+    /// Due time of the first occurrence. Equals `due` once the task has finished
     pub first_due: Instant,
     /// Interval of a recurring task
     #[serde(skip_serializing_if = "Option::is_none")]
