@@ -9,10 +9,11 @@ import { performanceTests } from "./performance.mjs";
 import { taskTests } from "./tasks.mjs";
 import { jobAndWorkflowTests } from "./jobs-and-workflows.mjs";
 import { accessTests } from "./access.mjs";
+import { referenceTests } from "./reference.mjs";
 import { faultTests } from "./faults.mjs";
 
 describe("the panel", () => {
   after(() => browser.close().finally(stopServers));
-  for (const suite of [visualTests, performanceTests, taskTests, jobAndWorkflowTests, accessTests, faultTests])
+  for (const suite of [visualTests, performanceTests, taskTests, jobAndWorkflowTests, accessTests, referenceTests, faultTests])
     describe(suite.name, suite);
 });
