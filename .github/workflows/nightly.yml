@@ -27,11 +27,6 @@ jobs:
       - if: matrix.step == 'fuzz'
         run: rustup toolchain install nightly --profile minimal && cargo install --locked cargo-fuzz
       - if: matrix.step == 'faktory'
-        uses: actions/setup-go@v5
-        with:
-          go-version: stable
-          cache: false
-      - if: matrix.step == 'faktory'
         run: apt-get update -q && apt-get install -y -q ruby-dev
       - if: matrix.step == 'panel'
         run: apt-get update -q && apt-get install -y -q chromium

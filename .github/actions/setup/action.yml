@@ -6,6 +6,10 @@ runs:
     - uses: actions/setup-node@v4
       with:
         node-version: 22
+    - uses: actions/setup-go@v5
+      with:
+        go-version: "1.26"
+        cache: false
     - uses: mamba-org/setup-micromamba@v2
       with:
         init-shell: none
