@@ -1,4 +1,4 @@
-"""Schemathesis hooks for long polls, batches and timestamps."""
+"""Schemathesis hooks for long polls, batches, integers and timestamps."""
 
 import re
 
@@ -11,6 +11,22 @@ DURATION = re.compile(
 )
 # Unix milliseconds, which the server accepts as a timestamp although the schema omits them.
 NUMERIC_TIMESTAMP = re.compile(r"\b[0-9]{12,15}\b")
+
+
+def widen_integers(node):
+    if isinstance(node, dict):
+        if node.get("format") == "int64" and "minimum" in node:
+            node["format"] = "uint64"
+        node = list(node.values())
+    if isinstance(node, list):
+        for child in node:
+            widen_integers(child)
+
+
+@schemathesis.hook
+def before_load_schema(context, raw_schema):
+    """Allows any u64. The document says `int64`, because Java generators map `uint64` to 32 bits."""
+    widen_integers(raw_schema)
 
 
 @schemathesis.hook

@@ -22,7 +22,6 @@ pub struct Limits {
     #[serde(skip_serializing_if = "Option::is_none")]
     pub delay_max: Option<Span>,
     #[serde(skip_serializing_if = "Option::is_none")]
-    #[schema(format = "uint64")]
     pub payload_bytes_max: Option<u64>,
     /// Minimum interval of a recurring task
     #[serde(skip_serializing_if = "Option::is_none")]

@@ -15,19 +15,19 @@ use utoipa::{IntoParams, ToSchema};
 pub struct Quota {
     /// Maximum number of pending tasks: scheduled, retrying or paused
     #[serde(skip_serializing_if = "Option::is_none")]
-    #[schema(minimum = 1, format = "uint64")]
+    #[schema(minimum = 1)]
     pub tasks: Option<u64>,
     /// Maximum total payload size of pending tasks, in bytes
     #[serde(skip_serializing_if = "Option::is_none")]
-    #[schema(minimum = 1, format = "uint64")]
+    #[schema(minimum = 1)]
     pub payload_bytes: Option<u64>,
     /// Maximum number of stored dead letters
     #[serde(skip_serializing_if = "Option::is_none")]
-    #[schema(minimum = 1, format = "uint64")]
+    #[schema(minimum = 1)]
     pub dead_letters: Option<u64>,
     /// Maximum registrations in any one second
     #[serde(skip_serializing_if = "Option::is_none")]
-    #[schema(minimum = 1, format = "uint64")]
+    #[schema(minimum = 1)]
     pub registrations_per_second: Option<u64>,
 }
 

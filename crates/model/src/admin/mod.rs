@@ -264,7 +264,7 @@ pub fn summarize(Nodes { cluster, placement, format, nodes }: Nodes, groups: &[G
 #[into_params(parameter_in = Path)]
 pub struct NodePath {
     /// Node ID
-    #[param(format = "uint64", example = 1)]
+    #[param(example = 1)]
     pub id: u64,
 }
 
@@ -281,9 +281,7 @@ pub struct GroupPath {
 #[serde(deny_unknown_fields)]
 #[schema(example = json!({"from": 1, "to": 4}))]
 pub struct ReplicaMove {
-    #[schema(format = "uint64")]
     pub from: u64,
-    #[schema(format = "uint64")]
     pub to: u64,
 }
 

@@ -39,7 +39,6 @@ impl From<proto::LogChunk> for LogChunk {
 pub struct LogAppend {
     pub token: String,
     /// Byte offset in the attempt's log at which the first chunk starts
-    #[schema(format = "uint64")]
     pub offset: u64,
     /// Up to 256 KiB in total
     pub chunks: Vec<LogChunk>,
@@ -61,7 +60,6 @@ pub struct LogRange {
     #[param(format = "uint32")]
     pub claim: Option<u32>,
     /// Byte offset to start reading at
-    #[param(format = "uint64")]
     pub offset: Option<u64>,
     /// Maximum number of bytes to read. Default and upper limit: 256 KiB
     #[param(format = "uint32")]
@@ -78,11 +76,9 @@ pub struct Log {
     pub claim: u32,
     /// Byte offset of the first chunk. Larger than requested if the earlier bytes are no longer
     /// retained
-    #[schema(format = "uint64")]
     pub offset: u64,
     pub chunks: Vec<LogChunk>,
     /// `offset` for the next read
-    #[schema(format = "uint64")]
     pub next_offset: u64,
     /// Whether the log is complete and has no more data
     pub ended: bool,

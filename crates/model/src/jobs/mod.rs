@@ -162,7 +162,6 @@ pub struct Resources {
     #[schema(format = "uint32")]
     pub cpu_millis: u32,
     #[serde(default)]
-    #[schema(format = "uint64")]
     pub memory_bytes: u64,
     #[serde(default)]
     pub labels: BTreeMap<String, String>,
@@ -711,7 +710,10 @@ pub struct SubmittedJobs {
 #[serde(untagged)]
 pub enum JobBatchItem {
     Submitted(Submitted),
-    Rejected { problem: ProblemDetails },
+    #[schema(title = "RejectedItem")]
+    Rejected {
+        problem: ProblemDetails,
+    },
 }
 
 /// Selects jobs

@@ -40,18 +40,15 @@ pub struct QueueSettings {
     #[schema(format = "uint32")]
     pub concurrency_per_key: Option<u32>,
     /// Maximum pending jobs; 0 means no limit
-    #[schema(format = "uint64")]
     pub max_length: Option<u64>,
     /// A paused queue accepts jobs but leases none to workers
     pub paused: Option<bool>,
     /// Retention of finished jobs with their results and logs, at least 1 minute. Default: 1 day
     pub keep: Option<Span>,
     /// Size limit for finished jobs, above which the oldest are deleted early. Default: 256 MiB
-    #[schema(format = "uint64")]
     pub keep_bytes: Option<u64>,
     /// Size limit for the queue's logs on each node, above which the oldest are deleted early.
     /// Default: 1 GiB
-    #[schema(format = "uint64")]
     pub log_bytes: Option<u64>,
 }
 

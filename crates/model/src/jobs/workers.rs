@@ -70,7 +70,6 @@ pub struct WorkerLoad {
     #[schema(format = "uint32")]
     pub cpu_millis: u32,
     #[serde(default)]
-    #[schema(format = "uint64")]
     pub memory_bytes: u64,
     /// IDs of the running jobs; only the first 256 are stored
     #[serde(default)]

@@ -43,7 +43,7 @@ macro_rules! with_timing_fields {
             pub until: Option<Instant>,
             /// Number of due times after which the schedule ends
             #[serde(skip_serializing_if = "Option::is_none")]
-            #[schema(minimum = 1, format = "uint64")]
+            #[schema(minimum = 1)]
             pub count: Option<u64>,
             /// Delays each occurrence by a deterministic offset below this duration. At most 1 day
             #[serde(skip_serializing_if = "Option::is_none")]

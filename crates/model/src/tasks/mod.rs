@@ -81,7 +81,7 @@ pub struct NewTask {
     /// `buffer_one` (the default) or `allow`. The other values require a schedule
     pub overlap: Option<Overlap>,
     /// Number of due times after which the task ends
-    #[schema(minimum = 1, format = "uint64")]
+    #[schema(minimum = 1)]
     pub count: Option<u64>,
     /// Latest due time of a recurring task
     pub until: Option<Instant>,
@@ -658,7 +658,10 @@ pub struct BatchResult {
 #[schema(as = TaskBatchItem)]
 pub enum OneOfBatch {
     Registered(Registered),
-    Rejected { problem: ProblemDetails },
+    #[schema(title = "RejectedItem")]
+    Rejected {
+        problem: ProblemDetails,
+    },
 }
 
 /// Selects tasks
