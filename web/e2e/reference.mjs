@@ -4,7 +4,7 @@ import { exec } from "node:child_process";
 import { promisify } from "node:util";
 import axe from "axe-core";
 import { uiTest } from "./browser.mjs";
-import { PASSWORD } from "./cluster.mjs";
+import { PASSWORD, waitFor } from "./cluster.mjs";
 import { PANEL } from "./servers.mjs";
 
 const visibleOperations = (page) => page.locator(".operation").evaluateAll((nodes) => nodes.map(({ id }) => id));
@@ -65,7 +65,10 @@ export function referenceTests() {
       await button("Copied", page.locator(`#${operation}`)).waitFor();
       const command = await page.evaluate(() => navigator.clipboard.readText());
       const env = { PATH: process.env.PATH, CLIENT: "admin", PASSWORD, ID };
-      const { stdout } = await promisify(exec)(`${command} --silent --write-out '\\n%{http_code}'`, { env });
+      const stdout = await waitFor(`${operation} returns a status other than 503`, async () => {
+        const { stdout } = await promisify(exec)(`${command} --silent --write-out '\\n%{http_code}'`, { env });
+        return !stdout.endsWith("\n503") && stdout;
+      });
       assert.match(stdout, /\n2\d\d$/, `${command} should succeed, but printed ${stdout}`);
       if (operation.startsWith("create_")) ID = JSON.parse(stdout.slice(0, -3)).id;
     }
