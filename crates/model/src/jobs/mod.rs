@@ -32,7 +32,7 @@ pub const DEFAULT_QUEUE: &str = "default";
 /// A job to create: a command, a container, a handler call, or only a payload
 #[derive(Debug, Default, Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
-#[schema(example = json!({"name": "greeting", "command": "echo hello", "timeout": "1m"}))]
+#[schema(example = json!({"queue": "mail", "handler": "send", "payload": {"order": 7}}))]
 pub struct NewJob {
     /// Queue name; the queue is created on first use. Default: `default`. In a batch, set the
     /// batch's `queue` instead

@@ -25,9 +25,16 @@ const code = (text) => element("code", {}, String(text));
 const note = (...children) => element("span", { className: "note" }, children);
 const joined = (nodes, separator) => nodes.flatMap((node, index) => (index ? [separator, node] : [node]));
 
-/** Renders the Markdown that descriptions use: paragraphs and code spans. */
 const inline = (text = "") => text.split("`").map((part, index) => (index % 2 ? code(part) : part));
-const paragraphs = (text = "") => text.split("\n\n").map((part) => part && element("p", {}, inline(part)));
+
+/** Renders the Markdown that descriptions use: paragraphs, lists and code spans. */
+function paragraphs(text = "") {
+  return text.split("\n\n").map((block) => {
+    const [paragraph, ...items] = block.split(/^- /m);
+    const listItems = items.map((item) => element("li", {}, inline(item)));
+    return [paragraph && element("p", {}, inline(paragraph)), items.length > 0 && element("ul", {}, listItems)];
+  });
+}
 
 /** A `<details>` element that calls `render` for its content when it is first opened. */
 function expandable(properties, summary, render) {
@@ -182,11 +189,12 @@ function curlCommand(operation) {
   const url = BASE_URL + filledPath + (query.length ? `?${query.join("&")}` : "");
 
   const [mediaType, content] = Object.entries(requestBody?.content ?? {})[0] ?? [];
-  const body = content && exampleOf(resolve(content.schema));
+  const body = content && (content.example ?? exampleOf(resolve(content.schema)));
   const impliedMethod = content ? "POST" : "GET";
+  const changesLogin = path.startsWith("/v1/session") && method !== "GET";
   const lines = [
     `curl ${method === impliedMethod ? "" : `-X ${method} `}"${url}"`,
-    !security && credentials.value,
+    changesLogin ? `-b cookies.txt -c cookies.txt -H "Origin: ${location.origin}"` : !security && credentials.value,
     mediaType === "application/json"
       ? `--json ${shellQuote(formatJson(body, "  "))}`
       : content && `-H 'Content-Type: ${mediaType}' --data-binary ${shellQuote(body)}`,

@@ -129,7 +129,8 @@ pub(crate) async fn complete(
 /// The job is retried if it has attempts left.
 #[utoipa::path(
     post, path = "/v1/jobs/{id}/fail", tag = "leases", operation_id = "fail_job",
-    params(LeasePath, NamespaceParam), request_body = AttemptEnd,
+    params(LeasePath, NamespaceParam),
+    request_body(content = AttemptEnd, example = json!({"token": "1.17", "error": "the mail server is down"})),
     responses((status = 200, description = "The attempt has ended", body = AttemptEnded), ErrorResponses)
 )]
 pub(crate) async fn fail(
@@ -146,7 +147,8 @@ pub(crate) async fn fail(
 /// position in the queue.
 #[utoipa::path(
     post, path = "/v1/jobs/{id}/release", tag = "leases", operation_id = "release_job",
-    params(LeasePath, NamespaceParam), request_body = AttemptEnd,
+    params(LeasePath, NamespaceParam),
+    request_body(content = AttemptEnd, example = json!({"token": "1.17", "delay": "30s"})),
     responses((status = 200, description = "The attempt has ended", body = AttemptEnded), ErrorResponses)
 )]
 pub(crate) async fn release(
