@@ -24,12 +24,12 @@ from opentelemetry.sdk.trace import TracerProvider
 from opentelemetry.sdk.trace.export import SimpleSpanProcessor
 
 sys.path.insert(0, str(ROOT / "sdk/python/src"))
-from boomerang_sdk import Boomerang, JobFailure, Receiver, Refused, Worker, Workflow  # noqa: E402
+from boomerang_sdk import Boomerang, JobFailure, Receiver, Rejected, Worker, Workflow  # noqa: E402
 
 ROTEL = Path(importlib.util.find_spec("rotel").origin).with_name("rotel-agent")
 PASSWORD = "tracing-test"
 SECRET = "whsec_MfKQ9r8GKYqrTwjUPD8ILPZIo2LaLaSw"
-RETRY = {"attempts": 20, "interval": 0.1}
+RETRY = {"attempts": 20, "interval": "100ms"}
 
 
 def serve(add_cleanup, respond):
@@ -117,7 +117,7 @@ class TracingTest(unittest.TestCase):
                 handler(delivery)
 
         receiver = Receiver(traced, secrets=SECRET)
-        url = serve(self.addCleanup, lambda headers, body: receiver.answer(headers, body).status)
+        url = serve(self.addCleanup, lambda headers, body: receiver.handle(headers, body).status)
         return {"url": f"{url}/hook?token=private", "secret": SECRET}
 
     def work(self, client, queue, handler):
@@ -125,11 +125,11 @@ class TracingTest(unittest.TestCase):
             with self.tracer.start_as_current_span("handler"):
                 handler(job)
 
-        worker = Worker(client, {"": traced}, queues=queue, poll_wait=0.2)
+        worker = Worker(client, {"": traced}, queues=queue, poll_wait="200ms")
         thread = threading.Thread(target=worker.run)
         thread.start()
         self.addCleanup(thread.join)
-        self.addCleanup(worker.stop, 0)
+        self.addCleanup(worker.stop, "0s")
 
     def traced(self, call):
         """Calls `call` in a new trace, and returns the trace's ID."""
@@ -170,12 +170,12 @@ class TracingTest(unittest.TestCase):
 
         def fail_once(delivery):
             if delivery.attempt == 1:
-                raise Refused("try again", status=503)
+                raise Rejected("try again", status=503)
 
-        task = {"delay": 0.05, "callback": self.webhook(fail_once), "retry": RETRY}
+        task = {"delay": "50ms", "callback": self.webhook(fail_once), "retry": RETRY}
         for node in self.node, grpc_node.wait_until_ready():
             self.assert_trace(
-                self.traced(lambda: self.client(node).schedule("private", **task)),
+                self.traced(lambda: self.client(node).create_task("private", **task)),
                 "app",
                 "app > Registration",
                 "app > Registration > wait task",
@@ -195,7 +195,7 @@ class TracingTest(unittest.TestCase):
         client = self.client(self.node)
         self.work(client, "mail", fail_once)
         self.assert_trace(
-            self.traced(lambda: client.submit_job(queue="mail", retry=RETRY)),
+            self.traced(lambda: client.create_job(queue="mail", retry=RETRY)),
             "app",
             "app > SubmitJobs",
             "app > SubmitJobs > wait mail",
@@ -226,15 +226,15 @@ class TracingTest(unittest.TestCase):
         )
         workflow = "app > StartWorkflow > run ship"
         self.assert_trace(
-            self.traced(lambda: self.client(self.node).start_workflow("ship")),
+            self.traced(lambda: self.client(self.node).create_run("ship")),
             f"{workflow} > step pack > deliver queue > process shell > SubmitJobs",
             f"{workflow} > step notify > deliver http > webhook",
             exact=False,
         )
 
     def test_each_occurrence_has_its_own_trace_with_a_link(self):
-        task = {"every": 0.2, "count": 2, "callback": self.webhook(lambda _: None)}
-        origin = self.traced(lambda: self.client(self.node).schedule(**task))
+        task = {"every": "200ms", "count": 2, "callback": self.webhook(lambda _: None)}
+        origin = self.traced(lambda: self.client(self.node).create_task(**task))
 
         def linked():
             links = ((span, link) for span in self.spans for link in span.links)
@@ -247,12 +247,12 @@ class TracingTest(unittest.TestCase):
 
     def test_repeated_request_in_another_trace_is_a_duplicate(self):
         client = self.client(self.node)
-        task = {"callback": self.webhook(lambda _: None), "delay": 3600}
+        task = {"callback": self.webhook(lambda _: None), "delay": "1h"}
         for request in (
-            lambda: client.schedule(**task, idempotency_key="once"),
-            lambda: client.put_schedule("hourly", callback=task["callback"], every=3600),
-            lambda: client.submit_job(queue="idle", idempotency_key="once"),
-            lambda: client.submit_job(queue="idle", schedule={"every": 60}, idempotency_key="many"),
+            lambda: client.create_task(**task, idempotency_key="once"),
+            lambda: client.put_schedule("hourly", callback=task["callback"], every="1h"),
+            lambda: client.create_job(queue="idle", idempotency_key="once"),
+            lambda: client.put_schedule("idle", job={"queue": "idle"}, every="1m"),
         ):
             ids = [request().id, request().id]
             self.traced(lambda: ids.append(request().id))
@@ -277,16 +277,16 @@ class TracingTest(unittest.TestCase):
 
         # Every replica applies the run's commands, but only the leader may export its spans.
         nap = Workflow("nap")
-        nap.step("a", sleep=0.01)
+        nap.step("a", sleep="10ms")
         client.put_workflow(nap)
         run_span = "app > StartWorkflow > run nap"
-        nap_trace = self.traced(lambda: client.start_workflow("nap"))
+        nap_trace = self.traced(lambda: client.create_run("nap"))
         nap_spans = "app", "app > StartWorkflow", run_span, f"{run_span} > step a"
         self.assert_trace(nap_trace, *nap_spans)
 
         killed = threading.Event()
         self.work(client, "slow", lambda _: killed.wait(90))
-        trace_id = self.traced(lambda: client.submit_job(queue="slow"))
+        trace_id = self.traced(lambda: client.create_job(queue="slow"))
         self.assert_trace(trace_id, "app > SubmitJobs", exact=False)
 
         # The leader grants the lease and dies. Its successor must finish the same span.
@@ -313,7 +313,7 @@ class TracingTest(unittest.TestCase):
             client, delivered = self.client(node), []
             callback = self.webhook(delivered.append)
             for _ in range(30):
-                client.schedule(delay=0.01, callback=callback)
+                client.create_task(delay="10ms", callback=callback)
             until("all deliveries", lambda: len(delivered) == 30)
             self.assertGreater(node.metric("spans_dropped_total"), 0)
             self.assertEqual(node.process.stop(), 0)

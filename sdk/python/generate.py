@@ -20,9 +20,10 @@ OPENAPI_PATH = SDK_DIR.parent.parent / "docs" / "openapi.json"
 
 # The request and response schemas that the client uses. Schemas they refer to are included too.
 ROOT_SCHEMAS = (
-    "NewTasks TaskChange Choice Registered BatchResult Tasks Changed Paused History DeadLetters ReplayedLetters Purged Problem "
-    "Put Triggered Past Backfilled NextTimes Page Submitted JobChanged Log Queue Leases Extended WorkerOrders "
-    "Workflow WorkflowStarted WorkflowEventRun WorkflowRun WorkflowStep WorkflowHistoryEntry WorkflowCancelled"
+    "NewTask TaskBatchResult Task TaskAttempt TaskUpdated TaskCancelled TaskRetried PauseResult TriggerResult Occurrence BulkChange "
+    "DeadLetter ReplayedDeadLetter Problem ScheduleStored Schedule NextTimes Destination Events Rescheduled "
+    "JobCreated JobCancelled JobRetried JobLog Queue Leases LeaseExtended WorkerInstructions "
+    "Workflow WorkflowEventRun RunCreated Run Step RunHistoryEntry RunCancelled RunRetried"
 ).split()
 
 SCALAR_TYPES = {"string": "str", "integer": "int", "number": "float", "boolean": "bool", "null": "None"}
@@ -40,7 +41,7 @@ BLOCKING_SUBSTITUTIONS = {
     r"async (def|for|with)": r"\1",
     r"await ": "",
     r"(_client|_events|_lease)_async": r"\1",
-    r"Async(Boomerang|Events|Client|Worker|Lease|Monitor|Background)": r"\1",
+    r"Async(Boomerang|Events|Client|Worker|Lease|Monitor|Flag|Background)": r"\1",
     r"AbstractAsyncContextManager": "AbstractContextManager",
     r"AsyncIterator": "Iterator",
     r"__aiter__": "__iter__",
@@ -95,9 +96,9 @@ def declaration(name: str, schema: dict[str, Any], schemas: dict[str, Any]) -> s
 def generate_types() -> str:
     schemas = json.loads(OPENAPI_PATH.read_text())["components"]["schemas"]
     # The OpenAPI document defines this variant inline. Name it, so that it gets its own TypedDict.
-    registered, rejected = schemas["OneOfBatch"]["oneOf"]
-    schemas["Refused"] = rejected
-    schemas["OneOfBatch"]["oneOf"] = [registered, {"$ref": "#/components/schemas/Refused"}]
+    created, rejected = schemas["TaskBatchItem"]["oneOf"]
+    schemas["TaskRejected"] = rejected
+    schemas["TaskBatchItem"]["oneOf"] = [created, {"$ref": "#/components/schemas/TaskRejected"}]
     names = list(ROOT_SCHEMAS)
     for name in names:
         names += [other for other in dict.fromkeys(referenced_schemas(schemas[name])) if other not in names]

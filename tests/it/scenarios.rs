@@ -135,7 +135,7 @@ impl ScenarioRunner {
     }
 
     async fn run_step(&mut self, step: &Value) -> Result<(), String> {
-        if let Some(count) = step["refuse"].as_u64() {
+        if let Some(count) = step["reject"].as_u64() {
             self.inbox.rejections_left.store(u32::try_from(count).unwrap(), Ordering::SeqCst);
             return Ok(());
         }
@@ -165,7 +165,7 @@ impl ScenarioRunner {
                 _ => tokio::time::sleep(POLL_INTERVAL).await,
             }
         };
-        for (name, path) in step["keep"].as_object().unwrap_or(&Map::new()) {
+        for (name, path) in step["save"].as_object().unwrap_or(&Map::new()) {
             let path = path.as_str().unwrap().split('.');
             let saved = path.fold(&response, |value, part| match part.parse::<usize>() {
                 Ok(number) => &value[number],
@@ -173,7 +173,7 @@ impl ScenarioRunner {
             });
             self.variables.insert(
                 name.clone(),
-                saved.as_str().ok_or("the value to keep is not a string")?.to_owned(),
+                saved.as_str().ok_or("the value to save is not a string")?.to_owned(),
             );
         }
         Ok(())
@@ -188,9 +188,9 @@ impl ScenarioRunner {
             (Err(problem), Some(expected)) => {
                 check(&common_problem_fields(expected), problem, "problem")
             }
-            (Ok(response), None) => step.get("answer").map_or(Ok(()), |expected| {
+            (Ok(response), None) => step.get("expect").map_or(Ok(()), |expected| {
                 let expected = self.substitute(expected);
-                check(&expected, response, "answer")
+                check(&expected, response, "expect")
             }),
         }
     }
@@ -329,18 +329,12 @@ fn labels(tags: &Tags) -> Value {
 }
 
 fn task_json(view: &TaskView) -> Value {
-    let state = match view.state {
-        TaskState::Paused => "paused",
-        TaskState::Running => "out",
-        TaskState::Retrying => "retrying",
-        _ => "scheduled",
-    };
+    let state = view.state.as_str_name().to_lowercase();
     let members = [
         ("id", view.task_id.to_string().into()),
         ("state", state.into()),
         ("version", view.version.into()),
         ("due", due(view.due_ms)),
-        ("schedule", view.schedule.into()),
         ("labels", labels(&view.tags)),
     ];
     object(members, view.tags.name().unwrap_or_default(), &view.payload, view.headers.as_deref())
@@ -364,8 +358,8 @@ fn dead_letter_json(dead_letter: &DeadLetter) -> Value {
 fn registered_json(registered: &Registered) -> Value {
     let change = match registered {
         Registered { replaced: true, .. } => "replaced",
-        Registered { duplicate: true, .. } => "none",
-        _ => "made",
+        Registered { duplicate: true, .. } => "unchanged",
+        _ => "created",
     };
     json!({
         "id": registered.task_id.to_string(),
@@ -475,7 +469,7 @@ fn task_ref(arguments: &Value, method: &str) -> TaskRef {
 async fn call(client: &Client, method: &str, arguments: &Value) -> CallResult {
     let filter = &arguments["filter"];
     match method {
-        "schedule" | "put_schedule" => {
+        "create_task" | "put_schedule" => {
             let request = registration(arguments, method == "put_schedule")?;
             client
                 .register(request)
@@ -483,7 +477,7 @@ async fn call(client: &Client, method: &str, arguments: &Value) -> CallResult {
                 .map(|created| registered_json(&created))
                 .map_err(problem_json)
         }
-        "schedule_many" => {
+        "create_tasks" => {
             let request =
                 arguments["tasks"].as_array().unwrap().iter().map(|task| registration(task, false));
             let created = client
@@ -499,8 +493,8 @@ async fn call(client: &Client, method: &str, arguments: &Value) -> CallResult {
             Ok(created.into_iter().map(item).collect())
         }
         "get_task" | "get_schedule" => {
-            let found = client.get(task_ref(arguments, method)).await.map_err(problem_json)?;
-            found.as_ref().map(task_json).ok_or_else(not_found)
+            let found = client.describe(task_ref(arguments, method)).await.map_err(problem_json)?;
+            found.and_then(|found| found.task).as_ref().map(task_json).ok_or_else(not_found)
         }
         "get_task_next_times" => {
             let found = client
@@ -522,7 +516,7 @@ async fn call(client: &Client, method: &str, arguments: &Value) -> CallResult {
             });
             Ok(past.collect())
         }
-        "change_task" => {
+        "update_task" => {
             let update = TaskUpdate {
                 expected_version: arguments["expected_version"].as_u64(),
                 due: arguments["delay"].as_str().map(|delay| Due::In(millis(delay))),
@@ -638,7 +632,7 @@ fn dead_letter_filter(filter: &Value) -> DeadLetterFilter {
     DeadLetterFilter {
         client_id: filter["client"].as_str().map(|client| client.parse().unwrap()),
         task_id: filter["task"].as_str().map(|task| task.parse().unwrap()),
-        name_prefix: text(filter, "name").to_owned(),
+        name: text(filter, "name").to_owned(),
         ..DeadLetterFilter::default()
     }
 }

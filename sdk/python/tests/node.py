@@ -42,15 +42,17 @@ def webhook_server(receiver_for_path: Callable[[str], Receiver]) -> Iterator[str
 
         def do_POST(self) -> None:
             body = self.rfile.read(int(self.headers["Content-Length"]))
-            response = receiver_for_path(self.path).answer(self.headers, body)
+            response = receiver_for_path(self.path).handle(self.headers, body)
             self.send_response(response.status)
             for name, value in response.headers.items():
                 self.send_header(name, value)
-            text = response.text.encode()
+            text = response.body.encode()
             if response.status != 204:
                 self.send_header("Content-Length", str(len(text)))
             self.end_headers()
             self.wfile.write(text)
+
+        do_PUT = do_POST
 
         def log_message(self, *_: object) -> None:
             pass

@@ -6,6 +6,7 @@ import asyncio
 import queue
 import time
 from concurrent.futures import ThreadPoolExecutor
+from datetime import timedelta
 from typing import Any, Callable, Iterator, Optional
 
 import httpx
@@ -19,7 +20,7 @@ TIMEOUT = 20
 class ScenarioWorker:
     """Runs a `Worker` or `AsyncWorker` on its own thread.
 
-    Scenario steps call `start`, `stop`, `ended`, `heard`, `open` and `network` by name.
+    Scenario steps call `start`, `stop`, `ended`, `next_message`, `open` and `network` by name.
     """
 
     def __init__(self, url: str, is_async: bool) -> None:
@@ -60,7 +61,7 @@ class ScenarioWorker:
     def ended(self) -> None:
         self.running.result(TIMEOUT)
 
-    def heard(self) -> str:
+    def next_message(self) -> str:
         return self.messages.get(timeout=TIMEOUT)
 
     def open(self, gate: str) -> None:
@@ -105,7 +106,7 @@ class ScenarioWorker:
         try:
             for wait in self.actions(job, lease, results.append):
                 if isinstance(wait, float):
-                    lease.sleep(wait)
+                    lease.sleep(timedelta(seconds=wait))
                 elif wait not in self.open_gates:
                     wait_for_gate(wait)
         finally:
@@ -137,11 +138,11 @@ class ScenarioWorker:
 
         Yields seconds to sleep or a gate to wait for, so that both handlers can share this code.
         """
-        assert job.last_run
+        assert job.last_attempt
         for action in job.payload:
-            if action.get("run", job.last_run.number) != job.last_run.number:
+            if action.get("claim", job.last_attempt.claim) != job.last_attempt.claim:
                 continue
-            self.post_message(action.get("tell"))
+            self.post_message(action.get("message"))
             for name, emit in [("log", lease.log), ("progress", lease.progress), ("result", result)]:
                 if name in action:
                     emit(action[name] * action["times"] if "times" in action else action[name])
@@ -153,7 +154,7 @@ class ScenarioWorker:
                 path = action["post"].replace("JOB", job.id)
                 httpx.post(self.url + path, json={"token": lease.token}, auth=("admin", PASSWORD), verify=False).raise_for_status()
             for _ in range(action.get("sleep_ms", 0) // 10):
-                assert lease.left * 1_000 <= action["left_ms_max"], f"lease.left is too high: {lease.left} s"
+                assert lease.remaining <= timedelta(milliseconds=action["remaining_ms_max"]), f"too high: {lease.remaining}"
                 yield 0.01
             if "gate" in action:
                 yield action["gate"]

@@ -13,17 +13,22 @@ import pytest
 from boomerang_sdk import (
     Boomerang,
     BoomerangError,
+    Created,
     InvalidRequest,
+    JobFailure,
     MaybeDone,
     NewTask,
     NotFound,
     Overloaded,
-    Scheduled,
-    SchedulePut,
+    Receiver,
+    Rejected,
+    ScheduleStored,
     Unreachable,
+    Worker,
+    Workflow,
 )
 
-SCHEDULED = {"id": "a", "due": "2030-01-31T08:00:00.250Z", "duplicate": False}
+CREATED = {"id": "a", "due": "2030-01-31T08:00:00.250Z", "state": "scheduled", "duplicate": False, "replaced": False}
 
 MockResult = Union[httpx.Response, Exception]
 
@@ -74,27 +79,27 @@ def sleeps(monkeypatch: pytest.MonkeyPatch) -> list[float]:
 
 
 def test_retries_reuse_idempotency_key_and_honor_retry_after(sleeps: list[float]) -> None:
-    node = MockNode(httpx.ReadTimeout("lost"), problem(503, "overloaded", retry_after_ms=1300), httpx.Response(201, json=SCHEDULED))
-    task = node.client().schedule("x", delay=timedelta(seconds=1.5))
-    assert task == Scheduled("a", datetime(2030, 1, 31, 8, 0, 0, 250_000, timezone.utc), False)
+    node = MockNode(httpx.ReadTimeout("lost"), problem(503, "overloaded", retry_after_ms=1300), httpx.Response(201, json=CREATED))
+    task = node.client().create_task("x", delay=timedelta(seconds=1.5))
+    assert task == Created("a", "scheduled", datetime(2030, 1, 31, 8, 0, 0, 250_000, timezone.utc), False, False)
     first, second, third = node.bodies()
     assert first == second == third and first["idempotency_key"], "every attempt must send the same body and idempotency key"
-    assert first["delay"] == 1500
+    assert first["delay"] == "1500ms"
     assert len(sleeps) == 2 and sleeps[1] == 1.3, f"expected the node's retry delay of 1.3 s, got {sleeps}"
 
 
 def test_failover_is_immediate_and_sticky(sleeps: list[float]) -> None:
     node = MockNode(httpx.ConnectError("connection refused"), httpx.Response(204), httpx.Response(204))
     client = node.client("http://one", "http://two/")
-    client.cancel_task("a")
-    client.cancel_task("b")
-    assert [str(request.url) for request in node.requests] == ["http://one/v1/tasks/a", "http://two/v1/tasks/a", "http://two/v1/tasks/b"]
+    client.delete_queue("a")
+    client.delete_queue("b")
+    assert [str(request.url) for request in node.requests] == ["http://one/v1/queues/a", "http://two/v1/queues/a", "http://two/v1/queues/b"]
     assert sleeps == [0]
 
 
 def test_redirect_resends_same_request_without_delay(sleeps: list[float]) -> None:
-    node = MockNode(redirect("http://three"), httpx.Response(201, json=SCHEDULED))
-    node.client("http://one", "http://two", "http://three", redirects=True, key="k", namespace="shop").schedule("x")
+    node = MockNode(redirect("http://three"), httpx.Response(201, json=CREATED))
+    node.client("http://one", "http://two", "http://three", redirects=True, key="k", namespace="shop").create_task("x")
     first, second = node.bodies()
     assert first == second and first["idempotency_key"], "the leader must get the same body and idempotency key"
     assert node.requests[1].url == "http://three/v1/tasks?namespace=shop"
@@ -106,32 +111,32 @@ def test_redirect_resends_same_request_without_delay(sleeps: list[float]) -> Non
 def test_redirect_to_unknown_address_is_not_followed(target: str) -> None:
     node = MockNode(redirect(target), httpx.Response(204))
     following_client = httpx.Client(transport=httpx.MockTransport(node), follow_redirects=True)
-    Boomerang(["https://one", "https://two"], redirects=True, key="k", http=following_client).cancel_task("a")
+    Boomerang(["https://one", "https://two"], redirects=True, key="k", http=following_client).delete_queue("a")
     assert node.route() == [("one", True), ("one", False)]
 
 
 def test_request_is_forwarded_after_three_redirects() -> None:
     node = MockNode(redirect("http://two"), redirect("http://one"), redirect("http://two"), httpx.Response(204))
-    node.client("http://one", "http://two", redirects=True).cancel_task("a")
+    node.client("http://one", "http://two", redirects=True).delete_queue("a")
     assert node.route() == [("one", True), ("two", True), ("one", True), ("two", False)]
 
 
 def test_request_is_forwarded_if_leader_is_unreachable() -> None:
     node = MockNode(redirect("http://two"), httpx.ConnectError("connection refused"), httpx.Response(204))
-    node.client("http://one", "http://two", redirects=True).cancel_task("a")
+    node.client("http://one", "http://two", redirects=True).delete_queue("a")
     assert node.route() == [("one", True), ("two", True), ("one", False)]
 
 
 def test_batch_is_always_forwarded() -> None:
-    node = MockNode(httpx.Response(200, json={"results": [SCHEDULED], "refused": 0}))
-    node.client(redirects=True).schedule_many([{"payload": "x"}])
+    node = MockNode(httpx.Response(200, json={"results": [CREATED], "rejected": 0}))
+    node.client(redirects=True).create_tasks([{"payload": "x"}])
     assert node.route() == [("one", False)]
 
 
 def test_redirects_are_disabled_by_default() -> None:
-    node = MockNode(httpx.Response(307, headers={"Location": "http://two/v1/tasks/a"}))
+    node = MockNode(httpx.Response(307, headers={"Location": "http://two/v1/queues/a"}))
     with pytest.raises(BoomerangError):
-        node.client("http://one", "http://two").cancel_task("a")
+        node.client("http://one", "http://two").delete_queue("a")
     assert node.route() == [("one", False)]
 
 
@@ -140,7 +145,7 @@ def test_next_call_uses_another_node_after_lost_response() -> None:
     client = node.client("http://one", "http://two")
     for _ in range(2):
         with pytest.raises(MaybeDone):
-            client.cancel_task("a")
+            client.delete_queue("a")
     assert node.route() == [("one", False), ("two", False)]
 
 
@@ -148,7 +153,7 @@ def test_non_idempotent_request_is_not_retried_if_outcome_is_unknown(sleeps: lis
     for result in (httpx.ReadTimeout("lost"), problem(504, "maybe_done")):
         node = MockNode(result)
         with pytest.raises(MaybeDone):
-            node.client().cancel_task("a")
+            node.client().delete_queue("a")
     assert sleeps == []
 
 
@@ -168,22 +173,22 @@ def test_error_is_raised_when_retries_time_out(
     monkeypatch.setattr(time, "monotonic", lambda: now[0])
     monkeypatch.setattr(time, "sleep", lambda _: now.__setitem__(0, 9.99))
     with pytest.raises(error):
-        MockNode(*results).client(timeout=10).schedule("x")
+        MockNode(*results).client(timeout="10s").create_task("x")
 
 
 def test_errors_expose_detail_field_status_and_advice() -> None:
     with pytest.raises(InvalidRequest) as caught:
-        MockNode(problem(400, "invalid_request", "callback.url: must begin with http://", field="callback.url")).client().schedule("x")
+        MockNode(problem(400, "invalid_request", "callback.url: must begin with http://", field="callback.url")).client().create_task("x")
     error = caught.value
     assert (error.field, error.status, error.advice) == ("callback.url", 400, "mock advice")
     assert str(error) == "callback.url: must begin with http:// (mock advice)"
     with pytest.raises(BoomerangError, match="HTTP status 418: tea"):
-        MockNode(httpx.Response(418, text="tea")).client().schedule("x")
+        MockNode(httpx.Response(418, text="tea")).client().create_task("x")
 
 
-def test_schedule_many_splits_batches_by_count_and_size() -> None:
+def test_create_tasks_splits_batches_by_count_and_size() -> None:
     def batch_response(count: int) -> httpx.Response:
-        return httpx.Response(200, json={"results": [SCHEDULED] * count, "refused": 0})
+        return httpx.Response(200, json={"results": [CREATED] * count, "rejected": 0})
 
     node = MockNode(
         batch_response(1000),
@@ -193,7 +198,7 @@ def test_schedule_many_splits_batches_by_count_and_size() -> None:
     )
     large: Any = "x" * 600_000
     with pytest.raises(InvalidRequest) as caught:
-        node.client().schedule_many(NewTask(payload=payload) for payload in [1] * 1000 + [large] * 3)
+        node.client().create_tasks(NewTask(payload=payload) for payload in [1] * 1000 + [large] * 3)
     assert [len(body["tasks"]) for body in node.bodies()] == [1000, 1, 1, 1]
     assert caught.value.field == "tasks[1002].delay", "the index must refer to the caller's list"
     assert caught.value.detail == "tasks[1002].delay: is invalid"
@@ -201,22 +206,102 @@ def test_schedule_many_splits_batches_by_count_and_size() -> None:
     assert len(keys) == 1003, "each task must have its own idempotency key"
 
 
-def test_schedule_many_retries_only_transient_failures(sleeps: list[float]) -> None:
+def test_create_tasks_retries_only_transient_failures(sleeps: list[float]) -> None:
     def rejected(code: str) -> dict[str, Any]:
         return {"problem": {"type": "", "title": "", "status": 503, "detail": "", "code": code, "advice": ""}}
 
-    rounds = [[rejected("overloaded"), SCHEDULED, rejected("invalid_request"), rejected("maybe_done")], [SCHEDULED, rejected("not_leader")]]
-    node = MockNode(*(httpx.Response(200, json={"results": results, "refused": 1}) for results in [*rounds, [SCHEDULED]]))
-    results = node.client().schedule_many({"payload": n} for n in range(4))
+    rounds = [[rejected("overloaded"), CREATED, rejected("invalid_request"), rejected("maybe_done")], [CREATED, rejected("not_leader")]]
+    node = MockNode(*(httpx.Response(200, json={"results": results, "rejected": 1}) for results in [*rounds, [CREATED]]))
+    results = node.client().create_tasks({"payload": n} for n in range(4))
     assert [[task["payload"] for task in body["tasks"]] for body in node.bodies()] == [[0, 1, 2, 3], [0, 3], [3]]
-    assert [type(result) for result in results] == [Scheduled, Scheduled, InvalidRequest, Scheduled]
-    busy = MockNode(httpx.Response(200, json={"results": [SCHEDULED, rejected("overloaded")], "refused": 1}))
-    results = busy.client(timeout=0).schedule_many([{"payload": 1}, {"payload": 2}])
-    assert [type(result) for result in results] == [Scheduled, Overloaded], "the error must be returned after the timeout"
+    assert [type(result) for result in results] == [Created, Created, InvalidRequest, Created]
+    busy = MockNode(httpx.Response(200, json={"results": [CREATED, rejected("overloaded")], "rejected": 1}))
+    results = busy.client(timeout="0s").create_tasks([{"payload": 1}, {"payload": 2}])
+    assert [type(result) for result in results] == [Created, Overloaded], "the error must be returned after the timeout"
+
+
+def test_create_tasks_reports_unknown_outcome_of_any_attempt(sleeps: list[float]) -> None:
+    def rejected(code: str, **extra: Any) -> httpx.Response:
+        return httpx.Response(200, json={"results": [{"problem": problem(503, code, **extra).json()}], "rejected": 1})
+
+    for node in (
+        MockNode(rejected("overloaded"), problem(504, "maybe_done", retry_after_ms=60_000)),
+        MockNode(rejected("maybe_done"), rejected("overloaded", retry_after_ms=60_000)),
+    ):
+        assert [type(result) for result in node.client().create_tasks([{}])] == [MaybeDone]
+
+
+@pytest.mark.parametrize("kind", ["task", "job", "run"])
+def test_create_with_key_is_retried_with_one_idempotency_key(kind: str, sleeps: list[float]) -> None:
+    node = MockNode(httpx.ReadTimeout("lost"), httpx.Response(200, json={**CREATED, "version": 1}))
+    getattr(node.client(), f"create_{kind}")("x", key="order-17", on_conflict="replace", idempotency_key=None)
+    first, second = node.bodies()
+    assert first == second and first["idempotency_key"]
+
+
+@pytest.mark.parametrize("kind", ["task", "job", "run"])
+def test_lost_cancellation_is_retried_by_id_but_not_by_key(kind: str, sleeps: list[float]) -> None:
+    node = MockNode(httpx.ReadTimeout("lost"), httpx.ReadTimeout("lost"), problem(404, "not_found"))
+    cancel = getattr(node.client(), f"cancel_{kind}")
+    with pytest.raises(MaybeDone):
+        cancel("key:order-17")
+    with pytest.raises(NotFound):
+        cancel("a")
+
+
+def test_bulk_change_is_started_once_and_polled(sleeps: list[float]) -> None:
+    counts = dict.fromkeys(["found", "done", "not_found", "too_late", "rejected", "started", "updated"], 0)
+    change = {"id": "b", "client": "c", "resource": "jobs", "action": "cancel", "dry_run": False, **counts}
+    node = MockNode(httpx.ReadTimeout("lost"), *(httpx.Response(200, json={**change, "state": state}) for state in ("running", "done")))
+    assert node.client().cancel_jobs({"label": "a=b"}).state == "done"
+    first, second, poll = node.requests
+    assert first.headers["Idempotency-Key"] == second.headers["Idempotency-Key"]
+    assert poll.url.path == "/v1/bulk/b"
+
+
+@pytest.mark.parametrize(
+    "call",
+    [
+        lambda client, number: client.create_task(delay=number),
+        lambda client, number: client.create_task(callback={"url": "x", "timeout": number}),
+        lambda client, number: client.create_job(retry={"attempts": 2, "interval": number}),
+        lambda client, number: client.put_schedule("a", job={"lease": number}),
+        lambda client, number: client.put_destination("a", rate_period=number),
+        lambda client, number: client.wait_for_job("a", timeout=number),
+        lambda client, number: Worker(client, {}, heartbeat_interval=number),
+        lambda client, number: Worker(client, {}, poll_wait=number),
+        lambda client, number: Worker(client, {}).stop(number),
+        lambda _, number: Boomerang(timeout=number),
+        lambda _, number: JobFailure("x", delay=number),
+        lambda _, number: Rejected("x", retry_after=number),
+        lambda _, number: Receiver(print, secrets="x", tolerance=number),
+        lambda _, number: Workflow("a").step("b", sleep=number),
+    ],
+)
+def test_duration_without_unit_is_rejected(call: Callable[[Any, Any], object]) -> None:
+    with pytest.raises(TypeError, match=r"^\w+=3600 has no unit.*timedelta\(seconds=3600\)"):
+        call(MockNode().client(), 3600)
+
+
+def test_local_durations_use_the_syntax_of_the_api() -> None:
+    assert JobFailure("x", delay="3 days 1 min 5ms").delay == timedelta(days=3, minutes=1, milliseconds=5)
+    for invalid in ("", "3600", "1s1h", "1 month"):
+        with pytest.raises(ValueError, match="delay="):
+            JobFailure("x", delay=invalid)
 
 
 def test_pages_are_fetched_lazily() -> None:
-    task = {"client": "c", "state": "paused", "version": 1, "labels": {}, "first_due": 0, "occurrence": 0, "attempt": 1, "every": "1h30m"}
+    task = {
+        "client": "c",
+        "state": "paused",
+        "version": 1,
+        "labels": {},
+        "created": 0,
+        "first_due": 0,
+        "occurrence": 0,
+        "attempt": 1,
+        "every": "1h30m",
+    }
     pages = [{"tasks": [{"id": "a", **task}], "next": "n"}, {"tasks": [], "next": "m"}, {"tasks": [{"id": "b", **task}]}]
     node = MockNode(*(httpx.Response(200, json=page) for page in pages))
     due = datetime(1970, 1, 1, 0, 0, 1, tzinfo=timezone.utc)
@@ -231,8 +316,8 @@ def test_pages_are_fetched_lazily() -> None:
 
 
 def test_schedule_names_are_escaped_and_validated() -> None:
-    node = MockNode(httpx.Response(200, json={"id": "a", "change": "none"}), httpx.Response(204))
-    assert node.client().put_schedule("a/b?é", 1, every="1h") == SchedulePut("a", None, "none")
+    node = MockNode(httpx.Response(200, json={"id": "a", "change": "unchanged"}), httpx.Response(204))
+    assert node.client().put_schedule("a/b?é", payload=1, every="1h") == ScheduleStored("a", None, "unchanged")
     assert node.bodies() == [{"payload": 1, "every": "1h"}]
     node.client().delete_schedule("100%")
     assert [request.url.raw_path for request in node.requests] == [b"/v1/schedules/a%2Fb%3F%C3%A9", b"/v1/schedules/100%25"]
@@ -244,7 +329,7 @@ def test_schedule_names_are_escaped_and_validated() -> None:
 def test_purge_follows_cursor_and_requires_explicit_selection() -> None:
     node = MockNode(httpx.Response(200, json={"purged": 256, "next": "n"}), httpx.Response(200, json={"purged": 1}))
     assert node.client().purge_dead_letters(filter={"task": "t"}) == 257
-    assert node.bodies() == [{"filter": {"task": "t"}}, {"filter": {"task": "t", "cursor": "n"}}]
+    assert node.bodies() == [{"filter": {"task": "t"}, "all": False}, {"filter": {"task": "t", "cursor": "n"}, "all": False}]
     with pytest.raises(TypeError):
         node.client().purge_dead_letters()
     unset: Any = None
@@ -270,7 +355,7 @@ def test_credentials_set_authorization_header(options: dict[str, str], header: s
         lambda: Boomerang([]),
         lambda: Boomerang(client="orders"),
         lambda: Boomerang(client="orders", password="x", key="y"),
-        lambda: MockNode().client().schedule("x", due=datetime(2030, 1, 1)),
+        lambda: MockNode().client().create_task("x", due=datetime(2030, 1, 1)),
     ],
 )
 def test_invalid_arguments_raise_before_sending(invalid_call: Callable[[], object]) -> None:
@@ -278,10 +363,10 @@ def test_invalid_arguments_raise_before_sending(invalid_call: Callable[[], objec
         invalid_call()
 
 
-def test_read_log_decodes_character_split_across_chunks() -> None:
+def test_read_job_log_decodes_character_split_across_chunks() -> None:
     def log_page(encoded: str, end: int) -> httpx.Response:
-        return httpx.Response(200, json={"run": 3, "chunks": [{"text_base64": encoded}], "next_offset": end, "ended": end == 2})
+        return httpx.Response(200, json={"claim": 3, "chunks": [{"text_base64": encoded}], "next_offset": end, "ended": end == 2})
 
     node = MockNode(log_page("ww==", 1), log_page("tg==", 2))
-    assert "".join(chunk.text for chunk in node.client().read_log("a")) == "ö"
-    assert dict(node.requests[1].url.params) == {"run": "3", "offset": "1", "wait": "0ms"}
+    assert "".join(chunk.text for chunk in node.client().read_job_log("a")) == "ö"
+    assert dict(node.requests[1].url.params) == {"claim": "3", "offset": "1", "wait": "0ms"}

@@ -6,22 +6,22 @@ import asyncio
 import json
 import queue
 import threading
-import time
-from typing import Iterator, Union
+from typing import Any, Iterator, Optional, Union
 
 import httpx
 import pytest
 from node import PASSWORD
 
 from boomerang_sdk import AsyncBoomerang, Boomerang, Event, Unauthorized
+from boomerang_sdk._concurrency import Flag
 
 # Contains characters that `str.splitlines` treats as line breaks, but server-sent events do not.
 NAME = "a\u2028b\u0085c\x0c"
 
 
 def sse_event(id: str) -> bytes:
-    event = {"id": id, "event": "dead", "at": 0, "node": 1, "count": 1, "name": NAME}
-    return f"id: {id}\nevent: dead\ndata: {json.dumps(event, ensure_ascii=False)}\n\n".encode()
+    event = {"id": id, "event": "failed", "at": 0, "node": 1, "count": 1, "name": NAME}
+    return f"id: {id}\nevent: failed\ndata: {json.dumps(event, ensure_ascii=False)}\n\n".encode()
 
 
 def sse_problem(code: str) -> bytes:
@@ -42,7 +42,7 @@ def stream(*items: Union[bytes, Exception]) -> httpx.Response:
 @pytest.fixture
 def sleeps(monkeypatch: pytest.MonkeyPatch) -> list[float]:
     sleeps: list[float] = []
-    monkeypatch.setattr(time, "sleep", sleeps.append)
+    monkeypatch.setattr(Flag, "wait", lambda _, seconds: sleeps.append(seconds))
     return sleeps
 
 
@@ -71,21 +71,50 @@ def test_reconnect_neither_loses_nor_repeats_events(sleeps: list[float]) -> None
     )
     seen = []
     with pytest.raises(Unauthorized):
-        for event in client.events({"event": ["dead", "retried"], "label": "team=blue"}):
+        for event in client.events({"event": ["failed", "retried"], "label": "team=blue"}):
             seen.append((event.id, event.name))
     assert seen == [("1", NAME), ("2", NAME), ("3", NAME), ("4", NAME)]
     assert [request.headers.get("Last-Event-ID") for request in requests] == [None, "0", "0", "2", "2", "2"]
-    assert requests[1].url.params.multi_items() == [("event", "dead"), ("event", "retried"), ("label", "team=blue")]
+    assert requests[1].url.params.multi_items() == [("event", "failed"), ("event", "retried"), ("label", "team=blue")]
     assert len(sleeps) == 4 and min(sleeps) > 0, f"every reconnect must be delayed: {sleeps}"
 
 
 def test_new_iteration_resumes_after_last_event() -> None:
     page = {"events": [json.loads(sse_event("1").split(b"data: ")[1])], "next": "7"}
     client, requests = mock_client(httpx.Response(200, json=page), stream(sse_event("2"), sse_event("3")), stream(sse_event("3")))
-    events = client.events({"task": "t"}, remembered=True)
+    events = client.events({"task": "t"}, include_past=True)
     assert [next(iter(events)).id for _ in range(3)] == ["1", "2", "3"]
     assert [request.headers.get("Last-Event-ID") for request in requests] == [None, "1", "2"]
     assert requests[0].url.params["task"] == "t"
+
+
+@pytest.mark.parametrize("is_async", [False, True])
+@pytest.mark.parametrize("after", [None, "0"])
+def test_stop_interrupts_backoff(is_async: bool, after: Optional[str]) -> None:
+    def overloaded(_: httpx.Request) -> httpx.Response:
+        threading.Timer(0.05, events.stop).start()
+        return httpx.Response(503, headers={"Retry-After": "600"})
+
+    async def read_async() -> None:
+        assert [event async for event in events] == []
+
+    transport = httpx.MockTransport(overloaded)
+    events: Any
+    if is_async:
+        events = AsyncBoomerang(timeout="1h", http=httpx.AsyncClient(transport=transport)).events(after=after)
+    else:
+        events = Boomerang(timeout="1h", http=httpx.Client(transport=transport)).events(after=after)
+    ended = threading.Event()
+
+    def read() -> None:
+        if is_async:
+            asyncio.run(read_async())
+        else:
+            list(events)
+        ended.set()
+
+    threading.Thread(target=read, daemon=True).start()
+    assert ended.wait(10), "the reader is still waiting to reconnect after stop()"
 
 
 def test_stop_wakes_blocked_reader(node: str) -> None:
@@ -100,7 +129,7 @@ def test_stop_wakes_blocked_reader(node: str) -> None:
 
         thread = threading.Thread(target=read, daemon=True)
         thread.start()
-        assert seen.get(timeout=10).group is not None
+        seen.get(timeout=10)
         events.stop()
         thread.join(10)
         assert not thread.is_alive(), "the reader is still blocked after stop()"

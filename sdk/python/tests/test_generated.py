@@ -10,7 +10,7 @@ from typing import Any
 import pytest
 
 import generate
-from boomerang_sdk import jobs, types
+from boomerang_sdk import destinations, jobs, runs, schedules, types
 
 OPENAPI = json.loads(generate.OPENAPI_PATH.read_text())
 
@@ -24,12 +24,15 @@ def test_generated_files_are_up_to_date() -> None:
     ("sdk_type", "schema_name"),
     [
         (types.NewTask, "NewTask"),
-        (types.TaskChange, "TaskChange"),
+        (types.TaskUpdate, "TaskUpdate"),
         (types.Callback, "Callback"),
-        (types.Retry, "Retry"),
+        (types.Retry, "RetryPolicy"),
         (types.Timetable, "Timetable"),
         (jobs.QueueSettings, "QueueSettings"),
-        (jobs.JobSchedule, "JobSchedule"),
+        (jobs.JobTemplate, "JobTemplate"),
+        (schedules.ScheduleOptions, "NewSchedule"),
+        (destinations.DestinationSettings, "NewDestination"),
+        (types.CallbackDetails, "CallbackDetails"),
         (jobs.Resources, "Resources"),
     ],
 )
@@ -41,8 +44,8 @@ def test_job_options_match_api_schema() -> None:
     assert {*jobs.JobOptions.__annotations__, "payload", "payload_base64"} == {*OPENAPI["components"]["schemas"]["NewJob"]["properties"]}
 
 
-def test_task_options_add_only_name_and_idempotency_fields() -> None:
-    assert {*types.TaskOptions.__annotations__} - {*types.ScheduleOptions.__annotations__} == {"name", "idempotency_key", "idempotency_ttl"}
+def test_run_options_match_api_schema() -> None:
+    assert {*runs.RunOptions.__annotations__, "workflow", "input"} == {*OPENAPI["components"]["schemas"]["NewRun"]["properties"]}
 
 
 @pytest.mark.parametrize(
@@ -53,6 +56,7 @@ def test_task_options_add_only_name_and_idempotency_fields() -> None:
         (types.DeadLetterFilter, "/v1/dead-letters"),
         (types.EventFilter, "/v1/events"),
         (jobs.JobFilter, "/v1/jobs"),
+        (runs.RunFilter, "/v1/runs"),
     ],
 )
 def test_filters_match_api_query_parameters(sdk_type: Any, path: str) -> None:

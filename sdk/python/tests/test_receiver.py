@@ -16,7 +16,7 @@ import flask
 import pytest
 from fastapi.testclient import TestClient
 
-from boomerang_sdk import Claim, Delivery, Fence, MemoryStore, Receiver, Refused, Store
+from boomerang_sdk import Claim, Delivery, Fence, MemoryStore, Receiver, Rejected, Store
 from boomerang_sdk.delivery import signing_key, verify
 
 SECRET = "whsec_c2VjcmV0"
@@ -52,7 +52,7 @@ def test_standard_webhooks_test_vector_verifies() -> None:
     }
     keys = [signing_key("whsec_MfKQ9r8GKYqrTwjUPD8ILPZIo2LaLaSw")]
     verify(keys, headers, b'{"test": 2432232314}', now=1614265330, tolerance=0)
-    with pytest.raises(Refused):
+    with pytest.raises(Rejected):
         verify(keys, headers, b'{"test": 2432232315}', now=1614265330, tolerance=0)
 
 
@@ -79,8 +79,8 @@ def test_standard_webhooks_test_vector_verifies() -> None:
 )
 def test_only_correctly_signed_deliveries_are_accepted(headers: dict[str, str], body: bytes, status: int) -> None:
     seen: list[Delivery] = []
-    response = Receiver(seen.append, secrets=["plain text", SECRET]).answer(headers, body)
-    assert response.status == status, response.text
+    response = Receiver(seen.append, secrets=["plain text", SECRET]).handle(headers, body)
+    assert response.status == status, response.body
     assert len(seen) == (status == 204)
 
 
@@ -94,7 +94,7 @@ def test_delivery_is_parsed_from_headers() -> None:
         "X_Boomerang_Dead_Error": "refused",
         "webhook_id": "t@5",
     }
-    delivery = Receiver(print, secrets=SECRET).read(signed_headers(**extra), BODY)
+    delivery = Receiver(print, secrets=SECRET).verify(signed_headers(**extra), BODY)
     assert (delivery.task, delivery.occurrence, delivery.attempt, delivery.fence) == ("t", 0, 1, Fence(1, 1))
     assert (delivery.client, delivery.name, delivery.correlation_id, delivery.traceparent) == ("orders", "café 100%", "c", "00-1-2-01")
     assert delivery.due.timestamp() == 1 and delivery.payload == {"order": 17}
@@ -109,20 +109,20 @@ def test_invalid_secrets_are_rejected(secrets: Any) -> None:
 
 def delivery(fence: int, task: str = "t") -> Delivery:
     headers = signed_headers(X_Boomerang_Fence=f"1.{fence}", X_Boomerang_Task_Id=task, webhook_id=f"{task}.0")
-    return Receiver(print, secrets=SECRET).read(headers, BODY)
+    return Receiver(print, secrets=SECRET).verify(headers, BODY)
 
 
 def test_store_grants_one_claim_at_a_time_until_success() -> None:
     store = MemoryStore()
     steps: list[tuple[int, str, Claim]] = [
-        (2, "claim", "yours"),
+        (2, "claim", "acquired"),
         (2, "claim", "stale"),
         (1, "claim", "stale"),
         (3, "claim", "busy"),
-        (2, "failed", "yours"),
+        (2, "failed", "acquired"),
         (3, "claim", "stale"),
-        (4, "claim", "yours"),
-        (4, "succeeded", "yours"),
+        (4, "claim", "acquired"),
+        (4, "succeeded", "acquired"),
         (5, "claim", "done"),
         (1, "claim", "done"),
     ]
@@ -139,11 +139,11 @@ def test_store_evicts_oldest_finished_delivery() -> None:
     for task in "abc":
         store.claim(delivery(1, task))
         store.done(delivery(1, task), True)
-    assert [store.claim(delivery(2, task)) for task in ("a", "b", "c", "busy")] == ["yours", "done", "done", "busy"]
+    assert [store.claim(delivery(2, task)) for task in ("a", "b", "c", "busy")] == ["acquired", "done", "done", "busy"]
 
 
 def test_handler_is_retried_after_failure_but_not_after_success() -> None:
-    failures: list[Exception] = [RuntimeError("a secret"), Refused("no such order", status=503, retry_after=7)]
+    failures: list[Exception] = [RuntimeError("a secret"), Rejected("no such order", status=503, retry_after="7s")]
     effects: list[Delivery] = []
 
     def handler(delivery: Delivery) -> None:
@@ -152,10 +152,10 @@ def test_handler_is_retried_after_failure_but_not_after_success() -> None:
         effects.append(delivery)
 
     receiver = Receiver(handler, secrets=SECRET)
-    responses = [receiver.answer(signed_headers(X_Boomerang_Fence=f"1.{fence}"), BODY) for fence in (2, 1, 3, 4, 5)]
+    responses = [receiver.handle(signed_headers(X_Boomerang_Fence=f"1.{fence}"), BODY) for fence in (2, 1, 3, 4, 5)]
     assert [response.status for response in responses] == [500, 409, 503, 204, 204]
-    assert responses[0].text == "the handler failed: RuntimeError", "the exception's message must not leak"
-    assert (responses[2].text, responses[2].headers["Retry-After"]) == ("no such order", "7")
+    assert responses[0].body == "the handler failed: RuntimeError", "the exception's message must not leak"
+    assert (responses[2].body, responses[2].headers["Retry-After"]) == ("no such order", "7")
     assert len(effects) == 1
 
 
@@ -179,16 +179,16 @@ def test_cancelled_async_handler_releases_its_claim(store: Store) -> None:
             await proceed.wait()
 
         receiver = Receiver(handler, secrets=SECRET, store=store)
-        first = asyncio.create_task(receiver.answer_async(signed_headers(X_Boomerang_Fence="1.1"), BODY))
+        first = asyncio.create_task(receiver.handle_async(signed_headers(X_Boomerang_Fence="1.1"), BODY))
         await started.wait()
-        assert (await receiver.answer_async(signed_headers(X_Boomerang_Fence="1.2"), BODY)).status == 503, (
+        assert (await receiver.handle_async(signed_headers(X_Boomerang_Fence="1.2"), BODY)).status == 503, (
             "the first attempt is still running"
         )
         first.cancel()
         with pytest.raises(asyncio.CancelledError):
             await first
         proceed.set()
-        assert (await receiver.answer_async(signed_headers(X_Boomerang_Fence="1.3"), BODY)).status == 204
+        assert (await receiver.handle_async(signed_headers(X_Boomerang_Fence="1.3"), BODY)).status == 204
 
     asyncio.run(run())
 
@@ -199,8 +199,8 @@ def test_blocking_receiver_raises_on_async_handler() -> None:
 
     receiver = Receiver(handler, secrets=SECRET)
     for fence in (1, 2):
-        with pytest.raises(TypeError, match="answer_async"):
-            receiver.answer(signed_headers(X_Boomerang_Fence=f"1.{fence}"), BODY)
+        with pytest.raises(TypeError, match="handle_async"):
+            receiver.handle(signed_headers(X_Boomerang_Fence=f"1.{fence}"), BODY)
 
 
 def test_readme_integrations_for_fastapi_flask_and_wsgi() -> None:
@@ -211,7 +211,7 @@ def test_readme_integrations_for_fastapi_flask_and_wsgi() -> None:
 
     @app.post("/due")
     async def due(request: fastapi.Request) -> fastapi.Response:
-        return fastapi.Response(*await receiver.answer_async(request.headers, await request.body()))
+        return fastapi.Response(*await receiver.handle_async(request.headers, await request.body()))
 
     assert TestClient(app).post("/due", headers=signed_headers(), content=BODY).status_code == 204
     assert TestClient(app).post("/due", content=BODY).status_code == 401
@@ -220,7 +220,7 @@ def test_readme_integrations_for_fastapi_flask_and_wsgi() -> None:
 
     @flask_app.post("/due")
     def view() -> Any:
-        return receiver.answer(flask.request.headers, flask.request.get_data())
+        return receiver.handle(flask.request.headers, flask.request.get_data())
 
     assert flask_app.test_client().post("/due", headers=signed_headers(), data=BODY).status_code == 204
     assert flask_app.test_client().post("/due", data=BODY).status_code == 401

@@ -13,15 +13,17 @@ import threading
 import time
 import uuid
 from datetime import datetime, timezone
+from functools import partial
 from itertools import islice
 from pathlib import Path
 from typing import Any, Iterator
 
+import httpx
 import pytest
 from node import PASSWORD, webhook_server
 from scenario_worker import ScenarioWorker
 
-from boomerang_sdk import AsyncBoomerang, AsyncEvents, Boomerang, BoomerangError, Delivery, Event, Fence, Receiver, Refused, Workflow
+from boomerang_sdk import AsyncBoomerang, AsyncEvents, Boomerang, BoomerangError, Delivery, Event, Fence, Receiver, Rejected, Workflow
 from boomerang_sdk._times import to_seconds
 
 SCENARIOS = sorted((Path(__file__).parents[2] / "scenarios").rglob("*.json"))
@@ -48,7 +50,7 @@ class Inbox:
         self.deliveries.put(delivery)
         if self.rejections_left:
             self.rejections_left -= 1
-            raise Refused("rejected by the scenario", status=500)
+            raise Rejected("rejected by the scenario", status=500)
 
 
 class BlockingEvents:
@@ -75,7 +77,8 @@ class BlockingClient:
 
     def __init__(self, **options: Any) -> None:
         self.loop = asyncio.new_event_loop()
-        self.client = AsyncBoomerang(**options)
+        self.http = httpx.AsyncClient(verify=False)
+        self.client = AsyncBoomerang(**options, http=self.http)
 
     def __getattr__(self, name: str) -> Any:
         async def call(*args: Any, **kwargs: Any) -> Any:
@@ -87,7 +90,7 @@ class BlockingClient:
         return lambda *args, **kwargs: self.loop.run_until_complete(call(*args, **kwargs))
 
     def close(self) -> None:
-        self.loop.run_until_complete(self.client.aclose())
+        self.loop.run_until_complete(self.http.aclose())
         self.loop.close()
 
 
@@ -102,13 +105,17 @@ def receiver() -> Iterator[str]:
 
 
 @pytest.mark.parametrize("client_class", [Boomerang, BlockingClient])
-@pytest.mark.parametrize("path", SCENARIOS, ids=lambda path: path.stem)
+@pytest.mark.parametrize("path", SCENARIOS, ids=lambda path: f"{path.parent.name}/{path.stem}")
 def test_scenario(node: str, receiver: str, client_class: Any, path: Path, request: pytest.FixtureRequest) -> None:
     unique = str(uuid.uuid4())
     inbox = INBOXES[f"/{unique}"] = Inbox()
+    # `verify=False` skips loading the CA certificates, which is slow.
+    http = httpx.Client(verify=False)
+    request.addfinalizer(http.close)
+    connect: Any = partial(Boomerang, http=http) if client_class is Boomerang else client_class
     clients = {
-        "admin": client_class(url=node, client="admin", password=PASSWORD),
-        "wrong_password": client_class(url=node, client="admin", password="wrong"),
+        "admin": connect(url=node, client="admin", password=PASSWORD),
+        "wrong_password": connect(url=node, client="admin", password="wrong"),
         "worker": ScenarioWorker(node, is_async=client_class is BlockingClient),
     }
     for client in clients.values():
@@ -124,10 +131,10 @@ def test_scenario(node: str, receiver: str, client_class: Any, path: Path, reque
 
 
 def run_step(step: dict[str, Any], clients: dict[str, Any], inbox: Inbox, variables: dict[str, Any]) -> None:
-    if "refuse" in step:
-        inbox.rejections_left = step["refuse"]
+    if "reject" in step:
+        inbox.rejections_left = step["reject"]
         return
-    within = to_seconds(step.get("within", "0s"))
+    within = to_seconds(step.get("within", "0s"), "within")
     if "delivery" in step:
         try:
             delivery = inbox.deliveries.get(timeout=within)
@@ -140,10 +147,10 @@ def run_step(step: dict[str, Any], clients: dict[str, Any], inbox: Inbox, variab
         try:
             client, arguments = clients[step.get("as", "admin")], substitute(step.get("with", {}), variables)
             if step["do"] == "events":
-                result = {"answer": to_api_json(first_events(client.events(**arguments), len(step["answer"]), within))}
+                result = {"expect": to_api_json(first_events(client.events(**arguments), len(step["expect"]), within))}
             else:
                 result = call(client, step["do"], arguments)
-            expected = {"problem": None, **{name: step[name] for name in ("answer", "problem") if name in step}}
+            expected = {"problem": None, **{name: step[name] for name in ("expect", "problem") if name in step}}
             assert_matches(substitute(expected, variables), result, step["do"])
             break
         except AssertionError:
@@ -152,8 +159,8 @@ def run_step(step: dict[str, Any], clients: dict[str, Any], inbox: Inbox, variab
             # Poll, because no event signals that an outcome is readable: the node emits an
             # attempt's event before it stores the outcome.
             time.sleep(0.05)
-    for name, path in step.get("keep", {}).items():
-        value = result["answer"]
+    for name, path in step.get("save", {}).items():
+        value = result["expect"]
         for part in path.split("."):
             value = value[int(part) if part.isdigit() else part]
         variables[name] = value
@@ -164,7 +171,7 @@ def call(client: Any, method: str, arguments: dict[str, Any]) -> dict[str, Any]:
         result = getattr(client, method)(
             **(put_workflow_arguments(**arguments) if method == "put_workflow" else to_python_arguments(arguments))
         )
-        return {"answer": to_api_json(list(result) if inspect.isgenerator(result) else result)}
+        return {"expect": to_api_json(list(result) if inspect.isgenerator(result) else result)}
     except BoomerangError as error:
         return to_api_json(error)  # type: ignore[no-any-return]
 
@@ -230,7 +237,9 @@ def substitute(value: Any, variables: dict[str, Any]) -> Any:
 
 def assert_matches(expected: Any, actual: Any, path: str) -> None:
     """Compares recursively, ignoring dictionary keys that `expected` does not have."""
-    if isinstance(expected, dict) and isinstance(actual, dict):
+    if isinstance(expected, dict) and isinstance(actual, str) and "contains" in expected:
+        assert expected["contains"] in actual, f"{path} is {actual!r}, expected {expected!r}"
+    elif isinstance(expected, dict) and isinstance(actual, dict):
         for name, item in expected.items():
             assert_matches(item, actual.get(name), f"{path}.{name}")
     elif isinstance(expected, list) and isinstance(actual, list):

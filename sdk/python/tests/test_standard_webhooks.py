@@ -13,7 +13,7 @@ from node import PASSWORD, webhook_server
 from standardwebhooks.webhooks import Webhook, WebhookVerificationError
 
 from boomerang_sdk import Boomerang
-from boomerang_sdk.receiver import Answer, Headers, Receiver
+from boomerang_sdk.receiver import Headers, Receiver, ReceiverResponse
 
 SECRET = "whsec_c2VjcmV0IG9mIHRoZSBzaG9w"
 
@@ -23,13 +23,13 @@ def capture_delivery(node: str, payload: object, secret: str) -> tuple[bytes, di
     arrived: Queue[tuple[bytes, dict[str, str]]] = Queue()
 
     class Recorder(Receiver):
-        def answer(self, headers: Headers, body: bytes) -> Answer:
+        def handle(self, headers: Headers, body: bytes) -> ReceiverResponse:
             arrived.put((body, dict(headers.items())))
-            return Answer("", 204, {})
+            return ReceiverResponse("", 204, {})
 
     recorder = Recorder(lambda _: None, secrets=secret)
     with webhook_server(lambda _: recorder) as url, Boomerang(node, client="admin", password=PASSWORD) as boomerang:
-        boomerang.schedule(payload, callback={"url": url, "secret": secret})
+        boomerang.create_task(payload, callback={"url": url, "secret": secret})
         return arrived.get(timeout=60)
 
 

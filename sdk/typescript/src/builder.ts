@@ -1,5 +1,5 @@
 // Builder for workflow definitions. It only collects data; the server validates and runs it.
-import type { JobOptions } from "./jobs.js";
+import type { JobTemplate } from "./jobs.js";
 import type { Handler } from "./lease.js";
 import { toWire } from "./requests.js";
 import type { Duration, Instant } from "./times.js";
@@ -9,8 +9,8 @@ import type { Callback, Retry } from "./types.js";
  * The action of a step: a callback, a job (`handler`, `command`, `container`), a child workflow, or
  * a wait.
  */
-export interface Work
-  extends Pick<JobOptions, "queue" | "command" | "container" | "env" | "workingDir" | "user" | "priority" | "resources"> {
+export interface StepAction
+  extends Pick<JobTemplate, "queue" | "command" | "container" | "env" | "workingDir" | "user" | "priority" | "resources"> {
   /** Callback to invoke. Its response body becomes the step's output. */
   callback?: string | (Omit<Callback, "secret" | "timeout"> & { signed?: boolean });
   /**
@@ -29,7 +29,7 @@ export interface Work
   /** Waits until this time. */
   sleepUntil?: Instant;
   /**
-   * Waits until `signalWorkflowRun` sends the run a signal with this name. The signal's payload
+   * Waits until `signalRun` sends the run a signal with this name. The signal's payload
    * becomes the step's output.
    */
   signal?: string;
@@ -40,7 +40,7 @@ export interface Work
   token?: Record<string, never>;
   /** Waits until a client calls `approveStep`. `rejectStep` fails the step. */
   approval?: { prompt?: string; approvers?: readonly string[] };
-  /** By default, a callback is retried for 24 hours, and any other step gets a single attempt. */
+  /** By default, a callback is retried for 24 hours, and a job gets three attempts. */
   retry?: Retry;
   /**
    * For a callback or job, the time limit for each attempt. For a child run, signal, token or
@@ -52,7 +52,7 @@ export interface Work
 }
 
 /** Options for the `finally` step. Ordinary steps accept them too. */
-export interface FinallyOptions extends Work {
+export interface FinallyOptions extends StepAction {
   /**
    * A condition such as `{ value: price.output("total"), greater_than: 1000 }`. If it is false, the
    * step does not run and ends in the state `skipped`. By default, the steps after a skipped step
@@ -69,15 +69,7 @@ export interface FinallyOptions extends Work {
   onFailure?: "fail_run" | "continue" | "fail_branch";
 }
 
-export interface StepOptions extends FinallyOptions {
-  /** Steps that must finish before this one starts. */
-  after?: readonly (Step | string)[];
-  /**
-   * Required outcome of the steps in `after`. Default: `all_succeeded`. If it is not met, this step
-   * does not run and ends in the state `omitted`. By default, the steps after an omitted step are
-   * omitted too, whereas the steps after a `skipped` step (see `if`) still run.
-   */
-  when?: "all_succeeded" | "all_done" | "any_succeeded" | "any_failed" | "none_failed";
+interface FanOutOptions extends FinallyOptions {
   /**
    * Fans out over a list or a count, creating one child step per item. Each child can reference
    * `{{item}}` and `{{index}}`.
@@ -89,9 +81,28 @@ export interface StepOptions extends FinallyOptions {
    */
   children?: string;
   /** Step definitions, by name, that the items of `children` can select. */
-  templates?: Record<string, Work>;
+  templates?: Record<string, StepAction>;
   /** Maximum number of child steps that run concurrently. */
   limit?: number;
+}
+
+/** The action that undoes a step. It must be safe to run for work that did not happen. */
+export interface Compensation extends FanOutOptions {
+  /** Also runs if the step itself failed, for example because a timeout can hide a success. */
+  includeFailed?: boolean;
+}
+
+export interface StepOptions extends FanOutOptions {
+  /** Steps that must finish before this one starts. */
+  after?: readonly (Step | string)[];
+  /**
+   * Required outcome of the steps in `after`. Default: `all_succeeded`. If it is not met, this step
+   * does not run and ends in the state `omitted`. By default, the steps after an omitted step are
+   * omitted too, whereas the steps after a `skipped` step (see `if`) still run.
+   */
+  when?: "all_succeeded" | "all_done" | "any_succeeded" | "any_failed" | "none_failed";
+  /** Undoes the step if the run later fails or is cancelled. */
+  compensate?: Compensation;
 }
 
 export interface WorkflowOptions {
@@ -160,15 +171,16 @@ export class Workflow {
     this.definition.output = value;
   }
 
-  #serializeStep(id: string, { after, templates, handler, ...options }: StepOptions): object {
+  #serializeStep(id: string, { after, templates, handler, compensate, ...options }: StepOptions): object {
     const name = `${this.name}.${id}`;
     if (typeof handler === "function") this.handlers[name] = handler;
-    const serializedTemplates = Object.entries(templates ?? {}).map(([key, work]) => [key, this.#serializeStep(`${id}.${key}`, work)]);
+    const serializedTemplates = Object.entries(templates ?? {}).map(([key, action]) => [key, this.#serializeStep(`${id}.${key}`, action)]);
     return toWire({
       ...options,
       after: after?.map((step) => (typeof step === "string" ? step : step.id)),
       templates: templates && Object.fromEntries(serializedTemplates),
       handler: typeof handler === "function" ? name : handler,
+      compensate: compensate && this.#serializeStep(`${id}.compensate`, compensate),
     });
   }
 }

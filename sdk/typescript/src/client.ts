@@ -1,58 +1,65 @@
 import type { Workflow } from "./builder.js";
 import { fromBase64, randomKey } from "./bytes.js";
+import { type Destination, type DestinationSettings, parseDestination } from "./destinations.js";
 import { BoomerangError, InvalidRequest, errorFromProblem, isRetryable } from "./errors.js";
 import { EventReader, IDLE_TIMEOUT_MS, RECONNECT_DELAY_MS } from "./events.js";
 import {
   type Job,
+  type JobAttempt,
   type JobFilter,
-  type JobOptions,
-  type JobState,
   type LogChunk,
+  type NewJob,
   type Queue,
   type QueueSettings,
-  type Submitted,
   parseJob,
+  parseJobAttempt,
   parseQueue,
-  parseSubmitted,
 } from "./jobs.js";
 import type { components } from "./openapi.js";
 import { type Preview, parsePreview } from "./preview.js";
 import {
   type Credentials,
+  afterRetry,
   authorization,
   batches,
   errorFromFetch,
   errorFromResponse,
   filterToWire,
+  isKey,
   offsetTaskIndex,
   pathTo,
   queryString,
   taskToWire,
   toWire,
+  withIdempotencyKey,
 } from "./requests.js";
 import { NodeList, RetryState } from "./retries.js";
 import {
-  type CancelledRun,
   type EventRun,
-  type RunEntry,
+  type NewRun,
+  type Run,
+  type RunCancelled,
+  type RunCreated,
   type RunFilter,
+  type RunHistoryEntry,
   type RunStep,
-  type StartedRun,
   type StepFilter,
   type StoredWorkflow,
-  type WorkflowRun,
-  parseCancelledRun,
   parseEventRun,
-  parseRunEntry,
+  parseRun,
+  parseRunCancelled,
+  parseRunCreated,
+  parseRunHistoryEntry,
   parseRunStep,
-  parseStartedRun,
   parseWorkflow,
-  parseWorkflowRun,
 } from "./runs.js";
+import { type NewSchedule, type Schedule, type ScheduleStored, parseSchedule, parseScheduleStored } from "./schedules.js";
 import { type Duration, type Instant, toMillis } from "./times.js";
 import { type OpenTelemetry, requestHeaders } from "./tracing.js";
 import {
-  type Changed,
+  type BulkChange,
+  type Cancelled,
+  type Created,
   type DeadLetter,
   type DeadLetterFilter,
   type Event,
@@ -62,26 +69,31 @@ import {
   type Occurrence,
   type Paused,
   type Replayed,
-  type ScheduleOptions,
-  type SchedulePut,
-  type Scheduled,
+  type Reschedule,
+  type Rescheduled,
+  type Retried,
   type Task,
-  type TaskChange,
+  type TaskAttempt,
   type TaskFilter,
-  type TaskOptions,
+  type TaskUpdate,
   type Timetable,
   type Triggered,
-  parseChanged,
+  type Updated,
+  parseBulkChange,
+  parseCancelled,
+  parseCreated,
   parseDeadLetter,
   parseEvent,
   parseOccurrence,
   parsePaused,
   parseReplayed,
-  parseSchedulePut,
-  parseScheduled,
+  parseRescheduled,
+  parseRetried,
   parseTask,
+  parseTaskAttempt,
   parseTime,
   parseTriggered,
+  parseUpdated,
 } from "./types.js";
 import { abortAfter, sleep } from "./waiting.js";
 
@@ -94,6 +106,7 @@ type Wire = components["schemas"];
 const BATCH_PATH = "/v1/tasks/batch";
 /** Maximum duration of one long poll. Chosen to stay below common proxy timeouts. */
 const LONG_POLL_MS = 20_000;
+const BULK_POLL_MS = 500;
 
 /** Key of the internal method that workers use to send requests. Not exported by the package. */
 export const SEND = Symbol("send");
@@ -156,7 +169,7 @@ export interface EventOptions extends CallOptions {
   /** Resumes after the event with this ID. */
   after?: string;
   /** Starts with the past events that the node retains (its last 10,000). */
-  remembered?: boolean;
+  includePast?: boolean;
 }
 
 export interface PreviewOptions extends CallOptions {
@@ -166,13 +179,27 @@ export interface PreviewOptions extends CallOptions {
   viewerZone?: string;
 }
 
-export interface StartOptions extends CallOptions {
-  /** Calls with the same key return the same run. Default: a new random key for each call. */
-  idempotencyKey?: string;
+export interface JobCallOptions extends CallOptions {
+  /** If the ID is a key: the job's queue. Default: `default`. */
+  queue?: string;
 }
 
-/** Selects dead letters by ID or by filter. `{ filter: {} }` selects all of them. */
-export type Choice = { ids: readonly string[] } | { filter: DeadLetterFilter };
+export interface RunCallOptions extends CallOptions {
+  /** Required if the ID is a key: the run's workflow. */
+  workflow?: string;
+}
+
+export interface BulkOptions extends CallOptions {
+  /** Allows an empty filter, which selects everything that this client may change. */
+  all?: boolean;
+  /** Only counts the matches, in `found`. */
+  dryRun?: boolean;
+  /** If false, resolves while the change may still be running. See `getBulkChange`. */
+  wait?: boolean;
+}
+
+/** Selects dead letters by ID, by a non-empty filter, or all of them. */
+export type DeadLetterSelection = { ids: readonly string[] } | { filter: DeadLetterFilter } | { all: true };
 
 interface RequestOptions extends CallOptions {
   body?: unknown;
@@ -195,6 +222,9 @@ interface RequestOptions extends CallOptions {
  * Transient failures are retried, on the next node if several are configured, unless a retry could
  * execute the request twice. A failed request rejects with the `BoomerangError` subclass for its
  * error code.
+ *
+ * The `id` of a task, job or run may be `key:` followed by its key, which selects the latest item
+ * with that key.
  */
 export class Boomerang {
   readonly #nodes: NodeList;
@@ -207,11 +237,11 @@ export class Boomerang {
   readonly [OPENTELEMETRY]: OpenTelemetry | undefined;
 
   constructor(options: BoomerangOptions = {}) {
-    const { url = "http://127.0.0.1:9974", namespace, timeout = 30_000, attemptTimeout = 10_000 } = options;
+    const { url = "http://127.0.0.1:9974", namespace, timeout = "30s", attemptTimeout = "10s" } = options;
     this.#nodes = new NodeList(typeof url === "string" ? [url] : url);
     this.#headers = { "Content-Type": "application/json", ...authorization(options) };
     this.#namespace = namespace;
-    this.#timeouts = { timeout: toMillis(timeout), attemptTimeout: toMillis(attemptTimeout) };
+    this.#timeouts = { timeout: toMillis(timeout, "timeout"), attemptTimeout: toMillis(attemptTimeout, "attemptTimeout") };
     this.#redirects = options.redirects ?? false;
     this.#onRetry = options.onRetry ?? (({ detail }, delay) => console.warn(`${detail}; retrying in ${Math.round(delay)} ms`));
     // Browsers throw if `fetch` is called as a method of any object other than `window`.
@@ -219,20 +249,13 @@ export class Boomerang {
     this[OPENTELEMETRY] = options.opentelemetry;
   }
 
-  /**
-   * Schedules a task that delivers `payload` when it is due. Resolves once a quorum of nodes has
-   * the task on disk.
-   *
-   * @param payload A string, bytes (`Uint8Array`, `Buffer`, `ArrayBuffer`), or any JSON value.
-   * @param options `delay`, `due` or `every` set the due time; `callback` sets the receiver.
-   */
-  async schedule(payload: unknown, options: TaskOptions = {}, call: CallOptions = {}): Promise<Scheduled> {
-    const body = await taskToWire({ ...options, payload });
-    return parseScheduled(await this.#send("POST", "/v1/tasks", { ...call, body, idempotent: true }));
+  /** Creates a task. Resolves once a quorum of nodes has it on disk. */
+  async createTask(task: NewTask, call: CallOptions = {}): Promise<Created> {
+    return parseCreated(await this.#send("POST", "/v1/tasks", { ...call, body: await taskToWire(task), idempotent: true }));
   }
 
   /**
-   * Schedules many tasks, in batches of up to 1,000 tasks or 1 MB. Resolves to one result per task,
+   * Creates many tasks, in batches of up to 1,000 tasks or 1 MB. Resolves to one result per task,
    * in input order.
    *
    * The result for a rejected task is a `BoomerangError`. Transient rejections, such as overload,
@@ -240,10 +263,10 @@ export class Boomerang {
    * `InvalidRequest`; earlier batches remain stored. To be able to repeat the call without storing
    * those tasks twice, give each task your own `idempotencyKey`.
    */
-  async scheduleMany(tasks: Iterable<NewTask>, call: CallOptions = {}): Promise<(Scheduled | BoomerangError)[]> {
-    const results: (Scheduled | BoomerangError)[] = [];
+  async createTasks(tasks: Iterable<NewTask>, call: CallOptions = {}): Promise<(Created | BoomerangError)[]> {
+    const results: (Created | BoomerangError)[] = [];
     for await (const { start, batch } of batches(tasks)) {
-      const batchResults = this.#scheduleBatch(batch, call).catch((error: unknown) => {
+      const batchResults = this.#createBatch(batch, call).catch((error: unknown) => {
         throw error instanceof InvalidRequest ? offsetTaskIndex(error, start) : error;
       });
       results.push(...(await batchResults));
@@ -251,12 +274,14 @@ export class Boomerang {
     return results;
   }
 
-  /**
-   * Returns a task's current state. Rejects with `NotFound` if the task has finished, although
-   * `getTaskHistory` still works for a while.
-   */
+  /** Returns a task's current state. A finished task is retained for one day by default. */
   async getTask(id: string, call: CallOptions = {}): Promise<Task> {
     return parseTask(await this.#send("GET", pathTo("tasks", id), call));
+  }
+
+  /** Returns the last ten attempts of the latest occurrence that has any, newest first. */
+  async listTaskAttempts(id: string, call: CallOptions = {}): Promise<TaskAttempt[]> {
+    return (await this.#send<Wire["TaskAttempts"]>("GET", `${pathTo("tasks", id)}/attempts`, call)).attempts.map(parseTaskAttempt);
   }
 
   /**
@@ -265,7 +290,7 @@ export class Boomerang {
    * The history remains available after the task finishes, for one day by default.
    */
   async getTaskHistory(id: string, call: CallOptions = {}): Promise<Occurrence[]> {
-    return (await this.#send<Wire["History"]>("GET", `${pathTo("tasks", id)}/history`, call)).occurrences.map(parseOccurrence);
+    return (await this.#send<Wire["TaskHistory"]>("GET", `${pathTo("tasks", id)}/history`, call)).occurrences.map(parseOccurrence);
   }
 
   /**
@@ -278,32 +303,43 @@ export class Boomerang {
     return times.map(parseTime);
   }
 
-  /**
-   * Lists tasks by due time, or by name if the filter has `name` or `namePart`. Pages are fetched
-   * on demand.
-   */
+  /** Lists tasks, including finished ones unless the filter excludes them. Pages load lazily. */
   async *listTasks(filter: TaskFilter = {}, options: ListOptions = {}): AsyncGenerator<Task, void, undefined> {
     for await (const page of this.#pages<Wire["Tasks"]>("/v1/tasks", filter, options)) yield* page.tasks.map(parseTask);
   }
 
   /**
-   * Updates the given fields of a task. If an attempt may be in flight, rejects with `TooLate` and
-   * changes nothing.
+   * Updates the given fields of a task. Rejects with `TooLate` if it is running or has finished.
    *
    * With `expectedVersion`, rejects with `Conflict` unless the task still has that version.
    */
-  async changeTask(id: string, change: TaskChange, options: CallOptions & { expectedVersion?: number } = {}): Promise<Changed> {
+  async updateTask(id: string, fields: TaskUpdate, options: CallOptions & { expectedVersion?: number } = {}): Promise<Updated> {
     const { expectedVersion, ...call } = options;
     const headers: Record<string, string> = expectedVersion === undefined ? {} : { "If-Match": `"v${expectedVersion}"` };
-    return parseChanged(await this.#send("PATCH", pathTo("tasks", id), { ...call, headers, body: toWire(change) }));
+    return parseUpdated(await this.#send("PATCH", pathTo("tasks", id), { ...call, headers, body: toWire(fields) }));
   }
 
   /**
-   * Cancels a task before its next occurrence is dispatched. If this rejects with `TooLate`, the
-   * task is still cancelled, but one attempt may be in flight.
+   * Cancels a task, so that no further attempt starts. Check `inFlight` in the result. Rejects with
+   * `TooLate` if the task has already succeeded or failed.
    */
-  async cancelTask(id: string, call: CallOptions = {}): Promise<void> {
-    await this.#send("DELETE", pathTo("tasks", id), call);
+  async cancelTask(id: string, call: CallOptions = {}): Promise<Cancelled> {
+    return parseCancelled(await this.#send("POST", `${pathTo("tasks", id)}/cancel`, { ...call, idempotent: !isKey(id) }));
+  }
+
+  /** Makes a failed task due now, with its attempts reset. Rejects with `Conflict` otherwise. */
+  async retryTask(id: string, call: CallOptions = {}): Promise<Retried> {
+    return parseRetried(await this.#send("POST", `${pathTo("tasks", id)}/retry`, call));
+  }
+
+  /** Cancels the matching tasks. Check the result's `state` and counts. */
+  async cancelTasks(filter: TaskFilter, options: BulkOptions = {}): Promise<BulkChange> {
+    return this.#bulk("/v1/tasks/cancel", filter, options);
+  }
+
+  /** Retries the matching tasks. Check the result's `state` and counts. */
+  async retryTasks(filter: TaskFilter, options: BulkOptions = {}): Promise<BulkChange> {
+    return this.#bulk("/v1/tasks/retry", filter, options);
   }
 
   /**
@@ -311,11 +347,11 @@ export class Boomerang {
    * one-time task that falls due while paused is delivered as soon as it is resumed.
    */
   async pauseTask(id: string, call: CallOptions = {}): Promise<Paused> {
-    return parsePaused(await this.#send("POST", `${pathTo("tasks", id)}/pause`, { ...call, idempotent: true }));
+    return parsePaused(await this.#send("POST", `${pathTo("tasks", id)}/pause`, { ...call, idempotent: !isKey(id) }));
   }
 
   async resumeTask(id: string, call: CallOptions = {}): Promise<Paused> {
-    return parsePaused(await this.#send("POST", `${pathTo("tasks", id)}/resume`, { ...call, idempotent: true }));
+    return parsePaused(await this.#send("POST", `${pathTo("tasks", id)}/resume`, { ...call, idempotent: !isKey(id) }));
   }
 
   /** Delivers a task now. The regular occurrences of a recurring task are not affected. */
@@ -334,33 +370,29 @@ export class Boomerang {
    */
   async backfillTask(id: string, from: Instant, until: Instant, call: CallOptions = {}): Promise<number> {
     const request = { ...call, body: { from, until } };
-    return (await this.#send<Wire["Backfilled"]>("POST", `${pathTo("tasks", id)}/backfill`, request)).occurrences;
+    return (await this.#send<Wire["BackfillResult"]>("POST", `${pathTo("tasks", id)}/backfill`, request)).occurrences;
   }
 
   /**
-   * Creates the named schedule, or updates it if the stored one differs from these arguments. Safe
-   * to call on every program start.
-   *
-   * An update keeps the next due time, unless it changes `every` or specifies `delay` or `due`.
+   * Creates or replaces a schedule, which calls back, submits a job or starts a run. Safe to call
+   * on every program start.
    *
    * @param name Up to 128 bytes. Names are scoped to the client.
    */
-  async putSchedule(name: string, payload: unknown, options: ScheduleOptions = {}, call: CallOptions = {}): Promise<SchedulePut> {
-    const body = toWire({ ...options, payload });
-    return parseSchedulePut(await this.#send("PUT", pathTo("schedules", name), { ...call, body, idempotent: true }));
+  async putSchedule(name: string, schedule: NewSchedule, call: CallOptions = {}): Promise<ScheduleStored> {
+    return parseScheduleStored(await this.#send("PUT", pathTo("schedules", name), { ...call, body: toWire(schedule), idempotent: true }));
   }
 
-  /** Returns the task that currently implements the named schedule. */
-  async getSchedule(name: string, call: CallOptions = {}): Promise<Task> {
-    return parseTask(await this.#send("GET", pathTo("schedules", name), call));
+  async getSchedule(name: string, call: CallOptions = {}): Promise<Schedule> {
+    return parseSchedule(await this.#send("GET", pathTo("schedules", name), call));
   }
 
   /** Lists schedules, ordered by name unless the filter implies another order. */
-  async *listSchedules(filter: TaskFilter = {}, options: ListOptions = {}): AsyncGenerator<Task, void, undefined> {
-    for await (const page of this.#pages<Wire["Tasks"]>("/v1/schedules", filter, options)) yield* page.tasks.map(parseTask);
+  async *listSchedules(filter: TaskFilter = {}, options: ListOptions = {}): AsyncGenerator<Schedule, void, undefined> {
+    for await (const page of this.#pages<Wire["Schedules"]>("/v1/schedules", filter, options)) yield* page.schedules.map(parseSchedule);
   }
 
-  /** Cancels the schedule's task, like `cancelTask`, and frees the name for reuse. */
+  /** Deletes a schedule. An attempt that is in flight may still be delivered. */
   async deleteSchedule(name: string, call: CallOptions = {}): Promise<void> {
     await this.#send("DELETE", pathTo("schedules", name), call);
   }
@@ -370,9 +402,9 @@ export class Boomerang {
    * values of `H` and `~` in cron expressions, are derived from the schedule's name. Pass `name` to
    * preview the times that a schedule with that name would get.
    */
-  async previewSchedule(timetable: Timetable, options: PreviewOptions & { name?: string; count?: number } = {}): Promise<Preview> {
+  async previewSchedule(timetable: Timetable, options: PreviewOptions & { name?: string; limit?: number } = {}): Promise<Preview> {
     const { signal, ...params } = options;
-    const body = toWire({ ...params, timetable });
+    const body = toWire({ ...timetable, ...params });
     return parsePreview(await this.#send("POST", "/v1/schedules/preview", { signal, body, idempotent: true }));
   }
 
@@ -383,16 +415,17 @@ export class Boomerang {
 
   /** Lists the outcome of each past due time, newest first, with the reason for any skip. */
   async *getScheduleHistory(name: string, options: ListOptions = {}): AsyncGenerator<Occurrence, void, undefined> {
-    const pages = this.#pages<Wire["History"]>(`${pathTo("schedules", name)}/history`, {}, options);
+    const pages = this.#pages<Wire["TaskHistory"]>(`${pathTo("schedules", name)}/history`, {}, options);
     for await (const page of pages) yield* page.occurrences.map(parseOccurrence);
   }
 
   /**
-   * Like `backfillTask`, but by schedule name. A cron or timetable schedule can backfill up to
-   * 100,000 occurrences, which are delivered one at a time.
+   * Like `backfillTask`, but by schedule name. A schedule can backfill up to 100,000 occurrences,
+   * which are delivered one at a time.
    */
   async backfillSchedule(name: string, from: Instant, until: Instant, call: CallOptions = {}): Promise<number> {
-    return this.backfillTask(`@${name}`, from, until, call);
+    const request = { ...call, body: { from, until } };
+    return (await this.#send<Wire["BackfillResult"]>("POST", `${pathTo("schedules", name)}/backfill`, request)).occurrences;
   }
 
   /**
@@ -407,9 +440,41 @@ export class Boomerang {
     return parsePaused(await this.#send("POST", `${pathTo("schedules", name)}/resume`, { ...call, idempotent: true }));
   }
 
-  /** Delivers the schedule's payload now. Its regular occurrences are not affected. */
+  /** Runs the schedule's target once, now. Its regular occurrences are not affected. */
   async triggerSchedule(name: string, call: CallOptions = {}): Promise<Triggered> {
     return parseTriggered(await this.#send("POST", `${pathTo("schedules", name)}/trigger`, call));
+  }
+
+  /**
+   * Creates or replaces a destination. The change also applies to existing tasks.
+   *
+   * Omitted `secrets` and `headers` are kept, unless the origin of `url` changes, which requires
+   * passing them again. Other omitted settings are reset to their defaults.
+   */
+  async putDestination(name: string, settings: DestinationSettings, call: CallOptions = {}): Promise<Destination> {
+    return parseDestination(await this.#send("PUT", pathTo("destinations", name), { ...call, body: toWire(settings), idempotent: true }));
+  }
+
+  async getDestination(name: string, call: CallOptions = {}): Promise<Destination> {
+    return parseDestination(await this.#send("GET", pathTo("destinations", name), call));
+  }
+
+  async listDestinations(call: CallOptions = {}): Promise<Destination[]> {
+    return (await this.#send<Wire["Destinations"]>("GET", "/v1/destinations", call)).destinations.map(parseDestination);
+  }
+
+  /** Deletes a destination. Attempts of the tasks that still refer to it fail. */
+  async deleteDestination(name: string, call: CallOptions = {}): Promise<void> {
+    await this.#send("DELETE", pathTo("destinations", name), call);
+  }
+
+  /** Makes due tasks wait, without using an attempt, until the destination is resumed. */
+  async pauseDestination(name: string, call: CallOptions = {}): Promise<Destination> {
+    return parseDestination(await this.#send("POST", `${pathTo("destinations", name)}/pause`, { ...call, idempotent: true }));
+  }
+
+  async resumeDestination(name: string, call: CallOptions = {}): Promise<Destination> {
+    return parseDestination(await this.#send("POST", `${pathTo("destinations", name)}/resume`, { ...call, idempotent: true }));
   }
 
   /**
@@ -418,12 +483,12 @@ export class Boomerang {
    * If the connection closes or fails, the client reconnects and resumes after the last event. It
    * throws if no node responds within the client's `timeout`.
    */
-  async *events(filter: EventFilter = {}, { after, remembered, ...call }: EventOptions = {}): AsyncGenerator<Event, void, undefined> {
+  async *events(filter: EventFilter = {}, { after, includePast, ...call }: EventOptions = {}): AsyncGenerator<Event, void, undefined> {
     if (after === undefined) {
       // Fetch a cursor first. Otherwise there would be nothing to resume from if the stream closed
       // before its first event. Unless past events are wanted, filter by the kind `unknown`: no
       // event has that kind, so the page contains only the cursor.
-      const page = await this.listEvents(remembered ? filter : { event: "unknown" }, call);
+      const page = await this.listEvents(includePast ? filter : { event: "unknown" }, call);
       yield* page.events;
       after = page.next;
     }
@@ -473,7 +538,7 @@ export class Boomerang {
    */
   async listEvents(filter: EventFilter = {}, options: CallOptions & { after?: string; limit?: number } = {}): Promise<EventPage> {
     const { after: cursor, limit = 100, ...call } = options;
-    const page = await this.#send<Wire["Page"]>("GET", "/v1/events", { ...call, query: { ...filterToWire(filter), cursor, limit } });
+    const page = await this.#send<Wire["Events"]>("GET", "/v1/events", { ...call, query: { ...filterToWire(filter), cursor, limit } });
     return { events: page.events.map(parseEvent), next: page.next };
   }
 
@@ -492,44 +557,40 @@ export class Boomerang {
   }
 
   /** Turns dead letters back into tasks that are due immediately, with their attempts reset. */
-  async replayDeadLetters(choice: Choice, call: CallOptions = {}): Promise<Replayed[]> {
+  async replayDeadLetters(selection: DeadLetterSelection, call: CallOptions = {}): Promise<Replayed[]> {
     const replayed: Replayed[] = [];
-    const responses = this.#bulkRequests<Wire["ReplayedLetters"]>("/v1/dead-letters/replay", choice, call);
+    const responses = this.#deadLetterRequests<Wire["ReplayResult"]>("/v1/dead-letters/replay", selection, call);
     for await (const response of responses) replayed.push(...response.replayed.map(parseReplayed));
     return replayed;
   }
 
   /** Deletes dead letters. Resolves to the number deleted. */
-  async purgeDeadLetters(choice: Choice, call: CallOptions = {}): Promise<number> {
+  async purgeDeadLetters(selection: DeadLetterSelection, call: CallOptions = {}): Promise<number> {
     let total = 0;
-    for await (const response of this.#bulkRequests<Wire["Purged"]>("/v1/dead-letters/purge", choice, call)) total += response.purged;
+    const responses = this.#deadLetterRequests<Wire["DeadLettersPurged"]>("/v1/dead-letters/purge", selection, call);
+    for await (const response of responses) total += response.purged;
     return total;
   }
 
-  /**
-   * Submits a job to a queue. Resolves once a quorum of nodes has the job on disk.
-   *
-   * @param payload A string, bytes, or any JSON value.
-   */
-  async submitJob(payload: unknown, { traceparent, ...options }: JobOptions = {}, call: CallOptions = {}): Promise<Submitted> {
-    const body = { idempotency_key: await randomKey(), ...toWire({ ...options, payload }) };
+  /** Adds a job to a queue. Resolves once a quorum of nodes has it on disk. */
+  async createJob({ traceparent, ...job }: NewJob, call: CallOptions = {}): Promise<Created> {
     const headers: Record<string, string> = traceparent ? { traceparent } : {};
-    return parseSubmitted(await this.#send("POST", "/v1/jobs", { ...call, body, headers, idempotent: true }));
+    return parseCreated(await this.#send("POST", "/v1/jobs", { ...call, body: await withIdempotencyKey(job), headers, idempotent: true }));
   }
 
   /**
    * Returns a job's current state. A finished job is available for as long as its queue retains it.
    */
-  async getJob(id: string, call: CallOptions = {}): Promise<Job> {
-    return parseJob(await this.#send("GET", pathTo("jobs", id), call));
+  async getJob(id: string, { queue, signal }: JobCallOptions = {}): Promise<Job> {
+    return parseJob(await this.#send("GET", pathTo("jobs", id), { signal, query: { queue } }));
   }
 
   /**
    * Waits until the job finishes and returns it with its `result`. If `timeout` elapses first,
    * returns the unfinished job, so check `state`.
    */
-  async waitForJob(id: string, { timeout = Infinity, ...call }: CallOptions & { timeout?: Duration } = {}): Promise<Job> {
-    return parseJob(await this.#waitFor<Wire["Job"]>(pathTo("jobs", id), timeout, call));
+  async waitForJob(id: string, { timeout, queue, signal }: JobCallOptions & { timeout?: Duration } = {}): Promise<Job> {
+    return parseJob(await this.#waitFor<Wire["Job"]>("jobs", id, timeout, { signal, query: { queue } }));
   }
 
   /** Lists jobs, newest first, without their results. */
@@ -537,42 +598,65 @@ export class Boomerang {
     for await (const page of this.#pages<Wire["Jobs"]>("/v1/jobs", filter, options)) yield* page.jobs.map(parseJob);
   }
 
+  /** Returns a job's attempts, newest first. */
+  async listJobAttempts(id: string, { queue, signal }: JobCallOptions = {}): Promise<JobAttempt[]> {
+    const { attempts } = await this.#send<Wire["JobAttempts"]>("GET", `${pathTo("jobs", id)}/attempts`, { signal, query: { queue } });
+    return attempts.map(parseJobAttempt);
+  }
+
+  /** Changes a job's due time. Rejects with `TooLate` once the job has started. */
+  async updateJob(id: string, fields: Reschedule, { queue, signal }: JobCallOptions = {}): Promise<Rescheduled> {
+    return parseRescheduled(await this.#send("PATCH", pathTo("jobs", id), { signal, query: { queue }, body: toWire(fields) }));
+  }
+
   /**
-   * Cancels a job, so that no worker starts it again. Resolves to `cancelled`, or to `running` if
-   * the worker has not stopped yet. Rejects with `TooLate` if the job already succeeded or failed.
+   * Cancels a job, so that no worker starts it again. Check `inFlight` in the result. Rejects with
+   * `TooLate` if the job has already succeeded or failed.
    */
-  async cancelJob(id: string, call: CallOptions = {}): Promise<JobState> {
-    return (await this.#send<Wire["JobChanged"]>("POST", `${pathTo("jobs", id)}/cancel`, { ...call, idempotent: true })).state;
+  async cancelJob(id: string, { queue, signal }: JobCallOptions = {}): Promise<Cancelled> {
+    return parseCancelled(await this.#send("POST", `${pathTo("jobs", id)}/cancel`, { signal, query: { queue }, idempotent: !isKey(id) }));
   }
 
   /**
    * Requeues a failed or cancelled job immediately, with its attempts reset. Rejects with
    * `Conflict` if the job is in any other state.
    */
-  async retryJob(id: string, call: CallOptions = {}): Promise<void> {
-    await this.#send("POST", `${pathTo("jobs", id)}/retry`, call);
+  async retryJob(id: string, { queue, signal }: JobCallOptions = {}): Promise<Retried> {
+    return parseRetried(await this.#send("POST", `${pathTo("jobs", id)}/retry`, { signal, query: { queue } }));
+  }
+
+  /** Cancels the matching jobs. Check the result's `state` and counts. */
+  async cancelJobs(filter: JobFilter, options: BulkOptions = {}): Promise<BulkChange> {
+    return this.#bulk("/v1/jobs/cancel", filter, options);
+  }
+
+  /** Retries the matching jobs. Check the result's `state` and counts. */
+  async retryJobs(filter: JobFilter, options: BulkOptions = {}): Promise<BulkChange> {
+    return this.#bulk("/v1/jobs/retry", filter, options);
   }
 
   /**
-   * Reads the retained log of one job run.
-   *
-   * `run` is 1-based and defaults to the latest run. With `follow`, waits for more output until the
-   * run ends.
+   * Reads the retained log of the attempt with this `claim`, by default the latest. With `follow`,
+   * waits for more output until the attempt ends.
    */
-  async *readLog(id: string, options: CallOptions & { run?: number; follow?: boolean } = {}): AsyncGenerator<LogChunk, void, undefined> {
-    const { run, follow, ...call } = options;
+  async *readJobLog(
+    id: string,
+    options: JobCallOptions & { claim?: number; follow?: boolean } = {},
+  ): AsyncGenerator<LogChunk, void, undefined> {
+    const { claim, follow, queue, ...call } = options;
+    if (isKey(id)) id = (await this.getJob(id, { ...call, queue })).id;
     const wait = follow ? LONG_POLL_MS : 0;
-    const query = { run, offset: 0, wait: `${wait}ms` };
+    const query = { claim, offset: 0, wait: `${wait}ms` };
     // Each stream needs its own decoder, because a chunk can end in the middle of a character.
     const [out, err] = [new TextDecoder(), new TextDecoder()];
     for (;;) {
-      const page = await this.#send<Wire["Log"]>("GET", `${pathTo("jobs", id)}/logs`, { ...call, query, wait });
+      const page = await this.#send<Wire["JobLog"]>("GET", `${pathTo("jobs", id)}/logs`, { ...call, query, wait });
       for (const { text, text_base64: base64, stderr = false } of page.chunks) {
         const data = base64 ? fromBase64(base64) : new TextEncoder().encode(text ?? "");
         yield { text: (stderr ? err : out).decode(data, { stream: true }), stderr };
       }
       if (page.ended || !(follow || page.chunks.length)) return;
-      if (page.run) [query.run, query.offset] = [page.run, page.next_offset];
+      if (page.claim) [query.claim, query.offset] = [page.claim, page.next_offset];
     }
   }
 
@@ -628,88 +712,106 @@ export class Boomerang {
     await this.#send("DELETE", pathTo("workflows", name), call);
   }
 
-  /** Starts a workflow run. Uses the latest version unless `version` is set. */
-  async startWorkflow(name: string, input?: unknown, options: StartOptions & { version?: number } = {}): Promise<StartedRun> {
-    const { version, idempotencyKey, ...call } = options;
-    const body = { input, version, idempotency_key: idempotencyKey ?? (await randomKey()) };
-    return parseStartedRun(await this.#send("POST", `${pathTo("workflows", name)}/runs`, { ...call, body, idempotent: true }));
+  /** Creates a run of a stored workflow. Resolves once a quorum of nodes has it on disk. */
+  async createRun(run: NewRun, call: CallOptions = {}): Promise<RunCreated> {
+    return parseRunCreated(await this.#send("POST", "/v1/runs", { ...call, body: await withIdempotencyKey(run), idempotent: true }));
   }
 
   /** Starts a run of every workflow whose `events` include this event. */
-  async publishWorkflowEvent(event: string, input?: unknown, { idempotencyKey, ...call }: StartOptions = {}): Promise<EventRun[]> {
-    const request = { ...call, body: { input, idempotency_key: idempotencyKey ?? (await randomKey()) }, idempotent: true };
+  async publishWorkflowEvent(event: string, input?: unknown, options: CallOptions & { idempotencyKey?: string } = {}): Promise<EventRun[]> {
+    const { idempotencyKey, signal } = options;
+    const request = { signal, body: await withIdempotencyKey({ input, idempotencyKey }), idempotent: true };
     return (await this.#send<Wire["WorkflowEventRuns"]>("POST", pathTo("workflow-events", event), request)).runs.map(parseEventRun);
   }
 
-  async getWorkflowRun(id: string, call: CallOptions = {}): Promise<WorkflowRun> {
-    return parseWorkflowRun(await this.#send("GET", pathTo("runs", id), call));
+  async getRun(id: string, { workflow, signal }: RunCallOptions = {}): Promise<Run> {
+    return parseRun(await this.#send("GET", pathTo("runs", id), { signal, query: { workflow } }));
   }
 
   /**
    * Waits until the run finishes and returns it with its `output`. If `timeout` elapses first,
    * returns the unfinished run, so check `state`.
    */
-  async waitForWorkflowRun(id: string, { timeout = Infinity, ...call }: CallOptions & { timeout?: Duration } = {}): Promise<WorkflowRun> {
-    return parseWorkflowRun(await this.#waitFor<Wire["WorkflowRun"]>(pathTo("runs", id), timeout, call));
+  async waitForRun(id: string, { timeout, workflow, signal }: RunCallOptions & { timeout?: Duration } = {}): Promise<Run> {
+    return parseRun(await this.#waitFor<Wire["Run"]>("runs", id, timeout, { signal, query: { workflow } }));
   }
 
   /** Lists workflow runs, newest first. */
-  async *listWorkflowRuns(filter: RunFilter = {}, options: ListOptions = {}): AsyncGenerator<WorkflowRun, void, undefined> {
-    for await (const page of this.#pages<Wire["WorkflowRuns"]>("/v1/runs", filter, options)) yield* page.runs.map(parseWorkflowRun);
+  async *listRuns(filter: RunFilter = {}, options: ListOptions = {}): AsyncGenerator<Run, void, undefined> {
+    for await (const page of this.#pages<Wire["Runs"]>("/v1/runs", filter, options)) yield* page.runs.map(parseRun);
   }
 
-  async *listWorkflowSteps(id: string, filter: StepFilter = {}, options: ListOptions = {}): AsyncGenerator<RunStep, void, undefined> {
-    const pages = this.#pages<Wire["WorkflowSteps"]>(`${pathTo("runs", id)}/steps`, filter, options);
+  async *listRunSteps(
+    id: string,
+    filter: StepFilter = {},
+    options: ListOptions & RunCallOptions = {},
+  ): AsyncGenerator<RunStep, void, undefined> {
+    const pages = this.#pages<Wire["Steps"]>(`${await this.#runPath(id, options)}/steps`, filter, options);
     for await (const page of pages) yield* page.steps.map(parseRunStep);
   }
 
-  /** Lists the history entries of a workflow run, oldest first. */
-  async *getWorkflowHistory(id: string, options: ListOptions = {}): AsyncGenerator<RunEntry, void, undefined> {
-    const pages = this.#pages<Wire["WorkflowHistory"]>(`${pathTo("runs", id)}/history`, {}, options);
-    for await (const page of pages) yield* page.entries.map(parseRunEntry);
+  /** Lists the history entries of a run, oldest first. */
+  async *getRunHistory(id: string, options: ListOptions & RunCallOptions = {}): AsyncGenerator<RunHistoryEntry, void, undefined> {
+    const pages = this.#pages<Wire["RunHistory"]>(`${await this.#runPath(id, options)}/history`, {}, options);
+    for await (const page of pages) yield* page.entries.map(parseRunHistoryEntry);
+  }
+
+  /** Changes a run's due time. Rejects with `TooLate` once the run has started. */
+  async updateRun(id: string, fields: Reschedule, { workflow, signal }: RunCallOptions = {}): Promise<Rescheduled> {
+    return parseRescheduled(await this.#send("PATCH", pathTo("runs", id), { signal, query: { workflow }, body: toWire(fields) }));
   }
 
   /**
-   * Cancels a workflow run, or only the given `step`. The `finally` step still runs. Rejects with
-   * `TooLate` if the run already finished with another outcome.
+   * Cancels a run, or only the given `step`. Compensations and the `finally` step still run.
+   * Rejects with `TooLate` if the run already finished with another outcome.
    */
-  async cancelWorkflowRun(id: string, { signal, ...body }: CallOptions & { step?: string; reason?: string } = {}): Promise<CancelledRun> {
-    return parseCancelledRun(await this.#send("POST", `${pathTo("runs", id)}/cancel`, { signal, body, idempotent: true }));
-  }
-
-  /** Pauses a workflow run. No new steps start, but running steps continue. */
-  async pauseWorkflowRun(id: string, call: CallOptions = {}): Promise<WorkflowRun> {
-    return parseWorkflowRun(await this.#send("POST", `${pathTo("runs", id)}/pause`, { ...call, idempotent: true }));
-  }
-
-  async resumeWorkflowRun(id: string, call: CallOptions = {}): Promise<WorkflowRun> {
-    return parseWorkflowRun(await this.#send("POST", `${pathTo("runs", id)}/resume`, { ...call, idempotent: true }));
+  async cancelRun(id: string, { step, reason, ...call }: RunCallOptions & { step?: string; reason?: string } = {}): Promise<RunCancelled> {
+    return parseRunCancelled(await this.#controlRun(id, "cancel", { ...call, body: { step, reason }, idempotent: true }));
   }
 
   /**
-   * Restarts a finished run. It reruns the failed and cancelled steps and all steps that depend on
-   * them. If `step` is given, that step and its dependents are rerun too.
+   * Restarts a finished run. It reruns the failed, cancelled and compensated steps, `step` if
+   * given, and all steps that depend on them.
    */
-  async retryWorkflowRun(id: string, { signal, ...body }: CallOptions & { step?: string } = {}): Promise<WorkflowRun> {
-    return parseWorkflowRun(await this.#send("POST", `${pathTo("runs", id)}/retry`, { signal, body }));
+  async retryRun(id: string, { step, ...call }: RunCallOptions & { step?: string } = {}): Promise<Retried> {
+    return parseRetried(await this.#controlRun(id, "retry", { ...call, body: { step } }));
+  }
+
+  /** Cancels the matching runs. Check the result's `state` and counts. */
+  async cancelRuns(filter: RunFilter, options: BulkOptions = {}): Promise<BulkChange> {
+    return this.#bulk("/v1/runs/cancel", filter, options);
+  }
+
+  /** Retries the matching runs. Check the result's `state` and counts. */
+  async retryRuns(filter: RunFilter, options: BulkOptions = {}): Promise<BulkChange> {
+    return this.#bulk("/v1/runs/retry", filter, options);
+  }
+
+  /** Pauses a run. No new steps start, but running steps continue. */
+  async pauseRun(id: string, call: RunCallOptions = {}): Promise<Run> {
+    return parseRun(await this.#controlRun(id, "pause", { ...call, idempotent: true }));
+  }
+
+  async resumeRun(id: string, call: RunCallOptions = {}): Promise<Run> {
+    return parseRun(await this.#controlRun(id, "resume", { ...call, idempotent: true }));
   }
 
   /**
    * Sends a signal to a run. `payload` becomes the output of the step that waits for the signal,
    * even if that step starts later. Only the first signal with a given name takes effect.
    */
-  async signalWorkflowRun(id: string, name: string, payload?: unknown, call: CallOptions = {}): Promise<void> {
-    await this.#send("POST", `${pathTo("runs", id)}/signals/${encodeURIComponent(name)}`, { ...call, body: { payload }, idempotent: true });
+  async signalRun(id: string, name: string, payload?: unknown, call: RunCallOptions = {}): Promise<void> {
+    await this.#controlRun(id, `signals/${encodeURIComponent(name)}`, { ...call, body: { payload }, idempotent: true });
   }
 
   /** Approves a step. Rejects with `Conflict` if the step is not waiting for approval yet. */
-  async approveStep(id: string, step: string, { signal, ...body }: CallOptions & { comment?: string } = {}): Promise<void> {
-    await this.#send("POST", `${pathTo("runs", id)}/steps/${encodeURIComponent(step)}/approve`, { signal, body });
+  async approveStep(id: string, step: string, { comment, ...call }: RunCallOptions & { comment?: string } = {}): Promise<void> {
+    await this.#controlRun(id, `steps/${encodeURIComponent(step)}/approve`, { ...call, body: { comment } });
   }
 
   /** Fails a step that is waiting for approval. */
-  async rejectStep(id: string, step: string, { signal, ...body }: CallOptions & { comment?: string } = {}): Promise<void> {
-    await this.#send("POST", `${pathTo("runs", id)}/steps/${encodeURIComponent(step)}/reject`, { signal, body });
+  async rejectStep(id: string, step: string, { comment, ...call }: RunCallOptions & { comment?: string } = {}): Promise<void> {
+    await this.#controlRun(id, `steps/${encodeURIComponent(step)}/reject`, { ...call, body: { comment } });
   }
 
   /** Completes the step that is waiting for this token. If `error` is set, the step fails. */
@@ -717,63 +819,106 @@ export class Boomerang {
     await this.#send("POST", "/v1/runs/complete", { signal, body: { token, ...result } });
   }
 
+  async getBulkChange(id: string, call: CallOptions = {}): Promise<BulkChange> {
+    return parseBulkChange(await this.#send("GET", pathTo("bulk", id), call));
+  }
+
+  /** Stops a bulk change. Changes that it has already made are not undone. */
+  async stopBulkChange(id: string, call: CallOptions = {}): Promise<BulkChange> {
+    return parseBulkChange(await this.#send("POST", `${pathTo("bulk", id)}/stop`, { ...call, idempotent: true }));
+  }
+
   [SEND]<T>(method: string, path: string, request: RequestOptions): Promise<T> {
     return this.#send(method, path, request);
   }
 
-  async #waitFor<T extends { state: string }>(path: string, timeout: Duration, call: CallOptions): Promise<T> {
-    const deadline = performance.now() + toMillis(timeout);
+  async #bulk(path: string, filter: object, { all, dryRun, wait = true, signal }: BulkOptions): Promise<BulkChange> {
+    const wire = filterToWire(filter);
+    if (typeof wire["label"] === "string") wire["label"] = [wire["label"]];
+    const [body, headers] = [{ filter: wire, all, dry_run: dryRun }, { "Idempotency-Key": await randomKey() }];
+    let change = parseBulkChange(await this.#send("POST", path, { signal, body, headers, idempotent: true }));
+    while (wait && change.state === "running") {
+      await sleep(BULK_POLL_MS, signal);
+      change = await this.getBulkChange(change.id, { signal });
+    }
+    return change;
+  }
+
+  /** Resolves a key once, so that all pages of a list belong to the same run. */
+  async #runPath(id: string, options: RunCallOptions): Promise<string> {
+    return pathTo("runs", isKey(id) ? (await this.getRun(id, options)).id : id);
+  }
+
+  #controlRun<T>(id: string, action: string, { workflow, idempotent, ...request }: RunCallOptions & RequestOptions): Promise<T> {
+    return this.#send("POST", `${pathTo("runs", id)}/${action}`, { ...request, query: { workflow }, idempotent: idempotent && !isKey(id) });
+  }
+
+  async #waitFor<T extends Wire["Job" | "Run"]>(kind: "jobs" | "runs", id: string, timeout: Duration | undefined, request: RequestOptions) {
+    const deadline = timeout === undefined ? Infinity : performance.now() + toMillis(timeout, "timeout");
     for (;;) {
       const wait = Math.ceil(Math.max(0, Math.min(LONG_POLL_MS, deadline - performance.now())));
-      const resource = await this.#send<T>("GET", path, { ...call, query: { wait: `${wait}ms` }, wait });
-      if (["succeeded", "failed", "cancelled"].includes(resource.state) || performance.now() >= deadline) return resource;
+      const item = await this.#send<T>("GET", pathTo(kind, id), { ...request, query: { ...request.query, wait: `${wait}ms` }, wait });
+      if (["succeeded", "failed", "cancelled"].includes(item.state) || performance.now() >= deadline) return item;
+      // Keep waiting for this item, even if another one takes its key.
+      id = item.id;
     }
   }
 
-  async #scheduleBatch(batch: string[], call: CallOptions): Promise<(Scheduled | BoomerangError)[]> {
+  async #createBatch(batch: string[], call: CallOptions): Promise<(Created | BoomerangError)[]> {
     const send = async (tasks: string[]) => {
       const body = `{"tasks":[${tasks.join(",")}]}`;
-      const { results } = await this.#send<Wire["BatchResult"]>("POST", BATCH_PATH, { ...call, body, idempotent: true });
-      return results.map((result) => ("problem" in result ? errorFromProblem(result.problem) : parseScheduled(result)));
+      const { results } = await this.#send<Wire["TaskBatchResult"]>("POST", BATCH_PATH, { ...call, body, idempotent: true });
+      return results.map((result) => ("problem" in result ? errorFromProblem(result.problem) : parseCreated(result)));
     };
-    const results = await send(batch);
+    const latest = await send(batch);
+    const results = [...latest];
     const retries = new RetryState(this.#nodes, { idempotent: true, ...this.#timeouts });
     for (;;) {
-      const retryIndexes = [...results.keys()].filter((index) => isRetryable(results[index]!));
+      const retryIndexes = [...results.keys()].filter((index) => isRetryable(latest[index]!));
       if (!retryIndexes.length) return results;
       try {
-        await this.#backOff(results[retryIndexes[0]!] as BoomerangError, retries, call.signal);
-        const retried = await send(retryIndexes.map((index) => batch[index]!));
-        retryIndexes.forEach((index, position) => (results[index] = retried[position]!));
+        await this.#backOff(latest[retryIndexes[0]!] as BoomerangError, retries, call.signal);
       } catch (error) {
-        // The retry timed out or failed as a whole. Return the latest result for each task.
+        // The call has timed out.
         if (error instanceof BoomerangError) return results;
         throw error;
+      }
+      try {
+        const retried = await send(retryIndexes.map((index) => batch[index]!));
+        for (const [position, index] of retryIndexes.entries()) {
+          latest[index] = retried[position]!;
+          results[index] = afterRetry(results[index]!, retried[position]!);
+        }
+      } catch (error) {
+        if (!(error instanceof BoomerangError)) throw error;
+        for (const index of retryIndexes) results[index] = afterRetry(results[index]!, error);
+        return results;
       }
     }
   }
 
   async *#pages<Page extends { next?: string | null }>(path: string, filter: object, options: ListOptions): AsyncGenerator<Page> {
-    const { pageSize = 100, ...call } = options;
+    const { pageSize = 100, signal } = options;
     const query = { ...filterToWire(filter), limit: pageSize, cursor: undefined as string | undefined };
     do {
-      const page: Page = await this.#send("GET", path, { ...call, query });
+      const page: Page = await this.#send("GET", path, { signal, query });
       yield page;
       query.cursor = page.next ?? undefined;
     } while (query.cursor !== undefined);
   }
 
   /** Runs a bulk dead-letter operation in as many requests as needed, yielding each response. */
-  async *#bulkRequests<T extends { next?: string | null }>(path: string, choice: Choice, call: CallOptions): AsyncGenerator<T> {
-    if ("ids" in choice) {
-      for (let start = 0; start < choice.ids.length; start += 1_000) {
-        yield await this.#send("POST", path, { ...call, body: { ids: choice.ids.slice(start, start + 1_000) } });
+  async *#deadLetterRequests<T extends { next?: string | null }>(path: string, selection: DeadLetterSelection, call: CallOptions) {
+    if ("ids" in selection) {
+      for (let start = 0; start < selection.ids.length; start += 1_000) {
+        yield await this.#send<T>("POST", path, { ...call, body: { ids: selection.ids.slice(start, start + 1_000) } });
       }
       return;
     }
-    const filter = filterToWire(choice.filter);
+    const filter = "filter" in selection ? filterToWire(selection.filter) : {};
+    const all = "all" in selection && selection.all;
     do {
-      const response: T = await this.#send("POST", path, { ...call, body: { filter } });
+      const response: T = await this.#send("POST", path, { ...call, body: { filter, all } });
       yield response;
       filter["cursor"] = response.next ?? undefined;
     } while (filter["cursor"] !== undefined);

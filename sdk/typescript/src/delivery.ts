@@ -1,21 +1,23 @@
 import { fromBase64, webCrypto } from "./bytes.js";
+import { type Duration, toMillis } from "./times.js";
 
 /**
  * Rejects a delivery, which Boomerang records as a failed attempt. A handler can throw it to have
- * `text` stored with the failure.
+ * `message` stored with the failure.
  *
- * `status` is the HTTP status of the response and must not be 2xx. Default: 422. `retryAfter` is
- * the minimum delay before the next attempt, in milliseconds. It applies only to status 429 or 503.
+ * `status` is the HTTP status of the response and must not be 2xx. Default: 422. 410 prevents
+ * further attempts. `retryAfter` is the minimum delay before the next attempt. It applies only to
+ * status 429 or 503.
  */
-export class Refused extends Error {
+export class Rejected extends Error {
+  override readonly name = "Rejected";
   readonly status: number;
-  readonly retryAfter: number | undefined;
+  readonly headers: Record<string, string>;
 
-  constructor(text: string, { status = 422, retryAfter }: { status?: number; retryAfter?: number } = {}) {
-    super(text);
-    this.name = "Refused";
+  constructor(message: string, { status = 422, retryAfter }: { status?: number; retryAfter?: Duration } = {}) {
+    super(message);
     this.status = status;
-    this.retryAfter = retryAfter;
+    this.headers = retryAfter === undefined ? {} : { "Retry-After": String(Math.ceil(toMillis(retryAfter, "retryAfter") / 1_000)) };
   }
 }
 
@@ -70,7 +72,7 @@ export class Delivery {
     const required = (name: string, pattern: RegExp) => {
       const value = headers.get(`x-boomerang-${name}`) ?? "";
       if (!pattern.test(value)) {
-        throw new Refused(`missing or invalid header X-Boomerang-${name}: "${value}"`, { status: 400 });
+        throw new Rejected(`missing or invalid header X-Boomerang-${name}: "${value}"`, { status: 400 });
       }
       return value;
     };
@@ -123,9 +125,9 @@ export function signingKey(secret: string): Uint8Array {
 }
 
 /**
- * Verifies a Standard Webhooks signature. Throws `Refused` unless the request was signed with one
+ * Verifies a Standard Webhooks signature. Throws `Rejected` unless the request was signed with one
  * of `keys` and its timestamp is within `tolerance` of `now`. `tolerance` and `now` are in
- * milliseconds.
+ * milliseconds. The request may carry several signatures, of which one must match.
  */
 export async function verify(
   keys: readonly Uint8Array[],
@@ -135,10 +137,10 @@ export async function verify(
 ): Promise<void> {
   const [id, timestamp, signatures] = ["id", "timestamp", "signature"].map((name) => headers.get(`webhook-${name}`));
   if (!id || !signatures || !/^\d+$/.test(timestamp ?? "")) {
-    throw new Refused("missing or invalid webhook-id, webhook-timestamp or webhook-signature header", { status: 401 });
+    throw new Rejected("missing or invalid webhook-id, webhook-timestamp or webhook-signature header", { status: 401 });
   }
   if (Math.abs(now - Number(timestamp) * 1_000) > tolerance) {
-    throw new Refused("webhook-timestamp is outside the tolerance; check the sender's and receiver's clocks", { status: 401 });
+    throw new Rejected("webhook-timestamp is outside the tolerance; check the sender's and receiver's clocks", { status: 401 });
   }
   const prefix = new TextEncoder().encode(`${id}.${timestamp}.`);
   const signed = new Uint8Array(prefix.length + body.length);
@@ -153,5 +155,5 @@ export async function verify(
       if (await subtle.verify("HMAC", imported, new Uint8Array(fromBase64(signature.slice(3))), signed)) return;
     }
   }
-  throw new Refused("webhook-signature does not match any of the receiver's secrets", { status: 401 });
+  throw new Rejected("webhook-signature does not match any of the receiver's secrets", { status: 401 });
 }

@@ -3,7 +3,7 @@ import type { components } from "./openapi.js";
 export interface ErrorOptions {
   advice?: string | undefined;
   status?: number | undefined;
-  retryAfter?: number | undefined;
+  retryAfterMs?: number | undefined;
   cause?: unknown;
 }
 
@@ -18,15 +18,15 @@ export class BoomerangError extends Error {
   /** HTTP status, or `undefined` if no response was received. */
   readonly status: number | undefined;
   /** Milliseconds that the server asks the client to wait before retrying. */
-  readonly retryAfter: number | undefined;
+  readonly retryAfterMs: number | undefined;
 
-  constructor(detail: string, { advice, status, retryAfter, cause }: ErrorOptions = {}) {
+  constructor(detail: string, { advice, status, retryAfterMs, cause }: ErrorOptions = {}) {
     super(advice ? `${detail} (${advice})` : detail, { cause });
     this.name = new.target.name;
     this.detail = detail;
     this.advice = advice;
     this.status = status;
-    this.retryAfter = retryAfter;
+    this.retryAfterMs = retryAfterMs;
   }
 }
 
@@ -48,19 +48,12 @@ export class SessionExpired extends BoomerangError {
   override readonly code = "session_expired";
 }
 
-/** The task, job or dead letter does not exist, or belongs to another client. */
+/** The object does not exist, or belongs to another client. */
 export class NotFound extends BoomerangError {
   override readonly code = "not_found";
 }
 
-/**
- * The request came too late. What that means depends on the request:
- *
- * - Updating a task: an attempt may already be in flight, so the task was not changed.
- * - Cancelling a task: an attempt may already be in flight and may still reach the receiver. The
- *   task is cancelled anyway, so no further attempt follows.
- * - Cancelling a job or workflow run: the job or run had already finished.
- */
+/** The task, job or run has already started or finished. The request was not executed. */
 export class TooLate extends BoomerangError {
   override readonly code = "too_late";
   /** The occurrence that may be in flight, numbered from 0. */
@@ -70,8 +63,8 @@ export class TooLate extends BoomerangError {
 }
 
 /**
- * The request conflicts with the current state, for example because the task changed after it was
- * read. The request was not executed.
+ * The request conflicts with the current state, for example because its `key` is in use or the task
+ * has changed. The request was not executed.
  */
 export class Conflict extends BoomerangError {
   override readonly code = "conflict";
@@ -142,8 +135,8 @@ export function isRetryable(error: unknown): boolean {
 }
 
 export function errorFromProblem(problem: components["schemas"]["Problem"]): BoomerangError {
-  const { detail, advice, status, retry_after_ms: retryAfter } = problem;
-  const error = new (ERROR_CLASSES[problem.code] ?? BoomerangError)(detail, { advice, status, retryAfter: retryAfter ?? undefined });
+  const { detail, advice, status, retry_after_ms: retryAfterMs } = problem;
+  const error = new (ERROR_CLASSES[problem.code] ?? BoomerangError)(detail, { advice, status, retryAfterMs: retryAfterMs ?? undefined });
   if (error instanceof InvalidRequest) error.field = problem.field ?? undefined;
   if (error instanceof TooLate) {
     error.occurrence = problem.occurrence ?? undefined;
@@ -154,7 +147,7 @@ export function errorFromProblem(problem: components["schemas"]["Problem"]): Boo
 }
 
 /** Converts an error response that has no RFC 9457 problem body, such as one from a proxy. */
-export function errorFromStatus(status: number, text: string, retryAfter?: number): BoomerangError {
+export function errorFromStatus(status: number, text: string, retryAfterMs?: number): BoomerangError {
   const classes: Record<number, ErrorClass> = { 429: Overloaded, 503: Overloaded, 502: MaybeDone, 504: MaybeDone };
-  return new (classes[status] ?? BoomerangError)(`HTTP status ${status}: ${text.slice(0, 200)}`, { status, retryAfter });
+  return new (classes[status] ?? BoomerangError)(`HTTP status ${status}: ${text.slice(0, 200)}`, { status, retryAfterMs });
 }

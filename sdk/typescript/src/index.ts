@@ -1,7 +1,19 @@
-export { type FinallyOptions, type Step, type StepOptions, type Work, Workflow, type WorkflowOptions } from "./builder.js";
+export { Workflow } from "./builder.js";
+export type { Compensation, FinallyOptions, Step, StepAction, StepOptions, WorkflowOptions } from "./builder.js";
 export { Boomerang } from "./client.js";
-export type { BoomerangOptions, CallOptions, Choice, EventOptions, ListOptions, PreviewOptions, StartOptions } from "./client.js";
-export { type DeadLetterCopy, Delivery, type Fence, Refused } from "./delivery.js";
+export type {
+  BoomerangOptions,
+  BulkOptions,
+  CallOptions,
+  DeadLetterSelection,
+  EventOptions,
+  JobCallOptions,
+  ListOptions,
+  PreviewOptions,
+  RunCallOptions,
+} from "./client.js";
+export { type DeadLetterCopy, Delivery, type Fence, Rejected } from "./delivery.js";
+export type { Destination, DestinationSettings } from "./destinations.js";
 export {
   BoomerangError,
   Conflict,
@@ -20,41 +32,47 @@ export {
 export type {
   Container,
   Job,
+  JobAttempt,
+  JobAttemptState,
   JobFilter,
-  JobOptions,
-  JobSchedule,
   JobState,
+  JobTemplate,
   LogChunk,
+  NewJob,
   Queue,
   QueueSettings,
   Resources,
-  Run,
-  RunStatus,
-  Submitted,
 } from "./jobs.js";
 export type { Handler, Lease } from "./lease.js";
 export { JobFailure, type StopReason, Stopped } from "./output.js";
-export type { Preview, PreviewedInstant } from "./preview.js";
-export { type Answer, type NodeRequest, type NodeResponse, Receiver, type ReceiverOptions } from "./receiver.js";
+export type { Preview, PreviewedTime } from "./preview.js";
+export { type NodeRequest, type NodeResponse, Receiver, type ReceiverOptions, type ReceiverResponse } from "./receiver.js";
 export type {
-  CancelledRun,
   EventRun,
-  RunEntry,
+  NewRun,
+  Run,
+  RunCancelled,
+  RunCreated,
   RunFilter,
+  RunHistoryEntry,
   RunState,
   RunStep,
-  StartedRun,
   StepFilter,
   StepState,
   StoredWorkflow,
-  WorkflowRun,
+  WaitingStep,
 } from "./runs.js";
+export type { NewSchedule, Schedule, ScheduleStored, WorkflowTarget } from "./schedules.js";
 export { type Claim, MemoryStore, type Store } from "./store.js";
-export type { Duration, Instant } from "./times.js";
+export { type Duration, type DurationLike, type Instant, toMillis } from "./times.js";
 export type { OpenTelemetry } from "./tracing.js";
 export type {
+  BulkChange,
   Callback,
-  Changed,
+  CallbackDetails,
+  Cancelled,
+  CreateOptions,
+  Created,
   DeadLetter,
   DeadLetterFilter,
   Event,
@@ -65,19 +83,23 @@ export type {
   Missed,
   NewTask,
   Occurrence,
+  OnConflict,
   Outcome,
+  Overlap,
   Paused,
   Replayed,
+  Reschedule,
+  Rescheduled,
+  Retried,
   Retry,
-  ScheduleOptions,
-  SchedulePut,
-  Scheduled,
   State,
   Task,
-  TaskChange,
+  TaskAttempt,
   TaskFilter,
-  TaskOptions,
+  TaskState,
+  TaskUpdate,
   Timetable,
   Triggered,
+  Updated,
 } from "./types.js";
 export { Worker, type WorkerOptions } from "./worker.js";

@@ -1,12 +1,12 @@
 import { fromBase64 } from "./bytes.js";
 import type { components } from "./openapi.js";
-import { type Duration, type Instant, toMillis } from "./times.js";
-import { type Retry, type ScheduleOptions, mapOptional, parseRetry, parseTime } from "./types.js";
+import type { Duration } from "./times.js";
+import { type CommonFilter, type CreateOptions, type Retry, camelCaseKeys, mapOptional, parseRetry, parseTime } from "./types.js";
 
 type Wire = components["schemas"];
 
 export type JobState = Wire["JobState"];
-export type RunStatus = Wire["RunStatus"];
+export type JobAttemptState = Wire["JobAttemptState"];
 export type Container = Wire["Container"];
 
 /**
@@ -20,14 +20,10 @@ export interface Resources {
   labels?: Record<string, string>;
 }
 
-/** When a recurring job is submitted. */
-export type JobSchedule = Pick<
-  ScheduleOptions,
-  "every" | "cron" | "zone" | "timetable" | "count" | "until" | "missed" | "missedMax" | "overlap"
->;
-
-/** Options for `submitJob`. */
-export interface JobOptions {
+/** The content of a job. A schedule submits such a job at each due time. */
+export interface JobTemplate extends Pick<CreateOptions, "name" | "labels"> {
+  /** A string, bytes, or any JSON value. */
+  payload?: unknown;
   /** Queue name. The queue is created on first use. Default: `default`. */
   queue?: string;
   /** Name of the worker's handler. Cannot be combined with `command` or `container`. */
@@ -40,31 +36,13 @@ export interface JobOptions {
   /** Name or ID of the user to run the command as. Default: the worker's user. */
   user?: string;
   container?: Container;
-  /** Human-readable name that you can filter by. It need not be unique. */
-  name?: string;
-  labels?: Record<string, string>;
-  /** Delay until the job is due. By default, it is due immediately. */
-  delay?: Duration;
-  /** Absolute due time, instead of `delay`. */
-  due?: Instant;
-  /** Creates a recurring task instead of a job. The task submits the job at each occurrence. */
-  schedule?: JobSchedule;
   /** From 0 to the queue's `priorities` minus 1. Higher priorities run first. */
   priority?: number;
   resources?: Resources;
-  /** Retry policy. Default: the queue's `retry`. */
-  retry?: Retry;
   /** Lease duration granted by each claim or heartbeat. Default: the queue's `lease`. */
   lease?: Duration;
-  /** Time limit for one job run. */
+  /** Time limit for one attempt. */
   timeout?: Duration;
-  /**
-   * Submissions with the same key return the same job for as long as the queue retains it.
-   * Default: a new random key for each call.
-   */
-  idempotencyKey?: string;
-  /** Submissions with the same key return the same job until that job finishes. */
-  uniqueKey?: string;
   /**
    * Jobs with different keys are served round-robin. The queue's `concurrencyPerKey` limits the
    * running jobs per key.
@@ -76,19 +54,21 @@ export interface JobOptions {
    * job's log and result. Default: the job ID.
    */
   correlationId?: string;
-  /** W3C Trace Context header of the trace that the job's runs belong to. */
+}
+
+/** A job for `createJob`. */
+export interface NewJob extends CreateOptions, JobTemplate {
+  /** Retry policy. Default: the queue's `retry`. */
+  retry?: Retry;
+  /** W3C Trace Context header of the trace that the job's attempts belong to. */
   traceparent?: string;
 }
 
 /** A job must match all fields that are set. */
-export interface JobFilter {
+export interface JobFilter extends CommonFilter {
   queue?: string;
   state?: JobState;
-  client?: string;
-  name?: string;
-  /** One or more `key=value` pairs. A job must have all of them. */
-  label?: string | readonly string[];
-  /** ID of the worker of the latest run. */
+  /** ID of the worker of the last attempt. */
   workerId?: string;
   idempotencyKey?: string;
   correlationId?: string;
@@ -111,7 +91,7 @@ export interface QueueSettings {
   ratePeriod?: Duration;
   /** Maximum number of running jobs per `concurrencyKey`. */
   concurrencyPerKey?: number;
-  /** Maximum number of waiting jobs. */
+  /** Maximum number of pending jobs. */
   maxLength?: number;
   /** A paused queue accepts jobs but does not lease them to workers. */
   paused?: boolean;
@@ -128,42 +108,30 @@ export interface QueueSettings {
 export interface Queue {
   name: string;
   settings: Required<QueueSettings>;
-  /** Number of jobs in each state. Finished jobs count only while they are retained. */
-  counts: Record<JobState, number>;
+  /** `pending` jobs are scheduled, queued or retrying. Finished jobs count while retained. */
+  counts: Wire["QueueCounts"];
 }
 
-/** Result of `submitJob`. A quorum of nodes has the job on disk. */
-export interface Submitted {
-  /** The job ID, or the recurring task's ID if `schedule` was set. */
-  id: string;
-  due: Date | undefined;
-  /** True if a job with the same idempotency key or unique key already existed. */
-  duplicate: boolean;
-}
-
-/** A job run: one worker's lease of a job. */
-export interface Run {
-  /** Run number, starting at 1. */
-  number: number;
-  /**
-   * Attempt number, starting at 1. A run that its worker releases to the queue does not consume an
-   * attempt.
-   */
+/** One worker's try to execute a job. */
+export interface JobAttempt {
+  /** Starts at 1. If the worker releases the job, the next claim has the same attempt number. */
   attempt: number;
-  status: RunStatus;
+  /** Counts the job's claims, starting at 1. Pass it to `readJobLog`. */
+  claim: number;
+  state: JobAttemptState;
   workerId: string;
   started: Date;
   ended: Date | undefined;
   exitCode: number | undefined;
   error: string | undefined;
-  /** The last 4 KiB of the log. Omitted in lists. */
+  /** Stack trace of the failure. Omitted in job lists, like `result` and `logTail`. */
+  stack: string | undefined;
+  result: any;
+  /** The last 4 KiB of the log. */
   logTail: string | undefined;
 }
 
-/**
- * Snapshot of a job. `JobOptions` documents the fields that are set at submission. Durations are in
- * milliseconds.
- */
+/** Snapshot of a job. `NewJob` documents the fields that are set at creation. */
 export interface Job {
   id: string;
   queue: string;
@@ -182,23 +150,25 @@ export interface Job {
   traceparent: string | undefined;
   priority: number;
   resources: Resources;
-  submitted: Date;
+  created: Date;
   due: Date | undefined;
   ended: Date | undefined;
   /** The upcoming, current or final attempt, numbered from 1. */
   attempt: number;
   attemptsMax: number;
-  lease: number;
-  timeout: number | undefined;
-  uniqueKey: string | undefined;
+  lease: string;
+  timeout: string | undefined;
+  key: string | undefined;
   concurrencyKey: string | undefined;
   /** ID of the task that submitted the job. */
   task: string | undefined;
-  /** The most recent progress value reported by any run. */
+  /** ID of the workflow run whose step submitted the job. */
+  run: string | undefined;
+  /** The most recent progress value reported by any attempt. */
   progress: any;
-  lastRun: Run | undefined;
+  lastAttempt: JobAttempt | undefined;
   /**
-   * Result of the latest run. Omitted in lists. Results have no content type, so the type is
+   * Result of the last attempt. Omitted in lists. Results have no content type, so the type is
    * inferred: valid JSON is returned as a parsed value, other UTF-8 as a string, and anything else
    * as bytes.
    */
@@ -212,30 +182,22 @@ export interface LogChunk {
   stderr: boolean;
 }
 
-/** Converts the top-level keys from snake_case to camelCase. */
-function camelCaseKeys<T>(wire: object): T {
-  const camel = (name: string) => name.replace(/_(.)/g, (_, letter: string) => letter.toUpperCase());
-  return Object.fromEntries(Object.entries(wire).map(([name, value]) => [camel(name), value])) as T;
-}
-
 export function parseQueue({ name, settings, counts }: Wire["Queue"]): Queue {
   return { name, settings: camelCaseKeys({ ...settings, retry: mapOptional(settings.retry, parseRetry) }), counts };
 }
 
-export function parseSubmitted(wire: Wire["Submitted"]): Submitted {
-  return { id: wire.id ?? wire.task!, due: mapOptional(wire.due, parseTime), duplicate: wire.duplicate };
-}
-
-function parseRun(wire: Wire["Run"]): Run {
+export function parseJobAttempt(wire: Wire["JobAttempt"]): JobAttempt {
   return {
-    number: wire.number,
     attempt: wire.attempt,
-    status: wire.status,
+    claim: wire.claim,
+    state: wire.state,
     workerId: wire.worker_id,
     started: parseTime(wire.started),
     ended: mapOptional(wire.ended, parseTime),
     exitCode: wire.exit_code ?? undefined,
     error: wire.error,
+    stack: wire.stack,
+    result: mapOptional(wire.result_base64, fromBase64) ?? wire.result,
     logTail: wire.log_tail,
   };
 }
@@ -258,18 +220,19 @@ export function parseJob(wire: Wire["Job"]): Job {
     traceparent: wire.traceparent ?? undefined,
     priority: wire.priority,
     resources: camelCaseKeys(wire.resources ?? {}),
-    submitted: parseTime(wire.submitted),
+    created: parseTime(wire.created),
     due: mapOptional(wire.due, parseTime),
     ended: mapOptional(wire.ended, parseTime),
     attempt: wire.attempt,
     attemptsMax: wire.attempts_max,
-    lease: toMillis(wire.lease),
-    timeout: mapOptional(wire.timeout, toMillis),
-    uniqueKey: wire.unique_key,
+    lease: wire.lease,
+    timeout: wire.timeout ?? undefined,
+    key: wire.key,
     concurrencyKey: wire.concurrency_key,
     task: wire.task,
+    run: wire.run,
     progress: mapOptional(wire.progress_base64, fromBase64) ?? wire.progress,
-    lastRun: mapOptional(wire.last_run, parseRun),
-    result: mapOptional(wire.last_run?.result_base64, fromBase64) ?? wire.last_run?.result,
+    lastAttempt: mapOptional(wire.last_attempt, parseJobAttempt),
+    result: mapOptional(wire.last_attempt?.result_base64, fromBase64) ?? wire.last_attempt?.result,
   };
 }

@@ -25,6 +25,8 @@ type Wire = components["schemas"];
  * Maximum wait for pending log lines and progress to be sent before reporting the job's outcome.
  */
 const FLUSH_TIMEOUT_MS = 5_000;
+/** Minimum time between heartbeats that are sent early to report progress. */
+const PROGRESS_INTERVAL_MS = 500;
 
 /** Executes a job. The return value becomes the job's result; throwing fails the attempt. */
 export type Handler = (job: Job, lease: Lease) => unknown;
@@ -33,7 +35,7 @@ export type Handler = (job: Job, lease: Lease) => unknown;
 export interface Lease {
   /**
    * Lease token in the form `<term>.<index>`. It works as a fencing token: compared as a pair of
-   * numbers, it is greater than the token of every earlier run of the job.
+   * numbers, it is greater than the token of every earlier claim of the job.
    */
   readonly token: string;
   /** Aborted with a `Stopped` error when the handler should stop. */
@@ -44,7 +46,7 @@ export interface Lease {
    * Remaining lease time in milliseconds. No other worker gets the job within this time, even if
    * all further heartbeats fail.
    */
-  readonly left: number;
+  readonly remainingMs: number;
   /**
    * Throws `Stopped` if the handler should stop. It reads the clock directly, so it detects a
    * timeout or an expiring lease even in code that blocks the event loop.
@@ -53,8 +55,8 @@ export interface Lease {
   /** Sleeps, but rejects with `Stopped` as soon as the handler should stop. */
   sleep(duration: Duration): Promise<void>;
   /**
-   * Reports progress with the next heartbeat, as JSON or bytes of up to 4 KiB. Later runs of the
-   * job can read the last value from `job.progress`.
+   * Reports progress, as JSON or bytes of up to 4 KiB. The latest value is sent within a second,
+   * and before the attempt's outcome. Later attempts can read it from `job.progress`.
    */
   progress(value: unknown): void;
   /**
@@ -80,6 +82,7 @@ export class ActiveLease implements Lease {
   readonly job: Job;
   readonly token: string;
   readonly #context: WorkerContext;
+  readonly #durationMs: number;
   readonly #timeoutAt: number;
   readonly #monitor = new Monitor();
   readonly #log = new LogBuffer();
@@ -98,14 +101,15 @@ export class ActiveLease implements Lease {
     this.token = claim.token;
     this.#context = context;
     this.#expiresAt = pollSentAt + claim.valid_for_ms;
-    this.#timeoutAt = performance.now() + (this.job.timeout ?? Infinity);
+    this.#durationMs = toMillis(this.job.lease);
+    this.#timeoutAt = performance.now() + (this.job.timeout ? toMillis(this.job.timeout) : Infinity);
   }
 
   get stopped(): StopReason | undefined {
     return (this.signal.reason as Stopped | undefined)?.reason;
   }
 
-  get left(): number {
+  get remainingMs(): number {
     return Math.max(0, this.#expiresAt - performance.now());
   }
 
@@ -122,6 +126,7 @@ export class ActiveLease implements Lease {
 
   readonly progress = (value: unknown): void => {
     this.#progress = encodeField("progress", value, PROGRESS_BYTES_MAX);
+    this.#monitor.notifyAll();
   };
 
   readonly log = (line: string, { stderr = false } = {}): void => {
@@ -144,7 +149,7 @@ export class ActiveLease implements Lease {
     // The worker does not know when during the poll the lease was granted, so it counts the lease
     // from when the poll was sent. After a long poll, little of the lease may be left. In that
     // case, extend it before starting the handler.
-    if (this.left < this.job.lease / 2) await this.#heartbeat();
+    if (this.remainingMs < this.#durationMs / 2) await this.#heartbeat();
     void this.#heartbeatLoop();
     void this.#uploadLog();
     void this.#runHandler();
@@ -152,8 +157,8 @@ export class ActiveLease implements Lease {
     // Even after telling the handler to stop, wait for it to return. Otherwise the job could be
     // released to another worker while the handler is still running.
     await this.#monitor.until(() => this.#report || this.#closed);
-    const flushDeadline = performance.now() + Math.min(FLUSH_TIMEOUT_MS, this.left / 2);
-    await this.#monitor.until(() => this.#closed || !this.left || !(this.#log.unsentBytes || this.#progress), flushDeadline);
+    const flushDeadline = performance.now() + Math.min(FLUSH_TIMEOUT_MS, this.remainingMs / 2);
+    await this.#monitor.until(() => this.#closed || !this.remainingMs || !(this.#log.unsentBytes || this.#progress), flushDeadline);
     if (this.#report) await this.#sendWithRetry(this.#report.verb, { ...this.#report.fields, log_tail: this.#log.tail });
   }
 
@@ -162,7 +167,7 @@ export class ActiveLease implements Lease {
    * handler has time to stop.
    */
   get #lostAt(): number {
-    return this.#expiresAt - this.job.lease / 10;
+    return this.#expiresAt - this.#durationMs / 10;
   }
 
   /** Tells the handler to stop if the job has timed out or the lease is about to expire. */
@@ -188,8 +193,11 @@ export class ActiveLease implements Lease {
 
   async #heartbeatLoop(): Promise<void> {
     while (!this.#closed && this.#expiresAt > -Infinity) {
-      const interval = Math.min(this.#context.heartbeatInterval, Math.max(this.left / 3, this.job.lease / 20));
-      await this.#monitor.until(() => this.#closed || (this.#report && this.#progress), performance.now() + interval);
+      const now = performance.now();
+      const due = now + Math.min(this.#context.heartbeatInterval, Math.max(this.remainingMs / 3, this.#durationMs / 20));
+      await this.#monitor.until(() => this.#closed || this.#progress, due);
+      // New progress is sent early, at a limited rate until the handler has finished.
+      await this.#monitor.until(() => this.#closed || this.#report, Math.min(due, now + PROGRESS_INTERVAL_MS));
       for (let failures = 1; !this.#closed && !(await this.#heartbeat()); failures++) await this.#backOff(failures);
     }
   }
@@ -198,7 +206,7 @@ export class ActiveLease implements Lease {
   async #heartbeat(): Promise<boolean> {
     const [progress, sentAt] = [this.#progress, performance.now()];
     try {
-      const response = await this.#send<Wire["Extended"]>("heartbeat", progress);
+      const response = await this.#send<Wire["LeaseExtended"]>("heartbeat", progress);
       if (this.#expiresAt > -Infinity) this.#expiresAt = Math.max(this.#expiresAt, sentAt + response.valid_for_ms);
       if (this.#progress === progress) this.#progress = undefined;
       if (response.cancel) this.stop(performance.now() >= this.#timeoutAt ? "timeout" : "cancelled");
@@ -214,7 +222,7 @@ export class ActiveLease implements Lease {
   async #uploadLog(): Promise<void> {
     while ((await this.#monitor.until(() => this.#closed || this.#log.unsentBytes)) && !this.#closed) {
       const { fields, count } = this.#log.take();
-      if (this.left) await this.#sendWithRetry("logs", fields);
+      if (this.remainingMs) await this.#sendWithRetry("logs", fields);
       this.#log.markSent(count);
       this.#monitor.notifyAll();
     }
@@ -226,19 +234,19 @@ export class ActiveLease implements Lease {
       try {
         return await this.#send(verb, fields);
       } catch (error) {
-        if (!this.left || !isRetryable(error)) return this.#context.onError(error, this.job);
+        if (!this.remainingMs || !isRetryable(error)) return this.#context.onError(error, this.job);
       }
       await this.#backOff(failures);
     }
   }
 
   async #backOff(failures: number): Promise<void> {
-    await this.#monitor.until(() => this.#closed, performance.now() + Math.min(backoff(failures), this.job.lease / 10));
+    await this.#monitor.until(() => this.#closed, performance.now() + Math.min(backoff(failures), this.#durationMs / 10));
   }
 
   async #send<T>(verb: string, fields: object | undefined): Promise<T> {
     // Use a short timeout, so that an unresponsive node leaves time to try another.
-    const request = { body: { token: this.token, ...fields }, singleAttemptTimeout: Math.max(this.job.lease / 4, 500) };
+    const request = { body: { token: this.token, ...fields }, singleAttemptTimeout: Math.max(this.#durationMs / 4, 500) };
     try {
       return await this.#context.client[SEND]("POST", `${pathTo("jobs", this.job.id)}/${verb}`, request);
     } catch (error) {

@@ -6,6 +6,8 @@ import { type Duration, toMillis } from "./times.js";
 export const PROGRESS_BYTES_MAX = 4 << 10;
 const RESULT_BYTES_MAX = 64 << 10;
 const ERROR_CHARS_MAX = 2 << 10;
+const STACK_BYTES_MAX = 8 << 10;
+const CAUSES_MAX = 4;
 /** How much of the end of the log is sent with the final report. */
 const TAIL_CHARS = 4 << 10;
 const CHUNK_BYTES = 4 << 10;
@@ -15,7 +17,7 @@ const DROPPED_MARKER = "[lines are missing here: they were written faster than t
 
 export type StopReason = "cancelled" | "timeout" | "lease_lost" | "shutdown";
 
-/** The request that reports the outcome of a job run. */
+/** The request that reports the outcome of an attempt. */
 export interface Report {
   verb: "complete" | "fail" | "release";
   fields?: object;
@@ -35,13 +37,13 @@ export class JobFailure extends Error {
   override readonly name = "JobFailure";
   /** If true, the job is not retried. */
   readonly permanent: boolean;
-  /** Milliseconds until the next attempt. Overrides the retry policy's backoff. */
-  readonly delay: number | undefined;
+  /** Time until the next attempt. Overrides the retry policy's backoff. */
+  readonly delay: Duration | undefined;
 
-  constructor(text: string, { permanent = false, delay }: { permanent?: boolean; delay?: Duration } = {}) {
-    super(text);
+  constructor(message: string, { permanent = false, delay }: { permanent?: boolean; delay?: Duration } = {}) {
+    super(message);
     this.permanent = permanent;
-    this.delay = delay === undefined ? undefined : Math.max(0, toMillis(delay));
+    this.delay = delay === undefined ? undefined : { milliseconds: Math.max(0, toMillis(delay, "delay")) };
   }
 }
 
@@ -70,10 +72,19 @@ export function successReport(result: unknown): Report {
   }
 }
 
+/** Returns the start of the stack traces of an error and its causes. */
+function stackOf(error: unknown): string | undefined {
+  const stacks: string[] = [];
+  for (let next = error; next instanceof Error && stacks.length <= CAUSES_MAX; next = next.cause) stacks.push(next.stack ?? String(next));
+  const bytes = encode(stacks.join("\nCaused by: ")).subarray(0, STACK_BYTES_MAX);
+  // In streaming mode, the decoder omits a character that the limit has split.
+  return new TextDecoder().decode(bytes, { stream: true }) || undefined;
+}
+
 export function failureReport(error: unknown, stopped: StopReason | undefined): Report {
   const fail = (text: string, extra = {}): Report => ({
     verb: "fail",
-    fields: toWire({ error: wellFormed(text.slice(0, ERROR_CHARS_MAX)), ...extra }),
+    fields: toWire({ error: wellFormed(text.slice(0, ERROR_CHARS_MAX)), stack: stackOf(error), ...extra }),
   });
   if (error instanceof JobFailure) return fail(error.message, { retryable: !error.permanent, delay: error.delay });
   if (stopped === "shutdown") return { verb: "release" };

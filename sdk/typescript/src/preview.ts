@@ -1,12 +1,11 @@
 // Previews of a schedule's upcoming due times.
 import type { components } from "./openapi.js";
-import { toMillis } from "./times.js";
-import { mapOptional, parseTime } from "./types.js";
+import { parseTime } from "./types.js";
 
 type Wire = components["schemas"];
 
 /** A time that a timetable matches. */
-export interface PreviewedInstant {
+export interface PreviewedTime {
   due: Date;
   /** RFC 3339 timestamp with the UTC offset of the timetable's zone. */
   local: string;
@@ -27,11 +26,11 @@ export interface PreviewedInstant {
    * expression or name.
    */
   excludedBy: string | undefined;
-  /** Milliseconds by which the timetable's `spread` delays this occurrence. */
-  spread: number | undefined;
+  /** How long the timetable's `spread` delays this occurrence. */
+  spread: string | undefined;
 }
 
-export function parsePreviewedInstant(wire: Wire["PreviewedInstant"]): PreviewedInstant {
+export function parsePreviewedTime(wire: Wire["PreviewedTime"]): PreviewedTime {
   return {
     due: parseTime(wire.due),
     local: wire.local,
@@ -39,16 +38,16 @@ export function parsePreviewedInstant(wire: Wire["PreviewedInstant"]): Previewed
     abbreviation: wire.abbreviation,
     dst: wire.dst ?? undefined,
     excludedBy: wire.excluded_by ?? undefined,
-    spread: mapOptional(wire.spread, toMillis),
+    spread: wire.spread ?? undefined,
   };
 }
 
-/** The upcoming due times of a schedule. Without a timetable, only `times` is filled in. */
+/** The upcoming due times of a schedule. */
 export interface Preview {
   /** The due times, after exclusions. */
   times: Date[];
   /** Details of each matched time, including the excluded ones. */
-  instants: PreviewedInstant[];
+  instants: PreviewedTime[];
   /** Human-readable description of the timetable. */
   explanation: string | undefined;
   zone: string | undefined;
@@ -59,7 +58,7 @@ export interface Preview {
 export function parsePreview(wire: Wire["NextTimes"]): Preview {
   return {
     times: wire.times.map(parseTime),
-    instants: (wire.instants ?? []).map(parsePreviewedInstant),
+    instants: (wire.instants ?? []).map(parsePreviewedTime),
     explanation: wire.explanation ?? undefined,
     zone: wire.zone ?? undefined,
     zonesVersion: wire.zones_version ?? undefined,

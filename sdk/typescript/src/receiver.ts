@@ -1,17 +1,17 @@
-import { Delivery, Refused, signingKey, verify } from "./delivery.js";
+import { Delivery, Rejected, signingKey, verify } from "./delivery.js";
 import { MemoryStore, type Store } from "./store.js";
 import { type Duration, toMillis } from "./times.js";
 import { type OpenTelemetry, continueTrace } from "./tracing.js";
 
 export interface ReceiverOptions {
-  /** The signing secret, as set in the task's `callback`. Pass several during a secret rotation. */
+  /** The secret of the task's callback or destination. Pass several during a secret rotation. */
   secrets: string | readonly string[];
   /** Deduplication store. Default: a `MemoryStore`, which is lost on restart. */
   store?: Store;
   /** Maximum difference between a signature's timestamp and now. Default: 5 minutes. */
   tolerance?: Duration;
   /**
-   * Called with the error and the delivery when the handler throws anything but `Refused`.
+   * Called with the error and the delivery when the handler throws anything but `Rejected`.
    * `Receiver.node` also calls it, without a delivery, if the body cannot be read or the store
    * fails. Default: logs with `console.error`.
    */
@@ -21,10 +21,10 @@ export interface ReceiverOptions {
 }
 
 /** The HTTP response to send for a delivery. */
-export interface Answer {
+export interface ReceiverResponse {
   status: number;
   headers: Record<string, string>;
-  text: string;
+  body: string;
 }
 
 /** The parts of a `node:http` or Express request that the receiver uses. */
@@ -58,44 +58,44 @@ export class Receiver {
   readonly #onError: (error: unknown, delivery?: Delivery) => void;
 
   constructor(handler: (delivery: Delivery) => unknown, options: ReceiverOptions) {
-    const { secrets, store = new MemoryStore(), tolerance = 300_000, onError = (error) => console.error(error) } = options;
+    const { secrets, store = new MemoryStore(), tolerance = "5m", onError = (error) => console.error(error) } = options;
     this.#handler = (delivery) => continueTrace(options.opentelemetry, delivery.traceparent, () => handler(delivery));
     this.#keys = (typeof secrets === "string" ? [secrets] : secrets).map(signingKey);
     if (!this.#keys.length) throw new TypeError("secrets is empty; at least one is required to verify deliveries");
     this.#store = store;
-    this.#tolerance = toMillis(tolerance);
+    this.#tolerance = toMillis(tolerance, "tolerance");
     this.#onError = onError;
   }
 
   /**
    * Verifies and parses a request without deduplicating it or calling the handler. Use it if you
-   * deduplicate deliveries yourself. Rejects with `Refused` if the request is invalid.
+   * deduplicate deliveries yourself. Rejects with `Rejected` if the request is invalid.
    */
-  async read(headers: Headers, body: Uint8Array): Promise<Delivery> {
+  async verify(headers: Headers, body: Uint8Array): Promise<Delivery> {
     await verify(this.#keys, headers, body, { now: Date.now(), tolerance: this.#tolerance });
     const delivery = new Delivery(headers, body);
     // The idempotency key comes from unsigned headers, which an attacker who replays the request
     // could change to evade deduplication. The signed `webhook-id` must therefore match the key.
     if (delivery.key !== headers.get("webhook-id")) {
-      throw new Refused("webhook-id does not match the X-Boomerang headers", { status: 401 });
+      throw new Rejected("webhook-id does not match the X-Boomerang headers", { status: 401 });
     }
     return delivery;
   }
 
   /** Handles one request and returns the response to send. `body` must be the raw bytes. */
-  async answer(headers: Headers, body: Uint8Array): Promise<Answer> {
+  async handle(headers: Headers, body: Uint8Array): Promise<ReceiverResponse> {
     let delivery: Delivery;
     try {
-      delivery = await this.read(headers, body);
+      delivery = await this.verify(headers, body);
     } catch (error) {
-      if (error instanceof Refused) return rejection(error);
+      if (error instanceof Rejected) return rejection(error);
       throw error;
     }
     const claim = await this.#store.claim(delivery);
     if (claim === "done") return ACKNOWLEDGED;
-    if (claim === "stale") return rejection(new Refused("stale delivery: a newer attempt was already received", { status: 409 }));
+    if (claim === "stale") return rejection(new Rejected("stale delivery: a newer attempt was already received", { status: 409 }));
     if (claim === "busy") {
-      return rejection(new Refused("an earlier attempt is still being processed", { status: 503, retryAfter: 1_000 }));
+      return rejection(new Rejected("an earlier attempt is still being processed", { status: 503, retryAfter: "1s" }));
     }
     let succeeded = false;
     try {
@@ -103,10 +103,10 @@ export class Receiver {
       succeeded = true;
       return ACKNOWLEDGED;
     } catch (error) {
-      if (error instanceof Refused) return rejection(error);
+      if (error instanceof Rejected) return rejection(error);
       this.#onError(error, delivery);
       const name = error instanceof Error ? error.name : typeof error;
-      return rejection(new Refused(`the handler failed: ${name}`, { status: 500 }));
+      return rejection(new Rejected(`the handler failed: ${name}`, { status: 500 }));
     } finally {
       await this.#store.done(delivery, succeeded);
     }
@@ -118,8 +118,8 @@ export class Receiver {
    */
   readonly fetch = async (request: Request): Promise<Response> => {
     const body = await readLimited(chunksOf(request.body));
-    const { status, headers, text } = body ? await this.answer(request.headers, body) : rejection(tooLarge());
-    return new Response(text || null, { status, headers });
+    const response = body ? await this.handle(request.headers, body) : rejection(tooLarge());
+    return new Response(response.body || null, response);
   };
 
   /**
@@ -127,25 +127,23 @@ export class Receiver {
    * such as `express.json()`.
    */
   readonly node = async (request: NodeRequest, response: NodeResponse): Promise<void> => {
-    let result: Answer;
+    let result: ReceiverResponse;
     try {
-      result = await this.answer(headersOf(request), await readBody(request));
+      result = await this.handle(headersOf(request), await readBody(request));
     } catch (error) {
       // The HTTP server does not await this listener, so a rejection would go unhandled.
       this.#onError(error);
-      result = rejection(error instanceof Refused ? error : new Refused("the receiver failed", { status: 500 }));
+      result = rejection(error instanceof Rejected ? error : new Rejected("the receiver failed", { status: 500 }));
     }
     response.writeHead(result.status, result.headers);
-    response.end(result.text);
+    response.end(result.body);
   };
 }
 
-const ACKNOWLEDGED: Answer = { status: 204, headers: {}, text: "" };
+const ACKNOWLEDGED: ReceiverResponse = { status: 204, headers: {}, body: "" };
 
-function rejection({ message, status, retryAfter }: Refused): Answer {
-  const headers: Record<string, string> = { "Content-Type": "text/plain; charset=utf-8" };
-  if (retryAfter !== undefined) headers["Retry-After"] = String(Math.ceil(retryAfter / 1_000));
-  return { status, headers, text: message };
+function rejection({ message, status, headers }: Rejected): ReceiverResponse {
+  return { status, headers: { "Content-Type": "text/plain; charset=utf-8", ...headers }, body: message };
 }
 
 function headersOf({ headers }: NodeRequest): Headers {
@@ -157,15 +155,15 @@ function headersOf({ headers }: NodeRequest): Headers {
 async function readBody(request: NodeRequest): Promise<Uint8Array> {
   if (request.body instanceof Uint8Array) return request.body;
   if (request.body !== undefined) {
-    throw new Refused("the request body was already parsed; register the receiver's route before express.json()", { status: 500 });
+    throw new Rejected("the request body was already parsed; register the receiver's route before express.json()", { status: 500 });
   }
   const body = await readLimited(request);
   if (!body) throw tooLarge();
   return body;
 }
 
-function tooLarge(): Refused {
-  return new Refused("the request body exceeds the 16 MiB limit", { status: 413 });
+function tooLarge(): Rejected {
+  return new Rejected("the request body exceeds the 16 MiB limit", { status: 413 });
 }
 
 /**

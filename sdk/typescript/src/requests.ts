@@ -1,15 +1,22 @@
 import { randomKey, toBase64 } from "./bytes.js";
 import { type BoomerangError, InvalidRequest, MaybeDone, Unreachable, errorFromProblem, errorFromStatus } from "./errors.js";
-import type { NewTask } from "./types.js";
+import { type Duration, durationToWire } from "./times.js";
+import type { Created, NewTask } from "./types.js";
 
 // The server's limits for one batch request. The byte limit leaves a margin for the enclosing JSON.
 const BATCH_TASKS_MAX = 1_000;
 const BATCH_BYTES_MAX = 1_000_000;
 
 /** Options whose values are option objects themselves, so `toWire` converts their keys too. */
-const NESTED_OPTIONS = ["callback", "retry", "schedule", "resources", "timetable"];
+const NESTED_OPTIONS = ["callback", "retry", "job", "resources"];
+const DURATION_OPTIONS = [
+  "delay", "every", "idempotencyTtl", "timeout", "interval", "intervalMax", "lease", "ratePeriod", "keep",
+  "phase", "spread", "grace", "sleep",
+];
 
-type Collection = "tasks" | "schedules" | "dead-letters" | "jobs" | "queues" | "workers" | "workflows" | "workflow-events" | "runs";
+type Collection =
+  | "tasks" | "schedules" | "destinations" | "dead-letters" | "jobs" | "queues"
+  | "workers" | "workflows" | "workflow-events" | "runs" | "bulk";
 
 export interface Credentials {
   client?: string;
@@ -33,9 +40,14 @@ export function pathTo(collection: Collection, name: string): string {
   return `/v1/${collection}/${encodeURIComponent(name)}`;
 }
 
+/** Whether `id` is a key. A retry by key may find another item than the first attempt did. */
+export function isKey(id: string): boolean {
+  return id.startsWith("key:");
+}
+
 /**
- * Converts options to the API's format: snake_case keys, `payload_base64` for a binary payload, and
- * no `undefined` values.
+ * Converts options to the API's format: snake_case keys, durations as strings, `payload_base64` for
+ * a binary payload, and no `undefined` values.
  */
 export function toWire(options: object): Record<string, unknown> {
   const wire: Record<string, unknown> = {};
@@ -44,8 +56,7 @@ export function toWire(options: object): Record<string, unknown> {
     const bytes = name === "payload" ? bytesOf(value) : undefined;
     if (bytes) wire["payload_base64"] = toBase64(bytes);
     else if (NESTED_OPTIONS.includes(name) && typeof value === "object") wire[name] = toWire(value as object);
-    // Round up, so that a fractional duration never makes a task due early.
-    else if (typeof value === "number" && !["payload", "input"].includes(name)) wire[snakeCase(name)] = Math.ceil(value);
+    else if (DURATION_OPTIONS.includes(name)) wire[snakeCase(name)] = durationToWire(value as Duration, name);
     else wire[snakeCase(name)] = value;
   }
   return wire;
@@ -60,8 +71,18 @@ function snakeCase(name: string): string {
   return name.replace(/[A-Z]/g, (letter) => `_${letter.toLowerCase()}`);
 }
 
+/**
+ * Like `toWire`, but adds a random idempotency key if there is none. A `key` does not make a retry
+ * safe: it could undo another client's later `replace`, or create a finished item again.
+ */
+export async function withIdempotencyKey(options: object): Promise<Record<string, unknown>> {
+  const wire = toWire(options);
+  wire["idempotency_key"] ??= await randomKey();
+  return wire;
+}
+
 /** Builds a task's request body. It always has an idempotency key, so that retries are safe. */
-export async function taskToWire(options: Partial<NewTask>): Promise<Record<string, unknown>> {
+export async function taskToWire(options: NewTask): Promise<Record<string, unknown>> {
   if (options.idempotencyKey !== undefined) return toWire(options);
   // Use a short TTL: the key only has to outlive this call's retries, and it takes up space on
   // every node.
@@ -138,4 +159,12 @@ export function offsetTaskIndex(error: InvalidRequest, start: number): InvalidRe
   const shift = (text: string) => text.replace(/^tasks\[(\d+)\]/, (_, index) => `tasks[${Number(index) + start}]`);
   const { detail, field, advice, status } = error;
   return Object.assign(new InvalidRequest(shift(detail), { advice, status }), { field: field && shift(field) });
+}
+
+/**
+ * Combines the results of two attempts to create a task. After an unknown outcome, a later
+ * rejection does not prove that the task was not stored.
+ */
+export function afterRetry(previous: Created | BoomerangError, result: Created | BoomerangError): Created | BoomerangError {
+  return previous instanceof MaybeDone && result instanceof Error ? previous : result;
 }

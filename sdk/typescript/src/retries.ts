@@ -109,7 +109,7 @@ export class RetryState {
     let delay = 0;
     // After a connection failure, try the next node immediately, until every node has been tried.
     if (!(error instanceof Unreachable) || this.#failures >= this.nodes.length) {
-      delay = Math.max(backoff(this.#failures), error.retryAfter ?? 0);
+      delay = Math.max(backoff(this.#failures), error.retryAfterMs ?? 0);
     }
     if (performance.now() + delay >= this.#deadline) {
       if (!this.#maybeDone || isMaybeDone) throw error;

@@ -1,15 +1,37 @@
 // Client types for stored workflows and workflow runs.
 import type { components } from "./openapi.js";
-import { mapOptional, parseTime } from "./types.js";
+import {
+  type Cancelled,
+  type CommonFilter,
+  type CreateOptions,
+  type Created,
+  mapOptional,
+  parseCancelled,
+  parseCreated,
+  parseTime,
+} from "./types.js";
 
 type Wire = components["schemas"];
 
-export type RunState = Wire["WorkflowRun"]["state"];
-export type StepState = Wire["WorkflowStep"]["state"];
+export type RunState = Wire["RunState"];
+export type StepState = Wire["StepState"];
 
-export interface RunFilter {
+/** A run for `createRun`. */
+export interface NewRun extends CreateOptions {
+  /** Name of a stored workflow. */
+  workflow: string;
+  /** Any JSON value. Default: `{}`. */
+  input?: unknown;
+  /** The workflow version. Default: the latest. */
+  version?: number;
+}
+
+/** A run must match all fields that are set. */
+export interface RunFilter extends CommonFilter {
   workflow?: string;
   state?: RunState;
+  /** If true, selects only runs with an approval step that is waiting for a decision. */
+  awaitingApproval?: boolean;
 }
 
 export interface StepFilter {
@@ -50,16 +72,14 @@ export function parseWorkflow(wire: Wire["Workflow"]): StoredWorkflow {
   };
 }
 
-/** Result of `startWorkflow`. A quorum of nodes has the run on disk. */
-export interface StartedRun {
-  id: string;
+/** Result of `createRun`. */
+export interface RunCreated extends Created {
+  /** The workflow version that the run uses. */
   version: number;
-  /** True if the idempotency key was already used, so no new run was started. */
-  duplicate: boolean;
 }
 
-export function parseStartedRun(wire: Wire["WorkflowStarted"]): StartedRun {
-  return { id: wire.id, version: wire.version, duplicate: wire.duplicate };
+export function parseRunCreated(wire: Wire["RunCreated"]): RunCreated {
+  return { ...parseCreated(wire), version: wire.version };
 }
 
 /** Result of `publishWorkflowEvent` for one workflow. */
@@ -76,8 +96,18 @@ export function parseEventRun(wire: Wire["WorkflowEventRun"]): EventRun {
   return { workflow: wire.workflow, id: wire.id ?? undefined, duplicate: wire.duplicate, error: wire.error ?? undefined };
 }
 
+/** A step that is waiting for a client's request. */
+export interface WaitingStep {
+  step: string;
+  /** `signal`, `token` or `approval`. */
+  kind: string;
+  since: Date;
+  /** True if the step is an approval that this client may approve or reject. */
+  mayDecide: boolean;
+}
+
 /** Snapshot of a workflow run. */
-export interface WorkflowRun {
+export interface Run {
   id: string;
   workflow: string;
   version: number;
@@ -86,7 +116,11 @@ export interface WorkflowRun {
   reason: string | undefined;
   /** The client whose quota the run uses. */
   client: string;
+  name: string | undefined;
+  labels: Record<string, string>;
+  key: string | undefined;
   created: Date;
+  due: Date;
   started: Date | undefined;
   ended: Date | undefined;
   input: any;
@@ -96,10 +130,12 @@ export interface WorkflowRun {
   /** `request`, `event:NAME`, `task:ID` (a task or schedule) or `run:ID` (the parent run). */
   startedBy: string;
   /** Number of steps in each state, including child steps. */
-  steps: Wire["WorkflowRun"]["steps"];
+  steps: Wire["Run"]["steps"];
+  /** The first 16 steps that are waiting for a signal, a step token or an approval. */
+  waitingFor: WaitingStep[];
 }
 
-export function parseWorkflowRun(wire: Wire["WorkflowRun"]): WorkflowRun {
+export function parseRun(wire: Wire["Run"]): Run {
   return {
     id: wire.id,
     workflow: wire.workflow,
@@ -107,7 +143,11 @@ export function parseWorkflowRun(wire: Wire["WorkflowRun"]): WorkflowRun {
     state: wire.state,
     reason: wire.reason ?? undefined,
     client: wire.client,
+    name: wire.name,
+    labels: wire.labels,
+    key: wire.key,
     created: parseTime(wire.created),
+    due: parseTime(wire.due),
     started: mapOptional(wire.started, parseTime),
     ended: mapOptional(wire.ended, parseTime),
     input: wire.input,
@@ -115,6 +155,7 @@ export function parseWorkflowRun(wire: Wire["WorkflowRun"]): WorkflowRun {
     concurrencyKey: wire.concurrency_key ?? undefined,
     startedBy: wire.started_by,
     steps: wire.steps,
+    waitingFor: wire.waiting_for.map(({ since, may_decide, ...step }) => ({ ...step, since: parseTime(since), mayDecide: may_decide })),
   };
 }
 
@@ -143,9 +184,11 @@ export interface RunStep {
   childRun: string | undefined;
   /** Number of child steps. */
   children: number;
+  /** If the step is a compensation, the ID of the step that it undoes. */
+  compensates: string | undefined;
 }
 
-export function parseRunStep(wire: Wire["WorkflowStep"]): RunStep {
+export function parseRunStep(wire: Wire["Step"]): RunStep {
   return {
     id: wire.id,
     kind: wire.kind,
@@ -161,11 +204,12 @@ export function parseRunStep(wire: Wire["WorkflowStep"]): RunStep {
     job: wire.job ?? undefined,
     childRun: wire.child_run ?? undefined,
     children: wire.children,
+    compensates: wire.compensates,
   };
 }
 
 /** An entry in a workflow run's history. */
-export interface RunEntry {
+export interface RunHistoryEntry {
   at: Date;
   /** ID of the affected step, or `undefined` for an event of the run itself. */
   step: string | undefined;
@@ -176,7 +220,7 @@ export interface RunEntry {
   client: string | undefined;
 }
 
-export function parseRunEntry(wire: Wire["WorkflowHistoryEntry"]): RunEntry {
+export function parseRunHistoryEntry(wire: Wire["RunHistoryEntry"]): RunHistoryEntry {
   return {
     at: parseTime(wire.at),
     step: wire.step ?? undefined,
@@ -186,8 +230,8 @@ export function parseRunEntry(wire: Wire["WorkflowHistoryEntry"]): RunEntry {
   };
 }
 
-/** The steps affected by a cancellation. The lists may be truncated; the counts are exact. */
-export interface CancelledRun {
+/** Result of `cancelRun`. The lists may be truncated; the counts are exact. */
+export interface RunCancelled extends Cancelled {
   /** Steps that had not started and never will. */
   notStarted: string[];
   /** Steps that may be in flight: an attempt may have reached the receiver or worker. */
@@ -196,13 +240,14 @@ export interface CancelledRun {
   possiblyInFlightCount: number;
   /**
    * True if the cancellation is durable but has not reached every step yet. The lists are then
-   * empty. Call `cancelWorkflowRun` again to get them.
+   * empty. Call `cancelRun` again to get them.
    */
   inProgress: boolean;
 }
 
-export function parseCancelledRun(wire: Wire["WorkflowCancelled"]): CancelledRun {
+export function parseRunCancelled(wire: Wire["RunCancelled"]): RunCancelled {
   return {
+    ...parseCancelled(wire),
     notStarted: wire.not_started,
     possiblyInFlight: wire.possibly_in_flight,
     notStartedCount: wire.not_started_count,

@@ -3,16 +3,16 @@ import type { Delivery, Fence } from "./delivery.js";
 /**
  * Result of claiming a delivery:
  *
- * - `yours`: call the handler now.
+ * - `acquired`: call the handler now.
  * - `done`: an earlier attempt already succeeded.
  * - `busy`: another attempt is being handled.
  * - `stale`: an attempt with an equal or newer fencing token was already seen.
  */
-export type Claim = "yours" | "done" | "busy" | "stale";
+export type Claim = "acquired" | "done" | "busy" | "stale";
 
 /**
  * Tracks processed deliveries so that duplicates are not processed again. After `claim` returns
- * `yours`, it must not return `yours` again for the same `key` until `done` is called.
+ * `acquired`, it must not do so again for the same `key` until `done` is called.
  *
  * A store shared by several processes must handle a crash between `claim` and `done`, for example
  * by expiring claims that are older than the longest handler run.
@@ -45,7 +45,7 @@ export class MemoryStore implements Store {
     if (finished?.succeeded) return "done";
     const seen = this.#busy.get(key) ?? finished?.fence;
     if (seen && !isLater(fence, seen)) return "stale";
-    const claim = this.#busy.has(key) ? "busy" : "yours";
+    const claim = this.#busy.has(key) ? "busy" : "acquired";
     this.#busy.set(key, fence);
     return claim;
   }

@@ -1,21 +1,37 @@
 import { fromBase64 } from "./bytes.js";
+import type { JobTemplate } from "./jobs.js";
 import type { components } from "./openapi.js";
-import { type Duration, type Instant, toMillis } from "./times.js";
+import type { Duration, Instant } from "./times.js";
 
 type Wire = components["schemas"];
 
-export type State = Wire["State"];
-export type Missed = Wire["Missed"];
-export type Outcome = Wire["Outcome"];
+/** The state of a task, job or run. */
+export type State = Wire["TaskState"] | Wire["JobState"] | Wire["RunState"];
+export type TaskState = Wire["TaskState"];
+export type OnConflict = Wire["OnConflict"];
+export type Overlap = Wire["OverlapPolicy"];
+export type Missed = Wire["MissedPolicy"];
+export type Outcome = Wire["OccurrenceOutcome"];
 export type EventKind = Wire["EventKind"];
 
-/** Where and how a task is delivered. */
+/**
+ * Where and how a task is delivered. Set either `url` or `destination`. A URL string is accepted
+ * wherever this type is.
+ */
 export interface Callback {
   /**
-   * Must start with `http://`, `https://`, `grpc://`, `tcp://`, `udp://`, `queue://` or
-   * `workflow://`.
+   * Must start with `http://`, `https://`, `grpc://`, `tcp://`, `udp://`, `queue://`,
+   * `workflow://` or `destination://`.
    */
-  url: string;
+  url?: string;
+  /** Name of a destination, which is looked up for each attempt. */
+  destination?: string;
+  /** Appended to the destination's URL, such as `/orders/17`. */
+  path?: string;
+  /** HTTP only: `POST` (the default), `PUT`, `PATCH`, `DELETE` or `GET`. */
+  method?: string;
+  /** HTTP only: additional request headers. The API never returns their values. */
+  headers?: Record<string, string>;
   /**
    * HTTP only: secret for signing deliveries. Either `whsec_` followed by base64, or any other
    * string of up to 256 bytes. The API never returns it.
@@ -32,6 +48,11 @@ export interface Callback {
   http2?: boolean;
   /** HTTP only: follows redirects. By default, a redirect fails the attempt. */
   followRedirects?: boolean;
+}
+
+/** A stored callback, without its secret and header values. */
+export interface CallbackDetails extends Omit<Callback, "secret" | "headers"> {
+  headerNames?: string[];
 }
 
 /** Retry policy for failed attempts. */
@@ -54,21 +75,20 @@ export interface Retry {
 }
 
 /**
- * Rules for a task's due times. The task is due at every time that matches `cron`, `every` or `at`
+ * Rules for a schedule's due times. It is due at every time that matches `cron`, `every` or `at`
  * and is not excluded.
  */
 export interface Timetable {
-  /** Cron expressions with five fields, or six if the first is seconds. */
-  cron?: string | readonly string[];
-  /**
-   * Intervals counted from `start`. An interval with a `phase` is instead aligned to the Unix epoch
-   * plus that offset.
-   */
-  every?: readonly { interval: Duration; phase?: Duration }[];
+  /** A cron expression with five fields, or six if the first is seconds. `;` separates several. */
+  cron?: string;
+  /** An interval, counted from `start` or else from the creation of the schedule. */
+  every?: Duration;
+  /** Counts `every` from the Unix epoch plus this offset instead. */
+  phase?: Duration;
   /** Explicit due times. */
   at?: readonly Instant[];
-  /** Excludes the times that match these cron expressions. */
-  exceptCron?: readonly string[];
+  /** Excludes the times that match this cron expression. `;` separates several. */
+  exceptCron?: string;
   /** Excludes the due times of these other schedules of the same client. */
   exceptSchedules?: readonly string[];
   /** Excludes the dates in these named date lists, which an administrator maintains. */
@@ -90,10 +110,10 @@ export interface Timetable {
   /** Earliest due time. */
   start?: Instant;
   /** Latest due time. */
-  end?: Instant;
-  /** The task finishes after this many due times. */
+  until?: Instant;
+  /** The schedule ends after this many due times. */
   count?: number;
-  /** How to handle occurrences that could not start on time. See `ScheduleOptions.missed`. */
+  /** How to handle occurrences that could not start on time. See `NewTask.missed`. */
   missed?: Missed;
   /**
    * With `missed: "all"`: how many of the most recent missed occurrences to deliver. Default: 100.
@@ -105,31 +125,48 @@ export interface Timetable {
    * What to do if an occurrence is due before the previous one has finished. Default: `buffer_one`,
    * which lets one occurrence wait.
    */
-  overlap?: "buffer_one" | "skip" | "buffer_all" | "allow" | "cancel_previous";
+  overlap?: Overlap;
   /** With `overlap: "buffer_all"`: how many occurrences can wait. Default: 100. */
   bufferMax?: number;
 }
 
-/** Timing, delivery and metadata options shared by tasks and schedules. */
-export interface ScheduleOptions {
-  /** Delay until the task is due. Without any timing option, the task is due immediately. */
+/** Options for creating a task, job or run. */
+export interface CreateOptions {
+  /** Human-readable name that you can filter by. Up to 128 bytes; it need not be unique. */
+  name?: string;
+  /** Up to 16 labels that you can filter by. */
+  labels?: Record<string, string>;
+  /** Delay until the item is due. By default, it is due immediately. */
   delay?: Duration;
   /** Absolute due time, instead of `delay`. A time in the past is due immediately. */
   due?: Instant;
   /**
+   * Repeating a request with the same idempotency key returns the original item. Default: a new
+   * random one for each call. Set your own to deduplicate across calls and processes.
+   */
+  idempotencyKey?: string;
+  /**
+   * Your own name for the item, such as `order-17`. Methods accept `key:order-17` as its ID. At
+   * most one unfinished item has the key, per client and per queue or workflow.
+   */
+  key?: string;
+  /**
+   * What to do if an unfinished item has the `key`. `keep` (the default) returns that item, and
+   * `reject` fails with `Conflict`. `replace` replaces its content and due time. If it has already
+   * started, it finishes, and a new item follows it.
+   */
+  onConflict?: OnConflict;
+}
+
+/** A task for `createTask` or `createTasks`. */
+export interface NewTask extends CreateOptions {
+  /** A string, bytes (`Uint8Array`, `Buffer`, `ArrayBuffer`), or any JSON value. */
+  payload?: unknown;
+  /**
    * Repeats the task at this interval. The first occurrence is one interval from now, unless
-   * `delay` or `due` is set.
+   * `delay` or `due` is set. For cron expressions, use `putSchedule`.
    */
   every?: Duration;
-  /** Cron expression, instead of `every`. Options marked "With `every`" also apply to `cron`. */
-  cron?: string;
-  /** Time zone for `cron`. Default: UTC. */
-  zone?: string;
-  /**
-   * Advanced timing, such as several cron expressions, exclusions or a spread. Replaces all other
-   * timing options.
-   */
-  timetable?: Timetable;
   /** With `every`: the task finishes after this many due times. */
   count?: number;
   /** With `every`: the latest time at which an occurrence can be due. */
@@ -143,13 +180,10 @@ export interface ScheduleOptions {
    * With `missed: "all"`: how many of the most recent missed occurrences to deliver. Default: 100.
    */
   missedMax?: number;
-  /**
-   * With `every`: starts an occurrence even if the previous one is still in flight or being
-   * retried.
-   */
-  overlap?: boolean;
+  /** With `every`: `allow` starts an occurrence even if the previous one is unfinished. */
+  overlap?: "buffer_one" | "allow";
   /** Where to deliver the task. Required unless the client has a default callback. */
-  callback?: Callback;
+  callback?: string | Callback;
   /**
    * Retry policy. Default: the client's policy. If the client has none, a callback is retried for
    * 24 hours, or less for a recurring task.
@@ -157,8 +191,6 @@ export interface ScheduleOptions {
   retry?: Retry;
   /** URL that receives a copy of each dead letter. */
   deadLetters?: string;
-  /** Up to 16 labels that you can filter by. */
-  labels?: Record<string, string>;
   /**
    * Content type of the payload, sent to the receiver. With a JSON content type, a string payload
    * is encoded as a JSON string, while bytes are sent unchanged.
@@ -166,58 +198,49 @@ export interface ScheduleOptions {
   contentType?: string;
   /** Your own ID for relating the task to other work. It is sent to the receiver. */
   correlationId?: string;
-}
-
-/** `ScheduleOptions` plus the options that do not apply to named schedules. */
-export interface TaskOptions extends ScheduleOptions {
-  /** Human-readable name that you can filter by. Up to 128 bytes; it need not be unique. */
-  name?: string;
-  /**
-   * Requests with the same key return the same task. Default: a new random key for each call. Set
-   * your own to deduplicate across calls and processes.
-   */
-  idempotencyKey?: string;
   /** How long the server retains your `idempotencyKey`. Default: one day. */
   idempotencyTtl?: Duration;
 }
 
-/** One task in a `scheduleMany` call. */
-export interface NewTask extends TaskOptions {
-  /** A string, bytes (`Uint8Array`, `Buffer`, `ArrayBuffer`), or any JSON value. */
-  payload: unknown;
-}
-
-/** Fields to update with `changeTask`. Omitted fields keep their values. */
-export interface TaskChange {
+/** Fields to update with `updateTask`. Omitted fields keep their values. */
+export interface TaskUpdate {
   payload?: unknown;
   contentType?: string;
   /** Delay from now until the next occurrence. Later ones follow at the task's interval. */
   delay?: Duration;
   /** Absolute due time of the next occurrence, instead of `delay`. */
   due?: Instant;
-  /** Replaces the task's entire callback, including its secret. */
-  callback?: Callback;
+  /** Replaces the task's entire callback, including its secret and headers. */
+  callback?: string | Callback;
   retry?: Retry;
   /** URL that receives a copy of each dead letter. An empty string turns the copies off. */
   deadLetters?: string;
 }
 
-/** A task must match all fields that are set. */
-export interface TaskFilter {
-  /** Name of the client that owns the task. */
+/** The filter fields that tasks, jobs and runs share. */
+export interface CommonFilter {
+  /** Selects items that have succeeded, failed or been cancelled, or the others. Default: both. */
+  finished?: boolean;
+  /** The exact name. */
+  name?: string;
+  namePrefix?: string;
+  /** One or more of `key=value` or `key=prefix*`. An item must match all of them. */
+  label?: string | readonly string[];
+  key?: string;
+  /** Name of the client that owns the item. */
   client?: string;
-  state?: State;
+}
+
+/** A task must match all fields that are set. */
+export interface TaskFilter extends CommonFilter {
+  state?: TaskState;
   recurring?: boolean;
   dueAfter?: Instant;
   dueBefore?: Instant;
-  /** Starts the list at this due time. Does not apply to lists ordered by name. */
+  /** Starts a list at this due time. Not available for bulk changes or lists ordered by name. */
   at?: Instant;
-  /** Name prefix. Orders the results by name. */
-  name?: string;
-  /** Substring of the name. Orders the results by name. */
+  /** Substring of the name. */
   namePart?: string;
-  /** One or more of `key=value` or `key=prefix*`. A task must match all of them. */
-  label?: string | readonly string[];
   /** Prefix of the callback URL. A password in the URL is ignored. */
   callback?: string;
 }
@@ -226,15 +249,18 @@ export interface DeadLetterFilter {
   client?: string;
   /** Task ID. */
   task?: string;
-  /** `diedAfter` and `diedBefore` filter by when the occurrence became a dead letter. */
-  diedAfter?: Instant;
-  diedBefore?: Instant;
+  /** `failedAfter` and `failedBefore` filter by when the occurrence became a dead letter. */
+  failedAfter?: Instant;
+  failedBefore?: Instant;
   /** Failure class of the last attempt, such as `refused` or `timeout`. */
   class?: string;
+  /** Error message of the last attempt. Numbers and IDs in it match any others. */
+  error?: string;
   /** Exact callback URL. */
   callback?: string;
-  /** Name prefix. */
+  /** Exact task name. */
   name?: string;
+  namePrefix?: string;
 }
 
 /** An event must match all fields that are set. */
@@ -249,22 +275,66 @@ export interface EventFilter {
   label?: string | readonly string[];
 }
 
-/** Result of `schedule`. A quorum of nodes has the task on disk. */
-export interface Scheduled {
+/** Result of creating a task, job or run. A quorum of nodes has it on disk. */
+export interface Created {
   id: string;
-  due: Date;
-  /** True if a task with this idempotency key already existed, so this call stored nothing. */
+  /** `undefined` if the request repeats one whose task is no longer retained. */
+  state: State | undefined;
+  due: Date | undefined;
+  /**
+   * True if this item already had the `key` or `idempotencyKey`, so nothing was stored. That
+   * includes an item that this call created before the client retried a lost response.
+   */
   duplicate: boolean;
+  /** True if the item replaced or follows another one with the same `key`. */
+  replaced: boolean;
 }
 
-/** Result of `putSchedule`. A quorum of nodes has the schedule on disk. */
-export interface SchedulePut {
-  /** ID of the task that now implements the schedule. */
+/** A new due time for a job or run. */
+export type Reschedule = { delay: Duration } | { due: Instant };
+
+/** Result of `updateJob` or `updateRun`. */
+export interface Rescheduled {
+  due: Date;
+}
+
+/** Result of cancelling a task, job or run. */
+export interface Cancelled {
+  /** `cancelled`, or `running` until a job's worker has stopped or a run has cleaned up. */
+  state: State;
+  /** True if an attempt or step may still be executing, or may have been delivered. */
+  inFlight: boolean;
+}
+
+/** Result of retrying a task, job or run. */
+export interface Retried {
+  state: State;
+  due: Date;
+}
+
+/** The progress of cancelling or retrying all items that match a filter. */
+export interface BulkChange {
   id: string;
-  /** Next due time, or `undefined` while paused. */
-  due: Date | undefined;
-  /** `none` means that an identical schedule already existed. */
-  change: Wire["Change"];
+  client: string;
+  /** `tasks`, `jobs` or `runs`. */
+  resource: string;
+  action: string;
+  dryRun: boolean;
+  /** `running`, then `done`, `stopped` or `failed`. */
+  state: string;
+  /** Matching items that needed the action. This is the result of a dry run. */
+  found: number;
+  done: number;
+  /** Items that finished between being found and being changed. */
+  notFound: number;
+  /** Items that were not changed because an attempt may be in flight. */
+  tooLate: number;
+  /** Items that were not changed because of a quota or a conflict. */
+  rejected: number;
+  started: Date;
+  updated: Date;
+  /** Why the bulk change failed or is stalled. */
+  error: string | undefined;
 }
 
 /** Result of `triggerTask` or `triggerSchedule`. */
@@ -278,50 +348,66 @@ export interface Triggered {
 export interface Failure {
   /** Failure class, such as `refused`, `timeout` or `bad_status`. */
   class: string;
-  text: string;
+  error: string;
   at: Date | undefined;
+  httpStatus: number | undefined;
+  /** The first 1,024 bytes of an HTTP receiver's response. */
+  responseBody: string | undefined;
 }
 
-/** The payload, metadata and delivery settings that tasks and dead letters have in common. */
-interface TaskContent {
+/** One try to deliver an occurrence. See `Failure` for the fields of a failed attempt. */
+export interface TaskAttempt {
+  /** Occurrence number, starting at 0. */
+  occurrence: number;
+  /** Attempt number, starting at 1. */
+  attempt: number;
+  /** `running`, `succeeded`, `failed` or `cancelled`. */
+  state: TaskState;
+  started: Date | undefined;
+  ended: Date | undefined;
+  class: string | undefined;
+  error: string | undefined;
+  httpStatus: number | undefined;
+  responseBody: string | undefined;
+}
+
+/** The payload, metadata and delivery settings of a task, schedule or dead letter. */
+export interface TaskContent {
   /** A string, a `Uint8Array`, or a parsed JSON value. */
   payload: any;
   contentType: string | undefined;
   correlationId: string | undefined;
-  /** W3C Trace Context header of the request that scheduled the task. */
+  /** W3C Trace Context header of the request that created the task. */
   traceparent: string | undefined;
   name: string | undefined;
   labels: Record<string, string>;
-  /**
-   * Where the task is delivered. You can pass this value as the `callback` option, but it lacks
-   * `secret`, which the API never returns.
-   */
-  callback: Callback | undefined;
+  callback: CallbackDetails | undefined;
+  /** The job that a schedule submits. */
+  job: JobTemplate | undefined;
   retry: Retry | undefined;
 }
 
-/** Snapshot of a task. */
+/** Snapshot of a task. A finished task has no payload. */
 export interface Task extends TaskContent {
   id: string;
   client: string;
-  state: State;
+  state: TaskState;
+  key: string | undefined;
+  created: Date;
+  ended: Date | undefined;
   /** True if the task is a named schedule. */
   schedule: boolean;
-  /** Increases with each change. Pass it to `changeTask` as `expectedVersion`. */
+  /** Increases with each change. Pass it to `updateTask` as `expectedVersion`. */
   version: number;
   /** Next due time, or `undefined` while paused. */
   due: Date | undefined;
   firstDue: Date;
-  /** Interval in milliseconds. */
-  every: number | undefined;
-  /**
-   * Timing rules, also set for a task created with `cron`. You can pass this value as the
-   * `timetable` option.
-   */
+  every: string | undefined;
+  /** Set if the task is a schedule. */
   timetable: Timetable | undefined;
   pauseNote: string | undefined;
   missed: Missed | undefined;
-  overlap: boolean;
+  overlap: Overlap | undefined;
   count: number | undefined;
   until: Date | undefined;
   /** The next occurrence, numbered from 0. */
@@ -329,12 +415,12 @@ export interface Task extends TaskContent {
   /** The next or in-flight attempt, numbered from 1. */
   attempt: number;
   deadLetters: string | undefined;
-  /** Why the previous attempt failed. Set while the occurrence is being retried. */
+  /** Why the last attempt failed. */
   lastFailure: Failure | undefined;
 }
 
-/** Result of `changeTask`. */
-export interface Changed {
+/** Result of `updateTask`. */
+export interface Updated {
   version: number;
   /** Due time after the change, or `undefined` while paused. */
   due: Date | undefined;
@@ -363,8 +449,8 @@ export interface Occurrence {
   due: Date;
   /** Due time of the last occurrence, if the entry covers several. */
   lastDue: Date | undefined;
-  /** Milliseconds by which the timetable's `spread` delayed this occurrence. */
-  spread: number | undefined;
+  /** How long the timetable's `spread` delayed this occurrence. */
+  spread: string | undefined;
   /** When the first attempt was dispatched. */
   fired: Date | undefined;
   ended: Date;
@@ -384,7 +470,7 @@ export interface DeadLetter extends TaskContent {
   occurrence: number;
   due: Date;
   /** When the occurrence became a dead letter. */
-  died: Date;
+  failed: Date;
   attempts: number;
   /** Why the last attempt failed. */
   failure: Failure | undefined;
@@ -418,7 +504,7 @@ export interface Event {
   /**
    * Number of events that this one stands for, normally 1. When a client causes too many events to
    * report individually, the excess events of each kind are merged into one summary event per
-   * second. A summary has no `task`, `group`, `worker` or `aboutNode`.
+   * second. A summary has no `task`, `shard`, `worker` or `aboutNode`.
    */
   count: number;
   task: string | undefined;
@@ -432,11 +518,10 @@ export interface Event {
   due: Date | undefined;
   /** Why the attempt failed. */
   failure: string | undefined;
-  /**
-   * The Raft group that the node started or stopped leading: the shard number plus 1, or 0 for the
-   * system shard.
-   */
-  group: number | undefined;
+  /** The correlation ID of the affected job. */
+  correlationId: string | undefined;
+  /** The shard that the node started or stopped leading, or `undefined` for the system shard. */
+  shard: number | undefined;
   /** The node that went up or down. */
   aboutNode: number | undefined;
   /** The worker that came up or was declared dead. */
@@ -461,24 +546,46 @@ export function mapOptional<T, U>(wire: Maybe<T>, convert: (wire: T) => U): U | 
   return wire === null || wire === undefined ? undefined : convert(wire);
 }
 
-function parseFailure(wire: Wire["AttemptFailure"]): Failure {
-  return { class: wire.class, text: wire.text, at: mapOptional(wire.at, parseTime) };
+/** Converts the top-level keys from snake_case to camelCase, and drops `null` values. */
+export function camelCaseKeys<T>(wire: object): T {
+  const camel = (name: string) => name.replace(/_(.)/g, (_, letter: string) => letter.toUpperCase());
+  return Object.fromEntries(Object.entries(wire).flatMap(([name, value]) => (value === null ? [] : [[camel(name), value]]))) as T;
 }
 
-function parseCallback({ follow_redirects, ...wire }: Wire["Callback"]): Callback {
-  return { ...wire, ...(follow_redirects && { followRedirects: true }) } as Callback;
+export function parseFailure(wire: Wire["AttemptFailure"]): Failure {
+  return {
+    class: wire.class,
+    error: wire.error,
+    at: mapOptional(wire.at, parseTime),
+    httpStatus: wire.http_status ?? undefined,
+    responseBody: wire.response_body,
+  };
 }
 
-export function parseRetry({ interval_max, jitter_percent, ...wire }: Wire["Retry"]): Retry {
+export function parseTaskAttempt(wire: Wire["TaskAttempt"]): TaskAttempt {
+  return {
+    occurrence: wire.occurrence,
+    attempt: wire.attempt,
+    state: wire.state,
+    started: mapOptional(wire.started, parseTime),
+    ended: mapOptional(wire.ended, parseTime),
+    class: wire.class,
+    error: wire.error,
+    httpStatus: wire.http_status ?? undefined,
+    responseBody: wire.response_body,
+  };
+}
+
+export function parseRetry({ interval_max, jitter_percent, ...wire }: Wire["RetryPolicy"]): Retry {
   return { ...wire, ...(interval_max && { intervalMax: interval_max }), jitterPercent: jitter_percent ?? 0 };
 }
 
-function parseTimetable(wire: object): Timetable {
-  const camel = (name: string) => name.replace(/_(.)/g, (_, letter: string) => letter.toUpperCase());
-  return Object.fromEntries(Object.entries(wire).map(([name, value]) => [camel(name), value]));
+function parseJobTemplate({ payload_base64, resources, ...wire }: Wire["JobTemplate"]): JobTemplate {
+  const payload = mapOptional(payload_base64, fromBase64) ?? wire.payload;
+  return { ...camelCaseKeys<JobTemplate>(wire), payload, resources: mapOptional(resources, camelCaseKeys<object>) };
 }
 
-function parseTaskContent(wire: Wire["Task"] | Wire["DeadLetter"]): TaskContent {
+export function parseTaskContent(wire: Wire["Task"] | Wire["Schedule"] | Wire["DeadLetter"]): TaskContent {
   return {
     payload: mapOptional(wire.payload_base64, fromBase64) ?? wire.payload,
     contentType: wire.content_type ?? undefined,
@@ -486,20 +593,35 @@ function parseTaskContent(wire: Wire["Task"] | Wire["DeadLetter"]): TaskContent 
     traceparent: wire.traceparent ?? undefined,
     name: wire.name,
     labels: wire.labels,
-    callback: mapOptional(wire.callback, parseCallback),
+    callback: mapOptional(wire.callback, camelCaseKeys<CallbackDetails>),
+    job: mapOptional(wire.job, parseJobTemplate),
     retry: mapOptional(wire.retry, parseRetry),
   };
 }
 
-export function parseScheduled(wire: Wire["Registered"]): Scheduled {
-  return { id: wire.id, due: parseTime(wire.due), duplicate: wire.duplicate };
+export function parseCreated(wire: Wire["TaskCreated"] | Wire["JobCreated"] | Wire["RunCreated"]): Created {
+  const { id, state, due, duplicate, replaced } = wire;
+  return { id, state: state ?? undefined, due: mapOptional(due, parseTime), duplicate, replaced };
 }
 
-export function parseSchedulePut(wire: Wire["Put"]): SchedulePut {
-  return { id: wire.id, due: mapOptional(wire.due, parseTime), change: wire.change };
+export function parseRescheduled(wire: Wire["Rescheduled"]): Rescheduled {
+  return { due: parseTime(wire.due) };
 }
 
-export function parseTriggered(wire: Wire["Triggered"]): Triggered {
+export function parseCancelled(wire: Wire["TaskCancelled"] | Wire["JobCancelled"] | Wire["RunCancelled"]): Cancelled {
+  return { state: wire.state, inFlight: wire.in_flight };
+}
+
+export function parseRetried(wire: Wire["TaskRetried"] | Wire["JobRetried"] | Wire["RunRetried"]): Retried {
+  return { state: wire.state, due: parseTime(wire.due) };
+}
+
+export function parseBulkChange({ dry_run, not_found, too_late, started, updated, error, ...wire }: Wire["BulkChange"]): BulkChange {
+  const times = { started: parseTime(started), updated: parseTime(updated) };
+  return { ...wire, ...times, dryRun: dry_run, notFound: not_found, tooLate: too_late, error: error ?? undefined };
+}
+
+export function parseTriggered(wire: Wire["TriggerResult"]): Triggered {
   return { id: wire.id, due: parseTime(wire.due) };
 }
 
@@ -508,15 +630,18 @@ export function parseTask(wire: Wire["Task"]): Task {
     id: wire.id,
     client: wire.client,
     state: wire.state,
+    key: wire.key,
+    created: parseTime(wire.created),
+    ended: mapOptional(wire.ended, parseTime),
     schedule: wire.schedule ?? false,
     version: wire.version,
     due: mapOptional(wire.due, parseTime),
     firstDue: parseTime(wire.first_due),
-    every: mapOptional(wire.every, toMillis),
-    timetable: mapOptional(wire.timetable, parseTimetable),
+    every: wire.every ?? undefined,
+    timetable: mapOptional(wire.timetable, camelCaseKeys<Timetable>),
     pauseNote: wire.pause_note ?? undefined,
     missed: wire.missed ?? undefined,
-    overlap: wire.overlap ?? false,
+    overlap: wire.overlap ?? undefined,
     count: wire.count ?? undefined,
     until: mapOptional(wire.until, parseTime),
     occurrence: wire.occurrence,
@@ -527,11 +652,11 @@ export function parseTask(wire: Wire["Task"]): Task {
   };
 }
 
-export function parseChanged(wire: Wire["Changed"]): Changed {
+export function parseUpdated(wire: Wire["TaskUpdated"]): Updated {
   return { version: wire.version, due: mapOptional(wire.due, parseTime) };
 }
 
-export function parsePaused(wire: Wire["Paused"]): Paused {
+export function parsePaused(wire: Wire["PauseResult"]): Paused {
   return { paused: wire.paused, due: mapOptional(wire.due, parseTime), attemptInFlight: wire.attempt_in_flight ?? undefined };
 }
 
@@ -543,7 +668,7 @@ export function parseOccurrence(wire: Wire["Occurrence"]): Occurrence {
     due: parseTime(wire.due),
     reason: wire.reason ?? undefined,
     lastDue: mapOptional(wire.last_due, parseTime),
-    spread: mapOptional(wire.spread, toMillis),
+    spread: wire.spread ?? undefined,
     fired: mapOptional(wire.fired, parseTime),
     ended: parseTime(wire.ended),
     attempts: wire.attempts,
@@ -558,7 +683,7 @@ export function parseDeadLetter(wire: Wire["DeadLetter"]): DeadLetter {
     client: wire.client,
     occurrence: wire.occurrence,
     due: parseTime(wire.due),
-    died: parseTime(wire.died),
+    failed: parseTime(wire.failed),
     attempts: wire.attempts,
     failure: mapOptional(wire.failure, parseFailure),
     destination: wire.destination,
@@ -567,7 +692,7 @@ export function parseDeadLetter(wire: Wire["DeadLetter"]): DeadLetter {
   };
 }
 
-export function parseReplayed(wire: Wire["ReplayedLetter"]): Replayed {
+export function parseReplayed(wire: Wire["ReplayedDeadLetter"]): Replayed {
   return { id: wire.id, task: wire.task ?? undefined };
 }
 
@@ -586,7 +711,8 @@ export function parseEvent(wire: Wire["Event"]): Event {
     attempt: wire.attempt ?? undefined,
     due: mapOptional(wire.due, parseTime),
     failure: wire.failure,
-    group: wire.group ?? undefined,
+    correlationId: wire.correlation_id,
+    shard: wire.shard ?? undefined,
     aboutNode: wire.about_node ?? undefined,
     worker: wire.worker,
   };

@@ -73,7 +73,7 @@ export class Worker {
    */
   constructor(client: Boomerang, handlers: Record<string, Handler>, options: WorkerOptions = {}) {
     const { queues = "default", concurrency: slots = 1, capacity = {}, version, host } = options;
-    const heartbeatInterval = toMillis(options.heartbeatInterval ?? 10_000);
+    const heartbeatInterval = toMillis(options.heartbeatInterval ?? "10s", "heartbeatInterval");
     const warn = (error: unknown, job?: Job) => {
       const subject = job ? `job ${job.id} (${job.correlationId})` : `worker ${this.id}`;
       console.warn("%s:", subject, error instanceof BoomerangError ? error.detail : error);
@@ -83,8 +83,9 @@ export class Worker {
     this.#queues = [queues].flat();
     this.#concurrency = slots;
     this.#capacity = capacity;
-    this.#pollWait = toMillis(options.pollWait ?? 2_000);
-    this.#registration = { capacity: toWire(capacity), slots, version, host, queues: this.#queues, heartbeatInterval: heartbeatInterval };
+    this.#pollWait = toMillis(options.pollWait ?? "2s", "pollWait");
+    const profile = { capacity: toWire(capacity), slots, version, host, queues: this.#queues };
+    this.#registration = { ...profile, heartbeatInterval: `${Math.ceil(heartbeatInterval)}ms` };
     if (!(slots >= 1 && this.#pollWait > 0)) throw new RangeError("concurrency must be at least 1, and pollWait must be greater than 0");
   }
 
@@ -122,8 +123,12 @@ export class Worker {
    * Starts a graceful shutdown: the worker takes no new jobs, and after `grace` it stops and
    * releases the jobs that are still running. Returns immediately; await `run` for completion.
    */
-  stop(grace: Duration = 20_000): void {
-    this.#graceDeadline = Math.min(this.#graceDeadline, performance.now() + toMillis(grace));
+  stop(grace: Duration = "20s"): void {
+    this.#stopAt(performance.now() + toMillis(grace, "grace"));
+  }
+
+  #stopAt(graceDeadline: number): void {
+    this.#graceDeadline = Math.min(this.#graceDeadline, graceDeadline);
     this.#stopping = true;
     this.#monitor.notifyAll();
   }
@@ -141,7 +146,7 @@ export class Worker {
       } catch (error) {
         let delay = backoff(++failures);
         if (error instanceof BoomerangError && ![Unauthorized, InvalidRequest, Conflict].some((kind) => error instanceof kind)) {
-          delay = Math.max(delay, error.retryAfter ?? 0);
+          delay = Math.max(delay, error.retryAfterMs ?? 0);
           this.#context.onError(error);
         } else {
           this.#error ??= error;
@@ -156,7 +161,7 @@ export class Worker {
     const sentAt = performance.now();
     const jobs = [...this.#leases].map(({ job }) => job.id);
     const load = { cpuMillis: this.#used("cpuMillis"), memoryBytes: this.#used("memoryBytes"), jobs };
-    let response: Wire["WorkerOrders"];
+    let response: Wire["WorkerInstructions"];
     try {
       response = this.#registered ? await this.#send("POST", "/heartbeat", load) : await this.#send("PUT", "", this.#registration);
     } catch (error) {
@@ -166,7 +171,7 @@ export class Worker {
     this.#registered = true;
     this.#monitor.notifyAll();
     // A drain without `terminate` needs no action: polls return no jobs while it lasts.
-    if (response.terminate) this.stop(Infinity);
+    if (response.terminate) this.#stopAt(Infinity);
     await this.#monitor.until(() => this.#ended, sentAt + this.#context.heartbeatInterval);
   }
 
@@ -177,7 +182,7 @@ export class Worker {
     const poll = {
       queues: this.#queues,
       slots: Math.min(this.#concurrency - this.#leases.size, SLOTS_PER_POLL),
-      wait: this.#pollWait,
+      wait: `${Math.ceil(this.#pollWait)}ms`,
       free: toWire({ ...this.#capacity, cpuMillis: free("cpuMillis"), memoryBytes: free("memoryBytes") }),
     };
     const sentAt = performance.now();

@@ -7,15 +7,21 @@ import {
   BoomerangError,
   type BoomerangOptions,
   Conflict,
+  type Created,
   InvalidRequest,
+  JobFailure,
   MaybeDone,
   Overloaded,
-  type Scheduled,
+  Receiver,
+  Rejected,
   TooLate,
   Unreachable,
+  Worker,
+  Workflow,
+  toMillis,
 } from "../src/index.js";
 
-const SCHEDULED = { id: "a", due: "2030-01-31T08:00:00.250Z", duplicate: false };
+const CREATED = { id: "a", due: "2030-01-31T08:00:00.250Z", state: "scheduled", duplicate: false, replaced: false };
 
 type Reply = Response | Error | "hang";
 
@@ -52,36 +58,37 @@ function mockClient(replies: Reply[], options: BoomerangOptions = {}) {
 
 test("retries after a lost response or overload reuse the idempotency key", async () => {
   const delays: number[] = [];
-  const replies = [fetchError("UND_ERR_SOCKET"), problem(503, "overloaded", { retry_after_ms: 450 }), json(SCHEDULED, 201)];
+  const replies = [fetchError("UND_ERR_SOCKET"), problem(503, "overloaded", { retry_after_ms: 450 }), json(CREATED, 201)];
   const { client, requests } = mockClient(replies, { onRetry: (_, delay) => delays.push(delay) });
-  const task = await client.schedule("x", { delay: 1.5, callback: { url: "http://here", followRedirects: true } });
-  assert.deepEqual(task, { id: "a", due: new Date("2030-01-31T08:00:00.250Z"), duplicate: false });
+  const delay = { milliseconds: 1.5 };
+  const task = await client.createTask({ payload: "x", delay, callback: { url: "http://here", followRedirects: true } });
+  assert.deepEqual(task, { ...CREATED, due: new Date("2030-01-31T08:00:00.250Z") });
   assert.deepEqual(requests[0]!.body, requests[2]!.body);
   assert.equal(delays[1], 450, "the backoff honors retry_after_ms");
   const { idempotency_key: key, ...body } = requests[0]!.body;
   assert.equal(key.length, 24);
   const callback = { url: "http://here", follow_redirects: true };
-  assert.deepEqual(body, { payload: "x", delay: 2, callback, idempotency_ttl: "1h" });
+  assert.deepEqual(body, { payload: "x", delay: "2ms", callback, idempotency_ttl: "1h" });
 });
 
 test("client fails over to the next node and keeps using it", async () => {
   const replies = [fetchError("ECONNREFUSED"), new Response(null, { status: 204 }), new Response(null, { status: 204 })];
   const { client, requests } = mockClient(replies, { url: ["http://one", "http://two/"] });
-  await client.cancelTask("a");
-  await client.cancelTask("b");
-  const urls = ["http://one/v1/tasks/a", "http://two/v1/tasks/a", "http://two/v1/tasks/b"];
+  await client.deleteQueue("a");
+  await client.deleteQueue("b");
+  const urls = ["http://one/v1/queues/a", "http://two/v1/queues/a", "http://two/v1/queues/b"];
   assert.deepEqual(requests.map(({ url }) => url), urls);
 });
 
 test("a redirect is followed immediately with the same request", async () => {
-  const { client, requests } = mockClient([redirect("http://three"), json(SCHEDULED, 201)], {
+  const { client, requests } = mockClient([redirect("http://three"), json(CREATED, 201)], {
     url: ["http://one", "http://two", "http://three"],
     redirects: true,
     key: "k",
     namespace: "shop",
     onRetry: () => assert.fail("a redirect is not a failure"),
   });
-  await client.schedule("x");
+  await client.createTask({});
   assert(requests[0]!.body.idempotency_key);
   assert.deepEqual(requests[1], { ...requests[0], url: "http://three/v1/tasks?namespace=shop" });
   assert.equal(requests[1]!.headers["Authorization"], "Bearer k");
@@ -94,7 +101,7 @@ test("a redirect is followed immediately with the same request", async () => {
 async function route(...replies: Reply[]): Promise<string[]> {
   const options = { url: ["https://one", "https://two"], redirects: true, key: "k" };
   const { client, requests } = mockClient([...replies, new Response(null, { status: 204 })], options);
-  await client.cancelTask("a");
+  await client.deleteQueue("a");
   return requests.map(({ url, headers }) => `${new URL(url).host} ${headers["Prefer"] ?? "forward"}`);
 }
 
@@ -116,37 +123,37 @@ test("a request is forwarded if the leader is unreachable", async () => {
 });
 
 test("a batch is always forwarded", async () => {
-  const { client, requests } = mockClient([json({ results: [SCHEDULED], refused: 0 })], { redirects: true });
-  await client.scheduleMany([{ payload: "x" }]);
+  const { client, requests } = mockClient([json({ results: [CREATED], rejected: 0 })], { redirects: true });
+  await client.createTasks([{ payload: "x" }]);
   assert.equal(requests[0]!.headers["Prefer"], undefined);
 });
 
 test("redirects are neither requested nor followed by default", async () => {
-  const moved = new Response(null, { status: 307, headers: { Location: "http://two/v1/tasks/a" } });
+  const moved = new Response(null, { status: 307, headers: { Location: "http://two/v1/queues/a" } });
   const { client, requests } = mockClient([moved], { url: ["http://one", "http://two"] });
-  await assert.rejects(client.cancelTask("a"), BoomerangError);
+  await assert.rejects(client.deleteQueue("a"), BoomerangError);
   assert.deepEqual(requests.map(({ headers }) => headers["Prefer"]), [undefined]);
 });
 
 test("the call after a lost response goes to another node", async () => {
-  const { client, requests } = mockClient(["hang", "hang"], { url: ["http://one", "http://two"], attemptTimeout: 20 });
-  await assert.rejects(client.cancelTask("a"), MaybeDone);
-  await assert.rejects(client.cancelTask("a"), MaybeDone);
+  const { client, requests } = mockClient(["hang", "hang"], { url: ["http://one", "http://two"], attemptTimeout: "20ms" });
+  await assert.rejects(client.deleteQueue("a"), MaybeDone);
+  await assert.rejects(client.deleteQueue("a"), MaybeDone);
   assert.deepEqual(requests.map(({ url }) => new URL(url).host), ["one", "two"]);
 });
 
 test("a non-idempotent request is not retried after an unknown outcome", async () => {
   for (const reply of [fetchError("ECONNRESET"), problem(504, "maybe_done"), "hang" as const]) {
-    await assert.rejects(mockClient([reply], { attemptTimeout: 20 }).client.cancelTask("a"), MaybeDone);
+    await assert.rejects(mockClient([reply], { attemptTimeout: "20ms" }).client.deleteQueue("a"), MaybeDone);
   }
 });
 
 test("a timeout reports the last error, or MaybeDone if any attempt may have been executed", async () => {
   const busy = problem(503, "overloaded", { retry_after_ms: 60_000 });
-  await assert.rejects(mockClient([busy]).client.schedule("x"), (error: Overloaded) => error.retryAfter === 60_000);
-  await assert.rejects(mockClient([fetchError("ENOTFOUND")], { timeout: 50 }).client.schedule("x"), Unreachable);
-  const lost = mockClient(["hang", fetchError("ECONNREFUSED"), fetchError("ECONNREFUSED")], { attemptTimeout: 20, timeout: "500ms" });
-  await assert.rejects(lost.client.schedule("x"), MaybeDone);
+  await assert.rejects(mockClient([busy]).client.createTask({}), (error: Overloaded) => error.retryAfterMs === 60_000);
+  await assert.rejects(mockClient([fetchError("ENOTFOUND")], { timeout: "50ms" }).client.createTask({}), Unreachable);
+  const lost = mockClient(["hang", fetchError("ECONNREFUSED"), fetchError("ECONNREFUSED")], { attemptTimeout: "20ms", timeout: "500ms" });
+  await assert.rejects(lost.client.createTask({}), MaybeDone);
 });
 
 test("a signal aborts a call during a request and during backoff", async () => {
@@ -161,43 +168,109 @@ test("a signal aborts a call during a request and during backoff", async () => {
 
 test("problems map to error classes with their details", async () => {
   const invalid = mockClient([problem(400, "invalid_request", { detail: "callback.url: must begin with http://", field: "callback.url" })]);
-  await assert.rejects(invalid.client.schedule("x"), (error: InvalidRequest) => {
+  await assert.rejects(invalid.client.createTask({}), (error: InvalidRequest) => {
     assert(error instanceof InvalidRequest);
     assert.equal(error.message, "callback.url: must begin with http:// (test advice)");
     assert.deepEqual([error.field, error.status], ["callback.url", 400]);
     return true;
   });
   const changed = mockClient([problem(412, "conflict", { version: 7 }), problem(409, "too_late", { occurrence: 1, attempt: 2 })]);
-  await assert.rejects(changed.client.changeTask("a", {}, { expectedVersion: 6 }), (error: Conflict) => error.version === 7);
+  await assert.rejects(changed.client.updateTask("a", {}, { expectedVersion: 6 }), (error: Conflict) => error.version === 7);
   assert.equal(changed.requests[0]!.headers["If-Match"], '"v6"');
-  await assert.rejects(changed.client.cancelTask("a"), (error: TooLate) => error.occurrence === 1 && error.attempt === 2);
+  await assert.rejects(changed.client.triggerTask("a"), (error: TooLate) => error.occurrence === 1 && error.attempt === 2);
 });
 
-test("scheduleMany splits tasks into batches by count and size", async () => {
-  const response = (count: number) => json({ results: Array(count).fill(SCHEDULED), refused: 0 });
+test("createTasks splits tasks into batches by count and size", async () => {
+  const response = (count: number) => json({ results: Array(count).fill(CREATED), rejected: 0 });
   const invalid = problem(400, "invalid_request", { detail: "tasks[0].delay: is invalid", field: "tasks[0].delay" });
   const { client, requests } = mockClient([response(1000), response(1), response(1), invalid]);
   const tasks = [...Array(1000).fill(1), ...Array(3).fill("x".repeat(600_000))].map((payload) => ({ payload }));
-  await assert.rejects(client.scheduleMany(tasks), (error: InvalidRequest) => error.field === "tasks[1002].delay");
+  await assert.rejects(client.createTasks(tasks), (error: InvalidRequest) => error.field === "tasks[1002].delay");
   assert.deepEqual(requests.map(({ body }) => body.tasks.length), [1000, 1, 1, 1]);
   const keys = requests.flatMap(({ body }) => body.tasks).map((task) => task.idempotency_key);
   assert.equal(new Set(keys).size, 1003, "each task has a distinct idempotency key");
 });
 
-test("scheduleMany retries only the tasks with transient errors", async () => {
+test("createTasks retries only the tasks with transient errors", async () => {
   const rejected = (code: string) => ({ problem: { type: "", title: "", status: 503, detail: "", code, advice: "" } });
   const { client, requests } = mockClient([
-    json({ results: [rejected("overloaded"), SCHEDULED, rejected("invalid_request"), rejected("maybe_done")], refused: 3 }),
-    json({ results: [SCHEDULED, rejected("not_leader")], refused: 1 }),
-    json({ results: [SCHEDULED], refused: 0 }),
+    json({ results: [rejected("overloaded"), CREATED, rejected("invalid_request"), rejected("maybe_done")], rejected: 3 }),
+    json({ results: [CREATED, rejected("not_leader")], rejected: 1 }),
+    json({ results: [CREATED], rejected: 0 }),
   ]);
-  const results = await client.scheduleMany([0, 1, 2, 3].map((payload) => ({ payload })));
+  const results = await client.createTasks([0, 1, 2, 3].map((payload) => ({ payload })));
   assert.deepEqual(requests.map(({ body }) => body.tasks.map((task: { payload: number }) => task.payload)), [[0, 1, 2, 3], [0, 3], [3]]);
   assert.deepEqual(results.map((result) => result instanceof InvalidRequest), [false, false, true, false]);
-  const busy = mockClient([json({ results: [SCHEDULED, rejected("overloaded")], refused: 1 })], { timeout: 1 });
-  const [first, second] = await busy.client.scheduleMany([{ payload: 1 }, { payload: 2 }]);
-  assert.equal((first as Scheduled).id, "a");
+  const busy = mockClient([json({ results: [CREATED, rejected("overloaded")], rejected: 1 })], { timeout: "1ms" });
+  const [first, second] = await busy.client.createTasks([{ payload: 1 }, { payload: 2 }]);
+  assert.equal((first as Created).id, "a");
   assert(second instanceof Overloaded, "the rejection is returned after the timeout");
+});
+
+test("createTasks reports the unknown outcome of any attempt", async () => {
+  const rejected = async (code: string, extra = {}) => json({ results: [{ problem: await problem(503, code, extra).json() }] });
+  for (const replies of [
+    [await rejected("overloaded"), problem(504, "maybe_done", { retry_after_ms: 60_000 })],
+    [await rejected("maybe_done"), await rejected("overloaded", { retry_after_ms: 60_000 })],
+  ]) {
+    assert((await mockClient(replies).client.createTasks([{}]))[0] instanceof MaybeDone);
+  }
+});
+
+test("a create with a key is retried with one idempotency key", async () => {
+  for (const method of ["createTask", "createJob", "createRun"] as const) {
+    const { client, requests } = mockClient([fetchError("ECONNRESET"), json(CREATED)]);
+    const item = { workflow: "w", key: "order-17", onConflict: "replace", idempotencyKey: undefined } as const;
+    await client[method](item);
+    assert(requests[0]!.body.idempotency_key);
+    assert.deepEqual(requests[0]!.body, requests[1]!.body);
+  }
+});
+
+test("a lost cancellation is retried by ID, but not by key", async () => {
+  for (const method of ["cancelTask", "cancelJob", "cancelRun"] as const) {
+    const { client } = mockClient([fetchError("ECONNRESET"), fetchError("ECONNRESET"), json({ state: "cancelled" })]);
+    await assert.rejects(client[method]("key:order-17"), MaybeDone);
+    assert.equal((await client[method]("a")).state, "cancelled");
+  }
+});
+
+test("a bulk change is started once and polled", async () => {
+  const { client, requests } = mockClient([fetchError("ECONNRESET"), json({ id: "b", state: "running" }), json({ state: "done" })]);
+  assert.equal((await client.cancelJobs({ label: "a=b" })).state, "done");
+  assert(requests[0]!.headers["Idempotency-Key"]);
+  assert.deepEqual(requests[0], requests[1]);
+  assert.equal(requests[2]!.url, "http://one/v1/bulk/b");
+});
+
+test("a duration without a unit is rejected", async () => {
+  const [{ client }, number] = [mockClient([]), 3600 as any];
+  for (const call of [
+    () => client.createTask({ delay: number }),
+    () => client.createTask({ callback: { url: "x", timeout: number } }),
+    () => client.createJob({ retry: { attempts: 2, interval: number } }),
+    () => client.putSchedule("a", { job: { lease: number } }),
+    () => client.putDestination("a", { url: "x", ratePeriod: number }),
+    () => client.waitForJob("a", { timeout: number }),
+    () => new Worker(client, {}, { heartbeatInterval: number }),
+    () => new Worker(client, {}, { pollWait: number }),
+    () => new Worker(client, {}).stop(number),
+    () => new Boomerang({ timeout: number }),
+    () => new JobFailure("x", { delay: number }),
+    () => new Rejected("x", { retryAfter: number }),
+    () => new Receiver(() => {}, { secrets: "x", tolerance: number }),
+    () => new Workflow("a").step("b", { sleep: number }),
+  ]) {
+    await assert.rejects(async () => call(), /^TypeError: \w+: 3600 has no unit/, String(call));
+  }
+});
+
+test("durations are strings in the syntax of the API, or objects like Temporal.Duration", () => {
+  assert.equal(toMillis("3 days 1 min 5ms"), 259_260_005);
+  assert.equal(toMillis(Object.create({ years: 0, months: 0, hours: 1, seconds: 2 })), 3_602_000);
+  for (const invalid of ["", "3600", "1s1h", {}, { months: 1 }, { hours: 1, minute: 5 }, { seconds: NaN }, new Date(), null]) {
+    assert.throws(() => toMillis(invalid as any, "delay"), /delay/, JSON.stringify(invalid));
+  }
 });
 
 test("pages are fetched on demand", async () => {
@@ -207,7 +280,7 @@ test("pages are fetched on demand", async () => {
   const tasks = client.listTasks({ dueAfter: new Date(1000), recurring: true, label: ["a=b", "c=d*"] }, { pageSize: 1 });
   const first = await tasks.next();
   assert(first.value);
-  assert.deepEqual([first.value.id, first.value.every, requests.length], ["a", 5_400_000, 1]);
+  assert.deepEqual([first.value.id, first.value.every, requests.length], ["a", "1h30m", 1]);
   const rest = [];
   for await (const { id } of tasks) rest.push(id);
   assert.deepEqual(rest, ["b"]);
@@ -216,8 +289,8 @@ test("pages are fetched on demand", async () => {
 });
 
 test("schedule names are URL-encoded, and dot segments are rejected", async () => {
-  const { client, requests } = mockClient([json({ id: "a", change: "none" }), new Response(null, { status: 204 })]);
-  assert.deepEqual(await client.putSchedule("a/b?é", 1, { every: "1h" }), { id: "a", due: undefined, change: "none" });
+  const { client, requests } = mockClient([json({ id: "a", change: "unchanged" }), new Response(null, { status: 204 })]);
+  assert.deepEqual(await client.putSchedule("a/b?é", { payload: 1, every: "1h" }), { id: "a", due: undefined, change: "unchanged" });
   assert.deepEqual(requests[0]!.body, { payload: 1, every: "1h" });
   await client.deleteSchedule("100%");
   assert.deepEqual(requests.map(({ url }) => url), ["http://one/v1/schedules/a%2Fb%3F%C3%A9", "http://one/v1/schedules/100%25"]);
@@ -235,8 +308,8 @@ test("purgeDeadLetters follows the cursor and rejects undefined filter fields", 
 test("binary payloads are sent as base64", async () => {
   const bytes = new Uint8Array([0, 1, 254, 255]);
   for (const payload of [bytes, bytes.buffer, Buffer.from(bytes)]) {
-    const { client, requests } = mockClient([json(SCHEDULED)]);
-    await client.schedule(payload);
+    const { client, requests } = mockClient([json(CREATED)]);
+    await client.createTask({ payload });
     assert.equal(requests[0]!.body.payload_base64, "AAH+/w==");
   }
 });
@@ -248,7 +321,7 @@ test("credentials set the Authorization header, and invalid options throw", asyn
     [{}, undefined],
   ] as const) {
     const { client, requests } = mockClient([new Response(null, { status: 204 })], options);
-    await client.cancelTask("a");
+    await client.deleteQueue("a");
     assert.equal(requests[0]!.headers["Authorization"], header);
   }
   for (const invalid of [{ client: "orders" }, { key: "k", client: "a", password: "b" }, { url: "127.0.0.1:9974" }, { url: [] }]) {
@@ -256,11 +329,11 @@ test("credentials set the Authorization header, and invalid options throw", asyn
   }
 });
 
-test("readLog decodes a character that is split across chunks", async () => {
-  const part = (encoded: string, end: number) => json({ run: 3, chunks: [{ text_base64: encoded }], next_offset: end, ended: end === 2 });
+test("readJobLog decodes a character that is split across chunks", async () => {
+  const part = (encoded: string, end: number) => json({ claim: 3, chunks: [{ text_base64: encoded }], next_offset: end, ended: end === 2 });
   const { client, requests } = mockClient([part("ww==", 1), part("tg==", 2)]);
   let log = "";
-  for await (const { text } of client.readLog("a")) log += text;
+  for await (const { text } of client.readJobLog("a")) log += text;
   assert.equal(log, "ö");
-  assert.equal(requests[1]!.url, "http://one/v1/jobs/a/logs?run=3&offset=1&wait=0ms");
+  assert.equal(requests[1]!.url, "http://one/v1/jobs/a/logs?claim=3&offset=1&wait=0ms");
 });

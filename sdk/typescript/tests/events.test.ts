@@ -8,8 +8,8 @@ import { Boomerang, Unauthorized } from "../src/index.js";
 const NAME = "a\u2028b\u0085cé";
 
 const eventFrame = (id: string) => {
-  const data = JSON.stringify({ id, event: "dead", at: 0, node: 1, count: 1, name: NAME });
-  return `id: ${id}\nevent: dead\ndata: ${data}\n\n`;
+  const data = JSON.stringify({ id, event: "failed", at: 0, node: 1, count: 1, name: NAME });
+  return `id: ${id}\nevent: failed\ndata: ${data}\n\n`;
 };
 
 const problemFrame = (code: string) => `event: problem\ndata: ${JSON.stringify({ code, detail: "", advice: "", status: 0 })}\n\n`;
@@ -61,12 +61,12 @@ test("reconnecting neither loses nor repeats events", async () => {
   );
   const seen: unknown[] = [];
   const loop = async () => {
-    for await (const { id, name } of client.events({ event: ["dead", "retried"], label: "team=blue" })) seen.push([id, name]);
+    for await (const { id, name } of client.events({ event: ["failed", "retried"], label: "team=blue" })) seen.push([id, name]);
   };
   await assert.rejects(loop(), Unauthorized);
   assert.deepEqual(seen, ["1", "2", "3", "4"].map((id) => [id, NAME]));
   assert.deepEqual(requests.map(({ after }) => after), [undefined, "0", "0", "2", "2", "2"]);
-  assert.equal(requests[1]!.url.search, "?event=dead&event=retried&label=team%3Dblue");
+  assert.equal(requests[1]!.url.search, "?event=failed&event=retried&label=team%3Dblue");
 });
 
 test("a signal aborts an idle event stream", async () => {

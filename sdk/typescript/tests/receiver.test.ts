@@ -4,7 +4,7 @@ import { createHmac } from "node:crypto";
 import { test } from "node:test";
 
 import { signingKey, verify } from "../src/delivery.js";
-import { type Claim, Delivery, MemoryStore, Receiver, type ReceiverOptions, Refused } from "../src/index.js";
+import { type Claim, Delivery, MemoryStore, Receiver, type ReceiverOptions, Rejected } from "../src/index.js";
 import { listen } from "./servers.js";
 
 const SECRET = "whsec_c2VjcmV0";
@@ -39,7 +39,7 @@ function signedHeaders({ secret = SECRET, age = 0, headers = {} }: SigningOption
 
 function testReceiver(handler: (delivery: Delivery) => unknown, options: Partial<ReceiverOptions> = {}) {
   const receiver = new Receiver(handler, { secrets: SECRET, onError: () => {}, ...options });
-  const send = (headers: Record<string, string>, body = BODY) => receiver.answer(new Headers(headers), Buffer.from(body));
+  const send = (headers: Record<string, string>, body = BODY) => receiver.handle(new Headers(headers), Buffer.from(body));
   return { receiver, send };
 }
 
@@ -52,7 +52,7 @@ test("verifies the Standard Webhooks test vector", async () => {
   const keys = [signingKey("whsec_MfKQ9r8GKYqrTwjUPD8ILPZIo2LaLaSw")];
   const when = { now: 1614265330_000, tolerance: 0 };
   await verify(keys, headers, Buffer.from('{"test": 2432232314}'), when);
-  await assert.rejects(verify(keys, headers, Buffer.from('{"test": 2432232315}'), when), Refused);
+  await assert.rejects(verify(keys, headers, Buffer.from('{"test": 2432232315}'), when), Rejected);
 });
 
 test("accepts only well-formed deliveries with a valid, recent signature", async () => {
@@ -77,7 +77,7 @@ test("accepts only well-formed deliveries with a valid, recent signature", async
   for (const [index, [headers, body, status]] of cases.entries()) {
     let seen = 0;
     const response = await testReceiver(() => (seen += 1), { secrets: ["plain text", SECRET] }).send(headers, body);
-    assert.equal(response.status, status, `case ${index}: ${response.text}`);
+    assert.equal(response.status, status, `case ${index}: ${response.body}`);
     assert.equal(seen, status === 204 ? 1 : 0, `case ${index}`);
   }
 });
@@ -91,7 +91,7 @@ test("parses all delivery headers", async () => {
     "x-boomerang-dead-error": "refused",
     "webhook-id": "t@5",
   };
-  const delivery = await testReceiver(() => {}).receiver.read(new Headers(signedHeaders({ headers })), Buffer.from(BODY));
+  const delivery = await testReceiver(() => {}).receiver.verify(new Headers(signedHeaders({ headers })), Buffer.from(BODY));
   assert.deepEqual([delivery.task, delivery.occurrence, delivery.attempt, delivery.client], ["t", 0, 1, "orders"]);
   assert.deepEqual([delivery.name, delivery.correlationId, delivery.due], ["café 100%", "c", new Date(1000)]);
   assert.deepEqual([delivery.payload, delivery.fence], [{ order: 17 }, { term: 1, seq: 1 }]);
@@ -112,13 +112,13 @@ function delivery(seq: number, task = "t"): Delivery {
 test("MemoryStore grants one claim at a time until an attempt succeeds", () => {
   const store = new MemoryStore();
   const steps: [number, Claim | boolean][] = [
-    [2, "yours"],
+    [2, "acquired"],
     [2, "stale"],
     [1, "stale"],
     [3, "busy"],
     [2, false],
     [3, "stale"],
-    [4, "yours"],
+    [4, "acquired"],
     [4, true],
     [5, "done"],
     [1, "done"],
@@ -136,11 +136,11 @@ test("MemoryStore evicts the oldest finished delivery", () => {
     store.claim(delivery(1, task));
     store.done(delivery(1, task), true);
   }
-  assert.deepEqual(["a", "b", "c", "busy"].map((task) => store.claim(delivery(2, task))), ["yours", "done", "done", "busy"]);
+  assert.deepEqual(["a", "b", "c", "busy"].map((task) => store.claim(delivery(2, task))), ["acquired", "done", "done", "busy"]);
 });
 
 test("handler runs again after a failure, but not after a success", async () => {
-  const failures = [new RangeError("a secret"), new Refused("no such order", { status: 503, retryAfter: 6_500 })];
+  const failures = [new RangeError("a secret"), new Rejected("no such order", { status: 503, retryAfter: "6500ms" })];
   let effects = 0;
   const { send } = testReceiver(async () => {
     const failure = failures.shift();
@@ -150,8 +150,8 @@ test("handler runs again after a failure, but not after a success", async () => 
   const responses = [];
   for (const seq of [2, 1, 3, 4, 5]) responses.push(await send(signedHeaders({ headers: { "x-boomerang-fence": `1.${seq}` } })));
   assert.deepEqual(responses.map(({ status }) => status), [500, 409, 503, 204, 204]);
-  assert.equal(responses[0]!.text, "the handler failed: RangeError", "the exception's message is not leaked");
-  assert.deepEqual([responses[2]!.text, responses[2]!.headers["Retry-After"]], ["no such order", "7"]);
+  assert.equal(responses[0]!.body, "the handler failed: RangeError", "the exception's message is not leaked");
+  assert.deepEqual([responses[2]!.body, responses[2]!.headers["Retry-After"]], ["no such order", "7"]);
   assert.equal(effects, 1);
 });
 

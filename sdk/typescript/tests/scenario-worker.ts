@@ -27,7 +27,7 @@ export class ScenarioWorker {
 
   start({ password = PASSWORD, ...options }: WorkerOptions & { password?: string }): void {
     const client = new Boomerang({ url: this.url, client: "admin", password, fetch: this.#fetch });
-    this.#worker = new Worker(client, { act: this.#act }, { heartbeatInterval: 200, pollWait: 100, onError: () => {}, ...options });
+    this.#worker = new Worker(client, { act: this.#act }, { heartbeatInterval: "200ms", pollWait: "100ms", onError: () => {}, ...options });
     this.#running = this.#worker.run();
     this.#running.catch(() => {});
   }
@@ -40,7 +40,7 @@ export class ScenarioWorker {
     assert(!(await Promise.race([this.#running, sleep(TIMEOUT_MS, true, { ref: false })])), "the worker did not exit");
   }
 
-  async heard(): Promise<string | undefined> {
+  async nextMessage(): Promise<string | undefined> {
     await this.#monitor.until(() => this.#messages.length, performance.now() + TIMEOUT_MS);
     return this.#messages.shift();
   }
@@ -77,9 +77,9 @@ export class ScenarioWorker {
     let result: unknown;
     try {
       for (const action of job.payload) {
-        if (action.run && action.run !== job.lastRun?.number) continue;
+        if (action.claim && action.claim !== job.lastAttempt?.claim) continue;
         const value = (name: string) => (action.times ? action[name].repeat(action.times) : action[name]);
-        this.#record(action.tell);
+        this.#record(action.message);
         if (action.log) lease.log(value("log"));
         if (action.progress) lease.progress(value("progress"));
         if (action.result) result = value("result");
@@ -91,8 +91,8 @@ export class ScenarioWorker {
           assert((await fetch(this.url + action.post.replace("JOB", job.id), { method: "POST", headers, body })).ok);
         }
         for (let slept = 0; slept < action.sleep_ms; slept += 10) {
-          assert(lease.left <= action.left_ms_max, `lease.left is too high: ${lease.left} ms`);
-          await lease.sleep(10);
+          assert(lease.remainingMs <= action.remaining_ms_max, `lease.remainingMs is too high: ${lease.remainingMs} ms`);
+          await lease.sleep("10ms");
         }
         if (action.gate) {
           lease.signal.addEventListener("abort", () => this.#monitor.notifyAll());

@@ -7,7 +7,7 @@ import { join } from "node:path";
 import { after, before, test } from "node:test";
 import { setTimeout as sleep } from "node:timers/promises";
 
-import { Boomerang, BoomerangError, Delivery, type Event, type Fence, Receiver, Refused, Workflow } from "../src/index.js";
+import { Boomerang, BoomerangError, Delivery, type Event, type Fence, Receiver, Rejected, Workflow } from "../src/index.js";
 import { toMillis } from "../src/times.js";
 import { ScenarioWorker } from "./scenario-worker.js";
 import { PASSWORD, type TestServer, listen, startNode } from "./servers.js";
@@ -41,7 +41,7 @@ class Inbox {
     this.#arrivals.emit("delivery", delivery);
     if (this.rejectCount > 0) {
       this.rejectCount -= 1;
-      throw new Refused("rejected by the scenario", { status: 500 });
+      throw new Rejected("rejected by the scenario", { status: 500 });
     }
   }
 
@@ -61,20 +61,20 @@ class Inbox {
 
 /** Maps each scenario operation to the client call that a user would write. */
 const CALLS: Record<string, (client: Boomerang, args: Json) => unknown> = {
-  schedule: (client, { payload, ...options }) => client.schedule(payload, options),
-  schedule_many: (client, { tasks }) => client.scheduleMany(tasks),
+  create_task: (client, task) => client.createTask(task),
+  create_tasks: (client, { tasks }) => client.createTasks(tasks),
   get_task: (client, { id }) => client.getTask(id),
   get_task_history: (client, { id }) => client.getTaskHistory(id),
   list_tasks: (client, { filter, ...options }) => collect(client.listTasks(filter, options)),
-  change_task: (client, { id, expectedVersion, ...change }) =>
-    client.changeTask(id, change, expectedVersion === undefined ? {} : { expectedVersion }),
+  update_task: (client, { id, expectedVersion, ...change }) =>
+    client.updateTask(id, change, expectedVersion === undefined ? {} : { expectedVersion }),
   cancel_task: (client, { id }) => client.cancelTask(id),
   pause_task: (client, { id }) => client.pauseTask(id),
   resume_task: (client, { id }) => client.resumeTask(id),
   get_task_next_times: (client, { id, ...options }) => client.getTaskNextTimes(id, options),
   trigger_task: (client, { id }) => client.triggerTask(id),
   backfill_task: (client, { id, from, until }) => client.backfillTask(id, from, until),
-  put_schedule: (client, { name, payload, ...options }) => client.putSchedule(name, payload, options),
+  put_schedule: (client, { name, ...schedule }) => client.putSchedule(name, schedule),
   get_schedule: (client, { name }) => client.getSchedule(name),
   list_schedules: (client, { filter, ...options }) => collect(client.listSchedules(filter, options)),
   delete_schedule: (client, { name }) => client.deleteSchedule(name),
@@ -85,40 +85,59 @@ const CALLS: Record<string, (client: Boomerang, args: Json) => unknown> = {
   list_dead_letters: (client, { filter, ...options }) => collect(client.listDeadLetters(filter, options)),
   get_dead_letter: (client, { id }) => client.getDeadLetter(id),
   delete_dead_letter: (client, { id }) => client.deleteDeadLetter(id),
-  replay_dead_letters: (client, choice) => client.replayDeadLetters(choice),
-  purge_dead_letters: (client, choice) => client.purgeDeadLetters(choice),
-  submit_job: (client, { payload, ...options }) => client.submitJob(payload, options),
-  get_job: (client, { id }) => client.getJob(id),
+  replay_dead_letters: (client, selection) => client.replayDeadLetters(selection),
+  purge_dead_letters: (client, selection) => client.purgeDeadLetters(selection),
+  create_job: (client, job) => client.createJob(job),
+  get_job: (client, { id, ...options }) => client.getJob(id, options),
   wait_for_job: (client, { id, ...options }) => client.waitForJob(id, options),
   list_jobs: (client, { filter, ...options }) => collect(client.listJobs(filter, options)),
-  cancel_job: (client, { id }) => client.cancelJob(id),
-  retry_job: (client, { id }) => client.retryJob(id),
-  read_log: (client, { id, ...options }) => collect(client.readLog(id, options)),
+  cancel_job: (client, { id, ...options }) => client.cancelJob(id, options),
+  retry_job: (client, { id, ...options }) => client.retryJob(id, options),
+  read_job_log: (client, { id, ...options }) => collect(client.readJobLog(id, options)),
   put_queue: (client, { name, ...settings }) => client.putQueue(name, settings),
   get_queue: (client, { name }) => client.getQueue(name),
   delete_queue: (client, { name }) => client.deleteQueue(name),
   drain_worker: (client, { id, ...options }) => client.drainWorker(id, options),
   resume_worker: (client, { id }) => client.resumeWorker(id),
-  preview_schedule: (client, { timetable, ...options }) => client.previewSchedule(timetable, options),
+  preview_schedule: (client, { from, limit, viewerZone, ...timetable }) => client.previewSchedule(timetable, { from, limit, viewerZone }),
   get_schedule_next_times: (client, { name, ...options }) => client.getScheduleNextTimes(name, options),
   get_schedule_history: (client, { name, ...options }) => collect(client.getScheduleHistory(name, options)),
   get_workflow: (client, { name, ...options }) => client.getWorkflow(name, options),
   delete_workflow: (client, { name }) => client.deleteWorkflow(name),
-  start_workflow: (client, { name, input, ...options }) => client.startWorkflow(name, input, options),
+  create_run: (client, run) => client.createRun(run),
   publish_workflow_event: (client, { event, input, ...options }) => client.publishWorkflowEvent(event, input, options),
-  get_workflow_run: (client, { id }) => client.getWorkflowRun(id),
-  wait_for_workflow_run: (client, { id, ...options }) => client.waitForWorkflowRun(id, options),
-  list_workflow_runs: (client, { filter, ...options }) => collect(client.listWorkflowRuns(filter, options)),
-  list_workflow_steps: (client, { id, filter, ...options }) => collect(client.listWorkflowSteps(id, filter, options)),
-  get_workflow_history: (client, { id, ...options }) => collect(client.getWorkflowHistory(id, options)),
-  cancel_workflow_run: (client, { id, ...options }) => client.cancelWorkflowRun(id, options),
-  pause_workflow_run: (client, { id }) => client.pauseWorkflowRun(id),
-  resume_workflow_run: (client, { id }) => client.resumeWorkflowRun(id),
-  retry_workflow_run: (client, { id, ...options }) => client.retryWorkflowRun(id, options),
-  signal_workflow_run: (client, { id, name, payload }) => client.signalWorkflowRun(id, name, payload),
+  get_run: (client, { id, ...options }) => client.getRun(id, options),
+  wait_for_run: (client, { id, ...options }) => client.waitForRun(id, options),
+  list_runs: (client, { filter, ...options }) => collect(client.listRuns(filter, options)),
+  list_run_steps: (client, { id, filter, ...options }) => collect(client.listRunSteps(id, filter, options)),
+  get_run_history: (client, { id, ...options }) => collect(client.getRunHistory(id, options)),
+  cancel_run: (client, { id, ...options }) => client.cancelRun(id, options),
+  pause_run: (client, { id, ...options }) => client.pauseRun(id, options),
+  resume_run: (client, { id, ...options }) => client.resumeRun(id, options),
+  retry_run: (client, { id, ...options }) => client.retryRun(id, options),
+  signal_run: (client, { id, name, payload, ...options }) => client.signalRun(id, name, payload, options),
   approve_step: (client, { id, step, ...options }) => client.approveStep(id, step, options),
   reject_step: (client, { id, step, ...options }) => client.rejectStep(id, step, options),
   complete_step: (client, { token, ...options }) => client.completeStep(token, options),
+  retry_task: (client, { id }) => client.retryTask(id),
+  list_task_attempts: (client, { id }) => client.listTaskAttempts(id),
+  list_job_attempts: (client, { id, ...options }) => client.listJobAttempts(id, options),
+  update_job: (client, { id, queue, ...fields }) => client.updateJob(id, fields, { queue }),
+  update_run: (client, { id, workflow, ...fields }) => client.updateRun(id, fields, { workflow }),
+  cancel_tasks: (client, { filter, ...options }) => client.cancelTasks(filter, options),
+  retry_tasks: (client, { filter, ...options }) => client.retryTasks(filter, options),
+  cancel_jobs: (client, { filter, ...options }) => client.cancelJobs(filter, options),
+  retry_jobs: (client, { filter, ...options }) => client.retryJobs(filter, options),
+  cancel_runs: (client, { filter, ...options }) => client.cancelRuns(filter, options),
+  retry_runs: (client, { filter, ...options }) => client.retryRuns(filter, options),
+  get_bulk_change: (client, { id }) => client.getBulkChange(id),
+  stop_bulk_change: (client, { id }) => client.stopBulkChange(id),
+  put_destination: (client, { name, ...settings }) => client.putDestination(name, settings),
+  list_destinations: (client) => client.listDestinations(),
+  get_destination: (client, { name }) => client.getDestination(name),
+  delete_destination: (client, { name }) => client.deleteDestination(name),
+  pause_destination: (client, { name }) => client.pauseDestination(name),
+  resume_destination: (client, { name }) => client.resumeDestination(name),
   put_workflow: (client, { name, steps, output, secret, ...options }) => {
     const workflow = new Workflow(name, options);
     for (const { id, ...step } of steps) workflow.step(id, step);
@@ -175,22 +194,22 @@ for (const file of readdirSync(SCENARIOS_DIR, { recursive: true, encoding: "utf8
 }
 
 async function runStep(step: Json, clients: Json, inbox: Inbox, variables: Json): Promise<void> {
-  if (step.refuse) {
-    inbox.rejectCount = step.refuse;
+  if (step.reject) {
+    inbox.rejectCount = step.reject;
     return;
   }
-  const timeoutMs = toMillis(step.within ?? 0);
+  const timeoutMs = toMillis(step.within ?? "0s");
   if (step.delivery) return assertMatches(substitute(step.delivery, variables), toApiJson(await inbox.next(timeoutMs)), "delivery");
   const deadline = Date.now() + timeoutMs;
   let actual: Json;
   for (;;) {
-    const { answer, problem } = substitute(step, variables);
+    const { expect, problem } = substitute(step, variables);
     const [client, options] = [clients[step.as ?? "admin"], toSdkArgs(substitute(step.with ?? {}, variables))];
-    if (step.do === "events") actual = { answer: toApiJson(await firstEvents(client, options, answer.length, timeoutMs)) };
+    if (step.do === "events") actual = { expect: toApiJson(await firstEvents(client, options, expect.length, timeoutMs)) };
     else actual = await call(client, step.do, options);
     try {
-      assertMatches(problem ? { problem } : answer === undefined ? {} : { answer }, actual, step.do);
       assert(problem || !actual.problem, `${step.do} failed: ${JSON.stringify(actual.problem)}`);
+      assertMatches(problem ? { problem } : expect === undefined ? {} : { expect }, actual, step.do);
       break;
     } catch (error) {
       if (Date.now() > deadline) throw error;
@@ -199,19 +218,24 @@ async function runStep(step: Json, clients: Json, inbox: Inbox, variables: Json)
       await sleep(50);
     }
   }
-  for (const [name, path] of Object.entries<string>(step.keep ?? {})) {
-    variables[name] = path.split(".").reduce((value, part) => value[part], actual.answer);
+  for (const [name, path] of Object.entries<string>(step.save ?? {})) {
+    variables[name] = path.split(".").reduce((value, part) => value[part], actual.expect);
   }
 }
 
 async function call(client: Boomerang | ScenarioWorker, method: string, args: Json): Promise<Json> {
   try {
-    const result = client instanceof ScenarioWorker ? client[method as keyof ScenarioWorker](args) : CALLS[method]!(client, args);
-    return { answer: toApiJson(await result) };
+    const workerMethod = camelCase(method) as keyof ScenarioWorker;
+    const result = client instanceof ScenarioWorker ? client[workerMethod](args) : CALLS[method]!(client, args);
+    return { expect: toApiJson(await result) };
   } catch (error) {
     if (error instanceof BoomerangError) return toApiJson(error);
     throw error;
   }
+}
+
+function camelCase(name: string): string {
+  return name.replace(/_(.)/g, (_, letter: string) => letter.toUpperCase());
 }
 
 /** Converts a scenario's arguments from API names to SDK names. */
@@ -220,7 +244,7 @@ function toSdkArgs(wire: Json): Json {
   if (wire === null || typeof wire !== "object") return wire;
   const entries = Object.entries<Json>(wire).map(([name, value]) => {
     if (name === "payload_base64") return ["payload", Buffer.from(value, "base64")];
-    return [name.replace(/_(.)/g, (_, letter) => letter.toUpperCase()), ["payload", "labels"].includes(name) ? value : toSdkArgs(value)];
+    return [camelCase(name), ["payload", "labels"].includes(name) ? value : toSdkArgs(value)];
   });
   return Object.fromEntries(entries);
 }
@@ -235,8 +259,8 @@ function toApiJson(value: Json): Json {
   if (value === null || typeof value !== "object") return value;
   const entries = Object.entries<Json>(value instanceof Delivery ? { ...value, payload: value.payload } : value).map(([name, member]) => {
     if (name === "payload" && member instanceof Uint8Array) return ["payload_base64", Buffer.from(member).toString("base64")];
-    if (name === "kind") return ["event", member];
-    const isNested = ["lastRun", "settings", "resources", "timetable"].includes(name);
+    if (name === "kind" && "node" in value) return ["event", member];
+    const isNested = ["lastAttempt", "settings", "resources", "timetable", "callback", "lastFailure"].includes(name);
     const needsConversion = name !== "payload" && (isNested || Array.isArray(member) || member instanceof Date);
     return [name.replace(/[A-Z]/g, (letter) => `_${letter.toLowerCase()}`), needsConversion ? toApiJson(member) : member];
   });
@@ -252,7 +276,9 @@ function substitute(value: Json, variables: Json): Json {
 
 /** Asserts that `actual` matches `expected`, ignoring object fields that `expected` lacks. */
 function assertMatches(expected: Json, actual: Json, path: string): void {
-  if (Array.isArray(expected) && Array.isArray(actual)) {
+  if (expected?.contains && typeof actual === "string") {
+    assert(actual.includes(expected.contains), `${path} is ${JSON.stringify(actual)}, expected ${JSON.stringify(expected)}`);
+  } else if (Array.isArray(expected) && Array.isArray(actual)) {
     assert.equal(actual.length, expected.length, `${path} has ${actual.length} items, expected ${expected.length}`);
     expected.forEach((item, index) => assertMatches(item, actual[index], `${path}.${index}`));
   } else if (expected !== null && typeof expected === "object" && actual !== null && typeof actual === "object") {

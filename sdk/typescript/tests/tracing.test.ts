@@ -19,11 +19,11 @@ const boomerang = new Boomerang({ url: node.url, client: "admin", password: PASS
 const activeTraceId = () => opentelemetry.trace.getActiveSpan()?.spanContext().traceId;
 
 test("a job handler continues the trace of its own job", async (t) => {
-  const worker = new Worker(boomerang, { "": async () => (await Promise.resolve(), activeTraceId() ?? "none") }, { pollWait: 100 });
+  const worker = new Worker(boomerang, { "": async () => (await Promise.resolve(), activeTraceId() ?? "none") }, { pollWait: "100ms" });
   const running = worker.run();
   t.after(() => (worker.stop(), running));
-  const [traceId, traced] = await tracer.startActiveSpan("submit", async () => [activeTraceId(), await boomerang.submitJob("")] as const);
-  const untraced = await boomerang.submitJob("");
+  const [traceId, traced] = await tracer.startActiveSpan("submit", async () => [activeTraceId(), await boomerang.createJob({})] as const);
+  const untraced = await boomerang.createJob({});
 
   assert.ok(traceId);
   assert.equal((await boomerang.waitForJob(traced.id)).result, traceId);
@@ -36,7 +36,7 @@ test("a webhook handler continues the trace of the task", async (t) => {
   const server = await listen(new Receiver(() => deliver(activeTraceId()), { secrets: SECRET, opentelemetry }).node);
   t.after(server.stop);
   const traceId = await tracer.startActiveSpan("schedule", async () => {
-    await boomerang.schedule("", { delay: 1, callback: { url: server.url, secret: SECRET } });
+    await boomerang.createTask({ delay: "1ms", callback: { url: server.url, secret: SECRET } });
     return activeTraceId();
   });
 

@@ -1,17 +1,25 @@
 // Compile-time check that the handwritten types have the same fields as docs/openapi.json.
-import type { JobFilter, JobOptions, JobSchedule, QueueSettings, Resources } from "../src/jobs.js";
 import type { components, operations } from "../src/openapi.js";
 import type {
   Callback,
   DeadLetterFilter,
+  DestinationSettings,
   EventFilter,
+  JobFilter,
+  JobTemplate,
+  NewJob,
+  NewRun,
+  NewSchedule,
   NewTask,
+  QueueSettings,
+  Resources,
   Retry,
-  ScheduleOptions,
-  TaskChange,
+  RunFilter,
   TaskFilter,
-  TaskOptions,
+  TaskUpdate,
+  Timetable,
 } from "../src/index.js";
+import type { TIMING_FIELDS } from "../src/schedules.js";
 
 type Wire = components["schemas"];
 
@@ -29,18 +37,21 @@ type Query<Name extends keyof operations> = NonNullable<operations[Name]["parame
 function assertNever<T extends never>(): T | void {}
 
 assertNever<Difference<NewTask, Wire["NewTask"]>>();
-assertNever<Difference<TaskChange, Wire["TaskChange"]>>();
+assertNever<Difference<TaskUpdate, Wire["TaskUpdate"]>>();
 assertNever<Difference<Callback, Wire["Callback"]>>();
-assertNever<Difference<Retry, Wire["Retry"]>>();
-assertNever<Difference<NonNullable<NewTask["timetable"]>, Wire["Timetable"]>>();
+assertNever<Difference<Retry, Wire["RetryPolicy"]>>();
+assertNever<Difference<Timetable, Wire["Timetable"]>>();
 assertNever<Difference<TaskFilter, Query<"list_tasks">>>();
 assertNever<Difference<TaskFilter, Query<"list_schedules">>>();
 assertNever<Difference<DeadLetterFilter, Query<"list_dead_letters">>>();
 assertNever<Difference<EventFilter, Query<"list_events">>>();
-assertNever<Difference<Omit<JobOptions, "traceparent">, Omit<Wire["NewJob"], "payload">>>();
-assertNever<Difference<JobSchedule, Wire["JobSchedule"]>>();
+assertNever<Difference<Omit<NewJob, "traceparent">, Wire["NewJob"]>>();
+assertNever<Difference<JobTemplate, Wire["JobTemplate"]>>();
 assertNever<Difference<Resources, Wire["Resources"]>>();
 assertNever<Difference<QueueSettings, Wire["QueueSettings"]>>();
 assertNever<Difference<JobFilter, Query<"list_jobs">>>();
-// A schedule does not need these options, because its name identifies it.
-assertNever<Exclude<keyof TaskOptions, keyof ScheduleOptions | "name" | "idempotencyKey" | "idempotencyTtl">>();
+assertNever<Difference<NewRun, Wire["NewRun"]>>();
+assertNever<Difference<RunFilter, Query<"list_runs">>>();
+assertNever<Difference<NewSchedule, Wire["NewSchedule"]>>();
+assertNever<Difference<DestinationSettings, Wire["NewDestination"]>>();
+assertNever<Exclude<keyof Wire["Timetable"], (typeof TIMING_FIELDS)[number]>>();

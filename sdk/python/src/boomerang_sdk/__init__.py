@@ -10,8 +10,9 @@ from ._output import JobFailure, Stopped, StopReason
 from ._times import Duration, Instant
 from ._worker import Worker
 from ._worker_async import AsyncWorker
-from .builder import FinallyOptions, Step, StepOptions, Work, Workflow, WorkflowOptions
-from .delivery import DeadLetterCopy, Delivery, Fence, Refused
+from .builder import Compensation, FinallyOptions, Step, StepAction, StepOptions, Workflow, WorkflowOptions
+from .delivery import DeadLetterCopy, Delivery, Fence, Rejected
+from .destinations import Destination, DestinationSettings
 from .errors import (
     BoomerangError,
     Conflict,
@@ -27,14 +28,32 @@ from .errors import (
     Unauthorized,
     Unreachable,
 )
-from .jobs import Container, Job, JobFilter, JobOptions, JobSchedule, LogChunk, Queue, QueueSettings, Resources, Run, Submitted
-from .preview import Preview, PreviewedInstant
-from .receiver import Answer, Receiver
-from .runs import CancelledRun, EventRun, RunEntry, RunFilter, RunStep, StartedRun, StepFilter, StoredWorkflow, WorkflowRun
+from .jobs import Container, Job, JobAttempt, JobFilter, JobOptions, JobState, JobTemplate, LogChunk, Queue, QueueSettings, Resources
+from .preview import Preview, PreviewedTime
+from .receiver import Receiver, ReceiverResponse
+from .runs import (
+    EventRun,
+    Run,
+    RunCancelled,
+    RunCreated,
+    RunFilter,
+    RunHistoryEntry,
+    RunOptions,
+    RunState,
+    RunStep,
+    StepFilter,
+    StoredWorkflow,
+    WaitingStep,
+)
+from .schedules import Schedule, ScheduleOptions, ScheduleStored, WorkflowTarget
 from .store import Claim, MemoryStore, Store
 from .types import (
+    BulkChange,
     Callback,
-    Changed,
+    CallbackDetails,
+    Cancelled,
+    Created,
+    CreateOptions,
     DeadLetter,
     DeadLetterFilter,
     Event,
@@ -45,26 +64,31 @@ from .types import (
     Occurrence,
     Paused,
     Replayed,
+    Rescheduled,
+    Retried,
     Retry,
-    Scheduled,
-    ScheduleOptions,
-    SchedulePut,
+    State,
     Task,
-    TaskChange,
+    TaskAttempt,
     TaskFilter,
     TaskOptions,
+    TaskState,
+    TaskUpdate,
     Timetable,
     Triggered,
+    Updated,
 )
 
 __all__ = [
-    "Answer", "AsyncBoomerang", "AsyncEvents", "AsyncLease", "AsyncWorker", "Boomerang", "BoomerangError", "Callback", "CancelledRun",
-    "Changed", "Claim", "Conflict", "Container", "DeadLetter", "DeadLetterCopy", "DeadLetterFilter", "Delivery", "Duration", "Event",
-    "EventFilter", "EventPage", "EventRun", "Events", "Failure", "Fence", "FinallyOptions", "Instant", "InvalidRequest", "Job",
-    "JobFailure", "JobFilter", "JobOptions", "JobSchedule", "Lease", "LimitReached", "LogChunk", "MaybeDone", "MemoryStore", "NewTask",
-    "NotFound", "NotLeader", "Occurrence", "Overloaded", "Paused", "Preview", "PreviewedInstant", "Queue", "QueueSettings", "Receiver",
-    "Refused", "Replayed", "Resources", "Retry", "Run", "RunEntry", "RunFilter", "RunStep", "ScheduleOptions", "SchedulePut", "Scheduled",
-    "SessionExpired", "StaleLease", "StartedRun", "Step", "StepFilter", "StepOptions", "StopReason", "Stopped", "Store", "StoredWorkflow",
-    "Submitted", "Task", "TaskChange", "TaskFilter", "TaskOptions", "Timetable", "TooLate", "Triggered", "Unauthorized", "Unreachable",
-    "Work", "Worker", "Workflow", "WorkflowOptions", "WorkflowRun",
+    "AsyncBoomerang", "AsyncEvents", "AsyncLease", "AsyncWorker", "Boomerang", "BoomerangError", "BulkChange", "Callback",
+    "CallbackDetails", "Cancelled", "Claim", "Compensation", "Conflict", "Container", "CreateOptions", "Created", "DeadLetter",
+    "DeadLetterCopy", "DeadLetterFilter", "Delivery", "Destination", "DestinationSettings", "Duration", "Event", "EventFilter", "EventPage",
+    "EventRun", "Events", "Failure", "Fence", "FinallyOptions", "Instant", "InvalidRequest", "Job", "JobAttempt", "JobFailure", "JobFilter",
+    "JobOptions", "JobState", "JobTemplate", "Lease", "LimitReached", "LogChunk", "MaybeDone", "MemoryStore", "NewTask", "NotFound",
+    "NotLeader", "Occurrence", "Overloaded", "Paused", "Preview", "PreviewedTime", "Queue", "QueueSettings", "Receiver", "ReceiverResponse",
+    "Rejected", "Replayed", "Rescheduled", "Resources", "Retried", "Retry", "Run", "RunCancelled", "RunCreated", "RunFilter",
+    "RunHistoryEntry", "RunOptions", "RunState", "RunStep", "Schedule", "ScheduleOptions", "ScheduleStored", "SessionExpired", "StaleLease",
+    "State", "Step", "StepAction", "StepFilter", "StepOptions", "StopReason", "Stopped", "Store", "StoredWorkflow", "Task", "TaskAttempt",
+    "TaskFilter", "TaskOptions", "TaskState", "TaskUpdate", "Timetable", "TooLate", "Triggered", "Unauthorized", "Unreachable", "Updated",
+    "WaitingStep", "Worker", "Workflow", "WorkflowOptions", "WorkflowTarget",
 ]  # fmt: skip

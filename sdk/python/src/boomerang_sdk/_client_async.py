@@ -3,6 +3,7 @@ from __future__ import annotations
 import asyncio
 import codecs
 import math
+import uuid
 from datetime import datetime
 from time import monotonic
 from typing import TYPE_CHECKING, Any, AsyncIterator, Iterable, Mapping, Optional, Sequence, Union
@@ -12,16 +13,20 @@ import httpx
 
 from . import _requests, _stream, _tracing
 from ._events_async import AsyncEvents
-from ._requests import resource_path
+from ._requests import is_key, resource_path
 from ._retries import Attempts, Nodes
-from ._times import Duration, Instant, duration_to_wire, parse_timestamp, to_seconds
+from ._times import Duration, Instant, parse_timestamp, to_seconds
 from .builder import Workflow
+from .destinations import Destination, DestinationSettings
 from .errors import NOT_EXECUTED, BoomerangError, InvalidRequest, MaybeDone
-from .jobs import Job, JobFilter, JobOptions, JobState, LogChunk, Queue, QueueSettings, Submitted
+from .jobs import Job, JobAttempt, JobFilter, JobOptions, LogChunk, Queue, QueueSettings
 from .preview import Preview
-from .runs import CancelledRun, EventRun, RunEntry, RunFilter, RunStep, StartedRun, StepFilter, StoredWorkflow, WorkflowRun
+from .runs import EventRun, Run, RunCancelled, RunCreated, RunFilter, RunHistoryEntry, RunOptions, RunStep, StepFilter, StoredWorkflow
+from .schedules import Schedule, ScheduleOptions, ScheduleStored
 from .types import (
-    Changed,
+    BulkChange,
+    Cancelled,
+    Created,
     DeadLetter,
     DeadLetterFilter,
     EventFilter,
@@ -30,15 +35,16 @@ from .types import (
     Occurrence,
     Paused,
     Replayed,
-    Scheduled,
-    ScheduleOptions,
-    SchedulePut,
+    Rescheduled,
+    Retried,
     Task,
-    TaskChange,
+    TaskAttempt,
     TaskFilter,
     TaskOptions,
+    TaskUpdate,
     Timetable,
     Triggered,
+    Updated,
     _decode_field,
 )
 
@@ -54,6 +60,7 @@ if TYPE_CHECKING:
 _BATCH_PATH = "/v1/tasks/batch"
 # Short enough to stay below typical proxy timeouts.
 _LONG_POLL_SECONDS = 20.0
+_BULK_POLL_SECONDS = 0.5
 
 
 class AsyncBoomerang:
@@ -61,6 +68,9 @@ class AsyncBoomerang:
 
     The client retries a failed request, on the next node if `url` lists several, unless a retry
     could execute the request twice. Methods raise a subclass of `BoomerangError` on failure.
+
+    The `id` of a task, job or run may be `key:` followed by its key, which selects the latest item
+    with that key. Then also pass a job's `queue` (default: `default`) or a run's `workflow`.
     """
 
     def __init__(
@@ -71,8 +81,8 @@ class AsyncBoomerang:
         password: Optional[str] = None,
         key: Optional[str] = None,
         namespace: Optional[str] = None,
-        timeout: Duration = 30.0,
-        attempt_timeout: Duration = 10.0,
+        timeout: Duration = "30s",
+        attempt_timeout: Duration = "10s",
         redirects: bool = False,
         http: Optional[httpx.AsyncClient] = None,
     ) -> None:
@@ -91,8 +101,8 @@ class AsyncBoomerang:
         self._nodes = Nodes([url] if isinstance(url, str) else url)
         self._headers = {"Content-Type": "application/json", **_requests.authorization(client, password, key)}
         self._namespace = namespace
-        self._timeout = to_seconds(timeout)
-        self._attempt_timeout = to_seconds(attempt_timeout)
+        self._timeout = to_seconds(timeout, "timeout")
+        self._attempt_timeout = to_seconds(attempt_timeout, "attempt_timeout")
         self._redirects = redirects
         self._owns_http = http is None
         self._http = httpx.AsyncClient() if http is None else http
@@ -108,18 +118,18 @@ class AsyncBoomerang:
         if self._owns_http:
             await self._http.aclose()
 
-    async def schedule(self, payload: Any = "", **options: Unpack[TaskOptions]) -> Scheduled:
-        """Schedules a task. Returns once a quorum of nodes has it on disk.
+    async def create_task(self, payload: Any = "", **options: Unpack[TaskOptions]) -> Created:
+        """Creates a task. Returns once a quorum of nodes has it on disk.
 
         payload: `str`, `bytes` or any JSON-serializable value.
         options: see `TaskOptions`. `delay`, `due` or `every` sets the due time, and `callback` sets
             the receiver.
         """
         task = _requests.new_task({"payload": payload, **options})
-        return Scheduled.of(await self._request("POST", "/v1/tasks", task, idempotent=True))
+        return Created.of(await self._request("POST", "/v1/tasks", task, idempotent=True))
 
-    async def schedule_many(self, tasks: Iterable[NewTask]) -> list[Union[Scheduled, BoomerangError]]:
-        """Schedules tasks in batches of up to 1,000 tasks or 1 MB.
+    async def create_tasks(self, tasks: Iterable[NewTask]) -> list[Union[Created, BoomerangError]]:
+        """Creates tasks in batches of up to 1,000 tasks or 1 MB.
 
         Returns one result or error per task, in input order. Tasks that fail with a transient
         error, such as `Overloaded`, are retried.
@@ -127,20 +137,21 @@ class AsyncBoomerang:
         A malformed task fails its whole batch and raises `InvalidRequest`; earlier batches remain
         stored. To repeat the call safely after that, give each task your own `idempotency_key`.
         """
-        results: list[Union[Scheduled, BoomerangError]] = []
+        results: list[Union[Created, BoomerangError]] = []
         for start, batch in _requests.batches(tasks):
             try:
-                results += await self._schedule_batch(batch)
+                results += await self._create_batch(batch)
             except InvalidRequest as error:
                 raise _requests.shift_task_index(error, start) from None
         return results
 
     async def get_task(self, id: str) -> Task:
-        """Returns a task's current state.
-
-        Raises `NotFound` once the task has finished. Use `get_task_history` for finished tasks.
-        """
+        """Returns a task's current state. A finished task is retained for one day by default."""
         return Task.of(await self._request("GET", resource_path("tasks", id)))
+
+    async def list_task_attempts(self, id: str) -> list[TaskAttempt]:
+        """Returns the last ten attempts of the latest occurrence that has any, newest first."""
+        return [TaskAttempt.of(item) for item in (await self._request("GET", resource_path("tasks", id, "/attempts")))["attempts"]]
 
     async def get_task_history(self, id: str) -> list[Occurrence]:
         """Returns the outcomes of the task's finished occurrences (due times), newest first.
@@ -158,7 +169,7 @@ class AsyncBoomerang:
         return [parse_timestamp(item) for item in response["times"]]
 
     async def list_tasks(self, filter: TaskFilter = {}, *, page_size: int = 100) -> AsyncIterator[Task]:
-        """Lists tasks by due time, or by name if filtered by name. Fetches pages lazily.
+        """Lists tasks, including finished ones unless the filter excludes them. Pages load lazily.
 
         page_size: 1 to 1,000.
         """
@@ -166,21 +177,37 @@ class AsyncBoomerang:
             for task in page["tasks"]:
                 yield Task.of(task)
 
-    async def change_task(self, id: str, *, expected_version: Optional[int] = None, **change: Unpack[TaskChange]) -> Changed:
-        """Updates the given fields. Raises `TooLate` and changes nothing if an attempt is in
-        flight.
+    async def update_task(self, id: str, *, expected_version: Optional[int] = None, **fields: Unpack[TaskUpdate]) -> Updated:
+        """Updates the given fields. Raises `TooLate` if the task is running or has finished.
 
         expected_version: raise `Conflict` unless the task still has this version.
         """
         headers = {} if expected_version is None else {"If-Match": f'"v{expected_version}"'}
-        return Changed.of(await self._request("PATCH", resource_path("tasks", id), _requests.to_wire(change), headers=headers))
+        return Updated.of(await self._request("PATCH", resource_path("tasks", id), _requests.to_wire(fields), headers=headers))
 
-    async def cancel_task(self, id: str) -> None:
-        """Cancels a task. A normal return guarantees that its next occurrence is never dispatched.
+    async def cancel_task(self, id: str) -> Cancelled:
+        """Cancels a task, so that no further attempt starts. Check `in_flight` in the result.
 
-        If this raises `TooLate`, the task is still cancelled, but one attempt may be in flight.
+        Raises `TooLate` if the task has already succeeded or failed.
         """
-        await self._request("DELETE", resource_path("tasks", id))
+        return Cancelled.of(await self._request("POST", resource_path("tasks", id, "/cancel"), idempotent=not is_key(id)))
+
+    async def retry_task(self, id: str) -> Retried:
+        """Makes a failed task due now, with its attempts reset. Raises `Conflict` otherwise."""
+        return Retried.of(await self._request("POST", resource_path("tasks", id, "/retry")))
+
+    async def cancel_tasks(self, filter: TaskFilter = {}, *, all: bool = False, dry_run: bool = False, wait: bool = True) -> BulkChange:
+        """Cancels the matching tasks. Check the result's `state` and counts.
+
+        all: allow an empty filter, which selects everything that this client may change.
+        dry_run: only count the matches, in `found`.
+        wait: if false, return while the change may still be running. See `get_bulk_change`.
+        """
+        return await self._bulk("/v1/tasks/cancel", filter, all, dry_run, wait)
+
+    async def retry_tasks(self, filter: TaskFilter = {}, *, all: bool = False, dry_run: bool = False, wait: bool = True) -> BulkChange:
+        """Retries the matching tasks. See `cancel_tasks` for the options."""
+        return await self._bulk("/v1/tasks/retry", filter, all, dry_run, wait)
 
     async def pause_task(self, id: str) -> Paused:
         """Pauses a task.
@@ -188,10 +215,10 @@ class AsyncBoomerang:
         A recurring task skips the due times that pass while it is paused. A one-time task that
         became due meanwhile fires as soon as it is resumed.
         """
-        return Paused.of(await self._request("POST", resource_path("tasks", id, "/pause"), idempotent=True))
+        return Paused.of(await self._request("POST", resource_path("tasks", id, "/pause"), idempotent=not is_key(id)))
 
     async def resume_task(self, id: str) -> Paused:
-        return Paused.of(await self._request("POST", resource_path("tasks", id, "/resume"), idempotent=True))
+        return Paused.of(await self._request("POST", resource_path("tasks", id, "/resume"), idempotent=not is_key(id)))
 
     async def trigger_task(self, id: str) -> Triggered:
         """Delivers a task now. A recurring task keeps its regular due times."""
@@ -207,49 +234,47 @@ class AsyncBoomerang:
         time_range = _requests.to_wire({"from": from_, "until": until})
         return int((await self._request("POST", resource_path("tasks", id, "/backfill"), time_range))["occurrences"])
 
-    async def put_schedule(self, name: str, payload: Any = "", **options: Unpack[ScheduleOptions]) -> SchedulePut:
-        """Creates or updates a schedule: a task that is identified by its name.
+    async def put_schedule(self, name: str, **options: Unpack[ScheduleOptions]) -> ScheduleStored:
+        """Creates or replaces a schedule, which calls back, submits a job or starts a run.
 
-        The call is idempotent, so a program can make it on every start. An updated schedule keeps
-        its next due time, unless `every` changes or `delay` or `due` is given.
+        The call is idempotent, so a program can make it on every start.
 
         name: up to 128 bytes, unique per client.
         """
-        task = _requests.to_wire({"payload": payload, **options})
-        return SchedulePut.of(await self._request("PUT", resource_path("schedules", name), task, idempotent=True))
+        return ScheduleStored.of(await self._request("PUT", resource_path("schedules", name), _requests.to_wire(options), idempotent=True))
 
-    async def get_schedule(self, name: str) -> Task:
-        """Returns the schedule's current task."""
-        return Task.of(await self._request("GET", resource_path("schedules", name)))
+    async def get_schedule(self, name: str) -> Schedule:
+        return Schedule.of(await self._request("GET", resource_path("schedules", name)))
 
-    async def list_schedules(self, filter: TaskFilter = {}, *, page_size: int = 100) -> AsyncIterator[Task]:
+    async def list_schedules(self, filter: TaskFilter = {}, *, page_size: int = 100) -> AsyncIterator[Schedule]:
         """Lists schedules, sorted by name unless the filter implies another order.
 
         page_size: 1 to 1,000.
         """
         async for page in self._pages("/v1/schedules", filter, page_size):
-            for task in page["tasks"]:
-                yield Task.of(task)
+            for item in page["schedules"]:
+                yield Schedule.of(item)
 
     async def delete_schedule(self, name: str) -> None:
-        """Cancels the schedule's task, like `cancel_task`, and frees the name."""
+        """Deletes a schedule. An attempt that is in flight may still be delivered."""
         await self._request("DELETE", resource_path("schedules", name))
 
     async def preview_schedule(
         self,
-        timetable: Timetable,
         *,
         name: Optional[str] = None,
         from_: Optional[Instant] = None,
-        count: int = 10,
+        limit: int = 10,
         viewer_zone: Optional[str] = None,
+        **timetable: Unpack[Timetable],
     ) -> Preview:
-        """Computes a timetable's due times strictly after `from_` (default: now). Stores nothing.
+        """Computes the due times strictly after `from_` (default: now). Stores nothing.
 
+        timetable: the timing options of `put_schedule`.
         name: the schedule's intended name, which seeds the offsets of `spread` and the pseudorandom
             values that `H` and `~` stand for in cron expressions.
         """
-        body = _requests.to_wire({"timetable": timetable, "name": name, "from": from_, "count": count, "viewer_zone": viewer_zone})
+        body = _requests.to_wire({**timetable, "name": name, "from": from_, "limit": limit, "viewer_zone": viewer_zone})
         return Preview.of(await self._request("POST", "/v1/schedules/preview", body, idempotent=True))
 
     async def get_schedule_next_times(
@@ -268,15 +293,15 @@ class AsyncBoomerang:
     async def backfill_schedule(self, name: str, from_: Instant, until: Instant) -> int:
         """Like `backfill_task`, but by schedule name.
 
-        A cron or timetable schedule can backfill up to 100,000 occurrences, which are delivered one
-        at a time.
+        A schedule can backfill up to 100,000 occurrences, which are delivered one at a time.
         """
-        return await self.backfill_task(f"@{name}", from_, until)
+        time_range = _requests.to_wire({"from": from_, "until": until})
+        return int((await self._request("POST", resource_path("schedules", name, "/backfill"), time_range))["occurrences"])
 
     async def pause_schedule(self, name: str, *, note: Optional[str] = None) -> Paused:
         """Pauses a schedule. Due times that pass while it is paused are skipped.
 
-        note: appears as the task's `pause_note` until the schedule is resumed.
+        note: appears as `pause_note` until the schedule is resumed.
         """
         return Paused.of(await self._request("POST", resource_path("schedules", name, "/pause"), query={"note": note}, idempotent=True))
 
@@ -284,19 +309,44 @@ class AsyncBoomerang:
         return Paused.of(await self._request("POST", resource_path("schedules", name, "/resume"), idempotent=True))
 
     async def trigger_schedule(self, name: str) -> Triggered:
-        """Delivers the schedule's payload now. Its regular due times do not change."""
+        """Runs the schedule's target once, now. Its regular due times do not change."""
         return Triggered.of(await self._request("POST", resource_path("schedules", name, "/trigger")))
 
-    def events(self, filter: EventFilter = {}, *, after: Optional[str] = None, remembered: bool = False) -> AsyncEvents:
+    async def put_destination(self, name: str, **settings: Unpack[DestinationSettings]) -> Destination:
+        """Creates or replaces a destination. The change also applies to existing tasks.
+
+        Omitted `secrets` and `headers` are kept, unless the origin of `url` changes, which requires
+        passing them again. Other omitted settings are reset to their defaults.
+        """
+        return Destination.of(await self._request("PUT", resource_path("destinations", name), _requests.to_wire(settings), idempotent=True))
+
+    async def get_destination(self, name: str) -> Destination:
+        return Destination.of(await self._request("GET", resource_path("destinations", name)))
+
+    async def list_destinations(self) -> list[Destination]:
+        return [Destination.of(item) for item in (await self._request("GET", "/v1/destinations"))["destinations"]]
+
+    async def delete_destination(self, name: str) -> None:
+        """Deletes a destination. Attempts of the tasks that still refer to it fail."""
+        await self._request("DELETE", resource_path("destinations", name))
+
+    async def pause_destination(self, name: str) -> Destination:
+        """Makes due tasks wait, without using an attempt, until the destination is resumed."""
+        return Destination.of(await self._request("POST", resource_path("destinations", name, "/pause"), idempotent=True))
+
+    async def resume_destination(self, name: str) -> Destination:
+        return Destination.of(await self._request("POST", resource_path("destinations", name, "/resume"), idempotent=True))
+
+    def events(self, filter: EventFilter = {}, *, after: Optional[str] = None, include_past: bool = False) -> AsyncEvents:
         """Streams new events until the stream is stopped.
 
         If the connection closes or fails, the client reconnects and resumes after the last event.
         It raises an error if no node responds within the client's `timeout`.
 
         after: resume after the event with this ID.
-        remembered: start with the past events that the node retains (its last 10,000).
+        include_past: start with the past events that the node retains (its last 10,000).
         """
-        return AsyncEvents(self, filter, after, remembered)
+        return AsyncEvents(self, filter, after, include_past)
 
     async def list_events(self, filter: EventFilter = {}, *, after: Optional[str] = None, limit: int = 100) -> EventPage:
         """Returns one page of the recent events that the node retains, oldest first.
@@ -320,47 +370,47 @@ class AsyncBoomerang:
         await self._request("DELETE", resource_path("dead-letters", id))
 
     async def replay_dead_letters(
-        self, ids: Optional[Sequence[str]] = None, *, filter: Optional[DeadLetterFilter] = None
+        self, ids: Optional[Sequence[str]] = None, *, filter: DeadLetterFilter = {}, all: bool = False
     ) -> list[Replayed]:
         """Turns dead letters back into tasks that are due now, with their attempts reset.
 
-        Pass either `ids` or `filter`. The filter `{}` matches all dead letters.
+        Pass `ids`, a non-empty `filter`, or `all=True`.
         """
         results: list[Replayed] = []
-        async for response in self._dead_letter_requests("/v1/dead-letters/replay", ids, filter):
+        async for response in self._dead_letter_requests("/v1/dead-letters/replay", ids, filter, all):
             results += map(Replayed.of, response["replayed"])
         return results
 
-    async def purge_dead_letters(self, ids: Optional[Sequence[str]] = None, *, filter: Optional[DeadLetterFilter] = None) -> int:
+    async def purge_dead_letters(self, ids: Optional[Sequence[str]] = None, *, filter: DeadLetterFilter = {}, all: bool = False) -> int:
         """Deletes dead letters and returns their count.
 
-        Pass either `ids` or `filter`. The filter `{}` matches all dead letters.
+        Pass `ids`, a non-empty `filter`, or `all=True`.
         """
         purged = 0
-        async for response in self._dead_letter_requests("/v1/dead-letters/purge", ids, filter):
+        async for response in self._dead_letter_requests("/v1/dead-letters/purge", ids, filter, all):
             purged += response["purged"]
         return purged
 
-    async def submit_job(self, payload: Any = "", *, traceparent: Optional[str] = None, **options: Unpack[JobOptions]) -> Submitted:
+    async def create_job(self, payload: Any = "", *, traceparent: Optional[str] = None, **options: Unpack[JobOptions]) -> Created:
         """Adds a job to a queue. Returns once a quorum of nodes has it on disk.
 
         payload: `str`, `bytes` or any JSON-serializable value.
-        traceparent: W3C Trace Context header of the trace that the job's runs should join.
+        traceparent: W3C Trace Context header of the trace that the job's attempts should join.
         """
         job = _requests.with_idempotency_key({"payload": payload, **options})
         headers = {"traceparent": traceparent} if traceparent else {}
-        return Submitted.of(await self._request("POST", "/v1/jobs", job, headers=headers, idempotent=True))
+        return Created.of(await self._request("POST", "/v1/jobs", job, headers=headers, idempotent=True))
 
-    async def get_job(self, id: str) -> Job:
+    async def get_job(self, id: str, *, queue: Optional[str] = None) -> Job:
         """Returns a job's current state. Finished jobs are retained for the queue's `keep` time."""
-        return Job.of(await self._request("GET", resource_path("jobs", id)))
+        return Job.of(await self._request("GET", resource_path("jobs", id), query={"queue": queue}))
 
-    async def wait_for_job(self, id: str, *, timeout: Duration = math.inf) -> Job:
+    async def wait_for_job(self, id: str, *, timeout: Optional[Duration] = None, queue: Optional[str] = None) -> Job:
         """Waits for a job to finish and returns it with its `result`.
 
         After `timeout`, returns the unfinished job instead of raising, so check its `state`.
         """
-        return Job.of(await self._wait_for(resource_path("jobs", id), timeout))
+        return Job.of(await self._wait_for("jobs", id, {"queue": queue}, timeout))
 
     async def list_jobs(self, filter: JobFilter = {}, *, page_size: int = 100) -> AsyncIterator[Job]:
         """Lists jobs without their results, newest first."""
@@ -368,41 +418,64 @@ class AsyncBoomerang:
             for job in page["jobs"]:
                 yield Job.of(job)
 
-    async def cancel_job(self, id: str) -> JobState:
-        """Cancels a job, so that no worker starts it again.
+    async def list_job_attempts(self, id: str, *, queue: Optional[str] = None) -> list[JobAttempt]:
+        """Returns a job's attempts, newest first."""
+        response = await self._request("GET", resource_path("jobs", id, "/attempts"), query={"queue": queue})
+        return [JobAttempt.of(item) for item in response["attempts"]]
 
-        Returns `cancelled`, or `running` if its worker has not stopped yet. Raises `TooLate` if the
-        job has already succeeded or failed.
+    async def update_job(
+        self, id: str, *, delay: Optional[Duration] = None, due: Optional[Instant] = None, queue: Optional[str] = None
+    ) -> Rescheduled:
+        """Changes a job's due time. Raises `TooLate` once the job has started."""
+        body = _requests.to_wire({"delay": delay, "due": due})
+        return Rescheduled.of(await self._request("PATCH", resource_path("jobs", id), body, query={"queue": queue}))
+
+    async def cancel_job(self, id: str, *, queue: Optional[str] = None) -> Cancelled:
+        """Cancels a job, so that no worker starts it again. Check `in_flight` in the result.
+
+        Raises `TooLate` if the job has already succeeded or failed.
         """
-        response: _wire.JobChanged = await self._request("POST", resource_path("jobs", id, "/cancel"), idempotent=True)
-        return response["state"]
+        path = resource_path("jobs", id, "/cancel")
+        return Cancelled.of(await self._request("POST", path, query={"queue": queue}, idempotent=not is_key(id)))
 
-    async def retry_job(self, id: str) -> None:
+    async def retry_job(self, id: str, *, queue: Optional[str] = None) -> Retried:
         """Requeues a failed or cancelled job immediately, with its attempts reset.
 
         Raises `Conflict` if the job is in any other state.
         """
-        await self._request("POST", resource_path("jobs", id, "/retry"))
+        return Retried.of(await self._request("POST", resource_path("jobs", id, "/retry"), query={"queue": queue}))
 
-    async def read_log(self, id: str, *, run: Optional[int] = None, follow: bool = False) -> AsyncIterator[LogChunk]:
-        """Reads the retained log of one job run.
+    async def cancel_jobs(self, filter: JobFilter = {}, *, all: bool = False, dry_run: bool = False, wait: bool = True) -> BulkChange:
+        """Cancels the matching jobs. See `cancel_tasks` for the options."""
+        return await self._bulk("/v1/jobs/cancel", filter, all, dry_run, wait)
 
-        run: run number, counted from 1. Default: the latest run.
-        follow: keep waiting for output until the run ends.
+    async def retry_jobs(self, filter: JobFilter = {}, *, all: bool = False, dry_run: bool = False, wait: bool = True) -> BulkChange:
+        """Retries the matching jobs. See `cancel_tasks` for the options."""
+        return await self._bulk("/v1/jobs/retry", filter, all, dry_run, wait)
+
+    async def read_job_log(
+        self, id: str, *, claim: Optional[int] = None, follow: bool = False, queue: Optional[str] = None
+    ) -> AsyncIterator[LogChunk]:
+        """Reads the retained log of one attempt.
+
+        claim: the attempt's `claim`. Default: the latest attempt.
+        follow: keep waiting for output until the attempt ends.
         """
+        if is_key(id):
+            id = (await self.get_job(id, queue=queue)).id
         wait = _LONG_POLL_SECONDS if follow else 0.0
-        query = {"run": run, "wait": f"{duration_to_wire(wait)}ms"}
+        query = {"claim": claim, "wait": f"{math.ceil(wait * 1_000)}ms"}
         # Decode incrementally, because a chunk may end in the middle of a UTF-8 sequence.
         decoders = [codecs.getincrementaldecoder("utf-8")("replace") for _ in ("stdout", "stderr")]
         while True:
-            page: _wire.Log = await self._request("GET", resource_path("jobs", id, "/logs"), query=query, wait=wait)
+            page: _wire.JobLog = await self._request("GET", resource_path("jobs", id, "/logs"), query=query, wait=wait)
             for chunk in page["chunks"]:
                 data, stderr = _decode_field(chunk, "text"), chunk.get("stderr", False)
                 yield LogChunk(decoders[stderr].decode(data.encode() if isinstance(data, str) else data), stderr)
             if page["ended"] or not (follow or page["chunks"]):
                 return
-            if page["run"]:
-                query.update(run=page["run"], offset=page["next_offset"])
+            if page["claim"]:
+                query.update(claim=page["claim"], offset=page["next_offset"])
 
     async def put_queue(self, name: str, **settings: Unpack[QueueSettings]) -> Queue:
         """Creates a queue, or updates the given settings of an existing one."""
@@ -448,15 +521,10 @@ class AsyncBoomerang:
         """Deletes all versions of a workflow. Runs that have already started continue."""
         await self._request("DELETE", resource_path("workflows", name))
 
-    async def start_workflow(
-        self, name: str, input: Any = None, *, version: Optional[int] = None, idempotency_key: Optional[str] = None
-    ) -> StartedRun:
-        """Starts a workflow run.
-
-        idempotency_key: calls with the same key return the same run. Default: a random key.
-        """
-        body = _requests.with_idempotency_key({"input": input, "version": version, "idempotency_key": idempotency_key})
-        return StartedRun.of(await self._request("POST", resource_path("workflows", name, "/runs"), body, idempotent=True))
+    async def create_run(self, workflow: str, input: Any = None, **options: Unpack[RunOptions]) -> RunCreated:
+        """Creates a run of a stored workflow. Returns once a quorum of nodes has it on disk."""
+        body = _requests.with_idempotency_key({"workflow": workflow, "input": input, **options})
+        return RunCreated.of(await self._request("POST", "/v1/runs", body, idempotent=True))
 
     async def publish_workflow_event(self, event: str, input: Any = None, *, idempotency_key: Optional[str] = None) -> list[EventRun]:
         """Starts a run of every workflow that has this event in its `events`."""
@@ -464,99 +532,155 @@ class AsyncBoomerang:
         response = await self._request("POST", resource_path("workflow-events", event), body, idempotent=True)
         return [EventRun.of(item) for item in response["runs"]]
 
-    async def get_workflow_run(self, id: str) -> WorkflowRun:
-        return WorkflowRun.of(await self._request("GET", resource_path("runs", id)))
+    async def get_run(self, id: str, *, workflow: Optional[str] = None) -> Run:
+        return Run.of(await self._request("GET", resource_path("runs", id), query={"workflow": workflow}))
 
-    async def wait_for_workflow_run(self, id: str, *, timeout: Duration = math.inf) -> WorkflowRun:
+    async def wait_for_run(self, id: str, *, timeout: Optional[Duration] = None, workflow: Optional[str] = None) -> Run:
         """Waits for a run to finish and returns it with its `output`.
 
         After `timeout`, returns the unfinished run instead of raising, so check its `state`.
         """
-        return WorkflowRun.of(await self._wait_for(resource_path("runs", id), timeout))
+        return Run.of(await self._wait_for("runs", id, {"workflow": workflow}, timeout))
 
-    async def list_workflow_runs(self, filter: RunFilter = {}, *, page_size: int = 100) -> AsyncIterator[WorkflowRun]:
+    async def list_runs(self, filter: RunFilter = {}, *, page_size: int = 100) -> AsyncIterator[Run]:
         """Lists workflow runs, newest first."""
         async for page in self._pages("/v1/runs", filter, page_size):
             for item in page["runs"]:
-                yield WorkflowRun.of(item)
+                yield Run.of(item)
 
-    async def list_workflow_steps(self, id: str, filter: StepFilter = {}, *, page_size: int = 100) -> AsyncIterator[RunStep]:
-        async for page in self._pages(resource_path("runs", id, "/steps"), filter, page_size):
+    async def list_run_steps(
+        self, id: str, filter: StepFilter = {}, *, page_size: int = 100, workflow: Optional[str] = None
+    ) -> AsyncIterator[RunStep]:
+        async for page in self._pages(resource_path("runs", await self._run_id(id, workflow), "/steps"), filter, page_size):
             for item in page["steps"]:
                 yield RunStep.of(item)
 
-    async def get_workflow_history(self, id: str, *, page_size: int = 100) -> AsyncIterator[RunEntry]:
+    async def get_run_history(self, id: str, *, page_size: int = 100, workflow: Optional[str] = None) -> AsyncIterator[RunHistoryEntry]:
         """Lists a run's history entries, oldest first."""
-        async for page in self._pages(resource_path("runs", id, "/history"), {}, page_size):
+        async for page in self._pages(resource_path("runs", await self._run_id(id, workflow), "/history"), {}, page_size):
             for item in page["entries"]:
-                yield RunEntry.of(item)
+                yield RunHistoryEntry.of(item)
 
-    async def cancel_workflow_run(self, id: str, *, step: Optional[str] = None, reason: Optional[str] = None) -> CancelledRun:
-        """Cancels a workflow run, or one of its steps. The `finally` step still runs.
+    async def update_run(
+        self, id: str, *, delay: Optional[Duration] = None, due: Optional[Instant] = None, workflow: Optional[str] = None
+    ) -> Rescheduled:
+        """Changes a run's due time. Raises `TooLate` once the run has started."""
+        body = _requests.to_wire({"delay": delay, "due": due})
+        return Rescheduled.of(await self._request("PATCH", resource_path("runs", id), body, query={"workflow": workflow}))
+
+    async def cancel_run(
+        self, id: str, *, step: Optional[str] = None, reason: Optional[str] = None, workflow: Optional[str] = None
+    ) -> RunCancelled:
+        """Cancels a run, or one of its steps. Compensations and the `finally` step still run.
 
         Raises `TooLate` if the run or step has already finished with another outcome.
         """
         body = _requests.to_wire({"step": step, "reason": reason})
-        return CancelledRun.of(await self._request("POST", resource_path("runs", id, "/cancel"), body, idempotent=True))
+        return RunCancelled.of(await self._control_run(id, workflow, "/cancel", body, idempotent=True))
 
-    async def pause_workflow_run(self, id: str) -> WorkflowRun:
-        """Stops a run from starting new steps. Steps in progress continue."""
-        return WorkflowRun.of(await self._request("POST", resource_path("runs", id, "/pause"), idempotent=True))
-
-    async def resume_workflow_run(self, id: str) -> WorkflowRun:
-        return WorkflowRun.of(await self._request("POST", resource_path("runs", id, "/resume"), idempotent=True))
-
-    async def retry_workflow_run(self, id: str, *, step: Optional[str] = None) -> WorkflowRun:
+    async def retry_run(self, id: str, *, step: Optional[str] = None, workflow: Optional[str] = None) -> Retried:
         """Restarts a finished run.
 
-        Reruns the failed and cancelled steps, `step` if given, and all steps that depend on them.
+        Reruns the failed, cancelled and compensated steps, `step` if given, and their dependents.
         """
-        return WorkflowRun.of(await self._request("POST", resource_path("runs", id, "/retry"), _requests.to_wire({"step": step})))
+        return Retried.of(await self._control_run(id, workflow, "/retry", _requests.to_wire({"step": step})))
 
-    async def signal_workflow_run(self, id: str, name: str, payload: Any = None) -> None:
+    async def cancel_runs(self, filter: RunFilter = {}, *, all: bool = False, dry_run: bool = False, wait: bool = True) -> BulkChange:
+        """Cancels the matching runs. See `cancel_tasks` for the options."""
+        return await self._bulk("/v1/runs/cancel", filter, all, dry_run, wait)
+
+    async def retry_runs(self, filter: RunFilter = {}, *, all: bool = False, dry_run: bool = False, wait: bool = True) -> BulkChange:
+        """Retries the matching runs. See `cancel_tasks` for the options."""
+        return await self._bulk("/v1/runs/retry", filter, all, dry_run, wait)
+
+    async def pause_run(self, id: str, *, workflow: Optional[str] = None) -> Run:
+        """Stops a run from starting new steps. Steps in progress continue."""
+        return Run.of(await self._control_run(id, workflow, "/pause", idempotent=True))
+
+    async def resume_run(self, id: str, *, workflow: Optional[str] = None) -> Run:
+        return Run.of(await self._control_run(id, workflow, "/resume", idempotent=True))
+
+    async def signal_run(self, id: str, name: str, payload: Any = None, *, workflow: Optional[str] = None) -> None:
         """Sends a signal to a run. Only the first signal with a given name takes effect.
 
         The payload becomes the output of the step that waits for the signal, even if that step
         starts later.
         """
-        await self._request("POST", resource_path("runs", id, f"/signals/{quote(name, safe='')}"), {"payload": payload}, idempotent=True)
+        await self._control_run(id, workflow, f"/signals/{quote(name, safe='')}", {"payload": payload}, idempotent=True)
 
-    async def approve_step(self, id: str, step: str, *, comment: str = "") -> None:
+    async def approve_step(self, id: str, step: str, *, comment: str = "", workflow: Optional[str] = None) -> None:
         """Approves a step. Raises `Conflict` if the step is not waiting for approval yet."""
-        await self._request("POST", resource_path("runs", id, f"/steps/{quote(step, safe='')}/approve"), {"comment": comment})
+        await self._control_run(id, workflow, f"/steps/{quote(step, safe='')}/approve", {"comment": comment})
 
-    async def reject_step(self, id: str, step: str, *, comment: str = "") -> None:
+    async def reject_step(self, id: str, step: str, *, comment: str = "", workflow: Optional[str] = None) -> None:
         """Fails a step that is waiting for approval."""
-        await self._request("POST", resource_path("runs", id, f"/steps/{quote(step, safe='')}/reject"), {"comment": comment})
+        await self._control_run(id, workflow, f"/steps/{quote(step, safe='')}/reject", {"comment": comment})
 
     async def complete_step(self, token: str, *, output: Any = None, error: Optional[str] = None) -> None:
         """Completes the step that is waiting for this token, or fails it if `error` is given."""
         await self._request("POST", "/v1/runs/complete", _requests.to_wire({"token": token, "output": output, "error": error}))
 
-    async def _wait_for(self, path: str, timeout: Duration) -> Any:
-        deadline = monotonic() + to_seconds(timeout)
+    async def get_bulk_change(self, id: str) -> BulkChange:
+        return BulkChange.of(await self._request("GET", resource_path("bulk", id)))
+
+    async def stop_bulk_change(self, id: str) -> BulkChange:
+        """Stops a bulk change. Changes that it has already made are not undone."""
+        return BulkChange.of(await self._request("POST", resource_path("bulk", id, "/stop"), idempotent=True))
+
+    async def _bulk(self, path: str, filter: Mapping[str, Any], all: bool, dry_run: bool, wait: bool) -> BulkChange:
+        wire = _requests.filter_to_wire(filter)
+        if isinstance(wire.get("label"), str):
+            wire["label"] = [wire["label"]]
+        body, headers = {"filter": wire, "all": all, "dry_run": dry_run}, {"Idempotency-Key": str(uuid.uuid4())}
+        change = BulkChange.of(await self._request("POST", path, body, headers=headers, idempotent=True))
+        while wait and change.state == "running":
+            await asyncio.sleep(_BULK_POLL_SECONDS)
+            change = await self.get_bulk_change(change.id)
+        return change
+
+    async def _run_id(self, id: str, workflow: Optional[str]) -> str:
+        """Resolves a key once, so that all pages of a list belong to the same run."""
+        return (await self.get_run(id, workflow=workflow)).id if is_key(id) else id
+
+    async def _control_run(
+        self, id: str, workflow: Optional[str], suffix: str, body: Optional[object] = None, *, idempotent: bool = False
+    ) -> Any:
+        path = resource_path("runs", id, suffix)
+        return await self._request("POST", path, body, query={"workflow": workflow}, idempotent=idempotent and not is_key(id))
+
+    async def _wait_for(self, kind: str, id: str, query: Mapping[str, Any], timeout: Optional[Duration]) -> Any:
+        deadline = math.inf if timeout is None else monotonic() + to_seconds(timeout, "timeout")
         while True:
             wait = max(0.0, min(_LONG_POLL_SECONDS, deadline - monotonic()))
-            resource = await self._request("GET", path, query={"wait": f"{duration_to_wire(wait)}ms"}, wait=wait)
-            if resource["state"] in ("succeeded", "failed", "cancelled") or monotonic() >= deadline:
-                return resource
+            item = await self._request("GET", resource_path(kind, id), query={**query, "wait": f"{math.ceil(wait * 1_000)}ms"}, wait=wait)
+            if item["state"] in ("succeeded", "failed", "cancelled") or monotonic() >= deadline:
+                return item
+            # Keep waiting for this item, even if another one takes its key.
+            id = item["id"]
 
-    async def _schedule_batch(self, batch: list[_wire.NewTask]) -> list[Union[Scheduled, BoomerangError]]:
+    async def _create_batch(self, batch: list[_wire.NewTask]) -> list[Union[Created, BoomerangError]]:
         response = await self._request("POST", _BATCH_PATH, {"tasks": batch}, idempotent=True)
-        results = [_requests.batch_result(item) for item in response["results"]]
+        latest = [_requests.batch_result(item) for item in response["results"]]
+        results = list(latest)
         attempts = self._attempts(idempotent=True)
         while True:
-            retryable = [(index, error) for index, error in enumerate(results) if isinstance(error, (MaybeDone, *NOT_EXECUTED))]
+            retryable = [(index, error) for index, error in enumerate(latest) if isinstance(error, (MaybeDone, *NOT_EXECUTED))]
             if not retryable:
                 return results
             try:
                 await asyncio.sleep(attempts.retry_delay(retryable[0][1]))
-                response = await self._request("POST", _BATCH_PATH, {"tasks": [batch[index] for index, _ in retryable]}, idempotent=True)
             except BoomerangError:
-                # The retry failed or timed out, so each task keeps its latest result.
+                # The call has timed out.
+                return results
+            try:
+                response = await self._request("POST", _BATCH_PATH, {"tasks": [batch[index] for index, _ in retryable]}, idempotent=True)
+            except BoomerangError as error:
+                for index, _ in retryable:
+                    results[index] = _requests.after_retry(results[index], error)
                 return results
             for (index, _), item in zip(retryable, response["results"]):
-                results[index] = _requests.batch_result(item)
+                latest[index] = _requests.batch_result(item)
+                results[index] = _requests.after_retry(results[index], latest[index])
 
     async def _pages(self, path: str, filter: Mapping[str, Any], page_size: int) -> AsyncIterator[Any]:
         wire = {**_requests.filter_to_wire(filter), "limit": page_size}
@@ -568,18 +692,18 @@ class AsyncBoomerang:
             wire["cursor"] = page["next"]
 
     async def _dead_letter_requests(
-        self, path: str, ids: Optional[Sequence[str]], filter: Optional[DeadLetterFilter]
+        self, path: str, ids: Optional[Sequence[str]], filter: DeadLetterFilter, all: bool
     ) -> AsyncIterator[Any]:
         """Applies a bulk operation to the selected dead letters, yielding each page's response."""
         if ids is not None:
             for start in range(0, len(ids), 1_000):
                 yield await self._request("POST", path, {"ids": ids[start : start + 1_000]})
             return
-        if filter is None:
-            raise TypeError("no dead letters selected: pass ids or filter (filter={} selects all)")
+        if not filter and not all:
+            raise TypeError("no dead letters selected: pass ids, a non-empty filter, or all=True")
         wire = _requests.filter_to_wire(filter)
         while True:
-            response = await self._request("POST", path, {"filter": wire})
+            response = await self._request("POST", path, {"filter": wire, "all": all})
             yield response
             if response.get("next") is None:
                 return

@@ -1,4 +1,4 @@
-"""Thread and asyncio versions of the concurrency primitives that the workers use.
+"""Thread and asyncio versions of the concurrency primitives that workers and event streams use.
 
 Each pair has the same interface, so generate.py can derive the blocking worker from the async one.
 """
@@ -57,6 +57,35 @@ class AsyncMonitor:
             self._changed = self._changed or asyncio.get_running_loop().create_future()
             await asyncio.wait([self._changed], timeout=_remaining(deadline))
         return True
+
+
+class Flag(threading.Event):
+    """A one-way flag that any thread can set."""
+
+
+class AsyncFlag:
+    """Unlike `asyncio.Event`, it can be set from another thread. It supports one waiter."""
+
+    def __init__(self) -> None:
+        self._is_set = False
+        self._waiter: Optional[asyncio.Future[None]] = None
+
+    def is_set(self) -> bool:
+        return self._is_set
+
+    def set(self) -> None:
+        self._is_set = True
+        waiter = self._waiter
+        if waiter is not None:
+            waiter.get_loop().call_soon_threadsafe(waiter.cancel)
+
+    async def wait(self, timeout: float) -> None:
+        self._waiter = waiter = asyncio.get_running_loop().create_future()
+        try:
+            if not self._is_set:
+                await asyncio.wait([waiter], timeout=timeout)
+        finally:
+            self._waiter = None
 
 
 class Background:

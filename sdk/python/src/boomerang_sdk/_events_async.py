@@ -1,13 +1,13 @@
 from __future__ import annotations
 
-import asyncio
 from typing import TYPE_CHECKING, AsyncIterator, Optional
 
 import httpx
 
 from . import _requests, _stream
+from ._concurrency import AsyncFlag
 from .errors import BoomerangError
-from .types import Event, EventFilter
+from .types import Event, EventFilter, EventPage
 
 if TYPE_CHECKING:
     from ._client_async import AsyncBoomerang
@@ -19,52 +19,50 @@ class AsyncEvents:
     Iterating again after `break` or an error resumes after the last event.
 
     after: the ID of the event to resume after.
-    remembered: if `after` is None, start with the past events that the node still retains.
+    include_past: if `after` is None, start with the past events that the node still retains.
     """
 
-    def __init__(self, client: AsyncBoomerang, filter: EventFilter, after: Optional[str], remembered: bool) -> None:
+    def __init__(self, client: AsyncBoomerang, filter: EventFilter, after: Optional[str], include_past: bool) -> None:
         self._client = client
         self._filter = filter
         self._after = after
-        self._include_past = remembered
-        self._stopped = False
+        self._include_past = include_past
+        self._stopped = AsyncFlag()
         self._response: Optional[httpx.Response] = None
 
     def stop(self) -> None:
-        """Ends the iteration, even while it is waiting for an event. Thread-safe."""
-        self._stopped = True
+        """Ends the iteration, even while it is waiting for an event or a retry. Thread-safe."""
+        self._stopped.set()
         if self._response is not None:
             _stream.interrupt(self._response)
 
     async def __aiter__(self) -> AsyncIterator[Event]:
-        if self._after is None:
-            # Reconnecting needs a cursor to resume from, but a stream that closes before its first
-            # event provides none. So list one page of events first, to get a cursor.
-            #
-            # If the caller wants no past events, filter by the kind `unknown`, which no event has.
-            # The page is then empty, and its cursor is the current position.
-            page = await self._client.list_events(self._filter if self._include_past else {"event": "unknown"})
-            for event in page.events:
-                self._after = event.id
-                yield event
-            self._after = page.next
         attempts = self._client._attempts(idempotent=True)
-        while not self._stopped:
+        while not self._stopped.is_set():
             error: Optional[BoomerangError] = None
             connected = False
             try:
+                if self._after is None:
+                    page = await self._first_page(attempts.timeout)
+                    for event in page.events:
+                        if self._stopped.is_set():
+                            return
+                        self._after = event.id
+                        yield event
+                    self._after = page.next
+                    attempts = self._client._attempts(idempotent=True)
                 async with self._client._open_event_stream(attempts, self._filter, self._after) as response:
                     if not response.is_success:
                         await response.aread()
                         raise _requests.error_from_response(response)
                     connected = True
                     self._response = response
-                    if self._stopped:
+                    if self._stopped.is_set():
                         return
                     parser = _stream.EventParser()
                     async for chunk in response.aiter_bytes():
                         for event in parser.read(chunk):
-                            if self._stopped:
+                            if self._stopped.is_set():
                                 return
                             self._after = event.id
                             yield event
@@ -74,9 +72,16 @@ class AsyncEvents:
                 error = api_error
             finally:
                 self._response = None
-            if self._stopped:
+            if self._stopped.is_set():
                 return
             if connected:
                 # The connection succeeded, so reset the retry deadline and the backoff.
                 attempts = self._client._attempts(idempotent=True)
-            await asyncio.sleep(attempts.retry_delay(error) if error else _stream.RECONNECT_DELAY)
+            await self._stopped.wait(attempts.retry_delay(error) if error else _stream.RECONNECT_DELAY)
+
+    async def _first_page(self, timeout: float) -> EventPage:
+        """Fetches a cursor to resume from, in case the stream closes before its first event."""
+        # If the caller wants no past events, filter by the kind `unknown`, which no event has. The
+        # page is then empty, and its cursor is the current position.
+        query = _requests.filter_to_wire(self._filter if self._include_past else {"event": "unknown"})
+        return EventPage.of(await self._client._request("GET", "/v1/events", query=query, single_attempt_timeout=timeout))

@@ -2,6 +2,7 @@ from __future__ import annotations
 
 import logging
 import math
+from datetime import timedelta
 from time import monotonic
 from typing import TYPE_CHECKING, Any, Callable, Mapping, Optional
 
@@ -20,6 +21,8 @@ if TYPE_CHECKING:
 
 # Maximum seconds to wait for pending log lines and progress before reporting the outcome.
 _FLUSH_TIMEOUT = 5.0
+# Minimum seconds between heartbeats that are sent early to report progress.
+_PROGRESS_INTERVAL = 0.5
 
 
 class AsyncLease:
@@ -29,7 +32,7 @@ class AsyncLease:
         self.job = Job.of(claim["job"])
         self.token = claim["token"]
         """The lease token, `<term>.<index>`. Use it as a fencing token: compared as a pair of
-        numbers, it is greater than the token of every earlier run of the job.
+        numbers, it is greater than the token of every earlier claim of the job.
         """
         self.stopped: Optional[StopReason] = None
         """The reason that the handler must stop, or `None` while it may continue."""
@@ -48,12 +51,12 @@ class AsyncLease:
         self._logger = logging.LoggerAdapter(log, {"correlation_id": self.job.correlation_id, "traceparent": self.job.traceparent})
 
     @property
-    def left(self) -> float:
-        """Seconds until the lease expires if no further heartbeat succeeds.
+    def remaining(self) -> timedelta:
+        """Time until the lease expires if no further heartbeat succeeds.
 
         No other worker can claim the job during that time.
         """
-        return max(0.0, self._expires_at - monotonic())
+        return timedelta(seconds=self._seconds_left)
 
     def check(self) -> None:
         """Raises `Stopped` if the handler must stop."""
@@ -63,13 +66,14 @@ class AsyncLease:
 
     async def sleep(self, duration: Duration) -> None:
         """Sleeps for `duration`. Raises `Stopped` as soon as the handler must stop."""
-        await self._state.until(lambda: self.stopped, monotonic() + to_seconds(duration))
+        await self._state.until(lambda: self.stopped, monotonic() + to_seconds(duration, "duration"))
         self.check()
 
     def progress(self, value: Any) -> None:
-        """Reports progress with the next heartbeat, as JSON or bytes of up to 4 KiB.
+        """Reports progress, as JSON or bytes of up to 4 KiB, without blocking.
 
-        Later runs of the job can read the last reported value from `job.progress`.
+        The latest value is sent within a second, and before the attempt's outcome. Later attempts
+        can read it from `job.progress`.
         """
         with self._state:
             self._progress = _output.encode_field("progress", value, _output.PROGRESS_BYTES_MAX)
@@ -81,6 +85,10 @@ class AsyncLease:
         """
         with self._state:
             self._log.write(line, stderr)
+
+    @property
+    def _seconds_left(self) -> float:
+        return max(0.0, self._expires_at - monotonic())
 
     @property
     def _deadline(self) -> float:
@@ -106,7 +114,7 @@ class AsyncLease:
     async def _run_job(self, handlers: Mapping[str, Callable[..., Any]]) -> None:
         # The lease is counted from when the poll was sent, so after a long poll little of the lease
         # may be left. In that case, extend it before starting the handler.
-        if self.left < self._duration / 2:
+        if self._seconds_left < self._duration / 2:
             await self._heartbeat()
         AsyncBackground(self._heartbeat_loop)
         AsyncBackground(self._upload_log_loop)
@@ -116,8 +124,10 @@ class AsyncLease:
         # Even after telling the handler to stop, wait for it to return. Otherwise the job could be
         # released to another worker while the handler is still running.
         await self._state.until(lambda: self._report or self._closed)
-        flush_deadline = monotonic() + min(_FLUSH_TIMEOUT, self.left / 2)
-        await self._state.until(lambda: self._closed or not self.left or not (self._log.pending_bytes or self._progress), flush_deadline)
+        flush_deadline = monotonic() + min(_FLUSH_TIMEOUT, self._seconds_left / 2)
+        await self._state.until(
+            lambda: self._closed or not self._seconds_left or not (self._log.pending_bytes or self._progress), flush_deadline
+        )
         if self._report:
             action, fields = self._report
             await self._retry_request(action, {**fields, "log_tail": self._log.tail.decode(errors="ignore")})
@@ -139,8 +149,11 @@ class AsyncLease:
 
     async def _heartbeat_loop(self) -> None:
         while not self._closed and self._expires_at > -math.inf:
-            delay = min(self._heartbeat_interval, max(self.left / 3, self._duration / 20))
-            await self._state.until(lambda: self._closed or (self._report and self._progress), monotonic() + delay)
+            now = monotonic()
+            due = now + min(self._heartbeat_interval, max(self._seconds_left / 3, self._duration / 20))
+            await self._state.until(lambda: self._closed or self._progress, due)
+            # New progress is sent early, at a limited rate until the handler has finished.
+            await self._state.until(lambda: self._closed or self._report, min(due, now + _PROGRESS_INTERVAL))
             failures = 0
             while not self._closed and not await self._heartbeat():
                 failures += 1
@@ -150,7 +163,7 @@ class AsyncLease:
         """Sends one heartbeat. Returns true if the cluster extended the lease or found it stale."""
         progress, sent_at = self._progress, monotonic()
         try:
-            response: _wire.Extended = await self._send("heartbeat", progress)
+            response: _wire.LeaseExtended = await self._send("heartbeat", progress)
         except StaleLease:
             return True
         except BoomerangError as error:
@@ -169,7 +182,7 @@ class AsyncLease:
         while await self._state.until(lambda: self._closed or self._log.pending_bytes) and not self._closed:
             with self._state:
                 fields, count = self._log.take()
-            if self.left:
+            if self._seconds_left:
                 await self._retry_request("logs", fields)
             with self._state:
                 self._log.mark_sent(count)
@@ -182,7 +195,7 @@ class AsyncLease:
                 await self._send(action, fields)
                 return
             except BoomerangError as error:
-                if not self.left or not isinstance(error, (MaybeDone, *NOT_EXECUTED)):
+                if not self._seconds_left or not isinstance(error, (MaybeDone, *NOT_EXECUTED)):
                     self._logger.warning("job %s: '%s' request failed, giving up: %s", self.job.id, action, error.detail)
                     return
             failures += 1

@@ -4,7 +4,9 @@ from __future__ import annotations
 
 import base64
 import json
+import traceback
 from collections import deque
+from datetime import timedelta
 from typing import Any, Literal, Optional
 
 from . import _requests
@@ -13,6 +15,7 @@ from ._times import Duration, to_seconds
 PROGRESS_BYTES_MAX = 4 << 10
 _RESULT_BYTES_MAX = 64 << 10
 _ERROR_CHARS_MAX = 2 << 10
+_STACK_BYTES_MAX = 8 << 10
 _TAIL_BYTES = 4 << 10
 _CHUNK_BYTES = 4 << 10
 _CHUNKS_PER_REQUEST = 64
@@ -22,7 +25,7 @@ _DROPPED_MARKER = b"[lines are missing here: they were written faster than they 
 StopReason = Literal["cancelled", "timeout", "lease_lost", "shutdown"]
 
 Report = tuple[Literal["complete", "fail", "release"], dict[str, Any]]
-"""The action and body of the request that ends a job run."""
+"""The action and body of the request that ends an attempt."""
 
 
 class Stopped(Exception):
@@ -40,10 +43,10 @@ class JobFailure(Exception):
     delay: time until the next attempt. Overrides the retry policy's backoff.
     """
 
-    def __init__(self, text: str, *, permanent: bool = False, delay: Optional[Duration] = None) -> None:
-        super().__init__(text)
+    def __init__(self, message: str, *, permanent: bool = False, delay: Optional[Duration] = None) -> None:
+        super().__init__(message)
         self.permanent = permanent
-        self.delay = None if delay is None else max(0.0, to_seconds(delay))
+        self.delay = None if delay is None else timedelta(seconds=max(0.0, to_seconds(delay, "delay")))
 
 
 def encode_field(name: str, value: Any, bytes_max: int) -> dict[str, Any]:
@@ -75,7 +78,9 @@ def failure(error: BaseException, stopped: Optional[StopReason]) -> Report:
         return "release", {}
     else:
         text = f"stopped: {stopped}" if stopped else f"{type(error).__name__}: {error}"
-    return "fail", {"error": text[:_ERROR_CHARS_MAX].encode(errors="replace").decode(), **fields}
+    # Keep the end of a long traceback, which has the innermost frames and the exception.
+    stack = "".join(traceback.format_exception(type(error), error, error.__traceback__)).encode(errors="replace")[-_STACK_BYTES_MAX:]
+    return "fail", {"error": text[:_ERROR_CHARS_MAX].encode(errors="replace").decode(), "stack": stack.decode(errors="ignore"), **fields}
 
 
 class LogBuffer:

@@ -14,12 +14,11 @@ import httpx
 
 from . import errors
 from ._times import duration_to_wire, timestamp_to_wire
-from .types import Scheduled
+from .types import Created
 
 if TYPE_CHECKING:
     from . import _wire
 
-# Fields in which a plain number means seconds.
 _DURATION_FIELDS = {
     "delay", "every", "idempotency_ttl", "timeout", "interval", "interval_max", "lease", "rate_period", "keep",
     "phase", "spread", "grace", "sleep",
@@ -50,11 +49,16 @@ def resource_path(kind: str, name: str, suffix: str = "") -> str:
     return f"/v1/{kind}/{quote(name, safe='')}{suffix}"
 
 
+def is_key(id: str) -> bool:
+    """Whether `id` is a key. A retry by key may find another item than the first attempt did."""
+    return id.startswith("key:")
+
+
 def to_wire(options: Mapping[str, Any]) -> dict[str, Any]:
     """Converts options to the API's JSON format.
 
-    Durations become milliseconds, datetimes become RFC 3339 strings, and a binary payload becomes
-    `payload_base64`. Options set to `None` are omitted, except `payload`.
+    Durations and datetimes become strings, and a binary payload becomes `payload_base64`.
+    Options set to `None` are omitted, except `payload`.
     """
     wire: dict[str, Any] = {}
     for name, value in options.items():
@@ -65,14 +69,12 @@ def to_wire(options: Mapping[str, Any]) -> dict[str, Any]:
                 wire["payload"] = value
         elif value is None:
             continue
-        elif name in ("callback", "retry", "schedule", "timetable") and isinstance(value, Mapping):
+        elif name in ("callback", "retry", "job") and isinstance(value, Mapping):
             wire[name] = to_wire(value)
-        elif name == "every" and isinstance(value, (list, tuple)):
-            wire[name] = [to_wire(item) for item in value]
         elif name == "at" and isinstance(value, (list, tuple)):
             wire[name] = [timestamp_to_wire(item) for item in value]
         elif name in _DURATION_FIELDS or isinstance(value, timedelta):
-            wire[name] = duration_to_wire(value)
+            wire[name] = duration_to_wire(value, name)
         elif isinstance(value, datetime):
             wire[name] = timestamp_to_wire(value)
         else:
@@ -91,7 +93,11 @@ def new_task(options: Mapping[str, Any]) -> _wire.NewTask:
 
 
 def with_idempotency_key(options: Mapping[str, Any]) -> dict[str, Any]:
-    """Encodes options. Adds a random idempotency key if they have none."""
+    """Encodes options. Adds a random idempotency key if they have none.
+
+    A `key` does not make a retry safe: it could undo another client's later `replace`, or create
+    the item again after it has finished.
+    """
     return {"idempotency_key": str(uuid.uuid4()), **to_wire(options)}
 
 
@@ -132,7 +138,9 @@ def error_from_response(response: httpx.Response) -> errors.BoomerangError:
     if response.headers.get("Content-Type", "").startswith("application/problem+json"):
         return errors.error_from_problem(response.json())
     retry_after = response.headers.get("Retry-After", "")
-    return errors.error_from_status(response.status_code, response.text, float(retry_after) if retry_after.isdigit() else None)
+    return errors.error_from_status(
+        response.status_code, response.text, timedelta(seconds=int(retry_after)) if retry_after.isdigit() else None
+    )
 
 
 def error_from_transport(error: httpx.TransportError, url: str) -> errors.BoomerangError:
@@ -155,7 +163,17 @@ def shift_task_index(error: errors.InvalidRequest, start: int) -> errors.Invalid
     return shifted
 
 
-def batch_result(wire: _wire.OneOfBatch) -> Union[Scheduled, errors.BoomerangError]:
+def batch_result(wire: _wire.TaskBatchItem) -> Union[Created, errors.BoomerangError]:
     if "problem" in wire:
-        return errors.error_from_problem(cast("_wire.Refused", wire)["problem"])
-    return Scheduled.of(wire)
+        return errors.error_from_problem(cast("_wire.TaskRejected", wire)["problem"])
+    return Created.of(wire)
+
+
+def after_retry(
+    previous: Union[Created, errors.BoomerangError], result: Union[Created, errors.BoomerangError]
+) -> Union[Created, errors.BoomerangError]:
+    """Combines the results of two attempts to create a task.
+
+    After an unknown outcome, a later rejection does not prove that the task was not stored.
+    """
+    return previous if isinstance(previous, errors.MaybeDone) and isinstance(result, errors.BoomerangError) else result

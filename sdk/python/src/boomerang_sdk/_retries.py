@@ -5,6 +5,7 @@ from __future__ import annotations
 import logging
 import random
 import time
+from datetime import timedelta
 from typing import Optional, Sequence
 
 from .errors import NOT_EXECUTED, BoomerangError, MaybeDone, Unreachable
@@ -16,9 +17,10 @@ _REDIRECTS_MAX = 3
 log = logging.getLogger("boomerang_sdk")
 
 
-def backoff(failures: int) -> float:
+def backoff(failures: int, minimum: Optional[timedelta] = None) -> float:
     """Returns the jittered delay in seconds after `failures` consecutive failures."""
-    return min(_BACKOFF_MAX, _BACKOFF_BASE * 2.0 ** min(failures, 16)) * random.uniform(0.5, 1.0)
+    delay = min(_BACKOFF_MAX, _BACKOFF_BASE * 2.0 ** min(failures, 16)) * random.uniform(0.5, 1.0)
+    return max(delay, minimum.total_seconds()) if minimum else delay
 
 
 class Nodes:
@@ -106,7 +108,7 @@ class Attempts:
             # Try each of the other nodes once before backing off.
             delay = 0.0
         else:
-            delay = max(backoff(self._failures), error.retry_after or 0.0)
+            delay = backoff(self._failures, error.retry_after)
         if time.monotonic() + delay >= self._deadline:
             if self._outcome_unknown and not isinstance(error, MaybeDone):
                 raise MaybeDone(f"an earlier attempt may have been executed; last error: {error.detail}", advice=error.advice) from error

@@ -6,24 +6,45 @@ import re
 from datetime import datetime, timedelta, timezone
 from typing import Union
 
-Duration = Union[timedelta, float, str]
-"""A `timedelta`, a number of seconds, or a string like `"1h30m"` (units: w d h m s ms)."""
+Duration = Union[timedelta, str]
+"""A `timedelta`, or a string with a unit, such as `"90s"`, `"1h30m"` or `"3 days"`."""
 
 Instant = Union[datetime, str]
 """A timezone-aware `datetime`, or an RFC 3339 string."""
 
 _EPOCH = datetime(1970, 1, 1, tzinfo=timezone.utc)
 _MS = timedelta(milliseconds=1)
-_UNITS = {"w": "weeks", "d": "days", "h": "hours", "m": "minutes", "s": "seconds", "ms": "milliseconds"}
-_DURATION_PART = re.compile(r"(\d+)(ms|[wdhms])")
+# The names and milliseconds of each unit, largest first. The first name is used for output.
+_UNITS = {
+    ("w", "week", "weeks"): 604_800_000,
+    ("d", "day", "days"): 86_400_000,
+    ("h", "hour", "hours"): 3_600_000,
+    ("m", "min", "minute", "minutes"): 60_000,
+    ("s", "sec", "second", "seconds"): 1_000,
+    ("ms", "millisecond", "milliseconds"): 1,
+}
+_DURATION = re.compile("".join(rf"(?:([0-9]+) *(?:{'|'.join(names)}) *)?" for names in _UNITS))
 
 
-def duration_to_wire(value: Duration) -> Union[int, str]:
-    """Converts to milliseconds, rounding up so that no task fires early. Strings pass through."""
+def _check_type(value: object, option: str) -> None:
+    if isinstance(value, (int, float)):
+        raise TypeError(f'{option}={value!r} has no unit: pass a string such as "90s" or "250ms", or timedelta(seconds={value!r})')
+    if not isinstance(value, (str, timedelta)):
+        raise TypeError(f'{option}={value!r} is not a duration: pass a string such as "90s", or a timedelta')
+
+
+def duration_to_wire(value: Duration, option: str) -> str:
+    """Formats a duration, rounding up to a millisecond so that no task fires early.
+
+    The node validates strings, because one in a workflow may be a reference.
+    """
+    _check_type(value, option)
     if isinstance(value, str):
         return value
-    duration = value if isinstance(value, timedelta) else timedelta(seconds=value)
-    return -(-duration // _MS)
+    if value < timedelta():
+        raise ValueError(f"{option}={value!r} must not be negative")
+    ms = -(-value // _MS)
+    return next(f"{ms // size}{names[0]}" for names, size in _UNITS.items() if ms % size == 0) if ms else "0s"
 
 
 def timestamp_to_wire(value: Instant) -> str:
@@ -39,12 +60,11 @@ def timestamp_to_wire(value: Instant) -> str:
     return (_EPOCH - (_EPOCH - value) // _MS * _MS).isoformat(timespec="milliseconds")
 
 
-def parse_duration(value: Union[int, str]) -> timedelta:
-    if isinstance(value, int):
-        return timedelta(milliseconds=value)
-    if not re.fullmatch(f"({_DURATION_PART.pattern})+", value):
-        raise ValueError(f"{value!r} is not a duration like '1h30m' (units: w d h m s ms)")
-    return sum((timedelta(**{_UNITS[unit]: int(count)}) for count, unit in _DURATION_PART.findall(value)), timedelta())
+def parse_duration(value: str, option: str = "duration") -> timedelta:
+    match = _DURATION.fullmatch(value.strip())
+    if not match or not match[0]:
+        raise ValueError(f'{option}={value!r} is not a duration with a unit, such as "90s", "1h30m" or "3 days"')
+    return _MS * sum(int(count) * size for count, size in zip(match.groups("0"), _UNITS.values()))
 
 
 def parse_timestamp(value: Union[int, str]) -> datetime:
@@ -54,7 +74,6 @@ def parse_timestamp(value: Union[int, str]) -> datetime:
     return datetime.fromisoformat(value.replace("Z", "+00:00"))
 
 
-def to_seconds(value: Duration) -> float:
-    if isinstance(value, (int, float)):
-        return value
-    return (parse_duration(value) if isinstance(value, str) else value).total_seconds()
+def to_seconds(value: Duration, option: str) -> float:
+    _check_type(value, option)
+    return (parse_duration(value, option) if isinstance(value, str) else value).total_seconds()

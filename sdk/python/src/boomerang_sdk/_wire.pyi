@@ -7,45 +7,65 @@ AttemptFailure = TypedDict(
     "AttemptFailure",
     {
         "class": str,
-        "text": str,
-        "at": NotRequired[Instant | None],
+        "error": str,
+        "at": NotRequired[Timestamp | None],
+        "http_status": NotRequired[int | None],
+        "response_body": NotRequired[str],
     },
 )
 
-class Backfilled(TypedDict):
-    occurrences: int
+class AttemptReport(TypedDict):
+    result: NotRequired[Any]
+    result_base64: NotRequired[str | None]
+    exit_code: NotRequired[int | None]
+    error: NotRequired[str]
+    stack: NotRequired[str]
+    log_tail: NotRequired[str]
 
 Backoff = Literal["fixed", "exponential"]
 
-class BatchResult(TypedDict):
-    results: list[OneOfBatch]
-    refused: int
+class BulkChange(TypedDict):
+    id: str
+    client: str
+    resource: str
+    action: str
+    dry_run: bool
+    state: str
+    found: int
+    done: int
+    not_found: int
+    too_late: int
+    rejected: int
+    started: Timestamp
+    updated: Timestamp
+    error: NotRequired[str | None]
 
 class Callback(TypedDict):
-    url: str
+    url: NotRequired[str | None]
+    destination: NotRequired[str | None]
+    path: NotRequired[str | None]
+    method: NotRequired[str | None]
+    headers: NotRequired[dict[str, str]]
     secret: NotRequired[str | None]
-    timeout: NotRequired[Span | None]
+    timeout: NotRequired[Duration | None]
     acknowledge: NotRequired[bool]
     http2: NotRequired[bool]
     follow_redirects: NotRequired[bool]
 
-Change = Literal["made", "replaced", "none"]
-
-class Changed(TypedDict):
-    version: int
-    due: NotRequired[Instant | None]
-
-class Choice(TypedDict):
-    ids: NotRequired[list[str] | None]
-    filter: NotRequired[Filtered | None]
-
-Command = str | list[str]
+class CallbackDetails(TypedDict):
+    url: NotRequired[str | None]
+    destination: NotRequired[str | None]
+    path: NotRequired[str | None]
+    method: NotRequired[str | None]
+    header_names: NotRequired[list[str]]
+    timeout: NotRequired[Duration | None]
+    acknowledge: NotRequired[bool]
+    http2: NotRequired[bool]
+    follow_redirects: NotRequired[bool]
 
 class Container(TypedDict):
     image: str
-    pull: NotRequired[Pull]
-
-CronLines = str | list[str]
+    pull: NotRequired[PullPolicy]
 
 class DeadLetter(TypedDict):
     payload: NotRequired[Any]
@@ -59,29 +79,42 @@ class DeadLetter(TypedDict):
     name: NotRequired[str]
     labels: dict[str, str]
     occurrence: int
-    due: Instant
-    died: Instant
+    due: Timestamp
+    failed: Timestamp
     attempts: int
     failure: NotRequired[AttemptFailure | None]
-    callback: NotRequired[Callback | None]
-    retry: NotRequired[Retry | None]
+    callback: NotRequired[CallbackDetails | None]
+    job: NotRequired[JobTemplate | None]
+    retry: NotRequired[RetryPolicy | None]
     destination: NotRequired[str]
     copy: NotRequired[str]
 
-class DeadLetters(TypedDict):
-    dead_letters: list[DeadLetter]
-    next: NotRequired[str | None]
+class Destination(TypedDict):
+    name: str
+    url: str
+    method: NotRequired[str]
+    timeout: NotRequired[Duration | None]
+    rate_limit: int
+    rate_period: Duration
+    concurrency: int
+    allowed_clients: list[str]
+    header_names: list[str]
+    secret_count: int
+    paused: bool
+    updated: Timestamp
+
+DstEffect = Literal["shifted", "first", "second", "offset_changed"]
 
 DstGap = Literal["shift", "skip"]
 
-DstMark = Literal["shifted", "first", "second", "offset_changed"]
-
 DstOverlap = Literal["first", "both"]
+
+Duration = str
 
 class Event(TypedDict):
     id: str
     event: EventKind
-    at: Instant
+    at: Timestamp
     node: int
     count: int
     task: NotRequired[str]
@@ -90,44 +123,18 @@ class Event(TypedDict):
     labels: NotRequired[dict[str, str]]
     occurrence: NotRequired[int | None]
     attempt: NotRequired[int | None]
-    due: NotRequired[Instant | None]
+    due: NotRequired[Timestamp | None]
     failure: NotRequired[str]
     correlation_id: NotRequired[str]
-    group: NotRequired[int | None]
+    shard: NotRequired[int | None]
     about_node: NotRequired[int | None]
     worker: NotRequired[str]
 
-EventKind = Literal["unknown", "registered", "changed", "paused", "resumed", "cancelled", "dispatched", "acknowledged", "retried", "dead", "missed", "leads", "leads_no_more", "node_up", "node_down", "worker_up", "worker_dead", "run_started", "run_changed", "run_ended"]
+EventKind = Literal["unknown", "created", "changed", "paused", "resumed", "cancelled", "dispatched", "succeeded", "retried", "failed", "missed", "leadership_gained", "leadership_lost", "node_up", "node_down", "worker_up", "worker_dead", "run_started", "run_changed", "run_ended"]
 
-class Every(TypedDict):
-    interval: Span
-    phase: NotRequired[Span | None]
-
-class Extended(TypedDict):
-    valid_for_ms: int
-    lease_until: Instant
-    cancel: bool
-
-Filtered = TypedDict(
-    "Filtered",
-    {
-        "client": NotRequired[str | None],
-        "task": NotRequired[str | None],
-        "died_after": NotRequired[Instant | None],
-        "died_before": NotRequired[Instant | None],
-        "class": NotRequired[str | None],
-        "name": NotRequired[str | None],
-        "callback": NotRequired[str | None],
-        "limit": NotRequired[int | None],
-        "cursor": NotRequired[str | None],
-    },
-)
-
-class History(TypedDict):
-    occurrences: list[Occurrence]
-    next: NotRequired[str | None]
-
-Instant = str | int
+class Events(TypedDict):
+    events: list[Event]
+    next: str
 
 class Job(TypedDict):
     payload: NotRequired[Any]
@@ -144,7 +151,7 @@ class Job(TypedDict):
     may_control: bool
     name: NotRequired[str]
     labels: dict[str, str]
-    command: NotRequired[Command | None]
+    command: NotRequired[JobCommand | None]
     env: NotRequired[dict[str, str]]
     working_dir: NotRequired[str]
     user: NotRequired[str]
@@ -152,80 +159,134 @@ class Job(TypedDict):
     handler: NotRequired[str]
     priority: int
     resources: NotRequired[Resources | None]
-    submitted: Instant
-    due: NotRequired[Instant | None]
-    ended: NotRequired[Instant | None]
+    created: Timestamp
+    due: NotRequired[Timestamp | None]
+    ended: NotRequired[Timestamp | None]
     attempt: int
     attempts_max: int
-    lease: Span
-    timeout: NotRequired[Span | None]
+    lease: Duration
+    timeout: NotRequired[Duration | None]
     idempotency_key: NotRequired[str]
-    unique_key: NotRequired[str]
+    key: NotRequired[str]
     concurrency_key: NotRequired[str]
     task: NotRequired[str]
+    run: NotRequired[str]
     progress: NotRequired[Any]
     progress_base64: NotRequired[str | None]
-    last_run: NotRequired[Run | None]
+    last_attempt: NotRequired[JobAttempt | None]
 
-class JobChanged(TypedDict):
-    state: JobState
-
-JobState = Literal["waiting", "running", "succeeded", "failed", "cancelled"]
-
-class Lease(TypedDict):
-    job: Job
+class JobAttempt(TypedDict):
+    result: NotRequired[Any]
+    result_base64: NotRequired[str | None]
+    exit_code: NotRequired[int | None]
+    error: NotRequired[str]
+    stack: NotRequired[str]
+    log_tail: NotRequired[str]
+    attempt: int
+    claim: int
+    state: JobAttemptState
+    worker_id: str
     token: str
-    valid_for_ms: int
+    started: Timestamp
+    lease_until: NotRequired[Timestamp | None]
+    ended: NotRequired[Timestamp | None]
 
-class Leases(TypedDict):
-    leases: list[Lease]
-    worker_state: WorkerState
+JobAttemptState = Literal["running", "succeeded", "failed", "released", "expired", "timed_out", "cancelled"]
 
-class Log(TypedDict):
-    run: int
+class JobCancelled(TypedDict):
+    state: JobState
+    in_flight: bool
+
+JobCommand = str | list[str]
+
+class JobCreated(TypedDict):
+    id: str
+    state: JobState
+    due: NotRequired[Timestamp | None]
+    duplicate: bool
+    replaced: bool
+
+class JobLog(TypedDict):
+    claim: int
     offset: int
     chunks: list[LogChunk]
     next_offset: int
     ended: bool
     correlation_id: str
 
+class JobRetried(TypedDict):
+    state: JobState
+    due: Timestamp
+
+JobState = Literal["scheduled", "queued", "running", "retrying", "succeeded", "failed", "cancelled"]
+
+class JobTemplate(TypedDict):
+    queue: NotRequired[str | None]
+    name: NotRequired[str | None]
+    labels: NotRequired[dict[str, str]]
+    handler: NotRequired[str | None]
+    command: NotRequired[JobCommand | None]
+    env: NotRequired[dict[str, str]]
+    working_dir: NotRequired[str | None]
+    user: NotRequired[str | None]
+    container: NotRequired[Container | None]
+    payload: NotRequired[Any]
+    payload_base64: NotRequired[str | None]
+    content_type: NotRequired[str | None]
+    correlation_id: NotRequired[str | None]
+    priority: NotRequired[int | None]
+    resources: NotRequired[Resources | None]
+    lease: NotRequired[Duration | None]
+    timeout: NotRequired[Duration | None]
+    concurrency_key: NotRequired[str | None]
+
+class Lease(TypedDict):
+    job: Job
+    token: str
+    valid_for_ms: int
+
+class LeaseExtended(TypedDict):
+    valid_for_ms: int
+    lease_until: Timestamp
+    cancel: bool
+
+class Leases(TypedDict):
+    leases: list[Lease]
+    worker_state: WorkerState
+
 class LogChunk(TypedDict):
     text: NotRequired[str | None]
     text_base64: NotRequired[str | None]
     stderr: NotRequired[bool]
 
-Missed = Literal["once", "skip", "all"]
+MissedPolicy = Literal["once", "skip", "all"]
 
 class NewTask(TypedDict):
     payload: NotRequired[Any]
     payload_base64: NotRequired[str | None]
     content_type: NotRequired[str | None]
     correlation_id: NotRequired[str | None]
-    delay: NotRequired[Span | None]
-    due: NotRequired[Instant | None]
-    every: NotRequired[Span | None]
-    cron: NotRequired[str | None]
-    zone: NotRequired[str | None]
-    timetable: NotRequired[Timetable | None]
-    missed: NotRequired[Missed | None]
+    delay: NotRequired[Duration | None]
+    due: NotRequired[Timestamp | None]
+    every: NotRequired[Duration | None]
+    missed: NotRequired[MissedPolicy | None]
     missed_max: NotRequired[int | None]
-    overlap: NotRequired[bool]
+    overlap: NotRequired[OverlapPolicy | None]
     count: NotRequired[int | None]
-    until: NotRequired[Instant | None]
+    until: NotRequired[Timestamp | None]
     callback: NotRequired[Callback | None]
-    retry: NotRequired[Retry | None]
+    retry: NotRequired[RetryPolicy | None]
     dead_letters: NotRequired[str | None]
     name: NotRequired[str | None]
     labels: NotRequired[dict[str, str]]
     idempotency_key: NotRequired[str | None]
-    idempotency_ttl: NotRequired[Span | None]
-
-class NewTasks(TypedDict):
-    tasks: list[NewTask]
+    idempotency_ttl: NotRequired[Duration | None]
+    key: NotRequired[str | None]
+    on_conflict: NotRequired[OnConflict | None]
 
 class NextTimes(TypedDict):
-    times: list[Instant]
-    instants: NotRequired[list[PreviewedInstant] | None]
+    times: list[Timestamp]
+    instants: NotRequired[list[PreviewedTime] | None]
     explanation: NotRequired[str]
     zone: NotRequired[str]
     zones_version: NotRequired[str]
@@ -233,40 +294,28 @@ class NextTimes(TypedDict):
 class Occurrence(TypedDict):
     occurrence: int
     count: int
-    outcome: Outcome
-    due: Instant
-    last_due: NotRequired[Instant | None]
-    spread: NotRequired[Span | None]
-    fired: NotRequired[Instant | None]
-    dispatched: NotRequired[Instant | None]
+    outcome: OccurrenceOutcome
+    due: Timestamp
+    last_due: NotRequired[Timestamp | None]
+    spread: NotRequired[Duration | None]
+    fired: NotRequired[Timestamp | None]
+    dispatched: NotRequired[Timestamp | None]
     reason: NotRequired[OccurrenceReason | None]
-    ended: Instant
+    ended: Timestamp
     attempts: int
     failure: NotRequired[AttemptFailure | None]
 
+OccurrenceOutcome = Literal["unknown", "succeeded", "failed", "cancelled", "skipped", "merged"]
+
 OccurrenceReason = Literal["missed", "overlap", "paused", "over_cap", "superseded"]
 
-OneOfBatch = Registered | Refused
+OnConflict = Literal["keep", "replace", "reject"]
 
-Outcome = Literal["unknown", "acknowledged", "dead", "cancelled", "skipped", "merged"]
+OverlapPolicy = Literal["buffer_one", "skip", "buffer_all", "allow", "cancel_previous"]
 
-Overlap = Literal["buffer_one", "skip", "buffer_all", "allow", "cancel_previous"]
-
-class Page(TypedDict):
-    events: list[Event]
-    next: str
-
-Past = TypedDict(
-    "Past",
-    {
-        "from": Instant,
-        "until": Instant,
-    },
-)
-
-class Paused(TypedDict):
+class PauseResult(TypedDict):
     paused: bool
-    due: NotRequired[Instant | None]
+    due: NotRequired[Timestamp | None]
     attempt_in_flight: NotRequired[int | None]
 
 class Payload(TypedDict):
@@ -276,14 +325,14 @@ class Payload(TypedDict):
     correlation_id: NotRequired[str | None]
     traceparent: NotRequired[str | None]
 
-class PreviewedInstant(TypedDict):
-    due: Instant
+class PreviewedTime(TypedDict):
+    due: Timestamp
     local: str
     viewer_local: NotRequired[str]
     abbreviation: str
-    dst: NotRequired[DstMark | None]
+    dst: NotRequired[DstEffect | None]
     excluded_by: NotRequired[str]
-    spread: NotRequired[Span | None]
+    spread: NotRequired[Duration | None]
 
 class Problem(TypedDict):
     type: str
@@ -300,25 +349,16 @@ class Problem(TypedDict):
     quota: NotRequired[str | None]
     quota_max: NotRequired[int | None]
 
-Pull = Literal["if_missing", "always", "never"]
-
-class Purged(TypedDict):
-    purged: int
-    next: NotRequired[str | None]
-
-class Put(TypedDict):
-    id: str
-    due: NotRequired[Instant | None]
-    change: Change
+PullPolicy = Literal["if_missing", "always", "never"]
 
 class Queue(TypedDict):
     name: str
     settings: QueueSettings
     counts: QueueCounts
-    oldest: NotRequired[Instant | None]
+    oldest: NotRequired[Timestamp | None]
 
 class QueueCounts(TypedDict):
-    waiting: int
+    pending: int
     running: int
     succeeded: int
     failed: int
@@ -327,75 +367,166 @@ class QueueCounts(TypedDict):
 class QueueSettings(TypedDict):
     partitions: NotRequired[int | None]
     priorities: NotRequired[int | None]
-    lease: NotRequired[Span | None]
-    retry: NotRequired[Retry | None]
+    lease: NotRequired[Duration | None]
+    retry: NotRequired[RetryPolicy | None]
     rate_limit: NotRequired[int | None]
-    rate_period: NotRequired[Span | None]
+    rate_period: NotRequired[Duration | None]
     concurrency_per_key: NotRequired[int | None]
     max_length: NotRequired[int | None]
     paused: NotRequired[bool | None]
-    keep: NotRequired[Span | None]
+    keep: NotRequired[Duration | None]
     keep_bytes: NotRequired[int | None]
     log_bytes: NotRequired[int | None]
 
-class Refused(TypedDict):
-    problem: Problem
-
-class Registered(TypedDict):
-    id: str
-    due: Instant
-    duplicate: bool
-
-class ReplayedLetter(TypedDict):
+class ReplayedDeadLetter(TypedDict):
     id: str
     task: NotRequired[str | None]
 
-class ReplayedLetters(TypedDict):
-    replayed: list[ReplayedLetter]
-    next: NotRequired[str | None]
+class Rescheduled(TypedDict):
+    due: Timestamp
 
 class Resources(TypedDict):
     cpu_millis: NotRequired[int]
     memory_bytes: NotRequired[int]
     labels: NotRequired[dict[str, str]]
 
-class Retry(TypedDict):
+class RetryPolicy(TypedDict):
     attempts: int
     backoff: NotRequired[Backoff]
-    interval: NotRequired[Span]
-    interval_max: NotRequired[Span | None]
+    interval: NotRequired[Duration]
+    interval_max: NotRequired[Duration | None]
     jitter_percent: NotRequired[int | None]
 
 class Run(TypedDict):
-    result: NotRequired[Any]
-    result_base64: NotRequired[str | None]
-    exit_code: NotRequired[int | None]
-    error: NotRequired[str]
-    log_tail: NotRequired[str]
-    number: int
+    id: str
+    workflow: str
+    version: int
+    state: RunState
+    reason: NotRequired[str]
+    client: str
+    name: NotRequired[str]
+    labels: dict[str, str]
+    key: NotRequired[str]
+    created: Timestamp
+    due: Timestamp
+    started: NotRequired[Timestamp | None]
+    ended: NotRequired[Timestamp | None]
+    input: NotRequired[Any]
+    output: NotRequired[Any]
+    concurrency_key: NotRequired[str]
+    started_by: str
+    steps: StepCounts
+    waiting_for: list[WaitingStep]
+    may_cancel: bool
+    may_signal: bool
+    may_control: bool
+
+class RunCancelled(TypedDict):
+    state: RunState
+    in_flight: bool
+    not_started: list[str]
+    possibly_in_flight: list[str]
+    not_started_count: int
+    possibly_in_flight_count: int
+    in_progress: NotRequired[bool]
+
+class RunCreated(TypedDict):
+    id: str
+    state: RunState
+    due: NotRequired[Timestamp | None]
+    duplicate: bool
+    replaced: bool
+    version: int
+
+class RunHistoryEntry(TypedDict):
+    at: Timestamp
+    step: NotRequired[str]
+    what: str
+    reason: NotRequired[str]
+    client: NotRequired[str]
+
+class RunRetried(TypedDict):
+    state: RunState
+    due: Timestamp
+
+RunState = Literal["scheduled", "queued", "running", "waiting", "paused", "succeeded", "failed", "cancelled"]
+
+class Schedule(TypedDict):
+    cron: NotRequired[str | None]
+    every: NotRequired[Duration | None]
+    phase: NotRequired[Duration | None]
+    at: NotRequired[list[Timestamp]]
+    zone: NotRequired[str | None]
+    start: NotRequired[Timestamp | None]
+    until: NotRequired[Timestamp | None]
+    count: NotRequired[int | None]
+    spread: NotRequired[Duration | None]
+    grace: NotRequired[Duration | None]
+    missed: NotRequired[MissedPolicy | None]
+    missed_max: NotRequired[int | None]
+    overlap: NotRequired[OverlapPolicy | None]
+    buffer_max: NotRequired[int | None]
+    dst_gap: NotRequired[DstGap | None]
+    dst_overlap: NotRequired[DstOverlap | None]
+    except_cron: NotRequired[str | None]
+    except_schedules: NotRequired[list[str]]
+    except_dates: NotRequired[list[str]]
+    payload: NotRequired[Any]
+    payload_base64: NotRequired[str | None]
+    content_type: NotRequired[str | None]
+    correlation_id: NotRequired[str | None]
+    traceparent: NotRequired[str | None]
+    name: str
+    id: str
+    client: str
+    state: TaskState
+    version: int
+    labels: dict[str, str]
+    created: Timestamp
+    due: NotRequired[Timestamp | None]
+    ended: NotRequired[Timestamp | None]
+    pause_note: NotRequired[str]
+    occurrence: int
     attempt: int
-    status: RunStatus
-    worker_id: str
-    token: str
-    started: Instant
-    lease_until: NotRequired[Instant | None]
-    ended: NotRequired[Instant | None]
+    callback: NotRequired[CallbackDetails | None]
+    job: NotRequired[JobTemplate | None]
+    workflow: NotRequired[WorkflowTarget | None]
+    retry: NotRequired[RetryPolicy | None]
+    dead_letters: NotRequired[str | None]
+    last_failure: NotRequired[AttemptFailure | None]
 
-class RunReport(TypedDict):
-    result: NotRequired[Any]
-    result_base64: NotRequired[str | None]
-    exit_code: NotRequired[int | None]
-    error: NotRequired[str]
-    log_tail: NotRequired[str]
+ScheduleChange = Literal["created", "replaced", "unchanged"]
 
-RunStatus = Literal["running", "succeeded", "failed", "released", "expired", "timed_out", "cancelled"]
+class ScheduleStored(TypedDict):
+    id: str
+    due: NotRequired[Timestamp | None]
+    change: ScheduleChange
 
-Span = str | int
-
-State = Literal["scheduled", "retrying", "out", "paused"]
+Step = TypedDict(
+    "Step",
+    {
+        "id": str,
+        "kind": str,
+        "after": list[str],
+        "parent": NotRequired[str],
+        "state": StepState,
+        "reason": NotRequired[str],
+        "started": NotRequired[Timestamp | None],
+        "ended": NotRequired[Timestamp | None],
+        "attempts": int,
+        "output": NotRequired[Any],
+        "task": NotRequired[str],
+        "job": NotRequired[str],
+        "child_run": NotRequired[str],
+        "children": int,
+        "finally": bool,
+        "compensates": NotRequired[str],
+        "may_decide": bool,
+    },
+)
 
 class StepCounts(TypedDict):
-    waiting: int
+    pending: int
     running: int
     succeeded: int
     failed: int
@@ -403,11 +534,7 @@ class StepCounts(TypedDict):
     omitted: int
     cancelled: int
 
-class Submitted(TypedDict):
-    id: NotRequired[str | None]
-    task: NotRequired[str | None]
-    due: NotRequired[Instant | None]
-    duplicate: bool
+StepState = Literal["pending", "ready", "running", "waiting", "succeeded", "failed", "skipped", "omitted", "cancelled"]
 
 class Task(TypedDict):
     payload: NotRequired[Any]
@@ -417,68 +544,113 @@ class Task(TypedDict):
     traceparent: NotRequired[str | None]
     id: str
     client: str
-    state: State
+    state: TaskState
     version: int
     name: NotRequired[str]
     schedule: NotRequired[bool]
     labels: dict[str, str]
-    due: NotRequired[Instant | None]
-    first_due: Instant
-    every: NotRequired[Span | None]
-    missed: NotRequired[Missed | None]
+    key: NotRequired[str]
+    created: Timestamp
+    due: NotRequired[Timestamp | None]
+    ended: NotRequired[Timestamp | None]
+    first_due: Timestamp
+    every: NotRequired[Duration | None]
+    missed: NotRequired[MissedPolicy | None]
     missed_max: NotRequired[int | None]
-    overlap: NotRequired[bool]
+    overlap: NotRequired[OverlapPolicy | None]
     count: NotRequired[int | None]
-    until: NotRequired[Instant | None]
+    until: NotRequired[Timestamp | None]
     timetable: NotRequired[Timetable | None]
     pause_note: NotRequired[str]
     occurrence: int
     attempt: int
-    callback: NotRequired[Callback | None]
-    retry: NotRequired[Retry | None]
+    callback: NotRequired[CallbackDetails | None]
+    job: NotRequired[JobTemplate | None]
+    retry: NotRequired[RetryPolicy | None]
     dead_letters: NotRequired[str | None]
     last_failure: NotRequired[AttemptFailure | None]
 
-class TaskChange(TypedDict):
-    delay: NotRequired[Span | None]
-    due: NotRequired[Instant | None]
-    payload: NotRequired[Any]
-    payload_base64: NotRequired[str | None]
-    content_type: NotRequired[str | None]
-    callback: NotRequired[Callback | None]
-    retry: NotRequired[Retry | None]
-    dead_letters: NotRequired[str | None]
+TaskAttempt = TypedDict(
+    "TaskAttempt",
+    {
+        "occurrence": int,
+        "attempt": int,
+        "state": TaskState,
+        "started": NotRequired[Timestamp | None],
+        "ended": NotRequired[Timestamp | None],
+        "error": NotRequired[str],
+        "class": NotRequired[str],
+        "http_status": NotRequired[int | None],
+        "response_body": NotRequired[str],
+    },
+)
 
-class Tasks(TypedDict):
-    tasks: list[Task]
-    previous: NotRequired[str | None]
-    next: NotRequired[str | None]
+TaskBatchItem = TaskCreated | TaskRejected
+
+class TaskBatchResult(TypedDict):
+    results: list[TaskBatchItem]
+    rejected: int
+
+class TaskCancelled(TypedDict):
+    state: TaskState
+    in_flight: bool
+    occurrence: NotRequired[int | None]
+    attempt: NotRequired[int | None]
+
+class TaskCreated(TypedDict):
+    id: str
+    state: NotRequired[TaskState | None]
+    due: NotRequired[Timestamp | None]
+    duplicate: bool
+    replaced: bool
+
+class TaskRejected(TypedDict):
+    problem: Problem
+
+class TaskRetried(TypedDict):
+    state: TaskState
+    due: Timestamp
+
+TaskState = Literal["scheduled", "queued", "running", "retrying", "paused", "succeeded", "failed", "cancelled"]
+
+class TaskUpdated(TypedDict):
+    version: int
+    due: NotRequired[Timestamp | None]
+
+Timestamp = str
 
 class Timetable(TypedDict):
-    cron: NotRequired[CronLines | None]
-    every: NotRequired[list[Every]]
-    at: NotRequired[list[Instant]]
-    except_cron: NotRequired[list[str]]
-    except_schedules: NotRequired[list[str]]
-    except_dates: NotRequired[list[str]]
+    cron: NotRequired[str | None]
+    every: NotRequired[Duration | None]
+    phase: NotRequired[Duration | None]
+    at: NotRequired[list[Timestamp]]
     zone: NotRequired[str | None]
+    start: NotRequired[Timestamp | None]
+    until: NotRequired[Timestamp | None]
+    count: NotRequired[int | None]
+    spread: NotRequired[Duration | None]
+    grace: NotRequired[Duration | None]
+    missed: NotRequired[MissedPolicy | None]
+    missed_max: NotRequired[int | None]
+    overlap: NotRequired[OverlapPolicy | None]
+    buffer_max: NotRequired[int | None]
     dst_gap: NotRequired[DstGap | None]
     dst_overlap: NotRequired[DstOverlap | None]
-    spread: NotRequired[Span | None]
-    start: NotRequired[Instant | None]
-    end: NotRequired[Instant | None]
-    count: NotRequired[int | None]
-    missed: NotRequired[Missed | None]
-    missed_max: NotRequired[int | None]
-    grace: NotRequired[Span | None]
-    overlap: NotRequired[Overlap | None]
-    buffer_max: NotRequired[int | None]
+    except_cron: NotRequired[str | None]
+    except_schedules: NotRequired[list[str]]
+    except_dates: NotRequired[list[str]]
 
-class Triggered(TypedDict):
+class TriggerResult(TypedDict):
     id: str
-    due: Instant
+    due: Timestamp
 
-class WorkerOrders(TypedDict):
+class WaitingStep(TypedDict):
+    step: str
+    kind: str
+    since: Timestamp
+    may_decide: bool
+
+class WorkerInstructions(TypedDict):
     state: WorkerState
     terminate: bool
 
@@ -490,18 +662,11 @@ class Workflow(TypedDict):
     latest_version: int
     description: str
     client: str
-    created: NotRequired[Instant | None]
+    created: NotRequired[Timestamp | None]
     step_count: int
     events: list[str]
     definition: NotRequired[WorkflowDefinition | None]
     graph: NotRequired[list[WorkflowNode] | None]
-
-class WorkflowCancelled(TypedDict):
-    not_started: list[str]
-    possibly_in_flight: list[str]
-    not_started_count: int
-    possibly_in_flight_count: int
-    in_progress: NotRequired[bool]
 
 WorkflowDefinition = dict[str, Any]
 
@@ -510,13 +675,6 @@ class WorkflowEventRun(TypedDict):
     id: NotRequired[str]
     duplicate: bool
     error: NotRequired[str]
-
-class WorkflowHistoryEntry(TypedDict):
-    at: Instant
-    step: NotRequired[str]
-    what: str
-    reason: NotRequired[str]
-    client: NotRequired[str]
 
 WorkflowNode = TypedDict(
     "WorkflowNode",
@@ -527,55 +685,10 @@ WorkflowNode = TypedDict(
         "when": str,
         "fans_out": bool,
         "finally": bool,
+        "compensates": NotRequired[str],
     },
 )
 
-class WorkflowRun(TypedDict):
-    id: str
-    workflow: str
-    version: int
-    state: WorkflowRunState
-    reason: NotRequired[str]
-    client: str
-    created: Instant
-    started: NotRequired[Instant | None]
-    ended: NotRequired[Instant | None]
+class WorkflowTarget(TypedDict):
+    name: str
     input: NotRequired[Any]
-    output: NotRequired[Any]
-    concurrency_key: NotRequired[str]
-    started_by: str
-    steps: StepCounts
-    may_cancel: bool
-    may_signal: bool
-    may_control: bool
-
-WorkflowRunState = Literal["queued", "running", "paused", "succeeded", "failed", "cancelled"]
-
-class WorkflowStarted(TypedDict):
-    id: str
-    version: int
-    duplicate: bool
-
-WorkflowStep = TypedDict(
-    "WorkflowStep",
-    {
-        "id": str,
-        "kind": str,
-        "after": list[str],
-        "parent": NotRequired[str],
-        "state": WorkflowStepState,
-        "reason": NotRequired[str],
-        "started": NotRequired[Instant | None],
-        "ended": NotRequired[Instant | None],
-        "attempts": int,
-        "output": NotRequired[Any],
-        "task": NotRequired[str],
-        "job": NotRequired[str],
-        "child_run": NotRequired[str],
-        "children": int,
-        "finally": bool,
-        "may_decide": bool,
-    },
-)
-
-WorkflowStepState = Literal["waiting", "ready", "running", "succeeded", "failed", "skipped", "omitted", "cancelled"]

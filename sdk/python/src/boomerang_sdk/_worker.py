@@ -42,8 +42,8 @@ class Worker:
         id: Optional[str] = None,
         capacity: Resources = {},
         version: str = "",
-        heartbeat_interval: Duration = 10.0,
-        poll_wait: Duration = 2.0,
+        heartbeat_interval: Duration = "10s",
+        poll_wait: Duration = "2s",
     ) -> None:
         """
         handlers: functions by handler name. The name `""` handles jobs that specify no handler.
@@ -57,7 +57,8 @@ class Worker:
         poll_wait: long-poll timeout, at most 50 s. Shutdown waits for the current poll, because
             aborting it could lose a job that was just claimed, which would use up one attempt.
         """
-        self._heartbeat_interval, self._poll_wait = to_seconds(heartbeat_interval), to_seconds(poll_wait)
+        self._heartbeat_interval = to_seconds(heartbeat_interval, "heartbeat_interval")
+        self._poll_wait = to_seconds(poll_wait, "poll_wait")
         if concurrency < 1 or self._poll_wait <= 0:
             raise ValueError("concurrency and poll_wait must be greater than 0")
         if not inspect.iscoroutinefunction(self.run) and any(map(inspect.iscoroutinefunction, handlers.values())):
@@ -74,7 +75,7 @@ class Worker:
             "version": version,
             "host": socket.gethostname()[:128],
             "queues": self._queues,
-            "heartbeat_interval": duration_to_wire(self._heartbeat_interval),
+            "heartbeat_interval": duration_to_wire(heartbeat_interval, "heartbeat_interval"),
         }
         self._state = Monitor()
         # Copy-on-write, so it can be read without the lock.
@@ -99,20 +100,23 @@ class Worker:
         try:
             main_task.join()
         except BaseException:
-            self.stop(0)
+            self.stop("0s")
             main_task.join()
             raise
         if self._error:
             raise self._error
 
-    def stop(self, grace: Duration = 20.0) -> None:
+    def stop(self, grace: Duration = "20s") -> None:
         """Stops claiming jobs. Jobs still running after `grace` are stopped and released.
 
         Returns immediately. `run` returns when the shutdown is complete.
         """
+        self._stop_at(monotonic() + to_seconds(grace, "grace"))
+
+    def _stop_at(self, grace_deadline: float) -> None:
         with self._state:
             self._stopping = True
-            self._grace_deadline = min(self._grace_deadline, monotonic() + to_seconds(grace))
+            self._grace_deadline = min(self._grace_deadline, grace_deadline)
 
     def _run(self) -> None:
         heartbeat_task = Background(self._repeat, self._heartbeat, lambda: self._ended)
@@ -149,7 +153,7 @@ class Worker:
                 failures += 1
                 delay = backoff(failures)
                 if isinstance(error, BoomerangError) and not isinstance(error, (Unauthorized, InvalidRequest, Conflict)):
-                    delay = max(delay, error.retry_after or 0.0)
+                    delay = backoff(failures, error.retry_after)
                     log.warning("worker %s: %s; retrying in %.1f s", self.id, error.detail, delay)
                 else:
                     self._error = self._error or error
@@ -158,22 +162,22 @@ class Worker:
 
     def _heartbeat(self) -> None:
         sent_at = monotonic()
-        orders: _wire.WorkerOrders
+        instructions: _wire.WorkerInstructions
         try:
             if self._registered:
-                orders = self._send(
+                instructions = self._send(
                     "POST", "/heartbeat", {**self._used_resources(), "jobs": [lease.job.id for lease in self._leases]}
                 )
             else:
-                orders = self._send("PUT", "", self._registration)
+                instructions = self._send("PUT", "", self._registration)
         except NotFound:
             self._registered = False
             raise
         with self._state:
             self._registered = True
         # A drain without `terminate` needs no handling: polls return no jobs while it lasts.
-        if orders["terminate"]:
-            self.stop(math.inf)
+        if instructions["terminate"]:
+            self._stop_at(math.inf)
         self._state.until(lambda: self._ended, sent_at + self._heartbeat_interval)
 
     def _poll(self) -> None:
@@ -184,7 +188,7 @@ class Worker:
         poll = {
             "queues": self._queues,
             "slots": min(self._concurrency - len(self._leases), _SLOTS_PER_POLL),
-            "wait": duration_to_wire(self._poll_wait),
+            "wait": f"{math.ceil(self._poll_wait * 1_000)}ms",
             "free": {**capacity, **{name: max(0, capacity.get(name, 0) - used) for name, used in self._used_resources().items()}},
         }
         sent_at = monotonic()

@@ -14,14 +14,17 @@ if TYPE_CHECKING:
     from typing_extensions import Unpack
 
 
-class Work(TypedDict, total=False):
+class StepAction(TypedDict, total=False):
     """A step's action: a callback, a job, a child workflow or a wait.
 
     For a job, set `handler`, `command` or `container`.
     """
 
     callback: Union[str, Mapping[str, Any]]
-    """A URL, or `{"url": ..., "signed": True}`. The response body becomes the step's output."""
+    """A URL, or a `Callback` with `"signed": True` in place of `secret`.
+
+    The response body becomes the step's output.
+    """
     handler: Union[str, Callable[..., Any]]
     """A handler name, or a function, which the builder adds to `Workflow.handlers`.
 
@@ -49,14 +52,14 @@ class Work(TypedDict, total=False):
     approval: Mapping[str, Any]
     """Waits for `approve_step` or `reject_step`. Takes `prompt` and optionally `approvers`."""
     retry: Retry
-    """By default, a callback is retried for 24 hours, and any other step gets a single attempt."""
+    """By default, a callback is retried for 24 hours, and a job gets three attempts."""
     timeout: Duration
     """Time limit for one attempt or, if the step waits, for the whole wait."""
     output: Mapping[str, Any]
     """A JSON Schema that the output must match."""
 
 
-class FinallyOptions(Work, total=False):
+class FinallyOptions(StepAction, total=False):
     if_: Any
     """Skips the step if this condition is false.
 
@@ -65,10 +68,7 @@ class FinallyOptions(Work, total=False):
     on_failure: Literal["fail_run", "continue", "fail_branch"]
 
 
-class StepOptions(FinallyOptions, total=False):
-    after: Sequence[Union[Step, str]]
-    when: Literal["all_succeeded", "all_done", "any_succeeded", "any_failed", "none_failed"]
-    """The required outcome of the steps in `after`. If it is not met, this step is `omitted`."""
+class _FanOutOptions(FinallyOptions, total=False):
     for_each: Union[str, int, Sequence[Any]]
     """A list or a count. Runs one child step per item. Each can use `{{item}}` and `{{index}}`."""
     children: str
@@ -76,9 +76,24 @@ class StepOptions(FinallyOptions, total=False):
 
     Each object starts a child step from the named entry of `templates`.
     """
-    templates: Mapping[str, Work]
+    templates: Mapping[str, StepAction]
     limit: int
     """Maximum number of child steps that run at once."""
+
+
+class Compensation(_FanOutOptions, total=False):
+    """The action that undoes a step. It must be safe to run for work that did not happen."""
+
+    include_failed: bool
+    """Also run if the step itself failed, for example because a timeout can hide a success."""
+
+
+class StepOptions(_FanOutOptions, total=False):
+    after: Sequence[Union[Step, str]]
+    when: Literal["all_succeeded", "all_done", "any_succeeded", "any_failed", "none_failed"]
+    """The required outcome of the steps in `after`. If it is not met, this step is `omitted`."""
+    compensate: Compensation
+    """Undoes the step if the run later fails or is cancelled."""
 
 
 class WorkflowOptions(TypedDict, total=False):
@@ -142,7 +157,9 @@ class Workflow:
         if "after" in wire:
             wire["after"] = [step.id if isinstance(step, Step) else step for step in wire["after"]]
         if "templates" in wire:
-            wire["templates"] = {name: self._step_to_wire(f"{id}.{name}", work) for name, work in wire["templates"].items()}
+            wire["templates"] = {name: self._step_to_wire(f"{id}.{name}", action) for name, action in wire["templates"].items()}
+        if "compensate" in wire:
+            wire["compensate"] = self._step_to_wire(f"{id}.compensate", wire["compensate"])
         if callable(wire.get("handler")):
             name = f"{self.name}.{id}"
             self.handlers[name], wire["handler"] = wire["handler"], name

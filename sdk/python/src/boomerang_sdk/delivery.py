@@ -7,28 +7,28 @@ import binascii
 import hashlib
 import hmac
 import json
+import math
 from dataclasses import dataclass
 from datetime import datetime
 from typing import Any, Mapping, NamedTuple, Optional, Sequence
 from urllib.parse import unquote
 
-from ._times import parse_timestamp
+from ._times import Duration, parse_timestamp, to_seconds
 
 
-class Refused(Exception):
+class Rejected(Exception):
     """Rejects a delivery, which fails the attempt.
 
-    A handler may raise this. Boomerang stores `text` with the failure.
+    A handler may raise this. Boomerang stores `message` with the failure.
 
-    status: HTTP status of the response. Must not be 2xx.
-    retry_after: minimum seconds until the next attempt. Applies only to status 429 or 503.
+    status: HTTP status of the response. Must not be 2xx. 410 prevents further attempts.
+    retry_after: minimum delay before the next attempt. Applies only to status 429 or 503.
     """
 
-    def __init__(self, text: str, *, status: int = 422, retry_after: Optional[int] = None) -> None:
-        super().__init__(text)
-        self.text = text
+    def __init__(self, message: str, *, status: int = 422, retry_after: Optional[Duration] = None) -> None:
+        super().__init__(message)
         self.status = status
-        self.retry_after = retry_after
+        self.headers = {} if retry_after is None else {"Retry-After": str(math.ceil(to_seconds(retry_after, "retry_after")))}
 
 
 class Fence(NamedTuple):
@@ -87,7 +87,7 @@ class Delivery:
 
     @classmethod
     def of(cls, headers: Mapping[str, str], body: bytes) -> Delivery:
-        """Parses a request. Header names must be lowercase. Raises `Refused` if it is malformed."""
+        """Parses a request. Header names must be lowercase. Raises `Rejected` if malformed."""
 
         def decoded_header(name: str) -> Optional[str]:
             value = headers.get(f"x-boomerang-{name}")
@@ -113,7 +113,7 @@ class Delivery:
                 else None,
             )
         except (KeyError, ValueError) as error:
-            raise Refused(f"not a Boomerang delivery: missing or invalid header: {error}", status=400) from None
+            raise Rejected(f"not a Boomerang delivery: missing or invalid header: {error}", status=400) from None
 
 
 def signing_key(secret: str) -> bytes:
@@ -134,17 +134,18 @@ def signing_key(secret: str) -> bytes:
 def verify(keys: Sequence[bytes], headers: Mapping[str, str], body: bytes, *, now: float, tolerance: float) -> None:
     """Verifies a Standard Webhooks signature.
 
-    Raises `Refused` unless one of `keys` signed the request within `tolerance` seconds of `now`.
+    Raises `Rejected` unless one of `keys` signed the request within `tolerance` seconds of `now`.
+    The request may carry several signatures, of which one must match.
     """
     try:
         id, timestamp, signatures = (headers[f"webhook-{name}"] for name in ("id", "timestamp", "signature"))
         signed_at = int(timestamp)
     except (KeyError, ValueError):
-        raise Refused("missing or invalid webhook-id, webhook-timestamp or webhook-signature header", status=401) from None
+        raise Rejected("missing or invalid webhook-id, webhook-timestamp or webhook-signature header", status=401) from None
     if abs(now - signed_at) > tolerance:
-        raise Refused("webhook-timestamp is outside the tolerance: the request is too old or a clock is skewed", status=401)
+        raise Rejected("webhook-timestamp is outside the tolerance: the request is too old or a clock is skewed", status=401)
     signed = f"{id}.{timestamp}.".encode() + body
     expected = [b"v1," + base64.b64encode(hmac.new(key, signed, hashlib.sha256).digest()) for key in keys]
     # Build a list instead of short-circuiting, so that timing does not reveal which pair matched.
     if not any([hmac.compare_digest(signature, given.encode()) for signature in expected for given in signatures.split()]):
-        raise Refused("webhook-signature does not match any of the receiver's secrets", status=401)
+        raise Rejected("webhook-signature does not match any of the receiver's secrets", status=401)

@@ -6,6 +6,7 @@ own retries have used up its `timeout`.
 
 from __future__ import annotations
 
+from datetime import timedelta
 from typing import TYPE_CHECKING, ClassVar, Optional
 
 if TYPE_CHECKING:
@@ -24,7 +25,7 @@ class BoomerangError(Exception):
         *,
         advice: Optional[str] = None,
         status: Optional[int] = None,
-        retry_after: Optional[float] = None,
+        retry_after: Optional[timedelta] = None,
     ) -> None:
         super().__init__(f"{detail} ({advice})" if advice else detail)
         self.detail = detail
@@ -34,7 +35,7 @@ class BoomerangError(Exception):
         self.status = status
         """HTTP status, or `None` if there was no response."""
         self.retry_after = retry_after
-        """Seconds that the node asks the client to wait before retrying."""
+        """How long the node asks the client to wait before retrying."""
 
 
 class InvalidRequest(BoomerangError):
@@ -58,17 +59,13 @@ class SessionExpired(BoomerangError):
 
 
 class NotFound(BoomerangError):
-    """The task, job or dead letter does not exist, or belongs to another client."""
+    """The object does not exist, or belongs to another client."""
 
     code = "not_found"
 
 
 class TooLate(BoomerangError):
-    """An attempt may already be in flight.
-
-    If the request was a change, it was not applied. If it was a cancellation, it still took effect,
-    and no further attempt follows.
-    """
+    """The task, job or run has already started or finished, so the request had no effect."""
 
     code = "too_late"
     occurrence: Optional[int] = None
@@ -78,7 +75,7 @@ class TooLate(BoomerangError):
 
 
 class Conflict(BoomerangError):
-    """The request conflicts with the current state, such as a newer version. It had no effect."""
+    """The request conflicts with the current state, such as a `key` in use. It had no effect."""
 
     code = "conflict"
     version: Optional[int] = None
@@ -139,7 +136,7 @@ _CLASSES: dict[str, type[BoomerangError]] = {
 def error_from_problem(problem: _wire.Problem) -> BoomerangError:
     error_class = _CLASSES.get(problem["code"], BoomerangError)
     retry_after_ms = problem.get("retry_after_ms")
-    retry_after = None if retry_after_ms is None else retry_after_ms / 1_000
+    retry_after = None if retry_after_ms is None else timedelta(milliseconds=retry_after_ms)
     error = error_class(problem["detail"], advice=problem["advice"], status=problem["status"], retry_after=retry_after)
     if isinstance(error, InvalidRequest):
         error.field = problem.get("field")
@@ -150,7 +147,7 @@ def error_from_problem(problem: _wire.Problem) -> BoomerangError:
     return error
 
 
-def error_from_status(status: int, text: str, retry_after: Optional[float]) -> BoomerangError:
+def error_from_status(status: int, text: str, retry_after: Optional[timedelta]) -> BoomerangError:
     """Converts an error response that has no RFC 9457 problem body, such as one from a proxy."""
     error_class = {429: Overloaded, 503: Overloaded, 502: MaybeDone, 504: MaybeDone}.get(status, BoomerangError)
     return error_class(f"HTTP status {status}: {text[:200]}", status=status, retry_after=retry_after)

@@ -6,14 +6,14 @@ from dataclasses import dataclass
 from datetime import datetime, timedelta
 from typing import TYPE_CHECKING, Any, Literal, Mapping, Optional, Sequence, TypedDict, Union, cast
 
-from ._times import Duration, Instant, parse_duration, parse_timestamp
-from .types import Missed, Retry, Timetable, _decode_field, _optional_duration, _optional_timestamp
+from ._times import Duration, parse_duration, parse_timestamp
+from .types import CommonFilter, CreateOptions, Retry, _decode_field, _optional_duration, _optional_timestamp
 
 if TYPE_CHECKING:
     from . import _wire
 
-JobState = Literal["waiting", "running", "succeeded", "failed", "cancelled"]
-RunStatus = Literal["running", "succeeded", "failed", "released", "expired", "timed_out", "cancelled"]
+JobState = Literal["scheduled", "queued", "running", "retrying", "succeeded", "failed", "cancelled"]
+JobAttemptState = Literal["running", "succeeded", "failed", "released", "expired", "timed_out", "cancelled"]
 
 
 class Resources(TypedDict, total=False):
@@ -36,23 +36,7 @@ class Container(_ContainerImage, total=False):
     pull: Literal["if_missing", "always", "never"]
 
 
-class JobSchedule(TypedDict, total=False):
-    """Makes a job recur. See `ScheduleOptions` for the fields."""
-
-    every: Duration
-    cron: str
-    zone: str
-    timetable: Timetable
-    count: int
-    until: Instant
-    missed: Missed
-    missed_max: int
-    overlap: bool
-
-
-class JobOptions(TypedDict, total=False):
-    """Options for `submit_job`. `None` is the same as omitting the option."""
-
+class _JobSettings(TypedDict, total=False):
     queue: Optional[str]
     """Created on first use. Default: `default`."""
     handler: Optional[str]
@@ -64,30 +48,13 @@ class JobOptions(TypedDict, total=False):
     working_dir: Optional[str]
     user: Optional[str]
     container: Optional[Container]
-    name: Optional[str]
-    """A human-readable name to search by. Need not be unique."""
-    labels: Optional[Mapping[str, str]]
-    delay: Optional[Duration]
-    """Time from now until the job is due. By default, it is due immediately."""
-    due: Optional[Instant]
-    schedule: Optional[JobSchedule]
-    """Creates a recurring task instead of a job. The task submits the job at each occurrence."""
     priority: Optional[int]
     """From 0 to the queue's `priorities` minus 1. Higher priorities run first."""
     resources: Optional[Resources]
-    retry: Optional[Retry]
-    """Default: the queue's retry policy."""
     lease: Optional[Duration]
     """How long each claim or heartbeat leases the job. Default: the queue's `lease`."""
     timeout: Optional[Duration]
-    """Time limit for one job run."""
-    idempotency_key: Optional[str]
-    """Submissions with the same key return the same job, for as long as the queue retains it.
-
-    Default: a random key for each call.
-    """
-    unique_key: Optional[str]
-    """Submissions with the same key return the same job until that job finishes."""
+    """Time limit for one attempt."""
     concurrency_key: Optional[str]
     """Groups jobs for fair queueing: the queue serves different keys round-robin.
 
@@ -98,17 +65,29 @@ class JobOptions(TypedDict, total=False):
     """Passed to the worker and attached to the job's log and result. Default: the job's ID."""
 
 
-class JobFilter(TypedDict, total=False):
+class JobOptions(CreateOptions, _JobSettings, total=False):
+    """Options for `create_job`."""
+
+    retry: Optional[Retry]
+    """Default: the queue's retry policy."""
+
+
+class JobTemplate(_JobSettings, total=False):
+    """The job that a schedule submits at each due time."""
+
+    name: Optional[str]
+    """Default: the schedule's name."""
+    labels: Optional[Mapping[str, str]]
+    payload: Any
+
+
+class JobFilter(CommonFilter, total=False):
     """Selects the jobs that match all given fields."""
 
     queue: str
     state: JobState
-    client: str
-    name: str
-    label: Union[str, Sequence[str]]
-    """`key=value`. If several are given, a job must have all of them."""
     worker_id: str
-    """The worker of the job's latest run."""
+    """The worker of the job's last attempt."""
     idempotency_key: str
     correlation_id: str
     task: str
@@ -131,7 +110,7 @@ class QueueSettings(TypedDict, total=False):
     rate_period: Duration
     concurrency_per_key: int
     max_length: int
-    """Maximum number of waiting jobs."""
+    """Maximum number of pending jobs."""
     paused: bool
     """A paused queue accepts jobs but does not lease them to workers."""
     keep: Duration
@@ -146,64 +125,57 @@ class QueueSettings(TypedDict, total=False):
 class Queue:
     name: str
     settings: QueueSettings
-    counts: dict[JobState, int]
-    """Number of jobs in each state. Finished jobs count only while they are retained."""
+    counts: dict[str, int]
+    """Number of `pending`, `running`, `succeeded`, `failed` and `cancelled` jobs.
+
+    Pending jobs are scheduled, queued or retrying. Finished jobs count while they are retained.
+    """
 
     @classmethod
     def of(cls, wire: _wire.Queue) -> Queue:
-        return cls(wire["name"], cast(QueueSettings, wire["settings"]), cast("dict[JobState, int]", wire["counts"]))
+        return cls(wire["name"], cast(QueueSettings, wire["settings"]), cast("dict[str, int]", wire["counts"]))
 
 
 @dataclass(frozen=True)
-class Submitted:
-    """The result of `submit_job`. A quorum of nodes has the job on disk."""
+class JobAttempt:
+    """One worker's try to execute a job."""
 
-    id: str
-    """The job's ID, or the recurring task's ID if `schedule` was given."""
-    due: Optional[datetime]
-    duplicate: bool
-    """True if a job with the same idempotency key or unique key already existed."""
-
-    @classmethod
-    def of(cls, wire: _wire.Submitted) -> Submitted:
-        return cls(cast(str, wire.get("id") or wire.get("task")), _optional_timestamp(wire.get("due")), wire["duplicate"])
-
-
-@dataclass(frozen=True)
-class Run:
-    """A job run: one worker's lease of a job."""
-
-    number: int
-    """Counted from 1."""
     attempt: int
-    """Counted from 1. A run that its worker releases to the queue does not use up an attempt."""
-    status: RunStatus
+    """Counted from 1. If the worker releases the job, the next claim has the same number."""
+    claim: int
+    """Counts the job's claims from 1. Pass it to `read_job_log`."""
+    state: JobAttemptState
     worker_id: str
     started: datetime
     ended: Optional[datetime]
     exit_code: Optional[int]
     error: Optional[str]
+    stack: Optional[str]
+    """The stack trace of the failure. Omitted in job lists, like `result` and `log_tail`."""
+    result: Any
     log_tail: Optional[str]
-    """The last 4 KiB of the log. Omitted in lists."""
+    """The last 4 KiB of the log."""
 
     @classmethod
-    def of(cls, wire: _wire.Run) -> Run:
+    def of(cls, wire: _wire.JobAttempt) -> JobAttempt:
         return cls(
-            number=wire["number"],
             attempt=wire["attempt"],
-            status=wire["status"],
+            claim=wire["claim"],
+            state=wire["state"],
             worker_id=wire["worker_id"],
             started=parse_timestamp(wire["started"]),
             ended=_optional_timestamp(wire.get("ended")),
             exit_code=wire.get("exit_code"),
             error=wire.get("error"),
+            stack=wire.get("stack"),
+            result=_decode_field(wire, "result"),
             log_tail=wire.get("log_tail"),
         )
 
 
 @dataclass(frozen=True)
 class Job:
-    """A snapshot of a job. See `JobOptions` for the fields set at submission."""
+    """A snapshot of a job. See `JobOptions` for the fields set at creation."""
 
     id: str
     queue: str
@@ -222,7 +194,7 @@ class Job:
     traceparent: Optional[str]
     priority: int
     resources: Resources
-    submitted: datetime
+    created: datetime
     due: Optional[datetime]
     ended: Optional[datetime]
     attempt: int
@@ -230,22 +202,24 @@ class Job:
     attempts_max: int
     lease: timedelta
     timeout: Optional[timedelta]
-    unique_key: Optional[str]
+    key: Optional[str]
     concurrency_key: Optional[str]
     task: Optional[str]
     """ID of the task that submitted the job, if any."""
+    run: Optional[str]
+    """ID of the workflow run whose step submitted the job, if any."""
     progress: Any
-    """The progress most recently reported by any run."""
-    last_run: Optional[Run]
+    """The progress most recently reported by any attempt."""
+    last_attempt: Optional[JobAttempt]
     result: Any
-    """The result of the latest run. Omitted in lists.
+    """The result of the last attempt. Omitted in lists.
 
     Results have no content type, so bytes that are valid JSON or UTF-8 are returned decoded.
     """
 
     @classmethod
     def of(cls, wire: _wire.Job) -> Job:
-        run = wire.get("last_run")
+        attempt = wire.get("last_attempt")
         return cls(
             id=wire["id"],
             queue=wire["queue"],
@@ -263,19 +237,20 @@ class Job:
             traceparent=wire.get("traceparent"),
             priority=wire["priority"],
             resources=cast(Resources, wire.get("resources") or {}),
-            submitted=parse_timestamp(wire["submitted"]),
+            created=parse_timestamp(wire["created"]),
             due=_optional_timestamp(wire.get("due")),
             ended=_optional_timestamp(wire.get("ended")),
             attempt=wire["attempt"],
             attempts_max=wire["attempts_max"],
             lease=parse_duration(wire["lease"]),
             timeout=_optional_duration(wire.get("timeout")),
-            unique_key=wire.get("unique_key"),
+            key=wire.get("key"),
             concurrency_key=wire.get("concurrency_key"),
             task=wire.get("task"),
+            run=wire.get("run"),
             progress=_decode_field(wire, "progress"),
-            last_run=Run.of(run) if run else None,
-            result=_decode_field(run or {}, "result"),
+            last_attempt=JobAttempt.of(attempt) if attempt else None,
+            result=_decode_field(attempt or {}, "result"),
         )
 
 

@@ -14,7 +14,7 @@ if TYPE_CHECKING:
 
 
 @dataclass(frozen=True)
-class PreviewedInstant:
+class PreviewedTime:
     """One time that a timetable matches."""
 
     due: datetime
@@ -29,7 +29,7 @@ class PreviewedInstant:
     """How long after `due` the occurrence starts."""
 
     @classmethod
-    def of(cls, wire: _wire.PreviewedInstant) -> PreviewedInstant:
+    def of(cls, wire: _wire.PreviewedTime) -> PreviewedTime:
         return cls(
             due=parse_timestamp(wire["due"]),
             local=wire["local"],
@@ -43,11 +43,11 @@ class PreviewedInstant:
 
 @dataclass(frozen=True)
 class Preview:
-    """The upcoming due times of a schedule. Without a timetable, only `times` is filled in."""
+    """The upcoming due times of a schedule."""
 
     times: list[datetime]
     """The due times, without excluded ones."""
-    instants: list[PreviewedInstant]
+    instants: list[PreviewedTime]
     """Every matching time with its details, including excluded ones."""
     explanation: Optional[str]
     """A human-readable description of the timetable."""
@@ -58,7 +58,7 @@ class Preview:
     def of(cls, wire: _wire.NextTimes) -> Preview:
         return cls(
             times=[parse_timestamp(item) for item in wire["times"]],
-            instants=[PreviewedInstant.of(item) for item in wire.get("instants") or []],
+            instants=[PreviewedTime.of(item) for item in wire.get("instants") or []],
             explanation=wire.get("explanation"),
             zone=wire.get("zone"),
             zones_version=wire.get("zones_version"),

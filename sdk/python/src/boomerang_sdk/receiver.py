@@ -10,7 +10,7 @@ from typing import Any, Callable, Iterable, NamedTuple, Optional, Protocol, Sequ
 
 from ._times import Duration, to_seconds
 from ._tracing import continue_trace
-from .delivery import Delivery, Refused, signing_key, verify
+from .delivery import Delivery, Rejected, signing_key, verify
 from .store import MemoryStore, Store
 
 log = logging.getLogger("boomerang_sdk")
@@ -22,13 +22,13 @@ class Headers(Protocol):
     def items(self) -> Iterable[tuple[str, str]]: ...
 
 
-class Answer(NamedTuple):
+class ReceiverResponse(NamedTuple):
     """The HTTP response to a delivery.
 
     The field order matches both Flask's view return value and Starlette's `Response` arguments.
     """
 
-    text: str
+    body: str
     status: int
     headers: dict[str, str]
 
@@ -41,7 +41,7 @@ class Receiver:
     the last one it saw. An exception in the handler fails the attempt, and Boomerang retries
     according to the task's retry policy.
 
-    secrets: the `secret` of the tasks' callback. Pass several while rotating secrets.
+    secrets: the secrets of the tasks' callback or destination. Pass several while rotating secrets.
     store: holds the deduplication state. Default: a `MemoryStore`, which is lost on restart.
     tolerance: maximum difference between a signature's timestamp and the current time.
     """
@@ -52,17 +52,17 @@ class Receiver:
         *,
         secrets: Union[str, Sequence[str]],
         store: Optional[Store] = None,
-        tolerance: Duration = 300.0,
+        tolerance: Duration = "5m",
     ) -> None:
         self._handler = handler
         self._keys = [signing_key(secret) for secret in ([secrets] if isinstance(secrets, str) else secrets)]
         if not self._keys:
             raise ValueError("secrets is empty: at least one secret is required to verify deliveries")
         self._store: Store = MemoryStore() if store is None else store
-        self._tolerance = to_seconds(tolerance)
+        self._tolerance = to_seconds(tolerance, "tolerance")
 
-    def read(self, headers: Headers, body: bytes) -> Delivery:
-        """Verifies and parses a request, or raises `Refused`. Does not call the handler.
+    def verify(self, headers: Headers, body: bytes) -> Delivery:
+        """Verifies and parses a request, or raises `Rejected`. Does not call the handler.
 
         Use this if you deduplicate deliveries yourself.
         """
@@ -71,45 +71,45 @@ class Receiver:
         delivery = Delivery.of(lowercase, body)
         # The key comes from unsigned headers, which a replay could change to evade deduplication.
         if delivery.key != lowercase["webhook-id"]:
-            raise Refused("webhook-id does not match the X-Boomerang headers", status=401)
+            raise Rejected("webhook-id does not match the X-Boomerang headers", status=401)
         return delivery
 
-    def answer(self, headers: Headers, body: bytes) -> Answer:
+    def handle(self, headers: Headers, body: bytes) -> ReceiverResponse:
         """Handles one request and returns the response to send. `body` must be the raw bytes."""
-        coroutine = self.answer_async(headers, body)
+        coroutine = self.handle_async(headers, body)
         try:
             coroutine.send(None)
         except StopIteration as stop:
-            response: Answer = stop.value
+            response: ReceiverResponse = stop.value
             return response
         coroutine.close()
-        raise TypeError("the handler or store is asynchronous: call answer_async instead of answer")
+        raise TypeError("the handler or store is asynchronous: call handle_async instead of handle")
 
-    async def answer_async(self, headers: Headers, body: bytes) -> Answer:
-        """Like `answer`, but supports an `async` handler or store."""
+    async def handle_async(self, headers: Headers, body: bytes) -> ReceiverResponse:
+        """Like `handle`, but supports an `async` handler or store."""
         try:
-            delivery = self.read(headers, body)
-        except Refused as refused:
-            log.warning("delivery rejected: %s", refused)
-            return _rejection(refused)
+            delivery = self.verify(headers, body)
+        except Rejected as rejected:
+            log.warning("delivery rejected: %s", rejected)
+            return _rejection(rejected)
         claim = await _maybe_await(self._store.claim(delivery))
         if claim == "done":
             return _ACKNOWLEDGED
         if claim == "stale":
-            return _rejection(Refused("stale delivery: the same or a newer attempt of this occurrence was already received", status=409))
+            return _rejection(Rejected("stale delivery: the same or a newer attempt of this occurrence was already received", status=409))
         if claim == "busy":
-            return _rejection(Refused("an earlier attempt of this occurrence is still being handled", status=503, retry_after=1))
+            return _rejection(Rejected("an earlier attempt of this occurrence is still being handled", status=503, retry_after="1s"))
         succeeded = False
         try:
             with continue_trace(delivery.traceparent):
                 await _maybe_await(self._handler(delivery))
             succeeded = True
             return _ACKNOWLEDGED
-        except Refused as refused:
-            return _rejection(refused)
+        except Rejected as rejected:
+            return _rejection(rejected)
         except Exception as error:
             log.exception("handler failed for delivery %s", delivery.key)
-            return _rejection(Refused(f"the handler failed: {type(error).__name__}", status=500))
+            return _rejection(Rejected(f"the handler failed: {type(error).__name__}", status=500))
         finally:
             # Release the claim on cancellation too, or every retry would be rejected as busy.
             await _maybe_await(self._store.done(delivery, succeeded))
@@ -121,27 +121,24 @@ class Receiver:
         size = int(environ.get("CONTENT_LENGTH") or 0)
         if size < 0:
             # `read` would take a negative size to mean no limit.
-            response = _rejection(Refused("Content-Length is negative", status=400))
+            response = _rejection(Rejected("Content-Length is negative", status=400))
         elif size > _BODY_BYTES_MAX:
-            response = _rejection(Refused("request body exceeds the 16 MiB payload limit", status=413))
+            response = _rejection(Rejected("request body exceeds the 16 MiB payload limit", status=413))
         else:
-            response = self.answer(headers, environ["wsgi.input"].read(size))
-        start_response(f"{response.status} {responses.get(response.status, 'Refused')}", [*response.headers.items()])
-        return [response.text.encode()]
+            response = self.handle(headers, environ["wsgi.input"].read(size))
+        start_response(f"{response.status} {responses.get(response.status, 'Rejected')}", [*response.headers.items()])
+        return [response.body.encode()]
 
 
 # The largest payload that Boomerang delivers.
 _BODY_BYTES_MAX = 16 * 1024 * 1024
 
-_ACKNOWLEDGED = Answer("", 204, {})
+_ACKNOWLEDGED = ReceiverResponse("", 204, {})
 
 
 async def _maybe_await(value: Any) -> Any:
     return await value if inspect.isawaitable(value) else value
 
 
-def _rejection(refused: Refused) -> Answer:
-    headers = {"Content-Type": "text/plain; charset=utf-8"}
-    if refused.retry_after is not None:
-        headers["Retry-After"] = str(refused.retry_after)
-    return Answer(refused.text, refused.status, headers)
+def _rejection(rejected: Rejected) -> ReceiverResponse:
+    return ReceiverResponse(str(rejected), rejected.status, {"Content-Type": "text/plain; charset=utf-8", **rejected.headers})

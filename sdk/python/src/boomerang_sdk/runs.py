@@ -7,18 +7,29 @@ from datetime import datetime
 from typing import TYPE_CHECKING, Any, Literal, Optional, TypedDict, cast
 
 from ._times import parse_timestamp
-from .types import _optional_timestamp
+from .types import CommonFilter, CreateOptions, _optional_timestamp
 
 if TYPE_CHECKING:
     from . import _wire
 
-RunState = Literal["queued", "running", "paused", "succeeded", "failed", "cancelled"]
-StepState = Literal["waiting", "ready", "running", "succeeded", "failed", "skipped", "omitted", "cancelled"]
+RunState = Literal["scheduled", "queued", "running", "waiting", "paused", "succeeded", "failed", "cancelled"]
+StepState = Literal["pending", "ready", "running", "waiting", "succeeded", "failed", "skipped", "omitted", "cancelled"]
 
 
-class RunFilter(TypedDict, total=False):
+class RunOptions(CreateOptions, total=False):
+    """Options for `create_run`."""
+
+    version: Optional[int]
+    """The workflow version. Default: the latest."""
+
+
+class RunFilter(CommonFilter, total=False):
+    """Selects the runs that match all given fields."""
+
     workflow: str
     state: RunState
+    awaiting_approval: bool
+    """If true, selects only runs with an approval step that is waiting for a decision."""
 
 
 class StepFilter(TypedDict, total=False):
@@ -60,17 +71,20 @@ class StoredWorkflow:
 
 
 @dataclass(frozen=True)
-class StartedRun:
-    """The result of `start_workflow`. A quorum of nodes has the run on disk."""
+class RunCreated:
+    """The result of `create_run`. See `Created` for the fields."""
 
     id: str
-    version: int
+    state: RunState
+    due: Optional[datetime]
     duplicate: bool
-    """True if a run with the same idempotency key already existed, so no new run was started."""
+    replaced: bool
+    version: int
+    """The workflow version that the run uses."""
 
     @classmethod
-    def of(cls, wire: _wire.WorkflowStarted) -> StartedRun:
-        return cls(id=wire["id"], version=wire["version"], duplicate=wire["duplicate"])
+    def of(cls, wire: _wire.RunCreated) -> RunCreated:
+        return cls(wire["id"], wire["state"], _optional_timestamp(wire.get("due")), wire["duplicate"], wire["replaced"], wire["version"])
 
 
 @dataclass(frozen=True)
@@ -89,7 +103,23 @@ class EventRun:
 
 
 @dataclass(frozen=True)
-class WorkflowRun:
+class WaitingStep:
+    """A step that is waiting for a client's request."""
+
+    step: str
+    kind: str
+    """`signal`, `token` or `approval`."""
+    since: datetime
+    may_decide: bool
+    """True if the step is an approval that this client may approve or reject."""
+
+    @classmethod
+    def of(cls, wire: _wire.WaitingStep) -> WaitingStep:
+        return cls(wire["step"], wire["kind"], parse_timestamp(wire["since"]), wire["may_decide"])
+
+
+@dataclass(frozen=True)
+class Run:
     """A snapshot of a workflow run."""
 
     id: str
@@ -99,7 +129,11 @@ class WorkflowRun:
     reason: Optional[str]
     """Why the run failed or was cancelled."""
     client: str
+    name: Optional[str]
+    labels: dict[str, str]
+    key: Optional[str]
     created: datetime
+    due: datetime
     started: Optional[datetime]
     ended: Optional[datetime]
     input: Any
@@ -109,9 +143,11 @@ class WorkflowRun:
     started_by: str
     steps: dict[str, int]
     """Number of steps in each state, including child steps."""
+    waiting_for: list[WaitingStep]
+    """The first 16 steps that are waiting for a signal, a step token or an approval."""
 
     @classmethod
-    def of(cls, wire: _wire.WorkflowRun) -> WorkflowRun:
+    def of(cls, wire: _wire.Run) -> Run:
         return cls(
             id=wire["id"],
             workflow=wire["workflow"],
@@ -119,7 +155,11 @@ class WorkflowRun:
             state=wire["state"],
             reason=wire.get("reason"),
             client=wire["client"],
+            name=wire.get("name"),
+            labels=wire["labels"],
+            key=wire.get("key"),
             created=parse_timestamp(wire["created"]),
+            due=parse_timestamp(wire["due"]),
             started=_optional_timestamp(wire.get("started")),
             ended=_optional_timestamp(wire.get("ended")),
             input=wire.get("input"),
@@ -127,6 +167,7 @@ class WorkflowRun:
             concurrency_key=wire.get("concurrency_key"),
             started_by=wire["started_by"],
             steps=cast("dict[str, int]", wire["steps"]),
+            waiting_for=[WaitingStep.of(item) for item in wire["waiting_for"]],
         )
 
 
@@ -151,9 +192,11 @@ class RunStep:
     job: Optional[str]
     child_run: Optional[str]
     children: int
+    compensates: Optional[str]
+    """If the step is a compensation, the ID of the step that it undoes."""
 
     @classmethod
-    def of(cls, wire: _wire.WorkflowStep) -> RunStep:
+    def of(cls, wire: _wire.Step) -> RunStep:
         return cls(
             id=wire["id"],
             kind=wire["kind"],
@@ -169,11 +212,12 @@ class RunStep:
             job=wire.get("job"),
             child_run=wire.get("child_run"),
             children=wire["children"],
+            compensates=wire.get("compensates"),
         )
 
 
 @dataclass(frozen=True)
-class RunEntry:
+class RunHistoryEntry:
     """An entry in a run's history."""
 
     at: datetime
@@ -183,16 +227,20 @@ class RunEntry:
     client: Optional[str]
 
     @classmethod
-    def of(cls, wire: _wire.WorkflowHistoryEntry) -> RunEntry:
+    def of(cls, wire: _wire.RunHistoryEntry) -> RunHistoryEntry:
         return cls(
             at=parse_timestamp(wire["at"]), step=wire.get("step"), what=wire["what"], reason=wire.get("reason"), client=wire.get("client")
         )
 
 
 @dataclass(frozen=True)
-class CancelledRun:
-    """The steps that were cancelled. The lists may be truncated, but the counts are exact."""
+class RunCancelled:
+    """The result of `cancel_run`. The lists may be truncated, but the counts are exact."""
 
+    state: RunState
+    """`running` until the run's compensations and `finally` step have finished."""
+    in_flight: bool
+    """True if a step may still be executing, or may have been delivered."""
     not_started: list[str]
     """Steps that had not started and never will."""
     possibly_in_flight: list[str]
@@ -202,12 +250,14 @@ class CancelledRun:
     in_progress: bool
     """True if the cancellation is durable but has not reached every step yet.
 
-    The lists are then empty. Call `cancel_workflow_run` again to get them.
+    The lists are then empty. Call `cancel_run` again to get them.
     """
 
     @classmethod
-    def of(cls, wire: _wire.WorkflowCancelled) -> CancelledRun:
+    def of(cls, wire: _wire.RunCancelled) -> RunCancelled:
         return cls(
+            state=wire["state"],
+            in_flight=wire["in_flight"],
             not_started=wire["not_started"],
             possibly_in_flight=wire["possibly_in_flight"],
             not_started_count=wire["not_started_count"],

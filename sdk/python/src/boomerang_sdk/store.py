@@ -8,10 +8,10 @@ from typing import Awaitable, Literal, Protocol, Union
 
 from .delivery import Delivery, Fence
 
-Claim = Literal["yours", "done", "busy", "stale"]
+Claim = Literal["acquired", "done", "busy", "stale"]
 """The result of `Store.claim`.
 
-- `yours`: the caller must handle the delivery now.
+- `acquired`: the caller must handle the delivery now.
 - `done`: a delivery with this key has already succeeded.
 - `busy`: a delivery with this key is being handled.
 - `stale`: a delivery with this key and an equal or higher fencing token arrived earlier.
@@ -21,7 +21,7 @@ Claim = Literal["yours", "done", "busy", "stale"]
 class Store(Protocol):
     """Tracks deliveries by `key`, so that none is handled again after it has succeeded.
 
-    After `claim` returns `yours`, it must not return `yours` for that key again until `done` is
+    After `claim` returns `acquired`, it must not do so for that key again until `done` is
     called. A store that several processes share must also recover from a crash between the two
     calls, for example by expiring claims that are older than the longest handler run.
     """
@@ -55,7 +55,7 @@ class MemoryStore:
             highest_fence = self._busy.get(key, finished_fence)
             if highest_fence is not None and fence <= highest_fence:
                 return "stale"
-            claim: Claim = "busy" if key in self._busy else "yours"
+            claim: Claim = "busy" if key in self._busy else "acquired"
             self._busy[key] = fence
             return claim
 

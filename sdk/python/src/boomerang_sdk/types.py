@@ -1,4 +1,4 @@
-"""Types for tasks, schedules, dead letters and events.
+"""Types for tasks, dead letters and events, and those that tasks, jobs and runs share.
 
 Inputs are typed dictionaries, and results are dataclasses.
 """
@@ -14,35 +14,33 @@ from ._times import Duration, Instant, parse_duration, parse_timestamp
 
 if TYPE_CHECKING:
     from . import _wire
+    from .jobs import JobTemplate
 
-State = Literal["scheduled", "retrying", "out", "paused"]
+State = Literal["scheduled", "queued", "running", "retrying", "waiting", "paused", "succeeded", "failed", "cancelled"]
+"""The state of a task, job or run."""
+TaskState = Literal["scheduled", "queued", "running", "retrying", "paused", "succeeded", "failed", "cancelled"]
+OnConflict = Literal["keep", "replace", "reject"]
 Missed = Literal["once", "skip", "all"]
+Overlap = Literal["buffer_one", "skip", "buffer_all", "allow", "cancel_previous"]
 Backoff = Literal["fixed", "exponential"]
-Outcome = Literal["unknown", "acknowledged", "dead", "cancelled", "skipped", "merged"]
-Change = Literal["made", "replaced", "none"]
+Outcome = Literal["unknown", "succeeded", "failed", "cancelled", "skipped", "merged"]
 EventKind = Literal[
-    "unknown", "registered", "changed", "paused", "resumed", "cancelled",
-    "dispatched", "acknowledged", "retried", "dead", "missed", "leads", "leads_no_more", "node_up", "node_down",
-    "worker_up", "worker_dead", "run_started", "run_changed", "run_ended",
+    "unknown", "created", "changed", "paused", "resumed", "cancelled", "dispatched", "succeeded", "retried", "failed", "missed",
+    "leadership_gained", "leadership_lost", "node_up", "node_down", "worker_up", "worker_dead", "run_started", "run_changed", "run_ended",
 ]  # fmt: skip
 
 
-class _CallbackUrl(TypedDict):
+class _CallbackSettings(TypedDict, total=False):
     url: str
-
-
-class Callback(_CallbackUrl, total=False):
-    """Where a task is delivered.
-
-    `url` starts with `http://`, `https://`, `grpc://`, `tcp://`, `udp://`, `queue://` or
-    `workflow://`.
+    """Starts with `http://`, `https://`, `grpc://`, `tcp://`, `udp://`, `queue://`, `workflow://`
+    or `destination://`.
     """
-
-    secret: str
-    """HTTP only: the secret that signs deliveries. The API never returns it.
-
-    Either `whsec_` followed by base64, or any other string of up to 256 bytes.
-    """
+    destination: str
+    """Name of a destination, instead of `url`. It is looked up for each attempt."""
+    path: str
+    """Appended to the destination's URL, such as `/orders/17`."""
+    method: str
+    """HTTP only: `POST` (the default), `PUT`, `PATCH`, `DELETE` or `GET`."""
     timeout: Duration
     """How long the receiver has to respond. Default: the node's setting, normally 10 s."""
     acknowledge: bool
@@ -51,6 +49,27 @@ class Callback(_CallbackUrl, total=False):
     """Plaintext HTTP only: use HTTP/2 with prior knowledge."""
     follow_redirects: bool
     """HTTP only. By default, a redirect fails the attempt."""
+
+
+class Callback(_CallbackSettings, total=False):
+    """Where and how a task is delivered. Set either `url` or `destination`.
+
+    A URL string is accepted wherever this type is.
+    """
+
+    headers: Mapping[str, str]
+    """HTTP only: additional request headers. The API never returns their values."""
+    secret: str
+    """HTTP only: the secret that signs deliveries. The API never returns it.
+
+    Either `whsec_` followed by base64, or any other string of up to 256 bytes.
+    """
+
+
+class CallbackDetails(_CallbackSettings, total=False):
+    """A stored callback, without its secret and header values."""
+
+    header_names: list[str]
 
 
 class _RetryAttempts(TypedDict):
@@ -74,17 +93,20 @@ class Retry(_RetryAttempts, total=False):
 
 
 class Timetable(TypedDict, total=False):
-    """Rules for a task's due times.
+    """Rules for a schedule's due times.
 
-    The task is due at every time that matches `cron`, `every` or `at` and no `except_*` rule.
+    The schedule is due at every time that matches `cron`, `every` or `at` and no `except_*` rule.
     """
 
-    cron: Union[str, Sequence[str]]
-    """One or more cron expressions with five fields, or six with seconds first."""
-    every: Sequence[Mapping[Literal["interval", "phase"], Duration]]
-    """Intervals, counted from the timetable's start, or from the Unix epoch if `phase` is set."""
+    cron: str
+    """A cron expression with five fields, or six with seconds first. `;` separates several."""
+    every: Duration
+    """An interval, counted from `start` or else from the creation of the schedule."""
+    phase: Duration
+    """Counts `every` from the Unix epoch plus this offset instead."""
     at: Sequence[Instant]
-    except_cron: Sequence[str]
+    except_cron: str
+    """Excludes the times that match this cron expression. `;` separates several."""
     except_schedules: Sequence[str]
     """Names of other schedules of the same client, whose due times are excluded."""
     except_dates: Sequence[str]
@@ -101,35 +123,55 @@ class Timetable(TypedDict, total=False):
     spread: Duration
     """Delays each occurrence by a deterministic offset of up to this duration."""
     start: Instant
-    end: Instant
+    until: Instant
     count: int
     missed: Missed
     missed_max: int
     grace: Duration
     """How late an occurrence may start before it counts as missed."""
-    overlap: Literal["buffer_one", "skip", "buffer_all", "allow", "cancel_previous"]
+    overlap: Overlap
     """What to do if the previous occurrence is unfinished at a due time. Default: `buffer_one`."""
     buffer_max: int
 
 
-class ScheduleOptions(TypedDict, total=False):
-    """Options for schedules and tasks. `None` is the same as omitting the option."""
+class CreateOptions(TypedDict, total=False):
+    """Options for creating a task, job or run. `None` is the same as omitting the option."""
 
+    name: Optional[str]
+    """A human-readable name to search by, of up to 128 bytes. Need not be unique."""
+    labels: Optional[Mapping[str, str]]
+    """Up to 16 key-value pairs to filter by."""
     delay: Optional[Duration]
-    """Time from now until the task is due. Without any timing option, it is due immediately."""
+    """Time from now until the item is due. By default, it is due immediately."""
     due: Optional[Instant]
     """An absolute due time, instead of `delay`. A time in the past is due immediately."""
+    idempotency_key: Optional[str]
+    """Repeating a request with the same idempotency key returns the original item.
+
+    By default, the client generates a random one for each call. Pass your own to deduplicate across
+    calls and processes.
+    """
+    key: Optional[str]
+    """Your own name for the item, such as `order-17`. Methods accept `key:order-17` as its ID.
+
+    At most one unfinished item has the key, per client and per queue or workflow.
+    """
+    on_conflict: Optional[OnConflict]
+    """What to do if an unfinished item has the `key`.
+
+    `keep` (the default) returns that item, and `reject` raises `Conflict`. `replace` replaces its
+    content and due time. If it has already started, it finishes, and a new item follows it.
+    """
+
+
+class TaskOptions(CreateOptions, total=False):
+    """Options for `create_task`."""
+
     every: Optional[Duration]
-    """Repeats the task at this interval.
+    """Repeats the task at this interval. For cron expressions, use `put_schedule`.
 
     The first occurrence is one interval from now, unless `delay` or `due` is given.
     """
-    cron: Optional[str]
-    """A cron expression, instead of `every`. Options marked "With `every`" also apply to `cron`."""
-    zone: Optional[str]
-    """The time zone for `cron`. Default: UTC."""
-    timetable: Optional[Timetable]
-    """Advanced timing, such as several cron expressions. Replaces all other timing options."""
     count: Optional[int]
     """With `every`: the task finishes after this many due times."""
     until: Optional[Instant]
@@ -141,9 +183,9 @@ class ScheduleOptions(TypedDict, total=False):
     """
     missed_max: Optional[int]
     """With `missed="all"`: how many of the most recent missed occurrences to run. Default: 100."""
-    overlap: Optional[bool]
-    """With `every`: start an occurrence even if the previous one is in flight or being retried."""
-    callback: Optional[Callback]
+    overlap: Optional[Literal["buffer_one", "allow"]]
+    """With `every`: `allow` starts an occurrence even if the previous one is unfinished."""
+    callback: Union[str, Callback, None]
     """Where to deliver the task. Required unless the client has a default callback."""
     retry: Optional[Retry]
     """Default: the client's retry policy.
@@ -152,8 +194,6 @@ class ScheduleOptions(TypedDict, total=False):
     """
     dead_letters: Optional[str]
     """A URL that receives a copy of each dead letter."""
-    labels: Optional[Mapping[str, str]]
-    """Up to 16 key-value pairs to filter by."""
     content_type: Optional[str]
     """The payload's content type, which is sent to the receiver.
 
@@ -161,32 +201,19 @@ class ScheduleOptions(TypedDict, total=False):
     """
     correlation_id: Optional[str]
     """Your own identifier for the task's context, such as an order ID. Sent to the receiver."""
-
-
-class TaskOptions(ScheduleOptions, total=False):
-    """Options for `schedule`: all of `ScheduleOptions`, plus a name and an idempotency key."""
-
-    name: Optional[str]
-    """A human-readable name to search by, of up to 128 bytes. Need not be unique."""
-    idempotency_key: Optional[str]
-    """Requests with the same key return the same task.
-
-    By default, the client generates a random key for each call. Pass your own to deduplicate across
-    calls and processes.
-    """
     idempotency_ttl: Optional[Duration]
     """How long your `idempotency_key` is retained. Default: one day."""
 
 
 class NewTask(TaskOptions, total=False):
-    """One task for `schedule_many`."""
+    """One task for `create_tasks`."""
 
     payload: Any
     """`str`, `bytes` or any JSON-serializable value."""
 
 
-class TaskChange(TypedDict, total=False):
-    """The fields that `change_task` updates. Omitted fields keep their values."""
+class TaskUpdate(TypedDict, total=False):
+    """The fields that `update_task` updates. Omitted fields keep their values."""
 
     payload: Any
     content_type: Optional[str]
@@ -194,30 +221,39 @@ class TaskChange(TypedDict, total=False):
     """Time from now until the next occurrence. Later occurrences follow at the task's interval."""
     due: Optional[Instant]
     """The due time of the next occurrence, instead of `delay`."""
-    callback: Optional[Callback]
-    """Replaces the whole callback, including its secret."""
+    callback: Union[str, Callback, None]
+    """Replaces the whole callback, including its secret and headers."""
     retry: Optional[Retry]
     dead_letters: Optional[str]
     """A URL that receives a copy of each dead letter. An empty string turns the copies off."""
 
 
-class TaskFilter(TypedDict, total=False):
+class CommonFilter(TypedDict, total=False):
+    """The filter fields that tasks, jobs and runs share."""
+
+    finished: bool
+    """Selects items that have succeeded, failed or been cancelled, or the others. Default: both."""
+    name: str
+    """The exact name."""
+    name_prefix: str
+    label: Union[str, Sequence[str]]
+    """`key=value` or `key=prefix*`. If several are given, an item must match all of them."""
+    key: str
+    client: str
+    """Name of the client that owns the item."""
+
+
+class TaskFilter(CommonFilter, total=False):
     """Selects the tasks that match all given fields."""
 
-    client: str
-    """Name of the client that owns the task."""
-    state: State
+    state: TaskState
     recurring: bool
     due_after: Instant
     due_before: Instant
     at: Instant
-    """Starts the list at this due time. Not available for lists sorted by name."""
-    name: str
-    """Prefix of the task name. Sorts the results by name."""
+    """Starts a list at this due time. Not available for bulk changes or lists sorted by name."""
     name_part: str
-    """Substring of the task name. Sorts the results by name."""
-    label: Union[str, Sequence[str]]
-    """`key=value` or `key=prefix*`. If several are given, a task must match all of them."""
+    """Substring of the task name."""
     callback: str
     """Prefix of the callback URL, ignoring any password in the URL."""
 
@@ -228,12 +264,15 @@ DeadLetterFilter = TypedDict(
     {
         "client": str,
         "task": str,
-        "died_after": Instant,
-        "died_before": Instant,
+        "failed_after": Instant,
+        "failed_before": Instant,
         # Failure class of the last attempt, such as `refused` or `timeout`.
         "class": str,
-        # Prefix of the task name.
+        # Error message of the last attempt. Numbers and IDs in it match any others.
+        "error": str,
+        # Exact task name.
         "name": str,
+        "name_prefix": str,
         # Exact callback URL.
         "callback": str,
     },
@@ -255,33 +294,107 @@ class EventFilter(TypedDict, total=False):
 
 
 @dataclass(frozen=True)
-class Scheduled:
-    """The result of `schedule`. A quorum of nodes has the task on disk."""
+class Created:
+    """The result of creating a task, job or run. A quorum of nodes has it on disk."""
 
     id: str
-    due: datetime
+    state: Optional[State]
+    """`None` if the request repeats one whose task is no longer retained."""
+    due: Optional[datetime]
     duplicate: bool
-    """True if a task with the same idempotency key already existed, so this call stored nothing."""
+    """True if this item already had the `key` or `idempotency_key`, so nothing was stored.
+
+    That includes an item that this call created before the client retried a lost response.
+    """
+    replaced: bool
+    """True if the item replaced or follows another one with the same `key`."""
 
     @classmethod
-    def of(cls, wire: _wire.Registered) -> Scheduled:
-        return cls(wire["id"], parse_timestamp(wire["due"]), wire["duplicate"])
+    def of(cls, wire: Union[_wire.TaskCreated, _wire.JobCreated]) -> Created:
+        return cls(wire["id"], wire.get("state"), _optional_timestamp(wire.get("due")), wire["duplicate"], wire["replaced"])
 
 
 @dataclass(frozen=True)
-class SchedulePut:
-    """The result of `put_schedule`. A quorum of nodes has the schedule on disk."""
+class Rescheduled:
+    """The result of `update_job` or `update_run`."""
 
-    id: str
-    """ID of the schedule's current task."""
-    due: Optional[datetime]
-    """The next due time, or `None` while the schedule is paused."""
-    change: Change
-    """`made` (created), `replaced` (updated) or `none` (an identical schedule already existed)."""
+    due: datetime
 
     @classmethod
-    def of(cls, wire: _wire.Put) -> SchedulePut:
-        return cls(wire["id"], _optional_timestamp(wire.get("due")), wire["change"])
+    def of(cls, wire: _wire.Rescheduled) -> Rescheduled:
+        return cls(parse_timestamp(wire["due"]))
+
+
+@dataclass(frozen=True)
+class Cancelled:
+    """The result of cancelling a task, job or run."""
+
+    state: State
+    """`cancelled`, or `running` until a job's worker has stopped or a run has cleaned up."""
+    in_flight: bool
+    """True if an attempt or step may still be executing, or may have been delivered."""
+
+    @classmethod
+    def of(cls, wire: Union[_wire.TaskCancelled, _wire.JobCancelled]) -> Cancelled:
+        return cls(wire["state"], wire["in_flight"])
+
+
+@dataclass(frozen=True)
+class Retried:
+    """The result of retrying a task, job or run."""
+
+    state: State
+    due: datetime
+
+    @classmethod
+    def of(cls, wire: Union[_wire.TaskRetried, _wire.JobRetried, _wire.RunRetried]) -> Retried:
+        return cls(wire["state"], parse_timestamp(wire["due"]))
+
+
+@dataclass(frozen=True)
+class BulkChange:
+    """The progress of cancelling or retrying all items that match a filter."""
+
+    id: str
+    client: str
+    resource: str
+    """`tasks`, `jobs` or `runs`."""
+    action: str
+    dry_run: bool
+    state: str
+    """`running`, then `done`, `stopped` or `failed`."""
+    found: int
+    """Matching items that needed the action. This is the result of a dry run."""
+    done: int
+    not_found: int
+    """Items that finished between being found and being changed."""
+    too_late: int
+    """Items that were not changed because an attempt may be in flight."""
+    rejected: int
+    """Items that were not changed because of a quota or a conflict."""
+    started: datetime
+    updated: datetime
+    error: Optional[str]
+    """Why the bulk change failed or is stalled."""
+
+    @classmethod
+    def of(cls, wire: _wire.BulkChange) -> BulkChange:
+        return cls(
+            id=wire["id"],
+            client=wire["client"],
+            resource=wire["resource"],
+            action=wire["action"],
+            dry_run=wire["dry_run"],
+            state=wire["state"],
+            found=wire["found"],
+            done=wire["done"],
+            not_found=wire["not_found"],
+            too_late=wire["too_late"],
+            rejected=wire["rejected"],
+            started=parse_timestamp(wire["started"]),
+            updated=parse_timestamp(wire["updated"]),
+            error=wire.get("error"),
+        )
 
 
 @dataclass(frozen=True)
@@ -293,7 +406,7 @@ class Triggered:
     due: datetime
 
     @classmethod
-    def of(cls, wire: _wire.Triggered) -> Triggered:
+    def of(cls, wire: _wire.TriggerResult) -> Triggered:
         return cls(wire["id"], parse_timestamp(wire["due"]))
 
 
@@ -303,54 +416,95 @@ class Failure:
 
     kind: str
     """Such as `refused`, `timeout` or `bad_status`. `DeadLetterFilter` calls this `class`."""
-    text: str
+    error: str
     at: Optional[datetime]
+    http_status: Optional[int]
+    response_body: Optional[str]
+    """The first 1,024 bytes of an HTTP receiver's response."""
 
     @classmethod
     def of(cls, wire: Optional[_wire.AttemptFailure]) -> Optional[Failure]:
-        return cls(wire["class"], wire["text"], _optional_timestamp(wire.get("at"))) if wire else None
+        if not wire:
+            return None
+        return cls(wire["class"], wire["error"], _optional_timestamp(wire.get("at")), wire.get("http_status"), wire.get("response_body"))
+
+
+@dataclass(frozen=True)
+class TaskAttempt:
+    """One try to deliver an occurrence. See `Failure` for the fields of a failed attempt."""
+
+    occurrence: int
+    """Counted from 0."""
+    attempt: int
+    """Counted from 1."""
+    state: TaskState
+    """`running`, `succeeded`, `failed` or `cancelled`."""
+    started: Optional[datetime]
+    ended: Optional[datetime]
+    kind: Optional[str]
+    error: Optional[str]
+    http_status: Optional[int]
+    response_body: Optional[str]
+
+    @classmethod
+    def of(cls, wire: _wire.TaskAttempt) -> TaskAttempt:
+        return cls(
+            occurrence=wire["occurrence"],
+            attempt=wire["attempt"],
+            state=wire["state"],
+            started=_optional_timestamp(wire.get("started")),
+            ended=_optional_timestamp(wire.get("ended")),
+            kind=wire.get("class"),
+            error=wire.get("error"),
+            http_status=wire.get("http_status"),
+            response_body=wire.get("response_body"),
+        )
 
 
 @dataclass(frozen=True)
 class Task:
-    """A snapshot of a task. The state `out` means that an attempt is in flight."""
+    """A snapshot of a task. A finished task has no payload."""
 
     id: str
     client: str
-    state: State
+    state: TaskState
     version: int
-    """Increases with each change. Pass it to `change_task` as `expected_version`."""
+    """Increases with each change. Pass it to `update_task` as `expected_version`."""
     name: Optional[str]
     schedule: bool
     """True if the task is a schedule, which its client can address by `name`."""
     labels: dict[str, str]
+    key: Optional[str]
+    created: datetime
     due: Optional[datetime]
     """The next due time, or `None` while the task is paused."""
+    ended: Optional[datetime]
     first_due: datetime
     every: Optional[timedelta]
     timetable: Optional[Timetable]
-    """Can be passed back unchanged as the `timetable` option."""
+    """Set if the task is a schedule."""
     pause_note: Optional[str]
     missed: Optional[Missed]
-    overlap: bool
+    overlap: Optional[Overlap]
     count: Optional[int]
     until: Optional[datetime]
     occurrence: int
     """The next occurrence, counted from 0."""
     attempt: int
     """The attempt that is next or in flight, counted from 1."""
-    callback: Optional[Callback]
-    """Can be passed back as the `callback` option, but never includes the secret."""
+    callback: Optional[CallbackDetails]
+    job: Optional[JobTemplate]
+    """The job that a schedule submits."""
     retry: Optional[Retry]
     dead_letters: Optional[str]
     last_failure: Optional[Failure]
-    """Why the previous attempt failed. Set while the occurrence is being retried."""
+    """Why the last attempt failed."""
     payload: Any
     """The payload in its original type: `str`, `bytes` or a JSON value."""
     content_type: Optional[str]
     correlation_id: Optional[str]
     traceparent: Optional[str]
-    """The trace and span in which the task was scheduled."""
+    """The trace and span in which the task was created."""
 
     @classmethod
     def of(cls, wire: _wire.Task) -> Task:
@@ -362,18 +516,22 @@ class Task:
             name=wire.get("name"),
             schedule=wire.get("schedule", False),
             labels=wire["labels"],
+            key=wire.get("key"),
+            created=parse_timestamp(wire["created"]),
             due=_optional_timestamp(wire.get("due")),
+            ended=_optional_timestamp(wire.get("ended")),
             first_due=parse_timestamp(wire["first_due"]),
             every=_optional_duration(wire.get("every")),
             timetable=cast(Optional[Timetable], wire.get("timetable")),
             pause_note=wire.get("pause_note"),
             missed=wire.get("missed"),
-            overlap=wire.get("overlap", False),
+            overlap=wire.get("overlap"),
             count=wire.get("count"),
             until=_optional_timestamp(wire.get("until")),
             occurrence=wire["occurrence"],
             attempt=wire["attempt"],
             callback=_callback(wire.get("callback")),
+            job=_job_template(wire.get("job")),
             retry=_retry(wire.get("retry")),
             dead_letters=wire.get("dead_letters"),
             last_failure=Failure.of(wire.get("last_failure")),
@@ -385,13 +543,15 @@ class Task:
 
 
 @dataclass(frozen=True)
-class Changed:
+class Updated:
+    """The result of `update_task`."""
+
     version: int
     due: Optional[datetime]
     """The due time after the change, or `None` while the task is paused."""
 
     @classmethod
-    def of(cls, wire: _wire.Changed) -> Changed:
+    def of(cls, wire: _wire.TaskUpdated) -> Updated:
         return cls(wire["version"], _optional_timestamp(wire.get("due")))
 
 
@@ -406,7 +566,7 @@ class Paused:
     """The attempt that may still be in flight despite the pause, counted from 1."""
 
     @classmethod
-    def of(cls, wire: _wire.Paused) -> Paused:
+    def of(cls, wire: _wire.PauseResult) -> Paused:
         return cls(wire["paused"], _optional_timestamp(wire.get("due")), wire.get("attempt_in_flight"))
 
 
@@ -458,11 +618,13 @@ class DeadLetter:
     labels: dict[str, str]
     occurrence: int
     due: datetime
-    died: datetime
+    failed: datetime
     attempts: int
     failure: Optional[Failure]
     """Why the last attempt failed."""
-    callback: Optional[Callback]
+    callback: Optional[CallbackDetails]
+    job: Optional[JobTemplate]
+    """The job that a schedule submits."""
     retry: Optional[Retry]
     destination: Optional[str]
     """The URL that receives a copy of the dead letter."""
@@ -483,10 +645,11 @@ class DeadLetter:
             labels=wire["labels"],
             occurrence=wire["occurrence"],
             due=parse_timestamp(wire["due"]),
-            died=parse_timestamp(wire["died"]),
+            failed=parse_timestamp(wire["failed"]),
             attempts=wire["attempts"],
             failure=Failure.of(wire.get("failure")),
             callback=_callback(wire.get("callback")),
+            job=_job_template(wire.get("job")),
             retry=_retry(wire.get("retry")),
             destination=wire.get("destination"),
             copy=wire.get("copy"),
@@ -508,7 +671,7 @@ class Replayed:
     """
 
     @classmethod
-    def of(cls, wire: _wire.ReplayedLetter) -> Replayed:
+    def of(cls, wire: _wire.ReplayedDeadLetter) -> Replayed:
         return cls(wire["id"], wire.get("task"))
 
 
@@ -526,7 +689,7 @@ class Event:
     """Normally 1. For a summary event, the number of events that it stands for.
 
     When a client causes too many events to report individually, the excess of each kind is reported
-    as one summary per second. A summary has no `task`, `group`, `worker` or `about_node`.
+    as one summary per second. A summary has no `task`, `shard`, `worker` or `about_node`.
     """
     task: Optional[str]
     client: Optional[str]
@@ -539,8 +702,10 @@ class Event:
     due: Optional[datetime]
     failure: Optional[str]
     """Why the attempt failed."""
-    group: Optional[int]
-    """The Raft group whose leadership the node gained (`leads`) or lost (`leads_no_more`)."""
+    correlation_id: Optional[str]
+    """The correlation ID of the affected job."""
+    shard: Optional[int]
+    """The shard whose leadership the node gained or lost, or `None` for the system shard."""
     about_node: Optional[int]
     """The subject of a `node_up` or `node_down` event."""
     worker: Optional[str]
@@ -562,7 +727,8 @@ class Event:
             attempt=wire.get("attempt"),
             due=_optional_timestamp(wire.get("due")),
             failure=wire.get("failure"),
-            group=wire.get("group"),
+            correlation_id=wire.get("correlation_id"),
+            shard=wire.get("shard"),
             about_node=wire.get("about_node"),
             worker=wire.get("worker"),
         )
@@ -578,7 +744,7 @@ class EventPage:
     """Pass this as `after` to get the next page."""
 
     @classmethod
-    def of(cls, wire: _wire.Page) -> EventPage:
+    def of(cls, wire: _wire.Events) -> EventPage:
         return cls([Event.of(event) for event in wire["events"]], wire["next"])
 
 
@@ -586,7 +752,7 @@ def _optional_timestamp(wire: Optional[Union[int, str]]) -> Optional[datetime]:
     return None if wire is None else parse_timestamp(wire)
 
 
-def _optional_duration(wire: Optional[Union[int, str]]) -> Optional[timedelta]:
+def _optional_duration(wire: Optional[str]) -> Optional[timedelta]:
     return None if wire is None else parse_duration(wire)
 
 
@@ -597,9 +763,15 @@ def _decode_field(wire: Mapping[str, Any], name: str) -> Any:
 
 # A cast is enough here and in `_retry`: the API returns durations as strings like '10s', which are
 # valid `Duration` values.
-def _callback(wire: Optional[_wire.Callback]) -> Optional[Callback]:
-    return cast(Optional[Callback], wire)
+def _callback(wire: Optional[_wire.CallbackDetails]) -> Optional[CallbackDetails]:
+    return cast(Optional[CallbackDetails], wire)
 
 
-def _retry(wire: Optional[_wire.Retry]) -> Optional[Retry]:
+def _retry(wire: Optional[_wire.RetryPolicy]) -> Optional[Retry]:
     return cast(Optional[Retry], wire)
+
+
+def _job_template(wire: Optional[Mapping[str, Any]]) -> Optional[JobTemplate]:
+    if wire and "payload_base64" in wire:
+        wire = {"payload": _decode_field(wire, "payload"), **{name: wire[name] for name in wire if name != "payload_base64"}}
+    return cast("Optional[JobTemplate]", wire)
