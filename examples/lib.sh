@@ -15,13 +15,25 @@ LOOPBACK=127.$(($$ / 256 % 254 + 1)).$(($$ % 256))
 export PATH="$BIN:$PATH" PYTHONDONTWRITEBYTECODE=1 PYTHONUNBUFFERED=1
 
 pids=
-cleanup() {
-    status=$?
-    trap '' INT TERM
+stop_processes() {
     for pid in $pids; do
         kill "$pid" 2>/dev/null || true
         wait "$pid" 2>/dev/null || true
     done
+    pids=
+}
+
+# An example redefines this to remove its definitions from the node at BOOMERANG_URL.
+remove_definitions() { :; }
+
+uses_existing_node=
+cleanup() {
+    status=$?
+    trap '' INT TERM
+    stop_processes
+    if [ -n "$uses_existing_node" ] && ! remove_definitions >"$WORK/cleanup.log" 2>&1; then
+        [ $status != 0 ] || status=1
+    fi
     if [ $status != 0 ]; then
         find "$WORK" -maxdepth 1 -name '*.log' -size +0 -exec tail -v -n 20 {} + >&2
     fi
@@ -84,6 +96,7 @@ start_node() {
         nodes=$(curl -fsS "$BOOMERANG_URL/v1/nodes") ||
             fail "BOOMERANG_URL must be the URL of a running 'boomerang dev' node"
         BOOMERANG_ADDR=$(echo "$nodes" | jq -r '.nodes[0].tcp')
+        uses_existing_node=yes
     else
         require boomerang
         background boomerang dev --data-dir "$WORK/data" --tcp-addr 127.0.0.1:0 \
@@ -93,6 +106,24 @@ start_node() {
         BOOMERANG_ADDR=$(jq -r .tcp "$WORK/node.json")
     fi
     export BOOMERANG_URL BOOMERANG_ADDR
+}
+
+# From here on, standard output is also recorded for `check_output`.
+record_output() {
+    mkfifo "$WORK/pipe"
+    tee "$WORK/output" <"$WORK/pipe" &
+    tee_pid=$!
+    exec 3>&1 >"$WORK/pipe"
+}
+
+# Stops all processes. Fails unless the recorded output equals the `text` block in the README.
+check_output() {
+    stop_processes
+    exec >&3
+    wait $tee_pid
+    sed -n '/^```text$/,/^```$/{/^```/!p}' README.md |
+        diff -u --label README.md --label output - "$WORK/output" >&2 ||
+        fail "the output differs from the README"
 }
 
 # Installs the SDK and the given packages in a virtual environment, and activates it.

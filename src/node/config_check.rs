@@ -31,8 +31,8 @@ pub(crate) const INVALID: u8 = 2;
 const PREFIX: &str = "BOOMERANG_";
 /// Variables that `boomtool` and the SDKs read, or that a worker passes to a job, without
 /// [`PREFIX`]. The worker's own variables start with `WORKER_`.
-const CLIENT_VARIABLES: &str = "ADDR CA CERT CLIENT CORRELATION_ID JOB_ATTEMPT JOB_FENCE JOB_ID \
-    JOB_QUEUE JOB_WORKER KEY NAMESPACE PASSWORD PAYLOAD PROFILE PROFILES TLS TOKEN";
+const CLIENT_VARIABLES: &str = "ADDR CA CERT CERT_KEY CLIENT CORRELATION_ID JOB_ATTEMPT JOB_FENCE JOB_ID \
+    JOB_QUEUE JOB_WORKER NAMESPACE PASSWORD PAYLOAD PROFILE PROFILES TLS TOKEN";
 /// How similar a variable's name must be to be suggested, from 0 to 1.
 const SIMILARITY_MIN: f64 = 0.5;
 

@@ -59,8 +59,8 @@ fn window_counts(times: &[Instant]) -> Vec<usize> {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "ci: three nodes for 30 s"]
 async fn rate_limit_holds_across_three_nodes_and_a_failover() {
-    const RATE: u32 = 50;
     let _alone = alone();
+    const RATE: u32 = 50;
     let mut cluster = ThreeNodes::start();
     let receiver = Receiver::accepting();
     let client = admin(&cluster.nodes[0]).await;
@@ -116,9 +116,9 @@ async fn other_lateness_ms(client: &Client, receiver: &Receiver, from_ms: u64, c
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "manual: a million tasks, which takes minutes and needs an optimized build"]
 async fn manual_million_paused_tasks_use_no_memory_and_delay_no_other() {
+    let _alone = alone();
     const TASKS: usize = 1_000_000;
     const LATENESS_MAX_MS: u64 = 250;
-    let _alone = alone();
     let mut node = NodeProcess::start(&[]);
     let (paused, other) = (Receiver::accepting(), Receiver::accepting());
     let client = admin(&node).await;

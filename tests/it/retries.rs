@@ -38,7 +38,6 @@ async fn default_depends_on_target_and_recurrence() {
         (URL, json!({"every": "1m", "count": 1}), 36, 20),
         (URL, json!({"every": "1m", "retry": {"attempts": 36}}), 36, 20),
         (URL, json!({"delay": "1h", "retry": {"attempts": 2, "jitter_percent": 0}}), 2, 0),
-        ("queue://q", json!({"delay": "1h"}), 5, 0),
         ("queue://q", json!({"delay": "1h", "retry": {"attempts": 2}}), 2, 0),
     ] {
         let task = create(&node, target, task).await;

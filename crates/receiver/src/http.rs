@@ -329,7 +329,7 @@ mod tests {
             assert!(response.text().await.unwrap().starts_with(name));
         }
         assert!(recording.deliveries.lock().is_empty());
-        assert_eq!(recording.rejections.lock().len(), 5);
+        assert_eq!(recording.rejections.lock().len(), 6);
     }
 
     #[tokio::test]

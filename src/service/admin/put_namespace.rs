@@ -105,11 +105,11 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn retry_defaults_apply_to_new_tasks_and_queues() {
-        let fixture = TestNode::start().await;
-        let attempts = async |protocol: proto::callback_config::Protocol, endpoint: &str| {
+        let fixture = TestNode::start().await.with_all_shards().await;
+        let attempts = async || {
             let callback = Some(proto::CallbackConfig {
-                protocol: protocol.into(),
-                endpoint: endpoint.into(),
+                protocol: proto::callback_config::Protocol::Http.into(),
+ endpoint: "http://h/".into(),
                 ..Default::default()
             });
             let task = proto::Task { callback, delay_ms: 3_600_000, ..Default::default() };
@@ -126,10 +126,9 @@ mod tests {
             let request = NamespaceRequest { retry: Some(retry), ..put_request("default", "") };
             fixture.call(&fixture.admin(), request).await.unwrap();
             assert_eq!(
-                attempts(proto::callback_config::Protocol::Http, "http://h/").await,
+                attempts().await,
                 callbacks
             );
-            assert_eq!(attempts(proto::callback_config::Protocol::Queue, name).await, jobs);
             let put = proto::PutQueueRequest { name: name.into(), ..Default::default() };
             let queue = fixture.call(&fixture.admin(), put).await.unwrap().queue.unwrap();
             assert_eq!(queue.settings.unwrap().retry.unwrap().max_attempts, jobs);

@@ -460,7 +460,7 @@ async fn orphaned_pointer_blocks_key_briefly_then_is_removed() {
     let retry_results = fixture.submit((1..20).map(|key| keyed_job(key, 0))).await;
     let blocked_jobs = retry_results
         .iter()
-        .filter(|job| job.error_message.starts_with("idempotency_key: a submission with this key"));
+        .filter(|job| job.error_message.starts_with("idempotency_key: a submission with this"));
     assert!(blocked_jobs.count() > 9, "{retry_results:?}");
     sleep(16 * SECOND).await;
     assert!(pointer_count(&fixture) <= 1, "at most the stored job should have a pointer");

@@ -39,7 +39,7 @@ fn encoding_is_unchanged() {
         }
         writeln!(text, "log {}", HEXLOWER.encode(&hash.finalize())).unwrap();
     }
-    assert_eq!(by_tag.len(), 37, "the logs must produce rows of every kind: {:?}", by_tag.keys());
+    assert_eq!(by_tag.len(), 39, "the logs must produce rows of every kind: {:?}", by_tag.keys());
     text.extend(by_tag.into_values());
     assert_golden(concat!(env!("CARGO_MANIFEST_DIR"), "/tests/golden.txt"), &text);
 }

@@ -22,7 +22,7 @@ Examples:
     #[command(after_help = "\
 Examples:
   boomtool worker drain build-1
-  boomtool job list --worker build-1 --state running    # its remaining jobs
+  boomtool job list --worker-id build-1 --state running # its remaining jobs
   boomtool worker drain build-1 --resume")]
     Drain {
         /// Worker ID, as printed by 'worker list'

@@ -347,7 +347,7 @@ pub struct NodeStatus {
     /// An operator has asked the node to transfer its leaderships away. See `AvoidLeadership`.
     #[prost(bool, tag = "33")]
     pub avoids_leadership: bool,
-    /// Number of callback destinations that the node reaches only through another node.
+    /// Number of callback origins that the node reaches only through another node.
     #[prost(uint32, tag = "35")]
     pub destinations_relayed: u32,
     /// Number of shards that the node leads and whose delivery is paused after a restore.
@@ -562,7 +562,7 @@ pub struct AvoidLeadershipRequest {
 #[allow(clippy::all)]
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct AvoidLeadershipResponse {}
-/// Asks whether a node can connect to a callback destination. The node sends no data to it.
+/// Asks whether a node can connect to a callback origin. The node sends no data to it.
 #[allow(clippy::all)]
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct RelayProbeRequest {

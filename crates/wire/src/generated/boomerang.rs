@@ -5072,7 +5072,7 @@ pub struct ClusterNode {
     /// The node's disk is nearly full, so it accepts no new data.
     #[prost(bool, tag = "15")]
     pub disk_low: bool,
-    /// Number of callback destinations that the node reaches only through another node.
+    /// Number of callback origins that the node reaches only through another node.
     #[prost(uint32, tag = "35")]
     pub destinations_relayed: u32,
     /// Number of shards that the node leads and whose delivery is paused. See `ResumeDelivery`.
