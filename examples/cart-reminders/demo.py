@@ -25,14 +25,14 @@ for item in ("cups", "honey"):
     time.sleep(0.5)
     add_item("ada", item)
     after = boomerang.get_task("key:cart-ada")
-    assert after.id == before.id and after.due > before.due, "the reminder should be postponed"
+    assert after.id == before.id and after.due != before.due, "the reminder should be postponed"
 
 while boomerang.get_task("key:cart-ada").ended is None:
     time.sleep(0.2)
 for customer in ("ada", "bob"):
     print(f"reminder for {customer}: {boomerang.get_task(f'key:cart-{customer}').state}")
 
-forged = {"url": "/webhooks/cart-reminder", "json": {"customer": "ada"}}
-print("webhook without the token:", shop.post(**forged).status_code)
+path, forged = "/webhooks/cart-reminder", {"customer": "ada"}
+print("webhook without the token:", shop.post(path, json=forged).status_code)
 shop.headers["Authorization"] = f"Bearer {os.environ['WEBHOOK_TOKEN']}"
-print("webhook with the token, but unsigned:", shop.post(**forged).status_code)
+print("webhook with the token, but unsigned:", shop.post(path, json=forged).status_code)

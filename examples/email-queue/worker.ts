@@ -41,6 +41,7 @@ async function report(job: Job): Promise<void> {
   });
 }
 
-const worker = new Worker(boomerang, { send, report }, { queues: "example-emails", concurrency: 4 });
+const options = { queues: "example-emails", concurrency: 4 };
+const worker = new Worker(boomerang, { send, report }, options);
 process.once("SIGTERM", () => worker.stop());
 await worker.run();

@@ -4,7 +4,7 @@ import os
 import threading
 import time
 
-from boomerang_sdk import Boomerang, Worker
+from boomerang_sdk import Boomerang, RunFilter, Worker
 
 from shop import QUEUE, expired_cards, workflow
 
@@ -17,7 +17,7 @@ def place_order(**order: object) -> str:
 
 
 def approve_next_order() -> None:
-    pending = {"workflow": workflow.name, "awaiting_approval": True}
+    pending: RunFilter = {"workflow": workflow.name, "awaiting_approval": True}
     while not (run := next(boomerang.list_runs(pending), None)):
         time.sleep(0.2)
     print(f"  the manager approves {run.key}")

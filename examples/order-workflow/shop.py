@@ -42,10 +42,15 @@ def ship(job: Job, lease: Lease) -> None:
 
 QUEUE = "example-orders"
 workflow = Workflow("example-order")
-# Each job goes to the same queue, with the run's input as its payload.
-job = {"queue": QUEUE, "payload": workflow.input()}
+order = workflow.input()
 
-reserved = workflow.step("reserve", handler=reserve, **job, compensate={"handler": release, **job})
+reserved = workflow.step(
+    "reserve",
+    queue=QUEUE,
+    handler=reserve,
+    payload=order,
+    compensate={"queue": QUEUE, "handler": release, "payload": order},
+)
 approved = workflow.step(
     "approve",
     after=[reserved],
@@ -56,9 +61,10 @@ approved = workflow.step(
 charged = workflow.step(
     "charge",
     after=[approved],
+    queue=QUEUE,
     handler=charge,
-    **job,
+    payload=order,
     # A failed attempt may still have charged the card, for example if it timed out.
-    compensate={"handler": refund, **job, "include_failed": True},
+    compensate={"queue": QUEUE, "handler": refund, "payload": order, "include_failed": True},
 )
-workflow.step("ship", after=[charged], handler=ship, **job)
+workflow.step("ship", after=[charged], queue=QUEUE, handler=ship, payload=order)
