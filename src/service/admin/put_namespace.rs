@@ -109,7 +109,7 @@ mod tests {
         let attempts = async || {
             let callback = Some(proto::CallbackConfig {
                 protocol: proto::callback_config::Protocol::Http.into(),
- endpoint: "http://h/".into(),
+                endpoint: "http://h/".into(),
                 ..Default::default()
             });
             let task = proto::Task { callback, delay_ms: 3_600_000, ..Default::default() };
@@ -125,10 +125,7 @@ mod tests {
         ] {
             let request = NamespaceRequest { retry: Some(retry), ..put_request("default", "") };
             fixture.call(&fixture.admin(), request).await.unwrap();
-            assert_eq!(
-                attempts().await,
-                callbacks
-            );
+            assert_eq!(attempts().await, callbacks);
             let put = proto::PutQueueRequest { name: name.into(), ..Default::default() };
             let queue = fixture.call(&fixture.admin(), put).await.unwrap().queue.unwrap();
             assert_eq!(queue.settings.unwrap().retry.unwrap().max_attempts, jobs);
