@@ -2329,7 +2329,7 @@ export interface paths {
             cookie?: never;
         };
         /**
-         * Count dead letters by error and destination
+         * Count dead letters by error and callback
          * @description Each node examines its oldest 10,000 dead letters. The result is not paginated, so `limit` and
          *     `cursor` have no effect.
          */
@@ -2817,7 +2817,7 @@ export interface components {
         /** @description Per-client limits. Absent fields use the node's limits */
         ClientLimits: {
             delay_max?: components["schemas"]["Duration"] | null;
-            /** Format: uint64 */
+            /** Format: int64 */
             payload_bytes_max?: number | null;
             interval_min?: components["schemas"]["Duration"] | null;
         };
@@ -3314,14 +3314,14 @@ export interface components {
              */
             claim: number;
             /**
-             * Format: uint64
+             * Format: int64
              * @description Byte offset of the first chunk. Larger than requested if the earlier bytes are no longer
              *     retained
              */
             offset: number;
             chunks: components["schemas"]["LogChunk"][];
             /**
-             * Format: uint64
+             * Format: int64
              * @description `offset` for the next read
              */
             next_offset: number;
@@ -3473,7 +3473,7 @@ export interface components {
         LogAppend: {
             token: string;
             /**
-             * Format: uint64
+             * Format: int64
              * @description Byte offset in the attempt's log at which the first chunk starts
              */
             offset: number;
@@ -3614,9 +3614,11 @@ export interface components {
         /**
          * @description A job to create: a command, a container, a handler call, or only a payload
          * @example {
-         *       "command": "echo hello",
-         *       "name": "greeting",
-         *       "timeout": "1m"
+         *       "handler": "send",
+         *       "payload": {
+         *         "order": 7
+         *       },
+         *       "queue": "mail"
          *     }
          */
         NewJob: {
@@ -3792,7 +3794,7 @@ export interface components {
             start?: components["schemas"]["Timestamp"] | null;
             until?: components["schemas"]["Timestamp"] | null;
             /**
-             * Format: uint64
+             * Format: int64
              * @description Number of due times after which the schedule ends
              */
             count?: number | null;
@@ -3862,7 +3864,7 @@ export interface components {
             missed_max?: number | null;
             overlap?: components["schemas"]["OverlapPolicy"] | null;
             /**
-             * Format: uint64
+             * Format: int64
              * @description Number of due times after which the task ends
              */
             count?: number | null;
@@ -4129,7 +4131,7 @@ export interface components {
             start?: components["schemas"]["Timestamp"] | null;
             until?: components["schemas"]["Timestamp"] | null;
             /**
-             * Format: uint64
+             * Format: int64
              * @description Number of due times after which the schedule ends
              */
             count?: number | null;
@@ -4323,7 +4325,7 @@ export interface components {
              */
             concurrency_per_key?: number | null;
             /**
-             * Format: uint64
+             * Format: int64
              * @description Maximum pending jobs; 0 means no limit
              */
             max_length?: number | null;
@@ -4331,12 +4333,12 @@ export interface components {
             paused?: boolean | null;
             keep?: components["schemas"]["Duration"] | null;
             /**
-             * Format: uint64
+             * Format: int64
              * @description Size limit for finished jobs, above which the oldest are deleted early. Default: 256 MiB
              */
             keep_bytes?: number | null;
             /**
-             * Format: uint64
+             * Format: int64
              * @description Size limit for the queue's logs on each node, above which the oldest are deleted early.
              *     Default: 1 GiB
              */
@@ -4358,22 +4360,22 @@ export interface components {
          */
         Quota: {
             /**
-             * Format: uint64
+             * Format: int64
              * @description Maximum number of pending tasks: scheduled, retrying or paused
              */
             tasks?: number | null;
             /**
-             * Format: uint64
+             * Format: int64
              * @description Maximum total payload size of pending tasks, in bytes
              */
             payload_bytes?: number | null;
             /**
-             * Format: uint64
+             * Format: int64
              * @description Maximum number of stored dead letters
              */
             dead_letters?: number | null;
             /**
-             * Format: uint64
+             * Format: int64
              * @description Maximum registrations in any one second
              */
             registrations_per_second?: number | null;
@@ -4495,9 +4497,9 @@ export interface components {
          *     }
          */
         ReplicaMove: {
-            /** Format: uint64 */
+            /** Format: int64 */
             from: number;
-            /** Format: uint64 */
+            /** Format: int64 */
             to: number;
         };
         /**
@@ -4524,7 +4526,7 @@ export interface components {
              * @description CPU in thousandths of a core
              */
             cpu_millis?: number;
-            /** Format: uint64 */
+            /** Format: int64 */
             memory_bytes?: number;
             labels?: {
                 [key: string]: string;
@@ -4976,7 +4978,8 @@ export interface components {
             state: components["schemas"]["TaskState"];
             /**
              * Format: int64
-             * @description Increases each time a client changes the task. Also returned in the `ETag` header
+             * @description Increases each time a client changes the task. Also returned in the `ETag` header. 0 once
+             *     the task has finished
              */
             version: number;
             name?: string;
@@ -4989,7 +4992,7 @@ export interface components {
             created: components["schemas"]["Timestamp"];
             due?: components["schemas"]["Timestamp"] | null;
             ended?: components["schemas"]["Timestamp"] | null;
-            /** @description Due time of the first occurrence */
+            /** @description Due time of the first occurrence. Equals `due` once the task has finished */
             first_due: components["schemas"]["Timestamp"];
             every?: components["schemas"]["Duration"] | null;
             missed?: components["schemas"]["MissedPolicy"] | null;
@@ -5222,7 +5225,7 @@ export interface components {
             start?: components["schemas"]["Timestamp"] | null;
             until?: components["schemas"]["Timestamp"] | null;
             /**
-             * Format: uint64
+             * Format: int64
              * @description Number of due times after which the schedule ends
              */
             count?: number | null;
@@ -5329,7 +5332,7 @@ export interface components {
              * @description CPU in thousandths of a core
              */
             cpu_millis?: number;
-            /** Format: uint64 */
+            /** Format: int64 */
             memory_bytes?: number;
             /** @description IDs of the running jobs; only the first 256 are stored */
             jobs?: string[];
@@ -9398,6 +9401,12 @@ export interface operations {
         };
         requestBody: {
             content: {
+                /**
+                 * @example {
+                 *       "error": "the mail server is down",
+                 *       "token": "1.17"
+                 *     }
+                 */
                 "application/json": components["schemas"]["AttemptEnd"];
             };
         };
@@ -9446,6 +9455,12 @@ export interface operations {
         };
         requestBody: {
             content: {
+                /**
+                 * @example {
+                 *       "delay": "30s",
+                 *       "token": "1.17"
+                 *     }
+                 */
                 "application/json": components["schemas"]["AttemptEnd"];
             };
         };
@@ -12182,7 +12197,7 @@ export interface operations {
         };
         requestBody?: never;
         responses: {
-            /** @description The dead letter counts, grouped by error and destination */
+            /** @description The dead letter counts, grouped by error and callback */
             200: {
                 headers: {
                     [name: string]: unknown;
