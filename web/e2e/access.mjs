@@ -6,9 +6,9 @@ import { callback, PAGES, register, startRun } from "./seed.mjs";
 import { PANEL, RECEIVER } from "./servers.mjs";
 
 const WRITE_BUTTONS =
-  /^(Register|Create|Submit|Start|Edit|Pause|Run now|Cancel|Change all|Replay|Discard|Purge|Drain|Delete|Retry|Set quota|Send|Approve|Reject|Resume|Shut down|Stop|Backfill|Rotate|Revoke|Remove|Move|Rebalance)/;
+  /^(Register|Create|Start|Edit|Pause|Trigger|Reschedule|Cancel|Change all|Replay|Purge|Drain|Delete|Retry|Set quota|Send|Approve|Reject|Resume|Shut down|Stop|Backfill|Rotate|Revoke|Remove|Move|Rebalance)/;
 const OPERATOR_FORBIDDEN_BUTTONS =
-  /^(Register|Create (schedule|workflow|key)|Submit|Start|Set quota|Rotate|Revoke|Remove|Move|Rebalance)/;
+  /^(Register|Create (task|job|schedule|workflow|key|destination)|Start|Set quota|Rotate|Revoke|Remove|Move|Rebalance)/;
 
 export function accessTests() {
   uiTest(
@@ -73,7 +73,7 @@ export function accessTests() {
       await ui.open("cluster");
       await ui.expectText("You do not have permission to view this page");
       assert.equal(
-        await page.evaluate(async (task) => (await fetch(`v1/${task}`, { method: "DELETE" })).status, PAGES.task),
+        await page.evaluate(async (task) => (await fetch(`v1/${task}/cancel`, { method: "POST" })).status, PAGES.task),
         403,
       );
     },
@@ -89,7 +89,7 @@ export function accessTests() {
       await waitForState(task, "paused");
       await ui.click("Edit");
       await ui.fill({ Attempts: "7" }, ui.dialog);
-      assert.equal(await ui.dialog.getByLabel(/^(Payload|Destination)/).count(), 0);
+      assert.equal(await ui.dialog.getByLabel(/^(Payload|Callback)/).count(), 0);
       await ui.click("Edit", ui.dialog);
       await waitFor("the edit is stored", async () => (await api(`GET ${task}`)).retry?.attempts === 7);
       for (const route of Object.values(PAGES)) {
@@ -121,7 +121,7 @@ export function accessTests() {
     async (ui) => {
       await ui.open("tasks?name=trial-ends");
       await ui.expectText("Nothing matches");
-      await ui.expectText(/^0 tasks/);
+      await ui.expectText(/^0 unfinished tasks/);
       assert.equal(await ui.link("Clients").count(), 0);
     },
     "shop",
@@ -131,7 +131,7 @@ export function accessTests() {
     "a producer controls runs of its own workflow, but not runs that it only started",
     async (ui) => {
       await api("PUT workflows/refund", { steps: [{ id: "review", approval: {} }] }, "shop");
-      const started = `runs/${(await api("POST workflows/order/runs", {}, "shop")).id}`;
+      const started = `runs/${(await api("POST runs", { workflow: "order" }, "shop")).id}`;
       const authored = await startRun("refund");
       await ui.open(`${started}?step=review`);
       await ui.expectText("Ship it?");
@@ -146,7 +146,7 @@ export function accessTests() {
   uiTest("an empty namespace suggests a command to get started", async (ui) => {
     await ui.open("queues");
     await ui.fill({ Namespace: "staging" });
-    await ui.expectText("boomtool job submit");
+    await ui.expectText("boomtool job create");
   });
 
   uiTest("a namespace quota can be set and undone", async (ui) => {

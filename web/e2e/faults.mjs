@@ -23,7 +23,7 @@ const waitForHealthyShards = (description, condition = () => true) =>
 export function faultTests() {
   uiTest("a lost connection is displayed, and missed changes appear after reconnecting", async (ui) => {
     await register({ name: "offline-a" });
-    await ui.open("tasks?name=offline");
+    await ui.open("tasks?name=offline*");
     await ui.waitForConnection("live");
     routeTo(null);
     await ui.waitForConnection("lost");
@@ -59,16 +59,16 @@ export function faultTests() {
   });
 
   uiTest("a single shard is verified", async ({ page, ...ui }) => {
-    const { id } = (await waitForHealthyShards("all shards are healthy"))[1];
-    const verifiedIds = new Set();
+    const { shard } = (await waitForHealthyShards("all shards are healthy"))[1];
+    const verified = new Set();
     page.on("request", (request) => {
       const [, group] = /groups\/(\d+)\/verify/.exec(request.url()) ?? [];
-      if (group) verifiedIds.add(Number(group));
+      if (group) verified.add(Number(group));
     });
     await ui.open("cluster");
     await ui.click("Verify", ui.rows("Shards").nth(1));
     await ui.dialog.getByText("All replicas agree").waitFor({ timeout: LONG_TIMEOUT_MS });
-    assert.deepEqual([...verifiedIds], [id]);
+    assert.deepEqual([...verified], [shard]);
   });
 
   uiTest("a fourth node gets a replica, is drained and removed; shards are added", async (ui) => {
@@ -78,9 +78,9 @@ export function faultTests() {
       const loads = [1, 2, 3, 4].map((node) => all.filter((group) => hasReplicaOn(group, node)).length);
       return Math.max(...loads) - Math.min(...loads) <= 2;
     });
-    const { id } = all.find((group) => !hasReplicaOn(group, 4));
+    const index = all.findIndex((group) => !hasReplicaOn(group, 4));
     await ui.open("cluster");
-    await ui.submitDialog("Move", { "To node": "4" }, { within: ui.rows("Shards").nth(id) });
+    await ui.submitDialog("Move", { "To node": "4" }, { within: ui.rows("Shards").nth(index) });
     await ui.expectText("The replica move has started");
     const within = ui.row(new URL(nodeUrl(4)).host);
     await ui.submitDialog("Drain", {}, { within });

@@ -2,7 +2,7 @@
 import assert from "node:assert/strict";
 import { uiTest } from "./browser.mjs";
 import { api, waitForState, waitFor } from "./cluster.mjs";
-import { claim, largeLogJob, startRun } from "./seed.mjs";
+import { claim, failedJob, largeLogJob, startRun, times } from "./seed.mjs";
 
 export function jobAndWorkflowTests() {
   uiTest("a queue is created, edited, paused and purged", async (ui) => {
@@ -12,17 +12,20 @@ export function jobAndWorkflowTests() {
     await api("POST jobs", { queue: "emails", handler: "send" });
     await ui.submitDialog("Edit", { "Rate limit": "5" }, { within });
     assert.equal((await api("GET queues/emails")).settings.rate_limit, 5);
+    await ui.page.reload();
+    await ui.submitDialog("Edit", { "Rate limit": "" }, { within });
+    assert.equal((await api("GET queues/emails")).settings.rate_limit, 0);
     await ui.click("Pause", within);
     await ui.expectText("paused", within);
     await ui.undo("Paused");
     await ui.expectText("active", within);
     await ui.submitDialog("Purge", {}, { within });
-    await ui.expectText("Removed 1 job.");
+    await ui.expectText("Purged 1 job.");
   });
 
-  uiTest("a job is submitted, cancelled and retried, and its log is tailed", async (ui) => {
+  uiTest("a job is created, cancelled and retried, and its log is tailed", async (ui) => {
     await ui.open("jobs");
-    await ui.submitDialog("Submit job", { Command: "echo hello", Queue: "shell", Name: "greeting" });
+    await ui.submitDialog("Create job", { Command: "echo hello", Queue: "shell", Name: "greeting" });
     await ui.page.getByRole("heading", { name: "greeting" }).waitFor();
     await ui.submitDialog("Cancel");
     await ui.submitDialog("Retry");
@@ -30,6 +33,63 @@ export function jobAndWorkflowTests() {
     for (const line of ["first line", "second line"]) await job.print(`${line}\n`).then(() => ui.expectText(line));
     await job.report("complete");
     await ui.expectText("succeeded");
+    assert.match(await ui.rows("Attempts").first().innerText(), /succeeded/);
+  });
+
+  uiTest("the overview leads to dead workers, and to a failed job's stack trace", async (ui) => {
+    await ui.open("");
+    await ui.expectText("1 dead");
+    await ui.row("mail").waitFor();
+    await ui.link(/^Failed jobs/).click();
+    const row = ui.row("mailbox is full");
+    for (const text of ["render", "1 of 3"]) await ui.expectText(text, row);
+    await ui.open(failedJob.path);
+    await ui.expectText("smtp.send(message)");
+  });
+
+  uiTest("jobs and runs are rescheduled, and cancelled and retried in bulk", async (ui) => {
+    for (const [noun, fields] of [["job", { queue: "later", handler: "send" }], ["run", { workflow: "order" }]]) {
+      const create = async (name) => `${noun}s/${(await api(`POST ${noun}s`, { ...fields, name, delay: "1d" })).id}`;
+      const [similar, ...paths] = await Promise.all(["batch-17", ...times(2, () => "batch-1")].map(create));
+      await ui.open(similar);
+      await ui.submitDialog("Reschedule", { Delay: "3 days" });
+      assert(Date.parse((await api(`GET ${similar}`)).due) > Date.now() + 2e8);
+      await ui.open(`${noun}s?name=batch-1`);
+      await ui.submitDialog("Change all", {}, { expectedText: `This will cancel 2 ${noun}s` });
+      for (const path of paths) await waitForState(path, "cancelled");
+      await ui.open(`${noun}s?name=batch-1&state=cancelled`);
+      await ui.submitDialog("Change all", {}, { expectedText: `This will retry 2 ${noun}s` });
+      for (const path of paths) await waitFor(`${path} is retried`, async () => (await api(`GET ${path}`)).state !== "cancelled");
+      await waitForState(similar, "scheduled");
+    }
+  });
+
+  uiTest("approvals are counted, approved and rejected in the inbox", async (ui) => {
+    await api("PUT workflows/expense", { steps: [{ id: "sign", approval: { prompt: "Pay it?" } }] });
+    const [taxi, yacht] = [await startRun("expense", { key: "taxi" }), await startRun("expense", { key: "yacht" })];
+    for (const run of [taxi, yacht]) await waitForState(run, "waiting");
+    const pending = (await api("GET runs?awaiting_approval=true")).runs.length;
+    await ui.open("");
+    await ui.link(`Approvals ${pending}`).click();
+    await ui.expectText("Pay it?", ui.row("taxi"));
+    await ui.submitDialog("Approve", {}, { within: ui.row("taxi"), expectedText: "Pay it?" });
+    await ui.submitDialog("Reject", { Comment: "no" }, { within: ui.row("yacht") });
+    await waitForState(taxi, "succeeded");
+    await waitForState(yacht, "failed");
+    await ui.link(`Approvals ${pending - 2}`).waitFor();
+  });
+
+  uiTest("a step's failed job leads to its run, which shows the compensation", async (ui) => {
+    await api("PUT workflows/booking", {
+      steps: [{ id: "hold", sleep: "1ms", compensate: { sleep: "1ms" } }, { id: "charge", after: ["hold"], queue: "cards", handler: "charge" }],
+    });
+    const run = await startRun("booking");
+    await (await claim("cards")).report("fail", { error: "card declined", retryable: false });
+    await waitForState(run, "failed");
+    await ui.open("jobs?queue=cards");
+    assert.equal(await ui.button("Retry").count(), 0);
+    await ui.link("Open run").click();
+    await ui.link(/^Undo hold succeeded/).waitFor();
   });
 
   uiTest("a huge log opens at its end and can be read from its beginning", async (ui) => {
@@ -74,7 +134,7 @@ export function jobAndWorkflowTests() {
     await waitForState(run, "failed");
     await ui.submitDialog("Retry from here");
     await ui.submitDialog("Approve");
-    await ui.expectText("running", ui.row("paid"));
+    await ui.expectText("signal", ui.rows("Waiting for"));
     await ui.submitDialog("Send signal", { Signal: "paid" });
     await waitForState(run, "succeeded");
   });
@@ -85,11 +145,11 @@ export function jobAndWorkflowTests() {
     await ui.click("Pause");
     await waitForState(run, "paused");
     await ui.click("Resume");
-    await waitForState(run, "running");
+    await waitForState(run, "waiting");
     await ui.submitDialog("Cancel");
     await waitForState(run, "cancelled");
     await ui.submitDialog("Retry");
-    await waitForState(run, "running");
+    await waitForState(run, "waiting");
     await ui.submitDialog("Cancel step");
     assert.equal((await api(`GET ${run}/steps?step=ship`)).steps[0].state, "cancelled");
   });

@@ -74,7 +74,7 @@ export function performanceTests() {
     const measurements = {};
     const filters = [
       "label=team%3Dshop",
-      "name=report-5",
+      "name=report-5*",
       "state=retrying",
       `at=${new Date(Date.now() + 3e8).toISOString()}`,
     ];
@@ -124,7 +124,7 @@ export function performanceTests() {
 
   uiTest("the heap stays flat under a flood of events", async ({ page, open, waitForConnection }, test) => {
     // Tasks that are due together and go to the discard port leave the most CPU for the browser.
-    const flood = { payload: "flood", delay: 1, every: "1s", callback: { url: "udp://127.0.0.1:9" } };
+    const flood = { payload: "flood",  every: "1s", callback: { url: "udp://127.0.0.1:9" } };
     // Each delivery emits two events. Use several clients, because a node aggregates a client's
     // events above 200 per second.
     for (const client of times(10, (n) => `flood-${n}`)) {

@@ -6,12 +6,16 @@ const TASKS = Number(process.env.TASKS ?? 1_000_000);
 const LOG_MB = Number(process.env.LOG_MB ?? 100);
 const MINUTE = 60_000;
 const KINDS = ["invoice", "reminder", "renewal", "report", "cleanup"];
+const STACK = `Traceback (most recent call last):
+  File "worker.py", line 12, in render
+    smtp.send(message)
+SMTPError: mailbox is full`;
 
 export const times = (count, create) => Array.from({ length: count }, (_, n) => create(n));
 export const callback = { url: `${RECEIVER}/due` };
 export const register = (task) => api("POST tasks", { payload: "hello", delay: "1d", callback, ...task });
 export const addClient = (name, role) => api(`PUT clients/${name}`, { password: PASSWORD, roles: [role] });
-export const startRun = async (workflow) => `runs/${(await api(`POST workflows/${workflow}/runs`, {})).id}`;
+export const startRun = async (workflow, fields) => `runs/${(await api("POST runs", { workflow, ...fields })).id}`;
 
 export async function registerAll(tasks, client) {
   await waitFor("a batch is stored", async () => {
@@ -23,10 +27,10 @@ export async function registerAll(tasks, client) {
 
 /** Creates and returns `count` dead letters. `name` is their name prefix and callback path. */
 export async function createDeadLetters(name, count) {
-  const task = { payload: "broken", delay: 1, retry: { attempts: 1 }, callback: { url: `${RECEIVER}/${name}` } };
+  const task = { payload: "broken", retry: { attempts: 1 }, callback: { url: `${RECEIVER}/${name}` } };
   await registerAll(times(count, (n) => ({ ...task, name: `${name}-${n}` })));
   return waitFor(`all ${name} tasks are dead-lettered`, async () => {
-    const { dead_letters } = await api(`GET dead-letters?name=${name}`);
+    const { dead_letters } = await api(`GET dead-letters?name_prefix=${name}`);
     return dead_letters.length === count && dead_letters;
   });
 }
@@ -53,7 +57,7 @@ async function seedTasks() {
       name: `${kind}-${n}`,
       labels: { team: ["shop", "billing", "search"][n % 3] },
       payload: { kind },
-      delay,
+      delay: `${delay}ms`,
       callback,
     };
   }
@@ -67,7 +71,7 @@ async function seedTasks() {
         );
     }),
   );
-  await registerAll(times(4, (n) => ({ name: `heartbeat-${n}`, payload: "beat", every: 700 + 470 * n, callback })));
+  await registerAll(times(4, (n) => ({ name: `heartbeat-${n}`, payload: "beat", every: `${700 + 470 * n}ms`, callback })));
 }
 
 async function seedJobs() {
@@ -83,12 +87,15 @@ async function seedJobs() {
     setInterval(heartbeat, 10_000).unref();
   }
   await (await claim("mail")).report("complete");
-  await (await claim("mail")).report("fail", { error: "mailbox is full", retryable: false });
+  // This worker never sends a heartbeat.
+  await api("PUT workers/worker-3", { slots: 8, queues: ["reports"], heartbeat_interval: "1s" });
+  const failed = await claim("mail");
+  await failed.report("fail", { error: "mailbox is full", stack: STACK, retryable: false });
   const job = await claim("video");
   for (let chunk = 0; chunk < LOG_MB * 10; chunk++) {
     await job.print(times(2000, (n) => `frame ${chunk * 2000 + n} is encoded`.padEnd(49) + "\n").join(""));
   }
-  return job;
+  return { largeLogJob: job, failedJob: failed };
 }
 
 async function seedWorkflows() {
@@ -97,7 +104,7 @@ async function seedWorkflows() {
     description: "Ships an order",
     steps: [
       callbackStep("price"),
-      callbackStep("stock", "price"),
+      { ...callbackStep("stock", "price"), compensate: { callback: callback.url } },
       callbackStep("fraud", "price"),
       { id: "review", after: ["stock", "fraud"], approval: { prompt: "Ship it?" } },
       { id: "paid", after: ["review"], signal: "paid" },
@@ -106,8 +113,11 @@ async function seedWorkflows() {
   });
   const steps = times(4000, (n) => ({ id: `s${n}`, after: n < 40 ? [] : [`s${n - 40}`], sleep: "1d" }));
   await api("PUT workflows/large", { description: "4,000 steps", steps });
-  const runs = { run: await startRun("order"), largeRun: await startRun("large") };
-  await waitForState(runs.run, "running");
+  const runs = {
+    run: await startRun("order", { name: "Garden chairs", key: "order-17", labels: { shop: "berlin" } }),
+    largeRun: await startRun("large"),
+  };
+  await waitForState(runs.run, "waiting");
   return runs;
 }
 
@@ -120,6 +130,7 @@ for (const [name, role] of [
   await addClient(name, role);
 await api("POST keys", { client: "shop", label: "checkout", valid_for: "90d" });
 await seedTasks();
+export const { run, largeRun } = await seedWorkflows();
 await api("PUT clients/shop/quota", { tasks: 2 * TASKS });
 for (const [name, cron, zone] of [
   ["monthly-invoices", "30 2 1 * *", "Europe/Berlin"],
@@ -127,18 +138,29 @@ for (const [name, cron, zone] of [
 ]) {
   await api(`PUT schedules/${name}`, { cron, zone, payload: name, callback });
 }
+await api("PUT schedules/nightly-report", { cron: "0 3 1 1 *", job: { queue: "reports", handler: "render" } });
+await api("PUT schedules/restock", { every: "30d", workflow: { name: "order" } });
+await api("PUT destinations/crm", {
+  url: `${RECEIVER}/crm`,
+  secrets: ["new", "old"],
+  headers: { Authorization: "Bearer 7f3a" },
+  rate_limit: 50,
+  concurrency: 10,
+  allowed_clients: ["shop"],
+});
+await api("PUT destinations/archive", { url: `${RECEIVER}/archive`, method: "PUT" });
+await api("POST destinations/archive/pause");
 await registerAll(times(12, (n) => ({ name: `newsletter-${n}`, payload: "news", delay: "2d", callback })));
-await api("POST tasks/pause", { filter: { name: "newsletter" } });
+await api("POST tasks/pause", { filter: { name_prefix: "newsletter" } });
 await createDeadLetters("refund", 3);
 const [deadLetter] = await createDeadLetters("webhook", 6);
-const task = await register({ name: "trial-ends", labels: { plan: "pro" }, payload: { customer: 7 } });
-export const largeLogJob = await seedJobs();
-const { run, largeRun } = await seedWorkflows();
-export { largeRun };
+const task = await register({ name: "trial-ends", key: "customer-7", labels: { plan: "pro" }, payload: { customer: 7 } });
+export const { largeLogJob, failedJob } = await seedJobs();
 
 export const LISTS = [
   "tasks",
   "schedules",
+  "destinations",
   "dead-letters",
   "bulk",
   "queues",
@@ -146,6 +168,7 @@ export const LISTS = [
   "workers",
   "workflows",
   "runs",
+  "approvals",
   "clients",
   "keys",
   "roles",
@@ -158,9 +181,11 @@ export const PAGES = {
   overview: "",
   ...Object.fromEntries(LISTS.map((list) => [list, list])),
   task: `tasks/${task.id}`,
+  "failed-task": `tasks/${deadLetter.task}`,
   schedule: "schedules/monthly-invoices",
   "dead-letter": `dead-letters/${deadLetter.id}`,
   job: largeLogJob.path,
+  "failed-job": failedJob.path,
   workflow: "workflows/order",
   run: `${run}?step=review`,
 };

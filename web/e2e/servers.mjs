@@ -13,13 +13,14 @@ async function listen(handle) {
   return [server, `http://127.0.0.1:${server.address().port}`];
 }
 
-/** The distinct payloads received so far. */
-export const received = new Set();
+/** The last request with each payload. */
+export const received = new Map();
 
 const [receiver, RECEIVER] = await listen(async (request, response) => {
   const payload = await text(request).catch(() => "");
-  received.add(payload);
-  if (payload !== "hang") response.writeHead(payload.includes("broken") ? 500 : 200).end();
+  received.set(payload, { method: request.method, url: request.url, headers: request.headers });
+  if (payload.includes("broken")) response.writeHead(500).end('{"error": "the database is read-only"}');
+  else if (payload !== "hang") response.end();
 });
 
 let node = 1;

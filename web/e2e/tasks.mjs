@@ -3,7 +3,7 @@ import assert from "node:assert/strict";
 import { uiTest } from "./browser.mjs";
 import { api, waitForState, waitFor } from "./cluster.mjs";
 import { addClient, createDeadLetters, callback, register, registerAll, times } from "./seed.mjs";
-import { received } from "./servers.mjs";
+import { received, RECEIVER } from "./servers.mjs";
 
 const waitForDelivery = (payload) => waitFor(`${payload} arrives`, () => received.has(payload));
 const localTime = (ms) => new Date(ms).toISOString().slice(0, 19).replace(/:00$/, "");
@@ -17,12 +17,12 @@ export function taskTests() {
     await ui.rows("Tasks").first().waitFor();
   });
 
-  uiTest("a task is registered, edited, paused and run, with undo", async (ui) => {
+  uiTest("a task is created, edited, paused and triggered, with undo", async (ui) => {
     await ui.open("tasks");
-    await ui.submitDialog("Register task", {
+    await ui.submitDialog("Create task", {
       Name: "manual",
       Delay: "1d",
-      Destination: callback.url,
+      Callback: callback.url,
       Payload: "first",
     });
     const path = `tasks/${(await api("GET tasks?name=manual")).tasks[0].id}`;
@@ -34,9 +34,9 @@ export function taskTests() {
     await waitForState(path, "paused");
     await ui.click("Resume");
     await waitForState(path, "scheduled");
-    await ui.submitDialog("Run now");
+    await ui.submitDialog("Trigger");
     await waitForDelivery("first");
-    await ui.expectText("This task has finished");
+    await ui.expectText("A finished task does not keep its payload");
   });
 
   uiTest("cancelling reports whether an attempt may be in flight", async (ui) => {
@@ -44,12 +44,12 @@ export function taskTests() {
     await ui.open(`tasks/${id}`);
     await ui.submitDialog("Cancel");
     await ui.expectText("No attempt is in flight");
-    assert.equal(await api(`GET tasks/${id}`), undefined);
-    const inFlight = await register({ payload: "hang", delay: 1, callback: { ...callback, timeout: "1m" } });
+    await waitForState(`tasks/${id}`, "cancelled");
+    const inFlight = await register({ payload: "hang", delay: "1ms", callback: { ...callback, timeout: "1m" } });
     await waitForDelivery("hang");
     await ui.open(`tasks/${inFlight.id}`);
     await ui.submitDialog("Cancel");
-    await ui.expectText("Too late: attempt 1 may be in flight");
+    await ui.expectText("Cancelled, but attempt 1 may be in flight");
   });
 
   uiTest("paging works both ways after a time jump, and survives reload and Back", async ({ page, ...ui }) => {
@@ -73,14 +73,18 @@ export function taskTests() {
     assert.deepEqual(await names(), previousPage);
   });
 
-  uiTest("Ctrl-K finds IDs, names, labels, pages and actions", async ({ page, ...ui }) => {
-    const { id } = await register({ name: "needle", labels: { hay: "stack" } });
+  uiTest("Ctrl-K finds IDs, keys, names and labels of finished tasks, and pages and actions", async ({ page, ...ui }) => {
+    const { id } = await register({ name: "needle", key: "pin-7", labels: { hay: "stack" }, delay: "1ms" });
+    await waitForState(`tasks/${id}`, "succeeded");
     for (const [text, heading] of [
       [id, "needle"],
       ["needle", "needle"],
-      ["hay=", "Tasks"],
+      ["pin-7", "needle"],
+      ["hay=stack", "needle"],
+      ["order-17", "Garden chairs"],
+      ["plan=", "Tasks"],
       ["audit", "Audit"],
-      ["submit", "Submit job"],
+      ["create job", "Create job"],
     ]) {
       await ui.open("roles");
       await page.keyboard.press("Control+k");
@@ -88,7 +92,7 @@ export function taskTests() {
       await ui.waitUntilLoaded();
       await page.keyboard.press("Enter");
       await page.getByRole("heading", { name: heading, exact: true }).waitFor();
-      if (heading === "Tasks") await ui.row("needle").waitFor();
+      if (heading === "Tasks") await ui.row("trial-ends").waitFor();
     }
   });
 
@@ -102,9 +106,9 @@ export function taskTests() {
     await api("PUT clients/slow/quota", { registrations_per_second: 1 });
     const { id } = await api("POST tasks/trigger", { filter: { client: "slow" } });
     await ui.open("bulk");
-    await ui.click("Stop", ui.row("trigger"));
+    await ui.click("Stop", ui.row("trigger tasks"));
     await ui.expectText("Stopped. Changes already made are not reverted.");
-    await ui.expectText("stopped", ui.row("trigger"));
+    await ui.expectText("stopped", ui.row("trigger tasks"));
     const { state, done } = await api(`GET bulk/${id}`);
     assert.equal(state, "stopped");
     assert(done < 300, `the bulk change did not stop and changed all ${done} tasks`);
@@ -151,7 +155,7 @@ export function taskTests() {
 
   uiTest("rows update in place and do not move while hovered", async (ui) => {
     const { id } = await register({ name: "live-b" });
-    await ui.open("tasks?name=live-");
+    await ui.open("tasks?name=live-*");
     await ui.row("live-b").hover();
     await register({ name: "live-a" });
     await api(`POST tasks/${id}/pause`);
@@ -161,51 +165,112 @@ export function taskTests() {
     await ui.row("live-a").waitFor();
   });
 
-  uiTest("a schedule is previewed, created, edited, paused, run and cancelled", async (ui) => {
+  uiTest("a schedule is previewed, created, edited, paused, triggered and cancelled", async (ui) => {
     await ui.open("schedules");
     const fields = {
       Name: "rent",
       Cron: "0 9 1 * *",
       "Time zone": "Europe/Berlin",
-      Destination: callback.url,
+      Callback: callback.url,
       Payload: "rent",
     };
     await ui.submitDialog("Create schedule", fields, { expectedText: "DST: " });
     await ui.submitDialog("Edit", { Cron: "0 7 2 * *" }, { expectedText: /-02 07:00/ });
-    assert.deepEqual((await api("GET schedules/rent")).timetable.cron, ["0 7 2 * *"]);
+    assert.deepEqual((await api("GET schedules/rent")).cron, "0 7 2 * *");
     await ui.expectText("0 7 2 * *");
     await ui.submitDialog("Pause", { Note: "holidays" });
     await ui.expectText("holidays");
     await ui.click("Resume");
     await waitForState("schedules/rent", "scheduled");
-    await ui.submitDialog("Run now");
+    await ui.submitDialog("Trigger");
     await waitForDelivery("rent");
     await ui.submitDialog("Cancel");
     assert.equal(await api("GET schedules/rent"), undefined);
   });
 
+  uiTest("a schedule submits a job, and is changed to run a workflow", async (ui) => {
+    await ui.open("schedules");
+    await ui.submitDialog("Create schedule", { Name: "sweep", Cron: "0 4 1 1 *", Target: "job", Queue: "sweeps", Handler: "sweep", Payload: '{"n": 1}' });
+    await ui.submitDialog("Trigger");
+    const job = await waitFor("the job is submitted", async () => (await api("GET jobs?queue=sweeps"))?.jobs[0]);
+    assert.deepEqual([job.handler, (await api(`GET jobs/${job.id}`)).payload], ["sweep", { n: 1 }]);
+    await ui.submitDialog("Edit", { Target: "workflow", Workflow: "order", Input: '{"n": 2}' });
+    await ui.link("workflow order").waitFor();
+    assert.deepEqual((await api("GET schedules/sweep")).workflow, { name: "order", input: { n: 2 } });
+  });
+
+  uiTest("a failed task shows the receiver's response, and is retried alone and in bulk", async (ui) => {
+    const [{ task }] = await createDeadLetters("receipt", 2);
+    await ui.open(`tasks/${task}`);
+    await ui.expectText("the database is read-only");
+    await ui.expectText(/^500$/, ui.rows("Attempts"));
+    received.delete("broken");
+    await ui.submitDialog("Retry");
+    await waitForDelivery("broken");
+    await waitForState(`tasks/${task}`, "failed");
+    received.delete("broken");
+    await ui.open("tasks?name=receipt-*&state=failed");
+    await ui.submitDialog("Change all", {}, { expectedText: "This will retry 2 tasks" });
+    await waitForDelivery("broken");
+  });
+
+  uiTest("a task's URL for dead letters is removed", async (ui) => {
+    const path = `tasks/${(await register({ dead_letters: callback.url })).id}`;
+    await ui.open(path);
+    await ui.submitDialog("Edit", { "Copy dead letters to": "" });
+    assert.equal((await api(`GET ${path}`)).dead_letters, undefined);
+  });
+
+  uiTest("a destination is created, limited, re-keyed, paused, used and deleted", async (ui) => {
+    const within = ui.row("erp");
+    await ui.open("destinations");
+    await ui.submitDialog("Create destination", { Name: "erp", URL: `${RECEIVER}/erp`, Headers: "Authorization: Bearer 1", "Signing secret": "old" });
+    await ui.submitDialog("Edit", { "Rate limit": "5", Concurrency: "2" }, { within });
+    await ui.submitDialog("Rotate secrets", { "New secret": "new", "Previous secret": "old" }, { within });
+    for (const text of ["2 secrets", "5 per 1s", "2 in flight"]) await ui.expectText(text, within);
+    await ui.click("Pause", within);
+    await ui.expectText("paused", within);
+
+    await ui.open("tasks");
+    await ui.click("Create task");
+    await ui.dialog.getByText("HTTP method").click();
+    await ui.fill({ Key: "sync-1", Delay: "1ms", Callback: "destination://erp/orders/1", Method: "PUT", Headers: "X-Shop: berlin", Payload: "sync" }, ui.dialog);
+    await ui.click("Create task", ui.dialog);
+    await ui.expectText(/^queued$/);
+    await ui.link("PUT destination://erp/orders/1").click();
+    await ui.click("Resume", within);
+    await waitForDelivery("sync");
+    const { method, url, headers } = received.get("sync");
+    assert.deepEqual(
+      [method, url, headers.authorization, headers["x-shop"], headers["webhook-signature"].split(" ").length],
+      ["PUT", "/erp/orders/1", "Bearer 1", "berlin", 2],
+    );
+    await ui.submitDialog("Delete", {}, { within });
+    assert.equal(await api("GET destinations/erp"), undefined);
+  });
+
   uiTest("past occurrences are backfilled", async (ui) => {
-    const { id } = await register({ delay: 1, every: "1s", count: 90 });
+    const { id } = await register({ delay: "1ms", every: "1s", count: 90 });
     await ui.open(`tasks/${id}`);
     await ui.rows("History").nth(1).waitFor();
     await ui.submitDialog("Backfill", { From: localTime(Date.now() - 60_000) });
     await ui.expectText(/^[1-9]\d* occurrences? will be delivered again/);
   });
 
-  uiTest("dead letters are edited, replayed and discarded, individually and in bulk", async (ui) => {
-    const deadLetterCount = async () => (await api("GET dead-letters?name=parcel")).dead_letters.length;
+  uiTest("dead letters are edited, replayed and purged, individually and in bulk", async (ui) => {
+    const deadLetterCount = async () => (await api("GET dead-letters?name_prefix=parcel")).dead_letters.length;
     await createDeadLetters("parcel", 4);
     await ui.open("dead-letters");
     await ui.link("4 dead letters").click();
     await ui.row("webhook-0").waitFor({ state: "hidden" });
     await ui.submitDialog("Replay", { Payload: "fixed" }, { within: ui.row("parcel-0") });
     await waitForDelivery("fixed");
-    await ui.submitDialog("Discard", {}, { within: ui.row("parcel-1") });
+    await ui.submitDialog("Purge", {}, { within: ui.row("parcel-1") });
     await ui.submitDialog("Replay all", {}, { expectedText: "A dry run found 2 dead letters" });
     await ui.expectText("Replayed 2 dead letters");
     await waitFor("both tasks are dead-lettered again", async () => (await deadLetterCount()) === 2);
-    await ui.submitDialog("Discard all", {}, { expectedText: "A dry run found 2 dead letters" });
+    await ui.submitDialog("Purge all", {}, { expectedText: "A dry run found 2 dead letters" });
     assert.equal(await deadLetterCount(), 0);
-    assert.equal((await api("GET dead-letters?name=webhook")).dead_letters.length, 6);
+    assert.equal((await api("GET dead-letters?name_prefix=webhook")).dead_letters.length, 6);
   });
 }

@@ -79,7 +79,8 @@ export function visualTests() {
   uiTest("dialogs are accessible and restore the focus", async ({ page, ...ui }) => {
     for (const [route, name] of [
       ["roles", "Find anything"],
-      ["tasks", "Register task"],
+      ["tasks", "Create task"],
+["destinations", "Create destination"],
       ["schedules", "Create schedule"],
     ]) {
       await ui.open(route);

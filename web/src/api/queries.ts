@@ -1,5 +1,6 @@
 import { QueryCache } from "@tanstack/react-query";
 import { QueryClient, queryOptions, useQuery } from "@tanstack/react-query";
+import { useEffect, useRef } from "react";
 import { call, hasStatus, urlOf } from "./client";
 import type { ResponseOf, Operation, ParamsOf } from "./types";
 
@@ -46,6 +47,18 @@ export function useApi<O extends Operation & `get ${string}`>(
   // Fetch during render instead of in an effect, so that the request overlaps with rendering.
   if (enabled !== false && !cache.getQueryState(options.queryKey)) void cache.prefetchQuery(options);
   return useQuery(options);
+}
+
+/**
+ * Refetches a query when `version` changes, so that it keeps up with the query that `version` comes
+ * from.
+ */
+export function useRefetchOnChange({ refetch }: { refetch(): unknown }, version: string | number) {
+  const fetchedVersion = useRef(version);
+  useEffect(() => {
+    if (fetchedVersion.current !== version) void refetch();
+    fetchedVersion.current = version;
+  }, [version, refetch]);
 }
 
 /** Invalidates all cached queries and refetches those in use. */

@@ -12,7 +12,8 @@ export const useSession = () => use(SessionContext)!;
 export function usePermissions() {
   const { rights, client } = useSession();
   const { see, steer, ...others } = rights;
-  const covers = (extent: Api["Extent"], owner: string) => extent === "all" || (extent === "own" && owner === client);
+  const covers = (extent: Api["PermissionScope"], owner: string) =>
+    extent === "all" || (extent === "own" && owner === client);
   return {
     ...others,
     view: see !== "none",

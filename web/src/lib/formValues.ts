@@ -48,6 +48,22 @@ export class FormValues {
     }
   }
 
+  /**
+   * Parses one `Name: value` per line. Rejects an empty value, which is a stored header that was
+   * not entered again.
+   */
+  headers(name: string): Record<string, string> {
+    return Object.fromEntries(
+      splitList(this.raw(name), "\n").map((line, index) => {
+        const [, header, value] = /^([^:\s]+):\s*(.*)$/.exec(line) ?? [];
+        // The message does not quote the line, which may be a secret.
+        if (!header) throw new Error(t.invalidHeader(index + 1));
+        if (!value) throw new Error(t.missingHeaderValue(header));
+        return [header, value];
+      }),
+    );
+  }
+
   labels(name: string): Record<string, string> {
     return Object.fromEntries(
       splitList(this.raw(name)).map((label) => {

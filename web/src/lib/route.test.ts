@@ -9,7 +9,7 @@ test("IDs and filters with special characters round-trip through the URL", () =>
 
 test("changing a filter drops the cursor, and all URLs keep the namespace", () => {
   navigate("#/tasks?namespace=shop&cursor=c&client=ann");
-  expect(linkWithParams({ state: "out" })).toBe("#/tasks?namespace=shop&client=ann&state=out");
+  expect(linkWithParams({ state: "queued" })).toBe("#/tasks?namespace=shop&client=ann&state=queued");
   expect(link("jobs")).toBe("#/jobs?namespace=shop");
   expect(urlOf("get /v1/tasks/{id}", { id: "a/b" })).toBe("v1/tasks/a%2Fb?namespace=shop");
 });

@@ -1,11 +1,13 @@
-import type { Api } from "../api/types";
 import { t } from "../texts";
 
 export const MINUTE = 60_000;
 export const HOUR = 60 * MINUTE;
 export const DAY = 24 * HOUR;
 
-export const millis = (at: Api["Instant"]) => new Date(at).getTime();
+/** An RFC 3339 timestamp, or Unix milliseconds. */
+type TimeValue = string | number;
+
+export const millis = (at: TimeValue) => new Date(at).getTime();
 
 // The Swedish locale formats dates as ISO 8601.
 const formatIn = (timeZone?: string) =>
@@ -17,7 +19,7 @@ export const BROWSER_ZONE = browserFormat.resolvedOptions().timeZone;
 const formats = new Map([[BROWSER_ZONE, browserFormat]]);
 
 /** Formats a timestamp as local time in `timeZone`, such as `2027-03-28 03:30:00`. */
-export function wallTime(at: Api["Instant"], timeZone: string): string {
+export function wallTime(at: TimeValue, timeZone: string): string {
   if (Number.isNaN(millis(at))) return String(at);
   const format = formats.get(timeZone) ?? formatIn(timeZone);
   formats.set(timeZone, format);
@@ -50,7 +52,7 @@ export function formatDuration(ms: number): string {
   return `${Number((ms / size).toFixed(ms < 10 * size ? 1 : 0))} ${unit}`;
 }
 
-export function relativeTime(at: Api["Instant"], now: number): string {
+export function relativeTime(at: TimeValue, now: number): string {
   const deltaMs = Math.trunc((millis(at) - now) / 1000) * 1000;
   if (deltaMs === 0) return t.now;
   return deltaMs > 0 ? t.fromNow(formatDuration(deltaMs)) : t.ago(formatDuration(-deltaMs));

@@ -67,3 +67,20 @@ test("Ctrl-K finds a task by its name", async () => {
   fireEvent.keyDown(document.querySelector("dialog input")!, { key: "Enter" });
   expect(location.hash).toBe("#/tasks/t1");
 });
+
+test("Ctrl-K lists a finished run with the exact key before names that start alike", async () => {
+  mockServer({
+    "GET v1/session": () => sessionWith(),
+    "GET v1/tasks": ({ query }) => ({ tasks: query.name_prefix ? [{ ...SAMPLE_TASK, name: "order-170" }] : [] }),
+    "GET v1/runs": ({ query }) => ({ runs: query.key ? [{ id: "r1", key: query.key, state: "succeeded" }] : [] }),
+  });
+  renderApp();
+  await waitFor(() => {
+    fireEvent.keyDown(window, { key: "k", ctrlKey: true });
+    fillField("Find anything", "order-17");
+  });
+  await screen.findByText("order-170");
+  screen.getByText("succeeded");
+  fireEvent.keyDown(document.querySelector("dialog input")!, { key: "Enter" });
+  expect(location.hash).toBe("#/runs/r1");
+});

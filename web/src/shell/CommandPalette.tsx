@@ -4,6 +4,7 @@ import { usePermissions } from "../api/session";
 import { navigate } from "../lib/route";
 import { useDebounced } from "../lib/useDebounced";
 import { t } from "../texts";
+import { Badge } from "../ui/Badge";
 import { closeDialog, Dialog, openDialog } from "../ui/Dialog";
 import { type SearchResult, searchLocal, searchRemote } from "./search";
 
@@ -64,7 +65,10 @@ export function CommandPalette() {
             onPointerMove={() => setSelected(index)}
             onClick={() => openResult(result)}
           >
-            {result.title} <small>{result.kind}</small>
+            <span>
+              {result.title} <small>{result.detail}</small>
+            </span>{" "}
+            {result.state && <Badge state={result.state} />} <small>{result.kind}</small>
           </li>
         ))}
       </ul>

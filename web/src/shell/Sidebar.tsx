@@ -1,6 +1,7 @@
 import { Fragment, useEffect, useRef } from "react";
 import { usePermissions } from "../api/session";
 import { link, route } from "../lib/route";
+import { useApprovalCount } from "../pages/workflows/approvals";
 import { t } from "../texts";
 import { Brand } from "./Brand";
 import { PAGES } from "./pages";
@@ -8,6 +9,7 @@ import { PAGES } from "./pages";
 export function Sidebar() {
   const current = route.use().page;
   const can = usePermissions();
+  const approvals = useApprovalCount(can.view);
   const ref = useRef<HTMLElement>(null);
 
   // On narrow screens the sidebar scrolls horizontally. Keep the current link in view.
@@ -26,7 +28,7 @@ export function Sidebar() {
             <svg viewBox="0 0 16 16" aria-hidden>
               <path d={icon} />
             </svg>
-            {title}
+            {title} {page === "approvals" && approvals && <span className="count warn">{approvals}</span>}
           </a>
         </Fragment>
       ))}

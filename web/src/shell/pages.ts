@@ -12,15 +12,17 @@ import { QueueList } from "../pages/jobs/QueueList";
 import { WorkerList } from "../pages/jobs/WorkerList";
 import { DeadLetterList } from "../pages/dead-letters/DeadLetterList";
 import { DeadLetterPage } from "../pages/dead-letters/DeadLetterPage";
+import { DestinationList } from "../pages/destinations/DestinationList";
 import { Overview } from "../pages/overview/Overview";
 import { ScheduleList, SchedulePage } from "../pages/schedules/ScheduleList";
-import { BulkList } from "../pages/tasks/BulkList";
+import { BulkList } from "../pages/bulk/BulkList";
 import { TaskList } from "../pages/tasks/TaskList";
 import { TaskPage } from "../pages/tasks/TaskPage";
 import { RunList } from "../pages/workflows/RunList";
 import { RunPage } from "../pages/workflows/RunPage";
 import { WorkflowList } from "../pages/workflows/WorkflowList";
 import { WorkflowPage } from "../pages/workflows/WorkflowPage";
+import { ApprovalList } from "../pages/workflows/approvals";
 import { t } from "../texts";
 
 interface PageDefinition {
@@ -58,6 +60,14 @@ export const PAGES: PageDefinition[] = [
     allowed: canView,
     List: ScheduleList,
     Detail: SchedulePage,
+  },
+  {
+    page: "destinations",
+    title: t.destinationsTitle,
+    section: t.shell.scheduling,
+    icon: "M1 8h9M7 5l3 3-3 3M10 2h4v12h-4",
+    allowed: canView,
+    List: DestinationList,
   },
   {
     page: "dead-letters",
@@ -118,6 +128,14 @@ export const PAGES: PageDefinition[] = [
     allowed: canView,
     List: RunList,
     Detail: RunPage,
+  },
+  {
+    page: "approvals",
+    title: t.approvals,
+    section: t.work,
+    icon: "M2 2h12v12H2zM5 8l2 2 4-4",
+    allowed: canView,
+    List: ApprovalList,
   },
   {
     page: "clients",

@@ -1,9 +1,20 @@
 import { humanize } from "../lib/format";
 
 const TONES = {
-  good: ["ok", "up", "live", "active", "acknowledged", "succeeded", "done"],
-  busy: ["out", "running", "moving", "dispatched"],
-  warn: ["retrying", "retried", "paused", "draining", "stopping", "cancelling", "under_replicated", "missed", "merged"],
+  good: ["ok", "up", "live", "active", "succeeded", "done"],
+  busy: ["running", "moving", "dispatched"],
+  warn: [
+    "waiting",
+    "retrying",
+    "retried",
+    "paused",
+    "draining",
+    "stopping",
+    "cancelling",
+    "under_replicated",
+    "missed",
+    "merged",
+  ],
   bad: ["dead", "failed", "down", "lost", "no_leader", "expired", "timed_out", "disk_low", "stalled", "corrupt"],
 };
 

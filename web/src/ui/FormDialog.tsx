@@ -1,5 +1,5 @@
 import { useMutation } from "@tanstack/react-query";
-import { type ReactNode, useRef } from "react";
+import { type ReactNode, useEffect, useRef } from "react";
 import { ApiError } from "../api/client";
 import { refresh } from "../api/queries";
 import { FormValues } from "../lib/formValues";
@@ -12,6 +12,7 @@ interface Props {
   /** Also the label of the submit button. */
   title: string;
   submit: (values: FormValues) => Promise<ActionResult>;
+  /** Called with the initial values, and after each change. */
   onChange?: (values: FormValues) => void;
   danger?: boolean;
   disabled?: boolean;
@@ -23,6 +24,7 @@ interface Props {
 export function FormDialog({ title, submit, onChange, danger, disabled, wide, children }: Props) {
   const ref = useRef<HTMLFormElement>(null);
   const values = () => new FormValues(new FormData(ref.current!));
+  useEffect(() => onChange?.(values()), []);
   const { mutate, error, isPending } = useMutation({
     mutationFn: submit,
     // An empty result means that `submit` has replaced or closed this dialog itself.

@@ -59,6 +59,16 @@ export function Code({ value }: { value: unknown }) {
   return <pre tabIndex={0}>{pretty(value)}</pre>;
 }
 
+/** Long text, such as a stack trace, that the user can show and hide. */
+export function Collapsible({ title, text, open }: { title: string; text: string; open?: boolean }) {
+  return (
+    <details open={open}>
+      <summary>{title}</summary>
+      <Code value={text} />
+    </details>
+  );
+}
+
 /** Placeholder for an empty list, optionally with a command that creates the first item. */
 export function EmptyState({ text, command }: { text: string; command?: string }) {
   return (

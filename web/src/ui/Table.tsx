@@ -1,4 +1,4 @@
-import { type ReactNode, useEffect, useRef, useState } from "react";
+import { Fragment, type ReactNode, useEffect, useRef, useState } from "react";
 import { sum } from "../lib/format";
 import { t } from "../texts";
 
@@ -15,6 +15,10 @@ interface Props<Row> {
   rowKey: (row: Row) => string | number;
   columns: Column<Row>[];
   actions?: ((row: Row) => ReactNode) | false;
+  /** Like a column's width. */
+  actionsWidth?: number;
+  /** Content that spans all columns below a row. */
+  expansion?: (row: Row) => ReactNode;
   empty?: ReactNode;
 }
 
@@ -26,7 +30,16 @@ function setTooltipIfTruncated(cell: HTMLElement) {
  * A table that freezes its row order while it has the pointer or keyboard focus. Cells still
  * update, but no row is added, removed or moved.
  */
-export function Table<Row>({ label, rows, rowKey, columns, actions, empty }: Props<Row>) {
+export function Table<Row>({
+  label,
+  rows,
+  rowKey,
+  columns,
+  actions,
+  actionsWidth = 3.5,
+  expansion,
+  empty,
+}: Props<Row>) {
   const [frozenRows, setFrozenRows] = useState<Row[]>();
   const ref = useRef<HTMLDivElement>(null);
 
@@ -42,7 +55,7 @@ export function Table<Row>({ label, rows, rowKey, columns, actions, empty }: Pro
   const visibleRows = frozenRows ?? rows;
   if (visibleRows.length === 0) return empty;
 
-  const widths = [...columns.map(([, , width = 2]) => width), ...(actions ? [3.5] : [])];
+  const widths = [...columns.map(([, , width = 2]) => width), ...(actions ? [actionsWidth] : [])];
   return (
     <div
       ref={ref}
@@ -80,15 +93,23 @@ export function Table<Row>({ label, rows, rowKey, columns, actions, empty }: Pro
         <tbody>
           {visibleRows.map((visibleRow) => {
             const row = latestByKey.get(rowKey(visibleRow));
+            const expanded = expansion?.(row ?? visibleRow);
             return (
-              <tr key={rowKey(visibleRow)} className={row ? undefined : "removed"}>
-                {columns.map(([title, cell]) => (
-                  <td key={title} onPointerEnter={(event) => setTooltipIfTruncated(event.currentTarget)}>
-                    {cell(row ?? visibleRow)}
-                  </td>
-                ))}
-                {actions && <td className="row-actions">{row ? actions(row) : t.noLongerListed}</td>}
-              </tr>
+              <Fragment key={rowKey(visibleRow)}>
+                <tr className={row ? undefined : "removed"}>
+                  {columns.map(([title, cell]) => (
+                    <td key={title} onPointerEnter={(event) => setTooltipIfTruncated(event.currentTarget)}>
+                      {cell(row ?? visibleRow)}
+                    </td>
+                  ))}
+                  {actions && <td className="row-actions">{row ? actions(row) : t.noLongerListed}</td>}
+                </tr>
+                {expanded && (
+                  <tr className="expansion">
+                    <td colSpan={widths.length}>{expanded}</td>
+                  </tr>
+                )}
+              </Fragment>
             );
           })}
         </tbody>

@@ -6,7 +6,7 @@ import { relativeTime, wallTime } from "../lib/time";
  * Displays a timestamp as both relative and local time. `brief` puts local time in the tooltip
  * only.
  */
-export function Time({ at, brief }: { at?: Api["Instant"] | null; brief?: boolean }) {
+export function Time({ at, brief }: { at?: Api["Timestamp"] | null; brief?: boolean }) {
   const now = clock.use();
   const zone = viewerZone.use();
   if (at == null) return <span className="muted">–</span>;

@@ -58,7 +58,7 @@ export function PauseResumeButton({
   send: (verb: "pause" | "resume") => Promise<unknown>;
 }) {
   async function run() {
-    const response = (await send(paused ? "resume" : "pause")) as Partial<Api["Paused"]> | undefined;
+    const response = (await send(paused ? "resume" : "pause")) as Partial<Api["PauseResult"]> | undefined;
     return {
       text: paused ? t.resumed : t.paused(response?.attempt_in_flight),
       undo: () => send(paused ? "pause" : "resume"),

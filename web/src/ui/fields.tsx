@@ -34,7 +34,7 @@ export function Field({ label, hint, initial, ...rest }: FieldProps & ComponentP
   );
 }
 
-export function NumberField(props: FieldProps) {
+export function NumberField(props: FieldProps & { required?: boolean }) {
   return <Field type="number" min={0} {...props} />;
 }
 
@@ -62,15 +62,22 @@ export function TextArea({ label, hint, initial, ...rest }: FieldProps & Compone
   );
 }
 
-/** A select whose options are API identifiers. The empty option is labeled "any". */
-export function Select({ label, hint, initial, name, options }: FieldProps & { options: readonly string[] }) {
+/** A select whose options are API identifiers. The empty option is labeled `emptyLabel`. */
+export function Select({
+  label,
+  hint,
+  initial,
+  name,
+  options,
+  emptyLabel = t.any,
+}: FieldProps & { options: readonly string[]; emptyLabel?: string }) {
   return (
     <Labelled label={label} hint={hint}>
       {(ids) => (
         <select name={name} defaultValue={initial ?? undefined} {...ids}>
           {options.map((option) => (
             <option key={option} value={option}>
-              {humanize(option) || t.any}
+              {humanize(option) || emptyLabel}
             </option>
           ))}
         </select>

@@ -15,16 +15,22 @@ function asText({ payload, payload_base64, content_type }: Payload): string {
 
 const titleOf = (source: Payload) => (source.payload_base64 ? t.payloadBase64 : t.payload);
 
-export function PayloadCard({ source }: { source: Payload }) {
+export function PayloadCard({ source, emptyText = t.noPayload }: { source: Payload; emptyText?: string }) {
   return (
     <Card title={titleOf(source)} actions={<small>{source.content_type}</small>}>
-      {asText(source) ? <Code value={asText(source)} /> : <EmptyState text={t.noPayload} />}
+      {asText(source) ? <Code value={asText(source)} /> : <EmptyState text={emptyText} />}
     </Card>
   );
 }
 
 export function PayloadField({ source = {} }: { source?: Payload }) {
   return <TextArea label={titleOf(source)} name="payload" initial={asText(source)} />;
+}
+
+/** The payload of a `PayloadField`, whether it was edited or not. */
+export function readPayload(values: FormValues, original: Payload = {}) {
+  const { payload, payload_base64, content_type } = original;
+  return readEditedPayload(values, original) ?? { payload, payload_base64, content_type };
 }
 
 /**

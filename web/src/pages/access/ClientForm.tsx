@@ -5,6 +5,7 @@ import { splitList } from "../../lib/format";
 import { FormValues } from "../../lib/formValues";
 import { t } from "../../texts";
 import { FormDialog } from "../../ui/FormDialog";
+import { CallbackFields, readCallback } from "../../ui/callback";
 import { Field } from "../../ui/fields";
 
 async function isRegistered(name: string, cursor?: string): Promise<boolean> {
@@ -12,18 +13,17 @@ async function isRegistered(name: string, cursor?: string): Promise<boolean> {
   return clients.some((client) => client.name === name) || (next ? isRegistered(name, next) : false);
 }
 
-export function ClientForm({ client }: { client?: Api["Client"] }) {
+export function ClientForm({ client }: { client?: Api["ClientAccount"] }) {
   async function submit(values: FormValues) {
     const name = values.raw("name").trim();
     if (!client) await assertNameUnused(name, isRegistered(name));
-    const url = values.text("callback.url");
     await call(
       "put /v1/clients/{name}",
       { name },
       {
         password: values.raw("password"),
         roles: splitList(values.raw("roles")),
-        callback: url ? { ...client?.callback, url, secret: values.text("callback.secret") } : undefined,
+        callback: readCallback(values, client?.callback),
         limits: client?.limits,
         retry: client?.retry,
         dead_letters: client?.dead_letters,
@@ -44,15 +44,7 @@ export function ClientForm({ client }: { client?: Api["Client"] }) {
         hint={t.access.rolesHint}
         required
       />
-      <div className="fields">
-        <Field
-          label={t.destination}
-          name="callback.url"
-          initial={client?.callback?.url}
-          hint={t.access.destinationHint}
-        />
-        <Field label={t.signingSecret} name="callback.secret" />
-      </div>
+      <CallbackFields callback={client?.callback} hint={t.access.callbackHint} />
       {client && <p className="notice warn">{t.access.editHint}</p>}
     </FormDialog>
   );

@@ -8,6 +8,7 @@ import { EmptyState, Page } from "../../ui/Page";
 import { PagedTable, usePaging } from "../../ui/PagedTable";
 import { Time } from "../../ui/Time";
 import { DialogButton } from "../../ui/buttons";
+import { Target } from "../../ui/callback";
 import { Checkbox } from "../../ui/fields";
 import { ClientForm } from "./ClientForm";
 
@@ -33,8 +34,8 @@ export function ClientList() {
             4,
           ],
           [t.apiKeys, (client) => <a href={listLink("keys", { client: client.name })}>{client.api_keys}</a>, 1.5],
-          [t.destination, (client) => client.callback?.url, 4],
-          [t.access.created, (client) => <Time brief at={client.since} />],
+          [t.callback, (client) => <Target of={client} />, 4],
+          [t.created, (client) => <Time brief at={client.since} />],
         ]}
         actions={(client) => (
           <>

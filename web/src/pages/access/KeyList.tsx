@@ -27,7 +27,7 @@ export function KeyList() {
           [t.id, (key) => <code>{key.id}</code>, 3],
           [t.client, (key) => key.client],
           [t.label, (key) => key.label, 3],
-          [t.access.created, (key) => <Time brief at={key.since} />],
+          [t.created, (key) => <Time brief at={key.since} />],
           [t.access.lastUsed, (key) => <Time brief at={key.used} />],
           [t.access.expires, (key) => <Time brief at={key.expires} />],
         ]}
@@ -48,7 +48,7 @@ export function KeyList() {
   );
 }
 
-export function KeyForm({ replaces }: { replaces?: Api["Key"] }) {
+export function KeyForm({ replaces }: { replaces?: Api["ApiKey"] }) {
   async function submit(values: FormValues) {
     const { key } = await call(
       "post /v1/keys",

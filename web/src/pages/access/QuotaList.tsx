@@ -55,7 +55,7 @@ export function QuotaList() {
                 ),
                 2.6,
               ],
-              [t.access.registrationsPerSecond, (usage) => usage.quota.registrations_per_second ?? t.access.noLimit, 3],
+              [t.access.registrationsPerSecond, (usage) => usage.quota.registrations_per_second ?? t.noLimit, 3],
             ]}
             actions={
               can.administer &&

@@ -12,6 +12,7 @@ import { DialogButton } from "../../ui/buttons";
 import { NodeTable } from "./NodeTable";
 import { VerifyDialog } from "./VerifyDialog";
 import { MoveReplica, Rebalance } from "./forms";
+import { shardName } from "./shardName";
 
 export function ClusterPage() {
   const query = useApi("get /v1/groups", {}, { pollMs: 2000 });
@@ -32,7 +33,7 @@ export function ClusterPage() {
         all.length > 0 && (
           <>
             <DialogButton label={t.cluster.rebalance} dialog={<Rebalance shards={all.length - 1} />} />
-            <DialogButton label={t.cluster.verifyAll} dialog={<VerifyDialog ids={all.map(({ id }) => id)} />} />
+            <DialogButton label={t.cluster.verifyAll} dialog={<VerifyDialog shards={all.map(shardName)} />} />
           </>
         )
       }
@@ -51,9 +52,9 @@ export function ClusterPage() {
             key={[state, node, leader].join()}
             label={t.cluster.shards}
             rows={groups}
-            rowKey={(group) => group.id}
+            rowKey={shardName}
             columns={[
-              [t.cluster.shard, ({ id }) => t.cluster.shardName(id), 2.6],
+              [t.cluster.shard, shardName, 2.6],
               [t.state, (group) => <Badge state={group.state} />, 2.8],
               [t.cluster.term, (group) => group.term, 1.2],
               [
@@ -73,7 +74,7 @@ export function ClusterPage() {
                 {manageable && (
                   <DialogButton label={t.cluster.move} dialog={<MoveReplica group={group} nodes={cluster.nodes} />} />
                 )}
-                <DialogButton label={t.cluster.verify} dialog={<VerifyDialog ids={[group.id]} />} />
+                <DialogButton label={t.cluster.verify} dialog={<VerifyDialog shards={[shardName(group)]} />} />
               </>
             )}
             empty={<EmptyState text={t.noMatches} />}

@@ -8,7 +8,7 @@ import { t } from "../../texts";
 import { Badge } from "../../ui/Badge";
 import { QueryView } from "../../ui/QueryView";
 import { Meter } from "../../ui/Meter";
-import { Card } from "../../ui/Page";
+import { Card, DetailList } from "../../ui/Page";
 import { Table } from "../../ui/Table";
 import { ActionButton, ConfirmButton } from "../../ui/buttons";
 
@@ -64,6 +64,18 @@ export function NodeTable({ manageable }: { manageable?: boolean }) {
               [t.address, (node) => <code>{node.http}</code>, 3],
               [t.version, (node) => node.version, 1.5],
             ]}
+            expansion={({ stall, corruption }) =>
+              (stall || corruption) && (
+                <div className="notice bad">
+                  <DetailList
+                    items={[
+                      [t.cluster.stall, stall],
+                      [t.cluster.corruption, corruption],
+                    ]}
+                  />
+                </div>
+              )
+            }
             actions={manageable && ((node) => <Actions node={node} />)}
           />
         </Card>

@@ -7,32 +7,33 @@ import { closeDialog, Dialog } from "../../ui/Dialog";
 import { ErrorNotice } from "../../ui/QueryView";
 import { Meter } from "../../ui/Meter";
 import { DetailList } from "../../ui/Page";
+import { shardName } from "./shardName";
 
-type Verdict = ResponseOf<"post /v1/groups/{id}/verify">;
+type Verdict = ResponseOf<"post /v1/groups/{shard}/verify">;
 
 const ATTEMPTS_MAX = 5;
 const BACKOFF_STEP_MS = 500;
 
 /** Retries if the comparison could not start, which happens during a leader change. */
-async function verify(id: number, signal: AbortSignal): Promise<Verdict> {
+async function verify(shard: string, signal: AbortSignal): Promise<Verdict> {
   for (let attempt = 1; ; attempt++) {
-    const verdict = await call("post /v1/groups/{id}/verify", { id }, undefined, { signal });
+    const verdict = await call("post /v1/groups/{shard}/verify", { shard }, undefined, { signal });
     if (!verdict.failed || attempt === ATTEMPTS_MAX) return verdict;
     await new Promise((resolve) => setTimeout(resolve, attempt * BACKOFF_STEP_MS));
   }
 }
 
 /** Compares the replicas of each shard, one shard at a time. Closing the dialog stops it. */
-export function VerifyDialog({ ids }: { ids: number[] }) {
+export function VerifyDialog({ shards }: { shards: string[] }) {
   const [verdicts, setVerdicts] = useState<Verdict[]>([]);
   const { error, isPending } = useQuery({
-    queryKey: ["verify", ids],
+    queryKey: ["verify", shards],
     staleTime: "static",
     gcTime: 0,
     async queryFn({ signal }) {
       const results: Verdict[] = [];
-      for (const id of ids) {
-        results.push(await verify(id, signal));
+      for (const shard of shards) {
+        results.push(await verify(shard, signal));
         setVerdicts([...results]);
       }
       return results;
@@ -42,10 +43,10 @@ export function VerifyDialog({ ids }: { ids: number[] }) {
   return (
     <Dialog title={t.cluster.verify}>
       <div className="stack" aria-busy={isPending}>
-        <Meter value={verdicts.length} max={ids.length} />
-        {unverified.map(({ group, failed, replicas }) => (
-          <div key={group} role="alert" className="notice bad">
-            <strong>{t.cluster.notVerified(group)}</strong>
+        <Meter value={verdicts.length} max={shards.length} />
+        {unverified.map(({ shard, failed, replicas }) => (
+          <div key={shardName({ shard })} role="alert" className="notice bad">
+            <strong>{t.cluster.notVerified(shardName({ shard }))}</strong>
             <p>{failed}</p>
             <DetailList
               items={replicas.map((replica) => [
@@ -55,7 +56,7 @@ export function VerifyDialog({ ids }: { ids: number[] }) {
             />
           </div>
         ))}
-        {verdicts.length === ids.length && unverified.length === 0 && (
+        {verdicts.length === shards.length && unverified.length === 0 && (
           <p role="status" className="notice good">
             {t.cluster.allReplicasAgree}
           </p>

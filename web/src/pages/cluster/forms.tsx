@@ -4,14 +4,15 @@ import { FormValues } from "../../lib/formValues";
 import { t } from "../../texts";
 import { FormDialog } from "../../ui/FormDialog";
 import { Field, Select } from "../../ui/fields";
+import { shardName } from "./shardName";
 
-export function MoveReplica({ group, nodes }: { group: Api["Group"]; nodes: Api["Node"][] }) {
+export function MoveReplica({ group, nodes }: { group: Api["RaftGroup"]; nodes: Api["Node"][] }) {
   const sourceNodes = group.replicas.map((replica) => String(replica.node));
   const targetNodes = nodes.map((node) => String(node.id)).filter((id) => !sourceNodes.includes(id));
   const submit = (values: FormValues) =>
     call(
-      "post /v1/groups/{id}/move",
-      { id: group.id },
+      "post /v1/groups/{shard}/move",
+      { shard: shardName(group) },
       { from: values.number("from")!, to: values.number("to")! },
     ).then(() => t.cluster.moveStarted);
   return (

@@ -15,6 +15,6 @@ test("a bulk replay covers all pages and excludes dead letters created after the
   await clickButton("Replay all");
   await screen.findByText("Replayed 2 dead letters.");
   expect(requests.map(({ body }) => body.dry_run)).toEqual([true, true, false, false]);
-  expect(requests[0]!.body.filter).toMatchObject({ class: "timeout", died_before: expect.any(String) });
+  expect(requests[0]!.body.filter).toMatchObject({ class: "timeout", failed_before: expect.any(String) });
   expect(requests[2]!.body.filter).toEqual(requests[0]!.body.filter);
 });

@@ -10,7 +10,7 @@ import { Meter } from "../../ui/Meter";
 
 export type DeadLetterFilter = Record<string, string | undefined>;
 
-type PageAction = (filter: Api["Filtered"]) => Promise<{ count: number; next?: string | null }>;
+type PageAction = (filter: Api["DeadLetterFilter"]) => Promise<{ count: number; next?: string | null }>;
 
 const replay =
   (dry_run: boolean, signal?: AbortSignal): PageAction =>
@@ -19,7 +19,7 @@ const replay =
     return { count: replayed.filter((deadLetter) => dry_run || deadLetter.task).length, next };
   };
 
-const purge: PageAction = async (filter) => {
+const purgePage: PageAction = async (filter) => {
   const { purged, next } = await call("post /v1/dead-letters/purge", {}, { filter });
   return { count: purged, next };
 };
@@ -36,15 +36,15 @@ async function applyToAllPages(filter: DeadLetterFilter, action: PageAction, onP
   return total;
 }
 
-/** Replays or discards all dead letters that match the filter, after counting them in a dry run. */
-export function BulkDeadLetterForm({ filter: listFilter, discard }: { filter: DeadLetterFilter; discard?: boolean }) {
-  // Cap `died_before` at the current time. The dry run does not count later dead letters, and a
+/** Replays or purges all dead letters that match the filter, after counting them in a dry run. */
+export function BulkDeadLetterForm({ filter: listFilter, purge }: { filter: DeadLetterFilter; purge?: boolean }) {
+  // Cap `failed_before` at the current time. The dry run does not count later dead letters, and a
   // replayed task that fails again must not be replayed in an endless loop.
   const [filter] = useState(() => ({
     ...listFilter,
-    died_before:
-      listFilter.died_before && millis(listFilter.died_before) < Date.now()
-        ? listFilter.died_before
+    failed_before:
+      listFilter.failed_before && millis(listFilter.failed_before) < Date.now()
+        ? listFilter.failed_before
         : new Date().toISOString(),
   }));
   const [processed, setProcessed] = useState(0);
@@ -55,20 +55,20 @@ export function BulkDeadLetterForm({ filter: listFilter, discard }: { filter: De
     gcTime: 0,
   });
   const submit = async () =>
-    discard
-      ? t.deadLetters.discarded(await applyToAllPages(filter, purge, setProcessed))
+    purge
+      ? t.deadLetters.purged(await applyToAllPages(filter, purgePage, setProcessed))
       : t.deadLetters.replayed(await applyToAllPages(filter, replay(false), setProcessed));
   return (
     <FormDialog
-      title={discard ? t.deadLetters.discardAll : t.deadLetters.replayAll}
-      danger={discard}
+      title={purge ? t.deadLetters.purgeAll : t.deadLetters.replayAll}
+      danger={purge}
       disabled={!count.data}
       submit={submit}
     >
       <QueryView query={count}>
         {(found) => (
           <p role="status" className="notice warn">
-            {t.deadLetters.dryRun(found)} {discard ? t.deadLetters.discardHint : t.deadLetters.replayHint}
+            {t.deadLetters.dryRun(found)} {purge ? t.deadLetters.purgeHint : t.deadLetters.replayHint}
           </p>
         )}
       </QueryView>

@@ -13,23 +13,21 @@ import { readEditedPayload, PayloadField } from "../../ui/payload";
 /** Navigates to the list if the detail page is open, because its dead letter no longer exists. */
 const returnToList = () => route.get().id && navigate(link("dead-letters"));
 
-export function DeadLetterActions({ deadLetter: { id, name, client } }: { deadLetter: Api["DeadLetter"] }) {
-  async function discard() {
+export function DeadLetterActions({ deadLetter: { id, name, client, job } }: { deadLetter: Api["DeadLetter"] }) {
+  async function purge() {
     await call("delete /v1/dead-letters/{id}", { id });
     returnToList();
-    return t.deadLetters.discarded(1);
+    return t.deadLetters.purged(1);
   }
   const can = usePermissions();
   return (
     can.change(client) && (
       <>
-        <DialogButton label={t.deadLetters.replay} dialog={<Replay id={id} canEdit={can.editContent(client)} />} />
-        <ConfirmButton
-          danger
-          label={t.deadLetters.discard}
-          question={t.deadLetters.discardQuestion(name || id)}
-          run={discard}
+        <DialogButton
+          label={t.deadLetters.replay}
+          dialog={<Replay id={id} canEdit={can.editContent(client) && !job} />}
         />
+        <ConfirmButton danger label={t.purge} question={t.deadLetters.purgeQuestion(name || id)} run={purge} />
       </>
     )
   );

@@ -3,32 +3,43 @@ import { useApi } from "../../api/queries";
 import { usePermissions } from "../../api/session";
 import type { ResponseOf } from "../../api/types";
 import { humanize } from "../../lib/format";
-import { link, queryString, linkWithParams, route } from "../../lib/route";
+import { queryString, linkWithParams, route } from "../../lib/route";
 import { t } from "../../texts";
 import { type Filter, Filters } from "../../ui/Filters";
+import { ItemLink } from "../../ui/ItemLink";
 import { QueryView } from "../../ui/QueryView";
 import { Card, EmptyState, Page } from "../../ui/Page";
 import { PagedTable, usePaging } from "../../ui/PagedTable";
 import { Table } from "../../ui/Table";
 import { Time } from "../../ui/Time";
 import { DialogButton } from "../../ui/buttons";
+import { callbackUrl, Target } from "../../ui/callback";
+import { NAME_FILTER, nameFilter } from "../../ui/itemFilter";
 import { BulkDeadLetterForm, type DeadLetterFilter } from "./BulkDeadLetterForm";
 import { DeadLetterActions } from "./DeadLetterActions";
 
 const FILTERS: Filter[] = [
-  { name: "name", label: t.nameStartsWith },
-  { name: "class", label: t.error },
-  { name: "callback", label: t.destination },
+  NAME_FILTER,
+  { name: "class", label: t.deadLetters.failureClass },
+  { name: "error", label: t.error },
+  { name: "callback", label: t.callback },
   { name: "client", label: t.client },
   { name: "task", label: t.task, hiddenIfEmpty: true },
-  { name: "died_after", label: t.deadLetters.deadLetteredAfter, time: true },
-  { name: "died_before", label: t.deadLetters.deadLetteredBefore, time: true },
+  { name: "failed_after", label: t.deadLetters.failedAfter, time: true },
+  { name: "failed_before", label: t.deadLetters.failedBefore, time: true },
 ];
+
+/** An error starts with the callback URL, which has its own column. */
+const withoutUrl = (error = "", url = "") => (error.startsWith(`${url}: `) ? error.slice(url.length + 2) : error);
 
 export function DeadLetterList() {
   const can = usePermissions();
   const { search } = route.use();
-  const filter: DeadLetterFilter = Object.fromEntries(FILTERS.map(({ name }) => [name, search[name]]));
+  const filter: DeadLetterFilter = {
+    ...Object.fromEntries(FILTERS.map(({ name }) => [name, search[name]])),
+    name: undefined,
+    ...nameFilter(search.name),
+  };
   const query = useApi("get /v1/dead-letters", { ...filter, ...usePaging() }, { live: true });
   const causes = useApi("get /v1/dead-letters/groups", filter, { pollMs: 15_000, enabled: !search.cursor });
   return (
@@ -37,7 +48,7 @@ export function DeadLetterList() {
       actions={
         can.change() && (
           <>
-            <DialogButton label={t.deadLetters.discardAll} dialog={<BulkDeadLetterForm discard filter={filter} />} />
+            <DialogButton label={t.deadLetters.purgeAll} dialog={<BulkDeadLetterForm purge filter={filter} />} />
             <DialogButton primary label={t.deadLetters.replayAll} dialog={<BulkDeadLetterForm filter={filter} />} />
           </>
         )
@@ -51,20 +62,12 @@ export function DeadLetterList() {
         rows={(page) => page.dead_letters}
         rowKey={(deadLetter) => deadLetter.id}
         columns={[
-          [
-            t.deadLetter,
-            (deadLetter) => (
-              <a href={link("dead-letters", deadLetter.id)}>{deadLetter.name || <code>{deadLetter.id}</code>}</a>
-            ),
-            3.5,
-          ],
-          [t.deadLetters.deadLettered, (deadLetter) => <Time at={deadLetter.died} />, 4.2],
-          [
-            t.error,
-            (deadLetter) => <span title={deadLetter.failure?.text}>{humanize(deadLetter.failure?.class ?? "")}</span>,
-          ],
-          [t.destination, (deadLetter) => deadLetter.callback?.url, 5.5],
+          [t.deadLetter, (deadLetter) => <ItemLink page="dead-letters" item={deadLetter} />, 3],
+          [t.failed, (deadLetter) => <Time at={deadLetter.failed} />, 4.2],
+          [t.error, (deadLetter) => withoutUrl(deadLetter.failure?.error, callbackUrl(deadLetter.callback)), 5],
+          [t.target, (deadLetter) => <Target of={deadLetter} />, 4.2],
         ]}
+        actionsWidth={2.4}
         actions={can.change() && ((deadLetter) => <DeadLetterActions deadLetter={deadLetter} />)}
         empty={<EmptyState text={t.deadLetters.none} command="boomtool dlq list" />}
       />
@@ -81,12 +84,12 @@ function Causes({ query }: { query: UseQueryResult<ResponseOf<"get /v1/dead-lett
             <Table
               label={t.deadLetters.mostCommonCauses}
               rows={groups.slice(0, 10)}
-              rowKey={(group) => group.class + group.callback}
+              rowKey={(group) => group.example}
               columns={[
                 [
                   t.deadLetters.count,
                   (group) => (
-                    <a href={linkWithParams({ class: group.class, callback: group.callback })}>
+                    <a href={linkWithParams({ class: group.class, callback: group.callback, error: group.error })}>
                       {!complete && t.accuracy.at_least}
                       {t.deadLetters.total(group.count)}
                     </a>
@@ -96,15 +99,15 @@ function Causes({ query }: { query: UseQueryResult<ResponseOf<"get /v1/dead-lett
                 [
                   t.error,
                   (group) => (
-                    <>
+                    <span className="wrap">
                       <span className="badge bad">{humanize(group.class)}</span>{" "}
-                      {group.error.replace(`${group.callback}: `, "")}
-                    </>
+                      {withoutUrl(group.error, group.callback)}
+                    </span>
                   ),
                   8,
                 ],
-                [t.destination, (group) => group.callback, 5],
-                [t.deadLetters.latest, (group) => <Time brief at={group.last_died} />],
+                [t.callback, (group) => <span className="wrap">{group.callback}</span>, 5],
+                [t.deadLetters.latest, (group) => <Time brief at={group.last_failed} />],
               ]}
             />
           </Card>

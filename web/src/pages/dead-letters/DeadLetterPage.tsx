@@ -3,8 +3,9 @@ import { formatLabels } from "../../lib/format";
 import { link } from "../../lib/route";
 import { t } from "../../texts";
 import { QueryView } from "../../ui/QueryView";
-import { Card, DetailList, Page } from "../../ui/Page";
+import { Card, Code, DetailList, Page } from "../../ui/Page";
 import { Time } from "../../ui/Time";
+import { Target } from "../../ui/callback";
 import { PayloadCard } from "../../ui/payload";
 import { DeadLetterActions } from "./DeadLetterActions";
 
@@ -13,7 +14,7 @@ export function DeadLetterPage({ id }: { id: string }) {
   return (
     <Page
       title={query.data?.name || id}
-      state="dead"
+      state="failed"
       actions={query.isSuccess && <DeadLetterActions deadLetter={query.data} />}
     >
       <QueryView query={query}>
@@ -22,8 +23,13 @@ export function DeadLetterPage({ id }: { id: string }) {
             <Card title={t.details}>
               <DetailList
                 items={[
-                  [t.error, deadLetter.failure?.text],
-                  [t.destination, deadLetter.callback?.url],
+                  [t.error, deadLetter.failure?.error],
+                  [t.tasks.httpStatus, deadLetter.failure?.http_status],
+                  [
+                    t.tasks.responseBody,
+                    deadLetter.failure?.response_body && <Code value={deadLetter.failure.response_body} />,
+                  ],
+                  [t.target, <Target of={deadLetter} />],
                   [
                     t.task,
                     <a href={link("tasks", deadLetter.task)}>
@@ -31,7 +37,7 @@ export function DeadLetterPage({ id }: { id: string }) {
                     </a>,
                   ],
                   [t.due, <Time at={deadLetter.due} />],
-                  [t.deadLetters.deadLettered, <Time at={deadLetter.died} />],
+                  [t.failed, <Time at={deadLetter.failed} />],
                   [t.attempts, deadLetter.attempts],
                   [t.client, deadLetter.client],
                   [t.labels, formatLabels(deadLetter.labels).join(", ")],
@@ -39,7 +45,7 @@ export function DeadLetterPage({ id }: { id: string }) {
                 ]}
               />
             </Card>
-            <PayloadCard source={deadLetter} />
+            <PayloadCard source={deadLetter.job ?? deadLetter} />
           </div>
         )}
       </QueryView>

@@ -1,20 +1,31 @@
 import { call } from "../../api/client";
 import type { Api } from "../../api/types";
+import { link } from "../../lib/route";
+import { isFinished } from "../../lib/states";
 import { t } from "../../texts";
+import { titleOf } from "../../ui/ItemLink";
 import { ConfirmButton } from "../../ui/buttons";
 
 export const jobState = (job: Api["Job"]) => (job.cancelling && job.state === "running" ? "cancelling" : job.state);
 
-export function JobActions({ job: { id, name, state, may_control } }: { job: Api["Job"] }) {
-  if (!may_control || state === "succeeded") return null;
+export function JobActions({ job }: { job: Api["Job"] }) {
+  const { id, run } = job;
+  // A step's job is retried by retrying its run.
+  if (run && isFinished(job))
+    return (
+      <a className="button" href={link("runs", run)}>
+        {t.jobs.openRun}
+      </a>
+    );
+  if (!job.may_control || job.state === "succeeded") return null;
   const retry = () => call("post /v1/jobs/{id}/retry", { id }).then(() => t.jobs.retried);
   async function cancel() {
     const response = await call("post /v1/jobs/{id}/cancel", { id });
-    return response.state === "running" ? t.jobs.cancelling : t.jobs.cancelled;
+    return response.in_flight ? t.jobs.cancelling : t.jobs.cancelled;
   }
-  return state === "failed" || state === "cancelled" ? (
-    <ConfirmButton label={t.retry} question={t.jobs.retryQuestion(name || id)} run={retry} />
+  return isFinished(job) ? (
+    <ConfirmButton label={t.retry} question={t.jobs.retryQuestion(titleOf(job))} run={retry} />
   ) : (
-    <ConfirmButton danger label={t.cancel} question={t.jobs.cancelQuestion(name || id)} run={cancel} />
+    <ConfirmButton danger label={t.cancel} question={t.jobs.cancelQuestion(titleOf(job))} run={cancel} />
   );
 }

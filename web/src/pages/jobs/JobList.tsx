@@ -1,41 +1,42 @@
 import { useApi } from "../../api/queries";
 import { usePermissions } from "../../api/session";
 import type { Api } from "../../api/types";
-import { splitList } from "../../lib/format";
-import { link, linkWithParams, route } from "../../lib/route";
+import { linkWithParams, route } from "../../lib/route";
 import { t } from "../../texts";
 import { Badge } from "../../ui/Badge";
 import { type Filter, Filters } from "../../ui/Filters";
+import { ItemLink } from "../../ui/ItemLink";
 import { EmptyState, Page } from "../../ui/Page";
 import { PagedTable, usePaging } from "../../ui/PagedTable";
 import { Time } from "../../ui/Time";
 import { Elapsed } from "../../ui/Elapsed";
 import { DialogButton } from "../../ui/buttons";
+import { itemFilters, useItemFilter } from "../../ui/itemFilter";
+import { BulkButton } from "../bulk/BulkForm";
 import { JobActions, jobState } from "./JobActions";
-import { SubmitJob } from "./forms";
+import { CreateJob } from "./forms";
 
 const FILTERS: Filter[] = [
-  { name: "name", label: t.name },
+  ...itemFilters(["scheduled", "queued", "running", "retrying"]),
   { name: "queue", label: t.queue },
-  { name: "state", label: t.state, options: ["waiting", "running", "succeeded", "failed", "cancelled"] },
-  { name: "label", label: t.labels },
   { name: "worker_id", label: t.jobs.worker },
-  { name: "client", label: t.client },
   { name: "task", label: t.task, hiddenIfEmpty: true },
 ];
 
 export function JobList() {
   const can = usePermissions();
-  const { name, queue, state, label, worker_id, client, task } = route.use().search;
-  const query = useApi(
-    "get /v1/jobs",
-    { name, queue, state: state as Api["JobState"], label: splitList(label), worker_id, client, task, ...usePaging() },
-    { pollMs: 2000 },
-  );
+  const { queue, worker_id, task } = route.use().search;
+  const filter = { ...useItemFilter<Api["JobState"]>(), queue, worker_id, task };
+  const query = useApi("get /v1/jobs", { ...filter, ...usePaging() }, { pollMs: 2000 });
   return (
     <Page
       title={t.jobsTitle}
-      actions={can.register && <DialogButton primary label={t.submitJob} dialog={<SubmitJob />} />}
+      actions={
+        <>
+          <BulkButton resource="jobs" filter={filter} />
+          {can.register && <DialogButton primary label={t.createJob} dialog={<CreateJob />} />}
+        </>
+      }
     >
       <Filters filters={FILTERS} />
       <PagedTable
@@ -44,15 +45,22 @@ export function JobList() {
         rows={(page) => page.jobs}
         rowKey={(job) => job.id}
         columns={[
-          [t.job, (job) => <a href={link("jobs", job.id)}>{job.name || <code>{job.id}</code>}</a>, 3.6],
+          [t.job, (job) => <ItemLink page="jobs" item={job} />, 3],
           [t.state, (job) => <Badge state={jobState(job)} />, 2.2],
-          [t.queue, ({ queue }) => <a href={linkWithParams({ queue })}>{queue}</a>],
-          [t.jobs.submitted, (job) => <Time at={job.submitted} />, 4.2],
-          [t.duration, (job) => <Elapsed {...job.last_run} />, 1.5],
-          [t.jobs.worker, (job) => job.last_run?.worker_id],
+          [t.queue, ({ queue }) => <a href={linkWithParams({ queue })}>{queue}</a>, 1.6],
+          [
+            t.jobs.handler,
+            ({ handler, command, container }) =>
+              handler ?? <code>{command ? [command].flat().join(" ") : container?.image}</code>,
+          ],
+          [t.attempt, (job) => job.last_attempt && t.valueOfMax(String(job.attempt), String(job.attempts_max)), 1.4],
+          [t.created, (job) => <Time brief at={job.created} />, 1.9],
+          [t.duration, (job) => <Elapsed {...job.last_attempt} />, 1.4],
+          [t.error, (job) => job.last_attempt?.error, 3.8],
         ]}
-        actions={can.change() && ((job) => <JobActions job={job} />)}
-        empty={<EmptyState text={t.jobs.noJobs} command="boomtool job submit --follow --shell 'uname -a'" />}
+        actionsWidth={1.8}
+        actions={(job) => <JobActions job={job} />}
+        empty={<EmptyState text={t.jobs.noJobs} command="boomtool job create --follow --shell 'uname -a'" />}
       />
     </Page>
   );

@@ -8,17 +8,17 @@ import { appendChunks, WINDOW_BYTES } from "./log";
 import { useTail } from "./useTail";
 
 /**
- * Displays up to `WINDOW_BYTES` of a job run's log: either the live tail or an earlier range.
+ * Displays up to `WINDOW_BYTES` of an attempt's log: either the live tail or an earlier range.
  * Scrolling up pauses the tail.
  */
-export function LogView({ id, run }: { id: string; run: number }) {
+export function LogView({ id, claim, attempt }: { id: string; claim: number; attempt: number }) {
   const [position, setPosition] = useState<"end" | "paused" | number>("end");
   const browsing = typeof position === "number";
-  const tail = useTail(id, run, position === "end");
+  const tail = useTail(id, claim, position === "end");
   const offset = browsing ? position : Math.max(0, tail.end - WINDOW_BYTES);
   const range = useApi(
     "get /v1/jobs/{id}/logs",
-    { id, run, offset: browsing ? offset : 0, limit_bytes: WINDOW_BYTES },
+    { id, claim, offset: browsing ? offset : 0, limit_bytes: WINDOW_BYTES },
     { enabled: browsing, pollMs: false },
   );
   const segments = browsing ? appendChunks([], range.data?.chunks ?? []) : tail.segments;
@@ -37,7 +37,7 @@ export function LogView({ id, run }: { id: string; run: number }) {
 
   return (
     <Card
-      title={t.jobs.logOf(run)}
+      title={t.jobs.logOf(attempt)}
       state={position === "end" ? tail.state : undefined}
       actions={
         <>

@@ -15,10 +15,20 @@ import { Time } from "../../ui/Time";
 import { ConfirmButton, DialogButton, PauseResumeButton } from "../../ui/buttons";
 import { QueueForm } from "./forms";
 
-const countColumn = (title: string, state: Api["JobState"]): Column<Api["Queue"]> => [
+const countColumn = (title: string, count: keyof Api["QueueCounts"], state: string = count): Column<Api["Queue"]> => [
   title,
-  ({ name, counts }) => <a href={listLink("jobs", { queue: name, state })}>{formatNumber(counts[state])}</a>,
+  ({ name, counts }) => <a href={listLink("jobs", { queue: name, state })}>{formatNumber(counts[count])}</a>,
   1.7,
+];
+
+export const QUEUE_COLUMNS: Column<Api["Queue"]>[] = [
+  [t.queue, ({ name }) => <a href={listLink("jobs", { queue: name })}>{name}</a>, 3],
+  [t.state, (queue) => <Badge state={queue.settings.paused ? "paused" : "active"} />],
+  countColumn(t.jobs.pending, "pending", "unfinished"),
+  [t.jobs.oldest, (queue) => <Time brief at={queue.oldest} />],
+  countColumn(t.jobs.running, "running"),
+  countColumn(t.jobs.succeeded, "succeeded"),
+  countColumn(t.failed, "failed"),
 ];
 
 export function QueueList() {
@@ -42,17 +52,9 @@ export function QueueList() {
             label={t.queues}
             rows={remaining.slice(0, PAGE_SIZE)}
             rowKey={(queue) => queue.name}
-            columns={[
-              [t.queue, ({ name }) => <a href={listLink("jobs", { queue: name })}>{name}</a>, 3],
-              [t.state, (queue) => <Badge state={queue.settings.paused ? "paused" : "active"} />],
-              countColumn(t.jobs.waiting, "waiting"),
-              [t.jobs.oldest, (queue) => <Time brief at={queue.oldest} />],
-              countColumn(t.jobs.running, "running"),
-              countColumn(t.jobs.succeeded, "succeeded"),
-              countColumn(t.jobs.failed, "failed"),
-            ]}
+            columns={QUEUE_COLUMNS}
             actions={can.operate && ((queue) => <Actions queue={queue} />)}
-            empty={<EmptyState text={t.jobs.noQueues} command="boomtool job submit --shell 'uname -a'" />}
+            empty={<EmptyState text={t.jobs.noQueues} command="boomtool job create --shell 'uname -a'" />}
           />
         )}
       </QueryView>
@@ -74,12 +76,7 @@ function Actions({ queue }: { queue: Api["Queue"] }) {
         send={(verb) => call(`post /v1/queues/{name}/${verb}`, { name })}
       />
       <DialogButton label={t.edit} dialog={<QueueForm queue={queue} />} />
-      <ConfirmButton
-        danger
-        label={t.jobs.purge}
-        question={t.jobs.purgeQuestion(name, queue.counts.waiting)}
-        run={purge}
-      />
+      <ConfirmButton danger label={t.purge} question={t.jobs.purgeQuestion(name, queue.counts.pending)} run={purge} />
     </>
   );
 }

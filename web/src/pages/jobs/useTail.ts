@@ -12,8 +12,8 @@ interface Tail {
   state: ConnectionState | "ended";
 }
 
-/** Streams the tail of a job run's log. While `enabled` is false, returns the last value. */
-export function useTail(id: string, run: number, enabled: boolean): Tail {
+/** Streams the tail of an attempt's log. While `enabled` is false, returns the last value. */
+export function useTail(id: string, claim: number, enabled: boolean): Tail {
   const [rendered, setRendered] = useState<Tail>({ segments: [], end: 0, state: "connecting" });
   useEffect(() => {
     if (!enabled) return;
@@ -21,7 +21,7 @@ export function useTail(id: string, run: number, enabled: boolean): Tail {
     let tail: Tail | undefined;
     let stop = () => {};
     const hasByteAt = (offset: number) =>
-      call("get /v1/jobs/{id}/logs", { id, run, offset, limit_bytes: 1 }, undefined, {
+      call("get /v1/jobs/{id}/logs", { id, claim, offset, limit_bytes: 1 }, undefined, {
         signal: controller.signal,
       }).then(
         (log) => log.chunks.length > 0,
@@ -29,10 +29,10 @@ export function useTail(id: string, run: number, enabled: boolean): Tail {
       );
     void tailOffset(hasByteAt).then((offset) => {
       if (controller.signal.aborted) return;
-      stop = followStream(urlOf("get /v1/jobs/{id}/logs", { id, run, offset }), {
+      stop = followStream(urlOf("get /v1/jobs/{id}/logs", { id, claim, offset }), {
         onState: (state) => (tail = { segments: [], end: offset, ...tail, state }),
         onEvent(data) {
-          const log: Api["Log"] = JSON.parse(data);
+          const log: Api["JobLog"] = JSON.parse(data);
           tail = {
             segments: appendChunks(tail?.segments ?? [], log.chunks),
             end: log.next_offset,
@@ -48,6 +48,6 @@ export function useTail(id: string, run: number, enabled: boolean): Tail {
       stop();
       clearInterval(timer);
     };
-  }, [id, run, enabled]);
+  }, [id, claim, enabled]);
   return rendered;
 }

@@ -4,7 +4,7 @@ import { link, listLink } from "../../lib/route";
 import { t } from "../../texts";
 import { QueryView } from "../../ui/QueryView";
 
-export const overdueLink = () => listLink("tasks", { due_before: new Date().toISOString() });
+export const overdueLink = () => listLink("tasks", { state: "unfinished", due_before: new Date().toISOString() });
 
 function alarmLink(kind: string, can: Permissions) {
   if (kind === "overdue") return overdueLink();

@@ -9,19 +9,19 @@ import { ErrorNotice, useLastError } from "../../ui/QueryView";
 import { Card } from "../../ui/Page";
 
 /**
- * Histogram of pending tasks by due time. `bucket` is the width of a bar in milliseconds. Each bar
- * links to its tasks.
+ * Histogram of unfinished tasks by due time. `bucket` is the width of a bar in milliseconds. Each
+ * bar links to its tasks.
  */
 export function Histogram({ title, bucket, buckets }: { title: string; bucket: number; buckets: number }) {
-  const query = useApi("get /v1/tasks/count", { bucket, buckets }, { pollMs: 15_000 });
+  const query = useApi("get /v1/tasks/count", { bucket: `${bucket}ms`, buckets }, { pollMs: 15_000 });
   const error = useLastError(query);
   const zone = viewerZone.use();
   const bars = query.data?.buckets ?? [];
   const counts = bars.map((bar) => bar.count);
   const maxCount = Math.max(1, ...counts);
   const formatCount = (count: number) => t.taskCount(t.accuracy[query.data!.accuracy] ?? "", count);
-  const rangeLink = (due_after?: Api["Instant"], due_before?: Api["Instant"]) =>
-    listLink("tasks", { due_after, due_before });
+  const rangeLink = (due_after?: Api["Timestamp"], due_before?: Api["Timestamp"]) =>
+    listLink("tasks", { state: "unfinished", due_after, due_before });
 
   return (
     <Card

@@ -24,10 +24,10 @@ export function Rates() {
   const { data } = query;
   const formatLateness = (ms?: number | null) => (ms == null ? "–" : formatDuration(ms));
   const tiles = [
-    ["registered", t.overview.registered, "busy", link("tasks")],
-    ["fired", t.fired, "good", listLink("tasks", { state: "out" })],
+    ["registered", t.created, "busy", link("tasks")],
+    ["fired", t.fired, "good", listLink("tasks", { state: "running" })],
     ["retried", t.overview.retried, "warn", listLink("tasks", { state: "retrying" })],
-    ["dead", t.overview.deadLettered, "bad", link("dead-letters")],
+    ["dead", t.failed, "bad", listLink("tasks", { state: "failed" })],
   ] as const;
   return (
     <>

@@ -1,6 +1,5 @@
 import { useApi } from "../../api/queries";
 import { usePermissions, useSession } from "../../api/session";
-import type { Api } from "../../api/types";
 import { link } from "../../lib/route";
 import { t } from "../../texts";
 import { Badge } from "../../ui/Badge";
@@ -10,11 +9,12 @@ import { EmptyState, Page } from "../../ui/Page";
 import { PagedTable, usePaging } from "../../ui/PagedTable";
 import { Time } from "../../ui/Time";
 import { DialogButton } from "../../ui/buttons";
+import { Target } from "../../ui/callback";
 import { TaskActions } from "../tasks/TaskActions";
 import { TaskPage } from "../tasks/TaskPage";
 import { TASK_FILTERS, useTaskFilter } from "../tasks/filter";
 import { ScheduleForm } from "./ScheduleForm";
-import { describeRecurrence } from "./timetable";
+import { describeTimetable } from "./timetable";
 
 export function ScheduleList() {
   const can = usePermissions();
@@ -25,33 +25,38 @@ export function ScheduleList() {
       title={t.schedulesTitle}
       actions={can.register && <DialogButton primary label={t.createSchedule} dialog={<ScheduleForm />} />}
     >
-      <Filters filters={TASK_FILTERS} />
+      <Filters filters={TASK_FILTERS.filter(({ name }) => name !== "key")} />
       <PagedTable
         label={t.schedulesTitle}
         query={query}
-        rows={(page): Api["Task"][] => page.tasks}
-        rowKey={(task) => task.id}
+        rows={(page) => page.schedules}
+        rowKey={(schedule) => schedule.id}
         columns={[
           [
             t.schedule,
-            (task) => (
-              <a href={task.client === client ? link("schedules", task.name) : link("tasks", task.id)}>{task.name}</a>
+            (schedule) => (
+              <a href={schedule.client === client ? link("schedules", schedule.name) : link("tasks", schedule.id)}>
+                {schedule.name}
+              </a>
             ),
             3,
           ],
           [
             t.state,
-            (task) => (
-              <span title={task.pause_note}>
-                <Badge state={task.state} />
+            (schedule) => (
+              <span title={schedule.pause_note}>
+                <Badge state={schedule.state} />
               </span>
             ),
           ],
-          [t.repeats, (task) => <code>{describeRecurrence(task)}</code>, 4],
-          [t.schedules.nextRun, (task) => <Time at={task.due} />, 4.2],
-          [t.destination, (task) => task.callback?.url, 2.4],
+          [t.repeats, (schedule) => <code>{describeTimetable(schedule)}</code>, 3.6],
+          [t.schedules.nextDueTime, (schedule) => <Time at={schedule.due} />, 4.2],
+          [t.target, (schedule) => <Target of={schedule} />, 3.2],
         ]}
-        actions={can.change() && ((task) => <TaskActions task={task} />)}
+        actions={
+          can.change() && ((schedule) => <TaskActions task={{ ...schedule, schedule: true, timetable: schedule }} />)
+        }
+        actionsWidth={3.2}
         empty={
           <EmptyState
             text={t.schedules.none}

@@ -1,8 +1,8 @@
 import type { Api } from "../../api/types";
 import { viewerZone, zones } from "../../lib/clock";
+import { splitList } from "../../lib/format";
 import { t } from "../../texts";
 import { Field, NumberField, Select, TextArea, TimeField } from "../../ui/fields";
-import { linesOf } from "./timetable";
 
 export function TimetableFields({ timetable }: { timetable: Api["Timetable"] }) {
   return (
@@ -11,16 +11,11 @@ export function TimetableFields({ timetable }: { timetable: Api["Timetable"] }) 
         label={t.schedules.cron}
         name="cron"
         rows={2}
-        initial={linesOf(timetable.cron).join("\n")}
+        initial={splitList(timetable.cron ?? "", ";").join("\n")}
         hint={t.schedules.cronHint}
       />
       <div className="fields">
-        <Field
-          label={t.schedules.every}
-          name="every"
-          initial={timetable.every?.map((every) => every.interval).join(", ")}
-          hint={t.schedules.everyHint}
-        />
+        <Field label={t.schedules.every} name="every" initial={timetable.every} hint={t.schedules.everyHint} />
         <Field label={t.schedules.zone} name="zone" list="zones" initial={timetable.zone} />
         <datalist id="zones">
           {zones().map((zone) => (
@@ -39,24 +34,25 @@ export function TimetableFields({ timetable }: { timetable: Api["Timetable"] }) 
             initial={timetable.dst_overlap}
           />
           <Select
-            label={t.schedules.missedRuns}
+            label={t.schedules.missed}
             name="missed"
             options={["once", "skip", "all"]}
             initial={timetable.missed}
           />
           <NumberField label={t.schedules.missedMax} name="missed_max" initial={timetable.missed_max} />
           <Select
-            label={t.schedules.overlappingRuns}
+            label={t.schedules.overlap}
             name="overlap"
             options={["buffer_one", "skip", "buffer_all", "allow", "cancel_previous"]}
             initial={timetable.overlap}
           />
           <NumberField label={t.schedules.bufferMax} name="buffer_max" initial={timetable.buffer_max} />
+          <Field label={t.schedules.phase} name="phase" initial={timetable.phase} />
           <Field label={t.schedules.grace} name="grace" initial={timetable.grace} />
           <Field label={t.spread} name="spread" initial={timetable.spread} />
           <TimeField label={t.schedules.start} name="start" initial={timetable.start} hint={viewerZone.get()} />
-          <TimeField label={t.schedules.end} name="end" initial={timetable.end} />
-          <NumberField label={t.schedules.numberOfRuns} name="count" initial={timetable.count} />
+          <TimeField label={t.tasks.until} name="until" initial={timetable.until} />
+          <NumberField label={t.schedules.count} name="count" initial={timetable.count} />
           <Field
             label={t.schedules.alsoAt}
             name="at"
@@ -66,7 +62,7 @@ export function TimetableFields({ timetable }: { timetable: Api["Timetable"] }) 
           <Field
             label={t.schedules.exceptExpressions}
             name="except_cron"
-            initial={linesOf(timetable.except_cron).join("; ")}
+            initial={timetable.except_cron}
             hint={t.schedules.separatedBySemicolons}
           />
           <Field

@@ -1,31 +1,35 @@
-import { ApiError, call, useIdempotencyKey } from "../../api/client";
+import { call, useIdempotencyKey } from "../../api/client";
 import { usePermissions } from "../../api/session";
 import type { Api } from "../../api/types";
 import { FormValues } from "../../lib/formValues";
+import { isFinished } from "../../lib/states";
 import { t } from "../../texts";
-import { closeDialog } from "../../ui/Dialog";
 import { FormDialog } from "../../ui/FormDialog";
+import { titleOf } from "../../ui/ItemLink";
 import { ConfirmButton, DialogButton, PauseResumeButton } from "../../ui/buttons";
 import { Field } from "../../ui/fields";
 
-export const isRecurring = (task: Api["Task"]) => Boolean(task.every || task.timetable);
+/** The fields that a schedule has too. */
+type Task = Pick<Api["Task"], "id" | "name" | "key" | "client" | "state" | "schedule" | "every" | "timetable">;
 
-export function TaskActions({ task }: { task: Api["Task"] }) {
+export const isRecurring = (task: Task) => Boolean(task.every || task.timetable);
+
+export function TaskActions({ task }: { task: Task }) {
   const { id } = task;
-  const name = task.name || id;
+  const name = titleOf(task);
   if (!usePermissions().change(task.client)) return null;
 
-  async function cancel() {
-    try {
-      await call("delete /v1/tasks/{id}", { id });
-      return t.tasks.cancelled;
-    } catch (error) {
-      // `too_late` still cancels the task, so close the dialog instead of offering a retry.
-      if (error instanceof ApiError && error.problem.code === "too_late") closeDialog();
-      throw error;
-    }
-  }
+  const retry = () => call("post /v1/tasks/{id}/retry", { id }).then(() => t.tasks.retried);
+  if (isFinished(task))
+    return (
+      task.state === "failed" &&
+      !task.schedule && <ConfirmButton label={t.retry} question={t.tasks.retryQuestion(name)} run={retry} />
+    );
 
+  async function cancel() {
+    const { in_flight, attempt } = await call("post /v1/tasks/{id}/cancel", { id });
+    return in_flight ? t.tasks.cancelledInFlight(attempt ?? 1) : t.tasks.cancelled;
+  }
   return (
     <>
       {task.schedule && task.state !== "paused" ? (
@@ -36,20 +40,20 @@ export function TaskActions({ task }: { task: Api["Task"] }) {
           send={(verb) => call(`post /v1/tasks/{id}/${verb}`, { id })}
         />
       )}
-      <DialogButton label={t.tasks.runNow} dialog={<RunNow task={task} />} />
+      <DialogButton label={t.tasks.trigger} dialog={<Trigger task={task} />} />
       <ConfirmButton danger label={t.cancel} question={t.tasks.cancelQuestion(name)} run={cancel} />
     </>
   );
 }
 
-function RunNow({ task }: { task: Api["Task"] }) {
+function Trigger({ task }: { task: Task }) {
   const idempotency = useIdempotencyKey();
-  const name = task.name || task.id;
+  const name = titleOf(task);
   const submit = () =>
     call("post /v1/tasks/{id}/trigger", { id: task.id }, undefined, idempotency).then(() => t.tasks.dueNow);
   return (
-    <FormDialog title={t.tasks.runNow} submit={submit}>
-      <p>{isRecurring(task) ? t.tasks.runExtra(name) : t.tasks.runEarly(name)}</p>
+    <FormDialog title={t.tasks.trigger} submit={submit}>
+      <p>{isRecurring(task) ? t.tasks.triggerExtra(name) : t.tasks.triggerEarly(name)}</p>
     </FormDialog>
   );
 }

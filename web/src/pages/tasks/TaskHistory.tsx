@@ -7,6 +7,7 @@ import { Badge } from "../../ui/Badge";
 import { Card, EmptyState } from "../../ui/Page";
 import { PagedTable, usePaging } from "../../ui/PagedTable";
 import { Time } from "../../ui/Time";
+import { ResponseBody } from "./TaskAttempts";
 
 /** Backfilled occurrences are numbered starting at this value. */
 const FIRST_BACKFILL_OCCURRENCE = 2 ** 52;
@@ -37,7 +38,7 @@ export function TaskHistory({ id }: { id: string }) {
               outcome === "unknown" ? (
                 <span className="badge warn">{t.tasks.notRecorded}</span>
               ) : (
-                <a href={outcome === "dead" ? listLink("dead-letters", { task: id }) : undefined}>
+                <a href={outcome === "failed" ? listLink("dead-letters", { task: id }) : undefined}>
                   <Badge state={outcome} />
                 </a>
               ),
@@ -47,9 +48,10 @@ export function TaskHistory({ id }: { id: string }) {
           [t.spread, (row) => row.spread, 1.5],
           [t.fired, (row) => <Time brief at={row.fired} />],
           [t.attempts, (row) => row.attempts, 1.5],
-          [t.reason, (row) => <span className="wrap">{row.failure?.text ?? humanize(row.reason ?? "")}</span>, 5],
+          [t.reason, (row) => <span className="wrap">{row.failure?.error ?? humanize(row.reason ?? "")}</span>, 5],
         ]}
-        empty={<EmptyState text={t.tasks.neverRan} />}
+        expansion={({ failure }) => failure?.response_body && <ResponseBody {...failure} />}
+        empty={<EmptyState text={t.tasks.noHistory} />}
       />
     </Card>
   );

@@ -2,23 +2,26 @@ import { useDeferredValue } from "react";
 import { useApi } from "../../api/queries";
 import { usePermissions } from "../../api/session";
 import { viewerZone } from "../../lib/clock";
-import { navigate, link, linkWithParams, route } from "../../lib/route";
+import { navigate, linkWithParams, route } from "../../lib/route";
 import { FormValues } from "../../lib/formValues";
+import { isFinished } from "../../lib/states";
 import { t } from "../../texts";
 import { Badge } from "../../ui/Badge";
 import { closeDialog } from "../../ui/Dialog";
 import { Filters } from "../../ui/Filters";
 import { FormDialog } from "../../ui/FormDialog";
+import { ItemLink } from "../../ui/ItemLink";
 import { Labels } from "../../ui/Labels";
 import { EmptyState, Page } from "../../ui/Page";
 import { PagedTable, usePaging } from "../../ui/PagedTable";
 import { Time } from "../../ui/Time";
 import { DialogButton } from "../../ui/buttons";
+import { Target } from "../../ui/callback";
 import { TimeField } from "../../ui/fields";
-import { BulkForm } from "./BulkForm";
+import { BulkButton } from "../bulk/BulkForm";
 import { TaskActions } from "./TaskActions";
 import { TASK_FILTERS, useTaskFilter } from "./filter";
-import { RegisterTask } from "./forms";
+import { CreateTask } from "./forms";
 
 export function TaskList() {
   const can = usePermissions();
@@ -30,9 +33,14 @@ export function TaskList() {
       actions={
         <>
           <TaskCount listLoaded={query.isSuccess} />
-          {!filter.name && !filter.name_part && <DialogButton label={t.tasks.jumpToTime} dialog={<JumpToTime />} />}
-          {can.change() && <DialogButton label={t.tasks.changeAll} dialog={<BulkForm filter={filter} />} />}
-          {can.register && <DialogButton primary label={t.registerTask} dialog={<RegisterTask />} />}
+          {!filter.name &&
+            !filter.name_prefix &&
+            !filter.name_part &&
+            !filter.key &&
+            !filter.finished &&
+            !isFinished(filter) && <DialogButton label={t.tasks.jumpToTime} dialog={<JumpToTime />} />}
+          <BulkButton resource="tasks" filter={filter} />
+          {can.register && <DialogButton primary label={t.createTask} dialog={<CreateTask />} />}
         </>
       }
     >
@@ -43,17 +51,17 @@ export function TaskList() {
         rows={(page) => page.tasks}
         rowKey={(task) => task.id}
         columns={[
-          [t.task, (task) => <a href={link("tasks", task.id)}>{task.name || <code>{task.id}</code>}</a>, 3.6],
-          [t.state, (task) => <Badge state={task.state} />],
-          [t.due, (task) => <Time at={task.due} />, 4.2],
-          [t.destination, (task) => task.callback?.url, 3.4],
+          [t.task, (task) => <ItemLink page="tasks" item={task} />, 3.6],
+          [t.state, (task) => <Badge state={task.state} />, 2.2],
+          [t.tasks.dueOrEnded, (task) => <Time at={task.ended ?? task.due} />, 4.2],
+          [t.target, (task) => <Target of={task} />, 3.4],
           [t.labels, (task) => <Labels page="tasks" labels={task.labels} />, 2.3],
         ]}
         actions={can.change() && ((task) => <TaskActions task={task} />)}
         empty={
           <EmptyState
             text={t.tasks.none}
-            command="boomtool task register 'hello' --in 1m --callback tcp://127.0.0.1:9000"
+            command="boomtool task create 'hello' --delay 1m --callback tcp://127.0.0.1:9000"
           />
         }
       />
@@ -66,9 +74,13 @@ export function TaskList() {
  * rows have rendered. This is a separate component so that the result does not rerender them.
  */
 function TaskCount({ listLoaded }: { listLoaded: boolean }) {
-  const enabled = useDeferredValue(listLoaded) && listLoaded;
-  const total = useApi("get /v1/tasks/count", useTaskFilter(), { pollMs: 15_000, enabled }).data;
-  return <span className="total">{total && t.taskCount(t.accuracy[total.accuracy] ?? "", total.count)}</span>;
+  const filter = useTaskFilter();
+  // The server counts only unfinished tasks.
+  const enabled = useDeferredValue(listLoaded) && listLoaded && !filter.finished && !isFinished(filter);
+  const total = useApi("get /v1/tasks/count", filter, { pollMs: 15_000, enabled }).data;
+  return (
+    <span className="total">{total && t.tasks.unfinishedCount(t.accuracy[total.accuracy] ?? "", total.count)}</span>
+  );
 }
 
 function JumpToTime() {

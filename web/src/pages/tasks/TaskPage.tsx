@@ -4,17 +4,21 @@ import { usePermissions, useSession } from "../../api/session";
 import type { Api } from "../../api/types";
 import { formatLabels } from "../../lib/format";
 import { listLink } from "../../lib/route";
+import { isFinished } from "../../lib/states";
 import { t } from "../../texts";
+import { titleOf } from "../../ui/ItemLink";
 import { Labels } from "../../ui/Labels";
 import { QueryView, useLastError } from "../../ui/QueryView";
 import { Meter } from "../../ui/Meter";
 import { Card, DetailList, Page } from "../../ui/Page";
 import { Time } from "../../ui/Time";
 import { DialogButton } from "../../ui/buttons";
+import { Target } from "../../ui/callback";
 import { PayloadCard } from "../../ui/payload";
-import { ScheduleForm } from "../schedules/ScheduleForm";
-import { NextRuns } from "../schedules/UpcomingRuns";
-import { describeRecurrence } from "../schedules/timetable";
+import { EditSchedule } from "../schedules/ScheduleForm";
+import { NextDueTimes } from "../schedules/DueTimes";
+import { describeTimetable } from "../schedules/timetable";
+import { TaskAttempts } from "./TaskAttempts";
 import { TaskHistory } from "./TaskHistory";
 import { isRecurring, TaskActions } from "./TaskActions";
 import { Backfill, EditTask } from "./forms";
@@ -24,12 +28,13 @@ export function TaskPage({ id }: { id: string }) {
   const notFound = hasStatus(useLastError(query), 404);
   const task = notFound ? undefined : query.data;
   return (
-    <Page title={query.data?.name || id} state={task?.state} actions={task && <Actions task={task} />}>
+    <Page title={query.data ? titleOf(query.data) : id} state={task?.state} actions={task && <Actions task={task} />}>
       {notFound ? (
-        <p className="notice plain">{t.tasks.finishedOrUnknown}</p>
+        <p className="notice plain">{t.tasks.notRetained}</p>
       ) : (
         <QueryView query={query}>{(task) => <Details task={task} />}</QueryView>
       )}
+      {task && <TaskAttempts task={task} />}
       <TaskHistory id={id} />
     </Page>
   );
@@ -37,13 +42,18 @@ export function TaskPage({ id }: { id: string }) {
 
 function Actions({ task }: { task: Api["Task"] }) {
   const can = usePermissions();
+  const { client } = useSession();
+  if (isFinished(task)) return <TaskActions task={task} />;
   // Schedules are saved by name, and names are scoped to a client. If another client used the
   // schedule form, it would create a second schedule.
-  const isOwnSchedule = useSession().client === task.client && task.schedule && can.register;
+  const isOwnSchedule = client === task.client && task.schedule && can.register;
   return (
     can.change(task.client) && (
       <>
-        <DialogButton label={t.edit} dialog={isOwnSchedule ? <ScheduleForm task={task} /> : <EditTask task={task} />} />
+        <DialogButton
+          label={t.edit}
+          dialog={isOwnSchedule ? <EditSchedule name={task.name!} /> : <EditTask task={task} />}
+        />
         {isRecurring(task) && <DialogButton label={t.tasks.backfill} dialog={<Backfill id={task.id} />} />}
         <TaskActions task={task} />
       </>
@@ -59,22 +69,37 @@ function Details({ task }: { task: Api["Task"] }) {
           <DetailList
             items={[
               [t.id, <code>{task.id}</code>],
-              [t.due, <Time at={task.due} />],
-              [t.repeats, describeRecurrence(task)],
+              [t.key, task.key],
+              [t.created, <Time at={task.created} />],
+              [t.due, task.due && <Time at={task.due} />],
+              [t.ended, task.ended && <Time at={task.ended} />],
+              [t.repeats, describeTimetable(task.timetable ?? { every: task.every })],
               [t.note, task.pause_note],
-              [t.destination, task.callback?.url],
-              [t.attempt, <Meter value={task.attempt} max={task.retry?.attempts} />],
-              [t.tasks.lastFailure, task.last_failure?.text],
+              [t.target, (task.callback || task.job) && <Target of={task} />],
+              [t.headers, task.callback?.header_names?.join(", ")],
+              [t.jobs.command, task.job?.command && <code>{[task.job.command].flat().join(" ")}</code>],
+              [t.tasks.deadLetterCopies, task.dead_letters],
+              [t.attempt, task.attempt > 0 && <Meter value={task.attempt} max={task.retry?.attempts} />],
+              [t.tasks.lastFailure, task.last_failure?.error],
               [t.client, <a href={listLink("tasks", { client: task.client })}>{task.client}</a>],
               [t.labels, formatLabels(task.labels).length > 0 && <Labels page="tasks" labels={task.labels} />],
               [t.tasks.correlationId, task.correlation_id],
-              [t.version, task.version],
+              [t.version, !isFinished(task) && task.version],
             ]}
           />
         </Card>
-        <PayloadCard source={task} />
+        <PayloadCard
+          source={task.job ?? task}
+          emptyText={
+            task.state === "failed"
+              ? t.tasks.payloadInDeadLetter
+              : isFinished(task)
+                ? t.tasks.payloadDropped
+                : undefined
+          }
+        />
       </div>
-      {isRecurring(task) && <NextRuns id={task.id} />}
+      {isRecurring(task) && !isFinished(task) && <NextDueTimes id={task.id} />}
     </>
   );
 }

@@ -7,37 +7,36 @@ import { wallTime } from "../../lib/time";
 import { FormValues } from "../../lib/formValues";
 import { t } from "../../texts";
 import { FormDialog } from "../../ui/FormDialog";
-import { Field, TimeField } from "../../ui/fields";
-import { DeliveryFields, readDelivery } from "./delivery";
+import { callbackChanged, CallbackFields, callbackUrl, readCallback } from "../../ui/callback";
+import { TimeField } from "../../ui/fields";
+import { ItemFields, readItemFields } from "../../ui/itemForm";
+import { PayloadField, readEditedPayload } from "../../ui/payload";
+import { FailureFields, readFailureFields } from "./FailureFields";
 
-export function RegisterTask() {
+export function CreateTask() {
   const idempotency = useIdempotencyKey();
   async function submit(values: FormValues) {
-    const due = values.timestamp("due");
-    const { id } = await call(
-      "post /v1/tasks",
-      {},
-      {
-        name: values.text("name"),
-        labels: values.labels("labels"),
-        due,
-        delay: due ? undefined : values.text("delay"),
-        ...readDelivery(values),
-      },
-      idempotency,
-    );
+    const task = {
+      ...readItemFields(values),
+      callback: readCallback(values),
+      ...readEditedPayload(values),
+      ...readFailureFields(values),
+    };
+    const created = await call("post /v1/tasks", {}, task, idempotency);
+    const { id } = created;
     navigate(link("tasks", id));
-    return { text: t.tasks.taskRegistered, undo: () => call("delete /v1/tasks/{id}", { id }) };
+    const text = t.createdItem("task", created);
+    // Cancelling would not restore the task that had the key.
+    return created.duplicate || created.replaced
+      ? text
+      : { text, undo: () => call("post /v1/tasks/{id}/cancel", { id }) };
   }
   return (
-    <FormDialog title={t.registerTask} submit={submit}>
-      <div className="fields">
-        <Field label={t.name} name="name" />
-        <Field label={t.labels} name="labels" placeholder={t.labelExample} />
-        <Field label={t.delay} name="delay" initial="1m" hint={t.durationHint} />
-        <TimeField label={t.tasks.orDueAt} name="due" hint={viewerZone.use()} />
-      </div>
-      <DeliveryFields />
+    <FormDialog title={t.createTask} submit={submit}>
+      <ItemFields delay="1m" />
+      <CallbackFields hint={`${t.callbackHint} ${t.tasks.defaultCallbackHint}`} />
+      <PayloadField />
+      <FailureFields />
     </FormDialog>
   );
 }
@@ -45,20 +44,27 @@ export function RegisterTask() {
 /** Sends only the changed fields, with If-Match so that a concurrent edit is not overwritten. */
 export function EditTask({ task }: { task: Api["Task"] }) {
   const zone = viewerZone.use();
-  const can = usePermissions();
-  const patch = (change: Api["TaskChange"], version: number) =>
+  const canEditContent = usePermissions().editContent(task.client);
+  const patch = (change: Api["TaskUpdate"], version: number) =>
     call("patch /v1/tasks/{id}", { id: task.id }, change, { headers: { "If-Match": `"v${version}"` } });
 
   async function submit(values: FormValues) {
-    const change = { ...readDelivery(values, task), due: values.timestamp("due") };
+    const change = {
+      due: values.timestamp("due"),
+      callback: callbackChanged(values, task.callback) ? readCallback(values, task.callback) : undefined,
+      ...readEditedPayload(values, task),
+      ...readFailureFields(values, task),
+    };
     if (change.due && task.due && wallTime(change.due, zone) === wallTime(task.due, zone)) change.due = undefined;
-    if (change.callback?.url === task.callback?.url && !change.callback?.secret) change.callback = undefined;
+    // An omitted field is unchanged, so only an empty string removes the URL.
+    const deadLetters = change.dead_letters ?? "";
+    change.dead_letters = canEditContent && deadLetters !== (task.dead_letters ?? "") ? deadLetters : undefined;
     if (change.retry?.attempts === task.retry?.attempts) change.retry = undefined;
     if (Object.values(change).every((value) => value === undefined)) return t.tasks.noChanges;
     const { version } = await patch(change, task.version);
-    // No undo here: the previous callback's secret is unknown, and a retry policy cannot be
-    // removed.
-    if (change.callback || (change.retry && !task.retry)) return t.saved;
+    // No undo here: the credentials in the previous URLs and headers are unknown, and a retry
+    // policy cannot be removed.
+    if (change.callback || change.dead_letters !== undefined || (change.retry && !task.retry)) return t.saved;
     const { payload, payload_base64, content_type } = task;
     const previous = {
       due: change.due && task.due,
@@ -70,8 +76,18 @@ export function EditTask({ task }: { task: Api["Task"] }) {
   return (
     <FormDialog title={t.edit} submit={submit}>
       {!task.timetable && <TimeField label={t.due} name="due" initial={task.due} hint={zone} />}
-      <DeliveryFields task={task} />
-      {can.editContent(task.client) && <small>{t.tasks.reenterSecret}</small>}
+      {canEditContent && !task.job && (
+        <>
+          {/* An update can replace a callback or a retry policy, but cannot remove it. */}
+          <CallbackFields
+            callback={task.callback}
+            hint={t.tasks.reenterSecret}
+            required={Boolean(callbackUrl(task.callback))}
+          />
+          <PayloadField source={task} />
+        </>
+      )}
+      <FailureFields of={task} attemptsRequired={Boolean(task.retry)} copies={canEditContent} />
     </FormDialog>
   );
 }

@@ -6,14 +6,15 @@ import {
   mockServer,
   OPERATOR,
   clickButton,
-  errorResponse,
+  buttonLabels,
   SAMPLE_TASK,
   sessionWith,
   renderWithSession,
 } from "../../testing";
 import { TaskActions } from "./TaskActions";
 import { TaskList } from "./TaskList";
-import { EditTask, RegisterTask } from "./forms";
+import { TaskPage } from "./TaskPage";
+import { EditTask, CreateTask } from "./forms";
 
 test("a producer gets no actions on another client's task", () => {
   renderWithSession(<TaskActions task={{ ...SAMPLE_TASK, client: "bob" }} />);
@@ -21,12 +22,14 @@ test("a producer gets no actions on another client's task", () => {
 });
 
 test("cancelling requires confirmation and reports an attempt that may be in flight", async () => {
-  const requests = mockServer({ "DELETE v1/tasks/t1": () => errorResponse(409, { code: "too_late", attempt: 2 }) });
+  const requests = mockServer({
+    "POST v1/tasks/t1/cancel": () => ({ state: "cancelled", in_flight: true, attempt: 2 }),
+  });
   renderWithSession(<TaskActions task={SAMPLE_TASK} />);
   await clickButton("Cancel");
   expect(requests).toEqual([]);
   await clickButton("Yes, cancel it");
-  await screen.findByText("Too late: attempt 2 may be in flight.");
+  await screen.findByText(/attempt 2 may be in flight/);
 });
 
 test("an edit sends only changed fields with If-Match, and can be undone", async () => {
@@ -45,7 +48,7 @@ test("an edit sends only changed fields with If-Match, and can be undone", async
 test.each([
   ["an operator", OPERATOR],
   ["an operator that is also a producer", sessionWith({ see: "all", change: "all" })],
-])("%s can edit another client's task, but not its payload or destination", async (_, session) => {
+])("%s can edit another client's task, but not its payload or callback", async (_, session) => {
   const requests = mockServer({ "PATCH v1/tasks/t1": () => ({ version: 4 }) });
   renderWithSession(<EditTask task={{ ...SAMPLE_TASK, client: "bob" }} />, session);
   expect([...document.querySelectorAll("[name]")].map((field) => field.getAttribute("name"))).toEqual([
@@ -58,15 +61,15 @@ test.each([
   expect(requests.map(({ body }) => body)).toEqual([{ retry: { attempts: 5 } }]);
 });
 
-test("retrying a registration after no response reuses the idempotency key", async () => {
+test("retrying a creation after no response reuses the idempotency key", async () => {
   const requests: ReturnType<typeof mockServer> = mockServer({
     "POST v1/tasks": () => (requests.length === 1 ? Promise.reject(new TypeError()) : { id: "t1" }),
   });
-  renderWithSession(<RegisterTask />);
-  await clickButton("Register task");
+  renderWithSession(<CreateTask />);
+  await clickButton("Create task");
   await screen.findByText(/may or may not/);
-  await clickButton("Register task");
-  await screen.findByText("Task registered.");
+  await clickButton("Create task");
+  await screen.findByText("Created the task.");
   expect(requests[1]!.headers["Idempotency-Key"]).toMatch(requests[0]!.headers["Idempotency-Key"]!);
 });
 
@@ -79,9 +82,67 @@ test("a bulk change starts with a dry run and uses the filter in the URL", async
   await screen.findByText("This will pause 1,200 tasks.");
   await clickButton("Change all");
   await screen.findByText("The bulk change has started.");
-  const filter = { labels: ["a=b"], client: "ann" };
+  const filter = { label: ["a=b"], client: "ann" };
   expect(requests.filter(({ endpoint }) => endpoint.startsWith("POST")).map(({ body }) => body)).toEqual([
-    { filter, dry_run: true },
-    { filter },
+    { filter, all: false, dry_run: true },
+    { filter, all: false },
   ]);
+});
+
+test.each([
+  ["succeeded", []],
+  ["cancelled", []],
+  ["failed", ["Retry"]],
+] as const)("actions on a %s task", (state, expectedButtons) => {
+  renderWithSession(<TaskActions task={{ ...SAMPLE_TASK, state }} />);
+  expect(buttonLabels()).toEqual(expectedButtons);
+});
+
+test.each([
+  ["name=order-1", { name: "order-1" }],
+  ["name=order-*", { name_prefix: "order-" }],
+  ["state=finished&key=k", { finished: "true", key: "k" }],
+])("the list sends the filter %s", async (search, expected) => {
+  const requests = mockServer({ "GET v1/tasks": () => ({ tasks: [SAMPLE_TASK] }) });
+  navigate(`#/tasks?${search}`);
+  renderWithSession(<TaskList />);
+  await screen.findByText("report");
+  expect(requests[0]!.query).toEqual({ ...expected, limit: "50" });
+});
+
+test("clearing the URL for dead letters removes it", async () => {
+  const requests = mockServer({ "PATCH v1/tasks/t1": () => ({ version: 4 }) });
+  renderWithSession(<EditTask task={{ ...SAMPLE_TASK, dead_letters: "tcp://127.0.0.1:8" }} />);
+  fillField("Copy dead letters to", "");
+  await clickButton("Edit");
+  await screen.findByText("Saved.");
+  expect(requests.map(({ body }) => body)).toEqual([{ dead_letters: "" }]);
+});
+
+test("changing a callback does not silently drop its headers", async () => {
+  const requests = mockServer({ "PATCH v1/tasks/t1": () => ({ version: 4 }) });
+  const callback = { destination: "crm", path: "/orders", header_names: ["x-shop"], timeout: "5s" };
+  renderWithSession(<EditTask task={{ ...SAMPLE_TASK, callback }} />);
+  fillField("Method", "PUT");
+  await clickButton("Edit");
+  await screen.findByText(/“x-shop” has no value/);
+  fillField("Headers", "x-shop: a: b");
+  await clickButton("Edit");
+  await screen.findByText("Saved.");
+  expect(requests.map(({ body }) => body)).toEqual([
+    { callback: { url: "destination://crm/orders", method: "PUT", headers: { "x-shop": "a: b" }, timeout: "5s" } },
+  ]);
+});
+
+test("a failed task shows the HTTP status and response body of its attempts", async () => {
+  mockServer({
+    "GET v1/tasks/t1": () => ({ ...SAMPLE_TASK, state: "failed" }),
+    "GET v1/tasks/t1/attempts": () => ({
+      attempts: [{ attempt: 1, state: "failed", http_status: 503, response_body: "deploying" }],
+    }),
+  });
+  renderWithSession(<TaskPage id="t1" />);
+  await screen.findByText("deploying");
+  screen.getByText("503");
+  expect(buttonLabels()).toEqual(["Retry"]);
 });

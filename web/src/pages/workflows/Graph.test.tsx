@@ -26,3 +26,26 @@ test.each([
   expect(container.querySelectorAll("a").length).toBeLessThan(300);
   expect(container.querySelectorAll("path").length).toBeLessThan(1000);
 });
+
+test("a compensation is placed directly below its step", () => {
+  const node = (id: string, fields = {}) => ({
+    id,
+    kind: "job",
+    after: [],
+    fans_out: false,
+    finally: false,
+    ...fields,
+  });
+  const { positioned } = layoutGraph([
+    node("a"),
+    node("b"),
+    node("a.compensate", { compensates: "a" }),
+    node("finally", { finally: true }),
+  ]);
+  expect(positioned.map(({ node, x, y, after }) => [node.id, x, y, after.length])).toEqual([
+    ["a", 20, 20, 0],
+    ["a.compensate", 20, 88, 0],
+    ["b", 20, 156, 0],
+    ["finally", 216, 20, 2],
+  ]);
+});

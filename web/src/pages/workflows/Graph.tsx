@@ -5,7 +5,7 @@ import { linkWithParams, route } from "../../lib/route";
 import { t } from "../../texts";
 import { toneOf } from "../../ui/Badge";
 import { Elapsed } from "../../ui/Elapsed";
-import { BOX, edgePaths, type GraphNode, layoutGraph, type PositionedStep } from "./layout";
+import { BOX, compensationPath, edgePaths, type GraphNode, layoutGraph, type PositionedStep } from "./layout";
 
 /** Pixels rendered beyond the viewport. Also the scroll distance that triggers a rerender. */
 const OVERSCAN = 250;
@@ -13,7 +13,7 @@ const HEIGHT_MAX = 420;
 
 interface Props {
   nodes: GraphNode[];
-  steps?: Record<string, Api["WorkflowStep"]>;
+  steps?: Record<string, Api["Step"]>;
 }
 
 /**
@@ -66,6 +66,10 @@ export function Graph({ nodes, steps }: Props) {
           {edges.map((edge) => (
             <path key={edge} d={edge} />
           ))}
+          {visibleSteps.map(
+            (step) =>
+              step.node.compensates && <path key={step.node.id} d={compensationPath(step)} strokeDasharray={3} />,
+          )}
         </svg>
         {visibleSteps.map((position) => (
           <StepBox key={position.node.id} position={position} step={steps?.[position.node.id]} />
@@ -75,8 +79,8 @@ export function Graph({ nodes, steps }: Props) {
   );
 }
 
-const StepBox = memo(function StepBox({ position, step }: { position: PositionedStep; step?: Api["WorkflowStep"] }) {
-  const { id, kind, fans_out } = position.node;
+const StepBox = memo(function StepBox({ position, step }: { position: PositionedStep; step?: Api["Step"] }) {
+  const { id, kind, fans_out, compensates } = position.node;
   const { step: selected, cursor } = route.use().search;
   return (
     <a
@@ -84,11 +88,12 @@ const StepBox = memo(function StepBox({ position, step }: { position: Positioned
       title={id}
       aria-current={id === selected}
       data-fan-out={fans_out}
+      data-compensation={Boolean(compensates)}
       className={toneOf(step?.state ?? "")}
       style={{ left: position.x, top: position.y, ...BOX }}
     >
       <strong>
-        {id}
+        {compensates ? t.workflows.undo(compensates) : id}
         {step?.children ? ` × ${formatNumber(step.children)}` : ""}
       </strong>{" "}
       <small>

@@ -4,7 +4,7 @@ import { navigate } from "../../lib/route";
 import { buttonLabels, mockServer, renderWithSession } from "../../testing";
 import { RunPage } from "./RunPage";
 
-const STEP = { id: "review", kind: "approval", state: "running", after: [], attempts: 0, children: 0, finally: false };
+const STEP = { id: "review", kind: "approval", state: "waiting", after: [], attempts: 0, children: 0, finally: false };
 const ACTIONS = /^(Send signal|Pause|Cancel|Retry|Approve|Reject)/;
 
 // The session's client is "ann".
@@ -26,7 +26,15 @@ test.each([
   ],
 ])("actions on a run for %s", async (_, run, may_decide, expectedButtons) => {
   mockServer({
-    "GET v1/runs/r1": () => ({ id: "r1", workflow: "order", version: 1, state: "running", steps: {}, ...run }),
+    "GET v1/runs/r1": () => ({
+      id: "r1",
+      workflow: "order",
+      version: 1,
+      state: "running",
+      steps: {},
+      waiting_for: [],
+      ...run,
+    }),
     "GET v1/runs/r1/steps": ({ query }) => ({ steps: query.step ? [{ ...STEP, may_decide }] : [] }),
   });
   navigate("#/runs/r1?step=review");

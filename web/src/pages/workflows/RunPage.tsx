@@ -1,17 +1,21 @@
 import { useApi } from "../../api/queries";
 import type { Api } from "../../api/types";
-import { formatNumber } from "../../lib/format";
+import { formatLabels, formatNumber } from "../../lib/format";
 import { navigate, link, linkWithParams, route } from "../../lib/route";
+import { isFinished, isUnstarted } from "../../lib/states";
 import { t } from "../../texts";
 import { toneOf } from "../../ui/Badge";
+import { Labels } from "../../ui/Labels";
 import { QueryView } from "../../ui/QueryView";
 import { Card, Code, EmptyState, DetailList, Page } from "../../ui/Page";
 import { Time } from "../../ui/Time";
 import { Elapsed } from "../../ui/Elapsed";
 import { DialogButton } from "../../ui/buttons";
+import { RescheduleButton } from "../../ui/itemForm";
 import { RunGraph } from "./RunGraph";
 import { StepCard } from "./StepCard";
-import { RunActions, isRunFinished } from "./actions";
+import { RunActions } from "./actions";
+import { WaitingSteps } from "./approvals";
 import { SendSignal } from "./forms";
 import { RunHistory, StepTable } from "./tables";
 
@@ -21,14 +25,15 @@ export function RunPage({ id }: { id: string }) {
   const run = query.data;
   return (
     <Page
-      title={run ? t.workflows.runOf(run.workflow) : t.run}
+      title={run ? run.name || run.key || t.workflows.runOf(run.workflow) : t.run}
       state={run?.state}
       actions={
         run && (
           <>
-            {run.may_signal && !isRunFinished(run) && (
+            {run.may_signal && !isFinished(run) && (
               <DialogButton label={t.workflows.sendSignal} dialog={<SendSignal id={id} />} />
             )}
+            {run.may_cancel && isUnstarted(run) && <RescheduleButton resource="runs" id={id} />}
             <RunActions run={run} />
           </>
         )
@@ -37,6 +42,7 @@ export function RunPage({ id }: { id: string }) {
       <QueryView query={query}>
         {(run) => (
           <>
+            <WaitingSteps run={run} />
             <RunGraph run={run} />
             <div className="columns">
               <Details run={run} />
@@ -67,13 +73,18 @@ export function RunPage({ id }: { id: string }) {
   );
 }
 
-function Details({ run }: { run: Api["WorkflowRun"] }) {
-  const counts = Object.entries(run.steps).filter(([, count]) => count > 0);
+function Details({ run }: { run: Api["Run"] }) {
+  // The server counts waiting steps as running.
+  const waiting = run.state === "waiting" ? run.steps.running : run.waiting_for.length;
+  const counts = Object.entries({ ...run.steps, running: run.steps.running - waiting, waiting }).filter(
+    ([, count]) => count > 0,
+  );
   return (
     <Card title={t.details}>
       <DetailList
         items={[
           [t.id, <code>{run.id}</code>],
+          [t.key, run.key],
           [
             t.workflow,
             <a href={link("workflows", run.workflow, { version: run.version })}>
@@ -89,7 +100,9 @@ function Details({ run }: { run: Api["WorkflowRun"] }) {
             )),
           ],
           [t.reason, run.reason],
-          [t.started, <Time at={run.started} />],
+          [t.labels, formatLabels(run.labels).length > 0 && <Labels page="runs" labels={run.labels} />],
+          [t.due, !run.started && <Time at={run.due} />],
+          [t.started, run.started && <Time at={run.started} />],
           [t.duration, run.started && <Elapsed {...run} />],
           [t.workflows.startedBy, `${run.client} · ${run.started_by}`],
           [t.workflows.concurrencyKey, run.concurrency_key],

@@ -2,14 +2,16 @@ import { useApi } from "../../api/queries";
 import type { Api } from "../../api/types";
 import { humanize } from "../../lib/format";
 import { link } from "../../lib/route";
+import { isFinished } from "../../lib/states";
 import { t } from "../../texts";
 import { QueryView } from "../../ui/QueryView";
 import { Card, Code, DetailList } from "../../ui/Page";
 import { Time } from "../../ui/Time";
 import { Elapsed } from "../../ui/Elapsed";
-import { CancelRun, ApprovalButton, RetryRun, isRunFinished } from "./actions";
+import { CancelRun, ApprovalButtons, RetryRun } from "./actions";
+import { StepLink } from "./tables";
 
-export function StepCard({ run, name }: { run: Api["WorkflowRun"]; name: string }) {
+export function StepCard({ run, name }: { run: Api["Run"]; name: string }) {
   const query = useApi("get /v1/runs/{id}/steps", { id: run.id, step: name, outputs: true }, { live: true });
   const step = query.data?.steps[0];
   const idLink = (page: string, id?: string | null) =>
@@ -26,6 +28,7 @@ export function StepCard({ run, name }: { run: Api["WorkflowRun"]; name: string 
             <DetailList
               items={[
                 [t.workflows.kind, humanize(step.kind)],
+                [t.workflows.compensates, step.compensates && <StepLink step={step.compensates} />],
                 [t.reason, step.reason],
                 [
                   t.workflows.after,
@@ -47,16 +50,14 @@ export function StepCard({ run, name }: { run: Api["WorkflowRun"]; name: string 
   );
 }
 
-function Actions({ run, step }: { run: Api["WorkflowRun"]; step: Api["WorkflowStep"] }) {
+function Actions({ run, step }: { run: Api["Run"]; step: Api["Step"] }) {
   const { id } = run;
-  if (isRunFinished(run)) return run.may_control && <RetryRun id={id} step={step.id} />;
+  if (isFinished(run)) return run.may_control && <RetryRun id={id} step={step.id} compensates={step.compensates} />;
   return (
     <>
-      {step.may_decide && (
-        <>
-          <ApprovalButton id={id} step={step} verb="approve" />
-          <ApprovalButton id={id} step={step} verb="reject" />
-        </>
+      {/* The steps in `waiting_for` have these buttons at the top of the page. */}
+      {step.may_decide && !run.waiting_for.some((waiting) => waiting.step === step.id) && (
+        <ApprovalButtons id={id} step={step.id} context={<p>{step.reason}</p>} />
       )}
       {run.may_control && !step.ended && <CancelRun id={id} step={step.id} />}
     </>

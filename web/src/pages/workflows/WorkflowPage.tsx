@@ -59,8 +59,11 @@ function Versions({ version, latest_version }: Api["Workflow"]) {
 /** Displays the selected step's definition, or the whole definition if it has at most 200 steps. */
 function Definition({ workflow }: { workflow: Api["Workflow"] }) {
   const { step } = route.use().search;
-  const definition = workflow.definition as { steps?: { id: string }[]; finally?: unknown };
-  const stepDefinition = step === "finally" ? definition.finally : definition.steps?.find(({ id }) => id === step);
+  const definition = workflow.definition as { steps?: { id: string; compensate?: unknown }[]; finally?: unknown };
+  const find = (stepId?: string) => definition.steps?.find(({ id }) => id === stepId);
+  const compensates = workflow.graph?.find(({ id }) => id === step)?.compensates;
+  const stepDefinition =
+    step === "finally" ? definition.finally : compensates ? find(compensates)?.compensate : find(step);
   return (
     <Card
       title={t.workflows.definition}
@@ -81,7 +84,7 @@ function Actions({ workflow }: { workflow: Api["Workflow"] }) {
   async function remove() {
     await call("delete /v1/workflows/{name}", { name });
     navigate(link("workflows"));
-    return t.workflows.deleted;
+    return t.deleted;
   }
   return (
     <>
@@ -92,7 +95,7 @@ function Actions({ workflow }: { workflow: Api["Workflow"] }) {
         <DialogButton label={t.edit} dialog={<WorkflowForm workflow={workflow} />} />
       )}
       {can.change(workflow.client) && (
-        <ConfirmButton danger label={t.workflows.delete} question={t.workflows.deleteQuestion(name)} run={remove} />
+        <ConfirmButton danger label={t.delete} question={t.workflows.deleteQuestion(name)} run={remove} />
       )}
       {can.register && <DialogButton primary label={t.workflows.startRun} dialog={<StartRun workflow={workflow} />} />}
     </>

@@ -7,6 +7,7 @@ import { FormValues } from "../../lib/formValues";
 import { t } from "../../texts";
 import { FormDialog } from "../../ui/FormDialog";
 import { Field, TextArea } from "../../ui/fields";
+import { ItemFields, readItemFields } from "../../ui/itemForm";
 
 const EXAMPLE = `steps:
   - id: wait
@@ -51,19 +52,16 @@ export function WorkflowForm({ workflow }: { workflow?: Api["Workflow"] }) {
 export function StartRun({ workflow: { name, version } }: { workflow: Api["Workflow"] }) {
   const idempotency = useIdempotencyKey();
   async function submit(values: FormValues) {
-    const { id } = await call(
-      "post /v1/workflows/{name}/runs",
-      { name },
-      { version, input: values.json("input") },
-      idempotency,
-    );
-    navigate(link("runs", id));
-    return t.workflows.runStarted;
+    const run = { workflow: name, version, input: values.json("input"), ...readItemFields(values) };
+    const created = await call("post /v1/runs", {}, run, idempotency);
+    navigate(link("runs", created.id));
+    return t.createdItem("run", created);
   }
   return (
     <FormDialog title={t.workflows.startRun} submit={submit}>
       <p>{t.workflows.nameAndVersion(name, version)}</p>
       <TextArea label={t.workflows.input} name="input" hint={t.workflows.json} />
+      <ItemFields />
     </FormDialog>
   );
 }

@@ -5,7 +5,7 @@ export const BOX = { width: 152, height: 50 };
 const CELL = { width: 196, height: 68 };
 const MARGIN = 20;
 
-export type GraphNode = Pick<Api["WorkflowStep"], "id" | "kind" | "after" | "finally"> & { fans_out: boolean };
+export type GraphNode = Pick<Api["Step"], "id" | "kind" | "after" | "finally" | "compensates"> & { fans_out: boolean };
 
 export interface PositionedStep {
   node: GraphNode;
@@ -23,10 +23,12 @@ export interface Viewport {
 
 /**
  * Arranges steps in columns from left to right. Each step goes to the right of all its
- * dependencies, level with the topmost one if that cell is free. Iterative, because a long chain
- * would overflow the stack.
+ * dependencies, level with the topmost one if that cell is free. A compensation goes directly below
+ * the step that it undoes. Iterative, because a long chain would overflow the stack.
  */
-export function layoutGraph(nodes: GraphNode[]) {
+export function layoutGraph(allNodes: GraphNode[]) {
+  const nodes = allNodes.filter((node) => !node.compensates);
+  const compensations = new Map(allNodes.map((node) => [node.compensates, node]));
   const dependencyIds = new Set(nodes.flatMap((node) => node.after));
   const leafIds = nodes.filter((node) => !node.finally && !dependencyIds.has(node.id)).map((node) => node.id);
   const steps = new Map(
@@ -58,6 +60,11 @@ export function layoutGraph(nodes: GraphNode[]) {
       step.y = Math.max(step.y, nextFreeY);
       nextFreeY = step.y + CELL.height;
       positioned.push(step);
+      const compensation = compensations.get(step.node.id);
+      if (compensation) {
+        positioned.push({ node: compensation, x, y: nextFreeY, after: [] });
+        nextFreeY += CELL.height;
+      }
     }
     height = Math.max(height, nextFreeY);
     column = column
@@ -66,6 +73,9 @@ export function layoutGraph(nodes: GraphNode[]) {
   }
   return { positioned, width: x - MARGIN, height };
 }
+
+/** The SVG path that connects a compensation with the step above it. */
+export const compensationPath = ({ x, y }: PositionedStep) => `M${x + BOX.width / 2} ${y}v${BOX.height - CELL.height}`;
 
 /**
  * Returns the SVG paths of the edges that cross the viewport. Edges run in the gaps between boxes.

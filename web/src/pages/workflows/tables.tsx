@@ -9,9 +9,9 @@ import { PagedTable, usePaging } from "../../ui/PagedTable";
 import { Time } from "../../ui/Time";
 import { Elapsed } from "../../ui/Elapsed";
 
-const STATES = ["waiting", "ready", "running", "succeeded", "failed", "skipped", "omitted", "cancelled"];
+const STATES = ["pending", "ready", "running", "waiting", "succeeded", "failed", "skipped", "omitted", "cancelled"];
 
-function StepLink({ step }: { step: string }) {
+export function StepLink({ step }: { step: string }) {
   return (
     <a href={linkWithParams({ step, cursor: usePaging().cursor })} onClick={() => scrollTo(0, 0)}>
       {step}
@@ -20,7 +20,7 @@ function StepLink({ step }: { step: string }) {
 }
 
 export function StepTable({ id }: { id: string }) {
-  const state = route.use().search.state as Api["WorkflowStep"]["state"];
+  const state = route.use().search.state as Api["Step"]["state"];
   const query = useApi("get /v1/runs/{id}/steps", { id, state, ...usePaging() }, { live: true });
   return (
     <>

@@ -8,28 +8,28 @@ import { Card, EmptyState } from "../../ui/Page";
 import { Table } from "../../ui/Table";
 import { Time } from "../../ui/Time";
 
-type UpcomingRun = { due: Api["Instant"] } & Partial<NonNullable<Api["NextTimes"]["instants"]>[number]>;
+type DueTime = { due: Api["Timestamp"] } & Partial<NonNullable<Api["NextTimes"]["instants"]>[number]>;
 
-export function NextRuns({ id }: { id: string }) {
+export function NextDueTimes({ id }: { id: string }) {
   const query = useApi("get /v1/tasks/{id}/next-times", { id, limit: 10 });
   return (
     <QueryView query={query}>
       {(preview) => (
-        <Card title={t.schedules.nextRuns}>
-          <UpcomingRuns preview={preview} />
+        <Card title={t.schedules.nextDueTimes}>
+          <DueTimes preview={preview} />
         </Card>
       )}
     </QueryView>
   );
 }
 
-function Timeline({ runs }: { runs: UpcomingRun[] }) {
+function Timeline({ times }: { times: DueTime[] }) {
   const now = clock.use();
-  const end = Math.max(now + 1, millis(runs.at(-1)!.due));
+  const end = Math.max(now + 1, millis(times.at(-1)!.due));
   return (
     <div aria-hidden>
       <div className="timeline">
-        {runs.map(({ due, dst, excluded_by }) => (
+        {times.map(({ due, dst, excluded_by }) => (
           <i
             key={due}
             className={excluded_by ? "plain" : dst ? "warn" : undefined}
@@ -46,22 +46,22 @@ function Timeline({ runs }: { runs: UpcomingRun[] }) {
 }
 
 /**
- * Displays a timetable's explanation and its upcoming runs, both on a timeline and in a table with
+ * Displays a timetable's explanation and its next due times, both on a timeline and in a table with
  * the schedule's and the viewer's time zones.
  */
-export function UpcomingRuns({ preview }: { preview: Api["NextTimes"] }) {
+export function DueTimes({ preview }: { preview: Api["NextTimes"] }) {
   const zone = viewerZone.use();
-  const runs: UpcomingRun[] = preview.instants?.length ? preview.instants : preview.times.map((due) => ({ due }));
-  if (runs.length === 0) return <EmptyState text={t.schedules.noRuns} />;
+  const times: DueTime[] = preview.instants?.length ? preview.instants : preview.times.map((due) => ({ due }));
+  if (times.length === 0) return <EmptyState text={t.schedules.noDueTimes} />;
   return (
     <>
       <p role="status">{preview.explanation}</p>
-      <Timeline runs={runs} />
+      <Timeline times={times} />
       <Table
-        key={runs.map((run) => run.due).join()}
-        label={t.schedules.nextRuns}
-        rows={runs}
-        rowKey={(run) => run.due}
+        key={times.map((time) => time.due).join()}
+        label={t.schedules.nextDueTimes}
+        rows={times}
+        rowKey={(time) => time.due}
         columns={[
           [
             preview.zone || "UTC",
@@ -74,7 +74,7 @@ export function UpcomingRuns({ preview }: { preview: Api["NextTimes"] }) {
             ),
             4,
           ],
-          [t.schedules.yourTime(zone), (run) => <Time at={run.due} />, 4.2],
+          [t.schedules.yourTime(zone), (time) => <Time at={time.due} />, 4.2],
         ]}
       />
     </>

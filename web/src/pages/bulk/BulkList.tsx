@@ -19,32 +19,33 @@ export function BulkList() {
         rows={(page) => page.changes.filter((change) => !change.dry_run)}
         rowKey={(change) => change.id}
         columns={[
-          [t.action, (change) => change.action, 1.5],
+          [t.action, (change) => `${change.action} ${change.resource}`, 2.2],
           [
             t.state,
             (change) => (
               <>
                 <Badge state={change.state} />
-                {change.problem && <small className="wrap">{change.problem}</small>}
+                {change.error && <small className="wrap">{change.error}</small>}
               </>
             ),
           ],
           [t.changed, (change) => <Meter value={change.done} max={change.found} />, 3.6],
-          [t.tasks.tooLate, (change) => formatNumber(change.too_late), 1.5],
-          [t.tasks.notFound, (change) => formatNumber(change.not_found)],
-          [t.tasks.rejected, (change) => formatNumber(change.refused), 1.5],
+          [t.bulk.tooLate, (change) => formatNumber(change.too_late), 1.5],
+          [t.bulk.notFound, (change) => formatNumber(change.not_found)],
+          [t.bulk.rejected, (change) => formatNumber(change.rejected), 1.5],
           [t.client, (change) => change.client, 1.5],
           [t.started, (change) => <Time brief at={change.started} />],
         ]}
+        actionsWidth={2}
         actions={({ id, state }) =>
           state === "running" && (
             <ActionButton
-              label={t.tasks.stop}
-              run={() => call("post /v1/bulk/{id}/stop", { id }).then(() => t.tasks.stopped)}
+              label={t.bulk.stop}
+              run={() => call("post /v1/bulk/{id}/stop", { id }).then(() => t.bulk.stopped)}
             />
           )
         }
-        empty={<EmptyState text={t.tasks.noBulk} />}
+        empty={<EmptyState text={t.bulk.none} />}
       />
     </Page>
   );

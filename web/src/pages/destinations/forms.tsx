@@ -1,0 +1,119 @@
+import { useState } from "react";
+import { assertNameUnused } from "../../api/assertNameUnused";
+import { call } from "../../api/client";
+import type { Api } from "../../api/types";
+import { splitList } from "../../lib/format";
+import { FormValues } from "../../lib/formValues";
+import { t } from "../../texts";
+import { FormDialog } from "../../ui/FormDialog";
+import { headersChanged, HeadersField, MethodField } from "../../ui/callback";
+import { Field, NumberField } from "../../ui/fields";
+
+export function DestinationForm({ destination }: { destination?: Api["Destination"] }) {
+  async function submit(values: FormValues) {
+    const name = values.raw("name").trim();
+    if (!destination) await assertNameUnused(name, call("get /v1/destinations/{name}", { name }));
+    const secret = values.text("secrets");
+    await call(
+      "put /v1/destinations/{name}",
+      { name },
+      {
+        url: values.raw("url").trim(),
+        method: values.text("method"),
+        timeout: values.text("timeout"),
+        // The server keeps omitted credentials, and resets other omitted settings.
+        secrets: secret ? [secret] : undefined,
+        headers: headersChanged(values, "headers", destination?.header_names) ? values.headers("headers") : undefined,
+        rate_limit: values.number("rate_limit"),
+        rate_period: values.text("rate_period"),
+        concurrency: values.number("concurrency"),
+        allowed_clients: splitList(values.raw("allowed_clients")),
+      },
+    );
+    return t.saved;
+  }
+  return (
+    <FormDialog title={destination ? t.edit : t.createDestination} submit={submit}>
+      <div className="fields">
+        <Field label={t.name} name="name" initial={destination?.name} readOnly={Boolean(destination)} required />
+        <MethodField name="method" initial={destination?.method} />
+      </div>
+      <Field
+        label={t.destinations.url}
+        name="url"
+        initial={destination?.url}
+        hint={destination && t.destinations.urlHint}
+        required
+      />
+      <HeadersField name="headers" stored={destination?.header_names} />
+      <Field
+        label={t.signingSecret}
+        name="secrets"
+        hint={destination?.secret_count ? t.destinations.keepSecretsHint : undefined}
+      />
+      <div className="fields">
+        <NumberField
+          label={t.rateLimit}
+          name="rate_limit"
+          initial={destination?.rate_limit || ""}
+          hint={t.noLimitHint}
+        />
+        <Field label={t.ratePeriod} name="rate_period" initial={destination?.rate_period ?? "1s"} />
+        <NumberField
+          label={t.destinations.concurrency}
+          name="concurrency"
+          initial={destination?.concurrency || ""}
+          hint={t.destinations.concurrencyHint}
+        />
+        <Field label={t.destinations.timeout} name="timeout" initial={destination?.timeout} hint={t.durationHint} />
+      </div>
+      <Field
+        label={t.destinations.allowedClients}
+        name="allowed_clients"
+        initial={destination?.allowed_clients.join(", ")}
+        hint={t.destinations.allowedClientsHint}
+      />
+    </FormDialog>
+  );
+}
+
+const randomSecret = () => `whsec_${btoa(String.fromCharCode(...crypto.getRandomValues(new Uint8Array(24))))}`;
+
+export function RotateSecrets({ name }: { name: string }) {
+  const [generated, setGenerated] = useState("");
+  async function submit(values: FormValues) {
+    // PUT resets omitted settings, so send the current ones.
+    const { url, method, timeout, rate_limit, rate_period, concurrency, allowed_clients } = await call(
+      "get /v1/destinations/{name}",
+      { name },
+    );
+    const secrets = ["new", "previous"].flatMap((field) => values.text(field) ?? []);
+    await call(
+      "put /v1/destinations/{name}",
+      { name },
+      { url, method, timeout, rate_limit, rate_period, concurrency, allowed_clients, secrets },
+    );
+    return t.destinations.signedWith(secrets.length);
+  }
+  return (
+    <FormDialog title={t.destinations.rotateSecrets} submit={submit}>
+      <p>{t.destinations.rotateHint(name)}</p>
+      <Field
+        label={t.destinations.newSecret}
+        name="new"
+        key={generated}
+        initial={generated}
+        autoFocus={Boolean(generated)}
+        required
+        hint={t.destinations.newSecretHint}
+        onFocus={(event) => event.target.select()}
+      />
+      <div>
+        <button type="button" onClick={() => setGenerated(randomSecret())}>
+          {t.destinations.generate}
+        </button>
+      </div>
+      <Field label={t.destinations.previousSecret} name="previous" hint={t.destinations.previousSecretHint} />
+    </FormDialog>
+  );
+}

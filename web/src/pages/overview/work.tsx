@@ -1,0 +1,99 @@
+import type { ReactNode } from "react";
+import { useApi } from "../../api/queries";
+import type { Api } from "../../api/types";
+import { formatNumber, sum } from "../../lib/format";
+import { link, listLink } from "../../lib/route";
+import { t } from "../../texts";
+import { Card } from "../../ui/Page";
+import { ErrorNotice, QueryView, useLastError } from "../../ui/QueryView";
+import { Table } from "../../ui/Table";
+import { QUEUE_COLUMNS } from "../jobs/QueueList";
+import { useApprovalCount } from "../workflows/approvals";
+
+const QUEUES_MAX = 5;
+
+function Tile({
+  title,
+  href,
+  value = "–",
+  tone,
+  note,
+}: {
+  title: string;
+  href: string;
+  value?: string;
+  tone?: string | false;
+  note?: ReactNode;
+}) {
+  return (
+    <a className="card tile" href={href}>
+      <h2>{title}</h2>
+      <p>
+        <b className={tone || undefined}>{value}</b> {note}
+      </p>
+    </a>
+  );
+}
+
+/** Totals of jobs, workers and pending approvals. */
+export function WorkTiles() {
+  const queues = useApi("get /v1/queues", {});
+  const workers = useApi("get /v1/workers", { limit: 1000 }, { pollMs: 10_000 });
+  const approvals = useApprovalCount();
+  const jobs = (count: keyof Api["QueueCounts"]) =>
+    queues.data && formatNumber(sum(queues.data.queues.map(({ counts }) => counts[count])));
+  const dead = workers.data?.workers.filter(({ state }) => state === "dead").length ?? 0;
+  const alive = workers.data && formatNumber(workers.data.workers.length - dead) + (workers.data.next ? "+" : "");
+  return (
+    <>
+      <div className="tiles" aria-busy={queues.isPending || workers.isPending}>
+        <Tile title={t.overview.pendingJobs} href={link("queues")} value={jobs("pending")} />
+        <Tile title={t.overview.runningJobs} href={listLink("jobs", { state: "running" })} value={jobs("running")} />
+        <Tile
+          title={t.overview.failedJobs}
+          href={listLink("jobs", { state: "failed" })}
+          value={jobs("failed")}
+          tone={queues.data && jobs("failed") !== "0" && "bad"}
+        />
+        <Tile
+          title={t.workers}
+          href={link("workers")}
+          value={alive}
+          note={dead > 0 && <span className="badge bad">{t.overview.deadWorkers(dead)}</span>}
+        />
+        <Tile
+          title={t.overview.yourApprovals}
+          href={link("approvals")}
+          value={approvals === "" ? "0" : approvals}
+          tone={approvals && "warn"}
+        />
+      </div>
+      <ErrorNotice error={useLastError(workers)} />
+    </>
+  );
+}
+
+/** The queues with the most pending, running and failed jobs. */
+export function BusiestQueues() {
+  const query = useApi("get /v1/queues", {});
+  const load = ({ counts }: Api["Queue"]) => counts.pending + counts.running + counts.failed;
+  return (
+    <QueryView query={query}>
+      {({ queues }) =>
+        queues.length > 0 && (
+          <Card
+            title={t.overview.busiestQueues}
+            actions={<a href={link("queues")}>{t.overview.queueCount(queues.length)}</a>}
+          >
+            <Table
+              label={t.overview.busiestQueues}
+              rows={[...queues].sort((a, b) => load(b) - load(a)).slice(0, QUEUES_MAX)}
+              rowKey={(queue) => queue.name}
+              columns={QUEUE_COLUMNS}
+            />
+          </Card>
+        )
+      }
+    </QueryView>
+  );
+}
