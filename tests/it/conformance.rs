@@ -127,6 +127,7 @@ async fn durations_need_a_unit(api: &Api) {
             json!({"state": "scheduled"}),
         );
     }
+    assert_ne!(api.create(json!({}), 201).await["state"], "scheduled", "no delay means due now");
     for delay in [json!(3600), json!("3600")] {
         let problem = api.create(json!({"delay": delay}), 400).await;
         assert!(

@@ -113,7 +113,9 @@ mod tests {
                 ..Default::default()
             });
             let task = proto::Task { callback, delay_ms: 3_600_000, ..Default::default() };
-            let task_id = fixture.call(&fixture.client(), task).await.unwrap().task_id;
+            let mut client = fixture.client();
+            Arc::get_mut(&mut client).unwrap().policy = None;
+            let task_id = fixture.call(&client, task).await.unwrap().task_id;
             let get = proto::GetTaskRequest { task_id, ..Default::default() };
             let task = fixture.call(&fixture.client(), get).await.unwrap().task.unwrap();
             task.retry.unwrap().max_attempts

@@ -280,9 +280,15 @@ pub(crate) async fn register(
         Ok(found) => found,
         Err(problem) => return respond(Err(problem)),
     };
+    // A task without a delay is due at the timestamp of its log entry, which is not known yet.
+    let has_delay = task.delay_ms > 0
+        || task.due_ms > 0
+        || task.repeat_interval_ms > 0
+        || task.timetable.is_some();
     let now_ms = service.node.clock.now_ms();
+    let queued_until_ms = if has_delay { now_ms } else { InstantMs::MAX };
     let owner = session.caller.owner;
-    let respond = with_state(service.node.clone(), owner, now_ms, respond);
+    let respond = with_state(service.node.clone(), owner, queued_until_ms, respond);
     if is_dry_run {
         return respond(dry_run(&service.node, owner, &task.name, group, &proposal).boxed().await);
     }
@@ -361,11 +367,12 @@ pub(crate) async fn register(
     admission.put_new(group, proposal, Box::new(reply));
 }
 
-/// Wraps `respond` to fill in the task's state.
+/// Wraps `respond` to fill in the task's state. A new task is queued if it is due by
+/// `queued_until_ms`.
 fn with_state(
     node: Arc<Node>,
     owner: Owner,
-    now_ms: InstantMs,
+    queued_until_ms: InstantMs,
     respond: impl FnOnce(Result<RegistrationResponse, Problem>) + Send + 'static,
 ) -> impl FnOnce(Result<RegistrationResponse, Problem>) + Send + 'static {
     move |result: Result<RegistrationResponse, Problem>| {
@@ -376,7 +383,7 @@ fn with_state(
         if !response.duplicate {
             response.set_state(match response.scheduled_time_ms {
                 0 => TaskState::Paused,
-                due_ms if due_ms <= now_ms => TaskState::Queued,
+                due_ms if due_ms <= queued_until_ms => TaskState::Queued,
                 _ => TaskState::Scheduled,
             });
             return respond(Ok(response));
