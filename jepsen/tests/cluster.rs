@@ -234,6 +234,9 @@ async fn tasks_surviving_blackout(inject: &[Fault]) -> usize {
     assert!(cluster.has_disks(), "this test needs root, for loop devices");
     let tasks = TASKS.to_string();
     let register = ["register", "--keep", "--quiet", "--connections", "1", "--tasks", &tasks];
+    // The nodes reject callbacks to any other address. No task becomes due.
+    let host = cluster.receiver_host().to_string();
+    let register = [&register[..], &["--advertise", &host]].concat();
     let mut output = cluster.run_tool("boomerang-bench", &register).await.unwrap();
     assert_eq!(output.code, Some(0), "{}", output.stderr);
     let report = output.lines.pop().unwrap();
