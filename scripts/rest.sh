@@ -19,8 +19,9 @@ PROMETHEUS=$(scripts/prometheus.sh)
 [ "${1:-}" != install ] || exit 0
 data=$(mktemp -d)
 mkfifo "$data/started"
+# The examples in the OpenAPI document call this address, which is otherwise rejected.
 "$BIN/boomerang" serve --data-dir "$data/node" --admin-password "$data" --tcp-addr 127.0.0.1:0 --http-addr 127.0.0.1:0 \
-    >"$data/started" 2>"$data/log" &
+    --callback-allow 127.0.0.1:9000 >"$data/started" 2>"$data/log" &
 node=$!
 trap 'kill $node 2>/dev/null; wait $node 2>/dev/null || true; rm -rf "$data"' EXIT
 # The node prints one line when it is ready. The read fails if the node exits first.
