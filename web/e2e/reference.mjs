@@ -63,7 +63,9 @@ export function referenceTests() {
       await page.goto(`${PANEL}docs#${operation}`);
       await button("Copy", page.locator(`#${operation}`)).click();
       await button("Copied", page.locator(`#${operation}`)).waitFor();
-      const command = await page.evaluate(() => navigator.clipboard.readText());
+      const copied = await page.evaluate(() => navigator.clipboard.readText());
+      // The seeded data already has a destination with the example's name, and with credentials.
+      const command = copied.replace("/destinations/crm", "/destinations/example");
       const env = { PATH: process.env.PATH, CLIENT: "admin", PASSWORD, ID };
       const stdout = await waitFor(`${operation} returns a status other than 503`, async () => {
         const { stdout } = await promisify(exec)(`${command} --silent --write-out '\\n%{http_code}'`, { env });
