@@ -48,7 +48,7 @@ pub(super) fn load(path: &Path, context: &Context) -> Result<Manifest, ToolError
     parse(&text, directory).map_err(|errors| super::invalid_file(&errors).into())
 }
 
-/// Fails rather than truncates, because `--prune` would delete what was cut off.
+/// Fails rather than truncates, because `--prune` would delete the omitted resources.
 fn read_text(input: impl Read) -> std::io::Result<String> {
     let mut text = String::new();
     if input.take(FILE_BYTES_MAX + 1).read_to_string(&mut text)? as u64 > FILE_BYTES_MAX {

@@ -188,7 +188,7 @@ async fn check_all(client: &Client, resources: &[Resource]) -> Result<Vec<Step>,
     if errors.is_empty() { Ok(steps) } else { Err(invalid_file(&errors).into()) }
 }
 
-/// Stores a resource unless it is unchanged, and returns what was done.
+/// Stores a resource unless it is unchanged, and returns the action taken.
 async fn store(
     client: &Client,
     resource: &Resource,

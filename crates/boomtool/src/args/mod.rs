@@ -355,7 +355,7 @@ pub struct ApplyArgs {
     /// Show the differences without changing anything
     #[arg(long)]
     pub dry_run: bool,
-    /// Also delete what is missing from the sections that the file has
+    /// Also delete stored resources that the file's sections do not list
     #[arg(long)]
     pub prune: bool,
 }
