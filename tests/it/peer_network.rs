@@ -689,9 +689,11 @@ async fn leader_does_not_resume_after_failed_transfer() {
             "the term should stay marked as transferred after the transfer fails"
         );
         nodes[1].groups.set_clock_skewed(false);
-        let raft = nodes[1].raft(GROUP);
-        raft.wait(Some(TIMEOUT)).leader_with_quorum_acked(None, "node 2 is elected").await.unwrap();
-        write_many(&raft, 5, 100).await;
+        // Once node 2 has started a later term, node 1 may win that term or the next one.
+        let leads_later_term = |node: &Node| {
+            node.groups.get(GROUP).unwrap().leads(Duration::ZERO).is_some_and(|new| new > term)
+        };
+        until("a node leads in a later term", || nodes.iter().any(leads_later_term));
     })
     .await;
 }

@@ -51,10 +51,12 @@ mod tests {
         let bind_result = TcpSocket::new_v4().unwrap().bind(reserved.address);
         assert_eq!(bind_result.unwrap_err().kind(), io::ErrorKind::AddrInUse);
         for _ in 0..2 {
-            assert!(
-                TcpStream::connect(reserved.address).is_err(),
-                "connecting should fail without a listener"
-            );
+            // A child process of another test keeps a closed listener open until its `exec`.
+            let is_refused = |_| {
+                std::thread::sleep(std::time::Duration::from_millis(10));
+                TcpStream::connect(reserved.address).is_err()
+            };
+            assert!((0..100).any(is_refused), "connecting should fail without a listener");
             let listener = TcpListener::bind(reserved.address).unwrap();
             let _client = TcpStream::connect(reserved.address).unwrap();
             listener.accept().unwrap();
