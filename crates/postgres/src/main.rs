@@ -1,0 +1,3 @@
+//! `boomerang postgres`.
+
+fn main() {}

@@ -1,0 +1,14 @@
+<!-- Lets Maven download the Kafka broker and its Java client. -->
+<project>
+  <modelVersion>4.0.0</modelVersion>
+  <groupId>boomerang</groupId>
+  <artifactId>kafka</artifactId>
+  <version>0</version>
+  <dependencies>
+    <dependency>
+      <groupId>org.apache.kafka</groupId>
+      <artifactId>kafka_2.13</artifactId>
+      <version>4.4.0</version>
+    </dependency>
+  </dependencies>
+</project>
