@@ -2,7 +2,7 @@
 # Tests the programs in $BIN (default: the debug build) against real PostgreSQL, NATS, Kafka and
 # RabbitMQ servers. Needs micromamba, a JDK and Maven. Arguments select tests, for example
 # 'test_kafka'. With the argument 'install', the script only installs the servers and their clients.
-# FULL_SIZE=1 uses the nightly tier's workloads, and also runs the benchmark.
+# FULL_SIZE=1 uses the nightly tier's workloads. The argument 'bench_relay' runs the benchmark.
 set -eu
 cd "$(dirname "$0")/.."
 TARGET=$(realpath -m "${CARGO_TARGET_DIR:-target}")

@@ -6,7 +6,7 @@
 # machine. CONTRIBUTING.md lists the tools that some steps need.
 set -eu
 cd "$(dirname "$0")/.."
-STEPS="timing random simulation faults load soak fuzz faktory panel advisories package fresh"
+STEPS="timing random simulation faults load soak fuzz faktory integrations panel advisories package fresh"
 TARGET=${CARGO_TARGET_DIR:-target}
 
 jepsen() {
@@ -45,6 +45,11 @@ step() {
     faktory)
         make build
         scripts/faktory.sh
+        ;;
+    integrations)
+        make release
+        FULL_SIZE=1 BIN="$TARGET/release" scripts/integrations.sh
+        FULL_SIZE=1 BIN="$TARGET/release" scripts/integrations.sh bench_relay
         ;;
     panel)
         make build release
