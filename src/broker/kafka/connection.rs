@@ -1,0 +1,217 @@
+//! One authenticated connection. It has one request in flight, which is also how many a broker
+//! processes at a time.
+
+use std::io;
+use std::sync::Arc;
+use std::time::Duration;
+
+use bytes::BufMut;
+use tokio::io::{AsyncReadExt, AsyncWriteExt};
+use tokio::time::{Instant, timeout};
+
+use super::protocol::{
+    API_VERSIONS, Api, ErrorCode, METADATA, PRODUCE, Reader, SASL_AUTHENTICATE,
+    SASL_AUTHENTICATE_V1, SASL_HANDSHAKE, invalid, malformed, put_metadata_request, put_sized,
+    put_string,
+};
+use super::scram::{self, Scram};
+use crate::{Address, BoxError, Credentials, Mechanism, PublishError, Settings, Stream};
+
+/// Without a response for this long, the connection is considered dead.
+pub const REQUEST_TIMEOUT: Duration = Duration::from_secs(30);
+/// Shorter than the time after which common load balancers silently drop a connection.
+const IDLE_TIMEOUT: Duration = Duration::from_secs(180);
+/// Enough for the metadata of 20,000 partitions with three replicas.
+const MAX_RESPONSE_BYTES: u32 = 1 << 20;
+const CLIENT_ID: &str = "boomerang";
+
+pub struct Connection {
+    stream: Stream,
+    correlation_id: i32,
+    /// When to replace the connection, because its SASL session is about to expire.
+    expires: Option<Instant>,
+}
+
+impl Connection {
+    pub async fn open(settings: &Settings, address: &Address) -> Result<Self, PublishError> {
+        let cannot_connect = |source: BoxError| PublishError::Connect {
+            address: address.clone(),
+            source: Arc::from(source),
+        };
+        let failed = |cause: String| {
+            PublishError::Handshake(format!("Kafka handshake with {address} failed: {cause}"))
+        };
+        let stream = settings.connector.connect(address).await.map_err(cannot_connect)?;
+        let handshake = async {
+            let stream = settings.secure(address, stream).await.map_err(cannot_connect)?;
+            let mut connection = Self { stream, correlation_id: 0, expires: None };
+            connection
+                .handshake(&settings.credentials)
+                .await
+                .map_err(|error| failed(error.to_string()))?;
+            Ok(connection)
+        };
+        let limit = settings.handshake_timeout;
+        timeout(limit, handshake)
+            .await
+            .unwrap_or_else(|_| Err(failed(format!("timed out after {limit:?}"))))
+    }
+
+    pub fn is_expired(&self) -> bool {
+        self.expires.is_some_and(|expires| expires <= Instant::now())
+    }
+
+    /// Returns when an idle connection should be dropped: the broker has closed it or sent
+    /// unexpected data, or it has been idle for too long. Cancel safe.
+    pub async fn closed(&mut self) {
+        let _ = timeout(IDLE_TIMEOUT, self.stream.read_u8()).await;
+    }
+
+    /// Sends a request and returns the response's body. After an error, the connection is unusable.
+    pub async fn call(
+        &mut self,
+        api: Api,
+        put_body: impl FnOnce(&mut Vec<u8>),
+    ) -> io::Result<Vec<u8>> {
+        self.correlation_id = self.correlation_id.wrapping_add(1) & i32::MAX;
+        let mut request = Vec::new();
+        put_sized(&mut request, |out| {
+            out.put_i16(api.key);
+            out.put_i16(api.version);
+            out.put_i32(self.correlation_id);
+            put_string(out, CLIENT_ID);
+            put_body(out);
+        });
+        match timeout(REQUEST_TIMEOUT, self.exchange(request)).await {
+            Ok(Err(error)) if error.kind() == io::ErrorKind::UnexpectedEof => {
+                Err(io::Error::other("the broker closed the connection"))
+            }
+            Ok(result) => result,
+            Err(_) => Err(io::Error::other(format!("no response within {REQUEST_TIMEOUT:?}"))),
+        }
+    }
+
+    async fn exchange(&mut self, request: Vec<u8>) -> io::Result<Vec<u8>> {
+        self.stream.write_all(&request).await?;
+        self.stream.flush().await?;
+        drop(request);
+        let length = self.stream.read_u32().await?;
+        if length > MAX_RESPONSE_BYTES {
+            return Err(invalid(format!("the response exceeds {MAX_RESPONSE_BYTES} bytes")));
+        }
+        if length < 4 || self.stream.read_i32().await? != self.correlation_id {
+            return Err(malformed());
+        }
+        let mut body = vec![0; length as usize - 4];
+        self.stream.read_exact(&mut body).await?;
+        Ok(body)
+    }
+
+    async fn handshake(&mut self, credentials: &Credentials) -> io::Result<()> {
+        let response = self.call(API_VERSIONS, |_| {}).await;
+        let response = response
+            .map_err(|error| with_hint(&error, "check the port, and whether it uses TLS"))?;
+        let mut reader = Reader(&response);
+        check(ErrorCode(reader.i16()?))?;
+        let versions =
+            (0..reader.length()?).map(|_| Ok((reader.i16()?, reader.i16()?..=reader.i16()?)));
+        let versions = versions.collect::<io::Result<Vec<_>>>()?;
+        let require = |api: Api| match versions
+            .iter()
+            .any(|(key, range)| *key == api.key && range.contains(&api.version))
+        {
+            true => Ok(api),
+            false => Err(invalid(format!(
+                "the server does not support version {} of the {} API; use a broker port of Kafka 2.0 or newer",
+                api.version, api.name
+            ))),
+        };
+        require(PRODUCE)?;
+        require(METADATA)?;
+        match credentials {
+            Credentials::None => {
+                // A SASL listener closes the connection on the first request after ApiVersions.
+                let response = self.call(METADATA, |out| put_metadata_request(out, &[])).await;
+                response
+                    .map(drop)
+                    .map_err(|error| with_hint(&error, "check whether it requires credentials"))
+            }
+            Credentials::Password { username, password, mechanism } => {
+                require(SASL_HANDSHAKE)?;
+                let api = require(SASL_AUTHENTICATE_V1).or_else(|_| require(SASL_AUTHENTICATE))?;
+                self.authenticate(api, *mechanism, username, password).await
+            }
+            Credentials::Token(_) | Credentials::NKey(_) => {
+                Err(invalid("Kafka needs a username and a password"))
+            }
+        }
+    }
+
+    async fn authenticate(
+        &mut self,
+        api: Api,
+        mechanism: Mechanism,
+        username: &str,
+        password: &str,
+    ) -> io::Result<()> {
+        let (name, algorithm) = match mechanism {
+            Mechanism::Plain => ("PLAIN", None),
+            Mechanism::ScramSha256 => ("SCRAM-SHA-256", Some(scram::SHA_256)),
+            Mechanism::ScramSha512 => ("SCRAM-SHA-512", Some(scram::SHA_512)),
+        };
+        let response = self.call(SASL_HANDSHAKE, |out| put_string(out, name)).await?;
+        let mut reader = Reader(&response);
+        match ErrorCode(reader.i16()?) {
+            ErrorCode::NONE => {}
+            ErrorCode::UNSUPPORTED_SASL_MECHANISM => {
+                let names =
+                    (0..reader.length()?.min(8)).map(|_| Ok(format!("{:.20}", reader.string()?)));
+                let names = names.collect::<io::Result<Vec<_>>>()?;
+                return Err(invalid(format!(
+                    "the SASL mechanism {name} is not enabled; the broker offers {names:?}"
+                )));
+            }
+            code => return Err(invalid(format!("{code}; check whether the port uses SASL"))),
+        }
+        let Some(algorithm) = algorithm else {
+            return self.sasl_step(api, &format!("\0{username}\0{password}")).await.map(drop);
+        };
+        let scram = Scram::new(algorithm, username, password, scram::random_nonce()?);
+        let server_first = self.sasl_step(api, &scram.client_first()).await?;
+        let (client_final, verifier) =
+            tokio::task::spawn_blocking(move || scram.client_final(&server_first)).await??;
+        verifier.verify(&self.sasl_step(api, &client_final).await?)
+    }
+
+    async fn sasl_step(&mut self, api: Api, message: &str) -> io::Result<Vec<u8>> {
+        let start = Instant::now();
+        let response =
+            self.call(api, |out| put_sized(out, |out| out.put_slice(message.as_bytes()))).await?;
+        let mut reader = Reader(&response);
+        check(ErrorCode(reader.i16()?))?;
+        // The error message is not reported, because it can quote the credentials.
+        reader.string()?;
+        let length = reader.length()?;
+        let reply = reader.take(length)?.to_vec();
+        if api.version >= 1
+            && let lifetime_ms @ 1.. = reader.i64()?
+        {
+            self.expires = start.checked_add(Duration::from_millis(lifetime_ms as u64) / 5 * 4);
+        }
+        Ok(reply)
+    }
+}
+
+fn check(code: ErrorCode) -> io::Result<()> {
+    match code {
+        ErrorCode::NONE => Ok(()),
+        ErrorCode::SASL_AUTHENTICATION_FAILED => {
+            Err(invalid("authentication failed; check the username, password and mechanism"))
+        }
+        _ => Err(invalid(code.to_string())),
+    }
+}
+
+fn with_hint(error: &io::Error, hint: &str) -> io::Error {
+    io::Error::other(format!("{error}; {hint}"))
+}

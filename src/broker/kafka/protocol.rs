@@ -1,0 +1,360 @@
+//! Request and response bodies of the [Kafka protocol](https://kafka.apache.org/protocol).
+//!
+//! Each API is used in the oldest version that has the features we need. Kafka 4 accepts all of
+//! them, and none has tagged fields.
+
+use std::collections::{BTreeMap, HashMap};
+use std::io;
+use std::sync::Arc;
+
+use bytes::BufMut;
+
+use super::Leaders;
+use crate::{Address, Message, PublishError};
+
+const MAX_BROKERS: usize = 4096;
+const MAX_HOST_LENGTH: usize = 253;
+/// How long the leader waits for its replicas. Less than the connection's request timeout.
+const REPLICATION_TIMEOUT_MS: i32 = 20_000;
+const ACKS_ALL: i16 = -1;
+
+#[derive(Clone, Copy)]
+pub struct Api {
+    pub name: &'static str,
+    pub key: i16,
+    pub version: i16,
+}
+
+/// Version 3 introduced record headers.
+pub const PRODUCE: Api = Api { name: "Produce", key: 0, version: 3 };
+/// Version 4 can disable the automatic creation of topics.
+pub const METADATA: Api = Api { name: "Metadata", key: 3, version: 4 };
+pub const SASL_HANDSHAKE: Api = Api { name: "SaslHandshake", key: 17, version: 1 };
+pub const API_VERSIONS: Api = Api { name: "ApiVersions", key: 18, version: 0 };
+pub const SASL_AUTHENTICATE: Api = Api { name: "SaslAuthenticate", key: 36, version: 0 };
+/// Adds the session lifetime, since Kafka 2.2.
+pub const SASL_AUTHENTICATE_V1: Api = Api { version: 1, ..SASL_AUTHENTICATE };
+
+pub fn invalid(problem: impl Into<String>) -> io::Error {
+    io::Error::new(io::ErrorKind::InvalidData, problem.into())
+}
+
+pub fn malformed() -> io::Error {
+    invalid("invalid Kafka response")
+}
+
+/// The unread part of a response.
+pub struct Reader<'a>(pub &'a [u8]);
+
+impl<'a> Reader<'a> {
+    pub fn take(&mut self, length: usize) -> io::Result<&'a [u8]> {
+        self.0.split_off(..length).ok_or_else(malformed)
+    }
+
+    fn fixed<const N: usize>(&mut self) -> io::Result<[u8; N]> {
+        self.take(N)?.try_into().map_err(|_| malformed())
+    }
+
+    pub fn i16(&mut self) -> io::Result<i16> {
+        self.fixed().map(i16::from_be_bytes)
+    }
+
+    pub fn i32(&mut self) -> io::Result<i32> {
+        self.fixed().map(i32::from_be_bytes)
+    }
+
+    pub fn i64(&mut self) -> io::Result<i64> {
+        self.fixed().map(i64::from_be_bytes)
+    }
+
+    /// The length of an array or byte string, where null counts as empty. At most the number of
+    /// unread bytes.
+    pub fn length(&mut self) -> io::Result<usize> {
+        Some(self.i32()?.max(0) as usize)
+            .filter(|&length| length <= self.0.len())
+            .ok_or_else(malformed)
+    }
+
+    /// Null counts as empty.
+    pub fn string(&mut self) -> io::Result<&'a str> {
+        let length = self.i16()?.max(0) as usize;
+        str::from_utf8(self.take(length)?).map_err(|_| malformed())
+    }
+}
+
+pub fn put_string(out: &mut Vec<u8>, text: &str) {
+    out.put_i16(text.len() as i16);
+    out.put_slice(text.as_bytes());
+}
+
+/// Appends the output of `write`, preceded by its length.
+pub fn put_sized(out: &mut Vec<u8>, write: impl FnOnce(&mut Vec<u8>)) {
+    out.put_i32(0);
+    let start = out.len();
+    write(out);
+    let length = (out.len() - start) as i32;
+    out[start - 4..start].copy_from_slice(&length.to_be_bytes());
+}
+
+pub fn put_metadata_request(out: &mut Vec<u8>, topics: &[&str]) {
+    out.put_i32(topics.len() as i32);
+    topics.iter().for_each(|topic| put_string(out, topic));
+    out.put_u8(0); // allow_auto_topic_creation
+}
+
+pub struct Metadata {
+    pub brokers: Vec<Arc<Address>>,
+    pub leaders: Result<Leaders, ErrorCode>,
+}
+
+pub fn read_metadata(response: &[u8], topic: &str) -> io::Result<Metadata> {
+    let mut reader = Reader(response);
+    reader.i32()?; // throttle_time_ms
+    let count = reader.length()?;
+    if count > MAX_BROKERS {
+        return Err(invalid(format!("the cluster has more than {MAX_BROKERS} brokers")));
+    }
+    let mut brokers = BTreeMap::new();
+    for _ in 0..count {
+        let (id, host, port, _rack) =
+            (reader.i32()?, reader.string()?, reader.i32()?, reader.string()?);
+        let is_host = (1..=MAX_HOST_LENGTH).contains(&host.len())
+            && host.bytes().all(|byte| byte.is_ascii_graphic());
+        let (true, Ok(port)) = (is_host, u16::try_from(port)) else {
+            return Err(invalid(format!("broker {id} advertises an invalid address")));
+        };
+        let host = host.trim_start_matches('[').trim_end_matches(']').to_owned();
+        brokers.insert(id, Arc::new(Address { host, port }));
+    }
+    let (_cluster_id, _controller_id, topics) = (reader.string()?, reader.i32()?, reader.length()?);
+    let (code, name, _is_internal) = (ErrorCode(reader.i16()?), reader.string()?, reader.take(1)?);
+    if topics != 1 || name != topic {
+        return Err(malformed());
+    }
+    let mut partitions = Vec::new();
+    for _ in 0..reader.length()? {
+        // A partition's error code can refer to a follower, so only the leader ID matters.
+        let (_code, index, leader) = (reader.i16()?, reader.i32()?, reader.i32()?);
+        for _replicas_then_in_sync_replicas in 0..2 {
+            let count = reader.length()?;
+            reader.take(4 * count)?;
+        }
+        partitions.push((index, brokers.get(&leader).filter(|_| leader >= 0).cloned()));
+    }
+    partitions.sort_unstable_by_key(|(index, _)| *index);
+    if !partitions.iter().zip(0..).all(|((index, _), expected)| *index == expected) {
+        return Err(malformed());
+    }
+    let leaders = match code {
+        ErrorCode::NONE if partitions.is_empty() => Err(ErrorCode::LEADER_NOT_AVAILABLE),
+        ErrorCode::NONE => Ok(partitions.into_iter().map(|(_, leader)| leader).collect()),
+        _ => Err(code),
+    };
+    Ok(Metadata { brokers: brokers.into_values().collect(), leaders })
+}
+
+/// The messages of one Produce request, by topic and partition.
+pub type Batches<'a> = BTreeMap<&'a str, BTreeMap<i32, Vec<&'a Message>>>;
+
+pub fn put_produce_request(out: &mut Vec<u8>, batches: &Batches<'_>, timestamp_ms: i64) {
+    out.put_i16(-1); // transactional_id
+    out.put_i16(ACKS_ALL);
+    out.put_i32(REPLICATION_TIMEOUT_MS);
+    out.put_i32(batches.len() as i32);
+    for (topic, partitions) in batches {
+        put_string(out, topic);
+        out.put_i32(partitions.len() as i32);
+        for (partition, messages) in partitions {
+            out.put_i32(*partition);
+            put_sized(out, |out| put_record_batch(out, messages, timestamp_ms));
+        }
+    }
+}
+
+/// Returns the result of each topic and partition.
+pub fn read_produce(response: &[u8]) -> io::Result<HashMap<(&str, i32), ErrorCode>> {
+    let mut reader = Reader(response);
+    let mut codes = HashMap::new();
+    for _ in 0..reader.length()? {
+        let topic = reader.string()?;
+        if topic.len() > super::MAX_TOPIC_LENGTH {
+            return Err(malformed());
+        }
+        for _ in 0..reader.length()? {
+            let (partition, code, _offset, _time) =
+                (reader.i32()?, reader.i16()?, reader.i64()?, reader.i64()?);
+            codes.insert((topic, partition), ErrorCode(code));
+        }
+    }
+    Ok(codes)
+}
+
+fn put_record_batch(out: &mut Vec<u8>, messages: &[&Message], timestamp_ms: i64) {
+    out.put_i64(0); // base_offset
+    put_sized(out, |out| {
+        out.put_i32(-1); // partition_leader_epoch
+        out.put_i8(2); // magic
+        out.put_u32(0); // crc
+        let start = out.len();
+        out.put_i16(0); // attributes
+        out.put_i32(messages.len() as i32 - 1); // last_offset_delta
+        out.put_i64(timestamp_ms); // base_timestamp
+        out.put_i64(timestamp_ms); // max_timestamp
+        out.put_i64(-1); // producer_id
+        out.put_i16(-1); // producer_epoch
+        out.put_i32(-1); // base_sequence
+        out.put_i32(messages.len() as i32);
+        let mut record = Vec::new();
+        for (offset_delta, message) in messages.iter().enumerate() {
+            record.clear();
+            record.put_slice(&[0, 0]); // attributes, timestamp_delta
+            put_varint(&mut record, offset_delta);
+            match &message.key {
+                Some(key) => put_varint_bytes(&mut record, key.as_bytes()),
+                None => record.put_u8(1), // -1 in zigzag encoding
+            }
+            put_varint_bytes(&mut record, &message.body);
+            put_varint(&mut record, headers(message).count());
+            for (name, value) in headers(message) {
+                put_varint_bytes(&mut record, name.as_bytes());
+                put_varint_bytes(&mut record, value.as_bytes());
+            }
+            put_varint_bytes(out, &record);
+        }
+        let crc = crc32c(&out[start..]);
+        out[start - 4..start].copy_from_slice(&crc.to_be_bytes());
+    });
+}
+
+fn headers(message: &Message) -> impl Iterator<Item = (&str, &str)> {
+    const CONTENT_TYPE: &str = "content-type";
+    let headers = message.headers.iter().map(|(name, value)| (name.as_str(), value.as_str()));
+    let has_content_type = headers.clone().any(|(name, _)| name.eq_ignore_ascii_case(CONTENT_TYPE));
+    headers.chain(
+        message
+            .content_type
+            .as_deref()
+            .filter(|_| !has_content_type)
+            .map(|value| (CONTENT_TYPE, value)),
+    )
+}
+
+pub fn max_record_size(message: &Message) -> usize {
+    const MAX_VARINT: usize = 5;
+    let headers: usize =
+        headers(message).map(|(name, value)| 2 * MAX_VARINT + name.len() + value.len()).sum();
+    6 * MAX_VARINT + message.key.as_ref().map_or(0, String::len) + message.body.len() + headers
+}
+
+/// Appends a non-negative number in zigzag encoding.
+fn put_varint(out: &mut Vec<u8>, number: usize) {
+    let mut rest = number << 1;
+    while rest >= 0x80 {
+        out.push(rest as u8 | 0x80);
+        rest >>= 7;
+    }
+    out.push(rest as u8);
+}
+
+fn put_varint_bytes(out: &mut Vec<u8>, bytes: &[u8]) {
+    put_varint(out, bytes.len());
+    out.put_slice(bytes);
+}
+
+fn crc32c(data: &[u8]) -> u32 {
+    static TABLE: [u32; 256] = {
+        let mut table = [0; 256];
+        let mut index = 0;
+        while index < 256 {
+            let (mut crc, mut bit) = (index as u32, 0);
+            while bit < 8 {
+                crc = (crc >> 1) ^ ((crc & 1) * 0x82f6_3b78);
+                bit += 1;
+            }
+            table[index] = crc;
+            index += 1;
+        }
+        table
+    };
+    !data.iter().fold(!0, |crc, &byte| (crc >> 8) ^ TABLE[usize::from(crc as u8 ^ byte)])
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct ErrorCode(pub i16);
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum ErrorKind {
+    /// The cached partition leaders are out of date.
+    StaleMetadata,
+    /// One record can cause this for its whole batch, none of which was stored.
+    BadRecord,
+    Rejected,
+    Unavailable,
+}
+
+impl ErrorCode {
+    pub const NONE: Self = Self(0);
+    pub const UNKNOWN_TOPIC_OR_PARTITION: Self = Self(3);
+    pub const LEADER_NOT_AVAILABLE: Self = Self(5);
+    pub const UNSUPPORTED_SASL_MECHANISM: Self = Self(33);
+    pub const SASL_AUTHENTICATION_FAILED: Self = Self(58);
+
+    fn details(self) -> (ErrorKind, &'static str) {
+        use ErrorKind::{BadRecord, Rejected, StaleMetadata, Unavailable};
+        match self.0 {
+            -1 => (Unavailable, "UNKNOWN_SERVER_ERROR; see the broker's log"),
+            // Before Kafka 2.4, this code also stood for INVALID_RECORD.
+            2 => (BadRecord, "CORRUPT_MESSAGE; if the topic is compacted, the record needs a key"),
+            3 => (StaleMetadata, "UNKNOWN_TOPIC_OR_PARTITION"),
+            5 => (StaleMetadata, "LEADER_NOT_AVAILABLE"),
+            6 => (StaleMetadata, "NOT_LEADER_OR_FOLLOWER"),
+            7 => (Unavailable, "REQUEST_TIMED_OUT"),
+            8 => (StaleMetadata, "BROKER_NOT_AVAILABLE"),
+            9 => (StaleMetadata, "REPLICA_NOT_AVAILABLE"),
+            10 => {
+                (BadRecord, "MESSAGE_TOO_LARGE; the record exceeds the topic's max.message.bytes")
+            }
+            13 => (StaleMetadata, "NETWORK_EXCEPTION"),
+            17 => {
+                (Rejected, "INVALID_TOPIC_EXCEPTION; the name is invalid or the topic is internal")
+            }
+            18 => {
+                (BadRecord, "RECORD_LIST_TOO_LARGE; the record exceeds the topic's segment.bytes")
+            }
+            19 => (Unavailable, "NOT_ENOUGH_REPLICAS"),
+            20 => (Unavailable, "NOT_ENOUGH_REPLICAS_AFTER_APPEND"),
+            29 => (Rejected, "TOPIC_AUTHORIZATION_FAILED; the user needs the Write permission"),
+            31 => (Rejected, "CLUSTER_AUTHORIZATION_FAILED"),
+            32 => (Rejected, "INVALID_TIMESTAMP; compare the clocks of this node and the broker"),
+            34 => (Rejected, "ILLEGAL_SASL_STATE"),
+            35 => (Rejected, "UNSUPPORTED_VERSION"),
+            42 => (Rejected, "INVALID_REQUEST"),
+            43 => (Rejected, "UNSUPPORTED_FOR_MESSAGE_FORMAT"),
+            44 => (Rejected, "POLICY_VIOLATION"),
+            56 => (StaleMetadata, "KAFKA_STORAGE_ERROR"),
+            72 => (StaleMetadata, "LISTENER_NOT_FOUND"),
+            74 => (StaleMetadata, "FENCED_LEADER_EPOCH"),
+            87 => (BadRecord, "INVALID_RECORD; if the topic is compacted, the record needs a key"),
+            89 => (Unavailable, "THROTTLING_QUOTA_EXCEEDED"),
+            _ => (Unavailable, "see the Kafka protocol's list of error codes"),
+        }
+    }
+
+    pub fn kind(self) -> ErrorKind {
+        self.details().0
+    }
+
+    pub fn to_error(self, topic: &str) -> PublishError {
+        let text = format!("topic {topic:?}: {self}");
+        match self.kind() {
+            ErrorKind::BadRecord | ErrorKind::Rejected => PublishError::Rejected(text),
+            ErrorKind::StaleMetadata | ErrorKind::Unavailable => PublishError::Unavailable(text),
+        }
+    }
+}
+
+impl std::fmt::Display for ErrorCode {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        write!(f, "Kafka error {}: {}", self.0, self.details().1)
+    }
+}

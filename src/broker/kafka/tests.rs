@@ -1,0 +1,513 @@
+//! Tests against slow, broken and hostile peers. `tests/integrations/test_kafka.py` tests
+//! compatibility with a real broker.
+
+use bytes::BufMut;
+use futures::future::join_all;
+use tokio::io::{AsyncReadExt, AsyncWriteExt, DuplexStream};
+use tokio::time::{sleep, timeout};
+
+use super::connection::REQUEST_TIMEOUT;
+use super::pool::MAX_CONNECTIONS;
+use super::protocol::{Reader, put_sized, put_string};
+use super::scram::{SHA_256, Scram};
+use super::*;
+use crate::{BoxError, Connector, Credentials, Mechanism, Stream};
+
+const LATENCY: Duration = Duration::from_millis(10);
+const NO_LEADER: i32 = -1;
+
+enum Fault {
+    Close,
+    Hang,
+    /// Responds with this body.
+    Body(Vec<u8>),
+    /// Responds with these bytes, without a frame.
+    Raw(&'static [u8]),
+}
+
+/// The brokers' script and what they have seen. A broker's port is its ID.
+#[derive(Default)]
+struct State {
+    leaders: Vec<i32>,
+    refused: Vec<u16>,
+    unresponsive: Vec<u16>,
+    /// Each applies to the next request with its API key.
+    faults: Vec<(i16, Fault)>,
+    idle_timeout: Option<Duration>,
+    session_lifetime_ms: i64,
+    connects: usize,
+    open_connections: usize,
+    lookups: usize,
+    /// The number of records in each Produce request.
+    requests: Vec<i32>,
+    /// The partition of each stored record.
+    stored: Vec<i32>,
+}
+
+#[derive(Clone)]
+struct Cluster(Arc<Mutex<State>>);
+
+impl Connector for Cluster {
+    fn connect<'a>(&'a self, address: &'a Address) -> BoxFuture<'a, Result<Stream, BoxError>> {
+        Box::pin(async move {
+            self.state().connects += 1;
+            if self.state().refused.contains(&address.port) {
+                return Err("refused".into());
+            }
+            let (client, server) = tokio::io::duplex(1 << 16);
+            let (cluster, id) = (self.clone(), address.port);
+            self.state().open_connections += 1;
+            tokio::spawn(async move {
+                cluster.serve(id, server).await;
+                cluster.state().open_connections -= 1;
+            });
+            Ok(Box::new(client) as Stream)
+        })
+    }
+}
+
+impl Cluster {
+    fn new(leaders: &[i32]) -> Self {
+        Self(Arc::new(Mutex::new(State { leaders: leaders.to_vec(), ..State::default() })))
+    }
+
+    fn state(&self) -> std::sync::MutexGuard<'_, State> {
+        self.0.lock().unwrap()
+    }
+
+    fn producer(&self, servers: &[u16], credentials: Credentials) -> Producer {
+        let servers = servers.iter().map(|&port| Address { host: "broker".into(), port }).collect();
+        let (connector, handshake_timeout) = (Arc::new(self.clone()), Duration::from_secs(10));
+        let settings = Settings { servers, tls: None, credentials, connector, handshake_timeout };
+        Producer { pool: Arc::new(Pool::new(settings)), lookups: Mutex::default() }
+    }
+
+    async fn serve(&self, id: u16, mut stream: DuplexStream) -> Option<()> {
+        loop {
+            let idle_timeout = self.state().idle_timeout.unwrap_or(Duration::from_secs(86_400));
+            let mut request =
+                vec![0; timeout(idle_timeout, stream.read_u32()).await.ok()?.ok()? as usize];
+            stream.read_exact(&mut request).await.ok()?;
+            sleep(LATENCY).await;
+            let mut reader = Reader(&request);
+            let (key, _version, correlation_id) =
+                (reader.i16().ok()?, reader.i16().ok()?, reader.i32().ok()?);
+            reader.string().ok()?;
+            let fault = {
+                let mut state = self.state();
+                match state.faults.iter().position(|fault| fault.0 == key) {
+                    Some(index) => state.faults.remove(index).1,
+                    None if state.unresponsive.contains(&id) => Fault::Hang,
+                    None => Fault::Body(state.respond(id, key, reader).unwrap()),
+                }
+            };
+            let mut response = Vec::new();
+            match fault {
+                Fault::Close => return None,
+                Fault::Hang => {}
+                Fault::Raw(bytes) => response.put_slice(bytes),
+                Fault::Body(body) => put_sized(&mut response, |out| {
+                    out.put_i32(correlation_id);
+                    out.put_slice(&body);
+                }),
+            }
+            stream.write_all(&response).await.ok()?;
+        }
+    }
+}
+
+impl State {
+    fn respond(&mut self, id: u16, key: i16, mut request: Reader<'_>) -> std::io::Result<Vec<u8>> {
+        let mut out = Vec::new();
+        match key {
+            0 => {
+                request.take(12)?;
+                out.put_i32(1);
+                put_string(&mut out, request.string()?);
+                let (partitions, mut total) = (request.i32()?, 0);
+                out.put_i32(partitions);
+                for _ in 0..partitions {
+                    let (partition, length) = (request.i32()?, request.length()?);
+                    let batch = request.take(length)?;
+                    let count = Reader(&batch[57..]).i32()?;
+                    total += count;
+                    out.put_i32(partition);
+                    if self.leaders[partition as usize] != i32::from(id) {
+                        out.put_i16(6);
+                    } else if batch.windows(7).any(|window| window == b"invalid") {
+                        out.put_i16(87);
+                    } else {
+                        out.put_i16(0);
+                        self.stored.extend(vec![partition; count as usize]);
+                    }
+                    out.put_bytes(0, 16);
+                }
+                self.requests.push(total);
+            }
+            3 if request.i32()? == 0 => {}
+            3 => {
+                self.lookups += 1;
+                out = metadata(request.string()?, &self.leaders);
+            }
+            17 => out.put_bytes(0, 6),
+            18 => out = api_versions(&[(0, 3, 12), (3, 0, 12), (17, 0, 1), (36, 0, 2)]),
+            _ => {
+                out.put_bytes(0, 8);
+                out.put_i64(self.session_lifetime_ms);
+            }
+        }
+        Ok(out)
+    }
+}
+
+fn api_versions(apis: &[(i16, i16, i16)]) -> Vec<u8> {
+    let mut out = vec![0, 0];
+    out.put_i32(apis.len() as i32);
+    apis.iter().flat_map(|&(key, min, max)| [key, min, max]).for_each(|number| out.put_i16(number));
+    out
+}
+
+/// Lists the partitions in reverse order, since Kafka does not sort them.
+fn metadata(topic: &str, leaders: &[i32]) -> Vec<u8> {
+    let mut out = vec![0; 4];
+    let brokers: Vec<_> = leaders.iter().filter(|&&id| id != NO_LEADER).collect();
+    out.put_i32(brokers.len() as i32);
+    for &id in brokers {
+        out.put_i32(id);
+        put_string(&mut out, "broker");
+        out.put_i32(id);
+        out.put_i16(-1);
+    }
+    out.put_bytes(0, 6);
+    out.put_i32(1);
+    out.put_i16(0);
+    put_string(&mut out, topic);
+    out.put_u8(0);
+    out.put_i32(leaders.len() as i32);
+    for (partition, &leader) in leaders.iter().enumerate().rev() {
+        out.put_i16(0);
+        out.put_i32(partition as i32);
+        out.put_i32(leader);
+        out.put_bytes(0, 8);
+    }
+    out
+}
+
+fn message(body: &'static str) -> Message {
+    Message {
+        id: "id".into(),
+        topic: "orders".into(),
+        key: None,
+        content_type: None,
+        headers: vec![],
+        body: body.into(),
+    }
+}
+
+fn password(mechanism: Mechanism) -> Credentials {
+    Credentials::Password { username: "user".into(), password: "pencil".into(), mechanism }
+}
+
+/// Returns a producer that has connected to broker 1 and stored one record.
+async fn connected(leaders: &[i32]) -> (Cluster, Producer) {
+    let cluster = Cluster::new(leaders);
+    let producer = cluster.producer(&[1], Credentials::None);
+    producer.publish(message("first")).await.unwrap();
+    (cluster, producer)
+}
+
+async fn publish_many(producer: &Producer, count: usize) {
+    join_all((0..count).map(|_| producer.publish(message("hello"))))
+        .await
+        .into_iter()
+        .for_each(Result::unwrap);
+}
+
+#[test]
+fn keys_have_same_partitions_as_in_java() {
+    // Partitions without a leader count too.
+    let topic = Topic::new(vec![None; 7]);
+    for (key, partition) in
+        [("1", 2), ("é", 4), ("日本語", 6), ("🦘", 3), ("cКлюч", 0), ("cué", 1), ("cu1", 2)]
+    {
+        assert_eq!(topic.partition(Some(key)), partition, "{key}");
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn only_keyed_records_need_a_leaderless_partition() {
+    let (cluster, producer) = connected(&[1, 1, NO_LEADER, 1, 1, 1, 1]).await;
+    publish_many(&producer, 11).await;
+    cluster.state().stored.sort_unstable();
+    assert_eq!(cluster.state().stored, [0, 0, 1, 1, 3, 3, 4, 4, 5, 5, 6, 6]);
+
+    let keyed = Message { key: Some("1".into()), ..message("hello") };
+    let result = producer.publish(keyed.clone()).await;
+    assert!(matches!(result, Err(PublishError::Unavailable(_))), "{result:?}");
+    cluster.state().leaders[2] = 1;
+    producer.publish(keyed).await.unwrap();
+    assert_eq!(cluster.state().stored.last(), Some(&2));
+}
+
+#[tokio::test(start_paused = true)]
+async fn concurrent_publishes_share_connect_lookup_and_requests() {
+    let cluster = Cluster::new(&[1, 1]);
+    let producer = cluster.producer(&[1], Credentials::None);
+    publish_many(&producer, 20).await;
+    let start = Instant::now();
+    publish_many(&producer, 1).await;
+    assert_eq!(start.elapsed(), LATENCY, "a single record must not wait for a batch");
+    let state = cluster.state();
+    assert_eq!((state.connects, state.lookups, &state.requests[..]), (1, 1, &[20, 1][..]));
+}
+
+#[tokio::test(start_paused = true)]
+async fn bad_record_does_not_fail_its_batch() {
+    let (cluster, producer) = connected(&[1]).await;
+    let messages = (0..32).map(|index| message(if index == 13 { "invalid" } else { "hello" }));
+    let mut results = join_all(messages.map(|message| producer.publish(message))).await;
+    assert!(
+        matches!(results.remove(13), Err(PublishError::Rejected(text)) if text.contains("INVALID_RECORD"))
+    );
+    results.into_iter().for_each(Result::unwrap);
+    let state = cluster.state();
+    assert_eq!(
+        (state.stored.len(), &state.requests[..]),
+        (32, &[1, 32, 16, 8, 8, 4, 4, 2, 1, 1, 2, 16][..])
+    );
+}
+
+#[tokio::test(start_paused = true)]
+async fn abandoned_record_is_not_sent() {
+    let (cluster, producer) = connected(&[1]).await;
+    let abandon = || timeout(LATENCY / 2, producer.publish(message("abandoned")));
+    let while_queued = async {
+        sleep(LATENCY / 10).await;
+        abandon().await.unwrap_err();
+    };
+    tokio::join!(publish_many(&producer, 1), while_queued);
+
+    // And while reconnecting.
+    cluster.state().idle_timeout = Some(LATENCY);
+    publish_many(&producer, 1).await;
+    sleep(LATENCY * 10).await;
+    abandon().await.unwrap_err();
+    sleep(LATENCY * 10).await;
+    assert_eq!(cluster.state().requests, [1, 1, 1]);
+}
+
+#[tokio::test(start_paused = true)]
+async fn publish_follows_new_leader() {
+    let (cluster, producer) = connected(&[1]).await;
+    cluster.state().leaders = vec![2];
+    publish_many(&producer, 5).await;
+    assert_eq!(cluster.state().lookups, 2);
+}
+
+#[tokio::test(start_paused = true)]
+async fn new_partitions_are_noticed() {
+    let (cluster, producer) = connected(&[1]).await;
+    cluster.state().leaders = vec![1, 1];
+    sleep(METADATA_MAX_AGE).await;
+    publish_many(&producer, 2).await;
+    assert!(cluster.state().stored.contains(&1));
+}
+
+#[tokio::test(start_paused = true)]
+async fn closed_idle_connection_is_replaced_before_use() {
+    let (cluster, producer) = connected(&[1]).await;
+    cluster.state().idle_timeout = Some(Duration::from_secs(1));
+    publish_many(&producer, 1).await;
+    sleep(Duration::from_secs(2)).await;
+    publish_many(&producer, 1).await;
+    let state = cluster.state();
+    assert_eq!((state.connects, state.lookups), (2, 1));
+}
+
+#[tokio::test(start_paused = true)]
+async fn connection_closed_on_use_is_retried() {
+    for key in [protocol::PRODUCE.key, protocol::METADATA.key] {
+        let (cluster, producer) = connected(&[1]).await;
+        sleep(METADATA_MAX_AGE).await;
+        cluster.state().faults.push((key, Fault::Close));
+        publish_many(&producer, 1).await;
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn failed_retry_reports_that_record_may_be_stored() {
+    let (cluster, producer) = connected(&[1]).await;
+    cluster.state().faults.push((protocol::PRODUCE.key, Fault::Close));
+    cluster.state().refused.push(1);
+    let result = producer.publish(message("hello")).await;
+    assert!(matches!(result, Err(PublishError::ConnectionLost(_))), "{result:?}");
+}
+
+#[tokio::test(start_paused = true)]
+async fn unresponsive_leader_is_replaced_after_its_callers_have_gone() {
+    let (cluster, producer) = connected(&[1, 2]).await;
+    cluster.state().unresponsive.push(1);
+    cluster.state().leaders = vec![2, 2];
+    timeout(Duration::from_secs(5), publish_many(&producer, 2)).await.unwrap_err();
+    sleep(REQUEST_TIMEOUT).await;
+    // Broker 2 is not a configured server, so this also needs the advertised addresses.
+    timeout(Duration::from_secs(5), publish_many(&producer, 2)).await.unwrap();
+}
+
+#[tokio::test(start_paused = true)]
+async fn bootstrap_gets_past_dead_servers_despite_short_timeouts() {
+    let cluster = Cluster::new(&[4]);
+    cluster.state().refused.push(1);
+    cluster.state().unresponsive.extend([2, 3]);
+    let producer = cluster.producer(&[1, 2, 3, 4], Credentials::None);
+    let publish = || timeout(Duration::from_millis(900), publish_many(&producer, 1));
+    assert_eq!(
+        [publish().await.is_ok(), publish().await.is_ok(), publish().await.is_ok()],
+        [false, false, true]
+    );
+}
+
+#[tokio::test(start_paused = true)]
+async fn refused_advertised_address_is_a_connect_error() {
+    let cluster = Cluster::new(&[2]);
+    cluster.state().refused.push(2);
+    let producer = cluster.producer(&[1], Credentials::None);
+    let start = Instant::now();
+    for _ in 0..10 {
+        let result = producer.publish(message("hello")).await;
+        assert!(
+            matches!(&result, Err(PublishError::Connect { address, .. }) if address.port == 2),
+            "{result:?}"
+        );
+    }
+    assert!(start.elapsed() >= LOOKUP_BACKOFF * 10, "lookups must back off");
+}
+
+#[tokio::test(start_paused = true)]
+async fn connection_is_replaced_before_its_session_expires() {
+    for (lifetime_ms, connects) in
+        [(0, 1), (-1, 1), (i64::MAX, 1), (20_000, 1), (10_000, 2), (1, 3)]
+    {
+        let cluster = Cluster::new(&[1]);
+        cluster.state().session_lifetime_ms = lifetime_ms;
+        let producer = cluster.producer(&[1], password(Mechanism::Plain));
+        publish_many(&producer, 1).await;
+        sleep(Duration::from_secs(9)).await;
+        publish_many(&producer, 2).await;
+        assert_eq!(cluster.state().connects, connects, "lifetime {lifetime_ms}");
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn connections_and_topics_are_bounded_and_released() {
+    let (cluster, producer) = connected(&[1]).await;
+    for id in 2..MAX_CONNECTIONS as i32 + 10 {
+        cluster.state().leaders = vec![id];
+        producer
+            .publish(Message { topic: format!("topic-{id}"), ..message("hello") })
+            .await
+            .unwrap();
+    }
+    assert!(producer.lookups.lock().unwrap().len() <= MAX_CACHED_TOPICS);
+    assert_eq!(cluster.state().open_connections, MAX_CONNECTIONS);
+
+    cluster.state().faults.push((protocol::METADATA.key, Fault::Hang));
+    let new_topic = Message { topic: "new".into(), ..message("hello") };
+    timeout(LATENCY * 2, producer.publish(new_topic)).await.unwrap_err();
+    drop(producer);
+    sleep(LATENCY * 2).await;
+    assert_eq!(cluster.state().open_connections, 0);
+}
+
+#[tokio::test(start_paused = true)]
+async fn unsupported_peer_fails_the_handshake() {
+    for (fault, expected) in [
+        (Fault::Body(api_versions(&[(0, 0, 2), (3, 0, 2)])), "version 3 of the Produce API"),
+        (Fault::Body(api_versions(&[(0, 3, 20), (3, 5, 20)])), "version 4 of the Metadata API"),
+        (Fault::Raw(b"HTTP/1.1 400 Bad Request\r\n"), "exceeds 1048576 bytes"),
+        (Fault::Raw(b"\0\0\0\0"), "invalid Kafka response"),
+        (Fault::Raw(b"\0\0\0\x04\0\0\0\x09"), "invalid Kafka response"),
+        (Fault::Hang, "timed out"),
+    ] {
+        let cluster = Cluster::new(&[1]);
+        cluster.state().faults.push((protocol::API_VERSIONS.key, fault));
+        let result = cluster.producer(&[1], Credentials::None).publish(message("hello")).await;
+        assert!(
+            matches!(&result, Err(PublishError::Handshake(text)) if text.contains(expected)),
+            "{result:?}"
+        );
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn response_without_the_partition_is_no_acknowledgement() {
+    let (cluster, producer) = connected(&[1]).await;
+    cluster
+        .state()
+        .faults
+        .extend([(); 2].map(|()| (protocol::PRODUCE.key, Fault::Body(vec![0; 8]))));
+    let result = producer.publish(message("hello")).await;
+    assert!(matches!(result, Err(PublishError::ConnectionLost(_))), "{result:?}");
+}
+
+#[test]
+fn corrupt_metadata_causes_no_panic() {
+    let valid = metadata("orders", &[1, 2, NO_LEADER]);
+    for position in 0..valid.len() {
+        assert!(
+            protocol::read_metadata(&valid[..position], "orders").is_err(),
+            "truncated at {position}"
+        );
+        for byte in [0, 1, 0x7f, 0x80, 0xff] {
+            let mut corrupt = valid.clone();
+            corrupt[position] = byte;
+            if let Ok(Ok(leaders)) =
+                protocol::read_metadata(&corrupt, "orders").map(|metadata| metadata.leaders)
+            {
+                let topic = Topic::new(leaders);
+                assert!(
+                    topic.partition(None).max(topic.partition(Some("key"))) < topic.leaders.len()
+                );
+            }
+        }
+    }
+    assert!(
+        protocol::read_metadata(&metadata("orders", &[1; 5000]), "orders").is_err(),
+        "too many brokers"
+    );
+}
+
+fn rfc_7677_client() -> Scram {
+    Scram::new(SHA_256, "user", "pencil", "rOprNGfwEbeRWgbNEkqO".into())
+}
+
+#[test]
+fn scram_matches_rfc_7677_and_verifies_the_server() {
+    let nonce = "r=rOprNGfwEbeRWgbNEkqO%hvYDpWUa2RaTCAfuxFIlj)hNlF$k0";
+    assert_eq!(rfc_7677_client().client_first(), "n,,n=user,r=rOprNGfwEbeRWgbNEkqO");
+    let server_first = format!("{nonce},s=W22ZaJ0SNY7soEsUEjb6gQ==,i=4096");
+    let (client_final, verifier) = rfc_7677_client().client_final(server_first.as_bytes()).unwrap();
+    assert_eq!(
+        client_final,
+        format!("c=biws,{nonce},p=dHzbZapWIk4jUhN+Ute9ytag9zjfMHgsqmmiz7AndVQ=")
+    );
+    verifier.verify(b"v=6rriTRBi23WpRR/wtup+mMhUZUn/dB5nLTJRsjl95G4=").unwrap();
+    for forged in ["v=7rriTRBi23WpRR/wtup+mMhUZUn/dB5nLTJRsjl95G4=", "v=", "e=other-error", ""] {
+        verifier.verify(forged.as_bytes()).unwrap_err();
+    }
+    assert_eq!(Scram::new(SHA_256, "a=b,c", "", "n".into()).client_first(), "n,,n=a=3Db=2Cc,r=n");
+}
+
+#[test]
+fn scram_rejects_hostile_challenges() {
+    for challenge in [
+        "r=rOprNGfwEbeRWgbNEkqOx,s=c2FsdA==,i=4000000000",
+        "r=rOprNGfwEbeRWgbNEkqOx,s=c2FsdA==,i=1",
+        "r=rOprNGfwEbeRWgbNEkqOx,s=c2FsdA==,i=0",
+        "r=rOprNGfwEbeRWgbNEkqO,s=c2FsdA==,i=4096",
+        "r=replayed,s=c2FsdA==,i=4096",
+        "",
+    ] {
+        assert!(rfc_7677_client().client_final(challenge.as_bytes()).is_err(), "{challenge}");
+    }
+}
