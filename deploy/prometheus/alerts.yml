@@ -252,6 +252,14 @@ groups:
         annotations:
           summary: A client is at {{ $value | humanizePercentage }} of its dead-letter limit.
           runbook_url: docs/operations/runbooks.md#dead-letters
+      # Copies are retried about hourly at the end of a long outage, so this clears slowly.
+      - alert: BoomerangDeadLetterCopiesPending
+        expr: max by (job) (max_over_time(boomerang_dead_letter_copies_pending[2m])) > 0
+        for: 15m
+        labels: {severity: warning}
+        annotations:
+          summary: Copies of dead letters are not reaching their destination.
+          runbook_url: docs/operations/runbooks.md#dead-letters
       - alert: BoomerangQuotaNearLimit
         expr: max by (job, resource) (boomerang_quota_usage_ratio) >= 0.9
         for: 5m

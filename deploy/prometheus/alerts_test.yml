@@ -667,6 +667,23 @@ tests:
               summary: A client is at 80% of its dead-letter limit.
               runbook_url: docs/operations/runbooks.md#dead-letters
 
+  - name: BoomerangDeadLetterCopiesPending
+    interval: 1m
+    input_series:
+      - series: boomerang_dead_letter_copies_pending{job="boomerang", instance="a"}
+        values: 1x70
+      - series: boomerang_dead_letter_copies_pending{job="boomerang-ok", instance="a"}
+        values: 1x5 0x64
+    alert_rule_test:
+      - {alertname: BoomerangDeadLetterCopiesPending, eval_time: 14m, exp_alerts: []}
+      - alertname: BoomerangDeadLetterCopiesPending
+        eval_time: 15m
+        exp_alerts:
+          - exp_labels: {severity: warning, job: boomerang}
+            exp_annotations:
+              summary: Copies of dead letters are not reaching their destination.
+              runbook_url: docs/operations/runbooks.md#dead-letters
+
   - name: BoomerangQuotaNearLimit
     interval: 1m
     input_series:

@@ -84,6 +84,7 @@ pub struct Metrics {
     pub backup_last_success_timestamp_seconds: Gauge,
     pub backup_interval_seconds: Gauge,
     pub dead_letters: Gauge,
+    pub dead_letter_copies_pending: Gauge,
     pub tasks_pending: Gauge,
     pub tasks_parked: Gauge,
     pub destination_grant_failures: Counter,
@@ -277,6 +278,12 @@ impl Metrics {
                 r,
                 "dead_letters",
                 "Dead letters in the shards that this node leads",
+            ),
+            dead_letter_copies_pending: gauge(
+                r,
+                "dead_letter_copies_pending",
+                "Dead letters whose copy has not reached the dead-letter destination yet, in the \
+                 shards that this node leads",
             ),
             dead_letters_expired: counter(
                 r,

@@ -5,6 +5,8 @@
 //! serves 100,000 webhooks is still one receiver. Each destination's state is behind one lock,
 //! which is never held across a listener call or an await.
 //!
+//! A broker's destination is its whole URL, because one topic can be unavailable while others work.
+//!
 //! Each namespace has its own destinations. A client chooses the path, payload and options, so it
 //! can make attempts to a healthy receiver hang or fail. Those attempts must not use up another
 //! namespace's in-flight limit or open another namespace's circuit breaker.
@@ -55,10 +57,11 @@ enum TransportKind {
     Udp,
     UdpAcknowledged,
     Queue,
+    Broker,
 }
 
 impl TransportKind {
-    const COUNT: usize = 8;
+    const COUNT: usize = 9;
 
     fn from_callback(callback: &Callback) -> Self {
         match callback.protocol {
@@ -72,18 +75,20 @@ impl TransportKind {
             Protocol::Udp if callback.options.acknowledge => TransportKind::UdpAcknowledged,
             Protocol::Udp => TransportKind::Udp,
             Protocol::Queue | Protocol::Workflow | Protocol::Destination => TransportKind::Queue,
+            Protocol::Nats | Protocol::Kafka | Protocol::Amqp => TransportKind::Broker,
         }
     }
 
-    /// The scheme that users write in a callback URL.
-    fn scheme(self) -> &'static str {
+    /// What precedes the destination's name in a URL.
+    fn url_prefix(self) -> &'static str {
         match self {
-            TransportKind::Tcp => "tcp",
-            TransportKind::Grpc => "grpc",
-            TransportKind::Http | TransportKind::Http2 => "http",
-            TransportKind::Https => "https",
-            TransportKind::Udp | TransportKind::UdpAcknowledged => "udp",
-            TransportKind::Queue => "queue",
+            TransportKind::Tcp => "tcp://",
+            TransportKind::Grpc => "grpc://",
+            TransportKind::Http | TransportKind::Http2 => "http://",
+            TransportKind::Https => "https://",
+            TransportKind::Udp | TransportKind::UdpAcknowledged => "udp://",
+            TransportKind::Queue => "queue://",
+            TransportKind::Broker => "",
         }
     }
 
@@ -98,7 +103,8 @@ impl TransportKind {
             | TransportKind::Grpc
             | TransportKind::Http2
             | TransportKind::Udp
-            | TransportKind::Queue => settings.in_flight_max,
+            | TransportKind::Queue
+            | TransportKind::Broker => settings.in_flight_max,
             TransportKind::Http | TransportKind::Https | TransportKind::UdpAcknowledged => {
                 settings.in_flight_max.min(settings.unmultiplexed_in_flight_max)
             }
@@ -106,9 +112,12 @@ impl TransportKind {
     }
 }
 
-/// Returns the endpoint's host and port in lowercase, without credentials.
+/// Returns the endpoint's host and port in lowercase, without credentials, or a broker's URL.
 fn host_and_port(callback: &Callback) -> Cow<'_, str> {
     let endpoint = callback.endpoint.as_str();
+    if callback.protocol.is_broker() {
+        return endpoint.into();
+    }
     let rest = endpoint.split_once("://").map_or(endpoint, |(_, rest)| rest);
     let authority = rest.find(['/', '\\', '?', '#']).map_or(rest, |end| &rest[..end]);
     let name = authority.rsplit_once('@').map_or(authority, |(_, host)| host);
@@ -457,7 +466,7 @@ impl Destination {
 
 impl fmt::Display for Destination {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "{}://{}", self.kind.scheme(), self.name)
+        write!(f, "{}{}", self.kind.url_prefix(), self.name)
     }
 }
 
@@ -541,7 +550,7 @@ impl Name {
         }
     }
 
-    /// The host, and the port if the endpoint has one.
+    /// The host, and the port if the endpoint has one. For a broker, its URL.
     pub fn address(&self) -> &str {
         &self.name
     }

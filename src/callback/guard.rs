@@ -20,7 +20,7 @@ use std::str::FromStr;
 use std::sync::Arc;
 
 use boomerang_faults::Fault;
-use boomerang_task::{Callback, Protocol};
+use boomerang_task::{BrokerUrl, Callback, Protocol};
 use ipnet::IpNet;
 
 /// An arbitrary port for the routing check in [`is_local_address`]. Nothing is sent to it.
@@ -188,13 +188,22 @@ impl AddressGuard {
     /// never be delivered is rejected when it is created. Does no I/O, and therefore misses some
     /// addresses that [`Self::check`] blocks.
     pub fn check_literal(&self, callback: &Callback) -> Result<(), BlockedAddress> {
-        let address = literal_address(callback).filter(|_| !Fault::SkipAddressGuard.is_on());
-        let Some(address) = address else { return Ok(()) };
-        let ip = canonical_ip(address.ip());
-        if ip.is_unspecified() {
-            return Err(BlockedAddress::Unspecified);
+        if Fault::SkipAddressGuard.is_on() {
+            return Ok(());
         }
-        self.check_allowlist(ip, address.port(), non_public_kind(ip))
+        let check = |address: SocketAddr| {
+            let ip = canonical_ip(address.ip());
+            if ip.is_unspecified() {
+                return Err(BlockedAddress::Unspecified);
+            }
+            self.check_allowlist(ip, address.port(), non_public_kind(ip))
+        };
+        if !callback.protocol.is_broker() {
+            return literal_address(callback).map_or(Ok(()), check);
+        }
+        let servers = callback.endpoint.as_str().parse::<BrokerUrl>().map(|url| url.servers);
+        let literal = |(host, port): (String, u16)| Some(SocketAddr::new(host.parse().ok()?, port));
+        servers.unwrap_or_default().into_iter().filter_map(literal).try_for_each(check)
     }
 
     /// `kind` describes the address if it is not public.

@@ -545,8 +545,8 @@ fn retry_after_ms(value: &HeaderValue) -> Option<u64> {
     Some(u64::try_from(delay.as_millis()).unwrap_or(u64::MAX))
 }
 
-/// Builds the request headers, including one signature per secret.
-fn headers(delivery: &Delivery, body: &Bytes, secrets: &[Secret]) -> HeaderMap {
+/// The headers that describe the delivery. Messages to brokers have them too.
+pub(crate) fn metadata_headers(delivery: &Delivery) -> HeaderMap {
     let mut headers = HeaderMap::with_capacity(16);
     let mut put = |name: &'static str, text: &str| {
         headers.insert(HeaderName::from_static(name), encode_header_value(text));
@@ -572,7 +572,16 @@ fn headers(delivery: &Delivery, body: &Bytes, secrets: &[Secret]) -> HeaderMap {
     if let Some(traceparent) = task_headers.and_then(Headers::traceparent) {
         put("traceparent", traceparent);
     }
+    headers
+}
+
+/// Builds the request headers, including one signature per secret.
+fn headers(delivery: &Delivery, body: &Bytes, secrets: &[Secret]) -> HeaderMap {
+    let (mut headers, task_headers) = (metadata_headers(delivery), delivery.headers.as_deref());
     if !secrets.is_empty() {
+        let mut put = |name: &'static str, text: &str| {
+            headers.insert(HeaderName::from_static(name), encode_header_value(text));
+        };
         let now =
             SystemTime::now().duration_since(SystemTime::UNIX_EPOCH).unwrap_or_default().as_secs();
         let id = message_id(delivery);

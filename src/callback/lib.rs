@@ -1,4 +1,4 @@
-//! Outbound callbacks over [`tcp`], [`grpc`], [`http`] and [`udp`].
+//! Outbound callbacks over [`tcp`], [`grpc`], [`http`] and [`udp`], and to a [`broker`].
 //!
 //! This crate makes one delivery attempt and reports its outcome. It neither retries nor changes
 //! stored state. Each destination (protocol, host and port) has its own connections, concurrency
@@ -15,6 +15,7 @@
 //! The service crate implements [`JobRunner`] for tasks whose target is a queue or a workflow.
 //! The cluster crate implements [`Relay`] for destinations that only other nodes can connect to.
 
+pub mod broker;
 mod client_limiter;
 mod connect;
 mod destinations;
@@ -49,10 +50,11 @@ use boomerang_schema::sealing::Keyring;
 use boomerang_task::locks::Mutex;
 use boomerang_task::workflow::NESTING_MAX;
 use boomerang_task::{
-    Callback, ClientNumber, Delivery, Endpoint, Failure, FailureClass, GroupId, InstantMs,
-    NamespaceId, Outcome, Owner, Protocol, Tags, TaskId,
+    BROKER_SERVERS_MAX, Callback, ClientNumber, Delivery, Endpoint, Failure, FailureClass, GroupId,
+    InstantMs, NamespaceId, Outcome, Owner, Protocol, Tags, TaskId,
 };
 use boomerang_wire::proto::{CallbackResponse, Status};
+use broker::BrokerTransport;
 use bytes::Bytes;
 use connect::{ConnectTimeout, Connector};
 use destinations::Destinations;
@@ -60,7 +62,7 @@ pub use destinations::{CallbackCounts, Name as DestinationName, Permit};
 use dns::Resolver;
 use failures::SendError;
 use futures::TryFutureExt;
-use futures::future::BoxFuture;
+use futures::future::{BoxFuture, select_ok};
 use grpc::GrpcTransport;
 use guard::AddressGuard;
 use http::HttpTransport;
@@ -311,6 +313,7 @@ struct SocketTransport {
     grpc: GrpcTransport,
     http: HttpTransport,
     udp: UdpTransport,
+    broker: BrokerTransport,
 }
 
 impl Callbacks {
@@ -346,6 +349,12 @@ impl Callbacks {
                 settings,
                 tcp: Mutex::default(),
                 grpc: GrpcTransport::new(settings, connector.clone(), trust.clone()),
+                broker: BrokerTransport::new(
+                    settings,
+                    connector.clone(),
+                    keyring.clone(),
+                    trust.clone(),
+                ),
                 http: HttpTransport::new(settings, connector.clone(), keyring, trust),
                 udp: UdpTransport::new(connector.clone()),
                 resolver,
@@ -598,6 +607,9 @@ impl SocketTransport {
             Protocol::Udp => Box::pin(self.udp.deliver(delivery, time_limit, lateness))
                 .await
                 .map_err(SendError::from_class),
+            Protocol::Nats | Protocol::Kafka | Protocol::Amqp => {
+                Box::pin(self.broker.deliver(attempt)).await
+            }
             Protocol::Destination => {
                 Err(Failure::new(FailureClass::Unreachable, "the destination is not resolved")
                     .into())
@@ -615,7 +627,13 @@ impl SocketTransport {
             true => tokio::time::timeout(time_limit, self.udp.check_route(address))
                 .await
                 .unwrap_or_else(|_| Err(ConnectTimeout(time_limit).into())),
-            false => self.connector.connect_to(address).await.map(drop),
+            false => {
+                let mut connecting = Vec::new();
+                for server in address.split(',').take(BROKER_SERVERS_MAX) {
+                    connecting.push(Box::pin(self.connector.connect_to(server)));
+                }
+                select_ok(connecting).await.map(drop)
+            }
         };
         result.map_err(|error| failures::connect_error(address, &*error))
     }
@@ -642,6 +660,7 @@ impl SocketTransport {
     fn close_idle(&self, idle_for: Duration) {
         self.resolver.evict_expired();
         self.grpc.close_idle(idle_for);
+        self.broker.close_idle(idle_for);
         self.tcp.lock().retain(|_, destinations| {
             destinations.retain(|_, destination| {
                 destination.close_idle(idle_for) || Arc::strong_count(destination) > 1

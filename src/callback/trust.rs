@@ -3,10 +3,10 @@
 
 use std::sync::{Arc, OnceLock};
 
-use rustls::client::WebPkiServerVerifier;
 use rustls::client::danger::ServerCertVerifier;
+use rustls::client::{WantsClientCert, WebPkiServerVerifier};
 use rustls::crypto::{CryptoProvider, ring};
-use rustls::{ClientConfig, RootCertStore};
+use rustls::{ClientConfig, ConfigBuilder, RootCertStore};
 
 #[derive(Clone, Default)]
 pub struct TrustStore {
@@ -24,13 +24,13 @@ impl TrustStore {
         Self { roots: Arc::new(OnceLock::from(Arc::new(RootCertStore::empty()))) }
     }
 
-    fn roots(&self) -> Arc<RootCertStore> {
+    pub(crate) fn roots(&self) -> Arc<RootCertStore> {
         self.roots.get_or_init(|| Arc::new(load_system_roots())).clone()
     }
 
     /// TLS configuration for HTTP clients.
     pub fn client_config(&self) -> ClientConfig {
-        config(self.roots())
+        config_builder(self.roots()).with_no_client_auth()
     }
 
     /// Certificate verifier for gRPC clients. Fails if the root store is empty.
@@ -41,12 +41,13 @@ impl TrustStore {
     }
 }
 
-fn config(roots: Arc<RootCertStore>) -> ClientConfig {
+pub(crate) fn config_builder(
+    roots: Arc<RootCertStore>,
+) -> ConfigBuilder<ClientConfig, WantsClientCert> {
     ClientConfig::builder_with_provider(provider())
         .with_safe_default_protocol_versions()
         .expect("ring supports the default TLS versions")
         .with_root_certificates(roots)
-        .with_no_client_auth()
 }
 
 fn provider() -> Arc<CryptoProvider> {

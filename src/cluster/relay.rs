@@ -15,8 +15,8 @@ use boomerang_callback::{Attempt, Callbacks};
 use boomerang_schema::format::Format;
 use boomerang_schema::{StoreError, codec};
 use boomerang_task::{
-    Callback, ClientId, DeadLetterId, DeadLetterNotice, Delivery, Failure, Fence, GroupId, Headers,
-    InstantMs, NamespaceId, Outcome, Policy, Retry, TaskId,
+    Callback, ClientId, DeadLetterId, DeadLetterNotice, Delivery, DeliveryId, Failure, Fence,
+    GroupId, Headers, InstantMs, NamespaceId, Outcome, Policy, Retry, TaskId,
 };
 use boomerang_wire::peer::relays_client::RelaysClient;
 use boomerang_wire::peer::relays_server::{Relays, RelaysServer};
@@ -56,6 +56,7 @@ struct RelayedDelivery {
     callback: Callback,
     /// The fields of [`DeadLetterNotice`].
     dead_letter: Option<(DeadLetterId, u32, Failure)>,
+    id: DeliveryId,
 }
 
 #[derive(Serialize, Deserialize)]
@@ -65,6 +66,7 @@ codec::stored! { RelayedDelivery: "a relayed delivery", RelayedOutcome: "a relay
 
 fn to_request(cluster: &str, format: Format, attempt: &Attempt, start_by_us: u64) -> RelayRequest {
     let Delivery {
+        id,
         task,
         client,
         name,
@@ -88,6 +90,7 @@ fn to_request(cluster: &str, format: Format, attempt: &Attempt, start_by_us: u64
         fence,
         callback: policy.callback.clone(),
         dead_letter: dead_letter.map(|notice| (notice.id, notice.attempts, notice.failure)),
+        id,
     };
     RelayRequest {
         cluster: cluster.to_owned(),
@@ -105,6 +108,7 @@ fn from_request(request: RelayRequest) -> Result<Attempt, StoreError> {
     let policy = Policy { callback: relayed.callback, retry: Retry::default(), dead_letter: None };
     let to_notice = |(id, attempts, failure)| DeadLetterNotice { id, attempts, failure };
     let delivery = Delivery {
+        id: relayed.id,
         task: relayed.task,
         client: relayed.client,
         name: relayed.name,
@@ -349,6 +353,7 @@ mod tests {
         let callback = Callback::from_url("http://h").unwrap().unwrap();
         let callback = callback.with_options(options).unwrap();
         let delivery = Delivery {
+            id: DeliveryId { task, occurrence: 12, version: 13 },
             task,
             client: "shop".parse().unwrap(),
             name: Some("n".to_owned()),
@@ -393,8 +398,9 @@ mod tests {
         const FIELDS: &str = "00000000000170028000000000000003\
                               0473686f7001016e0100010163000405060708\
                               0208687474703a2f2f68\
-                              0112626f6f6d6572616e672d7365616c65643a780000000000000000\
-                              0109000000000001700280000000000000030a010174000000";
+                              0112626f6f6d6572616e672d7365616c65643a78000000000000000000\
+                              0109000000000001700280000000000000030a010174000000\
+                              000000000001700280000000000000030c0d";
         let request = to_request("c", Format::OLDEST, &attempt(), 0);
         assert_fields_are(&codec::decode::<RelayedDelivery>(&request.delivery).unwrap(), FIELDS);
     }

@@ -3,12 +3,15 @@
 //! a client that exceeds it loses its oldest dead letters. The limit keeps one client from filling
 //! the disk.
 //!
+//! A dead letter whose copy has not been delivered is neither removed nor counted toward the limit.
+//! Otherwise an outage of the dead-letter destination would lose dead letters.
+//!
 //! The server log, the audit log and the metrics `dead_letters_limit_usage_ratio` and
 //! `dead_letters_retention_usage_ratio` warn before any removal. The check runs once a minute, so a
 //! client that goes from 80% to 100% of its limit within a minute is warned only just before the
 //! removal. Both logs also record the removals.
 
-use std::collections::{HashMap, HashSet};
+use std::collections::{BTreeMap, HashMap, HashSet};
 use std::ops::ControlFlow;
 use std::sync::Arc;
 use std::time::Duration;
@@ -33,7 +36,9 @@ use crate::propose::slots::SlotOwners;
 /// How long this node must lead the shard before it removes dead letters by age. A clock that is
 /// far ahead would make them look too old, and the delay leaves time to detect such a clock.
 const EXPIRY_START_DELAY: Duration = Duration::from_secs(3600);
-/// Maximum number of dead letters removed per request.
+/// How long until the scan for expired dead letters returns to those that it skipped.
+const RESCAN_INTERVAL: Duration = Duration::from_secs(3600);
+/// Maximum number of dead letters examined per removal request.
 const REMOVE_BATCH_MAX: usize = 1_000;
 /// Approximate limit on the bytes of dead letter rows read to build one removal request.
 const READ_BYTES_MAX: usize = 4 * 1024 * 1024;
@@ -136,9 +141,13 @@ impl ClientLimits {
 /// Dead letter expiry state for one term in which this node leads a shard.
 pub(crate) struct DeadLetterExpiry {
     group: GroupId,
-    /// Where the scan for expired dead letters starts. Earlier rows have been deleted, and their
-    /// tombstones would slow the scan.
+    /// Where the scan for expired dead letters starts. Earlier rows have been skipped or deleted,
+    /// and their tombstones would slow the scan.
     from: Key,
+    /// When to reset `from`. Set once the scan has skipped a dead letter with a pending copy.
+    rescan_at: Option<Instant>,
+    /// Where the next round continues in the index of each client that is still over its limit.
+    excess_from: BTreeMap<Owner, Key>,
     expiry_starts_at: Instant,
     /// Clients that have already been reported as near their limit.
     warned: HashSet<Owner>,
@@ -163,6 +172,8 @@ impl DeadLetterExpiry {
         Self {
             group,
             from: Key::dead_letter_range(group, 0).0,
+            rescan_at: None,
+            excess_from: BTreeMap::new(),
             expiry_starts_at: Instant::now() + EXPIRY_START_DELAY,
             warned: HashSet::new(),
             last_age_warning: None,
@@ -226,14 +237,21 @@ impl DeadLetterExpiry {
     async fn remove_old(&mut self, deps: &DispatchDeps) -> Result<bool, StoreError> {
         let retention_ms = deps.leader_state.settings().dead_letters.age_ms;
         let before_ms = deps.clock.now_ms().saturating_sub(retention_ms);
-        let (dead_letters, more) =
-            blocking::in_place(|| find_old(self.group, &deps.store, &self.from, before_ms))?;
-        let Some(last) = dead_letters.last().copied() else { return Ok(false) };
-        let removed = self.remove(deps, dead_letters, None).await;
-        if removed {
-            self.from = Key::dead_letter(self.group, last);
+        if self.rescan_at.take_if(|at| *at <= Instant::now()).is_some() {
+            self.restart_scan();
         }
-        Ok(removed && more)
+        let Candidates { dead_letters, has_skipped, next, more } =
+            blocking::in_place(|| find_old(self.group, &deps.store, &self.from, before_ms))?;
+        if !dead_letters.is_empty() && !self.remove(deps, dead_letters, None).await {
+            return Ok(false);
+        }
+        if has_skipped && self.rescan_at.is_none() {
+            self.rescan_at = Some(Instant::now() + RESCAN_INTERVAL);
+        }
+        if let Some(next) = next {
+            self.from = next;
+        }
+        Ok(more)
     }
 
     async fn remove_excess(&mut self, deps: &DispatchDeps) -> Result<bool, StoreError> {
@@ -248,8 +266,9 @@ impl DeadLetterExpiry {
         }
         let retention = deps.leader_state.settings().dead_letters;
         let limits = retention.limits_of(self.group, &deps.groups, deps.proposer.slots())?;
+        let excess_from = std::mem::take(&mut self.excess_from);
         let UsageScan { max_percent, nearly_full, excess } =
-            blocking::in_place(|| find_excess(self.group, &deps.store, limits))?;
+            blocking::in_place(|| find_excess(self.group, &deps.store, limits, &excess_from))?;
         deps.leader_state.set_dead_letters_limit_percent(self.group, max_percent);
         for (owner, percent) in nearly_full {
             if self.warned.insert(owner) {
@@ -269,14 +288,14 @@ impl DeadLetterExpiry {
                 ));
             }
         }
-        let mut more = false;
-        for (owner, dead_letters) in excess {
-            let is_last_batch = dead_letters.len() < REMOVE_BATCH_MAX;
-            more |= !dead_letters.is_empty()
-                && self.remove(deps, dead_letters, Some(owner)).await
-                && !is_last_batch;
+        for (owner, Candidates { dead_letters, next, more, .. }) in excess {
+            let is_removed =
+                dead_letters.is_empty() || self.remove(deps, dead_letters, Some(owner)).await;
+            if let Some(next) = next.filter(|_| is_removed && more) {
+                self.excess_from.insert(owner, next);
+            }
         }
-        Ok(more)
+        Ok(!self.excess_from.is_empty())
     }
 
     async fn remove(
@@ -335,34 +354,47 @@ impl Drop for DeadLetterExpiry {
     }
 }
 
-/// Finds up to one request's worth of dead letters created before `before_ms`, oldest first,
-/// starting at `from`. Also returns whether there may be more.
+/// Up to one request's worth of dead letters to remove.
+#[derive(Debug, Default, PartialEq)]
+struct Candidates {
+    /// Oldest first.
+    dead_letters: Vec<DeadLetterId>,
+    /// The scan passed a dead letter that has a pending copy.
+    has_skipped: bool,
+    /// The key after the last one scanned, or `None` if none was.
+    next: Option<Key>,
+    /// There may be further candidates from `next` on.
+    more: bool,
+}
+
+/// Finds dead letters created before `before_ms`, starting at `from`.
 fn find_old(
     group: GroupId,
     store: &Store,
     from: &Key,
     before_ms: InstantMs,
-) -> Result<(Vec<DeadLetterId>, bool), StoreError> {
+) -> Result<Candidates, StoreError> {
     let (_, until) = Key::dead_letter_range(group, before_ms);
-    let (mut dead_letters, mut bytes, mut unexpected_key, mut should_stop) =
-        (Vec::new(), 0, false, false);
+    let (mut found, mut rows, mut bytes, mut error) = (Candidates::default(), 0, 0, None);
     if *from >= until {
-        return Ok((dead_letters, false));
+        return Ok(found);
     }
     store.visit_state(from, &until, |(key, value)| {
-        match parse_state(key) {
-            Some((_, Parsed::DeadLetter(dead_letter))) => dead_letters.push(dead_letter),
-            _ => unexpected_key = true,
+        let Some((_, Parsed::DeadLetter(dead_letter))) = parse_state(key) else {
+            error = Some(StoreError::corrupt("the dead letter range", "unexpected key"));
+            return ControlFlow::Break(());
+        };
+        match codec::decode::<DeadLetterRow>(value) {
+            Ok(row) if row.has_pending_copy() => found.has_skipped = true,
+            Ok(_) => found.dead_letters.push(dead_letter),
+            Err(corrupt) => error = Some(corrupt),
         }
-        bytes += value.len();
-        should_stop =
-            unexpected_key || dead_letters.len() == REMOVE_BATCH_MAX || bytes >= READ_BYTES_MAX;
-        if should_stop { ControlFlow::Break(()) } else { ControlFlow::Continue(()) }
+        (rows, bytes) = (rows + 1, bytes + value.len());
+        found.next = Some(Key::dead_letter(group, dead_letter).join(&[0]));
+        found.more = rows == REMOVE_BATCH_MAX || bytes >= READ_BYTES_MAX;
+        if found.more { ControlFlow::Break(()) } else { ControlFlow::Continue(()) }
     })?;
-    if unexpected_key {
-        return Err(StoreError::corrupt("the dead letter range", "unexpected key"));
-    }
-    Ok((dead_letters, should_stop))
+    error.map_or(Ok(found), Err)
 }
 
 #[derive(Debug, Default, PartialEq)]
@@ -371,14 +403,15 @@ struct UsageScan {
     max_percent: u64,
     /// Clients at or above [`NEARLY_FULL_PERCENT`], with their percentages.
     nearly_full: Vec<(Owner, u64)>,
-    /// For each client over its limit, the oldest dead letters, up to one request's worth.
-    excess: Vec<(Owner, Vec<DeadLetterId>)>,
+    /// For each client over its limit, the oldest dead letters.
+    excess: Vec<(Owner, Candidates)>,
 }
 
 fn find_excess(
     group: GroupId,
     store: &Store,
     limits: ClientLimits,
+    excess_from: &BTreeMap<Owner, Key>,
 ) -> Result<UsageScan, StoreError> {
     let mut scan = UsageScan::default();
     let (mut from, until) = Key::usage_range(group);
@@ -394,58 +427,123 @@ fn find_excess(
             if owner.is_whole_namespace() {
                 continue;
             }
-            let usage: UsageRow = codec::decode(&value)?;
+            let usage = codec::decode::<UsageRow>(&value)?.without_pending_copies();
             let percent = limits.usage_percent(&usage);
             scan.max_percent = scan.max_percent.max(percent);
             if percent >= NEARLY_FULL_PERCENT {
                 scan.nearly_full.push((owner, percent));
             }
             if !limits.allows(&usage) {
-                scan.excess.push((owner, oldest_excess(group, store, owner, usage, limits)?));
+                let oldest =
+                    oldest_excess(group, store, owner, usage, limits, excess_from.get(&owner))?;
+                scan.excess.push((owner, oldest));
             }
         }
     }
 }
 
-/// The oldest dead letters that must be removed to bring a client within `limits`, up to one
-/// request's worth.
+/// The oldest dead letters that must be removed to bring a client within `limits`. `from` continues
+/// an earlier scan of the client's index.
 fn oldest_excess(
     group: GroupId,
     store: &Store,
     owner: Owner,
     mut usage: UsageRow,
     limits: ClientLimits,
-) -> Result<Vec<DeadLetterId>, StoreError> {
-    let from = Key::client_dead_letter_prefix(group, owner);
-    let mut dead_letters = Vec::new();
-    for (key, _) in store.scan_state(&from, &from.join(&[u8::MAX; 25]), REMOVE_BATCH_MAX)? {
+    from: Option<&Key>,
+) -> Result<Candidates, StoreError> {
+    let prefix = Key::client_dead_letter_prefix(group, owner);
+    let until = prefix.join(&[u8::MAX; 25]);
+    let entries = store.scan_state(from.unwrap_or(&prefix), &until, REMOVE_BATCH_MAX)?;
+    let mut found = Candidates { more: entries.len() == REMOVE_BATCH_MAX, ..Candidates::default() };
+    for (key, _) in entries {
         let Some((_, Parsed::ClientDeadLetter(_, dead_letter))) = parse_state(&key) else {
             return Err(StoreError::corrupt("the per-client dead letter index", "unexpected key"));
         };
         if limits.allows(&usage) {
+            found.more = false;
             break;
         }
         // The dead letter may have been replayed or purged since the index was scanned.
         let row: Option<DeadLetterRow> = get_row(store, &Key::dead_letter(group, dead_letter))?;
-        if let Some(row) = row {
-            usage = usage.without_dead_letter(row.counted_bytes);
-            dead_letters.push(dead_letter);
+        match row {
+            Some(row) if row.has_pending_copy() => found.has_skipped = true,
+            Some(row) => {
+                usage = usage.without_dead_letter(row.counted_bytes);
+                found.dead_letters.push(dead_letter);
+            }
+            None => {}
         }
+        found.next = Some(Key::client_dead_letter(group, owner, dead_letter).join(&[0]));
     }
-    Ok(dead_letters)
+    Ok(found)
 }
 
 #[cfg(test)]
 mod tests {
     use boomerang_schema::format::Format;
     use boomerang_schema::overlay::Write;
+    use boomerang_schema::rows::{CopyState, Payload};
     use boomerang_store::memory::MemoryDisk;
-    use boomerang_task::{Slot, TaskId};
+    use boomerang_task::{Callback, Failure, FailureClass, Policy, Retry, Slot, TaskId};
 
     use super::*;
 
     fn usage_row(dead_letters: u64, dead_letter_bytes: u64) -> UsageRow {
         UsageRow { dead_letters, dead_letter_bytes, ..UsageRow::default() }
+    }
+
+    fn dead_letter(died_ms: InstantMs) -> DeadLetterId {
+        DeadLetterId { died_ms, task: TaskId::new(1, Slot(0), died_ms) }
+    }
+
+    fn put_dead_letter(store: &Store, died_ms: InstantMs, bytes: usize, copy: CopyState) {
+        let (group, owner, id) = (GroupId(1), Owner::default(), dead_letter(died_ms));
+        let callback = Callback::client_default();
+        let row = DeadLetterRow {
+            owner,
+            client: "orders".parse().unwrap(),
+            policy: Policy { callback, retry: Retry::default(), dead_letter: None },
+            payload: Payload::Inline(vec![0_u8; bytes].into()),
+            tags: None,
+            occurrence: 0,
+            due_ms: 0,
+            attempts: 1,
+            failure: Failure::new(FailureClass::Timeout, "t"),
+            copy,
+            counted_bytes: 0,
+            headers: None,
+            ended_task: None,
+        };
+        let writes = [
+            (Key::dead_letter(group, id), Write::Put(codec::encode(Format::NEWEST, &row))),
+            (Key::client_dead_letter(group, owner, id), Write::Put(Vec::new())),
+        ];
+        store.write_state(writes).unwrap();
+    }
+
+    #[test]
+    fn scans_continue_past_pending_copies() {
+        let (store, group) = (MemoryDisk::default().open(), GroupId(1));
+        let last = REMOVE_BATCH_MAX as u64;
+        for died_ms in 0..last {
+            put_dead_letter(&store, died_ms, 0, CopyState::InProgress(dead_letter(died_ms).task));
+        }
+        put_dead_letter(&store, last, 0, CopyState::Delivered);
+        let start = Key::dead_letter_range(group, 0).0;
+        let limits = ClientLimits { dead_letters: 0, bytes: 0 };
+        for is_by_age in [true, false] {
+            let find = |from: Option<&Key>| match is_by_age {
+                true => find_old(group, &store, from.unwrap_or(&start), last + 1),
+                false => {
+                    oldest_excess(group, &store, Owner::default(), usage_row(1, 0), limits, from)
+                }
+            };
+            let first = find(None).unwrap();
+            assert!(first.dead_letters.is_empty() && first.has_skipped && first.more, "{first:?}");
+            let second = find(first.next.as_ref()).unwrap();
+            assert_eq!((second.dead_letters, second.more), (vec![dead_letter(last)], false));
+        }
     }
 
     #[test]
@@ -473,7 +571,7 @@ mod tests {
             let row = codec::encode(Format::NEWEST, &usage_row(dead_letters, 0));
             store.write_state([(Key::usage(group, owner_of(client)), Write::Put(row))]).unwrap();
         }
-        let scan = find_excess(group, &store, limits).unwrap();
+        let scan = find_excess(group, &store, limits, &BTreeMap::new()).unwrap();
         assert_eq!(
             (scan.max_percent, scan.nearly_full),
             (120, vec![(owner_of(2), 80), (owner_of(3), 120)]),
@@ -481,7 +579,7 @@ mod tests {
         );
         assert_eq!(
             scan.excess,
-            [(owner_of(3), vec![])],
+            [(owner_of(3), Candidates::default())],
             "a client over its limit should be listed even if its dead letters are already gone"
         );
     }
@@ -489,19 +587,14 @@ mod tests {
     #[test]
     fn finds_only_expired_dead_letters_in_bounded_batches() {
         let (store, group) = (MemoryDisk::default().open(), GroupId(1));
-        let dead_letter =
-            |died_ms| DeadLetterId { died_ms, task: TaskId::new(1, Slot(0), died_ms) };
-        let put = |died_ms, bytes| {
-            store
-                .write_state([(
-                    Key::dead_letter(group, dead_letter(died_ms)),
-                    Write::Put(vec![0; bytes]),
-                )])
-                .unwrap();
-        };
+        let put = |died_ms, bytes| put_dead_letter(&store, died_ms, bytes, CopyState::None);
         (5..9).for_each(|died_ms| put(died_ms, 10));
         let first = Key::dead_letter_range(group, 0).0;
-        let find = |before_ms| find_old(group, &store, &first, before_ms).unwrap();
+        let find_from = |from: &Key, before_ms| {
+            let found = find_old(group, &store, from, before_ms).unwrap();
+            (found.dead_letters, found.more)
+        };
+        let find = |before_ms| find_from(&first, before_ms);
         assert_eq!(find(5), (vec![], false));
         assert_eq!(find(7), (vec![dead_letter(5), dead_letter(6)], false));
         put(6, READ_BYTES_MAX);
@@ -511,9 +604,9 @@ mod tests {
             "the batch should end at the byte limit"
         );
         let from = Key::dead_letter(group, dead_letter(6));
-        assert_eq!(find_old(group, &store, &from, 8).unwrap(), (vec![dead_letter(6)], true));
+        assert_eq!(find_from(&from, 8), (vec![dead_letter(6)], true));
         assert_eq!(
-            find_old(group, &store, &from, 5).unwrap(),
+            find_from(&from, 5),
             (vec![], false),
             "a cutoff before the scan position should find nothing"
         );

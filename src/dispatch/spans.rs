@@ -6,7 +6,7 @@ use boomerang_schema::rows::workflows::WorkflowTaskKind;
 use boomerang_schema::rows::{CursorRow, TaskKind};
 use boomerang_shard::workflows::RunUpdate;
 use boomerang_task::workflow::StepState;
-use boomerang_task::{Fence, Headers, InstantMs, Outcome, TaskId};
+use boomerang_task::{BrokerUrl, Fence, Headers, InstantMs, Outcome, TaskId};
 
 use crate::steps::ReadyTask;
 
@@ -61,6 +61,10 @@ impl AttemptSpans {
         let attempt = if callback.is_long_running() {
             Span::new(position, key, name, SpanKind::Producer, now_us)
                 .with_text("messaging.destination.name", &callback.endpoint)
+        } else if let Ok(url) = callback.endpoint.as_str().parse::<BrokerUrl>() {
+            // Without the callback's path, which may identify a customer.
+            Span::new(position, key, name, SpanKind::Producer, now_us)
+                .with_text("messaging.destination.name", url.topic)
         } else {
             let span = Span::new(position, key, name, SpanKind::Client, now_us);
             with_server(span, DestinationName::new(callback).address())

@@ -44,8 +44,8 @@ use boomerang_shard::{CatchUp, Park, Plan, Request, Settle};
 use boomerang_store::Store;
 use boomerang_task::timetable::BACKFILL_BASE;
 use boomerang_task::{
-    DeadLetterNotice, Delivery, Failure, FailureClass, Fence, GroupId, InstantMs, NamespaceId,
-    Outcome, Owner, Policy, PolicyId, TaskId,
+    DeadLetterNotice, Delivery, DeliveryId, Failure, FailureClass, Fence, GroupId, InstantMs,
+    NamespaceId, Outcome, Owner, Policy, PolicyId, TaskId,
 };
 use bytes::Bytes;
 use tokio::time::Instant;
@@ -804,6 +804,7 @@ impl Dispatcher {
             Box::new(JobOrigin { owner: task.owner, tags, step, key, is_cancellation, cancels })
         });
         let delivery = Delivery {
+            id: DeliveryId { task: id, occurrence, version: task.version },
             task: delivered_id,
             due_ms: boomerang_shard::delivered_due(&task, &cursor),
             client: task.client,

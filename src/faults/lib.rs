@@ -87,6 +87,10 @@ faults! {
     KeepRestoredFence = "keep-restored-fence",
     /// A restore does not pause delivery (`src/shard`).
     SkipRestorePause = "skip-restore-pause",
+    /// The copy of a dead letter is dropped when its attempts run out (`src/shard`).
+    AbandonCopy = "abandon-copy",
+    /// Retention removes a dead letter whose copy has not been delivered (`src/shard`).
+    ExpirePendingCopy = "expire-pending-copy",
     /// A node starts although synced log data is missing (`src/store`).
     TrustLog = "trust-log",
     /// A node that returns with an empty disk or an old snapshot keeps its replica IDs.

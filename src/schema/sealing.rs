@@ -180,8 +180,8 @@ impl Keyring {
         Ok(Some(WrappedKey { wrapped_by: newest.fingerprint(), sealed: newest.seal(&key) }))
     }
 
-    /// Encrypts the callback's secrets and header values for storage, unless they are already
-    /// sealed. Does nothing if the cluster has no key.
+    /// Encrypts the callback's secrets, header values and broker credentials for storage, unless
+    /// they are already sealed. Does nothing if the cluster has no key.
     pub fn seal(&self, mut callback: Callback) -> Callback {
         for secret in callback.options.credentials_mut() {
             if secret.sealed_text().is_none()
@@ -259,6 +259,24 @@ mod tests {
             other_keyring.open(secret_of(&sealed)),
             Err(SealingError::Corrupt),
             "another cluster's key should not open the secret"
+        );
+    }
+
+    #[test]
+    fn broker_credentials_are_sealed() {
+        let secret = || Secret::new("swordfish").ok();
+        let mut options = boomerang_task::BrokerOptions::default();
+        (options.credentials.password, options.tls.key) = (secret(), secret());
+        let mut plain = Callback::new(boomerang_task::Protocol::Nats, "nats://h/s").unwrap();
+        plain.options.broker = Some(Box::new(options));
+        let keyring = Keyring::parse(&key('1')).unwrap();
+        keyring
+            .load_cluster_key(&keyring.rewrap(None, || [7; KEY_BYTES]).unwrap().unwrap())
+            .unwrap();
+        let sealed = keyring.seal(plain).options.broker.unwrap();
+        assert_eq!(
+            sealed.secrets().filter(|(_, secret)| secret.sealed_text().is_some()).count(),
+            2
         );
     }
 

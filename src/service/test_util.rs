@@ -106,9 +106,9 @@ pub enum ReceiverBehavior {
     Wait,
 }
 
-struct FakeTransport(watch::Receiver<ReceiverBehavior>, watch::Sender<u64>, LastCallback);
+struct FakeTransport(watch::Receiver<ReceiverBehavior>, watch::Sender<u64>, LastDelivery);
 
-type LastCallback = Arc<Mutex<Option<boomerang_task::Callback>>>;
+type LastDelivery = Arc<Mutex<Option<(boomerang_task::DeliveryId, boomerang_task::Callback)>>>;
 
 impl CallbackTransport for FakeTransport {
     fn send(
@@ -116,7 +116,7 @@ impl CallbackTransport for FakeTransport {
         delivery: Delivery,
         timeout: Duration,
     ) -> BoxFuture<'static, Result<(), Failure>> {
-        *self.2.lock() = Some(delivery.policy.callback.clone());
+        *self.2.lock() = Some((delivery.id, delivery.policy.callback.clone()));
         let behavior = *self.0.borrow();
         let mut updates = self.0.clone();
         self.1.send_modify(|count| *count += 1);
@@ -305,7 +305,7 @@ pub struct TestNode {
     pub(crate) node: Arc<Node>,
     receiver_behavior: watch::Sender<ReceiverBehavior>,
     attempts: watch::Receiver<u64>,
-    last_callback: LastCallback,
+    last_delivery: LastDelivery,
     applied: watch::Receiver<()>,
     disk: watch::Sender<DiskState>,
     sync_enabled: watch::Sender<bool>,
@@ -493,10 +493,10 @@ impl TestNode {
         }
         let (receiver_behavior, behavior_rx) = watch::channel(ReceiverBehavior::Accept);
         let (attempts_tx, attempts) = watch::channel(0);
-        let last_callback = LastCallback::default();
+        let last_delivery = LastDelivery::default();
         let callbacks = Callbacks::with_transport(
             CallbackSettings::default(),
-            Arc::new(FakeTransport(behavior_rx, attempts_tx, last_callback.clone())),
+            Arc::new(FakeTransport(behavior_rx, attempts_tx, last_delivery.clone())),
         );
         let (disk, disk_rx) = watch::channel(DiskState::Normal);
         let log_dir = tempfile::tempdir().unwrap();
@@ -534,7 +534,7 @@ impl TestNode {
             service,
             receiver_behavior,
             attempts,
-            last_callback,
+            last_delivery,
             applied,
             disk,
             sync_enabled,
@@ -676,7 +676,11 @@ impl TestNode {
 
     /// The callback of the latest attempt.
     pub fn last_callback(&self) -> Option<boomerang_task::Callback> {
-        self.last_callback.lock().clone()
+        self.last_delivery.lock().clone().map(|(_, callback)| callback)
+    }
+
+    pub fn last_delivery_id(&self) -> Option<boomerang_task::DeliveryId> {
+        self.last_delivery.lock().as_ref().map(|(id, _)| *id)
     }
 
     /// Reports low disk space, so that new work is rejected.

@@ -2,10 +2,11 @@
 //!
 //! Rows changed: dead letter, task, due-time index, policy, task key, history.
 
+use boomerang_faults::Fault;
 use boomerang_schema::StoreError;
 use boomerang_schema::keys::{HistoryId, Key};
-use boomerang_schema::rows::{DeadLetterRow, EndedTask, TaskKind, TaskRow};
-use boomerang_task::{AccessScope, DeadLetterId, Tags};
+use boomerang_schema::rows::{CopyState, DeadLetterRow, EndedTask, TaskKind, TaskRow};
+use boomerang_task::{DeadLetterId, Tags};
 
 use crate::{Purge, Replay, Reply, Shard};
 
@@ -69,12 +70,17 @@ impl Shard<'_, '_> {
 
     pub(crate) fn purge(&mut self, purge: Purge) -> Result<Reply, StoreError> {
         let Purge { dead_letter_id, access_scope } = purge;
-        let taken = self.take_dead_letter(dead_letter_id, Some(access_scope))?;
-        Ok(if taken.is_some() { Reply::Stored } else { Reply::NotFound })
+        let row: Option<DeadLetterRow> =
+            self.rows.get(&Key::dead_letter(self.group, dead_letter_id))?;
+        let Some(row) = row.filter(|row| access_scope.contains(row.owner)) else {
+            return Ok(Reply::NotFound);
+        };
+        self.delete_dead_letter(dead_letter_id, &row)?;
+        Ok(Reply::Stored)
     }
 
     /// Deletes dead letters that exceed the retention limits. Skips those that were replayed or
-    /// purged after the leader selected them.
+    /// purged after the leader selected them, and those whose copy is still being delivered.
     pub(crate) fn expire(
         &mut self,
         dead_letter_ids: Vec<DeadLetterId>,
@@ -86,33 +92,30 @@ impl Shard<'_, '_> {
             owned.as_ref().is_none_or(|owned| owned.contains(dead_letter_id.task.slot()))
         };
         for dead_letter_id in dead_letter_ids.into_iter().filter(is_owned) {
-            self.meta.expired += u64::from(self.take_dead_letter(dead_letter_id, None)?.is_some());
+            let row: Option<DeadLetterRow> =
+                self.rows.get(&Key::dead_letter(self.group, dead_letter_id))?;
+            if let Some(row) = row
+                && (!row.has_pending_copy() || Fault::ExpirePendingCopy.is_on())
+            {
+                self.delete_dead_letter(dead_letter_id, &row)?;
+                self.meta.expired += 1;
+            }
         }
         Ok(Reply::Stored)
     }
 
-    /// Deletes and returns a dead letter. If `access_scope` is `None`, the owner is not checked.
-    fn take_dead_letter(
-        &mut self,
-        dead_letter_id: DeadLetterId,
-        access_scope: Option<AccessScope>,
-    ) -> Result<Option<DeadLetterRow>, StoreError> {
-        let key = Key::dead_letter(self.group, dead_letter_id);
-        let row: Option<DeadLetterRow> = self.rows.get(&key)?;
-        let Some(row) = row
-            .filter(|row| access_scope.is_none_or(|access_scope| access_scope.contains(row.owner)))
-        else {
-            return Ok(None);
-        };
-        self.delete_dead_letter(dead_letter_id, &row)?;
-        Ok(Some(row))
-    }
-
+    /// Also removes the task that delivers its copy, which nothing else could stop.
     fn delete_dead_letter(
         &mut self,
         dead_letter_id: DeadLetterId,
         row: &DeadLetterRow,
     ) -> Result<(), StoreError> {
+        if let CopyState::InProgress(id) = row.copy
+            && let Some(task) = self.task(id)?
+        {
+            let cursor = self.cursor(id, &task)?;
+            self.remove(id, &task, &cursor)?;
+        }
         self.use_payload(&row.payload, -1);
         self.uncount_dead_letter(row)?;
         self.rows.delete(Key::dead_letter(self.group, dead_letter_id));

@@ -4,8 +4,13 @@
 //! Settling is idempotent per (ID, occurrence, attempt): only the attempt at the task's cursor can
 //! be settled, and settling moves the cursor.
 //!
+//! The copy of a dead letter is retried until it is acknowledged or fails finally. It counts as a
+//! task in quotas, so the copy of a one-time task takes that task's place. A recurring task can
+//! produce any number of copies, and is limited by [`PENDING_COPIES_MAX`].
+//!
 //! Rows changed: task, due-time index, cursor, policy, dead letter, child tasks, history.
 
+use boomerang_faults::Fault;
 use boomerang_schema::StoreError;
 use boomerang_schema::keys::Key;
 use boomerang_schema::rows::{
@@ -17,6 +22,10 @@ use boomerang_task::{DeadLetterId, Failure, FailureClass, Outcome, Tags, TaskId}
 use crate::{
     DeadLetterInfo, Effect, InFlightAttempts, Incident, Reply, Settle, Shard, delivered_as,
 };
+
+/// While a client has this many undelivered copies in a shard, the new dead letters of its
+/// recurring tasks get no copy.
+pub(crate) const PENDING_COPIES_MAX: u64 = 100_000;
 
 impl Shard<'_, '_> {
     pub(crate) fn settle(&mut self, settle: Settle) -> Result<Reply, StoreError> {
@@ -61,8 +70,15 @@ impl Shard<'_, '_> {
             Outcome::Failed(failure) => {
                 let policy = self.policy(task.policy)?;
                 let random = deterministic_random(id, occurrence, attempt.into());
+                // Whether the attempt left a failed job or workflow run. Other failure classes mean
+                // that there is none, for example because it was rejected.
+                let is_retained = policy.callback.is_long_running()
+                    && matches!(failure.class, FailureClass::BadStatus | FailureClass::Timeout);
+                let is_unlimited = matches!(task.kind, TaskKind::Copy(_))
+                    && !is_retained
+                    && !Fault::AbandonCopy.is_on();
                 let next = policy.retry.next_due(
-                    attempt,
+                    if is_unlimited { attempt.min(policy.retry.attempts_max - 1) } else { attempt },
                     self.meta.now_ms,
                     failure.retry_after_ms,
                     random,
@@ -103,10 +119,7 @@ impl Shard<'_, '_> {
                         Some(failure.clone()),
                     );
                     // The failed job or workflow run of a schedule is retained and can be retried,
-                    // so it needs a dead letter only to send a copy. Other failure classes mean that
-                    // there is no such job or run, for example because it was rejected.
-                    let is_retained = policy.callback.is_long_running()
-                        && matches!(failure.class, FailureClass::BadStatus | FailureClass::Timeout);
+                    // so it needs a dead letter only to send a copy.
                     let needs_dead_letter = !is_retained
                         || policy.dead_letter.is_some()
                         || !self.belongs_to_schedule(&task)?;
@@ -172,7 +185,6 @@ impl Shard<'_, '_> {
             step *= 2;
         }
         let due_ms = crate::delivered_due(task, cursor);
-        let copy = policy.for_dead_letter_copy();
         // The dead letter of a recurring task or child task shares a payload that is already
         // counted for the original task, so it adds no bytes to the quota usage.
         let ends_task = delivered_id == id && !task.is_recurring();
@@ -180,6 +192,19 @@ impl Shard<'_, '_> {
         // A retry finds the task's last history row by the dead letter's time.
         let ended_task = (ends_task && dead_letter_id.died_ms == self.meta.now_ms)
             .then_some(EndedTask { version: task.version, cursor_occurrence: cursor.occurrence });
+        // The request carries no ID for the task that delivers the copy. Derive one from replicated
+        // state, so that every replica chooses the same ID.
+        let random = deterministic_random(id, cursor.occurrence, dead_letter_id.died_ms);
+        let copy_id = TaskId::new(self.meta.now_ms, id.slot(), random);
+        let copy = policy.for_dead_letter_copy();
+        let copy_state = if copy.is_none() {
+            CopyState::None
+        } else if ends_task || self.usage(task.owner)?.pending_copies < PENDING_COPIES_MAX {
+            CopyState::InProgress(copy_id)
+        } else {
+            let text = format!("not sent: {PENDING_COPIES_MAX} earlier copies are undelivered");
+            CopyState::Failed(Failure::new(FailureClass::CircuitOpen, text))
+        };
         let row = DeadLetterRow {
             owner: task.owner,
             client: task.client.clone(),
@@ -190,7 +215,7 @@ impl Shard<'_, '_> {
             due_ms,
             attempts: cursor.attempt,
             failure: failure.clone(),
-            copy: if copy.is_some() { CopyState::InProgress } else { CopyState::None },
+            copy: copy_state,
             policy,
             counted_bytes: own_bytes as u64,
             ended_task,
@@ -200,16 +225,9 @@ impl Shard<'_, '_> {
         self.rows.put(Key::dead_letter(self.group, dead_letter_id), &row);
         self.rows.put(Key::client_dead_letter(self.group, task.owner, dead_letter_id), &());
         self.meta.dead_letters += 1;
-        if let Some(policy) = copy {
+        if let Some(policy) = copy.filter(|_| row.has_pending_copy()) {
             let copy_of =
                 CopyOf { dead_letter_id, occurrence, due_ms, attempts: cursor.attempt, failure };
-            // The request carries no ID for the task that delivers the copy. Derive one from
-            // replicated state, so that every replica chooses the same ID.
-            let copy_id = TaskId::new(
-                self.meta.now_ms,
-                id.slot(),
-                deterministic_random(id, cursor.occurrence, dead_letter_id.died_ms),
-            );
             let policy = self.add_policy(policy);
             let copy = TaskRow {
                 policy,
@@ -243,12 +261,14 @@ impl Shard<'_, '_> {
         Ok(())
     }
 
-    /// Records on the dead letter whether its copy was delivered. Does nothing if the dead letter
-    /// has been replayed or purged in the meantime.
+    /// Records on the dead letter whether its copy was delivered.
     fn set_copy_state(&mut self, copy: &CopyOf, state: CopyState) -> Result<(), StoreError> {
         let key = Key::dead_letter(self.group, copy.dead_letter_id);
         if let Some(row) = self.rows.get::<DeadLetterRow>(&key)? {
-            self.rows.put(key, &DeadLetterRow { copy: state, ..row });
+            self.uncount_dead_letter(&row)?;
+            let row = DeadLetterRow { copy: state, ..row };
+            self.count_dead_letter(&row)?;
+            self.rows.put(key, &row);
         }
         Ok(())
     }

@@ -6,7 +6,7 @@ use std::collections::BTreeMap;
 use boomerang_schema::StoreError;
 use boomerang_schema::keys::Key;
 use boomerang_schema::rows::jobs::JobRow;
-use boomerang_schema::rows::{DeadLetterRow, TaskKind, TaskRow, UsageRow};
+use boomerang_schema::rows::{DeadLetterRow, TaskRow, UsageRow};
 use boomerang_task::Owner;
 
 use crate::Shard;
@@ -35,10 +35,6 @@ impl Shard<'_, '_> {
         task: &TaskRow,
         change: impl Fn(&mut UsageRow, u64),
     ) -> Result<(), StoreError> {
-        // Tasks that deliver a copy of a dead letter do not count against the client's quota.
-        if matches!(task.kind, TaskKind::Copy(_)) {
-            return Ok(());
-        }
         let bytes = task.counted_bytes() as u64;
         for owner in task.owner.usage_owners() {
             change(self.usage(owner)?, bytes);
@@ -88,6 +84,10 @@ impl Shard<'_, '_> {
             let usage = self.usage(owner)?;
             usage.dead_letters += 1;
             usage.dead_letter_bytes += dead_letter.counted_bytes;
+            if dead_letter.has_pending_copy() {
+                usage.pending_copies += 1;
+                usage.pending_copy_bytes += dead_letter.counted_bytes;
+            }
         }
         Ok(())
     }
@@ -99,6 +99,10 @@ impl Shard<'_, '_> {
         for owner in dead_letter.owner.usage_owners() {
             let usage = self.usage(owner)?;
             *usage = usage.without_dead_letter(dead_letter.counted_bytes);
+            if dead_letter.has_pending_copy() {
+                usage.pending_copies -= 1;
+                usage.pending_copy_bytes -= dead_letter.counted_bytes;
+            }
         }
         Ok(())
     }

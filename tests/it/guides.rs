@@ -139,6 +139,11 @@ fn webhooks() {
 }
 
 #[test]
+fn brokers() {
+    run_guide("brokers.md");
+}
+
+#[test]
 fn cron() {
     run_guide("cron.md");
 }

@@ -644,7 +644,12 @@ fn all_original_callback_protocols_deliver() {
             Protocol::Http => format!("http://{address}/callback"),
             Protocol::Grpc => format!("http://{address}"),
             Protocol::Tcp | Protocol::Udp => address.to_string(),
-            Protocol::Queue | Protocol::Workflow | Protocol::Destination => {
+            Protocol::Queue
+            | Protocol::Workflow
+            | Protocol::Destination
+            | Protocol::Nats
+            | Protocol::Kafka
+            | Protocol::Amqp => {
                 unreachable!("not a callback protocol of the original server")
             }
         };

@@ -338,6 +338,22 @@ export const t = {
   destinations: {
     allowedClients: "Allowed clients",
     allowedClientsHint: "Comma-separated, or * for all. Administrators can always use the destination.",
+    broker: {
+      ca: "CA certificates",
+      caHint: "PEM. Leave empty for the node's system roots.",
+      cert: "Client certificate",
+      key: "Client key",
+      mechanism: "SASL mechanism",
+      mechanismHint: "plain (default), scram-sha-256 or scram-sha-512",
+      nkey: "NKey seed or .creds file",
+      password: "Password",
+      removeCredentials: "Remove the stored credentials",
+      removeTls: "Remove the stored TLS settings",
+      storedHint: (names: string[]) =>
+        `Stored: ${names.join(", ")}. A new value replaces all credentials, or all TLS settings.`,
+      token: "Token",
+      username: "User name",
+    },
     concurrency: "Concurrency",
     concurrencyHint: "Maximum attempts in flight",
     credentials: "Credentials",
@@ -350,6 +366,7 @@ export const t = {
     limits: "Limits",
     newSecret: "New secret",
     newSecretHint: "Copy it now. It will not be shown again.",
+    newUrlHint: "A webhook, or a broker such as kafka://host:9092/topic.",
     none: "No destinations yet. A destination gives many tasks one URL, with shared credentials and limits.",
     previousSecret: "Previous secret",
     previousSecretHint:
@@ -362,7 +379,7 @@ export const t = {
     signedWith: (count: number) => `Deliveries are now signed with ${plural(count, "secret")}.`,
     timeout: "Timeout",
     url: "URL",
-    urlHint: "If you change the scheme, host or port, enter the headers and the secret again.",
+    urlHint: "If you change the scheme, host or port, enter the headers and all credentials again.",
   },
 
   overview: {

@@ -113,6 +113,7 @@ fn details(destination: &Destination) -> String {
     let settings = destination.settings.clone().unwrap_or_default();
     let mut rows: Vec<_> = names.into_iter().zip(row(destination)).collect();
     rows.extend([
+        ("broker credentials", or_dash(&destination.credential_names.join(" "))),
         ("method", or_dash(&settings.method)),
         ("timeout", non_zero(settings.timeout_ms).map_or("-".into(), format_duration)),
         ("allowed clients", or_dash(&settings.allowed_clients.join(" "))),

@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 
 use boomerang_wire::proto;
-use boomerang_wire::proto::put_destination_request::{HttpHeaders, Secrets};
+use boomerang_wire::proto::put_destination_request::{self, HttpHeaders, Secrets};
 use serde::{Deserialize, Serialize};
 use utoipa::{IntoParams, ToSchema};
 
@@ -27,7 +27,9 @@ pub struct DestinationPath {
     "rate_limit": 50
 }))]
 pub struct NewDestination {
-    /// An `http`, `https`, `grpc`, `tcp` or `udp` URL without credentials
+    /// An `http`, `https`, `grpc`, `tcp` or `udp` URL, or a broker: `nats://SERVERS/SUBJECT`,
+    /// `kafka://SERVERS/TOPIC` or `amqp://SERVERS/VHOST?exchange=E&routing_key=K`. The schemes
+    /// `nats+tls`, `kafka+tls` and `amqps` use TLS. It must not contain credentials
     pub url: String,
     /// HTTP only: the method for callbacks that set none. Default: `POST`
     pub method: Option<String>,
@@ -37,9 +39,11 @@ pub struct NewDestination {
     /// rotation. Never returned. If omitted, the stored secrets are kept, which is rejected if the
     /// origin of `url` changes
     pub secrets: Option<Vec<String>>,
-    /// Additional HTTP request headers. Their values are never returned. If omitted, they are kept
-    /// like `secrets`
+    /// Additional headers of an HTTP request or a broker's message. Their values are never
+    /// returned. If omitted, they are kept like `secrets`
     pub headers: Option<BTreeMap<String, String>>,
+    pub credentials: Option<BrokerCredentials>,
+    pub tls: Option<BrokerTls>,
     /// Maximum number of attempts per `rate_period`. Default: 0, which means no limit
     #[schema(format = "uint32")]
     pub rate_limit: Option<u32>,
@@ -52,6 +56,34 @@ pub struct NewDestination {
     /// that may change destinations can always use them
     #[serde(default)]
     pub allowed_clients: Vec<String>,
+}
+
+/// How to authenticate to a broker: with `username` and `password`, `token` or `nkey`. Never
+/// returned. If omitted, the stored credentials are kept, which is rejected if the scheme or the
+/// servers of `url` change. `{}` removes them
+#[derive(Debug, Deserialize, ToSchema)]
+#[serde(deny_unknown_fields)]
+pub struct BrokerCredentials {
+    pub username: Option<String>,
+    pub password: Option<String>,
+    /// `plain` (the default), or for Kafka `scram-sha-256` or `scram-sha-512`
+    pub mechanism: Option<String>,
+    /// NATS only
+    pub token: Option<String>,
+    /// NATS only: an NKey seed, or the contents of a `.creds` file
+    pub nkey: Option<String>,
+}
+
+/// PEM texts for the TLS connections to a broker. Never returned, and kept like `credentials`
+#[derive(Debug, Deserialize, ToSchema)]
+#[serde(deny_unknown_fields)]
+pub struct BrokerTls {
+    /// Root certificates that replace the system's
+    pub ca: Option<String>,
+    /// The client's certificate chain
+    pub cert: Option<String>,
+    /// The private key of `cert`
+    pub key: Option<String>,
 }
 
 impl NewDestination {
@@ -74,6 +106,20 @@ impl NewDestination {
                 .headers
                 .map(|values| HttpHeaders { values: values.into_iter().collect() }),
             dry_run: false,
+            credentials: self.credentials.map(|credentials| {
+                put_destination_request::BrokerCredentials {
+                    username: credentials.username.unwrap_or_default(),
+                    password: credentials.password.unwrap_or_default(),
+                    mechanism: credentials.mechanism.unwrap_or_default(),
+                    token: credentials.token.unwrap_or_default(),
+                    nkey: credentials.nkey.unwrap_or_default(),
+                }
+            }),
+            tls: self.tls.map(|tls| put_destination_request::BrokerTls {
+                ca: tls.ca.unwrap_or_default(),
+                cert: tls.cert.unwrap_or_default(),
+                key: tls.key.unwrap_or_default(),
+            }),
         }
     }
 }
@@ -98,6 +144,10 @@ pub struct Destination {
     pub header_names: Vec<String>,
     /// Number of stored signing secrets
     pub secret_count: u32,
+    /// Brokers only: which of `username`, `password`, `token`, `nkey`, `tls.ca`, `tls.cert` and
+    /// `tls.key` are stored. Absent if none is
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub credential_names: Vec<String>,
     /// Whether attempts wait until the destination is resumed
     pub paused: bool,
     pub updated: Instant,
@@ -117,6 +167,7 @@ impl From<proto::Destination> for Destination {
             allowed_clients: settings.allowed_clients,
             header_names: destination.header_names,
             secret_count: destination.secret_count,
+            credential_names: destination.credential_names,
             paused: destination.paused,
             updated: Instant(destination.updated_ms),
         }

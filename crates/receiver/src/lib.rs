@@ -363,10 +363,15 @@ impl Receiver {
                 Protocol::Grpc => connections.spawn(grpc::serve(listener, shared)),
                 Protocol::Http => connections.spawn(http::serve(listener, shared)),
                 Protocol::Udp => unreachable!("UDP is handled above"),
-                Protocol::Queue | Protocol::Workflow | Protocol::Destination => {
+                Protocol::Queue
+                | Protocol::Workflow
+                | Protocol::Destination
+                | Protocol::Nats
+                | Protocol::Kafka
+                | Protocol::Amqp => {
                     return Err(io::Error::new(
                         io::ErrorKind::InvalidInput,
-                        "queues, workflows and destinations have no receivers",
+                        "only TCP, gRPC, HTTP and UDP have receivers",
                     ));
                 }
             };

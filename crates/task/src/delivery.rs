@@ -41,9 +41,30 @@ impl FromStr for Fence {
     }
 }
 
+/// The same for all attempts of one delivery, and unique in the cluster otherwise. A broker may
+/// discard a message whose ID it has seen. The task ID and occurrence that the receiver sees cannot
+/// serve as that ID, because replays and copies of dead letters repeat them.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub struct DeliveryId {
+    /// The stored task. For a child task or the copy of a dead letter, its own ID.
+    pub task: TaskId,
+    /// The occurrence in the task's cursor, which a manual retry increases.
+    pub occurrence: u64,
+    /// The task's version, because an edit between attempts can change the payload or the target.
+    pub version: u64,
+}
+
+impl fmt::Display for DeliveryId {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "{}.{}.{}", self.task, self.occurrence, self.version)
+    }
+}
+
 /// One attempt, as sent to the receiver.
 #[derive(Debug, Clone)]
 pub struct Delivery {
+    /// Sent only to brokers, as the message ID.
+    pub id: DeliveryId,
     /// ID of the task.
     pub task: TaskId,
     /// The client that owns the task.
@@ -180,13 +201,14 @@ pub enum FailureClass {
     Refused,
     /// Timed out while connecting or waiting for the response.
     Timeout,
-    /// The receiver responded with an error status.
+    /// The receiver responded with an error status, or a broker rejected the message.
     BadStatus,
     /// The response could not be parsed.
     BadResponse,
     /// The connection was lost before the response arrived.
     Broken,
-    /// DNS lookup, routing or the TLS handshake failed.
+    /// DNS lookup, routing or the TLS handshake failed, or a broker rejected the credentials or is
+    /// unavailable.
     Unreachable,
     /// The message exceeds the protocol's size limit.
     TooLarge,

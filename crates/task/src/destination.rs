@@ -5,7 +5,8 @@ use std::str::FromStr;
 
 use serde::{Deserialize, Serialize};
 
-use super::{Callback, CallbackOptions, ClientId, Invalid, Protocol};
+use super::broker::check_headers;
+use super::{BrokerUrl, Callback, CallbackOptions, ClientId, Invalid, Protocol};
 
 const NAME_BYTES_MAX: usize = 64;
 /// How many layers of percent-encoding a path may have.
@@ -84,6 +85,19 @@ impl Callback {
         let timeout_ms = own.timeout_ms.or(base.options.timeout_ms);
         let mut resolved = base.clone();
         resolved.options.timeout_ms = timeout_ms;
+        if base.protocol.is_broker() {
+            let invalid = |reason: String| {
+                Invalid::new(format!("destination '{name}' uses {}: {reason}", base.protocol))
+            };
+            if own.method.is_some() {
+                return Err(invalid("method cannot be set".to_owned()));
+            }
+            check_headers(&own.headers).map_err(invalid)?;
+            let key = base.endpoint.as_str().parse::<BrokerUrl>()?.key_of(suffix);
+            resolved.options.broker.get_or_insert_default().key = key.map_err(invalid)?;
+            resolved.options.headers = base.options.headers.with_additions(&own.headers);
+            return Ok(resolved);
+        }
         if base.protocol != Protocol::Http {
             if !suffix.is_empty() || own.method.is_some() || !own.headers.is_empty() {
                 return Err(Invalid::new(format!(
@@ -181,7 +195,7 @@ fn hex_pair(text: &str) -> Option<u8> {
 }
 
 /// Keeps any `%` that starts no escape. Returns `None` if the result is not UTF-8.
-fn percent_decode(text: &str) -> Option<String> {
+pub(crate) fn percent_decode(text: &str) -> Option<String> {
     let mut parts = text.split('%');
     let mut bytes = parts.next().unwrap_or_default().as_bytes().to_vec();
     for part in parts {

@@ -8,6 +8,7 @@
 //! - [`slot`]: slots, shards and Raft groups
 //! - [`policy`]: callback, retry and dead-letter settings
 //! - [`http`](HttpHeaders), [`destination`](DestinationName): HTTP options and named destinations
+//! - [`broker`](BrokerUrl): URLs and credentials of message brokers
 //! - [`due`](Due), [`recurrence`]: a task's first due time and repeat interval
 //! - [`timetable`]: due times from cron expressions, time zones and exclusions
 //! - [`delivery`]: one outgoing attempt, its fencing token and its outcome
@@ -33,6 +34,7 @@
 #![warn(missing_docs)]
 
 mod backoff;
+mod broker;
 mod delivery;
 mod destination;
 mod due;
@@ -56,8 +58,11 @@ pub mod timetable;
 pub mod workflow;
 
 pub use backoff::JitteredBackoff;
+pub use broker::{
+    BROKER_SERVERS_MAX, BrokerCredentials, BrokerOptions, BrokerTls, BrokerUrl, SaslMechanism,
+};
 pub use delivery::{
-    DeadLetterNotice, Delivery, FailedResponse, Failure, FailureClass, Fence, Outcome,
+    DeadLetterNotice, Delivery, DeliveryId, FailedResponse, Failure, FailureClass, Fence, Outcome,
 };
 pub use destination::{DestinationName, DestinationUser};
 pub use due::Due;

@@ -11,13 +11,17 @@ use base64::Engine as _;
 use serde::{Deserialize, Serialize};
 use sha2::{Digest, Sha256};
 
+use super::broker::check_headers;
 use super::destination::check_endpoint;
 use super::{
-    DestinationUser, HttpHeaders, HttpMethod, InstantMs, Invalid, QueueName, WorkflowName,
+    BrokerOptions, BrokerUrl, DestinationUser, HttpHeaders, HttpMethod, InstantMs, Invalid,
+    QueueName, WorkflowName,
 };
 
 const ENDPOINT_BYTES_MAX: usize = 2048;
 const ENVELOPE_SUFFIX: &str = "#envelope";
+const INLINE_BROKER: &str = "callback.endpoint: a broker's URL cannot be used directly; create a \
+                             destination with this URL, and use destination://NAME";
 const ATTEMPTS_MAX: u32 = 1_000;
 /// The number of attempts that [`Retry::limited_to_interval`] always keeps, so that even a
 /// frequently recurring callback survives a short restart of its receiver.
@@ -51,9 +55,21 @@ pub enum Protocol {
     /// Whatever the named destination specifies when the attempt is made. The endpoint is the name
     /// of a destination in the task's namespace, optionally followed by a path.
     Destination,
+    /// A message to a NATS JetStream stream. Like the other brokers, only in the callback of a
+    /// destination. The endpoint is a [`BrokerUrl`].
+    Nats,
+    /// A Kafka record.
+    Kafka,
+    /// An AMQP 0-9-1 message.
+    Amqp,
 }
 
 impl Protocol {
+    /// Whether this is NATS, Kafka or AMQP.
+    pub fn is_broker(self) -> bool {
+        matches!(self, Protocol::Nats | Protocol::Kafka | Protocol::Amqp)
+    }
+
     /// The URL scheme, without `://`.
     pub fn name(self) -> &'static str {
         match self {
@@ -64,6 +80,9 @@ impl Protocol {
             Protocol::Queue => "queue",
             Protocol::Workflow => "workflow",
             Protocol::Destination => "destination",
+            Protocol::Nats => "nats",
+            Protocol::Kafka => "kafka",
+            Protocol::Amqp => "amqp",
         }
     }
 }
@@ -100,12 +119,14 @@ pub struct CallbackOptions {
     pub follow_redirects: bool,
     /// HTTP and destinations only. `None` uses the destination's method, or else `POST`.
     pub method: Option<HttpMethod>,
-    /// HTTP and destinations only. A redirect to another origin drops them.
+    /// HTTP, brokers and destinations only. A redirect to another origin drops them.
     pub headers: HttpHeaders,
     /// A destination's signing secrets after the first, which is `secret`. Set only by the server.
     pub extra_secrets: Box<[Secret]>,
     /// `None` means the task's owner. Set only by the server.
     pub destination_user: Option<Box<DestinationUser>>,
+    /// Brokers only. Set only by the server.
+    pub broker: Option<Box<BrokerOptions>>,
 }
 
 impl CallbackOptions {
@@ -114,9 +135,12 @@ impl CallbackOptions {
         self.secret.iter().chain(self.extra_secrets.iter())
     }
 
-    /// Everything that must be sealed for storage: the signing secrets and the header values.
+    /// Everything that must be sealed for storage: the signing secrets, the header values and a
+    /// broker's credentials.
     pub fn credentials_mut(&mut self) -> impl Iterator<Item = &mut Secret> {
-        self.secret.iter_mut().chain(self.extra_secrets.iter_mut()).chain(self.headers.values_mut())
+        let broker = self.broker.as_deref_mut().into_iter().flat_map(BrokerOptions::secrets_mut);
+        let signing = self.secret.iter_mut().chain(self.extra_secrets.iter_mut());
+        signing.chain(self.headers.values_mut()).chain(broker)
     }
 
     fn validate(&self, protocol: Protocol) -> Result<(), Invalid> {
@@ -129,7 +153,9 @@ impl CallbackOptions {
             if self.method.is_some() {
                 return unsupported("method", Protocol::Http);
             }
-            if !self.headers.is_empty() {
+            if protocol.is_broker() {
+                check_headers(&self.headers).map_err(Invalid)?;
+            } else if !self.headers.is_empty() {
                 return unsupported("headers", Protocol::Http);
             }
         }
@@ -163,8 +189,8 @@ impl CallbackOptions {
     }
 }
 
-/// A signing secret or a header value. It is redacted in output, and a node may seal it (encrypt it
-/// at rest).
+/// A signing secret, a header value or a broker's credential. It is redacted in output, and a node
+/// may seal it (encrypt it at rest).
 #[derive(Clone, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub struct Secret(String);
 
@@ -228,8 +254,8 @@ impl fmt::Debug for Secret {
     }
 }
 
-/// `host:port` for TCP and UDP, a URL for HTTP, either for gRPC, or the name of a queue,
-/// workflow or destination.
+/// `host:port` for TCP and UDP, a URL for HTTP and brokers, either for gRPC, or the name of a
+/// queue, workflow or destination.
 #[derive(Debug, Clone, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub struct Endpoint(String);
 
@@ -283,7 +309,7 @@ impl Callback {
     }
 
     /// Parses a `tcp://`, `udp://`, `grpc://`, `queue://`, `workflow://`, `destination://`,
-    /// `http://` or `https://` URL. Returns `None` for any other text.
+    /// `http://` or `https://` URL. Rejects a broker's URL, and returns `None` for any other text.
     pub fn from_url(url: &str) -> Option<Result<Self, Invalid>> {
         let (scheme, rest) = url.split_once("://")?;
         Some(match scheme {
@@ -294,6 +320,7 @@ impl Callback {
             "workflow" => Self::new(Protocol::Workflow, rest),
             "destination" => Self::new(Protocol::Destination, rest),
             "http" | "https" => Self::new(Protocol::Http, url),
+            _ if BrokerUrl::protocol_of(url).is_some() => Err(Invalid::new(INLINE_BROKER)),
             _ => return None,
         })
     }
@@ -316,13 +343,16 @@ impl Callback {
         if endpoint.chars().any(|c| c.is_control() || c.is_whitespace()) {
             return reject("must not contain whitespace or control characters");
         }
+        if BrokerUrl::protocol_of(endpoint).is_some_and(|broker| broker != protocol) {
+            return Err(Invalid::new(INLINE_BROKER));
+        }
         // Clients of the original Boomerang write a TCP endpoint as `host:port` or
         // `tcp://host:port`. Normalize it so that both forms share one policy.
         let endpoint = match protocol {
             Protocol::Tcp => endpoint.strip_prefix("tcp://").unwrap_or(endpoint),
             Protocol::Udp => endpoint.strip_prefix("udp://").unwrap_or(endpoint),
             Protocol::Grpc => endpoint.strip_prefix("grpc://").unwrap_or(endpoint),
-            Protocol::Http => endpoint,
+            Protocol::Http | Protocol::Nats | Protocol::Kafka | Protocol::Amqp => endpoint,
             Protocol::Queue => endpoint.strip_prefix("queue://").unwrap_or(endpoint),
             Protocol::Workflow => endpoint.strip_prefix("workflow://").unwrap_or(endpoint),
             Protocol::Destination => endpoint.strip_prefix("destination://").unwrap_or(endpoint),
@@ -332,6 +362,9 @@ impl Callback {
             Protocol::Queue => drop(endpoint.parse::<QueueName>()?),
             Protocol::Workflow => drop(endpoint.parse::<WorkflowName>()?),
             Protocol::Destination => check_endpoint(endpoint)?,
+            Protocol::Nats | Protocol::Kafka | Protocol::Amqp => {
+                drop(endpoint.parse::<BrokerUrl>()?)
+            }
             Protocol::Udp => {
                 check_host_port(endpoint.strip_suffix(ENVELOPE_SUFFIX).unwrap_or(endpoint))?
             }
@@ -558,8 +591,8 @@ pub struct Policy {
     pub dead_letter: Option<String>,
 }
 
-/// Retry policy for the copy of a dead letter. It spans several hours, because the dead-letter
-/// destination may also be down.
+/// Retry policy for the copy of a dead letter. `attempts_max` applies only to workflow runs that
+/// fail. After any other failure, the state machine repeats the last delay indefinitely.
 const COPY_RETRY: Retry = Retry {
     attempts_max: 20,
     backoff: Backoff::Exponential,
@@ -651,6 +684,8 @@ impl Policy {
             headers,
             extra_secrets,
             destination_user,
+            // A task's policy only refers to a broker's destination by name.
+            broker: _,
         } = &self.callback.options;
         hash.update(format!(
             "\0{}\0{timeout_ms:?}\0{acknowledge}{http2}{follow_redirects}",

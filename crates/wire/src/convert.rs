@@ -87,7 +87,10 @@ pub fn redacted_callback(callback: &Callback) -> proto::CallbackConfig {
         Protocol::Udp => callback_config::Protocol::Udp,
         Protocol::Queue => callback_config::Protocol::Queue,
         Protocol::Workflow => callback_config::Protocol::Workflow,
-        Protocol::Destination => callback_config::Protocol::Destination,
+        // Clients reach a broker only through a destination.
+        Protocol::Destination | Protocol::Nats | Protocol::Kafka | Protocol::Amqp => {
+            callback_config::Protocol::Destination
+        }
     };
     let CallbackOptions { timeout_ms, acknowledge, http2, follow_redirects, method, .. } =
         callback.options;

@@ -83,7 +83,12 @@ impl Receivers {
         let endpoint = match protocol {
             Protocol::Http | Protocol::Grpc => format!("http://{address}"),
             Protocol::Tcp | Protocol::Udp => address.to_string(),
-            Protocol::Queue | Protocol::Workflow | Protocol::Destination => {
+            Protocol::Queue
+            | Protocol::Workflow
+            | Protocol::Destination
+            | Protocol::Nats
+            | Protocol::Kafka
+            | Protocol::Amqp => {
                 unreachable!("queue, workflow and destination callbacks have no receiver")
             }
         };

@@ -7,7 +7,7 @@ type Wire = components["schemas"];
 
 /** Settings for `putDestination`. Limits apply to the whole cluster, and 0 means unlimited. */
 export interface DestinationSettings {
-  /** An `http`, `https`, `grpc`, `tcp` or `udp` URL without credentials. */
+  /** An `http`, `https`, `grpc`, `tcp` or `udp` URL, or a broker's, without credentials. */
   url: string;
   /** HTTP only: the method for callbacks that set none. Default: `POST`. */
   method?: string;
@@ -15,8 +15,18 @@ export interface DestinationSettings {
   timeout?: Duration;
   /** Signing secrets. Each delivery carries one signature per secret, which allows rotation. */
   secrets?: readonly string[];
-  /** Additional HTTP request headers. */
+  /** Additional headers of an HTTP request or a broker's message. */
   headers?: Record<string, string>;
+  /** Brokers only: `username` and `password` (and for Kafka `mechanism`), `token` or `nkey`. */
+  credentials?: {
+    username?: string;
+    password?: string;
+    mechanism?: string;
+    token?: string;
+    nkey?: string;
+  };
+  /** Brokers only: PEM texts of the root certificates, and of a client certificate and its key. */
+  tls?: { ca?: string; cert?: string; key?: string };
   /** Maximum number of attempts per `ratePeriod`, which defaults to 1 s. */
   rateLimit?: number;
   ratePeriod?: Duration;
@@ -38,6 +48,8 @@ export interface Destination {
   allowedClients: string[];
   headerNames: string[];
   secretCount: number;
+  /** Which broker credentials and TLS settings are stored, such as `password` or `tls.ca`. */
+  credentialNames: string[];
   paused: boolean;
   updated: Date;
 }
@@ -54,6 +66,7 @@ export function parseDestination(wire: Wire["Destination"]): Destination {
     allowedClients: wire.allowed_clients,
     headerNames: wire.header_names,
     secretCount: wire.secret_count,
+    credentialNames: wire.credential_names ?? [],
     paused: wire.paused,
     updated: parseTime(wire.updated),
   };

@@ -19,12 +19,12 @@ pub(crate) mod router;
 
 use std::time::Duration;
 
-use boomerang_task::{Callback, GroupId, NamespaceId, Outcome, Protocol};
+use boomerang_task::{BrokerUrl, Callback, GroupId, NamespaceId, Outcome, Protocol};
 use futures::future::BoxFuture;
 use tokio::time::{Instant, timeout, timeout_at};
 use url::Url;
 
-use crate::{Attempt, Callbacks, failures};
+use crate::{Attempt, Callbacks, broker, failures};
 
 /// A relay must start an attempt within this time after the leader has handed it over. A request
 /// that was delayed in the network is therefore not sent long after the leader lost its lease.
@@ -69,7 +69,7 @@ pub enum RelayResult {
 /// an attempt and sends no data.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct ProbeTarget {
-    /// `host:port`.
+    /// `host:port`, or a broker's servers separated by commas, of which one must be reachable.
     pub address: String,
     /// UDP has no connections, so the probe checks only that there is a route to the address.
     pub is_udp: bool,
@@ -78,6 +78,11 @@ pub struct ProbeTarget {
 impl ProbeTarget {
     pub(crate) fn new(callback: &Callback) -> Self {
         let endpoint = callback.endpoint.address();
+        if let Ok(url) = endpoint.parse::<BrokerUrl>() {
+            let servers: Vec<String> =
+                broker::addresses(&url.servers).iter().map(ToString::to_string).collect();
+            return Self { address: servers.join(","), is_udp: false };
+        }
         let url = Url::parse(endpoint).ok().filter(|_| endpoint.contains("://"));
         let address = url
             .and_then(|url| Some(format!("{}:{}", url.host_str()?, url.port_or_known_default()?)));

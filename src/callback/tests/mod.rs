@@ -15,7 +15,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use boomerang_client::fake::dead_address;
-use boomerang_task::{CallbackOptions, Fence, Policy, Retry};
+use boomerang_task::{CallbackOptions, DeliveryId, Fence, Policy, Retry};
 use boomerang_wire::proto::BoomerangEnvelope;
 use boomerang_wire::proto::boomerang_envelope::Payload;
 use bytes::Bytes;
@@ -81,9 +81,10 @@ fn callback_with(url: &str, options: CallbackOptions) -> Callback {
     callback(url).with_options(options).unwrap()
 }
 
-fn delivery(callback: Callback, number: u64) -> Delivery {
+pub(crate) fn delivery(callback: Callback, number: u64) -> Delivery {
     let policy = Policy { callback, retry: Retry::default(), dead_letter: None };
     Delivery {
+        id: DeliveryId { task: waiting_attempt(number).task, occurrence: 7, version: 1 },
         task: waiting_attempt(number).task,
         client: "orders".parse().unwrap(),
         name: None,

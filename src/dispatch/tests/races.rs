@@ -1190,6 +1190,7 @@ impl<'r> Simulation<'r> {
         };
         while let Some(permit) = self.callbacks.admit(&policy.callback, waiter) {
             let delivery = Delivery {
+                id: boomerang_task::DeliveryId { task: dummy_id, occurrence: 0, version: 1 },
                 task: dummy_id,
                 client: "other".parse().unwrap(),
                 name: None,

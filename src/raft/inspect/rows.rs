@@ -422,10 +422,18 @@ impl StateRow {
             Self::Audit(row) => audit_text(row),
             Self::Payload(PayloadRow(payload)) => bytes_preview(&payload),
             Self::PayloadUses(PayloadUsesRow(uses)) => format!("rows={uses}"),
-            Self::Usage(UsageRow { dead_letters, dead_letter_bytes, tasks, task_bytes }) => {
+            Self::Usage(UsageRow {
+                dead_letters,
+                dead_letter_bytes,
+                tasks,
+                task_bytes,
+                pending_copies,
+                pending_copy_bytes,
+            }) => {
                 format!(
                     "dead-letters={dead_letters} dead-letter-bytes={dead_letter_bytes} \
-                     tasks={tasks} task-bytes={task_bytes}"
+                     tasks={tasks} task-bytes={task_bytes} pending-copies={pending_copies} \
+                     pending-copy-bytes={pending_copy_bytes}"
                 )
             }
             Self::Logouts(row) => format!("{row:?}"),

@@ -173,9 +173,10 @@ impl TaskKind {
 
     /// Whether the task is in its client's due-time index. Of a workflow run's tasks, only the main
     /// task is indexed. Removing a client cancels the tasks in its index, and cancelling the main
-    /// task is enough to end the run.
+    /// task is enough to end the run. The copy of a dead letter ends with its dead letter instead.
     pub fn is_indexed_by_client(&self) -> bool {
         !self.is_cancellation()
+            && !matches!(self, Self::Copy(_))
             && matches!(self.workflow_kind(), None | Some(WorkflowTaskKind::Continue))
     }
 }
@@ -361,6 +362,13 @@ pub struct DeadLetterRow {
     pub ended_task: Option<EndedTask>,
 }
 
+impl DeadLetterRow {
+    /// If true, the retention limits neither count nor remove the dead letter.
+    pub fn has_pending_copy(&self) -> bool {
+        matches!(self.copy, CopyState::InProgress(_))
+    }
+}
+
 /// The counters that a restored task continues from, so that requests and outcomes that were meant
 /// for it before it failed do not apply to it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
@@ -376,7 +384,8 @@ pub struct EndedTask {
 pub enum CopyState {
     /// No copy is sent: there is no dead-letter destination, or it is not a URL.
     None,
-    InProgress,
+    /// This [`TaskKind::Copy`] task delivers it. The task exists exactly as long as this state.
+    InProgress(TaskId),
     Delivered,
     Failed(Failure),
 }
@@ -389,10 +398,14 @@ pub struct UsageRow {
     /// Payload bytes of dead letters. Excludes the dead letters of recurring tasks, because all
     /// dead letters of such a task share one payload.
     pub dead_letter_bytes: u64,
-    /// Excludes copies of dead letters.
+    /// Includes the tasks that deliver copies of dead letters.
     pub tasks: u64,
     /// Bytes of task payloads and timetables, plus the data stored by jobs and workflow runs.
     pub task_bytes: u64,
+    /// The part of `dead_letters` whose copies are still being delivered.
+    pub pending_copies: u64,
+    /// The part of `dead_letter_bytes` that belongs to those dead letters.
+    pub pending_copy_bytes: u64,
 }
 
 /// Counts an owner's tasks with one label in one shard, by state. Deleted when all counts reach
@@ -535,6 +548,17 @@ pub struct HistoryUseRow {
 }
 
 impl UsageRow {
+    /// The usage that the retention limits of dead letters apply to.
+    pub fn without_pending_copies(self) -> Self {
+        Self {
+            dead_letters: self.dead_letters.saturating_sub(self.pending_copies),
+            dead_letter_bytes: self.dead_letter_bytes.saturating_sub(self.pending_copy_bytes),
+            pending_copies: 0,
+            pending_copy_bytes: 0,
+            ..self
+        }
+    }
+
     /// Subtracts one dead letter of `bytes` bytes, saturating at zero. The counts can be too low
     /// because a caller reads the usage first and the dead letters afterwards: a dead letter
     /// created in between is not included in the usage.

@@ -147,6 +147,31 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
+    async fn per_client_limit_waits_for_pending_copies() {
+        use crate::test_util::{ReceiverBehavior, local_task};
+        let retention = DeadLetterRetention { per_client_max: 2, ..DeadLetterRetention::default() };
+        let settings = DispatchSettings { dead_letters: retention, ..DispatchSettings::default() };
+        let fixture = TestNode::start_with(settings).await;
+        fixture.set_receiver_behavior(ReceiverBehavior::Reject);
+        for _ in 0..4 {
+            let dlq = Some(boomerang_wire::convert::dead_letter_to("tcp://graveyard:1"));
+            let task = boomerang_wire::proto::Task { dlq, delay_ms: 1_000, ..local_task() };
+            fixture.call(&fixture.client(), task).await.unwrap();
+        }
+        let copies = async || -> Vec<String> {
+            fixture.dead_letters().await.into_iter().map(|dead_letter| dead_letter.copy).collect()
+        };
+        tokio::time::sleep(std::time::Duration::from_secs(100)).await;
+        assert_eq!(copies().await, ["in progress: no"; 4]);
+        fixture.service.survey_store().await;
+        fixture.service.refresh_metrics(100);
+        assert_eq!(fixture.service.metrics().dead_letter_copies_pending.get(), 4);
+        fixture.set_receiver_behavior(ReceiverBehavior::Accept);
+        tokio::time::sleep(std::time::Duration::from_secs(150)).await;
+        assert_eq!(copies().await, ["delivered"; 2]);
+    }
+
+    #[tokio::test(start_paused = true)]
     async fn warning_precedes_expiry() {
         let retention = DeadLetterRetention { age_ms: 1_000, ..DeadLetterRetention::default() };
         let mut fixture = TestNode::start_with(DispatchSettings {

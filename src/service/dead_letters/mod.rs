@@ -15,7 +15,7 @@ use boomerang_dispatch::propose::Proposal;
 use boomerang_schema::StoreError;
 use boomerang_schema::keys::Key;
 use boomerang_schema::overlay::get_row;
-use boomerang_schema::rows::{CopyState, DeadLetterRow};
+use boomerang_schema::rows::{CopyState, CursorRow, DeadLetterRow};
 use boomerang_shard::{Reply, with_payload};
 use boomerang_task::{
     AccessScope, DeadLetterId, FailureClass, GroupId, InstantMs, Invalid, Permission, TaskId,
@@ -433,7 +433,13 @@ pub(crate) fn to_proto(
             .destination,
         copy: match copy {
             CopyState::None => String::new(),
-            CopyState::InProgress => "in progress".into(),
+            CopyState::InProgress(task) => {
+                let cursor: Option<CursorRow> = get_row(&node.store, &Key::cursor(group, task))?;
+                match cursor.as_ref().and_then(CursorRow::last_failure) {
+                    Some(failure) => format!("in progress: {failure}"),
+                    None => "in progress".into(),
+                }
+            }
             CopyState::Delivered => "delivered".into(),
             CopyState::Failed(failure) => failure.to_string(),
         },

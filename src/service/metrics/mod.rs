@@ -149,6 +149,8 @@ pub(crate) fn refresh(admin: &AdminService, surveyor: &Surveyor, names_max: usiz
     let (overdue, oldest_seconds) = count_overdue(&shards, at_ms);
     metrics.tasks_overdue.set(to_gauge(overdue));
     metrics.oldest_overdue_task_age_seconds.set(oldest_seconds);
+    let copies = shards.iter().flat_map(|shard| &shard.usage).map(|usage| usage.pending_copies);
+    metrics.dead_letter_copies_pending.set(to_gauge(copies.sum::<u64>()));
     set_namespace_gauges(node, &survey, &shards, names_max);
     set_queue_gauges(node, &survey, &shards, at_ms, names_max);
 

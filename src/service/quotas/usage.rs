@@ -28,7 +28,7 @@ const LIVENESS_TIMEOUT: Duration = Duration::from_secs(3);
 
 impl From<UsageRow> for QuotaUsage {
     fn from(row: UsageRow) -> Self {
-        let UsageRow { dead_letters, dead_letter_bytes, tasks, task_bytes } = row;
+        let UsageRow { dead_letters, dead_letter_bytes, tasks, task_bytes, .. } = row;
         Self { amount: Amount { tasks, bytes: task_bytes }, dead_letters, dead_letter_bytes }
     }
 }

@@ -6,6 +6,7 @@
 //!
 //! Tests that need many requests, random requests or hand-built rows are written in Rust.
 
+mod dead_letter_copies;
 mod golden;
 mod parking;
 mod restore;
@@ -133,6 +134,7 @@ impl TestShard {
         let (mut tasks, mut indexed_tasks) = (0, 0);
         let (mut due_index, mut parked, mut parked_index) = (0, 0, 0);
         let (mut dead_letters, mut client_dead_letters) = (0, 0);
+        let (mut copy_tasks, mut pending_copies) = (BTreeMap::new(), BTreeMap::new());
         let (mut tags, mut by_client, mut by_tag) = (0, 0, 0);
         let (mut labels, mut by_label) = (BTreeMap::<Key, LabelUseRow>::new(), 0);
         let mut label_uses = BTreeMap::new();
@@ -158,12 +160,13 @@ impl TestShard {
                     tasks += 1;
                     let (task, cursor) = read_task(&self.rows, GROUP, id).unwrap().unwrap();
                     *policy_uses.entry(task.policy).or_default() += 1;
-                    if !matches!(task.kind, TaskKind::Copy(_)) {
-                        for usage_owner in task.owner.usage_owners() {
-                            let usage = expected_usage.entry(usage_owner).or_default();
-                            (usage.tasks, usage.task_bytes) =
-                                (usage.tasks + 1, usage.task_bytes + task.counted_bytes() as u64);
-                        }
+                    for usage_owner in task.owner.usage_owners() {
+                        let usage = expected_usage.entry(usage_owner).or_default();
+                        (usage.tasks, usage.task_bytes) =
+                            (usage.tasks + 1, usage.task_bytes + task.counted_bytes() as u64);
+                    }
+                    if let TaskKind::Copy(copy) = &task.kind {
+                        copy_tasks.insert(id, copy.dead_letter_id);
                     }
                     if let Some(schedule) = task.schedule {
                         let same_name_task = expected_schedules.insert(schedule.name, id);
@@ -316,6 +319,13 @@ impl TestShard {
                         let usage = expected_usage.entry(usage_owner).or_default();
                         usage.dead_letters += 1;
                         usage.dead_letter_bytes += row.counted_bytes;
+                        if row.has_pending_copy() {
+                            usage.pending_copies += 1;
+                            usage.pending_copy_bytes += row.counted_bytes;
+                        }
+                    }
+                    if let CopyState::InProgress(id) = row.copy {
+                        pending_copies.insert(id, dead_letter_id);
                     }
                     dead_letters += 1;
                 }
@@ -354,6 +364,7 @@ impl TestShard {
             assert_eq!(stored_count, Some(tasks), "reference count of policy {id:?}");
         }
         assert_eq!(stored_schedules, expected_schedules, "schedule rows should match task rows");
+        assert_eq!(copy_tasks, pending_copies, "each pending copy should have exactly one task");
         assert_eq!(stored_keys, expected_keys, "task key rows should match task rows");
         assert_eq!(stored_usage, expected_usage, "usage per client and namespace");
         assert_eq!(payload_uses.len(), payloads, "every payload should be referenced");
@@ -1329,7 +1340,7 @@ fn dead_letter_copy_is_delivered() {
     let state = |shard: &TestShard| {
         shard.get::<DeadLetterRow>(&Key::dead_letter(GROUP, dead_letter_id("a@2001"))).unwrap().copy
     };
-    assert_eq!(state(&shard), CopyState::InProgress);
+    assert_eq!(state(&shard), CopyState::InProgress(copy));
     let applied = submit(&mut shard, 9000, settle(copy, 2, Outcome::Acknowledged));
     assert_eq!(applied.effects, [Effect::Ended { id: copy }]);
     assert_eq!(state(&shard), CopyState::Delivered);

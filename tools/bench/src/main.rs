@@ -300,7 +300,10 @@ fn callback(protocol: Protocol, endpoint: &str) -> Result<Callback, Invalid> {
         | Protocol::Grpc
         | Protocol::Queue
         | Protocol::Workflow
-        | Protocol::Destination => Callback::new(protocol, endpoint),
+        | Protocol::Destination
+        | Protocol::Nats
+        | Protocol::Kafka
+        | Protocol::Amqp => Callback::new(protocol, endpoint),
     }
 }
 

@@ -119,6 +119,7 @@ fn request(kind: Kind, name: &str, body: Value, directory: &Path) -> Result<Requ
     Ok(match kind {
         Kind::Destination => {
             expand_secrets(&mut body)?;
+            expand_broker_secrets(&mut body, directory)?;
             let destination: NewDestination = from_body(body)?;
             Request::Destination(Box::new(destination.into_message(name)))
         }
@@ -206,6 +207,26 @@ fn expand_secrets(fields: &mut Map<String, Value>) -> Result<(), String> {
             }
             ("headers", _) => return Err("headers: must be a map".into()),
             _ => {}
+        }
+    }
+    Ok(())
+}
+
+/// Like [`expand_secrets`], for a destination's `credentials` and `tls`. A value may also be
+/// `{file: PATH}`.
+fn expand_broker_secrets(body: &mut Map<String, Value>, directory: &Path) -> Result<(), String> {
+    for section in ["credentials", "tls"] {
+        let Some(fields) = body.get_mut(section) else { continue };
+        let Value::Object(fields) = fields else { return Err(format!("{section}: must be a map")) };
+        for (name, value) in fields {
+            let field = format!("{section}.{name}");
+            let Some(file) = value.get("file").and_then(Value::as_str) else {
+                expand_value(&field, value)?;
+                continue;
+            };
+            let text = std::fs::File::open(directory.join(file)).and_then(read_text);
+            let text = text.map_err(|error| format!("{field}: cannot read {file}: {error}"))?;
+            *value = Value::from(text.trim_end_matches(['\r', '\n']));
         }
     }
     Ok(())
@@ -311,6 +332,18 @@ mod tests {
     }
 
     #[test]
+    fn broker_secrets_come_from_variables_and_files() {
+        let text = "
+            destinations:
+              d: {url: u, credentials: {token: '${PATH}'}, tls: {ca: {file: Cargo.toml}}}
+        ";
+        let resources = parse(text, Path::new(env!("CARGO_MANIFEST_DIR"))).unwrap().resources;
+        let Request::Destination(request) = &resources[0].request else { panic!() };
+        assert_eq!(request.credentials.as_ref().unwrap().token, std::env::var("PATH").unwrap());
+        assert!(request.tls.as_ref().unwrap().ca.contains("[package]"));
+    }
+
+    #[test]
     fn errors_name_the_field_and_never_a_secret() {
         for (text, expected) in [
             ("[]", "must be a map"),
@@ -322,6 +355,8 @@ mod tests {
             ("destinations: {d: {url: u, secrets: hunter2}}", "secrets: must be a list"),
             ("destinations: {d: {url: u, secrets: [hunter2}}", "invalid YAML"),
             ("destinations: {d: {headers: {a: '${NO_SUCH_VARIABLE}'}}}", "headers.a: the env"),
+            ("destinations: {d: {credentials: hunter2}}", "credentials: must be a map"),
+            ("destinations: {d: {tls: {ca: {file: no-such.pem}}}}", "tls.ca: cannot read"),
             ("schedules: {s: {callback: {headers: hunter2}}}", "callback.headers: must be a map"),
             ("schedules: {s: {cron: '@daily'}}", "exactly one"),
             ("workflows: {w: {file: no-such.yaml}}", "cannot read no-such.yaml"),

@@ -61,15 +61,14 @@ pub(super) async fn compare(
             let view = |destination: proto::Destination| {
                 to_value(
                     Destination::from(destination),
-                    &["updated", "secret_count", "header_names"],
+                    &["updated", "secret_count", "header_names", "credential_names"],
                 )
             };
             let desired = view(response.destination.unwrap_or_default());
             let differences = stored.map(|stored| {
-                let secrets = response
-                    .changed_fields
-                    .iter()
-                    .filter(|field| ["secrets", "headers"].contains(&field.as_str()));
+                let secrets = response.changed_fields.iter().filter(|field| {
+                    ["secrets", "headers", "credentials", "tls"].contains(&field.as_str())
+                });
                 let mut found = changes(&view(stored), &desired, true);
                 found.extend(secrets.cloned().map(Change::without_values));
                 found

@@ -252,6 +252,9 @@ pub fn parse_callback(url: &str) -> Result<Callback, String> {
     let callback = match scheme {
         "grpcs" => Callback::new(Protocol::Grpc, &format!("https://{rest}")),
         _ => match Callback::from_url(url) {
+            Some(Err(error)) if boomerang_task::BrokerUrl::protocol_of(url).is_some() => {
+                return Err(error.0);
+            }
             Some(callback) => callback,
             None => return Err(format!("'{scheme}' is not a callback protocol; {HINT}")),
         },

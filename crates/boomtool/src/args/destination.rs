@@ -7,21 +7,25 @@ use clap::{Args, Subcommand};
 use super::delivery::{HeaderLines, header_map, parse_headers, parse_secret};
 use super::queue::RateArgs;
 use super::{millis, parse_timeout};
+use crate::secrets::read_flag;
 use boomerang_task::{Invalid, Secret};
-use boomerang_wire::proto::put_destination_request::{HttpHeaders, Secrets};
+use boomerang_wire::proto::put_destination_request::{
+    BrokerCredentials, BrokerTls, HttpHeaders, Secrets,
+};
 use boomerang_wire::proto::{DestinationSettings, PutDestinationRequest};
 
 #[derive(Debug, Subcommand)]
 pub enum DestinationCommand {
     /// Create or replace a destination; the change also applies to existing tasks
     ///
-    /// Omitted settings return to their defaults, but stored secrets and headers are kept. If the
-    /// URL's origin changes, they must be given again or removed. Limits apply to the whole
-    /// cluster, and waiting for a limit does not use an attempt.
+    /// Omitted settings return to their defaults, but stored secrets, headers and broker
+    /// credentials are kept. If the URL's scheme or servers change, they must be given again or
+    /// removed. Limits apply to the whole cluster, and waiting for a limit does not use an attempt.
     #[command(after_help = "\
 Examples:
   boomtool destination put crm --url https://crm.example/hooks --rate-limit 50/s --secret new
   boomtool destination put crm --url https://crm.example/v2 --secret new --secret old --dry-run
+  boomtool destination put orders --url kafka://kafka-1:9092,kafka-2:9092/orders
   boomtool task create '{}' --delay 30d --destination crm --path /orders/17")]
     Put(Box<Put>),
     /// Show a destination, without its secrets and header values
@@ -70,7 +74,11 @@ pub struct Put {
     /// Destination name; may contain letters, digits, '-', '_' and '.'
     #[arg(value_name = "NAME")]
     name: String,
-    /// Base URL: http, https, grpc, tcp or udp, without credentials
+    /// Base URL: http, https, grpc, tcp, udp, nats, kafka or amqp
+    ///
+    /// A broker is nats://SERVERS/SUBJECT, kafka://SERVERS/TOPIC or
+    /// amqp://SERVERS/VHOST?exchange=E&routing_key=K. The schemes nats+tls, kafka+tls and amqps use
+    /// TLS. The URL must not contain credentials.
     #[arg(long, value_name = "URL")]
     url: String,
     /// HTTP only: method for callbacks that set none [default: POST]
@@ -88,7 +96,7 @@ pub struct Put {
     #[arg(long, conflicts_with = "secrets")]
     #[arg(hide_short_help = true)]
     no_secrets: bool,
-    /// HTTP only: request header as 'NAME: VALUE'; repeatable
+    /// HTTP and brokers: header as 'NAME: VALUE'; repeatable
     ///
     /// Other users of this machine can see command-line arguments. To hide a value, write
     /// '${VARIABLE}' in single quotes, or use @FILE to read one header per line from a file.
@@ -98,6 +106,8 @@ pub struct Put {
     #[arg(long, conflicts_with = "headers")]
     #[arg(hide_short_help = true)]
     no_headers: bool,
+    #[command(flatten)]
+    broker: BrokerArgs,
     #[command(flatten)]
     rate: RateArgs,
     /// Maximum attempts in flight [default: no limit]
@@ -111,11 +121,82 @@ pub struct Put {
     dry_run: bool,
 }
 
+/// The credentials and TLS settings of a broker.
+#[derive(Debug, Args)]
+struct BrokerArgs {
+    /// User name for the broker
+    #[arg(long, value_name = "TEXT", value_parser = read_flag)]
+    broker_username: Option<String>,
+    /// Password for the broker; accepts '${VARIABLE}' and @FILE
+    #[arg(long, value_name = "TEXT", value_parser = read_flag)]
+    broker_password: Option<String>,
+    /// Kafka only: plain, scram-sha-256 or scram-sha-512 [default: plain]
+    #[arg(long, value_name = "NAME", requires = "broker_password")]
+    #[arg(hide_short_help = true)]
+    broker_mechanism: Option<String>,
+    /// NATS only: token; accepts '${VARIABLE}' and @FILE
+    #[arg(long, value_name = "TEXT", value_parser = read_flag)]
+    #[arg(hide_short_help = true)]
+    broker_token: Option<String>,
+    /// NATS only: NKey seed or contents of a .creds file; accepts '${VARIABLE}' and @FILE
+    #[arg(long, value_name = "TEXT", value_parser = read_flag)]
+    #[arg(hide_short_help = true)]
+    broker_nkey: Option<String>,
+    /// Remove the stored broker credentials
+    #[arg(long, hide_short_help = true, conflicts_with_all = [
+        "broker_username", "broker_password", "broker_token", "broker_nkey",
+    ])]
+    no_broker_credentials: bool,
+    /// PEM file with the broker's CA [default: the node's system roots]
+    ///
+    /// --broker-ca, --broker-cert and --broker-key together replace all stored TLS settings.
+    #[arg(long, value_name = "FILE", value_parser = read_file)]
+    broker_ca: Option<String>,
+    /// PEM file with a client certificate for the broker
+    #[arg(long, value_name = "FILE", value_parser = read_file, requires = "broker_key")]
+    #[arg(hide_short_help = true)]
+    broker_cert: Option<String>,
+    /// PEM file with the private key of --broker-cert
+    #[arg(long, value_name = "FILE", value_parser = read_file, requires = "broker_cert")]
+    #[arg(hide_short_help = true)]
+    broker_key: Option<String>,
+    /// Remove the stored TLS settings of the broker
+    #[arg(long, hide_short_help = true, conflicts_with_all = ["broker_ca", "broker_cert"])]
+    no_broker_tls: bool,
+}
+
+fn read_file(path: &str) -> Result<String, String> {
+    read_flag(&format!("@{path}"))
+}
+
+impl BrokerArgs {
+    /// `None` keeps what is stored.
+    fn into_messages(self) -> (Option<BrokerCredentials>, Option<BrokerTls>) {
+        let credentials = BrokerCredentials {
+            username: self.broker_username.unwrap_or_default(),
+            password: self.broker_password.unwrap_or_default(),
+            mechanism: self.broker_mechanism.unwrap_or_default(),
+            token: self.broker_token.unwrap_or_default(),
+            nkey: self.broker_nkey.unwrap_or_default(),
+        };
+        let tls = BrokerTls {
+            ca: self.broker_ca.unwrap_or_default(),
+            cert: self.broker_cert.unwrap_or_default(),
+            key: self.broker_key.unwrap_or_default(),
+        };
+        let sets_credentials =
+            self.no_broker_credentials || credentials != BrokerCredentials::default();
+        let sets_tls = self.no_broker_tls || tls != BrokerTls::default();
+        (sets_credentials.then_some(credentials), sets_tls.then_some(tls))
+    }
+}
+
 impl Put {
     pub fn into_request(self) -> Result<PutDestinationRequest, Invalid> {
         let (rate_limit, rate_period_ms) = self.rate.fields()?;
         let secrets = self.secrets.iter().map(|secret| secret.expose().to_owned()).collect();
         let headers = HttpHeaders { values: header_map(&self.headers)? };
+        let (credentials, tls) = self.broker.into_messages();
         Ok(PutDestinationRequest {
             name: self.name,
             settings: Some(DestinationSettings {
@@ -131,6 +212,8 @@ impl Put {
                 .then_some(Secrets { values: secrets }),
             headers: (self.no_headers || !self.headers.is_empty()).then_some(headers),
             dry_run: self.dry_run,
+            credentials,
+            tls,
         })
     }
 }

@@ -27,7 +27,11 @@ class DestinationSettings(_DestinationUrl, total=False):
     secrets: Sequence[str]
     """Signing secrets. Each delivery carries one signature per secret, which allows rotation."""
     headers: Mapping[str, str]
-    """Additional HTTP request headers."""
+    """Additional headers of an HTTP request or a broker's message."""
+    credentials: Mapping[str, str]
+    """Brokers only: `username` and `password` (and for Kafka `mechanism`), `token` or `nkey`."""
+    tls: Mapping[str, str]
+    """Brokers only: the PEM texts `ca`, `cert` and `key`."""
     rate_limit: int
     """Maximum number of attempts per `rate_period`, which defaults to 1 s."""
     rate_period: Duration
@@ -51,6 +55,8 @@ class Destination:
     allowed_clients: list[str]
     header_names: list[str]
     secret_count: int
+    credential_names: list[str]
+    """Which broker credentials and TLS settings are stored, such as `password` or `tls.ca`."""
     paused: bool
     updated: datetime
 
@@ -67,6 +73,7 @@ class Destination:
             allowed_clients=wire["allowed_clients"],
             header_names=wire["header_names"],
             secret_count=wire["secret_count"],
+            credential_names=wire.get("credential_names", []),
             paused=wire["paused"],
             updated=parse_timestamp(wire["updated"]),
         )

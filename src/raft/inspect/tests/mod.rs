@@ -484,7 +484,14 @@ pub fn fill(store: &Store) {
     let payload_id = PayloadId { task: id(), version: 2 };
     put(store, Key::payload(GROUP, payload_id), &PayloadRow(payload));
     put(store, Key::payload_uses(GROUP, payload_id), &PayloadUsesRow(2));
-    let usage = UsageRow { dead_letters: 1, dead_letter_bytes: 100, tasks: 2, task_bytes: 40 };
+    let usage = UsageRow {
+        dead_letters: 1,
+        dead_letter_bytes: 100,
+        tasks: 2,
+        task_bytes: 40,
+        pending_copies: 1,
+        pending_copy_bytes: 100,
+    };
     put(store, Key::usage(GROUP, owner), &usage);
     put(store, Key::history_use(GROUP, 4, owner), &HistoryUseRow { ended: 300 });
     let dead_letter = DeadLetterRow {
@@ -497,7 +504,7 @@ pub fn fill(store: &Store) {
         attempts: 3,
         failure,
         tags: None,
-        copy: CopyState::InProgress,
+        copy: CopyState::InProgress(id()),
         counted_bytes: 100,
         ended_task: Some(EndedTask { version: 2, cursor_occurrence: 1 }),
         headers: headers(),

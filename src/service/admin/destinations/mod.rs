@@ -3,9 +3,11 @@
 #[cfg(test)]
 mod tests;
 
+use std::cell::Cell;
 use std::sync::Arc;
 
 use boomerang_base::blocking;
+use boomerang_callback::broker;
 use boomerang_dispatch::propose::Proposal;
 use boomerang_schema::keys::{Key, Parsed, parse_state};
 use boomerang_schema::rows::AuditRow;
@@ -13,8 +15,9 @@ use boomerang_schema::rows::destinations::DestinationRow;
 use boomerang_schema::{StoreError, codec};
 use boomerang_shard::{AdminAction, Administer, DestinationChange, Reply, Request};
 use boomerang_task::{
-    Callback, CallbackOptions, ClientId, DestinationName, GroupId, HttpHeaders, HttpMethod,
-    InstantMs, Invalid, NamespaceId, Permission, PermissionExtent, Protocol, Secret,
+    BrokerCredentials, BrokerOptions, BrokerTls, BrokerUrl, Callback, CallbackOptions, ClientId,
+    DestinationName, GroupId, HttpHeaders, HttpMethod, InstantMs, Invalid, NamespaceId, Permission,
+    PermissionExtent, Protocol, Secret,
 };
 use boomerang_wire::convert::method_from;
 use boomerang_wire::problems::Code;
@@ -37,6 +40,8 @@ use crate::routing::pages::page_bytes;
 
 /// Maximum number of destinations per namespace.
 const DESTINATIONS_MAX: usize = 1_000;
+/// Maximum stored size of a namespace's broker credentials and TLS settings. Every node has a copy.
+const BROKER_BYTES_MAX: usize = 4 * 1024 * 1024;
 const SECRETS_MAX: usize = 4;
 const ALLOWED_CLIENTS_MAX: usize = 100;
 const RATE_PERIOD_MS_DEFAULT: u64 = 1_000;
@@ -101,7 +106,8 @@ async fn put(
             new.updated_ms = next_updated_ms(node, &new);
         }
         let destination = to_proto(&name, &new);
-        blocking::in_place(|| check_capacity(node, namespace, &destination))?;
+        let added_bytes = broker_bytes(&new).saturating_sub(old.as_ref().map_or(0, broker_bytes));
+        blocking::in_place(|| check_capacity(node, namespace, &destination, added_bytes))?;
         let created = old.is_none();
         let note = match created {
             true => format!("created with url {}", redacted_url(&new.callback)),
@@ -126,6 +132,7 @@ async fn put(
 /// Builds the row for a new destination, with plaintext credentials.
 fn parse(request: &PutDestinationRequest) -> Result<DestinationRow, Invalid> {
     let settings = request.settings.clone().unwrap_or_default();
+    let callback = parse_url(&settings.url)?;
     let secrets = request.secrets.as_ref().map_or(&[][..], |secrets| &secrets.values[..]);
     if secrets.len() > SECRETS_MAX {
         return Err(Invalid::new(format!("secrets: at most {SECRETS_MAX} are allowed")));
@@ -140,6 +147,7 @@ fn parse(request: &PutDestinationRequest) -> Result<DestinationRow, Invalid> {
         timeout_ms: (settings.timeout_ms > 0).then_some(settings.timeout_ms),
         method: method_from(&settings.method)?,
         headers: headers.transpose()?.unwrap_or_default(),
+        broker: parse_broker_options(request, &callback)?,
         ..CallbackOptions::default()
     };
     if settings.rate_period_ms > RATE_PERIOD_MS_MAX {
@@ -159,7 +167,7 @@ fn parse(request: &PutDestinationRequest) -> Result<DestinationRow, Invalid> {
     allowed_clients.sort();
     allowed_clients.dedup();
     Ok(DestinationRow {
-        callback: parse_url(&settings.url)?.with_options(options)?,
+        callback: callback.with_options(options)?,
         allowed_clients,
         rate_limit: settings.rate_limit,
         rate_period_ms: match settings.rate_period_ms {
@@ -172,12 +180,49 @@ fn parse(request: &PutDestinationRequest) -> Result<DestinationRow, Invalid> {
     })
 }
 
+/// Returns `None` unless `callback` is a broker's.
+fn parse_broker_options(
+    request: &PutDestinationRequest,
+    callback: &Callback,
+) -> Result<Option<Box<BrokerOptions>>, Invalid> {
+    let secret = |text: String| (!text.is_empty()).then(|| Secret::from_plaintext(text));
+    let credentials = request.credentials.clone().unwrap_or_default();
+    let tls = request.tls.clone().unwrap_or_default();
+    let options = BrokerOptions {
+        credentials: BrokerCredentials {
+            username: secret(credentials.username),
+            password: secret(credentials.password),
+            mechanism: credentials.mechanism.parse()?,
+            token: secret(credentials.token),
+            nkey: secret(credentials.nkey),
+        },
+        tls: BrokerTls { ca: secret(tls.ca), cert: secret(tls.cert), key: secret(tls.key) },
+        key: None,
+    };
+    if callback.protocol.is_broker() {
+        broker::validate(&callback.endpoint.as_str().parse::<BrokerUrl>()?, &options)?;
+        Ok(Some(Box::new(options)))
+    } else if options.credentials != BrokerCredentials::default() {
+        Err(Invalid::new("credentials: applies only to brokers; for HTTP, use headers"))
+    } else if options.tls != BrokerTls::default() {
+        Err(Invalid::new("tls: applies only to brokers"))
+    } else {
+        Ok(None)
+    }
+}
+
 fn parse_url(url: &str) -> Result<Callback, Invalid> {
+    if let Some(protocol) = BrokerUrl::protocol_of(url) {
+        return Callback::new(protocol, url);
+    }
     let callback = Callback::from_url(url).transpose()?.filter(|callback| {
         matches!(callback.protocol, Protocol::Http | Protocol::Grpc | Protocol::Tcp | Protocol::Udp)
     });
     let callback = callback.ok_or_else(|| {
-        Invalid::new("url: must begin with http://, https://, grpc://, tcp:// or udp://")
+        Invalid::new(
+            "url: must begin with http://, https://, grpc://, tcp://, udp://, nats://, \
+             nats+tls://, kafka://, kafka+tls://, amqp:// or amqps://",
+        )
     })?;
     // A fragment would swallow the path that a task appends.
     if url.contains(['#', '\\']) {
@@ -200,13 +245,39 @@ fn parse_url(url: &str) -> Result<Callback, Invalid> {
 fn url_of(callback: &Callback) -> String {
     match callback.protocol {
         Protocol::Http => callback.endpoint.to_string(),
+        protocol if protocol.is_broker() => callback.endpoint.to_string(),
         protocol => format!("{protocol}://{}", callback.endpoint),
     }
 }
 
-/// The URL without its query, for the audit log.
+/// The URL for the audit log. Its query may be a secret, unless it is a broker's.
 fn redacted_url(callback: &Callback) -> String {
-    url_of(callback).split('?').next().unwrap_or_default().to_owned()
+    let url = url_of(callback);
+    match url.split_once('?') {
+        Some((start, _)) if !callback.protocol.is_broker() => start.to_owned(),
+        _ => url,
+    }
+}
+
+/// Identifies the servers that get the callback's credentials. `None` if it cannot have any.
+fn origin(callback: &Callback) -> Option<String> {
+    let endpoint = callback.endpoint.as_str();
+    if callback.protocol == Protocol::Http {
+        return Some(Url::parse(endpoint).ok()?.origin().ascii_serialization());
+    }
+    let BrokerUrl { protocol, uses_tls, mut servers, .. } = endpoint.parse().ok()?;
+    servers.sort();
+    Some(format!("{protocol} {uses_tls} {servers:?}"))
+}
+
+/// Empty unless the callback is a broker's.
+fn broker_options(callback: &Callback) -> BrokerOptions {
+    callback.options.broker.as_deref().cloned().unwrap_or_default()
+}
+
+fn broker_bytes(row: &DestinationRow) -> usize {
+    let Some(options) = &row.callback.options.broker else { return 0 };
+    options.secrets().map(|(_, secret)| secret.expose().len()).sum()
 }
 
 /// Copies the credentials that the request omits from `old` to `new`. They are never kept for
@@ -216,10 +287,6 @@ fn keep_credentials(
     old: &Callback,
     new: &mut Callback,
 ) -> Result<(), Problem> {
-    let origin = |callback: &Callback| {
-        let url = Url::parse(callback.endpoint.as_str()).ok();
-        url.filter(|_| callback.protocol == Protocol::Http).map(|url| url.origin())
-    };
     let is_same_origin = origin(old) == origin(new);
     let check_origin = |field: &str| match is_same_origin {
         true => Ok(()),
@@ -228,6 +295,7 @@ fn keep_credentials(
              an empty value to remove them"
         ))),
     };
+    let BrokerOptions { credentials, tls, .. } = broker_options(old);
     let (old, new) = (&old.options, &mut new.options);
     if request.secrets.is_none() && old.secret.is_some() {
         check_origin("secrets")?;
@@ -238,6 +306,14 @@ fn keep_credentials(
         check_origin("headers")?;
         new.headers.clone_from(&old.headers);
     }
+    if request.credentials.is_none() && credentials != BrokerCredentials::default() {
+        check_origin("credentials")?;
+        new.broker.get_or_insert_default().credentials = credentials;
+    }
+    if request.tls.is_none() && tls != BrokerTls::default() {
+        check_origin("tls")?;
+        new.broker.get_or_insert_default().tls = tls;
+    }
     Ok(())
 }
 
@@ -245,12 +321,15 @@ fn keep_credentials(
 fn changed_fields(node: &Node, old: &DestinationRow, new: &DestinationRow) -> Vec<String> {
     // The old credentials are in plaintext if they were stored before the cluster had a key.
     let (before, after) = (node.keyring.seal(old.callback.clone()), &new.callback);
+    let (broker_before, broker_after) = (broker_options(&before), broker_options(after));
     [
         ("url", url_of(&before) != url_of(after)),
         ("method", before.options.method != after.options.method),
         ("timeout", before.options.timeout_ms != after.options.timeout_ms),
         ("secrets", before.options.signing_secrets().ne(after.options.signing_secrets())),
         ("headers", before.options.headers != after.options.headers),
+        ("credentials", broker_before.credentials != broker_after.credentials),
+        ("tls", broker_before.tls != broker_after.tls),
         ("rate_limit", old.rate_limit != new.rate_limit),
         ("rate_period", old.rate_period_ms != new.rate_period_ms),
         ("concurrency", old.concurrency != new.concurrency),
@@ -268,9 +347,26 @@ fn next_updated_ms(node: &Node, row: &DestinationRow) -> InstantMs {
 }
 
 /// Limits the number of destinations, and ensures that their list fits in one response. Half of the
-/// response is left for the encoding's overhead and for concurrent requests.
-fn check_capacity(node: &Node, namespace: NamespaceId, new: &Destination) -> Result<(), Problem> {
-    let mut others = scan(node, namespace, |_| true)?;
+/// response is left for the encoding's overhead and for concurrent requests. `added_bytes` is how
+/// much the change adds to the namespace's broker credentials.
+fn check_capacity(
+    node: &Node,
+    namespace: NamespaceId,
+    new: &Destination,
+    added_bytes: usize,
+) -> Result<(), Problem> {
+    let total_bytes = Cell::new(added_bytes);
+    let mut others = scan(node, namespace, |row| {
+        total_bytes.set(total_bytes.get() + broker_bytes(row));
+        true
+    })?;
+    if added_bytes > 0 && total_bytes.get() > BROKER_BYTES_MAX {
+        let text = format!(
+            "the credentials and tls of a namespace's destinations can have {BROKER_BYTES_MAX} \
+             bytes in total; delete a destination first"
+        );
+        return Err(Problem::new(Code::LimitReached, text));
+    }
     others.retain(|other| other.name != new.name);
     let bytes = new.encoded_len() + others.iter().map(Destination::encoded_len).sum::<usize>();
     let bytes_max = page_bytes(node) / 2;
@@ -383,6 +479,7 @@ fn to_proto(name: &DestinationName, row: &DestinationRow) -> Destination {
         concurrency: row.concurrency,
         allowed_clients: row.allowed_clients.clone(),
     };
+    let broker_secrets = options.broker.as_deref().into_iter().flat_map(BrokerOptions::secrets);
     Destination {
         name: name.to_string(),
         settings: Some(settings),
@@ -390,6 +487,7 @@ fn to_proto(name: &DestinationName, row: &DestinationRow) -> Destination {
         secret_count: options.signing_secrets().count() as u32,
         paused: row.paused,
         updated_ms: row.updated_ms,
+        credential_names: broker_secrets.map(|(name, _)| name.to_owned()).collect(),
     }
 }
 

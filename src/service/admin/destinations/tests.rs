@@ -6,7 +6,9 @@ use boomerang_dispatch::DispatchSettings;
 use boomerang_task::Role;
 use boomerang_wire::convert::callback_to;
 use boomerang_wire::proto;
-use boomerang_wire::proto::put_destination_request::{HttpHeaders as Headers, Secrets};
+use boomerang_wire::proto::put_destination_request::{
+    self as messages, HttpHeaders as Headers, Secrets,
+};
 use serde_json::json;
 use tokio::time::sleep;
 
@@ -294,4 +296,100 @@ async fn workflow_step_uses_a_destination_with_its_authors_permission() {
     fixture.call(&fixture.admin(), start).await.unwrap();
     let Callback { endpoint, options, .. } = delivered(&fixture, 1).await;
     assert_eq!((endpoint.to_string(), options.method), (format!("{URL}/a"), Some(HttpMethod::Put)));
+}
+
+fn login(mechanism: &str) -> messages::BrokerCredentials {
+    let (username, password) = ("app".to_owned(), "swordfish".to_owned());
+    messages::BrokerCredentials {
+        username,
+        password,
+        mechanism: mechanism.into(),
+        ..Default::default()
+    }
+}
+
+fn put_broker(url: &str, credentials: messages::BrokerCredentials) -> PutDestinationRequest {
+    PutDestinationRequest { credentials: Some(credentials), ..put_request(url, &["orders"]) }
+}
+
+#[tokio::test(start_paused = true)]
+async fn broker_credentials_are_kept_only_for_the_same_servers() {
+    let fixture = TestNode::start().await.with_all_shards().await;
+    store(&fixture, put_broker("kafka://a,b/t", login("scram-sha-256"))).await;
+    let moved = store(&fixture, put_request("kafka://B:9092,a/other", &["orders"])).await;
+    assert_eq!(moved.changed_fields, ["url"]);
+    assert!(!format!("{moved:?}").contains("swordfish"), "{moved:?}");
+    assert_eq!(moved.destination.unwrap().credential_names, ["username", "password"]);
+    for url in ["kafka://a,b,evil/t", "kafka+tls://a,b/t", "https://a/"] {
+        let problem = fixture.expect_rejection(&fixture.admin(), put_request(url, &[])).await;
+        assert_problem(url, &problem, Code::InvalidRequest, "credentials: must be given again");
+    }
+
+    fixture.call(&fixture.client(), task("destination://crm/customer%205")).await.unwrap();
+    let options = broker_options(&delivered(&fixture, 1).await);
+    assert_eq!(options.key.as_deref(), Some("customer 5"));
+    assert_eq!(options.credentials.password.unwrap().expose(), "swordfish");
+
+    let removed = store(&fixture, put_broker("kafka://c/t", Default::default())).await;
+    assert_eq!(removed.changed_fields, ["url", "credentials"]);
+    assert_eq!(audit_actions(&fixture).await.len(), 3);
+}
+
+#[tokio::test(start_paused = true)]
+async fn invalid_broker_settings_are_rejected() {
+    let fixture = TestNode::start().await;
+    let token =
+        |text: &str| messages::BrokerCredentials { token: text.into(), ..Default::default() };
+    let with_ca = |url: &str| PutDestinationRequest {
+        tls: Some(messages::BrokerTls { ca: "swordfish".into(), ..Default::default() }),
+        ..put_request(url, &[])
+    };
+    let nkey = messages::BrokerCredentials { nkey: "swordfish".into(), ..Default::default() };
+    let both = messages::BrokerCredentials { token: "t".into(), ..login("") };
+    let no_user = messages::BrokerCredentials { username: String::new(), ..login("") };
+    for (request, expected) in [
+        (put_request("kafka://h", &[]), "url: must end in /TOPIC"),
+        (put_broker(URL, login("")), "credentials: applies only to brokers"),
+        (put_broker("kafka://h/t", login("gssapi")), "credentials.mechanism: must be"),
+        (put_broker("nats://h/s", login("scram-sha-512")), "SCRAM applies only to Kafka"),
+        (put_broker("kafka://h/t", token("t")), "apply only to NATS"),
+        (put_broker("nats://h/s", token("boomerang-sealed:x")), "must not start with"),
+        (put_broker("nats://h/s", token("a\r\nPUB")), "control characters"),
+        (put_broker("nats://h/s", token(&"t".repeat(5_000))), "the limit is 4096"),
+        (put_broker("nats://h/s", nkey), "credentials.nkey: "),
+        (put_broker("nats://h/s", both), "only one of"),
+        (put_broker("nats://h/s", no_user), "must be given together"),
+        (with_ca("nats://h/s"), "tls: applies only if"),
+        (with_ca("nats+tls://h/s"), "tls.ca: must be"),
+        (with_credentials(put_request("nats://h/s", &[]), "k"), "applies only to http"),
+    ] {
+        let problem = fixture.expect_rejection(&fixture.admin(), request).await;
+        assert_problem(expected, &problem, Code::InvalidRequest, expected);
+        assert!(!problem.text.contains("swordfish"), "{}", problem.text);
+    }
+    let inline = proto::Task { dlq: dlq("kafka://h/t"), ..local_task() };
+    let problem = fixture.expect_rejection(&fixture.client(), inline).await;
+    assert_problem("inline", &problem, Code::InvalidRequest, "create a destination");
+}
+
+#[tokio::test(start_paused = true)]
+async fn delivery_id_is_shared_only_by_attempts() {
+    let fixture = start_node().await;
+    fixture.set_receiver_behavior(crate::test_util::ReceiverBehavior::Reject);
+    let retry = proto::RetryPolicy { max_attempts: 2, interval_ms: 1_000, ..Default::default() };
+    let request = proto::Task { retry: Some(retry), ..task("destination://crm") };
+    fixture.call(&fixture.client(), request).await.unwrap();
+    let id_of_attempt = async |number: u64| {
+        fixture.wait_for_attempts(number).await;
+        fixture.last_delivery_id().unwrap()
+    };
+    let first = id_of_attempt(1).await;
+    assert_eq!(id_of_attempt(2).await, first);
+    let dead_letter = fixture
+        .wait_until("the task should fail", async || fixture.dead_letters().await.pop())
+        .await;
+    let dead_letter_ids = vec![dead_letter.dead_letter_id];
+    let replay = proto::ReplayDeadLettersRequest { dead_letter_ids, ..Default::default() };
+    fixture.call(&fixture.client(), replay).await.unwrap();
+    assert_ne!(id_of_attempt(3).await, first, "a broker would discard the replay");
 }

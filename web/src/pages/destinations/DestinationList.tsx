@@ -11,7 +11,7 @@ import { PAGE_SIZE, Pager } from "../../ui/PagedTable";
 import { QueryView } from "../../ui/QueryView";
 import { Table } from "../../ui/Table";
 import { ConfirmButton, DialogButton, PauseResumeButton } from "../../ui/buttons";
-import { DestinationForm, RotateSecrets } from "./forms";
+import { DestinationForm, isBroker, RotateSecrets } from "./forms";
 
 const lines = (...texts: (string | 0)[]) => texts.map((text, index) => text !== 0 && <div key={index}>{text}</div>);
 
@@ -65,9 +65,13 @@ export function DestinationList() {
               ],
               [
                 t.destinations.credentials,
-                ({ secret_count, header_names }) => (
+                ({ secret_count, header_names, credential_names = [] }) => (
                   <div className="wrap">
-                    {lines(secret_count && t.destinations.secretCount(secret_count), ...header_names)}
+                    {lines(
+                      secret_count && t.destinations.secretCount(secret_count),
+                      ...header_names,
+                      ...credential_names,
+                    )}
                   </div>
                 ),
                 2.4,
@@ -103,7 +107,9 @@ function Actions({ destination }: { destination: Api["Destination"] }) {
       {usePermissions().administer && (
         <>
           <DialogButton label={t.edit} dialog={<DestinationForm destination={destination} />} />
-          <DialogButton label={t.destinations.rotateSecrets} dialog={<RotateSecrets name={name} />} />
+          {!isBroker(destination.url) && (
+            <DialogButton label={t.destinations.rotateSecrets} dialog={<RotateSecrets name={name} />} />
+          )}
           <ConfirmButton danger label={t.delete} question={t.destinations.deleteQuestion(name)} run={remove} />
         </>
       )}

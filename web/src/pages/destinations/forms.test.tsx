@@ -15,6 +15,16 @@ test("an edit keeps the credentials and can remove a limit", async () => {
   expect(requests[0]!.body).toEqual({ ...SETTINGS, rate_limit: undefined });
 });
 
+test("a broker's URL offers credentials, and untouched TLS settings are kept", async () => {
+  const requests = mockServer({ "PUT v1/destinations/crm": () => CRM });
+  renderWithSession(<DestinationForm destination={{ ...CRM, credential_names: ["tls.ca"] }} />);
+  fillField("URL", "nats+tls://h/orders");
+  fillField("Token", "t");
+  await clickButton("Edit");
+  await screen.findByText("Saved.");
+  expect(requests[0]!.body).toEqual({ ...SETTINGS, url: "nats+tls://h/orders", credentials: { token: "t" } });
+});
+
 test("rotating secrets keeps the current settings", async () => {
   const requests = mockServer({ "GET v1/destinations/crm": () => CRM, "PUT v1/destinations/crm": () => CRM });
   renderWithSession(<RotateSecrets name="crm" />);

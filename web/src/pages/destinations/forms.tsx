@@ -7,9 +7,51 @@ import { FormValues } from "../../lib/formValues";
 import { t } from "../../texts";
 import { FormDialog } from "../../ui/FormDialog";
 import { headersChanged, HeadersField, MethodField } from "../../ui/callback";
-import { Field, NumberField } from "../../ui/fields";
+import { Checkbox, Field, NumberField, TextArea } from "../../ui/fields";
+
+export const isBroker = (url: string) => /^((nats|kafka)(\+tls)?|amqps?):\/\//.test(url);
+
+/** Returns `undefined` to keep what is stored, unless a field is filled or removal is checked. */
+function brokerSection(values: FormValues, section: string, names: string[]) {
+  const filled = names.filter((name) => values.text(`${section}.${name}`));
+  if (filled.length === 0 && !values.checked(`${section}.remove`)) return undefined;
+  return Object.fromEntries(filled.map((name) => [name, values.raw(`${section}.${name}`)]));
+}
+
+function BrokerFields({ url, stored = [] }: { url: string; stored?: string[] }) {
+  const texts = t.destinations.broker;
+  const hasStored = (isTls: boolean) => stored.some((name) => name.startsWith("tls.") === isTls);
+  return (
+    <>
+      {stored.length > 0 && <p>{texts.storedHint(stored)}</p>}
+      <div className="fields">
+        <Field label={texts.username} name="credentials.username" />
+        <Field label={texts.password} name="credentials.password" type="password" autoComplete="new-password" />
+        {url.startsWith("kafka") && (
+          <Field label={texts.mechanism} name="credentials.mechanism" hint={texts.mechanismHint} />
+        )}
+      </div>
+      {url.startsWith("nats") && (
+        <>
+          <Field label={texts.token} name="credentials.token" />
+          <TextArea label={texts.nkey} name="credentials.nkey" rows={2} />
+        </>
+      )}
+      {hasStored(false) && <Checkbox label={texts.removeCredentials} name="credentials.remove" />}
+      {/^(\w+\+tls|amqps):/.test(url) && (
+        <>
+          <TextArea label={texts.ca} name="tls.ca" rows={2} hint={texts.caHint} />
+          <TextArea label={texts.cert} name="tls.cert" rows={2} />
+          <TextArea label={texts.key} name="tls.key" rows={2} />
+        </>
+      )}
+      {hasStored(true) && <Checkbox label={texts.removeTls} name="tls.remove" />}
+    </>
+  );
+}
 
 export function DestinationForm({ destination }: { destination?: Api["Destination"] }) {
+  const [url, setUrl] = useState(destination?.url ?? "");
   async function submit(values: FormValues) {
     const name = values.raw("name").trim();
     if (!destination) await assertNameUnused(name, call("get /v1/destinations/{name}", { name }));
@@ -24,6 +66,8 @@ export function DestinationForm({ destination }: { destination?: Api["Destinatio
         // The server keeps omitted credentials, and resets other omitted settings.
         secrets: secret ? [secret] : undefined,
         headers: headersChanged(values, "headers", destination?.header_names) ? values.headers("headers") : undefined,
+        credentials: brokerSection(values, "credentials", ["username", "password", "mechanism", "token", "nkey"]),
+        tls: brokerSection(values, "tls", ["ca", "cert", "key"]),
         rate_limit: values.number("rate_limit"),
         rate_period: values.text("rate_period"),
         concurrency: values.number("concurrency"),
@@ -36,21 +80,27 @@ export function DestinationForm({ destination }: { destination?: Api["Destinatio
     <FormDialog title={destination ? t.edit : t.createDestination} submit={submit}>
       <div className="fields">
         <Field label={t.name} name="name" initial={destination?.name} readOnly={Boolean(destination)} required />
-        <MethodField name="method" initial={destination?.method} />
+        {!isBroker(url) && <MethodField name="method" initial={destination?.method} />}
       </div>
       <Field
         label={t.destinations.url}
         name="url"
         initial={destination?.url}
-        hint={destination && t.destinations.urlHint}
+        hint={destination ? t.destinations.urlHint : t.destinations.newUrlHint}
+        onChange={(event) => setUrl(event.target.value.trim())}
         required
       />
+      {(isBroker(url) || destination?.credential_names) && (
+        <BrokerFields url={url} stored={destination?.credential_names} />
+      )}
       <HeadersField name="headers" stored={destination?.header_names} />
-      <Field
-        label={t.signingSecret}
-        name="secrets"
-        hint={destination?.secret_count ? t.destinations.keepSecretsHint : undefined}
-      />
+      {!isBroker(url) && (
+        <Field
+          label={t.signingSecret}
+          name="secrets"
+          hint={destination?.secret_count ? t.destinations.keepSecretsHint : undefined}
+        />
+      )}
       <div className="fields">
         <NumberField
           label={t.rateLimit}
