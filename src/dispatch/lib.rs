@@ -36,6 +36,7 @@ mod dispatcher;
 mod driver;
 pub mod failure_log;
 mod fair_queue;
+mod feed;
 pub mod flags;
 mod held;
 mod history;

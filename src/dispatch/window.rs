@@ -36,7 +36,7 @@ use tokio::task::JoinSet;
 use crate::fair_queue::Timer;
 use crate::leader_state::{LeaderState, WindowBound, WindowSignals};
 use crate::limits::unparker;
-use crate::{DispatchDeps, calendar_review, dispatcher, retention};
+use crate::{DispatchDeps, calendar_review, dispatcher, feed, retention};
 
 /// Number of rows read and loaded into the wheel at a time. Loading this many holds the shard lock
 /// for well under a millisecond.
@@ -182,6 +182,7 @@ async fn lead(group: &Group, term: u64, server: &mut ServerMetrics, deps: &Arc<D
         Err(error) = Box::pin(calendar_review::run(group.id, deps)) => deps.groups.fail(&error.to_string()),
         Err(error) = unparker::find_backlogs(group.id, term, deps) => deps.groups.fail(&error.to_string()),
         Err(error) = retention::run(group.id, deps) => deps.groups.fail(&error.to_string()),
+        Err(error) = Box::pin(feed::run(group.id, deps)) => deps.groups.fail(&error.to_string()),
         Err(error) = dispatcher::redeliver_inherited(group.id, term, deps) => deps.groups.fail(&error.to_string()),
     }
 }

@@ -143,6 +143,10 @@ faults! {
     CompensateForward = "compensate-forward",
     /// Retrying a workflow run does not repeat the steps that were compensated (`src/shard`).
     KeepCompensated = "keep-compensated",
+    /// The history feed reuses the IDs of records that a restore has lost (`src/shard`).
+    ReuseFeedPositions = "reuse-feed-positions",
+    /// The history feed reports no gap for records that expired unread (`src/shard`).
+    HideExpiredRecords = "hide-expired-records",
 }
 
 #[cfg(not(any(test, feature = "fault-injection")))]

@@ -146,7 +146,9 @@ fn ownership_change(mut request: Request) -> Option<Request> {
                 rows.clear();
             }
             MigrationStep::Release { .. } | MigrationStep::Acquire { .. } => {}
-            MigrationStep::Probe | MigrationStep::Clear { .. } => return None,
+            MigrationStep::Probe
+            | MigrationStep::Clear { .. }
+            | MigrationStep::ConfigureFeeds(_) => return None,
         },
         _ => return None,
     }

@@ -238,7 +238,7 @@ mod tests {
             name: "default".into(),
             note: String::new(),
             notices: Some(notices),
-            retry: None,
+            ..Default::default()
         };
         fixture.call(&fixture.admin(), request).await.unwrap();
         let dead_letter_id = fixture.create_dead_letter().await;

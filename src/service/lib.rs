@@ -9,8 +9,8 @@
 //! 4. [`node`]: access to replicated state
 //! 5. [`routing`]: gets a request to the leader; then [`references`]: checks callback targets
 //! 6. The features: [`audit`], [`login`], [`quotas`], [`jobs`], [`workflows`], [`targets`],
-//!    [`admin`], [`tasks`], [`schedules`], [`dead_letters`], [`events`], [`bulk`], [`alerts`],
-//!    [`backup`], [`grants`], [`metrics`]
+//!    [`feed`], [`admin`], [`tasks`], [`schedules`], [`dead_letters`], [`events`], [`bulk`],
+//!    [`alerts`], [`backup`], [`grants`], [`metrics`]
 //! 7. The entry points ([`Service`], its request dispatcher [`api`], and [`peer`]), their tracing
 //!    ([`spans`]) and the settings ([`flags`])
 //!
@@ -26,6 +26,7 @@ mod backup;
 mod bulk;
 mod dead_letters;
 mod events;
+mod feed;
 pub mod flags;
 mod grants;
 pub mod jobs;

@@ -40,6 +40,7 @@ impl Shard<'_, '_> {
             }
             AdminAction::Calendar(action) => self.change_calendar(action)?,
             AdminAction::Destination(change) => self.change_destination(*change)?,
+            AdminAction::PutFeed(namespace, limits) => self.put_feed_setting(namespace, limits)?,
             AdminAction::SetShardCount(shards, initial_shards) => {
                 self.set_shard_count(shards, initial_shards)?
             }

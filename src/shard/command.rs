@@ -4,6 +4,7 @@
 
 use boomerang_schema::codec::stored;
 use boomerang_schema::format::{Format, TestField};
+use boomerang_schema::rows::feed::FeedLimits;
 use boomerang_schema::rows::restore::Resume;
 use boomerang_schema::rows::{
     ApiKeyRow, Applied, AuditRow, BulkProgress, BulkSpec, NamespaceRetry, RequestHash, Schedule,
@@ -19,6 +20,7 @@ use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 
 use crate::destinations::DestinationChange;
+use crate::feed::FeedRequest;
 use crate::jobs::{WorkReply, WorkRequest};
 use crate::parking::ParkingRequest;
 use crate::plan::{CalendarChange, NewTimetable, Plan, Review};
@@ -118,6 +120,7 @@ pub enum Request {
     /// it instead of delivering the task.
     SettleOverdue(TaskId),
     Parking(Box<ParkingRequest>),
+    Feed(Box<FeedRequest>),
 }
 
 /// Raises the fencing terms and the dispatch watermark as a restore does, for a shard that may have
@@ -464,6 +467,8 @@ pub enum AdminAction {
     PutRetryDefaults(NamespaceName, NamespaceRetry),
     Calendar(CalendarChange),
     Destination(Box<DestinationChange>),
+    /// Enables a namespace's history feed or changes its limits. `None` disables it.
+    PutFeed(NamespaceId, Option<FeedLimits>),
 }
 
 /// The authentication activity that a node has buffered since its last report, and the audit log

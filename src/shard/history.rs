@@ -75,7 +75,7 @@ impl Shard<'_, '_> {
         dispatched_ms: InstantMs,
         failure: Option<Failure>,
     ) {
-        let (delivered_id, occurrence) = delivered_as(id, task, cursor.occurrence);
+        let (_, occurrence) = delivered_as(id, task, cursor.occurrence);
         let row = HistoryRow {
             owner: task.owner,
             ended,
@@ -88,7 +88,7 @@ impl Shard<'_, '_> {
             failed_attempts: cursor.failed_attempts.clone(),
             finished: None,
         };
-        self.push_history(delivered_id, occurrence, row);
+        self.end_occurrences(id, task, occurrence, row);
     }
 
     /// Marks a task that is being removed as finished, with the outcome that was just recorded for
@@ -177,10 +177,23 @@ impl Shard<'_, '_> {
     ) {
         self.meta.missed = self.meta.missed.saturating_add(count);
         let row = unattempted(task.owner, outcome, count, occurrence_due(task, first));
-        self.push_history(id, first, row);
+        self.end_occurrences(id, task, first, row);
     }
 
-    pub(crate) fn push_history(&mut self, id: TaskId, occurrence: u64, row: HistoryRow) {
+    /// Adds the outcome of occurrences to the history feed and to the task history. `id` is the
+    /// task's own ID, and `occurrence` is the number that the receiver sees.
+    pub(crate) fn end_occurrences(
+        &mut self,
+        id: TaskId,
+        task: &TaskRow,
+        occurrence: u64,
+        row: HistoryRow,
+    ) {
+        self.feed_occurrences(id, task, occurrence, &row);
+        self.push_history(delivered_as(id, task, occurrence).0, occurrence, row);
+    }
+
+    fn push_history(&mut self, id: TaskId, occurrence: u64, row: HistoryRow) {
         if self.history_per_client_max > 0 {
             let id = HistoryId { task: id, occurrence, ended_ms: self.meta.now_ms };
             self.history.entry(row.owner).or_default().push((id, row));

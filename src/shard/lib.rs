@@ -46,6 +46,7 @@ mod command;
 mod dead_letters;
 mod destinations;
 mod edit;
+pub mod feed;
 mod history;
 pub mod jobs;
 mod labels;
@@ -226,12 +227,14 @@ pub fn apply(
     let owned = rows.get(&Key::owned(group))?;
     let (payloads, usage, history) = (PayloadChanges::default(), Usage::new(), BTreeMap::new());
     let labels = LabelChanges::new();
+    let feed_records = feed::enabled_feeds(group, rows, meta)?;
     let mut shard = Shard {
         group,
         rows,
         meta,
         history_per_client_max,
         history,
+        feed_records,
         owned,
         policies,
         policy_changes,
@@ -265,6 +268,7 @@ pub fn apply(
     shard.store_usage();
     shard.store_labels()?;
     shard.store_history()?;
+    shard.store_feed_records()?;
     shard.store_expiries();
     shard.store_senders();
     shard.store_partitions();
@@ -284,6 +288,7 @@ struct Shard<'a, 'b> {
     history_per_client_max: u64,
     /// History rows of the occurrences that ended in this batch.
     history: BTreeMap<Owner, Vec<(HistoryId, HistoryRow)>>,
+    feed_records: feed::PendingRecords,
     /// The slots that the shard owns. `None` if it still has its initial slots.
     owned: Option<OwnedRow>,
     /// The batch's policies, plus those that its requests create or import.
@@ -377,6 +382,7 @@ impl Shard<'_, '_> {
                 self.meta.due_index_start.apply_probe(probes, first_ms, unparked_ms);
                 Ok(Reply::Stored)
             }
+            Request::Feed(request) => self.apply_feed_request(*request),
             Request::Replan(id) => self.replan(id),
             Request::Parking(request) => self.apply_parking_request(*request),
             Request::RewindClock(rewind) => self.rewind_clock(rewind),

@@ -82,6 +82,7 @@ fn decode<T: Stored>(value: Option<Vec<u8>>) -> Result<Option<T>, StoreError> {
 /// entries were lost.
 fn fence_off(meta: &mut ShardMetaRow, owned: &mut OwnedRow, now_ms: InstantMs) {
     meta.watermark_ms = meta.watermark_ms.max(now_ms);
+    meta.rollback_ms = now_ms;
     if !Fault::KeepRestoredFence.is_on() {
         owned.fence_base = owned.fence_base.max(now_ms);
     }
@@ -157,6 +158,7 @@ impl Shard<'_, '_> {
         let RaiseFence { now_ms, initial_shards } = command;
         if self.group == GroupId::SYSTEM {
             self.skip_owner_numbers()?;
+            self.skip_feed_versions()?;
         } else {
             let mut owned = owned_slots(self.owned.clone(), self.group, initial_shards);
             fence_off(self.meta, &mut owned, now_ms);

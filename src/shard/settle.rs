@@ -49,6 +49,7 @@ impl Shard<'_, '_> {
         // queue. The stored cursor does not count them.
         let reported_cursor =
             CursorRow { attempt: attempt.saturating_add(job_retries), ..cursor.clone() };
+        self.feed_task_attempt(id, &task, &reported_cursor, &outcome, dispatched_ms);
         if self.settle_step(id, &task, &cursor, &outcome, reported_cursor.attempt)? {
             return Ok(Reply::Settled);
         }
@@ -225,6 +226,7 @@ impl Shard<'_, '_> {
         self.rows.put(Key::dead_letter(self.group, dead_letter_id), &row);
         self.rows.put(Key::client_dead_letter(self.group, task.owner, dead_letter_id), &());
         self.meta.dead_letters += 1;
+        self.feed_dead_letter(id, task, cursor, &failure, dead_letter_id.died_ms);
         if let Some(policy) = copy.filter(|_| row.has_pending_copy()) {
             let copy_of =
                 CopyOf { dead_letter_id, occurrence, due_ms, attempts: cursor.attempt, failure };

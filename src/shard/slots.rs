@@ -27,6 +27,7 @@ use boomerang_faults::Fault;
 use boomerang_schema::keys::jobs::WorkKey;
 use boomerang_schema::keys::workflows::{RunKey, RunRowKind};
 use boomerang_schema::keys::{Key, Parsed, parse_state};
+use boomerang_schema::rows::feed::FeedSettingsRow;
 use boomerang_schema::rows::restore::RestoreState;
 use boomerang_schema::rows::workflows::RunRow;
 use boomerang_schema::rows::{DedupRow, DueIndexRow, MigrationRow, OwnedRow, SlotsRow, TaskRow};
@@ -66,6 +67,9 @@ pub enum MigrationStep {
     /// Deletes migrated rows from the source shard. The row keys omit their prefix, the Raft
     /// group's ID.
     Clear { keys: Vec<Bytes> },
+    /// Gives the target shard the history feed settings before it acquires the slots, because it
+    /// may have been added after they last changed.
+    ConfigureFeeds(FeedSettingsRow),
 }
 
 /// How far the source shard's time, dispatch watermark and fencing tokens had advanced when it
@@ -147,6 +151,7 @@ fn slots_of(request: &Request) -> [Option<Slot>; 3] {
         | Request::Bulk(..)
         | Request::Review(_)
         | Request::Parking(_)
+        | Request::Feed(_)
         | Request::Prune(_)
         | Request::DigestMarker(_)
         | Request::Expire(_)
@@ -186,6 +191,7 @@ impl Shard<'_, '_> {
         let is_finished = number <= owned.last_migration;
         match step {
             MigrationStep::Probe => return Ok(Reply::Stored),
+            MigrationStep::ConfigureFeeds(settings) => self.configure_feeds(settings)?,
             MigrationStep::Release { slots, term } => {
                 if !is_finished {
                     owned.slots.remove(&slots);

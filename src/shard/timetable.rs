@@ -143,7 +143,7 @@ impl Shard<'_, '_> {
             ..TimetableHistory::default()
         });
         let row = HistoryRow { timing, ..unattempted(task.owner, ended, count, due_ms) };
-        self.push_history(id, occurrence, row);
+        self.end_occurrences(id, task, occurrence, row);
         if reason != Reason::Paused {
             self.emit_missed(id, task, occurrence, due_ms, count);
         }
@@ -222,8 +222,9 @@ impl Shard<'_, '_> {
             return Ok(Reply::Stale);
         }
         if let Some(due_ms) = started_due_ms {
-            self.push_history(
+            self.end_occurrences(
                 id,
+                &task,
                 cursor.occurrence,
                 superseded(&task, &cursor, timing, due_ms, maybe_in_flight),
             );
@@ -346,8 +347,9 @@ impl Shard<'_, '_> {
             let maybe_in_flight = self.is_covered_by_watermark(&cursor);
             started.extend(timing.supersedes.iter().copied().filter(|_| cursor.attempt == 1));
             started.extend(maybe_in_flight.then_some((id, occurrence, cursor.attempt)));
-            self.push_history(
-                parent,
+            self.end_occurrences(
+                id,
+                &task,
                 occurrence,
                 superseded(&task, &cursor, timing, due_ms, maybe_in_flight),
             );

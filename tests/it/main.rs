@@ -24,6 +24,7 @@ mod dispatch;
 mod doctor;
 mod etcd_access;
 mod faktory;
+mod feed;
 mod full_disk;
 mod guides;
 mod health;

@@ -27,7 +27,7 @@ fn task_due_in_an_hour(number: usize) -> Registration {
     }
 }
 
-async fn admin(node: &NodeProcess) -> Client {
+pub async fn admin(node: &NodeProcess) -> Client {
     let (client_id, password) = ("admin".parse().unwrap(), ADMIN_PASSWORD.to_owned());
     let credentials = Credentials::Password { client_id, password };
     // The callback is never used, because no task becomes due during the test.

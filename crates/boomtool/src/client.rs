@@ -9,6 +9,7 @@ use serde_json::{Value, json};
 use super::args::client::{
     AuditArgs, ClientAdd, ClientCommand, NamespaceCommand, RemovedTasksArg, WorkKind,
 };
+use super::args::millis;
 use super::display::{due_text, retry_text};
 use super::output::{merged, note, progress};
 use super::{Context, ToolError};
@@ -20,7 +21,7 @@ use boomerang_model::auth as model;
 use boomerang_model::times::Instant;
 use boomerang_task::{ClientId, ClientNumber, Invalid, Role, RoleScope, ScopedRole};
 use boomerang_wire::convert::retry_to;
-use boomerang_wire::proto::{NamespaceRequest, Status};
+use boomerang_wire::proto::{FeedSettings, NamespaceRequest, Status};
 
 /// Limits how much is read if a large file is piped in by mistake.
 const PASSWORD_BYTES_MAX: u64 = 4096;
@@ -183,13 +184,31 @@ pub(super) async fn run_namespace(
 ) -> Result<(), ToolError> {
     let client = context.connect().await?;
     match command {
-        NamespaceCommand::Add { name, note, notices, no_notices } => {
+        NamespaceCommand::Add {
+            name,
+            note,
+            notices,
+            no_notices,
+            history_feed,
+            history_feed_max_bytes,
+            no_history_feed,
+        } => {
             client.put_namespace(&name, &note).await?;
             if notices.is_some() || no_notices {
                 client.put_notices(&name, &note, notices.as_ref()).await?;
             }
-            context.release(client).await;
             let name = name.to_string();
+            if history_feed.is_some() || no_history_feed {
+                let history_feed = Some(FeedSettings {
+                    retention_ms: history_feed.map_or(0, millis),
+                    max_bytes: history_feed_max_bytes.unwrap_or(0),
+                });
+                let name = name.clone();
+                client
+                    .call(NamespaceRequest { name, note, history_feed, ..Default::default() })
+                    .await?;
+            }
+            context.release(client).await;
             context
                 .output
                 .line(|| format!("{name}  stored"), || json!({ "name": name, "result": "stored" }))
@@ -211,7 +230,7 @@ pub(super) async fn run_namespace(
             *field = policy.as_ref().map(retry_to);
             let (note, retry) = (stored.note, Some(defaults));
             client
-                .call(NamespaceRequest { name: name.clone(), note, notices: None, retry })
+                .call(NamespaceRequest { name: name.clone(), note, retry, ..Default::default() })
                 .await?;
             context.release(client).await;
             let text = policy.as_ref().map_or("the server's default".into(), retry_text);
@@ -382,6 +401,28 @@ mod tests {
         });
         let line = format!("namespace retry shop jobs --attempts 1 --addr {address}");
         assert_eq!(boomtool(&line).await.0, "shop  one attempt\n");
+    }
+
+    #[tokio::test]
+    async fn namespace_add_sets_the_history_feed() {
+        for (flags, retention_ms, max_bytes) in [
+            ("--history-feed 1h --history-feed-max-bytes 1MiB", 3_600_000, 1 << 20),
+            ("--no-history-feed", 0, 0),
+        ] {
+            let fake = FakeNode::start().await;
+            let address = fake.address();
+            let (sender, received) = std::sync::mpsc::channel();
+            fake.serve(move |request| {
+                if let Payload::NamespaceRequest(request) = request {
+                    sender.send(request.history_feed).unwrap();
+                }
+                Payload::NamespaceResponse(Default::default())
+            });
+            let line = format!("namespace add shop {flags} --addr {address}");
+            assert_eq!(boomtool(&line).await.0, "shop  stored\n");
+            let settings: Vec<FeedSettings> = received.try_iter().flatten().collect();
+            assert_eq!(settings, [FeedSettings { retention_ms, max_bytes }], "{flags}");
+        }
     }
 
     #[test]

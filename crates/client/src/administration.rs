@@ -229,7 +229,7 @@ impl Client {
         let notices =
             Some(proto::Notices { callback: callback.map(convert::callback_to), retry: None });
         let (name, note) = (name.to_string(), note.to_owned());
-        self.call(NamespaceRequest { name, note, notices, retry: None }).await.map(drop)
+        self.call(NamespaceRequest { name, note, notices, ..Default::default() }).await.map(drop)
     }
 
     /// Replaces the quota of a client in the caller's namespace. If `client_id` is `None`, replaces

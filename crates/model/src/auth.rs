@@ -9,6 +9,7 @@ use boomerang_wire::proto::{
 use serde::{Deserialize, Serialize};
 use utoipa::{IntoParams, ToSchema};
 
+use crate::feed::FeedSettings;
 use crate::json::{object, optional_object};
 use crate::tasks::policy::{Callback, CallbackDetails, Retry, dlq_policy};
 use crate::times::{Instant, Span};
@@ -278,6 +279,9 @@ pub struct Namespace {
     #[serde(skip_serializing_if = "Option::is_none")]
     pub notices: Option<NoticeDetails>,
     pub retry: RetryDefaults,
+    /// Absent if the history feed is disabled
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub history_feed: Option<FeedSettings>,
 }
 
 impl From<NamespaceDetails> for Namespace {
@@ -288,6 +292,7 @@ impl From<NamespaceDetails> for Namespace {
             since: Instant(namespace.since_ms),
             roles: namespace.roles,
             retry: RetryDefaults::from_message(&namespace.retry.unwrap_or_default()),
+            history_feed: namespace.history_feed.map(FeedSettings::from_message),
             notices: namespace.notices.map(|notices| NoticeDetails {
                 callback: notices.callback.as_ref().map(CallbackDetails::from_message),
                 retry: notices.retry.as_ref().map(Retry::from_message),
@@ -316,6 +321,10 @@ pub struct NewNamespace {
     /// Replaces both default retry policies. Omit to keep the current ones
     #[serde(default, deserialize_with = "optional_object")]
     pub retry: Option<RetryDefaults>,
+    /// Enables the history feed or changes its limits. Omit to keep the current setting; `{}`
+    /// disables the feed
+    #[serde(default, deserialize_with = "optional_object")]
+    pub history_feed: Option<FeedSettings>,
 }
 
 impl NewNamespace {
@@ -326,6 +335,7 @@ impl NewNamespace {
             note: self.note,
             notices: notices.map_err(|error| error.within("notices"))?,
             retry: self.retry.map(RetryDefaults::into_message).transpose()?,
+            history_feed: self.history_feed.map(FeedSettings::into_message),
         })
     }
 }

@@ -10,6 +10,7 @@ pub mod dead_letters;
 pub mod destinations;
 pub mod error;
 pub mod events;
+pub mod feed;
 pub mod jobs;
 pub mod json;
 pub mod quotas;

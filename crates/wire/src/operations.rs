@@ -105,6 +105,8 @@ macro_rules! for_each_operation {
             UpgradeRequest: UpgradeRequest => UpgradeResponse, idempotent, Steer, |_, _| Target::SYSTEM_WRITE;
             BackupRequest: BackupRequest => BackupResponse, backup_effect, Steer, |_, _| Target::Any;
             ListAuditRequest: ListAuditRequest => ListAuditResponse, read_only, Administer, |_, _| Target::SYSTEM_READ;
+            ReadFeedRequest: ReadFeedRequest => ReadFeedResponse, read_only, See, |_, _| Target::Any;
+            ShardFeedRequest: ShardFeedRequest => ShardFeedResponse, idempotent, Internal, |request, _| Target::for_shard_feed(request);
             SubmitJobsRequest: SubmitJobsRequest => SubmitJobsResponse, submit_effect, Register, |_, _| Target::Any;
             GetJobRequest: GetJobRequest => GetJobResponse, read_only, See, |request, context| context.job(&request.job_id, Access::Read);
             ListJobsRequest: ListJobsRequest => ListJobsResponse, read_only, Connect, |_, _| Target::Page;

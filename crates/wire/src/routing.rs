@@ -76,6 +76,11 @@ impl Target {
         }
     }
 
+    pub(crate) fn for_shard_feed(request: &proto::ShardFeedRequest) -> Self {
+        u16::try_from(request.group)
+            .map_or(Self::Any, |group| Self::Leader(GroupId(group), Access::Read))
+    }
+
     pub(crate) fn for_cancellations(batch: &proto::CancellationBatch) -> Self {
         if (1..=CANCELLATIONS_MAX).contains(&batch.task_ids.len()) {
             Self::Cancellations

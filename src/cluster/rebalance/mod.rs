@@ -26,7 +26,7 @@ use boomerang_schema::rows::SlotsRow;
 use boomerang_shard::{MapStep, Reply, Request, SlotMapUpdate};
 use boomerang_task::{GroupId, SlotMove, SlotSet};
 use leaders::ClusterMigrator;
-use steps::{clear_source, probe_target, transfer_slots};
+use steps::{clear_source, configure_target, probe_target, transfer_slots};
 use tokio::time::{Instant, timeout};
 
 /// How often to check for work. A slot map change also triggers a check.
@@ -103,6 +103,13 @@ async fn advance(migrator: &ClusterMigrator) -> Result<bool, String> {
         Some(migration) => {
             let SlotMove { ref slots, from, to } = migration.slot_move;
             if !migration.transferred {
+                // This read includes every change before the migration began. A later change is
+                // sent to the target shard directly.
+                let feeds = get_row(&local.store, &Key::feed_settings(GroupId::SYSTEM));
+                if let Some(feeds) = feeds.map_err(|error| error.to_string())? {
+                    configure_target(migrator, row.last_migration, initial_shards, to, feeds)
+                        .await?;
+                }
                 transfer_slots(migrator, row.last_migration, initial_shards, &migration.slot_move)
                     .await?;
                 if record(MapStep::Commit(row.last_migration)).await? != Reply::Stored {

@@ -1,7 +1,8 @@
 //! The sequence of steps in one slot migration. See `shard::slots`. Every step is idempotent.
 
+use boomerang_schema::rows::feed::FeedSettingsRow;
 use boomerang_shard::{Migration, MigrationStep, MigrationWatermarks};
-use boomerang_task::{GroupId, Policy, SlotMove, SlotSet};
+use boomerang_task::{GroupId, Policy, ShardId, SlotMove, SlotSet};
 use bytes::Bytes;
 use futures::future::BoxFuture;
 
@@ -48,6 +49,19 @@ pub async fn probe_target(
 ) -> Result<(), String> {
     let probe = Migration { number: migration_id, initial_shards, step: MigrationStep::Probe };
     migrator.step(GroupId::of_shard(slot_move.to), probe).await.map(drop)
+}
+
+/// Sends the history feed settings to the target shard, which must have them before it owns slots.
+pub async fn configure_target(
+    migrator: &dyn Migrator,
+    migration_id: u64,
+    initial_shards: u16,
+    target: ShardId,
+    settings: FeedSettingsRow,
+) -> Result<(), String> {
+    let step = MigrationStep::ConfigureFeeds(settings);
+    let migration = Migration { number: migration_id, initial_shards, step };
+    migrator.step(GroupId::of_shard(target), migration).await.map(drop)
 }
 
 /// Releases the slots on the source shard and copies their rows. Returns once the target shard owns

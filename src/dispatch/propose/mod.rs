@@ -274,7 +274,7 @@ impl Proposal {
                 ),
                 DiskState::Low(_),
             ) => None,
-            (Proposal::Plain(Request::LogOut(..)), DiskState::Low(_)) => None,
+            (Proposal::Plain(Request::LogOut(..) | Request::Feed(_)), DiskState::Low(_)) => None,
             (
                 Proposal::Plain(Request::RaiseFence(_) | Request::ResumeDelivery(_)),
                 DiskState::Low(_),

@@ -13,8 +13,10 @@ use std::fmt::{self, Write as _};
 use std::io::{self, Write};
 
 use boomerang_schema::codec::Stored;
+use boomerang_schema::keys::feed::FeedKey;
 use boomerang_schema::keys::{Key, Parsed, ParsedLog, parse_log, parse_state};
 use boomerang_schema::rows::destinations::DestinationRow;
+use boomerang_schema::rows::feed::{FeedEntryRow, FeedRow, FeedSettingsRow};
 use boomerang_schema::rows::lineage::{LineageRow, MarksRow};
 use boomerang_schema::rows::logouts::LogoutsRow;
 use boomerang_schema::rows::restore::{RestoreState, Resume};
@@ -207,7 +209,7 @@ pub enum StateRow {
     Calendar(String),
     Quota(QuotaRow),
     Bulk(BulkRow),
-    /// A queue, job, worker, workflow or workflow run row, already formatted.
+    /// A queue, job, worker, workflow, workflow run or history feed row, already formatted.
     Work(String),
     LabelUse(LabelUseRow),
     NodeOpened,
@@ -255,6 +257,11 @@ pub fn decode_state(key: &Parsed, value: &[u8]) -> Result<StateRow, StoreError> 
         Parsed::Quota(_) => StateRow::Quota(read(value)?),
         Parsed::Run(key) => StateRow::Work(workflows::value_text(key, value)?),
         Parsed::Work(key) => StateRow::Work(jobs::value_text(key, value)?),
+        Parsed::Feed(key) => StateRow::Work(match key {
+            FeedKey::Settings => format!("{:?}", read::<FeedSettingsRow>(value)?),
+            FeedKey::Feed(_) => format!("{:?}", read::<FeedRow>(value)?),
+            FeedKey::Entry(..) => format!("{:?}", read::<FeedEntryRow>(value)?),
+        }),
         Parsed::Bulk(_) => StateRow::Bulk(read(value)?),
         Parsed::LabelUse(..) => StateRow::LabelUse(read(value)?),
         // Written on every start, with an empty value.
@@ -305,6 +312,9 @@ pub fn kind(key: &Parsed) -> &'static str {
         Parsed::Quota(_) => "quota",
         Parsed::Run(key) => workflows::kind(key),
         Parsed::Work(key) => jobs::kind(key),
+        Parsed::Feed(FeedKey::Settings) => "feed-settings",
+        Parsed::Feed(FeedKey::Feed(_)) => "feed",
+        Parsed::Feed(FeedKey::Entry(..)) => "feed-entry",
         Parsed::Bulk(_) => "bulk-changes",
         Parsed::ByLabel(..) => "by-label",
         Parsed::LabelUse(..) => "label-use",
@@ -359,6 +369,11 @@ fn state_key_text(key: &Parsed) -> String {
         }
         Parsed::Calendar(key) => calendar::key_text(key),
         Parsed::Destination(namespace, name) => format!("{kind} {name} namespace={}", namespace.0),
+        Parsed::Feed(FeedKey::Settings) => kind.to_owned(),
+        Parsed::Feed(FeedKey::Feed(namespace)) => format!("{kind} namespace={}", namespace.0),
+        Parsed::Feed(FeedKey::Entry(namespace, position)) => {
+            format!("{kind} namespace={} {}-{}", namespace.0, position.epoch, position.number)
+        }
         Parsed::Audit(number) => format!("{kind} {number}"),
         Parsed::Payload(PayloadId { task, version })
         | Parsed::PayloadUses(PayloadId { task, version }) => {
@@ -805,6 +820,8 @@ fn shard_meta_text(row: ShardMetaRow) -> String {
         due_index_start,
         restore,
         active_runs,
+        has_feeds: _,
+        rollback_ms: _,
         test_field: _,
     } = row;
     let restore = restore.map_or_else(String::new, |restore| {

@@ -152,6 +152,7 @@ fn key_refers_to(key: &Parsed, id: TaskId) -> bool {
         | Parsed::HistoryUse(_)
         | Parsed::Quota(_)
         | Parsed::Bulk(_)
+        | Parsed::Feed(_)
         | Parsed::LabelUse(..)
         | Parsed::NodeOpened => false,
         Parsed::Run(key) => key.run() == Some(id),
@@ -235,6 +236,7 @@ fn referenced_tasks(request: &Request) -> Vec<TaskId> {
         | Request::LogOut(..)
         | Request::AuditBatch(_)
         | Request::Bulk(..)
+        | Request::Feed(_)
         | Request::Prune(_)
         | Request::DigestMarker(_)
         | Request::Migration(_)
@@ -266,6 +268,7 @@ fn request_name(request: &Request) -> &'static str {
         Request::Work(_) => "job",
         Request::Bulk(..) => "bulk",
         Request::Prune(_) => "prune",
+        Request::Feed(_) => "history feed",
         Request::DigestMarker(_) => "digest marker",
         Request::Review(_) => "review",
         Request::Run(_) => "workflow",

@@ -42,6 +42,7 @@
 //!      95 to 96               keys and waiting steps of runs: see workflows.rs
 //!     100 destination         namespace:u32 name   (system shard only)
 //!     105 and 106             parked tasks, rate limit grants: see parking.rs
+//!     110 to 112              history feed: see feed.rs
 //!
 //!   log: group:u16 kind:u8 [index:u64]
 //!
@@ -57,6 +58,7 @@
 //! meaning of a key.
 
 pub mod calendar;
+pub mod feed;
 pub mod jobs;
 pub mod parking;
 pub mod workflows;
@@ -68,6 +70,7 @@ use boomerang_task::{
     NamespaceName, Owner, PolicyId, Slot, TaskId,
 };
 use calendar::{CalendarKey, CalendarPrefix};
+use feed::FeedKey;
 use jobs::{WorkKey, WorkPrefix};
 use parking::DestinationId;
 use workflows::{RunKey, RunPrefix, RunRowKind, StepRef};
@@ -119,7 +122,7 @@ pub const PREFIX_EXTRACTOR_NAME: &str = "read-alone-2";
 /// Whether rows with this key's tag are read by point lookup. All other rows are only scanned, and
 /// gain nothing from Bloom filters.
 pub fn is_point_lookup(key: &[u8]) -> bool {
-    const POINT_LOOKUP_TAGS: [u8; 21] = [
+    const POINT_LOOKUP_TAGS: [u8; 23] = [
         TASK,
         CURSOR,
         POLICY,
@@ -141,6 +144,8 @@ pub fn is_point_lookup(key: &[u8]) -> bool {
         QUOTA,
         LABEL_USE,
         BULK,
+        feed::SETTINGS,
+        feed::FEED,
     ];
     // Precomputed, because RocksDB calls this for every row that it inserts, flushes or compacts.
     static BY_TAG_BYTE: LazyLock<Vec<bool>> =
@@ -874,6 +879,7 @@ pub enum Parsed {
     Bulk(Owner),
     Run(RunKey),
     Work(WorkKey),
+    Feed(FeedKey),
     NodeOpened,
 }
 
@@ -922,6 +928,7 @@ impl Parsed {
             | Self::Logouts(_)
             | Self::Quota(_)
             | Self::Bulk(_)
+            | Self::Feed(_)
             | Self::NodeOpened => None,
         }
     }
@@ -1046,6 +1053,7 @@ pub fn parse_state(bytes: &[u8]) -> Option<(GroupId, Parsed)> {
         HISTORY_USE => {
             Parsed::HistoryUse(Owner::from_bytes(rest.split_first_chunk::<8>()?.1.try_into().ok()?))
         }
+        tag @ feed::SETTINGS..=feed::ENTRY => Parsed::Feed(FeedKey::parse(tag, rest)?),
         tag if workflows::has_tag(tag) => Parsed::Run(RunKey::parse(tag, rest)?),
         tag => Parsed::Work(WorkKey::parse(tag, rest)?),
     };
@@ -1111,7 +1119,7 @@ mod tests {
                 &[
                     1, 3, 4, 5, 6, 8, 9, 10, 14, 16, 17, 19, 20, 21, 22, 23, 24, 26, 27, 28, 29,
                     30, 31, 32, 33, 34, 35, 36, 37, 38, 39, 43, 44, 45, 46, 50, 51, 52, 53, 54, 55,
-                    56, 57, 58, 59, 60, 61, 64, 65, 66, 71, 73, 80, 81, 90, 95
+                    56, 57, 58, 59, 60, 61, 64, 65, 66, 71, 73, 80, 81, 90, 95, 110, 111
                 ][..]
             ),
             "changing the set of point-lookup tags requires a new extractor name"

@@ -3,6 +3,7 @@
 //! only at the end.
 
 pub mod destinations;
+pub mod feed;
 pub mod jobs;
 pub mod lineage;
 pub mod logouts;
@@ -682,6 +683,10 @@ pub struct ShardMetaRow {
     pub restore: Option<RestoreState>,
     /// Number of workflow runs that have started and not ended.
     pub active_runs: u64,
+    /// Whether the shard's copy of the history feed settings enables any feed.
+    pub has_feeds: bool,
+    /// When the shard was last restored from a backup or recovered from a lost quorum; 0 if never.
+    pub rollback_ms: InstantMs,
     pub test_field: TestField,
 }
 

@@ -283,6 +283,7 @@ serve! {
     put_quota: QuotaRequest => QuotaResponse;
     get_usage: UsageRequest => UsageResponse;
     list_audit: ListAuditRequest => ListAuditResponse;
+    read_feed: proto::ReadFeedRequest => proto::ReadFeedResponse;
     cluster: ClusterRequest => ClusterResponse;
     backup: proto::BackupRequest => proto::BackupResponse;
 }

@@ -14,6 +14,7 @@ mod destinations;
 mod docs;
 pub(crate) mod error;
 pub(crate) mod events;
+mod feed;
 pub(crate) mod jobs;
 pub(crate) mod json;
 pub(crate) mod long_poll;
@@ -106,6 +107,7 @@ pub(crate) struct RestState {
         (name = "workflows", description = "Named, versioned definitions of steps and their dependencies"),
         (name = "runs", description = "Executions of workflows"),
         (name = "events", description = "Recent events, as pages or as a stream"),
+        (name = "history feed", description = "A durable record of everything that finishes, for export to other systems"),
         (name = "overview", description = "Current activity and alarms"),
         (name = "session", description = "The caller's identity, and browser login"),
         (name = "access", description = "Clients, API keys, roles, namespaces, quotas and the audit log. Mostly for administrators"),
@@ -129,6 +131,7 @@ fn api_router() -> ApiRouter {
         jobs::routes,
         workflows::routes,
         events::routes,
+        feed::routes,
         auth::routes,
         quotas::routes,
         admin::routes,

@@ -6,7 +6,7 @@ use boomerang_base::blocking;
 use boomerang_task::{Role, Roles};
 use boomerang_wire::convert::{optional_retry_to, redacted_callback, retry_to};
 use boomerang_wire::proto::{
-    ListNamespacesRequest, ListNamespacesResponse, NamespaceDetails, Notices,
+    FeedSettings, ListNamespacesRequest, ListNamespacesResponse, NamespaceDetails, Notices,
 };
 
 use crate::auth::sessions::Session;
@@ -35,6 +35,7 @@ fn list(node: &Node, session: &Session) -> Result<ListNamespacesResponse, Proble
         None if namespace == caller.owner.namespace => caller.roles,
         None => caller.global_roles,
     };
+    let feeds = crate::feed::settings(node)?.feeds;
     let visible = node.directory.namespaces()?.into_iter().filter_map(|(name, row)| {
         let roles: Roles = roles_in(row.id);
         (!roles.is_empty()).then(|| NamespaceDetails {
@@ -53,6 +54,10 @@ fn list(node: &Node, session: &Session) -> Result<ListNamespacesResponse, Proble
                     callbacks: row.retry.callback.as_ref().map(retry_to),
                     jobs: row.retry.job.as_ref().map(retry_to),
                 }
+            }),
+            history_feed: feeds.get(&row.id).map(|feed| FeedSettings {
+                retention_ms: feed.limits.retention_ms,
+                max_bytes: feed.limits.bytes_max,
             }),
             roles: roles.iter().map(|role| role.to_string()).collect(),
         })

@@ -99,6 +99,7 @@ pub(crate) async fn administer(
         AdminAction::Upgrade(_)
         | AdminAction::SetShardCount(..)
         | AdminAction::Destination(_)
+        | AdminAction::PutFeed(..)
         | AdminAction::PutQuota(..)
         | AdminAction::Calendar(_) => Problem::new(Code::NotFound, "resource not found"),
         AdminAction::PutSealing(..) => unreachable!("only nodes propose sealing keys"),

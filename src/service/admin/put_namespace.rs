@@ -1,22 +1,23 @@
-//! Creates a namespace, or updates its note, its default retry policies and the callback that
-//! receives its notices (alerts).
+//! Creates a namespace, or updates its note, its default retry policies, its history feed and the
+//! callback that receives its notices (alerts).
 
 use std::sync::Arc;
 
 use boomerang_schema::rows::NamespaceRetry;
 use boomerang_shard::AdminAction;
+use boomerang_task::time_format::format_duration;
 use boomerang_task::{DestinationUser, Invalid, NamespaceId, NamespaceName, Policy};
 use boomerang_wire::convert::{redacted_url, retry_from};
 use boomerang_wire::problems::Code;
 use boomerang_wire::proto;
 use boomerang_wire::proto::{NamespaceRequest, NamespaceResponse};
 
-use super::administer;
+use super::{administer, unknown_namespace};
 use crate::auth::sessions::Session;
 use crate::node::Node;
 use crate::operation::{Operation, Respond};
 use crate::problem::Problem;
-use crate::references;
+use crate::{feed, references};
 
 const NOTE_BYTES_MAX: usize = 256;
 /// Low enough that a list of all namespaces fits in one response.
@@ -29,11 +30,11 @@ impl Operation<Node> for NamespaceRequest {
 }
 
 async fn put(
-    node: &Node,
-    session: &Session,
+    node: &Arc<Node>,
+    session: &Arc<Session>,
     request: NamespaceRequest,
 ) -> Result<NamespaceResponse, Problem> {
-    let NamespaceRequest { name, note, notices, retry } = request;
+    let NamespaceRequest { name, note, notices, retry, history_feed } = request;
     let name: NamespaceName = name.parse()?;
     if note.len() > NOTE_BYTES_MAX {
         return Err(Invalid::new(format!("note: must be at most {NOTE_BYTES_MAX} bytes")).into());
@@ -57,6 +58,7 @@ async fn put(
         policy.callback.set_destination_user(&DestinationUser::Administrator);
     }
     let retry = retry.as_ref().map(retry_defaults).transpose()?;
+    let feed_limits = history_feed.map(feed::limits_from).transpose()?;
     let change = AdminAction::PutNamespace(name.clone(), note.clone());
     administer(node, session, change, "namespace.put", &name, note).await?;
     if let Some(retry) = retry {
@@ -70,7 +72,19 @@ async fn put(
             None => "disabled".to_owned(),
         };
         let change = AdminAction::PutNotices(name.clone(), policy);
-        administer(node, session, change, "namespace.notices", name, note).await?;
+        administer(node, session, change, "namespace.notices", &name, note).await?;
+    }
+    if let Some(limits) = feed_limits {
+        let note = limits.map_or_else(
+            || "disabled".to_owned(),
+            |limits| {
+                format!("{}, {} bytes", format_duration(limits.retention_ms), limits.bytes_max)
+            },
+        );
+        let id = node.directory.namespace(&name)?.ok_or_else(|| unknown_namespace(&name))?;
+        let change = AdminAction::PutFeed(id, limits);
+        administer(node, session, change, "namespace.history_feed", &name, note).await?;
+        feed::distribute_settings(node, session).await?;
     }
     Ok(NamespaceResponse::default())
 }

@@ -185,6 +185,35 @@ pub(crate) fn send_erased_to_leader<'a>(
     })
 }
 
+/// Sends a read to the leader of `group`. Unlike [`send_to_leader`], fails instead of waiting for
+/// an election.
+pub(crate) async fn read_without_waiting<O: Request>(
+    node: &Arc<Node>,
+    session: &Arc<Session>,
+    request: O,
+    group: GroupId,
+) -> Result<O::Response, Problem> {
+    let (request, mut failed_node) = (erase(request), None);
+    // A node without a replica may need one try to find its leader hint outdated, and another to
+    // get a new hint.
+    for _ in 0..3 {
+        match node.router.route(group, failed_node) {
+            Route::Local if node.router.can_serve(group, Access::Read).await => {
+                return typed::<O>(execute_local(node, session.clone(), request).await);
+            }
+            Route::Remote(node_id) if Some(node_id) != failed_node => {
+                match forward::send(node, node_id, session, request.clone_box()).await {
+                    Forwarded::Response(response) => return typed::<O>(response),
+                    Forwarded::NotLeader => failed_node = None,
+                    Forwarded::NotSent | Forwarded::Unknown(_) => failed_node = Some(node_id),
+                }
+            }
+            Route::Local | Route::Remote(_) | Route::NoLeader => break,
+        }
+    }
+    Err(node.router.not_leader(group))
+}
+
 /// The error for a request that was sent but got no response.
 pub(super) fn lost_response(node_id: u64, reason: &str) -> Problem {
     Problem::maybe_done(format!(

@@ -96,7 +96,7 @@ impl Shard<'_, '_> {
 
     /// Returns the counters of an existing partition for modification. They are cached, and written
     /// at the end of the batch.
-    pub(super) fn partition_mut(
+    pub(crate) fn partition_mut(
         &mut self,
         partition: Partition,
     ) -> Result<&mut PartitionRow, StoreError> {
@@ -182,6 +182,10 @@ impl Shard<'_, '_> {
                 }
             }
             JobState::Succeeded | JobState::Failed | JobState::Cancelled => {
+                // A job that has already ended is stored again to restart its retention.
+                if job.ended_ms == 0 {
+                    self.feed_job(id, job)?;
+                }
                 (job.ended_ms, job.cancelling, job.is_follower) = (self.meta.now_ms, false, false);
                 self.release_job_key(id, job, true)?;
                 if job.spec.task.is_none() {

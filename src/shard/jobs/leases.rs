@@ -279,6 +279,7 @@ impl Shard<'_, '_> {
     ) -> Result<WorkReply, StoreError> {
         let attempt = job.last_attempt.as_mut().expect("the job has an attempt");
         (attempt.state, attempt.ended_ms) = (state, self.meta.now_ms);
+        self.feed_job_attempt(id, &job, state)?;
         job.state = match next_due_ms {
             Some(due_ms) => {
                 job.due_ms = due_ms;

@@ -384,6 +384,9 @@ impl Shard<'_, '_> {
             if state == JobState::Running || job.spec.task.is_some() {
                 purged += u64::from(self.stop_job(id, &mut job)?);
             } else {
+                if !state.has_ended() {
+                    self.feed_job(id, &job)?;
+                }
                 self.remove_job(id, &job)?;
                 purged += 1;
             }

@@ -594,3 +594,42 @@ fn job_of_a_task_is_retried_unless_it_is_a_step_or_lost_its_work() {
         "a retry should free the job's share of the limit"
     );
 }
+
+#[test]
+fn feed_records_each_job_and_attempt_that_ends() {
+    use crate::tests::feed::{enable, kind, records};
+
+    fn check(shard: &mut TestShard, elapsed_ms: u64, request: WorkRequest) {
+        let (before, recorded) = (shard.jobs(), records(&shard.rows).len());
+        shard.apply_and_check(elapsed_ms, request.clone()).unwrap();
+        let (after, mut expected) = (shard.jobs(), Vec::new());
+        for (id, old) in before {
+            let new = after.get(&id);
+            if old.running().is_some() && new.is_none_or(|job| job.running().is_none()) {
+                expected.push((id, "job attempt"));
+            }
+            if !old.state.has_ended() && new.is_none_or(|job| job.state.has_ended()) {
+                expected.push((id, "job"));
+            }
+        }
+        let added = records(&shard.rows).split_off(recorded);
+        let mut added: Vec<_> = added.iter().map(|record| (record.id, kind(record))).collect();
+        added.sort_by_key(|(id, _)| *id);
+        assert_eq!(added, expected, "{request:?}");
+    }
+
+    for seed in rounds(3) {
+        let (mut shard, mut rng) = (TestShard::default(), seed.rng());
+        enable(&mut shard.rows, &mut shard.meta, OWNER.namespace);
+        for _ in 0..300 {
+            let request = shard.random_request(&mut rng);
+            check(&mut shard, rng.random_range(1..3_000), request);
+        }
+        // While delivery is paused, the finished job of a task is stored again at its deadline.
+        shard.meta.restore =
+            Some(RestoreState { restored_ms: 0, backup_watermark_ms: 0, resume: None });
+        for id in shard.jobs().into_keys() {
+            check(&mut shard, 25 * 3_600_000, WorkRequest::Deadline(id));
+        }
+    }
+}

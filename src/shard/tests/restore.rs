@@ -19,7 +19,7 @@ impl TestShard {
         self.submit(now_ms, script::request(request))
     }
 
-    fn restore(&mut self, now_ms: InstantMs) {
+    pub(super) fn restore(&mut self, now_ms: InstantMs) {
         let meta_key = Key::shard_meta(GROUP);
         self.rows.0.insert(meta_key.clone(), codec::encode(self.meta.format, &self.meta));
         let written = restored_rows(GROUP, 1, now_ms, &[], &|key| self.rows.get(key)).unwrap();

@@ -182,6 +182,7 @@ impl Driver<'_, '_, '_> {
             (Phase::Ended, self.now_ms, false);
         let reason = self.run.full_reason();
         self.record(None, self.run.verdict.map_or("", StepState::name), &reason, None);
+        self.shard.feed_run(self.id, &self.spec, &self.run);
         self.set_expiry(Some(self.now_ms.saturating_add(RETENTION_MS)));
         self.release_key()?;
         self.release_concurrency_key()

@@ -165,12 +165,13 @@ impl ClientAdd {
 
 #[derive(Debug, Subcommand)]
 pub enum NamespaceCommand {
-    /// Create a namespace, or update its description or alert receiver
+    /// Create a namespace, or update its description, alert receiver or history feed
     #[command(after_help = "\
 Examples:
   boomtool namespace add shop --note 'orders and invoices'
   \
                             boomtool namespace add shop --notices https://ops.internal/hook
+  boomtool namespace add shop --history-feed 24h
   boomtool client add till --new-password s3cret --role producer@shop
   boomtool --namespace shop task list")]
     Add {
@@ -187,6 +188,15 @@ Examples:
         /// Stop sending alerts
         #[arg(long, conflicts_with = "notices")]
         no_notices: bool,
+        /// Enable the history feed, and retain its records for this long
+        #[arg(long, value_name = "DURATION", value_parser = parse_timeout)]
+        history_feed: Option<Duration>,
+        /// Size limit of the history feed [default: 4GiB]
+        #[arg(long, value_name = "BYTES", value_parser = parse_bytes, requires = "history_feed")]
+        history_feed_max_bytes: Option<u64>,
+        /// Disable the history feed; its records remain until they expire
+        #[arg(long, conflicts_with_all = ["history_feed", "history_feed_max_bytes"])]
+        no_history_feed: bool,
     },
     /// Set the namespace's default retry policy for callbacks or for jobs
     ///

@@ -8,7 +8,7 @@ use boomerang_store::engine::ColumnFamily;
 use boomerang_store::memory::MemoryDisk;
 use data_encoding::HEXLOWER;
 
-use super::{fill, schedule_samples};
+use super::{feed_samples, fill, schedule_samples};
 use crate::inspect::rows::{decode_log, decode_state};
 
 #[test]
@@ -16,6 +16,7 @@ fn encoding_is_unchanged() {
     let (store, mut text) = (MemoryDisk::default().open(), String::new());
     fill(&store);
     schedule_samples::fill(&store);
+    feed_samples::fill(&store);
     for family in [ColumnFamily::State, ColumnFamily::Log] {
         let mut rows = store.pin(family, &Key::first(), None);
         while let Some((key, value)) = rows.next().unwrap() {

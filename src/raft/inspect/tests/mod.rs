@@ -1,5 +1,6 @@
 //! Test fixture: a store with one row of every kind, except for job, workflow and timetable rows.
 
+mod feed_samples;
 mod golden;
 mod schedule_samples;
 
@@ -295,6 +296,7 @@ fn every_request() -> Vec<Request> {
             new: Some(destination()),
         })),
         AdminAction::PutQuota(owner, quota()),
+        AdminAction::PutFeed(owner.namespace, None),
         AdminAction::PutNotices("shop".parse().unwrap(), Some(policy())),
     ];
     requests.extend(actions.map(|action| {

@@ -232,6 +232,9 @@ fn table() -> Vec<Row> {
             QuotaRequest { client_id: x.client(), namespace: x.namespace.into(), quota: x.quota() };
         "-----G -----G -----G" Changes Quota: QuotaRequest { namespace: x.namespace.into(), quota: x.quota() };
 
+        // The history feed
+        "VO--AG"               Succeeds Nothing: ReadFeedRequest {};
+
         // The cluster
         "VOPWAG"               Succeeds Nothing: ShardMapRequest {};
         "-----G"               Succeeds Nothing:
@@ -244,6 +247,7 @@ fn table() -> Vec<Row> {
         "------"               Succeeds Nothing:
             PartitionRequest { ask: Some(proto::partition_request::Ask::LookUp(true)) };
         "------"               Succeeds Nothing: PlaceRunRequest {};
+        "------"               Succeeds Nothing: ShardFeedRequest { group: 1 };
     }
 }
 
