@@ -571,7 +571,7 @@ pub struct RelayProbeRequest {
     /// The namespace whose relay budget the probe uses.
     #[prost(uint32, tag = "2")]
     pub namespace: u32,
-    /// `host:port`.
+    /// `host:port`, or a broker's servers separated by commas, of which one must be reachable.
     #[prost(string, tag = "3")]
     pub address: ::prost::alloc::string::String,
     /// UDP has no connections, so the node checks only that it has a route to the address.

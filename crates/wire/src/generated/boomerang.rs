@@ -534,7 +534,7 @@ pub struct BoomerangEnvelope {
     pub request_id: u64,
     #[prost(
         oneof = "boomerang_envelope::Payload",
-        tags = "2, 3, 4, 5, 6, 7, 8, 9, 10, 11, 12, 13, 14, 15, 16, 17, 18, 19, 21, 22, 23, 24, 25, 26, 27, 28, 29, 30, 31, 32, 33, 34, 35, 36, 37, 38, 39, 40, 41, 42, 43, 44, 45, 46, 47, 48, 49, 50, 51, 52, 53, 54, 55, 56, 57, 58, 59, 60, 61, 110, 111, 112, 113, 114, 115, 116, 117, 118, 119, 120, 121, 122, 123, 62, 63, 64, 65, 66, 67, 68, 69, 170, 171, 172, 173, 174, 175, 176, 177, 70, 71, 72, 73, 74, 75, 76, 77, 78, 79, 80, 81, 82, 83, 84, 85, 86, 87, 88, 89, 90, 91, 92, 93, 94, 95, 96, 97, 98, 99, 100, 101, 178, 179, 102, 103, 104, 105, 106, 107, 108, 109, 130, 131, 132, 133, 134, 135, 136, 137, 138, 139, 140, 141, 142, 143, 144, 145, 146, 147, 148, 149, 150, 151, 152, 153, 154, 155, 156, 157, 158, 159, 160, 161, 162, 163, 180, 181, 182, 183, 184, 185, 186, 187, 188, 189, 190, 191, 192, 193, 194, 195"
+        tags = "2, 3, 4, 5, 6, 7, 8, 9, 10, 11, 12, 13, 14, 15, 16, 17, 18, 19, 21, 22, 23, 24, 25, 26, 27, 28, 29, 30, 31, 32, 33, 34, 35, 36, 37, 38, 39, 40, 41, 42, 43, 44, 45, 46, 47, 48, 49, 50, 51, 52, 53, 54, 55, 56, 57, 58, 59, 60, 61, 110, 111, 112, 113, 114, 115, 116, 117, 118, 119, 120, 121, 122, 123, 62, 63, 64, 65, 66, 67, 68, 69, 170, 171, 172, 173, 174, 175, 176, 177, 70, 71, 72, 73, 74, 75, 76, 77, 78, 79, 80, 81, 82, 83, 84, 85, 86, 87, 88, 89, 90, 91, 92, 93, 94, 95, 96, 97, 98, 99, 100, 101, 178, 179, 102, 103, 104, 105, 106, 107, 108, 109, 130, 131, 132, 133, 134, 135, 136, 137, 138, 139, 140, 141, 142, 143, 144, 145, 146, 147, 148, 149, 150, 151, 152, 153, 154, 155, 156, 157, 158, 159, 160, 161, 162, 163, 180, 181, 182, 183, 184, 185, 186, 187, 188, 189, 190, 191, 192, 193, 194, 195, 196, 197, 198, 199"
     )]
     pub payload: ::core::option::Option<boomerang_envelope::Payload>,
 }
@@ -906,6 +906,14 @@ pub mod boomerang_envelope {
         DeleteDestinationRequest(super::DeleteDestinationRequest),
         #[prost(message, tag = "195")]
         DeleteDestinationResponse(super::DeleteDestinationResponse),
+        #[prost(message, tag = "196")]
+        ReadFeedRequest(super::ReadFeedRequest),
+        #[prost(message, tag = "197")]
+        ReadFeedResponse(super::ReadFeedResponse),
+        #[prost(message, tag = "198")]
+        ShardFeedRequest(super::ShardFeedRequest),
+        #[prost(message, tag = "199")]
+        ShardFeedResponse(super::ShardFeedResponse),
     }
 }
 /// Machine-readable error details. Which fields are set depends on the response's status.
@@ -2669,6 +2677,9 @@ pub struct NamespaceRequest {
     /// Replaces the namespace's default retry policies. If absent, they are left unchanged.
     #[prost(message, optional, tag = "4")]
     pub retry: ::core::option::Option<RetryDefaults>,
+    /// Enables, changes or disables the history feed. If absent, it is left unchanged.
+    #[prost(message, optional, tag = "5")]
+    pub history_feed: ::core::option::Option<FeedSettings>,
 }
 /// A namespace's retry policies for work that has none of its own. They override the server's
 /// defaults. An absent policy uses the server's default.
@@ -2742,6 +2753,9 @@ pub struct NamespaceDetails {
     pub notices: ::core::option::Option<Notices>,
     #[prost(message, optional, tag = "7")]
     pub retry: ::core::option::Option<RetryDefaults>,
+    /// Absent if the history feed is disabled.
+    #[prost(message, optional, tag = "8")]
+    pub history_feed: ::core::option::Option<FeedSettings>,
 }
 /// Limits for a client or namespace. 0 means unlimited. Once a limit is reached, new registrations
 /// are rejected, but existing data is kept.
@@ -3178,13 +3192,19 @@ pub struct Destination {
     pub paused: bool,
     #[prost(uint64, tag = "6")]
     pub updated_ms: u64,
+    /// Brokers only: which of `username`, `password`, `token`, `nkey`, `tls.ca`, `tls.cert` and
+    /// `tls.key` are stored.
+    #[prost(string, repeated, tag = "7")]
+    pub credential_names: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
 }
 /// The settings of a destination, without its credentials. Limits apply to the whole cluster, and
 /// waiting for a limit does not use an attempt.
 #[allow(clippy::all)]
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct DestinationSettings {
-    /// An `http`, `https`, `grpc`, `tcp` or `udp` URL without credentials.
+    /// An `http`, `https`, `grpc`, `tcp` or `udp` URL, or a broker: `nats://SERVERS/SUBJECT`,
+    /// `kafka://SERVERS/TOPIC` or `amqp://SERVERS/VHOST?exchange=E&routing_key=K`. The schemes
+    /// `nats+tls`, `kafka+tls` and `amqps` use TLS. It must not contain credentials.
     #[prost(string, tag = "1")]
     pub url: ::prost::alloc::string::String,
     /// HTTP only: the method for callbacks that set none. Empty means `POST`.
@@ -3225,6 +3245,13 @@ pub struct PutDestinationRequest {
     /// Reports what would change without storing anything.
     #[prost(bool, tag = "5")]
     pub dry_run: bool,
+    /// If absent, the stored credentials are kept. That is rejected if the URL's scheme or servers
+    /// change.
+    #[prost(message, optional, tag = "6")]
+    pub credentials: ::core::option::Option<put_destination_request::BrokerCredentials>,
+    /// If absent, the stored settings are kept, like `credentials`.
+    #[prost(message, optional, tag = "7")]
+    pub tls: ::core::option::Option<put_destination_request::BrokerTls>,
 }
 /// Nested message and enum types in `PutDestinationRequest`.
 pub mod put_destination_request {
@@ -3235,7 +3262,7 @@ pub mod put_destination_request {
         #[prost(string, repeated, tag = "1")]
         pub values: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
     }
-    /// Additional HTTP request headers.
+    /// Additional headers of an HTTP request or a broker's message.
     #[allow(clippy::all)]
     #[derive(Clone, PartialEq, ::prost::Message)]
     pub struct HttpHeaders {
@@ -3244,6 +3271,38 @@ pub mod put_destination_request {
             ::prost::alloc::string::String,
             ::prost::alloc::string::String,
         >,
+    }
+    /// How to authenticate to a broker: with `username` and `password`, `token`, `nkey`, or nothing.
+    #[allow(clippy::all)]
+    #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+    pub struct BrokerCredentials {
+        #[prost(string, tag = "1")]
+        pub username: ::prost::alloc::string::String,
+        #[prost(string, tag = "2")]
+        pub password: ::prost::alloc::string::String,
+        /// `plain` (the default), or for Kafka `scram-sha-256` or `scram-sha-512`.
+        #[prost(string, tag = "3")]
+        pub mechanism: ::prost::alloc::string::String,
+        /// NATS only.
+        #[prost(string, tag = "4")]
+        pub token: ::prost::alloc::string::String,
+        /// NATS only: an NKey seed, or the contents of a `.creds` file.
+        #[prost(string, tag = "5")]
+        pub nkey: ::prost::alloc::string::String,
+    }
+    /// PEM texts for the TLS connections to a broker.
+    #[allow(clippy::all)]
+    #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+    pub struct BrokerTls {
+        /// Root certificates that replace the system's.
+        #[prost(string, tag = "1")]
+        pub ca: ::prost::alloc::string::String,
+        /// The client's certificate chain.
+        #[prost(string, tag = "2")]
+        pub cert: ::prost::alloc::string::String,
+        /// The private key of `cert`.
+        #[prost(string, tag = "3")]
+        pub key: ::prost::alloc::string::String,
     }
 }
 /// The result of a `PutDestinationRequest`.
@@ -3397,8 +3456,9 @@ pub mod retry_policy {
 #[allow(clippy::all)]
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct DlqPolicy {
-    /// If this is a URL (`http`, `https`, `grpc`, `tcp`, `udp`, `queue` or `workflow`), a copy of each
-    /// dead letter is delivered to it. Any other text is only stored with the dead letter.
+    /// If this is a URL (`http`, `https`, `grpc`, `tcp`, `udp`, `queue`, `workflow` or `destination`),
+    /// a copy of each dead letter is delivered to it. A broker's URL is rejected, because a broker
+    /// needs a destination. Any other text is only stored with the dead letter.
     #[prost(string, tag = "1")]
     pub destination: ::prost::alloc::string::String,
 }
@@ -4283,8 +4343,8 @@ pub struct DeadLetter {
     /// The task's `DLQPolicy.destination`.
     #[prost(string, tag = "12")]
     pub destination: ::prost::alloc::string::String,
-    /// Status of the copy sent to `destination`: empty if there is no copy, `in progress` while delivery
-    /// is in progress, `delivered`, or the error if delivery failed.
+    /// Status of the copy sent to `destination`: empty if there is no copy, `in progress` (followed by
+    /// the last error, if any) until it is delivered, `delivered`, or the error if it was given up.
     #[prost(string, tag = "13")]
     pub copy: ::prost::alloc::string::String,
     #[prost(string, tag = "14")]
@@ -7773,6 +7833,393 @@ pub struct CompleteStepResponse {
     pub status: i32,
     #[prost(string, tag = "2")]
     pub error_message: ::prost::alloc::string::String,
+    #[prost(message, optional, tag = "20")]
+    pub detail: ::core::option::Option<Detail>,
+}
+/// The settings of a namespace's history feed.
+#[allow(clippy::all)]
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct FeedSettings {
+    /// How long records are retained: 1 second to 365 days. 0 disables the feed.
+    #[prost(uint64, tag = "1")]
+    pub retention_ms: u64,
+    /// The size limit of the retained records, at least 65,536. Each shard gets an equal share. 0
+    /// means 4 GiB.
+    #[prost(uint64, tag = "2")]
+    pub max_bytes: u64,
+}
+/// Reads the namespace's history feed: one record for each task, job, attempt and workflow run that
+/// has finished, and for each new dead letter. Requires the viewer, operator or admin role.
+#[allow(clippy::all)]
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct ReadFeedRequest {
+    /// The `cursor` of the previous response. Empty starts at the oldest retained record.
+    #[prost(string, tag = "1")]
+    pub cursor: ::prost::alloc::string::String,
+    /// Page size. 0 means 1,000, which is the maximum.
+    #[prost(uint32, tag = "2")]
+    pub limit: u32,
+}
+/// A page of the history feed. Only the records of one shard are in order.
+#[allow(clippy::all)]
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct ReadFeedResponse {
+    #[prost(enumeration = "Status", tag = "1")]
+    pub status: i32,
+    #[prost(string, tag = "2")]
+    pub error_message: ::prost::alloc::string::String,
+    #[prost(message, repeated, tag = "3")]
+    pub records: ::prost::alloc::vec::Vec<FeedRecord>,
+    #[prost(message, repeated, tag = "4")]
+    pub gaps: ::prost::alloc::vec::Vec<FeedGap>,
+    /// Opaque, and never empty.
+    #[prost(string, tag = "5")]
+    pub cursor: ::prost::alloc::string::String,
+    /// Whether the feed is recording.
+    #[prost(bool, tag = "6")]
+    pub enabled: bool,
+    /// The shards that have further records or are unavailable.
+    #[prost(message, repeated, tag = "7")]
+    pub shards: ::prost::alloc::vec::Vec<FeedShard>,
+    #[prost(message, optional, tag = "20")]
+    pub detail: ::core::option::Option<Detail>,
+}
+/// Something that has finished. A field that does not apply to the `kind` is unset.
+#[allow(clippy::all)]
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct FeedRecord {
+    /// Unique within the namespace, and never reused.
+    #[prost(string, tag = "1")]
+    pub id: ::prost::alloc::string::String,
+    #[prost(enumeration = "feed_record::Kind", tag = "2")]
+    pub kind: i32,
+    #[prost(enumeration = "feed_record::Outcome", tag = "3")]
+    pub outcome: i32,
+    #[prost(uint64, tag = "4")]
+    pub finished_ms: u64,
+    /// When the task, job or run was created.
+    #[prost(uint64, tag = "5")]
+    pub created_ms: u64,
+    #[prost(uint64, tag = "6")]
+    pub due_ms: u64,
+    /// When the last attempt or the run started. 0 if it never did, or if that is unknown.
+    #[prost(uint64, tag = "7")]
+    pub started_ms: u64,
+    #[prost(string, tag = "8")]
+    pub client_id: ::prost::alloc::string::String,
+    #[prost(string, tag = "9")]
+    pub name: ::prost::alloc::string::String,
+    #[prost(string, tag = "10")]
+    pub key: ::prost::alloc::string::String,
+    #[prost(map = "string, string", tag = "11")]
+    pub labels: ::std::collections::HashMap<
+        ::prost::alloc::string::String,
+        ::prost::alloc::string::String,
+    >,
+    /// The number of the attempt, or of the last attempt. For a run, 1 plus the number of its retries.
+    #[prost(uint32, tag = "12")]
+    pub attempt: u32,
+    /// At most 512 bytes. URLs are cut to their scheme and host.
+    #[prost(string, tag = "13")]
+    pub error: ::prost::alloc::string::String,
+    #[prost(enumeration = "FailureClass", tag = "14")]
+    pub error_class: i32,
+    /// The status code, if an HTTP receiver responded with an error.
+    #[prost(uint32, tag = "15")]
+    pub http_status: u32,
+    /// For a job or its attempt: the task that submitted the job, if any.
+    #[prost(string, tag = "16")]
+    pub task_id: ::prost::alloc::string::String,
+    #[prost(string, tag = "17")]
+    pub job_id: ::prost::alloc::string::String,
+    /// For a job or its attempt: the run whose step submitted the job, if any.
+    #[prost(string, tag = "18")]
+    pub run_id: ::prost::alloc::string::String,
+    #[prost(string, tag = "19")]
+    pub dead_letter_id: ::prost::alloc::string::String,
+    #[prost(uint64, optional, tag = "20")]
+    pub occurrence: ::core::option::Option<u64>,
+    /// The number of consecutive occurrences, starting at `occurrence`.
+    #[prost(uint64, optional, tag = "21")]
+    pub count: ::core::option::Option<u64>,
+    #[prost(bool, optional, tag = "22")]
+    pub recurring: ::core::option::Option<bool>,
+    #[prost(string, tag = "23")]
+    pub queue: ::prost::alloc::string::String,
+    #[prost(uint32, optional, tag = "24")]
+    pub priority: ::core::option::Option<u32>,
+    #[prost(string, tag = "25")]
+    pub worker_id: ::prost::alloc::string::String,
+    #[prost(int32, optional, tag = "26")]
+    pub exit_code: ::core::option::Option<i32>,
+    #[prost(string, tag = "27")]
+    pub workflow: ::prost::alloc::string::String,
+    #[prost(uint64, optional, tag = "28")]
+    pub workflow_version: ::core::option::Option<u64>,
+}
+/// Nested message and enum types in `FeedRecord`.
+pub mod feed_record {
+    /// What the record describes.
+    #[allow(clippy::all)]
+    #[derive(
+        Clone,
+        Copy,
+        Debug,
+        PartialEq,
+        Eq,
+        Hash,
+        PartialOrd,
+        Ord,
+        ::prost::Enumeration
+    )]
+    #[repr(i32)]
+    pub enum Kind {
+        UnknownKind = 0,
+        /// A one-time task, or occurrences of a recurring task.
+        Task = 1,
+        TaskAttempt = 2,
+        DeadLetter = 3,
+        Job = 4,
+        JobAttempt = 5,
+        Run = 6,
+    }
+    impl Kind {
+        /// String value of the enum field names used in the ProtoBuf definition.
+        ///
+        /// The values are not transformed in any way and thus are considered stable
+        /// (if the ProtoBuf definition does not change) and safe for programmatic use.
+        pub fn as_str_name(&self) -> &'static str {
+            match self {
+                Self::UnknownKind => "UNKNOWN_KIND",
+                Self::Task => "TASK",
+                Self::TaskAttempt => "TASK_ATTEMPT",
+                Self::DeadLetter => "DEAD_LETTER",
+                Self::Job => "JOB",
+                Self::JobAttempt => "JOB_ATTEMPT",
+                Self::Run => "RUN",
+            }
+        }
+        /// Creates an enum from field names used in the ProtoBuf definition.
+        pub fn from_str_name(value: &str) -> ::core::option::Option<Self> {
+            match value {
+                "UNKNOWN_KIND" => Some(Self::UnknownKind),
+                "TASK" => Some(Self::Task),
+                "TASK_ATTEMPT" => Some(Self::TaskAttempt),
+                "DEAD_LETTER" => Some(Self::DeadLetter),
+                "JOB" => Some(Self::Job),
+                "JOB_ATTEMPT" => Some(Self::JobAttempt),
+                "RUN" => Some(Self::Run),
+                _ => None,
+            }
+        }
+    }
+    /// How it ended.
+    #[allow(clippy::all)]
+    #[derive(
+        Clone,
+        Copy,
+        Debug,
+        PartialEq,
+        Eq,
+        Hash,
+        PartialOrd,
+        Ord,
+        ::prost::Enumeration
+    )]
+    #[repr(i32)]
+    pub enum Outcome {
+        UnknownOutcome = 0,
+        Succeeded = 1,
+        Failed = 2,
+        Cancelled = 3,
+        Skipped = 4,
+        /// The occurrences were missed, and a later delivery replaced them.
+        Merged = 5,
+        /// The job was deleted while it was pending.
+        Purged = 6,
+        /// The worker returned the job to its queue.
+        Released = 7,
+        /// The worker's lease expired.
+        Expired = 8,
+        TimedOut = 9,
+    }
+    impl Outcome {
+        /// String value of the enum field names used in the ProtoBuf definition.
+        ///
+        /// The values are not transformed in any way and thus are considered stable
+        /// (if the ProtoBuf definition does not change) and safe for programmatic use.
+        pub fn as_str_name(&self) -> &'static str {
+            match self {
+                Self::UnknownOutcome => "UNKNOWN_OUTCOME",
+                Self::Succeeded => "SUCCEEDED",
+                Self::Failed => "FAILED",
+                Self::Cancelled => "CANCELLED",
+                Self::Skipped => "SKIPPED",
+                Self::Merged => "MERGED",
+                Self::Purged => "PURGED",
+                Self::Released => "RELEASED",
+                Self::Expired => "EXPIRED",
+                Self::TimedOut => "TIMED_OUT",
+            }
+        }
+        /// Creates an enum from field names used in the ProtoBuf definition.
+        pub fn from_str_name(value: &str) -> ::core::option::Option<Self> {
+            match value {
+                "UNKNOWN_OUTCOME" => Some(Self::UnknownOutcome),
+                "SUCCEEDED" => Some(Self::Succeeded),
+                "FAILED" => Some(Self::Failed),
+                "CANCELLED" => Some(Self::Cancelled),
+                "SKIPPED" => Some(Self::Skipped),
+                "MERGED" => Some(Self::Merged),
+                "PURGED" => Some(Self::Purged),
+                "RELEASED" => Some(Self::Released),
+                "EXPIRED" => Some(Self::Expired),
+                "TIMED_OUT" => Some(Self::TimedOut),
+                _ => None,
+            }
+        }
+    }
+}
+/// A period of one shard's history feed whose records the reader may have missed.
+#[allow(clippy::all)]
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct FeedGap {
+    /// The same if the gap is read again, but an `EXPIRED` gap may have grown by then.
+    #[prost(string, tag = "1")]
+    pub id: ::prost::alloc::string::String,
+    #[prost(uint32, tag = "2")]
+    pub shard: u32,
+    #[prost(enumeration = "feed_gap::Reason", tag = "3")]
+    pub reason: i32,
+    /// With `EXPIRED`: the number of missed records.
+    #[prost(uint64, tag = "4")]
+    pub count: u64,
+    #[prost(uint64, tag = "5")]
+    pub from_ms: u64,
+    #[prost(uint64, tag = "6")]
+    pub until_ms: u64,
+}
+/// Nested message and enum types in `FeedGap`.
+pub mod feed_gap {
+    /// Why records are missing.
+    #[allow(clippy::all)]
+    #[derive(
+        Clone,
+        Copy,
+        Debug,
+        PartialEq,
+        Eq,
+        Hash,
+        PartialOrd,
+        Ord,
+        ::prost::Enumeration
+    )]
+    #[repr(i32)]
+    pub enum Reason {
+        UnknownReason = 0,
+        /// They exceeded the retention or the size limit before they were read.
+        Expired = 1,
+        /// The feed was disabled.
+        Disabled = 2,
+        /// The shard was restored from a backup or recovered from a lost quorum, or the cursor is from
+        /// another cluster.
+        Rollback = 3,
+    }
+    impl Reason {
+        /// String value of the enum field names used in the ProtoBuf definition.
+        ///
+        /// The values are not transformed in any way and thus are considered stable
+        /// (if the ProtoBuf definition does not change) and safe for programmatic use.
+        pub fn as_str_name(&self) -> &'static str {
+            match self {
+                Self::UnknownReason => "UNKNOWN_REASON",
+                Self::Expired => "EXPIRED",
+                Self::Disabled => "DISABLED",
+                Self::Rollback => "ROLLBACK",
+            }
+        }
+        /// Creates an enum from field names used in the ProtoBuf definition.
+        pub fn from_str_name(value: &str) -> ::core::option::Option<Self> {
+            match value {
+                "UNKNOWN_REASON" => Some(Self::UnknownReason),
+                "EXPIRED" => Some(Self::Expired),
+                "DISABLED" => Some(Self::Disabled),
+                "ROLLBACK" => Some(Self::Rollback),
+                _ => None,
+            }
+        }
+    }
+}
+/// How far the reader of a history feed is behind in one shard.
+#[allow(clippy::all)]
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct FeedShard {
+    #[prost(uint32, tag = "1")]
+    pub shard: u32,
+    #[prost(bool, tag = "2")]
+    pub available: bool,
+    /// The number of unread records, if it is known.
+    #[prost(uint64, tag = "3")]
+    pub backlog: u64,
+    /// The age of the oldest unread record. For an unavailable shard, the time since the reader was
+    /// last up to date.
+    #[prost(uint64, tag = "4")]
+    pub lag_ms: u64,
+}
+/// Internal, sent only between nodes: reads or configures one shard's history feed on its leader.
+#[allow(clippy::all)]
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct ShardFeedRequest {
+    /// The shard's Raft group.
+    #[prost(uint32, tag = "1")]
+    pub group: u32,
+    /// If not empty, stores these settings, which are encoded like a row, and reads nothing.
+    #[prost(bytes = "bytes", tag = "2")]
+    pub settings: ::prost::bytes::Bytes,
+    #[prost(message, optional, tag = "3")]
+    pub cursor: ::core::option::Option<ShardFeedCursor>,
+    /// The maximum number of records and gaps. May be 0.
+    #[prost(uint32, tag = "4")]
+    pub limit: u32,
+    /// The page ends with the first record that reaches this size.
+    #[prost(uint64, tag = "5")]
+    pub bytes_max: u64,
+}
+/// Internal: a reader's progress in one shard's history feed.
+#[allow(clippy::all)]
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct ShardFeedCursor {
+    /// With `number`, the position of the next entry to read.
+    #[prost(uint64, tag = "1")]
+    pub epoch: u64,
+    #[prost(uint64, tag = "2")]
+    pub number: u64,
+    /// The reader has seen everything before this time.
+    #[prost(uint64, tag = "3")]
+    pub read_until_ms: u64,
+}
+/// Internal: the result of a `ShardFeedRequest`.
+#[allow(clippy::all)]
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct ShardFeedResponse {
+    #[prost(enumeration = "Status", tag = "1")]
+    pub status: i32,
+    #[prost(string, tag = "2")]
+    pub error_message: ::prost::alloc::string::String,
+    #[prost(message, repeated, tag = "3")]
+    pub records: ::prost::alloc::vec::Vec<FeedRecord>,
+    #[prost(message, repeated, tag = "4")]
+    pub gaps: ::prost::alloc::vec::Vec<FeedGap>,
+    #[prost(message, optional, tag = "5")]
+    pub cursor: ::core::option::Option<ShardFeedCursor>,
+    #[prost(bool, tag = "6")]
+    pub enabled: bool,
+    /// The number of entries after this page.
+    #[prost(uint64, tag = "7")]
+    pub backlog: u64,
+    /// The time of the first of them.
+    #[prost(uint64, tag = "8")]
+    pub unread_ms: u64,
     #[prost(message, optional, tag = "20")]
     pub detail: ::core::option::Option<Detail>,
 }

@@ -1274,6 +1274,31 @@ pub mod boomerang_client {
                 .insert(GrpcMethod::new("boomerang.v1.Boomerang", "ListAudit"));
             self.inner.unary(req, path, codec).await
         }
+        /// Reads a page of the namespace's history feed.
+        pub async fn read_feed(
+            &mut self,
+            request: impl tonic::IntoRequest<super::super::ReadFeedRequest>,
+        ) -> std::result::Result<
+            tonic::Response<super::super::ReadFeedResponse>,
+            tonic::Status,
+        > {
+            self.inner
+                .ready()
+                .await
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
+            let codec = tonic_prost::ProstCodec::default();
+            let path = http::uri::PathAndQuery::from_static(
+                "/boomerang.v1.Boomerang/ReadFeed",
+            );
+            let mut req = request.into_request();
+            req.extensions_mut()
+                .insert(GrpcMethod::new("boomerang.v1.Boomerang", "ReadFeed"));
+            self.inner.unary(req, path, codec).await
+        }
         /// Inspects or manages the cluster. Requires `admin@*`.
         pub async fn cluster(
             &mut self,
@@ -1736,6 +1761,14 @@ pub mod boomerang_server {
             request: tonic::Request<super::super::ListAuditRequest>,
         ) -> std::result::Result<
             tonic::Response<super::super::ListAuditResponse>,
+            tonic::Status,
+        >;
+        /// Reads a page of the namespace's history feed.
+        async fn read_feed(
+            &self,
+            request: tonic::Request<super::super::ReadFeedRequest>,
+        ) -> std::result::Result<
+            tonic::Response<super::super::ReadFeedResponse>,
             tonic::Status,
         >;
         /// Inspects or manages the cluster. Requires `admin@*`.
@@ -3951,6 +3984,51 @@ pub mod boomerang_server {
                     let inner = self.inner.clone();
                     let fut = async move {
                         let method = ListAuditSvc(inner);
+                        let codec = tonic_prost::ProstCodec::default();
+                        let mut grpc = tonic::server::Grpc::new(codec)
+                            .apply_compression_config(
+                                accept_compression_encodings,
+                                send_compression_encodings,
+                            )
+                            .apply_max_message_size_config(
+                                max_decoding_message_size,
+                                max_encoding_message_size,
+                            );
+                        let res = grpc.unary(method, req).await;
+                        Ok(res)
+                    };
+                    Box::pin(fut)
+                }
+                "/boomerang.v1.Boomerang/ReadFeed" => {
+                    #[allow(non_camel_case_types)]
+                    struct ReadFeedSvc<T: Boomerang>(pub Arc<T>);
+                    impl<
+                        T: Boomerang,
+                    > tonic::server::UnaryService<super::super::ReadFeedRequest>
+                    for ReadFeedSvc<T> {
+                        type Response = super::super::ReadFeedResponse;
+                        type Future = BoxFuture<
+                            tonic::Response<Self::Response>,
+                            tonic::Status,
+                        >;
+                        fn call(
+                            &mut self,
+                            request: tonic::Request<super::super::ReadFeedRequest>,
+                        ) -> Self::Future {
+                            let inner = Arc::clone(&self.0);
+                            let fut = async move {
+                                <T as Boomerang>::read_feed(&inner, request).await
+                            };
+                            Box::pin(fut)
+                        }
+                    }
+                    let accept_compression_encodings = self.accept_compression_encodings;
+                    let send_compression_encodings = self.send_compression_encodings;
+                    let max_decoding_message_size = self.max_decoding_message_size;
+                    let max_encoding_message_size = self.max_encoding_message_size;
+                    let inner = self.inner.clone();
+                    let fut = async move {
+                        let method = ReadFeedSvc(inner);
                         let codec = tonic_prost::ProstCodec::default();
                         let mut grpc = tonic::server::Grpc::new(codec)
                             .apply_compression_config(
