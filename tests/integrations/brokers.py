@@ -1,0 +1,257 @@
+"""Scenarios that every message broker must pass as a destination.
+
+A broker's test implements `Broker`, and derives from `Scenarios` and `unittest.TestCase`.
+"""
+
+import base64
+import os
+import re
+import signal
+from abc import ABC, abstractmethod
+from dataclasses import dataclass
+
+from harness import Process, free_port, run, temp_dir, until
+from nodes import FULL_SIZE, Cluster
+
+USERNAME = "boomerang"
+PASSWORD = "correct-broker-password"
+TRACE_ID = "4bf92f3577b34da6a3ce929d0e0e4736"
+BATCH_SIZE = 100
+PERSISTENT_RETRY = {"attempts": 1000, "backoff": "exponential", "interval_max": "4s"}
+
+
+class Certificates:
+    """A private CA, and the PEM files that it issued for 127.0.0.1 and for the client USERNAME."""
+
+    def __init__(self, add_cleanup):
+        self._directory = temp_dir(add_cleanup)
+        self.ca, ca_key = self._issue("ca", "basicConstraints=critical,CA:TRUE")
+        leaf = ("basicConstraints=critical,CA:FALSE", "subjectAltName=IP:127.0.0.1")
+        issuer = ("-CA", self.ca, "-CAkey", ca_key)
+        self.server_cert, self.server_key = self._issue("server", *leaf, issuer=issuer)
+        self.client_cert, self.client_key = self._issue(USERNAME, *leaf, issuer=issuer)
+
+    def _issue(self, name, *extensions, issuer=()):
+        cert, key = self._directory / f"{name}.crt", self._directory / f"{name}.key"
+        run(
+            *("openssl", "req", "-x509", "-config", os.devnull, "-subj", f"/CN={name}", *issuer),
+            *("-newkey", "ec", "-pkeyopt", "ec_paramgen_curve:P-256", "-noenc", "-days", 7),
+            *(word for extension in extensions for word in ("-addext", extension)),
+            *("-keyout", key, "-out", cert),
+        )
+        return cert, key
+
+    def client_tls(self):
+        """A destination's `tls` with the client certificate."""
+        files = {"ca": self.ca, "cert": self.client_cert, "key": self.client_key}
+        return {field: file.read_text() for field, file in files.items()}
+
+
+@dataclass
+class Received:
+    body: bytes
+    headers: dict[str, str]
+    #: What became of the callback's `path`: a subject's suffix, a record key or a routing key.
+    path: str | None
+
+
+class Broker(ABC):
+    """A real server, which keeps its ports and data across restarts."""
+
+    #: Matches the error of an attempt to publish to a topic that does not exist.
+    UNROUTABLE_ERROR: str
+    #: Matches the error of an attempt with a wrong password.
+    AUTHENTICATION_ERROR: str
+
+    #: Set by `start`.
+    process: Process | None = None
+
+    def __init__(self, add_cleanup):
+        self.add_cleanup = add_cleanup
+        self.directory = temp_dir(add_cleanup)
+        self.certificates = Certificates(add_cleanup)
+
+    @abstractmethod
+    def start(self):
+        """Starts the server, and waits until it can store messages."""
+
+    @abstractmethod
+    def create_topic(self, topic):
+        """Creates a durable topic that accepts messages with any `path` or none."""
+
+    @abstractmethod
+    def destination(self, topic):
+        """The body of `PUT /v1/destinations/NAME`, without TLS."""
+
+    @abstractmethod
+    def tls_url(self, topic):
+        """A destination's `url` for a listener with `server_cert`, USERNAME and PASSWORD."""
+
+    @abstractmethod
+    def consume(self, topic):
+        """Reads all messages of the topic with the broker's usual client, as `Received`."""
+
+    def tls_destination(self, topic, password=PASSWORD):
+        return {
+            "url": self.tls_url(topic),
+            "credentials": {"username": USERNAME, "password": password},
+            "tls": {"ca": self.certificates.ca.read_text()},
+        }
+
+    def is_running(self):
+        return self.process is not None and self.process.child.poll() is None
+
+    def kill(self):
+        self.process.stop(signal.SIGKILL)
+
+
+class Scenarios:
+    """Each test has a running broker, its own topic, and its own node with no circuit open."""
+
+    #: The `Broker` subclass.
+    BROKER: type[Broker]
+
+    @classmethod
+    def setUpClass(cls):
+        cls.broker = cls.BROKER(cls.addClassCleanup)
+
+    def setUp(self):
+        if not self.broker.is_running():
+            self.broker.start()
+        self.topic = self._testMethodName.replace("_", "-")
+        self.broker.create_topic(self.topic)
+        self.cluster = Cluster(self.addCleanup)
+
+    def put_destination(self, body):
+        return self.cluster.request("PUT", "/v1/destinations/broker", body)
+
+    def deliver(self, task=None, request_headers=None, **callback):
+        """Makes one attempt, and returns the task when it has finished."""
+        task = {"payload": "hello"} if task is None else task
+        task = {"delay": "0s", "retry": {"attempts": 1}, **task}
+        task["callback"] = {"destination": "broker", "timeout": "60s", **callback}
+        id = self.cluster.request("POST", "/v1/tasks", task, headers=request_headers)["id"]
+
+        def finished():
+            task = self.cluster.request("GET", f"/v1/tasks/{id}")
+            return task if task["state"] in ("succeeded", "failed") else None
+
+        return until("the task to finish", finished)
+
+    def assert_delivers(self, *arguments, **options):
+        """Like `deliver`, but the attempt must succeed."""
+        task = self.deliver(*arguments, **options)
+        self.assertEqual(task["state"], "succeeded", task)
+        return task
+
+    def assert_fails(self, pattern, *arguments, **options):
+        """Like `deliver`, but the attempt must fail with an error that matches `pattern`."""
+        task = self.deliver(*arguments, **options)
+        self.assertEqual(task["state"], "failed", task)
+        self.assertRegex(task["last_failure"]["error"], re.compile(pattern, re.IGNORECASE))
+        return task
+
+    def count(self, **filters):
+        """Counts unfinished tasks."""
+        return self.cluster.request("GET", "/v1/tasks/count", params=filters)["count"]
+
+    def test_message_carries_payload_and_metadata(self):
+        self.put_destination(self.broker.destination(self.topic))
+        payload = bytes(range(256)) * 4
+        task = self.assert_delivers(
+            {"payload_base64": base64.b64encode(payload).decode()},
+            request_headers={"traceparent": f"00-{TRACE_ID}-00f067aa0ba902b7-01"},
+            path="/customer%2D5",
+            headers={"x-tenant": "shop"},
+        )
+
+        [message] = self.broker.consume(self.topic)
+        self.assertEqual(message.body, payload)
+        self.assertEqual(message.path, "customer-5")
+        self.assertEqual(message.headers["x-boomerang-task-id"], task["id"])
+        self.assertRegex(message.headers["x-boomerang-fence"], r"^\d+\.\d+$")
+        self.assertRegex(message.headers["traceparent"], rf"^00-{TRACE_ID}-[0-9a-f]{{16}}-01$")
+        self.assertEqual(message.headers["x-tenant"], "shop")
+
+    def test_unroutable_message_fails(self):
+        self.put_destination(self.broker.destination("missing"))
+        self.assert_fails(self.broker.UNROUTABLE_ERROR)
+
+    def test_killed_broker_loses_no_delivery(self):
+        total = 10_000 if FULL_SIZE else 1_000
+        self.put_destination(self.broker.destination(self.topic))
+        task = {"delay": "0s", "callback": {"destination": "broker"}, "retry": PERSISTENT_RETRY}
+        payloads = {}
+
+        def create_tasks(up_to):
+            while len(payloads) < up_to:
+                numbers = [str(len(payloads) + index) for index in range(BATCH_SIZE)]
+                tasks = [{**task, "payload": number} for number in numbers]
+                response = self.cluster.request("POST", "/v1/tasks/batch", {"tasks": tasks})
+                for number, result in zip(numbers, response["results"], strict=True):
+                    payloads[result["id"]] = number.encode()
+
+        create_tasks(up_to=total // 5)
+        until("the first acknowledgement", lambda: self.count() < total // 5)
+        create_tasks(up_to=total // 2)
+        # Freezing the broker first ensures that attempts are in flight when it dies.
+        os.killpg(self.broker.process.child.pid, signal.SIGSTOP)
+        try:
+            create_tasks(up_to=total)
+            until("an attempt in flight", lambda: self.count(state="running"))
+        finally:
+            self.broker.kill()
+        until("a failed attempt", lambda: self.count(state="retrying"))
+        self.assertGreaterEqual(self.count(), total // 2)
+
+        self.broker.start()
+        until("all tasks to finish", lambda: self.count() == 0, timeout=600)
+        messages = self.broker.consume(self.topic)
+        received = {message.headers["x-boomerang-task-id"]: message.body for message in messages}
+        self.assertEqual(sorted(payloads.keys() - received.keys()), [], "lost deliveries")
+        self.assertTrue(received == payloads, "a message has the wrong task ID or payload")
+
+    def test_dead_letter_waits_for_broker(self):
+        self.put_destination(self.broker.destination(self.topic))
+        self.broker.kill()
+        task = {
+            "delay": "0s",
+            "payload": "undeliverable",
+            "callback": {"url": f"http://127.0.0.1:{free_port()}/"},
+            "retry": {"attempts": 1},
+            "dead_letters": "destination://broker",
+        }
+        id = self.cluster.request("POST", "/v1/tasks", task)["id"]
+        # The task has no retries, so this is the copy of its dead letter.
+        until("the copy's first attempt to fail", lambda: self.count(state="retrying"))
+
+        self.broker.start()
+        message, *_ = until("the dead letter", lambda: self.broker.consume(self.topic), timeout=600)
+        self.assertEqual(message.body, b"undeliverable")
+        self.assertEqual(message.headers["x-boomerang-task-id"], id)
+        self.assertEqual(message.headers["x-boomerang-dead-attempts"], "1")
+        self.assertIn("refused", message.headers["x-boomerang-dead-error"].lower())
+
+    def test_tls_with_private_ca_and_password(self):
+        destination = self.put_destination(self.broker.tls_destination(self.topic))
+        self.assert_delivers()
+        self.assertEqual([message.body for message in self.broker.consume(self.topic)], [b"hello"])
+        self.assert_not_leaked(PASSWORD, destination)
+
+    def test_wrong_password_fails(self):
+        password = "incorrect-secret-0123"
+        destination = self.put_destination(self.broker.tls_destination(self.topic, password))
+        task = self.assert_fails(self.broker.AUTHENTICATION_ERROR)
+        self.assert_not_leaked(password, destination, task)
+
+    def test_untrusted_certificate_fails(self):
+        body = self.broker.tls_destination(self.topic)
+        body["tls"]["ca"] = Certificates(self.addCleanup).ca.read_text()
+        destination = self.put_destination(body)
+        task = self.assert_fails("certificate")
+        self.assert_not_leaked(PASSWORD, destination, task)
+
+    def assert_not_leaked(self, secret, *responses):
+        paths = ("/v1/destinations", "/v1/dead-letters", "/v1/audit")
+        responses += tuple(self.cluster.request("GET", path) for path in paths)
+        self.assertNotIn(secret, f"{responses} {self.cluster.nodes[0].process.output()}")
