@@ -7,6 +7,7 @@
 //! trusted: everything read from it has a size limit, and no response may cause a panic.
 
 pub mod amqp;
+mod client;
 pub mod kafka;
 pub mod nats;
 
