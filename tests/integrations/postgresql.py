@@ -97,7 +97,10 @@ class Postgres:
         for pid in backends:
             os.kill(pid, signal.SIGKILL)
         self.process.stop(signal.SIGKILL)
-        until("the backends to end", lambda: all((process_state(p) or "Z")[0] == "Z" for p in backends))
+        until(
+            "the backends to end",
+            lambda: all((process_state(p) or "Z")[0] == "Z" for p in backends),
+        )
 
     def connect(self, user="postgres", database="postgres", autocommit=True):
         """A psycopg connection through the Unix socket."""
@@ -119,7 +122,9 @@ class Postgres:
 
 def api_key(cluster, client, *roles):
     """Creates a client with `roles`, and returns a new API key for it."""
-    cluster.request("PUT", f"/v1/clients/{client}", {"password": os.urandom(16).hex(), "roles": roles})
+    cluster.request(
+        "PUT", f"/v1/clients/{client}", {"password": os.urandom(16).hex(), "roles": roles}
+    )
     return cluster.request("POST", "/v1/keys", {"client": client})["key"]
 
 
@@ -146,4 +151,8 @@ class Service(Process):
                 return None
 
         lines = until("the metrics endpoint", scrape).splitlines()
-        return [float(line.split()[-1]) for line in lines if line.startswith(f"boomerang_postgres_{name}")]
+        return [
+            float(line.split()[-1])
+            for line in lines
+            if line.startswith(f"boomerang_postgres_{name}")
+        ]

@@ -88,7 +88,7 @@ impl Api {
             (None, Some(path)) => Some(read_token(path)?),
             (None, None) if flags.cert.is_some() => None,
             (None, None) => {
-                return Err("no API key is given; create one with 'boomtool key create', and set \
+                return Err("no API key is given; create one with 'boomtool client key', and set \
                             BOOMERANG_POSTGRES_TOKEN or pass --token-file"
                     .into());
             }

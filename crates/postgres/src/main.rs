@@ -7,11 +7,13 @@
 //! - `api`: the connection to the cluster
 //! - `service`: reconnection and metrics for the long-running commands
 //! - `migrate`: the schema
+//! - `export`: history export
 
 mod api;
 mod conninfo;
 mod database;
 mod error;
+mod export;
 mod migrate;
 mod service;
 mod tls;
@@ -50,6 +52,7 @@ struct Cli {
 #[derive(Subcommand)]
 enum Command {
     Migrate(migrate::Flags),
+    Export(export::Flags),
     /// Print a shell completion script for boomerang-postgres
     Completions {
         /// Shell to generate the script for
@@ -93,11 +96,14 @@ fn start(cli: Cli) -> Result<()> {
 async fn run(command: Command) -> Result<()> {
     match command {
         Command::Migrate(flags) => migrate::run(flags).await,
+        Command::Export(flags) => until_signal(export::run(flags)).await,
         Command::Completions { shell } => {
             // Buffer the script, because `generate` panics if a write fails.
             let mut script = Vec::new();
             clap_complete::generate(shell, &mut Cli::command(), PROGRAM, &mut script);
-            print(&script)
+            // For Bash, clap_complete 4.6 spells a hyphen in the program's name in two ways.
+            let script = String::from_utf8_lossy(&script);
+            print(script.replace("boomerang__subcmd__postgres", "boomerang__postgres").as_bytes())
         }
         Command::Manual { dir } => std::fs::create_dir_all(&dir)
             .and_then(|()| clap_mangen::generate_to(show_all_flags(Cli::command()), &dir))

@@ -15,6 +15,7 @@ use crate::error::{Error, Result};
 /// release working, because the schema is upgraded before the programs.
 const MIGRATIONS: &[(i32, &str, &str)] = &[
     // In order of version.
+    (2, "history", include_str!("../migrations/0002_history.sql")),
 ];
 
 /// The lock's key is "boomeran" in ASCII. `IF NOT EXISTS` would require the privilege to create a

@@ -1,0 +1,200 @@
+"""`boomerang postgres migrate`, and the connection settings that all the commands share."""
+
+import os
+import socket
+import unittest
+from concurrent.futures import ThreadPoolExecutor
+
+from harness import BIN, ROOT, Process, free_port, run, temp_dir, until
+from nodes import Cluster
+from postgresql import PROGRAM, Postgres, api_key
+
+MIGRATIONS = sorted(path.stem for path in (ROOT / "crates/postgres/migrations").iterdir())
+PASSWORD = "p@ss/w:rd 'é'"
+ENCODED_PASSWORD = "p%40ss%2Fw%3Ard%20%27%C3%A9%27"
+
+
+def migrate(url, **variables):
+    """Ignores the user's variables and ~/.postgresql."""
+    return run(PROGRAM, "migrate", "--url", url, check=False, env=variables)
+
+
+class Migrations(unittest.TestCase):
+    @classmethod
+    def setUpClass(cls):
+        # The strictest default, under which a waiting migration would not see the first one.
+        cls.postgres = Postgres(cls.addClassCleanup, "default_transaction_isolation=serializable")
+
+    def setUp(self):
+        self.database = self._testMethodName
+        self.postgres.query(f"CREATE DATABASE {self.database}")
+        self.url = self.postgres.url_for(database=self.database)
+
+    def query(self, sql):
+        return self.postgres.query(sql, database=self.database)
+
+    def assert_migrated(self):
+        rows = self.query("SELECT version, name FROM boomerang.migrations ORDER BY version")
+        self.assertEqual([f"{version:04}_{name}" for version, name in rows], MIGRATIONS)
+
+    def test_concurrent_and_repeated_runs_apply_each_migration_once(self):
+        script = run(PROGRAM, "migrate", "--print").stdout
+        psql = lambda: run("psql", "-X", "--set=ON_ERROR_STOP=1", self.url, input=script)
+        commands = [psql, lambda: run(PROGRAM, "migrate", "--url", self.url)] * 4
+        with ThreadPoolExecutor(len(commands)) as pool:
+            list(pool.map(lambda command: command(), commands))
+        self.assert_migrated()
+        self.query("INSERT INTO boomerang.history_cursors (namespace) VALUES ('kept')")
+        for command in commands[:2]:
+            command()
+        self.assert_migrated()
+        self.assertEqual(self.query("SELECT namespace FROM boomerang.history_cursors"), [("kept",)])
+
+    def test_printed_script_works_with_psql(self):
+        script = run(PROGRAM, "migrate", "--print", env={}).stdout
+        result = run("psql", "-X", "--set=ON_ERROR_STOP=1", self.url, input=script)
+        self.assertEqual(result.stderr, "")
+        self.assert_migrated()
+
+    def test_schema_owner_needs_no_other_privilege(self):
+        self.query("CREATE ROLE owner LOGIN; CREATE SCHEMA boomerang AUTHORIZATION owner")
+        self.postgres.migrate(user="owner", database=self.database)
+        self.assert_migrated()
+
+    def test_failed_migration_changes_nothing(self):
+        self.query("CREATE SCHEMA boomerang; CREATE TABLE boomerang.history_runs ()")
+        result = migrate(self.url)
+        self.assertEqual(result.returncode, 1)
+        self.assertIn('"history_runs" already exists', result.stderr)
+        tables = self.query("SELECT tablename FROM pg_tables WHERE schemaname = 'boomerang'")
+        self.assertEqual(tables, [("history_runs",)])
+
+    def test_outdated_schema_is_refused(self):
+        # The exporter first contacts the cluster, so this also tests TLS and failover.
+        files = temp_dir(self.addCleanup)
+        run(BIN / "boomerang", "certs", "--out", files, "--node", "node,127.0.0.1")
+        tls = ("--tls-cert", files / "node.pem", "--tls-key", files / "node.key")
+        cluster = Cluster(self.addCleanup, 1, *tls, "--insecure-plaintext")
+        (files / "token").write_text(api_key(cluster, "export", "viewer") + "\n")
+        node = cluster.nodes[0].url.replace("http:", "https:")
+        command = (PROGRAM, "export", "--url", self.url, "--token-file", files / "token")
+        untrusting = Process(self.addCleanup, *command, "--server", node)
+        until("the certificate to be rejected", lambda: "UnknownIssuer" in untrusting.output())
+
+        def assert_refused():
+            servers = f"https://127.0.0.1:{free_port()},{node}"
+            result = run(*command, "--server", servers, "--ca", files / "ca.pem", check=False)
+            self.assertEqual(result.returncode, 1)
+            self.assertRegex(result.stderr, "0002_history.*run 'boomerang postgres migrate")
+
+        assert_refused()
+        self.postgres.migrate(database=self.database)
+        self.query("DELETE FROM boomerang.migrations WHERE version = 2")
+        assert_refused()
+
+
+class Connections(unittest.TestCase):
+    """The server's certificate is for `localhost`. Each user has one way to log in."""
+
+    @classmethod
+    def setUpClass(cls):
+        cls.certs = temp_dir(cls.addClassCleanup)
+        cls.create_certificate("ca")
+        # Like the self-signed certificate in PostgreSQL's manual.
+        cls.create_certificate("other", "-addext", "subjectAltName=DNS:localhost")
+        signed = ("-CA", "ca.pem", "-CAkey", "ca.key", "-addext", "basicConstraints=CA:FALSE")
+        cls.create_certificate("server", *signed, "-addext", "subjectAltName=DNS:localhost")
+        cls.create_certificate("certified", *signed)
+        cls.postgres = cls.start_with_tls(cls.addClassCleanup, "server")
+        for user in ("encrypted", "plain", "scram", "certified"):
+            password = PASSWORD.replace("'", "''")
+            cls.postgres.query(f"CREATE ROLE {user} SUPERUSER LOGIN PASSWORD '{password}'")
+
+    @classmethod
+    def create_certificate(cls, name, *flags):
+        run(
+            *("openssl", "req", "-x509", "-newkey", "ec", "-pkeyopt", "ec_paramgen_curve:P-256"),
+            *("-nodes", "-subj", f"/CN={name}", "-keyout", f"{name}.key", "-out", f"{name}.pem"),
+            *("-config", os.devnull, *flags),
+            *(() if "-CA" in flags else ("-addext", "basicConstraints=critical,CA:TRUE")),
+            cwd=cls.certs,
+        )
+
+    @classmethod
+    def start_with_tls(cls, add_cleanup, name):
+        files = {
+            "server.crt": (cls.certs / f"{name}.pem").read_text(),
+            "server.key": (cls.certs / f"{name}.key").read_text(),
+            "ca.pem": (cls.certs / "ca.pem").read_text(),
+            "pg_hba.conf": """
+                local all all trust
+                hostssl all postgres,encrypted all trust
+                hostnossl all plain all trust
+                host all scram all scram-sha-256
+                hostssl all certified all cert
+            """,
+        }
+        return Postgres(add_cleanup, "ssl=on", "ssl_ca_file=ca.pem", files=files)
+
+    def check(self, url, error=None, **variables):
+        with self.subTest(url=url, variables=variables):
+            result = migrate(url, **variables)
+            self.assertEqual(result.returncode, 1 if error else 0, result.stderr)
+            self.assertIn(error or "up to date", result.stderr)
+            self.assertNotIn("p@ss", result.stderr)
+
+    def test_tls_modes_agree_with_libpq(self):
+        ca, other = (f"sslrootcert={self.certs}/{name}.pem" for name in ("ca", "other"))
+        identity = f"sslcert={self.certs}/certified.pem sslkey={self.certs}/certified.key"
+        for settings, error in [
+            ("user=plain sslmode=disable", None),
+            ("user=encrypted sslmode=disable", "no encryption"),
+            ("user=encrypted", None),
+            ("user=encrypted sslmode=require", None),
+            ("user=encrypted sslmode=require sslnegotiation=direct", None),
+            ("user=plain sslmode=require", "SSL encryption"),
+            (f"user=encrypted sslmode=require {other}", "UnknownIssuer"),
+            (f"user=encrypted sslmode=verify-ca {ca}", None),
+            (f"user=encrypted sslmode=verify-ca {other}", "UnknownIssuer"),
+            (f"user=encrypted sslmode=verify-full {ca}", "not valid for name"),
+            (f"user=encrypted sslmode=verify-full {ca} host=localhost", None),
+            (f"user=encrypted sslmode=verify-full {other} host=localhost", "UnknownIssuer"),
+            ("user=encrypted sslrootcert=system host=localhost", "UnknownIssuer"),
+            ("user=certified sslmode=require", "client certificate"),
+            (f"user=certified sslmode=require {identity}", None),
+            (f"user=plain sslmode=require host={self.postgres.directory}", None),
+        ]:
+            url = f"host=127.0.0.1 port={self.postgres.port} dbname=postgres {settings}"
+            self.check(url, error)
+            env = {"PATH": os.environ["PATH"], "HOME": str(self.certs)}
+            psql = run("psql", "-X", url, "--command=", check=False, env=env)
+            self.assertEqual(psql.returncode != 0, bool(error), f"{url}: {psql.stderr}")
+
+    def test_system_roots_check_the_name(self):
+        url = f"postgres://encrypted@{{}}:{self.postgres.port}/postgres?sslrootcert=system"
+        roots = {"SSL_CERT_FILE": str(self.certs / "ca.pem")}
+        self.check(url.format("localhost"), **roots)
+        self.check(url.format("127.0.0.1"), "not valid for name", **roots)
+
+    def test_self_signed_certificate_can_be_its_own_root(self):
+        port = self.start_with_tls(self.addCleanup, "other").port
+        url = f"postgres://postgres@localhost:{port}?sslmode=verify-full&sslrootcert={self.certs}"
+        self.check(f"{url}/other.pem")
+        self.check(f"{url}/ca.pem", "invalid peer certificate")
+
+    def test_scram(self):
+        url = self.postgres.url_for("scram")
+        self.check(url, PGPASSWORD=PASSWORD)
+        self.check(url, "password authentication failed", PGPASSWORD="p@ss")
+        self.check(f"{url}?sslmode=disable", PGPASSWORD=PASSWORD)
+        self.check(f"{url}?channel_binding=require", PGPASSWORD=PASSWORD)
+        self.check(self.postgres.url_for(f"scram:{ENCODED_PASSWORD}"), PGPASSWORD="overridden")
+
+    def test_unusable_hosts_are_skipped(self):
+        read_only = Postgres(self.addCleanup, "default_transaction_read_only=on")
+        silent = self.enterContext(socket.create_server(("127.0.0.1", 0)))
+        ports = (free_port(), silent.getsockname()[1], read_only.port, self.postgres.port)
+        hosts = ",".join(f"127.0.0.1:{port}" for port in ports)
+        self.check(f"postgres://postgres@{hosts}/postgres?connect_timeout=5")
+        self.check(read_only.url, "does not allow writes")
+        self.check(read_only.url, "does not support TLS", PGSSLMODE="require")
