@@ -8,9 +8,10 @@ RELEASE := $(TARGET)/$(PROFILE)
 # Selecting one small test makes Cargo resolve features as `cargo test` does, so that `make run` and
 # `make test` share their build of the server. It also builds the `cluster` launcher.
 BUILD := cargo build --test make_cluster
+# Excludes boomerang-postgres, to keep the first `make run` short.
 PROGRAMS := --bin boomerang --bin boomtool --bin boomerang-worker
 # Excludes jepsen, which would enable tokio's test-util feature in the server.
-BUILD_RELEASE := cargo build --profile $(PROFILE) -p boomerang -p boomtool -p boomerang-worker --features jemalloc --bins
+BUILD_RELEASE := cargo build --profile $(PROFILE) -p boomerang -p boomtool -p boomerang-worker -p boomerang-postgres --features jemalloc --bins
 
 .PHONY: help setup build run cluster cluster-down test lint fix docs nightly release dist bench-build bench clean-data
 
@@ -58,7 +59,7 @@ fix: setup ## Apply clippy's suggestions and format the code
 	cargo fmt --all
 
 docs: setup ## Build the documentation site in target/book, and check the links in all Markdown files
-	$(BUILD) $(PROGRAMS)
+	$(BUILD) $(PROGRAMS) --bin boomerang-postgres
 	@BIN=$(DEBUG) scripts/docs.sh
 
 nightly: setup ## Run the slow test tier, for hours (ARGS='soak fuzz' selects steps)

@@ -18,7 +18,8 @@ MAINTAINER=${MAINTAINER:-Boomerang maintainers <maintainers@boomerang.invalid>}
 SERVER_BYTES_MAX=${SERVER_BYTES_MAX:-60000000}
 GZIP_LEVEL=${GZIP_LEVEL:-9}
 SOURCE_DATE_EPOCH=${SOURCE_DATE_EPOCH:-$(git -c safe.directory='*' log -1 --format=%ct 2>/dev/null || stat -c %Y Cargo.toml)}
-PROGRAMS="boomerang boomtool boomerang-worker"
+# The man page of boomerang-postgres replaces the placeholder that boomerang writes before it.
+PROGRAMS="boomerang boomtool boomerang-worker boomerang-postgres"
 export SOURCE_DATE_EPOCH LC_ALL=C
 umask 022
 

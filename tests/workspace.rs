@@ -8,17 +8,18 @@ const WITH_TESTS: &str = "--edges normal,build,dev";
 const DIRECT: &str = "--edges normal,build --depth 1 --no-dedupe";
 
 /// The packages and features of `make release`.
-const RELEASE: &str = "-p boomerang -p boomtool -p boomerang-worker --features jemalloc";
+const RELEASE: &str =
+    "-p boomerang -p boomtool -p boomerang-worker -p boomerang-postgres --features jemalloc";
 const CLIENT_SIDE: &str = "-p boomerang-task -p boomerang-wire -p boomerang-client -p \
                            boomerang-receiver -p boomerang-worker -p boomtool -p boomerang-backup \
-                           -p boomerang-log";
+                           -p boomerang-log -p boomerang-postgres";
 
 /// Each rule lists the packages to check, which of their dependencies to look at, and the
 /// dependencies that they must not have.
 const RULES: &[(&str, &str, &str)] = &[
     (CLIENT_SIDE, TRANSITIVE, "boomerang rocksdb openraft etcd-client argon2"),
     (RELEASE, TRANSITIVE, "boomerang-testkit boomerang-seed"),
-    ("-p boomerang", TRANSITIVE, "boomerang-client boomerang-receiver boomtool"),
+    ("-p boomerang", TRANSITIVE, "boomerang-client boomerang-receiver boomtool tokio-postgres"),
     ("-p boomerang-client", TRANSITIVE, "tonic hyper rustls"),
     ("-p boomerang-model", TRANSITIVE, "axum tonic boomerang-base boomerang-schema"),
     ("-p boomerang-task", TRANSITIVE, "tokio prost rand"),

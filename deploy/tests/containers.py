@@ -71,7 +71,7 @@ def host_layer(root, *names):
 
 def base_layer(root):
     host_layer(root, *BASE_PROGRAMS)
-    for name in ("boomerang", "boomtool", "boomerang-worker"):
+    for name in ("boomerang", "boomtool", "boomerang-worker", "boomerang-postgres"):
         for library in libraries(BIN / name):
             assert BASE_LIBRARIES.fullmatch(library.name), f"{name}: {BASE_IMAGE} lacks {library}"
             install(library, root, library)

@@ -53,6 +53,7 @@ class ImageTest(unittest.TestCase):
             )
             container.exec("grep", "-q", "BEGIN CERTIFICATE", "/etc/ssl/certs/ca-certificates.crt")
             container.exec("grep", "-q", "^rocksdb ", "/usr/share/doc/boomerang/THIRD-PARTY-NOTICES")
+        self.assertIn("CREATE SCHEMA", server.exec("boomerang", "postgres", "migrate", "--print").stdout)
 
         listen = server.exec_command("boomtool", "listen", "--tcp=127.0.0.1:9980", "--count=1")
         receiver = Process(self.addCleanup, *listen)

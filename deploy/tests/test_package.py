@@ -9,7 +9,7 @@ import unittest
 
 from harness import ROOT, run, temp_dir
 
-PROGRAMS = ["boomerang", "boomtool", "boomerang-worker"]
+PROGRAMS = ["boomerang", "boomtool", "boomerang-worker", "boomerang-postgres"]
 UNITS = sorted((ROOT / "deploy/debian").glob("*.service"))
 SLOW_SECONDS = 600
 
@@ -52,7 +52,7 @@ class Artifacts(unittest.TestCase):
         self.assertEqual((result.returncode, list(out.iterdir())), (1, []))
 
     def test_programs_have_man_pages_and_completions(self):
-        for program, flag in zip(PROGRAMS, ["config", "profile", "concurrency"]):
+        for program, flag in zip(PROGRAMS, ["config", "profile", "concurrency", "migrate"]):
             for path in [
                 f"man/man1/{program}.1",
                 f"bash-completion/completions/{program}",
@@ -87,7 +87,7 @@ class Artifacts(unittest.TestCase):
         bom = json.loads(artifact("*.cdx.json").read_text())
         names = {component["name"] for component in bom["components"]}
         notices = (self.tree / "share/doc/boomerang/THIRD-PARTY-NOTICES").read_text(encoding="utf-8")
-        for name in ["openraft", "rustyline", "rocksdb", "lz4", "jemalloc", "react-dom", "rust-std"]:
+        for name in ["openraft", "rustyline", "tokio-postgres", "rocksdb", "lz4", "jemalloc", "react-dom", "rust-std"]:
             self.assertIn(name, names)
             self.assertTrue(f"\n{name} " in notices, f"no notice for {name}")
         self.assertEqual(names & {"boomerang-testkit", "criterion", "bindgen", "serde_derive", "vite"}, set())

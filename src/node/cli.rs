@@ -5,6 +5,7 @@
 
 use std::ffi::OsString;
 use std::io::{BufWriter, Write};
+use std::os::unix::process::CommandExt;
 use std::path::PathBuf;
 use std::process::ExitCode;
 use std::sync::Arc;
@@ -148,6 +149,13 @@ of 'boomerang serve', and ignores the other settings.
 Examples:
   boomerang health --config /etc/boomerang.toml")]
     Health(NodeFlags),
+    /// Enqueue work in PostgreSQL transactions, and export history to PostgreSQL
+    #[command(after_help = "Runs a separate program. See 'boomerang postgres --help'.")]
+    Postgres {
+        /// Arguments for boomerang-postgres
+        #[arg(trailing_var_arg = true, allow_hyphen_values = true)]
+        args: Vec<OsString>,
+    },
     #[command(flatten)]
     HelpFiles(HelpFiles),
 }
@@ -160,6 +168,10 @@ const THREADS_MIN: usize = 4;
 /// Runs the command given by the process arguments. `panel` holds the web panel's files by path.
 pub fn main(panel: EmbeddedFiles) -> ExitCode {
     LogFormat::requested(LOG_FORMAT_VARIABLE).select();
+    // Bypass clap, which would take --help and the global flags for itself.
+    if std::env::args_os().nth(1).is_some_and(|command| command == "postgres") {
+        return run_postgres();
+    }
     let (cli, setting_views) = match parse_with_config() {
         Ok(parsed) => parsed,
         Err(error) => return usage_error(&error.to_string()),
@@ -201,6 +213,7 @@ pub fn main(panel: EmbeddedFiles) -> ExitCode {
         Command::Restore(options) => return run_restore(&options),
         Command::Recover(options) => return run_recover(options),
         Command::Certs(options) => return run_certs(&options),
+        Command::Postgres { .. } => return usage_error("put all flags after 'postgres'"),
         Command::HelpFiles(files) => {
             let result = files.write(Cli::command());
             return result.map_or_else(|error| failure(&error), |()| ExitCode::SUCCESS);
@@ -280,6 +293,19 @@ fn usage_error(error: &str) -> ExitCode {
 fn failure(error: &str) -> ExitCode {
     boomerang_log::fatal("error", error);
     ExitCode::FAILURE
+}
+
+/// Replaces this process with `boomerang-postgres`. Returns only if that fails.
+fn run_postgres() -> ExitCode {
+    let program = match std::env::current_exe() {
+        Ok(path) => path.with_file_name("boomerang-postgres"),
+        Err(error) => return failure(&format!("cannot find this program's directory: {error}")),
+    };
+    let error = std::process::Command::new(&program).args(std::env::args_os().skip(2)).exec();
+    failure(&format!(
+        "cannot run {}: {error}; install it next to boomerang, or build it with 'make build'",
+        program.display()
+    ))
 }
 
 fn run_inspect(options: &InspectOptions) -> ExitCode {

@@ -30,7 +30,8 @@ use crate::{allocate_files, file_limits};
 pub(crate) const INVALID: u8 = 2;
 const PREFIX: &str = "BOOMERANG_";
 /// Variables that `boomtool` and the SDKs read, or that a worker passes to a job, without
-/// [`PREFIX`]. The worker's own variables start with `WORKER_`.
+/// [`PREFIX`]. The worker's own variables start with `WORKER_`, and those of `boomerang postgres`
+/// with `POSTGRES_`.
 const CLIENT_VARIABLES: &str = "ADDR CA CERT CERT_KEY CLIENT CORRELATION_ID JOB_ATTEMPT JOB_FENCE JOB_ID \
     JOB_QUEUE JOB_WORKER NAMESPACE PASSWORD PAYLOAD PROFILE PROFILES TLS TOKEN";
 /// How similar a variable's name must be to be suggested, from 0 to 1.
@@ -151,6 +152,7 @@ pub(crate) fn unknown_variables(cli: &Command) -> Vec<(String, String)> {
         let Some(rest) = name.strip_prefix(PREFIX) else { continue };
         if known.contains(rest)
             || rest.starts_with("WORKER_")
+            || rest.starts_with("POSTGRES_")
             || is_service_link(&name, &value.to_string_lossy())
         {
             continue;

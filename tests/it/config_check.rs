@@ -152,6 +152,7 @@ fn only_unknown_variables_cause_a_warning() {
         ("BOOMERANG_DATADIR", "hunter2"),
         ("BOOMERANG_HTTP_PORT", "80"),
         ("BOOMERANG_WORKER_QUEUE", "x"),
+        ("BOOMERANG_POSTGRES_URL", "x"),
         ("BOOMERANG_SERVICE_HOST", "10.0.0.1"),
         ("BOOMERANG_SERVICE_PORT_HTTP", "9974"),
         ("BOOMERANG_PORT", "tcp://10.0.0.1:9973"),

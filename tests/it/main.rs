@@ -40,6 +40,7 @@ mod panel;
 mod panics;
 mod peer_network;
 mod placement;
+mod postgres;
 mod quotas;
 mod recover;
 mod relay;
