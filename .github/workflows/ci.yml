@@ -28,3 +28,18 @@ jobs:
           persist-credentials: false
       - uses: ./.github/actions/setup
       - run: .ci/run
+
+  # The job above runs in a container, which has no Docker.
+  docker:
+    runs-on: ubuntu-24.04
+    timeout-minutes: 30
+    env:
+      TEST_ENGINE: docker
+      TEST_IMAGE: busybox:1.37
+    steps:
+      - uses: actions/checkout@v4
+        with:
+          persist-credentials: false
+      - run: rustup toolchain install 1.95 --profile minimal
+      - run: docker pull "$TEST_IMAGE"
+      - run: cargo +1.95 test --locked -p boomerang-worker --test it -- --ignored manual_real_engine_

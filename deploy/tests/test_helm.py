@@ -2,17 +2,15 @@
 
 import base64
 import json
-import os
 import re
 import tomllib
 import unittest
 
 from containers import Network, print_logs_on_failure
-from harness import BIN, ROOT, Process, free_port, run, temp_dir, until
+from control_plane import CHART, ControlPlane
+from harness import BIN, ROOT, Process, run, temp_dir, until
 from pods import Kubelet, Pod
 
-CHART = ROOT / "deploy/helm/boomerang"
-CONTROLLERS = "statefulset,deployment,replicaset,job,serviceaccount"
 WORKER = {"enabled": True, "replicas": 1, "config": {"allow-shell": True}}
 ENABLED = {"enabled": True}
 
@@ -30,50 +28,10 @@ INVALID_VALUES = [
     ("requires replicas=1", {"backup": {"restoreFrom": "s3://a/b"}}),
     ("/serviceMonitor/job", {"serviceMonitor": {"job": "scheduler"}}),
     ("set allow-command or allow-shell", {"worker": ENABLED}),
+    ("set both or neither", {"worker": {"jobNamespace": "a"}}),
+    ("set both or neither", {"worker": {"config": {"allow-image": "a"}}}),
+    ("requires worker.jobNamespace", {"worker": {"config": {"memory-mib": 1}}}),
 ]
-
-
-def start_control_plane(add_cleanup):
-    """Starts etcd, the API server and some controllers. Returns the environment for clients."""
-    directory = temp_dir(add_cleanup)
-    etcd, port = f"http://127.0.0.1:{free_port()}", free_port()
-    run("openssl", "genrsa", "-out", directory / "accounts.key", "2048")
-    (directory / "tokens.csv").write_text("test,admin,1,system:masters\n")
-    cluster = {"server": f"https://127.0.0.1:{port}", "insecure-skip-tls-verify": True}
-    kubeconfig = {
-        "clusters": [{"name": "test", "cluster": cluster}],
-        "users": [{"name": "test", "user": {"token": "test"}}],
-        "contexts": [{"name": "test", "context": {"cluster": "test", "user": "test"}}],
-        "current-context": "test",
-    }
-    (directory / "kubeconfig").write_text(json.dumps(kubeconfig))
-    env = {"PATH": os.environ["PATH"], "HOME": directory, "KUBECONFIG": directory / "kubeconfig"}
-
-    def start(command):
-        return Process(add_cleanup, *command.split(), cwd=directory, env=env)
-
-    storage = start(
-        f"""etcd --listen-client-urls={etcd} --advertise-client-urls={etcd}
-        --listen-peer-urls=http://127.0.0.1:{free_port()}"""
-    )
-    api = start(
-        f"""kube-apiserver --etcd-servers={etcd} --bind-address=127.0.0.1 --secure-port={port}
-        --advertise-address=127.0.0.1 --endpoint-reconciler-type=none --cert-dir=.
-        --token-auth-file=tokens.csv --authorization-mode=RBAC --service-account-issuer=https://test
-        --service-account-key-file=accounts.key --service-account-signing-key-file=accounts.key
-        --feature-gates=PodTopologyLabelsAdmission=true"""
-    )
-    try:
-        readyz = ["kubectl", "get", "--raw=/readyz"]
-        until("the API server", lambda: run(*readyz, env=env, check=False).returncode == 0)
-    except AssertionError as error:
-        error.add_note(storage.output()[-4000:] + api.output()[-4000:])
-        raise
-    start(
-        f"""kube-controller-manager --kubeconfig=kubeconfig --leader-elect=false --secure-port=0
-        --controllers={CONTROLLERS}"""
-    )
-    return env
 
 
 def resource_definition(kind):
@@ -96,7 +54,7 @@ def resource_definition(kind):
 class HelmTest(unittest.TestCase):
     @classmethod
     def setUpClass(cls):
-        cls.env = start_control_plane(cls.addClassCleanup)
+        cls.env = ControlPlane.shared().env
 
     def setUp(self):
         self.namespace = self._testMethodName.replace("_", "-")

@@ -38,6 +38,12 @@ class Workflows(unittest.TestCase):
         matrix = re.search(r"step: \[(.*)\]", (ROOT / ".github/workflows/nightly.yml").read_text())[1]
         self.assertEqual(matrix.split(", "), steps.split())
 
+    def test_docker_job_selects_the_real_engine_tests(self):
+        # Cargo succeeds if its filter matches nothing.
+        prefix = re.search(r"-p boomerang-worker --test it -- --ignored (\w+)", commands())[1]
+        tests = re.findall(r"fn (manual_\w+)", (ROOT / "crates/worker/tests/it/containers.rs").read_text())
+        self.assertEqual({test.startswith(prefix) for test in tests}, {True})
+
     def test_commands_contain_no_expressions(self):
         # GitHub substitutes an expression before the shell parses the command. Use `env` instead.
         self.assertNotIn("${{", commands())

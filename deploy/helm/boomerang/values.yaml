@@ -103,7 +103,11 @@ worker:
     repository: boomerang-worker
     tag: "" # default: the chart's appVersion
   existingSecret: "" # key: password
-  # Settings named like the flags of boomerang-worker. Set allow-command or allow-shell.
+  # An existing namespace, other than the release's, in which jobs that name a container image run
+  # as Kubernetes Jobs. The workers can read every Secret in it.
+  jobNamespace: ""
+  # Settings named like the flags of boomerang-worker. Set allow-command, allow-shell or, with
+  # jobNamespace, allow-image.
   config:
     concurrency: 4
   # How long running jobs get to finish before a terminating worker requeues them.
@@ -111,7 +115,7 @@ worker:
   env: []
   volumes: []
   volumeMounts: []
-  # Jobs run in the worker's container and share these.
+  # Commands run in the worker's container and share these.
   resources:
     requests: {cpu: 250m, memory: 512Mi}
     limits: {memory: 512Mi}

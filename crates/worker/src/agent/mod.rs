@@ -59,7 +59,7 @@ pub fn main() -> ExitCode {
             Some(exec::SUBCOMMAND) => (exec::main(), 127),
             Some(shim::SUBCOMMAND) => (block_on(shim::main()), 125),
             #[cfg(feature = "kubernetes")]
-            Some(kubernetes::SUBCOMMAND) => (block_on(kubernetes::main()), 125),
+            Some(kubernetes::helper::SUBCOMMAND) => (block_on(kubernetes::helper::main()), 125),
             _ => (block_on(serve()), 1),
         };
     result.unwrap_or_else(|error| {

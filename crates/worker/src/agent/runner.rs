@@ -27,9 +27,9 @@ use crate::job::{Failure, Job, Outcome, Runner};
 use crate::log;
 use crate::settings::Settings;
 
-/// A job with a handler fails an attempt at every multiple of this many claims. That takes at least
-/// eight minutes, in which a worker that has the handler can claim the job.
-const HANDLER_CLAIMS_MAX: u32 = 100;
+/// A job that keeps being declined fails an attempt at every multiple of this many claims. That
+/// takes at least eight minutes, in which another worker can claim the job.
+const DECLINED_CLAIMS_MAX: u32 = 100;
 
 pub(super) struct ProcessRunner {
     settings: Settings,
@@ -103,7 +103,7 @@ impl ProcessRunner {
                 self.cgroup.as_ref().map(|parent| parent.child(&name, &needs)).transpose()?;
             let run = Exec { user, cgroup: cgroup.clone(), no_new_privileges: true, ..exec };
             return self
-                .supervise(job, run, None)
+                .supervise(job, run, None, None)
                 .await
                 .inspect_err(|_| cgroup.iter().for_each(Cgroup::remove));
         };
@@ -113,12 +113,7 @@ impl ProcessRunner {
         let container = Container { name: &name, image, needs, user: command.user, exec };
         #[cfg(feature = "kubernetes")]
         if let Some(api) = &self.kubernetes {
-            let lease = job.0.lease.subscribe();
-            let (run, remove) = api.commands(&container, &lease.borrow(), self.settings.grace)?;
-            return tokio::select! {
-                outcome = self.supervise(job, run, Some(remove)) => outcome,
-                never = api.keep_alive(&name, lease) => match never {},
-            };
+            return Box::pin(self.run_on_kubernetes(api, job, &container)).await;
         }
         let capabilities = match self.engine.probe(job.stopping()).await {
             Ok(capabilities) => capabilities,
@@ -137,7 +132,46 @@ impl ProcessRunner {
         );
         let (run, remove) =
             Container { needs, ..container }.commands(&self.engine, &capabilities)?;
-        self.supervise(job, run, Some(remove)).await
+        self.supervise(job, run, Some(remove), None).await
+    }
+
+    #[cfg(feature = "kubernetes")]
+    async fn run_on_kubernetes(
+        &self,
+        api: &super::kubernetes::Api,
+        job: &Job,
+        container: &Container<'_>,
+    ) -> Result<Outcome> {
+        use super::kubernetes::Claim;
+        use super::kubernetes::helper::{Report, read_report};
+
+        let number = job.details().attempts.first().map_or(0, |attempt| attempt.claim);
+        let claim = Claim { job_id: job.details().job_id.clone(), number };
+        tokio::select! {
+            removed = api.remove_earlier_jobs(&claim) => if let Err(error) = removed {
+                return Ok(decline(job, error.to_string()));
+            },
+            () = job.stopping() => return Ok(Outcome::Stopped(None)),
+        }
+        let lease = job.0.lease.subscribe();
+        let (run, remove) =
+            api.commands(container, &claim, &lease.borrow(), self.settings.grace)?;
+        let (writer, reader) = pipe::pipe()?;
+        let supervise = self.supervise(job, run, Some(remove), Some(writer.into_blocking_fd()?));
+        let (outcome, report) = tokio::select! {
+            both = futures::future::join(supervise, read_report(reader, job)) => both,
+            never = api.keep_alive(container.name, lease) => match never {},
+        };
+        Ok(match (outcome?, report) {
+            (Outcome::Exited(_), Some(Report::NotStarted(error))) => decline(job, error),
+            (Outcome::Exited(_), Some(Report::Failed { error, exit_code })) => {
+                Outcome::Failed(Failure {
+                    exit_code: exit_code.map(i32::from),
+                    ..Failure::new(error)
+                })
+            }
+            (outcome, _) => outcome,
+        })
     }
 
     fn job_env(&self, job: &Job) -> BTreeMap<String, String> {
@@ -160,8 +194,15 @@ impl ProcessRunner {
     }
 
     /// Runs the command `run` under a shim. `remove` is the command that removes the container, if
-    /// there is one. An error means that nothing was started.
-    async fn supervise(&self, job: &Job, run: Exec, remove: Option<Exec>) -> Result<Outcome> {
+    /// there is one. Standard error goes to `stderr`, or else to the job log. An error means that
+    /// nothing was started.
+    async fn supervise(
+        &self,
+        job: &Job,
+        run: Exec,
+        remove: Option<Exec>,
+        stderr: Option<OwnedFd>,
+    ) -> Result<Outcome> {
         let (mut socket, shim_socket) = UnixStream::pair()?;
         let mut copy_tasks = JoinSet::new();
         let mut output = |stderr| {
@@ -175,7 +216,7 @@ impl ProcessRunner {
             .env_clear()
             .stdin(OwnedFd::from(shim_socket.into_std()?))
             .stdout(output(false)?)
-            .stderr(output(true)?)
+            .stderr(stderr.map_or_else(|| output(true), Ok)?)
             .spawn()
             .map_err(|error| format!("cannot start the shim: {error}"))?;
         let pid = Pid::from_child(&child);
@@ -240,7 +281,12 @@ fn outcome_without_command(job: &Job, handler: &str) -> Outcome {
         "boomerang-worker runs only commands and containers; start a worker that has the handler \
          '{handler}'"
     );
-    match job.details().attempts.first().map(|attempt| attempt.claim % HANDLER_CLAIMS_MAX) {
+    decline(job, error)
+}
+
+/// Declines a job that may never be able to run, so not forever.
+fn decline(job: &Job, error: String) -> Outcome {
+    match job.details().attempts.first().map(|attempt| attempt.claim % DECLINED_CLAIMS_MAX) {
         Some(0) => Outcome::Failed(Failure::new(error)),
         _ => Outcome::Declined(error),
     }

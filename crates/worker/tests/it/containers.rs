@@ -1,15 +1,11 @@
-//! Tests of container jobs, using a fake Docker that records its arguments, a fake Kubernetes API
-//! server, and (in a manual test) a real engine.
+//! Tests of container jobs, using a fake Docker that records its arguments, and (in manual tests) a
+//! real engine. `deploy/tests/test_kubernetes.py` tests the Kubernetes executor.
 
 use std::process::Command;
+use std::time::{Duration, Instant};
 
-use boomerang_testkit::Signal;
+use boomerang_testkit::{Process, ProcessHandle, Signal};
 use boomerang_wire::proto::{self, container::Pull, finish_job_request::Outcome};
-use serde_json::{Value, json};
-use tokio::io::{AsyncBufReadExt, AsyncReadExt, AsyncWriteExt, BufReader};
-use tokio::net::{TcpListener, TcpStream};
-use tokio::sync::watch;
-use tokio::time::timeout;
 
 use crate::fixture::{Fixture, TIMEOUT, all_exit_within, job, shell};
 
@@ -105,143 +101,113 @@ async fn docker_container_is_removed_if_agent_is_killed() {
     );
 }
 
-#[tokio::test]
-#[ignore = "manual: set TEST_ENGINE to docker or podman, and TEST_IMAGE to an image with sh, cat \
-            and sleep"]
-async fn manual_real_engine_kills_container_before_lease_expiry() {
-    let [engine, image] = ["TEST_ENGINE", "TEST_IMAGE"].map(|name| std::env::var(name).unwrap());
-    let fixture = Fixture::new().await;
-    let agent = fixture.agent(&["--allow-image", &image, "--engine", &engine]);
-    let report = fixture.run(container(&image, "cat; echo $BOOMERANG_JOB_ID; exit 4")).await;
-    assert!(
-        report.exit_code == Some(4) && fixture.node.borrow().stdout == "inputj1\n",
-        "{report:?}"
-    );
-    fixture.submit(proto::Job { lease_ms: 15_000, ..container(&image, "echo up; sleep 99") });
-    fixture.wait_until("the container", |node| node.stdout == "up\n").await;
-    let run_engine = |args: &[&str]| {
-        String::from_utf8(Command::new(&engine).args(args).output().unwrap().stdout).unwrap()
-    };
-    let list_containers = || run_engine(&["ps", "--all", "--quiet", "--filter=name=boomerang-j1"]);
-    let pid = run_engine(&["inspect", "--format={{.State.Pid}}", list_containers().trim()])
-        .trim()
-        .parse()
-        .unwrap();
-    agent.signal(Signal::STOP);
-    assert!(
-        all_exit_within(vec![boomerang_testkit::ProcessHandle::open(pid).unwrap()], TIMEOUT).await
-    );
-    boomerang_testkit::assert_timing!(
-        Some(std::time::Instant::now()) <= fixture.node.borrow().lease_end,
-        "the container should exit before its lease expires"
-    );
-    agent.signal(Signal::CONT);
-    fixture.finished().await;
-    assert_eq!(list_containers(), "");
+/// An agent that uses the engine `TEST_ENGINE` and allows the image `TEST_IMAGE`, which must be
+/// present and have `sh`, `cat`, `id`, `sleep` and `yes`. The host must use cgroup v2.
+struct RealEngine {
+    program: String,
+    image: String,
+    /// Distinguishes the containers of concurrent tests.
+    job_id: &'static str,
+    agent: Process,
+    fixture: Fixture,
 }
 
-/// A fake Kubernetes API server that holds at most one Job.
-#[derive(Default)]
-struct FakeKubernetes {
-    job: Option<Value>,
-    patch: Value,
-    /// State of the pod's container. `None` if there is no pod.
-    state: Option<Value>,
-}
+impl RealEngine {
+    async fn start(job_id: &'static str) -> Self {
+        let [program, image] = ["TEST_ENGINE", "TEST_IMAGE"].map(|name| {
+            std::env::var(name).unwrap_or_else(|_| panic!("the variable {name} should be set"))
+        });
+        let fixture = Fixture::new().await;
+        let flags = ["--allow-image", &image, "--engine", &program, "--allow-user=1234"];
+        let agent = fixture.agent(&flags);
+        Self { program, image, job_id, agent, fixture }
+    }
 
-impl FakeKubernetes {
-    fn respond(&mut self, method: &str, path: &str, body: Value) -> String {
-        let is_job = path.starts_with("/apis/batch/v1/namespaces/work/jobs");
-        let is_pods =
-            path.starts_with("/api/v1/namespaces/work/pods?labelSelector=job-name%3Dboomerang-j1-");
-        match method {
-            "POST" if is_job => {
-                (self.job, self.state) = (Some(body), Some(json!({ "running": {} })))
-            }
-            "PATCH" if is_job => self.patch = body,
-            "DELETE" if is_job => self.job = None,
-            "DELETE" if is_pods => self.state = None,
-            "GET" if is_pods => {
-                let pod = |state| json!({ "metadata": { "name": "p" }, "status": { "containerStatuses": [{ "state": state }] } });
-                return json!({ "items": Vec::from_iter(self.state.as_ref().map(pod)) })
-                    .to_string();
-            }
-            "GET" if path == "/api/v1/namespaces/work/pods/p/log?container=job&follow=true" => {
-                return "up\n".into();
-            }
-            _ => panic!("unexpected: {method} {path}"),
-        }
-        "{}".into()
+    fn job(&self, line: &str) -> proto::Job {
+        proto::Job { job_id: self.job_id.into(), ..container(&self.image, line) }
+    }
+
+    fn output(&self, args: &[&str]) -> String {
+        let output = Command::new(&self.program).args(args).output().unwrap();
+        assert!(output.status.success(), "{args:?}: {output:?}");
+        String::from_utf8(output.stdout).unwrap().trim().to_owned()
+    }
+
+    fn containers(&self) -> String {
+        let filter = format!("--filter=name=boomerang-{}-", self.job_id);
+        self.output(&["ps", "--all", "--quiet", &filter])
+    }
+
+    /// Starts a container that ignores SIGTERM, and returns its first process.
+    async fn start_container(&self, lease_ms: u64) -> ProcessHandle {
+        self.fixture
+            .submit(proto::Job { lease_ms, ..self.job("trap '' TERM; echo up; sleep 999") });
+        self.fixture.wait_until("the container", |node| node.stdout == "up\n").await;
+        let pid = self.output(&["inspect", "--format={{.State.Pid}}", &self.containers()]);
+        ProcessHandle::open(pid.parse().unwrap()).unwrap()
     }
 }
 
-async fn serve(
-    stream: TcpStream,
-    kubernetes: watch::Sender<FakeKubernetes>,
-) -> std::io::Result<()> {
-    let (mut stream, mut head) = (BufReader::new(stream), String::new());
-    while stream.read_line(&mut head).await? > 2 {}
-    assert!(head.contains("authorization: Bearer secret\r\n"), "{head}");
-    let length = head.lines().find_map(|line| line.strip_prefix("content-length: ")?.parse().ok());
-    let mut body = vec![0; length.unwrap_or(0)];
-    stream.read_exact(&mut body).await?;
-    let (words, body) =
-        (Vec::from_iter(head.split(' ')), serde_json::from_slice(&body).unwrap_or_default());
-    let mut response = String::from("HTTP/1.1 200 OK\r\nconnection: close\r\n\r\n");
-    kubernetes.send_modify(|kubernetes| response += &kubernetes.respond(words[0], words[1], body));
-    stream.write_all(response.as_bytes()).await
+#[tokio::test]
+#[ignore = "manual: set TEST_ENGINE to docker or podman, and TEST_IMAGE to busybox"]
+async fn manual_real_engine_passes_input_output_and_limits() {
+    let engine = RealEngine::start("limits").await;
+    let mut job = engine.job(
+        "cat; echo \" $BOOMERANG_JOB_ID $A $(id -u) $PWD\"; cd /sys/fs/cgroup; \
+         cat memory.max cpu.max pids.max; echo warning >&2; exit 4",
+    );
+    let command = job.work.as_mut().unwrap().command.as_mut().unwrap();
+    command.env.insert("A".into(), "b c".into());
+    (command.user, command.working_dir) = ("1234".into(), "/tmp".into());
+    let report = engine.fixture.run(job).await;
+    assert_eq!((report.outcome(), report.exit_code), (Outcome::Fail, Some(4)), "{report:?}");
+    assert_eq!(
+        engine.fixture.node.borrow().stdout,
+        "input limits b c 1234 /tmp\n67108864\n50000 100000\n4096\n"
+    );
+    assert!(engine.fixture.node.borrow().stderr.contains("warning\n"));
+
+    let report = engine.fixture.run(engine.job("echo '[1]'")).await;
+    assert!(report.outcome() == Outcome::Complete && report.result == "[1]", "{report:?}");
+    // The shell buffers endless output until the kernel kills it.
+    let report = engine.fixture.run(engine.job("all=$(yes)")).await;
+    assert_eq!(report.exit_code, Some(137), "{report:?}");
+    assert_eq!(engine.containers(), "");
 }
 
 #[tokio::test]
-async fn kubernetes_job_runs_and_is_deleted_if_agent_is_killed() {
-    let (fixture, listener) =
-        (Fixture::new().await, TcpListener::bind("127.0.0.1:0").await.unwrap());
-    let url = format!("--kubernetes-url=http://{}", listener.local_addr().unwrap());
-    let credentials = format!("--kubernetes-credentials-dir={}", fixture.dir.path().display());
-    std::fs::write(fixture.dir.path().join("token"), "secret\n").unwrap();
-    let (kubernetes, mut observed) = watch::channel(FakeKubernetes::default());
-    let server_state = kubernetes.clone();
-    tokio::spawn(async move {
-        while let Ok((stream, _)) = listener.accept().await {
-            tokio::spawn(serve(stream, server_state.clone()));
-        }
-    });
-    let agent = fixture.agent(&[
-        "--allow-image=*",
-        "--kill-timeout=100ms",
-        "--kubernetes=work",
-        &url,
-        &credentials,
-    ]);
+#[ignore = "manual: set TEST_ENGINE to docker or podman, and TEST_IMAGE to busybox"]
+async fn manual_real_engine_kills_container_on_cancel_and_agent_death() {
+    let engine = RealEngine::start("stopped").await;
+    let process = engine.start_container(600_000).await;
+    engine.fixture.node.send_modify(|node| node.cancel = true);
+    let report = engine.fixture.finished().await;
+    assert!(report.error.contains("cancelled"), "{report:?}");
+    assert!(all_exit_within(vec![process], TIMEOUT).await);
+    assert_eq!(engine.containers(), "");
 
-    fixture.submit(container("a", "echo $$"));
-    fixture.wait_until("the pod's log", |node| node.stdout == "up\n").await;
-    let spec = observed.borrow().job.as_ref().unwrap()["spec"].clone();
-    let container_spec = &spec["template"]["spec"]["containers"][0];
-    assert_eq!(container_spec["args"], json!(["/bin/sh", "-c", "echo $$$$"]));
-    assert_eq!(
-        container_spec["resources"]["limits"],
-        json!({ "cpu": "500m", "memory": "67108864" })
-    );
-    let deadline = |spec: &Value| spec["activeDeadlineSeconds"].as_u64();
-    let extended =
-        observed.wait_for(|observed| deadline(&observed.patch["spec"]) > deadline(&spec));
-    assert!(
-        timeout(TIMEOUT, extended).await.is_ok(),
-        "the Job's deadline should be extended with the lease"
-    );
-    kubernetes.send_modify(|kubernetes| {
-        kubernetes.state = Some(json!({ "terminated": { "exitCode": 4 } }))
-    });
-    assert_eq!(fixture.finished().await.exit_code, Some(4));
-    assert_eq!(observed.borrow().job, None);
+    let process = engine.start_container(600_000).await;
+    engine.agent.signal(Signal::KILL);
+    assert!(all_exit_within(vec![process], TIMEOUT).await);
+    let deadline = Instant::now() + TIMEOUT;
+    while !engine.containers().is_empty() {
+        assert!(Instant::now() < deadline, "the shim should remove the container");
+        tokio::time::sleep(Duration::from_millis(100)).await;
+    }
+}
 
-    fixture.submit(container("a", "work"));
-    fixture.wait_until("the pod's log", |node| node.stdout == "up\n").await;
-    agent.signal(Signal::KILL);
-    let deleted = observed.wait_for(|observed| observed.job.is_none() && observed.state.is_none());
-    assert!(
-        timeout(TIMEOUT, deleted).await.is_ok(),
-        "the Job should be deleted when its agent dies"
+#[tokio::test]
+#[ignore = "manual: set TEST_ENGINE to docker or podman, and TEST_IMAGE to busybox"]
+async fn manual_real_engine_kills_container_before_lease_expiry() {
+    let engine = RealEngine::start("frozen").await;
+    let process = engine.start_container(15_000).await;
+    engine.agent.signal(Signal::STOP);
+    assert!(all_exit_within(vec![process], TIMEOUT).await);
+    boomerang_testkit::assert_timing!(
+        Some(Instant::now()) <= engine.fixture.node.borrow().lease_end,
+        "the container should exit before its lease expires"
     );
+    engine.agent.signal(Signal::CONT);
+    engine.fixture.finished().await;
+    assert_eq!(engine.containers(), "");
 }

@@ -59,7 +59,8 @@ labels:
 {{/* Pod settings. Arguments: the root context, the component's values, and the component. */}}
 {{- define "boomerang.pod" -}}
 {{- $root := first . -}}
-automountServiceAccountToken: false
+{{- $createsJobs := and (eq (last .) "worker") (ne $root.Values.worker.jobNamespace "") -}}
+automountServiceAccountToken: {{ $createsJobs }}
 # The variables for Services would start with BOOMERANG_, like the settings.
 enableServiceLinks: false
 securityContext:

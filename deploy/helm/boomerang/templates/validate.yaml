@@ -21,7 +21,7 @@
 {{- if regexMatch "(password|secret|secrets-key|token)$" $key }}
 {{- fail (printf "%s.%s: would be stored in a ConfigMap; pass it in `env` with a secretKeyRef" $prefix $key) }}
 {{- end }}
-{{- if regexMatch "^(node-id|data-dir|cluster|advertise-host|zone|log|log-format|peers|etcd.*|peer-.*|(tcp|http)-addr|tls-(cert|key)|backup-.*|server|client|ca|memory-mib|shutdown-timeout)$" $key }}
+{{- if regexMatch "^(node-id|data-dir|cluster|advertise-host|zone|log|log-format|peers|etcd.*|peer-.*|(tcp|http)-addr|tls-(cert|key)|backup-.*|server|client|ca|kubernetes|shutdown-timeout)$" $key }}
 {{- fail (printf "%s.%s: cannot be set here; use the chart's own value for it, or else `env`" $prefix $key) }}
 {{- end }}
 {{- end }}
@@ -49,7 +49,16 @@
 {{- end }}
 
 {{- with .Values.worker }}
-{{- if and .enabled (not (or (get .config "allow-command") (get .config "allow-shell"))) }}
+{{- if and .enabled (not (or (get .config "allow-command") (get .config "allow-shell") .jobNamespace)) }}
 {{- fail "worker.config: the workers would reject every job; set allow-command or allow-shell" }}
+{{- end }}
+{{- if ne (empty .jobNamespace) (empty (get .config "allow-image")) }}
+{{- fail "worker.jobNamespace and worker.config.allow-image: set both or neither" }}
+{{- end }}
+{{- if eq .jobNamespace $.Release.Namespace }}
+{{- fail "worker.jobNamespace: a Job could mount this release's Secrets; use another namespace" }}
+{{- end }}
+{{- if and (hasKey .config "memory-mib") (not .jobNamespace) }}
+{{- fail "worker.config.memory-mib: requires worker.jobNamespace; set worker.resources instead" }}
 {{- end }}
 {{- end }}

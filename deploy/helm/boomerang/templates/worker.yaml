@@ -36,6 +36,7 @@ spec:
 {{- $config := dict "server" (list (print (include "boomerang.host" .) ":9973"))
     "ca" "/etc/boomerang/tls/ca.crt" "client" "helm-worker"
     "shutdown-timeout" (print (int $worker.shutdownSeconds) "s") }}
+{{- with $worker.jobNamespace }}{{ $_ := set $config "kubernetes" . }}{{ end }}
 {{- $toml := include "boomerang.toml" (merge $config $worker.config) }}
 {{- $clientPod := include "boomerang.workerClientPod" . }}
 # Not a hook: 'helm install --wait' runs hooks only after the workers are ready. A Job cannot be
@@ -73,6 +74,9 @@ spec:
       annotations: {{ merge (dict "checksum/config" (sha256sum $toml)) $worker.podAnnotations | toJson }}
     spec:
       {{- include "boomerang.pod" (list . $worker "worker") | nindent 6 }}
+      {{- if $worker.jobNamespace }}
+      serviceAccountName: {{ include "boomerang.name" . }}-worker
+      {{- end }}
       # Leaves time to stop and requeue the jobs that did not finish.
       terminationGracePeriodSeconds: {{ add $worker.shutdownSeconds 20 }}
       containers:
@@ -83,9 +87,11 @@ spec:
             - {name: BOOMERANG_WORKER_CONFIG, value: /etc/boomerang/config/worker.toml}
             - {name: BOOMERANG_WORKER_HEALTH_FILE, value: /tmp/boomerang-worker.health}
             - {name: BOOMERANG_WORKER_LOG_FORMAT, value: {{ .Values.logFormat }}}
+            {{- if not (hasKey $worker.config "memory-mib") }}
             - name: BOOMERANG_WORKER_MEMORY_MIB
               valueFrom:
                 resourceFieldRef: {resource: limits.memory, divisor: 1Mi}
+            {{- end }}
             - name: BOOMERANG_WORKER_PASSWORD
               valueFrom:
                 secretKeyRef:
@@ -116,4 +122,32 @@ spec:
         {{- range $worker.volumes }}
         - {{ toJson . }}
         {{- end }}
+{{- if $worker.jobNamespace }}
+{{- $account := print (include "boomerang.name" .) "-worker" }}
+{{- /* Releases with the same name in different namespaces may share the Jobs' namespace. */}}
+{{- $role := print .Release.Namespace "." $account }}
+{{- $labels := include "boomerang.selector" (list . "worker") | fromYaml }}
+{{- $metadata := dict "name" $role "namespace" $worker.jobNamespace "labels" $labels }}
+---
+apiVersion: v1
+kind: ServiceAccount
+metadata:
+  {{- include "boomerang.metadata" (list . "-worker" "worker") | nindent 2 }}
+---
+apiVersion: rbac.authorization.k8s.io/v1
+kind: Role
+metadata: {{ toJson $metadata }}
+rules:
+  - {apiGroups: [batch], resources: [jobs], verbs: [create, patch, deletecollection]}
+  - {apiGroups: [""], resources: [pods], verbs: [list, deletecollection]}
+  - {apiGroups: [""], resources: [pods/log], verbs: [get]}
+  - {apiGroups: [""], resources: [events], verbs: [list]}
+---
+apiVersion: rbac.authorization.k8s.io/v1
+kind: RoleBinding
+metadata: {{ toJson $metadata }}
+roleRef: {apiGroup: rbac.authorization.k8s.io, kind: Role, name: {{ quote $role }}}
+subjects:
+  - {kind: ServiceAccount, name: {{ $account }}, namespace: {{ quote .Release.Namespace }}}
+{{- end }}
 {{- end }}
