@@ -11,8 +11,7 @@ BUILD := cargo build --test make_cluster
 # Excludes boomerang-postgres, to keep the first `make run` short.
 PROGRAMS := --bin boomerang --bin boomtool --bin boomerang-worker
 # Excludes jepsen, which would enable tokio's test-util feature in the server.
-BUILD_RELEASE := cargo build --profile $(PROFILE) -p boomerang -p boomtool -p boomerang-worker -p boomerang-postgres \
-	--features jemalloc,boomerang-worker/kubernetes --bins
+BUILD_RELEASE := cargo build --profile $(PROFILE) -p boomerang -p boomtool -p boomerang-worker -p boomerang-postgres --features jemalloc,boomerang-worker/kubernetes --bins
 
 .PHONY: help setup build run cluster cluster-down test lint fix docs nightly release dist bench-build bench clean-data
 

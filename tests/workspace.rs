@@ -8,8 +8,8 @@ const WITH_TESTS: &str = "--edges normal,build,dev";
 const DIRECT: &str = "--edges normal,build --depth 1 --no-dedupe";
 
 /// The packages and features of `make release`.
-const RELEASE: &str =
-    "-p boomerang -p boomtool -p boomerang-worker -p boomerang-postgres --features jemalloc";
+const RELEASE: &str = "-p boomerang -p boomtool -p boomerang-worker -p boomerang-postgres \
+                       --features jemalloc,boomerang-worker/kubernetes";
 const CLIENT_SIDE: &str = "-p boomerang-task -p boomerang-wire -p boomerang-client -p \
                            boomerang-receiver -p boomerang-worker -p boomtool -p boomerang-backup \
                            -p boomerang-log -p boomerang-postgres";
