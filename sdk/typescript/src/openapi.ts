@@ -1789,6 +1789,28 @@ export interface paths {
         patch?: never;
         trace?: never;
     };
+    "/v1/history-feed/read": {
+        parameters: {
+            query?: never;
+            header?: never;
+            path?: never;
+            cookie?: never;
+        };
+        get?: never;
+        put?: never;
+        /**
+         * Read the history feed
+         * @description Returns the tasks, jobs, attempts and runs that have finished since `cursor`, and the new dead
+         *     letters. Changes nothing, and returns at once if there are none. The method is POST because the
+         *     cursor grows with the number of shards. Requires the viewer, operator or admin role.
+         */
+        post: operations["read_history_feed"];
+        delete?: never;
+        options?: never;
+        head?: never;
+        patch?: never;
+        trace?: never;
+    };
     "/v1/clients": {
         parameters: {
             query?: never;
@@ -2681,6 +2703,30 @@ export interface components {
          * @enum {string}
          */
         Backoff: "fixed" | "exponential";
+        /**
+         * @description How to authenticate to a broker: with `username` and `password`, `token` or `nkey`. Never
+         *     returned. If omitted, the stored credentials are kept, which is rejected if the scheme or the
+         *     servers of `url` change. `{}` removes them
+         */
+        BrokerCredentials: {
+            username?: string | null;
+            password?: string | null;
+            /** @description `plain` (the default), or for Kafka `scram-sha-256` or `scram-sha-512` */
+            mechanism?: string | null;
+            /** @description NATS only */
+            token?: string | null;
+            /** @description NATS only: an NKey seed, or the contents of a `.creds` file */
+            nkey?: string | null;
+        };
+        /** @description PEM texts for the TLS connections to a broker. Never returned, and kept like `credentials` */
+        BrokerTls: {
+            /** @description Root certificates that replace the system's */
+            ca?: string | null;
+            /** @description The client's certificate chain */
+            cert?: string | null;
+            /** @description The private key of `cert` */
+            key?: string | null;
+        };
         /** @description An action applied to all tasks, jobs or runs that match a filter, and its progress */
         BulkChange: {
             id: string;
@@ -3046,6 +3092,11 @@ export interface components {
              * @description Number of stored signing secrets
              */
             secret_count: number;
+            /**
+             * @description Brokers only: which of `username`, `password`, `token`, `nkey`, `tls.ca`, `tls.cert` and
+             *     `tls.key` are stored. Absent if none is
+             */
+            credential_names?: string[];
             /** @description Whether attempts wait until the destination is resumed */
             paused: boolean;
             updated: components["schemas"]["Timestamp"];
@@ -3144,6 +3195,138 @@ export interface components {
             events: components["schemas"]["Event"][];
             /** @description `cursor` for the events after this page */
             next: string;
+        };
+        /** @description A period of one shard whose records the reader may have missed */
+        FeedGap: {
+            /** @description The same if the gap is read again, but an `expired` gap may have grown by then */
+            id: string;
+            /** Format: int32 */
+            shard: number;
+            /** @description `expired`, `disabled` or `rollback` */
+            reason: string;
+            /**
+             * Format: int64
+             * @description Number of expired records
+             */
+            count?: number | null;
+            from: components["schemas"]["Timestamp"];
+            until: components["schemas"]["Timestamp"];
+        };
+        /** @description A page of the history feed */
+        FeedPage: {
+            /** @description Only the records of one shard are in order */
+            records: components["schemas"]["FeedRecord"][];
+            gaps: components["schemas"]["FeedGap"][];
+            /** @description Send this with the next request */
+            cursor: string;
+            /** @description Whether an available shard has further records */
+            more: boolean;
+            /** @description Whether the feed is recording */
+            enabled: boolean;
+            /**
+             * Format: int64
+             * @description Total `backlog` of `shards`
+             */
+            backlog: number;
+            /**
+             * Format: int64
+             * @description Highest `lag_ms` of `shards`, or 0
+             */
+            lag_ms: number;
+            /** @description The shards that have further records or are unavailable */
+            shards: components["schemas"]["FeedShard"][];
+        };
+        /** @description A task, job, attempt or run that has finished, or a new dead letter */
+        FeedRecord: {
+            /** @description Unique within the namespace, and never reused */
+            id: string;
+            /** @description `task`, `task_attempt`, `dead_letter`, `job`, `job_attempt` or `run` */
+            kind: string;
+            /**
+             * @description `succeeded`, `failed` or `cancelled`. A task can also be `skipped` or `merged`, a job
+             *     `purged`, and a job attempt `released`, `expired` or `timed_out`
+             */
+            outcome: string;
+            finished: components["schemas"]["Timestamp"];
+            /** @description When the task, job or run was created */
+            created: components["schemas"]["Timestamp"];
+            due?: components["schemas"]["Timestamp"] | null;
+            started?: components["schemas"]["Timestamp"] | null;
+            client: string;
+            name?: string | null;
+            key?: string | null;
+            labels?: {
+                [key: string]: string;
+            };
+            /**
+             * Format: int32
+             * @description Number of the attempt, or of the last attempt; 0 if there was none. For a run, 1 plus the
+             *     number of its retries
+             */
+            attempt: number;
+            /** @description At most 512 bytes. URLs are cut to their scheme and host */
+            error?: string | null;
+            /** @description Failure class of a task's attempt, such as `refused`, `timeout` or `bad_status` */
+            error_class?: string | null;
+            /**
+             * Format: int32
+             * @description Status code, if an HTTP receiver responded with an error
+             */
+            http_status?: number | null;
+            /** @description For a job or its attempt, the task that submitted the job */
+            task_id?: string | null;
+            job_id?: string | null;
+            /** @description For a job or its attempt, the run whose step submitted the job */
+            run_id?: string | null;
+            dead_letter_id?: string | null;
+            /** Format: int64 */
+            occurrence?: number | null;
+            /**
+             * Format: int64
+             * @description Number of consecutive occurrences, starting at `occurrence`
+             */
+            count?: number | null;
+            recurring?: boolean | null;
+            queue?: string | null;
+            /** Format: int32 */
+            priority?: number | null;
+            worker?: string | null;
+            /** Format: int32 */
+            exit_code?: number | null;
+            workflow?: string | null;
+            /** Format: int64 */
+            workflow_version?: number | null;
+        };
+        /**
+         * @description Settings of a namespace's history feed
+         * @example {
+         *       "retention": "24h"
+         *     }
+         */
+        FeedSettings: {
+            retention?: components["schemas"]["Duration"] | null;
+            /**
+             * Format: int64
+             * @description Size limit of the retained records. Each shard gets an equal share. Default: 4 GiB
+             */
+            max_bytes?: number | null;
+        };
+        /** @description How far the reader is behind in one shard */
+        FeedShard: {
+            /** Format: int32 */
+            shard: number;
+            available: boolean;
+            /**
+             * Format: int64
+             * @description Number of unread records, if it is known
+             */
+            backlog: number;
+            /**
+             * Format: int64
+             * @description Age of the oldest unread record. For an unavailable shard, the time since the reader was
+             *     last up to date
+             */
+            lag_ms: number;
         };
         /** @description A job and its current state */
         Job: components["schemas"]["Payload"] & {
@@ -3527,6 +3710,7 @@ export interface components {
             roles: string[];
             notices?: components["schemas"]["NoticeDetails"] | null;
             retry: components["schemas"]["RetryDefaults"];
+            history_feed?: components["schemas"]["FeedSettings"] | null;
         };
         /** @description A list of namespaces */
         Namespaces: {
@@ -3576,7 +3760,11 @@ export interface components {
          *     }
          */
         NewDestination: {
-            /** @description An `http`, `https`, `grpc`, `tcp` or `udp` URL without credentials */
+            /**
+             * @description An `http`, `https`, `grpc`, `tcp` or `udp` URL, or a broker: `nats://SERVERS/SUBJECT`,
+             *     `kafka://SERVERS/TOPIC` or `amqp://SERVERS/VHOST?exchange=E&routing_key=K`. The schemes
+             *     `nats+tls`, `kafka+tls` and `amqps` use TLS. It must not contain credentials
+             */
             url: string;
             /** @description HTTP only: the method for callbacks that set none. Default: `POST` */
             method?: string | null;
@@ -3588,12 +3776,14 @@ export interface components {
              */
             secrets?: string[] | null;
             /**
-             * @description Additional HTTP request headers. Their values are never returned. If omitted, they are kept
-             *     like `secrets`
+             * @description Additional headers of an HTTP request or a broker's message. Their values are never
+             *     returned. If omitted, they are kept like `secrets`
              */
             headers?: {
                 [key: string]: string;
             } | null;
+            credentials?: components["schemas"]["BrokerCredentials"] | null;
+            tls?: components["schemas"]["BrokerTls"] | null;
             /**
              * Format: uint32
              * @description Maximum number of attempts per `rate_period`. Default: 0, which means no limit
@@ -3706,6 +3896,7 @@ export interface components {
             note?: string;
             notices?: components["schemas"]["NoticeSettings"] | null;
             retry?: components["schemas"]["RetryDefaults"] | null;
+            history_feed?: components["schemas"]["FeedSettings"] | null;
         };
         /**
          * @description A run to create
@@ -4401,6 +4592,21 @@ export interface components {
         /** @description All Raft groups */
         RaftGroups: {
             groups: components["schemas"]["RaftGroup"][];
+        };
+        /**
+         * @description Request for a page of the history feed
+         * @example {
+         *       "limit": 100
+         *     }
+         */
+        ReadFeed: {
+            /** @description `cursor` from the previous page. Omit to start at the oldest retained record */
+            cursor?: string | null;
+            /**
+             * Format: int32
+             * @description Page size. Default: 1000
+             */
+            limit?: number | null;
         };
         /**
          * @description Target number of shards
@@ -10900,6 +11106,48 @@ export interface operations {
                 content: {
                     "application/json": components["schemas"]["Events"];
                     "text/event-stream": string;
+                };
+            };
+            307: components["responses"]["TemporaryRedirect"];
+            400: components["responses"]["BadRequest"];
+            401: components["responses"]["Unauthorized"];
+            403: components["responses"]["Forbidden"];
+            404: components["responses"]["NotFound"];
+            409: components["responses"]["Conflict"];
+            413: components["responses"]["ContentTooLarge"];
+            415: components["responses"]["UnsupportedMediaType"];
+            429: components["responses"]["TooManyRequests"];
+            503: components["responses"]["ServiceUnavailable"];
+            504: components["responses"]["GatewayTimeout"];
+        };
+    };
+    read_history_feed: {
+        parameters: {
+            query?: {
+                /**
+                 * @description Namespace to operate in. Defaults to the namespace in which the client has a role. Can also
+                 *     be set with the `Boomerang-Namespace` header
+                 * @example default
+                 */
+                namespace?: string;
+            };
+            header?: never;
+            path?: never;
+            cookie?: never;
+        };
+        requestBody: {
+            content: {
+                "application/json": components["schemas"]["ReadFeed"];
+            };
+        };
+        responses: {
+            /** @description A page of records and gaps */
+            200: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/json": components["schemas"]["FeedPage"];
                 };
             };
             307: components["responses"]["TemporaryRedirect"];

@@ -100,6 +100,7 @@ class Destination(TypedDict):
     allowed_clients: list[str]
     header_names: list[str]
     secret_count: int
+    credential_names: NotRequired[list[str]]
     paused: bool
     updated: Timestamp
 
