@@ -7,10 +7,13 @@ set -eu
 cd "$(dirname "$0")/.."
 unset BOOMERANG_URL
 
-for run in examples/*/run; do "$run" install; done
+# postgres-orders needs a database, so tests/integrations/test_relay.py runs it.
+runs=$(printf '%s\n' examples/*/run | grep -v postgres-orders)
+
+for run in $runs; do "$run" install; done
 [ "${1:-}" != install ] || exit 0
 
-for run in examples/*/run; do
+for run in $runs; do
     echo "-- $run"
     "$run"
 done

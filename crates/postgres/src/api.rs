@@ -63,6 +63,17 @@ pub struct Response {
     pub body: Vec<u8>,
 }
 
+/// A position in `--server`.
+#[derive(Clone, Copy)]
+pub struct ServerIndex(usize);
+
+/// A request that got no complete response.
+pub struct NoResponse {
+    pub text: String,
+    /// False if no connection could be opened.
+    pub was_sent: bool,
+}
+
 /// The body of an error response. The fields are empty if it came from a proxy.
 #[derive(Debug, Default, Deserialize)]
 #[serde(default)]
@@ -142,9 +153,7 @@ impl Api {
         path: &str,
         prepare: impl Fn(RequestBuilder) -> RequestBuilder,
     ) -> Result<Response> {
-        let namespace = self.namespace.as_ref().map_or_else(String::new, |name| {
-            format!("{}namespace={name}", if path.contains('?') { '&' } else { '?' })
-        });
+        let namespace = self.namespace_query(path);
         let (first, count) = (self.current.load(Ordering::Relaxed), self.servers.len());
         let mut errors = Vec::new();
         for index in (first..first + count).map(|index| index % count) {
@@ -158,11 +167,47 @@ impl Api {
                 Err(error) => describe(&error.without_url()),
             };
             errors.push(format!("{server}: {error}"));
-            // Fails if a concurrent request has already moved on.
-            let (next, order) = ((index + 1) % count, Ordering::Relaxed);
-            let _ = self.current.compare_exchange(index, next, order, order);
+            self.avoid(ServerIndex(index));
         }
         Err(Error::Transient(format!("the cluster is unavailable: {}", errors.join("; "))))
+    }
+
+    pub fn current_server(&self) -> ServerIndex {
+        ServerIndex(self.current.load(Ordering::Relaxed))
+    }
+
+    /// Makes the next server the current one, unless a concurrent request has already moved on.
+    pub fn avoid(&self, ServerIndex(index): ServerIndex) {
+        let (next, order) = ((index + 1) % self.servers.len(), Ordering::Relaxed);
+        let _ = self.current.compare_exchange(index, next, order, order);
+    }
+
+    /// Like [`Self::send`], but without failover, for a caller that must know whether the request
+    /// may have been executed.
+    pub async fn send_once(
+        &self,
+        ServerIndex(index): ServerIndex,
+        method: Method,
+        path: &str,
+        body: Option<String>,
+        timeout: Duration,
+    ) -> Result<Response, NoResponse> {
+        let server = &self.servers[index];
+        let url = format!("{server}{path}{}", self.namespace_query(path));
+        let mut request = self.http.request(method, url).timeout(timeout);
+        if let Some(body) = body {
+            request = request.header(CONTENT_TYPE, "application/json").body(body);
+        }
+        self.exchange(request).await.map_err(|error| NoResponse {
+            was_sent: !error.is_connect(),
+            text: format!("{server}: {}", describe(&error.without_url())),
+        })
+    }
+
+    fn namespace_query(&self, path: &str) -> String {
+        self.namespace.as_ref().map_or_else(String::new, |name| {
+            format!("{}namespace={name}", if path.contains('?') { '&' } else { '?' })
+        })
     }
 
     async fn exchange(&self, mut request: RequestBuilder) -> reqwest::Result<Response> {

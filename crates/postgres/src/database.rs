@@ -1,13 +1,10 @@
 //! Connects to PostgreSQL. Parameters have the same meaning as in libpq; the differences are listed
 //! in `docs/reference/postgres.md`.
 
-use std::future::poll_fn;
 use std::path::{Path, PathBuf};
-use std::sync::Arc;
 use std::time::Duration;
 
-use tokio::sync::Notify;
-use tokio_postgres::{AsyncMessage, Client, Config};
+use tokio_postgres::{Client, Config};
 use tokio_postgres_rustls::MakeRustlsConnect;
 
 use crate::conninfo::{self, Parameters};
@@ -70,9 +67,6 @@ struct TlsSettings {
 /// Dropping it closes the connection.
 pub struct Connection {
     pub client: Client,
-    /// Notified by each `NOTIFY` on a channel that the client listens to, and when the connection
-    /// closes. One notification is stored if nobody is waiting.
-    pub wakeup: Arc<Notify>,
     driver: tokio::task::JoinHandle<()>,
 }
 
@@ -184,25 +178,14 @@ async fn open(
     config: &Config,
     tls: MakeRustlsConnect,
 ) -> Result<Connection, tokio_postgres::Error> {
-    let (client, mut stream) = config.connect(tls).await?;
-    let wakeup = Arc::new(Notify::new());
-    let notify = wakeup.clone();
+    let (client, stream) = config.connect(tls).await?;
     let driver = tokio::spawn(async move {
-        while let Some(message) = poll_fn(|context| stream.poll_message(context)).await {
-            match message {
-                Ok(AsyncMessage::Notification(_)) => notify.notify_one(),
-                Ok(_) => {}
-                Err(error) => {
-                    // Queries only report that the connection is closed.
-                    tracing::warn!(error = describe_postgres(&error), "PostgreSQL connection lost");
-                    break;
-                }
-            }
+        if let Err(error) = stream.await {
+            // Queries only report that the connection is closed.
+            tracing::warn!(error = describe_postgres(&error), "PostgreSQL connection lost");
         }
-        drop(stream);
-        notify.notify_one();
     });
-    let connection = Connection { client, wakeup, driver };
+    let connection = Connection { client, driver };
     connection.client.batch_execute(SESSION_SETTINGS).await?;
     Ok(connection)
 }

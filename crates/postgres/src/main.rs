@@ -7,6 +7,7 @@
 //! - `api`: the connection to the cluster
 //! - `service`: reconnection and metrics for the long-running commands
 //! - `migrate`: the schema
+//! - `relay`: transactional enqueue
 //! - `export`: history export
 
 mod api;
@@ -15,6 +16,7 @@ mod database;
 mod error;
 mod export;
 mod migrate;
+mod relay;
 mod service;
 mod tls;
 
@@ -52,6 +54,7 @@ struct Cli {
 #[derive(Subcommand)]
 enum Command {
     Migrate(migrate::Flags),
+    Relay(relay::Flags),
     Export(export::Flags),
     /// Print a shell completion script for boomerang-postgres
     Completions {
@@ -96,6 +99,7 @@ fn start(cli: Cli) -> Result<()> {
 async fn run(command: Command) -> Result<()> {
     match command {
         Command::Migrate(flags) => migrate::run(flags).await,
+        Command::Relay(flags) => relay::run(flags).await,
         Command::Export(flags) => until_signal(export::run(flags)).await,
         Command::Completions { shell } => {
             // Buffer the script, because `generate` panics if a write fails.

@@ -15,6 +15,7 @@ use crate::error::{Error, Result};
 /// release working, because the schema is upgraded before the programs.
 const MIGRATIONS: &[(i32, &str, &str)] = &[
     // In order of version.
+    (1, "outbox", include_str!("../migrations/0001_outbox.sql")),
     (2, "history", include_str!("../migrations/0002_history.sql")),
 ];
 
@@ -101,7 +102,7 @@ pub async fn check(client: &Client) -> Result<()> {
 
 async fn missing(client: &Client) -> Result<Vec<String>> {
     let applied: Vec<i32> =
-        match client.query("SELECT version FROM boomerang.migrations", &[]).await {
+        match client.query_typed("SELECT version FROM boomerang.migrations", &[]).await {
             Ok(rows) => rows.iter().map(|row| row.get(0)).collect(),
             Err(error) if error.code() == Some(&SqlState::UNDEFINED_TABLE) => Vec::new(),
             Err(error) if error.code() == Some(&SqlState::INSUFFICIENT_PRIVILEGE) => {

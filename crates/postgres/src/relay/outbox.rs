@@ -1,0 +1,134 @@
+//! The relay's calls to the functions in `migrations/0001_outbox.sql`.
+//!
+//! Each call is one unnamed statement and its own transaction, which suits a connection pooler.
+
+use std::time::{Duration, SystemTime};
+
+use serde::Serialize;
+use tokio_postgres::Client;
+use tokio_postgres::types::Type;
+
+use crate::error::Result;
+
+/// How long the rows of a relay that has crashed wait for another relay.
+pub const LEASE: Duration = Duration::from_secs(15);
+const LEASE_MS: i64 = LEASE.as_millis() as i64;
+/// A claim ends with the row that reaches this size.
+const CLAIM_BYTES_MAX: i64 = 4 << 20;
+
+/// Identifies a claim by the end of its lease, on the database's clock.
+#[derive(Clone, Copy)]
+pub struct Claim(SystemTime);
+
+pub struct Scan {
+    pub rows_max: u16,
+    /// Also find rows that became available more than a second ago.
+    pub full: bool,
+    /// Also retry rows that the cluster has not executed.
+    pub include_rejected: bool,
+}
+
+pub struct Row {
+    pub seq: i64,
+    pub id: String,
+    pub operation: String,
+    /// `None` if it exceeds `--frame-max`.
+    pub request: Option<String>,
+    pub created_ms: u64,
+    /// The time from the first attempt that may have taken effect to this claim.
+    pub resend_age: Option<Duration>,
+    /// For a cancel: the ID that an earlier round has resolved.
+    pub target: Option<String>,
+}
+
+#[derive(Serialize)]
+pub struct RowOutcome {
+    pub seq: i64,
+    /// Whether this or an earlier attempt may have taken effect.
+    pub maybe_applied: bool,
+    #[serde(flatten)]
+    pub outcome: Outcome,
+}
+
+#[derive(Debug, Clone, PartialEq, Serialize)]
+#[serde(tag = "outcome", rename_all = "snake_case")]
+pub enum Outcome {
+    Done,
+    Resolved { target: String },
+    Retry { detail: String },
+    Failed { code: String, detail: String },
+}
+
+pub struct Totals {
+    pub rows: i64,
+    pub oldest_age_seconds: i64,
+    pub error_rows: i64,
+}
+
+/// Returns the claim, if any row was available, and whether there may be more.
+pub async fn claim(client: &Client, scan: Scan) -> Result<(Option<Claim>, bool)> {
+    let row = client
+        .query_typed_one(
+            "SELECT claim, more FROM boomerang.outbox_claim($1, $2, $3, $4, $5)",
+            &[
+                (&i32::from(scan.rows_max), Type::INT4),
+                (&CLAIM_BYTES_MAX, Type::INT8),
+                (&LEASE_MS, Type::INT8),
+                (&scan.full, Type::BOOL),
+                (&scan.include_rejected, Type::BOOL),
+            ],
+        )
+        .await?;
+    Ok((row.get::<_, Option<SystemTime>>(0).map(Claim), row.get(1)))
+}
+
+pub async fn read(client: &Client, claim: Claim, bytes_max: u32) -> Result<Vec<Row>> {
+    let rows = client
+        .query_typed(
+            "SELECT * FROM boomerang.outbox_read($1, $2, $3)",
+            &[
+                (&claim.0, Type::TIMESTAMPTZ),
+                (&LEASE_MS, Type::INT8),
+                (&i64::from(bytes_max), Type::INT8),
+            ],
+        )
+        .await?;
+    let unsigned = |ms: i64| u64::try_from(ms).unwrap_or(0);
+    let convert = |row: &tokio_postgres::Row| Row {
+        seq: row.get(0),
+        id: row.get(1),
+        operation: row.get(2),
+        request: row.get(3),
+        created_ms: unsigned(row.get(4)),
+        resend_age: row.get::<_, Option<i64>>(5).map(unsigned).map(Duration::from_millis),
+        target: row.get(6),
+    };
+    let mut rows: Vec<Row> = rows.iter().map(convert).collect();
+    // Not guaranteed to users, but jobs then usually enter their queue in the order of the calls.
+    rows.sort_unstable_by_key(|row| row.seq);
+    Ok(rows)
+}
+
+pub async fn settle(client: &Client, claim: Claim, outcomes: &[RowOutcome]) -> Result<()> {
+    let (done, others): (Vec<_>, Vec<_>) =
+        outcomes.iter().partition(|row| row.outcome == Outcome::Done);
+    let done: Vec<i64> = done.iter().map(|row| row.seq).collect();
+    let others = serde_json::to_string(&others).expect("outcomes are valid JSON");
+    client
+        .query_typed(
+            "SELECT FROM boomerang.outbox_settle($1, $2, $3::jsonb)",
+            &[(&claim.0, Type::TIMESTAMPTZ), (&done, Type::INT8_ARRAY), (&others, Type::TEXT)],
+        )
+        .await?;
+    Ok(())
+}
+
+pub async fn totals(client: &Client) -> Result<Totals> {
+    // The condition lets the planner use an index if the table is large but mostly free space.
+    let sql = "
+        SELECT count(*), coalesce(date_part('epoch', now() - min(created_at)), 0)::bigint,
+            (SELECT count(*) FROM boomerang.outbox_errors)
+        FROM boomerang.outbox WHERE seq > 0";
+    let row = client.query_typed_one(sql, &[]).await?;
+    Ok(Totals { rows: row.get(0), oldest_age_seconds: row.get(1), error_rows: row.get(2) })
+}

@@ -1,0 +1,172 @@
+//! Turns an outbox row into a REST request. The result depends only on the row, because the cluster
+//! recognizes a repeated task by its content. Validation is left to the cluster.
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use boomerang_task::time_format::parse_duration;
+use percent_encoding::{NON_ALPHANUMERIC, utf8_percent_encode};
+use serde_json::value::{RawValue, to_raw_value};
+
+use super::outbox::Row;
+
+/// The default `idempotency_ttl` of a task. Runs are retained for longer.
+const IDEMPOTENCY_TTL: Duration = Duration::from_secs(24 * 3600);
+/// More than any node allows. A longer delay is left for the node to reject.
+const DELAY_MAX: Duration = Duration::from_secs(1000 * 366 * 24 * 3600);
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub enum Resource {
+    Task,
+    Job,
+    Run,
+}
+
+impl Resource {
+    /// The name in paths, and of the array in a batch request.
+    pub fn plural(self) -> &'static str {
+        match self {
+            Self::Task => "tasks",
+            Self::Job => "jobs",
+            Self::Run => "runs",
+        }
+    }
+}
+
+pub enum Request {
+    Create(Create),
+    /// `lookup` is the path that returns the item with the key.
+    Cancel {
+        resource: Resource,
+        lookup: String,
+    },
+}
+
+pub struct Create {
+    pub resource: Resource,
+    /// Empty unless this is a job.
+    pub queue: String,
+    pub body: String,
+    pub idempotency_key: String,
+    /// How long the cluster remembers the idempotency key, at least.
+    pub remembered_for: Duration,
+    /// The caller chose the idempotency key, and `due` was computed. Two identical calls then
+    /// produce different requests.
+    pub repeats_differ: bool,
+}
+
+/// The values stay unparsed, so a payload is passed on unchanged.
+type Fields<'a> = BTreeMap<String, &'a RawValue>;
+
+pub fn build(row: &Row, json: &str, job_retention: Duration) -> Result<Request, String> {
+    let fields: Fields<'_> = serde_json::from_str(json).map_err(|error| error.to_string())?;
+    let create = |resource, fields| Request::Create(create(row, resource, fields, job_retention));
+    let cancel = |resource: Resource, scope: Option<&str>| {
+        let value = |name| encode(&text(&fields, name).unwrap_or_default());
+        let query = scope.map(|name| format!("?{name}={}", value(name))).unwrap_or_default();
+        let lookup = format!("/v1/{}/key:{}{query}", resource.plural(), value("key"));
+        Request::Cancel { resource, lookup }
+    };
+    Ok(match row.operation.as_str() {
+        "create_task" => create(Resource::Task, fields),
+        "create_job" => create(Resource::Job, fields),
+        "start_workflow" => create(Resource::Run, fields),
+        "cancel_task" => cancel(Resource::Task, None),
+        "cancel_job" => cancel(Resource::Job, Some("queue")),
+        "cancel_run" => cancel(Resource::Run, Some("workflow")),
+        other => return Err(format!("unknown operation '{other}'; upgrade the relay")),
+    })
+}
+
+fn create(row: &Row, resource: Resource, fields: Fields<'_>, job_retention: Duration) -> Create {
+    let is_set = |name| fields.get(name).is_some_and(|value| value.get() != "null");
+    let duration = |name| parse_duration(&text(&fields, name)?).ok();
+
+    // Without a due time, a recurring task is first due after one interval.
+    let delay = duration(if is_set("delay") { "delay" } else { "every" });
+    let due = delay.filter(|delay| !is_set("due") && *delay < DELAY_MAX).map(|delay| {
+        to_raw_value(&(u128::from(row.created_ms) + delay.as_millis())).expect("a number is JSON")
+    });
+
+    let own_key = text(&fields, "idempotency_key");
+    let has_own_key = is_set("idempotency_key") && own_key.as_deref() != Some("");
+    let idempotency_key =
+        if has_own_key { own_key.unwrap_or_default() } else { format!("outbox-{}", row.id) };
+    let raw_key = to_raw_value(&idempotency_key).expect("a string is JSON");
+
+    let (queue, remembered_for) = match resource {
+        Resource::Task => {
+            let ttl = duration("idempotency_ttl").filter(|ttl| !ttl.is_zero());
+            (String::new(), ttl.unwrap_or(IDEMPOTENCY_TTL))
+        }
+        Resource::Job => (text(&fields, "queue").unwrap_or("default".into()), job_retention),
+        Resource::Run => (String::new(), IDEMPOTENCY_TTL),
+    };
+
+    let mut fields: Fields<'_> = fields;
+    if let Some(due) = &due {
+        fields.remove("delay");
+        fields.insert("due".into(), due);
+    }
+    if !has_own_key {
+        fields.insert("idempotency_key".into(), &raw_key);
+    }
+    let body = serde_json::to_string(&fields).expect("the fields are JSON");
+    let repeats_differ = has_own_key && due.is_some();
+    Create { resource, queue, body, idempotency_key, remembered_for, repeats_differ }
+}
+
+fn text(fields: &Fields<'_>, name: &str) -> Option<String> {
+    serde_json::from_str(fields.get(name)?.get()).ok()
+}
+
+pub fn encode(text: &str) -> String {
+    utf8_percent_encode(text, NON_ALPHANUMERIC).to_string()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn request(operation: &str, json: &str) -> Request {
+        let row = Row {
+            seq: 1,
+            id: "7".into(),
+            operation: operation.into(),
+            request: None,
+            created_ms: 1_000_000,
+            resend_age: None,
+            target: None,
+        };
+        build(&row, json, Duration::from_secs(60)).unwrap()
+    }
+
+    #[test]
+    fn adds_only_the_due_time_and_the_idempotency_key() {
+        for (json, expected) in [
+            (r#"{"payload": [1.10, 2]}"#, r#"{KEY,"payload":[1.10, 2]}"#),
+            (r#"{"delay": "2s"}"#, r#"{"due":1002000,KEY}"#),
+            (r#"{"delay": "2s", "due": null}"#, r#"{"due":1002000,KEY}"#),
+            (r#"{"every": "3s"}"#, r#"{"due":1003000,"every":"3s",KEY}"#),
+            (r#"{"every": "3s", "due": 5}"#, r#"{"due":5,"every":"3s",KEY}"#),
+            (r#"{"idempotency_key": "mine"}"#, r#"{"idempotency_key":"mine"}"#),
+            (r#"{"idempotency_key": ""}"#, "{KEY}"),
+            (r#"{"idempotency_key": null}"#, "{KEY}"),
+            // The cluster rejects these.
+            (r#"{"idempotency_key": 5}"#, r#"{"idempotency_key":5}"#),
+            (r#"{"delay": "2s", "due": 5}"#, r#"{"delay":"2s","due":5,KEY}"#),
+            (r#"{"delay": 2, "every": "3s"}"#, r#"{"delay":2,"every":"3s",KEY}"#),
+            (r#"{"delay": "9999999w"}"#, r#"{"delay":"9999999w",KEY}"#),
+        ] {
+            let Request::Create(create) = request("create_task", json) else { panic!("{json}") };
+            assert_eq!(create.body, expected.replace("KEY", r#""idempotency_key":"outbox-7""#));
+        }
+    }
+
+    #[test]
+    fn key_cannot_change_the_path_or_the_query() {
+        let json = r#"{"key": "../a?b", "queue": "q&namespace=x"}"#;
+        let Request::Cancel { lookup, .. } = request("cancel_job", json) else { panic!() };
+        assert_eq!(lookup, "/v1/jobs/key:%2E%2E%2Fa%3Fb?queue=q%26namespace%3Dx");
+    }
+}
