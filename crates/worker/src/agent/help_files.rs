@@ -29,8 +29,11 @@ impl HelpFiles {
                 // Buffer the script, because `generate` panics if a write fails.
                 let mut script = Vec::new();
                 clap_complete::generate(*shell, &mut program, "boomerang-worker", &mut script);
+                // For Bash, clap_complete 4.6 spells a hyphen in the program's name in two ways.
+                let script = String::from_utf8_lossy(&script)
+                    .replace("boomerang__subcmd__worker", "boomerang__worker");
                 std::io::stdout()
-                    .write_all(&script)
+                    .write_all(script.as_bytes())
                     .map_err(|error| format!("cannot write to stdout: {error}"))
             }
             Self::Manual { dir } => std::fs::create_dir_all(dir)

@@ -205,6 +205,17 @@ async fn health_check_passes_once_the_agent_has_registered() {
     }
 }
 
+#[test]
+fn bash_completes_the_arguments_of_a_subcommand() {
+    let script = r#"eval "$("$0" completions bash)"
+        COMP_WORDS=(boomerang-worker completions zs) COMP_CWORD=2
+        _boomerang__worker boomerang-worker zs completions
+        echo $COMPREPLY"#;
+    let args = ["-c", script, env!("CARGO_BIN_EXE_boomerang-worker")];
+    let output = std::process::Command::new("bash").args(args).output().unwrap();
+    assert_eq!(output.stdout, b"zsh\n", "{output:?}");
+}
+
 #[tokio::test]
 async fn agent_kills_job_if_shim_dies() {
     let fixture = Fixture::new().await;
