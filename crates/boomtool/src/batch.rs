@@ -15,7 +15,7 @@ use futures::StreamExt;
 use serde::Deserialize;
 use serde_json::{Value, json};
 
-use super::args::delivery::{HeaderLines, parse_callback, parse_destination};
+use super::args::delivery::{HeaderLines, parse_callback, parse_dead_letters, parse_destination};
 use super::args::item::DueArgs;
 use super::args::parse_timeout;
 use super::args::task::TaskSpec;
@@ -202,7 +202,9 @@ impl Line {
         policy.acknowledge = self.acknowledge.unwrap_or(policy.acknowledge);
         policy.http2 = self.http2.unwrap_or(policy.http2);
         policy.follow_redirects = self.follow_redirects.unwrap_or(policy.follow_redirects);
-        override_field(&mut policy.dead_letters, "dead_letters", self.dead_letters, Ok)?;
+        override_field(&mut policy.dead_letters, "dead_letters", self.dead_letters, |text| {
+            parse_dead_letters(&text)
+        })?;
         let retry = &mut policy.retry;
         override_field(&mut retry.attempts, "attempts", self.attempts, Ok)?;
         override_field(&mut retry.backoff, "backoff", self.backoff, parse_choice)?;

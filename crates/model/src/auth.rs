@@ -127,7 +127,7 @@ impl NewClient {
                 .map(|retry| retry.into_message_for(self.callback.as_ref()))
                 .transpose()?,
             callback: self.callback.map(Callback::into_message).transpose()?,
-            dlq: dlq_policy(self.dead_letters),
+            dlq: dlq_policy(self.dead_letters)?,
             limits: Some(self.limits.into_message()),
             roles: self.roles,
         })

@@ -110,6 +110,10 @@ impl FromStr for BrokerUrl {
 }
 
 impl BrokerUrl {
+    /// Why a broker's URL is valid nowhere but in a destination.
+    pub const NEEDS_DESTINATION: &str = "a broker's URL cannot be used directly; create a \
+                                         destination with this URL, and use destination://NAME";
+
     /// The protocol that the scheme of `url` selects, or `None` if it is not a broker's.
     pub fn protocol_of(url: &str) -> Option<Protocol> {
         let (scheme, _) = url.split_once("://")?;

@@ -20,8 +20,6 @@ use super::{
 
 const ENDPOINT_BYTES_MAX: usize = 2048;
 const ENVELOPE_SUFFIX: &str = "#envelope";
-const INLINE_BROKER: &str = "callback.endpoint: a broker's URL cannot be used directly; create a \
-                             destination with this URL, and use destination://NAME";
 const ATTEMPTS_MAX: u32 = 1_000;
 /// The number of attempts that [`Retry::limited_to_interval`] always keeps, so that even a
 /// frequently recurring callback survives a short restart of its receiver.
@@ -320,7 +318,9 @@ impl Callback {
             "workflow" => Self::new(Protocol::Workflow, rest),
             "destination" => Self::new(Protocol::Destination, rest),
             "http" | "https" => Self::new(Protocol::Http, url),
-            _ if BrokerUrl::protocol_of(url).is_some() => Err(Invalid::new(INLINE_BROKER)),
+            _ if BrokerUrl::protocol_of(url).is_some() => {
+                Err(Invalid::new(format!("callback.endpoint: {}", BrokerUrl::NEEDS_DESTINATION)))
+            }
             _ => return None,
         })
     }
@@ -344,7 +344,7 @@ impl Callback {
             return reject("must not contain whitespace or control characters");
         }
         if BrokerUrl::protocol_of(endpoint).is_some_and(|broker| broker != protocol) {
-            return Err(Invalid::new(INLINE_BROKER));
+            return reject(BrokerUrl::NEEDS_DESTINATION);
         }
         // Clients of the original Boomerang write a TCP endpoint as `host:port` or
         // `tcp://host:port`. Normalize it so that both forms share one policy.

@@ -343,7 +343,9 @@ pub fn dead_letter_from(message: &proto::DlqPolicy) -> Result<Option<String>, In
             "dlq.destination: {bytes} bytes, the limit is {DESTINATION_BYTES_MAX}"
         )));
     }
-    let callback = Callback::from_url(&message.destination).transpose();
+    // The original protocol allows any identifier, so a broker's URL is stored like other text.
+    let is_broker = boomerang_task::BrokerUrl::protocol_of(&message.destination).is_some();
+    let callback = Callback::from_url(&message.destination).filter(|_| !is_broker).transpose();
     let callback = callback.map_err(|error| Invalid::new(format!("dlq.destination: {error}")))?;
     if callback.is_some_and(|callback| {
         callback.protocol == Protocol::Udp && callback.endpoint.wants_envelope()

@@ -18,7 +18,8 @@ use boomerang_schema::overlay::get_row;
 use boomerang_schema::rows::{CopyState, CursorRow, DeadLetterRow};
 use boomerang_shard::{Reply, with_payload};
 use boomerang_task::{
-    AccessScope, DeadLetterId, FailureClass, GroupId, InstantMs, Invalid, Permission, TaskId,
+    AccessScope, BrokerUrl, DeadLetterId, FailureClass, GroupId, InstantMs, Invalid, Permission,
+    TaskId,
 };
 use boomerang_wire::convert::{
     content_to, failure_class_from, failure_to, optional_retry_to, redacted_callback,
@@ -432,7 +433,11 @@ pub(crate) fn to_proto(
         destination: redacted_dead_letter(policy.dead_letter.as_deref().unwrap_or_default())
             .destination,
         copy: match copy {
-            CopyState::None => String::new(),
+            CopyState::None => match policy.dead_letter.as_deref().and_then(BrokerUrl::protocol_of)
+            {
+                Some(_) => format!("not sent: {}", BrokerUrl::NEEDS_DESTINATION),
+                None => String::new(),
+            },
             CopyState::InProgress(task) => {
                 let cursor: Option<CursorRow> = get_row(&node.store, &Key::cursor(group, task))?;
                 match cursor.as_ref().and_then(CursorRow::last_failure) {

@@ -9,7 +9,7 @@ use super::{millis, parse_timeout};
 use crate::secrets;
 use boomerang_client::TaskSettings;
 use boomerang_task::time_format::parse_duration;
-use boomerang_task::{Backoff, Callback, Invalid, Protocol, Retry, Secret};
+use boomerang_task::{Backoff, BrokerUrl, Callback, Invalid, Protocol, Retry, Secret};
 use boomerang_wire::convert::{callback_from, callback_to, retry_from};
 use boomerang_wire::proto::{self, retry_policy::Strategy};
 
@@ -65,7 +65,7 @@ pub struct PolicyArgs {
     pub retry: RetryArgs,
     /// Receiver of a copy of each dead letter, in the format of --callback. If the value is not a
     /// callback URL, no copy is sent, and the value is just stored with the dead letter
-    #[arg(long, value_name = "URL")]
+    #[arg(long, value_name = "URL", value_parser = parse_dead_letters)]
     #[arg(hide_short_help = true)]
     pub dead_letters: Option<String>,
 }
@@ -251,15 +251,23 @@ pub fn parse_callback(url: &str) -> Result<Callback, String> {
     };
     let callback = match scheme {
         "grpcs" => Callback::new(Protocol::Grpc, &format!("https://{rest}")),
+        _ if BrokerUrl::protocol_of(url).is_some() => {
+            return Err(BrokerUrl::NEEDS_DESTINATION.to_owned());
+        }
         _ => match Callback::from_url(url) {
-            Some(Err(error)) if boomerang_task::BrokerUrl::protocol_of(url).is_some() => {
-                return Err(error.0);
-            }
             Some(callback) => callback,
             None => return Err(format!("'{scheme}' is not a callback protocol; {HINT}")),
         },
     };
     callback.map_err(|error| format!("{error}; {HINT}"))
+}
+
+/// Rejects a broker's URL, which a node would accept but send no copies to.
+pub fn parse_dead_letters(text: &str) -> Result<String, String> {
+    match BrokerUrl::protocol_of(text) {
+        Some(_) => Err(BrokerUrl::NEEDS_DESTINATION.to_owned()),
+        None => Ok(text.to_owned()),
+    }
 }
 
 pub(super) fn parse_secret(text: &str) -> Result<Secret, String> {
@@ -295,6 +303,13 @@ mod tests {
                 "{url}"
             );
         }
+    }
+
+    #[test]
+    fn broker_url_needs_a_destination() {
+        assert_eq!(parse_callback("kafka://h/t").unwrap_err(), BrokerUrl::NEEDS_DESTINATION);
+        assert_eq!(parse_dead_letters("kafka://h/t").unwrap_err(), BrokerUrl::NEEDS_DESTINATION);
+        assert_eq!(parse_dead_letters("archive").unwrap(), "archive");
     }
 
     #[test]

@@ -127,7 +127,7 @@ impl NewSchedule {
             timetable: Some(Box::new(timetable.into_message()?)),
             labels: self.labels.into_iter().collect(),
             retry: retry.transpose()?,
-            dlq: dlq_policy(self.dead_letters),
+            dlq: dlq_policy(self.dead_letters)?,
             ..task
         })
     }

@@ -201,7 +201,7 @@ impl NewTask {
                 .map(|retry| retry.into_message_for(self.callback.as_ref()))
                 .transpose()?,
             callback: self.callback.map(Callback::into_message).transpose()?,
-            dlq: dlq_policy(self.dead_letters),
+            dlq: dlq_policy(self.dead_letters)?,
             headers: Some(Headers {
                 content_type: self.content_type.unwrap_or_else(|| content_type.to_owned()),
                 correlation_id: self.correlation_id.unwrap_or_default(),
@@ -817,7 +817,7 @@ impl TaskChange {
                 .map(|retry| retry.into_message_for(self.callback.as_ref()))
                 .transpose()?,
             callback: self.callback.map(Callback::into_message).transpose()?,
-            dlq: dlq_policy(self.dead_letters),
+            dlq: dlq_policy(self.dead_letters)?,
             headers: new_headers,
         })
     }

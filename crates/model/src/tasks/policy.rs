@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 use std::fmt;
 
-use boomerang_task::Invalid;
+use boomerang_task::{BrokerUrl, Invalid};
 use boomerang_wire::proto;
 use boomerang_wire::proto::callback_config::Protocol;
 use boomerang_wire::proto::retry_policy::Strategy;
@@ -325,9 +325,13 @@ impl Retry {
     }
 }
 
-/// Converts a dead-letter destination to its protobuf policy.
-pub fn dlq_policy(destination: Option<String>) -> Option<DlqPolicy> {
-    destination.map(|destination| DlqPolicy { destination })
+/// Converts a dead-letter destination to its protobuf policy. Rejects a broker's URL, which the
+/// protobuf API accepts but sends no copies to.
+pub fn dlq_policy(destination: Option<String>) -> Result<Option<DlqPolicy>, Invalid> {
+    if destination.as_deref().and_then(BrokerUrl::protocol_of).is_some() {
+        return Err(Invalid::new(format!("dead_letters: {}", BrokerUrl::NEEDS_DESTINATION)));
+    }
+    Ok(destination.map(|destination| DlqPolicy { destination }))
 }
 
 /// Why an attempt failed
@@ -357,5 +361,17 @@ impl From<proto::Failure> for AttemptFailure {
             http_status: (failure.http_status > 0).then_some(failure.http_status),
             response_body: failure.response_body,
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn broker_url_is_rejected_for_dead_letters() {
+        let error = dlq_policy(Some("kafka://h/t".into())).unwrap_err().0;
+        assert!(error.starts_with("dead_letters: a broker's URL"), "{error}");
+        assert!(dlq_policy(Some("destination://orders".into())).is_ok());
     }
 }

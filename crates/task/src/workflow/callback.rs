@@ -78,10 +78,7 @@ impl CallbackTemplate {
         let (scheme, rest) = url.start.split_once("://").ok_or_else(unknown_scheme)?;
         let has_path = matches!(scheme, "http" | "https" | "destination");
         if crate::BrokerUrl::protocol_of(&url.start).is_some() {
-            return Err(address.invalid(
-                "a broker's URL cannot be used directly; create a destination with this URL, and \
-                 use destination://NAME",
-            ));
+            return Err(address.invalid(crate::BrokerUrl::NEEDS_DESTINATION));
         }
         if !(has_path || matches!(scheme, "grpc" | "tcp" | "udp")) {
             return Err(unknown_scheme());

@@ -367,9 +367,21 @@ async fn invalid_broker_settings_are_rejected() {
         assert_problem(expected, &problem, Code::InvalidRequest, expected);
         assert!(!problem.text.contains("swordfish"), "{}", problem.text);
     }
-    let inline = proto::Task { dlq: dlq("kafka://h/t"), ..local_task() };
-    let problem = fixture.expect_rejection(&fixture.client(), inline).await;
-    assert_problem("inline", &problem, Code::InvalidRequest, "create a destination");
+}
+
+/// In the original protocol, a dead-letter destination is any identifier.
+#[tokio::test(start_paused = true)]
+async fn broker_url_for_dead_letters_is_stored_but_gets_no_copy() {
+    let fixture = TestNode::start().await;
+    fixture.set_receiver_behavior(crate::test_util::ReceiverBehavior::Reject);
+    let retry = Some(proto::RetryPolicy { max_attempts: 1, ..Default::default() });
+    let request =
+        proto::Task { dlq: dlq("kafka://failed"), retry, delay_ms: 1_000, ..local_task() };
+    fixture.call(&fixture.client(), request).await.unwrap();
+    let dead_letter =
+        fixture.wait_until("a dead letter", async || fixture.dead_letters().await.pop()).await;
+    assert_eq!(dead_letter.destination, "kafka://failed");
+    assert!(dead_letter.copy.starts_with("not sent: a broker's URL"), "{}", dead_letter.copy);
 }
 
 #[tokio::test(start_paused = true)]
