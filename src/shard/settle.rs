@@ -71,12 +71,10 @@ impl Shard<'_, '_> {
             Outcome::Failed(failure) => {
                 let policy = self.policy(task.policy)?;
                 let random = deterministic_random(id, occurrence, attempt.into());
-                // Whether the attempt left a failed job or workflow run. Other failure classes mean
-                // that there is none, for example because it was rejected.
-                let is_retained = policy.callback.is_long_running()
-                    && matches!(failure.class, FailureClass::BadStatus | FailureClass::Timeout);
+                // A workflow has no outages to wait for. Its run may be rejected for a quota that
+                // the copies themselves fill, and unlimited retries would then never free it.
                 let is_unlimited = matches!(task.kind, TaskKind::Copy(_))
-                    && !is_retained
+                    && !policy.callback.is_long_running()
                     && !Fault::AbandonCopy.is_on();
                 let next = policy.retry.next_due(
                     if is_unlimited { attempt.min(policy.retry.attempts_max - 1) } else { attempt },
@@ -120,7 +118,10 @@ impl Shard<'_, '_> {
                         Some(failure.clone()),
                     );
                     // The failed job or workflow run of a schedule is retained and can be retried,
-                    // so it needs a dead letter only to send a copy.
+                    // so it needs a dead letter only to send a copy. Other failure classes mean
+                    // that there is no such job or run, for example because it was rejected.
+                    let is_retained = policy.callback.is_long_running()
+                        && matches!(failure.class, FailureClass::BadStatus | FailureClass::Timeout);
                     let needs_dead_letter = !is_retained
                         || policy.dead_letter.is_some()
                         || !self.belongs_to_schedule(&task)?;

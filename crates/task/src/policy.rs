@@ -591,8 +591,8 @@ pub struct Policy {
     pub dead_letter: Option<String>,
 }
 
-/// Retry policy for the copy of a dead letter. `attempts_max` applies only to workflow runs that
-/// fail. After any other failure, the state machine repeats the last delay indefinitely.
+/// Retry policy for the copy of a dead letter. `attempts_max` applies only to a copy that starts a
+/// workflow run. For a callback, the state machine repeats the last delay indefinitely.
 const COPY_RETRY: Retry = Retry {
     attempts_max: 20,
     backoff: Backoff::Exponential,

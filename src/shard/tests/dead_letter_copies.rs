@@ -100,6 +100,8 @@ fn copy_ends_if_it_is_declined_or_its_runs_keep_failing() {
     for (url, outcome, expected) in [
         ("http://graveyard/", Outcome::Failed(gone), 1),
         ("workflow://triage", failed(FailureClass::BadStatus), 20),
+        // The run is rejected, for example because this copy fills the quota.
+        ("workflow://triage", failed(FailureClass::Refused), 20),
     ] {
         let (mut shard, id) = shard_with_copy(url);
         let attempts = (0..100).take_while(|_| attempt(&mut shard, id, outcome.clone())).count();
