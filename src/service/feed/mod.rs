@@ -153,7 +153,12 @@ async fn read(
     };
     // The cursor can have more shards than this node knows of yet. They are passed on unchanged.
     let mut cursors = decode_cursor(&request.cursor, namespace)?;
-    let start = Cursor { read_until_ms: node.clock.now_ms(), ..Cursor::default() };
+    let since_ms = settings(node)?.feeds.get(&namespace).map(|feed| feed.since_ms);
+    // Gives the lag of a shard that the cursor lacks, for as long as it is unavailable. The shard
+    // was added after the last read, unless this is the first read.
+    let last_read_ms = cursors.iter().map(|cursor| cursor.read_until_ms).min();
+    let read_until_ms = last_read_ms.or(since_ms).unwrap_or_else(|| node.clock.now_ms());
+    let start = Cursor { read_until_ms, ..Cursor::default() };
     let (mut shards, mut probes) = (Vec::new(), Vec::new());
     for (shard, group) in node.router.all_shards().enumerate() {
         if shard == cursors.len() {
@@ -164,8 +169,7 @@ async fn read(
         probes.push(Share { shard, limit: 0, bytes_max: 0 });
     }
 
-    let enabled = settings(node)?.feeds.contains_key(&namespace);
-    let mut page = ReadFeedResponse { enabled, ..Default::default() };
+    let mut page = ReadFeedResponse { enabled: since_ms.is_some(), ..Default::default() };
     read_shards(node, session, &probes, &mut shards, &mut page).await;
     let used_bytes = page.encoded_len() + cursors.len() * OVERHEAD_BYTES_PER_SHARD;
     let shares = divide_page(&shards, limit, page_bytes(node).saturating_sub(used_bytes) as u64);

@@ -136,8 +136,12 @@ async fn unavailable_shard_blocks_nothing_and_reports_its_lag() {
     assert_eq!(task_ids(&first), [id.as_str()]);
     sleep(Duration::from_secs(7)).await;
     let second = next_page(&fixture, &first.cursor, 0).await;
-    let [shard] = second.shards[..] else { panic!("expected one shard: {second:?}") };
-    assert!(shard.shard == 1 && !shard.available && shard.lag_ms >= 7_000, "{shard:?}");
+    // A new reader is behind by everything since the feed was enabled.
+    let new_reader = next_page(&fixture, "", 0).await;
+    for page in [&second, &new_reader] {
+        let [shard] = page.shards[..] else { panic!("expected one shard: {page:?}") };
+        assert!(shard.shard == 1 && !shard.available && shard.lag_ms >= 7_000, "{shard:?}");
+    }
 
     // The shard copies the settings by itself once it has a leader.
     let fixture = fixture.with_all_shards().await;

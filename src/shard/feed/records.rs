@@ -15,6 +15,8 @@ const ERROR_BYTES_MAX: usize = 512;
 /// Prepares an error message for export. A URL can hold a secret anywhere after its scheme, so
 /// only its scheme and host are kept. Query strings of relative URLs are removed too.
 fn sanitized(error: &str) -> String {
+    // The target of an HTTP redirect can be relative, and often repeats the callback's path.
+    let error = error.split_once(", a redirect to ").map_or(error, |(status, _)| status);
     let mut text = String::new();
     let words = error.split(|c: char| c == ' ' || c.is_control()).filter(|word| !word.is_empty());
     for word in words {
@@ -249,7 +251,8 @@ mod tests {
             ("https://h:1/hooks/s3cret: returned 500", "https://h:1 returned 500"),
             ("to 'postgres://me:s3cret@db/x' failed", "to 'postgres://db failed"),
             ("http://h?s3cret and http://h#s3cret", "http://h and http://h"),
-            ("a redirect to /in?token=s3cret&to=http://h/", "a redirect to /in"),
+            ("cannot get /in?token=s3cret&to=http://h/", "cannot get /in"),
+            ("returned 301, a redirect to /hooks/s3cret/, which was not followed", "returned 301"),
             ("why?\n\0\tbecause", "why? because"),
         ] {
             assert_eq!(sanitized(error), expected);
