@@ -15,10 +15,11 @@ class Node:
     def __init__(self, add_cleanup, *flags):
         address = f"127.0.0.1:{free_port()}"
         self.url = f"http://{address}"
+        self.tcp_address, self.data_dir = f"127.0.0.1:{free_port()}", temp_dir(add_cleanup)
         self._add_cleanup = add_cleanup
         self._command = (
-            *(BIN / "boomerang", "serve", "--data-dir", temp_dir(add_cleanup), "--shards", 2),
-            *("--tcp-addr", f"127.0.0.1:{free_port()}", "--http-addr", address),
+            *(BIN / "boomerang", "serve", "--data-dir", self.data_dir, "--shards", 2),
+            *("--tcp-addr", self.tcp_address, "--http-addr", address),
             *("--admin-password", PASSWORD, *flags),
         )
         self.api = httpx.Client(base_url=self.url, auth=("admin", PASSWORD), timeout=60)

@@ -146,7 +146,8 @@ class Service(Process):
         def scrape():
             assert self.child.poll() is None, self.output()
             try:
-                return httpx.get(f"http://{self._metrics_addr}/metrics").text
+                # Loading the trust store would take longer than the request.
+                return httpx.get(f"http://{self._metrics_addr}/metrics", verify=False).text
             except httpx.TransportError:
                 return None
 

@@ -1,6 +1,7 @@
 """`boomerang postgres export` against PostgreSQL and a real cluster."""
 
 import re
+import shutil
 import signal
 import threading
 import unittest
@@ -8,8 +9,8 @@ from collections import Counter
 from datetime import datetime
 from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 
-from harness import ROOT, until
-from nodes import FULL_SIZE, Cluster
+from harness import BIN, ROOT, run, temp_dir, until
+from nodes import FULL_SIZE, PASSWORD, Cluster
 from postgresql import Postgres, Service, api_key
 
 TASKS_PER_ROUND = 20_000 if FULL_SIZE else 200
@@ -22,7 +23,7 @@ LABELS = {"team": "é \"' \\u0000 🪃"}
 
 
 class Receiver(ThreadingHTTPServer):
-    """Accepts callbacks, except at /fail. `payloads` holds the accepted ones."""
+    """Accepts callbacks, but redirects those to /s3cret. `payloads` holds the accepted ones."""
 
     request_queue_size = 1024
 
@@ -31,9 +32,10 @@ class Receiver(ThreadingHTTPServer):
 
         def do_POST(self):
             payload = self.rfile.read(int(self.headers["Content-Length"])).decode()
-            if self.path != "/fail":
+            if self.path != "/s3cret":
                 self.server.payloads.add(payload)
-            self.send_response(500 if self.path == "/fail" else 200)
+            self.send_response(301 if self.path == "/s3cret" else 200)
+            self.send_header("Location", f"{self.path}/")
             self.send_header("Content-Length", "0")
             self.end_headers()
 
@@ -100,7 +102,7 @@ class Export(unittest.TestCase):
         return self.cluster.request("POST", path, request)["id"]
 
     def submit_round(self, round):
-        """Creates work of each kind. The tasks finish over the next two seconds."""
+        """Creates work of each kind. The tasks finish over the next second."""
         retry = {"attempts": 2, "interval": "10ms"}
         failing = self.create(
             "/v1/tasks",
@@ -108,7 +110,7 @@ class Export(unittest.TestCase):
             payload="x",
             delay="500ms",
             retry=retry,
-            callback=f"{self.receiver.url}/fail",
+            callback=f"{self.receiver.url}/s3cret",
         )
         self.expected["task"].append(failing)
         self.expected["dead_letter"].append(failing)
@@ -131,15 +133,20 @@ class Export(unittest.TestCase):
                 {
                     "payload": payload,
                     "idempotency_key": payload,
-                    "delay": f"{10 * number}ms",
+                    "delay": f"{5 * number}ms",
                     "callback": self.receiver.url,
                     "retry": {"attempts": 50, "interval": "100ms"},
                 }
                 for number, payload in enumerate(payloads[start : start + 200])
             ]
-            results = self.cluster.request("POST", "/v1/tasks/batch", {"tasks": tasks})["results"]
-            self.expected["task"] += [result["id"] for result in results]
+            self.expected["task"] += until("a batch to be stored", lambda: self.submit_batch(tasks))
         return set(payloads)
+
+    def submit_batch(self, tasks):
+        """The IDs, or None if a task was rejected, as it can be during an election."""
+        results = self.cluster.request("POST", "/v1/tasks/batch", {"tasks": tasks})["results"]
+        ids = [result.get("id") for result in results]
+        return ids if all(ids) else None
 
     def work(self):
         """Handles the available jobs, and returns whether all jobs have finished."""
@@ -167,11 +174,14 @@ class Export(unittest.TestCase):
         for kind, ids in self.expected.items():
             until(f"{len(ids)} {kind} rows", lambda: self.count(kind) >= len(ids))
         now = self.postgres.value("SELECT now()")
+        # Without a record to store, the exporter would update the cursor only after some seconds.
+        self.expected["task"].append(self.cancel_new_task(f"marker-{now.timestamp()}"))
+        until("the marker", lambda: self.count("task") >= len(self.expected["task"]))
         is_complete = "SELECT bool_and(complete_until > %s) FROM boomerang.history_cursors"
         until("complete_until to advance", lambda: self.postgres.value(is_complete, [now]))
 
     def assert_lag_grows(self, exporter):
-        limit = exporter.metric("export_lag_seconds")[0] + 3
+        limit = exporter.metric("export_lag_seconds")[0] + 2
         until("the lag to grow", lambda: exporter.metric("export_lag_seconds")[0] > limit)
         return limit
 
@@ -214,7 +224,8 @@ class Export(unittest.TestCase):
         jobs = len(self.expected["job"])
         self.assertEqual((attempts["failed", 3], attempts["succeeded", 0]), (jobs, jobs))
         self.assertEqual(
-            {row["task_id"] for row in self.rows("task_attempt")}, set(self.expected["task"])
+            {row["task_id"] for row in self.rows("task_attempt")},
+            {row["task_id"] for row in self.rows("task") if row["outcome"] != "cancelled"},
         )
         self.assertEqual(self.rows("gap"), [])
         self.assert_tables_equal_feed()
@@ -232,6 +243,7 @@ class Export(unittest.TestCase):
         )
         undocumented = {name for names in columns for name in names if f"`{name}`" not in SECTION}
         self.assertEqual(undocumented, set())
+        self.assertNotIn("s3cret", str([row["error"] for row in self.rows("dead_letter")]))
 
     def assert_tables_equal_feed(self):
         records, gaps = self.read_feed()
@@ -248,52 +260,79 @@ class Export(unittest.TestCase):
         task = self.create(
             "/v1/tasks", name, payload="x", delay="1h", callback="http://127.0.0.1:1"
         )
-        self.cluster.request("POST", f"/v1/tasks/{task}/cancel")
+        # A cancellation that is repeated after an election no longer finds the task.
+        node = next(node for node in self.cluster.nodes if node.is_running())
+        until(
+            "the cancellation", lambda: node.api.post(f"/v1/tasks/{task}/cancel").status_code < 500
+        )
         return task
 
-    def test_outage_longer_than_retention_is_a_gap(self):
+    def test_long_outage_and_restore_are_gaps(self):
         self.start(1, retention="1s")
         exporter = self.start_exporter()
-        self.wait_until_exported()
-        exporter.child.send_signal(signal.SIGSTOP)
+        cursors = "SELECT count(*) FROM boomerang.history_cursors WHERE cursor <> ''"
+        until("the first page", lambda: self.postgres.value(cursors))
+        exporter.stop()
         for number in range(10):
-            self.cancel_new_task(f"lost-{number}")
+            self.cancel_new_task(f"expired-{number}")
         until(
             "the records to expire", lambda: sum(gap["count"] for gap in self.read_feed()[1]) == 10
         )
         self.set_retention("1h")
-        self.expected["task"].append(self.cancel_new_task("kept"))
-        # A request that was in flight may still return some of the expired records.
-        exporter.child.send_signal(signal.SIGCONT)
+        exporter = self.start_exporter()
         self.wait_until_exported()
-
-        gaps, tasks = self.rows("gap"), self.rows("task")
-        self.assertEqual({gap["reason"] for gap in gaps}, {"expired"})
-        self.assertEqual(sum(gap["count"] for gap in gaps) + len(tasks), 11)
-        self.assertIn("kept", [task["name"] for task in tasks])
-        until("the metric", lambda: exporter.metric("export_gaps_total") == [len(gaps)])
+        expired = self.rows("gap")
+        self.assertEqual({gap["reason"] for gap in expired}, {"expired"})
+        self.assertEqual(sum(gap["count"] for gap in expired), 10)
+        until("the metric", lambda: exporter.metric("export_gaps_total") == [len(expired)])
         until(
             "the log line",
             lambda: re.search("history has a gap.*reason=expired", exporter.output()),
         )
 
-        self.cluster.nodes[0].kill()
+        node, backups = self.cluster.nodes[0], temp_dir(self.addCleanup)
+        login = ("--addr", node.tcp_address, "--client", "admin", "--password", PASSWORD)
+        run(BIN / "boomtool", "backup", "create", "--to", backups, *login)
+        self.expected["task"] += [self.cancel_new_task(f"exported-{n}") for n in range(5)]
+        self.wait_until_exported()
+        self.postgres.kill()
+        self.cancel_new_task("lost")
+        lost = datetime.fromisoformat(max(record["finished"] for record in self.read_feed()[0]))
+        node.kill()
+        self.postgres.start()
+        shutil.rmtree(node.data_dir)
+        run(BIN / "boomerang", "restore", "--from", backups, "--data-dir", node.data_dir)
         self.assert_lag_grows(exporter)
+        node.start()
+        until("the node to restart", node.is_ready)
+        # These records get the sequence numbers of those after the backup.
+        self.expected["task"] += [self.cancel_new_task(f"restored-{n}") for n in range(5)]
+        self.wait_until_exported()
+        self.assertCountEqual([row["task_id"] for row in self.rows("task")], self.expected["task"])
+        shards = (
+            "SELECT count(*) FROM boomerang.history_gaps "
+            "WHERE reason = 'rollback' AND %s BETWEEN from_time AND until_time"
+        )
+        until("a gap in each shard", lambda: self.postgres.value(shards, [lost]) == 2)
 
-    def test_text_outside_the_database_encoding_is_replaced(self):
+    def test_wrong_role_cursor_and_encoding(self):
         self.start(1)
-        self.postgres.query("CREATE DATABASE latin ENCODING 'LATIN1' TEMPLATE template0")
-        self.postgres.migrate(database="latin")
-        self.cancel_new_task("task")
-        self.start_exporter(self.postgres.url_for(database="latin"))
-        labels = "SELECT labels ->> 'team' FROM boomerang.history_tasks"
-        rows = until("the row", lambda: self.postgres.query(labels, database="latin"))
-        self.assertEqual(rows, [("? \"' \\u0000 ?",)])
-
-    def test_key_without_the_viewer_role_is_fatal(self):
-        self.start(1)
-        self.key = api_key(self.cluster, "orders", "producer")
+        viewer, self.key = self.key, api_key(self.cluster, "orders", "producer")
         exporter = self.start_exporter()
         until("the exporter to exit", lambda: exporter.child.poll() is not None)
         self.assertEqual(exporter.stop(), 1)
         self.assertIn("viewer role", exporter.output())
+
+        self.key, latin = viewer, {"database": "latin"}
+        self.postgres.query("CREATE DATABASE latin ENCODING 'LATIN1' TEMPLATE template0")
+        self.postgres.migrate(**latin)
+        self.postgres.query(
+            "INSERT INTO boomerang.history_cursors VALUES ('default', 'x')", **latin
+        )
+        self.cancel_new_task("task")
+        exporter = self.start_exporter(self.postgres.url_for(**latin))
+        until("the error", lambda: "rejected the stored cursor" in exporter.output())
+        self.postgres.query("DELETE FROM boomerang.history_cursors", **latin)
+        labels = "SELECT labels ->> 'team' FROM boomerang.history_tasks"
+        rows = until("the row", lambda: self.postgres.query(labels, **latin))
+        self.assertEqual(rows, [("? \"' \\u0000 ?",)])

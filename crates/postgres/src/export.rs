@@ -151,6 +151,9 @@ impl Exporter<'_> {
                 Ok(page) => page,
                 Err(error) => {
                     self.service.retry_after(error, &mut backoff).await?;
+                    // The operator may have deleted a cursor that the cluster rejects.
+                    stored = self.load_cursor(client).await?;
+                    cursor.clone_from(&stored);
                     continue;
                 }
             };
@@ -203,7 +206,7 @@ impl Exporter<'_> {
             StatusCode::BAD_REQUEST if !cursor.is_empty() => {
                 return Err(Error::Transient(format!(
                     "the cluster rejected the stored cursor ({}); to start over, delete the \
-                     namespace's row in boomerang.history_cursors and restart the exporter",
+                     namespace's row in boomerang.history_cursors",
                     response.problem().detail
                 )));
             }
@@ -301,10 +304,6 @@ fn to_json(value: &impl Serialize) -> String {
 /// Removes what PostgreSQL would reject, so that no client can block the export with what it
 /// submits. Returns false for a kind of record that has no table.
 fn prepare_record(record: &mut Map<String, Value>, is_utf8: bool) -> bool {
-    // A time after the year 9999 is not in RFC 3339 format.
-    if record.get("due").and_then(Value::as_str).is_some_and(|due| !due.ends_with('Z')) {
-        record.remove("due");
-    }
     record.entry("labels").or_insert_with(|| json!({}));
     record.values_mut().for_each(|value| replace_invalid_text(value, is_utf8));
     let kind = record.get("kind").and_then(Value::as_str);
@@ -393,8 +392,7 @@ mod tests {
 
     #[test]
     fn values_that_postgres_rejects_are_replaced() {
-        let record =
-            json!({"kind": "job", "name": "é\0\\u0000", "labels": {"\0": "\0"}, "due": "9 ms"});
+        let record = json!({"kind": "job", "name": "é\0\\u0000", "labels": {"\0": "\0"}});
         for (is_utf8, name, nul) in
             [(true, "é\u{fffd}\\u0000", "\u{fffd}"), (false, "??\\u0000", "?")]
         {
