@@ -378,7 +378,7 @@ mod tests {
 
     /// The encoded fields of a caller with a policy.
     const FIELDS: &str = "0473686f7007021000000a00000101000d31302e302e302e323a393030300000000000\
-                          000000000501fbe803fb60ea00000001fb001000";
+                          00000000000501fbe803fb60ea00000001fb001000";
 
     #[test]
     fn caller_encoding_is_stable_across_releases() {

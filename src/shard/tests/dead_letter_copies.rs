@@ -48,7 +48,8 @@ fn failed(class: FailureClass) -> Outcome {
 fn check_outage() -> Result<(), &'static str> {
     let (mut shard, id) = shard_with_copy("destination://orders");
     for _ in 0..1_100 {
-        if !attempt(&mut shard, id, failed(FailureClass::Refused)) {
+        assert!(attempt(&mut shard, id, failed(FailureClass::Refused)));
+        if copy_state(&shard) != Some(CopyState::InProgress(id)) {
             return Err("the copy was dropped");
         }
         submit(&mut shard, 0, script::request("expire a@2001"));

@@ -3457,8 +3457,8 @@ pub mod retry_policy {
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct DlqPolicy {
     /// If this is a URL (`http`, `https`, `grpc`, `tcp`, `udp`, `queue`, `workflow` or `destination`),
-    /// a copy of each dead letter is delivered to it. A broker's URL is rejected, because a broker
-    /// needs a destination. Any other text is only stored with the dead letter.
+    /// a copy of each dead letter is delivered to it. Any other text is only stored with the dead
+    /// letter. That includes a broker's URL, because a broker needs a named destination.
     #[prost(string, tag = "1")]
     pub destination: ::prost::alloc::string::String,
 }
