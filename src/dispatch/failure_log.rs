@@ -13,7 +13,7 @@ use boomerang_shard::{Effect, Incident};
 use boomerang_store::Store;
 use boomerang_task::locks::Mutex;
 use boomerang_task::workflow::StepState;
-use boomerang_task::{GroupId, Headers, NamespaceId, NamespaceName, Tags};
+use boomerang_task::{Failure, GroupId, Headers, NamespaceId, NamespaceName, Tags};
 use tokio::time::Instant;
 
 use crate::leader_state::LeaderState;
@@ -47,7 +47,7 @@ impl FailureLog {
             trace_id = headers.and_then(Headers::trace_id),
             correlation_id = headers.and_then(Headers::correlation_id),
             cause = %dead_letter.failure.class,
-            error = dead_letter.failure.text.as_str(),
+            error = Failure::strip_redirect(&dead_letter.failure.text),
             "task dead-lettered"
         );
     }
@@ -61,8 +61,7 @@ impl FailureLog {
             workflow = run.workflow.as_str(),
             shard = %group,
             trace_id = run.trace.as_ref().and_then(|trace| Headers::trace_id_in(&trace.traceparent)),
-            trace_id = run.trace.as_ref().and_then(|trace| Headers::trace_id_in(&trace.traceparent)),
-            error = reason.as_str(),
+            error = Failure::strip_redirect(reason),
             "workflow run failed"
         );
     }

@@ -219,7 +219,7 @@ impl Client {
     }
 
     /// Sets the callback for a namespace's notices: JSON alerts to its operators about dead letters
-    /// and missed occurrences. `None` disables notices. Also overwrites the namespace's note.
+    /// and missed occurrences. `None` disables notices. An empty `note` keeps the current one.
     pub async fn put_notices(
         &self,
         name: &NamespaceName,

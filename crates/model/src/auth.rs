@@ -311,7 +311,8 @@ pub struct Namespaces {
 #[derive(Debug, Default, Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
 pub struct NewNamespace {
-    /// Description of the namespace
+    /// Description of the namespace. If it is empty and the request has another field, the current
+    /// one is kept
     #[serde(default)]
     pub note: String,
     /// Where to send alerts about dead letters and missed occurrences. Omit to keep the current

@@ -59,6 +59,11 @@ async fn put(
     }
     let retry = retry.as_ref().map(retry_defaults).transpose()?;
     let feed_limits = history_feed.map(feed::limits_from).transpose()?;
+    let changes_settings = retry.is_some() || notices.is_some() || feed_limits.is_some();
+    let note = match existing.get(&name) {
+        Some(row) if note.is_empty() && changes_settings => row.note.clone(),
+        _ => note,
+    };
     let change = AdminAction::PutNamespace(name.clone(), note.clone());
     administer(node, session, change, "namespace.put", &name, note).await?;
     if let Some(retry) = retry {
@@ -145,6 +150,20 @@ mod tests {
             let put = proto::PutQueueRequest { name: name.into(), ..Default::default() };
             let queue = fixture.call(&fixture.admin(), put).await.unwrap().queue.unwrap();
             assert_eq!(queue.settings.unwrap().retry.unwrap().max_attempts, jobs);
+        }
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn changing_a_setting_keeps_the_note() {
+        let fixture = TestNode::start().await;
+        let without_note = put_request("default", "");
+        let retry = NamespaceRequest { retry: Some(Default::default()), ..without_note.clone() };
+        for (request, note) in
+            [(put_request("default", "x"), "x"), (retry, "x"), (without_note, "")]
+        {
+            fixture.call(&fixture.admin(), request).await.unwrap();
+            let response = fixture.call(&fixture.admin(), ListNamespacesRequest {}).await.unwrap();
+            assert_eq!(response.namespaces[0].note, note);
         }
     }
 

@@ -15,8 +15,7 @@ const ERROR_BYTES_MAX: usize = 512;
 /// Prepares an error message for export. A URL can hold a secret anywhere after its scheme, so
 /// only its scheme and host are kept. Query strings of relative URLs are removed too.
 fn sanitized(error: &str) -> String {
-    // The target of an HTTP redirect can be relative, and often repeats the callback's path.
-    let error = error.split_once(", a redirect to ").map_or(error, |(status, _)| status);
+    let error = Failure::strip_redirect(error);
     let mut text = String::new();
     let words = error.split(|c: char| c == ' ' || c.is_control()).filter(|word| !word.is_empty());
     for word in words {
