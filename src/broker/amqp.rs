@@ -9,7 +9,8 @@ use std::mem;
 
 use bytes::{Buf, BufMut, Bytes, BytesMut};
 
-use crate::client::{Client, HandshakeError, Protocol, Reply, Session, Transport, quote};
+use crate::client::{Client, Protocol, Reply, Session, Transport, quote};
+use crate::connect::HandshakeError;
 use crate::{Address, Credentials, Message, PublishError, Publisher, Settings, Stream};
 
 /// Also the limit of unconfirmed messages. Channels are opened on demand.
@@ -105,7 +106,8 @@ impl MethodFrame {
             }
             let length = length as usize;
             if length > MAX_FRAME_BYTES {
-                return Err(format!("the server sent a frame of {length} bytes"));
+                // Not quoted, because the length could be part of another service's response.
+                return Err(format!("the server sent a frame of over {MAX_FRAME_BYTES} bytes"));
             }
             if input.len() < length + FRAME_OVERHEAD {
                 break;
@@ -586,7 +588,7 @@ mod tests {
             (b"HTTP/1.1 400".to_vec(), "Handshake", "not an AMQP 0-9-1 server"),
             (greeting(0, 8), "Handshake", "frame_max"),
             (method(0, CONNECTION_START, b"\0\x09\xff\xff\xff\xff"), "Handshake", "malformed"),
-            (connected(b"\x01\0\0\xff\xff\xff\xff"), "ConnectionLost", "a frame of"),
+            (connected(b"\x01\0\0\xff\xff\xff\xff"), "ConnectionLost", "a frame of over"),
             (connected(b"\x08\0\0\0\0\0\0\0"), "ConnectionLost", "malformed"),
             (connected(b"\x01\0\0\0\0\0\0\xce"), "ConnectionLost", "malformed"),
             (connected(&method(2, BASIC_ACK, ACK)), "ConnectionLost", "unexpected"),

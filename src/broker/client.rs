@@ -11,10 +11,11 @@ use std::time::Duration;
 use bytes::{Buf, BytesMut};
 use futures::future::BoxFuture;
 use tokio::io::{AsyncReadExt, AsyncWrite, AsyncWriteExt};
-use tokio::sync::{mpsc, oneshot};
+use tokio::sync::{OwnedSemaphorePermit, mpsc, oneshot};
 use tokio::time::{self, MissedTickBehavior};
 use tokio_util::task::AbortOnDropHandle;
 
+use crate::connect::HandshakeError;
 use crate::{Address, BoxError, Message, PublishError, Publisher, Settings, Stream};
 
 /// Further callers wait for room in the queue.
@@ -61,31 +62,6 @@ pub trait Session: Send {
 
     /// Returns the callers that still wait for an acknowledgement.
     fn into_replies(self) -> impl Iterator<Item = Reply>;
-}
-
-pub enum HandshakeError {
-    /// Becomes [`PublishError::Connect`].
-    Transport(BoxError),
-    /// Becomes [`PublishError::Handshake`].
-    Protocol(String),
-}
-
-impl From<BoxError> for HandshakeError {
-    fn from(error: BoxError) -> Self {
-        Self::Transport(error)
-    }
-}
-
-impl From<String> for HandshakeError {
-    fn from(text: String) -> Self {
-        Self::Protocol(text)
-    }
-}
-
-impl From<&str> for HandshakeError {
-    fn from(text: &str) -> Self {
-        Self::Protocol(text.to_owned())
-    }
 }
 
 /// A stream, and the bytes that were read from it but not yet decoded.
@@ -264,7 +240,7 @@ impl<P: Protocol> Endpoint<P> {
                 continue;
             }
             match self.connect_to_any(&mut next_server).await {
-                Ok((transport, mut session)) => {
+                Ok(((transport, mut session), _permit)) => {
                     // Messages that are still queued afterwards use the next connection.
                     let reason = transport.serve(&mut session, first, &mut queue).await;
                     for reply in session.into_replies() {
@@ -285,35 +261,22 @@ impl<P: Protocol> Endpoint<P> {
     async fn connect_to_any(
         &self,
         next_server: &mut usize,
-    ) -> Result<(Transport, P::Session), PublishError> {
-        let servers = &self.settings.servers;
+    ) -> Result<((Transport, P::Session), OwnedSemaphorePermit), PublishError> {
+        let Self { settings, protocol } = self;
+        let servers = &settings.servers;
         let mut failure = PublishError::Unavailable("no server is configured".to_owned());
         for _ in servers {
             let address = &servers[*next_server];
             *next_server = (*next_server + 1) % servers.len();
-            match self.connect(address).await {
+            let handshake = |stream| protocol.handshake(settings, address, stream);
+            match settings.connect(address, handshake).await {
                 Ok(connection) => return Ok(connection),
-                Err(HandshakeError::Protocol(text)) => {
-                    failure = PublishError::Handshake(format!("{address}: {text}"));
-                }
                 // A server's response explains more than another server's absence.
                 Err(_) if matches!(failure, PublishError::Handshake(_)) => {}
-                Err(HandshakeError::Transport(source)) => {
-                    failure =
-                        PublishError::Connect { address: address.clone(), source: source.into() };
-                }
+                Err(error) => failure = error,
             }
         }
         Err(failure)
-    }
-
-    async fn connect(&self, address: &Address) -> Result<(Transport, P::Session), HandshakeError> {
-        let Self { settings, protocol } = self;
-        let stream = settings.connector.connect(address).await?;
-        let handshake = protocol.handshake(settings, address, stream);
-        time::timeout(settings.handshake_timeout, handshake).await.map_err(|_| {
-            BoxError::from(io::Error::new(io::ErrorKind::TimedOut, "the handshake timed out"))
-        })?
     }
 }
 
@@ -324,7 +287,7 @@ pub mod test_util {
     use tokio::task::JoinHandle;
 
     use super::*;
-    use crate::{Connector, Credentials};
+    use crate::{Connector, Credentials, Quota};
 
     pub type Peer = BufReader<DuplexStream>;
 
@@ -361,7 +324,7 @@ pub mod test_util {
                     mechanism: Default::default(),
                 },
                 connector: Arc::new(TestConnector(sender)),
-                handshake_timeout: Duration::from_secs(3),
+                quota: Arc::new(Quota::new(1)),
             };
             Self { publisher: build(settings).into(), connections }
         }

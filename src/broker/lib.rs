@@ -8,19 +8,19 @@
 
 pub mod amqp;
 mod client;
+mod connect;
 pub mod kafka;
 pub mod nats;
 
 use std::fmt;
 use std::sync::Arc;
-use std::time::Duration;
 
 use bytes::Bytes;
 use futures::future::BoxFuture;
 use rustls::ClientConfig;
-use rustls::pki_types::ServerName;
 use tokio::io::{AsyncRead, AsyncWrite};
-use tokio_rustls::TlsConnector;
+
+pub use self::connect::Quota;
 
 pub type BoxError = Box<dyn std::error::Error + Send + Sync>;
 
@@ -84,17 +84,7 @@ pub struct Settings {
     pub tls: Option<Arc<ClientConfig>>,
     pub credentials: Credentials,
     pub connector: Arc<dyn Connector>,
-    /// Maximum time for TLS, authentication and the protocol's handshake on one connection.
-    pub handshake_timeout: Duration,
-}
-
-impl Settings {
-    /// Upgrades a connection to `address` to TLS, if that is configured.
-    async fn secure(&self, address: &Address, stream: Stream) -> Result<Stream, BoxError> {
-        let Some(config) = &self.tls else { return Ok(stream) };
-        let name = ServerName::try_from(address.host.clone())?;
-        Ok(Box::new(TlsConnector::from(config.clone()).connect(name, stream).await?))
-    }
+    pub quota: Arc<Quota>,
 }
 
 #[derive(Debug, Clone)]
@@ -111,13 +101,13 @@ pub struct Message {
     pub body: Bytes,
 }
 
-/// Why a message was not acknowledged. The text contains no credentials.
+/// Why a message was not acknowledged. The text may quote the broker, and so a username.
 #[derive(Debug, Clone, thiserror::Error)]
 pub enum PublishError {
     /// The [`Connector`] or TLS failed, so the message was not sent. `source` is their error.
     #[error("cannot connect to {address}: {source}")]
     Connect { address: Address, source: Arc<dyn std::error::Error + Send + Sync> },
-    /// The broker rejected the credentials or speaks another protocol. The message was not sent.
+    /// The server rejected the credentials or is not such a broker. The message was not sent.
     #[error("{0}")]
     Handshake(String),
     /// The connection broke or was closed. The broker may have stored the message.

@@ -18,7 +18,8 @@ use serde::Deserialize;
 use serde_json::json;
 use tokio::time::Instant;
 
-use crate::client::{Client, HandshakeError, Protocol, Reply, Session, Transport, quote};
+use crate::client::{Client, Protocol, Reply, Session, Transport, quote};
+use crate::connect::HandshakeError;
 use crate::{Address, Credentials, Message, PublishError, Publisher, Settings, Stream};
 
 const MAX_IN_FLIGHT: usize = 1024;
@@ -43,7 +44,7 @@ pub fn check_nkey(text: &str) -> Result<(), String> {
 }
 
 /// Checks that messages may be published to `subject`.
-pub fn check_subject(subject: &str) -> Result<(), String> {
+fn check_subject(subject: &str) -> Result<(), String> {
     let problem = if subject.len() > MAX_SUBJECT_BYTES {
         return Err(format!("the NATS subject is longer than {MAX_SUBJECT_BYTES} bytes"));
     } else if subject.contains(|c: char| c.is_whitespace() || c.is_control()) {
@@ -564,7 +565,7 @@ mod tests {
     async fn callers_share_a_failed_connection_attempt() {
         let client = TestClient::new(&["a"], publisher);
         for outcome in [(); 3].map(|()| client.publish(message("a"))) {
-            assert_outcome(outcome, "Connect", "timed out").await;
+            assert_outcome(outcome, "Handshake", "timed out").await;
         }
         assert_eq!(client.connections.len(), 1);
     }

@@ -10,8 +10,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use boomerang_broker::{
-    Address, BoxError, Credentials, Mechanism, Message, PublishError, Publisher, Settings, Stream,
-    amqp, kafka, nats,
+    Address, BoxError, Credentials, Mechanism, Message, PublishError, Publisher, Quota, Settings,
+    Stream, amqp, kafka, nats,
 };
 use boomerang_schema::sealing::Keyring;
 use boomerang_task::locks::Mutex;
@@ -32,6 +32,8 @@ use crate::{Attempt, CallbackSettings, http};
 
 /// Maximum number of publishers per namespace. A further one replaces the least recently used.
 const PUBLISHERS_MAX: usize = 128;
+/// Maximum number of broker connections per namespace, unless the open file limit is low.
+const CONNECTIONS_MAX: usize = 512;
 
 /// Checks a destination's plaintext credentials and TLS settings. An error never contains a value.
 pub fn validate(url: &BrokerUrl, options: &BrokerOptions) -> Result<(), Invalid> {
@@ -97,21 +99,19 @@ struct PublisherKey {
     tls: BrokerTls,
 }
 
-struct CachedPublisher {
-    publisher: Box<dyn Publisher>,
-    /// When a publish last ended by itself rather than by a timeout, or else the time of creation.
-    finished_at: Mutex<Instant>,
+struct NamespacePublishers {
+    /// Each publisher with the time of its last use.
+    cached: HashMap<PublisherKey, (Arc<dyn Publisher>, Instant)>,
+    quota: Arc<Quota>,
 }
 
-/// Each publisher with the time of its last use.
-type Publishers = HashMap<PublisherKey, (Arc<CachedPublisher>, Instant)>;
-
 pub(crate) struct BrokerTransport {
-    settings: CallbackSettings,
+    /// Per namespace.
+    connections_max: usize,
     connector: Connector,
     keyring: Arc<Keyring>,
     trust: TrustStore,
-    publishers: Mutex<BTreeMap<NamespaceId, Publishers>>,
+    publishers: Mutex<BTreeMap<NamespaceId, NamespacePublishers>>,
 }
 
 impl BrokerTransport {
@@ -121,7 +121,8 @@ impl BrokerTransport {
         keyring: Arc<Keyring>,
         trust: TrustStore,
     ) -> Self {
-        Self { settings, connector, keyring, trust, publishers: Mutex::default() }
+        let connections_max = (settings.sockets_max / 8).clamp(16, CONNECTIONS_MAX);
+        Self { connections_max, connector, keyring, trust, publishers: Mutex::default() }
     }
 
     /// The attempt's time limit includes connecting.
@@ -132,15 +133,12 @@ impl BrokerTransport {
         let no_options = BrokerOptions::default();
         let options = callback.options.broker.as_deref().unwrap_or(&no_options);
         let message = self.message(&attempt.delivery, url.route(options.key.as_deref()))?;
-        let cached = self.publisher(attempt.namespace, url, options)?;
+        let publisher = self.publisher(attempt.namespace, url, options)?;
         attempt.lateness.record();
-        let published = timeout(attempt.time_limit, cached.publisher.publish(message)).await;
-        let Ok(result) = published else {
-            self.evict_if_silent(attempt.namespace, &cached);
-            return Err(failures::response_timeout(target, attempt.time_limit).into());
-        };
-        *cached.finished_at.lock() = Instant::now();
-        result.map_err(|error| send_error(target, error))
+        match timeout(attempt.time_limit, publisher.publish(message)).await {
+            Ok(result) => result.map_err(|error| send_error(target, error)),
+            Err(_) => Err(failures::response_timeout(target, attempt.time_limit).into()),
+        }
     }
 
     fn message(
@@ -177,33 +175,40 @@ impl BrokerTransport {
         namespace: NamespaceId,
         url: BrokerUrl,
         options: &BrokerOptions,
-    ) -> Result<Arc<CachedPublisher>, Failure> {
+    ) -> Result<Arc<dyn Publisher>, Failure> {
         let BrokerUrl { protocol, uses_tls, servers, virtual_host, .. } = url;
         let (credentials, tls) = (options.credentials.clone(), options.tls.clone());
         let key = PublisherKey { protocol, uses_tls, servers, virtual_host, credentials, tls };
         let now = Instant::now();
-        if let Some((cached, used_at)) =
-            self.publishers.lock().entry(namespace).or_default().get_mut(&key)
-        {
-            *used_at = now;
-            return Ok(cached.clone());
-        }
+        let quota = {
+            let mut namespaces = self.publishers.lock();
+            let publishers = namespaces.entry(namespace).or_insert_with(|| NamespacePublishers {
+                cached: HashMap::new(),
+                quota: Arc::new(Quota::new(self.connections_max)),
+            });
+            if let Some((publisher, used_at)) = publishers.cached.get_mut(&key) {
+                *used_at = now;
+                return Ok(publisher.clone());
+            }
+            publishers.quota.clone()
+        };
         // Without the lock, because this may read the system's root certificates from disk.
-        let publisher = self.new_publisher(&key, options.clone())?;
-        let created = Arc::new(CachedPublisher { publisher, finished_at: Mutex::new(now) });
+        let created: Arc<dyn Publisher> = self.new_publisher(&key, options.clone(), quota)?.into();
         let mut namespaces = self.publishers.lock();
-        let publishers = namespaces.entry(namespace).or_default();
-        if publishers.len() >= PUBLISHERS_MAX {
-            let oldest = publishers.values().map(|(_, used_at)| *used_at).min();
-            publishers.retain(|_, (_, used_at)| Some(*used_at) != oldest);
+        let publishers = namespaces.get_mut(&namespace).expect("kept while its quota is in use");
+        let cached = &mut publishers.cached;
+        if cached.len() >= PUBLISHERS_MAX {
+            let oldest = cached.values().map(|(_, used_at)| *used_at).min();
+            cached.retain(|_, (_, used_at)| Some(*used_at) != oldest);
         }
-        Ok(publishers.entry(key).or_insert((created, now)).0.clone())
+        Ok(cached.entry(key).or_insert((created, now)).0.clone())
     }
 
     fn new_publisher(
         &self,
         key: &PublisherKey,
         mut options: BrokerOptions,
+        quota: Arc<Quota>,
     ) -> Result<Box<dyn Publisher>, Failure> {
         for secret in options.secrets_mut() {
             *secret = self.open(secret)?;
@@ -214,7 +219,7 @@ impl BrokerTransport {
             tls: tls.transpose().map_err(unusable)?.map(Arc::new),
             credentials: client_credentials(&options.credentials),
             connector: Arc::new(self.connector.clone()),
-            handshake_timeout: self.settings.connect_timeout,
+            quota,
         };
         Ok(match key.protocol {
             Protocol::Nats => nats::publisher(settings),
@@ -223,24 +228,14 @@ impl BrokerTransport {
         })
     }
 
-    /// Called after a timeout. A connection whose packets are dropped reports no error, so the next
-    /// attempt gets a new publisher. One callback's short timeout is not enough to cause that.
-    fn evict_if_silent(&self, namespace: NamespaceId, silent: &Arc<CachedPublisher>) {
-        let silence = silent.finished_at.lock().elapsed();
-        if silence >= self.settings.response_timeout
-            && let Some(publishers) = self.publishers.lock().get_mut(&namespace)
-        {
-            publishers.retain(|_, (cached, _)| !Arc::ptr_eq(cached, silent));
-        }
-    }
-
     /// Drops the publishers that have been unused for `idle_for`, which closes their connections.
     pub fn close_idle(&self, idle_for: Duration) {
         self.publishers.lock().retain(|_, publishers| {
-            publishers.retain(|_, (cached, used_at)| {
-                Arc::strong_count(cached) > 1 || used_at.elapsed() < idle_for
+            publishers.cached.retain(|_, (publisher, used_at)| {
+                Arc::strong_count(publisher) > 1 || used_at.elapsed() < idle_for
             });
-            !publishers.is_empty()
+            // Every publisher holds the quota, even one that was replaced during an attempt.
+            Arc::strong_count(&publishers.quota) > 1
         });
     }
 }
@@ -323,7 +318,7 @@ mod tests {
         namespace: u32,
         url: &str,
         token: &str,
-    ) -> Arc<CachedPublisher> {
+    ) -> Arc<dyn Publisher> {
         let credentials = BrokerCredentials { token: secret(token), ..Default::default() };
         let options = BrokerOptions { credentials, ..Default::default() };
         transport.publisher(NamespaceId(namespace), url.parse().unwrap(), &options).unwrap()
@@ -400,17 +395,14 @@ mod tests {
         assert!(is_first(0, "nats://h/b", "k"));
         assert!(!is_first(1, "nats://h/a", "k") && !is_first(0, "nats://h/a", "other"));
 
-        transport.evict_if_silent(NamespaceId(0), &first);
-        assert!(is_first(0, "nats://h/a", "k"), "a short timeout should not evict");
-        tokio::time::advance(transport.settings.response_timeout).await;
-        transport.evict_if_silent(NamespaceId(0), &first);
-        assert!(!is_first(0, "nats://h/a", "k"), "a silent publisher should be replaced");
-
         for number in 0..2 * PUBLISHERS_MAX {
             tokio::time::advance(Duration::from_millis(1)).await;
             publisher(&transport, 0, "nats://h/a", &number.to_string());
         }
-        assert_eq!(transport.publishers.lock()[&NamespaceId(0)].len(), PUBLISHERS_MAX);
+        assert_eq!(transport.publishers.lock()[&NamespaceId(0)].cached.len(), PUBLISHERS_MAX);
+        transport.close_idle(Duration::ZERO);
+        assert_eq!(transport.publishers.lock().len(), 1, "the first publisher needs its quota");
+        drop(first);
         transport.close_idle(Duration::ZERO);
         assert!(transport.publishers.lock().is_empty());
     }

@@ -177,8 +177,12 @@ class Scenarios:
         self.put_destination(self.broker.destination("missing"))
         self.assert_fails(self.broker.UNROUTABLE_ERROR)
 
-    def test_killed_broker_loses_no_delivery(self):
+    def test_killed_broker_loses_no_delivery_or_dead_letter(self):
+        # One test for both, because restarting the broker takes most of the time.
         total = 10_000 if FULL_SIZE else 1_000
+        dead_topic = f"{self.topic}-dead"
+        self.broker.create_topic(dead_topic)
+        self.cluster.request("PUT", "/v1/destinations/dead", self.broker.destination(dead_topic))
         self.put_destination(self.broker.destination(self.topic))
         task = {"delay": "0s", "callback": {"destination": "broker"}, "retry": PERSISTENT_RETRY}
         payloads = {}
@@ -203,6 +207,7 @@ class Scenarios:
             self.broker.kill()
         until("a failed attempt", lambda: self.count(state="retrying"))
         self.assertGreaterEqual(self.count(), total // 2)
+        dead_id = self.create_undelivered_dead_letter()
 
         self.broker.start()
         until("all tasks to finish", lambda: self.count() == 0, timeout=600)
@@ -211,26 +216,29 @@ class Scenarios:
         self.assertEqual(sorted(payloads.keys() - received.keys()), [], "lost deliveries")
         self.assertTrue(received == payloads, "a message has the wrong task ID or payload")
 
-    def test_dead_letter_waits_for_broker(self):
-        self.put_destination(self.broker.destination(self.topic))
-        self.broker.kill()
+        message, *_ = until("the dead letter", lambda: self.broker.consume(dead_topic), timeout=600)
+        self.assertEqual(message.body, b"undeliverable")
+        self.assertEqual(message.headers["x-boomerang-task-id"], dead_id)
+        self.assertEqual(message.headers["x-boomerang-dead-attempts"], "1")
+        self.assertIn("refused", message.headers["x-boomerang-dead-error"].lower())
+
+    def create_undelivered_dead_letter(self):
+        """Returns the task's ID once an attempt to copy its dead letter has failed."""
         task = {
             "delay": "0s",
             "payload": "undeliverable",
             "callback": {"url": f"http://127.0.0.1:{free_port()}/"},
             "retry": {"attempts": 1},
-            "dead_letters": "destination://broker",
+            "dead_letters": "destination://dead",
         }
         id = self.cluster.request("POST", "/v1/tasks", task)["id"]
-        # The task has no retries, so this is the copy of its dead letter.
-        until("the copy's first attempt to fail", lambda: self.count(state="retrying"))
 
-        self.broker.start()
-        message, *_ = until("the dead letter", lambda: self.broker.consume(self.topic), timeout=600)
-        self.assertEqual(message.body, b"undeliverable")
-        self.assertEqual(message.headers["x-boomerang-task-id"], id)
-        self.assertEqual(message.headers["x-boomerang-dead-attempts"], "1")
-        self.assertIn("refused", message.headers["x-boomerang-dead-error"].lower())
+        def copy_has_failed():
+            letters = self.cluster.request("GET", "/v1/dead-letters")["dead_letters"]
+            return letters and letters[0]["copy"].startswith("in progress: ")
+
+        until("the copy's first attempt to fail", copy_has_failed)
+        return id
 
     def test_tls_with_private_ca_and_password(self):
         destination = self.put_destination(self.broker.tls_destination(self.topic))

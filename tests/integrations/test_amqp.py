@@ -3,6 +3,7 @@
 import json
 import os
 import unittest
+import warnings
 from contextlib import contextmanager
 
 import pika
@@ -91,7 +92,10 @@ max_message_size = {MAX_MESSAGE_SIZE}
         parameters = pika.ConnectionParameters(
             "127.0.0.1", self.port, VHOST, credentials, stack_timeout=60
         )
-        with pika.BlockingConnection(parameters) as connection:
+        with warnings.catch_warnings():
+            warnings.filterwarnings("ignore", "BlockingConnection is deprecated")
+            connection = pika.BlockingConnection(parameters)
+        with connection:
             yield connection.channel()
 
     def create_topic(self, topic, binding="#", arguments=None):

@@ -187,7 +187,7 @@ class NatsTest(Scenarios, unittest.TestCase):
         tls = server.certificates.client_tls()
         self.put_destination({"url": server.tls_url(self.topic), "tls": tls})
         self.assert_delivers()
-        self.put_destination(server.destination(self.topic))
+        self.put_destination({**server.destination(self.topic), "tls": {}})
         self.assert_fails("the server requires TLS")
 
     def test_tls_is_not_downgraded(self):
@@ -211,7 +211,16 @@ class NatsTest(Scenarios, unittest.TestCase):
         self.broker.create_topic("full", max_msgs=1, discard="new")
         self.put_destination(self.broker.destination("full"))
         self.assert_delivers()
-        self.assert_fails("maximum messages exceeded")
+        # The retry has the same message ID, and must not be acknowledged as a duplicate.
+        retry = {"attempts": 2, "interval": "100ms"}
+        self.assert_fails("maximum messages exceeded", {"payload": "hello", "retry": retry})
+
+    def test_header_value_cannot_purge_stream(self):
+        self.broker.create_topic("rollup", allow_rollup_hdrs=True)
+        self.put_destination(self.broker.destination("rollup"))
+        self.assert_delivers()
+        self.assert_delivers(headers={"x-note": "Nats-Rollup: all"})
+        self.assertEqual(len(self.broker.consume("rollup")), 2)
 
     def test_subscriber_reply_is_not_an_acknowledgement(self):
         async def respond_to_attempt(client):

@@ -2,11 +2,11 @@
 //! processes at a time.
 
 use std::io;
-use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::BufMut;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
+use tokio::sync::OwnedSemaphorePermit;
 use tokio::time::{Instant, timeout};
 
 use super::protocol::{
@@ -15,7 +15,7 @@ use super::protocol::{
     put_string,
 };
 use super::scram::{self, Scram};
-use crate::{Address, BoxError, Credentials, Mechanism, PublishError, Settings, Stream};
+use crate::{Address, Credentials, Mechanism, PublishError, Quota, Settings, Stream};
 
 /// Without a response for this long, the connection is considered dead.
 pub const REQUEST_TIMEOUT: Duration = Duration::from_secs(30);
@@ -30,31 +30,20 @@ pub struct Connection {
     correlation_id: i32,
     /// When to replace the connection, because its SASL session is about to expire.
     expires: Option<Instant>,
+    /// Set after the handshake.
+    _permit: Option<OwnedSemaphorePermit>,
 }
 
 impl Connection {
     pub async fn open(settings: &Settings, address: &Address) -> Result<Self, PublishError> {
-        let cannot_connect = |source: BoxError| PublishError::Connect {
-            address: address.clone(),
-            source: Arc::from(source),
-        };
-        let failed = |cause: String| {
-            PublishError::Handshake(format!("Kafka handshake with {address} failed: {cause}"))
-        };
-        let stream = settings.connector.connect(address).await.map_err(cannot_connect)?;
-        let handshake = async {
-            let stream = settings.secure(address, stream).await.map_err(cannot_connect)?;
-            let mut connection = Self { stream, correlation_id: 0, expires: None };
-            connection
-                .handshake(&settings.credentials)
-                .await
-                .map_err(|error| failed(error.to_string()))?;
+        let handshake = async |stream| {
+            let stream = settings.secure(address, stream).await?;
+            let mut connection = Self { stream, correlation_id: 0, expires: None, _permit: None };
+            connection.handshake(settings).await.map_err(|error| error.to_string())?;
             Ok(connection)
         };
-        let limit = settings.handshake_timeout;
-        timeout(limit, handshake)
-            .await
-            .unwrap_or_else(|_| Err(failed(format!("timed out after {limit:?}"))))
+        let (connection, permit) = settings.connect(address, handshake).await?;
+        Ok(Self { _permit: Some(permit), ..connection })
     }
 
     pub fn is_expired(&self) -> bool {
@@ -107,7 +96,7 @@ impl Connection {
         Ok(body)
     }
 
-    async fn handshake(&mut self, credentials: &Credentials) -> io::Result<()> {
+    async fn handshake(&mut self, settings: &Settings) -> io::Result<()> {
         let response = self.call(API_VERSIONS, |_| {}).await;
         let response = response
             .map_err(|error| with_hint(&error, "check the port, and whether it uses TLS"))?;
@@ -122,13 +111,14 @@ impl Connection {
         {
             true => Ok(api),
             false => Err(invalid(format!(
-                "the server does not support version {} of the {} API; use a broker port of Kafka 2.0 or newer",
+                "the server does not support version {} of the {} API; use a broker port of Kafka \
+                 2.0 or newer",
                 api.version, api.name
             ))),
         };
         require(PRODUCE)?;
         require(METADATA)?;
-        match credentials {
+        match &settings.credentials {
             Credentials::None => {
                 // A SASL listener closes the connection on the first request after ApiVersions.
                 let response = self.call(METADATA, |out| put_metadata_request(out, &[])).await;
@@ -139,7 +129,7 @@ impl Connection {
             Credentials::Password { username, password, mechanism } => {
                 require(SASL_HANDSHAKE)?;
                 let api = require(SASL_AUTHENTICATE_V1).or_else(|_| require(SASL_AUTHENTICATE))?;
-                self.authenticate(api, *mechanism, username, password).await
+                self.authenticate(api, *mechanism, username, password, &settings.quota).await
             }
             Credentials::Token(_) | Credentials::NKey(_) => {
                 Err(invalid("Kafka needs a username and a password"))
@@ -153,6 +143,7 @@ impl Connection {
         mechanism: Mechanism,
         username: &str,
         password: &str,
+        quota: &Quota,
     ) -> io::Result<()> {
         let (name, algorithm) = match mechanism {
             Mechanism::Plain => ("PLAIN", None),
@@ -179,7 +170,7 @@ impl Connection {
         let scram = Scram::new(algorithm, username, password, scram::random_nonce()?);
         let server_first = self.sasl_step(api, &scram.client_first()).await?;
         let (client_final, verifier) =
-            tokio::task::spawn_blocking(move || scram.client_final(&server_first)).await??;
+            quota.compute(move || scram.client_final(&server_first)).await??;
         verifier.verify(&self.sasl_step(api, &client_final).await?)
     }
 

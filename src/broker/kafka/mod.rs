@@ -14,7 +14,7 @@ mod scram;
 #[cfg(test)]
 mod tests;
 
-use std::collections::HashMap;
+use std::collections::{HashMap, HashSet};
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
@@ -30,19 +30,28 @@ use crate::{Address, Message, PublishError, Publisher, Settings};
 const METADATA_MAX_AGE: Duration = Duration::from_secs(60);
 /// Minimum time between two lookups of one topic, and therefore the backoff after a failure.
 const LOOKUP_BACKOFF: Duration = Duration::from_millis(100);
-const MAX_CACHED_TOPICS: usize = 64;
+const MAX_CACHED_TOPICS: usize = 1024;
+/// Enough for about 100,000 partitions. A hostile broker can report half of that for each topic.
+const MAX_CACHED_BYTES: usize = 2 << 20;
 const MAX_TOPIC_LENGTH: usize = 249;
 /// Below the default `socket.request.max.bytes`, above which a broker closes the connection.
 const MAX_RECORD_BYTES: usize = 64 << 20;
 
 pub fn publisher(settings: Settings) -> Box<dyn Publisher> {
-    Box::new(Producer { pool: Arc::new(Pool::new(settings)), lookups: Mutex::default() })
+    Box::new(Producer { pool: Arc::new(Pool::new(settings)), lookups: Arc::default() })
 }
 
 struct Producer {
     pool: Arc<Pool>,
-    /// The latest lookup of each topic. None while it is in flight.
-    lookups: Mutex<HashMap<String, watch::Receiver<Option<Lookup>>>>,
+    lookups: Arc<Mutex<Lookups>>,
+}
+
+/// The latest lookup of each topic. None while it is in flight.
+type Lookups = HashMap<String, watch::Receiver<Option<Lookup>>>;
+
+fn cached_bytes(lookups: &Lookups) -> usize {
+    let bytes = |lookup: &Lookup| lookup.result.as_ref().map_or(0, |topic| topic.bytes);
+    lookups.values().filter_map(|receiver| receiver.borrow().as_ref().map(bytes)).sum()
 }
 
 struct Lookup {
@@ -129,6 +138,7 @@ impl Producer {
         let (sender, receiver) = watch::channel(None);
         lookups.insert(name.to_owned(), receiver.clone());
         let (pool, name) = (self.pool.clone(), name.to_owned());
+        let cache = Arc::downgrade(&self.lookups);
         tokio::spawn(async move {
             let look_up = async {
                 if let Some(start) = start {
@@ -136,6 +146,11 @@ impl Producer {
                 }
                 let result = pool.leaders(&name).await.map(|leaders| Arc::new(Topic::new(leaders)));
                 sender.send_replace(Some(Lookup { finished: Instant::now(), result }));
+                let Some(cache) = cache.upgrade() else { return };
+                let mut lookups = cache.lock().unwrap();
+                if cached_bytes(&lookups) > MAX_CACHED_BYTES {
+                    lookups.retain(|topic, _| *topic == name);
+                }
             };
             tokio::select! {
                 () = sender.closed() => {}
@@ -156,6 +171,8 @@ struct Topic {
     /// Round-robin position in `available`.
     next: AtomicUsize,
     stale: AtomicBool,
+    /// Approximate memory use.
+    bytes: usize,
 }
 
 impl Topic {
@@ -166,7 +183,11 @@ impl Topic {
         let start = ring::rand::generate(&ring::rand::SystemRandom::new())
             .map_or([0; 2], |bytes| bytes.expose());
         let next = AtomicUsize::new(u16::from_le_bytes(start).into());
-        Self { leaders, available, next, stale: AtomicBool::new(false) }
+        let mut seen = HashSet::new();
+        let addresses = leaders.iter().flatten().filter(|leader| seen.insert(Arc::as_ptr(leader)));
+        let address_bytes: usize = addresses.map(|address| 64 + address.host.len()).sum();
+        let bytes = 16 * leaders.len() + address_bytes;
+        Self { leaders, available, next, stale: AtomicBool::new(false), bytes }
     }
 
     fn partition(&self, key: Option<&str>) -> usize {

@@ -81,8 +81,10 @@ impl Pool {
                     Some((index, _, Err(error))) => errors.push((index, error)),
                     None => {
                         // The error of a reachable server is the most useful one.
-                        let rank = |(index, error): &(usize, _)| (matches!(error, PublishError::Connect { .. }), *index);
-                        return Err(errors.into_iter().min_by_key(rank).map_or_else(stopped, |(_, error)| error));
+                        errors.sort_by_key(|(index, error)| {
+                            (matches!(error, PublishError::Connect { .. }), *index)
+                        });
+                        return Err(errors.into_iter().next().map_or_else(stopped, |first| first.1));
                     }
                 },
                 () = sleep(HEDGE_DELAY), if untried.len() > 0 => {}
@@ -198,7 +200,8 @@ impl BrokerTask {
                 Some((topic, reply)) = self.lookups.recv() => {
                     if !reply.is_closed() {
                         let result = self.look_up(&topic).await;
-                        let _ = reply.send(result.inspect_err(|error| self.fail(error, Vec::new())));
+                        let result = result.inspect_err(|error| self.fail(error, Vec::new()));
+                        let _ = reply.send(result);
                     }
                 }
                 Some(first) = self.records.recv() => {

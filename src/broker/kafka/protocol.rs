@@ -227,16 +227,8 @@ fn put_record_batch(out: &mut Vec<u8>, messages: &[&Message], timestamp_ms: i64)
 }
 
 fn headers(message: &Message) -> impl Iterator<Item = (&str, &str)> {
-    const CONTENT_TYPE: &str = "content-type";
     let headers = message.headers.iter().map(|(name, value)| (name.as_str(), value.as_str()));
-    let has_content_type = headers.clone().any(|(name, _)| name.eq_ignore_ascii_case(CONTENT_TYPE));
-    headers.chain(
-        message
-            .content_type
-            .as_deref()
-            .filter(|_| !has_content_type)
-            .map(|value| (CONTENT_TYPE, value)),
-    )
+    headers.chain(message.content_type.as_deref().map(|value| ("content-type", value)))
 }
 
 pub fn max_record_size(message: &Message) -> usize {

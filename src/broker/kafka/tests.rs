@@ -11,7 +11,7 @@ use super::pool::MAX_CONNECTIONS;
 use super::protocol::{Reader, put_sized, put_string};
 use super::scram::{SHA_256, Scram};
 use super::*;
-use crate::{BoxError, Connector, Credentials, Mechanism, Stream};
+use crate::{BoxError, Connector, Credentials, Mechanism, Quota, Stream};
 
 const LATENCY: Duration = Duration::from_millis(10);
 const NO_LEADER: i32 = -1;
@@ -75,11 +75,15 @@ impl Cluster {
         self.0.lock().unwrap()
     }
 
-    fn producer(&self, servers: &[u16], credentials: Credentials) -> Producer {
+    fn settings(&self, servers: &[u16], credentials: Credentials) -> Settings {
         let servers = servers.iter().map(|&port| Address { host: "broker".into(), port }).collect();
-        let (connector, handshake_timeout) = (Arc::new(self.clone()), Duration::from_secs(10));
-        let settings = Settings { servers, tls: None, credentials, connector, handshake_timeout };
-        Producer { pool: Arc::new(Pool::new(settings)), lookups: Mutex::default() }
+        let (connector, quota) = (Arc::new(self.clone()), Arc::new(Quota::new(1000)));
+        Settings { servers, tls: None, credentials, connector, quota }
+    }
+
+    fn producer(&self, servers: &[u16], credentials: Credentials) -> Producer {
+        let pool = Arc::new(Pool::new(self.settings(servers, credentials)));
+        Producer { pool, lookups: Arc::default() }
     }
 
     async fn serve(&self, id: u16, mut stream: DuplexStream) -> Option<()> {
@@ -399,7 +403,35 @@ async fn connection_is_replaced_before_its_session_expires() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn connections_and_topics_are_bounded_and_released() {
+async fn publishers_share_the_connection_quota() {
+    let cluster = Cluster::new(&[2]);
+    let quota = Arc::new(Quota::new(2));
+    let settings = Settings { quota, ..cluster.settings(&[1], Credentials::None) };
+    let (first, second) = (publisher(settings.clone()), publisher(settings));
+    first.publish(message("hello")).await.unwrap();
+    let error = second.publish(message("hello")).await.unwrap_err();
+    assert!(error.to_string().contains("limit of 2 broker connections"), "{error}");
+    assert_eq!(cluster.state().connects, 2);
+
+    drop(first);
+    second.publish(message("hello")).await.unwrap();
+}
+
+#[tokio::test(start_paused = true)]
+async fn metadata_cache_is_bounded() {
+    for (partitions, topics) in [(1, MAX_CACHED_TOPICS + 1), (50_000, 4)] {
+        let cluster = Cluster::new(&vec![NO_LEADER; partitions]);
+        let producer = cluster.producer(&[1], Credentials::None);
+        for number in 0..topics {
+            producer.topic(&number.to_string()).await.unwrap();
+        }
+        let cached = producer.lookups.lock().unwrap().len();
+        assert!((1..topics).contains(&cached), "{cached} of {topics} topics are cached");
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn connections_are_bounded_and_released() {
     let (cluster, producer) = connected(&[1]).await;
     for id in 2..MAX_CONNECTIONS as i32 + 10 {
         cluster.state().leaders = vec![id];
@@ -408,7 +440,6 @@ async fn connections_and_topics_are_bounded_and_released() {
             .await
             .unwrap();
     }
-    assert!(producer.lookups.lock().unwrap().len() <= MAX_CACHED_TOPICS);
     assert_eq!(cluster.state().open_connections, MAX_CONNECTIONS);
 
     cluster.state().faults.push((protocol::METADATA.key, Fault::Hang));
