@@ -66,7 +66,12 @@ class Outbox:
 
     def end_leases(self):
         """Has the same effect as waiting for the leases and backoffs to end."""
-        self.query("UPDATE boomerang.outbox SET available_at = now() WHERE attempts > 0")
+        self.query("""
+            UPDATE boomerang.outbox_claims SET claimed_at = claimed_at - interval '15s';
+            UPDATE boomerang.outbox SET available_at = now() - interval '15s' WHERE attempts > 0;
+            UPDATE boomerang.outbox SET available_at = least(available_at, claimed_at)
+            FROM boomerang.outbox_claims WHERE seq = ANY (seqs)
+        """)
 
     def items(self, resource="tasks", **filters):
         """All the client's tasks, jobs or runs."""

@@ -14,7 +14,7 @@ import psycopg
 from harness import ROOT, TIMEOUT_SECONDS, run, until
 from nodes import FULL_SIZE, PASSWORD, Cluster
 from outbox import DelayingProxy, Outbox, Receiver, call, task
-from postgresql import Postgres
+from postgresql import PROGRAM, Postgres
 
 SLEEPING_WORKFLOW = {"steps": [{"id": "wait", "sleep": "1d"}], "allow_starter": ["cancel"]}
 RESOURCES = (
@@ -86,6 +86,8 @@ class RelayTest(unittest.TestCase):
         self.outbox.query("""
             CREATE FUNCTION skip() RETURNS trigger LANGUAGE plpgsql AS 'BEGIN RETURN NULL; END';
             CREATE TRIGGER skip BEFORE DELETE ON boomerang.outbox
+            FOR EACH ROW EXECUTE FUNCTION skip();
+            CREATE TRIGGER skip BEFORE DELETE ON boomerang.outbox_claims
             FOR EACH ROW EXECUTE FUNCTION skip()
         """)
         relay = self.outbox.start_relay()
@@ -206,12 +208,31 @@ class RelayTest(unittest.TestCase):
                     {**request, "name": name, "key": "k", "on_conflict": "replace"},
                 )
         self.crash_before_deleting(rows=6)
+        # The cluster also sees a different request if the client's default policy has changed.
+        self.outbox.query("""
+            UPDATE boomerang.outbox SET request = request::jsonb || '{"payload": 1}'
+            WHERE operation = 'create_task' AND ordering_key IS NULL
+        """)
         self.drain()
         for resource, *_ in RESOURCES:
             self.assertEqual(
                 self.outbox.states(resource), [("a", "scheduled"), ("new", "scheduled")]
             )
         self.assertEqual(self.outbox.errors("code, detail"), [])
+
+    def test_repeated_keep_creates_nothing_after_the_holder_has_finished(self):
+        for _, create, _, request, _ in RESOURCES:
+            call(self.app, create, {**request, "key": "k", "name": "holder"})
+        self.drain().stop()
+        for _, create, _, request, _ in RESOURCES:
+            call(self.app, create, {**request, "key": "k", "name": "kept out"})
+        self.crash_before_deleting(rows=3)
+        for resource, *_ in RESOURCES:
+            (holder,) = self.outbox.items(resource)
+            self.cluster.request("POST", f"/v1/{resource}/{holder['id']}/cancel")
+        self.drain()
+        for resource, *_ in RESOURCES:
+            self.assertEqual(self.outbox.states(resource), [("holder", "cancelled")], resource)
 
     def overtake_stalled_relay(self, path):
         """Delays a relay's request until another relay has emptied the outbox."""
@@ -247,9 +268,10 @@ class RelayTest(unittest.TestCase):
 
     def test_row_is_not_resent_once_its_idempotency_key_may_have_expired(self):
         job = {"queue": self.outbox.name, "handler": "h"}
-        call(self.app, "create_job", {**job, "name": "found"})
+        call(self.app, "create_job", {**job, "name": "applied"})
         self.crash_before_deleting(rows=1)
-        self.outbox.query("UPDATE boomerang.outbox SET sent_at = now() - interval '2h'")
+        self.outbox.query("UPDATE boomerang.outbox_claims SET claimed_at = now() - interval '2h'")
+        self.cluster.request("PUT", f"/v1/queues/{self.outbox.name}", {"keep": "1h"})
         for function, request, age in (
             ("create_task", task(name="recent"), "23h"),
             ("create_task", task(name="expired"), "24h"),
@@ -257,18 +279,67 @@ class RelayTest(unittest.TestCase):
             ("create_task", task(name="never sent"), None),
             ("create_job", {**job, "name": "recent"}, "50min"),
             ("create_job", {**job, "name": "expired"}, "1h"),
+            ("create_job", {**job, "name": "new queue", "queue": f"{self.outbox.name}-2"}, "2d"),
         ):
             sql = """UPDATE boomerang.outbox
                 SET sent_at = now() - %s::interval, created_at = now() - interval '1 year',
                     request = (request::jsonb || '{"delay": "400d"}')::text WHERE id = %s"""
             self.outbox.query(sql, [age, call(self.app, function, request)])
-        self.drain("--job-retention", "1h")
+        self.drain()
         errors = self.outbox.errors("request ->> 'name', code, maybe_applied")
-        self.assertEqual(errors, [("expired", "outcome_unknown", True)] * 2)
+        names = ("applied", "expired", "expired")
+        self.assertEqual(errors, [(name, "outcome_unknown", True) for name in names])
         self.assertEqual(
             [name for name, _ in self.outbox.states()], ["long ttl", "never sent", "recent"]
         )
-        self.assertEqual([name for name, _ in self.outbox.states("jobs")], ["found", "recent"])
+        self.assertEqual(
+            [name for name, _ in self.outbox.states("jobs")], ["applied", "new queue", "recent"]
+        )
+
+    def test_row_is_in_one_claim_at_a_time(self):
+        relay = self.outbox.connect("relay")
+
+        def claim(since=None, bytes_max=1000, lease_ms=3_600_000):
+            sql = "SELECT * FROM boomerang.outbox_claim(2, %s, %s, %s, true)"
+            id, more, since = relay.execute(sql, [bytes_max, lease_ms, since]).fetchone()
+            sql = "SELECT seq, resend_age_ms IS NOT NULL FROM boomerang.outbox_read(%s, 1000)"
+            return id, since, (dict(relay.execute(sql, [id]).fetchall()), more)
+
+        for _ in range(4):
+            call(self.app, "create_task", task())
+        self.outbox.query("UPDATE boomerang.outbox SET available_at = to_timestamp(seq)")
+        first, since, result = claim()
+        self.assertEqual(result, ({1: False, 2: False}, True))
+        self.assertEqual(claim(since, bytes_max=1)[2], ({3: False}, True))
+        self.assertEqual(claim()[2], ({4: False}, False))
+        self.assertEqual(claim()[2], ({}, False))
+
+        # The rows of an expired claim count as sent, and its late outcomes cannot undo that.
+        self.assertEqual(claim(lease_ms=0)[2], ({1: True, 2: True}, True))
+        retry = '[{"seq": 2, "outcome": "retry", "maybe_applied": false}]'
+        relay.execute("SELECT boomerang.outbox_settle(%s, '{1}', %s)", [first, retry])
+        self.assertEqual((self.outbox.count(), self.outbox.count("sent_at IS NULL")), (3, 0))
+
+        relay.execute("SET default_transaction_isolation = 'repeatable read'")
+        self.assertRaisesRegex(psycopg.Error, "READ COMMITTED", claim)
+
+    def test_request_that_postgresql_cannot_parse_blocks_nothing(self):
+        self.outbox.query("""
+            SET max_stack_depth = '6MB';
+            SELECT boomerang.create_task(
+                ('{"colour": ' || repeat('[', 25000) || repeat(']', 25000) || '}')::jsonb)
+        """)
+        call(self.app, "create_task", task())
+        self.drain()
+        self.assertEqual(self.outbox.errors("jsonb_typeof(request)"), [("string",)])
+        self.assertEqual(len(self.outbox.items()), 1)
+
+    def test_relay_rejects_other_encodings(self):
+        self.postgres.query("CREATE DATABASE ascii ENCODING 'SQL_ASCII' TEMPLATE template0")
+        self.postgres.migrate(database="ascii")
+        url = self.postgres.url_for(database="ascii")
+        result = run(PROGRAM, "relay", "--url", url, "--token", "unused", check=False)
+        self.assertEqual((result.returncode, "requires UTF8" in result.stderr), (1, True))
 
     def test_invalid_rows_block_nothing_and_can_be_resubmitted(self):
         self.cluster.request(
@@ -277,6 +348,7 @@ class RelayTest(unittest.TestCase):
         job, secret = {"queue": self.outbox.name, "handler": "h"}, "hunter2"
         invalid = (
             ("create_task", task(colour="red", key="k"), "invalid_request", "colour"),
+            ("create_task", {'a"b': 1}, "invalid_request", "unknown field"),
             ("create_task", task(delay=secret), "invalid_request", "delay"),
             ("create_task", task(callback="ftp://x"), "invalid_request", "callback"),
             ("create_task", task(key=os.urandom(5000).hex()), "invalid_request", "key"),
@@ -395,9 +467,11 @@ class RelayTest(unittest.TestCase):
             (self.app, "SELECT FROM boomerang.outbox"),
             (self.app, "SELECT FROM boomerang.outbox_errors"),
             (self.app, "SELECT boomerang.outbox_add('create_task', '{}')"),
-            (self.app, "SELECT boomerang.outbox_read(now(), 0, 0)"),
+            (self.app, "SELECT boomerang.outbox_read(now(), 0)"),
             (self.app, "SELECT boomerang.resubmit(gen_random_uuid())"),
+            (self.app, "DO 'BEGIN LOCK boomerang.outbox_lock IN ROW SHARE MODE; END'"),
             (relay, "SELECT boomerang.create_task('{}')"),
+            (relay, "UPDATE boomerang.outbox SET request = '{}'"),
         ):
             with self.assertRaises(psycopg.errors.InsufficientPrivilege, msg=sql):
                 connection.execute(sql)

@@ -13,9 +13,9 @@ CREATE TABLE boomerang.outbox (
     created_at timestamptz NOT NULL,
     -- Resource, queue or workflow, and key. NULL if the request has no key.
     ordering_key text COLLATE "C",
-    -- When a relay may next claim the row. While it is claimed, this is the end of the lease, and
-    -- identifies the claim.
+    -- When a relay may next claim the row. It must not increase while the row is claimed.
     available_at timestamptz NOT NULL DEFAULT clock_timestamp(),
+    -- This and `sent_at` cover only the claims that have ended.
     attempts integer NOT NULL DEFAULT 0,
     -- The time of the first attempt that may have taken effect. NULL if none has.
     sent_at timestamptz,
@@ -36,6 +36,19 @@ CREATE TABLE boomerang.outbox (
 );
 CREATE INDEX outbox_available ON boomerang.outbox (priority, available_at);
 CREATE INDEX outbox_key ON boomerang.outbox (ordering_key, seq) WHERE ordering_key IS NOT NULL;
+
+-- The batches that relays are sending. A claim does not write to its rows, so a row that succeeds
+-- at once is only read and deleted.
+CREATE TABLE boomerang.outbox_claims (
+    claimed_at timestamptz PRIMARY KEY,
+    seqs bigint[] NOT NULL
+) WITH (vacuum_truncate = false);
+-- Compression would cost more than it saves.
+ALTER TABLE boomerang.outbox_claims ALTER seqs SET STORAGE EXTERNAL;
+
+-- Relays lock this empty table to claim and settle one at a time. Any role could hold an advisory
+-- lock, and a lock on a table with rows would conflict with its vacuuming.
+CREATE TABLE boomerang.outbox_lock ();
 
 CREATE TABLE boomerang.outbox_errors (
     id uuid PRIMARY KEY,
@@ -148,126 +161,148 @@ EXECUTE FUNCTION boomerang.outbox_order_by_commit();
 
 -- Functions for the relay. Each call is one short transaction. The outbox can grow from empty to
 -- millions of rows between two ANALYZE runs, so they force index scans instead of trusting the
--- statistics.
+-- statistics. Those that lock outbox_lock return only a few bytes, so a relay that stops reading
+-- cannot keep the lock.
 
--- Makes relays claim and settle rows one at a time. Otherwise one relay could postpone a row just
--- after another has deleted its predecessor. The callers return only a few bytes, so a relay that
--- stops reading cannot keep the lock. They rely on the isolation level READ COMMITTED.
-CREATE FUNCTION boomerang.outbox_lock() RETURNS void LANGUAGE plpgsql AS $$
-BEGIN
-    PERFORM pg_advisory_xact_lock('boomerang.outbox'::regclass::oid::integer, 0);
-END $$;
-
--- Leases rows that are the first of their key. `claim` is NULL if there are none, and `more` is
--- true if a limit was reached. Unless `full_scan` is set, this skips the index entries that are
--- older than a second, which pile up while a long transaction prevents vacuuming.
+-- Claims rows that are the first of their key. `claim` is NULL if there are none, and `more` is
+-- true if a limit was reached.
+--
+-- Rows that became available before `since` are skipped, and with them the index entries of deleted
+-- rows, which pile up between vacuums. Pass the previous call's `next_since`, and regularly NULL
+-- for a full scan. Only a full scan finds rows that committed late, and ends expired claims.
 CREATE FUNCTION boomerang.outbox_claim(
     rows_max integer,
     bytes_max bigint,
     lease_ms bigint,
-    full_scan boolean,
+    since timestamptz,
     include_rejected boolean,
     OUT claim timestamptz,
-    OUT more boolean
-) LANGUAGE plpgsql SET search_path = pg_catalog, pg_temp
+    OUT more boolean,
+    OUT next_since timestamptz
+) LANGUAGE plpgsql SECURITY DEFINER SET search_path = pg_catalog, pg_temp
 SET enable_seqscan = off SET enable_bitmapscan = off SET enable_sort = off SET jit = off
 SET plan_cache_mode = force_generic_plan AS $$
 DECLARE
     started timestamptz;
-    since timestamptz := '-infinity';
+    earliest timestamptz := coalesce(since, '-infinity');
     priorities integer[] := CASE WHEN include_rejected THEN '{0,1,2}' ELSE '{0,1}' END;
-    candidate record;
-    claimed bigint[] := '{}';
-    blocked bigint[] := '{}';
-    bytes bigint := 0;
+    other boomerang.outbox_claims;
+    in_flight bigint[] := '{}';
+    claimed bigint[];
+    blocked bigint[];
 BEGIN
-    PERFORM boomerang.outbox_lock();
-    started := clock_timestamp();
-    IF NOT full_scan THEN
-        since := started - interval '1 second';
+    -- A snapshot from before the lock could miss another relay's claim.
+    IF current_setting('transaction_isolation') <> 'read committed' THEN
+        RAISE 'set default_transaction_isolation to READ COMMITTED for the role %', session_user;
     END IF;
-    FOR candidate IN
-        SELECT o.seq, octet_length(o.request) AS bytes,
-            o.ordering_key IS NOT NULL AND o.attempts = 0 AND (
-                -- Backwards, because deleted rows collect at the front of a key. With `=`, the
-                -- planner could search the primary key instead.
-                SELECT p.seq FROM boomerang.outbox p
-                WHERE p.ordering_key BETWEEN o.ordering_key AND o.ordering_key AND p.seq < o.seq
-                ORDER BY p.ordering_key DESC, p.seq DESC LIMIT 1
-            ) IS NOT NULL AS has_predecessor
-        FROM boomerang.outbox o
-        WHERE o.priority = ANY (priorities) AND o.available_at BETWEEN since AND started
-        ORDER BY o.priority, o.available_at LIMIT rows_max
-    LOOP
-        IF candidate.has_predecessor THEN
-            blocked := blocked || candidate.seq;
+    LOCK boomerang.outbox_lock IN EXCLUSIVE MODE;
+    started := clock_timestamp();
+    -- A row is claimed after it became available, so older claims have no row that the scan finds.
+    FOR other IN SELECT * FROM boomerang.outbox_claims WHERE claimed_at >= earliest LOOP
+        IF since IS NULL AND other.claimed_at <= started - lease_ms * interval '1 millisecond' THEN
+            DELETE FROM boomerang.outbox_claims WHERE claimed_at = other.claimed_at;
+            UPDATE boomerang.outbox
+            SET attempts = attempts + 1, sent_at = coalesce(sent_at, other.claimed_at)
+            WHERE seq = ANY (other.seqs);
         ELSE
-            claimed := claimed || candidate.seq;
-            bytes := bytes + candidate.bytes;
-            EXIT WHEN bytes >= bytes_max;
+            in_flight := in_flight || other.seqs;
         END IF;
     END LOOP;
-    more := bytes >= bytes_max OR cardinality(claimed) + cardinality(blocked) = rows_max;
 
-    IF blocked <> '{}' THEN
+    SELECT array_agg(seq) FILTER (WHERE NOT has_predecessor),
+        array_agg(seq) FILTER (WHERE has_predecessor),
+        count(*) = rows_max OR coalesce(max(bytes_before + bytes) >= bytes_max, false),
+        max(available_at) FILTER (WHERE priority = 1)
+    INTO claimed, blocked, more, next_since
+    FROM (
+        SELECT *, sum(bytes) OVER (ROWS UNBOUNDED PRECEDING) - bytes AS bytes_before
+        FROM (
+            SELECT o.seq, o.priority, o.available_at, octet_length(o.request) AS bytes,
+                o.ordering_key IS NOT NULL AND o.attempts = 0 AND (
+                    -- Backwards, because deleted rows collect at the front of a key. With `=`, the
+                    -- planner could search the primary key instead.
+                    SELECT p.seq FROM boomerang.outbox p
+                    WHERE p.ordering_key BETWEEN o.ordering_key AND o.ordering_key AND p.seq < o.seq
+                    ORDER BY p.ordering_key DESC, p.seq DESC LIMIT 1
+                ) IS NOT NULL AS has_predecessor
+            FROM boomerang.outbox o
+            WHERE o.priority = ANY (priorities) AND o.available_at BETWEEN earliest AND started
+                -- Unlike `<> ALL`, this uses a hash table.
+                AND o.seq NOT IN (SELECT unnest(in_flight))
+            ORDER BY o.priority, o.available_at LIMIT rows_max
+        ) candidates
+    ) sized
+    WHERE bytes_before < bytes_max;
+    -- Most transactions commit within a second of their call.
+    IF NOT more OR next_since > started - interval '1 second' THEN
+        next_since := started - interval '1 second';
+    END IF;
+    next_since := coalesce(next_since, since);
+
+    IF blocked IS NOT NULL THEN
         -- outbox_settle ends this wait. It runs out only if the predecessor is deleted by hand.
         UPDATE boomerang.outbox SET available_at = started + interval '5 minutes'
         WHERE seq = ANY (blocked);
     END IF;
-    IF claimed <> '{}' THEN
+    IF claimed IS NOT NULL THEN
         -- The claim must be durable before anything is sent. Its flush also covers the commits of
         -- the claimed rows, and the deletion of their predecessors.
         IF current_setting('synchronous_commit') = 'off' THEN
             SET LOCAL synchronous_commit = on;
         END IF;
-        claim := started + lease_ms * interval '1 millisecond';
-        UPDATE boomerang.outbox
-        SET available_at = claim, attempts = attempts + 1, sent_at = coalesce(sent_at, started)
-        WHERE seq = ANY (claimed);
+        claim := started;
+        INSERT INTO boomerang.outbox_claims VALUES (claim, claimed);
     END IF;
 END $$;
 
 -- The rows of a claim. `request` is NULL if it exceeds `bytes_max`. `resend_age_ms` is the time
 -- since an earlier attempt that may have taken effect, or NULL.
-CREATE FUNCTION boomerang.outbox_read(claim timestamptz, lease_ms bigint, bytes_max bigint)
+CREATE FUNCTION boomerang.outbox_read(claim timestamptz, bytes_max bigint)
 RETURNS TABLE (
     seq bigint, id text, operation text, request text, created_ms bigint, resend_age_ms bigint,
     target text
-) LANGUAGE plpgsql SET search_path = pg_catalog, pg_temp
+) LANGUAGE plpgsql SECURITY DEFINER SET search_path = pg_catalog, pg_temp
 SET enable_seqscan = off SET enable_bitmapscan = off SET jit = off
 SET plan_cache_mode = force_generic_plan AS $$
 DECLARE
-    started timestamptz := claim - lease_ms * interval '1 millisecond';
+    claimed bigint[] := (SELECT seqs FROM boomerang.outbox_claims WHERE claimed_at = claim);
 BEGIN
     RETURN QUERY
     SELECT o.seq, o.id::text, o.operation,
         CASE WHEN octet_length(o.request) <= bytes_max THEN o.request END,
         (date_part('epoch', o.created_at) * 1000)::bigint,
-        (date_part('epoch', started - nullif(o.sent_at, started)) * 1000)::bigint,
+        (date_part('epoch', claim - o.sent_at) * 1000)::bigint,
         o.target
-    FROM boomerang.outbox o WHERE o.priority = 0 AND o.available_at = claim;
+    FROM boomerang.outbox o
+    WHERE o.seq = ANY (claimed)
+    -- Not guaranteed to users, but jobs then usually enter their queue in the order of the calls.
+    ORDER BY o.seq;
 END $$;
 
--- Records the outcomes of a claim. `done` lists the rows that took effect, and `others` is an array
--- of objects with the fields below. Those are ignored if the row has been claimed again since.
+-- Ends a claim. `done` lists the rows that took effect, and `others` has an object with the fields
+-- below for each of the other rows. Those are ignored if the claim has expired.
 CREATE FUNCTION boomerang.outbox_settle(claim timestamptz, done bigint[], others jsonb)
-RETURNS void LANGUAGE plpgsql SET search_path = pg_catalog, pg_temp
+RETURNS void LANGUAGE plpgsql SECURITY DEFINER SET search_path = pg_catalog, pg_temp
 SET enable_seqscan = off SET enable_bitmapscan = off SET jit = off
 SET plan_cache_mode = force_generic_plan AS $$
 DECLARE
     other record;
     failed boomerang.outbox;
+    failed_request jsonb;
     freed_keys text[];
-    freed_key text;
 BEGIN
-    PERFORM boomerang.outbox_lock();
-    -- If a crash loses this transaction, the rows are only sent again.
+    -- Otherwise a claim could postpone a row just after this has deleted its predecessor.
+    LOCK boomerang.outbox_lock IN EXCLUSIVE MODE;
+    -- If a crash loses this transaction, the claim expires and the rows are only sent again.
     SET LOCAL synchronous_commit = off;
+    DELETE FROM boomerang.outbox_claims WHERE claimed_at = claim;
+    IF NOT FOUND THEN
+        others := '[]';
+    END IF;
     WITH deleted AS (DELETE FROM boomerang.outbox WHERE seq = ANY (done) RETURNING ordering_key)
     SELECT coalesce(array_agg(ordering_key), '{}') INTO freed_keys
     FROM deleted WHERE ordering_key IS NOT NULL;
 
-    -- IS NOT DISTINCT FROM cannot use an index, which leaves the planner only the primary key.
     FOR other IN
         SELECT * FROM jsonb_to_recordset(others) AS fields (
             seq bigint, outcome text, maybe_applied boolean, code text, detail text, target text)
@@ -278,39 +313,44 @@ BEGIN
             -- case one of them makes it fail.
             UPDATE boomerang.outbox SET
                 available_at = clock_timestamp() + interval '1 millisecond' * (1 - random() / 2)
-                    * least(100 * 2 ^ least(attempts, 9), 30000),
-                sent_at = CASE WHEN other.maybe_applied THEN sent_at END,
+                    * least(200 * 2 ^ least(attempts, 8), 30000),
+                attempts = attempts + 1,
+                sent_at = CASE WHEN other.maybe_applied THEN coalesce(sent_at, claim) END,
                 last_error = other.detail
-            WHERE seq = other.seq AND available_at IS NOT DISTINCT FROM claim;
+            WHERE seq = other.seq;
         WHEN 'resolved' THEN
             UPDATE boomerang.outbox
             SET target = other.target, available_at = DEFAULT, attempts = 0, sent_at = NULL
-            WHERE seq = other.seq AND available_at IS NOT DISTINCT FROM claim;
+            WHERE seq = other.seq;
         WHEN 'failed' THEN
-            DELETE FROM boomerang.outbox
-            WHERE seq = other.seq AND available_at IS NOT DISTINCT FROM claim
-            RETURNING * INTO failed;
+            DELETE FROM boomerang.outbox WHERE seq = other.seq RETURNING * INTO failed;
             CONTINUE WHEN NOT FOUND;
+            BEGIN
+                failed_request := failed.request::jsonb;
+            EXCEPTION WHEN statement_too_complex THEN
+                -- An application can build deeper nesting than PostgreSQL can parse.
+                failed_request := to_jsonb(failed.request);
+            END;
             INSERT INTO boomerang.outbox_errors
                 (id, seq, operation, request, created_at, code, detail, maybe_applied)
-            VALUES (failed.id, failed.seq, failed.operation, failed.request::jsonb,
+            VALUES (failed.id, failed.seq, failed.operation, failed_request,
                 failed.created_at, other.code, other.detail, other.maybe_applied);
             freed_keys := freed_keys || failed.ordering_key;
         END CASE;
     END LOOP;
 
-    FOREACH freed_key IN ARRAY freed_keys LOOP
-        UPDATE boomerang.outbox SET available_at = DEFAULT
-        WHERE attempts = 0 AND seq = (
+    UPDATE boomerang.outbox SET available_at = DEFAULT
+    WHERE attempts = 0 AND available_at > clock_timestamp() AND seq = ANY (ARRAY(
+        SELECT (
             SELECT head.seq FROM boomerang.outbox head
             WHERE head.ordering_key BETWEEN freed_key AND freed_key
-            ORDER BY head.ordering_key, head.seq LIMIT 1);
-    END LOOP;
+            ORDER BY head.ordering_key, head.seq LIMIT 1
+        ) FROM unnest(freed_keys) freed_key));
 END $$;
 
 REVOKE ALL ON FUNCTION
     boomerang.outbox_add, boomerang.create_task, boomerang.create_job, boomerang.start_workflow,
     boomerang.cancel_task, boomerang.cancel_job, boomerang.cancel_run, boomerang.resubmit,
-    boomerang.outbox_order_by_commit, boomerang.outbox_lock, boomerang.outbox_claim,
-    boomerang.outbox_read, boomerang.outbox_settle
+    boomerang.outbox_order_by_commit, boomerang.outbox_claim, boomerang.outbox_read,
+    boomerang.outbox_settle
 FROM PUBLIC;

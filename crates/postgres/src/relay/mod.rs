@@ -9,8 +9,8 @@
 //! - Only the first row of a key can be claimed. The next one waits until the first is deleted.
 //! - A cancel takes two rounds. The first stores the ID of the key's holder in the row, and the
 //!   second cancels that ID. A late or repeated request therefore cannot hit a newer item.
-//! - A claim durably marks its rows as sent, and the mark is removed if the request was certainly
-//!   not executed. A marked row is not sent again if its idempotency key may have expired.
+//! - A claim is durable. If it expires, or a response is lost, its rows are marked as sent. A marked
+//!   row is not sent again if its idempotency key may have expired.
 //!
 //! The relay polls. `NOTIFY` would make the application's commits wait for a global lock.
 
@@ -31,7 +31,7 @@ use tokio::time::Instant;
 use tokio_postgres::Client;
 use tokio_util::sync::CancellationToken;
 
-use self::outbox::{Claim, LEASE, Outcome, Scan};
+use self::outbox::{Claim, LEASE, Outcome, Scan, Scanned};
 use self::round::{Report, Round};
 use crate::error::{Error, Result};
 use crate::service::{self, Backoff, Service, ServiceFlags};
@@ -61,11 +61,6 @@ struct Settings {
     #[arg(long, env = "BOOMERANG_POSTGRES_POLL_INTERVAL", value_name = "DURATION")]
     #[arg(default_value = "10ms")]
     poll_interval: DurationMs,
-    /// Shortest time for which the queues retain a finished job; a job whose outcome has been
-    /// unknown for longer is not sent again
-    #[arg(long, env = "BOOMERANG_POSTGRES_JOB_RETENTION", value_name = "DURATION")]
-    #[arg(default_value = "1m")]
-    job_retention: DurationMs,
     /// Largest request to send; set it to the nodes' --frame-max
     #[arg(
         long,
@@ -125,9 +120,6 @@ pub async fn run(flags: Flags) -> Result<()> {
     if !(1..=60_000).contains(&flags.settings.poll_interval.0) {
         return Err(Error::Invalid("--poll-interval: must be from 1ms to 1m".into()));
     }
-    if flags.settings.job_retention.0 < 60_000 {
-        return Err(Error::Invalid("--job-retention: must be at least 1m".into()));
-    }
     let (metrics, stop) = (Metrics::default(), CancellationToken::new());
     let service = Arc::new(Service::start(flags.service, metrics.registry()).await?);
     let mut relay = Relay {
@@ -143,6 +135,7 @@ pub async fn run(flags: Flags) -> Result<()> {
         include_rejected: true,
     };
     let mut work = pin!(service.reconnect(async |connection| {
+        outbox::check_encoding(&connection.client).await?;
         tokio::select! {
             result = relay.run(&connection.client) => result,
             result = metrics.measure(&connection.client) => result,
@@ -175,7 +168,7 @@ struct Relay<'a> {
 impl Relay<'_> {
     /// Returns `Ok` once `stop` is cancelled and all rounds are settled.
     async fn run(&mut self, client: &Client) -> Result<()> {
-        let (mut next_full_scan, mut more) = (Instant::now(), false);
+        let (mut next_full_scan, mut since, mut more) = (Instant::now(), None, false);
         loop {
             self.settle(client).await?;
             let may_claim = self.is_cluster_usable && !self.stop.is_cancelled();
@@ -193,10 +186,10 @@ impl Relay<'_> {
                 self.include_rejected |= is_scan_due;
                 let scan = Scan {
                     rows_max: self.round_rows,
-                    full: more || is_scan_due,
+                    since: since.filter(|_| !is_scan_due),
                     include_rejected: self.include_rejected,
                 };
-                more = self.start_round(client, scan).await?;
+                Scanned { more, next_since: since, .. } = self.start_round(client, scan).await?;
                 if is_scan_due {
                     next_full_scan = Instant::now() + FULL_SCAN_INTERVAL;
                 }
@@ -214,19 +207,18 @@ impl Relay<'_> {
         }
     }
 
-    /// Returns true if more rows may be available.
-    async fn start_round(&mut self, client: &Client, scan: Scan) -> Result<bool> {
+    async fn start_round(&mut self, client: &Client, scan: Scan) -> Result<Scanned> {
         // Taken before the claim, so that the lease cannot end earlier than the round expects.
         let started = Instant::now();
-        let (claim, more) = outbox::claim(client, scan).await?;
-        if let Some(claim) = claim {
+        let scanned = outbox::claim(client, scan).await?;
+        if let Some(claim) = scanned.claim {
             let rows = outbox::read(client, claim, self.settings.frame_max).await?;
             let (service, settings) = (self.service.clone(), self.settings);
             self.rounds.spawn(async move {
                 (claim, Round::new(&service.api, settings, started).send(rows).await)
             });
         }
-        Ok(more)
+        Ok(scanned)
     }
 
     async fn settle(&mut self, client: &Client) -> Result<()> {

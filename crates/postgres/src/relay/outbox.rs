@@ -8,7 +8,7 @@ use serde::Serialize;
 use tokio_postgres::Client;
 use tokio_postgres::types::Type;
 
-use crate::error::Result;
+use crate::error::{Error, Result};
 
 /// How long the rows of a relay that has crashed wait for another relay.
 pub const LEASE: Duration = Duration::from_secs(15);
@@ -16,16 +16,24 @@ const LEASE_MS: i64 = LEASE.as_millis() as i64;
 /// A claim ends with the row that reaches this size.
 const CLAIM_BYTES_MAX: i64 = 4 << 20;
 
-/// Identifies a claim by the end of its lease, on the database's clock.
+/// Identifies a claim by the start of its lease, on the database's clock.
 #[derive(Clone, Copy)]
 pub struct Claim(SystemTime);
 
 pub struct Scan {
     pub rows_max: u16,
-    /// Also find rows that became available more than a second ago.
-    pub full: bool,
+    /// Skips the rows that became available earlier. `None` is a full scan.
+    pub since: Option<SystemTime>,
     /// Also retry rows that the cluster has not executed.
     pub include_rejected: bool,
+}
+
+pub struct Scanned {
+    /// `None` if no row was available.
+    pub claim: Option<Claim>,
+    /// More rows may be available.
+    pub more: bool,
+    pub next_since: Option<SystemTime>,
 }
 
 pub struct Row {
@@ -65,32 +73,39 @@ pub struct Totals {
     pub error_rows: i64,
 }
 
-/// Returns the claim, if any row was available, and whether there may be more.
-pub async fn claim(client: &Client, scan: Scan) -> Result<(Option<Claim>, bool)> {
+/// In another encoding, one request or error message that cannot be converted would fail its whole
+/// claim, each time that it is tried.
+pub async fn check_encoding(client: &Client) -> Result<()> {
+    match client.query_typed_one("SELECT getdatabaseencoding()::text", &[]).await?.get(0) {
+        "UTF8" => Ok(()),
+        other => Err(Error::Fatal(format!(
+            "the database in --url has the encoding {other}, but the relay requires UTF8"
+        ))),
+    }
+}
+
+pub async fn claim(client: &Client, scan: Scan) -> Result<Scanned> {
     let row = client
         .query_typed_one(
-            "SELECT claim, more FROM boomerang.outbox_claim($1, $2, $3, $4, $5)",
+            "SELECT claim, more, next_since FROM boomerang.outbox_claim($1, $2, $3, $4, $5)",
             &[
                 (&i32::from(scan.rows_max), Type::INT4),
                 (&CLAIM_BYTES_MAX, Type::INT8),
                 (&LEASE_MS, Type::INT8),
-                (&scan.full, Type::BOOL),
+                (&scan.since, Type::TIMESTAMPTZ),
                 (&scan.include_rejected, Type::BOOL),
             ],
         )
         .await?;
-    Ok((row.get::<_, Option<SystemTime>>(0).map(Claim), row.get(1)))
+    let claim = row.get::<_, Option<SystemTime>>(0).map(Claim);
+    Ok(Scanned { claim, more: row.get(1), next_since: row.get(2) })
 }
 
 pub async fn read(client: &Client, claim: Claim, bytes_max: u32) -> Result<Vec<Row>> {
     let rows = client
         .query_typed(
-            "SELECT * FROM boomerang.outbox_read($1, $2, $3)",
-            &[
-                (&claim.0, Type::TIMESTAMPTZ),
-                (&LEASE_MS, Type::INT8),
-                (&i64::from(bytes_max), Type::INT8),
-            ],
+            "SELECT * FROM boomerang.outbox_read($1, $2)",
+            &[(&claim.0, Type::TIMESTAMPTZ), (&i64::from(bytes_max), Type::INT8)],
         )
         .await?;
     let unsigned = |ms: i64| u64::try_from(ms).unwrap_or(0);
@@ -103,10 +118,7 @@ pub async fn read(client: &Client, claim: Claim, bytes_max: u32) -> Result<Vec<R
         resend_age: row.get::<_, Option<i64>>(5).map(unsigned).map(Duration::from_millis),
         target: row.get(6),
     };
-    let mut rows: Vec<Row> = rows.iter().map(convert).collect();
-    // Not guaranteed to users, but jobs then usually enter their queue in the order of the calls.
-    rows.sort_unstable_by_key(|row| row.seq);
-    Ok(rows)
+    Ok(rows.iter().map(convert).collect())
 }
 
 pub async fn settle(client: &Client, claim: Claim, outcomes: &[RowOutcome]) -> Result<()> {

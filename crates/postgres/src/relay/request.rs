@@ -2,16 +2,19 @@
 //! recognizes a repeated task by its content. Validation is left to the cluster.
 
 use std::collections::BTreeMap;
+use std::fmt::Write;
 use std::time::Duration;
 
 use boomerang_task::time_format::parse_duration;
 use percent_encoding::{NON_ALPHANUMERIC, utf8_percent_encode};
-use serde_json::value::{RawValue, to_raw_value};
+use serde_json::value::RawValue;
 
 use super::outbox::Row;
 
 /// The default `idempotency_ttl` of a task. Runs are retained for longer.
 const IDEMPOTENCY_TTL: Duration = Duration::from_secs(24 * 3600);
+/// The lowest `keep` that a queue can have.
+const JOB_RETENTION_MIN: Duration = Duration::from_secs(60);
 /// More than any node allows. A longer delay is left for the node to reject.
 const DELAY_MAX: Duration = Duration::from_secs(1000 * 366 * 24 * 3600);
 
@@ -47,20 +50,21 @@ pub struct Create {
     /// Empty unless this is a job.
     pub queue: String,
     pub body: String,
-    pub idempotency_key: String,
-    /// How long the cluster remembers the idempotency key, at least.
+    /// How long the cluster remembers the idempotency key, at least. A queue may do so for longer.
     pub remembered_for: Duration,
-    /// The caller chose the idempotency key, and `due` was computed. Two identical calls then
-    /// produce different requests.
-    pub repeats_differ: bool,
+    /// A different request with this idempotency key counts as the same one. Either the key is the
+    /// row's own, or two identical calls differ in their computed `due`.
+    pub conflict_is_repeat: bool,
 }
 
 /// The values stay unparsed, so a payload is passed on unchanged.
-type Fields<'a> = BTreeMap<String, &'a RawValue>;
+type Fields<'a> = BTreeMap<&'a str, &'a RawValue>;
 
-pub fn build(row: &Row, json: &str, job_retention: Duration) -> Result<Request, String> {
-    let fields: Fields<'_> = serde_json::from_str(json).map_err(|error| error.to_string())?;
-    let create = |resource, fields| Request::Create(create(row, resource, fields, job_retention));
+pub fn build(row: &Row, json: &str) -> Result<Request, String> {
+    // The JSON is a valid object, so this fails only if a name has an escape and cannot be borrowed.
+    let fields: Fields<'_> =
+        serde_json::from_str(json).map_err(|error| format!("unknown field: {error}"))?;
+    let create = |resource| Request::Create(create(row, resource, &fields, json.len()));
     let cancel = |resource: Resource, scope: Option<&str>| {
         let value = |name| encode(&text(&fields, name).unwrap_or_default());
         let query = scope.map(|name| format!("?{name}={}", value(name))).unwrap_or_default();
@@ -68,9 +72,9 @@ pub fn build(row: &Row, json: &str, job_retention: Duration) -> Result<Request, 
         Request::Cancel { resource, lookup }
     };
     Ok(match row.operation.as_str() {
-        "create_task" => create(Resource::Task, fields),
-        "create_job" => create(Resource::Job, fields),
-        "start_workflow" => create(Resource::Run, fields),
+        "create_task" => create(Resource::Task),
+        "create_job" => create(Resource::Job),
+        "start_workflow" => create(Resource::Run),
         "cancel_task" => cancel(Resource::Task, None),
         "cancel_job" => cancel(Resource::Job, Some("queue")),
         "cancel_run" => cancel(Resource::Run, Some("workflow")),
@@ -78,42 +82,45 @@ pub fn build(row: &Row, json: &str, job_retention: Duration) -> Result<Request, 
     })
 }
 
-fn create(row: &Row, resource: Resource, fields: Fields<'_>, job_retention: Duration) -> Create {
+fn create(row: &Row, resource: Resource, fields: &Fields<'_>, json_bytes: usize) -> Create {
     let is_set = |name| fields.get(name).is_some_and(|value| value.get() != "null");
-    let duration = |name| parse_duration(&text(&fields, name)?).ok();
+    let duration = |name| parse_duration(&text(fields, name)?).ok();
 
     // Without a due time, a recurring task is first due after one interval.
     let delay = duration(if is_set("delay") { "delay" } else { "every" });
-    let due = delay.filter(|delay| !is_set("due") && *delay < DELAY_MAX).map(|delay| {
-        to_raw_value(&(u128::from(row.created_ms) + delay.as_millis())).expect("a number is JSON")
-    });
-
-    let own_key = text(&fields, "idempotency_key");
-    let has_own_key = is_set("idempotency_key") && own_key.as_deref() != Some("");
-    let idempotency_key =
-        if has_own_key { own_key.unwrap_or_default() } else { format!("outbox-{}", row.id) };
-    let raw_key = to_raw_value(&idempotency_key).expect("a string is JSON");
+    let due = delay.filter(|delay| !is_set("due") && *delay < DELAY_MAX);
+    let due = due.map(|delay| u128::from(row.created_ms) + delay.as_millis());
+    let has_own_key = is_set("idempotency_key") && fields["idempotency_key"].get() != r#""""#;
 
     let (queue, remembered_for) = match resource {
         Resource::Task => {
             let ttl = duration("idempotency_ttl").filter(|ttl| !ttl.is_zero());
             (String::new(), ttl.unwrap_or(IDEMPOTENCY_TTL))
         }
-        Resource::Job => (text(&fields, "queue").unwrap_or("default".into()), job_retention),
+        Resource::Job => (text(fields, "queue").unwrap_or("default".into()), JOB_RETENTION_MIN),
         Resource::Run => (String::new(), IDEMPOTENCY_TTL),
     };
 
-    let mut fields: Fields<'_> = fields;
-    if let Some(due) = &due {
-        fields.remove("delay");
-        fields.insert("due".into(), due);
+    let mut body = String::with_capacity(json_bytes + 100);
+    body.push('{');
+    if let Some(due) = due {
+        let _ = write!(body, r#""due":{due},"#);
     }
     if !has_own_key {
-        fields.insert("idempotency_key".into(), &raw_key);
+        body.extend([r#""idempotency_key":"outbox-"#, &row.id, r#"","#]);
     }
-    let body = serde_json::to_string(&fields).expect("the fields are JSON");
-    let repeats_differ = has_own_key && due.is_some();
-    Create { resource, queue, body, idempotency_key, remembered_for, repeats_differ }
+    for (&name, value) in fields {
+        match name {
+            "delay" | "due" if due.is_some() => {}
+            "idempotency_key" if !has_own_key => {}
+            _ => body.extend(["\"", name, "\":", value.get(), ","]),
+        }
+    }
+    // The last comma. There is one, because the body has an idempotency key.
+    body.pop();
+    body.push('}');
+    let conflict_is_repeat = !has_own_key || due.is_some();
+    Create { resource, queue, body, remembered_for, conflict_is_repeat }
 }
 
 fn text(fields: &Fields<'_>, name: &str) -> Option<String> {
@@ -138,7 +145,7 @@ mod tests {
             resend_age: None,
             target: None,
         };
-        build(&row, json, Duration::from_secs(60)).unwrap()
+        build(&row, json).unwrap()
     }
 
     #[test]
@@ -147,16 +154,16 @@ mod tests {
             (r#"{"payload": [1.10, 2]}"#, r#"{KEY,"payload":[1.10, 2]}"#),
             (r#"{"delay": "2s"}"#, r#"{"due":1002000,KEY}"#),
             (r#"{"delay": "2s", "due": null}"#, r#"{"due":1002000,KEY}"#),
-            (r#"{"every": "3s"}"#, r#"{"due":1003000,"every":"3s",KEY}"#),
-            (r#"{"every": "3s", "due": 5}"#, r#"{"due":5,"every":"3s",KEY}"#),
+            (r#"{"every": "3s"}"#, r#"{"due":1003000,KEY,"every":"3s"}"#),
+            (r#"{"every": "3s", "due": 5}"#, r#"{KEY,"due":5,"every":"3s"}"#),
             (r#"{"idempotency_key": "mine"}"#, r#"{"idempotency_key":"mine"}"#),
             (r#"{"idempotency_key": ""}"#, "{KEY}"),
             (r#"{"idempotency_key": null}"#, "{KEY}"),
             // The cluster rejects these.
             (r#"{"idempotency_key": 5}"#, r#"{"idempotency_key":5}"#),
-            (r#"{"delay": "2s", "due": 5}"#, r#"{"delay":"2s","due":5,KEY}"#),
-            (r#"{"delay": 2, "every": "3s"}"#, r#"{"delay":2,"every":"3s",KEY}"#),
-            (r#"{"delay": "9999999w"}"#, r#"{"delay":"9999999w",KEY}"#),
+            (r#"{"delay": "2s", "due": 5}"#, r#"{KEY,"delay":"2s","due":5}"#),
+            (r#"{"delay": 2, "every": "3s"}"#, r#"{KEY,"delay":2,"every":"3s"}"#),
+            (r#"{"delay": "9999999w"}"#, r#"{KEY,"delay":"9999999w"}"#),
         ] {
             let Request::Create(create) = request("create_task", json) else { panic!("{json}") };
             assert_eq!(create.body, expected.replace("KEY", r#""idempotency_key":"outbox-7""#));

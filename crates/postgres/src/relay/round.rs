@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use boomerang_task::locks::Mutex;
-use boomerang_task::time_format::format_duration;
+use boomerang_task::time_format::{format_duration, parse_duration};
 use futures::future::BoxFuture;
 use futures::stream::FuturesUnordered;
 use futures::{FutureExt, StreamExt};
@@ -77,8 +77,13 @@ struct Stored {
 }
 
 #[derive(Deserialize)]
-struct JobList {
-    jobs: Vec<IgnoredAny>,
+struct Queue {
+    settings: QueueSettings,
+}
+
+#[derive(Deserialize)]
+struct QueueSettings {
+    keep: String,
 }
 
 impl<'a> Round<'a> {
@@ -101,7 +106,6 @@ impl<'a> Round<'a> {
 
     fn plan(&self, rows: Vec<Row>) -> Vec<BoxFuture<'_, ()>> {
         let frame_max = self.settings.frame_max as usize;
-        let job_retention = Duration::from_millis(self.settings.job_retention.0);
         let mut calls = Vec::new();
         let mut batches = BTreeMap::<(Resource, String), (Vec<Item>, usize)>::new();
         for mut row in rows {
@@ -112,18 +116,13 @@ impl<'a> Round<'a> {
                 )
             };
             let json = row.request.take().ok_or_else(too_large);
-            match json.and_then(|json| request::build(&row, &json, job_retention)) {
+            match json.and_then(|json| request::build(&row, &json)) {
                 Err(detail) => self.record(&row, Err(invalid("invalid_request", &detail))),
                 Ok(Request::Cancel { resource, lookup }) => {
                     calls.push(self.cancel(row, resource, lookup).boxed());
                 }
                 Ok(Request::Create(create)) if create.body.len() > frame_max => {
                     self.record(&row, Err(invalid("invalid_request", &too_large())));
-                }
-                Ok(Request::Create(create))
-                    if row.resend_age.is_some_and(|age| age + LEASE > create.remembered_for) =>
-                {
-                    calls.push(self.give_up(row, create).boxed());
                 }
                 // Runs have no batch endpoint.
                 Ok(Request::Create(create)) if create.resource == Resource::Run => {
@@ -148,7 +147,11 @@ impl<'a> Round<'a> {
     }
 
     /// One invalid item can make a whole batch fail. Such a batch is split until the item is alone.
-    async fn create(&self, items: Vec<Item>) {
+    async fn create(&self, mut items: Vec<Item>) {
+        self.remove_expired(&mut items).await;
+        if items.is_empty() {
+            return;
+        }
         let mut parts = vec![items.as_slice()];
         while let Some(part) = parts.pop() {
             let results = match self.post(part).await {
@@ -161,9 +164,8 @@ impl<'a> Round<'a> {
                 Err(failure) => vec![Err(failure); part.len()],
             };
             for ((row, create), result) in part.iter().zip(results) {
-                // With a `delay`, the cluster cannot tell a repeated call from a different one.
                 let is_repeat = matches!(&result, Err(Failure::Invalid { code, detail })
-                    if create.repeats_differ
+                    if create.conflict_is_repeat
                         && create.resource == Resource::Task
                         && code == "conflict"
                         && detail.starts_with("idempotency_key:"));
@@ -199,23 +201,35 @@ impl<'a> Round<'a> {
         Ok(results.into_iter().map(check).collect())
     }
 
-    /// Handles a row that is unsafe to send again. A job can still be found by its idempotency key.
-    async fn give_up(&self, row: Row, create: Create) {
-        if create.resource == Resource::Job {
-            let (queue, key) = (encode(&create.queue), encode(&create.idempotency_key));
-            let path = format!("/v1/jobs?queue={queue}&idempotency_key={key}");
-            match self.call::<JobList>(Method::GET, &path, None).await {
-                Ok(list) if !list.jobs.is_empty() => return self.record(&row, Ok(Outcome::Done)),
-                Ok(_) | Err(Failure::Invalid { .. }) => {}
-                Err(failure) => return self.record(&row, Err(failure)),
-            }
+    /// Removes the rows that are unsafe to send again, and records their outcomes.
+    async fn remove_expired(&self, items: &mut Vec<Item>) {
+        let outlives = |row: &Row, limit| row.resend_age.is_some_and(|age| age + LEASE > limit);
+        let is_old = |(row, create): &&Item| outlives(row, create.remembered_for);
+        let Some((_, old)) = items.iter().find(is_old) else { return };
+        let retention = match old.resource {
+            Resource::Job => self.retention(&old.queue).await,
+            Resource::Task | Resource::Run => Ok(Duration::ZERO),
+        };
+        items.retain(|(row, create)| {
+            let failure = match &retention {
+                _ if !outlives(row, create.remembered_for) => return true,
+                Ok(retention) if !outlives(row, *retention) => return true,
+                Ok(retention) => outcome_unknown(create.remembered_for.max(*retention)),
+                Err(failure) => failure.clone(),
+            };
+            self.record(row, Err(failure));
+            false
+        });
+    }
+
+    /// How long `queue` retains a finished job, and with it the job's idempotency key.
+    async fn retention(&self, queue: &str) -> Result<Duration, Failure> {
+        match self.call(Method::GET, &format!("/v1/queues/{}", encode(queue)), None).await {
+            Ok(Queue { settings }) => Ok(parse_duration(&settings.keep).unwrap_or_default()),
+            // The first job creates its queue, so no earlier attempt has taken effect.
+            Err(Failure::Invalid { code, .. }) if code == "not_found" => Ok(Duration::MAX),
+            Err(failure) => Err(failure),
         }
-        let detail = format!(
-            "an earlier attempt may have taken effect, and the cluster may forget its idempotency \
-             key after {}; delete this row if the work was done, and resubmit it otherwise",
-            format_duration(create.remembered_for.as_millis().try_into().unwrap_or(u64::MAX))
-        );
-        self.record(&row, Err(invalid("outcome_unknown", &detail)));
     }
 
     async fn cancel(&self, row: Row, resource: Resource, lookup: String) {
@@ -338,6 +352,15 @@ pub async fn check_access(api: &Api, server: ServerIndex) -> Result<(), String> 
 
 fn invalid(code: &str, detail: &str) -> Failure {
     Failure::Invalid { code: code.to_owned(), detail: storable(detail) }
+}
+
+fn outcome_unknown(remembered_for: Duration) -> Failure {
+    let detail = format!(
+        "an earlier attempt may have taken effect, and the cluster may forget its idempotency key \
+         after {}; delete this row if the work was done, and resubmit it otherwise",
+        format_duration(remembered_for.as_millis().try_into().unwrap_or(u64::MAX))
+    );
+    invalid("outcome_unknown", &detail)
 }
 
 fn transient(detail: &str, maybe_applied: bool) -> Failure {
