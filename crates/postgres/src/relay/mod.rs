@@ -9,8 +9,8 @@
 //! - Only the first row of a key can be claimed. The next one waits until the first is deleted.
 //! - A cancel takes two rounds. The first stores the ID of the key's holder in the row, and the
 //!   second cancels that ID. A late or repeated request therefore cannot hit a newer item.
-//! - A claim is durable. If it expires, or a response is lost, its rows are marked as sent. A marked
-//!   row is not sent again if its idempotency key may have expired.
+//! - A claim is durable. If it expires, or a response is lost, its rows are marked as sent. A
+//!   marked row is not sent again if its idempotency key may have expired.
 //!
 //! The relay polls. `NOTIFY` would make the application's commits wait for a global lock.
 

@@ -61,7 +61,7 @@ pub struct Create {
 type Fields<'a> = BTreeMap<&'a str, &'a RawValue>;
 
 pub fn build(row: &Row, json: &str) -> Result<Request, String> {
-    // The JSON is a valid object, so this fails only if a name has an escape and cannot be borrowed.
+    // The JSON is a valid object, so this fails only if a name has an escape sequence.
     let fields: Fields<'_> =
         serde_json::from_str(json).map_err(|error| format!("unknown field: {error}"))?;
     let create = |resource| Request::Create(create(row, resource, &fields, json.len()));
