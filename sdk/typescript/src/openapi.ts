@@ -3892,7 +3892,10 @@ export interface components {
         };
         /** @description Settings of a namespace */
         NewNamespace: {
-            /** @description Description of the namespace */
+            /**
+             * @description Description of the namespace. If it is empty and the request has another field, the current
+             *     one is kept
+             */
             note?: string;
             notices?: components["schemas"]["NoticeSettings"] | null;
             retry?: components["schemas"]["RetryDefaults"] | null;
