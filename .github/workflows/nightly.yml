@@ -14,7 +14,7 @@ jobs:
     strategy:
       fail-fast: false
       matrix:
-        step: [timing, random, simulation, faults, load, soak, fuzz, faktory, panel, advisories, package, fresh]
+        step: [timing, random, simulation, faults, load, soak, fuzz, faktory, integrations, panel, advisories, package, fresh]
     runs-on: ubuntu-24.04
     container:
       image: rust:1.95-bookworm

@@ -1,5 +1,6 @@
 """Processes, ports and polling for the deployment tests. scripts/deploy.sh runs the tests."""
 
+import atexit
 import os
 import signal
 import socket
@@ -30,9 +31,15 @@ def temp_dir(add_cleanup):
 
 
 def free_port():
-    with socket.socket() as listener:
-        listener.bind(("127.0.0.1", 0))
-        return listener.getsockname()[1]
+    """Reserves a port until the tests end, for a server that sets `SO_REUSEADDR`.
+
+    The socket stays bound but never listens. If it were closed, the OS could assign the port again.
+    """
+    reservation = socket.socket()
+    atexit.register(reservation.close)
+    reservation.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
+    reservation.bind(("127.0.0.1", 0))
+    return reservation.getsockname()[1]
 
 
 def until(description, probe, timeout=TIMEOUT_SECONDS):

@@ -58,7 +58,8 @@ class Cluster:
             peer_flags += ("--cluster-secret-file", secret)
             own_flags = ("--callback-allow", allow, *flags, *(peer_flags if size > 1 else ()))
             self.nodes.append(Node(add_cleanup, *own_flags))
-        until("the nodes to be ready", lambda: all(node.is_ready() for node in self.nodes))
+        # A list, so that a node that has exited is reported even if an earlier one is not ready.
+        until("the nodes to be ready", lambda: all([node.is_ready() for node in self.nodes]))
 
     def request(self, method, path, json=None, **options):
         """Sends a request as the administrator, and returns the response's JSON, if any."""

@@ -38,10 +38,7 @@ class Kafka(brokers.Broker):
 
     def __init__(self, add_cleanup):
         super().__init__(add_cleanup)
-        ports = set()
-        while len(ports) < len(PROTOCOLS):
-            ports.add(free_port())
-        self.addresses = {name: f"127.0.0.1:{ports.pop()}" for name in PROTOCOLS}
+        self.addresses = {name: f"127.0.0.1:{free_port()}" for name in PROTOCOLS}
         # The listener FORBIDDEN advertises this socket, which the nodes may not connect to.
         self.forbidden = socket.create_server(("127.0.0.2", 0))
         add_cleanup(self.forbidden.close)
