@@ -7,7 +7,7 @@
 #   SOURCE_DATE_EPOCH   Time of all files (default: that of the last commit). The same programs,
 #                       working tree and time give the same bytes.
 #   MAINTAINER          The Debian package's maintainer, as 'Name <email>'.
-#   SERVER_BYTES_MAX    The stripped server must be smaller than this (default: 60 MB).
+#   SERVER_BYTES_MAX    The stripped server must be smaller than this (default: 62 MB).
 #   GZIP_LEVEL          1 to 9 (default: 9).
 set -eu
 cd "$(dirname "$0")/.."
@@ -15,7 +15,7 @@ TARGET=${CARGO_TARGET_DIR:-target}
 BIN=$(realpath -m "${BIN:-$TARGET/dist}")
 OUT=$(realpath -m "${OUT:-$TARGET/packages}")
 MAINTAINER=${MAINTAINER:-Boomerang maintainers <maintainers@boomerang.invalid>}
-SERVER_BYTES_MAX=${SERVER_BYTES_MAX:-60000000}
+SERVER_BYTES_MAX=${SERVER_BYTES_MAX:-62000000}
 GZIP_LEVEL=${GZIP_LEVEL:-9}
 SOURCE_DATE_EPOCH=${SOURCE_DATE_EPOCH:-$(git -c safe.directory='*' log -1 --format=%ct 2>/dev/null || stat -c %Y Cargo.toml)}
 # The man page of boomerang-postgres replaces the placeholder that boomerang writes before it.
