@@ -18,7 +18,7 @@ use tokio_util::task::AbortOnDropHandle;
 use crate::connect::HandshakeError;
 use crate::{Address, BoxError, Message, PublishError, Publisher, Settings, Stream};
 
-/// Further callers wait for room in the queue.
+/// Further callers wait for space in the queue.
 const QUEUE_LENGTH: usize = 1024;
 /// Messages are coalesced into one write until this many bytes are unsent.
 const WRITE_BYTES: usize = 64 * 1024;

@@ -20,7 +20,7 @@ use futures::future::join_all;
 use crate::DispatchDeps;
 use crate::propose::{Proposal, shard_share};
 
-/// A feed can exceed its size limit by what is appended in this time.
+/// A feed can exceed its size limit by the records appended in this interval.
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
 /// Applies until the first feed is enabled.
 const IDLE_POLL_INTERVAL: Duration = Duration::from_secs(5);

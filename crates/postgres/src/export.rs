@@ -158,7 +158,7 @@ impl Exporter<'_> {
                 }
             };
             backoff.reset();
-            // A disabled feed says nothing about what has finished.
+            // A disabled feed does not show that the export is complete.
             let complete_ms = page.enabled.then(|| read_at_ms.saturating_sub(page.lag_ms));
             if !(page.records.is_empty() && page.gaps.is_empty())
                 || stored_at.is_none_or(|at| at.elapsed() >= IDLE_STORE_INTERVAL)

@@ -170,7 +170,7 @@ fn read_file(path: &str) -> Result<String, String> {
 }
 
 impl BrokerArgs {
-    /// `None` keeps what is stored.
+    /// `None` keeps the stored value.
     fn into_messages(self) -> (Option<BrokerCredentials>, Option<BrokerTls>) {
         let credentials = BrokerCredentials {
             username: self.broker_username.unwrap_or_default(),

@@ -22,7 +22,7 @@ use crate::api::{Api, Problem, ServerIndex};
 /// A round starts a request only if it would time out within the lease.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(10);
 const REQUESTS_MAX: usize = 32;
-/// Room for the JSON around the items of a batch.
+/// Bytes reserved for the JSON around the items of a batch.
 const BATCH_ENVELOPE_BYTES: usize = 256;
 const DETAIL_CHARS_MAX: usize = 1000;
 
