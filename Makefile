@@ -25,7 +25,7 @@ build: setup ## Build all programs for development, including benchmarks and the
 	$(BUILD) --bins
 
 run: setup ## Build and run one development node on loopback
-	@[ -x $(DEBUG)/boomerang ] || echo "The first build takes about 9 minutes on two cores, a third of it for RocksDB."
+	@[ -x $(DEBUG)/boomerang ] || echo "The first build takes about 10 minutes on two cores, a third of it for RocksDB."
 	$(BUILD) $(PROGRAMS)
 	@echo
 	@echo "Try it from another terminal:"
