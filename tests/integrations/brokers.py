@@ -51,7 +51,7 @@ class Certificates:
 class Received:
     body: bytes
     headers: dict[str, str]
-    #: What became of the callback's `path`: a subject's suffix, a record key or a routing key.
+    #: The callback's `path` as received: a subject's suffix, a record key or a routing key.
     path: str | None
 
 

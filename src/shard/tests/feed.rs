@@ -187,7 +187,7 @@ struct Model {
     /// Each shard's follower, and the entries that it has not applied yet.
     followers: [(TestShard, Vec<Batch>); 2],
     backup: Option<Cluster>,
-    /// What has finished and was not read, even if a rollback has undone it.
+    /// Finished work that is still unread, even if a rollback has undone it.
     unread: Vec<Finish>,
     cursors: [Cursor; 2],
     positions: BTreeSet<(usize, FeedPosition)>,
