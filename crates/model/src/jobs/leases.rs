@@ -8,9 +8,10 @@ use serde::{Deserialize, Serialize};
 use serde_json::value::RawValue;
 use utoipa::ToSchema;
 
+use crate::error::ProblemDetails;
 use crate::jobs::workers::WorkerState;
 use crate::jobs::{Job, JobState, Resources};
-use crate::json::{keep_null, optional_object, text_or_base64};
+use crate::json::{keep_null, object, optional_object, text_or_base64};
 use crate::times::{Instant, Span};
 
 /// Request to claim jobs from one queue
@@ -171,4 +172,82 @@ pub struct AttemptEnded {
     pub due: Option<Instant>,
     /// Whether this report had already been received
     pub duplicate: bool,
+}
+
+/// Final reports for several attempts, and optionally a claim for the next jobs
+#[derive(Debug, Deserialize, ToSchema)]
+#[serde(deny_unknown_fields)]
+#[schema(example = json!({
+    "reports": [{"job_id": "01a1fcdf-d301-7000-838b-2ee828ed8c5d", "outcome": "complete", "report": {"token": "1.17"}}],
+    "claim": {"queues": ["mail"], "slots": 1},
+}))]
+pub struct WorkerReport {
+    #[schema(min_items = 1, max_items = 256)]
+    pub reports: Vec<JobReport>,
+    #[serde(default, deserialize_with = "optional_object")]
+    pub claim: Option<Claim>,
+}
+
+/// Request to claim jobs without waiting for any
+#[derive(Debug, Deserialize, ToSchema)]
+#[serde(deny_unknown_fields)]
+#[schema(as = JobClaim)]
+pub struct Claim {
+    /// 1 to 32 queue names in order of preference. The queues need not exist yet
+    pub queues: Vec<String>,
+    /// Maximum number of jobs to claim, up to 256. Default: 1
+    #[schema(format = "uint32")]
+    pub slots: Option<u32>,
+    /// The worker's currently free resources. Default: its registered capacity
+    #[serde(default, deserialize_with = "optional_object")]
+    pub free: Option<Resources>,
+}
+
+/// The final report for one job's attempt
+#[derive(Debug, Deserialize, ToSchema)]
+#[serde(deny_unknown_fields)]
+pub struct JobReport {
+    pub job_id: String,
+    pub outcome: ReportOutcome,
+    #[serde(deserialize_with = "object")]
+    pub report: AttemptEnd,
+}
+
+/// Selects the job endpoint that the report is equivalent to
+#[derive(Debug, Clone, Copy, Deserialize, ToSchema)]
+#[serde(rename_all = "snake_case")]
+pub enum ReportOutcome {
+    Complete,
+    Fail,
+    Release,
+}
+
+impl JobReport {
+    pub fn into_message(self) -> Result<FinishJobRequest, Invalid> {
+        let outcome = match self.outcome {
+            ReportOutcome::Complete => Outcome::Complete,
+            ReportOutcome::Fail => Outcome::Fail,
+            ReportOutcome::Release => Outcome::Release,
+        };
+        self.report.into_message(self.job_id, outcome)
+    }
+}
+
+/// The result of each report, and the claimed jobs
+#[derive(Debug, Serialize, ToSchema)]
+pub struct ReportResults {
+    /// In request order
+    pub results: Vec<ReportItem>,
+    /// Empty if there was no `claim`, if no job was available, or if the claim failed
+    pub leases: Vec<Lease>,
+}
+
+#[derive(Debug, Serialize, ToSchema)]
+#[serde(untagged)]
+pub enum ReportItem {
+    Ended(AttemptEnded),
+    #[schema(title = "RejectedItem")]
+    Rejected {
+        problem: ProblemDetails,
+    },
 }

@@ -1,27 +1,39 @@
 //! Endpoints with which workers claim jobs, extend leases and finish attempts.
 
+use std::time::Duration;
+
 use axum::response::Response;
 use boomerang_model::jobs::LeasePath;
 use boomerang_model::jobs::leases::{
-    AttemptEnd, AttemptEnded, Extended, Heartbeat, Lease, Leases, QueuePoll, WorkerPoll,
-    stored_bytes,
+    AttemptEnd, AttemptEnded, Claim, Extended, Heartbeat, Lease, Leases, QueuePoll, ReportItem,
+    ReportResults, WorkerPoll, WorkerReport, stored_bytes,
 };
 use boomerang_model::jobs::queues::QueuePath;
 use boomerang_model::jobs::workers::WorkerPath;
 use boomerang_model::times::Instant;
+use boomerang_service::problem::Problem;
 use boomerang_wire::proto::finish_job_request::Outcome;
-use boomerang_wire::proto::{HeartbeatRequest, PollRequest};
+use boomerang_wire::proto::{FinishJobRequest, HeartbeatRequest, PollRequest};
+use futures::StreamExt;
+use futures::stream::FuturesUnordered;
+use tokio_util::sync::CancellationToken;
 
 use crate::rest::auth::caller::{HttpCaller, NamespaceParam};
 use crate::rest::error::{ErrorResponses, Failure};
 use crate::rest::json::{Json, Path, ok};
 use crate::rest::long_poll;
 
-async fn claim(
-    caller: HttpCaller,
+/// Maximum number of reports in one request. A poll can claim the same number of jobs.
+const REPORTS_MAX: usize = 256;
+/// How long a report may delay the jobs that the same request has claimed, whose leases are
+/// running.
+const REPORT_TIMEOUT: Duration = Duration::from_secs(2);
+
+async fn claim_jobs(
+    caller: &HttpCaller,
     worker_id: String,
     poll: WorkerPoll,
-) -> Result<Response, Failure> {
+) -> Result<Leases, Failure> {
     if poll.slots == Some(0) {
         return Err(Failure::invalid("slots: must be at least 1"));
     }
@@ -32,12 +44,20 @@ async fn claim(
         wait_ms: long_poll::wait_ms(poll.wait)?,
         free: poll.free.map(Into::into),
     };
-    let claimed = long_poll::poll(&caller.without_redirect(), request).await?;
+    let claimed = long_poll::poll(caller, request).await?;
     let worker_state = claimed.worker_state().into();
     let leases = claimed.leases.into_iter().filter_map(|lease| {
         Some(Lease { job: lease.job?.into(), token: lease.token, valid_for_ms: lease.valid_for_ms })
     });
-    Ok(ok(&Leases { leases: leases.collect(), worker_state }))
+    Ok(Leases { leases: leases.collect(), worker_state })
+}
+
+async fn claim(
+    caller: HttpCaller,
+    worker_id: String,
+    poll: WorkerPoll,
+) -> Result<Response, Failure> {
+    Ok(ok(&claim_jobs(&caller.without_redirect(), worker_id, poll).await?))
 }
 
 /// Claim jobs from a queue
@@ -94,18 +114,87 @@ pub(crate) async fn heartbeat(
     Ok(ok(&Extended { valid_for_ms: lease.valid_for_ms, lease_until, cancel: lease.cancel }))
 }
 
+async fn end_attempt(
+    caller: &HttpCaller,
+    request: FinishJobRequest,
+) -> Result<AttemptEnded, Failure> {
+    let response = caller.call(request).await?;
+    Ok(AttemptEnded {
+        state: response.state().into(),
+        due: Instant::unless_zero(response.due_ms),
+        duplicate: response.duplicate,
+    })
+}
+
 async fn finish(
     caller: &HttpCaller,
     job_id: String,
     outcome: Outcome,
     end: AttemptEnd,
 ) -> Result<Response, Failure> {
-    let response = caller.call(end.into_message(job_id, outcome)?).await?;
-    Ok(ok(&AttemptEnded {
-        state: response.state().into(),
-        due: Instant::unless_zero(response.due_ms),
-        duplicate: response.duplicate,
-    }))
+    Ok(ok(&end_attempt(caller, end.into_message(job_id, outcome)?).await?))
+}
+
+/// Report attempts and claim the next jobs
+///
+/// Each report acts like `complete`, `fail` or `release`, succeeds or fails on its own, and is safe
+/// to retry. The claim runs at the same time, and does not wait for jobs. If it fails, `leases` is
+/// empty; an ordinary poll returns the reason.
+#[utoipa::path(
+    post, path = "/v1/workers/{id}/report", tag = "leases", operation_id = "report_jobs",
+    params(WorkerPath, NamespaceParam), request_body = WorkerReport,
+    responses((status = 200, description = "The result of each report, and the claimed jobs", body = ReportResults), ErrorResponses)
+)]
+pub(crate) async fn report(
+    caller: HttpCaller,
+    Path(worker): Path<WorkerPath>,
+    Json(WorkerReport { reports, claim }): Json<WorkerReport>,
+) -> Result<Response, Failure> {
+    if !(1..=REPORTS_MAX).contains(&reports.len()) {
+        return Err(Failure::invalid(format!("reports: must contain 1 to {REPORTS_MAX} reports")));
+    }
+    let caller = &caller.without_redirect();
+    let (has_leases, count) = (&CancellationToken::new(), reports.len());
+    let mut results: Vec<Option<Result<AttemptEnded, Failure>>> = Vec::new();
+    results.resize_with(count, || None);
+    let report_all = async {
+        let mut pending: FuturesUnordered<_> = reports
+            .into_iter()
+            .zip(&mut results)
+            .map(|(report, result)| async move {
+                *result = Some(match report.into_message() {
+                    Ok(request) => end_attempt(caller, request).await,
+                    Err(invalid) => Err(invalid.into()),
+                });
+            })
+            .collect();
+        let timeout = async {
+            has_leases.cancelled().await;
+            tokio::time::sleep(REPORT_TIMEOUT).await;
+        };
+        tokio::select! {
+            biased;
+            () = async { while pending.next().await.is_some() {} } => {}
+            () = timeout => {}
+        }
+    };
+    let claim_next = async {
+        let Some(Claim { queues, slots, free }) = claim else { return Vec::new() };
+        let poll = WorkerPoll { queues, slots, wait: None, free };
+        let claimed = claim_jobs(caller, worker.id, poll).await;
+        let leases = claimed.map(|claimed| claimed.leases).unwrap_or_default();
+        if !leases.is_empty() {
+            has_leases.cancel();
+        }
+        leases
+    };
+    let ((), leases) = Box::pin(futures::future::join(report_all, claim_next)).await;
+    let timed_out = || Err(Problem::maybe_done("the report timed out; send it again").into());
+    let results = results.into_iter().map(|result| match result.unwrap_or_else(timed_out) {
+        Ok(ended) => ReportItem::Ended(ended),
+        Err(failure) => ReportItem::Rejected { problem: failure.into() },
+    });
+    Ok(ok(&ReportResults { results: results.collect(), leases }))
 }
 
 /// Complete a job

@@ -56,6 +56,7 @@ pub(super) fn routes(router: ApiRouter) -> ApiRouter {
         .routes(routes!(leases::complete))
         .routes(routes!(leases::fail))
         .routes(routes!(leases::release))
+        .routes(routes!(leases::report))
         .routes(routes!(workers::list))
         .routes(routes!(workers::register, workers::show))
         .routes(routes!(workers::heartbeat))
