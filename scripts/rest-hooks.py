@@ -40,9 +40,10 @@ def before_call(context, case, kwargs):
 
 @schemathesis.hook
 def filter_failure(context, failure, case, response):
-    """Ignores "accepted invalid data" for a numeric timestamp, or a batch with rejected tasks."""
+    """Ignores "accepted invalid data" for a numeric timestamp, or a batch with rejected items."""
     if not isinstance(failure, AcceptedNegativeData):
         return True
     if NUMERIC_TIMESTAMP.search(repr((case.query, case.body))):
         return False
-    return not (case.path == "/v1/tasks/batch" and response.json()["rejected"] > 0)
+    is_batch = case.path in ("/v1/tasks/batch", "/v1/workers/{id}/report")
+    return not (is_batch and any("problem" in result for result in response.json()["results"]))

@@ -291,11 +291,14 @@ impl Node {
         let (stop, stop_peers) = (CancellationToken::new(), CancellationToken::new());
         let (probes, http_service) =
             (Arc::new(Probes::new(metrics.clone())), Arc::new(SetOnce::new()));
+        let connection_limiter = ConnectionLimiter::new(settings.server.tcp.connections);
         let http_server = {
             let listener =
                 frontend_threads.adopt_listener(http_listener).map_err(NodeError::Threads)?;
             let rest = RestSettings { open: settings.dev_mode, ..settings.server.rest.clone() };
-            let http = HttpSettings { connections: files.http, rest };
+            let limiter =
+                ConnectionLimiter::new(files.http).with_overflow(connection_limiter.clone());
+            let http = HttpSettings { limiter, rest };
             let (service, tls, stop) = (http_service.clone(), tls.clone(), stop.clone());
             let server = http::serve(listener, probes.clone(), service, http, tls, stop);
             let _entered = frontend_threads.handle().enter();
@@ -518,7 +521,6 @@ impl Node {
         assert!(http_service.set(service.clone()).is_ok(), "the HTTP service is only set here");
         let tcp_listener =
             frontend_threads.adopt_listener(tcp_listener).map_err(NodeError::Threads)?;
-        let connection_limiter = ConnectionLimiter::new(settings.server.tcp.connections);
         let faktory_listener =
             faktory_listener.map(|listener| frontend_threads.adopt_listener(listener)).transpose();
         let faktory = faktory_listener.map_err(NodeError::Threads)?.map(|listener| {

@@ -6,6 +6,9 @@
 //! are protected from eviction, but one client's protected connections may make up at most half of
 //! the total limit.
 //!
+//! The HTTP listener has a small limiter of its own, so that TCP clients cannot lock out probes.
+//! When that is full, it borrows unused capacity from the TCP listener's limiter.
+//!
 //! An evicted connection keeps its socket until its Tokio task runs and closes the socket. The
 //! listener stops accepting while too many evicted connections are still open, because a connection
 //! flood would otherwise exhaust the process's file descriptors.
@@ -40,6 +43,8 @@ pub struct ConnectionLimits {
 pub struct ConnectionLimiter {
     limits: ConnectionLimits,
     state: Arc<Mutex<LimiterState>>,
+    /// Takes the connections that do not fit into `limits`, as long as it need not evict any.
+    overflow: Option<Arc<Self>>,
 }
 
 #[derive(Default)]
@@ -78,7 +83,12 @@ pub struct ConnectionPermit {
 
 impl ConnectionLimiter {
     pub fn new(limits: ConnectionLimits) -> Self {
-        Self { limits, state: Arc::default() }
+        Self { limits, state: Arc::default(), overflow: None }
+    }
+
+    /// Borrows unused capacity from `other` instead of evicting or rejecting a connection.
+    pub fn with_overflow(self, other: Self) -> Self {
+        Self { overflow: Some(Arc::new(other)), ..self }
     }
 
     /// Accepts the next connection that fits within the limits. Cancel safe.
@@ -108,10 +118,22 @@ impl ConnectionLimiter {
         }
     }
 
+    fn has_room(&self, address: IpAddr) -> bool {
+        let state = self.state.lock();
+        let from_address = state.by_address.get(&address).map_or(0, |address| address.total);
+        state.total < self.limits.total && from_address < self.limits.per_address
+    }
+
     /// Admits a new, unauthenticated connection, evicting another if necessary. Returns `None` if a
     /// limit is reached and no connection can be evicted.
     fn admit(&self, ip: IpAddr) -> Option<ConnectionPermit> {
         let address = source_network(ip);
+        if let Some(overflow) = &self.overflow
+            && !self.has_room(address)
+            && overflow.has_room(address)
+        {
+            return overflow.admit(ip);
+        }
         let mut state = self.state.lock();
         let address_state = state.by_address.get(&address);
         if address_state.is_some_and(|address_state| address_state.total >= self.limits.per_address)
@@ -238,6 +260,20 @@ mod tests {
 
     fn is_evicted(permit: &ConnectionPermit) -> bool {
         permit.evicted().now_or_never().is_some()
+    }
+
+    #[test]
+    fn overflow_uses_only_spare_capacity() {
+        let tcp = new_limiter(2, 2);
+        let http = new_limiter(1, 1).with_overflow(tcp.clone());
+        let native = admit(&tcp, "10.0.0.1").unwrap();
+        let own = admit(&http, "10.0.0.2").unwrap();
+        let borrowed = admit(&http, "10.0.0.2").unwrap();
+        assert!(![&native, &own, &borrowed].into_iter().any(is_evicted));
+        let _next = admit(&http, "10.0.0.2").unwrap();
+        assert!(is_evicted(&own) && !is_evicted(&native) && !is_evicted(&borrowed));
+        let _reclaiming = [admit(&tcp, "10.0.0.3").unwrap(), admit(&tcp, "10.0.0.3").unwrap()];
+        assert!(is_evicted(&borrowed));
     }
 
     #[test]

@@ -37,12 +37,12 @@ use hyper_util::server::conn::auto;
 use hyper_util::service::TowerToHyperService;
 use serde::Serialize;
 use tokio::net::{TcpListener, TcpStream};
-use tokio::sync::{SetOnce, watch};
+use tokio::sync::{Semaphore, SetOnce, watch};
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 
-use crate::connection_limiter::{ConnectionLimiter, ConnectionLimits, ConnectionPermit};
+use crate::connection_limiter::{ConnectionLimiter, ConnectionPermit};
 use crate::grpc::health;
 use crate::rest;
 use crate::rest::RestSettings;
@@ -51,14 +51,17 @@ use crate::tls::{AlpnProtocol, Tls};
 
 /// `Retry-After` for a shard without a leader. An election takes about a second.
 const RETRY_AFTER_SECONDS: &str = "1";
-/// Maximum concurrent HTTP connections.
+/// Maximum connections reserved for HTTP. The listener also borrows what TCP clients leave unused.
 pub const CONNECTIONS_MAX: usize = 5_000;
 /// Timeout for receiving request headers, measured from the connection's first byte or from the end
 /// of the previous request.
 const HEADER_TIMEOUT: Duration = Duration::from_secs(10);
 const HEADER_BYTES_MAX: usize = 16 * 1024;
-/// Kept low because each stream can buffer a full page of results that the client does not read.
-const STREAMS_PER_CONNECTION_MAX: u32 = 16;
+/// Each stream can buffer a full page of results that the client does not read.
+const STREAMS_PER_CONNECTION_MAX: u32 = 256;
+/// Further long polls on a connection wait only briefly, so that they cannot occupy all its streams
+/// and delay heartbeats.
+pub(crate) const LONG_POLLS_PER_CONNECTION_MAX: usize = STREAMS_PER_CONNECTION_MAX as usize / 2;
 /// A connection is closed at this age, so that unread responses are not buffered forever.
 const CONNECTION_AGE_MAX: Duration = Duration::from_secs(15 * 60);
 /// An idle HTTP/2 connection is pinged after this long, and closed if it stays silent for the same
@@ -96,9 +99,9 @@ pub trait NodeMonitor: Send + Sync + 'static {
     fn metrics(&self) -> String;
 }
 
-#[derive(Debug, Clone)]
+#[derive(Clone)]
 pub struct HttpSettings {
-    pub connections: ConnectionLimits,
+    pub limiter: ConnectionLimiter,
     pub rest: RestSettings,
 }
 
@@ -108,7 +111,7 @@ pub async fn serve(
     listener: TcpListener,
     node: Arc<dyn NodeMonitor>,
     service: Arc<SetOnce<Arc<Service>>>,
-    HttpSettings { connections: limits, rest }: HttpSettings,
+    HttpSettings { limiter, rest }: HttpSettings,
     tls: Tls,
     stop: CancellationToken,
 ) {
@@ -134,7 +137,7 @@ pub async fn serve(
             .fallback(rest::not_found);
         assert!(routers.started.set(with_middleware(router, open)).is_ok(), "only set here");
     };
-    let (limiter, connections) = (ConnectionLimiter::new(limits), TaskTracker::new());
+    let connections = TaskTracker::new();
     let accept = async {
         while let Some((stream, peer, permit)) =
             stop.run_until_cancelled(limiter.accept(&listener)).await
@@ -257,6 +260,7 @@ async fn serve_connection(
         scheme: scheme.0,
         authenticated_client: client_tx,
         closing: closing.clone(),
+        long_polls: Arc::new(Semaphore::new(LONG_POLLS_PER_CONNECTION_MAX)),
     };
     let disconnected = CancellationToken::new();
     let disconnect = Disconnect(disconnected.clone());

@@ -1,5 +1,5 @@
 //! Long-poll requests. If the connection is about to close, they return early, as if the wait had
-//! timed out.
+//! timed out. They also return early if their HTTP/2 connection is running out of streams.
 
 use std::time::Duration;
 
@@ -20,6 +20,9 @@ use super::error::Failure;
 /// Must be shorter than the time that the HTTP listener waits for connections at shutdown.
 const GRACE: Duration = Duration::from_millis(500);
 
+/// The longest wait on a connection that has too many long polls.
+const CROWDED_WAIT_MS: u64 = 500;
+
 /// Validates the `wait` parameter and returns it in milliseconds. The default is 0.
 pub(super) fn wait_ms(wait: Option<Span>) -> Result<u64, Failure> {
     match wait.map_or(0, |wait| wait.0) {
@@ -32,9 +35,16 @@ pub(super) fn wait_ms(wait: Option<Span>) -> Result<u64, Failure> {
 /// closing.
 async fn call_unless_closing<O: Operation>(
     caller: &HttpCaller,
-    wait_ms: u64,
-    request: O,
+    mut request: O,
+    wait_field: fn(&mut O) -> &mut u64,
 ) -> Result<Option<O::Response>, Failure> {
+    let wait_ms = *wait_field(&mut request);
+    // An excessive wait is left for the operation to reject.
+    let is_long = (CROWDED_WAIT_MS..=WAIT_MS_MAX).contains(&wait_ms);
+    let permit = is_long.then(|| caller.long_poll_permit());
+    if matches!(permit, Some(None)) {
+        *wait_field(&mut request) = CROWDED_WAIT_MS;
+    }
     let closed = async {
         caller.closing().await;
         sleep(GRACE).await;
@@ -50,14 +60,18 @@ pub(crate) async fn poll(
     caller: &HttpCaller,
     request: PollRequest,
 ) -> Result<PollResponse, Failure> {
-    Ok(call_unless_closing(caller, request.wait_ms, request).await?.unwrap_or_default())
+    Ok(call_unless_closing(caller, request, |request| &mut request.wait_ms)
+        .await?
+        .unwrap_or_default())
 }
 
 pub(crate) async fn get_job(
     caller: &HttpCaller,
     request: GetJobRequest,
 ) -> Result<GetJobResponse, Failure> {
-    if let Some(response) = call_unless_closing(caller, request.wait_ms, request.clone()).await? {
+    if let Some(response) =
+        call_unless_closing(caller, request.clone(), |request| &mut request.wait_ms).await?
+    {
         return Ok(response);
     }
     caller.call(GetJobRequest { wait_ms: 0, ..request }).await
@@ -67,7 +81,9 @@ pub(crate) async fn read_log(
     caller: &HttpCaller,
     request: ReadLogRequest,
 ) -> Result<ReadLogResponse, Failure> {
-    if let Some(response) = call_unless_closing(caller, request.wait_ms, request.clone()).await? {
+    if let Some(response) =
+        call_unless_closing(caller, request.clone(), |request| &mut request.wait_ms).await?
+    {
         return Ok(response);
     }
     caller.call(ReadLogRequest { wait_ms: 0, ..request }).await
@@ -77,7 +93,9 @@ pub(crate) async fn get_workflow_run(
     caller: &HttpCaller,
     request: GetWorkflowRunRequest,
 ) -> Result<GetWorkflowRunResponse, Failure> {
-    if let Some(response) = call_unless_closing(caller, request.wait_ms, request.clone()).await? {
+    if let Some(response) =
+        call_unless_closing(caller, request.clone(), |request| &mut request.wait_ms).await?
+    {
         return Ok(response);
     }
     caller.call(GetWorkflowRunRequest { wait_ms: 0, ..request }).await

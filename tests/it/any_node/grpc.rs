@@ -238,6 +238,29 @@ pub async fn grpc_worker_polls_and_streams_job_log(nodes: &Nodes<'_>) {
     );
 }
 
+pub async fn grpc_polls_do_not_starve_other_requests(nodes: &Nodes<'_>) {
+    let mut client = WorkersClient::new(connect(nodes).await);
+    let poll = PollRequest {
+        queues: vec!["empty".into()],
+        worker_id: "w".into(),
+        wait_ms: 50_000,
+        ..Default::default()
+    };
+    // More polls than the connection has streams.
+    let polls = futures::future::join_all((0..300).map(|_| {
+        let (mut client, request) = (client.clone(), admin_request(nodes, poll.clone()));
+        async move { client.poll(request).await }
+    }));
+    let queued_last = client.poll(admin_request(nodes, PollRequest { wait_ms: 0, ..poll }));
+    tokio::select! {
+        biased;
+        _ = polls => panic!("the polls within the limit should still be waiting"),
+        response = tokio::time::timeout(std::time::Duration::from_secs(30), queued_last) => {
+            response.expect("the request should not wait for the polls").unwrap();
+        }
+    }
+}
+
 pub async fn grpc_workflow_runs(nodes: &Nodes<'_>) {
     let put = |text: &str| PutWorkflowRequest {
         name: "w".into(),

@@ -111,6 +111,38 @@ pub async fn job_attempts_are_released_failed_and_retried(nodes: &Nodes<'_>) {
     assert_eq!(nodes.post(&format!("{job}/heartbeat"), heartbeat, 200).await["cancel"], true);
 }
 
+pub async fn reports_succeed_separately_and_claim_next_job(nodes: &Nodes<'_>) {
+    let mut leases = Vec::new();
+    for _ in 0..2 {
+        submit(nodes, json!({"handler": "send"})).await;
+        leases.push(claim(nodes).await);
+    }
+    let next = submit(nodes, json!({"handler": "next"})).await;
+    let item = |lease: &Value, outcome: &str, report: Value| json!({"job_id": lease["job"]["id"], "outcome": outcome, "report": report});
+    let reports = json!([
+        item(&leases[0], "complete", json!({"token": leases[0]["token"], "result": 7})),
+        item(&leases[1], "complete", json!({"token": "0.0"})),
+        item(&leases[1], "complete", json!({"token": leases[1]["token"], "delay": "1s"})),
+        item(&leases[1], "fail", json!({"token": leases[1]["token"], "retryable": false})),
+    ]);
+    let report = |claim: Value| {
+        nodes.post("/v1/workers/w/report", json!({"reports": reports, "claim": claim}), 200)
+    };
+    let response = report(json!({"queues": ["default"], "slots": 5})).await;
+    let outcomes: Vec<_> = list(&response["results"])
+        .iter()
+        .map(|result| text(result.get("state").unwrap_or(&result["problem"]["code"])))
+        .collect();
+    assert_eq!(outcomes, ["succeeded", "stale_lease", "invalid_request", "failed"], "{response}");
+    let claimed = list(&response["leases"]);
+    assert!(claimed.len() == 1 && next.ends_with(text(&claimed[0]["job"]["id"])), "{response}");
+
+    let repeated = report(json!({"queues": []})).await;
+    assert_eq!(repeated["results"][0]["duplicate"], true, "a failed claim keeps the reports");
+    assert_eq!(repeated["leases"], json!([]));
+    nodes.post("/v1/workers/w/report", json!({"reports": []}), 400).await;
+}
+
 pub async fn job_log_is_read_followed_and_resumed(nodes: &Nodes<'_>) {
     let job = submit(nodes, json!({"command": "true"})).await;
     let logs = format!("{job}/logs");

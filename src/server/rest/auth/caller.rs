@@ -34,7 +34,7 @@ use hmac::{Hmac, KeyInit, Mac};
 use rand::Rng as _;
 use serde::Deserialize;
 use sha2::Sha256;
-use tokio::sync::watch;
+use tokio::sync::{Semaphore, SemaphorePermit, watch};
 use tokio_util::sync::{CancellationToken, WaitForCancellationFutureOwned};
 use utoipa::IntoParams;
 
@@ -65,6 +65,8 @@ pub(crate) struct ConnectionInfo {
     pub authenticated_client: watch::Sender<Option<ClientNumber>>,
     /// Cancelled shortly before the connection closes, so that streams and long polls can finish.
     pub closing: CancellationToken,
+    /// Permits for long polls that may wait for their full duration.
+    pub long_polls: Arc<Semaphore>,
 }
 
 pub(crate) struct HttpAuthenticator {
@@ -284,6 +286,7 @@ pub(crate) struct HttpCaller {
     auth_source: AuthSource,
     stream_limiter: Arc<StreamLimiter>,
     closing: CancellationToken,
+    long_polls: Arc<Semaphore>,
     /// Set if the request has `Prefer: redirect`.
     redirect: Option<RedirectPreference>,
     /// The request's `traceparent` header, if it is valid.
@@ -403,6 +406,7 @@ impl HttpCaller {
             auth_source,
             stream_limiter: rest.stream_limiter.clone(),
             closing: connection.closing.clone(),
+            long_polls: connection.long_polls.clone(),
             redirect: None,
             trace: None,
         }
@@ -461,6 +465,11 @@ impl HttpCaller {
     /// Resolves when the connection is about to close.
     pub fn closing(&self) -> WaitForCancellationFutureOwned {
         self.closing.clone().cancelled_owned()
+    }
+
+    /// Returns `None` if the connection already has its maximum of waiting long polls.
+    pub fn long_poll_permit(&self) -> Option<SemaphorePermit<'_>> {
+        self.long_polls.try_acquire().ok()
     }
 
     /// Adds `tasks` to the metric of rejected registrations.

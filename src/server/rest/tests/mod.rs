@@ -104,6 +104,7 @@ impl TestServer {
             scheme: "http",
             authenticated_client,
             closing: self.closing.clone(),
+            long_polls: tokio::sync::Semaphore::new(1).into(),
         });
         self.routes.call(request).await.unwrap()
     }
