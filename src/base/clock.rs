@@ -20,6 +20,8 @@ use boomerang_task::InstantMs;
 use boomerang_task::locks::Mutex;
 use rustix::time::{ClockId, clock_gettime};
 
+use crate::virtual_clock::VirtualClock;
+
 /// Maximum slew rate, in thousandths of elapsed time.
 const SLEW_PER_MILLE: i64 = 100;
 /// A smaller difference from the wall clock is not corrected. It is treated as jitter, because the
@@ -36,6 +38,17 @@ pub trait Clock: Send + Sync + 'static {
 
     fn now_ms(&self) -> InstantMs {
         self.now_us() / 1000
+    }
+
+    /// The time by which credentials and sessions expire. It differs from [`Self::now_ms`] only on
+    /// a virtual clock.
+    fn real_ms(&self) -> InstantMs {
+        self.now_ms()
+    }
+
+    /// `Some` only with `boomerang dev --virtual-clock`.
+    fn as_virtual(&self) -> Option<&VirtualClock> {
+        None
     }
 
     /// Time remaining until `due_ms`, or zero if it has passed.

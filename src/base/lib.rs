@@ -14,3 +14,4 @@ pub mod random;
 pub mod rate_limit;
 pub mod threads;
 pub mod trace;
+pub mod virtual_clock;

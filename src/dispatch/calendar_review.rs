@@ -29,6 +29,8 @@ use crate::propose::calendar::Calendar;
 use crate::propose::planner::{PlanInput, plan_occurrence};
 
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
+/// An advance of the virtual clock waits for the review.
+const VIRTUAL_POLL_INTERVAL: Duration = Duration::from_millis(20);
 /// Number of tasks reviewed per proposal.
 const PAGE_TASKS: usize = 256;
 /// How far into the past new time zone data may move a due time. Within this limit, the occurrence
@@ -37,6 +39,7 @@ const SHIFT_MS_MAX: u64 = 3 * 3_600_000;
 
 /// Runs while this node leads the shard.
 pub(crate) async fn run(group: GroupId, deps: &DispatchDeps) -> Result<Infallible, StoreError> {
+    let interval = deps.clock.as_virtual().map_or(POLL_INTERVAL, |_| VIRTUAL_POLL_INTERVAL);
     loop {
         let progressed = match next_step(group, deps)? {
             Some(review) => {
@@ -48,7 +51,7 @@ pub(crate) async fn run(group: GroupId, deps: &DispatchDeps) -> Result<Infallibl
             None => false,
         };
         if !progressed {
-            tokio::time::sleep(POLL_INTERVAL).await;
+            tokio::time::sleep(interval).await;
         }
     }
 }

@@ -145,7 +145,7 @@ fn is_before(due_ms: InstantMs, id: TaskId, window_end: WindowBound) -> bool {
 pub(crate) struct WindowSignals {
     /// Timers have left the wheel.
     pub capacity_freed: Notify,
-    /// Either the window shrank because there were too many timers, or it must be reloaded.
+    /// The window shrank because there were too many timers, or it must be reloaded or extended.
     pub shrunk: Notify,
 }
 
@@ -1006,6 +1006,16 @@ impl LeaderState {
     pub fn clock_moved(&self) {
         self.sleep.until_ms.store(0, Ordering::SeqCst);
         self.sleep.wake();
+    }
+
+    /// Wakes the driver and the window loaders after a virtual clock has jumped.
+    pub fn clock_jumped(&self) {
+        for shard in self.shards().iter().filter_map(OnceLock::get) {
+            if let Some(leading) = &shard.lock().leading {
+                leading.signals.shrunk.notify_one();
+            }
+        }
+        self.clock_moved();
     }
 
     /// Records a failed watermark proposal, so that the next driver iteration retries it.

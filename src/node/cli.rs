@@ -15,6 +15,7 @@ use boomerang_base::flags::{InvalidFlag, SettingView};
 use boomerang_log::{LogFormat, Logger, exit_with_usage};
 use boomerang_raft::inspect::{InspectOptions, inspect};
 use boomerang_server::rest::panel::flags::EmbeddedFiles;
+use boomerang_store::data_dir::Identity;
 use clap::{ArgMatches, CommandFactory, FromArgMatches, Parser, Subcommand};
 use futures::FutureExt;
 use tokio::signal::unix::{SignalKind, signal};
@@ -31,7 +32,7 @@ use crate::settings::{
     LOG_FORMAT_VARIABLE, LogFlags, NodeFlags, Settings, flags_in_file, innermost, setting_views,
 };
 use crate::shutdown::{Shutdown, stop_signal};
-use crate::{Node, NodeError, file_limits};
+use crate::{Node, NodeError, file_limits, virtual_clock};
 
 /// A durable, replicated scheduler for tasks, jobs and workflows.
 #[derive(Parser)]
@@ -57,7 +58,15 @@ struct Cli {
 #[derive(Subcommand)]
 enum Command {
     /// Run a single development node on loopback; any client ID is accepted as an administrator
-    Dev(NodeFlags),
+    Dev {
+        #[command(flatten)]
+        flags: NodeFlags,
+        /// Let tests skip time with POST /v1/clock/advance. A new data directory starts at TIME
+        /// (RFC 3339) or else now, and has one shard unless --shards is set
+        #[arg(long, value_name = "TIME", require_equals = true, help_heading = "Testing")]
+        #[arg(value_parser = virtual_clock::parse_start)]
+        virtual_clock: Option<Option<u64>>,
+    },
     /// Run a node
     #[command(after_help = "\
 When ready, prints its addresses as one line of JSON. Logs go to stderr. SIGTERM stops it \
@@ -195,12 +204,16 @@ pub fn main(panel: EmbeddedFiles) -> ExitCode {
         Ok(logger) => logger,
         Err(error) => return failure(&format!("cannot start the log thread: {error}")),
     };
-    let (flags, dev_mode) = match cli.command {
-        Command::Dev(mut flags) => {
-            flags.data_dir.get_or_insert_with(|| DEV_DATA_DIR.into());
-            (flags, true)
+    let (flags, dev_mode, clock_start) = match cli.command {
+        Command::Dev { mut flags, virtual_clock: clock_start } => {
+            let data_dir = flags.data_dir.get_or_insert_with(|| DEV_DATA_DIR.into());
+            // Tests start many nodes, and one shard starts in less than half the time.
+            if clock_start.is_some() && matches!(Identity::read(data_dir), Ok(None)) {
+                flags.shards = flags.shards.or(Some(1));
+            }
+            (flags, true, clock_start)
         }
-        Command::Serve(flags) => (flags, false),
+        Command::Serve(flags) => (flags, false, None),
         Command::Health(flags) => {
             return crate::health_check::run(&flags.http_addr)
                 .map_or_else(|error| failure(&error), |()| ExitCode::SUCCESS);
@@ -225,6 +238,11 @@ pub fn main(panel: EmbeddedFiles) -> ExitCode {
         Err(error) => return usage_error(&error.to_string()),
     };
     settings.server.rest.panel.files = panel;
+    if let Some(start_ms) = clock_start
+        && let Err(error) = virtual_clock::enable(&mut settings, start_ms)
+    {
+        return usage_error(&error.to_string());
+    }
     // RocksDB blocks the threads that write to it when flushes fall behind. A minimum number of
     // threads keeps other Tokio tasks running on machines with few cores.
     let threads = std::thread::available_parallelism()
@@ -264,7 +282,7 @@ fn parse_with_config() -> Result<(Cli, Arc<[SettingView]>), InvalidFlag> {
         (Some(path), Some((_, sub_matches)))
             if matches!(
                 cli.command,
-                Command::Dev(_)
+                Command::Dev { .. }
                     | Command::Serve(_)
                     | Command::Recover(_)
                     | Command::Config(_)

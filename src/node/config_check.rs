@@ -273,6 +273,7 @@ pub(crate) fn check_data_dir_contents(settings: &Settings) -> Result<(), String>
         shards: settings.shards,
     };
     DataDir::validate(dir, &identity, format).map_err(|error| error.to_string())?;
+    crate::virtual_clock::check_data_dir(settings).map_err(|error| error.to_string())?;
     settings.placement.check_data_dir(dir).map_err(|error| error.to_string())
 }
 

@@ -26,6 +26,7 @@ pub mod scheduled_backups;
 pub mod settings;
 mod shutdown;
 pub mod telemetry;
+pub mod virtual_clock;
 
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -253,6 +254,17 @@ impl Node {
             shards: settings.shards,
         };
         let data_dir = DataDir::open(&settings.data_dir, &identity, known_format)?;
+        let system_clock = Arc::new(match &settings.test_clock {
+            None => SystemClock::new(),
+            Some(file) => {
+                tracing::warn!(file = %file.display(), "using a skewed test clock");
+                SystemClock::skewed_by(file)
+            }
+        });
+        if settings.accept_clock_jump {
+            system_clock.follow_wall();
+        }
+        let clock = virtual_clock::open_clock(&settings, system_clock.clone())?;
         // Bind first, so that a port conflict fails fast. Client requests wait until the node has
         // started.
         let tcp_listener = listen("--tcp-addr", settings.tcp_addr).await?;
@@ -309,17 +321,6 @@ impl Node {
             recovery::open(&settings, &data_dir, files.sst_files).await?;
         let (writer, writer_threads) = Writer::start(store.clone());
         writer.time_syncs(metrics.disk_sync_duration.clone());
-        let system_clock = Arc::new(match &settings.test_clock {
-            None => SystemClock::new(),
-            Some(file) => {
-                tracing::warn!(file = %file.display(), "using a skewed test clock");
-                SystemClock::skewed_by(file)
-            }
-        });
-        if settings.accept_clock_jump {
-            system_clock.follow_wall();
-        }
-        let clock: Arc<dyn Clock> = system_clock.clone();
         metrics.store_corrupt.set(damaged.into());
         let urgent_threads = Threads::urgent().map_err(NodeError::Threads)?;
         let reader_threads = Threads::readers().map_err(NodeError::Threads)?;
@@ -983,7 +984,7 @@ async fn run_housekeeping(service: Arc<Service>, clock: Arc<SystemClock>) {
                 }
                 was_capped = is_capped;
             }
-            _ = sweeps.tick() => service.sessions().sweep(service.now_ms()),
+            _ = sweeps.tick() => service.sessions().sweep(service.real_ms()),
         }
     }
 }

@@ -37,6 +37,7 @@ use clap::{ArgMatches, Args as _};
 
 use crate::scheduled_backups::{BackupFlags, BackupSettings};
 use crate::telemetry;
+use crate::virtual_clock::VirtualClockSettings;
 
 const SHARDS_DEFAULT: u16 = 16;
 
@@ -313,6 +314,8 @@ pub struct Settings {
     pub accept_data_loss: bool,
     /// See [`boomerang_base::clock::SystemClock::skewed_by`].
     pub test_clock: Option<PathBuf>,
+    /// Set by `boomerang dev --virtual-clock`.
+    pub virtual_clock: Option<VirtualClockSettings>,
     /// The newest storage format this node supports.
     pub known_format: Format,
     /// All settings, formatted for display.
@@ -393,6 +396,7 @@ impl Settings {
             accept_clock_jump: flags.accept_clock_jump,
             accept_data_loss: flags.accept_data_loss,
             test_clock: flags.test_clock,
+            virtual_clock: None,
             #[cfg(feature = "next-format")]
             known_format: flags
                 .test_format

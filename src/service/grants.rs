@@ -4,6 +4,7 @@
 //! Limits fail closed: without a coordinator, the tasks of a destination with limits stay parked.
 
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use boomerang_dispatch::limits::coordinator::{Claim, Coordinator, is_slow};
@@ -37,6 +38,8 @@ const IDLE_INTERVAL: Duration = Duration::from_millis(250);
 pub(crate) struct GrantService {
     node: Arc<Node>,
     term: Mutex<Option<CoordinatorTerm>>,
+    /// Set from the start of this node's request until its grants have reached the gates.
+    is_requesting: AtomicBool,
 }
 
 /// The coordinator of the last term in which this node led the system shard.
@@ -48,7 +51,20 @@ struct CoordinatorTerm {
 
 impl GrantService {
     pub fn new(node: Arc<Node>) -> Self {
-        Self { node, term: Mutex::default() }
+        Self { node, term: Mutex::default(), is_requesting: AtomicBool::new(false) }
+    }
+
+    /// On a single node, the time until the destination's rate limit allows another attempt. Zero
+    /// if an attempt may be about to start.
+    pub fn time_until_token(&self, destination: &DestinationId, interval: Duration) -> Duration {
+        // Look in the order in which a token moves, so that it cannot slip past.
+        let now = self.node.rate_limit_time(Instant::now());
+        let wait = self.term.lock().as_ref().map_or(Duration::ZERO, |current| {
+            current.coordinator.time_until_token(now - current.began, destination, interval)
+        });
+        let has_token = self.is_requesting.load(Ordering::SeqCst)
+            || self.node.cluster.leader_state().gates().has_tokens(destination);
+        if has_token { Duration::ZERO } else { wait }
     }
 
     /// Requests grants for this node's gates until the node stops.
@@ -64,6 +80,7 @@ impl GrantService {
             // A new coordinator needs a report from every node, even an empty one.
             if !demands.is_empty() || idle_term != term {
                 sequence = (sequence + 1).max(node.clock.now_us());
+                self.is_requesting.store(true, Ordering::SeqCst);
                 let grants = timeout(REQUEST_TIMEOUT, self.request(sequence, &demands)).await;
                 let grants = grants.ok().flatten();
                 idle_term = term.filter(|_| demands.is_empty() && grants.is_some());
@@ -73,6 +90,7 @@ impl GrantService {
                 for ((destination, _), grant) in demands.iter().zip(grants.unwrap_or_default()) {
                     gates.apply_grant(destination, grant, requested);
                 }
+                self.is_requesting.store(false, Ordering::SeqCst);
             }
             let interval = if demands.is_empty() { IDLE_INTERVAL } else { REQUEST_INTERVAL };
             sleep(REQUEST_INTERVAL_MIN).await;
@@ -172,12 +190,13 @@ impl GrantService {
         }
         let mut current = self.term.lock();
         current.take_if(|current| current.term < term);
+        let now = self.node.rate_limit_time(Instant::now());
         let current = current.get_or_insert_with(|| CoordinatorTerm {
             term,
-            began: Instant::now(),
+            began: now,
             coordinator: Coordinator::default(),
         });
-        current.coordinator.grant(current.began.elapsed(), &nodes, node_id, sequence, claims)
+        current.coordinator.grant(now - current.began, &nodes, node_id, sequence, claims)
     }
 
     /// Stores the time of a grant at a slow rate. Withholds the token if that fails.

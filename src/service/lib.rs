@@ -12,12 +12,13 @@
 //!    [`feed`], [`admin`], [`tasks`], [`schedules`], [`dead_letters`], [`events`], [`bulk`],
 //!    [`alerts`], [`backup`], [`grants`], [`metrics`]
 //! 7. The entry points ([`Service`], its request dispatcher [`api`], and [`peer`]), their tracing
-//!    ([`spans`]) and the settings ([`flags`])
+//!    ([`spans`]), the virtual clock's [`advance`] and the settings ([`flags`])
 //!
 //! A handler receives [`Node`]. If it needs more state, it receives its feature's component
 //! instead, such as [`JobService`].
 
 pub mod admin;
+pub mod advance;
 pub mod alerts;
 pub mod api;
 pub mod audit;
@@ -179,6 +180,7 @@ impl Service {
                 router: Router::new(deps.cluster.clone(), deps.proposer.slots().clone()),
                 dispatcher: this.clone(),
                 config: deps.config,
+                virtual_time: deps.clock.as_virtual().map(|_| Default::default()),
                 clock: deps.clock,
                 metrics: deps.metrics,
                 store: deps.store,
@@ -319,6 +321,11 @@ impl Service {
 
     pub fn now_ms(&self) -> InstantMs {
         self.node.clock.now_ms()
+    }
+
+    /// The time by which credentials and sessions expire. See [`Clock::real_ms`].
+    pub fn real_ms(&self) -> InstantMs {
+        self.node.clock.real_ms()
     }
 
     pub fn frame_bytes_max(&self) -> usize {

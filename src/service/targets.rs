@@ -114,7 +114,7 @@ impl TaskTargets {
         origin: JobOrigin,
         delivery: Delivery,
     ) -> Result<(AttemptOutcome, u32), Problem> {
-        let Delivery { task, payload, headers, policy, .. } = delivery;
+        let Delivery { id: delivery_id, task, payload, headers, policy, .. } = delivery;
         let is_cancellation = origin.is_cancellation;
         let task_origin = TaskOrigin {
             task,
@@ -165,8 +165,9 @@ impl TaskTargets {
             )
             .boxed()
         };
-        let job =
-            self.wait_for_end(session, job_id.parse()?, fetch, |job| job.ended_ms > 0).await?;
+        let job = self
+            .wait_for_end(session, delivery_id.task, job_id.parse()?, fetch, |job| job.ended_ms > 0)
+            .await?;
         let outcome = match job.state() {
             job::State::Succeeded => {
                 Ok(job.attempts.first().map(|last| last.result.clone()).unwrap_or_default())
@@ -184,7 +185,7 @@ impl TaskTargets {
         origin: JobOrigin,
         delivery: Delivery,
     ) -> Result<AttemptOutcome, Problem> {
-        let (task, step) = (delivery.task, origin.step);
+        let (task, stored_task, step) = (delivery.task, delivery.id.task, origin.step);
         let traceparent = delivery.headers.as_deref().and_then(Headers::traceparent);
         // The task of a step is named after the step, which says nothing about the child run.
         let tags = if step.is_none() { origin.tags } else { Tags::default() };
@@ -264,7 +265,7 @@ impl TaskTargets {
             .boxed()
         };
         let response = self
-            .wait_for_end(session, run_id.parse()?, fetch, |response| {
+            .wait_for_end(session, stored_task, run_id.parse()?, fetch, |response| {
                 response.run.as_ref().is_some_and(|run| run.ended_ms > 0)
             })
             .await?;
@@ -372,15 +373,17 @@ impl TaskTargets {
 
     /// Reads the job or workflow run `id` with `fetch` until it has ended. A notification of its
     /// end triggers the next read. Polling is only a fallback for failed reads and lost
-    /// notifications.
+    /// notifications. `task` is the stored task that waits, which may be a child task.
     async fn wait_for_end<T, F: Future<Output = Result<T, Problem>>>(
         &self,
         session: &Session,
+        task: TaskId,
         id: TaskId,
         fetch: impl Fn() -> F,
         has_ended: fn(&T) -> bool,
     ) -> Result<T, Problem> {
         let (node, jobs) = (&self.service.node, &self.service.jobs);
+        let _wait = node.virtual_time.as_ref().map(|time| time.begin_wait(task, id));
         let (mut backoff, mut was_notified) = (BACKOFF_MIN, false);
         loop {
             // Subscribe before the read, so that an end just after the read is not missed. But
@@ -1017,7 +1020,7 @@ mod tests {
                 job.reads.fetch_add(1, Ordering::Relaxed);
                 std::future::ready(Ok::<_, Problem>(job.has_ended.load(Ordering::Relaxed)))
             };
-            targets.wait_for_end(&session, id, fetch, |has_ended| *has_ended).await.unwrap()
+            targets.wait_for_end(&session, id, id, fetch, |has_ended| *has_ended).await.unwrap()
         })
     }
 

@@ -63,7 +63,10 @@ fn run_guide(name: &str) {
 }
 
 fn run_examples(name: &str, markdown: &str) {
-    let node = NodeProcess::start_dev();
+    run_examples_on(&NodeProcess::start_dev(), name, markdown);
+}
+
+fn run_examples_on(node: &NodeProcess, name: &str, markdown: &str) {
     let (tcp, dir) = (node.started.tcp.to_string(), tempfile::tempdir().unwrap());
     let guide = markdown
         .replace("127.0.0.1:9974", &node.started.http.to_string())
@@ -161,4 +164,10 @@ fn apply() {
 #[test]
 fn workflows() {
     run_guide("workflows.md");
+}
+
+#[test]
+fn testing() {
+    let node = NodeProcess::start_dev_with(&["--virtual-clock=2027-03-01T00:00:00Z"]);
+    run_examples_on(&node, "testing.md", include_str!("../../docs/guides/testing.md"));
 }

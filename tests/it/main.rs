@@ -54,3 +54,4 @@ mod slots;
 mod task_jobs;
 mod tls;
 mod unauthenticated;
+mod virtual_clock;

@@ -5,6 +5,7 @@
 
 pub mod admin;
 pub mod auth;
+pub mod clock;
 pub mod common;
 pub mod dead_letters;
 pub mod destinations;

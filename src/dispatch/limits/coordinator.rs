@@ -133,6 +133,19 @@ impl Coordinator {
         });
         Some(grants.collect())
     }
+
+    /// The time until the destination accrues its next token. Zero if it has one, or if no node has
+    /// requested one yet.
+    pub fn time_until_token(
+        &self,
+        now: Duration,
+        destination: &DestinationId,
+        interval: Duration,
+    ) -> Duration {
+        let last_ns = self.accounts.get(destination).and_then(|account| account.last_token_ns);
+        let wait_ns = last_ns.map_or(0, |last_ns| last_ns + nanos(interval) - nanos(now));
+        Duration::from_nanos(u64::try_from(wait_ns).unwrap_or(0))
+    }
 }
 
 impl Account {

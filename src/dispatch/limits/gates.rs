@@ -360,6 +360,11 @@ impl Gates {
         started.flatten().map(|()| GatePass { gates: self.clone(), id })
     }
 
+    /// Whether the destination has granted tokens that no attempt has used yet.
+    pub fn has_tokens(&self, id: &DestinationId) -> bool {
+        self.state.lock().gates.get(id).is_some_and(|gate| gate.tokens() > 0)
+    }
+
     /// Waits until a request is more urgent than [`REQUEST_INTERVAL`] allows.
     pub async fn new_demand(&self) {
         self.new_demand.notified().await;

@@ -8,6 +8,7 @@
 
 mod admin;
 pub(crate) mod auth;
+mod clock;
 mod cursors;
 mod dead_letters;
 mod destinations;
@@ -112,6 +113,7 @@ pub(crate) struct RestState {
         (name = "session", description = "The caller's identity, and browser login"),
         (name = "access", description = "Clients, API keys, roles, namespaces, quotas and the audit log. Mostly for administrators"),
         (name = "cluster", description = "Nodes, shards and replicas. For administrators of all namespaces"),
+        (name = "clock", description = "Skip time in tests. Only with `boomerang dev --virtual-clock`"),
     ),
     modifiers(&ErrorResponses),
     // Listed here because axum routes it by a wildcard path, which OpenAPI cannot express.
@@ -136,6 +138,7 @@ fn api_router() -> ApiRouter {
         quotas::routes,
         admin::routes,
         auth::session_routes,
+        clock::routes,
     ];
     features
         .into_iter()

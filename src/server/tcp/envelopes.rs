@@ -52,7 +52,7 @@ pub(super) fn handle<'a>(
     respond: impl FnOnce(Box<Payload>) + Send + 'static,
 ) -> Option<BoxFuture<'a, ()>> {
     let (session_id, payload) = (&envelope.session_id, envelope.payload.take());
-    let session = service.sessions().get(session_id, service.now_ms());
+    let session = service.sessions().get(session_id, service.real_ms());
     let uses_extended_protocol = match &payload {
         Some(Payload::AuthHandshake(handshake)) => handshake.protocol >= PROTOCOL,
         _ => session.as_ref().is_ok_and(|session| session.extended),

@@ -259,7 +259,7 @@ async fn read_loop(
     responses: mpsc::UnboundedSender<PendingResponse>,
 ) {
     let peer = origin.address;
-    let session = |id: &str| service.sessions().get(id, service.now_ms()).ok();
+    let session = |id: &str| service.sessions().get(id, service.real_ms()).ok();
     let is_session = |id: &str| session(id).is_some();
     let mut frames =
         FramedRead::new(reader, FrameDecoder::new(settings.frame_bytes_max, is_session));

@@ -34,7 +34,7 @@ async fn create(
     if label.len() > LABEL_BYTES_MAX {
         return Err(Invalid::new(format!("label: must be at most {LABEL_BYTES_MAX} bytes")).into());
     }
-    let now_ms = node.clock.now_ms();
+    let now_ms = node.clock.real_ms();
     let new = new_key();
     let (client, label, replaces, note) = if replaces.is_empty() {
         if overlap_ms > 0 {

@@ -34,10 +34,11 @@ async fn log_out(
     session: &Session,
     request: LogOutRequest,
 ) -> Result<LogOutResponse, Problem> {
-    if request.began_ms == 0 || request.began_ms > service.node.clock.now_ms() + CLOCK_SKEW_MS_MAX {
+    if request.began_ms == 0 || request.began_ms > service.node.clock.real_ms() + CLOCK_SKEW_MS_MAX
+    {
         return Err(Problem::invalid("began_ms: must be nonzero and not in the future"));
     }
-    service.throttle.admit(session.caller.owner.client, "logouts", service.node.clock.now_ms())?;
+    service.throttle.admit(session.caller.owner.client, "logouts", service.node.clock.real_ms())?;
     let request = Request::LogOut(session.caller.owner.client, request.began_ms, request.login_id);
     service.node.proposer.submit_and_wait(GroupId::SYSTEM, Proposal::Plain(request)).await?;
     Ok(LogOutResponse::default())

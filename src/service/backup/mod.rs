@@ -111,6 +111,10 @@ impl BackupService {
     }
 
     async fn begin(&self, caller: Option<&Caller>) -> Result<BackupSnapshot, Problem> {
+        // A restore would put the virtual timestamps into a node that runs on real time.
+        if self.participant.node.virtual_time.is_some() {
+            return Err(Problem::invalid("a node with --virtual-clock cannot be backed up"));
+        }
         let permit = self.backup_permits.clone().try_acquire_owned().map_err(|_| {
             let text = format!(
                 "this node already has {BACKUPS_MAX} backups in progress; wait for one to end. An \

@@ -21,7 +21,7 @@ use futures::stream::FuturesUnordered;
 use tokio::time::{Instant, MissedTickBehavior};
 
 use super::state::{is_shard_paused, key_after, propose_and_wait, read, scan};
-use super::{pointers, queues, read, spans};
+use super::{millis, pointers, queues, read, spans};
 use crate::jobs::JobService;
 use crate::node::Node;
 use crate::problem::Problem;
@@ -226,6 +226,9 @@ async fn watch_workers(service: &JobService) {
     loop {
         tokio::time::sleep(WORKER_CHECK_INTERVAL).await;
         service.tracker.pollers.evict_stale();
+        if let Some(virtual_time) = &service.node.virtual_time {
+            virtual_time.evict_stale(service.node.clock.now_ms());
+        }
         service.tracker.subscriptions.lock().retain(|_, ended| !ended.is_closed());
         service.tracker.matchers.lock().retain(|_, matcher| !matcher.is_closed());
         leader_since = service
@@ -263,7 +266,15 @@ async fn expire_workers(node: &Node, leader_since_ms: InstantMs) -> Result<(), P
                         + MISSED_HEARTBEATS_MAX * worker.profile.heartbeat_interval_ms,
                 ),
             };
-            if at_ms < now_ms {
+            // Stored timestamps follow a virtual clock, but workers send heartbeats in real time.
+            let is_expired = match node.virtual_time.as_ref().filter(|_| !worker.is_dead) {
+                Some(virtual_time) => {
+                    millis(virtual_time.silence(namespace, &id))
+                        > MISSED_HEARTBEATS_MAX * worker.profile.heartbeat_interval_ms
+                }
+                None => at_ms < now_ms,
+            };
+            if is_expired {
                 expirations.push(expire_worker(
                     node,
                     Owner { client: worker.client_number, namespace },

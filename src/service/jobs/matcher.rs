@@ -36,7 +36,7 @@ use super::queues::Queue;
 use super::ready::{PartitionStore, ReadyJobs, WorkerOffer};
 use super::state::{is_shard_paused, propose_and_wait, read, scan};
 use super::workers::{self, resources_from_proto};
-use super::{WAIT_SLICE, millis, read, spans};
+use super::{WAIT_SLICE, millis, millis_rounded_up, read, spans};
 use crate::auth::sessions::Session;
 use crate::jobs::{JobService, JobTracker};
 use crate::node::Node;
@@ -66,6 +66,7 @@ pub(super) const UNDELIVERED_ERROR: &str =
 pub(super) enum Message {
     Update(PartitionUpdate),
     Poll(Box<Poll>),
+    Wake,
 }
 
 pub(super) struct Poll {
@@ -95,7 +96,7 @@ struct Matcher {
     ready: ReadyJobs,
     /// The polls that are waiting for a job, oldest first.
     polls: VecDeque<Poll>,
-    /// Enforces this partition's share of the queue's rate limit.
+    /// Enforces this partition's share of the queue's rate limit, in [`Node::rate_limit_time`].
     rate_limiter: TokenBucket<Instant>,
     /// How many peeks to wake next, and the earliest time to wake them.
     next_peeks: (usize, Instant),
@@ -163,7 +164,7 @@ async fn serve(
     let mut changes = context.tracker.registry_changes(context.partition.namespace);
     changes.mark_changed();
     let ready = blocking::in_place(|| context.load())?;
-    let rate_limiter = TokenBucket { full_at: started };
+    let rate_limiter = TokenBucket { full_at: node.rate_limit_time(started) };
     let mut matcher = Matcher {
         context,
         ready,
@@ -173,7 +174,9 @@ async fn serve(
         is_shard_paused: true,
     };
     let (mut inbox, mut last_poll) = (Vec::new(), started);
-    while last_poll.max(matcher.rate_limiter.full_at).elapsed() < IDLE_TIMEOUT {
+    while last_poll.elapsed() < IDLE_TIMEOUT
+        || node.rate_limit_time(Instant::now()) < matcher.rate_limiter.full_at + IDLE_TIMEOUT
+    {
         tokio::select! {
             biased;
             _ = changes.changed() => matcher.read_settings()?,
@@ -187,6 +190,7 @@ async fn serve(
                     last_poll = poll.received_at;
                     matcher.polls.push_back(*poll);
                 }
+                Message::Wake => {}
             }
         }
         if messages.is_closed() || !node.router.may_serve(group, Access::Read) {
@@ -195,6 +199,7 @@ async fn serve(
         if !matcher.polls.is_empty() && !changes.has_changed().unwrap_or(false) {
             matcher.run_round().await?;
         }
+        matcher.publish_rate_limit();
     }
     Ok(())
 }
@@ -203,9 +208,21 @@ impl Matcher {
     fn read_settings(&mut self) -> Result<(), Problem> {
         let PartitionContext { node, queue, .. } = &mut self.context;
         *queue = Queue::existing(node, queue.namespace, &queue.name)?;
-        self.rate_limiter.full_at =
-            self.rate_limiter.full_at.min(Instant::now() + self.rate().interval);
+        let now = node.rate_limit_time(Instant::now());
+        self.rate_limiter.full_at = self.rate_limiter.full_at.min(now + self.rate().interval);
         Ok(())
+    }
+
+    /// Tells the virtual clock when the rate limit allows the next claim. Call it only between
+    /// rounds. Otherwise the clock could jump while a claim is being replicated.
+    fn publish_rate_limit(&self) {
+        let node = &self.context.node;
+        let Some(virtual_time) = &node.virtual_time else { return };
+        // In this order, a concurrent jump makes the result too early, which is safe.
+        let (now_ms, now) = (node.clock.now_ms(), node.rate_limit_time(Instant::now()));
+        let wait = self.rate_limiter.wait(self.rate(), now);
+        let until_ms = wait.map_or(0, |wait| now_ms + millis_rounded_up(wait));
+        virtual_time.set_rate_limited_until(self.context.partition, until_ms);
     }
 
     fn rate(&self) -> Rate {
@@ -222,7 +239,7 @@ impl Matcher {
         self.ready.has_ready_jobs()
             && !self.context.queue.settings.paused
             && !self.is_shard_paused
-            && self.rate_limiter.wait(self.rate(), now).is_none()
+            && self.rate_limiter.wait(self.rate(), self.context.node.rate_limit_time(now)).is_none()
     }
 
     fn next_round(&self) -> Instant {
@@ -234,7 +251,11 @@ impl Matcher {
             .ready
             .next_due()
             .map(|due_ms| now + self.context.node.clock.until(due_ms).min(ROUND_INTERVAL_MAX));
-        let refill_at = Some(self.rate_limiter.full_at).filter(|full_at| *full_at > now);
+        let refill_in = self
+            .rate_limiter
+            .full_at
+            .saturating_duration_since(self.context.node.rate_limit_time(now));
+        let refill_at = (!refill_in.is_zero()).then(|| now + refill_in);
         let wake_peeks_at = Some(self.next_peeks.1).filter(|_| self.next_peeks.0 > 1);
         [next_due_at, refill_at, wake_peeks_at]
             .into_iter()
@@ -355,7 +376,7 @@ impl Matcher {
                 break;
             };
             self.ready.take(head, offer, &self.context)?;
-            self.rate_limiter.take(self.rate(), now);
+            self.rate_limiter.take(self.rate(), self.context.node.rate_limit_time(now));
             bytes_left = bytes_left.saturating_sub(bytes);
             jobs.push(head.0);
         }

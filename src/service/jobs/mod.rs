@@ -131,6 +131,13 @@ impl JobTracker {
         self.subscriptions.lock().entry((id, AwaitedEvent::End)).or_default().subscribe()
     }
 
+    /// Makes every matcher run a round, after the virtual clock has jumped.
+    pub(crate) fn wake_matchers(&self) {
+        for matcher in self.matchers.lock().values() {
+            let _ = matcher.send(matcher::Message::Wake);
+        }
+    }
+
     fn notify_end(&self, id: TaskId) {
         self.subscriptions.lock().remove(&(id, AwaitedEvent::End));
     }
@@ -206,6 +213,10 @@ pub(crate) fn wait_duration(wait_ms: u64) -> Result<Duration, Invalid> {
 /// Converts to milliseconds, rounding down.
 pub(crate) fn millis(duration: Duration) -> u64 {
     u64::try_from(duration.as_millis()).unwrap_or(u64::MAX)
+}
+
+pub(crate) fn millis_rounded_up(duration: Duration) -> u64 {
+    u64::try_from(duration.as_nanos().div_ceil(1_000_000)).unwrap_or(u64::MAX)
 }
 
 /// Rejects a field that is longer than `bytes_max`.

@@ -120,7 +120,7 @@ pub(crate) async fn poll(
     let (owner, received_at) = (session.caller.owner, Instant::now());
     let mut changes = service.tracker.registry_changes(owner.namespace);
     let mut active_poll = ActivePoll {
-        service,
+        service: service.clone(),
         session,
         worker: (owner, request.worker_id.parse()?),
         slots: request.slots.max(1),
@@ -130,6 +130,10 @@ pub(crate) async fn poll(
         received_at,
         deadline: received_at + wait_duration(request.wait_ms)?,
     };
+    let _open_poll = service.node.virtual_time.as_ref().map(|virtual_time| {
+        let worker = (owner.namespace, active_poll.worker.1.clone());
+        virtual_time.begin_poll(worker, &queues, &reported_free.clone().unwrap_or_default())
+    });
     loop {
         changes.mark_unchanged();
         let state = active_poll.read_worker(reported_free.clone())?;

@@ -38,13 +38,13 @@ pub fn authenticate<'a>(
     from: &'a Origin,
 ) -> BoxFuture<'a, Result<proto::AuthResponse, Problem>> {
     Box::pin(async move {
-        let identified = identify(service, &request, from, service.node.clock.now_ms()).await;
+        let identified = identify(service, &request, from, service.node.clock.real_ms()).await;
         let response = identified.and_then(|found| open_session(service, &request, from, found));
         if response.as_ref().is_err_and(|problem| problem.code == Code::Unauthorized) {
             service.record_rejected_login(
                 from.address.ip(),
                 &request.client_id,
-                service.node.clock.now_ms(),
+                service.node.clock.real_ms(),
             );
         }
         response
@@ -107,7 +107,7 @@ fn open_session(
     let extended = request.protocol >= PROTOCOL;
     let address = from.address.ip();
     // Read the clock again: the password check may have waited longer than a short session lasts.
-    let now_ms = service.node.clock.now_ms();
+    let now_ms = service.node.clock.real_ms();
     let namespace = resolve_namespace(&service.node, &identity, &request.namespace)?;
     let policy = service.node.merge_policy(
         identity.policy.as_ref(),

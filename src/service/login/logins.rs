@@ -58,7 +58,7 @@ pub trait SignedCookie: Serialize + DeserializeOwned {
         }
         let cookie =
             serde_json::from_slice::<Self>(&BASE64URL.decode(text).unwrap_or_default()).ok();
-        Ok(cookie.filter(|cookie| cookie.expires_ms() > service.node.clock.now_ms()))
+        Ok(cookie.filter(|cookie| cookie.expires_ms() > service.node.clock.real_ms()))
     }
 }
 
@@ -117,7 +117,7 @@ impl Login {
     ) -> Result<Self, Problem> {
         // A certificate is valid only for its connection, so it cannot create a cookie.
         let from = Origin { address: from.address, cert_identity: None };
-        let now_ms = service.node.clock.now_ms();
+        let now_ms = service.node.clock.real_ms();
         let (identity, _) =
             identify(service, handshake, &from, now_ms).await.inspect_err(|problem| {
                 if problem.code == Code::Unauthorized {
@@ -148,7 +148,7 @@ impl Login {
                 rules: service.tokens.as_ref().map(JwtVerifier::rules_digest).unwrap_or_default(),
             },
         };
-        let began_ms = service.node.clock.now_ms();
+        let began_ms = service.node.clock.real_ms();
         let ends_ms = ends_ms.min(began_ms + LOGIN_MS_MAX);
         Ok(Self { id: rand::random(), began_ms, expires_ms: 0, ends_ms, client, number, basis }
             .refreshed(service))
@@ -158,7 +158,7 @@ impl Login {
         Self {
             expires_ms: self
                 .ends_ms
-                .min(service.node.clock.now_ms() + service.sessions.lifetime_ms()),
+                .min(service.node.clock.real_ms() + service.sessions.lifetime_ms()),
             ..self.clone()
         }
     }
@@ -172,7 +172,7 @@ impl Login {
                 "this login has expired or was revoked; log in again",
             )
         };
-        let now_ms = service.node.clock.now_ms();
+        let now_ms = service.node.clock.real_ms();
         let logouts: Option<LogoutsRow> = get_row(&service.node.store, &Key::logouts(self.number))?;
         if self.expires_ms <= now_ms
             || logouts.is_some_and(|logouts| logouts.is_revoked(self.began_ms, self.id))

@@ -36,7 +36,7 @@ impl LoginService {
     /// Extends a session and returns its new expiry. This counts as a use of its API key, since a
     /// connection can stay open for weeks.
     pub fn refresh(&self, session_id: &str) -> Result<InstantMs, Problem> {
-        let now_ms = self.node.clock.now_ms();
+        let now_ms = self.node.clock.real_ms();
         let expires_ms = self.sessions.refresh(session_id, now_ms)?;
         if let Some(key_id) = &self.sessions.get(session_id, now_ms)?.key_id {
             self.audit.buffer.record_key_use(key_id, now_ms);
@@ -52,7 +52,7 @@ impl LoginService {
         client: &str,
         is_valid: impl FnOnce() -> bool,
     ) -> Result<(), AuthError> {
-        let now_ms = self.node.clock.now_ms();
+        let now_ms = self.node.clock.real_ms();
         let checked = self.authenticator.check_shared_secret(from, now_ms, is_valid);
         checked.inspect_err(|_| self.record_rejected_login(from, client, now_ms))
     }

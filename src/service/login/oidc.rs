@@ -216,7 +216,7 @@ impl Provider {
         code: &str,
         from: IpAddr,
     ) -> Result<Login, Problem> {
-        let now_ms = service.node.clock.now_ms();
+        let now_ms = service.node.clock.real_ms();
         let permit = self.admit(from)?;
         // Count the login as failed up front and undo that on success. Otherwise a client could
         // avoid the count by disconnecting, which cancels this future.
@@ -266,7 +266,12 @@ impl Provider {
         let body = form_urlencoded::Serializer::new(String::new()).extend_pairs(form).finish();
         let redeemed: Redeemed = self.request_json(request, body).await?;
         let token = tokens
-            .identify_login(&redeemed.id_token, client_id, &flow.nonce, service.node.clock.now_ms())
+            .identify_login(
+                &redeemed.id_token,
+                client_id,
+                &flow.nonce,
+                service.node.clock.real_ms(),
+            )
             .await?;
         // An ID token often expires within minutes. That limits how long it can be exchanged for a
         // login, not how long the login lasts.

@@ -3,12 +3,14 @@
 
 pub mod read_pool;
 pub mod router;
+pub(crate) mod virtual_time;
 
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use boomerang_base::clock::Clock;
 use boomerang_base::metrics::Metrics;
+use boomerang_base::virtual_clock::VirtualClock;
 use boomerang_callback::guard::AddressGuard;
 use boomerang_cluster::Cluster;
 use boomerang_dispatch::propose::{DispatchTracker, ProposeError, Proposer};
@@ -22,6 +24,8 @@ use boomerang_wire::proto::{CallbackConfig, DlqPolicy, RetryPolicy};
 use boomerang_wire::routing::Access;
 use read_pool::ReadPool;
 use router::Router;
+use tokio::time::Instant;
+use virtual_time::VirtualTime;
 
 use crate::auth::directory::Directory;
 use crate::auth::sessions::Session;
@@ -63,6 +67,8 @@ impl Config {
 pub(crate) struct Node {
     pub config: Config,
     pub clock: Arc<dyn Clock>,
+    /// Set if `clock` is virtual.
+    pub virtual_time: Option<VirtualTime>,
     pub metrics: Arc<Metrics>,
     pub store: Store,
     pub readers: ReadPool,
@@ -86,6 +92,11 @@ impl Node {
             callback: own.callback.unwrap_or(node.callback),
             job: own.job.unwrap_or(node.job),
         })
+    }
+
+    /// The time for the rate limits of queues and destinations: `now`, unless the clock is virtual.
+    pub(crate) fn rate_limit_time(&self, now: Instant) -> Instant {
+        self.clock.as_virtual().map_or(now, VirtualClock::instant)
     }
 
     /// Returns the request dispatcher. Fails once the node has shut down.

@@ -86,6 +86,10 @@ pub async fn wrong_type_in_any_field_is_rejected_with_path(nodes: &Nodes<'_>) {
     let key = nodes.post("/v1/keys", json!({"client": "test-admin"}), 201).await;
     let (mut tried_fields, mut mismatches) = (Vec::new(), Vec::new());
     for (path, operations) in spec["paths"].as_object().unwrap() {
+        // These nodes have no virtual clock, so they respond with 404 without reading the request.
+        if path.starts_with("/v1/clock") {
+            continue;
+        }
         // Path parameters need not name real objects, because the query and the body are parsed
         // before any lookup.
         let path = path.replace(['{', '}'], "");

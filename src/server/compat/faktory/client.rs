@@ -95,7 +95,7 @@ impl Client {
     /// changing its roles ends the session, so either change takes effect on the next command.
     pub async fn renew(&mut self) -> Result<(), Problem> {
         let service = &self.shared.service;
-        if service.sessions().refresh(&self.session_id, service.now_ms()).is_err() {
+        if service.sessions().refresh(&self.session_id, service.real_ms()).is_err() {
             service.sessions().revoke(&self.session_id);
             (self.session_id, self.session) = open_session(&self.shared, self.peer).await?;
         }
@@ -501,7 +501,7 @@ async fn open_session(
             )),
             _ => problem,
         })?;
-    let session = service.sessions().get(&login.session_id, service.now_ms())?;
+    let session = service.sessions().get(&login.session_id, service.real_ms())?;
     Ok((login.session_id, session))
 }
 

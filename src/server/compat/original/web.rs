@@ -95,7 +95,7 @@ impl FromRequestParts<Rest> for PanelCaller {
             .get(SESSION_HEADER)
             .and_then(|value| value.to_str().ok())
             .unwrap_or_default();
-        let found = rest.service.sessions().get(id, rest.service.now_ms());
+        let found = rest.service.sessions().get(id, rest.service.real_ms());
         let session =
             found.map_err(|error| CompatError(StatusCode::UNAUTHORIZED, error.to_string()))?;
         Ok(Self { service: rest.service.clone(), session })

@@ -183,7 +183,7 @@ impl HttpAuthenticator {
         // Refresh the session on every use. This keeps it alive, and gives a long-running request
         // the session's full lifetime.
         let session = |id: &String| {
-            let now_ms = service.now_ms();
+            let now_ms = service.real_ms();
             service
                 .sessions()
                 .refresh(id, now_ms)
@@ -194,9 +194,9 @@ impl HttpAuthenticator {
             return Ok(cached);
         }
         let id = authenticate(service.login(), handshake, origin).await?.session_id;
-        let session = service.sessions().get(&id, service.now_ms())?;
+        let session = service.sessions().get(&id, service.real_ms())?;
         let (sessions, now_ms, client) =
-            (service.sessions(), service.now_ms(), session.caller.owner.client);
+            (service.sessions(), service.real_ms(), session.caller.owner.client);
         let mut cache = self.cache.lock();
         // A concurrent request cached a session first. Keep that session and revoke the new one,
         // because the concurrent request may be a long-running one that still needs its session.
@@ -442,7 +442,7 @@ impl HttpCaller {
             AuthSource::Session(id) => self
                 .service
                 .sessions()
-                .refresh(id, self.service.now_ms())
+                .refresh(id, self.service.real_ms())
                 .map(drop)
                 .map_err(Problem::from),
             AuthSource::Login(login) => login.identity(self.service.login()).map(drop),

@@ -53,7 +53,7 @@ impl<'a> CookieJar<'a> {
     }
 
     pub fn set<T: SignedCookie>(&self, value: &T) -> Result<(HeaderName, String), Problem> {
-        let seconds = value.expires_ms().saturating_sub(self.service.now_ms()).div_ceil(1_000);
+        let seconds = value.expires_ms().saturating_sub(self.service.real_ms()).div_ceil(1_000);
         Ok(self.header::<T>(&value.sign(self.service.login())?, seconds))
     }
 

@@ -206,7 +206,7 @@ pub(crate) async fn start_oidc_login(
 ) -> Result<Response, Failure> {
     let (provider, panel) = provider(&rest)?;
     let to = query.to.filter(|to| to.len() <= ROUTE_BYTES_MAX).unwrap_or_default();
-    match provider.start(to, connection.origin.address.ip(), rest.service.now_ms()).await {
+    match provider.start(to, connection.origin.address.ip(), rest.service.real_ms()).await {
         Ok((url, flow)) => {
             let cookie = CookieJar::new(&rest, connection.scheme, &parts).set(&flow)?;
             Ok(([cookie], Redirect::to(url.as_str())).into_response())

@@ -28,6 +28,11 @@ impl Operation<Node> for WorkerHeartbeatRequest {
             Err(problem) => return respond(Err(problem)),
         };
         let (owner, callback_node) = (session.caller.owner, node.clone());
+        if let Some(virtual_time) = &node.virtual_time
+            && matches!(action, WorkerAction::Register(..) | WorkerAction::Heartbeat(_))
+        {
+            virtual_time.record_heartbeat(owner.namespace, &id);
+        }
         let request = WorkRequest::Worker(owner, id.clone(), action);
         let to_response = move |reply| {
             let WorkReply::Alive { drain, became_alive } = reply else {

@@ -1,0 +1,382 @@
+//! Advances the virtual clock of `boomerang dev --virtual-clock`.
+//!
+//! An advance stops the clock and repeats two steps: it waits until the node is *idle*, and then
+//! jumps to the next due time. The node is idle if everything that is due has finished, or can
+//! continue only at a later time or after a client's request.
+//!
+//! Idleness is read from the store. A task stays in the due-time index until its outcome is
+//! applied, and the same log entry schedules whatever follows. So there is no moment at which work
+//! is under way but invisible. A [`Survey`] reads many rows, and counts only if no shard has
+//! applied an entry in the meantime.
+
+use std::collections::BTreeSet;
+use std::time::Duration;
+
+use boomerang_base::blocking;
+use boomerang_base::virtual_clock::VIRTUAL_MS_MAX;
+use boomerang_dispatch::limits::{DestinationLimits, read_destination};
+use boomerang_schema::keys::calendar::CalendarKey;
+use boomerang_schema::keys::jobs::{WorkKey, WorkPrefix};
+use boomerang_schema::keys::parking::DestinationId;
+use boomerang_schema::keys::workflows::RunRowKind;
+use boomerang_schema::keys::{Key, Parsed, parse_state};
+use boomerang_schema::overlay::get_row;
+use boomerang_schema::rows::jobs::{JobRow, LaneRow, PartitionRow, WorkerRow};
+use boomerang_schema::rows::schedules::ReviewRow;
+use boomerang_schema::rows::workflows::RunRow;
+use boomerang_schema::rows::{Applied, Parking, ShardMetaRow};
+use boomerang_task::time_format::{format_duration, format_instant};
+use boomerang_task::{
+    GroupId, InstantMs, JobState, NamespaceId, Partition, QueueName, Resources, TaskId,
+};
+use boomerang_wire::problems::Code;
+use boomerang_wire::proto::worker::State as WorkerState;
+use tokio::time::{Instant, sleep};
+
+use crate::Service;
+use crate::grants::GrantService;
+use crate::jobs::state::{read, scan};
+use crate::jobs::{millis, millis_rounded_up, queues, workers};
+use crate::node::Node;
+use crate::node::virtual_time::VirtualTime;
+use crate::problem::Problem;
+
+/// Bounds of the pause between surveys. The pause grows with the time spent on one due time.
+const PAUSE_MIN: Duration = Duration::from_millis(1);
+const PAUSE_MAX: Duration = Duration::from_millis(20);
+const PROGRESS_LOG_INTERVAL: Duration = Duration::from_secs(5);
+const PAGE_ROWS: usize = 64;
+
+/// Where an advance ends.
+#[derive(Debug, Clone, Copy)]
+pub enum AdvanceTarget {
+    /// This many milliseconds after the current time.
+    By(u64),
+    To(InstantMs),
+}
+
+impl AdvanceTarget {
+    fn resolve(self, now_ms: InstantMs) -> Result<InstantMs, Problem> {
+        let (field, target_ms) = match self {
+            Self::By(ms) => ("by", now_ms.saturating_add(ms)),
+            Self::To(at_ms) => ("to", at_ms),
+        };
+        if target_ms < now_ms {
+            let now = format_instant(now_ms);
+            return Err(Problem::invalid(format!(
+                "{field}: is before the current time, {now}; the clock cannot go back"
+            )));
+        }
+        if target_ms > VIRTUAL_MS_MAX {
+            let limit = format_instant(VIRTUAL_MS_MAX);
+            return Err(Problem::invalid(format!("{field}: the clock cannot go beyond {limit}")));
+        }
+        Ok(target_ms)
+    }
+}
+
+impl Service {
+    pub fn has_virtual_clock(&self) -> bool {
+        self.node.virtual_time.is_some()
+    }
+
+    /// Advances the virtual clock, and returns the new time once the node is idle. Fails if that
+    /// takes longer than `timeout` in real time.
+    ///
+    /// After an error, or if the future is dropped, the clock runs on from the time that it has
+    /// reached.
+    pub async fn advance_clock(
+        &self,
+        target: AdvanceTarget,
+        timeout: Duration,
+    ) -> Result<InstantMs, Problem> {
+        let node = &*self.node;
+        let (Some(clock), Some(virtual_time)) = (node.clock.as_virtual(), &node.virtual_time)
+        else {
+            return Err(Problem::new(Code::NotFound, "this node has no virtual clock"));
+        };
+        // Waiting for the other advance would deadlock if it waits for this caller.
+        let clock = clock.stop().ok_or_else(|| {
+            Problem::new(Code::Conflict, "another advance is in progress; wait until it returns")
+        })?;
+        let target_ms = target.resolve(clock.now_ms())?;
+        let started = Instant::now();
+        let (mut jumps, mut jumped_at, mut logged_at) = (0_u64, started, started);
+        loop {
+            let now_ms = clock.now_ms();
+            let survey = Survey {
+                node,
+                virtual_time,
+                grants: &self.grants,
+                now_ms,
+                next_ms: target_ms,
+                waiting_for: None,
+                needs_tick: false,
+            };
+            let Survey { next_ms, waiting_for, needs_tick, .. } =
+                blocking::in_place(|| survey.run())?;
+            let waiting_for = match waiting_for {
+                Some(waiting_for) => waiting_for,
+                None if now_ms >= target_ms && !needs_tick => return Ok(now_ms),
+                None => {
+                    let next_ms = if needs_tick { now_ms + 1 } else { next_ms };
+                    clock.jump_to(next_ms).map_err(|error| {
+                        Problem::new(Code::Failed, format!("cannot store the clock: {error}"))
+                    })?;
+                    node.cluster.leader_state().clock_jumped();
+                    self.jobs.tracker.wake_matchers();
+                    (jumps, jumped_at) = (jumps + 1, Instant::now());
+                    "the work that is due at that time".to_owned()
+                }
+            };
+            if started.elapsed() >= timeout {
+                let (now, target) = (format_instant(clock.now_ms()), format_instant(target_ms));
+                let text = format!(
+                    "the advance to {target} timed out after {}. The clock reached {now} in \
+                     {jumps} steps, and had waited {} there for {waiting_for}. Finish or cancel \
+                     that work, advance less far, or raise `timeout`",
+                    format_duration(millis(timeout)),
+                    format_duration(millis(jumped_at.elapsed())),
+                );
+                return Err(Problem::new(Code::Conflict, text));
+            }
+            if logged_at.elapsed() >= PROGRESS_LOG_INTERVAL {
+                logged_at = Instant::now();
+                let now = format_instant(clock.now_ms());
+                tracing::info!(%now, steps = jumps, %waiting_for, "advancing the clock");
+            }
+            sleep((jumped_at.elapsed() / 10).clamp(PAUSE_MIN, PAUSE_MAX)).await;
+        }
+    }
+}
+
+/// One pass over the node's work, while the clock is stopped at `now_ms`.
+struct Survey<'a> {
+    node: &'a Node,
+    virtual_time: &'a VirtualTime,
+    grants: &'a GrantService,
+    now_ms: InstantMs,
+    /// The next due time, or the target of the advance if that is earlier. Valid only if the node
+    /// is idle.
+    next_ms: InstantMs,
+    /// Describes the first unfinished work that was found. `None` if the node is idle.
+    waiting_for: Option<String>,
+    /// Unparking makes a task due at least a millisecond after its original due time. If that is
+    /// now, the clock must move by a millisecond, even beyond the target.
+    needs_tick: bool,
+}
+
+impl Survey<'_> {
+    fn run(mut self) -> Result<Self, Problem> {
+        let before = self.version()?;
+        for group in self.node.router.shards_with_slots() {
+            self.check_jobs(group)?;
+            self.check_tasks(group)?;
+            self.check_calendar(group)?;
+        }
+        if self.version()? != before {
+            self.wait_for(|| "clients to stop writing".to_owned());
+        }
+        Ok(self)
+    }
+
+    /// A number that grows when any shard applies an entry or a worker arrives.
+    fn version(&self) -> Result<u64, Problem> {
+        let mut version = self.virtual_time.arrivals();
+        for group in self.node.router.shards_with_slots().into_iter().chain([GroupId::SYSTEM]) {
+            let applied: Option<Applied> = get_row(&self.node.store, &Key::applied(group))?;
+            version += applied.map_or(0, |applied| applied.index);
+        }
+        Ok(version)
+    }
+
+    fn wait_for(&mut self, describe: impl FnOnce() -> String) {
+        self.waiting_for.get_or_insert_with(describe);
+    }
+
+    /// Records work that can start at `at_ms`.
+    fn add_due(&mut self, at_ms: InstantMs, describe: impl FnOnce() -> String) {
+        if at_ms <= self.now_ms {
+            self.wait_for(describe);
+        } else {
+            self.next_ms = self.next_ms.min(at_ms);
+        }
+    }
+
+    /// Checks the shard's due tasks. They include schedules, and the steps and timers of workflow
+    /// runs.
+    fn check_tasks(&mut self, group: GroupId) -> Result<(), Problem> {
+        let node = self.node;
+        let meta: Option<ShardMetaRow> = get_row(&node.store, &Key::shard_meta(group))?;
+        let mut from = Key::due_index_from(group, meta.unwrap_or_default().due_index_start.due_ms);
+        let (until, mut destinations) = (Key::due_index_end(group), BTreeSet::new());
+        while self.waiting_for.is_none() {
+            let rows = node.store.scan_state(&from, &until, PAGE_ROWS)?;
+            let Some((last, _)) = rows.last() else { break };
+            from = Key::from_stored(last.clone()).join(&[0]);
+            for (key, _) in &rows {
+                let Some((_, Parsed::DueIndex(due_ms, id))) = parse_state(key) else { continue };
+                if due_ms > self.now_ms + 1 {
+                    self.next_ms = self.next_ms.min(due_ms);
+                    return Ok(());
+                }
+                let Some((task, cursor)) = boomerang_shard::read_task(&node.store, group, id)?
+                else {
+                    continue;
+                };
+                if due_ms > self.now_ms {
+                    self.next_ms = self.next_ms.min(due_ms);
+                    self.needs_tick |= cursor.is_unparked();
+                } else if let Parking::Parked(name) = cursor.parking {
+                    let destination = DestinationId { namespace: task.owner.namespace, name };
+                    if destinations.insert(destination.clone()) {
+                        self.check_destination(&destination, due_ms)?;
+                    }
+                } else if !cursor.is_blocked && !self.waits_for_target(id)? {
+                    self.wait_for(|| format!("attempt {} of task {id}", cursor.attempt));
+                }
+            }
+        }
+        Ok(())
+    }
+
+    /// Whether the task has started a job or workflow run that has not finished. That job or run
+    /// is checked separately.
+    fn waits_for_target(&self, task: TaskId) -> Result<bool, Problem> {
+        let Some(id) = self.virtual_time.target_of(task) else { return Ok(false) };
+        let (store, group) = (&self.node.store, self.node.slots().group_of(id.slot()));
+        if let Some(job) = read::<JobRow>(store, group, &WorkKey::Job(id))? {
+            return Ok(!job.state.has_ended());
+        }
+        let run: Option<RunRow> = get_row(store, &Key::run_row(group, RunRowKind::Run, id, 0))?;
+        Ok(run.is_some_and(|run| run.progress.ended_ms == 0))
+    }
+
+    /// Checks a destination whose first parked task was due at `due_ms`.
+    fn check_destination(
+        &mut self,
+        destination: &DestinationId,
+        due_ms: InstantMs,
+    ) -> Result<(), Problem> {
+        let row = read_destination(&self.node.store, destination)?;
+        let limits = row.as_ref().map(DestinationLimits::of).unwrap_or_default();
+        if limits.paused {
+            return Ok(());
+        }
+        if due_ms == self.now_ms {
+            self.needs_tick = true;
+            return Ok(());
+        }
+        let wait = limits
+            .interval
+            .map_or(Duration::ZERO, |interval| self.grants.time_until_token(destination, interval));
+        self.add_due(self.now_ms + millis_rounded_up(wait), || {
+            format!("the tasks of destination '{}'", destination.name)
+        });
+        Ok(())
+    }
+
+    /// After a date list or time zone has changed, stored due times are outdated until the shard's
+    /// leader has reviewed them.
+    fn check_calendar(&mut self, group: GroupId) -> Result<(), Problem> {
+        let revision = self.node.proposer.calendar().version()?.revision;
+        let review: Option<ReviewRow> =
+            get_row(&self.node.store, &Key::calendar(group, &CalendarKey::Review))?;
+        let is_reviewed = review.is_some_and(|row| row.revision >= revision && row.is_done);
+        if revision > 0 && !is_reviewed {
+            self.wait_for(|| "schedules to adopt a changed date list or time zone".to_owned());
+        }
+        Ok(())
+    }
+
+    fn check_jobs(&mut self, group: GroupId) -> Result<(), Problem> {
+        let range = Key::work_range(group, WorkPrefix::Partitions(None));
+        for (key, row) in scan::<PartitionRow>(&self.node.store, &range, usize::MAX)? {
+            let WorkKey::Partition(partition) = key else { continue };
+            if row.counts[JobState::Running as usize] > 0 {
+                self.check_running_jobs(group, partition, &row.queue)?;
+            } else if row.lanes > 0 {
+                self.check_waiting_jobs(group, partition, &row.queue)?;
+            }
+        }
+        Ok(())
+    }
+
+    /// The clock never jumps while a job runs, because the job would lose its lease.
+    fn check_running_jobs(
+        &mut self,
+        group: GroupId,
+        partition: Partition,
+        queue: &QueueName,
+    ) -> Result<(), Problem> {
+        let node = self.node;
+        let range = Key::work_range(group, WorkPrefix::ByState(partition, JobState::Running));
+        for (key, ()) in scan::<()>(&node.store, &range, PAGE_ROWS)? {
+            let Some(id) = key.job() else { continue };
+            let job: Option<JobRow> = read(&node.store, group, &WorkKey::Job(id))?;
+            let Some(attempt) = job.as_ref().and_then(JobRow::running) else { continue };
+            self.virtual_time.record_running(partition.namespace, &attempt.worker);
+            self.wait_for(|| {
+                format!("worker '{}' to finish job {id} of queue '{queue}'", attempt.worker)
+            });
+        }
+        Ok(())
+    }
+
+    /// Checks the first job of each lane that a worker can serve.
+    fn check_waiting_jobs(
+        &mut self,
+        group: GroupId,
+        partition: Partition,
+        queue: &QueueName,
+    ) -> Result<(), Problem> {
+        let node = self.node;
+        let settings = queues::settings(node, partition.namespace, queue)?;
+        if settings.is_none_or(|settings| settings.paused) {
+            return Ok(());
+        }
+        let offers = self.worker_offers(partition.namespace, queue)?;
+        let not_before_ms = self.virtual_time.rate_limited_until(partition);
+        let lanes = Key::work_range(group, WorkPrefix::Lanes(partition));
+        for (key, lane) in scan::<LaneRow>(&node.store, &lanes, usize::MAX)? {
+            let WorkKey::Lane(_, hash) = key else { continue };
+            if !offers.iter().any(|offer| lane.needs.fit_into(offer)) {
+                continue;
+            }
+            let waiting = Key::work_range(group, WorkPrefix::Waiting(partition, hash));
+            if let Some((WorkKey::Waiting(.., first), _)) =
+                scan::<u64>(&node.store, &waiting, 1)?.pop()
+            {
+                self.add_due(first.due_ms.max(not_before_ms), || {
+                    format!("a worker of queue '{queue}' to claim job {}", first.id)
+                });
+            }
+        }
+        Ok(())
+    }
+
+    /// The resources of each active worker that has registered for the queue or polls it.
+    fn worker_offers(
+        &self,
+        namespace: NamespaceId,
+        queue: &QueueName,
+    ) -> Result<Vec<Resources>, Problem> {
+        let (store, mut offers) = (&self.node.store, Vec::new());
+        for (id, free) in self.virtual_time.pollers(namespace, queue) {
+            let worker = workers::read_worker(store, namespace, &id)?;
+            if workers::state(worker.as_ref()) == WorkerState::Active {
+                offers.push(free);
+                offers.extend(worker.map(|worker| worker.profile.capacity));
+            }
+        }
+        let range = Key::work_range(GroupId::SYSTEM, WorkPrefix::Workers(Some(namespace)));
+        for (_, worker) in scan::<WorkerRow>(store, &range, usize::MAX)? {
+            if workers::state(Some(&worker)) == WorkerState::Active
+                && worker.profile.queues.contains(queue)
+            {
+                offers.push(worker.profile.capacity);
+            }
+        }
+        Ok(offers)
+    }
+}
