@@ -24,6 +24,7 @@ use tonic::codegen::http::Uri;
 
 use crate::dns::Resolver;
 use crate::guard::{AddressGuard, ProtectedAddress, ResolvedProtectedAddress};
+use crate::pool::IdleConnections;
 use crate::socket::{Socket, SocketLimiter, SocketPermit, SocketsExhausted};
 
 /// Timeout for resolving the host name of a cluster node or etcd, which callbacks must never reach.
@@ -78,6 +79,10 @@ impl Connector {
     /// Whether sockets are so scarce that connections should be closed after use instead of pooled.
     pub fn is_pooling_disabled(&self) -> bool {
         self.socket_limiter.is_under_pressure()
+    }
+
+    pub fn idle_http_connections(&self) -> Arc<IdleConnections> {
+        self.socket_limiter.idle_http.clone()
     }
 
     /// Acquires a permit for a socket that the caller opens itself.

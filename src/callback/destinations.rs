@@ -15,10 +15,11 @@
 //! capacity so that hanging destinations cannot exhaust it. Each client is also
 //! [limited](crate::client_limiter), however many destinations it uses. A TCP destination is
 //! limited to one attempt per connection until the receiver proves that it supports pipelining
-//! (several requests in flight on one connection).
+//! (several requests in flight on one connection). An HTTP destination's limit also
+//! [ramps up](crate::ramp).
 //!
 //! A wait queue cannot stall: it advances whenever a permit is dropped, and a timer advances it
-//! when an open circuit breaker's cool-down ends.
+//! when an open circuit breaker's cool-down ends or the ramp limit is due to rise.
 //!
 //! Only one thread drains a destination's queue at a time, and it loops until no work is left,
 //! including work that arrives meanwhile. The listener therefore sees admissions in order. It can
@@ -41,6 +42,7 @@ use tokio::time::Instant;
 
 use crate::client_limiter::ClientLimiter;
 use crate::limiter::{Admission, CoolDowns, DestinationLimiter, HealthSignal};
+use crate::ramp::{Ramp, RampTokens};
 use crate::relay::router::Route;
 use crate::{AdmissionListener, CallbackSettings, WaitingAttempt, failures};
 
@@ -139,8 +141,9 @@ struct SharedState {
     /// Outstanding permits across all destinations.
     in_flight: Arc<AtomicUsize>,
     client_limiter: ClientLimiter,
+    ramp_tokens: RampTokens,
     listener: OnceLock<Arc<dyn AdmissionListener>>,
-    /// Spawns the cool-down timers, which may be set from threads outside the runtime.
+    /// Spawns the timers, which may be set from threads outside the runtime.
     runtime: Handle,
 }
 
@@ -155,11 +158,13 @@ pub(crate) struct Destination {
 
 struct State {
     limiter: DestinationLimiter,
+    /// Only for HTTP/1.1 and HTTPS.
+    ramp: Option<Ramp>,
     /// The receiver has proved that it supports pipelining, which raises a TCP destination's limit.
     pipelined: bool,
     /// A thread is draining the wait queue and will check it again before it stops.
     draining: bool,
-    /// Deadline of the earliest pending timer that will drain the queue after a cool-down.
+    /// Deadline of the earliest pending timer that will drain the queue.
     timer: Option<Instant>,
     last_used: Instant,
 }
@@ -183,6 +188,7 @@ impl Destinations {
             settings,
             in_flight,
             client_limiter: ClientLimiter::default(),
+            ramp_tokens: RampTokens::default(),
             listener,
             runtime,
         });
@@ -210,9 +216,13 @@ impl Destinations {
         let now = Instant::now();
         let mut state = destination.state();
         state.last_used = now;
-        destination.set_limit(&mut state);
+        let has_ramped_up = destination.set_limit(&mut state, 1, now);
         let Some(admission) = state.limiter.admit(attempt, now) else {
             destination.set_timer(&mut state, now);
+            drop(state);
+            if has_ramped_up {
+                destination.drain_queue();
+            }
             return None;
         };
         drop(state);
@@ -244,6 +254,7 @@ impl Destinations {
 
     /// Evicts destinations that have been unused for `idle_for`.
     pub fn evict_idle(&self, idle_for: Duration) {
+        self.shared.ramp_tokens.evict_full(Instant::now());
         for namespaces in &self.by_kind {
             namespaces.lock().retain(|_, destinations| {
                 // Eviction cannot race with a thread that uses the destination: that thread either
@@ -299,6 +310,7 @@ impl Destination {
         let limiter = DestinationLimiter::new(kind.limit(settings, false), cool_downs);
         let state = State {
             limiter,
+            ramp: matches!(kind, TransportKind::Http | TransportKind::Https).then(Ramp::default),
             pipelined: false,
             draining: false,
             timer: None,
@@ -312,9 +324,25 @@ impl Destination {
         self.state.lock()
     }
 
-    fn set_limit(&self, state: &mut State) {
-        let limit = self.kind.limit(&self.shared.settings, state.pipelined);
-        state.limiter.set_limit(self.route.in_flight_max(limit.min(self.shared.available() / 4)));
+    /// `arriving` counts attempts that are about to be admitted or queued. Returns whether the ramp
+    /// limit has risen.
+    fn set_limit(&self, state: &mut State, arriving: usize, now: Instant) -> bool {
+        let State { limiter, ramp, pipelined, .. } = state;
+        let limit = self.kind.limit(&self.shared.settings, *pipelined);
+        let mut limit = limit.min(self.shared.available() / 4);
+        let mut has_ramped_up = false;
+        if let Some(ramp) = ramp {
+            // Attempts that wait for an open circuit breaker need no connections.
+            let demand = match limiter.is_open() {
+                true => 0,
+                false => limiter.in_flight() + limiter.waiting() + arriving,
+            };
+            let take_token = || self.shared.ramp_tokens.take(self.namespace, now);
+            has_ramped_up = ramp.update(demand, limit, now, take_token);
+            limit = limit.min(ramp.limit());
+        }
+        limiter.set_limit(self.route.in_flight_max(limit));
+        has_ramped_up
     }
 
     fn is_unused(&self, idle_for: Duration) -> bool {
@@ -342,6 +370,11 @@ impl Destination {
         let mut state = self.state();
         state.pipelined |= pipelined;
         state.last_used = now;
+        if let Some(ramp) = &mut state.ramp
+            && matches!(signal, HealthSignal::Responded)
+        {
+            ramp.record_progress();
+        }
         let was_open = state.limiter.is_open();
         state.limiter.finish(admission, signal, now);
         let is_open = state.limiter.is_open();
@@ -380,7 +413,7 @@ impl Destination {
         loop {
             let now = Instant::now();
             let failed_batches = state.limiter.take_failed();
-            self.set_limit(&mut state);
+            self.set_limit(&mut state, 0, now);
             let dequeued = state.limiter.admit_waiting(now);
             state.draining = !failed_batches.is_empty() || !dequeued.is_empty();
             if !state.draining {
@@ -442,12 +475,11 @@ impl Destination {
         Failure::new(FailureClass::CircuitOpen, format!("not sent: {name} is down: {reason}"))
     }
 
-    /// If attempts are waiting for a cool-down to end, makes sure that a timer drains the queue
-    /// then.
+    /// If attempts are waiting for a cool-down to end or the ramp limit to rise, makes sure that a
+    /// timer drains the queue then.
     fn set_timer(self: &Arc<Self>, state: &mut State, now: Instant) {
-        let Some(at) =
-            state.limiter.wakes_at(now).filter(|at| state.timer.is_none_or(|timer| *at < timer))
-        else {
+        let at = state.limiter.wakes_at(now).or_else(|| state.ramp.as_ref()?.wakes_at());
+        let Some(at) = at.filter(|at| state.timer.is_none_or(|timer| *at < timer)) else {
             return;
         };
         state.timer = Some(at);

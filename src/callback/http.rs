@@ -17,7 +17,7 @@
 use std::convert::Infallible;
 use std::fmt::Write as _;
 use std::pin::Pin;
-use std::sync::{Arc, OnceLock};
+use std::sync::Arc;
 use std::task::{Context, Poll};
 use std::time::{Duration, SystemTime};
 
@@ -27,10 +27,10 @@ use boomerang_base::metric_types::LatenessTimer;
 use boomerang_schema::sealing::Keyring;
 use boomerang_task::workflow::VALUE_BYTES_MAX;
 use boomerang_task::{
-    CallbackOptions, Delivery, FailedResponse, Failure, FailureClass, Headers, HttpMethod, Secret,
+    CallbackOptions, Delivery, FailedResponse, Failure, FailureClass, Headers, HttpMethod,
+    NamespaceId, Secret,
 };
 use bytes::Bytes;
-use futures::future::BoxFuture;
 use hmac::{Hmac, KeyInit, Mac};
 use http_body_util::{BodyExt, Full};
 use hyper::body::{Body, Frame, Incoming, SizeHint};
@@ -39,20 +39,16 @@ use hyper::header::{
     LOCATION, RETRY_AFTER, USER_AGENT,
 };
 use hyper::{Method, Request, Response, StatusCode, Uri};
-use hyper_rustls::{HttpsConnector, HttpsConnectorBuilder, MaybeHttpsStream};
-use hyper_util::client::legacy;
-use hyper_util::rt::{TokioExecutor, TokioIo, TokioTimer};
 use percent_encoding::percent_decode_str;
 use sha2::Sha256;
-use tokio::time::{Instant, timeout, timeout_at};
-use tonic::codegen::Service;
+use tokio::time::{Instant, timeout_at};
 use url::Url;
 
-use crate::connect::{ConnectTimeout, Connector, ConnectorError};
+use crate::connect::Connector;
 use crate::failures::SendError;
-use crate::socket::Socket;
+use crate::pool::{Pool, RequestError};
 use crate::trust::TrustStore;
-use crate::{AttemptResult, CallbackSettings, KEEP_ALIVE, USER_AGENT_TEXT, envelope, failures};
+use crate::{AttemptResult, CallbackSettings, USER_AGENT_TEXT, envelope, failures};
 
 const REDIRECTS_MAX: usize = 5;
 /// Size and time limits for reading a response body.
@@ -61,14 +57,9 @@ const BODY_TIMEOUT: Duration = Duration::from_millis(250);
 /// Shorter header values are not redacted from responses. They are unlikely to be credentials, and
 /// likely to match unrelated text.
 const REDACTED_BYTES_MIN: usize = 8;
-/// HTTP/2 flow control windows, which limit the unread data that a receiver can send.
-const STREAM_WINDOW_BYTES: u32 = 64 * 1024;
-const CONNECTION_WINDOW_BYTES: u32 = 1024 * 1024;
-
-type Client = legacy::Client<TimeoutConnector, TimedBody>;
 
 /// A request body that records the attempt's lateness when the request is written to a connection.
-struct TimedBody {
+pub struct TimedBody {
     body: Full<Bytes>,
     lateness: LatenessTimer,
 }
@@ -95,25 +86,9 @@ impl Body for TimedBody {
     }
 }
 
-/// The HTTP transport and its connection pools.
 pub struct HttpTransport {
-    settings: CallbackSettings,
-    connector: Connector,
     keyring: Arc<Keyring>,
-    trust: TrustStore,
-    pooled: Clients,
-    /// Used while sockets are scarce. These clients close each connection after use.
-    unpooled: Clients,
-}
-
-/// One lazily created client per protocol variant.
-#[derive(Default)]
-struct Clients {
-    plain: OnceLock<Client>,
-    /// Cleartext HTTP/2 with prior knowledge.
-    plain_http2: OnceLock<Client>,
-    /// Negotiates the HTTP version through ALPN.
-    tls: OnceLock<Client>,
+    pool: Pool,
 }
 
 impl HttpTransport {
@@ -123,19 +98,18 @@ impl HttpTransport {
         keyring: Arc<Keyring>,
         trust: TrustStore,
     ) -> Self {
-        Self {
-            settings,
-            connector,
-            keyring,
-            trust,
-            pooled: Clients::default(),
-            unpooled: Clients::default(),
-        }
+        Self { keyring, pool: Pool::new(settings, connector, trust) }
+    }
+
+    /// Closes the connections that have reached the idle timeout.
+    pub fn close_expired(&self) {
+        self.pool.close_expired();
     }
 
     /// If `output` is given, it receives the full body of a successful response.
     pub async fn deliver(
         &self,
+        namespace: NamespaceId,
         delivery: &Delivery,
         time_limit: Duration,
         lateness: &LatenessTimer,
@@ -161,7 +135,6 @@ impl HttpTransport {
         let deadline = Instant::now() + time_limit;
         for redirects in 0..=REDIRECTS_MAX {
             let target = redacted_url(url.as_str());
-            let client = self.client(&url, callback.options.http2);
             let build_request = || {
                 let mut request = request(method, &url, &headers, &body, lateness)?;
                 if is_same_origin {
@@ -169,20 +142,23 @@ impl HttpTransport {
                 }
                 Ok::<_, Failure>(request)
             };
+            let send = |request| self.pool.send(namespace, callback.options.http2, request);
             let exchange = async {
-                let first_result = client.request(build_request()?).await;
+                let first_result = send(build_request()?).await;
                 match first_result {
                     // Safe to resend: the receiver reported that it did not process the request.
-                    Err(error) if was_not_processed(&error) => {
-                        Ok(client.request(build_request()?).await)
+                    Err(RequestError::Http(error)) if was_not_processed(&error) => {
+                        Ok(send(build_request()?).await)
                     }
                     first_result => Ok(first_result),
                 }
             };
             let exchange: Result<Result<_, Failure>, _> = timeout_at(deadline, exchange).await;
             let result = exchange.map_err(|_| failures::response_timeout(target, time_limit))??;
-            let response = result.map_err(|error| match redirects {
-                0 if error.is_connect() => failures::connect_error(target, &error),
+            let (response, _lease) = result.map_err(|error| match &error {
+                RequestError::Connect(error) if redirects == 0 => {
+                    failures::connect_error(target, &**error)
+                }
                 // After a redirect, a receiver has already seen the attempt.
                 _ => SendError::Other(request_failure(target, &error)),
             })?;
@@ -243,69 +219,6 @@ impl HttpTransport {
         let secrets: Result<Vec<Secret>, Failure> = options.signing_secrets().map(open).collect();
         Ok((secrets?, headers))
     }
-
-    fn client(&self, url: &Url, http2: bool) -> &Client {
-        let (clients, idle_max) = match self.connector.is_pooling_disabled() {
-            true => (&self.unpooled, 0),
-            false => (&self.pooled, self.settings.connections_max),
-        };
-        if url.scheme() == "https" {
-            clients.tls.get_or_init(|| self.build(&self.trust, false, idle_max))
-        } else if http2 {
-            clients.plain_http2.get_or_init(|| self.build(&TrustStore::empty(), true, idle_max))
-        } else {
-            clients.plain.get_or_init(|| self.build(&TrustStore::empty(), false, idle_max))
-        }
-    }
-
-    /// `idle_max` is the maximum number of idle connections per receiver.
-    fn build(&self, trust: &TrustStore, http2: bool, idle_max: usize) -> Client {
-        let settings = &self.settings;
-        // Offer both HTTP versions through ALPN and let the receiver choose.
-        let connector = HttpsConnectorBuilder::new()
-            .with_tls_config(trust.client_config())
-            .https_or_http()
-            .enable_all_versions()
-            .wrap_connector(self.connector.clone());
-        legacy::Client::builder(TokioExecutor::new())
-            .timer(TokioTimer::new())
-            .pool_timer(TokioTimer::new())
-            .pool_idle_timeout(settings.idle_timeout)
-            .pool_max_idle_per_host(idle_max)
-            .http2_only(http2)
-            .http2_initial_stream_window_size(STREAM_WINDOW_BYTES)
-            .http2_initial_connection_window_size(CONNECTION_WINDOW_BYTES)
-            // All requests share one HTTP/2 connection, so a dead one must be detected quickly.
-            .http2_keep_alive_interval(KEEP_ALIVE)
-            .http2_keep_alive_timeout(KEEP_ALIVE)
-            .build(TimeoutConnector { connector, time_limit: settings.connect_timeout })
-    }
-}
-
-/// Applies a timeout to connection setup, including the TLS handshake.
-#[derive(Clone)]
-struct TimeoutConnector {
-    connector: HttpsConnector<Connector>,
-    time_limit: Duration,
-}
-
-impl Service<Uri> for TimeoutConnector {
-    type Response = MaybeHttpsStream<TokioIo<Socket>>;
-    type Error = ConnectorError;
-    type Future = BoxFuture<'static, Result<Self::Response, ConnectorError>>;
-
-    fn poll_ready(&mut self, context: &mut Context<'_>) -> Poll<Result<(), ConnectorError>> {
-        self.connector.poll_ready(context)
-    }
-
-    fn call(&mut self, uri: Uri) -> Self::Future {
-        let (connecting, time_limit) = (self.connector.call(uri), self.time_limit);
-        Box::pin(async move {
-            timeout(time_limit, connecting)
-                .await
-                .unwrap_or_else(|_| Err(ConnectTimeout(time_limit).into()))
-        })
-    }
 }
 
 fn request(
@@ -355,15 +268,14 @@ fn credentials(url: &Url) -> Option<HeaderValue> {
     Some(value)
 }
 
-fn request_failure(target: &str, error: &legacy::Error) -> Failure {
-    if error.is_connect() {
-        return failures::cannot_connect(target, error);
+fn request_failure(target: &str, error: &RequestError) -> Failure {
+    match error {
+        RequestError::Connect(error) => failures::cannot_connect(target, &**error),
+        RequestError::Http(error) if error.is_parse() => {
+            Failure::new(FailureClass::BadResponse, format!("{target}: the response is not HTTP"))
+        }
+        RequestError::Http(error) => failures::connection_lost(target, error),
     }
-    if is_parse_error(error) {
-        let text = format!("{target}: the response is not HTTP");
-        return Failure::new(FailureClass::BadResponse, text);
-    }
-    failures::connection_lost(target, error)
 }
 
 /// Strips the credentials, query and fragment from a URL, for use in messages.
@@ -381,7 +293,7 @@ fn redacted_url(url: &str) -> &str {
 
 /// Whether an HTTP/2 receiver guaranteed that it did not process the request, through
 /// `REFUSED_STREAM` or a graceful `GOAWAY`.
-fn was_not_processed(error: &legacy::Error) -> bool {
+fn was_not_processed(error: &hyper::Error) -> bool {
     let mut next: Option<&(dyn std::error::Error + 'static)> = Some(error);
     while let Some(error) = next {
         if let Some(error) = error.downcast_ref::<h2::Error>() {
@@ -390,17 +302,6 @@ fn was_not_processed(error: &legacy::Error) -> bool {
             let is_graceful_shutdown =
                 error.is_go_away() && error.reason() == Some(h2::Reason::NO_ERROR);
             return error.is_remote() && (is_stream_refused || is_graceful_shutdown);
-        }
-        next = error.source();
-    }
-    false
-}
-
-fn is_parse_error(error: &legacy::Error) -> bool {
-    let mut next: Option<&(dyn std::error::Error + 'static)> = Some(error);
-    while let Some(error) = next {
-        if error.downcast_ref::<hyper::Error>().is_some_and(hyper::Error::is_parse) {
-            return true;
         }
         next = error.source();
     }

@@ -27,6 +27,8 @@ mod grpc;
 pub mod guard;
 mod http;
 mod limiter;
+mod pool;
+mod ramp;
 pub mod relay;
 mod socket;
 mod tcp;
@@ -99,7 +101,7 @@ pub struct CallbackSettings {
     pub connect_timeout: Duration,
     /// Maximum time from request to response. A callback can override it.
     pub response_timeout: Duration,
-    /// Per destination: maximum open connections for TCP, maximum idle connections for HTTP.
+    /// Maximum open connections per TCP destination.
     pub connections_max: usize,
     /// Maximum requests in flight on one TCP connection, if the receiver echoes request IDs.
     pub pipeline_max: usize,
@@ -602,7 +604,7 @@ impl SocketTransport {
             // attempt.
             Protocol::Grpc => Box::pin(self.grpc.deliver(delivery, time_limit, lateness)).await,
             Protocol::Http => {
-                Box::pin(self.http.deliver(delivery, time_limit, lateness, output)).await
+                Box::pin(self.http.deliver(namespace, delivery, time_limit, lateness, output)).await
             }
             Protocol::Udp => Box::pin(self.udp.deliver(delivery, time_limit, lateness))
                 .await
@@ -657,8 +659,11 @@ impl SocketTransport {
         destination
     }
 
+    /// `idle_for` does not apply to HTTP connections, which are closed one at a time when a socket
+    /// is needed.
     fn close_idle(&self, idle_for: Duration) {
         self.resolver.evict_expired();
+        self.http.close_expired();
         self.grpc.close_idle(idle_for);
         self.broker.close_idle(idle_for);
         self.tcp.lock().retain(|_, destinations| {

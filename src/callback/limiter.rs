@@ -247,7 +247,6 @@ impl DestinationLimiter {
         self.in_flight == 0 && self.wait_queue.is_empty() && self.failed_batches.is_empty()
     }
 
-    #[cfg(test)]
     pub fn in_flight(&self) -> usize {
         self.in_flight
     }

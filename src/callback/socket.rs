@@ -2,12 +2,13 @@
 //!
 //! Clients decide how many receivers are called at once, so callback sockets could use up the file
 //! descriptors that the store also needs. Each socket therefore holds a permit while it is open.
-//! Idle connections are pooled only while enough permits remain for every attempt that could still
-//! be admitted.
+//! If no permit is free, the least recently used idle HTTP connection is closed. Other idle
+//! connections are pooled only while enough permits remain for every attempt that could still be
+//! admitted.
 
 use std::io;
 use std::os::fd::{AsFd, BorrowedFd};
-use std::pin::Pin;
+use std::pin::{Pin, pin};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::task::{Context, Poll};
@@ -20,6 +21,11 @@ use tokio::net::tcp::{OwnedReadHalf, OwnedWriteHalf};
 use tokio::sync::{Notify, OwnedSemaphorePermit, Semaphore};
 use tokio::time::timeout;
 
+use crate::pool::IdleConnections;
+
+/// How long a caller waits for a permit before it closes another idle HTTP connection.
+const RECLAIM_INTERVAL: Duration = Duration::from_millis(100);
+
 /// Issues socket permits. Cheap to clone.
 #[derive(Clone)]
 pub struct SocketLimiter {
@@ -31,6 +37,7 @@ pub struct SocketLimiter {
     in_flight_max: usize,
     /// Wakes [`Self::wait_for_pressure`].
     pressure: Arc<Notify>,
+    pub idle_http: Arc<IdleConnections>,
 }
 
 /// Held until the socket is closed.
@@ -51,6 +58,7 @@ impl SocketLimiter {
             in_flight,
             in_flight_max,
             pressure: Arc::default(),
+            idle_http: Arc::default(),
         }
     }
 
@@ -59,9 +67,21 @@ impl SocketLimiter {
         if self.is_under_pressure() {
             self.pressure.notify_one();
         }
-        let permit = timeout(time_limit, self.free.clone().acquire_owned())
-            .await
-            .map_err(|_| SocketsExhausted(self.max))?;
+        if let Ok(permit) = self.free.clone().try_acquire_owned() {
+            return Ok(Arc::new(permit));
+        }
+        let reclaim = async {
+            let mut acquire = pin!(self.free.clone().acquire_owned());
+            loop {
+                // One call may not be enough: no connection may be idle yet, or an earlier caller
+                // may get the permit.
+                self.idle_http.close_oldest();
+                if let Ok(permit) = timeout(RECLAIM_INTERVAL, acquire.as_mut()).await {
+                    return permit;
+                }
+            }
+        };
+        let permit = timeout(time_limit, reclaim).await.map_err(|_| SocketsExhausted(self.max))?;
         Ok(Arc::new(permit.expect("the semaphore is never closed")))
     }
 

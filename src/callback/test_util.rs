@@ -81,20 +81,26 @@ impl axum::serve::Listener for TlsListener {
     }
 }
 
-/// Serves HTTPS with a self-signed certificate. Returns the port and the root to trust.
-pub async fn serve_tls(router: Router, alpn_protocols: &[&[u8]]) -> (u16, RootCertStore) {
-    let generated = rcgen::generate_simple_self_signed(["localhost".to_owned()]).unwrap();
+/// A server configuration with a self-signed certificate for `host`, and the root to trust.
+pub fn self_signed_config(host: &str) -> (rustls::ServerConfig, RootCertStore) {
+    let generated = rcgen::generate_simple_self_signed([host.to_owned()]).unwrap();
     let key =
         rustls::pki_types::PrivateKeyDer::try_from(generated.signing_key.serialize_der()).unwrap();
     let mut roots = RootCertStore::empty();
     roots.add(generated.cert.der().clone()).unwrap();
     let provider = Arc::new(rustls::crypto::ring::default_provider());
-    let mut config = rustls::ServerConfig::builder_with_provider(provider)
+    let config = rustls::ServerConfig::builder_with_provider(provider)
         .with_safe_default_protocol_versions()
         .unwrap()
         .with_no_client_auth()
         .with_single_cert(vec![generated.cert.der().clone()], key)
         .unwrap();
+    (config, roots)
+}
+
+/// Serves HTTPS with a self-signed certificate. Returns the port and the root to trust.
+pub async fn serve_tls(router: Router, alpn_protocols: &[&[u8]]) -> (u16, RootCertStore) {
+    let (mut config, roots) = self_signed_config("localhost");
     config.alpn_protocols = alpn_protocols.iter().map(|protocol| protocol.to_vec()).collect();
     let inner = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let port = inner.local_addr().unwrap().port();

@@ -1,0 +1,132 @@
+//! Tests of HTTP connection reuse.
+
+use std::sync::atomic::Ordering;
+
+use axum::Router;
+use futures::future::try_join_all;
+use rustls::HandshakeKind;
+use rustls::pki_types::ServerName;
+use tokio::io::{AsyncReadExt, AsyncWriteExt};
+use tokio::net::TcpStream;
+use tokio::sync::Barrier;
+use tokio_rustls::{TlsAcceptor, TlsConnector};
+
+use super::*;
+use crate::test_util::{self_signed_config, serve_tls};
+
+/// Responds once `concurrency` requests have arrived.
+fn router(concurrency: usize) -> Router {
+    let barrier = Arc::new(Barrier::new(concurrency));
+    Router::new().fallback(move || {
+        let barrier = barrier.clone();
+        async move {
+            barrier.wait().await;
+            "thank you"
+        }
+    })
+}
+
+/// Forwards connections to `port`. Returns its own port and the number of connections so far.
+async fn counting_proxy(port: u16) -> (u16, Arc<AtomicUsize>) {
+    let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+    let (own_port, count) = (listener.local_addr().unwrap().port(), Arc::<AtomicUsize>::default());
+    let connections = count.clone();
+    tokio::spawn(async move {
+        while let Ok((mut client, _)) = listener.accept().await {
+            connections.fetch_add(1, Ordering::Relaxed);
+            let mut server = TcpStream::connect(("127.0.0.1", port)).await.unwrap();
+            tokio::spawn(async move {
+                let _ = tokio::io::copy_bidirectional(&mut client, &mut server).await;
+            });
+        }
+    });
+    (own_port, count)
+}
+
+async fn counting_receiver(concurrency: usize) -> (Callback, Arc<AtomicUsize>) {
+    let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+    let (port, connections) = counting_proxy(listener.local_addr().unwrap().port()).await;
+    tokio::spawn(async move { axum::serve(listener, router(concurrency)).await });
+    (callback(&format!("http://127.0.0.1:{port}/")), connections)
+}
+
+async fn deliver_concurrently(callbacks: &Callbacks, target: &Callback, count: usize) {
+    try_join_all((0..count).map(|_| deliver_once(callbacks, target))).await.unwrap();
+}
+
+#[tokio::test]
+async fn every_connection_of_a_burst_is_reused() {
+    const CONCURRENCY: usize = 80;
+    let callbacks = loopback_callbacks(settings());
+    let (target, connections) = counting_receiver(CONCURRENCY).await;
+    for _ in 0..3 {
+        deliver_concurrently(&callbacks, &target, CONCURRENCY).await;
+    }
+    assert_eq!(connections.load(Ordering::Relaxed), CONCURRENCY);
+}
+
+#[tokio::test(start_paused = true)]
+async fn least_recently_used_connection_is_closed_for_a_new_one() {
+    boomerang_testkit::step_paused_clock();
+    let callbacks = loopback_callbacks(CallbackSettings { sockets_max: 3, ..settings() });
+    let mut receivers = Vec::new();
+    for _ in 0..4 {
+        receivers.push(counting_receiver(1).await);
+    }
+    for index in [0, 1, 2, 0, 3, 0, 2, 3, 1] {
+        deliver_once(&callbacks, &receivers[index].0).await.unwrap();
+    }
+    let counts: Vec<usize> =
+        receivers.iter().map(|(_, connections)| connections.load(Ordering::Relaxed)).collect();
+    assert_eq!(counts, [1, 2, 1, 1]);
+}
+
+#[tokio::test(start_paused = true)]
+async fn connection_is_not_reused_after_idle_timeout_or_by_another_namespace() {
+    let idle_timeout = Duration::from_millis(300);
+    boomerang_testkit::step_paused_clock();
+    let callbacks = loopback_callbacks(CallbackSettings { idle_timeout, ..settings() });
+    let (target, connections) = counting_receiver(1).await;
+    deliver_once(&callbacks, &target).await.unwrap();
+    attempt_as(&callbacks, other_namespace_attempt(), delivery(target.clone(), 1)).await.unwrap();
+    assert_eq!(connections.load(Ordering::Relaxed), 2);
+    tokio::time::sleep(idle_timeout).await;
+    deliver_once(&callbacks, &target).await.unwrap();
+    assert_eq!(connections.load(Ordering::Relaxed), 3);
+}
+
+#[tokio::test(start_paused = true)]
+async fn first_burst_over_https_needs_one_http2_connection() {
+    boomerang_testkit::step_paused_clock();
+    for (protocol, expected) in [("h2", 1), ("http/1.1", 10)] {
+        let (port, roots) = serve_tls(router(10), &[protocol.as_bytes()]).await;
+        let (port, connections) = counting_proxy(port).await;
+        let callbacks = callbacks_with_trust(settings(), TrustStore::from_roots(roots));
+        let target = callback(&format!("https://localhost:{port}/"));
+        for _ in 0..2 {
+            deliver_concurrently(&callbacks, &target, 10).await;
+        }
+        assert_eq!(connections.load(Ordering::Relaxed), expected, "{protocol}");
+    }
+}
+
+#[tokio::test]
+async fn tls_sessions_of_many_hosts_are_resumed() {
+    let (config, roots) = self_signed_config("*.hooks.test");
+    let acceptor = TlsAcceptor::from(Arc::new(config));
+    let connector = TlsConnector::from(Arc::new(TrustStore::from_roots(roots).webhook_config()));
+    for expected in [HandshakeKind::Full, HandshakeKind::Resumed] {
+        // More hosts than rustls remembers by default.
+        for number in 0..50 {
+            let host = ServerName::try_from(format!("host{number}.hooks.test")).unwrap();
+            let (client, server) = tokio::io::duplex(64 * 1024);
+            let (mut client, mut server) =
+                tokio::try_join!(connector.connect(host, client), acceptor.accept(server)).unwrap();
+            // The client receives its tickets before this byte.
+            server.write_u8(0).await.unwrap();
+            server.flush().await.unwrap();
+            client.read_u8().await.unwrap();
+            assert_eq!(client.get_ref().1.handshake_kind(), Some(expected), "host {number}");
+        }
+    }
+}
