@@ -41,6 +41,9 @@ use serde::de::DeserializeOwned;
 use crate::error::StoreError;
 use crate::format::Format;
 
+/// Bytes preallocated for a value of unknown size.
+pub(crate) const DEFAULT_CAPACITY: usize = 64;
+
 /// A top-level value that is stored, replicated or sent to another node.
 pub trait Stored: Serialize + DeserializeOwned {
     /// Describes the value in error messages.
@@ -101,7 +104,7 @@ pub fn read_fields<T: DeserializeOwned>(fields: &[u8]) -> Result<T, String> {
 
 /// Encodes `value` in `format`, with a leading format byte. Panics unless [`can_encode`] is true.
 pub fn encode<T: Stored>(format: Format, value: &T) -> Vec<u8> {
-    encode_sized(format, value, 64)
+    encode_sized(format, value, DEFAULT_CAPACITY)
 }
 
 /// Like [`encode`], but preallocates `bytes` for a value whose approximate size is known.

@@ -158,7 +158,13 @@ impl<'a> Overlay<'a> {
     }
 
     pub fn put<T: Stored>(&mut self, key: Key, value: &T) {
-        let previous = self.writes.insert(key, Write::Put(codec::encode(self.format, value)));
+        self.put_sized(key, value, codec::DEFAULT_CAPACITY);
+    }
+
+    /// Like [`Overlay::put`]. `bytes` is the approximate encoded size.
+    pub fn put_sized<T: Stored>(&mut self, key: Key, value: &T, bytes: usize) {
+        let value = codec::encode_sized(self.format, value, bytes);
+        let previous = self.writes.insert(key, Write::Put(value));
         debug_assert!(
             !matches!(
                 previous,

@@ -25,7 +25,7 @@ fn tags(task: &TaskRow) -> Option<&Tags> {
 /// The task's labels in their indexed form, `key=value`.
 fn labels(task: &TaskRow) -> Vec<String> {
     let labels = tags(task).into_iter().flat_map(Tags::labels);
-    labels.map(|(key, value)| format!("{key}={value}")).collect()
+    labels.map(|(key, value)| [key.as_str(), value.as_str()].join("=")).collect()
 }
 
 /// A task's row keys in the indexes of task names, schedule names and task keys.

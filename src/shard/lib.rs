@@ -111,8 +111,10 @@ pub use slots::{
 pub use trigger::past_occurrences;
 use usage::Usage;
 
-/// Approximate size of a task row, excluding the payload and the client name.
+/// Approximate size of a task row, excluding its fields of variable size.
 const TASK_ROW_BYTES: usize = 64;
+/// Approximate size of a policy row, excluding [`Policy::bytes`].
+const POLICY_ROW_BYTES: usize = 48;
 const DUE_INDEX_ROW_BYTES: usize = 8;
 /// Rows written by a plain registration: the task, its entry in the shard's due-time index, and its
 /// entry in the client's due-time index.
@@ -449,7 +451,11 @@ impl Shard<'_, '_> {
     fn put_task(&mut self, id: TaskId, task: &TaskRow) -> Result<(), StoreError> {
         let payload_bytes =
             if let Payload::Inline(payload) = &task.payload { payload.len() } else { 0 };
-        let bytes = TASK_ROW_BYTES + payload_bytes + task.client.as_str().len();
+        let bytes = TASK_ROW_BYTES
+            + payload_bytes
+            + task.client.as_str().len()
+            + task.tags.as_ref().map_or(0, Tags::bytes)
+            + task.headers.as_ref().map_or(0, |headers| headers.bytes());
         self.rows.put_once(Key::task(self.group, id), task, bytes);
         for key in labels::tag_keys(self.group, id, task) {
             self.rows.put_once(key, &(), 1);
@@ -575,14 +581,17 @@ impl Shard<'_, '_> {
                 .find(|(pending, _)| *pending == id)
                 .map(|(_, policy)| policy.clone())
         };
-        let policy = stored.map(|row| row.policy).or_else(pending);
-        policy.ok_or_else(|| {
-            StoreError::corrupt("a policy", "a task refers to it, but it is missing")
-        })
+        stored.map(|row| row.policy).or_else(pending).ok_or_else(missing_policy)
     }
 
+    /// Consumes the batch's policies. There can be one per request, if each task has its own URL.
     fn store_policy_changes(&mut self) -> Result<(), StoreError> {
-        for (id, change) in std::mem::take(&mut self.policy_changes) {
+        let changes = std::mem::take(&mut self.policy_changes);
+        if changes.len() > 1 {
+            self.rows.prefetch(changes.keys().map(|id| Key::policy(self.group, *id)).collect())?;
+        }
+        let mut pending = BTreeMap::from_iter(std::mem::take(&mut self.policies));
+        for (id, change) in changes {
             let key = Key::policy(self.group, id);
             let existing: Option<PolicyRow> = self.rows.get(&key)?;
             let before = existing.as_ref().map_or(0, |row| row.tasks);
@@ -593,11 +602,17 @@ impl Shard<'_, '_> {
                 self.rows.delete(key);
                 continue;
             }
-            let policy = existing.map_or_else(|| self.policy(id), |row| Ok(row.policy))?;
-            self.rows.put(key, &PolicyRow { policy, tasks });
+            let policy = existing.map(|row| row.policy).or_else(|| pending.remove(&id));
+            let policy = policy.ok_or_else(missing_policy)?;
+            let bytes = POLICY_ROW_BYTES + policy.bytes();
+            self.rows.put_sized(key, &PolicyRow { policy, tasks }, bytes);
         }
         Ok(())
     }
+}
+
+fn missing_policy() -> StoreError {
+    StoreError::corrupt("a policy", "a task refers to it, but it is missing")
 }
 
 /// The initial cursor of a task.

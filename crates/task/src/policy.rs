@@ -4,7 +4,7 @@
 //! to that hash. A task therefore keeps its settings after the session that registered it ends, and
 //! a million tasks can share one copy.
 
-use std::fmt;
+use std::fmt::{self, Write as _};
 use std::str::FromStr;
 
 use base64::Engine as _;
@@ -663,7 +663,10 @@ impl Policy {
         // Hash a dedicated representation, so that IDs survive changes to the storage encoding.
         let mut hash = Sha256::new();
         let retry = &self.retry;
-        hash.update(format!(
+        // Preallocated, because a task with its own URL needs this hash three times.
+        let mut text = String::with_capacity(self.bytes() + 128);
+        let _ = write!(
+            text,
             "{}\0{}\0{}\0{:?}\0{}\0{}\0{}",
             self.callback.protocol,
             self.callback.endpoint,
@@ -672,7 +675,8 @@ impl Policy {
             retry.interval_ms,
             retry.interval_max_ms,
             self.dead_letter.as_deref().unwrap_or(""),
-        ));
+        );
+        hash.update(text.as_bytes());
         hash.update([0, retry.jitter_percent]);
         let CallbackOptions {
             secret,
@@ -687,10 +691,13 @@ impl Policy {
             // A task's policy only refers to a broker's destination by name.
             broker: _,
         } = &self.callback.options;
-        hash.update(format!(
+        text.clear();
+        let _ = write!(
+            text,
             "\0{}\0{timeout_ms:?}\0{acknowledge}{http2}{follow_redirects}",
             secret.as_ref().map_or("", Secret::expose)
-        ));
+        );
+        hash.update(text.as_bytes());
         // These fields end with a zero byte and those above do not, so no secret can imitate them.
         let mut add = |parts: [&str; 3]| hash.update(format!("\0{}\0", parts.join("\0")));
         if let Some(method) = method {

@@ -214,7 +214,7 @@ impl TaskRoute {
 ///
 /// `route` selects the shard, unless the task is a schedule or has a key or an idempotency key.
 /// `reservation` is the quota reserved for the client. `task` is borrowed because moving such a
-/// large struct for each item of a batch is slow. Its payload and labels are moved out.
+/// large struct for each item of a batch is slow. Some of its fields are moved out.
 pub(crate) async fn register(
     service: &Arc<TaskService>,
     session: &Session,
@@ -610,17 +610,17 @@ fn with_default_retry(
     Ok(policy)
 }
 
-/// Hashes the task's request fields and its policy.
-fn definition_hash(task: &Task, tags: &Tags, policy: PolicyId) -> [u8; 16] {
+/// Hashes the task's request fields and its policy. Clears the fields that are not hashed.
+fn definition_hash(task: &mut Task, tags: &Tags, policy: PolicyId) -> [u8; 16] {
     // Exclude the trace context, which differs on each request. The policy is represented by its
     // ID. The labels are hashed separately, because a protobuf map has no defined order.
-    let headers = task
+    task.headers = task
         .headers
-        .clone()
+        .take()
         .map(|headers| Headers { traceparent: String::new(), ..headers })
         .filter(|headers| *headers != Headers::default());
-    let normalized = Task { headers, callback: None, retry: None, dlq: None, ..task.clone() };
-    let mut hash = Sha256::new().chain_update(policy.0).chain_update(normalized.encode_to_vec());
+    (task.callback, task.retry, task.dlq) = (None, None, None);
+    let mut hash = Sha256::new().chain_update(policy.0).chain_update(task.encode_to_vec());
     for text in tags.labels().iter().flat_map(|(key, value)| [key, value]) {
         hash.update((text.len() as u64).to_be_bytes());
         hash.update(text);

@@ -131,11 +131,16 @@ pub fn decode_payload(
         (Some(_), Some(_)) => {
             Err(Invalid::new("payload, payload_base64: only one of them can be given"))
         }
-        (Some(value), None) => match serde_json::from_str::<String>(value.get()) {
-            Ok(text) if !content_type.is_some_and(is_json) => Ok((text.into(), TEXT)),
+        (Some(value), None) => {
+            if value.get().starts_with('"')
+                && !content_type.is_some_and(is_json)
+                && let Ok(text) = serde_json::from_str::<String>(value.get())
+            {
+                return Ok((text.into(), TEXT));
+            }
             // Keep the JSON verbatim, to preserve large numbers and signatures.
-            _ => Ok((String::from(Box::<str>::from(value)).into(), JSON)),
-        },
+            Ok((String::from(Box::<str>::from(value)).into(), JSON))
+        }
         (None, Some(text)) => {
             let bytes = BASE64
                 .decode(text)
