@@ -9,8 +9,8 @@
 #             to one fast host and to 2,000 hosts that take 200 ms, over HTTP/1.1, HTTP/1.1 with TLS
 #             and HTTP/2 with TLS. Four minutes. The results depend on `ulimit -Hn`.
 #
-# Each measurement uses a fresh node. Ratios come from pairs of measurements, whose order alternates.
-# Prints one JSON object per workload, with medians.
+# Each measurement uses a fresh node. Ratios come from pairs of measurements, whose order
+# alternates. Prints one JSON object per workload, with medians.
 #
 # Needs wrk, Node.js, openssl, the release build (`make bench-build`) and an idle machine. BIN
 # overrides the directory of the binaries. RUNS (default 3) is the number of pairs or runs, and

@@ -3,8 +3,8 @@
 // response. Each host is a loopback address.
 //
 // Arguments: the node's HTTP address, an API key, the protocol (http, https or h2), the number of
-// hosts, their response time in milliseconds, the number of tasks, and the directory with N.pem, the
-// key and certificate for 127.1.N.*.
+// hosts, their response time in milliseconds, the number of tasks, and the directory with N.pem,
+// the key and certificate for 127.1.N.*.
 
 import { once } from "node:events";
 import { readFileSync } from "node:fs";
