@@ -185,12 +185,14 @@ async fn removing_client_cancels_its_tasks_on_all_nodes() {
     put_client(&admin, "orders", &["producer"]).await;
     let orders = login(&cluster.nodes[0], "orders", None).await.unwrap();
     let registered = orders.register_batch(vec![task_due_in_an_hour(); TASKS]).await.unwrap();
-    // A batch without idempotency keys goes to one shard. Single registrations are spread over
-    // the shards of all nodes.
+    // A batch without idempotency keys goes to one shard. Keys spread the other tasks over the
+    // shards of all nodes.
     let mut task_ids: Vec<_> =
         registered.into_iter().map(|result| result.unwrap().task_id).collect();
-    for _ in 0..20 {
-        task_ids.push(orders.register(task_due_in_an_hour()).await.unwrap().task_id);
+    for n in 0..20 {
+        let dedup = Some(boomerang_client::Dedup { key: n.to_string(), ttl_ms: None });
+        let task = Registration { dedup, ..task_due_in_an_hour() };
+        task_ids.push(orders.register(task).await.unwrap().task_id);
     }
     let name: ClientId = "orders".parse().unwrap();
     let removed = admin.deregister_client(&name, TaskDisposition::Cancel).await.unwrap();

@@ -55,12 +55,18 @@ const LEADER_CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
 /// connections but is slow to complete the handshake, and other nodes take over its shards in the
 /// meantime.
 const MAP_POLL_INTERVAL: Duration = Duration::from_millis(200);
-/// Wall-clock time is divided into windows of this length. When free to choose among a node's
-/// shards, all clients pick the same one during a window, so that their registrations share a Raft
-/// log entry. Clock skew only makes this batching less effective.
+/// Wall-clock time is divided into windows of this length. When free to choose a shard, all clients
+/// pick the same few during a window, so that their registrations share Raft log entries. Clock
+/// skew only makes this batching less effective.
 const BATCH_WINDOW_MS: u128 = 50;
+/// A window uses one shard per this many nodes. A shard normally has three replicas, so one shard
+/// keeps three nodes busy.
+const NODES_PER_WINDOW_SHARD: usize = 3;
+/// A client uses one more shard per this many requests in flight, up to one shard per node. It then
+/// has enough registrations for several large log entries, which commit in parallel.
+const REQUESTS_PER_WINDOW_SHARD: usize = 100;
 /// A request with at least this many tasks fills a log entry by itself, so it gains nothing from
-/// [`BATCH_WINDOW_MS`] and goes to a random one of the node's shards.
+/// [`BATCH_WINDOW_MS`]. Such requests go to the shards round-robin.
 const LARGE_BATCH_TASKS: usize = 256;
 /// After this many expired sessions for one request, the caller gets the error.
 const EXPIRED_SESSIONS_MAX: usize = 3;
@@ -181,6 +187,42 @@ impl ShardMap {
         })
     }
 
+    /// The slot for a request with `tasks` registrations that may go to any shard. `window` is the
+    /// number of the current [`BATCH_WINDOW_MS`] window. `counter` increases with each request, and
+    /// `in_flight` is the number of requests that the client has in flight.
+    ///
+    /// A shard without a known leader is picked only if no shard has one.
+    fn pick_slot(
+        &self,
+        tasks: usize,
+        window: u64,
+        counter: usize,
+        in_flight: usize,
+    ) -> Option<Slot> {
+        // A new shard may have no slots yet.
+        let slots = |needs_leader: bool| {
+            let shards = self.shards.iter().zip(&self.first_slots);
+            shards
+                .filter(move |(leader, _)| !needs_leader || !leader.address.is_empty())
+                .filter_map(|(_, slot)| *slot)
+        };
+        let position = if tasks < LARGE_BATCH_TASKS {
+            let nodes = self.addresses.len().max(1);
+            let shards =
+                nodes.div_ceil(NODES_PER_WINDOW_SHARD) + in_flight / REQUESTS_PER_WINDOW_SHARD;
+            // Hash the window number so that a client that registers at regular intervals still
+            // uses all shards.
+            let first = usize::try_from(window.wrapping_mul(0x9e37_79b9_7f4a_7c15) >> 32);
+            first.expect("the value fits in 32 bits").wrapping_add(counter % shards.min(nodes))
+        } else {
+            counter
+        };
+        let pick = |needs_leader| {
+            slots(needs_leader).nth(position.checked_rem(slots(needs_leader).count())?)
+        };
+        pick(true).or_else(|| pick(false))
+    }
+
     /// Records the leader named in a redirect. Returns whether the map changed.
     fn record_leader(&mut self, detail: &Detail) -> bool {
         let Some(leader) = self.shards.get_mut(detail.shard as usize) else { return false };
@@ -292,8 +334,7 @@ impl Router {
             && !routing::is_deduplicated(task)
         {
             let map = self.map(deadline).await?;
-            let counter = self.round_robin.fetch_add(1, Ordering::Relaxed);
-            sequence = self.assign_sequence(&map, map.round_robin_leader(counter), 1);
+            sequence = self.assign_sequence(&map, 1);
             task.origin = sequence.as_ref().map(|(origin, _)| origin.clone());
         }
         let first_attempt = self.send(payload, deadline).await?;
@@ -310,13 +351,12 @@ impl Router {
         })
     }
 
-    /// Assigns sequence numbers to `count` registrations, in one of the shards that `node` leads.
-    /// If `node` is `None`, picks a shard with no known leader, and the registrations wait for its
-    /// election. Returns `None` if registration retries are disabled or no shard qualifies.
+    /// Picks a shard for `count` registrations, and assigns their sequence numbers. If no shard has
+    /// a known leader, the registrations wait for an election. Returns `None` if registration
+    /// retries are disabled.
     fn assign_sequence(
         &self,
         map: &ShardMap,
-        node: Option<&str>,
         count: usize,
     ) -> Option<(proto::Origin, SequenceGuard)> {
         if !self.options.retry_registrations {
@@ -324,19 +364,10 @@ impl Router {
         }
         let window = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default().as_millis()
             / BATCH_WINDOW_MS;
-        let mut led_shards = map.shards_led_by(node.unwrap_or_default());
-        // A new shard may have no slots yet.
-        led_shards.retain(|shard| map.first_slot(*shard).is_some());
-        // Hash the window number so that a client that registers at regular intervals still uses
-        // all shards.
-        let window = match count {
-            ..LARGE_BATCH_TASKS => (window as u64).wrapping_mul(0x9e37_79b9_7f4a_7c15) >> 32,
-            _ => rand::random::<u32>().into(),
-        };
-        let shard = *led_shards.get(
-            usize::try_from(window).expect("the value fits in 32 bits") % led_shards.len().max(1),
-        )?;
-        Some(self.senders.allocate(map.first_slot(shard)?, count))
+        let counter = self.round_robin.fetch_add(1, Ordering::Relaxed);
+        let in_flight = self.options.inflight_max.saturating_sub(self.inflight.available_permits());
+        let slot = map.pick_slot(count, window as u64, counter, in_flight)?;
+        Some(self.senders.allocate(slot, count))
     }
 
     /// Single-node mode: whether the request should be retried with [`Self::retry_single_node`].
@@ -814,8 +845,7 @@ impl Router {
         }
         // Tasks that may go to any shard stay together, so that they share a log entry.
         if !unkeyed.tasks.is_empty() {
-            let node = map.round_robin_leader(self.round_robin.fetch_add(1, Ordering::Relaxed));
-            unkeyed.sequence = self.assign_sequence(&map, node, unkeyed.tasks.len());
+            unkeyed.sequence = self.assign_sequence(&map, unkeyed.tasks.len());
         }
         let parts = parts.into_values().chain([unkeyed]);
         Ok(parts.filter(|part| !part.tasks.is_empty()).collect())
@@ -1092,6 +1122,45 @@ mod tests {
         );
         let picked: Vec<_> = (0..4).map(|counter| map.round_robin_leader(counter)).collect();
         assert_eq!(picked, [Some("h:2"); 4], "a node that leads no shard should never be picked");
+    }
+
+    /// A map of 16 shards, each with the slot of its own number. `leader` gives a shard's node, or
+    /// 0 for none.
+    fn map_of(nodes: u64, leader: impl Fn(u64) -> u64) -> ShardMap {
+        let node = |n| proto::NodeAddress { node_id: n, address: format!("h:{n}") };
+        let message = proto::ShardMapResponse {
+            nodes: (1..=nodes).map(node).collect(),
+            shards: (0..16).map(|shard| shard_leader(leader(shard), 1)).collect(),
+            slots: (0..16).map(|shard| proto::SlotRange { first: shard, shard }).collect(),
+            ..Default::default()
+        };
+        ShardMap::new(message, Instant::now()).unwrap()
+    }
+
+    fn distinct_slots(pick: impl Fn(usize) -> Option<Slot>) -> usize {
+        (0..200).map(|n| pick(n).unwrap()).collect::<std::collections::BTreeSet<_>>().len()
+    }
+
+    #[test]
+    fn concurrent_registrations_share_few_shards() {
+        for (nodes, tasks, in_flight, shards) in
+            [(3, 1, 64, 1), (3, 1, 100, 2), (3, 1, 4_096, 3), (9, 1, 1, 3), (3, 1_000, 1, 16)]
+        {
+            let map = map_of(nodes, |shard| shard % nodes + 1);
+            assert_eq!(
+                distinct_slots(|counter| map.pick_slot(tasks, 7, counter, in_flight)),
+                shards,
+                "{nodes} nodes, {tasks} tasks per request, {in_flight} requests in flight"
+            );
+        }
+    }
+
+    #[test]
+    fn windows_use_every_shard_with_a_leader() {
+        let used = |map: ShardMap| distinct_slots(|window| map.pick_slot(1, window as u64, 0, 1));
+        assert_eq!(used(map_of(4, |shard| shard % 4 + 1)), 16);
+        assert_eq!(used(map_of(3, |shard| shard % 4)), 12, "four shards have no leader");
+        assert_eq!(used(map_of(3, |_| 0)), 16, "without any leader, every shard qualifies");
     }
 
     #[test]
