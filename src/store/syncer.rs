@@ -76,6 +76,8 @@ impl Syncer {
         }
         let was_empty = queue.waiting.is_empty();
         queue.waiting.extend(callbacks);
+        // Unlock first. The woken thread often preempts this one, and would block on the lock.
+        drop(queue);
         // The thread rechecks the queue before sleeping, so only the first callback of a round
         // needs to wake it.
         if was_empty {

@@ -83,13 +83,15 @@ impl Shared {
     fn enqueue(&self, put: impl FnOnce(&mut Queue)) {
         let mut queue = self.lock();
         put(&mut queue);
-        self.wake(&mut queue);
+        self.wake(queue);
     }
 
     /// Wakes the thread if it is idle. If a write is in progress, dropping its [`WritePermit`]
     /// wakes the thread instead.
-    fn wake(&self, queue: &mut Queue) {
+    fn wake(&self, mut queue: MutexGuard<'_, Queue>) {
         if !queue.busy && std::mem::take(&mut queue.idle) {
+            // Unlock first. The woken thread often preempts this one, and would block on the lock.
+            drop(queue);
             self.arrived.notify_one();
         }
     }
@@ -127,7 +129,7 @@ impl Drop for WritePermit<'_> {
         let mut queue = self.0.lock();
         queue.busy = false;
         if !queue.is_empty() || queue.stopping || queue.closed.is_some() {
-            self.0.wake(&mut queue);
+            self.0.wake(queue);
         }
     }
 }
@@ -286,7 +288,7 @@ impl Writer {
             self.syncer.after_sync(vec![ignore_result]);
         } else if queue.closed.is_none() {
             queue.callbacks.push(ignore_result);
-            shared.wake(&mut queue);
+            shared.wake(queue);
         }
     }
 }
