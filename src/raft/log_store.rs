@@ -41,7 +41,7 @@ use crate::types::{
 
 /// Cache size per group. Enough for the entries being replicated, and small relative to other
 /// memory use.
-const CACHE_BYTES_MAX: usize = 128 * 1024;
+pub(crate) const CACHE_BYTES_MAX: usize = 128 * 1024;
 /// Maximum number of entries per read.
 const CHUNK_ENTRIES: usize = 64;
 /// At startup, the existing log is split into this many equal segments, and each is given the age
@@ -76,7 +76,7 @@ struct TailCache {
     purged: Option<LogId>,
 }
 
-fn payload_bytes(entry: &LogEntry) -> usize {
+pub(crate) fn payload_bytes(entry: &LogEntry) -> usize {
     match &entry.payload {
         EntryPayload::Normal(command) => command.0.len(),
         EntryPayload::Blank | EntryPayload::Membership(_) => 0,

@@ -78,6 +78,7 @@ use tonic::{Response, Status, Streaming};
 use crate::dial::{Dial, Dialer};
 use crate::gate::{RaftGate, trusts_old_state};
 use crate::heartbeats::HeartbeatBatcher;
+use crate::log_store::{CACHE_BYTES_MAX, payload_bytes};
 use crate::peer_messages::{
     MESSAGE_BYTES_MAX, from_append_response, from_vote, from_vote_response, to_append,
     to_snapshot_header, to_transfer, to_vote_request,
@@ -113,6 +114,11 @@ const IN_FLIGHT_BYTES_MAX: usize = 4 * 1024 * 1024;
 /// message. A separate message would cost as much as sending an entry. In exchange, followers apply
 /// their stored entries up to this much later.
 const COMMIT_PIGGYBACK_DELAY: Duration = Duration::from_millis(10);
+/// While entries keep coming, a follower is told a new commit index at this interval, or after
+/// [`COMMIT_BATCH_BYTES`] of entries if that is sooner. See [`CommitBatcher`].
+const COMMIT_BATCH_INTERVAL: Duration = Duration::from_millis(10);
+/// Half of the follower's log cache, so that it still applies the entries from memory.
+const COMMIT_BATCH_BYTES: usize = CACHE_BYTES_MAX / 2;
 
 /// A snapshot transfer is aborted if it makes no progress for this long.
 const SNAPSHOT_STALL_TIMEOUT: Duration = Duration::from_secs(10);
@@ -663,6 +669,7 @@ struct AppendSession<'s, S> {
     input_ended: bool,
     in_flight: InFlightRequests,
     throttle: SendThrottle,
+    commits: CommitBatcher,
     /// See [`PeerNetwork::messages`].
     messages: Arc<AtomicU64>,
 }
@@ -695,6 +702,44 @@ impl SendThrottle {
     }
 }
 
+/// Advances a follower's commit index in steps of several entries. The follower then applies them
+/// in one write, and rewrites the rows that they share only once.
+///
+/// An older commit index is always safe to send: it is still true, and only delays applying.
+#[derive(Default)]
+struct CommitBatcher {
+    /// The latest commit index that was sent, and the time until which it may be repeated.
+    sent: Option<(Option<LogId>, Instant)>,
+    /// Size of the entries sent since, including those that were sent with it.
+    bytes: usize,
+}
+
+impl CommitBatcher {
+    /// Returns the commit index to send in place of `commit`, in a request that ends at `up_to` and
+    /// has `bytes` of entries.
+    fn commit_to_send(
+        &mut self,
+        commit: Option<LogId>,
+        up_to: Option<LogId>,
+        bytes: usize,
+    ) -> Option<LogId> {
+        let now = Instant::now();
+        self.bytes += bytes;
+        // openraft sends another request when `up_to` is committed. If it is committed already,
+        // this request may be the last one.
+        let has_successor = bytes > 0 && commit < up_to;
+        if let Some((previous, until)) = self.sent
+            && has_successor
+            && now < until
+            && self.bytes < COMMIT_BATCH_BYTES
+        {
+            return previous;
+        }
+        *self = Self { sent: Some((commit, now + COMMIT_BATCH_INTERVAL)), bytes };
+        commit
+    }
+}
+
 impl<'s, S> AppendSession<'s, S>
 where
     S: Stream<Item = AppendEntriesRequest<TypeConfig>> + Unpin + Send + 'static,
@@ -710,13 +755,16 @@ where
             }
             let AppendStream { remote, requests, responses, to } = &mut self.stream;
             let (throttle, input, messages) = (&mut self.throttle, &mut self.input, &self.messages);
+            let commits = &mut self.commits;
             let send = async {
                 throttle.wait().await;
                 let permit =
                     requests.reserve().await.map_err(|_| unreachable("connection lost"))?;
-                let Some(request) = input.next().await else { return Ok(None) };
+                let Some(mut request) = input.next().await else { return Ok(None) };
                 let up_to =
                     request.entries.last().map_or(request.prev_log_id, |last| Some(last.log_id));
+                let size = request.entries.iter().map(payload_bytes).sum();
+                request.leader_commit = commits.commit_to_send(request.leader_commit, up_to, size);
                 let message = to_append(to.take(), &request);
                 let bytes = message.entries.iter().map(bytes::Bytes::len).sum();
                 permit.send(message);
@@ -829,6 +877,7 @@ impl NetStreamAppend<TypeConfig> for ReplicaClient {
                 input_ended: false,
                 in_flight: InFlightRequests::new(),
                 throttle,
+                commits: CommitBatcher::default(),
                 messages,
             };
             let responses =
@@ -996,6 +1045,22 @@ async fn read_failed(error: StoreError) -> StreamingError<TypeConfig> {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::types::log_id;
+
+    #[tokio::test(start_paused = true)]
+    async fn commit_index_advances_in_batches() {
+        let mut commits = CommitBatcher::default();
+        let mut send = |commit, up_to, bytes| {
+            let (commit, up_to) = (Some(log_id(1, commit)), Some(log_id(1, up_to)));
+            commits.commit_to_send(commit, up_to, bytes).unwrap().index
+        };
+        assert_eq!([send(1, 2, 100), send(2, 3, 100), send(3, 4, 100)], [1, 1, 1]);
+        tokio::time::advance(COMMIT_BATCH_INTERVAL).await;
+        assert_eq!([send(4, 5, 100), send(5, 6, 100)], [4, 4]);
+        assert_eq!(send(7, 7, 100), 7, "no request may follow an entry that is committed");
+        assert_eq!(send(8, 9, 0), 8, "a request without entries exists only for its commit index");
+        assert_eq!(send(9, 10, COMMIT_BATCH_BYTES), 9, "large entries should not be batched");
+    }
 
     #[tokio::test(start_paused = true)]
     async fn corrupt_snapshot_is_retried_later_instead_of_stopping_the_node() {
