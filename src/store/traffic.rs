@@ -9,8 +9,10 @@ use std::sync::atomic::AtomicU64;
 use std::sync::atomic::Ordering::Relaxed;
 use std::time::Duration;
 
-/// Minimum put rate of a bulk load, which corresponds to about 50,000 tasks per second.
-const BULK_ROWS_PER_SECOND: f64 = 150_000.0;
+/// Minimum put rate of a bulk load, which corresponds to about 20,000 tasks per second. It must be
+/// well below the rate of a small cluster that is compacting. Otherwise a compaction would end the
+/// bulk load, which starts more compactions.
+const BULK_ROWS_PER_SECOND: f64 = 60_000.0;
 /// Minimum number of puts per read or delete in a bulk load. The ratio falls far below this when
 /// tasks fire or are registered with idempotency keys, because both cause many reads or deletes.
 const BULK_PUTS_PER_READ: u64 = 20;
@@ -93,6 +95,7 @@ mod tests {
     fn bulk_load_needs_many_puts_and_few_reads() {
         let classify = |counts| run_one_second(&mut Workload::default(), counts, false);
         assert_eq!(classify((600_000, 0, 2_000)), (true, false), "batches");
+        assert_eq!(classify((90_000, 0, 300)), (true, false), "batches on a slow cluster");
         assert_eq!(classify((30_000, 0, 100)), (false, false), "few batches");
         assert_eq!(classify((600_000, 0, 150_000)), (false, true), "batches with idempotency keys");
         assert_eq!(
