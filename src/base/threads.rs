@@ -52,7 +52,7 @@ pub fn lower_priority() {
 }
 
 /// Lowers this thread's priority by two levels, below the threads that called [`lower_priority`].
-fn lower_priority_further() {
+pub fn lower_priority_further() {
     increase_niceness(2 * NICE_STEP);
 }
 

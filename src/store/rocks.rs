@@ -6,9 +6,10 @@
 
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
-use std::sync::{Arc, LazyLock, Weak};
+use std::sync::{Arc, LazyLock, Once, Weak};
 use std::time::Duration;
 
+use boomerang_base::threads;
 use boomerang_schema::keys::Key;
 use boomerang_schema::overlay::Write;
 use boomerang_schema::{StoreError, keys};
@@ -18,10 +19,10 @@ use futures::future::BoxFuture;
 use futures::{FutureExt, StreamExt};
 use rocksdb::{
     BlockBasedIndexType, BlockBasedOptions, BoundColumnFamily, Cache, ColumnFamilyDescriptor,
-    DBCompactionStyle, DBCompressionType, DBRawIteratorWithThreadMode, DBWithThreadMode, ErrorKind,
-    FlushOptions, IngestExternalFileOptions, MultiThreaded, Options, ReadOptions, ReadTier,
-    SliceTransform, SstFileWriter, UniversalCompactOptions, WriteBatch, WriteBufferManager,
-    WriteOptions,
+    DBCompactionStyle, DBCompressionType, DBRawIteratorWithThreadMode, DBWithThreadMode, Env,
+    ErrorKind, FlushOptions, IngestExternalFileOptions, MultiThreaded, Options, ReadOptions,
+    ReadTier, SliceTransform, SstFileWriter, UniversalCompactOptions, WriteBatch,
+    WriteBufferManager, WriteOptions,
 };
 use tokio::sync::{mpsc, oneshot};
 
@@ -882,7 +883,31 @@ fn open_writer(path: &Path) -> Result<SstFileWriter<'static>, StoreError> {
     Ok(writer)
 }
 
+/// Starts RocksDB's compaction threads, which all databases in the process share, at a lower
+/// priority than the main runtime. On a busy machine, a compaction then takes longer instead of
+/// halving the share of the threads that serve requests. Flushes keep their priority.
+///
+/// RocksDB's own setting lowers the priority so far that compactions would starve. But a thread
+/// inherits its creator's priority, so this function creates them from a temporary thread. If that
+/// fails, RocksDB starts them when it opens the database.
+fn start_compaction_threads(limits: StoreLimits) {
+    static STARTED: Once = Once::new();
+    STARTED.call_once(|| {
+        let start = move || {
+            threads::lower_priority_further();
+            if let Ok(mut env) = Env::new() {
+                // At least one of the threads flushes.
+                env.set_low_priority_background_threads(i32::from(limits.compaction_threads) - 1);
+            }
+        };
+        if let Ok(thread) = std::thread::Builder::new().spawn(start) {
+            let _ = thread.join();
+        }
+    });
+}
+
 fn database_options(limits: StoreLimits) -> Options {
+    start_compaction_threads(limits);
     let mut options = Options::default();
     let buffers =
         WriteBufferManager::new_write_buffer_manager(limits.write_buffers_bytes_max, false);
@@ -1054,6 +1079,29 @@ mod tests {
         assert!(read_only.write_log(vec![LogWrite::Put(key(1), vec![3])]).is_err());
         assert!(RocksEngine::open_read_only(&temp.path().join("missing")).is_err());
         assert!(!temp.path().join("missing").exists());
+    }
+
+    #[cfg(target_os = "linux")]
+    #[test]
+    fn compaction_threads_have_lower_priority() {
+        let temp = tempfile::tempdir().unwrap();
+        let _engine = RocksEngine::open(temp.path(), StoreLimits::default()).unwrap();
+        // Niceness is field 19 of `stat`, and the name in parentheses is field 2.
+        let niceness = |name: &str| -> Vec<i32> {
+            let threads = std::fs::read_dir("/proc/self/task").unwrap();
+            let of_thread = |thread: std::io::Result<std::fs::DirEntry>| {
+                let stat = std::fs::read_to_string(thread.ok()?.path().join("stat")).ok()?;
+                let (_, fields) = stat.split_once(&format!("({name})"))?;
+                fields.split_whitespace().nth(16)?.parse().ok()
+            };
+            threads.filter_map(of_thread).collect()
+        };
+        let (compactions, flush) = (niceness("rocksdb:low"), niceness("rocksdb:high")[0]);
+        // A test that opens RocksDB directly may have started one of the threads.
+        assert!(
+            compactions.iter().any(|nice| *nice > flush.min(18)),
+            "compaction threads have niceness {compactions:?}, and the flush thread {flush}"
+        );
     }
 
     #[test]
