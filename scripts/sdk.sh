@@ -48,7 +48,7 @@ with_timeout "$PYTHON/bin/pytest" --quiet
 cd ../typescript
 "$NODE/node_modules/.bin/openapi-typescript" ../../docs/openapi.json --output src/openapi.ts --check
 rm -rf "$NODE/out"
-"$NODE/node_modules/.bin/tsc" --project tsconfig.build.json --noEmit
+"$NODE/node_modules/.bin/tsc" --project tsconfig.portable.json
 # Compile a copy beside the installed packages, which the tests import.
 rm -rf "$NODE/src" "$NODE/tests"
 cp -r src tests tsconfig*.json "$NODE"

@@ -1,6 +1,24 @@
+import { platform } from "./platform.js";
+
+/** Each byte becomes a function argument, and runtimes limit the number of those. */
+const BYTES_PER_CALL = 8_192;
+const KEY_BYTES = 18;
+const KEY_CHARS = (KEY_BYTES / 3) * 4;
+/** Random bytes are fetched in bulk, because each fetch has a high fixed cost. */
+const KEYS_PER_FETCH = 128;
+
+const ENCODER = new TextEncoder();
+let unusedKeys = "";
+
+export function utf8Length(text: string): number {
+  return ENCODER.encode(text).length;
+}
+
 export function toBase64(bytes: Uint8Array): string {
   let text = "";
-  for (const byte of bytes) text += String.fromCharCode(byte);
+  for (let start = 0; start < bytes.length; start += BYTES_PER_CALL) {
+    text += Reflect.apply(String.fromCharCode, undefined, bytes.subarray(start, start + BYTES_PER_CALL));
+  }
   return btoa(text);
 }
 
@@ -8,18 +26,17 @@ export function fromBase64(text: string): Uint8Array {
   return Uint8Array.from(atob(text), (char) => char.charCodeAt(0));
 }
 
-/** Returns the Web Crypto API. Node 18 provides it, but not as a global. */
-export async function webCrypto(): Promise<Crypto> {
-  if (globalThis.crypto) return globalThis.crypto;
-  // The module name is in a variable so that browser bundlers do not try to resolve it.
-  const name = "node:crypto";
-  return ((await import(/* webpackIgnore: true */ /* @vite-ignore */ name)) as { webcrypto: Crypto }).webcrypto;
+export function webCrypto(): Crypto {
+  return platform.crypto ?? crypto;
 }
 
 /**
  * Generates a random idempotency key. Avoids `randomUUID`, which is unavailable on pages served
  * without TLS.
  */
-export async function randomKey(): Promise<string> {
-  return toBase64((await webCrypto()).getRandomValues(new Uint8Array(18)));
+export function randomKey(): string {
+  unusedKeys ||= toBase64(webCrypto().getRandomValues(new Uint8Array(KEY_BYTES * KEYS_PER_FETCH)));
+  const key = unusedKeys.slice(0, KEY_CHARS);
+  unusedKeys = unusedKeys.slice(KEY_CHARS);
+  return key;
 }

@@ -1,7 +1,8 @@
 import type { Workflow } from "./builder.js";
 import { fromBase64, randomKey } from "./bytes.js";
+import { Creator, encodeJob, encodeTask } from "./creation.js";
 import { type Destination, type DestinationSettings, parseDestination } from "./destinations.js";
-import { BoomerangError, InvalidRequest, errorFromProblem, isRetryable } from "./errors.js";
+import { BoomerangError, isRetryable } from "./errors.js";
 import { EventReader, IDLE_TIMEOUT_MS, RECONNECT_DELAY_MS } from "./events.js";
 import {
   type Job,
@@ -16,20 +17,17 @@ import {
   parseQueue,
 } from "./jobs.js";
 import type { components } from "./openapi.js";
+import { platform } from "./platform.js";
 import { type Preview, parsePreview } from "./preview.js";
 import {
   type Credentials,
-  afterRetry,
+  type RequestOptions,
   authorization,
-  batches,
-  errorFromFetch,
   errorFromResponse,
   filterToWire,
   isKey,
-  offsetTaskIndex,
   pathTo,
   queryString,
-  taskToWire,
   toWire,
   withIdempotencyKey,
 } from "./requests.js";
@@ -55,7 +53,8 @@ import {
 } from "./runs.js";
 import { type NewSchedule, type Schedule, type ScheduleStored, parseSchedule, parseScheduleStored } from "./schedules.js";
 import { type Duration, type Instant, toMillis } from "./times.js";
-import { type OpenTelemetry, requestHeaders } from "./tracing.js";
+import { type OpenTelemetry, activeTraceparent } from "./tracing.js";
+import { FetchTransport, type TlsOptions, type Transport, errorFromFetch } from "./transport.js";
 import {
   type BulkChange,
   type Cancelled,
@@ -81,7 +80,6 @@ import {
   type Updated,
   parseBulkChange,
   parseCancelled,
-  parseCreated,
   parseDeadLetter,
   parseEvent,
   parseOccurrence,
@@ -99,11 +97,6 @@ import { abortAfter, sleep } from "./waiting.js";
 
 type Wire = components["schemas"];
 
-/**
- * Requests to this path never ask for a redirect to the leader, because the tasks of a batch can
- * belong to shards with different leaders.
- */
-const BATCH_PATH = "/v1/tasks/batch";
 /** Maximum duration of one long poll. Chosen to stay below common proxy timeouts. */
 const LONG_POLL_MS = 20_000;
 const BULK_POLL_MS = 500;
@@ -143,7 +136,12 @@ export interface BoomerangOptions extends Credentials {
    * `console.warn`.
    */
   onRetry?: (error: BoomerangError, delay: number) => void;
-  /** Replaces the global `fetch`, for example to configure certificates or a proxy. */
+  /** Custom CAs and a client certificate. Node.js only, and not together with `fetch`. */
+  tls?: TlsOptions;
+  /**
+   * Sends all requests with this function, for example to use a proxy. Default: a faster built-in
+   * HTTP client in Node.js, and the global `fetch` elsewhere.
+   */
   fetch?: typeof fetch;
   /**
    * The `@opentelemetry/api` module. With it, requests carry the active span's trace context, and
@@ -201,21 +199,6 @@ export interface BulkOptions extends CallOptions {
 /** Selects dead letters by ID, by a non-empty filter, or all of them. */
 export type DeadLetterSelection = { ids: readonly string[] } | { filter: DeadLetterFilter } | { all: true };
 
-interface RequestOptions extends CallOptions {
-  body?: unknown;
-  headers?: Record<string, string>;
-  query?: object;
-  /** Whether the request can be retried after an unknown outcome. Default: true only for GET. */
-  idempotent?: boolean;
-  /** Long-poll duration in milliseconds. It is added to `timeout` and `attemptTimeout`. */
-  wait?: number;
-  /**
-   * Disables retries and caps the single attempt at this many milliseconds. For callers that have
-   * their own retry loop.
-   */
-  singleAttemptTimeout?: number;
-}
-
 /**
  * A Boomerang client. One instance is enough for a whole program.
  *
@@ -230,10 +213,13 @@ export class Boomerang {
   readonly #nodes: NodeList;
   readonly #headers: Record<string, string>;
   readonly #namespace: string | undefined;
+  /** The query string of a request that has no other parameters. */
+  readonly #namespaceQuery: string;
   readonly #timeouts: { timeout: number; attemptTimeout: number };
   readonly #redirects: boolean;
   readonly #onRetry: (error: BoomerangError, delay: number) => void;
-  readonly #fetch: typeof fetch;
+  readonly #transport: Transport;
+  readonly #creator: Creator;
   readonly [OPENTELEMETRY]: OpenTelemetry | undefined;
 
   constructor(options: BoomerangOptions = {}) {
@@ -241,17 +227,29 @@ export class Boomerang {
     this.#nodes = new NodeList(typeof url === "string" ? [url] : url);
     this.#headers = { "Content-Type": "application/json", ...authorization(options) };
     this.#namespace = namespace;
+    this.#namespaceQuery = queryString({ namespace });
     this.#timeouts = { timeout: toMillis(timeout, "timeout"), attemptTimeout: toMillis(attemptTimeout, "attemptTimeout") };
     this.#redirects = options.redirects ?? false;
     this.#onRetry = options.onRetry ?? (({ detail }, delay) => console.warn(`${detail}; retrying in ${Math.round(delay)} ms`));
-    // Browsers throw if `fetch` is called as a method of any object other than `window`.
-    this.#fetch = options.fetch ?? ((...request) => fetch(...request));
+    const builtIn = options.fetch ? undefined : platform.transport?.(options.tls);
+    if (options.tls && !builtIn) throw new TypeError("tls requires Node.js and no fetch option; configure certificates in fetch instead");
+    this.#transport = builtIn ?? new FetchTransport(options.fetch);
+    const retryOptions = { idempotent: true, redirects: this.#redirects, ...this.#timeouts };
+    this.#creator = new Creator({
+      post: (path, request) => this.#send("POST", path, request),
+      url: () => this.#nodes.url,
+      retries: (startedAt) => new RetryState(this.#nodes, retryOptions, startedAt),
+      backOff: (error, retries, signal) => this.#backOff(error, retries, signal),
+    });
     this[OPENTELEMETRY] = options.opentelemetry;
   }
 
-  /** Creates a task. Resolves once a quorum of nodes has it on disk. */
-  async createTask(task: NewTask, call: CallOptions = {}): Promise<Created> {
-    return parseCreated(await this.#send("POST", "/v1/tasks", { ...call, body: await taskToWire(task), idempotent: true }));
+  /**
+   * Creates a task. Resolves once a quorum of nodes has it on disk. Concurrent calls share
+   * requests, but succeed or fail independently.
+   */
+  async createTask(task: NewTask, call?: CallOptions): Promise<Created> {
+    return await this.#creator.createOne(encodeTask(task, activeTraceparent(this[OPENTELEMETRY])), call?.signal);
   }
 
   /**
@@ -264,14 +262,8 @@ export class Boomerang {
    * those tasks twice, give each task your own `idempotencyKey`.
    */
   async createTasks(tasks: Iterable<NewTask>, call: CallOptions = {}): Promise<(Created | BoomerangError)[]> {
-    const results: (Created | BoomerangError)[] = [];
-    for await (const { start, batch } of batches(tasks)) {
-      const batchResults = this.#createBatch(batch, call).catch((error: unknown) => {
-        throw error instanceof InvalidRequest ? offsetTaskIndex(error, start) : error;
-      });
-      results.push(...(await batchResults));
-    }
-    return results;
+    const traceparent = activeTraceparent(this[OPENTELEMETRY]);
+    return this.#creator.createMany(tasks, (task) => encodeTask(task, traceparent), call.signal);
   }
 
   /** Returns a task's current state. A finished task is retained for one day by default. */
@@ -501,8 +493,8 @@ export class Boomerang {
       const timer = abortAfter(retries.timeout, signal);
       try {
         const headers: Record<string, string> = { ...this.#headers, Accept: "text/event-stream", "Last-Event-ID": after };
-        const response: Response = await this.#fetch(retries.url + target, { headers, redirect: "manual", signal: timer.signal });
-        if (!response.ok) throw errorFromResponse(response, await response.text());
+        const response: Response = await this.#transport.stream(retries.url + target, headers, timer.signal);
+        if (!response.ok) throw errorFromResponse({ status: response.status, headers: response.headers, text: await response.text() });
         connected = true;
         const body = response.body!.getReader();
         const reader = new EventReader();
@@ -572,10 +564,21 @@ export class Boomerang {
     return total;
   }
 
-  /** Adds a job to a queue. Resolves once a quorum of nodes has it on disk. */
-  async createJob({ traceparent, ...job }: NewJob, call: CallOptions = {}): Promise<Created> {
-    const headers: Record<string, string> = traceparent ? { traceparent } : {};
-    return parseCreated(await this.#send("POST", "/v1/jobs", { ...call, body: await withIdempotencyKey(job), headers, idempotent: true }));
+  /**
+   * Adds a job to a queue. Resolves once a quorum of nodes has it on disk. Concurrent calls share
+   * requests, but succeed or fail independently.
+   */
+  async createJob(job: NewJob, call?: CallOptions): Promise<Created> {
+    return await this.#creator.createOne(encodeJob(job, activeTraceparent(this[OPENTELEMETRY])), call?.signal);
+  }
+
+  /**
+   * Creates many jobs, with the same results and errors as `createTasks`. The jobs can belong to
+   * different queues. Each batch holds the jobs of one queue and `traceparent`, in input order.
+   */
+  async createJobs(jobs: Iterable<NewJob>, call: CallOptions = {}): Promise<(Created | BoomerangError)[]> {
+    const traceparent = activeTraceparent(this[OPENTELEMETRY]);
+    return this.#creator.createMany(jobs, (job) => encodeJob(job, traceparent), call.signal);
   }
 
   /**
@@ -714,13 +717,13 @@ export class Boomerang {
 
   /** Creates a run of a stored workflow. Resolves once a quorum of nodes has it on disk. */
   async createRun(run: NewRun, call: CallOptions = {}): Promise<RunCreated> {
-    return parseRunCreated(await this.#send("POST", "/v1/runs", { ...call, body: await withIdempotencyKey(run), idempotent: true }));
+    return parseRunCreated(await this.#send("POST", "/v1/runs", { ...call, body: withIdempotencyKey(run), idempotent: true }));
   }
 
   /** Starts a run of every workflow whose `events` include this event. */
   async publishWorkflowEvent(event: string, input?: unknown, options: CallOptions & { idempotencyKey?: string } = {}): Promise<EventRun[]> {
     const { idempotencyKey, signal } = options;
-    const request = { signal, body: await withIdempotencyKey({ input, idempotencyKey }), idempotent: true };
+    const request = { signal, body: withIdempotencyKey({ input, idempotencyKey }), idempotent: true };
     return (await this.#send<Wire["WorkflowEventRuns"]>("POST", pathTo("workflow-events", event), request)).runs.map(parseEventRun);
   }
 
@@ -835,7 +838,7 @@ export class Boomerang {
   async #bulk(path: string, filter: object, { all, dryRun, wait = true, signal }: BulkOptions): Promise<BulkChange> {
     const wire = filterToWire(filter);
     if (typeof wire["label"] === "string") wire["label"] = [wire["label"]];
-    const [body, headers] = [{ filter: wire, all, dry_run: dryRun }, { "Idempotency-Key": await randomKey() }];
+    const [body, headers] = [{ filter: wire, all, dry_run: dryRun }, { "Idempotency-Key": randomKey() }];
     let change = parseBulkChange(await this.#send("POST", path, { signal, body, headers, idempotent: true }));
     while (wait && change.state === "running") {
       await sleep(BULK_POLL_MS, signal);
@@ -861,39 +864,6 @@ export class Boomerang {
       if (["succeeded", "failed", "cancelled"].includes(item.state) || performance.now() >= deadline) return item;
       // Keep waiting for this item, even if another one takes its key.
       id = item.id;
-    }
-  }
-
-  async #createBatch(batch: string[], call: CallOptions): Promise<(Created | BoomerangError)[]> {
-    const send = async (tasks: string[]) => {
-      const body = `{"tasks":[${tasks.join(",")}]}`;
-      const { results } = await this.#send<Wire["TaskBatchResult"]>("POST", BATCH_PATH, { ...call, body, idempotent: true });
-      return results.map((result) => ("problem" in result ? errorFromProblem(result.problem) : parseCreated(result)));
-    };
-    const latest = await send(batch);
-    const results = [...latest];
-    const retries = new RetryState(this.#nodes, { idempotent: true, ...this.#timeouts });
-    for (;;) {
-      const retryIndexes = [...results.keys()].filter((index) => isRetryable(latest[index]!));
-      if (!retryIndexes.length) return results;
-      try {
-        await this.#backOff(latest[retryIndexes[0]!] as BoomerangError, retries, call.signal);
-      } catch (error) {
-        // The call has timed out.
-        if (error instanceof BoomerangError) return results;
-        throw error;
-      }
-      try {
-        const retried = await send(retryIndexes.map((index) => batch[index]!));
-        for (const [position, index] of retryIndexes.entries()) {
-          latest[index] = retried[position]!;
-          results[index] = afterRetry(results[index]!, retried[position]!);
-        }
-      } catch (error) {
-        if (!(error instanceof BoomerangError)) throw error;
-        for (const index of retryIndexes) results[index] = afterRetry(results[index]!, error);
-        return results;
-      }
     }
   }
 
@@ -926,34 +896,41 @@ export class Boomerang {
 
   /** Sends a request, handling retries and redirects, and returns the parsed response body. */
   async #send<T>(method: string, path: string, request: RequestOptions): Promise<T> {
-    const { body, signal, idempotent = method === "GET", wait = 0, singleAttemptTimeout } = request;
-    const timeouts = { timeout: this.#timeouts.timeout + wait, attemptTimeout: this.#timeouts.attemptTimeout + wait };
-    const retries = new RetryState(this.#nodes, { idempotent, redirects: this.#redirects && path !== BATCH_PATH, ...timeouts });
-    const target = path + queryString({ ...request.query, namespace: this.#namespace });
-    const init: RequestInit = { method, redirect: "manual" };
-    if (body !== undefined) init.body = typeof body === "string" ? body : JSON.stringify(body);
-    // Single attempts are a worker's polls and heartbeats, which would clutter the trace.
-    const trace = singleAttemptTimeout === undefined && requestHeaders(this[OPENTELEMETRY]);
+    const { signal, query, idempotent = method === "GET", wait = 0, singleAttemptTimeout } = request;
+    const retries =
+      request.retries ??
+      new RetryState(this.#nodes, {
+        idempotent,
+        redirects: this.#redirects && request.redirects !== false,
+        timeout: this.#timeouts.timeout + wait,
+        attemptTimeout: this.#timeouts.attemptTimeout + wait,
+      });
+    const target = path + (query ? queryString({ ...query, namespace: this.#namespace }) : this.#namespaceQuery);
+    const body = typeof request.body === "string" || request.body === undefined ? request.body : JSON.stringify(request.body);
+    const { traceparent = activeTraceparent(this[OPENTELEMETRY]) } = request;
     for (;;) {
       let error: BoomerangError;
-      const headers = { ...this.#headers, ...trace, ...request.headers, ...(retries.prefersRedirect && { Prefer: "redirect" }) };
-      const timer = abortAfter(Math.min(retries.timeout, singleAttemptTimeout ?? Infinity), signal);
+      let headers = this.#headers;
+      if (traceparent || request.headers || retries.prefersRedirect) {
+        headers = { ...headers, ...(traceparent && { traceparent }), ...request.headers, ...(retries.prefersRedirect && { Prefer: "redirect" }) };
+      }
+      const timeout = Math.min(retries.timeout, singleAttemptTimeout ?? Infinity);
       try {
-        const response = await this.#fetch(retries.url + target, { ...init, headers, signal: timer.signal });
-        const text = await response.text();
-        if (response.ok) return (text ? JSON.parse(text) : undefined) as T;
-        // Browsers hide both the status and the location of a redirect, and report only
-        // `opaqueredirect`. The next attempt then lets the node forward the request.
-        if (retries.prefersRedirect && (response.status === 307 || response.type === "opaqueredirect")) {
+        const response = await this.#transport.send({ method, url: retries.url, target, headers, body, idempotent, timeout, signal });
+        if (response.status >= 200 && response.status < 300) return (response.text ? JSON.parse(response.text) : undefined) as T;
+        // Browsers hide the location of a redirect. The next attempt then lets the node forward the
+        // request.
+        if (retries.prefersRedirect && response.status === 307) {
           retries.follow(response.headers.get("Location") ?? "");
           continue;
         }
-        error = errorFromResponse(response, text);
+        error = errorFromResponse(response);
       } catch (cause) {
         signal?.throwIfAborted();
-        error = errorFromFetch(cause, retries.url);
-      } finally {
-        timer.dispose();
+        // A `SyntaxError` means that the response is not valid JSON.
+        if (cause instanceof SyntaxError) error = errorFromFetch(cause, retries.url);
+        else if (cause instanceof BoomerangError) error = cause;
+        else throw cause;
       }
       if (singleAttemptTimeout !== undefined) {
         if (isRetryable(error)) this.#nodes.failOver(retries.url);

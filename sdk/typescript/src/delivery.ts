@@ -146,7 +146,7 @@ export async function verify(
   const signed = new Uint8Array(prefix.length + body.length);
   signed.set(prefix);
   signed.set(body, prefix.length);
-  const { subtle } = await webCrypto();
+  const { subtle } = webCrypto();
   const candidates = signatures.split(" ").filter((signature) => /^v1,[A-Za-z0-9+/]{43}=$/.test(signature));
   for (const key of keys) {
     const imported = await subtle.importKey("raw", new Uint8Array(key), { name: "HMAC", hash: "SHA-256" }, false, ["verify"]);

@@ -66,6 +66,7 @@ export type { NewSchedule, Schedule, ScheduleStored, WorkflowTarget } from "./sc
 export { type Claim, MemoryStore, type Store } from "./store.js";
 export { type Duration, type DurationLike, type Instant, toMillis } from "./times.js";
 export type { OpenTelemetry } from "./tracing.js";
+export type { TlsOptions } from "./transport.js";
 export type {
   BulkChange,
   Callback,

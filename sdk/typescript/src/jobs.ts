@@ -202,6 +202,15 @@ export function parseJobAttempt(wire: Wire["JobAttempt"]): JobAttempt {
   };
 }
 
+/** Like `camelCaseKeys`, which is too slow for a worker to call for each job. */
+function parseResources({ cpu_millis, memory_bytes, labels }: Wire["Resources"]): Resources {
+  const resources: Resources = {};
+  if (typeof cpu_millis === "number") resources.cpuMillis = cpu_millis;
+  if (typeof memory_bytes === "number") resources.memoryBytes = memory_bytes;
+  if (labels) resources.labels = labels;
+  return resources;
+}
+
 export function parseJob(wire: Wire["Job"]): Job {
   return {
     id: wire.id,
@@ -219,7 +228,7 @@ export function parseJob(wire: Wire["Job"]): Job {
     correlationId: wire.correlation_id ?? wire.id,
     traceparent: wire.traceparent ?? undefined,
     priority: wire.priority,
-    resources: camelCaseKeys(wire.resources ?? {}),
+    resources: parseResources(wire.resources ?? {}),
     created: parseTime(wire.created),
     due: mapOptional(wire.due, parseTime),
     ended: mapOptional(wire.ended, parseTime),

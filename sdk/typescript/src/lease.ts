@@ -72,11 +72,27 @@ export interface WorkerContext {
   handlers: Map<string, Handler>;
   heartbeatInterval: number;
   onError: (error: unknown, job?: Job) => void;
+  /** Queues a lease's outcome for the worker's next report request. */
+  report: (report: PendingReport) => void;
 }
 
+export interface PendingReport {
+  lease: ActiveLease;
+  /** The encoded `JobReport`. */
+  json: string;
+  /** Number of failed attempts to send it. */
+  failures: number;
+}
+
+/** The most recently parsed lease duration. The jobs of a queue usually have the same one. */
+let parsedLease = { text: "0s", ms: 0 };
+
 /**
- * Runs one leased job: calls the handler, sends heartbeats and logs, and reports the outcome.
- * Timestamps are `performance.now()` values.
+ * Runs one leased job: calls the handler, sends heartbeats and logs, and passes the outcome to the
+ * worker. Timestamps are `performance.now()` values.
+ *
+ * Most jobs finish before they need a heartbeat, so a lease has no timer or background loop until
+ * `supervise` is called.
  */
 export class ActiveLease implements Lease {
   readonly job: Job;
@@ -84,82 +100,142 @@ export class ActiveLease implements Lease {
   readonly #context: WorkerContext;
   readonly #durationMs: number;
   readonly #timeoutAt: number;
-  readonly #monitor = new Monitor();
-  readonly #log = new LogBuffer();
-  readonly #abortController = new AbortController();
-  readonly signal = this.#abortController.signal;
+  /** Set once the lease is supervised. */
+  #monitor: Monitor | undefined;
+  #log: LogBuffer | undefined;
+  #abortController: AbortController | undefined;
+  #stopped: Stopped | undefined;
   /** When the lease expires. Set to `-Infinity` once the server reports that the lease is stale. */
   #expiresAt: number;
+  /** When the next regular heartbeat is due. */
+  #heartbeatAt: number;
   /** Progress that the server has not acknowledged yet, encoded as request fields. */
   #progress: object | undefined;
-  /** The outcome to report. Set once the handler has returned or thrown. */
-  #report: Report | undefined;
+  /** Whether the handler has returned or thrown. */
+  #finished = false;
   #closed = false;
 
-  constructor(context: WorkerContext, claim: Wire["Lease"], pollSentAt: number) {
+  /** @param sentAt When the request that claimed the job was sent. */
+  constructor(context: WorkerContext, claim: Wire["Lease"], sentAt: number, now: number) {
     this.job = parseJob(claim.job);
     this.token = claim.token;
     this.#context = context;
-    this.#expiresAt = pollSentAt + claim.valid_for_ms;
-    this.#durationMs = toMillis(this.job.lease);
-    this.#timeoutAt = performance.now() + (this.job.timeout ? toMillis(this.job.timeout) : Infinity);
+    this.#expiresAt = sentAt + claim.valid_for_ms;
+    if (parsedLease.text !== this.job.lease) parsedLease = { text: this.job.lease, ms: toMillis(this.job.lease) };
+    this.#durationMs = parsedLease.ms;
+    this.#timeoutAt = now + (this.job.timeout ? toMillis(this.job.timeout) : Infinity);
+    this.#heartbeatAt = this.#nextHeartbeatAt(now);
+  }
+
+  get signal(): AbortSignal {
+    this.#abortController ??= new AbortController();
+    if (this.#stopped) this.#abortController.abort(this.#stopped);
+    return this.#abortController.signal;
   }
 
   get stopped(): StopReason | undefined {
-    return (this.signal.reason as Stopped | undefined)?.reason;
+    return this.#stopped?.reason;
   }
 
   get remainingMs(): number {
     return Math.max(0, this.#expiresAt - performance.now());
   }
 
+  /** The time by which the worker must call `supervise`. Infinite once it has been called. */
+  get superviseAt(): number {
+    return this.#monitor ? Infinity : Math.min(this.#heartbeatAt, this.#timeoutAt, this.#lostAt);
+  }
+
+  /** Timeout for this lease's requests: short, so that a hung node leaves time to try another. */
+  get requestTimeout(): number {
+    return Math.max(this.#durationMs / 4, 500);
+  }
+
   // These are arrow functions so that a handler can destructure its lease.
   readonly check = (): void => {
-    this.#stopIfDue();
-    this.signal.throwIfAborted();
+    this.#stopIfDue(performance.now());
+    if (this.#stopped) throw this.#stopped;
   };
 
   readonly sleep = async (duration: Duration): Promise<void> => {
-    await this.#monitor.until(() => this.stopped, performance.now() + toMillis(duration));
+    await this.supervise().until(() => this.stopped, performance.now() + toMillis(duration));
     this.check();
   };
 
   readonly progress = (value: unknown): void => {
     this.#progress = encodeField("progress", value, PROGRESS_BYTES_MAX);
-    this.#monitor.notifyAll();
+    this.supervise().notifyAll();
   };
 
   readonly log = (line: string, { stderr = false } = {}): void => {
+    if (!this.#log) void this.#uploadLog((this.#log = new LogBuffer()));
     this.#log.write(line, stderr);
-    this.#monitor.notifyAll();
+    this.supervise().notifyAll();
   };
 
   stop(reason: StopReason): void {
-    this.#abortController.abort(new Stopped(reason));
-    this.#monitor.notifyAll();
+    this.#stopped ??= new Stopped(reason);
+    this.#abortController?.abort(this.#stopped);
+    this.#monitor?.notifyAll();
   }
 
   /** Stops all further requests for this lease: heartbeats, logs and the outcome report. */
   close(): void {
     this.#closed = true;
-    this.#monitor.notifyAll();
+    this.#monitor?.notifyAll();
   }
 
+  /**
+   * Runs the handler and then queues its outcome. Even after telling the handler to stop, it waits
+   * for the handler to return. Otherwise the job could be released to another worker while the
+   * handler is still running.
+   */
   async run(): Promise<void> {
     // The worker does not know when during the poll the lease was granted, so it counts the lease
     // from when the poll was sent. After a long poll, little of the lease may be left. In that
     // case, extend it before starting the handler.
-    if (this.remainingMs < this.#durationMs / 2) await this.#heartbeat();
-    void this.#heartbeatLoop();
-    void this.#uploadLog();
-    void this.#runHandler();
-    while (!(await this.#monitor.until(() => this.#report || this.stopped, Math.min(this.#timeoutAt, this.#lostAt)))) this.#stopIfDue();
-    // Even after telling the handler to stop, wait for it to return. Otherwise the job could be
-    // released to another worker while the handler is still running.
-    await this.#monitor.until(() => this.#report || this.#closed);
-    const flushDeadline = performance.now() + Math.min(FLUSH_TIMEOUT_MS, this.remainingMs / 2);
-    await this.#monitor.until(() => this.#closed || !this.remainingMs || !(this.#log.unsentBytes || this.#progress), flushDeadline);
-    if (this.#report) await this.#sendWithRetry(this.#report.verb, { ...this.#report.fields, log_tail: this.#log.tail });
+    if (this.remainingMs < this.#durationMs / 2) {
+      this.#monitor = new Monitor();
+      await this.#heartbeat();
+      this.#heartbeatAt = this.#nextHeartbeatAt(performance.now());
+      this.#startLoops(this.#monitor);
+    }
+    let report: Report;
+    try {
+      report = successReport(await this.#callHandler());
+    } catch (error) {
+      report = failureReport(error, this.stopped);
+      if (!this.stopped && !(error instanceof JobFailure)) this.#context.onError(error, this.job);
+    }
+    this.#finished = true;
+    if (this.#monitor) {
+      this.#monitor.notifyAll();
+      const flushDeadline = performance.now() + Math.min(FLUSH_TIMEOUT_MS, this.remainingMs / 2);
+      await this.#monitor.until(() => this.#closed || !this.remainingMs || !(this.#log?.unsentBytes || this.#progress), flushDeadline);
+    }
+    if (this.#closed) return;
+    const fields = { token: this.token, log_tail: this.#log?.tail, ...report.fields };
+    this.#context.report({ lease: this, json: JSON.stringify({ job_id: this.job.id, outcome: report.outcome, report: fields }), failures: 0 });
+  }
+
+  /** Starts sending heartbeats and enforcing deadlines, unless that has already begun. */
+  supervise(): Monitor {
+    if (!this.#monitor) this.#startLoops((this.#monitor = new Monitor()));
+    return this.#monitor;
+  }
+
+  /**
+   * Waits before a failed request is sent again. Resolves to false if it must not be: transient
+   * failures are retried for as long as the lease lasts, and others are passed to `onError`.
+   */
+  async awaitRetry(error: unknown, failures: number): Promise<boolean> {
+    if (error instanceof StaleLease) this.#markStale();
+    if (!this.remainingMs || !isRetryable(error)) {
+      this.#context.onError(error, this.job);
+      return false;
+    }
+    await this.#backOff(failures);
+    return !this.#closed;
   }
 
   /**
@@ -171,34 +247,45 @@ export class ActiveLease implements Lease {
   }
 
   /** Tells the handler to stop if the job has timed out or the lease is about to expire. */
-  #stopIfDue(): void {
-    if (performance.now() >= Math.min(this.#timeoutAt, this.#lostAt)) this.stop(this.#timeoutAt <= this.#lostAt ? "timeout" : "lease_lost");
+  #stopIfDue(now: number): void {
+    if (now >= Math.min(this.#timeoutAt, this.#lostAt)) this.stop(this.#timeoutAt <= this.#lostAt ? "timeout" : "lease_lost");
   }
 
-  async #runHandler(): Promise<void> {
+  #markStale(): void {
+    this.#expiresAt = -Infinity;
+    this.stop("lease_lost");
+  }
+
+  #callHandler(): unknown {
+    this.check();
     const name = this.job.handler ?? "";
-    try {
-      this.check();
-      const handler = this.#context.handlers.get(name);
-      if (!handler) throw new JobFailure(`this worker has no handler '${name}'`);
-      const result = continueTrace(this.#context.client[OPENTELEMETRY], this.job.traceparent, () => handler(this.job, this));
-      this.#report = successReport(await result);
-    } catch (error) {
-      this.#report = failureReport(error, this.stopped);
-      if (!this.stopped && !(error instanceof JobFailure)) this.#context.onError(error, this.job);
-    } finally {
-      this.#monitor.notifyAll();
-    }
+    const handler = this.#context.handlers.get(name);
+    if (!handler) throw new JobFailure(`this worker has no handler '${name}'`);
+    return continueTrace(this.#context.client[OPENTELEMETRY], this.job.traceparent, () => handler(this.job, this));
   }
 
-  async #heartbeatLoop(): Promise<void> {
+  #startLoops(monitor: Monitor): void {
+    void this.#heartbeatLoop(monitor);
+    void this.#deadlineLoop(monitor);
+  }
+
+  async #deadlineLoop(monitor: Monitor): Promise<void> {
+    const isDone = () => this.#finished || this.#closed || this.stopped;
+    while (!(await monitor.until(isDone, Math.min(this.#timeoutAt, this.#lostAt)))) this.#stopIfDue(performance.now());
+  }
+
+  #nextHeartbeatAt(now: number): number {
+    return now + Math.min(this.#context.heartbeatInterval, Math.max((this.#expiresAt - now) / 3, this.#durationMs / 20));
+  }
+
+  async #heartbeatLoop(monitor: Monitor): Promise<void> {
     while (!this.#closed && this.#expiresAt > -Infinity) {
       const now = performance.now();
-      const due = now + Math.min(this.#context.heartbeatInterval, Math.max(this.remainingMs / 3, this.#durationMs / 20));
-      await this.#monitor.until(() => this.#closed || this.#progress, due);
+      await monitor.until(() => this.#closed || this.#progress, this.#heartbeatAt);
       // New progress is sent early, at a limited rate until the handler has finished.
-      await this.#monitor.until(() => this.#closed || this.#report, Math.min(due, now + PROGRESS_INTERVAL_MS));
+      await monitor.until(() => this.#closed || this.#finished, Math.min(this.#heartbeatAt, now + PROGRESS_INTERVAL_MS));
       for (let failures = 1; !this.#closed && !(await this.#heartbeat()); failures++) await this.#backOff(failures);
+      this.#heartbeatAt = this.#nextHeartbeatAt(performance.now());
     }
   }
 
@@ -210,7 +297,7 @@ export class ActiveLease implements Lease {
       if (this.#expiresAt > -Infinity) this.#expiresAt = Math.max(this.#expiresAt, sentAt + response.valid_for_ms);
       if (this.#progress === progress) this.#progress = undefined;
       if (response.cancel) this.stop(performance.now() >= this.#timeoutAt ? "timeout" : "cancelled");
-      this.#monitor.notifyAll();
+      this.supervise().notifyAll();
       return true;
     } catch (error) {
       if (error instanceof StaleLease) return true;
@@ -219,41 +306,33 @@ export class ActiveLease implements Lease {
     }
   }
 
-  async #uploadLog(): Promise<void> {
-    while ((await this.#monitor.until(() => this.#closed || this.#log.unsentBytes)) && !this.#closed) {
-      const { fields, count } = this.#log.take();
-      if (this.remainingMs) await this.#sendWithRetry("logs", fields);
-      this.#log.markSent(count);
-      this.#monitor.notifyAll();
-    }
-  }
-
-  /** Sends a request, retrying transient failures for as long as the lease lasts. */
-  async #sendWithRetry(verb: string, fields: object): Promise<void> {
-    for (let failures = 1; !this.#closed; failures++) {
-      try {
-        return await this.#send(verb, fields);
-      } catch (error) {
-        if (!this.remainingMs || !isRetryable(error)) return this.#context.onError(error, this.job);
+  async #uploadLog(log: LogBuffer): Promise<void> {
+    const monitor = this.supervise();
+    while ((await monitor.until(() => this.#closed || log.unsentBytes)) && !this.#closed) {
+      const { fields, count } = log.take();
+      for (let failures = 1; this.remainingMs; failures++) {
+        try {
+          await this.#send("logs", fields);
+          break;
+        } catch (error) {
+          if (!(await this.awaitRetry(error, failures))) break;
+        }
       }
-      await this.#backOff(failures);
+      log.markSent(count);
+      monitor.notifyAll();
     }
   }
 
   async #backOff(failures: number): Promise<void> {
-    await this.#monitor.until(() => this.#closed, performance.now() + Math.min(backoff(failures), this.#durationMs / 10));
+    await this.supervise().until(() => this.#closed, performance.now() + Math.min(backoff(failures), this.#durationMs / 10));
   }
 
   async #send<T>(verb: string, fields: object | undefined): Promise<T> {
-    // Use a short timeout, so that an unresponsive node leaves time to try another.
-    const request = { body: { token: this.token, ...fields }, singleAttemptTimeout: Math.max(this.#durationMs / 4, 500) };
+    const request = { body: { token: this.token, ...fields }, traceparent: null, singleAttemptTimeout: this.requestTimeout };
     try {
       return await this.#context.client[SEND]("POST", `${pathTo("jobs", this.job.id)}/${verb}`, request);
     } catch (error) {
-      if (error instanceof StaleLease) {
-        this.#expiresAt = -Infinity;
-        this.stop("lease_lost");
-      }
+      if (error instanceof StaleLease) this.#markStale();
       throw error;
     }
   }

@@ -1,5 +1,5 @@
 // A handler's output: its log, progress, and result or failure.
-import { toBase64 } from "./bytes.js";
+import { toBase64, utf8Length } from "./bytes.js";
 import { bytesOf, toWire } from "./requests.js";
 import { type Duration, toMillis } from "./times.js";
 
@@ -17,9 +17,9 @@ const DROPPED_MARKER = "[lines are missing here: they were written faster than t
 
 export type StopReason = "cancelled" | "timeout" | "lease_lost" | "shutdown";
 
-/** The request that reports the outcome of an attempt. */
+/** The outcome of an attempt, and the fields that describe it. */
 export interface Report {
-  verb: "complete" | "fail" | "release";
+  outcome: "complete" | "fail" | "release";
   fields?: object;
 }
 
@@ -58,14 +58,15 @@ const wellFormed = (text: string) => new TextDecoder().decode(encode(text));
  */
 export function encodeField(name: string, value: unknown, bytesMax: number): object {
   const data = bytesOf(value) ?? JSON.stringify(value ?? null);
-  const { length } = typeof data === "string" ? encode(data) : data;
+  // A string with few characters cannot exceed the limit, whatever their encoded size.
+  const length = typeof data === "string" && data.length * 3 > bytesMax ? utf8Length(data) : data.length;
   if (length > bytesMax) throw new RangeError(`${name} has ${length} bytes; the limit is ${bytesMax}`);
   return typeof data === "string" ? { [name]: JSON.parse(data) } : { [`${name}_base64`]: toBase64(data) };
 }
 
 export function successReport(result: unknown): Report {
   try {
-    return { verb: "complete", fields: result === undefined ? {} : encodeField("result", result, RESULT_BYTES_MAX) };
+    return { outcome: "complete", fields: result === undefined ? {} : encodeField("result", result, RESULT_BYTES_MAX) };
   } catch (error) {
     // Fail permanently: a retry would repeat the work and fail in the same way.
     throw new JobFailure(`the result cannot be stored: ${(error as Error).message}`, { permanent: true });
@@ -83,11 +84,11 @@ function stackOf(error: unknown): string | undefined {
 
 export function failureReport(error: unknown, stopped: StopReason | undefined): Report {
   const fail = (text: string, extra = {}): Report => ({
-    verb: "fail",
+    outcome: "fail",
     fields: toWire({ error: wellFormed(text.slice(0, ERROR_CHARS_MAX)), stack: stackOf(error), ...extra }),
   });
   if (error instanceof JobFailure) return fail(error.message, { retryable: !error.permanent, delay: error.delay });
-  if (stopped === "shutdown") return { verb: "release" };
+  if (stopped === "shutdown") return { outcome: "release" };
   return fail(stopped ? `stopped: ${stopped}` : String(error));
 }
 

@@ -1,22 +1,45 @@
 import { randomKey, toBase64 } from "./bytes.js";
-import { type BoomerangError, InvalidRequest, MaybeDone, Unreachable, errorFromProblem, errorFromStatus } from "./errors.js";
+import { type BoomerangError, errorFromProblem, errorFromStatus } from "./errors.js";
+import type { RetryState } from "./retries.js";
 import { type Duration, durationToWire } from "./times.js";
-import type { Created, NewTask } from "./types.js";
-
-// The server's limits for one batch request. The byte limit leaves a margin for the enclosing JSON.
-const BATCH_TASKS_MAX = 1_000;
-const BATCH_BYTES_MAX = 1_000_000;
+import type { HttpResponse } from "./transport.js";
 
 /** Options whose values are option objects themselves, so `toWire` converts their keys too. */
-const NESTED_OPTIONS = ["callback", "retry", "job", "resources"];
-const DURATION_OPTIONS = [
+const NESTED_OPTIONS = new Set(["callback", "retry", "job", "resources"]);
+const DURATION_OPTIONS = new Set([
   "delay", "every", "idempotencyTtl", "timeout", "interval", "intervalMax", "lease", "ratePeriod", "keep",
   "phase", "spread", "grace", "sleep",
-];
+]);
+/** Limits the cache of converted names, in case a caller passes arbitrary keys. */
+const CACHED_NAMES_MAX = 1_000;
+const snakeCaseNames = new Map<string, string>();
 
 type Collection =
   | "tasks" | "schedules" | "destinations" | "dead-letters" | "jobs" | "queues"
   | "workers" | "workflows" | "workflow-events" | "runs" | "bulk";
+
+export interface RequestOptions {
+  /** A string is sent as is, and any other value as JSON. */
+  body?: unknown;
+  headers?: Record<string, string>;
+  query?: object;
+  signal?: AbortSignal;
+  /** Whether the request can be retried after an unknown outcome. Default: true only for GET. */
+  idempotent?: boolean;
+  /** If false, the request never asks for a redirect to the leader. */
+  redirects?: boolean;
+  /** The trace context to send, or `null` for none. Default: that of the active span. */
+  traceparent?: string | null;
+  /** Long-poll duration in milliseconds. It is added to `timeout` and `attemptTimeout`. */
+  wait?: number;
+  /** Continues the retries of a call that began earlier, under that call's deadline. */
+  retries?: RetryState;
+  /**
+   * Disables retries and caps the single attempt at this many milliseconds. For callers that have
+   * their own retry loop.
+   */
+  singleAttemptTimeout?: number;
+}
 
 export interface Credentials {
   client?: string;
@@ -51,12 +74,13 @@ export function isKey(id: string): boolean {
  */
 export function toWire(options: object): Record<string, unknown> {
   const wire: Record<string, unknown> = {};
-  for (const [name, value] of Object.entries(options)) {
+  for (const name of Object.keys(options)) {
+    const value = (options as Record<string, unknown>)[name];
     if (value === undefined) continue;
     const bytes = name === "payload" ? bytesOf(value) : undefined;
     if (bytes) wire["payload_base64"] = toBase64(bytes);
-    else if (NESTED_OPTIONS.includes(name) && typeof value === "object") wire[name] = toWire(value as object);
-    else if (DURATION_OPTIONS.includes(name)) wire[snakeCase(name)] = durationToWire(value as Duration, name);
+    else if (NESTED_OPTIONS.has(name) && typeof value === "object") wire[name] = toWire(value as object);
+    else if (DURATION_OPTIONS.has(name)) wire[snakeCase(name)] = durationToWire(value as Duration, name);
     else wire[snakeCase(name)] = value;
   }
   return wire;
@@ -68,45 +92,22 @@ export function bytesOf(value: unknown): Uint8Array | undefined {
 }
 
 function snakeCase(name: string): string {
-  return name.replace(/[A-Z]/g, (letter) => `_${letter.toLowerCase()}`);
+  let converted = snakeCaseNames.get(name);
+  if (converted === undefined) {
+    converted = name.replace(/[A-Z]/g, (letter) => `_${letter.toLowerCase()}`);
+    if (snakeCaseNames.size < CACHED_NAMES_MAX) snakeCaseNames.set(name, converted);
+  }
+  return converted;
 }
 
 /**
  * Like `toWire`, but adds a random idempotency key if there is none. A `key` does not make a retry
  * safe: it could undo another client's later `replace`, or create a finished item again.
  */
-export async function withIdempotencyKey(options: object): Promise<Record<string, unknown>> {
+export function withIdempotencyKey(options: object): Record<string, unknown> {
   const wire = toWire(options);
-  wire["idempotency_key"] ??= await randomKey();
+  wire["idempotency_key"] ??= randomKey();
   return wire;
-}
-
-/** Builds a task's request body. It always has an idempotency key, so that retries are safe. */
-export async function taskToWire(options: NewTask): Promise<Record<string, unknown>> {
-  if (options.idempotencyKey !== undefined) return toWire(options);
-  // Use a short TTL: the key only has to outlive this call's retries, and it takes up space on
-  // every node.
-  return { ...toWire(options), idempotency_key: await randomKey(), idempotency_ttl: "1h" };
-}
-
-/**
- * Splits tasks into JSON-encoded batches that each fit in one request. `start` is the input index
- * of the batch's first task.
- */
-export async function* batches(tasks: Iterable<NewTask>): AsyncGenerator<{ start: number; batch: string[] }> {
-  let batch: string[] = [];
-  let [start, size] = [0, 0];
-  for (const options of tasks) {
-    const task = JSON.stringify(await taskToWire(options));
-    const bytes = new TextEncoder().encode(task).length + 1;
-    if (batch.length && (batch.length === BATCH_TASKS_MAX || size + bytes > BATCH_BYTES_MAX)) {
-      yield { start, batch };
-      [start, size, batch] = [start + batch.length, 0, []];
-    }
-    batch.push(task);
-    size += bytes;
-  }
-  if (batch.length) yield { start, batch };
 }
 
 /**
@@ -128,43 +129,8 @@ export function queryString(options: object): string {
   return wire.length ? `?${new URLSearchParams(wire)}` : "";
 }
 
-export function errorFromResponse(response: Response, text: string): BoomerangError {
-  if (response.headers.get("Content-Type")?.startsWith("application/problem+json")) return errorFromProblem(JSON.parse(text));
-  const retryAfter = response.headers.get("Retry-After") ?? "";
-  return errorFromStatus(response.status, text, /^\d+$/.test(retryAfter) ? Number(retryAfter) * 1_000 : undefined);
-}
-
-// Error codes which mean that no connection was established, so the request was not sent.
-const NOT_CONNECTED =
-  /^(ECONNREFUSED|ENOTFOUND|EAI_AGAIN|EHOSTUNREACH|ENETUNREACH|UND_ERR_CONNECT_TIMEOUT|ERR_TLS_.*|.*_CERT.*|CERT_.*)$/;
-
-/**
- * Converts a `fetch` failure. Browsers do not expose the cause, so in a browser the result is
- * always `MaybeDone`.
- */
-export function errorFromFetch(error: unknown, url: string): BoomerangError {
-  const cause = (error as { cause?: { code?: string; message?: string } }).cause;
-  const text = `${url}: ${cause?.message || cause?.code || (error as Error).message}`;
-  if (NOT_CONNECTED.test(cause?.code ?? "")) {
-    return new Unreachable(text, { advice: "check that the node is running and that its address is correct", cause: error });
-  }
-  return new MaybeDone(text, { advice: "check whether the request was executed before retrying", cause: error });
-}
-
-/**
- * Makes the `tasks[N]` index in a batch's error refer to the caller's full list. `start` is the
- * index of the batch's first task in that list.
- */
-export function offsetTaskIndex(error: InvalidRequest, start: number): InvalidRequest {
-  const shift = (text: string) => text.replace(/^tasks\[(\d+)\]/, (_, index) => `tasks[${Number(index) + start}]`);
-  const { detail, field, advice, status } = error;
-  return Object.assign(new InvalidRequest(shift(detail), { advice, status }), { field: field && shift(field) });
-}
-
-/**
- * Combines the results of two attempts to create a task. After an unknown outcome, a later
- * rejection does not prove that the task was not stored.
- */
-export function afterRetry(previous: Created | BoomerangError, result: Created | BoomerangError): Created | BoomerangError {
-  return previous instanceof MaybeDone && result instanceof Error ? previous : result;
+export function errorFromResponse({ status, headers, text }: HttpResponse): BoomerangError {
+  if (headers.get("Content-Type")?.startsWith("application/problem+json")) return errorFromProblem(JSON.parse(text));
+  const retryAfter = headers.get("Retry-After") ?? "";
+  return errorFromStatus(status, text, /^\d+$/.test(retryAfter) ? Number(retryAfter) * 1_000 : undefined);
 }

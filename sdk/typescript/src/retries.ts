@@ -58,8 +58,9 @@ export class RetryState {
   constructor(
     private readonly nodes: NodeList,
     private readonly options: { idempotent: boolean; timeout: number; attemptTimeout: number; redirects?: boolean },
+    startedAt = performance.now(),
   ) {
-    this.#deadline = performance.now() + options.timeout;
+    this.#deadline = startedAt + options.timeout;
     this.#redirectsLeft = options.redirects ? REDIRECTS_MAX : 0;
     this.url = nodes.url;
   }
@@ -67,6 +68,11 @@ export class RetryState {
   /** Timeout for the next attempt, capped by the call's deadline. */
   get timeout(): number {
     return Math.max(1, Math.min(this.options.attemptTimeout, this.#deadline - performance.now()));
+  }
+
+  /** Whether the call's deadline comes before the next attempt's own timeout. */
+  get isLastAttempt(): boolean {
+    return this.timeout < this.options.attemptTimeout;
   }
 
   /**

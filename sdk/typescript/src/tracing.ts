@@ -17,10 +17,10 @@ export interface OpenTelemetry {
 const TRACEPARENT = /^00-(?!0{32})([\da-f]{32})-(?!0{16})([\da-f]{16})-([\da-f]{2})$/;
 
 /** Returns the `traceparent` header of the active span, if there is one. */
-export function requestHeaders(api: OpenTelemetry | undefined): Record<string, string> {
+export function activeTraceparent(api: OpenTelemetry | undefined): string | undefined {
   const span = api?.trace.getSpanContext(api.context.active() as never);
   const traceparent = span && `00-${span.traceId}-${span.spanId}-0${span.traceFlags & 1}`;
-  return traceparent && TRACEPARENT.test(traceparent) ? { traceparent } : {};
+  return traceparent && TRACEPARENT.test(traceparent) ? traceparent : undefined;
 }
 
 /**

@@ -39,6 +39,39 @@ export function sleep(milliseconds: number, signal: AbortSignal | undefined): Pr
 /** `setTimeout` fires immediately if the delay exceeds this value. */
 const TIMER_MAX_MS = 2 ** 31 - 1;
 
+/**
+ * A timer for deadlines that are set far more often than they are reached. It rings at the earliest
+ * time that was set since it last rang, so the callback must check what is due, and set it again.
+ */
+export class Alarm {
+  #timer: ReturnType<typeof setTimeout> | undefined;
+  #ringsAt = Infinity;
+
+  /** @param options `keepsAlive`: whether the alarm stops a Node.js process from exiting. */
+  constructor(
+    private readonly ring: () => void,
+    private readonly options = { keepsAlive: true },
+  ) {}
+
+  /** Makes the alarm ring at `time`, a `performance.now()` value, unless it rings earlier. */
+  setBy(time: number): void {
+    if (time >= this.#ringsAt) return;
+    this.clear();
+    this.#ringsAt = time;
+    const ring = () => {
+      this.#ringsAt = Infinity;
+      this.ring();
+    };
+    this.#timer = setTimeout(ring, Math.min(Math.max(0, Math.ceil(time - performance.now())), TIMER_MAX_MS));
+    if (!this.options.keepsAlive) (this.#timer as { unref?: () => void }).unref?.();
+  }
+
+  clear(): void {
+    clearTimeout(this.#timer);
+    this.#ringsAt = Infinity;
+  }
+}
+
 /** An async condition variable. Code that changes the shared state must call `notifyAll`. */
 export class Monitor {
   readonly #waiters = new Set<() => void>();

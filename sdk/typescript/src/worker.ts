@@ -1,17 +1,26 @@
+import { Batcher, jsonArray } from "./batcher.js";
 import { type Boomerang, SEND } from "./client.js";
-import { BoomerangError, Conflict, InvalidRequest, NotFound, Unauthorized } from "./errors.js";
+import { BoomerangError, Conflict, InvalidRequest, MaybeDone, NotFound, Unauthorized, errorFromProblem, isRetryable } from "./errors.js";
 import type { Job, Resources } from "./jobs.js";
-import { ActiveLease, type Handler, type WorkerContext } from "./lease.js";
+import { ActiveLease, type Handler, type PendingReport, type WorkerContext } from "./lease.js";
 import type { components } from "./openapi.js";
 import { pathTo, toWire } from "./requests.js";
 import { backoff } from "./retries.js";
 import { type Duration, toMillis } from "./times.js";
-import { Monitor } from "./waiting.js";
+import { Alarm, Monitor } from "./waiting.js";
 
 type Wire = components["schemas"];
 
-/** Maximum number of jobs requested in one poll. */
-const SLOTS_PER_POLL = 256;
+/** The response of `POST /v1/workers/{id}/report`. */
+interface ReportResults {
+  results: (Wire["AttemptEnded"] | { problem: Wire["Problem"] })[];
+  leases: Wire["Lease"][];
+}
+
+/** The server's limit for the jobs that one request claims, and for those that it reports. */
+const JOBS_PER_REQUEST = 256;
+/** Leases are supervised up to this much early, so that the worker rarely has to scan them. */
+const SUPERVISE_EARLY_MS = 100;
 /**
  * How long to wait, once the shutdown grace period is over, for handlers to stop and for their
  * outcomes to be reported.
@@ -58,7 +67,14 @@ export class Worker {
   readonly #pollWait: number;
   readonly #registration: object;
   readonly #monitor = new Monitor();
+  /** Each lease occupies a slot until its outcome has been reported. */
   readonly #leases = new Set<ActiveLease>();
+  readonly #reports: Batcher<PendingReport> = new Batcher(JOBS_PER_REQUEST, (reports) => this.#report(reports));
+  readonly #supervisionAlarm = new Alarm(() => this.#supervise());
+  /** Unoccupied slots that the claims in flight may fill. */
+  #reservedSlots = 0;
+  /** Number of polls and report requests in flight that may return leases. */
+  #claimsInFlight = 0;
   #started = false;
   #registered = false;
   #stopping = false;
@@ -79,7 +95,13 @@ export class Worker {
       console.warn("%s:", subject, error instanceof BoomerangError ? error.detail : error);
     };
     this.id = options.id ?? `js-${Math.random().toString(36).slice(2)}`;
-    this.#context = { client, handlers: new Map(Object.entries(handlers)), heartbeatInterval, onError: options.onError ?? warn };
+    this.#context = {
+      client,
+      handlers: new Map(Object.entries(handlers)),
+      heartbeatInterval,
+      onError: options.onError ?? warn,
+      report: (report) => this.#reports.add(report),
+    };
     this.#queues = [queues].flat();
     this.#concurrency = slots;
     this.#capacity = capacity;
@@ -108,11 +130,9 @@ export class Worker {
     for (const lease of this.#leases) lease.stop("shutdown");
     await polling;
     await this.#monitor.until(() => !this.#leases.size, performance.now() + RELEASE_TIMEOUT_MS);
-    for (const lease of this.#leases) {
-      this.#context.onError(new Error("could not release the job before shutdown; its lease will expire"), lease.job);
-      lease.close();
-    }
+    for (const lease of this.#leases) this.#abandon(lease);
     this.#ended = true;
+    this.#supervisionAlarm.clear();
     this.#monitor.notifyAll();
     await heartbeats;
     if (this.#registered) await this.#send("POST", "/leave").catch(this.#context.onError);
@@ -160,7 +180,7 @@ export class Worker {
   async #heartbeat(): Promise<void> {
     const sentAt = performance.now();
     const jobs = [...this.#leases].map(({ job }) => job.id);
-    const load = { cpuMillis: this.#used("cpuMillis"), memoryBytes: this.#used("memoryBytes"), jobs };
+    const load = { cpuMillis: used(this.#leases, "cpuMillis"), memoryBytes: used(this.#leases, "memoryBytes"), jobs };
     let response: Wire["WorkerInstructions"];
     try {
       response = this.#registered ? await this.#send("POST", "/heartbeat", load) : await this.#send("PUT", "", this.#registration);
@@ -175,35 +195,136 @@ export class Worker {
     await this.#monitor.until(() => this.#ended, sentAt + this.#context.heartbeatInterval);
   }
 
+  /** Waits for jobs. A busy worker gets its jobs from `#report` instead, and has no free slots. */
   async #poll(): Promise<void> {
-    await this.#monitor.until(() => this.#stopping || (this.#registered && this.#leases.size < this.#concurrency));
+    const isReady = () => this.#stopping || this.#claimableSlots(0) > 0;
+    // A report request can take the slots before this function resumes.
+    while (!isReady()) await this.#monitor.until(isReady);
     if (this.#stopping) return;
-    const free = (name: "cpuMillis" | "memoryBytes") => Math.max(0, (this.#capacity[name] ?? 0) - this.#used(name));
-    const poll = {
-      queues: this.#queues,
-      slots: Math.min(this.#concurrency - this.#leases.size, SLOTS_PER_POLL),
-      wait: `${Math.ceil(this.#pollWait)}ms`,
-      free: toWire({ ...this.#capacity, cpuMillis: free("cpuMillis"), memoryBytes: free("memoryBytes") }),
-    };
+    const slots = this.#claimableSlots(0);
+    const poll = { ...this.#claim(slots, []), wait: `${Math.ceil(this.#pollWait)}ms` };
     const sentAt = performance.now();
-    for (const claim of (await this.#send<Wire["Leases"]>("POST", "/poll", poll, this.#pollWait)).leases) {
-      const lease = new ActiveLease(this.#context, claim, sentAt);
-      this.#leases.add(lease);
-      if (this.#stopping) lease.stop("shutdown");
-      void lease.run().finally(() => {
-        lease.close();
-        this.#leases.delete(lease);
-        this.#monitor.notifyAll();
-      });
+    this.#reservedSlots += slots;
+    this.#claimsInFlight += 1;
+    try {
+      this.#start((await this.#send<Wire["Leases"]>("POST", "/poll", poll, this.#pollWait)).leases, sentAt);
+    } finally {
+      this.#reservedSlots -= slots;
+      this.#claimsInFlight -= 1;
     }
   }
 
-  #used(name: "cpuMillis" | "memoryBytes"): number {
-    return [...this.#leases].reduce((sum, { job }) => sum + (job.resources[name] ?? 0), 0);
+  /** Reports the outcomes of finished jobs, and claims jobs for their slots and any free ones. */
+  async #report(reports: PendingReport[]): Promise<void> {
+    if (this.#ended) return;
+    const leases = reports.map(({ lease }) => lease);
+    const slots = this.#claimableSlots(leases.length);
+    // The reported leases keep their slots until the response arrives.
+    const reserved = Math.max(0, slots - leases.length);
+    const request = {
+      body: `{"reports":${jsonArray(reports)}${slots ? `,"claim":${JSON.stringify(this.#claim(slots, leases))}` : ""}}`,
+      traceparent: null,
+      singleAttemptTimeout: leases.reduce((timeout, lease) => Math.min(timeout, lease.requestTimeout), Infinity),
+    };
+    const sentAt = performance.now();
+    this.#reservedSlots += reserved;
+    if (slots) this.#claimsInFlight += 1;
+    try {
+      const response = await this.#context.client[SEND]<ReportResults>("POST", `${pathTo("workers", this.id)}/report`, request);
+      if (response?.results?.length !== reports.length) throw new MaybeDone("the response does not have a result for each report");
+      response.results.forEach((result, index) => {
+        if ("problem" in result) void this.#retryReport(reports[index]!, errorFromProblem(result.problem));
+        else this.#remove(leases[index]!);
+      });
+      this.#start(response.leases, sentAt);
+    } catch (error) {
+      // One invalid report must not lose the others.
+      if (reports.length > 1 && !isRetryable(error)) this.#reports.split(reports);
+      else for (const report of reports) void this.#retryReport(report, error);
+    }
+    this.#reservedSlots -= reserved;
+    if (slots) this.#claimsInFlight -= 1;
+    this.#wake();
+  }
+
+  async #retryReport(report: PendingReport, error: unknown): Promise<void> {
+    if (await report.lease.awaitRetry(error, ++report.failures)) return this.#reports.add(report);
+    this.#remove(report.lease);
+    this.#wake();
+  }
+
+  /** Returns how many jobs a request may claim if it also reports `finished` jobs. */
+  #claimableSlots(finished: number): number {
+    if (this.#stopping || !this.#registered) return 0;
+    // Concurrent claims would offer the same free CPU and memory twice.
+    if (this.#claimsInFlight && (this.#capacity.cpuMillis || this.#capacity.memoryBytes)) return 0;
+    return Math.max(0, Math.min(this.#concurrency - this.#leases.size - this.#reservedSlots + finished, JOBS_PER_REQUEST));
+  }
+
+  /** Builds a claim. The resources of the `finished` leases count as free. */
+  #claim(slots: number, finished: ActiveLease[]): Wire["WorkerPoll"] {
+    const free = (name: Resource) => {
+      const capacity = this.#capacity[name];
+      return capacity ? Math.max(0, capacity - used(this.#leases, name) + used(finished, name)) : 0;
+    };
+    return { queues: this.#queues, slots, free: { cpu_millis: free("cpuMillis"), memory_bytes: free("memoryBytes"), labels: this.#capacity.labels } };
+  }
+
+  #start(claims: Wire["Lease"][], sentAt: number): void {
+    const now = performance.now();
+    for (const claim of claims) {
+      const lease = new ActiveLease(this.#context, claim, sentAt, now);
+      if (this.#ended) {
+        this.#abandon(lease);
+        continue;
+      }
+      this.#leases.add(lease);
+      if (this.#stopping) lease.stop("shutdown");
+      lease.run().catch((error: unknown) => {
+        this.#remove(lease);
+        this.#wake();
+        this.#context.onError(error, lease.job);
+      });
+      this.#supervisionAlarm.setBy(lease.superviseAt);
+    }
+  }
+
+  #supervise(): void {
+    const horizon = performance.now() + SUPERVISE_EARLY_MS;
+    let next = Infinity;
+    for (const lease of this.#leases) {
+      if (lease.superviseAt <= horizon) lease.supervise();
+      next = Math.min(next, lease.superviseAt);
+    }
+    this.#supervisionAlarm.setBy(next);
+  }
+
+  #remove(lease: ActiveLease): void {
+    lease.close();
+    this.#leases.delete(lease);
+  }
+
+  #abandon(lease: ActiveLease): void {
+    this.#context.onError(new Error("could not release the job before shutdown; its lease will expire"), lease.job);
+    this.#remove(lease);
+  }
+
+  /** Wakes the poll loop and the shutdown sequence, if they can proceed. */
+  #wake(): void {
+    if (this.#stopping || this.#claimableSlots(0)) this.#monitor.notifyAll();
   }
 
   #send<T>(method: string, pathSuffix: string, body?: object, wait = 0): Promise<T> {
     const path = pathTo("workers", this.id) + pathSuffix;
-    return this.#context.client[SEND](method, path, { body: body && toWire(body), wait, singleAttemptTimeout: Infinity });
+    // A worker's own requests would clutter the active trace.
+    return this.#context.client[SEND](method, path, { body: body && toWire(body), wait, traceparent: null, singleAttemptTimeout: Infinity });
   }
+}
+
+type Resource = "cpuMillis" | "memoryBytes";
+
+function used(leases: Iterable<ActiveLease>, name: Resource): number {
+  let sum = 0;
+  for (const { job } of leases) sum += job.resources[name] ?? 0;
+  return sum;
 }

@@ -2,7 +2,7 @@
 import assert from "node:assert/strict";
 import { setTimeout as sleep } from "node:timers/promises";
 
-import { Boomerang, type Job, JobFailure, type Lease, Worker, type WorkerOptions } from "../src/index.js";
+import { Boomerang, type Job, JobFailure, type Lease, Worker, type WorkerOptions } from "../src/node/index.js";
 import { authorization } from "../src/requests.js";
 import { Monitor } from "../src/waiting.js";
 import { PASSWORD } from "./servers.js";
@@ -23,10 +23,12 @@ export class ScenarioWorker {
   #worker: Worker | undefined;
   #running: Promise<void> | undefined;
 
-  constructor(private readonly url: string) {}
+  constructor(private readonly urls: string[]) {}
 
   start({ password = PASSWORD, ...options }: WorkerOptions & { password?: string }): void {
-    const client = new Boomerang({ url: this.url, client: "admin", password, fetch: this.#fetch });
+    // Network faults are injected through `fetch`. A cluster has real faults, so there the worker
+    // uses the built-in transport.
+    const client = new Boomerang({ url: this.urls, client: "admin", password, fetch: this.urls.length > 1 ? undefined : this.#fetch });
     this.#worker = new Worker(client, { act: this.#act }, { heartbeatInterval: "200ms", pollWait: "100ms", onError: () => {}, ...options });
     this.#running = this.#worker.run();
     this.#running.catch(() => {});
@@ -88,7 +90,7 @@ export class ScenarioWorker {
         if (action.post) {
           const headers = { "Content-Type": "application/json", ...authorization({ client: "admin", password: PASSWORD }) };
           const body = JSON.stringify({ token: lease.token });
-          assert((await fetch(this.url + action.post.replace("JOB", job.id), { method: "POST", headers, body })).ok);
+          assert((await fetch(this.urls[0] + action.post.replace("JOB", job.id), { method: "POST", headers, body })).ok);
         }
         for (let slept = 0; slept < action.sleep_ms; slept += 10) {
           assert(lease.remainingMs <= action.remaining_ms_max, `lease.remainingMs is too high: ${lease.remainingMs} ms`);

@@ -7,10 +7,10 @@ import { join } from "node:path";
 import { after, before, test } from "node:test";
 import { setTimeout as sleep } from "node:timers/promises";
 
-import { Boomerang, BoomerangError, Delivery, type Event, type Fence, Receiver, Rejected, Workflow } from "../src/index.js";
+import { Boomerang, BoomerangError, Delivery, type Event, type Fence, Receiver, Rejected, Workflow } from "../src/node/index.js";
 import { toMillis } from "../src/times.js";
 import { ScenarioWorker } from "./scenario-worker.js";
-import { PASSWORD, type TestServer, listen, startNode } from "./servers.js";
+import { PASSWORD, type TestServer, listen, startCluster, startNode } from "./servers.js";
 
 // The compiled tests can be anywhere, but the working directory must be sdk/typescript.
 const SCENARIOS_DIR = join(process.cwd(), "..", "scenarios");
@@ -88,6 +88,7 @@ const CALLS: Record<string, (client: Boomerang, args: Json) => unknown> = {
   replay_dead_letters: (client, selection) => client.replayDeadLetters(selection),
   purge_dead_letters: (client, selection) => client.purgeDeadLetters(selection),
   create_job: (client, job) => client.createJob(job),
+  create_jobs: (client, { queue, jobs }) => client.createJobs(jobs.map((job: Json) => ({ queue, ...job }))),
   get_job: (client, { id, ...options }) => client.getJob(id, options),
   wait_for_job: (client, { id, ...options }) => client.waitForJob(id, options),
   list_jobs: (client, { filter, ...options }) => collect(client.listJobs(filter, options)),
@@ -171,17 +172,19 @@ after(() => node?.stop());
 for (const file of readdirSync(SCENARIOS_DIR, { recursive: true, encoding: "utf8" }).filter((file) => file.endsWith(".json"))) {
   const scenario = JSON.parse(readFileSync(join(SCENARIOS_DIR, file), "utf8"));
   test(`${file}: ${scenario.name}`, async () => {
+    const cluster = file.startsWith("cluster/") ? await startCluster(join(SCENARIOS_DIR, "cluster.py")) : undefined;
+    const url = cluster?.urls ?? [node.url];
     const inbox = new Inbox();
     const clients = {
-      admin: new Boomerang({ url: node.url, client: "admin", password: PASSWORD }),
-      wrong_password: new Boomerang({ url: node.url, client: "admin", password: "wrong" }),
-      worker: new ScenarioWorker(node.url),
+      admin: new Boomerang({ url, client: "admin", password: PASSWORD }),
+      wrong_password: new Boomerang({ url, client: "admin", password: "wrong" }),
+      worker: new ScenarioWorker(url),
     };
     const receiver = await listen(inbox.receiver.node);
     const variables: Json = { receiver: receiver.url, secret: SECRET, unique: randomUUID() };
     try {
       for (const [number, step] of scenario.steps.entries()) {
-        await runStep(step, clients, inbox, variables).catch((error) => {
+        await (step.cluster ? cluster!.execute(step.cluster) : runStep(step, clients, inbox, variables)).catch((error) => {
           throw new Error(`step ${number}, ${JSON.stringify(step)}: ${error.message}`);
         });
       }
@@ -189,6 +192,7 @@ for (const file of readdirSync(SCENARIOS_DIR, { recursive: true, encoding: "utf8
     } finally {
       await clients.worker.close();
       await receiver.stop();
+      await cluster?.stop();
     }
   });
 }

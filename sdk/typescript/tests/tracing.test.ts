@@ -5,7 +5,7 @@ import { after, test } from "node:test";
 import * as opentelemetry from "@opentelemetry/api";
 import { NodeTracerProvider } from "@opentelemetry/sdk-trace-node";
 
-import { Boomerang, Receiver, Worker } from "../src/index.js";
+import { Boomerang, Receiver, Worker } from "../src/node/index.js";
 import { PASSWORD, listen, startNode } from "./servers.js";
 
 const SECRET = "whsec_MfKQ9r8GKYqrTwjUPD8ILPZIo2LaLaSw";
@@ -28,6 +28,14 @@ test("a job handler continues the trace of its own job", async (t) => {
   assert.ok(traceId);
   assert.equal((await boomerang.waitForJob(traced.id)).result, traceId);
   assert.equal((await boomerang.waitForJob(untraced.id)).result, "none");
+});
+
+test("concurrent calls keep their own traces", async () => {
+  const submit = async () => ({ traceId: activeTraceId(), ...(await boomerang.createJob({ queue: "concurrent" })) });
+  const traced = () => tracer.startActiveSpan("submit", () => Promise.all([submit(), submit()]));
+  for (const { id, traceId } of (await Promise.all([traced(), submit(), traced(), submit()])).flat()) {
+    assert.equal((await boomerang.getJob(id)).traceparent?.split("-")[1], traceId);
+  }
 });
 
 test("a webhook handler continues the trace of the task", async (t) => {

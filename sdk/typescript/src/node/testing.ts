@@ -1,0 +1,126 @@
+// `boomerang-sdk/testing`: a temporary node with a virtual clock, for an application's tests.
+import { spawn } from "node:child_process";
+import { mkdtempSync, rmSync } from "node:fs";
+import type { Socket } from "node:net";
+import { tmpdir } from "node:os";
+import { join } from "node:path";
+import { createInterface } from "node:readline";
+
+import { SEND } from "../client.js";
+import { durationToWire, toMillis } from "../times.js";
+import { parseTime } from "../types.js";
+import { Boomerang, type BoomerangOptions, type Duration, type Instant } from "./index.js";
+
+const START_TIMEOUT_MS = 30_000;
+const LOG_CHARS_MAX = 64 << 10;
+
+/**
+ * Runs the command in `$@` until it exits or standard input closes, and then removes the directory
+ * `$0`. Standard input closes however this process ends, even by SIGKILL.
+ */
+const SUPERVISOR = `
+exec 3<&0
+"$@" 3<&- & node=$!
+{ read -r _ <&3; kill -KILL $node; } >/dev/null 2>&1 &
+wait $node 2>/dev/null
+status=$?
+kill $! 2>/dev/null
+rm -rf "$0"
+exit $status`;
+
+export interface TestNodeOptions {
+  /** The clock's initial time. Default: the real time. */
+  start?: Instant;
+  /** The server program. Default: `BOOMERANG_BIN`, or else `boomerang` on the `PATH`. */
+  binary?: string;
+  /** Additional arguments for `boomerang dev`. */
+  args?: readonly string[];
+  /** Options for the node's `client`. */
+  clientOptions?: Omit<BoomerangOptions, "url">;
+}
+
+export interface AdvanceOptions {
+  /** Real time after which the advance stops with `Conflict`, up to 1 hour. Default: 1 minute. */
+  timeout?: Duration;
+}
+
+/** A `boomerang dev` node. Between advances, its clock runs at normal speed. */
+export interface TestNode {
+  readonly url: string;
+  readonly client: Boomerang;
+  /** Returns the time on the node's clock. */
+  now(): Promise<Date>;
+  /** Moves the clock forward. Resolves to the new time once everything due has been delivered. */
+  advance(duration: Duration, options?: AdvanceOptions): Promise<Date>;
+  /** Like `advance`, but to a point in time. */
+  advanceTo(time: Instant, options?: AdvanceOptions): Promise<Date>;
+  /** Returns the end of the node's log. */
+  log(): string;
+  /** Kills the node and deletes its data. The same happens when this process ends. */
+  stop(): Promise<void>;
+}
+
+/**
+ * Starts a node with a virtual clock, on free ports and in a temporary directory. If the node
+ * cannot start, rejects with an error that includes its log.
+ */
+export async function startTestNode(options: TestNodeOptions = {}): Promise<TestNode> {
+  const { start, binary = process.env["BOOMERANG_BIN"] || "boomerang", args = [], clientOptions } = options;
+  const clock = start === undefined ? "--virtual-clock" : `--virtual-clock=${start instanceof Date ? start.toISOString() : start}`;
+  const directory = mkdtempSync(join(tmpdir(), "boomerang-test-"));
+  const command = [binary, "dev", clock, "--data-dir", join(directory, "data"), "--tcp-addr", "127.0.0.1:0", "--http-addr", "127.0.0.1:0"];
+  // Settings for the developer's real nodes must not apply to this one.
+  const env = Object.fromEntries(Object.entries(process.env).filter(([name]) => !name.startsWith("BOOMERANG_")));
+  // In its own process group, the supervisor survives Ctrl-C and can clean up.
+  const child = spawn("/bin/sh", ["-c", SUPERVISOR, directory, ...command, ...args], { env, detached: true });
+  const handles = [child, child.stdin as Socket, child.stdout as Socket, child.stderr as Socket];
+
+  let log = "";
+  child.stderr.setEncoding("utf8").on("data", (text: string) => (log = (log + text).slice(-LOG_CHARS_MAX)));
+  const exited = new Promise<string>((resolve) => {
+    child.on("error", (error) => resolve(error.message));
+    child.on("close", (status, signal) => {
+      const isMissing = status === 126 || status === 127;
+      resolve(isMissing ? "cannot execute it; set BOOMERANG_BIN or add it to PATH" : `it exited with ${signal ?? `status ${status}`}`);
+    });
+  });
+  const stop = async () => {
+    for (const handle of handles) handle.ref();
+    child.stdin.destroy();
+    await exited;
+    rmSync(directory, { recursive: true, force: true });
+  };
+
+  let timer: ReturnType<typeof setTimeout> | undefined;
+  try {
+    // The node prints its addresses once it is ready.
+    const line = await new Promise<string>((resolve, reject) => {
+      createInterface({ input: child.stdout }).once("line", resolve);
+      void exited.then((reason) => reject(new Error(reason)));
+      timer = setTimeout(() => reject(new Error(`it was not ready after ${START_TIMEOUT_MS / 1_000} s`)), START_TIMEOUT_MS);
+    });
+    const url = `http://${(JSON.parse(line) as { http: string }).http}`;
+    const client = new Boomerang({ ...clientOptions, url });
+    // The clock belongs to the whole node, so its requests do not use `clientOptions`.
+    const admin = new Boomerang({ url });
+    const advance = async (target: object, { timeout = "1m" }: AdvanceOptions = {}) => {
+      const request = { body: { ...target, timeout: durationToWire(timeout, "timeout") }, wait: toMillis(timeout, "timeout") };
+      return parseTime((await admin[SEND]<{ now: string }>("POST", "/v1/clock/advance", request)).now);
+    };
+    for (const handle of handles) handle.unref();
+    return {
+      url,
+      client,
+      now: async () => parseTime((await admin[SEND]<{ now: string }>("GET", "/v1/clock", {})).now),
+      advance: async (duration, options) => advance({ by: durationToWire(duration, "duration") }, options),
+      advanceTo: (time, options) => advance({ to: time }, options),
+      log: () => log,
+      stop,
+    };
+  } catch (cause) {
+    await stop();
+    throw new Error(`could not start "${binary} dev": ${(cause as Error).message}\n${log}`.trimEnd(), { cause });
+  } finally {
+    clearTimeout(timer);
+  }
+}

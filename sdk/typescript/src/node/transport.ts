@@ -1,0 +1,222 @@
+// An HTTP/1.1 client on plain sockets. `fetch` and `node:http` spend more CPU time on a small
+// request than a node needs to store a job, so they would limit the rate of a sequential caller.
+//
+// Each request in flight has its own connection, so a long poll never delays a heartbeat.
+import { Buffer } from "node:buffer";
+import * as http from "node:http";
+import * as https from "node:https";
+import * as net from "node:net";
+import * as tls from "node:tls";
+
+import { type HttpRequest, type HttpResponse, type TlsOptions, type Transport, networkError } from "../transport.js";
+import { Alarm } from "../waiting.js";
+import { ResponseParser } from "./response.js";
+
+/**
+ * How long an unused connection stays open. The client must close it before the server does, which
+ * is after 10 s for a node, and after 5 s for some proxies.
+ */
+const IDLE_TIMEOUT_MS = 4_000;
+/** All connections read into this buffer, and process its contents before the next read. */
+const READ_BUFFER = Buffer.allocUnsafeSlow(64 << 10);
+
+export class NodeTransport implements Transport {
+  readonly #secureContext: tls.SecureContext | undefined;
+  readonly #pools = new Map<string, Pool>();
+  /** The most recently encoded headers. Most requests share one object. */
+  #headers: HttpRequest["headers"] | undefined;
+  #headerLines = "";
+
+  constructor(options: TlsOptions | undefined) {
+    this.#secureContext = options && tls.createSecureContext(options as tls.SecureContextOptions);
+  }
+
+  send(request: HttpRequest): Promise<HttpResponse> {
+    return new Promise((resolve, reject) => {
+      const { method, url, target, headers, body = "" } = request;
+      let pool = this.#pools.get(url);
+      if (!pool) this.#pools.set(url, (pool = new Pool(new URL(url), this.#secureContext)));
+      if (headers !== this.#headers) [this.#headerLines, this.#headers] = [encodeHeaders(headers), headers];
+      const length = method === "GET" ? "" : `Content-Length: ${Buffer.byteLength(body)}\r\n`;
+      const message = `${method} ${pool.pathPrefix}${target} HTTP/1.1\r\nHost: ${pool.host}\r\n${this.#headerLines}${length}\r\n${body}`;
+      const now = performance.now();
+      request.signal?.throwIfAborted();
+      pool.take(now).send({ request, message, deadline: now + request.timeout, maybeSent: false, resolve, reject });
+    });
+  }
+
+  /** Streams are rare and long-lived, so they use `node:http`. */
+  stream(url: string, headers: Record<string, string>, signal: AbortSignal): Promise<Response> {
+    return new Promise((resolve, reject) => {
+      const options = { headers, signal, agent: false, secureContext: this.#secureContext };
+      const request = (url.startsWith("https:") ? https : http).get(url, options, (response) => {
+        const chunks: AsyncIterator<Buffer> = response[Symbol.asyncIterator]();
+        const body = new ReadableStream<Uint8Array>({
+          async pull(controller) {
+            const { done, value } = await chunks.next();
+            if (done) controller.close();
+            else controller.enqueue(value);
+          },
+        });
+        try {
+          resolve(new Response(body, { status: response.statusCode, headers: response.headers as Record<string, string> }));
+        } catch (error) {
+          reject(error);
+        }
+      });
+      request.on("error", (cause) => reject(new TypeError("request failed", { cause })));
+    });
+  }
+}
+
+function encodeHeaders(headers: Record<string, string>): string {
+  let lines = "";
+  for (const [name, untrimmed] of Object.entries(headers)) {
+    const value = untrimmed.trim();
+    // A line break would let the value add headers or a whole request. It may also be a secret, so
+    // the error does not show it.
+    if (/[^\t -~]/.test(value)) throw new TypeError(`the value of the ${name} header must consist of printable ASCII characters`);
+    lines += `${name}: ${value}\r\n`;
+  }
+  return lines;
+}
+
+/** The connections to one node. */
+class Pool {
+  readonly host: string;
+  readonly pathPrefix: string;
+  /** Most recently used last, so that surplus connections time out. */
+  readonly idle: Connection[] = [];
+
+  constructor(
+    readonly url: URL,
+    readonly secureContext: tls.SecureContext | undefined,
+  ) {
+    this.host = url.host;
+    this.pathPrefix = url.pathname.replace(/\/$/, "");
+  }
+
+  take(now: number): Connection {
+    for (let connection; (connection = this.idle.pop()); connection.close()) {
+      // The idle timer is late if the process was suspended or the event loop was blocked.
+      if (now < connection.deadline) return connection;
+    }
+    return new Connection(this);
+  }
+}
+
+/** A request that is waiting for its response. */
+interface Exchange {
+  request: HttpRequest;
+  message: string;
+  /** A `performance.now()` value. */
+  deadline: number;
+  /** Whether the request has been written to any connection. */
+  maybeSent: boolean;
+  resolve: (response: HttpResponse) => void;
+  reject: (error: unknown) => void;
+}
+
+/** A connection with at most one request in flight. While idle, it lets the process exit. */
+class Connection {
+  /** When the current request times out, or else when the idle connection is closed. */
+  deadline = Infinity;
+  readonly #pool: Pool;
+  readonly #socket: net.Socket;
+  readonly #alarm = new Alarm(() => this.#checkDeadline(), { keepsAlive: false });
+  #state: "connecting" | "new" | "reused" = "connecting";
+  #exchange: Exchange | undefined;
+  /** Set once the first byte of the response has arrived. */
+  #response: ResponseParser | undefined;
+
+  constructor(pool: Pool) {
+    const isSecure = pool.url.protocol === "https:";
+    const host = pool.url.hostname.replace(/^\[|\]$/g, "");
+    const onread = { buffer: READ_BUFFER, callback: (length: number) => (this.#read(READ_BUFFER.subarray(0, length)), true) };
+    const options = { host, port: Number(pool.url.port) || (isSecure ? 443 : 80), autoSelectFamily: true, onread };
+    this.#pool = pool;
+    this.#socket = isSecure
+      ? tls.connect({ ...options, servername: net.isIP(host) ? undefined : host, secureContext: pool.secureContext })
+      : net.connect(options);
+    this.#socket.once(isSecure ? "secureConnect" : "connect", () => {
+      this.#socket.setNoDelay();
+      this.#state = "new";
+      this.#write();
+    });
+    this.#socket.on("error", (error) => this.#disconnected(error));
+    this.#socket.on("end", () => {
+      if (this.#response?.end()) this.#complete(this.#response);
+      else this.#disconnected(new Error("the server closed the connection"));
+    });
+  }
+
+  send(exchange: Exchange): void {
+    this.#exchange = exchange;
+    this.#socket.ref();
+    exchange.request.signal?.addEventListener("abort", this.#abort);
+    this.#alarm.setBy((this.deadline = exchange.deadline));
+    if (this.#state !== "connecting") this.#write();
+  }
+
+  close(): void {
+    this.#socket.destroy();
+    this.#alarm.clear();
+    const index = this.#pool.idle.indexOf(this);
+    if (index >= 0) this.#pool.idle.splice(index, 1);
+  }
+
+  #write(): void {
+    if (!this.#exchange) return;
+    this.#exchange.maybeSent = true;
+    this.#socket.write(this.#exchange.message);
+  }
+
+  #read(data: Buffer): void {
+    if (!this.#exchange) return this.close();
+    const response = (this.#response ??= new ResponseParser());
+    try {
+      if (response.read(data)) this.#complete(response);
+    } catch (error) {
+      this.#fail(error as Error);
+    }
+  }
+
+  #complete(response: ResponseParser): void {
+    this.#takeExchange()?.resolve(response);
+    // A server can reject a request before it has read all of it.
+    if (!response.keepAlive || this.#socket.writableLength) return this.close();
+    this.#state = "reused";
+    this.#socket.unref();
+    this.#alarm.setBy((this.deadline = performance.now() + IDLE_TIMEOUT_MS));
+    this.#pool.idle.push(this);
+  }
+
+  #disconnected(error: Error): void {
+    // The server may have closed the idle connection just as the request was sent.
+    const shouldResend = this.#state === "reused" && !this.#response && this.#exchange?.request.idempotent;
+    if (!shouldResend) return this.#fail(error);
+    this.close();
+    new Connection(this.#pool).send(this.#takeExchange()!);
+  }
+
+  readonly #abort = (): void => this.#fail(new Error("request aborted"));
+
+  #checkDeadline(): void {
+    if (performance.now() < this.deadline) this.#alarm.setBy(this.deadline);
+    else this.#fail(new Error("request timed out"));
+  }
+
+  /** Closes the connection, and rejects the request in flight, if any. */
+  #fail(error: NodeJS.ErrnoException): void {
+    this.close();
+    const exchange = this.#takeExchange();
+    exchange?.reject(networkError(`${exchange.request.url}: ${error.message || error.code}`, exchange.maybeSent, error));
+  }
+
+  #takeExchange(): Exchange | undefined {
+    const exchange = this.#exchange;
+    exchange?.request.signal?.removeEventListener("abort", this.#abort);
+    this.#exchange = this.#response = undefined;
+    return exchange;
+  }
+}

@@ -1,0 +1,160 @@
+// Tests of how a worker reports and claims jobs. The scenarios cover the rest of its behavior.
+import assert from "node:assert/strict";
+import { type TestContext, test } from "node:test";
+import { setImmediate as nextTurn } from "node:timers/promises";
+
+import { Boomerang, type BoomerangError, type Job, Worker, type WorkerOptions } from "../src/node/index.js";
+import { type MockRequest, MockServer, problem } from "./mock-server.js";
+import { PASSWORD, eventually, startNode } from "./servers.js";
+
+const leaseOn = (id: string, job = {}) => ({ token: "1.1", valid_for_ms: 3_600_000, job: { id, lease: "1h", created: 0, ...job } });
+const reportedIds = ({ body }: MockRequest): string[] => body.reports.map((report: { job_id: string }) => report.job_id);
+const acknowledge = (request: MockRequest, leases: object[] = []) => request.respond({ results: reportedIds(request).map(() => ({})), leases });
+
+/** Starts a worker on a mock server. Each handler runs until `finish` is called with its job ID. */
+function startWorker(t: TestContext, options: WorkerOptions) {
+  const server = new MockServer();
+  const [running, errors] = [new Map<string, () => void>(), [] as string[]];
+  const seen: MockRequest[] = [];
+  const isWork = (request: MockRequest) => /\/(poll|report)$/.test(request.path);
+  server.handle = (request) => (seen.push(request), !isWork(request) && (request.respond({}), true));
+  const handler = (job: Job) => new Promise<void>((resolve) => running.set(job.id, resolve));
+  const onError = (error: unknown, job?: Job) => errors.push(`${job?.id} ${(error as BoomerangError).code}`);
+  const worker = new Worker(server.client, { "": handler }, { onError, ...options });
+  const ended = worker.run();
+  const finish = (...ids: string[]) => ids.forEach((id) => running.get(id)!());
+  t.after(() => {
+    worker.stop("0s");
+    server.handle = (request) => (request.body?.reports ? acknowledge(request) : request.respond({ leases: [] }), true);
+    seen.forEach(server.handle);
+    finish(...running.keys());
+    return ended;
+  });
+  /** Responds to the first poll with these leases, and waits until their handlers have started. */
+  const grant = async (...leases: object[]) => {
+    (await server.next()).respond({ leases });
+    await eventually(() => running.size === leases.length);
+  };
+  return { server, worker, running, errors, finish, grant };
+}
+
+test("finished jobs are reported in one request, which claims their replacements", async (t) => {
+  const { server, running, finish, grant } = startWorker(t, { concurrency: 3 });
+  await grant(leaseOn("a"), leaseOn("b"), leaseOn("c"));
+  finish("a", "b");
+  const report = await server.next();
+  assert.deepEqual(report.body.reports[0], { job_id: "a", outcome: "complete", report: { token: "1.1" } });
+  assert.deepEqual([reportedIds(report), report.body.claim.slots], [["a", "b"], 2]);
+  acknowledge(report, [leaseOn("d")]);
+  const poll = await server.next();
+  assert(running.has("d"));
+  assert.equal(poll.body.slots, 1, "the worker polls for the slot that the report did not fill");
+});
+
+test("the slots of an outstanding poll are reserved", async (t) => {
+  const { server, finish, grant } = startWorker(t, { concurrency: 5 });
+  await grant(leaseOn("a"));
+  assert.equal((await server.next()).body.slots, 4);
+  finish("a");
+  assert.equal((await server.next()).body.claim.slots, 1);
+});
+
+test("free resources are offered by one request at a time", async (t) => {
+  const { server, running, finish, grant } = startWorker(t, { concurrency: 3, capacity: { cpuMillis: 1_000 } });
+  const needing = (id: string, cpu: number) => leaseOn(id, { resources: { cpu_millis: cpu } });
+  await grant(needing("a", 300), needing("b", 200), needing("c", 100));
+  finish("a");
+  const first = await server.next();
+  assert.equal(first.body.claim.free.cpu_millis, 700);
+  finish("b");
+  const second = await server.next();
+  assert.equal(second.body.claim, undefined);
+  acknowledge(second);
+  await nextTurn();
+  acknowledge(first, [needing("d", 700)]);
+  assert.equal((await server.next()).body.free.cpu_millis, 200);
+  assert(running.has("d"));
+});
+
+test("only reports with transient errors are retried", async (t) => {
+  const { server, errors, finish, grant } = startWorker(t, { concurrency: 3 });
+  await grant(leaseOn("a"), leaseOn("b"), leaseOn("c"));
+  finish("a", "b", "c");
+  const results = [{}, { problem: problem("stale_lease") }, { problem: problem("not_leader") }];
+  (await server.next()).respond({ results, leases: [leaseOn("d"), leaseOn("e"), leaseOn("f")] });
+  const retry = await server.next();
+  assert.deepEqual([reportedIds(retry), retry.body.claim], [["c"], undefined], "all slots are in use, so the retry claims nothing");
+  retry.disconnect();
+  assert.deepEqual(reportedIds(await server.next()), ["c"]);
+  assert.deepEqual(errors, ["b stale_lease"]);
+});
+
+test("an invalid report does not lose the others", async (t) => {
+  const { server, errors, finish, grant } = startWorker(t, { concurrency: 2 });
+  await grant(leaseOn("a"), leaseOn("b"));
+  finish("a", "b");
+  (await server.next()).reject("invalid_request");
+  const parts = [await server.next(), await server.next()];
+  assert.deepEqual(parts.map(reportedIds), [["a"], ["b"]]);
+  parts[0]!.reject("invalid_request");
+  acknowledge(parts[1]!);
+  await server.next();
+  assert.deepEqual(errors, ["a invalid_request"]);
+});
+
+test("a stopping worker claims nothing, and releases the jobs of a claim in flight", async (t) => {
+  const { server, worker, running, finish, grant } = startWorker(t, {});
+  await grant(leaseOn("a"));
+  finish("a");
+  const report = await server.next();
+  worker.stop();
+  acknowledge(report, [leaseOn("b")]);
+  const { body } = await server.next();
+  assert.deepEqual(body, { reports: [{ job_id: "b", outcome: "release", report: { token: "1.1" } }] });
+  assert(!running.has("b"));
+});
+
+test("a quick job needs no timer or request of its own", async (t) => {
+  const server = new MockServer();
+  let [claimed, requests] = [0, 0];
+  const claim = (slots = 0) => Array.from({ length: Math.min(slots, 2_000 - claimed) }, () => leaseOn(String(claimed++)));
+  const worker = new Worker(server.client, { "": async () => {} }, { concurrency: 64 });
+  server.handle = (request) => {
+    requests++;
+    if (claimed === 2_000) worker.stop();
+    if (request.body?.reports) acknowledge(request, claim(request.body.claim?.slots));
+    else request.respond({ leases: request.path.endsWith("/poll") ? claim(request.body.slots) : [] });
+    return true;
+  };
+  const setTimeoutSpy = t.mock.method(globalThis, "setTimeout");
+  await worker.run();
+  assert(requests < 100, `sent ${requests} requests`);
+  assert(setTimeoutSpy.mock.callCount() < 200, `set ${setTimeoutSpy.mock.callCount()} timers`);
+});
+
+test("a busy worker runs each job once, within its concurrency", async (t) => {
+  const node = await startNode();
+  t.after(node.stop);
+  const boomerang = new Boomerang({ url: node.url, client: "admin", password: PASSWORD });
+  const payloads = [...Array(600).keys()];
+  const handled: number[] = [];
+  let [active, activeMax] = [0, 0];
+  const handler = async ({ payload }: Job) => {
+    activeMax = Math.max(activeMax, ++active);
+    await (payload % 7 ? nextTurn() : new Promise((resolve) => setTimeout(resolve, payload % 20)));
+    active--;
+    return handled.push(payload);
+  };
+  await boomerang.createJobs(payloads.slice(0, 300).map((payload) => ({ payload })));
+  const worker = new Worker(boomerang, { "": handler }, { concurrency: 40, pollWait: "100ms" });
+  const ended = worker.run();
+  try {
+    await Promise.all(payloads.slice(300).map((payload) => boomerang.createJob({ payload })));
+    await eventually(async () => (await boomerang.getQueue("default")).counts.succeeded === payloads.length);
+  } finally {
+    worker.stop();
+    await ended;
+  }
+  assert.deepEqual(handled.sort((a, b) => a - b), payloads);
+  assert.equal(activeMax, 40);
+});
