@@ -1,6 +1,6 @@
 #!/bin/sh
-# Checks the Python and TypeScript SDKs: code generated from docs/openapi.json, types and unit
-# tests. Also runs the test scenarios that both SDKs share and the README's Python example against
+# Checks the Python, TypeScript and Go SDKs: code generated from docs/openapi.json, types and unit
+# tests. Also runs the test scenarios that the SDKs share and the READMEs' examples against
 # temporary nodes.
 #
 # BOOMERANG_BIN overrides the server binary (default: the output of `make build`). With the argument
@@ -26,6 +26,13 @@ if ! cmp -s typescript/package.json "$NODE/package.json"; then
     npm install --prefix "$NODE/new" --ignore-scripts --no-package-lock --no-audit --no-fund --silent
     mv "$NODE/new/node_modules" "$NODE/new/package.json" "$NODE"
 fi
+if ! command -v go >/dev/null; then
+    echo "error: Go is missing; install version 1.24 or newer (https://go.dev/dl)" >&2
+    exit 1
+fi
+# With -race on every command, the standard library is compiled only once.
+export GOCACHE="$TARGET/sdk/go-cache" GOFLAGS='-race -buildvcs=false'
+go build net/http/httptest log/slog os/exec testing
 [ "${1:-}" != install ] || exit 0
 
 # Runs a command. Kills it and all its child processes after 120 s, or when this script is
@@ -54,3 +61,9 @@ rm -rf "$NODE/src" "$NODE/tests"
 cp -r src tests tsconfig*.json "$NODE"
 "$NODE/node_modules/.bin/tsc" --project "$NODE/tsconfig.json" --outDir "$NODE/out"
 with_timeout node --test --test-reporter spec "$NODE"/out/tests/*.test.js
+cd ../go
+python3 generate.py --check
+gofmt -d . | awk '{ print } END { exit NR > 0 }'
+go vet ./...
+# The tests mostly wait, so more of them can run at once than there are cores.
+with_timeout go test -count 1 -parallel 4 ./...

@@ -30,7 +30,7 @@ if [ "${1:-}" = --ci ]; then
     need python3-venv 'python3 -c "import ensurepip, venv"'
     need npm 'command -v npm'
     need valgrind 'command -v valgrind'
-    # scripts/clients.sh uses these. It also needs a newer Go than Debian has.
+    # scripts/clients.sh uses these. It and scripts/sdk.sh also need a newer Go than Debian has.
     need default-jdk-headless 'command -v javac'
     need maven 'command -v mvn'
     # The commands in the runbooks use these, and run as a test.

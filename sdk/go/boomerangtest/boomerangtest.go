@@ -1,0 +1,186 @@
+// Package boomerangtest starts a Boomerang node with a virtual clock, so that a test can skip days
+// in milliseconds.
+package boomerangtest
+
+import (
+	"bufio"
+	"bytes"
+	"cmp"
+	"encoding/json"
+	"fmt"
+	"io"
+	"net/http"
+	"os"
+	"os/exec"
+	"path/filepath"
+	"slices"
+	"strconv"
+	"strings"
+	"testing"
+	"time"
+
+	"example.com/boomerang"
+)
+
+const startTimeout = time.Minute
+
+// Node is a running "boomerang dev --virtual-clock". Between advances, its clock runs at normal
+// speed. Its methods fail the test on error, so call them from the test's goroutine.
+type Node struct {
+	// A client that is connected to the node.
+	Client *boomerang.Client
+	// The node's HTTP address, for the code under test.
+	URL string
+
+	t       testing.TB
+	logPath string
+}
+
+// Start starts a node on free ports, and stops it and deletes its data when the test ends. The
+// clock starts at the real time. The server is $BOOMERANG_BIN, or else "boomerang" on the PATH.
+func Start(t testing.TB) *Node {
+	t.Helper()
+	return start(t, "--virtual-clock")
+}
+
+// StartAt is like [Start], but the clock starts at the given time.
+func StartAt(t testing.TB, now time.Time) *Node {
+	t.Helper()
+	return start(t, "--virtual-clock="+timestamp(now))
+}
+
+func start(t testing.TB, clockFlag string) *Node {
+	t.Helper()
+	directory, err := os.MkdirTemp("", "boomerangtest-")
+	if err != nil {
+		t.Fatalf("boomerangtest: %v", err)
+	}
+	t.Cleanup(func() { os.RemoveAll(directory) })
+	n := &Node{t: t, logPath: filepath.Join(directory, "log")}
+	if err := n.launch(directory, clockFlag); err != nil {
+		n.fail("cannot start the node", err)
+	}
+	return n
+}
+
+func (n *Node) launch(directory, clockFlag string) error {
+	log, err := os.Create(n.logPath)
+	if err != nil {
+		return err
+	}
+	defer log.Close()
+	server := exec.Command(cmp.Or(os.Getenv("BOOMERANG_BIN"), "boomerang"), "dev", clockFlag,
+		"--data-dir", filepath.Join(directory, "data"), "--tcp-addr", "127.0.0.1:0", "--http-addr", "127.0.0.1:0")
+	// Settings that are meant for another node must not apply to this one.
+	server.Env = slices.DeleteFunc(os.Environ(), func(variable string) bool {
+		return strings.HasPrefix(variable, "BOOMERANG_") && !strings.HasPrefix(variable, "BOOMERANG_LOG=")
+	})
+	server.Stderr = log
+	stdout, err := server.StdoutPipe()
+	if err != nil {
+		return err
+	}
+	if err := server.Start(); err != nil {
+		return fmt.Errorf("%w; put boomerang on the PATH, or set BOOMERANG_BIN to its location", err)
+	}
+	n.t.Cleanup(func() {
+		_ = server.Process.Kill()
+		_ = server.Wait()
+	})
+	if err := n.watch(server.Process.Pid, directory); err != nil {
+		return err
+	}
+
+	timeout := time.AfterFunc(startTimeout, func() { _ = server.Process.Kill() })
+	line, err := bufio.NewReader(stdout).ReadBytes('\n')
+	var ready struct{ HTTP string }
+	switch {
+	case !timeout.Stop():
+		return fmt.Errorf("%s was not ready after %v", server.Path, startTimeout)
+	case err != nil:
+		return fmt.Errorf("%s exited", server.Path)
+	case json.Unmarshal(line, &ready) != nil || ready.HTTP == "":
+		return fmt.Errorf("%s printed %q instead of its addresses", server.Path, line)
+	}
+	n.URL = "http://" + ready.HTTP
+	if n.Client, err = boomerang.NewClient(boomerang.Config{URLs: []string{n.URL}}); err == nil {
+		n.t.Cleanup(n.Client.CloseIdleConnections)
+	}
+	return err
+}
+
+// watch starts a process that removes the node if the test binary dies without running its
+// cleanups, as it does after a timeout or an interrupt.
+func (n *Node) watch(pid int, directory string) error {
+	const script = `trap '' INT TERM HUP; read -r _ || { kill -9 "$0"; sleep 1; rm -rf "$1"; }`
+	watchdog := exec.Command("/bin/sh", "-c", script, strconv.Itoa(pid), directory)
+	stdin, err := watchdog.StdinPipe()
+	if err == nil {
+		err = watchdog.Start()
+	}
+	if err == nil {
+		n.t.Cleanup(func() {
+			_, _ = io.WriteString(stdin, "\n")
+			_ = watchdog.Wait()
+		})
+	}
+	return err
+}
+
+// Now returns the node's current time.
+func (n *Node) Now() time.Time {
+	n.t.Helper()
+	return n.clock(http.MethodGet, "/v1/clock", "")
+}
+
+// Advance moves the clock forward. It returns the new time once everything that became due on the
+// way has been delivered.
+func (n *Node) Advance(by time.Duration) time.Time {
+	n.t.Helper()
+	if by < 0 {
+		n.t.Fatalf("boomerangtest: cannot advance by %v: the clock only moves forward", by)
+	}
+	by += time.Millisecond - 1
+	const day = 24 * time.Hour
+	return n.clock(http.MethodPost, "/v1/clock/advance", fmt.Sprintf(`{"by": "%dd%dms"}`, by/day, (by%day).Milliseconds()))
+}
+
+// AdvanceTo is like [Node.Advance], but takes the time to move to.
+func (n *Node) AdvanceTo(to time.Time) time.Time {
+	n.t.Helper()
+	return n.clock(http.MethodPost, "/v1/clock/advance", fmt.Sprintf(`{"to": %q}`, timestamp(to)))
+}
+
+// timestamp rounds up to the node's resolution, as the client does for due times.
+func timestamp(t time.Time) string {
+	return t.Add(time.Millisecond - 1).UTC().Format("2006-01-02T15:04:05.000Z")
+}
+
+// clock sends one request, without retries, because advancing by a duration is not idempotent.
+func (n *Node) clock(method, path, body string) time.Time {
+	n.t.Helper()
+	request, err := http.NewRequest(method, n.URL+path, strings.NewReader(body))
+	if err != nil {
+		n.fail(method+" "+path, err)
+	}
+	request.Header.Set("Content-Type", "application/json")
+	request.Close = true
+	// Bypass http.DefaultTransport, which tests often replace.
+	response, err := new(http.Transport).RoundTrip(request)
+	if err != nil {
+		n.fail(method+" "+path, err)
+	}
+	defer response.Body.Close()
+	data, _ := io.ReadAll(response.Body)
+	var clock struct{ Now time.Time }
+	if response.StatusCode != http.StatusOK || json.Unmarshal(data, &clock) != nil {
+		n.fail(method+" "+path, fmt.Errorf("%s: %s", response.Status, data))
+	}
+	return clock.Now
+}
+
+func (n *Node) fail(action string, err error) {
+	n.t.Helper()
+	log, _ := os.ReadFile(n.logPath)
+	n.t.Fatalf("boomerangtest: %s: %v\nnode log:\n%s", action, err, bytes.TrimSpace(log[max(0, len(log)-16<<10):]))
+}

@@ -1,0 +1,104 @@
+package boomerangtest_test
+
+import (
+	"context"
+	"fmt"
+	"net/http/httptest"
+	"os"
+	"os/exec"
+	"path/filepath"
+	"strings"
+	"testing"
+	"time"
+
+	"example.com/boomerang"
+	"example.com/boomerang/boomerangtest"
+)
+
+const day = 24 * time.Hour
+
+func TestReminderArrivesAfter30Days(t *testing.T) {
+	start := time.Date(2027, 3, 1, 0, 0, 0, 0, time.UTC)
+	node := boomerangtest.StartAt(t, start)
+	if elapsed := node.Now().Sub(start); elapsed < 0 || elapsed > time.Hour {
+		t.Fatalf("the clock is %v after its start", elapsed)
+	}
+	deliveries := make(chan *boomerang.Delivery, 1)
+	receiver, err := boomerang.NewReceiver(boomerang.ReceiverConfig{
+		Secrets: []string{"secret"},
+		Handler: func(_ context.Context, delivery *boomerang.Delivery) error {
+			deliveries <- delivery
+			return nil
+		},
+	})
+	if err != nil {
+		t.Fatal(err)
+	}
+	server := httptest.NewServer(receiver)
+	defer server.Close()
+	task, err := node.Client.CreateTask(t.Context(), boomerang.NewTask{
+		Payload:  "renew",
+		Delay:    30 * day,
+		Callback: &boomerang.Callback{URL: server.URL, Secret: "secret"},
+	})
+	if err != nil {
+		t.Fatal(err)
+	}
+
+	if now := node.Advance(29 * day); now.Before(start.Add(29*day)) || len(deliveries) != 0 {
+		t.Fatalf("%d deliveries at %v", len(deliveries), now)
+	}
+	node.AdvanceTo(task.Due)
+	if len(deliveries) != 1 || string((<-deliveries).Body) != "renew" {
+		t.Fatal("the reminder was not delivered")
+	}
+}
+
+// TestChild is the test that the following tests run in a subprocess.
+func TestChild(t *testing.T) {
+	if os.Getenv("BOOMERANGTEST_CHILD") != "" {
+		boomerangtest.Start(t)
+		os.Exit(3)
+	}
+}
+
+// runChild runs TestChild with a script as the server. It returns the output and the child's
+// temporary directory.
+func runChild(t *testing.T, script string) (output, temporary string) {
+	server, temporary := filepath.Join(t.TempDir(), "server"), t.TempDir()
+	if err := os.WriteFile(server, []byte("#!/bin/sh\n"+script), 0o700); err != nil {
+		t.Fatal(err)
+	}
+	child := exec.Command(os.Args[0], "-test.run=^TestChild$")
+	child.Env = append(os.Environ(), "BOOMERANGTEST_CHILD=1", "BOOMERANG_BIN="+server, "TMPDIR="+temporary)
+	data, err := child.CombinedOutput()
+	if err == nil {
+		t.Fatalf("the child passed: %s", data)
+	}
+	return string(data), temporary
+}
+
+func TestFailedStartShowsLog(t *testing.T) {
+	output, temporary := runChild(t, "echo disk on fire >&2; exit 1")
+	if files, _ := os.ReadDir(temporary); !strings.Contains(output, "disk on fire") || len(files) != 0 {
+		t.Fatalf("left %v, printed %s", files, output)
+	}
+}
+
+func TestCrashedTestLeavesNothingBehind(t *testing.T) {
+	// The fake server keeps recreating this file while it is alive.
+	alive := filepath.Join(t.TempDir(), "alive")
+	_, temporary := runChild(t, fmt.Sprintf(`echo '{"http": "127.0.0.1:1"}'; while : >%q; do sleep 0.05; done`, alive))
+	for deadline := time.Now().Add(time.Minute); ; time.Sleep(50 * time.Millisecond) {
+		if files, _ := os.ReadDir(temporary); len(files) == 0 {
+			break
+		} else if time.Now().After(deadline) {
+			t.Fatalf("left %v", files)
+		}
+	}
+	os.Remove(alive)
+	time.Sleep(200 * time.Millisecond)
+	if _, err := os.Stat(alive); err == nil {
+		t.Fatal("the server is still running")
+	}
+}

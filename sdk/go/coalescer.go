@@ -1,0 +1,92 @@
+package boomerang
+
+import (
+	"slices"
+	"sync"
+	"time"
+)
+
+const (
+	// The node's limits per request. The byte limit leaves a margin for the rest of the body.
+	batchItemsMax = 1000
+	batchBytesMax = 1_000_000
+
+	// Requests in flight per lane. Later items wait and share the next request.
+	laneRequestsMax = 2
+	// A request that takes longer no longer counts against laneRequestsMax.
+	slowRequest = 100 * time.Millisecond
+)
+
+type sized interface{ size() int }
+
+// coalescer groups concurrent items into batches without delaying a lone item. Only items with the
+// same key, a lane, can share a batch.
+type coalescer[K comparable, T sized] struct {
+	itemsMax int
+	send     func(K, []T)
+
+	mu    sync.Mutex
+	lanes map[K]*lane[T]
+}
+
+type lane[T any] struct {
+	pending []T
+	senders int
+}
+
+func (c *coalescer[K, T]) add(key K, item T) {
+	c.mu.Lock()
+	defer c.mu.Unlock()
+	l := c.lanes[key]
+	if l == nil {
+		if c.lanes == nil {
+			c.lanes = map[K]*lane[T]{}
+		}
+		l = &lane[T]{}
+		c.lanes[key] = l
+	}
+	l.pending = append(l.pending, item)
+	if l.senders < laneRequestsMax {
+		l.senders++
+		go c.drain(key, l)
+	}
+}
+
+// drain sends batches until the lane is empty. If a request is slow, a new goroutine takes over.
+func (c *coalescer[K, T]) drain(key K, l *lane[T]) {
+	for batch := c.take(key, l); batch != nil; batch = c.take(key, l) {
+		successor := time.AfterFunc(slowRequest, func() { c.drain(key, l) })
+		c.send(key, batch)
+		if !successor.Stop() {
+			return
+		}
+	}
+}
+
+// take removes the next batch. If there is none, it retires the calling sender and returns nil.
+func (c *coalescer[K, T]) take(key K, l *lane[T]) []T {
+	c.mu.Lock()
+	defer c.mu.Unlock()
+	if len(l.pending) == 0 {
+		if l.senders--; l.senders == 0 {
+			delete(c.lanes, key)
+		}
+		return nil
+	}
+	count := batchLength(l.pending, c.itemsMax)
+	batch := slices.Clone(l.pending[:count])
+	clear(l.pending[:count])
+	l.pending = l.pending[count:]
+	return batch
+}
+
+// batchLength returns how many of the first items fit in one request: at least one.
+func batchLength[T sized](items []T, itemsMax int) int {
+	bytes := 0
+	for i, item := range items {
+		if bytes += item.size() + 1; i == itemsMax || (i > 0 && bytes > batchBytesMax) {
+			return i
+		}
+	}
+	return len(items)
+}

@@ -1,0 +1,3 @@
+module example.com/boomerang
+
+go 1.24

@@ -1,0 +1,438 @@
+package boomerang
+
+import (
+	"cmp"
+	"context"
+	"errors"
+	"fmt"
+	"io"
+	"net/http"
+	"runtime/debug"
+	"strings"
+	"sync"
+	"time"
+)
+
+const (
+	resultBytesMax   = 64 << 10
+	progressBytesMax = 4 << 10
+	errorBytesMax    = 2 << 10
+	stackBytesMax    = 8 << 10
+
+	logTailBytes        = 4 << 10
+	logChunkBytes       = 4 << 10
+	logChunksPerRequest = 64
+	logPendingBytesMax  = 4 << 20
+	logDroppedMarker    = "[lines are missing here: they were written faster than they could be stored]\n"
+
+	// Maximum wait for pending log lines and progress before the outcome is reported.
+	flushTimeout = 5 * time.Second
+	// Minimum time between heartbeats that are sent early to report progress.
+	progressInterval = 500 * time.Millisecond
+)
+
+// The reasons that a handler's context ends, as returned by [context.Cause].
+var (
+	// A client cancelled the job.
+	ErrJobCancelled = errors.New("stopped: cancelled")
+	// The attempt exceeded the job's Timeout.
+	ErrJobTimeout = errors.New("stopped: timeout")
+	// The lease could not be extended, so another worker may soon run the job.
+	ErrLeaseLost = errors.New("stopped: lease_lost")
+	// The worker's grace period has ended. If the handler returns an error, the job is released.
+	ErrShutdown = errors.New("stopped: shutdown")
+)
+
+// jobFailure is a handler's error with instructions for the retry.
+type jobFailure struct {
+	error
+	permanent bool
+	delay     *time.Duration
+}
+
+func (f *jobFailure) Unwrap() error { return f.error }
+
+// Permanent wraps a handler's error, so that the job fails without further attempts. It returns nil
+// if err is nil.
+func Permanent(err error) error {
+	if err == nil {
+		return nil
+	}
+	return &jobFailure{error: err, permanent: true}
+}
+
+// RetryAfter wraps a handler's error, so that delay replaces the backoff of the job's retry policy.
+// It returns nil if err is nil.
+func RetryAfter(err error, delay time.Duration) error {
+	if err == nil {
+		return nil
+	}
+	return &jobFailure{error: err, delay: Ptr(max(delay, 0))}
+}
+
+// Lease is a worker's claim on a running job. Heartbeats extend it automatically. Its methods are
+// safe for concurrent use, and never wait for the network.
+type Lease struct {
+	worker            *Worker
+	jobID, token      string
+	needs             capacity
+	duration, timeout time.Duration
+	started           time.Time
+
+	// ctx ends when the job has been reported, and handlerCtx also when the handler must stop.
+	ctx, handlerCtx context.Context
+	close           context.CancelFunc
+	stop            context.CancelCauseFunc
+	maintained      sync.Once
+	handled         chan struct{} // Closed when the handler has returned.
+	newProgress     signal
+	flushed         signal
+
+	mu       sync.Mutex
+	expires  time.Time // Zero once the cluster has rejected the lease as stale.
+	progress *Value    // Not yet acknowledged.
+	log      logBuffer
+}
+
+// logBuffer holds the unsent part of a job log, and the log's tail for the final report.
+type logBuffer struct {
+	chunks        []wireLogChunk
+	written, sent int64
+	dropping      bool
+	tail          []byte
+}
+
+func newLease(w *Worker, claim *wireLease, sent time.Time) *Lease {
+	resources := cmp.Or(claim.Job.Resources, &Resources{})
+	l := &Lease{
+		worker:      w,
+		jobID:       claim.Job.ID,
+		token:       claim.Token,
+		needs:       capacity{1, resources.CPUMillis, resources.MemoryBytes},
+		duration:    claim.Job.Lease,
+		timeout:     cmp.Or(claim.Job.Timeout, forever),
+		started:     time.Now(),
+		handled:     make(chan struct{}),
+		newProgress: make(signal, 1),
+		flushed:     make(signal, 1),
+		expires:     sent.Add(time.Duration(claim.ValidForMS) * time.Millisecond),
+	}
+	l.ctx, l.close = context.WithCancel(w.ctx)
+	l.handlerCtx, l.stop = context.WithCancelCause(l.ctx)
+	return l
+}
+
+// Token returns the lease token, "<term>.<index>". Use it as a fencing token: compared as a pair of
+// numbers, it is greater than the token of every earlier claim of the job.
+func (l *Lease) Token() string { return l.token }
+
+// Remaining returns the time until the lease expires if no further heartbeat succeeds. No other
+// worker can claim the job during that time.
+func (l *Lease) Remaining() time.Duration {
+	l.mu.Lock()
+	defer l.mu.Unlock()
+	return max(0, time.Until(l.expires))
+}
+
+// Progress reports a []byte or a JSON value of up to 4 KiB. The latest value is sent within a
+// second, and before the attempt's outcome. Later attempts can read it from [Job.Progress].
+func (l *Lease) Progress(progress any) error {
+	value, err := snapshot(progress, progressBytesMax)
+	if err != nil {
+		return fmt.Errorf("boomerang: the progress cannot be stored: %w", err)
+	}
+	l.mu.Lock()
+	l.progress = &value
+	l.mu.Unlock()
+	l.newProgress.notify()
+	l.maintain()
+	return nil
+}
+
+// Logf appends a line to the job log. When the 4 MiB send buffer is full, output is dropped and a
+// marker is logged instead.
+func (l *Lease) Logf(format string, args ...any) {
+	_, _ = l.Stdout().Write(append(fmt.Appendf(nil, format, args...), '\n'))
+}
+
+// Stdout returns a writer that appends to the job log, for a [log/slog.Handler] or a subprocess.
+func (l *Lease) Stdout() io.Writer { return logWriter{l, false} }
+
+// Stderr is like [Lease.Stdout], but marks the output as standard error.
+func (l *Lease) Stderr() io.Writer { return logWriter{l, true} }
+
+type logWriter struct {
+	lease  *Lease
+	stderr bool
+}
+
+func (w logWriter) Write(data []byte) (int, error) {
+	w.lease.mu.Lock()
+	defer w.lease.mu.Unlock()
+	log := &w.lease.log
+	wasIdle := log.written == log.sent
+	log.write(data, w.stderr)
+	if wasIdle && log.written > log.sent {
+		go w.lease.uploadLog()
+	}
+	return len(data), nil
+}
+
+func (b *logBuffer) write(data []byte, stderr bool) {
+	b.tail = append(b.tail, data[max(0, len(data)-logTailBytes):]...)
+	b.tail = b.tail[max(0, len(b.tail)-logTailBytes):]
+	wasDropping := b.dropping
+	if b.dropping = b.written-b.sent+int64(len(data)) > logPendingBytesMax; b.dropping {
+		if wasDropping {
+			return
+		}
+		data, stderr = []byte(logDroppedMarker), true
+	}
+	b.written += int64(len(data))
+	for len(data) > 0 {
+		if n := len(b.chunks); n == 0 || b.chunks[n-1].Stderr != stderr || len(b.chunks[n-1].Text.binary) == logChunkBytes {
+			b.chunks = append(b.chunks, wireLogChunk{Stderr: stderr})
+		}
+		last := &b.chunks[len(b.chunks)-1].Text.binary
+		count := min(len(data), logChunkBytes-len(*last))
+		*last, data = append(*last, data[:count]...), data[count:]
+	}
+}
+
+// uploadLog runs while the log has unsent output.
+func (l *Lease) uploadLog() {
+	defer l.flushed.notify()
+	l.mu.Lock()
+	defer l.mu.Unlock()
+	for l.log.sent < l.log.written {
+		count := min(len(l.log.chunks), logChunksPerRequest)
+		body := wireLogAppend{Token: l.token, Offset: l.log.sent, Chunks: l.log.chunks[:count]}
+		l.log.chunks = l.log.chunks[count:]
+		l.mu.Unlock()
+		if l.Remaining() > 0 {
+			l.sendWithRetries("logs", body)
+		}
+		l.mu.Lock()
+		for _, chunk := range body.Chunks {
+			l.log.sent += int64(len(chunk.Text.binary))
+		}
+	}
+}
+
+// run calls the job's handler and reports the outcome.
+func (l *Lease) run(job *Job) {
+	// The lease counts from when the claim was sent, so after a long poll little of it may be left.
+	if l.Remaining() < l.duration/2 {
+		l.heartbeat()
+	}
+	l.stopIfDue()
+	var result Value
+	// This error remains if the handler calls runtime.Goexit.
+	err := errors.New("the handler exited without returning")
+	defer func() {
+		stack := ""
+		if value := recover(); value != nil {
+			err, stack = &jobFailure{error: fmt.Errorf("%v", value)}, fmt.Sprintf("panic: %.200v\n\n%s", value, debug.Stack())
+			l.worker.logger.Error("job handler panicked", "job", l.jobID, "error", err, "stack", stack)
+		}
+		l.finish(result, err, stack)
+	}()
+	job.CorrelationID = cmp.Or(job.CorrelationID, job.ID)
+	result, err = l.callHandler(job)
+}
+
+func (l *Lease) callHandler(job *Job) (Value, error) {
+	if cause := context.Cause(l.handlerCtx); cause != nil {
+		return Value{}, cause
+	}
+	handler := l.worker.config.Handlers[job.Handler]
+	if handler == nil {
+		return Value{}, fmt.Errorf("this worker has no handler '%s'", job.Handler)
+	}
+	result, err := handler(l.handlerCtx, job, l)
+	if err != nil {
+		// Format the error here, where a panic in its Error method is still recovered.
+		return Value{}, fmt.Errorf("%w", err)
+	}
+	value, err := snapshot(result, resultBytesMax)
+	if err != nil {
+		// A retry would redo the work and hit the same error.
+		return Value{}, Permanent(fmt.Errorf("the result cannot be stored: %w", err))
+	}
+	return value, nil
+}
+
+func (l *Lease) finish(result Value, err error, stack string) {
+	close(l.handled)
+	outcome, end := "complete", wireAttemptEnd{Token: l.token, Result: result}
+	if err != nil {
+		outcome = "fail"
+		var failure *jobFailure
+		switch cause := context.Cause(l.handlerCtx); {
+		case errors.As(err, &failure):
+			end.Retryable, end.Delay = Ptr(!failure.permanent), failure.delay
+		case cause == ErrShutdown:
+			outcome = "release"
+		case cause != nil && errors.Is(err, context.Canceled):
+			err = cause
+		case cause == nil:
+			l.warn("job handler failed", "error", truncate(err.Error(), errorBytesMax))
+		}
+		if outcome == "fail" {
+			end.Error, end.Stack = truncate(err.Error(), errorBytesMax), truncate(stack, stackBytesMax)
+		}
+	}
+	end.LogTail = l.flush()
+	// All fields are already known to be encodable.
+	body, _ := end.MarshalJSON()
+	r := &report{JobID: l.jobID, Outcome: outcome, Report: body, lease: l, done: make(chan error, 1)}
+	l.worker.reports.add(struct{}{}, r)
+	if err := <-r.done; err != nil {
+		// Retry separately, so that one unavailable shard does not delay the other reports.
+		l.sendWithRetries(outcome, body)
+	}
+	l.close()
+	l.worker.update(func() { delete(l.worker.leases, l) })
+}
+
+func truncate(text string, bytesMax int) string {
+	return strings.ToValidUTF8(text[:min(len(text), bytesMax)], "")
+}
+
+// flush waits a limited time until the log and progress are stored, and returns the log's tail.
+func (l *Lease) flush() string {
+	var timeout <-chan time.Time
+	for {
+		l.mu.Lock()
+		pending, tail := l.progress != nil || l.log.sent < l.log.written, truncate(string(l.log.tail), logTailBytes)
+		l.mu.Unlock()
+		if !pending || l.Remaining() == 0 {
+			return tail
+		}
+		if timeout == nil {
+			timeout = time.After(min(flushTimeout, l.Remaining()/2))
+		}
+		select {
+		case <-l.flushed:
+		case <-timeout:
+			return tail
+		}
+	}
+}
+
+// maintain starts the heartbeats and the enforcement of deadlines, unless they are running.
+func (l *Lease) maintain() {
+	l.maintained.Do(func() {
+		go l.heartbeatLoop()
+		go func() {
+			for sleep(l.handlerCtx, l.stopIfDue()) {
+			}
+		}()
+	})
+}
+
+// stopIfDue stops the handler if a deadline has passed. It returns the time until the next one.
+func (l *Lease) stopIfDue() time.Duration {
+	// Leave the handler time to stop before the lease expires.
+	untilLost, untilTimeout := l.Remaining()-l.duration/10, l.timeout-time.Since(l.started)
+	if untilTimeout <= 0 {
+		l.stop(ErrJobTimeout)
+	} else if untilLost <= 0 {
+		l.stop(ErrLeaseLost)
+	}
+	return min(untilLost, untilTimeout)
+}
+
+func (l *Lease) heartbeatLoop() {
+	for {
+		interval := min(l.worker.config.HeartbeatInterval, max(l.Remaining()/3, l.duration/20))
+		earliest := time.Now().Add(min(interval, progressInterval))
+		select {
+		case <-l.ctx.Done():
+			return
+		case <-time.After(interval):
+		case <-l.newProgress:
+			// Send new progress early, at a limited rate until the handler has returned.
+			select {
+			case <-time.After(time.Until(earliest)):
+			case <-l.handled:
+			}
+		}
+		for failures := 1; ; failures++ {
+			err := l.heartbeat()
+			if err == nil {
+				break
+			}
+			if errors.Is(err, ErrStaleLease) || !l.backOff(failures) {
+				return
+			}
+		}
+	}
+}
+
+func (l *Lease) heartbeat() error {
+	l.mu.Lock()
+	progress := l.progress
+	l.mu.Unlock()
+	var response wireLeaseExtended
+	sent := time.Now()
+	defer l.flushed.notify()
+	if err := l.send("heartbeat", wireLeaseHeartbeat{Token: l.token, Progress: *cmp.Or(progress, &Value{})}, &response); err != nil {
+		if l.ctx.Err() == nil && !errors.Is(err, ErrStaleLease) {
+			l.warn("job heartbeat failed", "error", err)
+		}
+		return err
+	}
+	l.mu.Lock()
+	if expires := sent.Add(time.Duration(response.ValidForMS) * time.Millisecond); !l.expires.IsZero() && expires.After(l.expires) {
+		l.expires = expires
+	}
+	if l.progress == progress {
+		l.progress = nil
+	}
+	l.mu.Unlock()
+	if response.Cancel {
+		// The node also sets Cancel after a timeout. The first cause wins.
+		l.stopIfDue()
+		l.stop(ErrJobCancelled)
+	}
+	return nil
+}
+
+// sendWithRetries retries transient errors until the lease expires.
+func (l *Lease) sendWithRetries(action string, body any) {
+	for failures := 1; ; failures++ {
+		err := l.send(action, body, nil)
+		if err == nil || l.ctx.Err() != nil {
+			return
+		}
+		if !isTransient(err) || l.Remaining() == 0 {
+			l.warn("job request failed, giving up", "request", action, "error", err)
+			return
+		}
+		l.backOff(failures)
+	}
+}
+
+func (l *Lease) backOff(failures int) bool {
+	return sleep(l.ctx, min(backoff(failures, nil), l.duration/10))
+}
+
+// requestTimeout is short enough to try another node before the lease expires.
+func (l *Lease) requestTimeout() time.Duration { return max(l.duration/4, 500*time.Millisecond) }
+
+func (l *Lease) send(action string, body, result any) error {
+	r := request{method: http.MethodPost, path: "/v1/jobs/%s/" + action, args: []string{l.jobID}, body: body, once: l.requestTimeout()}
+	err := l.worker.client.do(l.ctx, r, result)
+	if errors.Is(err, ErrStaleLease) {
+		l.mu.Lock()
+		l.expires = time.Time{}
+		l.mu.Unlock()
+		l.stop(ErrLeaseLost)
+	}
+	return err
+}
+
+func (l *Lease) warn(message string, args ...any) {
+	l.worker.logger.Warn(message, append([]any{"job", l.jobID}, args...)...)
+}

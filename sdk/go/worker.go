@@ -1,0 +1,416 @@
+package boomerang
+
+import (
+	"cmp"
+	"context"
+	"crypto/rand"
+	"encoding/json"
+	"errors"
+	"fmt"
+	"log/slog"
+	"maps"
+	"net/http"
+	"os"
+	"slices"
+	"strings"
+	"sync"
+	"time"
+)
+
+const (
+	// The node's limit for the slots of one claim, and for the reports of one request.
+	slotsMax = 256
+	// How long to wait, after the grace period, for handlers to stop and be reported.
+	releaseTimeout = 10 * time.Second
+	// A job that ends sooner than this needs no heartbeat goroutine and no timers.
+	quickJob = 20 * time.Millisecond
+)
+
+// Handler runs one attempt of a job. Its result, which is nil, a []byte or any value that encodes
+// to at most 64 KiB of JSON, becomes the job's result. An error or a panic fails the attempt; see
+// also [Permanent] and [RetryAfter].
+//
+// The handler must return soon after ctx ends. [context.Cause] then returns [ErrJobCancelled],
+// [ErrJobTimeout], [ErrLeaseLost] or [ErrShutdown].
+type Handler func(ctx context.Context, job *Job, lease *Lease) (result any, err error)
+
+// WorkerConfig configures a [Worker]. Only Handlers is required.
+type WorkerConfig struct {
+	// Handlers by name. The name "" handles jobs that specify no handler.
+	Handlers map[string]Handler
+	// 1 to 32 queue names, in order of preference. Default: "default".
+	Queues []string
+	// Maximum number of handlers that run at once. Default: 1.
+	Concurrency int
+	// A unique worker ID. Default: a random one.
+	ID string
+	// The total resources available to jobs, and the worker's labels.
+	Capacity Resources
+	// Your program's version, displayed in the worker list.
+	Version string
+	// Time between heartbeats, for the worker and for each job. It also bounds how long a
+	// cancellation goes unnoticed. Jobs with short leases use a shorter interval. Default: 10s.
+	HeartbeatInterval time.Duration
+	// Long-poll timeout, at most 50s. Shutdown waits for the current poll, because aborting it
+	// could lose a job that was just claimed, which would use up one attempt. Default: 2s.
+	PollWait time.Duration
+	// How long running jobs may continue after the context of [Worker.Run] ends. Default: 20s.
+	ShutdownGrace time.Duration
+}
+
+// Worker claims jobs and runs a [Handler] for each, on its own goroutine.
+type Worker struct {
+	client  *Client
+	config  WorkerConfig
+	logger  *slog.Logger
+	reports coalescer[struct{}, *report]
+	// Has the values of Run's context. Ends when the shutdown is complete.
+	ctx context.Context
+	// Each wakes one goroutine after a state change.
+	wakePoller, wakeRun signal
+
+	mu sync.Mutex
+	// All jobs that are claimed and not yet reported.
+	leases map[*Lease]struct{}
+	// The capacity that neither a job nor a claim in flight has taken.
+	free           capacity
+	claimsInFlight int
+	sweepScheduled bool
+
+	started, registered, stopping bool
+	graceDeadline                 time.Time // Zero means no limit.
+	err                           error
+}
+
+type capacity struct {
+	slots, cpuMillis int
+	memoryBytes      int64
+}
+
+func (c *capacity) add(other capacity, sign int) {
+	c.slots += sign * other.slots
+	c.cpuMillis += sign * other.cpuMillis
+	c.memoryBytes += int64(sign) * other.memoryBytes
+}
+
+// signal wakes one goroutine, without blocking the sender.
+type signal chan struct{}
+
+func (s signal) notify() {
+	select {
+	case s <- struct{}{}:
+	default:
+	}
+}
+
+// NewWorker validates config and returns a worker. [Worker.Run] starts it.
+func NewWorker(client *Client, config WorkerConfig) (*Worker, error) {
+	if len(config.Handlers) == 0 {
+		return nil, errors.New("boomerang: Handlers is empty: add at least one handler")
+	}
+	if config.Concurrency < 0 || min(config.HeartbeatInterval, config.PollWait, config.ShutdownGrace) < 0 {
+		return nil, errors.New("boomerang: Concurrency, HeartbeatInterval, PollWait and ShutdownGrace must not be negative")
+	}
+	config.Handlers, config.Queues = maps.Clone(config.Handlers), slices.Clone(config.Queues)
+	if len(config.Queues) == 0 {
+		config.Queues = []string{"default"}
+	}
+	config.Concurrency = cmp.Or(config.Concurrency, 1)
+	config.ID = cmp.Or(config.ID, "go-"+strings.ToLower(rand.Text()[:12]))
+	config.HeartbeatInterval = cmp.Or(config.HeartbeatInterval, 10*time.Second)
+	config.PollWait = cmp.Or(config.PollWait, 2*time.Second)
+	config.ShutdownGrace = cmp.Or(config.ShutdownGrace, 20*time.Second)
+	w := &Worker{
+		client:     client,
+		config:     config,
+		logger:     client.config.Logger.With("worker", config.ID),
+		wakePoller: make(signal, 1),
+		wakeRun:    make(signal, 1),
+		leases:     map[*Lease]struct{}{},
+		free:       capacity{config.Concurrency, config.Capacity.CPUMillis, config.Capacity.MemoryBytes},
+	}
+	w.reports = coalescer[struct{}, *report]{itemsMax: slotsMax, send: w.sendReports}
+	return w, nil
+}
+
+// ID returns the worker's ID, for [Client.DrainWorker].
+func (w *Worker) ID() string { return w.config.ID }
+
+// Run processes jobs until ctx ends, [Worker.Stop] is called, or the worker is drained with
+// Terminate. It then shuts down gracefully and returns nil. Handlers get the values of ctx, but are
+// stopped only after [WorkerConfig.ShutdownGrace].
+//
+// The worker retries indefinitely while the cluster is unreachable. If the cluster rejects its
+// credentials, ID or settings, Run shuts down and returns that error. A worker can run only once.
+func (w *Worker) Run(ctx context.Context) error {
+	w.mu.Lock()
+	started := w.started
+	w.started = true
+	w.mu.Unlock()
+	if started {
+		return errors.New("boomerang: this worker has already been started: create a new one")
+	}
+	var end context.CancelFunc
+	w.ctx, end = context.WithCancel(context.WithoutCancel(ctx))
+	defer context.AfterFunc(ctx, func() { w.Stop(w.config.ShutdownGrace) })()
+	heartbeatsEnded := make(chan struct{})
+	go func() {
+		defer close(heartbeatsEnded)
+		w.repeat(w.heartbeat)
+	}()
+	go w.repeat(w.poll)
+
+	w.awaitShutdown()
+	end()
+	<-heartbeatsEnded
+	w.mu.Lock()
+	registered, err := w.registered, w.err
+	w.mu.Unlock()
+	if registered {
+		if err := w.client.do(context.WithoutCancel(ctx), w.request("/leave", nil), nil); err != nil {
+			w.logger.Warn("worker failed to deregister", "error", err)
+		}
+	}
+	return err
+}
+
+// Stop makes the worker stop claiming jobs, and returns at once. Jobs that are still running after
+// grace are stopped and released, which does not use up an attempt. A later call can shorten the
+// grace period.
+func (w *Worker) Stop(grace time.Duration) {
+	deadline := time.Now().Add(grace)
+	w.update(func() {
+		w.stopping = true
+		if w.graceDeadline.IsZero() || deadline.Before(w.graceDeadline) {
+			w.graceDeadline = deadline
+		}
+	})
+}
+
+// update changes the worker's state under its lock, and wakes the goroutines that depend on it.
+func (w *Worker) update(change func()) {
+	w.mu.Lock()
+	defer w.mu.Unlock()
+	change()
+	if w.stopping {
+		w.wakeRun.notify()
+	} else if w.free.slots > 0 {
+		w.wakePoller.notify()
+	}
+}
+
+// awaitShutdown returns once the worker is stopping and has no jobs, or has given up on them.
+func (w *Worker) awaitShutdown() {
+	var giveUp <-chan time.Time
+	for {
+		w.mu.Lock()
+		idle := w.stopping && len(w.leases) == 0 && w.claimsInFlight == 0
+		deadline, leases := w.graceDeadline, slices.Collect(maps.Keys(w.leases))
+		w.mu.Unlock()
+		var graceEnded <-chan time.Time
+		switch {
+		case idle:
+			return
+		case deadline.IsZero() || giveUp != nil:
+		case time.Now().Before(deadline):
+			graceEnded = time.After(time.Until(deadline))
+		default:
+			for _, lease := range leases {
+				lease.stop(ErrShutdown)
+			}
+			giveUp = time.After(w.config.PollWait + releaseTimeout)
+		}
+		select {
+		case <-w.wakeRun:
+		case <-graceEnded:
+		case <-giveUp:
+			for _, lease := range leases {
+				lease.warn("job not released at shutdown, its lease will expire")
+			}
+			return
+		}
+	}
+}
+
+// repeat calls step until the worker ends, and backs off after failures.
+func (w *Worker) repeat(step func() error) {
+	for failures := 0; w.ctx.Err() == nil; {
+		err := step()
+		if err == nil || w.ctx.Err() != nil {
+			failures = 0
+			continue
+		}
+		failures++
+		delay := backoff(failures, err)
+		if isAny(err, ErrUnauthorized, ErrInvalidRequest, ErrConflict) {
+			w.update(func() { w.err = cmp.Or(w.err, err) })
+			w.Stop(w.config.ShutdownGrace)
+		} else {
+			w.logger.Warn("worker request failed, retrying", "error", err, "delay", delay)
+		}
+		sleep(w.ctx, delay)
+	}
+}
+
+func (w *Worker) request(suffix string, body any) request {
+	return request{method: http.MethodPost, path: "/v1/workers/%s" + suffix, args: []string{w.config.ID}, body: body, once: forever}
+}
+
+// heartbeat registers the worker or sends its heartbeat, and then waits until the next is due.
+func (w *Worker) heartbeat() error {
+	var load wireWorkerLoad
+	w.mu.Lock()
+	registered := w.registered
+	for lease := range w.leases {
+		load.Jobs = append(load.Jobs, lease.jobID)
+		load.CPUMillis += lease.needs.cpuMillis
+		load.MemoryBytes += lease.needs.memoryBytes
+	}
+	w.mu.Unlock()
+	// Finished jobs stay in leases until they are reported, while their successors already run.
+	load.Jobs = load.Jobs[:min(len(load.Jobs), w.config.Concurrency)]
+	r := w.request("/heartbeat", load)
+	if !registered {
+		host, _ := os.Hostname()
+		r = w.request("", wireWorkerProfile{
+			Capacity:          &w.config.Capacity,
+			Slots:             w.config.Concurrency,
+			Version:           w.config.Version,
+			Host:              host[:min(len(host), 128)],
+			Queues:            w.config.Queues,
+			HeartbeatInterval: w.config.HeartbeatInterval,
+		})
+		r.method = http.MethodPut
+	}
+	sent := time.Now()
+	instructions, err := fetch[wireWorkerInstructions](w.ctx, w.client, r)
+	if errors.Is(err, ErrNotFound) {
+		w.update(func() { w.registered = false })
+	}
+	if err != nil {
+		return err
+	}
+	// A drain without Terminate needs no handling: claims return no jobs while it lasts.
+	w.update(func() { w.registered, w.stopping = true, w.stopping || instructions.Terminate })
+	sleep(w.ctx, w.config.HeartbeatInterval-time.Since(sent))
+	return nil
+}
+
+// poll claims jobs with one long poll, or waits until there is capacity for one.
+func (w *Worker) poll() error {
+	claim := w.reserve(nil)
+	if claim == nil {
+		select {
+		case <-w.wakePoller:
+		case <-w.ctx.Done():
+		}
+		return nil
+	}
+	claim.Wait = w.config.PollWait
+	r := w.request("/poll", claim)
+	r.wait = claim.Wait
+	var response wireLeases
+	sent := time.Now()
+	err := w.client.do(w.ctx, r, &response)
+	w.startJobs(claim, response.Leases, sent)
+	return err
+}
+
+// reserve frees the capacity of the finished jobs, and reserves all free capacity for a claim. It
+// returns nil if the worker cannot claim. Otherwise the caller must call startJobs.
+func (w *Worker) reserve(finished []*report) *wireWorkerPoll {
+	w.mu.Lock()
+	defer w.mu.Unlock()
+	for _, report := range finished {
+		w.free.add(report.lease.needs, +1)
+	}
+	if w.stopping || !w.registered || w.free.slots <= 0 {
+		return nil
+	}
+	taken := capacity{min(w.free.slots, slotsMax), max(w.free.cpuMillis, 0), max(w.free.memoryBytes, 0)}
+	w.free.add(taken, -1)
+	w.claimsInFlight++
+	free := &Resources{CPUMillis: taken.cpuMillis, MemoryBytes: taken.memoryBytes, Labels: w.config.Capacity.Labels}
+	return &wireWorkerPoll{Queues: w.config.Queues, Slots: taken.slots, Free: free}
+}
+
+// startJobs ends the reservation of a claim, and starts the jobs that the claim returned.
+func (w *Worker) startJobs(claim *wireWorkerPoll, claimed []wireLease, sent time.Time) {
+	w.update(func() {
+		w.free.add(capacity{claim.Slots, claim.Free.CPUMillis, claim.Free.MemoryBytes}, +1)
+		w.claimsInFlight--
+		for i := range claimed {
+			lease := newLease(w, &claimed[i], sent)
+			w.leases[lease] = struct{}{}
+			w.free.add(lease.needs, -1)
+			if w.stopping {
+				lease.stop(ErrShutdown)
+			}
+			go lease.run(&claimed[i].Job)
+		}
+		if len(claimed) > 0 && !w.sweepScheduled {
+			w.sweepScheduled = true
+			time.AfterFunc(quickJob, w.sweep)
+		}
+	})
+}
+
+// sweep starts the heartbeats of the jobs that did not finish quickly.
+func (w *Worker) sweep() {
+	w.mu.Lock()
+	defer w.mu.Unlock()
+	w.sweepScheduled = false
+	for lease := range w.leases {
+		if time.Since(lease.started) >= quickJob {
+			lease.maintain()
+		} else {
+			w.sweepScheduled = true
+		}
+	}
+	if w.sweepScheduled {
+		time.AfterFunc(quickJob, w.sweep)
+	}
+}
+
+// report is the outcome of an attempt, as an item of a report request.
+type report struct {
+	JobID   string          `json:"job_id"`
+	Outcome string          `json:"outcome"`
+	Report  json.RawMessage `json:"report"`
+
+	lease *Lease
+	done  chan error
+}
+
+func (r *report) size() int { return len(r.Report) + len(r.JobID) + 64 }
+
+// sendReports reports finished jobs and claims their replacements, in one attempt.
+func (w *Worker) sendReports(_ struct{}, reports []*report) {
+	claim := w.reserve(reports)
+	r := w.request("/report", struct {
+		Reports []*report       `json:"reports"`
+		Claim   *wireWorkerPoll `json:"claim,omitzero"`
+	}{reports, claim})
+	for _, report := range reports {
+		r.once = min(r.once, report.lease.requestTimeout())
+	}
+	var response struct {
+		Results []struct{ Problem *Problem }
+		Leases  []wireLease
+	}
+	sent := time.Now()
+	err := w.client.do(w.ctx, r, &response)
+	if claim != nil {
+		w.startJobs(claim, response.Leases, sent)
+	}
+	if err == nil && len(response.Results) != len(reports) {
+		err = fmt.Errorf("boomerang: the node returned %d results for %d reports", len(response.Results), len(reports))
+	}
+	for i, report := range reports {
+		if err == nil && response.Results[i].Problem != nil {
+			report.done <- &Error{Problem: *response.Results[i].Problem}
+		} else {
+			report.done <- err
+		}
+	}
+}

@@ -1,0 +1,121 @@
+package boomerang
+
+import (
+	"context"
+	"crypto/rand"
+	"errors"
+	"net/http"
+	"path"
+	"runtime"
+	"strings"
+	"sync"
+	"sync/atomic"
+	"testing"
+	"time"
+)
+
+// startWorker runs a worker on a new queue. stop cancels it and waits for Run's result.
+func startWorker(t *testing.T, client *Client, config WorkerConfig, handler Handler, jobs ...NewJob) (ids []string, stop func() error) {
+	config.Queues, config.PollWait, config.Handlers = []string{rand.Text()}, 100*time.Millisecond, map[string]Handler{"": handler}
+	for i := range jobs {
+		jobs[i].Queue = config.Queues[0]
+	}
+	for _, result := range must(client.CreateJobs(t.Context(), jobs)) {
+		ids = append(ids, must(result.Created, result.Err).ID)
+	}
+	ctx, cancel := context.WithCancel(t.Context())
+	ended := make(chan error, 1)
+	go func() { ended <- must(NewWorker(client, config)).Run(ctx) }()
+	stop = sync.OnceValue(func() error { cancel(); return <-ended })
+	t.Cleanup(func() { stop() })
+	return ids, stop
+}
+
+func TestReportsClaimReplacementsWithinConcurrency(t *testing.T) {
+	const jobs, concurrency = 200, 8
+	var polls, singles, running atomic.Int32
+	client := newClient(t, Config{HTTPClient: intercept(func(r *http.Request, send func() (*http.Response, error)) (*http.Response, error) {
+		switch path.Base(r.URL.Path) {
+		case "poll":
+			polls.Add(1)
+		case "complete":
+			singles.Add(1)
+		}
+		return send()
+	})})
+	var handled sync.WaitGroup
+	handled.Add(jobs)
+	ids, stop := startWorker(t, client, WorkerConfig{Concurrency: concurrency}, func(context.Context, *Job, *Lease) (any, error) {
+		defer handled.Done()
+		defer running.Add(-1)
+		if count := running.Add(1); count > concurrency {
+			t.Errorf("%d handlers are running", count)
+		}
+		time.Sleep(time.Millisecond)
+		return []byte{0xff}, nil
+	}, make([]NewJob, jobs)...)
+	handled.Wait()
+	check(stop())
+	job := must(client.GetJob(t.Context(), ids[0]))
+	equal(t, job.LastAttempt.Result.Bytes(), []byte{0xff})
+	equal(t, must(client.GetQueue(t.Context(), job.Queue)).Counts, QueueCounts{Succeeded: jobs})
+	if polls.Load() >= jobs/concurrency/2 || singles.Load() > 0 {
+		t.Fatalf("%d polls and %d separate completions", polls.Load(), singles.Load())
+	}
+}
+
+func TestCancelledRunGivesGraceThenReleases(t *testing.T) {
+	client, started := newClient(t, Config{}), make(chan struct{})
+	ids, stop := startWorker(t, client, WorkerConfig{ShutdownGrace: 50 * time.Millisecond}, func(ctx context.Context, _ *Job, _ *Lease) (any, error) {
+		close(started)
+		<-ctx.Done()
+		if cause := context.Cause(ctx); cause != ErrShutdown {
+			t.Errorf("stopped by %v", cause)
+		}
+		return nil, ctx.Err()
+	}, NewJob{})
+	<-started
+	check(stop())
+	equal(t, must(client.GetJob(t.Context(), ids[0])).LastAttempt.State, JobAttemptStateReleased)
+}
+
+func TestMisbehavingHandlerFailsOnlyItsJob(t *testing.T) {
+	client := newClient(t, Config{})
+	var jobs []NewJob
+	for _, name := range []string{"exited", "nil pointer", "cannot be stored", "éé"} {
+		jobs = append(jobs, NewJob{Name: name, Retry: &RetryPolicy{Attempts: 1}})
+	}
+	ids, _ := startWorker(t, client, WorkerConfig{}, func(_ context.Context, job *Job, _ *Lease) (any, error) {
+		switch job.Name {
+		case "exited":
+			runtime.Goexit()
+		case "nil pointer":
+			return job.Container.Image, nil
+		case "cannot be stored":
+			return func() {}, nil
+		}
+		return nil, errors.New("x" + strings.Repeat("é", 1<<20))
+	}, jobs...)
+	for i, id := range ids {
+		if attempt := must(client.WaitForJob(t.Context(), id)).LastAttempt; !strings.Contains(attempt.Error, jobs[i].Name) {
+			t.Errorf("%s: got %+v", jobs[i].Name, attempt)
+		}
+	}
+}
+
+func TestLongLogIsStoredInOrder(t *testing.T) {
+	client, want := newClient(t, Config{}), strings.Repeat("größer\n", 40_000)
+	ids, _ := startWorker(t, client, WorkerConfig{}, func(_ context.Context, _ *Job, lease *Lease) (any, error) {
+		for range 40_000 {
+			lease.Logf("größer")
+		}
+		return nil, nil
+	}, NewJob{})
+	var log strings.Builder
+	for chunk, err := range client.ReadJobLog(t.Context(), ids[0], &ReadJobLogOptions{Follow: true}) {
+		log.WriteString(must(chunk, err).Text)
+	}
+	if log.String() != want {
+		t.Fatalf("got %d bytes, want %d", log.Len(), len(want))
+	}
+}
