@@ -95,7 +95,7 @@ impl Fixture {
         let copy = copy.unwrap_or_else(|_| panic!("{url}: no dead letter copy arrived")).unwrap();
         assert_eq!(copy.task_id, task_id, "{url}");
         let filter = DeadLetterFilter { task_id: Some(task_id), ..Default::default() };
-        let page = self.client.list_dead_letters(&filter, 1, "").await.unwrap();
+        let page = self.client.dead_letter_page(&filter, 1, "").await.unwrap();
         let dead_letter =
             page.dead_letters.into_iter().next().unwrap_or_else(|| panic!("{url}: no dead letter"));
         assert_eq!(dead_letter.attempts, 2, "{url}: must be retried like any other failure");
@@ -328,7 +328,7 @@ async fn guard_applies_to_dead_letter_copies() {
     });
     let filter = DeadLetterFilter { task_id: Some(task_id), ..Default::default() };
     assert_eq!(
-        fixture.client.list_dead_letters(&filter, 1, "").await.unwrap().dead_letters.len(),
+        fixture.client.dead_letter_page(&filter, 1, "").await.unwrap().dead_letters.len(),
         1
     );
     assert_eq!(count.load(Ordering::Relaxed), 0, "a dead letter copy reached a forbidden address");

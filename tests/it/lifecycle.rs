@@ -78,7 +78,7 @@ async fn list_dead_letters(client: &Client, filter: &DeadLetterFilter) -> Vec<De
     let mut all = Vec::new();
     let mut token = String::new();
     loop {
-        let page = client.list_dead_letters(filter, 3, &token).await.unwrap();
+        let page = client.dead_letter_page(filter, 3, &token).await.unwrap();
         assert!(
             page.dead_letters.len() <= 3,
             "{} dead letters on a page of 3",
@@ -217,7 +217,7 @@ async fn headers_survive_restart_dead_lettering_and_replay() {
     let dead_letter = all.await.remove(0);
     assert_eq!(dead_letter.headers, headers);
     client
-        .replay_dead_letters(&DeadLetterSelection::Ids(vec![dead_letter.id]), 0, "")
+        .replay_dead_letter_page(&DeadLetterSelection::Ids(vec![dead_letter.id]), 0, "")
         .await
         .unwrap();
     assert_eq!(recv_unbounded(&mut deliveries).await.headers, headers);
@@ -285,20 +285,16 @@ async fn dead_letters_are_listed_replayed_and_purged() {
         [],
         "list by another client"
     );
-    assert_eq!(
-        other_client.get_dead_letter(all[0].id).await.unwrap(),
-        None,
-        "get by another client"
-    );
+    assert_eq!(other_client.dead_letter(all[0].id).await.unwrap(), None, "get by another client");
     let selection = DeadLetterSelection::Ids(vec![all[0].id]);
-    let replayed = other_client.replay_dead_letters(&selection, 0, "").await.unwrap().replayed;
+    let replayed = other_client.replay_dead_letter_page(&selection, 0, "").await.unwrap().replayed;
     assert_eq!(replayed[0].task_id, None, "replay by another client");
     assert_eq!(
-        other_client.purge_dead_letters(&selection, 0, "").await.unwrap().purged,
+        other_client.purge_dead_letter_page(&selection, 0, "").await.unwrap().purged,
         0,
         "purge by another client"
     );
-    let read_by_owner = client.get_dead_letter(all[0].id).await.unwrap();
+    let read_by_owner = client.dead_letter(all[0].id).await.unwrap();
     assert_eq!(read_by_owner.as_ref(), Some(&all[0]), "get by the owner");
 
     // Dead letters survive a restart. Replay one by ID, then the rest of its failure class by
@@ -307,9 +303,9 @@ async fn dead_letters_are_listed_replayed_and_purged() {
     tokio::task::block_in_place(|| node.restart());
     accepting.store(1, Ordering::Relaxed);
     while deliveries.try_recv().is_ok() {}
-    let chosen = client.get_dead_letter(all[3].id).await.unwrap().unwrap();
+    let chosen = client.dead_letter(all[3].id).await.unwrap().unwrap();
     let page = client
-        .replay_dead_letters(&DeadLetterSelection::Ids(vec![chosen.id]), 0, "")
+        .replay_dead_letter_page(&DeadLetterSelection::Ids(vec![chosen.id]), 0, "")
         .await
         .unwrap();
     let replay_task_id = page.replayed[0].task_id.expect("the dead letter should exist");
@@ -326,7 +322,7 @@ async fn dead_letters_are_listed_replayed_and_purged() {
     let mut replayed = 0;
     loop {
         let choice = DeadLetterSelection::Filter(filter.clone());
-        let page = client.replay_dead_letters(&choice, 2, &token).await.unwrap();
+        let page = client.replay_dead_letter_page(&choice, 2, &token).await.unwrap();
         replayed += page.replayed.len();
         match page.next_token {
             Some(next) => token = next,
@@ -340,7 +336,7 @@ async fn dead_letters_are_listed_replayed_and_purged() {
     }
     assert_eq!(seen, ids, "replayed tasks that were delivered");
     let everything = DeadLetterSelection::Filter(DeadLetterFilter::default());
-    let purged = client.purge_dead_letters(&everything, 0, "").await.unwrap().purged;
+    let purged = client.purge_dead_letter_page(&everything, 0, "").await.unwrap().purged;
     assert_eq!(purged, 1, "remaining dead letters purged");
     assert_eq!(
         list_dead_letters(&client, &Default::default()).await,

@@ -584,7 +584,7 @@ async fn call(client: &Client, method: &str, arguments: &Value) -> CallResult {
             let (limit, mut token, mut found) = (page_size(arguments), String::new(), Vec::new());
             loop {
                 let page = client
-                    .list_dead_letters(&dead_letter_filter(filter), limit, &token)
+                    .dead_letter_page(&dead_letter_filter(filter), limit, &token)
                     .await
                     .map_err(problem_json)?;
                 found.extend(page.dead_letters.iter().map(dead_letter_json));
@@ -594,7 +594,7 @@ async fn call(client: &Client, method: &str, arguments: &Value) -> CallResult {
         }
         "get_dead_letter" => {
             let found = client
-                .get_dead_letter(text(arguments, "id").parse().unwrap())
+                .dead_letter(text(arguments, "id").parse().unwrap())
                 .await
                 .map_err(problem_json)?;
             found.as_ref().map(dead_letter_json).ok_or_else(not_found)
@@ -606,19 +606,27 @@ async fn call(client: &Client, method: &str, arguments: &Value) -> CallResult {
                 .iter()
                 .map(|id| id.as_str().unwrap().parse().unwrap());
             let choice = DeadLetterSelection::Ids(ids.collect());
-            let replayed =
-                client.replay_dead_letters(&choice, 0, "").await.map_err(problem_json)?.replayed;
+            let replayed = client
+                .replay_dead_letter_page(&choice, 0, "")
+                .await
+                .map_err(problem_json)?
+                .replayed;
             Ok(replayed.into_iter().map(|item| json!({ "id": item.id.to_string() })).collect())
         }
         "delete_dead_letter" => {
             let choice = DeadLetterSelection::Ids(vec![text(arguments, "id").parse().unwrap()]);
             let purged =
-                client.purge_dead_letters(&choice, 0, "").await.map_err(problem_json)?.purged;
+                client.purge_dead_letter_page(&choice, 0, "").await.map_err(problem_json)?.purged;
             if purged == 1 { Ok(Value::Null) } else { Err(not_found()) }
         }
         "purge_dead_letters" => {
             let choice = DeadLetterSelection::Filter(dead_letter_filter(filter));
-            Ok(client.purge_dead_letters(&choice, 0, "").await.map_err(problem_json)?.purged.into())
+            Ok(client
+                .purge_dead_letter_page(&choice, 0, "")
+                .await
+                .map_err(problem_json)?
+                .purged
+                .into())
         }
         other => panic!("unsupported scenario method '{other}'"),
     }

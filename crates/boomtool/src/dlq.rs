@@ -27,7 +27,7 @@ async fn list(args: DlqList, context: &Context) -> Result<(), ToolError> {
     let client = context.connect().await?;
     let filter = args.filter.filter();
     let fetch = async |limit: u32, token: String| {
-        let page = client.list_dead_letters(&filter, limit, &token).await;
+        let page = client.dead_letter_page(&filter, limit, &token).await;
         page.map(|page| (page.dead_letters, page.next_token.unwrap_or_default()))
     };
     let (output, titles) = (&context.output, &DEAD_LETTER_TITLES);
@@ -38,7 +38,7 @@ async fn list(args: DlqList, context: &Context) -> Result<(), ToolError> {
 
 async fn get(id: DeadLetterId, context: &Context) -> Result<(), ToolError> {
     let client = context.connect().await?;
-    let dead_letter = client.get_dead_letter(id).await?;
+    let dead_letter = client.dead_letter(id).await?;
     context.release(client).await;
     match dead_letter {
         Some(dead_letter) => context
@@ -78,7 +78,7 @@ async fn replay(args: DlqSelection, context: &Context) -> Result<(), ToolError> 
     for batch in batches(selection) {
         let mut token = String::new();
         loop {
-            let page = client.replay_dead_letters(&batch, 0, &token).await?;
+            let page = client.replay_dead_letter_page(&batch, 0, &token).await?;
             for replayed in page.replayed {
                 let id = replayed.id.to_string();
                 let dead_letter = ReplayedLetter {
@@ -134,7 +134,7 @@ async fn purge(args: DlqSelection, yes: bool, context: &Context) -> Result<(), T
     for batch in batches(selection) {
         let mut token = String::new();
         loop {
-            let page = client.purge_dead_letters(&batch, 0, &token).await?;
+            let page = client.purge_dead_letter_page(&batch, 0, &token).await?;
             purged += page.purged;
             bar.set_position(purged);
             match page.next_token {

@@ -112,7 +112,7 @@ impl DeadLetterSelection {
 impl Client {
     /// Lists one page of dead letters. `token` is the previous page's `next_token`, or empty for
     /// the first page. A `limit` of 0 uses the node's default page size.
-    pub async fn list_dead_letters(
+    pub async fn dead_letter_page(
         &self,
         filter: &DeadLetterFilter,
         limit: u32,
@@ -134,10 +134,7 @@ impl Client {
     }
 
     /// Returns a dead letter, or `None` if it does not exist or is not visible to this client.
-    pub async fn get_dead_letter(
-        &self,
-        id: DeadLetterId,
-    ) -> Result<Option<DeadLetter>, ClientError> {
+    pub async fn dead_letter(&self, id: DeadLetterId) -> Result<Option<DeadLetter>, ClientError> {
         let request = proto::GetDeadLetterRequest { dead_letter_id: id.to_string() };
         match self.request(Payload::GetDeadLetterRequest(request)).await {
             Ok(Payload::GetDeadLetterResponse(response)) => match response.dead_letter {
@@ -153,7 +150,7 @@ impl Client {
     /// Replays one page of dead letters. Each is atomically replaced by a task that is due
     /// immediately and has its full number of attempts. Repeat with the returned `next_token` until
     /// it is `None`.
-    pub async fn replay_dead_letters(
+    pub async fn replay_dead_letter_page(
         &self,
         selection: &DeadLetterSelection,
         limit: u32,
@@ -179,7 +176,7 @@ impl Client {
 
     /// Permanently deletes one page of dead letters. Repeat with the returned `next_token` until it
     /// is `None`.
-    pub async fn purge_dead_letters(
+    pub async fn purge_dead_letter_page(
         &self,
         selection: &DeadLetterSelection,
         limit: u32,
@@ -242,7 +239,7 @@ mod tests {
             name_prefix: "night".into(),
             ..Default::default()
         };
-        let list = async |client: Client| client.list_dead_letters(&filter, 7, "").await;
+        let list = async |client: Client| client.dead_letter_page(&filter, 7, "").await;
         let (request, page) = exchange(response, list).await;
         let page = page.unwrap();
         assert_eq!(page.next_token.as_deref(), Some("more"));
@@ -277,7 +274,8 @@ mod tests {
         });
         let selection =
             DeadLetterSelection::Ids(vec![fake::dead_letter_id(1), fake::dead_letter_id(2)]);
-        let replay = async |client: Client| client.replay_dead_letters(&selection, 0, "1").await;
+        let replay =
+            async |client: Client| client.replay_dead_letter_page(&selection, 0, "1").await;
         let (request, page) = exchange(response.clone(), replay).await;
         let page = page.unwrap();
         assert_eq!(page.next_token.as_deref(), Some("2"));
@@ -289,7 +287,8 @@ mod tests {
             (2, None, "1")
         );
 
-        let repeat = async |client: Client| client.replay_dead_letters(&selection, 0, "2").await;
+        let repeat =
+            async |client: Client| client.replay_dead_letter_page(&selection, 0, "2").await;
         assert!(
             matches!(exchange(response, repeat).await.1, Err(ClientError::Protocol(_))),
             "a repeated page token should be a protocol error"
@@ -297,7 +296,7 @@ mod tests {
 
         let response = proto::PurgeDeadLettersResponse { purged: 12, ..Default::default() };
         let all = DeadLetterSelection::Filter(DeadLetterFilter::default());
-        let purge = async |client: Client| client.purge_dead_letters(&all, 100, "").await;
+        let purge = async |client: Client| client.purge_dead_letter_page(&all, 100, "").await;
         let (request, page) = exchange(Payload::PurgeDeadLettersResponse(response), purge).await;
         assert_eq!(page.unwrap(), PurgePage { purged: 12, next_token: None });
         let Payload::PurgeDeadLettersRequest(request) = request else { panic!("{request:?}") };
@@ -315,13 +314,13 @@ mod tests {
     async fn missing_dead_letter_returns_none() {
         let response =
             proto::GetDeadLetterResponse { status: Status::NotFound.into(), ..Default::default() };
-        let get = async |client: Client| client.get_dead_letter(fake::dead_letter_id(1)).await;
+        let get = async |client: Client| client.dead_letter(fake::dead_letter_id(1)).await;
         assert_eq!(exchange(Payload::GetDeadLetterResponse(response), get).await.1.unwrap(), None);
         let response = proto::GetDeadLetterResponse {
             dead_letter: Some(fake::dead_letter(3)),
             ..Default::default()
         };
-        let get = async |client: Client| client.get_dead_letter(fake::dead_letter_id(3)).await;
+        let get = async |client: Client| client.dead_letter(fake::dead_letter_id(3)).await;
         assert_eq!(
             exchange(Payload::GetDeadLetterResponse(response), get)
                 .await

@@ -311,7 +311,7 @@ impl Load {
         }
         let (filter, mut next) = (DeadLetterFilter::default(), Some(String::new()));
         while let Some(token) = next {
-            let page = Box::pin(self.client.list_dead_letters(&filter, PAGE_SIZE, &token)).await?;
+            let page = Box::pin(self.client.dead_letter_page(&filter, PAGE_SIZE, &token)).await?;
             for dead_letter in page.dead_letters {
                 listing.items.insert(dead_letter.task_id.to_string(), State::Failed);
             }

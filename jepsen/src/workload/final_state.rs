@@ -41,7 +41,7 @@ pub(super) async fn record(
     let mut page_token = String::new();
     loop {
         let page =
-            admin.list_dead_letters(&DeadLetterFilter::default(), PAGE_SIZE, &page_token).await?;
+            admin.dead_letter_page(&DeadLetterFilter::default(), PAGE_SIZE, &page_token).await?;
         for dead_letter in page.dead_letters {
             let token = Payload::parse(&dead_letter.payload).map(|payload| payload.token);
             let state = FinalState::DeadLetter {
