@@ -11,9 +11,9 @@ use std::error::Error;
 use std::pin::pin;
 use std::time::{Duration, Instant};
 
-use boomerang_client::{Client, Credentials, Due, Options, Registration, TaskSettings};
+use boomerang_client::api::{self, NewTask};
+use boomerang_client::{Client, Credentials, Options};
 use boomerang_receiver::Receiver;
-use boomerang_task::{Callback, Protocol};
 
 /// Limits the wait for a response, and for each remaining delivery.
 const TIMEOUT: Duration = Duration::from_secs(30);
@@ -29,11 +29,10 @@ async fn main() -> Result<(), Box<dyn Error>> {
     let client = Client::connect(options).await?;
 
     let (receiver, mut deliveries) = Receiver::channel("127.0.0.1:0", 1_000).await?;
-    let callback = Callback::new(Protocol::Tcp, &receiver.local_addr().to_string())?;
-    let task = Registration {
-        payload: "hello".into(),
-        due: Due::In(1_000),
-        settings: TaskSettings { callback: Some(callback), ..Default::default() },
+    let task = NewTask {
+        callback: Some(format!("tcp://{}", receiver.local_addr()).as_str().into()),
+        payload: api::json("hello")?,
+        delay: Some(Duration::from_secs(1).into()),
         ..Default::default()
     };
 
@@ -45,12 +44,11 @@ async fn main() -> Result<(), Box<dyn Error>> {
     loop {
         let started = Instant::now();
         // Returns once a quorum has the task on disk.
-        let registered = client.register(task.clone()).await?;
-        created.insert(registered.task_id);
+        created.insert(client.create_task(task.clone()).await?.id);
         slowest = slowest.max(started.elapsed());
 
         while let Ok(delivery) = deliveries.try_recv() {
-            delivered.insert(delivery.task_id);
+            delivered.insert(delivery.task_id.to_string());
         }
         if created.len() % 25 == 0 {
             print!("created {}, slowest request {slowest:.0?}, shards led:", created.len());
@@ -71,7 +69,7 @@ async fn main() -> Result<(), Box<dyn Error>> {
             let missing = created.difference(&delivered).count();
             return Err(format!("{missing} tasks were not delivered").into());
         };
-        delivered.insert(delivery.task_id);
+        delivered.insert(delivery.task_id.to_string());
     }
     if delivered != created {
         return Err("a resent request created a second task".into());

@@ -1,62 +1,164 @@
-//! Runs the scenarios in `sdk/scenarios` with the Rust client, to check that it behaves like the
-//! SDKs. The README there describes the steps.
-//!
-//! When a step expects a problem (an API error), only its code and task version are compared. The
-//! field paths in a problem are specific to the REST API.
+//! Runs the scenarios in `sdk/scenarios` with the Rust client and worker, to check that they behave
+//! like the other SDKs. The README there describes the steps, and the differences in Rust.
+
+mod calls;
+mod network;
+mod worker;
 
 use std::collections::{BTreeMap, HashMap};
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU32, Ordering};
 use std::time::{Duration, Instant};
 
-use boomerang_client::{
-    Cancelled, Client, ClientError, Credentials, DeadLetter, DeadLetterFilter, DeadLetterSelection,
-    Dedup, Due, EventCursor, EventFilter, Options, Registered, Registration, TaskFilter,
-    TaskSettings, TaskState, TaskUpdate, TaskView, Triggered, Updated, What,
-};
+use boomerang_client::{Client, Credentials, Options, Protocol, Secret};
 use boomerang_receiver::{Received, Receiver, Reply};
 use boomerang_task::locks::Mutex;
-use boomerang_task::time_format::{format_instant, parse_duration, parse_instant};
-use boomerang_task::{
-    Backoff, Callback, CallbackOptions, Fence, Headers, InstantMs, Missed, Protocol, Recurrence,
-    Retry, Secret, Tags, TaskRef,
-};
-use bytes::Bytes;
+use boomerang_task::time_format::{format_instant, parse_duration};
+use boomerang_task::{Fence, Headers};
 use data_encoding::BASE64;
+use futures::StreamExt;
 use serde_json::{Map, Value, json};
 use tokio::sync::mpsc;
-use tokio::time::timeout;
+use tokio::task::block_in_place;
+use tokio::time::{sleep, timeout};
 
-use crate::common::node::ADMIN_PASSWORD;
+use self::calls::{Arguments, CallResult, problem_json};
+use self::network::Proxy;
+use self::worker::ScenarioWorker;
+use crate::common::cluster::Cluster;
+use crate::common::node::{ADMIN_PASSWORD, NodeProcess};
 
 const SECRET: &str = "whsec_c2NlbmFyaW9z";
-/// This scenario is skipped, because the Rust client's types cannot express its invalid inputs.
-const JSON_ONLY_SCENARIO: &str = "invalid_input";
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
+/// Longer than a failover on a busy machine.
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(60);
+/// The start of the line that the other SDKs log in place of output that they drop.
+const DROPPED_OUTPUT: &str = "[lines are missing here";
 
-/// Runs all scenarios in the `default` namespace of the node at this TCP address. `any_node` calls
-/// this for both a single node and a three-node cluster.
-pub async fn run_all(address: &str) {
-    let dir = Path::new(env!("CARGO_MANIFEST_DIR")).join("sdk/scenarios");
-    let files = std::fs::read_dir(dir).unwrap().map(|entry| entry.unwrap().path());
-    let scenarios =
-        files.filter(|path| path.extension().is_some_and(|extension| extension == "json"));
-    let scenarios: Vec<_> = scenarios
-        .filter(|path| path.file_stem().is_some_and(|name| name != JSON_ONLY_SCENARIO))
-        .collect();
-    assert!(scenarios.len() > 10, "{scenarios:?}");
-    for path in scenarios {
-        let scenario: Value =
-            serde_json::from_str(&std::fs::read_to_string(&path).unwrap()).unwrap();
-        let mut runner = ScenarioRunner::start(address).await;
-        for (number, step) in scenario["steps"].as_array().unwrap().iter().enumerate() {
-            let result = runner.run_step(step).await;
-            result.unwrap_or_else(|error| {
-                panic!("{}, step {number}, {step}: {error}", path.display())
-            });
+/// The test that runs a scenario.
+#[derive(Debug, Clone, Copy, PartialEq)]
+enum Suite {
+    TopLevel,
+    Subdirectories,
+    NetworkFaults,
+    Failover,
+}
+
+/// Runs the top-level scenarios in the `default` namespace of the node at this TCP address.
+/// `any_node` calls this for both a single node and a three-node cluster.
+pub async fn run_top_level(address: &str) {
+    run_suite(Suite::TopLevel, address, 4).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn rust_client_passes_feature_scenarios() {
+    let node = NodeProcess::start(&[]);
+    run_suite(Suite::Subdirectories, &node.started.tcp.to_string(), 6).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "ci: waits for leases to expire"]
+async fn rust_worker_passes_network_fault_scenarios() {
+    let node = NodeProcess::start(&[]);
+    // One at a time, because a scenario watches the events of all workers.
+    run_suite(Suite::NetworkFaults, &node.started.tcp.to_string(), 1).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "ci: cluster"]
+async fn rust_client_passes_failover_scenarios() {
+    for scenario in Scenario::load(Suite::Failover) {
+        let mut cluster = block_in_place(|| Cluster::with_peers(3, &["--shards", "1"]));
+        let addresses: Vec<_> = cluster.addresses().split(',').map(str::to_owned).collect();
+        let client = Client::connect(options(&addresses, ADMIN_PASSWORD)).await.unwrap();
+        Box::pin(scenario.run(&client, &addresses, Some(&mut cluster))).await;
+    }
+}
+
+async fn run_suite(suite: Suite, address: &str, concurrency: usize) {
+    let addresses = &[address.to_owned()];
+    let client = &Client::connect(options(addresses, ADMIN_PASSWORD)).await.unwrap();
+    let run = |scenario: Scenario| Box::pin(scenario.run(client, addresses, None));
+    futures::stream::iter(Scenario::load(suite)).for_each_concurrent(concurrency, run).await;
+}
+
+fn options(addresses: &[String], password: &str) -> Options {
+    let (client_id, password) = ("admin".parse().unwrap(), password.to_owned());
+    let options = Options::new(addresses.to_vec(), Credentials::Password { client_id, password });
+    Options { request_timeout: REQUEST_TIMEOUT, ..options }
+}
+
+struct Scenario {
+    path: PathBuf,
+    steps: Vec<Value>,
+    suite: Suite,
+}
+
+impl Scenario {
+    fn load(wanted: Suite) -> Vec<Self> {
+        let root = Path::new(env!("CARGO_MANIFEST_DIR")).join("sdk/scenarios");
+        let (mut paths, mut scenarios) = (vec![root.clone()], Vec::new());
+        while let Some(path) = paths.pop() {
+            if path.is_dir() {
+                paths.extend(path.read_dir().unwrap().map(|entry| entry.unwrap().path()));
+            } else if path.extension().is_some_and(|extension| extension == "json") {
+                let file: Value = serde_json::from_slice(&std::fs::read(&path).unwrap()).unwrap();
+                let steps = file["steps"].as_array().unwrap().clone();
+                let suite = if steps.iter().any(|step| step["cluster"].is_string()) {
+                    Suite::Failover
+                } else if steps.iter().any(|step| step["do"] == "network") {
+                    Suite::NetworkFaults
+                } else if path.parent() == Some(&root) {
+                    Suite::TopLevel
+                } else {
+                    Suite::Subdirectories
+                };
+                scenarios.extend((suite == wanted).then_some(Self { path, steps, suite }));
+            }
         }
-        runner.finish(&path).await;
+        assert!(!scenarios.is_empty(), "no scenarios for {wanted:?}");
+        scenarios.sort_by(|a, b| a.path.cmp(&b.path));
+        scenarios
+    }
+
+    async fn run(self, client: &Client, addresses: &[String], mut cluster: Option<&mut Cluster>) {
+        let proxy = match self.suite {
+            Suite::NetworkFaults => Some(Proxy::start(addresses[0].clone()).await),
+            _ => None,
+        };
+        let mut runner = ScenarioRunner::start(client, addresses, proxy).await;
+        for (number, step) in self.steps.iter().enumerate() {
+            if let Some(action) = step["cluster"].as_str() {
+                Box::pin(control_cluster(cluster.as_deref_mut().unwrap(), client, action)).await;
+            } else if let Err(error) = Box::pin(runner.run_step(step)).await {
+                panic!("{}, step {number}, {step}: {error}", self.path.display());
+            }
+        }
+        runner.finish(&self.path).await;
+    }
+}
+
+async fn control_cluster(cluster: &mut Cluster, client: &Client, action: &str) {
+    match action {
+        "kill_leader" => {
+            let deadline = Instant::now() + REQUEST_TIMEOUT;
+            loop {
+                for node in cluster.nodes.iter_mut().filter(|node| node.exit_code().is_none()) {
+                    let shards = client.shards_led_by(&node.started.tcp.to_string()).await;
+                    if shards.is_ok_and(|shards| !shards.is_empty()) {
+                        return block_in_place(|| node.kill());
+                    }
+                }
+                assert!(Instant::now() < deadline, "the data shard has no leader");
+                sleep(POLL_INTERVAL).await;
+            }
+        }
+        "restart" => {
+            let killed = cluster.nodes.iter_mut().find(|node| node.exit_code().is_some());
+            block_in_place(|| killed.expect("a killed node").restart());
+        }
+        other => panic!("unsupported cluster step '{other}'"),
     }
 }
 
@@ -90,19 +192,17 @@ impl Inbox {
 }
 
 struct ScenarioRunner {
-    address: String,
+    addresses: Vec<String>,
     client: Client,
+    worker: ScenarioWorker,
     receiver: Receiver,
     inbox: Arc<Inbox>,
     deliveries: mpsc::UnboundedReceiver<Value>,
     variables: BTreeMap<String, String>,
 }
 
-/// A response or a problem, as JSON with the REST API's field names.
-type CallResult = Result<Value, Value>;
-
 impl ScenarioRunner {
-    async fn start(address: &str) -> Self {
+    async fn start(client: &Client, addresses: &[String], proxy: Option<Proxy>) -> Self {
         let (sender, deliveries) = mpsc::unbounded_channel();
         let inbox = Arc::new(Inbox::default());
         let handler = {
@@ -121,12 +221,13 @@ impl ScenarioRunner {
         let variables = [("receiver", url), ("secret", SECRET.into()), ("unique", unique)];
         let variables =
             variables.into_iter().map(|(name, value)| (name.to_owned(), value)).collect();
-        let client = login(address, ADMIN_PASSWORD).await.unwrap();
-        Self { address: address.to_owned(), client, receiver, inbox, deliveries, variables }
+        let worker = ScenarioWorker::new(client.clone(), addresses, proxy);
+        let (addresses, client) = (addresses.to_vec(), client.clone());
+        Self { addresses, client, worker, receiver, inbox, deliveries, variables }
     }
 
     async fn finish(mut self, scenario: &Path) {
-        self.client.close().await;
+        self.worker.close().await;
         self.receiver.finish().await;
         let violations = std::mem::take(&mut *self.inbox.violations.lock());
         assert!(violations.is_empty(), "{}: {violations:?}", scenario.display());
@@ -135,6 +236,7 @@ impl ScenarioRunner {
     }
 
     async fn run_step(&mut self, step: &Value) -> Result<(), String> {
+        let step = &self.substitute(step);
         if let Some(count) = step["reject"].as_u64() {
             self.inbox.rejections_left.store(u32::try_from(count).unwrap(), Ordering::SeqCst);
             return Ok(());
@@ -145,24 +247,30 @@ impl ScenarioRunner {
             let found = timeout(within, self.deliveries.recv())
                 .await
                 .map_err(|_| "timed out waiting for a delivery")?;
-            return check(&self.substitute(expected), &found.unwrap(), "delivery");
+            return check(expected, &found.unwrap(), "delivery");
         }
-        let deadline = Instant::now() + within;
+        let (deadline, method) = (Instant::now() + within, step["do"].as_str().unwrap());
         let response = loop {
-            let arguments = self.substitute(step.get("with").unwrap_or(&json!({})));
+            let args = Arguments(step.get("with").cloned().unwrap_or_else(|| json!({})));
             let response = match step["as"].as_str() {
-                None => call(&self.client, step["do"].as_str().unwrap(), &arguments).await,
+                None if method == "events" => {
+                    let count = step["expect"].as_array().unwrap().len();
+                    let events = Box::pin(calls::first_events(&self.client, &args, count));
+                    timeout(within, events).await.map_err(|_| "timed out waiting for events")?
+                }
+                None => calls::find(method)(self.client.clone(), args).await,
+                Some("worker") => self.worker.call(method, &args).await,
                 Some("wrong_password") => {
-                    login(&self.address, "wrong").await.map(|_| Value::Null).map_err(problem_json)
+                    Client::connect(options(&self.addresses, "wrong")).await.map(|_| Value::Null)
                 }
                 Some(other) => panic!("unsupported value of \"as\": {other}"),
             };
-            match (self.check_result(step, &response), response) {
+            match (check_result(step, &response), response) {
                 (Ok(()), response) => break response.unwrap_or(Value::Null),
                 (Err(error), _) if Instant::now() >= deadline => return Err(error),
                 // Poll, because a node emits an attempt's event before it stores the outcome, and
                 // no event signals that the outcome is readable.
-                _ => tokio::time::sleep(POLL_INTERVAL).await,
+                _ => sleep(POLL_INTERVAL).await,
             }
         };
         for (name, path) in step["save"].as_object().unwrap_or(&Map::new()) {
@@ -177,22 +285,6 @@ impl ScenarioRunner {
             );
         }
         Ok(())
-    }
-
-    fn check_result(&self, step: &Value, response: &CallResult) -> Result<(), String> {
-        match (response, step.get("problem")) {
-            (Err(problem), None) => Err(format!("unexpected problem: {problem}")),
-            (Ok(response), Some(expected)) => {
-                Err(format!("expected the problem {expected}, got {response}"))
-            }
-            (Err(problem), Some(expected)) => {
-                check(&common_problem_fields(expected), problem, "problem")
-            }
-            (Ok(response), None) => step.get("expect").map_or(Ok(()), |expected| {
-                let expected = self.substitute(expected);
-                check(&expected, response, "expect")
-            }),
-        }
     }
 
     /// Replaces each `{name}` placeholder in `value` with the saved variable of that name.
@@ -215,27 +307,51 @@ impl ScenarioRunner {
     }
 }
 
-/// Removes the fields of a problem that only the REST API has.
-fn common_problem_fields(problem: &Value) -> Value {
-    let members = problem
-        .as_object()
-        .unwrap()
-        .iter()
-        .filter(|(name, _)| ["code", "version"].contains(&&***name));
-    members.map(|(name, value)| (name.clone(), value.clone())).collect::<Map<_, _>>().into()
+fn check_result(step: &Value, response: &CallResult) -> Result<(), String> {
+    match (response, step.get("problem"), step.get("expect")) {
+        (Err(error), None, _) => Err(format!("unexpected error: {error}")),
+        (Err(error), Some(expected), _) => {
+            let mut expected = expected.clone();
+            // Only HTTP has status codes.
+            expected.as_object_mut().unwrap().remove("status");
+            check(&expected, &problem_json(error), "problem")
+                .map_err(|text| format!("{text}: {error}"))
+        }
+        (Ok(response), Some(expected), _) => {
+            Err(format!("expected the problem {expected}, got {response}"))
+        }
+        (Ok(_), None, None) => Ok(()),
+        (Ok(response), None, Some(expected)) => match expected[0]["text"].as_str() {
+            Some(text) if text.starts_with(DROPPED_OUTPUT) => check_long_log(expected, response),
+            _ => check(expected, response, "expect"),
+        },
+    }
+}
+
+/// The Rust worker makes a handler wait instead of dropping its output. The log must therefore have
+/// that output, followed by the remaining chunks of `expected`.
+fn check_long_log(expected: &Value, actual: &Value) -> Result<(), String> {
+    let text = |chunks: &[Value]| -> String {
+        chunks.iter().map(|chunk| chunk["text"].as_str().unwrap()).collect()
+    };
+    let (end, log) = (text(&expected.as_array().unwrap()[1..]), text(actual.as_array().unwrap()));
+    match log.strip_suffix(&end) {
+        Some(output) if !output.is_empty() && !output.contains(DROPPED_OUTPUT) => Ok(()),
+        _ => Err(format!("the log of {} bytes should have the output, then {end:?}", log.len())),
+    }
 }
 
 /// Compares `actual` with `expected`, ignoring object fields that `expected` does not mention.
 fn check(expected: &Value, actual: &Value, path: &str) -> Result<(), String> {
     match (expected, actual) {
+        (Value::Object(_), Value::String(text))
+            if expected["contains"].as_str().is_some_and(|part| text.contains(part)) =>
+        {
+            Ok(())
+        }
         (Value::Object(expected), Value::Object(_)) => {
-            expected.iter().try_for_each(|(name, expected)| match name.as_str() {
-                "problem" => check(
-                    &common_problem_fields(expected),
-                    &actual[name],
-                    &format!("{path}.{name}"),
-                ),
-                _ => check(expected, &actual[name], &format!("{path}.{name}")),
+            expected.iter().try_for_each(|(name, expected)| {
+                check(expected, &actual[name], &format!("{path}.{name}"))
             })
         }
         (Value::Array(expected), Value::Array(actual)) if expected.len() == actual.len() => {
@@ -249,463 +365,29 @@ fn check(expected: &Value, actual: &Value, path: &str) -> Result<(), String> {
     }
 }
 
-async fn login(address: &str, password: &str) -> Result<Client, ClientError> {
-    let credentials = Credentials::Password {
-        client_id: "admin".parse().unwrap(),
-        password: password.to_owned(),
-    };
-    Client::connect(Options::new(vec![address.to_owned()], credentials)).await
-}
-
-fn problem_json(error: ClientError) -> Value {
-    json!({ "code": error.code().map(|code| code.name()), "text": error.to_string() })
-}
-
-fn not_found() -> Value {
-    json!({ "code": "not_found" })
-}
-
-fn due(at_ms: InstantMs) -> Value {
-    if at_ms == 0 { Value::Null } else { format_instant(at_ms).into() }
-}
-
-/// Returns the field name and value with which the REST API represents this payload.
-fn payload_field(payload: &Bytes, headers: Option<&Headers>) -> (&'static str, Value) {
-    let is_json = headers.and_then(Headers::content_type) == Some("application/json");
-    match (is_json, std::str::from_utf8(payload)) {
-        (true, Ok(text)) => ("payload", serde_json::from_str(text).unwrap()),
-        (false, Ok(text)) => ("payload", text.into()),
-        (_, Err(_)) => ("payload_base64", BASE64.encode(payload).into()),
-    }
-}
-
-/// Builds a JSON object from `members` and the fields that tasks, dead letters and deliveries
-/// share.
-fn object<const N: usize>(
-    members: [(&str, Value); N],
-    name: &str,
-    payload: &Bytes,
-    headers: Option<&Headers>,
-) -> Value {
-    let (payload_name, payload) = payload_field(payload, headers);
-    let common = [
-        ("name", Some(name).filter(|name| !name.is_empty()).into()),
-        ("content_type", headers.and_then(Headers::content_type).into()),
-        ("correlation_id", headers.and_then(Headers::correlation_id).into()),
-        (payload_name, payload),
-    ];
-    members
-        .into_iter()
-        .chain(common)
-        .map(|(name, value)| (name.to_owned(), value))
-        .collect::<Map<_, _>>()
-        .into()
-}
-
+/// Describes a delivery with the field names of the HTTP API.
 fn delivery_json(received: &Received) -> Value {
-    let members = [
-        ("task", received.task_id.to_string().into()),
-        ("occurrence", received.occurrence.into()),
-        ("attempt", received.attempt.into()),
-        ("client", received.client_id.clone().into()),
-        ("due", due(received.due_ms)),
-    ];
-    let mut fields =
-        object(members, &received.name, &received.payload, received.headers.as_deref());
+    let headers = received.headers.as_deref();
     // Use the header as received: a payload without a content type is sent as
     // `application/octet-stream`.
     let content_type =
         received.http.as_ref().and_then(|http| http.headers.get("content-type")?.to_str().ok());
-    fields["content_type"] = content_type.into();
+    let mut fields = json!({
+        "task": received.task_id.to_string(),
+        "occurrence": received.occurrence,
+        "attempt": received.attempt,
+        "client": received.client_id,
+        "due": format_instant(received.due_ms),
+        "name": received.name,
+        "content_type": content_type,
+        "correlation_id": headers.and_then(Headers::correlation_id),
+    });
+    match std::str::from_utf8(&received.payload) {
+        Ok(text) if content_type == Some("application/json") => {
+            fields["payload"] = serde_json::from_str(text).unwrap();
+        }
+        Ok(text) => fields["payload"] = text.into(),
+        Err(_) => fields["payload_base64"] = BASE64.encode(&received.payload).into(),
+    }
     fields
-}
-
-fn labels(tags: &Tags) -> Value {
-    tags.labels()
-        .iter()
-        .map(|(key, value)| (key.clone(), value.clone().into()))
-        .collect::<Map<_, _>>()
-        .into()
-}
-
-fn task_json(view: &TaskView) -> Value {
-    let state = view.state.as_str_name().to_lowercase();
-    let members = [
-        ("id", view.task_id.to_string().into()),
-        ("state", state.into()),
-        ("version", view.version.into()),
-        ("due", due(view.due_ms)),
-        ("labels", labels(&view.tags)),
-    ];
-    object(members, view.tags.name().unwrap_or_default(), &view.payload, view.headers.as_deref())
-}
-
-fn dead_letter_json(dead_letter: &DeadLetter) -> Value {
-    let members = [
-        ("id", dead_letter.id.to_string().into()),
-        ("task", dead_letter.task_id.to_string().into()),
-        ("occurrence", dead_letter.occurrence.into()),
-        ("attempts", dead_letter.attempts.into()),
-    ];
-    object(
-        members,
-        dead_letter.tags.name().unwrap_or_default(),
-        &dead_letter.payload,
-        dead_letter.headers.as_deref(),
-    )
-}
-
-fn registered_json(registered: &Registered) -> Value {
-    let change = match registered {
-        Registered { replaced: true, .. } => "replaced",
-        Registered { duplicate: true, .. } => "unchanged",
-        _ => "created",
-    };
-    json!({
-        "id": registered.task_id.to_string(),
-        "due": due(registered.due_ms),
-        "duplicate": registered.duplicate,
-        "change": change,
-    })
-}
-
-fn text<'a>(arguments: &'a Value, name: &str) -> &'a str {
-    arguments[name].as_str().unwrap_or_default()
-}
-
-fn millis(text: &str) -> u64 {
-    u64::try_from(parse_duration(text).unwrap().as_millis()).unwrap()
-}
-
-/// Returns the payload in `arguments` and its default content type.
-fn payload(arguments: &Value) -> (Option<Bytes>, &'static str) {
-    if let Some(encoded) = arguments["payload_base64"].as_str() {
-        return (
-            Some(BASE64.decode(encoded.as_bytes()).unwrap().into()),
-            "application/octet-stream",
-        );
-    }
-    match arguments.get("payload") {
-        None => (None, ""),
-        Some(Value::String(text)) => (Some(text.clone().into()), "text/plain; charset=utf-8"),
-        Some(other) => (Some(other.to_string().into()), "application/json"),
-    }
-}
-
-fn registration(arguments: &Value, schedule: bool) -> Result<Registration, Value> {
-    let invalid = |message: String| json!({ "code": "invalid_request", "text": message });
-    let (payload, content_type) = payload(arguments);
-    let content_type = arguments["content_type"].as_str().unwrap_or(content_type);
-    let callback = match &arguments["callback"] {
-        Value::Null => None,
-        spec => {
-            let parsed = Callback::from_url(text(spec, "url"))
-                .ok_or_else(|| invalid("callback.url".into()))?;
-            let options = CallbackOptions {
-                secret: spec["secret"].as_str().map(|secret| Secret::new(secret).unwrap()),
-                ..CallbackOptions::default()
-            };
-            Some(
-                parsed
-                    .and_then(|parsed| parsed.with_options(options))
-                    .map_err(|error| invalid(error.to_string()))?,
-            )
-        }
-    };
-    let retry = arguments.get("retry").map(|spec| Retry {
-        attempts_max: u32::try_from(spec["attempts"].as_u64().unwrap()).unwrap(),
-        interval_ms: spec["interval"].as_str().map_or(1_000, millis),
-        backoff: if spec["backoff"] == "fixed" { Backoff::Fixed } else { Backoff::Exponential },
-        ..Retry::default()
-    });
-    let recurrence = arguments["every"].as_str().map(|every| Recurrence {
-        count: arguments["count"].as_u64(),
-        missed: match arguments["missed"].as_str() {
-            Some("skip") => Missed::Skip,
-            Some("all") => Missed::All { max: Missed::MAX_DEFAULT },
-            _ => Missed::Once,
-        },
-        ..Recurrence::every(millis(every))
-    });
-    let labels = arguments["labels"].as_object().into_iter().flatten();
-    let labels = labels.map(|(key, value)| (key.clone(), value.as_str().unwrap().to_owned()));
-    Ok(Registration {
-        payload: payload.unwrap_or_default(),
-        timetable: None,
-        due: match (arguments["delay"].as_str(), arguments["due"].as_str()) {
-            (Some(delay), _) => Due::In(millis(delay)),
-            (None, Some(due)) => Due::At(parse_instant(due).unwrap()),
-            (None, None) => Due::default(),
-        },
-        recurrence,
-        dedup: arguments["idempotency_key"]
-            .as_str()
-            .map(|key| Dedup { key: key.to_owned(), ttl_ms: None }),
-        tags: Tags::new(text(arguments, "name"), labels).unwrap(),
-        schedule,
-        headers: Headers::new(content_type, text(arguments, "correlation_id"), "").unwrap(),
-        settings: TaskSettings { callback, retry, dead_letters: None },
-        ..Registration::default()
-    })
-}
-
-fn label_filters(filter: &Value) -> Vec<String> {
-    match &filter["label"] {
-        Value::Array(labels) => {
-            labels.iter().map(|label| label.as_str().unwrap().to_owned()).collect()
-        }
-        label => label.as_str().map(str::to_owned).into_iter().collect(),
-    }
-}
-
-/// Returns the task that a call refers to: a schedule by name, or any other task by ID.
-fn task_ref(arguments: &Value, method: &str) -> TaskRef {
-    match method.ends_with("_schedule") {
-        true => TaskRef::Schedule(text(arguments, "name").to_owned()),
-        false => text(arguments, "id").parse().unwrap(),
-    }
-}
-
-async fn call(client: &Client, method: &str, arguments: &Value) -> CallResult {
-    let filter = &arguments["filter"];
-    match method {
-        "create_task" | "put_schedule" => {
-            let request = registration(arguments, method == "put_schedule")?;
-            client
-                .register(request)
-                .await
-                .map(|created| registered_json(&created))
-                .map_err(problem_json)
-        }
-        "create_tasks" => {
-            let request =
-                arguments["tasks"].as_array().unwrap().iter().map(|task| registration(task, false));
-            let created = client
-                .register_batch(request.collect::<Result<_, _>>()?)
-                .await
-                .map_err(problem_json)?;
-            let item = |created: Result<Registered, ClientError>| {
-                created.map_or_else(
-                    |error| json!({ "problem": problem_json(error) }),
-                    |created| registered_json(&created),
-                )
-            };
-            Ok(created.into_iter().map(item).collect())
-        }
-        "get_task" | "get_schedule" => {
-            let found = client.describe(task_ref(arguments, method)).await.map_err(problem_json)?;
-            found.and_then(|found| found.task).as_ref().map(task_json).ok_or_else(not_found)
-        }
-        "get_task_next_times" => {
-            let found = client
-                .get(task_ref(arguments, method))
-                .await
-                .map_err(problem_json)?
-                .ok_or_else(not_found)?;
-            let interval_ms = found.recurrence.map_or(0, |recurrence| recurrence.interval_ms);
-            Ok((0..arguments["limit"].as_u64().unwrap())
-                .map(|next| due(found.due_ms + next * interval_ms))
-                .collect())
-        }
-        "get_task_history" => {
-            let found =
-                client.get_with_history(task_ref(arguments, method)).await.map_err(problem_json)?;
-            let past = found.ok_or_else(not_found)?.past.into_iter().map(|past| {
-                let outcome = past.outcome.as_str_name().to_lowercase();
-                json!({ "occurrence": past.occurrence, "outcome": outcome, "attempts": past.attempts })
-            });
-            Ok(past.collect())
-        }
-        "update_task" => {
-            let update = TaskUpdate {
-                expected_version: arguments["expected_version"].as_u64(),
-                due: arguments["delay"].as_str().map(|delay| Due::In(millis(delay))),
-                payload: payload(arguments).0,
-                headers: None,
-                settings: TaskSettings::default(),
-            };
-            match client.update(task_ref(arguments, method), update).await.map_err(problem_json)? {
-                Updated::Updated { version, due_ms } => {
-                    let updated_task =
-                        client.get(task_ref(arguments, method)).await.map_err(problem_json)?;
-                    let is_paused =
-                        updated_task.is_some_and(|task| task.state == TaskState::Paused);
-                    Ok(
-                        json!({ "version": version, "due": if is_paused { Value::Null } else { due(due_ms) } }),
-                    )
-                }
-                Updated::Conflict { version } => {
-                    Err(json!({ "code": "conflict", "version": version }))
-                }
-                Updated::TooLate { .. } => Err(json!({ "code": "too_late" })),
-                Updated::NotFound => Err(not_found()),
-            }
-        }
-        "cancel_task" | "delete_schedule" => {
-            match client.cancel(task_ref(arguments, method)).await.map_err(problem_json)? {
-                Cancelled::Cancelled => Ok(Value::Null),
-                Cancelled::TooLate { .. } => Err(json!({ "code": "too_late" })),
-                Cancelled::NotFound => Err(not_found()),
-            }
-        }
-        "pause_task" | "pause_schedule" => {
-            let paused = client.pause(task_ref(arguments, method)).await.map_err(problem_json)?;
-            paused.map(|_| json!({ "paused": true })).ok_or_else(not_found)
-        }
-        "resume_task" | "resume_schedule" => {
-            let resumed = client.resume(task_ref(arguments, method)).await.map_err(problem_json)?;
-            resumed
-                .map(|resumed| json!({ "paused": false, "due": due(resumed.due_ms) }))
-                .ok_or_else(not_found)
-        }
-        "trigger_task" | "trigger_schedule" => {
-            match client.trigger(task_ref(arguments, method)).await.map_err(problem_json)? {
-                Triggered::Triggered { task_id, due_ms } => {
-                    Ok(json!({ "id": task_id.to_string(), "due": due(due_ms) }))
-                }
-                Triggered::TooLate { .. } => Err(json!({ "code": "too_late" })),
-                Triggered::NotFound => Err(not_found()),
-            }
-        }
-        "backfill_task" => {
-            let [from, until] =
-                ["from", "until"].map(|name| parse_instant(text(arguments, name)).unwrap());
-            let found = client
-                .backfill(task_ref(arguments, method), from, until)
-                .await
-                .map_err(problem_json)?;
-            found.map(Value::from).ok_or_else(not_found)
-        }
-        "list_tasks" | "list_schedules" => {
-            list(client, arguments, method == "list_schedules").await
-        }
-        "events" | "list_events" => events(client, arguments, method == "list_events").await,
-        "list_dead_letters" => {
-            let (limit, mut token, mut found) = (page_size(arguments), String::new(), Vec::new());
-            loop {
-                let page = client
-                    .dead_letter_page(&dead_letter_filter(filter), limit, &token)
-                    .await
-                    .map_err(problem_json)?;
-                found.extend(page.dead_letters.iter().map(dead_letter_json));
-                let Some(next) = page.next_token else { return Ok(found.into()) };
-                token = next;
-            }
-        }
-        "get_dead_letter" => {
-            let found = client
-                .dead_letter(text(arguments, "id").parse().unwrap())
-                .await
-                .map_err(problem_json)?;
-            found.as_ref().map(dead_letter_json).ok_or_else(not_found)
-        }
-        "replay_dead_letters" => {
-            let ids = arguments["ids"]
-                .as_array()
-                .unwrap()
-                .iter()
-                .map(|id| id.as_str().unwrap().parse().unwrap());
-            let choice = DeadLetterSelection::Ids(ids.collect());
-            let replayed = client
-                .replay_dead_letter_page(&choice, 0, "")
-                .await
-                .map_err(problem_json)?
-                .replayed;
-            Ok(replayed.into_iter().map(|item| json!({ "id": item.id.to_string() })).collect())
-        }
-        "delete_dead_letter" => {
-            let choice = DeadLetterSelection::Ids(vec![text(arguments, "id").parse().unwrap()]);
-            let purged =
-                client.purge_dead_letter_page(&choice, 0, "").await.map_err(problem_json)?.purged;
-            if purged == 1 { Ok(Value::Null) } else { Err(not_found()) }
-        }
-        "purge_dead_letters" => {
-            let choice = DeadLetterSelection::Filter(dead_letter_filter(filter));
-            Ok(client
-                .purge_dead_letter_page(&choice, 0, "")
-                .await
-                .map_err(problem_json)?
-                .purged
-                .into())
-        }
-        other => panic!("unsupported scenario method '{other}'"),
-    }
-}
-
-fn page_size(arguments: &Value) -> u32 {
-    u32::try_from(arguments["page_size"].as_u64().unwrap_or(0)).unwrap()
-}
-
-fn dead_letter_filter(filter: &Value) -> DeadLetterFilter {
-    DeadLetterFilter {
-        client_id: filter["client"].as_str().map(|client| client.parse().unwrap()),
-        task_id: filter["task"].as_str().map(|task| task.parse().unwrap()),
-        name: text(filter, "name").to_owned(),
-        ..DeadLetterFilter::default()
-    }
-}
-
-/// Returns the tasks of all pages.
-async fn list(client: &Client, arguments: &Value, schedules: bool) -> CallResult {
-    let filter = &arguments["filter"];
-    let mut task_filter = TaskFilter {
-        client_id: filter["client"].as_str().map(|client| client.parse().unwrap()),
-        name_part: text(filter, "name_part").to_owned(),
-        labels: label_filters(filter),
-        schedule: schedules.then_some(true),
-        limit: page_size(arguments),
-        ..TaskFilter::default()
-    };
-    let mut found = Vec::new();
-    loop {
-        let page = client.list(task_filter.clone()).await.map_err(problem_json)?;
-        found.extend(page.tasks.iter().map(task_json));
-        let Some(next) = page.next_token else { return Ok(found.into()) };
-        task_filter.token = next;
-    }
-}
-
-/// Returns the events recorded so far, up to `limit`. With `as_page`, returns them as a page with a
-/// cursor for the next one.
-async fn events(client: &Client, arguments: &Value, as_page: bool) -> CallResult {
-    let filter = &arguments["filter"];
-    let kinds = match &filter["event"] {
-        Value::Array(kinds) => kinds.clone(),
-        Value::Null => Vec::new(),
-        kind => vec![kind.clone()],
-    };
-    let kind = |kind: Value| {
-        What::from_str_name(&kind.as_str().unwrap().to_uppercase()).expect("unknown event type")
-    };
-    let event_filter = EventFilter {
-        event_types: kinds.into_iter().map(kind).collect(),
-        task: filter["task"].as_str().map(|task| task.parse().unwrap()),
-        labels: label_filters(filter),
-        ..EventFilter::default()
-    };
-    let after = arguments["after"]
-        .as_str()
-        .map_or(EventCursor::Oldest, |token| EventCursor::After(token.to_owned()));
-    let page = client.events(event_filter, after).await.map_err(problem_json)?;
-    let max_events =
-        arguments["limit"].as_u64().map_or(usize::MAX, |limit| usize::try_from(limit).unwrap());
-    let events = page.events.into_iter().take(max_events).map(|event| {
-        let labels = event.labels.iter().map(|(key, value)| (key.clone(), value.clone().into()));
-        json!({
-            "event": event.what().as_str_name().to_lowercase(),
-            "id": event.token,
-            "task": event.task_id,
-            "client": event.client_id,
-            "name": event.name,
-            "labels": labels.collect::<Map<_, _>>(),
-            "occurrence": event.occurrence,
-            "attempt": event.attempt,
-        })
-    });
-    let events: Vec<Value> = events.collect();
-    if !as_page {
-        return Ok(events.into());
-    }
-    let next = events.last().map(|last| last["id"].clone());
-    Ok(json!({ "events": events, "next": next }))
 }

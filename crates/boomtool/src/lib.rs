@@ -495,6 +495,7 @@ mod tests {
                 message: "no".into(),
                 retry_after: None,
                 code,
+                version: None,
             };
             assert_eq!(
                 ToolError::from(rejection).explanation(),

@@ -9,6 +9,7 @@ use std::io;
 use std::sync::Arc;
 use std::time::Duration;
 
+use boomerang_model::error::field_path;
 use boomerang_task::Invalid;
 use boomerang_wire::problems::Code;
 use boomerang_wire::proto::Status;
@@ -28,6 +29,8 @@ pub enum ClientError {
         retry_after: Option<Duration>,
         /// A more specific error code. [`Code::advice`] describes how to handle it.
         code: Code,
+        /// With `CONFLICT` from an update of a task: its current version.
+        version: Option<u64>,
     },
     /// The request was sent, but no response arrived in time.
     #[error(
@@ -99,6 +102,16 @@ impl ClientError {
         if let ClientError::Server { code, .. } = self { Some(*code) } else { None }
     }
 
+    /// The path of the field that made the request invalid, such as `callback.url`. An error from a
+    /// node uses the field's name in `proto/client.proto`, such as `lease_ms` for `lease`.
+    pub fn field(&self) -> Option<&str> {
+        match self {
+            ClientError::Server { code: Code::InvalidRequest, message, .. }
+            | ClientError::Invalid(Invalid(message)) => field_path(message),
+            _ => None,
+        }
+    }
+
     /// Whether the outcome is unknown: the request may have been executed, or may still be.
     ///
     /// ```
@@ -122,6 +135,29 @@ impl ClientError {
             ClientError::Server { code, .. } => *code == Code::MaybeDone,
             _ => false,
         }
+    }
+
+    /// A rejection that the client derives from a node's response.
+    pub(super) fn rejected(code: Code, message: String) -> Self {
+        ClientError::Server {
+            status: code.status(),
+            message,
+            retry_after: None,
+            code,
+            version: None,
+        }
+    }
+
+    /// Removes `path` from the field path in a node's message, if the caller supplied only that
+    /// part of the request.
+    pub(super) fn strip_path(mut self, path: &str) -> Self {
+        if let ClientError::Server { message, .. } = &mut self
+            && let Some(rest) =
+                message.strip_prefix(path).and_then(|rest| rest.strip_prefix(['.', ':']))
+        {
+            *message = rest.trim_start().to_owned();
+        }
+        self
     }
 
     pub(super) fn connect(address: &str, source: io::Error) -> Self {
@@ -152,6 +188,8 @@ pub(super) fn check(response_status: ResponseStatus<'_>) -> Result<(), ClientErr
     }
     let retry_after = response_status.detail.filter(|detail| detail.retry_after_ms > 0);
     let retry_after = retry_after.map(|detail| Duration::from_millis(detail.retry_after_ms));
+    let version =
+        response_status.detail.map(|detail| detail.version).filter(|version| *version > 0);
     let code = Code::from_status(&response_status).unwrap_or(Code::Failed);
     Err(match Status::try_from(response_status.status) {
         Ok(status) => {
@@ -160,7 +198,7 @@ pub(super) fn check(response_status: ResponseStatus<'_>) -> Result<(), ClientErr
             } else {
                 response_status.text
             };
-            ClientError::Server { status, message: message.to_owned(), retry_after, code }
+            ClientError::Server { status, message: message.to_owned(), retry_after, code, version }
         }
         Err(_) => ClientError::Server {
             status: Status::Error,
@@ -170,6 +208,7 @@ pub(super) fn check(response_status: ResponseStatus<'_>) -> Result<(), ClientErr
             ),
             retry_after,
             code,
+            version,
         },
     })
 }

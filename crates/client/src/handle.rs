@@ -33,6 +33,8 @@ const ENVELOPE_BYTES: usize = 256;
 #[derive(Clone)]
 pub struct Client {
     pub(super) router: Arc<Router>,
+    /// See [`Client::with_traceparent`].
+    pub(super) traceparent: Option<Arc<str>>,
 }
 
 impl Client {
@@ -40,7 +42,7 @@ impl Client {
     /// requests keep reconnecting for up to [`Options::request_timeout`].
     pub async fn connect(options: Options) -> Result<Self, ClientError> {
         options.validate()?;
-        Ok(Self { router: Arc::new(Router::connect(options).await?) })
+        Ok(Self { router: Arc::new(Router::connect(options).await?), traceparent: None })
     }
 
     /// Sends a request without waiting for its response, which the returned [`InFlight`] yields.

@@ -1,27 +1,65 @@
-//! The Rust client for Boomerang. It implements the whole TCP protocol in `proto/client.proto`. To
-//! receive callbacks, use the `boomerang-receiver` crate.
+//! The Rust client for Boomerang. It creates and manages tasks, jobs, schedules and workflows over
+//! the TCP protocol in `proto/client.proto`. To run jobs, use the `boomerang-worker` crate. To
+//! receive callbacks, use `boomerang-receiver`.
 //!
 //! ```no_run
-//! use boomerang_client::{Client, Credentials, Due, Options, Registration};
+//! use std::time::Duration;
+//!
+//! use boomerang_client::api::{self, JobTemplate, NewJob, NewSchedule, NewTask};
+//! use boomerang_client::{Client, Credentials, Options};
 //!
 //! # #[tokio::main]
 //! # async fn main() -> Result<(), Box<dyn std::error::Error>> {
-//! let client_id = "orders".parse()?;
-//! let credentials = Credentials::Password { client_id, password: "secret".into() };
-//! let options = Options::new(vec!["127.0.0.1:9973".into()], credentials);
-//! let client = Client::connect(options).await?;
-//! let payload = "hello, future me".into();
-//! let registration = Registration { payload, due: Due::In(3_000), ..Default::default() };
-//! // Returns once a quorum has the task on disk.
-//! let registered = client.register(registration).await?;
-//! println!("{} is due at {}", registered.task_id, registered.due_ms);
-//! client.cancel(registered.task_id).await?;
+//! let credentials = Credentials::Token("an API key".into());
+//! let client = Client::connect(Options::new(vec!["127.0.0.1:9973".into()], credentials)).await?;
+//!
+//! // Call a webhook in an hour. Returns once a quorum has the task on disk.
+//! let reminder = NewTask {
+//!     callback: Some("https://shop.example/remind".into()),
+//!     payload: api::json("hello, future me")?,
+//!     delay: Some(Duration::from_secs(3_600).into()),
+//!     key: Some("cart-17".into()),
+//!     ..Default::default()
+//! };
+//! client.create_task(reminder).await?;
+//! client.cancel_task(&api::task_key("cart-17")).await?;
+//!
+//! // Queue a job for a worker, and wait for its result.
+//! let (handler, payload) = (Some("add".into()), api::json(&[2, 3])?);
+//! let job = NewJob { handler, payload, ..Default::default() };
+//! let created = client.create_job(job).await?;
+//! let job = client.wait_for_job(&created.id, Duration::from_secs(60)).await?;
+//! let result = job.last_attempt.and_then(|attempt| attempt.report.result);
+//! let sum: Option<u32> = api::from_json(&result)?;
+//! println!("{:?}: {sum:?}", job.state);
+//!
+//! // Queue a job every night.
+//! let nightly = NewSchedule {
+//!     cron: Some("0 3 * * *".into()),
+//!     job: Some(JobTemplate { handler: Some("report".into()), ..Default::default() }),
+//!     ..Default::default()
+//! };
+//! client.put_schedule("nightly", nightly).await?;
+//!
+//! let mut jobs = client.list_jobs(Default::default());
+//! while let Some(job) = jobs.next().await? {
+//!     println!("{} is {:?}", job.id, job.state);
+//! }
 //! # Ok(())
 //! # }
 //! ```
 //!
-//! Jobs, queues, workflows and destinations have no methods of their own: pass their protobuf
-//! requests to [`Client::call`].
+//! # Methods
+//!
+//! Use the methods that are named after the HTTP API's operations, as in the other SDKs:
+//! [`Client::create_task`], [`Client::create_job`], [`Client::put_schedule`],
+//! [`Client::create_run`] and so on. Their types are in [`api`]. Concurrent calls share a
+//! connection to each node.
+//!
+//! Below them are methods that follow the TCP protocol, such as [`Client::register_nowait`] and
+//! [`Client::cancel_batch`], whose types are at the top level of this crate. They take raw bytes
+//! and parsed IDs, and let one caller pipeline requests. [`Client::call`] sends any protobuf
+//! request.
 //!
 //! # Retries
 //!
@@ -38,7 +76,8 @@
 //! - A request that may have been executed is resent only if it is idempotent. This covers reads
 //!   and registrations. A node recognizes a resent registration by its idempotency key, or else
 //!   by a sequence number that the client assigns (see [`Options::retry_registrations`]). A
-//!   failover therefore only delays reads and registrations, and no task is stored twice.
+//!   new job or run gets a random idempotency key if it has none. A failover therefore only delays
+//!   these requests, and nothing is stored twice.
 //! - A cancellation, update or pause whose response is lost fails with
 //!   [`ClientError::ConnectionLost`], as with a single node.
 //!
@@ -53,16 +92,18 @@
 //!         InFlight <── response, matched by request ID ───────────── reader task <── batched read
 //! ```
 //!
+//! - [`api`]: the operations of the HTTP API, with the types of `boomerang-model`
 //! - `handle`: [`Client`], backpressure and response futures
 //! - `router`, `senders`: routing, retries and sequence numbers
 //! - `link`, `connection`, `session`, `liveness`, `long_poll`: connections and sessions
 //! - `registration`, `requests`, `schedules`, `dead_letters`, `events`, `administration`,
-//!   `cluster`: typed requests
+//!   `cluster`: low-level requests
 //! - `views`, `error`: parsed responses and errors
 
 #![warn(missing_docs)]
 
 mod administration;
+pub mod api;
 mod cluster;
 mod connection;
 mod dead_letters;
@@ -88,7 +129,11 @@ mod views;
 pub mod fake;
 
 pub use administration::{ApiKey, ClientSettings, Removed, TaskDisposition};
-pub use boomerang_task::Due;
+pub use boomerang_task::{
+    Callback, CallbackOptions, Due, Headers, Invalid, Protocol, Recurrence, Retry, Secret, Tags,
+    TaskId, TaskRef, Timetable,
+};
+pub use boomerang_wire::problems::Code;
 pub use boomerang_wire::proto::{
     ApiKeyDetails, AuditEntry, ClientDetails, ListAuditResponse, NamespaceDetails,
 };

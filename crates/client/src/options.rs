@@ -73,8 +73,8 @@ pub struct Options {
     /// 4,096.
     pub inflight_max: usize,
     /// In a cluster, assigns a sequence number to each registration that has no idempotency key,
-    /// so that it can be retried after a lost response and still be stored only once. Default:
-    /// `true`.
+    /// so that it can be retried after a lost response and still be stored only once. A job, a run
+    /// or a task with a `key` gets a random idempotency key instead. Default: `true`.
     pub retry_registrations: bool,
     /// Retries a request that a node rejects as overloaded, if the node's retry delay is at most
     /// two seconds. If this is `false`, or once `request_timeout` has elapsed, the caller gets the

@@ -161,7 +161,8 @@ impl Registration {
 }
 
 impl Client {
-    /// Registers a task and waits until a quorum has it on disk.
+    /// Registers a task and waits until a quorum has it on disk. This is the low-level form of
+    /// [`Client::create_task`].
     pub async fn register(&self, registration: Registration) -> Result<Registered, ClientError> {
         self.register_nowait(registration).await?.await
     }
@@ -190,7 +191,13 @@ impl Client {
         &self,
         batch: Vec<Registration>,
     ) -> Result<PendingBatch, ClientError> {
-        let tasks: Vec<proto::Task> = batch.into_iter().map(Registration::into_task).collect();
+        self.send_batch(batch.into_iter().map(Registration::into_task).collect()).await
+    }
+
+    pub(super) async fn send_batch(
+        &self,
+        tasks: Vec<proto::Task>,
+    ) -> Result<PendingBatch, ClientError> {
         let count = tasks.len();
         if self.router.is_cluster() && count > 0 {
             return self.send_split_batch(tasks).await;

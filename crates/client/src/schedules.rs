@@ -1,5 +1,4 @@
-//! Previews and history of schedules. Time zones and date lists are managed through
-//! [`Client::call`].
+//! Previews and history of schedules. Time zones are managed through [`Client::call`].
 
 use boomerang_task::{TaskRef, Timetable};
 use boomerang_wire::convert::timetable_to;

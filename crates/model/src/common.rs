@@ -1,5 +1,7 @@
 //! Types and rules that tasks, jobs and runs have in common.
 
+use std::time::{Duration, SystemTime};
+
 use boomerang_task::Invalid;
 use boomerang_wire::proto;
 use serde::{Deserialize, Serialize};
@@ -86,6 +88,18 @@ pub struct Reschedule {
     pub delay: Option<Span>,
     /// Absolute due time
     pub due: Option<Instant>,
+}
+
+impl From<Duration> for Reschedule {
+    fn from(delay: Duration) -> Self {
+        Self { delay: Some(delay.into()), due: None }
+    }
+}
+
+impl From<SystemTime> for Reschedule {
+    fn from(due: SystemTime) -> Self {
+        Self { delay: None, due: Some(due.into()) }
+    }
 }
 
 impl Reschedule {

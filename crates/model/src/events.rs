@@ -157,7 +157,9 @@ pub struct Filter {
     /// otherwise the oldest namespace in which the client has a role
     #[serde(rename = "namespace")]
     #[param(pattern = "^[a-z0-9._-]{1,64}$", example = "default")]
-    _namespace: Option<String>,
+    // Public so that the client's users can write `..Default::default()`.
+    #[doc(hidden)]
+    pub _namespace: Option<String>,
     /// Filter by event type; repeatable
     #[serde(default)]
     pub event: Vec<What>,

@@ -1,7 +1,8 @@
 //! Request and response types of the REST API, and their conversions to and from protobuf messages.
 //!
-//! The server and `boomtool --json` both print these types. Doc comments on types and fields become
-//! descriptions in `docs/openapi.json`, from which the SDK and panel types are generated.
+//! The server and `boomtool --json` both print these types, and the Rust client's methods take and
+//! return them. Doc comments on types and fields become descriptions in `docs/openapi.json`, from
+//! which the SDK and panel types are generated.
 
 pub mod admin;
 pub mod auth;

@@ -2,6 +2,7 @@
 //! be a number of milliseconds.
 
 use std::borrow::Cow;
+use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use boomerang_task::InstantMs;
 use boomerang_task::time_format::{format_duration, format_instant, parse_duration, parse_instant};
@@ -30,6 +31,32 @@ impl Instant {
     /// Converts a protobuf timestamp field, where 0 means unset.
     pub fn unless_zero(ms: InstantMs) -> Option<Self> {
         (ms > 0).then_some(Self(ms))
+    }
+}
+
+/// Rounds up to whole milliseconds, so that nothing is due early. Saturates at [`MS_MAX`].
+impl From<Duration> for Span {
+    fn from(duration: Duration) -> Self {
+        Self(duration.as_nanos().div_ceil(1_000_000).min(MS_MAX.into()) as u64)
+    }
+}
+
+impl From<Span> for Duration {
+    fn from(span: Span) -> Self {
+        Duration::from_millis(span.0)
+    }
+}
+
+/// Rounds like a [`Span`]. A time before 1970 becomes the Unix epoch.
+impl From<SystemTime> for Instant {
+    fn from(time: SystemTime) -> Self {
+        Self(Span::from(time.duration_since(UNIX_EPOCH).unwrap_or_default()).0)
+    }
+}
+
+impl From<Instant> for SystemTime {
+    fn from(instant: Instant) -> Self {
+        UNIX_EPOCH + Duration::from_millis(instant.0)
     }
 }
 

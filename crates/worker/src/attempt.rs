@@ -27,7 +27,7 @@ const STACK_CHARS_MAX: usize = 8 << 10;
 /// New progress triggers an early heartbeat, but no sooner than this after the previous heartbeat
 /// or the start of the attempt.
 const PROGRESS_INTERVAL: Duration = Duration::from_millis(500);
-/// How long saving the last progress may delay the report of a failure or a release.
+/// How long saving the last progress may delay the report of the outcome.
 const LAST_PROGRESS_TIMEOUT: Duration = Duration::from_secs(2);
 /// Delay before a declined job is available again. Without it, this worker would claim the job
 /// again immediately.
@@ -108,7 +108,7 @@ impl Attempt<'_> {
     ) {
         // The lease is measured from when the poll was sent. After a long poll, little of it may
         // remain, so renew it before starting the work.
-        if self.lease_remaining() < self.lease().length / 2 {
+        if self.job.lease_remaining() < self.lease().length / 2 {
             self.heartbeat().await;
         }
         let outcome = tokio::select! {
@@ -127,12 +127,12 @@ impl Attempt<'_> {
             error = Some(&report.error).filter(|error| !error.is_empty()),
             "job finished"
         );
-        if report.outcome() != ReportKind::Complete && self.has_unsaved_progress() {
-            let time_limit = LAST_PROGRESS_TIMEOUT.min(self.lease_remaining() / 2);
+        if self.has_unsaved_progress() {
+            let time_limit = LAST_PROGRESS_TIMEOUT.min(self.job.lease_remaining() / 2);
             let _ = timeout(time_limit, Box::pin(self.heartbeat())).await;
         }
         let give_up = async {
-            let _ = timeout(self.lease_remaining(), self.shared.release_jobs.cancelled()).await;
+            let _ = timeout(self.job.lease_remaining(), self.shared.release_jobs.cancelled()).await;
             sleep(FINAL_REPORT_TIMEOUT).await;
         };
         tokio::select! {
@@ -145,10 +145,6 @@ impl Attempt<'_> {
 
     fn lease(&self) -> Lease {
         *self.job.0.lease.borrow()
-    }
-
-    fn lease_remaining(&self) -> Duration {
-        self.lease().end.saturating_sub(now())
     }
 
     fn has_unsaved_progress(&self) -> bool {
@@ -215,7 +211,7 @@ impl Attempt<'_> {
         let length = self.lease().length;
         // `heartbeat` sets `end` to zero when the lease is lost.
         while !self.lease().end.is_zero() {
-            let interval = (self.lease_remaining() / 3)
+            let interval = (self.job.lease_remaining() / 3)
                 .max(length / 20)
                 .min(self.shared.settings.heartbeat_interval);
             let _ = timeout(interval, self.progress_due()).await;

@@ -4,6 +4,8 @@ use std::collections::HashMap;
 
 use bytes::Bytes;
 use futures::future::BoxFuture;
+use serde::Serialize;
+use serde::de::DeserializeOwned;
 
 use crate::job::{Failure, Job, Outcome, Runner};
 
@@ -25,6 +27,30 @@ impl Handlers {
     {
         self.0.insert(name.to_owned(), Box::new(move |job| Box::pin(handler(job))));
         self
+    }
+
+    /// Like [`Handlers::on`], but passes the handler its input from [`Job::json`], and stores its
+    /// result as JSON.
+    #[must_use]
+    pub fn on_json<I, O, F>(
+        self,
+        name: &str,
+        handler: impl Fn(Job, I) -> F + Send + Sync + 'static,
+    ) -> Self
+    where
+        I: DeserializeOwned,
+        O: Serialize,
+        F: Future<Output = Result<O, Failure>> + Send + 'static,
+    {
+        self.on(name, move |job| {
+            let work = job.json().map(|input| handler(job, input));
+            async move {
+                let work = work?;
+                let result = serde_json::to_vec(&work.await?)?;
+                // As in the other SDKs, a handler that returns nothing stores no result.
+                Ok(if result == b"null" { Bytes::new() } else { result.into() })
+            }
+        })
     }
 }
 

@@ -5,12 +5,15 @@ use std::panic::Location;
 use std::sync::Arc;
 use std::time::Duration;
 
+use boomerang_client::api;
 use boomerang_task::Invalid;
 use boomerang_wire::proto;
 use bytes::Bytes;
+use serde::Serialize;
+use serde::de::DeserializeOwned;
 use tokio::sync::watch;
 
-use crate::lease::{self, Lease};
+use crate::lease::{self, Lease, StopReason};
 use crate::log::Log;
 
 pub(crate) const RESULT_BYTES_MAX: usize = 64 << 10;
@@ -97,6 +100,11 @@ pub(crate) struct JobInner {
 impl Job {
     /// The job as it was when claimed, including its ID, attempt, headers, and the progress saved
     /// by earlier attempts.
+    pub fn info(&self) -> api::Job {
+        self.0.details.clone().into()
+    }
+
+    /// Like [`Job::info`], as a protobuf message and without copying.
     pub fn details(&self) -> &proto::Job {
         &self.0.details
     }
@@ -106,10 +114,34 @@ impl Job {
         self.0.details.work.as_ref().map(|work| work.payload.clone()).unwrap_or_default()
     }
 
+    /// Parses the job's input as JSON. A payload with a `text/` content type is a string, and an
+    /// empty one is `null`. The failure is permanent, because a retry would get the same input.
+    pub fn json<T: DeserializeOwned>(&self) -> Result<T, Failure> {
+        let (payload, headers) = (self.payload(), self.0.details.headers.as_ref());
+        let parsed = if headers.is_some_and(|headers| headers.content_type.starts_with("text/")) {
+            serde_json::from_value(String::from_utf8_lossy(&payload).into())
+        } else if payload.is_empty() {
+            serde_json::from_str("null")
+        } else {
+            serde_json::from_slice(&payload)
+        };
+        parsed.map_err(|error| Failure {
+            permanent: true,
+            ..Failure::new(format!("the payload does not match the handler's input: {error}"))
+        })
+    }
+
     /// The lease token of this attempt, `<term>.<index>`. It is also a fencing token: a database
     /// can use it to reject writes from earlier attempts of the job.
     pub fn token(&self) -> &str {
         &self.0.token
+    }
+
+    /// Appends a line to the job log, like [`Job::stdout`].
+    pub async fn log(&self, line: impl Into<String>) {
+        let mut line = line.into();
+        line.push('\n');
+        self.stdout(line.as_bytes()).await;
     }
 
     /// Appends to the job log as standard output. Waits if 256 KiB are already queued.
@@ -122,8 +154,8 @@ impl Job {
         self.0.log.write(data, true).await;
     }
 
-    /// Sets the job's progress, at most 4 KiB. It is sent within a second, and before a failure or
-    /// a release is reported. Later attempts of the job can read it from [`Job::details`].
+    /// Sets the job's progress, at most 4 KiB. It is sent within a second, and before the outcome
+    /// is reported. Later attempts of the job can read it from [`Job::info`].
     pub fn set_progress(&self, progress: Bytes) -> Result<(), Invalid> {
         if progress.len() > PROGRESS_BYTES_MAX {
             return Err(Invalid::new(format!(
@@ -132,6 +164,22 @@ impl Job {
         }
         self.0.progress.send_replace(Some(progress));
         Ok(())
+    }
+
+    /// Like [`Job::set_progress`], with a value that is stored as JSON.
+    pub fn set_progress_json(&self, progress: &impl Serialize) -> Result<(), Invalid> {
+        let json = serde_json::to_vec(progress);
+        self.set_progress(json.map_err(|error| Invalid::new(format!("progress: {error}")))?.into())
+    }
+
+    /// For how long the lease is certain to be valid, unless it is extended.
+    pub fn lease_remaining(&self) -> Duration {
+        self.0.lease.borrow().end.saturating_sub(lease::now())
+    }
+
+    /// Why the work should stop, or `None` if it may continue.
+    pub fn stop_reason(&self) -> Option<StopReason> {
+        self.is_stopping().then(|| self.0.lease.borrow().reason())
     }
 
     /// Completes when the work should stop gracefully: on cancellation, timeout or shutdown, or

@@ -33,13 +33,17 @@ pub(crate) struct Deadlines {
 
 /// Why a job is stopped.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, thiserror::Error)]
-pub(crate) enum StopReason {
+pub enum StopReason {
+    /// The attempt reached the job's `timeout`.
     #[error("the job has timed out")]
     Timeout,
+    /// The cluster told the worker to stop the job.
     #[error("the job was cancelled or has timed out")]
     Cancelled,
+    /// The job returns to its queue, and no attempt is counted.
     #[error("the worker is shutting down")]
     Shutdown,
+    /// The lease is lost or about to expire, so another worker may get the job.
     #[error("the lease could not be extended in time")]
     LeaseExpired,
 }

@@ -22,9 +22,9 @@
 //!
 //! # #[tokio::main]
 //! # async fn main() -> Result<(), Box<dyn std::error::Error>> {
-//! let handlers = Handlers::default().on("shout", |job: Job| async move {
-//!     job.stdout(b"shouting\n").await;
-//!     Ok(std::str::from_utf8(&job.payload())?.to_uppercase().into())
+//! let handlers = Handlers::default().on_json("add", async |job: Job, numbers: Vec<u32>| {
+//!     job.log(format!("adding {} numbers", numbers.len())).await;
+//!     Ok(numbers.iter().sum::<u32>())
 //! });
 //! let credentials = Credentials::Token("an API key".into());
 //! let options = Options::new(vec!["127.0.0.1:9973".into()], credentials);
@@ -48,5 +48,6 @@ mod worker;
 
 pub use handlers::Handlers;
 pub use job::{Failure, Job, Outcome, Runner};
+pub use lease::StopReason;
 pub use settings::{Queue, Settings};
 pub use worker::Worker;

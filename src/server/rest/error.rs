@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use axum::http::header::{CONTENT_TYPE, LOCATION, RETRY_AFTER, WWW_AUTHENTICATE};
 use axum::http::{HeaderName, HeaderValue, StatusCode};
 use axum::response::{IntoResponse, Response};
-use boomerang_model::error::ProblemDetails;
+use boomerang_model::error::{ProblemDetails, field_path};
 use boomerang_service::problem::Problem;
 use boomerang_task::{Invalid, QuotaResource};
 use boomerang_wire::problems::Code;
@@ -192,15 +192,6 @@ impl Failure {
             ..self
         }
     }
-}
-
-/// Extracts the first field path from a message such as `retry.attempts: must be ...`.
-fn field_path(text: &str) -> Option<&str> {
-    let (paths, _) = text.split_once(": ")?;
-    let first = paths.split(", ").next()?;
-    let is_path =
-        |text: &str| text.chars().all(|c| c.is_ascii_alphanumeric() || "_-.[]".contains(c));
-    Some(first).filter(|first| !first.is_empty() && paths.split(", ").all(is_path))
 }
 
 impl From<Failure> for ProblemDetails {

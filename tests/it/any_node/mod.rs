@@ -141,7 +141,7 @@ async fn run_common_checks(all: &[NodeProcess]) -> Vec<&'static str> {
         grpc::grpc_workflow_runs,
         tools::boomtool_bulk_cancels_and_watches,
         tools::boomtool_shows_quota_in_each_format,
-        tools::rust_client_passes_all_scenarios,
+        tools::rust_client_passes_top_level_scenarios,
         // These run last because they put the nodes under load.
         grpc::grpc_register_stream_responds_in_order,
         events::event_flood_is_aggregated,

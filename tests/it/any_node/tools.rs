@@ -79,6 +79,6 @@ pub async fn boomtool_shows_quota_in_each_format(nodes: &Nodes<'_>) {
     }
 }
 
-pub async fn rust_client_passes_all_scenarios(nodes: &Nodes<'_>) {
-    scenarios::run_all(&nodes.next().started.tcp.to_string()).await;
+pub async fn rust_client_passes_top_level_scenarios(nodes: &Nodes<'_>) {
+    scenarios::run_top_level(&nodes.next().started.tcp.to_string()).await;
 }

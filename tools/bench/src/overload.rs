@@ -822,6 +822,7 @@ mod tests {
             message: "no".into(),
             retry_after: None,
             code: Code::Failed,
+            version: None,
         })
     }
 

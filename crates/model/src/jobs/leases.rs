@@ -248,6 +248,6 @@ pub enum ReportItem {
     Ended(AttemptEnded),
     #[schema(title = "RejectedItem")]
     Rejected {
-        problem: ProblemDetails,
+        problem: Box<ProblemDetails>,
     },
 }

@@ -30,7 +30,7 @@ use crate::times::{Instant, Span};
 pub const DEFAULT_QUEUE: &str = "default";
 
 /// A job to create: a command, a container, a handler call, or only a payload
-#[derive(Debug, Default, Deserialize, ToSchema)]
+#[derive(Debug, Clone, Default, Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
 #[schema(example = json!({"queue": "mail", "handler": "send", "payload": {"order": 7}}))]
 pub struct NewJob {
@@ -91,7 +91,7 @@ pub struct NewJob {
 }
 
 /// A command for `sh -c`, or an array of a program and its arguments
-#[derive(Debug, Serialize, Deserialize, ToSchema)]
+#[derive(Debug, Clone, Serialize, Deserialize, ToSchema)]
 #[serde(untagged, expecting = "must be a shell command, or a list of a program and its arguments")]
 #[schema(as = JobCommand)]
 pub enum Command {
@@ -111,7 +111,7 @@ impl Command {
 }
 
 /// The container that a job runs in
-#[derive(Debug, Serialize, Deserialize, ToSchema)]
+#[derive(Debug, Clone, Serialize, Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
 pub struct Container {
     pub image: String,
@@ -120,7 +120,7 @@ pub struct Container {
 }
 
 /// When to pull the image
-#[derive(Debug, Default, Serialize, Deserialize, ToSchema)]
+#[derive(Debug, Clone, Default, Serialize, Deserialize, ToSchema)]
 #[serde(rename_all = "snake_case")]
 #[schema(as = PullPolicy)]
 pub enum Pull {
@@ -154,7 +154,7 @@ impl From<proto::Container> for Container {
 
 /// Resources that a job requires or a worker offers. A job fits a worker that has at least as much
 /// CPU and memory, and all of the job's labels
-#[derive(Debug, Serialize, Deserialize, ToSchema)]
+#[derive(Debug, Clone, Default, Serialize, Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
 pub struct Resources {
     /// CPU in thousandths of a core

@@ -294,7 +294,7 @@ impl From<proto::RegistrationResponse> for Put {
 }
 
 /// Effect of the request on the schedule
-#[derive(Debug, Clone, Copy, Serialize, ToSchema)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, ToSchema)]
 #[serde(rename_all = "snake_case")]
 #[schema(as = ScheduleChange)]
 pub enum Change {

@@ -1,6 +1,7 @@
 //! Upcoming due times of a schedule.
 
-use boomerang_task::Invalid;
+use boomerang_task::{Invalid, Recurrence};
+use boomerang_wire::convert::recurrence_from;
 use boomerang_wire::proto;
 use boomerang_wire::proto::previewed_instant::Dst;
 use boomerang_wire::proto::{PreviewScheduleRequest, PreviewScheduleResponse};
@@ -13,7 +14,7 @@ use crate::times::{Instant, Span};
 
 with_timing_fields! {
     /// The timing fields of a schedule, to preview without storing anything
-    #[derive(Debug, Deserialize, ToSchema)]
+    #[derive(Debug, Default, Deserialize, ToSchema)]
     #[serde(deny_unknown_fields)]
     #[schema(example = json!({
         "cron": "30 2 * * *", "zone": "America/New_York", "from": "2030-03-09T00:00:00Z", "limit": 3
@@ -119,6 +120,24 @@ impl From<proto::PreviewedInstant> for PreviewedInstant {
             excluded_by: instant.excluded_by,
             spread: (instant.spread_ms > 0).then_some(Span(instant.spread_ms)),
         }
+    }
+}
+
+impl NextTimes {
+    /// The next `limit` due times of a one-time task, or of a task that repeats at an interval.
+    pub fn without_timetable(task: &proto::TaskDetails, limit: usize) -> Result<Self, Invalid> {
+        let recurrence = recurrence_from(task.repeat_interval_ms, task.recurrence.as_ref())?;
+        // During retries, `due_ms` is the time of the next attempt, which need not lie on the
+        // task's interval. Later due times are therefore computed from the first due time.
+        let (first_ms, due_ms) = (task.first_due_ms, task.expiration_ms);
+        let later_times = |recurrence: Recurrence| {
+            let whole_intervals_ms =
+                due_ms.saturating_sub(first_ms) / recurrence.interval_ms * recurrence.interval_ms;
+            recurrence.due_times(first_ms + whole_intervals_ms, task.occurrence).skip(1)
+        };
+        let later_times = recurrence.filter(|_| due_ms > 0).into_iter().flat_map(later_times);
+        let next = Some(due_ms).filter(|due_ms| *due_ms > 0).into_iter().chain(later_times);
+        Ok(Self::from(next.take(limit).map(Instant).collect::<Vec<_>>()))
     }
 }
 

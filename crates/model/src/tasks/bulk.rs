@@ -21,7 +21,7 @@ fn request(action: Action, filter: BulkFilter, all: bool, dry_run: bool) -> Star
 }
 
 /// Request to apply an action to all tasks that match a filter
-#[derive(Debug, Deserialize, ToSchema)]
+#[derive(Debug, Default, Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
 #[schema(as = TaskBulkRequest, example = json!({"filter": {"label": ["team=blue"]}, "dry_run": true}))]
 pub struct Bulk {
@@ -43,7 +43,7 @@ impl Bulk {
 }
 
 /// Request to apply an action to all jobs that match a filter
-#[derive(Debug, Deserialize, ToSchema)]
+#[derive(Debug, Default, Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
 #[schema(as = JobBulkRequest, example = json!({"filter": {"label": ["team=blue"]}, "dry_run": true}))]
 pub struct JobBulk {
@@ -65,7 +65,7 @@ impl JobBulk {
 }
 
 /// Request to apply an action to all runs that match a filter
-#[derive(Debug, Deserialize, ToSchema)]
+#[derive(Debug, Default, Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
 #[schema(as = RunBulkRequest, example = json!({"filter": {"label": ["team=blue"]}, "dry_run": true}))]
 pub struct RunBulk {

@@ -43,7 +43,7 @@ pub struct TaskPath {
 }
 
 /// A task to create: its payload, due time and receiver
-#[derive(Debug, Default, Deserialize, ToSchema)]
+#[derive(Debug, Clone, Default, Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
 #[schema(example = json!({
     "payload": {"order": 7},

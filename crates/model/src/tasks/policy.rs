@@ -205,6 +205,12 @@ impl Callback {
     }
 }
 
+impl From<&str> for Callback {
+    fn from(url: &str) -> Self {
+        Self::new(url.to_owned(), None)
+    }
+}
+
 /// A callback with default options.
 pub(crate) fn target(protocol: Protocol, endpoint: String) -> CallbackConfig {
     CallbackConfig { protocol: protocol.into(), endpoint, ..CallbackConfig::default() }

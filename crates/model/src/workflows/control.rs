@@ -111,7 +111,7 @@ pub struct StepDecision {
 }
 
 /// Request to complete a step that is waiting on a step token
-#[derive(Debug, Deserialize, ToSchema)]
+#[derive(Debug, Default, Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
 #[schema(example = json!({"token": "01a1fcdf-d301-7000-838b-2ee828ed8c5d.0.0", "output": {"paid": true}}))]
 pub struct StepCompletion {

@@ -242,7 +242,7 @@ impl From<proto::StartWorkflowResponse> for WorkflowStarted {
 }
 
 /// An event to publish, with the input for the runs that it starts
-#[derive(Debug, Deserialize, ToSchema)]
+#[derive(Debug, Default, Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
 #[schema(example = json!({"input": {"order": 7}}))]
 pub struct WorkflowEvent {

@@ -25,7 +25,7 @@ pub fn to_json_field(value: Option<Box<RawValue>>) -> String {
 /// State of a workflow run. `scheduled`: not due yet. `queued`: due, but waiting for other runs
 /// with the same `key` or concurrency key. `waiting`: every active step is waiting for a signal, a
 /// step token or an approval
-#[derive(Debug, Clone, Copy, Serialize, Deserialize, ToSchema)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(rename_all = "snake_case")]
 #[schema(as = RunState)]
 pub enum WorkflowRunState {
@@ -39,10 +39,16 @@ pub enum WorkflowRunState {
     Cancelled,
 }
 
+impl WorkflowRunState {
+    pub fn is_finished(self) -> bool {
+        matches!(self, Self::Succeeded | Self::Failed | Self::Cancelled)
+    }
+}
+
 /// State of a step. `pending`: waiting for the steps that it depends on. `ready`: blocked by a
 /// pause or a limit. `waiting`: waiting for a signal, a step token or an approval. `skipped`: its
 /// `if` condition was false. `omitted`: its `when` rule was not met
-#[derive(Debug, Clone, Copy, Serialize, Deserialize, ToSchema)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(rename_all = "snake_case")]
 #[schema(as = StepState)]
 pub enum WorkflowStepState {

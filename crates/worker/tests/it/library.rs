@@ -95,6 +95,34 @@ async fn pending_report_frees_slot_unless_job_has_concurrency_key() {
     }
 }
 
+#[tokio::test]
+async fn json_handler_parses_input_and_encodes_result() {
+    let fixture = Fixture::new().await;
+    let handlers = Handlers::default()
+        .on_json("shout", async |_, text: Option<String>| Ok(text.map(|text| text.to_uppercase())));
+    let worker = Worker::new(fixture.options.clone(), Settings::default()).unwrap();
+    let call = |content_type: &str, payload: &'static str| proto::Job {
+        headers: Some(proto::Headers { content_type: content_type.into(), ..Default::default() }),
+        ..job(proto::Work {
+            handler: "shout".into(),
+            payload: payload.into(),
+            ..Default::default()
+        })
+    };
+    let scenario = async {
+        assert_eq!(fixture.run(call("application/json", r#""hi""#)).await.result, r#""HI""#);
+        assert_eq!(fixture.run(call("text/plain", "7")).await.result, r#""7""#);
+        let report = fixture.run(call("", "")).await;
+        assert_eq!((report.outcome(), report.result.len()), (Outcome::Complete, 0));
+        let report = fixture.run(call("application/json", "7")).await;
+        assert!(report.permanent && report.error.contains("expected a string"), "{report:?}");
+    };
+    tokio::select! {
+        result = worker.run(handlers) => panic!("{result:?}"),
+        () = scenario => {}
+    }
+}
+
 #[derive(Debug, thiserror::Error)]
 #[error("cannot load the order")]
 struct LoadError(#[source] std::io::Error);
@@ -107,6 +135,7 @@ async fn progress_is_sent_early_and_failure_has_a_stack() {
             job.set_progress("last".into())?;
             Err(LoadError(std::io::Error::other("disk on fire")).into())
         })
+        .on_json("succeed", async |job: Job, (): ()| Ok(job.set_progress_json(&100)?))
         .on("panic", async |_| panic!("on purpose"))
         .on("hang", async |job: Job| {
             job.set_progress("half".into())?;
@@ -123,6 +152,8 @@ async fn progress_is_sent_early_and_failure_has_a_stack() {
             "{stack}"
         );
         assert_eq!(fixture.node.borrow().heartbeats[0].progress(), b"last");
+        assert_eq!(fixture.run(call("succeed")).await.outcome(), Outcome::Complete);
+        assert_eq!(fixture.node.borrow().heartbeats[0].progress(), b"100");
         let stack = fixture.run(call("panic")).await.stack;
         assert!(stack.contains("library.rs") && stack.lines().count() > 5, "{stack}");
         fixture.submit(call("hang"));

@@ -105,6 +105,7 @@ async fn send(client: &Client, job_call: JobCall) -> Result<JobCallResult, Clien
                     message: job.error_message,
                     retry_after: None,
                     code,
+                    version: None,
                 });
             }
             JobCallResult::Submitted {

@@ -192,7 +192,7 @@ pub(crate) async fn report(
     let timed_out = || Err(Problem::maybe_done("the report timed out; send it again").into());
     let results = results.into_iter().map(|result| match result.unwrap_or_else(timed_out) {
         Ok(ended) => ReportItem::Ended(ended),
-        Err(failure) => ReportItem::Rejected { problem: failure.into() },
+        Err(failure) => ReportItem::Rejected { problem: Box::new(failure.into()) },
     });
     Ok(ok(&ReportResults { results: results.collect(), leases }))
 }

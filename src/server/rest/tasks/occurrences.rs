@@ -8,8 +8,6 @@ use boomerang_model::tasks::{Occurrence, TaskPath};
 use boomerang_model::times::Instant;
 use boomerang_model::{Page, page_cursor, page_limit};
 use boomerang_service::problem::Problem;
-use boomerang_task::Recurrence;
-use boomerang_wire::convert::recurrence_from;
 use boomerang_wire::proto::{
     BackfillTaskRequest, GetTaskRequest, PreviewScheduleRequest, TaskState, TriggerTaskRequest,
 };
@@ -92,19 +90,7 @@ pub(crate) async fn next_times_response(
         }
         return Ok(ok(&next));
     }
-    let recurrence = recurrence_from(task.repeat_interval_ms, task.recurrence.as_ref())
-        .map_err(Problem::from)?;
-    // During retries, `due_ms` is the time of the next attempt, which need not lie on the task's
-    // interval. Later due times are therefore computed from the first due time.
-    let (first_ms, due_ms) = (task.first_due_ms, task.expiration_ms);
-    let later_times = |recurrence: Recurrence| {
-        let whole_intervals_ms =
-            due_ms.saturating_sub(first_ms) / recurrence.interval_ms * recurrence.interval_ms;
-        recurrence.due_times(first_ms + whole_intervals_ms, task.occurrence).skip(1)
-    };
-    let later_times = recurrence.filter(|_| due_ms > 0).into_iter().flat_map(later_times);
-    let next = Some(due_ms).filter(|due_ms| *due_ms > 0).into_iter().chain(later_times);
-    Ok(ok(&NextTimes::from(next.take(limit).map(Instant).collect::<Vec<_>>())))
+    Ok(ok(&NextTimes::without_timetable(&task, limit).map_err(Problem::from)?))
 }
 
 pub(crate) async fn trigger_now(

@@ -1,0 +1,92 @@
+//! Bulk changes to the tasks, jobs or runs that match a filter.
+
+use std::time::Duration;
+
+use boomerang_task::JitteredBackoff;
+use boomerang_wire::proto::bulk_change::Action;
+use boomerang_wire::proto::{ListBulkRequest, StartBulkRequest, StopBulkRequest};
+use tokio::time::sleep;
+
+use super::{
+    BulkChange, JobBulkRequest, Listing, Result, RunBulkRequest, TaskBulkRequest, convert_all,
+    not_empty, required,
+};
+use crate::Client;
+
+impl Client {
+    /// Cancels all matching tasks, and waits until the bulk change has ended. The change continues
+    /// if the future is dropped. [`Client::list_bulk_changes`] shows its progress.
+    pub async fn cancel_tasks(&self, request: TaskBulkRequest) -> Result<BulkChange> {
+        self.run_bulk_change(request.into_message(Action::Cancel)?).await
+    }
+
+    /// Retries all matching tasks. Waits like [`Client::cancel_tasks`].
+    pub async fn retry_tasks(&self, request: TaskBulkRequest) -> Result<BulkChange> {
+        self.run_bulk_change(request.into_message(Action::Retry)?).await
+    }
+
+    /// Pauses all matching tasks. Waits like [`Client::cancel_tasks`].
+    pub async fn pause_tasks(&self, request: TaskBulkRequest) -> Result<BulkChange> {
+        self.run_bulk_change(request.into_message(Action::Pause)?).await
+    }
+
+    /// Resumes all matching tasks. Waits like [`Client::cancel_tasks`].
+    pub async fn resume_tasks(&self, request: TaskBulkRequest) -> Result<BulkChange> {
+        self.run_bulk_change(request.into_message(Action::Resume)?).await
+    }
+
+    /// Triggers all matching tasks. Waits like [`Client::cancel_tasks`].
+    pub async fn trigger_tasks(&self, request: TaskBulkRequest) -> Result<BulkChange> {
+        self.run_bulk_change(request.into_message(Action::Trigger)?).await
+    }
+
+    /// Cancels all matching jobs. Waits like [`Client::cancel_tasks`].
+    pub async fn cancel_jobs(&self, request: JobBulkRequest) -> Result<BulkChange> {
+        self.run_bulk_change(request.into_message(Action::Cancel)?).await
+    }
+
+    /// Retries all matching jobs. Waits like [`Client::cancel_tasks`].
+    pub async fn retry_jobs(&self, request: JobBulkRequest) -> Result<BulkChange> {
+        self.run_bulk_change(request.into_message(Action::Retry)?).await
+    }
+
+    /// Cancels all matching runs. Waits like [`Client::cancel_tasks`].
+    pub async fn cancel_runs(&self, request: RunBulkRequest) -> Result<BulkChange> {
+        self.run_bulk_change(request.into_message(Action::Cancel)?).await
+    }
+
+    /// Retries all matching runs. Waits like [`Client::cancel_tasks`].
+    pub async fn retry_runs(&self, request: RunBulkRequest) -> Result<BulkChange> {
+        self.run_bulk_change(request.into_message(Action::Retry)?).await
+    }
+
+    async fn run_bulk_change(&self, mut request: StartBulkRequest) -> Result<BulkChange> {
+        self.add_idempotency_key(&mut request.idempotency_key);
+        let mut change: BulkChange = required(self.call(request).await?.change)?;
+        let mut backoff = JitteredBackoff::new(Duration::from_millis(20), Duration::from_secs(1));
+        while change.state == "running" {
+            sleep(backoff.next(rand::random())).await;
+            change = self.get_bulk_change(&change.id).await?;
+        }
+        Ok(change)
+    }
+
+    /// Returns a bulk change with its progress.
+    pub async fn get_bulk_change(&self, id: &str) -> Result<BulkChange> {
+        let request = ListBulkRequest { id: not_empty("id", id)?, next_token: String::new() };
+        required(self.call(request).await?.changes.pop())
+    }
+
+    /// Lists the running and recent bulk changes.
+    pub fn list_bulk_changes(&self) -> Listing<BulkChange> {
+        self.listing(
+            |_, next_token| ListBulkRequest { id: String::new(), next_token },
+            |page| (convert_all(page.changes), page.next_token),
+        )
+    }
+
+    /// Stops a bulk change. The items that it has changed stay changed.
+    pub async fn stop_bulk_change(&self, id: &str) -> Result<BulkChange> {
+        required(self.call(StopBulkRequest { id: id.to_owned() }).await?.change)
+    }
+}

@@ -1,0 +1,102 @@
+//! Lists that are read page by page.
+
+use std::{fmt, vec};
+
+use boomerang_model::{page_cursor, page_limit};
+use boomerang_wire::operations::Request;
+use futures::future::BoxFuture;
+use futures::stream::{self, BoxStream};
+
+use super::Result;
+use crate::Client;
+
+/// The items of a page, and the cursor of the next page unless this one is the last.
+type Page<T> = (Vec<T>, Option<String>);
+/// Takes a page size and a cursor.
+type Fetch<T> = Box<dyn Fn(u32, String) -> BoxFuture<'static, Result<Page<T>>> + Send + Sync>;
+
+/// The items of a list, which are fetched a page at a time as they are read.
+#[must_use = "nothing is fetched until the listing is read"]
+pub struct Listing<T> {
+    fetch: Fetch<T>,
+    page_size: Option<u32>,
+    cursor: Option<String>,
+    items: vec::IntoIter<T>,
+}
+
+impl<T: Send + 'static> Listing<T> {
+    pub(super) fn new<F>(
+        cursor: String,
+        fetch: impl Fn(u32, String) -> F + Send + Sync + 'static,
+    ) -> Self
+    where
+        F: Future<Output = Result<Page<T>>> + Send + 'static,
+    {
+        Self {
+            fetch: Box::new(move |limit, cursor| Box::pin(fetch(limit, cursor))),
+            page_size: None,
+            cursor: Some(cursor),
+            items: Vec::new().into_iter(),
+        }
+    }
+
+    /// Sets the number of items to fetch per request, from 1 to 1,000. Default: 100. Job logs, date
+    /// lists and bulk changes have a fixed page size.
+    pub fn page_size(self, page_size: u32) -> Self {
+        Self { page_size: Some(page_size), ..self }
+    }
+
+    /// Returns the next item, or `None` at the end. After an error, or if the future is dropped,
+    /// another call continues at the same position.
+    pub async fn next(&mut self) -> Result<Option<T>> {
+        loop {
+            if let Some(item) = self.items.next() {
+                return Ok(Some(item));
+            }
+            let Some(cursor) = self.cursor.clone() else { return Ok(None) };
+            let (items, next) = (self.fetch)(page_limit(self.page_size)?, cursor).await?;
+            (self.items, self.cursor) = (items.into_iter(), next);
+        }
+    }
+
+    /// Reads all remaining items into memory.
+    pub async fn all(mut self) -> Result<Vec<T>> {
+        let mut items = Vec::new();
+        while let Some(item) = self.next().await? {
+            items.push(item);
+        }
+        Ok(items)
+    }
+
+    /// Converts the listing to a stream, which ends after the first error.
+    pub fn into_stream(self) -> BoxStream<'static, Result<T>> {
+        Box::pin(stream::try_unfold(self, |mut listing| async move {
+            Ok(listing.next().await?.map(|item| (item, listing)))
+        }))
+    }
+}
+
+impl<T> fmt::Debug for Listing<T> {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("Listing").field("cursor", &self.cursor).finish_non_exhaustive()
+    }
+}
+
+impl Client {
+    /// `request` takes a page size and a page token. `page` returns the items of a response and its
+    /// next page token.
+    pub(super) fn listing<R: Request, T: Send + 'static>(
+        &self,
+        request: impl Fn(u32, String) -> R + Send + Sync + 'static,
+        page: fn(R::Response) -> (Vec<T>, String),
+    ) -> Listing<T> {
+        let client = self.clone();
+        Listing::new(String::new(), move |limit, token| {
+            let (client, request) = (client.clone(), request(limit, token));
+            async move {
+                let (items, token) = page(client.call(request).await?);
+                Ok((items, page_cursor(token)))
+            }
+        })
+    }
+}

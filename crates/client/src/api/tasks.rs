@@ -1,0 +1,228 @@
+//! Tasks.
+
+use std::time::SystemTime;
+
+use boomerang_model::page_limit;
+use boomerang_wire::proto::{self, Finished, GetTaskRequest, ListTasksRequest};
+use prost::Message;
+
+use super::{
+    Listing, NewTask, NextTimes, Occurrence, PauseResult, Result, Task, TaskAttempt, TaskCancelled,
+    TaskCreated, TaskFilter, TaskRetried, TaskState, TaskUpdate, TaskUpdated, Timestamp,
+    TriggerResult, convert_all, required,
+};
+use crate::{Cancelled, Client, ClientError, Code, Registered, TaskRef};
+
+/// A random idempotency key only has to outlive the retries of its request.
+const RANDOM_KEY_TTL_MS: u64 = 3_600_000;
+
+impl Client {
+    /// Creates a task. Returns once a quorum has it on disk.
+    pub async fn create_task(&self, task: NewTask) -> Result<TaskCreated> {
+        let task = self.prepare_task(task.into_message()?);
+        Ok(self.call(task).await?.into())
+    }
+
+    /// Creates any number of tasks, in as few requests as possible. Each task is stored
+    /// independently and has its own result, in input order. The call itself fails only if a task
+    /// fails client-side validation, and then nothing was sent.
+    pub async fn create_tasks(&self, tasks: Vec<NewTask>) -> Result<Vec<Result<TaskCreated>>> {
+        let mut messages = Vec::with_capacity(tasks.len());
+        for (index, task) in tasks.into_iter().enumerate() {
+            let message =
+                task.into_message().map_err(|error| error.within(&format!("tasks[{index}]")))?;
+            messages.push(self.prepare_task(message));
+        }
+        let mut results = Vec::with_capacity(messages.len());
+        for batch in self.batches(messages, Message::encoded_len) {
+            let count = batch.len();
+            let stored = async { self.send_batch(batch).await?.await }.await;
+            let stored = stored.unwrap_or_else(|error| vec![Err(error); count]);
+            results.extend(stored.into_iter().map(|result| result.map(task_created)));
+        }
+        Ok(results)
+    }
+
+    fn prepare_task(&self, mut task: proto::Task) -> proto::Task {
+        self.add_traceparent(&mut task.headers);
+        // A task without a key gets a sequence number instead, which is cheaper.
+        if !task.key.is_empty() && self.add_idempotency_key(&mut task.idempotency_key) {
+            task.idempotency_ttl_ms = RANDOM_KEY_TTL_MS;
+        }
+        task
+    }
+
+    /// Returns a task. A finished task is returned until its retention ends.
+    pub async fn get_task(&self, id: &str) -> Result<Task> {
+        let request = GetTaskRequest { include_finished: true, ..get_request(id) };
+        required(self.call(request).await?.task)
+    }
+
+    /// Lists tasks, including finished ones unless the filter excludes them.
+    pub fn list_tasks(&self, filter: TaskFilter) -> Listing<Task> {
+        let mut request = filter.into_message();
+        if request.finished() == Finished::Default {
+            request.set_finished(Finished::Include);
+        }
+        self.listing(
+            move |limit, next_token| ListTasksRequest { limit, next_token, ..request.clone() },
+            |page| (convert_all(page.tasks), page.next_token),
+        )
+    }
+
+    /// Changes a task. Fails with `too_late` if an attempt is in flight or the task has finished,
+    /// and with `conflict` if the task does not have `expected_version`.
+    pub async fn update_task(
+        &self,
+        id: &str,
+        update: TaskUpdate,
+        expected_version: Option<u64>,
+    ) -> Result<TaskUpdated> {
+        if expected_version == Some(0) {
+            return Err(crate::Invalid::new("expected_version: must be at least 1").into());
+        }
+        let request = update.into_message(id.to_owned(), expected_version.unwrap_or(0))?;
+        match self.call(request).await {
+            Ok(updated) => Ok(TaskUpdated {
+                version: updated.version,
+                due: Timestamp::unless_zero(updated.scheduled_time_ms),
+            }),
+            Err(error) if error.code() == Some(Code::NotFound) => {
+                Err(already_finished(self.find_finished(id).await?.0))
+            }
+            Err(error) => Err(error),
+        }
+    }
+
+    /// Cancels a task. The result says whether an attempt may still be delivered. Fails with
+    /// `too_late` if the task has succeeded or failed.
+    pub async fn cancel_task(&self, id: &str) -> Result<TaskCancelled> {
+        match self.cancel(id.parse::<TaskRef>()?).await? {
+            Cancelled::Cancelled => Ok(TaskCancelled::new(None)),
+            Cancelled::TooLate { occurrence, attempt } => {
+                Ok(TaskCancelled::new(Some((occurrence, attempt))))
+            }
+            Cancelled::NotFound => match self.find_finished(id).await? {
+                (TaskState::Cancelled, attempts) => Ok(TaskCancelled::from_attempts(&attempts)),
+                (state, _) => Err(already_finished(state)),
+            },
+        }
+    }
+
+    /// Returns the state and attempts of a finished task, which a change reports as not found.
+    async fn find_finished(&self, id: &str) -> Result<(TaskState, Vec<proto::TaskAttempt>)> {
+        let found = self.call(attempts_request(id)).await?;
+        match found.task.map(|task| TaskState::from(task.state())) {
+            Some(state) if state.is_finished() => Ok((state, found.attempts)),
+            _ => Err(ClientError::rejected(Code::NotFound, format!("task {id} not found"))),
+        }
+    }
+
+    /// Retries a failed task now, with its full number of attempts.
+    pub async fn retry_task(&self, id: &str) -> Result<TaskRetried> {
+        Ok(self.call(proto::RetryTaskRequest { task_id: id.to_owned() }).await?.into())
+    }
+
+    /// Pauses a task. The `note`, which may be empty, is stored until the task is resumed.
+    pub async fn pause_task(&self, id: &str, note: &str) -> Result<PauseResult> {
+        self.set_task_paused(id, true, note).await
+    }
+
+    /// Resumes a paused task.
+    pub async fn resume_task(&self, id: &str) -> Result<PauseResult> {
+        self.set_task_paused(id, false, "").await
+    }
+
+    async fn set_task_paused(&self, id: &str, paused: bool, note: &str) -> Result<PauseResult> {
+        let request =
+            proto::PauseTaskRequest { task_id: id.to_owned(), paused, note: note.to_owned() };
+        let response = self.call(request).await?;
+        let attempt = response.detail.map(|detail| detail.attempt);
+        Ok(PauseResult {
+            paused,
+            due: Timestamp::unless_zero(response.scheduled_time_ms),
+            attempt_in_flight: attempt.filter(|attempt| *attempt > 0),
+        })
+    }
+
+    /// Delivers a task now. For a recurring task, this creates a one-time copy.
+    pub async fn trigger_task(&self, id: &str) -> Result<TriggerResult> {
+        let request = proto::TriggerTaskRequest { task_id: id.to_owned(), ..Default::default() };
+        let response = self.call(request).await?;
+        Ok(TriggerResult { id: response.task_id, due: Timestamp(response.scheduled_time_ms) })
+    }
+
+    /// Delivers the occurrences of a recurring task that were due from `from` to `until`,
+    /// inclusive. Returns their number, which is at most 100.
+    pub async fn backfill_task(
+        &self,
+        id: &str,
+        from: SystemTime,
+        until: SystemTime,
+    ) -> Result<u32> {
+        let (from_ms, until_ms) = (Timestamp::from(from).0, Timestamp::from(until).0);
+        let request = proto::BackfillTaskRequest { task_id: id.to_owned(), from_ms, until_ms };
+        Ok(self.call(request).await?.occurrences)
+    }
+
+    /// Returns the last ten attempts of the task's latest occurrence that has any, newest first.
+    pub async fn list_task_attempts(&self, id: &str) -> Result<Vec<TaskAttempt>> {
+        Ok(convert_all(self.call(attempts_request(id)).await?.attempts))
+    }
+
+    /// Lists the outcomes of a task's occurrences, newest first.
+    pub fn get_task_history(&self, id: &str) -> Listing<Occurrence> {
+        let request = GetTaskRequest { history: true, ..get_request(id) };
+        self.listing(
+            move |history_limit, history_token| GetTaskRequest {
+                history_limit,
+                history_token,
+                ..request.clone()
+            },
+            |page| (convert_all(page.history), page.next_history_token),
+        )
+    }
+
+    /// Returns a task's next due times. `limit` is from 1 to 1,000.
+    pub async fn get_task_next_times(&self, id: &str, limit: u32) -> Result<NextTimes> {
+        let count = page_limit(Some(limit))?;
+        let task: proto::TaskDetails = required(self.call(get_request(id)).await?.task)?;
+        if task.timetable.is_none() {
+            return Ok(NextTimes::without_timetable(&task, count as usize)?);
+        }
+        let is_paused = task.state() == proto::TaskState::Paused;
+        let request =
+            proto::PreviewScheduleRequest { task_id: task.task_id, count, ..Default::default() };
+        let mut next = NextTimes::from(self.call(request).await?);
+        if is_paused {
+            next.times.clear();
+        }
+        Ok(next)
+    }
+}
+
+pub(super) fn get_request(id: &str) -> GetTaskRequest {
+    GetTaskRequest { task_id: id.to_owned(), ..Default::default() }
+}
+
+fn attempts_request(id: &str) -> GetTaskRequest {
+    GetTaskRequest { include_finished: true, attempts: true, ..get_request(id) }
+}
+
+fn already_finished(state: TaskState) -> ClientError {
+    let state = proto::TaskState::from(state).as_str_name().to_ascii_lowercase();
+    let message = format!("the task has already finished with state {state}; nothing was changed");
+    ClientError::rejected(Code::TooLate, message)
+}
+
+fn task_created(
+    Registered { task_id, due_ms, duplicate, replaced, state }: Registered,
+) -> TaskCreated {
+    TaskCreated {
+        id: task_id.to_string(),
+        state: (state != proto::TaskState::Unspecified).then_some(state.into()),
+        due: Timestamp::unless_zero(due_ms),
+        duplicate,
+        replaced,
+    }
+}
