@@ -10,9 +10,9 @@ use crate::common::node::{ADMIN_PASSWORD, NodeProcess};
 use crate::common::tasks::register_all;
 use crate::common::{LATENESS_MAX_MS, TIMEOUT, now_ms, until};
 use boomerang_client::{
-    Client, ClientSettings, Credentials, DeadLetter, DeadLetterFilter, DeadLetterSelection, Dedup,
-    Due, Options, PastOccurrence, Registered, Registration, TaskFilter, TaskSettings, TaskUpdate,
-    TaskView, Updated,
+    Client, ClientSettings, Credentials, DeadLetter, DeadLetterFilter, DeadLetterSelection, Due,
+    IdempotencyKey, Options, PastOccurrence, Registered, Registration, TaskFilter, TaskSettings,
+    TaskUpdate, TaskView, Updated,
 };
 use boomerang_receiver::{Received, Receiver, Reply, TimedReply};
 use boomerang_task::{
@@ -397,7 +397,7 @@ async fn idempotency_key_is_honored_across_restart() {
     let other_client = non_admin_client(&node, &client, "other", ClientLimits::default()).await;
     let (_receiver, callback, mut deliveries) = start_receiver(|_| Reply::Accept.into()).await;
     let with_key = |key: &str, ttl_ms| Registration {
-        dedup: Some(Dedup { key: key.into(), ttl_ms }),
+        idempotency_key: Some(IdempotencyKey { key: key.into(), ttl_ms }),
         ..task(callback.clone(), fixed_retry(1, 0), 1_500)
     };
     let first = client.register(with_key("order-7", None)).await.unwrap();

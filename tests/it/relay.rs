@@ -3,7 +3,9 @@
 use std::collections::BTreeSet;
 use std::fs;
 
-use boomerang_client::{Client, Credentials, Dedup, Due, Options, Registration, TaskSettings};
+use boomerang_client::{
+    Client, Credentials, Due, IdempotencyKey, Options, Registration, TaskSettings,
+};
 use boomerang_receiver::{Received, Receiver, Reply};
 use boomerang_task::{Callback, CallbackOptions, Protocol, Secret};
 use reqwest::Method;
@@ -38,7 +40,7 @@ async fn deliver_until_relayed(
         let key = format!("{}-{number}", callback.protocol);
         let task = Registration {
             due: Due::In(0),
-            dedup: Some(Dedup { key, ttl_ms: None }),
+            idempotency_key: Some(IdempotencyKey { key, ttl_ms: None }),
             settings: TaskSettings { callback: Some(callback.clone()), ..TaskSettings::default() },
             ..Registration::default()
         };

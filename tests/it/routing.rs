@@ -13,7 +13,8 @@ use crate::common::node::ADMIN_PASSWORD;
 use crate::common::three_nodes::{ProtoClient, ThreeNodes};
 use crate::common::{TIMEOUT, eventually, http_get};
 use boomerang_client::{
-    Cancelled, Client, ClientError, Credentials, Dedup, Due, Options, Registration, TaskFilter,
+    Cancelled, Client, ClientError, Credentials, Due, IdempotencyKey, Options, Registration,
+    TaskFilter,
 };
 use boomerang_receiver::Receiver;
 use boomerang_task::{
@@ -490,8 +491,9 @@ async fn rust_client_works_after_failover() {
     let client = Client::connect(options(&cluster, &[1], &receiver)).await.unwrap();
     let mut ids = Vec::new();
     for n in 0..40 {
-        let dedup = (n % 2 == 0).then(|| Dedup { key: format!("k{n}"), ttl_ms: None });
-        let registration = Registration { dedup, ..task_due_in(n.to_string(), HOUR_MS) };
+        let idempotency_key =
+            (n % 2 == 0).then(|| IdempotencyKey { key: format!("k{n}"), ttl_ms: None });
+        let registration = Registration { idempotency_key, ..task_due_in(n.to_string(), HOUR_MS) };
         ids.push(client.register(registration).await.unwrap().task_id);
     }
     cluster.nodes[2].kill();
@@ -505,7 +507,7 @@ async fn rust_client_works_after_failover() {
     }
     println!("all {} were found {:?} after the kill", ids.len(), killed.elapsed());
     let again = Registration {
-        dedup: Some(Dedup { key: "k0".into(), ttl_ms: None }),
+        idempotency_key: Some(IdempotencyKey { key: "k0".into(), ttl_ms: None }),
         ..task_due_in("0".into(), HOUR_MS)
     };
     let again = client.register(again).await.unwrap();

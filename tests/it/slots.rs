@@ -3,7 +3,9 @@
 
 use std::collections::BTreeSet;
 
-use boomerang_client::{Client, Credentials, Dedup, Due, Options, Registration, TaskFilter};
+use boomerang_client::{
+    Client, Credentials, Due, IdempotencyKey, Options, Registration, TaskFilter,
+};
 use boomerang_task::timetable::{Timetable, bundled_zones};
 use boomerang_task::{Callback, Protocol, TaskId};
 use boomerang_wire::proto::{ListZoneChangesRequest, UpdateZonesRequest, ZoneData};
@@ -18,11 +20,11 @@ const SHARDS_AFTER: u16 = 24;
 const TASKS: usize = 3_000;
 
 fn task_due_in_an_hour(number: usize) -> Registration {
-    let dedup = Some(Dedup { key: format!("key-{number}"), ttl_ms: None });
+    let idempotency_key = Some(IdempotencyKey { key: format!("key-{number}"), ttl_ms: None });
     Registration {
         payload: Bytes::from(vec![b'x'; 100]),
         due: Due::In(3_600_000),
-        dedup,
+        idempotency_key,
         ..Registration::default()
     }
 }

@@ -397,7 +397,7 @@ mod tests {
             (Some("n"), "2", 2)
         );
         assert_eq!(b.headers.unwrap().content_type(), Some(payload::JSON));
-        assert_eq!(b.dedup.unwrap().ttl_ms, Some(1_000));
+        assert_eq!(b.idempotency_key.unwrap().ttl_ms, Some(1_000));
         assert_eq!(
             (c.payload.as_ref(), c.recurrence.unwrap().interval_ms),
             (&[0xff, 0][..], 60_000)

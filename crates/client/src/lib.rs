@@ -153,7 +153,8 @@ pub use events::{EventCursor, EventFilter, EventPage};
 pub use handle::{Client, InFlight};
 pub use options::{Credentials, Options};
 pub use registration::{
-    BatchResult, Dedup, PendingBatch, PendingRegistration, Registered, Registration, TaskSettings,
+    BatchResult, IdempotencyKey, PendingBatch, PendingRegistration, Registered, Registration,
+    TaskSettings,
 };
 pub use requests::{
     Cancelled, LabelFilter, LabelPage, Page, Paused, Resumed, TaskFilter, TaskUpdate, Triggered,

@@ -20,13 +20,13 @@ use boomerang_wire::responses::ResponseMessage;
 /// A task to register. By default it has an empty payload and is due immediately.
 ///
 /// ```
-/// use boomerang_client::{Dedup, Due, Registration};
+/// use boomerang_client::{IdempotencyKey, Due, Registration};
 ///
 /// let reminder = Registration {
 ///     payload: "water the plants".into(),
 ///     due: Due::In(3_600_000),
 ///     // The task is stored once, even if it is sent twice.
-///     dedup: Some(Dedup { key: "plants, Monday".into(), ttl_ms: None }),
+///     idempotency_key: Some(IdempotencyKey { key: "plants, Monday".into(), ttl_ms: None }),
 ///     ..Default::default()
 /// };
 /// assert!(reminder.message_bytes() < 100);
@@ -42,7 +42,7 @@ pub struct Registration {
     /// Cron expressions and other due-time rules, used instead of `due` and `recurrence`.
     pub timetable: Option<Box<Timetable>>,
     /// Makes the registration idempotent.
-    pub dedup: Option<Dedup>,
+    pub idempotency_key: Option<IdempotencyKey>,
     /// The application's own name for the task, such as `order-17`. At most one unfinished task of
     /// the client has a given key. Requests accept `key:order-17` in place of the task's ID.
     pub key: Option<String>,
@@ -55,7 +55,7 @@ pub struct Registration {
     ///
     /// If `due` is left at "immediately", a recurring schedule takes over the next due time of the
     /// schedule that it replaces. If there is none, it is due one interval from now. A schedule
-    /// cannot be combined with `dedup` or `key`.
+    /// cannot be combined with `idempotency_key` or `key`.
     pub schedule: bool,
     /// With a queue as the callback: the job to submit for each occurrence, instead of `payload`.
     pub job: Option<Box<proto::NewJob>>,
@@ -68,7 +68,7 @@ pub struct Registration {
 /// An idempotency key. While the key is retained, registrations with the same client and key
 /// create one task and get the same response.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Dedup {
+pub struct IdempotencyKey {
     /// Arbitrary text chosen by the client.
     pub key: String,
     /// How long the key is retained. `None` uses the node's default.
@@ -134,7 +134,9 @@ impl Registration {
             Due::At(due_ms) => (0, due_ms.max(1)),
         };
         let (idempotency_key, idempotency_ttl_ms) =
-            self.dedup.map_or((String::new(), 0), |dedup| (dedup.key, dedup.ttl_ms.unwrap_or(0)));
+            self.idempotency_key.map_or((String::new(), 0), |idempotency_key| {
+                (idempotency_key.key, idempotency_key.ttl_ms.unwrap_or(0))
+            });
         proto::Task {
             payload: self.payload,
             delay_ms,
@@ -367,7 +369,7 @@ mod tests {
                 count: Some(3),
                 ..Recurrence::every(500)
             }),
-            dedup: Some(Dedup { key: "order-1".into(), ttl_ms: Some(60_000) }),
+            idempotency_key: Some(IdempotencyKey { key: "order-1".into(), ttl_ms: Some(60_000) }),
             key: Some("cart-7".into()),
             on_conflict: OnConflict::Replace,
             tags: Tags::new("nightly", [label.clone()]).unwrap(),

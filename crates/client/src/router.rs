@@ -1059,7 +1059,7 @@ async fn back_off(backoff: &mut JitteredBackoff, delay_max: Option<Duration>, de
 #[cfg(test)]
 mod tests {
     use super::super::fake::{self, FakeCluster};
-    use super::super::{Cancelled, Client, Dedup, Registration};
+    use super::super::{Cancelled, Client, IdempotencyKey, Registration};
     use super::*;
 
     fn shard_leader(node_id: u64, term: u64) -> proto::ShardLeader {
@@ -1410,8 +1410,9 @@ mod tests {
         assert!(!registered.duplicate, "an internal retry should not be reported as a duplicate");
         assert_eq!(cluster.stored().len(), 1);
 
-        let dedup = Dedup { key: "mine".into(), ttl_ms: None };
-        let registration = Registration { dedup: Some(dedup), ..Default::default() };
+        let idempotency_key = IdempotencyKey { key: "mine".into(), ttl_ms: None };
+        let registration =
+            Registration { idempotency_key: Some(idempotency_key), ..Default::default() };
         cluster.drop_responses(2);
         let registered = client.register(registration).await.unwrap();
         assert!(

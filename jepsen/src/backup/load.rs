@@ -5,7 +5,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use boomerang_client::{
-    Cancelled, Client, ClientError, Credentials, DeadLetterFilter, Dedup, Due, Options,
+    Cancelled, Client, ClientError, Credentials, DeadLetterFilter, Due, IdempotencyKey, Options,
     Registration, TaskFilter, TaskSettings,
 };
 use boomerang_receiver::{Received, Receiver, Reply, TimedReply};
@@ -209,7 +209,7 @@ impl Load {
             payload: "task".into(),
             due: Due::In(if kind == Kind::Marker { MARKER_DELAY_MS } else { 1_000 }),
             recurrence: (kind == Kind::Recurring).then(|| Recurrence::every(RECURRING_INTERVAL_MS)),
-            dedup: Some(Dedup { key, ttl_ms: None }),
+            idempotency_key: Some(IdempotencyKey { key, ttl_ms: None }),
             settings: TaskSettings {
                 callback: Some(callback),
                 retry: Some(policy),

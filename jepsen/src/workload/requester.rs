@@ -7,8 +7,8 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU32, Ordering};
 
 use boomerang_client::{
-    Cancelled, Client, ClientError, Dedup, Registered, Registration as Request, TaskFilter,
-    TaskUpdate, Updated,
+    Cancelled, Client, ClientError, IdempotencyKey, Registered, Registration as Request,
+    TaskFilter, TaskUpdate, Updated,
 };
 use boomerang_task::{ClientId, TaskId};
 use futures::FutureExt;
@@ -63,8 +63,9 @@ impl Requester {
         request: Request,
     ) -> Option<Registered> {
         let due = registration.due;
-        let dedup = registration.key.clone().map(|key| Dedup { key, ttl_ms: None });
-        let request = Request { due, dedup, ..request };
+        let idempotency_key =
+            registration.key.clone().map(|key| IdempotencyKey { key, ttl_ms: None });
+        let request = Request { due, idempotency_key, ..request };
         self.record_ok(Call::Register(registration), self.client.register(request), |registered| {
             let Registered { task_id, due_ms, duplicate, .. } = *registered;
             CallResult::Registered { task: task_id.to_string(), due_ms, duplicate }

@@ -20,7 +20,7 @@ use tokio::task::JoinSet;
 use super::deliveries::{DueTimes, histogram};
 use super::progress::Progress;
 use boomerang_client::{
-    BatchResult, Cancelled, Client, ClientError, Dedup, PendingBatch, PendingRegistration,
+    BatchResult, Cancelled, Client, ClientError, IdempotencyKey, PendingBatch, PendingRegistration,
     Registered, Registration,
 };
 use boomerang_task::{InstantMs, Tags, TaskId, Timetable};
@@ -86,9 +86,10 @@ impl RequestSpec {
     fn task(&self, number: u64, due_times: DueTimes) -> Registration {
         // Use random keys. Sequential keys would be adjacent in the store, which would make them
         // unrealistically cheap.
-        let dedup = self
-            .idempotency_keys
-            .then(|| Dedup { key: format!("bench-{:032x}", rand::random::<u128>()), ttl_ms: None });
+        let idempotency_key = self.idempotency_keys.then(|| IdempotencyKey {
+            key: format!("bench-{:032x}", rand::random::<u128>()),
+            ttl_ms: None,
+        });
         let payload = self.payloads.get(number);
         if self.timetable.is_some() {
             let tags =
@@ -112,7 +113,13 @@ impl RequestSpec {
             }
             false => Tags::default(),
         };
-        Registration { payload, due: due_times.due(number), dedup, tags, ..Default::default() }
+        Registration {
+            payload,
+            due: due_times.due(number),
+            idempotency_key,
+            tags,
+            ..Default::default()
+        }
     }
 
     /// Registers the tasks with these `numbers` in one request.

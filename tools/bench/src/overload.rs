@@ -35,8 +35,8 @@ use super::local_cluster::LocalCluster;
 use super::report::{Counts, Report};
 use super::{Bench, configuration};
 use boomerang_client::{
-    Cancelled, Client, ClientError, Dedup, Due, Registered, Registration, TaskFilter, TaskUpdate,
-    Updated,
+    Cancelled, Client, ClientError, Due, IdempotencyKey, Registered, Registration, TaskFilter,
+    TaskUpdate, Updated,
 };
 use boomerang_receiver::Percentiles;
 use boomerang_task::{InstantMs, Invalid, Protocol, TaskId};
@@ -316,8 +316,10 @@ impl LoadGenerator {
     ) -> Option<ClientError> {
         let mut registration = self.registration(number, due);
         if kind == RequestKind::Keyed {
-            registration.dedup =
-                Some(Dedup { key: format!("{:016x}", rand::random::<u64>()), ttl_ms: None });
+            registration.idempotency_key = Some(IdempotencyKey {
+                key: format!("{:016x}", rand::random::<u64>()),
+                ttl_ms: None,
+            });
         }
         let sent_at = Instant::now();
         let result = self.client(number).register(registration).await;

@@ -11,7 +11,7 @@ use super::delivery::PolicyArgs;
 use super::item::{BulkArgs, CreateArgs, DueArgs, ItemFilter, LimitArgs, PayloadArgs};
 use super::timetable::RepeatArgs;
 use super::{millis, parse_interval, parse_timeout, traceparent};
-use boomerang_client::{Dedup, Due, Registration, TaskFilter, TaskState};
+use boomerang_client::{Due, IdempotencyKey, Registration, TaskFilter, TaskState};
 use boomerang_task::time_format::parse_instant;
 use boomerang_task::{ClientRef, Headers, InstantMs, Invalid, Recurrence, Tags, TaskRef};
 use boomerang_wire::convert::recurrence_from;
@@ -238,11 +238,11 @@ impl TaskSpec {
         if item.key.as_deref() == Some("") {
             return Err(Invalid::new("key: is empty"));
         }
-        let dedup = match (&item.idempotency_key, self.idempotency_ttl) {
+        let idempotency_key = match (&item.idempotency_key, self.idempotency_ttl) {
             (Some(key), _) if key.is_empty() => {
                 return Err(Invalid::new("idempotency_key: is empty"));
             }
-            (Some(key), ttl) => Some(Dedup { key: key.clone(), ttl_ms: ttl.map(millis) }),
+            (Some(key), ttl) => Some(IdempotencyKey { key: key.clone(), ttl_ms: ttl.map(millis) }),
             (None, Some(_)) => {
                 return Err(Invalid::new("--idempotency-ttl: requires --idempotency-key"));
             }
@@ -252,7 +252,7 @@ impl TaskSpec {
             payload,
             due: item.time.to_due().unwrap_or(Due::In(self.every.map_or(0, millis))),
             recurrence: self.recurrence()?,
-            dedup,
+            idempotency_key,
             key: item.key.clone(),
             on_conflict: item.conflict_rule()?,
             tags: Tags::new(item.name.as_deref().unwrap_or_default(), item.labels.iter().cloned())?,

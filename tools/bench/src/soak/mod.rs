@@ -36,7 +36,7 @@ use super::local_cluster::LocalCluster;
 use super::progress::progress_enabled;
 use super::report::{Counts, Report};
 use super::{callback, configuration};
-use boomerang_client::{Cancelled, Client, Dedup, Due, Options, Registration};
+use boomerang_client::{Cancelled, Client, Due, IdempotencyKey, Options, Registration};
 use boomerang_receiver::{Percentiles, Received, Receiver, Reply};
 use boomerang_task::{Protocol, TaskId};
 use boomerang_wire::proto::Status;
@@ -104,11 +104,15 @@ impl LoadGenerator {
             &self.clients[usize::try_from(number % self.clients.len() as u64).expect("an index")];
         let sent_at = Instant::now();
         let results = if number.is_multiple_of(SINGLE_ONE_IN) {
-            let dedup = Some(Dedup {
+            let idempotency_key = Some(IdempotencyKey {
                 key: format!("{:016x}", rand::random::<u64>()),
                 ttl_ms: Some(self.due_within_ms),
             });
-            vec![client.register(Registration { dedup, ..self.registration(number) }).await]
+            vec![
+                client
+                    .register(Registration { idempotency_key, ..self.registration(number) })
+                    .await,
+            ]
         } else {
             let tasks = (0..self.batch)
                 .map(|task| self.registration(number.wrapping_mul(self.batch) + task))
