@@ -72,7 +72,6 @@ pub mod workflows;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
-use boomerang_schema::keys::jobs::WorkKey;
 use boomerang_schema::keys::{HistoryId, Key};
 use boomerang_schema::overlay::{Overlay, Rows};
 use boomerang_schema::rows::jobs::PartitionRow;
@@ -337,9 +336,7 @@ impl Shard<'_, '_> {
                 Request::Register(Register { dedup: Some(dedup), .. }) => {
                     keys.push(Key::dedup(self.group, dedup.hash))
                 }
-                Request::Work(request) => keys.extend(
-                    request.jobs().iter().map(|id| Key::work(self.group, &WorkKey::Job(*id))),
-                ),
+                Request::Work(request) => self.prefetch_work(request, &mut keys),
                 // Consecutive registrations often have the same sender. Fetch its row only once.
                 Request::Register(Register {
                     sequence: Some(SenderSequence { sender, .. }),

@@ -182,7 +182,7 @@ pub(crate) async fn propose_and_wait(
 /// Executes a request on the shard's leader.
 ///
 /// If the leader is another node, the request takes one of `permits`, or fails if none is free. A
-/// request to another node attempts to completion even if this future is dropped, because that node
+/// request to another node runs to completion even if this future is dropped, because that node
 /// would close the connection if many requests were cancelled.
 pub(crate) async fn call_leader<O: Request>(
     node: &Arc<Node>,

@@ -27,6 +27,8 @@ const RETRYABLE_BYTES_MAX: u64 = 16 << 20;
 /// Estimated size of a job's names, IDs and attempt in a poll response. The job's spec, work and
 /// progress are counted separately.
 const LEASE_OVERHEAD_BYTES: u64 = 1024;
+/// Approximate size of a job row with an attempt, excluding its spec.
+const JOB_ROW_BYTES: usize = 224;
 
 /// The job's deadline. For a running job, this is when its lease expires. For a finished job that a
 /// task submitted, this is when the job is removed. Other jobs have no deadline.
@@ -70,9 +72,14 @@ impl Shard<'_, '_> {
     }
 
     pub(super) fn write(&mut self, key: &WorkKey, row: &impl Stored) {
+        self.write_sized(key, row, 64);
+    }
+
+    /// `bytes` is the approximate encoded size.
+    pub(super) fn write_sized(&mut self, key: &WorkKey, row: &impl Stored, bytes: usize) {
         match key.is_written_once() {
-            true => self.rows.put_once(Key::work(self.group, key), row, 32),
-            false => self.rows.put(Key::work(self.group, key), row),
+            true => self.rows.put_once(Key::work(self.group, key), row, bytes),
+            false => self.rows.put_sized(Key::work(self.group, key), row, bytes),
         }
     }
 
@@ -209,7 +216,7 @@ impl Shard<'_, '_> {
         }
         self.partition_mut(partition)?.counts[job.state as usize] += 1;
         self.write(&WorkKey::ByState(partition, job.state, id), &());
-        self.write(&WorkKey::Job(id), job);
+        self.write_sized(&WorkKey::Job(id), job, JOB_ROW_BYTES + job.spec.bytes());
         self.count_job(job, 1)
     }
 

@@ -255,7 +255,7 @@ impl Shard<'_, '_> {
             JobAttemptState::Expired
         };
         let attempt = job.last_attempt.as_mut().expect("the job is running");
-        // A lease from the backup attempts out because of the outage, so it uses no attempt.
+        // A lease from the backup expires because of the outage, so it uses no attempt.
         let (state, next_due_ms) = if attempt.started_ms < restored_ms && !job.cancelling {
             attempt.error =
                 format!("the cluster was restored while worker '{}' had the job", attempt.worker);

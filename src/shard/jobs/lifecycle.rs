@@ -5,6 +5,7 @@ use std::iter::repeat;
 
 use boomerang_faults::Fault;
 use boomerang_schema::StoreError;
+use boomerang_schema::keys::Key;
 use boomerang_schema::keys::jobs::{Hash, WorkKey};
 use boomerang_schema::rows::jobs::{
     EndedRow, Flow, JobRow, KeyHolderRow, KeyKind, LaneRow, PartitionRow, WorkRow,
@@ -25,6 +26,8 @@ const LANES_MAX: u32 = 100_000;
 /// Maximum number of lanes per flow, that is, of distinct resource requirements among the flow's
 /// waiting jobs. A worker's poll may have to check all of them.
 const NEEDS_MAX: u64 = 1_000;
+/// Approximate number of rows that one change of a job's state writes.
+const ROWS_PER_JOB: usize = 5;
 /// Maximum number of finished jobs that one `Trim` request removes.
 const TRIM_BATCH_SIZE: usize = 256;
 
@@ -63,6 +66,22 @@ impl Shard<'_, '_> {
                 self.delete_queue(namespace, name, version, *audit_entry)
             }
         }
+    }
+
+    /// Adds the rows that `request` reads for each job to `keys`.
+    pub(crate) fn prefetch_work(&mut self, request: &WorkRequest, keys: &mut Vec<Key>) {
+        let group = self.group;
+        let WorkRequest::Submit(submit) = request else {
+            keys.extend(request.jobs().iter().map(|id| Key::work(group, &WorkKey::Job(*id))));
+            return self.rows.reserve(keys.len() * ROWS_PER_JOB);
+        };
+        let partition = Partition::new(submit.owner.namespace, &submit.queue, submit.partition);
+        let hashes = submit.jobs.iter().map(|job| &job.spec.idempotency_key);
+        for hash in hashes.filter_map(|key| KeyKind::Dedup.hash_key(key)) {
+            let rows = [WorkKey::KeyHolder(partition, hash), WorkKey::Pointer(partition, hash)];
+            keys.extend(rows.iter().map(|row| Key::work(group, row)));
+        }
+        self.rows.reserve(submit.jobs.len() * ROWS_PER_JOB);
     }
 
     pub(super) fn job(&self, id: TaskId) -> Result<Option<JobRow>, StoreError> {
@@ -199,7 +218,8 @@ impl Shard<'_, '_> {
             self.write(&WorkKey::ByKey(partition, key, id), &());
             self.acquire_job_key(id, &job)?;
         }
-        self.write(&WorkKey::Work(id), &WorkRow(work));
+        let row_bytes = work.len() + 16;
+        self.write_sized(&WorkKey::Work(id), &WorkRow(work), row_bytes);
         if let Some(key) = dedup {
             self.write(&WorkKey::KeyHolder(partition, key), &KeyHolderRow(id));
         }
