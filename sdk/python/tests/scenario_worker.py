@@ -10,9 +10,9 @@ from datetime import timedelta
 from typing import Any, Callable, Iterator, Optional
 
 import httpx
-from node import PASSWORD
+from mock_http import intercepted
 
-from boomerang_sdk import AsyncBoomerang, AsyncLease, AsyncWorker, Boomerang, Job, JobFailure, Lease, Worker
+from boomerang_sdk import AsyncBoomerang, AsyncLease, AsyncWorker, Boomerang, Job, JobFailure, Lease, MaybeDone, Worker
 
 TIMEOUT = 20
 
@@ -23,8 +23,8 @@ class ScenarioWorker:
     Scenario steps call `start`, `stop`, `ended`, `next_message`, `open` and `network` by name.
     """
 
-    def __init__(self, url: str, is_async: bool) -> None:
-        self.url, self.is_async = url, is_async
+    def __init__(self, urls: list[str], password: str, is_async: bool) -> None:
+        self.urls, self.password, self.is_async = urls, password, is_async
         self.messages: queue.Queue[str] = queue.Queue()
         self.executor = ThreadPoolExecutor(1)
         self.loop = asyncio.new_event_loop()
@@ -33,23 +33,23 @@ class ScenarioWorker:
         self.wakers: list[Callable[[], Any]] = []
         self.network()
 
-    def start(self, password: str = PASSWORD, **options: Any) -> None:
+    def start(self, password: Optional[str] = None, **options: Any) -> None:
         options = {"heartbeat_interval": "200ms", "poll_wait": "100ms", **options}
-        # `verify=False` skips loading the CA certificates, which is slow.
+        client_class: Any = AsyncBoomerang if self.is_async else Boomerang
+        client = client_class(self.urls, client="admin", password=password or self.password)
         if self.is_async:
-            hooks: Any = {"request": [self.inject_network_fault_async], "response": [lambda _: asyncio.sleep(self.lag)]}
-            http = httpx.AsyncClient(event_hooks=hooks, verify=False)
-            client = AsyncBoomerang(self.url, client="admin", password=password, http=http)
-            self.worker = AsyncWorker(client, {"act": self.act_async}, **options)
-            self.running = self.executor.submit(self.loop.run_until_complete, self.run_async(http))
+            self.worker = AsyncWorker(intercepted(client, self.send_async), {"act": self.act_async}, **options)
+            self.running = self.executor.submit(self.loop.run_until_complete, self.run_async(client))
         else:
-            hooks = {"request": [self.inject_network_fault], "response": [lambda _: time.sleep(self.lag)]}
-            blocking = Boomerang(self.url, client="admin", password=password, http=httpx.Client(event_hooks=hooks, verify=False))
-            self.worker = Worker(blocking, {"act": self.act}, **options)
-            self.running = self.executor.submit(self.worker.run)
+            self.worker = Worker(intercepted(client, self.send), {"act": self.act}, **options)
+            self.running = self.executor.submit(self.run, client)
 
-    async def run_async(self, http: httpx.AsyncClient) -> None:
-        async with http:
+    def run(self, client: Boomerang) -> None:
+        with client:
+            self.worker.run()
+
+    async def run_async(self, client: AsyncBoomerang) -> None:
+        async with client:
             await self.worker.run()
 
     def stop(self, grace: str) -> None:
@@ -85,10 +85,19 @@ class ScenarioWorker:
             self.lose.remove(last_segment)
         elif not self.cut:
             return
-        raise httpx.ReadError("network fault injected by the scenario")
+        raise MaybeDone("network fault injected by the scenario")
 
-    async def inject_network_fault_async(self, request: httpx.Request) -> None:
+    def send(self, request: httpx.Request, send: Callable[[], Any]) -> Any:
         self.inject_network_fault(request)
+        response = send()
+        time.sleep(self.lag)
+        return response
+
+    async def send_async(self, request: httpx.Request, send: Callable[[], Any]) -> Any:
+        self.inject_network_fault(request)
+        response = await send()
+        await asyncio.sleep(self.lag)
+        return response
 
     def act(self, job: Job, lease: Lease) -> Any:
         results: list[Any] = [None]
@@ -152,7 +161,7 @@ class ScenarioWorker:
                 result([job.correlation_id, job.traceparent, job.progress])
             if "post" in action:
                 path = action["post"].replace("JOB", job.id)
-                httpx.post(self.url + path, json={"token": lease.token}, auth=("admin", PASSWORD), verify=False).raise_for_status()
+                httpx.post(self.urls[0] + path, json={"token": lease.token}, auth=("admin", self.password), verify=False).raise_for_status()
             for _ in range(action.get("sleep_ms", 0) // 10):
                 assert lease.remaining <= timedelta(milliseconds=action["remaining_ms_max"]), f"too high: {lease.remaining}"
                 yield 0.01

@@ -9,6 +9,7 @@ from typing import Any, Callable, Union
 
 import httpx
 import pytest
+from mock_http import mocked
 
 from boomerang_sdk import (
     Boomerang,
@@ -48,7 +49,7 @@ class MockNode:
         return result
 
     def client(self, *urls: str, **options: Any) -> Boomerang:
-        return Boomerang(urls or "http://one", http=httpx.Client(transport=httpx.MockTransport(self)), **options)
+        return mocked(Boomerang(urls or "http://one", **options), self)
 
     def route(self) -> list[tuple[str, bool]]:
         """Returns each request's host, and whether it had the `Prefer: redirect` header."""
@@ -79,7 +80,7 @@ def sleeps(monkeypatch: pytest.MonkeyPatch) -> list[float]:
 
 
 def test_retries_reuse_idempotency_key_and_honor_retry_after(sleeps: list[float]) -> None:
-    node = MockNode(httpx.ReadTimeout("lost"), problem(503, "overloaded", retry_after_ms=1300), httpx.Response(201, json=CREATED))
+    node = MockNode(MaybeDone("lost"), problem(503, "overloaded", retry_after_ms=1300), httpx.Response(201, json=CREATED))
     task = node.client().create_task("x", delay=timedelta(seconds=1.5))
     assert task == Created("a", "scheduled", datetime(2030, 1, 31, 8, 0, 0, 250_000, timezone.utc), False, False)
     first, second, third = node.bodies()
@@ -89,7 +90,7 @@ def test_retries_reuse_idempotency_key_and_honor_retry_after(sleeps: list[float]
 
 
 def test_failover_is_immediate_and_sticky(sleeps: list[float]) -> None:
-    node = MockNode(httpx.ConnectError("connection refused"), httpx.Response(204), httpx.Response(204))
+    node = MockNode(Unreachable("connection refused"), httpx.Response(204), httpx.Response(204))
     client = node.client("http://one", "http://two/")
     client.delete_queue("a")
     client.delete_queue("b")
@@ -110,8 +111,7 @@ def test_redirect_resends_same_request_without_delay(sleeps: list[float]) -> Non
 @pytest.mark.parametrize("target", ["https://other", "http://two", "https://two:1", "https://two.other", "https://two@other", ""])
 def test_redirect_to_unknown_address_is_not_followed(target: str) -> None:
     node = MockNode(redirect(target), httpx.Response(204))
-    following_client = httpx.Client(transport=httpx.MockTransport(node), follow_redirects=True)
-    Boomerang(["https://one", "https://two"], redirects=True, key="k", http=following_client).delete_queue("a")
+    node.client("https://one", "https://two", redirects=True, key="k").delete_queue("a")
     assert node.route() == [("one", True), ("one", False)]
 
 
@@ -122,7 +122,7 @@ def test_request_is_forwarded_after_three_redirects() -> None:
 
 
 def test_request_is_forwarded_if_leader_is_unreachable() -> None:
-    node = MockNode(redirect("http://two"), httpx.ConnectError("connection refused"), httpx.Response(204))
+    node = MockNode(redirect("http://two"), Unreachable("connection refused"), httpx.Response(204))
     node.client("http://one", "http://two", redirects=True).delete_queue("a")
     assert node.route() == [("one", True), ("two", True), ("one", False)]
 
@@ -141,7 +141,7 @@ def test_redirects_are_disabled_by_default() -> None:
 
 
 def test_next_call_uses_another_node_after_lost_response() -> None:
-    node = MockNode(httpx.ReadTimeout("lost"), httpx.ReadTimeout("lost"))
+    node = MockNode(MaybeDone("lost"), MaybeDone("lost"))
     client = node.client("http://one", "http://two")
     for _ in range(2):
         with pytest.raises(MaybeDone):
@@ -150,7 +150,7 @@ def test_next_call_uses_another_node_after_lost_response() -> None:
 
 
 def test_non_idempotent_request_is_not_retried_if_outcome_is_unknown(sleeps: list[float]) -> None:
-    for result in (httpx.ReadTimeout("lost"), problem(504, "maybe_done")):
+    for result in (MaybeDone("lost"), problem(504, "maybe_done")):
         node = MockNode(result)
         with pytest.raises(MaybeDone):
             node.client().delete_queue("a")
@@ -160,10 +160,10 @@ def test_non_idempotent_request_is_not_retried_if_outcome_is_unknown(sleeps: lis
 @pytest.mark.parametrize(
     ("results", "error"),
     [
-        ([httpx.ConnectError("connection refused"), httpx.ConnectError("connection refused")], Unreachable),
+        ([Unreachable("connection refused"), Unreachable("connection refused")], Unreachable),
         ([problem(503, "overloaded", retry_after_ms=60_000)], Overloaded),
         # The first attempt may have stored the task, so `Unreachable` would be misleading.
-        ([httpx.ReadTimeout("lost"), httpx.ConnectError("connection refused")], MaybeDone),
+        ([MaybeDone("lost"), Unreachable("connection refused")], MaybeDone),
     ],
 )
 def test_error_is_raised_when_retries_time_out(
@@ -233,7 +233,7 @@ def test_create_tasks_reports_unknown_outcome_of_any_attempt(sleeps: list[float]
 
 @pytest.mark.parametrize("kind", ["task", "job", "run"])
 def test_create_with_key_is_retried_with_one_idempotency_key(kind: str, sleeps: list[float]) -> None:
-    node = MockNode(httpx.ReadTimeout("lost"), httpx.Response(200, json={**CREATED, "version": 1}))
+    node = MockNode(MaybeDone("lost"), httpx.Response(200, json={**CREATED, "version": 1}))
     getattr(node.client(), f"create_{kind}")("x", key="order-17", on_conflict="replace", idempotency_key=None)
     first, second = node.bodies()
     assert first == second and first["idempotency_key"]
@@ -241,7 +241,7 @@ def test_create_with_key_is_retried_with_one_idempotency_key(kind: str, sleeps: 
 
 @pytest.mark.parametrize("kind", ["task", "job", "run"])
 def test_lost_cancellation_is_retried_by_id_but_not_by_key(kind: str, sleeps: list[float]) -> None:
-    node = MockNode(httpx.ReadTimeout("lost"), httpx.ReadTimeout("lost"), problem(404, "not_found"))
+    node = MockNode(MaybeDone("lost"), MaybeDone("lost"), problem(404, "not_found"))
     cancel = getattr(node.client(), f"cancel_{kind}")
     with pytest.raises(MaybeDone):
         cancel("key:order-17")
@@ -252,7 +252,7 @@ def test_lost_cancellation_is_retried_by_id_but_not_by_key(kind: str, sleeps: li
 def test_bulk_change_is_started_once_and_polled(sleeps: list[float]) -> None:
     counts = dict.fromkeys(["found", "done", "not_found", "too_late", "rejected", "started", "updated"], 0)
     change = {"id": "b", "client": "c", "resource": "jobs", "action": "cancel", "dry_run": False, **counts}
-    node = MockNode(httpx.ReadTimeout("lost"), *(httpx.Response(200, json={**change, "state": state}) for state in ("running", "done")))
+    node = MockNode(MaybeDone("lost"), *(httpx.Response(200, json={**change, "state": state}) for state in ("running", "done")))
     assert node.client().cancel_jobs({"label": "a=b"}).state == "done"
     first, second, poll = node.requests
     assert first.headers["Idempotency-Key"] == second.headers["Idempotency-Key"]
@@ -353,6 +353,8 @@ def test_credentials_set_authorization_header(options: dict[str, str], header: s
     [
         lambda: Boomerang("127.0.0.1:9974"),
         lambda: Boomerang([]),
+        lambda: Boomerang("http://orders:secret@one"),
+        lambda: Boomerang(proxy="socks5://one"),
         lambda: Boomerang(client="orders"),
         lambda: Boomerang(client="orders", password="x", key="y"),
         lambda: MockNode().client().create_task("x", due=datetime(2030, 1, 1)),

@@ -10,9 +10,10 @@ from typing import Any, Iterator, Optional, Union
 
 import httpx
 import pytest
+from mock_http import mocked
 from node import PASSWORD
 
-from boomerang_sdk import AsyncBoomerang, Boomerang, Event, Unauthorized
+from boomerang_sdk import AsyncBoomerang, Boomerang, Event, MaybeDone, Unauthorized, Unreachable
 from boomerang_sdk._concurrency import Flag
 
 # Contains characters that `str.splitlines` treats as line breaks, but server-sent events do not.
@@ -57,15 +58,15 @@ def mock_client(*results: Union[httpx.Response, Exception]) -> tuple[Boomerang, 
             raise result
         return result
 
-    return Boomerang("http://one", http=httpx.Client(transport=httpx.MockTransport(respond))), requests
+    return mocked(Boomerang("http://one"), respond), requests
 
 
 def test_reconnect_neither_loses_nor_repeats_events(sleeps: list[float]) -> None:
     client, requests = mock_client(
         httpx.Response(200, json={"events": [], "next": "0"}),
         stream(b"retry: 500\n\n:\n\n"),
-        stream(sse_event("1")[:30], sse_event("1")[30:], sse_event("2") + sse_event("3")[:40], httpx.ReadError("connection reset")),
-        httpx.ConnectError("connection refused"),
+        stream(sse_event("1")[:30], sse_event("1")[30:], sse_event("2") + sse_event("3")[:40], MaybeDone("connection reset")),
+        Unreachable("connection refused"),
         stream(sse_problem("overloaded")),
         stream(sse_event("3") + sse_event("4"), sse_problem("unauthorized")),
     )
@@ -98,12 +99,8 @@ def test_stop_interrupts_backoff(is_async: bool, after: Optional[str]) -> None:
     async def read_async() -> None:
         assert [event async for event in events] == []
 
-    transport = httpx.MockTransport(overloaded)
-    events: Any
-    if is_async:
-        events = AsyncBoomerang(timeout="1h", http=httpx.AsyncClient(transport=transport)).events(after=after)
-    else:
-        events = Boomerang(timeout="1h", http=httpx.Client(transport=transport)).events(after=after)
+    client: Any = (AsyncBoomerang if is_async else Boomerang)(timeout="1h")
+    events = mocked(client, overloaded).events(after=after)
     ended = threading.Event()
 
     def read() -> None:

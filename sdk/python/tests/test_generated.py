@@ -41,7 +41,7 @@ def test_input_types_match_api_schemas(sdk_type: Any, schema_name: str) -> None:
 
 
 def test_job_options_match_api_schema() -> None:
-    assert {*jobs.JobOptions.__annotations__, "payload", "payload_base64"} == {*OPENAPI["components"]["schemas"]["NewJob"]["properties"]}
+    assert {*jobs.NewJob.__annotations__, "payload_base64"} == {*OPENAPI["components"]["schemas"]["NewJob"]["properties"]}
 
 
 def test_run_options_match_api_schema() -> None:

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import asyncio
 import base64
 import dataclasses
 import inspect
@@ -13,17 +12,15 @@ import threading
 import time
 import uuid
 from datetime import datetime, timezone
-from functools import partial
 from itertools import islice
 from pathlib import Path
-from typing import Any, Iterator
+from typing import Any, Iterator, Optional
 
-import httpx
 import pytest
-from node import PASSWORD, webhook_server
+from node import PASSWORD, BlockingClient, Cluster, webhook_server
 from scenario_worker import ScenarioWorker
 
-from boomerang_sdk import AsyncBoomerang, AsyncEvents, Boomerang, BoomerangError, Delivery, Event, Fence, Receiver, Rejected, Workflow
+from boomerang_sdk import Boomerang, BoomerangError, Delivery, Event, Fence, Receiver, Rejected, Workflow
 from boomerang_sdk._times import to_seconds
 
 SCENARIOS = sorted((Path(__file__).parents[2] / "scenarios").rglob("*.json"))
@@ -53,47 +50,6 @@ class Inbox:
             raise Rejected("rejected by the scenario", status=500)
 
 
-class BlockingEvents:
-    """Adapts `AsyncEvents` to the interface of `Events`."""
-
-    def __init__(self, loop: asyncio.AbstractEventLoop, events: AsyncEvents) -> None:
-        self.run = loop.run_until_complete
-        self.events = events
-        self.stop = events.stop
-
-    def __iter__(self) -> Iterator[Event]:
-        iterator: Any = self.events.__aiter__()
-        try:
-            while True:
-                yield self.run(iterator.__anext__())
-        except StopAsyncIteration:
-            return
-        finally:
-            self.run(iterator.aclose())
-
-
-class BlockingClient:
-    """Adapts `AsyncBoomerang` to the interface of `Boomerang`."""
-
-    def __init__(self, **options: Any) -> None:
-        self.loop = asyncio.new_event_loop()
-        self.http = httpx.AsyncClient(verify=False)
-        self.client = AsyncBoomerang(**options, http=self.http)
-
-    def __getattr__(self, name: str) -> Any:
-        async def call(*args: Any, **kwargs: Any) -> Any:
-            result = getattr(self.client, name)(*args, **kwargs)
-            if isinstance(result, AsyncEvents):
-                return BlockingEvents(self.loop, result)
-            return [item async for item in result] if inspect.isasyncgen(result) else await result
-
-        return lambda *args, **kwargs: self.loop.run_until_complete(call(*args, **kwargs))
-
-    def close(self) -> None:
-        self.loop.run_until_complete(self.http.aclose())
-        self.loop.close()
-
-
 INBOXES: dict[str, Inbox] = {}
 """Keyed by the path of the callback URL."""
 
@@ -109,28 +65,32 @@ def receiver() -> Iterator[str]:
 def test_scenario(node: str, receiver: str, client_class: Any, path: Path, request: pytest.FixtureRequest) -> None:
     unique = str(uuid.uuid4())
     inbox = INBOXES[f"/{unique}"] = Inbox()
-    # `verify=False` skips loading the CA certificates, which is slow.
-    http = httpx.Client(verify=False)
-    request.addfinalizer(http.close)
-    connect: Any = partial(Boomerang, http=http) if client_class is Boomerang else client_class
+    cluster = Cluster() if path.parent.name == "cluster" else None
+    if cluster:
+        request.addfinalizer(cluster.close)
+    urls, password = cluster.wait_until_ready() if cluster else ([node], PASSWORD)
     clients = {
-        "admin": connect(url=node, client="admin", password=PASSWORD),
-        "wrong_password": connect(url=node, client="admin", password="wrong"),
-        "worker": ScenarioWorker(node, is_async=client_class is BlockingClient),
+        "admin": client_class(url=urls, client="admin", password=password),
+        "wrong_password": client_class(url=urls, client="admin", password="wrong"),
+        "worker": ScenarioWorker(urls, password, is_async=client_class is BlockingClient),
     }
     for client in clients.values():
         request.addfinalizer(client.close)
     variables = {"receiver": f"{receiver}/{unique}", "secret": SECRET, "unique": unique}
     for number, step in enumerate(json.loads(path.read_text())["steps"]):
         try:
-            run_step(step, clients, inbox, variables)
+            run_step(step, clients, inbox, variables, cluster)
         except AssertionError as error:
             raise AssertionError(f"step {number}, {json.dumps(step)}: {error}") from None
     assert not inbox.violations, inbox.violations
     assert inbox.deliveries.empty(), f"unexpected delivery: {inbox.deliveries.get()}"
 
 
-def run_step(step: dict[str, Any], clients: dict[str, Any], inbox: Inbox, variables: dict[str, Any]) -> None:
+def run_step(step: dict[str, Any], clients: dict[str, Any], inbox: Inbox, variables: dict[str, Any], cluster: Optional[Cluster]) -> None:
+    if "cluster" in step:
+        assert cluster, "only the scenarios in cluster/ can control nodes"
+        cluster.run(step["cluster"])
+        return
     if "reject" in step:
         inbox.rejections_left = step["reject"]
         return

@@ -28,7 +28,20 @@ from .errors import (
     Unauthorized,
     Unreachable,
 )
-from .jobs import Container, Job, JobAttempt, JobFilter, JobOptions, JobState, JobTemplate, LogChunk, Queue, QueueSettings, Resources
+from .jobs import (
+    Container,
+    Job,
+    JobAttempt,
+    JobFilter,
+    JobOptions,
+    JobState,
+    JobTemplate,
+    LogChunk,
+    NewJob,
+    Queue,
+    QueueSettings,
+    Resources,
+)
 from .preview import Preview, PreviewedTime
 from .receiver import Receiver, ReceiverResponse
 from .runs import (
@@ -84,11 +97,11 @@ __all__ = [
     "CallbackDetails", "Cancelled", "Claim", "Compensation", "Conflict", "Container", "CreateOptions", "Created", "DeadLetter",
     "DeadLetterCopy", "DeadLetterFilter", "Delivery", "Destination", "DestinationSettings", "Duration", "Event", "EventFilter", "EventPage",
     "EventRun", "Events", "Failure", "Fence", "FinallyOptions", "Instant", "InvalidRequest", "Job", "JobAttempt", "JobFailure", "JobFilter",
-    "JobOptions", "JobState", "JobTemplate", "Lease", "LimitReached", "LogChunk", "MaybeDone", "MemoryStore", "NewTask", "NotFound",
-    "NotLeader", "Occurrence", "Overloaded", "Paused", "Preview", "PreviewedTime", "Queue", "QueueSettings", "Receiver", "ReceiverResponse",
-    "Rejected", "Replayed", "Rescheduled", "Resources", "Retried", "Retry", "Run", "RunCancelled", "RunCreated", "RunFilter",
-    "RunHistoryEntry", "RunOptions", "RunState", "RunStep", "Schedule", "ScheduleOptions", "ScheduleStored", "SessionExpired", "StaleLease",
-    "State", "Step", "StepAction", "StepFilter", "StepOptions", "StopReason", "Stopped", "Store", "StoredWorkflow", "Task", "TaskAttempt",
-    "TaskFilter", "TaskOptions", "TaskState", "TaskUpdate", "Timetable", "TooLate", "Triggered", "Unauthorized", "Unreachable", "Updated",
-    "WaitingStep", "Worker", "Workflow", "WorkflowOptions", "WorkflowTarget",
+    "JobOptions", "JobState", "JobTemplate", "Lease", "LimitReached", "LogChunk", "MaybeDone", "MemoryStore", "NewJob", "NewTask",
+    "NotFound", "NotLeader", "Occurrence", "Overloaded", "Paused", "Preview", "PreviewedTime", "Queue", "QueueSettings", "Receiver",
+    "ReceiverResponse", "Rejected", "Replayed", "Rescheduled", "Resources", "Retried", "Retry", "Run", "RunCancelled", "RunCreated",
+    "RunFilter", "RunHistoryEntry", "RunOptions", "RunState", "RunStep", "Schedule", "ScheduleOptions", "ScheduleStored", "SessionExpired",
+    "StaleLease", "State", "Step", "StepAction", "StepFilter", "StepOptions", "StopReason", "Stopped", "Store", "StoredWorkflow", "Task",
+    "TaskAttempt", "TaskFilter", "TaskOptions", "TaskState", "TaskUpdate", "Timetable", "TooLate", "Triggered", "Unauthorized",
+    "Unreachable", "Updated", "WaitingStep", "Worker", "Workflow", "WorkflowOptions", "WorkflowTarget",
 ]  # fmt: skip

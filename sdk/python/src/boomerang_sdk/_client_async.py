@@ -2,24 +2,28 @@ from __future__ import annotations
 
 import asyncio
 import codecs
+import json
 import math
+import ssl
 import uuid
 from datetime import datetime
 from time import monotonic
-from typing import TYPE_CHECKING, Any, AsyncIterator, Iterable, Mapping, Optional, Sequence, Union
+from typing import TYPE_CHECKING, Any, AsyncIterator, Iterable, Mapping, Optional, Sequence, Union, cast
 from urllib.parse import quote
 
-import httpx
-
-from . import _requests, _stream, _tracing
+from . import _requests, _tracing
+from ._coalescer_async import AsyncCoalescer, Group
+from ._concurrency import AsyncRuntime
 from ._events_async import AsyncEvents
+from ._http_async import AsyncConnection, AsyncHttp, Traffic
+from ._protocol import Response, format_headers
 from ._requests import is_key, resource_path
 from ._retries import Attempts, Nodes
-from ._times import Duration, Instant, parse_timestamp, to_seconds
+from ._times import Duration, Instant, duration_to_wire, parse_timestamp, to_seconds
 from .builder import Workflow
 from .destinations import Destination, DestinationSettings
 from .errors import NOT_EXECUTED, BoomerangError, InvalidRequest, MaybeDone
-from .jobs import Job, JobAttempt, JobFilter, JobOptions, LogChunk, Queue, QueueSettings
+from .jobs import Job, JobAttempt, JobFilter, JobOptions, LogChunk, NewJob, Queue, QueueSettings
 from .preview import Preview
 from .runs import EventRun, Run, RunCancelled, RunCreated, RunFilter, RunHistoryEntry, RunOptions, RunStep, StepFilter, StoredWorkflow
 from .schedules import Schedule, ScheduleOptions, ScheduleStored
@@ -49,15 +53,10 @@ from .types import (
 )
 
 if TYPE_CHECKING:
-    from contextlib import AbstractAsyncContextManager
-
     from typing_extensions import Unpack
 
     from . import _wire
 
-# Requests to this path never ask for a redirect, because the tasks of a batch can belong to shards
-# with different leaders.
-_BATCH_PATH = "/v1/tasks/batch"
 # Short enough to stay below typical proxy timeouts.
 _LONG_POLL_SECONDS = 20.0
 _BULK_POLL_SECONDS = 0.5
@@ -68,6 +67,9 @@ class AsyncBoomerang:
 
     The client retries a failed request, on the next node if `url` lists several, unless a retry
     could execute the request twice. Methods raise a subclass of `BoomerangError` on failure.
+
+    Concurrent `create_task` and `create_job` calls share requests. Each call still has its own
+    result, errors and retries.
 
     The `id` of a task, job or run may be `key:` followed by its key, which selects the latest item
     with that key. Then also pass a job's `queue` (default: `default`) or a run's `workflow`.
@@ -84,7 +86,8 @@ class AsyncBoomerang:
         timeout: Duration = "30s",
         attempt_timeout: Duration = "10s",
         redirects: bool = False,
-        http: Optional[httpx.AsyncClient] = None,
+        ssl_context: Optional[ssl.SSLContext] = None,
+        proxy: Optional[str] = None,
     ) -> None:
         """
         url: HTTP address of one or more nodes. Any node can serve any request.
@@ -92,20 +95,23 @@ class AsyncBoomerang:
         key: an API key or a JWT, instead of `client` and `password`.
         namespace: defaults to the namespace in which the client has a role.
         timeout: time limit for a whole call, including retries.
-        attempt_timeout: time limit for each phase of one HTTP request, such as connecting or
-            waiting for the response.
+        attempt_timeout: time limit for one HTTP request, including connecting.
         redirects: follow redirects to the leader if its address is in `url`. By default, the node
             that receives a request forwards it to the leader.
-        http: a custom `httpx` client, for certificates or a proxy. The caller must close it.
+        ssl_context: for a private CA or a client certificate. Default: the system's CAs.
+        proxy: an `http://` proxy URL, or `""` for none. Default: from the environment variables
+            `HTTP_PROXY`, `HTTPS_PROXY`, `ALL_PROXY` and `NO_PROXY`.
         """
         self._nodes = Nodes([url] if isinstance(url, str) else url)
         self._headers = {"Content-Type": "application/json", **_requests.authorization(client, password, key)}
+        format_headers(self._headers)
         self._namespace = namespace
+        self._default_query = _requests.target("", {"namespace": namespace})
         self._timeout = to_seconds(timeout, "timeout")
         self._attempt_timeout = to_seconds(attempt_timeout, "attempt_timeout")
         self._redirects = redirects
-        self._owns_http = http is None
-        self._http = httpx.AsyncClient() if http is None else http
+        self._http = AsyncHttp(self._nodes.urls, ssl_context, proxy)
+        self._coalescer: Optional[AsyncCoalescer] = None
 
     async def __aenter__(self) -> AsyncBoomerang:
         return self
@@ -114,9 +120,8 @@ class AsyncBoomerang:
         await self.aclose()
 
     async def aclose(self) -> None:
-        """Closes the connections, unless the caller supplied the `httpx` client."""
-        if self._owns_http:
-            await self._http.aclose()
+        """Closes the connections. Requests that are in flight still finish."""
+        self._http.close()
 
     async def create_task(self, payload: Any = "", **options: Unpack[TaskOptions]) -> Created:
         """Creates a task. Returns once a quorum of nodes has it on disk.
@@ -125,8 +130,7 @@ class AsyncBoomerang:
         options: see `TaskOptions`. `delay`, `due` or `every` sets the due time, and `callback` sets
             the receiver.
         """
-        task = _requests.new_task({"payload": payload, **options})
-        return Created.of(await self._request("POST", "/v1/tasks", task, idempotent=True))
+        return await self._create("tasks", _requests.new_task({"payload": payload, **options}))
 
     async def create_tasks(self, tasks: Iterable[NewTask]) -> list[Union[Created, BoomerangError]]:
         """Creates tasks in batches of up to 1,000 tasks or 1 MB.
@@ -137,13 +141,7 @@ class AsyncBoomerang:
         A malformed task fails its whole batch and raises `InvalidRequest`; earlier batches remain
         stored. To repeat the call safely after that, give each task your own `idempotency_key`.
         """
-        results: list[Union[Created, BoomerangError]] = []
-        for start, batch in _requests.batches(tasks):
-            try:
-                results += await self._create_batch(batch)
-            except InvalidRequest as error:
-                raise _requests.shift_task_index(error, start) from None
-        return results
+        return await self._create_all("tasks", map(_requests.new_task, tasks))
 
     async def get_task(self, id: str) -> Task:
         """Returns a task's current state. A finished task is retained for one day by default."""
@@ -397,9 +395,11 @@ class AsyncBoomerang:
         payload: `str`, `bytes` or any JSON-serializable value.
         traceparent: W3C Trace Context header of the trace that the job's attempts should join.
         """
-        job = _requests.with_idempotency_key({"payload": payload, **options})
-        headers = {"traceparent": traceparent} if traceparent else {}
-        return Created.of(await self._request("POST", "/v1/jobs", job, headers=headers, idempotent=True))
+        return await self._create("jobs", _requests.with_idempotency_key({"payload": payload, **options}), traceparent)
+
+    async def create_jobs(self, jobs: Iterable[NewJob]) -> list[Union[Created, BoomerangError]]:
+        """Like `create_tasks`, but for jobs. Each batch holds jobs of one queue, in input order."""
+        return await self._create_all("jobs", map(_requests.with_idempotency_key, jobs))
 
     async def get_job(self, id: str, *, queue: Optional[str] = None) -> Job:
         """Returns a job's current state. Finished jobs are retained for the queue's `keep` time."""
@@ -627,6 +627,21 @@ class AsyncBoomerang:
         """Stops a bulk change. Changes that it has already made are not undone."""
         return BulkChange.of(await self._request("POST", resource_path("bulk", id, "/stop"), idempotent=True))
 
+    async def get_clock(self) -> datetime:
+        """Returns the time of a node that was started with `boomerang dev --virtual-clock`."""
+        return parse_timestamp((await self._request("GET", "/v1/clock"))["now"])
+
+    async def advance_clock(self, *, by: Optional[Duration] = None, to: Optional[Instant] = None, timeout: Duration = "1m") -> datetime:
+        """Moves a virtual clock forward, and returns the new time. Pass either `by` or `to`.
+
+        Returns once everything that was due on the way has been delivered.
+
+        timeout: how long those deliveries may take in real time, at most 1 h. After that, the
+            clock keeps the time that it has reached, and the call raises `Conflict`.
+        """
+        body = _requests.to_wire({"by": None if by is None else duration_to_wire(by, "by"), "to": to, "timeout": timeout})
+        return parse_timestamp((await self._request("POST", "/v1/clock/advance", body, wait=to_seconds(timeout, "timeout")))["now"])
+
     async def _bulk(self, path: str, filter: Mapping[str, Any], all: bool, dry_run: bool, wait: bool) -> BulkChange:
         wire = _requests.filter_to_wire(filter)
         if isinstance(wire.get("label"), str):
@@ -658,8 +673,39 @@ class AsyncBoomerang:
             # Keep waiting for this item, even if another one takes its key.
             id = item["id"]
 
-    async def _create_batch(self, batch: list[_wire.NewTask]) -> list[Union[Created, BoomerangError]]:
-        response = await self._request("POST", _BATCH_PATH, {"tasks": batch}, idempotent=True)
+    async def _create(self, kind: str, item: Mapping[str, Any], traceparent: Optional[str] = None) -> Created:
+        body, headers = _requests.encode(item), _tracing.request_headers()
+        if traceparent:
+            headers["traceparent"] = traceparent
+            format_headers(headers)
+        attempts = self._attempts(idempotent=True, redirects=self._redirects)
+        coalescer = self._coalescer
+        # The calls of a parent process or of another event loop make no progress here.
+        if coalescer is None or coalescer.runtime != AsyncRuntime.current():
+            coalescer = self._coalescer = AsyncCoalescer()
+        outcome = await coalescer.submit(self, Group(kind, _requests.queue_of(item), tuple(headers.items())), body, attempts)
+        if isinstance(outcome, dict):
+            return Created.of(cast("_wire.JobCreated", outcome))
+        if outcome:
+            await asyncio.sleep(attempts.retry_delay(outcome))
+        return Created.of(await self._retry(attempts, "POST", self._target(f"/v1/{kind}"), body, headers))
+
+    async def _create_all(self, kind: str, items: Iterable[Mapping[str, Any]]) -> list[Union[Created, BoomerangError]]:
+        results: dict[int, Union[Created, BoomerangError]] = {}
+        for queue, positions, batch in _requests.batches(items):
+            try:
+                results.update(zip(positions, await self._create_batch(kind, queue, batch)))
+            except InvalidRequest as error:
+                raise _requests.map_batch_index(error, positions) from None
+        return [results[position] for position in range(len(results))]
+
+    async def _create_batch(self, kind: str, queue: Optional[str], batch: list[bytes]) -> list[Union[Created, BoomerangError]]:
+        async def send(items: list[bytes]) -> Any:
+            # Never ask for a redirect: the items can belong to shards with different leaders.
+            target, body = self._target(f"/v1/{kind}/batch"), _requests.batch_body(kind, queue, items)
+            return await self._retry(self._attempts(idempotent=True), "POST", target, body, _tracing.request_headers())
+
+        response = await send(batch)
         latest = [_requests.batch_result(item) for item in response["results"]]
         results = list(latest)
         attempts = self._attempts(idempotent=True)
@@ -673,7 +719,7 @@ class AsyncBoomerang:
                 # The call has timed out.
                 return results
             try:
-                response = await self._request("POST", _BATCH_PATH, {"tasks": [batch[index] for index, _ in retryable]}, idempotent=True)
+                response = await send([batch[index] for index, _ in retryable])
             except BoomerangError as error:
                 for index, _ in retryable:
                     results[index] = _requests.after_retry(results[index], error)
@@ -720,56 +766,70 @@ class AsyncBoomerang:
         idempotent: bool = False,
         wait: float = 0.0,
         single_attempt_timeout: Optional[float] = None,
+        traffic: Traffic = "calls",
     ) -> Any:
         """Sends a request with retries and returns the decoded response body.
 
+        body: a JSON value, or bytes that are already encoded.
         idempotent: also retry if the outcome is unknown. GET requests always do.
         wait: seconds that the node may long-poll, added to the timeouts.
         single_attempt_timeout: if set, disables retries and limits the attempt to this many
             seconds. For callers that have their own retry loop.
         """
-        content = None if body is None else _requests.encode(body)
-        # Single attempts are a worker's polls and heartbeats, which would clutter the trace.
+        content = b"" if body is None else body if isinstance(body, bytes) else _requests.encode(body)
+        target, traffic = self._target(path, query), "polls" if wait else traffic
+        attempts = self._attempts(idempotent=idempotent or method == "GET", redirects=self._redirects, wait=wait)
         if single_attempt_timeout is None:
-            headers = {**_tracing.request_headers(), **headers}
-        attempts = self._attempts(idempotent=idempotent or method == "GET", redirects=self._redirects and path != _BATCH_PATH, wait=wait)
-        while True:
-            prefer = {"Prefer": "redirect"} if attempts.prefers_redirect else {}
-            try:
-                response = await self._http.request(
-                    method,
-                    attempts.url + path,
-                    content=content,
-                    params=_requests.query(self._namespace, query),
-                    headers={**self._headers, **headers, **prefer},
-                    timeout=min(attempts.timeout, single_attempt_timeout or math.inf),
-                    # A caller-supplied `httpx` client may be set to follow redirects, which could
-                    # lead to any host.
-                    follow_redirects=False,
-                )
-                if response.is_success:
-                    return response.json() if response.content else None
-                if response.status_code == 307 and attempts.prefers_redirect:
-                    attempts.follow(response.headers.get("Location", ""))
-                    continue
-                error = _requests.error_from_response(response)
-            except httpx.TransportError as transport_error:
-                error = _requests.error_from_transport(transport_error, attempts.url)
-            if single_attempt_timeout is not None:
-                if isinstance(error, (MaybeDone, *NOT_EXECUTED)):
-                    self._nodes.rotate_from(attempts.url)
-                raise error
-            await asyncio.sleep(attempts.retry_delay(error))
+            return await self._retry(attempts, method, target, content, {**_tracing.request_headers(), **headers}, traffic)
+        # Single attempts are a worker's polls and heartbeats, which would clutter the trace.
+        try:
+            return await self._attempt(attempts, method, target, content, headers, traffic, timeout=single_attempt_timeout)
+        except (MaybeDone, *NOT_EXECUTED):
+            self._nodes.rotate_from(attempts.url)
+            raise
 
-    def _open_event_stream(self, attempts: Attempts, filter: EventFilter, after: str) -> AbstractAsyncContextManager[httpx.Response]:
+    async def _retry(
+        self, attempts: Attempts, method: str, target: str, body: bytes, headers: Mapping[str, str], traffic: Traffic = "calls"
+    ) -> Any:
+        while True:
+            try:
+                return await self._attempt(attempts, method, target, body, headers, traffic)
+            except BoomerangError as error:
+                delay = attempts.retry_delay(error)
+            await asyncio.sleep(delay)
+
+    async def _attempt(
+        self,
+        attempts: Attempts,
+        method: str,
+        target: str,
+        body: bytes,
+        headers: Mapping[str, str],
+        traffic: Traffic = "calls",
+        *,
+        timeout: float = math.inf,
+        redirects: bool = True,
+    ) -> Any:
+        """Sends a request once, follows any redirects, and returns the decoded response body."""
+        while True:
+            prefer = {"Prefer": "redirect"} if redirects and attempts.prefers_redirect else {}
+            all_headers = {**self._headers, **headers, **prefer}
+            response = await self._http.request(method, attempts.url, target, all_headers, body, min(attempts.timeout, timeout), traffic)
+            if response.status // 100 == 2:
+                return json.loads(response.body.decode()) if response.body else None
+            if response.status != 307 or not prefer:
+                raise _requests.error_from_response(response)
+            attempts.follow(response.headers.get("location", ""))
+
+    async def _open_event_stream(self, attempts: Attempts, filter: EventFilter, after: str) -> tuple[Response, AsyncConnection]:
         """Opens the server-sent event stream, starting after the event with ID `after`."""
-        return self._http.stream(
-            "GET",
-            attempts.url + "/v1/events",
-            params=_requests.query(self._namespace, _requests.filter_to_wire(filter)),
-            headers={**self._headers, "Accept": "text/event-stream", "Last-Event-ID": after},
-            timeout=httpx.Timeout(attempts.timeout, read=_stream.IDLE_TIMEOUT),
+        headers = {**self._headers, "Accept": "text/event-stream", "Last-Event-ID": after}
+        return await self._http.stream(
+            attempts.url, self._target("/v1/events", _requests.filter_to_wire(filter)), headers, attempts.timeout
         )
+
+    def _target(self, path: str, query: Mapping[str, Any] = {}) -> str:
+        return _requests.target(path, {**query, "namespace": self._namespace}) if query else path + self._default_query
 
     def _attempts(self, *, idempotent: bool, redirects: bool = False, wait: float = 0.0) -> Attempts:
         return Attempts(

@@ -1,62 +1,201 @@
-"""Thread and asyncio versions of the concurrency primitives that workers and event streams use.
+"""Thread and asyncio versions of the concurrency primitives that clients and workers use.
 
-Each pair has the same interface, so generate.py can derive the blocking worker from the async one.
+Each pair has the same interface, so generate.py can derive the blocking code from the async code.
+A `deadline` is a `time.monotonic` value.
 """
 
 from __future__ import annotations
 
 import asyncio
+import contextvars
 import math
+import os
 import threading
 import time
+from collections import deque
+from contextlib import nullcontext, suppress
+from queue import Empty, SimpleQueue
 from typing import Any, Callable, Coroutine, Optional
+
+_IDLE_THREAD_SECONDS = 10.0
+
+# Prevents garbage collection: the event loop holds only weak references to tasks.
+_tasks: set[asyncio.Task[None]] = set()
+
+
+def _start_task(coroutine: Coroutine[Any, Any, None]) -> asyncio.Task[None]:
+    task = asyncio.create_task(coroutine)
+    _tasks.add(task)
+    task.add_done_callback(_tasks.discard)
+    return task
 
 
 def _remaining(deadline: float) -> Optional[float]:
     return None if deadline == math.inf else min(deadline - time.monotonic(), threading.TIMEOUT_MAX)
 
 
-class Monitor:
-    """Guards shared state. Change the state inside `with`; leaving the block wakes all waiters."""
+def resolve(future: asyncio.Future[Any], value: object = None) -> None:
+    if not future.done():
+        future.set_result(value)
 
-    def __init__(self) -> None:
-        self._condition = threading.Condition()
+
+async def wait_until(future: asyncio.Future[Any], deadline: float) -> Any:
+    """Awaits `future`, which resolves to `None` at `deadline`. Much cheaper than `wait_for`."""
+    if deadline == math.inf:
+        return await future
+    timer = future.get_loop().call_later(deadline - time.monotonic(), resolve, future)
+    try:
+        return await future
+    finally:
+        timer.cancel()
+
+
+class Runtime:
+    @staticmethod
+    def current() -> object:
+        """Identifies the process or event loop. Connections and locks are valid in only one."""
+        return os.getpid()
+
+    @staticmethod
+    def run_shielded(function: Callable[[], None], cleanup: Callable[[], None]) -> None:
+        """Runs `function` and then `cleanup`, even if `function` fails or is interrupted.
+
+        The async version returns at once. It starts `function` in the next turn of the event loop,
+        as a task that cancelling the caller does not affect.
+        """
+        try:
+            function()
+        finally:
+            cleanup()
+
+
+class AsyncRuntime:
+    @staticmethod
+    def current() -> object:
+        return os.getpid(), asyncio.get_running_loop()
+
+    @staticmethod
+    def run_shielded(function: Callable[[], Coroutine[Any, Any, None]], cleanup: Callable[[], None]) -> None:
+        _start_task(function()).add_done_callback(lambda _: cleanup())
+
+
+class Monitor:
+    """Guards shared state. Change the state inside `with`; leaving the block wakes all waiters.
+
+    To change it without waking anyone, use `with monitor.lock`.
+
+    shared: a monitor whose lock this one shares, so that different waiters can be woken separately.
+    """
+
+    def __init__(self, shared: Optional[Monitor] = None) -> None:
+        self.lock: threading.RLock = shared.lock if shared else threading.RLock()
+        self._condition: Optional[threading.Condition] = None
 
     def __enter__(self) -> None:
-        self._condition.acquire()
+        self.lock.acquire()
 
     def __exit__(self, *_: object) -> None:
-        self._condition.notify_all()
-        self._condition.release()
+        if self._condition:
+            self._condition.notify_all()
+        self.lock.release()
+
+    def wake(self) -> None:
+        with self:
+            pass
 
     def until(self, predicate: Callable[[], object], deadline: float = math.inf) -> bool:
-        """Waits until `predicate` is true. Returns false if `deadline` passes first.
-
-        deadline: a `time.monotonic` value.
-        """
-        with self._condition:
+        """Waits until `predicate` is true. Returns false if `deadline` passes first."""
+        with self.lock:
+            self._condition = self._condition or threading.Condition(self.lock)
             return bool(self._condition.wait_for(predicate, _remaining(deadline)))
 
 
 class AsyncMonitor:
-    def __init__(self) -> None:
-        self._changed: Optional[asyncio.Future[None]] = None
+    lock = nullcontext()
+
+    def __init__(self, shared: Optional[AsyncMonitor] = None) -> None:
+        self._waiters: list[asyncio.Future[None]] = []
 
     def __enter__(self) -> None:
         pass
 
     def __exit__(self, *_: object) -> None:
-        if self._changed is not None:
-            self._changed.set_result(None)
-            self._changed = None
+        self.wake()
+
+    def wake(self) -> None:
+        for waiter in self._waiters:
+            resolve(waiter)
 
     async def until(self, predicate: Callable[[], object], deadline: float = math.inf) -> bool:
         while not predicate():
             if time.monotonic() >= deadline:
                 return False
-            self._changed = self._changed or asyncio.get_running_loop().create_future()
-            await asyncio.wait([self._changed], timeout=_remaining(deadline))
+            waiter = asyncio.get_running_loop().create_future()
+            self._waiters.append(waiter)
+            try:
+                await wait_until(waiter, deadline)
+            finally:
+                self._waiters.remove(waiter)
         return True
+
+
+class Promise:
+    """Passes one value to one waiter. Only the first `set` has an effect."""
+
+    def __init__(self) -> None:
+        self._values: SimpleQueue[Any] = SimpleQueue()
+        self.set = self._values.put
+        self.get = self._values.get
+
+
+class AsyncPromise:
+    def __init__(self) -> None:
+        self._future: asyncio.Future[Any] = asyncio.get_running_loop().create_future()
+
+    def set(self, value: object) -> None:
+        resolve(self._future, value)
+
+    def get(self) -> asyncio.Future[Any]:
+        return self._future
+
+
+class Permits:
+    """A semaphore."""
+
+    def __init__(self, count: int) -> None:
+        self._semaphore = threading.Semaphore(count)
+        self.release = self._semaphore.release
+
+    def acquire(self, deadline: float) -> bool:
+        """Returns false if `deadline` passes first."""
+        return self._semaphore.acquire(timeout=_remaining(deadline))
+
+
+class AsyncPermits:
+    def __init__(self, count: int) -> None:
+        self._free = count
+        self._waiters: deque[asyncio.Future[Optional[bool]]] = deque()
+
+    async def acquire(self, deadline: float) -> bool:
+        if self._free:
+            self._free -= 1
+            return True
+        waiter = asyncio.get_running_loop().create_future()
+        self._waiters.append(waiter)
+        try:
+            return bool(await wait_until(waiter, deadline))
+        except asyncio.CancelledError:
+            if waiter.done() and not waiter.cancelled() and waiter.result():
+                self.release()
+            raise
+
+    def release(self) -> None:
+        while self._waiters:
+            waiter = self._waiters.popleft()
+            if not waiter.done():
+                waiter.set_result(True)
+                return
+        self._free += 1
 
 
 class Flag(threading.Event):
@@ -107,23 +246,72 @@ class Background:
     def join(self) -> None:
         self._ended.wait()
 
-    def interrupt(self) -> None:
-        """Does nothing, because Python threads cannot be interrupted."""
-
 
 class AsyncBackground:
-    # Prevents garbage collection: the event loop holds only weak references to tasks.
-    _alive: set[asyncio.Task[None]] = set()
-
     def __init__(self, function: Callable[..., Coroutine[Any, Any, None]], *arguments: object) -> None:
-        self._task = asyncio.create_task(function(*arguments))
-        self._alive.add(self._task)
-        self._task.add_done_callback(self._alive.discard)
+        self._task = _start_task(function(*arguments))
 
     async def join(self) -> None:
         await asyncio.shield(self._task)
 
+
+class Executor:
+    """Starts functions at once on daemon threads, and reuses the threads."""
+
+    def __init__(self) -> None:
+        # The inbox of each idle thread. Only atomic list operations are used, so it needs no lock.
+        self._idle: list[SimpleQueue[Any]] = []
+
+    def start(self, function: Callable[..., None], *arguments: object) -> None:
+        try:
+            inbox = self._idle.pop()
+        except IndexError:
+            inbox = SimpleQueue()
+            threading.Thread(target=self._run, args=[inbox], name="boomerang-worker", daemon=True).start()
+        inbox.put((function, *arguments))
+
+    def _run(self, inbox: SimpleQueue[Any]) -> None:
+        while True:
+            try:
+                # A new context keeps one job's context variables from reaching the next job.
+                contextvars.Context().run(*inbox.get(timeout=_IDLE_THREAD_SECONDS))
+                self._idle.append(inbox)
+            except Empty:
+                # If the inbox is not in the list, `start` has taken it and is about to fill it.
+                with suppress(ValueError):
+                    self._idle.remove(inbox)
+                    return
+
+
+class AsyncExecutor:
+    def start(self, function: Callable[..., Coroutine[Any, Any, None]], *arguments: object) -> None:
+        _start_task(function(*arguments))
+
+
+class Interruptible:
+    """Marks the `with` block that `interrupt` cancels."""
+
+    def __enter__(self) -> None:
+        pass
+
+    def __exit__(self, *_: object) -> None:
+        pass
+
     def interrupt(self) -> None:
-        # Defer the cancellation until the task has started. A task that is cancelled earlier never
-        # runs its `except` clauses.
-        self._task.get_loop().call_soon(self._task.cancel)
+        """Does nothing, because Python threads cannot be interrupted."""
+
+
+class AsyncInterruptible:
+    _task: Optional[asyncio.Task[Any]] = None
+
+    def __enter__(self) -> None:
+        self._task = asyncio.current_task()
+
+    def __exit__(self, *_: object) -> None:
+        self._task = None
+
+    def interrupt(self) -> None:
+        # Defer the cancellation until the task is suspended. A task that cancels itself could
+        # otherwise leave the block first, and be cancelled outside it.
+        if self._task:
+            self._task.get_loop().call_soon_threadsafe(lambda: self._task and self._task.cancel())

@@ -1,11 +1,11 @@
 from __future__ import annotations
 
+from time import monotonic
 from typing import TYPE_CHECKING, AsyncIterator, Optional
-
-import httpx
 
 from . import _requests, _stream
 from ._concurrency import AsyncFlag
+from ._http_async import AsyncConnection
 from .errors import BoomerangError
 from .types import Event, EventFilter, EventPage
 
@@ -28,19 +28,20 @@ class AsyncEvents:
         self._after = after
         self._include_past = include_past
         self._stopped = AsyncFlag()
-        self._response: Optional[httpx.Response] = None
+        self._connection: Optional[AsyncConnection] = None
 
     def stop(self) -> None:
         """Ends the iteration, even while it is waiting for an event or a retry. Thread-safe."""
         self._stopped.set()
-        if self._response is not None:
-            _stream.interrupt(self._response)
+        connection = self._connection
+        if connection:
+            connection.socket.interrupt()
 
     async def __aiter__(self) -> AsyncIterator[Event]:
         attempts = self._client._attempts(idempotent=True)
         while not self._stopped.is_set():
             error: Optional[BoomerangError] = None
-            connected = False
+            connection, connected = None, False
             try:
                 if self._after is None:
                     page = await self._first_page(attempts.timeout)
@@ -51,27 +52,23 @@ class AsyncEvents:
                         yield event
                     self._after = page.next
                     attempts = self._client._attempts(idempotent=True)
-                async with self._client._open_event_stream(attempts, self._filter, self._after) as response:
-                    if not response.is_success:
-                        await response.aread()
-                        raise _requests.error_from_response(response)
-                    connected = True
-                    self._response = response
-                    if self._stopped.is_set():
-                        return
-                    parser = _stream.EventParser()
-                    async for chunk in response.aiter_bytes():
-                        for event in parser.read(chunk):
-                            if self._stopped.is_set():
-                                return
-                            self._after = event.id
-                            yield event
-            except httpx.TransportError as transport_error:
-                error = _requests.error_from_transport(transport_error, attempts.url)
+                response, connection = await self._client._open_event_stream(attempts, self._filter, self._after)
+                if response.status // 100 != 2:
+                    raise _requests.error_from_response(response._replace(body=await connection.read_all(monotonic() + attempts.timeout)))
+                connected = True
+                self._connection = connection
+                parser = _stream.EventParser()
+                while not self._stopped.is_set() and (chunk := await connection.read(monotonic() + _stream.IDLE_TIMEOUT)):
+                    for event in parser.read(chunk):
+                        if self._stopped.is_set():
+                            return
+                        self._after = event.id
+                        yield event
             except BoomerangError as api_error:
                 error = api_error
             finally:
-                self._response = None
+                if connection:
+                    connection.socket.close()
             if self._stopped.is_set():
                 return
             if connected:

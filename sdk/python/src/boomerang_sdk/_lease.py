@@ -8,7 +8,8 @@ from time import monotonic
 from typing import TYPE_CHECKING, Any, Callable, Mapping, Optional
 
 from . import _output, _tracing
-from ._concurrency import Background, Monitor
+from ._concurrency import Executor, Interruptible, Monitor
+from ._http import Traffic
 from ._output import JobFailure, Stopped, StopReason
 from ._requests import resource_path
 from ._retries import backoff, log
@@ -29,7 +30,9 @@ _PROGRESS_INTERVAL = 0.5
 class Lease:
     """A worker's lease on a job, passed to the handler. Heartbeats extend it automatically."""
 
-    def __init__(self, client: Boomerang, claim: _wire.Lease, poll_sent_at: float, heartbeat_interval: float) -> None:
+    def __init__(
+        self, client: Boomerang, claim: _wire.Lease, poll_sent_at: float, heartbeat_interval: float, wake_worker: Callable[[], None]
+    ) -> None:
         self.job = Job.of(claim["job"])
         self.token = claim["token"]
         """The lease token, `<term>.<index>`. Use it as a fencing token: compared as a pair of
@@ -46,10 +49,13 @@ class Lease:
         self._state = Monitor()
         self._log = _output.LogBuffer()
         self._progress: dict[str, Any] = {}
-        self._handler_task: Optional[Background] = None
-        self._report: Optional[_output.Report] = None
-        self._closed = False
-        self._logger = logging.LoggerAdapter(log, {"correlation_id": self.job.correlation_id, "traceparent": self.job.traceparent})
+        self._handler = Interruptible()
+        self._started = self._finished = self._closed = False
+        self._wake_worker = wake_worker
+        self._heartbeat_due = self._next_heartbeat()
+        # When the worker must call `_start_upkeep`, or infinity once it has. Most jobs finish
+        # earlier, and so need no timers or background loops.
+        self._upkeep_at = min(self._heartbeat_due, self._timeout_at, self._deadline)
 
     @property
     def remaining(self) -> timedelta:
@@ -78,6 +84,7 @@ class Lease:
         """
         with self._state:
             self._progress = _output.encode_field("progress", value, _output.PROGRESS_BYTES_MAX)
+        self._request_upkeep()
 
     def log(self, line: str, *, stderr: bool = False) -> None:
         """Appends a line to the job log without blocking.
@@ -86,6 +93,11 @@ class Lease:
         """
         with self._state:
             self._log.write(line, stderr)
+        self._request_upkeep()
+
+    @property
+    def _logger(self) -> logging.LoggerAdapter[logging.Logger]:
+        return logging.LoggerAdapter(log, {"correlation_id": self.job.correlation_id, "traceparent": self.job.traceparent})
 
     @property
     def _seconds_left(self) -> float:
@@ -100,8 +112,7 @@ class Lease:
         with self._state:
             if self.stopped is None:
                 self.stopped = reason
-                if self._handler_task:
-                    self._handler_task.interrupt()
+                self._handler.interrupt()
 
     def _stop_if_due(self) -> None:
         if monotonic() >= min(self._timeout_at, self._deadline):
@@ -112,59 +123,79 @@ class Lease:
         with self._state:
             self._closed = True
 
-    def _run_job(self, handlers: Mapping[str, Callable[..., Any]]) -> None:
+    def _request_upkeep(self) -> None:
+        with self._state.lock:
+            if self._upkeep_at in (-math.inf, math.inf):
+                return
+            self._upkeep_at = -math.inf
+        self._wake_worker()
+
+    def _start_upkeep(self, executor: Executor) -> None:
+        """Starts the loops that send heartbeats and logs and enforce the deadlines."""
+        with self._state.lock:
+            self._upkeep_at = math.inf
+        for loop in (self._deadline_loop, self._heartbeat_loop, self._upload_log_loop):
+            executor.start(loop)
+
+    def _run_job(self, handlers: Mapping[str, Callable[..., Any]]) -> _output.Report:
+        """Runs the handler, flushes its log and progress, and returns the final report.
+
+        Even a handler that was told to stop is awaited. Otherwise the job could be released to
+        another worker while the handler is still running.
+        """
         # The lease is counted from when the poll was sent, so after a long poll little of the lease
         # may be left. In that case, extend it before starting the handler.
         if self._seconds_left < self._duration / 2:
             self._heartbeat()
-        Background(self._heartbeat_loop)
-        Background(self._upload_log_loop)
-        self._handler_task = Background(self._run_handler, handlers)
-        while not self._state.until(lambda: self._report or self.stopped, min(self._timeout_at, self._deadline)):
-            self._stop_if_due()
-        # Even after telling the handler to stop, wait for it to return. Otherwise the job could be
-        # released to another worker while the handler is still running.
-        self._state.until(lambda: self._report or self._closed)
-        flush_deadline = monotonic() + min(_FLUSH_TIMEOUT, self._seconds_left / 2)
-        self._state.until(
-            lambda: self._closed or not self._seconds_left or not (self._log.pending_bytes or self._progress), flush_deadline
-        )
-        if self._report:
-            action, fields = self._report
-            self._retry_request(action, {**fields, "log_tail": self._log.tail.decode(errors="ignore")})
-
-    def _run_handler(self, handlers: Mapping[str, Callable[..., Any]]) -> None:
         name = self.job.handler or ""
         try:
+            with self._state:
+                self._started = True
             self.check()
             if name not in handlers:
                 raise JobFailure(f"this worker has no handler '{name}'")
-            with _tracing.continue_trace(self.job.traceparent):
+            with self._handler, _tracing.continue_trace(self.job.traceparent):
                 report = _output.completion(handlers[name](self.job, self))
         except BaseException as error:
             report = _output.failure(error, self.stopped)
             if not self.stopped and not isinstance(error, JobFailure):
                 self._logger.exception("job %s: handler failed", self.job.id)
         with self._state:
-            self._report = report
+            self._finished = True
+        if self._log.pending_bytes or self._progress:
+            self._state.until(
+                lambda: self._closed or not self._seconds_left or not (self._log.pending_bytes or self._progress),
+                monotonic() + min(_FLUSH_TIMEOUT, self._seconds_left / 2),
+            )
+        action, fields = report
+        return action, {"token": self.token, **fields, "log_tail": self._log.tail.decode(errors="ignore")}
+
+    def _deadline_loop(self) -> None:
+        self._state.until(lambda: self._started or self._closed)
+        while not self._state.until(lambda: self._finished or self._closed or self.stopped, min(self._timeout_at, self._deadline)):
+            self._stop_if_due()
+
+    def _next_heartbeat(self) -> float:
+        return monotonic() + min(self._heartbeat_interval, max(self._seconds_left / 3, self._duration / 20))
 
     def _heartbeat_loop(self) -> None:
+        due = self._heartbeat_due
         while not self._closed and self._expires_at > -math.inf:
             now = monotonic()
-            due = now + min(self._heartbeat_interval, max(self._seconds_left / 3, self._duration / 20))
             self._state.until(lambda: self._closed or self._progress, due)
             # New progress is sent early, at a limited rate until the handler has finished.
-            self._state.until(lambda: self._closed or self._report, min(due, now + _PROGRESS_INTERVAL))
+            self._state.until(lambda: self._closed or self._finished, min(due, now + _PROGRESS_INTERVAL))
             failures = 0
             while not self._closed and not self._heartbeat():
                 failures += 1
                 self._back_off(failures)
+            due = self._next_heartbeat()
 
     def _heartbeat(self) -> bool:
         """Sends one heartbeat. Returns true if the cluster extended the lease or found it stale."""
         progress, sent_at = self._progress, monotonic()
         try:
-            response: _wire.LeaseExtended = self._send("heartbeat", progress)
+            response: _wire.LeaseExtended = self._send("heartbeat", progress, "heartbeats")
         except StaleLease:
             return True
         except BoomerangError as error:
@@ -205,12 +236,12 @@ class Lease:
     def _back_off(self, failures: int) -> None:
         self._state.until(lambda: self._closed, monotonic() + min(backoff(failures), self._duration / 10))
 
-    def _send(self, action: str, fields: Mapping[str, Any]) -> Any:
+    def _send(self, action: str, fields: Mapping[str, Any], traffic: Traffic = "calls") -> Any:
         path = resource_path("jobs", self.job.id, f"/{action}")
         try:
             # Time out early enough to try another node before the lease expires.
             return self._client._request(
-                "POST", path, {"token": self.token, **fields}, single_attempt_timeout=max(self._duration / 4, 0.5)
+                "POST", path, {"token": self.token, **fields}, single_attempt_timeout=max(self._duration / 4, 0.5), traffic=traffic
             )
         except StaleLease:
             self._expires_at = -math.inf

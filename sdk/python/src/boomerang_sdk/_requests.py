@@ -7,12 +7,11 @@ import json
 import re
 import uuid
 from datetime import datetime, timedelta
-from typing import TYPE_CHECKING, Any, Iterable, Iterator, Mapping, Optional, Union, cast
-from urllib.parse import quote
-
-import httpx
+from typing import TYPE_CHECKING, Any, Iterable, Iterator, Mapping, Optional, Sequence, Union, cast
+from urllib.parse import quote, urlencode
 
 from . import errors
+from ._protocol import Response, basic_credentials
 from ._times import duration_to_wire, timestamp_to_wire
 from .types import Created
 
@@ -25,8 +24,10 @@ _DURATION_FIELDS = {
 }  # fmt: skip
 
 # The node's limits per request. The byte limit leaves a margin for the rest of the body.
-_BATCH_TASKS_MAX = 1_000
-_BATCH_BYTES_MAX = 1_000_000
+_BATCH_ITEMS_MAX = 1_000
+BATCH_BYTES_MAX = 1_000_000
+
+_ENCODER = json.JSONEncoder(ensure_ascii=False, allow_nan=False, separators=(",", ":"))
 
 
 def authorization(client: Optional[str], password: Optional[str], key: Optional[str]) -> dict[str, str]:
@@ -37,7 +38,7 @@ def authorization(client: Optional[str], password: Optional[str], key: Optional[
     if key is not None:
         return {"Authorization": f"Bearer {key}"}
     if client is not None:
-        return {"Authorization": "Basic " + base64.b64encode(f"{client}:{password}".encode()).decode()}
+        return {"Authorization": basic_credentials(client, password or "")}
     return {}
 
 
@@ -82,14 +83,14 @@ def to_wire(options: Mapping[str, Any]) -> dict[str, Any]:
     return wire
 
 
-def new_task(options: Mapping[str, Any]) -> _wire.NewTask:
+def new_task(options: Mapping[str, Any]) -> dict[str, Any]:
     """Encodes a task. Adds a random idempotency key if it has none, so that retries are safe."""
     wire = to_wire(options)
     if "idempotency_key" not in wire:
         # Use a short TTL: the key only has to outlive this call's retries, and every retained key
         # takes disk space on each replica.
         wire.update(idempotency_key=str(uuid.uuid4()), idempotency_ttl="1h")
-    return cast("_wire.NewTask", wire)
+    return wire
 
 
 def with_idempotency_key(options: Mapping[str, Any]) -> dict[str, Any]:
@@ -101,24 +102,40 @@ def with_idempotency_key(options: Mapping[str, Any]) -> dict[str, Any]:
     return {"idempotency_key": str(uuid.uuid4()), **to_wire(options)}
 
 
-def batches(tasks: Iterable[Mapping[str, Any]]) -> Iterator[tuple[int, list[_wire.NewTask]]]:
-    """Splits tasks into request-sized batches. Yields each with the index of its first task."""
-    batch: list[_wire.NewTask] = []
-    start = size = 0
-    for index, options in enumerate(tasks):
-        task = new_task(options)
-        task_bytes = len(encode(task)) + 1
-        if batch and (len(batch) == _BATCH_TASKS_MAX or size + task_bytes > _BATCH_BYTES_MAX):
-            yield start, batch
-            batch, start, size = [], index, 0
-        batch.append(task)
-        size += task_bytes
-    if batch:
-        yield start, batch
+def batches(items: Iterable[Mapping[str, Any]]) -> Iterator[tuple[Optional[str], list[int], list[bytes]]]:
+    """Splits tasks or jobs in the API's format into request-sized batches, each for one queue.
+
+    Yields the queue, the positions of the batch's items in `items`, and the encoded items.
+    """
+    pending: dict[Optional[str], tuple[list[int], list[bytes]]] = {}
+    sizes: dict[Optional[str], int] = {}
+    for position, item in enumerate(items):
+        queue, body = queue_of(item), encode(item)
+        if queue in pending and (len(pending[queue][0]) == _BATCH_ITEMS_MAX or sizes[queue] + len(body) >= BATCH_BYTES_MAX):
+            yield (queue, *pending.pop(queue))
+            del sizes[queue]
+        positions, bodies = pending.setdefault(queue, ([], []))
+        positions.append(position)
+        bodies.append(body)
+        sizes[queue] = sizes.get(queue, 0) + len(body) + 1
+    for queue, batch in pending.items():
+        yield (queue, *batch)
+
+
+def queue_of(item: Mapping[str, Any]) -> Optional[str]:
+    """Returns the queue of the item's batch. The node rejects a queue that is not a string."""
+    queue = item.get("queue")
+    return queue if isinstance(queue, str) else None
+
+
+def batch_body(kind: str, queue: Optional[str], items: Sequence[bytes]) -> bytes:
+    """kind: `tasks` or `jobs`."""
+    queue_field = b"" if queue is None else b'"queue":%b,' % encode(queue)
+    return b'{%b"%b":[%b]}' % (queue_field, kind.encode(), b",".join(items))
 
 
 def encode(body: object) -> bytes:
-    return json.dumps(body, ensure_ascii=False, allow_nan=False, separators=(",", ":")).encode()
+    return _ENCODER.encode(body).encode()
 
 
 def filter_to_wire(filter: Mapping[str, Any]) -> dict[str, Any]:
@@ -129,38 +146,38 @@ def filter_to_wire(filter: Mapping[str, Any]) -> dict[str, Any]:
     return to_wire(filter)
 
 
-def query(namespace: Optional[str], filter: Mapping[str, Any]) -> dict[str, Any]:
-    """Builds `httpx` query parameters. A list value becomes a repeated parameter."""
-    return to_wire({**filter, "namespace": namespace})
+def target(path: str, query: Mapping[str, Any]) -> str:
+    """Appends query parameters to a path. A list value becomes a repeated parameter."""
+    pairs = [
+        (name, str(item).lower() if isinstance(item, bool) else item)
+        for name, value in to_wire(query).items()
+        for item in (value if isinstance(value, (list, tuple)) else [value])
+    ]
+    return f"{path}?{urlencode(pairs)}" if pairs else path
 
 
-def error_from_response(response: httpx.Response) -> errors.BoomerangError:
-    if response.headers.get("Content-Type", "").startswith("application/problem+json"):
-        return errors.error_from_problem(response.json())
-    retry_after = response.headers.get("Retry-After", "")
+def error_from_response(response: Response) -> errors.BoomerangError:
+    if response.headers.get("content-type", "").startswith("application/problem+json"):
+        return errors.error_from_problem(json.loads(response.body))
+    retry_after = response.headers.get("retry-after", "")
     return errors.error_from_status(
-        response.status_code, response.text, timedelta(seconds=int(retry_after)) if retry_after.isdigit() else None
+        response.status, response.body.decode(errors="replace"), timedelta(seconds=int(retry_after)) if retry_after.isdecimal() else None
     )
 
 
-def error_from_transport(error: httpx.TransportError, url: str) -> errors.BoomerangError:
-    text = f"{url}: {str(error) or type(error).__name__}"
-    if isinstance(error, (httpx.ConnectError, httpx.ConnectTimeout, httpx.PoolTimeout)):
-        return errors.Unreachable(text, advice="check that the node is running and that its address is correct")
-    return errors.MaybeDone(text, advice="check whether the request took effect before retrying")
+def map_batch_index(error: errors.InvalidRequest, positions: Sequence[int]) -> errors.InvalidRequest:
+    """Makes the `tasks[N]` or `jobs[N]` index in a batch's error refer to the caller's full list.
 
-
-def shift_task_index(error: errors.InvalidRequest, start: int) -> errors.InvalidRequest:
-    """Makes the `tasks[N]` index in a batch's error refer to the caller's full list.
-
-    start: the index of the batch's first task in that list.
+    positions: the index of each of the batch's items in that list.
     """
-    detail, field = (
-        re.sub(r"^tasks\[(\d+)\]", lambda match: f"tasks[{int(match[1]) + start}]", text) for text in (error.detail, error.field or "")
-    )
-    shifted = errors.InvalidRequest(detail, advice=error.advice, status=error.status)
-    shifted.field = field or None
-    return shifted
+
+    def replace(match: re.Match[str]) -> str:
+        return f"{match[1]}[{positions[int(match[2])]}]"
+
+    detail, field = (re.sub(r"^(tasks|jobs)\[(\d+)\]", replace, text) for text in (error.detail, error.field or ""))
+    mapped = errors.InvalidRequest(detail, advice=error.advice, status=error.status)
+    mapped.field = field or None
+    return mapped
 
 
 def batch_result(wire: _wire.TaskBatchItem) -> Union[Created, errors.BoomerangError]:
@@ -172,8 +189,8 @@ def batch_result(wire: _wire.TaskBatchItem) -> Union[Created, errors.BoomerangEr
 def after_retry(
     previous: Union[Created, errors.BoomerangError], result: Union[Created, errors.BoomerangError]
 ) -> Union[Created, errors.BoomerangError]:
-    """Combines the results of two attempts to create a task.
+    """Combines the results of two attempts to create a task or job.
 
-    After an unknown outcome, a later rejection does not prove that the task was not stored.
+    After an unknown outcome, a later rejection does not prove that the item was not stored.
     """
     return previous if isinstance(previous, errors.MaybeDone) and isinstance(result, errors.BoomerangError) else result

@@ -32,19 +32,19 @@ class Nodes:
         for url in urls:
             if not url.startswith(("http://", "https://")):
                 raise ValueError(f"invalid node address {url!r}: must start with http:// or https://")
-        self._urls = [url.rstrip("/") for url in urls]
+        self.urls = [url.rstrip("/") for url in urls]
         self._current = 0
 
     def __len__(self) -> int:
-        return len(self._urls)
+        return len(self.urls)
 
     @property
     def url(self) -> str:
-        return self._urls[self._current]
+        return self.urls[self._current]
 
     def find(self, location: str) -> Optional[str]:
         """Returns the configured address that a redirect's `Location` points to, if any."""
-        return next((url for url in self._urls if location.startswith(f"{url}/v1/")), None)
+        return next((url for url in self.urls if location.startswith(f"{url}/v1/")), None)
 
     def rotate_from(self, url: str) -> None:
         """Moves on from `url` to the next node, unless another call has already done so."""

@@ -3,11 +3,7 @@
 from __future__ import annotations
 
 import json
-import socket
-from contextlib import suppress
 from typing import Iterator
-
-import httpx
 
 from .errors import error_from_problem
 from .types import Event
@@ -40,15 +36,3 @@ class EventParser:
                 if fields.get(b"event", b"").strip() == b"problem":
                     raise error_from_problem(data)
                 yield Event.of(data)
-
-
-def interrupt(response: httpx.Response) -> None:
-    """Shuts down the response's socket to wake a blocked reader, even on another thread."""
-    connection = response.extensions.get("network_stream")
-    sock = connection and connection.get_extra_info("socket")
-    # An HTTP/2 socket is shared with other requests and must stay open. In that case the reader
-    # notices the stop only when the stream next delivers an event or closes.
-    if sock and response.http_version == "HTTP/1.1":
-        # Use a duplicate descriptor, because some socket wrappers do not support `shutdown`.
-        with suppress(OSError), socket.fromfd(sock.fileno(), sock.family, sock.type) as duplicate:
-            duplicate.shutdown(socket.SHUT_RDWR)

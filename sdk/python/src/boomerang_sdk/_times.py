@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import re
 from datetime import datetime, timedelta, timezone
+from functools import lru_cache
 from typing import Union
 
 Duration = Union[timedelta, str]
@@ -60,6 +61,7 @@ def timestamp_to_wire(value: Instant) -> str:
     return (_EPOCH - (_EPOCH - value) // _MS * _MS).isoformat(timespec="milliseconds")
 
 
+@lru_cache(maxsize=256)
 def parse_duration(value: str, option: str = "duration") -> timedelta:
     match = _DURATION.fullmatch(value.strip())
     if not match or not match[0]:

@@ -1,16 +1,26 @@
+"""The worker. It claims jobs with long polls and, while it is busy, with its reports.
+
+Each of the `concurrency` slots is free, occupied by a job, or reserved by a claim that is in
+flight. A finished job occupies its slot until its report is sent, and that request then claims a
+replacement. So the poll loop runs only when the queues could not fill every slot.
+"""
+
 from __future__ import annotations
 
 import inspect
 import math
 import secrets
 import socket
+from collections import deque
 from time import monotonic
-from typing import TYPE_CHECKING, Any, Callable, Mapping, Optional, Sequence, Union
+from typing import TYPE_CHECKING, Any, Callable, Mapping, NamedTuple, Optional, Sequence, Union
 
+from . import _output
 from ._client_async import AsyncBoomerang
-from ._concurrency import AsyncBackground, AsyncMonitor
+from ._concurrency import AsyncBackground, AsyncExecutor, AsyncMonitor
+from ._http_async import Traffic
 from ._lease_async import AsyncLease
-from ._requests import resource_path
+from ._requests import BATCH_BYTES_MAX, encode, resource_path
 from ._retries import backoff, log
 from ._times import Duration, duration_to_wire, to_seconds
 from .errors import BoomerangError, Conflict, InvalidRequest, NotFound, Unauthorized
@@ -19,10 +29,22 @@ from .jobs import Job, Resources
 if TYPE_CHECKING:
     from . import _wire
 
-_SLOTS_PER_POLL = 256
+# The node's limit on the jobs that one request claims or reports.
+_JOBS_PER_REQUEST = 256
+_REPORTS_IN_FLIGHT = 2
+# Longer than the 2 s for which the node lets a slow report delay the jobs that it has claimed.
+# Heartbeats keep the finished jobs' leases alive meanwhile.
+_REPORT_TIMEOUT = 5.0
+_RESOURCES = ("cpu_millis", "memory_bytes")
 # Seconds to wait, once the shutdown grace period is over, for handlers to stop and for their
 # outcomes to be reported.
 _RELEASE_TIMEOUT = 10.0
+
+
+class _Finished(NamedTuple):
+    lease: AsyncLease
+    report: _output.Report
+    encoded: bytes
 
 
 class AsyncWorker:
@@ -67,7 +89,8 @@ class AsyncWorker:
         self._handlers = dict(handlers)
         self._queues = [queues] if isinstance(queues, str) else list(queues)
         self._concurrency = concurrency
-        self._capacity = capacity
+        self._capacity: Mapping[str, Any] = capacity
+        self._has_resources = any(name in capacity for name in _RESOURCES)
         self._registration = {
             "capacity": capacity,
             "slots": concurrency,
@@ -77,8 +100,16 @@ class AsyncWorker:
             "heartbeat_interval": duration_to_wire(heartbeat_interval, "heartbeat_interval"),
         }
         self._state = AsyncMonitor()
-        # Copy-on-write, so it can be read without the lock.
-        self._leases: frozenset[AsyncLease] = frozenset()
+        # These share the lock of `_state`. Each wakes only the loop that it is named after.
+        self._poller, self._reporters, self._supervisor = (AsyncMonitor(self._state) for _ in range(3))
+        self._executor = AsyncExecutor()
+        # Every job from its claim until its report is acknowledged.
+        self._leases: set[AsyncLease] = set()
+        self._finished: deque[_Finished] = deque()
+        # Jobs whose reports are in flight, and so no longer occupy slots.
+        self._reporting: set[AsyncLease] = set()
+        self._reserved_slots = 0
+        self._next_upkeep = math.inf
         self._started = self._registered = self._stopping = self._ended = False
         self._grace_deadline = math.inf
         self._error: Optional[Exception] = None
@@ -116,22 +147,27 @@ class AsyncWorker:
         with self._state:
             self._stopping = True
             self._grace_deadline = min(self._grace_deadline, grace_deadline)
+            self._poller.wake()
 
     async def _run(self) -> None:
         heartbeat_task = AsyncBackground(self._repeat, self._heartbeat, lambda: self._ended)
         poll_task = AsyncBackground(self._repeat, self._poll, lambda: self._stopping)
+        for step in [self._supervise, *[self._report] * _REPORTS_IN_FLIGHT]:
+            AsyncBackground(self._repeat, step, lambda: self._ended)
         await self._state.until(lambda: self._stopping)
         while self._leases and monotonic() < self._grace_deadline:
             await self._wait_for_jobs(self._grace_deadline)
-        for lease in self._leases:
+        for lease in self._all_leases():
             lease._stop("shutdown")
         await poll_task.join()
         await self._state.until(lambda: not self._leases, monotonic() + _RELEASE_TIMEOUT)
-        for lease in self._leases:
+        for lease in self._all_leases():
             log.warning("job %s: not released at shutdown; its lease will expire", lease.job.id)
             lease._close()
         with self._state:
             self._ended = True
+            self._reporters.wake()
+            self._supervisor.wake()
         await heartbeat_task.join()
         if self._registered:
             try:
@@ -164,15 +200,15 @@ class AsyncWorker:
         instructions: _wire.WorkerInstructions
         try:
             if self._registered:
-                instructions = await self._send(
-                    "POST", "/heartbeat", {**self._used_resources(), "jobs": [lease.job.id for lease in self._leases]}
-                )
+                with self._state.lock:
+                    status = {**self._used_resources(), "jobs": [lease.job.id for lease in self._leases]}
+                instructions = await self._send("POST", "/heartbeat", status)
             else:
                 instructions = await self._send("PUT", "", self._registration)
         except NotFound:
             self._registered = False
             raise
-        with self._state:
+        with self._poller:
             self._registered = True
         # A drain without `terminate` needs no handling: polls return no jobs while it lasts.
         if instructions["terminate"]:
@@ -180,39 +216,150 @@ class AsyncWorker:
         await self._state.until(lambda: self._ended, sent_at + self._heartbeat_interval)
 
     async def _poll(self) -> None:
-        await self._state.until(lambda: self._stopping or (self._registered and len(self._leases) < self._concurrency))
-        if self._stopping:
+        with self._state.lock:
+            await self._poller.until(lambda: self._stopping or self._claimable_slots())
+            claim = self._reserve()
+        if claim is None:
             return
-        capacity: Mapping[str, Any] = self._capacity
-        poll = {
-            "queues": self._queues,
-            "slots": min(self._concurrency - len(self._leases), _SLOTS_PER_POLL),
-            "wait": f"{math.ceil(self._poll_wait * 1_000)}ms",
-            "free": {**capacity, **{name: max(0, capacity.get(name, 0) - used) for name, used in self._used_resources().items()}},
-        }
         sent_at = monotonic()
-        response: _wire.Leases = await self._send("POST", "/poll", poll, self._poll_wait)
-        for claim in response["leases"]:
-            lease = AsyncLease(self._client, claim, sent_at, self._heartbeat_interval)
-            with self._state:
-                self._leases |= {lease}
+        claimed: list[_wire.Lease] = []
+        try:
+            poll = {**claim, "wait": f"{math.ceil(self._poll_wait * 1_000)}ms"}
+            claimed = (await self._send("POST", "/poll", poll, "polls", wait=self._poll_wait))["leases"]
+        finally:
+            self._start_jobs(claim, claimed, sent_at)
+
+    def _claimable_slots(self) -> int:
+        # A claim offers all free resources, so a second one at the same time could overcommit them.
+        if self._stopping or not self._registered or (self._has_resources and self._reserved_slots):
+            return 0
+        occupied = len(self._leases) - len(self._reporting)
+        return max(0, min(self._concurrency - occupied - self._reserved_slots, _JOBS_PER_REQUEST))
+
+    def _reserve(self) -> Optional[dict[str, Any]]:
+        """Reserves the free slots, if any, and returns a claim. `_start_jobs` releases them."""
+        slots = self._claimable_slots()
+        if not slots:
+            return None
+        self._reserved_slots += slots
+        free = {name: max(0, self._capacity.get(name, 0) - used) for name, used in self._used_resources().items()}
+        return {"queues": self._queues, "slots": slots, "free": {**self._capacity, **free}}
+
+    def _start_jobs(self, claim: Optional[Mapping[str, Any]], claimed: list[_wire.Lease], sent_at: float) -> None:
+        """Ends the claim's reservation and starts the jobs that it returned."""
+        with self._state.lock:
+            self._reserved_slots -= claim["slots"] if claim else 0
+            leases = [AsyncLease(self._client, item, sent_at, self._heartbeat_interval, self._wake_supervisor) for item in claimed]
+            self._leases.update(leases)
+            for lease in leases:
                 if self._stopping:
                     lease._stop("shutdown")
-            AsyncBackground(self._run_job, lease)
+                if lease._upkeep_at < self._next_upkeep:
+                    self._wake_supervisor()
+            self._slots_changed()
+        for lease in leases:
+            self._executor.start(self._run_job, lease)
+
+    def _slots_changed(self) -> None:
+        if self._stopping:
+            self._state.wake()
+        elif self._claimable_slots():
+            self._poller.wake()
 
     async def _run_job(self, lease: AsyncLease) -> None:
         try:
-            await lease._run_job(self._handlers)
+            report = await lease._run_job(self._handlers)
+            finished = _Finished(lease, report, encode({"job_id": lease.job.id, "outcome": report[0], "report": report[1]}))
+        except BaseException:
+            self._forget(lease)
+            raise
+        with self._reporters:
+            self._finished.append(finished)
+
+    def _take_finished(self) -> list[_Finished]:
+        batch = [self._finished.popleft()]
+        size = len(batch[0].encoded)
+        while self._finished and len(batch) < _JOBS_PER_REQUEST:
+            size += len(self._finished[0].encoded) + 1
+            if size > BATCH_BYTES_MAX:
+                break
+            batch.append(self._finished.popleft())
+        return batch
+
+    async def _report(self) -> None:
+        with self._state.lock:
+            await self._reporters.until(lambda: self._finished or self._ended)
+            if self._ended:
+                return
+            batch = self._take_finished()
+            self._reporting.update(item.lease for item in batch)
+            claim = self._reserve()
+        claim_field = b',"claim":%b' % encode(claim) if claim else b""
+        body = b'{"reports":[%b]%b}' % (b",".join(item.encoded for item in batch), claim_field)
+        sent_at = monotonic()
+        try:
+            response = await self._send("POST", "/report", body, "polls", timeout=_REPORT_TIMEOUT)
+            stored = {item.lease for item, result in zip(batch, response["results"]) if "problem" not in result}
+            claimed = response["leases"]
+        except Exception as error:
+            log.warning("worker %s: %s; reporting %d jobs separately", self.id, error, len(batch))
+            stored, claimed = set(), []
+        with self._state.lock:
+            for item in batch:
+                if item.lease in stored:
+                    item.lease._close()
+                else:
+                    self._executor.start(self._report_separately, item)
+            self._leases -= stored
+            self._reporting.difference_update(item.lease for item in batch)
+            self._start_jobs(claim, claimed, sent_at)
+
+    async def _report_separately(self, finished: _Finished) -> None:
+        """Gives a report its own retries and errors, so that it cannot hold up other jobs."""
+        try:
+            await finished.lease._retry_request(*finished.report)
         finally:
-            lease._close()
-            with self._state:
-                self._leases -= {lease}
+            self._forget(finished.lease)
+
+    def _forget(self, lease: AsyncLease) -> None:
+        lease._close()
+        with self._state.lock:
+            self._leases.discard(lease)
+            self._slots_changed()
+
+    async def _supervise(self) -> None:
+        """Starts the upkeep of each lease that needs it, using one timer for all of them."""
+        with self._state.lock:
+            now = monotonic()
+            for lease in self._leases:
+                if lease._upkeep_at <= now:
+                    lease._start_upkeep(self._executor)
+            self._next_upkeep = min((lease._upkeep_at for lease in self._leases), default=math.inf)
+            await self._supervisor.until(lambda: self._ended or self._next_upkeep == -math.inf, self._next_upkeep)
+
+    def _wake_supervisor(self) -> None:
+        with self._supervisor:
+            self._next_upkeep = -math.inf
+
+    def _all_leases(self) -> list[AsyncLease]:
+        with self._state.lock:
+            return list(self._leases)
 
     def _used_resources(self) -> dict[str, int]:
-        needs: list[Mapping[str, Any]] = [lease.job.resources for lease in self._leases]
-        return {name: sum(need.get(name, 0) for need in needs) for name in ("cpu_millis", "memory_bytes")}
+        if not self._has_resources:
+            return dict.fromkeys(_RESOURCES, 0)
+        needs: list[Mapping[str, Any]] = [lease.job.resources for lease in self._leases - self._reporting]
+        return {name: sum(need.get(name, 0) for need in needs) for name in _RESOURCES}
 
-    async def _send(self, method: str, suffix: str, body: Optional[object] = None, wait: float = 0.0) -> Any:
-        return await self._client._request(
-            method, resource_path("workers", self.id, suffix), body, wait=wait, single_attempt_timeout=math.inf
-        )
+    async def _send(
+        self,
+        method: str,
+        suffix: str,
+        body: Optional[object] = None,
+        traffic: Traffic = "heartbeats",
+        *,
+        wait: float = 0.0,
+        timeout: float = math.inf,
+    ) -> Any:
+        path = resource_path("workers", self.id, suffix)
+        return await self._client._request(method, path, body, wait=wait, single_attempt_timeout=timeout, traffic=traffic)

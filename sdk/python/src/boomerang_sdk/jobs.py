@@ -72,6 +72,13 @@ class JobOptions(CreateOptions, _JobSettings, total=False):
     """Default: the queue's retry policy."""
 
 
+class NewJob(JobOptions, total=False):
+    """One job for `create_jobs`."""
+
+    payload: Any
+    """`str`, `bytes` or any JSON-serializable value."""
+
+
 class JobTemplate(_JobSettings, total=False):
     """The job that a schedule submits at each due time."""
 

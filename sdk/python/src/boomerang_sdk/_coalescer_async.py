@@ -1,0 +1,160 @@
+"""Combines concurrent `create_task` and `create_job` calls into batch requests.
+
+A call joins the open batch of its group. The call that opened the batch sends it as soon as the
+group has a free request slot, so a lone call does not wait. Only a call's first attempt is
+coalesced. It retries on its own, and therefore never holds up other calls.
+"""
+
+from __future__ import annotations
+
+import copy
+from time import monotonic
+from typing import TYPE_CHECKING, Any, NamedTuple, Optional
+
+from . import _requests
+from ._concurrency import AsyncMonitor, AsyncPromise, AsyncRuntime
+from ._retries import Attempts
+from .errors import BoomerangError, MaybeDone, NotLeader, Overloaded, Unreachable, error_from_problem
+
+if TYPE_CHECKING:
+    from ._client_async import AsyncBoomerang
+
+_IN_FLIGHT_MAX = 2
+# Seconds after which a batch stops waiting for a slot, because the requests ahead of it are slow.
+_SLOT_WAIT_MAX = 0.1
+# A full batch does not wait for a slot either. These limits are a quarter of the node's, because
+# many full batches can be in flight at once.
+_CALLS_MAX = 250
+_BYTES_MAX = 250_000
+
+
+class Group(NamedTuple):
+    """What the calls in a batch must have in common."""
+
+    kind: str
+    """`tasks` or `jobs`."""
+    queue: Optional[str]
+    headers: tuple[tuple[str, str], ...]
+    """The trace context, which a request applies to all of its items."""
+
+
+class _Call(NamedTuple):
+    body: bytes
+    attempts: Attempts
+    outcome: AsyncPromise
+
+
+class _Batch:
+    def __init__(self, group: Group) -> None:
+        self.group = group
+        self.calls: list[_Call] = []
+        self.bytes = 0
+        self.sent = self.answered = False
+
+
+class AsyncCoalescer:
+    def __init__(self) -> None:
+        self.runtime = AsyncRuntime.current()
+        self._state = AsyncMonitor()
+        self._open: dict[Group, _Batch] = {}
+        self._in_flight: dict[Group, int] = {}
+        # Whether the last batch had one call and nothing else was in flight.
+        self._is_sequential = False
+
+    async def submit(self, client: AsyncBoomerang, group: Group, body: bytes, attempts: Attempts) -> Any:
+        """Makes the first attempt to create an item.
+
+        Returns the node's result, or the attempt's error, or `None` if nothing was stored and the
+        caller must send the item in a request of its own.
+        """
+        with self._state.lock:
+            is_alone = self._is_sequential and not self._in_flight and not self._open
+            if is_alone:
+                self._in_flight[group] = 1
+        # Spare a sequential caller the cost of a batch: a task and two turns of the event loop.
+        if is_alone:
+            try:
+                return await client._attempt(attempts, "POST", client._target(f"/v1/{group.kind}"), body, dict(group.headers))
+            except BoomerangError as error:
+                return error
+            finally:
+                self._release_slot(group)
+        call = _Call(body, attempts, AsyncPromise())
+        with self._state.lock:
+            batch = self._open.get(group)
+            if batch and (len(batch.calls) == _CALLS_MAX or batch.bytes + len(body) > _BYTES_MAX):
+                batch = None
+                self._state.wake()
+            is_first = batch is None
+            if batch is None:
+                batch = self._open[group] = _Batch(group)
+            batch.calls.append(call)
+            batch.bytes += len(body)
+        try:
+            if is_first:
+                AsyncRuntime.run_shielded(lambda: self._send(client, batch), lambda: self._finish(batch))
+            return await call.outcome.get()
+        except BaseException:
+            # The caller was cancelled or interrupted.
+            with self._state.lock:
+                if not batch.sent:
+                    batch.calls.remove(call)
+            raise
+
+    async def _send(self, client: AsyncBoomerang, batch: _Batch) -> None:
+        group, deadline = batch.group, monotonic() + _SLOT_WAIT_MAX
+        with self._state.lock:
+            await self._state.until(lambda: self._in_flight.get(group, 0) < _IN_FLIGHT_MAX or self._open.get(group) is not batch, deadline)
+            self._close(batch)
+            self._is_sequential = len(batch.calls) == 1 and not self._in_flight
+            self._in_flight[group] = self._in_flight.get(group, 0) + 1
+            batch.sent = True
+        if batch.calls:
+            for call, outcome in zip(batch.calls, await self._request(client, group, batch.calls)):
+                call.outcome.set(outcome)
+        batch.answered = True
+
+    async def _request(self, client: AsyncBoomerang, group: Group, calls: list[_Call]) -> list[Any]:
+        # The oldest call has the earliest deadline.
+        attempts, path, headers = calls[0].attempts, f"/v1/{group.kind}", dict(group.headers)
+        # Another call may have moved on to the next node while these were waiting.
+        url = client._nodes.url
+        for call in calls:
+            call.attempts.url = url
+        try:
+            if len(calls) == 1:
+                return [await client._attempt(attempts, "POST", client._target(path), calls[0].body, headers)]
+            body = _requests.batch_body(group.kind, group.queue, [call.body for call in calls])
+            response = await client._attempt(attempts, "POST", client._target(f"{path}/batch"), body, headers, redirects=False)
+            results = [error_from_problem(item["problem"]) if "problem" in item else item for item in response["results"]]
+            if len(results) != len(calls):
+                raise MaybeDone(f"the response has {len(results)} results for {len(calls)} {group.kind}")
+            return results
+        except BoomerangError as error:
+            if len(calls) == 1:
+                return [error]
+            if isinstance(error, (MaybeDone, NotLeader, Overloaded, Unreachable)):
+                return [copy.copy(error) for _ in calls]
+            # One item, or the size of the batch, may have caused the rejection.
+            return [None] * len(calls)
+        except Exception as error:
+            return [MaybeDone(f"the request failed: {error!r}") for _ in calls]
+
+    def _close(self, batch: _Batch) -> None:
+        if self._open.get(batch.group) is batch:
+            del self._open[batch.group]
+
+    def _release_slot(self, group: Group) -> None:
+        with self._state:
+            self._in_flight[group] -= 1
+            if not self._in_flight[group]:
+                del self._in_flight[group]
+
+    def _finish(self, batch: _Batch) -> None:
+        with self._state.lock:
+            self._close(batch)
+            if batch.sent:
+                self._release_slot(batch.group)
+            if not batch.answered:
+                for call in batch.calls:
+                    call.outcome.set(MaybeDone("the call that was sending this batch was interrupted") if batch.sent else None)

@@ -1,0 +1,138 @@
+"""Tests how both workers report and claim jobs. The shared scenarios cover the rest."""
+
+from __future__ import annotations
+
+import asyncio
+import contextvars
+import json
+import threading
+import time
+import uuid
+from concurrent.futures import ThreadPoolExecutor
+from typing import Any, Callable, Iterator
+
+import httpx
+import pytest
+from mock_http import intercepted
+from node import PASSWORD, wait_until
+
+from boomerang_sdk import AsyncBoomerang, AsyncWorker, Boomerang, Job, MaybeDone, Worker
+
+PREVIOUS_JOB: contextvars.ContextVar[str] = contextvars.ContextVar("previous_job")
+
+
+class Harness:
+    """Runs a worker whose handler sleeps for `payload` seconds, and records what it does."""
+
+    def __init__(self, node: str, is_async: bool) -> None:
+        self.node, self.is_async = node, is_async
+        self.client = Boomerang(node, client="admin", password=PASSWORD)
+        self.queue = str(uuid.uuid4())
+        self.requests: list[tuple[str, Any]] = []
+        self.lose_reports = 0
+        self.result: Any = None
+        self.running: set[str] = set()
+        self.running_max = 0
+        self.threads: set[threading.Thread] = set()
+
+    def work(self, payloads: list[float], job: Any = {}, **options: Any) -> list[Job]:
+        """Creates a job for each payload, and runs the worker until all have succeeded."""
+        jobs: list[Any] = [{"payload": payload, "queue": self.queue, **job} for payload in payloads]
+        created: list[Any] = self.client.create_jobs(jobs)
+        options = {"queues": self.queue, "poll_wait": "100ms", **options}
+        client: Any = (AsyncBoomerang if self.is_async else Boomerang)(self.node, client="admin", password=PASSWORD)
+        intercepted(client, self.intercept)
+
+        async def run_async() -> None:
+            worker = AsyncWorker(client, {"": self.handle_async}, **options)
+            async with client:
+                await asyncio.gather(worker.run(), stop_when_done(worker))
+
+        async def stop_when_done(worker: Any) -> None:
+            try:
+                await asyncio.to_thread(wait_until, lambda: self.client.get_queue(self.queue).counts["succeeded"] == len(payloads))
+            finally:
+                worker.stop()
+
+        if self.is_async:
+            asyncio.run(run_async())
+        else:
+            with client, ThreadPoolExecutor(1) as thread:
+                worker = Worker(client, {"": self.handle}, **options)
+                running = thread.submit(worker.run)
+                asyncio.run(stop_when_done(worker))
+                running.result()
+        return [self.client.get_job(item.id) for item in created]
+
+    def intercept(self, request: httpx.Request, send: Callable[[], Any]) -> Any:
+        action = "/".join(request.url.path.split("/")[2::2])
+        self.requests.append((action, json.loads(request.content or "null")))
+        if action == "workers/report" and self.lose_reports:
+            self.lose_reports -= 1
+            raise MaybeDone("lost")
+        return send()
+
+    def bodies(self, action: str) -> list[Any]:
+        return [body for name, body in self.requests if name == action]
+
+    def begin(self, job: Job) -> None:
+        assert PREVIOUS_JOB.get(None) is None, "a context variable leaked from another job"
+        PREVIOUS_JOB.set(job.id)
+        self.threads.add(threading.current_thread())
+        self.running.add(job.id)
+        self.running_max = max(self.running_max, len(self.running))
+
+    def handle(self, job: Job, _: object) -> Any:
+        self.begin(job)
+        time.sleep(job.payload)
+        self.running.remove(job.id)
+        return self.result
+
+    async def handle_async(self, job: Job, _: object) -> Any:
+        self.begin(job)
+        await asyncio.sleep(job.payload)
+        self.running.remove(job.id)
+        return self.result
+
+
+@pytest.fixture(params=[False, True], ids=["threads", "asyncio"])
+def harness(busy_node: str, request: pytest.FixtureRequest) -> Iterator[Harness]:
+    harness = Harness(busy_node, request.param)
+    with harness.client:
+        yield harness
+
+
+def test_reports_claim_replacements_within_concurrency(harness: Harness) -> None:
+    jobs = harness.work([0.002] * 100, concurrency=4, heartbeat_interval="1m", job={"lease": "10m"})
+    assert {job.attempt for job in jobs} == {1} and harness.running_max <= 4
+    reports = harness.bodies("workers/report")
+    assert sum(len(body["reports"]) for body in reports) == 100
+    assert all(body.get("claim", {}).get("slots", 0) <= 4 for body in reports)
+    assert not [action for action, _ in harness.requests if action.startswith("jobs/")], "quick jobs need no requests of their own"
+    first_report_of_last_jobs = harness.requests.index(("workers/report", reports[-8]))
+    assert [action for action, _ in harness.requests[:first_report_of_last_jobs]].count("workers/poll") < 10
+    assert len(harness.threads) < 20, "handler threads must be reused"
+
+
+def test_report_does_not_claim_slots_of_a_waiting_poll(harness: Harness) -> None:
+    harness.work([0.3], concurrency=4, poll_wait="1s")
+    assert harness.bodies("workers/poll")[1]["slots"] == 3
+    # The report claims all four only if it happens to be sent between two polls.
+    assert harness.bodies("workers/report")[0]["claim"]["slots"] == 1 or len(harness.bodies("workers/poll")) > 2
+
+
+def test_claims_do_not_overcommit_resources(harness: Harness) -> None:
+    harness.work([0.002, 0.01] * 15, job={"resources": {"cpu_millis": 400}}, concurrency=8, capacity={"cpu_millis": 1_000})
+    assert harness.running_max <= 2
+
+
+def test_lost_report_is_resent_for_each_job(harness: Harness) -> None:
+    harness.lose_reports = 1
+    assert {job.attempt for job in harness.work([0] * 6, concurrency=3)} == {1}
+    assert len(harness.bodies("jobs/complete")) == len(harness.bodies("workers/report")[0]["reports"])
+
+
+def test_large_reports_are_split(harness: Harness) -> None:
+    harness.result = "x" * 60_000
+    assert all(job.result == harness.result for job in harness.work([0] * 40, concurrency=40))
+    assert not harness.bodies("jobs/complete")
