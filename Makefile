@@ -13,7 +13,7 @@ PROGRAMS := --bin boomerang --bin boomtool --bin boomerang-worker
 # Excludes jepsen, which would enable tokio's test-util feature in the server.
 BUILD_RELEASE := cargo build --profile $(PROFILE) -p boomerang -p boomtool -p boomerang-worker -p boomerang-postgres --features jemalloc,boomerang-worker/kubernetes --bins
 
-.PHONY: help setup build run cluster cluster-down test lint fix docs nightly release dist bench-build bench clean-data
+.PHONY: help setup build run cluster cluster-down test lint fix docs nightly release dist bench-build bench bench-peers clean-data
 
 help: ## List the targets
 	@sed -n 's/^\([a-z-]*\):[^#]*## \(.*\)/  \1\t\2/p' $(MAKEFILE_LIST) | expand -t 16
@@ -81,6 +81,9 @@ bench-build: setup ## Build the optimized programs and boomerang-bench
 
 bench: bench-build ## Measure the table in docs/operations/performance.md (ARGS='--scale 0.1 --rows single,drain')
 	@BIN=$(RELEASE) scripts/bench.sh $(ARGS)
+
+bench-peers: $(if $(BIN),,bench-build) ## Compare with BullMQ and NATS (ARGS='--rows ts-work --pairs 1', or --update for the README)
+	@BIN=$(or $(BIN),$(RELEASE)) tools/peers/run.py $(ARGS)
 
 clean-data: cluster-down ## Delete the data of `make run`, `make cluster` and soak tests
 	rm -rf .boomerang-dev .boomerang-cluster .boomerang-soak

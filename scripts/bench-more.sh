@@ -4,8 +4,8 @@
 # Single node: idle cost, memory, startup time, lateness by protocol, registration (pipelined, over
 # TLS, batched and with idempotency keys), dispatch of many tasks that are due at once (`drain`),
 # lists, fairness, jobs, workflows, cron and backups. Three nodes: batches, lateness, namespace
-# isolation, ten failovers and idle cost. See bench-rest.sh for HTTP versus TCP, and bench-bullmq.sh
-# for BullMQ.
+# isolation, ten failovers and idle cost. See bench-rest.sh for HTTP versus TCP, and
+# `make bench-peers` for BullMQ and NATS.
 #
 # Each measurement starts its own nodes. Needs the release build (`make bench-build`) and an idle
 # machine. BIN overrides the directory of the binaries. RUNS (default 3) is the number of

@@ -1,0 +1,77 @@
+"""Turns the results of run.py into a Markdown table and an SVG chart."""
+
+import re
+import textwrap
+from html import escape
+from pathlib import Path
+
+START, END = "<!-- `make bench-peers ARGS=--update` writes this part. -->", "<!-- End of the generated part. -->"
+CHART = "img/peers.svg"
+
+
+def figure(value, unit):
+    return f"{value:,.0f}/s" if unit == "per_second" else f"{value:,.1f} ms"
+
+
+def ratio(row):
+    """Formats the ratio, so that a narrow loss is never rounded up to a tie."""
+    value = row["ratio"]
+    return f"{min(value, 0.99):.2f}×" if value < 1 else f"{value:.1f}×"
+
+
+def markdown(results):
+    lines = ["| Client | Workload | Boomerang | Peer | Peer's result | Ratio |", "| --- | --- | ---: | --- | ---: | ---: |"]
+    for row in results["rows"]:
+        ours, theirs = (figure(row[side], row["unit"]) for side in ("boomerang", "peer"))
+        shown = f"**{ratio(row)}**" if row["ratio"] < 1 else ratio(row)
+        lines.append(f"| {row['client']} | {row['workload']} | {ours} | {row['peer_name']} | {theirs} | {shown} |")
+    note = (
+        "A ratio above 1 means that Boomerang is faster, and a **bold** one that it is slower. "
+        f"Medians of {results['pairs']} alternating pairs, measured on {results['date']} on {results['machine']}. "
+        f"Versions: {', '.join(results['versions'].values())}."
+    )
+    return "\n".join(lines) + "\n\n" + textwrap.fill(note, 100, break_on_hyphens=False, break_long_words=False)
+
+
+def svg(results):
+    """Draws two bars per throughput row, scaled to the longer one.
+
+    The chart has its own background, because a page's theme can differ from the system's.
+    """
+    rows = [row for row in results["rows"] if row["unit"] == "per_second"]
+    width, left, bar_max, top, step = 800, 300, 260, 48, 48
+    height = top + step * len(rows) + 4
+    parts = [
+        f'<svg xmlns="http://www.w3.org/2000/svg" width="{width}" height="{height}" viewBox="0 0 {width} {height}" role="img">',
+        "<title>Throughput of Boomerang, BullMQ and NATS JetStream</title>",
+        "<style>",
+        "text { font: 13px system-ui, sans-serif; fill: #1f2328 } .bold { font-weight: 600 } .end { text-anchor: end }",
+        ".page { fill: #fff } .boomerang { fill: #0969da } .peer { fill: #8c959f }",
+        "@media (prefers-color-scheme: dark) {",
+        "text { fill: #e6edf3 } .page { fill: #0d1117 } .boomerang { fill: #4493f8 } .peer { fill: #6e7681 }",
+        "}",
+        "</style>",
+        f'<rect class="page" width="{width}" height="{height}" rx="6"/>',
+        '<text x="16" y="26"><tspan class="bold">Throughput</tspan> (longer is better; each pair of bars has its own scale)</text>',
+        f'<text class="bold end" x="{width - 16}" y="26">Ratio</text>',
+    ]
+    for index, row in enumerate(rows):
+        y = top + index * step
+        parts.append(f'<text class="bold" x="16" y="{y + 12}">{escape(row["client"])}</text>')
+        parts.append(f'<text x="16" y="{y + 30}">{escape(row["workload"])}</text>')
+        for side, name, bar_y in (("boomerang", "Boomerang", y), ("peer", row["peer_name"], y + 18)):
+            length = max(1, round(bar_max * row[side] / max(row["boomerang"], row["peer"])))
+            parts.append(f'<rect class="{side}" x="{left}" y="{bar_y}" width="{length}" height="15" rx="2"/>')
+            parts.append(f'<text x="{left + length + 6}" y="{bar_y + 12}">{figure(row[side], row["unit"])} {escape(name)}</text>')
+        parts.append(f'<text class="bold end" x="{width - 16}" y="{y + 21}">{ratio(row)}</text>')
+    return "\n".join([*parts, "</svg>\n"])
+
+
+def update_docs(root: Path, results):
+    (root / "docs" / CHART).write_text(svg(results))
+    for page, chart in (("README.md", f"docs/{CHART}"), ("docs/operations/performance.md", f"../{CHART}")):
+        part = f"{START}\n\n![Bar chart of the throughput figures in the table below]({chart})\n\n{markdown(results)}\n\n{END}"
+        text, replaced = re.subn(f"{re.escape(START)}.*?{re.escape(END)}", lambda _: part, (root / page).read_text(), flags=re.DOTALL)
+        if replaced != 1:
+            raise SystemExit(f"error: {page} must contain the lines '{START}' and '{END}' once")
+        (root / page).write_text(text)
