@@ -2,7 +2,8 @@
 # The steps of .github/workflows/release.yml, apart from `make dist`.
 # Usage: scripts/release.sh STEP TAG, where TAG is, for example, v1.2.3
 #
-#   check       Checks that all versions equal the tag's, and prints its section of CHANGELOG.md.
+#   check       Checks that all versions equal the tag's and that the release is frozen, and prints
+#               its section of CHANGELOG.md.
 #   sdks        Builds the Python and npm packages in target/packages.
 #   chart       Builds the Helm chart in target/packages, with the pushed images as its default.
 #   images      Builds and pushes the images for this machine's architecture.
@@ -32,6 +33,13 @@ notes() {
     printf '%s\n' "$text"
 }
 
+expect_frozen() {
+    frozen=tests/compatibility/releases/$version
+    [ -f "$frozen/storage.tar.gz" ] && tar -xzf "$frozen/api.tar.gz" -C "$work" &&
+        cmp -s docs/openapi.json "$work/docs/openapi.json" && diff -r proto "$work/proto" >&2 ||
+        fail "$frozen is missing or out of date; run 'scripts/compatibility.sh freeze'"
+}
+
 log_in() {
     printf %s "$REGISTRY_PASSWORD" | docker login --username "$REGISTRY_USER" --password-stdin "${IMAGE_PREFIX%%/*}"
 }
@@ -54,6 +62,7 @@ check)
     expect_version sdk/typescript/package.json '  "version": '
     expect_version deploy/helm/boomerang/Chart.yaml 'version: '
     expect_version deploy/helm/boomerang/Chart.yaml 'appVersion: '
+    expect_frozen
     notes
     ;;
 sdks)

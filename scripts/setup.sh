@@ -30,6 +30,8 @@ if [ "${1:-}" = --ci ]; then
     need python3-venv 'python3 -c "import ensurepip, venv"'
     need npm 'command -v npm'
     need valgrind 'command -v valgrind'
+    # scripts/compatibility.sh restores old backups with it.
+    need faketime 'command -v faketime'
     # scripts/clients.sh uses these. It and scripts/sdk.sh also need a newer Go than Debian has.
     need default-jdk-headless 'command -v javac'
     need maven 'command -v mvn'

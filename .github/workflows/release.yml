@@ -20,6 +20,11 @@ jobs:
         with:
           persist-credentials: false
       - run: scripts/release.sh check "$TAG"
+      - uses: actions/setup-go@v5
+        with:
+          go-version: "1.26"
+          cache: false
+      - run: scripts/compatibility.sh api
       - run: ': "${IMAGE_PREFIX:?set this repository variable; see CONTRIBUTING.md}"'
 
   ci:

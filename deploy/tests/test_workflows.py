@@ -71,12 +71,16 @@ class ReleaseChart(unittest.TestCase):
 class ReleaseCheck(unittest.TestCase):
     def setUp(self):
         self.copy = temp_dir(self.addCleanup)
-        for path in [*VERSIONED, "scripts/release.sh"]:
+        for path in [*VERSIONED, "scripts/release.sh", "docs/openapi.json", "proto/api.proto"]:
             (self.copy / path).parent.mkdir(parents=True, exist_ok=True)
             shutil.copy(ROOT / path, self.copy / path)
         self.version = re.search(r'^version = "(.*)"', (ROOT / "Cargo.toml").read_text(), re.M)[1]
         changelog = f"## [Unreleased]\n- Next.\n## [{self.version}] - 2030-01-31\n- This.\n## [0.0.1] - 2020-01-01\n- Old.\n"
         (self.copy / "CHANGELOG.md").write_text(changelog)
+        self.frozen = self.copy / "tests/compatibility/releases" / self.version
+        self.frozen.mkdir(parents=True)
+        (self.frozen / "storage.tar.gz").touch()
+        run("tar", "-czf", self.frozen / "api.tar.gz", "-C", self.copy, "docs", "proto")
 
     def check(self, tag=None):
         return run(self.copy / "scripts/release.sh", "check", tag or f"v{self.version}", check=False)
@@ -84,6 +88,13 @@ class ReleaseCheck(unittest.TestCase):
     def test_matching_tag_prints_its_notes(self):
         result = self.check()
         self.assertEqual((result.returncode, result.stdout), (0, "- This.\n"), result.stderr)
+
+    def test_missing_or_outdated_baseline_fails(self):
+        for path in [self.copy / "docs/openapi.json", self.copy / "proto/api.proto", *self.frozen.iterdir()]:
+            contents = path.read_bytes()
+            path.unlink()
+            self.assertIn("compatibility.sh freeze", self.check().stderr, path)
+            path.write_bytes(contents)
 
     def test_any_other_version_fails(self):
         for path in [*VERSIONED, "CHANGELOG.md"]:

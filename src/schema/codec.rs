@@ -5,12 +5,8 @@
 //!
 //! # Changing a stored type
 //!
-//! Until the first release, add an ordinary field and run `UPDATE_FORMATS=1 cargo test golden`. If
-//! data directories in the old format are in use, also raise [`Format::OLDEST`] and
-//! [`Format::NEWEST`] together. A node then rejects those directories as too old, instead of
-//! reporting corruption.
-//!
-//! After the first release, raise [`Format::NEWEST`] and mark the addition with
+//! A released format never changes; the fixtures in `tests/compatibility` check this. To add a
+//! field or variant, raise [`Format::NEWEST`] (once per release) and mark the addition with
 //! [`Since`](boomerang_task::since::Since). This works at any depth of a command or row:
 //!
 //! ```text

@@ -19,7 +19,7 @@ pub struct Format(pub u8);
 
 impl Format {
     /// The oldest format this release reads. Stored rows are never converted to a newer format, so
-    /// this cannot be raised after the first release.
+    /// this cannot be raised.
     pub const OLDEST: Self = Self(18);
     /// The newest format this release writes.
     pub const NEWEST: Self = Self(18);
