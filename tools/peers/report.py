@@ -39,7 +39,7 @@ def svg(results):
     The chart has its own background, because a page's theme can differ from the system's.
     """
     rows = [row for row in results["rows"] if row["unit"] == "per_second"]
-    width, left, bar_max, top, step = 800, 300, 260, 48, 48
+    width, left, bar_max, top, step = 800, 300, 240, 48, 48
     height = top + step * len(rows) + 4
     parts = [
         f'<svg xmlns="http://www.w3.org/2000/svg" width="{width}" height="{height}" viewBox="0 0 {width} {height}" role="img">',

@@ -33,10 +33,15 @@ func openStream(url string) *jetstream.StreamInfo {
 	config := jetstream.StreamConfig{Name: subject, Storage: jetstream.FileStorage, Replicas: 3}
 	for deadline := time.Now().Add(time.Minute); ; time.Sleep(50 * time.Millisecond) {
 		ctx, cancel := context.WithTimeout(context.Background(), time.Second)
+		var info *jetstream.StreamInfo
 		stream, err := js.CreateStream(ctx, config)
+		if err == nil {
+			// The response to CreateStream can have a stale message count.
+			info, err = stream.Info(ctx)
+		}
 		cancel()
-		if err == nil && stream.CachedInfo().Cluster.Leader != "" {
-			return stream.CachedInfo()
+		if err == nil && info.Cluster.Leader != "" {
+			return info
 		}
 		if time.Now().After(deadline) {
 			log.Fatalf("the stream has no leader after one minute: %v", err)
