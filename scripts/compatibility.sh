@@ -67,7 +67,12 @@ json.dump(document, sys.stdout)' "$@"
 }
 
 require() { [ -e "$1" ] || fail "no file matches $1; run 'scripts/compatibility.sh freeze'"; }
-require_faketime() { command -v faketime >/dev/null || fail "faketime is missing; run 'scripts/setup.sh --ci'"; }
+
+require_faketime() {
+    command -v faketime >/dev/null || fail "faketime is missing; run 'scripts/setup.sh --ci'"
+    ! grep -q '<jemalloc>' "$BIN/boomerang" ||
+        fail "$BIN/boomerang uses jemalloc, which hangs under faketime; use the programs of 'make build'"
+}
 
 check_api() {
     install_tools
