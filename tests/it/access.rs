@@ -190,8 +190,9 @@ async fn removing_client_cancels_its_tasks_on_all_nodes() {
     let mut task_ids: Vec<_> =
         registered.into_iter().map(|result| result.unwrap().task_id).collect();
     for n in 0..20 {
-        let dedup = Some(boomerang_client::Dedup { key: n.to_string(), ttl_ms: None });
-        let task = Registration { dedup, ..task_due_in_an_hour() };
+        let idempotency_key =
+            Some(boomerang_client::IdempotencyKey { key: n.to_string(), ttl_ms: None });
+        let task = Registration { idempotency_key, ..task_due_in_an_hour() };
         task_ids.push(orders.register(task).await.unwrap().task_id);
     }
     let name: ClientId = "orders".parse().unwrap();

@@ -1295,6 +1295,28 @@ export interface paths {
         patch?: never;
         trace?: never;
     };
+    "/v1/workers/{id}/report": {
+        parameters: {
+            query?: never;
+            header?: never;
+            path?: never;
+            cookie?: never;
+        };
+        get?: never;
+        put?: never;
+        /**
+         * Report attempts and claim the next jobs
+         * @description Each report acts like `complete`, `fail` or `release`, succeeds or fails on its own, and is safe
+         *     to retry. The claim runs at the same time, and does not wait for jobs. If it fails, `leases` is
+         *     empty; an ordinary poll returns the reason.
+         */
+        post: operations["report_jobs"];
+        delete?: never;
+        options?: never;
+        head?: never;
+        patch?: never;
+        trace?: never;
+    };
     "/v1/workers": {
         parameters: {
             query?: never;
@@ -2467,6 +2489,52 @@ export interface paths {
         patch?: never;
         trace?: never;
     };
+    "/v1/clock": {
+        parameters: {
+            query?: never;
+            header?: never;
+            path?: never;
+            cookie?: never;
+        };
+        /**
+         * Read the virtual clock
+         * @description Only on a node that was started with `boomerang dev --virtual-clock`. Other nodes respond with
+         *     404.
+         */
+        get: operations["get_clock"];
+        put?: never;
+        post?: never;
+        delete?: never;
+        options?: never;
+        head?: never;
+        patch?: never;
+        trace?: never;
+    };
+    "/v1/clock/advance": {
+        parameters: {
+            query?: never;
+            header?: never;
+            path?: never;
+            cookie?: never;
+        };
+        get?: never;
+        put?: never;
+        /**
+         * Advance the virtual clock
+         * @description Moves from one due time to the next, and waits at each for the deliveries, workflow steps and
+         *     jobs that can run. Only on a node that was started with `boomerang dev --virtual-clock`. Other
+         *     nodes respond with 404.
+         *
+         *     Responds with 409 if another advance is in progress, or if `timeout` expires. After a timeout or
+         *     a disconnect, the clock keeps the time that it has reached, so it is not safe to resend `by`.
+         */
+        post: operations["advance_clock"];
+        delete?: never;
+        options?: never;
+        head?: never;
+        patch?: never;
+        trace?: never;
+    };
 }
 export type webhooks = Record<string, never>;
 export interface components {
@@ -2884,6 +2952,21 @@ export interface components {
             callback?: components["schemas"]["Callback"] | null;
             retry?: components["schemas"]["RetryPolicy"] | null;
             dead_letters?: string | null;
+        };
+        /**
+         * @description How far to advance the virtual clock. Set either `by` or `to`
+         * @example {
+         *       "by": "30d"
+         *     }
+         */
+        ClockAdvance: {
+            by?: components["schemas"]["Duration"] | null;
+            to?: components["schemas"]["Timestamp"] | null;
+            timeout?: components["schemas"]["Duration"] | null;
+        };
+        /** @description The time on the node's virtual clock */
+        ClockTime: {
+            now: components["schemas"]["Timestamp"];
         };
         /** @description Summary of cluster health */
         Cluster: {
@@ -3451,6 +3534,17 @@ export interface components {
             /** @description Whether a worker may still be executing the job. No further attempt follows */
             in_flight: boolean;
         };
+        /** @description Request to claim jobs without waiting for any */
+        JobClaim: {
+            /** @description 1 to 32 queue names in order of preference. The queues need not exist yet */
+            queues: string[];
+            /**
+             * Format: uint32
+             * @description Maximum number of jobs to claim, up to 256. Default: 1
+             */
+            slots?: number | null;
+            free?: components["schemas"]["Resources"] | null;
+        };
         /** @description A command for `sh -c`, or an array of a program and its arguments */
         JobCommand: string | string[];
         /** @description Result of creating a job, returned once a quorum of replicas has stored it */
@@ -3511,6 +3605,12 @@ export interface components {
             /** @description Whether the log is complete and has no more data */
             ended: boolean;
             correlation_id: string;
+        };
+        /** @description The final report for one job's attempt */
+        JobReport: {
+            job_id: string;
+            outcome: components["schemas"]["ReportOutcome"];
+            report: components["schemas"]["AttemptEnd"];
         };
         /** @description Outcome of a job */
         JobResult: components["schemas"]["AttemptReport"] & {
@@ -4711,6 +4811,21 @@ export interface components {
             /** Format: int64 */
             to: number;
         };
+        ReportItem: components["schemas"]["AttemptEnded"] | {
+            problem: components["schemas"]["Problem"];
+        };
+        /**
+         * @description Selects the job endpoint that the report is equivalent to
+         * @enum {string}
+         */
+        ReportOutcome: "complete" | "fail" | "release";
+        /** @description The result of each report, and the claimed jobs */
+        ReportResults: {
+            /** @description In request order */
+            results: components["schemas"]["ReportItem"][];
+            /** @description Empty if there was no `claim`, if no job was available, or if the claim failed */
+            leases: components["schemas"]["Lease"][];
+        };
         /**
          * @description A new due time for a job or run that has not started. Set exactly one field
          * @example {
@@ -5595,6 +5710,30 @@ export interface components {
             /** @description Queues that the worker polls, up to 32 */
             queues?: string[];
             heartbeat_interval?: components["schemas"]["Duration"] | null;
+        };
+        /**
+         * @description Final reports for several attempts, and optionally a claim for the next jobs
+         * @example {
+         *       "claim": {
+         *         "queues": [
+         *           "mail"
+         *         ],
+         *         "slots": 1
+         *       },
+         *       "reports": [
+         *         {
+         *           "job_id": "01a1fcdf-d301-7000-838b-2ee828ed8c5d",
+         *           "outcome": "complete",
+         *           "report": {
+         *             "token": "1.17"
+         *           }
+         *         }
+         *       ]
+         *     }
+         */
+        WorkerReport: {
+            reports: components["schemas"]["JobReport"][];
+            claim?: components["schemas"]["JobClaim"] | null;
         };
         /**
          * @description State of a worker
@@ -9696,6 +9835,54 @@ export interface operations {
             504: components["responses"]["GatewayTimeout"];
         };
     };
+    report_jobs: {
+        parameters: {
+            query?: {
+                /**
+                 * @description Namespace to operate in. Defaults to the namespace in which the client has a role. Can also
+                 *     be set with the `Boomerang-Namespace` header
+                 * @example default
+                 */
+                namespace?: string;
+            };
+            header?: never;
+            path: {
+                /**
+                 * @description Worker ID, chosen by the worker
+                 * @example worker-1
+                 */
+                id: string;
+            };
+            cookie?: never;
+        };
+        requestBody: {
+            content: {
+                "application/json": components["schemas"]["WorkerReport"];
+            };
+        };
+        responses: {
+            /** @description The result of each report, and the claimed jobs */
+            200: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/json": components["schemas"]["ReportResults"];
+                };
+            };
+            307: components["responses"]["TemporaryRedirect"];
+            400: components["responses"]["BadRequest"];
+            401: components["responses"]["Unauthorized"];
+            403: components["responses"]["Forbidden"];
+            404: components["responses"]["NotFound"];
+            409: components["responses"]["Conflict"];
+            413: components["responses"]["ContentTooLarge"];
+            415: components["responses"]["UnsupportedMediaType"];
+            429: components["responses"]["TooManyRequests"];
+            503: components["responses"]["ServiceUnavailable"];
+            504: components["responses"]["GatewayTimeout"];
+        };
+    };
     list_workers: {
         parameters: {
             query?: {
@@ -12688,6 +12875,72 @@ export interface operations {
                     [name: string]: unknown;
                 };
                 content?: never;
+            };
+            307: components["responses"]["TemporaryRedirect"];
+            400: components["responses"]["BadRequest"];
+            401: components["responses"]["Unauthorized"];
+            403: components["responses"]["Forbidden"];
+            404: components["responses"]["NotFound"];
+            409: components["responses"]["Conflict"];
+            413: components["responses"]["ContentTooLarge"];
+            415: components["responses"]["UnsupportedMediaType"];
+            429: components["responses"]["TooManyRequests"];
+            503: components["responses"]["ServiceUnavailable"];
+            504: components["responses"]["GatewayTimeout"];
+        };
+    };
+    get_clock: {
+        parameters: {
+            query?: never;
+            header?: never;
+            path?: never;
+            cookie?: never;
+        };
+        requestBody?: never;
+        responses: {
+            /** @description The current time */
+            200: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/json": components["schemas"]["ClockTime"];
+                };
+            };
+            307: components["responses"]["TemporaryRedirect"];
+            400: components["responses"]["BadRequest"];
+            401: components["responses"]["Unauthorized"];
+            403: components["responses"]["Forbidden"];
+            404: components["responses"]["NotFound"];
+            409: components["responses"]["Conflict"];
+            413: components["responses"]["ContentTooLarge"];
+            415: components["responses"]["UnsupportedMediaType"];
+            429: components["responses"]["TooManyRequests"];
+            503: components["responses"]["ServiceUnavailable"];
+            504: components["responses"]["GatewayTimeout"];
+        };
+    };
+    advance_clock: {
+        parameters: {
+            query?: never;
+            header?: never;
+            path?: never;
+            cookie?: never;
+        };
+        requestBody: {
+            content: {
+                "application/json": components["schemas"]["ClockAdvance"];
+            };
+        };
+        responses: {
+            /** @description The new time. Everything due until then was delivered */
+            200: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/json": components["schemas"]["ClockTime"];
+                };
             };
             307: components["responses"]["TemporaryRedirect"];
             400: components["responses"]["BadRequest"];
