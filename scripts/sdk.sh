@@ -35,11 +35,11 @@ export GOCACHE="$TARGET/sdk/go-cache" GOFLAGS='-race -buildvcs=false'
 go build net/http/httptest log/slog os/exec testing
 [ "${1:-}" != install ] || exit 0
 
-# Runs a command. Kills it and all its child processes after 120 s, or when this script is
-# terminated.
+# Runs a command. Kills it and all its child processes after 10 minutes, or when this script is
+# terminated. The limit only catches a hang: a suite can take minutes on a busy machine.
 timeout_pid=
 with_timeout() {
-    timeout 120 "$@" &
+    timeout 600 "$@" &
     timeout_pid=$!
     wait $timeout_pid
     timeout_pid=

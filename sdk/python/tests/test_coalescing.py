@@ -92,10 +92,23 @@ async def test_lone_call_is_sent_at_once(recorder: Recorder) -> None:
     assert recorder.sizes == [1]
     await call
     # Once the caller has proved sequential, its call does not even wait for the end of the turn.
-    await turns()
     await asyncio.gather(*(recorder.create() for _ in range(3)))
     await asyncio.gather(*(recorder.create() for _ in range(3)))
     assert recorder.sizes == [1, 1, 2, 3]
+
+
+@with_recorder
+async def test_sequential_calls_start_no_task(recorder: Recorder) -> None:
+    senders = []
+
+    def intercept(_: httpx.Request, send: Callable[[], Any]) -> Any:
+        senders.append(asyncio.current_task())
+        return send()
+
+    intercepted(recorder.client, intercept)
+    for _ in range(3):
+        await recorder.client.create_job(queue=recorder.queue)
+    assert senders[1:] == [asyncio.current_task()] * 2
 
 
 @with_recorder

@@ -10,6 +10,7 @@ import socketserver
 import ssl
 import subprocess
 import threading
+import time
 from contextlib import contextmanager, suppress
 from pathlib import Path
 from typing import Any, Callable, Iterator, Optional
@@ -17,7 +18,8 @@ from typing import Any, Callable, Iterator, Optional
 import pytest
 from node import PASSWORD, BlockingClient
 
-from boomerang_sdk import AsyncBoomerang, Boomerang, InvalidRequest, MaybeDone, Unreachable, _http_async
+from boomerang_sdk import AsyncBoomerang, Boomerang, InvalidRequest, MaybeDone, Unreachable, _http, _http_async
+from boomerang_sdk._protocol import Route
 
 BODY = b'{"now":0}'
 OK = b"HTTP/1.1 200 OK\r\nContent-Length: 9\r\n\r\n" + BODY
@@ -135,10 +137,44 @@ def test_connection_closed_while_idle_is_not_reused(connect: Connect) -> None:
         assert get_once(client) == {"now": 0}
 
 
-@pytest.mark.parametrize("response", [CLOSE, OK[:-1] + CLOSE, b"SSH-2.0\r\n\r\n", OK.replace(b": 9", b": -9")])
+@pytest.mark.parametrize(
+    "response",
+    [
+        CLOSE,
+        OK[:-1] + CLOSE,
+        b"SSH-2.0\r\n\r\n",
+        OK.replace(b": 9", b": -9"),
+        OK.replace(b"OK", b"OK\r\nContent-Length: 12"),
+        b"HTTP/1.1 200 OK\r\n\r\n" + BODY[:-1] + CLOSE,
+        b"HTTP/1.1 409 Conflict\r\nContent-Type: application/problem+json\r\n\r\n{" + CLOSE,
+    ],
+)
 def test_broken_response_is_maybe_done(connect: Connect, response: bytes) -> None:
     with serving(response) as server, pytest.raises(MaybeDone):
         get_once(connect(server.url))
+
+
+@pytest.mark.parametrize(
+    ("start", "repeated", "timeout", "error"),
+    [(b"HTTP/1.1 200 OK\r\n\r\n", b" ", 20, "larger than 1 MiB"), (b"", b"HTTP/1.1 100 Continue\r\n\r\n", 0.1, "timed out")],
+)
+def test_endless_response_fails(
+    connect: Connect, monkeypatch: pytest.MonkeyPatch, start: bytes, repeated: bytes, timeout: float, error: str
+) -> None:
+    for module in (_http, _http_async):
+        monkeypatch.setattr(module, "_BODY_BYTES_MAX", 1 << 20)
+    deadline = time.monotonic() + 30
+
+    def flood(connection: socket.socket, _: Any) -> None:
+        with suppress(OSError):
+            connection.sendall(start)
+            while time.monotonic() < deadline:
+                connection.sendall(repeated * 100_000)
+
+    with serving() as server, pytest.raises(MaybeDone, match=error):
+        vars(server).update(finish_request=flood)
+        get_once(connect(server.url), timeout)
+    assert time.monotonic() < deadline
 
 
 def test_timeout_closes_connection(connect: Connect) -> None:
@@ -159,6 +195,11 @@ def test_refused_connection_is_unreachable(connect: Connect) -> None:
 def test_oversized_request_returns_the_nodes_error(connect: Connect, node: str) -> None:
     with pytest.raises(InvalidRequest):
         connect(node, client="admin", password=PASSWORD).create_job("x" * 2_000_000)
+
+
+def test_ipv6_address_is_bracketed_only_in_headers() -> None:
+    route = Route("http://[::1]:9974", "")
+    assert route.address == ("::1", 9974) and b"\r\nHost: [::1]:9974\r\n" in route.format_request("GET", "/", {}, b"")
 
 
 def test_header_injection_is_rejected(connect: Connect) -> None:

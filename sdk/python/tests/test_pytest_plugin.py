@@ -3,21 +3,29 @@
 from __future__ import annotations
 
 import asyncio
+import os
 import socket
+import subprocess
+import sys
 import tempfile
+import time
 from datetime import datetime, timedelta, timezone
 from pathlib import Path
+from typing import Any
 
 import pytest
-from node import webhook_server
+from node import wait_until, webhook_server
 
-from boomerang_sdk import Delivery, Receiver
+from boomerang_sdk import Conflict, Delivery, Receiver
 from boomerang_sdk.testing import DevNode
 
+SDK = Path(__file__).parents[1]
 SECRET = "whsec_c2NlbmFyaW9z"
 
 
-def test_reminder_is_delivered_after_30_days(boomerang_node: DevNode) -> None:
+def test_reminder_is_delivered_after_30_days(request: pytest.FixtureRequest) -> None:
+    started_at = time.monotonic()
+    boomerang_node: DevNode = request.getfixturevalue("boomerang_node")
     deliveries: list[Delivery] = []
     receiver = Receiver(deliveries.append, secrets=SECRET)
     with webhook_server(lambda _: receiver) as url:
@@ -27,6 +35,21 @@ def test_reminder_is_delivered_after_30_days(boomerang_node: DevNode) -> None:
         assert deliveries == []
         assert boomerang_node.advance(timedelta(days=1)) >= start + timedelta(days=30)
         assert [delivery.payload for delivery in deliveries] == ["renew"]
+    if os.environ.get("BOOMERANG_TIMING") == "1":
+        assert time.monotonic() - started_at < 1
+
+
+def test_readme_example(boomerang_node: DevNode) -> None:
+    section = (SDK / "README.md").read_text(encoding="utf-8").split("## Testing\n")[1]
+    example: dict[str, Any] = {}
+    exec(section.split("```python\n")[1].split("\n```")[0], example)
+    example["test_reminder_is_queued_after_30_days"](boomerang_node)
+
+
+def test_advance_stops_at_its_timeout(boomerang_node: DevNode) -> None:
+    with socket.create_server(("127.0.0.1", 0)) as hung, pytest.raises(Conflict):
+        boomerang_node.client.create_task(delay="1d", callback=f"http://127.0.0.1:{hung.getsockname()[1]}")
+        boomerang_node.advance("2d", timeout="200ms")
 
 
 @pytest.mark.boomerang_node(start="2100-03-01T00:00:00Z")
@@ -56,6 +79,15 @@ def test_close_leaves_nothing_behind(tmp_path: Path, monkeypatch: pytest.MonkeyP
     assert not list(tmp_path.iterdir())
     with pytest.raises(ConnectionRefusedError):
         socket.create_connection(("127.0.0.1", int(node.url.rsplit(":", 1)[1])))
+
+
+def test_node_does_not_outlive_a_killed_process(tmp_path: Path) -> None:
+    script = "import os, boomerang_sdk.testing as t; node = t.DevNode(); print(node.url, flush=True); os.kill(os.getpid(), 9)"
+    environment = {**os.environ, "PYTHONPATH": str(SDK / "src"), "TMPDIR": str(tmp_path)}
+    url = subprocess.run([sys.executable, "-c", script], env=environment, stdout=subprocess.PIPE, text=True).stdout
+    wait_until(lambda: not list(tmp_path.iterdir()))
+    with pytest.raises(ConnectionRefusedError):
+        socket.create_connection(("127.0.0.1", int(url.rsplit(":", 1)[1])))
 
 
 def test_failed_start_explains_the_cause(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:

@@ -146,11 +146,6 @@ export class ActiveLease implements Lease {
     return this.#monitor ? Infinity : Math.min(this.#heartbeatAt, this.#timeoutAt, this.#lostAt);
   }
 
-  /** Timeout for this lease's requests: short, so that a hung node leaves time to try another. */
-  get requestTimeout(): number {
-    return Math.max(this.#durationMs / 4, 500);
-  }
-
   // These are arrow functions so that a handler can destructure its lease.
   readonly check = (): void => {
     this.#stopIfDue(performance.now());
@@ -328,7 +323,8 @@ export class ActiveLease implements Lease {
   }
 
   async #send<T>(verb: string, fields: object | undefined): Promise<T> {
-    const request = { body: { token: this.token, ...fields }, traceparent: null, singleAttemptTimeout: this.requestTimeout };
+    // The timeout is short, so that a hung node leaves time to try another.
+    const request = { body: { token: this.token, ...fields }, traceparent: null, singleAttemptTimeout: Math.max(this.#durationMs / 4, 500) };
     try {
       return await this.#context.client[SEND]("POST", `${pathTo("jobs", this.job.id)}/${verb}`, request);
     } catch (error) {

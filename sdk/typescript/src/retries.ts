@@ -17,6 +17,8 @@ export class NodeList {
   constructor(urls: readonly string[]) {
     if (!urls.length) throw new TypeError("url must contain at least one node address");
     for (const url of urls) {
+      // The credentials would not be sent, and error messages would show them.
+      if (/^\w+:\/\/[^/]*@/.test(url)) throw new TypeError("url must not contain credentials; set client and password, or key");
       if (!/^https?:\/\//.test(url)) {
         throw new TypeError(`invalid url "${url}": it must start with http:// or https://`);
       }

@@ -19,6 +19,11 @@ interface ReportResults {
 
 /** The server's limit for the jobs that one request claims, and for those that it reports. */
 const JOBS_PER_REQUEST = 256;
+/**
+ * Longer than the 2 s for which the server lets a slow report delay the jobs that it has claimed.
+ * Giving up earlier would lose those jobs. Heartbeats keep the reported leases alive meanwhile.
+ */
+const REPORT_TIMEOUT_MS = 5_000;
 /** Leases are supervised up to this much early, so that the worker rarely has to scan them. */
 const SUPERVISE_EARLY_MS = 100;
 /**
@@ -224,7 +229,7 @@ export class Worker {
     const request = {
       body: `{"reports":${jsonArray(reports)}${slots ? `,"claim":${JSON.stringify(this.#claim(slots, leases))}` : ""}}`,
       traceparent: null,
-      singleAttemptTimeout: leases.reduce((timeout, lease) => Math.min(timeout, lease.requestTimeout), Infinity),
+      singleAttemptTimeout: REPORT_TIMEOUT_MS,
     };
     const sentAt = performance.now();
     this.#reservedSlots += reserved;

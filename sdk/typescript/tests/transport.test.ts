@@ -50,6 +50,7 @@ test("malformed and truncated responses are rejected", () => {
   for (const [response, error] of [
     ["SSH-2.0\r\n\r\n", /not HTTP/],
     ["HTTP/1.1 200 OK\r\nContent-Length: -1\r\n\r\n", /Content-Length/],
+    ["HTTP/1.1 200 OK\r\nContent-Length: 1\r\nContent-Length: 2\r\n\r\nab", /Content-Length/],
     ["HTTP/1.1 200 OK\r\nContent-Length: 2\r\n\r\na", /incomplete/],
     ["HTTP/1.1 200 OK\r\nTransfer-Encoding: gzip, chunked\r\n\r\n", /Transfer-Encoding/],
     ["HTTP/1.1 200 OK\r\nTransfer-Encoding: chunked\r\n\r\nx\r\n", /chunk size/],
@@ -59,6 +60,17 @@ test("malformed and truncated responses are rejected", () => {
   ] as const) {
     assert.throws(() => parse(response, 1_000), error);
   }
+});
+
+test("an endless body is rejected", () => {
+  const [parser, mebibyte] = [new ResponseParser(), Buffer.alloc(1 << 20)];
+  parser.read(Buffer.from("HTTP/1.1 200 OK\r\n\r\n"));
+  for (let count = 0; count < 256; count++) parser.read(mebibyte);
+  assert.throws(() => parser.read(mebibyte), /larger than 256 MiB/);
+});
+
+test("credentials in an address are rejected without being shown", () => {
+  assert.throws(() => new Boomerang({ url: "https://admin:secret@node" }), /^TypeError: url must not contain credentials; set/);
 });
 
 test("a connection is reused, but never behind a waiting request", async (t) => {

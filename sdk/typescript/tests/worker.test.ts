@@ -89,6 +89,17 @@ test("only reports with transient errors are retried", async (t) => {
   assert.deepEqual(errors, ["b stale_lease"]);
 });
 
+test("a slow report does not lose the jobs that it claims", async (t) => {
+  const { server, running, finish, grant } = startWorker(t, {});
+  // Heartbeats for a lease of this length time out after 500 ms.
+  await grant(leaseOn("a", { lease: "2s" }));
+  finish("a");
+  const report = await server.next();
+  await new Promise((resolve) => setTimeout(resolve, 600));
+  acknowledge(report, [leaseOn("b")]);
+  await eventually(() => running.has("b"));
+});
+
 test("an invalid report does not lose the others", async (t) => {
   const { server, errors, finish, grant } = startWorker(t, { concurrency: 2 });
   await grant(leaseOn("a"), leaseOn("b"));

@@ -3,7 +3,6 @@ from __future__ import annotations
 
 import time
 import codecs
-import json
 import math
 import ssl
 import uuid
@@ -817,7 +816,7 @@ class Boomerang:
             all_headers = {**self._headers, **headers, **prefer}
             response = self._http.request(method, attempts.url, target, all_headers, body, min(attempts.timeout, timeout), traffic)
             if response.status // 100 == 2:
-                return json.loads(response.body.decode()) if response.body else None
+                return _requests.decode(response) if response.body else None
             if response.status != 307 or not prefer:
                 raise _requests.error_from_response(response)
             attempts.follow(response.headers.get("location", ""))

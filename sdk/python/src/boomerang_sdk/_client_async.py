@@ -2,7 +2,6 @@ from __future__ import annotations
 
 import asyncio
 import codecs
-import json
 import math
 import ssl
 import uuid
@@ -816,7 +815,7 @@ class AsyncBoomerang:
             all_headers = {**self._headers, **headers, **prefer}
             response = await self._http.request(method, attempts.url, target, all_headers, body, min(attempts.timeout, timeout), traffic)
             if response.status // 100 == 2:
-                return json.loads(response.body.decode()) if response.body else None
+                return _requests.decode(response) if response.body else None
             if response.status != 307 or not prefer:
                 raise _requests.error_from_response(response)
             attempts.follow(response.headers.get("location", ""))

@@ -50,7 +50,9 @@ class _Batch:
         self.group = group
         self.calls: list[_Call] = []
         self.bytes = 0
-        self.sent = self.answered = False
+        self.sent = False
+        self.outcomes: list[Any] = []
+        """One for each call, once the request has ended."""
 
 
 class Coalescer:
@@ -111,9 +113,7 @@ class Coalescer:
             self._in_flight[group] = self._in_flight.get(group, 0) + 1
             batch.sent = True
         if batch.calls:
-            for call, outcome in zip(batch.calls, self._request(client, group, batch.calls)):
-                call.outcome.set(outcome)
-        batch.answered = True
+            batch.outcomes = self._request(client, group, batch.calls)
 
     def _request(self, client: Boomerang, group: Group, calls: list[_Call]) -> list[Any]:
         # The oldest call has the earliest deadline.
@@ -154,8 +154,11 @@ class Coalescer:
     def _finish(self, batch: _Batch) -> None:
         with self._state.lock:
             self._close(batch)
+            # Release the slot before any caller resumes, so that its next call can be sent alone.
             if batch.sent:
                 self._release_slot(batch.group)
-            if not batch.answered:
-                for call in batch.calls:
+            for index, call in enumerate(batch.calls):
+                if batch.outcomes:
+                    call.outcome.set(batch.outcomes[index])
+                else:
                     call.outcome.set(MaybeDone("the call that was sending this batch was interrupted") if batch.sent else None)

@@ -28,6 +28,7 @@ _CONNECTIONS_MAX = 100
 # with the close.
 _IDLE_SECONDS_MAX = 5.0
 _HEAD_BYTES_MAX = 64 << 10
+_BODY_BYTES_MAX = 256 << 20
 
 
 def _unreachable(url: str, cause: object) -> Unreachable:
@@ -107,10 +108,12 @@ class Connection:
         return data[:count]
 
     def read_all(self, deadline: float) -> bytes:
-        parts = []
+        body = bytearray()
         while part := self.read(deadline):
-            parts.append(part)
-        return b"".join(parts)
+            body += part
+            if len(body) > _BODY_BYTES_MAX:
+                raise _maybe_done(self._url, f"the response is larger than {_BODY_BYTES_MAX >> 20} MiB")
+        return bytes(body)
 
     def _read_until(self, separator: bytes, deadline: float) -> bytes:
         while separator not in self._buffer:

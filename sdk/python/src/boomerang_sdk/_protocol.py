@@ -41,7 +41,9 @@ def parse_head(head: bytes) -> Response:
     headers = {"connection": "close"} if status_line.startswith("HTTP/1.0") else {}
     for line in lines:
         name, _, value = line.partition(":")
-        headers[name.lower()] = value.strip()
+        name, value = name.lower(), value.strip()
+        # Joining repeated headers also makes a repeated `Content-Length` invalid.
+        headers[name] = f"{headers[name]}, {value}" if name in headers else value
     return Response(int(match[1]), headers)
 
 

@@ -138,6 +138,14 @@ def encode(body: object) -> bytes:
     return _ENCODER.encode(body).encode()
 
 
+def decode(response: Response) -> Any:
+    try:
+        return json.loads(response.body.decode())
+    except ValueError as error:
+        # For example, a proxy has truncated the response, or has replaced it with an HTML page.
+        raise errors.MaybeDone(f"the response with HTTP status {response.status} is not valid JSON: {error}") from None
+
+
 def filter_to_wire(filter: Mapping[str, Any]) -> dict[str, Any]:
     """Encodes a filter. Rejects `None`, so that an unset variable cannot silently widen it."""
     for name, value in filter.items():
@@ -158,7 +166,7 @@ def target(path: str, query: Mapping[str, Any]) -> str:
 
 def error_from_response(response: Response) -> errors.BoomerangError:
     if response.headers.get("content-type", "").startswith("application/problem+json"):
-        return errors.error_from_problem(json.loads(response.body))
+        return errors.error_from_problem(decode(response))
     retry_after = response.headers.get("retry-after", "")
     return errors.error_from_status(
         response.status, response.body.decode(errors="replace"), timedelta(seconds=int(retry_after)) if retry_after.isdecimal() else None

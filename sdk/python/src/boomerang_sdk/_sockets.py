@@ -122,7 +122,8 @@ class AsyncSocket(asyncio.BufferedProtocol):
             self._transport.write(data)
 
     async def receive(self, deadline: float) -> bytes:
-        if not self._chunks and not self._closed:
+        # Without the deadline check, a peer that never stops sending would prevent the timeout.
+        if not self._chunks and not self._closed and monotonic() < deadline:
             if self._paused:
                 self._paused = False
                 self._transport.resume_reading()

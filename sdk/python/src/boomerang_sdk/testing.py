@@ -9,20 +9,31 @@ import subprocess
 import tempfile
 import threading
 import weakref
+from contextlib import suppress
 from datetime import datetime
-from pathlib import Path
-from typing import Optional, Sequence
+from typing import IO, Optional, Sequence
 
 from ._client import Boomerang
 from ._client_async import AsyncBoomerang
 from ._times import Duration, Instant, timestamp_to_wire, to_seconds
+
+# Runs the command in `$@` until it exits, or until standard input has a line or closes, and then
+# removes the directory `$0`. Standard input closes however this process ends, even by SIGKILL.
+_SUPERVISOR = """
+exec 3<&0
+"$@" 3<&- & node=$!
+{ read -r _ <&3; kill -KILL $node; } >/dev/null 2>&1 &
+wait $node 2>/dev/null
+kill $! 2>/dev/null
+rm -rf "$0"
+"""
 
 
 class DevNode:
     """A `boomerang dev --virtual-clock` process with free ports and a temporary data directory.
 
     The node is ready when the constructor returns. Use it in a `with` block, or call `close`.
-    Between advances, its clock runs at normal speed.
+    It never outlives this process. Between advances, its clock runs at normal speed.
     """
 
     def __init__(self, *, start: Optional[Instant] = None, args: Sequence[str] = (), timeout: Duration = "30s") -> None:
@@ -39,18 +50,26 @@ class DevNode:
         if binary is None:
             raise RuntimeError(f"cannot find the Boomerang server {name!r}: add it to PATH, or set BOOMERANG_BIN to its path")
         clock = "--virtual-clock" if start is None else f"--virtual-clock={timestamp_to_wire(start)}"
-        self._directory = Path(tempfile.mkdtemp(prefix="boomerang-"))
+        self._log = tempfile.TemporaryFile()
+        directory = tempfile.mkdtemp(prefix="boomerang-")
         addresses = ["--tcp-addr", "127.0.0.1:0", "--http-addr", "127.0.0.1:0"]
-        command = [binary, "dev", clock, "--data-dir", str(self._directory / "data"), *addresses, *args]
+        command = [binary, "dev", clock, "--data-dir", f"{directory}/data", *addresses, *args]
         # The node would read these variables as its settings.
         environment = {name: value for name, value in os.environ.items() if not name.startswith("BOOMERANG_") or name == "BOOMERANG_LOG"}
-        processes: list[subprocess.Popen[bytes]] = []
+        # In its own session, the supervisor survives Ctrl-C and can clean up.
+        process = subprocess.Popen(
+            ["/bin/sh", "-c", _SUPERVISOR, directory, *command],
+            env=environment,
+            bufsize=0,
+            stdin=subprocess.PIPE,
+            stdout=subprocess.PIPE,
+            stderr=self._log,
+            start_new_session=True,
+        )
         # Also runs at exit, if the caller never closes the node.
-        self._clean_up = weakref.finalize(self, _clean_up, os.getpid(), processes, self._directory)
+        self._clean_up = weakref.finalize(self, _clean_up, os.getpid(), process, self._log)
         try:
-            with open(self._directory / "log", "wb") as log:
-                processes.append(subprocess.Popen(command, env=environment, stdin=subprocess.DEVNULL, stdout=subprocess.PIPE, stderr=log))
-            self.url = self._wait_until_ready(processes[0], seconds)
+            self.url = self._wait_until_ready(process, seconds)
             """The node's HTTP address."""
         except BaseException:
             self._clean_up()
@@ -72,7 +91,8 @@ class DevNode:
     @property
     def log(self) -> str:
         """What the node has logged so far. Not available after `close`."""
-        return (self._directory / "log").read_text(encoding="utf-8", errors="replace")
+        descriptor = self._log.fileno()
+        return os.pread(descriptor, os.fstat(descriptor).st_size, 0).decode(errors="replace")
 
     def async_client(self) -> AsyncBoomerang:
         """Returns a new async client, for use in an `async with` block."""
@@ -81,22 +101,25 @@ class DevNode:
     def now(self) -> datetime:
         return self.client.get_clock()
 
-    def advance(self, duration: Duration) -> datetime:
-        """Advances the clock, waits for the deliveries on the way, and returns the new time."""
-        return self.client.advance_clock(by=duration)
+    def advance(self, duration: Duration, *, timeout: Duration = "1m") -> datetime:
+        """Advances the clock, waits for the deliveries on the way, and returns the new time.
 
-    def advance_to(self, time: Instant) -> datetime:
+        timeout: real time after which the advance stops with `Conflict`, at most 1 h.
+        """
+        return self.client.advance_clock(by=duration, timeout=timeout)
+
+    def advance_to(self, time: Instant, *, timeout: Duration = "1m") -> datetime:
         """Like `advance`, but to a given time."""
-        return self.client.advance_clock(to=time)
+        return self.client.advance_clock(to=time, timeout=timeout)
 
-    async def advance_async(self, duration: Duration) -> datetime:
+    async def advance_async(self, duration: Duration, *, timeout: Duration = "1m") -> datetime:
         """Like `advance`, but lets receivers and workers on this event loop run meanwhile."""
         async with self.async_client() as client:
-            return await client.advance_clock(by=duration)
+            return await client.advance_clock(by=duration, timeout=timeout)
 
-    async def advance_to_async(self, time: Instant) -> datetime:
+    async def advance_to_async(self, time: Instant, *, timeout: Duration = "1m") -> datetime:
         async with self.async_client() as client:
-            return await client.advance_clock(to=time)
+            return await client.advance_clock(to=time, timeout=timeout)
 
     def _wait_until_ready(self, process: subprocess.Popen[bytes], seconds: float) -> str:
         assert process.stdout
@@ -104,7 +127,7 @@ class DevNode:
 
         def give_up() -> None:
             timed_out.set()
-            process.kill()
+            _stop(process)
 
         timer = threading.Timer(seconds, give_up)
         timer.start()
@@ -120,12 +143,15 @@ class DevNode:
             raise RuntimeError(f"the Boomerang node did not start: {cause}. Its log:\n{self.log}") from None
 
 
-def _clean_up(owner: int, processes: list[subprocess.Popen[bytes]], directory: Path) -> None:
+def _stop(process: subprocess.Popen[bytes]) -> None:
+    assert process.stdin
+    # Closing the pipe would not be enough, because a forked child may hold a copy of it.
+    with suppress(BrokenPipeError):
+        process.stdin.write(b"\n")
+
+
+def _clean_up(owner: int, process: subprocess.Popen[bytes], log: IO[bytes]) -> None:
     # A forked child must not stop its parent's node.
-    if os.getpid() != owner:
-        return
-    for process in processes:
-        # The data is about to be deleted, so a graceful shutdown would only cost time.
-        with process:
-            process.kill()
-    shutil.rmtree(directory, ignore_errors=True)
+    if os.getpid() == owner:
+        with log, process:
+            _stop(process)

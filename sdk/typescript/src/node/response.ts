@@ -4,8 +4,10 @@ import type { HttpResponse } from "../transport.js";
 
 /** Limit for the response head, and for each line of the chunked encoding. */
 const HEAD_BYTES_MAX = 64 << 10;
+const BODY_BYTES_MAX = 256 << 20;
 const STATUS_LINE = /^HTTP\/1\.[01] [1-9]\d\d[ \r]/;
 const CONTENT_LENGTH = /\r\ncontent-length:[ \t]*(\d{1,15})[ \t]*\r\n/i;
+const REPEATED_CONTENT_LENGTH = /\r\ncontent-length:.*\r\ncontent-length:/is;
 const TRANSFER_ENCODING = /\r\ntransfer-encoding:/i;
 const CLOSES = /^HTTP\/1\.0|\r\nconnection:[^\r]*close/i;
 const CHUNK_SIZE = /^([\da-f]{1,12})[ \t]*(?:;|$)/i;
@@ -22,7 +24,9 @@ export class ResponseParser implements HttpResponse {
   #next: "head" | "chunk-size" | "chunk-end" | "trailer" | "end" = "head";
   /** Bytes left in the body or the current chunk. Infinite if the body ends with the connection. */
   #bodyBytesLeft = 0;
-  readonly #body: Buffer[] = [];
+  /** The body so far is in the first `#bodyBytes` bytes. Unused if it arrives in one piece. */
+  #body: Buffer | undefined;
+  #bodyBytes = 0;
   /** An incomplete head or line. */
   #partial: Buffer | undefined;
 
@@ -42,9 +46,9 @@ export class ResponseParser implements HttpResponse {
       if (this.#bodyBytesLeft) {
         const end = Math.min(data.length, offset + this.#bodyBytesLeft);
         this.#bodyBytesLeft -= end - offset;
-        const isWholeBody = this.#next === "end" && !this.#bodyBytesLeft && !this.#body.length;
+        const isWholeBody = this.#next === "end" && !this.#bodyBytesLeft && !this.#body;
         if (isWholeBody) this.text = data.toString("utf8", offset, end);
-        else if (end > offset) this.#body.push(Buffer.from(data.subarray(offset, end)));
+        else if (end > offset) this.#append(data.subarray(offset, end));
         offset = end;
         if (this.#bodyBytesLeft) return false;
       }
@@ -71,8 +75,19 @@ export class ResponseParser implements HttpResponse {
     return this.#bodyBytesLeft === Infinity && this.#finish();
   }
 
+  #append(part: Buffer): void {
+    const size = this.#bodyBytes + part.length;
+    if (size > BODY_BYTES_MAX) throw new Error(`the response is larger than ${BODY_BYTES_MAX >> 20} MiB`);
+    if (!this.#body || size > this.#body.length) {
+      const larger = Buffer.allocUnsafe(Math.min(2 * size, BODY_BYTES_MAX));
+      this.#body?.copy(larger, 0, 0, this.#bodyBytes);
+      this.#body = larger;
+    }
+    this.#bodyBytes += part.copy(this.#body, this.#bodyBytes);
+  }
+
   #finish(): true {
-    if (this.#body.length) this.text = Buffer.concat(this.#body).toString();
+    if (this.#body) this.text = this.#body.toString("utf8", 0, this.#bodyBytes);
     return true;
   }
 
@@ -91,7 +106,7 @@ export class ResponseParser implements HttpResponse {
       return;
     }
     const length = CONTENT_LENGTH.exec(head);
-    if (!length && this.headers.get("Content-Length") !== null) throw new Error("invalid Content-Length");
+    if (length ? REPEATED_CONTENT_LENGTH.test(head) : this.headers.get("Content-Length") !== null) throw new Error("invalid Content-Length");
     this.#bodyBytesLeft = length ? Number(length[1]) : Infinity;
     if (!length) this.keepAlive = false;
   }

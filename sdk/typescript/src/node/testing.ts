@@ -70,7 +70,7 @@ export async function startTestNode(options: TestNodeOptions = {}): Promise<Test
   const directory = mkdtempSync(join(tmpdir(), "boomerang-test-"));
   const command = [binary, "dev", clock, "--data-dir", join(directory, "data"), "--tcp-addr", "127.0.0.1:0", "--http-addr", "127.0.0.1:0"];
   // Settings for the developer's real nodes must not apply to this one.
-  const env = Object.fromEntries(Object.entries(process.env).filter(([name]) => !name.startsWith("BOOMERANG_")));
+  const env = Object.fromEntries(Object.entries(process.env).filter(([name]) => !name.startsWith("BOOMERANG_") || name === "BOOMERANG_LOG"));
   // In its own process group, the supervisor survives Ctrl-C and can clean up.
   const child = spawn("/bin/sh", ["-c", SUPERVISOR, directory, ...command, ...args], { env, detached: true });
   const handles = [child, child.stdin as Socket, child.stdout as Socket, child.stderr as Socket];
