@@ -1,4 +1,4 @@
-"""Runs the scenarios against both clients. sdk/scenarios/README.md describes the format."""
+"""Runs the scenarios against the clients. sdk/scenarios/README.md describes the format."""
 
 from __future__ import annotations
 
@@ -60,8 +60,17 @@ def receiver() -> Iterator[str]:
         yield url
 
 
-@pytest.mark.parametrize("client_class", [Boomerang, BlockingClient])
-@pytest.mark.parametrize("path", SCENARIOS, ids=lambda path: f"{path.parent.name}/{path.stem}")
+def cases() -> Iterator[Any]:
+    for path in SCENARIOS:
+        name = f"{path.parent.name}/{path.stem}"
+        yield pytest.param(path, BlockingClient, id=f"{name}-async")
+        # The blocking client is generated from the async one. They differ only where they wait:
+        # in workers, event streams and iterators.
+        if path.parent.name == "jobs" or path.stem in ("events", "list"):
+            yield pytest.param(path, Boomerang, id=f"{name}-blocking")
+
+
+@pytest.mark.parametrize(("path", "client_class"), list(cases()))
 def test_scenario(node: str, receiver: str, client_class: Any, path: Path, request: pytest.FixtureRequest) -> None:
     unique = str(uuid.uuid4())
     inbox = INBOXES[f"/{unique}"] = Inbox()

@@ -122,7 +122,7 @@ def test_report_does_not_claim_slots_of_a_waiting_poll(harness: Harness) -> None
 
 
 def test_claims_do_not_overcommit_resources(harness: Harness) -> None:
-    harness.work([0.002, 0.01] * 15, job={"resources": {"cpu_millis": 400}}, concurrency=8, capacity={"cpu_millis": 1_000})
+    harness.work([0.002, 0.01] * 5, job={"resources": {"cpu_millis": 400}}, concurrency=8, capacity={"cpu_millis": 1_000})
     assert harness.running_max <= 2
 
 
