@@ -13,7 +13,7 @@ from typing import Any, Awaitable, Callable
 
 import httpx
 import pytest
-from mock_http import intercepted
+from mock_http import intercepted, mocked
 from node import PASSWORD, wait_until
 
 from boomerang_sdk import (
@@ -154,6 +154,20 @@ async def test_errors_match_those_of_lone_calls(recorder: Recorder) -> None:
         before, error, after = results
         assert (type(error), vars(error)) == (type(lone.value), vars(lone.value))
         assert not before.duplicate and not after.duplicate
+
+
+def test_call_is_not_rejected_with_the_error_of_another_item() -> None:
+    def respond(request: httpx.Request) -> httpx.Response:
+        problem = {"code": "invalid_request", "detail": "jobs[1].priority: too high", "advice": "", "status": 400}
+        if request.url.path.endswith("/batch"):
+            return httpx.Response(200, json={"results": [{"problem": problem}] * 2})
+        return httpx.Response(201, json={"id": "a", "state": "queued", "duplicate": False, "replaced": False})
+
+    async def run() -> None:
+        client = mocked(AsyncBoomerang(), respond)
+        assert [job.id for job in await asyncio.gather(client.create_job(), client.create_job())] == ["a", "a"]
+
+    asyncio.run(run())
 
 
 @with_recorder

@@ -14,7 +14,7 @@ from typing import TYPE_CHECKING, Any, NamedTuple, Optional
 from . import _requests
 from ._concurrency import AsyncMonitor, AsyncPromise, AsyncRuntime
 from ._retries import Attempts
-from .errors import BoomerangError, MaybeDone, NotLeader, Overloaded, Unreachable, error_from_problem
+from .errors import BoomerangError, InvalidRequest, MaybeDone, NotLeader, Overloaded, Unreachable, error_from_problem
 
 if TYPE_CHECKING:
     from ._client_async import AsyncBoomerang
@@ -129,7 +129,8 @@ class AsyncCoalescer:
             results = [error_from_problem(item["problem"]) if "problem" in item else item for item in response["results"]]
             if len(results) != len(calls):
                 raise MaybeDone(f"the response has {len(results)} results for {len(calls)} {group.kind}")
-            return results
+            # A partition's leader rejects all of its jobs because of one invalid job.
+            return [None if isinstance(result, InvalidRequest) else result for result in results]
         except BoomerangError as error:
             if len(calls) == 1:
                 return [error]
