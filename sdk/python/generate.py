@@ -22,7 +22,7 @@ OPENAPI_PATH = SDK_DIR.parent.parent / "docs" / "openapi.json"
 ROOT_SCHEMAS = (
     "NewTask TaskBatchResult Task TaskAttempt TaskUpdated TaskCancelled TaskRetried PauseResult TriggerResult Occurrence BulkChange "
     "DeadLetter ReplayedDeadLetter Problem ScheduleStored Schedule NextTimes Destination Events Rescheduled "
-    "JobCreated JobCancelled JobRetried JobLog Queue Leases LeaseExtended WorkerInstructions "
+    "JobCreated JobCancelled JobRetried JobLog Queue Leases ReportResults LeaseExtended WorkerInstructions "
     "Workflow WorkflowEventRun RunCreated Run Step RunHistoryEntry RunCancelled RunRetried"
 ).split()
 
@@ -94,9 +94,9 @@ def declaration(name: str, schema: dict[str, Any], schemas: dict[str, Any]) -> s
 def generate_types() -> str:
     schemas = json.loads(OPENAPI_PATH.read_text())["components"]["schemas"]
     # The OpenAPI document defines this variant inline. Name it, so that it gets its own TypedDict.
-    created, rejected = schemas["TaskBatchItem"]["oneOf"]
-    schemas["TaskRejected"] = rejected
-    schemas["TaskBatchItem"]["oneOf"] = [created, {"$ref": "#/components/schemas/TaskRejected"}]
+    for item in ("TaskBatchItem", "ReportItem"):
+        schemas["RejectedItem"] = schemas[item]["oneOf"].pop()
+        schemas[item]["oneOf"].append({"$ref": "#/components/schemas/RejectedItem"})
     names = list(ROOT_SCHEMAS)
     for name in names:
         names += [other for other in dict.fromkeys(referenced_schemas(schemas[name])) if other not in names]

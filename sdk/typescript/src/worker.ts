@@ -11,12 +11,6 @@ import { Alarm, Monitor } from "./waiting.js";
 
 type Wire = components["schemas"];
 
-/** The response of `POST /v1/workers/{id}/report`. */
-interface ReportResults {
-  results: (Wire["AttemptEnded"] | { problem: Wire["Problem"] })[];
-  leases: Wire["Lease"][];
-}
-
 /** The server's limit for the jobs that one request claims, and for those that it reports. */
 const JOBS_PER_REQUEST = 256;
 /**
@@ -235,7 +229,7 @@ export class Worker {
     this.#reservedSlots += reserved;
     if (slots) this.#claimsInFlight += 1;
     try {
-      const response = await this.#context.client[SEND]<ReportResults>("POST", `${pathTo("workers", this.id)}/report`, request);
+      const response = await this.#context.client[SEND]<Wire["ReportResults"]>("POST", `${pathTo("workers", this.id)}/report`, request);
       if (response?.results?.length !== reports.length) throw new MaybeDone("the response does not have a result for each report");
       response.results.forEach((result, index) => {
         if ("problem" in result) void this.#retryReport(reports[index]!, errorFromProblem(result.problem));
@@ -267,7 +261,7 @@ export class Worker {
   }
 
   /** Builds a claim. The resources of the `finished` leases count as free. */
-  #claim(slots: number, finished: ActiveLease[]): Wire["WorkerPoll"] {
+  #claim(slots: number, finished: ActiveLease[]): Wire["JobClaim"] {
     const free = (name: Resource) => {
       const capacity = this.#capacity[name];
       return capacity ? Math.max(0, capacity - used(this.#leases, name) + used(finished, name)) : 0;

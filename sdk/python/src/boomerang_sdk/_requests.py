@@ -190,7 +190,7 @@ def map_batch_index(error: errors.InvalidRequest, positions: Sequence[int]) -> e
 
 def batch_result(wire: _wire.TaskBatchItem) -> Union[Created, errors.BoomerangError]:
     if "problem" in wire:
-        return errors.error_from_problem(cast("_wire.TaskRejected", wire)["problem"])
+        return errors.error_from_problem(cast("_wire.RejectedItem", wire)["problem"])
     return Created.of(wire)
 
 

@@ -3,6 +3,11 @@ from typing import Any, Literal, TypedDict
 
 from typing_extensions import NotRequired
 
+class AttemptEnded(TypedDict):
+    state: JobState
+    due: NotRequired[Timestamp | None]
+    duplicate: bool
+
 AttemptFailure = TypedDict(
     "AttemptFailure",
     {
@@ -379,9 +384,18 @@ class QueueSettings(TypedDict):
     keep_bytes: NotRequired[int | None]
     log_bytes: NotRequired[int | None]
 
+class RejectedItem(TypedDict):
+    problem: Problem
+
 class ReplayedDeadLetter(TypedDict):
     id: str
     task: NotRequired[str | None]
+
+ReportItem = AttemptEnded | RejectedItem
+
+class ReportResults(TypedDict):
+    results: list[ReportItem]
+    leases: list[Lease]
 
 class Rescheduled(TypedDict):
     due: Timestamp
@@ -586,7 +600,7 @@ TaskAttempt = TypedDict(
     },
 )
 
-TaskBatchItem = TaskCreated | TaskRejected
+TaskBatchItem = TaskCreated | RejectedItem
 
 class TaskBatchResult(TypedDict):
     results: list[TaskBatchItem]
@@ -604,9 +618,6 @@ class TaskCreated(TypedDict):
     due: NotRequired[Timestamp | None]
     duplicate: bool
     replaced: bool
-
-class TaskRejected(TypedDict):
-    problem: Problem
 
 class TaskRetried(TypedDict):
     state: TaskState

@@ -299,7 +299,7 @@ class Worker:
         body = b'{"reports":[%b]%b}' % (b",".join(item.encoded for item in batch), claim_field)
         sent_at = monotonic()
         try:
-            response = self._send("POST", "/report", body, "polls", timeout=_REPORT_TIMEOUT)
+            response: _wire.ReportResults = self._send("POST", "/report", body, "polls", timeout=_REPORT_TIMEOUT)
             stored = {item.lease for item, result in zip(batch, response["results"]) if "problem" not in result}
             claimed = response["leases"]
         except Exception as error:
