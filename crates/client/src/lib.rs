@@ -92,7 +92,7 @@
 //!         InFlight <── response, matched by request ID ───────────── reader task <── batched read
 //! ```
 //!
-//! - [`api`]: the operations of the HTTP API, with the types of `boomerang-model`
+//! - [`api`]: methods named after the HTTP API's operations, with the types of `boomerang-model`
 //! - `handle`: [`Client`], backpressure and response futures
 //! - `router`, `senders`: routing, retries and sequence numbers
 //! - `link`, `connection`, `session`, `liveness`, `long_poll`: connections and sessions

@@ -31,7 +31,7 @@ impl Faults {
             }
             Payload::PollRequest(_) => "poll".to_owned(),
             Payload::AppendLogRequest(_) => "logs".to_owned(),
-            Payload::FinishJobRequest(request) => request.outcome().as_str_name().to_lowercase(),
+            Payload::FinishJobRequest(_) => "report".to_owned(),
             _ => return self.cut,
         };
         let lost = self.lose.iter().position(|name| *name == segment);
@@ -62,6 +62,11 @@ impl Proxy {
 
     pub fn set_faults(&self, faults: Faults) {
         *self.faults.lock() = faults;
+    }
+
+    /// The entries of `lose` that have not matched a request.
+    pub fn unused_faults(&self) -> Vec<String> {
+        self.faults.lock().lose.clone()
     }
 }
 

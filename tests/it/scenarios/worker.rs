@@ -126,6 +126,8 @@ impl ScenarioWorker {
             running.worker.stop_and_release();
             self.ended().await.unwrap();
         }
+        let unused = self.proxy.as_ref().map(Proxy::unused_faults).unwrap_or_default();
+        assert!(unused.is_empty(), "the worker sent no request to {unused:?}");
     }
 }
 
