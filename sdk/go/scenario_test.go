@@ -120,6 +120,11 @@ func runScenario(t *testing.T, name string, data []byte) {
 			t.Fatalf("step %d, %s: %v", i, step, err)
 		}
 	}
+	s.mu.Lock()
+	if len(s.network.Lose) > 0 {
+		t.Errorf("the worker sent no request to %v", s.network.Lose)
+	}
+	s.mu.Unlock()
 	if len(s.deliveries) > 0 {
 		t.Errorf("unexpected delivery: %+v", <-s.deliveries)
 	}

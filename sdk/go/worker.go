@@ -68,6 +68,7 @@ type Worker struct {
 	ctx context.Context
 	// Each wakes one goroutine after a state change.
 	wakePoller, wakeRun signal
+	ready               chan struct{}
 
 	mu sync.Mutex
 	// All jobs that are claimed and not yet reported.
@@ -126,6 +127,7 @@ func NewWorker(client *Client, config WorkerConfig) (*Worker, error) {
 		logger:     client.config.Logger.With("worker", config.ID),
 		wakePoller: make(signal, 1),
 		wakeRun:    make(signal, 1),
+		ready:      make(chan struct{}),
 		leases:     map[*Lease]struct{}{},
 		free:       capacity{config.Concurrency, config.Capacity.CPUMillis, config.Capacity.MemoryBytes},
 	}
@@ -135,6 +137,10 @@ func NewWorker(client *Client, config WorkerConfig) (*Worker, error) {
 
 // ID returns the worker's ID, for [Client.DrainWorker].
 func (w *Worker) ID() string { return w.config.ID }
+
+// Ready returns a channel that is closed once the worker has first registered with the cluster. It
+// stays open if [Worker.Run] returns before that.
+func (w *Worker) Ready() <-chan struct{} { return w.ready }
 
 // Run processes jobs until ctx ends, [Worker.Stop] is called, or the worker is drained with
 // Terminate. It then shuts down gracefully and returns nil. Handlers get the values of ctx, but are
@@ -292,6 +298,11 @@ func (w *Worker) heartbeat() error {
 	}
 	// A drain without Terminate needs no handling: claims return no jobs while it lasts.
 	w.update(func() { w.registered, w.stopping = true, w.stopping || instructions.Terminate })
+	select {
+	case <-w.ready:
+	default:
+		close(w.ready)
+	}
 	sleep(w.ctx, w.config.HeartbeatInterval-time.Since(sent))
 	return nil
 }

@@ -31,6 +31,8 @@ type Node struct {
 	Client *boomerang.Client
 	// The node's HTTP address, for the code under test.
 	URL string
+	// How much real time an advance may take, up to an hour. Default: 1m.
+	AdvanceTimeout time.Duration
 
 	t       testing.TB
 	logPath string
@@ -127,6 +129,33 @@ func (n *Node) watch(pid int, directory string) error {
 	return err
 }
 
+// StartWorker runs a worker until the test ends. It returns once the worker has registered, so that
+// an advance waits for its jobs. PollWait defaults to 50ms, and ShutdownGrace to 1s.
+func (n *Node) StartWorker(config boomerang.WorkerConfig) *boomerang.Worker {
+	n.t.Helper()
+	config.PollWait = cmp.Or(config.PollWait, 50*time.Millisecond)
+	config.ShutdownGrace = cmp.Or(config.ShutdownGrace, time.Second)
+	worker, err := boomerang.NewWorker(n.Client, config)
+	if err != nil {
+		n.t.Fatalf("boomerangtest: %v", err)
+	}
+	var runErr error
+	ended := make(chan struct{})
+	go func() {
+		defer close(ended)
+		runErr = worker.Run(n.t.Context())
+	}()
+	n.t.Cleanup(func() { <-ended })
+	select {
+	case <-worker.Ready():
+	case <-ended:
+		n.fail("cannot start the worker", runErr)
+	case <-time.After(startTimeout):
+		n.fail("cannot start the worker", fmt.Errorf("it has not registered after %v", startTimeout))
+	}
+	return worker
+}
+
 // Now returns the node's current time.
 func (n *Node) Now() time.Time {
 	n.t.Helper()
@@ -140,15 +169,24 @@ func (n *Node) Advance(by time.Duration) time.Time {
 	if by < 0 {
 		n.t.Fatalf("boomerangtest: cannot advance by %v: the clock only moves forward", by)
 	}
-	by += time.Millisecond - 1
-	const day = 24 * time.Hour
-	return n.clock(http.MethodPost, "/v1/clock/advance", fmt.Sprintf(`{"by": "%dd%dms"}`, by/day, (by%day).Milliseconds()))
+	return n.advance("by", duration(by))
 }
 
 // AdvanceTo is like [Node.Advance], but takes the time to move to.
 func (n *Node) AdvanceTo(to time.Time) time.Time {
 	n.t.Helper()
-	return n.clock(http.MethodPost, "/v1/clock/advance", fmt.Sprintf(`{"to": %q}`, timestamp(to)))
+	return n.advance("to", timestamp(to))
+}
+
+func (n *Node) advance(field, value string) time.Time {
+	n.t.Helper()
+	timeout := duration(cmp.Or(n.AdvanceTimeout, time.Minute))
+	return n.clock(http.MethodPost, "/v1/clock/advance", fmt.Sprintf(`{%q: %q, "timeout": %q}`, field, value, timeout))
+}
+
+// duration rounds up to the node's resolution, as the client does for delays.
+func duration(d time.Duration) string {
+	return fmt.Sprintf("%dms", (d + time.Millisecond - 1).Milliseconds())
 }
 
 // timestamp rounds up to the node's resolution, as the client does for due times.

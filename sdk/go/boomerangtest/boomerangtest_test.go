@@ -2,12 +2,14 @@ package boomerangtest_test
 
 import (
 	"context"
+	"errors"
 	"fmt"
 	"net/http/httptest"
 	"os"
 	"os/exec"
 	"path/filepath"
 	"strings"
+	"sync/atomic"
 	"testing"
 	"time"
 
@@ -51,6 +53,26 @@ func TestReminderArrivesAfter30Days(t *testing.T) {
 	node.AdvanceTo(task.Due)
 	if len(deliveries) != 1 || string((<-deliveries).Body) != "renew" {
 		t.Fatal("the reminder was not delivered")
+	}
+}
+
+func TestAdvanceWaitsForJobAndItsRetry(t *testing.T) {
+	node := boomerangtest.Start(t)
+	job := boomerang.NewJob{Handler: "flaky", Delay: 30 * day}
+	if _, err := node.Client.CreateJob(t.Context(), job); err != nil {
+		t.Fatal(err)
+	}
+	var attempts atomic.Int32
+	node.StartWorker(boomerang.WorkerConfig{Handlers: map[string]boomerang.Handler{
+		"flaky": func(context.Context, *boomerang.Job, *boomerang.Lease) (any, error) {
+			if attempts.Add(1) == 1 {
+				return nil, boomerang.RetryAfter(errors.New("not yet"), time.Hour)
+			}
+			return nil, nil
+		},
+	}})
+	if node.Advance(31 * day); attempts.Load() != 2 {
+		t.Fatalf("%d attempts", attempts.Load())
 	}
 }
 
