@@ -70,7 +70,8 @@ struct Key {
 /// A connection closes when its last sender is dropped and its requests have finished.
 enum Sender {
     Http1(http1::SendRequest<TimedBody>),
-    Http2(http2::SendRequest<TimedBody>),
+    /// Each request in flight holds a reference.
+    Http2(Arc<http2::SendRequest<TimedBody>>),
 }
 
 impl Sender {
@@ -79,6 +80,12 @@ impl Sender {
             Sender::Http1(sender) => sender.is_closed(),
             Sender::Http2(sender) => sender.is_closed(),
         }
+    }
+
+    /// Whether dropping this pooled sender closes a socket.
+    fn frees_socket(&self) -> bool {
+        let is_in_use = matches!(self, Sender::Http2(sender) if Arc::strong_count(sender) > 1);
+        !is_in_use && !self.is_closed()
     }
 }
 
@@ -132,16 +139,12 @@ impl Pool {
                 }
                 Sender::Http2(sender) => {
                     *request.uri_mut() = uri.clone();
-                    sender.try_send_request(request).await
+                    (**sender).clone().try_send_request(request).await
                 }
             };
             let mut error = match result {
                 Ok(response) => {
-                    let lease = Lease(match sender {
-                        Sender::Http1(sender) => Some((self.idle.clone(), key, sender)),
-                        Sender::Http2(_) => None,
-                    });
-                    return Ok((response, lease));
+                    return Ok((response, Lease(Some((self.idle.clone(), key, sender)))));
                 }
                 Err(error) => error,
             };
@@ -216,15 +219,15 @@ async fn start_http(stream: Box<Stream>, is_http2: bool) -> Result<Sender, hyper
         .keep_alive_timeout(KEEP_ALIVE);
     let (sender, connection) = builder.handshake::<_, TimedBody>(stream).await?;
     tokio::spawn(connection);
-    Ok(Sender::Http2(sender))
+    Ok(Sender::Http2(Arc::new(sender)))
 }
 
 /// Returns an HTTP/1.1 connection to the pool when dropped, if the connection can be reused.
-pub struct Lease(Option<(Arc<IdleConnections>, Key, http1::SendRequest<TimedBody>)>);
+pub struct Lease(Option<(Arc<IdleConnections>, Key, Sender)>);
 
 impl Drop for Lease {
     fn drop(&mut self) {
-        let Some((idle, key, mut sender)) = self.0.take() else { return };
+        let Some((idle, key, Sender::Http1(mut sender))) = self.0.take() else { return };
         if sender.is_ready() {
             idle.put(key, sender);
         } else if let Ok(runtime) = Handle::try_current() {
@@ -306,10 +309,15 @@ impl IdleConnections {
         }
     }
 
-    /// Closes the least recently used connection that is still open, if there is one.
+    pub fn count(&self) -> usize {
+        self.0.lock().by_age.len()
+    }
+
+    /// Closes the least recently used connection that is open and has no request in flight. Older
+    /// connections leave the pool.
     pub fn close_oldest(&self) {
         let mut state = self.0.lock();
-        while state.pop_oldest().is_some_and(|connection| connection.sender.is_closed()) {}
+        while state.pop_oldest().is_some_and(|connection| !connection.sender.frees_socket()) {}
     }
 
     fn close_expired(&self, idle_timeout: Duration) {

@@ -76,6 +76,10 @@ impl SocketLimiter {
                 // One call may not be enough: no connection may be idle yet, or an earlier caller
                 // may get the permit.
                 self.idle_http.close_oldest();
+                // That may have revealed that the HTTP pool had no socket to give up.
+                if self.is_under_pressure() {
+                    self.pressure.notify_one();
+                }
                 if let Ok(permit) = timeout(RECLAIM_INTERVAL, acquire.as_mut()).await {
                     return permit;
                 }
@@ -91,8 +95,10 @@ impl SocketLimiter {
         // permit. Pooling the caller's connection takes two more: one for that connection, which
         // may not be open yet, and one for the attempt that can take the caller's place once the
         // caller has finished.
-        self.free.available_permits() + self.in_flight.load(Ordering::Relaxed)
-            < self.in_flight_max.saturating_add(2)
+        let available = self.free.available_permits() + self.in_flight.load(Ordering::Relaxed);
+        let missing = self.in_flight_max.saturating_add(2).saturating_sub(available);
+        // Idle HTTP connections count as free, because they are closed on demand.
+        missing > 0 && missing > self.idle_http.count()
     }
 
     /// Completes when a permit is requested while sockets are scarce. The caller then closes idle

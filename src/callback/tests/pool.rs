@@ -82,6 +82,34 @@ async fn least_recently_used_connection_is_closed_for_a_new_one() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn busy_http2_connection_does_not_delay_closing_an_idle_one() {
+    boomerang_testkit::step_paused_clock();
+    // The timeout allows only one try to get a socket.
+    let limits = CallbackSettings { sockets_max: 2, connect_timeout: SHORT_TIMEOUT, ..settings() };
+    let callbacks = loopback_callbacks(limits);
+    let options = CallbackOptions { http2: true, ..CallbackOptions::default() };
+    let silent = callback_with(&format!("http://{}/", silent_server().await), options);
+    let hanging = callbacks.clone();
+    tokio::spawn(async move { deliver_once(&hanging, &silent).await });
+    for _ in 0..2 {
+        tokio::time::sleep(SHORT_TIMEOUT).await;
+        deliver_once(&callbacks, &counting_receiver(1).await.0).await.unwrap();
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn idle_http_connections_do_not_disable_other_pools() {
+    boomerang_testkit::step_paused_clock();
+    let limits = CallbackSettings { sockets_max: 6, total_in_flight_max: 3, ..settings() };
+    let callbacks = loopback_callbacks(limits);
+    for _ in 0..6 {
+        deliver_once(&callbacks, &counting_receiver(1).await.0).await.unwrap();
+    }
+    let Transports::Sockets(transport) = &*callbacks.inner.transports else { unreachable!() };
+    assert!(!transport.connector.is_pooling_disabled());
+}
+
+#[tokio::test(start_paused = true)]
 async fn connection_is_not_reused_after_idle_timeout_or_by_another_namespace() {
     let idle_timeout = Duration::from_millis(300);
     boomerang_testkit::step_paused_clock();
