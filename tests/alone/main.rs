@@ -8,6 +8,7 @@ mod bench;
 mod cluster;
 mod destinations;
 mod file_limit;
+mod idle_workers;
 mod limits;
 mod logs;
 mod peer_auth;

@@ -12,8 +12,12 @@
 //! for one job would be wasteful. Waking only one is not enough, because that peek's worker may no
 //! longer be waiting. So the matcher first wakes one peek. If jobs are still unclaimed after a
 //! short delay, it wakes two, then four, and so on.
+//!
+//! Thousands of idle workers start a round with every poll that arrives or times out. Such a round
+//! must not examine the other waiting polls.
 
-use std::collections::{HashSet, VecDeque};
+use std::collections::btree_map::RangeMut;
+use std::collections::{BTreeMap, BTreeSet, HashSet};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -80,6 +84,64 @@ pub(super) struct Poll {
     responder: oneshot::Sender<Result<PartitionResponse, Problem>>,
 }
 
+/// Whether a poll is a peek, and its number. Polls are numbered in the order of their arrival.
+type PollKey = (bool, u64);
+
+/// The polls that are waiting for a job.
+#[derive(Default)]
+struct WaitingPolls {
+    by_key: BTreeMap<PollKey, Poll>,
+    /// One entry per poll.
+    by_deadline: BTreeSet<(Instant, PollKey)>,
+    next_number: u64,
+    /// No ready job matches the polls with a lower number. Reset to 0 when that may have changed.
+    first_unchecked: u64,
+}
+
+impl WaitingPolls {
+    fn push(&mut self, poll: Poll) {
+        let key = (poll.slots == 0, self.next_number);
+        self.next_number += 1;
+        self.by_deadline.insert((poll.deadline, key));
+        self.by_key.insert(key, poll);
+    }
+
+    fn remove(&mut self, key: PollKey) -> Option<Poll> {
+        let poll = self.by_key.remove(&key)?;
+        self.by_deadline.remove(&(poll.deadline, key));
+        Some(poll)
+    }
+
+    fn remove_abandoned(&mut self) {
+        self.by_key.retain(|key, poll| {
+            let is_abandoned = poll.responder.is_closed();
+            if is_abandoned {
+                self.by_deadline.remove(&(poll.deadline, *key));
+            }
+            !is_abandoned
+        });
+    }
+
+    fn pop_expired(&mut self, now: Instant) -> Option<Poll> {
+        let &(_, key) = self.by_deadline.first().filter(|(deadline, _)| *deadline <= now)?;
+        self.remove(key)
+    }
+
+    /// Makes a poll time out no later than `deadline`.
+    fn shorten(&mut self, key: PollKey, deadline: Instant) {
+        if let Some(poll) = self.by_key.get_mut(&key) {
+            self.by_deadline.remove(&(poll.deadline, key));
+            poll.deadline = poll.deadline.min(deadline);
+            self.by_deadline.insert((poll.deadline, key));
+        }
+    }
+
+    /// The peeks, or else the other polls, that a ready job may match. Oldest first.
+    fn unchecked(&mut self, peeks: bool) -> RangeMut<'_, PollKey, Poll> {
+        self.by_key.range_mut((peeks, self.first_unchecked)..(peeks, u64::MAX))
+    }
+}
+
 /// The partition that a matcher serves, and the matcher's dependencies.
 struct PartitionContext {
     node: Arc<Node>,
@@ -94,8 +156,10 @@ struct PartitionContext {
 struct Matcher {
     context: PartitionContext,
     ready: ReadyJobs,
-    /// The polls that are waiting for a job, oldest first.
-    polls: VecDeque<Poll>,
+    polls: WaitingPolls,
+    /// When to examine all polls again, because workers disconnect and reservations start and end
+    /// without a message.
+    next_full_round: Instant,
     /// Enforces this partition's share of the queue's rate limit, in [`Node::rate_limit_time`].
     rate_limiter: TokenBucket<Instant>,
     /// How many peeks to wake next, and the earliest time to wake them.
@@ -168,7 +232,8 @@ async fn serve(
     let mut matcher = Matcher {
         context,
         ready,
-        polls: VecDeque::new(),
+        polls: WaitingPolls::default(),
+        next_full_round: started,
         rate_limiter,
         next_peeks: (1, started),
         is_shard_paused: true,
@@ -185,18 +250,21 @@ async fn serve(
         }
         for message in inbox.drain(..) {
             match message {
-                Message::Update(update) => matcher.ready.apply_update(update, &matcher.context)?,
+                Message::Update(update) => {
+                    matcher.ready.apply_update(update, &matcher.context)?;
+                    matcher.polls.first_unchecked = 0;
+                }
                 Message::Poll(poll) => {
                     last_poll = poll.received_at;
-                    matcher.polls.push_back(*poll);
+                    matcher.polls.push(*poll);
                 }
-                Message::Wake => {}
+                Message::Wake => matcher.polls.first_unchecked = 0,
             }
         }
         if messages.is_closed() || !node.router.may_serve(group, Access::Read) {
             break;
         }
-        if !matcher.polls.is_empty() && !changes.has_changed().unwrap_or(false) {
+        if !matcher.polls.by_key.is_empty() && !changes.has_changed().unwrap_or(false) {
             matcher.run_round().await?;
         }
         matcher.publish_rate_limit();
@@ -210,6 +278,7 @@ impl Matcher {
         *queue = Queue::existing(node, queue.namespace, &queue.name)?;
         let now = node.rate_limit_time(Instant::now());
         self.rate_limiter.full_at = self.rate_limiter.full_at.min(now + self.rate().interval);
+        self.polls.first_unchecked = 0;
         Ok(())
     }
 
@@ -244,7 +313,7 @@ impl Matcher {
 
     fn next_round(&self) -> Instant {
         let now = Instant::now();
-        let Some(first_deadline) = self.polls.iter().map(|poll| poll.deadline).min() else {
+        let Some(&(first_deadline, _)) = self.polls.by_deadline.first() else {
             return now + ROUND_INTERVAL_MAX;
         };
         let next_due_at = self
@@ -260,17 +329,22 @@ impl Matcher {
         [next_due_at, refill_at, wake_peeks_at]
             .into_iter()
             .flatten()
-            .fold(first_deadline.min(now + ROUND_INTERVAL_MAX), Instant::min)
+            .fold(first_deadline.min(self.next_full_round), Instant::min)
     }
 
     async fn run_round(&mut self) -> Result<(), Problem> {
         if self.is_shard_paused {
             self.is_shard_paused = is_shard_paused(&self.context.node.store, self.context.group)?;
         }
-        self.ready.begin_round(
-            self.context.node.clock.now_ms(),
-            self.context.queue.settings.concurrency_per_key,
-        );
+        let (now, now_ms) = (Instant::now(), self.context.node.clock.now_ms());
+        if self.next_full_round <= now {
+            self.next_full_round = now + ROUND_INTERVAL_MAX;
+            self.polls.remove_abandoned();
+            self.polls.first_unchecked = 0;
+        } else if self.ready.next_due().is_some_and(|due_ms| due_ms <= now_ms) {
+            self.polls.first_unchecked = 0;
+        }
+        self.ready.begin_round(now_ms, self.context.queue.settings.concurrency_per_key);
         let assignments = if self.ready.lane_count() > BLOCKING_LANES_THRESHOLD {
             blocking::in_place(|| self.choose())?
         } else {
@@ -298,43 +372,54 @@ impl Matcher {
     /// Assigns jobs to polls and returns the assignments. Polls that got no job and have timed out
     /// receive an empty response.
     fn choose(&mut self) -> Result<Vec<(Poll, Vec<LanePosition>)>, StoreError> {
-        let (now, mut assignments) = (Instant::now(), Vec::new());
-        self.polls.retain(|poll| !poll.responder.is_closed());
+        // An error drops the polls, but it also stops the matcher.
+        let (now, mut polls) = (Instant::now(), std::mem::take(&mut self.polls));
         // Workers often have identical resources. If no job fits one of them, the search is skipped
         // for the others.
-        let mut unmatched_offers = HashSet::new();
-        let mut index = 0;
-        while index < self.polls.len() && self.may_claim(now) {
-            let jobs = self.jobs_for(index, now, &mut unmatched_offers)?;
-            match jobs.is_empty() {
-                true => index += 1,
-                false => assignments.extend(self.polls.remove(index).map(|poll| (poll, jobs))),
+        let (mut unmatched_offers, mut chosen) = (HashSet::new(), Vec::new());
+        for (key, poll) in polls.unchecked(false) {
+            if !self.may_claim(now) {
+                break;
+            }
+            let jobs = self.jobs_for(poll, now, &mut unmatched_offers)?;
+            if !jobs.is_empty() {
+                chosen.push((*key, jobs));
             }
         }
-        self.wake_peeks(now, &mut unmatched_offers)?;
-        for index in (0..self.polls.len()).rev() {
-            let poll = &mut self.polls[index];
+        let assignments: Vec<_> =
+            chosen.into_iter().filter_map(|(key, jobs)| Some((polls.remove(key)?, jobs))).collect();
+        self.wake_peeks(&mut polls, now, &mut unmatched_offers)?;
+        if let Some(worker) = self.ready.reserved_worker() {
+            for peeks in [false, true] {
+                let reserved =
+                    polls.unchecked(peeks).filter(|(_, poll)| poll.offer.worker == *worker);
+                let keys: Vec<PollKey> = reserved.map(|(key, _)| *key).collect();
+                for key in keys {
+                    polls.shorten(key, now + RESERVED_WAIT);
+                }
+            }
+        }
+        while let Some(poll) = polls.pop_expired(now) {
             let reserved = self.ready.is_reserved(&poll.offer.worker);
-            if reserved {
-                poll.deadline = poll.deadline.min(now + RESERVED_WAIT);
-            }
-            if poll.deadline <= now
-                && let Some(poll) = self.polls.remove(index)
-            {
-                let _ =
-                    poll.responder.send(Ok(PartitionResponse { reserved, ..Default::default() }));
-            }
+            let _ = poll.responder.send(Ok(PartitionResponse { reserved, ..Default::default() }));
         }
+        let is_waking_peeks = self.next_peeks.0 > 1;
+        let matches_none = self.may_claim(now) && assignments.is_empty() && !is_waking_peeks;
+        polls.first_unchecked = if matches_none { polls.next_number } else { 0 };
+        self.polls = polls;
         Ok(assignments)
     }
 
-    /// Whether a job is available for `self.polls[index]`.
+    /// Whether a job is available for `poll`, and its worker is still waiting.
     fn has_job_for(
         &mut self,
-        index: usize,
+        poll: &Poll,
         unmatched_offers: &mut UnmatchedOffers,
     ) -> Result<bool, StoreError> {
-        let offer = &self.polls[index].offer;
+        if poll.responder.is_closed() {
+            return Ok(false);
+        }
+        let offer = &poll.offer;
         let resources = (offer.free.clone(), offer.capacity.clone());
         if unmatched_offers.contains(&resources) && !self.ready.is_reserved(&offer.worker) {
             return Ok(false);
@@ -346,29 +431,29 @@ impl Matcher {
         Ok(is_found)
     }
 
-    /// Chooses the jobs for `self.polls[index]` and removes them from `self.ready`.
+    /// Chooses the jobs for `poll` and removes them from `self.ready`.
     fn jobs_for(
         &mut self,
-        index: usize,
+        poll: &mut Poll,
         now: Instant,
         unmatched_offers: &mut UnmatchedOffers,
     ) -> Result<Vec<LanePosition>, StoreError> {
         let mut jobs = Vec::new();
-        if self.polls[index].slots == 0 || !self.has_job_for(index, unmatched_offers)? {
+        if !self.has_job_for(poll, unmatched_offers)? {
             return Ok(jobs);
         }
         // The worker may have been drained or declared dead while its poll was waiting.
         let worker = workers::read_worker(
             &self.context.node.store,
             self.context.partition.namespace,
-            &self.polls[index].offer.worker,
+            &poll.offer.worker,
         )?;
         if workers::state(worker.as_ref()) != worker::State::Active {
             return Ok(jobs);
         }
         let mut bytes_left = page_bytes(&self.context.node) as u64;
-        while jobs.len() < self.polls[index].slots && self.may_claim(now) {
-            let offer = &mut self.polls[index].offer;
+        while jobs.len() < poll.slots && self.may_claim(now) {
+            let offer = &mut poll.offer;
             let found = self.ready.find(offer, &self.context)?;
             let Some((head, bytes)) =
                 found.filter(|(_, bytes)| jobs.is_empty() || *bytes <= bytes_left)
@@ -385,25 +470,28 @@ impl Matcher {
 
     fn wake_peeks(
         &mut self,
+        polls: &mut WaitingPolls,
         now: Instant,
         unmatched_offers: &mut UnmatchedOffers,
     ) -> Result<(), StoreError> {
-        let ((count, not_before), mut woken_count) = (self.next_peeks, 0);
+        let ((count, not_before), mut woken) = (self.next_peeks, Vec::new());
         if self.may_claim(now) && not_before > now {
             return Ok(());
         }
         // Wake the newest peeks first, because they are the least likely to have been abandoned.
-        for index in (0..self.polls.len()).rev() {
-            if woken_count == count || !self.may_claim(now) {
+        for (key, poll) in polls.unchecked(true).rev() {
+            if woken.len() == count || !self.may_claim(now) {
                 break;
             }
-            if self.polls[index].slots == 0 && self.has_job_for(index, unmatched_offers)? {
-                self.polls[index].deadline = now;
-                woken_count += 1;
+            if self.has_job_for(poll, unmatched_offers)? {
+                woken.push(*key);
             }
         }
+        for key in &woken {
+            polls.shorten(*key, now);
+        }
         self.next_peeks =
-            if woken_count == 0 { (1, now) } else { (woken_count * 2, now + PEEK_WAKE_DELAY) };
+            if woken.is_empty() { (1, now) } else { (woken.len() * 2, now + PEEK_WAKE_DELAY) };
         Ok(())
     }
 }

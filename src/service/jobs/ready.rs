@@ -155,8 +155,12 @@ impl ReadyJobs {
         !self.clients.is_empty()
     }
 
+    pub fn reserved_worker(&self) -> Option<&WorkerId> {
+        self.reservation.as_ref().map(|reservation| &reservation.worker)
+    }
+
     pub fn is_reserved(&self, worker: &WorkerId) -> bool {
-        self.reservation.as_ref().is_some_and(|reservation| reservation.worker == *worker)
+        self.reserved_worker() == Some(worker)
     }
 
     /// Applies an update from the state machine. The update may be older than the data already read

@@ -486,6 +486,27 @@ async fn purge_respects_namespace_limiter() {
     );
 }
 
+/// The matcher skips polls that no ready job matches, but only until another job is ready.
+#[tokio::test(start_paused = true)]
+async fn unmatched_poll_gets_the_next_job_without_delay() {
+    let fixture = Fixture::start(QueueSettings::default()).await;
+    fixture.submit([NewJob { needs: cores(64), ..named("too-large") }]).await;
+    // With a second queue, the poll waits with a peek.
+    for queues in [vec!["q".to_owned()], vec!["q".to_owned(), "other".to_owned()]] {
+        for delay_ms in [0, 70, 0, 70] {
+            let request = PollRequest { queues: queues.clone(), ..poll_request(1, 50_000) };
+            let submit = async {
+                sleep(SECOND / 10).await;
+                fixture.submit([NewJob { delay_ms, ..named("small") }]).await;
+                Instant::now() + Duration::from_millis(delay_ms)
+            };
+            let (leases, due_at) = tokio::join!(Box::pin(fixture.poll(request)), Box::pin(submit));
+            assert_eq!(names(&leases), "small");
+            assert!(due_at.elapsed() < SECOND / 20, "{queues:?}: {:?} late", due_at.elapsed());
+        }
+    }
+}
+
 #[tokio::test(start_paused = true)]
 async fn large_job_reserves_worker_for_limited_time() {
     let fixture =
