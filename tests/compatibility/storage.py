@@ -45,6 +45,13 @@ WORKFLOW = {
         {"id": "ship", "after": ["paid"], "for_each": 2, "callback": {"url": f"{RECEIVER_URL}/ok"}, "payload": "{{index}}"},
     ]
 }
+# Its first run waits in every step, and later runs wait for the concurrency limit.
+LIMITED_WORKFLOW = {
+    "timeout": "90d",
+    "concurrency": {"key": "all", "limit": 1},
+    "steps": [{"id": "rest", "sleep": "30d"}, {"id": "review", "approval": {}}],
+    "finally": {"callback": {"url": f"{RECEIVER_URL}/ok"}},
+}
 
 
 def basic(client):
@@ -123,6 +130,15 @@ class Node:
             assert time.monotonic() < deadline, "\n".join(lines)
             time.sleep(0.02)
 
+    def feed(self):
+        """Returns the records of the history feed by ID."""
+        records, page = {}, {"more": True, "cursor": None}
+        while page["more"]:
+            page = self.call("POST", "history-feed/read", {"cursor": page["cursor"]})
+            records |= {record["id"]: record for record in page["records"]}
+        assert records, "the history feed is empty"
+        return records
+
     def claim(self, name):
         """Returns the path of the claimed job, and the lease token."""
         [lease] = self.call("POST", f"queues/{name}/poll", {"worker_id": "fixture", "slots": 1, "wait": "20s"})["leases"]
@@ -156,9 +172,13 @@ def populate(node, name):
     destination = {"url": f"{RECEIVER_URL}/signed", "secrets": [SECRET], "headers": {"X-Tenant": name}, "rate_limit": 100}
     named = {
         f"destinations/{name}": destination,
+        f"destinations/{name}-paused": {"url": ok},
         f"date-lists/{name}": {"dates": ["2030-12-25"], "note": "closed"},
         f"queues/{name}": {"lease": "1h", "retry": {"attempts": 2, "interval": "1h"}, "max_length": 100},
+        f"queues/{name}-spread": {"partitions": 4},
+        f"workers/{name}": {"queues": ["other"], "capacity": {"cpu_millis": 500}, "heartbeat_interval": "10m"},
         f"workflows/{name}": WORKFLOW,
+        f"workflows/{name}-limited": LIMITED_WORKFLOW,
         f"schedules/{name}-task": {"every": "300d", "callback": ok, "payload": "tick"},
         f"schedules/{name}-job": {"cron": "0 3 * * *", "zone": "Europe/Berlin", "except_dates": [name], "job": {"handler": "report"}},
         f"schedules/{name}-run": {"cron": "0 9 * * MON", "workflow": {"name": name, "input": {"order": 1}}},
@@ -167,6 +187,8 @@ def populate(node, name):
     for path, body in named.items():
         node.call("PUT", path, {**body, "start": start} if path.startswith("schedules/") else body)
     node.call("POST", f"schedules/{name}-run/pause")
+    node.call("POST", f"destinations/{name}-paused/pause")
+    node.call("PUT", "namespaces/default", {"history_feed": {"retention": "30d"}})
     node.call("PUT", f"namespaces/{name}", {"note": "a tenant"})
     node.call("PUT", f"clients/{name}", {"password": PASSWORD, "roles": ["viewer"]})
     node.call("PUT", f"clients/{name}/quota", {"tasks": 1000})
@@ -189,7 +211,10 @@ def populate(node, name):
     add(node.create("tasks", {"payload_base64": "AP8=", "callback": ok, "delay": "1d", "every": "1d", "count": 9}), "scheduled")
     add(task(delay="30d"), "paused", "pause")
     add(task(delay="30d"), "cancelled", "cancel")
-    add(task(delay="0s"), "succeeded")
+    add(task(delay="0s", key=f"{name}-done"), "succeeded")
+    add(task(delay="0s", callback={"destination": f"{name}-paused"}), "queued")
+    add(task(delay="0s", every="300d", callback=fail, retry={"attempts": 2, "interval": "1h"}), "retrying")
+    add(task(delay="30d", payload="large " * 400, labels={"bulk": name}), "scheduled")
     add(task(delay="0s", callback=fail, retry={"attempts": 2, "interval": "1h"}), "retrying")
     add(task(delay="0s", callback=fail, retry={"attempts": 1}), "failed")
 
@@ -207,6 +232,11 @@ def populate(node, name):
         add(running, state, action, {"token": token, **report})
     add(job(delay="30d", key=name, labels={"set": name}, resources={"cpu_millis": 500}), "scheduled")
     add(job(delay="30d"), "cancelled", "cancel")
+    add(job(queue=f"{name}-spread", idempotency_key=name, concurrency_key=name, handler=None, payload=None, command=["true"]), "queued")
+    retried = job(retry={"attempts": 2, "interval": "1ms"})
+    for _ in range(2):
+        node.call("POST", f"{retried}/fail", {"token": node.claim(name)[1], "error": "timeout"})
+    add(retried, "failed")
     queued = add(job(), "queued")
 
     def waiting_run():
@@ -217,7 +247,11 @@ def populate(node, name):
     add(waiting_run(), "succeeded", "signals/paid", {"payload": {"amount": 5}})
     add(waiting_run(), "cancelled", "cancel")
     waiting = add(waiting_run(), "waiting")
-    paths += [f"tasks/key:{name}", f"tasks?label=set%3D{name}", f"jobs?queue={name}"]
+    for state in ("running", "queued"):
+        add(node.create("runs", {"workflow": f"{name}-limited", "key": "{all}" + name + state, "idempotency_key": f"{name}-{state}"}), state)
+    bulk = f"bulk/{node.call('POST', 'tasks/pause', {'filter': {'label': [f'bulk={name}']}})['id']}"
+    node.wait_for(bulk, {"state": "done"})
+    paths += [bulk, f"tasks/key:{name}-done", f"tasks/key:{name}", f"tasks?label=set%3D{name}", f"jobs?queue={name}"]
     return paths, {"api_key": api_key, "signed": signed, "running": running, "token": token, "queued": queued, "waiting": waiting}
 
 
@@ -261,7 +295,7 @@ def create(archive, directory):
         node.wait_for("dead-letters", {"dead_letters": [{}] * len(sets)})
         node.boomtool("backup", "create", "--to", directory / "backups")
         paths = [*flushed_paths, *logged_paths, "dead-letters", "schedules", "runs", "clients", "keys", "namespaces"]
-        expected = {"responses": {path: node.call("GET", path) for path in paths}, "sets": sets, "time": node.now()}
+        expected = {"responses": {path: node.call("GET", path) for path in paths}, "feed": node.feed(), "sets": sets, "time": node.now()}
     groups = json.loads(run(BIN / "boomerang", "inspect", data, "--json"))["groups"]
     assert all(group["to_apply"] and group["rows"] for group in groups), f"each shard should have rows and unapplied entries: {groups}"
     (directory / "expected.json").write_text(json.dumps(expected, indent=1))
@@ -287,6 +321,7 @@ def check(archive, directory):
             if source == "restored":
                 node.boomtool("cluster", "resume", "--overdue", "fire")
             assert_matches(expected["responses"], {path: node.call("GET", path) for path in expected["responses"]}, source)
+            assert_matches(expected["feed"], node.feed(), f"{source}.feed")
             for name, saved in expected["sets"].items():
                 continue_work(node, name, saved)
             node.boomtool("cluster", "verify")
