@@ -24,7 +24,7 @@ use boomerang_schema::overlay::get_row;
 use boomerang_schema::rows::jobs::{JobRow, LaneRow, PartitionRow, WorkerRow};
 use boomerang_schema::rows::schedules::ReviewRow;
 use boomerang_schema::rows::workflows::RunRow;
-use boomerang_schema::rows::{Applied, Parking, ShardMetaRow};
+use boomerang_schema::rows::{Applied, BulkRow, Parking, ShardMetaRow};
 use boomerang_task::time_format::{format_duration, format_instant};
 use boomerang_task::{
     GroupId, InstantMs, JobState, NamespaceId, Partition, QueueName, Resources, TaskId,
@@ -34,6 +34,7 @@ use boomerang_wire::proto::worker::State as WorkerState;
 use tokio::time::{Instant, sleep};
 
 use crate::Service;
+use crate::bulk::{self, runner};
 use crate::grants::GrantService;
 use crate::jobs::state::{read, scan};
 use crate::jobs::{millis, millis_rounded_up, queues, workers};
@@ -169,6 +170,7 @@ struct Survey<'a> {
 impl Survey<'_> {
     fn run(mut self) -> Result<Self, Problem> {
         let before = self.version()?;
+        self.check_bulk_changes()?;
         for group in self.node.router.shards_with_slots() {
             self.check_jobs(group)?;
             self.check_tasks(group)?;
@@ -200,6 +202,24 @@ impl Survey<'_> {
             self.wait_for(describe);
         } else {
             self.next_ms = self.next_ms.min(at_ms);
+        }
+    }
+
+    /// Without this check, a jump would fire the tasks that a bulk change is about to cancel, and
+    /// fail the change for taking too long.
+    fn check_bulk_changes(&mut self) -> Result<(), Problem> {
+        let mut after_key = None;
+        loop {
+            let (rows, next_key) = bulk::owners_page(self.node, after_key, |_| true)?;
+            for (_, BulkRow(changes)) in rows {
+                if let Some(change) = changes.iter().find(|change| change.is_running()) {
+                    self.add_due(runner::next_step_ms(change), || "a bulk change".to_owned());
+                }
+            }
+            if next_key.is_none() {
+                return Ok(());
+            }
+            after_key = next_key;
         }
     }
 

@@ -265,6 +265,21 @@ async fn parked_tasks_that_are_due_at_the_target_are_delivered() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn advance_waits_for_a_bulk_change() {
+    let (_node, api) = start(&["--virtual-clock"]);
+    let api = &api;
+    let state = || async move { api.get("/v1/bulk").await["changes"][0]["state"].clone() };
+    // A bulk retry takes at least 200 ms, so an advance that did not wait would overtake it.
+    let advance = async {
+        until("the change has started", || async move { state().await.is_string().then_some(()) })
+            .await;
+        api.advance("1h").await;
+        assert_eq!(state().await, "done");
+    };
+    tokio::join!(api.ok(Method::POST, "/v1/tasks/retry", json!({"all": true})), advance);
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn hanging_receiver_times_out_the_advance() {
     let ((_node, api), hook) = (start(&["--virtual-clock"]), Webhook::start(None, false).await);
     let callback = json!({"url": hook.url(), "timeout": "1m"});

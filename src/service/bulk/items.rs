@@ -26,7 +26,7 @@ const CONCURRENT_REQUESTS_MAX: u32 = 128;
 /// The difference between two shards' clocks that a retry tolerates. It selects the items that
 /// ended up to this long after the change started, and retries none until twice this long after. An
 /// item that fails again has then ended too late to be selected a second time.
-const CLOCK_SKEW_MS: u64 = 100;
+pub(super) const CLOCK_SKEW_MS: u64 = 100;
 
 /// The items of one change, during one step.
 pub(super) struct Items<'a> {

@@ -18,11 +18,11 @@ use boomerang_schema::rows::{
     BulkAction, BulkChange, BulkProgress, BulkResource, BulkRow, BulkState,
 };
 use boomerang_shard::BulkStep;
-use boomerang_task::{ClientLimits, GroupId, Owner, Permission};
+use boomerang_task::{ClientLimits, GroupId, InstantMs, Owner, Permission};
 use boomerang_wire::problems::Code;
 use boomerang_wire::routing::Access;
 
-use super::items::Items;
+use super::items::{CLOCK_SKEW_MS, Items};
 use super::{RUNNING_MS_MAX, owners_page, read, store};
 use crate::auth::sessions::Session;
 use crate::bulk::BulkService;
@@ -45,6 +45,17 @@ pub(crate) async fn run(service: Arc<BulkService>) {
         // nothing to do.
         let _ =
             tokio::time::timeout(Duration::from_millis(POLL_INTERVAL_MS), changed.changed()).await;
+    }
+}
+
+/// The earliest time for the next step of a running change. A virtual clock stops there.
+pub(crate) fn next_step_ms(change: &BulkChange) -> InstantMs {
+    if !change.progress.error.is_empty() {
+        change.updated_ms + POLL_INTERVAL_MS
+    } else if change.spec.action == BulkAction::Retry {
+        change.started_ms + 2 * CLOCK_SKEW_MS + 1
+    } else {
+        0
     }
 }
 
