@@ -317,6 +317,8 @@ def main():
     signal.signal(signal.SIGTERM, lambda *_: sys.exit(1))
 
     if not results:
+        if run("stat", "--file-system", "--format=%T", tempfile.gettempdir()).strip() in ("tmpfs", "ramfs"):
+            sys.exit(f"error: {tempfile.gettempdir()} is in memory, where fsync costs nothing; set TMPDIR to a directory on a disk")
         versions = {"boomerang": run(BIN / "boomerang", "--version").strip().capitalize()}
         for language, installer in (("typescript", install_typescript), ("python", install_python), ("rust", install_nats)):
             if any(ROWS[name].language == language for name in names):
