@@ -131,6 +131,12 @@ impl Failure {
         Problem::invalid(text).into()
     }
 
+    /// Like [`Self::invalid`], but does not translate protobuf field names, because the text quotes
+    /// the request.
+    pub fn invalid_body(text: String) -> Self {
+        Self { problem: Problem::invalid(text), status: StatusCode::BAD_REQUEST }
+    }
+
     /// The service reported success, but its response lacks a required field.
     pub fn incomplete() -> Self {
         Problem::new(Code::Failed, "internal error: the node returned an incomplete response")

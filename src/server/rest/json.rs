@@ -76,7 +76,7 @@ fn parse_json<T: DeserializeOwned>(body: &[u8]) -> Result<T, Failure> {
     let mut body = serde_json::Deserializer::from_slice(body);
     let parsed = serde_path_to_error::deserialize(Metered::new(&mut body, &budget));
     let Object(value) = parsed.map_err(|error| {
-        Failure::invalid(error_with_path(&error.path().to_string(), error.inner()))
+        Failure::invalid_body(error_with_path(&error.path().to_string(), error.inner()))
     })?;
     body.end().map_err(|error| Failure::invalid(format!("invalid request body: {error}")))?;
     Ok(value)
