@@ -47,7 +47,7 @@ stop_node() {
     rm -rf "$WORK/node"
 }
 
-api_key() { tool boomtool client key admin | json_field key; }
+api_key() { tool boomtool client key admin 2>>"$WORK/log" | json_field key; }
 
 over_http() {
     wrk --threads 1 --connections "$connections" --duration 7s --timeout 7s --header "Authorization: Bearer $(api_key)" \

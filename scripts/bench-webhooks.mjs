@@ -53,6 +53,9 @@ function createServer(subnet) {
 
 const servers = [];
 const origins = [];
+// All hosts use one port. With 2,000 random ports, one would often equal a port of the node, which
+// blocks callbacks to its own ports on any loopback address.
+let port = 0;
 for (let host = 0; host < hosts; host++) {
   const subnet = Math.floor(host / HOSTS_PER_CERTIFICATE);
   const server = (servers[subnet] ??= createServer(subnet));
@@ -61,8 +64,9 @@ for (let host = 0; host < hosts; host++) {
     server.emit("connection", socket);
   });
   const ip = `127.1.${subnet}.${(host % HOSTS_PER_CERTIFICATE) + 1}`;
-  await once(listener.listen({ host: ip, port: 0, backlog: 4096 }), "listening");
-  origins.push(`${protocol === "http" ? "http" : "https"}://${ip}:${listener.address().port}`);
+  await once(listener.listen({ host: ip, port, backlog: 4096 }), "listening");
+  port = listener.address().port;
+  origins.push(`${protocol === "http" ? "http" : "https"}://${ip}:${port}`);
 }
 
 due = Date.now() + LEAD_MS;
