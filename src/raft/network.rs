@@ -114,7 +114,7 @@ const IN_FLIGHT_BYTES_MAX: usize = 4 * 1024 * 1024;
 /// message. A separate message would cost as much as sending an entry. In exchange, followers apply
 /// their stored entries up to this much later.
 const COMMIT_PIGGYBACK_DELAY: Duration = Duration::from_millis(10);
-/// While entries keep coming, a follower is told a new commit index at this interval, or after
+/// While entries keep coming, a follower receives a new commit index at this interval, or after
 /// [`COMMIT_BATCH_BYTES`] of entries if that is sooner. See [`CommitBatcher`].
 const COMMIT_BATCH_INTERVAL: Duration = Duration::from_millis(10);
 /// Half of the follower's log cache, so that it still applies the entries from memory.

@@ -118,7 +118,7 @@ impl ConnectionLimiter {
         }
     }
 
-    fn has_room(&self, address: IpAddr) -> bool {
+    fn has_capacity(&self, address: IpAddr) -> bool {
         let state = self.state.lock();
         let from_address = state.by_address.get(&address).map_or(0, |address| address.total);
         state.total < self.limits.total && from_address < self.limits.per_address
@@ -129,8 +129,8 @@ impl ConnectionLimiter {
     fn admit(&self, ip: IpAddr) -> Option<ConnectionPermit> {
         let address = source_network(ip);
         if let Some(overflow) = &self.overflow
-            && !self.has_room(address)
-            && overflow.has_room(address)
+            && !self.has_capacity(address)
+            && overflow.has_capacity(address)
         {
             return overflow.admit(ip);
         }

@@ -6,7 +6,7 @@
 //!
 //! Idleness is read from the store. A task stays in the due-time index until its outcome is
 //! applied, and the same log entry schedules whatever follows. So there is no moment at which work
-//! is under way but invisible. A [`Survey`] reads many rows, and counts only if no shard has
+//! is in flight but invisible. A [`Survey`] reads many rows, and counts only if no shard has
 //! applied an entry in the meantime.
 
 use std::collections::BTreeSet;

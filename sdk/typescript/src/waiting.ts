@@ -40,8 +40,8 @@ export function sleep(milliseconds: number, signal: AbortSignal | undefined): Pr
 const TIMER_MAX_MS = 2 ** 31 - 1;
 
 /**
- * A timer for deadlines that are set far more often than they are reached. It rings at the earliest
- * time that was set since it last rang, so the callback must check what is due, and set it again.
+ * A timer for deadlines that are set far more often than they are reached. It fires at the earliest
+ * time that was set since it last fired, so the callback must check what is due, and set it again.
  */
 export class Alarm {
   #timer: ReturnType<typeof setTimeout> | undefined;

@@ -113,7 +113,7 @@ type Result<T> = std::result::Result<T, ClientError>;
 
 /// The node's limit on the jobs in one request. Tasks are split in the same way.
 const BATCH_ITEMS_MAX: usize = 1_000;
-/// Room in a frame for the envelope and the fields of a batch other than its items.
+/// Frame bytes reserved for the envelope and the fields of a batch other than its items.
 const BATCH_OVERHEAD_BYTES: usize = 1_024;
 /// Delay between reads of something that has no long poll, or whose long poll returned early.
 const POLL_INTERVAL: Duration = Duration::from_millis(200);
