@@ -538,6 +538,7 @@ impl RaftLogStorage<TypeConfig> for LogStore {
         self.writer.append(vec![marker, range], |_| {});
         self.cache().purge(purged);
         self.segments.lock().purge(purged.index);
+        tracing::debug!(shard = %self.group, index = purged.index, "Raft log purged");
         Ok(())
     }
 }

@@ -2,7 +2,7 @@
 //! their deliveries. At the end, each test compares the digests of all replicas.
 
 use std::collections::BTreeSet;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use boomerang_testkit::assert_timing;
 use serde_json::Value;
@@ -19,6 +19,8 @@ const STEADY_LOAD: [&str; 6] = ["--tasks", "4000", "--spread", "10s", "--lead", 
 /// `interrupted_snapshot_is_resent` the third node gets a snapshot only after the shards have
 /// recovered from the second node's restart.
 const SNAPSHOT_TIMEOUT: Duration = Duration::from_secs(60);
+/// Time allowed for a purge of the Raft log. It may have to wait a minute for a flush of the state.
+const PURGE_TIMEOUT: Duration = Duration::from_secs(120);
 /// Maximum delivery lateness during a rolling restart. A release build stays within 500 ms on an
 /// idle machine; see `docs/operations/performance.md`.
 const ROLLING_RESTART_LATENESS_MAX: Duration = Duration::from_millis(1_500);
@@ -320,10 +322,26 @@ fn restarted_node_needs_snapshot_only_beyond_log_retention() {
     let _alone = alone();
     let large_load =
         ["--tasks", "3000", "--payload", "32000", "--connections", "2", "--inflight", "4"];
-    for retention in ["10m", "0s"] {
-        let mut cluster = Cluster::with_peers(3, &["--raft-log-retention", retention]);
+    let mut downtime = Duration::ZERO;
+    for retention in ["0s", "10m"] {
+        let log = "info,boomerang_raft::log_store=debug";
+        let flags = ["--raft-log-retention", retention, "--shards", "1", "--log", log];
+        let mut cluster = Cluster::with_peers(3, &flags);
         cluster.nodes[2].kill();
+        let killed_at = Instant::now();
         cluster.preload(&large_load);
+        if retention == "0s" {
+            // The leader keeps the entries for as long as it considers the node responsive.
+            eventually_within(PURGE_TIMEOUT, "both running nodes purge their logs", || {
+                let mut running = cluster.nodes[..2].iter();
+                let unpurged = running.position(|node| !node.log().contains("Raft log purged"));
+                unpurged.map_or(Ok(()), |index| Err(format!("no purge on node {}", index + 1)))
+            });
+            downtime = killed_at.elapsed();
+        } else {
+            // Keep the node down for as long as the purge took without retention.
+            std::thread::sleep(downtime.saturating_sub(killed_at.elapsed()));
+        }
         cluster.nodes[2].restart();
         cluster.wait_until_replicated(3);
         cluster.assert_replicas_agree();
