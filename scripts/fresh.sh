@@ -160,7 +160,7 @@ first_callback() {
         tail -n 30 "$root.log" >&2
         fail "make run exited, or was not ready within $READY_SECONDS seconds"
     fi
-    sed -n 's/^  \(.*boomtool .*\)/\1/p' "$root.log" >"$root/root/lines"
+    sed -n 's|^  \([^ ]*/boomtool .*\)|\1|p' "$root.log" >"$root/root/lines"
     [ "$(wc -l <"$root/root/lines")" = 2 ] || fail "make run did not print exactly two example commands"
     # The first example command runs in the background, so make the shell wait for it.
     echo wait >>"$root/root/lines"
