@@ -26,7 +26,7 @@ if ! "$PYTHON/bin/python" -c 'import pyfaktory' 2>/dev/null; then
 fi
 export GEM_HOME="$RUBY"
 has_gem() { ruby -e 'require "faktory"' 2>/dev/null; }
-has_gem || gem install --no-document --silent faktory_worker_ruby --version "${RUBY##*-}"
+has_gem || gem install --no-document --quiet faktory_worker_ruby --version "${RUBY##*-}"
 cat >"$RUST/Cargo.toml" <<END
 [package]
 name = "check"

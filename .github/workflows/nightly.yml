@@ -29,7 +29,7 @@ jobs:
       - if: matrix.step == 'faktory'
         run: apt-get update -q && apt-get install -y -q ruby-dev
       - if: matrix.step == 'panel'
-        run: apt-get update -q && apt-get install -y -q chromium
+        run: apt-get update -q && apt-get install -y -q chromium fonts-inter
       - run: make nightly ARGS="$STEP"
         env:
           STEP: ${{ matrix.step }}
