@@ -36,6 +36,10 @@ const URGENT_THREAD_NAME: &str = "urgent";
 /// Minimum size of the runtimes that scale with the number of cores.
 const THREADS_MIN: usize = 2;
 pub const READER_THREADS: usize = 2;
+/// Additional threads for disk reads, per `frontend` worker. They have the same priority as the
+/// `urgent` threads. Under Tokio's default limit of 512, a flood of requests that read the store
+/// starts hundreds of them, which delays heartbeats.
+const FRONTEND_BLOCKING_THREADS_PER_WORKER: usize = 8;
 const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(2);
 /// Niceness added per priority level. Under contention, a thread gets half the CPU time of a thread
 /// one level above it.
@@ -101,6 +105,12 @@ fn half_of_the_cores() -> usize {
     THREADS_MIN.max(available_parallelism().map_or(1, NonZeroUsize::get) / 2)
 }
 
+fn builder(thread_name: &str, workers: usize) -> Builder {
+    let mut builder = Builder::new_multi_thread();
+    builder.worker_threads(workers).thread_name(thread_name).enable_all();
+    builder
+}
+
 /// A dedicated runtime. Dropping it stops its threads.
 pub struct Threads {
     runtime: Option<Runtime>,
@@ -113,29 +123,24 @@ impl Threads {
         if Fault::QueueHeartbeats.is_on() {
             return Ok(Self { runtime: None, handle: Handle::current() });
         }
-        Self::start(URGENT_THREAD_NAME, URGENT_THREADS, || {})
+        Self::start(&mut builder(URGENT_THREAD_NAME, URGENT_THREADS))
     }
 
     pub fn frontend() -> io::Result<Self> {
-        Self::start("frontend", half_of_the_cores(), || {})
+        let workers = half_of_the_cores();
+        let blocking_threads = workers * FRONTEND_BLOCKING_THREADS_PER_WORKER;
+        Self::start(builder("frontend", workers).max_blocking_threads(blocking_threads))
     }
 
     pub fn delivery() -> io::Result<Self> {
-        Self::start("delivery", half_of_the_cores(), || {})
+        Self::start(&mut builder("delivery", half_of_the_cores()))
     }
 
     pub fn readers() -> io::Result<Self> {
-        Self::start("readers", READER_THREADS, lower_priority_further)
+        Self::start(builder("readers", READER_THREADS).on_thread_start(lower_priority_further))
     }
 
-    /// Each thread calls `on_start` when it starts.
-    fn start(name: &str, threads: usize, on_start: fn()) -> io::Result<Self> {
-        let mut builder = Builder::new_multi_thread();
-        let builder = builder
-            .worker_threads(threads)
-            .thread_name(name)
-            .enable_all()
-            .on_thread_start(on_start);
+    fn start(builder: &mut Builder) -> io::Result<Self> {
         let runtime = builder.build()?;
         Ok(Self { handle: runtime.handle().clone(), runtime: Some(runtime) })
     }
@@ -183,6 +188,22 @@ mod tests {
     /// Niceness of the calling thread.
     fn nice() -> i32 {
         getpriority_process(None).unwrap()
+    }
+
+    #[test]
+    fn concurrent_reads_use_a_limited_number_of_frontend_threads() {
+        let frontend = Threads::frontend().unwrap();
+        let threads_max = half_of_the_cores() * (1 + FRONTEND_BLOCKING_THREADS_PER_WORKER);
+        let read = || {
+            std::thread::sleep(Duration::from_millis(20));
+            std::thread::current().id()
+        };
+        let reads: Vec<_> = (0..10 * threads_max)
+            .map(|_| frontend.handle().spawn(async move { crate::blocking::in_place(read) }))
+            .collect();
+        let threads: std::collections::HashSet<_> =
+            reads.into_iter().map(|read| frontend.handle().block_on(read).unwrap()).collect();
+        assert!(threads.len() <= threads_max, "{} threads, limit {threads_max}", threads.len());
     }
 
     #[test]

@@ -140,6 +140,10 @@ async fn prepare(
         )
         .into());
     }
+    // The remaining checks read the store, which would make rejections slow and expensive.
+    if let Some(error) = service.node.proposer.admission().check_backpressure(target.group) {
+        return Err(error.into());
+    }
     Box::pin(references::check_change(&service.node, &session.caller, &mut change)).await?;
     if change.payload.is_some() || change.headers.is_some() {
         blocking::in_place(|| check_kept_targets(&service.node, session, &target, &change))?;

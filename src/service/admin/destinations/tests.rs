@@ -211,8 +211,14 @@ async fn owner_cannot_edit_what_an_administrator_sends_to_a_destination() {
         let retarget = proto::UpdateTaskRequest { callback, dlq, ..update.clone() };
         fixture.call(&admin, retarget).await.unwrap();
         let edit = proto::UpdateTaskRequest { payload: Some("forged".into()), ..update };
-        let problem = fixture.expect_rejection(&owner, edit).await;
+        let problem = fixture.expect_rejection(&owner, edit.clone()).await;
         assert_problem("update", &problem, Code::Unauthorized, "may not use destination");
+
+        // That check reads the task, so an overloaded node must reject the update before it.
+        fixture.node.cluster.groups().set_compaction_behind(true);
+        let problem = fixture.expect_rejection(&owner, edit).await;
+        assert_problem("update under overload", &problem, Code::Overloaded, "compaction");
+        fixture.node.cluster.groups().set_compaction_behind(false);
     }
     let failed = async || {
         let request = proto::ListDeadLettersRequest::default();
