@@ -314,6 +314,12 @@ fn replica_moves_away_and_back() {
     cluster.assert_replicas_agree();
 }
 
+/// The index up to which a node has purged shard 0's Raft log, according to its debug output.
+fn purged_index(log: &str) -> u64 {
+    let index = |line: &str| line.split_once("Raft log purged shard=0 index=")?.1.parse().ok();
+    log.lines().filter_map(index).max().unwrap_or(0)
+}
+
 /// More than a memtable is written while the node is down. The state is therefore flushed, and only
 /// `--raft-log-retention` keeps those entries in the Raft log.
 #[test]
@@ -331,10 +337,11 @@ fn restarted_node_needs_snapshot_only_beyond_log_retention() {
         let killed_at = Instant::now();
         cluster.preload(&large_load);
         if retention == "0s" {
-            // The leader keeps the entries for as long as it considers the node responsive.
-            eventually_within(PURGE_TIMEOUT, "both running nodes purge their logs", || {
+            // While the leader considers the node responsive, it purges only the few entries that
+            // the node received before it was killed.
+            eventually_within(PURGE_TIMEOUT, "both running nodes purge 50 entries", || {
                 let mut running = cluster.nodes[..2].iter();
-                let unpurged = running.position(|node| !node.log().contains("Raft log purged"));
+                let unpurged = running.position(|node| purged_index(&node.log()) < 50);
                 unpurged.map_or(Ok(()), |index| Err(format!("no purge on node {}", index + 1)))
             });
             downtime = killed_at.elapsed();

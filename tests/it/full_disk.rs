@@ -17,6 +17,7 @@ use crate::common::cluster::Cluster;
 use crate::common::node::{
     ADMIN_PASSWORD, NodeProcess, TOOL_TIMEOUT, boomerang_bench, run_to_exit,
 };
+use crate::common::three_nodes::ThreeNodes;
 use crate::common::{eventually, eventually_within, http_get};
 use boomerang_client::{Client, ClientError, Credentials, Due, Options, Registration};
 use boomerang_receiver::{Received, Receiver};
@@ -305,7 +306,10 @@ fn raft_log_is_retained_for_reachable_lagging_node() {
         "--disk-reserve",
         "0",
     ];
-    let cluster = Cluster::with_peers_in(&data_dirs, &flags);
+    // Wait until leadership is balanced, so that it does not move while the node lags.
+    let ThreeNodes { nodes } =
+        ThreeNodes::from_nodes(Cluster::with_peers_in(&data_dirs, &flags).nodes);
+    let cluster = Cluster { nodes };
     cluster.wait_until_replicated(3);
     let before = cluster.ok(&["cluster", "shards"]);
     let filler = disk.fill("filler", 8 * MIB);
