@@ -37,7 +37,10 @@ step() {
         "$TARGET/release/boomerang-bench" soak --dir "$TARGET/soak"
         ;;
     fuzz)
-        BOOMERANG_DAMAGED=1000000 cargo test --profile nightly --test it damaged_frames -- --include-ignored
+        # This profile uses glibc's allocator instead of jemalloc. Without a fixed threshold, it keeps
+        # about 270 MB of freed memory, which the test would report as a leak.
+        MALLOC_MMAP_THRESHOLD_=1048576 BOOMERANG_DAMAGED=1000000 \
+            cargo test --profile nightly --test it damaged_frames -- --include-ignored
         (cd fuzz && cargo +nightly fuzz run frames -- -max_len=40000 -max_total_time=600)
         mkdir -p fuzz/corpus/jwt
         (cd fuzz && cargo +nightly fuzz run jwt corpus/jwt seeds/jwt -- -max_len=10000 -max_total_time=600)

@@ -1271,9 +1271,8 @@ fn forged_page_token_is_rejected() {
     fixture.assert_healthy();
 }
 
-/// Sends corrupted frames before and after login. For a longer run:
-///
-/// `BOOMERANG_DAMAGED=1000000 cargo test --test it damaged_frames -- --include-ignored`
+/// Sends corrupted frames before and after login. `BOOMERANG_DAMAGED` sets their number; the
+/// nightly `fuzz` step sends a million.
 #[test]
 fn damaged_frames_are_harmless() {
     const GROWTH_MAX: u64 = 64 << 20;
