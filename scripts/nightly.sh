@@ -37,8 +37,8 @@ step() {
         "$TARGET/release/boomerang-bench" soak --dir "$TARGET/soak"
         ;;
     fuzz)
-        # This profile uses glibc's allocator instead of jemalloc. Without a fixed threshold, it keeps
-        # about 270 MB of freed memory, which the test would report as a leak.
+        # This profile uses glibc's allocator instead of jemalloc. Without a fixed mmap threshold,
+        # it keeps about 270 MB of freed memory, which the test would report as a leak.
         MALLOC_MMAP_THRESHOLD_=1048576 BOOMERANG_DAMAGED=1000000 \
             cargo test --profile nightly --test it damaged_frames -- --include-ignored
         (cd fuzz && cargo +nightly fuzz run frames -- -max_len=40000 -max_total_time=600)

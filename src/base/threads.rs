@@ -38,7 +38,8 @@ const THREADS_MIN: usize = 2;
 pub const READER_THREADS: usize = 2;
 /// Additional threads for disk reads, per `frontend` worker. They have the same priority as the
 /// `urgent` threads. Under Tokio's default limit of 512, a flood of requests that read the store
-/// starts hundreds of them, which delays heartbeats.
+/// starts hundreds of them, which delays heartbeats. Once all are busy, further reads block the
+/// workers, so that other client requests wait too.
 const FRONTEND_BLOCKING_THREADS_PER_WORKER: usize = 8;
 const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(2);
 /// Niceness added per priority level. Under contention, a thread gets half the CPU time of a thread

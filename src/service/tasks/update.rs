@@ -140,7 +140,7 @@ async fn prepare(
         )
         .into());
     }
-    // The remaining checks read the store, which would make rejections slow and expensive.
+    // Check for overload before the checks that read the store, so that a rejection is cheap.
     if let Some(error) = service.node.proposer.admission().check_backpressure(target.group) {
         return Err(error.into());
     }
