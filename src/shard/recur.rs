@@ -199,6 +199,11 @@ impl Shard<'_, '_> {
         if let Some(timing) = timing_of(&task, &cursor) {
             return self.detach_timetable(id, &task, &cursor, timing, child_task, plan);
         }
+        // The task was replaced after this request was proposed. It now delivers the occurrence
+        // itself, and may have sent it already.
+        if !task.recurrence.is_some_and(|recurrence| recurrence.overlap) {
+            return Ok(Reply::Stale);
+        }
         if self.child_tasks(id)?.len() >= CHILD_TASKS_MAX {
             self.record_missed(id, &task, occurrence, 1, OccurrenceEnd::Skipped);
         } else {
