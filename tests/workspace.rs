@@ -18,7 +18,7 @@ const CLIENT_SIDE: &str = "-p boomerang-task -p boomerang-wire -p boomerang-clie
 /// dependencies that they must not have.
 const RULES: &[(&str, &str, &str)] = &[
     (CLIENT_SIDE, TRANSITIVE, "boomerang rocksdb openraft etcd-client argon2"),
-    (RELEASE, TRANSITIVE, "boomerang-testkit boomerang-seed"),
+    (RELEASE, TRANSITIVE, "boomerang-testkit boomerang-seed utoipa"),
     ("-p boomerang", TRANSITIVE, "boomerang-client boomerang-receiver boomtool tokio-postgres"),
     ("-p boomerang-client", TRANSITIVE, "tonic hyper rustls"),
     ("-p boomerang-model", TRANSITIVE, "axum tonic boomerang-base boomerang-schema"),

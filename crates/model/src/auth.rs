@@ -7,12 +7,12 @@ use boomerang_wire::proto::{
     ClientRegistrationRequest, NamespaceDetails,
 };
 use serde::{Deserialize, Serialize};
-use utoipa::{IntoParams, ToSchema};
 
 use crate::feed::FeedSettings;
 use crate::json::{object, optional_object};
 use crate::tasks::policy::{Callback, CallbackDetails, Retry, dlq_policy};
 use crate::times::{Instant, Span};
+use crate::{IntoParams, ToSchema};
 
 /// Per-client limits. Absent fields use the node's limits
 #[derive(Debug, Default, Serialize, Deserialize, ToSchema)]

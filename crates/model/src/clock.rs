@@ -1,8 +1,8 @@
 //! The virtual clock of `boomerang dev --virtual-clock`.
 
 use serde::{Deserialize, Serialize};
-use utoipa::ToSchema;
 
+use crate::ToSchema;
 use crate::times::{Instant, Span};
 
 /// The time on the node's virtual clock

@@ -5,8 +5,8 @@ use std::time::{Duration, SystemTime};
 use boomerang_task::Invalid;
 use boomerang_wire::proto;
 use serde::{Deserialize, Serialize};
-use utoipa::ToSchema;
 
+use crate::ToSchema;
 use crate::times::{Instant, Span};
 
 /// Marks an ID as an application key.

@@ -6,15 +6,14 @@ use boomerang_task::Invalid;
 use boomerang_wire::proto;
 use boomerang_wire::proto::DeadLetterFilter;
 use serde::{Deserialize, Serialize};
-use utoipa::{IntoParams, ToSchema};
 
 use crate::common::check_not_empty;
 use crate::jobs::JobTemplate;
 use crate::json::optional_object;
-use crate::page_limit;
 use crate::tasks::Payload;
 use crate::tasks::policy::{AttemptFailure, CallbackDetails, Retry};
 use crate::times::Instant;
+use crate::{IntoParams, ToSchema, page_limit};
 
 /// An occurrence whose attempts have all failed
 #[derive(Debug, Serialize, ToSchema)]

@@ -5,9 +5,9 @@ use std::collections::BTreeMap;
 use boomerang_wire::proto;
 use boomerang_wire::proto::put_destination_request::{self, HttpHeaders, Secrets};
 use serde::{Deserialize, Serialize};
-use utoipa::{IntoParams, ToSchema};
 
 use crate::times::{Instant, Span};
+use crate::{IntoParams, ToSchema};
 
 #[derive(Debug, Deserialize, IntoParams)]
 #[into_params(parameter_in = Path)]

@@ -1,7 +1,8 @@
 //! The body of error responses (RFC 9457).
 
 use serde::Serialize;
-use utoipa::ToSchema;
+
+use crate::ToSchema;
 
 /// An error response (RFC 9457)
 #[derive(Debug, Serialize, ToSchema)]

@@ -6,10 +6,9 @@ use boomerang_task::Invalid;
 use boomerang_wire::proto;
 use boomerang_wire::proto::{ListEventsRequest, event};
 use serde::{Deserialize, Serialize};
-use utoipa::{IntoParams, ToSchema};
 
-use crate::page_limit;
 use crate::times::Instant;
+use crate::{IntoParams, ToSchema, page_limit};
 
 /// Type of an event
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, ToSchema)]

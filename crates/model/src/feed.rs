@@ -5,11 +5,10 @@ use std::collections::BTreeMap;
 use boomerang_task::Invalid;
 use boomerang_wire::proto;
 use serde::{Deserialize, Serialize};
-use utoipa::ToSchema;
 
 use crate::common::non_empty;
-use crate::page_limit;
 use crate::times::{Instant, MS_MAX, Span};
+use crate::{ToSchema, page_limit};
 
 /// Settings of a namespace's history feed
 #[derive(Debug, Default, Serialize, Deserialize, ToSchema)]

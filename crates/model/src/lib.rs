@@ -15,15 +15,20 @@ pub mod events;
 pub mod feed;
 pub mod jobs;
 pub mod json;
+#[cfg(feature = "openapi")]
+mod openapi;
 pub mod quotas;
 pub mod schedules;
 pub mod tasks;
 pub mod times;
 pub mod workflows;
 
+#[cfg(not(feature = "openapi"))]
+use boomerang_openapi::{IntoParams, ToSchema};
 use boomerang_task::Invalid;
 use serde::Deserialize;
-use utoipa::IntoParams;
+#[cfg(feature = "openapi")]
+use utoipa::{IntoParams, ToSchema};
 
 /// Query that selects a page of a list
 #[derive(Debug, Deserialize, IntoParams)]

@@ -3,7 +3,8 @@
 use boomerang_task::Invalid;
 use boomerang_wire::proto;
 use serde::{Deserialize, Serialize};
-use utoipa::{IntoParams, ToSchema};
+
+use crate::{IntoParams, ToSchema};
 
 /// Limits for a client or namespace. Absent fields are unlimited
 ///

@@ -1,16 +1,12 @@
 //! Durations and timestamps: strings in requests and responses. A timestamp in a request may also
 //! be a number of milliseconds.
 
-use std::borrow::Cow;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use boomerang_task::InstantMs;
 use boomerang_task::time_format::{format_duration, format_instant, parse_duration, parse_instant};
 use serde::de::{Deserializer, Error, Unexpected, Visitor};
 use serde::{Deserialize, Serialize, Serializer};
-use utoipa::openapi::schema::{ObjectBuilder, SchemaType, Type};
-use utoipa::openapi::{KnownFormat, RefOr, Schema, SchemaFormat};
-use utoipa::{PartialSchema, ToSchema};
 
 /// A duration in milliseconds.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -124,47 +120,6 @@ impl Serialize for Instant {
 
 /// The latest time that RFC 3339 can represent.
 pub const MS_MAX: u64 = 253_402_300_799_999;
-
-impl PartialSchema for Span {
-    fn schema() -> RefOr<Schema> {
-        let pattern = concat!(
-            "^([0-9]{1,4} ?(w|weeks?) ?)?([0-9]{1,4} ?(d|days?) ?)?([0-9]{1,4} ?(h|hours?) ?)?",
-            "([0-9]{1,6} ?(m|min|minutes?) ?)?([0-9]{1,6} ?(s|sec|seconds?) ?)?",
-            "([0-9]{1,9} ?(ms|milliseconds?))?$",
-        );
-        ObjectBuilder::new()
-            .schema_type(SchemaType::new(Type::String))
-            .pattern(Some(pattern))
-            .min_length(Some(1))
-            .description(Some("A duration with a unit, such as `90s`, `2h30m` or `3 days`"))
-            .into()
-    }
-}
-
-impl ToSchema for Span {
-    fn name() -> Cow<'static, str> {
-        "Duration".into()
-    }
-}
-
-/// The schema omits the numeric form, so that generated clients use their language's time type.
-impl PartialSchema for Instant {
-    fn schema() -> RefOr<Schema> {
-        ObjectBuilder::new()
-            .schema_type(SchemaType::new(Type::String))
-            .format(Some(SchemaFormat::KnownFormat(KnownFormat::DateTime)))
-            .description(Some(
-                "An RFC 3339 timestamp. Requests may also use milliseconds since the Unix epoch",
-            ))
-            .into()
-    }
-}
-
-impl ToSchema for Instant {
-    fn name() -> Cow<'static, str> {
-        "Timestamp".into()
-    }
-}
 
 #[cfg(test)]
 mod tests {

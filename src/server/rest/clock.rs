@@ -11,19 +11,16 @@ use boomerang_service::advance::AdvanceTarget;
 use boomerang_service::problem::Problem;
 use boomerang_task::Permission;
 use boomerang_wire::problems::Code;
-use utoipa_axum::routes;
 
 use super::auth::caller::HttpCaller;
 use super::error::{ErrorResponses, Failure};
 use super::json::{Json, ok};
-use super::{ApiRouter, Rest};
+use super::{Endpoint, Rest, endpoints};
 
 const TIMEOUT_MS_DEFAULT: u64 = 60_000;
 const TIMEOUT_MS_MAX: u64 = 3_600_000;
 
-pub(super) fn routes(router: ApiRouter) -> ApiRouter {
-    router.routes(routes!(now)).routes(routes!(advance))
-}
+pub(super) const ENDPOINTS: &[Endpoint] = endpoints![now, advance];
 
 /// Rejects the request unless the node has a virtual clock. As a handler's first extractor, it
 /// does so before the credentials or the body are read.
@@ -48,7 +45,7 @@ impl FromRequestParts<Rest> for RequireVirtualClock {
 ///
 /// Only on a node that was started with `boomerang dev --virtual-clock`. Other nodes respond with
 /// 404.
-#[utoipa::path(
+#[boomerang_openapi::endpoint(
     get, path = "/v1/clock", tag = "clock", operation_id = "get_clock",
     responses((status = 200, description = "The current time", body = ClockTime), ErrorResponses)
 )]
@@ -68,7 +65,7 @@ async fn now(
 ///
 /// Responds with 409 if another advance is in progress, or if `timeout` expires. After a timeout or
 /// a disconnect, the clock keeps the time that it has reached, so it is not safe to resend `by`.
-#[utoipa::path(
+#[boomerang_openapi::endpoint(
     post, path = "/v1/clock/advance", tag = "clock", operation_id = "advance_clock", request_body = ClockAdvance,
     responses((status = 200, description = "The new time. Everything due until then was delivered", body = ClockTime), ErrorResponses)
 )]

@@ -14,25 +14,18 @@ use boomerang_wire::proto::{
     GetDeadLetterRequest, GroupDeadLettersRequest, ListDeadLettersRequest, PurgeDeadLettersRequest,
     ReplayDeadLettersRequest,
 };
-use utoipa_axum::routes;
 
-use super::ApiRouter;
 use super::auth::caller::{HttpCaller, NamespaceParam};
 use super::error::{ErrorResponses, Failure};
 use super::json::{Json, Path, Query, ok};
+use super::{Endpoint, endpoints};
 
-pub(super) fn routes(router: ApiRouter) -> ApiRouter {
-    router
-        .routes(routes!(list))
-        .routes(routes!(show, remove))
-        .routes(routes!(replay))
-        .routes(routes!(purge))
-}
+pub(super) const ENDPOINTS: &[Endpoint] = endpoints![list, show, remove, replay, purge];
 
 /// List dead letters
 ///
 /// Returns the oldest first.
-#[utoipa::path(
+#[boomerang_openapi::endpoint(
     get, path = "/v1/dead-letters", tag = "dead letters", operation_id = "list_dead_letters", params(Filter),
     responses((status = 200, description = "A page of dead letters", body = DeadLetters), ErrorResponses)
 )]
@@ -54,7 +47,7 @@ pub(super) async fn list(
 ///
 /// Each node examines its oldest 10,000 dead letters. The result is not paginated, so `limit` and
 /// `cursor` have no effect.
-#[utoipa::path(
+#[boomerang_openapi::endpoint(
     get, path = "/v1/dead-letters/groups", tag = "dead letters", operation_id = "group_dead_letters", params(Filter),
     responses((status = 200, description = "The dead letter counts, grouped by error and callback", body = DeadLetterGroups), ErrorResponses)
 )]
@@ -68,7 +61,7 @@ pub(super) async fn groups(
 }
 
 /// Get a dead letter
-#[utoipa::path(
+#[boomerang_openapi::endpoint(
     get, path = "/v1/dead-letters/{id}", tag = "dead letters", operation_id = "get_dead_letter",
     params(("id" = String, Path, description = "Dead letter ID", pattern = "^[0-9a-f]{8}-[0-9a-f]{4}-7[0-9a-f]{3}-[89ab][0-9a-f]{3}-[0-9a-f]{12}@[0-9]{1,15}$", example = "01a1fcdf-d301-7000-838b-2ee828ed8c5d@1896076815000"), NamespaceParam),
     responses((status = 200, description = "The dead letter", body = DeadLetter), ErrorResponses)
@@ -83,7 +76,7 @@ fn not_found(id: &str) -> Problem {
 }
 
 /// Delete a dead letter
-#[utoipa::path(
+#[boomerang_openapi::endpoint(
     delete, path = "/v1/dead-letters/{id}", tag = "dead letters", operation_id = "delete_dead_letter",
     params(("id" = String, Path, description = "Dead letter ID", pattern = "^[0-9a-f]{8}-[0-9a-f]{4}-7[0-9a-f]{3}-[89ab][0-9a-f]{3}-[0-9a-f]{12}@[0-9]{1,15}$", example = "01a1fcdf-d301-7000-838b-2ee828ed8c5d@1896076815000"), NamespaceParam),
     responses((status = 204, description = "The dead letter was deleted"), ErrorResponses)
@@ -103,7 +96,7 @@ pub(super) async fn remove(
 /// Replay dead letters
 ///
 /// Each one becomes due immediately, with its attempt count reset.
-#[utoipa::path(
+#[boomerang_openapi::endpoint(
     post, path = "/v1/dead-letters/replay", tag = "dead letters", operation_id = "replay_dead_letters",
     params(NamespaceParam), request_body = ReplayChoice,
     responses((status = 200, description = "The replayed dead letters", body = ReplayedLetters), ErrorResponses)
@@ -136,7 +129,7 @@ pub(super) async fn replay(
 }
 
 /// Purge dead letters
-#[utoipa::path(
+#[boomerang_openapi::endpoint(
     post, path = "/v1/dead-letters/purge", tag = "dead letters", operation_id = "purge_dead_letters",
     params(NamespaceParam), request_body = Choice,
     responses((status = 200, description = "The number of deleted dead letters", body = Purged), ErrorResponses)

@@ -6,23 +6,16 @@ use boomerang_model::destinations::{Destination, DestinationPath, Destinations, 
 use boomerang_wire::proto::{
     DeleteDestinationRequest, ListDestinationsRequest, PauseDestinationRequest,
 };
-use utoipa_axum::routes;
 
-use super::ApiRouter;
 use super::auth::caller::{HttpCaller, NamespaceParam};
 use super::error::{ErrorResponses, Failure};
 use super::json::{Json, Path, json_response, ok};
+use super::{Endpoint, endpoints};
 
-pub(super) fn routes(router: ApiRouter) -> ApiRouter {
-    router
-        .routes(routes!(list))
-        .routes(routes!(put, show, remove))
-        .routes(routes!(pause))
-        .routes(routes!(resume))
-}
+pub(super) const ENDPOINTS: &[Endpoint] = endpoints![list, put, show, remove, pause, resume];
 
 /// List destinations
-#[utoipa::path(
+#[boomerang_openapi::endpoint(
     get, path = "/v1/destinations", tag = "destinations", operation_id = "list_destinations", params(NamespaceParam),
     responses((status = 200, description = "All destinations in the namespace", body = Destinations), ErrorResponses)
 )]
@@ -35,7 +28,7 @@ pub(super) async fn list(caller: HttpCaller) -> Result<Response, Failure> {
 ///
 /// The change also applies to the tasks that already refer to the destination. A paused destination
 /// stays paused.
-#[utoipa::path(
+#[boomerang_openapi::endpoint(
     put, path = "/v1/destinations/{name}", tag = "destinations", operation_id = "put_destination",
     params(DestinationPath, NamespaceParam), request_body = NewDestination,
     responses(
@@ -57,7 +50,7 @@ pub(super) async fn put(
 }
 
 /// Get a destination
-#[utoipa::path(
+#[boomerang_openapi::endpoint(
     get, path = "/v1/destinations/{name}", tag = "destinations", operation_id = "get_destination", params(DestinationPath, NamespaceParam),
     responses((status = 200, description = "The destination", body = Destination), ErrorResponses)
 )]
@@ -72,7 +65,7 @@ pub(super) async fn show(
 /// Delete a destination
 ///
 /// The attempts of tasks that still refer to it fail and are retried.
-#[utoipa::path(
+#[boomerang_openapi::endpoint(
     delete, path = "/v1/destinations/{name}", tag = "destinations", operation_id = "delete_destination", params(DestinationPath, NamespaceParam),
     responses((status = 204, description = "The destination was deleted"), ErrorResponses)
 )]
@@ -92,7 +85,7 @@ async fn set_paused(caller: &HttpCaller, name: String, paused: bool) -> Result<R
 /// Pause a destination
 ///
 /// Tasks that become due wait until it is resumed, without using an attempt.
-#[utoipa::path(
+#[boomerang_openapi::endpoint(
     post, path = "/v1/destinations/{name}/pause", tag = "destinations", operation_id = "pause_destination", params(DestinationPath, NamespaceParam),
     responses((status = 200, description = "The paused destination", body = Destination), ErrorResponses)
 )]
@@ -104,7 +97,7 @@ pub(super) async fn pause(
 }
 
 /// Resume a destination
-#[utoipa::path(
+#[boomerang_openapi::endpoint(
     post, path = "/v1/destinations/{name}/resume", tag = "destinations", operation_id = "resume_destination", params(DestinationPath, NamespaceParam),
     responses((status = 200, description = "The resumed destination", body = Destination), ErrorResponses)
 )]

@@ -1,7 +1,5 @@
 //! Error responses in the `application/problem+json` format (RFC 9457).
 
-use std::collections::BTreeMap;
-
 use axum::http::header::{CONTENT_TYPE, LOCATION, RETRY_AFTER, WWW_AUTHENTICATE};
 use axum::http::{HeaderName, HeaderValue, StatusCode};
 use axum::response::{IntoResponse, Response};
@@ -11,8 +9,6 @@ use boomerang_task::{Invalid, QuotaResource};
 use boomerang_wire::problems::Code;
 use boomerang_wire::proto::Detail;
 use boomerang_wire::proto::detail::UsedUp;
-use utoipa::openapi::{Content, OpenApi, Ref, RefOr, ResponseBuilder};
-use utoipa::{IntoResponses, Modify};
 
 pub(super) const RATE_LIMIT: HeaderName = HeaderName::from_static("ratelimit");
 pub(super) const RATE_LIMIT_POLICY: HeaderName = HeaderName::from_static("ratelimit-policy");
@@ -251,65 +247,9 @@ pub(super) fn page(code: Code) -> &'static str {
     }
 }
 
-/// Status, name under `components/responses`, and description.
-const ERROR_RESPONSES: [(u16, &str, &str); 11] = [
-    (
-        307,
-        "TemporaryRedirect",
-        "With `Prefer: redirect`: another node is the leader. Repeat the request at `Location`",
-    ),
-    (400, "BadRequest", "Invalid request. `detail` begins with the path of the field"),
-    (401, "Unauthorized", "Missing or invalid credentials"),
-    (403, "Forbidden", "The caller lacks the required permission"),
-    (404, "NotFound", "The resource does not exist, or the caller cannot access it"),
-    (
-        409,
-        "Conflict",
-        "The item has started or finished, its state or key conflicts, or the lease is stale",
-    ),
-    (413, "ContentTooLarge", "The request body is too large"),
-    (415, "UnsupportedMediaType", "`Content-Type` is not `application/json`"),
-    (
-        429,
-        "TooManyRequests",
-        "Limit reached; nothing changed. Rate quotas set `RateLimit` and `RateLimit-Policy`",
-    ),
-    (
-        503,
-        "ServiceUnavailable",
-        "Overloaded or no leader; nothing changed. Retry after `Retry-After`",
-    ),
-    (504, "GatewayTimeout", "The request may or may not have been applied"),
-];
-
 /// The error responses of every operation. OpenAPI defines them once and refers to them by `$ref`.
+#[cfg_attr(not(test), expect(dead_code, reason = "used only to generate the OpenAPI document"))]
 pub(super) struct ErrorResponses;
-
-impl IntoResponses for ErrorResponses {
-    fn responses() -> BTreeMap<String, RefOr<utoipa::openapi::Response>> {
-        ERROR_RESPONSES
-            .map(|(status, name, _)| {
-                (status.to_string(), RefOr::Ref(Ref::from_response_name(name)))
-            })
-            .into()
-    }
-}
-
-impl Modify for ErrorResponses {
-    fn modify(&self, openapi: &mut OpenApi) {
-        for (_, name, description) in ERROR_RESPONSES {
-            let content = Content::new(Some(Ref::from_schema_name("Problem")));
-            let response = ResponseBuilder::new()
-                .description(description)
-                .content("application/problem+json", content);
-            openapi
-                .components
-                .get_or_insert_default()
-                .responses
-                .insert(name.to_owned(), response.into());
-        }
-    }
-}
 
 /// Returns the `Retry-After` value in seconds (at least 1), or `None` for a code that does not use
 /// that header.

@@ -17,14 +17,13 @@ use futures::{StreamExt, stream};
 use tokio::sync::watch;
 use tokio::time::{Instant as Moment, sleep_until, timeout, timeout_at};
 use tokio_util::sync::WaitForCancellationFutureOwned;
-use utoipa_axum::routes;
 
-use super::ApiRouter;
 use super::auth::caller::HttpCaller;
 use super::error::{ErrorResponses, Failure};
 use super::json::{Query, ok};
 use super::stream_limiter::StreamPermit;
 use super::tasks::header;
+use super::{Endpoint, endpoints};
 
 pub(super) const LAST_EVENT_ID: &str = "last-event-id";
 pub(super) const EVENT_STREAM: &str = "text/event-stream";
@@ -39,9 +38,7 @@ const POLL_INTERVAL_MIN: Duration = Duration::from_millis(100);
 /// How long a client waits before it reconnects after a stream ends.
 const RETRY_MS: u64 = 500;
 
-pub(super) fn routes(router: ApiRouter) -> ApiRouter {
-    router.routes(routes!(list))
-}
+pub(super) const ENDPOINTS: &[Endpoint] = endpoints![list];
 
 /// List or stream recent events
 ///
@@ -54,7 +51,7 @@ pub(super) fn routes(router: ApiRouter) -> ApiRouter {
 ///
 /// Each node retains only its last 10,000 events. For the authoritative outcome of a task, read its
 /// history.
-#[utoipa::path(
+#[boomerang_openapi::endpoint(
     get, path = "/v1/events", tag = "events", operation_id = "list_events",
     params(Filter, ("Last-Event-ID" = Option<String>, Header, description = "For streams: resume after the event with this ID")),
     responses(

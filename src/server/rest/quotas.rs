@@ -4,22 +4,16 @@ use axum::http::StatusCode;
 use axum::response::Response;
 use boomerang_model::quotas::{Quota, Stats, StatsQuery, Usage};
 use boomerang_wire::proto::{QuotaRequest, UsageRequest};
-use utoipa_axum::routes;
 
-use super::ApiRouter;
 use super::auth::caller::{HttpCaller, NamespaceParam};
 use super::error::{ErrorResponses, Failure};
 use super::json::{Json, Path, Query, ok};
+use super::{Endpoint, endpoints};
 
-pub(super) fn routes(router: ApiRouter) -> ApiRouter {
-    router
-        .routes(routes!(stats))
-        .routes(routes!(put_client_quota))
-        .routes(routes!(put_namespace_quota))
-}
+pub(super) const ENDPOINTS: &[Endpoint] = endpoints![stats, put_client_quota, put_namespace_quota];
 
 /// Get usage and quotas
-#[utoipa::path(
+#[boomerang_openapi::endpoint(
     get, path = "/v1/stats", tag = "access", operation_id = "get_stats", params(StatsQuery),
     responses((status = 200, description = "Usage and quotas, aggregated over all nodes", body = Stats), ErrorResponses)
 )]
@@ -39,7 +33,7 @@ pub(super) async fn stats(
 /// Set a client's quota
 ///
 /// Replaces the client's quota in this namespace. `{}` removes all limits.
-#[utoipa::path(
+#[boomerang_openapi::endpoint(
     put, path = "/v1/clients/{name}/quota", tag = "access", operation_id = "put_client_quota",
     params(("name" = String, Path, description = "Client name", example = "orders"), NamespaceParam), request_body = Quota,
     responses((status = 204, description = "The quota is in effect"), ErrorResponses)
@@ -56,7 +50,7 @@ pub(super) async fn put_client_quota(
 ///
 /// Limits the combined usage of all clients in the namespace. `{}` removes all limits. Requires an
 /// administrator of all namespaces.
-#[utoipa::path(
+#[boomerang_openapi::endpoint(
     put, path = "/v1/namespaces/{name}/quota", tag = "access", operation_id = "put_namespace_quota",
     params(("name" = String, Path, description = "Namespace name", example = "shop"), NamespaceParam), request_body = Quota,
     responses((status = 204, description = "The quota is in effect"), ErrorResponses)

@@ -7,9 +7,9 @@ use boomerang_wire::proto::cluster_group::State;
 use boomerang_wire::proto::{ClusterGroup, ClusterNode};
 use data_encoding::HEXLOWER;
 use serde::{Deserialize, Serialize};
-use utoipa::{IntoParams, ToSchema};
 
 use crate::times::Instant;
+use crate::{IntoParams, ToSchema};
 
 /// Cluster nodes, as seen by the responding node
 #[derive(Debug, Serialize, ToSchema)]

@@ -4,9 +4,9 @@ use std::collections::BTreeMap;
 
 use boomerang_wire::proto;
 use serde::{Deserialize, Serialize};
-use utoipa::{IntoParams, ToSchema};
 
 use crate::times::{Instant, Span};
+use crate::{IntoParams, ToSchema};
 
 /// Seconds over which rates are averaged.
 const RATE_SECONDS: usize = 10;

@@ -6,8 +6,8 @@ use boomerang_wire::proto::finish_job_request::Outcome;
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 use serde_json::value::RawValue;
-use utoipa::ToSchema;
 
+use crate::ToSchema;
 use crate::error::ProblemDetails;
 use crate::jobs::workers::WorkerState;
 use crate::jobs::{Job, JobState, Resources};

@@ -5,9 +5,9 @@ use base64::engine::general_purpose::STANDARD as BASE64;
 use boomerang_wire::proto;
 use boomerang_wire::proto::ReadLogResponse;
 use serde::{Deserialize, Serialize};
-use utoipa::{IntoParams, ToSchema};
 
 use crate::times::Span;
+use crate::{IntoParams, ToSchema};
 
 /// A chunk of a job log
 #[derive(Debug, Serialize, Deserialize, ToSchema)]

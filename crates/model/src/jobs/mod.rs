@@ -15,7 +15,6 @@ use boomerang_wire::proto;
 use boomerang_wire::proto::{ListJobsRequest, container, job, job_attempt};
 use serde::{Deserialize, Serialize};
 use serde_json::value::{RawValue, to_raw_value};
-use utoipa::{IntoParams, ToSchema};
 
 use crate::common::{
     KEY_PREFIX, OnConflict, check_not_empty, due_fields, finished_field, key_fields, non_empty,
@@ -25,6 +24,7 @@ use crate::json::{keep_null, optional_object};
 use crate::tasks::policy::Retry;
 use crate::tasks::{Payload, decode_payload};
 use crate::times::{Instant, Span};
+use crate::{IntoParams, ToSchema};
 
 /// The queue of a job that names none.
 pub const DEFAULT_QUEUE: &str = "default";

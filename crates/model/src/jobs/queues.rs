@@ -3,10 +3,10 @@
 use boomerang_task::Invalid;
 use boomerang_wire::proto;
 use serde::{Deserialize, Serialize};
-use utoipa::{IntoParams, ToSchema};
 
 use crate::tasks::policy::Retry;
 use crate::times::{Instant, Span};
+use crate::{IntoParams, ToSchema};
 
 #[derive(Debug, Deserialize, IntoParams)]
 #[into_params(parameter_in = Path)]

@@ -3,11 +3,11 @@
 use boomerang_wire::proto;
 use boomerang_wire::proto::worker;
 use serde::{Deserialize, Serialize};
-use utoipa::{IntoParams, ToSchema};
 
 use crate::jobs::Resources;
 use crate::json::optional_object;
 use crate::times::{Instant, Span};
+use crate::{IntoParams, ToSchema};
 
 #[derive(Debug, Deserialize, IntoParams)]
 #[into_params(parameter_in = Path)]

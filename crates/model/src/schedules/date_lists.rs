@@ -2,8 +2,8 @@
 
 use boomerang_wire::proto;
 use serde::{Deserialize, Serialize};
-use utoipa::ToSchema;
 
+use crate::ToSchema;
 use crate::times::Instant;
 
 /// A named list of dates, such as holidays, that schedules in the namespace can exclude

@@ -13,8 +13,8 @@ use boomerang_wire::proto;
 use boomerang_wire::proto::callback_config::Protocol;
 use serde::{Deserialize, Serialize};
 use serde_json::value::RawValue;
-use utoipa::ToSchema;
 
+use crate::ToSchema;
 use crate::jobs::{DEFAULT_QUEUE, JobTemplate};
 use crate::json::{keep_null, optional_object};
 use crate::schedules::spec::{DstGap, DstOverlap, Missed, Overlap, Timetable, with_timing_fields};

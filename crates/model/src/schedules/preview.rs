@@ -6,11 +6,10 @@ use boomerang_wire::proto;
 use boomerang_wire::proto::previewed_instant::Dst;
 use boomerang_wire::proto::{PreviewScheduleRequest, PreviewScheduleResponse};
 use serde::{Deserialize, Serialize};
-use utoipa::ToSchema;
 
-use crate::page_limit;
 use crate::schedules::spec::{DstGap, DstOverlap, Missed, Overlap, Timetable, with_timing_fields};
 use crate::times::{Instant, Span};
+use crate::{ToSchema, page_limit};
 
 with_timing_fields! {
     /// The timing fields of a schedule, to preview without storing anything

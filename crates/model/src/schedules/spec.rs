@@ -4,8 +4,8 @@ use boomerang_task::Invalid;
 use boomerang_wire::proto;
 use boomerang_wire::proto::{recurrence, timetable};
 use serde::{Deserialize, Serialize};
-use utoipa::ToSchema;
 
+use crate::ToSchema;
 use crate::common::non_empty;
 use crate::times::{Instant, Span};
 

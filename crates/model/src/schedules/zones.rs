@@ -8,8 +8,8 @@ use boomerang_task::Invalid;
 use boomerang_wire::proto;
 use boomerang_wire::proto::{UpdateZonesRequest, ZoneData};
 use serde::{Deserialize, Serialize};
-use utoipa::ToSchema;
 
+use crate::ToSchema;
 use crate::times::Instant;
 
 /// The cluster's time zone data

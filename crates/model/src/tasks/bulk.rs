@@ -6,8 +6,8 @@ use boomerang_wire::proto::StartBulkRequest;
 use boomerang_wire::proto::bulk_change::Action;
 use boomerang_wire::proto::start_bulk_request::Filter as BulkFilter;
 use serde::{Deserialize, Serialize};
-use utoipa::ToSchema;
 
+use crate::ToSchema;
 use crate::common::non_empty;
 use crate::jobs::Filter as JobFilter;
 use crate::json::object;

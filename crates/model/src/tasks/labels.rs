@@ -2,7 +2,8 @@
 
 use boomerang_wire::proto::LabelCount;
 use serde::{Deserialize, Serialize};
-use utoipa::{IntoParams, ToSchema};
+
+use crate::{IntoParams, ToSchema};
 
 /// Filter for listing labels
 #[derive(Debug, Default, Deserialize, IntoParams)]

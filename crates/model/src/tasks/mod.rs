@@ -18,7 +18,6 @@ use boomerang_wire::proto::{
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 use serde_json::value::RawValue;
-use utoipa::{IntoParams, ToSchema};
 
 use crate::common::{
     OnConflict, check_delay_or_due, check_not_empty, due_fields, finished_field, key_fields,
@@ -30,6 +29,7 @@ use crate::json::{is_false, keep_null};
 use crate::schedules::spec::{Missed, Overlap, Timetable};
 use crate::tasks::policy::{AttemptFailure, Callback, CallbackDetails, Retry, dlq_policy};
 use crate::times::{Instant, Span};
+use crate::{IntoParams, ToSchema};
 
 #[derive(Debug, Deserialize, IntoParams)]
 #[into_params(parameter_in = Path)]

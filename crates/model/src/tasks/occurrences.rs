@@ -1,10 +1,10 @@
 //! Task history, triggers and backfills.
 
 use serde::{Deserialize, Serialize};
-use utoipa::{IntoParams, ToSchema};
 
 use crate::tasks::Occurrence;
 use crate::times::Instant;
+use crate::{IntoParams, ToSchema};
 
 /// A page of a task's history
 #[derive(Debug, Serialize, ToSchema)]

@@ -11,8 +11,8 @@ use boomerang_wire::proto::{CallbackConfig, DlqPolicy, RetryPolicy};
 use serde::de::value::MapAccessDeserializer;
 use serde::de::{Error, MapAccess, Visitor};
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
-use utoipa::ToSchema;
 
+use crate::ToSchema;
 use crate::common::non_empty;
 use crate::json::is_false;
 use crate::times::{Instant, Span};

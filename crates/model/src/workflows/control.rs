@@ -3,8 +3,8 @@
 use boomerang_wire::proto;
 use serde::{Deserialize, Serialize};
 use serde_json::value::RawValue;
-use utoipa::ToSchema;
 
+use crate::ToSchema;
 use crate::json::keep_null;
 use crate::times::Instant;
 use crate::workflows::runs::{WorkflowRun, WorkflowRunState};

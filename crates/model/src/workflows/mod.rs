@@ -9,14 +9,12 @@ use boomerang_task::{Invalid, WorkflowName};
 use boomerang_wire::proto;
 use serde::{Deserialize, Serialize};
 use serde_json::value::RawValue;
-use utoipa::openapi::schema::{AdditionalProperties, ObjectBuilder};
-use utoipa::openapi::{RefOr, Schema};
-use utoipa::{IntoParams, PartialSchema, ToSchema};
 
 use crate::common::{OnConflict, due_fields, key_fields};
 use crate::json::keep_null;
 use crate::times::{Instant, Span};
 use crate::workflows::runs::{WorkflowRunState, to_json_field};
+use crate::{IntoParams, ToSchema};
 
 #[derive(Debug, Deserialize, IntoParams)]
 #[into_params(parameter_in = Path)]
@@ -30,20 +28,6 @@ pub struct WorkflowPath {
 #[derive(Debug, Serialize)]
 #[serde(transparent)]
 pub struct WorkflowDefinition(Box<RawValue>);
-
-impl PartialSchema for WorkflowDefinition {
-    fn schema() -> RefOr<Schema> {
-        ObjectBuilder::new()
-            .description(Some(
-                "Steps and their dependencies, in the format of docs/reference/workflows.md",
-            ))
-            .additional_properties(Some(AdditionalProperties::<Schema>::FreeForm(true)))
-            .examples([serde_json::json!({"steps": [{"id": "doze", "sleep": "1s"}]})])
-            .into()
-    }
-}
-
-impl ToSchema for WorkflowDefinition {}
 
 /// One version of a workflow
 #[derive(Debug, Serialize, ToSchema)]

@@ -7,10 +7,10 @@ use boomerang_wire::proto;
 use boomerang_wire::proto::{workflow_history_response, workflow_run, workflow_step};
 use serde::{Deserialize, Serialize};
 use serde_json::value::RawValue;
-use utoipa::{IntoParams, ToSchema};
 
 use crate::common::{KEY_PREFIX, check_not_empty, finished_field};
 use crate::times::{Instant, Span};
+use crate::{IntoParams, ToSchema};
 
 /// Parses a protobuf field that holds JSON text. An empty field gives `None`.
 pub fn parse_json_field(text: String) -> Option<Box<RawValue>> {

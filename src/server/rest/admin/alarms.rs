@@ -15,7 +15,7 @@ use crate::rest::json::ok;
 /// Every client gets alarms about missing leaders and paused delivery. Task and quota alarms are
 /// limited to the caller's access scope. Node alarms are returned only to administrators of all
 /// namespaces.
-#[utoipa::path(
+#[boomerang_openapi::endpoint(
     get, path = "/v1/alarms", tag = "overview", operation_id = "list_alarms", params(NamespaceParam),
     responses((status = 200, description = "The alarms, as seen by the responding node", body = Alarms), ErrorResponses)
 )]

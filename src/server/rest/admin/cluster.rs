@@ -25,7 +25,7 @@ pub(crate) async fn call_cluster(
 }
 
 /// List nodes
-#[utoipa::path(
+#[boomerang_openapi::endpoint(
     get, path = "/v1/nodes", tag = "cluster", operation_id = "list_nodes", params(NamespaceParam),
     responses((status = 200, description = "The nodes, as seen by the responding node", body = Nodes), ErrorResponses)
 )]
@@ -45,7 +45,7 @@ async fn read_nodes(caller: &HttpCaller) -> Result<Nodes, Failure> {
 }
 
 /// Get the settings of the responding node
-#[utoipa::path(
+#[boomerang_openapi::endpoint(
     get, path = "/v1/settings", tag = "cluster", operation_id = "get_settings", params(NamespaceParam),
     responses((status = 200, description = "The effective settings", body = Settings), ErrorResponses)
 )]
@@ -71,7 +71,7 @@ pub(crate) async fn settings(caller: HttpCaller) -> Result<Response, Failure> {
 /// List Raft groups
 ///
 /// Each group replicates one shard. The first is the system shard, which has no number.
-#[utoipa::path(
+#[boomerang_openapi::endpoint(
     get, path = "/v1/groups", tag = "cluster", operation_id = "list_groups", params(NamespaceParam),
     responses((status = 200, description = "The groups, as seen by the responding node", body = Groups), ErrorResponses)
 )]
@@ -93,7 +93,7 @@ async fn read_groups(caller: &HttpCaller) -> Result<Groups, Failure> {
 }
 
 /// Get a cluster summary
-#[utoipa::path(
+#[boomerang_openapi::endpoint(
     get, path = "/v1/cluster", tag = "cluster", operation_id = "get_cluster", params(NamespaceParam),
     responses((status = 200, description = "The cluster, as seen by the responding node", body = Cluster), ErrorResponses)
 )]

@@ -23,7 +23,7 @@ async fn change_cluster(caller: &HttpCaller, request: Ask) -> Result<StatusCode,
 ///
 /// Moves the node's replicas to other nodes. `GET /v1/nodes` shows how many remain. Requires
 /// placement by etcd.
-#[utoipa::path(
+#[boomerang_openapi::endpoint(
     post, path = "/v1/nodes/{id}/drain", tag = "cluster", operation_id = "drain_node", params(NodePath, NamespaceParam),
     responses((status = 204, description = "The node is marked as draining"), ErrorResponses)
 )]
@@ -37,7 +37,7 @@ pub(crate) async fn drain(
 /// Stop draining a node
 ///
 /// Allows the node to host replicas again. Requires placement by etcd.
-#[utoipa::path(
+#[boomerang_openapi::endpoint(
     post, path = "/v1/nodes/{id}/undrain", tag = "cluster", operation_id = "undrain_node", params(NodePath, NamespaceParam),
     responses((status = 204, description = "The node is no longer marked as draining"), ErrorResponses)
 )]
@@ -52,7 +52,7 @@ pub(crate) async fn undrain(
 ///
 /// Permanently removes the node from the cluster. Fails while the node is up or has replicas
 /// assigned to it. Requires placement by etcd.
-#[utoipa::path(
+#[boomerang_openapi::endpoint(
     post, path = "/v1/nodes/{id}/forget", tag = "cluster", operation_id = "forget_node", params(NodePath, NamespaceParam),
     responses((status = 204, description = "The node was removed"), ErrorResponses)
 )]
@@ -67,7 +67,7 @@ pub(crate) async fn forget(
 ///
 /// It can be stopped if every shard that has a voter on it would keep a quorum of healthy,
 /// caught-up voters.
-#[utoipa::path(
+#[boomerang_openapi::endpoint(
     get, path = "/v1/nodes/{id}/ok-to-stop", tag = "cluster", operation_id = "check_node_stop", params(NodePath, NamespaceParam),
     responses((status = 200, description = "The result, and the shards that need the node", body = StopCheck), ErrorResponses)
 )]
@@ -87,7 +87,7 @@ pub(crate) async fn ok_to_stop(
 ///
 /// The node keeps its replicas. It avoids leadership until this is undone or it restarts, but can
 /// still be elected if no other node can. `GET /v1/nodes` shows how many shards it still leads.
-#[utoipa::path(
+#[boomerang_openapi::endpoint(
     post, path = "/v1/nodes/{id}/transfer-leaders", tag = "cluster", operation_id = "transfer_leaders", params(NodePath, NamespaceParam),
     responses((status = 204, description = "The node has started to transfer its leaderships"), ErrorResponses)
 )]
@@ -100,7 +100,7 @@ pub(crate) async fn transfer_leaders(
 }
 
 /// Let a node lead again
-#[utoipa::path(
+#[boomerang_openapi::endpoint(
     post, path = "/v1/nodes/{id}/undo-transfer-leaders", tag = "cluster", operation_id = "undo_transfer_leaders", params(NodePath, NamespaceParam),
     responses((status = 204, description = "The node no longer avoids leadership"), ErrorResponses)
 )]
@@ -115,7 +115,7 @@ pub(crate) async fn undo_transfer_leaders(
 /// Move a replica
 ///
 /// `GET /v1/groups` shows the progress. Requires placement by etcd.
-#[utoipa::path(
+#[boomerang_openapi::endpoint(
     post, path = "/v1/groups/{shard}/move", tag = "cluster", operation_id = "move_replica", params(GroupPath, NamespaceParam),
     request_body = ReplicaMove, responses((status = 204, description = "The move has started"), ErrorResponses)
 )]
@@ -137,7 +137,7 @@ pub(crate) async fn move_replica(
 /// Spread tasks over more shards
 ///
 /// This cannot be undone: the number of shards never decreases.
-#[utoipa::path(
+#[boomerang_openapi::endpoint(
     post, path = "/v1/cluster/rebalance", tag = "cluster", operation_id = "rebalance_cluster", params(NamespaceParam),
     request_body = Rebalance, responses((status = 204, description = "The rebalance has started"), ErrorResponses)
 )]
@@ -152,7 +152,7 @@ pub(crate) async fn rebalance(
 ///
 /// Each replica reads all its rows to compute a digest, which can take a long time for a large
 /// shard.
-#[utoipa::path(
+#[boomerang_openapi::endpoint(
     post, path = "/v1/groups/{shard}/verify", tag = "cluster", operation_id = "verify_group", params(GroupPath, NamespaceParam),
     responses((status = 200, description = "The digest of each replica", body = Verdict), ErrorResponses)
 )]

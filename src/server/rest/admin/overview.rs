@@ -19,7 +19,7 @@ const BUCKET_MS_MAX: u64 = 366 * 24 * 3_600_000;
 /// Get task rates and dispatch lateness
 ///
 /// Aggregated over the nodes that currently lead shards. A node's counters are lost when it stops.
-#[utoipa::path(
+#[boomerang_openapi::endpoint(
     get, path = "/v1/activity", tag = "overview", operation_id = "get_activity", params(NamespaceParam),
     responses((status = 200, description = "Activity during the last minute", body = Activity), ErrorResponses)
 )]
@@ -34,7 +34,7 @@ pub(crate) async fn activity(caller: HttpCaller) -> Result<Response, Failure> {
 ///
 /// A task with an attempt in flight may also be counted as scheduled or retrying. Internal tasks,
 /// such as copies of dead letters, may be included.
-#[utoipa::path(
+#[boomerang_openapi::endpoint(
     get, path = "/v1/tasks/count", tag = "tasks", operation_id = "count_tasks", params(Filter, TaskCountQuery),
     responses((status = 200, description = "The number of matching tasks", body = TaskCount), ErrorResponses)
 )]

@@ -18,6 +18,8 @@ use axum::http::request::Parts;
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD as BASE64;
 use boomerang_base::trace::TraceContext;
+#[cfg(not(test))]
+use boomerang_openapi::IntoParams;
 use boomerang_service::auth::Origin;
 use boomerang_service::auth::sessions::{Counts, Session, Sessions};
 use boomerang_service::login::handshake::authenticate;
@@ -36,6 +38,7 @@ use serde::Deserialize;
 use sha2::Sha256;
 use tokio::sync::{Semaphore, SemaphorePermit, watch};
 use tokio_util::sync::{CancellationToken, WaitForCancellationFutureOwned};
+#[cfg(test)]
 use utoipa::IntoParams;
 
 use super::cookies::{CookieJar, check_same_origin};

@@ -22,7 +22,7 @@ use crate::rest::json::{Json, Path, Query, json_response, ok};
 ///
 /// Returns the clients that have a role in the namespace. An administrator of all namespaces gets
 /// all clients.
-#[utoipa::path(
+#[boomerang_openapi::endpoint(
     get, path = "/v1/clients", tag = "access", operation_id = "list_clients", params(Page),
     responses((status = 200, description = "A page of clients, sorted by name", body = Clients), ErrorResponses)
 )]
@@ -41,7 +41,7 @@ pub(crate) async fn clients(
 /// Create or replace a client
 ///
 /// Replaces all settings of an existing client and ends its sessions.
-#[utoipa::path(
+#[boomerang_openapi::endpoint(
     put, path = "/v1/clients/{name}", tag = "access", operation_id = "put_client",
     params(("name" = String, Path, description = "Client name, used to authenticate", example = "orders"), NamespaceParam), request_body = NewClient,
     responses((status = 204, description = "The client was created or replaced"), ErrorResponses)
@@ -56,7 +56,7 @@ pub(crate) async fn put_client(
 }
 
 /// Delete a client
-#[utoipa::path(
+#[boomerang_openapi::endpoint(
     delete, path = "/v1/clients/{name}", tag = "access", operation_id = "delete_client",
     params(("name" = String, Path, description = "Client name", example = "orders"), RemoveClientQuery),
     responses((status = 200, description = "The client was deleted", body = ClientGone), ErrorResponses)
@@ -77,7 +77,7 @@ pub(crate) async fn remove_client(
 }
 
 /// List API keys
-#[utoipa::path(
+#[boomerang_openapi::endpoint(
     get, path = "/v1/keys", tag = "access", operation_id = "list_keys", params(KeyFilter),
     responses((status = 200, description = "A page of API keys, sorted by ID", body = Keys), ErrorResponses)
 )]
@@ -98,7 +98,7 @@ pub(crate) async fn keys(
 }
 
 /// Create an API key
-#[utoipa::path(
+#[boomerang_openapi::endpoint(
     post, path = "/v1/keys", tag = "access", operation_id = "create_key", params(NamespaceParam), request_body = NewKey,
     responses((status = 201, description = "The new key. Store it now: it cannot be retrieved again", body = KeyMade), ErrorResponses)
 )]
@@ -116,7 +116,7 @@ pub(crate) async fn create_key(
 }
 
 /// Revoke an API key
-#[utoipa::path(
+#[boomerang_openapi::endpoint(
     delete, path = "/v1/keys/{id}", tag = "access", operation_id = "delete_key",
     params(("id" = String, Path, description = "Key ID, which is the first part of the key", example = "5f0c2a9be41d7736"), NamespaceParam),
     responses((status = 204, description = "The key was revoked"), ErrorResponses)
@@ -132,7 +132,7 @@ pub(crate) async fn revoke_key(
 /// List namespaces
 ///
 /// Returns the namespaces in which the caller has a role.
-#[utoipa::path(
+#[boomerang_openapi::endpoint(
     get, path = "/v1/namespaces", tag = "access", operation_id = "list_namespaces", params(NamespaceParam),
     responses((status = 200, description = "The namespaces, sorted by name", body = Namespaces), ErrorResponses)
 )]
@@ -144,7 +144,7 @@ pub(crate) async fn namespaces(caller: HttpCaller) -> Result<Response, Failure> 
 }
 
 /// Create or update a namespace
-#[utoipa::path(
+#[boomerang_openapi::endpoint(
     put, path = "/v1/namespaces/{name}", tag = "access", operation_id = "put_namespace",
     params(("name" = String, Path, description = "Namespace name", example = "shop"), NamespaceParam), request_body = NewNamespace,
     responses((status = 204, description = "The namespace was created or updated"), ErrorResponses)
@@ -161,7 +161,7 @@ pub(crate) async fn put_namespace(
 /// Read the audit log
 ///
 /// Returns the newest entries first.
-#[utoipa::path(
+#[boomerang_openapi::endpoint(
     get, path = "/v1/audit", tag = "access", operation_id = "list_audit", params(Page),
     responses((status = 200, description = "A page of audit log entries", body = Audit), ErrorResponses)
 )]

@@ -6,27 +6,27 @@ mod cookies;
 pub(crate) mod roles;
 pub(crate) mod session;
 
-use utoipa_axum::routes;
+use super::{Endpoint, endpoints};
 
-use super::ApiRouter;
+pub(super) const ENDPOINTS: &[Endpoint] = endpoints![
+    clients::clients,
+    clients::put_client,
+    clients::remove_client,
+    clients::keys,
+    clients::create_key,
+    clients::revoke_key,
+    clients::namespaces,
+    clients::put_namespace,
+    clients::audit,
+    roles::list
+];
 
-pub(super) fn routes(router: ApiRouter) -> ApiRouter {
-    router
-        .routes(routes!(clients::clients))
-        .routes(routes!(clients::put_client, clients::remove_client))
-        .routes(routes!(clients::keys, clients::create_key))
-        .routes(routes!(clients::revoke_key))
-        .routes(routes!(clients::namespaces))
-        .routes(routes!(clients::put_namespace))
-        .routes(routes!(clients::audit))
-        .routes(routes!(roles::list))
-}
-
-pub(super) fn session_routes(router: ApiRouter) -> ApiRouter {
-    router
-        .routes(routes!(session::login_methods))
-        .routes(routes!(session::show, session::log_in, session::log_out))
-        .routes(routes!(session::refresh))
-        .routes(routes!(session::start_oidc_login))
-        .routes(routes!(session::finish_oidc_login))
-}
+pub(super) const SESSION_ENDPOINTS: &[Endpoint] = endpoints![
+    session::login_methods,
+    session::show,
+    session::log_in,
+    session::log_out,
+    session::refresh,
+    session::start_oidc_login,
+    session::finish_oidc_login
+];

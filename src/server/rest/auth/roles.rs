@@ -11,7 +11,7 @@ use crate::rest::json::ok;
 ///
 /// Roles are built in, and any client may list them. Assign them to a client with `PUT
 /// /v1/clients/{name}`.
-#[utoipa::path(
+#[boomerang_openapi::endpoint(
     get, path = "/v1/roles", tag = "access", operation_id = "list_roles", params(NamespaceParam),
     responses((status = 200, description = "The roles and their permissions", body = Roles), ErrorResponses)
 )]

@@ -30,7 +30,7 @@ const CREDENTIALS_BYTES_MAX: usize = 16 * 1024;
 const ROUTE_BYTES_MAX: usize = 1024;
 
 /// List login methods
-#[utoipa::path(
+#[boomerang_openapi::endpoint(
     get, path = "/v1/login", tag = "session", operation_id = "list_login_methods", security(()),
     responses((status = 200, description = "The methods available in addition to passwords and API keys", body = LoginWays))
 )]
@@ -72,7 +72,7 @@ fn session_response(
 }
 
 /// Get the caller's identity and permissions
-#[utoipa::path(
+#[boomerang_openapi::endpoint(
     get, path = "/v1/session", tag = "session", operation_id = "get_session", params(NamespaceParam),
     responses((status = 200, description = "The caller's session, for any authentication method", body = Session), ErrorResponses)
 )]
@@ -99,7 +99,7 @@ fn check_logins_enabled(rest: &Rest) -> Result<(), Problem> {
 /// Sets a cookie that replaces the `Authorization` header and is valid on every node. This request,
 /// and every state-changing request that uses the cookie, must have an `Origin` header that matches
 /// the node's own origin.
-#[utoipa::path(
+#[boomerang_openapi::endpoint(
     post, path = "/v1/session", tag = "session", operation_id = "log_in", security(()), request_body = Credentials,
     responses((status = 200, description = "The new session. The response sets the login cookie", body = Session), ErrorResponses)
 )]
@@ -140,7 +140,7 @@ pub(crate) async fn log_in(
 ///
 /// Extends the login by `--session-timeout`, up to a total of 12 hours. No other request extends
 /// it, so background polling does not keep an idle user logged in.
-#[utoipa::path(
+#[boomerang_openapi::endpoint(
     post, path = "/v1/session/refresh", tag = "session", operation_id = "refresh_session", params(NamespaceParam),
     responses((status = 200, description = "The session. If the request had a login cookie, the response sets a new one", body = Session), ErrorResponses)
 )]
@@ -163,7 +163,7 @@ pub(crate) async fn refresh(
 ///
 /// Invalidates the login cookie and all copies of it. If the cluster cannot store the logout, the
 /// response is an error, but it still clears the cookie.
-#[utoipa::path(
+#[boomerang_openapi::endpoint(
     delete, path = "/v1/session", tag = "session", operation_id = "log_out", params(NamespaceParam),
     responses((status = 204, description = "The login, if there was one, has ended"), ErrorResponses)
 )]
@@ -194,7 +194,7 @@ fn redirect_with_error(panel: &Url, error: &str) -> Response {
 }
 
 /// Start an OpenID Connect login
-#[utoipa::path(
+#[boomerang_openapi::endpoint(
     get, path = "/v1/login/oidc", tag = "session", operation_id = "begin_oidc_login", security(()), params(OidcLoginQuery),
     responses((status = 303, description = "Redirect to the identity provider, or to the panel with `login_error=provider`"), ErrorResponses)
 )]
@@ -221,7 +221,7 @@ pub(crate) async fn start_oidc_login(
 /// Finish an OpenID Connect login
 ///
 /// The identity provider redirects the browser to this endpoint.
-#[utoipa::path(
+#[boomerang_openapi::endpoint(
     get, path = "/v1/login/oidc/callback", tag = "session", operation_id = "finish_oidc_login", security(()), params(OidcCallbackQuery),
     responses((status = 303, description = "Redirect to the panel, either with the login cookie or with `login_error` set to `expired`, `refused` or `provider`"), ErrorResponses)
 )]

@@ -64,7 +64,7 @@ async fn claim(
 ///
 /// With `wait`, the request waits for a job. It returns early if the node shuts down or the
 /// connection has been open for 15 minutes.
-#[utoipa::path(
+#[boomerang_openapi::endpoint(
     post, path = "/v1/queues/{name}/poll", tag = "leases", operation_id = "poll_queue",
     params(QueuePath, NamespaceParam), request_body = QueuePoll,
     responses((status = 200, description = "Leases on the claimed jobs. The list may be empty", body = Leases), ErrorResponses)
@@ -81,7 +81,7 @@ pub(crate) async fn poll_queue(
 /// Claim jobs from several queues
 ///
 /// Behaves like `POST /v1/queues/{name}/poll` in all other respects.
-#[utoipa::path(
+#[boomerang_openapi::endpoint(
     post, path = "/v1/workers/{id}/poll", tag = "leases", operation_id = "poll_queues",
     params(WorkerPath, NamespaceParam), request_body = WorkerPoll,
     responses((status = 200, description = "Leases on the claimed jobs. The list may be empty", body = Leases), ErrorResponses)
@@ -97,7 +97,7 @@ pub(crate) async fn poll_queues(
 /// Extend a lease
 ///
 /// Fails with `stale_lease` if this worker no longer holds the job.
-#[utoipa::path(
+#[boomerang_openapi::endpoint(
     post, path = "/v1/jobs/{id}/heartbeat", tag = "leases", operation_id = "heartbeat_job",
     params(LeasePath, NamespaceParam), request_body = Heartbeat,
     responses((status = 200, description = "The extended lease, as replicated", body = Extended), ErrorResponses)
@@ -140,7 +140,7 @@ async fn finish(
 /// Each report acts like `complete`, `fail` or `release`, succeeds or fails on its own, and is safe
 /// to retry. The claim runs at the same time, and does not wait for jobs. If it fails, `leases` is
 /// empty; an ordinary poll returns the reason.
-#[utoipa::path(
+#[boomerang_openapi::endpoint(
     post, path = "/v1/workers/{id}/report", tag = "leases", operation_id = "report_jobs",
     params(WorkerPath, NamespaceParam), request_body = WorkerReport,
     responses((status = 200, description = "The result of each report, and the claimed jobs", body = ReportResults), ErrorResponses)
@@ -200,7 +200,7 @@ pub(crate) async fn report(
 /// Complete a job
 ///
 /// Safe to retry, like `fail` and `release`. If it fails with `stale_lease`, nothing was changed.
-#[utoipa::path(
+#[boomerang_openapi::endpoint(
     post, path = "/v1/jobs/{id}/complete", tag = "leases", operation_id = "complete_job",
     params(LeasePath, NamespaceParam), request_body = AttemptEnd,
     responses((status = 200, description = "The attempt has ended", body = AttemptEnded), ErrorResponses)
@@ -216,7 +216,7 @@ pub(crate) async fn complete(
 /// Fail a job's attempt
 ///
 /// The job is retried if it has attempts left.
-#[utoipa::path(
+#[boomerang_openapi::endpoint(
     post, path = "/v1/jobs/{id}/fail", tag = "leases", operation_id = "fail_job",
     params(LeasePath, NamespaceParam),
     request_body(content = AttemptEnd, example = json!({"token": "1.17", "error": "the mail server is down"})),
@@ -234,7 +234,7 @@ pub(crate) async fn fail(
 ///
 /// Returns the job to its queue without using up an attempt. Without a `delay`, the job keeps its
 /// position in the queue.
-#[utoipa::path(
+#[boomerang_openapi::endpoint(
     post, path = "/v1/jobs/{id}/release", tag = "leases", operation_id = "release_job",
     params(LeasePath, NamespaceParam),
     request_body(content = AttemptEnd, example = json!({"token": "1.17", "delay": "30s"})),

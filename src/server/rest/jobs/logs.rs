@@ -37,7 +37,7 @@ const EMPTY_READ_DELAY: Duration = Duration::from_millis(100);
 ///
 /// Requires a valid lease. Bytes that are already stored are skipped, so the request is safe to
 /// retry.
-#[utoipa::path(
+#[boomerang_openapi::endpoint(
     post, path = "/v1/jobs/{id}/logs", tag = "leases", operation_id = "append_job_log",
     params(LeasePath, NamespaceParam), request_body = LogAppend,
     responses((status = 204, description = "The data was stored"), ErrorResponses)
@@ -68,7 +68,7 @@ pub(crate) async fn append(
 ///
 /// If the stream cannot continue, a `problem` event gives the reason. Resume on any node with
 /// `Last-Event-ID`.
-#[utoipa::path(
+#[boomerang_openapi::endpoint(
     get, path = "/v1/jobs/{id}/logs", tag = "jobs", operation_id = "read_job_log",
     params(JobPath, LogRange, ("Last-Event-ID" = Option<String>, Header, description = "For streams: resume after the event with this ID")),
     responses(

@@ -22,48 +22,52 @@ use boomerang_wire::proto;
 use boomerang_wire::proto::{
     CancelJobRequest, GetJobRequest, ListJobsRequest, RetryJobRequest, SubmitJobsRequest,
 };
-use utoipa_axum::routes;
 
-use super::ApiRouter;
 use super::auth::caller::{HttpCaller, NamespaceParam, TraceParam};
 use super::error::{ErrorResponses, Failure};
 use super::json::{FilterQuery, Json, Path, Query, created, json_response, ok};
 use super::long_poll::{get_job, wait_ms};
 use super::tasks::{IDEMPOTENCY_KEY, bulk, header, take_idempotency_key};
+use super::{Endpoint, endpoints};
 
 pub(crate) const CORRELATION_ID: &str = "x-correlation-id";
 
-pub(super) fn routes(router: ApiRouter) -> ApiRouter {
-    router
-        .routes(routes!(create, list))
-        .routes(routes!(create_batch))
-        .routes(routes!(show, update))
-        .routes(routes!(show_result))
-        .routes(routes!(attempts))
-        .routes(routes!(cancel))
-        .routes(routes!(retry))
-        .routes(routes!(bulk::cancel_jobs))
-        .routes(routes!(bulk::retry_jobs))
-        .routes(routes!(logs::read, logs::append))
-        .routes(routes!(queues::list))
-        .routes(routes!(queues::put, queues::show, queues::remove))
-        .routes(routes!(queues::pause))
-        .routes(routes!(queues::resume))
-        .routes(routes!(queues::purge))
-        .routes(routes!(leases::poll_queue))
-        .routes(routes!(leases::poll_queues))
-        .routes(routes!(leases::heartbeat))
-        .routes(routes!(leases::complete))
-        .routes(routes!(leases::fail))
-        .routes(routes!(leases::release))
-        .routes(routes!(leases::report))
-        .routes(routes!(workers::list))
-        .routes(routes!(workers::register, workers::show))
-        .routes(routes!(workers::heartbeat))
-        .routes(routes!(workers::drain))
-        .routes(routes!(workers::resume))
-        .routes(routes!(workers::leave))
-}
+pub(super) const ENDPOINTS: &[Endpoint] = endpoints![
+    create,
+    list,
+    create_batch,
+    show,
+    update,
+    show_result,
+    attempts,
+    cancel,
+    retry,
+    bulk::cancel_jobs,
+    bulk::retry_jobs,
+    logs::read,
+    logs::append,
+    queues::list,
+    queues::put,
+    queues::show,
+    queues::remove,
+    queues::pause,
+    queues::resume,
+    queues::purge,
+    leases::poll_queue,
+    leases::poll_queues,
+    leases::heartbeat,
+    leases::complete,
+    leases::fail,
+    leases::release,
+    leases::report,
+    workers::list,
+    workers::register,
+    workers::show,
+    workers::heartbeat,
+    workers::drain,
+    workers::resume,
+    workers::leave
+];
 
 fn queue_name(name: Option<&str>) -> Result<QueueName, Failure> {
     Ok(name.unwrap_or(DEFAULT_QUEUE).parse::<QueueName>()?)
@@ -83,7 +87,7 @@ pub(crate) async fn submit_one(
 /// Create a job
 ///
 /// Responds after a quorum of replicas has stored the job on disk.
-#[utoipa::path(
+#[boomerang_openapi::endpoint(
     post, path = "/v1/jobs", tag = "jobs", operation_id = "create_job",
     params(NamespaceParam, ("Idempotency-Key" = Option<String>, Header, description = "Makes retries safe: requests with the same key return the same job"),
         ("X-Correlation-Id" = Option<String>, Header, description = "Default `correlation_id`, used if the job has none"), TraceParam),
@@ -109,7 +113,7 @@ pub(super) async fn create(
 /// Create a batch of jobs
 ///
 /// The `X-Correlation-Id` and `traceparent` headers apply to every job in the batch.
-#[utoipa::path(
+#[boomerang_openapi::endpoint(
     post, path = "/v1/jobs/batch", tag = "jobs", operation_id = "create_jobs", params(NamespaceParam, TraceParam), request_body = NewJobs,
     responses((status = 200, description = "The result for each job", body = SubmittedJobs), ErrorResponses)
 )]
@@ -148,7 +152,7 @@ pub(super) async fn create_batch(
 ///
 /// Returns the newest first. A client with only the worker role may use `state=running` to list the
 /// jobs that it has claimed.
-#[utoipa::path(
+#[boomerang_openapi::endpoint(
     get, path = "/v1/jobs", tag = "jobs", operation_id = "list_jobs", params(Filter, Page),
     responses((status = 200, description = "A page of jobs", body = Jobs), ErrorResponses)
 )]
@@ -180,7 +184,7 @@ async fn fetch(
 /// Get a job
 ///
 /// A finished job is available until its queue's retention period ends.
-#[utoipa::path(
+#[boomerang_openapi::endpoint(
     get, path = "/v1/jobs/{id}", tag = "jobs", operation_id = "get_job", params(JobPath, Wait),
     responses((status = 200, description = "The job, with its latest attempt", body = Job), ErrorResponses)
 )]
@@ -193,7 +197,7 @@ pub(super) async fn show(
 }
 
 /// Get the result of a job
-#[utoipa::path(
+#[boomerang_openapi::endpoint(
     get, path = "/v1/jobs/{id}/result", tag = "jobs", operation_id = "get_job_result", params(JobPath, Wait),
     responses(
         (status = 200, description = "The job has finished, and `state` gives the outcome", body = JobResult),
@@ -225,7 +229,7 @@ pub(super) async fn show_result(
 ///
 /// The last 100 attempts are retained. If the response would be too large, older attempts omit
 /// `result` and `log_tail`.
-#[utoipa::path(
+#[boomerang_openapi::endpoint(
     get, path = "/v1/jobs/{id}/attempts", tag = "jobs", operation_id = "list_job_attempts", params(JobPath, AttemptFilter),
     responses((status = 200, description = "The job's attempts", body = JobAttempts), ErrorResponses)
 )]
@@ -244,7 +248,7 @@ pub(super) async fn attempts(
 /// Reschedule a job
 ///
 /// Fails with `too_late` if the job has started or finished.
-#[utoipa::path(
+#[boomerang_openapi::endpoint(
     patch, path = "/v1/jobs/{id}", tag = "jobs", operation_id = "update_job", params(JobPath, JobQuery), request_body = Reschedule,
     responses((status = 200, description = "The job was rescheduled", body = Rescheduled), ErrorResponses)
 )]
@@ -263,7 +267,7 @@ pub(super) async fn update(
 /// A running job stays `running` until its worker has stopped it. The worker is notified at its
 /// next heartbeat, and no further attempt starts. Succeeds if the job is already cancelled, and
 /// fails with `too_late` if it has succeeded or failed.
-#[utoipa::path(
+#[boomerang_openapi::endpoint(
     post, path = "/v1/jobs/{id}/cancel", tag = "jobs", operation_id = "cancel_job", params(JobPath, JobQuery),
     responses((status = 200, description = "The job was cancelled or is being stopped", body = JobCancelled), ErrorResponses)
 )]
@@ -280,7 +284,7 @@ pub(super) async fn cancel(
 ///
 /// Resets the job's attempt count. Fails with `conflict` unless the job has failed or been
 /// cancelled.
-#[utoipa::path(
+#[boomerang_openapi::endpoint(
     post, path = "/v1/jobs/{id}/retry", tag = "jobs", operation_id = "retry_job", params(JobPath, JobQuery),
     responses((status = 200, description = "The job is due immediately", body = JobRetried), ErrorResponses)
 )]

@@ -13,7 +13,7 @@ use crate::rest::error::{ErrorResponses, Failure};
 use crate::rest::json::{Json, Path, Query, ok};
 
 /// List queues
-#[utoipa::path(
+#[boomerang_openapi::endpoint(
     get, path = "/v1/queues", tag = "queues", operation_id = "list_queues", params(NamespaceParam),
     responses((status = 200, description = "All queues in the namespace", body = Queues), ErrorResponses)
 )]
@@ -23,7 +23,7 @@ pub(crate) async fn list(caller: HttpCaller) -> Result<Response, Failure> {
 }
 
 /// Get a queue
-#[utoipa::path(
+#[boomerang_openapi::endpoint(
     get, path = "/v1/queues/{name}", tag = "queues", operation_id = "get_queue", params(QueuePath, NamespaceParam),
     responses((status = 200, description = "The queue", body = Queue), ErrorResponses)
 )]
@@ -48,7 +48,7 @@ async fn store(
 }
 
 /// Create or update a queue
-#[utoipa::path(
+#[boomerang_openapi::endpoint(
     put, path = "/v1/queues/{name}", tag = "queues", operation_id = "put_queue",
     params(QueuePath, NamespaceParam), request_body = QueueSettings,
     responses((status = 200, description = "The queue. The settings are in effect on all its partitions", body = Queue), ErrorResponses)
@@ -71,7 +71,7 @@ async fn set_paused(caller: &HttpCaller, name: String, paused: bool) -> Result<R
 /// Pause a queue
 ///
 /// A paused queue leases no jobs to workers. It still accepts new jobs, and running jobs continue.
-#[utoipa::path(
+#[boomerang_openapi::endpoint(
     post, path = "/v1/queues/{name}/pause", tag = "queues", operation_id = "pause_queue", params(QueuePath, NamespaceParam),
     responses((status = 200, description = "The paused queue", body = Queue), ErrorResponses)
 )]
@@ -83,7 +83,7 @@ pub(crate) async fn pause(
 }
 
 /// Resume a queue
-#[utoipa::path(
+#[boomerang_openapi::endpoint(
     post, path = "/v1/queues/{name}/resume", tag = "queues", operation_id = "resume_queue", params(QueuePath, NamespaceParam),
     responses((status = 200, description = "The resumed queue", body = Queue), ErrorResponses)
 )]
@@ -95,7 +95,7 @@ pub(crate) async fn resume(
 }
 
 /// Remove the pending jobs of a queue
-#[utoipa::path(
+#[boomerang_openapi::endpoint(
     post, path = "/v1/queues/{name}/purge", tag = "queues", operation_id = "purge_queue", params(QueuePath, Purge),
     responses((status = 200, description = "The number of removed jobs", body = QueuePurged), ErrorResponses)
 )]
@@ -114,7 +114,7 @@ pub(crate) async fn purge(
 ///
 /// Fails with `conflict` if the queue has jobs in any state, including finished jobs that are still
 /// retained. Purge it with `everything` first.
-#[utoipa::path(
+#[boomerang_openapi::endpoint(
     delete, path = "/v1/queues/{name}", tag = "queues", operation_id = "delete_queue", params(QueuePath, NamespaceParam),
     responses((status = 204, description = "The queue was deleted"), ErrorResponses)
 )]

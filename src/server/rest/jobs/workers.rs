@@ -15,7 +15,7 @@ use crate::rest::error::{ErrorResponses, Failure};
 use crate::rest::json::{Json, Path, Query, ok};
 
 /// List workers
-#[utoipa::path(
+#[boomerang_openapi::endpoint(
     get, path = "/v1/workers", tag = "workers", operation_id = "list_workers", params(Page),
     responses((status = 200, description = "A page of workers", body = Workers), ErrorResponses)
 )]
@@ -34,7 +34,7 @@ pub(crate) async fn list(
 }
 
 /// Get a worker
-#[utoipa::path(
+#[boomerang_openapi::endpoint(
     get, path = "/v1/workers/{id}", tag = "workers", operation_id = "get_worker", params(WorkerPath, NamespaceParam),
     responses((status = 200, description = "The worker", body = Worker), ErrorResponses)
 )]
@@ -62,7 +62,7 @@ async fn send_heartbeat(
 ///
 /// If the worker is draining, registering it again ends the drain. Fails with `conflict` if another
 /// client has a live worker with this ID.
-#[utoipa::path(
+#[boomerang_openapi::endpoint(
     put, path = "/v1/workers/{id}", tag = "workers", operation_id = "register_worker",
     params(WorkerPath, NamespaceParam), request_body = WorkerProfile,
     responses((status = 200, description = "The worker is registered", body = WorkerOrders), ErrorResponses)
@@ -94,7 +94,7 @@ pub(crate) async fn register(
 ///
 /// Reports that the worker is alive. This does not extend job leases, which have their own
 /// heartbeats. Fails with `not_found` if the worker is not registered.
-#[utoipa::path(
+#[boomerang_openapi::endpoint(
     post, path = "/v1/workers/{id}/heartbeat", tag = "workers", operation_id = "heartbeat_worker",
     params(WorkerPath, NamespaceParam), request_body = WorkerLoad,
     responses((status = 200, description = "Whether the worker should continue, drain or terminate", body = WorkerOrders), ErrorResponses)
@@ -116,7 +116,7 @@ pub(crate) async fn heartbeat(
 /// Deregister a worker
 ///
 /// Release the worker's jobs first. Otherwise they stay leased until their leases expire.
-#[utoipa::path(
+#[boomerang_openapi::endpoint(
     post, path = "/v1/workers/{id}/leave", tag = "workers", operation_id = "leave_worker", params(WorkerPath, NamespaceParam),
     responses((status = 204, description = "The worker was deregistered"), ErrorResponses)
 )]
@@ -131,7 +131,7 @@ pub(crate) async fn leave(
 }
 
 /// Drain a worker
-#[utoipa::path(
+#[boomerang_openapi::endpoint(
     post, path = "/v1/workers/{id}/drain", tag = "workers", operation_id = "drain_worker", params(WorkerPath, Drain),
     responses((status = 204, description = "The worker finishes its current jobs and receives no new ones"), ErrorResponses)
 )]
@@ -146,7 +146,7 @@ pub(crate) async fn drain(
 }
 
 /// Stop draining a worker
-#[utoipa::path(
+#[boomerang_openapi::endpoint(
     post, path = "/v1/workers/{id}/resume", tag = "workers", operation_id = "resume_worker", params(WorkerPath, NamespaceParam),
     responses((status = 204, description = "The worker receives jobs again"), ErrorResponses)
 )]

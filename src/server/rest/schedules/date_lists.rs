@@ -13,7 +13,7 @@ use crate::rest::json::{Json, Path, Query, ok};
 /// Create or replace a date list
 ///
 /// Requires an administrator of the namespace.
-#[utoipa::path(
+#[boomerang_openapi::endpoint(
     put, path = "/v1/date-lists/{name}", tag = "schedules", operation_id = "put_date_list", request_body = NewDateList,
     params(("name" = String, Path, pattern = "^[A-Za-z0-9._-]{1,64}$", example = "holidays"), NamespaceParam),
     responses((status = 200, description = "The stored date list", body = DateList), ErrorResponses)
@@ -30,7 +30,7 @@ pub(crate) async fn put(
 }
 
 /// Get a date list
-#[utoipa::path(
+#[boomerang_openapi::endpoint(
     get, path = "/v1/date-lists/{name}", tag = "schedules", operation_id = "get_date_list",
     params(("name" = String, Path, pattern = "^[A-Za-z0-9._-]{1,64}$", example = "holidays"), NamespaceParam),
     responses((status = 200, description = "The date list", body = DateList), ErrorResponses)
@@ -46,7 +46,7 @@ pub(crate) async fn show(
 /// Delete a date list
 ///
 /// Timetables that still refer to the list no longer exclude its dates.
-#[utoipa::path(
+#[boomerang_openapi::endpoint(
     delete, path = "/v1/date-lists/{name}", tag = "schedules", operation_id = "delete_date_list",
     params(("name" = String, Path, pattern = "^[A-Za-z0-9._-]{1,64}$", example = "holidays"), NamespaceParam),
     responses((status = 204, description = "The date list was deleted"), ErrorResponses)
@@ -60,7 +60,7 @@ pub(crate) async fn remove(
 }
 
 /// List date lists
-#[utoipa::path(
+#[boomerang_openapi::endpoint(
     get, path = "/v1/date-lists", tag = "schedules", operation_id = "list_date_lists", params(Cursor),
     responses((status = 200, description = "A page of date lists, sorted by name", body = DateLists), ErrorResponses)
 )]

@@ -13,9 +13,7 @@ use boomerang_model::tasks::occurrences::{Backfilled, History, NextTimesQuery, P
 use boomerang_model::tasks::{Filter, PauseQuery, Paused, TaskPage};
 use boomerang_model::{Page, page_cursor};
 use boomerang_wire::proto::{CancellationRequest, GetTaskRequest, ListTasksRequest};
-use utoipa_axum::routes;
 
-use super::ApiRouter;
 use super::auth::caller::{HttpCaller, NamespaceParam, TraceParam};
 use super::error::{ErrorResponses, Failure};
 use super::json::{FilterQuery, Json, Path, Query, json_response, ok};
@@ -23,24 +21,28 @@ use super::tasks::occurrences::{
     history_response, next_times_response, start_backfill, trigger_now,
 };
 use super::tasks::{etag, fetch, list_page, set_paused};
+use super::{Endpoint, endpoints};
 
-pub(super) fn routes(router: ApiRouter) -> ApiRouter {
-    router
-        .routes(routes!(list))
-        .routes(routes!(put, show, remove))
-        .routes(routes!(pause))
-        .routes(routes!(resume))
-        .routes(routes!(trigger))
-        .routes(routes!(history))
-        .routes(routes!(next_times))
-        .routes(routes!(backfill))
-        .routes(routes!(preview::preview))
-        .routes(routes!(zones::status))
-        .routes(routes!(zones::update))
-        .routes(routes!(zones::list_changes))
-        .routes(routes!(date_lists::list))
-        .routes(routes!(date_lists::put, date_lists::show, date_lists::remove))
-}
+pub(super) const ENDPOINTS: &[Endpoint] = endpoints![
+    list,
+    put,
+    show,
+    remove,
+    pause,
+    resume,
+    trigger,
+    history,
+    next_times,
+    backfill,
+    preview::preview,
+    zones::status,
+    zones::update,
+    zones::list_changes,
+    date_lists::list,
+    date_lists::put,
+    date_lists::show,
+    date_lists::remove
+];
 
 /// Returns the `@name` form that requests accept in place of a task ID.
 fn by_name(name: &str) -> String {
@@ -55,7 +57,7 @@ fn by_name(name: &str) -> String {
 /// A different definition replaces the existing one. The due times are kept, unless the timing
 /// rules or the time zone change. A paused schedule stays paused, and a delivery in
 /// progress finishes with the old definition. The name can be reused after the schedule has ended.
-#[utoipa::path(
+#[boomerang_openapi::endpoint(
     put, path = "/v1/schedules/{name}", tag = "schedules", operation_id = "put_schedule",
     params(("name" = String, Path, min_length = 1, max_length = 128, example = "nightly"), NamespaceParam, TraceParam),
     request_body = NewSchedule,
@@ -81,7 +83,7 @@ pub(super) async fn put(
 ///
 /// Sorted by name, unless the filter implies another order. Schedules that have ended are listed
 /// only if `state` or `finished` selects them.
-#[utoipa::path(
+#[boomerang_openapi::endpoint(
     get, path = "/v1/schedules", tag = "schedules", operation_id = "list_schedules", params(Filter, TaskPage),
     responses((status = 200, description = "A page of schedules", body = Schedules), ErrorResponses)
 )]
@@ -99,7 +101,7 @@ pub(super) async fn list(
 }
 
 /// Get a schedule
-#[utoipa::path(
+#[boomerang_openapi::endpoint(
     get, path = "/v1/schedules/{name}", tag = "schedules", operation_id = "get_schedule",
     params(("name" = String, Path, min_length = 1, max_length = 128, example = "nightly"), NamespaceParam),
     responses((status = 200, description = "The schedule", body = Schedule, headers(("ETag" = String, description = "The version of the schedule's task"))), ErrorResponses)
@@ -116,7 +118,7 @@ pub(super) async fn show(
 /// Delete a schedule
 ///
 /// No attempt starts afterwards, but one that is in flight may still be delivered.
-#[utoipa::path(
+#[boomerang_openapi::endpoint(
     delete, path = "/v1/schedules/{name}", tag = "schedules", operation_id = "delete_schedule",
     params(("name" = String, Path, min_length = 1, max_length = 128, example = "nightly"), NamespaceParam),
     responses((status = 204, description = "The schedule was deleted"), ErrorResponses)
@@ -132,7 +134,7 @@ pub(super) async fn remove(
 }
 
 /// Pause a schedule
-#[utoipa::path(
+#[boomerang_openapi::endpoint(
     post, path = "/v1/schedules/{name}/pause", tag = "schedules", operation_id = "pause_schedule",
     params(("name" = String, Path, min_length = 1, max_length = 128, example = "nightly"), PauseQuery),
     responses((status = 200, description = "The schedule is paused", body = Paused), ErrorResponses)
@@ -146,7 +148,7 @@ pub(super) async fn pause(
 }
 
 /// Resume a schedule
-#[utoipa::path(
+#[boomerang_openapi::endpoint(
     post, path = "/v1/schedules/{name}/resume", tag = "schedules", operation_id = "resume_schedule",
     params(("name" = String, Path, min_length = 1, max_length = 128, example = "nightly"), NamespaceParam),
     responses((status = 200, description = "The schedule was resumed", body = Paused), ErrorResponses)
@@ -162,7 +164,7 @@ pub(super) async fn resume(
 ///
 /// Creates a one-time copy of the schedule's task, which is delivered immediately. The regular due
 /// times do not change.
-#[utoipa::path(
+#[boomerang_openapi::endpoint(
     post, path = "/v1/schedules/{name}/trigger", tag = "schedules", operation_id = "trigger_schedule",
     params(("name" = String, Path, min_length = 1, max_length = 128, example = "nightly"), NamespaceParam,
         ("Idempotency-Key" = Option<String>, Header, description = "Makes retries safe: for one day, requests with the same key return the same copy of a recurring task")),
@@ -177,7 +179,7 @@ pub(super) async fn trigger(
 }
 
 /// Get the history of a schedule
-#[utoipa::path(
+#[boomerang_openapi::endpoint(
     get, path = "/v1/schedules/{name}/history", tag = "schedules", operation_id = "get_schedule_history",
     params(("name" = String, Path, min_length = 1, max_length = 128, example = "nightly"), Page),
     responses((status = 200, description = "The outcomes of past occurrences of the task that currently has this name", body = History), ErrorResponses)
@@ -191,7 +193,7 @@ pub(super) async fn history(
 }
 
 /// List the next due times of a schedule
-#[utoipa::path(
+#[boomerang_openapi::endpoint(
     get, path = "/v1/schedules/{name}/next-times", tag = "schedules", operation_id = "get_schedule_next_times",
     params(("name" = String, Path, min_length = 1, max_length = 128, example = "nightly"), NextTimesQuery),
     responses((status = 200, description = "The next due times", body = NextTimes), ErrorResponses)
@@ -205,7 +207,7 @@ pub(super) async fn next_times(
 }
 
 /// Backfill past occurrences of a schedule
-#[utoipa::path(
+#[boomerang_openapi::endpoint(
     post, path = "/v1/schedules/{name}/backfill", tag = "schedules", operation_id = "backfill_schedule", request_body = Past,
     params(("name" = String, Path, min_length = 1, max_length = 128, example = "nightly"), NamespaceParam),
     responses((status = 200, description = "The number of occurrences that are now due", body = Backfilled), ErrorResponses)

@@ -12,7 +12,7 @@ use crate::rest::json::{Json, ok};
 /// Computes the next due times without storing anything. This endpoint's path collides with that of
 /// a schedule named `preview`. To address such a schedule, percent-encode a letter:
 /// `/v1/schedules/%70review`.
-#[utoipa::path(
+#[boomerang_openapi::endpoint(
     post, path = "/v1/schedules/preview", tag = "schedules", operation_id = "preview_schedule",
     params(NamespaceParam), request_body = PreviewRequest,
     responses((status = 200, description = "The next due times", body = NextTimes), ErrorResponses)

@@ -10,7 +10,7 @@ use crate::rest::error::{ErrorResponses, Failure};
 use crate::rest::json::{Json, Query, ok};
 
 /// List time zones
-#[utoipa::path(
+#[boomerang_openapi::endpoint(
     get, path = "/v1/zones", tag = "schedules", operation_id = "get_zones", params(NamespaceParam),
     responses((status = 200, description = "The version of the time zone database, and the zone names", body = Zones), ErrorResponses)
 )]
@@ -22,7 +22,7 @@ pub(crate) async fn status(caller: HttpCaller) -> Result<Response, Failure> {
 ///
 /// Requires an administrator of all namespaces. After the update, the next due times of tasks are
 /// recomputed, and `/v1/zones/changes` lists those that changed.
-#[utoipa::path(
+#[boomerang_openapi::endpoint(
     post, path = "/v1/zones/update", tag = "schedules", operation_id = "update_zones", params(NamespaceParam), request_body = ZoneUpdate,
     responses((status = 200, description = "The changes made by the update", body = ZonesUpdated), ErrorResponses)
 )]
@@ -34,7 +34,7 @@ pub(crate) async fn update(
 }
 
 /// List tasks rescheduled by a time zone update
-#[utoipa::path(
+#[boomerang_openapi::endpoint(
     get, path = "/v1/zones/changes", tag = "schedules", operation_id = "list_zone_changes", params(Page),
     responses((status = 200, description = "A page of changed due times", body = ZoneChanges), ErrorResponses)
 )]

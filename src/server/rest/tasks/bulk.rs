@@ -11,7 +11,6 @@ use boomerang_model::{Cursor, page_cursor};
 use boomerang_wire::proto;
 use boomerang_wire::proto::bulk_change::Action;
 use boomerang_wire::proto::{ListBulkRequest, StartBulkRequest, StopBulkRequest, bulk_change};
-use utoipa::IntoResponses;
 
 use super::{IDEMPOTENCY_KEY, header};
 use crate::rest::auth::caller::{HttpCaller, NamespaceParam};
@@ -23,7 +22,8 @@ use crate::rest::json::{Json, Path, Query, json_response, ok};
 /// is necessary because another node may execute the change.
 const POLL_DELAYS_MS: [u64; 6] = [10, 30, 60, 150, 250, 500];
 
-#[derive(IntoResponses)]
+#[cfg(test)]
+#[derive(utoipa::IntoResponses)]
 #[expect(dead_code, reason = "used only to generate the OpenAPI document")]
 enum StartResponses {
     /// The bulk change finished within one second, and `state` gives the outcome
@@ -58,7 +58,7 @@ async fn start(
 }
 
 /// Cancel tasks that match a filter
-#[utoipa::path(
+#[boomerang_openapi::endpoint(
     post, path = "/v1/tasks/cancel", tag = "bulk", operation_id = "cancel_tasks", request_body = Bulk,
     params(NamespaceParam, ("Idempotency-Key" = Option<String>, Header, description = "Makes retries safe: requests with the same key return the same bulk change")),
     responses(StartResponses, ErrorResponses)
@@ -72,7 +72,7 @@ pub(crate) async fn cancel(
 }
 
 /// Retry tasks that match a filter
-#[utoipa::path(
+#[boomerang_openapi::endpoint(
     post, path = "/v1/tasks/retry", tag = "bulk", operation_id = "retry_tasks", request_body = Bulk,
     params(NamespaceParam, ("Idempotency-Key" = Option<String>, Header, description = "Makes retries safe: requests with the same key return the same bulk change")),
     responses(StartResponses, ErrorResponses)
@@ -86,7 +86,7 @@ pub(crate) async fn retry(
 }
 
 /// Pause tasks that match a filter
-#[utoipa::path(
+#[boomerang_openapi::endpoint(
     post, path = "/v1/tasks/pause", tag = "bulk", operation_id = "pause_tasks", request_body = Bulk,
     params(NamespaceParam, ("Idempotency-Key" = Option<String>, Header, description = "Makes retries safe: requests with the same key return the same bulk change")),
     responses(StartResponses, ErrorResponses)
@@ -100,7 +100,7 @@ pub(crate) async fn pause(
 }
 
 /// Resume tasks that match a filter
-#[utoipa::path(
+#[boomerang_openapi::endpoint(
     post, path = "/v1/tasks/resume", tag = "bulk", operation_id = "resume_tasks", request_body = Bulk,
     params(NamespaceParam, ("Idempotency-Key" = Option<String>, Header, description = "Makes retries safe: requests with the same key return the same bulk change")),
     responses(StartResponses, ErrorResponses)
@@ -116,7 +116,7 @@ pub(crate) async fn resume(
 /// Trigger tasks that match a filter
 ///
 /// Triggers each task once, like `POST /v1/tasks/{id}/trigger`.
-#[utoipa::path(
+#[boomerang_openapi::endpoint(
     post, path = "/v1/tasks/trigger", tag = "bulk", operation_id = "trigger_tasks", request_body = Bulk,
     params(NamespaceParam, ("Idempotency-Key" = Option<String>, Header, description = "Makes retries safe: requests with the same key return the same bulk change")),
     responses(StartResponses, ErrorResponses)
@@ -130,7 +130,7 @@ pub(crate) async fn trigger(
 }
 
 /// Cancel jobs that match a filter
-#[utoipa::path(
+#[boomerang_openapi::endpoint(
     post, path = "/v1/jobs/cancel", tag = "bulk", operation_id = "cancel_jobs", request_body = JobBulk,
     params(NamespaceParam, ("Idempotency-Key" = Option<String>, Header, description = "Makes retries safe: requests with the same key return the same bulk change")),
     responses(StartResponses, ErrorResponses)
@@ -144,7 +144,7 @@ pub(crate) async fn cancel_jobs(
 }
 
 /// Retry jobs that match a filter
-#[utoipa::path(
+#[boomerang_openapi::endpoint(
     post, path = "/v1/jobs/retry", tag = "bulk", operation_id = "retry_jobs", request_body = JobBulk,
     params(NamespaceParam, ("Idempotency-Key" = Option<String>, Header, description = "Makes retries safe: requests with the same key return the same bulk change")),
     responses(StartResponses, ErrorResponses)
@@ -158,7 +158,7 @@ pub(crate) async fn retry_jobs(
 }
 
 /// Cancel runs that match a filter
-#[utoipa::path(
+#[boomerang_openapi::endpoint(
     post, path = "/v1/runs/cancel", tag = "bulk", operation_id = "cancel_runs", request_body = RunBulk,
     params(NamespaceParam, ("Idempotency-Key" = Option<String>, Header, description = "Makes retries safe: requests with the same key return the same bulk change")),
     responses(StartResponses, ErrorResponses)
@@ -172,7 +172,7 @@ pub(crate) async fn cancel_runs(
 }
 
 /// Retry runs that match a filter
-#[utoipa::path(
+#[boomerang_openapi::endpoint(
     post, path = "/v1/runs/retry", tag = "bulk", operation_id = "retry_runs", request_body = RunBulk,
     params(NamespaceParam, ("Idempotency-Key" = Option<String>, Header, description = "Makes retries safe: requests with the same key return the same bulk change")),
     responses(StartResponses, ErrorResponses)
@@ -188,7 +188,7 @@ pub(crate) async fn retry_runs(
 /// List bulk changes
 ///
 /// The latest 16 bulk changes of each client are retained, until one day after they finish.
-#[utoipa::path(
+#[boomerang_openapi::endpoint(
     get, path = "/v1/bulk", tag = "bulk", operation_id = "list_bulk_changes", params(Cursor),
     responses((status = 200, description = "A page of bulk changes", body = BulkChanges), ErrorResponses)
 )]
@@ -206,7 +206,7 @@ pub(crate) async fn list(
 }
 
 /// Get the progress of a bulk change
-#[utoipa::path(
+#[boomerang_openapi::endpoint(
     get, path = "/v1/bulk/{id}", tag = "bulk", operation_id = "get_bulk_change",
     params(("id" = String, Path, description = "Bulk change ID", pattern = "^[0-9a-f]{1,16}-[0-9a-f]{16}$", example = "1-5f0c2a9be41d7736"), NamespaceParam),
     responses((status = 200, description = "The bulk change", body = BulkChange), ErrorResponses)
@@ -228,7 +228,7 @@ async fn fetch(caller: &HttpCaller, id: String) -> Result<proto::BulkChange, Fai
 ///
 /// Changes already made are not undone. Items are processed in batches of up to 1,000, and the
 /// current batch is still completed.
-#[utoipa::path(
+#[boomerang_openapi::endpoint(
     post, path = "/v1/bulk/{id}/stop", tag = "bulk", operation_id = "stop_bulk_change",
     params(("id" = String, Path, description = "Bulk change ID", pattern = "^[0-9a-f]{1,16}-[0-9a-f]{16}$", example = "1-5f0c2a9be41d7736"), NamespaceParam),
     responses((status = 200, description = "The bulk change", body = BulkChange), ErrorResponses)

@@ -12,7 +12,7 @@ use crate::rest::json::{Query, ok};
 /// List labels with their task counts
 ///
 /// The cost does not depend on the number of tasks.
-#[utoipa::path(
+#[boomerang_openapi::endpoint(
     get, path = "/v1/labels", tag = "tasks", operation_id = "list_labels", params(Filter),
     responses((status = 200, description = "A page of labels, in lexicographic order", body = Labels), ErrorResponses)
 )]

@@ -8,7 +8,6 @@ pub(crate) mod publish;
 use axum::http::header::{ETAG, IF_MATCH};
 use axum::http::{HeaderMap, StatusCode};
 use axum::response::{IntoResponse, Response};
-use axum::routing::post;
 use boomerang_model::error::ProblemDetails;
 use boomerang_model::tasks::{
     BatchResult, Changed, Filter, NewTask, NewTasks, OneOfBatch, PauseQuery, Paused, Registered,
@@ -24,40 +23,39 @@ use boomerang_wire::proto::{
     CancellationRequest, Finished, GetTaskRequest, ListTasksRequest, ListTasksResponse,
     PauseTaskRequest, RegistrationBatch, RetryTaskRequest, TaskDetails, TaskState,
 };
-use utoipa_axum::routes;
 
-use super::ApiRouter;
 use super::auth::caller::{HttpCaller, NamespaceParam, TraceParam};
 use super::error::{ErrorResponses, Failure};
 use super::json::{FilterQuery, Json, Path, Query, created, ok};
+use super::{Endpoint, endpoints};
 
 pub(super) const IDEMPOTENCY_KEY: &str = "idempotency-key";
 
-pub(super) fn routes(router: ApiRouter) -> ApiRouter {
-    router
-        .routes(routes!(create, list))
-        .routes(routes!(create_batch))
-        .routes(routes!(show, update))
-        .routes(routes!(cancel))
-        .routes(routes!(retry))
-        .routes(routes!(attempts))
-        .routes(routes!(labels::list))
-        .routes(routes!(bulk::cancel))
-        .routes(routes!(bulk::retry))
-        .routes(routes!(bulk::pause))
-        .routes(routes!(bulk::resume))
-        .routes(routes!(bulk::trigger))
-        .routes(routes!(bulk::list))
-        .routes(routes!(bulk::show))
-        .routes(routes!(bulk::stop))
-        .routes(routes!(occurrences::history))
-        .routes(routes!(occurrences::next_times))
-        .routes(routes!(occurrences::trigger))
-        .routes(routes!(occurrences::backfill))
-        .route("/v1/publish/{*url}", post(publish::publish))
-        .routes(routes!(pause))
-        .routes(routes!(resume))
-}
+pub(super) const ENDPOINTS: &[Endpoint] = endpoints![
+    create,
+    list,
+    create_batch,
+    show,
+    update,
+    cancel,
+    retry,
+    attempts,
+    labels::list,
+    bulk::cancel,
+    bulk::retry,
+    bulk::pause,
+    bulk::resume,
+    bulk::trigger,
+    bulk::list,
+    bulk::show,
+    bulk::stop,
+    occurrences::history,
+    occurrences::next_times,
+    occurrences::trigger,
+    occurrences::backfill,
+    pause,
+    resume
+];
 
 /// Returns the value of a header, or an empty string if it is absent.
 pub(crate) fn header<'a>(headers: &'a HeaderMap, name: &str) -> Result<&'a str, Failure> {
@@ -88,7 +86,7 @@ pub(super) async fn register(caller: &HttpCaller, task: proto::Task) -> Result<R
 /// Create a task
 ///
 /// Responds after a quorum of replicas has stored the task on disk.
-#[utoipa::path(
+#[boomerang_openapi::endpoint(
     post, path = "/v1/tasks", tag = "tasks", operation_id = "create_task",
     params(NamespaceParam, ("Idempotency-Key" = Option<String>, Header, description = "Makes retries safe: requests with the same key return the same task"), TraceParam),
     request_body = NewTask,
@@ -108,7 +106,7 @@ pub(super) async fn create(
 }
 
 /// Create a batch of tasks
-#[utoipa::path(
+#[boomerang_openapi::endpoint(
     post, path = "/v1/tasks/batch", tag = "tasks", operation_id = "create_tasks",
     params(NamespaceParam, TraceParam), request_body = NewTasks,
     responses((status = 200, description = "The result for each task", body = BatchResult), ErrorResponses)
@@ -149,7 +147,7 @@ pub(super) async fn create_batch(
 ///
 /// Unfinished tasks come first, sorted by due time unless the filter implies another order.
 /// Finished tasks follow, newest first.
-#[utoipa::path(
+#[boomerang_openapi::endpoint(
     get, path = "/v1/tasks", tag = "tasks", operation_id = "list_tasks", params(Filter, TaskPage),
     responses((status = 200, description = "A page of tasks", body = Tasks), ErrorResponses)
 )]
@@ -191,7 +189,7 @@ pub(super) async fn list_page(
 /// Get a task
 ///
 /// A finished task is available, without its payload, until its retention period ends.
-#[utoipa::path(
+#[boomerang_openapi::endpoint(
     get, path = "/v1/tasks/{id}", tag = "tasks", operation_id = "get_task", params(TaskPath, NamespaceParam),
     responses((status = 200, description = "The task", body = Task, headers(("ETag" = String, description = "The task's version"))), ErrorResponses)
 )]
@@ -209,7 +207,7 @@ pub(super) async fn fetch(
 }
 
 /// List the attempts of a task
-#[utoipa::path(
+#[boomerang_openapi::endpoint(
     get, path = "/v1/tasks/{id}/attempts", tag = "tasks", operation_id = "list_task_attempts", params(TaskPath, NamespaceParam),
     responses((status = 200, description = "The task's latest attempts", body = TaskAttempts), ErrorResponses)
 )]
@@ -257,7 +255,7 @@ pub(super) fn etag(version: u64) -> axum::http::HeaderValue {
 ///
 /// Fails with `too_late` and changes nothing if an attempt may be in flight or the task has
 /// finished.
-#[utoipa::path(
+#[boomerang_openapi::endpoint(
     patch, path = "/v1/tasks/{id}", tag = "tasks", operation_id = "update_task",
     params(TaskPath, NamespaceParam,
         ("If-Match" = Option<String>, Header, description = "Update the task only if it still has this `ETag`")),
@@ -302,7 +300,7 @@ pub(super) async fn update(
 ///
 /// No attempt starts afterwards, but `in_flight` reports one that may still be delivered. Succeeds
 /// if the task is already cancelled, and fails with `too_late` if it has succeeded or failed.
-#[utoipa::path(
+#[boomerang_openapi::endpoint(
     post, path = "/v1/tasks/{id}/cancel", tag = "tasks", operation_id = "cancel_task", params(TaskPath, NamespaceParam),
     responses((status = 200, description = "The task is cancelled", body = TaskCancelled), ErrorResponses)
 )]
@@ -326,7 +324,7 @@ pub(super) async fn cancel(
 ///
 /// The task keeps its ID, is due immediately and has its full number of attempts. Fails with
 /// `conflict` unless the task has failed and its dead letter is still stored.
-#[utoipa::path(
+#[boomerang_openapi::endpoint(
     post, path = "/v1/tasks/{id}/retry", tag = "tasks", operation_id = "retry_task", params(TaskPath, NamespaceParam),
     responses((status = 200, description = "The task is due immediately", body = TaskRetried), ErrorResponses)
 )]
@@ -352,7 +350,7 @@ pub(super) async fn set_paused(
 /// Pause a task
 ///
 /// Due times that pass while the task is paused are skipped.
-#[utoipa::path(
+#[boomerang_openapi::endpoint(
     post, path = "/v1/tasks/{id}/pause", tag = "tasks", operation_id = "pause_task",
     params(TaskPath, PauseQuery),
     responses((status = 200, description = "The task is paused", body = Paused), ErrorResponses)
@@ -366,7 +364,7 @@ pub(super) async fn pause(
 }
 
 /// Resume a task
-#[utoipa::path(
+#[boomerang_openapi::endpoint(
     post, path = "/v1/tasks/{id}/resume", tag = "tasks", operation_id = "resume_task",
     params(TaskPath, NamespaceParam),
     responses((status = 200, description = "The task was resumed", body = Paused), ErrorResponses)

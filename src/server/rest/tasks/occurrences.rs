@@ -20,7 +20,7 @@ use crate::rest::json::{Json, Path, Query, ok};
 /// Get the history of a task
 ///
 /// Also works for a task that has ended, until its history expires.
-#[utoipa::path(
+#[boomerang_openapi::endpoint(
     get, path = "/v1/tasks/{id}/history", tag = "tasks", operation_id = "get_task_history",
     params(TaskPath, Page),
     responses((status = 200, description = "The task's finished occurrences", body = History), ErrorResponses)
@@ -53,7 +53,7 @@ pub(crate) async fn history_response(
 }
 
 /// List the next due times of a task
-#[utoipa::path(
+#[boomerang_openapi::endpoint(
     get, path = "/v1/tasks/{id}/next-times", tag = "tasks", operation_id = "get_task_next_times",
     params(TaskPath, NextTimesQuery),
     responses((status = 200, description = "The next due times", body = NextTimes), ErrorResponses)
@@ -107,7 +107,7 @@ pub(crate) async fn trigger_now(
 ///
 /// A one-time task becomes due immediately. For a recurring task, a one-time copy of the task is
 /// created and delivered immediately, and the regular due times do not change.
-#[utoipa::path(
+#[boomerang_openapi::endpoint(
     post, path = "/v1/tasks/{id}/trigger", tag = "tasks", operation_id = "trigger_task",
     params(TaskPath, NamespaceParam,
         ("Idempotency-Key" = Option<String>, Header, description = "Makes retries safe: for one day, requests with the same key return the same copy of a recurring task")),
@@ -126,7 +126,7 @@ pub(crate) async fn trigger(
 /// Delivers past occurrences of a recurring task again, at most 100 per request. Each delivery
 /// identifies itself as the original occurrence, so a receiver can recognize the occurrences that
 /// it has already processed.
-#[utoipa::path(
+#[boomerang_openapi::endpoint(
     post, path = "/v1/tasks/{id}/backfill", tag = "tasks", operation_id = "backfill_task",
     params(TaskPath, NamespaceParam),
     request_body = Past,

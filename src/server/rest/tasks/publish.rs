@@ -48,7 +48,7 @@ fn parse_header<T: for<'de> Deserialize<'de>>(
 ///
 /// The request body is delivered to the URL unchanged, with the same content type. The
 /// URL may be written literally or percent-encoded. The query string is part of the receiver's URL.
-#[utoipa::path(
+#[boomerang_openapi::endpoint(
     post, path = "/v1/publish/{receiver_url}", tag = "tasks", operation_id = "publish_task",
     params(
         ("receiver_url" = String, Path, description = "URL of the receiver", example = "http://127.0.0.1:9000/due"),

@@ -24,8 +24,9 @@ use tokio_util::sync::CancellationToken;
 use super::auth::caller::ConnectionInfo;
 use super::error::page;
 use super::middleware::with_request_ids;
+use super::openapi::generate_openapi;
 use super::panel::flags::PanelSettings;
-use super::{RestSettings, generate_openapi, routes};
+use super::{RestSettings, routes};
 
 const UPDATE_ENV_VAR: &str = "UPDATE_OPENAPI";
 const PASSWORD: &str = "a password";

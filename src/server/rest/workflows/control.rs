@@ -41,7 +41,7 @@ fn not_empty(field: &str, text: Option<String>) -> Result<String, Failure> {
 /// Reschedule a run
 ///
 /// Fails with `too_late` if the run has started or finished.
-#[utoipa::path(
+#[boomerang_openapi::endpoint(
     patch, path = "/v1/runs/{id}", tag = "runs", operation_id = "update_run", params(RunPath, RunQuery), request_body = Reschedule,
     responses((status = 200, description = "The run was rescheduled", body = Rescheduled), ErrorResponses)
 )]
@@ -60,7 +60,7 @@ pub(crate) async fn update(
 /// No cancelled step starts after the response is sent, unless the response has `in_progress` set.
 /// The `finally` steps still run. Fails with `too_late` if the run or step has already ended with
 /// another outcome.
-#[utoipa::path(
+#[boomerang_openapi::endpoint(
     post, path = "/v1/runs/{id}/cancel", tag = "runs", operation_id = "cancel_run", params(RunPath, RunQuery),
     request_body = WorkflowCancellation,
     responses((status = 200, description = "The run or step was cancelled", body = WorkflowCancelled), ErrorResponses)
@@ -80,7 +80,7 @@ pub(crate) async fn cancel(
 /// Pause a run
 ///
 /// No new steps start. Steps that have already started continue.
-#[utoipa::path(
+#[boomerang_openapi::endpoint(
     post, path = "/v1/runs/{id}/pause", tag = "runs", operation_id = "pause_run", params(RunPath, RunQuery),
     responses((status = 200, description = "The paused run", body = WorkflowRun), ErrorResponses)
 )]
@@ -94,7 +94,7 @@ pub(crate) async fn pause(
 }
 
 /// Resume a run
-#[utoipa::path(
+#[boomerang_openapi::endpoint(
     post, path = "/v1/runs/{id}/resume", tag = "runs", operation_id = "resume_run", params(RunPath, RunQuery),
     responses((status = 200, description = "The resumed run", body = WorkflowRun), ErrorResponses)
 )]
@@ -112,7 +112,7 @@ pub(crate) async fn resume(
 /// Reruns the failed and cancelled steps, all steps that depend on them, and the `finally` steps.
 /// Fails with `conflict` unless the run has failed or been cancelled. With `step`, the run may also
 /// have succeeded.
-#[utoipa::path(
+#[boomerang_openapi::endpoint(
     post, path = "/v1/runs/{id}/retry", tag = "runs", operation_id = "retry_run", params(RunPath, RunQuery),
     request_body = WorkflowRetry,
     responses((status = 200, description = "The run was restarted", body = RunRetried), ErrorResponses)
@@ -132,7 +132,7 @@ pub(crate) async fn retry(
 ///
 /// If no step is waiting for the signal yet, it is stored until one is. If the same signal is sent
 /// several times, only the first takes effect.
-#[utoipa::path(
+#[boomerang_openapi::endpoint(
     post, path = "/v1/runs/{id}/signals/{signal}", tag = "runs", operation_id = "signal_run",
     params(RunPath, ("signal" = String, Path, description = "Signal name, as specified by the waiting step", example = "collected"), RunQuery),
     request_body = WorkflowSignal,
@@ -159,7 +159,7 @@ pub(crate) async fn signal(
 ///
 /// Fails with `conflict` if the step is not waiting for approval yet, and with `too_late` if it has
 /// ended.
-#[utoipa::path(
+#[boomerang_openapi::endpoint(
     post, path = "/v1/runs/{id}/steps/{step}/approve", tag = "runs", operation_id = "approve_step",
     params(RunPath, ("step" = String, Path, description = "Step ID", example = "review"), RunQuery),
     request_body = StepDecision,
@@ -181,7 +181,7 @@ pub(crate) async fn approve(
 ///
 /// Fails with `conflict` if the step is not waiting for approval yet, and with `too_late` if it has
 /// ended.
-#[utoipa::path(
+#[boomerang_openapi::endpoint(
     post, path = "/v1/runs/{id}/steps/{step}/reject", tag = "runs", operation_id = "reject_step",
     params(RunPath, ("step" = String, Path, description = "Step ID", example = "review"), RunQuery),
     request_body = StepDecision,
@@ -204,7 +204,7 @@ pub(crate) async fn reject(
 /// Any client in the namespace that has the step token may call this. If the step is not waiting
 /// for its result yet, the result is stored until it is. Fails with `too_late` if the step has
 /// ended.
-#[utoipa::path(
+#[boomerang_openapi::endpoint(
     post, path = "/v1/runs/complete", tag = "runs", operation_id = "complete_step", params(NamespaceParam),
     request_body = StepCompletion,
     responses((status = 204, description = "The run received the step's result"), ErrorResponses)

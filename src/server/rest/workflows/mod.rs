@@ -12,40 +12,42 @@ use boomerang_model::workflows::{
 };
 use boomerang_model::{Page, page_cursor, page_limit};
 use boomerang_wire::proto;
-use utoipa_axum::routes;
 
-use super::ApiRouter;
 use super::auth::caller::{HttpCaller, NamespaceParam, TraceParam};
 use super::error::{ErrorResponses, Failure};
 use super::json::{Json, Path, Query, RawBody, created, json_response, ok};
 use super::tasks::{bulk, header, take_idempotency_key};
+use super::{Endpoint, endpoints};
 
-pub(super) fn routes(router: ApiRouter) -> ApiRouter {
-    router
-        .routes(routes!(list))
-        .routes(routes!(put, show, remove))
-        .routes(routes!(publish))
-        .routes(routes!(start, runs::list))
-        .routes(routes!(runs::show, control::update))
-        .routes(routes!(runs::steps))
-        .routes(routes!(runs::history))
-        .routes(routes!(control::cancel))
-        .routes(routes!(control::pause))
-        .routes(routes!(control::resume))
-        .routes(routes!(control::retry))
-        .routes(routes!(bulk::cancel_runs))
-        .routes(routes!(bulk::retry_runs))
-        .routes(routes!(control::signal))
-        .routes(routes!(control::approve))
-        .routes(routes!(control::reject))
-        .routes(routes!(control::complete))
-}
+pub(super) const ENDPOINTS: &[Endpoint] = endpoints![
+    list,
+    put,
+    show,
+    remove,
+    publish,
+    start,
+    runs::list,
+    runs::show,
+    control::update,
+    runs::steps,
+    runs::history,
+    control::cancel,
+    control::pause,
+    control::resume,
+    control::retry,
+    bulk::cancel_runs,
+    bulk::retry_runs,
+    control::signal,
+    control::approve,
+    control::reject,
+    control::complete
+];
 
 /// Store a workflow
 ///
 /// Validates the entire definition and stores it as a new version, unless both the definition and
 /// the secret match the latest version. Existing runs keep the version that they started with.
-#[utoipa::path(
+#[boomerang_openapi::endpoint(
     put, path = "/v1/workflows/{name}", tag = "workflows", operation_id = "put_workflow",
     params(WorkflowPath, PutWorkflowQuery,
         ("Boomerang-Secret" = Option<String>, Header, description = "Secret for signing the callbacks that set `signed`. Never returned by the API")),
@@ -80,7 +82,7 @@ pub(super) async fn put(
 }
 
 /// Get a workflow
-#[utoipa::path(
+#[boomerang_openapi::endpoint(
     get, path = "/v1/workflows/{name}", tag = "workflows", operation_id = "get_workflow", params(WorkflowPath, Version),
     responses((status = 200, description = "The workflow, with its definition and graph", body = Workflow), ErrorResponses)
 )]
@@ -101,7 +103,7 @@ pub(super) async fn show(
 /// List workflows
 ///
 /// Returns the latest version of each workflow, sorted by name.
-#[utoipa::path(
+#[boomerang_openapi::endpoint(
     get, path = "/v1/workflows", tag = "workflows", operation_id = "list_workflows", params(Page),
     responses((status = 200, description = "A page of workflows", body = Workflows), ErrorResponses)
 )]
@@ -119,7 +121,7 @@ pub(super) async fn list(
 /// Delete a workflow
 ///
 /// Deletes all its versions. Runs that have already started continue.
-#[utoipa::path(
+#[boomerang_openapi::endpoint(
     delete, path = "/v1/workflows/{name}", tag = "workflows", operation_id = "delete_workflow", params(WorkflowPath, NamespaceParam),
     responses((status = 204, description = "The workflow was deleted"), ErrorResponses)
 )]
@@ -134,7 +136,7 @@ pub(super) async fn remove(
 /// Create a run
 ///
 /// Responds after a quorum of replicas has stored the run on disk.
-#[utoipa::path(
+#[boomerang_openapi::endpoint(
     post, path = "/v1/runs", tag = "runs", operation_id = "create_run",
     params(NamespaceParam,
         ("Idempotency-Key" = Option<String>, Header, description = "Makes retries safe: requests with the same key return the same run"), TraceParam),
@@ -159,7 +161,7 @@ pub(super) async fn start(
 ///
 /// Starts a run of each workflow whose latest version lists the event in `events` and was stored by
 /// the calling client or by an administrator. The event itself is not stored.
-#[utoipa::path(
+#[boomerang_openapi::endpoint(
     post, path = "/v1/workflow-events/{event}", tag = "workflows", operation_id = "publish_workflow_event",
     params(("event" = String, Path, description = "Event name", pattern = "^[A-Za-z0-9_][A-Za-z0-9_.:@-]{0,127}$", example = "order.placed"), NamespaceParam,
         ("Idempotency-Key" = Option<String>, Header, description = "Makes retries safe: requests with the same key return the same runs"), TraceParam),

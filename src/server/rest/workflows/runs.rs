@@ -18,7 +18,7 @@ pub(crate) fn run_response(run: Option<proto::WorkflowRun>) -> Result<Response, 
 }
 
 /// Get a run
-#[utoipa::path(
+#[boomerang_openapi::endpoint(
     get, path = "/v1/runs/{id}", tag = "runs", operation_id = "get_run", params(RunPath, Wait),
     responses((status = 200, description = "The run", body = WorkflowRun), ErrorResponses)
 )]
@@ -35,7 +35,7 @@ pub(crate) async fn show(
 /// List runs
 ///
 /// Returns the newest first.
-#[utoipa::path(
+#[boomerang_openapi::endpoint(
     get, path = "/v1/runs", tag = "runs", operation_id = "list_runs", params(RunFilter, Page),
     responses((status = 200, description = "A page of runs", body = WorkflowRuns), ErrorResponses)
 )]
@@ -55,7 +55,7 @@ pub(crate) async fn list(
 /// List the steps of a run
 ///
 /// Returns the steps in definition order, and their child steps.
-#[utoipa::path(
+#[boomerang_openapi::endpoint(
     get, path = "/v1/runs/{id}/steps", tag = "runs", operation_id = "list_run_steps", params(RunPath, StepFilter),
     responses((status = 200, description = "A page of steps", body = WorkflowSteps), ErrorResponses)
 )]
@@ -82,7 +82,7 @@ pub(crate) async fn steps(
 /// Get the history of a run
 ///
 /// Returns the oldest entries first.
-#[utoipa::path(
+#[boomerang_openapi::endpoint(
     get, path = "/v1/runs/{id}/history", tag = "runs", operation_id = "get_run_history", params(RunPath, HistoryQuery),
     responses((status = 200, description = "A page of history entries", body = WorkflowHistory), ErrorResponses)
 )]
