@@ -213,42 +213,27 @@ pub fn call<O: Request>(
     session: Arc<Session>,
     request: O,
 ) -> impl Future<Output = Result<O::Response, Problem>> + Send {
-    call_in_trace(service, session, request, None)
+    call_in_trace(service, session, request.into(), None).map(typed::<O>)
 }
 
-/// Like [`call`], for a request that may have a `traceparent` header.
-pub fn call_in_trace<O: Request>(
-    service: &Service,
-    session: Arc<Session>,
-    request: O,
-    header: Option<TraceContext>,
-) -> impl Future<Output = Result<O::Response, Problem>> + Send {
-    let request: Payload = request.into();
-    let timer = RequestTimer::start(&request);
-    let response = call_with_span(service, session, request, header);
-    async move {
-        let response = response.await;
-        timer.finish(&service.node.metrics, &response);
-        typed::<O>(response)
-    }
-}
-
-fn call_with_span(
+/// Like [`call`], for a request of any type that may have a `traceparent` header.
+pub fn call_in_trace(
     service: &Service,
     session: Arc<Session>,
     mut request: Payload,
     header: Option<TraceContext>,
-) -> BoxFuture<'_, AnyResponse> {
+) -> BoxFuture<'_, Result<Box<Payload>, Problem>> {
+    let timer = RequestTimer::start(&request);
     let span = RequestSpan::start(&service.node, &session, &mut request, header);
     let response = service.call(session, request);
-    match span {
-        None => response,
-        Some(mut span) => Box::pin(async move {
-            let response = response.await;
+    Box::pin(async move {
+        let response = response.await;
+        if let Some(mut span) = span {
             span.finish(&response);
-            response
-        }),
-    }
+        }
+        timer.finish(&service.node.metrics, &response);
+        response
+    })
 }
 
 impl Dispatcher for Service {

@@ -10,10 +10,11 @@ use std::sync::LazyLock;
 
 use prost::encoding::{DecodeContext, WireType, decode_key, decode_varint, skip_field};
 use prost::{DecodeError, Message};
+use prost_types::DescriptorProto;
 use prost_types::field_descriptor_proto::{Label, Type};
-use prost_types::{DescriptorProto, FileDescriptorSet};
 
-use crate::proto::{BoomerangEnvelope, FILE_DESCRIPTOR_SET};
+use crate::methods::{api_methods, descriptors};
+use crate::proto::BoomerangEnvelope;
 
 /// A message up to this size cannot exceed its budget, so it is not scanned.
 const UNCHECKED_BYTES_MAX: usize = 4 * 1024;
@@ -149,20 +150,14 @@ struct Shapes {
 }
 
 static SHAPES: LazyLock<Shapes> = LazyLock::new(|| {
-    let files =
-        FileDescriptorSet::decode(FILE_DESCRIPTOR_SET).expect("protoc wrote the descriptors").file;
+    let files = descriptors();
     let mut types = Types::new();
     for file in &files {
         add_types(&format!(".{}", file.package()), &file.message_type, &mut types);
     }
     let mut requests = HashMap::new();
-    for file in files.iter().filter(|file| file.name() == "api.proto") {
-        for service in &file.service {
-            for method in &service.method {
-                let path = format!("/{}.{}/{}", file.package(), service.name(), method.name());
-                requests.insert(path, Shape::new(method.input_type(), &types));
-            }
-        }
+    for (path, method) in api_methods(&files) {
+        requests.insert(path, Shape::new(method.input_type(), &types));
     }
     Shapes { envelope: Shape::new(".boomerang.BoomerangEnvelope", &types), requests }
 });

@@ -34,6 +34,8 @@ pub mod decoded_size;
 pub mod frames;
 #[cfg(any(test, feature = "test-util"))]
 pub mod fuzz;
+#[cfg(feature = "grpc")]
+pub mod methods;
 pub mod operations;
 pub mod problems;
 pub mod responses;
@@ -56,7 +58,7 @@ use proto::{BackupPage, BackupShard, LogChunk, ReadBackup};
 pub mod proto {
     include!("generated/boomerang.rs");
 
-    /// The service of `proto/api.proto`.
+    /// Clients for the services of `proto/api.proto`. The server uses [`crate::methods`].
     #[cfg(feature = "grpc")]
     pub mod v1 {
         include!("generated/boomerang.v1.rs");

@@ -12,7 +12,7 @@ fn generated_code_is_up_to_date() {
     let root = Path::new(env!("CARGO_MANIFEST_DIR"));
     let proto = root.join("../../proto");
     let out_dir = tempfile::tempdir().unwrap();
-    tonic_prost_build::configure()
+    let builder = tonic_prost_build::configure()
         // Use reference-counted bytes, so that a batch is decoded without copying each payload.
         .bytes(".")
         // Few tasks have a timetable or job, and storing it inline would make every request larger.
@@ -22,14 +22,18 @@ fn generated_code_is_up_to_date() {
         .client_mod_attribute(".", "#[cfg(feature = \"grpc\")]")
         .server_mod_attribute(".", "#[cfg(feature = \"grpc\")]")
         .emit_rerun_if_changed(false)
-        .out_dir(out_dir.path())
-        // For gRPC reflection.
+        .out_dir(out_dir.path());
+    let files =
+        ["api.proto", "callback.proto", "client.proto", "peer.proto"].map(|name| proto.join(name));
+    let includes = [proto];
+    // The services of api.proto need no generated servers; see `boomerang_wire::methods`. The
+    // second pass adds the servers of the other files.
+    builder
+        .clone()
+        .build_server(false)
         .file_descriptor_set_path(out_dir.path().join("description.bin"))
-        .compile_protos(
-            &["api.proto", "callback.proto", "client.proto", "peer.proto"]
-                .map(|name| proto.join(name)),
-            &[proto],
-        )
+        .compile_protos(&files, &includes)
+        .and_then(|()| builder.compile_protos(&files[1..], &includes))
         .expect("protoc must be installed and the .proto files valid");
     let mut names = Vec::new();
     for file in fs::read_dir(out_dir.path()).unwrap() {

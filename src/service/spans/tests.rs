@@ -33,7 +33,9 @@ fn enable(fixture: &TestNode, sampler: Sampler) -> mpsc::Receiver<Span> {
 
 /// Sends a request with [`CALLER`] as its `traceparent` header.
 async fn call<O: Request>(fixture: &TestNode, request: O) -> O::Response {
-    api::call_in_trace(&fixture.service, fixture.client(), request, Some(CALLER)).await.unwrap()
+    let response =
+        api::call_in_trace(&fixture.service, fixture.client(), request.into(), Some(CALLER));
+    O::response_in(*response.await.unwrap()).unwrap()
 }
 
 /// Receives spans until none has arrived for five seconds.

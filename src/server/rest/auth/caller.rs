@@ -31,6 +31,7 @@ use boomerang_task::{ClientId, ClientNumber, InstantMs, NamespaceId};
 use boomerang_wire::PROTOCOL;
 use boomerang_wire::operations::Request as Operation;
 use boomerang_wire::proto::AuthHandshake;
+use boomerang_wire::proto::boomerang_envelope::Payload;
 use futures::future::BoxFuture;
 use hmac::{Hmac, KeyInit, Mac};
 use rand::Rng as _;
@@ -490,6 +491,11 @@ impl HttpCaller {
     }
 
     pub async fn call<O: Operation>(&self, request: O) -> Result<O::Response, Failure> {
+        let response = self.call_any(request.into()).await?;
+        Ok(O::response_in(*response).expect("the response type matches the request type"))
+    }
+
+    pub async fn call_any(&self, request: Payload) -> Result<Box<Payload>, Failure> {
         let result =
             api::call_in_trace(&self.service, self.session.clone(), request, self.trace).await;
         result.map_err(|problem| match self.redirect_location(&problem) {
