@@ -5,17 +5,15 @@ use boomerang_task::{Delivery, Failure, FailureClass};
 use boomerang_wire::convert::callback_request;
 use boomerang_wire::proto::BoomerangEnvelope;
 use boomerang_wire::proto::boomerang_envelope::Payload;
-use boomerang_wire::{decode_envelope, decoded_size};
+use boomerang_wire::{decode_envelope, decoded_size, encode_envelope};
 use bytes::Bytes;
-use prost::Message;
 
 use crate::{AttemptResult, check_response};
 
 pub(crate) const CONTENT_TYPE: &str = "application/x-protobuf";
 
 pub(crate) fn encode_request(delivery: &Delivery) -> Vec<u8> {
-    let payload = Some(Payload::CallbackRequest(callback_request(delivery)));
-    BoomerangEnvelope { payload, ..Default::default() }.encode_to_vec()
+    encode_envelope(&Payload::CallbackRequest(callback_request(delivery))).into()
 }
 
 /// Decodes a receiver's response, after checking that the decoded message will not need too much

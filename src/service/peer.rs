@@ -9,16 +9,14 @@ use boomerang_base::blocking;
 use boomerang_schema::{StoreError, codec};
 use boomerang_task::{GroupId, Invalid, Owner};
 use boomerang_wire::operations::{is_not_leader, target};
-use boomerang_wire::peer;
 use boomerang_wire::peer::{
     forward_response, grant_quota_response, identify_request, identify_response,
     list_partial_response, log_response, poll_ends_response,
 };
-use boomerang_wire::proto::BoomerangEnvelope;
 use boomerang_wire::proto::boomerang_envelope::Payload;
 use boomerang_wire::routing::{Access, RoutingContext, Target};
+use boomerang_wire::{decode_envelope, encode_envelope, peer};
 use bytes::Bytes;
-use prost::Message;
 use tonic::{Code, Status};
 
 use crate::auth::authenticator::ClaimedIdentity;
@@ -28,7 +26,7 @@ use crate::login::handshake::applied_index;
 use crate::operation::Dispatcher;
 use crate::quotas::messages::{QuotaDemand, owner_from_proto};
 use crate::quotas::usage;
-use crate::routing::forward::{CallerRow, encode_envelope, encode_problem};
+use crate::routing::forward::{CallerRow, encode_problem};
 use crate::scan::Part;
 use crate::{Service, api, audit};
 
@@ -75,7 +73,7 @@ impl PeerHandler {
         self.check_cluster(cluster)?;
         let row: CallerRow =
             codec::decode(caller).map_err(|error| Status::invalid_argument(error.to_string()))?;
-        let envelope = BoomerangEnvelope::decode(envelope);
+        let envelope = decode_envelope(envelope);
         let payload =
             envelope.map_err(|error| Status::invalid_argument(error.to_string()))?.payload;
         let payload = payload
@@ -125,7 +123,7 @@ impl PeerHandler {
             Target::Leader(group, _) if is_not_leader(&response) => {
                 forward_response::Result::NotLeader(self.leader_hint(group))
             }
-            _ => forward_response::Result::Envelope(encode_envelope(response)),
+            _ => forward_response::Result::Envelope(encode_envelope(&response)),
         })
     }
 

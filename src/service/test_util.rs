@@ -50,7 +50,6 @@ use boomerang_wire::{peer, proto};
 use futures::future::BoxFuture;
 use futures::{FutureExt, stream};
 use openraft::rt::WatchReceiver as _;
-use prost::Message;
 use tokio::runtime::Handle;
 use tokio::sync::{mpsc, watch};
 use tokio::task::AbortHandle;
@@ -70,7 +69,6 @@ use crate::node::{Config, Node};
 use crate::peer::PeerHandler;
 use crate::problem::Problem;
 use crate::quotas::Quotas;
-use crate::routing::forward::encode_envelope;
 use crate::{Service, ServiceDeps};
 
 pub const LOCAL_SHARD: ShardId = ShardId(0);
@@ -194,7 +192,7 @@ impl Requests for FakePeer {
     ) -> Result<tonic::Response<peer::ForwardResponse>, tonic::Status> {
         let request = request.into_inner();
         let forwarded =
-            proto::BoomerangEnvelope::decode(request.envelope.clone()).unwrap().payload.unwrap();
+            boomerang_wire::decode_envelope(request.envelope.clone()).unwrap().payload.unwrap();
         self.requests.lock().push(forwarded);
         if let Some(service) = self.service.clone() {
             let result = PeerHandler::new(service).forward(request).boxed().await?;
@@ -203,7 +201,7 @@ impl Requests for FakePeer {
         let scripted = self.script.lock().pop_front();
         let result = match scripted.expect("each request should have a scripted response") {
             ScriptedResponse::Respond(payload) => {
-                forward_response::Result::Envelope(encode_envelope(*payload))
+                forward_response::Result::Envelope(boomerang_wire::encode_envelope(&payload))
             }
             ScriptedResponse::NotLeader => {
                 forward_response::Result::NotLeader(peer::NotLeader::default())

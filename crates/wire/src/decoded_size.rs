@@ -8,6 +8,7 @@
 use std::collections::{BTreeMap, HashMap};
 use std::sync::LazyLock;
 
+use bytes::Bytes;
 use prost::encoding::{DecodeContext, WireType, decode_key, decode_varint, skip_field};
 use prost::{DecodeError, Message};
 use prost_types::DescriptorProto;
@@ -53,12 +54,15 @@ pub fn check_request(path: &str, message: &[u8]) -> Result<(), Error> {
 }
 
 /// Decodes only the request ID and the payload's type, which suffice to reject the request.
-pub fn envelope_outline(mut frame: &[u8]) -> Result<BoomerangEnvelope, DecodeError> {
+pub fn envelope_outline(mut frame: Bytes) -> Result<BoomerangEnvelope, DecodeError> {
     let mut envelope = BoomerangEnvelope::default();
     while !frame.is_empty() {
         let (number, wire_type) = decode_key(&mut frame)?;
-        let mut value: &[u8] = if wire_type == WireType::LengthDelimited { &[0] } else { frame };
-        envelope.merge_field(number, wire_type, &mut value, DecodeContext::default())?;
+        let is_nested = wire_type == WireType::LengthDelimited;
+        let mut value = if is_nested { Bytes::from_static(&[0]) } else { frame.clone() };
+        // The buffer has the type that `decode_envelope` passes. Any other type would compile a
+        // second decoder for every message.
+        envelope.merge_field(number, wire_type, &mut &mut value, DecodeContext::default())?;
         skip_field(wire_type, number, &mut frame, DecodeContext::default())?;
     }
     Ok(envelope)
@@ -304,7 +308,7 @@ mod tests {
     #[test]
     fn outline_keeps_request_id_and_payload_type() {
         let frame = envelope(RegistrationBatch { tasks: vec![Task::default(); 3], origin: None });
-        let outline = envelope_outline(&frame).unwrap();
+        let outline = envelope_outline(frame.into()).unwrap();
         assert_eq!(
             (outline.request_id, outline.payload),
             (7, Some(Payload::from(RegistrationBatch::default())))

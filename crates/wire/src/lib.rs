@@ -130,6 +130,16 @@ pub fn encode_parts(
     out[start - LENGTH_BYTES..start].copy_from_slice(&length.to_be_bytes());
 }
 
+/// Encodes an envelope that holds only `payload`, without a length prefix.
+///
+/// Prefer this function and [`decode_envelope`] to the methods of [`Message`]. Those are generic,
+/// so each crate that calls them compiles the code for all messages again.
+pub fn encode_envelope(payload: &Payload) -> Bytes {
+    let mut envelope = BytesMut::with_capacity(payload.encoded_len());
+    payload.encode(&mut envelope);
+    envelope.freeze()
+}
+
 /// Decodes the envelope in a frame. The `bytes` fields of the result, such as task payloads, share
 /// the frame's memory.
 ///

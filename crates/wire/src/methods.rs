@@ -4,14 +4,14 @@
 use std::collections::HashMap;
 use std::sync::LazyLock;
 
-use bytes::{Bytes, BytesMut};
+use bytes::Bytes;
 use prost::encoding::{decode_key, decode_varint};
 use prost::{DecodeError, Message};
 use prost_types::{FileDescriptorProto, FileDescriptorSet, MethodDescriptorProto};
 
-use crate::for_each_operation;
 use crate::proto::boomerang_envelope::Payload;
 use crate::proto::{self, FILE_DESCRIPTOR_SET};
+use crate::{encode_envelope, for_each_operation};
 
 /// Decodes the request message of a method.
 pub type Decode = fn(Bytes) -> Result<Payload, DecodeError>;
@@ -34,9 +34,7 @@ pub fn find(path: &str) -> Option<Method> {
 
 /// Encodes the message in `payload`, without an envelope.
 pub fn encode(payload: &Payload) -> Bytes {
-    let mut field = BytesMut::with_capacity(payload.encoded_len());
-    payload.encode(&mut field);
-    let mut field = field.freeze();
+    let mut field = encode_envelope(payload);
     decode_key(&mut field).expect("a field starts with its key");
     decode_varint(&mut field).expect("a message field has a length");
     field

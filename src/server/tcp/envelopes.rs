@@ -28,7 +28,7 @@ pub(super) fn decode(frame: Bytes) -> Result<proto::BoomerangEnvelope, (u64, Box
         Ok(()) => decode_envelope(frame).map_err(malformed),
         Err(decoded_size::Error::Malformed(error)) => Err(malformed(error)),
         Err(error @ decoded_size::Error::TooManyElements) => {
-            let outline = decoded_size::envelope_outline(&frame).map_err(malformed)?;
+            let outline = decoded_size::envelope_outline(frame).map_err(malformed)?;
             let response = match &outline.payload {
                 Some(request) => {
                     Box::new(api::rejection(request, Problem::invalid(error.to_string())))

@@ -18,9 +18,8 @@ use boomerang_wire::peer::{
     poll_ends_response,
 };
 use boomerang_wire::problems::Code;
-use boomerang_wire::proto::BoomerangEnvelope;
 use boomerang_wire::proto::boomerang_envelope::Payload;
-use boomerang_wire::{peer, proto};
+use boomerang_wire::{decode_envelope, encode_envelope, peer, proto};
 use bytes::Bytes;
 use futures::future::BoxFuture;
 use prost::Message;
@@ -74,12 +73,6 @@ fn encode_caller(node: &Node, session: &Session) -> Bytes {
     let policy = session.policy.as_deref().cloned();
     let row = CallerRow { caller: session.caller.clone(), policy, limits: session.limits };
     codec::encode(node.store.formats().write_format(), &row).into()
-}
-
-pub(crate) fn encode_envelope(payload: Payload) -> Bytes {
-    BoomerangEnvelope { session_id: String::new(), payload: Some(payload), request_id: 0 }
-        .encode_to_vec()
-        .into()
 }
 
 /// The result of a call to another node.
@@ -148,7 +141,7 @@ pub(super) fn send<'a>(
         let request = peer::ForwardRequest {
             cluster,
             caller: encode_caller(node, session),
-            envelope: encode_envelope(request.into_payload()),
+            envelope: encode_envelope(&request.into_payload()),
         };
         let stalled = async {
             loop {
@@ -174,15 +167,13 @@ pub(super) fn send<'a>(
                 Forwarded::NotLeader
             }
             Some(forward_response::Result::Envelope(bytes)) => {
-                let response = match BoomerangEnvelope::decode(bytes)
-                    .ok()
-                    .and_then(|envelope| envelope.payload)
-                {
-                    Some(Payload::ErrorResponse(rejection)) => {
-                        Problem::check_response(rejection).err().map(Err)
-                    }
-                    payload => payload.and_then(parse),
-                };
+                let response =
+                    match decode_envelope(bytes).ok().and_then(|envelope| envelope.payload) {
+                        Some(Payload::ErrorResponse(rejection)) => {
+                            Problem::check_response(rejection).err().map(Err)
+                        }
+                        payload => payload.and_then(parse),
+                    };
                 match response {
                     Some(response) => Forwarded::Response(response),
                     None => {
@@ -208,7 +199,7 @@ pub(super) fn fetch_part<'a>(
         let request = peer::ListPartialRequest {
             cluster: node.router.cluster().network().cluster().to_owned(),
             caller: encode_caller(node, session),
-            envelope: encode_envelope(request.into_payload()),
+            envelope: encode_envelope(&request.into_payload()),
             groups: groups.iter().map(|group| u32::from(group.0)).collect(),
         };
         let response = match timeout(PART_TIMEOUT, client.list_partial(request)).await {
