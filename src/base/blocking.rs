@@ -4,6 +4,8 @@
 //! and simulations use a current-thread runtime; there the work runs inline, which keeps the order
 //! of execution deterministic.
 
+use std::any::Any;
+
 use tokio::runtime::{Handle, RuntimeFlavor};
 use tokio::task::JoinError;
 
@@ -19,11 +21,28 @@ pub async fn spawn<T: Send + 'static>(
     if is_single_threaded() {
         return Ok(work());
     }
+    spawn_erased(erase(work)).await.map(restore)
+}
+
+async fn spawn_erased(work: ErasedWork) -> Result<Box<dyn Any + Send>, JoinError> {
     match tokio::task::spawn_blocking(work).await {
         // The runtime is shutting down. It rejects blocking work before it drops the calling task.
         Err(error) if error.is_cancelled() => std::future::pending().await,
         result => result,
     }
+}
+
+/// A closure with any result. Tokio compiles its task code, about 50 functions, for each type that
+/// is spawned, so generic code spawns this one type.
+pub type ErasedWork = Box<dyn FnOnce() -> Box<dyn Any + Send> + Send>;
+
+pub fn erase<T: Send + 'static>(work: impl FnOnce() -> T + Send + 'static) -> ErasedWork {
+    Box::new(|| Box::new(work()))
+}
+
+/// Converts the result of an [`ErasedWork`] back. Panics if the closure did not return a `T`.
+pub fn restore<T: 'static>(result: Box<dyn Any + Send>) -> T {
+    *result.downcast().expect("the result has the closure's return type")
 }
 
 /// Runs `work` on this thread, after moving the thread's other Tokio tasks to another worker

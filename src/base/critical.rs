@@ -33,7 +33,8 @@ pub fn spawn(
     tokio::spawn(
         AssertUnwindSafe(guarded)
             .catch_unwind()
-            .map(move |result| result.unwrap_or_else(|_| abort(name))),
+            .map(move |result| result.unwrap_or_else(|_| abort(name)))
+            .boxed(),
     )
 }
 

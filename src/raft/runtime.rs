@@ -3,6 +3,7 @@
 use std::time::Duration;
 
 use boomerang_base::random;
+use futures::FutureExt;
 use openraft::{AsyncRuntime, OptionalSend};
 use openraft_rt_tokio::{
     TokioInstant, TokioMpsc, TokioMutex, TokioOneshot, TokioRuntime, TokioWatch,
@@ -40,7 +41,8 @@ impl AsyncRuntime for SeedableRuntime {
     where
         T: Future<Output: OptionalSend + 'static> + OptionalSend + 'static,
     {
-        TokioRuntime::spawn(future)
+        // Boxed, so that Tokio's task code is compiled once per output type, not once per future.
+        TokioRuntime::spawn(future.boxed())
     }
 
     fn sleep(duration: Duration) -> Self::Sleep {

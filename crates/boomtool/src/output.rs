@@ -51,7 +51,10 @@ impl Output {
         text: impl FnOnce() -> String,
         object: impl FnOnce() -> O,
     ) -> Result<(), ToolError> {
-        let mut line = if self.json { json_line(&object()) } else { text() };
+        self.print_line(if self.json { json_line(&object()) } else { text() })
+    }
+
+    fn print_line(&self, mut line: String) -> Result<(), ToolError> {
         // The YAML and wide formats are converted from the JSON line. A payload can be valid JSON
         // that `Value` cannot parse, such as `1e999`, and the line is then printed as JSON.
         let value = || serde_json::from_str::<Value>(&line).ok();
@@ -90,8 +93,16 @@ impl Output {
         if self.json {
             return items.iter().try_for_each(|item| self.line(String::new, || object(item)));
         }
-        let header = header.iter().map(|name| (*name).to_owned()).collect();
-        let rows: Vec<Vec<String>> = std::iter::once(header).chain(items.iter().map(row)).collect();
+        self.print_table(header, is_first, items.iter().map(row).collect())
+    }
+
+    fn print_table(
+        &self,
+        header: &[&str],
+        is_first: bool,
+        mut rows: Vec<Vec<String>>,
+    ) -> Result<(), ToolError> {
+        rows.insert(0, header.iter().map(|name| (*name).to_owned()).collect());
         table(&rows)
             .into_iter()
             .skip(usize::from(!is_first))

@@ -7,11 +7,12 @@
 //! A read is rejected with a retry delay if its estimated wait is too long. The estimate can be too
 //! low, so a read is also rejected once it has actually waited too long.
 
+use std::any::Any;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
 use std::time::{Duration, Instant};
 
-use boomerang_base::blocking;
+use boomerang_base::blocking::{self, ErasedWork, erase, restore};
 use boomerang_wire::problems::Code;
 use tokio::runtime::Handle;
 use tokio::sync::oneshot;
@@ -90,12 +91,16 @@ impl ReadPool {
         &self,
         read_fn: impl FnOnce() -> Result<T, Problem> + Send + 'static,
     ) -> Result<T, Problem> {
+        restore(self.read_erased(erase(read_fn)).await?)
+    }
+
+    async fn read_erased(&self, read_fn: ErasedWork) -> Result<Box<dyn Any + Send>, Problem> {
         if let Some(problem) = self.overload_error() {
             return Err(problem);
         }
         let permit = WaitQueue::join(&self.queue);
         if blocking::is_single_threaded() {
-            return read_fn();
+            return Ok(read_fn());
         }
         let (started_tx, started_rx) = oneshot::channel();
         let timed_read = async move {
@@ -113,7 +118,7 @@ impl ReadPool {
         if timeout(self.queue_timeout, started_rx).await.is_err() {
             return Err(overloaded(self.queue_timeout));
         }
-        read_handle.await.map_err(read_failed)?
+        read_handle.await.map_err(read_failed)
     }
 
     /// Runs `read_fn` on the pool, however long it has to wait. The caller must limit the number of
