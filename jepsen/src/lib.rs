@@ -36,3 +36,5 @@ pub mod report;
 pub mod run;
 pub mod sim;
 pub mod workload;
+
+use boomerang_rocksdb_build as _;

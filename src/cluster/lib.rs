@@ -50,6 +50,8 @@ use boomerang_dispatch::propose::slots::SlotOwners;
 use boomerang_raft::gate::trusts_old_state;
 use boomerang_raft::groups::GroupError;
 use boomerang_raft::{ReplicaId, ReplicaInit};
+#[cfg(test)]
+use boomerang_rocksdb_build as _;
 use boomerang_schema::format::Format;
 use boomerang_task::GroupId;
 pub use converge::LeaderTransfer;

@@ -64,6 +64,8 @@ use boomerang_base::clock::Clock;
 use boomerang_base::metrics::Metrics;
 use boomerang_callback::Callbacks;
 use boomerang_raft::Groups;
+#[cfg(test)]
+use boomerang_rocksdb_build as _;
 use boomerang_schema::keys::HISTORY_BUCKET_MS;
 use boomerang_schema::rows::HISTORY_ENTRY_BYTES;
 use boomerang_shard::Settle;

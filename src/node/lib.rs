@@ -57,6 +57,7 @@ use boomerang_dispatch::{Dispatch, LeaderState, disk};
 use boomerang_raft::groups::GroupError;
 use boomerang_raft::peer_credentials::{CredentialsError, PeerCredentials};
 use boomerang_raft::{Groups, PeerNetwork, PeerService, peer_service};
+use boomerang_rocksdb_build as _;
 use boomerang_schema::StoreError;
 use boomerang_schema::format::Format;
 use boomerang_schema::keys::Key;

@@ -54,6 +54,8 @@ pub mod test_util;
 #[cfg(test)]
 mod tests;
 
+#[cfg(test)]
+use boomerang_rocksdb_build as _;
 pub use groups::{Group, Groups, ReplicaInit};
 pub use leadership_gate::StallResponse;
 pub use network::PeerNetwork;

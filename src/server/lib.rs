@@ -9,3 +9,6 @@ pub mod peer;
 pub mod rest;
 pub mod tcp;
 pub mod tls;
+
+#[cfg(test)]
+use boomerang_rocksdb_build as _;

@@ -58,6 +58,8 @@ use boomerang_callback::JobRunner;
 use boomerang_cluster::verify::DigestRegistry;
 use boomerang_cluster::{Cluster, PlacementControl};
 use boomerang_dispatch::propose::{DispatchTracker, Proposer};
+#[cfg(test)]
+use boomerang_rocksdb_build as _;
 use boomerang_schema::rows::AuditRow;
 use boomerang_schema::sealing::Keyring;
 use boomerang_store::Store;

@@ -47,6 +47,7 @@ use std::time::Duration;
 use activity::StoreActivity;
 use boomerang_base::blocking;
 use boomerang_faults::Fault;
+#[cfg(test)]
 use boomerang_rocksdb_build as _;
 use boomerang_schema::StoreError;
 use boomerang_schema::format::Format;
