@@ -9,6 +9,7 @@ pub mod events;
 pub mod flags;
 pub mod metric_types;
 pub mod metrics;
+pub mod opaque;
 pub mod progress;
 pub mod random;
 pub mod rate_limit;

@@ -46,6 +46,7 @@ use std::time::Duration;
 
 use boomerang_base::critical;
 use boomerang_base::metric_types::LatenessTimer;
+use boomerang_base::opaque::Opaque;
 use boomerang_faults::Fault;
 use boomerang_schema::rows::workflows::Delegation;
 use boomerang_schema::sealing::Keyring;
@@ -198,7 +199,7 @@ struct SendReport {
 /// Handle to all receiver connections. Cheap to clone.
 #[derive(Clone)]
 pub struct Callbacks {
-    inner: Arc<CallbacksInner>,
+    inner: Arc<Opaque<CallbacksInner>>,
 }
 
 struct CallbacksInner {
@@ -395,7 +396,7 @@ impl Callbacks {
             };
             Destinations::new(limits, Arc::default())
         });
-        let inner = Arc::new(CallbacksInner {
+        let inner = Arc::new(Opaque::new(CallbacksInner {
             settings,
             destinations,
             transports: Arc::new(transports),
@@ -403,7 +404,7 @@ impl Callbacks {
             peer_budget: RelayBudget::new(&settings),
             job_pools,
             job_runner: SetOnce::new(),
-        });
+        }));
         let weak = Arc::downgrade(&inner);
         critical::spawn("idle connection reaper", async move {
             let mut ticker = tokio::time::interval(settings.idle_timeout / 2);

@@ -9,6 +9,7 @@ use std::sync::atomic::{AtomicBool, AtomicU32, Ordering};
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
+use boomerang_base::opaque::Opaque;
 use boomerang_dispatch::LeaderState;
 use boomerang_raft::generation::Generation;
 use boomerang_raft::{Groups, PeerNetwork};
@@ -67,7 +68,7 @@ pub struct BootstrapInfo {
 /// This node's shared view of the cluster. Cheap to clone.
 #[derive(Clone)]
 pub struct Cluster {
-    inner: Arc<ClusterInner>,
+    inner: Arc<Opaque<ClusterInner>>,
 }
 
 struct ClusterInner {
@@ -136,7 +137,7 @@ impl Cluster {
             avoids_leadership: AtomicBool::new(false),
             progress: watch::Sender::new(NodeProgress::default()),
         };
-        Self { inner: Arc::new(inner) }
+        Self { inner: Arc::new(Opaque::new(inner)) }
     }
 
     pub fn groups(&self) -> &Groups {

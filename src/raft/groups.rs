@@ -24,6 +24,7 @@ use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use boomerang_base::blocking;
+use boomerang_base::opaque::Opaque;
 use boomerang_faults::Fault;
 use boomerang_schema::format::Format;
 use boomerang_schema::keys::{Key, parse_log};
@@ -567,11 +568,11 @@ impl GroupsInner {
 /// A handle to all groups on this node. Cheap to clone.
 #[derive(Clone)]
 pub struct Groups {
-    inner: Arc<GroupsInner>,
+    inner: Arc<Opaque<GroupsInner>>,
 }
 
 /// A handle that does not keep the groups alive.
-pub(crate) struct WeakGroups(Weak<GroupsInner>);
+pub(crate) struct WeakGroups(Weak<Opaque<GroupsInner>>);
 
 impl WeakGroups {
     /// Returns `None` once all [`Groups`] handles have been dropped.
@@ -617,7 +618,7 @@ impl Groups {
             disks: DiskStatus::default(),
             lease_age_ms: AtomicU64::new(0),
         };
-        let groups = Self { inner: Arc::new(inner) };
+        let groups = Self { inner: Arc::new(Opaque::new(inner)) };
         let ticker_task = ticker::run(
             WeakGroups(Arc::downgrade(&groups.inner)),
             groups.inner.deps.network.clone(),
@@ -1222,7 +1223,7 @@ impl Groups {
 /// joins, whose panics would otherwise go unnoticed.
 pub struct PanicGuard {
     /// Weak, so that the guard does not keep the groups alive.
-    groups: Weak<GroupsInner>,
+    groups: Weak<Opaque<GroupsInner>>,
     /// Identifies the task in the failure reason. The panic message is logged separately.
     name: &'static str,
 }

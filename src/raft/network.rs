@@ -49,6 +49,7 @@ use std::sync::atomic::Ordering::Relaxed;
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
+use boomerang_base::opaque::Opaque;
 use boomerang_schema::StoreError;
 use boomerang_store::export::Export;
 use boomerang_task::GroupId;
@@ -146,7 +147,7 @@ fn status_to_unreachable(status: &Status) -> Unreachable<TypeConfig> {
 /// The addresses of the other nodes and the connections to them. Cheap to clone.
 #[derive(Clone)]
 pub struct PeerNetwork {
-    inner: Arc<NetworkInner>,
+    inner: Arc<Opaque<NetworkInner>>,
 }
 
 struct NetworkInner {
@@ -210,7 +211,7 @@ impl PeerNetwork {
     fn build(cluster: &str, node_id: u64, dial: Option<Arc<dyn Dial>>) -> Self {
         let remotes = RwLock::default();
         Self {
-            inner: Arc::new(NetworkInner {
+            inner: Arc::new(Opaque::new(NetworkInner {
                 cluster: cluster.to_owned(),
                 node_id,
                 dial,
@@ -218,7 +219,7 @@ impl PeerNetwork {
                 messages: Arc::default(),
                 remotes,
                 gate: RaftGate::default(),
-            }),
+            })),
         }
     }
 

@@ -38,6 +38,7 @@ use backpressure::{Backpressure, OverloadReason, QueueLoad};
 pub use batch_builder::shard_share;
 use batch_builder::{BatchBuilder, Entry};
 use boomerang_base::clock::Clock;
+use boomerang_base::opaque::Opaque;
 use boomerang_base::random;
 use boomerang_raft::types::{Command, leader_of};
 use boomerang_raft::{Group, Groups, LEASE};
@@ -372,7 +373,7 @@ pub enum DiskState {
 /// Handle to the proposer tasks of all Raft groups. Cheap to clone.
 #[derive(Clone)]
 pub struct Proposer {
-    inner: Arc<ProposerInner>,
+    inner: Arc<Opaque<ProposerInner>>,
 }
 
 struct ProposerInner {
@@ -488,7 +489,7 @@ impl Proposer {
         for group in inner.groups.all() {
             inner.queue(group.id);
         }
-        Self { inner: Arc::new(inner) }
+        Self { inner: Arc::new(Opaque::new(inner)) }
     }
 
     /// This node's view of slot ownership.

@@ -44,6 +44,7 @@ use axum::extract::{Path, Request, State};
 use axum::http::{HeaderValue, Method, StatusCode, Uri, header};
 use axum::response::{IntoResponse, Response};
 use axum::routing::{MethodFilter, get, on};
+use boomerang_base::opaque::Opaque;
 use boomerang_service::Service;
 use boomerang_service::login::oidc::Provider;
 use boomerang_service::problem::Problem;
@@ -70,7 +71,7 @@ pub struct RestSettings {
 
 /// State shared by all handlers. A single `Arc`, because each layer clones it for each request.
 #[derive(Clone)]
-pub(crate) struct Rest(Arc<RestState>);
+pub(crate) struct Rest(Arc<Opaque<RestState>>);
 
 impl Deref for Rest {
     type Target = RestState;
@@ -188,13 +189,13 @@ pub(crate) fn routes(service: Arc<Service>, settings: RestSettings) -> Router {
     };
     let routes = if panel.is_off { routes } else { routes.merge(panel::routes(&panel)) };
     let oidc_provider = panel.oidc.clone().map(|settings| Arc::new(Provider::new(settings)));
-    let rest = Rest(Arc::new(RestState {
+    let rest = Rest(Arc::new(Opaque::new(RestState {
         service,
         authenticator: Arc::new(HttpAuthenticator::new(open)),
         origins,
         stream_limiter: Arc::default(),
         panel: Arc::new(panel),
         oidc_provider,
-    }));
+    })));
     routes.with_state(rest.clone()).merge(crate::grpc::routes(rest))
 }

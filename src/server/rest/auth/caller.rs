@@ -285,10 +285,9 @@ pub(crate) struct TraceParam {
 /// An authenticated HTTP client. Handlers call the service through it.
 #[derive(Clone)]
 pub(crate) struct HttpCaller {
-    service: Arc<Service>,
+    rest: Rest,
     session: Arc<Session>,
     auth_source: AuthSource,
-    stream_limiter: Arc<StreamLimiter>,
     closing: CancellationToken,
     long_polls: Arc<Semaphore>,
     /// Set if the request has `Prefer: redirect`.
@@ -405,10 +404,9 @@ impl HttpCaller {
             .authenticated_client
             .send_if_modified(|client| client.replace(session.caller.owner.client).is_none());
         Self {
-            service: rest.service.clone(),
+            rest: rest.clone(),
             session,
             auth_source,
-            stream_limiter: rest.stream_limiter.clone(),
             closing: connection.closing.clone(),
             long_polls: connection.long_polls.clone(),
             redirect: None,
@@ -444,12 +442,13 @@ impl HttpCaller {
     pub fn check_authenticated(&self) -> Result<(), Failure> {
         let result = match &self.auth_source {
             AuthSource::Session(id) => self
+                .rest
                 .service
                 .sessions()
-                .refresh(id, self.service.real_ms())
+                .refresh(id, self.rest.service.real_ms())
                 .map(drop)
                 .map_err(Problem::from),
-            AuthSource::Login(login) => login.identity(self.service.login()).map(drop),
+            AuthSource::Login(login) => login.identity(self.rest.service.login()).map(drop),
         };
         result.map_err(Failure::unauthenticated)
     }
@@ -463,7 +462,7 @@ impl HttpCaller {
     }
 
     pub fn stream_limiter(&self) -> Arc<StreamLimiter> {
-        self.stream_limiter.clone()
+        self.rest.stream_limiter.clone()
     }
 
     /// Resolves when the connection is about to close.
@@ -478,16 +477,16 @@ impl HttpCaller {
 
     /// Adds `tasks` to the metric of rejected registrations.
     pub fn count_rejected(&self, tasks: usize) {
-        self.service.metrics().registrations_rejected.inc_by(tasks as u64);
+        self.rest.service.metrics().registrations_rejected.inc_by(tasks as u64);
     }
 
     /// Changes whenever this node records an event.
     pub fn event_updates(&self) -> watch::Receiver<u64> {
-        self.service.metrics().events.subscribe()
+        self.rest.service.metrics().events.subscribe()
     }
 
     pub fn is_single_node(&self) -> bool {
-        self.service.router().is_single_node()
+        self.rest.service.router().is_single_node()
     }
 
     pub async fn call<O: Operation>(&self, request: O) -> Result<O::Response, Failure> {
@@ -497,7 +496,7 @@ impl HttpCaller {
 
     pub async fn call_any(&self, request: Payload) -> Result<Box<Payload>, Failure> {
         let result =
-            api::call_in_trace(&self.service, self.session.clone(), request, self.trace).await;
+            api::call_in_trace(&self.rest.service, self.session.clone(), request, self.trace).await;
         result.map_err(|problem| match self.redirect_location(&problem) {
             Some(location) => Failure::redirect(problem, location),
             None => problem.into(),
@@ -513,8 +512,8 @@ impl HttpCaller {
             .as_ref()
             .map(|detail| &detail.leader_address)
             .filter(|address| !address.is_empty())?;
-        let node =
-            self.service.router().cluster().nodes().into_iter().find(|node| node.tcp == *leader)?;
+        let nodes = self.rest.service.router().cluster().nodes();
+        let node = nodes.into_iter().find(|node| node.tcp == *leader)?;
         (!node.http.is_empty()).then(|| format!("{scheme}://{}{path}", node.http))
     }
 }
