@@ -5,6 +5,7 @@
 
 use std::hint::black_box;
 
+use boomerang_rocksdb_build as _;
 use boomerang_schema::format::Format;
 use boomerang_schema::overlay::{Overlay, sort_writes};
 use boomerang_schema::rows::ShardMetaRow;

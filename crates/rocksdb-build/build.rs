@@ -24,20 +24,24 @@ const PLACEHOLDER: &str = "boomerang-rocksdb-build";
 const LIBRARY: &str = "librocksdb.a";
 /// Number of translation units. Fewer units compile faster but need more memory each.
 const UNITS: usize = 8;
-/// Must match what `librocksdb-sys` defines on 64-bit Linux with the `lz4` feature.
+/// Must match what `librocksdb-sys` defines on 64-bit systems with the `lz4` feature.
 const DEFINES: &[&str] = &[
     "HAVE_ALIGNED_NEW",
     "HAVE_UINT128_EXTENSION",
     "LZ4",
     "NDEBUG",
+    "ROCKSDB_LIB_IO_POSIX",
+    "ROCKSDB_PLATFORM_POSIX",
+];
+const LINUX_DEFINES: &[&str] = &[
     "OS_LINUX",
     "ROCKSDB_AUXV_GETAUXVAL_PRESENT",
     "ROCKSDB_FALLOCATE_PRESENT",
-    "ROCKSDB_LIB_IO_POSIX",
-    "ROCKSDB_PLATFORM_POSIX",
     "ROCKSDB_RANGESYNC_PRESENT",
     "ROCKSDB_SCHED_GETCPU_PRESENT",
 ];
+/// `librocksdb-sys` omits `HAVE_FULLFSYNC`. Without it, a sync does not flush the drive's cache.
+const MACOS_DEFINES: &[&str] = &["HAVE_FULLFSYNC", "OS_MACOSX"];
 /// Rust target features, and the compiler flag that lets RocksDB use them.
 const CPU_FLAGS: &[(&[&str], &str)] = &[
     (&["sse4.2"], "-msse4.2"),
@@ -50,13 +54,6 @@ fn main() -> Result<()> {
     println!("cargo::rerun-if-env-changed=ROCKSDB_LIB_DIR");
     if env::var("ROCKSDB_LIB_DIR").as_deref() != Ok(PLACEHOLDER) {
         return Ok(());
-    }
-    if env::var("CARGO_CFG_TARGET_OS")? != "linux"
-        || env::var("CARGO_CFG_TARGET_POINTER_WIDTH")? != "64"
-    {
-        return Err("the bundled RocksDB build needs 64-bit Linux; set ROCKSDB_LIB_DIR to a \
-                    directory with librocksdb"
-            .into());
     }
     let sources = PathBuf::from(env::var("DEP_ROCKSDB_CARGO_MANIFEST_DIR")?);
     let out = PathBuf::from(env::var("OUT_DIR")?);
@@ -76,6 +73,7 @@ fn main() -> Result<()> {
     println!("cargo::rustc-link-search=native={}", out.display());
     // `rocksdb` does not depend on this crate, so the linker may see this archive before the code
     // that uses it. `+whole-archive` keeps the linker from dropping the symbols as unused.
+    // `librocksdb-sys` links the system's C++ library.
     println!("cargo::rustc-link-lib=static:+whole-archive=rocksdb");
     Ok(())
 }
@@ -91,7 +89,7 @@ fn configure() -> Result<cc::Build> {
         build.opt_level(3);
     }
     build.debug(false).cargo_metadata(false);
-    for name in DEFINES {
+    for name in DEFINES.iter().chain(os_defines()?) {
         build.define(name, None);
     }
     let features = env::var("CARGO_CFG_TARGET_FEATURE").unwrap_or_default();
@@ -104,6 +102,19 @@ fn configure() -> Result<cc::Build> {
         println!("cargo::rerun-if-env-changed={name}");
     }
     Ok(build)
+}
+
+fn os_defines() -> Result<&'static [&'static str]> {
+    let is_64_bit = env::var("CARGO_CFG_TARGET_POINTER_WIDTH")? == "64";
+    match env::var("CARGO_CFG_TARGET_OS")?.as_str() {
+        "linux" if is_64_bit => Ok(LINUX_DEFINES),
+        "macos" => Ok(MACOS_DEFINES),
+        _ => {
+            Err("the bundled RocksDB build needs 64-bit Linux or macOS; set ROCKSDB_LIB_DIR to a \
+                  directory with librocksdb"
+                .into())
+        }
+    }
 }
 
 fn cache_key(build: &cc::Build, sources: &Path) -> Result<String> {

@@ -18,8 +18,9 @@ use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use boomerang_task::InstantMs;
 use boomerang_task::locks::Mutex;
-use rustix::time::{ClockId, clock_gettime};
+use rustix::time::clock_gettime;
 
+use crate::os;
 use crate::virtual_clock::VirtualClock;
 
 /// Maximum slew rate, in thousandths of elapsed time.
@@ -193,7 +194,7 @@ impl Slew {
 }
 
 fn boot_us() -> i64 {
-    let now = clock_gettime(ClockId::Boottime);
+    let now = clock_gettime(os::BOOT_CLOCK);
     now.tv_sec * 1_000_000 + now.tv_nsec / 1000
 }
 

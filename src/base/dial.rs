@@ -11,6 +11,8 @@ use rustix::net::sockopt;
 use tokio::net::TcpStream;
 use tokio::time::timeout;
 
+use crate::os;
+
 /// How long to wait for one address before also trying the next (RFC 8305).
 const ATTEMPT_DELAY: Duration = Duration::from_millis(250);
 /// Idle time before the first TCP keepalive probe, and the interval between probes.
@@ -61,7 +63,7 @@ fn configure_socket<S: AsFd>(stream: S) -> io::Result<S> {
     sockopt::set_tcp_keepidle(&stream, KEEPALIVE)?;
     sockopt::set_tcp_keepintvl(&stream, KEEPALIVE)?;
     sockopt::set_tcp_keepcnt(&stream, KEEPALIVE_PROBES)?;
-    sockopt::set_tcp_user_timeout(&stream, USER_TIMEOUT_MS)?;
+    os::set_tcp_user_timeout(&stream, USER_TIMEOUT_MS)?;
     Ok(stream)
 }
 

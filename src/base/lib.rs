@@ -10,6 +10,7 @@ pub mod flags;
 pub mod metric_types;
 pub mod metrics;
 pub mod opaque;
+pub mod os;
 pub mod progress;
 pub mod random;
 pub mod rate_limit;

@@ -30,6 +30,8 @@ use thread_priority::{RealtimeThreadSchedulePolicy, ThreadPriority, ThreadSchedu
 use tokio::net::TcpListener;
 use tokio::runtime::{Builder, Handle, Runtime, RuntimeFlavor};
 
+use crate::os;
+
 /// Two, so that one busy connection does not delay another.
 const URGENT_THREADS: usize = 2;
 const URGENT_THREAD_NAME: &str = "urgent";
@@ -65,8 +67,8 @@ pub fn lower_priority_further() {
 /// first thread to call this function had.
 fn increase_niceness(increment: i32) {
     static BASELINE: OnceLock<i32> = OnceLock::new();
-    // Only Linux has per-thread niceness. There, `None` selects the calling thread.
-    if cfg!(target_os = "linux")
+    // `None` selects the calling thread.
+    if os::HAS_THREAD_NICENESS
         && let Ok(nice) = getpriority_process(None)
         && let target = NICE_MAX.min(BASELINE.get_or_init(|| nice) + increment)
         && target > nice
@@ -76,10 +78,9 @@ fn increase_niceness(increment: i32) {
     }
 }
 
-/// Makes this thread's sleeps end on time. By default, Linux adds up to 50 µs to group wakeups.
+/// Makes this thread's sleeps end on time.
 pub fn minimize_timer_slack() {
-    #[cfg(target_os = "linux")]
-    if let Err(error) = rustix::thread::set_current_timer_slack(Some(std::num::NonZeroU64::MIN)) {
+    if let Err(error) = os::minimize_timer_slack() {
         tracing::debug!(%error, "cannot reduce timer slack");
     }
 }

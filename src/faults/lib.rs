@@ -59,11 +59,11 @@ faults! {
     /// A removed replica's data is not deleted.
     LeakReplicaData = "leak-replica-data",
     /// Raft heartbeats queue behind client requests, and backpressure is disabled
-    /// (`tests/alone/bench.rs`).
+    /// (`tests/it/bench.rs`).
     QueueHeartbeats = "queue-heartbeats",
     /// A leader that regains its lease within a term forgets which attempts are in flight.
     LoseInFlight = "lose-in-flight",
-    /// The peer port accepts unauthenticated connections (`tests/alone/peer_auth.rs`).
+    /// The peer port accepts unauthenticated connections (`tests/it/load/peer_auth.rs`).
     SkipPeerAuth = "skip-peer-auth",
     /// Callback addresses are not restricted (`tests/it/callback_guard.rs`).
     SkipAddressGuard = "skip-address-guard",

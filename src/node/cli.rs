@@ -377,7 +377,8 @@ async fn run(settings: Settings) -> Result<Stopped, NodeError> {
     // certificates or is still starting.
     let _hangup = signal(SignalKind::hangup()).expect("failed to install the SIGHUP handler");
     let scheme = if settings.server.tls.files.is_some() { "https" } else { "http" };
-    let print_panel_url = settings.dev_mode && !settings.server.rest.panel.is_off;
+    let print_hints = settings.dev_mode && LogFormat::current() == LogFormat::Text;
+    let has_panel = !settings.server.rest.panel.is_off;
     let shutdown = Shutdown::listen().map_err(NodeError::Threads)?;
     let signalled = stop_signal().map_err(NodeError::Threads)?;
     let repair = Repair::new(&settings);
@@ -395,7 +396,11 @@ async fn run(settings: Settings) -> Result<Stopped, NodeError> {
     // The start line signals readiness. A closed stdout is not a reason to stop.
     let line = serde_json::to_string(&node.start_line).expect("the start line is serializable");
     let _ = writeln!(std::io::stdout(), "{line}");
-    if print_panel_url && LogFormat::current() == LogFormat::Text {
+    if print_hints && cfg!(debug_assertions) {
+        let hint = "This build is unoptimized. Use `make release` for benchmarks and production.";
+        let _ = writeln!(std::io::stderr(), "{hint}");
+    }
+    if print_hints && has_panel {
         let _ = writeln!(std::io::stderr(), "The panel is at {scheme}://{}/", node.start_line.http);
     }
     let corruption = tokio::select! {

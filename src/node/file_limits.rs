@@ -10,6 +10,8 @@ use boomerang_server::connection_limiter::ConnectionLimits;
 use boomerang_server::http;
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 
+use crate::os;
+
 /// Reserved for threads, listeners, the lock file, one job log, certificate reads and up to 64
 /// concurrent DNS lookups.
 const BASE_FILES: usize = 160;
@@ -58,7 +60,8 @@ pub struct FileBudget {
 /// Raises the soft limit on open files (often 1,024) to the hard limit, and returns the new limit.
 pub fn raise_limit() -> usize {
     let before = getrlimit(Resource::Nofile);
-    if let Err(error) = setrlimit(Resource::Nofile, Rlimit { current: before.maximum, ..before }) {
+    let raised = Rlimit { current: os::open_files_max(before.maximum), ..before };
+    if let Err(error) = setrlimit(Resource::Nofile, raised) {
         tracing::warn!(%error, "cannot raise the open file limit");
     }
     let limit = getrlimit(Resource::Nofile).current;

@@ -17,6 +17,7 @@ mod help_files;
 mod internal_addresses;
 mod log_writer;
 mod lost_quorum;
+mod os;
 mod probes;
 mod process_metrics;
 mod recovery;

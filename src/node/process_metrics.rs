@@ -7,6 +7,8 @@ use boomerang_base::metrics::{Metrics, ProcessMetrics, to_gauge};
 use rustix::process::{Resource, getrlimit};
 use rustix::time::{ClockId, clock_gettime};
 
+use crate::os;
+
 /// Sets the values that never change. Call at startup.
 pub(crate) fn init(metrics: &Metrics, cluster: &str, node_id: u64) {
     let labels = vec![
@@ -25,16 +27,10 @@ pub(crate) fn refresh(process: &ProcessMetrics) {
     let cpu_seconds = cpu.tv_sec as f64 + cpu.tv_nsec as f64 / 1e9;
     process.cpu_seconds.inner().store(cpu_seconds.to_bits(), Ordering::Relaxed);
     process.max_fds.set(to_gauge(getrlimit(Resource::Nofile).current.unwrap_or(u64::MAX)));
-    if let Ok(fds) = std::fs::read_dir("/proc/self/fd") {
+    if let Ok(fds) = std::fs::read_dir(os::OPEN_FILES_DIR) {
         process.open_fds.set(to_gauge(fds.count()));
     }
-    if let Some(kib) = resident_kib() {
+    if let Some(kib) = os::resident_kib() {
         process.resident_memory_bytes.set(kib * 1024);
     }
-}
-
-fn resident_kib() -> Option<i64> {
-    let status = std::fs::read_to_string("/proc/self/status").ok()?;
-    let value = status.lines().find_map(|line| line.strip_prefix("VmRSS:"))?;
-    value.split_whitespace().next()?.parse().ok()
 }

@@ -12,16 +12,15 @@
 
 use std::fs::{File, OpenOptions, TryLockError};
 use std::io::Write;
-use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 
 use boomerang_schema::format::Format;
 use boomerang_task::SHARDS_MAX;
 use boomerang_task::locks::Mutex;
-use rustix::fs::{major, minor};
 use serde::{Deserialize, Serialize};
 
 use crate::formats::Formats;
+use crate::os;
 
 const IDENTITY_FILE: &str = "boomerang.json";
 const LOCK_FILE: &str = "lock";
@@ -157,20 +156,8 @@ pub fn check_not_in_use(path: &Path) -> Result<(), DataDirError> {
 /// this takes no lock. It cannot see a process outside this PID namespace.
 pub fn lock_holder(path: &Path) -> Option<u32> {
     let lock_path = path.join(LOCK_FILE);
-    let file = std::fs::metadata(&lock_path).ok()?;
-    let (device, inode) =
-        (format!("{:02x}:{:02x}", major(file.dev()), minor(file.dev())), file.ino().to_string());
     let recorded_pid = std::fs::read_to_string(&lock_path).unwrap_or_default();
-    std::fs::read_to_string("/proc/locks").ok()?.lines().find_map(|line| {
-        // For example, `1: FLOCK ADVISORY WRITE 10323 fe:00:5398763 0 EOF`.
-        let fields: Vec<&str> = line.split_whitespace().collect();
-        let [_, "FLOCK", _, "WRITE", pid, id, ..] = fields[..] else { return None };
-        let (locked_device, locked_inode) = id.rsplit_once(':')?;
-        // On Btrfs and overlayfs, `stat` reports another device.
-        let is_match =
-            locked_inode == inode && (locked_device == device || pid == recorded_pid.trim());
-        pid.parse::<u32>().ok().filter(|_| is_match)
-    })
+    os::lock_holder(&lock_path, recorded_pid.trim().parse().ok())
 }
 
 /// The paths in the data directory at `path` that a node must be able to write to, if they exist.
@@ -426,7 +413,7 @@ fn lock(lock_path: &Path, display_path: &str) -> Result<File, DataDirError> {
             });
         }
     }
-    // The PID is only used in error messages. Ignore failures, so that the node can start on a full
+    // The PID is only used in diagnostics. Ignore failures, so that the node can start on a full
     // disk.
     let _ = file.set_len(0).and_then(|()| writeln!(file, "{}", std::process::id()));
     Ok(file)

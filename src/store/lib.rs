@@ -25,6 +25,7 @@ pub mod formats;
 #[cfg(any(test, feature = "test-util"))]
 pub mod memory;
 mod multi_get;
+mod os;
 mod owner_index;
 mod rocks;
 mod row_cache;

@@ -27,6 +27,8 @@ use rustix::fs::{OFlags, fcntl_setfl};
 use rustix::io::Errno;
 use twox_hash::XxHash3_64;
 
+use crate::os;
+
 /// The most that one step reads, unless a single block is larger.
 const STEP_BYTES: u64 = 256 * 1024;
 /// Direct I/O needs the buffer, the offset and the length to be multiples of this.
@@ -100,9 +102,8 @@ impl Verifier {
             let reason = format!("the file has {found_bytes} bytes instead of {file_bytes}");
             return Err(VerifyError::Corrupt(reason));
         }
-        // Bypass the page cache if the file system allows it.
-        #[cfg(target_os = "linux")]
-        let _ = fcntl_setfl(&file, OFlags::DIRECT);
+        // Not every file system allows this.
+        let _ = os::bypass_page_cache(&file);
         let mut verifier =
             Self { file, file_bytes, checksum_base: 0, pending: Vec::new(), position };
         verifier.read_footer()?;

@@ -1,12 +1,14 @@
-//! Tracks a job's lease and the deadlines derived from it. Times are durations since boot
-//! (`CLOCK_BOOTTIME`). That clock is shared by all processes, cannot be set, and keeps running
-//! while the machine is suspended.
+//! Tracks a job's lease and the deadlines derived from it. Times are durations since boot. That
+//! clock is shared by all processes, cannot be set, and keeps running while the machine is
+//! suspended.
 
 use std::time::Duration;
 
-use rustix::time::{ClockId, clock_gettime};
+use rustix::time::clock_gettime;
 use serde::{Deserialize, Serialize};
 use tokio::sync::watch;
+
+use crate::os;
 
 /// A job is killed a safety margin before its lease expires. The margin is a tenth of the lease, up
 /// to this limit. It allows for the time to kill the job, and for a new leader whose clock is
@@ -14,7 +16,7 @@ use tokio::sync::watch;
 const MARGIN_MAX: Duration = Duration::from_secs(3);
 
 pub(crate) fn now() -> Duration {
-    clock_gettime(ClockId::Boottime).try_into().expect("the time since boot is not negative")
+    clock_gettime(os::BOOT_CLOCK).try_into().expect("the time since boot is not negative")
 }
 
 pub(crate) async fn sleep_until(at: Duration) {

@@ -42,6 +42,7 @@ mod handlers;
 mod job;
 mod lease;
 mod log;
+mod os;
 mod panics;
 mod settings;
 mod worker;

@@ -65,7 +65,7 @@ impl Default for Settings {
             concurrency: cores,
             capacity: Resources {
                 cpu_millis: cores * 1_000,
-                memory_bytes: memory().unwrap_or(0),
+                memory_bytes: crate::os::memory_bytes().unwrap_or(0),
                 ..Default::default()
             },
             poll_interval: Duration::from_secs(20),
@@ -111,12 +111,7 @@ impl Settings {
 }
 
 pub(crate) fn host() -> String {
-    std::fs::read_to_string("/proc/sys/kernel/hostname").unwrap_or_default().trim().to_owned()
-}
-
-fn memory() -> Option<u64> {
-    let text = std::fs::read_to_string("/proc/meminfo").ok()?;
-    Some(text.strip_prefix("MemTotal:")?.split_whitespace().next()?.parse::<u64>().ok()? << 10)
+    rustix::system::uname().nodename().to_string_lossy().into_owned()
 }
 
 #[cfg(test)]

@@ -1,9 +1,7 @@
 //! Checks of the clock, resource limits and ports.
 
-use std::collections::BTreeSet;
 use std::io::{self, ErrorKind};
 use std::net::SocketAddr;
-use std::path::PathBuf;
 use std::process::Command;
 
 use boomerang_dispatch::flags::allowed_priority;
@@ -11,12 +9,10 @@ use tokio::net::TcpSocket;
 
 use super::{Finding, Status, Target};
 use crate::config_check::listeners;
-use crate::{allocate_files, apply_file_budget, file_limits};
+use crate::{allocate_files, apply_file_budget, file_limits, os};
 
 pub(super) const CLOCK_FIX: &str =
     "synchronize the clock with NTP, for example with chrony or 'timedatectl set-ntp true'";
-/// The state of a listening socket in `/proc/net/tcp`.
-const TCP_LISTEN: &str = "0A";
 
 /// `timedatectl` reports the kernel's status, whichever NTP client maintains it. Calling `adjtimex`
 /// directly would need `unsafe`.
@@ -38,7 +34,7 @@ pub(super) fn open_files(target: &Target) -> Vec<Finding> {
     let fix = "raise the hard limit to 65536 or more: 'ulimit -n' in a shell, LimitNOFILE in a \
                systemd unit, or '--ulimit nofile' for Docker";
     let settings = &target.settings;
-    let (owner, limit) = match target.running_pid.and_then(open_file_limit) {
+    let (owner, limit) = match target.running_pid.and_then(os::open_file_limit) {
         Some(limit) => ("the running node's", limit),
         None => ("this process's", file_limits::raise_limit()),
     };
@@ -54,12 +50,6 @@ pub(super) fn open_files(target: &Target) -> Vec<Finding> {
     );
     let status = if allowed == wanted { Status::Ok } else { Status::Warning };
     vec![Finding::new(status, NAME, detail, fix)]
-}
-
-fn open_file_limit(pid: u32) -> Option<usize> {
-    let limits = std::fs::read_to_string(format!("/proc/{pid}/limits")).ok()?;
-    let values = limits.lines().find_map(|line| line.strip_prefix("Max open files"))?;
-    values.split_whitespace().next()?.parse().ok()
 }
 
 pub(super) fn timer_priority(target: &Target) -> Vec<Finding> {
@@ -95,7 +85,7 @@ fn port(flag: &str, address: SocketAddr, running_pid: Option<u32>) -> Finding {
     let port = address.port();
     let fix = match error.kind() {
         ErrorKind::AddrInUse => {
-            let detail = match running_pid.map(|pid| listens_on(pid, port)) {
+            let detail = match running_pid.map(|pid| os::listens_on(pid, port)) {
                 Some(Some(true)) => "is in use by this node",
                 Some(None) => "is in use, presumably by this node",
                 Some(Some(false)) | None => {
@@ -125,22 +115,4 @@ fn try_bind(address: SocketAddr) -> io::Result<()> {
     let socket = if address.is_ipv4() { TcpSocket::new_v4()? } else { TcpSocket::new_v6()? };
     socket.set_reuseaddr(true)?;
     socket.bind(address)
-}
-
-/// Whether the process listens on `port`. `None` if this user may not inspect the process.
-fn listens_on(pid: u32, port: u16) -> Option<bool> {
-    let descriptors = std::fs::read_dir(format!("/proc/{pid}/fd")).ok()?;
-    let files: BTreeSet<PathBuf> =
-        descriptors.filter_map(|entry| std::fs::read_link(entry.ok()?.path()).ok()).collect();
-    if files.is_empty() {
-        return None;
-    }
-    let tables = ["/proc/net/tcp", "/proc/net/tcp6"]
-        .map(|path| std::fs::read_to_string(path).unwrap_or_default());
-    let port = format!(":{port:04X}");
-    Some(tables.concat().lines().any(|line| {
-        let fields: Vec<&str> = line.split_whitespace().collect();
-        let [_, local, _, TCP_LISTEN, _, _, _, _, _, inode, ..] = fields[..] else { return false };
-        local.ends_with(&port) && files.contains(&PathBuf::from(format!("socket:[{inode}]")))
-    }))
 }

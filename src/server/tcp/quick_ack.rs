@@ -28,7 +28,7 @@ impl AsyncRead for QuickAckReader {
         if buffer.filled().len() - filled_before == LENGTH_BYTES {
             // The kernel resets `TCP_QUICKACK` by itself, so set it every time. If that fails, the
             // client just sees the usual delay.
-            let _ = rustix::net::sockopt::set_tcp_quickack(self.0.as_ref(), true);
+            let _ = boomerang_base::os::set_tcp_quickack(self.0.as_ref());
         }
         Poll::Ready(Ok(()))
     }

@@ -45,6 +45,7 @@ pub(super) struct Allowlist {
 }
 
 fn parse_user(name: &str) -> Result<User> {
+    crate::os::require_linux("choosing a command's user")?;
     User::find(name).ok_or_else(|| format!("user '{name}' does not exist").into())
 }
 

@@ -16,6 +16,7 @@ impl Cgroup {
     /// Uses the agent's own cgroup as the parent of the job cgroups. Fails if that cgroup contains
     /// any process besides the agent.
     pub fn current() -> Result<Self> {
+        crate::os::require_linux("limiting a command's resources")?;
         let memberships = fs::read_to_string("/proc/self/cgroup")?;
         let path = memberships
             .lines()

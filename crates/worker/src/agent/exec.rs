@@ -5,18 +5,17 @@
 use std::collections::BTreeMap;
 use std::fs::File;
 use std::io::{self, Read, Write};
-use std::os::fd::{AsFd, IntoRawFd};
+use std::os::fd::AsFd;
 use std::os::unix::process::CommandExt;
 use std::process::{Command, ExitCode, Stdio};
 
 use bytes::Bytes;
-use rustix::fs::{MemfdFlags, Mode, fchmod, memfd_create};
-use rustix::process::{Gid, Pid, Signal, Uid, set_parent_process_death_signal};
-use rustix::thread::{set_no_new_privs, set_thread_gid, set_thread_groups, set_thread_uid};
+use rustix::process::Pid;
 use serde::{Deserialize, Serialize};
 
+use super::Result;
 use super::cgroup::Cgroup;
-use super::{Result, SELF};
+use crate::os;
 
 pub(super) const SUBCOMMAND: &str = "internal-exec";
 
@@ -66,9 +65,7 @@ impl User {
         for pipe in [io::stdin().as_fd(), io::stdout().as_fd(), io::stderr().as_fd()] {
             let _ = std::os::unix::fs::fchown(pipe, Some(self.uid), None);
         }
-        set_thread_groups(&[])?;
-        set_thread_gid(Gid::from_raw(self.gid))?;
-        Ok(set_thread_uid(Uid::from_raw(self.uid))?)
+        os::switch_user(self.uid, self.gid)
     }
 }
 
@@ -81,7 +78,7 @@ impl Exec {
     pub fn spawn(mut self, output: fn() -> Stdio) -> Result<Pid> {
         let input = std::mem::take(&mut self.input);
         let spec = serde_json::to_vec(&self)?;
-        let mut command = Command::new(SELF);
+        let mut command = Command::new(os::own_executable()?);
         command
             .arg(SUBCOMMAND)
             .env_clear()
@@ -114,20 +111,17 @@ pub(super) fn main() -> Result<ExitCode> {
         user.switch_to().map_err(|error| format!("cannot become user {}: {error}", user.uid))?;
     }
     if exec.no_new_privileges {
-        set_no_new_privs(true)?;
+        os::forbid_new_privileges()?;
     }
     // Must follow the user switch, which clears this setting.
-    set_parent_process_death_signal(Some(Signal::KILL))?;
+    os::die_with_parent()?;
     if !exec.working_dir.is_empty() {
         std::env::set_current_dir(&exec.working_dir)
             .map_err(|error| format!("cannot change directory to {}: {error}", exec.working_dir))?;
     }
     if let Some(text) = &exec.env_file {
         // Use an inherited in-memory file, so that a crash cannot leave the variables on disk.
-        let mut file = File::from(memfd_create("env", MemfdFlags::empty())?);
-        fchmod(&file, Mode::RUSR | Mode::WUSR)?;
-        file.write_all(text.as_bytes())?;
-        exec.argv.insert(2, format!("--env-file=/proc/self/fd/{}", file.into_raw_fd()));
+        exec.argv.insert(2, format!("--env-file={}", os::memory_file(text)?));
     }
     let (program, arguments) = exec.argv.split_first().ok_or("no command")?;
     let error = Command::new(program).args(arguments).env_clear().envs(&exec.env).exec();

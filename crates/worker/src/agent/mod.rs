@@ -37,17 +37,14 @@ use std::io::Write;
 use std::process::ExitCode;
 
 use boomerang_log::{LogFormat, Logger};
-use rustix::process::{DumpableBehavior, set_dumpable_behavior};
 use tokio::signal::unix::{SignalKind, signal};
 use tracing_subscriber::EnvFilter;
 
+use crate::os;
 use crate::worker::Worker;
 
 /// Errors here are only displayed, never matched on.
 type Result<T> = std::result::Result<T, Box<dyn std::error::Error + Send + Sync>>;
-
-/// The running executable, even if an upgrade has replaced its file.
-const SELF: &str = "/proc/self/exe";
 
 /// Runs the program. The binary's `main` must do nothing else, because the program re-executes
 /// itself for each job.
@@ -69,9 +66,8 @@ pub fn main() -> ExitCode {
 }
 
 fn block_on(work: impl Future<Output = Result<ExitCode>>) -> Result<ExitCode> {
-    // Make the process non-dumpable, or a job running as the same user could read credentials from
-    // this process's memory and environment.
-    set_dumpable_behavior(DumpableBehavior::NotDumpable)?;
+    // A job that runs as the same user could otherwise read the credentials.
+    os::hide_memory()?;
     tokio::runtime::Builder::new_current_thread().enable_all().build()?.block_on(work)
 }
 

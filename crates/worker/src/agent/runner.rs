@@ -14,6 +14,7 @@ use tokio::net::UnixStream;
 use tokio::net::unix::pipe;
 use tokio::task::JoinSet;
 
+use super::Result;
 use super::allow::Allowlist;
 use super::cgroup::Cgroup;
 use super::container::Container;
@@ -22,10 +23,9 @@ use super::exec::Exec;
 use super::flags::Flags;
 use super::last_line::LastLine;
 use super::shim::{self, ExitReport, ShimSpec};
-use super::{Result, SELF};
 use crate::job::{Failure, Job, Outcome, Runner};
-use crate::log;
 use crate::settings::Settings;
+use crate::{log, os};
 
 /// A job that keeps being declined fails an attempt at every multiple of this many claims. That
 /// takes at least eight minutes, in which another worker can claim the job.
@@ -52,6 +52,12 @@ impl ProcessRunner {
             return Err("no jobs are allowed to run; set --allow-shell, --allow-command or \
                         --allow-image"
                 .into());
+        }
+        if !flags.allowlist.allow_image.is_empty() {
+            os::require_linux("--allow-image")?;
+        }
+        if flags.cgroup.is_some() {
+            os::require_linux("--cgroup")?;
         }
         if let Err(error) = flags.allowlist.resolve_user("", geteuid().as_raw()) {
             tracing::warn!(%error, "commands that do not specify a user will be rejected; see --default-user");
@@ -210,7 +216,7 @@ impl ProcessRunner {
             copy_tasks.spawn(copy_output(reader, job.clone(), stderr));
             writer.into_blocking_fd()
         };
-        let child = Command::new(SELF)
+        let child = Command::new(os::own_executable()?)
             .arg0("boomerang-worker")
             .args([shim::SUBCOMMAND, &job.details().job_id])
             .env_clear()

@@ -20,9 +20,12 @@ use super::cgroup::Cgroup;
 use super::exec::Exec;
 use super::{Result, tree};
 use crate::lease::{Deadlines, now, sleep_until};
+use crate::os;
 
 pub(super) const SUBCOMMAND: &str = "internal-shim";
 const KILL_RETRY_INTERVAL: Duration = Duration::from_millis(10);
+/// How often to look for orphans on a system where the shim cannot adopt them.
+const ORPHAN_POLL_INTERVAL: Duration = Duration::from_millis(100);
 const REMOVE_TIMEOUT: Duration = Duration::from_secs(20);
 const REMOVE_TRIES: u32 = 5;
 
@@ -74,11 +77,16 @@ pub(super) async fn main() -> Result<ExitCode> {
     // Adopt orphans, so that none escapes the process tree. Skip this for containers, because the
     // engine's helper processes may also serve other containers and must not be killed with this
     // job.
-    process::set_child_subreaper(remove.is_none().then_some(shim))?;
+    let must_poll_orphans = remove.is_none() && !os::adopt_orphans()?;
     if now() < deadlines.stop {
         let command = run.spawn(Stdio::inherit)?;
         let (mut grace_end, mut agent_connected) = (None, true);
-        while reap(command, &mut report.code) {
+        loop {
+            let has_children = reap(command, &mut report.code);
+            let is_running = has_children || (must_poll_orphans && tree::session_is_alive(shim));
+            if !is_running {
+                break;
+            }
             if grace_end.is_none()
                 && (now() >= deadlines.stop || report.code.is_some() || !agent_connected)
             {
@@ -94,9 +102,8 @@ pub(super) async fn main() -> Result<ExitCode> {
             let mut wake_at = grace_end.map_or(deadlines.stop, |end| deadlines.kill.min(end));
             if grace_end.is_some() && now() >= wake_at {
                 cgroup.iter().for_each(Cgroup::kill);
-                // Kill the command's process group first, because scanning /proc is slow. Do so
-                // only while the command is not reaped, since the group's ID could be reused
-                // afterwards.
+                // Kill the command's process group first, because a scan is slow. Do so only while
+                // the command is not reaped, since the group's ID could be reused afterwards.
                 if report.code.is_none() {
                     let _ = process::kill_process_group(command, Signal::KILL);
                 }
@@ -104,6 +111,9 @@ pub(super) async fn main() -> Result<ExitCode> {
                     tree::signal(shim, Signal::KILL);
                 }
                 wake_at = now() + KILL_RETRY_INTERVAL;
+            }
+            if !has_children {
+                wake_at = wake_at.min(now() + ORPHAN_POLL_INTERVAL);
             }
             tokio::select! {
                 biased;
@@ -113,7 +123,7 @@ pub(super) async fn main() -> Result<ExitCode> {
                         None => agent_connected = false,
                     }
                 }
-                _ = children.recv() => {}
+                _ = children.recv(), if has_children => {}
                 () = sleep_until(wake_at) => {}
             }
         }

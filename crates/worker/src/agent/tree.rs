@@ -1,4 +1,4 @@
-//! Finds and signals a job's processes by scanning `/proc`.
+//! Finds and signals a job's processes by scanning the process table.
 
 use std::collections::HashSet;
 
@@ -6,34 +6,18 @@ use rustix::process::{
     Pid, Signal, WaitOptions, getpid, kill_process, kill_process_group, waitpid,
 };
 
-struct Process {
-    pid: Pid,
-    parent: Pid,
-    group: Pid,
-    session: Pid,
-    is_zombie: bool,
-}
+use crate::os::{self, Process};
 
-impl Process {
-    fn read(pid: &str) -> Option<Self> {
-        let number = |text: &str| Pid::from_raw(text.parse().ok().filter(|number| *number > 0)?);
-        let parsed_pid = number(pid)?;
-        // The process name is arbitrary and may contain parentheses or invalid UTF-8.
-        let stat = std::fs::read(format!("/proc/{pid}/stat")).ok()?;
-        let stat = String::from_utf8_lossy(&stat);
-        let mut fields = stat.rsplit_once(')')?.1.split_whitespace();
-        let is_zombie = fields.next()? == "Z";
-        let mut next = || number(fields.next()?);
-        Some(Self { pid: parsed_pid, parent: next()?, group: next()?, session: next()?, is_zombie })
-    }
+/// Whether any process in the session of `shim` is alive, besides the shim itself.
+pub(super) fn session_is_alive(shim: Pid) -> bool {
+    let in_session = |process: &Process| process.session == shim && process.pid != shim;
+    os::processes().iter().any(|process| in_session(process) && !process.is_zombie)
 }
 
 /// Sends `signal` once to each process that descends from `shim` or is in its session. Returns
 /// whether any was alive.
 pub(super) fn signal(shim: Pid, signal: Signal) -> bool {
-    let entries = std::fs::read_dir("/proc").into_iter().flatten().flatten();
-    let mut unvisited: Vec<Process> =
-        entries.filter_map(|entry| Process::read(entry.file_name().to_str()?)).collect();
+    let mut unvisited = os::processes();
     unvisited.retain(|process| process.pid != shim);
     let (mut tree, mut groups, mut any_alive) = (HashSet::from([shim]), HashSet::new(), false);
     loop {

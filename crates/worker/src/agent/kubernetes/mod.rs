@@ -22,9 +22,9 @@ use tokio::sync::watch;
 use tokio::time::{sleep, timeout};
 
 pub(super) use self::api::Api;
+use super::Result;
 use super::container::Container;
 use super::exec::Exec;
-use super::{Result, SELF};
 use crate::lease::{Lease, now};
 
 const SERVICE_ACCOUNT_DIR: &str = "/var/run/secrets/kubernetes.io/serviceaccount";
@@ -83,7 +83,7 @@ impl Api {
             let request =
                 helper::Request { cluster: self.cluster.clone(), claim: claim.clone(), manifest };
             Ok(Exec {
-                argv: vec![SELF.into(), helper::SUBCOMMAND.into()],
+                argv: vec![crate::os::own_executable()?, helper::SUBCOMMAND.into()],
                 input: serde_json::to_vec(&request)?.into(),
                 ..Exec::default()
             })
