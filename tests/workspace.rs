@@ -10,6 +10,8 @@ const DIRECT: &str = "--edges normal,build --depth 1 --no-dedupe";
 /// The packages and features of `make release`.
 const RELEASE: &str = "-p boomerang -p boomtool -p boomerang-worker -p boomerang-postgres \
                        --features jemalloc,boomerang-worker/kubernetes";
+/// The packages that `make bench-build` adds.
+const BENCH: &str = "-p boomerang-bench -p boomerang-testkit";
 const CLIENT_SIDE: &str = "-p boomerang-task -p boomerang-wire -p boomerang-client -p \
                            boomerang-receiver -p boomerang-worker -p boomtool -p boomerang-backup \
                            -p boomerang-log -p boomerang-postgres";
@@ -32,6 +34,8 @@ const RULES: &[(&str, &str, &str)] = &[
     ),
     ("-p boomerang-shard -p boomerang-schema", WITH_TESTS, "tokio rocksdb openraft"),
     ("-p boomerang-service", DIRECT, "axum"),
+    // It would wait for the C++ compiler; see crates/rocksdb-build/src/lib.rs.
+    ("-p boomerang-server", TRANSITIVE, "boomerang-rocksdb-build"),
     ("--workspace --exclude boomerang-store", DIRECT, "rocksdb"),
 ];
 
@@ -80,6 +84,16 @@ fn release_has_no_test_features() {
     }
 }
 
+/// A package whose features differ is compiled again, and so is everything that depends on it.
+#[test]
+fn bench_build_reuses_release_build() {
+    let bench_build = cargo_tree(&format!("{RELEASE} {BENCH}"), TRANSITIVE);
+    assert!(include_str!("../Makefile").contains(BENCH), "BENCH must match the Makefile");
+    for package in cargo_tree(RELEASE, TRANSITIVE) {
+        assert!(bench_build.contains(&package), "`make bench-build` adds features to {package:?}");
+    }
+}
+
 /// The feature is easy to lose: Cargo silently ignores the spelling `--features
 /// boomerang/jemalloc`, because the `boomerang` package is also its own dev-dependency.
 #[test]
@@ -87,30 +101,7 @@ fn release_links_jemalloc() {
     assert!(cargo_tree(RELEASE, TRANSITIVE).iter().any(|(name, _)| name == "tikv-jemallocator"));
 }
 
-/// Every test in `tests/alone` must start by taking the `alone()` lock. Otherwise it would run
-/// concurrently with the others and distort their measurements.
-#[test]
-fn serial_tests_take_the_lock_first() {
-    let directory = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/alone");
-    for file in std::fs::read_dir(directory).unwrap() {
-        let path = file.unwrap().path();
-        let text = std::fs::read_to_string(&path).unwrap();
-        let mut lines = text.lines().map(str::trim);
-        while let Some(line) = lines.next() {
-            if line.starts_with("#[test]") || line.starts_with("#[tokio::test") {
-                let (name, first) = (lines.find(|line| line.contains("fn ")), lines.next());
-                assert_eq!(
-                    first,
-                    Some("let _alone = alone();"),
-                    "{}: {name:?} should take the lock on its first line",
-                    path.display()
-                );
-            }
-        }
-    }
-}
-
-/// An `#[ignore]` reason starts with the test's tier: `ci`, `nightly` or `manual`. The test scripts
+/// An `#[ignore]` reason starts with the test's tier: `ci`, `nightly` or `manual`. The nextest profiles
 /// select tests by the `nightly_` or `manual_` in their names, so name and reason must agree.
 #[test]
 fn ignored_tests_name_their_tier() {

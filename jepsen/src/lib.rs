@@ -21,6 +21,7 @@
 //! - [`sim`]: the deterministic simulation, which uses the same checkers
 //! - [`report`]: an HTML report of a history and its verdicts
 //! - [`run`]: a complete test run against a real cluster
+//! - [`soak`]: a long test run that checks resource usage for growth
 //! - [`backup`]: a test of backup and restore, which has its own history and checkers
 
 pub mod backup;
@@ -35,6 +36,7 @@ mod polling;
 pub mod report;
 pub mod run;
 pub mod sim;
+pub mod soak;
 pub mod workload;
 
 use boomerang_rocksdb_build as _;

@@ -21,6 +21,7 @@ use jepsen::history::{Meta, stored};
 use jepsen::report;
 use jepsen::run::{self, Outcome, RunError, RunSettings};
 use jepsen::sim::{self, BatchSettings};
+use jepsen::soak;
 use jepsen::workload::{self, WorkloadSettings};
 use tracing_subscriber::EnvFilter;
 
@@ -33,6 +34,7 @@ use tracing_subscriber::EnvFilter;
 Examples:
   jepsen run --time 5m
   jepsen run --time 1h --seed 7 --faults kill,partition,clock
+  jepsen run --soak --time 30m
   jepsen sim --runs 10000 --seed 1
   jepsen backup
   jepsen check jepsen-report/history.jsonl"
@@ -112,8 +114,16 @@ fn fault_parser() -> impl TypedValueParser<Value = Fault> {
 
 #[derive(Args)]
 struct Run {
+    /// Run a soak test: check that memory, threads, open files and disk usage do not grow
+    ///
+    /// Adds a bulk load of 25 times --rate tasks per second, and restarts and pauses nodes. Runs on
+    /// loopback. The defaults become --time 30m, --nodes 3 and --lateness-max 1d. A shorter test
+    /// does not check for growth.
+    #[arg(long, conflicts_with_all = ["faults", "workloads"])]
+    soak: bool,
     /// How long to inject faults
     #[arg(long, value_name = "DURATION", default_value = "3m", value_parser = parse_duration)]
+    #[arg(default_value_if("soak", "true", "30m"))]
     time: Duration,
     /// Seed for all random choices [default: random, printed at startup]
     #[arg(long, value_name = "N")]
@@ -131,6 +141,7 @@ struct Run {
     rate: u32,
     /// Number of nodes, from 3 to 99
     #[arg(long, value_name = "N", default_value_t = 5, value_parser = value_parser!(u8).range(NODES))]
+    #[arg(default_value_if("soak", "true", "3"))]
     nodes: u8,
     /// Number of shards, each with three replicas
     #[arg(long, value_name = "N", default_value_t = 6)]
@@ -142,6 +153,7 @@ struct Run {
     /// Maximum lateness once the cluster has recovered; raise it on a busy machine. A value above
     /// the bound of hung-disk (5s) or egress faults (15s) raises that bound too
     #[arg(long, value_name = "DURATION", default_value = "500ms", value_parser = parse_duration)]
+    #[arg(default_value_if("soak", "true", "1d"))]
     lateness_max: Duration,
     /// Directory that contains boomerang and boomtool [default: this program's directory]
     #[arg(long, value_name = "DIR")]
@@ -247,13 +259,20 @@ fn run_cluster(args: Run) -> ExitCode {
         (LATENESS_MAX_KEY, duration_text(args.lateness_max)),
         ("inject", args.inject.iter().map(|fault| fault.name()).collect::<Vec<_>>().join(",")),
     ];
-    let flag_values = flag_values.into_iter().filter(|(_, value)| !value.is_empty());
+    let is_set_by_soak = |name: &str| args.soak && ["faults", "workloads"].contains(&name);
+    let flag_values =
+        flag_values.into_iter().filter(|(name, value)| !value.is_empty() && !is_set_by_soak(name));
     let mut settings: BTreeMap<String, String> =
         flag_values.map(|(name, value)| (name.to_owned(), value)).collect();
     let mut flags: Vec<String> =
         settings.iter().map(|(name, value)| format!("--{name} {value}")).collect();
     if args.loopback {
         flags.push("--loopback".to_owned());
+    }
+    let mut workloads = args.workloads;
+    if args.soak {
+        flags.push("--soak".to_owned());
+        workloads = soak::WORKLOADS.map(str::to_owned).into();
     }
     let command = format!("jepsen run {}", flags.join(" "));
     print_line(&command);
@@ -264,12 +283,15 @@ fn run_cluster(args: Run) -> ExitCode {
             shards: args.shards,
             seed,
             inject: args.inject,
-            loopback: args.loopback,
+            node_flags: if args.soak { &soak::NODE_FLAGS } else { &[] },
+            // The disk images of the namespaces are too small for the bulk load.
+            loopback: args.loopback || args.soak,
             logs: Some(args.out.join("logs")),
             ..ClusterSettings::new(binaries)
         },
-        workload: WorkloadSettings { workloads: args.workloads, seed, rate: args.rate },
+        workload: WorkloadSettings { workloads, seed, rate: args.rate },
         kinds,
+        soak: args.soak,
         time: args.time,
         seed,
         recovery_time: args.recovery_time,

@@ -19,6 +19,7 @@ use crate::cluster::{Cluster, ClusterError, ClusterSettings};
 use crate::fault::{self, FaultKind};
 use crate::history::{Completion, EventType, FaultStage, History, HistoryClock, Meta, Recorder};
 use crate::report;
+use crate::soak::Soak;
 use crate::workload::{Target, WorkloadError, WorkloadSettings, Workloads, is_task_workload};
 
 /// Deliveries to wait for before the first fault, to confirm that the cluster works.
@@ -44,6 +45,8 @@ pub struct RunSettings {
     pub workload: WorkloadSettings,
     /// The faults to inject.
     pub kinds: Vec<FaultKind>,
+    /// Runs a [soak test](crate::soak), which has its own faults, instead of injecting `kinds`.
+    pub soak: bool,
     /// How long to inject faults.
     pub time: Duration,
     pub seed: u64,
@@ -116,6 +119,7 @@ pub async fn run(settings: RunSettings, progress: impl Fn(&str)) -> Result<Outco
         cluster,
         workload,
         kinds,
+        soak,
         time,
         seed,
         recovery_time,
@@ -132,6 +136,10 @@ pub async fn run(settings: RunSettings, progress: impl Fn(&str)) -> Result<Outco
     };
     let has_tasks = workload.workloads.iter().any(|name| is_task_workload(name));
     let skip_task_counts = !workload.workloads.is_empty() && !has_tasks;
+    let mut soak = match soak {
+        true => Some(Box::pin(Soak::connect(&target, workload.rate)).await?),
+        false => None,
+    };
     let mut workload = Box::pin(Workloads::start(&target, &workload, recorder.clone())).await?;
     // Let the cluster run without faults first.
     let warm_up = recorder
@@ -141,7 +149,12 @@ pub async fn run(settings: RunSettings, progress: impl Fn(&str)) -> Result<Outco
     }
     progress(&format!("injecting faults for {time:?}"));
     let stop = CancellationToken::new();
-    let faults = fault::run::run(&cluster, seed, &kinds, &stop);
+    let faults = async {
+        match &mut soak {
+            Some(soak) => Box::pin(soak.run(&cluster, time, &stop)).await,
+            None => Ok(fault::run::run(&cluster, seed, &kinds, &stop).await),
+        }
+    };
     let timer = async {
         let deadline = Instant::now() + time;
         while Instant::now() < deadline {
@@ -150,11 +163,14 @@ pub async fn run(settings: RunSettings, progress: impl Fn(&str)) -> Result<Outco
         }
         stop.cancel();
     };
-    let (injected, ()) = tokio::join!(faults, timer);
-    progress(&format!("injected {injected} faults; healing"));
+    let (injected, _) = tokio::join!(faults, stop.run_until_cancelled(timer));
     let mut problems = Vec::new();
-    if injected == 0 && !kinds.is_empty() {
-        problems.push("no fault took effect, so the run tested nothing".to_owned());
+    match injected {
+        Ok(0) if !kinds.is_empty() => {
+            problems.push("no fault took effect, so the run tested nothing".to_owned());
+        }
+        Ok(injected) => progress(&format!("injected {injected} faults; healing")),
+        Err(error) => problems.push(format!("the soak test ended early: {error}")),
     }
     match fault::heal(&cluster).await {
         Ok(()) => progress(&format!("healed; workloads continue for {recovery_time:?}")),
@@ -177,9 +193,11 @@ pub async fn run(settings: RunSettings, progress: impl Fn(&str)) -> Result<Outco
     let late_us = u64::try_from(lateness_max.as_micros()).unwrap_or(u64::MAX);
     let mut verdicts = check::all(&history, &Limits { late_us, ..Limits::default() });
     problems.extend(missing_activity(&verdicts, skip_task_counts));
+    verdicts.extend(soak.iter().flat_map(Soak::verdicts));
     verdicts.push(nodes_verdict(problems));
     let meta = Meta { seed: Some(seed), settings };
     report::write(&out, &history, &verdicts, &meta)
+        .and_then(|()| soak.map_or(Ok(()), |soak| soak.write_report(&out)))
         .map_err(|source| RunError::Report { dir: out.clone(), source })?;
     cluster.stop().await;
     Ok(Outcome { verdicts, events: history.events.len(), report: out.join("index.html") })

@@ -1,17 +1,18 @@
 //! A cluster of node processes, and a load generator that runs in its own process.
 
-use std::path::PathBuf;
 use std::process::Command;
+use std::sync::Arc;
 use std::time::Duration;
 
+use boomerang_testkit::cluster::{self, Membership, Node, PeerAuth, Spec};
 use boomerang_testkit::{Process, Signal, blocking, log_tail};
 use serde_json::Value;
 use tempfile::TempDir;
 
 use super::eventually_within;
 use super::node::{
-    ADMIN_PASSWORD, NodeProcess, Release, TOOL_TIMEOUT, boomerang_bench, boomtool, free_address,
-    run_to_exit,
+    ADMIN_PASSWORD, NodeProcess, TOOL_TIMEOUT, boomerang, boomerang_bench, boomtool, inject_fault,
+    owned, run_to_exit, server_command,
 };
 
 /// Enough shards for each node to lead some, and few enough for a debug build to be fast.
@@ -25,49 +26,38 @@ pub struct Cluster {
 
 impl Cluster {
     /// Starts nodes 1 to `count` with a static peer list. `flags` apply to every node.
-    pub fn with_peers(count: u64, flags: &[&str]) -> Self {
-        Self::start(peers_flags(count, flags))
-    }
-
-    /// Like [`Self::with_peers`], with one node per data directory. `None` selects a temporary
-    /// directory.
-    pub fn with_peers_in(data_dirs: &[Option<PathBuf>], flags: &[&str]) -> Self {
-        let count = u64::try_from(data_dirs.len()).unwrap();
-        Self { nodes: NodeProcess::start_all_in(data_dirs, &peers_flags(count, flags)) }
-    }
-
-    /// Like [`Self::with_peers`], with one node per hosts file. Requires root.
-    pub fn with_hosts(hosts: &[PathBuf], flags: &[&str]) -> Self {
-        let count = u64::try_from(hosts.len()).unwrap();
-        Self { nodes: NodeProcess::start_all_with_hosts(hosts, &peers_flags(count, flags)) }
+    pub fn with_peers(count: u16, flags: &[&str]) -> Self {
+        Self::start(count, Membership::Peers, flags, |_| {})
     }
 
     /// Starts nodes 1 to `count`, with placement stored in etcd.
-    pub fn with_etcd(count: u64, etcd: &str, flags: &[&str]) -> Self {
-        let flags: Vec<&str> = ["--etcd", etcd].iter().chain(flags).copied().collect();
-        Self::start(
-            (1..=count).map(|node_id| node_flags(node_id, free_address(), &flags)).collect(),
-        )
+    pub fn with_etcd(count: u16, etcd: &str, flags: &[&str]) -> Self {
+        Self::start(count, Membership::ExternalEtcd(etcd.to_owned()), flags, |_| {})
     }
 
     /// Like [`Self::with_peers`], with `fault` injected into every node.
-    pub fn with_fault(count: u64, fault: &'static str) -> Self {
-        Self { nodes: NodeProcess::start_all_with_fault(&peers_flags(count, &[]), fault) }
+    pub fn with_fault(count: u16, fault: &str) -> Self {
+        Self::start(count, Membership::Peers, &[], |node| inject_fault(node, fault))
     }
 
-    /// Like [`Self::with_peers`], running `release`.
-    pub fn with_release(release: &Release, count: u64) -> Self {
-        Self { nodes: NodeProcess::start_all_with_release(release, &peers_flags(count, &[])) }
-    }
-
-    fn start(flags: Vec<Vec<String>>) -> Self {
-        Self { nodes: NodeProcess::start_all(&flags) }
+    /// Starts nodes 1 to `count`, after applying `adjust` to each.
+    pub fn start(
+        count: u16,
+        membership: Membership,
+        flags: &[&str],
+        adjust: impl FnMut(&mut Node),
+    ) -> Self {
+        let dir = tempfile::tempdir().unwrap();
+        let mut nodes = prepare(&dir, count, membership, flags).nodes;
+        nodes.iter_mut().for_each(adjust);
+        Self { nodes: start_nodes(nodes, dir) }
     }
 
     /// Adds a node, which discovers its peers through etcd.
     pub fn add(&mut self, node_id: u64, etcd: &str, flags: &[&str]) {
-        let flags: Vec<&str> = ["--etcd", etcd].iter().chain(flags).copied().collect();
-        self.nodes.extend(NodeProcess::start_all(&[node_flags(node_id, free_address(), &flags)]));
+        let dir = tempfile::tempdir().unwrap();
+        let cluster = prepare(&dir, 1, Membership::ExternalEtcd(etcd.to_owned()), flags);
+        self.nodes.extend(start_nodes(vec![cluster.new_node(node_id).unwrap()], dir));
     }
 
     pub fn addresses(&self) -> String {
@@ -178,27 +168,31 @@ impl Cluster {
     }
 }
 
-/// Flags for nodes 1 to `count` with a static peer list.
-fn peers_flags(count: u64, flags: &[&str]) -> Vec<Vec<String>> {
-    let peers: Vec<String> = (0..count).map(|_| free_address()).collect();
-    let list: Vec<String> =
-        peers.iter().enumerate().map(|(index, peer)| format!("{}={peer}", index + 1)).collect();
-    let list = list.join(",");
-    let flags: Vec<&str> = ["--peers", &list].iter().chain(flags).copied().collect();
-    (1..).zip(peers).map(|(node_id, peer)| node_flags(node_id, peer, &flags)).collect()
+fn prepare(dir: &TempDir, nodes: u16, membership: Membership, flags: &[&str]) -> cluster::Cluster {
+    let spec = Spec {
+        program: boomerang().to_owned(),
+        dir: Some(dir.path().to_owned()),
+        nodes,
+        membership,
+        // `NodeProcess` adds the certificates that the tests know.
+        peer_auth: PeerAuth::Custom,
+        password: ADMIN_PASSWORD.to_owned(),
+        fixed_host: None,
+        flags: owned(flags),
+        hook: Arc::new(server_command),
+    };
+    cluster::Cluster::new(spec).unwrap()
 }
 
-/// Flags for one node, with addresses that stay the same across restarts.
-fn node_flags(node_id: u64, peer: String, flags: &[&str]) -> Vec<String> {
-    let (tcp, http) = (free_address(), free_address());
-    let (node_id, shards) = (node_id.to_string(), SHARDS.to_string());
-    let mut all =
-        vec!["--node-id", &node_id, "--tcp-addr", &tcp, "--http-addr", &http, "--peer-addr", &peer];
-    if !flags.contains(&"--shards") {
-        all.extend(["--shards", &shards]);
-    }
-    all.extend(flags);
-    all.into_iter().map(str::to_owned).collect()
+fn start_nodes(nodes: Vec<Node>, dir: TempDir) -> Vec<NodeProcess> {
+    let dir = Arc::new(dir);
+    let new_process = |mut node: Node| {
+        node.set_default("--shards", SHARDS);
+        NodeProcess::new(node, dir.clone())
+    };
+    let mut nodes: Vec<NodeProcess> = nodes.into_iter().map(new_process).collect();
+    NodeProcess::launch(&mut nodes);
+    nodes
 }
 
 /// A running `boomerang-bench fire`. When it finishes, it prints a one-line JSON report of what its

@@ -5,8 +5,6 @@ use std::process::Command;
 use boomerang_testkit::{Certs, Process, blocking, log_tail};
 use tempfile::TempDir;
 
-use super::{TIMEOUT, node::free_address};
-
 pub struct Etcd {
     config: boomerang_testkit::Etcd,
     process: Process,
@@ -27,13 +25,8 @@ impl Etcd {
 
     fn start_with(tls: Option<Certs>) -> Self {
         let dir = tempfile::tempdir().unwrap();
-        let config = boomerang_testkit::Etcd {
-            client: free_address(),
-            peer: free_address(),
-            data: dir.path().join("data"),
-            log: dir.path().join("log"),
-            tls,
-        };
+        let config = boomerang_testkit::Etcd::on_free_ports(dir.path()).unwrap();
+        let config = boomerang_testkit::Etcd { tls, ..config };
         Self { process: start(&config), config, _dir: dir }
     }
 
@@ -69,11 +62,7 @@ impl Drop for Etcd {
     }
 }
 
-/// Starts etcd and waits until it is ready.
 fn start(config: &boomerang_testkit::Etcd) -> Process {
-    let process = config
-        .start(&mut Command::new("etcd"))
-        .expect("cannot start etcd; install it with scripts/setup.sh");
-    blocking(process.first_line(TIMEOUT)).unwrap_or_else(|error| panic!("{error}"));
-    process
+    blocking(config.start_and_wait(&mut Command::new("etcd")))
+        .unwrap_or_else(|error| panic!("{error}"))
 }

@@ -26,7 +26,7 @@ use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
 /// Default timeout, generous enough for a busy machine.
 pub const TIMEOUT: Duration = Duration::from_secs(20);
-/// Maximum callback lateness. Use only in `assert_timing!`.
+/// Maximum callback lateness. Use only in `report_timing!`.
 pub const LATENESS_MAX_MS: u64 = 2_000;
 /// The end of the SST property `rocksdb.column.family.name`, followed by its value.
 const STATE_MARKER: &[u8] = b"namestate";

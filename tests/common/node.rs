@@ -3,13 +3,15 @@
 use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
 use std::process::Command;
-use std::sync::OnceLock;
+use std::sync::{Arc, OnceLock};
 use std::time::{Duration, Instant};
 
+use boomerang_schema::format::Format;
 pub use boomerang_testkit::CommandOutput;
+use boomerang_testkit::cluster::{Node, start_all};
 use boomerang_testkit::{
-    Certs, Process, ReservedAddress, Signal, StartupInfo, blocking, clear_boomerang_env, log_tail,
-    run as run_command, wait_all_started,
+    Certs, Process, Signal, StartupInfo, blocking, clear_boomerang_env, log_tail,
+    run as run_command,
 };
 use tempfile::TempDir;
 
@@ -26,21 +28,34 @@ const LOG_TAIL_LINES: usize = 40;
 
 /// A node in a child process, which is killed on drop.
 pub struct NodeProcess {
+    /// Holds placeholder values until the node has been ready once.
     pub started: StartupInfo,
     /// Time until this node, and all nodes started with it, had printed the startup line that
     /// signals readiness.
     pub startup_time: Duration,
-    process: Process,
-    spec: NodeSpec,
+    node: Node,
+    /// Shared by the nodes of a cluster.
+    dir: Arc<TempDir>,
 }
 
 #[allow(clippy::needless_pass_by_ref_mut, reason = "stopping a node requires exclusive access")]
 impl NodeProcess {
     /// Starts a node with [`ADMIN_PASSWORD`] and `flags`.
     pub fn start(flags: &[&str]) -> Self {
-        let flags: Vec<&str> =
-            ["--admin-password", ADMIN_PASSWORD].iter().chain(flags).copied().collect();
-        Self::start_with(&flags)
+        Self::start_adjusted(flags, |_| {})
+    }
+
+    /// Like [`Self::start`], after applying `adjust` to the node.
+    pub fn start_adjusted(flags: &[&str], adjust: impl FnOnce(&mut Node)) -> Self {
+        let mut process = Self::standalone(owned(flags));
+        adjust(&mut process.node);
+        process.restart();
+        process
+    }
+
+    /// Like [`Self::start`], without setting the admin password.
+    pub fn start_with(flags: &[&str]) -> Self {
+        Self::start_adjusted(flags, |node| node.env.clear())
     }
 
     /// Starts `boomerang dev`.
@@ -50,89 +65,71 @@ impl NodeProcess {
 
     /// Starts `boomerang dev` with `flags`.
     pub fn start_dev_with(flags: &[&str]) -> Self {
-        Self::start_one(NodeSpec { command: "dev", ..NodeSpec::new(owned(flags)) })
+        Self::start_adjusted(flags, |node| {
+            node.subcommand = "dev";
+            node.env.clear();
+            node.defaults.remove("--callback-allow");
+        })
     }
 
-    /// Starts one node per flag list. They start concurrently, because a cluster node is not ready
-    /// without its peers.
-    pub fn start_all(flags: &[Vec<String>]) -> Vec<Self> {
-        let password_flags = ["--admin-password", ADMIN_PASSWORD].map(str::to_owned);
-        Self::start_specs(
-            flags
-                .iter()
-                .map(|flags| NodeSpec::new([&password_flags[..], flags].concat()))
-                .collect(),
-        )
+    /// Starts a node whose client port stays the same across restarts.
+    pub fn start_on_fixed_port(flags: &[&str]) -> Self {
+        Self::start_adjusted(flags, |node| node.set_default("--tcp-addr", free_address()))
     }
 
-    /// Like [`Self::start_all`], with a data directory per node. `None` selects a temporary
-    /// directory.
-    pub fn start_all_in(data_dirs: &[Option<PathBuf>], flags: &[Vec<String>]) -> Vec<Self> {
-        let password_flags = ["--admin-password", ADMIN_PASSWORD].map(str::to_owned);
-        let specs = data_dirs.iter().zip(flags).map(|(dir, flags)| {
-            let spec = NodeSpec::new([&password_flags[..], flags].concat());
-            let data_dir = dir.clone().unwrap_or_else(|| spec.data_dir.clone());
-            NodeSpec { data_dir, ..spec }
-        });
-        Self::start_specs(specs.collect())
-    }
-
-    /// Like [`Self::start_all`], with a fault from `boomerang_faults` injected into each node.
-    pub fn start_all_with_fault(flags: &[Vec<String>], fault: &'static str) -> Vec<Self> {
-        let password_flags = ["--admin-password", ADMIN_PASSWORD].map(str::to_owned);
-        let spec = |flags: &Vec<String>| NodeSpec {
-            fault: Some(fault),
-            ..NodeSpec::new([&password_flags[..], flags].concat())
-        };
-        Self::start_specs(flags.iter().map(spec).collect())
-    }
-
-    /// Like [`Self::start_all`], with a replacement for `/etc/hosts` per node. Requires root.
-    pub fn start_all_with_hosts(hosts: &[PathBuf], flags: &[Vec<String>]) -> Vec<Self> {
-        let password_flags = ["--admin-password", ADMIN_PASSWORD].map(str::to_owned);
-        let specs = hosts.iter().zip(flags).map(|(hosts, flags)| NodeSpec {
-            bind_mount: Some((hosts.clone(), "/etc/hosts")),
-            ..NodeSpec::new([&password_flags[..], flags].concat())
-        });
-        Self::start_specs(specs.collect())
-    }
-
-    /// Like [`Self::start_all`], running `release`.
-    pub fn start_all_with_release(release: &Release, flags: &[Vec<String>]) -> Vec<Self> {
-        let password_flags = ["--admin-password", ADMIN_PASSWORD].map(str::to_owned);
-        let spec = |flags: &Vec<String>| NodeSpec {
-            release: release.clone(),
-            ..NodeSpec::new([&password_flags[..], flags].concat())
-        };
-        Self::start_specs(flags.iter().map(spec).collect())
+    /// Starts a node in `data_dir`, on a fixed client port.
+    pub fn start_in(data_dir: &Path, flags: &[&str]) -> Self {
+        Self::start_adjusted(flags, |node| {
+            node.data_dir = data_dir.to_owned();
+            node.set_default("--tcp-addr", free_address());
+        })
     }
 
     /// Starts a node that may open at most `file_limit` file descriptors.
     pub fn start_with_file_limit(file_limit: u32, flags: &[&str]) -> Self {
-        let flags = owned(&[&["--admin-password", ADMIN_PASSWORD], flags].concat());
-        Self::start_one(NodeSpec { file_limit: Some(file_limit), ..NodeSpec::new(flags) })
+        Self::start_adjusted(flags, |node| {
+            node.hook = Arc::new(move |_| command_with_file_limit(file_limit, &[]));
+        })
     }
 
     /// Starts a node that uses this `resolv.conf` instead of the machine's. Requires root.
     pub fn start_with_resolv_conf(resolv_conf: &Path, flags: &[&str]) -> Self {
-        let flags = owned(&[&["--admin-password", ADMIN_PASSWORD], flags].concat());
-        Self::start_one(NodeSpec {
-            bind_mount: Some((resolv_conf.to_owned(), "/etc/resolv.conf")),
-            ..NodeSpec::new(flags)
-        })
+        Self::start_adjusted(flags, |node| bind_mount(node, resolv_conf, "/etc/resolv.conf"))
     }
 
     /// Starts a node with a panic injected into `component`. The component must be one that starts
     /// on demand, so that the node becomes ready first.
-    pub fn start_panicking(component: &'static str, flags: &[&str]) -> Self {
-        let flags = owned(&[&["--admin-password", ADMIN_PASSWORD], flags].concat());
-        Self::start_one(NodeSpec { panicking_component: Some(component), ..NodeSpec::new(flags) })
+    pub fn start_panicking(component: &str, flags: &[&str]) -> Self {
+        Self::start_adjusted(flags, |node| inject_panic(node, component))
     }
 
-    /// Starts a node without waiting for it to become ready. `started` holds placeholder values.
+    /// Starts a node without waiting for it to become ready.
     pub fn start_unready(flags: &[&str]) -> Self {
-        let spec = NodeSpec::new(owned(&[&["--admin-password", ADMIN_PASSWORD], flags].concat()));
-        let process = spawn(&spec);
+        let mut process = Self::standalone(owned(flags));
+        process.restart_unready();
+        process
+    }
+
+    /// Starts one node per flag list, concurrently. Unlike those of a `Cluster`, these nodes get
+    /// new ports at each restart.
+    pub fn start_all(flags: &[Vec<String>]) -> Vec<Self> {
+        let mut nodes: Vec<Self> = flags.iter().cloned().map(Self::standalone).collect();
+        Self::launch(&mut nodes);
+        nodes
+    }
+
+    fn standalone(flags: Vec<String>) -> Self {
+        let dir = tempfile::tempdir().unwrap();
+        let mut node = new_node(dir.path(), flags);
+        node.set_password(ADMIN_PASSWORD);
+        Self::new(node, Arc::new(dir))
+    }
+
+    /// Does not start the node.
+    pub(super) fn new(mut node: Node, dir: Arc<TempDir>) -> Self {
+        node.set_default("--callback-allow", LOOPBACK);
+        // A short-lived node needs no disk reserve.
+        node.set_default("--disk-reserve", 1);
         let placeholder = SocketAddr::from(([127, 0, 0, 1], 0));
         let started = StartupInfo {
             node_id: 0,
@@ -141,88 +138,66 @@ impl NodeProcess {
             peer: None,
             faktory: None,
         };
-        Self { started, startup_time: Duration::ZERO, process, spec }
+        Self { started, startup_time: Duration::ZERO, node, dir }
     }
 
-    /// Like [`Self::start`], without setting the admin password.
-    pub fn start_with(flags: &[&str]) -> Self {
-        Self::start_one(NodeSpec::new(owned(flags)))
+    /// Starts stopped nodes and waits until all are ready.
+    pub(super) fn launch(processes: &mut [Self]) {
+        for process in processes.iter_mut() {
+            assert_eq!(process.node.pid(), None, "cannot restart a node that is still running");
+            add_peer_auth(&mut process.node);
+        }
+        let start_time = Instant::now();
+        let nodes: Vec<&mut Node> = processes.iter_mut().map(|process| &mut process.node).collect();
+        let started = blocking(start_all(nodes, TIMEOUT)).unwrap_or_else(|error| panic!("{error}"));
+        for (process, started) in processes.iter_mut().zip(started) {
+            process.started = started;
+            process.startup_time = start_time.elapsed();
+        }
     }
 
-    /// Starts a node whose client port stays the same across restarts.
-    pub fn start_on_fixed_port(flags: &[&str]) -> Self {
-        let address = free_address();
-        let flags: Vec<&str> = ["--tcp-addr", &address].iter().chain(flags).copied().collect();
-        Self::start(&flags)
-    }
-
-    /// Starts a node in `data_dir`, on a fixed client port.
-    pub fn start_in(data_dir: &Path, flags: &[&str]) -> Self {
-        let address = free_address();
-        let base_flags = ["--tcp-addr", &address, "--admin-password", ADMIN_PASSWORD];
-        let flags: Vec<&str> = base_flags.iter().chain(flags).copied().collect();
-        Self::start_one(NodeSpec { data_dir: data_dir.to_owned(), ..NodeSpec::new(owned(&flags)) })
-    }
-
-    fn start_one(spec: NodeSpec) -> Self {
-        Self::start_specs(vec![spec]).remove(0)
-    }
-
-    fn start_specs(specs: Vec<NodeSpec>) -> Vec<Self> {
-        let running = spawn_and_wait(&specs.iter().collect::<Vec<_>>());
-        let nodes = specs.into_iter().zip(running);
-        nodes
-            .map(|(spec, (process, started, startup_time))| Self {
-                started,
-                startup_time,
-                process,
-                spec,
-            })
-            .collect()
+    fn process(&self) -> &Process {
+        self.node.process.as_ref().expect("every constructor starts the node")
     }
 
     pub fn data_dir(&self) -> PathBuf {
-        self.spec.data_dir.clone()
+        self.node.data_dir.clone()
     }
 
     pub fn pid(&self) -> u32 {
-        self.process.pid()
+        self.process().pid()
     }
 
     /// Kills the process with SIGKILL.
     pub fn kill(&mut self) {
-        blocking(self.process.kill());
+        blocking(self.node.kill());
     }
 
     pub fn signal(&self, signal: Signal) {
-        self.process.signal(signal);
+        self.process().signal(signal);
     }
 
     /// Sends SIGTERM, waits for the process to exit, and returns its exit code.
     pub fn terminate(&mut self) -> Option<i32> {
-        let status = blocking(self.process.stop(TIMEOUT));
+        let status = blocking(self.process().stop(TIMEOUT));
         status.unwrap_or_else(|| panic!("node did not exit within {TIMEOUT:?} of SIGTERM")).code()
     }
 
     /// Restarts on the same data directory, after [`NodeProcess::kill`] or
-    /// [`NodeProcess::terminate`]. Ports change unless flags fix them.
+    /// [`NodeProcess::terminate`]. Ports change unless they are fixed.
     pub fn restart(&mut self) {
-        assert!(
-            self.exit_code().is_some(),
-            "cannot restart a node that is still running (pid {})",
-            self.pid()
-        );
-        (self.process, self.started, self.startup_time) = spawn_and_wait(&[&self.spec]).remove(0);
+        Self::launch(std::slice::from_mut(self));
     }
 
     /// Like [`Self::restart`], for a node that cannot become ready yet. Its ports must be fixed.
     pub fn restart_unready(&mut self) {
-        assert!(self.exit_code().is_some(), "cannot restart a node that is still running");
-        self.process = spawn(&self.spec);
+        assert_eq!(self.node.pid(), None, "cannot restart a node that is still running");
+        add_peer_auth(&mut self.node);
+        self.node.spawn().unwrap();
     }
 
     pub fn wait_until_ready(&self) {
-        blocking(self.process.wait_started(TIMEOUT)).unwrap_or_else(|error| panic!("{error}"));
+        blocking(self.process().wait_started(TIMEOUT)).unwrap_or_else(|error| panic!("{error}"));
     }
 
     /// Restarts with the clock advanced by `downtime`, as if the node had been down that long.
@@ -232,38 +207,38 @@ impl NodeProcess {
 
     /// Restarts with the clock `ahead_us` microseconds ahead, or behind if negative.
     pub fn restart_with_clock(&mut self, ahead_us: i64) {
-        let clock = self.spec.temp.path().join("clock");
+        let clock = self.dir.path().join(format!("clock-{}", self.node.id));
         std::fs::write(&clock, format!("{ahead_us} 0")).unwrap();
-        self.spec.flags.extend(["--test-clock".to_owned(), clock.to_str().unwrap().to_owned()]);
+        self.node.set_default("--test-clock", clock.display());
         self.restart();
     }
 
     /// Restarts as another release, with the same data directory and flags.
     pub fn restart_as(&mut self, release: &Release) {
-        self.spec.release = release.clone();
+        release.apply_to(&mut self.node);
         self.restart();
     }
 
     /// Runs a release that is expected to fail at startup, and returns its output.
     pub fn run_until_exit_as(&mut self, release: &Release) -> CommandOutput {
-        self.spec.release = release.clone();
-        run_to_exit(&mut node_command(&self.spec), TIMEOUT)
+        release.apply_to(&mut self.node);
+        run_to_exit(&mut self.node.command(), TIMEOUT)
     }
 
     pub fn restart_with(&mut self, flags: &[&str]) {
-        self.spec.flags = owned(flags);
+        self.node.flags = owned(flags);
         self.restart();
     }
 
     /// Restarts after applying `change` to the node's flags.
     pub fn restart_with_edited_flags(&mut self, change: impl FnOnce(&mut Vec<String>)) {
-        change(&mut self.spec.flags);
+        change(&mut self.node.flags);
         self.restart();
     }
 
     /// `None` while the process is running, and `Some(None)` if a signal killed it.
     pub fn exit_code(&self) -> Option<Option<i32>> {
-        self.process.exit_status().map(|status| status.code())
+        self.process().exit_status().map(|status| status.code())
     }
 
     pub fn admin(&self) -> Client {
@@ -310,91 +285,77 @@ impl NodeProcess {
     }
 
     pub fn log(&self) -> String {
-        std::fs::read_to_string(self.spec.log_path()).unwrap_or_default()
+        std::fs::read_to_string(&self.node.log).unwrap_or_default()
     }
 }
 
 impl Drop for NodeProcess {
     fn drop(&mut self) {
         if std::thread::panicking() {
-            let (flags, log) = (&self.spec.flags, log_tail(&self.spec.log_path(), LOG_TAIL_LINES));
-            eprintln!("end of the log of the node with {flags:?}:\n{log}");
+            let log = log_tail(&self.node.log, LOG_TAIL_LINES);
+            eprintln!("end of the log of {} with {:?}:\n{log}", self.node.name(), self.node.flags);
         }
     }
 }
 
-/// Everything needed to start or restart a node.
-struct NodeSpec {
-    flags: Vec<String>,
-    data_dir: PathBuf,
-    temp: TempDir,
-    fault: Option<&'static str>,
-    /// Component that panics as soon as it starts.
-    panicking_component: Option<&'static str>,
-    /// The `boomerang` subcommand.
-    command: &'static str,
-    /// File descriptor limit. `None` inherits the test's limit.
-    file_limit: Option<u32>,
-    /// A file, and the system file that it replaces for this node.
-    bind_mount: Option<(PathBuf, &'static str)>,
-    release: Release,
-}
-
-impl NodeSpec {
-    fn new(flags: Vec<String>) -> Self {
-        let temp = tempfile::tempdir().unwrap();
-        let data_dir = temp.path().join("data");
-        let release = Release::current();
-        Self {
-            flags,
-            data_dir,
-            temp,
-            fault: None,
-            panicking_component: None,
-            command: "serve",
-            file_limit: None,
-            bind_mount: None,
-            release,
-        }
-    }
-
-    fn log_path(&self) -> PathBuf {
-        self.temp.path().join("stderr")
-    }
-}
-
-/// The release that a node runs. Other releases are emulated with flags.
-#[derive(Clone)]
+/// The release that a node runs. Other releases are emulated with `--test-format`.
 pub struct Release {
-    flags: Vec<String>,
+    test_format: Option<Format>,
 }
 
 impl Release {
     pub fn current() -> Self {
-        Self { flags: Vec::new() }
+        Self { test_format: None }
     }
 
     /// This build, with support for the test-only next storage format.
     pub fn next() -> Self {
-        Self {
-            flags: owned(&["--test-format", &boomerang_schema::format::Format::NEXT.0.to_string()]),
+        Self { test_format: Some(Format::NEXT) }
+    }
+
+    fn apply_to(&self, node: &mut Node) {
+        node.defaults.remove("--test-format");
+        if let Some(format) = self.test_format {
+            node.set_default("--test-format", format.0);
         }
     }
 }
 
-/// Starts the nodes and waits for their startup lines. Also returns the elapsed time. If a node
-/// exits instead, the panic message names that node.
-fn spawn_and_wait(specs: &[&NodeSpec]) -> Vec<(Process, StartupInfo, Duration)> {
-    let start_time = Instant::now();
-    let processes: Vec<Process> = specs.iter().map(|spec| spawn(spec)).collect();
-    let started =
-        blocking(wait_all_started(&processes, TIMEOUT)).unwrap_or_else(|error| panic!("{error}"));
-    let startup_time = start_time.elapsed();
-    processes
-        .into_iter()
-        .zip(started)
-        .map(|(process, started)| (process, started, startup_time))
-        .collect()
+fn new_node(dir: &Path, flags: Vec<String>) -> Node {
+    Node { flags, hook: Arc::new(server_command), ..Node::new(boomerang(), dir, 1) }
+}
+
+/// Injects a fault from `boomerang_faults`.
+pub fn inject_fault(node: &mut Node, fault: &str) {
+    node.program = FAULTY_SERVER.into();
+    node.env.push((boomerang_faults::FAULTS_VARIABLE, fault.to_owned()));
+}
+
+fn inject_panic(node: &mut Node, component: &str) {
+    node.program = FAULTY_SERVER.into();
+    node.env.push((boomerang_faults::PANIC_VARIABLE, component.to_owned()));
+}
+
+/// Makes the node see `file` at the path `target`. Requires root.
+pub fn bind_mount(node: &mut Node, file: &Path, target: &str) {
+    let file = file.to_owned();
+    // The shell execs the node, so the private mount disappears when the node exits.
+    let script = format!("mount --bind \"$0\" {target} && exec \"$@\"");
+    node.hook = Arc::new(move |program| {
+        let mut command = server_command("unshare".as_ref());
+        command.args(["--mount", "sh", "-c", &script]).arg(&file).arg(program);
+        command
+    });
+}
+
+/// Adds the shared [`certs`] if the node joins a cluster but configures no peer authentication.
+fn add_peer_auth(node: &mut Node) {
+    let has = |flag: &str| node.has_flag(flag) || node.defaults.contains_key(flag);
+    let is_member = has("--peers") || has("--etcd");
+    let has_auth = has("--peer-cert") || has("--cluster-secret") || has("--cluster-secret-file");
+    if is_member && !has_auth {
+        node.set_certs(&certs(), "node");
+    }
 }
 
 /// Runs a command and waits for it to exit. Panics if it times out or is killed by a signal.
@@ -406,45 +367,30 @@ pub fn run_to_exit(command: &mut Command, timeout: Duration) -> CommandOutput {
 
 /// Runs `boomerang` with arguments that make it exit on its own.
 pub fn run_boomerang(args: &[&str]) -> CommandOutput {
-    run_to_exit(&mut command(args), TIMEOUT)
+    run_to_exit(server_command(boomerang()).args(args), TIMEOUT)
 }
 
 /// Runs `boomerang serve` on free ports, expecting it to fail at startup.
 pub fn serve_until_exit(data_dir: &Path, flags: &[&str]) -> CommandOutput {
-    run_to_exit(&mut serve(boomerang(), data_dir, flags), TIMEOUT)
+    run_to_exit(&mut serve(data_dir, flags, |_| {}), TIMEOUT)
 }
 
 /// Like [`serve_until_exit`], with a panic injected into `component`.
 pub fn serve_until_panic(data_dir: &Path, flags: &[&str], component: &str) -> CommandOutput {
-    run_to_exit(
-        serve(FAULTY_SERVER.as_ref(), data_dir, flags)
-            .env(boomerang_faults::PANIC_VARIABLE, component),
-        TIMEOUT,
-    )
+    run_to_exit(&mut serve(data_dir, flags, |node| inject_panic(node, component)), TIMEOUT)
 }
 
 /// Like [`serve_until_panic`], but expects a signal to end the process. Kills it after [`TIMEOUT`].
 pub fn serve_until_abort(data_dir: &Path, flags: &[&str], component: &str) -> CommandOutput {
-    blocking(run_command(
-        serve(FAULTY_SERVER.as_ref(), data_dir, flags)
-            .env(boomerang_faults::PANIC_VARIABLE, component),
-        TIMEOUT,
-    ))
-    .unwrap()
+    let mut command = serve(data_dir, flags, |node| inject_panic(node, component));
+    blocking(run_command(&mut command, TIMEOUT)).unwrap()
 }
 
-fn serve(binary: &Path, data_dir: &Path, flags: &[&str]) -> Command {
-    let data_dir = data_dir.to_str().unwrap();
-    let auth_flags = default_peer_auth_flags(&owned(flags));
-    let auth_flags = auth_flags.iter().map(String::as_str);
-    let args: Vec<&str> = ["serve", "--data-dir", data_dir]
-        .iter()
-        .chain(&ANY_PORTS)
-        .chain(flags)
-        .copied()
-        .chain(auth_flags)
-        .collect();
-    with_args(Command::new(binary), &args)
+fn serve(data_dir: &Path, flags: &[&str], adjust: impl FnOnce(&mut Node)) -> Command {
+    let mut node = Node { data_dir: data_dir.to_owned(), ..new_node(data_dir, owned(flags)) };
+    add_peer_auth(&mut node);
+    adjust(&mut node);
+    node.command()
 }
 
 /// The `--callback-allow` value that permits callbacks to test receivers.
@@ -482,35 +428,24 @@ pub fn administer(address: SocketAddr, args: &[&str]) -> CommandOutput {
     run_to_exit(&mut command, TOOL_TIMEOUT)
 }
 
-fn command(args: &[&str]) -> Command {
-    with_args(Command::new(boomerang()), args)
-}
-
-/// A `boomerang` command limited to `file_limit` file descriptors.
-pub fn command_with_file_limit(file_limit: u32, args: &[&str]) -> Command {
-    let mut shell = Command::new("sh");
-    shell.args(["-c", "ulimit -n $0 && exec \"$@\"", &file_limit.to_string()]).arg(boomerang());
-    with_args(shell, args)
-}
-
-/// A `boomerang` command that sees `file` at the path `target`.
-fn command_with_bind_mount(file: &Path, target: &str, args: &[&str]) -> Command {
-    let mut shell = Command::new("unshare");
-    // The shell execs the node, so the private mount disappears when the node exits.
-    shell.args(["--mount", "sh", "-c", &format!("mount --bind \"$0\" {target} && exec \"$@\"")]);
-    shell.arg(file).arg(boomerang());
-    with_args(shell, args)
-}
-
-fn with_args(mut command: Command, args: &[&str]) -> Command {
-    command.args(args);
+/// A command that ignores the user's `BOOMERANG_*` settings.
+pub(super) fn server_command(program: &Path) -> Command {
+    let mut command = Command::new(program);
     clear_boomerang_env(&mut command);
     command
 }
 
+/// A `boomerang` command limited to `file_limit` file descriptors.
+pub fn command_with_file_limit(file_limit: u32, args: &[&str]) -> Command {
+    let mut shell = server_command("sh".as_ref());
+    shell.args(["-c", "ulimit -n $0 && exec \"$@\"", &file_limit.to_string()]);
+    shell.arg(boomerang()).args(args);
+    shell
+}
+
 /// Reserves an unused loopback address for the rest of the test process.
 pub fn free_address() -> String {
-    ReservedAddress::reserve().unwrap().leak().to_string()
+    boomerang_testkit::free_address().unwrap()
 }
 
 /// Path of the server binary.
@@ -518,10 +453,11 @@ pub fn boomerang() -> &'static Path {
     Path::new(env!("CARGO_BIN_EXE_boomerang"))
 }
 
-/// Peer certificates shared by all test clusters that configure no other peer authentication.
+/// Peer certificates shared by the clusters of this process that configure no other authentication.
 pub fn certs() -> Certs {
     static DIR: OnceLock<TempDir> = OnceLock::new();
-    let dir = DIR.get_or_init(|| tempfile::tempdir().unwrap());
+    // A static is never dropped, so keep the directory where `cargo clean` deletes it.
+    let dir = DIR.get_or_init(|| tempfile::tempdir_in(env!("CARGO_TARGET_TMPDIR")).unwrap());
     static CERTS: OnceLock<Certs> = OnceLock::new();
     CERTS
         .get_or_init(|| {
@@ -531,55 +467,6 @@ pub fn certs() -> Certs {
         .clone()
 }
 
-/// Returns the flags for the shared [`certs`] if `flags` configure a cluster but no peer
-/// authentication.
-fn default_peer_auth_flags(flags: &[String]) -> Vec<String> {
-    let has = |names: &[&str]| flags.iter().any(|flag| names.contains(&flag.as_str()));
-    match has(&["--peers", "--etcd"])
-        && !has(&["--peer-cert", "--cluster-secret-file", "--cluster-secret"])
-    {
-        true => certs().flags("node").to_vec(),
-        false => Vec::new(),
-    }
-}
-
-fn owned(flags: &[&str]) -> Vec<String> {
+pub(super) fn owned(flags: &[&str]) -> Vec<String> {
     flags.iter().map(|flag| (*flag).to_owned()).collect()
-}
-
-fn spawn(spec: &NodeSpec) -> Process {
-    let mut command = node_command(spec);
-    Process::start(format!("the node with {:?}", spec.flags), &mut command, &spec.log_path())
-        .unwrap()
-}
-
-fn node_command(spec: &NodeSpec) -> Command {
-    let mut args = vec![spec.command, "--data-dir", spec.data_dir.to_str().unwrap()];
-    // A flag cannot be repeated, so add only the defaults that the test has not set. A short-lived
-    // node needs no disk reserve.
-    let allow_flags = ["--callback-allow", LOOPBACK];
-    let serve_flags = (spec.command == "serve").then_some(allow_flags.as_slice());
-    for pair in ANY_PORTS.chunks(2).chain([["--disk-reserve", "1"].as_slice()]).chain(serve_flags) {
-        if !spec.flags.iter().any(|flag| flag == pair[0]) {
-            args.extend(pair);
-        }
-    }
-    args.extend(spec.flags.iter().map(String::as_str));
-    let auth_flags = default_peer_auth_flags(&spec.flags);
-    args.extend(auth_flags.iter().chain(&spec.release.flags).map(String::as_str));
-    let mut command = match (spec.file_limit, &spec.bind_mount) {
-        (Some(file_limit), _) => command_with_file_limit(file_limit, &args),
-        (None, Some((file, target))) => command_with_bind_mount(file, target, &args),
-        (None, None) if spec.fault.or(spec.panicking_component).is_some() => {
-            with_args(Command::new(FAULTY_SERVER), &args)
-        }
-        (None, None) => with_args(Command::new(boomerang()), &args),
-    };
-    if let Some(fault) = spec.fault {
-        command.env(boomerang_faults::FAULTS_VARIABLE, fault);
-    }
-    if let Some(component) = spec.panicking_component {
-        command.env(boomerang_faults::PANIC_VARIABLE, component);
-    }
-    command
 }

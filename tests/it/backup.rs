@@ -6,6 +6,7 @@ use std::time::Duration;
 
 use boomerang_receiver::{Received, Receiver, Reply};
 use boomerang_task::{Protocol, Secret};
+use boomerang_testkit::cluster::Membership;
 use boomerang_testkit::{Process, blocking, clear_boomerang_env, http_get};
 use serde_json::Value;
 use tokio::sync::mpsc;
@@ -296,11 +297,12 @@ fn cluster_backed_up_while_adding_a_shard_is_restored_to_three_nodes() {
     let restored = restore(&repository, &data_dir, &["--cluster", "new"]);
     assert_succeeds(&restored, "--cluster new --shards 2");
     let etcd = Etcd::start();
-    let flags = [1, 2, 3].map(|node_id| {
-        let flags = format!("--node-id {node_id} --cluster new --shards 2 --etcd {}", etcd.url());
-        flags.split(' ').map(str::to_owned).collect::<Vec<_>>()
+    let flags = ["--cluster", "new", "--shards", "2"];
+    let new = Cluster::start(3, Membership::ExternalEtcd(etcd.url()), &flags, |node| {
+        if node.id == 1 {
+            node.data_dir = data_dir.clone();
+        }
     });
-    let new = Cluster { nodes: NodeProcess::start_all_in(&[Some(data_dir), None, None], &flags) };
     new.wait_until_replicated(3);
     ok(&new, "cluster resume --overdue fire");
     // Waits for the restored rebalance to finish.
@@ -347,7 +349,7 @@ fn restored_and_old_nodes_do_not_mix() {
 #[test]
 #[ignore = "ci: needs MinIO"]
 fn backups_work_on_s3() {
-    const MINIO: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/scripts/minio.sh");
+    const MINIO: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/it/minio.sh");
     const SECRET: &str = "minio-secret";
     assert_succeeds(&run_to_exit(Command::new(MINIO).arg("install"), TOOL_TIMEOUT), "");
     let (temp, address) = (tempfile::tempdir().unwrap(), free_address());

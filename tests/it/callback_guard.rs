@@ -13,7 +13,7 @@ use std::time::Instant;
 
 use crate::common::cluster::Cluster;
 use crate::common::etcd::Etcd;
-use crate::common::node::{ADMIN_PASSWORD, NodeProcess};
+use crate::common::node::{ADMIN_PASSWORD, NodeProcess, inject_fault};
 use crate::common::{TIMEOUT, eventually};
 use boomerang_client::{
     Client, Credentials, DeadLetterFilter, Due, Options, Registration, TaskSettings,
@@ -340,8 +340,9 @@ async fn guard_applies_to_dead_letter_copies() {
 async fn disabled_guard_is_detected() {
     let mut node = None;
     let mut fixture = Fixture::new(|dead_letter_address| {
-        let flags = ["--callback-allow", dead_letter_address].map(str::to_owned).to_vec();
-        let started = NodeProcess::start_all_with_fault(&[flags], "skip-address-guard").remove(0);
+        let flags = ["--callback-allow", dead_letter_address];
+        let started =
+            NodeProcess::start_adjusted(&flags, |node| inject_fault(node, "skip-address-guard"));
         node.insert(started).started.tcp
     })
     .await;

@@ -23,6 +23,7 @@ use boomerang_client::{Client, ClientError, Credentials, Due, Options, Registrat
 use boomerang_receiver::{Received, Receiver};
 use boomerang_task::{Callback, Protocol, TaskId};
 use boomerang_testkit::assert_timing;
+use boomerang_testkit::cluster::Membership;
 use boomerang_wire::proto::Status;
 use rustix::fs::{FallocateFlags, fallocate, statvfs};
 use tokio::sync::mpsc;
@@ -229,6 +230,15 @@ async fn node_survives_and_recovers_from_full_disk() {
     );
 }
 
+/// Starts one node per data directory. `None` selects a temporary directory.
+fn start_cluster(data_dirs: &[Option<PathBuf>; 3], flags: &[&str]) -> Cluster {
+    Cluster::start(3, Membership::Peers, flags, |node| {
+        if let Some(dir) = &data_dirs[node.id as usize - 1] {
+            node.data_dir = dir.clone();
+        }
+    })
+}
+
 /// The disks of two of three nodes fill up. New tasks are rejected with an error that lists those
 /// nodes, accepted tasks fire, no node exits, and the cluster recovers once space is freed.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -237,8 +247,7 @@ async fn quorum_with_full_disks_rejects_tasks_and_recovers() {
     let (second, third) = (SmallDisk::mount(), SmallDisk::mount());
     let data_dirs = [None, Some(second.path.join("data")), Some(third.path.join("data"))];
     let (low, reserve) = (LOW_MIB.to_string(), RESERVE_MIB.to_string());
-    let cluster =
-        Cluster::with_peers_in(&data_dirs, &["--disk-free-min", &low, "--disk-reserve", &reserve]);
+    let cluster = start_cluster(&data_dirs, &["--disk-free-min", &low, "--disk-reserve", &reserve]);
     let (receiver, mut deliveries) = Receiver::channel("127.0.0.1:0", 1_000).await.unwrap();
     let client = connect(&cluster.nodes[0], &receiver).await;
     let mut due_while_full = HashSet::new();
@@ -307,8 +316,7 @@ fn raft_log_is_retained_for_reachable_lagging_node() {
         "0",
     ];
     // Wait until leadership is balanced, so that it does not move while the node lags.
-    let ThreeNodes { nodes } =
-        ThreeNodes::from_nodes(Cluster::with_peers_in(&data_dirs, &flags).nodes);
+    let ThreeNodes { nodes } = ThreeNodes::from_nodes(start_cluster(&data_dirs, &flags).nodes);
     let cluster = Cluster { nodes };
     cluster.wait_until_replicated(3);
     let before = cluster.ok(&["cluster", "shards"]);

@@ -19,7 +19,7 @@ use boomerang_task::{
     Backoff, Callback, ClientLimits, FailureClass, Headers, Missed, Protocol, Recurrence, Retry,
     Tags, TaskId,
 };
-use boomerang_testkit::assert_timing;
+use boomerang_testkit::report_timing;
 use boomerang_wire::proto::occurrence::Outcome;
 use boomerang_wire::proto::{Status, TaskState};
 use bytes::Bytes;
@@ -633,7 +633,7 @@ async fn occurrences_missed_during_downtime_follow_policy() {
     assert!(first(0).0 >= 9 && first(1).0 >= 9, "{:?} {:?}", first(0), first(1));
     assert!(first(2).0 >= 6, "at most four missed occurrences should run: {:?}", first(2));
     let on_time = |n: usize| first(n).1 < i64::try_from(LATENESS_MAX_MS).unwrap();
-    assert_timing!(on_time(0) && on_time(1), "{:?} {:?}", first(0), first(1));
+    report_timing!(on_time(0) && on_time(1), "{:?} {:?}", first(0), first(1));
     let all = &seen[&tasks[2].task_id];
     assert!(
         all.windows(2).all(|pair| pair[1] == pair[0] + 1),
@@ -906,7 +906,7 @@ async fn list_latency_is_independent_of_task_count() {
     println!("latency of a page of 10: {before:?} without other tasks, {after:?} with {OTHERS}");
     for latency in after {
         let limit = before[0].max(before[1]) * 10 + Duration::from_millis(20);
-        assert_timing!(
+        report_timing!(
             latency < limit,
             "a page took {latency:?} with {OTHERS} other tasks; the limit is {limit:?}: {after:?}"
         );

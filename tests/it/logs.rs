@@ -1,4 +1,4 @@
-//! The log of a single node and of a worker. `tests/alone/logs.rs` tests the log of a cluster.
+//! The log of a single node and of a worker. `tests/it/load/logs.rs` tests the log of a cluster.
 
 use boomerang_client::{Client, Credentials, Options};
 use boomerang_testkit::{Process, clear_boomerang_env};

@@ -1,8 +1,5 @@
 //! Black-box tests of nodes, clients and tools, using real processes, sockets and disks. They share
 //! one test binary so that the clients and the HTTP stack are compiled only once.
-//!
-//! These tests run in parallel. Tests that measure performance or load a whole cluster are in
-//! `tests/alone`.
 
 #[path = "../common/mod.rs"]
 mod common;
@@ -14,6 +11,7 @@ mod any_node;
 mod backup;
 mod backup_snapshot;
 mod bad_input;
+mod bench;
 mod bulk;
 mod callback_guard;
 mod clock;
@@ -34,6 +32,7 @@ mod job_logs;
 mod legacy;
 mod lifecycle;
 mod liveness;
+mod load;
 mod logs;
 mod metrics;
 mod panel;
@@ -49,9 +48,12 @@ mod retries;
 mod routing;
 mod runbooks;
 mod scenarios;
+mod setup;
 mod shutdown;
 mod slots;
 mod task_jobs;
 mod tls;
 mod unauthenticated;
 mod virtual_clock;
+
+use boomerang_rocksdb_build as _;

@@ -8,6 +8,7 @@ use boomerang_client::{
 };
 use boomerang_receiver::{Received, Receiver, Reply};
 use boomerang_task::{Callback, CallbackOptions, Protocol, Secret};
+use boomerang_testkit::cluster::Membership;
 use reqwest::Method;
 use serde_json::Value;
 use tokio::sync::mpsc;
@@ -15,7 +16,7 @@ use tokio::task::block_in_place;
 use tokio::time::timeout;
 
 use crate::common::cluster::Cluster;
-use crate::common::node::{ADMIN_PASSWORD, NodeProcess};
+use crate::common::node::{ADMIN_PASSWORD, NodeProcess, bind_mount};
 use crate::common::three_nodes::ThreeNodes;
 use crate::common::{TIMEOUT, until};
 use crate::rest;
@@ -82,8 +83,12 @@ async fn node_without_egress_relays_until_it_can_connect() {
     let key_file = dir.path().join("secrets.key");
     fs::write(&key_file, "1f".repeat(32)).unwrap();
     let flags = ["--secrets-key-file", key_file.to_str().unwrap()];
-    let cluster =
-        block_in_place(|| ThreeNodes::from_nodes(Cluster::with_hosts(&hosts, &flags).nodes));
+    let cluster = block_in_place(|| {
+        let cluster = Cluster::start(3, Membership::Peers, &flags, |node| {
+            bind_mount(node, &hosts[node.id as usize - 1], "/etc/hosts");
+        });
+        ThreeNodes::from_nodes(cluster.nodes)
+    });
     let (healthy, cut_off) = (&cluster.nodes[0], &cluster.nodes[2]);
     let credentials = Credentials::Password {
         client_id: "admin".parse().unwrap(),

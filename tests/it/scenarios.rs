@@ -154,7 +154,7 @@ async fn control_cluster(cluster: &mut Cluster, client: &Client, action: &str) {
                 sleep(POLL_INTERVAL).await;
             }
         }
-        "restart" => {
+        "start" => {
             let killed = cluster.nodes.iter_mut().find(|node| node.exit_code().is_some());
             block_in_place(|| killed.expect("a killed node").restart());
         }

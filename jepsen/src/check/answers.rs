@@ -1,11 +1,13 @@
-//! Checks that the responses to cancels and edits agree with what was delivered.
+//! Checks that the responses to cancels, edits and pauses agree with what was delivered.
 //!
 //! - `Cancelled`: a one-shot task is never delivered. A recurring task dispatches no new
 //!   occurrence.
 //! - `CancelledTooLate`: the response names an attempt that may be in flight, and no later attempt
 //!   is delivered.
 //! - `Edited`: the edit changed no in-flight attempt, and later attempts carry the new version.
-//! - `EditTooLate`, or a failed edit: the edit's version is never delivered.
+//! - `EditTooLate`, `EditConflict` or a failed edit: the edit's version is never delivered. Of the
+//!   edits that expect one version, at most one succeeds, and none conflicts without a rival.
+//! - `Paused`: until the resume, only the attempt that the response names is dispatched.
 //! - `NotFound`: the task had ended or did not exist yet.
 //!
 //! Each edit gives the task's payload a new version number. All deliveries of one attempt must
@@ -31,6 +33,9 @@ struct Counts {
     cancelled_too_late: u64,
     edited: u64,
     edit_too_late: u64,
+    edit_conflict: u64,
+    paused: u64,
+    paused_in_flight: u64,
     not_found: u64,
     failed: u64,
     unknown: u64,
@@ -38,14 +43,17 @@ struct Counts {
 
 pub(super) fn check(history: &History, limits: &Limits) -> Verdict {
     let tasks = TaskIndex::from_history(history);
-    let mut findings =
-        Findings::new("answers", "Responses to cancels and edits agree with what was delivered");
+    let mut findings = Findings::new(
+        "answers",
+        "Responses to cancels, edits and pauses agree with what was delivered",
+    );
     let mut counts = Counts::default();
     let (mut cancels, mut edits) = (0, 0);
     for task in &tasks.all {
         cancels += task.cancels.len() as u64;
         edits += task.edits.len() as u64;
-        for operation in task.cancels.iter().chain(task.edits.iter().map(|edit| &edit.operation)) {
+        let edit_operations = task.edits.iter().map(|edit| &edit.operation);
+        for operation in task.cancels.iter().chain(edit_operations).chain(&task.pause) {
             count(operation, &mut counts);
             if matches!(operation.result(), Some(CallResult::NotFound)) {
                 check_not_found(&tasks, task, operation, limits, &mut findings);
@@ -70,6 +78,8 @@ pub(super) fn check(history: &History, limits: &Limits) -> Verdict {
         }
         check_single_cancel(task, &mut findings);
         check_versions(task, &mut findings);
+        check_conditional_edits(task, &mut findings);
+        check_paused(task, &mut findings);
         for edit in task.edits.iter().filter(|edit| edit.acknowledged_due_ms().is_some()) {
             check_edited(task, edit, limits, &mut findings);
         }
@@ -83,6 +93,9 @@ pub(super) fn check(history: &History, limits: &Limits) -> Verdict {
         ("edits", edits),
         ("edited", counts.edited),
         ("edit_too_late", counts.edit_too_late),
+        ("edit_conflict", counts.edit_conflict),
+        ("paused", counts.paused),
+        ("paused_in_flight", counts.paused_in_flight),
         ("not_found", counts.not_found),
         ("failed", counts.failed),
         ("unknown", counts.unknown),
@@ -95,6 +108,9 @@ fn count(operation: &Operation<'_>, counts: &mut Counts) {
         Some(CallResult::CancelledTooLate { .. }) => &mut counts.cancelled_too_late,
         Some(CallResult::Edited { .. }) => &mut counts.edited,
         Some(CallResult::EditTooLate { .. }) => &mut counts.edit_too_late,
+        Some(CallResult::EditConflict) => &mut counts.edit_conflict,
+        Some(CallResult::Paused { in_flight: None }) => &mut counts.paused,
+        Some(CallResult::Paused { in_flight: Some(_) }) => &mut counts.paused_in_flight,
         Some(CallResult::NotFound) => &mut counts.not_found,
         _ if operation.failed() => &mut counts.failed,
         _ => &mut counts.unknown,
@@ -304,10 +320,19 @@ fn check_edited(task: &TaskHistory<'_>, edit: &Edit<'_>, limits: &Limits, findin
     let single_attempt = task.every_ms().is_none()
         && task.first_registration().is_some_and(|request| request.attempts == 1);
     let from_us = if single_attempt { 0 } else { ended_us + limits.stale_us + 1 };
-    let start = task.deliveries.partition_point(|arrival| arrival.at_us < from_us);
-    let is_superseded =
-        |arrival: &&Arrival<'_>| is_superseded_by(task, arrival.delivery.version, edit);
-    if let Some(arrival) = task.deliveries[start..].iter().find(is_superseded) {
+    // If a get found the new version at some attempt, the cluster had not given up on that attempt.
+    // It cannot have been in transit during the edit, and neither can a later one.
+    let next_attempt = task
+        .gets
+        .iter()
+        .filter_map(found_state)
+        .find_map(|(version, cursor)| (version == edit.version).then_some(cursor));
+    let is_invalid = |arrival: &&Arrival<'_>| {
+        is_superseded_by(task, arrival.delivery.version, edit)
+            && (arrival.at_us >= from_us
+                || next_attempt.is_some_and(|next| arrival.cursor() >= next))
+    };
+    if let Some(arrival) = task.deliveries.iter().find(is_invalid) {
         let message =
             format!("{}: edited to version {}, but delivered in", task.name(), edit.version);
         findings.add(
@@ -317,13 +342,80 @@ fn check_edited(task: &TaskHistory<'_>, edit: &Edit<'_>, limits: &Limits, findin
     }
 }
 
+/// The payload version that a get found, and the occurrence and attempt that the task was at.
+fn found_state(get: &Operation<'_>) -> Option<(u32, (u64, u32))> {
+    match get.result()? {
+        CallResult::Found { version, occurrence, attempt, .. } => {
+            Some((*version, (*occurrence, *attempt)))
+        }
+        _ => None,
+    }
+}
+
+/// Checks the edits that expect a version. A workload expects only a version that it knows to be
+/// current, so only another edit that expects the same version can cause a conflict.
+fn check_conditional_edits(task: &TaskHistory<'_>, findings: &mut Findings) {
+    for edit in &task.edits {
+        let Some(expected) = edit.expected else { continue };
+        let mut rivals = task
+            .edits
+            .iter()
+            .filter(|other| other.expected == edit.expected && other.version != edit.version);
+        let problem = match edit.operation.result() {
+            Some(CallResult::EditConflict) if !rivals.any(Edit::maybe_applied) => {
+                "conflicted, although no other edit was applied"
+            }
+            Some(CallResult::Edited { .. })
+                if rivals.any(|other| other.acknowledged_due_ms().is_some()) =>
+            {
+                "succeeded, and so did another"
+            }
+            _ => continue,
+        };
+        let message =
+            format!("{}: an edit that expected version {expected} {problem}", task.name());
+        return findings.add(edit.operation.events(), message);
+    }
+}
+
+/// Checks a `Paused` response. Attempts on which the cluster had given up may still arrive, so the
+/// check starts after the attempt that the response names. If it names none, the check starts at
+/// the attempt that a get found during the pause.
+fn check_paused(task: &TaskHistory<'_>, findings: &mut Findings) {
+    let Some(pause) = &task.pause else { return };
+    let (Some(CallResult::Paused { in_flight }), Some((.., paused))) = (pause.result(), pause.end)
+    else {
+        return;
+    };
+    let resumed = task.resumes.first().map_or(u64::MAX, |resume| resume.call_index);
+    let is_during_pause = |get: &&Operation<'_>| {
+        get.call_index > paused && get.end.is_some_and(|(.., ended)| ended < resumed)
+    };
+    let first_forbidden = match in_flight {
+        Some((occurrence, attempt)) => Some((*occurrence, attempt + 1)),
+        None => {
+            task.gets.iter().filter(is_during_pause).find_map(found_state).map(|(_, cursor)| cursor)
+        }
+    };
+    let Some(first_forbidden) = first_forbidden else { return };
+    let mut before_resume = task.deliveries.iter().take_while(|arrival| arrival.index < resumed);
+    if let Some(arrival) = before_resume.find(|arrival| arrival.cursor() >= first_forbidden) {
+        let (occurrence, attempt) = arrival.cursor();
+        let message = format!(
+            "{}: attempt {attempt} of occurrence {occurrence} arrived despite a pause",
+            task.name()
+        );
+        findings.add(evidence(pause, arrival), message);
+    }
+}
+
 #[cfg(test)]
 mod tests {
     use boomerang_task::Missed;
 
     use super::*;
     use crate::check::fixtures::*;
-    use crate::history::{Completion, Delivery, FinalState, Registration};
+    use crate::history::{Call, Completion, Delivery, FinalState, Registration};
 
     fn one_shot_task() -> HistoryBuilder {
         HistoryBuilder::new().acknowledged(0, one_shot(1, 1_000))
@@ -467,6 +559,54 @@ mod tests {
         single_attempt
             .delivered(1_000, attempt_delivery(1, 1))
             .fails(check, "but delivered in version 1");
+    }
+
+    #[test]
+    fn attempt_found_after_edit_has_new_version() {
+        let old_version_arrives = |attempt| {
+            let found =
+                CallResult::Found { due_ms: due(2_000), occurrence: 0, attempt, version: 2 };
+            one_shot_task()
+                .edit(990, 1_010, 1, 2_000, 2, edited(2_000))
+                .get(1_011, 1_012, 1, Completion::Ok(found))
+                .delivered(1_020, attempt_delivery(1, 1))
+        };
+        old_version_arrives(1).fails(check, "but delivered in version 1");
+        old_version_arrives(2).passes(check);
+    }
+
+    #[test]
+    fn one_of_two_conditional_edits_succeeds() {
+        let conflict = || Completion::Ok(CallResult::EditConflict);
+        let edit = |version| Call::Edit {
+            token: 1,
+            task: id(1),
+            due_ms: due(2_000),
+            version,
+            expected: Some(1),
+        };
+        let both = |first, second| {
+            one_shot_task().operation(10, 20, edit(2), first).operation(10, 20, edit(3), second)
+        };
+        both(edited(2_000), conflict()).passes(check);
+        both(unknown(), conflict()).passes(check);
+        both(edited(2_000), edited(2_000)).fails(check, "and so did another");
+        both(failed(), conflict()).fails(check, "no other edit was applied");
+    }
+
+    #[test]
+    fn paused_task_delivers_only_the_reported_attempt() {
+        let paused = |in_flight| {
+            one_shot_task()
+                .pause(990, 1_010, 1, in_flight)
+                .get(1_011, 1_012, 1, found(1_000, 1))
+                .resume(2_000, 2_010, 1)
+        };
+        paused(None).delivered(2_005, attempt_delivery(1, 1)).passes(check);
+        paused(None).delivered(1_020, attempt_delivery(1, 1)).fails(check, "despite a pause");
+        let reported = || paused(Some((0, 1))).delivered(1_020, attempt_delivery(1, 1));
+        reported().delivered(2_005, attempt_delivery(2, 1)).passes(check);
+        reported().delivered(1_300, attempt_delivery(2, 1)).fails(check, "despite a pause");
     }
 
     #[test]

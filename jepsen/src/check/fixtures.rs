@@ -158,9 +158,25 @@ impl HistoryBuilder {
         self.operation(
             called,
             ended,
-            Call::Edit { token, task: id(token), due_ms: due(due_at), version },
+            Call::Edit { token, task: id(token), due_ms: due(due_at), version, expected: None },
             end,
         )
+    }
+
+    pub fn pause(
+        self,
+        called: u64,
+        ended: u64,
+        token: Token,
+        in_flight: Option<(u64, u32)>,
+    ) -> Self {
+        let end = Completion::Ok(CallResult::Paused { in_flight });
+        self.operation(called, ended, Call::Pause { token, task: id(token) }, end)
+    }
+
+    pub fn resume(self, called: u64, ended: u64, token: Token) -> Self {
+        let end = Completion::Ok(CallResult::Resumed);
+        self.operation(called, ended, Call::Resume { token, task: id(token) }, end)
     }
 
     pub fn get(self, called: u64, ended: u64, token: Token, end: Completion) -> Self {

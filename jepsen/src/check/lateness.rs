@@ -1,10 +1,11 @@
 //! Checks that deliveries are on time once the cluster has recovered from all faults.
 //!
-//! Lateness is the time from the due time to the first arrival of the first attempt. In two cases
-//! an on-time delivery is impossible, so the measurement starts later:
+//! Lateness is the time from the due time to the first arrival of the first attempt. In these
+//! cases an on-time delivery is impossible, so the measurement starts later:
 //!
 //! - If a registration or edit set a due time in the past, it starts at the acknowledgement.
 //! - If the previous occurrence was still in flight, it starts at that occurrence's last delivery.
+//! - If the task was paused, it starts at the response to the resume.
 //!
 //! After recovery, no first attempt should be lost. If a first attempt never arrives, the lateness
 //! of the earliest retry is measured instead. This does not apply to datagrams, because the network
@@ -181,6 +182,7 @@ fn with_due_times<'a, 'h>(
         last_arrivals.insert(arrival.delivery.occurrence, arrival.at_us);
     }
     let mut acknowledged_us: BTreeMap<u32, Option<u64>> = BTreeMap::new();
+    let resumed_us = task.resumes.last().and_then(|resume| resume.ended_us());
     let mut first_arrivals = Vec::with_capacity(firsts.len());
     for (occurrence, arrival) in firsts {
         let version = arrival.delivery.version;
@@ -194,7 +196,8 @@ fn with_due_times<'a, 'h>(
         let due_us = history.since_start_us(arrival.delivery.due_ms);
         let previous_us =
             last_arrivals.range(..occurrence).next_back().map(|(_, last_us)| *last_us);
-        let due_us = due_us.max(acknowledged_us).max(previous_us.unwrap_or(0).min(arrival.at_us));
+        let waited_until_us = previous_us.max(resumed_us).unwrap_or(0).min(arrival.at_us);
+        let due_us = due_us.max(acknowledged_us).max(waited_until_us);
         let blocked_until_us =
             previous_us.map_or(0, |previous_us| previous_us + limits.response_us);
         first_arrivals.push(FirstArrival { due_us, blocked_until_us, arrival });

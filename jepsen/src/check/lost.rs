@@ -19,6 +19,10 @@ use super::tasks::{Acknowledged, Edit, TaskHistory, TaskIndex};
 use super::{Findings, Limits, Verdict};
 use crate::history::{FinalState, History};
 
+/// Cap on the lateness limit that excuses a task as not yet due. A real test run waits for its tasks
+/// before it ends, so a limit that was raised for a busy machine must not excuse them.
+const LATE_US_MAX: u64 = 500_000;
+
 #[derive(Default)]
 struct Counts {
     acknowledged: u64,
@@ -111,6 +115,7 @@ fn check_outcome(
 ) {
     let due_ms = task.latest_due_ms().unwrap_or(acknowledged.due_ms);
     let due_us = tasks.history.since_start_us(due_ms).max(last_acknowledged_us(task, acknowledged));
+    let late_us = limits.late_us.min(LATE_US_MAX);
     let final_versions = FinalVersions::for_task(task);
     if task.deliveries.iter().any(|arrival| {
         arrival.delivery.accepted && final_versions.contains(arrival.delivery.version)
@@ -122,7 +127,7 @@ fn check_outcome(
         counts.dead_letters += 1;
     } else if tasks
         .recovered_us(limits.recovery_us)
-        .is_none_or(|recovered_us| due_us.max(recovered_us) + limits.late_us > tasks.end_us)
+        .is_none_or(|recovered_us| due_us.max(recovered_us) + late_us > tasks.end_us)
     {
         counts.not_due += 1;
     } else if awaits_retry(tasks, task, &final_versions) {
@@ -420,5 +425,12 @@ mod tests {
             .acknowledged(200, one_shot(1, 100))
             .delivered(100, delivery(1, 100))
             .fails(check, "before it was registered");
+    }
+
+    #[test]
+    fn raised_lateness_limit_hides_no_loss() {
+        let history = HistoryBuilder::new().acknowledged(0, one_shot(1, 1_000)).until(20_000);
+        let limits = Limits { late_us: 3_600_000_000, ..LIMITS };
+        assert!(!check(&history.history(), &limits).holds());
     }
 }

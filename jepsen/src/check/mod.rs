@@ -132,7 +132,7 @@ pub fn all(history: &History, limits: &Limits) -> Vec<Verdict> {
 const REPORTED_VIOLATIONS_MAX: usize = 100;
 
 /// Collects violations while a checker runs.
-struct Findings {
+pub(crate) struct Findings {
     checker: &'static str,
     guarantee: &'static str,
     violations: Vec<Violation>,
@@ -140,18 +140,18 @@ struct Findings {
 }
 
 impl Findings {
-    fn new(checker: &'static str, guarantee: &'static str) -> Self {
+    pub fn new(checker: &'static str, guarantee: &'static str) -> Self {
         Self { checker, guarantee, violations: Vec::new(), violation_count: 0 }
     }
 
-    fn add(&mut self, events: impl IntoIterator<Item = u64>, message: String) {
+    pub fn add(&mut self, events: impl IntoIterator<Item = u64>, message: String) {
         self.violation_count += 1;
         if self.violations.len() < REPORTED_VIOLATIONS_MAX {
             self.violations.push(Violation { what: message, events: events.into_iter().collect() });
         }
     }
 
-    fn verdict(self, mut counts: Vec<(&'static str, u64)>) -> Verdict {
+    pub fn verdict(self, mut counts: Vec<(&'static str, u64)>) -> Verdict {
         counts.push(("violations", self.violation_count));
         Verdict {
             checker: self.checker,

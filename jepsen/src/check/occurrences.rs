@@ -11,7 +11,8 @@
 //!   late.
 //!
 //! An occurrence that became a dead letter counts as finished. If the cluster has had time to
-//! recover, no occurrence may be overdue at the end of the test run.
+//! recover, no occurrence may be overdue at the end of the test run. A resume skips occurrences
+//! regardless of the policy, so a task that was paused is checked only for their order.
 
 use std::collections::BTreeMap;
 
@@ -70,6 +71,9 @@ pub(super) fn check(history: &History, limits: &Limits) -> Verdict {
         };
         let Some(every_ms) = request.every_ms else { continue };
         let observed = group_by_occurrence(task, &mut findings);
+        if task.pause.is_some() {
+            continue;
+        }
         let (missed, count) = (request.missed, request.count);
         let recurring = RecurringTask {
             tasks: &tasks,

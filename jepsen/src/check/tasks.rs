@@ -43,6 +43,9 @@ pub(super) struct TaskHistory<'h> {
     pub registrations: Vec<(&'h Registration, Operation<'h>)>,
     pub cancels: Vec<Operation<'h>>,
     pub edits: Vec<Edit<'h>>,
+    pub pause: Option<Operation<'h>>,
+    /// The resume request and its retries.
+    pub resumes: Vec<Operation<'h>>,
     pub gets: Vec<Operation<'h>>,
     /// Deliveries in arrival order, excluding dead-letter copies.
     pub deliveries: Vec<Arrival<'h>>,
@@ -76,6 +79,8 @@ pub(super) struct Edit<'h> {
     pub version: u32,
     /// The requested due time.
     pub due_ms: u64,
+    /// The version number that a conditional edit expects.
+    pub expected: Option<u64>,
 }
 
 impl Edit<'_> {
@@ -215,11 +220,11 @@ impl<'h> TaskIndex<'h> {
         };
         // The deliveries do not show when the task ended in two cases. If it becomes a dead letter,
         // all its attempts may have been lost before they reached the receiver. If it is recurring
-        // and was edited, the edit may have moved its last due time.
+        // and was edited or paused, its last occurrence may have been moved or skipped.
         let may_end_any_time = if task.every_ms().is_none() {
             task.may_be_dead_letter()
         } else {
-            !task.edits.is_empty()
+            !task.edits.is_empty() || task.pause.is_some()
         };
         if may_end_any_time || task.is_dead_letter(last_occurrence) {
             return Some(0);
@@ -275,13 +280,22 @@ impl<'h> TaskIndex<'h> {
                 let position = self.position_or_insert(*token);
                 self.all[position].cancels.push(operation);
             }
-            Call::Edit { token, due_ms, version, .. } => {
+            Call::Edit { token, due_ms, version, expected, .. } => {
                 let position = self.position_or_insert(*token);
                 self.all[position].edits.push(Edit {
                     operation,
                     version: *version,
                     due_ms: *due_ms,
+                    expected: *expected,
                 });
+            }
+            Call::Pause { token, .. } => {
+                let position = self.position_or_insert(*token);
+                self.all[position].pause = Some(operation);
+            }
+            Call::Resume { token, .. } => {
+                let position = self.position_or_insert(*token);
+                self.all[position].resumes.push(operation);
             }
             Call::Get { token, .. } => {
                 let position = self.position_or_insert(*token);

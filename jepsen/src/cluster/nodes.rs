@@ -91,6 +91,7 @@ impl Cluster {
             "--insecure-plaintext",
         ]);
         command.args(["--admin-password", PASSWORD, "--test-clock"]).arg(machine.clock_file());
+        command.args(settings.node_flags);
         self.inject_bugs(command);
     }
 

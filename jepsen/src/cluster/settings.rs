@@ -22,6 +22,8 @@ pub struct ClusterSettings {
     pub seed: u64,
     /// Deliberate bugs to inject into every node, to test the checkers.
     pub inject: Vec<Fault>,
+    /// Additional flags for every node.
+    pub node_flags: &'static [&'static str],
     /// Runs on loopback even if namespaces are permitted.
     pub loopback: bool,
     /// Directory for logs. If `None`, the logs are deleted when the test run ends.
@@ -41,6 +43,7 @@ impl ClusterSettings {
             node_grace: Duration::from_secs(20),
             seed: 0,
             inject: Vec::new(),
+            node_flags: &[],
             loopback: false,
             logs: None,
             restore_from: None,

@@ -121,6 +121,19 @@ pub enum Call {
         task: TaskId,
         due_ms: u64,
         version: u32,
+        /// If set, the edit applies only if this is the task's version number in the cluster, which
+        /// is unrelated to the payload version.
+        #[serde(default, skip_serializing_if = "Option::is_none")]
+        expected: Option<u64>,
+    },
+    /// A workload pauses a task at most once, and then resumes or cancels it.
+    Pause {
+        token: Token,
+        task: TaskId,
+    },
+    Resume {
+        token: Token,
+        task: TaskId,
     },
     Get {
         token: Token,
@@ -192,6 +205,13 @@ pub enum CallResult {
         occurrence: u64,
         attempt: u32,
     },
+    /// The edit was not applied because the task did not have the expected version.
+    EditConflict,
+    Paused {
+        /// The occurrence and attempt that may still arrive.
+        in_flight: Option<(u64, u32)>,
+    },
+    Resumed,
     /// The task has ended or never existed.
     NotFound,
     Found {
@@ -362,7 +382,7 @@ impl History {
     /// Converts Unix milliseconds to microseconds since the start of the test run. Times before the
     /// start become zero.
     pub fn since_start_us(&self, unix_ms: u64) -> u64 {
-        unix_ms.saturating_sub(self.start_ms) * 1000
+        unix_ms.saturating_sub(self.start_ms).saturating_mul(1000)
     }
 }
 

@@ -34,6 +34,8 @@ pub fn call_name(call: &Call) -> &'static str {
         Call::Register(_) => "register",
         Call::Cancel { .. } => "cancel",
         Call::Edit { .. } => "edit",
+        Call::Pause { .. } => "pause",
+        Call::Resume { .. } => "resume",
         Call::Get { .. } => "get",
         Call::List { .. } => "list",
         Call::Work(request) => request.name(),

@@ -361,6 +361,7 @@ impl Client {
             task: id.to_string(),
             due_ms,
             version: payload.version,
+            expected: None,
         });
         let proposal = move || Proposal::Edit {
             id,

@@ -5,7 +5,7 @@
 //! timing.
 //!
 //! - [`one_shot`]: tasks that are due once, read with get and list
-//! - [`races`]: cancellations and edits near the due time
+//! - [`races`]: cancellations, edits and pauses near the due time
 //! - [`recurring`]: recurring tasks
 //! - [`dedup`]: repeated registrations with the same idempotency key
 //! - [`dead_letters`]: tasks whose receiver rejects some or all attempts
@@ -150,6 +150,17 @@ struct WorkloadProcess {
 }
 
 impl WorkloadProcess {
+    /// Creates a process that shares this one's connection and runs concurrently with it.
+    fn fork(&mut self) -> Self {
+        Self {
+            shared: self.shared.clone(),
+            requester: self.requester.fork(self.requester.client().clone()),
+            rng: StdRng::seed_from_u64(self.rng.random()),
+            pause: self.pause,
+            workload: self.workload,
+        }
+    }
+
     /// Waits until the next iteration. Returns `false` if the workload has stopped.
     async fn tick(&mut self) -> bool {
         let pause = self.pause.mul_f64(self.rng.random_range(0.2..1.8));
@@ -378,7 +389,7 @@ fn total_process_count(workloads: &[&str]) -> u32 {
     workloads.iter().map(|workload| process_count(workload)).sum()
 }
 
-async fn connect(
+pub(crate) async fn connect(
     target: &Target,
     client: &ClientId,
     password: &str,

@@ -7,7 +7,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU32, Ordering};
 
 use boomerang_client::{
-    Cancelled, Client, ClientError, IdempotencyKey, Registered, Registration as Request,
+    Cancelled, Client, ClientError, IdempotencyKey, Paused, Registered, Registration as Request,
     TaskFilter, TaskUpdate, Updated,
 };
 use boomerang_task::{ClientId, TaskId};
@@ -19,6 +19,8 @@ use crate::history::{
 use crate::payload::Payload;
 
 const PAGE_SIZE: u32 = 500;
+/// The due time that a response gives for a paused task.
+const PAUSED_DUE_MS: u64 = 0;
 
 pub struct Requester {
     process: AtomicU32,
@@ -85,25 +87,61 @@ impl Requester {
         .await
     }
 
-    /// Replaces the task's payload and due time.
-    pub async fn edit(&self, payload: Payload, task: TaskId, due_ms: u64) -> Option<Updated> {
+    /// Replaces the task's payload and due time, if it has the `expected` version.
+    pub async fn edit(
+        &self,
+        payload: Payload,
+        task: TaskId,
+        due_ms: u64,
+        expected: Option<u64>,
+    ) -> Option<Updated> {
         let call = Call::Edit {
             token: payload.token,
             task: task.to_string(),
             due_ms,
             version: payload.version,
+            expected,
         };
-        let due = Some(Due::At(due_ms));
-        let update = TaskUpdate { due, payload: Some(payload.bytes()), ..Default::default() };
+        let update = TaskUpdate {
+            expected_version: expected,
+            due: Some(Due::At(due_ms)),
+            payload: Some(payload.bytes()),
+            ..Default::default()
+        };
         self.record_ok(call, self.client.update(task, update), |updated| match *updated {
+            // A paused task reports no due time. It gets the requested one when it is resumed.
+            Updated::Updated { due_ms: PAUSED_DUE_MS, .. } => CallResult::Edited { due_ms },
             Updated::Updated { due_ms, .. } => CallResult::Edited { due_ms },
             Updated::TooLate { occurrence, attempt } => {
                 CallResult::EditTooLate { occurrence, attempt }
             }
-            Updated::Conflict { .. } => unreachable!("the update specified no expected version"),
+            Updated::Conflict { .. } => CallResult::EditConflict,
             Updated::NotFound => CallResult::NotFound,
         })
         .await
+    }
+
+    pub async fn pause(
+        &self,
+        payload: Payload,
+        task: TaskId,
+    ) -> Result<Option<Paused>, ClientError> {
+        let call = Call::Pause { token: payload.token, task: task.to_string() };
+        self.record(call, self.client.pause(task), |paused| match paused {
+            Some(paused) => CallResult::Paused { in_flight: paused.maybe_in_flight },
+            None => CallResult::NotFound,
+        })
+        .await
+    }
+
+    /// Returns whether there was a response.
+    pub async fn resume(&self, payload: Payload, task: TaskId) -> bool {
+        let call = Call::Resume { token: payload.token, task: task.to_string() };
+        let result = self.record(call, self.client.resume(task), |resumed| match resumed {
+            Some(_) => CallResult::Resumed,
+            None => CallResult::NotFound,
+        });
+        result.await.is_ok()
     }
 
     pub async fn get(&self, payload: Payload, task: TaskId) {

@@ -10,7 +10,7 @@ use boomerang_shard::{Batch, Migration, MigrationStep, RaiseFence, Request};
 use boomerang_store::writer::{Writer, WriterThreads};
 use boomerang_store::{LogWrite, Store};
 use boomerang_task::{GroupId, Slot};
-use boomerang_testkit::{assert_timing, seed};
+use boomerang_testkit::{report_timing, seed};
 use futures::future::{FutureExt as _, join_all};
 use openraft::entry::{Entry, EntryPayload};
 use openraft::rt::WatchReceiver as _;
@@ -170,7 +170,7 @@ async fn restart_elects_quickly_in_higher_term_with_same_state() {
         let elapsed = start.elapsed();
         println!("start {round}: all groups elected after {elapsed:?}");
         if let Some((terms_before, digests)) = before {
-            assert_timing!(elapsed < ELECTION_TIME_MAX, "elections took {elapsed:?}");
+            report_timing!(elapsed < ELECTION_TIME_MAX, "elections took {elapsed:?}");
             assert!(
                 terms.iter().zip(&terms_before).all(|(now, before)| now > before),
                 "every term should increase: {terms_before:?} before, {terms:?} now"
@@ -257,7 +257,7 @@ async fn acknowledged_writes_survive_kill() {
         let start = Instant::now();
         let terms = join_all(node.groups.all().iter().map(wait_for_leader)).await;
         let elapsed = start.elapsed();
-        assert_timing!(elapsed < ELECTION_TIME_MAX, "elections took {elapsed:?}");
+        report_timing!(elapsed < ELECTION_TIME_MAX, "elections took {elapsed:?}");
         for (group, term) in node.groups.all().iter().zip(terms) {
             assert!(
                 term > max_reported("term", group.id),

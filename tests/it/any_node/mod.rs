@@ -79,7 +79,7 @@ async fn run_check(name: &str, check: LocalBoxFuture<'_, ()>) -> bool {
     has_passed
 }
 
-async fn run_common_checks(all: &[NodeProcess]) -> Vec<&'static str> {
+async fn run_task_checks(all: &[NodeProcess]) -> Vec<&'static str> {
     failed!(
         all,
         tasks::idempotency_key_returns_same_task,
@@ -117,6 +117,17 @@ async fn run_common_checks(all: &[NodeProcess]) -> Vec<&'static str> {
         grpc::grpc_task_lifecycle,
         grpc::grpc_stream_closes_when_client_is_removed,
         grpc::grpc_serves_health_and_reflection,
+        tools::boomtool_bulk_cancels_and_watches,
+        tools::boomtool_shows_quota_in_each_format,
+        // These run last because they put the nodes under load.
+        grpc::grpc_register_stream_responds_in_order,
+        events::event_flood_is_aggregated,
+    )
+}
+
+async fn run_job_and_workflow_checks(all: &[NodeProcess]) -> Vec<&'static str> {
+    failed!(
+        all,
         grpc::grpc_worker_polls_and_streams_job_log,
         grpc::grpc_polls_do_not_starve_other_requests,
         jobs::job_reaches_worker_and_returns_result,
@@ -139,19 +150,21 @@ async fn run_common_checks(all: &[NodeProcess]) -> Vec<&'static str> {
         workflows::events_and_tasks_start_runs,
         workflows::invalid_workflows_and_run_actions_are_rejected,
         grpc::grpc_workflow_runs,
-        tools::boomtool_bulk_cancels_and_watches,
-        tools::boomtool_shows_quota_in_each_format,
         tools::rust_client_passes_top_level_scenarios,
-        // These run last because they put the nodes under load.
-        grpc::grpc_register_stream_responds_in_order,
-        events::event_flood_is_aggregated,
     )
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn on_one_node() {
+async fn tasks_on_one_node() {
     let all = [NodeProcess::start(&FLAGS)];
-    let failed = run_common_checks(&all).boxed_local().await;
+    let failed = run_task_checks(&all).boxed_local().await;
+    assert!(failed.is_empty(), "checks failed, see the output above: {failed:#?}");
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn jobs_and_workflows_on_one_node() {
+    let all = [NodeProcess::start(&FLAGS)];
+    let failed = run_job_and_workflow_checks(&all).boxed_local().await;
     assert!(failed.is_empty(), "checks failed, see the output above: {failed:#?}");
 }
 
@@ -162,7 +175,8 @@ async fn on_three_nodes() {
         ThreeNodes::from_nodes(Cluster::with_peers(3, &FLAGS).nodes)
     })
     .nodes;
-    let mut failed = run_common_checks(&all).boxed_local().await;
+    let mut failed = run_job_and_workflow_checks(&all).boxed_local().await;
+    failed.extend(run_task_checks(&all).boxed_local().await);
     // Each of these checks kills the last node in its slice.
     failed.extend(failed!(&all, timetables::zone_update_survives_failover));
     failed.extend(failed!(&all[..2], original::session_gets_response_without_quorum));

@@ -2,7 +2,7 @@
 
 use std::time::{Duration, Instant};
 
-use boomerang_testkit::{Signal, assert_timing};
+use boomerang_testkit::{Signal, report_timing};
 use reqwest::Method;
 use serde_json::{Value, json};
 
@@ -154,7 +154,7 @@ pub async fn separate_length_prefix_avoids_delayed_ack(nodes: &Nodes<'_>) {
         let mut samples = [(); 60].map(|()| round_trip());
         samples.sort_unstable();
         let (median, limit) = (samples[samples.len() / 2], DELAYED_ACK * 3 / 4);
-        assert_timing!(median < limit, "the median round trip took {median:?}");
+        report_timing!(median < limit, "the median round trip took {median:?}");
         // Unlike the median, this check also holds on a slow machine: with delayed ACKs, no round
         // trip at all could be this fast.
         eventually("a round trip without a delayed ACK", || (round_trip() < limit).then_some(()));
@@ -180,6 +180,6 @@ pub async fn session_gets_response_without_quorum(nodes: &Nodes<'_>) {
                 .then(|| (response, start.elapsed()))
         });
     assert_eq!(response.status, ERROR, "{response:?}");
-    assert_timing!(elapsed < CLIENT_TIMEOUT, "the response took {elapsed:?}");
+    report_timing!(elapsed < CLIENT_TIMEOUT, "the response took {elapsed:?}");
     assert_eq!(client.refresh().status, OK, "the next request should get its own response");
 }

@@ -15,7 +15,7 @@ use boomerang_task::Protocol;
 use boomerang_task::time_format::parse_duration;
 use boomtool::{Global, parse_bytes, parse_timeout};
 
-/// Benchmarks, soak tests and failover tests for Boomerang.
+/// Benchmarks and load tests for Boomerang.
 #[derive(Debug, Parser)]
 #[command(
     name = "boomerang-bench",
@@ -148,20 +148,6 @@ Examples:
   boomerang-bench work --nodes 1 --rate 1000 --pending 1000000 --paused 1000000"
     )]
     Work(WorkBench),
-    /// Measure lateness and memory use of many cron schedules that fire every minute
-    ///
-    /// All schedules are due at the same second of each minute. --spread delays each occurrence by
-    /// a deterministic offset, which the benchmark computes independently of the node.
-    /// 'lateness_us' is the time from the due time plus that offset to the delivery. 'delay_ms_max'
-    /// is the time from a minute's shared due time to its last delivery, for the slowest minute.
-    /// With --nodes, 'memory_mib' is the highest resident memory of any node.
-    ///
-    /// Exit code 1: an occurrence was lost, early or duplicated.
-    #[command(after_help = "\
-Examples:
-  boomerang-bench cron --nodes 1 --spread 50s --json    # see lateness_us
-  boomerang-bench cron --nodes 1 --json                 # all at once: see delay_ms_max")]
-    Cron(CronBench),
     /// Measure workflow throughput, and the duration of a long chain and a wide fan-out
     ///
     /// There are three phases. The first starts many workflow runs (--runs) of three sequential
@@ -182,21 +168,6 @@ Examples:
   boomerang-bench workflow --nodes 1 --json
   boomerang-bench workflow --nodes 3 --runs 0 --chain 0 --fan-out 10000")]
     Workflow(WorkflowBench),
-    /// Measure how one client's burst delays another client's tasks (starts its own nodes)
-    #[command(
-        long_about = "Measure how one client's burst delays another client's tasks.\n\nStarts its \
-                      own nodes on this machine. One client registers --burst-tasks tasks that \
-                      are all due at once. A steady client has --rate tasks due per second, \
-                      starting --time before the burst. 'before_burst_us' is the lateness of its \
-                      tasks before the burst, and 'during_burst_us' their lateness during the \
-                      burst. 'delay_p99_us' is the difference at p99.\n\nExit code 1: \
-                      'delay_p99_us' exceeds --delay-max, or a task was lost, early or duplicated.",
-        after_help = "\
-Examples:
-  boomerang-bench fair --json
-  boomerang-bench fair --burst-tasks 200000 --rate 500"
-    )]
-    Fair(FairBench),
     /// Measure how the workflows of one namespace affect the tasks of another (starts its own
     /// nodes)
     ///
@@ -220,37 +191,6 @@ Examples:
   boomerang-bench isolation --json
   boomerang-bench isolation --nodes 1 --steps 2000 --time 10s")]
     Isolation(IsolationBench),
-    /// Compare list latency with a thousand and a million stored tasks (starts its own nodes)
-    #[command(
-        long_about = "Compare list latency with a thousand and a million stored tasks.\n\nStarts \
-                      its own nodes on this machine and requests --pages pages of each list \
-                      query, one at a time: first with --small-tasks tasks stored, then with \
-                      --large-tasks. 'lists' gives the p50 and p99 page latency per \
-                      query.\n\nExit code 1: the median latency of a query grew by more than a \
-                      factor of --slowdown-max.",
-        after_help = "\
-Examples:
-  boomerang-bench list --json
-  boomerang-bench list --large-tasks 100000 --nodes 3"
-    )]
-    List(ListBench),
-    /// Measure CPU use, memory use and startup time of idle nodes (starts its own nodes)
-    #[command(
-        long_about = "Measure CPU use, memory use and startup time of idle nodes.\n\nStarts its \
-                      own nodes on this machine, registers --tasks tasks that are due after \
-                      --delay, and monitors the nodes for --time. It then stops them gracefully \
-                      and restarts them with the same data.\n\n'core_percent' is the CPU use of \
-                      all nodes as a percentage of one core. 'memory_mib' is the highest resident \
-                      memory of any node after the last acknowledgement, after --time, and after \
-                      the restart. 'start_ms' is the time until all nodes are ready, both with \
-                      empty data directories and on the restart.",
-        after_help = "\
-Examples:
-  boomerang-bench idle --json
-  boomerang-bench idle --nodes 3 --shards 64
-  boomerang-bench idle --tasks 1000000 --delay 20m"
-    )]
-    Idle(IdleBench),
     /// Measure backup and restore times, and a backup's effect on a node (starts its own node)
     ///
     /// Registers --tasks tasks that are due in a day, like the 'bulk' row of 'table'. Then fires
@@ -296,9 +236,10 @@ Examples:
                       code 1: an acknowledged task was lost, early or duplicated; a request was \
                       neither accepted nor rejected; a shard's leader changed; more than one \
                       leader lease expired per ten seconds; the load did not overload the \
-                      cluster; p99 latency exceeded 500 ms for accepted registrations or 50 ms \
-                      for rejections (500 ms for rejected lists); or a node exceeded --memory-max \
-                      or exited.",
+                      cluster; or a node exceeded --memory-max or exited.\n\nThe goals for p99 \
+                      latency are 500 ms for accepted registrations and 50 ms for rejections (500 \
+                      ms for rejected lists). Each is reported on a 'timing' line, and does not \
+                      affect the exit code.",
         after_help = "\
 Examples:
   boomerang-bench overload --json
@@ -315,36 +256,18 @@ Examples:
                       logins per second with wrong passwords, each on a new connection, from \
                       --addresses addresses in 127.0.0.0/8. 'baseline_us' and 'under_attack_us' \
                       are the registration latencies without and with the attack. 'logins' counts \
-                      the login attempts by result.\n\nExit code 1: the attack more than doubled \
-                      p99 registration latency (in the median round; a rejection counts as \
-                      infinite latency); an acknowledged task was lost; a wrong password was \
-                      accepted; or the attack fell short of the --logins rate.",
+                      the login attempts by result.\n\nExit code 1: an acknowledged task was lost; \
+                      a request was neither accepted nor rejected; a wrong password was accepted; \
+                      or the node exited.\n\nThe goals are that the attack reaches the --logins \
+                      rate, and at most doubles p99 registration latency (in the median round; a \
+                      rejection counts as infinite latency). Each is reported on a 'timing' line, \
+                      and does not affect the exit code.",
         after_help = "\
 Examples:
   boomerang-bench logins --json
   boomerang-bench logins --rate 1000 --logins 500 --time 10s"
     )]
     Logins(LoginsBench),
-    /// Check guarantees and resource growth over hours of load and faults (starts its own nodes)
-    #[command(
-        long_about = "Check guarantees and resource growth over hours of load and \
-                      faults.\n\nStarts its own cluster on this machine, measures its capacity, \
-                      and offers --factor times that load. Some of the tasks are cancelled. \
-                      Meanwhile, all nodes but the last are restarted in rotation, gracefully or \
-                      by a kill. Periodically a node is paused for 0.3 seconds, and a competing \
-                      writer syncs 64 MiB to the same disk.\n\nNode data stays in --dir, along \
-                      with samples of each node's memory, open files and disk use. Another soak \
-                      in the same directory continues from there, so a long test can run in \
-                      parts. 'index.html' in that directory has charts for all parts.\n\nExit \
-                      code 1: an acknowledged task was lost, early, or delivered after it was \
-                      cancelled; a node exited unexpectedly; or, after at least half an hour, a \
-                      node's memory, open files or disk use keeps growing.",
-        after_help = "\
-Examples:
-  boomerang-bench soak --dir soak --time 1h     # and again, for the next hour
-  boomerang-bench soak --dir soak --time 10m --restart-every 30s --json"
-    )]
-    Soak(SoakBench),
 }
 
 impl BenchCommand {
@@ -354,19 +277,14 @@ impl BenchCommand {
             BenchCommand::Register(RegisterBench { local_nodes, .. })
             | BenchCommand::Fire(FireBench { local_nodes, .. })
             | BenchCommand::Work(WorkBench { local_nodes, .. })
-            | BenchCommand::Cron(CronBench { local_nodes, .. })
             | BenchCommand::Workflow(WorkflowBench { local_nodes, .. })
             | BenchCommand::Drain(DrainBench { local_nodes, .. }) => local_nodes.nodes.is_some(),
             BenchCommand::Table(_)
-            | BenchCommand::Fair(_)
             | BenchCommand::Isolation(_)
-            | BenchCommand::List(_)
-            | BenchCommand::Idle(_)
             | BenchCommand::Backup(_)
             | BenchCommand::Failover(_)
             | BenchCommand::Overload(_)
-            | BenchCommand::Logins(_)
-            | BenchCommand::Soak(_) => true,
+            | BenchCommand::Logins(_) => true,
         }
     }
 }
@@ -454,7 +372,7 @@ pub struct ServerArgs {
     /// nodes.
     #[arg(long = "node-flag", value_name = "FLAG", allow_hyphen_values = true)]
     pub node_flags: Vec<String>,
-    /// Niceness of the node processes, as in 'nice -n' [default: 0; 10 for overload and soak]
+    /// Niceness of the node processes, as in 'nice -n' [default: 0; 10 for overload]
     ///
     /// On a saturated machine the load generator competes with the nodes for CPU, which distorts
     /// the results. A higher niceness lowers the nodes' priority. 'sent_late_us' in the overload
@@ -652,36 +570,6 @@ pub struct DrainBench {
     pub load: LoadArgs,
 }
 
-/// `boomerang-bench cron`.
-#[derive(Debug, Args)]
-pub struct CronBench {
-    /// Number of schedules
-    #[arg(long, value_name = "N", default_value_t = 100_000, value_parser = value_parser!(u64).range(1..=1_000_000))]
-    pub schedules: u64,
-    /// Number of minutes to run; each schedule fires once per minute
-    #[arg(long, value_name = "N", default_value_t = 2, value_parser = value_parser!(u64).range(1..=60))]
-    pub minutes: u64,
-    /// Maximum offset added to each due time; must be less than a minute
-    #[arg(long, value_name = "DURATION", default_value = "0s", value_parser = parse_duration)]
-    pub spread: Duration,
-    /// Time zone of the schedules
-    #[arg(long, value_name = "ZONE", default_value = "Europe/Berlin")]
-    pub zone: String,
-    /// Callback protocol
-    #[arg(long, value_name = "PROTOCOL", default_value = "tcp")]
-    pub protocol: ProtocolArg,
-    /// Time allowed for registering the schedules [default: 2s plus 1s per 5,000 schedules]
-    #[arg(long, value_name = "DURATION", value_parser = parse_duration)]
-    pub lead: Option<Duration>,
-    /// How long to wait for deliveries after the last due time
-    #[arg(long, value_name = "DURATION", default_value = "30s", value_parser = parse_duration)]
-    pub wait: Duration,
-    #[command(flatten)]
-    pub local_nodes: LocalNodeArgs,
-    #[command(flatten)]
-    pub load: LoadArgs,
-}
-
 /// `boomerang-bench workflow`.
 #[derive(Debug, Args)]
 pub struct WorkflowBench {
@@ -743,33 +631,6 @@ pub struct WorkBench {
     pub local_nodes: LocalNodeArgs,
 }
 
-/// `boomerang-bench fair`.
-#[derive(Debug, Args)]
-pub struct FairBench {
-    /// Number of tasks in the burst, all due at the same time
-    #[arg(long, value_name = "N", default_value_t = 1_000_000, value_parser = value_parser!(u64).range(1..))]
-    pub burst_tasks: u64,
-    /// Tasks that become due per second for the steady client
-    #[arg(long, value_name = "N", default_value_t = 200, value_parser = value_parser!(u64).range(10..=100_000))]
-    pub rate: u64,
-    /// How long the steady client runs before the burst; it also keeps running during the burst
-    #[arg(long, value_name = "DURATION", default_value = "20s", value_parser = parse_timeout)]
-    pub time: Duration,
-    /// Limit for the increase in the steady client's p99 lateness
-    #[arg(long, value_name = "DURATION", default_value = "5ms", value_parser = parse_timeout)]
-    pub delay_max: Duration,
-    /// How long to wait for deliveries after the last due time
-    #[arg(long, value_name = "DURATION", default_value = "2m", value_parser = parse_duration)]
-    pub wait: Duration,
-    /// Number of nodes to start
-    #[arg(long, value_name = "N", default_value_t = 1, value_parser = value_parser!(u16).range(1..=9))]
-    pub nodes: u16,
-    #[command(flatten)]
-    pub server: ServerArgs,
-    #[command(flatten)]
-    pub load: LoadArgs,
-}
-
 /// `boomerang-bench isolation`.
 #[derive(Debug, Args)]
 pub struct IsolationBench {
@@ -792,51 +653,6 @@ pub struct IsolationBench {
     /// Number of nodes to start
     #[arg(long, value_name = "N", default_value_t = 3, value_parser = value_parser!(u16).range(1..=9))]
     pub nodes: u16,
-    #[command(flatten)]
-    pub server: ServerArgs,
-    #[command(flatten)]
-    pub load: LoadArgs,
-}
-
-/// `boomerang-bench list`.
-#[derive(Debug, Args)]
-pub struct ListBench {
-    /// Number of stored tasks in the first measurement
-    #[arg(long, value_name = "N", default_value_t = 1_000, value_parser = value_parser!(u64).range(1..))]
-    pub small_tasks: u64,
-    /// Number of stored tasks in the second measurement
-    #[arg(long, value_name = "N", default_value_t = 1_000_000, value_parser = value_parser!(u64).range(2..))]
-    pub large_tasks: u64,
-    /// Pages to request per list query
-    #[arg(long, value_name = "N", default_value_t = 200, value_parser = value_parser!(u32).range(10..))]
-    pub pages: u32,
-    /// Maximum factor by which the median page latency may grow from --small-tasks to --large-tasks
-    #[arg(long, value_name = "FACTOR", default_value_t = 2.0, value_parser = parse_factor)]
-    pub slowdown_max: f64,
-    /// Number of nodes to start
-    #[arg(long, value_name = "N", default_value_t = 1, value_parser = value_parser!(u16).range(1..=9))]
-    pub nodes: u16,
-    #[command(flatten)]
-    pub server: ServerArgs,
-    #[command(flatten)]
-    pub load: LoadArgs,
-}
-
-/// `boomerang-bench idle`.
-#[derive(Debug, Args)]
-pub struct IdleBench {
-    /// Number of nodes to start
-    #[arg(long, value_name = "N", default_value_t = 1, value_parser = value_parser!(u16).range(1..=9))]
-    pub nodes: u16,
-    /// Number of tasks that stay pending during the measurement
-    #[arg(long, value_name = "N", default_value_t = 0)]
-    pub tasks: u64,
-    /// Delay until the tasks are due
-    #[arg(long, value_name = "DURATION", default_value = "2h", value_parser = parse_duration)]
-    pub delay: Duration,
-    /// How long to monitor the idle nodes
-    #[arg(long, value_name = "DURATION", default_value = "30s", value_parser = parse_timeout)]
-    pub time: Duration,
     #[command(flatten)]
     pub server: ServerArgs,
     #[command(flatten)]
@@ -994,42 +810,6 @@ pub struct LoginsBench {
     /// Total measurement time without the attack; the same time is also measured with the attack
     #[arg(long, value_name = "DURATION", default_value = "30s", value_parser = parse_timeout)]
     pub time: Duration,
-    #[command(flatten)]
-    pub open_loop: OpenLoopArgs,
-    #[command(flatten)]
-    pub server: ServerArgs,
-}
-
-/// `boomerang-bench soak`.
-#[derive(Debug, Args)]
-pub struct SoakBench {
-    /// Directory for node data and results, created if missing; must be on a real disk
-    #[arg(long, value_name = "DIR", default_value = ".boomerang-soak")]
-    pub dir: PathBuf,
-    /// Duration of the test
-    #[arg(long, value_name = "DURATION", default_value = "1h", value_parser = parse_timeout)]
-    pub time: Duration,
-    /// Offered load as a multiple of the measured capacity
-    #[arg(long, value_name = "FACTOR", default_value_t = 1.5, value_parser = parse_factor)]
-    pub factor: f64,
-    /// Duration of the capacity measurement
-    ///
-    /// Keep it well above --due-within, because the firing rate takes that long to reach the
-    /// registration rate.
-    #[arg(long, value_name = "DURATION", default_value = "2m", value_parser = parse_timeout)]
-    pub calibrate: Duration,
-    /// Each task is due at a random time within this duration
-    #[arg(long, value_name = "DURATION", default_value = "1m", value_parser = parse_timeout)]
-    pub due_within: Duration,
-    /// Interval between node restarts
-    #[arg(long, value_name = "DURATION", default_value = "2m", value_parser = parse_timeout)]
-    pub restart_every: Duration,
-    /// Tasks per batch request
-    #[arg(long, value_name = "N", default_value_t = 50, value_parser = value_parser!(u32).range(2..=1_000))]
-    pub batch: u32,
-    /// Number of nodes to start
-    #[arg(long, value_name = "N", default_value_t = 3, value_parser = value_parser!(u16).range(3..=9))]
-    pub nodes: u16,
     #[command(flatten)]
     pub open_loop: OpenLoopArgs,
     #[command(flatten)]

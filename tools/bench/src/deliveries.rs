@@ -148,7 +148,7 @@ impl DeliveryStats {
     }
 
     /// `expected` yields `((task ID, occurrence number), due time)` for each occurrence.
-    pub fn for_occurrences(
+    fn for_occurrences(
         expected: impl Iterator<Item = ((TaskId, u64), InstantMs)> + Clone,
         arrivals: &[Arrival],
     ) -> Self {

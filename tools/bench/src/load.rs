@@ -23,7 +23,7 @@ use boomerang_client::{
     BatchResult, Cancelled, Client, ClientError, IdempotencyKey, PendingBatch, PendingRegistration,
     Registered, Registration,
 };
-use boomerang_task::{InstantMs, Tags, TaskId, Timetable};
+use boomerang_task::{InstantMs, TaskId};
 pub(super) use boomtool::now_ms;
 
 /// Size of the random buffer that payloads are sliced from. It is much larger than a compressor's
@@ -74,11 +74,6 @@ pub(super) struct RequestSpec {
     pub batch: u64,
     /// Whether each task has a random idempotency key.
     pub idempotency_keys: bool,
-    /// Whether each task has a name, a "team" label (ten values) and a "part" label (1,000 tasks
-    /// per value).
-    pub tags: bool,
-    /// If set, each task is a schedule with this timetable.
-    pub timetable: Option<Box<Timetable>>,
     pub payloads: Arc<Payloads>,
 }
 
@@ -90,34 +85,10 @@ impl RequestSpec {
             key: format!("bench-{:032x}", rand::random::<u128>()),
             ttl_ms: None,
         });
-        let payload = self.payloads.get(number);
-        if self.timetable.is_some() {
-            let tags =
-                Tags::new(&schedule_name(number), []).expect("name is within the length limit");
-            return Registration {
-                payload,
-                tags,
-                schedule: true,
-                timetable: self.timetable.clone(),
-                ..Default::default()
-            };
-        }
-        let tags = match self.tags {
-            true => {
-                let labels = [
-                    ("team".into(), (number % 10).to_string()),
-                    ("part".into(), (number / 1_000).to_string()),
-                ];
-                Tags::new(&format!("task {number}"), labels)
-                    .expect("name and labels are within the length limits")
-            }
-            false => Tags::default(),
-        };
         Registration {
-            payload,
+            payload: self.payloads.get(number),
             due: due_times.due(number),
             idempotency_key,
-            tags,
             ..Default::default()
         }
     }
@@ -146,8 +117,6 @@ pub(super) struct RegistrationStats {
     pub sent: u64,
     /// Task IDs, with the due time that the node returned.
     pub acknowledged: Vec<(TaskId, InstantMs)>,
-    /// The task number of each acknowledged task. Filled only for schedules.
-    pub numbers: Vec<u64>,
     /// When each task was acknowledged, in microseconds since the first request.
     pub acknowledged_at_us: Vec<u64>,
     /// Tasks that were already due when they were acknowledged.
@@ -169,7 +138,6 @@ impl RegistrationStats {
         Self {
             sent: 0,
             acknowledged,
-            numbers: Vec::new(),
             acknowledged_at_us,
             late: 0,
             latency_us,
@@ -210,7 +178,6 @@ impl RegistrationStats {
         self.elapsed += other.elapsed;
         self.sent += other.sent;
         self.acknowledged.extend(other.acknowledged);
-        self.numbers.extend(other.numbers);
         self.acknowledged_at_us.extend(other.acknowledged_at_us);
         self.late += other.late;
         self.latency_us.add(&other.latency_us).expect("histograms have the same bounds");
@@ -295,11 +262,6 @@ pub(super) async fn register(
                 };
                 let Some((numbers, results, latency)) = completed else { return result };
                 let now = Instant::now();
-                if spec.timetable.is_some() {
-                    let stored =
-                        numbers.iter().zip(&results).filter(|(_, task_result)| task_result.is_ok());
-                    result.numbers.extend(stored.map(|(number, _)| *number));
-                }
                 let retries_before = retries.len();
                 let final_results =
                     numbers.into_iter().zip(results).filter_map(|(number, task_result)| {
@@ -440,14 +402,8 @@ pub(super) fn merge_failures(into: &mut BTreeMap<String, u64>, from: BTreeMap<St
     }
 }
 
-/// Returns the name of schedule `number`. Registering a schedule replaces any other with the same
-/// name, so the name includes the process ID to protect schedules from earlier test runs.
-pub(super) fn schedule_name(number: u64) -> String {
-    format!("boomerang-bench-{}-{number}", std::process::id())
-}
-
-/// Time allowed for registering `tasks` schedules or jobs before the first is due: 2 seconds, plus
-/// 1 second per 5,000.
+/// Time allowed for registering `tasks` jobs before the first is due: 2 seconds, plus 1 second per
+/// 5,000.
 pub(super) fn lead_for(tasks: u64) -> Duration {
     Duration::from_millis(2_000 + tasks / 5)
 }

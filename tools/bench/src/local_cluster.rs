@@ -1,39 +1,28 @@
-//! Runs a cluster or a single node as local processes for the duration of a benchmark.
-//!
-//! Nodes have a static peer list and keep their ports across restarts. Temporary data directories
-//! are deleted at the end. Each process is killed when its handle is dropped, so a panic or an
-//! interrupt leaves none running.
+//! The nodes that a benchmark measures: a local cluster with a static peer list, or running nodes.
 
 use std::collections::BTreeMap;
 use std::io;
-use std::path::{Path, PathBuf};
+use std::path::Path;
 use std::process::Command;
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use futures::future::try_join_all;
-use serde::Deserialize;
 use serde_json::{Map, Value, json};
 
 use super::args::{LocalNodeArgs, ServerArgs};
 use super::cost::{self, CostCounters, cpu_ms};
 use super::progress;
-use super::soak::samples::Usage;
 use boomerang_client::{Credentials, Options, Tls};
 use boomerang_task::{ClientId, Invalid};
-use boomerang_testkit::{
-    Certs, Process, ReservedAddress, Signal, clear_boomerang_env, http_get, wait_all_started,
-};
+pub(super) use boomerang_testkit::cluster::Leader;
+use boomerang_testkit::cluster::{Cluster, Membership, Node, PeerAuth, Spec, default_program};
+use boomerang_testkit::{blocking, clear_boomerang_env};
 use boomtool::{Global, ToolError, note};
 
 /// The admin password. It is not a secret: the nodes exist only for the benchmark.
 const PASSWORD: &str = "bench";
 const SHARDS_DEFAULT: u16 = 16;
-/// Environment variables that could make a node join another cluster. The nodes do not inherit
-/// them.
-const EXCLUDED_ENV_VARS: [&str; 3] = ["BOOMERANG_CONFIG", "BOOMERANG_ETCD", "BOOMERANG_PEERS"];
-/// How long to wait for nodes to become ready. It is generous, to allow for a busy machine.
-const READY_TIMEOUT: Duration = Duration::from_secs(120);
-const STOP_TIMEOUT: Duration = Duration::from_secs(60);
 /// Time limit for a backup or a restore.
 const COMMAND_TIMEOUT: Duration = Duration::from_secs(3_600);
 /// The backup repository, in the nodes' directory.
@@ -44,8 +33,6 @@ const BALANCE_TIMEOUT: Duration = Duration::from_secs(60);
 /// Leadership counts as stable once it has not changed for this long.
 const STABLE_PERIOD: Duration = Duration::from_secs(2);
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
-/// Timeout for reading metrics and the shard map. A busy node may be slow to respond.
-const HTTP_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// The nodes that a benchmark sends its load to.
 pub(super) enum Nodes {
@@ -95,12 +82,6 @@ impl Nodes {
         matches!(self, Self::Local(_))
     }
 
-    /// The highest current resident memory of any node. `None` for external nodes.
-    pub fn memory_mib(&self) -> Option<u64> {
-        let Self::Local(cluster) = self else { return None };
-        Some(cluster.memory_bytes() >> 20)
-    }
-
     /// The highest peak resident memory of any node. `None` for external nodes.
     pub fn peak_mib(&self) -> Option<u64> {
         let Self::Local(cluster) = self else { return None };
@@ -134,75 +115,22 @@ impl Nodes {
     }
 }
 
-/// A shard's leader and its term.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) struct Leader {
-    pub term: u64,
-    pub node: u64,
-}
-
 /// Leaders by shard; the key `None` is the system shard. Shards without a leader are omitted.
 pub(super) type Leaders = BTreeMap<Option<u16>, Leader>;
 
-/// The fields of the `/v1/shards` response that the benchmark needs.
-#[derive(Deserialize)]
-struct ShardMapView {
-    shards: Vec<LeaderView>,
-    /// The system shard.
-    cluster: LeaderView,
-}
-
-#[derive(Deserialize)]
-struct LeaderView {
-    shard: Option<u16>,
-    node: Option<u64>,
-    term: Option<u64>,
-}
-
-/// Nodes that run as child processes. In its methods, `node` is an index from 0. A node's `number`,
-/// as used in logs and reports, starts at 1.
+/// Nodes that run as child processes, in a temporary directory. In its methods, `node` is an index
+/// from 0. Node IDs, as used in logs and reports, start at 1.
 pub(super) struct LocalCluster {
+    cluster: Cluster,
     server: ServerArgs,
-    binary: PathBuf,
-    dir: PathBuf,
-    /// Whether the directory is temporary and is deleted on drop.
-    is_temporary: bool,
-    nodes: Vec<LocalNode>,
-    /// Certificates for peer authentication. `None` for a single node.
-    certs: Option<Certs>,
     request_timeout: Duration,
     /// Client TLS settings, if the node flags enable TLS.
     tls: Option<Tls>,
-    startup_time: Duration,
-}
-
-struct LocalNode {
-    tcp: ReservedAddress,
-    http: ReservedAddress,
-    peer: ReservedAddress,
-    process: Option<Process>,
 }
 
 impl LocalCluster {
-    /// Starts nodes in a temporary directory. Returns when all are ready and leadership is
-    /// balanced.
+    /// Returns when all nodes are ready and leadership is balanced.
     pub async fn start(
-        nodes: u16,
-        server: ServerArgs,
-        global: &Global,
-        quiet: bool,
-    ) -> Result<Self, ToolError> {
-        let dir =
-            std::env::temp_dir().join(format!("boomerang-bench-{:016x}", rand::random::<u64>()));
-        let mut cluster = Self::start_in(&dir, nodes, server, global, quiet).await?;
-        cluster.is_temporary = true;
-        Ok(cluster)
-    }
-
-    /// Like [`LocalCluster::start`], but reuses any data in `dir` and does not delete it
-    /// afterwards.
-    pub async fn start_in(
-        dir: &Path,
         nodes: u16,
         server: ServerArgs,
         global: &Global,
@@ -215,90 +143,54 @@ impl LocalCluster {
         if progress::progress_enabled(quiet) {
             note(&format!("starting {nodes} {}", if nodes == 1 { "node" } else { "nodes" }));
         }
-        let binary = server.boomerang.clone().map_or_else(default_server_binary, Ok)?;
-        let dir = dir.to_owned();
-        std::fs::create_dir_all(&dir)
-            .map_err(|error| io_error("create directory", &dir, &error))?;
-        let mut cluster = Self {
-            server,
-            binary,
-            dir,
-            is_temporary: false,
-            nodes: Vec::new(),
-            certs: None,
-            request_timeout: global.request_timeout,
-            tls,
-            startup_time: Duration::ZERO,
+        let nice = server.node_nice.unwrap_or(0);
+        let spec = Spec {
+            program: server.boomerang.clone().map_or_else(default_program, Ok).map_err(failed)?,
+            dir: None,
+            nodes,
+            membership: Membership::Peers,
+            peer_auth: PeerAuth::Certificates,
+            password: PASSWORD.to_owned(),
+            fixed_host: None,
+            flags: server.node_flags.clone(),
+            hook: Arc::new(move |program| server_command(program, nice)),
         };
-        for _ in 0..nodes {
-            let reserve = || {
-                ReservedAddress::reserve()
-                    .map_err(|error| io_error("find a free port for", &cluster.dir, &error))
-            };
-            let node =
-                LocalNode { tcp: reserve()?, http: reserve()?, peer: reserve()?, process: None };
-            cluster.nodes.push(node);
-            // Delete the previous server log, so that its warnings are not reported again.
-            let _ = std::fs::remove_file(cluster.log_path(cluster.nodes.len()));
+        if !spec.program.is_file() {
+            return Err(ToolError::Failed(format!(
+                "the server binary {} does not exist; specify it with --boomerang",
+                spec.program.display()
+            )));
         }
-        if nodes > 1 {
-            let names = (1..=cluster.nodes.len()).map(|number| (node_name(number), "127.0.0.1"));
-            let certs_dir = cluster.dir.join("certs");
-            // Certificates from an earlier test run may have expired.
-            let _ = std::fs::remove_dir_all(&certs_dir);
-            let certs = Certs::generate(&cluster.binary, &certs_dir, names);
-            cluster.certs = Some(certs.map_err(|error| ToolError::Failed(error.to_string()))?);
+        let mut cluster = Cluster::new(spec).map_err(failed)?;
+        for node in &mut cluster.nodes {
+            node.set_default("--shards", server.shards.unwrap_or(SHARDS_DEFAULT));
+            // The benchmark's receiver is on loopback.
+            node.set_default("--callback-allow", "127.0.0.0/8");
         }
-        cluster.startup_time = cluster.start_all().await?;
-        cluster.wait_until_balanced().await?;
-        Ok(cluster)
+        cluster.start().await.map_err(failed)?;
+        let local = Self { cluster, server, request_timeout: global.request_timeout, tls };
+        local.wait_until_balanced().await?;
+        Ok(local)
     }
 
-    /// Starts all nodes and returns the time until the last one was ready.
-    async fn start_all(&mut self) -> Result<Duration, ToolError> {
-        let start = Instant::now();
-        // Spawn all nodes before waiting: a node is not ready until it has a quorum.
-        for node in 0..self.nodes.len() {
-            self.spawn(node)?;
-        }
-        self.wait_until_ready(self.processes()).await?;
-        Ok(start.elapsed())
-    }
-
-    /// Stops all nodes gracefully and restarts them with the same data. Returns the startup time.
-    pub async fn restart_all(&mut self) -> Result<Duration, ToolError> {
-        self.stop_all().await?;
-        self.start_all().await
+    fn nodes(&self) -> &[Node] {
+        &self.cluster.nodes
     }
 
     /// Stops all nodes gracefully and concurrently.
     pub async fn stop_all(&self) -> Result<(), ToolError> {
-        for process in self.processes() {
-            process.signal(Signal::TERM);
-        }
-        for process in self.processes() {
-            if process.wait(STOP_TIMEOUT).await.is_none() {
-                return Err(ToolError::Failed(format!(
-                    "a node did not stop within {STOP_TIMEOUT:?}"
-                )));
-            }
-        }
-        Ok(())
-    }
-
-    /// Time until all nodes were ready on the first start.
-    pub fn startup_time(&self) -> Duration {
-        self.startup_time
+        try_join_all(self.nodes().iter().map(Node::stop)).await.map(drop).map_err(failed)
     }
 
     /// Waits until leadership is balanced and stable, so that leader transfers do not affect a
     /// measurement.
     pub async fn wait_until_balanced(&self) -> Result<(), ToolError> {
         let deadline = Instant::now() + BALANCE_TIMEOUT;
-        let (mut leaders, mut changed_at) = (self.leaders().await?, Instant::now());
+        let mut leaders = self.leaders().await?;
+        let mut changed_at = Instant::now();
         loop {
-            if is_balanced(&leaders, self.shards(), self.nodes.len())
-                && (self.nodes.len() == 1 || changed_at.elapsed() > STABLE_PERIOD)
+            if is_balanced(&leaders, self.shards(), self.nodes().len())
+                && (self.nodes().len() == 1 || changed_at.elapsed() > STABLE_PERIOD)
             {
                 return Ok(());
             }
@@ -310,21 +202,29 @@ impl LocalCluster {
             tokio::time::sleep(POLL_INTERVAL).await;
             let current = self.leaders().await?;
             if current != leaders {
-                (leaders, changed_at) = (current, Instant::now());
+                leaders = current;
+                changed_at = Instant::now();
             }
         }
     }
 
     pub fn addresses(&self) -> Vec<String> {
-        self.nodes.iter().map(|node| node.tcp.to_string()).collect()
+        self.nodes()
+            .iter()
+            .filter_map(|node| node.startup["tcp"].as_str())
+            .map(Into::into)
+            .collect()
     }
 
     /// Options for connecting as the administrator.
     pub fn options(&self) -> Options {
         let client_id = ClientId::ADMIN.parse().expect("a valid name");
         let credentials = Credentials::Password { client_id, password: PASSWORD.to_owned() };
-        let (request_timeout, tls) = (self.request_timeout, self.tls.clone());
-        Options { request_timeout, tls, ..Options::new(self.addresses(), credentials) }
+        Options {
+            request_timeout: self.request_timeout,
+            tls: self.tls.clone(),
+            ..Options::new(self.addresses(), credentials)
+        }
     }
 
     fn shards(&self) -> u16 {
@@ -334,7 +234,7 @@ impl LocalCluster {
     pub fn configuration(&self) -> Map<String, Value> {
         let flags = (!self.server.node_flags.is_empty()).then(|| self.server.node_flags.join(" "));
         let nice = self.server.node_nice.map(|nice| ("node_nice", json!(nice)));
-        let sizes = [("nodes", json!(self.nodes.len())), ("shards", json!(self.shards()))];
+        let sizes = [("nodes", json!(self.nodes().len())), ("shards", json!(self.shards()))];
         sizes
             .into_iter()
             .chain(flags.map(|flags| ("node_flags", json!(flags))))
@@ -346,83 +246,60 @@ impl LocalCluster {
     /// Reads the cumulative cost counters of all nodes.
     pub async fn read_counters(&self) -> Result<CostCounters, ToolError> {
         let mut counters = CostCounters { leaders: self.leaders().await?, ..Default::default() };
-        for page in self.fetch_from_all("/metrics").await? {
+        for page in self.metrics_pages().await? {
             counters.add_metrics(&page);
         }
-        counters.node_cpu_ms = self.processes().map(|process| cpu_ms(process.pid())).sum();
+        counters.node_cpu_ms = self.pids().map(cpu_ms).sum();
         counters.tool_cpu_ms = cpu_ms(std::process::id());
         Ok(counters)
     }
 
-    /// Merges all nodes' views of the shard leaders. The highest term wins.
-    pub async fn leaders(&self) -> Result<Leaders, ToolError> {
-        let mut leaders = Leaders::new();
-        for page in self.fetch_from_all("/v1/shards").await? {
-            let ShardMapView { shards, cluster } =
-                serde_json::from_str(&page).map_err(|error| {
-                    ToolError::Failed(format!("invalid /v1/shards response: {error}"))
-                })?;
-            for view in shards.into_iter().chain([cluster]) {
-                let (Some(node), Some(term)) = (view.node, view.term) else { continue };
-                let leader = leaders.entry(view.shard).or_insert(Leader { term, node });
-                if term > leader.term {
-                    *leader = Leader { term, node };
-                }
-            }
-        }
-        Ok(leaders)
+    async fn leaders(&self) -> Result<Leaders, ToolError> {
+        let leaders = self.cluster.leaders().await.map_err(failed)?;
+        Ok(leaders.into_iter().filter_map(|(shard, leader)| Some((shard, leader?))).collect())
+    }
+
+    async fn metrics_pages(&self) -> Result<Vec<String>, ToolError> {
+        try_join_all(self.nodes().iter().map(|node| node.get("/metrics"))).await.map_err(failed)
     }
 
     /// The value of a metric on each node that reports it.
     pub async fn metric(&self, name: &str) -> Result<Vec<u64>, ToolError> {
-        Ok(self
-            .fetch_from_all("/metrics")
-            .await?
-            .iter()
-            .filter_map(|page| cost::metric(page, name))
-            .collect())
+        Ok(self.metrics_pages().await?.iter().filter_map(|page| cost::metric(page, name)).collect())
     }
 
-    /// The processes of all started nodes.
-    fn processes(&self) -> impl Iterator<Item = &Process> {
-        self.nodes.iter().filter_map(|node| node.process.as_ref())
+    fn pids(&self) -> impl Iterator<Item = u32> {
+        self.nodes().iter().filter_map(Node::pid)
     }
 
     /// The highest resident memory of any node.
     pub fn memory_bytes(&self) -> u64 {
-        self.processes().map(|process| cost::memory_bytes(process.pid())).max().unwrap_or(0)
+        self.pids().map(cost::memory_bytes).max().unwrap_or(0)
     }
 
     /// Cumulative bytes written to disk by the nodes, including during shutdown. When a node exits,
     /// Linux adds its count to that of its parent, so the sum also includes this process.
     pub fn written_bytes(&self) -> u64 {
-        self.processes()
-            .map(Process::pid)
-            .chain([std::process::id()])
-            .map(cost::written_bytes)
-            .sum()
+        self.pids().chain([std::process::id()]).map(cost::written_bytes).sum()
     }
 
-    /// Node number and peak resident memory in bytes, for each node.
-    pub fn memory_peaks(&self) -> Vec<(usize, u64)> {
-        (1..).zip(self.processes().map(|process| cost::memory_peak_bytes(process.pid()))).collect()
+    /// Node ID and peak resident memory in bytes, which is 0 for a node that has exited.
+    pub fn memory_peaks(&self) -> Vec<(u64, u64)> {
+        let peak = |node: &Node| (node.id, node.pid().map_or(0, cost::memory_peak_bytes));
+        self.nodes().iter().map(peak).collect()
     }
 
-    /// The numbers (from 1) of the nodes whose process has exited.
-    pub fn exited_nodes(&self) -> Vec<usize> {
-        let nodes = (1..).zip(&self.nodes);
-        let has_exited = |node: &LocalNode| {
-            node.process.as_ref().is_some_and(|process| process.exit_status().is_some())
-        };
-        nodes.filter_map(|(number, node)| has_exited(node).then_some(number)).collect()
+    /// The IDs of the nodes that are not running.
+    pub fn exited_nodes(&self) -> Vec<u64> {
+        self.nodes().iter().filter(|node| !node.is_running()).map(|node| node.id).collect()
     }
 
     /// Counts the warnings and errors in all server logs, grouped by message. Log fields are
     /// ignored.
     pub fn warnings(&self) -> BTreeMap<String, u64> {
         let mut warnings = BTreeMap::new();
-        for number in 1..=self.nodes.len() {
-            let log = std::fs::read_to_string(self.log_path(number)).unwrap_or_default();
+        for node in self.nodes() {
+            let log = std::fs::read_to_string(&node.log).unwrap_or_default();
             for text in log.lines().filter_map(parse_warning) {
                 *warnings.entry(text).or_insert(0) += 1;
             }
@@ -430,179 +307,58 @@ impl LocalCluster {
         warnings
     }
 
-    fn log_path(&self, number: usize) -> PathBuf {
-        self.dir.join(format!("node-{number}.log"))
-    }
-
-    /// Fetches `path` from every node over HTTP.
-    async fn fetch_from_all(&self, path: &str) -> Result<Vec<String>, ToolError> {
-        let fetch = async |node: usize| {
-            let address = self.nodes[node].http.to_string();
-            let result = tokio::time::timeout(HTTP_TIMEOUT, http_get(&address, path)).await;
-            let result = result.unwrap_or_else(|_| Err(io::ErrorKind::TimedOut.into()));
-            result.map_err(|error| {
-                ToolError::Failed(format!("cannot fetch {path} from node {}: {error}", node + 1))
-            })
-        };
-        try_join_all((0..self.nodes.len()).map(fetch)).await
-    }
-
     /// Kills the node with SIGKILL.
-    pub fn kill(&mut self, node: usize) {
-        self.nodes[node].process = None;
+    pub fn kill(&self, node: usize) {
+        blocking(self.nodes()[node].kill());
     }
 
-    /// Stops the node gracefully with SIGTERM.
-    pub async fn stop(&mut self, node: usize) -> Result<(), ToolError> {
-        let Some(process) = self.nodes[node].process.take() else { return Ok(()) };
-        process.signal(Signal::TERM);
-        match process.wait(STOP_TIMEOUT).await {
-            Some(status) if status.success() => Ok(()),
-            Some(status) => Err(ToolError::Failed(format!(
-                "node {} failed to shut down cleanly: {status}",
-                node + 1
-            ))),
-            None => Err(ToolError::Failed(format!(
-                "node {} did not stop within {STOP_TIMEOUT:?}",
-                node + 1
-            ))),
-        }
-    }
-
-    /// Pauses the node with SIGSTOP for `duration`, as if it were starved of CPU.
-    pub async fn pause(&self, node: usize, duration: Duration) {
-        let Some(process) = &self.nodes[node].process else { return };
-        process.signal(Signal::STOP);
-        tokio::time::sleep(duration).await;
-        process.signal(Signal::CONT);
-    }
-
-    /// Process IDs of the started nodes.
-    pub fn pids(&self) -> Vec<u32> {
-        self.processes().map(Process::pid).collect()
-    }
-
-    /// Resource usage of each node. `None` for a node that is not running.
-    pub fn usage(&self) -> Vec<Option<Usage>> {
-        let usage = |(number, node): (usize, &LocalNode)| {
-            let pid =
-                node.process.as_ref().filter(|process| process.exit_status().is_none())?.pid();
-            let fds = std::fs::read_dir(format!("/proc/{pid}/fd")).ok()?;
-            let fd_targets: Vec<PathBuf> =
-                fds.filter_map(|entry| entry.ok()?.path().read_link().ok()).collect();
-            let sockets = fd_targets
-                .iter()
-                .filter(|target| target.to_string_lossy().starts_with("socket:"))
-                .count() as u64;
-            let disk_bytes = dir_bytes(&self.dir.join(node_name(number)));
-            Some(Usage {
-                memory_bytes: cost::memory_bytes(pid),
-                open_files: fd_targets.len() as u64,
-                sockets,
-                disk_bytes,
-            })
-        };
-        (1..).zip(&self.nodes).map(usage).collect()
-    }
-
-    /// Restarts a killed or stopped node with the same directory and ports. Returns when it is
-    /// ready.
+    /// Restarts a killed node with the same directory and ports. Returns when it is ready.
     pub async fn restart(&mut self, node: usize) -> Result<(), ToolError> {
-        self.spawn(node)?;
-        self.wait_until_ready(self.nodes[node].process.as_ref()).await
+        self.cluster.nodes[node].start().await.map_err(failed)
     }
 
     /// Takes a backup with the `boomtool` next to the server binary, and returns its JSON output.
     pub async fn back_up(&self) -> Result<String, ToolError> {
-        let mut command = Command::new(self.binary.with_file_name("boomtool"));
+        let mut command = Command::new(self.nodes()[0].program.with_file_name("boomtool"));
         clear_boomerang_env(&mut command);
         command.envs([("BOOMERANG_PROFILES", "/nonexistent"), ("BOOMERANG_PASSWORD", PASSWORD)]);
         command.args(["backup", "create", "--json", "--addr", &self.addresses().join(",")]);
-        run_checked(command.arg("--to").arg(self.dir.join(BACKUPS_DIR))).await
+        run_checked(command.arg("--to").arg(self.cluster.dir().join(BACKUPS_DIR))).await
     }
 
     pub fn delete_backups(&self) {
-        let _ = std::fs::remove_dir_all(self.dir.join(BACKUPS_DIR));
+        let _ = std::fs::remove_dir_all(self.cluster.dir().join(BACKUPS_DIR));
     }
 
     /// Replaces the only node's data with the latest backup. Returns the duration of `boomerang
     /// restore`, and the time from then until the node is ready.
     pub async fn restore(&mut self) -> Result<(Duration, Duration), ToolError> {
         self.kill(0);
-        let dir = self.dir.join(node_name(1));
-        std::fs::remove_dir_all(&dir).map_err(|error| io_error("delete", &dir, &error))?;
-        let mut command = Command::new(&self.binary);
+        let Node { program, data_dir, .. } = &self.nodes()[0];
+        std::fs::remove_dir_all(data_dir).map_err(|error| io_error("delete", data_dir, &error))?;
+        let mut command = Command::new(program);
         clear_boomerang_env(&mut command);
-        command.arg("restore").arg("--from").arg(self.dir.join(BACKUPS_DIR));
+        command.arg("restore").arg("--from").arg(self.cluster.dir().join(BACKUPS_DIR));
         let started_at = Instant::now();
-        run_checked(command.arg("--data-dir").arg(&dir)).await?;
-        let restore_time = started_at.elapsed();
-        Ok((restore_time, self.start_all().await?))
-    }
-
-    fn spawn(&mut self, node: usize) -> Result<(), ToolError> {
-        let number = node + 1;
-        let dir = self.dir.join(format!("node-{number}"));
-        let peers: Vec<String> = self
-            .nodes
-            .iter()
-            .enumerate()
-            .map(|(index, node)| format!("{}={}", index + 1, node.peer))
-            .collect();
-        let LocalNode { tcp, http, peer, .. } = &self.nodes[node];
-        let mut command = match self.server.node_nice.filter(|nice| *nice > 0) {
-            None => Command::new(&self.binary),
-            // `nice` execs the server, so the process ID stays the same.
-            Some(nice) => {
-                let mut command = Command::new("nice");
-                command.args(["-n", &nice.to_string()]).arg(&self.binary);
-                command
-            }
-        };
-        for name in EXCLUDED_ENV_VARS {
-            command.env_remove(name);
-        }
-        command.arg("serve").arg("--node-id").arg(number.to_string()).arg("--data-dir").arg(&dir);
-        command.args(["--tcp-addr", &tcp.to_string(), "--http-addr", &http.to_string()]);
-        command.args(["--peer-addr", &peer.to_string()]);
-        if peers.len() > 1 {
-            command.args(["--peers", &peers.join(",")]);
-        }
-        if let Some(certs) = &self.certs {
-            command.args(certs.flags(&node_name(number)));
-        }
-        command.args(["--shards", &self.shards().to_string(), "--admin-password", PASSWORD]);
-        // Allow callbacks to the benchmark's receiver on loopback.
-        command.args(["--callback-allow", "127.0.0.0/8"]);
-        command.args(&self.server.node_flags);
-        let process =
-            Process::start(format!("node {number}"), &mut command, &self.log_path(number));
-        self.nodes[node].process =
-            Some(process.map_err(|error| ToolError::Failed(error.to_string()))?);
-        Ok(())
-    }
-
-    async fn wait_until_ready(
-        &self,
-        nodes: impl IntoIterator<Item = &Process>,
-    ) -> Result<(), ToolError> {
-        let ready_result = wait_all_started(nodes, READY_TIMEOUT).await;
-        ready_result.map(drop).map_err(|error| ToolError::Failed(error.to_string()))
+        run_checked(command.arg("--data-dir").arg(data_dir)).await?;
+        let restored_at = Instant::now();
+        self.restart(0).await?;
+        Ok((restored_at - started_at, restored_at.elapsed()))
     }
 }
 
-impl Drop for LocalCluster {
-    fn drop(&mut self) {
-        self.nodes.clear();
-        if self.is_temporary {
-            let _ = std::fs::remove_dir_all(&self.dir);
-        }
-    }
+fn server_command(program: &Path, nice: u8) -> Command {
+    // `nice` execs the server, so the process ID stays the same.
+    let mut command = Command::new("nice");
+    command.args(["-n", &nice.to_string()]).arg(program);
+    // A configuration file could make the node join another cluster.
+    command.env_remove("BOOMERANG_CONFIG");
+    command
 }
 
 /// Runs a command that must succeed, and returns its standard output.
 async fn run_checked(command: &mut Command) -> Result<String, ToolError> {
-    let program = PathBuf::from(command.get_program());
+    let program = Path::new(command.get_program()).to_owned();
     match boomerang_testkit::run(command, COMMAND_TIMEOUT).await {
         Ok(output) if output.code == Some(0) => Ok(output.stdout),
         Ok(output) => Err(ToolError::Failed(format!(
@@ -612,22 +368,6 @@ async fn run_checked(command: &mut Command) -> Result<String, ToolError> {
         ))),
         Err(error) => Err(io_error("run", &program, &error)),
     }
-}
-
-/// Total size of the files under `dir`. Ignores errors, because files are created and deleted
-/// during the scan.
-fn dir_bytes(dir: &Path) -> u64 {
-    let entries = std::fs::read_dir(dir).into_iter().flatten().filter_map(Result::ok);
-    let bytes = |entry: std::fs::DirEntry| match entry.metadata() {
-        Ok(metadata) if metadata.is_dir() => dir_bytes(&entry.path()),
-        Ok(metadata) => metadata.len(),
-        Err(_) => 0,
-    };
-    entries.map(bytes).sum()
-}
-
-fn node_name(number: usize) -> String {
-    format!("node-{number}")
 }
 
 /// Returns the target and message of a WARN or ERROR log line, without its fields.
@@ -650,14 +390,8 @@ fn is_balanced(leaders: &Leaders, shards: u16, nodes: usize) -> bool {
         && (shards_per_node.len() == nodes || min_share == 0)
 }
 
-/// Finds the server binary in this program's directory.
-fn default_server_binary() -> Result<PathBuf, ToolError> {
-    let path = std::env::current_exe().ok().map(|tool| tool.with_file_name("boomerang"));
-    path.filter(|path| path.is_file()).ok_or_else(|| {
-        ToolError::Failed(
-            "no 'boomerang' binary in this program's directory; specify it with --boomerang".into(),
-        )
-    })
+fn failed(error: io::Error) -> ToolError {
+    ToolError::Failed(error.to_string())
 }
 
 fn io_error(verb: &str, path: &Path, error: &io::Error) -> ToolError {

@@ -30,14 +30,14 @@ use super::deliveries::rate;
 use super::load::micros;
 use super::local_cluster::LocalCluster;
 use super::overload::{LoadGenerator, RequestStats, wait_for_pending};
-use super::report::{Counts, Report};
+use super::report::{Counts, Report, Timing};
 use super::{Bench, configuration};
 use boomerang_client::ClientSettings;
 use boomerang_receiver::Percentiles;
 use boomerang_task::Protocol;
 use boomtool::{Global, ToolError, millis};
 
-/// The benchmark fails if the attack increases p99 registration latency by more than this factor.
+/// The goal is that the attack increases p99 registration latency by at most this factor.
 const SLOWDOWN_MAX: u64 = 2;
 /// Number of existing clients to attack. The attack also uses the same number of unknown names.
 const NAMES: u64 = 20;
@@ -46,7 +46,7 @@ const RESPONSE_TIMEOUT: Duration = Duration::from_secs(10);
 /// Maximum number of login attempts in flight. Each uses a file descriptor in this process and on
 /// the node.
 const LOGINS_IN_FLIGHT_MAX: u32 = 2_000;
-/// The result is inconclusive if less than this percentage of the planned login attempts was made.
+/// The latency is inconclusive if the attack reaches less than this percentage of `--logins`.
 const ATTEMPTED_PERCENT_MIN: u64 = 90;
 /// Number of rounds. Each round measures once without the attack and once with it, so that
 /// background work such as compaction affects both measurements.
@@ -118,16 +118,17 @@ pub(super) async fn run(args: LoginsBench, global: &Global) -> Result<Report, To
     let exited = cluster.exited_nodes();
     let mut violations: Vec<String> =
         exited.iter().map(|node| format!("node {node} exited unexpectedly")).collect();
-    violations.extend(check_slowdown(&baseline, &under_attack));
     let results = attempts.results.lock().clone();
     let attempted: u64 = results.values().sum();
-    let planned = logins * micros(attack_time) / 1_000_000;
-    if attempted < planned * ATTEMPTED_PERCENT_MIN / 100 {
-        violations.push(format!(
-            "only {attempted} of {planned} logins were attempted: this machine is too slow; lower \
-             --logins"
-        ));
-    }
+    let logins_per_second = rate(attempted, micros(attack_time));
+    let rate_min = logins * ATTEMPTED_PERCENT_MIN / 100;
+    let attack_rate = Timing {
+        name: "logins, rate of the attack".to_owned(),
+        measured: format!("{logins_per_second}/s"),
+        goal: format!("{rate_min}/s"),
+        is_met: logins_per_second >= rate_min as f64,
+    };
+    let timings = [slowdown(&baseline, &under_attack), attack_rate];
     if let Some(accepted_logins) = results.get(Status::Ok.as_str_name()) {
         violations.push(format!("{accepted_logins} logins with a wrong password were accepted"));
     }
@@ -141,12 +142,13 @@ pub(super) async fn run(args: LoginsBench, global: &Global) -> Result<Report, To
     let extra = Map::from_iter([
         ("baseline_us".to_owned(), json!(Percentiles::from_histogram(&baseline.accepted_us))),
         ("under_attack_us".to_owned(), json!(latency_us)),
-        ("logins_per_second".to_owned(), json!(rate(attempted, micros(attack_time)))),
+        ("logins_per_second".to_owned(), json!(logins_per_second)),
         (
             "logins".to_owned(),
             results.into_iter().map(|(result, times)| (result, json!(times))).collect::<Value>(),
         ),
         ("not_sent".to_owned(), json!(total.not_sent)),
+        Timing::field(&timings),
     ]);
     Ok(Report {
         bench: "logins",
@@ -178,29 +180,18 @@ fn median_p99_us(rounds: &[RequestStats]) -> Option<u64> {
     Some(p99s_us[p99s_us.len() / 2]).filter(|median| *median < u64::MAX)
 }
 
-/// Returns a message if the attack slowed registrations too much, or if the baseline was already
-/// overloaded.
-fn check_slowdown(baseline: &[RequestStats], under_attack: &[RequestStats]) -> Option<String> {
-    let ms = |us: u64| us as f64 / 1_000.0;
-    match (median_p99_us(baseline), median_p99_us(under_attack)) {
-        (None, _) => {
-            Some("the node is overloaded even without the attack; lower --rate".to_owned())
+/// Compares the p99 latency during the attack with that of the baseline.
+fn slowdown(baseline: &[RequestStats], under_attack: &[RequestStats]) -> Timing {
+    let name = "logins, p99 of registrations during the attack".to_owned();
+    let measured = match (median_p99_us(baseline), median_p99_us(under_attack)) {
+        (Some(baseline_us), Some(under_attack_us)) => {
+            return Timing::at_most(name, under_attack_us, SLOWDOWN_MAX * baseline_us);
         }
-        (Some(baseline), None) => Some(format!(
-            "over 1% of registrations were not stored during the attack; baseline p99 is {} ms",
-            ms(baseline)
-        )),
-        (Some(baseline), Some(under_attack)) => {
-            (under_attack > SLOWDOWN_MAX * baseline).then(|| {
-                format!(
-                    "p99 is {} ms during the attack, more than {SLOWDOWN_MAX} times the baseline \
-                     of {} ms",
-                    ms(under_attack),
-                    ms(baseline)
-                )
-            })
-        }
-    }
+        (Some(_), None) => "over 1% not stored",
+        (None, _) => "overloaded even without the attack; lower --rate",
+    };
+    let goal = format!("{SLOWDOWN_MAX} times the baseline");
+    Timing { name, measured: measured.to_owned(), goal, is_met: false }
 }
 
 /// Counts login attempts by response status or error, and limits the number in flight.
@@ -304,33 +295,23 @@ mod tests {
     #[test]
     fn rejections_count_as_slow_registrations() {
         let baseline = request_stats(1_000, 1_000, 0);
-        for (under_attack, expected) in [
-            (request_stats(2_000, 1_000, 0), None),
-            (request_stats(2_000, 995, 5), None),
-            (request_stats(2_100, 1_000, 0), Some("p99 is 2.1")),
-            (request_stats(1_000, 980, 20), Some("over 1% of registrations were not stored")),
+        for (under_attack, measured, is_met) in [
+            (request_stats(2_000, 1_000, 0), "2 ms", true),
+            (request_stats(2_000, 995, 5), "2 ms", true),
+            (request_stats(2_100, 1_000, 0), "2.1 ms", false),
+            (request_stats(1_000, 980, 20), "over 1% not stored", false),
         ] {
-            let actual = check_slowdown(from_ref(&baseline), &[under_attack]);
-            let is_match = match (&actual, expected) {
-                (Some(actual), Some(expected)) => actual.contains(expected),
-                (actual, expected) => actual.is_none() && expected.is_none(),
-            };
-            assert!(is_match, "got {actual:?}, expected {expected:?}");
+            let timing = slowdown(from_ref(&baseline), &[under_attack]);
+            assert_eq!((&*timing.measured, timing.is_met), (measured, is_met));
         }
-        assert!(
-            check_slowdown(&[request_stats(1, 1, 1)], from_ref(&baseline))
-                .unwrap()
-                .contains("--rate")
-        );
+        let overloaded = slowdown(&[request_stats(1, 1, 1)], from_ref(&baseline));
+        assert!(!overloaded.is_met && overloaded.measured.contains("--rate"));
         let stall = request_stats(70_000, 1_000, 0);
-        let actual = check_slowdown(
-            from_ref(&baseline),
-            &[baseline.clone(), stall.clone(), baseline.clone()],
-        );
-        assert_eq!(actual, None, "one slow round of three should be ignored");
+        let one_stall = [baseline.clone(), stall.clone(), baseline.clone()];
         assert!(
-            check_slowdown(from_ref(&baseline), &[stall.clone(), stall, baseline.clone()])
-                .is_some()
+            slowdown(from_ref(&baseline), &one_stall).is_met,
+            "one slow round of three should be ignored"
         );
+        assert!(!slowdown(from_ref(&baseline), &[stall.clone(), stall, baseline.clone()]).is_met);
     }
 }

@@ -1,4 +1,4 @@
-//! `boomerang-bench`: benchmarks, soak tests and failover tests over the public protocol.
+//! `boomerang-bench`: benchmarks and load tests over the public protocol.
 //!
 //! The load generator and the callback receiver share a process, so requests and deliveries are
 //! timed with the same clock. Each benchmark prints a [`report::Report`]. The exit code is 1 if a
@@ -16,15 +16,11 @@
 mod args;
 mod backup;
 mod cost;
-mod cron;
 mod deliveries;
 mod drain;
 mod failover;
-mod fair;
 mod fire;
-mod idle;
 mod isolation;
-mod list;
 mod load;
 mod local_cluster;
 mod logins;
@@ -32,7 +28,6 @@ mod overload;
 mod progress;
 mod register;
 mod report;
-mod soak;
 mod steps;
 mod table;
 mod work;
@@ -89,17 +84,12 @@ async fn run(command: BenchCommand, global: &Global, output: &Output) -> Result<
             BenchCommand::Fire(args) => fire::run(args, global).await,
             BenchCommand::Drain(args) => drain::run(args, global).await,
             BenchCommand::Work(args) => Box::pin(work::run(args, global)).await,
-            BenchCommand::Cron(args) => Box::pin(cron::run(args, global)).await,
             BenchCommand::Workflow(args) => Box::pin(workflow::run(args, global)).await,
-            BenchCommand::Fair(args) => fair::run(args, global).await,
             BenchCommand::Isolation(args) => Box::pin(isolation::run(args, global)).await,
-            BenchCommand::List(args) => list::run(args, global).await,
-            BenchCommand::Idle(args) => idle::run(args, global).await,
             BenchCommand::Backup(args) => Box::pin(backup::run(args, global)).await,
             BenchCommand::Failover(args) => failover::run(args, global).await,
             BenchCommand::Overload(args) => overload::run(args, global).await,
             BenchCommand::Logins(args) => logins::run(args, global).await,
-            BenchCommand::Soak(args) => soak::run(args, global).await,
         }?;
         report.print(output)?;
         report.verdict()
@@ -169,8 +159,6 @@ impl Bench {
             inflight,
             batch: 1,
             idempotency_keys: false,
-            tags: false,
-            timetable: None,
             payloads: Arc::new(Payloads::new(args.payload)),
         };
         Ok(Self { clients, spec, receiver, arrivals, progress, keep: args.keep })
@@ -183,12 +171,6 @@ impl Bench {
 
     fn with_batches(mut self, batch: u32, idempotency_keys: bool) -> Self {
         self.spec = RequestSpec { batch: u64::from(batch), idempotency_keys, ..self.spec };
-        self
-    }
-
-    /// Gives each task a name and two labels.
-    fn with_tags(mut self) -> Self {
-        self.spec.tags = true;
         self
     }
 
@@ -497,7 +479,7 @@ mod tests {
             assert_eq!((error.to_string(), error.exit_code()), (text, 2));
         }
         let (_, result) = run_line("drain --nodes 1 --boomerang /nowhere/boomerang --quiet").await;
-        assert!(result.unwrap_err().to_string().starts_with("cannot start /nowhere/boomerang: "));
+        assert!(result.unwrap_err().to_string().contains("/nowhere/boomerang does not exist"));
     }
 
     #[test]

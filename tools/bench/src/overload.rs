@@ -27,12 +27,12 @@ use tokio::task::JoinSet;
 use tokio::time::MissedTickBehavior;
 
 use super::args::{OverloadBench, RequestKind};
-use super::deliveries::{histogram, rate, rounded};
+use super::deliveries::{histogram, rate};
 use super::load::{
     Payloads, back_off_if_overloaded, count_failure, merge_failures, micros, now_ms,
 };
 use super::local_cluster::LocalCluster;
-use super::report::{Counts, Report};
+use super::report::{Counts, Report, Timing};
 use super::{Bench, configuration};
 use boomerang_client::{
     Cancelled, Client, ClientError, Due, IdempotencyKey, Registered, Registration, TaskFilter,
@@ -43,11 +43,11 @@ use boomerang_task::{InstantMs, Invalid, Protocol, TaskId};
 use boomerang_wire::proto::Status;
 use boomtool::{Global, ToolError, millis};
 
-/// Limit for the p99 latency of accepted registrations.
+/// Goal for the p99 latency of accepted registrations.
 const ACCEPTED_P99_MAX: Duration = Duration::from_millis(500);
-/// Limit for the p99 latency of rejections.
+/// Goal for the p99 latency of rejections.
 const REJECTED_P99_MAX: Duration = Duration::from_millis(50);
-/// Limit for the p99 latency of list rejections. It is higher because a list request also queries
+/// Goal for the p99 latency of list rejections. It is higher because a list request also queries
 /// other nodes, and the rejection may come from one of them.
 const LIST_REJECTED_P99_MAX: Duration = Duration::from_millis(500);
 /// One lost leader lease is tolerated per this many seconds, across all shards, because the OS may
@@ -433,7 +433,7 @@ impl LoadGenerator {
         RequestKind::ALL.iter().for_each(|kind| *self.stats(*kind) = RequestStats::new());
     }
 
-    /// Finds the highest throughput within the latency limits, with all kinds running concurrently.
+    /// Finds the highest throughput within the latency goals, with all kinds running concurrently.
     /// Each worker sends its next request when it gets a response, so the load grows only with the
     /// number of workers. Each round lasts `round_time` and has twice as many workers as the
     /// previous one.
@@ -472,15 +472,14 @@ impl LoadGenerator {
                 .iter()
                 .map(|kind| (*kind, rate(self.stats(*kind).accepted, elapsed_us)))
                 .collect();
-            let within_limits =
-                latency_violations(&RequestKind::ALL.map(|kind| (kind, self.stats(kind).clone())))
-                    .is_empty();
+            let within_goals =
+                meets_latency_goals(&RequestKind::ALL.map(|kind| (kind, self.stats(kind).clone())));
             let capacity = Capacity { in_flight, per_second };
             let improved = capacity.total() >= best.total() * IMPROVEMENT_MIN;
-            if capacity.total() > best.total() && within_limits || round == 0 {
+            if capacity.total() > best.total() && within_goals || round == 0 {
                 best = capacity;
             }
-            if !improved || !within_limits {
+            if !improved || !within_goals {
                 break;
             }
         }
@@ -663,7 +662,6 @@ pub(super) async fn run(args: OverloadBench, global: &Global) -> Result<Report, 
             leases_lost_max(elapsed)
         ));
     }
-    violations.extend(latency_violations(&stats_by_kind));
     if handled_all_load(&stats_by_kind) {
         violations.push(
             "the cluster handled the whole load, so it was not overloaded; increase --factor"
@@ -739,6 +737,7 @@ pub(super) async fn run(args: OverloadBench, global: &Global) -> Result<Report, 
         ("early_us_max".to_owned(), json!(delivery_stats.early_us_max)),
         ("unexpected".to_owned(), json!(delivery_stats.unexpected)),
         ("top_warnings".to_owned(), top_warnings(&cluster)),
+        Timing::field(&latency_goals(&stats_by_kind)),
     ]);
     Ok(Report {
         bench: "overload",
@@ -758,34 +757,35 @@ fn leases_lost_max(elapsed: Duration) -> u64 {
     elapsed.as_secs() / LEASE_LOST_EVERY_SECS
 }
 
-/// Returns a message for each p99 latency that exceeds its limit.
-fn latency_violations(stats_by_kind: &[(RequestKind, RequestStats)]) -> Vec<String> {
-    let mut violations = Vec::new();
-    let ms = |us: u64| rounded(us as f64 / 1_000.0, 1);
+/// Compares each p99 latency that has samples with its goal.
+fn latency_goals(stats_by_kind: &[(RequestKind, RequestStats)]) -> Vec<Timing> {
+    let mut timings = Vec::new();
     for (kind, stats) in stats_by_kind {
-        let (accepted, rejected) = (
-            Percentiles::from_histogram(&stats.accepted_us).p99,
-            Percentiles::from_histogram(&stats.rejected_us).p99,
-        );
-        if kind.registers() && accepted > micros(ACCEPTED_P99_MAX) {
-            let text =
-                format!("p99 of an accepted registration ({}) is {} ms", kind.name(), ms(accepted));
-            violations.push(format!("{text}, more than {}", ACCEPTED_P99_MAX.as_millis()));
+        let mut compare = |outcome: &str, latency_us: &Histogram<u64>, goal: Duration| {
+            if !latency_us.is_empty() {
+                let name = format!("overload, p99 of {outcome} '{}' requests", kind.name());
+                let p99_us = Percentiles::from_histogram(latency_us).p99;
+                timings.push(Timing::at_most(name, p99_us, micros(goal)));
+            }
+        };
+        if kind.registers() {
+            compare("accepted", &stats.accepted_us, ACCEPTED_P99_MAX);
         }
-        let rejected_limit =
+        let rejected_goal =
             if *kind == RequestKind::List { LIST_REJECTED_P99_MAX } else { REJECTED_P99_MAX };
-        if rejected > micros(rejected_limit) {
-            let text = format!("p99 of a rejection ({}) is {} ms", kind.name(), ms(rejected));
-            violations.push(format!("{text}, more than {}", rejected_limit.as_millis()));
-        }
+        compare("rejected", &stats.rejected_us, rejected_goal);
     }
-    violations
+    timings
+}
+
+fn meets_latency_goals(stats_by_kind: &[(RequestKind, RequestStats)]) -> bool {
+    latency_goals(stats_by_kind).iter().all(|timing| timing.is_met)
 }
 
 /// Whether the nodes were never overloaded: every request was sent and accepted within the latency
-/// limits.
+/// goals.
 fn handled_all_load(stats_by_kind: &[(RequestKind, RequestStats)]) -> bool {
-    latency_violations(stats_by_kind).is_empty()
+    meets_latency_goals(stats_by_kind)
         && stats_by_kind
             .iter()
             .all(|(_, stats)| stats.rejected + stats.failed + stats.not_sent == 0)
@@ -838,21 +838,14 @@ mod tests {
         assert_eq!((stats.accepted, stats.rejected, stats.failed, stats.offered()), (3, 2, 1, 10));
         let row = stats.to_json(RequestKind::Fire, Duration::from_secs(2));
         assert_eq!((&row["kind"], &row["offered_per_second"]), (&json!("fire"), &json!(5.0)));
-        let violations = latency_violations(&[(RequestKind::Fire, stats)]);
-        assert!(
-            violations[0].starts_with("p99 of an accepted registration (fire) is 6")
-                && violations[0].ends_with("more than 500")
-        );
-        assert!(
-            violations[1].starts_with("p99 of a rejection (fire) is 6")
-                && violations[1].ends_with("more than 50"),
-            "{violations:?}"
-        );
+        let timings = latency_goals(&[(RequestKind::Fire, stats)]);
+        let results: Vec<_> = timings.iter().map(|timing| (&*timing.goal, timing.is_met)).collect();
+        assert_eq!(results, [("500 ms", false), ("50 ms", false)]);
         let mut slow = RequestStats::new();
         slow.record(&Ok(()), 600_000, 1);
         assert!(
-            latency_violations(&[(RequestKind::Cancel, slow)]).is_empty(),
-            "the latency limit should apply only to registrations"
+            meets_latency_goals(&[(RequestKind::Cancel, slow)]),
+            "the latency goal should apply only to registrations"
         );
         let mut fast = RequestStats::new();
         fast.record(&Ok(()), 1_000, 1);

@@ -22,6 +22,36 @@ pub(super) struct Counts {
     pub duplicates: u64,
 }
 
+/// A goal for a latency or a rate. It depends on the machine, so it never affects the exit code.
+pub(super) struct Timing {
+    pub name: String,
+    pub measured: String,
+    pub goal: String,
+    pub is_met: bool,
+}
+
+impl Timing {
+    /// A goal that `measured_us` is at most `goal_us`.
+    pub fn at_most(name: String, measured_us: u64, goal_us: u64) -> Self {
+        let format_ms = |us: u64| format!("{} ms", rounded(us as f64 / 1_000.0, 1));
+        Self {
+            name,
+            measured: format_ms(measured_us),
+            goal: format_ms(goal_us),
+            is_met: measured_us <= goal_us,
+        }
+    }
+
+    /// The report field for `timings`. As text, each becomes a line that the nightly report
+    /// collects: `timing: NAME: MEASURED (goal GOAL) met|missed`.
+    pub fn field(timings: &[Self]) -> (String, Value) {
+        let line = |Self { name, measured, goal, is_met }: &Self| {
+            format!("{name}: {measured} (goal {goal}) {}", if *is_met { "met" } else { "missed" })
+        };
+        ("timing".to_owned(), timings.iter().map(line).collect())
+    }
+}
+
 /// The result of one benchmark.
 pub(super) struct Report {
     pub bench: &'static str,
@@ -200,6 +230,9 @@ impl Report {
                 Value::Array(values) if values.iter().all(Value::is_number) => {
                     lines.push(format_rates(name, values))
                 }
+                Value::Array(values) if values.iter().all(Value::is_string) => lines.extend(
+                    values.iter().filter_map(Value::as_str).map(|text| format!("{name}: {text}")),
+                ),
                 Value::Array(values) => lines.extend(values.iter().map(format_pairs)),
                 value => lines.push(format!("{name}: {}", format_pairs(value))),
             }
@@ -297,6 +330,20 @@ mod tests {
             "{}",
             report.to_text()
         );
+    }
+
+    #[test]
+    fn each_timing_has_a_line_and_none_fails_the_verdict() {
+        let timings = [
+            Timing::at_most("fast".to_owned(), 50_000, 50_000),
+            Timing::at_most("slow".to_owned(), 76_420, 50_000),
+        ];
+        let extra = Map::from_iter([Timing::field(&timings)]);
+        let report = Report { extra, ..report(Counts::default()) };
+        let lines =
+            "\ntiming: fast: 50 ms (goal 50 ms) met\ntiming: slow: 76.4 ms (goal 50 ms) missed";
+        assert!(report.to_text().ends_with(lines), "{}", report.to_text());
+        report.verdict().unwrap();
     }
 
     #[test]

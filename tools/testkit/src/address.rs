@@ -3,7 +3,8 @@
 //! Binding a free port and releasing it for another process is racy: the OS may assign it to a
 //! third process in between. Instead, the socket stays bound but never listens. The OS then assigns
 //! the port to no other socket, but a process that is given the address can still listen on it.
-//! Linux allows this if both sockets set `SO_REUSEADDR`, as tokio, std and Go listeners do.
+//! Linux allows this if both sockets set `SO_REUSEADDR`, as tokio, std and Go listeners do. macOS
+//! does not, so there the port is released at once.
 
 use std::fmt;
 use std::io;
@@ -14,7 +15,7 @@ use tokio::net::TcpSocket;
 /// A loopback address that stays reserved until this value is dropped.
 pub struct ReservedAddress {
     address: SocketAddr,
-    _bound: TcpSocket,
+    _bound: Option<TcpSocket>,
 }
 
 impl ReservedAddress {
@@ -22,13 +23,19 @@ impl ReservedAddress {
         let bound = TcpSocket::new_v4()?;
         bound.set_reuseaddr(true)?;
         bound.bind((Ipv4Addr::LOCALHOST, 0).into())?;
-        Ok(Self { address: bound.local_addr()?, _bound: bound })
+        let address = bound.local_addr()?;
+        Ok(Self { address, _bound: crate::os::CAN_SHARE_BOUND_ADDRESS.then_some(bound) })
     }
 
     /// Keeps the address reserved until this process exits.
     pub fn leak(self) -> SocketAddr {
         Box::leak(Box::new(self)).address
     }
+}
+
+/// Reserves a loopback address until this process exits.
+pub fn free_address() -> io::Result<String> {
+    Ok(ReservedAddress::reserve()?.leak().to_string())
 }
 
 impl fmt::Display for ReservedAddress {

@@ -39,7 +39,10 @@ impl Certs {
             .stdin(std::process::Stdio::null())
             .stdout(file.try_clone()?)
             .stderr(file)
-            .status()?;
+            .status()
+            .map_err(|error| {
+                io::Error::other(format!("cannot start {}: {error}", boomerang.display()))
+            })?;
         if !status.success() {
             return Err(io::Error::other(format!(
                 "cannot generate certificates: {}",

@@ -1,10 +1,11 @@
 //! A single-member etcd for test clusters.
 
 use std::io;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::process::Command;
 
-use crate::{Certs, Process};
+use crate::cluster::READY_TIMEOUT;
+use crate::{Certs, Process, free_address};
 
 const NAME: &str = "etcd";
 
@@ -22,6 +23,15 @@ pub struct Etcd {
 }
 
 impl Etcd {
+    /// An etcd without TLS, with its files in `dir`.
+    pub fn new(dir: &Path, client: String, peer: String) -> Self {
+        Self { client, peer, data: dir.join(NAME), log: dir.join("logs/etcd.log"), tls: None }
+    }
+
+    pub fn on_free_ports(dir: &Path) -> io::Result<Self> {
+        Ok(Self::new(dir, free_address()?, free_address()?))
+    }
+
     /// The client URL, for `--etcd`.
     pub fn url(&self) -> String {
         format!("{}://{}", if self.tls.is_some() { "https" } else { "http" }, self.client)
@@ -51,6 +61,16 @@ impl Etcd {
         }
         Process::start_notifying(NAME, command, &self.log)
     }
+
+    /// Like [`Self::start`], and waits until etcd is ready.
+    pub async fn start_and_wait(&self, command: &mut Command) -> io::Result<Process> {
+        self.log.parent().map_or(Ok(()), std::fs::create_dir_all)?;
+        let process = self.start(command).map_err(|error| {
+            io::Error::other(format!("{error}; run 'make setup' to install missing tools"))
+        })?;
+        process.first_line(READY_TIMEOUT).await.map_err(io::Error::other)?;
+        Ok(process)
+    }
 }
 
 #[cfg(test)]
@@ -59,25 +79,14 @@ mod tests {
     use std::time::Duration;
 
     use super::*;
-    use crate::{NotReadyCause, ReservedAddress};
-
-    const TIMEOUT: Duration = Duration::from_secs(60);
+    use crate::NotReadyCause;
 
     #[tokio::test]
     async fn etcd_restarts_and_early_exit_is_reported() {
         let dir = tempfile::tempdir().unwrap();
-        let (client, peer) =
-            (ReservedAddress::reserve().unwrap(), ReservedAddress::reserve().unwrap());
-        let etcd = Etcd {
-            client: client.to_string(),
-            peer: peer.to_string(),
-            data: dir.path().join("data"),
-            log: dir.path().join("log"),
-            tls: None,
-        };
+        let etcd = Etcd::on_free_ports(dir.path()).unwrap();
         for _ in 0..2 {
-            let process = etcd.start(&mut Command::new("etcd")).unwrap();
-            process.first_line(TIMEOUT).await.unwrap();
+            let process = etcd.start_and_wait(&mut Command::new("etcd")).await.unwrap();
             TcpStream::connect(&etcd.client).expect("etcd should accept connections");
             process.kill().await;
         }

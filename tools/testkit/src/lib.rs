@@ -1,6 +1,7 @@
 //! Utilities shared by tests, benchmarks and fault tests. This crate does not depend on the server.
 //!
-//! - [`Process`]: launches nodes and other long-running processes
+//! - [`cluster`]: launches local nodes and clusters
+//! - [`Process`]: launches other long-running processes
 //! - [`run()`]: runs a command to completion
 //! - [`step_paused_clock`]: paused Tokio time for tests that use real sockets
 //! - [`Etcd`]: a single-member etcd for a test cluster
@@ -11,21 +12,23 @@
 //! - [`chart`]: SVG charts for reports
 //! - [`help`]: checks for the length and the examples of command-line help
 //! - [`seed`]: reproducible random seeds
-//! - [`assert_timing!`]: assertions on speed, enforced only by `make nightly`
+//! - [`assert_timing!`], [`report_timing!`]: checks on speed, evaluated only by `make nightly`
 
 mod address;
 mod certs;
 pub mod chart;
 mod clock;
+pub mod cluster;
 mod etcd;
 pub mod help;
 mod http;
+mod os;
 mod process;
 mod rlimit;
 mod run;
 mod timing;
 
-pub use address::ReservedAddress;
+pub use address::{ReservedAddress, free_address};
 pub use boomerang_seed as seed;
 pub use certs::Certs;
 pub use clock::step_paused_clock;
@@ -33,7 +36,6 @@ pub use etcd::Etcd;
 pub use http::http_get;
 pub use process::{
     NotReady, NotReadyCause, Process, ProcessHandle, StartupInfo, clear_boomerang_env, log_tail,
-    wait_all_started,
 };
 pub use rlimit::raise_open_file_limit;
 pub use run::{CommandOutput, blocking, run};

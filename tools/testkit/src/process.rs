@@ -13,22 +13,23 @@
 use std::fs::File;
 use std::io::{self, BufRead, BufReader, Read, Seek, SeekFrom};
 use std::net::SocketAddr;
-use std::os::fd::OwnedFd;
 use std::os::unix::net::UnixDatagram;
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, ExitStatus, Stdio};
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
-use futures::future::try_join_all;
-use rustix::event::{PollFd, PollFlags, Timespec, poll};
-use rustix::process::{Pid, PidfdFlags, Signal, pidfd_open, pidfd_send_signal};
+use rustix::process::Signal;
 use serde::Deserialize;
 use tokio::sync::watch;
 use tokio::time::timeout;
 
+pub use crate::os::ProcessHandle;
+
 /// How long to wait for a killed process to exit. Allows for a busy machine.
 const KILL_TIMEOUT: Duration = Duration::from_secs(20);
+/// How often a process that has not sent its systemd notification is checked for having exited.
+const EXIT_POLL_INTERVAL: Duration = Duration::from_millis(50);
 /// Number of log lines included in an error.
 const LOG_LINES: usize = 20;
 /// Maximum bytes read from the end of a log. Enough for any requested number of lines.
@@ -135,11 +136,11 @@ impl Process {
         let notify_socket = NotifySocket::bind()?;
         let mut process =
             Self::start(name, command.env("NOTIFY_SOCKET", &notify_socket.path), log)?;
-        let handle = process.handle.0.try_clone()?;
+        let exit = process.exit.clone();
         let (line_sender, line) = watch::channel(None);
         process.ready_line = line;
         std::thread::spawn(move || {
-            if let Some(notification) = notify_socket.wait_ready(&handle) {
+            if let Some(notification) = notify_socket.wait_ready(|| exit.borrow().is_some()) {
                 let _ = line_sender.send(Some(notification));
             }
         });
@@ -188,7 +189,9 @@ impl Process {
 
     /// Does nothing if the process has exited.
     pub fn signal(&self, signal: Signal) {
-        self.handle.signal(signal);
+        if self.exit_status().is_none() {
+            self.handle.signal(signal);
+        }
     }
 
     /// Returns `None` while the process is running.
@@ -233,21 +236,11 @@ impl Process {
 
 impl Drop for Process {
     fn drop(&mut self) {
-        if !self.detached {
+        if !self.detached && self.exit_status().is_none() {
             self.signal(Signal::KILL);
             self.handle.exits_within(KILL_TIMEOUT);
         }
     }
-}
-
-/// Waits until all nodes are ready, and returns their startup lines in order. The waits are
-/// concurrent, because a node may need the others in order to become ready. Fails as soon as one
-/// node exits.
-pub async fn wait_all_started(
-    nodes: impl IntoIterator<Item = &Process>,
-    max_wait: Duration,
-) -> Result<Vec<StartupInfo>, NotReady> {
-    try_join_all(nodes.into_iter().map(|node| node.wait_started(max_wait))).await
 }
 
 /// A socket that receives systemd readiness notifications. Dropping it removes the socket file.
@@ -270,16 +263,17 @@ impl NotifySocket {
     }
 
     /// Blocks until the process sends `READY=1`. Returns `None` if it exits first.
-    fn wait_ready(&self, process: &OwnedFd) -> Option<String> {
+    fn wait_ready(&self, has_exited: impl Fn() -> bool) -> Option<String> {
+        self.socket.set_read_timeout(Some(EXIT_POLL_INTERVAL)).ok()?;
         let mut bytes = [0; 4_096];
         loop {
-            let mut events =
-                [PollFd::new(&self.socket, PollFlags::IN), PollFd::new(process, PollFlags::IN)];
-            rustix::io::retry_on_intr(|| poll(&mut events, None)).ok()?;
-            if !events[0].revents().contains(PollFlags::IN) {
-                return None;
-            }
-            let length = self.socket.recv(&mut bytes).ok()?;
+            // Check this first, so that a notification sent just before the exit is received.
+            let had_exited = has_exited();
+            let length = match self.socket.recv(&mut bytes) {
+                Ok(length) => length,
+                Err(_) if had_exited => return None,
+                Err(_) => continue,
+            };
             let notification = String::from_utf8_lossy(&bytes[..length]);
             if notification.lines().any(|line| line == "READY=1") {
                 return Some(notification.into_owned());
@@ -291,31 +285,6 @@ impl NotifySocket {
 impl Drop for NotifySocket {
     fn drop(&mut self) {
         let _ = std::fs::remove_file(&self.path);
-    }
-}
-
-/// A pidfd. It keeps referring to the same process even if the PID is reused.
-pub struct ProcessHandle(OwnedFd);
-
-impl ProcessHandle {
-    /// Fails if no process has this PID.
-    pub fn open(pid: u32) -> io::Result<Self> {
-        let pid =
-            i32::try_from(pid).ok().and_then(Pid::from_raw).ok_or(io::ErrorKind::InvalidInput)?;
-        Ok(Self(pidfd_open(pid, PidfdFlags::empty())?))
-    }
-
-    /// Does nothing if the process has exited.
-    pub fn signal(&self, signal: Signal) {
-        let _ = pidfd_send_signal(&self.0, signal);
-    }
-
-    /// Blocks until the process exits, even if it is not a child of this one. Returns `false` on
-    /// timeout.
-    pub fn exits_within(&self, max_wait: Duration) -> bool {
-        let max_wait = Timespec::try_from(max_wait).expect("the timeout fits in a timespec");
-        let poll_exit = || poll(&mut [PollFd::new(&self.0, PollFlags::IN)], Some(&max_wait));
-        rustix::io::retry_on_intr(poll_exit).is_ok_and(|ready| ready > 0)
     }
 }
 
@@ -437,18 +406,6 @@ mod tests {
             (error.cause, error.log.as_str()),
             (NotReadyCause::Timeout(Duration::from_millis(50)), "nothing")
         );
-    }
-
-    #[tokio::test]
-    async fn waiting_for_all_nodes_reports_first_exit() {
-        let (first, _first) = sh("exec tail -f /dev/null");
-        let (second, _second) = sh("echo broken >&2; exit 1");
-        let error = wait_all_started([&first, &second], Duration::MAX).await.unwrap_err();
-        assert_eq!(error.log, "broken");
-        let (first, _first) = sh(&format!("echo '{STARTUP_LINE}'"));
-        let (second, _second) = sh(&format!("echo '{}'", STARTUP_LINE.replace(":1,", ":2,")));
-        let started = wait_all_started([&first, &second], TIMEOUT).await.unwrap();
-        assert_eq!(started.iter().map(|started| started.node_id).collect::<Vec<_>>(), [1, 2]);
     }
 
     #[tokio::test]

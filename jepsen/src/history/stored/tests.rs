@@ -101,7 +101,13 @@ fn any_call(rng: &mut StdRng) -> Call {
             refusals: if rng.random_bool(0.5) { u32::MAX } else { 0 },
         }),
         1 => Call::Cancel { token, task },
-        2 => Call::Edit { token, task, due_ms: any_number(rng), version: rng.random() },
+        2 => Call::Edit {
+            token,
+            task,
+            due_ms: any_number(rng),
+            version: rng.random(),
+            expected: rng.random_bool(0.5).then(|| any_number(rng)),
+        },
         3 => Call::Get { token, task },
         _ => Call::List { client: task },
     }

@@ -254,7 +254,7 @@ pub(super) mod tests {
         let (text, result) =
             run_line("table --quiet --nodes 1 --rows alone,disk --boomerang /nowhere").await;
         assert_eq!(
-            (text.matches("cannot start /nowhere").count(), result.unwrap_err().exit_code()),
+            (text.matches("/nowhere does not exist").count(), result.unwrap_err().exit_code()),
             (2, 1),
             "{text}"
         );

@@ -1,0 +1,247 @@
+//! Checks that the simulation is reproducible, finds no violations, and detects injected faults.
+//! CI runs the tests named `simulated_*` in the background.
+
+use std::ops::Range;
+
+use boomerang_faults::Fault;
+use jepsen::sim::{
+    BatchSettings, FLOWS_SEED, FlowPlan, KEYS_SEED, Outcome, Plan, StateLoss, run, run_batch,
+};
+
+const WORKFLOW_SEEDS: Range<u64> = FLOWS_SEED..FLOWS_SEED + 60;
+/// An unoptimized simulation takes several seconds.
+const CI_SEARCH_MAX: usize = 40;
+
+/// Defines two tests per injected fault. Columns: the fault, the checkers that must detect it, a
+/// seed on which they did, and the seeds to search.
+///
+/// A change to the server can alter what happens on a seed, so a recorded seed may stop exposing
+/// its fault. CI then tries up to [`CI_SEARCH_MAX`] more. Both tests print the seed that they find,
+/// so that the table can be updated.
+macro_rules! injected_faults {
+    ($($name:ident: $fault:ident, $checkers:expr, $recorded:expr, $seeds:expr;)+) => {$(
+        mod $name {
+            use super::*;
+
+            #[test]
+            #[ignore = "ci: injected fault"]
+            fn simulated_fault_is_detected() {
+                let seeds = [$recorded].into_iter().chain($seeds.take(CI_SEARCH_MAX));
+                first_detection(Fault::$fault, &$checkers, seeds);
+            }
+
+            #[test]
+            #[ignore = "nightly: seed search"]
+            fn nightly_is_found_by_search() {
+                first_detection(Fault::$fault, &$checkers, $seeds);
+            }
+        }
+    )+};
+}
+
+injected_faults! {
+    skip_fsync: SkipFsync, ["lost"], 0, 0..60;
+    ignore_watermark: IgnoreWatermark, ["answers"], 383, 0..1_000;
+    skip_lease: SkipLease, ["reads"], 19, 0..60;
+    lag_applied_index: LagAppliedIndex, ["digests", "occurrences", "lost", "reads"], 2, 0..120;
+    fire_early: FireEarly, ["early"], 0, 0..20;
+    skip_dedup: SkipDedup, ["unique"], 0, 0..20;
+    skip_overdue: SkipOverdue, ["lost", "occurrences"], 1, 0..20;
+    diverge_replicas: DivergeReplicas, ["digests"], 0, 0..20;
+    delay_first_dispatch: DelayFirstDispatch, ["lateness"], 0, 0..20;
+    stale_reads: StaleReads, ["reads"], 0, 0..40;
+    skip_membership_check: SkipMembershipCheck, ["lost", "occurrences", "reads"], 28, 0..60;
+    leak_replica_data: LeakReplicaData, ["places"], 1, 0..20;
+    lose_in_flight: LoseInFlight, ["duplicates"], 6, 0..60;
+    ignore_migration_watermarks: IgnoreMigrationWatermarks, ["answers", "duplicates", "fences"], 19, 0..60;
+    upgrade_format_early: UpgradeFormatEarly, ["nodes"], 2, 0..60;
+    trust_clock: TrustClock, ["early"], 5, 0..60;
+    trust_wiped_disk: TrustOldState, ["places"], 8, (8..FLOWS_SEED).step_by(32);
+    trust_old_snapshot: TrustOldState, ["places"], 24, (24..FLOWS_SEED).step_by(32);
+    drop_occurrence: DropOccurrence, ["ledger"], FLOWS_SEED, WORKFLOW_SEEDS;
+    duplicate_occurrence: DuplicateOccurrence, ["instants"], FLOWS_SEED, WORKFLOW_SEEDS;
+    step_too_early: StepTooEarly, ["steps"], FLOWS_SEED, WORKFLOW_SEEDS;
+    lose_continuation: LoseContinuation, ["runs"], FLOWS_SEED, WORKFLOW_SEEDS;
+    wrong_output: WrongOutput, ["outputs"], FLOWS_SEED, WORKFLOW_SEEDS;
+    deliver_cancelled_step: DeliverCancelledStep, ["cancels"], FLOWS_SEED, WORKFLOW_SEEDS;
+    lose_in_flight_in_workflow: LoseInFlight, ["once"], FLOWS_SEED, WORKFLOW_SEEDS;
+    replace_started: ReplaceStarted, ["keys"], KEYS_SEED, KEYS_SEED..2 * FLOWS_SEED;
+}
+
+#[test]
+#[ignore = "ci: slow"]
+fn simulated_history_is_reproducible() {
+    // Seed 1 has replica moves and clock skew. Seed 6 has neither.
+    assert!(Plan::from_seed(1).moves && !Plan::from_seed(6).moves);
+    let first = [1, 6].map(|seed| run(seed, &Plan::from_seed(seed)));
+    assert_ne!(first[0].hash(), first[1].hash());
+    first.iter().for_each(assert_reproducible);
+}
+
+/// Reruns the same seed, and fails at the first event that differs.
+fn assert_reproducible(first: &Outcome) {
+    let seed = first.seed;
+    let format_events = |outcome: &Outcome| {
+        outcome.history.events.iter().map(|event| format!("{event:?}")).collect::<Vec<_>>()
+    };
+    let (first, second) = (format_events(first), format_events(&run(seed, &Plan::from_seed(seed))));
+    for number in 0..first.len().max(second.len()) {
+        assert_eq!(
+            first.get(number),
+            second.get(number),
+            "event {number} of seed {seed} should be the same in both test runs"
+        );
+    }
+}
+
+#[test]
+fn invariants_hold_on_four_kinds_of_schedule() {
+    assert_invariants_hold(4..8);
+}
+
+/// Seeds 0 to 7 cover the eight kinds of fault schedule in `Plan::from_seed`. The test above runs
+/// seeds 4 to 7.
+#[test]
+#[ignore = "ci: slow"]
+fn simulated_invariants_hold_on_remaining_kinds() {
+    assert_invariants_hold(0..4);
+}
+
+fn assert_invariants_hold(seeds: Range<u64>) {
+    let schedules = seeds.end - seeds.start;
+    let summary = run_batch(
+        &BatchSettings { seed: seeds.start, runs: schedules, threads: 2, inject: Vec::new() },
+        |text| println!("{text}"),
+    );
+    if let Some(failure) = &summary.failure {
+        let violated = failure.outcome.verdicts.iter().filter(|verdict| !verdict.holds());
+        panic!("{}\n{:#?}", failure.command, violated.collect::<Vec<_>>());
+    }
+    assert_eq!(summary.runs, schedules);
+    assert!(summary.events > 100 * schedules, "too little activity: {} events", summary.events);
+}
+
+#[test]
+#[ignore = "ci: slow"]
+fn simulated_node_that_lost_state_is_rebuilt() {
+    for (seed, loss) in [(8, StateLoss::Wipe), (24, StateLoss::OldSnapshot)] {
+        let plan = Plan::from_seed(seed);
+        assert_eq!(plan.state_loss, Some(loss));
+        let outcome = run_and_assert_holds(seed, &plan);
+        let is_replaced = format!("{:?}", outcome.history.events).contains("epoch 2");
+        assert!(is_replaced, "seed {seed} should replace a replica");
+    }
+}
+
+#[test]
+#[ignore = "ci: slow"]
+fn simulated_clock_jump_fires_nothing_early() {
+    // Start at a seed that is known to trigger the bug, because each simulation takes seconds.
+    let mut seeds = (43..FLOWS_SEED).filter(|seed| Plan::from_seed(*seed).clock_jumps);
+    let is_early = |seed: &u64| {
+        let outcome =
+            run(*seed, &Plan { inject: vec![Fault::TrustClock], ..Plan::from_seed(*seed) });
+        outcome.verdicts.iter().any(|verdict| verdict.checker == "early" && !verdict.holds())
+    };
+    let seed = seeds
+        .find(is_early)
+        .expect("without the clock guard, some clock jump must cause an early delivery");
+    run_and_assert_holds(seed, &Plan::from_seed(seed));
+}
+
+#[test]
+#[ignore = "ci: slow"]
+fn simulated_schedules_and_workflows_keep_invariants() {
+    // These seeds cover, in order: slot migration, replica moves with clock skew, upgrades, and one
+    // clock that is an hour ahead.
+    let outcomes = [0, 1, 2, 5]
+        .map(|n| run_and_assert_holds(FLOWS_SEED + n, &Plan::from_seed(FLOWS_SEED + n)));
+    let required_counts = [
+        ("instants", "fired"),
+        ("ledger", "instants"),
+        ("runs", "succeeded"),
+        ("steps", "followed"),
+        ("outputs", "passed_on"),
+        ("cancels", "not_started"),
+        ("once", "again"),
+    ];
+    for (checker, name) in required_counts {
+        assert!(
+            outcomes.iter().any(|outcome| count(outcome, checker, name) > 0),
+            "the {checker} checker should count at least one {name}"
+        );
+    }
+
+    assert_reproducible(&outcomes[0]);
+}
+
+#[test]
+#[ignore = "ci: slow"]
+fn simulated_keys_keep_invariants() {
+    // The first seed migrates slots. The second moves replicas and skews clocks.
+    let outcomes =
+        [KEYS_SEED, KEYS_SEED + 1].map(|seed| run_and_assert_holds(seed, &Plan::from_seed(seed)));
+    for name in ["delivered", "in_place", "followers"] {
+        assert!(
+            outcomes.iter().any(|outcome| count(outcome, "keys", name) > 0),
+            "the count '{name}' of the keys checker should not be 0"
+        );
+    }
+}
+
+#[test]
+#[ignore = "ci: slow"]
+fn simulated_daylight_saving_loses_no_occurrence() {
+    let outcome = run_and_assert_holds(0, &Plan::year(FlowPlan::ClockChanges));
+    // Seed 0 selects New York. In March, the daily timetable that shifts a time in the DST gap
+    // fires 3 times, and the one that skips it fires twice. In November, the one that fires once in
+    // the repeated hour fires 3 times, and the other 4 times. The hourly timetables fire twice at
+    // each transition.
+    assert_eq!(
+        count(&outcome, "instants", "fired"),
+        3 + 2 + 3 + 4 + 2 * 2,
+        "number of due times that fired"
+    );
+}
+
+#[test]
+#[ignore = "nightly: slow"]
+fn nightly_every_due_time_of_a_year_is_accounted_for() {
+    let fired =
+        count(&run_and_assert_holds(0, &Plan::year(FlowPlan::WholeYear)), "instants", "fired");
+    assert!(fired > 12 * 365, "twelve daily cron expressions fired only {fired} times");
+}
+
+fn run_and_assert_holds(seed: u64, plan: &Plan) -> Outcome {
+    let outcome = run(seed, plan);
+    let violated: Vec<_> = outcome.verdicts.iter().filter(|verdict| !verdict.holds()).collect();
+    assert!(violated.is_empty(), "seed {seed}: {violated:#?}");
+    outcome
+}
+
+fn count(outcome: &Outcome, checker: &str, name: &str) -> u64 {
+    outcome
+        .verdicts
+        .iter()
+        .find(|verdict| verdict.checker == checker)
+        .map_or(0, |verdict| verdict.count(name))
+}
+
+/// The first seed on which one of `checkers` reports a violation. Other checkers and the server's
+/// own assertions do not count.
+fn first_detection(fault: Fault, checkers: &[&str], mut seeds: impl Iterator<Item = u64>) {
+    let is_detected = |seed: &u64| {
+        let outcome = run(*seed, &Plan { inject: vec![fault], ..Plan::from_seed(*seed) });
+        outcome
+            .verdicts
+            .iter()
+            .any(|verdict| !verdict.holds() && checkers.contains(&verdict.checker))
+    };
+    let Some(seed) = seeds.find(is_detected) else {
+        panic!(
+            "none of {checkers:?} detected {fault}; to search all seeds, run `make check \
+             SUITE=timing ARGS=NAME::nightly` with this test's module name, and record the seed"
+        );
+    };
+    println!("{fault} is detected on seed {seed}");
+}
