@@ -1,73 +1,230 @@
 #!/bin/sh
-# Installs missing build and test dependencies from Debian or Ubuntu packages, and lists them.
-# Prints nothing if all are present. With --ci or --dist, also installs the tools that .ci/run or
-# `make dist` needs.
+# Installs missing system packages with apt, dnf, pacman or Homebrew. Prints nothing if all are
+# present. Lists what it cannot install, and fails. SKIP_SETUP=1 skips it.
+#
+#     scripts/setup.sh [run|test|dist|ci]
+#
+#   run    what building and `boomerang dev` need
+#   test   that, and what `make test` and `make cluster` need (the default)
+#   dist   what `make dist` needs
+#   ci     all of the above, and what .ci/run needs; only on Debian
 set -eu
+[ "${SKIP_SETUP:-0}" = 0 ] || exit 0
 
-missing=""
-need() { # need <package> <command that succeeds if it is installed>
-    if ! sh -c "$2" >/dev/null 2>&1; then missing="$missing $1"; fi
+# A requirement's group, its name, the command that succeeds if it is present, and its packages.
+# A package of `-` must be installed by hand; see `hint`.
+requirements() {
+    cat <<'TABLE'
+group | name           | probe                 | apt                  | dnf               | pacman    | brew
+run   | C++ compiler   | ${CXX:-c++} --version | build-essential      | gcc-c++           | gcc       | -
+run   | make           | has make              | make                 | make              | make      | -
+run   | libclang       | has_libclang          | libclang-dev         | clang-devel       | clang     | -
+run   | protoc         | has ${PROTOC:-protoc} | protobuf-compiler    | protobuf-compiler | protobuf  | protobuf
+run   | protobuf types | has_protobuf_types    | libprotobuf-dev      | protobuf-devel    | protobuf  | protobuf
+test  | etcd           | has etcd              | etcd-server          | etcd              | -         | etcd
+test  | curl           | has curl              | curl                 | curl              | curl      | curl
+test  | ip             | is_macos || has ip    | iproute2             | iproute           | iproute2  | -
+test  | ps             | has ps                | procps               | procps-ng         | procps-ng | -
+dist  | dpkg-shlibdeps | has dpkg-shlibdeps    | dpkg-dev             | dpkg-dev          | dpkg      | -
+dist  | python3        | has python3           | python3              | python3           | python    | python
+ci    | venv           | has_python_venv       | python3-venv
+ci    | npm            | has npm               | npm
+ci    | valgrind       | has valgrind          | valgrind
+ci    | faketime       | has faketime          | faketime
+ci    | javac          | has javac             | default-jdk-headless
+ci    | mvn            | has mvn               | maven
+ci    | jq             | has jq                | jq
+ci    | etcdctl        | has etcdctl           | etcd-client
+ci    | systemd        | has systemd-analyze   | systemd
+ci    | openssl        | has openssl           | openssl
+ci    | certificates   | has_certificates      | ca-certificates
+ci    | mkfs.ext4      | has mkfs.ext4         | e2fsprogs
+ci    | chromium       | has_chromium          | chromium
+ci    | Inter font     | has_inter_font        | fonts-inter
+TABLE
 }
 
-need build-essential 'command -v c++ && command -v make'
-need clang 'command -v clang'
-need libclang-dev 'ls /usr/lib/llvm-*/lib/libclang*.so* /usr/lib/*/libclang*.so* 2>/dev/null | grep -q .'
-need protobuf-compiler 'command -v protoc'
-# Protobuf's well-known types. protobuf-compiler only recommends this package, and this script does
-# not install recommended packages.
-need libprotobuf-dev 'ls /usr/include/google/protobuf/descriptor.proto'
-# Cluster tests start their own etcd. The package's system service is not used.
-need etcd-server 'command -v etcd'
-need iproute2 'command -v ip'
-# The examples in the guides use curl, and run as tests.
-need curl 'command -v curl'
-# CI also builds the packages.
-if [ "${1:-}" = --dist ] || [ "${1:-}" = --ci ]; then
-    need dpkg-dev 'command -v dpkg-shlibdeps'
-    need python3 'command -v python3'
-fi
-if [ "${1:-}" = --ci ]; then
-    need python3-venv 'python3 -c "import ensurepip, venv"'
-    need npm 'command -v npm'
-    need valgrind 'command -v valgrind'
-    # scripts/compatibility.sh restores old backups with it.
-    need faketime 'command -v faketime'
-    # scripts/clients.sh uses these. It and scripts/sdk.sh also need a newer Go than Debian has.
-    need default-jdk-headless 'command -v javac'
-    need maven 'command -v mvn'
-    # The commands in the runbooks use these, and run as a test.
-    need jq 'command -v jq'
-    need etcd-client 'command -v etcdctl'
-    # The tests in deploy/tests use these.
-    need systemd 'command -v systemd-analyze'
-    need openssl 'command -v openssl'
-    need ca-certificates 'ls /etc/ssl/certs/ca-certificates.crt'
-    need e2fsprogs 'PATH=$PATH:/usr/sbin:/sbin command -v mkfs.ext4'
-fi
+hint() { # hint <requirement>
+    case $system:$1 in
+    Darwin:C++* | Darwin:make | Darwin:libclang) echo "run 'xcode-select --install'" ;;
+    Darwin:proto*) echo "install Homebrew (https://brew.sh), and run 'brew install protobuf'" ;;
+    *:C++*) echo "install GCC or Clang, or set CXX" ;;
+    *:libclang) echo "install it with Clang's headers, or set LIBCLANG_PATH to its directory" ;;
+    *:protoc) echo "get it from https://github.com/protocolbuffers/protobuf/releases, or set PROTOC" ;;
+    *:protobuf*) echo "set PROTOC_INCLUDE to the directory with google/protobuf/descriptor.proto" ;;
+    *:etcd) echo "get it from https://github.com/etcd-io/etcd/releases, and add it to PATH" ;;
+    *) echo "install it, and add it to PATH" ;;
+    esac
+}
 
-if ! command -v cargo >/dev/null 2>&1; then
-    echo "error: Rust is missing; install it with rustup (https://rustup.rs) and run this again" >&2
+fail() {
+    echo "error: $*" >&2
     exit 1
+}
+
+# ---- Probes
+
+has() { command -v "$1" >/dev/null || [ -x "/usr/sbin/$1" ] || [ -x "/sbin/$1" ]; }
+is_macos() { [ "$system" = Darwin ]; }
+has_python_venv() { python3 -c 'import ensurepip, venv'; }
+has_certificates() { any_exists /etc/ssl/certs/ca-certificates.crt; }
+has_chromium() { has "${CHROMIUM:-chromium}"; }
+has_inter_font() { any_exists /usr/share/fonts/*/inter*; }
+
+any_exists() {
+    for path; do [ ! -e "$path" ] || return 0; done
+    return 1
+}
+
+# The well-known types, which etcd's API imports. protoc also looks for them beside its executable.
+has_protobuf_types() {
+    "${PROTOC:-protoc}" ${PROTOC_INCLUDE:+"-I$PROTOC_INCLUDE"} -o /dev/null \
+        google/protobuf/descriptor.proto
+}
+
+# Searches where the clang-sys crate does, which ignores ldconfig. The `clang` program is not needed.
+has_libclang() {
+    if [ -n "${LIBCLANG_PATH:-}" ]; then
+        [ -f "$LIBCLANG_PATH" ] || contains_libclang "$LIBCLANG_PATH"
+        return
+    fi
+    llvm=$("${LLVM_CONFIG_PATH:-llvm-config}" --prefix) || llvm=
+    set -- ${llvm:+"$llvm/lib" "$llvm/lib64"}
+    IFS=:
+    set -- "$@" ${LD_LIBRARY_PATH:-} ${LIBRARY_PATH:-}
+    unset IFS
+    if is_macos; then
+        toolchain=Toolchains/XcodeDefault.xctoolchain/usr/lib
+        set -- "$@" /Library/Developer/CommandLineTools/usr/lib /usr/local/opt/llvm*/lib \
+            "$(xcode-select --print-path)/$toolchain" \
+            "/Applications/Xcode.app/Contents/Developer/$toolchain"
+    else
+        set -- "$@" /usr/lib* /usr/lib*/llvm*/lib* /usr/local/lib* /usr/local/llvm*/lib* \
+            /usr/lib*/*/ /usr/lib*/*/*/ /usr/local/lib*/*/ /usr/local/lib*/*/*/
+    fi
+    for dir; do
+        # Debian packages the library without the headers that it needs.
+        contains_libclang "$dir" &&
+            any_exists "$dir"/clang/*/include/stddef.h /usr/lib*/clang/*/include/stddef.h &&
+            return
+    done
+    return 1
+}
+
+contains_libclang() {
+    any_exists "$1"/libclang.so "$1"/libclang.so.* "$1"/libclang-[0-9]*.so* "$1"/libclang.dylib
+}
+
+check_rust() { # check_rust <minimum minor version>
+    version=$("${RUSTC:-rustc}" --version 2>/dev/null) && has cargo ||
+        fail "Rust is missing; install it with rustup (https://rustup.rs) and run this again"
+    minor=${version#rustc 1.}
+    [ "${minor%%.*}" -ge "$1" ] ||
+        fail "Rust 1.$1 or newer is needed, but this is $version; run 'rustup update'"
+}
+
+# Prints `name|package` for each missing requirement.
+find_missing() {
+    requirements | sed 's/  *| /;/g' | while IFS=';' read -r group name probe apt dnf pacman brew; do
+        case " $groups " in *" $group "*) ;; *) continue ;; esac
+        if (eval "$probe") </dev/null >/dev/null 2>&1; then continue; fi
+        case $manager in
+        apt-get) echo "$name|$apt" ;;
+        dnf) echo "$name|$dnf" ;;
+        pacman) echo "$name|$pacman" ;;
+        brew) echo "$name|$brew" ;;
+        *) echo "$name|-" ;;
+        esac
+    done
+}
+
+# ---- Installation
+
+find_manager() {
+    if is_macos; then set -- brew; else set -- apt-get dnf pacman; fi
+    for program; do
+        if command -v "$program" >/dev/null; then
+            echo "$program"
+            return
+        fi
+    done
+}
+
+# Prints one command per line.
+install_commands() { # install_commands <package...>
+    case $manager in
+    apt-get)
+        echo "apt-get update -q"
+        echo "env DEBIAN_FRONTEND=noninteractive apt-get install -y -q --no-install-recommends $*"
+        # The tests start their own etcd. If the package adds a service, turn that off.
+        unit=$(systemctl show --property=LoadState --value etcd.service 2>/dev/null) || unit=
+        case "$unit $* " in not-found*" etcd-server "*) echo "systemctl disable --now etcd" ;; esac
+        ;;
+    dnf) echo "dnf install -y $*" ;;
+    pacman) echo "pacman -S --needed --noconfirm $*" ;;
+    brew) echo "brew install $*" ;;
+    esac
+}
+
+# Announces the commands and runs them. If that is not possible, says why.
+install_packages() { # install_packages <package...>
+    commands=$(install_commands "$@")
+    sudo=
+    if [ "$manager" = brew ]; then
+        echo "Installing the missing packages takes this command:"
+    else
+        echo "Installing the missing packages takes these commands, as root:"
+        [ "$(id -u)" = 0 ] || sudo=sudo
+    fi
+    echo "$commands" | sed 's/^/    /'
+    if [ -n "$sudo" ]; then
+        if ! command -v sudo >/dev/null; then
+            echo "Cannot run them, because this user is not root and sudo is missing."
+            return
+        elif [ -t 0 ]; then
+            printf 'Run them with sudo? [y/N] '
+            read -r answer || answer=
+            case $answer in y | Y | yes) ;; *) return 0 ;; esac
+        else
+            # Without a terminal, fail instead of waiting for a password.
+            sudo="sudo -n"
+        fi
+    fi
+    # The caller reports what a failed command left missing.
+    eval "$(echo "$commands" | sed "s/.*/$sudo & || return 0/")"
+}
+
+# ---- Main
+
+level=${1:-test}
+case $level in
+run) groups="run" ;;
+test) groups="run test" ;;
+dist) groups="run dist" ;;
+ci) groups="run test dist ci" ;;
+*) fail "unknown argument '$level'; use run, test, dist or ci" ;;
+esac
+system=$(uname -s)
+manager=$(find_manager)
+[ "$level" != ci ] || [ "$manager" = apt-get ] ||
+    fail "the CI suites need Debian; on this system, use 'make test'"
+# `rust-version` in Cargo.toml. `make dist` needs LLD, which is the default linker since 1.90.
+case $groups in *dist*) check_rust 90 ;; *) check_rust 89 ;; esac
+
+missing=$(find_missing)
+packages=$(echo "$missing" | sed -e 's/.*|//' -e '/^-$/d' | sort -u)
+if [ -n "$packages" ]; then
+    install_packages $packages
+    missing=$(find_missing)
 fi
-if [ -z "$missing" ]; then
-    exit 0
-fi
-if ! command -v apt-get >/dev/null 2>&1; then
-    echo "error: apt-get is not available to install these missing packages:$missing" >&2
-    echo "       install your system's equivalents and run this again" >&2
-    exit 1
-fi
-echo "Installing:$missing"
-if [ "$(id -u)" = 0 ]; then sudo=""; else sudo="sudo"; fi
-# Stop packages from starting their services, which would occupy the default ports.
-policy=/usr/sbin/policy-rc.d
-created_policy=""
-trap 'if [ -n "$created_policy" ]; then $sudo rm -f "$policy"; fi' EXIT
-trap 'exit 130' INT TERM
-if [ ! -e "$policy" ]; then
-    printf '#!/bin/sh\nexit 101\n' | $sudo tee "$policy" >/dev/null
-    $sudo chmod +x "$policy"
-    created_policy=yes
-fi
-$sudo env DEBIAN_FRONTEND=noninteractive apt-get update -q
-$sudo env DEBIAN_FRONTEND=noninteractive apt-get install -y -q --no-install-recommends $missing
+[ -n "$missing" ] || exit 0
+{
+    echo "error: these requirements are missing:"
+    echo "$missing" | while IFS='|' read -r name package; do
+        label=$name
+        [ "$package" = - ] || label="$name (package $package)"
+        echo "    $label: $(hint "$name")"
+    done
+    echo "Install them and run this again, or set SKIP_SETUP=1 to skip this check."
+} >&2
+exit 1
