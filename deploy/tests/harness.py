@@ -1,6 +1,7 @@
-"""Processes, ports and polling for the deployment tests. scripts/deploy.sh runs the tests."""
+"""Processes, clusters, ports and polling, shared with tests/integrations and tools/peers."""
 
 import atexit
+import json
 import os
 import signal
 import socket
@@ -8,10 +9,12 @@ import subprocess
 import tempfile
 import time
 from pathlib import Path
+from types import SimpleNamespace
 
 ROOT = Path(__file__).resolve().parents[2]
 BIN = Path(os.environ["BIN"])
 TIMEOUT_SECONDS = 180
+PASSWORD = "cluster-test-password"
 
 
 def run(*command, check=True, timeout=TIMEOUT_SECONDS, **options):
@@ -86,3 +89,35 @@ class Process:
         if self.child.poll() is None:
             os.killpg(self.child.pid, signal_number)
         return self.child.wait(TIMEOUT_SECONDS)
+
+
+class Cluster:
+    """Ready nodes, started by the test kit's `cluster run` with `options`.
+
+    Each of `nodes` has the fields that the launcher prints, such as `id`, `url`, `tcp` and `log`.
+    The launcher kills the nodes when its input closes, which also happens if the caller is killed.
+    """
+
+    def __init__(self, add_cleanup, size, *server_flags, options=(), password=PASSWORD, env=None):
+        command = (BIN / "cluster", "run", "--nodes", size, "--password", password, *options)
+        self._launcher = subprocess.Popen(
+            [str(word) for word in (*command, "--", *server_flags)],
+            stdin=subprocess.PIPE,
+            stdout=subprocess.PIPE,
+            text=True,
+            env=env,
+        )
+        add_cleanup(self._launcher.communicate)
+        self._read_status()
+
+    def execute(self, command):
+        """Waits for a command of the launcher, such as `kill 2`, `kill_leader` or `start`."""
+        print(command, file=self._launcher.stdin, flush=True)
+        self._read_status()
+
+    def _read_status(self):
+        line = self._launcher.stdout.readline()
+        assert line, "the cluster launcher exited; its error is above"
+        status = json.loads(line)
+        assert "error" not in status, status["error"]
+        self.nodes = [SimpleNamespace(**node) for node in status["nodes"]]

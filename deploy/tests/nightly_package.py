@@ -24,7 +24,7 @@ class Installation(unittest.TestCase):
 
     def setUp(self):
         self.root = temp_dir(self.addCleanup) / "root"
-        run(ROOT / "scripts/bare-root.sh", self.root, timeout=SLOW_SECONDS)
+        run(ROOT / "tests/fresh/bare-root.sh", self.root, timeout=SLOW_SECONDS)
         script = 'mount -t proc proc "$0/proc" && ip link set lo up && echo ready && exec sleep infinity'
         self.namespaces = Process(self.addCleanup, "unshare", "--mount", "--net", "sh", "-c", script, self.root)
         until("the namespaces", lambda: self.namespaces.output() or self.namespaces.child.poll())

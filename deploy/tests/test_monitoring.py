@@ -14,8 +14,10 @@ import unittest
 import urllib.error
 import urllib.parse
 import urllib.request
+from pathlib import Path
 
-from harness import BIN, ROOT, TIMEOUT_SECONDS, Process, free_port, run, temp_dir, until
+from harness import BIN, PASSWORD, ROOT, TIMEOUT_SECONDS, Cluster, Process
+from harness import free_port, run, temp_dir, until
 
 RULES = ROOT / "deploy/prometheus/alerts.yml"
 RULE_TESTS = ROOT / "deploy/prometheus/alerts_test.yml"
@@ -23,7 +25,6 @@ DASHBOARDS = {
     path.name: json.loads(path.read_text())
     for path in sorted((ROOT / "deploy/grafana/dashboards").glob("*.json"))
 }
-PASSWORD = "monitoring-test"
 # Alerts that the test's load may leave pending, depending on the speed of the machine.
 LOAD_DEPENDENT_ALERTS = {
     "BoomerangAttemptsFailing",
@@ -152,15 +153,29 @@ class FreezableDisk:
             run("fsfreeze", "--unfreeze", self._inside, check=False)
 
 
-class Cluster:
+class MonitoredCluster(Cluster):
     """Three nodes with etcd, TLS, backups and a worker. Node 3's disk can be frozen."""
 
     def __init__(self, add_cleanup, directory):
         self.processes = {}
-        self.ca = directory / "certs/ca.pem"
-        self.tcp_addresses, self.http_addresses = [], []
-        self.disk = FreezableDisk(add_cleanup, directory / "node-3")
-        self._add_cleanup, self._directory = add_cleanup, directory
+        self._add_cleanup = add_cleanup
+        self._directory = directory
+        certs = directory / "client-certs"
+        run(BIN / "boomerang", "certs", "--out", certs, "--node=node,127.0.0.1")
+        self.ca = certs / "ca.pem"
+        self.tls = ssl.create_default_context(cafile=self.ca)
+        self.disk = FreezableDisk(add_cleanup, directory / "disk")
+        (directory / "disk/data").mkdir()
+        (directory / "node-3").symlink_to("disk/data")
+        super().__init__(
+            add_cleanup,
+            3,
+            *("--shards=4", "--callback-allow=127.0.0.0/8", f"--backup-to={directory}/backups"),
+            *(f"--tls-cert={certs}/node.pem", f"--tls-key={certs}/node.key"),
+            options=("--etcd", "--tls", "--dir", directory),
+        )
+        self.tcp_addresses = [node.tcp for node in self.nodes]
+        self.http_addresses = [node.http for node in self.nodes]
 
     def start_process(self, name, *command, **variables):
         environment = {**os.environ, **variables}
@@ -168,32 +183,7 @@ class Cluster:
             self._add_cleanup, *command, cwd=self._directory, env=environment
         )
 
-    def start(self):
-        etcd, etcd_peer = (f"http://127.0.0.1:{free_port()}" for _ in range(2))
-        self.start_process(
-            "etcd",
-            "etcd",
-            f"--listen-client-urls={etcd}",
-            f"--advertise-client-urls={etcd}",
-            f"--listen-peer-urls={etcd_peer}",
-        )
-        run(BIN / "boomerang", "certs", "--out", self.ca.parent, "--node=node,127.0.0.1")
-        for node in (1, 2, 3):
-            self.tcp_addresses.append(f"127.0.0.1:{free_port()}")
-            self.http_addresses.append(f"127.0.0.1:{free_port()}")
-            flags = f"""
-                --node-id={node} --data-dir=node-{node}/data --shards=4 --etcd={etcd}
-                --tcp-addr={self.tcp_addresses[-1]} --http-addr={self.http_addresses[-1]}
-                --peer-addr=127.0.0.1:{free_port()} --callback-allow=127.0.0.0/8
-                --tls-cert=certs/node.pem --tls-key=certs/node.key --peer-ca=certs/ca.pem
-                --peer-cert=certs/node.pem --peer-key=certs/node.key
-                --backup-to={self._directory}/backups --admin-password={PASSWORD}
-            """
-            self.start_process(f"node {node}", BIN / "boomerang", "serve", *flags.split())
-        self.tls = ssl.create_default_context(cafile=self.ca)
-        self._key = None
-        for node in (1, 2, 3):
-            until(f"node {node}", lambda: self.request(node, "GET", "/readyz") == 200)
+    def start_worker(self):
         self._key = self.boomtool("client", "key", "admin")["key"]
         self.start_process(
             "worker",
@@ -271,10 +261,10 @@ class ClusterTests(unittest.TestCase):
     @classmethod
     def setUpClass(cls):
         directory = temp_dir(cls.addClassCleanup)
-        cls.cluster = cluster = Cluster(cls.addClassCleanup, directory)
+        cls.cluster = cluster = MonitoredCluster(cls.addClassCleanup, directory)
         cls.address = f"127.0.0.1:{free_port()}"
         with cls.logs_on_failure():
-            cluster.start()
+            cluster.start_worker()
             cluster.start_load()
             scrape = {
                 "job_name": "boomerang",
@@ -306,8 +296,10 @@ class ClusterTests(unittest.TestCase):
         try:
             yield
         except Exception:
-            for name, process in cls.cluster.processes.items():
-                print(f"--- end of the {name} log:", *process.output().splitlines()[-20:], sep="\n")
+            logs = {f"node {node.id}": Path(node.log).read_text() for node in cls.cluster.nodes}
+            logs |= {name: process.output() for name, process in cls.cluster.processes.items()}
+            for name, log in logs.items():
+                print(f"--- end of the {name} log:", *log.splitlines()[-20:], sep="\n")
             raise
 
     @classmethod

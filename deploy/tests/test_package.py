@@ -93,7 +93,7 @@ class Artifacts(unittest.TestCase):
         self.assertEqual(names & {"boomerang-testkit", "criterion", "bindgen", "serde_derive", "vite"}, set())
 
     def test_sbom_describes_the_release_build(self):
-        selection = re.search(r'RELEASE = "(.*)"', (ROOT / "scripts/dist-sbom.py").read_text())[1]
+        selection = re.search(r'RELEASE = "(.*)"', (ROOT / "deploy/sbom.py").read_text())[1]
         self.assertIn(f"{selection} --bins", (ROOT / "Makefile").read_text())
 
 

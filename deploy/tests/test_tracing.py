@@ -8,7 +8,6 @@ import http.server
 import importlib.util
 import os
 import re
-import signal
 import socket
 import sys
 import threading
@@ -16,7 +15,7 @@ import unittest
 import urllib.request
 from pathlib import Path
 
-from harness import BIN, ROOT, Process, free_port, run, temp_dir, until
+from harness import BIN, PASSWORD, ROOT, Cluster, Process, free_port, run, temp_dir, until
 from opentelemetry.exporter.otlp.proto.http.trace_exporter import OTLPSpanExporter
 from opentelemetry.proto.collector.trace.v1.trace_service_pb2 import ExportTraceServiceRequest
 from opentelemetry.proto.trace.v1.trace_pb2 import Status
@@ -27,7 +26,6 @@ sys.path.insert(0, str(ROOT / "sdk/python/src"))
 from boomerang_sdk import Boomerang, JobFailure, Receiver, Rejected, Worker, Workflow  # noqa: E402
 
 ROTEL = Path(importlib.util.find_spec("rotel").origin).with_name("rotel-agent")
-PASSWORD = "tracing-test"
 SECRET = "whsec_MfKQ9r8GKYqrTwjUPD8ILPZIo2LaLaSw"
 RETRY = {"attempts": 20, "interval": "100ms"}
 
@@ -46,35 +44,20 @@ def serve(add_cleanup, respond):
             pass
 
     server = http.server.ThreadingHTTPServer(("127.0.0.1", 0), Handler)
-    threading.Thread(target=server.serve_forever, daemon=True).start()
+    threading.Thread(target=server.serve_forever, args=[0.05], daemon=True).start()
     add_cleanup(server.server_close)
     add_cleanup(server.shutdown)
     return f"http://127.0.0.1:{server.server_port}"
 
 
-class Node:
-    def __init__(self, add_cleanup, *flags, **variables):
-        self.tcp, self.http = (f"127.0.0.1:{free_port()}" for _ in range(2))
-        self.url = f"http://{self.http}"
-        self.process = Process(
-            add_cleanup,
-            *(BIN / "boomerang", "serve", "--data-dir", temp_dir(add_cleanup), "--shards", 2),
-            *("--tcp-addr", self.tcp, "--http-addr", self.http, "--admin-password", PASSWORD),
-            *("--callback-allow", "127.0.0.1", *flags),
-            env={**os.environ, "OTEL_BSP_SCHEDULE_DELAY": "100", **variables},
-        )
+def start_cluster(add_cleanup, size=1, **variables):
+    env = {**os.environ, "OTEL_BSP_SCHEDULE_DELAY": "100", **variables}
+    return Cluster(add_cleanup, size, "--shards", 2, "--callback-allow", "127.0.0.1", env=env)
 
-    def wait_until_ready(self):
-        def is_ready():
-            assert self.process.child.poll() is None, self.process.output()
-            return urllib.request.urlopen(f"{self.url}/readyz").status == 200
 
-        until("the node to be ready", is_ready)
-        return self
-
-    def metric(self, name):
-        text = urllib.request.urlopen(f"{self.url}/metrics").read().decode()
-        return float(re.search(rf"^boomerang_{name} (\S+)", text, re.M)[1])
+def metric(node, name):
+    text = urllib.request.urlopen(f"{node.url}/metrics").read().decode()
+    return float(re.search(rf"^boomerang_{name} (\S+)", text, re.M)[1])
 
 
 class TracingTest(unittest.TestCase):
@@ -94,8 +77,8 @@ class TracingTest(unittest.TestCase):
         exporter = OTLPSpanExporter(f"http://{cls.http}/v1/traces")
         provider.add_span_processor(SimpleSpanProcessor(exporter))
         cls.tracer = provider.get_tracer("application")
-        cls.node = Node(cls.addClassCleanup, OTEL_EXPORTER_OTLP_ENDPOINT=f"http://{cls.http}")
-        cls.node.wait_until_ready()
+        cls.otlp_over_http = {"OTEL_EXPORTER_OTLP_ENDPOINT": f"http://{cls.http}"}
+        (cls.node,) = start_cluster(cls.addClassCleanup, **cls.otlp_over_http).nodes
 
     @classmethod
     def collect(cls, _, body):
@@ -161,19 +144,19 @@ class TracingTest(unittest.TestCase):
             self.fail("the trace has these spans:\n" + "\n".join(self.paths(trace_id)))
 
     def test_task_is_traced_across_retries_over_http_and_grpc(self):
-        grpc_node = Node(
+        (grpc_node,) = start_cluster(
             self.addCleanup,
             OTEL_EXPORTER_OTLP_ENDPOINT=f"http://{self.grpc}",
             OTEL_EXPORTER_OTLP_PROTOCOL="grpc",
             OTEL_EXPORTER_OTLP_COMPRESSION="gzip",
-        )
+        ).nodes
 
         def fail_once(delivery):
             if delivery.attempt == 1:
                 raise Rejected("try again", status=503)
 
         task = {"delay": "50ms", "callback": self.webhook(fail_once), "retry": RETRY}
-        for node in self.node, grpc_node.wait_until_ready():
+        for node in self.node, grpc_node:
             self.assert_trace(
                 self.traced(lambda: self.client(node).create_task("private", **task)),
                 "app",
@@ -259,21 +242,9 @@ class TracingTest(unittest.TestCase):
             self.assertEqual(len(set(ids)), 1, ids)
 
     def test_trace_survives_failover(self):
-        certs = temp_dir(self.addCleanup)
-        run(BIN / "boomerang", "certs", "--out", certs, "--node", "node,127.0.0.1")
-        addresses = {node_id: f"127.0.0.1:{free_port()}" for node_id in (1, 2, 3)}
-        peers = ",".join(f"{node_id}={address}" for node_id, address in addresses.items())
-        nodes = [
-            Node(
-                self.addCleanup,
-                *("--node-id", node_id, "--peers", peers, "--peer-addr", address),
-                *("--peer-cert", certs / "node.pem", "--peer-key", certs / "node.key"),
-                *("--peer-ca", certs / "ca.pem"),
-                OTEL_EXPORTER_OTLP_ENDPOINT=f"http://{self.http}",
-            )
-            for node_id, address in addresses.items()
-        ]
-        client = self.client(*(node.wait_until_ready() for node in nodes))
+        cluster = start_cluster(self.addCleanup, 3, **self.otlp_over_http)
+        nodes = cluster.nodes
+        client = self.client(*nodes)
 
         # Every replica applies the run's commands, but only the leader may export its spans.
         nap = Workflow("nap")
@@ -290,10 +261,10 @@ class TracingTest(unittest.TestCase):
         self.assert_trace(trace_id, "app > SubmitJobs", exact=False)
 
         # The leader grants the lease and dies. Its successor must finish the same span.
-        until("a lease", lambda: any(node.metric("jobs_claimed_total") for node in nodes))
-        (leader,) = (node for node in nodes if node.metric("jobs_claimed_total"))
+        until("a lease", lambda: any(metric(node, "jobs_claimed_total") for node in nodes))
+        (leader,) = (node for node in nodes if metric(node, "jobs_claimed_total"))
         until("a running job", lambda: list(client.list_jobs({"state": "running"})))
-        leader.process.stop(signal.SIGKILL)
+        cluster.execute(f"kill {leader.id}")
         killed.set()
         self.assert_trace(trace_id, "app > SubmitJobs > process slow > handler", exact=False)
         self.assert_trace(nap_trace, *nap_spans)
@@ -302,18 +273,19 @@ class TracingTest(unittest.TestCase):
         collector = socket.create_server(("127.0.0.1", 0))
         self.addCleanup(collector.close)
         for protocol in "http/protobuf", "grpc":
-            node = Node(
+            cluster = start_cluster(
                 self.addCleanup,
                 OTEL_EXPORTER_OTLP_ENDPOINT=f"http://127.0.0.1:{collector.getsockname()[1]}",
                 OTEL_EXPORTER_OTLP_PROTOCOL=protocol,
                 OTEL_EXPORTER_OTLP_TIMEOUT="600000",
                 OTEL_BSP_MAX_QUEUE_SIZE="16",
                 OTEL_BSP_MAX_EXPORT_BATCH_SIZE="8",
-            ).wait_until_ready()
+            )
+            (node,) = cluster.nodes
             client, delivered = self.client(node), []
             callback = self.webhook(delivered.append)
             for _ in range(30):
                 client.create_task(delay="10ms", callback=callback)
             until("all deliveries", lambda: len(delivered) == 30)
-            self.assertGreater(node.metric("spans_dropped_total"), 0)
-            self.assertEqual(node.process.stop(), 0)
+            self.assertGreater(metric(node, "spans_dropped_total"), 0)
+            cluster.execute("stop 1")

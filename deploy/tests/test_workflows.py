@@ -27,16 +27,18 @@ class Workflows(unittest.TestCase):
         targets = set(re.findall(r"\bmake ([\w-]+)", text))
         self.assertIn("dist", targets)
         self.assertLessEqual(targets, set(re.findall(r"^([\w-]+):", (ROOT / "Makefile").read_text(), re.M)))
-        scripts = set(re.findall(r"(?:scripts|\.ci)/[\w.-]+", text))
+        scripts = set(re.findall(r"(?:scripts|tests|\.ci)/[\w./-]+", text))
         self.assertIn(".ci/run", scripts)
         self.assertEqual([script for script in scripts if not os.access(ROOT / script, os.X_OK)], [])
         steps = re.findall(r"^(\w+)\)", (ROOT / "scripts/release.sh").read_text(), re.M)
         self.assertEqual(set(re.findall(r"release\.sh (\w+)", text)), set(steps))
 
-    def test_nightly_runs_every_step(self):
-        steps = re.search(r'^STEPS="(.*)"', (ROOT / "scripts/nightly.sh").read_text(), re.M)[1]
-        matrix = re.search(r"step: \[(.*)\]", (ROOT / ".github/workflows/nightly.yml").read_text())[1]
-        self.assertEqual(matrix.split(", "), steps.split())
+    def test_nightly_runs_every_suite(self):
+        suites = re.findall(r"^([\w-]+) +\| nightly ", (ROOT / "tests/suites.txt").read_text(), re.M)
+        workflow = (ROOT / ".github/workflows/nightly.yml").read_text()
+        self.assertIn("fresh", suites)
+        self.assertEqual(re.findall(r"^ +- ([\w-]+)$", workflow, re.M), suites)
+        self.assertIn("uses: ./.github/workflows/ci.yml", workflow)
 
     def test_docker_job_selects_the_real_engine_tests(self):
         # Cargo succeeds if its filter matches nothing.
@@ -93,7 +95,7 @@ class ReleaseCheck(unittest.TestCase):
         for path in [self.copy / "docs/openapi.json", self.copy / "proto/api.proto", *self.frozen.iterdir()]:
             contents = path.read_bytes()
             path.unlink()
-            self.assertIn("compatibility.sh freeze", self.check().stderr, path)
+            self.assertIn("compatibility/run freeze", self.check().stderr, path)
             path.write_bytes(contents)
 
     def test_any_other_version_fails(self):

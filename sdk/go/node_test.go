@@ -1,9 +1,9 @@
 package boomerang
 
 import (
-	"bufio"
 	"cmp"
 	"encoding/json"
+	"errors"
 	"fmt"
 	"io"
 	"log/slog"
@@ -11,7 +11,7 @@ import (
 	"os"
 	"os/exec"
 	"path/filepath"
-	"syscall"
+	"strconv"
 	"testing"
 	"time"
 )
@@ -25,65 +25,57 @@ const (
 var nodeURL string
 
 func TestMain(m *testing.M) {
-	var stop func()
-	nodeURL, stop = startNode()
-	defer stop()
+	node := startCluster(1)
+	defer node.stop()
+	nodeURL = node.urls[0]
 	// For the examples.
 	os.Setenv("EXAMPLE_URL", nodeURL)
 	os.Setenv("EXAMPLE_PASSWORD", testPassword)
 	m.Run()
 }
 
-func startNode() (url string, stop func()) {
-	directory := must(os.MkdirTemp("", "boomerang-go-"))
-	log := must(os.Create(filepath.Join(directory, "log")))
-	node := exec.Command(cmp.Or(os.Getenv("BOOMERANG_BIN"), "boomerang"), "serve", "--data-dir", filepath.Join(directory, "data"),
-		"--tcp-addr", "127.0.0.1:0", "--http-addr", "127.0.0.1:0", "--callback-allow", "127.0.0.1", "--admin-password", testPassword)
-	// A panic in a test skips the deferred calls.
-	node.Stderr, node.SysProcAttr = log, &syscall.SysProcAttr{Pdeathsig: syscall.SIGKILL}
-	stdout := must(node.StdoutPipe())
-	check(node.Start())
-	var ready struct{ HTTP string }
-	if err := json.NewDecoder(stdout).Decode(&ready); err != nil {
-		panic(fmt.Sprintf("the node did not start: %s", must(os.ReadFile(log.Name()))))
-	}
-	return "http://" + ready.HTTP, func() {
-		node.Process.Kill()
-		node.Wait()
-		os.RemoveAll(directory)
-	}
-}
-
-// testCluster controls the three nodes of sdk/scenarios/cluster.py.
+// testCluster controls nodes that the test kit's "cluster run" has started. They also stop if the
+// tests panic, because that closes the launcher's input.
 type testCluster struct {
-	URLs     []string
-	Password string
-	commands io.Writer
-	replies  *bufio.Reader
+	urls     []string
+	launcher *exec.Cmd
+	commands io.WriteCloser
+	replies  *json.Decoder
 }
 
-func startCluster(t *testing.T) *testCluster {
-	launcher := exec.Command("python3", "../scenarios/cluster.py")
-	launcher.Stderr = os.Stderr
-	stdin := must(launcher.StdinPipe())
-	cluster := &testCluster{commands: stdin, replies: bufio.NewReader(must(launcher.StdoutPipe()))}
-	check(launcher.Start())
-	t.Cleanup(func() {
-		stdin.Close()
-		launcher.Wait()
-	})
-	if line, _ := cluster.replies.ReadBytes('\n'); json.Unmarshal(line, cluster) != nil {
-		t.Fatalf("the cluster did not start: %q", line)
+func startCluster(nodes int, serverFlags ...string) *testCluster {
+	server := os.Getenv("BOOMERANG_BIN")
+	if server == "" {
+		panic(`set BOOMERANG_BIN to the server that "make build" built`)
 	}
-	return cluster
+	args := []string{"run", "--nodes", strconv.Itoa(nodes), "--program", server, "--password", testPassword, "--", "--callback-allow", "127.0.0.1"}
+	launcher := exec.Command(filepath.Join(filepath.Dir(server), "cluster"), append(args, serverFlags...)...)
+	launcher.Stderr = os.Stderr
+	c := &testCluster{launcher: launcher, commands: must(launcher.StdinPipe()), replies: json.NewDecoder(must(launcher.StdoutPipe()))}
+	check(launcher.Start())
+	var status struct{ Nodes []struct{ URL string } }
+	if err := c.replies.Decode(&status); err != nil {
+		panic(fmt.Sprintf("the cluster did not start: %v", err))
+	}
+	for _, node := range status.Nodes {
+		c.urls = append(c.urls, node.URL)
+	}
+	return c
 }
 
 func (c *testCluster) run(command string) error {
 	fmt.Fprintln(c.commands, command)
-	if reply, _ := c.replies.ReadString('\n'); reply != "ok\n" {
-		return fmt.Errorf("the launcher replied %q", reply)
+	var reply struct{ Error string }
+	err := c.replies.Decode(&reply)
+	if reply.Error != "" {
+		return errors.New(reply.Error)
 	}
-	return nil
+	return err
+}
+
+func (c *testCluster) stop() {
+	c.commands.Close()
+	c.launcher.Wait()
 }
 
 type testLog struct{ t *testing.T }

@@ -94,13 +94,15 @@ func runScenario(t *testing.T, name string, data []byte) {
 		gates:      map[string]chan struct{}{},
 	}
 	if path.Dir(name) == "cluster" {
-		s.cluster = startCluster(t)
-		s.config.URLs, s.config.Password, s.config.Redirects = s.cluster.URLs, s.cluster.Password, true
+		s.cluster = startCluster(3, "--shards", "1")
+		s.config.Redirects = true
 	} else if strings.Contains(string(data), `"do": "events"`) {
 		// On the shared node, other tests would exceed the rate limit for events.
-		url, stop := startNode()
-		t.Cleanup(stop)
-		s.config.URLs = []string{url}
+		s.cluster = startCluster(1)
+	}
+	if s.cluster != nil {
+		t.Cleanup(s.cluster.stop)
+		s.config.URLs = s.cluster.urls
 	}
 	s.clients = map[any]*Client{nil: newClient(t, s.config), "wrong_password": newClient(t, Config{Password: "wrong"})}
 	receiver := httptest.NewServer(must(NewReceiver(ReceiverConfig{Secrets: []string{scenarioSecret}, Handler: s.receive})))

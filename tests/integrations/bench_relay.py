@@ -1,6 +1,6 @@
-"""The relay's benchmark. Run it on release builds: scripts/integrations.sh bench_relay
+"""The relay's benchmark. Run it on release builds: tests/integrations/run bench_relay
 
-With FULL_SIZE=1, it fails if a goal is missed. Otherwise it is tiny, and only shows that it works.
+With FULL_SIZE=1, it reports whether its goals are met. Otherwise it only shows that it works.
 """
 
 import json
@@ -21,6 +21,11 @@ WEBHOOKS = 1000 if FULL_SIZE else 20
 PAIRS = 3
 RATIO_MIN = 3
 P50_MS_MAX = 20
+
+
+def report_timing(name, measured, goal, is_met):
+    if FULL_SIZE:
+        print(f"timing: {name}: {measured} (goal {goal}) {'met' if is_met else 'missed'}")
 
 
 class RelayBenchmark(unittest.TestCase):
@@ -66,8 +71,8 @@ class RelayBenchmark(unittest.TestCase):
             commits, drained = self.commit_rate(), self.drain_rate()
             ratios.append(drained / commits)
             print(f"commits: {commits:.0f}/s, drain: {drained:.0f}/s, ratio: {ratios[-1]:.2f}")
-        if FULL_SIZE:
-            self.assertGreaterEqual(statistics.median(ratios), RATIO_MIN)
+        ratio = statistics.median(ratios)
+        report_timing("relay drain to commit ratio", f"{ratio:.2f}", RATIO_MIN, ratio >= RATIO_MIN)
 
     def test_commit_to_webhook_latency(self):
         receiver, relay = Receiver(self.addCleanup), self.outbox.start_relay()
@@ -86,5 +91,4 @@ class RelayBenchmark(unittest.TestCase):
         ]
         p50, p99 = statistics.median(latencies), statistics.quantiles(latencies, n=100)[98]
         print(f"\ncommit to webhook: p50 {p50:.1f} ms, p99 {p99:.1f} ms")
-        if FULL_SIZE:
-            self.assertLess(p50, P50_MS_MAX)
+        report_timing("commit to webhook p50", f"{p50:.1f} ms", f"{P50_MS_MAX} ms", p50 < P50_MS_MAX)

@@ -9,6 +9,7 @@ import re
 import signal
 from abc import ABC, abstractmethod
 from dataclasses import dataclass
+from pathlib import Path
 
 from harness import Process, free_port, run, temp_dir, until
 from nodes import FULL_SIZE, Cluster
@@ -262,4 +263,4 @@ class Scenarios:
     def assert_not_leaked(self, secret, *responses):
         paths = ("/v1/destinations", "/v1/dead-letters", "/v1/audit")
         responses += tuple(self.cluster.request("GET", path) for path in paths)
-        self.assertNotIn(secret, f"{responses} {self.cluster.nodes[0].process.output()}")
+        self.assertNotIn(secret, f"{responses} {Path(self.cluster.nodes[0].log).read_text()}")

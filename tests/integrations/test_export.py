@@ -9,8 +9,8 @@ from collections import Counter
 from datetime import datetime
 from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 
-from harness import BIN, ROOT, run, temp_dir, until
-from nodes import FULL_SIZE, PASSWORD, Cluster
+from harness import BIN, PASSWORD, ROOT, run, temp_dir, until
+from nodes import FULL_SIZE, Cluster
 from postgresql import Postgres, Service, api_key
 
 TASKS_PER_ROUND = 20_000 if FULL_SIZE else 200
@@ -201,11 +201,9 @@ class Export(unittest.TestCase):
         restarted = self.start_exporter()
 
         submit_until_export_is_busy("leader")
-        leader = self.cluster.leader()
-        leader.kill()
+        self.cluster.execute("kill_leader")
         self.wait_until_exported()
-        leader.start()
-        until("the node to restart", leader.is_ready)
+        self.cluster.execute("start")
 
         submit_until_export_is_busy("postgres")
         self.postgres.kill()
@@ -261,10 +259,8 @@ class Export(unittest.TestCase):
             "/v1/tasks", name, payload="x", delay="1h", callback="http://127.0.0.1:1"
         )
         # A cancellation that is repeated after an election no longer finds the task.
-        node = next(node for node in self.cluster.nodes if node.is_running())
-        until(
-            "the cancellation", lambda: node.api.post(f"/v1/tasks/{task}/cancel").status_code < 500
-        )
+        path = f"/v1/tasks/{task}/cancel"
+        until("the cancellation", lambda: self.cluster.send("POST", path).status_code < 500)
         return task
 
     def test_long_outage_and_restore_are_gaps(self):
@@ -291,20 +287,19 @@ class Export(unittest.TestCase):
         )
 
         node, backups = self.cluster.nodes[0], temp_dir(self.addCleanup)
-        login = ("--addr", node.tcp_address, "--client", "admin", "--password", PASSWORD)
+        login = ("--addr", node.tcp, "--client", "admin", "--password", PASSWORD)
         run(BIN / "boomtool", "backup", "create", "--to", backups, *login)
         self.expected["task"] += [self.cancel_new_task(f"exported-{n}") for n in range(5)]
         self.wait_until_exported()
         self.postgres.kill()
         self.cancel_new_task("lost")
         lost = datetime.fromisoformat(max(record["finished"] for record in self.read_feed()[0]))
-        node.kill()
+        self.cluster.execute("kill 1")
         self.postgres.start()
         shutil.rmtree(node.data_dir)
         run(BIN / "boomerang", "restore", "--from", backups, "--data-dir", node.data_dir)
         self.assert_lag_grows(exporter)
-        node.start()
-        until("the node to restart", node.is_ready)
+        self.cluster.execute("start")
         # These records get the sequence numbers of those after the backup.
         self.expected["task"] += [self.cancel_new_task(f"restored-{n}") for n in range(5)]
         self.wait_until_exported()

@@ -11,8 +11,8 @@ from datetime import datetime, timedelta
 from pathlib import Path
 
 import psycopg
-from harness import ROOT, TIMEOUT_SECONDS, run, until
-from nodes import FULL_SIZE, PASSWORD, Cluster
+from harness import PASSWORD, ROOT, TIMEOUT_SECONDS, run, until
+from nodes import FULL_SIZE, Cluster
 from outbox import DelayingProxy, Outbox, Receiver, call, task
 from postgresql import PROGRAM, Postgres
 
@@ -444,17 +444,16 @@ class RelayTest(unittest.TestCase):
         self.assertEqual(relay.metric("relay_backlog_rows"), [1])
 
     def test_outage_does_not_mark_rows_as_sent(self):
-        relay, node = self.outbox.start_relay(), self.cluster.nodes[0]
+        relay = self.outbox.start_relay()
         until("the relay to start", lambda: "connected to the cluster" in relay.output())
-        node.kill()
+        self.cluster.execute("kill 1")
         try:
             for _ in range(3):
                 call(self.app, "create_task", task())
             until("the relay to notice", lambda: "retrying after an error" in relay.output())
             self.assertEqual(self.outbox.count("sent_at IS NULL"), 3)
         finally:
-            node.start()
-            until("the node", node.is_ready)
+            self.cluster.execute("start")
         self.outbox.wait_until_empty()
         self.assertEqual(len(self.outbox.items()), 3)
 
@@ -527,17 +526,16 @@ class CrashTest(unittest.TestCase):
             postgres.start()
 
         def kill_leader():
-            leader.kill()
+            cluster.execute("kill_leader")
             time.sleep(1)
-            leader.start()
-            until("the node", leader.is_ready)
+            cluster.execute("start")
 
         faults = [kill_relays, kill_leader, kill_postgres, kill_relays] * (5 if FULL_SIZE else 1)
         total, connections = 100_000 if FULL_SIZE else 3_000, 5
         step = total // len(faults)
         with ThreadPoolExecutor(connections) as pool:
             for start, fault in zip(range(0, total, step), faults):
-                leader, ids = cluster.leader(), range(start, start + step)
+                ids = range(start, start + step)
                 work = [pool.submit(orders.place, ids[n::connections]) for n in range(connections)]
                 # Polls quickly, so that the fault happens while transactions are running.
                 while len(orders.finished) < start + step // 2 and not any(

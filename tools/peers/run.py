@@ -2,7 +2,8 @@
 """Compares Boomerang with BullMQ and NATS JetStream. docs/operations/performance.md has the method.
 
 Installs the peers under target/peers, and writes results.json, table.md and chart.svg there. BIN is
-the directory of the Boomerang programs (default: target/release). $TMPDIR must be on a real disk.
+the directory of `boomerang`, `boomerang-bench` and `cluster` (default: target/release). $TMPDIR must
+be on a real disk.
 """
 
 import argparse
@@ -25,14 +26,17 @@ import urllib.request
 from pathlib import Path
 from typing import NamedTuple
 
-sys.dont_write_bytecode = True
-import report
-
 HERE = Path(__file__).resolve().parent
 ROOT = HERE.parents[1]
 TARGET = Path(os.environ.get("CARGO_TARGET_DIR", ROOT / "target")).resolve()
 BIN = Path(os.environ.get("BIN", TARGET / "release")).resolve()
 TOOLS = TARGET / "peers"
+
+sys.dont_write_bytecode = True
+sys.path.append(str(ROOT / "deploy/tests"))
+os.environ["BIN"] = str(BIN)
+import report
+from harness import Cluster, free_port
 
 # jetstream/go.mod pins NATS and its client. Redis has the version of the system's release.
 NODE_PACKAGES = {"bullmq": "6.9.0", "ioredis": "6.2.0"}
@@ -175,14 +179,6 @@ class Servers(contextlib.ExitStack):
         self.directory = Path(self.enter_context(tempfile.TemporaryDirectory(prefix="boomerang-peers-")))
         self.started = []
 
-    def ports(self, count):
-        """Reserves ports. On Linux, a server can listen on a port that is bound but not listening."""
-        sockets = [self.enter_context(socket.socket()) for _ in range(count)]
-        for reservation in sockets:
-            reservation.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
-            reservation.bind((HOST, 0))
-        return [reservation.getsockname()[1] for reservation in sockets]
-
     def start(self, *command):
         log = self.directory / f"{len(self.started)}.log"
         with open(log, "w") as output:
@@ -200,31 +196,19 @@ class Servers(contextlib.ExitStack):
             time.sleep(0.02)
 
     def boomerang(self, nodes):
-        """Returns the TCP ports and the HTTP ports."""
-        tcp, http, peer = (self.ports(nodes) for _ in range(3))
-        flags = ["--admin-password", PASSWORD]
-        if nodes > 1:
-            secret = self.directory / "secret"
-            secret.touch(0o600)
-            secret.write_text(os.urandom(32).hex())
-            peers = ",".join(f"{index + 1}={HOST}:{port}" for index, port in enumerate(peer))
-            # The benchmark's tasks have a callback on loopback.
-            flags += ["--peers", peers, "--cluster-secret-file", secret, "--callback-allow", HOST]
-        for index in range(nodes):
-            addresses = [f"--{name}-addr={HOST}:{ports[index]}" for name, ports in (("tcp", tcp), ("http", http), ("peer", peer))]
-            self.start(BIN / "boomerang", "serve", "--node-id", index + 1, "--data-dir", self.directory / str(index), *addresses, *flags)
-        self.wait_for_output('"http":')
-        return tcp, http
+        # The benchmark's tasks have a callback on loopback.
+        return Cluster(self.callback, nodes, "--callback-allow", HOST, password=PASSWORD, env=ENVIRONMENT).nodes
 
     def redis(self):
-        [port] = self.ports(1)
+        port = free_port()
         persistence = ["--dir", self.directory, "--save", "", "--appendonly", "yes", "--appendfsync", "always"]
         self.start(*redis_command(), "--bind", HOST, "--port", port, *persistence)
         self.wait_for_output("Ready to accept connections")
         return port
 
     def nats(self):
-        ports, cluster_ports = self.ports(3), self.ports(3)
+        ports = [free_port() for _ in range(3)]
+        cluster_ports = [free_port() for _ in range(3)]
         routes = [f"nats://{HOST}:{port}" for port in cluster_ports]
         for port, cluster_port in zip(ports, cluster_ports):
             config = {
@@ -237,23 +221,23 @@ class Servers(contextlib.ExitStack):
             path.write_text(json.dumps(config))
             self.start(TOOLS / "nats/nats-server", "--config", path)
         self.wait_for_output("Server is ready")
-        return ports
+        return [f"{HOST}:{port}" for port in ports]
 
 
 def measure_jobs(servers, row, side, seconds):
-    system, port = ("boomerang", servers.boomerang(1)[1][0]) if side == "boomerang" else ("bullmq", servers.redis())
+    system, port = ("boomerang", servers.boomerang(1)[0].http.rpartition(":")[2]) if side == "boomerang" else ("bullmq", servers.redis())
     drivers = {"typescript": ["node", TOOLS / "typescript/jobs.mjs"], "python": [TOOLS / "python/bin/python", "-B", HERE / "jobs.py"]}
     return run_json(*drivers[row.language], system, row.mode, port, row.concurrency, seconds)
 
 
-def pending_tasks(http_ports):
-    pages = (urllib.request.build_opener(urllib.request.ProxyHandler({})).open(f"http://{HOST}:{port}/metrics") for port in http_ports)
+def pending_tasks(nodes):
+    pages = (urllib.request.build_opener(urllib.request.ProxyHandler({})).open(f"{node.url}/metrics") for node in nodes)
     return sum(float(re.search(rb"^boomerang_tasks_pending (\S+)", page.read(), re.MULTILINE)[1]) for page in pages)
 
 
 def measure_cluster(servers, row, side, seconds):
-    ports, http_ports = servers.boomerang(3) if side == "boomerang" else (servers.nats(), None)
-    addresses = ",".join(f"{HOST}:{port}" for port in ports)
+    nodes = servers.boomerang(3) if side == "boomerang" else None
+    addresses = ",".join([node.tcp for node in nodes] if nodes else servers.nats())
     if side == "boomerang":
         command = [BIN / "boomerang-bench", "register", "--addr", addresses, "--password", PASSWORD, "--keep", "--quiet", "--json", "--tasks"]
     else:
@@ -269,7 +253,7 @@ def measure_cluster(servers, row, side, seconds):
     rate = send(rate * seconds)
     # The NATS driver checks its own stream.
     deadline = time.monotonic() + 30
-    while http_ports and (stored := pending_tasks(http_ports)) != sum(counts):
+    while nodes and (stored := pending_tasks(nodes)) != sum(counts):
         if time.monotonic() > deadline:
             sys.exit(f"error: Boomerang stored {stored:.0f} of {sum(counts)} tasks")
         time.sleep(0.1)

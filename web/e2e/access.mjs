@@ -60,6 +60,7 @@ export function accessTests() {
         ),
       `${PANEL}v1/${PAGES.task}/pause`,
     );
+    await other.close();
     assert.equal((await api(`GET ${PAGES.task}`)).state, "scheduled");
   });
 

@@ -1,8 +1,9 @@
-// Tests the panel in Chromium against a real three-node cluster. Run `scripts/panel.sh e2e`;
-// docs/operations/panel.md lists the environment variables. The suites run in one process and in this order,
-// because they share the seeded cluster and the last suite injects faults into it.
+// Tests the panel in Chromium against a real three-node cluster. Run `web/run e2e`;
+// docs/operations/panel.md lists the environment variables. The suites run in one process and in
+// this order, because they share the seeded cluster and the last suite injects faults into it.
 import { after, describe } from "node:test";
 import { browser } from "./browser.mjs";
+import { FULL_SIZE, stopCluster } from "./cluster.mjs";
 import { stopServers } from "./servers.mjs";
 import { visualTests } from "./visual.mjs";
 import { performanceTests } from "./performance.mjs";
@@ -12,8 +13,17 @@ import { accessTests } from "./access.mjs";
 import { referenceTests } from "./reference.mjs";
 import { faultTests } from "./faults.mjs";
 
+const suites = [
+  visualTests,
+  ...(FULL_SIZE ? [performanceTests] : []),
+  taskTests,
+  jobAndWorkflowTests,
+  accessTests,
+  referenceTests,
+  faultTests,
+];
+
 describe("the panel", () => {
-  after(() => browser.close().finally(stopServers));
-  for (const suite of [visualTests, performanceTests, taskTests, jobAndWorkflowTests, accessTests, referenceTests, faultTests])
-    describe(suite.name, suite);
+  after(() => browser.close().finally(stopServers).finally(stopCluster));
+  for (const suite of suites) describe(suite.name, suite);
 });

@@ -3,7 +3,7 @@ import assert from "node:assert/strict";
 import { join } from "node:path";
 import { it } from "node:test";
 import { chromium } from "playwright-core";
-import { clusterDir, PASSWORD, TIMEOUT_MS } from "./cluster.mjs";
+import { failureDir, FULL_SIZE, PASSWORD, TIMEOUT_MS } from "./cluster.mjs";
 import { PANEL, routeTo } from "./servers.mjs";
 
 export const browser = await chromium.launch({
@@ -11,6 +11,41 @@ export const browser = await chromium.launch({
   // A fixed font keeps screenshots the same on every machine.
   args: ["--system-font-family=Inter"],
 });
+
+const VIEWPORT = { width: 1280, height: 800 };
+/** Script errors, CSP violations and requests outside the panel's URL during the current test. */
+let problems = [];
+
+/** Opens a page in a fresh browser profile. */
+async function newPage() {
+  const context = await browser.newContext({
+    viewport: VIEWPORT,
+    timezoneId: "UTC",
+    locale: "en-US",
+    reducedMotion: "reduce",
+  });
+  context.setDefaultTimeout(TIMEOUT_MS);
+  const page = await context.newPage();
+  page.on("pageerror", (error) => problems.push(error.stack));
+  page.on("console", (message) => /Content.Security.Policy/.test(message.text()) && problems.push(message.text()));
+  page.on(
+    "request",
+    (request) => /^http/.test(request.url()) && !request.url().startsWith(PANEL) && problems.push(request.url()),
+  );
+  return page;
+}
+
+// A fresh profile takes longer than most tests. Only the full-size run, which measures cold loads
+// and the heap, gives each test its own.
+const sharedPage = FULL_SIZE ? undefined : await newPage();
+
+async function resetPage(page) {
+  if (page.url().startsWith(PANEL)) await page.evaluate(() => [localStorage, sessionStorage].forEach((s) => s.clear()));
+  await page.goto("about:blank");
+  await page.context().clearCookies();
+  await page.setViewportSize(VIEWPORT);
+  await page.emulateMedia({ colorScheme: "light" });
+}
 
 function createUi(page) {
   const ui = {
@@ -70,33 +105,17 @@ function createUi(page) {
   return ui;
 }
 
-/**
- * Defines a test that runs in a fresh browser profile, logged in as `client` unless it is null.
- * Script errors, CSP violations and requests outside the panel's URL fail the test.
- */
+/** Defines a test that starts on a blank page, logged in as `client` unless it is null. */
 export function uiTest(name, body, client = "admin") {
   if (!new RegExp(process.env.ONLY ?? "").test(name)) return;
   it(name, async (test) => {
     routeTo(1);
-    const context = await browser.newContext({
-      viewport: { width: 1280, height: 800 },
-      timezoneId: "UTC",
-      locale: "en-US",
-      reducedMotion: "reduce",
-    });
-    context.setDefaultTimeout(TIMEOUT_MS);
-    const page = await context.newPage();
-    const problems = [];
-    page.on("pageerror", (error) => problems.push(error.stack));
-    page.on("console", (message) => /Content.Security.Policy/.test(message.text()) && problems.push(message.text()));
-    page.on(
-      "request",
-      (request) => /^http/.test(request.url()) && !request.url().startsWith(PANEL) && problems.push(request.url()),
-    );
+    const page = sharedPage ?? (await newPage());
+    problems = [];
     try {
       if (client) {
         const headers = { origin: new URL(PANEL).origin };
-        await context.request.post(`${PANEL}v1/session`, {
+        await page.request.post(`${PANEL}v1/session`, {
           headers,
           data: { client, password: PASSWORD },
           failOnStatusCode: true,
@@ -107,11 +126,11 @@ export function uiTest(name, body, client = "admin") {
       assert.deepEqual(problems, []);
     } catch (error) {
       process.exitCode = 1;
-      await page.screenshot({ path: join(clusterDir, `${name.replace(/\W+/g, "-")}.png`) }).catch(() => {});
+      await page.screenshot({ path: join(failureDir, `${name.replace(/\W+/g, "-")}.png`) }).catch(() => {});
       test.diagnostic(`alerts: ${await page.getByRole("alert").allInnerTexts()}`);
       throw error;
     } finally {
-      await context.close();
+      await (sharedPage ? resetPage(page) : page.context().close());
     }
   });
 }

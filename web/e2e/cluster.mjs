@@ -1,42 +1,59 @@
-// Runs three nodes and etcd on a random loopback address until this process exits.
+// Runs three nodes and etcd with the test kit's `cluster run`, until this process exits.
 import assert from "node:assert/strict";
-import { execFile, execFileSync } from "node:child_process";
-import { randomInt, randomUUID } from "node:crypto";
-import { mkdtempSync, readFileSync, rmSync } from "node:fs";
+import { spawn } from "node:child_process";
+import { randomUUID } from "node:crypto";
+import { cpSync, existsSync } from "node:fs";
 import { tmpdir } from "node:os";
-import { join, resolve } from "node:path";
+import { basename, join, resolve } from "node:path";
+import { createInterface } from "node:readline";
 import { setTimeout } from "node:timers/promises";
-import { promisify } from "node:util";
 
 assert(process.env.BIN, "Set BIN to the directory that contains the 'boomerang' and 'cluster' binaries");
-export const PASSWORD = randomUUID();
+/** Selects the nightly tier's amount of data, which needs a release build. */
+export const FULL_SIZE = process.env.FULL_SIZE === "1";
 export const TIMEOUT_MS = Number(process.env.TIMEOUT_SECONDS ?? 30) * 1000;
-export const clusterDir = mkdtempSync(join(tmpdir(), "boomerang-panel-"));
-const launcher = process.env.LAUNCHER ?? join(process.env.BIN, "cluster");
-const env = {
-  CLUSTER_HOST: `127.0.${randomInt(1, 255)}.${randomInt(1, 255)}`,
-  ...process.env,
-  CLUSTER_DIR: clusterDir,
-  BOOMERANG_ADMIN_PASSWORD: PASSWORD,
+/** Created only if a test fails. */
+export const failureDir = join(tmpdir(), `boomerang-panel-${randomUUID()}`);
+
+const serverFlags = [
+  // With fewer than four shards, a fourth node would get a replica of each, leaving none to move.
+  `--shards=${FULL_SIZE ? 16 : 4}`,
+  "--callback-allow=127.0.0.0/8",
   // Must exceed the duration of the heap test.
-  BOOMERANG_SESSION_TIMEOUT: "12h",
-  ...(process.env.PANEL_DIR && { BOOMERANG_PANEL_DIR: resolve(process.env.PANEL_DIR) }),
-};
-
-const read = (name) => readFileSync(join(clusterDir, name), "utf8");
-export const nodeUrl = (node) => `http://${JSON.parse(read(`node-${node}.out`)).http}`;
-export const killNode = (node) => process.kill(Number(read(`node-${node}.pid`)), "SIGKILL");
-/** Starts nodes 1 to `count`, skipping those that are already running. */
-export const startNodes = (count) => promisify(execFile)(launcher, ["up"], { env: { ...env, NODES: count } });
-
-for (const signal of ["SIGINT", "SIGTERM", "SIGHUP"]) process.on(signal, () => process.exit(130));
-process.on("exit", (code) => {
-  execFileSync(launcher, ["down"], { env });
-  const dataDirs = ["etcd", "node-1", "node-2", "node-3", "node-4"];
-  const failed = code || process.exitCode;
-  for (const name of failed ? dataDirs : ["."]) rmSync(join(clusterDir, name), { recursive: true, force: true });
-  if (failed) console.error(`Logs and screenshots of the failed tests are in ${clusterDir}`);
+  "--session-timeout=12h",
+  ...(process.env.PANEL_DIR ? [`--panel-dir=${resolve(process.env.PANEL_DIR)}`] : []),
+];
+const launcher = spawn(join(process.env.BIN, "cluster"), ["run", "--etcd", "--tls", "--", ...serverFlags], {
+  stdio: ["pipe", "pipe", "inherit"],
 });
+const lines = createInterface({ input: launcher.stdout })[Symbol.asyncIterator]();
+
+async function readStatus() {
+  const status = JSON.parse((await lines.next()).value ?? assert.fail("the cluster launcher exited"));
+  assert.ifError(status.error);
+  return status;
+}
+
+let cluster = await readStatus();
+export const PASSWORD = cluster.password;
+export const nodeUrl = (id) => cluster.nodes[id - 1].url;
+
+/** Waits for a command of the launcher, such as `kill 3`, `start` or `add`. */
+export async function controlCluster(command) {
+  launcher.stdin.write(`${command}\n`);
+  cluster = await readStatus();
+}
+
+/** Stops the nodes and deletes their data. After a failure, it first saves their logs. */
+export function stopCluster() {
+  if (launcher.stdin.writableEnded) return;
+  if (process.exitCode) {
+    for (const { log } of cluster.nodes) if (existsSync(log)) cpSync(log, join(failureDir, basename(log)));
+    console.error(`Logs and screenshots of the failed tests are in ${failureDir}`);
+  }
+  launcher.stdin.end();
+}
+process.on("exit", stopCluster);
 
 /** Polls `check` and returns its first truthy result. Fails after `timeoutMs`. */
 export async function waitFor(description, check, timeoutMs = TIMEOUT_MS) {
@@ -66,5 +83,3 @@ export async function api(request, body, client = "admin") {
 
 export const waitForState = (path, state) =>
   waitFor(`${path} is ${state}`, async () => (await api(`GET ${path}`))?.state === state);
-
-await startNodes(3);

@@ -1,7 +1,7 @@
 // Tests for lost connections, node failures and the cluster page.
 import assert from "node:assert/strict";
 import { uiTest } from "./browser.mjs";
-import { api, killNode, nodeUrl, TIMEOUT_MS, waitForState, startNodes, waitFor } from "./cluster.mjs";
+import { api, controlCluster, nodeUrl, TIMEOUT_MS, waitForState, waitFor } from "./cluster.mjs";
 import { register } from "./seed.mjs";
 import { routeTo } from "./servers.mjs";
 
@@ -36,11 +36,11 @@ export function faultTests() {
   });
 
   uiTest("the panel fails over to another node and reports the failed one", async (ui, test) => {
-    test.after(() => startNodes(3));
+    test.after(() => controlCluster("start"));
     routeTo(3);
     await ui.open("");
     await ui.waitForConnection("live");
-    killNode(3);
+    await controlCluster("kill 3");
     await ui.waitForConnection("lost");
     routeTo(2);
     await ui.waitForConnection("live");
@@ -72,11 +72,12 @@ export function faultTests() {
   });
 
   uiTest("a fourth node gets a replica, is drained and removed; shards are added", async (ui) => {
-    await startNodes(4);
-    // Wait until the cluster has automatically balanced the replicas across the nodes.
+    await controlCluster("add");
+    // The cluster moves replicas by itself until the voter counts differ by at most one.
     const all = await waitForHealthyShards("replicas are balanced across four nodes", (all) => {
-      const loads = [1, 2, 3, 4].map((node) => all.filter((group) => hasReplicaOn(group, node)).length);
-      return Math.max(...loads) - Math.min(...loads) <= 2;
+      const voters = all.flatMap((group) => group.replicas).filter((replica) => replica.voter);
+      const loads = [1, 2, 3, 4].map((node) => voters.filter((voter) => voter.node === node).length);
+      return Math.max(...loads) - Math.min(...loads) <= 1;
     });
     const index = all.findIndex((group) => !hasReplicaOn(group, 4));
     await ui.open("cluster");
@@ -87,7 +88,7 @@ export function faultTests() {
     await ui.click("End drain", within);
     await ui.submitDialog("Drain", {}, { within });
     await within.getByText(/^0 to move/).waitFor({ timeout: LONG_TIMEOUT_MS });
-    killNode(4);
+    await controlCluster("kill 4");
     await ui.click("Forget", within);
     // The request is rejected until the node's etcd lease expires.
     await waitFor(

@@ -1,9 +1,10 @@
-// Seeds the cluster with many tasks (a million by default) and a few objects of every other kind.
-import { api, PASSWORD, waitForState, waitFor } from "./cluster.mjs";
+// Seeds the cluster with many tasks and a few objects of every other kind.
+import { api, FULL_SIZE, PASSWORD, waitForState, waitFor } from "./cluster.mjs";
 import { RECEIVER } from "./servers.mjs";
 
-const TASKS = Number(process.env.TASKS ?? 1_000_000);
-const LOG_MB = Number(process.env.LOG_MB ?? 100);
+const TASKS = Number(process.env.TASKS ?? (FULL_SIZE ? 1_000_000 : 300));
+const LOG_MB = Number(process.env.LOG_MB ?? (FULL_SIZE ? 100 : 1));
+const LARGE_WORKFLOW_STEPS = FULL_SIZE ? 4000 : 80;
 const MINUTE = 60_000;
 const KINDS = ["invoice", "reminder", "renewal", "report", "cleanup"];
 const STACK = `Traceback (most recent call last):
@@ -71,7 +72,8 @@ async function seedTasks() {
         );
     }),
   );
-  await registerAll(times(4, (n) => ({ name: `heartbeat-${n}`, payload: "beat", every: `${700 + 470 * n}ms`, callback })));
+  // Steady deliveries fill the charts in the screenshots.
+  if (FULL_SIZE) await registerAll(times(4, (n) => ({ name: `heartbeat-${n}`, payload: "beat", every: `${700 + 470 * n}ms`, callback })));
 }
 
 async function seedJobs() {
@@ -111,8 +113,8 @@ async function seedWorkflows() {
       callbackStep("ship", "paid"),
     ],
   });
-  const steps = times(4000, (n) => ({ id: `s${n}`, after: n < 40 ? [] : [`s${n - 40}`], sleep: "1d" }));
-  await api("PUT workflows/large", { description: "4,000 steps", steps });
+  const steps = times(LARGE_WORKFLOW_STEPS, (n) => ({ id: `s${n}`, after: n < 40 ? [] : [`s${n - 40}`], sleep: "1d" }));
+  await api("PUT workflows/large", { description: `${steps.length.toLocaleString("en-US")} steps`, steps });
   const runs = {
     run: await startRun("order", { name: "Garden chairs", key: "order-17", labels: { shop: "berlin" } }),
     largeRun: await startRun("large"),

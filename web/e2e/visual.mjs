@@ -1,19 +1,20 @@
-// Checks that every page is accessible and resembles its screenshot in docs/img in both themes, and
-// that it fits the width of a phone.
+// Checks that every page is accessible and fits the width of a phone. With FULL_SIZE=1, whose data
+// the screenshots in docs/img show, it also compares each page with them, in both themes.
 import assert from "node:assert/strict";
 import { execFileSync } from "node:child_process";
 import { existsSync, readFileSync, writeFileSync } from "node:fs";
 import { fileURLToPath } from "node:url";
 import axe from "axe-core";
 import { uiTest } from "./browser.mjs";
+import { FULL_SIZE } from "./cluster.mjs";
 import { PAGES } from "./seed.mjs";
 
-const THEMES = ["light", "dark"];
+const THEMES = FULL_SIZE ? ["light", "dark"] : ["light"];
 /** Fraction of a screenshot that may differ. IDs, times and charts change in every test run. */
 const DIFF_RATIO_MAX = 0.06;
 
 async function checkAccessibility(page) {
-  await page.evaluate(axe.source);
+  if (await page.evaluate(() => !window.axe)) await page.evaluate(axe.source);
   const { violations } = await page.evaluate(() => window.axe.run({ preload: false, resultTypes: ["violations"] }));
   assert.deepEqual(
     violations.map(({ id, nodes: [node] }) => `${id}: ${node.html} ${node.failureSummary}`),
@@ -56,14 +57,14 @@ async function checkScreenshot(page, name) {
 export function visualTests() {
   for (const [name, route] of Object.entries({ login: "", ...PAGES })) {
     uiTest(
-      `screenshot of ${name}`,
+      `appearance of ${name}`,
       async ({ page, open, waitForConnection }) => {
         await open(route);
         if (name !== "login") await waitForConnection("live");
         assert.deepEqual(await page.getByRole("alert").allInnerTexts(), []);
         for (const colorScheme of THEMES) {
           await page.emulateMedia({ colorScheme });
-          await checkScreenshot(page, `${name}-${colorScheme}`);
+          if (FULL_SIZE) await checkScreenshot(page, `${name}-${colorScheme}`);
           await checkAccessibility(page);
         }
         await page.setViewportSize({ width: 375, height: 700 });
@@ -80,7 +81,7 @@ export function visualTests() {
     for (const [route, name] of [
       ["roles", "Find anything"],
       ["tasks", "Create task"],
-["destinations", "Create destination"],
+      ["destinations", "Create destination"],
       ["schedules", "Create schedule"],
     ]) {
       await ui.open(route);

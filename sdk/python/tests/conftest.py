@@ -1,20 +1,21 @@
 from __future__ import annotations
 
+from contextlib import closing
 from typing import Iterator
 
 import pytest
-from node import running_node
+from node import Cluster
 
 
 @pytest.fixture(scope="session")
-def node(tmp_path_factory: pytest.TempPathFactory) -> Iterator[str]:
+def node() -> Iterator[str]:
     """Yields the HTTP address of a node that all tests share."""
-    with running_node(tmp_path_factory.mktemp("node")) as url:
-        yield url
+    with closing(Cluster(1)) as cluster:
+        yield cluster.urls[0]
 
 
 @pytest.fixture(scope="session")
-def busy_node(tmp_path_factory: pytest.TempPathFactory) -> Iterator[str]:
+def busy_node() -> Iterator[str]:
     """A second node, for tests whose load would make `node` summarize other tests' events."""
-    with running_node(tmp_path_factory.mktemp("busy_node")) as url:
-        yield url
+    with closing(Cluster(1)) as cluster:
+        yield cluster.urls[0]

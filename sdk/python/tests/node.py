@@ -7,7 +7,6 @@ import inspect
 import json
 import os
 import subprocess
-import sys
 import threading
 import time
 from contextlib import contextmanager
@@ -20,43 +19,29 @@ from boomerang_sdk import AsyncBoomerang, AsyncEvents, Event, Receiver
 PASSWORD = "swordfish"
 
 
-@contextmanager
-def running_node(directory: Path) -> Iterator[str]:
-    """Starts a node and yields its HTTP address once it is ready."""
-    binary = os.environ.get("BOOMERANG_BIN", "boomerang")
-    flags = ["--tcp-addr", "127.0.0.1:0", "--http-addr", "127.0.0.1:0", "--callback-allow", "127.0.0.1", "--admin-password", PASSWORD]
-    with open(directory / "log", "w") as log:
-        node = subprocess.Popen([binary, "serve", "--data-dir", directory / "data", *flags], stdout=subprocess.PIPE, stderr=log)
-    try:
-        assert node.stdout is not None
-        ready_line = node.stdout.readline()
-        assert ready_line, f"the node did not start: {(directory / 'log').read_text()}"
-        yield f"http://{json.loads(ready_line)['http']}"
-    finally:
-        node.terminate()
-        node.communicate()
-
-
 class Cluster:
-    """Three nodes, controlled through sdk/scenarios/cluster.py."""
+    """Nodes that the test kit's `cluster run` has started. `urls` are their HTTP addresses."""
 
-    def __init__(self) -> None:
-        launcher = Path(__file__).parents[2] / "scenarios" / "cluster.py"
-        self.process: Any = subprocess.Popen([sys.executable, launcher], stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True)
+    def __init__(self, nodes: int, *server_flags: str) -> None:
+        server = os.environ["BOOMERANG_BIN"]
+        command = [str(Path(server).with_name("cluster")), "run", "--nodes", str(nodes), "--program", server, "--password", PASSWORD]
+        command += ["--", "--callback-allow", "127.0.0.1", *server_flags]
+        self.launcher: Any = subprocess.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True)
+        self.urls: list[str] = [node["url"] for node in self.read_status()["nodes"]]
 
-    def wait_until_ready(self) -> tuple[list[str], str]:
-        """Returns the nodes' addresses and the password of `admin`."""
-        ready_line = self.process.stdout.readline()
-        assert ready_line, "the cluster did not start"
-        ready = json.loads(ready_line)
-        return ready["urls"], ready["password"]
+    def read_status(self) -> Any:
+        line = self.launcher.stdout.readline()
+        assert line, "the cluster launcher exited"
+        status = json.loads(line)
+        assert "error" not in status, status["error"]
+        return status
 
     def run(self, command: str) -> None:
-        print(command, file=self.process.stdin, flush=True)
-        assert self.process.stdout.readline() == "ok\n", f"the cluster failed to execute {command}"
+        print(command, file=self.launcher.stdin, flush=True)
+        self.read_status()
 
     def close(self) -> None:
-        self.process.communicate()
+        self.launcher.communicate()
 
 
 def wait_until(condition: Callable[[], object]) -> None:

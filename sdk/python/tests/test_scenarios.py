@@ -74,14 +74,14 @@ def cases() -> Iterator[Any]:
 def test_scenario(node: str, receiver: str, client_class: Any, path: Path, request: pytest.FixtureRequest) -> None:
     unique = str(uuid.uuid4())
     inbox = INBOXES[f"/{unique}"] = Inbox()
-    cluster = Cluster() if path.parent.name == "cluster" else None
+    cluster = Cluster(3, "--shards", "1") if path.parent.name == "cluster" else None
     if cluster:
         request.addfinalizer(cluster.close)
-    urls, password = cluster.wait_until_ready() if cluster else ([node], PASSWORD)
+    urls = cluster.urls if cluster else [node]
     clients = {
-        "admin": client_class(url=urls, client="admin", password=password),
+        "admin": client_class(url=urls, client="admin", password=PASSWORD),
         "wrong_password": client_class(url=urls, client="admin", password="wrong"),
-        "worker": ScenarioWorker(urls, password, is_async=client_class is BlockingClient),
+        "worker": ScenarioWorker(urls, PASSWORD, is_async=client_class is BlockingClient),
     }
     for client in clients.values():
         request.addfinalizer(client.close)

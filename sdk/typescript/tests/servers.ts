@@ -1,11 +1,9 @@
 import assert from "node:assert/strict";
 import { spawn } from "node:child_process";
 import { once } from "node:events";
-import { mkdtemp, rm } from "node:fs/promises";
 import { type RequestListener, createServer } from "node:http";
 import type { AddressInfo } from "node:net";
-import { tmpdir } from "node:os";
-import { join } from "node:path";
+import { dirname, join } from "node:path";
 import { createInterface } from "node:readline";
 import { setTimeout as sleep } from "node:timers/promises";
 
@@ -16,49 +14,39 @@ export interface TestServer {
   stop: () => Promise<void>;
 }
 
-/** Starts a Boomerang node in a temporary directory and waits until it is ready. */
-export async function startNode(...extraFlags: string[]): Promise<TestServer> {
-  const dir = await mkdtemp(join(tmpdir(), "boomerang-"));
-  const flags = ["--tcp-addr", "127.0.0.1:0", "--http-addr", "127.0.0.1:0", "--callback-allow", "127.0.0.1"];
-  const command = ["serve", "--data-dir", join(dir, "data"), "--admin-password", PASSWORD, "--log", "error", ...flags, ...extraFlags];
-  const node = spawn(process.env["BOOMERANG_BIN"] ?? "boomerang", command, { stdio: ["ignore", "pipe", "inherit"] });
-  const exited = once(node, "exit");
-  const lines = createInterface({ input: node.stdout });
-  const started = await Promise.race([once(lines, "line"), exited.then(() => undefined)]);
-  if (!started) throw new Error("the node did not start");
-  const stop = async () => {
-    node.kill();
-    await exited;
-    await rm(dir, { recursive: true });
-  };
-  return { url: `http://${JSON.parse(started[0] as string).http}`, stop };
-}
-
-export interface TestCluster {
+export interface TestCluster extends TestServer {
+  /** The addresses of all nodes. `url` is the first. */
   urls: string[];
-  /** Executes a command of sdk/scenarios/cluster.py. */
+  /** Sends a command to the launcher, and waits until it has finished. */
   execute: (command: string) => Promise<void>;
-  stop: () => Promise<void>;
 }
 
-/** Starts three nodes with the given launcher, and waits until they are ready. */
-export async function startCluster(launcherPath: string): Promise<TestCluster> {
-  const launcher = spawn("python3", [launcherPath], { stdio: ["pipe", "pipe", "inherit"] });
+/** Starts nodes with the test kit's `cluster run`, and waits until they are ready. */
+export async function startCluster(nodes: number, ...serverFlags: string[]): Promise<TestCluster> {
+  const server = process.env["BOOMERANG_BIN"] ?? assert.fail("set BOOMERANG_BIN to the server that `make build` built");
+  const options = ["--nodes", String(nodes), "--program", server, "--password", PASSWORD];
+  const args = ["run", ...options, "--", "--callback-allow", "127.0.0.1", ...serverFlags];
+  const launcher = spawn(join(dirname(server), "cluster"), args, { stdio: ["pipe", "pipe", "inherit"] });
   const exited = once(launcher, "exit");
   const lines = createInterface({ input: launcher.stdout })[Symbol.asyncIterator]();
-  const nextLine = async (): Promise<string> => (await lines.next()).value ?? assert.fail("the cluster launcher exited");
-  const { urls, password } = JSON.parse(await nextLine());
-  assert.equal(password, PASSWORD);
+  const readStatus = async () => {
+    const status = JSON.parse((await lines.next()).value ?? assert.fail("the cluster launcher exited"));
+    assert.ifError(status.error);
+    return status;
+  };
+  const urls = (await readStatus()).nodes.map((node: { url: string }) => node.url);
   const execute = async (command: string) => {
     launcher.stdin.write(`${command}\n`);
-    assert.equal(await nextLine(), "ok");
+    await readStatus();
   };
   const stop = async () => {
     launcher.stdin.end();
     await exited;
   };
-  return { urls, execute, stop };
+  return { url: urls[0], urls, execute, stop };
 }
+
+export const startNode = (): Promise<TestServer> => startCluster(1);
 
 /** Waits until the condition holds, and fails after 20 s. */
 export async function eventually(condition: () => unknown): Promise<void> {
