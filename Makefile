@@ -13,19 +13,22 @@ PROGRAMS := --bin boomerang --bin boomtool --bin boomerang-worker
 # Excludes jepsen, which would enable tokio's test-util feature in the server.
 BUILD_RELEASE := cargo build --profile $(PROFILE) -p boomerang -p boomtool -p boomerang-worker -p boomerang-postgres --features jemalloc,boomerang-worker/kubernetes --bins
 
-.PHONY: help setup build run cluster cluster-down test lint fix docs nightly release dist bench-build bench bench-peers clean-data
+.PHONY: help setup setup-run build run cluster cluster-down test check lint fix docs nightly release dist bench-build bench bench-peers clean-data
 
 help: ## List the targets
 	@sed -n 's/^\([a-z-]*\):[^#]*## \(.*\)/  \1\t\2/p' $(MAKEFILE_LIST) | expand -t 16
 
-setup: ## Install missing system packages: C++ compiler, libclang, protoc, etcd
-	@scripts/setup.sh
+setup: ## Install what the build and `make test` need (SKIP_SETUP=1 skips this in every target)
+	@scripts/setup.sh test
 
-build: setup ## Build all programs for development, including benchmarks and the fault tester
+setup-run:
+	@scripts/setup.sh run
+
+build: setup-run ## Build all programs for development, including benchmarks and the fault tester
 	$(BUILD) --bins
 
-run: setup ## Build and run one development node on loopback
-	@[ -x $(DEBUG)/boomerang ] || echo "The first build takes about 10 minutes on two cores, a third of it for RocksDB."
+run: setup-run ## Build and run one development node on loopback
+	@[ -x $(DEBUG)/boomerang ] || echo "The first build takes about 5 minutes on two cores, a third of it for RocksDB."
 	$(BUILD) $(PROGRAMS)
 	@echo
 	@echo "Try it from another terminal:"
@@ -43,47 +46,45 @@ cluster-down: ## Stop the local cluster
 		[ -x $(DEBUG)/cluster ] || { echo "$(DEBUG)/cluster is missing; run 'make build'" >&2; exit 1; }; \
 		$(DEBUG)/cluster down; fi
 
-# Many tests wait for timers, so more threads than cores is faster.
-test: export RUST_TEST_THREADS ?= $(shell expr $$(nproc) + 2)
 test: setup ## Run the fast test tier (ARGS=cron filters by name)
-	cargo test --no-fail-fast $(ARGS)
+	@tests/rust/run fast $(ARGS)
 
-lint: setup ## Check formatting, clippy, rustdoc and dependency licenses
-	cargo fmt --all --check
-	cargo clippy --all-targets -- --deny warnings
-	RUSTDOCFLAGS="--deny warnings" cargo doc --no-deps --document-private-items
-	scripts/deny.sh bans licenses sources
+check: ## Run one test suite (SUITE=sdk), or list the suites
+	@scripts/check.sh $(SUITE) $(ARGS)
 
-fix: setup ## Apply clippy's suggestions and format the code
+lint: setup-run ## Check formatting, clippy and dependency licenses
+	@tests/lint/run
+
+fix: setup-run ## Apply clippy's suggestions and format the code
 	cargo clippy --all-targets --fix --allow-dirty --allow-staged
 	cargo fmt --all
 
-docs: setup ## Build the documentation site in target/book, and check the links in all Markdown files
+docs: setup-run ## Build the documentation site in target/book, and check the links in all Markdown files
 	$(BUILD) $(PROGRAMS) --bin boomerang-postgres
 	@BIN=$(DEBUG) scripts/docs.sh
 
-nightly: setup ## Run the slow test tier, for hours (ARGS='soak fuzz' selects steps)
-	@scripts/nightly.sh $(ARGS)
+nightly: setup ## Run the slow test tier, for hours (ARGS='soak fuzz' selects suites)
+	@scripts/check.sh --tier nightly $(ARGS)
 
-release: setup ## Build optimized programs (PROFILE=dist adds LTO)
+release: setup-run ## Build optimized programs (PROFILE=dist adds LTO)
 	$(BUILD_RELEASE)
 
 # Folding identical functions keeps the server below its size limit. It needs LLD, which Rust uses by
 # default on x86-64 since 1.90. The variable replaces the flags in .cargo/config.toml.
 dist: export CARGO_TARGET_X86_64_UNKNOWN_LINUX_GNU_RUSTFLAGS := --cfg tokio_unstable -C link-arg=-Wl,--icf=all
 dist: ## Build a Debian package, a tarball, debug symbols and an SBOM in target/packages
-	@scripts/setup.sh --dist
+	@scripts/setup.sh dist
 	$(MAKE) release PROFILE=dist
 	@BIN=$(TARGET)/dist scripts/dist.sh
 
 bench-build: setup ## Build the optimized programs and boomerang-bench
-	$(BUILD_RELEASE) -p boomerang-bench
+	$(BUILD_RELEASE) -p boomerang-bench -p boomerang-testkit
 
 bench: bench-build ## Measure the table in docs/operations/performance.md (ARGS='--scale 0.1 --rows single,drain')
-	@BIN=$(RELEASE) scripts/bench.sh $(ARGS)
+	@BIN=$(RELEASE) tools/bench/scripts/table.sh $(ARGS)
 
 bench-peers: $(if $(BIN),,bench-build) ## Compare with BullMQ and NATS (ARGS='--rows ts-work --pairs 1', or --update for the README)
 	@BIN=$(or $(BIN),$(RELEASE)) tools/peers/run.py $(ARGS)
 
-clean-data: cluster-down ## Delete the data of `make run`, `make cluster` and soak tests
-	rm -rf .boomerang-dev .boomerang-cluster .boomerang-soak
+clean-data: cluster-down ## Delete the data of `make run` and `make cluster`
+	rm -rf .boomerang-dev .boomerang-cluster

@@ -1,18 +1,14 @@
 # Functions for the `run` scripts. Sourcing this file changes to the example's directory.
 #
 # BIN overrides the directory of Boomerang's programs (default: the output of `make build`).
-set -eu
-ROOT=$(realpath "$(dirname "$0")/../..")
-TARGET=$(cd "$ROOT" && realpath -m "${CARGO_TARGET_DIR:-target}")
-BIN=$(realpath -m "${BIN:-$TARGET/debug}")
-cd "$(dirname "$0")"
-# The example's installed dependencies.
-INSTALL=$TARGET/examples/$(basename "$PWD")
+EXAMPLE=$(realpath "$(dirname "$0")")
+cd "$EXAMPLE/../.." && . tests/lib.sh
+cd "$EXAMPLE"
 # Node data and logs. Removed on exit.
 WORK=$(mktemp -d)
 # A loopback network for this script alone, so that its fixed ports are free.
 LOOPBACK=127.$(($$ / 256 % 254 + 1)).$(($$ % 256))
-export PATH="$BIN:$PATH" PYTHONDONTWRITEBYTECODE=1 PYTHONUNBUFFERED=1
+export PATH="$BIN:$PATH" PYTHONUNBUFFERED=1
 
 pids=
 stop_processes() {
@@ -43,17 +39,11 @@ cleanup() {
 trap cleanup EXIT
 trap 'exit 130' HUP INT PIPE TERM
 
-fail() {
-    echo "error: $*" >&2
-    exit 1
-}
-
 require() { # require <program...>
     for program; do
-        command -v "$program" >/dev/null && continue
         case $program in
-        boom*) fail "$BIN/$program is missing; run 'make build'" ;;
-        *) fail "this example needs $program; install it and try again" ;;
+        boom*) has "$program" || need_built "$program" ;;
+        *) need "$program" "install it and try again" ;;
         esac
     done
 }
@@ -128,29 +118,10 @@ check_output() {
 
 # Installs the SDK and the given packages in a virtual environment, and activates it.
 install_python() { # install_python [pip argument...]
-    require python3
-    wanted=$(echo "$ROOT $*" && cat "$ROOT/sdk/python/pyproject.toml")
-    if [ "$wanted" != "$(cat "$INSTALL/installed" 2>/dev/null)" ]; then
-        echo "Installing in $INSTALL"
-        python3 -m venv --clear "$INSTALL"
-        "$INSTALL/bin/pip" install --quiet --disable-pip-version-check \
-            --editable "$ROOT/sdk/python" "$@"
-        echo "$wanted" >"$INSTALL/installed"
-    fi
-    PATH=$INSTALL/bin:$PATH
+    install_tool "example-${EXAMPLE##*/}" from_pip --editable "$ROOT/sdk/python" "$@"
 }
 
-# Installs the packages in package.json.
+# Installs the packages in package.json, in the directory TOOL.
 install_npm() {
-    require node npm
-    if ! cmp -s package.json "$INSTALL/installed"; then
-        echo "Installing in $INSTALL"
-        rm -rf "$INSTALL"
-        mkdir -p "$INSTALL"
-        cp package.json "$INSTALL"
-        npm install --prefix "$INSTALL" --ignore-scripts --no-package-lock --no-audit --no-fund \
-            --loglevel error
-        cp package.json "$INSTALL/installed"
-    fi
-    PATH=$INSTALL/node_modules/.bin:$PATH
+    install_tool "example-${EXAMPLE##*/}" from_npm package.json
 }

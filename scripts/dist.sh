@@ -69,7 +69,7 @@ add_shared_files() {
     install -D -m 644 -t "$share/boomerang/prometheus" deploy/prometheus/alerts.yml
     install -D -m 644 -t "$share/boomerang/grafana" deploy/grafana/dashboards/*.json
     install -D -m 644 -t "$share/doc/boomerang" LICENSE CHANGELOG.md
-    python3 scripts/dist-sbom.py "$share/doc/boomerang/sbom.cdx.json" "$share/doc/boomerang/THIRD-PARTY-NOTICES"
+    python3 deploy/sbom.py "$share/doc/boomerang/sbom.cdx.json" "$share/doc/boomerang/THIRD-PARTY-NOTICES"
     cp "$share/doc/boomerang/sbom.cdx.json" "$work/out/$name.cdx.json"
 }
 

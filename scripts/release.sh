@@ -37,7 +37,7 @@ expect_frozen() {
     frozen=tests/compatibility/releases/$version
     [ -f "$frozen/storage.tar.gz" ] && tar -xzf "$frozen/api.tar.gz" -C "$work" &&
         cmp -s docs/openapi.json "$work/docs/openapi.json" && diff -r proto "$work/proto" >&2 ||
-        fail "$frozen is missing or out of date; run 'scripts/compatibility.sh freeze'"
+        fail "$frozen is missing or out of date; run 'tests/compatibility/run freeze'"
 }
 
 log_in() {

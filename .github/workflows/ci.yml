@@ -10,13 +10,14 @@ permissions:
   contents: read
 
 concurrency:
-  group: ci-${{ github.ref }}
-  cancel-in-progress: ${{ github.event_name == 'pull_request' }}
+  # A push never replaces another, because each run selects suites by its own changes.
+  group: ci-${{ github.event.pull_request.number || github.run_id }}
+  cancel-in-progress: true
 
 jobs:
   test:
     runs-on: ubuntu-24.04
-    timeout-minutes: 120
+    timeout-minutes: 90
     # The tests need root, mounts and namespaces. They also install the programs into Debian 12,
     # which requires a build against its glibc.
     container:
@@ -26,8 +27,26 @@ jobs:
       - uses: actions/checkout@v4
         with:
           persist-credentials: false
+          # CI_BASE must be in the history.
+          fetch-depth: 0
       - uses: ./.github/actions/setup
+      - uses: Swatinem/rust-cache@v2
+        with:
+          cache-directories: ~/.cache/boomerang/rocksdb
+      # This step comes later, so it saves the tools before the Rust cache deletes them.
+      - uses: actions/cache@v4
+        with:
+          path: |
+            target/tools
+            ~/.cache/go-build
+            ~/.m2/repository
+            ~/go/pkg/mod
+          key: tools-${{ hashFiles('tests/lib.sh', 'tests/*/run', 'sdk/run', 'deploy/tests/run', '**/requirements.txt') }}
+          restore-keys: tools-
       - run: .ci/run
+        env:
+          # Empty for nightly runs and releases, which run all suites.
+          CI_BASE: ${{ github.event.pull_request.base.sha || (github.ref_type == 'branch' && github.event.before) || '' }}
 
   # The job above runs in a container, which has no Docker.
   docker:
@@ -43,3 +62,17 @@ jobs:
       - run: rustup toolchain install 1.95 --profile minimal
       - run: docker pull "$TEST_IMAGE"
       - run: cargo +1.95 test --locked -p boomerang-worker --test it -- --ignored manual_real_engine_
+
+  macos:
+    runs-on: macos-15
+    timeout-minutes: 40
+    env:
+      RUSTUP_TOOLCHAIN: "1.95"
+    steps:
+      - uses: actions/checkout@v4
+        with:
+          persist-credentials: false
+      - run: rustup toolchain install 1.95 --profile minimal
+      # Installs and builds what a user's first `make run` does, and exits.
+      - run: make run ARGS=--help
+      - run: tests/macos/smoke

@@ -9,12 +9,34 @@ permissions:
   contents: read
 
 jobs:
+  ci:
+    uses: ./.github/workflows/ci.yml
+
   test:
-    # One runner per step, because some steps need an idle machine and a job may take only 6 hours.
+    # One runner per suite, because some suites need an idle machine and a job may take only 6 hours.
     strategy:
       fail-fast: false
       matrix:
-        step: [timing, random, simulation, faults, load, soak, fuzz, faktory, integrations, panel, advisories, package, fresh]
+        suite:
+          - lint-full
+          - advisories
+          - macos
+          - timing
+          - random
+          - simulation
+          - faults
+          - soak
+          - overload
+          - logins
+          - damaged-frames
+          - fuzz
+          - rest-full
+          - faktory
+          - faktory-ruby
+          - integrations-full
+          - panel-full
+          - package
+          - fresh
     runs-on: ubuntu-24.04
     container:
       image: rust:1.95-bookworm
@@ -24,12 +46,10 @@ jobs:
         with:
           persist-credentials: false
       - uses: ./.github/actions/setup
-      - if: matrix.step == 'fuzz'
-        run: rustup toolchain install nightly --profile minimal && cargo install --locked cargo-fuzz
-      - if: matrix.step == 'faktory'
+      - if: matrix.suite == 'fuzz'
+        run: rustup toolchain install nightly --profile minimal
+      - if: matrix.suite == 'faktory-ruby'
         run: apt-get update -q && apt-get install -y -q ruby-dev
-      - if: matrix.step == 'panel'
-        run: apt-get update -q && apt-get install -y -q chromium fonts-inter
-      - run: make nightly ARGS="$STEP"
+      - run: make nightly ARGS="$SUITE"
         env:
-          STEP: ${{ matrix.step }}
+          SUITE: ${{ matrix.suite }}

@@ -24,7 +24,7 @@ jobs:
         with:
           go-version: "1.26"
           cache: false
-      - run: scripts/compatibility.sh api
+      - run: tests/compatibility/run api
       - run: ': "${IMAGE_PREFIX:?set this repository variable; see CONTRIBUTING.md}"'
 
   ci:
@@ -48,7 +48,7 @@ jobs:
         with:
           persist-credentials: false
       - run: make dist
-      - run: scripts/setup.sh --ci && make nightly ARGS=package
+      - run: scripts/setup.sh ci && scripts/check.sh package
       - uses: actions/upload-artifact@v4
         with:
           name: binaries-${{ matrix.runner }}

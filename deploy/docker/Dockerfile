@@ -9,7 +9,7 @@
 FROM docker.io/library/rust:1.95-slim-bookworm AS build
 WORKDIR /src
 COPY scripts/setup.sh scripts/
-RUN scripts/setup.sh --dist
+RUN scripts/setup.sh dist
 COPY . .
 # Cargo detects changes by modification time, and the cached output may be from a newer checkout.
 RUN find . -type f -exec touch {} +

@@ -21,6 +21,6 @@ stage() { # stage <image> <user's home> <program...>
 }
 
 mkdir -p "$out/empty"
-SOURCE_DATE_EPOCH=0 python3 scripts/dist-sbom.py /dev/null "$out/THIRD-PARTY-NOTICES"
+SOURCE_DATE_EPOCH=0 python3 deploy/sbom.py /dev/null "$out/THIRD-PARTY-NOTICES"
 stage server /var/lib/boomerang boomerang boomtool boomerang-postgres
 stage worker /var/lib/boomerang-worker boomerang-worker

@@ -1,4 +1,4 @@
-"""Creates and checks storage fixtures. Run it through scripts/compatibility.sh.
+"""Creates and checks storage fixtures. Run it through tests/compatibility/run.
 
 A fixture is an archive with a data directory, a backup of the same data, and `expected.json`: the
 API's responses just before the node was killed. A later release must return the same responses,

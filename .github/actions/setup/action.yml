@@ -17,4 +17,4 @@ runs:
       run: |
         git config --global --add safe.directory "$GITHUB_WORKSPACE"
         rustup component add clippy rustfmt
-        scripts/setup.sh --ci
+        scripts/setup.sh ci

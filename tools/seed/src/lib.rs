@@ -2,7 +2,7 @@
 //! default the seeds are fixed, so that test runs are reproducible.
 //!
 //! `BOOMERANG_SEED=<number>` runs one round with that seed. `BOOMERANG_SEED=random` gives every
-//! round a random seed; `scripts/test-random.sh` does this repeatedly. A failing round prints the
+//! round a random seed; `tests/rust/run random` does this repeatedly. A failing round prints the
 //! command that reproduces it.
 
 use std::ops::Deref;

@@ -1,0 +1,3 @@
+#!/bin/sh
+# Runs the test suites of tests/suites.txt. Without arguments, lists them and prints the usage.
+cd "$(dirname "$0")/.." && exec python3 tests/runner/runner.py "$@"
