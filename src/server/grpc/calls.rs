@@ -32,16 +32,22 @@ const REGISTRATIONS_IN_FLIGHT_MAX: usize = 256;
 /// Encoded response messages. An error ends the call.
 type Responses = BoxStream<'static, Result<Bytes, Status>>;
 type ResponseFuture = BoxFuture<'static, Result<Response<Responses>, Status>>;
+type RespondToEach = fn(HttpCaller, Streaming<Payload>) -> Result<Responses, Status>;
 
 pub(super) async fn serve(mut request: extract::Request, bytes_max: usize) -> HttpResponse {
     let path = request.uri().path();
     let Some(method) = methods::find(path) else { return Status::unimplemented("").into_http() };
-    let is_poll_stream = path.ends_with("/PollStream");
+    let respond: Option<RespondToEach> = match path.rsplit('/').next() {
+        _ if !method.streams_requests => None,
+        Some("PollStream") => Some(respond_to_each::<PollRequest, 1>),
+        Some("RegisterStream") => Some(respond_to_each::<Task, REGISTRATIONS_IN_FLIGHT_MAX>),
+        _ => return Status::unimplemented("").into_http(),
+    };
     let caller = request.extensions_mut().remove();
     let caller = caller.expect("the middleware has authenticated the caller");
     let mut grpc = Grpc::new(PayloadCodec(method.decode)).max_decoding_message_size(bytes_max);
-    let response = if method.streams_requests {
-        grpc.streaming(RequestStream { caller, is_poll_stream }, request).await
+    let response = if let Some(respond) = respond {
+        grpc.streaming(RequestStream { caller, respond }, request).await
     } else {
         // On the wire, a unary response is a stream of one message.
         let call = SingleRequest { caller, streams_responses: method.streams_responses };
@@ -170,7 +176,7 @@ async fn follow_log(caller: HttpCaller, query: ReadLogRequest) -> Result<Respons
 /// status, and the stream continues.
 struct RequestStream {
     caller: HttpCaller,
-    is_poll_stream: bool,
+    respond: RespondToEach,
 }
 
 impl StreamingService<Payload> for RequestStream {
@@ -179,21 +185,15 @@ impl StreamingService<Payload> for RequestStream {
     type Future = ResponseFuture;
 
     fn call(&mut self, request: Request<Streaming<Payload>>) -> ResponseFuture {
-        let caller = self.caller.clone();
-        let requests = request.into_inner();
-        let responses = match self.is_poll_stream {
-            true => respond_to_each::<PollRequest>(caller, requests, 1),
-            false => respond_to_each::<Task>(caller, requests, REGISTRATIONS_IN_FLIGHT_MAX),
-        };
+        let responses = (self.respond)(self.caller.clone(), request.into_inner());
         Box::pin(ready(responses.map(Response::new)))
     }
 }
 
 /// If the caller lacks the permission for `O`, rejects the stream before any message is read.
-fn respond_to_each<O: Operation>(
+fn respond_to_each<O: Operation, const IN_FLIGHT_MAX: usize>(
     caller: HttpCaller,
     requests: Streaming<Payload>,
-    in_flight_max: usize,
 ) -> Result<Responses, Status> {
     let permitted = caller.session().caller.check(O::PERMISSION);
     permitted.map_err(|error| to_status(Problem::from(error).into(), false))?;
@@ -208,7 +208,7 @@ fn respond_to_each<O: Operation>(
             }))
         }
     });
-    Ok(responses.buffered(in_flight_max).chain(end).boxed())
+    Ok(responses.buffered(IN_FLIGHT_MAX).chain(end).boxed())
 }
 
 /// The tail of a response stream: an error if the request stream ended because the connection is

@@ -26,8 +26,6 @@ use crate::rest::error::Failure;
 const TEXT_CHARS_MAX: usize = 512;
 /// Size limit of a reflection request.
 const REFLECTION_BYTES_MAX: usize = 8 * 1024;
-/// Methods whose request is a stream, which is read while responses are sent.
-const STREAMING_METHODS: [&str; 3] = ["/RegisterStream", "/PollStream", "/ServerReflectionInfo"];
 const CODE_METADATA_KEY: &str = "boomerang-code";
 const DETAIL_METADATA_KEY: &str = "boomerang-detail-bin";
 
@@ -45,7 +43,9 @@ async fn authenticate(
             .map_err(|failure| to_status(failure, true))?;
         parts.extensions.insert(caller);
         let (path, bytes_max) = (parts.uri.path(), rest.service.frame_bytes_max());
-        let body = match STREAMING_METHODS.iter().any(|method| path.ends_with(method)) {
+        let streams_requests = path.ends_with("/ServerReflectionInfo")
+            || boomerang_wire::methods::find(path).is_some_and(|method| method.streams_requests);
+        let body = match streams_requests {
             true => body::streaming(body, path, bytes_max),
             false => body::unary(body, path, bytes_max).await?,
         };
