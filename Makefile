@@ -84,7 +84,7 @@ bench: bench-build ## Measure the table in docs/operations/performance.md (ARGS=
 	@BIN=$(RELEASE) tools/bench/scripts/table.sh $(ARGS)
 
 bench-peers: $(if $(BIN),,bench-build) ## Compare with BullMQ and NATS (ARGS='--rows ts-work --pairs 1', or --update for the README)
-	@BIN=$(or $(BIN),$(RELEASE)) tools/peers/run.py $(ARGS)
+	@BIN=$(or $(BIN),$(RELEASE)) tools/bench/peers/run.py $(ARGS)
 
 clean-data: cluster-down ## Delete the data of `make run` and `make cluster`
 	rm -rf .boomerang-dev .boomerang-cluster

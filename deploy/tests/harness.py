@@ -1,4 +1,4 @@
-"""Processes, clusters, ports and polling, shared with tests/integrations and tools/peers."""
+"""Processes, clusters, ports and polling, shared with tests/integrations and tools/bench/peers."""
 
 import atexit
 import json
