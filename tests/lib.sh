@@ -80,7 +80,7 @@ install_tool() { # install_tool <name> <installer> <argument...>
         [ "$key" != "$(cat "$TOOL/.installed" 2>/dev/null)" ] || exit 0
         echo "Installing $TOOL"
         rm -rf "$TOOL"
-        "$@" 9>&- || not_run "cannot install ${TOOL##*/}; check the access to its package registry"
+        "$@" 9>&- || not_run "cannot install ${TOOL##*/}; see the error above"
         echo "$key" >"$TOOL/.installed"
     ) 9>"$TOOL.lock" >&2
     PATH=$TOOL/bin:$PATH

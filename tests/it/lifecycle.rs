@@ -19,7 +19,7 @@ use boomerang_task::{
     Backoff, Callback, ClientLimits, FailureClass, Headers, Missed, Protocol, Recurrence, Retry,
     Tags, TaskId,
 };
-use boomerang_testkit::report_timing;
+use boomerang_testkit::{assert_timing, report_timing};
 use boomerang_wire::proto::occurrence::Outcome;
 use boomerang_wire::proto::{Status, TaskState};
 use bytes::Bytes;
@@ -906,7 +906,7 @@ async fn list_latency_is_independent_of_task_count() {
     println!("latency of a page of 10: {before:?} without other tasks, {after:?} with {OTHERS}");
     for latency in after {
         let limit = before[0].max(before[1]) * 10 + Duration::from_millis(20);
-        report_timing!(
+        assert_timing!(
             latency < limit,
             "a page took {latency:?} with {OTHERS} other tasks; the limit is {limit:?}: {after:?}"
         );

@@ -37,7 +37,7 @@ use boomerang_shard::{Batch, Effect, Register, Request};
 use boomerang_store::writer::{Writer, WriterThreads};
 use boomerang_store::{Row, Store};
 use boomerang_task::{Callback, ClientId, GroupId, Owner, Policy, Protocol, Retry, Slot, TaskId};
-use boomerang_testkit::{ReservedAddress, report_timing};
+use boomerang_testkit::{ReservedAddress, assert_timing};
 use boomerang_wire::peer;
 use boomerang_wire::peer::peer_client::PeerClient;
 use boomerang_wire::peer::peer_server::{Peer, PeerServer};
@@ -647,7 +647,7 @@ async fn leader_transfer_reaches_target() {
         nodes[0].raft(GROUP).trigger().transfer_leader(2).await.unwrap();
         let raft = nodes[1].raft(GROUP);
         raft.wait(Some(TIMEOUT)).leader_with_quorum_acked(None, "node 2 leads").await.unwrap();
-        report_timing!(
+        assert_timing!(
             start.elapsed() < Duration::from_millis(800),
             "the transfer was as slow as an election timeout: {:?}",
             start.elapsed()
@@ -1277,7 +1277,7 @@ async fn concurrent_heartbeats_share_one_message() {
         let timed_out = send_heartbeat(1).await;
         assert!(timed_out.is_err(), "a heartbeat without a response should fail: {timed_out:?}");
         let elapsed = start.elapsed();
-        report_timing!(
+        assert_timing!(
             elapsed < Duration::from_secs(1),
             "the heartbeat took {elapsed:?} to time out"
         );
@@ -1345,7 +1345,7 @@ async fn silent_replica_times_out_but_idle_stream_stays_open() {
         let vote = client.vote(VoteRequest::new(vote(1, 1, false), None), option()).await;
         assert!(vote.is_err(), "a vote request to a silent peer should fail: {vote:?}");
         let elapsed = start.elapsed();
-        report_timing!(
+        assert_timing!(
             elapsed < Duration::from_secs(1),
             "the vote request took {elapsed:?} to time out"
         );

@@ -434,8 +434,8 @@ fn node_with_corrupt_wal_rebuilds_from_peers() {
 }
 
 #[test]
-#[ignore = "ci: cluster"]
-fn scrub_finds_corruption_and_node_repairs_itself() {
+#[ignore = "nightly: slow"]
+fn nightly_scrub_finds_corruption_and_node_repairs_itself() {
     const MONTHS_MS: u64 = 90 * 24 * 3_600_000;
     const PAYLOAD_BYTES: usize = 150_000;
     let etcd = Etcd::start();
@@ -608,8 +608,8 @@ fn outdated_release_exits_without_receiving_replicas() {
 }
 
 #[test]
-#[ignore = "ci: cluster"]
-fn a_cluster_grows_from_one_to_three_to_five_and_shrinks_to_one() {
+#[ignore = "nightly: slow"]
+fn nightly_a_cluster_grows_from_one_to_three_to_five_and_shrinks_to_one() {
     let etcd = Etcd::start();
     let flags = |id| etcd_flags(&etcd, id, &["--bootstrap-expect", "1"]);
     let mut cluster = TestCluster::start(&[flags(1)]);

@@ -174,8 +174,8 @@ fn two_discarded_stores_can_be_put_back_or_recovered() {
 /// The initial placement puts the system shard on nodes 1, 2 and 3, and the other shards on
 /// {1, 4, 5}, {2, 3, 4}, {1, 2, 5} and {3, 4, 5}.
 #[test]
-#[ignore = "ci: cluster"]
-fn two_of_five_nodes_recover_the_cluster_with_empty_etcd() {
+#[ignore = "nightly: slow"]
+fn nightly_two_of_five_nodes_recover_the_cluster_with_empty_etcd() {
     let mut etcd = Etcd::start();
     let flags = ["--shards", "4", "--bootstrap-expect", "5"];
     let mut cluster = Cluster::with_etcd(5, &etcd.url(), &flags);

@@ -332,7 +332,12 @@ fn earliest_end(task: &TaskHistory<'_>, settled: Option<u64>) -> u64 {
 /// omit the task: lists are paged in due-time order, and the request can move the task to a page
 /// that was already read.
 fn may_have_moved(task: &TaskHistory<'_>, list: &List) -> bool {
-    if task.resumes.first().is_some_and(|resume| resume.call_index < list.to) {
+    let may_overlap = |resume: &Operation<'_>| {
+        let is_earlier =
+            resume.result().is_some() && resume.end.is_some_and(|(.., to)| to < list.from);
+        resume.call_index < list.to && !is_earlier
+    };
+    if task.resumes.iter().any(may_overlap) {
         return true;
     }
     task.edits.iter().filter(|edit| edit.maybe_applied()).any(|edit| {

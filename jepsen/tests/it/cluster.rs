@@ -166,8 +166,8 @@ async fn run_one_fault(cluster: &Cluster, kind: FaultKind, duration: Duration) {
 
 /// The faults are too short to test their lateness bounds. The nightly tests in `run.rs` do that.
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "ci: needs root"]
-async fn cluster_survives_hung_disk_lost_egress_wipe_and_old_snapshot() {
+#[ignore = "nightly: slow"]
+async fn nightly_cluster_survives_hung_disk_lost_egress_wipe_and_old_snapshot() {
     let recorder = jepsen::run::recorder();
     let cluster = Cluster::start(ClusterSettings { shards: 3, ..settings() }, recorder.clone())
         .await

@@ -3,7 +3,6 @@
 
 use std::time::{Duration, Instant};
 
-use boomerang_testkit::http_get;
 use jepsen::check::{self, Limits, Verdict};
 use jepsen::history::{Call, Completion, Event, EventType, FaultEvent, FaultStage, History};
 use tokio::time::timeout;
@@ -89,10 +88,9 @@ async fn crash_until_requests_and_attempts_were_interrupted(fixture: &mut Fixtur
 }
 
 async fn wait_until_gauges_are_zero(fixture: &Fixture) {
-    let address = fixture.node.wait_started(TIMEOUT).await.unwrap().http.to_string();
     let deadline = Instant::now() + TIMEOUT;
     loop {
-        let page = http_get(&address, "/metrics").await.unwrap();
+        let page = fixture.node.get("/metrics").await.unwrap();
         let is_zero = |name| page.lines().any(|line| line.strip_prefix(name) == Some(" 0"));
         let Some(gauge) = GAUGES.into_iter().find(|name| !is_zero(*name)) else { return };
         assert!(Instant::now() < deadline, "{gauge} did not return to zero: {page}");

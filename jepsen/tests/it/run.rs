@@ -45,22 +45,7 @@ fn output_text(output: &Output) -> String {
     )
 }
 
-#[test]
-#[ignore = "ci: cluster"]
-fn correct_cluster_passes() {
-    let output = run(&[]);
-    let text = output_text(&output);
-    assert!(output.status.success(), "{text}");
-    let reproduction = text.lines().next().unwrap();
-    assert!(
-        reproduction.starts_with("jepsen run ") && reproduction.contains(" --loopback"),
-        "{text}"
-    );
-    for checker in ["lost", "answers", "unique", "digests", "reads"] {
-        assert!(text.contains(&format!("holds   {checker}")), "{text}");
-    }
-}
-
+/// The smoke suite shows that a cluster without these bugs passes.
 #[test]
 #[ignore = "ci: injected fault"]
 fn injected_bugs_are_detected() {
@@ -70,6 +55,11 @@ fn injected_bugs_are_detected() {
     for checker in ["early", "unique", "digests"] {
         assert!(text.contains(&format!("BROKEN  {checker}")), "{checker}: {text}");
     }
+    let reproduction = text.lines().next().unwrap();
+    assert!(
+        reproduction.starts_with("jepsen run ") && reproduction.contains(" --loopback"),
+        "{text}"
+    );
 }
 
 /// Too short to check for growth. The unit tests of `soak::samples` cover that check.

@@ -2,7 +2,7 @@
 
 use std::time::{Duration, Instant};
 
-use boomerang_testkit::{Signal, report_timing};
+use boomerang_testkit::{Signal, assert_timing, report_timing};
 use reqwest::Method;
 use serde_json::{Value, json};
 
@@ -180,6 +180,6 @@ pub async fn session_gets_response_without_quorum(nodes: &Nodes<'_>) {
                 .then(|| (response, start.elapsed()))
         });
     assert_eq!(response.status, ERROR, "{response:?}");
-    report_timing!(elapsed < CLIENT_TIMEOUT, "the response took {elapsed:?}");
+    assert_timing!(elapsed < CLIENT_TIMEOUT, "the response took {elapsed:?}");
     assert_eq!(client.refresh().status, OK, "the next request should get its own response");
 }

@@ -172,8 +172,8 @@ fn rolling_restart_does_not_disrupt_clients() {
 /// by killing the system shard's leader, which coordinates the migration and also leads other
 /// shards.
 #[test]
-#[ignore = "ci: load test"]
-fn adding_shards_under_load_survives_node_crash() {
+#[ignore = "nightly: slow"]
+fn nightly_adding_shards_under_load_survives_node_crash() {
     let mut cluster = Cluster::with_peers(3, &[]);
     let load =
         cluster.load(&["--tasks", load_size("1500", "4000"), "--spread", "10s", "--lead", "2s"]);
@@ -298,8 +298,8 @@ fn purged_index(log: &str) -> u64 {
 /// More than a memtable is written while the node is down. The state is therefore flushed, and only
 /// `--raft-log-retention` keeps those entries in the Raft log.
 #[test]
-#[ignore = "ci: load test"]
-fn restarted_node_needs_snapshot_only_beyond_log_retention() {
+#[ignore = "nightly: slow"]
+fn nightly_restarted_node_needs_snapshot_only_beyond_log_retention() {
     let large_load =
         ["--tasks", "3000", "--payload", "32000", "--connections", "2", "--inflight", "4"];
     let mut downtime = Duration::ZERO;

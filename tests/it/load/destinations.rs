@@ -9,7 +9,7 @@ use crate::common::{self, TIMEOUT};
 use boomerang_client::{Client, Credentials, Due, Options, Registration, TaskFilter, TaskSettings};
 use boomerang_receiver::Receiver;
 use boomerang_task::{Backoff, Callback, Protocol, Retry, TaskId};
-use boomerang_testkit::report_timing;
+use boomerang_testkit::{assert_timing, report_timing};
 use tokio::sync::mpsc;
 
 async fn admin(node: &NodeProcess) -> Client {
@@ -123,6 +123,8 @@ async fn hung_receiver_does_not_delay_others() {
     let is_unaffected = quantile(&contended, 0.5) < quantile(&baseline, 0.5) + 5.0
         && quantile(&contended, 0.99) < quantile(&baseline, 0.99) + 10.0;
     report_timing!(is_unaffected, "{summary}");
+    // A delivery that waited for a hung attempt would be up to two seconds late.
+    assert_timing!(quantile(&contended, 0.99) < 1_000.0, "{summary}");
 }
 
 /// Hung receivers can exhaust their own client's share of the node's in-flight capacity, but not

@@ -4,7 +4,7 @@ use std::time::{Duration, Instant};
 
 use boomerang_client::{Client, Credentials, Due, Options, Registration, TaskSettings};
 use boomerang_task::Callback;
-use boomerang_testkit::report_timing;
+use boomerang_testkit::{assert_timing, report_timing};
 use boomerang_wire::proto::{DestinationSettings, PauseDestinationRequest, PutDestinationRequest};
 
 use crate::common::node::{ADMIN_PASSWORD, NodeProcess};
@@ -77,7 +77,7 @@ async fn rate_limit_holds_across_three_nodes_and_a_failover() {
     collect(&receiver, WINDOW + Duration::from_secs(2), &mut times);
     let limit = 10 * RATE as usize;
     let lowest = window_counts(&times).into_iter().min().unwrap_or(0);
-    report_timing!(lowest * 10 >= limit * 9, "only {lowest} attempts in 10 s, instead of {limit}");
+    assert_timing!(lowest * 10 >= limit * 9, "only {lowest} attempts in 10 s, instead of {limit}");
 
     // The coordinator's node also leads shards, so both kinds of leader fail over.
     let coordinator = cluster.proto_client(0, false).shard_map().cluster.unwrap().node_id;

@@ -1,5 +1,4 @@
-//! Tests that put a node or a cluster under load. `.config/nextest.toml` runs fewer tests at once
-//! while one of these is running.
+//! Tests that put a node or a cluster under load.
 
 mod bursts;
 mod cluster;

@@ -183,8 +183,8 @@ fn nightly_large_run_survives_ten_leader_kills() {
 }
 
 #[test]
-#[ignore = "ci: load test"]
-fn waiting_steps_survive_slot_migration_and_node_crashes() {
+#[ignore = "nightly: slow"]
+fn nightly_waiting_steps_survive_slot_migration_and_node_crashes() {
     /// Half of the slots migrate, so some of these runs do too.
     const RUNS: usize = 16;
     let (mut cluster, runtime) =

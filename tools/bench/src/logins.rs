@@ -132,6 +132,12 @@ pub(super) async fn run(args: LoginsBench, global: &Global) -> Result<Report, To
     if let Some(accepted_logins) = results.get(Status::Ok.as_str_name()) {
         violations.push(format!("{accepted_logins} logins with a wrong password were accepted"));
     }
+    if logins > 0 && attempted == 0 {
+        violations.push("the attack attempted no logins".to_owned());
+    }
+    if median_p99_us(&baseline).is_some() && median_p99_us(&under_attack).is_none() {
+        violations.push("the attack kept over 1% of registrations from being stored".to_owned());
+    }
     let sum = |rounds: &[RequestStats]| {
         let mut total = RequestStats::new();
         rounds.iter().for_each(|round| total.add(round));
