@@ -24,18 +24,6 @@ fn run(args: &[&str]) -> (Option<i32>, String) {
     (output.status.code(), text)
 }
 
-fn assert_detected(bugs: &[(&str, &str, &str)]) {
-    let names: Vec<&str> = bugs.iter().map(|(name, ..)| *name).collect();
-    let (code, text) = run(&["--inject", &names.join(",")]);
-    assert_eq!(code, Some(1), "{text}");
-    for (name, checker, violation) in bugs {
-        assert!(
-            text.contains(&format!("BROKEN  {checker}")) && text.contains(violation),
-            "'{checker}' should detect {name}: {text}"
-        );
-    }
-}
-
 #[test]
 #[ignore = "ci: cluster"]
 fn correct_backup_and_restore_pass() {
@@ -46,18 +34,17 @@ fn correct_backup_and_restore_pass() {
     }
 }
 
-#[test]
-#[ignore = "ci: injected fault"]
-fn injected_backup_bugs_are_detected() {
-    assert_detected(&BUGS);
-}
-
 /// The bugs are not independent: together with `skip-backup-barrier`, `stale-backup` makes the cut
 /// much more inconsistent.
 #[test]
 #[ignore = "nightly: injected fault, and starts eight clusters"]
 fn nightly_each_backup_bug_is_detected_alone() {
-    for bug in BUGS {
-        assert_detected(&[bug]);
+    for (name, checker, violation) in BUGS {
+        let (code, text) = run(&["--inject", name]);
+        assert_eq!(code, Some(1), "{text}");
+        assert!(
+            text.contains(&format!("BROKEN  {checker}")) && text.contains(violation),
+            "'{checker}' should detect {name}: {text}"
+        );
     }
 }

@@ -9,31 +9,22 @@ use jepsen::sim::{
 };
 
 const WORKFLOW_SEEDS: Range<u64> = FLOWS_SEED..FLOWS_SEED + 60;
-/// An unoptimized simulation takes several seconds.
-const CI_SEARCH_MAX: usize = 40;
 
-/// Defines two tests per injected fault. Columns: the fault, the checkers that must detect it, a
-/// seed on which they did, and the seeds to search.
+/// Defines a test per injected fault. Columns: the fault, the checkers that must detect it, a seed
+/// on which they did, and the seeds to search.
 ///
 /// A change to the server can alter what happens on a seed, so a recorded seed may stop exposing
-/// its fault. CI then tries up to [`CI_SEARCH_MAX`] more. Both tests print the seed that they find,
-/// so that the table can be updated.
+/// its fault. The test then searches for a seed that does, and prints it so that the table can be
+/// updated.
 macro_rules! injected_faults {
     ($($name:ident: $fault:ident, $checkers:expr, $recorded:expr, $seeds:expr;)+) => {$(
         mod $name {
             use super::*;
 
             #[test]
-            #[ignore = "ci: injected fault"]
-            fn simulated_fault_is_detected() {
-                let seeds = [$recorded].into_iter().chain($seeds.take(CI_SEARCH_MAX));
-                first_detection(Fault::$fault, &$checkers, seeds);
-            }
-
-            #[test]
-            #[ignore = "nightly: seed search"]
-            fn nightly_is_found_by_search() {
-                first_detection(Fault::$fault, &$checkers, $seeds);
+            #[ignore = "nightly: injected fault, which may need a seed search"]
+            fn nightly_fault_is_detected() {
+                first_detection(Fault::$fault, &$checkers, [$recorded].into_iter().chain($seeds));
             }
         }
     )+};
@@ -237,11 +228,8 @@ fn first_detection(fault: Fault, checkers: &[&str], mut seeds: impl Iterator<Ite
             .iter()
             .any(|verdict| !verdict.holds() && checkers.contains(&verdict.checker))
     };
-    let Some(seed) = seeds.find(is_detected) else {
-        panic!(
-            "none of {checkers:?} detected {fault}; to search all seeds, run `make check \
-             SUITE=timing ARGS=NAME::nightly` with this test's module name, and record the seed"
-        );
-    };
+    let seed = seeds
+        .find(is_detected)
+        .unwrap_or_else(|| panic!("none of {checkers:?} detected {fault} on any seed"));
     println!("{fault} is detected on seed {seed}");
 }
