@@ -28,7 +28,7 @@ build: setup-run ## Build all programs for development, including benchmarks and
 	$(BUILD) --bins
 
 run: setup-run ## Build and run one development node on loopback
-	@[ -x $(DEBUG)/boomerang ] || echo "The first build takes about 5 minutes on two cores, a third of it for RocksDB."
+	@[ -x $(DEBUG)/boomerang ] || echo "The first build takes about 7 minutes on two cores, a third of it for RocksDB."
 	$(BUILD) $(PROGRAMS)
 	@echo
 	@echo "Try it from another terminal:"
