@@ -68,6 +68,7 @@ services:
   # its port, so it requires a client certificate.
   etcd:
     <<: *defaults
+    # The test suite runs with etcd 3.4.23. Version 3.6.5 has passed separate failure tests.
     image: registry.k8s.io/etcd:3.6.5-0
     # Root owns the volumes.
     user: "0:0"

@@ -62,7 +62,7 @@ groups:
         for: 5m
         labels: {severity: critical}
         annotations:
-          summary: '{{ $value }} shards are paused after a restore, and deliver nothing.'
+          summary: '{{ $value }} shards are paused, and deliver nothing.'
           runbook_url: docs/operations/runbooks.md#delivery-paused
       - alert: BoomerangRequestsFailing
         expr: >-
@@ -104,6 +104,28 @@ groups:
         annotations:
           summary: 'etcd does not respond to {{ $value }} of the nodes.'
           runbook_url: docs/operations/runbooks.md#etcd-unreachable
+      - alert: BoomerangTooFewNodes
+        expr: max by (job) (boomerang_nodes_missing) > 0
+        for: 15m
+        labels: {severity: warning}
+        annotations:
+          summary: The cluster needs {{ $value }} more nodes for its number of replicas.
+          runbook_url: docs/operations/runbooks.md#lagging-or-missing-replicas
+      - alert: BoomerangReplicasDiverged
+        expr: max by (job) (boomerang_shards_diverged) > 0
+        for: 1m
+        labels: {severity: critical}
+        annotations:
+          summary: The replicas of {{ $value }} shards have different data.
+          runbook_url: docs/operations/runbooks.md#diverged-replicas
+      # BoomerangEtcdUnreachable covers the nodes that cannot reach etcd.
+      - alert: BoomerangNoController
+        expr: count by (job) (boomerang_controller_missing == 1 and boomerang_etcd_up == 1)
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: The cluster has no controller, according to {{ $value }} of the nodes.
+          runbook_url: docs/operations/runbooks.md#no-controller
       - alert: BoomerangClockSkew
         expr: max by (job) (abs(boomerang_peer_clock_offset_seconds)) >= 0.5
         for: 5m
@@ -166,6 +188,13 @@ groups:
         annotations:
           summary: '{{ $labels.instance }} cannot read its store, so its backlog metrics are stale.'
           runbook_url: docs/operations/runbooks.md#hung-or-slow-disk
+      - alert: BoomerangCompactionBehind
+        expr: boomerang_compaction_behind == 1
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: '{{ $labels.instance }} is behind on compaction and rejects new tasks.'
+          runbook_url: docs/operations/runbooks.md#hung-or-slow-disk
       - alert: BoomerangDiskLow
         expr: boomerang_disk_low == 1
         for: 1m
@@ -174,7 +203,7 @@ groups:
           summary: '{{ $labels.instance }} is low on disk space and rejects new tasks.'
           runbook_url: docs/operations/runbooks.md#full-disk
       - alert: BoomerangDiskFilling
-        expr: predict_linear(boomerang_disk_free_bytes[6h], 86400) < 0
+        expr: predict_linear(boomerang_disk_headroom_bytes[6h], 86400) < 0
         for: 60m
         labels: {severity: warning}
         annotations:

@@ -171,7 +171,7 @@ tests:
         exp_alerts:
           - exp_labels: {severity: critical, job: boomerang}
             exp_annotations:
-              summary: '5 shards are paused after a restore, and deliver nothing.'
+              summary: '5 shards are paused, and deliver nothing.'
               runbook_url: docs/operations/runbooks.md#delivery-paused
 
   - name: BoomerangRequestsFailing
@@ -274,6 +274,65 @@ tests:
             exp_annotations:
               summary: 'etcd does not respond to 1 of the nodes.'
               runbook_url: docs/operations/runbooks.md#etcd-unreachable
+
+  - name: BoomerangTooFewNodes
+    interval: 1m
+    input_series:
+      - series: boomerang_nodes_missing{job="boomerang", instance="a"}
+        values: 2x70
+      - series: boomerang_nodes_missing{job="boomerang-ok", instance="a"}
+        values: 0x70
+    alert_rule_test:
+      - {alertname: BoomerangTooFewNodes, eval_time: 14m, exp_alerts: []}
+      - alertname: BoomerangTooFewNodes
+        eval_time: 15m
+        exp_alerts:
+          - exp_labels: {severity: warning, job: boomerang}
+            exp_annotations:
+              summary: The cluster needs 2 more nodes for its number of replicas.
+              runbook_url: docs/operations/runbooks.md#lagging-or-missing-replicas
+
+  - name: BoomerangReplicasDiverged
+    interval: 1m
+    input_series:
+      - series: boomerang_shards_diverged{job="boomerang", instance="a"}
+        values: 2x70
+      - series: boomerang_shards_diverged{job="boomerang-ok", instance="a"}
+        values: 0x70
+    alert_rule_test:
+      - {alertname: BoomerangReplicasDiverged, eval_time: 0m, exp_alerts: []}
+      - alertname: BoomerangReplicasDiverged
+        eval_time: 1m
+        exp_alerts:
+          - exp_labels: {severity: critical, job: boomerang}
+            exp_annotations:
+              summary: The replicas of 2 shards have different data.
+              runbook_url: docs/operations/runbooks.md#diverged-replicas
+
+  - name: BoomerangNoController
+    interval: 1m
+    input_series:
+      - series: boomerang_controller_missing{job="boomerang", instance="a"}
+        values: 1x70
+      - series: boomerang_etcd_up{job="boomerang", instance="a"}
+        values: 1x70
+      - series: boomerang_controller_missing{job="boomerang-ok", instance="a"}
+        values: 0x70
+      - series: boomerang_etcd_up{job="boomerang-ok", instance="a"}
+        values: 1x70
+      - series: boomerang_controller_missing{job="boomerang-ok", instance="b"}
+        values: 1x70
+      - series: boomerang_etcd_up{job="boomerang-ok", instance="b"}
+        values: 0x70
+    alert_rule_test:
+      - {alertname: BoomerangNoController, eval_time: 4m, exp_alerts: []}
+      - alertname: BoomerangNoController
+        eval_time: 5m
+        exp_alerts:
+          - exp_labels: {severity: warning, job: boomerang}
+            exp_annotations:
+              summary: The cluster has no controller, according to 1 of the nodes.
+              runbook_url: docs/operations/runbooks.md#no-controller
 
   - name: BoomerangClockSkew
     interval: 1m
@@ -435,6 +494,27 @@ tests:
               summary: 'a cannot read its store, so its backlog metrics are stale.'
               runbook_url: docs/operations/runbooks.md#hung-or-slow-disk
 
+  - name: BoomerangCompactionBehind
+    interval: 1m
+    input_series:
+      - series: boomerang_compaction_behind{job="boomerang", instance="a"}
+        values: 1x70
+      - series: boomerang_compaction_behind{job="boomerang", instance="b"}
+        values: 0x70
+      - series: boomerang_compaction_behind{job="boomerang-ok", instance="a"}
+        values: 0x70
+      - series: boomerang_compaction_behind{job="boomerang-ok", instance="b"}
+        values: 0x70
+    alert_rule_test:
+      - {alertname: BoomerangCompactionBehind, eval_time: 4m, exp_alerts: []}
+      - alertname: BoomerangCompactionBehind
+        eval_time: 5m
+        exp_alerts:
+          - exp_labels: {severity: warning, job: boomerang, instance: a}
+            exp_annotations:
+              summary: 'a is behind on compaction and rejects new tasks.'
+              runbook_url: docs/operations/runbooks.md#hung-or-slow-disk
+
   - name: BoomerangDiskLow
     interval: 1m
     input_series:
@@ -459,9 +539,9 @@ tests:
   - name: BoomerangDiskFilling
     interval: 1m
     input_series:
-      - series: boomerang_disk_free_bytes{job="boomerang", instance="a"}
+      - series: boomerang_disk_headroom_bytes{job="boomerang", instance="a"}
         values: 1000000-1000x70
-      - series: boomerang_disk_free_bytes{job="boomerang-ok", instance="a"}
+      - series: boomerang_disk_headroom_bytes{job="boomerang-ok", instance="a"}
         values: 2000000-1000x70
     alert_rule_test:
       - {alertname: BoomerangDiskFilling, eval_time: 60m, exp_alerts: []}

@@ -9,7 +9,7 @@
 //! operator or the wall clocks of a majority of nodes confirm the new time. A clock set an hour
 //! ahead by mistake therefore cannot fire an hour of tasks early. The cost is that a legitimate
 //! correction of hours is followed slowly or not at all, which shows in the server log and in a
-//! metric. A restart adopts the wall clock as is.
+//! metric. A restart adopts the wall clock, unless that time is implausible (see [`HeldClock`]).
 
 use std::path::{Path, PathBuf};
 #[cfg(feature = "test-util")]
@@ -20,6 +20,7 @@ use boomerang_task::InstantMs;
 use boomerang_task::locks::Mutex;
 use rustix::time::clock_gettime;
 
+use crate::held_clock::HeldClock;
 use crate::os;
 use crate::virtual_clock::VirtualClock;
 
@@ -29,7 +30,7 @@ const SLEW_PER_MILLE: i64 = 100;
 /// two clocks cannot be read at exactly the same moment.
 const STEP_US_MIN: i64 = 1_000;
 /// How far an unconfirmed forward step of the wall clock is followed.
-const AHEAD_US_MAX: i64 = 10_000_000;
+pub(crate) const AHEAD_US_MAX: i64 = 10_000_000;
 /// A reading of both clocks that takes longer than this is retried.
 const READING_US_MAX: i64 = 200;
 
@@ -42,13 +43,18 @@ pub trait Clock: Send + Sync + 'static {
     }
 
     /// The time by which credentials and sessions expire. It differs from [`Self::now_ms`] only on
-    /// a virtual clock.
+    /// a virtual or held clock.
     fn real_ms(&self) -> InstantMs {
         self.now_ms()
     }
 
     /// `Some` only with `boomerang dev --virtual-clock`.
     fn as_virtual(&self) -> Option<&VirtualClock> {
+        None
+    }
+
+    /// `Some` while the node does not trust the system clock, and so has paused delivery.
+    fn as_held(&self) -> Option<&HeldClock> {
         None
     }
 

@@ -7,6 +7,7 @@ pub mod critical;
 pub mod dial;
 pub mod events;
 pub mod flags;
+pub mod held_clock;
 pub mod metric_types;
 pub mod metrics;
 pub mod opaque;

@@ -106,6 +106,9 @@ pub struct Metrics {
     pub shards_leaderless: Gauge,
     pub shards_under_replicated: Gauge,
     pub shards_quorum_lost: Gauge,
+    pub shards_diverged: Gauge,
+    pub nodes_missing: Gauge,
+    pub controller_missing: Gauge,
     pub shards_led: Gauge,
     pub shards_suspended: Gauge,
     pub shards_paused: Gauge,
@@ -118,7 +121,9 @@ pub struct Metrics {
     pub peer_messages: Counter,
     pub leader_lease_age_seconds: Gauge<f64, AtomicU64>,
     pub disk_free_bytes: Gauge,
+    pub disk_headroom_bytes: Gauge,
     pub disk_low: Gauge,
+    pub compaction_behind: Gauge,
     pub disk_sync_duration: Histogram,
     pub clock_offset_seconds: Gauge<f64, AtomicU64>,
     pub store_corrupt: Gauge,
@@ -354,7 +359,7 @@ impl Metrics {
             shards_paused: gauge(
                 r,
                 "shards_paused",
-                "Shards this node leads whose delivery is paused after a restore, until 'boomtool \
+                "Shards this node leads whose delivery is paused, until 'boomtool \
                  cluster resume'",
             ),
             sessions: gauge(r, "sessions", "Open sessions"),
@@ -391,6 +396,11 @@ impl Metrics {
                 "How long the current sync of the Raft log has been running, in steps of 0.1 s",
             ),
             disk_free_bytes: gauge(r, "disk_free_bytes", "Free space on the data directory's disk"),
+            disk_headroom_bytes: gauge(
+                r,
+                "disk_headroom_bytes",
+                "Free disk space beyond the level at which the node rejects new tasks",
+            ),
             clock_offset_seconds: float_gauge(
                 r,
                 "clock_offset_seconds",
@@ -507,6 +517,22 @@ impl Metrics {
                 "Shards that lost the data of too many replicas to elect a leader. Use max() \
                  across nodes",
             ),
+            shards_diverged: gauge(
+                r,
+                "shards_diverged",
+                "Shards whose replicas were found to have different data. Use max() across nodes",
+            ),
+            nodes_missing: gauge(
+                r,
+                "nodes_missing",
+                "Nodes that a cluster with etcd lacks for --replicas copies of each shard. Use \
+                 max() across nodes",
+            ),
+            controller_missing: gauge(
+                r,
+                "controller_missing",
+                "1 if this node uses etcd, and has seen no controller of its cluster for 10 s",
+            ),
             leader_changes: counter(
                 r,
                 "leader_changes",
@@ -535,6 +561,11 @@ impl Metrics {
                  --etcd",
             ),
             disk_low: gauge(r, "disk_low", "1 while the node rejects new tasks for lack of space"),
+            compaction_behind: gauge(
+                r,
+                "compaction_behind",
+                "1 while the node rejects new tasks because compaction cannot keep up",
+            ),
             disk_sync_duration: histogram(
                 r,
                 "disk_sync_duration",

@@ -41,7 +41,7 @@ use tokio_util::task::TaskTracker;
 
 use crate::lineage::Lineage;
 use crate::outcomes::OutcomeForwarder;
-use crate::{Cluster, LeaderTransfer, clock_guard, watchdog};
+use crate::{Cluster, LeaderTransfer, clock_guard, identity, watchdog};
 
 pub struct NodeDeps {
     /// Cluster name. Peers from other clusters are rejected.
@@ -118,6 +118,9 @@ impl NodeCore {
             [slots.clone(), leader_state.clone(), run_reporter, failure_log];
         let observers: Vec<_> = builtin.into_iter().chain(observers).collect();
         let lineage = Lineage::load(writer.clone())?;
+        if let Some(id) = identity::read_store(&store)? {
+            network.identity().set_cluster_id(id);
+        }
         // `lost::start` opens the gate once the peers have been consulted.
         network.gate().require_verification();
         let groups = Groups::start(groups::GroupsDeps {

@@ -33,7 +33,8 @@ pub const SKEW_MAX: Duration = Duration::from_millis(500);
 /// Clock samples older than this are ignored.
 const SAMPLE_AGE_MAX: Duration = Duration::from_secs(5);
 /// Clock samples whose round trip took longer than this are ignored, because the measurement error
-/// is up to half the round-trip time.
+/// is up to half the round-trip time. It is [scaled](boomerang_raft::FailoverTimeout::scale), and
+/// [`discount_slow_sample`] allows for the additional error.
 const ROUND_TRIP_MAX: Duration = Duration::from_millis(300);
 /// The number of clocks, including ours, needed to identify a skewed one.
 const CLOCKS_MIN: usize = 3;
@@ -98,6 +99,7 @@ impl Trust {
 pub async fn watch(cluster: Cluster, clock: Arc<dyn Clock>) {
     let mut status_updates = cluster.status_updates();
     let started = Instant::now();
+    let round_trip_max = cluster.network().failover_timeout().scale(ROUND_TRIP_MAX);
     let (mut trust, mut mismatch_logged) = (Trust::Unknown, false);
     loop {
         cluster.groups().set_clock_skewed(!trust.may_lead());
@@ -112,7 +114,7 @@ pub async fn watch(cluster: Cluster, clock: Arc<dyn Clock>) {
             return;
         }
         let is_usable = |sample: &PeerStatus| {
-            sample.received_at.elapsed() < SAMPLE_AGE_MAX && sample.round_trip < ROUND_TRIP_MAX
+            sample.received_at.elapsed() < SAMPLE_AGE_MAX && sample.round_trip < round_trip_max
         };
         let samples: Vec<PeerStatus> = cluster.statuses().into_values().filter(is_usable).collect();
         let wall_offsets_us: Vec<i64> = samples.iter().map(|sample| sample.wall_ahead_us).collect();
@@ -120,8 +122,10 @@ pub async fn watch(cluster: Cluster, clock: Arc<dyn Clock>) {
         if is_confirmed(wall_ahead_us, &wall_offsets_us, cluster.nodes().len()) {
             clock.confirm_wall(wall_ahead_us);
         }
-        let peer_offsets_us: Vec<i64> =
-            samples.iter().map(|sample| sample.clock_ahead_us).collect();
+        let peer_offsets_us: Vec<i64> = samples
+            .iter()
+            .map(|sample| discount_slow_sample(sample.clock_ahead_us, sample.round_trip))
+            .collect();
         let previous_trust = trust;
         trust = trust.updated(&peer_offsets_us);
         if trust == Trust::Unknown && has_only_local_groups(cluster.groups())
@@ -162,6 +166,14 @@ pub async fn watch(cluster: Cluster, clock: Arc<dyn Clock>) {
     }
 }
 
+/// Moves an offset toward zero by the error that a round trip beyond [`ROUND_TRIP_MAX`] can add, so
+/// that a slow response does not make a correct clock look skewed.
+fn discount_slow_sample(offset_us: i64, round_trip: Duration) -> i64 {
+    let error = round_trip.saturating_sub(ROUND_TRIP_MAX) / 2;
+    let error_us = i64::try_from(error.as_micros()).unwrap_or(i64::MAX);
+    offset_us - offset_us.clamp(-error_us, error_us)
+}
+
 /// Whether the wall clocks of a majority of the cluster's nodes agree with our wall clock.
 /// `wall_ahead_us` and `peer_offsets_us` are how far our wall clock and the peers' wall clocks are
 /// ahead of this node's [`Clock`].
@@ -175,7 +187,7 @@ fn is_confirmed(wall_ahead_us: i64, peer_offsets_us: &[i64], node_count: usize) 
 }
 
 /// Whether this node hosts at least one group, and none of its groups has a member on another node.
-fn has_only_local_groups(groups: &Groups) -> bool {
+pub fn has_only_local_groups(groups: &Groups) -> bool {
     let hosted = groups.all();
     let is_local_only = |group: &boomerang_raft::Group| {
         let metrics = group.raft.metrics();
@@ -225,6 +237,16 @@ async fn transfer_all_leaderships(cluster: &Cluster) {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn slow_sample_is_discounted_by_its_additional_error() {
+        for (offset_ms, round_trip_ms, expected_ms) in
+            [(600, 300, 600), (600, 1_300, 100), (-600, 1_300, -100), (400, 1_300, 0)]
+        {
+            let round_trip = Duration::from_millis(round_trip_ms);
+            assert_eq!(discount_slow_sample(offset_ms * 1_000, round_trip), expected_ms * 1_000);
+        }
+    }
 
     #[test]
     fn clock_is_trusted_when_peer_agrees_or_is_slightly_ahead() {

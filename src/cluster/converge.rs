@@ -4,7 +4,7 @@
 //! ```text
 //!   leave joint consensus --> remove unwanted learners --> add new replicas as learners
 //!     --> wait for them to catch up --> transfer leadership if the leader is being removed
-//!     --> change the voters in one joint change --> remove the former voters
+//!     --> change the voters in one step --> remove the former voters
 //!     --> transfer leadership to the row's first voter
 //! ```
 //!
@@ -154,9 +154,10 @@ impl LeaderView {
         let membership = metrics.membership_config.membership();
         let matching = metrics.replication.iter().flatten();
         let matching = matching.filter_map(|(id, log)| Some((*id, log.as_ref()?.index)));
+        let age_max = group.failover.extend(HEARTBEAT_AGE_MAX);
         let heartbeats = metrics.heartbeat.iter().flatten();
         let heartbeats = heartbeats.filter(|(_, acked_at)| {
-            acked_at.as_ref().is_some_and(|acked_at| acked_at.elapsed() < HEARTBEAT_AGE_MAX)
+            acked_at.as_ref().is_some_and(|acked_at| acked_at.elapsed() < age_max)
         });
         let backlogged =
             membership.nodes().filter(|(_, member)| group.has_backlog_on(member.node_id));

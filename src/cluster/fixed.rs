@@ -15,6 +15,8 @@
 //!   node 2 after disk loss, with ID d --> node 1 recorded b          --> fails to start
 //! ```
 //!
+//! The cluster ID is a hash of the recorded directory IDs, so every node computes the same one.
+//!
 //! A node that was restored from an old snapshot fails too (see [`crate::lost`]).
 
 use std::collections::BTreeMap;
@@ -22,9 +24,11 @@ use std::path::Path;
 use std::time::Duration;
 
 use boomerang_raft::ReplicaId;
+use boomerang_raft::identity::ClusterId;
 use boomerang_task::GroupId;
 use boomerang_wire::peer::NodeStatus;
 use serde::{Deserialize, Serialize};
+use sha2::{Digest, Sha256};
 use tokio::time::{Instant, timeout};
 
 use crate::files::FileError;
@@ -76,6 +80,12 @@ struct BootstrapRecord {
     replicas: u16,
     /// The data directory ID of each node.
     dir_ids: BTreeMap<u64, String>,
+}
+
+/// The ID of the cluster that was bootstrapped on these data directories.
+pub(crate) fn cluster_id(dir_ids: &BTreeMap<u64, String>) -> ClusterId {
+    let hash = Sha256::digest(dir_ids.values().map(String::as_str).collect::<String>());
+    ClusterId(u64::from_be_bytes(*hash.first_chunk().expect("a hash has 32 bytes")))
 }
 
 /// Computes the placement table. The result is the same on every node.

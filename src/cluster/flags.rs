@@ -4,7 +4,6 @@ use std::collections::BTreeMap;
 use std::path::PathBuf;
 
 use boomerang_base::flags::{DurationMs, InvalidFlag, duration, invalid_flag, range};
-use boomerang_raft::generation::RESTORED_REPLICA_MIN;
 
 use crate::Placement;
 use crate::etcd::access::{AccessSettings, IdentityFiles, PasswordSource};
@@ -37,7 +36,8 @@ pub struct PlacementFlags {
     pub etcd_key: Option<PathBuf>,
     /// Nodes of a static cluster without etcd. List every node, including this one, as
     /// ID=host:port, using the node's --peer-addr. Use the same list on all nodes. Addresses can
-    /// change later, but the set of nodes cannot
+    /// change later, but the set of nodes cannot. Such a cluster cannot replace a lost disk, so use
+    /// --etcd in production
     #[arg(long, value_name = "N=ADDR,N=ADDR", env = "BOOMERANG_PEERS")]
     pub peers: Option<String>,
     /// Replicas per shard, limited by the number of nodes
@@ -136,8 +136,8 @@ fn parse_peers(text: &str, node_id: u64) -> Result<BTreeMap<u64, String>, Invali
         if port.is_none_or(|port| port == 0) {
             return Err(invalid_flag("--peers", format!("'{address}' is not host:port")));
         }
-        // These node IDs are also replica IDs, which must stay clear of the restored ones.
-        let number_max = RESTORED_REPLICA_MIN / 10;
+        // These node IDs are also replica IDs, which must be exact as JSON numbers.
+        let number_max = 100_000_000_000_000;
         if number > number_max {
             return Err(invalid_flag("--peers", format!("node ID {number} exceeds {number_max}")));
         }

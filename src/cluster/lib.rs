@@ -7,24 +7,27 @@
 //! slots between shards. [`relay`] sends attempts for a leader that cannot reach their receiver.
 //! [`lost`] replaces the replicas of a node that has lost state. The [`watchdog`] detects that this
 //! node has stalled, and [`health`] judges nodes by their statuses. [`recover`] rebuilds the groups
-//! that have lost their quorum.
+//! that have lost their quorum. [`comparisons`] finds replicas that have diverged.
 //!
 //! etcd is not on the request path. While it is unavailable, replicas stay where they are and the
 //! cluster keeps serving.
+//!
+//! [`identity`] stops a node that belongs to another cluster, or is a copy of a running node.
 //!
 //! [`assembly`] wires this crate to the layers below, for both real and simulated nodes.
 
 pub mod agent;
 pub mod assembly;
 pub mod clock_guard;
+pub mod comparisons;
 pub mod converge;
 mod error_text;
 pub mod etcd;
-mod files;
+pub mod files;
 pub mod fixed;
 pub mod flags;
-mod generation;
 pub mod health;
+pub mod identity;
 pub mod lineage;
 pub mod lost;
 pub mod nodes;
@@ -48,7 +51,7 @@ use boomerang_base::clock::Clock;
 use boomerang_base::flags::InvalidFlag;
 use boomerang_dispatch::propose::slots::SlotOwners;
 use boomerang_raft::gate::trusts_old_state;
-use boomerang_raft::groups::GroupError;
+use boomerang_raft::groups::{FIRST_REPLICA, GroupError};
 use boomerang_raft::{ReplicaId, ReplicaInit};
 #[cfg(test)]
 use boomerang_rocksdb_build as _;
@@ -168,6 +171,8 @@ pub enum PlacementError {
     Fixed(#[from] fixed::FixedError),
     #[error(transparent)]
     Etcd(#[from] etcd::EtcdError),
+    #[error(transparent)]
+    Identity(#[from] identity::IdentityError),
     #[error(transparent)]
     Access(#[from] InvalidFlag),
     #[error(transparent)]
@@ -294,6 +299,11 @@ impl PlacementControl {
 pub async fn start(deps: PlacementDeps) -> Result<PlacementHandle, PlacementError> {
     deps.cluster.set_node(deps.local_node.clone());
     deps.cluster.removed_stores().load(&deps.data_dir).await?;
+    let is_standalone = deps.placement == Placement::SingleNode;
+    if is_standalone {
+        deps.placement.check_data_dir(&deps.data_dir)?;
+    }
+    identity::load(&deps.cluster, &deps.data_dir, is_standalone).await?;
     let mut handle = PlacementHandle {
         tasks: JoinSet::new(),
         control: PlacementControl::SingleNode,
@@ -335,7 +345,6 @@ async fn start_single_node(
     deps: &PlacementDeps,
     tasks: &mut JoinSet<()>,
 ) -> Result<(), PlacementError> {
-    deps.placement.check_data_dir(&deps.data_dir)?;
     let (cluster, mut slot_maps) = (deps.cluster.clone(), deps.slots.changes());
     let shards = slot_maps.borrow_and_update().shards;
     host_all_groups(&cluster, shards).await?;
@@ -355,8 +364,7 @@ async fn host_all_groups(cluster: &Cluster, shards: u16) -> Result<(), GroupErro
     for group in (0..=shards).map(GroupId) {
         cluster.groups().host(group, ReplicaInit::SoleVoter).await?;
     }
-    let replica = cluster.groups().generation().unwrap_or_default().first_replica();
-    cluster.set_table(fixed::single_node_table(shards, cluster.node_id(), replica));
+    cluster.set_table(fixed::single_node_table(shards, cluster.node_id(), FIRST_REPLICA));
     Ok(())
 }
 
@@ -367,6 +375,7 @@ async fn start_fixed(
     handle: &mut PlacementHandle,
 ) -> Result<(), PlacementError> {
     handle.control = PlacementControl::Fixed;
+    tracing::warn!("a cluster with --peers cannot replace a lost disk; use --etcd in production");
     let (cluster, tasks) = (&deps.cluster, &mut handle.tasks);
     for (node_id, address) in peers.iter().filter(|(node_id, _)| **node_id != cluster.node_id()) {
         cluster.set_node(NodeInfo::with_peer_address(*node_id, address));
@@ -390,6 +399,10 @@ async fn start_fixed(
     );
     let nodes: Vec<u64> = peers.keys().copied().collect();
     fixed::bootstrap(cluster, &deps.data_dir, dir_id, &nodes, replicas, has_replicas).await?;
+    if cluster.id().is_none() {
+        let id = fixed::cluster_id(&cluster.bootstrap_info().initial_dir_ids);
+        identity::join(cluster, &deps.data_dir, id).await?;
+    }
     let mut slot_maps = deps.slots.changes();
     cluster.set_table(fixed::table(slot_maps.borrow_and_update().shards, &nodes, replicas));
     let task_cluster = cluster.clone();
@@ -434,6 +447,7 @@ async fn start_etcd(
     let registrant = register::Registrant {
         link: options.link.clone(),
         local_node: deps.local_node.clone(),
+        data_dir: deps.data_dir.clone(),
         dir_id,
         shards: deps.slots.initial_shards(),
         replicas: options.replicas,
@@ -441,33 +455,20 @@ async fn start_etcd(
         cached: cached.as_ref().map(|cached| cached.table.clone()),
         cluster: cluster.clone(),
         clock: deps.clock.clone(),
+        views: view.clone(),
+        registration: registration_tx,
     };
     handle.control = PlacementControl::Etcd(etcd::EtcdControl::new(
         options.link.clone(),
         view.clone(),
+        registration.clone(),
         cluster.clone(),
     ));
     handle.lease = Some((options.link.clone(), registration.clone()));
     let groups = cluster.groups();
     spawn_peer_polling(deps, tasks);
-    tasks.spawn(groups.panic_guarded(
-        "etcd registration",
-        register::stay_registered(registrant, registration_tx),
-    ));
-    // Wait for the registration result first: a rejected node must not follow another cluster's
-    // table.
-    let first_result =
-        timeout(ETCD_STARTUP_TIMEOUT, register::wait_for_result(&mut registration)).await;
-    match first_result {
-        Ok(result) => result?,
-        Err(_) if cached.is_some() && has_replicas => {
-            tracing::warn!("etcd is not responding, starting with the cached placement");
-        }
-        Err(_) => {
-            tracing::info!("waiting for etcd to register this new node");
-            register::wait_for_result(&mut registration).await?;
-        }
-    }
+    tasks.spawn(groups.panic_guarded("etcd registration", register::stay_registered(registrant)));
+    wait_for_registration(&mut registration, cached.is_some() && has_replicas).await?;
     tasks.spawn(groups.panic_guarded("etcd watch", etcd::watch_all(options.link.clone(), view_tx)));
     let sync = etcd::sync_placement(
         cached.unwrap_or_default(),
@@ -492,6 +493,28 @@ async fn start_etcd(
     cluster.poll_now();
     follow_table(cluster, &deps.clock, &deps.leader_transfer, tasks).await;
     Ok(())
+}
+
+/// Waits for etcd to accept or reject this node. A node that `has_placement` from an earlier run
+/// starts without etcd, unless etcd has shown that another process may be running as this node.
+async fn wait_for_registration(
+    registration: &mut watch::Receiver<Registration>,
+    has_placement: bool,
+) -> Result<(), etcd::EtcdError> {
+    let mut is_logged = false;
+    loop {
+        let result = register::wait_for_result(registration);
+        if let Ok(result) = timeout(ETCD_STARTUP_TIMEOUT, result).await {
+            return result;
+        }
+        if has_placement && !matches!(*registration.borrow(), Registration::TakingOver) {
+            tracing::warn!("etcd is not responding, starting with the cached placement");
+            return Ok(());
+        }
+        if !std::mem::replace(&mut is_logged, true) {
+            tracing::info!("waiting for etcd to register this node");
+        }
+    }
 }
 
 /// Waits for the placement table. A new cluster has none until `--bootstrap-expect` nodes have

@@ -64,7 +64,7 @@ struct LineageState {
     has_unsaved_marks: bool,
 }
 
-fn read<T: Stored>(store: &Store, key: &Key) -> Result<Option<T>, StoreError> {
+pub(crate) fn read<T: Stored>(store: &Store, key: &Key) -> Result<Option<T>, StoreError> {
     store.get_log(key)?.map(|bytes| codec::decode(&bytes)).transpose()
 }
 
@@ -108,6 +108,10 @@ impl Lineage {
         };
         let (state, store_id_lock) = (Mutex::new(state), tokio::sync::Mutex::default());
         Ok(Self { writer, is_new, state, store_id_lock })
+    }
+
+    pub(crate) fn writer(&self) -> &Writer {
+        &self.writer
     }
 
     pub(crate) fn is_new(&self) -> bool {

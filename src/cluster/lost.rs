@@ -34,6 +34,7 @@ use tokio::time::{Instant, sleep, timeout};
 
 use crate::etcd::controller::STATUS_AGE_MAX;
 use crate::fixed::FixedError;
+use crate::identity::{self, IdentityError, TAKEOVER_TIMEOUT};
 use crate::nodes::{find_group, hosts, local_status, poll_peers_once};
 use crate::plan::{Nodes, RowChange};
 use crate::stuck::StuckTracker;
@@ -68,13 +69,20 @@ pub async fn start(
 ) -> Result<(), PlacementError> {
     cluster.lineage().store_start().await?;
     verify_store(cluster, &**clock, on_loss).await?;
+    // After a quick restart, the peers still remember the previous process.
+    let mut in_use = NodeIdWatch::default();
+    while cluster.is_node_id_in_use() {
+        in_use.check(cluster, true)?;
+        sleep(RETRY_INTERVAL).await;
+        verify_store(cluster, &**clock, on_loss).await?;
+    }
     let monitor = run_monitor(cluster.clone(), clock.clone(), on_loss);
     tasks.spawn(cluster.groups().panic_guarded("replica monitor", monitor));
     Ok(())
 }
 
 /// Opens the gate if a peer responds without evidence of a loss, and handles any reported loss.
-/// Fails if a recovery has removed this store.
+/// Fails if a recovery has removed this store, or if the store belongs to another cluster.
 async fn verify_store(
     cluster: &Cluster,
     clock: &dyn Clock,
@@ -82,10 +90,16 @@ async fn verify_store(
 ) -> Result<(), PlacementError> {
     let gate = cluster.network().gate();
     // Without a reachable peer, the closed gate blocks nothing that could succeed.
-    let is_verified =
-        !gate.is_open() && gate.loss().is_none() && poll_peers_once(cluster, clock).await;
+    let has_response = !gate.is_open() && poll_peers_once(cluster, clock).await;
     cluster.removed_stores().check(cluster.lineage().store_id()).await?;
-    if is_verified {
+    if !gate.is_open() {
+        // A copy of a running node's directory must not start over with a new store ID either.
+        if cluster.is_node_id_in_use() {
+            return Ok(());
+        }
+        identity::check_majority(&cluster.foreign_peers(), cluster.nodes().len())?;
+    }
+    if has_response {
         gate.set_verified();
     }
     let Some(evidence) = gate.loss() else { return Ok(()) };
@@ -107,18 +121,56 @@ async fn verify_store(
     Ok(())
 }
 
+/// Measures for how long the peers have been hearing from another process with this node's ID.
+#[derive(Default)]
+struct NodeIdWatch {
+    since: Option<Instant>,
+    /// A count as well as a time, because this process may have been paused.
+    checks: u32,
+}
+
+impl NodeIdWatch {
+    const CHECKS_MIN: u32 = 5;
+
+    /// Fails once `is_in_use` has been true for [`TAKEOVER_TIMEOUT`].
+    fn check(&mut self, cluster: &Cluster, is_in_use: bool) -> Result<(), IdentityError> {
+        if !is_in_use {
+            *self = Self::default();
+            return Ok(());
+        }
+        self.checks += 1;
+        if self.checks == Self::CHECKS_MIN {
+            let node = cluster.node_id();
+            tracing::warn!(node, "another process has this node ID, waiting for it to be gone");
+        }
+        let since = *self.since.get_or_insert_with(Instant::now);
+        if self.checks >= Self::CHECKS_MIN && since.elapsed() >= TAKEOVER_TIMEOUT {
+            return Err(IdentityError::NodeIdInUse(cluster.node_id()));
+        }
+        Ok(())
+    }
+}
+
 async fn run_monitor(cluster: Cluster, clock: Arc<dyn Clock>, on_loss: OnLoss) {
     let gate = cluster.network().gate();
     let (mut stuck, mut logged_groups) = (StuckTracker::default(), Vec::new());
+    let mut in_use = NodeIdWatch::default();
     loop {
         let wait = if gate.is_open() { MONITOR_INTERVAL } else { RETRY_INTERVAL };
-        let _ = timeout(wait, gate.loss_reported()).await;
+        match gate.loss() {
+            Some(_) => sleep(wait).await,
+            None => drop(timeout(wait, gate.loss_reported()).await),
+        }
+        let is_replaced = cluster.is_node_id_in_use() && !(gate.is_open() && cluster.is_accepted());
+        if let Err(error) = in_use.check(&cluster, is_replaced) {
+            return cluster.groups().fail(&error.to_string());
+        }
         if let Err(error) = verify_store(&cluster, &*clock, on_loss).await {
             return cluster.groups().fail(&error.to_string());
         }
         stuck.sample(&cluster);
         log_lost_quorums(&cluster, &*clock, &mut logged_groups);
-        if !cluster.groups().is_disk_low(cluster.node_id())
+        if cluster.groups().has_disk_space()
             && let Err(error) = cluster.lineage().save_marks().await
         {
             tracing::warn!(%error, "cannot save the write marks of other nodes");

@@ -15,33 +15,36 @@ use std::time::Duration;
 
 use boomerang_base::clock::Clock;
 use boomerang_base::random;
-use boomerang_raft::inspect::Digest;
+use boomerang_raft::identity::{ClusterId, NODE_ID_IN_USE, OTHER_CLUSTER};
+use boomerang_raft::inspect::{Digest, DigestRange, RangeDigest};
 use boomerang_raft::types::{LogId, term_of};
 use boomerang_raft::{Group, PeerNetwork, ReplicaId};
 use boomerang_schema::codec;
 use boomerang_schema::format::Format;
 use boomerang_task::{GroupId, SHARDS_MAX};
-use boomerang_wire::peer;
 use boomerang_wire::peer::nodes_client::NodesClient;
 use boomerang_wire::peer::nodes_server::{Nodes, NodesServer};
+use boomerang_wire::{peer, proto};
 use futures::future::{BoxFuture, join_all};
 use openraft::rt::WatchReceiver as _;
 use rand::RngExt;
+use tokio::task::JoinSet;
 use tokio::time::{Instant, timeout};
 use tonic::metadata::MetadataValue;
 use tonic::service::Routes;
 use tonic::{Request, Response, Status};
 
 use crate::error_text::status_text;
-use crate::etcd::controller::STATUS_AGE_MAX;
+use crate::health::STATUS_AGE_MAX;
 use crate::outcomes::OutcomeForwarder;
 use crate::state::PeerStatus;
-use crate::{Cluster, LeaderHint, generation};
+use crate::{Cluster, LeaderHint, identity};
 
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
 /// Fraction of the poll interval that is randomized, so that nodes do not all poll at the same
 /// time.
 const JITTER: f64 = 0.2;
+/// [Extended](boomerang_raft::FailoverTimeout::extend) for each request.
 const RESPONSE_TIMEOUT: Duration = Duration::from_millis(900);
 /// Size limit of a status response. It is several times the size of a status with 4,096 groups of
 /// nine members each.
@@ -54,7 +57,14 @@ const STOPPING_HEADER: &str = "boomerang-stopping";
 pub trait Digests: Send + Sync + 'static {
     /// Appends a digest marker to the Raft log of a group that this node leads.
     fn propose_marker(&self, group: GroupId, marker: u64) -> BoxFuture<'_, Result<(), String>>;
-    fn digest(&self, group: GroupId, marker: u64) -> BoxFuture<'_, Result<Digest, String>>;
+    /// Waits until `marker` has been applied here, and hashes `range` as of that entry. Succeeds
+    /// once per marker.
+    fn digest(
+        &self,
+        group: GroupId,
+        marker: u64,
+        range: DigestRange,
+    ) -> BoxFuture<'_, Result<RangeDigest, String>>;
 }
 
 /// Serves status, digest and outcome requests from peers. Cheap to clone.
@@ -80,15 +90,6 @@ impl NodesService {
     pub fn routes(self) -> Routes {
         Routes::new(NodesServer::new(self))
     }
-
-    fn check_cluster_name(&self, cluster: &str) -> Result<(), Status> {
-        let ours = self.cluster.network().cluster();
-        if cluster != ours {
-            let message = format!("this node belongs to cluster '{ours}', not '{cluster}'");
-            return Err(Status::failed_precondition(message));
-        }
-        Ok(())
-    }
 }
 
 #[tonic::async_trait]
@@ -99,18 +100,13 @@ impl Nodes for NodesService {
     ) -> Result<Response<peer::NodeStatus>, Status> {
         let is_stopping = request.metadata().contains_key(STOPPING_HEADER);
         let (cluster, request) = (&self.cluster, request.into_inner());
-        self.check_cluster_name(&request.cluster)?;
         cluster.peer_log().record_request(request.node_id, is_stopping);
         cluster.lineage().check(&request.marks, cluster.network().gate());
         if request.is_member {
             cluster.record_member_poll(request.node_id);
         }
-        let caller = cluster
-            .status(request.node_id)
-            .filter(|caller| caller.received_at.elapsed() <= STATUS_AGE_MAX);
         Ok(Response::new(peer::NodeStatus {
             marks: cluster.lineage().marks_for(request.node_id),
-            caller_dir_id: caller.map(|caller| caller.status.dir_id.clone()).unwrap_or_default(),
             ..local_status(cluster, &*self.clock)
         }))
     }
@@ -120,9 +116,15 @@ impl Nodes for NodesService {
         request: Request<peer::AvoidLeadershipRequest>,
     ) -> Result<Response<peer::AvoidLeadershipResponse>, Status> {
         let request = request.into_inner();
-        self.check_cluster_name(&request.cluster)?;
         avoid_leadership_here(&self.cluster, request.avoid).map_err(Status::failed_precondition)?;
         Ok(Response::new(peer::AvoidLeadershipResponse {}))
+    }
+
+    async fn compact(
+        &self,
+        request: Request<proto::CompactNode>,
+    ) -> Result<Response<proto::CompactionProgress>, Status> {
+        Ok(Response::new(compact_here(&self.cluster, request.into_inner().start)))
     }
 
     async fn digest(
@@ -130,12 +132,19 @@ impl Nodes for NodesService {
         request: Request<peer::DigestRequest>,
     ) -> Result<Response<peer::DigestResponse>, Status> {
         let request = request.into_inner();
-        self.check_cluster_name(&request.cluster)?;
-        let digest = self.digests.digest(group_id(request.group)?, request.marker).await;
-        let Digest { applied, rows, hash } = digest.map_err(Status::unavailable)?;
+        let range = DigestRange { from: request.from_key.to_vec(), bytes_max: request.bytes_max };
+        let result = self.digests.digest(group_id(request.group)?, request.marker, range).await;
+        let RangeDigest { digest, bytes, resume_from } = result.map_err(Status::unavailable)?;
+        let Digest { applied, rows, hash } = digest;
         let applied =
             applied.map(|applied| peer::LogId { term: applied.term, index: applied.index });
-        Ok(Response::new(peer::DigestResponse { digest: hash.to_vec().into(), rows, applied }))
+        Ok(Response::new(peer::DigestResponse {
+            digest: hash.to_vec().into(),
+            rows,
+            applied,
+            bytes,
+            resume_from: resume_from.into(),
+        }))
     }
 
     async fn propose_marker(
@@ -143,7 +152,6 @@ impl Nodes for NodesService {
         request: Request<peer::ProposeMarkerRequest>,
     ) -> Result<Response<peer::ProposeMarkerResponse>, Status> {
         let request = request.into_inner();
-        self.check_cluster_name(&request.cluster)?;
         let proposed = self.digests.propose_marker(group_id(request.group)?, request.marker).await;
         proposed.map_err(Status::unavailable)?;
         Ok(Response::new(peer::ProposeMarkerResponse {}))
@@ -154,7 +162,6 @@ impl Nodes for NodesService {
         request: Request<peer::OutcomeRequest>,
     ) -> Result<Response<peer::OutcomeResponse>, Status> {
         let request = request.into_inner();
-        self.check_cluster_name(&request.cluster)?;
         let settle = codec::decode(&request.settle)
             .map_err(|error| Status::invalid_argument(error.to_string()))?;
         self.outcomes.store(group_id(request.group)?, settle).await.map_err(Status::unavailable)?;
@@ -183,6 +190,8 @@ pub fn local_status(cluster: &Cluster, clock: &dyn Clock) -> peer::NodeStatus {
     let clock_us = clock.now_us();
     let mut status = peer::NodeStatus {
         node_id,
+        cluster_id: cluster.id().map(|id| id.0),
+        process_id: cluster.network().identity().process_id(),
         clock_us,
         wall_us: clock_us.saturating_add_signed(clock.wall_ahead_us()),
         // `stopping` is also set during startup, so that peers do not transfer leadership to this
@@ -197,14 +206,17 @@ pub fn local_status(cluster: &Cluster, clock: &dyn Clock) -> peer::NodeStatus {
         supported_format: cluster.groups().formats().supported().0.into(),
         written_format: cluster.groups().formats().write_format().0.into(),
         disk_low: cluster.groups().is_disk_low(node_id),
+        compaction_behind: cluster.groups().compaction_behind(),
         lineage: cluster.lineage().report(),
         lost_replicas: lost_replicas.collect(),
         polled_by_member: cluster.polled_by_member(),
         removed_stores: cluster.removed_stores().all(),
+        comparisons: cluster.comparisons().all(),
         stall: progress.stall.map(|stall| stall.to_string()).unwrap_or_default(),
         blocked_ms: u64::try_from(progress.blocked.as_millis()).unwrap_or(u64::MAX),
         clock_skewed: cluster.groups().is_clock_skewed(),
         avoids_leadership: cluster.avoids_leadership(),
+        failover_timeout_ms: cluster.network().failover_timeout().lease_ms(),
         corruption: cluster.groups().latent_corruption().unwrap_or_default().to_owned(),
         ..Default::default()
     };
@@ -264,8 +276,21 @@ fn to_log_id(id: &LogId) -> peer::LogId {
 /// Polls the status of every peer periodically. Runs until dropped.
 pub async fn poll_peers(cluster: Cluster, clock: Arc<dyn Clock>) {
     let mut random = random::new_rng();
+    let mut rounds = JoinSet::new();
     loop {
-        poll_peers_once(&cluster, &*clock).await;
+        rounds.spawn({
+            let cluster = cluster.clone();
+            let clock = clock.clone();
+            async move { poll_peers_once(&cluster, &*clock).await }
+        });
+        // A round that takes longer continues in the background. Other nodes rely on how often they
+        // are polled, so that must not depend on this node's failover timeout.
+        let finished = async {
+            while let Some(round) = rounds.join_next().await {
+                assert!(!round.is_err_and(|error| error.is_panic()), "a status poll has panicked");
+            }
+        };
+        let _ = timeout(RESPONSE_TIMEOUT, finished).await;
         let wait = POLL_INTERVAL.mul_f64(1.0 + JITTER * (random.random::<f64>() - 0.5));
         let _ = timeout(wait, cluster.poll_requested()).await;
     }
@@ -319,9 +344,9 @@ pub async fn avoid_leadership(
     let unreachable = AvoidLeadershipError::Unreachable(node_id);
     let Ok(channel) = cluster.network().control_to(node_id) else { return Err(unreachable) };
     let mut client = NodesClient::new(channel);
-    let request =
-        peer::AvoidLeadershipRequest { cluster: cluster.network().cluster().to_owned(), avoid };
-    let response = timeout(RESPONSE_TIMEOUT, client.avoid_leadership(request)).await;
+    let request = peer::AvoidLeadershipRequest { avoid };
+    let time_limit = cluster.network().failover_timeout().extend(RESPONSE_TIMEOUT);
+    let response = timeout(time_limit, client.avoid_leadership(request)).await;
     cluster.poll_now();
     match response {
         Ok(Ok(_)) => Ok(()),
@@ -329,6 +354,39 @@ pub async fn avoid_leadership(
             Err(AvoidLeadershipError::Rejected(status.message().to_owned()))
         }
         Ok(Err(_)) | Err(_) => Err(unreachable),
+    }
+}
+
+/// Executes `request` on its node, which may be this one. `None` if that node does not respond.
+pub async fn compact(
+    cluster: &Cluster,
+    request: proto::CompactNode,
+) -> Option<proto::CompactionProgress> {
+    if request.node_id == cluster.node_id() {
+        return Some(compact_here(cluster, request.start));
+    }
+    let mut client = NodesClient::new(cluster.network().control_to(request.node_id).ok()?);
+    let response = timeout(STATUS_AGE_MAX, client.compact(request)).await;
+    Some(response.ok()?.ok()?.into_inner())
+}
+
+fn compact_here(cluster: &Cluster, start: bool) -> proto::CompactionProgress {
+    let progress = cluster.groups().reclaimer().and_then(|reclaimer| {
+        if start {
+            reclaimer.compact_now();
+        }
+        reclaimer.progress()
+    });
+    let Some(progress) = progress else {
+        let failed = "no compaction has been requested since the node started".to_owned();
+        return proto::CompactionProgress { failed, ..Default::default() };
+    };
+    proto::CompactionProgress {
+        running: progress.is_running,
+        bytes_before: progress.bytes_before,
+        bytes_after: progress.bytes_after,
+        written_bytes: progress.written_bytes,
+        failed: progress.error.unwrap_or_default(),
     }
 }
 
@@ -349,12 +407,12 @@ fn avoid_leadership_here(cluster: &Cluster, avoid: bool) -> Result<(), String> {
 async fn poll_peer(cluster: &Cluster, clock: &dyn Clock, node_id: u64) -> bool {
     match fetch_status(cluster, clock, node_id).await {
         Ok(peer_status) => {
-            // Until this node has a generation, the peer may be of another one. Its terms could
+            // Until this node has joined a cluster, the peer may be of another one. Its terms could
             // then be higher, and the hints would never be replaced.
-            let has_generation = generation::of_local_node(cluster).is_some();
+            let is_member = ClusterId::same(cluster.id(), identity::of_status(&peer_status.status));
             for group in &peer_status.status.groups {
                 let Ok(id) = u16::try_from(group.group).map(GroupId) else { continue };
-                if group.leader_node != 0 && has_generation {
+                if group.leader_node != 0 && is_member {
                     cluster.record_leader(
                         id,
                         LeaderHint { node_id: group.leader_node, term: group.term },
@@ -366,7 +424,10 @@ async fn poll_peer(cluster: &Cluster, clock: &dyn Clock, node_id: u64) -> bool {
             {
                 cluster.groups().fail(&error.to_string());
             }
-            cluster.removed_stores().add(&peer_status.status.removed_stores);
+            if is_member {
+                cluster.removed_stores().add(&peer_status.status.removed_stores);
+                cluster.comparisons().merge(&peer_status.status.comparisons);
+            }
             cluster.lineage().check(&peer_status.status.marks, cluster.network().gate());
             if let Some(lineage) = &peer_status.status.lineage {
                 cluster.lineage().observe(node_id, lineage);
@@ -375,7 +436,9 @@ async fn poll_peer(cluster: &Cluster, clock: &dyn Clock, node_id: u64) -> bool {
             cluster.peer_log().record_result(node_id, None);
             true
         }
-        Err(reason) => {
+        Err(error) => {
+            let reason = error.to_string();
+            cluster.record_status_error(node_id, error);
             tracing::debug!(node = node_id, reason, "peer status request failed");
             if !cluster.stopping() {
                 cluster.peer_log().record_result(node_id, Some(reason.as_str()));
@@ -428,15 +491,41 @@ pub fn format_supported_by_all(
     Ok(common_format)
 }
 
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+pub enum StatusError {
+    /// The peer belongs to another cluster.
+    #[error("{0}")]
+    OtherCluster(String),
+    #[error("the peer hears from another process that has this node's ID")]
+    NodeIdInUse,
+    #[error("{0}")]
+    Failed(String),
+}
+
+impl From<String> for StatusError {
+    fn from(reason: String) -> Self {
+        Self::Failed(reason)
+    }
+}
+
+impl From<Status> for StatusError {
+    fn from(status: Status) -> Self {
+        match status.code() {
+            OTHER_CLUSTER => Self::OtherCluster(status.message().to_owned()),
+            NODE_ID_IN_USE => Self::NodeIdInUse,
+            _ => Self::Failed(status_text(&status)),
+        }
+    }
+}
+
 /// Requests a node's status and measures its clock offset.
 pub async fn fetch_status(
     cluster: &Cluster,
     clock: &dyn Clock,
     node_id: u64,
-) -> Result<PeerStatus, String> {
+) -> Result<PeerStatus, StatusError> {
     let has_table = !cluster.table().borrow().is_empty();
     let request = peer::StatusRequest {
-        cluster: cluster.network().cluster().to_owned(),
         node_id: cluster.node_id(),
         is_member: has_table || !cluster.groups().stored_replicas().is_empty(),
         marks: cluster.lineage().marks_for(node_id),
@@ -445,9 +534,7 @@ pub async fn fetch_status(
     if cluster.stopping() {
         request.metadata_mut().insert(STOPPING_HEADER, MetadataValue::from_static("true"));
     }
-    let peer_status = request_status(cluster.network(), clock, node_id, request).await?;
-    generation::check_peer(cluster, &peer_status.status)?;
-    Ok(peer_status)
+    request_status(cluster.network(), clock, node_id, request).await
 }
 
 /// Like [`fetch_status`], for a caller that need not be a node.
@@ -456,15 +543,16 @@ pub async fn request_status(
     clock: &dyn Clock,
     node_id: u64,
     request: impl tonic::IntoRequest<peer::StatusRequest>,
-) -> Result<PeerStatus, String> {
+) -> Result<PeerStatus, StatusError> {
     let channel = network.control_to(node_id)?;
     let mut client = NodesClient::new(channel).max_decoding_message_size(MESSAGE_BYTES_MAX);
     let (sent_at, sent_us) = (Instant::now(), clock.now_us());
-    let response = timeout(RESPONSE_TIMEOUT, client.status(request)).await;
-    let response = response.map_err(|_| format!("no response within {RESPONSE_TIMEOUT:?}"))?;
-    let status = response.map_err(|status| status_text(&status))?.into_inner();
+    let time_limit = network.failover_timeout().extend(RESPONSE_TIMEOUT);
+    let response = timeout(time_limit, client.status(request)).await;
+    let response = response.map_err(|_| format!("no response within {time_limit:?}"))?;
+    let status = response?.into_inner();
     if status.node_id != node_id {
-        return Err(format!("the address is used by node {}", status.node_id));
+        return Err(format!("the address is used by node {}", status.node_id).into());
     }
     let round_trip = sent_at.elapsed();
     let halfway_us = sent_us + u64::try_from(round_trip.as_micros() / 2).unwrap_or(0);

@@ -57,8 +57,7 @@ impl OutcomeForwarder {
         }
         let network = self.cluster.network();
         let settle = codec::encode(self.cluster.groups().formats().write_format(), settle).into();
-        let request =
-            OutcomeRequest { cluster: network.cluster().to_owned(), group: group.0.into(), settle };
+        let request = OutcomeRequest { group: group.0.into(), settle };
         let mut client = NodesClient::new(network.requests_to(leader.node_id)?);
         let response = timeout(RESPONSE_TIMEOUT, client.outcome(request))
             .await

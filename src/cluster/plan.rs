@@ -23,10 +23,11 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use boomerang_raft::groups::FIRST_REPLICA;
 use boomerang_task::GroupId;
 
 use crate::lineage::NO_STORE;
-use crate::{PlacementRow, PlacementTable, ReplicaAssignment, generation};
+use crate::{PlacementRow, PlacementTable, ReplicaAssignment};
 
 /// Maximum number of groups that move at once. Each move copies the group's data, which adds to the
 /// load on the nodes.
@@ -109,7 +110,7 @@ pub fn add_initial_rows(
 ) -> PlacementTable {
     let missing_groups: Vec<GroupId> =
         (0..=shards).map(GroupId).filter(|group| !table.contains_key(group)).collect();
-    let next_replica = generation::of_table(&table).unwrap_or_default().first_replica();
+    let next_replica = FIRST_REPLICA;
     let mut planner = Planner::new(table, nodes, replicas);
     for group in missing_groups {
         planner.table.insert(group, PlacementRow { epoch: 1, replicas: Vec::new(), next_replica });
@@ -583,14 +584,6 @@ mod tests {
 
     fn nodes(count: u64) -> Nodes {
         (1..=count).map(|id| (id, node(""))).collect()
-    }
-
-    #[test]
-    fn shard_added_to_restored_cluster_gets_replica_ids_of_its_generation() {
-        let first = boomerang_raft::generation::RESTORED_REPLICA_MIN + 1;
-        let table = add_initial_rows(crate::fixed::single_node_table(1, 1, first), 2, &nodes(3), 3);
-        let ids: BTreeSet<u64> = table[&GroupId(2)].voters().map(|voter| voter.replica).collect();
-        assert_eq!(ids, BTreeSet::from([first, first + 1, first + 2]));
     }
 
     #[test]

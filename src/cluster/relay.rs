@@ -12,6 +12,7 @@ use boomerang_base::metrics::Metrics;
 use boomerang_base::random;
 use boomerang_callback::relay::{ProbeTarget, Relay, RelayResult, START_TIMEOUT};
 use boomerang_callback::{Attempt, Callbacks};
+use boomerang_raft::identity::PeerChannel;
 use boomerang_schema::format::Format;
 use boomerang_schema::{StoreError, codec};
 use boomerang_task::{
@@ -29,7 +30,6 @@ use serde::{Deserialize, Serialize};
 use tokio::runtime::Handle;
 use tokio::time::Instant;
 use tokio_util::task::AbortOnDropHandle;
-use tonic::transport::Channel;
 use tonic::{Code, ConnectError, Request, Response, Status};
 
 use crate::Cluster;
@@ -64,7 +64,7 @@ struct RelayedOutcome(Outcome);
 
 codec::stored! { RelayedDelivery: "a relayed delivery", RelayedOutcome: "a relayed outcome" }
 
-fn to_request(cluster: &str, format: Format, attempt: &Attempt, start_by_us: u64) -> RelayRequest {
+fn to_request(format: Format, attempt: &Attempt, start_by_us: u64) -> RelayRequest {
     let Delivery {
         id,
         task,
@@ -93,7 +93,6 @@ fn to_request(cluster: &str, format: Format, attempt: &Attempt, start_by_us: u64
         id,
     };
     RelayRequest {
-        cluster: cluster.to_owned(),
         namespace: attempt.namespace.0,
         delivery: codec::encode(format, &delivery).into(),
         payload,
@@ -171,7 +170,7 @@ impl PeerRelay {
     }
 
     /// Returns `None` if the node is unresponsive, starting or stopping.
-    fn client(&self, node: u64) -> Option<RelaysClient<Channel>> {
+    fn client(&self, node: u64) -> Option<RelaysClient<PeerChannel>> {
         if !self.cluster.is_responsive(node, STATUS_AGE_MAX) {
             return None;
         }
@@ -207,7 +206,6 @@ impl Relay for PeerRelay {
         Box::pin(async move {
             let Some(mut client) = self.client(node) else { return false };
             let request = RelayProbeRequest {
-                cluster: self.cluster.network().cluster().to_owned(),
                 namespace: namespace.0,
                 address: target.address.clone(),
                 udp: target.is_udp,
@@ -226,8 +224,7 @@ impl Relay for PeerRelay {
             let peer_now_us = self.clock.now_us().saturating_add_signed(peer.clock_ahead_us);
             let start_by_us = peer_now_us.saturating_add(START_TIMEOUT.as_micros() as u64);
             let format = self.cluster.groups().formats().write_format();
-            let request =
-                to_request(self.cluster.network().cluster(), format, attempt, start_by_us);
+            let request = to_request(format, attempt, start_by_us);
             let result = from_response(client.deliver(request).await.map(Response::into_inner));
             if matches!(result, RelayResult::Finished(_) | RelayResult::Unknown(_)) {
                 self.metrics.attempts_relayed.inc();
@@ -274,13 +271,8 @@ impl RelayService {
         let _ = self.callbacks.set(callbacks);
     }
 
-    /// Fails if the request is for another cluster, or if this node is starting or stopping.
-    fn accept(&self, cluster: &str) -> Result<Callbacks, Status> {
-        let ours = self.cluster.network().cluster();
-        if cluster != ours {
-            let message = format!("this node belongs to cluster '{ours}', not '{cluster}'");
-            return Err(Status::failed_precondition(message));
-        }
+    /// Fails if this node is starting or stopping.
+    fn accept(&self) -> Result<Callbacks, Status> {
         let callbacks = self.callbacks.get().filter(|_| self.cluster.accepts_leadership());
         callbacks
             .cloned()
@@ -305,8 +297,8 @@ impl Relays for RelayService {
         &self,
         request: Request<RelayProbeRequest>,
     ) -> Result<Response<RelayProbeResponse>, Status> {
-        let RelayProbeRequest { cluster, namespace, address, udp } = request.into_inner();
-        let callbacks = self.accept(&cluster)?;
+        let RelayProbeRequest { namespace, address, udp } = request.into_inner();
+        let callbacks = self.accept()?;
         let target = ProbeTarget { address, is_udp: udp };
         let probe = async move { callbacks.probe_for_peer(NamespaceId(namespace), &target).await };
         let connected = self.run(Box::pin(probe)).await?;
@@ -318,7 +310,7 @@ impl Relays for RelayService {
         request: Request<RelayRequest>,
     ) -> Result<Response<RelayResponse>, Status> {
         let request = request.into_inner();
-        let callbacks = self.accept(&request.cluster)?;
+        let callbacks = self.accept()?;
         let remaining_us = request.start_by_us.saturating_sub(self.clock.now_us());
         let start_by = Instant::now() + Duration::from_micros(remaining_us).min(START_TIMEOUT);
         let attempt =
@@ -387,7 +379,7 @@ mod tests {
         options.method = Some(boomerang_task::HttpMethod::Put);
         options.headers = boomerang_task::HttpHeaders::new([("x-key", "k")]).unwrap();
         options.extra_secrets = Box::new([Secret::from_sealed("y")]);
-        let received = from_request(to_request("c", Format::OLDEST, &sent, 0)).unwrap();
+        let received = from_request(to_request(Format::OLDEST, &sent, 0)).unwrap();
         assert_eq!(format!("{received:?}"), format!("{sent:?}"));
         // The debug output omits the secret.
         assert_eq!(received.delivery.policy, sent.delivery.policy);
@@ -401,7 +393,7 @@ mod tests {
                               0112626f6f6d6572616e672d7365616c65643a78000000000000000000\
                               0109000000000001700280000000000000030a010174000000\
                               000000000001700280000000000000030c0d";
-        let request = to_request("c", Format::OLDEST, &attempt(), 0);
+        let request = to_request(Format::OLDEST, &attempt(), 0);
         assert_fields_are(&codec::decode::<RelayedDelivery>(&request.delivery).unwrap(), FIELDS);
     }
 

@@ -11,7 +11,7 @@ use std::time::Duration;
 
 use boomerang_base::opaque::Opaque;
 use boomerang_dispatch::LeaderState;
-use boomerang_raft::generation::Generation;
+use boomerang_raft::identity::ClusterId;
 use boomerang_raft::{Groups, PeerNetwork};
 use boomerang_task::GroupId;
 use boomerang_task::locks::RwLock;
@@ -20,8 +20,11 @@ use openraft::rt::WatchReceiver as _;
 use tokio::sync::{Notify, watch};
 use tokio::time::Instant;
 
+use crate::comparisons::Comparisons;
 use crate::health::{NodeProblem, STATUS_AGE_MAX};
+use crate::identity::{is_running_member, of_status};
 use crate::lineage::Lineage;
+use crate::nodes::StatusError;
 use crate::peer_log::PeerLog;
 use crate::recover::removed::RemovedStores;
 use crate::stuck::MemberId;
@@ -77,11 +80,12 @@ struct ClusterInner {
     leader_state: Arc<LeaderState>,
     lineage: Lineage,
     removed_stores: RemovedStores,
+    comparisons: Comparisons,
     peer_log: PeerLog,
     /// The stuck members of the groups that this node leads.
     stuck: RwLock<BTreeSet<MemberId>>,
-    /// The peers that have been logged for being of another generation.
-    foreign_peers: RwLock<BTreeMap<u64, Generation>>,
+    /// The peers whose latest status request failed, and why.
+    status_errors: RwLock<BTreeMap<u64, StatusError>>,
     created_at: Instant,
     /// The member of a bootstrapped cluster that last requested this node's status, and when.
     member_poll: RwLock<Option<(u64, Instant)>>,
@@ -118,9 +122,10 @@ impl Cluster {
             leader_state,
             lineage,
             removed_stores: RemovedStores::default(),
+            comparisons: Comparisons::default(),
             peer_log: PeerLog::default(),
             stuck: RwLock::default(),
-            foreign_peers: RwLock::default(),
+            status_errors: RwLock::default(),
             created_at: Instant::now(),
             member_poll: RwLock::default(),
             nodes: RwLock::default(),
@@ -160,6 +165,10 @@ impl Cluster {
         &self.inner.removed_stores
     }
 
+    pub fn comparisons(&self) -> &Comparisons {
+        &self.inner.comparisons
+    }
+
     pub(crate) fn is_stuck(&self, member: MemberId) -> bool {
         self.inner.stuck.read().contains(&member)
     }
@@ -168,9 +177,39 @@ impl Cluster {
         *self.inner.stuck.write() = members;
     }
 
-    /// Returns whether this is the first time that the peer is seen with this generation.
-    pub(crate) fn record_foreign_peer(&self, node_id: u64, generation: Generation) -> bool {
-        self.inner.foreign_peers.write().insert(node_id, generation) != Some(generation)
+    /// The cluster ID. `None` until this node has joined a cluster.
+    pub fn id(&self) -> Option<ClusterId> {
+        self.inner.network.identity().cluster_id()
+    }
+
+    pub(crate) fn record_status_error(&self, node_id: u64, error: StatusError) {
+        self.inner.status_errors.write().insert(node_id, error);
+    }
+
+    /// The reasons given by the peers that belong to another cluster.
+    pub(crate) fn foreign_peers(&self) -> Vec<String> {
+        let errors = self.inner.status_errors.read();
+        let foreign = errors.values().filter(|error| matches!(error, StatusError::OtherCluster(_)));
+        foreign.map(ToString::to_string).collect()
+    }
+
+    /// Whether a peer hears from another process that has this node's ID.
+    pub(crate) fn is_node_id_in_use(&self) -> bool {
+        self.inner.status_errors.read().values().any(|error| *error == StatusError::NodeIdInUse)
+    }
+
+    /// Whether any node with this cluster ID responds to this process.
+    pub(crate) fn has_member(&self, id: ClusterId) -> bool {
+        self.recent_statuses().values().any(|peer| of_status(&peer.status) == Some(id))
+    }
+
+    pub(crate) fn uptime(&self) -> Duration {
+        self.inner.created_at.elapsed()
+    }
+
+    /// Whether a running member of this node's cluster responds to this process.
+    pub(crate) fn is_accepted(&self) -> bool {
+        self.recent_statuses().values().any(|peer| is_running_member(&peer.status, self.id()))
     }
 
     pub(crate) fn record_member_poll(&self, node_id: u64) {
@@ -236,6 +275,7 @@ impl Cluster {
             self.inner.network.remove(node);
             self.inner.nodes.write().remove(&node);
             self.inner.statuses.write().remove(&node);
+            self.inner.status_errors.write().remove(&node);
         }
     }
 
@@ -298,6 +338,8 @@ impl Cluster {
 
     pub fn record_status(&self, peer_status: PeerStatus) {
         let node_id = peer_status.status.node_id;
+        self.network().identity().record_process(node_id, peer_status.status.process_id);
+        self.inner.status_errors.write().remove(&node_id);
         self.groups().set_node_disk_low(node_id, peer_status.status.disk_low);
         let applied_indexes: BTreeMap<u32, u64> = peer_status
             .status
@@ -326,7 +368,11 @@ impl Cluster {
     }
 
     pub(crate) async fn poll_requested(&self) {
-        self.inner.poll_trigger.notified().await;
+        tokio::select! {
+            biased;
+            () = self.inner.poll_trigger.notified() => {}
+            () = self.inner.network.identity().process_rejected() => {}
+        }
     }
 
     pub fn bootstrap_info(&self) -> BootstrapInfo {

@@ -1,17 +1,20 @@
 //! Monitors free disk space and decides which writes are allowed.
 //!
 //! ```text
-//!   free:   0 .......... stop_bytes ....... low_bytes ................ plenty
+//!   free:   0 .......... stop_bytes ....... low_bytes + store size ... plenty
 //!           | Full       | Low              | Normal                   |
-//!             all writes   new tasks are      the reserve file is
+//!             all writes   new tasks are      the reserve files are
 //!             wait         rejected           restored
 //! ```
 //!
 //! A WAL write to a full disk stops the node, so the disk must never fill up. New tasks are
-//! rejected while there is still space to finish the accepted ones. When that space runs out, the
-//! node frees more by deleting a reserve file that it created for this purpose. If the freed space
-//! is used up too, all writes wait until an operator frees space. Acknowledged data stays durable
-//! throughout.
+//! rejected while there is still space to finish the accepted ones, and to compact the store, which
+//! is how deleted data frees the disk. When that space runs out, the node frees more by deleting a
+//! reserve file that it created for this purpose. If the freed space is used up too, all writes
+//! wait until an operator frees space. Acknowledged data stays durable throughout.
+//!
+//! Opening the store writes files too. A second reserve file is deleted only at startup, so that
+//! the node can restart even if another program has taken the space of the first.
 //!
 //! A slow disk is handled similarly: new work is rejected while compaction falls behind, long
 //! before RocksDB would stall Raft log writes.
@@ -22,6 +25,7 @@ use std::time::Duration;
 use boomerang_base::metrics::Metrics;
 use boomerang_raft::Groups;
 use boomerang_store::Store;
+use boomerang_store::reclaim::Reclaimer;
 use boomerang_store::space::{DiskSpace, Reserve};
 use tokio::sync::watch;
 use tokio::time::MissedTickBehavior;
@@ -32,6 +36,7 @@ use crate::propose::DiskState;
 /// disk quickly and a check costs only microseconds.
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
 const RESERVE_FILE: &str = "reserve";
+const STARTUP_RESERVE_FILE: &str = "reserve-startup";
 const MIB: u64 = 1024 * 1024;
 /// All writes wait when less than this is free. The next write could otherwise fail, because
 /// RocksDB preallocates about this much for a new WAL file.
@@ -42,24 +47,43 @@ pub fn publish_state(groups: &Groups, state: &DiskState) {
     groups.set_disk(*state != DiskState::Normal, matches!(state, DiskState::Full(_)));
 }
 
+/// Deletes the reserve files in `dir` if the store might not open otherwise. Opening it flushes up
+/// to `write_buffers_bytes` from the WAL.
+pub fn make_room_for_startup(dir: &Path, write_buffers_bytes: usize) {
+    let space = DiskSpace { path: dir.to_owned() };
+    let needed_bytes = write_buffers_bytes as u64 + STOP_BYTES;
+    for file in [STARTUP_RESERVE_FILE, RESERVE_FILE] {
+        if space.free_bytes().is_ok_and(|free| free < needed_bytes)
+            && std::fs::remove_file(dir.join(file)).is_ok()
+        {
+            tracing::warn!(file, "disk full, releasing a reserve to start");
+        }
+    }
+}
+
 pub struct DiskGuard {
     space: DiskSpace,
     reserve: Reserve,
+    startup_reserve: Reserve,
     store: Store,
     low_bytes: u64,
     stop_bytes: u64,
+    /// Free space above [`DiskState::Low`] at the last check.
+    headroom: u64,
 }
 
 impl DiskGuard {
-    /// New tasks are rejected below `low_bytes` of free space. A reserve file sets aside another
-    /// `reserve_bytes`.
+    /// New tasks are rejected when a full compaction would leave less than `low_bytes` free. The
+    /// reserve files set aside another `reserve_bytes`, and half of that for startup.
     pub fn new(dir: &Path, low_bytes: u64, reserve_bytes: u64, store: Store) -> Self {
         Self {
             space: DiskSpace { path: dir.to_owned() },
             reserve: Reserve::find(dir.join(RESERVE_FILE), reserve_bytes),
+            startup_reserve: Reserve::find(dir.join(STARTUP_RESERVE_FILE), reserve_bytes / 2),
             store,
             low_bytes,
             stop_bytes: STOP_BYTES.min(low_bytes / 2),
+            headroom: 0,
         }
     }
 
@@ -67,7 +91,9 @@ impl DiskGuard {
     /// and the free bytes.
     pub fn check(&mut self) -> (DiskState, u64) {
         let mut free = self.free_bytes();
-        if free < self.stop_bytes && self.reserve.is_held() {
+        let reclaimer = self.store.reclaimer();
+        let needs_space = reclaimer.is_some_and(Reclaimer::needs_space);
+        if (free < self.stop_bytes || needs_space) && self.reserve.is_held() {
             tracing::warn!(
                 free_mib = free / MIB,
                 "disk full, releasing the reserve to finish accepted work"
@@ -76,6 +102,12 @@ impl DiskGuard {
                 tracing::error!(%error, "cannot release the disk reserve");
             }
             free = self.free_bytes();
+        }
+        let compaction_bytes = reclaimer.map_or(0, Reclaimer::compaction_space);
+        let required = self.low_bytes.saturating_add(compaction_bytes);
+        self.headroom = free.saturating_sub(required);
+        if let Some(reclaimer) = reclaimer {
+            reclaimer.set_headroom(self.headroom);
         }
         // If RocksDB has stopped writes while space is low, treat the disk as full. If it has
         // stopped them while there is enough space, it is only waiting for a flush and resumes on
@@ -89,21 +121,25 @@ impl DiskGuard {
                 free,
             );
         }
-        if free < self.low_bytes {
+        if free < required {
             let reason = format!(
-                "the disk is nearly full: {} MiB are free, {} MiB are required; new tasks are \
-                 rejected",
+                "the disk is nearly full: {} MiB are free, {} MiB are required, including {} MiB \
+                 for compaction; new tasks are rejected until data is deleted or space is added",
                 free / MIB,
-                self.low_bytes / MIB
+                required / MIB,
+                compaction_bytes / MIB
             );
             return (DiskState::Low(reason), free);
         }
-        // Leave a margin, so that restoring the reserve does not make the disk nearly full again.
-        if !self.reserve.is_held()
-            && free > self.low_bytes + 2 * self.reserve.bytes()
-            && let Err(error) = self.reserve.restore()
-        {
-            tracing::debug!(%error, "cannot restore the disk reserve");
+        let mut headroom = self.headroom;
+        for reserve in [&mut self.startup_reserve, &mut self.reserve] {
+            // Leave a margin, so that the reserve does not make the disk nearly full again.
+            if !reserve.is_held() && !needs_space && (1..headroom / 2).contains(&reserve.bytes()) {
+                headroom -= reserve.bytes();
+                if let Err(error) = reserve.restore() {
+                    tracing::debug!(%error, "cannot restore the disk reserve");
+                }
+            }
         }
         (DiskState::Normal, free)
     }
@@ -135,7 +171,10 @@ impl DiskGuard {
                 tracing::warn!("compaction is falling behind; temporarily rejecting new tasks");
             }
             groups.set_compaction_behind(compaction_behind);
+            metrics.compaction_behind.set(i64::from(compaction_behind));
             metrics.disk_free_bytes.set(i64::try_from(free).unwrap_or(i64::MAX));
+            metrics.disk_headroom_bytes.set(i64::try_from(self.headroom).unwrap_or(i64::MAX));
+            groups.set_disk_has_minimum(free >= self.low_bytes);
             publish_state(&groups, &state);
             states.send_if_modified(|current| {
                 // The byte count in the message changes constantly. Keep it current, but notify
@@ -182,6 +221,11 @@ mod tests {
         let DiskState::Full(reason) = guard.check().0 else { panic!("expected DiskState::Full") };
         assert!(reason.contains("nothing is written"), "{reason}");
         assert!(!reserve.exists(), "the reserve should be released when the disk is full");
+        let startup_reserve = temp.path().join(STARTUP_RESERVE_FILE);
+        make_room_for_startup(temp.path(), 0);
+        assert!(startup_reserve.exists(), "it should be kept until a startup lacks space");
+        make_room_for_startup(temp.path(), usize::MAX / 2);
+        assert!(!startup_reserve.exists());
         (guard.low_bytes, guard.stop_bytes) = (0, 0);
         assert_eq!(guard.check().0, DiskState::Normal);
         assert!(reserve.exists(), "the reserve should be restored when space recovers");

@@ -31,6 +31,7 @@ use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use boomerang_base::clock::Clock;
+use boomerang_base::held_clock::HELD_CLOCK_ADVICE;
 use boomerang_callback::{AdmissionListener, DestinationName, Permit, WaitingAttempt};
 use boomerang_faults::Fault;
 use boomerang_raft::Observer;
@@ -843,16 +844,33 @@ impl LeaderState {
         self.shard(group).leading.as_ref()?.restore
     }
 
-    /// The number of shards that this node leads and whose delivery is paused after a restore.
+    /// Whether delivery is paused, for all shards by a held clock, or for `group` by its metadata.
+    pub(crate) fn is_paused(&self, group: GroupId) -> bool {
+        self.clock.as_held().is_some()
+            || self.restore_state(group).is_some_and(RestoreState::is_paused)
+    }
+
+    /// The number of shards that this node leads and whose delivery is paused.
     /// Takes no lock, because the urgent threads call it even while a dispatcher is stuck.
     pub fn paused_shards(&self) -> u32 {
+        if self.clock.as_held().is_some() {
+            return u32::try_from(self.led.load(Ordering::Relaxed)).unwrap_or(u32::MAX);
+        }
         self.paused.load(Ordering::Relaxed)
     }
 
     /// Warns that delivery is paused, at most once a minute for all shards together.
     pub(crate) fn warn_paused(&self) {
         let minute = self.clock.now_ms() / 60_000;
-        if self.paused_warning_minute.swap(minute, Ordering::Relaxed) != minute {
+        if self.paused_warning_minute.swap(minute, Ordering::Relaxed) == minute {
+            return;
+        }
+        if self.clock.as_held().is_some() {
+            tracing::warn!(
+                advice = HELD_CLOCK_ADVICE,
+                "delivery is paused because the system clock is far ahead of the last run"
+            );
+        } else {
             tracing::warn!(
                 "delivery is paused after a restore; no task is delivered and no job is leased \
                  until you run 'boomtool cluster resume'"
@@ -893,6 +911,10 @@ impl LeaderState {
         }
         let _running = self.activity.driver.begin();
         self.sleep.until_ms.store(InstantMs::MAX, Ordering::SeqCst);
+        // After the release, the window loader or the resume wakes the driver.
+        if self.clock.as_held().is_some() {
+            return DriverAction::Sleep;
+        }
         let early_ms = if Fault::FireEarly.is_on() { EARLY_MS } else { 0 };
         // Read the clock before taking a lock. A panic under the lock would poison it, and the
         // resulting panics would hide the original one.

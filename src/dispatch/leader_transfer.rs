@@ -18,7 +18,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use boomerang_raft::types::Command;
-use boomerang_raft::{Group, LEASE, ReplicaId};
+use boomerang_raft::{Group, LEASE_MIN, ReplicaId};
 use boomerang_shard::{Batch, InFlightAttempts, Request};
 use boomerang_task::{GroupId, SlotSet};
 use openraft::ServerState;
@@ -42,7 +42,7 @@ const SLOT_DRAIN_TIMEOUT: Duration = Duration::from_secs(3);
 /// How long to wait for the target to take over, which normally takes milliseconds. If the transfer
 /// fails, openraft stops appending and sending heartbeats for the rest of the term, and a normal
 /// election follows.
-const TRANSFER_TIMEOUT: Duration = LEASE.saturating_mul(3);
+const TRANSFER_TIMEOUT: Duration = LEASE_MIN.saturating_mul(3);
 
 #[derive(Debug, thiserror::Error)]
 pub enum LeaderTransferError {
@@ -140,7 +140,7 @@ pub async fn transfer_leadership(
     {
         let recorded =
             record_in_flight(leader_state, group.id, term, |entry| group.raft.client_write(entry));
-        if timeout(RECORD_TIMEOUT, recorded).await.is_err() {
+        if timeout(group.failover.extend(RECORD_TIMEOUT), recorded).await.is_err() {
             tracing::warn!(shard = %group.id, "timed out recording in-flight attempts; the next leader may redeliver them");
         }
     }
@@ -158,5 +158,6 @@ pub async fn transfer_leadership(
             server.changed().await.map_err(|_| transfer_failed())?;
         }
     };
-    timeout(TRANSFER_TIMEOUT, transferred).await.unwrap_or_else(|_| Err(transfer_failed()))
+    let time_limit = group.failover.extend(TRANSFER_TIMEOUT);
+    timeout(time_limit, transferred).await.unwrap_or_else(|_| Err(transfer_failed()))
 }

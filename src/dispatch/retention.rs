@@ -52,8 +52,8 @@ pub(crate) async fn run(
     let mut history_monitor = HistoryLimitMonitor::new(group);
     let mut owned = deps.proposer.slots().owned(group)?;
     loop {
-        // Remove nothing while the operator inspects a restored cluster.
-        if deps.leader_state.restore_state(group).is_some_and(|restore| restore.is_paused()) {
+        // Remove nothing while the operator inspects a paused cluster.
+        if deps.leader_state.is_paused(group) {
             deps.leader_state.warn_paused();
             tokio::time::sleep(POLL_INTERVAL).await;
             continue;

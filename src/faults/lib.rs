@@ -95,6 +95,10 @@ faults! {
     TrustLog = "trust-log",
     /// A node that returns with an empty disk or an old snapshot keeps its replica IDs.
     TrustOldState = "trust-old-state",
+    /// Cluster IDs are not checked, in etcd or between peers.
+    AdmitForeignNodes = "admit-foreign-nodes",
+    /// A second process on a copy of a running node's data directory is accepted as that node.
+    AdmitClones = "admit-clones",
     /// A replaced schedule keeps running beside its replacement (`src/shard`).
     KeepReplaced = "keep-replaced",
     /// A task that has started is replaced in place through its key.

@@ -95,7 +95,7 @@ Clients have a separate CA, clients-ca.pem and clients-ca.key. Pass clients-ca.p
 Examples:
   boomerang certs --out certs --node node-1,10.0.0.1,node-1.internal --node node-2,10.0.0.2
   boomerang serve --data-dir /var/lib/boomerang --node-id 1 \\
-    --peers 1=10.0.0.1:9975,2=10.0.0.2:9975 --peer-addr 10.0.0.1:9975 \\
+    --etcd http://10.0.0.9:2379 --peer-addr 10.0.0.1:9975 \\
     --peer-cert certs/node-1.pem --peer-key certs/node-1.key --peer-ca certs/ca.pem
   boomerang certs --out certs --client orders
   boomtool --ca certs/ca.pem --cert certs/orders.pem --cert-key certs/orders.key task list")]

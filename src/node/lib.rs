@@ -15,6 +15,7 @@ pub mod file_limits;
 mod health_check;
 mod help_files;
 mod internal_addresses;
+mod last_run;
 mod log_writer;
 mod lost_quorum;
 mod os;
@@ -42,6 +43,7 @@ use boomerang_base::threads::{READER_THREADS, Threads};
 use boomerang_callback::Callbacks;
 use boomerang_callback::guard::AddressGuard;
 use boomerang_cluster::assembly::{Components, NodeCore};
+use boomerang_cluster::comparisons;
 use boomerang_cluster::nodes::{format_supported_by_all, poll_peers_once};
 use boomerang_cluster::rebalance::leaders::{ClusterMigrator, MigrationService};
 use boomerang_cluster::rebalance::local::LocalMigrator;
@@ -56,14 +58,12 @@ use boomerang_dispatch::leader_transfer::transfer_leadership;
 use boomerang_dispatch::propose::{DiskState, Proposal, ProposeError, Proposer};
 use boomerang_dispatch::{Dispatch, LeaderState, disk};
 use boomerang_raft::groups::GroupError;
+use boomerang_raft::identity::NO_NODE;
 use boomerang_raft::peer_credentials::{CredentialsError, PeerCredentials};
 use boomerang_raft::{Groups, PeerNetwork, PeerService, peer_service};
 use boomerang_rocksdb_build as _;
 use boomerang_schema::StoreError;
 use boomerang_schema::format::Format;
-use boomerang_schema::keys::Key;
-use boomerang_schema::overlay::get_row;
-use boomerang_schema::rows::ShardMetaRow;
 use boomerang_server::compat::faktory;
 use boomerang_server::connection_limiter::ConnectionLimiter;
 use boomerang_server::http::HttpSettings;
@@ -228,8 +228,7 @@ impl ListenerGroup {
     }
 }
 
-/// When dropped, stops computing the state digests that replicas compare, so that the computation
-/// never outlives the node.
+/// When dropped, releases the snapshots that are kept for digests, which keep the store open.
 struct DigestGuard(Arc<DigestRegistry>);
 
 impl Drop for DigestGuard {
@@ -254,6 +253,12 @@ impl Node {
             cluster: settings.cluster.clone(),
             node_id: settings.node_id,
             shards: settings.shards,
+        };
+        let metrics = Arc::new(Metrics::new());
+        DataDir::validate(&settings.data_dir, &identity, known_format)?;
+        let credentials = match settings.placement {
+            Placement::SingleNode => None,
+            _ => Some(Box::pin(check_membership(&settings, &metrics)).await?),
         };
         let data_dir = DataDir::open(&settings.data_dir, &identity, known_format)?;
         let system_clock = Arc::new(match &settings.test_clock {
@@ -292,7 +297,6 @@ impl Node {
                 .map(|(listener, requested)| bound_address(listener, requested)),
         };
 
-        let metrics = Arc::new(Metrics::new());
         process_metrics::init(&metrics, &settings.cluster, settings.node_id);
         let telemetry = match &settings.telemetry {
             Some(config) => {
@@ -319,6 +323,7 @@ impl Node {
             critical::spawn("HTTP listener", server)
         };
 
+        disk::make_room_for_startup(data_dir.path(), settings.store.limits.write_buffers_bytes_max);
         let recovery::OpenedStore { store, damaged } =
             recovery::open(&settings, &data_dir, files.sst_files).await?;
         let (writer, writer_threads) = Writer::start(store.clone());
@@ -327,27 +332,15 @@ impl Node {
         let urgent_threads = Threads::urgent().map_err(NodeError::Threads)?;
         let reader_threads = Threads::readers().map_err(NodeError::Threads)?;
         let delivery_threads = Threads::delivery().map_err(NodeError::Threads)?;
-        let peers = match peer_listener {
-            None => None,
-            Some(listener) => {
-                let credentials = PeerCredentials::read(
-                    &settings.cluster,
-                    settings.node_id,
-                    &settings.peers,
-                    &metrics,
-                )?;
-                Some((
-                    urgent_threads.adopt_listener(listener).map_err(NodeError::Threads)?,
-                    credentials,
-                ))
-            }
-        };
+        let peer_listener = peer_listener.map(|listener| urgent_threads.adopt_listener(listener));
+        let peers = peer_listener.transpose().map_err(NodeError::Threads)?.zip(credentials);
         let network = match &peers {
             None => PeerNetwork::single_node(&settings.cluster, settings.node_id),
             Some((_, credentials)) => {
                 PeerNetwork::new(&settings.cluster, settings.node_id, Arc::new(credentials.clone()))
             }
         };
+        network.set_failover_timeout(settings.failover_timeout);
         network.run_urgent_on(urgent_threads.handle());
         let digest_registry = DigestRegistry::new(store.clone());
         let digests = DigestGuard(digest_registry.clone());
@@ -387,7 +380,9 @@ impl Node {
             ],
         })
         .await?;
-        check_clock_against_store(&store, &node_core.groups, clock.now_ms())?;
+        if clock.as_held().is_none() {
+            check_clock_against_store(&store, &node_core.groups, clock.now_ms())?;
+        }
         let cluster = node_core.cluster.clone();
         cluster.set_sealing_keys(keyring.fingerprints().iter().map(ToString::to_string).collect());
         // Check the disk before serving peers: a leader may have a large backlog to send to a disk
@@ -451,7 +446,7 @@ impl Node {
         }
         let Components { groups, cluster, leader_state, proposer, dispatch, mut background_tasks } =
             node_core.build(disk.clone(), callbacks.clone(), delivery_threads.handle().clone());
-        digest_registry.set_proposer(proposer.clone());
+        digest_registry.start(proposer.clone(), reader_threads.handle().clone());
         let local_migrator = LocalMigrator {
             groups: groups.clone(),
             store: store.clone(),
@@ -573,7 +568,19 @@ impl Node {
             let scrub = scrub::run(store.clone(), data_dir.database(), rate, metrics.clone());
             background_tasks
                 .spawn_on(groups.panic_guarded("scrub", scrub), reader_threads.handle());
+            if settings.placement != Placement::SingleNode {
+                let database = data_dir.database();
+                let comparison = comparisons::run(cluster.clone(), digest_registry, database, rate);
+                background_tasks.spawn(groups.panic_guarded("replica comparison", comparison));
+            }
         }
+        let recorder = last_run::record(
+            settings.data_dir.clone(),
+            clock.clone(),
+            store.clone(),
+            groups.clone(),
+        );
+        background_tasks.spawn(groups.panic_guarded("last run recorder", recorder));
         background_tasks
             .spawn(groups.panic_guarded("housekeeping", run_housekeeping(service, system_clock)));
         Ok(Self {
@@ -646,6 +653,19 @@ impl Node {
         stopped.await.expect("thread shutdown panicked");
         Ok(())
     }
+}
+
+/// Reads the peer credentials, and fails if the data directory belongs to another cluster. Runs
+/// before anything is written to the directory.
+async fn check_membership(
+    settings: &Settings,
+    metrics: &Metrics,
+) -> Result<PeerCredentials, NodeError> {
+    let Settings { cluster, node_id, peers, placement, data_dir, .. } = settings;
+    let credentials = PeerCredentials::read(cluster, *node_id, peers, metrics)?;
+    let network = PeerNetwork::new(cluster, NO_NODE, Arc::new(credentials.clone()));
+    boomerang_cluster::identity::check_data_dir(placement, data_dir, *node_id, &network).await?;
+    Ok(credentials)
 }
 
 fn allocate_files(settings: &Settings, limit: usize) -> Result<FileBudget, InvalidFlag> {
@@ -939,11 +959,7 @@ fn check_clock_against_store(
     groups: &Groups,
     now_ms: InstantMs,
 ) -> Result<(), StoreError> {
-    let mut last_ms = 0;
-    for group in groups.all() {
-        let meta: Option<ShardMetaRow> = get_row(store, &Key::shard_meta(group.id))?;
-        last_ms = last_ms.max(meta.map_or(0, |meta| meta.now_ms));
-    }
+    let last_ms = last_run::latest_write_ms(store, groups)?;
     if last_ms > now_ms + TIMESTAMP_AHEAD_MS_MAX {
         let ahead_ms = last_ms - now_ms;
         tracing::error!(
@@ -1006,9 +1022,6 @@ struct Monitor {
 
 impl Monitor {
     fn not_ready(&self) -> Option<String> {
-        if let DiskState::Low(reason) | DiskState::Full(reason) = &*self.disk.borrow() {
-            return Some(reason.clone());
-        }
         health::not_ready(self.service.router().cluster())
     }
 

@@ -13,6 +13,7 @@ use boomerang_cluster::etcd::view::wall_ms;
 use boomerang_cluster::recover::plan::{PUT_BACK_STORE, Plan, Source};
 use boomerang_cluster::recover::{Coordinator, RecoverError};
 use boomerang_raft::PeerNetwork;
+use boomerang_raft::identity::NO_NODE;
 use boomerang_raft::peer_credentials::{CredentialsError, PeerCredentials};
 use boomerang_service::audit;
 use boomerang_task::InstantMs;
@@ -20,9 +21,6 @@ use boomerang_task::time_format::{format_duration, format_instant};
 use tokio::runtime::Runtime;
 
 use crate::settings::NodeFlags;
-
-/// The node ID with which the command connects to the nodes. No node can have it.
-pub(crate) const CALLER_ID: u64 = 0;
 
 const CONSEQUENCES: &str = "
 What may be lost in the rebuilt shards:
@@ -103,9 +101,9 @@ pub fn run(options: RecoverOptions) -> Result<(), CommandError> {
     let runtime = Runtime::new().map_err(CommandError::Runtime)?;
     let credentials = {
         let _entered = runtime.enter();
-        PeerCredentials::read(&cluster, CALLER_ID, &peers, &Metrics::new())?
+        PeerCredentials::read(&cluster, NO_NODE, &peers, &Metrics::new())?
     };
-    let network = PeerNetwork::new(&cluster, CALLER_ID, Arc::new(credentials));
+    let network = PeerNetwork::new(&cluster, NO_NODE, Arc::new(credentials));
     let mut coordinator = runtime.block_on(Coordinator::connect(network, endpoints, &access))?;
     tracing::info!("surveying the nodes");
     let mut plan = runtime.block_on(coordinator.plan())?;

@@ -7,8 +7,12 @@ use std::io::Write;
 use std::path::PathBuf;
 use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
-use boomerang_backup::{Backup, BackupError, Manifest, Repository, Rows, format_size};
+use boomerang_backup::{
+    Backup, BackupError, Manifest, Repository, Rows, format_size, is_future_dated,
+};
 use boomerang_base::flags::{InvalidFlag, invalid_flag, range};
+use boomerang_cluster::identity;
+use boomerang_raft::identity::ClusterId;
 use boomerang_raft::restore::adopt_groups;
 use boomerang_schema::format::Format;
 use boomerang_schema::keys::Key;
@@ -68,11 +72,6 @@ pub enum RestoreError {
          release {release}, which wrote it"
     )]
     UnsupportedFormat { format: u32, release: String },
-    #[error(
-        "this machine's clock ({now}) is before the time of the backup ({taken}), so new fencing \
-         tokens could be too low; correct the clock"
-    )]
-    ClockBehind { now: String, taken: String },
     #[error("--data-dir has {free} free, but the backup needs more than {needed}")]
     NoSpace { free: String, needed: String },
     #[error("cannot start the runtime: {0}")]
@@ -91,6 +90,9 @@ pub fn run(options: &RestoreOptions) -> Result<(), RestoreError> {
         .map_err(|error| invalid_flag("--from", error.to_string()))?;
     let runtime = Runtime::new().map_err(RestoreError::Runtime)?;
     let backup = runtime.block_on(repository.find_unambiguous())?;
+    if let Some(warning) = runtime.block_on(repository.future_backups_warning()) {
+        tracing::warn!(warning, "the repository has backups from the future");
+    }
     let manifest = &backup.manifest;
     let identity = Identity {
         format: supported_format(manifest)?,
@@ -99,7 +101,6 @@ pub fn run(options: &RestoreOptions) -> Result<(), RestoreError> {
         shards: manifest.initial_shards,
     };
     check_cluster_name(&identity.cluster)?;
-    checked_now_ms(manifest)?;
     let dir = RestoreDir::create(&options.data_dir, &identity)?;
     let needed = manifest.summary().bytes;
     let free = DiskSpace { path: options.data_dir.clone() }.free_bytes().unwrap_or(u64::MAX);
@@ -108,14 +109,17 @@ pub fn run(options: &RestoreOptions) -> Result<(), RestoreError> {
     }
     tracing::info!(backup = backup.url(), size = format_size(needed), "restoring");
     let store = Store::open(&dir.database())?;
+    let cluster_id = ClusterId::random();
     let result = import_rows(&runtime, &backup, &store, &dir)
         .and_then(|()| set_admin_password(&store, identity.format, password))
         .and_then(|()| add_audit_entry(&store, identity.format, &backup, password.is_some()))
-        .and_then(|()| adopt(&store, manifest, options.node_id));
+        .and_then(|()| adopt(&store, manifest, options.node_id, cluster_id));
     store.stop();
     drop(store);
     result?;
     dir.commit()?;
+    // The store has the ID, so the node writes this copy if it is missing.
+    let _ = identity::write_file(&options.data_dir, cluster_id);
     let _ = write!(std::io::stdout(), "{}", next_steps(options, &backup, &identity));
     Ok(())
 }
@@ -131,14 +135,9 @@ fn supported_format(manifest: &Manifest) -> Result<Format, RestoreError> {
 }
 
 /// Returns the current time, from which the restored cluster's fencing tokens are derived.
-fn checked_now_ms(manifest: &Manifest) -> Result<InstantMs, RestoreError> {
+fn system_time_ms() -> InstantMs {
     let since_epoch = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
-    let now_ms = u64::try_from(since_epoch.as_millis()).unwrap_or(u64::MAX);
-    if now_ms < manifest.taken_ms {
-        let (now, taken) = (format_instant(now_ms), format_instant(manifest.taken_ms));
-        return Err(RestoreError::ClockBehind { now, taken });
-    }
-    Ok(now_ms)
+    u64::try_from(since_epoch.as_millis()).unwrap_or(u64::MAX)
 }
 
 /// Writes each shard's rows to an SST file and ingests it. Meanwhile, `runtime` downloads and
@@ -194,7 +193,7 @@ fn add_audit_entry(
     let taken = format_instant(backup.manifest.taken_ms);
     let password = if replaces_password { "; the admin password was replaced" } else { "" };
     let note = format!("a backup taken at {taken}{password}");
-    let at_ms = checked_now_ms(&backup.manifest)?;
+    let at_ms = system_time_ms();
     let entry = AuditRow { at_ms, ..node_entry("cluster.restore", backup.url(), note) };
     let meta: AccessMetaRow = get_row(store, &Key::access_meta())?.unwrap_or_default();
     // Entry numbers start at 1.
@@ -207,20 +206,45 @@ fn add_audit_entry(
     Ok(())
 }
 
-fn adopt(store: &Store, manifest: &Manifest, node_id: u64) -> Result<(), RestoreError> {
-    let (now_ms, shards) = (checked_now_ms(manifest)?, manifest.initial_shards);
+fn adopt(
+    store: &Store,
+    manifest: &Manifest,
+    node_id: u64,
+    cluster_id: ClusterId,
+) -> Result<(), RestoreError> {
+    let now_ms = system_time_ms();
+    let shards = manifest.initial_shards;
     let ticket_secret = random_bytes(CLUSTER_SECRET_BYTES);
     let read_row = |key: &Key| store.get_state(key);
-    adopt_groups(store, node_id, shards, now_ms, |group| {
+    store.write_log(vec![identity::to_write(cluster_id)])?;
+    adopt_groups(store, node_id, shards, |group| {
         boomerang_shard::restored_rows(group, shards, now_ms, &ticket_secret, &read_row)
     })?;
     Ok(())
 }
 
+fn clock_repair_step(now_ms: InstantMs) -> String {
+    format!(
+        "
+The backup is dated after this machine's time, {now}. If that time is right, the old
+cluster's clock was ahead, so run this before step 3:
+     boomtool cluster repair-clock
+Otherwise set the time and restore again, because fencing tokens are derived from it.
+",
+        now = format_instant(now_ms),
+    )
+}
+
 fn next_steps(options: &RestoreOptions, backup: &Backup, identity: &Identity) -> String {
     let (summary, Identity { cluster, node_id, shards, .. }) =
         (backup.manifest.summary(), identity);
-    let age_ms = checked_now_ms(&backup.manifest).map_or(0, |now_ms| now_ms - summary.taken_ms);
+    let now_ms = system_time_ms();
+    let (age, clock_step) = if is_future_dated(summary.taken_ms, now_ms) {
+        ("in the future".to_owned(), clock_repair_step(now_ms))
+    } else {
+        let age_ms = now_ms.saturating_sub(summary.taken_ms);
+        (format!("{} ago", format_duration(age_ms / 1000 * 1000)), String::new())
+    };
     let (key_flag, key_note) = match summary.secrets_key.as_str() {
         "" => ("", String::new()),
         key => (
@@ -231,7 +255,7 @@ fn next_steps(options: &RestoreOptions, backup: &Backup, identity: &Identity) ->
     format!(
         "\
 Restored {url}
-It was taken of cluster '{old_cluster}' at {taken} ({age} ago), and has {tasks} tasks.
+It was taken of cluster '{old_cluster}' at {taken} ({age}), and has {tasks} tasks.
 
 1. Make sure that no node of the old cluster is running.
 2. Start this node, with your usual other flags:
@@ -242,11 +266,10 @@ It was taken of cluster '{old_cluster}' at {taken} ({age} ago), and has {tasks} 
      --cluster {cluster} --shards {shards} --etcd URL{key_flag}
 3. Delivery is paused. Count the overdue tasks, then resume it without --dry-run:
      boomtool cluster resume --overdue fire --dry-run
-",
+{clock_step}",
         url = backup.url(),
         old_cluster = summary.cluster,
         taken = format_instant(summary.taken_ms),
-        age = format_duration(age_ms / 1000 * 1000),
         tasks = summary.tasks,
         dir = options.data_dir.display(),
     )
@@ -272,12 +295,5 @@ mod tests {
             let error = supported_format(&manifest(0, format)).unwrap_err().to_string();
             assert!(error.contains("release 9.0.0"), "{error}");
         }
-    }
-
-    #[test]
-    fn clock_before_the_backup_is_rejected() {
-        let now_ms = checked_now_ms(&manifest(0, 0)).unwrap();
-        let error = checked_now_ms(&manifest(now_ms + 3_600_000, 0)).unwrap_err().to_string();
-        assert!(error.contains("correct the clock"), "{error}");
     }
 }

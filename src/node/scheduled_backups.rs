@@ -15,7 +15,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use boomerang_backup::{
-    BackupError, Entry, Kind, Progress, Repository, Source, SourceError, State,
+    BackupError, Entry, Kind, Progress, Repository, Source, SourceError, State, is_future_dated,
 };
 use boomerang_base::flags::{DurationMs, InvalidFlag, duration, invalid_flag, range};
 use boomerang_base::metrics::to_gauge;
@@ -33,8 +33,6 @@ const RETRY_DELAY_MIN: Duration = Duration::from_secs(10);
 const RETRY_DELAY_MAX: Duration = Duration::from_secs(600);
 /// A node that is not the leader raises the alarm when a backup has been due for this long.
 const OVERDUE_AFTER: Duration = Duration::from_secs(3600);
-/// A backup dated further ahead was taken with a wrong clock, and must not postpone the next one.
-const CLOCK_SKEW_MS_MAX: u64 = 60_000;
 
 #[derive(Debug, Clone, clap::Args)]
 #[command(next_help_heading = "Backups")]
@@ -129,7 +127,6 @@ impl BackupScheduler {
     ) -> Result<Option<Duration>, BackupError> {
         let BackupSettings { repository, interval_ms, keep } = &self.settings;
         let origin = self.service.backup_origin();
-        let origin = origin.map_err(|error| BackupError::Source(error.into()))?;
         let metrics = self.service.metrics();
         let record_success = |taken_ms: InstantMs| {
             metrics.backup_last_success_timestamp_seconds.set(to_gauge(taken_ms / 1000));
@@ -206,7 +203,7 @@ fn last_backup_ms(
     });
     let newest = candidates
         .filter(|(is_own, taken_ms)| *is_own || *taken_ms <= others_until_ms)
-        .filter(|(_, taken_ms)| *taken_ms <= now_ms + CLOCK_SKEW_MS_MAX)
+        .filter(|(_, taken_ms)| !is_future_dated(*taken_ms, now_ms))
         .max();
     newest.map_or(0, |(_, taken_ms)| taken_ms)
 }

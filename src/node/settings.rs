@@ -22,7 +22,8 @@ use boomerang_cluster::flags::PlacementFlags;
 use boomerang_dispatch::DispatchSettings;
 use boomerang_dispatch::flags::DispatchFlags;
 use boomerang_log::LogFormat;
-use boomerang_raft::flags::{LogRetentionFlags, PeerFlags, PeerSettings};
+use boomerang_raft::FailoverTimeout;
+use boomerang_raft::flags::{FailoverFlags, LogRetentionFlags, PeerFlags, PeerSettings};
 use boomerang_raft::log_retention::LogRetention;
 use boomerang_schema::format::Format;
 use boomerang_server::compat::faktory::flags::{FaktoryFlags, FaktorySettings};
@@ -88,6 +89,8 @@ pub struct NodeFlags {
     #[command(flatten)]
     pub peers: PeerFlags,
     #[command(flatten)]
+    pub failover: FailoverFlags,
+    #[command(flatten)]
     pub log_retention: LogRetentionFlags,
     #[command(flatten)]
     pub server: ServerFlags,
@@ -103,7 +106,8 @@ pub struct NodeFlags {
     pub store: StoreFlags,
     /// Follow forward jumps of this machine's clock without limit. By default, a running node
     /// follows at most 10 seconds of a jump unless a majority of nodes confirms the new time, so
-    /// that a wrong clock cannot fire tasks early
+    /// that a wrong clock cannot fire tasks early. For the same reason, a node without peers pauses
+    /// delivery if it starts more than 21 days after its last run
     #[arg(long, env = "BOOMERANG_ACCEPT_CLOCK_JUMP")]
     pub accept_clock_jump: bool,
     /// Start with the readable part of a corrupt store, losing any acknowledged writes that are
@@ -294,6 +298,7 @@ pub struct Settings {
     pub placement: Placement,
     pub zone: String,
     pub peers: PeerSettings,
+    pub failover_timeout: FailoverTimeout,
     pub log_retention: LogRetention,
     pub shards: u16,
     /// Set by `boomerang dev`: accepts any client name as an administrator. Loopback only.
@@ -381,6 +386,7 @@ impl Settings {
             placement,
             zone: flags.placement.zone.unwrap_or_default(),
             peers,
+            failover_timeout: flags.failover.timeout(),
             log_retention: flags.log_retention.retention(),
             advertise_host,
             shards,
@@ -659,6 +665,10 @@ mod tests {
             ),
             ("--peers 1=127.0.0.1:1,2=b:2 --cluster-secret-file f", "'b' is not"),
             ("--cluster-secret-file f --cluster-secret t", "together"),
+            (
+                "--failover-timeout 449ms",
+                "--failover-timeout <DURATION>': must be from 450ms to 10s",
+            ),
             ("--raft-log-retention 10", "--raft-log-retention <DURATION>': "),
             ("--raft-log-retention 7h", "--raft-log-retention <DURATION>': must be from 0s to 6h"),
             ("--raft-log-retention-size 1099511627777", "--raft-log-retention-size <MIB>': "),

@@ -13,6 +13,7 @@ use boomerang_store::data_dir::database_path;
 use boomerang_task::InstantMs;
 use boomerang_task::time_format::{format_instant, parse_instant};
 
+use crate::last_run;
 use crate::settings::Settings;
 
 const CLOCK_FILE: &str = "virtual-clock";
@@ -82,7 +83,7 @@ pub(crate) fn open_clock(
 ) -> Result<Arc<dyn Clock>, InvalidFlag> {
     check_data_dir(settings)?;
     let Some(VirtualClockSettings { start_ms }) = settings.virtual_clock else {
-        return Ok(system_clock);
+        return Ok(last_run::checked_clock(settings, system_clock));
     };
     let path = settings.data_dir.join(CLOCK_FILE);
     if start_ms.is_some() && path.exists() {

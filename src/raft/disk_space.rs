@@ -21,6 +21,9 @@ use boomerang_task::locks::RwLock;
 pub(crate) struct DiskStatus {
     /// Whether this node's disk is full.
     is_full: AtomicBool,
+    /// Whether this node has the minimum of free space. It can be low regardless, because it also
+    /// keeps room for a compaction.
+    has_minimum: AtomicBool,
     /// This node's latest result of
     /// [`Store::compaction_behind`](boomerang_store::Store::compaction_behind).
     compaction_behind: AtomicBool,
@@ -37,6 +40,14 @@ impl DiskStatus {
 
     pub fn set_full(&self, is_full: bool) {
         self.is_full.store(is_full, Ordering::Relaxed);
+    }
+
+    pub fn has_minimum(&self) -> bool {
+        self.has_minimum.load(Ordering::Relaxed)
+    }
+
+    pub fn set_has_minimum(&self, has_minimum: bool) {
+        self.has_minimum.store(has_minimum, Ordering::Relaxed);
     }
 
     pub fn compaction_behind(&self) -> bool {

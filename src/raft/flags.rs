@@ -1,4 +1,4 @@
-//! Flags for peer authentication and log retention.
+//! Flags for peer authentication, failover and log retention.
 
 use std::fmt;
 use std::net::IpAddr;
@@ -7,6 +7,7 @@ use std::path::PathBuf;
 use boomerang_base::certs::files::{PemFile, TlsFiles};
 use boomerang_base::flags::{DurationMs, InvalidFlag, duration, invalid_flag, range};
 
+use crate::FailoverTimeout;
 use crate::log_retention::LogRetention;
 
 #[derive(Debug, Clone, clap::Args)]
@@ -33,6 +34,24 @@ pub struct PeerFlags {
     /// command-line arguments.
     #[arg(long, value_name = "TEXT", env = "BOOMERANG_CLUSTER_SECRET", hide = true)]
     pub cluster_secret: Option<String>,
+}
+
+#[derive(Debug, Clone, clap::Args)]
+#[command(next_help_heading = "Between nodes")]
+pub struct FailoverFlags {
+    /// How long a leader may be silent before the other nodes replace it, from 450ms to 10s. Raise
+    /// it on all nodes if a slow network or busy machines cause elections. It should be at least
+    /// five times the round-trip time between nodes
+    #[arg(long, value_name = "DURATION", env = "BOOMERANG_FAILOVER_TIMEOUT")]
+    #[arg(default_value_t = FailoverTimeout::default().lease().into())]
+    #[arg(value_parser = duration("450ms", "10s"))]
+    pub failover_timeout: DurationMs,
+}
+
+impl FailoverFlags {
+    pub fn timeout(self) -> FailoverTimeout {
+        FailoverTimeout::new(self.failover_timeout.into())
+    }
 }
 
 /// Limits on the Raft log that is retained for offline nodes.

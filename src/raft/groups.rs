@@ -31,6 +31,7 @@ use boomerang_schema::keys::{Key, parse_log};
 use boomerang_schema::overlay::Write;
 use boomerang_schema::{StoreError, codec};
 use boomerang_store::formats::Formats;
+use boomerang_store::reclaim::Reclaimer;
 use boomerang_store::writer::Writer;
 use boomerang_store::{LogWrite, Store};
 use boomerang_task::locks::{Mutex, RwLock};
@@ -40,26 +41,29 @@ use futures::future::BoxFuture;
 use openraft::errors::Fatal;
 use openraft::rt::{Instant as _, WatchReceiver as _};
 use openraft::storage::RaftLogStorage as _;
-use openraft::{Config, ServerState, SnapshotPolicy};
+use openraft::{Config, ServerState, SnapshotPolicy, StepDownPolicy};
 use tokio::sync::watch;
 use tokio::time::Instant;
 
 use crate::disk_space::DiskStatus;
-use crate::generation::Generation;
 use crate::leadership_gate::{LeadershipGate, StallResponse};
-use crate::lease::{LeaseGrant, QuorumLease};
-use crate::log_retention::{LogRetention, LogSegments};
+use crate::lease::{LeaseGrant, QuorumLease, stored_lease, stored_lease_write};
+use crate::log_retention::{APPLIED_RETENTION, LogRetention, LogSegments};
 use crate::log_store::LogStore;
 use crate::network::PeerNetwork;
 use crate::recover::{self, Revival};
 use crate::restart_backoff::RestartBackoff;
 use crate::state_machine::{Observer, StateMachine, StateWriteGuard};
 use crate::types::{LogId, Member, Raft, ReplicaId, term_of};
-use crate::{HEARTBEAT_INTERVAL, LEADER_STALL_TIMEOUT, LEASE, ticker};
+use crate::{FailoverTimeout, LEASE_MIN, ticker};
 
+/// If no quorum acknowledges an entry or heartbeat for this long, the leader stops acting as
+/// leader, even if it still has lease grants. The likely cause is that openraft's Tokio task for
+/// the group is stuck. [Extended](FailoverTimeout::extend).
+const LEADER_STALL_TIMEOUT: Duration = Duration::from_secs(3);
 /// Minimum number of entries retained below the snapshot marker, however large the entries are.
-/// Applies only to a group with other replicas. The number is small because each entry may hold a
-/// thousand requests.
+/// Applies only while another replica may lack them. The number is small because each entry may
+/// hold a thousand requests.
 const RETAINED_ENTRIES_MIN: u64 = 128;
 /// A member that has responded within this time counts as responsive. The log is retained longer
 /// for a responsive member that lags.
@@ -99,6 +103,8 @@ pub struct Group {
     pub raft: Raft,
     /// Distinguishes successive starts of the group within this process.
     pub incarnation: u64,
+    /// The setting of this node.
+    pub failover: FailoverTimeout,
     /// The lease that this replica, as a follower, has granted to its leader.
     pub(crate) grant: LeaseGrant,
     /// The lease grants that this replica, as the leader, has received.
@@ -110,12 +116,11 @@ pub struct Group {
     pub(crate) takeover_term: Arc<AtomicU64>,
     /// While it is closed, the replica does not act as leader, even with a valid lease.
     pub(crate) gate: LeadershipGate,
-    /// Until this time, a lease that the replica granted before it restarted may still be active.
-    /// `None` for a new replica.
-    pub(crate) prior_grant_until: Option<Instant>,
     segments: Arc<Mutex<LogSegments>>,
     /// Nodes whose replica had an apply backlog in their last status report. See [`UNAPPLIED_MAX`].
     backlogged: Arc<Mutex<BTreeSet<u64>>>,
+    /// The applied index in each other node's last status report.
+    reported_applied: Arc<Mutex<BTreeMap<u64, u64>>>,
     pub(crate) snapshot_rows: Arc<AtomicU64>,
 }
 
@@ -149,21 +154,22 @@ impl Group {
         // A partitioned leader keeps reporting itself as leader, so only responses from a quorum
         // count. A sole voter is its own quorum, and openraft records no acknowledgement for it.
         let is_sole_voter = metrics.membership_config.voter_ids().eq([self.replica]);
-        let lease = LEASE.saturating_sub(margin);
+        // An acknowledgement does not say how long its follower waits, so assume the minimum.
+        let ack_lease = LEASE_MIN.saturating_sub(margin);
         let acked_within =
             |within| metrics.last_quorum_acked.is_some_and(|acked| acked.elapsed() < within);
         let voters = || metrics.membership_config.membership().get_joint_config();
         let quorum_has_granted = || {
             self.quorum_lease
-                .granted_since(term, self.replica, voters())
-                .is_some_and(|since| since.elapsed() < lease)
+                .period(term, self.replica, voters())
+                .is_some_and(|period| Instant::now() + margin < period.expires_at)
         };
         let has_grants = || {
-            acked_within(LEADER_STALL_TIMEOUT)
+            acked_within(self.failover.extend(LEADER_STALL_TIMEOUT))
                 && !Fault::QueueHeartbeats.is_on()
                 && quorum_has_granted()
         };
-        (is_sole_voter || acked_within(lease) || has_grants() || Fault::SkipLease.is_on())
+        (is_sole_voter || acked_within(ack_lease) || has_grants() || Fault::SkipLease.is_on())
             .then_some(term)
     }
 
@@ -181,8 +187,8 @@ impl Group {
         let voters = metrics.membership_config.membership().get_joint_config();
         let grant_age = self
             .quorum_lease
-            .granted_since(metrics.current_term, self.replica, voters)
-            .map(|since| since.elapsed());
+            .period(metrics.current_term, self.replica, voters)
+            .map(|period| period.renewed_at.elapsed());
         ack_age.into_iter().chain(grant_age).min()
     }
 
@@ -191,8 +197,9 @@ impl Group {
     pub(crate) fn lease_request_targets(&self) -> Option<(u64, Vec<(ReplicaId, u64)>)> {
         let receiver = self.raft.metrics();
         let metrics = receiver.borrow_watched();
+        let stall_timeout = self.failover.extend(LEADER_STALL_TIMEOUT);
         let is_making_progress =
-            metrics.last_quorum_acked.is_some_and(|acked| acked.elapsed() < LEADER_STALL_TIMEOUT);
+            metrics.last_quorum_acked.is_some_and(|acked| acked.elapsed() < stall_timeout);
         if metrics.state != ServerState::Leader
             || metrics.running_state.is_err()
             || !(is_making_progress || self.gate.stall_response_is(StallResponse::KeepTerm))
@@ -269,7 +276,7 @@ impl Group {
         let receiver = self.raft.metrics();
         let metrics = receiver.borrow_watched();
         metrics.current_leader.is_some_and(|leader| leader != self.replica)
-            && self.grant.last_contact().elapsed() < LEASE
+            && self.grant.last_contact().elapsed() < self.failover.lease()
     }
 
     /// All members of the group, including learners.
@@ -367,6 +374,7 @@ impl Group {
     /// Records the applied index that another node reported for this group. `index` is 0 if that
     /// node hosts no replica.
     pub fn record_applied(&self, node_id: u64, index: u64) {
+        self.reported_applied.lock().insert(node_id, index);
         let local_applied =
             self.raft.metrics().borrow_watched().last_applied.map_or(0, |id| id.index);
         if local_applied.saturating_sub(index) > UNAPPLIED_MAX {
@@ -395,7 +403,7 @@ impl Group {
                 .get(voter)
                 .copied()
                 .flatten()
-                .is_some_and(|last_response| last_response.elapsed() < LEASE)
+                .is_some_and(|last_response| last_response.elapsed() < self.failover.lease())
         };
         let membership = metrics.membership_config.membership();
         let is_eligible = |voter: &ReplicaId| {
@@ -408,6 +416,20 @@ impl Group {
             .filter(is_responsive)
             .filter(is_eligible)
             .max_by_key(|voter| (is_ready(voter), matched.get(voter).copied().flatten()))
+    }
+
+    /// The last index of the entries that no member needs any more, if they are not purged yet.
+    fn unneeded_index(&self) -> Option<u64> {
+        let last_old =
+            self.segments.lock().last_index_older_than(APPLIED_RETENTION, Instant::now())?;
+        let receiver = self.raft.metrics();
+        let metrics = receiver.borrow_watched();
+        let reported = self.reported_applied.lock();
+        let members = metrics.membership_config.nodes();
+        let others = members.filter(|(replica, _)| **replica != self.replica);
+        let applied = others.map(|(_, member)| reported.get(&member.node_id).copied().unwrap_or(0));
+        let up_to = applied.fold(last_old.min(metrics.snapshot?.index), u64::min);
+        (up_to > metrics.purged.map_or(0, |id| id.index)).then_some(up_to)
     }
 
     /// Returns the index up to which the log can be purged, or `None` if there is nothing new to
@@ -461,11 +483,13 @@ impl Group {
     }
 }
 
+/// The ID of the first replica of a new or restored group.
+pub const FIRST_REPLICA: ReplicaId = 1;
+
 /// How to initialize a replica that this node does not host yet.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum ReplicaInit {
-    /// Bootstrap a new group with this replica as its only voter. The replica gets the first ID of
-    /// this node's [`Generation`].
+    /// Bootstrap a new group with this replica as its only voter. Its ID is [`FIRST_REPLICA`].
     SoleVoter,
     /// Bootstrap a new group as one of its initial voters. All of them must use identical
     /// `members`, and none may have been in the group before.
@@ -475,9 +499,9 @@ pub enum ReplicaInit {
 }
 
 impl ReplicaInit {
-    fn replica(&self, generation: Generation) -> ReplicaId {
+    fn replica(&self) -> ReplicaId {
         match self {
-            ReplicaInit::SoleVoter => generation.first_replica(),
+            ReplicaInit::SoleVoter => FIRST_REPLICA,
             ReplicaInit::InitialVoter { replica, .. } | ReplicaInit::Join { replica } => *replica,
         }
     }
@@ -554,6 +578,8 @@ struct GroupsInner {
     lifecycle_lock: tokio::sync::Mutex<()>,
     clock_skewed: Arc<AtomicBool>,
     disks: DiskStatus,
+    /// Set if the previous run granted longer leases than this one does: when they have expired.
+    longer_grants_until: Option<Instant>,
     /// See [`Groups::lease_age`].
     lease_age_ms: AtomicU64,
 }
@@ -606,6 +632,18 @@ impl Groups {
                 }
             }
         }
+        let failover = deps.network.failover_timeout();
+        let previous_lease = stored_lease(&deps.store)?;
+        if failover.lease() > previous_lease {
+            let written = deps.writer.write_log(vec![stored_lease_write(failover)]).await;
+            written.map_err(|error| GroupError::Raft {
+                group: GroupId::SYSTEM,
+                action: "record this node's --failover-timeout",
+                reason: error.to_string(),
+            })?;
+        }
+        let longer_grants_until =
+            (previous_lease > failover.lease()).then(|| Instant::now() + previous_lease);
         let inner = GroupsInner {
             deps,
             groups: RwLock::default(),
@@ -616,6 +654,7 @@ impl Groups {
             lifecycle_lock: tokio::sync::Mutex::default(),
             clock_skewed: Arc::default(),
             disks: DiskStatus::default(),
+            longer_grants_until,
             lease_age_ms: AtomicU64::new(0),
         };
         let groups = Self { inner: Arc::new(Opaque::new(inner)) };
@@ -636,7 +675,7 @@ impl Groups {
     /// node hosts a different replica of the group, or still stores a lost one.
     pub async fn host(&self, id: GroupId, init: ReplicaInit) -> Result<Group, GroupError> {
         let _lifecycle = self.inner.lifecycle_lock.lock().await;
-        let replica = init.replica(self.generation().unwrap_or_default());
+        let replica = init.replica();
         let members = init.members(replica, self.inner.deps.node_id);
         if let Some(group) = self.get(id) {
             if group.replica == replica {
@@ -788,13 +827,6 @@ impl Groups {
             .collect()
     }
 
-    /// The generation of the replicas in this node's store. `None` if it has none.
-    pub fn generation(&self) -> Option<Generation> {
-        let hosted = self.inner.groups.read().values().next().map(|group| group.replica);
-        let lost = self.inner.lost.read().values().next().map(|lost| lost.replica);
-        hosted.or(lost).map(Generation::of)
-    }
-
     fn insert(&self, group: Group) {
         self.inner.groups.write().insert(group.id, group);
         self.inner.changes.send_modify(|changes| *changes += 1);
@@ -803,6 +835,11 @@ impl Groups {
     /// Returns a counter that changes whenever a group is added, removed or restarted.
     pub fn changes(&self) -> watch::Receiver<u64> {
         self.inner.changes.subscribe()
+    }
+
+    /// See [`Store::reclaimer`].
+    pub fn reclaimer(&self) -> Option<&Reclaimer> {
+        self.inner.deps.store.reclaimer()
     }
 
     /// See [`boomerang_store::corruption`].
@@ -828,6 +865,10 @@ impl Groups {
 
     pub fn node_id(&self) -> u64 {
         self.inner.deps.node_id
+    }
+
+    pub fn failover_timeout(&self) -> FailoverTimeout {
+        self.inner.deps.network.failover_timeout()
     }
 
     pub fn formats(&self) -> &Formats {
@@ -880,17 +921,20 @@ impl Groups {
                 deps.staging.clone(),
                 deps.observer.clone(),
             )?;
-            let machine = machine.with_write_guard(state_guard);
+            let machine = machine.with_write_guard(state_guard).with_log(log.clone());
             check_no_gap(&log, &machine)?;
             let network = deps.network.for_group(id).with_last_index(log.watch_last_index());
             let (grant, log_segments) = (log.grant()?, log.segments());
-            let raft =
-                Raft::new(replica, Arc::new(config(&deps.cluster, id)), network, log, machine)
-                    .await
-                    .map_err(|fatal| error("start")(fatal.to_string()))?;
+            let failover = self.failover_timeout();
+            let raft_config = Arc::new(config(&deps.cluster, id, failover));
+            let raft = Raft::new(replica, raft_config, network, log, machine)
+                .await
+                .map_err(|fatal| error("start")(fatal.to_string()))?;
             let is_initialized =
                 raft.is_initialized().await.map_err(|fatal| error("start")(fatal.to_string()))?;
             if is_initialized {
+                let longer = self.inner.longer_grants_until.map(|until| until - Instant::now());
+                grant.resume(failover.lease().max(longer.unwrap_or_default()));
                 // A sole voter need not wait for an election timeout.
                 let is_sole_voter = raft.voter_ids().eq([replica]);
                 if is_sole_voter {
@@ -902,7 +946,6 @@ impl Groups {
             }
             static NEXT_INCARNATION: AtomicU64 = AtomicU64::new(0);
             let incarnation = NEXT_INCARNATION.fetch_add(1, Ordering::Relaxed);
-            let prior_grant_until = is_initialized.then(|| Instant::now() + LEASE);
             let gate = LeadershipGate::new(self.inner.clock_skewed.clone());
             let (quorum_lease, transfer_term, backlogged) =
                 (QuorumLease::default(), Arc::default(), Arc::default());
@@ -911,14 +954,15 @@ impl Groups {
                 replica,
                 raft,
                 incarnation,
+                failover,
                 grant,
                 quorum_lease,
                 transfer_term,
                 takeover_term: Arc::default(),
                 gate,
-                prior_grant_until,
                 segments: log_segments,
                 backlogged,
+                reported_applied: Arc::default(),
                 snapshot_rows: Arc::default(),
             };
             self.bootstrap(&group, members).await?;
@@ -990,14 +1034,24 @@ impl Groups {
         let mut rounds = tokio::time::interval(SUPERVISE_INTERVAL);
         rounds.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
         let mut tuned_at = Instant::now();
+        let mut lower_lease_at = self.inner.longer_grants_until;
         loop {
             rounds.tick().await;
+            let has_space = self.has_disk_space();
+            if lower_lease_at.take_if(|at| has_space && Instant::now() >= *at).is_some() {
+                // If a crash loses this write, the next start only waits longer than it needs to.
+                let write = stored_lease_write(self.failover_timeout());
+                self.inner.deps.writer.append(vec![write], |_| {});
+            }
             for group in self.all() {
                 if let Err(error) = self.supervise_group(&group, &mut supervisor).await {
                     self.fail(&error.to_string());
                 }
             }
-            if let Err(error) = supervisor.flush_if_old(&self.inner.deps.store) {
+            // A flush that fails for lack of space would stop the node.
+            if !self.is_disk_full()
+                && let Err(error) = supervisor.flush_if_old(&self.inner.deps.store)
+            {
                 self.fail(&error.to_string());
             }
             self.purge_logs().await;
@@ -1016,6 +1070,17 @@ impl Groups {
     pub fn set_disk(&self, is_low: bool, is_full: bool) {
         self.inner.disks.set_full(is_full);
         self.set_node_disk_low(self.node_id(), is_low);
+    }
+
+    /// Records whether `--disk-free-min` is free on this node.
+    pub fn set_disk_has_minimum(&self, has_minimum: bool) {
+        self.inner.disks.set_has_minimum(has_minimum);
+    }
+
+    /// Whether this node has the space to keep its replicas running, for example by receiving a
+    /// snapshot. It may still be too low for new work.
+    pub fn has_disk_space(&self) -> bool {
+        !self.is_disk_low(self.node_id()) || self.inner.disks.has_minimum()
     }
 
     /// Records the disk state that a node reported for itself.
@@ -1106,7 +1171,8 @@ impl Groups {
         match running_state {
             Ok(()) => {}
             // `Stopped` means that an earlier round shut the group down to restart it, but the
-            // restart was delayed or failed.
+            // restart was delayed or failed. openraft also reports it if the state machine has
+            // failed and its error has not arrived yet. A lasting error recurs after the restart.
             Err(Fatal::Panicked | Fatal::Stopped) => {
                 return self.restart(group, &mut supervisor.restart_backoff).await;
             }
@@ -1141,7 +1207,8 @@ impl Groups {
         let (age_max, lagging_age_max) =
             (retention.age_max(segments.clone()), lagging_retention.age_max(segments));
         for group in groups {
-            if let Some(up_to) = group.purge_index(age_max, lagging_age_max)
+            let expired = group.purge_index(age_max, lagging_age_max);
+            if let Some(up_to) = expired.max(group.unneeded_index())
                 && let Err(error) = group.raft.trigger().purge_log(up_to).await
             {
                 tracing::debug!(shard = %group.id, %error, "failed to purge Raft log, will retry");
@@ -1251,9 +1318,8 @@ async fn erase(store: &Store, id: GroupId) -> Result<(), StoreError> {
     erased.await.expect("erasing a replica should not panic")
 }
 
-/// Checks that every purged entry has been applied to the state. Without this check, openraft would
-/// mistake a replica that has lost its state for a new one, and would serve requests even though
-/// acknowledged data is missing.
+/// Checks that every purged entry has been applied to the state. openraft checks this too, but its
+/// error could not be recognized as corruption.
 fn check_no_gap(log: &LogStore, machine: &StateMachine) -> Result<(), StoreError> {
     let (purged, applied) = (log.last_purged()?, machine.applied());
     if purged.map(|id| id.index) > applied.map(|id| id.index) {
@@ -1335,15 +1401,20 @@ fn millis(duration: Duration) -> u64 {
     u64::try_from(duration.as_millis()).expect("the duration fits in u64 milliseconds")
 }
 
-fn config(cluster: &str, id: GroupId) -> Config {
+fn config(cluster: &str, id: GroupId, failover: FailoverTimeout) -> Config {
     let config = Config {
         cluster_name: format!("{cluster}/{id}"),
         // The ticker triggers heartbeats and elections. The intervals below only set RPC timeouts
         // and openraft's lease.
         enable_tick: false,
-        heartbeat_interval: millis(HEARTBEAT_INTERVAL),
-        election_timeout_min: millis(LEASE) * 3 / 4,
-        election_timeout_max: millis(LEASE),
+        // openraft's own elections would ignore lease grants and the leadership gate.
+        enable_elect: false,
+        heartbeat_interval: millis(failover.heartbeat_interval()),
+        election_timeout_min: millis(failover.lease()) * 3 / 4,
+        election_timeout_max: millis(failover.lease()),
+        // openraft would transfer leadership without stopping dispatch first. A leader that loses
+        // its vote starts the transfer itself.
+        removed_leader_step_down: StepDownPolicy::Never,
         // The supervisor triggers snapshots, which only mark how much state is durable. See the
         // module documentation.
         snapshot_policy: SnapshotPolicy::Never,

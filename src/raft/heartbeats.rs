@@ -14,10 +14,9 @@ use boomerang_wire::peer;
 use boomerang_wire::peer::heartbeat_result::Result as HeartbeatResult;
 use tokio::sync::{mpsc, oneshot};
 use tokio::time::timeout;
-use tonic::transport::Channel;
 use tonic::{Code, Status};
 
-use crate::HEARTBEAT_INTERVAL;
+use crate::identity::PeerChannel;
 use crate::network::client;
 
 /// How long to collect the heartbeats of one tick. The leader lease starts when a heartbeat is
@@ -38,10 +37,11 @@ pub(crate) struct HeartbeatBatcher {
 
 impl HeartbeatBatcher {
     /// Starts the background task, so it must be called within a Tokio runtime. `messages` is
-    /// incremented once per batch sent.
-    pub fn start(channel: Channel, messages: Arc<AtomicU64>) -> Self {
+    /// incremented once per batch sent. A batch fails after `time_limit`, and openraft sends the
+    /// replica no other heartbeat until then.
+    pub fn start(channel: PeerChannel, messages: Arc<AtomicU64>, time_limit: Duration) -> Self {
         let (queue, receiver) = mpsc::unbounded_channel();
-        critical::spawn("heartbeat batcher", run_batcher(channel, receiver, messages));
+        critical::spawn("heartbeat batcher", run_batcher(channel, receiver, messages, time_limit));
         Self { queue }
     }
 
@@ -54,9 +54,10 @@ impl HeartbeatBatcher {
 }
 
 async fn run_batcher(
-    channel: Channel,
+    channel: PeerChannel,
     mut receiver: mpsc::UnboundedReceiver<PendingHeartbeat>,
     messages: Arc<AtomicU64>,
+    time_limit: Duration,
 ) {
     let mut batch = Vec::new();
     while receiver.recv_many(&mut batch, 1).await > 0 {
@@ -68,18 +69,15 @@ async fn run_batcher(
         }
         messages.fetch_add(1, Relaxed);
         // Spawned so that a slow batch does not delay the next one.
-        tokio::spawn(send_batch(channel.clone(), std::mem::take(&mut batch)));
+        tokio::spawn(send_batch(channel.clone(), std::mem::take(&mut batch), time_limit));
     }
 }
 
-async fn send_batch(channel: Channel, batch: Vec<PendingHeartbeat>) {
+async fn send_batch(channel: PeerChannel, batch: Vec<PendingHeartbeat>, time_limit: Duration) {
     let (requests, senders): (Vec<_>, Vec<_>) =
         batch.into_iter().map(|heartbeat| (heartbeat.request, heartbeat.response_tx)).unzip();
-    let result = timeout(
-        HEARTBEAT_INTERVAL,
-        client(&channel).heartbeat(peer::HeartbeatRequest { requests }),
-    )
-    .await;
+    let request = peer::HeartbeatRequest { requests };
+    let result = timeout(time_limit, client(&channel).heartbeat(request)).await;
     let responses = match result {
         Ok(Ok(response)) => Ok(response.into_inner().results),
         Ok(Err(status)) => Err(status),

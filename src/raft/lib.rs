@@ -22,11 +22,12 @@
 
 pub mod dial;
 mod disk_space;
+mod failover;
 pub mod flags;
 pub mod gate;
-pub mod generation;
 pub mod groups;
 mod heartbeats;
+pub mod identity;
 pub mod inspect;
 mod leadership_gate;
 mod leadership_log;
@@ -47,8 +48,6 @@ pub mod state_machine;
 mod ticker;
 pub mod types;
 
-use std::time::Duration;
-
 #[cfg(any(test, feature = "test-util"))]
 pub mod test_util;
 #[cfg(test)]
@@ -56,20 +55,10 @@ mod tests;
 
 #[cfg(test)]
 use boomerang_rocksdb_build as _;
+pub use failover::{FailoverTimeout, LEASE_MIN};
 pub use groups::{Group, Groups, ReplicaInit};
 pub use leadership_gate::StallResponse;
 pub use network::PeerNetwork;
 pub use peer_service::PeerService;
 pub use state_machine::Observer;
 pub use types::{Member, Raft, ReplicaId, TypeConfig};
-
-/// Interval between a leader's heartbeats.
-pub const HEARTBEAT_INTERVAL: Duration = Duration::from_millis(150);
-/// Duration of the leader lease. After hearing from its leader, a follower votes for no other
-/// candidate for this long. A leader may therefore act for the same time after it has contacted a
-/// quorum. Must be the same on every node of a cluster.
-pub const LEASE: Duration = Duration::from_millis(450);
-/// If no quorum acknowledges an entry or heartbeat for this long, the leader stops acting as
-/// leader, even if it still has lease grants. The likely cause is that its disk, or openraft's
-/// Tokio task for the group, is stuck.
-const LEADER_STALL_TIMEOUT: Duration = Duration::from_secs(3);

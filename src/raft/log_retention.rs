@@ -4,6 +4,8 @@
 //! Entries are retained for a fixed time. If the logs of all groups on the node exceed the size
 //! limit, the oldest entries across all groups are purged first. Age and size are tracked per
 //! *segment*, a range of consecutive entries that expires as a unit.
+//!
+//! Entries that every member has applied expire much sooner; see [`APPLIED_RETENTION`].
 
 use std::collections::VecDeque;
 use std::time::Duration;
@@ -14,6 +16,10 @@ use tokio::time::Instant;
 const SEGMENT_BYTES_MAX: u64 = 4 * 1024 * 1024;
 /// A segment is closed once it reaches this age.
 const SEGMENT_AGE_MAX: Duration = Duration::from_secs(5);
+
+/// How long entries are retained if every member has applied them. A member can apply an entry
+/// just before syncing it, and would need it again after a power loss.
+pub(crate) const APPLIED_RETENTION: Duration = Duration::from_secs(30);
 
 /// Retention limits for the logs of all groups on a node combined.
 #[derive(Debug, Clone, Copy)]

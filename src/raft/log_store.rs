@@ -26,6 +26,7 @@ use boomerang_store::writer::Writer;
 use boomerang_store::{LogWrite, Store};
 use boomerang_task::locks::{Mutex, MutexGuard};
 use boomerang_task::{GroupId, InstantMs};
+use bytes::Bytes;
 use futures::Stream;
 use openraft::OptionalSend;
 use openraft::entry::{EntryPayload, RaftEntry};
@@ -36,7 +37,8 @@ use tokio::time::Instant;
 use crate::lease::LeaseGrant;
 use crate::log_retention::LogSegments;
 use crate::types::{
-    LogEntry, LogId, TypeConfig, Vote, VoteRow, decode_entry, encode_entry, log_id, term_of,
+    Command, LogEntry, LogId, TypeConfig, Vote, VoteRow, decode_entry, encode_entry, log_id,
+    term_of,
 };
 
 /// Cache size per group. Enough for the entries being replicated, and small relative to other
@@ -51,6 +53,10 @@ const STARTUP_SAMPLES: u64 = 8;
 /// Maximum total payload size of an append request, well below the peer's message size limit. A
 /// request always includes at least one entry.
 pub(crate) const REPLICATED_BYTES_MAX: usize = 1024 * 1024;
+/// openraft reads entries ahead of the state machine, and limits only their number. On a replica
+/// that is catching up, they could fill the memory. Larger commands are therefore left out, and
+/// [`LogStore::load_command`] reads each one just before it is applied.
+const READ_AHEAD_COMMAND_BYTES_MAX: usize = 16 * 1024;
 
 #[derive(Clone)]
 pub struct LogStore {
@@ -81,6 +87,14 @@ pub(crate) fn payload_bytes(entry: &LogEntry) -> usize {
         EntryPayload::Normal(command) => command.0.len(),
         EntryPayload::Blank | EntryPayload::Membership(_) => 0,
     }
+}
+
+/// See [`READ_AHEAD_COMMAND_BYTES_MAX`]. A real command is never empty.
+fn omit_large_command(mut entry: LogEntry) -> LogEntry {
+    if payload_bytes(&entry) > READ_AHEAD_COMMAND_BYTES_MAX {
+        entry.payload = EntryPayload::Normal(Command(Bytes::new()));
+    }
+    entry
 }
 
 impl TailCache {
@@ -179,6 +193,19 @@ impl LogStore {
     /// The sizes and ages of the log's segments, for retention.
     pub(crate) fn segments(&self) -> Arc<Mutex<LogSegments>> {
         self.segments.clone()
+    }
+
+    /// Completes an entry from `entries_stream` if its command was left out.
+    pub(crate) fn load_command(&self, entry: LogEntry) -> Result<LogEntry, StoreError> {
+        if !matches!(&entry.payload, EntryPayload::Normal(command) if command.0.is_empty()) {
+            return Ok(entry);
+        }
+        let index = entry.index();
+        let stored = self.chunk(index, index + 1)?.pop();
+        stored.filter(|stored| stored.log_id == entry.log_id).ok_or_else(|| {
+            let reason = format!("shard {}: entry {index} is missing", self.group);
+            StoreError::corrupt("the log", reason)
+        })
     }
 
     /// Returns up to [`CHUNK_ENTRIES`] contiguous entries from the start of `from..until`. The
@@ -380,8 +407,8 @@ impl RaftLogReader<TypeConfig> for LogStore {
         Ok(entries)
     }
 
-    /// Reads one chunk at a time. The default implementation would load the whole range into
-    /// memory.
+    /// Reads the entries that openraft is going to apply, without their large commands. See
+    /// [`READ_AHEAD_COMMAND_BYTES_MAX`].
     async fn entries_stream<RB>(
         &mut self,
         range: RB,
@@ -402,7 +429,8 @@ impl RaftLogReader<TypeConfig> for LogStore {
                 };
                 let Some(last) = chunk.last() else { return Ok(None) };
                 let next = last.index() + 1;
-                Ok(Some((futures::stream::iter(chunk.into_iter().map(Ok)), (log, next))))
+                let entries = chunk.into_iter().map(omit_large_command).map(Ok);
+                Ok(Some((futures::stream::iter(entries), (log, next))))
             });
         Box::pin(futures::TryStreamExt::try_flatten(chunks))
     }

@@ -18,25 +18,26 @@
 //! wrongly extend the leader lease. If a response is overdue, the stream is treated as broken.
 //! Otherwise openraft would keep waiting, and would not purge the log until the response arrived.
 //!
-//! A response names the last entry that the follower has stored. openraft takes this as an
-//! acknowledgement of every request that ends at or before that entry. It counts the lease from the
-//! send time of the latest acknowledged request. A request without entries ends at the same entry
-//! as the previous request, so the response to the previous request would acknowledge both:
+//! A response names the last entry that the follower has stored, and openraft counts the lease from
+//! the send time of the request that this acknowledges. Several requests can end at the same entry,
+//! because a request without entries ends where the previous one did:
 //!
 //! ```text
 //!   t = 3.6 s   send entry 8
 //!               (the link fails in this direction)
 //!   t = 5.6 s   send an empty request after entry 8, which is lost
-//!               receive "stored up to 8": openraft would start the lease at 5.6 s
+//!               receive "stored up to 8": the lease must start at 3.6 s
 //! ```
 //!
-//! The lease would then last longer on the leader than on the follower. To prevent this, a response
-//! is dropped if another request that ends at the same entry is still in flight. openraft receives
-//! only the response to the last of those requests.
+//! openraft credits the earliest of them, so the lease never lasts longer on the leader than on the
+//! follower. `lease_starts_when_the_acknowledged_request_was_sent` tests this. It tracks send times
+//! per call of `stream_append`, so a response must never be yielded to a later call.
 //!
-//! openraft supplies its append requests as a stream, and cannot start sending to that replica
-//! again until the request stream is dropped. This module therefore polls the request stream itself
-//! instead of handing it to tonic, and drops it together with the response stream.
+//! openraft does not cancel calls. When it stops replicating to a replica, it ends the requests,
+//! and polls and discards the responses until they end too. It also waits for votes, heartbeats and
+//! transfers beyond their deadlines. Every wait for a peer in this module therefore needs its own
+//! timeout. Otherwise a silent peer would stop a group's heartbeats, or keep a stopped group's log
+//! open forever.
 //!
 //! Every network failure is reported as `Unreachable`, which makes openraft back off before it
 //! retries.
@@ -65,20 +66,22 @@ use openraft::network::{
     RaftNetworkFactory,
 };
 use openraft::raft::{
-    AppendEntriesRequest, SnapshotResponse, StreamAppendError, StreamAppendResult,
-    TransferLeaderRequest, TransferLeaderResponse, VoteRequest, VoteResponse,
+    AppendEntriesRequest, AppendError, AppendResult, SnapshotResponse, TransferLeaderRequest,
+    TransferLeaderResponse, VoteRequest, VoteResponse,
 };
 use openraft::{OptionalSend, StorageError};
 use tokio::runtime::Handle;
 use tokio::sync::{mpsc, watch};
 use tokio::time::{Instant, sleep_until, timeout, timeout_at};
 use tokio_util::sync::CancellationToken;
-use tonic::transport::{Channel, Endpoint};
+use tonic::transport::Endpoint;
 use tonic::{Response, Status, Streaming};
 
+use crate::FailoverTimeout;
 use crate::dial::{Dial, Dialer};
 use crate::gate::{RaftGate, trusts_old_state};
 use crate::heartbeats::HeartbeatBatcher;
+use crate::identity::{PeerChannel, PeerIdentity};
 use crate::log_store::{CACHE_BYTES_MAX, payload_bytes};
 use crate::peer_messages::{
     MESSAGE_BYTES_MAX, from_append_response, from_vote, from_vote_response, to_append,
@@ -87,6 +90,7 @@ use crate::peer_messages::{
 use crate::state_machine::SnapshotData;
 use crate::types::{LogId, Member, ReplicaId, TypeConfig, Vote};
 
+/// Like the other timeouts for a response, it is [extended](FailoverTimeout::extend).
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(1);
 /// Minimum delay before reconnecting after a connection failure. Shorter than the heartbeat
 /// interval.
@@ -132,9 +136,8 @@ const INSTALL_TIMEOUT: Duration = Duration::from_secs(30);
 /// data that the connection has already accepted.
 const SNAPSHOT_BUFFER_PARTS: usize = 1;
 
-type HeartbeatResult = Result<StreamAppendResult<TypeConfig>, RPCError<TypeConfig>>;
-type AppendResponses<'s> =
-    BoxStream<'s, Result<StreamAppendResult<TypeConfig>, RPCError<TypeConfig>>>;
+type HeartbeatResult = Result<AppendResult<TypeConfig>, RPCError<TypeConfig>>;
+type AppendResponses<'s> = BoxStream<'s, Result<AppendResult<TypeConfig>, RPCError<TypeConfig>>>;
 
 fn unreachable(reason: impl std::fmt::Display) -> Unreachable<TypeConfig> {
     Unreachable::from_string(reason)
@@ -151,13 +154,15 @@ pub struct PeerNetwork {
 }
 
 struct NetworkInner {
-    cluster: String,
+    identity: Arc<PeerIdentity>,
     /// This node's ID. Sending a message to this ID fails.
     node_id: u64,
     /// `None` in single-node mode.
     dial: Option<Arc<dyn Dial>>,
     /// Set by [`PeerNetwork::run_urgent_on`]. For the reason, see [`boomerang_base::threads`].
     runtimes: OnceLock<Runtimes>,
+    /// Set by [`PeerNetwork::set_failover_timeout`].
+    failover: OnceLock<FailoverTimeout>,
     /// Number of append, heartbeat, lease, vote and transfer requests sent. Responses are not
     /// counted.
     messages: Arc<AtomicU64>,
@@ -176,10 +181,12 @@ struct Runtimes {
 
 /// A peer node at a specific address.
 struct Remote {
+    identity: Arc<PeerIdentity>,
     node_id: u64,
     address: String,
     dial: Option<Arc<dyn Dial>>,
     runtimes: Option<Runtimes>,
+    failover: FailoverTimeout,
     messages: Arc<AtomicU64>,
     connections: OnceLock<Connections>,
     /// Time of the last connection failure.
@@ -189,10 +196,10 @@ struct Remote {
 }
 
 struct Connections {
-    control: Channel,
-    appends: Channel,
-    snapshots: Channel,
-    requests: Channel,
+    control: PeerChannel,
+    appends: PeerChannel,
+    snapshots: PeerChannel,
+    requests: PeerChannel,
     heartbeats: HeartbeatBatcher,
 }
 
@@ -212,10 +219,11 @@ impl PeerNetwork {
         let remotes = RwLock::default();
         Self {
             inner: Arc::new(Opaque::new(NetworkInner {
-                cluster: cluster.to_owned(),
+                identity: Arc::new(PeerIdentity::new(cluster, node_id)),
                 node_id,
                 dial,
                 runtimes: OnceLock::new(),
+                failover: OnceLock::new(),
                 messages: Arc::default(),
                 remotes,
                 gate: RaftGate::default(),
@@ -244,6 +252,18 @@ impl PeerNetwork {
         assert!(self.inner.runtimes.set(runtimes).is_ok(), "the urgent runtime is already set");
     }
 
+    /// Replaces the default. Must be called at most once, before the network is used.
+    pub fn set_failover_timeout(&self, failover: FailoverTimeout) {
+        assert!(
+            self.inner.failover.set(failover).is_ok(),
+            "the failover timeout is already in use"
+        );
+    }
+
+    pub fn failover_timeout(&self) -> FailoverTimeout {
+        *self.inner.failover.get_or_init(FailoverTimeout::default)
+    }
+
     /// The runtime for latency-critical work. Its threads never wait for the disk.
     pub fn urgent_runtime(&self) -> Handle {
         self.inner.runtimes.get().map_or_else(Handle::current, |runtimes| runtimes.urgent.clone())
@@ -257,21 +277,20 @@ impl PeerNetwork {
         };
     }
 
-    /// Requests lease grants from a node. Returns whether each was granted, in request order, or
-    /// `None` if the call fails or takes longer than `time_limit`.
+    /// Requests lease grants from a node. Returns `None` if the call fails or takes longer than a
+    /// lease.
     pub(crate) async fn request_leases(
         &self,
         node_id: u64,
         requests: Vec<peer::LeaseRequest>,
-        time_limit: Duration,
-    ) -> Option<Vec<bool>> {
+    ) -> Option<peer::LeaseBatchResponse> {
         let remote = self.raft_remote(node_id).ok()?;
         remote.check_reachable().ok()?;
         let mut client = client(&remote.connections().ok()?.control);
         self.count_message();
-        let request = peer::LeaseBatchRequest { cluster: self.inner.cluster.clone(), requests };
-        match timeout(time_limit, client.request_leases(request)).await {
-            Ok(Ok(response)) => Some(response.into_inner().granted),
+        let request = peer::LeaseBatchRequest { requests };
+        match timeout(remote.failover.lease(), client.request_leases(request)).await {
+            Ok(Ok(response)) => Some(response.into_inner()),
             Ok(Err(status)) => {
                 tracing::debug!(node_id, error = %remote.record_failure(&status), "lease request failed");
                 None
@@ -288,10 +307,12 @@ impl PeerNetwork {
             return;
         }
         let remote = Remote {
+            identity: self.inner.identity.clone(),
             node_id,
             address: address.to_owned(),
             dial: self.inner.dial.clone(),
             runtimes: self.inner.runtimes.get().cloned(),
+            failover: self.failover_timeout(),
             messages: self.inner.messages.clone(),
             connections: OnceLock::new(),
             failed_at: Mutex::new(None),
@@ -316,25 +337,29 @@ impl PeerNetwork {
 
     /// Returns the connection for non-Raft requests. Must be called within the runtime that will
     /// drive it.
-    pub fn requests_to(&self, node_id: u64) -> Result<Channel, String> {
+    pub fn requests_to(&self, node_id: u64) -> Result<PeerChannel, String> {
         let remote = self.remote(node_id).map_err(|error| error.to_string())?;
         Ok(remote.connections().map_err(|error| error.to_string())?.requests.clone())
     }
 
     /// Like [`Self::requests_to`], but returns the connection for bulk transfers.
-    pub fn snapshots_to(&self, node_id: u64) -> Result<Channel, String> {
+    pub fn snapshots_to(&self, node_id: u64) -> Result<PeerChannel, String> {
         let remote = self.remote(node_id).map_err(|error| error.to_string())?;
         Ok(remote.connections().map_err(|error| error.to_string())?.snapshots.clone())
     }
 
     /// Returns the control connection, which keeps working while the main runtime is blocked.
-    pub fn control_to(&self, node_id: u64) -> Result<Channel, String> {
+    pub fn control_to(&self, node_id: u64) -> Result<PeerChannel, String> {
         let remote = self.remote(node_id).map_err(|error| error.to_string())?;
         Ok(remote.connections().map_err(|error| error.to_string())?.control.clone())
     }
 
     pub fn cluster(&self) -> &str {
-        &self.inner.cluster
+        self.inner.identity.cluster()
+    }
+
+    pub fn identity(&self) -> &Arc<PeerIdentity> {
+        &self.inner.identity
     }
 
     /// Returns openraft's network factory for one group.
@@ -394,12 +419,15 @@ impl Remote {
             .map_err(|error| {
                 unreachable(format!("invalid peer address '{}': {error}", self.address))
             })?
-            .connect_timeout(CONNECT_TIMEOUT)
+            .connect_timeout(self.failover.extend(CONNECT_TIMEOUT))
             .http2_reset_stream_duration(dialer.dial.reset_stream_duration())
             .http2_keep_alive_interval(KEEPALIVE_INTERVAL)
-            .keep_alive_timeout(KEEPALIVE_TIMEOUT)
+            .keep_alive_timeout(self.failover.extend(KEEPALIVE_TIMEOUT))
             .keep_alive_while_idle(true);
-        let connect = || endpoint.connect_with_connector_lazy(dialer.clone());
+        let connect = || PeerChannel {
+            channel: endpoint.connect_with_connector_lazy(dialer.clone()),
+            identity: self.identity.clone(),
+        };
         // A connection is driven by the runtime in which it was created.
         let urgent = self.runtimes.as_ref().map(|runtimes| &runtimes.urgent);
         let general = self.runtimes.as_ref().map(|runtimes| &runtimes.general);
@@ -410,7 +438,8 @@ impl Remote {
         Ok(self.connections.get_or_init(|| Connections {
             heartbeats: {
                 let _entered = urgent.map(Handle::enter);
-                HeartbeatBatcher::start(control.clone(), self.messages.clone())
+                let time_limit = self.failover.heartbeat_interval();
+                HeartbeatBatcher::start(control.clone(), self.messages.clone(), time_limit)
             },
             control,
             appends: {
@@ -429,7 +458,7 @@ impl Remote {
     }
 }
 
-pub(crate) fn client(channel: &Channel) -> PeerClient<Channel> {
+pub(crate) fn client(channel: &PeerChannel) -> PeerClient<PeerChannel> {
     PeerClient::new(channel.clone()).max_decoding_message_size(MESSAGE_BYTES_MAX)
 }
 
@@ -454,11 +483,7 @@ impl GroupNetwork {
     }
 
     fn client(&self, replica: ReplicaId, member: &Member, is_heartbeat: bool) -> ReplicaClient {
-        let to = peer::Address {
-            cluster: self.network.inner.cluster.clone(),
-            group: self.group.0.into(),
-            replica,
-        };
+        let to = peer::Address { group: self.group.0.into(), replica };
         let (network, last_index) = (self.network.clone(), self.last_index.clone());
         ReplicaClient {
             network,
@@ -509,7 +534,7 @@ impl ReplicaClient {
     async fn call<T>(
         &self,
         option: &RPCOption,
-        rpc: impl AsyncFnOnce(PeerClient<Channel>) -> Result<Response<T>, Status> + Clone,
+        rpc: impl AsyncFnOnce(PeerClient<PeerChannel>) -> Result<Response<T>, Status> + Clone,
     ) -> Result<T, RPCError<TypeConfig>> {
         let remote = self.remote()?;
         remote.check_reachable()?;
@@ -543,7 +568,7 @@ impl ReplicaClient {
         pre_vote: bool,
         option: RPCOption,
     ) -> Result<VoteResponse<TypeConfig>, RPCError<TypeConfig>> {
-        let request = to_vote_request(self.to.clone(), &request, pre_vote);
+        let request = to_vote_request(self.to, &request, pre_vote);
         let response =
             self.call(&option, async move |mut client| client.vote(request).await).await?;
         from_vote_response(response).map_err(|malformed| unreachable(malformed).into())
@@ -557,7 +582,7 @@ impl ReplicaClient {
         input.then(async |request| {
             let remote = self.remote()?;
             remote.check_reachable()?;
-            let request = to_append(Some(self.to.clone()), &request);
+            let request = to_append(Some(self.to), &request);
             let response = tokio::select! {
                 biased;
                 response = remote.connections()?.heartbeats.send(request) => response,
@@ -577,12 +602,13 @@ impl ReplicaClient {
         let connections = remote.connections()?;
         let mut client = client(&connections.appends);
         let (requests, receiver) = mpsc::channel(1);
-        let result = timeout(STREAM_OPEN_TIMEOUT, client.append(body(receiver))).await;
+        let time_limit = remote.failover.extend(STREAM_OPEN_TIMEOUT);
+        let result = timeout(time_limit, client.append(body(receiver))).await;
         let result = result.map_err(|_| {
             unreachable(format!("timed out opening an append stream to node {}", self.node_id))
         })?;
         let responses = result.map_err(|status| remote.record_failure(&status))?.into_inner();
-        Ok(AppendStream { remote, requests, responses, to: Some(self.to.clone()) })
+        Ok(AppendStream { remote, requests, responses, to: Some(self.to) })
     }
 }
 
@@ -635,21 +661,15 @@ impl InFlightRequests {
         self.requests.pop_front().map(|sent| self.bytes -= sent.bytes).is_some()
     }
 
-    /// Whether openraft would treat an acknowledgement up to `last` as also covering a request that
-    /// is still in flight.
-    fn is_covered_by(&self, last: Option<LogId>) -> bool {
-        self.requests.front().is_some_and(|sent| sent.up_to <= last)
-    }
-
     fn is_empty(&self) -> bool {
         self.requests.is_empty()
     }
 
     /// The deadline for the response to the oldest request.
-    fn deadline(&self) -> Instant {
+    fn deadline(&self, failover: FailoverTimeout) -> Instant {
         let transfer_time =
             Duration::from_secs_f64(self.bytes as f64 / f64::from(BYTES_PER_SECOND_MIN));
-        self.since + RESPONSE_TIMEOUT + transfer_time
+        self.since + failover.extend(RESPONSE_TIMEOUT) + transfer_time
     }
 
     fn has_capacity(&self) -> bool {
@@ -657,9 +677,8 @@ impl InFlightRequests {
     }
 }
 
-/// One use of an append stream. Sends every request in `input` and yields the responses. If several
-/// in-flight requests end at the same entry, only the last of their responses is yielded (see the
-/// module documentation).
+/// One use of an append stream. Sends every request in `input` and yields the responses. Ends once
+/// `input` has ended and every request has its response, or after the first failure.
 struct AppendSession<'s, S> {
     /// Where the stream is returned for reuse when the session ends cleanly.
     idle_slot: &'s mut Option<AppendStream>,
@@ -748,7 +767,7 @@ where
     /// Returns the next response, along with the session if it can continue.
     async fn next(
         mut self,
-    ) -> Option<(Result<StreamAppendResult<TypeConfig>, RPCError<TypeConfig>>, Option<Self>)> {
+    ) -> Option<(Result<AppendResult<TypeConfig>, RPCError<TypeConfig>>, Option<Self>)> {
         loop {
             if self.input_ended && self.in_flight.is_empty() {
                 *self.idle_slot = Some(self.stream);
@@ -779,14 +798,13 @@ where
             let error = tokio::select! {
                 biased;
                 response = responses.message() => match decode_response(&mut self.in_flight, response) {
-                    Ok(Ok(last)) if self.in_flight.is_covered_by(last) => continue,
                     Ok(Ok(last)) => {
                         *self.acked_index = (*self.acked_index).max(last.map(|id| id.index));
                         return Some((Ok(Ok(last)), Some(self)));
                     }
                     // openraft cannot handle a log that has gone backward, so it is not told. The
                     // next heartbeat shows the follower that it has lost state.
-                    Ok(Err(StreamAppendError::Conflict(id)))
+                    Ok(Err(AppendError::Conflict { log_id: id, .. }))
                         if Some(id.index) <= *self.acked_index && !trusts_old_state() =>
                     {
                         unreachable("the replica has lost entries that it acknowledged")
@@ -808,7 +826,7 @@ where
                     }
                     Err(error) => error,
                 },
-                () = sleep_until(self.in_flight.deadline()), if !self.in_flight.is_empty() => {
+                () = sleep_until(self.in_flight.deadline(remote.failover)), if !self.in_flight.is_empty() => {
                     unreachable(format!("no append response for {:?}", self.in_flight.since.elapsed()))
                 }
             };
@@ -826,7 +844,7 @@ fn connection_failed(status: &Status) -> bool {
 fn decode_response(
     in_flight: &mut InFlightRequests,
     response: Result<Option<peer::AppendResponse>, Status>,
-) -> Result<StreamAppendResult<TypeConfig>, Unreachable<TypeConfig>> {
+) -> Result<AppendResult<TypeConfig>, Unreachable<TypeConfig>> {
     let response = response.map_err(|status| status_to_unreachable(&status))?;
     let response = response.ok_or_else(|| unreachable("the peer closed the append stream"))?;
     if !in_flight.pop() {
@@ -836,8 +854,7 @@ fn decode_response(
 }
 
 impl NetStreamAppend<TypeConfig> for ReplicaClient {
-    /// Returns immediately. The append stream is opened only when openraft first polls the
-    /// responses, so that openraft can cancel while it is being opened.
+    /// Returns immediately. The append stream is opened when openraft first polls the responses.
     fn stream_append<'s, S>(
         &'s mut self,
         input: S,
@@ -850,9 +867,8 @@ impl NetStreamAppend<TypeConfig> for ReplicaClient {
             return Box::pin(async { Ok(self.send_heartbeats(input).boxed()) });
         }
         let responses = async move {
-            // openraft implements backoff by delaying the first request, so wait for that request
-            // before opening the stream. Failing any earlier would skip the backoff, and openraft
-            // would retry in a busy loop.
+            // Open the stream only for a request. Otherwise an idle group would keep retrying an
+            // unreachable replica, and its next entry would have to wait out the backoff.
             let mut input = input.peekable();
             let first = Pin::new(&mut input).peek();
             let first = match self.remote().map(|remote| remote.removed.clone()) {
@@ -913,7 +929,7 @@ impl NetTransferLeader<TypeConfig> for ReplicaClient {
         request: TransferLeaderRequest<TypeConfig>,
         option: RPCOption,
     ) -> Result<TransferLeaderResponse<TypeConfig>, RPCError<TypeConfig>> {
-        let request = to_transfer(self.to.clone(), &request);
+        let request = to_transfer(self.to, &request);
         self.call(&option, async move |mut client| client.transfer(request).await).await?;
         Ok(Ok(()))
     }
@@ -939,7 +955,7 @@ impl NetSnapshot<TypeConfig> for ReplicaClient {
         let SnapshotData::Outgoing(export) = snapshot.snapshot else {
             unreachable!("an outgoing snapshot is always an export from the store");
         };
-        let header = to_snapshot_header(self.to.clone(), &vote, &snapshot.meta);
+        let header = to_snapshot_header(self.to, &vote, &snapshot.meta);
         let remote = self.remote()?;
         let mut client = client(&remote.connections()?.snapshots);
         let (parts, receiver) = mpsc::channel(SNAPSHOT_BUFFER_PARTS);

@@ -10,8 +10,8 @@ use boomerang_schema::format::Format;
 use boomerang_wire::peer;
 use openraft::entry::RaftEntry;
 use openraft::raft::{
-    AppendEntriesRequest, StreamAppendError, StreamAppendResult, TransferLeaderRequest,
-    VoteRequest, VoteResponse,
+    AppendEntriesRequest, AppendError, AppendResult, TransferLeaderRequest, VoteRequest,
+    VoteResponse,
 };
 
 use crate::log_store::REPLICATED_BYTES_MAX;
@@ -93,16 +93,17 @@ pub fn to_vote_request(
         to: Some(to),
         vote: Some(to_vote(&request.vote)),
         last_log_id: request.last_log_id.as_ref().map(to_log_id),
-        leadership_transfer: request.leadership_transfer,
         pre_vote,
+        transfer_from: request.leadership_transfer_from.as_ref().map(to_vote),
     }
 }
 
 pub fn from_vote_request(request: peer::VoteRequest) -> Result<VoteRequest<TypeConfig>, Malformed> {
+    let transfer_from = request.transfer_from.map(|vote| from_leader_vote(Some(vote)));
     Ok(VoteRequest {
         vote: from_vote(request.vote)?,
         last_log_id: request.last_log_id.map(from_log_id),
-        leadership_transfer: request.leadership_transfer,
+        leadership_transfer_from: transfer_from.transpose()?,
     })
 }
 
@@ -168,28 +169,25 @@ pub fn from_append(
     })
 }
 
-pub fn to_append_response(result: StreamAppendResult<TypeConfig>) -> peer::AppendResponse {
-    use peer::append_response::Result as AppendResult;
+/// Omits the hint of a conflict, which would only shorten the leader's search for a common entry.
+pub fn to_append_response(result: AppendResult<TypeConfig>) -> peer::AppendResponse {
+    use peer::append_response::Result as Outcome;
     let outcome = match result {
-        Ok(last) => {
-            AppendResult::Accepted(peer::Accepted { last_log_id: last.as_ref().map(to_log_id) })
-        }
-        Err(StreamAppendError::Conflict(id)) => AppendResult::Conflict(to_log_id(&id)),
-        Err(StreamAppendError::HigherVote(vote)) => AppendResult::HigherVote(to_vote(&vote)),
+        Ok(last) => Outcome::Accepted(peer::Accepted { last_log_id: last.as_ref().map(to_log_id) }),
+        Err(AppendError::Conflict { log_id: id, .. }) => Outcome::Conflict(to_log_id(&id)),
+        Err(AppendError::HigherVote(vote)) => Outcome::HigherVote(to_vote(&vote)),
     };
     peer::AppendResponse { result: Some(outcome) }
 }
 
 pub fn from_append_response(
     response: peer::AppendResponse,
-) -> Result<StreamAppendResult<TypeConfig>, Malformed> {
-    use peer::append_response::Result as AppendResult;
+) -> Result<AppendResult<TypeConfig>, Malformed> {
+    use peer::append_response::Result as Outcome;
     Ok(match required("result", response.result)? {
-        AppendResult::Accepted(accepted) => Ok(accepted.last_log_id.map(from_log_id)),
-        AppendResult::Conflict(id) => Err(StreamAppendError::Conflict(from_log_id(id))),
-        AppendResult::HigherVote(vote) => {
-            Err(StreamAppendError::HigherVote(from_vote(Some(vote))?))
-        }
+        Outcome::Accepted(accepted) => Ok(accepted.last_log_id.map(from_log_id)),
+        Outcome::Conflict(id) => Err(AppendError::Conflict { log_id: from_log_id(id), hint: None }),
+        Outcome::HigherVote(vote) => Err(AppendError::HigherVote(from_vote(Some(vote))?)),
     })
 }
 

@@ -1,7 +1,7 @@
 //! The server side of the peer network, which receives Raft messages for this node's replicas.
 //!
-//! Each message names a cluster, a group and a replica, and is rejected unless all three match a
-//! replica hosted here. Otherwise a response from the wrong replica could count as a vote or
+//! Each message names a group and a replica, and is rejected unless both match a replica that is
+//! hosted here. Otherwise a response from the wrong replica could count as a vote or
 //! acknowledgement that the intended one never gave. Replica IDs are never reused, so a new replica
 //! cannot be mistaken for an earlier one on the same node. openraft panics on some invalid
 //! messages, so each message is validated before openraft sees it.
@@ -13,7 +13,8 @@
 //!   header --> check vote and log ID --> stage rows --> check row count --> install atomically
 //! ```
 //!
-//! Callers have already been authenticated as cluster nodes by [`crate::peer_credentials`].
+//! Callers have already been authenticated as nodes by [`crate::peer_credentials`], and as members
+//! of this cluster by [`crate::identity`].
 
 use std::collections::VecDeque;
 use std::path::PathBuf;
@@ -35,13 +36,13 @@ use boomerang_wire::peer;
 use boomerang_wire::peer::peer_server::{Peer, PeerServer};
 use boomerang_wire::peer::snapshot_request::Part;
 use futures::{Stream, StreamExt};
-use openraft::raft::{AppendEntriesRequest, StreamAppendError, StreamAppendResult, VoteResponse};
+use openraft::raft::{AppendEntriesRequest, AppendError, AppendResult, VoteResponse};
 use openraft::rt::WatchReceiver as _;
 use openraft::storage::Snapshot;
 use tokio::net::TcpListener;
 use tokio::runtime::Handle;
 use tokio::sync::{Semaphore, mpsc};
-use tokio::time::{Instant, timeout};
+use tokio::time::timeout;
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::AbortOnDropHandle;
 use tonic::body::Body;
@@ -49,11 +50,13 @@ use tonic::codegen::http;
 use tonic::service::Routes;
 use tonic::transport::Server;
 use tonic::{Request, Response, Status, Streaming};
+use tower::layer::util::{Identity, Stack};
 use tower::util::MapResponseLayer;
 
 use crate::dial::PeerConnection;
 use crate::gate::trusts_old_state;
 use crate::groups::{Group, Groups};
+use crate::identity::CheckCallerLayer;
 use crate::peer_credentials::{PeerCredentials, incoming};
 use crate::peer_messages::{
     MESSAGE_BYTES_MAX, Malformed, from_append, from_snapshot_header, from_transfer,
@@ -68,7 +71,8 @@ const STREAM_WINDOW_BYTES: u32 = 2 * 1024 * 1024;
 /// HTTP/2 flow control window per connection. Large enough that a few stalled groups cannot exhaust
 /// it and block the others.
 const CONNECTION_WINDOW_BYTES: u32 = 64 * 1024 * 1024;
-/// How long a group may take to process a heartbeat. Shorter than the heartbeat interval.
+/// How long a group may take to process a heartbeat. Shorter than the heartbeat interval, and
+/// [scaled](crate::FailoverTimeout::scale) with it.
 const HEARTBEAT_TIMEOUT: Duration = Duration::from_millis(100);
 /// Maximum number of concurrent HTTP/2 streams on a connection. Allows two append streams per
 /// group, even with the maximum number of groups. Streams over the limit would wait forever.
@@ -120,7 +124,7 @@ pub async fn serve(
     let mut connections = incoming(listener, credentials);
     let connections = futures::stream::poll_fn(move |context| connections.poll_recv(context))
         .map(Ok::<PeerConnection, std::io::Error>);
-    let server = server()
+    let server = server(&service)
         .add_routes(routes(service, other_routes))
         .serve_with_incoming_shutdown(connections, stop);
     let grace_period = async {
@@ -146,12 +150,14 @@ pub async fn serve_connections(
         response.headers_mut().insert(http::header::DATE, epoch);
         response
     });
-    let router = server().layer(fixed_date).add_routes(routes(service, other_routes));
+    let router = server(&service).layer(fixed_date).add_routes(routes(service, other_routes));
     router.serve_with_incoming(connections.map(Ok::<PeerConnection, std::io::Error>)).await
 }
 
-fn server() -> Server {
+fn server(service: &PeerService) -> Server<Stack<CheckCallerLayer, Identity>> {
+    let identity = service.inner.groups.deps().network.identity().clone();
     Server::builder()
+        .layer(CheckCallerLayer(identity))
         .initial_stream_window_size(STREAM_WINDOW_BYTES)
         .initial_connection_window_size(CONNECTION_WINDOW_BYTES)
         .max_concurrent_streams(STREAMS_PER_CONNECTION_MAX)
@@ -196,11 +202,6 @@ impl PeerService {
     fn find(&self, to: Option<&peer::Address>) -> Result<Group, Status> {
         let to = to.ok_or_else(|| Malformed::new("to", "is missing"))?;
         let deps = self.inner.groups.deps();
-        if to.cluster != deps.cluster {
-            let reason =
-                format!("this node belongs to cluster '{}', not '{}'", deps.cluster, to.cluster);
-            return Err(Status::failed_precondition(reason));
-        }
         let id = u16::try_from(to.group)
             .map(GroupId)
             .map_err(|_| Status::not_found("group: out of range"))?;
@@ -223,8 +224,8 @@ impl PeerService {
 }
 
 /// Whether the result shows that the request came from the current leader.
-fn is_from_leader(response: &Result<StreamAppendResult<TypeConfig>, Status>) -> bool {
-    !matches!(response, Ok(Err(StreamAppendError::HigherVote(_))) | Err(_))
+fn is_from_leader(response: &Result<AppendResult<TypeConfig>, Status>) -> bool {
+    !matches!(response, Ok(Err(AppendError::HigherVote(_))) | Err(_))
 }
 
 /// Builds a response that denies the vote and changes nothing, as openraft does while its built-in
@@ -255,21 +256,13 @@ impl Peer for PeerService {
         let pre_vote = request.pre_vote;
         let request = from_vote_request(request)?;
         reject_own_vote(&group, &request.vote)?;
-        // Just after a restart, a lease that this replica granted earlier may still be active.
-        // openraft does not remember that grant, so reject the request here.
-        if !request.leadership_transfer
-            && group.prior_grant_until.is_some_and(|until| Instant::now() < until)
-        {
-            return Err(Status::unavailable(
-                "this replica has just started and its previous lease grant may still be active",
-            ));
-        }
+        let is_transfer = request.leadership_transfer_from.is_some();
         // A leader must not vote while its lease is valid. openraft cannot enforce that, because it
         // does not know about the grants obtained through `request_leases`.
-        if !request.leadership_transfer && group.leads(Duration::ZERO).is_some() {
+        if !is_transfer && group.leads(Duration::ZERO).is_some() {
             return Ok(Response::new(not_granted(&group)));
         }
-        let vote_guard = match request.leadership_transfer {
+        let vote_guard = match is_transfer {
             true => Some(group.grant.begin_transfer_vote()),
             false => group.grant.try_begin_vote(),
         };
@@ -302,24 +295,18 @@ impl Peer for PeerService {
     ) -> Result<Response<peer::LeaseBatchResponse>, Status> {
         let request = request.into_inner();
         let deps = self.inner.groups.deps();
-        if request.cluster != deps.cluster {
-            let reason = format!(
-                "this node belongs to cluster '{}', not '{}'",
-                deps.cluster, request.cluster
-            );
-            return Err(Status::failed_precondition(reason));
-        }
+        let failover = deps.network.failover_timeout();
         let granted = request.requests.into_iter().map(|lease| {
             let group =
                 u16::try_from(lease.group).ok().and_then(|id| self.inner.groups.get(GroupId(id)));
-            // Just after a restart, an earlier grant to another leader may still be active.
-            let may_grant =
-                |group: &Group| group.prior_grant_until.is_none_or(|until| Instant::now() >= until);
-            let group = group.filter(|group| group.replica == lease.replica && may_grant(group));
+            let group = group.filter(|group| group.replica == lease.replica);
             deps.network.gate().is_open()
-                && group.is_some_and(|group| group.grant.try_grant(lease.term))
+                && group.is_some_and(|group| group.grant.try_grant(lease.term, failover.lease()))
         });
-        Ok(Response::new(peer::LeaseBatchResponse { granted: granted.collect() }))
+        Ok(Response::new(peer::LeaseBatchResponse {
+            granted: granted.collect(),
+            lease_ms: failover.lease_ms(),
+        }))
     }
 
     type AppendStream = futures::stream::BoxStream<'static, Result<peer::AppendResponse, Status>>;
@@ -402,14 +389,8 @@ impl Peer for PeerService {
         request: Request<Streaming<peer::SnapshotRequest>>,
     ) -> Result<Response<peer::SnapshotResponse>, Status> {
         let service = self.clone();
-        let receive_task = self.inner.snapshot_runtime.spawn(async move {
-            let response = service.receive_snapshot(request.into_inner()).await?;
-            // The response acknowledges every entry that the snapshot covers. If those entries are
-            // already committed here, openraft responds without waiting for them to be synced.
-            let writer = &service.inner.groups.deps().writer;
-            writer.write_log(Vec::new()).await.map_err(|error| store_error_status(&error))?;
-            Ok::<peer::SnapshotResponse, Status>(response)
-        });
+        let receive = async move { service.receive_snapshot(request.into_inner()).await };
+        let receive_task = self.inner.snapshot_runtime.spawn(receive);
         tokio::select! {
             biased;
             response = AbortOnDropHandle::new(receive_task) => {
@@ -448,10 +429,10 @@ impl PeerService {
         }
     }
 
-    /// Rejects snapshots as soon as the disk is low, because a snapshot may be larger than the
+    /// Rejects snapshots well before the disk is full, because a snapshot may be larger than the
     /// remaining space.
     fn check_disk_space_for_snapshot(&self) -> Result<(), Status> {
-        self.check_disk_space(self.inner.groups.is_disk_low(self.inner.groups.node_id()))
+        self.check_disk_space(!self.inner.groups.has_disk_space())
     }
 
     /// Validates and decodes an append request. If an entry has an unsupported format, that entry
@@ -495,7 +476,7 @@ impl PeerService {
             responses.next().await
         };
         // A slow group must not delay the batch and cost the other groups their leases.
-        let response = timeout(HEARTBEAT_TIMEOUT, response)
+        let response = timeout(group.failover.scale(HEARTBEAT_TIMEOUT), response)
             .await
             .map_err(|_| Status::unavailable("the Raft group is busy"))?;
         let response = response
@@ -503,7 +484,7 @@ impl PeerService {
             .map_err(not_running);
         // A heartbeat follows the last entry that this replica has acknowledged to the sender, so
         // it conflicts only if that entry is gone.
-        if matches!(response, Ok(Err(StreamAppendError::Conflict(_)))) && !trusts_old_state() {
+        if matches!(response, Ok(Err(AppendError::Conflict { .. }))) && !trusts_old_state() {
             let evidence = "a replica lacks log entries that it acknowledged to its leader";
             self.inner.groups.deps().network.gate().report_loss(evidence);
             return Err(Status::data_loss(evidence));
@@ -549,16 +530,11 @@ impl PeerService {
                 std::future::ready(checked)
             },
         );
-        // openraft reads the requests in its own task, which must not outlive the response stream.
-        let finished = CancellationToken::new();
-        let guard = finished.clone().drop_guard();
-        let requests = requests.take_until(Box::pin(async move { finished.cancelled().await }));
 
         // openraft's response stream borrows the Raft handle. The `forward` future therefore owns
         // both the stream and the handle, and is polled as part of the returned stream.
         let (sender, mut outgoing_responses) = mpsc::channel(1);
         let forward = async move {
-            let _cancel_on_drop = guard;
             let mut responses = pin!(raft.stream_append(requests));
             while let Some(response) = responses.next().await {
                 let response = response.map_err(not_running);
@@ -694,7 +670,8 @@ async fn early_response(
         return Err(Status::failed_precondition(reason));
     }
     // Everything in the snapshot is already committed here. openraft then installs nothing and does
-    // not read the rows, so a marker without rows is enough.
+    // not read the rows, so a marker without rows is enough. It responds once those entries are
+    // synced.
     if last <= committed {
         let snapshot = Snapshot { meta: meta.clone(), snapshot: SnapshotData::Marker };
         return respond_with(

@@ -12,23 +12,21 @@ use boomerang_schema::overlay::{Write, get_row};
 use boomerang_schema::rows::{Applied, SlotsRow};
 use boomerang_schema::{StoreError, codec};
 use boomerang_store::{LogWrite, Store};
-use boomerang_task::{GroupId, InstantMs, SHARDS_MAX};
+use boomerang_task::{GroupId, SHARDS_MAX};
 
-use crate::generation::Generation;
-use crate::state_machine::{decode_membership, encode_membership, from_row};
+use crate::groups::FIRST_REPLICA;
+use crate::state_machine::{encode_membership, from_row};
 use crate::types::{Member, Membership, VoteRow, vote};
 
 /// The last applied entry given to a shard that had just been added and had applied nothing yet.
 const FIRST_APPLIED: Applied = Applied { term: 1, index: 1 };
 
-/// Makes node `node_id` the only member of every group of the imported cluster, in a new
-/// [`Generation`], and makes the store durable. `rewrite` returns further rows to store in a group.
-/// The store must have no Raft log.
+/// Makes node `node_id` the only member of every group of the imported cluster, and makes the store
+/// durable. `rewrite` returns further rows to store in a group. The store must have no Raft log.
 pub fn adopt_groups(
     store: &Store,
     node_id: u64,
     initial_shards: u16,
-    now_ms: InstantMs,
     rewrite: impl Fn(GroupId) -> Result<Vec<(Key, Vec<u8>)>, StoreError>,
 ) -> Result<(), StoreError> {
     let slots: Option<SlotsRow> = get_row(store, &Key::slots())?;
@@ -38,7 +36,7 @@ pub fn adopt_groups(
     }
     let owners = slots.iter().flat_map(|slots| &slots.ranges);
     let owners: BTreeSet<GroupId> = owners.map(|(_, shard)| GroupId::of_shard(*shard)).collect();
-    let replica = imported_generation(store)?.restored_at(now_ms / 1_000).first_replica();
+    let replica = FIRST_REPLICA;
     // Every release that can read the rest of the state can read this format.
     let format = Format::OLDEST;
     for group in (0..=shards).map(GroupId) {
@@ -69,11 +67,4 @@ pub fn adopt_groups(
     }
     store.sync_log()?;
     store.flush_state(true)
-}
-
-fn imported_generation(store: &Store) -> Result<Generation, StoreError> {
-    let row = store.get_state(&Key::membership(GroupId::SYSTEM))?;
-    let membership = row.map(|bytes| decode_membership(&bytes)).transpose()?.unwrap_or_default();
-    let replica = membership.nodes().map(|(replica, _)| *replica).max();
-    Ok(replica.map(Generation::of).unwrap_or_default())
 }

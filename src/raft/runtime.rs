@@ -14,9 +14,8 @@ use tokio::{task, time};
 /// [`TokioRuntime`] with random numbers from [`random::new_rng`], so that simulation tests can seed
 /// them.
 ///
-/// A simulation is reproducible only if openraft's random numbers are seeded too. Even with its
-/// timers disabled, openraft wakes each replica's timer task once after a random delay, which can
-/// change the order in which other Tokio tasks run.
+/// openraft draws its election timeouts at random. Its election timer is disabled, but seeding them
+/// ensures that no other use of them makes a simulation irreproducible.
 #[derive(Debug)]
 pub struct SeedableRuntime(TokioRuntime);
 

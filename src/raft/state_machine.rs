@@ -35,6 +35,7 @@ use openraft::storage::{
 use serde::{Deserialize, Serialize};
 use tokio::sync::OwnedMutexGuard;
 
+use crate::log_store::LogStore;
 use crate::types::{
     LogId, Membership, MembershipRow, Replies, SnapshotMeta, StoredMembership, TypeConfig, log_id,
     term_of,
@@ -111,6 +112,8 @@ pub struct StateMachine {
     meta: ShardMetaRow,
     /// The last log ID of the previous batch. Used only by [`Fault::LagAppliedIndex`].
     previous_batch_last: Option<LogId>,
+    /// Has the commands that were left out of the entries. See [`LogStore::load_command`].
+    log: Option<LogStore>,
     /// Held until the state machine is dropped.
     _write_guard: Option<StateWriteGuard>,
     /// Allows applying non-consecutive entries, which only openraft's conformance suite does.
@@ -164,6 +167,7 @@ impl StateMachine {
             membership: StoredMembership::default(),
             meta: ShardMetaRow::default(),
             previous_batch_last: None,
+            log: None,
             _write_guard: None,
             #[cfg(test)]
             gaps_allowed: false,
@@ -176,6 +180,12 @@ impl StateMachine {
     /// acquired before [`Self::open`] read the state.
     pub fn with_write_guard(mut self, guard: StateWriteGuard) -> Self {
         self._write_guard = Some(guard);
+        self
+    }
+
+    /// Attaches the group's log, which is required for applying the entries that openraft reads.
+    pub fn with_log(mut self, log: LogStore) -> Self {
+        self.log = Some(log);
         self
     }
 
@@ -256,6 +266,10 @@ impl StateMachine {
         pending: &mut Pending<'a>,
         (entry, responder): EntryResponder<TypeConfig>,
     ) -> Result<(), StoreError> {
+        let entry = match &self.log {
+            Some(log) => log.load_command(entry)?,
+            None => entry,
+        };
         let is_consecutive =
             self.applied.is_none_or(|applied| applied.index + 1 == entry.log_id.index);
         #[cfg(test)]

@@ -7,7 +7,7 @@
 //!
 //! ```text
 //!   last heartbeat                lease expires          election
-//!        |<---------- LEASE ---------->|<--- 0..JITTER --->|
+//!        |<---------- lease ---------->|<--- 0..JITTER --->|
 //! ```
 //!
 //! A follower grants no vote until its lease grant expires, so campaigning earlier would be
@@ -27,18 +27,20 @@ use rand::RngExt;
 use rand::rngs::SmallRng;
 use tokio::time::{Instant, MissedTickBehavior};
 
+use crate::FailoverTimeout;
 use crate::groups::{Group, WeakGroups};
 use crate::leadership_log::LeadershipLog;
 use crate::lease::QuorumLease;
 use crate::network::PeerNetwork;
-use crate::{HEARTBEAT_INTERVAL, LEASE};
 
 /// Interval between ticks.
 const POLL_INTERVAL: Duration = Duration::from_millis(20);
-/// Interval between lease requests. Short enough for a lease to survive three lost requests in a
-/// row.
+/// Interval between lease requests. Short enough for the shortest lease to survive three lost
+/// requests in a row. It must not grow with the failover timeout, because these requests keep a
+/// follower with a shorter timeout from campaigning between two heartbeats.
 const LEASE_RENEW_INTERVAL: Duration = Duration::from_millis(100);
-/// Upper bound of the extra delay before a follower's first campaign and before each retry.
+/// Upper bound of the extra delay before a follower's first campaign and before each retry. Like
+/// [`ELECTION_TIMEOUT`], it is [scaled](FailoverTimeout::scale).
 const JITTER: Duration = Duration::from_millis(140);
 /// Minimum time between two campaigns of a replica.
 const ELECTION_TIMEOUT: Duration = Duration::from_millis(150);
@@ -59,7 +61,8 @@ struct GroupTimers {
 /// Runs until the groups are dropped.
 pub(crate) async fn run(groups: WeakGroups, network: PeerNetwork) {
     let mut group_timers: BTreeMap<GroupId, GroupTimers> = BTreeMap::new();
-    let mut clock = TickerClock { started_at: Instant::now(), random: random::new_rng() };
+    let failover = network.failover_timeout();
+    let mut clock = TickerClock { started_at: Instant::now(), random: random::new_rng(), failover };
     let mut next_renewal = Instant::now();
     let mut ticks = tokio::time::interval(POLL_INTERVAL);
     ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
@@ -77,8 +80,8 @@ pub(crate) async fn run(groups: WeakGroups, network: PeerNetwork) {
         }
         // A lease that has not been renewed recently is a sign of overload, and makes this node
         // reject new work. Ignore expired leases, because other nodes take over those groups.
-        let ages = hosted_groups.iter().filter_map(Group::lease_age).filter(|age| *age < LEASE);
-        groups.set_lease_age(ages.max().unwrap_or_default());
+        let ages = hosted_groups.iter().filter_map(Group::lease_age);
+        groups.set_lease_age(ages.filter(|age| *age < failover.lease()).max().unwrap_or_default());
         for group in hosted_groups {
             let timers = group_timers
                 .entry(group.id)
@@ -139,12 +142,11 @@ impl LeaseRequests {
             network.spawn_urgent(async move {
                 let batch = requests.iter().map(|(request, _)| *request).collect();
                 let sent_at = Instant::now();
-                let Some(granted) = sender.request_leases(node_id, batch, LEASE).await else {
-                    return;
-                };
-                for ((request, lease), granted) in requests.into_iter().zip(granted) {
+                let Some(response) = sender.request_leases(node_id, batch).await else { return };
+                let duration = Duration::from_millis(response.lease_ms.into());
+                for ((request, lease), granted) in requests.into_iter().zip(response.granted) {
                     if granted {
-                        lease.record_grant(request.term, request.replica, sent_at);
+                        lease.record_grant(request.term, request.replica, sent_at, duration);
                     }
                 }
             });
@@ -162,19 +164,20 @@ enum DueAction {
 struct TickerClock {
     started_at: Instant,
     random: SmallRng,
+    failover: FailoverTimeout,
 }
 
 impl TickerClock {
     /// The time of the next heartbeat, which is the same for all groups.
     fn next_heartbeat(&self, now: Instant) -> Instant {
+        let interval = self.failover.heartbeat_interval();
         let elapsed_intervals =
-            now.duration_since(self.started_at).as_millis() / HEARTBEAT_INTERVAL.as_millis();
-        self.started_at
-            + HEARTBEAT_INTERVAL * u32::try_from(elapsed_intervals + 1).unwrap_or(u32::MAX)
+            now.duration_since(self.started_at).as_nanos() / interval.as_nanos();
+        self.started_at + interval * u32::try_from(elapsed_intervals + 1).unwrap_or(u32::MAX)
     }
 
     fn jitter(&mut self) -> Duration {
-        self.random.random_range(Duration::ZERO..JITTER)
+        self.random.random_range(Duration::ZERO..self.failover.scale(JITTER))
     }
 }
 
@@ -192,10 +195,11 @@ impl GroupTimers {
     }
 
     fn poll(&mut self, group: &Group, now: Instant, clock: &mut TickerClock) -> Option<DueAction> {
+        let failover = clock.failover;
         // Fast path for most ticks: neither timer is due, so the Raft metrics are not needed.
-        let first_campaign = group.grant.last_contact() + LEASE + self.stagger;
+        let first_campaign = group.grant.earliest_campaign(failover.lease()) + self.stagger;
         let next_campaign = self.last_campaign.map_or(first_campaign, |last| {
-            first_campaign.max(last + ELECTION_TIMEOUT + self.jitter)
+            first_campaign.max(last + failover.scale(ELECTION_TIMEOUT) + self.jitter)
         });
         if now < self.next_heartbeat && now < next_campaign {
             return None;
@@ -205,8 +209,8 @@ impl GroupTimers {
             if group.has_backlog() { JITTER + ELECTION_TIMEOUT } else { Duration::ZERO };
         let metrics = group.raft.metrics();
         let metrics = metrics.borrow_watched();
-        self.stagger =
-            backlog_delay + stagger(group.id, group.replica, metrics.membership_config.voter_ids());
+        let voter_delay = stagger(group.id, group.replica, metrics.membership_config.voter_ids());
+        self.stagger = failover.scale(backlog_delay + voter_delay);
         match metrics.state {
             ServerState::Leader => {
                 // A sole replica has no followers to send heartbeats to.

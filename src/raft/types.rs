@@ -129,6 +129,10 @@ impl From<&Membership> for MembershipRow {
 
 impl MembershipRow {
     pub fn into_membership(self) -> Result<Membership, StoreError> {
+        // openraft accepts an empty set here, although it can never have a quorum.
+        if self.configs.iter().any(BTreeSet::is_empty) {
+            return Err(StoreError::corrupt("a membership", "it has an empty set of voters"));
+        }
         Membership::new(self.configs, self.members)
             .map_err(|error| StoreError::corrupt("a membership", error.to_string()))
     }

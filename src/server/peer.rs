@@ -84,7 +84,7 @@ impl Requests for PeerRequestServer {
         request: Request<peer::ListPartialRequest>,
     ) -> Result<Response<peer::ListPartialResponse>, Status> {
         let result = match self.handler() {
-            Some(handler) => match handler.shed_load(&request.get_ref().cluster)? {
+            Some(handler) => match handler.shed_load() {
                 Some(rejection) => rejection,
                 None => {
                     self.serve(async move { handler.list_partial(request.into_inner()).await })

@@ -112,7 +112,6 @@ impl GrantService {
                 Route::NoLeader => return None,
             };
             let request = peer::GrantAttemptsRequest {
-                cluster: node.cluster.network().cluster().to_owned(),
                 node_id,
                 sequence,
                 demands: demands.iter().map(demand_to_proto).collect(),

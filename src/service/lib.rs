@@ -315,10 +315,9 @@ impl Service {
         self.backup.step(None, request).await.unwrap_or_else(BackupResponse::rejecting)
     }
 
-    /// The `origin` that a backup of this cluster gets, according to this node's replica of the
-    /// system shard.
-    pub fn backup_origin(&self) -> Result<String, boomerang_schema::StoreError> {
-        Ok(backup::origin_of(&self.node, &self.login.authenticator.secret()?))
+    /// The `origin` that a backup of this cluster gets.
+    pub fn backup_origin(&self) -> String {
+        backup::origin_of(&self.node)
     }
 
     pub fn now_ms(&self) -> InstantMs {
@@ -377,7 +376,7 @@ impl Service {
 
     /// The alarms that the caller is permitted to see, critical ones first.
     pub async fn alarms(&self, session: &Arc<Session>) -> Result<Vec<Alarm>, Problem> {
-        admin::alarms::list(&self.node, session).await
+        admin::alarms::list(&self.node, &self.admin.control, session).await
     }
 
     /// Reads a job from its shard's leader, on behalf of a worker. Requires only

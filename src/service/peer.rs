@@ -41,36 +41,16 @@ impl PeerHandler {
 
     /// Returns the rejection for a [`Self::list_partial`] request if the read pool is overloaded.
     /// Cheap enough to call on any thread.
-    pub fn shed_load(
-        &self,
-        cluster: &str,
-    ) -> Result<Option<list_partial_response::Result>, Status> {
-        self.check_cluster(cluster)?;
-        Ok(self
-            .service
-            .node
-            .readers
-            .overload_error()
-            .map(|problem| list_partial_response::Result::Problem(encode_problem(problem))))
-    }
-
-    fn check_cluster(&self, cluster: &str) -> Result<(), Status> {
-        let own_cluster = self.service.node.router.cluster().network().cluster();
-        if cluster == own_cluster {
-            return Ok(());
-        }
-        Err(Status::failed_precondition(format!(
-            "this node belongs to cluster '{own_cluster}', not '{cluster}'"
-        )))
+    pub fn shed_load(&self) -> Option<list_partial_response::Result> {
+        let problem = self.service.node.readers.overload_error()?;
+        Some(list_partial_response::Result::Problem(encode_problem(problem)))
     }
 
     fn decode_request(
         &self,
-        cluster: &str,
         caller: &[u8],
         envelope: Bytes,
     ) -> Result<(Arc<Session>, Payload), Status> {
-        self.check_cluster(cluster)?;
         let row: CallerRow =
             codec::decode(caller).map_err(|error| Status::invalid_argument(error.to_string()))?;
         let envelope = decode_envelope(envelope);
@@ -108,8 +88,8 @@ impl PeerHandler {
         &self,
         request: peer::ForwardRequest,
     ) -> Result<forward_response::Result, Status> {
-        let peer::ForwardRequest { cluster, caller, envelope: bytes } = request;
-        let (session, payload) = self.decode_request(&cluster, &caller, bytes)?;
+        let peer::ForwardRequest { caller, envelope: bytes } = request;
+        let (session, payload) = self.decode_request(&caller, bytes)?;
         let context =
             RoutingContext { owner: Some(session.caller.owner), slots: &self.service.node.slots() };
         let target = target(&payload, &context);
@@ -132,8 +112,8 @@ impl PeerHandler {
         &self,
         request: peer::ListPartialRequest,
     ) -> Result<list_partial_response::Result, Status> {
-        let peer::ListPartialRequest { cluster, caller, envelope, groups } = request;
-        let (session, payload) = self.decode_request(&cluster, &caller, envelope)?;
+        let peer::ListPartialRequest { caller, envelope, groups } = request;
+        let (session, payload) = self.decode_request(&caller, envelope)?;
         let groups = groups
             .into_iter()
             .map(|group| u16::try_from(group).map(GroupId))
@@ -175,8 +155,7 @@ impl PeerHandler {
         &self,
         request: peer::IdentifyRequest,
     ) -> Result<peer::IdentifyResponse, Status> {
-        let peer::IdentifyRequest { cluster, identity } = request;
-        self.check_cluster(&cluster)?;
+        let peer::IdentifyRequest { identity } = request;
         let invalid = |reason: &str| Status::invalid_argument(format!("identity: {reason}"));
         let identity = match identity {
             Some(identify_request::Identity::Client(name)) => ClaimedIdentity::Client(
@@ -207,8 +186,7 @@ impl PeerHandler {
         &self,
         request: peer::GrantQuotaRequest,
     ) -> Result<peer::GrantQuotaResponse, Status> {
-        let peer::GrantQuotaRequest { cluster, node_id, sequence, demands } = request;
-        self.check_cluster(&cluster)?;
+        let peer::GrantQuotaRequest { node_id, sequence, demands } = request;
         let demands: Vec<QuotaDemand> = demands.into_iter().map(QuotaDemand::from).collect();
         let granted =
             self.service.tasks.quotas.grant(&self.service.node, node_id, sequence, &demands).await;
@@ -227,15 +205,13 @@ impl PeerHandler {
         &self,
         request: peer::GrantAttemptsRequest,
     ) -> Result<peer::GrantAttemptsResponse, Status> {
-        self.check_cluster(&request.cluster)?;
         let response = self.service.grants.serve(request).await;
         response.map_err(|error| Status::invalid_argument(error.to_string()))
     }
 
     /// Returns this node's share of the owners' quota usage.
     pub fn usage(&self, request: peer::UsageRequest) -> Result<peer::UsageResponse, Status> {
-        let peer::UsageRequest { cluster, owners } = request;
-        self.check_cluster(&cluster)?;
+        let peer::UsageRequest { owners } = request;
         let owners: Vec<Owner> = owners.into_iter().map(owner_from_proto).collect();
         let local_usage = blocking::in_place(|| {
             usage::local_usage(&self.service.node, &self.service.tasks.quotas, &owners)
@@ -245,7 +221,6 @@ impl PeerHandler {
 
     /// Appends to or reads from a job log on this node.
     pub async fn log(&self, request: peer::LogRequest) -> Result<peer::LogResponse, Status> {
-        self.check_cluster(&request.cluster)?;
         let result = match local::serve(&self.service.jobs, request).await {
             Ok(piece) => log_response::Result::Piece(piece),
             Err(problem) => log_response::Result::Problem(encode_problem(problem)),
@@ -258,7 +233,6 @@ impl PeerHandler {
         &self,
         request: peer::PollEndsRequest,
     ) -> Result<peer::PollEndsResponse, Status> {
-        self.check_cluster(&request.cluster)?;
         let group = u16::try_from(request.group)
             .map_err(|_| Status::invalid_argument("group: out of range"))?;
         let group = GroupId(group);
@@ -276,7 +250,6 @@ impl PeerHandler {
         &self,
         request: peer::BackupStepRequest,
     ) -> Result<peer::BackupStepResponse, Status> {
-        self.check_cluster(&request.cluster)?;
         let result = self.service.backup.participant.serve(request).await;
         Ok(result.unwrap_or_else(|problem| peer::BackupStepResponse {
             problem: encode_problem(problem),
@@ -289,7 +262,6 @@ impl PeerHandler {
         &self,
         request: peer::ReportRequest,
     ) -> Result<peer::ReportResponse, Status> {
-        self.check_cluster(&request.cluster)?;
         let batch = codec::decode(&request.batch);
         let batch = batch.map_err(|error| Status::invalid_argument(error.to_string()))?;
         Ok(peer::ReportResponse { stored: audit::store(&self.service.node, batch).await.is_ok() })

@@ -136,7 +136,7 @@ impl From<ControlError> for Problem {
             ControlError::Moving(_)
             | ControlError::StillRunning(_)
             | ControlError::StillAssigned(_) => Code::Conflict,
-            ControlError::Etcd(_) => Code::Failed,
+            ControlError::NotRegistered | ControlError::Etcd(_) => Code::Failed,
         };
         Self::new(code, error.to_string())
     }

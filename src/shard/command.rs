@@ -110,17 +110,20 @@ pub enum Request {
     Wake(TaskId),
     /// Revokes a login, identified by its client, start time and ID.
     LogOut(ClientNumber, InstantMs, u64),
-    /// Restarts a timetable from the current time after a clock that ran ahead has moved the task's
-    /// cursor past due times that are still in the future.
+    /// Restarts a recurring task from the current time after a clock that ran ahead has moved the
+    /// task's cursor past due times that are still in the future.
     Replan(TaskId),
     RaiseFence(RaiseFence),
-    /// Resumes delivery after a restore. The reply is [`Reply::Exists`] if it is not paused.
+    /// Resumes delivery. The reply is [`Reply::Exists`] if it is not paused.
     ResumeDelivery(Resume),
     /// Skips or dead-letters a task that was overdue when delivery resumed. The dispatcher proposes
     /// it instead of delivering the task.
     SettleOverdue(TaskId),
     Parking(Box<ParkingRequest>),
     Feed(Box<FeedRequest>),
+    /// Pauses delivery as a restore does, so that [`Request::ResumeDelivery`] decides what happens
+    /// to the existing tasks that are overdue.
+    PauseDelivery,
 }
 
 /// Raises the fencing terms and the dispatch watermark as a restore does, for a shard that may have

@@ -89,6 +89,7 @@ use boomerang_task::{
 pub use bulk::BULK_RETAINED_MAX;
 use bytes::Bytes;
 pub use clients::api_key_expiry;
+pub use clock_repair::rewound_interval_due;
 pub use command::{
     AdminAction, Administer, AuditBatch, Backfill, Batch, BulkStep, Cancel, CatchUp, Change, Dedup,
     Detach, DispatchStatus, DueIndexProbe, Edit, InFlightAttempt, InFlightAttempts, NewSchedule,
@@ -386,6 +387,7 @@ impl Shard<'_, '_> {
             Request::Parking(request) => self.apply_parking_request(*request),
             Request::RewindClock(rewind) => self.rewind_clock(rewind),
             Request::RaiseFence(command) => self.raise_fence(command),
+            Request::PauseDelivery => Ok(self.pause_delivery()),
             Request::ResumeDelivery(resume) => Ok(self.resume_delivery(resume)),
             Request::SettleOverdue(id) => self.settle_overdue(id),
             Request::Trigger(trigger) => self.trigger(trigger),

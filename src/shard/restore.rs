@@ -19,6 +19,9 @@
 //! instead of delivering one. Every cursor that is moved after the resume gets a due time at or
 //! after the resume, so a task is overdue at most once.
 //!
+//! A node that accepts a clock far ahead of its last run enters the same pause with
+//! `PauseDelivery`. Its existing tasks then count as tasks from a backup.
+//!
 //! Rows changed: shard metadata, owned slots, and the rows that settling an attempt changes.
 
 use boomerang_faults::Fault;
@@ -35,6 +38,10 @@ use boomerang_task::{
 };
 
 use crate::{RaiseFence, Reply, Shard, delivered_as, delivered_due, owned_slots, timing_of};
+
+/// Raises the fencing tokens if the clock is too far behind to do so. It is more than the number of
+/// terms that a shard can plausibly have had.
+const FENCE_STEP_WITHOUT_CLOCK: u64 = 100_000_000;
 
 /// Returns the encoded rows to write over a group's rows from a backup, before the group starts.
 /// `rows` reads the backup's rows.
@@ -62,11 +69,16 @@ pub fn restored_rows(
         return Ok(vec![(Key::access_meta(), codec::encode(meta.format, &access))]);
     }
     let backup_watermark_ms = meta.own_watermark_ms();
-    let restore = RestoreState { restored_ms: now_ms, backup_watermark_ms, resume: None };
+    // The backup may be dated later than `now_ms`, because either clock is wrong.
+    let restored_ms = now_ms.max(meta.now_ms + 1);
+    let restore = RestoreState { restored_ms, backup_watermark_ms, resume: None };
     meta.restore = (!Fault::SkipRestorePause.is_on()).then_some(restore);
     // New task IDs take their timestamp from the shard's time, even if a node's clock is behind.
-    meta.now_ms = meta.now_ms.max(now_ms);
+    meta.now_ms = restored_ms;
     let mut owned = owned_slots(decode(rows(&Key::owned(group))?)?, group, initial_shards);
+    if now_ms <= owned.fence_base {
+        owned.fence_base += FENCE_STEP_WITHOUT_CLOCK;
+    }
     fence_off(&mut meta, &mut owned, now_ms);
     Ok(vec![
         (Key::shard_meta(group), codec::encode(meta.format, &meta)),
@@ -167,6 +179,14 @@ impl Shard<'_, '_> {
         Ok(Reply::Stored)
     }
 
+    pub(crate) fn pause_delivery(&mut self) -> Reply {
+        if self.meta.is_paused() {
+            return Reply::Exists;
+        }
+        self.meta.restore = Some(RestoreState::pausing(self.meta));
+        Reply::Stored
+    }
+
     pub(crate) fn resume_delivery(&mut self, resume: Resume) -> Reply {
         // A task that is made due "now" from here on must not count as overdue.
         let at_ms = resume.at_ms.min(self.meta.now_ms);
@@ -249,6 +269,6 @@ impl Shard<'_, '_> {
 fn overdue_failure(previous: Option<Failure>) -> Failure {
     let previous =
         previous.map_or_else(String::new, |failure| format!("; the previous attempt: {failure}"));
-    let text = format!("not sent: overdue when delivery resumed after a restore{previous}");
+    let text = format!("not sent: overdue when delivery resumed{previous}");
     Failure { is_final: true, ..Failure::new(FailureClass::Overdue, text) }
 }

@@ -160,6 +160,7 @@ fn slots_of(request: &Request) -> [Option<Slot>; 3] {
         | Request::DueIndexProbe(_)
         | Request::RewindClock(_)
         | Request::RaiseFence(_)
+        | Request::PauseDelivery
         | Request::ResumeDelivery(_)
         | Request::InFlightAttempts(_) => [None; 3],
     }

@@ -208,7 +208,7 @@ impl Shard<'_, '_> {
         let Some(task) = self.task(id)? else { return Ok(Reply::Stale) };
         let (cursor, now_ms) = (self.cursor(id, &task)?, self.meta.now_ms);
         let Some((timetable, timing)) = task.timetable().zip(cursor.timing.as_deref()) else {
-            return Ok(Reply::Stale);
+            return self.rewind_interval(id, &task, &cursor);
         };
         let maybe_in_flight = self.is_covered_by_watermark(&cursor);
         // Do not reuse an occurrence number that a receiver may have seen. The receiver would

@@ -18,6 +18,7 @@ use boomerang_task::GroupId;
 use futures::future::BoxFuture;
 use tokio::sync::mpsc;
 
+use crate::reclaim::Reclaimer;
 use crate::snapshot::Page;
 
 /// A key and its value.
@@ -179,6 +180,11 @@ pub trait Engine: Send + Sync {
     /// Cancels running compactions and waits for the background threads to become idle. No writes
     /// are allowed afterwards.
     fn stop(&self) {}
+
+    /// `None` if the engine is read-only or has no files.
+    fn reclaimer(&self) -> Option<&Reclaimer> {
+        None
+    }
 
     /// Whether the compaction backlog is large enough that the node should reject new work. A much
     /// larger backlog would stall writes.

@@ -6,7 +6,8 @@
 //!
 //! Instead, a thread keeps the database files open, so that deleting a file does not free its
 //! blocks. The thread then truncates each deleted file in steps. Nothing is persisted: when the
-//! process exits, the OS frees the remaining blocks.
+//! process exits, the OS frees the remaining blocks. A disk that is short of space gets them back
+//! at once.
 //!
 //! A file is truncated only if:
 //!
@@ -19,10 +20,14 @@ use std::fs::File;
 use std::io;
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::mpsc::{self, RecvTimeoutError};
 use std::time::{Duration, Instant};
 
 use boomerang_base::critical;
+
+use crate::space::{DiskSpace, STAT_BLOCK_BYTES};
 
 /// How often the directory is scanned. A file that is created and deleted between two scans is
 /// missed, and is freed all at once.
@@ -39,6 +44,17 @@ const BACKLOG_DIVISOR: u64 = 1_000;
 /// Handle to the truncation thread, which exits when this is dropped.
 pub(crate) struct FileDeleter {
     _stop: mpsc::Sender<()>,
+    /// The space that SST files took at the last scan. It includes the files that a compaction is
+    /// writing, and deleted files that are not freed yet.
+    pub allocated_bytes: Arc<AtomicU64>,
+}
+
+/// The space that the SST files in `dir` take, including preallocated blocks.
+pub(crate) fn sst_bytes(dir: &Path) -> u64 {
+    let entries = std::fs::read_dir(dir).into_iter().flatten().flatten();
+    let files = entries.filter(|entry| entry.path().extension().is_some_and(|kind| kind == "sst"));
+    let stats = files.filter_map(|file| file.metadata().ok());
+    stats.map(|stats| stats.len().max(stats.blocks() * STAT_BLOCK_BYTES)).sum()
 }
 
 /// A shared lock on the database directory. While it is held, no process truncates files there.
@@ -61,12 +77,17 @@ impl FileDeleter {
     pub fn start(dir: &Path, open_max: usize) -> io::Result<Self> {
         let (stop, stopped) = mpsc::channel();
         let mut files = OpenFiles::new(dir, open_max);
+        let allocated_bytes = Arc::new(AtomicU64::new(sst_bytes(dir)));
+        let published = allocated_bytes.clone();
         let run = move || {
             let mut last_scan = Instant::now();
             while stopped.recv_timeout(files.sleep_duration()) == Err(RecvTimeoutError::Timeout) {
                 if last_scan.elapsed() >= POLL_INTERVAL {
                     last_scan = Instant::now();
+                    // List the files first, so that one that is deleted meanwhile is not missed.
+                    let linked_bytes = sst_bytes(&files.dir);
                     files.scan();
+                    published.store(linked_bytes + files.backlog(), Ordering::Relaxed);
                 }
                 files.step();
             }
@@ -74,7 +95,7 @@ impl FileDeleter {
         std::thread::Builder::new()
             .name("store-free".into())
             .spawn(|| critical::run("file deleter", run))?;
-        Ok(Self { _stop: stop })
+        Ok(Self { _stop: stop, allocated_bytes })
     }
 }
 
@@ -97,6 +118,10 @@ impl OpenFiles {
         if self.deleted.is_empty() { POLL_INTERVAL } else { STEP_INTERVAL }
     }
 
+    fn backlog(&self) -> u64 {
+        self.deleted.iter().map(|(_, bytes)| bytes).sum()
+    }
+
     fn scan(&mut self) {
         for (_, file) in self.linked.extract_if(|path, _| !path.exists()) {
             if let Ok(metadata) = file.metadata()
@@ -105,6 +130,10 @@ impl OpenFiles {
             {
                 self.deleted.push((file, metadata.len()));
             }
+        }
+        let space = DiskSpace { path: self.dir.clone() };
+        if !self.deleted.is_empty() && space.free_bytes().is_ok_and(|free| free < self.backlog()) {
+            self.deleted.clear();
         }
         for entry in std::fs::read_dir(&self.dir).into_iter().flatten().flatten() {
             let path = entry.path();
@@ -120,7 +149,7 @@ impl OpenFiles {
     }
 
     fn step(&mut self) {
-        let backlog: u64 = self.deleted.iter().map(|(_, bytes)| bytes).sum();
+        let backlog = self.backlog();
         let Some((file, bytes)) = self.deleted.pop() else { return };
         let remaining = bytes.saturating_sub(STEP_BYTES.max(backlog / BACKLOG_DIVISOR));
         if remaining > 0 && file.set_len(remaining).is_ok() {

@@ -7,11 +7,13 @@ use crate::StoreLimits;
 #[derive(Debug, Clone, clap::Args)]
 #[command(next_help_heading = "Disk and memory")]
 pub struct StoreFlags {
-    /// Reject new tasks when free disk space falls below this, in MiB
+    /// Reject new tasks when free disk space falls below this, in MiB, plus the size of the store,
+    /// which a compaction needs
     #[arg(long, value_name = "MIB", env = "BOOMERANG_DISK_FREE_MIN")]
     #[arg(default_value_t = 128, value_parser = range::<u64>(0, 1 << 40))]
     pub disk_free_min: u64,
-    /// Disk space, in MiB, reserved for finishing accepted work when the disk is full
+    /// Disk space, in MiB, reserved for finishing accepted work when the disk is full. Half as much
+    /// again is reserved for restarting on a full disk
     #[arg(long, value_name = "MIB", env = "BOOMERANG_DISK_RESERVE")]
     #[arg(default_value_t = 64, value_parser = range::<u64>(0, 1 << 40))]
     pub disk_reserve: u64,
@@ -35,7 +37,7 @@ pub struct StoreFlags {
     #[arg(long, value_name = "MIB", env = "BOOMERANG_COMPACTION_RATE_MAX", value_parser = range::<u64>(1, 1 << 20))]
     pub compaction_rate_max: Option<u64>,
     /// Read rate of the background scrub, which checks all stored data for corruption, in MiB per
-    /// second; 0 disables it
+    /// second. A cluster also compares its replicas at this rate. 0 disables both
     #[arg(long, value_name = "MIB", env = "BOOMERANG_SCRUB_RATE")]
     #[arg(default_value_t = 4, value_parser = range::<u64>(0, 1 << 20))]
     pub scrub_rate: u64,
@@ -44,7 +46,7 @@ pub struct StoreFlags {
 /// The values of [`StoreFlags`], with sizes converted to bytes.
 #[derive(Debug, Clone, Copy)]
 pub struct StoreSettings {
-    /// New tasks are rejected when free disk space falls below this.
+    /// New tasks are rejected when less than this would be free during a full compaction.
     pub disk_free_min_bytes: u64,
     /// Space reserved for finishing accepted work when the disk is full.
     pub disk_reserve_bytes: u64,

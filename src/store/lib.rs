@@ -27,6 +27,7 @@ pub mod memory;
 mod multi_get;
 mod os;
 mod owner_index;
+pub mod reclaim;
 mod rocks;
 mod row_cache;
 pub mod scrub;
@@ -35,7 +36,6 @@ pub mod space;
 mod sst;
 mod sync_marker;
 pub mod syncer;
-mod tombstones;
 mod traffic;
 pub mod wal;
 pub mod writer;
@@ -60,6 +60,7 @@ use corruption::LatentCorruption;
 use engine::{BorrowedRow, ColumnFamily, Engine, PinnedRows};
 pub use engine::{LogWrite, Row};
 use formats::Formats;
+use reclaim::Reclaimer;
 use rocks::RocksEngine;
 use sync_marker::SyncMarker;
 
@@ -327,6 +328,11 @@ impl Store {
     /// See [`Engine::tune`].
     pub fn tune(&self, elapsed: Duration) {
         self.engine.tune(elapsed);
+    }
+
+    /// See [`Engine::reclaimer`].
+    pub fn reclaimer(&self) -> Option<&Reclaimer> {
+        self.engine.reclaimer()
     }
 
     /// See [`Engine::compaction_behind`].

@@ -19,10 +19,10 @@ use futures::future::BoxFuture;
 use futures::{FutureExt, StreamExt};
 use rocksdb::{
     BlockBasedIndexType, BlockBasedOptions, BoundColumnFamily, Cache, ColumnFamilyDescriptor,
-    DBCompactionStyle, DBCompressionType, DBRawIteratorWithThreadMode, DBWithThreadMode, Env,
-    ErrorKind, FlushOptions, IngestExternalFileOptions, MultiThreaded, Options, ReadOptions,
-    ReadTier, SliceTransform, SstFileWriter, UniversalCompactOptions, WriteBatch,
-    WriteBufferManager, WriteOptions,
+    DBCompactionStyle, DBCompressionType, DBRawIteratorWithThreadMode, DBWithThreadMode,
+    DEFAULT_COLUMN_FAMILY_NAME, Env, ErrorKind, FlushOptions, IngestExternalFileOptions,
+    MultiThreaded, Options, ReadOptions, ReadTier, SliceTransform, SstFileWriter,
+    UniversalCompactOptions, WriteBatch, WriteBufferManager, WriteOptions,
 };
 use tokio::sync::{mpsc, oneshot};
 
@@ -31,15 +31,15 @@ use crate::engine::{
     BorrowedRow, Chunk, Chunks, ColumnFamily, Engine, Export, LogWrite, PinnedRows, Row,
     RowVisitor, StagedRows, StateSnapshot,
 };
-use crate::file_deletion::{FileDeleter, ReaderLock};
+use crate::file_deletion::{self, FileDeleter, ReaderLock};
+use crate::reclaim::{Reclaimer, space_to_compact};
 use crate::snapshot::Page;
 use crate::space::DiskSpace;
-use crate::tombstones::TombstoneCompactor;
 use crate::traffic::{Traffic, Workload};
-use crate::{StoreLimits, multi_get, tombstones, wal};
+use crate::{StoreLimits, multi_get, wal};
 
-const LOG_FAMILY: &str = "log";
-const STATE_FAMILY: &str = "state";
+pub(crate) const LOG_FAMILY: &str = "log";
+pub(crate) const STATE_FAMILY: &str = "state";
 
 const MIB: usize = 1024 * 1024;
 
@@ -161,12 +161,12 @@ const BULK_COMPACTION: CompactionSettings = CompactionSettings {
 // a compaction backlog that RocksDB never works off, and reject new tasks forever.
 const _: () = assert!(BULK_COMPACTION.runs_max + BULK_COMPACTION.width_min < STATE_FILES_MAX);
 
-type Db = DBWithThreadMode<MultiThreaded>;
+pub(crate) type Db = DBWithThreadMode<MultiThreaded>;
 
 pub(crate) struct RocksEngine {
     /// `None` if read-only. Declared first so that it is dropped before the database: its thread
     /// may be waiting for a compaction, and must be stopped first.
-    _compactor: Option<TombstoneCompactor>,
+    reclaimer: Option<Reclaimer>,
     db: Arc<Db>,
     cache: Cache,
     limits: StoreLimits,
@@ -188,6 +188,17 @@ struct TuningState {
     uses_bulk_settings: bool,
     /// The last change of the compaction settings failed, and may or may not have taken effect.
     needs_retry: bool,
+    /// See [`has_space_to_compact`].
+    is_paused: bool,
+}
+
+/// Whether the disk can take `bytes` of compaction output. Automatic compactions are paused while
+/// it cannot, because any of them may rewrite a whole column family. One that runs out of space can
+/// make a WAL write fail. RocksDB then also refuses every compaction, even a manual one, unless the
+/// free space is twice the size of its input.
+fn has_space_to_compact(dir: &Path, bytes: u64) -> bool {
+    let free_bytes = DiskSpace { path: dir.to_owned() }.free_bytes().unwrap_or(u64::MAX);
+    free_bytes >= space_to_compact(bytes)
 }
 
 /// File in the database directory that records a corruption error for the next startup.
@@ -258,20 +269,21 @@ impl RocksEngine {
         }
         options.create_if_missing(true);
         options.create_missing_column_families(true);
-        let db = Db::open_cf_descriptors(&options, path, families(&cache, limits))
+        let is_paused = !has_space_to_compact(path, file_deletion::sst_bytes(path));
+        let db = Db::open_cf_descriptors(&options, path, families(&cache, limits, is_paused))
             .map_err(engine_error("open", "the database"))?;
         let deleter = FileDeleter::start(path, deleter_open_max)
             .map_err(StoreError::file("start a thread for", path))?;
         let db = Arc::new(db);
-        let compactor =
-            TombstoneCompactor::start(&db, STATE_FAMILY, path, tombstones::POLL_INTERVAL);
+        let reclaimer = Reclaimer::start(db.clone(), deleter.allocated_bytes.clone())
+            .map_err(StoreError::file("start a thread for", path))?;
         let engine = Self {
-            _compactor: Some(compactor.map_err(StoreError::file("start a thread for", path))?),
+            reclaimer: Some(reclaimer),
             db,
             cache,
             limits,
             traffic: Traffic::default(),
-            tuning: Mutex::default(),
+            tuning: Mutex::new(TuningState { is_paused, ..TuningState::default() }),
             corruption_file: Some(path.join(CORRUPTION_FILE)),
             latent_corruption: Arc::new(LatentCorruption::load(path)),
             _deleter: Some(deleter),
@@ -301,10 +313,11 @@ impl RocksEngine {
         if let Some(copies) = &copies {
             options.set_wal_dir(copies.path());
         }
-        let db = Db::open_cf_descriptors_read_only(&options, path, families(&cache, limits), false);
+        let families = families(&cache, limits, false);
+        let db = Db::open_cf_descriptors_read_only(&options, path, families, false);
         let db = db.map_err(engine_error("open", "the database"))?;
         Ok(Self {
-            _compactor: None,
+            reclaimer: None,
             db: Arc::new(db),
             cache,
             limits,
@@ -367,6 +380,12 @@ impl RocksEngine {
         );
         let free_bytes = DiskSpace { path: self.db.path().to_owned() }.free_bytes().unwrap_or(0);
         state_bytes.ok().flatten().is_some_and(|bytes| free_bytes / 3 > bytes)
+    }
+
+    fn set_compactions_paused(&self, is_paused: bool) -> Result<(), rocksdb::Error> {
+        let options = [("disable_auto_compactions", if is_paused { "true" } else { "false" })];
+        let log_result = self.db.set_options_cf(&self.family(ColumnFamily::Log), &options);
+        self.db.set_options_cf(&self.family(ColumnFamily::State), &options).and(log_result)
     }
 
     fn set_compaction_mode(&self, is_bulk_load: bool) -> Result<(), rocksdb::Error> {
@@ -623,6 +642,18 @@ impl Engine for RocksEngine {
         if tuning.workload.is_read_often {
             self.resize_cache();
         }
+        let needed_bytes = self.reclaimer.as_ref().map_or(0, Reclaimer::compaction_space);
+        let is_paused = !has_space_to_compact(self.db.path(), needed_bytes);
+        // On a full disk, the pause takes effect although RocksDB fails to record it.
+        if is_paused != tuning.is_paused
+            && (self.set_compactions_paused(is_paused).is_ok() || is_paused)
+        {
+            tuning.is_paused = is_paused;
+            match is_paused {
+                true => tracing::warn!(needed_bytes, "too little disk space, pausing compactions"),
+                false => tracing::info!("resuming compactions"),
+            }
+        }
         let wants_bulk_settings =
             tuning.workload.is_bulk_load() && self.has_space_to_defer_compaction();
         if wants_bulk_settings != tuning.uses_bulk_settings || tuning.needs_retry {
@@ -638,6 +669,13 @@ impl Engine for RocksEngine {
 
     fn stop(&self) {
         self.db.cancel_all_background_work(true);
+        if let Some(reclaimer) = &self.reclaimer {
+            reclaimer.stop();
+        }
+    }
+
+    fn reclaimer(&self) -> Option<&Reclaimer> {
+        self.reclaimer.as_ref()
     }
 
     fn compaction_behind(&self) -> bool {
@@ -929,16 +967,25 @@ fn database_options(limits: StoreLimits) -> Options {
     options
 }
 
-fn families(cache: &Cache, limits: StoreLimits) -> [ColumnFamilyDescriptor; 2] {
+fn families(cache: &Cache, limits: StoreLimits, is_paused: bool) -> [ColumnFamilyDescriptor; 3] {
+    // The default family is unused, but the largest memtable size of any family determines how much
+    // space RocksDB preallocates for the first WAL file.
+    let mut unused = Options::default();
+    unused.set_write_buffer_size(limits.write_buffers_bytes_max / WRITE_BUFFERS);
     [
-        ColumnFamilyDescriptor::new(LOG_FAMILY, log_options(cache, limits)),
-        ColumnFamilyDescriptor::new(STATE_FAMILY, state_options(cache, limits)),
+        (LOG_FAMILY, log_options(cache, limits)),
+        (STATE_FAMILY, state_options(cache, limits)),
+        (DEFAULT_COLUMN_FAMILY_NAME, unused),
     ]
+    .map(|(name, mut options)| {
+        options.set_disable_auto_compactions(is_paused);
+        ColumnFamilyDescriptor::new(name, options)
+    })
 }
 
 /// Options for iterators, which must see every row in a range regardless of the prefix Bloom
 /// filters.
-fn scan_options() -> ReadOptions {
+pub(crate) fn scan_options() -> ReadOptions {
     let mut options = ReadOptions::default();
     options.set_total_order_seek(true);
     options

@@ -72,10 +72,14 @@ pub async fn run(store: Store, database: PathBuf, bytes_per_second: u64, metrics
     loop {
         let started = Instant::now();
         let store_bytes = scrub.run_pass().await;
-        let seconds = store_bytes.saturating_mul(PERIOD_FACTOR) / bytes_per_second;
-        let period = Duration::from_secs(seconds.clamp(PERIOD_SECONDS_MIN, PERIOD_SECONDS_MAX));
-        sleep_until(started + period).await;
+        sleep_until(started + period(store_bytes, bytes_per_second)).await;
     }
+}
+
+/// The time between two passes over `bytes` of data. `bytes_per_second` must not be 0.
+pub fn period(bytes: u64, bytes_per_second: u64) -> Duration {
+    let seconds = bytes.saturating_mul(PERIOD_FACTOR) / bytes_per_second;
+    Duration::from_secs(seconds.clamp(PERIOD_SECONDS_MIN, PERIOD_SECONDS_MAX))
 }
 
 struct Scrub {

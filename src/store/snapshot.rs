@@ -1,4 +1,4 @@
-//! A long-lived snapshot of the state of all groups, from which a backup reads its pages.
+//! A snapshot of the state of all groups, from which backups and digests read their pages.
 
 use std::sync::Arc;
 
@@ -50,6 +50,18 @@ pub struct Page {
 }
 
 impl Page {
+    /// The key and value of each row.
+    pub fn decode(&self) -> impl Iterator<Item = (&[u8], &[u8])> {
+        let mut rest = self.rows.as_slice();
+        let mut next_field = move || {
+            let (length, tail) = rest.split_first_chunk::<4>()?;
+            let (field, tail) = tail.split_at(u32::from_be_bytes(*length) as usize);
+            rest = tail;
+            Some(field)
+        };
+        std::iter::from_fn(move || Some((next_field()?, next_field()?)))
+    }
+
     pub(crate) fn read(source: &mut dyn PinnedRows, bytes_max: usize) -> Result<Self, StoreError> {
         let (mut rows, mut last_key) = (Vec::<u8>::with_capacity(bytes_max), 0..0);
         while let Some((key, value)) = source.next()? {

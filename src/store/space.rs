@@ -15,7 +15,7 @@ use rustix::fs::{FallocateFlags, fallocate, statvfs};
 use rustix::io::Errno;
 
 /// The unit of `st_blocks`, regardless of the file system's block size.
-const STAT_BLOCK_BYTES: u64 = 512;
+pub(crate) const STAT_BLOCK_BYTES: u64 = 512;
 /// Size of each write when the reserve is filled with zeros because `fallocate` is unsupported.
 const ZEROS_BYTES: usize = 256 * 1024;
 

@@ -2,8 +2,10 @@
 
 use std::process::Command;
 
-use boomerang_testkit::{Certs, Process, blocking, log_tail};
+use boomerang_testkit::{Certs, Process, Signal, blocking, log_tail};
 use tempfile::TempDir;
+
+use super::TIMEOUT;
 
 pub struct Etcd {
     config: boomerang_testkit::Etcd,
@@ -30,6 +32,34 @@ impl Etcd {
         Self { process: start(&config), config, _dir: dir }
     }
 
+    /// Starts the members of one etcd cluster. They cannot be restarted.
+    pub fn start_members(count: usize) -> Vec<Self> {
+        let mut configs = Vec::new();
+        let mut initial_cluster = Vec::new();
+        for index in 0..count {
+            let dir = tempfile::tempdir().unwrap();
+            let config = boomerang_testkit::Etcd::on_free_ports(dir.path()).unwrap();
+            std::fs::create_dir_all(config.log.parent().unwrap()).unwrap();
+            let name = format!("member-{index}");
+            initial_cluster.push(format!("{name}=http://{}", config.peer));
+            configs.push((name, config, dir));
+        }
+        let initial_cluster = initial_cluster.join(",");
+        let mut members = Vec::new();
+        for (name, config, dir) in configs {
+            let process = config.start_member(&name, &initial_cluster, &mut Command::new("etcd"));
+            members.push(Self { process: process.unwrap(), config, _dir: dir });
+        }
+        for member in &members {
+            blocking(member.process.first_line(TIMEOUT)).unwrap_or_else(|error| panic!("{error}"));
+        }
+        members
+    }
+
+    pub fn signal(&self, signal: Signal) {
+        self.process.signal(signal);
+    }
+
     /// The value for `--etcd`.
     pub fn url(&self) -> String {
         self.config.url()
@@ -51,6 +81,15 @@ impl Etcd {
         self.kill();
         std::fs::remove_dir_all(&self.config.data).unwrap();
         self.restart();
+    }
+
+    /// Deletes the keys of all clusters, as the restore runbook does for one.
+    pub fn delete_keys(&self) {
+        tokio::runtime::Runtime::new().unwrap().block_on(async {
+            let mut client = etcd_client::Client::connect([self.url()], None).await.unwrap();
+            let options = etcd_client::DeleteOptions::new().with_prefix();
+            client.delete("/boomerang/", Some(options)).await.unwrap();
+        });
     }
 }
 

@@ -316,7 +316,7 @@ fn cluster_backed_up_while_adding_a_shard_is_restored_to_three_nodes() {
 
 #[test]
 #[ignore = "ci: cluster"]
-fn restored_and_old_nodes_do_not_mix() {
+fn restore_drill_does_not_stop_the_old_cluster() {
     let temp = tempfile::tempdir().unwrap();
     let [repository, data_dir] = ["backups", "data"].map(|name| temp.path().join(name));
     let mut etcd = Etcd::start();
@@ -328,20 +328,23 @@ fn restored_and_old_nodes_do_not_mix() {
     ok(&old, &format!("backup create --to {}", repository.display()));
     let task = field(&old, &format!("task create x --delay 1h --callback {UNUSED_CALLBACK}"), "id");
     assert_succeeds(&restore(&repository, &data_dir, &[]), "Restored");
-    assert_fails(&serve_until_exit(&data_dir, &flags("1")), "data was restored from a backup");
+    assert_fails(&serve_until_exit(&data_dir, &flags("1")), "belongs to another cluster");
 
     // The old node misses the creation of the restored cluster in its etcd.
     old.stop_process(0);
     etcd.wipe_and_restart();
     let new = single(NodeProcess::start_in(&data_dir, &flags("1")));
     old.continue_process(0);
-    assert_eq!(eventually("the old node stops", || old.nodes[0].exit_code()), Some(1));
-    assert!(old.nodes[0].log().contains("not part of that restore"));
-    assert_fails(&serve_until_exit(&old.nodes[0].data_dir(), &flags("2")), "not part of that");
+    let is_excluded = || old.nodes[0].log().contains("belongs to another cluster").then_some(());
+    eventually("the old node notices", is_excluded);
+    assert_eq!(field(&old, &format!("task get {task}"), "payload"), "x");
     assert_eq!(ok(&new, "task list --all --finished=false"), Vec::<Value>::new());
 
     drop(new);
-    etcd.wipe_and_restart();
+    etcd.delete_keys();
+    let is_rebuilt = || old.nodes[0].log().contains("placement missing in etcd").then_some(());
+    eventually("the old node registers again", is_rebuilt);
+    old.nodes[0].kill();
     old.nodes[0].restart();
     assert_eq!(field(&old, &format!("task get {task}"), "payload"), "x");
 }

@@ -4,10 +4,11 @@ use std::net::TcpListener;
 use std::time::{Duration, Instant};
 
 use crate::common::legacy::{Client, password_of};
-use crate::common::node::{NodeProcess, administer, free_address};
+use crate::common::node::{NodeProcess, administer, free_address, run_boomerang};
 use crate::common::{eventually, eventually_within, now_ms};
 
 const HOUR_MS: u64 = 3_600_000;
+const DAY_MS: u64 = 24 * HOUR_MS;
 /// Tolerance for comparing two correct clocks, generous enough for any machine.
 const TOLERANCE_MS: u64 = 60_000;
 /// How long a node waits for a peer to confirm its clock before it trusts its own.
@@ -101,6 +102,71 @@ fn node_warns_at_startup_if_clock_is_far_from_stored_time() {
             "with the clock {hours} h ahead, the node should log: {warning}"
         );
     }
+}
+
+#[test]
+fn single_node_pauses_if_it_starts_far_ahead_of_its_last_run() {
+    const PAUSED: &str = "boomerang_shards_paused";
+    let mut node = NodeProcess::start(&["--shards", "2"]);
+    let receiver = TcpListener::bind("127.0.0.1:0").unwrap();
+    receiver.set_nonblocking(true).unwrap();
+    node.admin().add_client("orders", &receiver.local_addr().unwrap().to_string(), None);
+    let login =
+        |node: &NodeProcess| Client::login(node.started.tcp, "orders", &password_of("orders"));
+    login(&node).register_once(b"in 30 days", 30 * DAY_MS);
+    let last_run = node.data_dir().join("last-run.json");
+    let wait_for_record = |days: u64| {
+        eventually("the node records its run", || {
+            let text = std::fs::read_to_string(&last_run).ok()?;
+            let record: serde_json::Value = serde_json::from_str(&text).unwrap();
+            let at_ms = record["at_ms"].as_u64().unwrap();
+            (at_ms.abs_diff(now_ms() + days * DAY_MS) < HOUR_MS).then_some(())
+        });
+    };
+    let restart_at = |node: &mut NodeProcess, days: u64| {
+        node.kill();
+        node.restart_after(Duration::from_millis(days * DAY_MS));
+    };
+    wait_for_record(0);
+
+    // The second start must not take the first for a run at that time.
+    for _ in 0..2 {
+        restart_at(&mut node, 365);
+        node.wait_for_metric(PAUSED, 2.0);
+        let response = login(&node).register(b"in a second", 1_000, 0);
+        assert!(response.task_id.is_empty(), "new work should be rejected: {response:?}");
+    }
+    let counts = administer(node.started.tcp, &["cluster", "resume", "--dry-run", "--json"]);
+    let counts: serde_json::Value = serde_json::from_str(&counts.stdout).unwrap();
+    assert_eq!(counts["one_time"], 1, "{counts}");
+
+    // The corrected clock shows a downtime of two weeks, which needs no operator.
+    restart_at(&mut node, 14);
+    let (_, due_ms) = login(&node).register_once(b"in 30 days", 30 * DAY_MS);
+    assert!(due_ms.abs_diff(now_ms() + 44 * DAY_MS) < TOLERANCE_MS, "{due_ms}");
+    assert!(receiver.accept().is_err(), "no task should have fired");
+    wait_for_record(14);
+
+    restart_at(&mut node, 40);
+    node.wait_for_metric(PAUSED, 2.0);
+    let resumed = administer(node.started.tcp, &["cluster", "resume", "--overdue", "fire"]);
+    assert!(resumed.stdout.contains("resumed 2 of 2 shards"), "{resumed:?}");
+    eventually("the overdue task fires", || receiver.accept().ok());
+    wait_for_record(40);
+}
+
+#[test]
+fn backup_from_the_future_is_restored() {
+    let temp = tempfile::tempdir().unwrap();
+    let [clock, backups, restored] =
+        ["clock", "backups", "restored"].map(|name| temp.path().join(name).display().to_string());
+    std::fs::write(&clock, format!("{} 0", 365 * DAY_MS * 1_000)).unwrap();
+    let node = NodeProcess::start(&["--shards", "1", "--test-clock", &clock]);
+    let created = administer(node.started.tcp, &["backup", "create", "--to", &backups]);
+    assert_eq!(created.code, Some(0), "{created:?}");
+    let output = run_boomerang(&["restore", "--from", &backups, "--data-dir", &restored]);
+    assert_eq!(output.code, Some(0), "{output:?}");
+    assert!(output.stdout.contains("cluster repair-clock"), "{output:?}");
 }
 
 #[test]

@@ -313,7 +313,7 @@ fn root_leaves_no_files_and_unsuitable_mounts_are_reported() {
     doctor_in_shell(dir.path(), prefix, "--backup-to s3://bucket/prefix")
         .has("data directory", "failed", "Read-only file system")
         .has("file system", "warning", "ext4 or XFS")
-        .has("free space", "warning", "until 256.0 MiB are free")
+        .has("free space", "warning", "until 288.0 MiB are free")
         .has("backups", "failed", "check ");
 }
 

@@ -110,10 +110,7 @@ async fn wait_until_rejected(client: &Client, node: &NodeProcess, expected: &str
         }
     }
     let (status, text) = http_get(node.started.http, "/readyz");
-    assert!(
-        status == 503 && text.contains("disk"),
-        "/readyz must report the full disk: {status} {text}"
-    );
+    assert_eq!(status, 200, "a node with a full disk should stay ready: {text}");
     assert_eq!(
         http_get(node.started.http, "/healthz").0,
         200,
@@ -210,17 +207,21 @@ async fn node_survives_and_recovers_from_full_disk() {
     assert!(client.get(distant_task).await.unwrap().is_some(), "reads must still work");
     assert_eq!(node.exit_code(), None, "a full disk must not stop the node");
 
+    // The node restarts although no byte is free and its reserve is gone.
+    node.kill();
+    let third_filler = (disk.free() > 0).then(|| disk.fill("third", 0));
+    tokio::task::block_in_place(|| node.restart());
+    assert!(client.get(distant_task).await.unwrap().is_some(), "reads must work after a restart");
+    if let Some(third_filler) = third_filler {
+        std::fs::remove_file(third_filler).unwrap();
+    }
+
     // Once space is freed, the node recovers without intervention and loses nothing.
     std::fs::remove_file(&second_filler).unwrap();
     std::fs::remove_file(&filler).unwrap();
     wait_for_deliveries(&mut deliveries, due_while_full).await;
     let new_task = register_with_retry(&client, 100).await;
     wait_for_deliveries(&mut deliveries, HashSet::from([new_task])).await;
-    assert_eq!(
-        http_get(node.started.http, "/readyz").0,
-        200,
-        "the node should be ready again once space is freed"
-    );
     assert_eq!(node.exit_code(), None, "a full disk must not stop the node");
     node.kill();
     tokio::task::block_in_place(|| node.restart());
@@ -228,6 +229,40 @@ async fn node_survives_and_recovers_from_full_disk() {
         client.get(distant_task).await.unwrap().is_some(),
         "a task acknowledged before the disk filled must survive"
     );
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "nightly: waits up to a minute, and needs root to mount a tmpfs"]
+async fn nightly_cancelling_most_tasks_frees_a_self_filled_disk() {
+    let disk = SmallDisk::mount();
+    let flags = ["--disk-free-min", "32", "--disk-reserve", "1"];
+    let node = NodeProcess::start_in(&disk.path.join("data"), &flags);
+    let (receiver, _deliveries) = Receiver::channel("127.0.0.1:0", 1).await.unwrap();
+    let client = connect(&node, &receiver).await;
+    let payload: bytes::Bytes = (0..256 * 1024).map(|_| rand::random::<u8>()).collect();
+    let register_large = || {
+        let due = Due::In(3_600_000);
+        client.register(Registration { payload: payload.clone(), due, ..Default::default() })
+    };
+    let mut tasks = Vec::new();
+    loop {
+        match register_large().await {
+            Ok(registered) => tasks.push(registered.task_id),
+            Err(error) if error.to_string().contains("nearly full") => break,
+            Err(error) => assert_eq!(error.status(), Some(Status::Overloaded), "{error}"),
+        }
+    }
+    for task in tasks.chunks(4).flat_map(|chunk| &chunk[1..]) {
+        client.cancel(*task).await.unwrap();
+    }
+    let deadline = Instant::now() + 9 * TIMEOUT;
+    let is_state_pass = |line: &str| line.contains("store compacted") && line.contains("state");
+    while !node.log().lines().any(is_state_pass) {
+        assert!(Instant::now() < deadline, "the state was not compacted: {}", node.log());
+        tokio::time::sleep(Duration::from_millis(100)).await;
+    }
+    register_with_retry(&client, 3_600_000).await;
+    assert!(client.get(tasks[0]).await.unwrap().is_some(), "the other tasks must remain");
 }
 
 /// Starts one node per data directory. `None` selects a temporary directory.

@@ -57,6 +57,8 @@ fn leadership_moves_off_a_node_and_only_one_node_may_stop() {
     };
     may_stop(&cluster, "3");
     eventually("node 3 leads a shard", || (status_of_third(&cluster)["leads"] != 0).then_some(()));
+    let compacted = cluster.ok(&["cluster", "compact"]);
+    assert_eq!(compacted.len(), 3, "every node should be compacted: {compacted:?}");
     cluster.ok(&["cluster", "transfer-leaders", "3"]);
     eventually("node 3 avoids leadership", || {
         let status = status_of_third(&cluster);

@@ -58,7 +58,7 @@ fn started_node_is_healthy_and_ready() {
 
 #[test]
 #[ignore = "ci: slow"]
-fn node_with_full_disk_is_healthy_but_not_ready() {
+fn node_with_full_disk_stays_ready_and_rejects_tasks() {
     // To simulate a full disk, the restart below sets `--disk-free-min` above any disk's size.
     let mut node = NodeProcess::start(&[]);
     let receiver = Receiver::accepting();
@@ -70,12 +70,8 @@ fn node_with_full_disk_is_healthy_but_not_ready() {
         200,
         "a node with a full disk should be healthy"
     );
-    let (status, body) = http_get(node.started.http, "/readyz");
-    assert!(
-        status == 503 && body.contains("disk"),
-        "/readyz must report the full disk: {status} {body}"
-    );
-    assert_eq!((node.metric("boomerang_disk_low"), node.metric("boomerang_ready")), (1.0, 0.0));
+    assert_eq!(http_get(node.started.http, "/readyz"), (200, "ready\n".to_owned()));
+    assert_eq!((node.metric("boomerang_disk_low"), node.metric("boomerang_ready")), (1.0, 1.0));
     common::eventually("the node logs the cause", || {
         node.log().contains("the disk is nearly full").then_some(())
     });

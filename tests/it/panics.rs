@@ -18,7 +18,8 @@ use crate::common::node::{
 use crate::common::{TIMEOUT, eventually};
 
 /// Components that run on every node.
-const ALWAYS: [&str; 25] = [
+const ALWAYS: [&str; 26] = [
+    "last run recorder",
     "dispatcher",
     "shard leadership watcher",
     "shard discovery",
@@ -46,7 +47,8 @@ const ALWAYS: [&str; 25] = [
     "scrub",
 ];
 /// Components that run only in a cluster.
-const IN_CLUSTERS: [&str; 5] = [
+const IN_CLUSTERS: [&str; 6] = [
+    "replica comparison",
     "replica monitor",
     "peer status polling",
     "membership convergence",
@@ -67,7 +69,7 @@ const CRITICAL: [&str; 7] = [
     "HTTP listener",
     "idle connection reaper",
     "file deleter",
-    "tombstone compactor",
+    "disk reclaimer",
     "JWT key loader",
     "WAL syncer",
     "store writer",

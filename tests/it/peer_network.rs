@@ -18,16 +18,18 @@ use boomerang_dispatch::leader_transfer::{LeaderTransferError, transfer_leadersh
 use boomerang_dispatch::{DispatchSettings, LeaderState};
 use boomerang_raft::dial::{Dial, PeerConnection};
 use boomerang_raft::groups::GroupsDeps;
+use boomerang_raft::identity::PeerChannel;
 use boomerang_raft::log_retention::LogRetention;
 use boomerang_raft::network::ReplicaClient;
 use boomerang_raft::peer_credentials::{PeerCredentials, incoming};
 use boomerang_raft::peer_secret::ClusterSecret;
 use boomerang_raft::types::{
-    Command, LogId, Membership, MembershipRow, TypeConfig, Vote, log_id, term_of, vote,
+    Command, LogId, Membership, MembershipRow, TypeConfig, Vote, decode_entry, log_id, term_of,
+    vote,
 };
 use boomerang_raft::{
-    Groups, LEASE, Member, Observer, PeerNetwork, PeerService, Raft, ReplicaId, ReplicaInit,
-    peer_service,
+    FailoverTimeout, Groups, LEASE_MIN, Member, Observer, PeerNetwork, PeerService, Raft,
+    ReplicaId, ReplicaInit, peer_service,
 };
 use boomerang_schema::codec;
 use boomerang_schema::format::Format;
@@ -48,7 +50,7 @@ use futures::{FutureExt, Stream, StreamExt};
 use openraft::RaftMetrics;
 use openraft::network::{NetStreamAppend, NetVote, RPCOption, RaftNetworkFactory};
 use openraft::raft::{AppendEntriesRequest, VoteRequest};
-use openraft::rt::WatchReceiver as _;
+use openraft::rt::{Instant as _, WatchReceiver as _};
 use rand::rngs::StdRng;
 use rand::{RngExt, SeedableRng};
 use tempfile::TempDir;
@@ -57,7 +59,6 @@ use tokio::sync::{Notify, mpsc};
 use tokio::task::JoinHandle;
 use tokio_util::sync::CancellationToken;
 use tonic::service::Routes;
-use tonic::transport::Channel;
 use tonic::{Code, Response, Status, Streaming};
 
 use crate::common;
@@ -96,7 +97,8 @@ struct Node {
     network: PeerNetwork,
     store: Store,
     apply_blocker: Arc<ApplyBlocker>,
-    _writer: WriterThreads,
+    writer: Writer,
+    _writer_threads: WriterThreads,
     dir: Arc<TempDir>,
     server: Option<Server>,
 }
@@ -109,20 +111,28 @@ struct Server {
 
 impl Node {
     async fn start(id: u64, shards: u16, init: ReplicaInit) -> Self {
-        Self::start_in(Arc::new(tempfile::tempdir().unwrap()), id, shards, init).await
+        let dir = Arc::new(tempfile::tempdir().unwrap());
+        Self::start_in(dir, id, shards, init, FailoverTimeout::default()).await
     }
 
-    async fn start_in(dir: Arc<TempDir>, id: u64, shards: u16, init: ReplicaInit) -> Self {
+    async fn start_in(
+        dir: Arc<TempDir>,
+        id: u64,
+        shards: u16,
+        init: ReplicaInit,
+        failover: FailoverTimeout,
+    ) -> Self {
         let store = Store::open(&dir.path().join("db")).unwrap();
         let (store, _) = store.with_sync_marker(&dir.path().join("synced")).unwrap();
         let (writer, writer_threads) = Writer::start(store.clone());
         let network = PeerNetwork::new(CLUSTER, id, Arc::new(credentials(id)));
+        network.set_failover_timeout(failover);
         let apply_blocker = Arc::new(ApplyBlocker::default());
         let deps = GroupsDeps {
             cluster: CLUSTER.to_owned(),
             node_id: id,
             store: store.clone(),
-            writer,
+            writer: writer.clone(),
             staging: dir.path().join("staging"),
             network: network.clone(),
             observer: apply_blocker.clone(),
@@ -141,7 +151,8 @@ impl Node {
             network,
             store,
             apply_blocker,
-            _writer: writer_threads,
+            writer,
+            _writer_threads: writer_threads,
             dir,
             server: None,
         };
@@ -179,10 +190,22 @@ impl Node {
     }
 
     /// Returns a client that connects to this node as a node outside the cluster.
-    async fn client(&self) -> PeerClient<Channel> {
+    async fn client(&self) -> PeerClient<PeerChannel> {
         let network = PeerNetwork::new(CLUSTER, 99, Arc::new(credentials(99)));
         network.set(self.id, &self.address());
         PeerClient::new(network.requests_to(self.id).unwrap())
+    }
+
+    /// No log write completes until the returned sender is dropped.
+    async fn block_syncs(&self) -> std::sync::mpsc::Sender<()> {
+        let (release, released) = std::sync::mpsc::channel();
+        let (blocked_tx, blocked_rx) = tokio::sync::oneshot::channel();
+        self.writer.append(Vec::new(), move |_| {
+            let _ = blocked_tx.send(());
+            let _ = released.recv();
+        });
+        blocked_rx.await.unwrap();
+        release
     }
 
     fn rows(&self, group: GroupId) -> Vec<Row> {
@@ -218,9 +241,14 @@ fn connect(nodes: &[Node]) {
 
 /// Starts nodes 1 to `count` as voters of every group, with node 1 as the leader.
 async fn cluster(count: u64, shards: u16) -> Vec<Node> {
+    cluster_with(count, shards, |_| FailoverTimeout::default()).await
+}
+
+/// Like [`cluster`], with a failover timeout for each node ID.
+async fn cluster_with(count: u64, shards: u16, failover: fn(u64) -> FailoverTimeout) -> Vec<Node> {
     let starts = (1..=count).map(|id| {
         let init = if id == 1 { ReplicaInit::SoleVoter } else { ReplicaInit::Join { replica: id } };
-        Node::start(id, shards, init)
+        Node::start_in(Arc::new(tempfile::tempdir().unwrap()), id, shards, init, failover(id))
     });
     let nodes = join_all(starts).await;
     connect(&nodes);
@@ -454,7 +482,8 @@ async fn another_node_leads_when_the_leader_stops() {
         // database can be reopened only after the last Tokio task of its Raft groups has ended.
         until("the database is closed", || Store::open(&database).is_ok());
         let leader_vote = leader.vote(GROUP);
-        nodes.push(Node::start_in(dir, 1, 1, ReplicaInit::Join { replica: 99 }).await);
+        let init = ReplicaInit::Join { replica: 99 };
+        nodes.push(Node::start_in(dir, 1, 1, init, FailoverTimeout::default()).await);
         connect(&nodes);
         assert_eq!(
             nodes[2].groups.get(GROUP).unwrap().replica,
@@ -488,7 +517,7 @@ async fn replica_that_lost_acknowledged_entries_closes_its_gate() {
         nodes[2].network.gate().loss_reported().await;
 
         let request = peer::VoteRequest {
-            to: Some(address(CLUSTER, GROUP, 3)),
+            to: Some(address(GROUP, 3)),
             vote: Some(to_peer_vote(&vote(leader_vote.leader_id.term + 1, 2, false))),
             ..Default::default()
         };
@@ -549,6 +578,50 @@ async fn isolated_replica_does_not_disrupt_leader() {
     .await;
 }
 
+/// openraft's own election timer would ignore the leadership gate, and lease grants too.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn replicas_that_must_not_lead_do_not_campaign() {
+    with_timeout(async {
+        let nodes = cluster(3, 1).await;
+        nodes.iter().for_each(|node| node.groups.set_clock_skewed(true));
+        let term = nodes[0].vote(GROUP).leader_id.term;
+        let raft = nodes[1].raft(GROUP);
+        let has_later_term = |metrics: &RaftMetrics<TypeConfig>| metrics.current_term > term;
+        let elected = raft.wait(Some(4 * LEASE_MIN)).metrics(has_later_term, "an election").await;
+        assert!(elected.is_err(), "a replica campaigned although its clock is skewed");
+    })
+    .await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn leader_relies_only_on_what_its_followers_promise() {
+    const LONG: Duration = Duration::from_secs(10);
+    with_timeout(async {
+        let failover = |id: u64| FailoverTimeout::new(if id == 3 { LEASE_MIN } else { LONG });
+        let mut nodes = cluster_with(3, 1, failover).await;
+        let leader = nodes[0].groups.get(GROUP).unwrap();
+        let term = leader.term();
+        until("node 2 grants a long lease", || leader.leads(LONG / 2).is_some());
+
+        // Without node 2, the leader depends on node 3, whose timeout is shorter than the leader's
+        // heartbeat interval. Removing node 2 also keeps its long grant from being counted.
+        leader.raft.change_membership(BTreeSet::from([1, 3]), false).await.unwrap();
+        nodes[1].stop_serving().await;
+        until("node 2 is no longer a voter", || leader.members().len() == 2);
+        let deadline = Instant::now() + 3 * LEASE_MIN;
+        while Instant::now() < deadline {
+            assert_eq!(
+                leader.leads(LEASE_MIN),
+                None,
+                "node 3 never promises more than the minimum"
+            );
+            tokio::time::sleep(Duration::from_millis(5)).await;
+        }
+        until("node 3 keeps granting leases", || leader.leads(Duration::ZERO) == Some(term));
+    })
+    .await;
+}
+
 /// Blocks the Tokio task that runs a group's Raft core, until this value is dropped.
 struct RaftBlocker {
     _release: std::sync::mpsc::Sender<()>,
@@ -602,7 +675,7 @@ async fn busy_group_keeps_leader_until_leader_hangs() {
             RaftBlocker::start(nodes[1].raft(GROUP)).await,
             RaftBlocker::start(nodes[2].raft(GROUP)).await,
         ];
-        assert_leads_for(3 * LEASE).await;
+        assert_leads_for(3 * LEASE_MIN).await;
         boomerang_faults::on_this_thread(&[boomerang_faults::Fault::QueueHeartbeats]);
         assert_eq!(
             leader.leads(Duration::ZERO),
@@ -613,7 +686,7 @@ async fn busy_group_keeps_leader_until_leader_hangs() {
         join_all(follower_blockers.map(RaftBlocker::unblock)).await;
         // Now block the leader.
         let leader_blocker = RaftBlocker::start(leader.raft.clone()).await;
-        assert_leads_for(3 * LEASE).await;
+        assert_leads_for(3 * LEASE_MIN).await;
         assert!(
             nodes[1..].iter().all(|node| node.vote(GROUP).leader_id.term == term),
             "a follower started a new term"
@@ -672,7 +745,7 @@ async fn leader_does_not_resume_after_failed_transfer() {
         );
         // With skewed clocks, the followers reject the transfer and do not campaign.
         nodes[1..].iter().for_each(|node| node.groups.set_clock_skewed(true));
-        until("node 1 holds the leader lease", || group.leads(LEASE / 2).is_some());
+        until("node 1 holds the leader lease", || group.leads(LEASE_MIN / 2).is_some());
         let term = group.term();
         group.transfer(term - 1, 2).await.expect_err("a transfer for an old term should fail");
         let follower = nodes[1].groups.get(GROUP).unwrap();
@@ -792,7 +865,7 @@ impl ForgedSnapshot {
         let metrics = from.raft(GROUP).metrics().borrow_watched().clone();
         let membership: &Membership = metrics.membership_config.membership();
         let header = peer::SnapshotHeader {
-            to: Some(address(CLUSTER, GROUP, to)),
+            to: Some(address(GROUP, to)),
             vote: Some(to_peer_vote(&metrics.vote)),
             last_log_id: metrics.last_applied.as_ref().map(to_peer_id),
             membership: codec::encode(Format::OLDEST, &MembershipRow::from(membership)).into(),
@@ -816,8 +889,8 @@ impl ForgedSnapshot {
     }
 }
 
-fn address(cluster: &str, group: GroupId, replica: ReplicaId) -> peer::Address {
-    peer::Address { cluster: cluster.to_owned(), group: group.0.into(), replica }
+fn address(group: GroupId, replica: ReplicaId) -> peer::Address {
+    peer::Address { group: group.0.into(), replica }
 }
 
 fn to_peer_vote(vote: &Vote) -> peer::Vote {
@@ -842,18 +915,19 @@ async fn send_snapshot(node: &Node, parts: Vec<Part>) -> Result<peer::SnapshotRe
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn redundant_snapshot_is_acknowledged_only_after_log_sync() {
     with_timeout(async {
-        let nodes = cluster(2, 1).await;
-        write_many(&nodes[0].raft(GROUP), 5, 100).await;
-        for group in [GroupId::SYSTEM, GROUP] {
-            assert_converged(&nodes.iter().collect::<Vec<_>>(), group).await;
-        }
-        let (follower, header) = (&nodes[1], ForgedSnapshot::new(&nodes[0], 2).header());
-        follower.store.sync_log().unwrap();
-        let synced = follower.store.synced_writes();
-        // Stands in for an entry that is committed, but not yet synced on this replica.
-        follower.store.write_log(Vec::new()).unwrap();
-        send_snapshot(follower, vec![header]).await.unwrap();
-        assert!(follower.store.synced_writes() > synced, "the log should have been synced");
+        let nodes = cluster(3, 1).await;
+        assert_converged(&Vec::from_iter(&nodes), GROUP).await;
+        // The other two nodes commit an entry that the follower applies but cannot sync.
+        let follower = &nodes[2];
+        let release = follower.block_syncs().await;
+        write_many(&nodes[0].raft(GROUP), 1, 100).await;
+        assert_converged(&Vec::from_iter(&nodes), GROUP).await;
+        let header = ForgedSnapshot::new(&nodes[0], 3).header();
+        let mut response = Box::pin(send_snapshot(follower, vec![header]));
+        let early = tokio::time::timeout(Duration::from_millis(300), &mut response).await;
+        assert!(early.is_err(), "the follower responded before its log was synced: {early:?}");
+        drop(release);
+        response.await.unwrap();
     })
     .await;
 }
@@ -948,14 +1022,9 @@ async fn invalid_messages_are_rejected_without_side_effects() {
 
         for (to, code, text) in [
             (None, Code::InvalidArgument, "to: is missing"),
-            (Some(address("other", GROUP, 2)), Code::FailedPrecondition, "'test', not 'other'"),
+            (Some(address(GroupId(9), 2)), Code::NotFound, "node 2 holds no replica of shard 8"),
             (
-                Some(address(CLUSTER, GroupId(9), 2)),
-                Code::NotFound,
-                "node 2 holds no replica of shard 8",
-            ),
-            (
-                Some(address(CLUSTER, GROUP, 7)),
+                Some(address(GROUP, 7)),
                 Code::FailedPrecondition,
                 "holds replica 2 of shard 0, not 7",
             ),
@@ -965,19 +1034,19 @@ async fn invalid_messages_are_rejected_without_side_effects() {
                 assert!(status.message().contains(text), "{status}");
             };
             let vote_request = peer::VoteRequest {
-                to: to.clone(),
+                to,
                 vote: Some(to_peer_vote(&leader_vote)),
                 ..Default::default()
             };
             assert_rejected(client.vote(vote_request).await.unwrap_err());
             let transfer = peer::TransferRequest {
-                to: to.clone(),
+                to,
                 from: Some(to_peer_vote(&leader_vote)),
                 ..Default::default()
             };
             assert_rejected(client.transfer(transfer).await.unwrap_err());
             let append = peer::AppendRequest {
-                to: to.clone(),
+                to,
                 vote: Some(to_peer_vote(&leader_vote)),
                 ..Default::default()
             };
@@ -992,7 +1061,7 @@ async fn invalid_messages_are_rejected_without_side_effects() {
         // Invalid appends: non-consecutive entries, an undecodable entry, an uncommitted vote, a
         // vote that names the follower itself as leader, and no vote.
         let valid = peer::AppendRequest {
-            to: Some(address(CLUSTER, GROUP, 2)),
+            to: Some(address(GROUP, 2)),
             vote: Some(to_peer_vote(&leader_vote)),
             ..Default::default()
         };
@@ -1068,13 +1137,16 @@ async fn invalid_messages_are_rejected_without_side_effects() {
     .await;
 }
 
+/// An append request, and the stream on which to respond to it.
+type ReceivedAppend = (peer::AppendRequest, mpsc::UnboundedSender<peer::AppendResponse>);
+
 /// A fake peer that reads every append request but sends only a limited number of responses.
 #[derive(Clone, Default)]
 struct SilentPeer {
     /// Append responses left to send, across all streams.
     responses_left: Arc<AtomicUsize>,
-    /// Responses on each stream lag behind the requests by this many.
-    response_lag: usize,
+    /// If set, the append requests are passed here, and the test responds to them.
+    forward_to: Option<mpsc::UnboundedSender<ReceivedAppend>>,
     streams: Arc<AtomicUsize>,
     /// Number of heartbeat batches received. Only the first batch gets a response. That response
     /// rejects group 3, and gives every other group a log index equal to its group ID.
@@ -1090,20 +1162,22 @@ impl Peer for SilentPeer {
         requests: tonic::Request<Streaming<peer::AppendRequest>>,
     ) -> Result<Response<Self::AppendStream>, Status> {
         self.streams.fetch_add(1, Relaxed);
-        let silent_peer = self.clone();
-        let responses =
-            requests.into_inner().skip(silent_peer.response_lag).filter_map(move |_| {
-                let left = silent_peer
-                    .responses_left
-                    .fetch_update(Relaxed, Relaxed, |left| left.checked_sub(1));
-                let response = left.ok().map(|_| {
-                    let accepted = peer::Accepted { last_log_id: None };
-                    Ok(peer::AppendResponse {
-                        result: Some(peer::append_response::Result::Accepted(accepted)),
-                    })
-                });
-                std::future::ready(response)
+        let mut requests = requests.into_inner();
+        if let Some(forward_to) = self.forward_to.clone() {
+            let (responder, mut responses) = mpsc::unbounded_channel();
+            tokio::spawn(async move {
+                while let Ok(Some(request)) = requests.message().await {
+                    let _ = forward_to.send((request, responder.clone()));
+                }
             });
+            let responses = futures::stream::poll_fn(move |context| responses.poll_recv(context));
+            return Ok(Response::new(responses.map(Ok).boxed()));
+        }
+        let responses_left = self.responses_left.clone();
+        let responses = requests.filter_map(move |_| {
+            let left = responses_left.fetch_update(Relaxed, Relaxed, |left| left.checked_sub(1));
+            std::future::ready(left.ok().map(|_| Ok(accepted(None))))
+        });
         Ok(Response::new(responses.boxed()))
     }
 
@@ -1175,6 +1249,11 @@ impl SilentPeer {
             .map(Ok::<PeerConnection, io::Error>);
         (network, tokio::spawn(server.serve_with_incoming(connections)))
     }
+}
+
+fn accepted(last_log_id: Option<peer::LogId>) -> peer::AppendResponse {
+    let result = peer::append_response::Result::Accepted(peer::Accepted { last_log_id });
+    peer::AppendResponse { result: Some(result) }
 }
 
 fn heartbeat() -> AppendEntriesRequest<TypeConfig> {
@@ -1370,38 +1449,71 @@ async fn silent_replica_times_out_but_idle_stream_stays_open() {
     .await;
 }
 
-/// Two requests are in flight, and the peer responds only to the first. If that response also
-/// counted for the second, openraft would start the leader lease at the send time of a request that
-/// the follower may never have received.
+/// Two requests end at the same entry, and the peer responds only to the first. If that response
+/// also counted for the second, the leader lease would start at the send time of a request that the
+/// follower may never have received.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn response_does_not_acknowledge_later_request() {
+async fn lease_starts_when_the_acknowledged_request_was_sent() {
     with_timeout(async {
+        let (forward_to, mut requests) = mpsc::unbounded_channel();
         let silent_peer = SilentPeer {
-            responses_left: Arc::new(AtomicUsize::new(1)),
-            response_lag: 1,
+            forward_to: Some(forward_to),
+            // No heartbeat gets a response.
+            heartbeat_batches: Arc::new(AtomicUsize::new(1)),
             ..SilentPeer::default()
         };
         let (network, server) = silent_peer.serve().await;
-        let mut client = network.for_group(GROUP).new_client(2, &Member { node_id: 2 }).await;
-        let mut responses = async |requests: [AppendEntriesRequest<TypeConfig>; 2]| {
-            let requests = futures::stream::iter(requests).chain(futures::stream::pending());
-            let mut responses =
-                client.stream_append(requests.boxed(), RPCOption::new(TIMEOUT)).await.unwrap();
-            responses.next().await.unwrap()
+        let nodes = cluster(1, 1).await;
+        nodes[0].network.set(2, &network.address(2).unwrap());
+        let raft = nodes[0].raft(GROUP);
+        let added = raft.add_learner(2, Member { node_id: 2 }, false).await.unwrap();
+        let index = added.log_id.index + 1;
+
+        // The entry is sent at once, but cannot be committed yet.
+        let release = nodes[0].block_syncs().await;
+        raft.write(register(0, 100)).await.unwrap();
+        let (last, responder) = loop {
+            let (request, responder) = requests.recv().await.unwrap();
+            let last_entry = request.entries.last().map(|entry| decode_entry(entry).unwrap());
+            let last = last_entry.map(|entry| to_peer_id(&entry.log_id)).or(request.prev_log_id);
+            if last.is_some_and(|last| last.index == index) {
+                break (last, responder);
+            }
+            responder.send(accepted(last)).unwrap();
         };
-        let after = AppendEntriesRequest { prev_log_id: Some(log_id(1, 1)), ..heartbeat() };
-        assert!(
-            matches!(responses([heartbeat(), after]).await, Ok(Ok(None))),
-            "the response should cover only the first request"
-        );
+        let between = Instant::now();
+        drop(release);
+        // The commit index follows in a request without entries.
+        while requests.recv().await.unwrap().0.leader_commit.is_none_or(|id| id.index < index) {}
+        responder.send(accepted(last)).unwrap();
+
+        let is_acknowledged = |metrics: &RaftMetrics<TypeConfig>| {
+            let matching = metrics.replication.as_ref().and_then(|matching| *matching.get(&2)?);
+            matching.is_some_and(|id| id.index == index)
+        };
+        let wait = raft.wait(Some(TIMEOUT));
+        let metrics = wait.metrics(is_acknowledged, "the entry is acknowledged").await.unwrap();
+        let acked_at = metrics.heartbeat.unwrap()[&2].unwrap();
+        let age_min = between.elapsed();
+        assert!(acked_at.elapsed() >= age_min, "the response was credited to the later request");
+        server.abort();
+    })
+    .await;
+}
+
+/// When openraft stops replicating, it ends the requests and waits for the responses to end. Until
+/// then it holds on to the group's log.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn responses_end_after_the_requests_although_the_peer_is_silent() {
+    with_timeout(async {
+        let silent_peer = SilentPeer::default();
         silent_peer.responses_left.store(1, Relaxed);
-        let error = responses([heartbeat(), heartbeat()]).await.unwrap_err();
-        assert_eq!(
-            silent_peer.responses_left.load(Relaxed),
-            0,
-            "the peer should have responded to the first request"
-        );
-        assert!(error.to_string().contains("no append response for"), "{error}");
+        let (network, server) = silent_peer.serve().await;
+        let mut client = network.for_group(GROUP).new_client(2, &Member { node_id: 2 }).await;
+        let requests = futures::stream::iter([heartbeat(), heartbeat()]);
+        let responses = client.stream_append(requests, RPCOption::new(TIMEOUT)).await.unwrap();
+        let responses: Vec<_> = responses.collect().await;
+        assert!(matches!(&responses[..], [Ok(Ok(None)), Err(_)]), "{responses:?}");
         server.abort();
     })
     .await;
@@ -1436,9 +1548,8 @@ async fn own_unknown_and_invalid_addresses_are_unreachable() {
     .await;
 }
 
-/// After a failure, openraft opens a new stream and backs off by delaying the first request on it.
-/// If the stream reported an error before that request, openraft would retry immediately, thousands
-/// of times per second.
+/// After a failure, openraft opens a new stream even if it has nothing to send. If that stream
+/// failed at once, an idle group would keep retrying an unreachable replica.
 #[tokio::test]
 async fn stream_error_waits_for_next_request() {
     let closed_address = ReservedAddress::reserve().unwrap();

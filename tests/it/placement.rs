@@ -527,13 +527,13 @@ fn node_with_old_snapshot_or_empty_disk_rejoins_under_same_id() {
     std::fs::rename(cluster.node(3).data_dir(), &old_disk).unwrap();
     cluster.node(3).restart();
     groups = cluster.wait_until_rebuilt(3, &groups);
+    cluster.node(3).kill();
     let old_flags = flags(3);
     let old_flags: Vec<&str> = old_flags.iter().map(String::as_str).collect();
     let rejected = serve_until_exit(&old_disk, &old_flags);
     let text = "node ID 3 belongs to another data directory";
     assert!(rejected.code == Some(1) && rejected.stderr.contains(text), "{}", rejected.stderr);
 
-    cluster.node(3).kill();
     std::fs::remove_dir_all(cluster.node(3).data_dir()).unwrap();
     etcd.wipe_and_restart();
     cluster.node(3).restart();
@@ -805,6 +805,17 @@ fn a_fixed_list_of_peers_needs_no_etcd() {
     let rejected = serve_until_exit(&empty.path().join("a"), &wiped_flags);
     assert_eq!(rejected.code, Some(1), "{}", rejected.stderr);
     assert!(rejected.stderr.contains("the cluster is already bootstrapped"), "{}", rejected.stderr);
+
+    // The volume of another installation is rejected before it is opened.
+    let mut foreign = NodeProcess::start(&["--node-id", "3", "--shards", SHARDS]);
+    foreign.kill();
+    let copy = copy_data_dir(&foreign);
+    let rejected = serve_until_exit(&foreign.data_dir(), &wiped_flags);
+    assert_eq!(rejected.code, Some(1), "{}", rejected.stderr);
+    assert!(rejected.stderr.contains("belongs to another cluster"), "{}", rejected.stderr);
+    let diff = Command::new("diff").arg("-r").arg(&copy).arg(foreign.data_dir()).status().unwrap();
+    assert!(diff.success(), "the foreign directory should be unchanged");
+
     cluster.node(3).restart();
     cluster.wait_for_placement(2, &[1, 2, 3], 3);
     let rejected = administer(
@@ -854,12 +865,19 @@ fn single_node_grows_into_cluster_that_survives_etcd_data_loss() {
     let epochs = |cluster: &TestCluster| {
         cluster.groups(1).map(|groups| groups.groups.iter().map(|group| group.epoch).max())
     };
-    let before = epochs(&cluster).unwrap().unwrap();
-    etcd.wipe_and_restart();
-    wait_for("the placement rows are rebuilt", || match epochs(&cluster) {
-        Some(Some(epoch)) if epoch > before => Ok(()),
-        found => Err(format!("{found:?} after {before}")),
-    });
+    // Deleting the keys, unlike wiping etcd, leaves the nodes' leases alive.
+    for is_wiped in [false, true] {
+        let before = epochs(&cluster).unwrap().unwrap();
+        if is_wiped {
+            etcd.wipe_and_restart();
+        } else {
+            etcd.delete_keys();
+        }
+        wait_for("the placement rows are rebuilt", || match epochs(&cluster) {
+            Some(Some(epoch)) if epoch > before => Ok(()),
+            found => Err(format!("{found:?} after {before}")),
+        });
+    }
     workload.wait_for_acks(30);
     cluster.add(etcd_flags(&etcd, 3, &["--bootstrap-expect", "1"]));
     cluster.wait_for_placement(1, &[1, 2, 3], 3);

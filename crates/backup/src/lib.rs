@@ -47,7 +47,7 @@ use std::fmt;
 pub use create::{Kind, Source, SourceError};
 pub use manifest::{Manifest, Summary};
 pub use read::{Backup, ChunkReader};
-pub use repository::{Entry, Repository, State};
+pub use repository::{Entry, Repository, State, is_future_dated};
 pub use rows::Rows;
 
 /// Chunks that are compressed and uploaded, or downloaded and decompressed, at the same time. This

@@ -26,7 +26,7 @@ pub(crate) const CHUNK_BYTES_MAX: usize = 72 << 20;
 pub struct Manifest {
     pub taken_ms: InstantMs,
     pub cluster: String,
-    /// A value that is different for every new or restored cluster, even if the name is the same.
+    /// The cluster ID, which differs for every new or restored cluster, even with the same name.
     /// In a manual backup it has the prefix `manual-`, so that retention counts manual and
     /// scheduled backups separately.
     pub origin: String,

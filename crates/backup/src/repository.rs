@@ -1,7 +1,11 @@
 //! Finds, lists and prunes the backups in a repository.
+//!
+//! A backup that is dated in the future was taken with a wrong clock, so its age is unknown. It
+//! counts as older than all others.
 
 use std::collections::BTreeSet;
 use std::fmt;
+use std::time::{SystemTime, UNIX_EPOCH};
 
 use boomerang_task::InstantMs;
 use boomerang_task::time_format::format_instant;
@@ -15,6 +19,21 @@ use crate::read::Backup;
 /// An incomplete backup of this age is no longer being written.
 const STALE_AFTER_MS: u64 = 2 * 1000 * DURATION_MAX.as_secs();
 const MANIFESTS_IN_FLIGHT: usize = 8;
+const CLOCK_SKEW_MS_MAX: u64 = 60_000;
+
+/// Whether a backup is dated further after `now_ms` than normal clock skew explains.
+pub fn is_future_dated(taken_ms: InstantMs, now_ms: InstantMs) -> bool {
+    taken_ms.saturating_sub(now_ms) > CLOCK_SKEW_MS_MAX
+}
+
+fn is_future_id(id: &str, now_ms: InstantMs) -> bool {
+    parse_backup_id(id).is_some_and(|taken_ms| is_future_dated(taken_ms, now_ms))
+}
+
+fn system_time_ms() -> InstantMs {
+    let since_epoch = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
+    u64::try_from(since_epoch.as_millis()).unwrap_or(u64::MAX)
+}
 
 /// A local directory or an S3 prefix that holds backups. Cheap to clone.
 #[derive(Clone)]
@@ -75,16 +94,35 @@ impl Repository {
     }
 
     /// The names of the backups' directories, oldest first.
-    async fn ids(&self) -> Result<Vec<String>, BackupError> {
+    async fn ids(&self, now_ms: InstantMs) -> Result<Vec<String>, BackupError> {
         let mut ids = self.location.list().await?.directories;
         ids.retain(|id| parse_backup_id(id).is_some());
-        ids.sort_unstable();
+        ids.sort_by_cached_key(|id| (!is_future_id(id, now_ms), id.clone()));
         Ok(ids)
+    }
+
+    /// A warning if any backup is dated in the future. This machine's clock may be the wrong one,
+    /// and [`Repository::find`] would then miss the newest backup.
+    pub async fn future_backups_warning(&self) -> Option<String> {
+        let now_ms = system_time_ms();
+        let ids = self.ids(now_ms).await.ok()?;
+        let latest = ids.iter().rfind(|id| is_future_id(id, now_ms))?;
+        Some(format!(
+            "backups that are dated after this machine's time ({}) count as the oldest; to use the \
+             latest of them, pass {}",
+            format_instant(now_ms),
+            self.location.child(latest).url
+        ))
     }
 
     /// Lists the backups, oldest first.
     pub async fn list(&self) -> Result<Vec<Entry>, BackupError> {
-        let (ids, mut entries) = (self.ids().await?, Vec::new());
+        self.list_at(system_time_ms()).await
+    }
+
+    async fn list_at(&self, now_ms: InstantMs) -> Result<Vec<Entry>, BackupError> {
+        let ids = self.ids(now_ms).await?;
+        let mut entries = Vec::new();
         for batch in ids.chunks(MANIFESTS_IN_FLIGHT) {
             let reads: Vec<_> = batch.iter().map(|id| entry(self.location.child(id))).collect();
             entries.extend(futures::future::join_all(reads).await);
@@ -100,7 +138,7 @@ impl Repository {
         if parse_backup_id(self.location.name()).is_some() {
             return Backup::open(self.location.clone()).await?.ok_or(BackupError::Incomplete(url));
         }
-        let mut ids = self.ids().await?;
+        let mut ids = self.ids(system_time_ms()).await?;
         while let Some(id) = ids.pop() {
             if let Some(backup) = Backup::open(self.location.child(&id)).await? {
                 return Ok(backup);
@@ -142,9 +180,14 @@ impl Repository {
     /// [origin](crate::Manifest::origin). Also deletes stale incomplete backups. Returns the URLs
     /// of the deleted backups.
     pub async fn prune(&self, newest: &Backup, keep: usize) -> Result<Vec<String>, BackupError> {
-        let (mut entries, manifest) = (self.list().await?, &newest.manifest);
-        // Later backups do not count. If a wrong clock dated them, they would displace good ones.
-        entries.retain(|entry| entry.id.as_str() < newest.location.name());
+        let manifest = &newest.manifest;
+        // This machine's clock may be behind that of the node that took the backup.
+        let now_ms = system_time_ms().max(manifest.taken_ms);
+        let mut entries = self.list_at(now_ms).await?;
+        // Leave the backups that were started while `newest` was being written.
+        entries.retain(|entry| {
+            entry.id.as_str() < newest.location.name() || is_future_dated(entry.taken_ms, now_ms)
+        });
         let (mut seen, mut deleted) = (1, Vec::new());
         while let Some(entry) = entries.pop() {
             let is_expired = match &entry.state {

@@ -332,13 +332,15 @@ async fn retention_deletes_only_old_backups_of_the_same_cluster() {
     fs::create_dir(&foreign).unwrap();
     fs::write(foreign.join(CHUNK), "mine").unwrap();
     std::os::unix::fs::symlink(&foreign, fixture.dir.join(backup_id(hours_ago(99), 1))).unwrap();
-    let future = fixture.path(&fixture.backup(NOW_MS + HOUR_MS).await);
+    // A thousand years ahead.
+    let future = fixture.path(&fixture.backup(NOW_MS + 8_760_000 * HOUR_MS).await);
+    let concurrent = fixture.path(&fixture.backup(NOW_MS + 1).await);
     let newest = fixture.backup(NOW_MS).await;
 
-    assert_eq!(fixture.repository.prune(&newest, 2).await.unwrap().len(), 3);
-    assert!(!expired.exists() && !stale.exists());
+    assert_eq!(fixture.repository.prune(&newest, 2).await.unwrap().len(), 4);
+    assert!(!expired.exists() && !stale.exists() && !future.exists());
     assert_eq!(fs::read_dir(&annotated).unwrap().count(), 1, "only the notes should remain");
-    kept.extend([unreadable, previous, running, foreign, future, fixture.path(&newest)]);
+    kept.extend([unreadable, previous, running, foreign, concurrent, fixture.path(&newest)]);
     for dir in kept {
         assert!(dir.join(CHUNK).exists(), "{} should be kept", dir.display());
     }
@@ -362,6 +364,17 @@ async fn repository_with_backups_of_several_clusters_is_ambiguous() {
         let named = Repository::open(scheduled.url()).unwrap();
         assert_eq!(named.find_unambiguous().await.unwrap().url(), scheduled.url());
     }
+}
+
+#[tokio::test]
+async fn future_backup_is_found_only_if_there_is_no_other() {
+    let fixture = Fixture::new();
+    let future = fixture.backup(NOW_MS + 8_760_000 * HOUR_MS).await;
+    assert_eq!(fixture.repository.find().await.unwrap().url(), future.url());
+    let past = fixture.backup(1_700_000_000_000).await;
+    assert_eq!(fixture.repository.find_unambiguous().await.unwrap().url(), past.url());
+    let warning = fixture.repository.future_backups_warning().await.unwrap();
+    assert!(warning.contains(future.url()), "{warning}");
 }
 
 #[tokio::test]

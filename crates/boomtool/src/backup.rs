@@ -156,6 +156,7 @@ async fn create(
 
 async fn verify(repository: &Repository, context: &Context) -> Result<(), ToolError> {
     let backup = repository.find().await?;
+    warn_of_future_backups(repository).await;
     let reporter = ProgressReporter::new("verifying");
     let report = |progress: Progress| reporter.report(progress);
     let verified = backup.verify(&report).await;
@@ -200,7 +201,14 @@ async fn list(repository: &Repository, context: &Context) -> Result<(), ToolErro
             note(&format!("{} is unreadable: {reason}", entry.id));
         }
     }
+    warn_of_future_backups(repository).await;
     Ok(())
+}
+
+async fn warn_of_future_backups(repository: &Repository) {
+    if let Some(warning) = repository.future_backups_warning().await {
+        note(&format!("warning: {warning}"));
+    }
 }
 
 fn state_name(state: &State) -> &'static str {

@@ -40,6 +40,7 @@ pub(super) async fn run(command: ClusterCommand, context: &Context) -> Result<()
         ClusterCommand::TransferLeaders { node, undo: false, no_wait } => {
             transfer_leaders(&client, node, no_wait, context).await
         }
+        ClusterCommand::Compact { node } => compact(&client, node, context).await,
         ClusterCommand::Rebalance { shards, no_wait } => {
             rebalance(&client, shards, no_wait, context).await
         }
@@ -88,7 +89,8 @@ async fn status(client: &Client, context: &Context) -> Result<(), ToolError> {
     let paused: u32 = status.nodes.iter().map(|node| node.paused_shards).sum();
     if paused > 0 {
         context.output.raw(&format!(
-            "delivery is PAUSED in {} after a restore; see 'boomtool cluster resume --help'\n",
+            "delivery is PAUSED in {}, after a restore or because the clock may be wrong; see \
+             'boomtool cluster resume --help'\n",
             pluralize(paused.into(), "shard")
         ))?;
     }
@@ -418,6 +420,52 @@ async fn transfer_leaders(
     print_node_result(context, node, "leads no shard")
 }
 
+async fn compact(client: &Client, node: Option<u64>, context: &Context) -> Result<(), ToolError> {
+    let nodes: Vec<u64> = match node {
+        Some(node) => vec![node],
+        None => client.cluster_nodes().await?.nodes.iter().map(|node| node.node_id).collect(),
+    };
+    let nodes_count = nodes.len();
+    let mut failures = Vec::new();
+    for node in nodes {
+        if let Err(error) = client.compact_node(node, true).await {
+            if nodes_count == 1 {
+                return Err(error.into());
+            }
+            failures.push(format!("cannot compact node {node}: {error}"));
+            continue;
+        }
+        poll_until_done(context, async || {
+            let progress = client.compact_node(node, false).await?;
+            let total_mib = progress.bytes_before >> 20;
+            let written_mib = progress.written_bytes >> 20;
+            Ok(progress.running.then(|| {
+                format!("node {node} is compacting {total_mib} MiB; {written_mib} MiB written")
+            }))
+        })
+        .await?;
+        let result = client.compact_node(node, false).await?;
+        if !result.failed.is_empty() {
+            failures.push(format!("cannot compact node {node}: {}", result.failed));
+            continue;
+        }
+        let before = result.bytes_before;
+        let after = result.bytes_after;
+        context.output.line(
+            || format!("node {node}  compacted from {} MiB to {} MiB", before >> 20, after >> 20),
+            || {
+                json!({
+                    "id": node,
+                    "result": "compacted",
+                    "bytes_before": before,
+                    "bytes_after": after,
+                })
+            },
+        )?;
+    }
+    if failures.is_empty() { Ok(()) } else { Err(ToolError::Failed(failures.join("\n"))) }
+}
+
 async fn rebalance(
     client: &Client,
     shards: u16,
@@ -628,6 +676,15 @@ mod tests {
                     let blockers = if node_id == 1 { vec![blocker] } else { Vec::new() };
                     response(Some(Answer::StopCheck(proto::StopCheck { node_id, blockers })))
                 }
+                Ask::Compact(args) => {
+                    let failed = if args.node_id == 2 { "no space" } else { "" };
+                    response(Some(Answer::Compaction(proto::CompactionProgress {
+                        bytes_before: 9 << 20,
+                        bytes_after: 2 << 20,
+                        failed: failed.into(),
+                        ..Default::default()
+                    })))
+                }
                 Ask::Forget(_) => rejection("node 2 is still running; stop it first"),
                 Ask::Rebalance(args) if args.shards >= 2 => response(None),
                 Ask::Rebalance(_) => {
@@ -701,6 +758,9 @@ mod tests {
             "shard 3  3600.050 s ahead  repaired; 3 tasks may have been dispatched early and will \
              be due again\n"
         );
+        let (printed, result) = run("compact").await;
+        assert_eq!(printed, "node 1  compacted from 9 MiB to 2 MiB\n");
+        assert_eq!(result.unwrap_err().to_string(), "cannot compact node 2: no space");
         let error = run("forget 2").await.1.unwrap_err();
         assert!(error.to_string().contains("node 2 is still running; stop it first"), "{error}");
         assert_eq!(run("rebalance --shards 3 --no-wait").await.0, "3 shards  slots are moving\n");

@@ -1,4 +1,4 @@
-//! `boomtool cluster resume`: resumes delivery after a restore, or shows what that would affect.
+//! `boomtool cluster resume`: resumes paused delivery, or shows what that would affect.
 
 use std::collections::BTreeMap;
 

@@ -50,7 +50,7 @@ Type any boomtool command without the leading 'boomtool':
   namespace    add, retry, list
   quota        set, show
   cluster      status, shards, slots, verify, move, drain, undrain, forget, rebalance, upgrade,
-               repair-clock, resume, ok-to-stop, transfer-leaders
+               repair-clock, resume, ok-to-stop, transfer-leaders, compact
   backup       create, list, verify
   profile      add, list, use, remove
   audit        show administrative changes and rejected logins

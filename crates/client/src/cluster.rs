@@ -8,10 +8,10 @@ use boomerang_wire::proto::cluster_request::Ask;
 use boomerang_wire::proto::cluster_response::Answer;
 use boomerang_wire::proto::{
     ClockRepair, ClusterGroups, ClusterGroupsRequest, ClusterNodes, ClusterNodesRequest,
-    ClusterRequest, ClusterVerdict, ClusterVerifyRequest, CountOverdue, DeliveryResumed, DrainNode,
-    MoveReplica, OkToStop, OverdueCounts, OverduePosition, Rebalance, RepairClock, ResumeDelivery,
-    StopCheck, TransferLeaders, UpgradeRequest, boomerang_envelope::Payload,
-    resume_delivery::Overdue,
+    ClusterRequest, ClusterVerdict, ClusterVerifyRequest, CompactNode, CompactionProgress,
+    CountOverdue, DeliveryResumed, DrainNode, MoveReplica, OkToStop, OverdueCounts,
+    OverduePosition, Rebalance, RepairClock, ResumeDelivery, StopCheck, TransferLeaders,
+    UpgradeRequest, boomerang_envelope::Payload, resume_delivery::Overdue,
 };
 
 impl Client {
@@ -123,6 +123,19 @@ impl Client {
         self.cluster_request(Ask::TransferLeaders(TransferLeaders { node_id, undo }))
             .await
             .map(drop)
+    }
+
+    /// Returns the progress of the compaction that was last requested on a node. With `start`, it
+    /// first starts one, unless one is running.
+    pub async fn compact_node(
+        &self,
+        node_id: u64,
+        start: bool,
+    ) -> Result<CompactionProgress, ClientError> {
+        match self.cluster_request(Ask::Compact(CompactNode { node_id, start })).await? {
+            Some(Answer::Compaction(progress)) => Ok(progress),
+            _ => Err(unexpected("wrong response type for a compaction request")),
+        }
     }
 
     /// Sets the number of shards and starts redistributing the slots (the hash buckets of the data)

@@ -48,10 +48,10 @@ use prost::encoding::{WireType, encode_key, encode_varint, uint64};
 #[cfg(feature = "codec")]
 use tokio_util::codec::LengthDelimitedCodec;
 
-use proto::BoomerangEnvelope;
 use proto::boomerang_envelope::Payload;
-// The generated `peer` module refers to these through `super`.
-use proto::{BackupPage, BackupShard, LogChunk, ReadBackup};
+// The generated `peer` module refers to these through `super`. A list of names would keep the
+// generator from compiling until a new message has been generated.
+use proto::*;
 
 /// The messages of `proto/client.proto` and `proto/callback.proto`.
 #[allow(clippy::pedantic, clippy::large_enum_variant, missing_docs)]

@@ -68,6 +68,7 @@ peerTls:
 etcd:
   image:
     repository: registry.k8s.io/etcd
+    # The test suite runs with etcd 3.4.23. Version 3.6.5 has passed separate failure tests.
     tag: 3.6.5-0
   existingSecret: "" # keys: tls.crt, tls.key, ca.crt
   storage:

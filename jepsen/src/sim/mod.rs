@@ -62,8 +62,8 @@ use std::time::Duration;
 
 pub use batch::{BatchSettings, FailedRun, Summary, run_batch};
 use boomerang_faults::Fault;
-use boomerang_raft::ReplicaId;
 use boomerang_raft::inspect::{Digest, digest};
+use boomerang_raft::{LEASE_MIN, ReplicaId};
 use boomerang_schema::codec;
 use boomerang_schema::keys::{Key, Parsed, parse_state};
 use boomerang_schema::overlay::get_row;
@@ -110,6 +110,12 @@ pub const FLOWS_SEED: u64 = 128;
 /// The first seed with task keys. They replace timetables and workflows in the last quarter of each
 /// of those blocks.
 pub const KEYS_SEED: u64 = 2 * FLOWS_SEED - FLOWS_SEED / 4;
+/// The first seed with mixed failover timeouts. From here on, every fifth seed has them.
+pub const MIXED_FAILOVER_SEED: u64 = 385;
+/// In ascending order. The longest is shorter than many partitions, so that those still cause
+/// elections.
+const MIXED_FAILOVER_TIMEOUTS: [Duration; 3] =
+    [LEASE_MIN, Duration::from_millis(800), Duration::from_millis(1_500)];
 
 /// The timetables and workflows that a simulation runs.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -161,6 +167,8 @@ pub struct Plan {
     pub clock_jumps: bool,
     /// Whether one node loses state during the fault phase, and returns under the same node ID.
     pub state_loss: Option<StateLoss>,
+    /// Whether a node gets a random `--failover-timeout` each time it starts.
+    pub mixed_failover: bool,
     /// Deliberate bugs to inject into every node.
     pub inject: Vec<Fault>,
 }
@@ -195,6 +203,7 @@ impl Plan {
                 24 if !flows => Some(StateLoss::OldSnapshot),
                 _ => None,
             },
+            mixed_failover: seed >= MIXED_FAILOVER_SEED && seed.is_multiple_of(5),
             inject: Vec::new(),
         }
     }
@@ -210,6 +219,12 @@ impl Plan {
         }
     }
 
+    /// A longer failover timeout delays both the first election after a fault and its retries.
+    fn recovery_time(&self) -> Duration {
+        let [.., longest] = MIXED_FAILOVER_TIMEOUTS;
+        if self.mixed_failover { RECOVERY_TIME + 2 * longest } else { RECOVERY_TIME }
+    }
+
     fn limits(&self) -> Limits {
         let to_micros =
             |duration: Duration| u64::try_from(duration.as_micros()).expect("duration fits in u64");
@@ -217,7 +232,7 @@ impl Plan {
             // One leader's clock may be behind by the maximum skew, and the next leader's ahead by
             // as much. That adds up to twice the skew; the rest is a margin.
             early_us: 3 * self.clock_offset_us,
-            recovery_us: to_micros(RECOVERY_TIME),
+            recovery_us: to_micros(self.recovery_time()),
             late_us: to_micros(LATENESS_MAX) + 2 * self.clock_offset_us,
             stale_us: to_micros(IN_FLIGHT_TIME_MAX),
             ..Limits::default()
@@ -314,7 +329,7 @@ async fn simulate(seed: u64, plan: &Plan) -> (History, Vec<String>, Vec<String>)
         Some(flow_plan) => Box::pin(year::run(&world, flow_plan == FlowPlan::WholeYear)).await,
     }
     stop_migrations.cancel();
-    sleep(RECOVERY_TIME + STEADY_STATE_TIME).await;
+    sleep(plan.recovery_time() + STEADY_STATE_TIME).await;
     stop.cancel();
     while clients.join_next().await.is_some() {}
     let migration_stuck = match migrations {

@@ -21,9 +21,9 @@ use boomerang_cluster::{
 };
 use boomerang_dispatch::propose::{DiskState, Proposer};
 use boomerang_dispatch::{Dispatch, DispatchSettings, LeaderState};
-use boomerang_raft::inspect::Digest;
+use boomerang_raft::inspect::{DigestRange, RangeDigest};
 use boomerang_raft::log_retention::LogRetention;
-use boomerang_raft::{Groups, Observer, PeerNetwork, PeerService, peer_service};
+use boomerang_raft::{FailoverTimeout, Groups, Observer, PeerNetwork, PeerService, peer_service};
 use boomerang_schema::codec;
 use boomerang_schema::format::Format;
 use boomerang_schema::keys::Key;
@@ -190,7 +190,12 @@ impl Digests for NoDigests {
         async { Err("digest markers are not simulated".to_owned()) }.boxed()
     }
 
-    fn digest(&self, _: GroupId, _: u64) -> BoxFuture<'_, Result<Digest, String>> {
+    fn digest(
+        &self,
+        _: GroupId,
+        _: u64,
+        _: DigestRange,
+    ) -> BoxFuture<'_, Result<RangeDigest, String>> {
         async { Err("digest markers are not simulated".to_owned()) }.boxed()
     }
 }
@@ -233,6 +238,7 @@ impl Machine {
         &self,
         id: IncarnationId,
         clock: NodeClock,
+        failover: FailoverTimeout,
     ) -> Result<Incarnation, PlacementError> {
         let (node, shards) = (self.node, self.shards);
         let mut tasks = JoinSet::new();
@@ -243,6 +249,7 @@ impl Machine {
         tasks.spawn(sync(syncer, self.disk_latency.clone()));
         let clock = Arc::new(clock);
         let network = PeerNetwork::new(CLUSTER, node, self.net.dialer(node, id));
+        network.set_failover_timeout(failover);
         let builder = self.has_service.then(|| ServiceBuilder::new(store.clone()));
         let mut observers = builder.as_ref().map(ServiceBuilder::observers).unwrap_or_default();
         observers.push(Arc::new(ApplyNotifier(self.applied.clone())));

@@ -7,7 +7,7 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::Duration;
 
 use boomerang_cluster::{PlacementError, PlacementTable};
-use boomerang_raft::ReplicaId;
+use boomerang_raft::{FailoverTimeout, ReplicaId};
 use boomerang_schema::format::Format;
 use boomerang_schema::keys::Key;
 use boomerang_store::engine::ColumnFamily;
@@ -23,7 +23,7 @@ use super::net::{IncarnationId, Net, NodeId};
 use super::node::{DiskLatency, Incarnation, Machine, NodeClock, Release};
 use super::placement::Placement;
 use super::receivers::Receivers;
-use super::{Plan, START_MS};
+use super::{MIXED_FAILOVER_TIMEOUTS, Plan, START_MS};
 use crate::history::{EventType, FaultEvent, FaultStage, HistoryClock, Recorder};
 
 /// How often the nodes are polled for leader changes.
@@ -208,7 +208,8 @@ impl World {
         }
         let id: IncarnationId = self.next_incarnation.fetch_add(1, Ordering::SeqCst);
         let clock = self.clock(node);
-        let result: Result<Incarnation, PlacementError> = self.machine(node).start(id, clock).await;
+        let result: Result<Incarnation, PlacementError> =
+            self.machine(node).start(id, clock, self.failover_timeout(id)).await;
         match result {
             Ok(incarnation) => {
                 let incarnation = Arc::new(incarnation);
@@ -218,6 +219,16 @@ impl World {
             }
             Err(error) => self.record_failure(format!("node {node} cannot start: {error}")),
         }
+    }
+
+    /// Uses its own random numbers, so that the plan's other choices are unaffected.
+    fn failover_timeout(&self, id: IncarnationId) -> FailoverTimeout {
+        if !self.plan.mixed_failover {
+            return FailoverTimeout::default();
+        }
+        let mut rng = derive_rng(self.seed, (1 << 32) + id);
+        let choice = rng.random_range(0..MIXED_FAILOVER_TIMEOUTS.len());
+        FailoverTimeout::new(MIXED_FAILOVER_TIMEOUTS[choice])
     }
 
     /// Creates a node's clock, with random skew within the plan's limits.

@@ -5,7 +5,8 @@ use std::ops::Range;
 
 use boomerang_faults::Fault;
 use jepsen::sim::{
-    BatchSettings, FLOWS_SEED, FlowPlan, KEYS_SEED, Outcome, Plan, StateLoss, run, run_batch,
+    BatchSettings, FLOWS_SEED, FlowPlan, KEYS_SEED, MIXED_FAILOVER_SEED, Outcome, Plan, StateLoss,
+    run, run_batch,
 };
 
 const WORKFLOW_SEEDS: Range<u64> = FLOWS_SEED..FLOWS_SEED + 60;
@@ -121,6 +122,16 @@ fn simulated_node_that_lost_state_is_rebuilt() {
         let outcome = run_and_assert_holds(seed, &plan);
         let is_replaced = format!("{:?}", outcome.history.events).contains("epoch 2");
         assert!(is_replaced, "seed {seed} should replace a replica");
+    }
+}
+
+#[test]
+#[ignore = "nightly: slow"]
+fn nightly_mixed_failover_timeouts_keep_invariants() {
+    for seed in (MIXED_FAILOVER_SEED..).step_by(5).take(8) {
+        let plan = Plan::from_seed(seed);
+        assert!(plan.mixed_failover);
+        run_and_assert_holds(seed, &plan);
     }
 }
 

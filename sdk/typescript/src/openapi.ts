@@ -2603,15 +2603,19 @@ export interface components {
          * @description Machine-readable alarm type. New values may be added.
          *
          *     - `no_leader`: a shard has no leader
-         *     - `paused`: delivery is paused after a restore, until `boomtool cluster resume` is run
+         *     - `paused`: delivery is paused after a restore, or because the clock may be wrong
          *     - `quorum_lost`: so many replicas of a shard have lost their data that it cannot elect a leader
          *     - `node_down`: a node is not responding
          *     - `node_stalled`: a node's disk is hung or its dispatcher is stuck
          *     - `store_corrupt`: a node has found corrupt data on its disk and has not repaired it yet
          *     - `disk_low`: a node is low on disk space and rejects new tasks
+         *     - `compaction_behind`: a node rejects new tasks because its compactions cannot keep up
          *     - `clock_skew`: a node's clock differs from the responding node's by 500 ms or more
          *     - `relaying`: a node cannot connect to some receivers, and calls them through another node
          *     - `under_replicated`: a shard has too few replicas, not counting stuck or lost ones
+         *     - `too_few_nodes`: the cluster has fewer nodes than `--replicas`, not counting drained ones
+         *     - `replicas_diverged`: the replicas of a shard have different data
+         *     - `no_controller`: replicas cannot be moved or replaced, for example because etcd is unreachable
          *     - `overdue`: tasks are more than a minute past their due time and have no attempt in flight
          *     - `dead_letters`: dead letters are waiting to be replayed or purged
          *     - `backup_failing`: the scheduled backup has failed or is an hour overdue
@@ -2619,7 +2623,7 @@ export interface components {
          *     - `incomplete`: some shards did not respond, so other alarms may be missing from the list
          * @enum {string}
          */
-        AlarmKind: "no_leader" | "paused" | "quorum_lost" | "node_down" | "node_stalled" | "store_corrupt" | "disk_low" | "clock_skew" | "relaying" | "under_replicated" | "overdue" | "dead_letters" | "backup_failing" | "quota" | "incomplete";
+        AlarmKind: "no_leader" | "paused" | "quorum_lost" | "node_down" | "node_stalled" | "store_corrupt" | "disk_low" | "compaction_behind" | "clock_skew" | "relaying" | "under_replicated" | "too_few_nodes" | "replicas_diverged" | "no_controller" | "overdue" | "dead_letters" | "backup_failing" | "quota" | "incomplete";
         /**
          * @description Urgency of an alarm
          * @enum {string}
@@ -4246,7 +4250,7 @@ export interface components {
             leads: number;
             /**
              * Format: int32
-             * @description Number of those shards whose delivery is paused after a restore
+             * @description Number of those shards whose delivery is paused
              */
             paused_shards: number;
             /**

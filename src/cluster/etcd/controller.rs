@@ -9,7 +9,8 @@
 //! The initial rows are written once `--bootstrap-expect` nodes have registered. Nodes may already
 //! host groups at that point, if etcd has lost its data or a single node is becoming a cluster. In
 //! those cases, the rows are rebuilt from the membership that the leaders report. A new
-//! cluster is bootstrapped only if no member of an existing one polls any of its nodes.
+//! cluster is bootstrapped only if no member of an existing one polls any of its nodes. The
+//! controller then creates the cluster ID, and the nodes store it before they act on any row.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -18,15 +19,16 @@ use std::time::Duration;
 use boomerang_base::clock::Clock;
 use boomerang_dispatch::propose::slots::SlotOwners;
 use boomerang_raft::ReplicaId;
+use boomerang_raft::identity::ClusterId;
 use boomerang_task::GroupId;
 use boomerang_wire::peer::NodeStatus;
 use etcd_client::{Client, Compare, CompareOp, PutOptions, Txn, TxnOp};
 use tokio::sync::watch;
-use tokio::time::timeout;
+use tokio::time::{Instant, timeout};
 use tokio_util::task::AbortOnDropHandle;
 
 use super::register::{Registration, wait_for_lease};
-use super::view::{ControllerRow, View, wall_ms};
+use super::view::{ClusterRow, ControllerRow, View, wall_ms};
 use super::{
     EtcdConnector, EtcdError, absent, backoff, node_states, sleep_backoff, to_json, unchanged,
     with_timeout,
@@ -36,7 +38,7 @@ use crate::lineage::NO_STORE;
 use crate::lost::plan_replacements;
 use crate::nodes::local_status;
 use crate::plan::{Nodes, add_initial_rows, plan};
-use crate::{Cluster, PlacementRow, PlacementTable, ReplicaAssignment, generation};
+use crate::{Cluster, PlacementRow, PlacementTable, ReplicaAssignment};
 
 /// The controller runs after every change in etcd, and at least this often.
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
@@ -90,12 +92,14 @@ impl Controller {
         while let Some(lease) = wait_for_lease(&mut self.registration).await
             && self.registration.has_changed().is_ok()
         {
-            match self.run_term(lease).await {
-                Ok(()) => retry_backoff = backoff(),
-                Err(error) => {
-                    tracing::debug!(%error, "controller term failed");
-                    sleep_backoff(&mut retry_backoff).await;
-                }
+            let started = Instant::now();
+            let result = self.run_term(lease).await;
+            if result.is_ok() || started.elapsed() >= RESTART_DELAY {
+                retry_backoff = backoff();
+            }
+            if let Err(error) = result {
+                tracing::debug!(%error, "controller term failed");
+                sleep_backoff(&mut retry_backoff).await;
             }
         }
     }
@@ -105,9 +109,11 @@ impl Controller {
     async fn run_term(&mut self, lease: i64) -> Result<(), EtcdError> {
         // After an error or a panic, this node still holds the key until its etcd lease ends. No
         // other node can take over in that time, so this node must resume as controller.
-        let local_id = self.cluster.node_id();
+        let cluster = self.cluster.clone();
+        let local_id = cluster.node_id();
         let can_take_over = |view: &Arc<View>| {
             view.config.is_some()
+                && view.belongs_to(cluster.id())
                 && view.controller.as_ref().is_none_or(|holder| holder.value.node_id == local_id)
         };
         let mut registration = self.registration.clone();
@@ -178,8 +184,10 @@ impl Controller {
         let nodes = node_states(view, &self.cluster, |node| self.is_lost(view, node));
         let replicas = view.config.as_ref().map_or(1, |config| usize::from(config.replicas));
         let mut table = view.table();
-        // The node is about to stop, and must not change the other cluster's rows until then.
-        generation::check_rows(&self.cluster, &table)?;
+        // This node is about to register again, which stores the cluster ID or ends its lease.
+        if !view.belongs_to(self.cluster.id()) {
+            return Ok(true);
+        }
         let slot_map = self.slots.slot_map();
         let new_rows = match table.len() <= usize::from(slot_map.shards) {
             true => self.missing_rows(&table, view, &nodes, replicas),
@@ -204,6 +212,10 @@ impl Controller {
                 PlacementTable::new()
             }
         };
+        if view.cluster_id.is_none() {
+            self.create_cluster_id(client, view, revision).await?;
+            return Ok(true);
+        }
         let rows = if !new_rows.is_empty() {
             new_rows
         } else {
@@ -249,6 +261,27 @@ impl Controller {
             }
         }
         Ok(true)
+    }
+
+    /// Does nothing if this node is no longer the controller, or if a member of an existing cluster
+    /// has written its ID first. Every registered node must have responded to this one.
+    async fn create_cluster_id(
+        &self,
+        client: &mut Client,
+        view: &View,
+        revision: i64,
+    ) -> Result<(), EtcdError> {
+        let keys = &self.link.keys;
+        let registered = view.nodes.keys().filter_map(|node| view.ids.get(node));
+        let founders = registered.map(|row| row.dir_id.clone()).collect();
+        let row = ClusterRow { id: ClusterId::random(), founders };
+        let is_controller = Compare::create_revision(keys.controller(), CompareOp::Equal, revision);
+        let put = TxnOp::put(keys.cluster_id(), to_json(&row), None);
+        let txn = Txn::new().when([is_controller, absent(keys.cluster_id())]).and_then([put]);
+        if with_timeout(client.txn(txn)).await?.succeeded() {
+            tracing::info!(cluster_id = %row.id, "cluster created");
+        }
+        Ok(())
     }
 
     /// Writes `rows` in one transaction. Returns false if this node is no longer the controller, or
@@ -404,7 +437,6 @@ fn rebuild_rows(
     cached: &PlacementTable,
     unix_seconds: u64,
 ) -> Result<PlacementTable, String> {
-    generation::check_statuses(statuses)?;
     let groups = || statuses.iter().flat_map(|status| &status.groups);
     let highest_replica_ids: BTreeMap<u32, ReplicaId> = groups()
         .filter(|group| !group.members.is_empty())
@@ -517,22 +549,6 @@ mod tests {
         );
         assert_eq!(describe_replicas(row), ["9@2", "5@3", "4?@1"]);
         assert!(row.replicas.iter().all(|assigned| assigned.store_id == Some(NO_STORE)));
-    }
-
-    #[test]
-    fn rows_are_not_rebuilt_from_both_restored_and_old_nodes() {
-        let leader = |node_id, replica, term| {
-            let members = vec![GroupMember { replica, node_id, voter: true, ..Default::default() }];
-            let group =
-                GroupStatus { replica, term, is_leader: true, members, ..Default::default() };
-            NodeStatus { node_id, groups: vec![group], ..Default::default() }
-        };
-        let replica = boomerang_raft::generation::RESTORED_REPLICA_MIN + 1;
-        let statuses = [NodeStatus::default(), leader(1, replica, 2), leader(2, 2, 9)];
-        let error = rebuild_rows(&statuses, &PlacementTable::new(), 50).unwrap_err();
-        assert!(error.contains("node 2 is not part of that restore"), "{error}");
-        let rows = rebuild_rows(&statuses[..2], &PlacementTable::new(), 50).unwrap();
-        assert_eq!(rows[&GroupId::SYSTEM].next_replica, replica + 1);
     }
 
     #[test]

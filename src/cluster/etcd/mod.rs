@@ -28,25 +28,30 @@ pub mod view;
 use std::collections::BTreeMap;
 use std::path::PathBuf;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::time::Duration;
 
 use access::Access;
 use boomerang_base::blocking;
+use boomerang_raft::identity::ClusterId;
+use boomerang_task::locks::Mutex;
 use boomerang_task::{GroupId, JitteredBackoff};
 use etcd_client::{
     Client, Compare, CompareOp, ConnectOptions, EventType, GetOptions, WatchOptions,
 };
+use futures::stream::{FuturesUnordered, StreamExt};
+use register::Registration;
 use serde::{Deserialize, Serialize};
 use tokio::sync::watch;
-use tokio::time::{sleep, timeout};
+use tokio::time::{Instant, sleep, timeout};
 use view::{DrainRow, KeyChange, Keys, View, wall_ms};
 
 use crate::error_text::{status_text, with_root_cause};
 use crate::files::FileError;
+use crate::identity::IdentityError;
 use crate::plan::{MoveError, NodeState, Nodes, move_replica};
 use crate::recover::removed::StoreRemoved;
-use crate::{Cluster, NodeInfo, PlacementTable, files, generation};
+use crate::{Cluster, NodeInfo, PlacementTable, files};
 
 /// Caches the last known placement, so that the node can start without etcd.
 pub const CACHE_FILE: &str = "placement.json";
@@ -55,6 +60,13 @@ const RESPONSE_TIMEOUT: Duration = Duration::from_secs(2);
 /// Interval between keepalive pings. etcd closes connections that ping more often than every five
 /// seconds.
 const KEEPALIVE_INTERVAL: Duration = Duration::from_secs(6);
+/// How long the last healthy endpoint is tried by itself, before all others are tried too.
+const HEAD_START: Duration = Duration::from_millis(200);
+/// How often the watch checks its etcd member. Keepalive pings are too rare for that, and a
+/// partitioned member responds to them.
+const MEMBER_CHECK_INTERVAL: Duration = Duration::from_secs(1);
+/// The time allowed for etcd, or for the controller, to fail over. A longer gap is an outage.
+const FAILOVER_GRACE: Duration = Duration::from_secs(10);
 const BACKOFF_MIN: Duration = Duration::from_millis(100);
 const BACKOFF_MAX: Duration = Duration::from_secs(3);
 
@@ -73,29 +85,23 @@ pub enum EtcdError {
     #[error("the cluster's keys in etcd have format {0}, but this binary supports formats up to {format}", format = view::FORMAT)]
     UnsupportedFormat(u32),
     #[error(
-        "node ID {0} belongs to another data directory, so this one is out of date or from another \
-         cluster. Use the node's current --data-dir, or an empty one to rebuild the node"
+        "node ID {0} belongs to another data directory, so this one is out of date. \
+         Use the node's current --data-dir, or an empty one to rebuild the node"
     )]
     NodeIdTaken(u64),
-    #[error("node ID {0} is in use by a running node; stop that node or choose another --node-id")]
-    NodeIdInUse(u64),
     #[error(
-        "the data directory contains replicas from another cluster: node {0} is not registered in \
-         this one. Use an empty --data-dir or a different --cluster"
+        "the data directory has replicas, but the placement in etcd lists none of them: node {0} \
+         was removed, or is from another cluster. Use an empty --data-dir or a different --cluster"
     )]
     ForeignReplicas(u64),
     #[error(
-        "this node's data was restored from a backup, but etcd has the placement of another \
-         cluster with the same name. Stop that cluster and delete its keys from etcd, or restore \
-         under another --cluster name. To add a node to that cluster, use an empty --data-dir"
+        "etcd has cluster {0}, but none of its nodes responds to this one. Start them, and check \
+         that this node has their --peer-ca or cluster secret. To create a new cluster instead, \
+         choose another --cluster name, or delete the old cluster's keys from etcd"
     )]
-    RowsBeforeRestore,
-    #[error(
-        "etcd has the placement of a cluster that was restored from a backup, and this data \
-         directory is not part of that restore. Its data was kept. To add a node to the restored \
-         cluster, use an empty --data-dir"
-    )]
-    DirBeforeRestore,
+    NoMemberResponds(ClusterId),
+    #[error(transparent)]
+    Identity(#[from] IdentityError),
     #[error(transparent)]
     Removed(#[from] StoreRemoved),
 }
@@ -103,7 +109,13 @@ pub enum EtcdError {
 impl EtcdError {
     /// Whether retrying cannot help.
     pub fn is_permanent(&self) -> bool {
-        !matches!(self, EtcdError::Timeout | EtcdError::Failed(_))
+        !matches!(
+            self,
+            EtcdError::Timeout
+                | EtcdError::Failed(_)
+                | EtcdError::NoMemberResponds(_)
+                | EtcdError::Identity(IdentityError::NotStored(_))
+        )
     }
 }
 
@@ -121,23 +133,57 @@ impl From<etcd_client::Error> for EtcdError {
 #[derive(Clone)]
 pub struct EtcdConnector {
     endpoints: Arc<Vec<String>>,
+    /// The index of the endpoint that was last found healthy.
+    preferred: Arc<AtomicUsize>,
     access: Arc<Access>,
     pub keys: Keys,
     /// Whether [`watch_all`] has an open watch stream.
     is_watching: Arc<AtomicBool>,
+    /// `None` while [`watch_all`] sees a controller.
+    controller_missing_since: Arc<Mutex<Option<Instant>>>,
 }
 
 impl EtcdConnector {
     pub fn new(endpoints: Vec<String>, access: Access, cluster: &str) -> Self {
         Self {
             endpoints: Arc::new(endpoints),
+            preferred: Arc::default(),
             access: Arc::new(access),
             keys: Keys::new(cluster),
             is_watching: Arc::default(),
+            controller_missing_since: Arc::new(Mutex::new(Some(Instant::now()))),
         }
     }
 
-    async fn connect(&self) -> Result<Client, EtcdError> {
+    /// Returns a client of one healthy etcd member. The client never switches to another member, so
+    /// the caller must connect again after an error.
+    pub(crate) async fn connect(&self) -> Result<Client, EtcdError> {
+        let preferred = self.preferred.load(Ordering::Relaxed);
+        let mut attempts = FuturesUnordered::new();
+        for (index, endpoint) in self.endpoints.iter().enumerate() {
+            attempts.push(async move {
+                if index != preferred {
+                    sleep(HEAD_START).await;
+                }
+                (index, Box::pin(self.connect_to(endpoint)).await)
+            });
+        }
+        let mut last_error = EtcdError::Timeout;
+        while let Some((index, result)) = attempts.next().await {
+            match result {
+                Ok(client) => {
+                    self.preferred.store(index, Ordering::Relaxed);
+                    return Ok(client);
+                }
+                // A frozen member must not hide the error of the others, such as a wrong password.
+                Err(EtcdError::Timeout) => {}
+                Err(error) => last_error = error,
+            }
+        }
+        Err(last_error)
+    }
+
+    async fn connect_to(&self, endpoint: &str) -> Result<Client, EtcdError> {
         let options = ConnectOptions::new()
             .with_connect_timeout(RESPONSE_TIMEOUT)
             .with_keep_alive(KEEPALIVE_INTERVAL, RESPONSE_TIMEOUT)
@@ -145,7 +191,35 @@ impl EtcdConnector {
             // Make a partitioned etcd member return an error instead of stale data.
             .with_require_leader(true);
         let options = self.access.apply_to(options);
-        with_timeout(Client::connect(self.endpoints.as_slice(), Some(options))).await
+        let endpoints = [endpoint.to_owned()];
+        let mut client = with_timeout(Client::connect(endpoints, Some(options))).await?;
+        self.check_member(&mut client).await?;
+        Ok(client)
+    }
+
+    /// Does a linearizable read, which succeeds only if the member is in contact with a quorum. The
+    /// key is one of the cluster's, because the etcd user may have no access to others.
+    async fn check_member(&self, client: &mut Client) -> Result<(), EtcdError> {
+        with_timeout(client.get(self.keys.config(), None)).await?;
+        Ok(())
+    }
+
+    async fn wait_for_member_failure(&self, mut client: Client) -> EtcdError {
+        loop {
+            sleep(MEMBER_CHECK_INTERVAL).await;
+            if let Err(error) = self.check_member(&mut client).await {
+                return error;
+            }
+        }
+    }
+
+    fn set_sees_controller(&self, sees_controller: bool) {
+        let mut missing_since = self.controller_missing_since.lock();
+        if sees_controller {
+            *missing_since = None;
+        } else if missing_since.is_none() {
+            *missing_since = Some(Instant::now());
+        }
     }
 }
 
@@ -185,12 +259,17 @@ async fn sleep_backoff(backoff: &mut JitteredBackoff) {
 pub async fn watch_all(link: EtcdConnector, views: watch::Sender<Arc<View>>) {
     let mut retry_backoff = backoff();
     let mut outage_logged = false;
+    let mut lost_at = Instant::now();
     loop {
-        let error = match watch_once(&link, &views, &mut outage_logged, &mut retry_backoff).await {
+        let watching = watch_once(&link, &views, lost_at, &mut outage_logged, &mut retry_backoff);
+        let error = match Box::pin(watching).await {
             Ok(()) => EtcdError::Failed("the watch stream ended".into()),
             Err(error) => error,
         };
-        link.is_watching.store(false, Ordering::Relaxed);
+        if link.is_watching.swap(false, Ordering::Relaxed) {
+            lost_at = Instant::now();
+        }
+        link.set_sees_controller(false);
         if !outage_logged {
             tracing::warn!(%error, "etcd unavailable, placement is frozen but the node keeps serving");
             outage_logged = true;
@@ -199,9 +278,11 @@ pub async fn watch_all(link: EtcdConnector, views: watch::Sender<Arc<View>>) {
     }
 }
 
+/// `lost_at` is when the previous watch ended.
 async fn watch_once(
     link: &EtcdConnector,
     views: &watch::Sender<Arc<View>>,
+    lost_at: Instant,
     outage_logged: &mut bool,
     retry_backoff: &mut JitteredBackoff,
 ) -> Result<(), EtcdError> {
@@ -216,19 +297,29 @@ async fn watch_once(
             &KeyChange { key: kv.key(), value: Some(kv.value()), create_revision, mod_revision },
         );
     }
-    // Count unregistered nodes as down only from now, because they may have been up while the watch
-    // was disconnected.
+    // After an outage, count unregistered nodes as down only from now, because they may have been
+    // up in the meantime. A switch to another etcd member must not restart `--node-grace`.
+    if lost_at.elapsed() < FAILOVER_GRACE {
+        view.down.clone_from(&views.borrow().down);
+    }
     view.update_down_nodes();
     views.send_replace(Arc::new(view.clone()));
     let next_revision = response.header().map_or(0, |header| header.revision()) + 1;
     let options = WatchOptions::new().with_prefix().with_start_revision(next_revision);
     let mut stream = with_timeout(client.watch(link.keys.prefix(), Some(options))).await?;
     link.is_watching.store(true, Ordering::Relaxed);
+    link.set_sees_controller(view.controller.is_some());
     if std::mem::take(outage_logged) {
         tracing::info!("etcd is available again");
     }
     *retry_backoff = backoff();
-    while let Some(message) = stream.message().await? {
+    let mut member_failure = Box::pin(link.wait_for_member_failure(client.clone()));
+    loop {
+        let message = tokio::select! {
+            message = stream.message() => message?,
+            error = &mut member_failure => return Err(error),
+        };
+        let Some(message) = message else { break };
         if message.canceled() {
             return Err(EtcdError::Failed(format!(
                 "the watch was cancelled: {}",
@@ -245,6 +336,7 @@ async fn watch_once(
             );
         }
         if !message.events().is_empty() {
+            link.set_sees_controller(view.controller.is_some());
             view.update_down_nodes();
             views.send_replace(Arc::new(view.clone()));
         }
@@ -303,8 +395,8 @@ impl CachedPlacement {
     }
 }
 
-/// Persists each new view and then applies it to `cluster`. Runs until dropped, or stops the node
-/// if the rows are of another generation.
+/// Persists each new view and then applies it to `cluster`. Ignores the views of other clusters,
+/// whose rows would make this node delete its replicas. Runs until dropped.
 pub async fn sync_placement(
     mut cached: CachedPlacement,
     mut views: watch::Receiver<Arc<View>>,
@@ -313,15 +405,13 @@ pub async fn sync_placement(
 ) {
     let mut retry_backoff = backoff();
     loop {
-        let view = views.borrow_and_update().clone();
+        let own_view = views.wait_for(|view| view.belongs_to(cluster.id())).await;
+        let Ok(view) = own_view.map(|view| view.clone()) else { return };
         // A removed node may still lead its old groups. If it applied the rows of the recovery, it
         // would add the revived replicas to those groups and overwrite their logs. A recovery
         // writes the removals first, so every view with such a row has them too.
         cluster.removed_stores().add(&view.removed_stores);
         if let Err(error) = cluster.removed_stores().check(cluster.lineage().store_id()).await {
-            return cluster.groups().fail(&error.to_string());
-        }
-        if let Err(error) = generation::check_rows(&cluster, &view.table()) {
             return cluster.groups().fail(&error.to_string());
         }
         let mut updated_cache = cached.clone();
@@ -396,6 +486,8 @@ pub enum ControlError {
     Fixed,
     #[error("placement cannot be changed in single-node mode")]
     SingleNode,
+    #[error("placement cannot be changed now: this node has not found its cluster in etcd")]
+    NotRegistered,
     #[error("placement cannot be changed now: {0}")]
     Etcd(#[from] EtcdError),
 }
@@ -405,16 +497,40 @@ pub enum ControlError {
 pub struct EtcdControl {
     link: EtcdConnector,
     views: watch::Receiver<Arc<View>>,
+    registration: watch::Receiver<Registration>,
     cluster: Cluster,
 }
 
 impl EtcdControl {
-    pub fn new(link: EtcdConnector, views: watch::Receiver<Arc<View>>, cluster: Cluster) -> Self {
-        Self { link, views, cluster }
+    pub fn new(
+        link: EtcdConnector,
+        views: watch::Receiver<Arc<View>>,
+        registration: watch::Receiver<Registration>,
+        cluster: Cluster,
+    ) -> Self {
+        Self { link, views, registration, cluster }
     }
 
+    /// This cluster's keys. The view is empty while etcd has those of another cluster.
     pub fn view(&self) -> Arc<View> {
-        self.views.borrow().clone()
+        self.own_view().unwrap_or_default()
+    }
+
+    fn own_view(&self) -> Result<Arc<View>, ControlError> {
+        let view = self.views.borrow().clone();
+        if view.belongs_to(self.cluster.id()) { Ok(view) } else { Err(ControlError::NotRegistered) }
+    }
+
+    /// Why this node cannot register, if it keeps serving regardless.
+    pub fn rejection(&self) -> Option<String> {
+        match &*self.registration.borrow() {
+            Registration::Excluded(EtcdError::Identity(IdentityError::OtherClusterInEtcd {
+                ours,
+                theirs,
+            })) => Some(format!("etcd has the keys of cluster {theirs}, not of this one ({ours})")),
+            Registration::Excluded(error) => Some(error.to_string()),
+            _ => None,
+        }
     }
 
     /// Whether this node is connected to an etcd member that has a leader.
@@ -422,9 +538,34 @@ impl EtcdControl {
         self.link.is_watching.load(Ordering::Relaxed)
     }
 
+    /// Why this node has no controller, unless that has lasted no longer than a failover.
+    pub fn controller_problem(&self) -> Option<String> {
+        if let Some(reason) = self.rejection() {
+            return Some(format!("this node cannot register, because {reason}"));
+        }
+        let missing_since = (*self.link.controller_missing_since.lock())?;
+        if missing_since.elapsed() < FAILOVER_GRACE {
+            None
+        } else if self.is_reachable() {
+            Some("no node is the controller".to_owned())
+        } else {
+            Some("this node cannot reach etcd".to_owned())
+        }
+    }
+
+    /// How many more nodes the shards need to have the configured number of replicas. A node that
+    /// is down is not missing, but a drained one is.
+    pub fn missing_nodes(&self) -> usize {
+        let view = self.view();
+        let replicas = view.config.as_ref().map_or(0, |config| usize::from(config.replicas));
+        let nodes = self.cluster.nodes();
+        let undrained = nodes.iter().filter(|node| !view.drains.contains(&node.node_id));
+        replicas.saturating_sub(undrained.count())
+    }
+
     /// Requests that all replicas be moved off the node and that no new ones be assigned to it.
     pub async fn drain(&self, node_id: u64) -> Result<(), ControlError> {
-        let view = self.view();
+        let view = self.own_view()?;
         if !view.ids.contains_key(&node_id) {
             return Err(ControlError::UnknownNode(node_id));
         }
@@ -440,7 +581,7 @@ impl EtcdControl {
     }
 
     pub async fn undrain(&self, node_id: u64) -> Result<(), ControlError> {
-        if !self.view().ids.contains_key(&node_id) {
+        if !self.own_view()?.ids.contains_key(&node_id) {
             return Err(ControlError::UnknownNode(node_id));
         }
         let mut client = self.link.connect().await?;
@@ -450,7 +591,7 @@ impl EtcdControl {
 
     /// Removes the node permanently.
     pub async fn forget(&self, node_id: u64) -> Result<(), ControlError> {
-        let view = self.view();
+        let view = self.own_view()?;
         if !view.ids.contains_key(&node_id) {
             return Err(ControlError::UnknownNode(node_id));
         }
@@ -486,7 +627,7 @@ impl EtcdControl {
         from: u64,
         to: u64,
     ) -> Result<(), ControlError> {
-        let view = self.view();
+        let view = self.own_view()?;
         let nodes = node_states(&view, &self.cluster, |_| false);
         let row = move_replica(&view.table(), &nodes, group, from, to)?;
         let stored_row = &view.groups[&group];
@@ -565,6 +706,8 @@ mod tests {
 
         let (mut view, store_id) = (view_with_rows(9, 1), cluster.lineage().store_id());
         view.removed_stores.insert(store_id);
+        view.cluster_id = Some(ClusterId(7));
+        cluster.network().identity().set_cluster_id(ClusterId(7));
         let (_, views) = watch::channel(Arc::new(view));
         let (cached, data_dir) = (CachedPlacement::default(), dir.path().to_owned());
         sync_placement(cached, views, cluster.clone(), data_dir).await;

@@ -1,9 +1,12 @@
-//! Registers this node in etcd: checks the cluster configuration, claims the node ID, and holds the
-//! etcd lease that marks the node as up.
+//! Registers this node in etcd: checks the cluster ID and configuration, claims the node ID, and
+//! holds the etcd lease that marks the node as up. The node registers again if its keys disappear.
+//!
+//! A node without a cluster ID takes the one in etcd, but only once a member of that cluster has
+//! responded to it. A node with other peer credentials therefore never registers.
 //!
 //! A node ID is bound to one data directory, which gets a random ID before the node first contacts
-//! etcd. Another directory may take the node ID over only when the holder is gone: it has no etcd
-//! lease, and no peer hears from it. The directory must also be one of these:
+//! etcd. A process may take the node ID over only when the previous one is gone: it has no etcd
+//! lease, and no peer hears from it. Its directory must also be the bound one, or one of these:
 //!
 //! - It is empty.
 //! - It has a replica that has not been replaced. The holder was then an empty directory that was
@@ -16,34 +19,40 @@
 //! them, because the new directory never creates the old one's replicas (see [`crate::lost`]).
 
 use std::collections::BTreeMap;
+use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
 use boomerang_base::clock::Clock;
+use boomerang_faults::Fault;
 use boomerang_raft::ReplicaId;
+use boomerang_raft::identity::ClusterId;
 use boomerang_task::GroupId;
-use etcd_client::{Client, Compare, CompareOp, GetOptions, PutOptions, Txn, TxnOp};
-use futures::future::join_all;
+use etcd_client::{Client, Compare, DeleteOptions, GetOptions, PutOptions, Txn, TxnOp};
+use serde::de::DeserializeOwned;
 use tokio::sync::watch;
-use tokio::time::{Instant, sleep};
+use tokio::time::{Instant, sleep, timeout};
 
-use super::view::{Config, FORMAT, IdRow};
-use super::{EtcdConnector, EtcdError, absent, backoff, sleep_backoff, to_json, with_timeout};
-use crate::nodes::fetch_status;
-use crate::{Cluster, NodeInfo, PlacementRow, PlacementTable, generation};
+use super::view::{ClusterRow, Config, FORMAT, IdRow, Versioned, View};
+use super::{
+    EtcdConnector, EtcdError, absent, backoff, sleep_backoff, to_json, unchanged, with_timeout,
+};
+use crate::identity::{self, IdentityError, TAKEOVER_TIMEOUT};
+use crate::nodes::poll_peers_once;
+use crate::{Cluster, LOG_INTERVAL, NodeInfo, PlacementRow, PlacementTable};
 
 /// Lifetime of the etcd lease. A node that does not renew its lease for this long counts as down.
 const LEASE_SECONDS: i64 = 5;
 const LEASE_RENEW_INTERVAL: Duration = Duration::from_secs(1);
-/// How long a data directory waits for the previous holder of its node ID to be gone. Twice the
-/// time that the lease of a killed node takes to expire.
-const TAKEOVER_TIMEOUT: Duration = Duration::from_secs(10);
+/// How long a registration may take to appear in the view.
+const VIEW_LAG_MAX: Duration = Duration::from_secs(2);
 const TAKEOVER_POLL_INTERVAL: Duration = Duration::from_millis(250);
 
 /// The identity and settings that this node registers with.
 pub struct Registrant {
     pub link: EtcdConnector,
     pub local_node: NodeInfo,
+    pub data_dir: PathBuf,
     pub dir_id: String,
     pub shards: u16,
     pub replicas: u16,
@@ -53,55 +62,63 @@ pub struct Registrant {
     pub cached: Option<PlacementTable>,
     pub cluster: Cluster,
     pub clock: Arc<dyn Clock>,
+    pub views: watch::Receiver<Arc<View>>,
+    pub registration: watch::Sender<Registration>,
 }
 
 #[derive(Debug, Clone)]
 pub enum Registration {
-    /// Not registered yet, or the lease was lost.
+    /// Not registered yet, or etcd cannot be reached.
     Pending,
+    /// Waiting for another process that has the node ID to be gone.
+    TakingOver,
     /// Registered under this lease ID.
     Registered(i64),
-    /// Permanently rejected.
+    /// Rejected, but the node keeps serving with frozen placement, and keeps trying.
+    Excluded(EtcdError),
+    /// Rejected, and the node stops.
     Rejected(EtcdError),
 }
 
-/// Registers the node, and registers again whenever the lease is lost. Runs until dropped or
-/// rejected.
-pub async fn stay_registered(registrant: Registrant, registration: watch::Sender<Registration>) {
+/// Registers the node, and registers again whenever its lease or its keys are lost. Runs until
+/// dropped, or until a rejection stops the node.
+pub async fn stay_registered(registrant: Registrant) {
+    let registration = &registrant.registration;
     let mut retry_backoff = backoff();
-    let (mut failure_logged, mut is_first) = (false, true);
+    let mut next_log_at = Instant::now();
+    let mut last_lease = None;
     loop {
-        match registrant.register(is_first).await {
+        match Box::pin(registrant.register(last_lease)).await {
             Ok((client, lease)) => {
-                is_first = false;
-                registration.send_replace(Registration::Registered(lease));
-                (retry_backoff, failure_logged) = (backoff(), false);
-                let error = keep_alive(client, lease).await;
-                tracing::info!(%error, "etcd lease lost, registering again");
-                registration.send_replace(Registration::Pending);
-            }
-            Err(error) if error.is_permanent() => {
-                tracing::error!(%error, "the cluster rejected this node");
-                // The node may already be running. It keeps serving after other rejections, which
-                // a misconfigured node can cause by writing to an empty etcd.
-                if matches!(
-                    error,
-                    EtcdError::NodeIdTaken(_)
-                        | EtcdError::NodeIdInUse(_)
-                        | EtcdError::Removed(_)
-                        | EtcdError::RowsBeforeRestore
-                        | EtcdError::DirBeforeRestore
-                ) {
-                    registrant.cluster.groups().fail(&error.to_string());
+                last_lease = Some(lease);
+                registration.send_if_modified(|state| {
+                    let previous = std::mem::replace(state, Registration::Registered(lease));
+                    !matches!(previous, Registration::Registered(same) if same == lease)
+                });
+                retry_backoff = backoff();
+                tokio::select! {
+                    error = keep_alive(client, lease) => {
+                        tracing::info!(%error, "cannot renew the etcd lease, registering again");
+                    }
+                    () = registrant.keys_changed() => continue,
                 }
+            }
+            Err(error) if registrant.must_stop(&error, last_lease.is_some()) => {
+                tracing::error!(%error, "the cluster rejected this node");
+                registrant.cluster.groups().fail(&error.to_string());
                 registration.send_replace(Registration::Rejected(error));
                 return;
             }
-            Err(error) if !failure_logged => {
-                tracing::warn!(%error, "this node is not registered in etcd yet");
-                failure_logged = true;
+            Err(error) => {
+                if Instant::now() >= next_log_at {
+                    tracing::warn!(%error, "this node is not registered in etcd yet");
+                    next_log_at = Instant::now() + 6 * LOG_INTERVAL;
+                }
+                registration.send_replace(match error.is_permanent() {
+                    true => Registration::Excluded(error),
+                    false => Registration::Pending,
+                });
             }
-            Err(_) => {}
         }
         sleep_backoff(&mut retry_backoff).await;
     }
@@ -130,44 +147,205 @@ async fn keep_alive(mut client: Client, lease: i64) -> EtcdError {
     renewal.await.expect_err("the loop only exits on error")
 }
 
+async fn read<T: DeserializeOwned>(
+    client: &mut Client,
+    key: String,
+) -> Result<Option<Versioned<T>>, EtcdError> {
+    let response = with_timeout(client.get(key.as_str(), None)).await?;
+    let Some(kv) = response.kvs().first() else { return Ok(None) };
+    let value = serde_json::from_slice(kv.value())
+        .map_err(|error| EtcdError::Failed(format!("cannot parse key {key}: {error}")))?;
+    Ok(Some(Versioned {
+        value,
+        create_revision: kv.create_revision(),
+        mod_revision: kv.mod_revision(),
+    }))
+}
+
+/// Transaction condition: the key is still as it was [`read`].
+fn as_read<T>(key: String, row: Option<&Versioned<T>>) -> Compare {
+    // The revision of a missing key compares as 0.
+    unchanged(key, row.map_or(0, |row| row.mod_revision))
+}
+
+pub(crate) async fn read_cluster_id(
+    link: &EtcdConnector,
+    client: &mut Client,
+) -> Result<Option<Versioned<ClusterRow>>, EtcdError> {
+    read(client, link.keys.cluster_id()).await
+}
+
+/// Returns `lease` if it has not expired, and otherwise a new one. Keeping the lease keeps the
+/// node up, and the controller in place, when an etcd member fails.
+async fn renew_or_grant(client: &mut Client, lease: Option<i64>) -> Result<i64, EtcdError> {
+    if let Some(lease) = lease
+        && with_timeout(client.lease_time_to_live(lease, None)).await?.ttl() > 0
+    {
+        return Ok(lease);
+    }
+    Ok(with_timeout(client.lease_grant(LEASE_SECONDS, None)).await?.id())
+}
+
 impl Registrant {
-    /// `is_first` is true until this process has registered once.
-    async fn register(&self, is_first: bool) -> Result<(Client, i64), EtcdError> {
+    /// Whatever is written to etcd, it does not stop a node that its own cluster still accepts.
+    fn must_stop(&self, error: &EtcdError, has_registered: bool) -> bool {
+        let is_accepted = self.cluster.is_accepted();
+        match error {
+            EtcdError::Removed(_) => true,
+            EtcdError::NodeIdTaken(_) | EtcdError::Identity(IdentityError::NodeIdInUse(_)) => {
+                !has_registered || !is_accepted
+            }
+            EtcdError::Identity(IdentityError::OtherClusterInEtcd { .. }) => {
+                // Nodes with wrong volumes accept each other, but the remaining nodes reject them.
+                let is_undisputed = is_accepted && self.cluster.foreign_peers().is_empty();
+                !has_registered && !is_undisputed
+            }
+            _ => !has_registered && error.is_permanent(),
+        }
+    }
+
+    /// Resolves when etcd no longer has this node's registration, or has a new cluster ID.
+    async fn keys_changed(&self) {
         let node_id = self.local_node.node_id;
+        let is_registered = |view: &Arc<View>| {
+            ClusterId::same(self.cluster.id(), view.cluster_id)
+                && view.config.is_some()
+                && view.nodes.contains_key(&node_id)
+                && view.ids.get(&node_id).is_some_and(|holder| holder.dir_id == self.dir_id)
+        };
+        let mut views = self.views.clone();
+        if timeout(VIEW_LAG_MAX, views.wait_for(is_registered)).await.is_ok() {
+            let _ = views.wait_for(|view| !is_registered(view)).await;
+        }
+    }
+
+    /// `last_lease` is `None` until this process has registered once.
+    async fn register(&self, last_lease: Option<i64>) -> Result<(Client, i64), EtcdError> {
+        let node_id = self.local_node.node_id;
+        let keys = &self.link.keys;
+        let is_first = last_lease.is_none();
         let mut client = self.link.connect().await?;
+        let mut cluster_row = read_cluster_id(&self.link, &mut client).await?;
+        let etcd_id = cluster_row.as_ref().map(|row| row.value.id);
+        if let Some((ours, theirs)) = ClusterId::conflict(self.cluster.id(), etcd_id) {
+            return Err(IdentityError::OtherClusterInEtcd { ours, theirs }.into());
+        }
         let store_id = self.cluster.lineage().store_id();
-        let removed_key = self.link.keys.removed(store_id);
-        if !with_timeout(client.get(removed_key, None)).await?.kvs().is_empty() {
+        if !with_timeout(client.get(keys.removed(store_id), None)).await?.kvs().is_empty() {
             self.cluster.removed_stores().add(&[store_id]);
         }
         self.cluster.removed_stores().check(store_id).await?;
-        let rows = self.read_rows(&mut client).await?;
-        generation::check_rows(&self.cluster, &rows)?;
+        if is_first && !self.stored.is_empty() {
+            self.check_replicas_belong(&mut client).await?;
+        }
+        match (self.cluster.id(), &cluster_row) {
+            (Some(id), None) => cluster_row = Some(self.write_cluster_id(&mut client, id).await?),
+            (None, Some(row)) => self.check_member_responds(&mut client, &row.value).await?,
+            _ => {}
+        }
         self.check_config(&mut client).await?;
-        let id_row = to_json(&IdRow { dir_id: self.dir_id.clone(), node: self.local_node.clone() });
-        let conditions = self.claim_node_id(&mut client, id_row.clone(), is_first).await?;
-        let lease = with_timeout(client.lease_grant(LEASE_SECONDS, None)).await?.id();
+        let mut conditions = self.check_node_id(&mut client, is_first).await?;
+        conditions.push(as_read(keys.cluster_id(), cluster_row.as_ref()));
+        if let Some(id) = etcd_id.filter(|_| self.cluster.id().is_none()) {
+            identity::join(&self.cluster, &self.data_dir, id).await?;
+        }
+        let lease = renew_or_grant(&mut client, last_lease).await?;
         let lease_options = Some(PutOptions::new().with_lease(lease));
+        let id_row = IdRow { dir_id: self.dir_id.clone(), node: self.local_node.clone() };
         let puts = [
-            TxnOp::put(self.link.keys.id(node_id), id_row, None),
-            TxnOp::put(self.link.keys.node(node_id), to_json(&self.local_node), lease_options),
+            TxnOp::put(keys.id(node_id), to_json(&id_row), None),
+            TxnOp::put(keys.node(node_id), to_json(&self.local_node), lease_options),
         ];
         let txn = Txn::new().when(conditions).and_then(puts);
         if !with_timeout(client.txn(txn)).await?.succeeded() {
-            return Err(EtcdError::Failed(format!(
-                "another process is claiming node ID {node_id}"
-            )));
+            return Err(EtcdError::Failed("the keys changed during registration".into()));
         }
-        tracing::info!(node = node_id, "registered in etcd");
+        if last_lease != Some(lease) {
+            tracing::info!(node = node_id, "registered in etcd");
+        }
         Ok((client, lease))
+    }
+
+    /// Writes this node's cluster ID into an etcd that has none. The nodes that registered before
+    /// may be anyone's, so their keys are deleted, and they register again under this ID.
+    async fn write_cluster_id(
+        &self,
+        client: &mut Client,
+        id: ClusterId,
+    ) -> Result<Versioned<ClusterRow>, EtcdError> {
+        // Otherwise one node with a wrong volume could lock all the others out. The last survivor
+        // of a cluster has nobody to confirm it, and goes ahead once the others had time to object.
+        let is_unopposed =
+            self.cluster.uptime() >= TAKEOVER_TIMEOUT && self.cluster.foreign_peers().is_empty();
+        if !self.cluster.is_alone() && !self.cluster.has_member(id) && !is_unopposed {
+            let reason = "it has no cluster ID, and no other node has confirmed this node's yet";
+            return Err(EtcdError::Failed(reason.into()));
+        }
+        let keys = &self.link.keys;
+        let with_prefix = || Some(DeleteOptions::new().with_prefix());
+        let value = ClusterRow { id, founders: Vec::new() };
+        let mut writes = vec![
+            TxnOp::put(keys.cluster_id(), to_json(&value), None),
+            TxnOp::delete(keys.controller(), None),
+            TxnOp::delete(keys.ids_prefix(), with_prefix()),
+            TxnOp::delete(keys.nodes_prefix(), with_prefix()),
+        ];
+        if self.read_rows(client).await?.is_empty() {
+            writes.push(TxnOp::put(keys.config(), to_json(&self.config()), None));
+        }
+        let txn = Txn::new().when([absent(keys.cluster_id())]).and_then(writes);
+        let response = with_timeout(client.txn(txn)).await?;
+        if !response.succeeded() {
+            return Err(EtcdError::Failed("another node wrote the cluster ID first".into()));
+        }
+        tracing::warn!(cluster_id = %id, "etcd has no cluster ID, writing this node's");
+        let revision = response.header().map_or(0, |header| header.revision());
+        Ok(Versioned { value, create_revision: revision, mod_revision: revision })
+    }
+
+    /// Checks that this node, which has no cluster ID, may join the cluster in `row`.
+    async fn check_member_responds(
+        &self,
+        client: &mut Client,
+        row: &ClusterRow,
+    ) -> Result<(), EtcdError> {
+        if row.founders.contains(&self.dir_id) {
+            return Ok(());
+        }
+        self.poll_known_nodes(client).await?;
+        // Such a rejection also comes from a member. `check_node_id` reports it.
+        if self.cluster.has_member(row.id) || self.cluster.is_node_id_in_use() {
+            return Ok(());
+        }
+        Err(EtcdError::NoMemberResponds(row.id))
+    }
+
+    /// Requests the status of every node that has claimed an ID.
+    async fn poll_known_nodes(&self, client: &mut Client) -> Result<(), EtcdError> {
+        let options = Some(GetOptions::new().with_prefix());
+        let response = with_timeout(client.get(self.link.keys.ids_prefix(), options)).await?;
+        for kv in response.kvs() {
+            // A node that follows etcd may already know a newer address.
+            if let Ok(IdRow { node, .. }) = serde_json::from_slice::<IdRow>(kv.value())
+                && node.node_id != self.local_node.node_id
+                && (self.cluster.id().is_none() || self.cluster.node(node.node_id).is_none())
+            {
+                self.cluster.set_node(node);
+            }
+        }
+        poll_peers_once(&self.cluster, &*self.clock).await;
+        Ok(())
+    }
+
+    fn config(&self) -> Config {
+        Config { format: FORMAT, shards: self.shards, replicas: self.replicas }
     }
 
     /// Checks this node's settings against the cluster configuration, which the first node to
     /// register writes.
     async fn check_config(&self, client: &mut Client) -> Result<(), EtcdError> {
-        let our_config = Config { format: FORMAT, shards: self.shards, replicas: self.replicas };
         let Some(existing) =
-            self.put_if_absent(client, self.link.keys.config(), to_json(&our_config)).await?
+            self.put_if_absent(client, self.link.keys.config(), to_json(&self.config())).await?
         else {
             return Ok(());
         };
@@ -195,45 +373,50 @@ impl Registrant {
         Ok(())
     }
 
-    /// Checks that this data directory may hold the node ID, and claims the ID if it is free.
-    /// Returns the transaction conditions under which the check remains valid.
-    async fn claim_node_id(
+    /// Checks that this data directory may hold the node ID, and waits for any other process that
+    /// has it to be gone. Returns the transaction conditions under which the check remains valid.
+    async fn check_node_id(
         &self,
         client: &mut Client,
-        id_row: Vec<u8>,
         is_first: bool,
     ) -> Result<Vec<Compare>, EtcdError> {
         let node_id = self.local_node.node_id;
-        let key = self.link.keys.id(node_id);
-        if is_first
-            && !self.stored.is_empty()
-            && with_timeout(client.get(key.clone(), None)).await?.kvs().is_empty()
-        {
-            self.check_replicas_belong(client).await?;
-        }
-        let existing = self.put_if_absent(client, key.clone(), id_row.clone()).await?;
-        let current_row = existing.unwrap_or(id_row);
-        let holder: IdRow = serde_json::from_slice(&current_row)
-            .map_err(|error| EtcdError::Failed(format!("cannot parse key {key}: {error}")))?;
-        let mut conditions = vec![Compare::value(key, CompareOp::Equal, current_row)];
-        if holder.dir_id != self.dir_id {
-            if !self.may_take_over(client, is_first).await? {
+        let keys = &self.link.keys;
+        let started = Instant::now();
+        loop {
+            let binding: Option<Versioned<IdRow>> = read(client, keys.id(node_id)).await?;
+            let running: Option<Versioned<NodeInfo>> = read(client, keys.node(node_id)).await?;
+            let is_ours = binding.as_ref().is_some_and(|row| row.value.dir_id == self.dir_id);
+            if binding.is_some() && !is_ours && !self.may_take_over(client, is_first).await? {
                 return Err(EtcdError::NodeIdTaken(node_id));
             }
-            tracing::warn!(
-                node = node_id,
-                "another data directory holds the node ID, taking it over once that one is gone"
-            );
-            let deadline = Instant::now() + TAKEOVER_TIMEOUT;
-            while self.is_running(client, &holder.dir_id).await? {
-                if Instant::now() >= deadline {
-                    return Err(EtcdError::NodeIdInUse(node_id));
-                }
-                sleep(TAKEOVER_POLL_INTERVAL).await;
+            // A lease with this node's own address is left over from before a restart.
+            let has_other_lease = running.as_ref().is_some_and(|running| {
+                running.value.peer != self.local_node.peer || (binding.is_some() && !is_ours)
+            });
+            // A node that has lost only its connection to etcd keeps serving.
+            let is_in_use = has_other_lease || self.cluster.is_node_id_in_use();
+            if !is_in_use || (is_ours && Fault::AdmitClones.is_on()) {
+                return Ok(vec![
+                    as_read(keys.id(node_id), binding.as_ref()),
+                    as_read(keys.node(node_id), running.as_ref()),
+                ]);
             }
-            conditions.push(absent(self.link.keys.node(node_id)));
+            // A new etcd leader extends every lease, including that of a dead node.
+            let patience = if self.cluster.is_node_id_in_use() { 1 } else { 2 };
+            if started.elapsed() >= patience * TAKEOVER_TIMEOUT {
+                return Err(IdentityError::NodeIdInUse(node_id).into());
+            }
+            let previous = self.registration.send_replace(Registration::TakingOver);
+            if !matches!(previous, Registration::TakingOver) {
+                tracing::warn!(
+                    node = node_id,
+                    "another process has this node ID, waiting for it to be gone"
+                );
+            }
+            sleep(TAKEOVER_POLL_INTERVAL).await;
+            self.poll_known_nodes(client).await?;
         }
-        Ok(conditions)
     }
 
     /// Whether this data directory may take the node ID over from one that is gone.
@@ -242,47 +425,25 @@ impl Registrant {
         if !is_first {
             let table = self.cluster.table().borrow().clone();
             let stored = self.cluster.groups().stored_replicas();
-            return Ok(has_current_replica(node_id, &stored, &table, &rows, true));
+            return Ok(has_current_replica(node_id, &stored, &table, &rows));
         }
         Ok(match &self.cached {
-            Some(cached) => has_current_replica(node_id, &self.stored, cached, &rows, false),
+            Some(cached) => has_current_replica(node_id, &self.stored, cached, &rows),
             None => self.stored.is_empty(),
         })
     }
 
-    /// Whether the holder of this node's ID, whose data directory is `dir_id`, has an etcd lease or
-    /// responds to a peer. A node that has lost only its connection to etcd keeps serving.
-    async fn is_running(&self, client: &mut Client, dir_id: &str) -> Result<bool, EtcdError> {
-        let node_id = self.local_node.node_id;
-        if !with_timeout(client.get(self.link.keys.node(node_id), None)).await?.kvs().is_empty() {
-            return Ok(true);
-        }
-        let options = Some(GetOptions::new().with_prefix());
-        let response = with_timeout(client.get(self.link.keys.ids_prefix(), options)).await?;
-        let mut requests = Vec::new();
-        for kv in response.kvs() {
-            if let Ok(IdRow { node, .. }) = serde_json::from_slice::<IdRow>(kv.value())
-                && node.node_id != node_id
-            {
-                requests.push(fetch_status(&self.cluster, &*self.clock, node.node_id));
-                // A node that follows etcd may already know a newer address.
-                if self.cluster.node(node.node_id).is_none() {
-                    self.cluster.set_node(node);
-                }
-            }
-        }
-        let peers = join_all(requests).await;
-        Ok(peers.into_iter().flatten().any(|peer| peer.status.caller_dir_id == dir_id))
-    }
-
-    /// Checks that the local replicas belong to this cluster. If they belong to another cluster,
-    /// joining would delete them.
+    /// Checks that the local replicas are part of the placement. If they are not, joining would
+    /// delete them.
     ///
-    /// Called when etcd does not know this node's ID, which is legitimate only if etcd has lost its
-    /// data. In that case, etcd either has no placement rows yet, or has rebuilt rows that list one
-    /// of the local replicas. The check fails in any other case.
+    /// etcd may lack this node's ID only if it has lost its data. In that case, it either has no
+    /// placement rows yet, or has rebuilt rows that list one of the local replicas.
     async fn check_replicas_belong(&self, client: &mut Client) -> Result<(), EtcdError> {
-        let (node_id, rows) = (self.local_node.node_id, self.read_rows(client).await?);
+        let node_id = self.local_node.node_id;
+        if read::<IdRow>(client, self.link.keys.id(node_id)).await?.is_some() {
+            return Ok(());
+        }
+        let rows = self.read_rows(client).await?;
         let lists_our_replica = |(group, row): (&GroupId, &PlacementRow)| {
             row.replica_on(node_id)
                 .is_some_and(|assigned| self.stored.get(group) == Some(&assigned.replica))
@@ -340,15 +501,11 @@ impl Registrant {
 
 /// Whether one of the `stored` replicas is assigned to the node by a row of `local_rows` that etcd
 /// has not superseded.
-///
-/// A row that is older in etcd counts only if the process `has_registered` before. Otherwise the
-/// data directory could be from another cluster, whose epochs are unrelated.
 fn has_current_replica(
     node_id: u64,
     stored: &BTreeMap<GroupId, ReplicaId>,
     local_rows: &PlacementTable,
     etcd_rows: &PlacementTable,
-    has_registered: bool,
 ) -> bool {
     local_rows.iter().any(|(group, row)| {
         let is_stored = row
@@ -356,7 +513,7 @@ fn has_current_replica(
             .is_some_and(|assigned| stored.get(group) == Some(&assigned.replica));
         let etcd_row = etcd_rows.get(group);
         let is_rolled_back = etcd_row.is_none_or(|etcd_row| etcd_row.epoch < row.epoch);
-        is_stored && (etcd_row == Some(row) || (has_registered && is_rolled_back))
+        is_stored && (etcd_row == Some(row) || is_rolled_back)
     })
 }
 
@@ -367,15 +524,17 @@ pub async fn wait_for_lease(registration: &mut watch::Receiver<Registration>) ->
         registration.wait_for(|state| matches!(state, Registration::Registered(_))).await.ok()?;
     match &*current_state {
         Registration::Registered(lease) => Some(*lease),
-        Registration::Pending | Registration::Rejected(_) => None,
+        _ => None,
     }
 }
 
-/// Waits until the node is either registered or permanently rejected.
+/// Waits until the node is registered, excluded or rejected. Fails in the last case.
 pub async fn wait_for_result(
     registration: &mut watch::Receiver<Registration>,
 ) -> Result<(), EtcdError> {
-    let result = registration.wait_for(|state| !matches!(state, Registration::Pending)).await;
+    let is_open =
+        |state: &Registration| matches!(state, Registration::Pending | Registration::TakingOver);
+    let result = registration.wait_for(|state| !is_open(state)).await;
     match result.map(|state| state.clone()) {
         Ok(Registration::Rejected(error)) => Err(error),
         _ => Ok(()),
@@ -397,19 +556,19 @@ mod tests {
     #[test]
     fn only_replica_that_was_not_replaced_is_current() {
         let (local_rows, stored) = (table(2, 4, 40), BTreeMap::from([(GroupId(1), 4)]));
-        // The expected results before and after the first registration.
         for (case, etcd_rows, expected) in [
-            ("unchanged", table(2, 4, 40), [true, true]),
-            ("replaced", table(3, 5, 50), [false, false]),
-            ("another cluster", table(2, 4, 99), [false, false]),
-            ("etcd restored", table(1, 3, 30), [false, true]),
-            ("etcd erased", PlacementTable::new(), [false, true]),
+            ("unchanged", table(2, 4, 40), true),
+            ("replaced", table(3, 5, 50), false),
+            ("conflicting", table(2, 4, 99), false),
+            ("etcd restored", table(1, 3, 30), true),
+            ("etcd erased", PlacementTable::new(), true),
         ] {
-            let is_current = |has_registered: bool| {
-                has_current_replica(3, &stored, &local_rows, &etcd_rows, has_registered)
-            };
-            assert_eq!([false, true].map(is_current), expected, "{case}");
+            assert_eq!(
+                has_current_replica(3, &stored, &local_rows, &etcd_rows),
+                expected,
+                "{case}"
+            );
         }
-        assert!(!has_current_replica(3, &BTreeMap::new(), &local_rows, &local_rows, true));
+        assert!(!has_current_replica(3, &BTreeMap::new(), &local_rows, &local_rows));
     }
 }

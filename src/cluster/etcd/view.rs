@@ -2,6 +2,7 @@
 //!
 //! ```text
 //!   /boomerang/<cluster>/
+//!     cluster-id      the cluster ID                       written once
 //!     config          format, shard count, replica count   written once
 //!     ids/<node>      data directory ID, last addresses    written on registration
 //!     nodes/<node>    present while the node is up         tied to the node's etcd lease
@@ -18,6 +19,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::{SystemTime, UNIX_EPOCH};
 
+use boomerang_raft::identity::ClusterId;
 use boomerang_task::{GroupId, InstantMs};
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
@@ -34,6 +36,15 @@ pub struct Config {
     pub format: u32,
     pub shards: u16,
     pub replicas: u16,
+}
+
+/// The cluster that the keys belong to.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct ClusterRow {
+    pub id: ClusterId,
+    /// The IDs of the data directories that the cluster is being bootstrapped on. These may take
+    /// the cluster ID from etcd, because no member has it yet. Empty if a member wrote the row.
+    pub founders: Vec<String>,
 }
 
 /// A node ID's binding to a data directory. It outlives the node's lease.
@@ -72,6 +83,10 @@ impl Keys {
         &self.prefix
     }
 
+    pub fn cluster_id(&self) -> String {
+        format!("{}cluster-id", self.prefix)
+    }
+
     pub fn config(&self) -> String {
         format!("{}config", self.prefix)
     }
@@ -94,6 +109,10 @@ impl Keys {
 
     pub fn node(&self, node_id: u64) -> String {
         format!("{}nodes/{node_id}", self.prefix)
+    }
+
+    pub fn nodes_prefix(&self) -> String {
+        format!("{}nodes/", self.prefix)
     }
 
     pub fn drain(&self, node_id: u64) -> String {
@@ -130,6 +149,7 @@ pub struct DownSince {
 
 #[derive(Debug, Clone, Default)]
 pub struct View {
+    pub cluster_id: Option<ClusterId>,
     pub config: Option<Config>,
     /// Every node that has claimed an ID, whether it is up or down.
     pub ids: BTreeMap<u64, IdRow>,
@@ -156,6 +176,9 @@ impl View {
         let key = String::from_utf8_lossy(change.key);
         let Some(rest) = key.strip_prefix(keys.prefix()) else { return };
         match rest.split_once('/') {
+            None if rest == "cluster-id" => {
+                self.cluster_id = parse_value(change).map(|row: ClusterRow| row.id);
+            }
             None if rest == "config" => self.config = parse_value(change),
             None if rest == "controller" => self.controller = parse_versioned(change),
             None if rest == "repair" => {}
@@ -194,6 +217,12 @@ impl View {
         for node in down_nodes {
             self.down.entry(node).or_insert(DownSince { since, since_ms });
         }
+    }
+
+    /// Whether a node with this cluster ID may act on the keys. Before bootstrap, neither etcd nor
+    /// the nodes have an ID.
+    pub fn belongs_to(&self, id: Option<ClusterId>) -> bool {
+        ClusterId::same(id, self.cluster_id) && (id.is_some() || self.groups.is_empty())
     }
 
     pub fn table(&self) -> PlacementTable {

@@ -4,6 +4,7 @@
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
+use boomerang_raft::identity::PeerChannel;
 use boomerang_schema::codec;
 use boomerang_schema::rows::PolicyRow;
 use boomerang_shard::Migration;
@@ -54,15 +55,11 @@ impl ClusterMigrator {
         Ok((leader.node_id != self.cluster.node_id()).then_some(leader.node_id))
     }
 
-    fn client(&self, node: u64) -> Result<MigrationsClient<tonic::transport::Channel>, String> {
+    fn client(&self, node: u64) -> Result<MigrationsClient<PeerChannel>, String> {
         let client = MigrationsClient::new(self.cluster.network().requests_to(node)?);
         Ok(client
             .max_decoding_message_size(MESSAGE_BYTES_MAX)
             .max_encoding_message_size(MESSAGE_BYTES_MAX))
-    }
-
-    fn cluster_name(&self) -> String {
-        self.cluster.network().cluster().to_owned()
     }
 
     /// Records the leader hint from a not-leader response and returns the error message.
@@ -82,11 +79,8 @@ impl ClusterMigrator {
         let Some(node) = self.remote_leader(group)? else {
             return self.local.step(group, step).await.map_err(display_text);
         };
-        let request = peer::MigrationStepRequest {
-            cluster: self.cluster_name(),
-            group: group.0.into(),
-            step: self.encode(&step),
-        };
+        let request =
+            peer::MigrationStepRequest { group: group.0.into(), step: self.encode(&step) };
         let mut client = self.client(node)?;
         let response =
             timeout(RESPONSE_TIMEOUT, client.step(request)).await.map_err(|_| no_response(node))?;
@@ -117,9 +111,8 @@ impl ClusterMigrator {
         let Some(node) = self.remote_leader(group)? else {
             return self.local.rows(group, slots, after, keys_only).await.map_err(display_text);
         };
-        let (cluster, slots) = (self.cluster_name(), self.encode(&slots));
-        let request =
-            peer::MigrationRowsRequest { cluster, group: group.0.into(), slots, after, keys_only };
+        let slots = self.encode(&slots);
+        let request = peer::MigrationRowsRequest { group: group.0.into(), slots, after, keys_only };
         let mut client = self.client(node)?;
         let response =
             timeout(RESPONSE_TIMEOUT, client.rows(request)).await.map_err(|_| no_response(node))?;
@@ -146,13 +139,7 @@ impl ClusterMigrator {
         }
     }
 
-    fn validate_request(&self, cluster: &str, group: u32) -> Result<GroupId, Status> {
-        let ours = self.cluster.network().cluster();
-        if cluster != ours {
-            return Err(Status::failed_precondition(format!(
-                "this node belongs to cluster '{ours}', not '{cluster}'"
-            )));
-        }
+    fn validate_request(&self, group: u32) -> Result<GroupId, Status> {
         u16::try_from(group)
             .map(GroupId)
             .map_err(|_| Status::invalid_argument("group: out of range"))
@@ -250,9 +237,9 @@ impl Migrations for MigrationService {
         &self,
         request: Request<peer::MigrationStepRequest>,
     ) -> Result<Response<peer::MigrationStepResponse>, Status> {
-        let peer::MigrationStepRequest { cluster, group, step } = request.into_inner();
+        let peer::MigrationStepRequest { group, step } = request.into_inner();
         let migrator = self.migrator()?;
-        let group = migrator.validate_request(&cluster, group)?;
+        let group = migrator.validate_request(group)?;
         let step =
             codec::decode(&step).map_err(|error| Status::invalid_argument(error.to_string()))?;
         migrator.local.validate_step(group, &step).map_err(Status::failed_precondition)?;
@@ -276,10 +263,9 @@ impl Migrations for MigrationService {
         &self,
         request: Request<peer::MigrationRowsRequest>,
     ) -> Result<Response<peer::MigrationRowsResponse>, Status> {
-        let peer::MigrationRowsRequest { cluster, group, slots, after, keys_only } =
-            request.into_inner();
+        let peer::MigrationRowsRequest { group, slots, after, keys_only } = request.into_inner();
         let migrator = self.migrator()?;
-        let group = migrator.validate_request(&cluster, group)?;
+        let group = migrator.validate_request(group)?;
         let slots =
             codec::decode(&slots).map_err(|error| Status::invalid_argument(error.to_string()))?;
         let local = migrator.local.clone();

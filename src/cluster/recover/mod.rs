@@ -73,6 +73,7 @@ pub enum RecoverError {
 /// Plans and applies a recovery.
 pub struct Coordinator {
     network: PeerNetwork,
+    link: EtcdConnector,
     etcd: EtcdSession,
 }
 
@@ -84,7 +85,7 @@ impl Coordinator {
         access: &AccessSettings,
     ) -> Result<Self, RecoverError> {
         let link = EtcdConnector::new(endpoints, Access::read(access)?, network.cluster());
-        Ok(Self { etcd: EtcdSession::connect(&link).await?, network })
+        Ok(Self { etcd: EtcdSession::connect(&link).await?, link, network })
     }
 
     /// Surveys the cluster for several seconds, and changes nothing.
@@ -94,6 +95,10 @@ impl Coordinator {
         let mut logged_refusal: Option<Refusal> = None;
         loop {
             let view = self.etcd.view().await?;
+            // From then on, the nodes of any other cluster reject the requests.
+            if let Some(id) = view.cluster_id {
+                self.network.identity().set_cluster_id(id);
+            }
             addresses.extend(view.known_nodes().into_iter().map(|(id, node)| (id, node.peer)));
             let registered = view.nodes.keys().copied().collect();
             let mut survey = Survey { registered, table: view.table(), ..Survey::default() };
@@ -128,6 +133,8 @@ impl Coordinator {
 
     /// Returns once every group has a leader. `audit_entry` is then added to the audit log.
     pub async fn apply(&mut self, plan: &Plan, audit_entry: AuditRow) -> Result<(), RecoverError> {
+        // The etcd member may have failed while the operator read the plan.
+        self.etcd = EtcdSession::connect(&self.link).await?;
         tracing::info!("stopping the old replicas");
         let stop = Step::Stop {
             groups: plan.rebuilt.keys().copied().collect(),
@@ -190,8 +197,7 @@ impl Coordinator {
     async fn record(&self, system_leader: u64, entry: AuditRow) {
         let entries = vec![AuditRow { at_ms: wall_ms(), ..entry }];
         let batch = codec::encode(Format::OLDEST, &AuditBatch { entries, ..AuditBatch::default() });
-        let request =
-            peer::ReportRequest { cluster: self.network.cluster().to_owned(), batch: batch.into() };
+        let request = peer::ReportRequest { batch: batch.into() };
         loop {
             if let Ok(channel) = self.network.requests_to(system_leader) {
                 let response = RequestsClient::new(channel).report(request.clone()).await;
@@ -233,7 +239,6 @@ impl Coordinator {
         let channel = self.network.requests_to(node_id).map_err(Status::unavailable)?;
         let mut client = RecoveryClient::new(channel).max_decoding_message_size(MESSAGE_BYTES_MAX);
         let request = peer::RecoveryRequest {
-            cluster: self.network.cluster().to_owned(),
             node_id,
             step: serde_json::to_vec(step).expect("a step serializes to JSON").into(),
         };

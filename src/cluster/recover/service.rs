@@ -164,9 +164,9 @@ impl Recovery for RecoveryService {
         request: Request<peer::RecoveryRequest>,
     ) -> Result<Response<peer::RecoveryResponse>, Status> {
         let request = request.into_inner();
-        let (cluster, node_id) = (self.cluster.network().cluster(), self.cluster.node_id());
-        if request.cluster != cluster || request.node_id != node_id {
-            let reason = format!("the address is used by node {node_id} of cluster '{cluster}'");
+        let node_id = self.cluster.node_id();
+        if request.node_id != node_id {
+            let reason = format!("the address is used by node {node_id}");
             return Err(Status::failed_precondition(reason));
         }
         let step: Step = serde_json::from_slice(&request.step)

@@ -51,7 +51,7 @@ const SAMPLE_INTERVAL: Duration = Duration::from_millis(100);
 /// either, for example because the process was paused.
 const SAMPLE_GAP_MAX: Duration = Duration::from_millis(200);
 /// Time without progress after which the node is stalled. Together with an election, it keeps tasks
-/// less than five seconds late.
+/// less than five seconds late. [Extended](boomerang_raft::FailoverTimeout::extend).
 pub const STALL_TIMEOUT: Duration = Duration::from_millis(2_500);
 /// Time without progress after which a node may be about to stall. If shared storage hangs, every
 /// node exceeds this before the first reaches [`STALL_TIMEOUT`], even one that notices the hang a
@@ -135,14 +135,14 @@ struct Sample {
 
 impl Sample {
     /// The disk is checked first, because a hung disk can also block a dispatcher.
-    fn cause(&self) -> Option<StallCause> {
+    fn cause(&self, stall_timeout: Duration) -> Option<StallCause> {
         let dispatcher_timeout =
-            if self.batch_read >= SUSPECT_TIMEOUT { SLOW_READ_TIMEOUT } else { STALL_TIMEOUT };
+            if self.batch_read >= SUSPECT_TIMEOUT { SLOW_READ_TIMEOUT } else { stall_timeout };
         let causes = [
-            (self.sync >= STALL_TIMEOUT, StallCause::DiskSync),
-            (self.write >= STALL_TIMEOUT && !self.are_writes_held, StallCause::DiskWrite),
-            (self.read >= STALL_TIMEOUT, StallCause::DiskRead),
-            (self.timer_thread >= STALL_TIMEOUT, StallCause::TimerThread),
+            (self.sync >= stall_timeout, StallCause::DiskSync),
+            (self.write >= stall_timeout && !self.are_writes_held, StallCause::DiskWrite),
+            (self.read >= stall_timeout, StallCause::DiskRead),
+            (self.timer_thread >= stall_timeout, StallCause::TimerThread),
             (self.dispatcher >= dispatcher_timeout, StallCause::Dispatcher),
         ];
         causes.into_iter().find_map(|(applies, cause)| applies.then_some(cause))
@@ -260,6 +260,8 @@ pub(crate) async fn run(
     let (mut sampler, mut tracker) = (Sampler::default(), StallTracker::default());
     let (mut since_sync, mut sampled_at) = (ProgressTimer::default(), Instant::now());
     let mut was_responding = false;
+    let failover = cluster.network().failover_timeout();
+    let fast_polling = failover.extend(FAST_POLLING.start)..failover.extend(FAST_POLLING.end);
     let mut ticks = tokio::time::interval(SAMPLE_INTERVAL);
     ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
     loop {
@@ -268,7 +270,7 @@ pub(crate) async fn run(
         let elapsed = elapsed.min(SAMPLE_GAP_MAX);
         let sample = sampler.sample(&writer, &leader_state, elapsed);
         let previous = tracker.stall;
-        let stall = tracker.update(sample.cause(), elapsed);
+        let stall = tracker.update(sample.cause(failover.extend(STALL_TIMEOUT)), elapsed);
 
         let peers = cluster.recent_statuses();
         let is_responding = stall.is_some()
@@ -283,7 +285,7 @@ pub(crate) async fn run(
         }
         was_responding = is_responding;
         cluster.set_progress(NodeProgress { stall, blocked: sample.blocked() });
-        if FAST_POLLING.contains(&sample.blocked()) {
+        if fast_polling.contains(&sample.blocked()) {
             cluster.poll_now();
         }
         // Peers rely on this node's status even while it is idle. A write to a full disk would stop
@@ -291,7 +293,7 @@ pub(crate) async fn run(
         if since_sync.sample(Some(writer.counts().0), elapsed) >= PROBE_INTERVAL
             && writer.pending_sync().is_none()
             && !cluster.is_alone()
-            && !cluster.groups().is_disk_low(cluster.node_id())
+            && cluster.groups().has_disk_space()
         {
             writer.probe_disk();
         }

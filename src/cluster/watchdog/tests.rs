@@ -56,7 +56,7 @@ fn overload_is_not_a_stall() {
             Some(StallCause::Dispatcher),
         ),
     ] {
-        assert_eq!(sample.cause(), expected, "{sample:?}");
+        assert_eq!(sample.cause(STALL_TIMEOUT), expected, "{sample:?}");
     }
 }
 

@@ -13,6 +13,9 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
+use boomerang_base::held_clock::HELD_CLOCK_ADVICE;
+use boomerang_shard::Request;
+use boomerang_shard::workflows::{RunAction, RunRequest};
 use boomerang_task::GroupId;
 use tokio::sync::mpsc::error::SendError;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc};
@@ -98,7 +101,9 @@ impl<'a> Admission<'a> {
         if proposal.is_new_work() {
             return self.put_new(group, proposal, on_reply);
         }
-        if let Some(error) = self.check_disk_space(group, &proposal) {
+        if let Some(error) =
+            self.check_clock(&proposal).or_else(|| self.check_disk_space(group, &proposal))
+        {
             return on_reply(Err(error));
         }
         let inner = &self.proposer.inner;
@@ -113,8 +118,10 @@ impl<'a> Admission<'a> {
             proposal.is_new_work(),
             "{proposal:?} is not new work and must wait for capacity"
         );
-        if let Some(error) =
-            self.check_disk_space(group, &proposal).or_else(|| self.check_backpressure(group))
+        if let Some(error) = self
+            .check_clock(&proposal)
+            .or_else(|| self.check_disk_space(group, &proposal))
+            .or_else(|| self.check_backpressure(group))
         {
             return on_reply(Err(error));
         }
@@ -140,6 +147,27 @@ impl<'a> Admission<'a> {
     /// Hints that `count` proposals for one group follow, so that their buffer is allocated once.
     pub fn reserve(&mut self, count: usize) {
         self.capacity_hint = count;
+    }
+
+    /// While the clock is held, rejects the proposals that can start a delay. The delay would count
+    /// from a time in the past, and so end early.
+    fn check_clock(&self, proposal: &Proposal) -> Option<ProposeError> {
+        self.proposer.inner.deps.clock.as_held()?;
+        let continues_run = match proposal {
+            Proposal::Plain(Request::Run(request)) => matches!(
+                **request,
+                RunRequest::Control(_, _, RunAction::Resolve(..) | RunAction::Pause(false))
+            ),
+            _ => false,
+        };
+        (proposal.is_new_work() || continues_run).then(|| ProposeError::Overloaded {
+            reason: format!(
+                "new work is rejected because the system clock is far ahead of the node's last \
+                 run. {HELD_CLOCK_ADVICE}"
+            ),
+            // As with a full disk, an operator has to act first.
+            retry_after_ms: FULL_DISK_RETRY_MS,
+        })
     }
 
     fn check_disk_space(&self, group: GroupId, proposal: &Proposal) -> Option<ProposeError> {

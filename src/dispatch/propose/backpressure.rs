@@ -12,7 +12,7 @@ use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
 use std::time::Duration;
 
 use boomerang_faults::Fault;
-use boomerang_raft::Groups;
+use boomerang_raft::{FailoverTimeout, Groups};
 use boomerang_task::locks::Mutex;
 use tokio::time::Instant;
 
@@ -174,20 +174,28 @@ pub enum OverloadReason {
 
 impl OverloadReason {
     /// Returns `None` if runtime lag, lease age and queueing delay are all within their limits.
-    fn detect(lag: Duration, lease_age: Duration, load: &QueueLoad) -> Option<Self> {
+    /// A longer failover timeout raises the limits that a slow network or machine would exceed even
+    /// without load.
+    fn detect(
+        lag: Duration,
+        lease_age: Duration,
+        load: &QueueLoad,
+        failover: FailoverTimeout,
+    ) -> Option<Self> {
         let is_low_load = load.queued_total.load(Ordering::Relaxed) < SHORT_QUEUE_LEN;
-        let lag_max = if is_low_load { LOW_LOAD_RUNTIME_LAG_MAX } else { RUNTIME_LAG_MAX };
+        let lag_max =
+            if is_low_load { failover.scale(LOW_LOAD_RUNTIME_LAG_MAX) } else { RUNTIME_LAG_MAX };
         if lag > lag_max {
             return Some(OverloadReason::RuntimeLag(lag));
         }
-        if lease_age > LEASE_AGE_MAX {
+        if lease_age > failover.scale(LEASE_AGE_MAX) {
             return Some(OverloadReason::StaleLease(lease_age));
         }
         if load.is_short() {
             return None;
         }
         let delay = load.estimated_delay();
-        (delay > QUEUE_DELAY_MAX).then_some(OverloadReason::QueueDelay(delay))
+        (delay > failover.extend(QUEUE_DELAY_MAX)).then_some(OverloadReason::QueueDelay(delay))
     }
 
     /// The suggested retry delay: about the time needed to clear the backlog. Capped at two
@@ -249,7 +257,9 @@ impl Backpressure {
         if self.inner.groups.compaction_behind() {
             return Some(OverloadReason::CompactionBehind);
         }
-        OverloadReason::detect(self.inner.runtime_lag(), self.inner.groups.lease_age(), load)
+        let groups = &self.inner.groups;
+        let lag = self.inner.runtime_lag();
+        OverloadReason::detect(lag, groups.lease_age(), load, groups.failover_timeout())
     }
 }
 
@@ -340,25 +350,29 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn lag_lease_age_or_queue_delay_rejects_new_work() {
         let millis = Duration::from_millis;
+        let failover = FailoverTimeout::default();
         let queued_total = Arc::default();
         let (load, other_load) = (
             Arc::new(QueueLoad::with_total(&queued_total)),
             Arc::new(QueueLoad::with_total(&queued_total)),
         );
-        assert_eq!(OverloadReason::detect(LOW_LOAD_RUNTIME_LAG_MAX, LEASE_AGE_MAX, &load), None);
         assert_eq!(
-            OverloadReason::detect(millis(251), LEASE_AGE_MAX, &load),
+            OverloadReason::detect(LOW_LOAD_RUNTIME_LAG_MAX, LEASE_AGE_MAX, &load, failover),
+            None
+        );
+        assert_eq!(
+            OverloadReason::detect(millis(251), LEASE_AGE_MAX, &load, failover),
             Some(OverloadReason::RuntimeLag(millis(251)))
         );
         assert_eq!(
-            OverloadReason::detect(RUNTIME_LAG_MAX, millis(251), &load),
+            OverloadReason::detect(RUNTIME_LAG_MAX, millis(251), &load, failover),
             Some(OverloadReason::StaleLease(millis(251)))
         );
         let other_queued: Vec<QueuedGuard> =
             (0..SHORT_QUEUE_LEN).map(|_| QueueLoad::track_request(&other_load, 1)).collect();
-        assert_eq!(OverloadReason::detect(RUNTIME_LAG_MAX, LEASE_AGE_MAX, &load), None);
+        assert_eq!(OverloadReason::detect(RUNTIME_LAG_MAX, LEASE_AGE_MAX, &load, failover), None);
         assert_eq!(
-            OverloadReason::detect(millis(51), LEASE_AGE_MAX, &load),
+            OverloadReason::detect(millis(51), LEASE_AGE_MAX, &load, failover),
             Some(OverloadReason::RuntimeLag(millis(51)))
         );
         drop(other_queued);
@@ -367,7 +381,7 @@ mod tests {
         drop(slow_round);
         let mut queued: Vec<QueuedGuard> =
             (1..SHORT_QUEUE_LEN).map(|_| QueueLoad::track_request(&load, 1)).collect();
-        let detect = |load| OverloadReason::detect(Duration::ZERO, Duration::ZERO, load);
+        let detect = |load| OverloadReason::detect(Duration::ZERO, Duration::ZERO, load, failover);
         assert_eq!(detect(&load), None, "a short queue with 60 ms rounds should accept new work");
         let large_request = QueueLoad::track_request(&load, BYTES_PER_ENTRY_MAX);
         assert_eq!(
@@ -382,6 +396,8 @@ mod tests {
         assert_eq!(detect(&load), None, "a short queue should accept new work at any delay");
         queued.push(QueueLoad::track_request(&load, 1));
         assert_eq!(detect(&load), Some(OverloadReason::QueueDelay(millis(101))));
+        let slow_network = FailoverTimeout::new(millis(2_000));
+        assert_eq!(OverloadReason::detect(Duration::ZERO, millis(500), &load, slow_network), None);
         drop(round);
     }
 

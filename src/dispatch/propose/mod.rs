@@ -41,7 +41,7 @@ use boomerang_base::clock::Clock;
 use boomerang_base::opaque::Opaque;
 use boomerang_base::random;
 use boomerang_raft::types::{Command, leader_of};
-use boomerang_raft::{Group, Groups, LEASE};
+use boomerang_raft::{Group, Groups, LEASE_MIN};
 use boomerang_schema::rows::RequestHash;
 use boomerang_shard::{
     AdminAction, CHILD_TASKS_MAX, Change, DispatchStatus, MapStep, MigrationStep, NewSchedule,
@@ -277,7 +277,9 @@ impl Proposal {
             ) => None,
             (Proposal::Plain(Request::LogOut(..) | Request::Feed(_)), DiskState::Low(_)) => None,
             (
-                Proposal::Plain(Request::RaiseFence(_) | Request::ResumeDelivery(_)),
+                Proposal::Plain(
+                    Request::RaiseFence(_) | Request::PauseDelivery | Request::ResumeDelivery(_),
+                ),
                 DiskState::Low(_),
             ) => None,
             // A migration that stopped halfway would leave its slots without an owner.
@@ -670,7 +672,7 @@ async fn ready_leader(groups: &Groups, group: GroupId) -> Result<(Group, u64), P
         }
         // Wait with a timeout, because the leader lease can expire without a change in the Raft
         // metrics.
-        if let Ok(Err(_ended)) = tokio::time::timeout(LEASE, changes.changed()).await {
+        if let Ok(Err(_ended)) = tokio::time::timeout(LEASE_MIN, changes.changed()).await {
             return Err(ProposeError::NotLeader { group });
         }
     }

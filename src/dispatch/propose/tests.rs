@@ -350,7 +350,7 @@ async fn restarted_single_voter_skips_election_timeout() {
     let restarted_at = tokio::time::Instant::now();
     let _second = Incarnation::start(&disk, DAY_MS).await;
     assert!(
-        restarted_at.elapsed() < boomerang_raft::LEASE,
+        restarted_at.elapsed() < boomerang_raft::LEASE_MIN,
         "election took {:?}",
         restarted_at.elapsed()
     );

@@ -12,19 +12,19 @@ use boomerang_cluster::etcd::access::{Access, AccessSettings};
 use boomerang_cluster::etcd::probe::{EtcdProbe, probe};
 use boomerang_cluster::etcd::view::{Keys, View};
 use boomerang_cluster::etcd::{CachedPlacement, EtcdConnector, EtcdError};
-use boomerang_cluster::nodes::request_status;
+use boomerang_cluster::nodes::{StatusError, request_status};
 use boomerang_cluster::state::PeerStatus;
-use boomerang_cluster::{NodeInfo, Placement};
-use boomerang_raft::PeerNetwork;
+use boomerang_cluster::{NodeInfo, Placement, identity};
 use boomerang_raft::dial::Dial;
+use boomerang_raft::identity::{ClusterId, NO_NODE};
 use boomerang_raft::peer_credentials::PeerCredentials;
+use boomerang_raft::{FailoverTimeout, PeerNetwork};
 use boomerang_wire::peer::StatusRequest;
 use futures::future::join_all;
 use tokio::time::timeout;
 
 use super::machine::CLOCK_FIX;
 use super::{Finding, Status, Target, block_on, format_ms};
-use crate::lost_quorum::CALLER_ID;
 use crate::settings::Settings;
 
 /// A quarter of the time after which a node considers etcd unavailable.
@@ -36,6 +36,7 @@ const STATUS_REQUESTS: usize = 3;
 /// Clocks that are synchronized with NTP agree much more closely.
 const OFFSET_LARGE: Duration = Duration::from_millis(100);
 const NOT_LOADED_FIX: &str = "correct the configuration first";
+const VOLUME_FIX: &str = "check that each node has its own volume, not one of another installation";
 
 pub(super) fn check(target: &Target) -> Vec<Finding> {
     let settings = &target.settings;
@@ -141,6 +142,11 @@ fn etcd_failure(subject: &str, error: &EtcdError, prefix: &str) -> Finding {
 /// Finds settings with which the cluster in etcd would reject this node.
 fn membership(target: &Target, view: &View) -> Vec<Finding> {
     let (Settings { node_id, shards, .. }, mut findings) = (&target.settings, Vec::new());
+    let ours = identity::read_file(&target.settings.data_dir).ok().flatten();
+    if let Some((ours, theirs)) = ClusterId::conflict(ours, view.cluster_id) {
+        let detail = format!("the data directory has cluster ID {ours}, but etcd has {theirs}");
+        findings.push(Finding::failed("--data-dir", detail, VOLUME_FIX));
+    }
     if let Some(config) = view.config.as_ref().filter(|config| config.shards != *shards) {
         let error = EtcdError::ShardCountMismatch { cluster: config.shards, ours: *shards };
         findings.push(Finding::failed(
@@ -164,12 +170,15 @@ async fn peers(settings: &Settings, addresses: &BTreeMap<u64, String>) -> Vec<Fi
         return vec![Finding::ok("peers", "no other nodes are known")];
     }
     let credentials =
-        match PeerCredentials::read(&settings.cluster, CALLER_ID, &settings.peers, &Metrics::new())
-        {
+        match PeerCredentials::read(&settings.cluster, NO_NODE, &settings.peers, &Metrics::new()) {
             Ok(credentials) => credentials,
             Err(error) => return vec![Finding::failed("peers", error, NOT_LOADED_FIX)],
         };
-    let network = PeerNetwork::new(&settings.cluster, CALLER_ID, Arc::new(credentials.clone()));
+    let network = PeerNetwork::new(&settings.cluster, NO_NODE, Arc::new(credentials.clone()));
+    network.set_failover_timeout(settings.failover_timeout);
+    if let Ok(Some(id)) = identity::read_file(&settings.data_dir) {
+        network.identity().set_cluster_id(id);
+    }
     let clock =
         settings.test_clock.as_deref().map_or_else(SystemClock::new, SystemClock::skewed_by);
     let checks = addresses
@@ -206,21 +215,39 @@ async fn peer(
     let (mut statuses, mut last_error) = (Vec::<PeerStatus>::new(), String::new());
     for _ in 0..STATUS_REQUESTS {
         // Such a request comes from no member and has no marks, so it cannot affect the node.
-        let cluster = network.cluster().to_owned();
-        let request = StatusRequest { cluster, node_id: CALLER_ID, ..StatusRequest::default() };
+        let request = StatusRequest { node_id: NO_NODE, ..StatusRequest::default() };
         match Box::pin(request_status(network, clock, node_id, request)).await {
             Ok(status) => statuses.push(status),
-            Err(error) => last_error = error,
+            Err(StatusError::OtherCluster(reason)) => {
+                return vec![Finding::failed(&name, format!("{address}: {reason}"), VOLUME_FIX)];
+            }
+            Err(error) => last_error = error.to_string(),
         }
     }
     let Some(fastest) = statuses.into_iter().min_by_key(|status| status.round_trip) else {
         return rejected(last_error);
     };
     let (version, round_trip) = (&fastest.status.version, format_ms(fastest.round_trip));
-    vec![
+    let mut findings = vec![
         Finding::ok(&name, format!("{address}: version {version}, round trip {round_trip}")),
         clock_offset(node_id, fastest.wall_ahead_us, fastest.round_trip),
-    ]
+    ];
+    let theirs_ms = fastest.status.failover_timeout_ms;
+    findings.extend(failover_mismatch(node_id, theirs_ms, network.failover_timeout()));
+    findings
+}
+
+fn failover_mismatch(node_id: u64, theirs_ms: u32, ours: FailoverTimeout) -> Option<Finding> {
+    let ours_ms = ours.lease_ms();
+    (theirs_ms != ours_ms).then(|| {
+        Finding::warning(
+            "--failover-timeout",
+            format!(
+                "node {node_id} runs with {theirs_ms}ms, but this configuration has {ours_ms}ms"
+            ),
+            "set the same value on all nodes, and restart them one at a time",
+        )
+    })
 }
 
 fn clock_offset(node_id: u64, ahead_us: i64, round_trip: Duration) -> Finding {
@@ -261,6 +288,14 @@ mod tests {
             let finding = clock_offset(2, ahead_ms * 1_000, Duration::from_millis(round_trip_ms));
             assert_eq!(finding.status, status, "{finding:?}");
         }
+    }
+
+    #[test]
+    fn different_failover_timeout_warns() {
+        let status = |theirs_ms| {
+            failover_mismatch(2, theirs_ms, FailoverTimeout::default()).map(|found| found.status)
+        };
+        assert_eq!([status(450), status(2_000)], [None, Some(Status::Warning)]);
     }
 
     #[test]

@@ -4,20 +4,32 @@ use std::io::{self, ErrorKind};
 use std::net::SocketAddr;
 use std::process::Command;
 
+use boomerang_base::clock::{Clock, SystemClock};
+use boomerang_base::held_clock::HELD_CLOCK_ADVICE;
 use boomerang_dispatch::flags::allowed_priority;
+use boomerang_task::time_format::format_instant;
 use tokio::net::TcpSocket;
 
 use super::{Finding, Status, Target};
 use crate::config_check::listeners;
-use crate::{allocate_files, apply_file_budget, file_limits, os};
+use crate::{allocate_files, apply_file_budget, file_limits, last_run, os};
 
 pub(super) const CLOCK_FIX: &str =
     "synchronize the clock with NTP, for example with chrony or 'timedatectl set-ntp true'";
 
 /// `timedatectl` reports the kernel's status, whichever NTP client maintains it. Calling `adjtimex`
 /// directly would need `unsafe`.
-pub(super) fn clock(_: &Target) -> Vec<Finding> {
+pub(super) fn clock(target: &Target) -> Vec<Finding> {
     const NAME: &str = "clock";
+    let settings = &target.settings;
+    let system =
+        settings.test_clock.as_deref().map_or_else(SystemClock::new, SystemClock::skewed_by);
+    let now_ms = system.now_ms();
+    if let Some(last_run_ms) = last_run::implausibly_old(settings, now_ms) {
+        let [now, last_run] = [now_ms, last_run_ms].map(format_instant);
+        let detail = format!("{now} is far ahead of the last run ({last_run}), so delivery pauses");
+        return vec![Finding::warning(NAME, detail, HELD_CLOCK_ADVICE)];
+    }
     let args = ["show", "--property=NTPSynchronized", "--value"];
     let output = Command::new("timedatectl").args(args).output();
     let stdout = output.map(|output| output.stdout).unwrap_or_default();

@@ -7,7 +7,7 @@ use std::time::{Duration, Instant};
 
 use boomerang_backup::{State, format_size};
 use boomerang_cluster::watchdog::STALL_TIMEOUT;
-use boomerang_raft::{HEARTBEAT_INTERVAL, LEASE};
+use boomerang_raft::FailoverTimeout;
 use boomerang_store::flags::StoreSettings;
 use boomerang_store::space::DiskSpace;
 use rustix::fs::statfs;
@@ -109,8 +109,8 @@ fn free_space(free: u64, total: u64, store: &StoreSettings) -> Finding {
         let detail = format!("{detail}; below {required}, the node rejects new work");
         return Finding::failed(NAME, detail, format!("{fix}, or lower --disk-free-min"));
     }
-    // The node creates its reserve file only if there is twice as much space.
-    let wanted = (store.disk_free_min_bytes + 2 * store.disk_reserve_bytes).max(total / 10);
+    // The node creates its reserve file only if twice its size is left after the startup reserve.
+    let wanted = (store.disk_free_min_bytes + 5 * store.disk_reserve_bytes / 2).max(total / 10);
     let status = if free < wanted { Status::Warning } else { Status::Ok };
     Finding::new(status, NAME, detail, format!("{fix}, until {} are free", format_size(wanted)))
 }
@@ -122,7 +122,7 @@ pub(super) fn fsync(target: &Target) -> Vec<Finding> {
         return vec![Finding::warning("fsync", detail, "free some space")];
     }
     vec![match measure_fsync(&space.path) {
-        Ok(samples) => judge_fsync(samples),
+        Ok(samples) => judge_fsync(samples, target.settings.failover_timeout),
         Err(error) => Finding::failed(
             "fsync",
             format!("cannot write a file in {}: {error}", space.path.display()),
@@ -148,15 +148,15 @@ fn measure_fsync(dir: &Path) -> io::Result<Vec<Duration>> {
     }
 }
 
-fn judge_fsync(mut samples: Vec<Duration>) -> Finding {
+fn judge_fsync(mut samples: Vec<Duration>, failover: FailoverTimeout) -> Finding {
     samples.sort_unstable();
     let count = samples.len();
     let (median, slowest) = (samples[count / 2], samples[count - 1]);
-    let (status, effect) = if slowest >= STALL_TIMEOUT {
+    let (status, effect) = if slowest >= failover.extend(STALL_TIMEOUT) {
         (Status::Failed, "; the node would be stalled")
-    } else if median > LEASE {
+    } else if median > failover.lease() {
         (Status::Failed, "; storing a vote takes longer than a leader lease lasts")
-    } else if slowest > HEARTBEAT_INTERVAL {
+    } else if slowest > failover.heartbeat_interval() {
         (Status::Warning, "; such pauses delay elections and deliveries")
     } else if median > FSYNC_MEDIAN_SLOW {
         (Status::Warning, "; every write request waits that long")
@@ -223,7 +223,8 @@ mod tests {
             ([451, 451, 1], Status::Failed, "leader lease"),
             ([1, 1, 2_500], Status::Failed, "stalled"),
         ] {
-            let finding = judge_fsync(samples_ms.map(Duration::from_millis).to_vec());
+            let samples = samples_ms.map(Duration::from_millis).to_vec();
+            let finding = judge_fsync(samples, FailoverTimeout::default());
             assert!(finding.status == status && finding.detail.contains(text), "{finding:?}");
             assert_eq!(finding.fix.is_some_and(|fix| fix.contains("SSD")), status != Status::Ok);
         }

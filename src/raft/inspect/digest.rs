@@ -1,20 +1,18 @@
 //! Digests of a Raft group's state, used to check that replicas are identical.
 
 use std::fmt;
-use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::mpsc::RecvError;
-use std::thread::JoinHandle;
 
 use boomerang_schema::keys::Key;
 use boomerang_schema::rows::Applied;
 use boomerang_schema::{StoreError, codec};
 use boomerang_store::Store;
 use boomerang_store::engine::ColumnFamily;
+use boomerang_store::snapshot::Snapshot;
 use boomerang_task::GroupId;
-use boomerang_task::locks::Mutex;
 use data_encoding::HEXLOWER;
 use sha2::{Digest as _, Sha256};
+
+const PAGE_BYTES: usize = 256 * 1024;
 
 /// A digest of a group's state. Replicas that have applied the same entries have equal digests,
 /// regardless of flushes, log replay and installed snapshots.
@@ -36,91 +34,67 @@ impl fmt::Display for Digest {
     }
 }
 
-/// Background threads that compute digests. They keep the database open, so they must be joined
-/// before the process exits.
-#[derive(Default)]
-pub struct DigestThreads {
-    threads: Mutex<Vec<JoinHandle<()>>>,
-    stopped: Arc<AtomicBool>,
+/// Consecutive rows of a group.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct DigestRange {
+    /// The first key. Empty for the start of the group.
+    pub from: Vec<u8>,
+    /// The range ends with the row that brings its keys and values to this size.
+    pub bytes_max: u64,
 }
 
-impl DigestThreads {
-    /// Computes the digest of `group` on a new thread and calls `on_done` there with the result.
-    /// The digest reflects the state at the time of this call. `on_done` is not called if the
-    /// computation is cancelled by [`Self::stop`].
-    pub fn digest(
-        &self,
-        store: Store,
-        group: GroupId,
-        on_done: impl FnOnce(Result<Digest, StoreError>) + Send + 'static,
-    ) {
-        let (pinned_tx, pinned_rx) = std::sync::mpsc::channel();
-        let stopped = self.stopped.clone();
-        let compute = move || {
-            let digest = digest_while(
-                &store,
-                group,
-                || drop(pinned_tx),
-                || !stopped.load(Ordering::Relaxed),
-            );
-            if let Some(digest) = digest.transpose() {
-                on_done(digest);
-            }
-        };
-        let mut threads = self.threads.lock();
-        threads.retain(|thread| !thread.is_finished());
-        match std::thread::Builder::new().name(format!("digest-{group}")).spawn(compute) {
-            Ok(thread) => {
-                threads.push(thread);
-                // Wait until the thread has taken its point-in-time view of the store, which it
-                // signals by closing the channel. This takes microseconds.
-                let _: Result<(), RecvError> = pinned_rx.recv();
-            }
-            Err(error) => tracing::error!(%error, "failed to spawn digest thread"),
-        }
-    }
-
-    /// Cancels the running computations and joins their threads.
-    pub fn stop(&self) {
-        self.stopped.store(true, Ordering::Relaxed);
-        let threads = std::mem::take(&mut *self.threads.lock());
-        for thread in threads {
-            let joined = thread.join();
-            assert!(joined.is_ok() || std::thread::panicking(), "digest thread panicked");
-        }
-    }
+impl DigestRange {
+    pub const ALL: Self = Self { from: Vec::new(), bytes_max: u64::MAX };
 }
 
-impl Drop for DigestThreads {
-    fn drop(&mut self) {
-        self.stop();
-    }
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct RangeDigest {
+    pub digest: Digest,
+    /// Size of the keys and values that were read.
+    pub bytes: u64,
+    /// Where the next range starts. Empty at the end of the group. It depends only on the rows that
+    /// were read, so replicas with equal digests agree on it.
+    pub resume_from: Vec<u8>,
 }
 
 /// Computes the digest of `group` from a consistent view, even while entries are being applied.
 pub fn digest(store: &Store, group: GroupId) -> Result<Digest, StoreError> {
-    Ok(digest_while(store, group, || (), || true)?.expect("this digest cannot be cancelled"))
-}
-
-/// Computes the digest from a point-in-time view of the store, and calls `on_pinned` once it has
-/// that view. Returns `None` if `should_continue` returns false before all rows are hashed.
-fn digest_while(
-    store: &Store,
-    group: GroupId,
-    on_pinned: impl FnOnce(),
-    should_continue: impl Fn() -> bool,
-) -> Result<Option<Digest>, StoreError> {
     let (from, until) = Key::group_range(group);
     let mut digester = Digester::new(group);
     let mut rows = store.pin(ColumnFamily::State, &from, Some(&until));
-    on_pinned();
     while let Some((key, value)) = rows.next()? {
-        if !should_continue() {
-            return Ok(None);
-        }
         digester.add(key, value)?;
     }
-    Ok(Some(digester.finish()))
+    Ok(digester.finish())
+}
+
+/// Returns `None` if `is_cancelled` returns true before all rows of the range are hashed.
+pub fn digest_range(
+    snapshot: &Snapshot,
+    group: GroupId,
+    range: &DigestRange,
+    is_cancelled: impl Fn() -> bool,
+) -> Result<Option<RangeDigest>, StoreError> {
+    let (start, until) = Key::group_range(group);
+    let mut from = Key::from_stored(range.from.clone()).clamp(start, until.clone());
+    let mut digester = Digester::new(group);
+    let mut bytes = 0;
+    let resume_from = 'pages: loop {
+        if is_cancelled() {
+            return Ok(None);
+        }
+        let page = snapshot.page(&from, &until, PAGE_BYTES)?;
+        for (key, value) in page.decode() {
+            digester.add(key, value)?;
+            bytes += (key.len() + value.len()) as u64;
+            if bytes >= range.bytes_max {
+                break 'pages Key::from_stored(key.to_vec()).join(&[0]).into_bytes();
+            }
+        }
+        let Some(last_key) = page.resume_after else { break Vec::new() };
+        from = Key::from_stored(last_key).join(&[0]);
+    };
+    Ok(Some(RangeDigest { digest: digester.finish(), bytes, resume_from }))
 }
 
 /// Builds a digest incrementally. Rows must be added in key order.
@@ -158,6 +132,7 @@ impl Digester {
 
 #[cfg(test)]
 mod tests {
+    use boomerang_schema::overlay::Write;
     use boomerang_schema::rows::{DueIndexRow, ShardMetaRow};
     use boomerang_task::NamespaceId;
 
@@ -197,20 +172,33 @@ mod tests {
     }
 
     #[test]
-    fn stopped_digest_threads_release_database() {
+    fn ranges_cover_each_row_of_the_snapshot_once() {
         let temp = tempfile::tempdir().unwrap();
         let store = Store::open(temp.path()).unwrap();
         fill(&store);
-        let (result_tx, result) = std::sync::mpsc::channel();
-        let threads = DigestThreads::default();
-        let first_tx = result_tx.clone();
-        threads.digest(store.clone(), GROUP, move |result| first_tx.send(result.unwrap()).unwrap());
-        assert_eq!(result.recv().unwrap(), digest(&store, GROUP).unwrap());
-        threads.stop();
-        threads
-            .digest(store.clone(), GROUP, move |result| result_tx.send(result.unwrap()).unwrap());
-        drop((threads, store));
-        assert!(result.recv().is_err(), "no digest should be delivered after stop");
-        Store::open(temp.path()).expect("the database should be closed");
+        // More than one page.
+        for number in 0..5 {
+            let key = Key::group_range(GROUP).0.join(&[0xff, number]);
+            store.write_state([(key, Write::Put(vec![number; PAGE_BYTES / 2]))]).unwrap();
+        }
+        let expected = digest(&store, GROUP).unwrap();
+        let snapshot = store.snapshot();
+        put(&store, Key::group_range(GROUP).0.join(&[0xff, 9]), &7u64);
+        let hash = |range: &DigestRange| digest_range(&snapshot, GROUP, range, || false).unwrap();
+        let all = hash(&DigestRange::ALL).unwrap();
+        assert_eq!(all.digest, expected);
+        assert!(all.resume_from.is_empty());
+
+        let mut range = DigestRange { from: Vec::new(), bytes_max: PAGE_BYTES as u64 };
+        let mut parts = Vec::new();
+        while parts.is_empty() || !range.from.is_empty() {
+            let part = hash(&range).unwrap();
+            range.from.clone_from(&part.resume_from);
+            parts.push(part);
+        }
+        assert_eq!(parts.len(), 3);
+        assert_eq!(parts.iter().map(|part| part.digest.rows).sum::<u64>(), expected.rows);
+        assert_eq!(parts.iter().map(|part| part.bytes).sum::<u64>(), all.bytes);
+        assert_eq!(digest_range(&snapshot, GROUP, &range, || true).unwrap(), None);
     }
 }

@@ -30,7 +30,7 @@ use boomerang_schema::StoreError;
 use boomerang_store::data_dir::DataDirError;
 use boomerang_task::{GroupId, TaskId};
 use data_dir::OfflineDataDir;
-pub use digest::{Digest, DigestThreads, digest};
+pub use digest::{Digest, DigestRange, RangeDigest, digest, digest_range};
 pub use rows::dump;
 use rows::{Line, for_each_line};
 use summary::Summary;

@@ -17,7 +17,7 @@ use boomerang_schema::keys::feed::FeedKey;
 use boomerang_schema::keys::{Key, Parsed, ParsedLog, parse_log, parse_state};
 use boomerang_schema::rows::destinations::DestinationRow;
 use boomerang_schema::rows::feed::{FeedEntryRow, FeedRow, FeedSettingsRow};
-use boomerang_schema::rows::lineage::{LineageRow, MarksRow};
+use boomerang_schema::rows::lineage::{ClusterIdRow, LineageRow, MarksRow};
 use boomerang_schema::rows::logouts::LogoutsRow;
 use boomerang_schema::rows::restore::{RestoreState, Resume};
 use boomerang_schema::rows::{
@@ -475,6 +475,9 @@ pub enum LogRow {
     Writes(u64),
     Lineage(LineageRow),
     Marks(MarksRow),
+    /// In milliseconds.
+    Lease(u64),
+    ClusterId(ClusterIdRow),
     Blank(LogId),
     Membership(LogId, Membership),
     /// The last field is the encoded size in bytes.
@@ -492,6 +495,8 @@ pub fn decode_log(key: &ParsedLog, value: &[u8]) -> Result<LogRow, StoreError> {
         ParsedLog::Writes => LogRow::Writes(read(value)?),
         ParsedLog::Lineage => LogRow::Lineage(read(value)?),
         ParsedLog::Marks => LogRow::Marks(read(value)?),
+        ParsedLog::Lease => LogRow::Lease(read(value)?),
+        ParsedLog::ClusterId => LogRow::ClusterId(read(value)?),
         ParsedLog::Entry(index) => {
             let entry = decode_entry(value)?;
             if entry.log_id.index != *index {
@@ -523,6 +528,8 @@ fn log_key_text(key: &ParsedLog) -> String {
         ParsedLog::Writes => "writes".into(),
         ParsedLog::Lineage => "lineage".into(),
         ParsedLog::Marks => "marks".into(),
+        ParsedLog::Lease => "lease".into(),
+        ParsedLog::ClusterId => "cluster-id".into(),
         ParsedLog::Entry(index) => format!("entry {index}"),
     }
 }
@@ -535,6 +542,8 @@ impl LogRow {
             Self::Replica(id) | Self::Writes(id) => id.to_string(),
             Self::Retired | Self::Lost => String::new(),
             Self::Lineage(row) => format!("store={} starts={}", row.store_id, row.starts.len()),
+            Self::ClusterId(row) => crate::identity::ClusterId(row.id).to_string(),
+            Self::Lease(lease_ms) => format!("{lease_ms}ms"),
             Self::Marks(row) => format!("{:?}", row.by_node),
             Self::Blank(id) => format!("term={} blank", term_of(&id)),
             Self::Membership(id, membership) => {

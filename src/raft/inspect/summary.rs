@@ -126,7 +126,7 @@ impl MembershipSummary {
         // A joint configuration lists most voters twice.
         voters.sort_unstable();
         voters.dedup();
-        let learners = membership.learner_ids().map(member).collect();
+        let learners = membership.non_write_voter_ids().map(member).collect();
         Self {
             index: log_id.map(|id| id.index),
             voters: voters.into_iter().map(member).collect(),
@@ -259,7 +259,13 @@ impl SummaryBuilder {
             Ok(LogRow::Replica(replica)) => summary.replica = Some(replica),
             Ok(LogRow::Retired) => summary.retired = true,
             Ok(LogRow::Lost) => summary.lost = true,
-            Ok(LogRow::Writes(_) | LogRow::Lineage(_) | LogRow::Marks(_)) => {}
+            Ok(
+                LogRow::Writes(_)
+                | LogRow::Lease(_)
+                | LogRow::Lineage(_)
+                | LogRow::Marks(_)
+                | LogRow::ClusterId(_),
+            ) => {}
             Ok(LogRow::Membership(id, membership)) => {
                 if is_unapplied(id) {
                     summary.next_membership = Some(MembershipSummary::new(Some(id), &membership));

@@ -242,6 +242,7 @@ fn referenced_tasks(request: &Request) -> Vec<TaskId> {
         | Request::Migration(_)
         | Request::SlotMapUpdate(_)
         | Request::RaiseFence(_)
+        | Request::PauseDelivery
         | Request::ResumeDelivery(_)
         | Request::DueIndexProbe(_) => [None, None],
     };
@@ -281,6 +282,7 @@ fn request_name(request: &Request) -> &'static str {
         Request::DueIndexProbe(_) => "probe due-time index",
         Request::RewindClock(_) => "rewind clock",
         Request::RaiseFence(_) => "raise fence",
+        Request::PauseDelivery => "pause delivery",
         Request::ResumeDelivery(_) => "resume delivery",
         Request::SettleOverdue(_) => "settle overdue",
         Request::InFlightAttempts(_) => "in flight",

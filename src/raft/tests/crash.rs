@@ -155,8 +155,8 @@ async fn churn_group(fixture: Arc<StoreFixture>, group: GroupId, seed: u64) {
     let (mut log, mut machine) = (fixture.log(group), fixture.state_machine(group));
     let next = log.get_log_state().await.unwrap().last_log_id.map_or(0, |id| id.index + 1);
     let applied = machine.applied_state().await.unwrap().0.map_or(0, |id| id.index + 1);
-    let tail = log.entries_stream(applied..next).await;
-    machine.apply(tail.map(|entry| entry.map(|entry| (entry, None))).boxed()).await.unwrap();
+    let tail = futures::stream::iter(log.try_get_log_entries(applied..next).await.unwrap());
+    machine.apply(tail.map(|entry| Ok((entry, None))).boxed()).await.unwrap();
     let mut model = GroupModel::at(seed, group, next);
     model.assert_stored(&fixture.store);
 

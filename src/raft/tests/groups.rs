@@ -21,11 +21,12 @@ use super::fixture::{NoopObserver, StoreFixture, append};
 use super::model::{GroupModel, TERM};
 use crate::groups::{Group, GroupError, Groups, GroupsDeps};
 use crate::inspect::{Digest, digest, dump};
+use crate::lease::stored_lease;
 use crate::log_retention::LogRetention;
 use crate::log_store::LogStore;
 use crate::recover::{LogPosition, ReplicaSurvey, Revival, survey};
 use crate::types::{Command, Replies, log_id};
-use crate::{PeerNetwork, ReplicaInit};
+use crate::{FailoverTimeout, LEASE_MIN, PeerNetwork, ReplicaInit};
 
 /// Time limit for becoming leader. It is shorter than a leader lease, because a sole voter does not
 /// wait for an election timeout.
@@ -47,6 +48,14 @@ impl TestNode {
     }
 
     async fn try_start(dir: &Path, shards: u16) -> Result<Self, GroupError> {
+        Self::start_with(dir, shards, FailoverTimeout::default()).await
+    }
+
+    async fn start_with(
+        dir: &Path,
+        shards: u16,
+        failover: FailoverTimeout,
+    ) -> Result<Self, GroupError> {
         let store = Store::open(&dir.join("db")).unwrap();
         let (writer, thread) = Writer::start(store.clone());
         let deps = GroupsDeps {
@@ -59,6 +68,7 @@ impl TestNode {
             observer: Arc::new(NoopObserver),
             log_retention: LogRetention::default(),
         };
+        deps.network.set_failover_timeout(failover);
         let groups = Groups::start(deps).await?;
         for id in (0..=shards).map(GroupId) {
             groups.host(id, ReplicaInit::SoleVoter).await?;
@@ -189,6 +199,31 @@ async fn restart_elects_quickly_in_higher_term_with_same_state() {
         assert!(!text.contains(" ? ") && text.contains("shard=0 membership "), "{text}");
         node.stop().await;
     }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn restart_with_shorter_failover_timeout_honors_earlier_grants() {
+    let temp = tempfile::tempdir().unwrap();
+    let longer = Duration::from_millis(900);
+    let node = TestNode::start_with(temp.path(), 0, FailoverTimeout::new(longer)).await.unwrap();
+    join_all(node.groups.all().iter().map(wait_for_leader)).await;
+    node.stop().await;
+
+    let restarted_at = tokio::time::Instant::now();
+    let node = TestNode::start(temp.path(), 0).await;
+    let group = node.groups.get(GroupId::SYSTEM).unwrap();
+    assert!(
+        group.grant.earliest_campaign(LEASE_MIN) >= restarted_at + longer,
+        "the replica should wait out the longer lease"
+    );
+    let supervisor = tokio::spawn(node.groups.clone().supervise());
+    while stored_lease(&node.store).unwrap() != LEASE_MIN {
+        assert!(restarted_at.elapsed() < TIMEOUT, "the stored lease was never lowered");
+        tokio::time::sleep(Duration::from_millis(10)).await;
+    }
+    assert!(restarted_at.elapsed() >= longer, "the stored lease was lowered too early");
+    supervisor.abort();
+    node.stop().await;
 }
 
 #[tokio::test]
@@ -414,7 +449,6 @@ async fn repeated_panics_are_rebuilt_with_exponential_backoff() {
     node.stop().await;
 }
 
-/// openraft would mistake an empty state with a purged log for a new group.
 #[tokio::test]
 async fn group_with_lost_state_fails_to_start() {
     let seed = seed::one();

@@ -23,7 +23,7 @@ use tokio::time::Instant;
 
 use super::fixture::{PowerCut, StoreFixture, append, apply, copy_dir, wal_files};
 use super::model::{GroupModel, TERM, group_rows};
-use crate::log_store::LogStore;
+use crate::log_store::{LogStore, payload_bytes};
 use crate::types::{Command, LogEntry, TypeConfig, Vote, log_id};
 
 const GROUP: GroupId = GroupId(1);
@@ -382,8 +382,14 @@ async fn cached_entries_match_disk() {
                 model.range(from..until).map(|(_, entry)| entry).collect();
             let found = log.try_get_log_entries(from..until).await.unwrap();
             assert!(found.iter().eq(expected.iter().copied()), "step {step}: {from}..{until}");
-            let stream: Vec<_> = log.entries_stream(from..until).await.try_collect().await.unwrap();
-            assert_eq!(stream, found);
+            let stream: Vec<LogEntry> =
+                log.entries_stream(from..until).await.try_collect().await.unwrap();
+            assert!(
+                stream.iter().all(|entry| payload_bytes(entry) < 60_000),
+                "large commands should not be read ahead"
+            );
+            let loaded = stream.into_iter().map(|entry| log.load_command(entry).unwrap());
+            assert_eq!(Vec::from_iter(loaded), found);
             if from >= first && from < next && until > from {
                 let limited = log.limited_get_log_entries(from, until).await.unwrap();
                 assert!(

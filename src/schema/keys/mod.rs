@@ -274,6 +274,8 @@ const LOG_WRITES: u8 = 5;
 const LOG_LOST: u8 = 6;
 const LOG_LINEAGE: u8 = 7;
 const LOG_MARKS: u8 = 8;
+const LOG_CLUSTER_ID: u8 = 9;
+const LOG_LEASE: u8 = 10;
 
 /// Pseudo group ID for node-level rows, which sort after all real groups.
 const NODE: u16 = u16::MAX;
@@ -797,6 +799,16 @@ impl Key {
         Self::new(NODE, LOG_MARKS, &[])
     }
 
+    pub fn log_cluster_id() -> Self {
+        Self::new(NODE, LOG_CLUSTER_ID, &[])
+    }
+
+    /// The longest leader lease that the node may have granted, in milliseconds. Absent if the node
+    /// has always used the default.
+    pub fn log_lease() -> Self {
+        Self::new(NODE, LOG_LEASE, &[])
+    }
+
     pub fn log_vote(group: GroupId) -> Self {
         Self::new(group.0, LOG_VOTE, &[])
     }
@@ -1073,12 +1085,14 @@ pub enum ParsedLog {
     Writes,
     Lineage,
     Marks,
+    Lease,
+    ClusterId,
 }
 
 impl ParsedLog {
     /// False for the rows that describe the node as a whole.
     pub fn belongs_to_group(&self) -> bool {
-        !matches!(self, Self::Writes | Self::Lineage | Self::Marks)
+        !matches!(self, Self::Writes | Self::Lineage | Self::Marks | Self::Lease | Self::ClusterId)
     }
 }
 
@@ -1094,6 +1108,8 @@ pub fn parse_log(bytes: &[u8]) -> Option<(GroupId, ParsedLog)> {
         [LOG_WRITES] => ParsedLog::Writes,
         [LOG_LINEAGE] => ParsedLog::Lineage,
         [LOG_MARKS] => ParsedLog::Marks,
+        [LOG_LEASE] => ParsedLog::Lease,
+        [LOG_CLUSTER_ID] => ParsedLog::ClusterId,
         [LOG_ENTRY, index @ ..] => ParsedLog::Entry(u64::from_be_bytes(index.try_into().ok()?)),
         _ => return None,
     };
@@ -1180,6 +1196,8 @@ mod tests {
             (Key::log_writes(), ParsedLog::Writes),
             (Key::log_lineage(), ParsedLog::Lineage),
             (Key::log_marks(), ParsedLog::Marks),
+            (Key::log_lease(), ParsedLog::Lease),
+            (Key::log_cluster_id(), ParsedLog::ClusterId),
         ] {
             assert!(!parsed.belongs_to_group());
             assert_eq!(parse_log(key.as_ref()), Some((GroupId(NODE), parsed)));

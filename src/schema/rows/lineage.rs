@@ -1,5 +1,5 @@
-//! The rows with which a cluster detects that a node's store has gone back in time. They are local
-//! to a node and not replicated. `src/cluster/lineage.rs` explains their use.
+//! The rows with which a cluster detects that a node's store has gone back in time, or belongs to
+//! another cluster. They are local to a node and not replicated. See `src/cluster/lineage.rs`.
 
 use std::collections::BTreeMap;
 
@@ -39,7 +39,14 @@ pub struct WriteMark {
     pub writes: u64,
 }
 
+/// The cluster that the store's replicas belong to.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub struct ClusterIdRow {
+    pub id: u64,
+}
+
 stored! {
+    ClusterIdRow: "the cluster ID",
     LineageRow: "the store's lineage",
     MarksRow: "the write marks of other nodes",
 }

@@ -3,6 +3,8 @@
 use boomerang_task::InstantMs;
 use serde::{Deserialize, Serialize};
 
+use super::ShardMetaRow;
+
 /// Records a shard's most recent restore.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub struct RestoreState {
@@ -32,6 +34,16 @@ pub enum OverdueAction {
 }
 
 impl RestoreState {
+    /// The state that pauses a shard as if all of its current tasks came from a backup.
+    pub fn pausing(meta: &ShardMetaRow) -> Self {
+        Self {
+            // A task's ID can have the shard's current time.
+            restored_ms: meta.now_ms.saturating_add(1),
+            backup_watermark_ms: meta.watermark_ms,
+            resume: None,
+        }
+    }
+
     pub fn is_paused(self) -> bool {
         self.resume.is_none()
     }

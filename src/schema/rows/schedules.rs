@@ -12,7 +12,7 @@ use crate::codec::stored;
 pub const UTC: &str = "UTC";
 /// How far a cursor must be ahead of the clock before [`TimetableCursor::is_ahead`] is true. This
 /// is more than normal clock skew, and more than the dispatch watermark's lead over the clock.
-const AHEAD_MS_MIN: u64 = 10_000;
+pub const AHEAD_MS_MIN: u64 = 10_000;
 
 /// A timetable and the values that were fixed when it was registered.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]

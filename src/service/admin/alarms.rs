@@ -1,10 +1,16 @@
 //! Computes the current alarms on request, from data that the caller is permitted to read. Works
 //! without a quorum: shards that do not respond produce an [`AlarmKind::Incomplete`] alarm.
 
+use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
+use boomerang_base::held_clock::HELD_CLOCK_ADVICE;
+use boomerang_cluster::PlacementControl;
+use boomerang_cluster::etcd::EtcdControl;
+use boomerang_task::time_format::format_instant;
 use boomerang_task::{GroupId, Permission};
+use boomerang_wire::peer::ShardComparison;
 use boomerang_wire::problems::Code;
 use boomerang_wire::proto;
 use boomerang_wire::proto::cluster_group;
@@ -42,9 +48,13 @@ pub enum AlarmKind {
     NodeStalled,
     StoreCorrupt,
     DiskLow,
+    CompactionBehind,
     ClockSkew,
     Relaying,
     UnderReplicated,
+    TooFewNodes,
+    ReplicasDiverged,
+    NoController,
     Overdue,
     DeadLetters,
     BackupFailing,
@@ -62,7 +72,11 @@ pub enum Severity {
 /// Returns the alarms that the caller may see. Every caller sees the alarms for shards that are
 /// paused or have no leader. Node and replica alarms require [`Permission::Steer`] (cluster
 /// administration), and task and quota alarms require [`Permission::See`].
-pub(crate) async fn list(node: &Node, session: &Arc<Session>) -> Result<Vec<Alarm>, Problem> {
+pub(crate) async fn list(
+    node: &Node,
+    control: &PlacementControl,
+    session: &Arc<Session>,
+) -> Result<Vec<Alarm>, Problem> {
     let mut collector = AlarmCollector::default();
     let leaderless_count = leaderless_shards(node);
     if leaderless_count > 0 {
@@ -74,13 +88,30 @@ pub(crate) async fn list(node: &Node, session: &Arc<Session>) -> Result<Vec<Alar
         );
     }
     let paused_count = super::cluster::paused_shards(node);
-    if paused_count > 0 {
+    if node.clock.as_held().is_some() {
+        collector.alarms.push(Alarm {
+            kind: AlarmKind::Paused,
+            severity: Severity::Critical,
+            text: format!(
+                "Delivery is paused and new work is rejected, because the system clock ({}) is far \
+                 ahead of the node's last run ({}).",
+                format_instant(node.clock.real_ms()),
+                format_instant(node.clock.now_ms())
+            ),
+            advice: HELD_CLOCK_ADVICE,
+            subject: None,
+        });
+    } else if paused_count > 0 {
         let shards = pluralize(paused_count, "shard is", "shards are");
-        let text = format!("{shards} paused after a restore. Tasks and jobs are not delivered.");
+        let text = format!("{shards} paused. Tasks and jobs are not delivered.");
         collector.raise(AlarmKind::Paused, None, text);
     }
     if session.caller.check(Permission::Steer).is_ok() {
         collector.check_cluster(node, session).await?;
+        collector.check_differences(&node.cluster.comparisons().differences());
+        if let PlacementControl::Etcd(etcd) = control {
+            collector.check_placement(etcd);
+        }
         if node.metrics.backup_failing.get() != 0 {
             let text = "The scheduled backup has failed or is overdue.".to_owned();
             collector.raise(AlarmKind::BackupFailing, None, text);
@@ -135,6 +166,11 @@ fn pluralize(count: u64, singular: &str, plural: &str) -> String {
     format!("{count} {}", if count == 1 { singular } else { plural })
 }
 
+/// Formats `shard 1` or `shards 1, 2`.
+fn name_all(noun: &str, names: &[String]) -> String {
+    format!("{noun}{} {}", if names.len() == 1 { "" } else { "s" }, names.join(", "))
+}
+
 #[derive(Default)]
 struct AlarmCollector {
     alarms: Vec<Alarm>,
@@ -155,13 +191,23 @@ impl AlarmCollector {
             AlarmKind::StoreCorrupt => {
                 (Critical, "Its log says whether it can repair itself. If not, restore a backup.")
             }
-            AlarmKind::DiskLow => (Critical, "Free up space on its disk."),
+            AlarmKind::DiskLow => {
+                (Critical, "Enlarge its disk, or delete data and run 'boomtool cluster compact'.")
+            }
+            AlarmKind::CompactionBehind => {
+                (Warning, "Reduce the load, or check its disk's speed and free space.")
+            }
             AlarmKind::ClockSkew => (Warning, "Check time synchronization on both machines."),
             AlarmKind::Relaying => (Warning, "Check its log, then its routes, firewall and DNS."),
             AlarmKind::QuorumLost => (Critical, "Run 'boomerang recover', or restore a backup."),
             AlarmKind::UnderReplicated => {
                 (Warning, "Bring the missing nodes back, and check those with stuck replicas.")
             }
+            AlarmKind::TooFewNodes => (Warning, "Add nodes, or undrain the drained ones."),
+            AlarmKind::ReplicasDiverged => {
+                (Critical, "Follow the runbook 'Diverged replicas' to rebuild the wrong replicas.")
+            }
+            AlarmKind::NoController => (Warning, "Check etcd's health, and the nodes' logs."),
             AlarmKind::Overdue => (Warning, "Check whether their receivers are slow or down."),
             AlarmKind::DeadLetters => (Warning, "Fix the cause, then replay or purge them."),
             AlarmKind::BackupFailing => (Warning, "Check the nodes' logs and --backup-to."),
@@ -191,6 +237,10 @@ impl AlarmCollector {
                 format!("Node {id} is low on disk space and rejects new tasks."),
             );
         }
+        if node.compaction_behind {
+            let text = format!("Node {id} is behind on compaction and rejects new tasks.");
+            raise(AlarmKind::CompactionBehind, text);
+        }
         if node.destinations_relayed > 0 {
             let origins = pluralize(node.destinations_relayed.into(), "origin", "origins");
             raise(
@@ -212,6 +262,41 @@ impl AlarmCollector {
             let groups = pluralize(count, "shard has", "shards have");
             let text = format!("{groups} lost the data of too many replicas to elect a leader.");
             self.raise(AlarmKind::QuorumLost, None, text);
+        }
+    }
+
+    /// Raises one alarm for all shards in which the same nodes differ.
+    fn check_differences(&mut self, differences: &[ShardComparison]) {
+        let mut shards_by_nodes: BTreeMap<(&[u64], bool), Vec<String>> = BTreeMap::new();
+        for difference in differences {
+            let Ok(group) = u16::try_from(difference.group).map(GroupId) else { continue };
+            let key = (difference.differing_nodes.as_slice(), difference.has_majority);
+            shards_by_nodes.entry(key).or_default().push(group.to_string());
+        }
+        for ((nodes, has_majority), shards) in shards_by_nodes {
+            let nodes: Vec<String> = nodes.iter().map(u64::to_string).collect();
+            let verdict = if has_majority { "from the majority" } else { "and has no majority" };
+            let text = format!(
+                "In {}, the data on {} differs {verdict}.",
+                name_all("shard", &shards),
+                name_all("node", &nodes)
+            );
+            let subject = (nodes.len() == 1).then(|| nodes[0].clone());
+            self.raise(AlarmKind::ReplicasDiverged, subject, text);
+        }
+    }
+
+    fn check_placement(&mut self, etcd: &EtcdControl) {
+        if let Some(reason) = etcd.controller_problem() {
+            let text = format!("Replicas cannot be moved or replaced: {reason}.");
+            self.raise(AlarmKind::NoController, None, text);
+        }
+        let missing_count = etcd.missing_nodes();
+        if missing_count > 0 {
+            let nodes = pluralize(missing_count as u64, "more node", "more nodes");
+            let text =
+                format!("The cluster needs {nodes} to keep --replicas copies of each shard.");
+            self.raise(AlarmKind::TooFewNodes, None, text);
         }
     }
 
@@ -323,6 +408,39 @@ mod tests {
             assert_eq!(alarm.severity, Severity::Critical, "{alarm:?}");
             assert!(alarm.text.contains("the cause"), "{alarm:?}");
         }
+    }
+
+    #[test]
+    fn shards_with_the_same_difference_share_an_alarm() {
+        let difference = |group, differing_nodes, has_majority| ShardComparison {
+            group,
+            differing_nodes,
+            has_majority,
+            ..Default::default()
+        };
+        let mut collector = AlarmCollector::default();
+        collector.check_differences(&[
+            difference(0, vec![3], true),
+            difference(1, vec![1, 2], false),
+            difference(2, vec![3], true),
+        ]);
+        let texts: Vec<&str> = collector.alarms.iter().map(|alarm| alarm.text.as_str()).collect();
+        let expected = [
+            "In shard 0, the data on nodes 1, 2 differs and has no majority.",
+            "In shards system, 1, the data on node 3 differs from the majority.",
+        ];
+        assert_eq!(texts, expected);
+        assert_eq!(collector.alarms[1].subject.as_deref(), Some("3"));
+    }
+
+    #[test]
+    fn compaction_backlog_raises_alarm() {
+        let node =
+            proto::ClusterNode { reachable: true, compaction_behind: true, ..Default::default() };
+        let mut collector = AlarmCollector::default();
+        collector.check_node(&node);
+        let kinds: Vec<AlarmKind> = collector.alarms.iter().map(|alarm| alarm.kind).collect();
+        assert!(matches!(kinds[..], [AlarmKind::CompactionBehind]), "{kinds:?}");
     }
 
     #[test]

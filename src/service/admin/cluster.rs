@@ -13,11 +13,12 @@ use boomerang_cluster::agent::has_converged;
 use boomerang_cluster::health::{StopBlocker, stop_blockers};
 use boomerang_cluster::lost::is_lost;
 use boomerang_cluster::nodes::{
-    AvoidLeadershipError, avoid_leadership, current_statuses, local_status, supported_format,
+    AvoidLeadershipError, avoid_leadership, compact, current_statuses, local_status,
+    supported_format,
 };
 use boomerang_cluster::verify::{VerifyResult, verify};
 use boomerang_cluster::{ControlError, PlacementControl, PlacementRow};
-use boomerang_raft::inspect::Digest;
+use boomerang_raft::inspect::{Digest, RangeDigest};
 use boomerang_shard::AdminAction;
 use boomerang_task::{GroupId, Invalid, SHARDS_MAX, ShardId};
 use boomerang_wire::peer::{GroupStatus, NodeStatus};
@@ -130,6 +131,9 @@ async fn handle(
             transfer_leaders(service, session, params).await?;
             Ok(None)
         }
+        Some(Ask::Compact(params)) => {
+            Ok(Some(Answer::Compaction(compact_node(service, session, params).await?)))
+        }
         Some(Ask::Rebalance(params)) => {
             rebalance(&service.node, session, params.shards).await?;
             Ok(None)
@@ -197,6 +201,23 @@ async fn transfer_leaders(
     Ok(())
 }
 
+async fn compact_node(
+    service: &AdminService,
+    session: &Session,
+    request: proto::CompactNode,
+) -> Result<proto::CompactionProgress, Problem> {
+    let node_id = request.node_id;
+    require_node(&service.node, node_id)?;
+    let progress = compact(&service.node.cluster, request).await.ok_or_else(|| {
+        Problem::maybe_done(format!("node {node_id} did not respond; retry when it is reachable"))
+    })?;
+    if request.start {
+        let entry = caller_entry(&session.caller, "node.compact", node_id, "");
+        record(&service.login.audit, entry).await;
+    }
+    Ok(progress)
+}
+
 fn settings(service: &AdminService) -> proto::ClusterSettings {
     let entries = service.settings.iter().map(|setting| proto::Setting {
         name: setting.name.clone(),
@@ -240,8 +261,9 @@ async fn rebalance(node: &Node, session: &Session, shards: u32) -> Result<(), Pr
 }
 
 fn verdict_to_proto(verdict: VerifyResult) -> proto::ClusterVerdict {
-    let replica = |(replica, node_id, digest): (u64, u64, Result<Digest, String>)| match digest {
-        Ok(Digest { applied, rows, hash }) => proto::ReplicaDigest {
+    type Replica = (u64, u64, Result<RangeDigest, String>);
+    let replica = |(replica, node_id, digest): Replica| match digest {
+        Ok(RangeDigest { digest: Digest { applied, rows, hash }, .. }) => proto::ReplicaDigest {
             replica,
             node_id,
             digest: hash.to_vec().into(),
@@ -274,7 +296,7 @@ fn statuses(node: &Node) -> BTreeMap<u64, NodeStatus> {
         .collect()
 }
 
-/// The number of shards whose leaders report that delivery is paused after a restore.
+/// The number of shards whose leaders report that delivery is paused.
 pub(super) fn paused_shards(node: &Node) -> u64 {
     statuses(node).values().map(|status| u64::from(status.paused_shards)).sum()
 }
@@ -342,6 +364,7 @@ pub(crate) fn nodes(service: &AdminService) -> proto::ClusterNodes {
             clock_ahead_us: peer.map_or(0, |peer| peer.clock_ahead_us),
             format_known: status.map_or(0, |status| supported_format(status).0.into()),
             disk_low: status.is_some_and(|status| status.disk_low),
+            compaction_behind: status.is_some_and(|status| status.compaction_behind),
             paused_shards: status.map_or(0, |status| status.paused_shards),
             unusable_replicas: saturating_u32(unusable_replicas),
             stall: status.map(|status| status.stall.clone()).unwrap_or_default(),
@@ -619,6 +642,11 @@ mod tests {
         for (request, code, text) in [
             (ok_to_stop(9), Code::NotFound, "there is no node 9"),
             (transfer(9, false), Code::NotFound, "there is no node 9"),
+            (
+                request(Ask::Compact(proto::CompactNode { node_id: 9, start: true })),
+                Code::NotFound,
+                "there is no node 9",
+            ),
             (transfer(1, false), Code::InvalidRequest, "the only voter of shard system"),
         ] {
             assert_problem(text, &fixture.expect_rejection(&admin, request).await, code, text);

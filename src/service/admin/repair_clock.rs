@@ -4,12 +4,15 @@
 use std::time::Duration;
 
 use boomerang_base::blocking;
+use boomerang_base::held_clock::HELD_CLOCK_ADVICE;
 use boomerang_dispatch::propose::{Proposal, WATERMARK_AHEAD_MS};
 use boomerang_schema::keys::{Key, Parsed, parse_state};
 use boomerang_schema::overlay::get_row;
 use boomerang_schema::rows::{DueIndexRow, NEVER, ShardMetaRow, SlotsRow};
 use boomerang_schema::{StoreError, codec};
-use boomerang_shard::{Request, RewindClock, ShardClock, read_task, timing_of};
+use boomerang_shard::{
+    Request, RewindClock, ShardClock, read_task, rewound_interval_due, timing_of,
+};
 use boomerang_store::Store;
 use boomerang_task::{GroupId, InstantMs, TaskId};
 use boomerang_wire::problems::Code;
@@ -35,6 +38,10 @@ pub(crate) async fn repair(
     group: GroupId,
     request: &RepairClock,
 ) -> Result<ClockRepair, Problem> {
+    if service.node.clock.as_held().is_some() {
+        let text = format!("the node does not trust the system clock. {HELD_CLOCK_ADVICE}");
+        return Err(Problem::new(Code::Conflict, text));
+    }
     let meta: ShardMetaRow =
         get_row(&service.node.store, &Key::shard_meta(group))?.unwrap_or_default();
     let now_ms = service.node.clock.now_ms();
@@ -45,7 +52,7 @@ pub(crate) async fn repair(
     }
     if ahead_ms < AHEAD_MS_MIN {
         // An earlier repair may have been interrupted after it rewound the time but before it
-        // replanned the timetables.
+        // replanned the recurring tasks.
         return replan(&service.node, group).await.map(|()| report);
     }
     let initial_term_and_migration = term_and_migration(&service.node, group)?;
@@ -111,8 +118,8 @@ pub(crate) async fn repair(
     Ok(report)
 }
 
-/// Recomputes the next due time of each timetable that the skewed clock advanced, starting from the
-/// current time.
+/// Recomputes the next due time of each recurring task that the skewed clock advanced, starting
+/// from the current time.
 async fn replan(node: &Node, group: GroupId) -> Result<(), Problem> {
     let (mut next, now_ms) = (Some(Key::due_index_end(group)), node.clock.now_ms());
     while let Some(until) = next {
@@ -122,6 +129,7 @@ async fn replan(node: &Node, group: GroupId) -> Result<(), Problem> {
                 let found = if row.recurring { read_task(&store, group, id)? } else { None };
                 Ok(found.is_some_and(|(task, cursor)| {
                     timing_of(&task, &cursor).is_some_and(|timing| timing.is_ahead(now_ms))
+                        || rewound_interval_due(id, &task, &cursor, now_ms).is_some()
                 }))
             })
         });
@@ -288,6 +296,22 @@ mod tests {
                 .await;
             assert_eq!(read().1.occurrence, occurrence);
         }
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn interval_task_registered_by_the_wrong_clock_is_rewound_once() {
+        let fixture = TestNode::start().await;
+        fixture.advance_shard_time(100 * HOUR_MS).await;
+        let task = Task { delay_ms: HOUR_MS / 2, repeat_interval_ms: HOUR_MS, ..local_task() };
+        let registered = fixture.call(&fixture.client(), task).await.unwrap();
+        let id: TaskId = registered.task_id.parse().unwrap();
+        let due_ms = || read_task(&fixture.node.store, GROUP, id).unwrap().unwrap().1.due_ms;
+        let earliest_ms = fixture.node.clock.now_ms() + HOUR_MS / 2;
+        assert!(run_repair(&fixture, false).await.repaired);
+        let rewound_ms = due_ms();
+        assert!((earliest_ms..=earliest_ms + HOUR_MS).contains(&rewound_ms), "{rewound_ms}");
+        run_repair(&fixture, false).await;
+        assert_eq!(due_ms(), rewound_ms);
     }
 
     #[tokio::test(start_paused = true)]

@@ -1,4 +1,4 @@
-//! Resumes a shard's delivery after a restore, and counts the tasks that resuming would affect.
+//! Resumes a shard's paused delivery, and counts the tasks that resuming would affect.
 //! Called from [`cluster`](super::cluster) on the shard's leader.
 
 use std::collections::BTreeMap;
@@ -10,7 +10,7 @@ use boomerang_schema::keys::jobs::{WorkKey, WorkPrefix};
 use boomerang_schema::keys::{Key, Parsed, parse_state};
 use boomerang_schema::overlay::get_row;
 use boomerang_schema::rows::jobs::PartitionRow;
-use boomerang_schema::rows::restore::{OverdueAction, Resume};
+use boomerang_schema::rows::restore::{OverdueAction, RestoreState, Resume};
 use boomerang_schema::rows::{PolicyRow, ShardMetaRow, SlotsRow, TaskRow, UsageRow};
 use boomerang_shard::{Reply, Request, is_restored_task, may_have_restored_job, read_task};
 use boomerang_task::{GroupId, InstantMs, JobState, SlotSet, TaskId};
@@ -32,6 +32,21 @@ fn read_meta(node: &Node, group: GroupId) -> Result<ShardMetaRow, StoreError> {
     Ok(get_row(&node.store, &Key::shard_meta(group))?.unwrap_or_default())
 }
 
+/// Releases the node's clock if it is held. The hold pauses all shards but each is resumed
+/// separately, so their pause is first stored in their metadata.
+async fn accept_system_clock(node: &Node) -> Result<(), Problem> {
+    let Some(clock) = node.clock.as_held() else { return Ok(()) };
+    if clock.was_wall_set_back() {
+        let text = "the system clock was set back after the node started; restart the node";
+        return Err(Problem::new(Code::Conflict, text));
+    }
+    for group in node.router.all_shards() {
+        node.proposer.submit_and_wait(group, Proposal::Plain(Request::PauseDelivery)).await?;
+    }
+    clock.release();
+    Ok(())
+}
+
 pub(super) async fn resume(
     service: &AuditService,
     session: &Session,
@@ -47,6 +62,7 @@ pub(super) async fn resume(
         Overdue::DeadLetter => (OverdueAction::DeadLetter, "dead-letter"),
     };
     let node = &service.node;
+    accept_system_clock(node).await?;
     let request = Request::ResumeDelivery(Resume { at_ms: node.clock.now_ms(), overdue: action });
     let reply = node.proposer.submit_and_wait(group, Proposal::Plain(request)).await?;
     if reply == Reply::Stored {
@@ -83,8 +99,12 @@ pub(super) fn count_overdue(
     group: GroupId,
     after: Option<OverduePosition>,
 ) -> Result<OverdueCounts, Problem> {
+    // A resume first releases a held clock, so count by the system clock.
+    let is_held = node.clock.as_held().is_some();
+    let now_ms = if is_held { node.clock.real_ms() } else { node.clock.now_ms() };
     let meta = read_meta(node, group)?;
-    let Some(restore) = meta.restore.filter(|restore| restore.is_paused()) else {
+    let stored_pause = meta.restore.filter(|restore| restore.is_paused());
+    let Some(restore) = stored_pause.or(is_held.then(|| RestoreState::pausing(&meta))) else {
         return Ok(OverdueCounts::default());
     };
     let owned = node.proposer.slots().owned(group)?;
@@ -99,7 +119,7 @@ pub(super) fn count_overdue(
             Key::due_index_from(group, meta.due_index_start.due_ms)
         }
     };
-    let until = Key::due_index_from(group, node.clock.now_ms());
+    let until = Key::due_index_from(group, now_ms);
     if from >= until {
         return Ok(counts);
     }

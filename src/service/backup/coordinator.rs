@@ -187,6 +187,7 @@ fn describe(
     let mut snapshot = BackupSnapshot {
         taken_ms,
         cluster: node.cluster.network().cluster().to_owned(),
+        origin: super::origin_of(node),
         version: env!("CARGO_PKG_VERSION").to_owned(),
         initial_shards: node.proposer.slots().initial_shards().into(),
         ..Default::default()
@@ -196,7 +197,6 @@ fn describe(
         if response.shards.iter().any(|shard| shard.group == u32::from(GroupId::SYSTEM.0)) {
             shard_count = response.shard_count;
             snapshot.secrets_key = response.secrets_key;
-            snapshot.origin = response.origin;
         }
         snapshot.format = snapshot.format.max(response.format);
         snapshot.shards.extend(response.shards);
@@ -244,11 +244,7 @@ fn send<'a>(
 ) -> PendingStep<'a> {
     Box::pin(async move {
         let (node, node_id) = (&*participant.node, source.node_id);
-        let request = BackupStepRequest {
-            cluster: node.cluster.network().cluster().to_owned(),
-            snapshot_id: source.snapshot_id,
-            step: Some(step),
-        };
+        let request = BackupStepRequest { snapshot_id: source.snapshot_id, step: Some(step) };
         let response: PendingStep<'_> = if node_id == node.cluster.node_id() {
             participant.serve(request)
         } else {

@@ -19,10 +19,8 @@ use boomerang_wire::proto::backup_request::Step;
 use boomerang_wire::proto::{
     BackupPage, BackupRequest, BackupResponse, BackupSnapshot, EndBackup, ReadBackup,
 };
-use data_encoding::HEXLOWER;
 use futures::future::BoxFuture;
 use rand::RngExt;
-use sha2::{Digest, Sha256};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
 use self::coordinator::ClusterSnapshot;
@@ -42,16 +40,9 @@ const IDLE_TIMEOUT: Duration = Duration::from_secs(120);
 /// `stored_at` is truncated to this length in the audit log.
 const STORED_AT_CHARS_MAX: usize = 1_024;
 
-/// Derives [`BackupSnapshot::origin`] from the ticket secret, which every new or restored cluster
-/// generates. The result does not reveal the secret.
-///
-/// `boomerang dev` has no secret. It uses its store ID, which on a standalone node changes with
-/// every start, so it never shares an origin with other data.
-pub(crate) fn origin_of(node: &Node, ticket_secret: &[u8]) -> String {
-    let store_id = node.cluster.lineage().store_id().to_be_bytes();
-    let unique = if ticket_secret.is_empty() { store_id.as_slice() } else { ticket_secret };
-    let hash = Sha256::digest([b"backup origin".as_slice(), unique].concat());
-    HEXLOWER.encode(&hash[..8])
+/// The [`BackupSnapshot::origin`] of this cluster's backups, which is its cluster ID.
+pub(crate) fn origin_of(node: &Node) -> String {
+    node.cluster.id().map(String::from).unwrap_or_default()
 }
 
 pub(crate) struct BackupService {

@@ -23,7 +23,6 @@ use tokio::sync::{Semaphore, oneshot};
 use tokio::time::{Instant, timeout_at};
 
 use super::handles::Handles;
-use super::origin_of;
 use crate::node::Node;
 use crate::problem::Problem;
 
@@ -251,7 +250,6 @@ fn describe(node: &Node, pinned: &PinnedGroups) -> Result<BackupStepResponse, St
             let slots: Option<SlotsRow> = get_row(rows, &Key::slots())?;
             response.shard_count = u32::from(slots.map_or(initial_shards, |slots| slots.shards));
             let access: AccessMetaRow = get_row(rows, &Key::access_meta())?.unwrap_or_default();
-            response.origin = origin_of(node, &access.secret);
             response.secrets_key =
                 access.sealing.map(|key| key.wrapped_by.to_string()).unwrap_or_default();
         }

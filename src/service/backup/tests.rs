@@ -4,6 +4,7 @@ use std::time::Duration;
 
 use boomerang_dispatch::propose::Proposal;
 use boomerang_faults::Fault;
+use boomerang_raft::identity::ClusterId;
 use boomerang_shard::{AdminAction, Administer, Request};
 use boomerang_task::GroupId;
 use boomerang_wire::peer::backup_step_request::Step as PeerStep;
@@ -18,7 +19,7 @@ use bytes::Bytes;
 use tokio::time::{Instant, sleep};
 
 use super::participant::{PAGE_BYTES, SNAPSHOT_TTL};
-use super::{BACKUPS_MAX, IDLE_TIMEOUT, STORED_AT_CHARS_MAX, origin_of};
+use super::{BACKUPS_MAX, IDLE_TIMEOUT, STORED_AT_CHARS_MAX};
 use crate::audit::node_entry;
 use crate::problem::Problem;
 use crate::test_util::{TestNode, assert_problem, local_task, remote_task};
@@ -88,7 +89,7 @@ async fn task_numbers(node: &TestNode, snapshot: &BackupSnapshot) -> Vec<u8> {
 
 /// Sends a step to the node as if it came from another coordinator.
 async fn peer_step(node: &TestNode, snapshot_id: u64, step: PeerStep) -> Result<(), Problem> {
-    let request = BackupStepRequest { cluster: "test".into(), snapshot_id, step: Some(step) };
+    let request = BackupStepRequest { snapshot_id, step: Some(step) };
     node.service.backup.participant.serve(request).await.map(drop)
 }
 
@@ -151,12 +152,10 @@ async fn backup_holds_exactly_the_writes_before_begin() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn origin_identifies_the_cluster_even_without_a_ticket_secret() {
-    let (node, other) = (Box::pin(single_node()).await, Box::pin(single_node()).await);
-    assert_eq!(begin(&node).await.unwrap().origin, node.service.backup_origin().unwrap());
-    assert_eq!(origin_of(&node.node, b"a"), origin_of(&other.node, b"a"));
-    assert_ne!(origin_of(&node.node, b"a"), origin_of(&node.node, b"b"));
-    assert_ne!(origin_of(&node.node, b""), origin_of(&other.node, b""));
+async fn origin_is_the_cluster_id() {
+    let node = Box::pin(single_node()).await;
+    node.node.cluster.network().identity().set_cluster_id(ClusterId(0xabc));
+    assert_eq!(begin(&node).await.unwrap().origin, "0000000000000abc");
 }
 
 #[tokio::test(start_paused = true)]

@@ -169,8 +169,8 @@ pub(crate) async fn rewind_jobs(node: &Node, group: GroupId) -> Result<(), Probl
 
 /// Removes the finished jobs that exceed their queue's retention time or size limit.
 async fn trim(node: &Node, group: GroupId) -> Result<(), Problem> {
-    // Remove nothing while the operator inspects a restored cluster.
-    if is_shard_paused(&node.store, group)? {
+    // Remove nothing while the operator inspects a paused cluster.
+    if is_shard_paused(node, group)? {
         return Ok(());
     }
     let (mut pending_partitions, started) =

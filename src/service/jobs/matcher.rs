@@ -164,8 +164,8 @@ struct Matcher {
     rate_limiter: TokenBucket<Instant>,
     /// How many peeks to wake next, and the earliest time to wake them.
     next_peeks: (usize, Instant),
-    /// Whether delivery may be paused after a restore. Each round checks until it is not. A shard
-    /// becomes paused only when its slots change, which stops its matchers.
+    /// Whether delivery may be paused. Each round checks until it is not. A shard becomes paused
+    /// only at startup or when its slots change, which stops its matchers.
     is_shard_paused: bool,
 }
 
@@ -334,7 +334,7 @@ impl Matcher {
 
     async fn run_round(&mut self) -> Result<(), Problem> {
         if self.is_shard_paused {
-            self.is_shard_paused = is_shard_paused(&self.context.node.store, self.context.group)?;
+            self.is_shard_paused = is_shard_paused(&self.context.node, self.context.group)?;
         }
         let (now, now_ms) = (Instant::now(), self.context.node.clock.now_ms());
         if self.next_full_round <= now {

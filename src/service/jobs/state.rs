@@ -40,9 +40,13 @@ pub(crate) fn read<T: Stored>(
     get_row(store, &Key::work(group, key))
 }
 
-/// Whether the shard's delivery is paused after a restore.
-pub(super) fn is_shard_paused(store: &Store, group: GroupId) -> Result<bool, StoreError> {
-    let meta: Option<ShardMetaRow> = get_row(store, &Key::shard_meta(group))?;
+/// Whether the shard's delivery is paused.
+pub(super) fn is_shard_paused(node: &Node, group: GroupId) -> Result<bool, StoreError> {
+    // Check the clock first, because a resume stores the pause before it releases the clock.
+    if node.clock.as_held().is_some() {
+        return Ok(true);
+    }
+    let meta: Option<ShardMetaRow> = get_row(&node.store, &Key::shard_meta(group))?;
     Ok(meta.is_some_and(|meta| meta.is_paused()))
 }
 

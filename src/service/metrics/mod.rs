@@ -292,6 +292,7 @@ fn set_cluster_gauges(admin: &AdminService) {
     metrics.shards_leaderless.set(to_gauge(leaderless));
     metrics.shards_under_replicated.set(to_gauge(count(State::UnderReplicated)));
     metrics.shards_quorum_lost.set(to_gauge(alarms::shards_without_quorum(&groups)));
+    metrics.shards_diverged.set(to_gauge(node.cluster.comparisons().differences().len()));
 
     let mut lag_by_peer: BTreeMap<u64, u64> = BTreeMap::new();
     for group in groups.iter().filter(|group| group.leader_node == own_id) {
@@ -324,5 +325,7 @@ fn set_cluster_gauges(admin: &AdminService) {
     metrics.peer_clock_offset_seconds.replace(offsets);
     if let PlacementControl::Etcd(etcd) = &admin.control {
         metrics.etcd_up.replace([(Labels::new(), i64::from(etcd.is_reachable()))]);
+        metrics.controller_missing.set(i64::from(etcd.controller_problem().is_some()));
+        metrics.nodes_missing.set(to_gauge(etcd.missing_nodes()));
     }
 }

@@ -146,7 +146,8 @@ impl Router {
         let Some(replica) = self.cluster.groups().get(group) else { return false };
         let Some(term) = replica.leads(Duration::ZERO) else { return false };
         let caught_up = replica.raft.ensure_linearizable(ReadPolicy::ReadIndex);
-        let caught_up = tokio::time::timeout(READ_INDEX_TIMEOUT, caught_up).await;
+        let time_limit = replica.failover.extend(READ_INDEX_TIMEOUT);
+        let caught_up = tokio::time::timeout(time_limit, caught_up).await;
         // The result is valid only if the term did not change during the check.
         let confirmed =
             matches!(caught_up, Ok(Ok(_))) && replica.leads(Duration::ZERO) == Some(term);

@@ -470,7 +470,6 @@ async fn request_capacity(
     let Ok(mut client) = forward::client(node, node_id) else { return Forwarded::NotSent };
     let cluster = node.router.cluster();
     let request = peer::GrantQuotaRequest {
-        cluster: cluster.network().cluster().to_owned(),
         node_id: cluster.node_id(),
         sequence,
         demands: demands.iter().map(|demand| (*demand).into()).collect(),

@@ -131,10 +131,7 @@ pub(crate) async fn cluster_usage(node: &Node, quotas: &Quotas, owners: &[Owner]
 /// Fetches another node's usage. `None` on failure or timeout.
 async fn request_usage(node: &Node, node_id: u64, owners: &[Owner]) -> Option<NodeUsage> {
     let mut client = forward::client(node, node_id).ok()?;
-    let cluster = node.router.cluster().network().cluster().to_owned();
-    let request = peer::UsageRequest {
-        cluster,
-        owners: owners.iter().copied().map(owner_to_proto).collect(),
-    };
+    let request =
+        peer::UsageRequest { owners: owners.iter().copied().map(owner_to_proto).collect() };
     Some(timeout(USAGE_TIMEOUT, client.usage(request)).await.ok()?.ok()?.into_inner().into())
 }

@@ -8,6 +8,7 @@
 use std::time::Duration;
 
 use boomerang_cluster::LeaderHint;
+use boomerang_raft::identity::PeerChannel;
 use boomerang_schema::codec;
 use boomerang_schema::codec::stored;
 use boomerang_shard::AuditBatch;
@@ -26,7 +27,6 @@ use prost::Message;
 use serde::{Deserialize, Serialize};
 use tokio::time::{sleep, timeout};
 use tonic::Status;
-use tonic::transport::Channel;
 
 use super::erased::AnyRequest;
 use crate::auth::authenticator::{ClaimedIdentity, StoredCredentials};
@@ -107,7 +107,7 @@ pub(crate) fn classify_error<T>(status: &Status) -> Forwarded<T> {
     }
 }
 
-pub(crate) fn client(node: &Node, node_id: u64) -> Result<RequestsClient<Channel>, String> {
+pub(crate) fn client(node: &Node, node_id: u64) -> Result<RequestsClient<PeerChannel>, String> {
     if node.cluster.is_stalled_follower(node_id) {
         return Err(format!("node {node_id} is stalled"));
     }
@@ -137,9 +137,7 @@ pub(super) fn send<'a>(
         let Ok(mut client) = client(node, node_id) else { return Forwarded::NotSent };
         node.metrics.requests_forwarded.inc();
         let parse = request.response_parser();
-        let cluster = node.router.cluster().network().cluster().to_owned();
         let request = peer::ForwardRequest {
-            cluster,
             caller: encode_caller(node, session),
             envelope: encode_envelope(&request.into_payload()),
         };
@@ -197,7 +195,6 @@ pub(super) fn fetch_part<'a>(
     Box::pin(async move {
         let Ok(mut client) = client(node, node_id) else { return Forwarded::NotSent };
         let request = peer::ListPartialRequest {
-            cluster: node.router.cluster().network().cluster().to_owned(),
             caller: encode_caller(node, session),
             envelope: encode_envelope(&request.into_payload()),
             groups: groups.iter().map(|group| u32::from(group.0)).collect(),
@@ -273,12 +270,11 @@ pub(crate) async fn fetch_credentials(
 ) -> Option<(Option<StoredCredentials>, u64)> {
     let Route::Remote(node_id) = node.router.route(GroupId::SYSTEM, None) else { return None };
     let mut client = client(node, node_id).ok()?;
-    let cluster = node.router.cluster().network().cluster().to_owned();
     let identity = match identity {
         ClaimedIdentity::Client(client) => identify_request::Identity::Client(client.to_string()),
         ClaimedIdentity::Key(key_id) => identify_request::Identity::KeyId(key_id.clone()),
     };
-    let request = peer::IdentifyRequest { cluster, identity: Some(identity) };
+    let request = peer::IdentifyRequest { identity: Some(identity) };
     let response =
         timeout(IDENTIFY_TIMEOUT, client.identify(request)).await.ok()?.ok()?.into_inner();
     match response.result? {
@@ -313,8 +309,7 @@ pub(crate) async fn poll_ends(
     cursor: u64,
 ) -> Forwarded<peer::EndedIds> {
     let Ok(mut client) = client(node, node_id) else { return Forwarded::NotSent };
-    let cluster = node.router.cluster().network().cluster().to_owned();
-    let request = peer::PollEndsRequest { cluster, group: group.0.into(), cursor };
+    let request = peer::PollEndsRequest { group: group.0.into(), cursor };
     match client.poll_ends(request).await.map(|response| response.into_inner().result) {
         Ok(Some(poll_ends_response::Result::Ended(ended))) => Forwarded::Response(ended),
         Ok(Some(poll_ends_response::Result::NotLeader(hint))) => {
@@ -351,9 +346,7 @@ pub(crate) async fn backup_step(
 pub(crate) async fn report(node: &Node, batch: &AuditBatch) -> bool {
     let Route::Remote(node_id) = node.router.route(GroupId::SYSTEM, None) else { return false };
     let Ok(mut client) = client(node, node_id) else { return false };
-    let cluster = node.router.cluster().network().cluster().to_owned();
     let request = peer::ReportRequest {
-        cluster,
         batch: codec::encode(node.store.formats().write_format(), batch).into(),
     };
     let response = timeout(RESPONSE_TIMEOUT, client.report(request)).await;

@@ -258,7 +258,7 @@ impl Shard<'_, '_> {
         // A lease from the backup expires because of the outage, so it uses no attempt.
         let (state, next_due_ms) = if attempt.started_ms < restored_ms && !job.cancelling {
             attempt.error =
-                format!("the cluster was restored while worker '{}' had the job", attempt.worker);
+                format!("the cluster went down while worker '{}' had the job", attempt.worker);
             (JobAttemptState::Released, Some(job.due_ms))
         } else {
             attempt.error = format!("the lease of worker '{}' ran out", attempt.worker);

@@ -193,6 +193,45 @@ fn task_that_waited_for_its_job_continues_after_the_resume() {
 }
 
 #[test]
+fn pause_makes_existing_tasks_overdue_and_keeps_a_restore() {
+    let mut shard = TestShard::default();
+    shard.run(1_000, "register a due=5000");
+    assert_eq!(shard.submit(1_000, Request::PauseDelivery), Reply::Stored);
+    assert_eq!(shard.resume(OverdueAction::Skip), Reply::Stored);
+    assert_eq!(shard.settle_overdue("a"), Reply::Settled);
+    assert_eq!(restored(&[]).submit(RESUMED_MS, Request::PauseDelivery), Reply::Exists);
+}
+
+#[test]
+fn clock_repair_rewinds_interval_tasks() {
+    const AHEAD_MS: InstantMs = 1_000_000;
+    let mut shard = TestShard::default();
+    shard.run(1_000, "register a due=2000 every=1000");
+    shard.run(1_000, "register b due=2000 every=1000");
+    shard.run(1_000, "register c due=500000 every=1000");
+    shard.run(1_000, "register d due=2000000 every=1000");
+    for name in ["a", "b", "c"] {
+        shard.run(AHEAD_MS, &format!("catch-up {name} 0"));
+    }
+    shard.run(AHEAD_MS, "pause b not-dispatched");
+    let to = Some(ShardClock { now_ms: 3_500, watermark_ms: 3_500 });
+    let rewind = RewindClock { maybe_in_flight: vec![id_of("a")], to };
+    shard.submit(3_500, Request::RewindClock(rewind));
+    for (name, due_ms, occurrence, case) in [
+        ("a", 4_000, 999, "occurrence 998 may have been sent"),
+        ("b", NEVER, 998, "a paused task stays paused"),
+        ("c", 500_000, 500, "a task is not due before its start"),
+        ("d", 2_000_000, 0, "the clock has not moved the task"),
+    ] {
+        shard.submit(3_500, Request::Replan(id_of(name)));
+        let cursor = shard.cursor(name);
+        assert_eq!((cursor.due_ms, cursor.occurrence), (due_ms, occurrence), "{case}");
+        assert_eq!(shard.submit(3_500, Request::Replan(id_of(name))), Reply::Stale, "{case}");
+    }
+    assert_eq!(shard.run(3_600, "resume b not-dispatched"), Reply::Resumed { due_ms: 4_000 });
+}
+
+#[test]
 fn clock_repair_rewinds_the_restore_times() {
     let mut shard = restored(&[]);
     shard.resume(OverdueAction::Skip);

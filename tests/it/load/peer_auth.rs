@@ -2,9 +2,11 @@
 //! caller, and a cluster must be able to change its peer credentials without downtime.
 
 use std::net::{SocketAddr, TcpStream};
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use boomerang_raft::dial::Dial;
+use boomerang_raft::identity::{ClusterId, NO_NODE, PeerChannel, PeerIdentity};
 use boomerang_raft::peer_credentials::PeerCredentials;
 use boomerang_raft::peer_secret::ClusterSecret;
 use boomerang_schema::codec;
@@ -20,7 +22,7 @@ use boomerang_wire::peer::{
 use boomerang_wire::proto::boomerang_envelope::Payload;
 use boomerang_wire::proto::{self, BoomerangEnvelope, ClientRegistrationRequest};
 use prost::Message;
-use tonic::transport::{Certificate, Channel, ClientTlsConfig, Endpoint, Identity};
+use tonic::transport::{Certificate, ClientTlsConfig, Endpoint, Identity};
 
 use crate::common::cluster::Cluster;
 use crate::common::node::{NodeProcess, boomerang, certs, free_address, serve_until_exit};
@@ -38,20 +40,21 @@ fn block_on<T>(future: impl Future<Output = T>) -> T {
 }
 
 /// Connects to a node's peer port with a plain gRPC client.
-async fn channel(peer: SocketAddr, tls: Option<ClientTlsConfig>) -> Result<Channel, String> {
+async fn channel(peer: SocketAddr, tls: Option<ClientTlsConfig>) -> Result<PeerChannel, String> {
     let scheme = if tls.is_some() { "https" } else { "http" };
     let mut endpoint =
         Endpoint::from_shared(format!("{scheme}://{peer}")).unwrap().timeout(REQUEST_TIMEOUT);
     if let Some(tls) = tls {
         endpoint = endpoint.tls_config(tls).unwrap();
     }
-    endpoint.connect().await.map_err(|error| error.to_string())
+    let channel = endpoint.connect().await.map_err(|error| error.to_string())?;
+    Ok(PeerChannel { channel, identity: Arc::new(PeerIdentity::new("boomerang", NO_NODE)) })
 }
 
 /// Calls the peer `Status` RPC, and returns the ID of the responding node.
 fn peer_status(peer: SocketAddr, tls: Option<ClientTlsConfig>) -> Result<u64, String> {
     block_on(async {
-        let request = StatusRequest { cluster: "boomerang".into(), ..Default::default() };
+        let request = StatusRequest::default();
         let response = NodesClient::new(channel(peer, tls).await?).status(request).await;
         Ok(response.map_err(|status| status.to_string())?.into_inner().node_id)
     })
@@ -75,13 +78,15 @@ fn forge_admin(peer: SocketAddr) -> Result<proto::Status, String> {
         request_id: 1,
         payload: Some(Payload::ClientRegistration(register)),
     };
-    let request = ForwardRequest {
-        cluster: "boomerang".into(),
-        caller: bytes.into(),
-        envelope: envelope.encode_to_vec().into(),
-    };
+    let request =
+        ForwardRequest { caller: bytes.into(), envelope: envelope.encode_to_vec().into() };
     block_on(async {
-        let response = RequestsClient::new(channel(peer, None).await?).forward(request).await;
+        // The cluster ID is no secret: any caller that gets this far can ask for it.
+        let channel = channel(peer, None).await?;
+        let status = NodesClient::new(channel.clone()).status(StatusRequest::default()).await;
+        let cluster_id = status.map_err(|status| status.to_string())?.into_inner().cluster_id;
+        channel.identity.set_cluster_id(ClusterId(cluster_id.unwrap()));
+        let response = RequestsClient::new(channel).forward(request).await;
         let result = response.map_err(|status| status.to_string())?.into_inner().result;
         let Some(forward_response::Result::Envelope(bytes)) = result else {
             return Err(format!("{result:?}"));
@@ -137,7 +142,7 @@ fn peer_port_requires_certificate_from_cluster_ca() {
     peer_status(peer, Some(with_identity(&foreign_certs))).unwrap_err();
     assert!(!forgery_succeeds(&cluster));
     let identity = Some(identify_request::Identity::Client("admin".into()));
-    let identify = IdentifyRequest { cluster: "boomerang".into(), identity };
+    let identify = IdentifyRequest { identity };
     block_on(async {
         let channel = channel(peer, None).await;
         let response = async {

@@ -1,4 +1,4 @@
-//! A single-member etcd for test clusters.
+//! An etcd server for test clusters.
 
 use std::io;
 use std::path::{Path, PathBuf};
@@ -40,13 +40,24 @@ impl Etcd {
     /// Starts etcd on its existing data, if any. `command` must be `etcd` or a wrapper that execs
     /// it. etcd is ready when [`Process::first_line`] returns.
     pub fn start(&self, command: &mut Command) -> io::Result<Process> {
+        self.start_member(NAME, &format!("{NAME}=http://{}", self.peer), command)
+    }
+
+    /// Like [`Self::start`], for the member `name` of `initial_cluster`, which is a list of
+    /// `name=peer URL`. A member is not ready until a majority has started.
+    pub fn start_member(
+        &self,
+        name: &str,
+        initial_cluster: &str,
+        command: &mut Command,
+    ) -> io::Result<Process> {
         let (client, peer) = (self.url(), format!("http://{}", self.peer));
         command
-            .args(["--name", NAME, "--logger", "zap", "--log-level", "warn", "--data-dir"])
+            .args(["--name", name, "--logger", "zap", "--log-level", "warn", "--data-dir"])
             .arg(&self.data);
         command.args(["--listen-client-urls", &client, "--advertise-client-urls", &client]);
         command.args(["--listen-peer-urls", &peer, "--initial-advertise-peer-urls", &peer]);
-        command.args(["--initial-cluster", &format!("{NAME}={peer}")]);
+        command.args(["--initial-cluster", initial_cluster]);
         if let Some(certs) = &self.tls {
             let [_, cert, _, key, _, ca] = certs.flags(NAME);
             command.args([

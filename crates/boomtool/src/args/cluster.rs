@@ -130,6 +130,23 @@ Examples:
         #[arg(long)]
         no_wait: bool,
     },
+    /// Free the disk space of deleted data now
+    #[command(
+        long_about = "Free the disk space of deleted data now.\n\nNodes do this by themselves \
+                      once enough data has been deleted. This command rewrites a node's store \
+                      however little that frees, and shows the progress. The node keeps serving \
+                      requests, and needs free space for the data that remains. Ctrl-C stops \
+                      waiting, but the running compaction continues.",
+        after_help = "\
+Examples:
+  boomtool cluster compact      # every node, one at a time
+  boomtool cluster compact 3"
+    )]
+    Compact {
+        /// Node ID [default: every node]
+        #[arg(value_name = "NODE")]
+        node: Option<u64>,
+    },
     /// Increase the number of shards, and redistribute slots across them
     #[command(
         long_about = "Increase the number of shards, and redistribute slots across them.\n\nEach \
@@ -183,9 +200,10 @@ Examples:
                       are late by the same amount. This command resets each shard's time to its \
                       current leader's clock. First fix the clocks and restart the affected \
                       nodes, because a running node follows a backward clock change only \
-                      slowly.\n\nEarlier effects of the skew are not undone. Tasks registered \
-                      during the skew keep their due times (find them with 'task list' and \
-                      reschedule them with 'task update'), and early deliveries cannot be \
+                      slowly. Recurring tasks and schedules continue from the current \
+                      time.\n\nOther effects of the skew are not undone. One-time tasks \
+                      registered during the skew keep their due times (find them with 'task list' \
+                      and reschedule them with 'task update'), and early deliveries cannot be \
                       recalled. Tasks that may have been dispatched early, with no recorded \
                       outcome, are delivered again when due. Idempotency keys, history and dead \
                       letters from that period are retained longer than usual.",
@@ -200,13 +218,17 @@ Examples:
         #[arg(long)]
         dry_run: bool,
     },
-    /// Resume delivery after a restore from a backup
+    /// Resume delivery after a restore from a backup, or after a long downtime
     #[command(
-        long_about = "Resume delivery after a restore from a backup.\n\nA restored cluster sends \
+        long_about = "Resume delivery after a restore from a backup, or after a long \
+                      downtime.\n\nA restored cluster sends \
                       no callbacks and leases no jobs until you run this command. --overdue \
                       decides what happens to the tasks from the backup that are due by then. The \
                       old cluster may have delivered some of them. Workflow runs, jobs in queues \
-                      and tasks registered after the restore always continue.\n\nIf some shards \
+                      and tasks registered after the restore always continue.\n\nA node without \
+                      peers also pauses if its system clock is more than 21 days ahead of its last \
+                      run. If that clock is right, run this command. If it is wrong, correct it \
+                      and restart the node instead.\n\nIf some shards \
                       cannot be resumed, run the command again. It does not change shards that \
                       are already resumed.",
         after_help = "\

@@ -64,7 +64,7 @@ pub struct Node {
     pub unusable_replicas: Option<u32>,
     /// Number of shards that the node leads
     pub leads: u32,
-    /// Number of those shards whose delivery is paused after a restore
+    /// Number of those shards whose delivery is paused
     pub paused_shards: u32,
     /// How far the node's clock is ahead of the responding node's, in microseconds
     pub clock_ahead_us: i64,

@@ -4,10 +4,8 @@
 /// response as a vote or acknowledgement that the intended replica never gave. Replica IDs are never
 /// reused.
 #[allow(clippy::all)]
-#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct Address {
-    #[prost(string, tag = "1")]
-    pub cluster: ::prost::alloc::string::String,
     #[prost(uint32, tag = "2")]
     pub group: u32,
     #[prost(uint64, tag = "3")]
@@ -36,7 +34,7 @@ pub struct LogId {
 }
 /// A candidate's request for a vote.
 #[allow(clippy::all)]
-#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct VoteRequest {
     #[prost(message, optional, tag = "1")]
     pub to: ::core::option::Option<Address>,
@@ -44,12 +42,13 @@ pub struct VoteRequest {
     pub vote: ::core::option::Option<Vote>,
     #[prost(message, optional, tag = "3")]
     pub last_log_id: ::core::option::Option<LogId>,
-    /// The candidate is campaigning because the leader is transferring leadership to it.
-    #[prost(bool, tag = "4")]
-    pub leadership_transfer: bool,
     /// Only checks whether the vote would be granted. The receiver stores nothing.
     #[prost(bool, tag = "5")]
     pub pre_vote: bool,
+    /// The vote of the leader that is transferring leadership to the candidate. Absent in an ordinary
+    /// election.
+    #[prost(message, optional, tag = "6")]
+    pub transfer_from: ::core::option::Option<Vote>,
 }
 /// The voter's decision, with its current vote and last log entry.
 #[allow(clippy::all)]
@@ -118,8 +117,6 @@ pub struct Accepted {
 #[allow(clippy::all)]
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct LeaseBatchRequest {
-    #[prost(string, tag = "1")]
-    pub cluster: ::prost::alloc::string::String,
     #[prost(message, repeated, tag = "2")]
     pub requests: ::prost::alloc::vec::Vec<LeaseRequest>,
 }
@@ -143,6 +140,9 @@ pub struct LeaseBatchResponse {
     /// Whether each lease was granted, in request order.
     #[prost(bool, repeated, tag = "1")]
     pub granted: ::prost::alloc::vec::Vec<bool>,
+    /// How long the granted leases last: the receiver's `--failover-timeout`.
+    #[prost(uint32, tag = "2")]
+    pub lease_ms: u32,
 }
 /// A batch of Raft heartbeats for any number of groups.
 #[allow(clippy::all)]
@@ -181,7 +181,7 @@ pub mod heartbeat_result {
 }
 /// Announces a leader transfer.
 #[allow(clippy::all)]
-#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct TransferRequest {
     #[prost(message, optional, tag = "1")]
     pub to: ::core::option::Option<Address>,
@@ -267,8 +267,6 @@ pub struct SnapshotResponse {
 #[allow(clippy::all)]
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct StatusRequest {
-    #[prost(string, tag = "1")]
-    pub cluster: ::prost::alloc::string::String,
     /// The caller's node ID.
     #[prost(uint64, tag = "40")]
     pub node_id: u64,
@@ -325,6 +323,9 @@ pub struct NodeStatus {
     /// The disk is full or nearly full, so the node accepts no new data.
     #[prost(bool, tag = "14")]
     pub disk_low: bool,
+    /// Compaction cannot keep up with the writes, so the node accepts no new data.
+    #[prost(bool, tag = "20")]
+    pub compaction_behind: bool,
     /// The machine's wall clock, in Unix microseconds. The wall clock jumps when it is set, whereas
     /// `clock_us` adjusts to the new time gradually.
     #[prost(uint64, tag = "15")]
@@ -333,6 +334,9 @@ pub struct NodeStatus {
     /// this format.
     #[prost(uint32, tag = "16")]
     pub written_format: u32,
+    /// The node's `--failover-timeout`.
+    #[prost(uint32, tag = "23")]
+    pub failover_timeout_ms: u32,
     /// Why the node is stalled, for example by a hung disk. It stays set for a while after the node
     /// has resumed. Empty if the node is not stalled.
     #[prost(string, tag = "30")]
@@ -362,10 +366,12 @@ pub struct NodeStatus {
     /// Lost replicas whose stale data is still on the node's disk. They are not listed in `groups`.
     #[prost(message, repeated, tag = "42")]
     pub lost_replicas: ::prost::alloc::vec::Vec<LostReplica>,
-    /// The `dir_id` of the node that has recently responded to this node under the caller's node ID.
-    /// Empty if none has.
-    #[prost(string, tag = "43")]
-    pub caller_dir_id: ::prost::alloc::string::String,
+    /// Absent until the node has joined a cluster.
+    #[prost(fixed64, optional, tag = "17")]
+    pub cluster_id: ::core::option::Option<u64>,
+    /// Random, and new each time the node starts.
+    #[prost(fixed64, tag = "18")]
+    pub process_id: u64,
     /// ID of a node that has recently sent a `StatusRequest` with `is_member`, or 0 if none has.
     /// Absent until the node has been up for long enough to tell.
     #[prost(uint64, optional, tag = "44")]
@@ -376,6 +382,35 @@ pub struct NodeStatus {
     /// IDs of the stores that `boomerang recover` has removed. A node that finds its own here stops.
     #[prost(uint64, repeated, tag = "55")]
     pub removed_stores: ::prost::alloc::vec::Vec<u64>,
+    /// The latest comparison that the node knows of, for each shard that has had one.
+    #[prost(message, repeated, tag = "26")]
+    pub comparisons: ::prost::alloc::vec::Vec<ShardComparison>,
+}
+/// The result and progress of comparing a shard's replicas. See `cluster::comparisons`.
+#[allow(clippy::all)]
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct ShardComparison {
+    #[prost(uint32, tag = "1")]
+    pub group: u32,
+    /// Increases whenever a comparison finds a difference or reaches the end of the shard.
+    #[prost(uint64, tag = "2")]
+    pub version: u64,
+    /// The key at which the comparison continues. Empty for the start of the shard.
+    #[prost(bytes = "bytes", tag = "3")]
+    pub resume_from: ::prost::bytes::Bytes,
+    /// The nodes whose replicas differ from the majority. Without a majority, all nodes that sent a
+    /// digest. Empty if no difference is known.
+    #[prost(uint64, repeated, tag = "4")]
+    pub differing_nodes: ::prost::alloc::vec::Vec<u64>,
+    /// Whether more than half of the replicas were equal when the difference was found.
+    #[prost(bool, tag = "5")]
+    pub has_majority: bool,
+    /// When a comparison last reached the end of the shard, in Unix milliseconds, or 0.
+    #[prost(uint64, tag = "6")]
+    pub finished_ms: u64,
+    /// Size of the rows that the current or last comparison has found equal.
+    #[prost(uint64, tag = "7")]
+    pub bytes: u64,
 }
 /// The identity and past of a node's store. See `cluster::lineage`.
 #[allow(clippy::all)]
@@ -487,13 +522,11 @@ pub struct GroupMember {
     #[prost(bool, tag = "5")]
     pub stuck: bool,
 }
-/// Asks the leader of a group to append a digest marker to its log. Each replica computes a digest
+/// Asks the leader of a group to append a digest marker to its log. Each replica takes a snapshot
 /// of its state when it applies the marker.
 #[allow(clippy::all)]
-#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct ProposeMarkerRequest {
-    #[prost(string, tag = "1")]
-    pub cluster: ::prost::alloc::string::String,
     #[prost(uint32, tag = "2")]
     pub group: u32,
     /// Marker ID: any number not used for this group in the last minute.
@@ -504,39 +537,47 @@ pub struct ProposeMarkerRequest {
 #[allow(clippy::all)]
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct ProposeMarkerResponse {}
-/// Requests the digest that a replica computed at a marker.
+/// Requests a digest of the snapshot that a replica took at a marker, and releases the snapshot.
 #[allow(clippy::all)]
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct DigestRequest {
-    #[prost(string, tag = "1")]
-    pub cluster: ::prost::alloc::string::String,
     #[prost(uint32, tag = "2")]
     pub group: u32,
     /// The marker ID from `ProposeMarkerRequest`.
     #[prost(uint64, tag = "3")]
     pub marker: u64,
+    /// The first key to hash. Empty for the start of the group.
+    #[prost(bytes = "bytes", tag = "4")]
+    pub from_key: ::prost::bytes::Bytes,
+    /// The range ends with the row that brings its keys and values to this size.
+    #[prost(uint64, tag = "5")]
+    pub bytes_max: u64,
 }
 /// The digest of one replica.
 #[allow(clippy::all)]
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct DigestResponse {
-    /// Hash of all rows of the group, taken right after the marker was applied.
+    /// Hash of the requested rows, as they were right after the marker was applied.
     #[prost(bytes = "bytes", tag = "1")]
     pub digest: ::prost::bytes::Bytes,
     /// Number of rows hashed.
     #[prost(uint64, tag = "2")]
     pub rows: u64,
-    /// The log entry at which the digest was computed.
+    /// The log entry at which the digest was computed, if the range includes the row that records it.
     #[prost(message, optional, tag = "3")]
     pub applied: ::core::option::Option<LogId>,
+    /// Size of the keys and values that were read.
+    #[prost(uint64, tag = "4")]
+    pub bytes: u64,
+    /// The key at which the next range starts. Empty at the end of the group.
+    #[prost(bytes = "bytes", tag = "5")]
+    pub resume_from: ::prost::bytes::Bytes,
 }
 /// Reports the outcome of an attempt that was in flight when its shard changed leaders. The node
 /// that dispatched the attempt sends it to the new leader.
 #[allow(clippy::all)]
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct OutcomeRequest {
-    #[prost(string, tag = "1")]
-    pub cluster: ::prost::alloc::string::String,
     #[prost(uint32, tag = "2")]
     pub group: u32,
     /// An encoded `shard::Settle`.
@@ -550,10 +591,8 @@ pub struct OutcomeRequest {
 pub struct OutcomeResponse {}
 /// Makes the receiver start or stop avoiding leadership.
 #[allow(clippy::all)]
-#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct AvoidLeadershipRequest {
-    #[prost(string, tag = "1")]
-    pub cluster: ::prost::alloc::string::String,
     #[prost(bool, tag = "2")]
     pub avoid: bool,
 }
@@ -566,8 +605,6 @@ pub struct AvoidLeadershipResponse {}
 #[allow(clippy::all)]
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct RelayProbeRequest {
-    #[prost(string, tag = "1")]
-    pub cluster: ::prost::alloc::string::String,
     /// The namespace whose relay budget the probe uses.
     #[prost(uint32, tag = "2")]
     pub namespace: u32,
@@ -589,8 +626,6 @@ pub struct RelayProbeResponse {
 #[allow(clippy::all)]
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct RelayRequest {
-    #[prost(string, tag = "1")]
-    pub cluster: ::prost::alloc::string::String,
     #[prost(uint32, tag = "2")]
     pub namespace: u32,
     /// The encoded delivery, without its payload. See `cluster::relay`.
@@ -635,8 +670,6 @@ pub mod relay_response {
 #[allow(clippy::all)]
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct RecoveryRequest {
-    #[prost(string, tag = "1")]
-    pub cluster: ::prost::alloc::string::String,
     /// The receiver's node ID.
     #[prost(uint64, tag = "2")]
     pub node_id: u64,
@@ -657,8 +690,6 @@ pub struct RecoveryResponse {
 #[allow(clippy::all)]
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct ForwardRequest {
-    #[prost(string, tag = "1")]
-    pub cluster: ::prost::alloc::string::String,
     /// The encoded caller, as authenticated by the sender. See `service::routing::forward`.
     #[prost(bytes = "bytes", tag = "2")]
     pub caller: ::prost::bytes::Bytes,
@@ -704,8 +735,6 @@ pub struct NotLeader {
 #[allow(clippy::all)]
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct ListPartialRequest {
-    #[prost(string, tag = "1")]
-    pub cluster: ::prost::alloc::string::String,
     /// As in `ForwardRequest`.
     #[prost(bytes = "bytes", tag = "2")]
     pub caller: ::prost::bytes::Bytes,
@@ -762,8 +791,6 @@ pub struct PartialResult {
 #[allow(clippy::all)]
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct IdentifyRequest {
-    #[prost(string, tag = "1")]
-    pub cluster: ::prost::alloc::string::String,
     #[prost(oneof = "identify_request::Identity", tags = "2, 3")]
     pub identity: ::core::option::Option<identify_request::Identity>,
 }
@@ -804,8 +831,6 @@ pub mod identify_response {
 #[allow(clippy::all)]
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct ReportRequest {
-    #[prost(string, tag = "1")]
-    pub cluster: ::prost::alloc::string::String,
     /// The encoded audit batch, as defined in `shard::command`.
     #[prost(bytes = "bytes", tag = "2")]
     pub batch: ::prost::bytes::Bytes,
@@ -822,8 +847,6 @@ pub struct ReportResponse {
 #[allow(clippy::all)]
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct MigrationStepRequest {
-    #[prost(string, tag = "1")]
-    pub cluster: ::prost::alloc::string::String,
     #[prost(uint32, tag = "2")]
     pub group: u32,
     /// The encoded step, as defined in `shard::slots`.
@@ -858,8 +881,6 @@ pub mod migration_step_response {
 #[allow(clippy::all)]
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct MigrationRowsRequest {
-    #[prost(string, tag = "1")]
-    pub cluster: ::prost::alloc::string::String,
     #[prost(uint32, tag = "2")]
     pub group: u32,
     /// An encoded `task::SlotSet`.
@@ -921,8 +942,6 @@ pub struct Owner {
 #[allow(clippy::all)]
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct GrantQuotaRequest {
-    #[prost(string, tag = "1")]
-    pub cluster: ::prost::alloc::string::String,
     #[prost(uint64, tag = "2")]
     pub node_id: u64,
     /// Sequence number. It increases with each request from the node, including across restarts.
@@ -996,8 +1015,6 @@ pub struct QuotaGrant {
 #[allow(clippy::all)]
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct UsageRequest {
-    #[prost(string, tag = "1")]
-    pub cluster: ::prost::alloc::string::String,
     #[prost(message, repeated, tag = "2")]
     pub owners: ::prost::alloc::vec::Vec<Owner>,
 }
@@ -1046,8 +1063,6 @@ pub struct QuotaUsage {
 #[allow(clippy::all)]
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct LogRequest {
-    #[prost(string, tag = "1")]
-    pub cluster: ::prost::alloc::string::String,
     #[prost(uint32, tag = "2")]
     pub namespace: u32,
     #[prost(string, tag = "3")]
@@ -1107,10 +1122,8 @@ pub struct LogPiece {
 /// Long-polls a shard's leader for workflow runs and task-submitted jobs that have finished on that
 /// shard.
 #[allow(clippy::all)]
-#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct PollEndsRequest {
-    #[prost(string, tag = "1")]
-    pub cluster: ::prost::alloc::string::String,
     #[prost(uint32, tag = "2")]
     pub group: u32,
     /// The cursor from the previous response, or 0.
@@ -1154,8 +1167,6 @@ pub struct EndedIds {
 #[allow(clippy::all)]
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct BackupStepRequest {
-    #[prost(string, tag = "1")]
-    pub cluster: ::prost::alloc::string::String,
     /// Identifies the receiver's snapshot. The coordinator chooses it at random.
     #[prost(uint64, tag = "2")]
     pub snapshot_id: u64,
@@ -1222,17 +1233,12 @@ pub struct BackupStepResponse {
     /// After `read`.
     #[prost(message, optional, tag = "6")]
     pub page: ::core::option::Option<super::BackupPage>,
-    /// After `confirm`, from the system shard's leader: see `BackupSnapshot.origin`.
-    #[prost(string, tag = "7")]
-    pub origin: ::prost::alloc::string::String,
 }
 /// Requests a share of the limits of named destinations. The request goes to the system shard's
 /// leader. The node gives up its permits for all destinations that it does not list.
 #[allow(clippy::all)]
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct GrantAttemptsRequest {
-    #[prost(string, tag = "1")]
-    pub cluster: ::prost::alloc::string::String,
     #[prost(uint64, tag = "2")]
     pub node_id: u64,
     /// Sequence number. It increases with each request from the node, including across restarts.
@@ -2118,6 +2124,31 @@ pub mod nodes_client {
                 .insert(GrpcMethod::new("boomerang.peer.Nodes", "AvoidLeadership"));
             self.inner.unary(req, path, codec).await
         }
+        /// Starts a compaction of the node's store, or returns its progress.
+        pub async fn compact(
+            &mut self,
+            request: impl tonic::IntoRequest<super::super::CompactNode>,
+        ) -> std::result::Result<
+            tonic::Response<super::super::CompactionProgress>,
+            tonic::Status,
+        > {
+            self.inner
+                .ready()
+                .await
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
+            let codec = tonic_prost::ProstCodec::default();
+            let path = http::uri::PathAndQuery::from_static(
+                "/boomerang.peer.Nodes/Compact",
+            );
+            let mut req = request.into_request();
+            req.extensions_mut()
+                .insert(GrpcMethod::new("boomerang.peer.Nodes", "Compact"));
+            self.inner.unary(req, path, codec).await
+        }
         /// Appends a digest marker. Fails unless this node leads the group.
         pub async fn propose_marker(
             &mut self,
@@ -2218,6 +2249,14 @@ pub mod nodes_server {
             request: tonic::Request<super::AvoidLeadershipRequest>,
         ) -> std::result::Result<
             tonic::Response<super::AvoidLeadershipResponse>,
+            tonic::Status,
+        >;
+        /// Starts a compaction of the node's store, or returns its progress.
+        async fn compact(
+            &self,
+            request: tonic::Request<super::super::CompactNode>,
+        ) -> std::result::Result<
+            tonic::Response<super::super::CompactionProgress>,
             tonic::Status,
         >;
         /// Appends a digest marker. Fails unless this node leads the group.
@@ -2389,6 +2428,49 @@ pub mod nodes_server {
                     let inner = self.inner.clone();
                     let fut = async move {
                         let method = AvoidLeadershipSvc(inner);
+                        let codec = tonic_prost::ProstCodec::default();
+                        let mut grpc = tonic::server::Grpc::new(codec)
+                            .apply_compression_config(
+                                accept_compression_encodings,
+                                send_compression_encodings,
+                            )
+                            .apply_max_message_size_config(
+                                max_decoding_message_size,
+                                max_encoding_message_size,
+                            );
+                        let res = grpc.unary(method, req).await;
+                        Ok(res)
+                    };
+                    Box::pin(fut)
+                }
+                "/boomerang.peer.Nodes/Compact" => {
+                    #[allow(non_camel_case_types)]
+                    struct CompactSvc<T: Nodes>(pub Arc<T>);
+                    impl<T: Nodes> tonic::server::UnaryService<super::super::CompactNode>
+                    for CompactSvc<T> {
+                        type Response = super::super::CompactionProgress;
+                        type Future = BoxFuture<
+                            tonic::Response<Self::Response>,
+                            tonic::Status,
+                        >;
+                        fn call(
+                            &mut self,
+                            request: tonic::Request<super::super::CompactNode>,
+                        ) -> Self::Future {
+                            let inner = Arc::clone(&self.0);
+                            let fut = async move {
+                                <T as Nodes>::compact(&inner, request).await
+                            };
+                            Box::pin(fut)
+                        }
+                    }
+                    let accept_compression_encodings = self.accept_compression_encodings;
+                    let send_compression_encodings = self.send_compression_encodings;
+                    let max_decoding_message_size = self.max_decoding_message_size;
+                    let max_encoding_message_size = self.max_encoding_message_size;
+                    let inner = self.inner.clone();
+                    let fut = async move {
+                        let method = CompactSvc(inner);
                         let codec = tonic_prost::ProstCodec::default();
                         let mut grpc = tonic::server::Grpc::new(codec)
                             .apply_compression_config(

@@ -4605,7 +4605,7 @@ pub struct ClusterRequest {
     /// The operation to perform.
     #[prost(
         oneof = "cluster_request::Ask",
-        tags = "1, 2, 3, 4, 5, 6, 7, 8, 9, 10, 50, 51, 30, 31"
+        tags = "1, 2, 3, 4, 5, 6, 7, 8, 9, 10, 50, 51, 30, 31, 32"
     )]
     pub ask: ::core::option::Option<cluster_request::Ask>,
 }
@@ -4647,6 +4647,8 @@ pub mod cluster_request {
         OkToStop(super::OkToStop),
         #[prost(message, tag = "31")]
         TransferLeaders(super::TransferLeaders),
+        #[prost(message, tag = "32")]
+        Compact(super::CompactNode),
     }
 }
 /// Checks whether every shard that has a voter on a node would keep a quorum of healthy, caught-up
@@ -4689,6 +4691,36 @@ pub struct TransferLeaders {
     /// Lets the node lead again.
     #[prost(bool, tag = "2")]
     pub undo: bool,
+}
+/// Returns the progress of the compaction that was last requested on a node. A compaction rewrites
+/// the node's store without the deleted data, which frees disk space.
+#[allow(clippy::all)]
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct CompactNode {
+    #[prost(uint64, tag = "1")]
+    pub node_id: u64,
+    /// Starts a compaction first, unless one is running.
+    #[prost(bool, tag = "2")]
+    pub start: bool,
+}
+/// The result of a `CompactNode` request.
+#[allow(clippy::all)]
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct CompactionProgress {
+    #[prost(bool, tag = "1")]
+    pub running: bool,
+    /// Size of the store when the compaction was requested.
+    #[prost(uint64, tag = "2")]
+    pub bytes_before: u64,
+    /// Size of the store when the compaction ended.
+    #[prost(uint64, tag = "3")]
+    pub bytes_after: u64,
+    /// Approximate size of the output so far.
+    #[prost(uint64, tag = "4")]
+    pub written_bytes: u64,
+    /// Why the compaction did not complete. Empty if it is running or has succeeded.
+    #[prost(string, tag = "5")]
+    pub failed: ::prost::alloc::string::String,
 }
 /// Requests the settings of the responding node.
 #[allow(clippy::all)]
@@ -4992,7 +5024,7 @@ pub struct ClusterResponse {
     #[prost(message, optional, tag = "20")]
     pub detail: ::core::option::Option<Detail>,
     /// Absent for `move`, `drain`, `undrain`, `forget`, `rebalance` and `transfer_leaders`.
-    #[prost(oneof = "cluster_response::Answer", tags = "3, 4, 5, 6, 7, 50, 51, 30")]
+    #[prost(oneof = "cluster_response::Answer", tags = "3, 4, 5, 6, 7, 50, 51, 30, 31")]
     pub answer: ::core::option::Option<cluster_response::Answer>,
 }
 /// Nested message and enum types in `ClusterResponse`.
@@ -5017,6 +5049,8 @@ pub mod cluster_response {
         OverdueCounts(super::OverdueCounts),
         #[prost(message, tag = "30")]
         StopCheck(super::StopCheck),
+        #[prost(message, tag = "31")]
+        Compaction(super::CompactionProgress),
     }
 }
 /// The cluster's nodes, as seen by the responding node.
@@ -5132,6 +5166,9 @@ pub struct ClusterNode {
     /// The node's disk is nearly full, so it accepts no new data.
     #[prost(bool, tag = "15")]
     pub disk_low: bool,
+    /// Compaction cannot keep up with the writes, so the node accepts no new data.
+    #[prost(bool, tag = "20")]
+    pub compaction_behind: bool,
     /// Number of callback origins that the node reaches only through another node.
     #[prost(uint32, tag = "35")]
     pub destinations_relayed: u32,

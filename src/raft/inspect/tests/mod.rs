@@ -203,6 +203,7 @@ fn every_request() -> Vec<Request> {
     requests.extend(overdue_actions.map(|overdue| Request::ResumeDelivery(resume(overdue))));
     requests.push(Request::RaiseFence(RaiseFence { now_ms: 5, initial_shards: 2 }));
     requests.push(Request::SettleOverdue(id()));
+    requests.push(Request::PauseDelivery);
     let restore = RestoreState {
         restored_ms: 4,
         backup_watermark_ms: 3,

@@ -57,10 +57,9 @@ fn is_skipped(service: &JobService, node: u64) -> bool {
     })
 }
 
-fn request(node: &Node, log: &LogId, offset: u64) -> LogRequest {
+fn request(log: &LogId, offset: u64) -> LogRequest {
     let (namespace, queue) = &log.queue;
     LogRequest {
-        cluster: node.cluster.network().cluster().to_owned(),
         namespace: namespace.0,
         queue: queue.to_string(),
         job_id: log.job.to_string(),
@@ -104,7 +103,7 @@ pub(crate) async fn append(
     offset: u64,
     chunks: Vec<LogChunk>,
 ) -> Result<(), Problem> {
-    let request = LogRequest { append: chunks, ..request(&service.node, log, offset) };
+    let request = LogRequest { append: chunks, ..request(log, offset) };
     let mut nodes = ranked_nodes(&service.node, log.job).into_iter();
     let (mut stored_copies, mut last_error) = (0, None);
     loop {
@@ -131,7 +130,7 @@ pub(crate) async fn read(
     offset: u64,
     limit: usize,
 ) -> Result<LogPiece, Problem> {
-    let request = LogRequest { limit_bytes: limit as u32, ..request(&service.node, log, offset) };
+    let request = LogRequest { limit_bytes: limit as u32, ..request(log, offset) };
     let piece = search(service, log.job, &request).await?;
     // If the log seems to have a gap at `offset`, search again. The missing data may have reached a
     // node just after the first search queried that node.
@@ -183,7 +182,7 @@ pub(crate) async fn wait(service: &JobService, log: &LogId, offset: u64, wait_ma
             .try_acquire_many((node != service.node.cluster.node_id()).into())
     {
         let wait_ms = wait_max.as_millis() as u32;
-        let request = LogRequest { limit_bytes: 1, wait_ms, ..request(&service.node, log, offset) };
+        let request = LogRequest { limit_bytes: 1, wait_ms, ..request(log, offset) };
         if call_node(service, node, request).await.is_ok_and(|piece| !piece.chunks.is_empty()) {
             return;
         }

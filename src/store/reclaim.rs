@@ -1,0 +1,606 @@
+//! Returns the disk space of deleted rows to the file system.
+//!
+//! Universal compaction starts when enough files of similar size have accumulated, which can take
+//! months on a quiet node. Until then, *dead* rows (deleted or overwritten ones) use disk space,
+//! and every scan has to skip them. So a thread periodically measures the live bytes of each column
+//! family, and compacts the family if enough of it is dead. The measurement reads the rows
+//! themselves. It therefore needs no bookkeeping, covers range deletions, and works after a
+//! restart.
+//!
+//! With universal compaction, `CompactRange` ignores its key range and rewrites the whole family.
+//! It writes only the live rows, so that is the free space that it needs. The node rejects new work
+//! before its own data can take that space; see [`Reclaimer::compaction_space`].
+
+use std::io;
+use std::sync::Arc;
+use std::sync::atomic::Ordering::Relaxed;
+use std::sync::atomic::{AtomicBool, AtomicU64};
+use std::thread::JoinHandle;
+use std::time::{Duration, Instant, UNIX_EPOCH};
+
+use boomerang_base::{critical, threads};
+use boomerang_task::locks::Mutex;
+use rocksdb::{BoundColumnFamily, CompactOptions, FlushOptions, LiveFile, Range};
+
+use crate::rocks::{Db, LOG_FAMILY, STATE_FAMILY, scan_options};
+use crate::space::DiskSpace;
+
+const MIB: u64 = 1024 * 1024;
+/// The log comes first, because it is quick to compact and that makes room for the state.
+const FAMILIES: [&str; 2] = [LOG_FAMILY, STATE_FAMILY];
+
+/// Time between checks of a family while disk space is short.
+const POLL_INTERVAL: Duration = Duration::from_secs(3);
+/// Time between checks of a family otherwise.
+const CHECK_INTERVAL: Duration = Duration::from_secs(60);
+/// After a check, the thread leaves the family alone for this many times as long as the check and
+/// its compaction took, up to [`PAUSE_MAX`].
+const PAUSE_FACTOR: u32 = 10;
+const PAUSE_MAX: Duration = Duration::from_secs(300);
+/// Checks wait while a snapshot is older than this. Younger ones exist all the time on a busy node.
+const SNAPSHOT_AGE_MAX: Duration = Duration::from_secs(90);
+
+/// Fewer dead bytes than this are not worth a compaction.
+const DEAD_BYTES_MIN: u64 = 8 * MIB;
+/// Number of tombstones that slow scans noticeably. About 100,000 deleted tasks leave this many.
+const TOMBSTONES_MIN: u64 = 300_000;
+
+/// A large family is measured by reading this many key ranges of up to [`SAMPLE_BYTES`] each.
+const SAMPLES: u64 = 32;
+const SAMPLE_BYTES: u64 = 2 * MIB;
+/// Length of the keys that bound a sample. Longer row keys differ within this many bytes.
+const BOUND_BYTES: usize = 64;
+/// Sorts after every row key.
+const KEY_MAX: [u8; BOUND_BYTES] = [u8::MAX; BOUND_BYTES];
+/// RocksDB's default size of a data block, which is the unit of compression.
+const BLOCK_BYTES: usize = 4 * 1024;
+/// Size of a row's lengths and of its share of the index and filter.
+const ROW_OVERHEAD_BYTES: u64 = 4;
+
+/// RocksDB's default size of a compaction's output files. It preallocates each one.
+const FILE_BYTES: u64 = 64 * MIB;
+/// Free space that a compaction leaves for the WAL.
+const MARGIN_BYTES: u64 = 16 * MIB;
+
+/// The free space with which a compaction of `bytes` succeeds even if no row is dead.
+pub(crate) fn space_to_compact(bytes: u64) -> u64 {
+    bytes + bytes.min(FILE_BYTES) + MARGIN_BYTES
+}
+
+/// The state of a compaction that an operator has requested.
+#[derive(Debug, Clone, Default)]
+pub struct CompactionProgress {
+    pub is_running: bool,
+    /// Size of the SST files when the compaction was requested.
+    pub bytes_before: u64,
+    /// Size of the SST files when it ended.
+    pub bytes_after: u64,
+    /// Approximate size of the output so far.
+    pub written_bytes: u64,
+    pub error: Option<String>,
+}
+
+#[derive(Debug, thiserror::Error)]
+enum ReclaimError {
+    #[error(
+        "the live rows do not fit into the {} MiB that are free; delete more data, free some space \
+         or enlarge the disk",
+        .0 / MIB
+    )]
+    NoSpace(u64),
+    #[error("RocksDB did not finish the compaction; see db/LOG, and restart the node to retry")]
+    Unfinished,
+    #[error("the node is stopping")]
+    Stopping,
+    #[error(transparent)]
+    Engine(#[from] rocksdb::Error),
+}
+
+/// Handle to the thread. Dropping it cancels any running compaction and joins the thread.
+pub struct Reclaimer {
+    shared: Arc<Shared>,
+    thread: Mutex<Option<JoinHandle<()>>>,
+}
+
+struct Shared {
+    db: Arc<Db>,
+    /// See [`FileDeleter::allocated_bytes`](crate::file_deletion::FileDeleter::allocated_bytes).
+    allocated_bytes: Arc<AtomicU64>,
+    headroom: AtomicU64,
+    needs_space: AtomicBool,
+    is_stopping: AtomicBool,
+    requested: Mutex<Option<CompactionProgress>>,
+}
+
+impl Reclaimer {
+    pub(crate) fn start(db: Arc<Db>, allocated_bytes: Arc<AtomicU64>) -> io::Result<Self> {
+        let shared = Arc::new(Shared::new(db, allocated_bytes));
+        let thread = std::thread::Builder::new().name("store-reclaim".into()).spawn({
+            let shared = shared.clone();
+            move || critical::run("disk reclaimer", || shared.run())
+        })?;
+        Ok(Self { shared, thread: Mutex::new(Some(thread)) })
+    }
+
+    /// The free space, in bytes, that a copy of all SST files would take. Space that a compaction
+    /// is using or about to free is not needed a second time.
+    pub fn compaction_space(&self) -> u64 {
+        self.shared.store_bytes().saturating_sub(self.shared.temporary_bytes())
+    }
+
+    /// Sets how many more bytes the disk can take before the node rejects new work.
+    pub fn set_headroom(&self, bytes: u64) {
+        self.shared.headroom.store(bytes, Relaxed);
+    }
+
+    /// Whether a compaction would free space, but has too little to run.
+    pub fn needs_space(&self) -> bool {
+        self.shared.needs_space.load(Relaxed)
+    }
+
+    /// Starts compacting both families however little is dead, unless that is already under way.
+    pub fn compact_now(&self) {
+        let bytes_before = self.shared.store_bytes();
+        let progress = CompactionProgress { is_running: true, bytes_before, ..Default::default() };
+        let mut requested = self.shared.requested.lock();
+        if requested.as_ref().is_none_or(|earlier| !earlier.is_running) {
+            *requested = Some(progress);
+        }
+        drop(requested);
+        if let Some(thread) = &*self.thread.lock() {
+            thread.thread().unpark();
+        }
+    }
+
+    /// `None` if [`Self::compact_now`] has not been called.
+    pub fn progress(&self) -> Option<CompactionProgress> {
+        let progress = self.shared.requested.lock().clone()?;
+        Some(CompactionProgress { written_bytes: self.shared.temporary_bytes(), ..progress })
+    }
+
+    /// Ends all background work of the database, and joins the thread.
+    pub(crate) fn stop(&self) {
+        let Some(thread) = self.thread.lock().take() else { return };
+        self.shared.is_stopping.store(true, Relaxed);
+        self.shared.db.cancel_all_background_work(false);
+        thread.thread().unpark();
+        let _ = thread.join();
+    }
+}
+
+impl Drop for Reclaimer {
+    fn drop(&mut self) {
+        self.stop();
+    }
+}
+
+/// What the thread remembers about a column family.
+struct Watched {
+    name: &'static str,
+    checked_at: Instant,
+    pause: Duration,
+    /// The sizes of the SST files and memtables at the last measurement.
+    measured_sizes: (u64, u64),
+    live_bytes: u64,
+    /// Corrects a measurement that was so low that it caused a compaction that freed nothing.
+    live_percent: u64,
+    needs_space: bool,
+}
+
+impl Watched {
+    fn new(name: &'static str) -> Self {
+        Self {
+            name,
+            checked_at: Instant::now(),
+            pause: Duration::ZERO,
+            measured_sizes: (0, 0),
+            live_bytes: 0,
+            live_percent: 100,
+            needs_space: false,
+        }
+    }
+}
+
+/// Whether to compact `bytes` of files to free the dead ones. A compaction normally must free as
+/// much as it copies, so that it at most doubles the bytes written. It may copy nine times as much
+/// if the dead bytes exceed the `headroom`, because the node would otherwise soon reject new work.
+fn frees_enough(bytes: u64, live_bytes: u64, headroom: u64) -> bool {
+    let dead_bytes = bytes.saturating_sub(live_bytes);
+    let is_urgent = dead_bytes >= headroom && dead_bytes >= bytes / 10;
+    dead_bytes >= DEAD_BYTES_MIN && (dead_bytes >= live_bytes || is_urgent)
+}
+
+/// Whether scans skip as many entries as they return, however small those entries are.
+fn is_mostly_tombstones(files: &[LiveFile]) -> bool {
+    // RocksDB loads the statistics of only 20 more files after each flush or compaction. A file
+    // whose statistics are not loaded yet reports 0 entries, which would distort the totals.
+    let is_loaded = files.iter().all(|file| file.num_entries > 0);
+    let entries: u64 = files.iter().map(|file| file.num_entries).sum();
+    let tombstones: u64 = files.iter().map(|file| file.num_deletions).sum();
+    // Each tombstone hides one more entry, the row that it deletes.
+    is_loaded && tombstones >= TOMBSTONES_MIN && 4 * tombstones >= entries
+}
+
+impl Shared {
+    fn new(db: Arc<Db>, allocated_bytes: Arc<AtomicU64>) -> Self {
+        Self {
+            db,
+            allocated_bytes,
+            headroom: AtomicU64::new(u64::MAX),
+            needs_space: AtomicBool::new(false),
+            is_stopping: AtomicBool::new(false),
+            requested: Mutex::new(None),
+        }
+    }
+
+    fn run(&self) {
+        threads::lower_priority_further();
+        let mut families = FAMILIES.map(Watched::new);
+        while !self.is_stopping.load(Relaxed) {
+            if self.requested.lock().as_ref().is_some_and(|progress| progress.is_running) {
+                self.compact_all();
+            }
+            families.iter_mut().for_each(|family| self.check_if_due(family));
+            self.needs_space.store(families.iter().any(|family| family.needs_space), Relaxed);
+            std::thread::park_timeout(POLL_INTERVAL);
+        }
+    }
+
+    fn compact_all(&self) {
+        let results = FAMILIES.map(|name| self.compact(name, self.free_bytes()));
+        let error = results.into_iter().find_map(Result::err);
+        let bytes_after = self.store_bytes();
+        if let Some(progress) = &mut *self.requested.lock() {
+            progress.is_running = false;
+            progress.bytes_after = bytes_after;
+            progress.error = error.map(|error| error.to_string());
+        }
+    }
+
+    fn check_if_due(&self, family: &mut Watched) {
+        let headroom = self.headroom.load(Relaxed);
+        let is_short = headroom <= self.sst_bytes(family.name) / 10;
+        let interval = if is_short { POLL_INTERVAL } else { CHECK_INTERVAL };
+        // Without headroom, the node is rejecting new work until space is reclaimed.
+        let pause = if headroom == 0 { family.pause / PAUSE_FACTOR } else { family.pause };
+        if family.checked_at.elapsed() < interval.max(pause) || self.has_old_snapshot() {
+            return;
+        }
+        let started = Instant::now();
+        let result = self.check(family);
+        let needs_space = matches!(result, Err(ReclaimError::NoSpace(_)));
+        let is_repeated = needs_space && family.needs_space;
+        if let Err(error) = result
+            && !is_repeated
+            && !self.is_stopping.load(Relaxed)
+        {
+            tracing::warn!(family = family.name, %error, "cannot reclaim disk space");
+        }
+        family.needs_space = needs_space;
+        family.pause = (started.elapsed() * PAUSE_FACTOR).min(PAUSE_MAX);
+        family.checked_at = Instant::now();
+    }
+
+    /// Measures the family, and compacts it if that is worthwhile.
+    fn check(&self, family: &mut Watched) -> Result<(), ReclaimError> {
+        let name = family.name;
+        let memtable_bytes = self.memtable_bytes(name);
+        // The WAL keeps every entry of the log's memtable, which an idle node would never flush.
+        if name == LOG_FAMILY
+            && memtable_bytes > 2 * DEAD_BYTES_MIN
+            && self.free_bytes() > memtable_bytes + MARGIN_BYTES
+        {
+            self.db.flush_cf_opt(&self.family(name), &FlushOptions::default())?;
+        }
+        let bytes = self.sst_bytes(name);
+        if bytes >= DEAD_BYTES_MIN && family.measured_sizes != (bytes, memtable_bytes) {
+            family.live_bytes = match bytes <= SAMPLES * SAMPLE_BYTES {
+                true => self.live_bytes(name, &[], &KEY_MAX, bytes)?,
+                false => self.sample_live_bytes(name, bytes)?,
+            };
+            family.measured_sizes = (bytes, memtable_bytes);
+            tracing::debug!(family = name, bytes, live_bytes = family.live_bytes, "store measured");
+        }
+        let live_bytes = family.live_bytes * family.live_percent / 100;
+        if !frees_enough(bytes, live_bytes, self.headroom.load(Relaxed))
+            && !is_mostly_tombstones(&self.files(name)?)
+        {
+            return Ok(());
+        }
+        let had_snapshots = self.has_snapshots();
+        let output_bytes = self.compact(name, self.free_bytes())?;
+        let was_futile = output_bytes > bytes - bytes / 20 && !had_snapshots;
+        family.live_percent = match was_futile {
+            true => (100 * output_bytes / family.live_bytes.max(1)).clamp(100, 400),
+            false => 100,
+        };
+        Ok(())
+    }
+
+    /// Rewrites the family without its dead rows, if that fits into `free_bytes`. Returns the size
+    /// of the output.
+    fn compact(&self, name: &'static str, free_bytes: u64) -> Result<u64, ReclaimError> {
+        let started = Instant::now();
+        let family = self.family(name);
+        let bytes_before = self.sst_bytes(name);
+        // The compaction first flushes the memtables.
+        let room = free_bytes.saturating_sub(self.memtable_bytes(name));
+        let set_file_bytes = |bytes: u64| {
+            // The option takes effect even if a full disk prevents RocksDB from recording it.
+            let value = bytes.to_string();
+            let _ = self.db.set_options_cf(&family, &[("target_file_size_base", value.as_str())]);
+        };
+        // A compaction that fills the disk can make a WAL write fail, which stops the node. So a
+        // sample is not good enough here.
+        let is_cramped = room < space_to_compact(bytes_before);
+        if is_cramped {
+            let output_bytes = match self.has_snapshots() {
+                true => bytes_before,
+                false => self.live_bytes(name, &[], &KEY_MAX, room)?,
+            };
+            if room < output_bytes + output_bytes / 4 + MARGIN_BYTES {
+                return Err(ReclaimError::NoSpace(free_bytes));
+            }
+            set_file_bytes((output_bytes / 16).clamp(MIB, FILE_BYTES));
+        }
+        let input = self.files(name).map(|mut files| files.pop());
+        let mut options = CompactOptions::default();
+        // Let automatic compactions continue, or newly flushed files would accumulate until writes
+        // stall.
+        options.set_exclusive_manual_compaction(false);
+        self.db.compact_range_cf_opt(&family, None::<&[u8]>, None::<&[u8]>, &options);
+        if is_cramped {
+            set_file_bytes(FILE_BYTES);
+        }
+        // RocksDB's C API drops the compaction's status, but success replaces every file.
+        let files = self.files(name)?;
+        if input?.is_some_and(|input| files.iter().any(|file| file.name == input.name)) {
+            return Err(ReclaimError::Unfinished);
+        }
+        let last_level = files.iter().map(|file| file.level).max();
+        let output = files.iter().filter(|file| Some(file.level) == last_level);
+        let bytes_after: u64 = output.map(|file| file.size as u64).sum();
+        let elapsed_ms = started.elapsed().as_millis();
+        tracing::info!(family = name, bytes_before, bytes_after, elapsed_ms, "store compacted");
+        Ok(bytes_after)
+    }
+
+    /// Estimates the live part of the family's `bytes`. It divides the keys into [`SAMPLES`] ranges
+    /// of equal size on disk, and measures a random part of each.
+    fn sample_live_bytes(&self, name: &str, bytes: u64) -> Result<u64, ReclaimError> {
+        let family = self.family(name);
+        let stride = bytes / SAMPLES;
+        let mut live_bytes = 0;
+        for sample in 0..SAMPLES {
+            let mut offset = sample * stride + rand::random::<u64>() % stride;
+            // Bisect the key space until a small range around the offset remains.
+            let mut from = [0_u8; BOUND_BYTES];
+            let mut until = KEY_MAX;
+            let mut size = bytes;
+            for bit in 0..8 * BOUND_BYTES {
+                if size <= SAMPLE_BYTES {
+                    break;
+                }
+                let mut middle = from;
+                middle[bit / 8] |= 0x80 >> (bit % 8);
+                let lower_half = [Range::new(&from, &middle)];
+                let lower_size = self.db.get_approximate_sizes_cf(&family, &lower_half)[0];
+                if offset < lower_size {
+                    until = middle;
+                    size = lower_size;
+                } else {
+                    from = middle;
+                    offset -= lower_size;
+                    size = size.saturating_sub(lower_size);
+                }
+            }
+            let live = self.live_bytes(name, &from, &until, size)?;
+            live_bytes += stride * live.min(size) / size.max(1);
+        }
+        Ok(live_bytes)
+    }
+
+    /// The approximate size of an SST file that holds the live rows of `from..until`. Stops reading
+    /// once the result exceeds `limit`.
+    fn live_bytes(
+        &self,
+        name: &str,
+        from: &[u8],
+        until: &[u8],
+        limit: u64,
+    ) -> Result<u64, ReclaimError> {
+        let mut options = scan_options();
+        options.set_iterate_upper_bound(until);
+        options.fill_cache(false);
+        let mut rows = self.db.raw_iterator_cf_opt(&self.family(name), options);
+        rows.seek(from);
+        let mut block = Vec::new();
+        let mut bytes = 0;
+        while let Some((key, value)) = rows.item() {
+            block.extend_from_slice(key);
+            block.extend_from_slice(value);
+            bytes += ROW_OVERHEAD_BYTES;
+            if block.len() >= BLOCK_BYTES {
+                bytes += lz4_flex::block::compress(&block).len().min(block.len()) as u64;
+                block.clear();
+            }
+            if self.is_stopping.load(Relaxed) {
+                return Err(ReclaimError::Stopping);
+            }
+            if bytes > limit {
+                break;
+            }
+            rows.next();
+        }
+        rows.status()?;
+        Ok(bytes + block.len() as u64)
+    }
+
+    fn family(&self, name: &str) -> Arc<BoundColumnFamily<'_>> {
+        self.db.cf_handle(name).expect("column family exists")
+    }
+
+    fn files(&self, name: &str) -> Result<Vec<LiveFile>, rocksdb::Error> {
+        let mut files = self.db.live_files()?;
+        files.retain(|file| file.column_family_name == name);
+        Ok(files)
+    }
+
+    fn property(&self, name: &str, property: &str) -> u64 {
+        self.db.property_int_value_cf(&self.family(name), property).ok().flatten().unwrap_or(0)
+    }
+
+    fn sst_bytes(&self, name: &str) -> u64 {
+        self.property(name, "rocksdb.live-sst-files-size")
+    }
+
+    fn memtable_bytes(&self, name: &str) -> u64 {
+        self.property(name, "rocksdb.cur-size-all-mem-tables")
+    }
+
+    /// A compaction keeps the dead rows that a snapshot can still read.
+    fn has_snapshots(&self) -> bool {
+        self.property(STATE_FAMILY, "rocksdb.num-snapshots") > 0
+    }
+
+    /// Whether something like a backup keeps dead rows readable, so that a compaction would keep
+    /// them too.
+    fn has_old_snapshot(&self) -> bool {
+        let taken =
+            Duration::from_secs(self.property(STATE_FAMILY, "rocksdb.oldest-snapshot-time"));
+        !taken.is_zero() && (UNIX_EPOCH + taken).elapsed().is_ok_and(|age| age > SNAPSHOT_AGE_MAX)
+    }
+
+    fn store_bytes(&self) -> u64 {
+        FAMILIES.into_iter().map(|name| self.sst_bytes(name)).sum()
+    }
+
+    /// Size of the SST files that are being written or freed.
+    fn temporary_bytes(&self) -> u64 {
+        // Files that become obsolete during a compaction are not freed before it ends.
+        let obsolete_bytes = self.property(STATE_FAMILY, "rocksdb.obsolete-sst-files-size");
+        self.allocated_bytes.load(Relaxed).saturating_sub(self.store_bytes() + obsolete_bytes)
+    }
+
+    fn free_bytes(&self) -> u64 {
+        DiskSpace { path: self.db.path().to_owned() }.free_bytes().unwrap_or(0)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::path::Path;
+
+    use rocksdb::{DBCompactionStyle, Options, WriteBatch};
+
+    use super::*;
+
+    const ROWS: u32 = 1_024;
+    const ROW_BYTES: usize = 16 * 1024;
+
+    fn open(dir: &Path) -> Shared {
+        let mut options = Options::default();
+        options.create_if_missing(true);
+        options.create_missing_column_families(true);
+        options.set_compaction_style(DBCompactionStyle::Universal);
+        options.set_disable_auto_compactions(true);
+        let families = FAMILIES.map(|name| (name, options.clone()));
+        let db = Db::open_cf_with_opts(&options, dir, families).unwrap();
+        Shared::new(Arc::new(db), Arc::default())
+    }
+
+    /// Applies `change` to the state and flushes the result to a new file.
+    fn write(store: &Shared, change: impl FnOnce(&mut WriteBatch, &Arc<BoundColumnFamily<'_>>)) {
+        let family = store.family(STATE_FAMILY);
+        let mut batch = WriteBatch::default();
+        change(&mut batch, &family);
+        store.db.write_without_wal(batch).unwrap();
+        store.db.flush_cf(&family).unwrap();
+    }
+
+    /// Stores 16 MiB that do not compress.
+    fn fill(store: &Shared) {
+        let value: Vec<u8> = (0..ROW_BYTES).map(|_| rand::random()).collect();
+        write(store, |batch, family| {
+            (0..ROWS).for_each(|row| batch.put_cf(family, row.to_be_bytes(), &value));
+        });
+    }
+
+    fn delete_first(store: &Shared, rows: u32) {
+        write(store, |batch, family| {
+            batch.delete_range_cf(family, 0_u32.to_be_bytes(), rows.to_be_bytes());
+        });
+    }
+
+    fn state_mib(store: &Shared) -> u64 {
+        store.sst_bytes(STATE_FAMILY) / MIB
+    }
+
+    #[test]
+    fn compaction_must_free_enough() {
+        for (mib, live_mib, headroom_mib, expected) in [
+            (7, 0, 0, false),
+            (8, 0, 9_000, true),
+            (1_000, 500, 9_000, true),
+            (1_000, 600, 9_000, false),
+            (1_000, 600, 400, true),
+            (1_000, 900, 0, true),
+            (1_000, 950, 0, false),
+            (1_000, 1_100, 0, false),
+        ] {
+            assert_eq!(
+                frees_enough(mib * MIB, live_mib * MIB, headroom_mib * MIB),
+                expected,
+                "{live_mib} of {mib} MiB are live, with {headroom_mib} MiB of headroom"
+            );
+        }
+    }
+
+    #[test]
+    fn one_tombstone_frees_many_bytes_after_restart() {
+        let dir = tempfile::tempdir().unwrap();
+        let store = open(dir.path());
+        fill(&store);
+        delete_first(&store, ROWS / 4);
+        store.check(&mut Watched::new(STATE_FAMILY)).unwrap();
+        assert_eq!(state_mib(&store), 16, "should not compact while most bytes are live");
+        delete_first(&store, ROWS / 4 * 3);
+        drop(store);
+
+        let store = open(dir.path());
+        let sampled = store.sample_live_bytes(STATE_FAMILY, store.sst_bytes(STATE_FAMILY)).unwrap();
+        assert!((2 * MIB..6 * MIB).contains(&sampled), "4 MiB are live, but sampled {sampled}");
+        store.check(&mut Watched::new(STATE_FAMILY)).unwrap();
+        assert_eq!(state_mib(&store), 4);
+    }
+
+    #[test]
+    fn compaction_needs_space_only_for_the_rows_that_it_keeps() {
+        let dir = tempfile::tempdir().unwrap();
+        let store = open(dir.path());
+        let compact = || store.compact(STATE_FAMILY, MARGIN_BYTES + 8 * MIB);
+        fill(&store);
+        let snapshot = store.db.snapshot();
+        delete_first(&store, ROWS / 4 * 3);
+        assert!(matches!(compact(), Err(ReclaimError::NoSpace(_))), "a snapshot keeps all rows");
+        drop(snapshot);
+        assert_eq!(compact().unwrap() / MIB, 4);
+        delete_first(&store, ROWS / 8 * 7);
+        let result = store.compact(STATE_FAMILY, MARGIN_BYTES + MIB);
+        assert!(matches!(result, Err(ReclaimError::NoSpace(_))), "2 MiB are live: {result:?}");
+    }
+
+    #[test]
+    fn small_tombstones_are_dropped_beside_large_rows() {
+        let dir = tempfile::tempdir().unwrap();
+        let store = open(dir.path());
+        fill(&store);
+        write(&store, |batch, family| {
+            let keys = (0..TOMBSTONES_MIN).map(|row| (u64::MAX / 2 + row).to_be_bytes());
+            keys.for_each(|key| batch.delete_cf(family, key));
+        });
+        store.check(&mut Watched::new(STATE_FAMILY)).unwrap();
+        let files = store.files(STATE_FAMILY).unwrap();
+        assert_eq!(files.iter().map(|file| file.num_entries).sum::<u64>(), u64::from(ROWS));
+    }
+}
