@@ -287,6 +287,7 @@ fn run_cluster(args: Run) -> ExitCode {
             // The disk images of the namespaces are too small for the bulk load.
             loopback: args.loopback || args.soak,
             logs: Some(args.out.join("logs")),
+            foreign_volumes: !args.soak && kinds.contains(&FaultKind::ForeignVolume),
             ..ClusterSettings::new(binaries)
         },
         workload: WorkloadSettings { workloads, seed, rate: args.rate },

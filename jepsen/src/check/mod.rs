@@ -21,6 +21,7 @@ mod fences;
 #[cfg(test)]
 pub(crate) mod fixtures;
 mod flows;
+mod intruders;
 mod lateness;
 mod lost;
 mod occurrences;
@@ -118,12 +119,13 @@ pub const ALL: [(&str, Checker); 11] = [
 ];
 
 /// Runs all task checkers, plus the checkers in [`work`] and [`flows`] if the history contains
-/// their workloads.
+/// their workloads, and [`intruders`] if it contains an intruder.
 pub fn all(history: &History, limits: &Limits) -> Vec<Verdict> {
     ALL.iter()
         .map(|(_, checker)| checker(history, limits))
         .chain(work::all(history, limits))
         .chain(flows::all(history, limits))
+        .chain(intruders::check_if_present(history, limits))
         .collect()
 }
 

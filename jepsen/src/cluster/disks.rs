@@ -123,11 +123,11 @@ impl Cluster {
     }
 
     /// `to` must not exist.
-    async fn copy_dir(&self, from: &Path, to: &Path) -> io::Result<()> {
+    pub(super) async fn copy_dir(&self, from: &Path, to: &Path) -> io::Result<()> {
         self.run_checked(Command::new("cp").arg("--archive").arg(from).arg(to)).await
     }
 
-    async fn run_checked(&self, command: &mut Command) -> io::Result<()> {
+    pub(super) async fn run_checked(&self, command: &mut Command) -> io::Result<()> {
         self.tag_command(command);
         let output = run(command, TOOL_TIMEOUT).await?;
         match output.code {

@@ -20,6 +20,7 @@ mod disks;
 mod environment;
 mod etcd;
 mod health;
+mod intruders;
 pub mod links;
 mod machine;
 mod monitor;
@@ -167,15 +168,18 @@ impl Cluster {
             run,
         };
         let cluster = Self { inner: Arc::new(inner) };
+        if cluster.settings().foreign_volumes {
+            Box::pin(cluster.create_foreign_volumes()).await?;
+        }
+        if let Some(backup) = &cluster.settings().restore_from {
+            cluster.restore_node(1, backup).await?;
+        }
         cluster.start_all().await?;
         tokio::spawn(monitor::run(cluster.stop_token().clone(), cluster.downgrade()));
         Ok(cluster)
     }
 
     async fn start_all(&self) -> Result<(), ClusterError> {
-        if let Some(backup) = &self.inner.settings.restore_from {
-            self.restore_node(1, backup).await?;
-        }
         self.start_etcd().await?;
         // Start all nodes before waiting, because no node becomes ready without its peers.
         for host in self.node_hosts() {
@@ -392,13 +396,21 @@ fn create_machine(
     let dir = run.dir().join(machine_name(host));
     std::fs::create_dir_all(&dir)?;
     let disk = environment.create_disk(&dir)?;
-    let (tcp, http, peer) = (
-        environment.listen_address(host, TCP_PORT)?,
-        environment.listen_address(host, HTTP_PORT)?,
-        environment.listen_address(host, PEER_PORT)?,
-    );
+    let addresses = listen_addresses(environment, host, 0)?;
     let log = create_empty_log(logs, &format!("{}.log", machine_name(host)))?;
-    Machine::new(host, Addresses { tcp, http, peer }, &dir, disk, log)
+    Machine::new(host, addresses, &dir, disk, log)
+}
+
+fn listen_addresses(
+    environment: &Environment,
+    host: Host,
+    port_offset: u16,
+) -> io::Result<Addresses> {
+    Ok(Addresses {
+        tcp: environment.listen_address(host, TCP_PORT + port_offset)?,
+        http: environment.listen_address(host, HTTP_PORT + port_offset)?,
+        peer: environment.listen_address(host, PEER_PORT + port_offset)?,
+    })
 }
 
 fn machine_name(host: Host) -> String {

@@ -26,13 +26,8 @@ impl Cluster {
         }
         let mount_result = self.run_disk_operation(machine, Environment::ensure_mounted).await;
         mount_result.map_err(ClusterError::io(format!("mount the disk of machine {host}")))?;
-        let binary =
-            self.inner.settings.binaries.join(super::server_program(&self.inner.settings.inject));
-        if !binary.is_file() {
-            return Err(ClusterError::MissingBinary(binary));
-        }
-        let mut command = self.with_run(|run| self.inner.environment.command(run, host, &binary));
-        self.add_serve_args(&mut command, machine);
+        let mut command =
+            self.serve_command(machine, machine.node(), &machine.data_dir(), &machine.addresses)?;
         let clock_skewed = machine.is_clock_skewed();
         let start_result =
             Process::start(format!("node {}", machine.node()), &mut command, &machine.log);
@@ -53,12 +48,23 @@ impl Cluster {
         Ok(())
     }
 
-    fn add_serve_args(&self, command: &mut Command, machine: &Machine) {
+    /// The command that runs a server with the network, certificate and clock of `machine`.
+    pub(super) fn serve_command(
+        &self,
+        machine: &Machine,
+        node: u64,
+        data_dir: &Path,
+        addresses: &Addresses,
+    ) -> Result<Command, ClusterError> {
         let settings = &self.inner.settings;
-        let Addresses { tcp, http, peer } = &machine.addresses;
-        command
-            .args(["serve", "--node-id", &machine.node().to_string(), "--data-dir"])
-            .arg(machine.data_dir());
+        let binary = settings.binaries.join(super::server_program(&settings.inject));
+        if !binary.is_file() {
+            return Err(ClusterError::MissingBinary(binary));
+        }
+        let mut command =
+            self.with_run(|run| self.inner.environment.command(run, machine.host, &binary));
+        let Addresses { tcp, http, peer } = addresses;
+        command.args(["serve", "--node-id", &node.to_string(), "--data-dir"]).arg(data_dir);
         command.args(["--tcp-addr", tcp, "--http-addr", http, "--peer-addr", peer]);
         command.args([
             "--etcd",
@@ -75,10 +81,7 @@ impl Cluster {
         // Odd-numbered nodes retain no Raft log, so that replicas catch up from the Raft log under
         // some leaders and from snapshots under others. If all nodes used the default of ten
         // minutes, few replicas would need a snapshot.
-        command.args([
-            "--raft-log-retention",
-            if machine.node().is_multiple_of(2) { "10m" } else { "0s" },
-        ]);
+        command.args(["--raft-log-retention", if node.is_multiple_of(2) { "10m" } else { "0s" }]);
         // The checkers need the complete task history. The default limit depends on the disk size,
         // and on these small disks a workload can exceed it within twenty minutes.
         command.args(["--history-per-client-max", "100000000"]);
@@ -92,7 +95,8 @@ impl Cluster {
         ]);
         command.args(["--admin-password", PASSWORD, "--test-clock"]).arg(machine.clock_file());
         command.args(settings.node_flags);
-        self.inject_bugs(command);
+        self.inject_bugs(&mut command);
+        Ok(command)
     }
 
     fn inject_bugs(&self, command: &mut Command) {

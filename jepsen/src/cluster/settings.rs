@@ -30,6 +30,9 @@ pub struct ClusterSettings {
     pub logs: Option<PathBuf>,
     /// A backup or repository to restore into the first node before the cluster starts.
     pub restore_from: Option<PathBuf>,
+    /// Runs an earlier installation first, and keeps its data directories for the foreign-volume
+    /// fault.
+    pub foreign_volumes: bool,
 }
 
 impl ClusterSettings {
@@ -47,6 +50,7 @@ impl ClusterSettings {
             loopback: false,
             logs: None,
             restore_from: None,
+            foreign_volumes: false,
         }
     }
 }

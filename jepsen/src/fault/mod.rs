@@ -26,6 +26,7 @@ mod egress;
 mod etcd;
 mod heal;
 mod hung_disk;
+mod intruders;
 mod kill;
 mod links;
 mod majority;
@@ -90,6 +91,10 @@ pub enum FaultKind {
     Replace,
     /// Restarts one node from an earlier copy of its data.
     OldSnapshot,
+    /// Starts one node on a data directory of an earlier installation.
+    ForeignVolume,
+    /// Starts a second process on a copy of a running node's data.
+    ClonedNode,
     TornLog,
     /// Flips one bit in synced data.
     BitRot,
@@ -101,7 +106,7 @@ pub enum FaultKind {
 }
 
 impl FaultKind {
-    pub const ALL: [FaultKind; 25] = [
+    pub const ALL: [FaultKind; 27] = [
         FaultKind::Kill,
         FaultKind::Pause,
         FaultKind::Partition,
@@ -122,6 +127,8 @@ impl FaultKind {
         FaultKind::WipeWithEtcd,
         FaultKind::Replace,
         FaultKind::OldSnapshot,
+        FaultKind::ForeignVolume,
+        FaultKind::ClonedNode,
         FaultKind::TornLog,
         FaultKind::BitRot,
         FaultKind::Power,
@@ -151,6 +158,8 @@ impl FaultKind {
             FaultKind::WipeWithEtcd => "wipe-with-etcd",
             FaultKind::Replace => "replace",
             FaultKind::OldSnapshot => "old-snapshot",
+            FaultKind::ForeignVolume => "foreign-volume",
+            FaultKind::ClonedNode => "cloned-node",
             FaultKind::TornLog => "torn-log",
             FaultKind::BitRot => "rot",
             FaultKind::Power => "power",
@@ -163,7 +172,8 @@ impl FaultKind {
         Self::ALL.into_iter().find(|kind| kind.name() == name)
     }
 
-    /// Whether the fault makes a machine unavailable. Two hard faults never overlap.
+    /// Whether the fault makes a machine unavailable, or needs all machines to be available. Two
+    /// hard faults never overlap.
     pub fn is_hard(self) -> bool {
         match self {
             FaultKind::Kill
@@ -177,6 +187,8 @@ impl FaultKind {
             | FaultKind::WipeWithEtcd
             | FaultKind::Replace
             | FaultKind::OldSnapshot
+            | FaultKind::ForeignVolume
+            | FaultKind::ClonedNode
             | FaultKind::TornLog
             | FaultKind::BitRot
             | FaultKind::Power
@@ -191,6 +203,15 @@ impl FaultKind {
             | FaultKind::EtcdCut
             | FaultKind::Drain
             | FaultKind::Move => false,
+        }
+    }
+
+    /// Whether the soft fault `soft` may be added to a round that has this fault.
+    fn allows(self, soft: FaultKind) -> bool {
+        match (self, soft) {
+            // This fault decides when etcd is reachable.
+            (FaultKind::ForeignVolume, FaultKind::EtcdKill | FaultKind::EtcdCut) => false,
+            _ => self != soft,
         }
     }
 
@@ -236,6 +257,9 @@ impl FaultKind {
             {
                 Some("the machines have no disk images")
             }
+            FaultKind::ForeignVolume if !cluster.settings().foreign_volumes => {
+                Some("the cluster had no earlier installation")
+            }
             _ => None,
         }
     }
@@ -262,6 +286,8 @@ impl FaultKind {
             FaultKind::WipeWithEtcd => wipe::keep_id(cluster, rng, true).await,
             FaultKind::Replace => wipe::replace(cluster, rng).await,
             FaultKind::OldSnapshot => old_snapshot::inject(cluster, rng).await,
+            FaultKind::ForeignVolume => intruders::foreign_volume(cluster, rng).await,
+            FaultKind::ClonedNode => intruders::cloned_node(cluster, rng).await,
             FaultKind::TornLog => torn_log::inject(cluster, rng).await,
             FaultKind::BitRot => bit_rot::inject(cluster, rng).await,
             FaultKind::Power => power::cut_one(cluster, rng).await,

@@ -61,11 +61,18 @@ pub async fn run(
     injected
 }
 
-/// Describes each hung disk, wipe or rollback from which a node did not recover by itself. A later
-/// fault may repair the node, so the state at the end of the test run does not show this.
+/// Describes each hung disk, wipe, rollback or intruder from which a node did not recover by
+/// itself. A later fault may repair the node, so the state at the end of the test run does not show
+/// this.
 pub fn failed_recoveries(history: &History) -> Vec<String> {
-    const KINDS: [FaultKind; 4] =
-        [FaultKind::HungDisk, FaultKind::Wipe, FaultKind::WipeWithEtcd, FaultKind::OldSnapshot];
+    const KINDS: [FaultKind; 6] = [
+        FaultKind::HungDisk,
+        FaultKind::Wipe,
+        FaultKind::WipeWithEtcd,
+        FaultKind::OldSnapshot,
+        FaultKind::ForeignVolume,
+        FaultKind::ClonedNode,
+    ];
     let failures = history.events.iter().filter_map(|event| {
         let EventType::Fault(note) = &event.kind else { return None };
         let failed = note.detail.starts_with("failed to finish")

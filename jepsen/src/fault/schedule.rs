@@ -93,7 +93,9 @@ impl Schedule {
         let mut kinds: Vec<FaultKind> =
             has_hard.then(|| self.hard.draw(&mut self.rng)).flatten().into_iter().collect();
         for _ in 0..soft_count {
-            kinds.extend(self.soft.draw(&mut self.rng).filter(|kind| !kinds.contains(kind)));
+            let drawn = self.soft.draw(&mut self.rng);
+            let allowed = drawn.filter(|soft| kinds.iter().all(|kind| kind.allows(*soft)));
+            kinds.extend(allowed);
         }
         let is_only_fault = kinds.len() < 2;
         let faults: Vec<PlannedFault> =
@@ -219,6 +221,14 @@ mod tests {
     #[test]
     fn faults_that_destroy_state_never_overlap() {
         assert!(FaultKind::ALL.iter().all(|kind| kind.is_hard() || !kind.destroys_state()));
+    }
+
+    #[test]
+    fn foreign_volume_never_overlaps_with_etcd_faults() {
+        let kinds = [FaultKind::ForeignVolume, FaultKind::EtcdKill, FaultKind::EtcdCut];
+        for round in Schedule::new(3, &kinds).take(100) {
+            assert_eq!(round.faults.len(), 1, "{round:?}");
+        }
     }
 
     #[test]

@@ -75,6 +75,8 @@ pub enum EventType {
     ReachedByKey(flows::Attempt),
     /// A fault was injected or removed.
     Fault(FaultEvent),
+    /// An intruder exited, or the harness killed it after a timeout.
+    Intrusion(Intrusion),
     /// All faults are healed: every node is up, every link works and every clock is correct.
     Healed,
     /// The harness observed a new leader of a Raft group.
@@ -270,6 +272,33 @@ pub enum FaultStage {
     End,
     /// An event without a duration: the fault was instantaneous, or could not be injected.
     Note,
+}
+
+/// A server process that the cluster must reject.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum Intruder {
+    /// Runs on a data directory of an earlier installation with the same configuration.
+    ForeignVolume,
+    /// Runs on a copy of the data directory of a running node.
+    ClonedNode,
+}
+
+/// What an intruder did.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct Intrusion {
+    pub intruder: Intruder,
+    pub node: u64,
+    /// False if it exited successfully, or had to be killed.
+    pub exited_with_error: bool,
+    pub panicked: bool,
+    /// Whether it registered in etcd.
+    pub registered: bool,
+    pub elections_won: usize,
+    /// Whether it changed a foreign volume although etcd was reachable.
+    pub modified_volume: bool,
+    pub log_tail: String,
 }
 
 /// A task or dead letter that the cluster still stored at the end of the test run.

@@ -117,6 +117,45 @@ fn nightly_trusted_old_state_is_detected() {
     assert!(text.contains("lost its state but kept its ID"), "{text}");
 }
 
+/// Runs one intruder fault, which always finishes although the time for faults is over by then.
+fn run_intruder(fault: &str, extra_args: &[&str]) -> Output {
+    let args = format!(
+        "--loopback --shards 3 --time 1s --recovery-time 4s --lateness-max 30s --faults {fault} \
+         --workloads races,dedup"
+    );
+    run_with(&args, extra_args)
+}
+
+#[test]
+#[ignore = "nightly: slow"]
+fn nightly_correct_cluster_rejects_intruders() {
+    for fault in ["foreign-volume", "cloned-node"] {
+        let output = run_intruder(fault, &[]);
+        let text = output_text(&output);
+        assert!(output.status.success(), "{text}");
+        assert!(text.contains("holds   intruders"), "{text}");
+    }
+}
+
+fn assert_intruder_is_detected(fault: &str, bug: &str, evidence: &str) {
+    let output = run_intruder(fault, &["--inject", bug]);
+    let text = output_text(&output);
+    assert_eq!(output.status.code(), Some(1), "{text}");
+    assert!(text.contains("BROKEN  intruders") && text.contains(evidence), "{text}");
+}
+
+#[test]
+#[ignore = "nightly: injected fault, and waits minutes for the cluster to heal"]
+fn nightly_admitted_foreign_volume_is_detected() {
+    assert_intruder_is_detected("foreign-volume", "admit-foreign-nodes", "modified the volume");
+}
+
+#[test]
+#[ignore = "nightly: injected fault, and waits minutes for the cluster to heal"]
+fn nightly_admitted_clone_is_detected() {
+    assert_intruder_is_detected("cloned-node", "admit-clones", "registered itself");
+}
+
 fn check(file: &Path, extra_args: &[&str]) -> Output {
     Command::new(env!("CARGO_BIN_EXE_jepsen"))
         .arg("check")
