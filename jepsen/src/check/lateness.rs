@@ -17,7 +17,7 @@
 use std::collections::BTreeMap;
 
 use super::bounds::LatenessBounds;
-use super::tasks::{Arrival, TaskHistory, TaskIndex};
+use super::tasks::{Arrival, TaskHistory, TaskIndex, may_have_cancelled};
 use super::{Findings, Limits, Verdict};
 use crate::fault::FaultKind;
 use crate::history::{FIRST_VERSION, History};
@@ -55,9 +55,18 @@ pub(super) fn check(history: &History, limits: &Limits) -> Verdict {
             if arrival.delivery.datagram && bound.kind != FaultKind::HungDisk {
                 continue;
             }
+            // A cancelled task is not retried. Its lost attempt arrives when TCP retransmits it.
+            let deadline_us = ready_us.saturating_add(bound.late_us);
+            let is_cancelled = task
+                .cancels
+                .iter()
+                .any(|cancel| may_have_cancelled(cancel) && cancel.called_us < deadline_us);
+            if is_cancelled && bound.kind != FaultKind::HungDisk {
+                continue;
+            }
             let late_us = arrival.at_us.saturating_sub(due_us);
             lateness.bounded.push(late_us);
-            if arrival.at_us > ready_us.saturating_add(bound.late_us) {
+            if arrival.at_us > deadline_us {
                 let message = format!(
                     "{}, occurrence {}: arrived {late_us} us late, but {} allows only {} us",
                     task.name(),
@@ -307,6 +316,18 @@ mod tests {
         let datagram = || Delivery { datagram: true, ..retry() };
         task_during("egress-drop").delivered(56_000, datagram()).passes(check);
         task_during("hung-disk").delivered(56_000, datagram()).fails(check, "25000000 us late");
+    }
+
+    #[test]
+    fn attempt_that_was_cancelled_in_flight_has_no_egress_bound() {
+        let cancelled_at = |at_ms: u64| {
+            let too_late = CallResult::CancelledTooLate { occurrence: 0, attempt: 1 };
+            task_during("egress-drop")
+                .cancel(at_ms, at_ms + 1, 1, Completion::Ok(too_late))
+                .delivered(56_000, delivery(1, 31_000))
+        };
+        cancelled_at(31_010).passes(check);
+        cancelled_at(47_000).fails(check, "25000000 us late");
     }
 
     #[test]
