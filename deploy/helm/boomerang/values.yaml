@@ -67,8 +67,8 @@ peerTls:
 # The bundled three-member etcd, which is installed unless externalEtcd.endpoints is set.
 etcd:
   image:
-    repository: registry.k8s.io/etcd
     # The test suite runs with etcd 3.4.23. Version 3.6.5 has passed separate failure tests.
+    repository: registry.k8s.io/etcd
     tag: 3.6.5-0
   existingSecret: "" # keys: tls.crt, tls.key, ca.crt
   storage:
