@@ -438,7 +438,8 @@ async fn compact(client: &Client, node: Option<u64>, context: &Context) -> Resul
         poll_until_done(context, async || {
             let progress = client.compact_node(node, false).await?;
             let total_mib = progress.bytes_before >> 20;
-            let written_mib = progress.written_bytes >> 20;
+            // The count includes preallocated space.
+            let written_mib = (progress.written_bytes >> 20).min(total_mib);
             Ok(progress.running.then(|| {
                 format!("node {node} is compacting {total_mib} MiB; {written_mib} MiB written")
             }))
