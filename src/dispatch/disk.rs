@@ -49,7 +49,7 @@ pub fn publish_state(groups: &Groups, state: &DiskState) {
 
 /// Deletes the reserve files in `dir` if the store might not open otherwise. Opening it flushes up
 /// to `write_buffers_bytes` from the WAL.
-pub fn make_room_for_startup(dir: &Path, write_buffers_bytes: usize) {
+pub fn release_reserves_for_startup(dir: &Path, write_buffers_bytes: usize) {
     let space = DiskSpace { path: dir.to_owned() };
     let needed_bytes = write_buffers_bytes as u64 + STOP_BYTES;
     for file in [STARTUP_RESERVE_FILE, RESERVE_FILE] {
@@ -222,9 +222,9 @@ mod tests {
         assert!(reason.contains("nothing is written"), "{reason}");
         assert!(!reserve.exists(), "the reserve should be released when the disk is full");
         let startup_reserve = temp.path().join(STARTUP_RESERVE_FILE);
-        make_room_for_startup(temp.path(), 0);
+        release_reserves_for_startup(temp.path(), 0);
         assert!(startup_reserve.exists(), "it should be kept until a startup lacks space");
-        make_room_for_startup(temp.path(), usize::MAX / 2);
+        release_reserves_for_startup(temp.path(), usize::MAX / 2);
         assert!(!startup_reserve.exists());
         (guard.low_bytes, guard.stop_bytes) = (0, 0);
         assert_eq!(guard.check().0, DiskState::Normal);

@@ -323,7 +323,10 @@ impl Node {
             critical::spawn("HTTP listener", server)
         };
 
-        disk::make_room_for_startup(data_dir.path(), settings.store.limits.write_buffers_bytes_max);
+        disk::release_reserves_for_startup(
+            data_dir.path(),
+            settings.store.limits.write_buffers_bytes_max,
+        );
         let recovery::OpenedStore { store, damaged } =
             recovery::open(&settings, &data_dir, files.sst_files).await?;
         let (writer, writer_threads) = Writer::start(store.clone());

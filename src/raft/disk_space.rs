@@ -22,7 +22,7 @@ pub(crate) struct DiskStatus {
     /// Whether this node's disk is full.
     is_full: AtomicBool,
     /// Whether this node has the minimum of free space. It can be low regardless, because it also
-    /// keeps room for a compaction.
+    /// reserves space for a compaction.
     has_minimum: AtomicBool,
     /// This node's latest result of
     /// [`Store::compaction_behind`](boomerang_store::Store::compaction_behind).

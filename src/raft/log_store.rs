@@ -54,7 +54,7 @@ const STARTUP_SAMPLES: u64 = 8;
 /// request always includes at least one entry.
 pub(crate) const REPLICATED_BYTES_MAX: usize = 1024 * 1024;
 /// openraft reads entries ahead of the state machine, and limits only their number. On a replica
-/// that is catching up, they could fill the memory. Larger commands are therefore left out, and
+/// that is catching up, they could fill the memory. Larger commands are therefore omitted, and
 /// [`LogStore::load_command`] reads each one just before it is applied.
 const READ_AHEAD_COMMAND_BYTES_MAX: usize = 16 * 1024;
 
@@ -195,7 +195,7 @@ impl LogStore {
         self.segments.clone()
     }
 
-    /// Completes an entry from `entries_stream` if its command was left out.
+    /// Completes an entry from `entries_stream` if its command was omitted.
     pub(crate) fn load_command(&self, entry: LogEntry) -> Result<LogEntry, StoreError> {
         if !matches!(&entry.payload, EntryPayload::Normal(command) if command.0.is_empty()) {
             return Ok(entry);

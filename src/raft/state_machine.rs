@@ -112,7 +112,7 @@ pub struct StateMachine {
     meta: ShardMetaRow,
     /// The last log ID of the previous batch. Used only by [`Fault::LagAppliedIndex`].
     previous_batch_last: Option<LogId>,
-    /// Has the commands that were left out of the entries. See [`LogStore::load_command`].
+    /// The source of commands that entries omit. See [`LogStore::load_command`].
     log: Option<LogStore>,
     /// Held until the state machine is dropped.
     _write_guard: Option<StateWriteGuard>,

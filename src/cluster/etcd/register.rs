@@ -274,7 +274,7 @@ impl Registrant {
         id: ClusterId,
     ) -> Result<Versioned<ClusterRow>, EtcdError> {
         // Otherwise one node with a wrong volume could lock all the others out. The last survivor
-        // of a cluster has nobody to confirm it, and goes ahead once the others had time to object.
+        // of a cluster has no peer to confirm its ID, so it writes the ID after a timeout.
         let is_unopposed =
             self.cluster.uptime() >= TAKEOVER_TIMEOUT && self.cluster.foreign_peers().is_empty();
         if !self.cluster.is_alone() && !self.cluster.has_member(id) && !is_unopposed {
@@ -403,8 +403,12 @@ impl Registrant {
                 ]);
             }
             // A new etcd leader extends every lease, including that of a dead node.
-            let patience = if self.cluster.is_node_id_in_use() { 1 } else { 2 };
-            if started.elapsed() >= patience * TAKEOVER_TIMEOUT {
+            let time_limit = if self.cluster.is_node_id_in_use() {
+                TAKEOVER_TIMEOUT
+            } else {
+                2 * TAKEOVER_TIMEOUT
+            };
+            if started.elapsed() >= time_limit {
                 return Err(IdentityError::NodeIdInUse(node_id).into());
             }
             let previous = self.registration.send_replace(Registration::TakingOver);
