@@ -105,8 +105,9 @@ fn release_links_jemalloc() {
 /// select tests by the `nightly_` or `manual_` in their names, so name and reason must agree.
 #[test]
 fn ignored_tests_name_their_tier() {
-    let mut paths =
-        Vec::from(["src", "crates", "tools", "jepsen", "tests"].map(std::path::PathBuf::from));
+    let mut paths = Vec::from(
+        ["src", "apps", "crates", "tools", "jepsen", "tests"].map(std::path::PathBuf::from),
+    );
     while let Some(path) = paths.pop() {
         if path.is_dir() {
             paths.extend(path.read_dir().unwrap().map(|entry| entry.unwrap().path()));

@@ -43,7 +43,7 @@ class Workflows(unittest.TestCase):
     def test_docker_job_selects_the_real_engine_tests(self):
         # Cargo succeeds if its filter matches nothing.
         prefix = re.search(r"-p boomerang-worker --test it -- --ignored (\w+)", commands())[1]
-        tests = re.findall(r"fn (manual_\w+)", (ROOT / "crates/worker/tests/it/containers.rs").read_text())
+        tests = re.findall(r"fn (manual_\w+)", (ROOT / "apps/worker/tests/it/containers.rs").read_text())
         self.assertEqual({test.startswith(prefix) for test in tests}, {True})
 
     def test_commands_contain_no_expressions(self):

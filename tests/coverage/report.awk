@@ -5,7 +5,7 @@
     if (index(path, root) == 1) path = substr(path, length(root) + 1)
     crate = ""
     if (path !~ /(^|\/)(generated|tests|benches)\// && path !~ /(^|\/)tests\.rs$/) {
-        if (match(path, /^((crates|tools)\/[a-z]+|jepsen)\/src\//)) crate = substr(path, 1, RLENGTH - 5)
+        if (match(path, /^((apps|crates|tools)\/[a-z]+|jepsen)\/src\//)) crate = substr(path, 1, RLENGTH - 5)
         else if (match(path, /^src\/[a-z_]+(\.rs|\/)/)) crate = substr(path, 1, RLENGTH)
         sub(/\/$/, "", crate)
     }

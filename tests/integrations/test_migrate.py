@@ -9,7 +9,7 @@ from harness import BIN, ROOT, Process, free_port, run, temp_dir, until
 from nodes import Cluster
 from postgresql import PROGRAM, Postgres, api_key
 
-MIGRATIONS = sorted(path.stem for path in (ROOT / "crates/postgres/migrations").iterdir())
+MIGRATIONS = sorted(path.stem for path in (ROOT / "apps/postgres/migrations").iterdir())
 PASSWORD = "p@ss/w:rd 'é'"
 ENCODED_PASSWORD = "p%40ss%2Fw%3Ard%20%27%C3%A9%27"
 
