@@ -34,7 +34,7 @@ const RULES: &[(&str, &str, &str)] = &[
     ),
     ("-p boomerang-shard -p boomerang-schema", WITH_TESTS, "tokio rocksdb openraft"),
     ("-p boomerang-service", DIRECT, "axum"),
-    // It would wait for the C++ compiler; see crates/rocksdb-build/src/lib.rs.
+    // It would wait for the C++ compiler; see tools/rocksdb-build/src/lib.rs.
     ("-p boomerang-server", TRANSITIVE, "boomerang-rocksdb-build"),
     ("--workspace --exclude boomerang-store", DIRECT, "rocksdb"),
 ];
