@@ -5,14 +5,14 @@
 
 use std::hint::black_box;
 
+use boomerang_core::timetable::{Context, Timetable, Zone};
+use boomerang_core::{Callback, GroupId, Outcome, Owner, Policy, Protocol, Retry, Slot, TaskId};
 use boomerang_rocksdb_build as _;
 use boomerang_schema::format::Format;
 use boomerang_schema::overlay::{Overlay, sort_writes};
 use boomerang_schema::rows::ShardMetaRow;
 use boomerang_shard::{Batch, Register, Request, Settle};
 use boomerang_store::memory::MemoryDisk;
-use boomerang_task::timetable::{Context, Timetable, Zone};
-use boomerang_task::{Callback, GroupId, Outcome, Owner, Policy, Protocol, Retry, Slot, TaskId};
 use boomerang_wheel::{Wheel, WheelConfig};
 use criterion::{BatchSize, Criterion, Throughput, criterion_group, criterion_main};
 

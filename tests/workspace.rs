@@ -12,7 +12,7 @@ const RELEASE: &str = "-p boomerang -p boomtool -p boomerang-worker -p boomerang
                        --features jemalloc,boomerang-worker/kubernetes";
 /// The packages that `make bench-build` adds.
 const BENCH: &str = "-p boomerang-bench -p boomerang-testkit";
-const CLIENT_SIDE: &str = "-p boomerang-task -p boomerang-wire -p boomerang-client -p \
+const CLIENT_SIDE: &str = "-p boomerang-core -p boomerang-wire -p boomerang-client -p \
                            boomerang-receiver -p boomerang-worker -p boomtool -p boomerang-backup \
                            -p boomerang-log -p boomerang-postgres";
 
@@ -24,13 +24,13 @@ const RULES: &[(&str, &str, &str)] = &[
     ("-p boomerang", TRANSITIVE, "boomerang-client boomerang-receiver boomtool tokio-postgres"),
     ("-p boomerang-client", TRANSITIVE, "tonic hyper rustls"),
     ("-p boomerang-model", TRANSITIVE, "axum tonic boomerang-base boomerang-schema"),
-    ("-p boomerang-task", TRANSITIVE, "tokio prost rand"),
+    ("-p boomerang-core", TRANSITIVE, "tokio prost rand"),
     // The test kit must not depend on any product crate. Those not listed here all depend on
-    // boomerang-task, so forbidding that one covers them.
+    // boomerang-core, so forbidding that one covers them.
     (
         "-p boomerang-testkit",
         TRANSITIVE,
-        "boomerang-task boomerang-wheel boomerang-faults boomerang-rocksdb-build",
+        "boomerang-core boomerang-wheel boomerang-faults boomerang-rocksdb-build",
     ),
     ("-p boomerang-shard -p boomerang-schema", WITH_TESTS, "tokio rocksdb openraft"),
     ("-p boomerang-service", DIRECT, "axum"),

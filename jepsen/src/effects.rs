@@ -6,7 +6,7 @@
 
 use std::collections::BTreeMap;
 
-use boomerang_task::{Fence, TaskId};
+use boomerang_core::{Fence, TaskId};
 
 #[derive(Debug, Default)]
 pub struct Effects {
@@ -41,7 +41,7 @@ impl Effects {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use boomerang_task::Slot;
+    use boomerang_core::Slot;
 
     #[test]
     fn effect_applies_once_and_ignores_stale_tokens() {

@@ -8,9 +8,9 @@ use std::path::PathBuf;
 use std::process::ExitCode;
 use std::time::Duration;
 
+use boomerang_core::SHARDS_MAX;
+use boomerang_core::time_format::{format_duration, parse_duration};
 use boomerang_faults::Fault;
-use boomerang_task::SHARDS_MAX;
-use boomerang_task::time_format::{format_duration, parse_duration};
 use clap::builder::{PossibleValuesParser, TypedValueParser};
 use clap::{Args, Parser, Subcommand, value_parser};
 use jepsen::backup::{self, BackupSettings};

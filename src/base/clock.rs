@@ -16,8 +16,8 @@ use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
-use boomerang_task::InstantMs;
-use boomerang_task::locks::Mutex;
+use boomerang_core::InstantMs;
+use boomerang_core::locks::Mutex;
 use rustix::time::clock_gettime;
 
 use crate::held_clock::HeldClock;

@@ -7,7 +7,7 @@ use std::fmt::Display;
 use std::path::Path;
 use std::str::FromStr;
 
-pub use boomerang_task::time_format::DurationMs;
+pub use boomerang_core::time_format::DurationMs;
 use clap::builder::TypedValueParser;
 use clap::{Arg, Command};
 

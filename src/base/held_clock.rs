@@ -8,7 +8,7 @@
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
-use boomerang_task::InstantMs;
+use boomerang_core::InstantMs;
 
 use crate::clock::{AHEAD_US_MAX, Clock, SystemClock};
 

@@ -7,7 +7,7 @@
 use std::fmt::Debug;
 use std::sync::atomic::AtomicU64;
 
-use boomerang_task::Protocol;
+use boomerang_core::Protocol;
 use prometheus_client::encoding::EncodeGaugeValue;
 use prometheus_client::encoding::text::encode;
 use prometheus_client::metrics::counter::Counter;

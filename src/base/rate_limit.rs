@@ -7,7 +7,7 @@ use std::hash::Hash;
 use std::ops::{Add, Sub};
 use std::time::Duration;
 
-use boomerang_task::InstantMs;
+use boomerang_core::InstantMs;
 
 const KEYS_MAX: usize = 16 * 1024;
 

@@ -9,7 +9,7 @@
 use std::fmt;
 use std::sync::OnceLock;
 
-use boomerang_task::{Headers, TaskId};
+use boomerang_core::{Headers, TaskId};
 use prometheus_client::metrics::counter::Counter;
 use rand::RngExt;
 use tokio::sync::mpsc;
@@ -272,7 +272,7 @@ impl Tracer {
 
 #[cfg(test)]
 mod tests {
-    use boomerang_task::Slot;
+    use boomerang_core::Slot;
 
     use super::*;
 

@@ -10,8 +10,8 @@ use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
-use boomerang_task::InstantMs;
-use boomerang_task::locks::Mutex;
+use boomerang_core::InstantMs;
+use boomerang_core::locks::Mutex;
 use tokio::time::Instant;
 
 use crate::clock::Clock;

@@ -13,12 +13,12 @@ use boomerang_broker::{
     Address, BoxError, Credentials, Mechanism, Message, PublishError, Publisher, Quota, Settings,
     Stream, amqp, kafka, nats,
 };
-use boomerang_schema::sealing::Keyring;
-use boomerang_task::locks::Mutex;
-use boomerang_task::{
+use boomerang_core::locks::Mutex;
+use boomerang_core::{
     BrokerCredentials, BrokerOptions, BrokerTls, BrokerUrl, Delivery, Failure, FailureClass,
     Headers, Invalid, NamespaceId, Protocol, SaslMechanism, Secret,
 };
+use boomerang_schema::sealing::Keyring;
 use futures::future::BoxFuture;
 use rustls::pki_types::pem::PemObject;
 use rustls::pki_types::{CertificateDer, PrivateKeyDer};
@@ -285,7 +285,7 @@ fn send_error(target: &str, error: PublishError) -> SendError {
 #[cfg(test)]
 mod tests {
     use boomerang_client::fake::dead_address;
-    use boomerang_task::{Callback, CallbackOptions, HttpHeaders};
+    use boomerang_core::{Callback, CallbackOptions, HttpHeaders};
 
     use super::*;
     use crate::dns::Resolver;

@@ -10,8 +10,8 @@
 use std::collections::HashMap;
 use std::collections::hash_map::Entry;
 
-use boomerang_task::ClientNumber;
-use boomerang_task::locks::Mutex;
+use boomerang_core::ClientNumber;
+use boomerang_core::locks::Mutex;
 
 use crate::WaitingAttempt;
 

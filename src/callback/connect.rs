@@ -14,7 +14,7 @@ use std::task::{Context, Poll};
 use std::time::Duration;
 
 use boomerang_base::dial::connect_any_with;
-use boomerang_task::locks::Mutex;
+use boomerang_core::locks::Mutex;
 use futures::future::{BoxFuture, join_all};
 use hyper_util::rt::TokioIo;
 use tokio::net::TcpStream;

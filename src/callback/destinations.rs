@@ -33,8 +33,8 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
-use boomerang_task::locks::{Mutex, MutexGuard};
-use boomerang_task::{
+use boomerang_core::locks::{Mutex, MutexGuard};
+use boomerang_core::{
     Callback, ClientNumber, Endpoint, Failure, FailureClass, GroupId, NamespaceId, Protocol,
 };
 use tokio::runtime::Handle;

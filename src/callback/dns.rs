@@ -14,7 +14,7 @@ use std::net::{IpAddr, ToSocketAddrs};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use boomerang_task::locks::Mutex;
+use boomerang_core::locks::Mutex;
 use tokio::sync::Semaphore;
 use tokio::time::timeout;
 

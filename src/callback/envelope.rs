@@ -1,7 +1,7 @@
 //! The message format for HTTP and UDP endpoints that end in `#envelope`: the same protobuf
 //! envelopes as over TCP, without the length prefix.
 
-use boomerang_task::{Delivery, Failure, FailureClass};
+use boomerang_core::{Delivery, Failure, FailureClass};
 use boomerang_wire::convert::callback_request;
 use boomerang_wire::proto::BoomerangEnvelope;
 use boomerang_wire::proto::boomerang_envelope::Payload;

@@ -7,7 +7,7 @@ use std::error::Error;
 use std::io::{self, ErrorKind};
 use std::time::Duration;
 
-use boomerang_task::{Failure, FailureClass};
+use boomerang_core::{Failure, FailureClass};
 
 use crate::connect::ConnectTimeout;
 use crate::dns::ResolveError;

@@ -16,8 +16,8 @@ use std::task::{Context, Poll};
 use std::time::Duration;
 
 use boomerang_base::metric_types::LatenessTimer;
-use boomerang_task::locks::Mutex;
-use boomerang_task::{Delivery, Endpoint, Failure, FailureClass};
+use boomerang_core::locks::Mutex;
+use boomerang_core::{Delivery, Endpoint, Failure, FailureClass};
 use boomerang_wire::convert::callback_request;
 use boomerang_wire::proto::boomerang_callback_client::BoomerangCallbackClient;
 use bytes::Bytes;

@@ -19,8 +19,8 @@ use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, UdpSocket};
 use std::str::FromStr;
 use std::sync::Arc;
 
+use boomerang_core::{BrokerUrl, Callback, Protocol};
 use boomerang_faults::Fault;
-use boomerang_task::{BrokerUrl, Callback, Protocol};
 use ipnet::IpNet;
 
 /// An arbitrary port for the routing check in [`is_local_address`]. Nothing is sent to it.

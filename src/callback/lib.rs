@@ -47,15 +47,15 @@ use std::time::Duration;
 use boomerang_base::critical;
 use boomerang_base::metric_types::LatenessTimer;
 use boomerang_base::opaque::Opaque;
-use boomerang_faults::Fault;
-use boomerang_schema::rows::workflows::Delegation;
-use boomerang_schema::sealing::Keyring;
-use boomerang_task::locks::Mutex;
-use boomerang_task::workflow::NESTING_MAX;
-use boomerang_task::{
+use boomerang_core::locks::Mutex;
+use boomerang_core::workflow::NESTING_MAX;
+use boomerang_core::{
     BROKER_SERVERS_MAX, Callback, ClientNumber, Delivery, Endpoint, Failure, FailureClass, GroupId,
     InstantMs, NamespaceId, Outcome, Owner, Protocol, Tags, TaskId,
 };
+use boomerang_faults::Fault;
+use boomerang_schema::rows::workflows::Delegation;
+use boomerang_schema::sealing::Keyring;
 use boomerang_wire::proto::{CallbackResponse, Status};
 use broker::BrokerTransport;
 use bytes::Bytes;

@@ -28,7 +28,7 @@ use std::collections::hash_map::Entry;
 use std::collections::{HashMap, VecDeque};
 use std::time::Duration;
 
-use boomerang_task::{Failure, GroupId};
+use boomerang_core::{Failure, GroupId};
 use tokio::time::Instant;
 
 use crate::WaitingAttempt;
@@ -254,7 +254,7 @@ impl DestinationLimiter {
 
 #[cfg(test)]
 mod tests {
-    use boomerang_task::FailureClass;
+    use boomerang_core::FailureClass;
 
     use super::*;
     use crate::tests::waiting_attempt;

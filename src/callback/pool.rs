@@ -14,8 +14,8 @@ use std::collections::{BTreeMap, HashMap, VecDeque};
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
-use boomerang_task::NamespaceId;
-use boomerang_task::locks::Mutex;
+use boomerang_core::NamespaceId;
+use boomerang_core::locks::Mutex;
 use hyper::body::Incoming;
 use hyper::client::conn::{http1, http2};
 use hyper::header::{HOST, HeaderValue};

@@ -14,8 +14,8 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use boomerang_base::rate_limit::{Rate, TokenBucket};
-use boomerang_task::NamespaceId;
-use boomerang_task::locks::Mutex;
+use boomerang_core::NamespaceId;
+use boomerang_core::locks::Mutex;
 use tokio::time::Instant;
 
 const INITIAL_LIMIT: usize = 2;

@@ -26,8 +26,8 @@ use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
 use std::time::Duration;
 
 use boomerang_base::metric_types::LatenessTimer;
-use boomerang_task::locks::Mutex;
-use boomerang_task::{Delivery, Endpoint, Failure, FailureClass};
+use boomerang_core::locks::Mutex;
+use boomerang_core::{Delivery, Endpoint, Failure, FailureClass};
 use boomerang_wire::convert::callback_request;
 use boomerang_wire::proto::boomerang_envelope::Payload;
 use boomerang_wire::proto::{BoomerangEnvelope, CallbackResponse};

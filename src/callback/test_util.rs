@@ -3,7 +3,7 @@
 use std::net::SocketAddr;
 
 use axum::Router;
-use boomerang_task::Slot;
+use boomerang_core::Slot;
 use rustls::RootCertStore;
 use tokio::net::{TcpListener, TcpStream};
 use tokio_rustls::TlsAcceptor;

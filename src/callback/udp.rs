@@ -11,7 +11,7 @@ use std::net::{Ipv4Addr, Ipv6Addr, SocketAddr};
 use std::time::Duration;
 
 use boomerang_base::metric_types::LatenessTimer;
-use boomerang_task::{Delivery, Failure, FailureClass};
+use boomerang_core::{Delivery, Failure, FailureClass};
 use boomerang_wire::convert::callback_request;
 use boomerang_wire::proto::CallbackResponse;
 use bytes::Bytes;

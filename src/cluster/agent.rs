@@ -17,10 +17,10 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use boomerang_base::clock::Clock;
+use boomerang_core::GroupId;
 use boomerang_faults::Fault;
 use boomerang_raft::groups::GroupError;
 use boomerang_raft::{Member, ReplicaId, ReplicaInit};
-use boomerang_task::GroupId;
 use boomerang_wire::peer::{GroupMember, GroupStatus, NodeStatus};
 use tokio::time::timeout;
 

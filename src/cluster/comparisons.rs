@@ -17,10 +17,10 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use boomerang_base::blocking;
+use boomerang_core::GroupId;
+use boomerang_core::locks::Mutex;
 use boomerang_raft::inspect::DigestRange;
 use boomerang_store::scrub;
-use boomerang_task::GroupId;
-use boomerang_task::locks::Mutex;
 use boomerang_wire::peer::ShardComparison;
 use prost::Message;
 use tokio::time::{Instant, sleep};

@@ -37,8 +37,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
+use boomerang_core::GroupId;
 use boomerang_raft::{Group, Groups, Member, ReplicaId};
-use boomerang_task::GroupId;
 use futures::future::BoxFuture;
 use openraft::rt::{Instant as _, WatchReceiver as _};
 use openraft::{ChangeMembers, ServerState};

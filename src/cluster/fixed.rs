@@ -23,9 +23,9 @@ use std::collections::BTreeMap;
 use std::path::Path;
 use std::time::Duration;
 
+use boomerang_core::GroupId;
 use boomerang_raft::ReplicaId;
 use boomerang_raft::identity::ClusterId;
-use boomerang_task::GroupId;
 use boomerang_wire::peer::NodeStatus;
 use serde::{Deserialize, Serialize};
 use sha2::{Digest, Sha256};

@@ -4,7 +4,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use boomerang_task::GroupId;
+use boomerang_core::GroupId;
 use boomerang_wire::peer::{GroupMember, GroupStatus, NodeStatus};
 
 use crate::converge::VOTER_LAG_MAX;

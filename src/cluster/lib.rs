@@ -49,6 +49,7 @@ use std::time::Duration;
 
 use boomerang_base::clock::Clock;
 use boomerang_base::flags::InvalidFlag;
+use boomerang_core::GroupId;
 use boomerang_dispatch::propose::slots::SlotOwners;
 use boomerang_raft::gate::trusts_old_state;
 use boomerang_raft::groups::{FIRST_REPLICA, GroupError};
@@ -56,7 +57,6 @@ use boomerang_raft::{ReplicaId, ReplicaInit};
 #[cfg(test)]
 use boomerang_rocksdb_build as _;
 use boomerang_schema::format::Format;
-use boomerang_task::GroupId;
 pub use converge::LeaderTransfer;
 pub use etcd::ControlError;
 use etcd::access::{Access, AccessSettings};

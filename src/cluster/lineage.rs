@@ -21,6 +21,8 @@
 //! [`crate::lost`] acts on the evidence.
 
 use boomerang_base::{blocking, random};
+use boomerang_core::GroupId;
+use boomerang_core::locks::Mutex;
 use boomerang_raft::Groups;
 use boomerang_raft::gate::{RaftGate, trusts_old_state};
 use boomerang_raft::groups::GroupError;
@@ -31,8 +33,6 @@ use boomerang_schema::rows::lineage::{LineageRow, MarksRow, StoreStart, WriteMar
 use boomerang_schema::{StoreError, codec};
 use boomerang_store::writer::Writer;
 use boomerang_store::{LogWrite, Store};
-use boomerang_task::GroupId;
-use boomerang_task::locks::Mutex;
 use boomerang_wire::peer;
 use rand::RngExt;
 

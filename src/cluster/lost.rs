@@ -27,7 +27,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use boomerang_base::clock::Clock;
-use boomerang_task::GroupId;
+use boomerang_core::GroupId;
 use boomerang_wire::peer::NodeStatus;
 use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep, timeout};

@@ -15,13 +15,13 @@ use std::time::Duration;
 
 use boomerang_base::clock::Clock;
 use boomerang_base::random;
+use boomerang_core::{GroupId, SHARDS_MAX};
 use boomerang_raft::identity::{ClusterId, NODE_ID_IN_USE, OTHER_CLUSTER};
 use boomerang_raft::inspect::{Digest, DigestRange, RangeDigest};
 use boomerang_raft::types::{LogId, term_of};
 use boomerang_raft::{Group, PeerNetwork, ReplicaId};
 use boomerang_schema::codec;
 use boomerang_schema::format::Format;
-use boomerang_task::{GroupId, SHARDS_MAX};
 use boomerang_wire::peer::nodes_client::NodesClient;
 use boomerang_wire::peer::nodes_server::{Nodes, NodesServer};
 use boomerang_wire::{peer, proto};

@@ -6,11 +6,11 @@ use std::sync::OnceLock;
 use std::time::Duration;
 
 use boomerang_base::random;
+use boomerang_core::{GroupId, JitteredBackoff};
 use boomerang_dispatch::NextLeader;
 use boomerang_dispatch::propose::{Proposal, Proposer};
 use boomerang_schema::codec;
 use boomerang_shard::Settle;
-use boomerang_task::{GroupId, JitteredBackoff};
 use boomerang_wire::peer::OutcomeRequest;
 use boomerang_wire::peer::nodes_client::NodesClient;
 use futures::FutureExt;

@@ -5,7 +5,7 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use boomerang_task::locks::Mutex;
+use boomerang_core::locks::Mutex;
 use tokio::time::Instant;
 
 /// How long requests must keep failing before a peer counts as down.

@@ -23,8 +23,8 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use boomerang_core::GroupId;
 use boomerang_raft::groups::FIRST_REPLICA;
-use boomerang_task::GroupId;
 
 use crate::lineage::NO_STORE;
 use crate::{PlacementRow, PlacementTable, ReplicaAssignment};

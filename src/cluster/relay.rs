@@ -12,13 +12,13 @@ use boomerang_base::metrics::Metrics;
 use boomerang_base::random;
 use boomerang_callback::relay::{ProbeTarget, Relay, RelayResult, START_TIMEOUT};
 use boomerang_callback::{Attempt, Callbacks};
-use boomerang_raft::identity::PeerChannel;
-use boomerang_schema::format::Format;
-use boomerang_schema::{StoreError, codec};
-use boomerang_task::{
+use boomerang_core::{
     Callback, ClientId, DeadLetterId, DeadLetterNotice, Delivery, DeliveryId, Failure, Fence,
     GroupId, Headers, InstantMs, NamespaceId, Outcome, Policy, Retry, TaskId,
 };
+use boomerang_raft::identity::PeerChannel;
+use boomerang_schema::format::Format;
+use boomerang_schema::{StoreError, codec};
 use boomerang_wire::peer::relays_client::RelaysClient;
 use boomerang_wire::peer::relays_server::{Relays, RelaysServer};
 use boomerang_wire::peer::{
@@ -332,8 +332,8 @@ impl Relays for RelayService {
 
 #[cfg(test)]
 mod tests {
+    use boomerang_core::{CallbackOptions, FailureClass, Secret, Slot};
     use boomerang_schema::codec::assert_fields_are;
-    use boomerang_task::{CallbackOptions, FailureClass, Secret, Slot};
     use bytes::Bytes;
 
     use super::*;
@@ -376,8 +376,8 @@ mod tests {
     fn attempt_arrives_unchanged_with_its_secret_sealed() {
         let mut sent = attempt();
         let options = &mut Arc::make_mut(&mut sent.delivery.policy).callback.options;
-        options.method = Some(boomerang_task::HttpMethod::Put);
-        options.headers = boomerang_task::HttpHeaders::new([("x-key", "k")]).unwrap();
+        options.method = Some(boomerang_core::HttpMethod::Put);
+        options.headers = boomerang_core::HttpHeaders::new([("x-key", "k")]).unwrap();
         options.extra_secrets = Box::new([Secret::from_sealed("y")]);
         let received = from_request(to_request(Format::OLDEST, &sent, 0)).unwrap();
         assert_eq!(format!("{received:?}"), format!("{sent:?}"));

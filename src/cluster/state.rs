@@ -10,11 +10,11 @@ use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use boomerang_base::opaque::Opaque;
+use boomerang_core::GroupId;
+use boomerang_core::locks::RwLock;
 use boomerang_dispatch::LeaderState;
 use boomerang_raft::identity::ClusterId;
 use boomerang_raft::{Groups, PeerNetwork};
-use boomerang_task::GroupId;
-use boomerang_task::locks::RwLock;
 use boomerang_wire::peer::NodeStatus;
 use openraft::rt::WatchReceiver as _;
 use tokio::sync::{Notify, watch};

@@ -6,8 +6,8 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
+use boomerang_core::GroupId;
 use boomerang_raft::ReplicaId;
-use boomerang_task::GroupId;
 use openraft::rt::WatchReceiver as _;
 use tokio::time::Instant;
 

@@ -10,6 +10,7 @@ use std::collections::{BTreeMap, HashMap};
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
+use boomerang_core::GroupId;
 use boomerang_dispatch::propose::{Proposal, Proposer};
 use boomerang_raft::identity::PeerChannel;
 use boomerang_raft::inspect::{Digest, DigestRange, RangeDigest, digest_range};
@@ -18,7 +19,6 @@ use boomerang_schema::rows::{Applied, ShardMetaRow};
 use boomerang_shard::{Effect, Request};
 use boomerang_store::Store;
 use boomerang_store::snapshot::Snapshot;
-use boomerang_task::GroupId;
 use futures::future::{BoxFuture, join_all};
 use tokio::runtime::Handle;
 use tokio::sync::watch;

@@ -14,6 +14,7 @@ use std::convert::Infallible;
 use std::time::Duration;
 
 use boomerang_base::blocking;
+use boomerang_core::{GroupId, InstantMs};
 use boomerang_schema::StoreError;
 use boomerang_schema::keys::calendar::{CalendarKey, CalendarPrefix};
 use boomerang_schema::keys::{Key, Parsed, parse_state};
@@ -21,7 +22,6 @@ use boomerang_schema::overlay::get_row;
 use boomerang_schema::rows::OwnedRow;
 use boomerang_schema::rows::schedules::{MovedRow, NextDue, ReviewRow, ZoneRow};
 use boomerang_shard::{Plan, Reply, Request, Review};
-use boomerang_task::{GroupId, InstantMs};
 
 use crate::DispatchDeps;
 use crate::propose::Proposal;

@@ -18,6 +18,7 @@ use std::time::Duration;
 
 use boomerang_base::blocking;
 use boomerang_base::clock::Clock;
+use boomerang_core::{ClientNumber, DeadLetterId, GroupId, InstantMs, Owner};
 use boomerang_raft::Groups;
 use boomerang_schema::keys::{Key, Parsed, parse_state};
 use boomerang_schema::overlay::get_row;
@@ -25,7 +26,6 @@ use boomerang_schema::rows::{AuditRow, DeadLetterRow, SlotsRow, UsageRow};
 use boomerang_schema::{StoreError, codec};
 use boomerang_shard::Request;
 use boomerang_store::Store;
-use boomerang_task::{ClientNumber, DeadLetterId, GroupId, InstantMs, Owner};
 use tokio::sync::mpsc;
 use tokio::time::Instant;
 
@@ -481,11 +481,11 @@ fn oldest_excess(
 
 #[cfg(test)]
 mod tests {
+    use boomerang_core::{Callback, Failure, FailureClass, Policy, Retry, Slot, TaskId};
     use boomerang_schema::format::Format;
     use boomerang_schema::overlay::Write;
     use boomerang_schema::rows::{CopyState, Payload};
     use boomerang_store::memory::MemoryDisk;
-    use boomerang_task::{Callback, Failure, FailureClass, Policy, Retry, Slot, TaskId};
 
     use super::*;
 

@@ -9,7 +9,7 @@
 use std::sync::Arc;
 
 use boomerang_base::{blocking, threads};
-use boomerang_task::{GroupId, InstantMs};
+use boomerang_core::{GroupId, InstantMs};
 
 use crate::leader_state::{DriverAction, LeaderState};
 

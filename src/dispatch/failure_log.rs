@@ -4,6 +4,9 @@ use std::collections::HashMap;
 use std::sync::Arc;
 use std::time::Duration;
 
+use boomerang_core::locks::Mutex;
+use boomerang_core::workflow::StepState;
+use boomerang_core::{Failure, GroupId, Headers, NamespaceId, NamespaceName, Tags};
 use boomerang_raft::Observer;
 use boomerang_schema::codec;
 use boomerang_schema::keys::{Key, Parsed, parse_state};
@@ -11,9 +14,6 @@ use boomerang_schema::rows::{NamespaceRow, ShardMetaRow};
 use boomerang_shard::workflows::RunUpdate;
 use boomerang_shard::{Effect, Incident};
 use boomerang_store::Store;
-use boomerang_task::locks::Mutex;
-use boomerang_task::workflow::StepState;
-use boomerang_task::{Failure, GroupId, Headers, NamespaceId, NamespaceName, Tags};
 use tokio::time::Instant;
 
 use crate::leader_state::LeaderState;

@@ -12,8 +12,8 @@ use std::hash::{Hash, Hasher};
 use std::time::Duration;
 
 use boomerang_base::rate_limit::{Rate, TokenBucket};
+use boomerang_core::{ClientNumber, InstantMs, TaskId};
 use boomerang_schema::rows::TaskRow;
-use boomerang_task::{ClientNumber, InstantMs, TaskId};
 
 /// Queue ID for requeued tasks of any client. This queue is served before all others.
 const REQUEUED: u32 = u32::MAX;
@@ -43,7 +43,7 @@ impl Timer {
         Self::in_subqueue(id, client, 0)
     }
 
-    /// See [`PolicyId::subqueue`](boomerang_task::PolicyId::subqueue).
+    /// See [`PolicyId::subqueue`](boomerang_core::PolicyId::subqueue).
     pub fn in_subqueue(id: TaskId, client: ClientNumber, subqueue: u16) -> Self {
         // The number of an unregistered client is a hash, which can exceed 32 bits.
         let number = client.0 ^ (u64::from(subqueue) * SUBQUEUE_FACTOR);
@@ -248,7 +248,7 @@ impl FairQueue {
 
 #[cfg(test)]
 mod tests {
-    use boomerang_task::Slot;
+    use boomerang_core::Slot;
 
     use super::*;
 

@@ -6,6 +6,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use boomerang_base::blocking;
+use boomerang_core::GroupId;
 use boomerang_schema::keys::feed::FeedKey;
 use boomerang_schema::keys::{Key, Parsed, parse_state};
 use boomerang_schema::overlay::get_row;
@@ -14,7 +15,6 @@ use boomerang_schema::rows::feed::{FeedRow, FeedSettingsRow};
 use boomerang_schema::{StoreError, codec};
 use boomerang_shard::Request;
 use boomerang_shard::feed::{FeedRequest, FeedRows, find_trim};
-use boomerang_task::GroupId;
 use futures::future::join_all;
 
 use crate::DispatchDeps;

@@ -3,7 +3,7 @@
 
 use std::collections::{BTreeMap, HashMap};
 
-use boomerang_task::TaskId;
+use boomerang_core::TaskId;
 
 /// Tasks that must not be dispatched because a change to them is pending. A hold lasts from the
 /// proposal until the change is applied or is known not to be in the log.

@@ -7,11 +7,11 @@ use std::ops::ControlFlow;
 use std::sync::Arc;
 
 use boomerang_base::blocking;
+use boomerang_core::{GroupId, InstantMs, Owner};
 use boomerang_schema::keys::{Key, Parsed, history_hour, parse_state};
 use boomerang_schema::rows::HistoryUseRow;
 use boomerang_schema::{StoreError, codec};
 use boomerang_store::Store;
-use boomerang_task::{GroupId, InstantMs, Owner};
 
 use crate::DispatchDeps;
 use crate::dead_letters::{NEARLY_FULL_PERCENT, audit_entry};
@@ -119,10 +119,10 @@ fn hourly_usage(
 
 #[cfg(test)]
 mod tests {
+    use boomerang_core::ClientNumber;
     use boomerang_schema::format::Format;
     use boomerang_schema::overlay::Write;
     use boomerang_store::memory::MemoryDisk;
-    use boomerang_task::ClientNumber;
 
     use super::*;
 

@@ -4,7 +4,7 @@
 use std::collections::{HashMap, HashSet};
 use std::hash::{BuildHasherDefault, Hasher};
 
-use boomerang_task::TaskId;
+use boomerang_core::TaskId;
 
 pub(crate) type IdMap<V> = HashMap<TaskId, V, BuildHasherDefault<IdHasher>>;
 pub(crate) type IdSet = HashSet<TaskId, BuildHasherDefault<IdHasher>>;

@@ -17,10 +17,10 @@ use std::fmt::Display;
 use std::sync::Arc;
 use std::time::Duration;
 
+use boomerang_core::{GroupId, SlotSet};
 use boomerang_raft::types::Command;
 use boomerang_raft::{Group, LEASE_MIN, ReplicaId};
 use boomerang_shard::{Batch, InFlightAttempts, Request};
-use boomerang_task::{GroupId, SlotSet};
 use openraft::ServerState;
 use openraft::rt::WatchReceiver as _;
 use tokio::time::{sleep, timeout};

@@ -63,6 +63,7 @@ use std::time::Duration;
 use boomerang_base::clock::Clock;
 use boomerang_base::metrics::Metrics;
 use boomerang_callback::Callbacks;
+use boomerang_core::GroupId;
 use boomerang_raft::Groups;
 #[cfg(test)]
 use boomerang_rocksdb_build as _;
@@ -71,7 +72,6 @@ use boomerang_schema::rows::HISTORY_ENTRY_BYTES;
 use boomerang_shard::Settle;
 use boomerang_store::Store;
 use boomerang_store::space::DiskSpace;
-use boomerang_task::GroupId;
 use boomerang_wheel::WheelConfig;
 use dead_letters::{AuditSender, DeadLetterRetention};
 use driver::Driver;

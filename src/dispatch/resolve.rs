@@ -4,12 +4,12 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
+use boomerang_core::{DestinationName, DestinationUser, Failure, FailureClass, Policy};
 use boomerang_schema::StoreError;
 use boomerang_schema::keys::Key;
 use boomerang_schema::overlay::get_row;
 use boomerang_schema::rows::destinations::DestinationRow;
 use boomerang_store::Store;
-use boomerang_task::{DestinationName, DestinationUser, Failure, FailureClass, Policy};
 
 use crate::steps::ReadyTask;
 

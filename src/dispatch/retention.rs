@@ -11,13 +11,13 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use boomerang_base::blocking;
+use boomerang_core::{DedupHash, GroupId, InstantMs};
 use boomerang_schema::keys::{Key, Parsed, parse_state};
 use boomerang_schema::overlay::get_row;
 use boomerang_schema::rows::{DueIndexRow, SenderRow, ShardMetaRow};
 use boomerang_schema::{StoreError, codec};
 use boomerang_shard::{DueIndexProbe, Prune, Request};
 use boomerang_store::Store;
-use boomerang_task::{DedupHash, GroupId, InstantMs};
 
 use crate::DispatchDeps;
 use crate::dead_letters::DeadLetterExpiry;

@@ -6,8 +6,8 @@
 //! both the mark and the cached row: a hold for a pending request, an effect from `apply`, or a
 //! slot migration. [`is_cacheable`] excludes tasks that can change in other ways.
 
+use boomerang_core::TaskId;
 use boomerang_schema::rows::TaskRow;
-use boomerang_task::TaskId;
 
 use crate::ids::{IdMap, IdSet};
 
@@ -69,7 +69,7 @@ impl RowCache {
 
 #[cfg(test)]
 mod tests {
-    use boomerang_task::Slot;
+    use boomerang_core::Slot;
 
     use super::*;
 

@@ -3,8 +3,8 @@
 
 use std::sync::Arc;
 
+use boomerang_core::locks::Mutex;
 use boomerang_shard::Reply;
-use boomerang_task::locks::Mutex;
 use tokio::sync::oneshot;
 
 use crate::propose::{ProposeError, ReplyCallback};

@@ -30,6 +30,11 @@ use boomerang_base::metrics::Metrics;
 use boomerang_callback::{
     Callbacks, DestinationName, JobOrigin, Permit, StepOrigin, WaitingAttempt,
 };
+use boomerang_core::timetable::BACKFILL_BASE;
+use boomerang_core::{
+    DeadLetterNotice, Delivery, DeliveryId, Failure, FailureClass, Fence, GroupId, InstantMs,
+    NamespaceId, Outcome, Owner, Policy, PolicyId, TaskId,
+};
 use boomerang_schema::keys::Key;
 use boomerang_schema::keys::parking::DestinationId;
 use boomerang_schema::overlay::get_row;
@@ -42,11 +47,6 @@ use boomerang_schema::rows::{
 use boomerang_schema::{StoreError, codec};
 use boomerang_shard::{CatchUp, Park, Plan, Request, Settle};
 use boomerang_store::Store;
-use boomerang_task::timetable::BACKFILL_BASE;
-use boomerang_task::{
-    DeadLetterNotice, Delivery, DeliveryId, Failure, FailureClass, Fence, GroupId, InstantMs,
-    NamespaceId, Outcome, Owner, Policy, PolicyId, TaskId,
-};
 use bytes::Bytes;
 use tokio::time::Instant;
 
@@ -1005,13 +1005,13 @@ mod tests {
 
     use boomerang_base::clock::ManualClock;
     use boomerang_callback::{CallbackSettings, CallbackTransport};
+    use boomerang_core::{Callback, Missed, Owner, Policy, Recurrence, Retry, Slot};
     use boomerang_raft::Observer;
     use boomerang_schema::format::Format;
     use boomerang_schema::overlay::Write;
     use boomerang_schema::rows::ShardMetaRow;
     use boomerang_shard::Effect;
     use boomerang_store::memory::MemoryDisk;
-    use boomerang_task::{Callback, Missed, Owner, Policy, Recurrence, Retry, Slot};
     use futures::FutureExt;
     use futures::future::{BoxFuture, pending};
     use tokio::sync::mpsc;
@@ -1118,7 +1118,7 @@ mod tests {
                 .map(|id| Effect::Scheduled {
                     id: *id,
                     due_ms: first_due_ms,
-                    client: boomerang_task::ClientNumber(0),
+                    client: boomerang_core::ClientNumber(0),
                     subqueue: 0,
                 })
                 .collect();
@@ -1228,7 +1228,7 @@ mod tests {
         assert!(matches!(fixture.dispatch()[..], [StepOutput::Deliver(_)]));
         // The dispatcher can read an unblocked task before the effect arrives.
         let meta = ShardMetaRow { watermark_ms: InstantMs::MAX, ..ShardMetaRow::default() };
-        let client = boomerang_task::ClientNumber(0);
+        let client = boomerang_core::ClientNumber(0);
         let effect = Effect::Rescheduled { id, due_ms: NOW_MS, client, subqueue: 0 };
         fixture.leader_state.applied(GROUP, &meta, &[effect]);
         assert!(fixture.dispatch().is_empty(), "the attempt should stay in flight");

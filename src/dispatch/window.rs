@@ -21,6 +21,7 @@ use std::time::Duration;
 
 use boomerang_base::blocking;
 use boomerang_base::events::EventType;
+use boomerang_core::{GroupId, InstantMs};
 use boomerang_faults::Fault;
 use boomerang_raft::Group;
 use boomerang_schema::keys::{Key, Parsed, parse_state};
@@ -28,7 +29,6 @@ use boomerang_schema::overlay::get_row;
 use boomerang_schema::rows::{DueIndexRow, ShardMetaRow};
 use boomerang_schema::{StoreError, codec};
 use boomerang_store::Store;
-use boomerang_task::{GroupId, InstantMs};
 use openraft::rt::WatchReceiver as _;
 use openraft::{ReadPolicy, ServerState};
 use tokio::task::JoinSet;

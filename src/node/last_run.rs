@@ -13,14 +13,14 @@ use boomerang_base::clock::{Clock, SystemClock};
 use boomerang_base::held_clock::{HELD_CLOCK_ADVICE, HeldClock};
 use boomerang_cluster::clock_guard::has_only_local_groups;
 use boomerang_cluster::files;
+use boomerang_core::InstantMs;
+use boomerang_core::time_format::format_instant;
 use boomerang_raft::Groups;
 use boomerang_schema::StoreError;
 use boomerang_schema::keys::Key;
 use boomerang_schema::overlay::get_row;
 use boomerang_schema::rows::ShardMetaRow;
 use boomerang_store::Store;
-use boomerang_task::InstantMs;
-use boomerang_task::time_format::format_instant;
 use serde::{Deserialize, Serialize};
 
 use crate::settings::Settings;

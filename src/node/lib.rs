@@ -53,6 +53,7 @@ use boomerang_cluster::verify::DigestRegistry;
 use boomerang_cluster::{
     Cluster, NodeInfo, NodesService, Placement, PlacementError, health, rebalance,
 };
+use boomerang_core::{ClientId, Grants, GroupId, InstantMs};
 use boomerang_dispatch::disk::DiskGuard;
 use boomerang_dispatch::leader_transfer::transfer_leadership;
 use boomerang_dispatch::propose::{DiskState, Proposal, ProposeError, Proposer};
@@ -86,7 +87,6 @@ use boomerang_shard::{AdminAction, Administer, PutClient, Reply, Request};
 use boomerang_store::data_dir::{DataDir, DataDirError, Identity};
 use boomerang_store::writer::{Writer, WriterThreads};
 use boomerang_store::{Store, scrub};
-use boomerang_task::{ClientId, Grants, GroupId, InstantMs};
 use file_limits::FileBudget;
 use futures::StreamExt;
 use internal_addresses::InternalAddresses;

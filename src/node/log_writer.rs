@@ -10,7 +10,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use boomerang_base::threads;
-use boomerang_task::locks::{Condvar, Mutex, MutexGuard};
+use boomerang_core::locks::{Condvar, Mutex, MutexGuard};
 
 const LINE_TIMEOUT: Duration = Duration::from_millis(100);
 const EXIT_TIMEOUT: Duration = Duration::from_secs(1);

@@ -12,12 +12,12 @@ use boomerang_cluster::Placement;
 use boomerang_cluster::etcd::view::wall_ms;
 use boomerang_cluster::recover::plan::{PUT_BACK_STORE, Plan, Source};
 use boomerang_cluster::recover::{Coordinator, RecoverError};
+use boomerang_core::InstantMs;
+use boomerang_core::time_format::{format_duration, format_instant};
 use boomerang_raft::PeerNetwork;
 use boomerang_raft::identity::NO_NODE;
 use boomerang_raft::peer_credentials::{CredentialsError, PeerCredentials};
 use boomerang_service::audit;
-use boomerang_task::InstantMs;
-use boomerang_task::time_format::{format_duration, format_instant};
 use tokio::runtime::Runtime;
 
 use crate::settings::NodeFlags;
@@ -234,9 +234,9 @@ fn describe(plan: &Plan, now_ms: InstantMs) -> String {
 #[cfg(test)]
 mod tests {
     use boomerang_cluster::recover::plan::Rebuild;
+    use boomerang_core::GroupId;
     use boomerang_raft::Observer;
     use boomerang_raft::test_util::SingleReplica;
-    use boomerang_task::GroupId;
     use futures::FutureExt;
 
     use super::*;

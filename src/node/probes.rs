@@ -4,8 +4,8 @@ use std::sync::{Arc, OnceLock};
 
 use boomerang_base::metrics::Metrics;
 use boomerang_cluster::Placement;
+use boomerang_core::locks::Mutex;
 use boomerang_server::http::NodeMonitor;
-use boomerang_task::locks::Mutex;
 use futures::future::BoxFuture;
 
 use crate::{Monitor, process_metrics};

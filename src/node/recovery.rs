@@ -224,9 +224,9 @@ mod tests {
     use std::time::Duration;
 
     use boomerang_cluster::etcd::access::AccessSettings;
+    use boomerang_core::GroupId;
     use boomerang_schema::keys::Key;
     use boomerang_store::LogWrite;
-    use boomerang_task::GroupId;
 
     use super::*;
 

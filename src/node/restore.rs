@@ -12,6 +12,8 @@ use boomerang_backup::{
 };
 use boomerang_base::flags::{InvalidFlag, invalid_flag, range};
 use boomerang_cluster::identity;
+use boomerang_core::time_format::{format_duration, format_instant};
+use boomerang_core::{ClientId, InstantMs};
 use boomerang_raft::identity::ClusterId;
 use boomerang_raft::restore::adopt_groups;
 use boomerang_schema::format::Format;
@@ -26,8 +28,6 @@ use boomerang_store::Store;
 use boomerang_store::data_dir::{DataDirError, Identity, RestoreDir};
 use boomerang_store::export::Staging;
 use boomerang_store::space::DiskSpace;
-use boomerang_task::time_format::{format_duration, format_instant};
-use boomerang_task::{ClientId, InstantMs};
 use tokio::runtime::Runtime;
 
 use crate::CLUSTER_SECRET_BYTES;

@@ -19,9 +19,9 @@ use boomerang_backup::{
 };
 use boomerang_base::flags::{DurationMs, InvalidFlag, duration, invalid_flag, range};
 use boomerang_base::metrics::to_gauge;
+use boomerang_core::{GroupId, InstantMs};
 use boomerang_raft::Groups;
 use boomerang_service::Service;
-use boomerang_task::{GroupId, InstantMs};
 use boomerang_wire::proto::{BackupRequest, BackupResponse, Status};
 use futures::FutureExt;
 use futures::future::BoxFuture;

@@ -19,6 +19,7 @@ use boomerang_callback::flags::CallbackFlags;
 use boomerang_callback::guard::AllowedNetwork;
 use boomerang_cluster::Placement;
 use boomerang_cluster::flags::PlacementFlags;
+use boomerang_core::SHARDS_MAX;
 use boomerang_dispatch::DispatchSettings;
 use boomerang_dispatch::flags::DispatchFlags;
 use boomerang_log::LogFormat;
@@ -32,7 +33,6 @@ use boomerang_server::tls::TlsSettings;
 use boomerang_service::flags::ServiceSettings;
 use boomerang_store::data_dir::Identity;
 use boomerang_store::flags::{StoreFlags, StoreSettings};
-use boomerang_task::SHARDS_MAX;
 use clap::parser::ValueSource;
 use clap::{ArgMatches, Args as _};
 
@@ -556,7 +556,7 @@ mod tests {
                 "{window}"
             );
         }
-        assert_eq!(build("").unwrap().service.retry.callback, boomerang_task::Retry::CALLBACK);
+        assert_eq!(build("").unwrap().service.retry.callback, boomerang_core::Retry::CALLBACK);
         for window in ["31d", "soon"] {
             let error = build_with_window(window).unwrap_err().to_string();
             assert!(error.contains("for '--callback-retry-window "), "{error}");

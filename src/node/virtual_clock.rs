@@ -9,9 +9,9 @@ use std::time::Duration;
 use boomerang_base::clock::{Clock, SystemClock};
 use boomerang_base::flags::{InvalidFlag, invalid_flag};
 use boomerang_base::virtual_clock::{VIRTUAL_MS_MAX, VirtualClock};
+use boomerang_core::InstantMs;
+use boomerang_core::time_format::{format_instant, parse_instant};
 use boomerang_store::data_dir::database_path;
-use boomerang_task::InstantMs;
-use boomerang_task::time_format::{format_instant, parse_instant};
 
 use crate::last_run;
 use crate::settings::Settings;

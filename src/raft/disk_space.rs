@@ -14,7 +14,7 @@
 use std::collections::BTreeSet;
 use std::sync::atomic::{AtomicBool, Ordering};
 
-use boomerang_task::locks::RwLock;
+use boomerang_core::locks::RwLock;
 
 /// This node's view of disk pressure in the cluster.
 #[derive(Default)]

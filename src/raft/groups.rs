@@ -25,6 +25,8 @@ use std::time::Duration;
 
 use boomerang_base::blocking;
 use boomerang_base::opaque::Opaque;
+use boomerang_core::locks::{Mutex, RwLock};
+use boomerang_core::{GroupId, SHARDS_MAX};
 use boomerang_faults::Fault;
 use boomerang_schema::format::Format;
 use boomerang_schema::keys::{Key, parse_log};
@@ -34,8 +36,6 @@ use boomerang_store::formats::Formats;
 use boomerang_store::reclaim::Reclaimer;
 use boomerang_store::writer::Writer;
 use boomerang_store::{LogWrite, Store};
-use boomerang_task::locks::{Mutex, RwLock};
-use boomerang_task::{GroupId, SHARDS_MAX};
 use futures::FutureExt;
 use futures::future::BoxFuture;
 use openraft::errors::Fatal;

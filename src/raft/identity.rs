@@ -19,8 +19,8 @@ use std::task::{Context, Poll};
 use std::time::Duration;
 
 use boomerang_base::random;
+use boomerang_core::locks::RwLock;
 use boomerang_faults::Fault;
-use boomerang_task::locks::RwLock;
 use futures::future::Either;
 use rand::RngExt;
 use serde::{Deserialize, Serialize};

@@ -45,11 +45,11 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
+use boomerang_core::locks::{Mutex, MutexGuard};
 use boomerang_schema::format::Format;
 use boomerang_schema::keys::Key;
 use boomerang_schema::{StoreError, codec};
 use boomerang_store::{LogWrite, Store};
-use boomerang_task::locks::{Mutex, MutexGuard};
 use tokio::time::Instant;
 
 use crate::types::ReplicaId;

@@ -17,6 +17,8 @@ use std::ops::{Bound, RangeBounds};
 use std::sync::Arc;
 use std::time::Duration;
 
+use boomerang_core::locks::{Mutex, MutexGuard};
+use boomerang_core::{GroupId, InstantMs};
 use boomerang_schema::codec::Stored;
 use boomerang_schema::keys::Key;
 use boomerang_schema::rows::Applied;
@@ -24,8 +26,6 @@ use boomerang_schema::{StoreError, codec};
 use boomerang_shard::Batch;
 use boomerang_store::writer::Writer;
 use boomerang_store::{LogWrite, Store};
-use boomerang_task::locks::{Mutex, MutexGuard};
-use boomerang_task::{GroupId, InstantMs};
 use bytes::Bytes;
 use futures::Stream;
 use openraft::OptionalSend;

@@ -51,10 +51,10 @@ use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use boomerang_base::opaque::Opaque;
+use boomerang_core::GroupId;
+use boomerang_core::locks::{Mutex, RwLock};
 use boomerang_schema::StoreError;
 use boomerang_store::export::Export;
-use boomerang_task::GroupId;
-use boomerang_task::locks::{Mutex, RwLock};
 use boomerang_wire::peer;
 use boomerang_wire::peer::peer_client::PeerClient;
 use boomerang_wire::peer::snapshot_request::Part;

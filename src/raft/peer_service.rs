@@ -24,14 +24,14 @@ use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use boomerang_base::blocking;
+use boomerang_core::GroupId;
+use boomerang_core::locks::Mutex;
 use boomerang_schema::format::{Format, FormatError};
 use boomerang_schema::keys::Key;
 use boomerang_schema::rows::Applied;
 use boomerang_schema::{StoreError, codec};
 use boomerang_store::Row;
 use boomerang_store::export::{Staged, Staging};
-use boomerang_task::GroupId;
-use boomerang_task::locks::Mutex;
 use boomerang_wire::peer;
 use boomerang_wire::peer::peer_server::{Peer, PeerServer};
 use boomerang_wire::peer::snapshot_request::Part;

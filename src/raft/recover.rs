@@ -9,13 +9,13 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
+use boomerang_core::{GroupId, InstantMs};
 use boomerang_schema::keys::Key;
 use boomerang_schema::overlay::{Overlay, get_row};
 use boomerang_schema::rows::{Applied, OwnedRow, ShardMetaRow, SlotsRow};
 use boomerang_schema::{StoreError, codec};
 use boomerang_shard::{Batch, MigrationStep, Request};
 use boomerang_store::{LogWrite, Store};
-use boomerang_task::{GroupId, InstantMs};
 use openraft::entry::{Entry, EntryPayload};
 use serde::{Deserialize, Serialize};
 

@@ -5,7 +5,7 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use boomerang_task::GroupId;
+use boomerang_core::GroupId;
 use tokio::time::Instant;
 
 const DELAY_MIN: Duration = Duration::from_secs(1);

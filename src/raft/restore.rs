@@ -6,13 +6,13 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use boomerang_core::{GroupId, SHARDS_MAX};
 use boomerang_schema::format::Format;
 use boomerang_schema::keys::Key;
 use boomerang_schema::overlay::{Write, get_row};
 use boomerang_schema::rows::{Applied, SlotsRow};
 use boomerang_schema::{StoreError, codec};
 use boomerang_store::{LogWrite, Store};
-use boomerang_task::{GroupId, SHARDS_MAX};
 
 use crate::groups::FIRST_REPLICA;
 use crate::state_machine::{encode_membership, from_row};

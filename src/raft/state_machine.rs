@@ -14,6 +14,7 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
+use boomerang_core::GroupId;
 use boomerang_faults::Fault;
 use boomerang_schema::codec::stored;
 use boomerang_schema::format::Format;
@@ -25,7 +26,6 @@ use boomerang_shard::{Batch, Effect};
 use boomerang_store::Store;
 use boomerang_store::export::{Export, Staging, export};
 use boomerang_store::writer::Writer;
-use boomerang_task::GroupId;
 use futures::{Stream, TryStreamExt};
 use openraft::OptionalSend;
 use openraft::entry::EntryPayload;

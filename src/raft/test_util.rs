@@ -4,9 +4,9 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use boomerang_core::GroupId;
 use boomerang_store::Store;
 use boomerang_store::writer::{Writer, WriterThreads};
-use boomerang_task::GroupId;
 
 use crate::groups::{Groups, GroupsDeps, ReplicaInit};
 use crate::log_retention::LogRetention;

@@ -19,7 +19,7 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use boomerang_base::random;
-use boomerang_task::GroupId;
+use boomerang_core::GroupId;
 use boomerang_wire::peer;
 use openraft::ServerState;
 use openraft::rt::WatchReceiver as _;

@@ -7,7 +7,7 @@
 //!
 //! A released format never changes; the fixtures in `tests/compatibility` check this. To add a
 //! field or variant, raise [`Format::NEWEST`] (once per release) and mark the addition with
-//! [`Since`](boomerang_task::since::Since). This works at any depth of a command or row:
+//! [`Since`](boomerang_core::since::Since). This works at any depth of a command or row:
 //!
 //! ```text
 //! #[serde(with = "Since::<19>")]
@@ -30,7 +30,7 @@
 //!   would be harmful, reject the request before routing it to the leader.
 
 use bincode::enc::write::SizeWriter;
-use boomerang_task::since::in_format;
+use boomerang_core::since::in_format;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 
@@ -57,7 +57,7 @@ macro_rules! stored {
 }
 pub use stored;
 
-stored! { boomerang_task::SlotSet: "a slot set" }
+stored! { boomerang_core::SlotSet: "a slot set" }
 
 impl<T: Stored> Stored for Option<T> {
     const NAME: &'static str = T::NAME;
@@ -157,7 +157,7 @@ pub fn assert_golden(path: &str, actual: &str) {
 
 #[cfg(test)]
 mod tests {
-    use boomerang_task::since::Since;
+    use boomerang_core::since::Since;
     use serde::Deserialize;
 
     use super::*;

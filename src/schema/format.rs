@@ -48,7 +48,7 @@ impl Default for Format {
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct TestField {
     #[cfg(feature = "next-format")]
-    #[serde(with = "boomerang_task::since::Since::<{ Format::NEXT.0 }>")]
+    #[serde(with = "boomerang_core::since::Since::<{ Format::NEXT.0 }>")]
     pub value: u8,
 }
 

@@ -283,7 +283,7 @@ impl MemoryRows {
 
 #[cfg(test)]
 mod tests {
-    use boomerang_task::{GroupId, Slot, TaskId};
+    use boomerang_core::{GroupId, Slot, TaskId};
 
     use super::*;
 

@@ -14,8 +14,8 @@
 
 use std::fmt;
 
-use boomerang_task::locks::RwLock;
-use boomerang_task::{Callback, Secret};
+use boomerang_core::locks::RwLock;
+use boomerang_core::{Callback, Secret};
 use data_encoding::{BASE64, HEXLOWER, HEXLOWER_PERMISSIVE};
 use hmac::{Hmac, KeyInit, Mac};
 use ring::aead::{Aad, CHACHA20_POLY1305, LessSafeKey, NONCE_LEN, Nonce, UnboundKey};
@@ -207,7 +207,7 @@ impl Keyring {
 
 #[cfg(test)]
 mod tests {
-    use boomerang_task::{CallbackOptions, HttpHeaders, Protocol};
+    use boomerang_core::{CallbackOptions, HttpHeaders, Protocol};
 
     use super::*;
 
@@ -265,9 +265,9 @@ mod tests {
     #[test]
     fn broker_credentials_are_sealed() {
         let secret = || Secret::new("swordfish").ok();
-        let mut options = boomerang_task::BrokerOptions::default();
+        let mut options = boomerang_core::BrokerOptions::default();
         (options.credentials.password, options.tls.key) = (secret(), secret());
-        let mut plain = Callback::new(boomerang_task::Protocol::Nats, "nats://h/s").unwrap();
+        let mut plain = Callback::new(boomerang_core::Protocol::Nats, "nats://h/s").unwrap();
         plain.options.broker = Some(Box::new(options));
         let keyring = Keyring::parse(&key('1')).unwrap();
         keyring

@@ -18,9 +18,9 @@ use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
 use std::time::Duration;
 
+use boomerang_core::ClientNumber;
+use boomerang_core::locks::Mutex;
 use boomerang_service::auth::source_network;
-use boomerang_task::ClientNumber;
-use boomerang_task::locks::Mutex;
 use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;

@@ -14,6 +14,10 @@ use std::time::Duration;
 
 use boomerang_base::blocking;
 use boomerang_base::virtual_clock::VIRTUAL_MS_MAX;
+use boomerang_core::time_format::{format_duration, format_instant};
+use boomerang_core::{
+    GroupId, InstantMs, JobState, NamespaceId, Partition, QueueName, Resources, TaskId,
+};
 use boomerang_dispatch::limits::{DestinationLimits, read_destination};
 use boomerang_schema::keys::calendar::CalendarKey;
 use boomerang_schema::keys::jobs::{WorkKey, WorkPrefix};
@@ -25,10 +29,6 @@ use boomerang_schema::rows::jobs::{JobRow, LaneRow, PartitionRow, WorkerRow};
 use boomerang_schema::rows::schedules::ReviewRow;
 use boomerang_schema::rows::workflows::RunRow;
 use boomerang_schema::rows::{Applied, BulkRow, Parking, ShardMetaRow};
-use boomerang_task::time_format::{format_duration, format_instant};
-use boomerang_task::{
-    GroupId, InstantMs, JobState, NamespaceId, Partition, QueueName, Resources, TaskId,
-};
 use boomerang_wire::problems::Code;
 use boomerang_wire::proto::worker::State as WorkerState;
 use tokio::time::{Instant, sleep};

@@ -17,11 +17,11 @@ use std::time::Duration;
 
 use boomerang_base::blocking;
 use boomerang_base::events::{Details, EventType, Events, Subject};
+use boomerang_core::locks::Mutex;
+use boomerang_core::{ClientId, ClientLimits, GroupId, InstantMs, NamespaceId, Owner, Role, Roles};
 use boomerang_raft::Observer;
 use boomerang_schema::rows::ShardMetaRow;
 use boomerang_shard::{Effect, Incident};
-use boomerang_task::locks::Mutex;
-use boomerang_task::{ClientId, ClientLimits, GroupId, InstantMs, NamespaceId, Owner, Role, Roles};
 use boomerang_wire::problems::Code;
 use boomerang_wire::proto::{Headers, Task};
 use serde_json::{Value, json};
@@ -221,7 +221,7 @@ fn to_json(incident: &Incident) -> Value {
 #[cfg(test)]
 mod tests {
     use boomerang_base::events::EventTarget;
-    use boomerang_task::{ClientNumber, Slot, TaskId};
+    use boomerang_core::{ClientNumber, Slot, TaskId};
     use boomerang_wire::proto;
     use boomerang_wire::proto::{CallbackConfig, ListTasksRequest, NamespaceRequest};
 

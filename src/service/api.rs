@@ -8,7 +8,7 @@ use std::marker::PhantomData;
 use std::sync::Arc;
 
 use boomerang_base::trace::TraceContext;
-use boomerang_task::GroupId;
+use boomerang_core::GroupId;
 use boomerang_wire::operations::Request;
 use boomerang_wire::proto::boomerang_envelope::Payload;
 use boomerang_wire::responses::ResponseMessage;

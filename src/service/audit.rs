@@ -15,6 +15,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use boomerang_base::blocking;
+use boomerang_core::locks::Mutex;
+use boomerang_core::{ClientId, ClientNumber, GroupId, InstantMs};
 use boomerang_dispatch::propose::{Proposal, ProposeError};
 use boomerang_schema::keys::{Key, Parsed, parse_state};
 use boomerang_schema::overlay::get_row;
@@ -22,8 +24,6 @@ use boomerang_schema::rows::{AccessMetaRow, AuditRow};
 use boomerang_schema::{StoreError, codec};
 use boomerang_shard::{AuditBatch, Request};
 use boomerang_store::Store;
-use boomerang_task::locks::Mutex;
-use boomerang_task::{ClientId, ClientNumber, GroupId, InstantMs};
 
 use crate::auth::caller::Caller;
 use crate::auth::source_network;

@@ -8,7 +8,7 @@
 use std::sync::Arc;
 
 use boomerang_base::events::{Audience, Details, Event, EventTarget, EventType, Subject};
-use boomerang_task::{AccessScope, GroupId, InstantMs, Invalid, Owner, Permission, TaskRef};
+use boomerang_core::{AccessScope, GroupId, InstantMs, Invalid, Owner, Permission, TaskRef};
 use boomerang_wire::proto;
 use boomerang_wire::proto::{ListEventsRequest, ListEventsResponse, event};
 use prost::Message;

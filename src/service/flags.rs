@@ -7,8 +7,8 @@ use std::path::PathBuf;
 use std::sync::Arc;
 
 use boomerang_base::flags::{DurationMs, InvalidFlag, duration, invalid_flag, range, within};
+use boomerang_core::{Limits, Retry, RetryDefaults};
 use boomerang_schema::sealing::Keyring;
-use boomerang_task::{Limits, Retry, RetryDefaults};
 
 use crate::audit::AuditLimits;
 use crate::auth::authenticator::PASSWORD_BYTES_MAX;

@@ -7,6 +7,8 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
+use boomerang_core::locks::Mutex;
+use boomerang_core::{GroupId, InstantMs, Invalid, NamespaceId};
 use boomerang_dispatch::limits::coordinator::{Claim, Coordinator, is_slow};
 use boomerang_dispatch::limits::{
     Demand, DestinationLimits, Grant, REQUEST_INTERVAL, read_destination,
@@ -17,8 +19,6 @@ use boomerang_schema::keys::Key;
 use boomerang_schema::keys::parking::DestinationId;
 use boomerang_schema::overlay::get_row;
 use boomerang_shard::{ParkingRequest, Request};
-use boomerang_task::locks::Mutex;
-use boomerang_task::{GroupId, InstantMs, Invalid, NamespaceId};
 use boomerang_wire::peer;
 use boomerang_wire::routing::Access;
 use futures::future::{BoxFuture, join_all};
@@ -365,7 +365,7 @@ mod tests {
         fixture.proposer().submit_and_wait(group, resume).await.unwrap();
         let cancel = Proposal::Cancel {
             id: task_id.parse().unwrap(),
-            access_scope: boomerang_task::AccessScope::Namespace(NamespaceId::DEFAULT),
+            access_scope: boomerang_core::AccessScope::Namespace(NamespaceId::DEFAULT),
         };
         let reply = fixture.proposer().submit_and_wait(group, cancel).await;
         let too_late = boomerang_shard::Reply::TooLate { occurrence: 0, attempt: 1 };

@@ -57,13 +57,13 @@ use boomerang_base::metrics::Metrics;
 use boomerang_callback::JobRunner;
 use boomerang_cluster::verify::DigestRegistry;
 use boomerang_cluster::{Cluster, PlacementControl};
+use boomerang_core::{InstantMs, NamespaceId, Permission, QueueName, QueueSettings};
 use boomerang_dispatch::propose::{DispatchTracker, Proposer};
 #[cfg(test)]
 use boomerang_rocksdb_build as _;
 use boomerang_schema::rows::AuditRow;
 use boomerang_schema::sealing::Keyring;
 use boomerang_store::Store;
-use boomerang_task::{InstantMs, NamespaceId, Permission, QueueName, QueueSettings};
 use boomerang_wire::proto::boomerang_envelope::Payload;
 use boomerang_wire::proto::{BackupRequest, BackupResponse, GetJobRequest, Job};
 use boomerang_wire::responses::ResponseMessage;

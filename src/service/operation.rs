@@ -2,8 +2,8 @@
 
 use std::sync::Arc;
 
+use boomerang_core::GroupId;
 use boomerang_dispatch::propose::ProposeError;
-use boomerang_task::GroupId;
 use boomerang_wire::operations::Request;
 use boomerang_wire::proto::boomerang_envelope::Payload;
 use bytes::Bytes;

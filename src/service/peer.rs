@@ -6,8 +6,8 @@
 use std::sync::Arc;
 
 use boomerang_base::blocking;
+use boomerang_core::{GroupId, Invalid, Owner};
 use boomerang_schema::{StoreError, codec};
-use boomerang_task::{GroupId, Invalid, Owner};
 use boomerang_wire::operations::{is_not_leader, target};
 use boomerang_wire::peer::{
     forward_response, grant_quota_response, identify_request, identify_response,

@@ -4,10 +4,10 @@
 use std::time::Duration;
 
 use boomerang_cluster::ControlError;
+use boomerang_core::Invalid;
 use boomerang_dispatch::propose::ProposeError;
 use boomerang_dispatch::propose::calendar::PlanError;
 use boomerang_schema::StoreError;
-use boomerang_task::Invalid;
 use boomerang_wire::problems::Code;
 use boomerang_wire::proto::Detail;
 use boomerang_wire::responses::{Rejection, ResponseMessage};

@@ -7,16 +7,16 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use boomerang_core::{
+    Callback, ClientLimits, DestinationName, DestinationUser, GroupId, NamespaceId, Policy,
+    Protocol, Role, Roles,
+};
 use boomerang_schema::StoreError;
 use boomerang_schema::keys::Key;
 use boomerang_schema::keys::workflows::RunKey;
 use boomerang_schema::overlay::get_row;
 use boomerang_schema::rows::destinations::DestinationRow;
 use boomerang_shard::Change;
-use boomerang_task::{
-    Callback, ClientLimits, DestinationName, DestinationUser, GroupId, NamespaceId, Policy,
-    Protocol, Role, Roles,
-};
 use boomerang_wire::convert::merge_policy;
 use boomerang_wire::problems::Code;
 use boomerang_wire::proto::{GetWorkflowRequest, ListDestinationsRequest, Task, callback_config};

@@ -17,12 +17,12 @@ use std::cmp::Reverse;
 use std::collections::{BinaryHeap, VecDeque};
 use std::sync::Arc;
 
+use boomerang_core::{GroupId, Slot, SlotSet, TaskId};
 use boomerang_dispatch::propose::slots::SlotOwners;
 use boomerang_schema::StoreError;
 use boomerang_schema::keys::Key;
 use boomerang_store::Store;
 use boomerang_store::engine::PinnedRows;
-use boomerang_task::{GroupId, Slot, SlotSet, TaskId};
 use data_encoding::HEXLOWER;
 
 /// Maximum number of ranges per scan that keep their iterator open. These ranges seek only once and

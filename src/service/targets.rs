@@ -12,13 +12,13 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use boomerang_callback::{JobOrigin, JobRunner};
-use boomerang_dispatch::propose::limiter::WorkKind::{self, CancelJob, FallbackPoll, Target};
-use boomerang_schema::rows::workflows::Delegation;
-use boomerang_task::workflow::Json;
-use boomerang_task::{
+use boomerang_core::workflow::Json;
+use boomerang_core::{
     Callback, ClientId, ClientLimits, Delivery, Failure, FailureClass, Headers, Invalid, QueueName,
     Role, Roles, Tags, TaskId,
 };
+use boomerang_dispatch::propose::limiter::WorkKind::{self, CancelJob, FallbackPoll, Target};
+use boomerang_schema::rows::workflows::Delegation;
 use boomerang_wire::convert::{job_from_payload, optional_retry_to};
 use boomerang_wire::operations::Request;
 use boomerang_wire::problems::Code;
@@ -568,9 +568,9 @@ fn job_failure(job: &Job) -> (FailureClass, String) {
 mod tests {
     use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 
+    use boomerang_core::{GroupId, NamespaceId, Owner};
     use boomerang_dispatch::DispatchSettings;
     use boomerang_raft::Observer;
-    use boomerang_task::{GroupId, NamespaceId, Owner};
     use boomerang_wire::convert::{dead_letter_to, task_for_job};
     use boomerang_wire::operations::wait_ms;
     use boomerang_wire::proto;

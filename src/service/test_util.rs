@@ -17,6 +17,11 @@ use boomerang_callback::{CallbackSettings, CallbackTransport, Callbacks};
 use boomerang_cluster::assembly::{Components, NodeCore, NodeDeps};
 use boomerang_cluster::verify::DigestRegistry;
 use boomerang_cluster::{LeaderHint, NodeInfo, PlacementControl};
+use boomerang_core::locks::Mutex;
+use boomerang_core::{
+    ClientId, ClientLimits, ClientNumber, Delivery, Failure, FailureClass, Grants, GroupId,
+    InstantMs, NamespaceId, Owner, Partition, Role, ShardId, Slot, SlotSet, Slots, TaskId,
+};
 use boomerang_dispatch::DispatchSettings;
 use boomerang_dispatch::propose::limiter::WorkKind;
 use boomerang_dispatch::propose::{DiskState, Proposal, Proposer};
@@ -34,11 +39,6 @@ use boomerang_store::formats::Formats;
 use boomerang_store::memory::MemoryDisk;
 use boomerang_store::syncer::ManualSyncer;
 use boomerang_store::writer::Writer;
-use boomerang_task::locks::Mutex;
-use boomerang_task::{
-    ClientId, ClientLimits, ClientNumber, Delivery, Failure, FailureClass, Grants, GroupId,
-    InstantMs, NamespaceId, Owner, Partition, Role, ShardId, Slot, SlotSet, Slots, TaskId,
-};
 use boomerang_wire::convert::merge_policy;
 use boomerang_wire::operations::Request;
 use boomerang_wire::peer::forward_response;
@@ -106,7 +106,7 @@ pub enum ReceiverBehavior {
 
 struct FakeTransport(watch::Receiver<ReceiverBehavior>, watch::Sender<u64>, LastDelivery);
 
-type LastDelivery = Arc<Mutex<Option<(boomerang_task::DeliveryId, boomerang_task::Callback)>>>;
+type LastDelivery = Arc<Mutex<Option<(boomerang_core::DeliveryId, boomerang_core::Callback)>>>;
 
 impl CallbackTransport for FakeTransport {
     fn send(
@@ -673,11 +673,11 @@ impl TestNode {
     }
 
     /// The callback of the latest attempt.
-    pub fn last_callback(&self) -> Option<boomerang_task::Callback> {
+    pub fn last_callback(&self) -> Option<boomerang_core::Callback> {
         self.last_delivery.lock().clone().map(|(_, callback)| callback)
     }
 
-    pub fn last_delivery_id(&self) -> Option<boomerang_task::DeliveryId> {
+    pub fn last_delivery_id(&self) -> Option<boomerang_core::DeliveryId> {
         self.last_delivery.lock().as_ref().map(|(id, _)| *id)
     }
 

@@ -2,10 +2,10 @@
 //! The progress is stored in the system shard. The items themselves are changed by ordinary
 //! requests to their shards.
 
+use boomerang_core::{InstantMs, Owner};
 use boomerang_schema::StoreError;
 use boomerang_schema::keys::Key;
 use boomerang_schema::rows::{BulkChange, BulkProgress, BulkRow, BulkState};
-use boomerang_task::{InstantMs, Owner};
 
 use crate::{BulkStep, Reply, Shard};
 

@@ -6,9 +6,9 @@
 //!
 //! Rows changed: task, due-time index, cursor, policy, child tasks, history.
 
+use boomerang_core::{AccessScope, TaskId};
 use boomerang_schema::StoreError;
 use boomerang_schema::rows::{CancelJobOf, CursorRow, OccurrenceEnd, TaskKind, TaskRow};
-use boomerang_task::{AccessScope, TaskId};
 
 use crate::recur::one_shot_copy;
 use crate::settle::deterministic_random;

@@ -1,14 +1,14 @@
 //! Administrative state in the system shard: clients, API keys, namespaces, quotas, logouts and the
 //! audit log.
 
+use boomerang_core::{
+    ClientId, ClientNumber, Grants, GroupId, InstantMs, NamespaceId, NamespaceName,
+};
 use boomerang_schema::StoreError;
 use boomerang_schema::keys::Key;
 use boomerang_schema::rows::logouts::LogoutsRow;
 use boomerang_schema::rows::{
     AccessMetaRow, ApiKeyRow, AuditRow, ClientRow, NamespaceRow, QuotaRow,
-};
-use boomerang_task::{
-    ClientId, ClientNumber, Grants, GroupId, InstantMs, NamespaceId, NamespaceName,
 };
 
 use crate::command::{AdminAction, Administer, AuditBatch, PutApiKey, PutClient};

@@ -6,12 +6,12 @@
 //! possibly in flight. Otherwise a cancellation could wrongly report that such a task was never
 //! dispatched.
 
+use boomerang_core::{InstantMs, TaskId};
 use boomerang_faults::Fault;
 use boomerang_schema::StoreError;
 use boomerang_schema::keys::Key;
 use boomerang_schema::rows::schedules::AHEAD_MS_MIN;
 use boomerang_schema::rows::{CursorRow, NEVER, OccurrenceEnd, TaskRow};
-use boomerang_task::{InstantMs, TaskId};
 
 use crate::{Effect, Reply, RewindClock, Shard, ShardClock, first_attempt, occurrence_due};
 

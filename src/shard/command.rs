@@ -2,6 +2,11 @@
 //!
 //! Enum variants are stored by position, so add new ones only at the end.
 
+use boomerang_core::{
+    AccessScope, Callback, ClientId, ClientLimits, ClientNumber, DeadLetterId, DedupHash, Grants,
+    Headers, InstantMs, Invalid, NamespaceId, NamespaceName, Outcome, Owner, Policy, Quota,
+    Recurrence, Retry, Roles, Tags, TaskId,
+};
 use boomerang_schema::codec::stored;
 use boomerang_schema::format::{Format, TestField};
 use boomerang_schema::rows::feed::FeedLimits;
@@ -11,11 +16,6 @@ use boomerang_schema::rows::{
 };
 use boomerang_schema::sealing::{KeyFingerprint, WrappedKey};
 use boomerang_schema::{StoreError, codec};
-use boomerang_task::{
-    AccessScope, Callback, ClientId, ClientLimits, ClientNumber, DeadLetterId, DedupHash, Grants,
-    Headers, InstantMs, Invalid, NamespaceId, NamespaceName, Outcome, Owner, Policy, Quota,
-    Recurrence, Retry, Roles, Tags, TaskId,
-};
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 

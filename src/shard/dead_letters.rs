@@ -2,11 +2,11 @@
 //!
 //! Rows changed: dead letter, task, due-time index, policy, task key, history.
 
+use boomerang_core::{DeadLetterId, Tags};
 use boomerang_faults::Fault;
 use boomerang_schema::StoreError;
 use boomerang_schema::keys::{HistoryId, Key};
 use boomerang_schema::rows::{CopyState, DeadLetterRow, EndedTask, TaskKind, TaskRow};
-use boomerang_task::{DeadLetterId, Tags};
 
 use crate::{Purge, Replay, Reply, Shard};
 

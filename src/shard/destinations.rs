@@ -1,10 +1,10 @@
 //! Named destinations, stored in the system shard. Rows changed: destination.
 
+use boomerang_core::{DestinationName, NamespaceId};
 use boomerang_schema::StoreError;
 use boomerang_schema::keys::Key;
 use boomerang_schema::keys::parking::DestinationId;
 use boomerang_schema::rows::destinations::DestinationRow;
-use boomerang_task::{DestinationName, NamespaceId};
 use serde::{Deserialize, Serialize};
 
 use crate::{Effect, Reply, Shard};

@@ -5,10 +5,10 @@
 //!
 //! Rows changed: task, payload, due-time index, cursor, policy, history.
 
+use boomerang_core::{Headers, Invalid, Policy};
 use boomerang_schema::StoreError;
 use boomerang_schema::keys::Key;
 use boomerang_schema::rows::{CursorRow, NEVER, Parking, Schedule, TaskRow};
-use boomerang_task::{Headers, Invalid, Policy};
 use boomerang_wire::convert::has_job_payload;
 
 use crate::{Change, DispatchStatus, Edit, Pause, Reply, Shard, delivered_as};

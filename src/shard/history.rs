@@ -6,13 +6,13 @@
 //! Rows changed: task history, its index, finished task key, and each client's hourly count of
 //! history entries.
 
+use boomerang_core::{Failure, GroupId, InstantMs, Owner, Tags, TaskId};
 use boomerang_schema::StoreError;
 use boomerang_schema::keys::{HistoryId, HistoryTag, Key};
 use boomerang_schema::rows::{
     CursorRow, END_OF_TASK, FinishedTask, HISTORY_ENTRY_BYTES, HistoryRow, HistoryUseRow,
     OccurrenceEnd, TaskKeyRow, TaskRow,
 };
-use boomerang_task::{Failure, GroupId, InstantMs, Owner, Tags, TaskId};
 
 use crate::{Effect, Incident, Shard, delivered_as, delivered_due, occurrence_due};
 

@@ -6,10 +6,10 @@
 
 use std::collections::BTreeMap;
 
+use boomerang_core::{GroupId, InstantMs, Owner, Tags, TaskId};
 use boomerang_schema::StoreError;
 use boomerang_schema::keys::{Key, TagKind};
 use boomerang_schema::rows::{CursorRow, DueIndexRow, LabelUseRow, TaskRow};
-use boomerang_task::{GroupId, InstantMs, Owner, Tags, TaskId};
 
 use crate::{DUE_INDEX_ROW_BYTES, Shard};
 

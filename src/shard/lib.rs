@@ -72,6 +72,10 @@ pub mod workflows;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
+use boomerang_core::{
+    AccessScope, ClientId, ClientNumber, DeadLetterId, DedupHash, DestinationName, Failure,
+    GroupId, InstantMs, NamespaceId, Owner, Partition, Policy, PolicyId, SlotSet, Tags, TaskId,
+};
 use boomerang_schema::keys::{HistoryId, Key};
 use boomerang_schema::overlay::{Overlay, Rows};
 use boomerang_schema::rows::jobs::PartitionRow;
@@ -82,10 +86,6 @@ use boomerang_schema::rows::{
     ShardMetaRow, TaskKind, TaskRow,
 };
 use boomerang_schema::{StoreError, codec, rows};
-use boomerang_task::{
-    AccessScope, ClientId, ClientNumber, DeadLetterId, DedupHash, DestinationName, Failure,
-    GroupId, InstantMs, NamespaceId, Owner, Partition, Policy, PolicyId, SlotSet, Tags, TaskId,
-};
 pub use bulk::BULK_RETAINED_MAX;
 use bytes::Bytes;
 pub use clients::api_key_expiry;
@@ -189,7 +189,7 @@ pub struct DeadLetterInfo {
     pub id: DeadLetterId,
     pub attempts: u32,
     pub failure: Failure,
-    pub headers: Option<Box<boomerang_task::Headers>>,
+    pub headers: Option<Box<boomerang_core::Headers>>,
 }
 
 /// The replies and effects of one batch.

@@ -7,11 +7,11 @@
 //!
 //! Rows changed: cursor, due-time index, parked task index, rate grant.
 
+use boomerang_core::{DestinationName, GroupId, InstantMs, TaskId};
 use boomerang_schema::StoreError;
 use boomerang_schema::keys::Key;
 use boomerang_schema::keys::parking::DestinationId;
 use boomerang_schema::rows::{CursorRow, NEVER, Parking, TaskRow};
-use boomerang_task::{DestinationName, GroupId, InstantMs, TaskId};
 use serde::{Deserialize, Serialize};
 
 use crate::{Effect, Reply, Shard, withheld_by};

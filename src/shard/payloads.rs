@@ -9,11 +9,11 @@
 
 use std::collections::BTreeMap;
 
+use boomerang_core::{GroupId, TaskId};
 use boomerang_schema::StoreError;
 use boomerang_schema::keys::Key;
 use boomerang_schema::overlay::{Rows, get_row};
 use boomerang_schema::rows::{Payload, PayloadId, PayloadRow, PayloadUsesRow};
-use boomerang_task::{GroupId, TaskId};
 use bytes::Bytes;
 
 use crate::Shard;
@@ -122,9 +122,9 @@ pub fn with_payload<R>(
 mod tests {
     use std::cell::Cell;
 
+    use boomerang_core::Slot;
     use boomerang_schema::codec;
     use boomerang_schema::overlay::MemoryRows;
-    use boomerang_task::Slot;
 
     use boomerang_schema::format::Format;
 

@@ -6,11 +6,11 @@
 //!
 //! Enum variants are stored by position, so add new ones only at the end.
 
+use boomerang_core::{InstantMs, NamespaceId, TaskId};
 use boomerang_schema::rows::OccurrenceEnd;
 use boomerang_schema::rows::schedules::{
     DatesRow, MovedRow, NextDue, Reason, ReviewRow, StoredTimetable, TimetableCursor,
 };
-use boomerang_task::{InstantMs, NamespaceId, TaskId};
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 

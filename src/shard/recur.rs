@@ -15,10 +15,10 @@
 //!
 //! Rows changed: task, due-time index, cursor, policy, child tasks, history.
 
+use boomerang_core::{InstantMs, Missed, Recurrence, Tags, TaskId};
 use boomerang_schema::StoreError;
 use boomerang_schema::keys::Key;
 use boomerang_schema::rows::{ChildTasksRow, CursorRow, NEVER, OccurrenceEnd, TaskKind, TaskRow};
-use boomerang_task::{InstantMs, Missed, Recurrence, Tags, TaskId};
 
 use crate::{
     CatchUp, Detach, Plan, Reply, Shard, first_attempt, occurrence_due, timing_of, withheld_by,

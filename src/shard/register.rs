@@ -3,11 +3,11 @@
 //! Rows changed: task, payload, due-time index, policy, idempotency key, expiry index, sender,
 //! schedule, task key.
 
+use boomerang_core::{InstantMs, TaskId};
 use boomerang_faults::Fault;
 use boomerang_schema::StoreError;
 use boomerang_schema::keys::Key;
 use boomerang_schema::rows::{CursorRow, DedupRow, NEVER, ScheduleRow, TaskKind, TaskRow};
-use boomerang_task::{InstantMs, TaskId};
 
 use crate::{Dedup, NewTimetable, OnKeyConflict, Register, Reply, Shard, first_attempt};
 

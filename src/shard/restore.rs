@@ -24,6 +24,9 @@
 //!
 //! Rows changed: shard metadata, owned slots, and the rows that settling an attempt changes.
 
+use boomerang_core::{
+    Callback, Failure, FailureClass, GroupId, InstantMs, Missed, Recurrence, TaskId,
+};
 use boomerang_faults::Fault;
 use boomerang_schema::codec::Stored;
 use boomerang_schema::keys::Key;
@@ -33,9 +36,6 @@ use boomerang_schema::rows::{
     AccessMetaRow, CursorRow, OccurrenceEnd, OwnedRow, ShardMetaRow, TaskRow,
 };
 use boomerang_schema::{StoreError, codec};
-use boomerang_task::{
-    Callback, Failure, FailureClass, GroupId, InstantMs, Missed, Recurrence, TaskId,
-};
 
 use crate::{RaiseFence, Reply, Shard, delivered_as, delivered_due, owned_slots, timing_of};
 

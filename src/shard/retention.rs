@@ -3,10 +3,10 @@
 //! Rows changed: idempotency key, expiry index, sender, task history and its index, hourly history
 //! count, finished task key.
 
+use boomerang_core::DedupHash;
 use boomerang_schema::StoreError;
 use boomerang_schema::keys::Key;
 use boomerang_schema::rows::DedupRow;
-use boomerang_task::DedupHash;
 
 use crate::{Prune, Reply, Shard};
 

@@ -11,12 +11,12 @@
 //!
 //! Rows changed: task, payload, due-time index, cursor, policy, schedule, history.
 
+use boomerang_core::{DedupHash, InstantMs, TaskId};
 use boomerang_faults::Fault;
 use boomerang_schema::StoreError;
 use boomerang_schema::keys::Key;
 use boomerang_schema::rows::schedules::{NextDue, StoredTimetable, TimetableCursor};
 use boomerang_schema::rows::{CursorRow, ScheduleRow, TaskKind, TaskRow};
-use boomerang_task::{DedupHash, InstantMs, TaskId};
 
 use crate::{Register, Reply, Shard, delivered_due, occurrence_due, timing_of};
 

@@ -13,11 +13,11 @@
 
 use std::collections::btree_map::Entry;
 
+use boomerang_core::{DedupHash, InstantMs, TaskId};
 use boomerang_faults::Fault;
 use boomerang_schema::StoreError;
 use boomerang_schema::keys::Key;
 use boomerang_schema::rows::{SenderRow, StoredRegistration};
-use boomerang_task::{DedupHash, InstantMs, TaskId};
 
 use crate::{Reply, SenderSequence, Shard};
 

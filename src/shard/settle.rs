@@ -10,6 +10,7 @@
 //!
 //! Rows changed: task, due-time index, cursor, policy, dead letter, child tasks, history.
 
+use boomerang_core::{DeadLetterId, Failure, FailureClass, Outcome, Tags, TaskId};
 use boomerang_faults::Fault;
 use boomerang_schema::StoreError;
 use boomerang_schema::keys::Key;
@@ -17,7 +18,6 @@ use boomerang_schema::rows::{
     CopyOf, CopyState, CursorRow, DeadLetterRow, EndedTask, FailedAttempt, NEVER, OccurrenceEnd,
     TaskKind, TaskRow,
 };
-use boomerang_task::{DeadLetterId, Failure, FailureClass, Outcome, Tags, TaskId};
 
 use crate::{
     DeadLetterInfo, Effect, InFlightAttempts, Incident, Reply, Settle, Shard, delivered_as,

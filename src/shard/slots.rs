@@ -23,6 +23,7 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
+use boomerang_core::{DedupHash, GroupId, InstantMs, Policy, Slot, SlotMove, SlotSet, Slots};
 use boomerang_faults::Fault;
 use boomerang_schema::keys::jobs::WorkKey;
 use boomerang_schema::keys::workflows::{RunKey, RunRowKind};
@@ -32,7 +33,6 @@ use boomerang_schema::rows::restore::RestoreState;
 use boomerang_schema::rows::workflows::RunRow;
 use boomerang_schema::rows::{DedupRow, DueIndexRow, MigrationRow, OwnedRow, SlotsRow, TaskRow};
 use boomerang_schema::{StoreError, codec};
-use boomerang_task::{DedupHash, GroupId, InstantMs, Policy, Slot, SlotMove, SlotSet, Slots};
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 

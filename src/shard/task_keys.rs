@@ -15,11 +15,11 @@
 //!
 //! Rows changed: task key, task, payload, due-time index, cursor, policy.
 
+use boomerang_core::{DedupHash, InstantMs, Owner, Tags, TaskId};
 use boomerang_faults::Fault;
 use boomerang_schema::StoreError;
 use boomerang_schema::keys::Key;
 use boomerang_schema::rows::{CursorRow, NEVER, TaskKeyRow, TaskKind, TaskRow};
-use boomerang_task::{DedupHash, InstantMs, Owner, Tags, TaskId};
 
 use crate::{DispatchStatus, Effect, Shard};
 

@@ -10,6 +10,8 @@
 //! Rows changed: task, due-time index, cursor, child tasks, history, index of the tasks that use
 //! the calendar, record of a moved due time.
 
+use boomerang_core::timetable::{BACKFILL_BASE, Overlap};
+use boomerang_core::{InstantMs, Invalid, TaskId};
 use boomerang_faults::Fault;
 use boomerang_schema::StoreError;
 use boomerang_schema::keys::Key;
@@ -20,8 +22,6 @@ use boomerang_schema::rows::schedules::{
 use boomerang_schema::rows::{
     ChildTasksRow, CursorRow, HistoryRow, NEVER, OccurrenceEnd, TaskKind, TaskRow,
 };
-use boomerang_task::timetable::{BACKFILL_BASE, Overlap};
-use boomerang_task::{InstantMs, Invalid, TaskId};
 
 use crate::history::unattempted;
 use crate::plan::{NewTimetable, Plan, SkippedRange};

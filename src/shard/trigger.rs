@@ -4,9 +4,9 @@
 
 use std::ops::Range;
 
+use boomerang_core::{InstantMs, Invalid};
 use boomerang_schema::StoreError;
 use boomerang_schema::rows::{CursorRow, DedupRow, Parking, TaskRow};
-use boomerang_task::{InstantMs, Invalid};
 
 use crate::recur::{CHILD_TASKS_MAX, one_shot_copy};
 use crate::{Backfill, Reply, Shard, Trigger, delivered_as};

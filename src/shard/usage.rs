@@ -3,11 +3,11 @@
 
 use std::collections::BTreeMap;
 
+use boomerang_core::Owner;
 use boomerang_schema::StoreError;
 use boomerang_schema::keys::Key;
 use boomerang_schema::rows::jobs::JobRow;
 use boomerang_schema::rows::{DeadLetterRow, TaskRow, UsageRow};
-use boomerang_task::Owner;
 
 use crate::Shard;
 

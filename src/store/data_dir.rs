@@ -14,9 +14,9 @@ use std::fs::{File, OpenOptions, TryLockError};
 use std::io::Write;
 use std::path::{Path, PathBuf};
 
+use boomerang_core::SHARDS_MAX;
+use boomerang_core::locks::Mutex;
 use boomerang_schema::format::Format;
-use boomerang_task::SHARDS_MAX;
-use boomerang_task::locks::Mutex;
 use serde::{Deserialize, Serialize};
 
 use crate::formats::Formats;

@@ -11,10 +11,10 @@ use std::sync::Arc;
 use std::thread::JoinHandle;
 use std::time::Duration;
 
+use boomerang_core::GroupId;
 use boomerang_schema::StoreError;
 use boomerang_schema::keys::Key;
 use boomerang_schema::overlay::Write;
-use boomerang_task::GroupId;
 use futures::future::BoxFuture;
 use tokio::sync::mpsc;
 

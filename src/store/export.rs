@@ -18,10 +18,10 @@
 use std::path::PathBuf;
 use std::sync::Arc;
 
+use boomerang_core::GroupId;
 use boomerang_schema::keys::Key;
 use boomerang_schema::rows::Applied;
 use boomerang_schema::{StoreError, codec};
-use boomerang_task::GroupId;
 
 use crate::Store;
 use crate::activity::StoreActivity;

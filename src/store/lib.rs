@@ -47,6 +47,7 @@ use std::time::Duration;
 
 use activity::StoreActivity;
 use boomerang_base::blocking;
+use boomerang_core::GroupId;
 use boomerang_faults::Fault;
 #[cfg(test)]
 use boomerang_rocksdb_build as _;
@@ -55,7 +56,6 @@ use boomerang_schema::format::Format;
 use boomerang_schema::keys::Key;
 use boomerang_schema::overlay::{Rows, Write};
 use boomerang_schema::rows::Applied;
-use boomerang_task::GroupId;
 use corruption::LatentCorruption;
 use engine::{BorrowedRow, ColumnFamily, Engine, PinnedRows};
 pub use engine::{LogWrite, Row};

@@ -18,11 +18,11 @@ use std::ops::Bound;
 use std::path::PathBuf;
 use std::sync::Arc;
 
+use boomerang_core::GroupId;
+use boomerang_core::locks::{Mutex, MutexGuard};
 use boomerang_schema::StoreError;
 use boomerang_schema::keys::Key;
 use boomerang_schema::overlay::Write;
-use boomerang_task::GroupId;
-use boomerang_task::locks::{Mutex, MutexGuard};
 use bytes::Bytes;
 use futures::FutureExt;
 use futures::future::BoxFuture;

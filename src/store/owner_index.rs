@@ -9,11 +9,11 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::atomic::{AtomicU64, Ordering};
 
+use boomerang_core::locks::Mutex;
+use boomerang_core::{AccessScope, GroupId, Owner};
 use boomerang_schema::StoreError;
 use boomerang_schema::keys::{Index, Key, parse_index_prefix};
 use boomerang_schema::overlay::Write;
-use boomerang_task::locks::Mutex;
-use boomerang_task::{AccessScope, GroupId, Owner};
 
 use crate::Store;
 use crate::engine::Engine;
@@ -116,8 +116,8 @@ impl Store {
 
 #[cfg(test)]
 mod tests {
+    use boomerang_core::{ClientNumber, NamespaceId, TaskId};
     use boomerang_schema::keys::TagKind;
-    use boomerang_task::{ClientNumber, NamespaceId, TaskId};
 
     use super::*;
     use crate::export::Staging;

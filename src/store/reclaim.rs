@@ -19,7 +19,7 @@ use std::thread::JoinHandle;
 use std::time::{Duration, Instant, UNIX_EPOCH};
 
 use boomerang_base::{critical, threads};
-use boomerang_task::locks::Mutex;
+use boomerang_core::locks::Mutex;
 use rocksdb::{BoundColumnFamily, CompactOptions, FlushOptions, LiveFile, Range};
 
 use crate::rocks::{Db, LOG_FAMILY, STATE_FAMILY, scan_options};

@@ -10,11 +10,11 @@ use std::sync::{Arc, LazyLock, Once, Weak};
 use std::time::Duration;
 
 use boomerang_base::threads;
+use boomerang_core::GroupId;
+use boomerang_core::locks::Mutex;
 use boomerang_schema::keys::Key;
 use boomerang_schema::overlay::Write;
 use boomerang_schema::{StoreError, keys};
-use boomerang_task::GroupId;
-use boomerang_task::locks::Mutex;
 use futures::future::BoxFuture;
 use futures::{FutureExt, StreamExt};
 use rocksdb::{

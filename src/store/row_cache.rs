@@ -10,10 +10,10 @@
 
 use std::collections::HashMap;
 
+use boomerang_core::locks::Mutex;
 use boomerang_schema::StoreError;
 use boomerang_schema::keys::Key;
 use boomerang_schema::overlay::Write;
-use boomerang_task::locks::Mutex;
 
 /// The cache is cleared when it exceeds this size. It needs a bound because clients can look up any
 /// number of names, and missing rows are cached too.
@@ -119,8 +119,8 @@ impl Drop for WriteGuard<'_> {
 
 #[cfg(test)]
 mod tests {
+    use boomerang_core::{GroupId, NamespaceId};
     use boomerang_schema::keys::jobs::WorkKey;
-    use boomerang_task::{GroupId, NamespaceId};
 
     use super::*;
     use crate::export::Staging;

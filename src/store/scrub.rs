@@ -180,9 +180,9 @@ async fn unblock<T: Send + 'static>(work: impl FnOnce() -> T + Send + 'static) -
 
 #[cfg(test)]
 mod tests {
+    use boomerang_core::GroupId;
     use boomerang_schema::keys::Key;
     use boomerang_schema::overlay::Write;
-    use boomerang_task::GroupId;
     use tokio::time::timeout;
 
     use super::*;

@@ -83,8 +83,8 @@ impl Page {
 
 #[cfg(test)]
 mod tests {
+    use boomerang_core::GroupId;
     use boomerang_schema::overlay::Write;
-    use boomerang_task::GroupId;
 
     use super::*;
     use crate::export::Staging;

@@ -18,11 +18,11 @@ use std::os::unix::fs::FileExt;
 use std::path::Path;
 use std::sync::atomic::{AtomicU64, Ordering};
 
+use boomerang_core::locks::Mutex;
 use boomerang_faults::Fault;
 use boomerang_schema::format::Format;
 use boomerang_schema::keys::Key;
 use boomerang_schema::{StoreError, codec};
-use boomerang_task::locks::Mutex;
 
 use crate::Store;
 use crate::engine::LogWrite;
@@ -125,7 +125,7 @@ impl Store {
 mod tests {
     use std::path::PathBuf;
 
-    use boomerang_task::GroupId;
+    use boomerang_core::GroupId;
 
     use super::*;
 

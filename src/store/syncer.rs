@@ -16,8 +16,8 @@ use std::time::Instant;
 
 use boomerang_base::critical;
 use boomerang_base::metric_types::Histogram;
+use boomerang_core::locks::{Condvar, Mutex};
 use boomerang_schema::StoreError;
-use boomerang_task::locks::{Condvar, Mutex};
 use tokio::sync::Notify;
 
 use crate::Store;

@@ -172,8 +172,8 @@ fn record_offsets(block: &[u8]) -> impl Iterator<Item = usize> {
 
 #[cfg(test)]
 mod tests {
+    use boomerang_core::GroupId;
     use boomerang_schema::keys::Key;
-    use boomerang_task::GroupId;
 
     use super::*;
     use crate::{LogWrite, Store};

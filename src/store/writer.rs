@@ -23,10 +23,10 @@ use std::thread::JoinHandle;
 
 use boomerang_base::critical;
 use boomerang_base::metric_types::Histogram;
+use boomerang_core::locks::{Condvar, Mutex, MutexGuard};
 use boomerang_schema::StoreError;
 use boomerang_schema::keys::Key;
 use boomerang_schema::overlay::{Write, Writes, sort_writes};
-use boomerang_task::locks::{Condvar, Mutex, MutexGuard};
 use tokio::sync::oneshot;
 
 #[cfg(any(test, feature = "test-util"))]
@@ -430,7 +430,7 @@ fn write_state(
 
 #[cfg(test)]
 mod tests {
-    use boomerang_task::GroupId;
+    use boomerang_core::GroupId;
 
     use super::*;
 

@@ -10,8 +10,8 @@ use boomerang_client::{
     Cancelled, Client, ClientError, ClientSettings, Credentials, Due, Options, Registration,
     TaskDisposition, TaskFilter, TaskSettings,
 };
+use boomerang_core::{Callback, CallbackOptions, ClientId, Protocol, Secret};
 use boomerang_receiver::{Received, Receiver, Reply};
-use boomerang_task::{Callback, CallbackOptions, ClientId, Protocol, Secret};
 use boomerang_testkit::assert_timing;
 use boomerang_wire::PROTOCOL;
 use boomerang_wire::proto::boomerang_envelope::Payload;

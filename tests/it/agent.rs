@@ -4,7 +4,7 @@
 use std::time::Duration;
 
 use boomerang_client::{Client, ClientSettings, Credentials, Options, Tls};
-use boomerang_task::ClientId;
+use boomerang_core::ClientId;
 use boomerang_testkit::{Process, ProcessHandle, Signal, clear_boomerang_env};
 use boomerang_wire::proto::event::What;
 use boomerang_wire::proto::job::State;

@@ -2,10 +2,10 @@
 
 use std::time::Duration;
 
+use boomerang_core::{GroupId, ShardId};
 use boomerang_schema::keys::Key;
 use boomerang_schema::overlay::Write;
 use boomerang_store::Store;
-use boomerang_task::{GroupId, ShardId};
 use reqwest::Method;
 use serde_json::Value;
 

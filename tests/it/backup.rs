@@ -4,8 +4,8 @@ use std::path::Path;
 use std::process::Command;
 use std::time::Duration;
 
+use boomerang_core::{Protocol, Secret};
 use boomerang_receiver::{Received, Receiver, Reply};
-use boomerang_task::{Protocol, Secret};
 use boomerang_testkit::cluster::Membership;
 use boomerang_testkit::{Process, blocking, clear_boomerang_env, http_get};
 use serde_json::Value;

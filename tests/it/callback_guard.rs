@@ -18,9 +18,9 @@ use crate::common::{TIMEOUT, eventually};
 use boomerang_client::{
     Client, Credentials, DeadLetterFilter, Due, Options, Registration, TaskSettings,
 };
+use boomerang_core::locks::Mutex;
+use boomerang_core::{Backoff, Callback, FailureClass, Retry, TaskId};
 use boomerang_receiver::{Received, Receiver};
-use boomerang_task::locks::Mutex;
-use boomerang_task::{Backoff, Callback, FailureClass, Retry, TaskId};
 use tokio::net::{TcpListener, UdpSocket};
 use tokio::sync::mpsc;
 

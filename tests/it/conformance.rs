@@ -12,7 +12,7 @@ use std::time::Duration;
 
 use axum::Router;
 use axum::routing::post;
-use boomerang_task::time_format::format_instant;
+use boomerang_core::time_format::format_instant;
 use futures::FutureExt;
 use reqwest::{Client, Method, StatusCode};
 use serde_json::{Value, json};

@@ -7,11 +7,11 @@ use std::path::Path;
 use std::time::Duration;
 
 use boomerang_client::{Credentials, Due, Options, Registration};
+use boomerang_core::GroupId;
 use boomerang_schema::format::Format;
 use boomerang_schema::keys::Key;
 use boomerang_schema::overlay::Write;
 use boomerang_store::{LogWrite, Store};
-use boomerang_task::GroupId;
 use boomerang_testkit::{blocking, report_timing};
 
 use crate::common::legacy::{Client, ListTasksRequest, OK, UNAUTHORIZED, password_of};

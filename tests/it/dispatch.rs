@@ -10,8 +10,8 @@ use crate::common::{TIMEOUT, now_ms};
 use boomerang_client::{
     Cancelled, Client, ClientSettings, Credentials, Due, Options, Registration,
 };
+use boomerang_core::{Callback, Protocol};
 use boomerang_receiver::Receiver;
-use boomerang_task::{Callback, Protocol};
 
 fn options(node: &NodeProcess, receiver: &Receiver, client: &str, password: &str) -> Options {
     let credentials =

@@ -5,7 +5,7 @@ use std::net::{Shutdown, TcpStream};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use boomerang_task::time_format::format_instant;
+use boomerang_core::time_format::format_instant;
 use boomerang_testkit::report_timing;
 use boomerang_wire::proto;
 use boomerang_wire::proto::boomerang_envelope::Payload;

@@ -20,8 +20,8 @@ use crate::common::node::{
 use crate::common::three_nodes::ThreeNodes;
 use crate::common::{eventually, eventually_within, http_get};
 use boomerang_client::{Client, ClientError, Credentials, Due, Options, Registration};
+use boomerang_core::{Callback, Protocol, TaskId};
 use boomerang_receiver::{Received, Receiver};
-use boomerang_task::{Callback, Protocol, TaskId};
 use boomerang_testkit::assert_timing;
 use boomerang_testkit::cluster::Membership;
 use boomerang_wire::proto::Status;

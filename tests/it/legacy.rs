@@ -628,8 +628,8 @@ fn callback_connections_are_reused() {
 /// The original protocol selects one of four callback protocols by number.
 #[test]
 fn all_original_callback_protocols_deliver() {
+    use boomerang_core::Protocol;
     use boomerang_receiver::Receiver as AnyProtocolReceiver;
-    use boomerang_task::Protocol;
     let runtime =
         tokio::runtime::Builder::new_multi_thread().worker_threads(2).enable_all().build().unwrap();
     let node = NodeProcess::start(&[]);

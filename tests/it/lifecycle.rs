@@ -14,11 +14,11 @@ use boomerang_client::{
     IdempotencyKey, Options, PastOccurrence, Registered, Registration, TaskFilter, TaskSettings,
     TaskUpdate, TaskView, Updated,
 };
-use boomerang_receiver::{Received, Receiver, Reply, TimedReply};
-use boomerang_task::{
+use boomerang_core::{
     Backoff, Callback, ClientLimits, FailureClass, Headers, Missed, Protocol, Recurrence, Retry,
     Tags, TaskId,
 };
+use boomerang_receiver::{Received, Receiver, Reply, TimedReply};
 use boomerang_testkit::{assert_timing, report_timing};
 use boomerang_wire::proto::occurrence::Outcome;
 use boomerang_wire::proto::{Status, TaskState};

@@ -14,6 +14,7 @@ use std::sync::atomic::{AtomicU64, AtomicUsize};
 use std::time::{Duration, Instant};
 
 use boomerang_base::clock::SystemClock;
+use boomerang_core::{Callback, ClientId, GroupId, Owner, Policy, Protocol, Retry, Slot, TaskId};
 use boomerang_dispatch::leader_transfer::{LeaderTransferError, transfer_leadership};
 use boomerang_dispatch::{DispatchSettings, LeaderState};
 use boomerang_raft::dial::{Dial, PeerConnection};
@@ -38,7 +39,6 @@ use boomerang_schema::rows::ShardMetaRow;
 use boomerang_shard::{Batch, Effect, Register, Request};
 use boomerang_store::writer::{Writer, WriterThreads};
 use boomerang_store::{Row, Store};
-use boomerang_task::{Callback, ClientId, GroupId, Owner, Policy, Protocol, Retry, Slot, TaskId};
 use boomerang_testkit::{ReservedAddress, assert_timing};
 use boomerang_wire::peer;
 use boomerang_wire::peer::peer_client::PeerClient;

@@ -16,8 +16,8 @@ use boomerang_client::{
     Client, ClusterGroups, ClusterNodes, Credentials, Due, Options, Registered, Registration,
     TaskSettings,
 };
-use boomerang_task::locks::Mutex;
-use boomerang_task::{Callback, Protocol};
+use boomerang_core::locks::Mutex;
+use boomerang_core::{Callback, Protocol};
 use boomerang_wire::proto::cluster_group::State;
 use etcd_client::{AlarmAction, AlarmType};
 use tokio::time::MissedTickBehavior;

@@ -10,7 +10,7 @@ use crate::common::{eventually, until};
 use boomerang_client::{
     Client, ClientError, ClientSettings, Credentials, Due, Options, Registration,
 };
-use boomerang_task::{Callback, Protocol, Quota};
+use boomerang_core::{Callback, Protocol, Quota};
 use boomerang_wire::problems::Code;
 use boomerang_wire::proto::{self, UsageRequest, boomerang_envelope::Payload};
 use futures::future::join_all;

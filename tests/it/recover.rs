@@ -1,7 +1,7 @@
 //! Tests `boomerang recover` on clusters of real processes that have lost their quorum.
 
+use boomerang_core::Protocol;
 use boomerang_receiver::{Received, Receiver, Reply};
-use boomerang_task::Protocol;
 use reqwest::Method;
 use serde_json::Value;
 use tokio::sync::mpsc;

@@ -6,8 +6,8 @@ use std::fs;
 use boomerang_client::{
     Client, Credentials, Due, IdempotencyKey, Options, Registration, TaskSettings,
 };
+use boomerang_core::{Callback, CallbackOptions, Protocol, Secret};
 use boomerang_receiver::{Received, Receiver, Reply};
-use boomerang_task::{Callback, CallbackOptions, Protocol, Secret};
 use boomerang_testkit::cluster::Membership;
 use reqwest::Method;
 use serde_json::Value;

@@ -14,8 +14,8 @@ use crate::common::cluster::Cluster;
 use crate::common::node::{ADMIN_PASSWORD, NodeProcess};
 use crate::common::three_nodes::ThreeNodes;
 use crate::common::{TIMEOUT, now_ms, until};
+use boomerang_core::{Protocol, Secret};
 use boomerang_receiver::{Received, Receiver, Reply};
-use boomerang_task::{Protocol, Secret};
 
 /// Returns an HTTP client. reqwest requires a TLS crypto provider even for plain HTTP.
 pub fn client() -> Client {

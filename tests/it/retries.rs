@@ -6,8 +6,8 @@ use serde_json::{Value, json};
 use crate::common::node::NodeProcess;
 use crate::common::until;
 use crate::rest::{call, client};
+use boomerang_core::Protocol;
 use boomerang_receiver::{Received, Receiver, Rejection, Reply};
-use boomerang_task::Protocol;
 
 async fn send(node: &NodeProcess, method: Method, path: &str, body: Value) -> Value {
     let (status, response) = call(&client(), node.started.http, method, path, &body).await;

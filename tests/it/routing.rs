@@ -16,10 +16,10 @@ use boomerang_client::{
     Cancelled, Client, ClientError, Credentials, Due, IdempotencyKey, Options, Registration,
     TaskFilter,
 };
-use boomerang_receiver::Receiver;
-use boomerang_task::{
+use boomerang_core::{
     Callback, ClientNumber, DedupHash, NamespaceId, Owner, Protocol, Slot, Slots, TaskId,
 };
+use boomerang_receiver::Receiver;
 use boomerang_wire::proto::{self, Status, boomerang_envelope::Payload};
 
 const HOUR_MS: u64 = 3_600_000;

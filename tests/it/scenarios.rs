@@ -12,10 +12,10 @@ use std::sync::atomic::{AtomicU32, Ordering};
 use std::time::{Duration, Instant};
 
 use boomerang_client::{Client, Credentials, Options, Protocol, Secret};
+use boomerang_core::locks::Mutex;
+use boomerang_core::time_format::{format_instant, parse_duration};
+use boomerang_core::{Fence, Headers};
 use boomerang_receiver::{Received, Receiver, Reply};
-use boomerang_task::locks::Mutex;
-use boomerang_task::time_format::{format_instant, parse_duration};
-use boomerang_task::{Fence, Headers};
 use data_encoding::BASE64;
 use futures::StreamExt;
 use serde_json::{Map, Value, json};

@@ -6,8 +6,8 @@ use std::collections::BTreeSet;
 use boomerang_client::{
     Client, Credentials, Due, IdempotencyKey, Options, Registration, TaskFilter,
 };
-use boomerang_task::timetable::{Timetable, bundled_zones};
-use boomerang_task::{Callback, Protocol, TaskId};
+use boomerang_core::timetable::{Timetable, bundled_zones};
+use boomerang_core::{Callback, Protocol, TaskId};
 use boomerang_wire::proto::{ListZoneChangesRequest, UpdateZonesRequest, ZoneData};
 use bytes::Bytes;
 

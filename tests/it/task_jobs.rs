@@ -3,7 +3,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use boomerang_task::{Fence, ShardId, Slots};
+use boomerang_core::{Fence, ShardId, Slots};
 use boomerang_wire::convert::task_for_job;
 use boomerang_wire::operations::Request;
 use boomerang_wire::proto::{self, Status, finish_job_request::Outcome};

@@ -5,9 +5,9 @@ use std::net::SocketAddr;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
+use boomerang_core::time_format::{format_instant, parse_instant};
+use boomerang_core::{Protocol, Secret};
 use boomerang_receiver::{Received, Receiver, Reply};
-use boomerang_task::time_format::{format_instant, parse_instant};
-use boomerang_task::{Protocol, Secret};
 use reqwest::{Client, Method};
 use serde_json::{Value, json};
 

@@ -7,9 +7,9 @@ use boomerang_backup::{
     format_size,
 };
 use boomerang_client::{Client, ClientError, Options};
-use boomerang_task::Invalid;
-use boomerang_task::locks::Mutex;
-use boomerang_task::time_format::format_instant;
+use boomerang_core::Invalid;
+use boomerang_core::locks::Mutex;
+use boomerang_core::time_format::format_instant;
 use boomerang_wire::problems::Code;
 use boomerang_wire::proto::{BackupRequest, BackupResponse};
 use futures::future::BoxFuture;

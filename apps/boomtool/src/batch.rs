@@ -23,9 +23,9 @@ use super::output::{merged, note, progress};
 use super::task::{registered_object, registered_text};
 use super::{Context, ToolError, payload};
 use boomerang_client::{ClientError, Registered, Registration};
+use boomerang_core::time_format::{parse_duration, parse_instant};
+use boomerang_core::{InstantMs, Invalid, Secret};
 use boomerang_model::tasks::is_json;
-use boomerang_task::time_format::{parse_duration, parse_instant};
-use boomerang_task::{InstantMs, Invalid, Secret};
 use boomerang_wire::FRAME_BYTES_MAX;
 use boomerang_wire::problems::Code;
 
@@ -359,7 +359,7 @@ fn print(
 
 #[cfg(test)]
 mod tests {
-    use boomerang_task::locks::Mutex;
+    use boomerang_core::locks::Mutex;
     use std::io::Write as _;
     use std::sync::Arc;
 

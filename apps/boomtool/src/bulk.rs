@@ -248,7 +248,7 @@ mod tests {
     use std::sync::Arc;
 
     use boomerang_client::fake::{self, FakeNode};
-    use boomerang_task::locks::Mutex;
+    use boomerang_core::locks::Mutex;
     use boomerang_wire::proto::{Status, boomerang_envelope::Payload};
 
     use super::super::tests::boomtool;

@@ -17,9 +17,9 @@ use boomerang_client::{
     ApiKey, ApiKeyDetails, AuditEntry, ClientDetails, ClientError, ClientSettings,
     NamespaceDetails, TaskDisposition,
 };
+use boomerang_core::{ClientId, ClientNumber, Invalid, Role, RoleScope, ScopedRole};
 use boomerang_model::auth as model;
 use boomerang_model::times::Instant;
-use boomerang_task::{ClientId, ClientNumber, Invalid, Role, RoleScope, ScopedRole};
 use boomerang_wire::convert::retry_to;
 use boomerang_wire::proto::{FeedSettings, NamespaceRequest, Status};
 

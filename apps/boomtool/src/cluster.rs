@@ -9,8 +9,8 @@ use super::display::due_text;
 use super::output::{note, table};
 use super::{Context, ToolError, interrupted};
 use boomerang_client::{Client, ClientError};
+use boomerang_core::GroupId;
 use boomerang_model::admin as model;
-use boomerang_task::GroupId;
 use boomerang_wire::proto::cluster_group::State;
 use boomerang_wire::proto::cluster_nodes::Placement;
 use boomerang_wire::proto::{

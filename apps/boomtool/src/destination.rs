@@ -7,8 +7,8 @@ use super::display::{due_text, key_value_table, non_zero, or_dash};
 use super::output::{merged, note};
 use super::{Context, ToolError};
 use boomerang_client::{Client, ClientError};
+use boomerang_core::time_format::format_duration;
 use boomerang_model::destinations as model;
-use boomerang_task::time_format::format_duration;
 use boomerang_wire::proto::{self, Destination};
 
 const TITLES: [&str; 7] =

@@ -4,9 +4,9 @@ use super::job::display::work_text;
 use super::output::{payload_text, table};
 use super::timetable::{self, missed_text};
 use boomerang_client::{DeadLetter, FailureView, Outcome, PastOccurrence, TaskState, TaskView};
+use boomerang_core::time_format::{format_duration, format_instant};
+use boomerang_core::{Backoff, Callback, Headers, InstantMs, Protocol, Recurrence, Retry, Tags};
 use boomerang_model as model;
-use boomerang_task::time_format::{format_duration, format_instant};
-use boomerang_task::{Backoff, Callback, Headers, InstantMs, Protocol, Recurrence, Retry, Tags};
 use boomerang_wire::proto::occurrence::Reason;
 use boomerang_wire::proto::{CallbackConfig, NewJob, TaskAttempt};
 
@@ -517,7 +517,7 @@ mod tests {
         assert_eq!(retry_text(&retry), "5 attempts, 1s apart, doubling up to 1m, jitter 20%");
         assert_eq!(retry_text(&Retry { attempts_max: 1, ..retry }), "one attempt");
         let recurrence = Recurrence {
-            missed: boomerang_task::Missed::All { max: 3 },
+            missed: boomerang_core::Missed::All { max: 3 },
             overlap: true,
             count: Some(9),
             until_ms: Some(1_896_076_800_000),

@@ -8,8 +8,8 @@ use super::output::{note, progress};
 use super::{Context, ToolError, pages};
 use crate::output::merged;
 use boomerang_client::DeadLetterSelection;
+use boomerang_core::DeadLetterId;
 use boomerang_model::dead_letters::{Purged, ReplayedLetter};
-use boomerang_task::DeadLetterId;
 
 /// Maximum number of IDs in one request.
 const PAGE_SIZE: usize = 100;
@@ -161,7 +161,7 @@ async fn purge(args: DlqSelection, yes: bool, context: &Context) -> Result<(), T
 mod tests {
     use serde_json::Value;
 
-    use boomerang_task::locks::Mutex;
+    use boomerang_core::locks::Mutex;
     use std::sync::Arc;
 
     use super::super::tests::boomtool;

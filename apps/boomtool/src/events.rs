@@ -9,8 +9,8 @@ use super::display::due_text;
 use super::watch::{should_retry, sleep_unless_stopped};
 use super::{Context, ToolError};
 use boomerang_client::{Event, EventCursor, EventFilter, EventPage};
+use boomerang_core::time_format::format_instant;
 use boomerang_model as model;
-use boomerang_task::time_format::format_instant;
 use clap::ValueEnum;
 
 /// Delay before the next poll after an empty page or a transient error.

@@ -54,7 +54,7 @@ use clap::CommandFactory;
 
 use args::{Cli, Command};
 use boomerang_client::{Client, ClientError};
-use boomerang_task::{InstantMs, Invalid};
+use boomerang_core::{InstantMs, Invalid};
 use boomerang_wire::FRAME_BYTES_MAX;
 use boomerang_wire::problems::Code;
 use boomerang_wire::proto::Status;
@@ -382,7 +382,7 @@ pub fn error_chain(error: &dyn Error) -> String {
 
 #[cfg(test)]
 mod tests {
-    use boomerang_task::locks::Mutex;
+    use boomerang_core::locks::Mutex;
     use std::io::Write;
     use std::sync::Arc;
 

@@ -9,17 +9,17 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::UNIX_EPOCH;
 
-use boomerang_task::locks::{Mutex, MutexGuard};
+use boomerang_core::locks::{Mutex, MutexGuard};
 use serde_json::{Map, Value, json};
 use tokio::sync::Notify;
 
 use super::args::listen::{Listen, StatusArg};
 use super::output::{Output, note, payload_text};
 use super::{Context, ToolError, interrupted};
+use boomerang_core::time_format::format_instant;
 use boomerang_receiver::{
     DeliveryKind, Handler, Received, Receiver, Rejection, Reply, Tally, TallySummary, TimedReply,
 };
-use boomerang_task::time_format::format_instant;
 use boomerang_wire::proto::Status;
 
 /// Maximum number of occurrences remembered for duplicate detection. This many take about 100 MB.

@@ -7,8 +7,8 @@ use serde::de::IgnoredAny;
 
 use super::args::item::PayloadArgs;
 use super::{Context, ToolError};
+use boomerang_core::Invalid;
 use boomerang_model::tasks::is_json;
-use boomerang_task::Invalid;
 
 pub const JSON: &str = "application/json";
 pub const TEXT: &str = "text/plain; charset=utf-8";

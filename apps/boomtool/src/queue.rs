@@ -8,9 +8,9 @@ use super::display::{key_value_table, retry_text};
 use super::output::{Output, progress};
 use super::{Context, ToolError};
 use boomerang_client::{Client, ClientError};
+use boomerang_core::Retry;
+use boomerang_core::time_format::format_duration;
 use boomerang_model::jobs::queues as model;
-use boomerang_task::Retry;
-use boomerang_task::time_format::format_duration;
 use boomerang_wire::convert::retry_from;
 use boomerang_wire::proto::{self, Queue, QueueSettings};
 

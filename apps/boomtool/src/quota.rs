@@ -5,8 +5,8 @@ use serde_json::json;
 use super::args::client::{QuotaCommand, QuotaSet};
 use super::display::non_empty;
 use super::{Context, ToolError};
+use boomerang_core::Quota;
 use boomerang_model as model;
-use boomerang_task::Quota;
 use boomerang_wire::proto::{self, UsageResponse};
 
 pub(super) async fn run(command: QuotaCommand, context: &Context) -> Result<(), ToolError> {

@@ -22,11 +22,11 @@ use boomerang_client::{
     Cancelled, Client, ClientError, Finished, LabelCount, LabelFilter, Registered, TaskFilter,
     TaskHistory, TaskState, TaskUpdate, TaskView, Triggered, Updated,
 };
+use boomerang_core::time_format::format_instant;
+use boomerang_core::{Headers, InstantMs, Invalid, TaskRef};
 use boomerang_model as model;
 use boomerang_model::tasks::TaskCancelled;
 use boomerang_model::times::Instant;
-use boomerang_task::time_format::format_instant;
-use boomerang_task::{Headers, InstantMs, Invalid, TaskRef};
 use boomerang_wire::proto::bulk_change::Action;
 use boomerang_wire::proto::start_bulk_request::Filter;
 use boomerang_wire::proto::{self, Status};
@@ -551,7 +551,7 @@ pub(super) async fn backfill(args: Backfill, context: &Context) -> Result<(), To
 
 #[cfg(test)]
 mod tests {
-    use boomerang_task::locks::Mutex;
+    use boomerang_core::locks::Mutex;
     use std::sync::Arc;
 
     use serde_json::Value;

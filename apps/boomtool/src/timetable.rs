@@ -1,8 +1,8 @@
 //! Formats a timetable as text.
 
-use boomerang_task::Missed;
-use boomerang_task::time_format::{format_duration, format_instant};
-use boomerang_task::timetable::{DstGap, DstOverlap, Every, Overlap, Timetable};
+use boomerang_core::Missed;
+use boomerang_core::time_format::{format_duration, format_instant};
+use boomerang_core::timetable::{DstGap, DstOverlap, Every, Overlap, Timetable};
 
 /// A one-line summary of the due times and time zone.
 pub fn summary(timetable: &Timetable) -> String {

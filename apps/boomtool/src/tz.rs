@@ -6,8 +6,8 @@ use super::args::tz::TzCommand;
 use super::display::{due_text, key_value_table, or_dash};
 use super::output::note;
 use super::{Context, ToolError};
+use boomerang_core::Invalid;
 use boomerang_model::schedules::zones as model;
-use boomerang_task::Invalid;
 use boomerang_wire::proto::{self, ZoneChange};
 
 pub(super) async fn run(command: TzCommand, context: &Context) -> Result<(), ToolError> {

@@ -4,8 +4,8 @@ use std::convert::Infallible;
 use std::sync::Arc;
 use std::time::Duration;
 
-use boomerang_task::locks::Mutex;
-use boomerang_task::{Headers, NamespaceName};
+use boomerang_core::locks::Mutex;
+use boomerang_core::{Headers, NamespaceName};
 use boomerang_wire::problems::Code;
 use boomerang_wire::proto::{self, finish_job_request::Outcome as ReportKind};
 use bytes::Bytes;

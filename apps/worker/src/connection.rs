@@ -4,7 +4,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use boomerang_client::{Client, ClientError, Options};
-use boomerang_task::JitteredBackoff;
+use boomerang_core::JitteredBackoff;
 use boomerang_wire::operations::Request;
 use boomerang_wire::problems::Code;
 use tokio::sync::Mutex;

@@ -6,7 +6,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use boomerang_client::api;
-use boomerang_task::Invalid;
+use boomerang_core::Invalid;
 use boomerang_wire::proto;
 use bytes::Bytes;
 use serde::Serialize;

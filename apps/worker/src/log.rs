@@ -4,7 +4,7 @@
 use std::collections::VecDeque;
 use std::time::Duration;
 
-use boomerang_task::locks::Mutex;
+use boomerang_core::locks::Mutex;
 use boomerang_wire::proto::{AppendLogRequest, LogChunk};
 use bytes::Bytes;
 use tokio::sync::mpsc;

@@ -4,7 +4,7 @@ use std::num::NonZeroU32;
 use std::str::FromStr;
 use std::time::Duration;
 
-use boomerang_task::{Invalid, QueueName, Resources, WorkerId};
+use boomerang_core::{Invalid, QueueName, Resources, WorkerId};
 
 /// A queue to poll, written as `name` or `name=weight`.
 #[derive(Debug, Clone)]

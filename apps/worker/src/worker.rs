@@ -7,7 +7,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use boomerang_client::{ClientError, Options};
-use boomerang_task::Invalid;
+use boomerang_core::Invalid;
 use boomerang_wire::problems::Code;
 use boomerang_wire::proto;
 use tokio::sync::watch;

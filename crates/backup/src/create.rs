@@ -5,7 +5,7 @@ use std::collections::VecDeque;
 use std::error::Error;
 use std::time::Duration;
 
-use boomerang_task::{GroupId, JitteredBackoff};
+use boomerang_core::{GroupId, JitteredBackoff};
 use boomerang_wire::proto::backup_request::Step;
 use boomerang_wire::proto::{
     BackupPage, BackupRequest, BackupResponse, BackupSnapshot, BeginBackup, EndBackup, ReadBackup,

@@ -1,7 +1,7 @@
 //! The manifest, and the names of a backup's directory and files.
 
-use boomerang_task::time_format::{format_instant, parse_instant};
-use boomerang_task::{GroupId, InstantMs, SHARDS_MAX};
+use boomerang_core::time_format::{format_instant, parse_instant};
+use boomerang_core::{GroupId, InstantMs, SHARDS_MAX};
 use data_encoding::HEXLOWER;
 use serde::{Deserialize, Serialize};
 use serde_json::value::RawValue;

@@ -2,7 +2,7 @@
 
 use std::collections::VecDeque;
 
-use boomerang_task::GroupId;
+use boomerang_core::GroupId;
 use tokio::task::JoinHandle;
 
 use crate::location::Location;

@@ -7,8 +7,8 @@ use std::collections::BTreeSet;
 use std::fmt;
 use std::time::{SystemTime, UNIX_EPOCH};
 
-use boomerang_task::InstantMs;
-use boomerang_task::time_format::format_instant;
+use boomerang_core::InstantMs;
+use boomerang_core::time_format::format_instant;
 
 use crate::BackupError;
 use crate::create::DURATION_MAX;

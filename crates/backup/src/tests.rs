@@ -2,8 +2,8 @@ use std::fs;
 use std::os::unix::fs::PermissionsExt;
 use std::path::{Path, PathBuf};
 
-use boomerang_task::GroupId;
-use boomerang_task::locks::Mutex;
+use boomerang_core::GroupId;
+use boomerang_core::locks::Mutex;
 use boomerang_wire::proto::backup_request::Step;
 use boomerang_wire::proto::{
     BackupPage, BackupRequest, BackupResponse, BackupShard, BackupSnapshot,

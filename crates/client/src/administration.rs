@@ -7,7 +7,7 @@
 use std::time::Duration;
 
 use super::{Client, ClientError};
-use boomerang_task::{
+use boomerang_core::{
     Callback, ClientId, ClientLimits, ClientNumber, NamespaceName, Quota, Retry, ScopedRole,
 };
 use boomerang_wire::convert;

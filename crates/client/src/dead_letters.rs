@@ -7,7 +7,7 @@
 
 use super::error::unexpected;
 use super::{Client, ClientError, DeadLetter};
-use boomerang_task::{ClientRef, DeadLetterId, FailureClass, InstantMs, Invalid, TaskId};
+use boomerang_core::{ClientRef, DeadLetterId, FailureClass, InstantMs, Invalid, TaskId};
 use boomerang_wire::convert;
 use boomerang_wire::proto::{self, Status, boomerang_envelope::Payload};
 

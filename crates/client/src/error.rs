@@ -9,8 +9,8 @@ use std::io;
 use std::sync::Arc;
 use std::time::Duration;
 
+use boomerang_core::Invalid;
 use boomerang_model::error::field_path;
-use boomerang_task::Invalid;
 use boomerang_wire::problems::Code;
 use boomerang_wire::proto::Status;
 use boomerang_wire::responses::ResponseStatus;

@@ -2,7 +2,7 @@
 //! record.
 
 use super::{Client, ClientError};
-use boomerang_task::{ClientRef, TaskRef};
+use boomerang_core::{ClientRef, TaskRef};
 use boomerang_wire::proto::event::What;
 use boomerang_wire::proto::{Event, ListEventsRequest, ListEventsResponse};
 

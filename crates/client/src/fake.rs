@@ -7,7 +7,7 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
-use boomerang_task::locks::{Mutex, MutexGuard};
+use boomerang_core::locks::{Mutex, MutexGuard};
 use bytes::{Bytes, BytesMut};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::{TcpListener, TcpStream};
@@ -15,7 +15,7 @@ use tokio::sync::Notify;
 use tokio_util::codec::Decoder;
 
 use super::{Client, Credentials, Options};
-use boomerang_task::{DeadLetterId, Slot, TaskId};
+use boomerang_core::{DeadLetterId, Slot, TaskId};
 use boomerang_testkit::ReservedAddress;
 use boomerang_wire::proto::{self, BoomerangEnvelope, Status, boomerang_envelope::Payload};
 use boomerang_wire::{FRAME_BYTES_MAX, decode_envelope, encode_frame, frame_codec};

@@ -18,7 +18,7 @@ use super::connection::{Connection, ResponseResult, Sent, closed};
 use super::error::unexpected;
 use super::router::Router;
 use super::{ClientError, Options, long_poll, session};
-use boomerang_task::InstantMs;
+use boomerang_core::InstantMs;
 use boomerang_wire::operations::Request;
 use boomerang_wire::proto::boomerang_envelope::Payload;
 
@@ -288,7 +288,7 @@ mod tests {
     async fn handshake_carries_credentials_and_overrides() {
         let fake = FakeNode::start().await;
         let mut options = fake.options();
-        options.retry = Some(boomerang_task::Retry::default());
+        options.retry = Some(boomerang_core::Retry::default());
         options.dead_letter = Some("http://dead.example".into());
         let (client, peer) = tokio::join!(Client::connect(options), async {
             let mut peer = fake.accept().await;

@@ -129,7 +129,7 @@ mod views;
 pub mod fake;
 
 pub use administration::{ApiKey, ClientSettings, Removed, TaskDisposition};
-pub use boomerang_task::{
+pub use boomerang_core::{
     Callback, CallbackOptions, Due, Headers, Invalid, Protocol, Recurrence, Retry, Secret, Tags,
     TaskId, TaskRef, Timetable,
 };

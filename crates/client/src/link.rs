@@ -9,7 +9,7 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
-use boomerang_task::locks::{Mutex, MutexGuard};
+use boomerang_core::locks::{Mutex, MutexGuard};
 use tokio::net::TcpStream;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use tokio::time::Instant;
@@ -17,7 +17,7 @@ use tokio::time::Instant;
 use super::connection::{Connection, Sent};
 use super::session::{self, ClusterInfo};
 use super::{ClientError, Options, liveness};
-use boomerang_task::JitteredBackoff;
+use boomerang_core::JitteredBackoff;
 use boomerang_wire::proto::boomerang_envelope::Payload;
 
 /// The initial backoff after every address has failed.

@@ -20,7 +20,7 @@ use super::connection::{Connection, SILENCE_TIMEOUT};
 use super::link::{CloseOnDrop, dial_address};
 use super::session::{self, ClusterInfo};
 use super::{ClientError, Options};
-use boomerang_task::JitteredBackoff;
+use boomerang_core::JitteredBackoff;
 use boomerang_wire::proto::{self, Status, boomerang_envelope::Payload};
 
 /// How long to wait for a response to the probe, and then again for a handshake on a new

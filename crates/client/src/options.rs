@@ -5,7 +5,7 @@
 use std::fmt;
 use std::time::Duration;
 
-use boomerang_task::{Callback, ClientId, Invalid, NamespaceName, Retry};
+use boomerang_core::{Callback, ClientId, Invalid, NamespaceName, Retry};
 use boomerang_wire::{self, convert, proto};
 use bytes::Bytes;
 
@@ -188,7 +188,7 @@ impl Options {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use boomerang_task::Backoff;
+    use boomerang_core::Backoff;
 
     #[test]
     fn validation_errors_name_the_field() {

@@ -10,7 +10,7 @@ use tokio::task::JoinSet;
 use super::error::unexpected;
 use super::router::BatchPart;
 use super::{Client, ClientError, InFlight, error, session};
-use boomerang_task::{
+use boomerang_core::{
     Callback, Due, Headers, InstantMs, Recurrence, Retry, Tags, TaskId, Timetable,
 };
 use boomerang_wire::convert;
@@ -321,7 +321,7 @@ fn registered(response: &proto::RegistrationResponse) -> Result<Registered, Clie
     let task_id = response
         .task_id
         .parse()
-        .map_err(|error: boomerang_task::Invalid| unexpected(&error.to_string()))?;
+        .map_err(|error: boomerang_core::Invalid| unexpected(&error.to_string()))?;
     let proto::RegistrationResponse { scheduled_time_ms: due_ms, duplicate, replaced, .. } =
         *response;
     Ok(Registered { task_id, due_ms, duplicate, replaced, state: response.state() })
@@ -331,7 +331,7 @@ fn registered(response: &proto::RegistrationResponse) -> Result<Registered, Clie
 mod tests {
     use super::super::fake::{self, exchange};
     use super::*;
-    use boomerang_task::{Missed, Protocol};
+    use boomerang_core::{Missed, Protocol};
     use boomerang_wire::proto::Status;
 
     #[tokio::test]

@@ -12,7 +12,7 @@ use futures::StreamExt;
 use super::error::unexpected;
 use super::registration::TaskSettings;
 use super::{Client, ClientError, PastOccurrence, TaskHistory, TaskView, error, session};
-use boomerang_task::{
+use boomerang_core::{
     ClientRef, Due, Headers, InstantMs, Invalid, ShardId, Slots, TaskId, TaskRef,
 };
 use boomerang_wire::convert;

@@ -22,7 +22,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
-use boomerang_task::locks::{Mutex, RwLock};
+use boomerang_core::locks::{Mutex, RwLock};
 use tokio::sync::Semaphore;
 use tokio::time::{Instant, timeout_at};
 
@@ -31,7 +31,7 @@ use super::link::Link;
 use super::senders::{Senders, SequenceGuard};
 use super::session::{self, ClusterInfo};
 use super::{ClientError, Options, long_poll};
-use boomerang_task::{
+use boomerang_core::{
     GroupId, JitteredBackoff, SHARDS_MAX, ShardId, Slot, SlotRange, Slots, TaskId,
 };
 use boomerang_wire::operations::{effect, target};

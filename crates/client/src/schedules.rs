@@ -1,6 +1,6 @@
 //! Previews and history of schedules. Time zones are managed through [`Client::call`].
 
-use boomerang_task::{TaskRef, Timetable};
+use boomerang_core::{TaskRef, Timetable};
 use boomerang_wire::convert::timetable_to;
 use boomerang_wire::proto::{GetTaskRequest, PreviewScheduleRequest, PreviewScheduleResponse};
 

@@ -15,11 +15,11 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
-use boomerang_task::locks::Mutex;
+use boomerang_core::locks::Mutex;
 use data_encoding::HEXLOWER;
 use rand::Rng;
 
-use boomerang_task::Slot;
+use boomerang_core::Slot;
 use boomerang_wire::proto;
 
 /// Maximum distance from a sender's oldest pending number to its newest. The shard retains the

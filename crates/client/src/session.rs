@@ -15,13 +15,13 @@ use std::sync::atomic::AtomicU32;
 use std::sync::{Arc, OnceLock};
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
-use boomerang_task::locks::Mutex;
+use boomerang_core::locks::Mutex;
 use bytes::Bytes;
 use tokio::time::Instant;
 
 use super::connection::Connection;
 use super::{ClientError, Options, error};
-use boomerang_task::{ClientNumber, InstantMs, NamespaceId, Owner};
+use boomerang_core::{ClientNumber, InstantMs, NamespaceId, Owner};
 use boomerang_wire::proto::{SessionRefreshRequest, boomerang_envelope::Payload};
 use boomerang_wire::responses::ResponseStatus;
 

@@ -7,7 +7,7 @@ use bytes::Bytes;
 
 use super::ClientError;
 use super::error::unexpected;
-use boomerang_task::{
+use boomerang_core::{
     Callback, DeadLetterId, FailureClass, Headers, InstantMs, Invalid, Recurrence, Retry, Tags,
     TaskId, Timetable,
 };

@@ -1,6 +1,6 @@
 //! Clients, API keys, namespaces, the audit log, roles and sessions.
 
-use boomerang_task::{Invalid, Permission};
+use boomerang_core::{Invalid, Permission};
 use boomerang_wire::proto;
 use boomerang_wire::proto::{
     ApiKeyDetails, ApiKeyRequest, AuditEntry, ClientDetails, ClientLimits,
@@ -488,18 +488,18 @@ pub enum Extent {
     All,
 }
 
-impl From<Option<boomerang_task::PermissionExtent>> for Extent {
-    fn from(extent: Option<boomerang_task::PermissionExtent>) -> Self {
+impl From<Option<boomerang_core::PermissionExtent>> for Extent {
+    fn from(extent: Option<boomerang_core::PermissionExtent>) -> Self {
         match extent {
             None => Self::None,
-            Some(boomerang_task::PermissionExtent::Own) => Self::Own,
-            Some(boomerang_task::PermissionExtent::All) => Self::All,
+            Some(boomerang_core::PermissionExtent::Own) => Self::Own,
+            Some(boomerang_core::PermissionExtent::All) => Self::All,
         }
     }
 }
 
-impl From<boomerang_task::Role> for Role {
-    fn from(role: boomerang_task::Role) -> Self {
+impl From<boomerang_core::Role> for Role {
+    fn from(role: boomerang_core::Role) -> Self {
         let extent = |permission| Extent::from(role.extent_of(permission));
         Self {
             name: role.name().to_owned(),

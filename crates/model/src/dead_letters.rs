@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use boomerang_task::Invalid;
+use boomerang_core::Invalid;
 use boomerang_wire::proto;
 use boomerang_wire::proto::DeadLetterFilter;
 use serde::{Deserialize, Serialize};

@@ -23,9 +23,9 @@ pub mod tasks;
 pub mod times;
 pub mod workflows;
 
+use boomerang_core::Invalid;
 #[cfg(not(feature = "openapi"))]
 use boomerang_openapi::{IntoParams, ToSchema};
-use boomerang_task::Invalid;
 use serde::Deserialize;
 #[cfg(feature = "openapi")]
 use utoipa::{IntoParams, ToSchema};

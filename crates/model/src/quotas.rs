@@ -1,6 +1,6 @@
 //! Quotas and usage of clients and namespaces.
 
-use boomerang_task::Invalid;
+use boomerang_core::Invalid;
 use boomerang_wire::proto;
 use serde::{Deserialize, Serialize};
 

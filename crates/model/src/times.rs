@@ -3,8 +3,8 @@
 
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
-use boomerang_task::InstantMs;
-use boomerang_task::time_format::{format_duration, format_instant, parse_duration, parse_instant};
+use boomerang_core::InstantMs;
+use boomerang_core::time_format::{format_duration, format_instant, parse_duration, parse_instant};
 use serde::de::{Deserializer, Error, Unexpected, Visitor};
 use serde::{Deserialize, Serialize, Serializer};
 

@@ -12,7 +12,7 @@ use tonic::transport::server::TcpIncoming;
 use tonic::{Request, Response, Status};
 
 use super::{Handler, PAYLOAD_BYTES_MAX, Received, Reply, Shared};
-use boomerang_task::Protocol;
+use boomerang_core::Protocol;
 use boomerang_wire::proto::boomerang_callback_server::{
     BoomerangCallback, BoomerangCallbackServer,
 };

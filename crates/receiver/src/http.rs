@@ -22,7 +22,7 @@ use super::{
     DeadLetterCopy, Handler, HttpRequest, PAYLOAD_BYTES_MAX, Received, Rejection, Reply, Shared,
     signature,
 };
-use boomerang_task::{Fence, Headers, Protocol};
+use boomerang_core::{Fence, Headers, Protocol};
 use boomerang_wire::proto::Status;
 
 /// Content type of a payload that was registered without one.
@@ -73,7 +73,7 @@ async fn parse_delivery<H: Handler>(
     arrived_at: SystemTime,
 ) -> Result<Received, Rejection> {
     let (parts, body) = request.into_parts();
-    if parts.method.as_str().parse::<boomerang_task::HttpMethod>().is_err() {
+    if parts.method.as_str().parse::<boomerang_core::HttpMethod>().is_err() {
         let rejection = Rejection::with_status(
             Status::InvalidRequest,
             format!("method {} is not allowed; use POST, PUT, PATCH, DELETE or GET", parts.method),
@@ -206,7 +206,7 @@ fn rejection_response(rejection: &Rejection) -> Response {
 
 #[cfg(test)]
 mod tests {
-    use boomerang_task::locks::Mutex;
+    use boomerang_core::locks::Mutex;
     use std::time::Duration;
 
     use bytes::Bytes;
@@ -214,7 +214,7 @@ mod tests {
     use super::super::{Receiver, TimedReply};
     use super::*;
     use boomerang_client::fake::task_id;
-    use boomerang_task::Secret;
+    use boomerang_core::Secret;
 
     /// Records the deliveries that reached the handler, and the reasons for rejected requests.
     #[derive(Default)]

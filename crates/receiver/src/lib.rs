@@ -56,7 +56,7 @@ use tokio_util::task::TaskTracker;
 
 pub use tally::{DeliveryKind, Percentiles, Tally, TallySummary};
 
-use boomerang_task::{Fence, Headers, InstantMs, Invalid, Protocol, Secret, TaskId};
+use boomerang_core::{Fence, Headers, InstantMs, Invalid, Protocol, Secret, TaskId};
 use boomerang_wire::convert;
 use boomerang_wire::proto::{self, CallbackRequest, Status};
 

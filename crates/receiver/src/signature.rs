@@ -13,7 +13,7 @@ use base64::engine::general_purpose::STANDARD;
 use hmac::{Hmac, KeyInit, Mac};
 use sha2::Sha256;
 
-use boomerang_task::Secret;
+use boomerang_core::Secret;
 
 /// Maximum difference between a signature's timestamp and the local clock, in seconds. Limits
 /// replay attacks.

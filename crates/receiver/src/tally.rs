@@ -15,7 +15,7 @@ use hdrhistogram::Histogram;
 use serde::Serialize;
 
 use super::Received;
-use boomerang_task::{Fence, TaskId};
+use boomerang_core::{Fence, TaskId};
 
 /// Lateness above one hour is recorded as one hour.
 const LATENESS_US_MAX: u64 = 3_600_000_000;
@@ -189,7 +189,7 @@ mod tests {
     use super::*;
     use crate::DeadLetterCopy;
     use boomerang_client::fake::task_id;
-    use boomerang_task::Protocol;
+    use boomerang_core::Protocol;
 
     fn received(
         task: u64,

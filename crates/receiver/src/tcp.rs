@@ -21,7 +21,7 @@ use tokio::time::Instant;
 use tokio_util::codec::Decoder;
 
 use super::{Handler, Received, Shared, response};
-use boomerang_task::Protocol;
+use boomerang_core::Protocol;
 use boomerang_wire::proto::{self, BoomerangEnvelope, Status, boomerang_envelope::Payload};
 use boomerang_wire::{FRAME_BYTES_MAX, decode_envelope, encode_frame, frame_codec};
 
@@ -189,7 +189,7 @@ mod tests {
     use super::super::{Receiver, Reply, TimedReply};
     use super::*;
     use boomerang_client::fake::{Peer, callback_request, task_id};
-    use boomerang_task::Fence;
+    use boomerang_core::Fence;
     use boomerang_wire::proto::CallbackRequest;
 
     async fn sender(receiver: &Receiver) -> Peer {

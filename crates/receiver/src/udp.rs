@@ -14,7 +14,7 @@ use prost::Message;
 use tokio::net::UdpSocket;
 
 use super::{Handler, Received, Shared, response};
-use boomerang_task::Protocol;
+use boomerang_core::Protocol;
 use boomerang_wire::proto::{CallbackRequest, CallbackResponse, Status};
 
 /// Maximum size of an IP packet.

@@ -9,7 +9,7 @@ use bytes::Bytes;
 use prost::Message;
 
 use super::proto::{self, callback_config, recurrence, retry_policy};
-use boomerang_task::{
+use boomerang_core::{
     Backoff, Callback, CallbackOptions, Delivery, Failure, FailureClass, Headers, HttpHeaders,
     HttpMethod, InstantMs, Invalid, Missed, Policy, Protocol, Recurrence, Retry, Secret,
 };
@@ -344,7 +344,7 @@ pub fn dead_letter_from(message: &proto::DlqPolicy) -> Result<Option<String>, In
         )));
     }
     // The original protocol allows any identifier, so a broker's URL is stored like other text.
-    let is_broker = boomerang_task::BrokerUrl::protocol_of(&message.destination).is_some();
+    let is_broker = boomerang_core::BrokerUrl::protocol_of(&message.destination).is_some();
     let callback = Callback::from_url(&message.destination).filter(|_| !is_broker).transpose();
     let callback = callback.map_err(|error| Invalid::new(format!("dlq.destination: {error}")))?;
     if callback.is_some_and(|callback| {

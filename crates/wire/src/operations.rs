@@ -4,7 +4,7 @@
 //! requires, and its routing target. The server generates its request dispatch from the same table.
 //! See [`for_each_operation!`](crate::for_each_operation).
 
-use boomerang_task::Permission;
+use boomerang_core::Permission;
 
 use crate::proto::{self, boomerang_envelope::Payload};
 use crate::responses::{Rejection, ResponseMessage, ResponseStatus};
@@ -13,7 +13,7 @@ use crate::routing::{Access, Effect, RoutingContext, Target, is_deduplicated};
 /// A request message.
 ///
 /// ```
-/// use boomerang_task::Slots;
+/// use boomerang_core::Slots;
 /// use boomerang_wire::operations::Request;
 /// use boomerang_wire::proto::{GetTaskRequest, boomerang_envelope::Payload};
 /// use boomerang_wire::routing::{Effect, RoutingContext, Target};
@@ -218,7 +218,7 @@ fn jobs_effect(jobs: &[proto::NewJob]) -> Effect {
 /// The effect of a change that is idempotent for one run. A key may refer to another run by the
 /// time that the request is resent.
 fn run_effect(run_id: &str) -> Effect {
-    if run_id.starts_with(boomerang_task::RunRef::KEY_PREFIX) {
+    if run_id.starts_with(boomerang_core::RunRef::KEY_PREFIX) {
         Effect::NonIdempotent
     } else {
         Effect::Idempotent
@@ -407,7 +407,7 @@ pub fn is_not_leader(response: &Payload) -> bool {
 
 #[cfg(test)]
 mod tests {
-    use boomerang_task::{ClientNumber, DedupHash, GroupId, Owner, SLOTS, Slot, Slots, TaskId};
+    use boomerang_core::{ClientNumber, DedupHash, GroupId, Owner, SLOTS, Slot, Slots, TaskId};
 
     use super::*;
     use crate::proto::{Detail, Status};
@@ -578,7 +578,7 @@ mod tests {
     #[test]
     fn run_key_is_routed_to_its_shard_and_not_resent() {
         let (slots, run_id) = (Slots::even(16), "key:ship/order-17");
-        let slot = run_id.parse::<boomerang_task::RunRef>().unwrap().slot(owner().namespace);
+        let slot = run_id.parse::<boomerang_core::RunRef>().unwrap().slot(owner().namespace);
         let cancel =
             proto::CancelWorkflowRunRequest { run_id: run_id.into(), ..Default::default() };
         assert_eq!(

@@ -4,7 +4,7 @@
 //! [`super::operations`] assigns the rules to each request type. [`super::responses`] determines
 //! from a response whether the request was executed.
 
-use boomerang_task::{
+use boomerang_core::{
     DeadLetterId, DedupHash, GroupId, Owner, Partition, RunRef, SLOTS, Slot, Slots, TaskId, TaskRef,
 };
 

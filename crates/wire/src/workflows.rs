@@ -1,6 +1,6 @@
 //! Conversions from workflow types to protobuf messages.
 
-use boomerang_task::workflow::{Graph, Job, Pull, StepState};
+use boomerang_core::workflow::{Graph, Job, Pull, StepState};
 use bytes::Bytes;
 
 use crate::convert::task_for_job;

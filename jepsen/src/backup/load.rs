@@ -8,8 +8,8 @@ use boomerang_client::{
     Cancelled, Client, ClientError, Credentials, DeadLetterFilter, Due, IdempotencyKey, Options,
     Registration, TaskFilter, TaskSettings,
 };
+use boomerang_core::{Callback, ClientId, Protocol, Recurrence, Retry, ShardId, TaskId};
 use boomerang_receiver::{Received, Receiver, Reply, TimedReply};
-use boomerang_task::{Callback, ClientId, Protocol, Recurrence, Retry, ShardId, TaskId};
 use boomerang_wire::proto::{self, finish_job_request, job, workflow_run};
 use boomerang_wire::responses::ResponseMessage as _;
 use futures::future::{BoxFuture, join_all};

@@ -411,7 +411,7 @@ fn check_paused(task: &TaskHistory<'_>, findings: &mut Findings) {
 
 #[cfg(test)]
 mod tests {
-    use boomerang_task::Missed;
+    use boomerang_core::Missed;
 
     use super::*;
     use crate::check::fixtures::*;

@@ -5,7 +5,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use boomerang_task::Fence;
+use boomerang_core::Fence;
 
 use super::{Findings, Verdict};
 use crate::history::backup::{Event, Kind, Listing, State};

@@ -6,7 +6,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use boomerang_task::GroupId;
+use boomerang_core::GroupId;
 
 use super::{Findings, Limits, Verdict};
 use crate::history::{EventType, History};

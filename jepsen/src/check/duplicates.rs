@@ -123,7 +123,7 @@ fn group_by_attempt<'a, 'h>(tasks: &'a TaskIndex<'h>) -> Vec<Attempt<'a, 'h>> {
 
 #[cfg(test)]
 mod tests {
-    use boomerang_task::{Fence, Missed};
+    use boomerang_core::{Fence, Missed};
 
     use super::*;
     use crate::check::fixtures::*;

@@ -127,7 +127,7 @@ fn inferred_base(task: &TaskHistory<'_>) -> Option<u64> {
 
 #[cfg(test)]
 mod tests {
-    use boomerang_task::Missed;
+    use boomerang_core::Missed;
 
     use super::*;
     use crate::check::fixtures::*;

@@ -213,7 +213,7 @@ fn check_effect_order(task: &TaskHistory<'_>, limits: &Limits, findings: &mut Fi
 
 #[cfg(test)]
 mod tests {
-    use boomerang_task::{Fence, Missed};
+    use boomerang_core::{Fence, Missed};
 
     use super::*;
     use crate::check::fixtures::*;

@@ -3,7 +3,7 @@
 //! Times are milliseconds since the start of the test run. The run starts at the Unix time
 //! [`START_MS`]. `due(5)` converts millisecond 5 to the Unix time that the cluster would report.
 
-use boomerang_task::{Fence, Missed};
+use boomerang_core::{Fence, Missed};
 
 use super::{Checker, Limits, Verdict};
 use crate::history::{

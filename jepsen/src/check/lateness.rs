@@ -228,7 +228,7 @@ fn version_acknowledged_us(task: &TaskHistory<'_>, version: u32) -> Option<u64> 
 
 #[cfg(test)]
 mod tests {
-    use boomerang_task::Missed;
+    use boomerang_core::Missed;
 
     use super::*;
     use crate::check::fixtures::*;

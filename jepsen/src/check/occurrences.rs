@@ -16,7 +16,7 @@
 
 use std::collections::BTreeMap;
 
-use boomerang_task::Missed;
+use boomerang_core::Missed;
 
 use super::tasks::{Acknowledged, Arrival, BaseDueTime, TaskHistory, TaskIndex};
 use super::{Findings, Limits, Verdict};
@@ -329,7 +329,7 @@ impl<'h> RecurringTask<'_, 'h> {
 
 #[cfg(test)]
 mod tests {
-    use boomerang_task::Fence;
+    use boomerang_core::Fence;
 
     use super::*;
     use crate::check::fixtures::*;

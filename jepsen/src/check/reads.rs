@@ -540,7 +540,7 @@ fn explain(task: &TaskHistory<'_>, stuck: &Transition) -> String {
 
 #[cfg(test)]
 mod tests {
-    use boomerang_task::Missed;
+    use boomerang_core::Missed;
 
     use super::*;
     use crate::check::fixtures::*;

@@ -6,7 +6,7 @@
 
 use std::collections::HashMap;
 
-use boomerang_task::{Fence, Missed};
+use boomerang_core::{Fence, Missed};
 
 use super::Limits;
 use super::clocks::ClockSkew;

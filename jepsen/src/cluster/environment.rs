@@ -8,7 +8,7 @@ use std::os::unix::net::UnixListener;
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 
-use boomerang_task::locks::Mutex;
+use boomerang_core::locks::Mutex;
 use boomerang_testkit::ReservedAddress;
 use tappers::{Interface, Tun};
 

@@ -4,7 +4,7 @@ use std::io;
 use std::path::Path;
 use std::sync::Arc;
 
-use boomerang_task::locks::Mutex;
+use boomerang_core::locks::Mutex;
 use boomerang_testkit::Process;
 
 use super::cleanup::TestRun;

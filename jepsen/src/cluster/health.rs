@@ -4,7 +4,7 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
-use boomerang_task::GroupId;
+use boomerang_core::GroupId;
 use serde::Deserialize;
 use serde_json::Value;
 

@@ -9,7 +9,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use boomerang_task::locks::{Mutex, MutexGuard};
+use boomerang_core::locks::{Mutex, MutexGuard};
 use boomerang_testkit::{Process, Signal, log_tail};
 
 use super::links::Host;

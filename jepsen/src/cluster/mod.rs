@@ -37,7 +37,7 @@ use std::sync::atomic::AtomicU64;
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
-use boomerang_task::locks::{Mutex, MutexGuard};
+use boomerang_core::locks::{Mutex, MutexGuard};
 use boomerang_testkit::{Certs, run};
 use futures::future::try_join_all;
 use serde_json::Value;

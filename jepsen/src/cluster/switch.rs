@@ -24,7 +24,7 @@ use std::sync::Arc;
 use std::thread::JoinHandle;
 use std::time::Instant;
 
-use boomerang_task::locks::Mutex;
+use boomerang_core::locks::Mutex;
 use rand::{SeedableRng, rngs::StdRng};
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
 use tappers::Tun;

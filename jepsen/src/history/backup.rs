@@ -10,9 +10,9 @@ use std::path::Path;
 use std::sync::Arc;
 
 use boomerang_base::clock::{Clock, SystemClock};
-use boomerang_task::locks::Mutex;
-use boomerang_task::time_format::format_instant;
-use boomerang_task::{Fence, InstantMs};
+use boomerang_core::locks::Mutex;
+use boomerang_core::time_format::format_instant;
+use boomerang_core::{Fence, InstantMs};
 use serde::Serialize;
 use serde_json::json;
 

@@ -15,9 +15,9 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-pub use boomerang_task::Due;
-use boomerang_task::locks::Mutex;
-use boomerang_task::{Fence, Missed};
+pub use boomerang_core::Due;
+use boomerang_core::locks::Mutex;
+use boomerang_core::{Fence, Missed};
 use serde::{Deserialize, Serialize};
 use tokio::sync::watch;
 

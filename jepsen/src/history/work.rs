@@ -3,7 +3,7 @@
 //! As everywhere in a history, a [`Token`] is the number that the workload puts in a payload to
 //! identify it. Lease tokens are a separate concept, and are in fields named `lease`.
 
-use boomerang_task::Fence;
+use boomerang_core::Fence;
 use serde::{Deserialize, Serialize};
 
 use super::{Due, TaskId, Token};

@@ -1,6 +1,6 @@
 //! The panels of the report: faults, leaders, throughput, lateness and outcomes.
 
-use boomerang_task::GroupId;
+use boomerang_core::GroupId;
 use boomerang_testkit::chart::{
     Chart, GAP, LEFT, PANEL, RIGHT, WIDTH, escaped, fits, format_coord, format_elapsed, node_class,
     round_axis_max,

@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 use std::fmt::Write as _;
 
-use boomerang_task::time_format::format_instant;
+use boomerang_core::time_format::format_instant;
 
 use super::COMMAND;
 use boomerang_testkit::chart::{STYLE, escaped, format_duration, format_elapsed};

@@ -1,7 +1,7 @@
 //! Renders reports for synthetic histories. Checks that the HTML is well-formed, that it shows the
 //! verdicts, and that all chart coordinates are valid.
 
-use boomerang_task::Fence;
+use boomerang_core::Fence;
 use boomerang_testkit::seed;
 use rand::rngs::StdRng;
 use rand::{RngExt, SeedableRng};

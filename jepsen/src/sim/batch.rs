@@ -3,8 +3,8 @@
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
+use boomerang_core::locks::Mutex;
 use boomerang_faults::Fault;
-use boomerang_task::locks::Mutex;
 use tracing::subscriber::NoSubscriber;
 
 use super::{Outcome, Plan, run};

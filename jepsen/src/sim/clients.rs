@@ -9,15 +9,15 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
+use boomerang_core::{
+    AccessScope, Backoff, Callback, ClientId, ClientNumber, DedupHash, GroupId, Missed,
+    NamespaceId, Owner, Policy, Protocol, Recurrence, Retry, Slot, SlotSet, TaskId,
+};
 use boomerang_dispatch::propose::{Proposal, ProposeError};
 use boomerang_schema::keys::{Key, Parsed, parse_state};
 use boomerang_schema::rows::{RequestHash, TaskKind, TaskRow};
 use boomerang_schema::{StoreError, codec};
 use boomerang_shard::{Change, Reply};
-use boomerang_task::{
-    AccessScope, Backoff, Callback, ClientId, ClientNumber, DedupHash, GroupId, Missed,
-    NamespaceId, Owner, Policy, Protocol, Recurrence, Retry, Slot, SlotSet, TaskId,
-};
 use boomerang_wire::routing::Access;
 use rand::RngExt;
 use rand::rngs::SmallRng;

@@ -6,8 +6,8 @@ use std::time::Duration;
 
 use boomerang_base::random;
 use boomerang_cluster::{Cluster, PlacementRow, PlacementTable};
-use boomerang_task::GroupId;
-use boomerang_task::locks::Mutex;
+use boomerang_core::GroupId;
+use boomerang_core::locks::Mutex;
 use rand::RngExt;
 use tokio::sync::Notify;
 use tokio::time::sleep;

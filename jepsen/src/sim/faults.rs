@@ -5,9 +5,9 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
+use boomerang_core::GroupId;
+use boomerang_core::locks::Mutex;
 use boomerang_dispatch::leader_transfer::transfer_leadership;
-use boomerang_task::GroupId;
-use boomerang_task::locks::Mutex;
 use rand::RngExt;
 use rand::rngs::SmallRng;
 use tokio::task::JoinSet;

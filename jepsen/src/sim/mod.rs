@@ -61,6 +61,7 @@ use std::sync::{Arc, Once};
 use std::time::Duration;
 
 pub use batch::{BatchSettings, FailedRun, Summary, run_batch};
+use boomerang_core::GroupId;
 use boomerang_faults::Fault;
 use boomerang_raft::inspect::{Digest, digest};
 use boomerang_raft::{LEASE_MIN, ReplicaId};
@@ -68,7 +69,6 @@ use boomerang_schema::codec;
 use boomerang_schema::keys::{Key, Parsed, parse_state};
 use boomerang_schema::overlay::get_row;
 use boomerang_schema::rows::DeadLetterRow;
-use boomerang_task::GroupId;
 use bytes::Bytes;
 use clients::Client;
 use data_encoding::HEXLOWER;

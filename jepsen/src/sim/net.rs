@@ -19,8 +19,8 @@ use std::sync::{Arc, Weak};
 use std::task::{Context, Poll, Waker};
 use std::time::Duration;
 
+use boomerang_core::locks::{Mutex, MutexGuard};
 use boomerang_raft::dial::{Dial, PeerConnection};
-use boomerang_task::locks::{Mutex, MutexGuard};
 use bytes::{Buf, Bytes};
 use futures::FutureExt;
 use futures::future::BoxFuture;

@@ -19,6 +19,8 @@ use boomerang_cluster::lost::{self, OnLoss};
 use boomerang_cluster::{
     Cluster, Digests, NodeInfo, NodesService, PlacementError, PlacementTable, nodes,
 };
+use boomerang_core::GroupId;
+use boomerang_core::locks::Mutex;
 use boomerang_dispatch::propose::{DiskState, Proposer};
 use boomerang_dispatch::{Dispatch, DispatchSettings, LeaderState};
 use boomerang_raft::inspect::{DigestRange, RangeDigest};
@@ -37,8 +39,6 @@ use boomerang_store::memory::MemoryDisk;
 use boomerang_store::syncer::ManualSyncer;
 use boomerang_store::writer::Writer;
 use boomerang_store::{LogWrite, Store};
-use boomerang_task::GroupId;
-use boomerang_task::locks::Mutex;
 use futures::future::BoxFuture;
 use futures::{FutureExt, stream};
 use tokio::sync::{Notify, mpsc, watch};

@@ -8,8 +8,8 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
-use boomerang_task::locks::Mutex;
-use boomerang_task::{Delivery, Failure, FailureClass, Protocol};
+use boomerang_core::locks::Mutex;
+use boomerang_core::{Delivery, Failure, FailureClass, Protocol};
 use bytes::Bytes;
 use futures::future::BoxFuture;
 use futures::{FutureExt, TryFutureExt};

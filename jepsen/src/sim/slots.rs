@@ -11,10 +11,10 @@ use boomerang_cluster::rebalance::local::{LocalMigrator, MigrationError};
 use boomerang_cluster::rebalance::steps::{
     Migrator, RowPage, StepOutcome, clear_source, transfer_slots,
 };
+use boomerang_core::locks::Mutex;
+use boomerang_core::{GroupId, ShardId, SlotMove, SlotSet};
 use boomerang_dispatch::propose::Proposal;
 use boomerang_shard::{MapStep, Migration, Request, SlotMapUpdate};
-use boomerang_task::locks::Mutex;
-use boomerang_task::{GroupId, ShardId, SlotMove, SlotSet};
 use bytes::Bytes;
 use futures::FutureExt;
 use futures::future::BoxFuture;

@@ -6,10 +6,10 @@ use std::sync::atomic::AtomicU32;
 use std::time::Duration;
 
 use boomerang_client::ClientError;
+use boomerang_core::locks::Mutex;
+use boomerang_core::{ClientLimits, ClientNumber, Grants, NamespaceId, Owner, Role};
 use boomerang_service::auth;
 use boomerang_service::auth::sessions::Session;
-use boomerang_task::locks::Mutex;
-use boomerang_task::{ClientLimits, ClientNumber, Grants, NamespaceId, Owner, Role};
 use boomerang_wire::operations::Request;
 use boomerang_wire::responses::ResponseMessage;
 use futures::FutureExt;

@@ -7,13 +7,13 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::Duration;
 
 use boomerang_cluster::{PlacementError, PlacementTable};
+use boomerang_core::locks::Mutex;
+use boomerang_core::{GroupId, Slots};
 use boomerang_raft::{FailoverTimeout, ReplicaId};
 use boomerang_schema::format::Format;
 use boomerang_schema::keys::Key;
 use boomerang_store::engine::ColumnFamily;
 use boomerang_store::memory::MemoryDisk;
-use boomerang_task::locks::Mutex;
-use boomerang_task::{GroupId, Slots};
 use rand::rngs::SmallRng;
 use rand::{RngExt, SeedableRng};
 use tokio::sync::Notify;

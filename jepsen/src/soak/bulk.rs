@@ -6,9 +6,9 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use boomerang_client::{Client, Due, IdempotencyKey, Registration, TaskSettings};
+use boomerang_core::locks::Mutex;
+use boomerang_core::{Callback, ClientId, Protocol, Retry};
 use boomerang_receiver::{Received, Receiver, Reply};
-use boomerang_task::locks::Mutex;
-use boomerang_task::{Callback, ClientId, Protocol, Retry};
 use futures::future::join_all;
 use tokio::time::MissedTickBehavior;
 use tokio_util::sync::CancellationToken;

@@ -2,7 +2,7 @@
 //! effect only once, even if the occurrence is delivered again.
 
 use boomerang_client::Registration as Request;
-use boomerang_task::Recurrence;
+use boomerang_core::Recurrence;
 use rand::RngExt;
 
 use super::WorkloadProcess;

@@ -41,7 +41,7 @@ use boomerang_client::{
     Client, ClientError, ClientSettings, Credentials, Options, Registration as Request,
     TaskSettings,
 };
-use boomerang_task::{Callback, CallbackOptions, ClientId, Invalid, Missed, Protocol, Retry};
+use boomerang_core::{Callback, CallbackOptions, ClientId, Invalid, Missed, Protocol, Retry};
 use flows::FlowWorkloads;
 use flows::requests::Caller;
 use jobs::JobWorkload;

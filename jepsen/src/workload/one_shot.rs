@@ -1,7 +1,7 @@
 //! Tasks that are due once, with short or long delays. While they are pending, get and list
 //! requests read them.
 
-use boomerang_task::TaskId;
+use boomerang_core::TaskId;
 use rand::RngExt;
 
 use super::WorkloadProcess;

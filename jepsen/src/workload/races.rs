@@ -7,7 +7,7 @@
 use std::time::Duration;
 
 use boomerang_client::{Registration as Request, Updated};
-use boomerang_task::{Recurrence, TaskId};
+use boomerang_core::{Recurrence, TaskId};
 use futures::future::join_all;
 use rand::RngExt;
 use rand::seq::IndexedRandom;

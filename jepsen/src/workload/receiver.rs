@@ -10,9 +10,9 @@ use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
 use std::time::Duration;
 
+use boomerang_core::locks::Mutex;
+use boomerang_core::{Callback, Protocol};
 use boomerang_receiver::{Received, Receiver, Reply, TimedReply};
-use boomerang_task::locks::Mutex;
-use boomerang_task::{Callback, Protocol};
 
 use super::CALLBACK_TIMEOUT_MS;
 use super::flows::receiver::IncomingAttempt;

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use boomerang_client::Registration as Request;
-use boomerang_task::{Missed, Recurrence};
+use boomerang_core::{Missed, Recurrence};
 use rand::RngExt;
 
 use super::WorkloadProcess;

@@ -10,7 +10,7 @@ use boomerang_client::{
     Cancelled, Client, ClientError, IdempotencyKey, Paused, Registered, Registration as Request,
     TaskFilter, TaskUpdate, Updated,
 };
-use boomerang_task::{ClientId, TaskId};
+use boomerang_core::{ClientId, TaskId};
 use futures::FutureExt;
 
 use crate::history::{

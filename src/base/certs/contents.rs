@@ -3,7 +3,7 @@
 
 use std::time::Duration;
 
-use boomerang_task::{ClientId, InstantMs};
+use boomerang_core::{ClientId, InstantMs};
 use percent_encoding::percent_decode_str;
 use rustls::pki_types::CertificateDer;
 use x509_cert::Certificate;

@@ -3,7 +3,7 @@
 
 use std::collections::BTreeMap;
 
-use boomerang_task::{AccessScope, InstantMs, Owner};
+use boomerang_core::{AccessScope, InstantMs, Owner};
 
 use super::{EventType, SECOND_MS};
 

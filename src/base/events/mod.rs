@@ -12,8 +12,8 @@ use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
 
 use activity::{Activity, Tally};
-use boomerang_task::locks::Mutex;
-use boomerang_task::{AccessScope, ClientId, GroupId, InstantMs, Owner, Tags, TaskId, WorkerId};
+use boomerang_core::locks::Mutex;
+use boomerang_core::{AccessScope, ClientId, GroupId, InstantMs, Owner, Tags, TaskId, WorkerId};
 use tokio::sync::watch;
 
 /// Number of events retained.
@@ -315,7 +315,7 @@ impl Events {
 
 #[cfg(test)]
 mod tests {
-    use boomerang_task::{ClientNumber, NamespaceId, Slot};
+    use boomerang_core::{ClientNumber, NamespaceId, Slot};
 
     use super::*;
 

@@ -6,8 +6,8 @@
 use std::collections::HashMap;
 use std::sync::Arc;
 
-use boomerang_task::NamespaceId;
-use boomerang_task::locks::Mutex;
+use boomerang_core::NamespaceId;
+use boomerang_core::locks::Mutex;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
 use crate::CallbackSettings;

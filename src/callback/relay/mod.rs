@@ -19,7 +19,7 @@ pub(crate) mod router;
 
 use std::time::Duration;
 
-use boomerang_task::{BrokerUrl, Callback, GroupId, NamespaceId, Outcome, Protocol};
+use boomerang_core::{BrokerUrl, Callback, GroupId, NamespaceId, Outcome, Protocol};
 use futures::future::BoxFuture;
 use tokio::time::{Instant, timeout, timeout_at};
 use url::Url;

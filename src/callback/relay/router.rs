@@ -23,8 +23,8 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use boomerang_base::rate_limit::{Rate, TokenBucket};
-use boomerang_task::locks::Mutex;
-use boomerang_task::{Failure, FailureClass, GroupId, Outcome, Policy};
+use boomerang_core::locks::Mutex;
+use boomerang_core::{Failure, FailureClass, GroupId, Outcome, Policy};
 use futures::StreamExt;
 use futures::stream::FuturesUnordered;
 use tokio::time::{Instant, sleep, timeout, timeout_at};

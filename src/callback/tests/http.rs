@@ -9,7 +9,7 @@ use axum::extract::Request;
 use axum::http::{HeaderMap, StatusCode, Version};
 use axum::response::{IntoResponse, Response};
 use base64::Engine as _;
-use boomerang_task::{DeadLetterId, DeadLetterNotice, Headers, HttpHeaders, HttpMethod, Secret};
+use boomerang_core::{DeadLetterId, DeadLetterNotice, Headers, HttpHeaders, HttpMethod, Secret};
 use rustls::RootCertStore;
 use sha2::{Digest, Sha256};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};

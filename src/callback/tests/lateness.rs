@@ -1,7 +1,7 @@
 use boomerang_base::clock::{Clock, SystemClock};
 use boomerang_base::metric_types::{Histogram, LatenessTimer};
 use boomerang_base::metrics::Metrics;
-use boomerang_task::{NamespaceId, Owner};
+use boomerang_core::{NamespaceId, Owner};
 use tokio::net::TcpStream;
 
 use super::*;

@@ -17,7 +17,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use boomerang_client::fake::dead_address;
-use boomerang_task::{CallbackOptions, DeliveryId, Fence, Policy, Retry};
+use boomerang_core::{CallbackOptions, DeliveryId, Fence, Policy, Retry};
 use boomerang_wire::proto::BoomerangEnvelope;
 use boomerang_wire::proto::boomerang_envelope::Payload;
 use bytes::Bytes;

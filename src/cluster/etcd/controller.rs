@@ -17,10 +17,10 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use boomerang_base::clock::Clock;
+use boomerang_core::GroupId;
 use boomerang_dispatch::propose::slots::SlotOwners;
 use boomerang_raft::ReplicaId;
 use boomerang_raft::identity::ClusterId;
-use boomerang_task::GroupId;
 use boomerang_wire::peer::NodeStatus;
 use etcd_client::{Client, Compare, CompareOp, PutOptions, Txn, TxnOp};
 use tokio::sync::watch;

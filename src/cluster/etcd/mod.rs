@@ -33,9 +33,9 @@ use std::time::Duration;
 
 use access::Access;
 use boomerang_base::blocking;
+use boomerang_core::locks::Mutex;
+use boomerang_core::{GroupId, JitteredBackoff};
 use boomerang_raft::identity::ClusterId;
-use boomerang_task::locks::Mutex;
-use boomerang_task::{GroupId, JitteredBackoff};
 use etcd_client::{
     Client, Compare, CompareOp, ConnectOptions, EventType, GetOptions, WatchOptions,
 };

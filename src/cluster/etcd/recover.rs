@@ -1,6 +1,6 @@
 //! The etcd requests of `boomerang recover`. See [`crate::recover`].
 
-use boomerang_task::GroupId;
+use boomerang_core::GroupId;
 use etcd_client::{Client, GetOptions, Txn, TxnOp};
 
 use super::view::{KeyChange, Keys, View};

@@ -24,10 +24,10 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use boomerang_base::clock::Clock;
+use boomerang_core::GroupId;
 use boomerang_faults::Fault;
 use boomerang_raft::ReplicaId;
 use boomerang_raft::identity::ClusterId;
-use boomerang_task::GroupId;
 use etcd_client::{Client, Compare, DeleteOptions, GetOptions, PutOptions, Txn, TxnOp};
 use serde::de::DeserializeOwned;
 use tokio::sync::watch;

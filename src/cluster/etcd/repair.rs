@@ -109,7 +109,7 @@ fn obstacle(
 
 #[cfg(test)]
 mod tests {
-    use boomerang_task::GroupId;
+    use boomerang_core::GroupId;
     use boomerang_wire::peer::{GroupMember, GroupStatus, LogId, StoreLineage};
 
     use super::*;

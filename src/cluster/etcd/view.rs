@@ -19,8 +19,8 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::{SystemTime, UNIX_EPOCH};
 
+use boomerang_core::{GroupId, InstantMs};
 use boomerang_raft::identity::ClusterId;
-use boomerang_task::{GroupId, InstantMs};
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 use tokio::time::Instant;

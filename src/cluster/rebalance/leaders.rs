@@ -4,11 +4,11 @@
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
+use boomerang_core::{GroupId, SlotSet};
 use boomerang_raft::identity::PeerChannel;
 use boomerang_schema::codec;
 use boomerang_schema::rows::PolicyRow;
 use boomerang_shard::Migration;
-use boomerang_task::{GroupId, SlotSet};
 use boomerang_wire::peer;
 use boomerang_wire::peer::migrations_client::MigrationsClient;
 use boomerang_wire::peer::migrations_server::{Migrations, MigrationsServer};

@@ -8,6 +8,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use boomerang_base::blocking;
+use boomerang_core::{GroupId, PolicyId, SLOTS, Slot, SlotSet};
 use boomerang_dispatch::LeaderState;
 use boomerang_dispatch::leader_transfer::with_slots_on_hold;
 use boomerang_dispatch::propose::{Proposal, ProposeError, Proposer};
@@ -21,7 +22,6 @@ use boomerang_schema::{StoreError, codec};
 use boomerang_shard::{Migration, MigrationStep, Reply, Request};
 use boomerang_store::Store;
 use boomerang_store::engine::BorrowedRow;
-use boomerang_task::{GroupId, PolicyId, SLOTS, Slot, SlotSet};
 use bytes::Bytes;
 use openraft::ReadPolicy;
 
@@ -265,10 +265,10 @@ fn read_page(
 
 #[cfg(test)]
 mod tests {
+    use boomerang_core::TaskId;
     use boomerang_schema::overlay::Write;
     use boomerang_schema::rows::PayloadId;
     use boomerang_store::memory::MemoryDisk;
-    use boomerang_task::TaskId;
 
     use super::*;
 

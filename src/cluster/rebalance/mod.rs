@@ -19,12 +19,12 @@ pub mod steps;
 
 use std::time::Duration;
 
+use boomerang_core::{GroupId, SlotMove, SlotSet};
 use boomerang_dispatch::propose::Proposal;
 use boomerang_schema::keys::Key;
 use boomerang_schema::overlay::get_row;
 use boomerang_schema::rows::SlotsRow;
 use boomerang_shard::{MapStep, Reply, Request, SlotMapUpdate};
-use boomerang_task::{GroupId, SlotMove, SlotSet};
 use leaders::ClusterMigrator;
 use steps::{clear_source, configure_target, probe_target, transfer_slots};
 use tokio::time::{Instant, timeout};

@@ -1,8 +1,8 @@
 //! The sequence of steps in one slot migration. See `shard::slots`. Every step is idempotent.
 
+use boomerang_core::{GroupId, Policy, ShardId, SlotMove, SlotSet};
 use boomerang_schema::rows::feed::FeedSettingsRow;
 use boomerang_shard::{Migration, MigrationStep, MigrationWatermarks};
-use boomerang_task::{GroupId, Policy, ShardId, SlotMove, SlotSet};
 use bytes::Bytes;
 use futures::future::BoxFuture;
 

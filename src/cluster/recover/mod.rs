@@ -22,12 +22,12 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use boomerang_base::flags::InvalidFlag;
+use boomerang_core::GroupId;
 use boomerang_raft::PeerNetwork;
 use boomerang_schema::codec;
 use boomerang_schema::format::Format;
 use boomerang_schema::rows::AuditRow;
 use boomerang_shard::AuditBatch;
-use boomerang_task::GroupId;
 use boomerang_wire::peer;
 use boomerang_wire::peer::recovery_client::RecoveryClient;
 use boomerang_wire::peer::requests_client::RequestsClient;

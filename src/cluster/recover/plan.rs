@@ -3,11 +3,11 @@
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
 
+use boomerang_core::{GroupId, InstantMs, ShardId, SlotMove, SlotSet, Slots};
 use boomerang_raft::ReplicaId;
 use boomerang_raft::recover::{LogPosition, ReplicaSurvey};
 use boomerang_schema::rows::{OwnedRow, SlotsRow};
 use boomerang_shard::{Migration, MigrationStep, MigrationWatermarks, Request, owned_slots};
-use boomerang_task::{GroupId, InstantMs, ShardId, SlotMove, SlotSet, Slots};
 use serde::{Deserialize, Serialize};
 
 use super::service::NodeSurvey;
@@ -421,12 +421,12 @@ impl Plan {
 
 #[cfg(test)]
 mod tests {
+    use boomerang_core::Slot;
     use boomerang_schema::keys::Key;
     use boomerang_schema::overlay::Overlay;
     use boomerang_schema::rows::{MigrationRow, ShardMetaRow};
     use boomerang_shard::Batch;
     use boomerang_store::memory::MemoryDisk;
-    use boomerang_task::Slot;
 
     use super::*;
 

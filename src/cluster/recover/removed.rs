@@ -7,7 +7,7 @@ use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
 
 use boomerang_base::blocking;
-use boomerang_task::locks::Mutex;
+use boomerang_core::locks::Mutex;
 
 use crate::files::{self, FileError};
 

@@ -6,10 +6,10 @@ use std::time::Duration;
 
 use boomerang_base::blocking;
 use boomerang_base::clock::Clock;
+use boomerang_core::GroupId;
 use boomerang_raft::ReplicaId;
 use boomerang_raft::recover::{ReplicaSurvey, Revival, survey};
 use boomerang_shard::{RaiseFence, Request as ShardRequest};
-use boomerang_task::GroupId;
 use boomerang_wire::peer;
 use boomerang_wire::peer::recovery_server::{Recovery, RecoveryServer};
 use serde::{Deserialize, Serialize};

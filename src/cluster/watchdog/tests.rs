@@ -6,6 +6,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 
 use boomerang_base::clock::Clock;
 use boomerang_callback::{CallbackSettings, CallbackTransport, Callbacks};
+use boomerang_core::{Callback, Delivery, Due, Failure, GroupId, Owner, Policy, Protocol, Retry};
 use boomerang_dispatch::DispatchSettings;
 use boomerang_dispatch::leader_transfer::{LeaderTransferError, transfer_leadership};
 use boomerang_dispatch::propose::{DiskState, Proposal, ProposeError};
@@ -15,7 +16,6 @@ use boomerang_raft::{PeerNetwork, PeerService, peer_service};
 use boomerang_store::Store;
 use boomerang_store::memory::MemoryDisk;
 use boomerang_store::syncer::ManualSyncer;
-use boomerang_task::{Callback, Delivery, Due, Failure, GroupId, Owner, Policy, Protocol, Retry};
 use futures::future::{BoxFuture, join_all};
 use futures::{FutureExt, stream};
 use tokio::runtime::{Builder, Handle, Runtime};

@@ -8,10 +8,10 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;
 use std::time::Duration;
 
+use boomerang_core::locks::Mutex;
+use boomerang_core::{GroupId, TaskId};
 use boomerang_schema::keys::Key;
 use boomerang_schema::keys::parking::DestinationId;
-use boomerang_task::locks::Mutex;
-use boomerang_task::{GroupId, TaskId};
 use tokio::sync::Notify;
 use tokio::time::Instant;
 

@@ -3,8 +3,8 @@
 
 use std::sync::Arc;
 
+use boomerang_core::{GroupId, NamespaceId, Slot, TaskId};
 use boomerang_faults::Fault;
-use boomerang_task::{GroupId, NamespaceId, Slot, TaskId};
 use tokio::time::Instant;
 
 use super::coordinator::{Claim, Coordinator, is_slow};

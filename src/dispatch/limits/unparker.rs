@@ -6,6 +6,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use boomerang_base::blocking;
+use boomerang_core::{GroupId, TaskId};
 use boomerang_schema::StoreError;
 use boomerang_schema::keys::parking::DestinationId;
 use boomerang_schema::keys::{Key, Parsed, parse_state};
@@ -13,7 +14,6 @@ use boomerang_schema::overlay::get_row;
 use boomerang_schema::rows::ShardMetaRow;
 use boomerang_shard::{ParkingRequest, Request};
 use boomerang_store::Store;
-use boomerang_task::{GroupId, TaskId};
 use futures::StreamExt;
 use futures::future::BoxFuture;
 use futures::stream::FuturesUnordered;

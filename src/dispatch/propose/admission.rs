@@ -14,9 +14,9 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use boomerang_base::held_clock::HELD_CLOCK_ADVICE;
+use boomerang_core::GroupId;
 use boomerang_shard::Request;
 use boomerang_shard::workflows::{RunAction, RunRequest};
-use boomerang_task::GroupId;
 use tokio::sync::mpsc::error::SendError;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc};
 

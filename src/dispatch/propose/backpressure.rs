@@ -11,9 +11,9 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
 use std::time::Duration;
 
+use boomerang_core::locks::Mutex;
 use boomerang_faults::Fault;
 use boomerang_raft::{FailoverTimeout, Groups};
-use boomerang_task::locks::Mutex;
 use tokio::time::Instant;
 
 use super::{BYTES_PER_ENTRY_MAX, REQUESTS_PER_ENTRY_MAX};

@@ -5,6 +5,9 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use boomerang_base::clock::Clock;
+use boomerang_core::{
+    DedupHash, GroupId, InstantMs, Policy, PolicyId, SLOTS, Slot, SlotSet, TaskId,
+};
 use boomerang_schema::codec::can_encode;
 use boomerang_schema::format::Format;
 use boomerang_schema::keys::Key;
@@ -15,9 +18,6 @@ use boomerang_shard::{
     OnKeyConflict, Pause, Register, Replay, Reply, Request, RewindClock, ShardClock, Trigger,
 };
 use boomerang_store::Store;
-use boomerang_task::{
-    DedupHash, GroupId, InstantMs, Policy, PolicyId, SLOTS, Slot, SlotSet, TaskId,
-};
 use bytes::Bytes;
 use rand::Rng;
 use rand::rngs::SmallRng;

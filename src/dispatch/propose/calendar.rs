@@ -11,6 +11,9 @@ use std::hash::Hash;
 use std::sync::Arc;
 
 use boomerang_base::blocking;
+use boomerang_core::locks::Mutex;
+use boomerang_core::timetable::{CompiledTimetable, Context, Dates, Zone};
+use boomerang_core::{GroupId, Invalid, NamespaceId};
 use boomerang_schema::StoreError;
 use boomerang_schema::codec::Stored;
 use boomerang_schema::keys::Key;
@@ -20,9 +23,6 @@ use boomerang_schema::rows::schedules::{
     AnchoredTimetable, CalendarRow, DatesRow, StoredTimetable, UTC, ZoneRow,
 };
 use boomerang_store::Store;
-use boomerang_task::locks::Mutex;
-use boomerang_task::timetable::{CompiledTimetable, Context, Dates, Zone};
-use boomerang_task::{GroupId, Invalid, NamespaceId};
 
 /// Maximum number of entries in the time zone cache, and also in the date list cache.
 const CACHE_ENTRIES_MAX: usize = 1_024;

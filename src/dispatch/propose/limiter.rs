@@ -9,8 +9,8 @@ use std::pin::pin;
 use std::sync::Arc;
 use std::time::Duration;
 
-use boomerang_task::NamespaceId;
-use boomerang_task::locks::Mutex;
+use boomerang_core::NamespaceId;
+use boomerang_core::locks::Mutex;
 use tokio::sync::Semaphore;
 use tokio::time::timeout;
 

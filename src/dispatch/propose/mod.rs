@@ -40,6 +40,11 @@ use batch_builder::{BatchBuilder, Entry};
 use boomerang_base::clock::Clock;
 use boomerang_base::opaque::Opaque;
 use boomerang_base::random;
+use boomerang_core::locks::Mutex;
+use boomerang_core::{
+    AccessScope, ClientId, DeadLetterId, DedupHash, Due, GroupId, Headers, InstantMs, Outcome,
+    Owner, Policy, Recurrence, SHARDS_MAX, Tags, TaskId,
+};
 use boomerang_raft::types::{Command, leader_of};
 use boomerang_raft::{Group, Groups, LEASE_MIN};
 use boomerang_schema::rows::RequestHash;
@@ -48,11 +53,6 @@ use boomerang_shard::{
     NewTimetable, OnKeyConflict, Plan, Reply, Request, SenderSequence, Settle,
 };
 use boomerang_store::Store;
-use boomerang_task::locks::Mutex;
-use boomerang_task::{
-    AccessScope, ClientId, DeadLetterId, DedupHash, Due, GroupId, Headers, InstantMs, Outcome,
-    Owner, Policy, Recurrence, SHARDS_MAX, Tags, TaskId,
-};
 use bytes::Bytes;
 use calendar::Calendar;
 use limiter::WorkLimiter;

@@ -5,12 +5,12 @@
 //! has ended). The work per plan is bounded. A plan that does not reach the next due time records
 //! how far it got, and the task is planned again from there.
 
+use boomerang_core::timetable::{CompiledTimetable, Overlap, Timetable};
+use boomerang_core::{InstantMs, Missed, NamespaceId};
 use boomerang_faults::Fault;
 use boomerang_schema::rows::schedules::{NextDue, Reason, StoredTimetable, TimetableCursor};
 use boomerang_schema::rows::{CursorRow, OccurrenceEnd, TaskRow};
 use boomerang_shard::{Plan, SkippedRange};
-use boomerang_task::timetable::{CompiledTimetable, Overlap, Timetable};
-use boomerang_task::{InstantMs, Missed, NamespaceId};
 
 use super::calendar::Calendar;
 

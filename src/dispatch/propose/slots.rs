@@ -8,6 +8,8 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
+use boomerang_core::locks::RwLock;
+use boomerang_core::{GroupId, ShardId, SlotSet, Slots};
 use boomerang_raft::Observer;
 use boomerang_schema::StoreError;
 use boomerang_schema::keys::Key;
@@ -15,8 +17,6 @@ use boomerang_schema::overlay::get_row;
 use boomerang_schema::rows::{ShardMetaRow, SlotsRow};
 use boomerang_shard::Effect;
 use boomerang_store::Store;
-use boomerang_task::locks::RwLock;
-use boomerang_task::{GroupId, ShardId, SlotSet, Slots};
 use tokio::sync::watch;
 
 /// The cluster's assignment of slots to shards.

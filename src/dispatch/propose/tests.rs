@@ -4,6 +4,10 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use boomerang_base::clock::{ManualClock, SystemClock};
+use boomerang_core::{
+    AccessScope, Callback, DeadLetterId, DedupHash, Due, GroupId, InstantMs, Owner, Policy,
+    Protocol, Retry, Slot, SlotSet, TaskId,
+};
 use boomerang_raft::groups::{GroupsDeps, ReplicaInit};
 use boomerang_raft::log_retention::LogRetention;
 use boomerang_raft::test_util::{GROUP, SingleReplica, TEST_TIMEOUT};
@@ -17,10 +21,6 @@ use boomerang_shard::{
 use boomerang_store::Store;
 use boomerang_store::memory::MemoryDisk;
 use boomerang_store::writer::Writer;
-use boomerang_task::{
-    AccessScope, Callback, DeadLetterId, DedupHash, Due, GroupId, InstantMs, Owner, Policy,
-    Protocol, Retry, Slot, SlotSet, TaskId,
-};
 use futures::FutureExt;
 use tokio::sync::{Barrier, Semaphore, mpsc, watch};
 use tokio::time::timeout;

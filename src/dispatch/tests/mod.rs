@@ -12,6 +12,11 @@ use std::time::Duration;
 use boomerang_base::clock::{Clock, ManualClock, SystemClock};
 use boomerang_callback::test_util::{dummy_destination, dummy_permit};
 use boomerang_callback::{AdmissionListener, WaitingAttempt};
+use boomerang_core::locks::Mutex;
+use boomerang_core::{
+    ClientNumber, Failure, FailureClass, Fence, GroupId, InstantMs, NamespaceId, Owner, PolicyId,
+    Slot, TaskId,
+};
 use boomerang_raft::Observer;
 use boomerang_schema::codec;
 use boomerang_schema::format::Format;
@@ -24,11 +29,6 @@ use boomerang_schema::rows::{
 use boomerang_shard::{DispatchStatus, Effect, InFlightAttempt, InFlightAttempts};
 use boomerang_store::Store;
 use boomerang_store::memory::MemoryDisk;
-use boomerang_task::locks::Mutex;
-use boomerang_task::{
-    ClientNumber, Failure, FailureClass, Fence, GroupId, InstantMs, NamespaceId, Owner, PolicyId,
-    Slot, TaskId,
-};
 use tokio::sync::mpsc;
 
 use crate::DispatchSettings;

@@ -36,6 +36,12 @@ use std::time::Duration;
 use boomerang_base::clock::{Clock, ManualClock};
 use boomerang_base::metrics::Metrics;
 use boomerang_callback::{CallbackSettings, CallbackTransport, Callbacks, WaitingAttempt};
+use boomerang_core::locks::Mutex;
+use boomerang_core::{
+    AccessScope, Callback, ClientNumber, DedupHash, Delivery, Due, Failure, FailureClass, Fence,
+    GroupId, InstantMs, Missed, NamespaceId, Owner, Policy, Protocol, Recurrence, Retry, Slot,
+    TaskId,
+};
 use boomerang_faults::Fault;
 use boomerang_raft::Observer;
 use boomerang_schema::codec;
@@ -51,12 +57,6 @@ use boomerang_shard::{
 };
 use boomerang_store::Store;
 use boomerang_store::memory::MemoryDisk;
-use boomerang_task::locks::Mutex;
-use boomerang_task::{
-    AccessScope, Callback, ClientNumber, DedupHash, Delivery, Due, Failure, FailureClass, Fence,
-    GroupId, InstantMs, Missed, NamespaceId, Owner, Policy, Protocol, Recurrence, Retry, Slot,
-    TaskId,
-};
 use boomerang_testkit::seed;
 use futures::FutureExt;
 use futures::future::{BoxFuture, ready};
@@ -1190,7 +1190,7 @@ impl<'r> Simulation<'r> {
         };
         while let Some(permit) = self.callbacks.admit(&policy.callback, waiter) {
             let delivery = Delivery {
-                id: boomerang_task::DeliveryId { task: dummy_id, occurrence: 0, version: 1 },
+                id: boomerang_core::DeliveryId { task: dummy_id, occurrence: 0, version: 1 },
                 task: dummy_id,
                 client: "other".parse().unwrap(),
                 name: None,

@@ -6,7 +6,7 @@ use std::os::unix::fs::MetadataExt;
 use boomerang_base::certs::contents::Validity;
 use boomerang_base::certs::files::{PemFile, TlsFiles};
 use boomerang_cluster::Placement;
-use boomerang_task::time_format::format_instant;
+use boomerang_core::time_format::format_instant;
 use rustls::client::{verify_server_cert_signed_by_trust_anchor, verify_server_name};
 use rustls::crypto::ring;
 use rustls::pki_types::{ServerName, UnixTime};

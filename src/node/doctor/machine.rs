@@ -6,8 +6,8 @@ use std::process::Command;
 
 use boomerang_base::clock::{Clock, SystemClock};
 use boomerang_base::held_clock::HELD_CLOCK_ADVICE;
+use boomerang_core::time_format::format_instant;
 use boomerang_dispatch::flags::allowed_priority;
-use boomerang_task::time_format::format_instant;
 use tokio::net::TcpSocket;
 
 use super::{Finding, Status, Target};

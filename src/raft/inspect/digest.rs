@@ -2,13 +2,13 @@
 
 use std::fmt;
 
+use boomerang_core::GroupId;
 use boomerang_schema::keys::Key;
 use boomerang_schema::rows::Applied;
 use boomerang_schema::{StoreError, codec};
 use boomerang_store::Store;
 use boomerang_store::engine::ColumnFamily;
 use boomerang_store::snapshot::Snapshot;
-use boomerang_task::GroupId;
 use data_encoding::HEXLOWER;
 use sha2::{Digest as _, Sha256};
 
@@ -132,9 +132,9 @@ impl Digester {
 
 #[cfg(test)]
 mod tests {
+    use boomerang_core::NamespaceId;
     use boomerang_schema::overlay::Write;
     use boomerang_schema::rows::{DueIndexRow, ShardMetaRow};
-    use boomerang_task::NamespaceId;
 
     use super::*;
     use crate::inspect::tests::{GROUP, fill, id, put};
@@ -163,7 +163,7 @@ mod tests {
                 attempt: 3,
                 recurring: false,
                 namespace: NamespaceId::DEFAULT,
-                client: boomerang_task::ClientNumber::default(),
+                client: boomerang_core::ClientNumber::default(),
                 subqueue: 0,
                 is_parked: false,
             },

@@ -3,6 +3,7 @@
 
 use std::fmt::Debug;
 
+use boomerang_core::Partition;
 use boomerang_schema::StoreError;
 use boomerang_schema::codec::{Stored, decode};
 use boomerang_schema::keys::jobs::WorkKey;
@@ -11,7 +12,6 @@ use boomerang_schema::rows::jobs::{
     NamespaceCountersRow, OutputRow, PartitionRow, PointerCheckRow, PointerRow, QueueRow, WorkRow,
     WorkerRow,
 };
-use boomerang_task::Partition;
 use data_encoding::HEXLOWER;
 
 /// The row kind, as used in row listings and in the summary's row counts.

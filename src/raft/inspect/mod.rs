@@ -26,9 +26,9 @@ mod workflows;
 use std::io::{self, Write};
 use std::path::PathBuf;
 
+use boomerang_core::{GroupId, TaskId};
 use boomerang_schema::StoreError;
 use boomerang_store::data_dir::DataDirError;
-use boomerang_task::{GroupId, TaskId};
 use data_dir::OfflineDataDir;
 pub use digest::{Digest, DigestRange, RangeDigest, digest, digest_range};
 pub use rows::dump;

@@ -12,6 +12,9 @@
 use std::fmt::{self, Write as _};
 use std::io::{self, Write};
 
+use boomerang_core::{
+    DedupHash, GroupId, Headers, NamespaceId, Owner, Policy, PolicyId, Quota, SlotMove, SlotSet,
+};
 use boomerang_schema::codec::Stored;
 use boomerang_schema::keys::feed::FeedKey;
 use boomerang_schema::keys::{Key, Parsed, ParsedLog, parse_log, parse_state};
@@ -31,9 +34,6 @@ use boomerang_schema::{StoreError, codec};
 use boomerang_shard::Batch;
 use boomerang_store::Store;
 use boomerang_store::engine::ColumnFamily;
-use boomerang_task::{
-    DedupHash, GroupId, Headers, NamespaceId, Owner, Policy, PolicyId, Quota, SlotMove, SlotSet,
-};
 use data_encoding::HEXLOWER;
 use openraft::entry::EntryPayload;
 use serde::ser::{Serialize, SerializeStruct, Serializer};

@@ -3,12 +3,12 @@
 use std::collections::BTreeMap;
 use std::io::{self, Write};
 
+use boomerang_core::time_format::format_instant;
+use boomerang_core::{GroupId, InstantMs, SHARDS_MAX};
 use boomerang_schema::StoreError;
 use boomerang_schema::keys::{Key, Parsed, ParsedLog, parse_log, parse_state};
 use boomerang_schema::rows::Applied;
 use boomerang_store::engine::ColumnFamily;
-use boomerang_task::time_format::format_instant;
-use boomerang_task::{GroupId, InstantMs, SHARDS_MAX};
 use data_encoding::HEXLOWER;
 use serde::Serialize;
 

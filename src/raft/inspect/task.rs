@@ -1,11 +1,11 @@
 //! Finds the rows and Raft log entries that refer to one task.
 
+use boomerang_core::{Slots, TaskId};
 use boomerang_schema::keys::{Key, Parsed, parse_log, parse_state};
 use boomerang_schema::overlay::get_row;
 use boomerang_schema::rows::{Applied, ChildTasksRow, Payload, SlotsRow, TaskKind};
 use boomerang_shard::Request;
 use boomerang_store::engine::ColumnFamily;
-use boomerang_task::{Slots, TaskId};
 
 use super::data_dir::OfflineDataDir;
 use super::rows::{Line, LogRow, StateRow, decode_log, decode_state};

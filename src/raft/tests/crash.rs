@@ -10,10 +10,10 @@ use std::path::Path;
 use std::process::{Command, Stdio};
 use std::sync::Arc;
 
+use boomerang_core::GroupId;
 use boomerang_schema::rows::Applied;
 use boomerang_store::Store;
 use boomerang_store::export::Staging;
-use boomerang_task::GroupId;
 use boomerang_testkit::seed;
 use futures::StreamExt;
 use openraft::storage::{IOFlushed, RaftLogReader, RaftLogStorage, RaftStateMachine};

@@ -4,12 +4,12 @@ use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
+use boomerang_core::GroupId;
 use boomerang_schema::rows::ShardMetaRow;
 use boomerang_shard::Effect;
 use boomerang_store::Store;
 use boomerang_store::syncer::ManualSyncer;
 use boomerang_store::writer::{Writer, WriterThreads};
-use boomerang_task::GroupId;
 use futures::StreamExt;
 use openraft::storage::{RaftLogStorageExt, RaftStateMachine};
 

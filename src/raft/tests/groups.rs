@@ -5,11 +5,11 @@ use std::path::Path;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use boomerang_core::{GroupId, Slot};
 use boomerang_schema::keys::Key;
 use boomerang_shard::{Batch, Migration, MigrationStep, RaiseFence, Request};
 use boomerang_store::writer::{Writer, WriterThreads};
 use boomerang_store::{LogWrite, Store};
-use boomerang_task::{GroupId, Slot};
 use boomerang_testkit::{report_timing, seed};
 use futures::future::{FutureExt as _, join_all};
 use openraft::entry::{Entry, EntryPayload};

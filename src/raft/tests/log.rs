@@ -7,11 +7,11 @@ use std::os::unix::fs::FileExt;
 use std::path::Path;
 use std::time::Duration;
 
+use boomerang_core::GroupId;
 use boomerang_schema::format::Format;
 use boomerang_schema::keys::Key;
 use boomerang_shard::Batch;
 use boomerang_store::LogWrite;
-use boomerang_task::GroupId;
 use boomerang_testkit::seed;
 use futures::{StreamExt, TryStreamExt, poll};
 use openraft::entry::{Entry, EntryPayload};

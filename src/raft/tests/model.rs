@@ -6,6 +6,10 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use boomerang_core::{
+    AccessScope, Backoff, Callback, ClientId, Failure, FailureClass, GroupId, Outcome, Owner,
+    Policy, Protocol, Recurrence, Retry, Slot, Tags, TaskId,
+};
 use boomerang_schema::codec;
 use boomerang_schema::keys::Key;
 use boomerang_schema::overlay::{MemoryRows, Overlay};
@@ -13,10 +17,6 @@ use boomerang_schema::rows::{Applied, ShardMetaRow};
 use boomerang_shard::{Batch, Cancel, DispatchStatus, Register, Request, Settle};
 use boomerang_store::engine::ColumnFamily;
 use boomerang_store::{Row, Store};
-use boomerang_task::{
-    AccessScope, Backoff, Callback, ClientId, Failure, FailureClass, GroupId, Outcome, Owner,
-    Policy, Protocol, Recurrence, Retry, Slot, Tags, TaskId,
-};
 use openraft::entry::{Entry, EntryPayload};
 use rand::rngs::StdRng;
 use rand::{RngExt, SeedableRng};

@@ -5,12 +5,12 @@ use std::path::Path;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
+use boomerang_core::{GroupId, TaskId};
 use boomerang_schema::codec;
 use boomerang_schema::keys::Key;
 use boomerang_schema::rows::Applied;
 use boomerang_store::export::{Export, Staged, Staging, export};
 use boomerang_store::{Row, Store};
-use boomerang_task::{GroupId, TaskId};
 use boomerang_testkit::seed;
 use futures::FutureExt;
 use openraft::storage::{RaftSnapshotBuilder, RaftStateMachine};

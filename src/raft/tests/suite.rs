@@ -1,6 +1,6 @@
 //! Runs openraft's conformance suite against the real store.
 
-use boomerang_task::GroupId;
+use boomerang_core::GroupId;
 use openraft::StorageError;
 use openraft::testing::log::{StoreBuilder, Suite};
 

@@ -10,7 +10,7 @@
 //!       48 moved     namespace:u32 id
 //! ```
 
-use boomerang_task::{NamespaceId, TaskId};
+use boomerang_core::{NamespaceId, TaskId};
 
 const VERSION: u8 = 43;
 const ZONE: u8 = 44;

@@ -6,7 +6,7 @@
 //!       112 feed entry      namespace:u32 epoch:u64 number:u64
 //! ```
 
-use boomerang_task::{GroupId, NamespaceId};
+use boomerang_core::{GroupId, NamespaceId};
 
 use super::Key;
 use crate::rows::feed::FeedPosition;

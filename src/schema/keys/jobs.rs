@@ -31,7 +31,7 @@
 //!       91 by key              partition hash !id
 //! ```
 
-use boomerang_task::{
+use boomerang_core::{
     ClientNumber, InstantMs, JobState, NamespaceId, Partition, QueueName, SLOTS, Slot, TaskId,
     WorkerId,
 };

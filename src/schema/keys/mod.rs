@@ -65,7 +65,7 @@ pub mod workflows;
 
 use std::sync::LazyLock;
 
-use boomerang_task::{
+use boomerang_core::{
     ClientNumber, DeadLetterId, DedupHash, DestinationName, GroupId, InstantMs, NamespaceId,
     NamespaceName, Owner, PolicyId, Slot, TaskId,
 };
@@ -1118,8 +1118,8 @@ pub fn parse_log(bytes: &[u8]) -> Option<(GroupId, ParsedLog)> {
 
 #[cfg(test)]
 mod tests {
+    use boomerang_core::Slot;
     use boomerang_seed as seed;
-    use boomerang_task::Slot;
     use rand::RngExt;
 
     use super::*;

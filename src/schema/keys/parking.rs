@@ -5,7 +5,7 @@
 //!       106 rate grant    namespace:u32 name 0              (system shard only)
 //! ```
 
-use boomerang_task::{DestinationName, GroupId, InstantMs, NamespaceId, TaskId};
+use boomerang_core::{DestinationName, GroupId, InstantMs, NamespaceId, TaskId};
 use serde::{Deserialize, Serialize};
 
 use super::Key;
@@ -65,7 +65,7 @@ impl Key {
 
 #[cfg(test)]
 mod tests {
-    use boomerang_task::Slot;
+    use boomerang_core::Slot;
 
     use super::*;
     use crate::keys::{Parsed, parse_state};

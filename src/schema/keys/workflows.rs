@@ -13,8 +13,8 @@
 //!       96 waiting step         id step:u32 child:u32
 //! ```
 
-use boomerang_task::workflow::StepNumber;
-use boomerang_task::{DedupHash, InstantMs, NamespaceId, Owner, Slot, TaskId, WorkflowName};
+use boomerang_core::workflow::StepNumber;
+use boomerang_core::{DedupHash, InstantMs, NamespaceId, Owner, Slot, TaskId, WorkflowName};
 use serde::{Deserialize, Serialize};
 use sha2::{Digest, Sha256};
 

@@ -1,6 +1,6 @@
 //! Named destinations, which are stored in the system shard.
 
-use boomerang_task::{Callback, ClientId, InstantMs};
+use boomerang_core::{Callback, ClientId, InstantMs};
 use serde::{Deserialize, Serialize};
 
 use crate::codec::stored;

@@ -3,7 +3,7 @@
 
 use std::collections::BTreeMap;
 
-use boomerang_task::{
+use boomerang_core::{
     ClientId, FailureClass, InstantMs, NamespaceId, QueueName, Tags, TaskId, WorkerId, WorkflowName,
 };
 use serde::{Deserialize, Serialize};

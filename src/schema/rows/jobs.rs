@@ -1,7 +1,7 @@
 //! The rows of queues, jobs and workers. Their keys are in [`crate::keys::jobs`]. Enum variants are
 //! stored by position, so add new ones only at the end.
 
-use boomerang_task::{
+use boomerang_core::{
     ClientId, ClientNumber, Fence, Headers, InstantMs, JobState, Owner, Partition, QueueName,
     QueueSettings, Resources, Retry, Tags, TaskId, WorkerId,
 };

@@ -3,7 +3,7 @@
 
 use std::collections::BTreeSet;
 
-use boomerang_task::InstantMs;
+use boomerang_core::InstantMs;
 use serde::{Deserialize, Serialize};
 
 use crate::codec::stored;

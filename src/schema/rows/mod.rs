@@ -13,12 +13,12 @@ pub mod workflows;
 
 use std::net::IpAddr;
 
-use boomerang_faults::Fault;
-use boomerang_task::{
+use boomerang_core::{
     ClientId, ClientLimits, ClientNumber, DeadLetterId, DedupHash, DestinationName, Failure,
     Grants, Headers, InstantMs, NamespaceId, Owner, Policy, PolicyId, Quota, Recurrence, Roles,
     ShardId, Slot, SlotMove, SlotRange, SlotSet, Slots, Tags, TaskId,
 };
+use boomerang_faults::Fault;
 use bytes::Bytes;
 use restore::RestoreState;
 use schedules::{StoredTimetable, TimetableCursor, TimetableHistory};
@@ -613,7 +613,7 @@ pub const HISTORY_ENTRY_BYTES: u64 = 100;
 
 /// The occurrence number of a history row that records only the end of a recurring task, because no
 /// occurrence ended at the same time. It sorts after all regular occurrences.
-pub const END_OF_TASK: u64 = boomerang_task::timetable::BACKFILL_BASE - 1;
+pub const END_OF_TASK: u64 = boomerang_core::timetable::BACKFILL_BASE - 1;
 
 /// The outcome of `count` consecutive occurrences, starting with the one in the key.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -844,8 +844,8 @@ pub struct NamespaceRow {
 /// A namespace's default retry policies. `None` uses the node's default.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct NamespaceRetry {
-    pub callback: Option<boomerang_task::Retry>,
-    pub job: Option<boomerang_task::Retry>,
+    pub callback: Option<boomerang_core::Retry>,
+    pub job: Option<boomerang_core::Retry>,
 }
 
 /// The system shard's counters and the cluster's shared secrets.

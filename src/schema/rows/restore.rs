@@ -1,6 +1,6 @@
 //! The state of a shard that was restored from a backup. It is part of the shard's metadata.
 
-use boomerang_task::InstantMs;
+use boomerang_core::InstantMs;
 use serde::{Deserialize, Serialize};
 
 use super::ShardMetaRow;

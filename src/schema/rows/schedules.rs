@@ -1,8 +1,8 @@
 //! Rows for tasks with a timetable (rules for due times, such as cron expressions), and for the
 //! calendar: the time zones and date lists in the system shard.
 
-use boomerang_task::timetable::{Dates, Overlap, Timetable};
-use boomerang_task::{InstantMs, TaskId};
+use boomerang_core::timetable::{Dates, Overlap, Timetable};
+use boomerang_core::{InstantMs, TaskId};
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 

@@ -5,10 +5,10 @@
 use std::collections::{BTreeMap, VecDeque};
 use std::ops::Range;
 
-use boomerang_task::workflow::{
+use boomerang_core::workflow::{
     Budget, Child, Edges, Head, StarterAction, Step, StepNumber, StepState, Tally,
 };
-use boomerang_task::{
+use boomerang_core::{
     AccessScope, ClientId, ClientNumber, DedupHash, InstantMs, Owner, Quota, Secret, Tags, TaskId,
     WorkflowName,
 };
@@ -103,7 +103,7 @@ pub struct VersionRow {
     /// stored.
     pub approvers: BTreeMap<String, ClientNumber>,
     /// Whose permission the steps need to use their destinations. `None` if no step has one.
-    pub destination_user: Option<boomerang_task::DestinationUser>,
+    pub destination_user: Option<boomerang_core::DestinationUser>,
 }
 
 /// The fields of a run that do not change once it has started.

@@ -5,11 +5,11 @@ use std::time::Duration;
 use axum::extract::{FromRequestParts, State};
 use axum::http::request::Parts;
 use axum::response::Response;
+use boomerang_core::Permission;
 use boomerang_model::clock::{ClockAdvance, ClockTime};
 use boomerang_model::times::{Instant, Span};
 use boomerang_service::advance::AdvanceTarget;
 use boomerang_service::problem::Problem;
-use boomerang_task::Permission;
 use boomerang_wire::problems::Code;
 
 use super::auth::caller::HttpCaller;

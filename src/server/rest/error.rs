@@ -3,9 +3,9 @@
 use axum::http::header::{CONTENT_TYPE, LOCATION, RETRY_AFTER, WWW_AUTHENTICATE};
 use axum::http::{HeaderName, HeaderValue, StatusCode};
 use axum::response::{IntoResponse, Response};
+use boomerang_core::{Invalid, QuotaResource};
 use boomerang_model::error::{ProblemDetails, field_path};
 use boomerang_service::problem::Problem;
-use boomerang_task::{Invalid, QuotaResource};
 use boomerang_wire::problems::Code;
 use boomerang_wire::proto::Detail;
 use boomerang_wire::proto::detail::UsedUp;

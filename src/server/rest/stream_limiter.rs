@@ -2,10 +2,10 @@
 
 use std::sync::Arc;
 
+use boomerang_core::ClientNumber;
+use boomerang_core::locks::Mutex;
 use boomerang_service::auth::sessions::Counts;
 use boomerang_service::problem::Problem;
-use boomerang_task::ClientNumber;
-use boomerang_task::locks::Mutex;
 use boomerang_wire::problems::Code;
 
 use super::error::Failure;

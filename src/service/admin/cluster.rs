@@ -18,9 +18,9 @@ use boomerang_cluster::nodes::{
 };
 use boomerang_cluster::verify::{VerifyResult, verify};
 use boomerang_cluster::{ControlError, PlacementControl, PlacementRow};
+use boomerang_core::{GroupId, Invalid, SHARDS_MAX, ShardId};
 use boomerang_raft::inspect::{Digest, RangeDigest};
 use boomerang_shard::AdminAction;
-use boomerang_task::{GroupId, Invalid, SHARDS_MAX, ShardId};
 use boomerang_wire::peer::{GroupStatus, NodeStatus};
 use boomerang_wire::problems::Code;
 use boomerang_wire::proto;

@@ -2,8 +2,8 @@
 
 use std::sync::Arc;
 
+use boomerang_core::{ClientId, InstantMs, Invalid};
 use boomerang_shard::{AdminAction, PutApiKey, api_key_expiry};
-use boomerang_task::{ClientId, InstantMs, Invalid};
 use boomerang_wire::problems::Code;
 use boomerang_wire::proto::{ApiKeyRequest, ApiKeyResponse};
 

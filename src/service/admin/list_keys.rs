@@ -4,10 +4,10 @@
 use std::sync::Arc;
 
 use boomerang_base::blocking;
+use boomerang_core::ClientId;
 use boomerang_schema::keys::{Key, Parsed, parse_state};
 use boomerang_schema::rows::ApiKeyRow;
 use boomerang_schema::{StoreError, codec};
-use boomerang_task::ClientId;
 use boomerang_wire::proto::{ApiKeyDetails, ListApiKeysRequest, ListApiKeysResponse};
 
 use super::{client_in_scope, page_limit, scan_page};

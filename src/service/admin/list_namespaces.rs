@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use boomerang_base::blocking;
-use boomerang_task::{Role, Roles};
+use boomerang_core::{Role, Roles};
 use boomerang_wire::convert::{optional_retry_to, redacted_callback, retry_to};
 use boomerang_wire::proto::{
     FeedSettings, ListNamespacesRequest, ListNamespacesResponse, NamespaceDetails, Notices,

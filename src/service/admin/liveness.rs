@@ -11,7 +11,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use boomerang_base::events::EventType;
-use boomerang_task::{GroupId, ShardId};
+use boomerang_core::{GroupId, ShardId};
 
 use super::cluster::LIVENESS_TIMEOUT;
 use crate::node::Node;

@@ -2,9 +2,9 @@
 
 use std::sync::Arc;
 
+use boomerang_core::GroupId;
 use boomerang_dispatch::propose::Proposal;
 use boomerang_shard::Request;
-use boomerang_task::GroupId;
 use boomerang_wire::proto::{LogOutRequest, LogOutResponse};
 
 use crate::admin::AdminService;

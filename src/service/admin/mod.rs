@@ -30,15 +30,15 @@ use std::sync::Arc;
 use boomerang_base::flags::SettingView;
 use boomerang_cluster::PlacementControl;
 use boomerang_cluster::verify::DigestRegistry;
+use boomerang_core::{
+    ClientId, Grants, GroupId, NamespaceId, NamespaceName, RoleScope, Roles, ScopedRole,
+};
 use boomerang_dispatch::propose::Proposal;
 use boomerang_schema::StoreError;
 use boomerang_schema::keys::Key;
 use boomerang_schema::rows::ClientRow;
 use boomerang_shard::{
     AdminAction, Administer, CalendarChange, PutApiKey, PutClient, Reply, Request,
-};
-use boomerang_task::{
-    ClientId, Grants, GroupId, NamespaceId, NamespaceName, RoleScope, Roles, ScopedRole,
 };
 use boomerang_wire::problems::Code;
 

@@ -3,10 +3,10 @@
 
 use std::sync::Arc;
 
+use boomerang_core::time_format::format_duration;
+use boomerang_core::{DestinationUser, Invalid, NamespaceId, NamespaceName, Policy};
 use boomerang_schema::rows::NamespaceRetry;
 use boomerang_shard::AdminAction;
-use boomerang_task::time_format::format_duration;
-use boomerang_task::{DestinationUser, Invalid, NamespaceId, NamespaceName, Policy};
 use boomerang_wire::convert::{redacted_url, retry_from};
 use boomerang_wire::problems::Code;
 use boomerang_wire::proto;

@@ -2,8 +2,8 @@
 
 use std::sync::Arc;
 
+use boomerang_core::{ClientId, Invalid, NamespaceName, Owner, Permission, Quota};
 use boomerang_shard::AdminAction;
-use boomerang_task::{ClientId, Invalid, NamespaceName, Owner, Permission, Quota};
 use boomerang_wire::problems::Code;
 use boomerang_wire::proto;
 use boomerang_wire::proto::{QuotaRequest, QuotaResponse};

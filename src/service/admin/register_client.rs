@@ -2,8 +2,8 @@
 
 use std::sync::Arc;
 
+use boomerang_core::{ClientId, ClientLimits, Grants, Owner, Role};
 use boomerang_shard::{AdminAction, PutClient};
-use boomerang_task::{ClientId, ClientLimits, Grants, Owner, Role};
 use boomerang_wire::convert::merge_policy;
 use boomerang_wire::proto::{ClientRegistrationRequest, ClientRegistrationResponse};
 
@@ -108,7 +108,7 @@ async fn register(
 
 #[cfg(test)]
 mod tests {
-    use boomerang_task::NamespaceId;
+    use boomerang_core::NamespaceId;
     use boomerang_wire::problems::Code;
     use boomerang_wire::proto::NamespaceRequest;
 

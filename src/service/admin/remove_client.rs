@@ -11,13 +11,13 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
+use boomerang_core::{
+    ClientId, ClientLimits, ClientNumber, GroupId, NamespaceId, Owner, Roles, TaskId,
+};
 use boomerang_schema::StoreError;
 use boomerang_schema::keys::Key;
 use boomerang_schema::rows::ClientRow;
 use boomerang_shard::{AdminAction, PutClient};
-use boomerang_task::{
-    ClientId, ClientLimits, ClientNumber, GroupId, NamespaceId, Owner, Roles, TaskId,
-};
 use boomerang_wire::problems::Code;
 use boomerang_wire::proto::client_deregistration_request::Tasks;
 use boomerang_wire::proto::{

@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use boomerang_base::blocking;
 use boomerang_base::held_clock::HELD_CLOCK_ADVICE;
+use boomerang_core::{GroupId, InstantMs, TaskId};
 use boomerang_dispatch::propose::{Proposal, WATERMARK_AHEAD_MS};
 use boomerang_schema::keys::{Key, Parsed, parse_state};
 use boomerang_schema::overlay::get_row;
@@ -14,7 +15,6 @@ use boomerang_shard::{
     Request, RewindClock, ShardClock, read_task, rewound_interval_due, timing_of,
 };
 use boomerang_store::Store;
-use boomerang_task::{GroupId, InstantMs, TaskId};
 use boomerang_wire::problems::Code;
 use boomerang_wire::proto::{ClockRepair, RepairClock};
 use futures::future::try_join_all;
@@ -209,10 +209,10 @@ fn scan_batch(
 
 #[cfg(test)]
 mod tests {
+    use boomerang_core::timetable::Timetable;
     use boomerang_dispatch::propose::planner::PlanInput;
     use boomerang_schema::rows::schedules::NextDue;
     use boomerang_shard::{Plan, Review};
-    use boomerang_task::timetable::Timetable;
     use boomerang_wire::convert::timetable_to;
     use boomerang_wire::proto::cluster_request::Ask as ClusterAsk;
     use boomerang_wire::proto::cluster_response::Answer;

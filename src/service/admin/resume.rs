@@ -4,6 +4,7 @@
 use std::collections::BTreeMap;
 use std::collections::btree_map::Entry;
 
+use boomerang_core::{GroupId, InstantMs, JobState, SlotSet, TaskId};
 use boomerang_dispatch::propose::Proposal;
 use boomerang_schema::StoreError;
 use boomerang_schema::keys::jobs::{WorkKey, WorkPrefix};
@@ -13,7 +14,6 @@ use boomerang_schema::rows::jobs::PartitionRow;
 use boomerang_schema::rows::restore::{OverdueAction, RestoreState, Resume};
 use boomerang_schema::rows::{PolicyRow, ShardMetaRow, SlotsRow, TaskRow, UsageRow};
 use boomerang_shard::{Reply, Request, is_restored_task, may_have_restored_job, read_task};
-use boomerang_task::{GroupId, InstantMs, JobState, SlotSet, TaskId};
 use boomerang_wire::problems::Code;
 use boomerang_wire::proto::resume_delivery::Overdue;
 use boomerang_wire::proto::{DeliveryResumed, OverdueCounts, OverdueOwner, OverduePosition};
@@ -202,9 +202,9 @@ fn count_jobs(node: &Node, group: GroupId, owned: &SlotSet) -> Result<u64, Store
 mod tests {
     use std::time::Duration;
 
+    use boomerang_core::Fence;
+    use boomerang_core::timetable::Timetable;
     use boomerang_dispatch::DispatchSettings;
-    use boomerang_task::Fence;
-    use boomerang_task::timetable::Timetable;
     use boomerang_wire::convert::{task_for_job, timetable_to};
     use boomerang_wire::proto;
     use boomerang_wire::proto::cluster_request::Ask;

@@ -8,6 +8,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use boomerang_core::GroupId;
 use boomerang_dispatch::propose::Proposal;
 use boomerang_schema::StoreError;
 use boomerang_schema::keys::Key;
@@ -15,7 +16,6 @@ use boomerang_schema::overlay::get_row;
 use boomerang_schema::rows::AccessMetaRow;
 use boomerang_schema::sealing::{KeyFingerprint, SealingError};
 use boomerang_shard::{AdminAction, Administer, Request};
-use boomerang_task::GroupId;
 
 use crate::audit::node_entry;
 use crate::auth::authenticator::random_bytes;

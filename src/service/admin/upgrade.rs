@@ -51,12 +51,12 @@ async fn upgrade(
 #[cfg(test)]
 mod tests {
     use boomerang_cluster::{PlacementRow, ReplicaAssignment};
+    use boomerang_core::{GroupId, Owner};
     use boomerang_dispatch::propose::Proposal;
     use boomerang_schema::format::{Format, TestField};
     use boomerang_schema::rows::BulkProgress;
     use boomerang_shard::{BulkStep, Request};
     use boomerang_store::formats::Formats;
-    use boomerang_task::{GroupId, Owner};
 
     use super::*;
     use crate::test_util::{TestNode, assert_problem};

@@ -3,10 +3,10 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
+use boomerang_core::{AccessScope, ClientId, NamespaceId, Owner, Permission};
 use boomerang_schema::codec;
 use boomerang_schema::keys::{Key, Parsed, parse_state};
 use boomerang_schema::rows::ClientRow;
-use boomerang_task::{AccessScope, ClientId, NamespaceId, Owner, Permission};
 use boomerang_wire::proto::{Usage, UsageRequest, UsageResponse};
 
 use super::put_quota::quota_to_proto;

@@ -17,6 +17,10 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use boomerang_base::certs::contents::CertIdentity;
+use boomerang_core::locks::Mutex;
+use boomerang_core::{
+    ClientId, ClientLimits, ClientNumber, Grants, InstantMs, Invalid, NamespaceName, Policy,
+};
 use boomerang_schema::StoreError;
 use boomerang_schema::codec::stored;
 use boomerang_schema::keys::Key;
@@ -24,10 +28,6 @@ use boomerang_schema::overlay::get_row;
 use boomerang_schema::rows::{AccessMetaRow, ApiKeyRow, ClientRow};
 use boomerang_shard::api_key_expiry;
 use boomerang_store::Store;
-use boomerang_task::locks::Mutex;
-use boomerang_task::{
-    ClientId, ClientLimits, ClientNumber, Grants, InstantMs, Invalid, NamespaceName, Policy,
-};
 use boomerang_wire::problems::Code;
 use boomerang_wire::proto::AuthHandshake;
 use data_encoding::HEXLOWER;

@@ -2,15 +2,15 @@
 //! the node that handles the request.
 //!
 //! The operation table ([`boomerang_wire::for_each_operation!`]) lists the [`Permission`] that each
-//! operation requires, and `crates/task/src/role.rs` defines what each role grants.
+//! operation requires, and `crates/core/src/role.rs` defines what each role grants.
 //! [`Caller::check`] is the only place that compares the two.
 
 use std::net::IpAddr;
 
-use boomerang_faults::Fault;
-use boomerang_task::{
+use boomerang_core::{
     AccessScope, ClientId, Grants, NamespaceId, Owner, Permission, PermissionExtent, Role, Roles,
 };
+use boomerang_faults::Fault;
 use serde::{Deserialize, Serialize};
 
 use crate::problem::Problem;
@@ -123,7 +123,7 @@ impl From<PermissionDenied> for Problem {
 
 #[cfg(test)]
 mod tests {
-    use boomerang_task::{ClientNumber, Role};
+    use boomerang_core::{ClientNumber, Role};
 
     use super::*;
 

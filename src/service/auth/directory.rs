@@ -3,16 +3,16 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
+use boomerang_core::locks::Mutex;
+use boomerang_core::{
+    AccessScope, ClientId, ClientNumber, ClientRef, NamespaceId, NamespaceName, Owner, Permission,
+};
 use boomerang_dispatch::failure_log::NamespaceNames;
 use boomerang_schema::keys::{Key, Parsed, parse_state};
 use boomerang_schema::overlay::get_row;
 use boomerang_schema::rows::{ApiKeyRow, ClientRow, NamespaceRetry, NamespaceRow};
 use boomerang_schema::{StoreError, codec};
 use boomerang_store::Store;
-use boomerang_task::locks::Mutex;
-use boomerang_task::{
-    AccessScope, ClientId, ClientNumber, ClientRef, NamespaceId, NamespaceName, Owner, Permission,
-};
 use tokio::time::Instant;
 
 use super::authenticator::OPEN_MODE_ISSUER;

@@ -12,7 +12,7 @@ use std::net::IpAddr;
 use std::time::Duration;
 
 use boomerang_base::rate_limit::{KeyedLimiter, Rate};
-use boomerang_task::{ClientId, InstantMs};
+use boomerang_core::{ClientId, InstantMs};
 
 const PER_ADDRESS: Rate = Rate::new(20, Duration::from_secs(1));
 const PER_CLIENT: Rate = Rate::new(100, Duration::from_secs(1));

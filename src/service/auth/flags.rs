@@ -3,7 +3,7 @@
 use std::collections::HashMap;
 
 use boomerang_base::flags::{DurationMs, InvalidFlag, OrDefault, duration, invalid_flag};
-use boomerang_task::ScopedRole;
+use boomerang_core::ScopedRole;
 use clap::builder::StringValueParser;
 
 use super::jwt::{ClaimRules, TokenSettings};

@@ -18,7 +18,7 @@ use std::collections::BTreeMap;
 
 use boomerang_base::flags::{InvalidFlag, invalid_flag};
 use boomerang_callback::trust::TrustStore;
-use boomerang_task::InstantMs;
+use boomerang_core::InstantMs;
 use serde_json::Value;
 use sha2::{Digest, Sha256};
 
@@ -109,7 +109,7 @@ mod tests {
 
     use base64::Engine as _;
     use base64::engine::general_purpose::URL_SAFE_NO_PAD as BASE64URL;
-    use boomerang_task::ScopedRole;
+    use boomerang_core::ScopedRole;
     use futures::future::join_all;
     use hyper::StatusCode;
     use serde_json::json;

@@ -12,7 +12,7 @@ use std::sync::Arc;
 
 use base64::Engine as _;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD as BASE64URL;
-use boomerang_task::{ClientId, InstantMs, ScopedRole};
+use boomerang_core::{ClientId, InstantMs, ScopedRole};
 use serde::Deserialize;
 use serde::de::DeserializeOwned;
 use serde_json::Value;

@@ -18,7 +18,7 @@ use std::time::Duration;
 use boomerang_base::critical;
 use boomerang_callback::USER_AGENT_TEXT;
 use boomerang_callback::trust::TrustStore;
-use boomerang_task::InstantMs;
+use boomerang_core::InstantMs;
 use bytes::Bytes;
 use http_body_util::{BodyExt, Full, Limited};
 use hyper::header::{ACCEPT, USER_AGENT};

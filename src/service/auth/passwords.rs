@@ -10,7 +10,7 @@ use std::time::{Duration, Instant};
 use argon2::password_hash::PasswordHasher;
 use argon2::password_hash::phc::{Output, PasswordHash};
 use argon2::{Algorithm, Argon2, Block, Params, Version};
-use boomerang_task::locks::Mutex;
+use boomerang_core::locks::Mutex;
 use tokio::runtime::Handle;
 use tokio::sync::Semaphore;
 

@@ -13,6 +13,10 @@ use std::net::IpAddr;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, OnceLock};
 
+use boomerang_core::locks::RwLock;
+use boomerang_core::{
+    ClientId, ClientLimits, ClientNumber, Grants, GroupId, InstantMs, Owner, Policy, Roles,
+};
 use boomerang_raft::Observer;
 use boomerang_schema::keys::Key;
 use boomerang_schema::overlay::get_row;
@@ -20,10 +24,6 @@ use boomerang_schema::rows::{AccessMetaRow, ApiKeyRow, ClientRow, ShardMetaRow};
 use boomerang_schema::sealing::Keyring;
 use boomerang_shard::{Effect, api_key_expiry};
 use boomerang_store::Store;
-use boomerang_task::locks::RwLock;
-use boomerang_task::{
-    ClientId, ClientLimits, ClientNumber, Grants, GroupId, InstantMs, Owner, Policy, Roles,
-};
 use boomerang_wire::problems::Code;
 
 use super::authenticator::random_hex;
@@ -450,7 +450,7 @@ impl From<SessionError> for Problem {
 
 #[cfg(test)]
 mod tests {
-    use boomerang_task::{NamespaceId, Role};
+    use boomerang_core::{NamespaceId, Role};
 
     use super::*;
 

@@ -9,7 +9,7 @@ use axum::Router;
 use axum::routing::get;
 use base64::Engine as _;
 use base64::engine::general_purpose::{STANDARD as BASE64, URL_SAFE_NO_PAD as BASE64URL};
-use boomerang_task::locks::Mutex;
+use boomerang_core::locks::Mutex;
 use hyper::StatusCode;
 use ring::rand::SystemRandom;
 use ring::rsa::PublicKeyComponents;

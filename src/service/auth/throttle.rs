@@ -4,8 +4,8 @@
 use std::time::Duration;
 
 use boomerang_base::rate_limit::{KeyedLimiter, Rate};
-use boomerang_task::locks::Mutex;
-use boomerang_task::{ClientNumber, InstantMs};
+use boomerang_core::locks::Mutex;
+use boomerang_core::{ClientNumber, InstantMs};
 
 use crate::problem::Problem;
 

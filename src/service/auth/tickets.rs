@@ -9,7 +9,7 @@
 //! The fingerprint covers the client's stored record. A ticket becomes invalid when the password or
 //! roles change, or when the client is deleted and created again.
 
-use boomerang_task::{ClientId, InstantMs};
+use boomerang_core::{ClientId, InstantMs};
 use hmac::{Hmac, KeyInit, Mac};
 use sha2::Sha256;
 

@@ -13,8 +13,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use boomerang_base::random;
+use boomerang_core::{GroupId, JitteredBackoff};
 use boomerang_faults::Fault;
-use boomerang_task::{GroupId, JitteredBackoff};
 use boomerang_wire::peer::backup_step_request::Step;
 use boomerang_wire::peer::{BackupStepRequest, BackupStepResponse, DrainGroups};
 use boomerang_wire::problems::Code;

@@ -3,6 +3,8 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use boomerang_core::GroupId;
+use boomerang_core::locks::Mutex;
 use boomerang_dispatch::propose::barrier::WriteBarrier;
 use boomerang_faults::Fault;
 use boomerang_raft::Group;
@@ -11,8 +13,6 @@ use boomerang_schema::keys::Key;
 use boomerang_schema::overlay::get_row;
 use boomerang_schema::rows::{AccessMetaRow, ShardMetaRow, SlotsRow};
 use boomerang_store::snapshot::Snapshot;
-use boomerang_task::GroupId;
-use boomerang_task::locks::Mutex;
 use boomerang_wire::peer::backup_step_request::Step;
 use boomerang_wire::peer::{BackupStepRequest, BackupStepResponse, DrainGroups};
 use boomerang_wire::problems::Code;

@@ -2,11 +2,11 @@ use std::cell::Cell;
 use std::collections::BTreeSet;
 use std::time::Duration;
 
+use boomerang_core::GroupId;
 use boomerang_dispatch::propose::Proposal;
 use boomerang_faults::Fault;
 use boomerang_raft::identity::ClusterId;
 use boomerang_shard::{AdminAction, Administer, Request};
-use boomerang_task::GroupId;
 use boomerang_wire::peer::backup_step_request::Step as PeerStep;
 use boomerang_wire::peer::{BackupStepRequest, DrainGroups};
 use boomerang_wire::problems::Code;

@@ -3,8 +3,8 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use boomerang_core::{GroupId, InstantMs};
 use boomerang_schema::rows::{BulkAction, BulkChange, BulkResource};
-use boomerang_task::{GroupId, InstantMs};
 use boomerang_wire::operations::Request;
 use boomerang_wire::problems::Code;
 use boomerang_wire::proto::{

@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use boomerang_task::{AccessScope, Permission};
+use boomerang_core::{AccessScope, Permission};
 use boomerang_wire::proto::{ListBulkRequest, ListBulkResponse};
 use data_encoding::HEXLOWER;
 

@@ -10,6 +10,7 @@ mod stop;
 use std::sync::Arc;
 
 use boomerang_base::blocking;
+use boomerang_core::{ClientNumber, GroupId, Owner, Permission};
 use boomerang_dispatch::propose::Proposal;
 use boomerang_schema::keys::{Key, Parsed, parse_state};
 use boomerang_schema::overlay::get_row;
@@ -18,7 +19,6 @@ use boomerang_schema::rows::{
 };
 use boomerang_schema::{StoreError, codec};
 use boomerang_shard::{BulkStep, Reply, Request};
-use boomerang_task::{ClientNumber, GroupId, Owner, Permission};
 use boomerang_wire::problems::Code;
 use boomerang_wire::proto;
 use boomerang_wire::proto::bulk_change::{Action, Resource, State};

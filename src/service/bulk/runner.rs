@@ -14,11 +14,11 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use boomerang_base::blocking;
+use boomerang_core::{ClientLimits, GroupId, InstantMs, Owner, Permission};
 use boomerang_schema::rows::{
     BulkAction, BulkChange, BulkProgress, BulkResource, BulkRow, BulkState,
 };
 use boomerang_shard::BulkStep;
-use boomerang_task::{ClientLimits, GroupId, InstantMs, Owner, Permission};
 use boomerang_wire::problems::Code;
 use boomerang_wire::routing::Access;
 

@@ -2,9 +2,9 @@
 
 use std::sync::Arc;
 
+use boomerang_core::{AccessScope, DedupHash, Permission};
 use boomerang_schema::rows::{BulkAction, BulkResource, BulkSpec};
 use boomerang_shard::{BULK_RETAINED_MAX, BulkStep, Reply};
-use boomerang_task::{AccessScope, DedupHash, Permission};
 use boomerang_wire::problems::Code;
 use boomerang_wire::proto::bulk_change::Action;
 use boomerang_wire::proto::start_bulk_request::Filter;

@@ -2,8 +2,8 @@
 
 use std::sync::Arc;
 
+use boomerang_core::Permission;
 use boomerang_shard::BulkStep;
-use boomerang_task::Permission;
 use boomerang_wire::proto::{StopBulkRequest, StopBulkResponse};
 
 use super::{find_change, read, store, to_proto};

@@ -3,10 +3,10 @@
 use std::sync::Arc;
 
 use boomerang_base::blocking;
+use boomerang_core::Permission;
 use boomerang_schema::keys::Key;
 use boomerang_schema::overlay::get_row;
 use boomerang_schema::rows::DeadLetterRow;
-use boomerang_task::Permission;
 use boomerang_wire::proto::{GetDeadLetterRequest, GetDeadLetterResponse};
 
 use super::{group_of, not_found, to_proto};

@@ -5,7 +5,7 @@ use std::cmp::Reverse;
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use boomerang_task::{GroupId, Permission};
+use boomerang_core::{GroupId, Permission};
 use boomerang_wire::convert::{failure_to, redacted_url};
 use boomerang_wire::proto::{DeadLetterGroup, GroupDeadLettersRequest, GroupDeadLettersResponse};
 use prost::Message;

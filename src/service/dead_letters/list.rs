@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use boomerang_task::{GroupId, Permission};
+use boomerang_core::{GroupId, Permission};
 use boomerang_wire::proto::{DeadLetter, ListDeadLettersRequest, ListDeadLettersResponse};
 use prost::Message;
 

@@ -11,16 +11,16 @@ mod replay;
 
 use std::sync::Arc;
 
+use boomerang_core::{
+    AccessScope, BrokerUrl, DeadLetterId, FailureClass, GroupId, InstantMs, Invalid, Permission,
+    TaskId,
+};
 use boomerang_dispatch::propose::Proposal;
 use boomerang_schema::StoreError;
 use boomerang_schema::keys::Key;
 use boomerang_schema::overlay::get_row;
 use boomerang_schema::rows::{CopyState, CursorRow, DeadLetterRow};
 use boomerang_shard::{Reply, with_payload};
-use boomerang_task::{
-    AccessScope, BrokerUrl, DeadLetterId, FailureClass, GroupId, InstantMs, Invalid, Permission,
-    TaskId,
-};
 use boomerang_wire::convert::{
     content_to, failure_class_from, failure_to, optional_retry_to, redacted_callback,
     redacted_dead_letter, redacted_url,

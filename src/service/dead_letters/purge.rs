@@ -2,9 +2,9 @@
 
 use std::sync::Arc;
 
+use boomerang_core::{AccessScope, DeadLetterId, GroupId};
 use boomerang_dispatch::propose::Proposal;
 use boomerang_shard::{Purge, Reply, Request};
-use boomerang_task::{AccessScope, DeadLetterId, GroupId};
 use boomerang_wire::proto::{PurgeDeadLettersRequest, PurgeDeadLettersResponse};
 
 use super::{ChangeRequest, Selector, change_distributed, change_local};

@@ -7,12 +7,12 @@
 use std::sync::Arc;
 
 use boomerang_base::blocking;
+use boomerang_core::{AccessScope, DeadLetterId, GroupId};
 use boomerang_dispatch::propose::Proposal;
 use boomerang_schema::keys::Key;
 use boomerang_schema::overlay::get_row;
 use boomerang_schema::rows::DeadLetterRow;
 use boomerang_shard::Reply;
-use boomerang_task::{AccessScope, DeadLetterId, GroupId};
 use boomerang_wire::convert::has_job_payload;
 use boomerang_wire::proto::{ReplayDeadLettersRequest, ReplayDeadLettersResponse, Replayed};
 
@@ -238,7 +238,7 @@ impl ChangeRequest for ReplayDeadLettersRequest {
 
 #[cfg(test)]
 mod tests {
-    use boomerang_task::{Permission, Role};
+    use boomerang_core::{Permission, Role};
     use boomerang_wire::problems::Code;
     use boomerang_wire::proto::{
         CallbackConfig, ClientRegistrationRequest, DeadLetterFilter, Task, callback_config,

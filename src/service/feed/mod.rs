@@ -11,14 +11,14 @@ mod tests;
 use std::sync::Arc;
 use std::time::Duration;
 
+use boomerang_core::{
+    AccessScope, GroupId, InstantMs, Invalid, NamespaceId, Permission, SHARDS_MAX,
+};
 use boomerang_schema::codec;
 use boomerang_schema::keys::Key;
 use boomerang_schema::overlay::get_row;
 use boomerang_schema::rows::feed::{FeedLimits, FeedSettingsRow};
 use boomerang_shard::feed::Cursor;
-use boomerang_task::{
-    AccessScope, GroupId, InstantMs, Invalid, NamespaceId, Permission, SHARDS_MAX,
-};
 use boomerang_wire::proto::{
     FeedSettings, FeedShard, ReadFeedRequest, ReadFeedResponse, ShardFeedRequest,
 };

@@ -3,6 +3,7 @@
 use std::sync::Arc;
 
 use boomerang_base::blocking;
+use boomerang_core::{DeadLetterId, GroupId, InstantMs, SHARDS_MAX};
 use boomerang_dispatch::propose::Proposal;
 use boomerang_schema::codec;
 use boomerang_schema::keys::Key;
@@ -13,7 +14,6 @@ use boomerang_schema::rows::feed::{
 };
 use boomerang_shard::Request;
 use boomerang_shard::feed::{self, Cursor, FeedRequest, FeedRows, Gap, Query};
-use boomerang_task::{DeadLetterId, GroupId, InstantMs, SHARDS_MAX};
 use boomerang_wire::convert::failure_class_to;
 use boomerang_wire::proto::feed_gap::Reason;
 use boomerang_wire::proto::feed_record::{Kind, Outcome};

@@ -1,7 +1,7 @@
 use std::collections::BTreeSet;
 
+use boomerang_core::Role;
 use boomerang_dispatch::DispatchSettings;
-use boomerang_task::Role;
 use boomerang_wire::problems::Code;
 use boomerang_wire::proto;
 use boomerang_wire::proto::feed_gap::Reason;

@@ -14,8 +14,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use boomerang_base::random;
-use boomerang_task::locks::Mutex;
-use boomerang_task::{GroupId, TaskId};
+use boomerang_core::locks::Mutex;
+use boomerang_core::{GroupId, TaskId};
 use boomerang_wire::peer::EndedIds;
 use rand::RngExt;
 use tokio::sync::watch;
@@ -180,7 +180,7 @@ fn deliver(tracker: &JobTracker, group: GroupId, ended: &EndedIds) {
 
 #[cfg(test)]
 mod tests {
-    use boomerang_task::Slot;
+    use boomerang_core::Slot;
 
     use super::*;
 

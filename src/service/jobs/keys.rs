@@ -6,7 +6,7 @@
 
 use std::sync::Arc;
 
-use boomerang_task::QueueName;
+use boomerang_core::QueueName;
 use boomerang_wire::operations::Request;
 use boomerang_wire::problems::Code;
 use boomerang_wire::proto::partition_request::Ask;

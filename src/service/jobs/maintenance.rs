@@ -10,11 +10,11 @@ use std::time::Duration;
 
 use boomerang_base::blocking;
 use boomerang_base::events::EventType;
+use boomerang_core::{GroupId, InstantMs, Owner, Partition, WorkerId};
 use boomerang_schema::keys::Key;
 use boomerang_schema::keys::jobs::{WorkKey, WorkPrefix};
 use boomerang_schema::rows::jobs::{JobRow, PartitionRow, WorkerRow};
 use boomerang_shard::jobs::{Retention, WorkReply, WorkRequest, WorkerAction};
-use boomerang_task::{GroupId, InstantMs, Owner, Partition, WorkerId};
 use futures::StreamExt;
 use futures::future::join_all;
 use futures::stream::FuturesUnordered;

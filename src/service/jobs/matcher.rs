@@ -23,12 +23,12 @@ use std::time::Duration;
 
 use boomerang_base::blocking;
 use boomerang_base::rate_limit::{Rate, TokenBucket};
+use boomerang_core::{GroupId, Owner, Partition, Resources};
 use boomerang_schema::StoreError;
 use boomerang_schema::keys::Key;
 use boomerang_schema::keys::jobs::{Hash, LanePosition, WorkKey, WorkPrefix};
 use boomerang_schema::rows::jobs::{LaneRow, OutputRow, Report};
 use boomerang_shard::jobs::{ClaimJobs, Finish, Lease, PartitionUpdate, WorkReply, WorkRequest};
-use boomerang_task::{GroupId, Owner, Partition, Resources};
 use boomerang_wire::proto;
 use boomerang_wire::proto::{PartitionResponse, partition_request, worker};
 use boomerang_wire::routing::Access;

@@ -34,12 +34,12 @@ use std::sync::Arc;
 use std::sync::atomic::AtomicUsize;
 use std::time::Duration;
 
+use boomerang_core::locks::Mutex;
+use boomerang_core::{GroupId, InstantMs, Invalid, NamespaceId, Partition, TaskId};
 use boomerang_raft::Observer;
 use boomerang_schema::rows::ShardMetaRow;
 use boomerang_shard::Effect;
 use boomerang_shard::jobs::WorkEffect;
-use boomerang_task::locks::Mutex;
-use boomerang_task::{GroupId, InstantMs, Invalid, NamespaceId, Partition, TaskId};
 use boomerang_wire::operations::WAIT_MS_MAX;
 use tokio::runtime::Handle;
 use tokio::sync::{Semaphore, mpsc, watch};

@@ -9,13 +9,13 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use boomerang_base::blocking;
+use boomerang_core::{
+    ClientId, ClientLimits, ClientNumber, GroupId, NamespaceId, Owner, QueueName, Roles,
+};
 use boomerang_schema::keys::Key;
 use boomerang_schema::keys::jobs::{Hash, WorkKey, WorkPrefix};
 use boomerang_schema::rows::jobs::{PointerCheckRow, PointerRow};
 use boomerang_shard::jobs::{KeyLocation, KeyStatus, WorkReply, WorkRequest};
-use boomerang_task::{
-    ClientId, ClientLimits, ClientNumber, GroupId, NamespaceId, Owner, QueueName, Roles,
-};
 use boomerang_wire::proto::JobKey;
 use boomerang_wire::proto::partition_request::keys::Step;
 use boomerang_wire::proto::partition_request::{Ask, Keys};

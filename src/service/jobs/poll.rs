@@ -13,8 +13,8 @@ use std::collections::HashMap;
 use std::sync::Arc;
 use std::time::Duration;
 
-use boomerang_task::locks::Mutex;
-use boomerang_task::{GroupId, Owner, Partition, QueueName, Resources, WorkerId};
+use boomerang_core::locks::Mutex;
+use boomerang_core::{GroupId, Owner, Partition, QueueName, Resources, WorkerId};
 use boomerang_wire::problems::Code;
 use boomerang_wire::proto::finish_job_request::Outcome;
 use boomerang_wire::proto::partition_request::{Ask, Claim};

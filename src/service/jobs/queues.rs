@@ -7,10 +7,10 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use boomerang_core::{GroupId, NamespaceId, Partition, QueueName, QueueSettings, RetryDefaults};
 use boomerang_schema::keys::jobs::WorkKey;
 use boomerang_schema::rows::jobs::{NamespaceCountersRow, QueueRow};
 use boomerang_shard::jobs::{WorkReply, WorkRequest};
-use boomerang_task::{GroupId, NamespaceId, Partition, QueueName, QueueSettings, RetryDefaults};
 use boomerang_wire::convert::{retry_from, retry_to};
 use boomerang_wire::problems::Code;
 use boomerang_wire::proto;

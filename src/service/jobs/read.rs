@@ -4,6 +4,9 @@
 use std::sync::Arc;
 
 use boomerang_base::events::{Audience, Details, EventType, Subject};
+use boomerang_core::{
+    GroupId, Headers, InstantMs, Invalid, JobState, Permission, QueueName, TaskId,
+};
 use boomerang_schema::keys::Key;
 use boomerang_schema::keys::jobs::WorkKey;
 use boomerang_schema::rows::jobs::{
@@ -11,9 +14,6 @@ use boomerang_schema::rows::jobs::{
 };
 use boomerang_schema::{StoreError, codec};
 use boomerang_shard::jobs::{Lease, WorkRejection, WorkReply, WorkRequest};
-use boomerang_task::{
-    GroupId, Headers, InstantMs, Invalid, JobState, Permission, QueueName, TaskId,
-};
 use boomerang_wire::convert::headers_to;
 use boomerang_wire::proto;
 use boomerang_wire::proto::{GetJobRequest, job, job_attempt};

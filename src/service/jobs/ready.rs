@@ -15,12 +15,12 @@
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 
+use boomerang_core::{ClientNumber, InstantMs, Resources, TaskId, WorkerId};
 use boomerang_faults::Fault;
 use boomerang_schema::StoreError;
 use boomerang_schema::keys::jobs::{Hash, LanePosition};
 use boomerang_schema::rows::jobs::{Flow, LaneRow};
 use boomerang_shard::jobs::PartitionUpdate;
-use boomerang_task::{ClientNumber, InstantMs, Resources, TaskId, WorkerId};
 
 /// Maximum number of jobs in memory per lane.
 const LANE_JOBS_MAX: usize = 256;

@@ -2,9 +2,9 @@
 //! need not be the one that started it.
 
 use boomerang_base::trace::{Position, Sampler, Span, SpanKey, SpanKind, TraceContext};
+use boomerang_core::{Headers, QueueName, TaskId};
 use boomerang_schema::keys::jobs::WorkKey;
 use boomerang_schema::rows::jobs::{JobAttemptRow, JobAttemptState, JobRow, PartitionRow};
-use boomerang_task::{Headers, QueueName, TaskId};
 
 use super::state::read;
 use crate::node::Node;

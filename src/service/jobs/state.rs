@@ -4,6 +4,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use boomerang_core::{GroupId, JobState};
 use boomerang_dispatch::propose::{Proposal, ProposeError};
 use boomerang_schema::codec::Stored;
 use boomerang_schema::keys::jobs::WorkKey;
@@ -14,7 +15,6 @@ use boomerang_schema::{StoreError, codec};
 use boomerang_shard::Reply;
 use boomerang_shard::jobs::{WorkRejection, WorkReply, WorkRequest};
 use boomerang_store::Store;
-use boomerang_task::{GroupId, JobState};
 use boomerang_wire::operations::Request;
 use boomerang_wire::problems::Code;
 use boomerang_wire::routing::Access;

@@ -8,14 +8,14 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
 use boomerang_base::events::EventType;
+use boomerang_core::{
+    ClientNumber, GroupId, InstantMs, Invalid, QueueName, QueueSettings, Tags, TaskId,
+};
 use boomerang_schema::keys::jobs::Hash;
 use boomerang_schema::rows::jobs::{JobSpec, KeyKind};
 use boomerang_shard::jobs::{
     KeyLocation, NewJob, OnConflict, Submit, SubmitOutcome, Submitted, WorkRejection, WorkReply,
     WorkRequest,
-};
-use boomerang_task::{
-    ClientNumber, GroupId, InstantMs, Invalid, QueueName, QueueSettings, Tags, TaskId,
 };
 use boomerang_wire::convert::{headers_from, retry_from};
 use boomerang_wire::proto;

@@ -4,10 +4,10 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use boomerang_core::{GroupId, NamespaceId, Role};
 use boomerang_dispatch::propose::limiter::WorkKind;
 use boomerang_schema::keys::jobs::WorkKey;
 use boomerang_schema::keys::{Key, Parsed, parse_state};
-use boomerang_task::{GroupId, NamespaceId, Role};
 use boomerang_testkit::seed::rounds;
 use boomerang_wire::problems::Code;
 use boomerang_wire::proto::finish_job_request::Outcome;

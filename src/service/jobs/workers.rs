@@ -1,10 +1,10 @@
 //! Reads registered workers from the local replica, and converts resources to and from protobuf.
 
+use boomerang_core::{GroupId, Invalid, NamespaceId, Resources, Tags, WorkerId};
 use boomerang_schema::StoreError;
 use boomerang_schema::keys::jobs::WorkKey;
 use boomerang_schema::rows::jobs::WorkerRow;
 use boomerang_store::Store;
-use boomerang_task::{GroupId, Invalid, NamespaceId, Resources, Tags, WorkerId};
 use boomerang_wire::proto;
 use boomerang_wire::proto::worker::State;
 

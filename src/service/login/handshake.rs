@@ -1,15 +1,15 @@
 //! The protocol handshake: exchanges a password, ticket, API key, JWT or certificate for a session.
 //! Apart from cookie logins, this is the only place that creates a [`Caller`] from credentials.
 
+use boomerang_core::{
+    Backoff, Callback, ClientId, ClientLimits, ClientNumber, Grants, GroupId, InstantMs,
+    NamespaceId, NamespaceName, Owner, Policy, Retry, RoleScope, ScopedRole,
+};
 use boomerang_schema::StoreError;
 use boomerang_schema::keys::Key;
 use boomerang_schema::overlay::get_row;
 use boomerang_schema::rows::Applied;
 use boomerang_shard::api_key_expiry;
-use boomerang_task::{
-    Backoff, Callback, ClientId, ClientLimits, ClientNumber, Grants, GroupId, InstantMs,
-    NamespaceId, NamespaceName, Owner, Policy, Retry, RoleScope, ScopedRole,
-};
 use boomerang_wire::problems::Code;
 use boomerang_wire::{PROTOCOL, proto};
 use futures::future::BoxFuture;

@@ -7,11 +7,11 @@ use std::time::Duration;
 
 use base64::Engine as _;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD as BASE64URL;
+use boomerang_core::{ClientId, ClientLimits, ClientNumber, Grants, GroupId, InstantMs, Owner};
 use boomerang_schema::keys::Key;
 use boomerang_schema::overlay::get_row;
 use boomerang_schema::rows::logouts::LogoutsRow;
 use boomerang_shard::api_key_expiry;
-use boomerang_task::{ClientId, ClientLimits, ClientNumber, Grants, GroupId, InstantMs, Owner};
 use boomerang_wire::problems::Code;
 use boomerang_wire::proto::AuthHandshake;
 use hmac::{Hmac, KeyInit, Mac};

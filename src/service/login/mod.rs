@@ -8,7 +8,7 @@ pub mod oidc;
 use std::net::IpAddr;
 use std::sync::Arc;
 
-use boomerang_task::InstantMs;
+use boomerang_core::InstantMs;
 
 use crate::audit::AuditService;
 use crate::auth::authenticator::{AuthError, Authenticator};

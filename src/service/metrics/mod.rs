@@ -22,9 +22,9 @@ use boomerang_base::blocking;
 use boomerang_base::metric_types::Labels;
 use boomerang_base::metrics::to_gauge;
 use boomerang_cluster::PlacementControl;
+use boomerang_core::locks::Mutex;
+use boomerang_core::{GroupId, InstantMs, NamespaceId};
 use boomerang_raft::Group;
-use boomerang_task::locks::Mutex;
-use boomerang_task::{GroupId, InstantMs, NamespaceId};
 use boomerang_wire::proto::cluster_group::State;
 use survey::{ShardSurvey, Survey, SystemSurvey};
 use tokio::time::{Instant, timeout};
@@ -44,7 +44,7 @@ const SURVEY_WAIT: Duration = Duration::from_secs(1);
 const OVERDUE_AFTER_MS: u64 = 1_000;
 /// The label value of the series that combines all names beyond the limit. It is not a valid name.
 const OTHER: &str = "(other)";
-/// In the order of [`boomerang_task::JobState`].
+/// In the order of [`boomerang_core::JobState`].
 const JOB_STATES: [&str; 5] = ["waiting", "running", "succeeded", "failed", "cancelled"];
 
 /// Schedules surveys of the store, and keeps the last result.

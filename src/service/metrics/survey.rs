@@ -3,13 +3,13 @@
 
 use std::ops::ControlFlow;
 
+use boomerang_core::{GroupId, InstantMs, NamespaceId, Owner, Partition, QueueName};
 use boomerang_schema::keys::jobs::{WorkKey, WorkPrefix};
 use boomerang_schema::keys::{Key, Parsed, parse_state};
 use boomerang_schema::overlay::get_row;
 use boomerang_schema::rows::jobs::{PartitionRow, WorkerRow};
 use boomerang_schema::rows::{DueIndexRow, ShardMetaRow, UsageRow};
 use boomerang_schema::{StoreError, codec};
-use boomerang_task::{GroupId, InstantMs, NamespaceId, Owner, Partition, QueueName};
 use boomerang_wire::proto::worker::State;
 
 use super::reported_shards;

@@ -1,8 +1,8 @@
 use std::net::SocketAddr;
 use std::time::Duration;
 
+use boomerang_core::{GroupId, Role};
 use boomerang_dispatch::DispatchSettings;
-use boomerang_task::{GroupId, Role};
 use boomerang_wire::proto;
 use boomerang_wire::proto::boomerang_envelope::Payload;
 use tokio::time::sleep;

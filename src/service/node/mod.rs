@@ -13,12 +13,12 @@ use boomerang_base::metrics::Metrics;
 use boomerang_base::virtual_clock::VirtualClock;
 use boomerang_callback::guard::AddressGuard;
 use boomerang_cluster::Cluster;
+use boomerang_core::{
+    Due, GroupId, InstantMs, Invalid, Limits, NamespaceId, Policy, RetryDefaults, Slot, Slots,
+};
 use boomerang_dispatch::propose::{DispatchTracker, ProposeError, Proposer};
 use boomerang_schema::sealing::Keyring;
 use boomerang_store::Store;
-use boomerang_task::{
-    Due, GroupId, InstantMs, Invalid, Limits, NamespaceId, Policy, RetryDefaults, Slot, Slots,
-};
 use boomerang_wire::convert::merge_policy;
 use boomerang_wire::proto::{CallbackConfig, DlqPolicy, RetryPolicy};
 use boomerang_wire::routing::Access;

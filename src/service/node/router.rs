@@ -20,11 +20,11 @@ use std::time::Duration;
 
 use boomerang_base::random;
 use boomerang_cluster::{Cluster, LeaderHint};
+use boomerang_core::locks::RwLock;
+use boomerang_core::{GroupId, JitteredBackoff, SHARDS_MAX, SlotRange};
 use boomerang_dispatch::propose::ShardRotation;
 use boomerang_dispatch::propose::slots::{SlotOwners, all_shards};
 use boomerang_faults::Fault;
-use boomerang_task::locks::RwLock;
-use boomerang_task::{GroupId, JitteredBackoff, SHARDS_MAX, SlotRange};
 use boomerang_wire::proto;
 use boomerang_wire::routing::Access;
 use openraft::ReadPolicy;

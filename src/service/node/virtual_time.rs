@@ -7,8 +7,8 @@
 use std::collections::HashMap;
 use std::time::Duration;
 
-use boomerang_task::locks::Mutex;
-use boomerang_task::{InstantMs, NamespaceId, Partition, QueueName, Resources, TaskId, WorkerId};
+use boomerang_core::locks::Mutex;
+use boomerang_core::{InstantMs, NamespaceId, Partition, QueueName, Resources, TaskId, WorkerId};
 use tokio::time::Instant;
 
 /// How long a worker is expected to poll again after its last poll or job. It matters only for

@@ -15,7 +15,7 @@
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::sync::atomic::Ordering;
 
-use boomerang_task::{GroupId, Owner, Quota, QuotaResource};
+use boomerang_core::{GroupId, Owner, Quota, QuotaResource};
 use tokio::time::{Duration, Instant};
 
 use super::messages::{Amount, QuotaDemand, QuotaGrant, QuotaShortfall};

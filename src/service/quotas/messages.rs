@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use boomerang_task::{ClientNumber, GroupId, NamespaceId, Owner, QuotaResource};
+use boomerang_core::{ClientNumber, GroupId, NamespaceId, Owner, QuotaResource};
 use boomerang_wire::peer;
 
 /// A number of tasks and their total payload size.

@@ -26,14 +26,14 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::Duration;
 
+use boomerang_core::locks::{Mutex, RwLock};
+use boomerang_core::{GroupId, Owner, Quota, QuotaResource};
 use boomerang_raft::Observer;
 use boomerang_schema::keys::{Key, Parsed, parse_state};
 use boomerang_schema::rows::{QuotaRow, ShardMetaRow};
 use boomerang_schema::{StoreError, codec};
 use boomerang_shard::Effect;
 use boomerang_store::Store;
-use boomerang_task::locks::{Mutex, RwLock};
-use boomerang_task::{GroupId, Owner, Quota, QuotaResource};
 use boomerang_wire::peer;
 use boomerang_wire::peer::grant_quota_response;
 use boomerang_wire::problems::Code;
@@ -251,7 +251,7 @@ impl Quotas {
 
     /// The owners in this namespace that have a quota, sorted. The namespace itself is included if
     /// it has a quota.
-    pub(crate) fn owners_in(&self, namespace: boomerang_task::NamespaceId) -> Vec<Owner> {
+    pub(crate) fn owners_in(&self, namespace: boomerang_core::NamespaceId) -> Vec<Owner> {
         let by_owner = self.by_owner.read();
         let mut owners: Vec<Owner> =
             by_owner.keys().filter(|owner| owner.namespace == namespace).copied().collect();

@@ -3,9 +3,9 @@
 
 use std::time::Duration;
 
+use boomerang_core::{GroupId, SlotMove};
 use boomerang_dispatch::propose::Proposal;
 use boomerang_shard::{MapStep, Request, SlotMapUpdate};
-use boomerang_task::{GroupId, SlotMove};
 use boomerang_wire::problems::Code;
 use boomerang_wire::proto::{Quota, QuotaRequest, RegistrationBatch, Task};
 use futures::{FutureExt, poll};

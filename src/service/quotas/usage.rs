@@ -4,12 +4,12 @@ use std::collections::HashMap;
 use std::time::Duration;
 
 use boomerang_base::blocking;
+use boomerang_core::{GroupId, Owner};
 use boomerang_faults::Fault;
 use boomerang_schema::keys::Key;
 use boomerang_schema::overlay::{Rows, get_row};
 use boomerang_schema::rows::{SlotsRow, UsageRow};
 use boomerang_schema::{StoreError, codec};
-use boomerang_task::{GroupId, Owner};
 use boomerang_wire::peer;
 use futures::future::join_all;
 use tokio::time::timeout;

@@ -8,11 +8,11 @@
 use std::time::Duration;
 
 use boomerang_cluster::LeaderHint;
+use boomerang_core::{ClientLimits, GroupId, Policy, SlotSet};
 use boomerang_raft::identity::PeerChannel;
 use boomerang_schema::codec;
 use boomerang_schema::codec::stored;
 use boomerang_shard::AuditBatch;
-use boomerang_task::{ClientLimits, GroupId, Policy, SlotSet};
 use boomerang_wire::peer::requests_client::RequestsClient;
 use boomerang_wire::peer::{
     forward_response, identify_request, identify_response, list_partial_response, log_response,
@@ -355,8 +355,8 @@ pub(crate) async fn report(node: &Node, batch: &AuditBatch) -> bool {
 
 #[cfg(test)]
 mod tests {
+    use boomerang_core::{Callback, ClientNumber, NamespaceId, Owner, Protocol, Retry, Roles};
     use boomerang_schema::codec::assert_fields_are;
-    use boomerang_task::{Callback, ClientNumber, NamespaceId, Owner, Protocol, Retry, Roles};
 
     use super::*;
 

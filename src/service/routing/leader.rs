@@ -3,7 +3,7 @@
 
 use std::sync::Arc;
 
-use boomerang_task::GroupId;
+use boomerang_core::GroupId;
 use boomerang_wire::operations::Request;
 use boomerang_wire::routing::{Access, final_response};
 use futures::FutureExt;

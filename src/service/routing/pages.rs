@@ -6,7 +6,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
-use boomerang_task::GroupId;
+use boomerang_core::GroupId;
 use boomerang_wire::FRAME_BYTES_MAX;
 use boomerang_wire::operations::Request;
 use boomerang_wire::problems::Code;

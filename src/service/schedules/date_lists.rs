@@ -4,13 +4,13 @@
 use std::sync::Arc;
 
 use boomerang_base::blocking;
+use boomerang_core::timetable::Dates;
+use boomerang_core::{GroupId, NamespaceId};
 use boomerang_schema::keys::calendar::{CalendarKey, CalendarPrefix};
 use boomerang_schema::keys::{Key, Parsed, parse_state};
 use boomerang_schema::rows::schedules::DatesRow;
 use boomerang_schema::{StoreError, codec};
 use boomerang_shard::{AdminAction, CalendarChange};
-use boomerang_task::timetable::Dates;
-use boomerang_task::{GroupId, NamespaceId};
 use boomerang_wire::problems::Code;
 use boomerang_wire::proto::{
     DateList, DeleteDateListRequest, DeleteDateListResponse, ListDateListsRequest,

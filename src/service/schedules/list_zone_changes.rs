@@ -2,13 +2,13 @@
 
 use std::sync::Arc;
 
+use boomerang_core::{GroupId, Permission, TaskId};
 use boomerang_schema::codec;
 use boomerang_schema::keys::Key;
 use boomerang_schema::keys::calendar::CalendarPrefix;
 use boomerang_schema::overlay::get_row;
 use boomerang_schema::rows::TaskRow;
 use boomerang_schema::rows::schedules::MovedRow;
-use boomerang_task::{GroupId, Permission, TaskId};
 use boomerang_wire::proto::{ListZoneChangesRequest, ListZoneChangesResponse, ZoneChange};
 
 use crate::admin::page_limit;

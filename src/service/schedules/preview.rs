@@ -3,9 +3,9 @@
 
 use std::sync::Arc;
 
+use boomerang_core::Permission;
+use boomerang_core::timetable::bundled_version;
 use boomerang_schema::rows::schedules::{AnchoredTimetable, StoredTimetable, TimetableCursor};
-use boomerang_task::Permission;
-use boomerang_task::timetable::bundled_version;
 use boomerang_wire::convert::{preview_count, preview_to, timetable_from};
 use boomerang_wire::proto::{PreviewScheduleRequest, PreviewScheduleResponse};
 

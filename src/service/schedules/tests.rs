@@ -3,11 +3,11 @@
 
 use std::time::Duration;
 
-use boomerang_dispatch::DispatchSettings;
-use boomerang_shard::CHILD_TASKS_MAX;
-use boomerang_task::timetable::{
+use boomerang_core::timetable::{
     BACKFILL_BASE, Context, Overlap, Timetable, Zone, bundled_zones, seed,
 };
+use boomerang_dispatch::DispatchSettings;
+use boomerang_shard::CHILD_TASKS_MAX;
 use boomerang_wire::convert::{task_for_job, timetable_to};
 use boomerang_wire::problems::Code;
 use boomerang_wire::proto;

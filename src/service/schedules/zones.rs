@@ -4,13 +4,13 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use boomerang_base::blocking;
+use boomerang_core::timetable::{Zone, bundled_version, bundled_zones};
+use boomerang_core::{GroupId, Owner};
 use boomerang_schema::keys::calendar::{CalendarKey, CalendarPrefix};
 use boomerang_schema::keys::{Key, Parsed, parse_state};
 use boomerang_schema::rows::schedules::ZoneRow;
 use boomerang_schema::{StoreError, codec};
 use boomerang_shard::{AdminAction, CalendarChange};
-use boomerang_task::timetable::{Zone, bundled_version, bundled_zones};
-use boomerang_task::{GroupId, Owner};
 use boomerang_wire::problems::Code;
 use boomerang_wire::proto::{
     UpdateZonesRequest, UpdateZonesResponse, ZoneData, ZoneStatusRequest, ZoneStatusResponse,

@@ -5,7 +5,7 @@ use std::sync::Arc;
 
 use boomerang_base::events::EventType;
 use boomerang_base::events::activity::SECONDS;
-use boomerang_task::{GroupId, Permission};
+use boomerang_core::{GroupId, Permission};
 use boomerang_wire::proto::{ActivityRequest, ActivityResponse, ActivitySecond};
 
 use crate::auth::sessions::Session;

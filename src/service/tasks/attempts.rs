@@ -1,10 +1,10 @@
 //! Lists a task's latest attempts. Those of the current occurrence are in the task's cursor, and
 //! those of an ended occurrence in its history row.
 
+use boomerang_core::InstantMs;
 use boomerang_schema::StoreError;
 use boomerang_schema::rows::{ATTEMPTS_RETAINED, FailedAttempt, HistoryRow, OccurrenceEnd};
 use boomerang_shard::{delivered_as, read_task};
-use boomerang_task::InstantMs;
 use boomerang_wire::convert::failure_to;
 use boomerang_wire::proto::{TaskAttempt, TaskState};
 

@@ -3,12 +3,12 @@
 use std::sync::Arc;
 
 use boomerang_base::blocking;
+use boomerang_core::Invalid;
 use boomerang_dispatch::propose::{Proposal, ProposeError};
 use boomerang_schema::keys::Key;
 use boomerang_schema::overlay::get_row;
 use boomerang_schema::rows::{CursorRow, TaskRow};
 use boomerang_shard::{CHILD_TASKS_MAX, NewTimetable, Reply, first_cursor, past_occurrences};
-use boomerang_task::Invalid;
 use boomerang_wire::proto::{BackfillTaskRequest, BackfillTaskResponse};
 
 use super::{TargetTask, not_found, reserve_quota};

@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use boomerang_task::locks::Mutex;
+use boomerang_core::locks::Mutex;
 
 /// Receives all results once the batch is complete.
 type OnComplete<T> = Box<dyn FnOnce(Vec<T>) + Send>;

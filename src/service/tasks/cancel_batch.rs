@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
-use boomerang_task::{GroupId, Invalid};
+use boomerang_core::{GroupId, Invalid};
 use boomerang_wire::operations::Request;
 use boomerang_wire::proto::{
     CancellationBatch, CancellationBatchResponse, CancellationRequest, CancellationResponse,

@@ -8,11 +8,11 @@ use std::cmp::Reverse;
 use std::ops::ControlFlow;
 use std::sync::Arc;
 
+use boomerang_core::{GroupId, InstantMs};
 use boomerang_schema::codec;
 use boomerang_schema::keys::Key;
 use boomerang_schema::overlay::get_row;
 use boomerang_schema::rows::{DueIndexRow, NEVER, ShardMetaRow};
-use boomerang_task::{GroupId, InstantMs};
 use boomerang_wire::proto::count_tasks_response::Accuracy;
 use boomerang_wire::proto::{CountTasksRequest, CountTasksResponse};
 

@@ -9,11 +9,11 @@
 
 use std::collections::BTreeMap;
 
+use boomerang_core::{AccessScope, GroupId, InstantMs, TaskId};
 use boomerang_schema::keys::{HISTORY_BUCKET_MS, HistoryId, Key};
 use boomerang_schema::overlay::get_row;
 use boomerang_schema::rows::{END_OF_TASK, HistoryRow, OccurrenceEnd};
 use boomerang_schema::{StoreError, codec};
-use boomerang_task::{AccessScope, GroupId, InstantMs, TaskId};
 use boomerang_wire::convert::failure_to;
 use boomerang_wire::proto::{TaskDetails, TaskState};
 

@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use boomerang_base::blocking;
-use boomerang_task::{GroupId, Permission, TaskId};
+use boomerang_core::{GroupId, Permission, TaskId};
 use boomerang_wire::proto::{GetTaskRequest, GetTaskResponse, TaskDetails};
 
 use super::history::History;

@@ -7,6 +7,8 @@
 use std::cmp::Reverse;
 use std::ops::Range;
 
+use boomerang_core::timetable::BACKFILL_BASE;
+use boomerang_core::{AccessScope, GroupId, InstantMs, TaskId};
 use boomerang_schema::keys::{HISTORY_BUCKET_MS, Key, Parsed, parse_state};
 use boomerang_schema::overlay::get_row;
 use boomerang_schema::rows::schedules::{Reason, TimetableHistory};
@@ -14,8 +16,6 @@ use boomerang_schema::rows::{
     ChildTasksRow, END_OF_TASK, HistoryRow, OccurrenceEnd, ShardMetaRow, TaskRow,
 };
 use boomerang_schema::{StoreError, codec};
-use boomerang_task::timetable::BACKFILL_BASE;
-use boomerang_task::{AccessScope, GroupId, InstantMs, TaskId};
 use boomerang_wire::convert::failure_to;
 use boomerang_wire::proto::{GetTaskRequest, Occurrence, occurrence};
 use prost::Message;

@@ -98,9 +98,9 @@ impl IndexIterator<'_> {
 mod tests {
     use std::collections::BTreeSet;
 
+    use boomerang_core::{ClientNumber, GroupId, NamespaceId, Owner};
     use boomerang_schema::overlay::Write;
     use boomerang_store::memory::MemoryDisk;
-    use boomerang_task::{ClientNumber, GroupId, NamespaceId, Owner};
     use boomerang_testkit::seed;
     use rand::RngExt;
 

@@ -2,10 +2,10 @@
 //! dispatched and settled in separate phases, on one thread, with simulated time and fixed seeds.
 
 use boomerang_base::random;
+use boomerang_core::GroupId;
 use boomerang_schema::keys::Key;
 use boomerang_schema::overlay::get_row;
 use boomerang_schema::rows::ShardMetaRow;
-use boomerang_task::GroupId;
 use boomerang_wire::proto;
 use futures::future::join_all;
 

@@ -1,12 +1,12 @@
 //! Task keys: validates `on_conflict`, and resolves `key:KEY` to a task.
 
 use boomerang_base::blocking;
+use boomerang_core::{DedupHash, GroupId, TaskId};
 use boomerang_schema::keys::{HISTORY_BUCKET_MS, Key};
 use boomerang_schema::overlay::get_row;
 use boomerang_schema::rows::{ShardMetaRow, TaskKeyRow};
 use boomerang_schema::{StoreError, codec};
 use boomerang_shard::OnKeyConflict;
-use boomerang_task::{DedupHash, GroupId, TaskId};
 use boomerang_wire::problems::Code;
 use boomerang_wire::proto::{OnConflict, Task};
 use boomerang_wire::routing::Access;
@@ -96,7 +96,7 @@ fn last_finished(
 mod tests {
     use std::time::Duration;
 
-    use boomerang_task::Slots;
+    use boomerang_core::Slots;
     use boomerang_wire::proto::{
         CancellationBatch, GetTaskRequest, Origin, RegistrationBatch, Status, TaskState,
     };

@@ -1,6 +1,6 @@
 //! Label filters for list requests.
 
-use boomerang_task::{Invalid, Tags};
+use boomerang_core::{Invalid, Tags};
 
 /// Matches a label exactly (`key=value`) or by prefix (`key=prefix*`).
 pub(crate) struct LabelFilter {

@@ -16,6 +16,10 @@ use std::cell::RefCell;
 use std::collections::HashMap;
 use std::sync::Arc;
 
+use boomerang_core::{
+    AccessScope, GroupId, InstantMs, Invalid, NamespaceId, Owner, Permission, PolicyId, Tags,
+    TaskId,
+};
 use boomerang_schema::keys::{HistoryTag, Index, Key, TagKind};
 use boomerang_schema::overlay::{Rows, get_row};
 use boomerang_schema::rows::{
@@ -23,10 +27,6 @@ use boomerang_schema::rows::{
 };
 use boomerang_schema::{StoreError, codec};
 use boomerang_store::Store;
-use boomerang_task::{
-    AccessScope, GroupId, InstantMs, Invalid, NamespaceId, Owner, Permission, PolicyId, Tags,
-    TaskId,
-};
 use boomerang_wire::convert::redacted_url;
 use boomerang_wire::proto::{
     Finished, ListTasksRequest, ListTasksResponse, TaskDetails, TaskState,

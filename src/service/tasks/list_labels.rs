@@ -5,10 +5,10 @@
 
 use std::sync::Arc;
 
+use boomerang_core::{GroupId, Invalid, Permission};
 use boomerang_schema::codec;
 use boomerang_schema::keys::{Index, Key};
 use boomerang_schema::rows::LabelUseRow;
-use boomerang_task::{GroupId, Invalid, Permission};
 use boomerang_wire::proto::{LabelCount, ListLabelsRequest, ListLabelsResponse};
 
 use super::list::owners;

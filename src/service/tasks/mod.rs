@@ -30,12 +30,12 @@ use std::sync::Arc;
 use boomerang_base::blocking;
 use boomerang_base::events::{Details, EventType, Subject};
 use boomerang_base::metrics::Metrics;
+use boomerang_core::{
+    AccessScope, DedupHash, GroupId, InstantMs, Owner, Permission, TaskId, TaskRef,
+};
 use boomerang_schema::keys::Key;
 use boomerang_schema::overlay::get_row;
 use boomerang_schema::rows::{CursorRow, NEVER, PolicyRow, ScheduleRow, TaskRow};
-use boomerang_task::{
-    AccessScope, DedupHash, GroupId, InstantMs, Owner, Permission, TaskId, TaskRef,
-};
 use boomerang_wire::convert::{
     content_to, failure_to, optional_retry_to, recurrence_to, redacted_callback,
     redacted_dead_letter, timetable_to,

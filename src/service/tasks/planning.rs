@@ -5,6 +5,11 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use boomerang_base::random;
+use boomerang_core::timetable::{Every, Overlap, Timetable};
+use boomerang_core::{
+    ClientLimits, DedupHash, GroupId, InstantMs, NamespaceId, NamespaceName, Owner, TaskId,
+    timetable,
+};
 use boomerang_dispatch::propose::planner::{PlanInput, plan_occurrence};
 use boomerang_schema::keys::Key;
 use boomerang_schema::keys::calendar::CalendarKey;
@@ -12,11 +17,6 @@ use boomerang_schema::overlay::get_row;
 use boomerang_schema::rows::schedules::{AnchoredTimetable, StoredTimetable, TimetableCursor};
 use boomerang_schema::rows::{CursorRow, ScheduleRow, TaskRow};
 use boomerang_shard::{NewTimetable, Plan};
-use boomerang_task::timetable::{Every, Overlap, Timetable};
-use boomerang_task::{
-    ClientLimits, DedupHash, GroupId, InstantMs, NamespaceId, NamespaceName, Owner, TaskId,
-    timetable,
-};
 use boomerang_wire::convert::{task_timetable, timetable_from};
 use boomerang_wire::problems::Code;
 use boomerang_wire::proto::{

@@ -4,15 +4,15 @@ use std::sync::Arc;
 
 use boomerang_base::blocking;
 use boomerang_base::events::{Details, EventType, Events, Subject};
+use boomerang_core::{
+    AccessScope, DedupHash, Due, GroupId, InstantMs, Invalid, Owner, Policy, PolicyId,
+    QuotaResource, Retry, SLOTS, Tags, TaskId,
+};
 use boomerang_dispatch::propose::{Admission, Proposal, ProposeError};
 use boomerang_schema::codec::write_fields;
 use boomerang_schema::rows::Schedule;
 use boomerang_schema::rows::schedules::{StoredTimetable, TimetableCursor};
 use boomerang_shard::{CHILD_TASKS_MAX, NewSchedule, NewTimetable, Reply, SenderSequence};
-use boomerang_task::{
-    AccessScope, DedupHash, Due, GroupId, InstantMs, Invalid, Owner, Policy, PolicyId,
-    QuotaResource, Retry, SLOTS, Tags, TaskId,
-};
 use boomerang_wire::convert::{headers_from, move_job_to_payload, recurrence_from};
 use boomerang_wire::problems::Code;
 use boomerang_wire::proto::{Headers, Origin, RegistrationResponse, Task, TaskState};
@@ -632,7 +632,7 @@ fn definition_hash(task: &mut Task, tags: &Tags, policy: PolicyId) -> [u8; 16] {
 mod tests {
     use std::time::Duration;
 
-    use boomerang_task::{ClientLimits, ShardId, Slot, Slots};
+    use boomerang_core::{ClientLimits, ShardId, Slot, Slots};
     use boomerang_wire::proto::{CancellationRequest, GetTaskRequest};
 
     use super::*;
@@ -872,7 +872,7 @@ mod tests {
         // A task that may go to any shard goes to one that this node leads.
         let response = fixture.call(&fixture.client(), unrouted_task()).await.unwrap();
         assert_eq!(
-            response.task_id.parse::<boomerang_task::TaskId>().unwrap().slot().0 / 2_048,
+            response.task_id.parse::<boomerang_core::TaskId>().unwrap().slot().0 / 2_048,
             LOCAL_SHARD.0
         );
     }

@@ -4,7 +4,7 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use boomerang_task::{GroupId, Invalid};
+use boomerang_core::{GroupId, Invalid};
 use boomerang_wire::operations::Request;
 use boomerang_wire::proto::{
     Origin, RegistrationBatch, RegistrationBatchResponse, RegistrationResponse, Task,

@@ -3,10 +3,10 @@
 use std::sync::Arc;
 
 use boomerang_base::blocking;
+use boomerang_core::{DeadLetterId, TaskId};
 use boomerang_dispatch::propose::{Proposal, ProposeError};
 use boomerang_schema::keys::Key;
 use boomerang_shard::Reply;
-use boomerang_task::{DeadLetterId, TaskId};
 use boomerang_wire::problems::Code;
 use boomerang_wire::proto::{RetryTaskRequest, RetryTaskResponse, TaskState};
 

@@ -3,12 +3,12 @@
 use std::sync::Arc;
 
 use boomerang_base::blocking;
+use boomerang_core::{DedupHash, GroupId, TaskId};
 use boomerang_dispatch::propose::{Proposal, ProposeError};
 use boomerang_schema::keys::Key;
 use boomerang_schema::overlay::get_row;
 use boomerang_schema::rows::{DedupRow, TaskRow};
 use boomerang_shard::Reply;
-use boomerang_task::{DedupHash, GroupId, TaskId};
 use boomerang_wire::proto::{TriggerTaskRequest, TriggerTaskResponse};
 
 use super::{TargetTask, not_found, reserve_quota};

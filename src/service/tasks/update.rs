@@ -5,12 +5,12 @@ use std::time::Duration;
 
 use boomerang_base::blocking;
 use boomerang_base::events::EventType;
+use boomerang_core::Invalid;
 use boomerang_dispatch::propose::{Proposal, ProposeError};
 use boomerang_schema::keys::Key;
 use boomerang_schema::overlay::get_row;
 use boomerang_schema::rows::{PolicyRow, TaskRow};
 use boomerang_shard::{Change, Reply};
-use boomerang_task::Invalid;
 use boomerang_wire::convert::{callback_from, dead_letter_from, headers_from, retry_from};
 use boomerang_wire::proto::{UpdateTaskRequest, UpdateTaskResponse};
 use bytes::Bytes;
@@ -160,7 +160,7 @@ async fn prepare(
 
 #[cfg(test)]
 mod tests {
-    use boomerang_task::Role;
+    use boomerang_core::Role;
     use boomerang_wire::problems::Code;
     use boomerang_wire::proto::{
         CallbackConfig, ClientRegistrationRequest, DlqPolicy, Headers, RetryPolicy,

@@ -5,9 +5,9 @@
 //! only supplies the input, and the run counts against the starter's quota. Responses report the
 //! caller's permissions using the same functions, so the panel need not duplicate these rules.
 
+use boomerang_core::workflow::{StarterAction, Work};
+use boomerang_core::{ClientNumber, Permission};
 use boomerang_schema::rows::workflows::{RetainedVersion, RunSpec};
-use boomerang_task::workflow::{StarterAction, Work};
-use boomerang_task::{ClientNumber, Permission};
 use boomerang_wire::proto::PlaceRunRequest;
 
 use crate::auth::caller::Caller;

@@ -3,9 +3,9 @@
 use std::collections::{BTreeMap, HashMap};
 use std::sync::Arc;
 
+use boomerang_core::locks::Mutex;
+use boomerang_core::{NamespaceId, RetryDefaults};
 use boomerang_shard::workflows::ChunkedDefinition;
-use boomerang_task::locks::Mutex;
-use boomerang_task::{NamespaceId, RetryDefaults};
 
 const BYTES_MAX: usize = 64 * 1024 * 1024;
 
@@ -61,7 +61,7 @@ impl DefinitionCache {
 
 #[cfg(test)]
 mod tests {
-    use boomerang_task::workflow::Document;
+    use boomerang_core::workflow::Document;
 
     use super::*;
 

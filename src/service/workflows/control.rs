@@ -4,13 +4,13 @@
 //! definition, and the state machine checks the rest.
 
 use boomerang_base::blocking;
+use boomerang_core::TaskId;
+use boomerang_core::workflow::{
+    Json, NOTE_BYTES_MAX, StarterAction, Step, StepNumber, StepState, Work, approval_output,
+};
 use boomerang_schema::keys::workflows::{StepRef, hash_fields};
 use boomerang_schema::rows::workflows::{Phase, RunSpec};
 use boomerang_shard::workflows::{RunAction, RunRejection, RunReply, RunRequest, Wait, run_state};
-use boomerang_task::TaskId;
-use boomerang_task::workflow::{
-    Json, NOTE_BYTES_MAX, StarterAction, Step, StepNumber, StepState, Work, approval_output,
-};
 use boomerang_wire::problems::Code;
 use boomerang_wire::proto;
 use boomerang_wire::proto::CancelWorkflowRunResponse;

@@ -8,6 +8,11 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
+use boomerang_core::workflow::{Document, Graph, Head};
+use boomerang_core::{
+    Callback, ClientId, ClientNumber, DestinationUser, GroupId, NamespaceId, Permission, Secret,
+    WorkflowName,
+};
 use boomerang_schema::codec::Stored;
 use boomerang_schema::keys::workflows::{RunKey, RunPrefix};
 use boomerang_schema::keys::{Key, Parsed, parse_state};
@@ -18,11 +23,6 @@ use boomerang_schema::rows::workflows::{
 };
 use boomerang_schema::{StoreError, codec};
 use boomerang_shard::workflows::{ChunkedDefinition, RunRejection, RunReply, RunRequest};
-use boomerang_task::workflow::{Document, Graph, Head};
-use boomerang_task::{
-    Callback, ClientId, ClientNumber, DestinationUser, GroupId, NamespaceId, Permission, Secret,
-    WorkflowName,
-};
 use boomerang_wire::problems::Code;
 use boomerang_wire::proto;
 use boomerang_wire::workflows::nodes;

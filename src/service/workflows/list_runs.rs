@@ -6,12 +6,12 @@
 
 use std::sync::Arc;
 
+use boomerang_core::{AccessScope, DedupHash, GroupId, InstantMs, NamespaceId, Permission, TaskId};
 use boomerang_schema::keys::workflows::RunPrefix;
 use boomerang_schema::keys::{Key, workflows};
 use boomerang_schema::overlay::get_row;
 use boomerang_schema::rows::workflows::{Phase, RunRow};
 use boomerang_shard::workflows::run_state;
-use boomerang_task::{AccessScope, DedupHash, GroupId, InstantMs, NamespaceId, Permission, TaskId};
 use boomerang_wire::proto::workflow_run::State;
 use boomerang_wire::proto::{
     Finished, ListWorkflowRunsRequest, ListWorkflowRunsResponse, WorkflowRun,

@@ -1,7 +1,7 @@
 //! Parses a workflow definition from JSON or YAML.
 
-use boomerang_task::Invalid;
-use boomerang_task::workflow::{DEPTH_MAX, DOCUMENT_BYTES_MAX, Document};
+use boomerang_core::Invalid;
+use boomerang_core::workflow::{DEPTH_MAX, DOCUMENT_BYTES_MAX, Document};
 use serde::de::IgnoredAny;
 
 /// Maximum YAML nodes (keys, values, lists and maps) after alias expansion.
@@ -40,7 +40,7 @@ pub fn parse(text: &str) -> Result<Document, Invalid> {
 
 #[cfg(test)]
 mod tests {
-    use boomerang_task::Secret;
+    use boomerang_core::Secret;
 
     use super::*;
 

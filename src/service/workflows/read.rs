@@ -3,14 +3,14 @@
 use std::collections::hash_map::{Entry, HashMap};
 use std::sync::Arc;
 
+use boomerang_core::workflow::{StarterAction, StepNumber, StepState};
+use boomerang_core::{RunRef, TaskId};
 use boomerang_schema::keys::workflows::{RunKey, RunPrefix, RunRowKind, StepRef};
 use boomerang_schema::keys::{Key, Parsed, parse_state};
 use boomerang_schema::rows::workflows::{
     Phase, RunHistoryRow, RunRow, StepDefinitionRow, StepRow, Wait,
 };
 use boomerang_shard::workflows::{RunRejection, run_state};
-use boomerang_task::workflow::{StarterAction, StepNumber, StepState};
-use boomerang_task::{RunRef, TaskId};
 use boomerang_wire::problems::Code;
 use boomerang_wire::proto;
 use boomerang_wire::proto::workflow_run::State;

@@ -8,14 +8,14 @@
 use std::sync::Arc;
 
 use boomerang_base::{blocking, random};
-use boomerang_schema::keys::workflows::{app_key_hash, hash_fields};
-use boomerang_schema::rows::workflows::{AppKey, ConcurrencyLimit, OnConflict, RunSpec};
-use boomerang_shard::workflows::{ChunkedDefinition, NewRun, RunRejection, RunReply, RunRequest};
-use boomerang_task::workflow::{Budget, Document, Json, NESTING_MAX};
-use boomerang_task::{
+use boomerang_core::workflow::{Budget, Document, Json, NESTING_MAX};
+use boomerang_core::{
     ClientNumber, DedupHash, Due, GroupId, Headers, Owner, SLOTS, Slot, Tags, TaskId, WorkflowName,
     run_placement_hash, run_placement_text,
 };
+use boomerang_schema::keys::workflows::{app_key_hash, hash_fields};
+use boomerang_schema::rows::workflows::{AppKey, ConcurrencyLimit, OnConflict, RunSpec};
+use boomerang_shard::workflows::{ChunkedDefinition, NewRun, RunRejection, RunReply, RunRequest};
 use boomerang_wire::problems::Code;
 use boomerang_wire::proto;
 use boomerang_wire::proto::detail::UsedUp;

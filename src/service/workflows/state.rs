@@ -4,6 +4,8 @@
 use std::time::Duration;
 
 use boomerang_base::blocking;
+use boomerang_core::workflow::{Step, StepNumber, Work};
+use boomerang_core::{GroupId, Owner, RunRef, TaskId};
 use boomerang_dispatch::propose::Proposal;
 use boomerang_schema::codec::Stored;
 use boomerang_schema::keys::Key;
@@ -15,8 +17,6 @@ use boomerang_schema::rows::workflows::{
 };
 use boomerang_shard::workflows::{RunRejection, RunReply, RunRequest};
 use boomerang_shard::{Reply, Request};
-use boomerang_task::workflow::{Step, StepNumber, Work};
-use boomerang_task::{GroupId, Owner, RunRef, TaskId};
 use boomerang_wire::problems::Code;
 use tokio::time::{Instant, timeout_at};
 

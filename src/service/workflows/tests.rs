@@ -7,8 +7,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use boomerang_base::events::{Audience, EventType};
+use boomerang_core::{Role, Roles};
 use boomerang_dispatch::propose::limiter::WorkKind;
-use boomerang_task::{Role, Roles};
 use boomerang_wire::problems::Code;
 use boomerang_wire::proto;
 use boomerang_wire::proto::workflow_run::State;

@@ -19,6 +19,7 @@ mod records;
 
 use std::collections::BTreeMap;
 
+use boomerang_core::{GroupId, InstantMs, NamespaceId};
 use boomerang_faults::Fault;
 use boomerang_schema::StoreError;
 use boomerang_schema::keys::Key;
@@ -28,7 +29,6 @@ use boomerang_schema::rows::feed::{
     FeedContent, FeedEntryRow, FeedLimits, FeedPosition, FeedRecord, FeedRow, FeedSetting,
     FeedSettingsRow, GapReason,
 };
-use boomerang_task::{GroupId, InstantMs, NamespaceId};
 pub use reader::{Cursor, FeedRows, Gap, Page, Query, find_trim, read};
 use serde::{Deserialize, Serialize};
 

@@ -1,5 +1,6 @@
 //! Reads a shard's history feed from outside the state machine.
 
+use boomerang_core::{GroupId, InstantMs, NamespaceId};
 use boomerang_faults::Fault;
 use boomerang_schema::keys::feed::FeedKey;
 use boomerang_schema::keys::{Key, Parsed, parse_state};
@@ -8,7 +9,6 @@ use boomerang_schema::rows::feed::{
     FeedContent, FeedEntryRow, FeedPosition, FeedRecord, FeedRow, GapReason,
 };
 use boomerang_schema::{StoreError, codec};
-use boomerang_task::{GroupId, InstantMs, NamespaceId};
 use serde::{Deserialize, Serialize};
 
 use super::Trim;

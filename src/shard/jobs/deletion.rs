@@ -25,11 +25,11 @@
 //! close the current versions of other queues in the same slot. Those queues get a new version on
 //! their next submission.
 
+use boomerang_core::{NamespaceId, Partition, QueueName};
 use boomerang_schema::StoreError;
 use boomerang_schema::keys::jobs::WorkKey;
 use boomerang_schema::rows::AuditRow;
 use boomerang_schema::rows::jobs::{PartitionRow, QueueRow};
-use boomerang_task::{NamespaceId, Partition, QueueName};
 
 use super::{WorkEffect, WorkReply};
 use crate::Shard;
@@ -91,9 +91,9 @@ impl Shard<'_, '_> {
 
 #[cfg(test)]
 pub(crate) mod tests {
+    use boomerang_core::{JobState, QueueSettings};
     use boomerang_schema::codec::decode;
     use boomerang_schema::rows::jobs::NamespaceCountersRow;
-    use boomerang_task::{JobState, QueueSettings};
 
     use super::*;
     use crate::jobs::tests::{OWNER, TestShard};

@@ -2,6 +2,7 @@
 //! with the old job and then [`Shard::store_job`] with the new one, so no index entry or counter
 //! can go stale.
 
+use boomerang_core::{InstantMs, JobState, Partition, Resources, TaskId};
 use boomerang_schema::StoreError;
 use boomerang_schema::codec::Stored;
 use boomerang_schema::keys::Key;
@@ -9,7 +10,6 @@ use boomerang_schema::keys::jobs::{Hash, LanePosition, WorkKey};
 use boomerang_schema::rows::jobs::{
     EndedRow, Flow, JobRow, KeyKind, LaneRow, PartitionRow, WorkRow,
 };
-use boomerang_task::{InstantMs, JobState, Partition, Resources, TaskId};
 use bytes::Bytes;
 
 use super::{PartitionUpdate, WorkEffect};

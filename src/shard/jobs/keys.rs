@@ -7,10 +7,10 @@
 //! 2. If there are two, the first has started and the second is a *follower*. A follower is in no
 //!    lane, so it cannot be claimed until the first job has finished or was removed.
 
+use boomerang_core::{Owner, Partition, TaskId};
 use boomerang_schema::StoreError;
 use boomerang_schema::keys::jobs::{Hash, WorkKey};
 use boomerang_schema::rows::jobs::{ApplicationKeyRow, JobRow, KeyHolderRow, KeyKind};
-use boomerang_task::{Owner, Partition, TaskId};
 
 use crate::Shard;
 

@@ -9,13 +9,13 @@
 //! 3. The lease token is the fencing token of the log entry that claimed the job: (`fence_base` +
 //!    term, index). `fence_base` keeps tokens increasing across slot migrations and restores.
 
+use boomerang_core::{Fence, InstantMs, JobState, TaskId};
 use boomerang_faults::Fault;
 use boomerang_schema::StoreError;
 use boomerang_schema::keys::jobs::WorkKey;
 use boomerang_schema::rows::jobs::{
     JobAttemptRow, JobAttemptState, JobRow, KeyKind, OutputRow, Report,
 };
-use boomerang_task::{Fence, InstantMs, JobState, TaskId};
 use bytes::Bytes;
 
 use super::indexes::deadline;

@@ -3,6 +3,7 @@
 
 use std::iter::repeat;
 
+use boomerang_core::{AccessScope, Due, InstantMs, JobState, Partition, TaskId};
 use boomerang_faults::Fault;
 use boomerang_schema::StoreError;
 use boomerang_schema::keys::Key;
@@ -10,7 +11,6 @@ use boomerang_schema::keys::jobs::{Hash, WorkKey};
 use boomerang_schema::rows::jobs::{
     EndedRow, Flow, JobRow, KeyHolderRow, KeyKind, LaneRow, PartitionRow, WorkRow,
 };
-use boomerang_task::{AccessScope, Due, InstantMs, JobState, Partition, TaskId};
 use bytes::Bytes;
 
 use super::indexes::needs_counter;

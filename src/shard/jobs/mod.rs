@@ -37,14 +37,14 @@ mod registry;
 #[cfg(test)]
 pub(crate) mod tests;
 
+use boomerang_core::{
+    AccessScope, ClientId, Due, Fence, InstantMs, JobState, NamespaceId, Owner, Partition,
+    QueueName, QueueSettings, Slot, TaskId, WorkerId,
+};
 use boomerang_schema::keys::jobs::{Hash, LanePosition};
 use boomerang_schema::rows::AuditRow;
 use boomerang_schema::rows::jobs::{
     Drain, EndedRow, JobRow, JobSpec, OutputRow, Report, WorkerLoad, WorkerProfile,
-};
-use boomerang_task::{
-    AccessScope, ClientId, Due, Fence, InstantMs, JobState, NamespaceId, Owner, Partition,
-    QueueName, QueueSettings, Slot, TaskId, WorkerId,
 };
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};

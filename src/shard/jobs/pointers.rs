@@ -18,11 +18,11 @@
 //! without its pointer. The only exception is a clock repair that moves a shard's time back while
 //! the submission is in flight.
 
+use boomerang_core::{InstantMs, NamespaceId, Partition, QueueName};
 use boomerang_faults::Fault;
 use boomerang_schema::StoreError;
 use boomerang_schema::keys::jobs::{Hash, WorkKey};
 use boomerang_schema::rows::jobs::{PointerCheckRow, PointerRow};
-use boomerang_task::{InstantMs, NamespaceId, Partition, QueueName};
 
 use super::{KeyLocation, KeyStatus, WorkRejection, WorkReply};
 use crate::Shard;
@@ -178,10 +178,10 @@ impl Shard<'_, '_> {
 
 #[cfg(test)]
 pub(crate) mod tests {
+    use boomerang_core::JobState;
     use boomerang_schema::codec::decode;
     use boomerang_schema::rows::jobs::{JobSpec, KeyKind};
     use boomerang_seed::rounds;
-    use boomerang_task::JobState;
     use bytes::Bytes;
     use rand::RngExt;
     use rand::rngs::StdRng;

@@ -1,10 +1,10 @@
 //! The queues and workers of each namespace. They are stored in the system shard, which every node
 //! replicates.
 
+use boomerang_core::{NamespaceId, Owner, QueueName, QueueSettings, WorkerId};
 use boomerang_schema::StoreError;
 use boomerang_schema::keys::jobs::WorkKey;
 use boomerang_schema::rows::jobs::{NamespaceCountersRow, QueueRow, WorkerRow};
-use boomerang_task::{NamespaceId, Owner, QueueName, QueueSettings, WorkerId};
 
 use super::{WorkEffect, WorkRejection, WorkReply, WorkerAction};
 use crate::Shard;

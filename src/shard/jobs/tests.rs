@@ -3,6 +3,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use boomerang_core::{ClientNumber, GroupId, Headers, Resources, Retry, Tags};
 use boomerang_faults::Fault;
 use boomerang_schema::codec::decode;
 use boomerang_schema::keys::jobs::WorkKey;
@@ -12,7 +13,6 @@ use boomerang_schema::rows::jobs::{ApplicationKeyRow, KeyKind, LaneRow, Partitio
 use boomerang_schema::rows::restore::RestoreState;
 use boomerang_schema::rows::{Applied, ShardMetaRow};
 use boomerang_seed::rounds;
-use boomerang_task::{ClientNumber, GroupId, Headers, Resources, Retry, Tags};
 use rand::RngExt;
 use rand::rngs::StdRng;
 use rand::seq::{IndexedRandom, IteratorRandom};

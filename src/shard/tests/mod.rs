@@ -16,6 +16,11 @@ mod task_keys;
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use boomerang_core::{
+    Backoff, Callback, ClientLimits, ClientNumber, DeadLetterId, DedupHash, Failure, FailureClass,
+    Grants, Headers, Missed, NamespaceId, Outcome, Owner, Policy, Protocol, Recurrence, Retry,
+    Role as ClientRole, SLOTS, Slot, Tags,
+};
 use boomerang_faults::Fault;
 use boomerang_schema::codec;
 use boomerang_schema::format::Format;
@@ -27,11 +32,6 @@ use boomerang_schema::rows::{
     TaskKeyRow, UsageRow,
 };
 use boomerang_seed as seed;
-use boomerang_task::{
-    Backoff, Callback, ClientLimits, ClientNumber, DeadLetterId, DedupHash, Failure, FailureClass,
-    Grants, Headers, Missed, NamespaceId, Outcome, Owner, Policy, Protocol, Recurrence, Retry,
-    Role as ClientRole, SLOTS, Slot, Tags,
-};
 use rand::RngExt;
 use rand::rngs::StdRng;
 use rand::seq::IndexedRandom;

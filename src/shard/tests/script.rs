@@ -43,11 +43,11 @@ use std::fmt::Write;
 use std::path::{Path, PathBuf};
 use std::str::FromStr;
 
+use boomerang_core::timetable::Timetable;
 use boomerang_schema::rows::OccurrenceEnd;
 use boomerang_schema::rows::schedules::{
     AnchoredTimetable, NextDue, Reason, ReviewRow, StoredTimetable,
 };
-use boomerang_task::timetable::Timetable;
 
 use super::*;
 

@@ -1,12 +1,12 @@
 //! Workflow definitions, stored in the system shard. Rows used: workflow, version, catalog, audit,
 //! access meta.
 
+use boomerang_core::{AccessScope, NamespaceId, Owner, WorkflowName};
 use boomerang_schema::StoreError;
 use boomerang_schema::keys::Key;
 use boomerang_schema::keys::workflows::RunKey;
 use boomerang_schema::rows::AuditRow;
 use boomerang_schema::rows::workflows::{CatalogRow, RetainedVersion, VersionRow, WorkflowRow};
-use boomerang_task::{AccessScope, NamespaceId, Owner, WorkflowName};
 
 use super::{RunRejection, RunReply};
 use crate::jobs::WorkEffect;

@@ -1,10 +1,10 @@
 //! Runs in [`Phase::Scheduled`], which wait for their due time or for their predecessor. Such a run
 //! has no timeout yet, and does not count toward a concurrency limit.
 
+use boomerang_core::InstantMs;
 use boomerang_schema::StoreError;
 use boomerang_schema::rows::NEVER;
 use boomerang_schema::rows::workflows::Phase;
-use boomerang_task::InstantMs;
 
 use super::driver::Driver;
 

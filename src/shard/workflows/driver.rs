@@ -9,6 +9,8 @@
 use std::collections::VecDeque;
 use std::rc::Rc;
 
+use boomerang_core::workflow::{Json, Scope, StepNumber, StepResult, StepState};
+use boomerang_core::{ClientId, InstantMs, Invalid, TaskId};
 use boomerang_faults::Fault;
 use boomerang_schema::StoreError;
 use boomerang_schema::codec::Stored;
@@ -18,8 +20,6 @@ use boomerang_schema::rows::workflows::{
     Phase, Progress, RunEvent, RunHistoryRow, RunRow, RunSpec, StepDefinitionRow, StepRow,
     ValueRow, WorklistRow,
 };
-use boomerang_task::workflow::{Json, Scope, StepNumber, StepResult, StepState};
-use boomerang_task::{ClientId, InstantMs, Invalid, TaskId};
 use bytes::Bytes;
 
 use super::{EndedStep, RunTrace, RunUpdate};

@@ -40,17 +40,17 @@ mod tasks;
 pub(crate) mod tests;
 mod waits;
 
+use boomerang_core::workflow::{Graph, StepNumber, StepState, Work};
+use boomerang_core::{
+    AccessScope, ClientId, DedupHash, Due, InstantMs, NamespaceId, Owner, Slot, TaskId,
+    WorkflowName,
+};
 use boomerang_schema::codec::write_fields;
 use boomerang_schema::keys::workflows::StepRef;
 use boomerang_schema::rows::AuditRow;
 pub use boomerang_schema::rows::workflows::Wait;
 use boomerang_schema::rows::workflows::{
     HeadRow, RunQuotas, RunSpec, StepDefinitionRow, VersionRow,
-};
-use boomerang_task::workflow::{Graph, StepNumber, StepState, Work};
-use boomerang_task::{
-    AccessScope, ClientId, DedupHash, Due, InstantMs, NamespaceId, Owner, Slot, TaskId,
-    WorkflowName,
 };
 use boomerang_wire::proto::workflow_run;
 use bytes::Bytes;

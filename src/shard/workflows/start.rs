@@ -18,6 +18,8 @@
 //! Rows used: the run with its definition and input, its keys, the run listings, and reservations
 //! and aliases (both stored as dedup rows).
 
+use boomerang_core::workflow::StepState;
+use boomerang_core::{DedupHash, Slot, TaskId};
 use boomerang_faults::Fault;
 use boomerang_schema::StoreError;
 use boomerang_schema::keys::Key;
@@ -25,8 +27,6 @@ use boomerang_schema::keys::workflows::{RunKey, RunRowKind, app_key_list, hash_f
 use boomerang_schema::rows::workflows::{
     ConcurrencyLimitRow, Phase, Progress, RunKeyHolderRow, RunRow, StepDefinitionRow, ValueRow,
 };
-use boomerang_task::workflow::StepState;
-use boomerang_task::{DedupHash, Slot, TaskId};
 use bytes::Bytes;
 
 use super::driver::Driver;

@@ -4,11 +4,11 @@
 //! The row of the step being evaluated is written when the evaluation finishes. Nothing else may
 //! write that row in the meantime, because the change would be overwritten.
 
+use boomerang_core::workflow::{NOTE_BYTES_MAX, OnFailure, Step, StepState};
 use boomerang_faults::Fault;
 use boomerang_schema::StoreError;
 use boomerang_schema::keys::workflows::{RunRowKind, StepRef};
 use boomerang_schema::rows::workflows::{Phase, StepDefinitionRow, StepRow, ValueRow};
-use boomerang_task::workflow::{NOTE_BYTES_MAX, OnFailure, Step, StepState};
 
 use super::EndedStep;
 use super::driver::{Driver, StepError, failure_reason};

@@ -2,16 +2,16 @@
 //! task history or dead letters, because the run has its own history and can be retried. Rows used:
 //! task, due-time index, cursor, policy, payload, step, output.
 
+use boomerang_core::workflow::{Budget, ResolvedWork, Scope, Step, StepState};
+use boomerang_core::{
+    Callback, Headers, InstantMs, Outcome, Policy, Protocol, Retry, Tags, TaskId,
+};
 use boomerang_schema::StoreError;
 use boomerang_schema::keys::workflows::{RunRowKind, StepRef};
 use boomerang_schema::rows::workflows::{
     Delegation, StepRow, StepTask, ValueRow, Wait, WorkflowTaskKind,
 };
 use boomerang_schema::rows::{CursorRow, Payload, TaskKind, TaskRow};
-use boomerang_task::workflow::{Budget, ResolvedWork, Scope, Step, StepState};
-use boomerang_task::{
-    Callback, Headers, InstantMs, Outcome, Policy, Protocol, Retry, Tags, TaskId,
-};
 use boomerang_wire::convert::JOB_CONTENT_TYPE;
 use boomerang_wire::workflows::job_payload;
 use bytes::Bytes;

@@ -7,6 +7,12 @@ mod starts;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::atomic::{AtomicUsize, Ordering};
 
+use boomerang_core::workflow::StepState::{Cancelled, Failed, Omitted, Ready, Skipped, Succeeded};
+use boomerang_core::workflow::{Budget, Document};
+use boomerang_core::{
+    ClientNumber, Failure, FailureClass, GroupId, Outcome, Quota, Retry, RetryDefaults, ShardId,
+    Slots,
+};
 use boomerang_faults::Fault;
 use boomerang_schema::StoreError;
 use boomerang_schema::codec::{self, Stored};
@@ -19,12 +25,6 @@ use boomerang_schema::rows::workflows::{
 };
 use boomerang_schema::rows::{PolicyRow, ShardMetaRow, UsageRow};
 use boomerang_seed::rounds;
-use boomerang_task::workflow::StepState::{Cancelled, Failed, Omitted, Ready, Skipped, Succeeded};
-use boomerang_task::workflow::{Budget, Document};
-use boomerang_task::{
-    ClientNumber, Failure, FailureClass, GroupId, Outcome, Quota, Retry, RetryDefaults, ShardId,
-    Slots,
-};
 use rand::RngExt;
 use rand::rngs::StdRng;
 use rand::seq::SliceRandom;

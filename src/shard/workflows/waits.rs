@@ -1,11 +1,11 @@
 //! Tracks the steps that wait for a signal, a step token or an approval, and derives the state that
 //! clients see. Rows used: waiting step, run list entry.
 
+use boomerang_core::InstantMs;
+use boomerang_core::workflow::StepState;
 use boomerang_schema::keys::Key;
 use boomerang_schema::keys::workflows::{RunKey, StepRef, approval_list};
 use boomerang_schema::rows::workflows::{Phase, Progress, StepRow, Wait};
-use boomerang_task::InstantMs;
-use boomerang_task::workflow::StepState;
 use boomerang_wire::proto::workflow_run::State;
 
 use super::driver::Driver;

@@ -34,7 +34,7 @@ use serde_json::{Value, json};
 use tokio::runtime::Runtime;
 use tokio_util::time::{DelayQueue, delay_queue};
 
-use boomerang_task::{Slot, TaskId, time_format};
+use boomerang_core::{Slot, TaskId, time_format};
 use boomerang_wheel::{Wheel, WheelConfig};
 
 /// The wheel's start time. It is a realistic timestamp, because the value affects how timers

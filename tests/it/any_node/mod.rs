@@ -23,8 +23,8 @@ use std::cell::Cell;
 use std::panic::AssertUnwindSafe;
 use std::time::{Duration, Instant};
 
+use boomerang_core::{Protocol, Secret};
 use boomerang_receiver::{Received, Receiver, Reply};
-use boomerang_task::{Protocol, Secret};
 use futures::FutureExt;
 use futures::future::LocalBoxFuture;
 use reqwest::{Client, Method, RequestBuilder, Response, StatusCode};

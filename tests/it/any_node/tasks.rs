@@ -2,7 +2,7 @@
 
 use std::collections::BTreeSet;
 
-use boomerang_task::time_format::format_instant;
+use boomerang_core::time_format::format_instant;
 use reqwest::Method;
 use serde_json::{Value, json};
 

@@ -1,7 +1,7 @@
 //! Cron schedules, previews, task history, date lists and time zones.
 
 use base64::prelude::{BASE64_STANDARD, Engine};
-use boomerang_task::timetable::bundled_zones;
+use boomerang_core::timetable::bundled_zones;
 use reqwest::Method;
 use serde_json::json;
 

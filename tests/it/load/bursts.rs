@@ -4,8 +4,8 @@ use crate::common::node::{ADMIN_PASSWORD, NodeProcess};
 use crate::common::tasks::register_all;
 use crate::common::{TIMEOUT, now_ms};
 use boomerang_client::{Client, ClientSettings, Credentials, Due, Options, Registration};
+use boomerang_core::{Callback, Protocol};
 use boomerang_receiver::Receiver;
-use boomerang_task::{Callback, Protocol};
 
 const BURST_TASKS: usize = 4_000;
 const STEADY: &str = "steady";

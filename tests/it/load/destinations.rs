@@ -7,8 +7,8 @@ use crate::common::node::{ADMIN_PASSWORD, NodeProcess};
 use crate::common::tasks::register_all;
 use crate::common::{self, TIMEOUT};
 use boomerang_client::{Client, Credentials, Due, Options, Registration, TaskFilter, TaskSettings};
+use boomerang_core::{Backoff, Callback, Protocol, Retry, TaskId};
 use boomerang_receiver::Receiver;
-use boomerang_task::{Backoff, Callback, Protocol, Retry, TaskId};
 use boomerang_testkit::{assert_timing, report_timing};
 use tokio::sync::mpsc;
 
@@ -161,7 +161,7 @@ async fn many_hung_receivers_do_not_block_other_clients() {
     common::eventually("the hung receivers use all available capacity", || {
         (node.metric("boomerang_attempts_waiting") > 9_000.0).then_some(())
     });
-    let client_id: boomerang_task::ClientId = "other".parse().unwrap();
+    let client_id: boomerang_core::ClientId = "other".parse().unwrap();
     client
         .register_client(boomerang_client::ClientSettings::new(client_id.clone(), "secret"))
         .await
@@ -269,7 +269,7 @@ async fn all_protocols_deliver_same_fields() {
         };
         let mut callback = Callback::new(protocol, &endpoint).unwrap();
         callback.options.acknowledge = protocol == Protocol::Udp;
-        let tags = boomerang_task::Tags::new("nightly", []).unwrap();
+        let tags = boomerang_core::Tags::new("nightly", []).unwrap();
         let registered =
             client.register(Registration { tags, ..task(&callback, 100) }).await.unwrap();
         let received =

@@ -10,8 +10,8 @@ use crate::common::node::{
 use crate::common::tasks::register_all;
 use crate::common::{TIMEOUT, http_get};
 use boomerang_client::{Client, Credentials, Due, Options, Registration, TaskSettings};
+use boomerang_core::{Callback, Protocol, Retry};
 use boomerang_receiver::Receiver;
-use boomerang_task::{Callback, Protocol, Retry};
 use boomerang_testkit::raise_open_file_limit;
 use futures::future::join_all;
 use tokio::net::{TcpSocket, TcpStream};

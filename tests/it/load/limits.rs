@@ -3,7 +3,7 @@
 use std::time::{Duration, Instant};
 
 use boomerang_client::{Client, Credentials, Due, Options, Registration, TaskSettings};
-use boomerang_task::Callback;
+use boomerang_core::Callback;
 use boomerang_testkit::{assert_timing, report_timing};
 use boomerang_wire::proto::{DestinationSettings, PauseDestinationRequest, PutDestinationRequest};
 

@@ -5,6 +5,7 @@ use std::net::{SocketAddr, TcpStream};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use boomerang_core::{ClientId, ClientLimits, Grants, Owner, Policy};
 use boomerang_raft::dial::Dial;
 use boomerang_raft::identity::{ClusterId, NO_NODE, PeerChannel, PeerIdentity};
 use boomerang_raft::peer_credentials::PeerCredentials;
@@ -12,7 +13,6 @@ use boomerang_raft::peer_secret::ClusterSecret;
 use boomerang_schema::codec;
 use boomerang_schema::format::Format;
 use boomerang_service::auth::caller::Caller;
-use boomerang_task::{ClientId, ClientLimits, Grants, Owner, Policy};
 use boomerang_testkit::{Certs, Signal, report_timing};
 use boomerang_wire::peer::nodes_client::NodesClient;
 use boomerang_wire::peer::requests_client::RequestsClient;

@@ -6,9 +6,9 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use boomerang_client::{Client, Credentials, Options};
+use boomerang_core::locks::Mutex;
+use boomerang_core::{Protocol, TaskId};
 use boomerang_receiver::{Received, Receiver, Reply, TimedReply};
-use boomerang_task::locks::Mutex;
-use boomerang_task::{Protocol, TaskId};
 use boomerang_wire::operations::Request;
 use boomerang_wire::proto::{self, workflow_run};
 use serde_json::{Value, json};

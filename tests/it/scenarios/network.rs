@@ -4,7 +4,7 @@ use std::io;
 use std::sync::Arc;
 use std::time::Duration;
 
-use boomerang_task::locks::Mutex;
+use boomerang_core::locks::Mutex;
 use boomerang_wire::decode_envelope;
 use boomerang_wire::proto::boomerang_envelope::Payload;
 use bytes::Bytes;

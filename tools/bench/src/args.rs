@@ -11,8 +11,8 @@ use clap::{
     ArgMatches, Args, CommandFactory, FromArgMatches, Parser, Subcommand, ValueEnum, value_parser,
 };
 
-use boomerang_task::Protocol;
-use boomerang_task::time_format::parse_duration;
+use boomerang_core::Protocol;
+use boomerang_core::time_format::parse_duration;
 use boomtool::{Global, parse_bytes, parse_timeout};
 
 /// Benchmarks and load tests for Boomerang.

@@ -15,7 +15,7 @@ use super::local_cluster::LocalCluster;
 use super::report::Report;
 use super::{Bench, FAR_FUTURE, POLL_INTERVAL, configuration};
 use boomerang_client::{Client, Options};
-use boomerang_task::{InstantMs, Protocol, TaskId};
+use boomerang_core::{InstantMs, Protocol, TaskId};
 use boomtool::{Global, ToolError, millis, note};
 
 /// Tasks per request for the pending tasks, as in the `bulk` row of `boomerang-bench table`.

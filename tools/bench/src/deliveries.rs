@@ -8,12 +8,12 @@
 use std::collections::{HashMap, HashSet};
 use std::time::UNIX_EPOCH;
 
-use boomerang_task::locks::Mutex;
+use boomerang_core::locks::Mutex;
 use hdrhistogram::Histogram;
 
 use boomerang_client::Due;
+use boomerang_core::{Fence, InstantMs, TaskId};
 use boomerang_receiver::{Percentiles, Received};
-use boomerang_task::{Fence, InstantMs, TaskId};
 
 /// Largest duration that a histogram records (one hour). Larger values are clamped.
 const DURATION_US_MAX: u64 = 3_600_000_000;

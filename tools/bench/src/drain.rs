@@ -8,7 +8,7 @@ use super::load::now_ms;
 use super::local_cluster::Nodes;
 use super::report::Report;
 use super::{Bench, configuration};
-use boomerang_task::Protocol;
+use boomerang_core::Protocol;
 use boomtool::{Global, ToolError, millis};
 
 pub(super) async fn run(args: DrainBench, global: &Global) -> Result<Report, ToolError> {

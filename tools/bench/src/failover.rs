@@ -23,8 +23,8 @@ use super::local_cluster::LocalCluster;
 use super::report::Report;
 use super::{Bench, configuration};
 use boomerang_client::Options;
+use boomerang_core::{Protocol, ShardId, Slots};
 use boomerang_receiver::Percentiles;
-use boomerang_task::{Protocol, ShardId, Slots};
 use boomtool::{Global, ToolError, millis};
 
 /// How far in advance tasks are registered. Registrations stall during a failover too. This value
@@ -213,7 +213,7 @@ async fn wait_for_new_terms(
 mod tests {
     use super::*;
     use boomerang_client::fake::task_id;
-    use boomerang_task::Fence;
+    use boomerang_core::Fence;
 
     #[test]
     fn latest_terms_ignores_stale_deliveries() {

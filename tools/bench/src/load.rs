@@ -23,7 +23,7 @@ use boomerang_client::{
     BatchResult, Cancelled, Client, ClientError, IdempotencyKey, PendingBatch, PendingRegistration,
     Registered, Registration,
 };
-use boomerang_task::{InstantMs, TaskId};
+use boomerang_core::{InstantMs, TaskId};
 pub(super) use boomtool::now_ms;
 
 /// Size of the random buffer that payloads are sliced from. It is much larger than a compressor's

@@ -14,7 +14,7 @@ use super::args::{LocalNodeArgs, ServerArgs};
 use super::cost::{self, CostCounters, cpu_ms};
 use super::progress;
 use boomerang_client::{Credentials, Options, Tls};
-use boomerang_task::{ClientId, Invalid};
+use boomerang_core::{ClientId, Invalid};
 pub(super) use boomerang_testkit::cluster::Leader;
 use boomerang_testkit::cluster::{Cluster, Membership, Node, PeerAuth, Spec, default_program};
 use boomerang_testkit::{blocking, clear_boomerang_env};

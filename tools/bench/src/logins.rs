@@ -11,7 +11,7 @@ use std::net::{Ipv4Addr, SocketAddr};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use boomerang_task::locks::Mutex;
+use boomerang_core::locks::Mutex;
 use boomerang_wire::proto::boomerang_envelope::Payload;
 use boomerang_wire::proto::{AuthHandshake, BoomerangEnvelope, Status};
 use boomerang_wire::{FRAME_BYTES_MAX, decode_envelope, encode_frame, frame_codec};
@@ -33,8 +33,8 @@ use super::overload::{LoadGenerator, RequestStats, wait_for_pending};
 use super::report::{Counts, Report, Timing};
 use super::{Bench, configuration};
 use boomerang_client::ClientSettings;
+use boomerang_core::Protocol;
 use boomerang_receiver::Percentiles;
-use boomerang_task::Protocol;
 use boomtool::{Global, ToolError, millis};
 
 /// The goal is that the attack increases p99 registration latency by at most this factor.

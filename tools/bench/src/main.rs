@@ -42,8 +42,8 @@ use serde_json::{Map, Value, json};
 
 use args::{BenchCommand, Cli, LoadArgs};
 use boomerang_client::{Client, Options};
+use boomerang_core::{Callback, CallbackOptions, InstantMs, Invalid, Protocol, TaskId};
 use boomerang_receiver::{Received, Receiver, Reply, TimedReply};
-use boomerang_task::{Callback, CallbackOptions, InstantMs, Invalid, Protocol, TaskId};
 use boomtool::{Global, Output, ToolError, interrupted};
 use deliveries::{Arrivals, DeliveryStats, DueTimes};
 use load::{CancellationStats, Payloads, RegistrationStats, RequestSpec, now_ms};
@@ -309,7 +309,7 @@ fn configuration(load: &LoadArgs, nodes: Map<String, Value>, params: Value) -> V
 
 #[cfg(test)]
 mod tests {
-    use boomerang_task::locks::Mutex;
+    use boomerang_core::locks::Mutex;
     use std::collections::BTreeSet;
     use std::sync::Arc;
     use std::sync::atomic::{AtomicU64, Ordering};

@@ -19,7 +19,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
-use boomerang_task::locks::{Mutex, MutexGuard};
+use boomerang_core::locks::{Mutex, MutexGuard};
 use hdrhistogram::Histogram;
 use serde_json::{Map, Value, json};
 use tokio::sync::Semaphore;
@@ -38,8 +38,8 @@ use boomerang_client::{
     Cancelled, Client, ClientError, Due, IdempotencyKey, Registered, Registration, TaskFilter,
     TaskUpdate, Updated,
 };
+use boomerang_core::{InstantMs, Invalid, Protocol, TaskId};
 use boomerang_receiver::Percentiles;
-use boomerang_task::{InstantMs, Invalid, Protocol, TaskId};
 use boomerang_wire::proto::Status;
 use boomtool::{Global, ToolError, millis};
 

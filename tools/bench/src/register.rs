@@ -8,8 +8,8 @@ use super::load::micros;
 use super::local_cluster::Nodes;
 use super::report::{Counts, Report};
 use super::{Bench, configuration};
+use boomerang_core::Protocol;
 use boomerang_receiver::Percentiles;
-use boomerang_task::Protocol;
 use boomtool::{Global, ToolError, millis};
 
 pub(super) async fn run(args: RegisterBench, global: &Global) -> Result<Report, ToolError> {

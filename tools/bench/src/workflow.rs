@@ -19,9 +19,9 @@ use super::report::{Counts, Report};
 use super::steps::StepTracker;
 use super::{LINGER, POLL_INTERVAL, configuration, listen, progress};
 use boomerang_client::{Client, ClientError};
+use boomerang_core::Protocol;
+use boomerang_core::locks::Mutex;
 use boomerang_receiver::{Percentiles, Received, Reply};
-use boomerang_task::Protocol;
-use boomerang_task::locks::Mutex;
 use boomerang_wire::proto::{self, workflow_run::State};
 use boomtool::{Global, ToolError, millis, note};
 

@@ -10,10 +10,10 @@ use serde_json::{Map, Value};
 use super::{Id, Kind};
 use crate::secrets::expand;
 use crate::{Context, ToolError};
+use boomerang_core::{Invalid, QueueName, WorkflowName};
 use boomerang_model::destinations::NewDestination;
 use boomerang_model::jobs::queues::QueueSettings;
 use boomerang_model::schedules::NewSchedule;
-use boomerang_task::{Invalid, QueueName, WorkflowName};
 use boomerang_wire::convert::timetable_from;
 use boomerang_wire::proto::{self, callback_config::Protocol};
 

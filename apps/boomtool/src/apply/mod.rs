@@ -21,7 +21,7 @@ use super::display::printable;
 use super::output::{Output, note, progress};
 use super::{Context, ToolError};
 use boomerang_client::{Client, ClientError};
-use boomerang_task::{Invalid, TaskRef};
+use boomerang_core::{Invalid, TaskRef};
 use boomerang_wire::proto::{self, Status};
 use diff::Change;
 use file::{Request, Resource};

@@ -13,10 +13,10 @@ use super::file::{Manifest, Request, Resource};
 use super::{Action, Id, Kind, Step};
 use crate::{ToolError, destination, pages, queue};
 use boomerang_client::{Client, ClientError, TaskFilter, TaskView};
+use boomerang_core::TaskRef;
 use boomerang_model::destinations::Destination;
 use boomerang_model::jobs::queues::QueueSettings;
 use boomerang_model::schedules::Schedule;
-use boomerang_task::TaskRef;
 use boomerang_wire::convert;
 use boomerang_wire::proto::{self, Status};
 

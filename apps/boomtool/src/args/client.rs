@@ -8,8 +8,8 @@ use super::delivery::{PolicyArgs, RetryArgs, parse_callback};
 use super::queue::parse_rate;
 use super::{millis, parse_bytes, parse_timeout};
 use boomerang_client::TaskDisposition;
-use boomerang_task::time_format::parse_duration;
-use boomerang_task::{Callback, ClientId, ClientLimits, NamespaceName, ScopedRole};
+use boomerang_core::time_format::parse_duration;
+use boomerang_core::{Callback, ClientId, ClientLimits, NamespaceName, ScopedRole};
 
 #[derive(Debug, Subcommand)]
 pub enum ClientCommand {

@@ -2,7 +2,7 @@
 
 use clap::{Args, Subcommand, ValueEnum};
 
-use boomerang_task::SHARDS_MAX;
+use boomerang_core::SHARDS_MAX;
 
 #[derive(Debug, Subcommand)]
 pub enum ClusterCommand {

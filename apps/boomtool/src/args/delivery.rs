@@ -8,8 +8,8 @@ use clap::{Args, ValueEnum};
 use super::{millis, parse_timeout};
 use crate::secrets;
 use boomerang_client::TaskSettings;
-use boomerang_task::time_format::parse_duration;
-use boomerang_task::{Backoff, BrokerUrl, Callback, Invalid, Protocol, Retry, Secret};
+use boomerang_core::time_format::parse_duration;
+use boomerang_core::{Backoff, BrokerUrl, Callback, Invalid, Protocol, Retry, Secret};
 use boomerang_wire::convert::{callback_from, callback_to, retry_from};
 use boomerang_wire::proto::{self, retry_policy::Strategy};
 

@@ -8,7 +8,7 @@ use super::delivery::{HeaderLines, header_map, parse_headers, parse_secret};
 use super::queue::RateArgs;
 use super::{millis, parse_timeout};
 use crate::secrets::read_flag;
-use boomerang_task::{Invalid, Secret};
+use boomerang_core::{Invalid, Secret};
 use boomerang_wire::proto::put_destination_request::{
     BrokerCredentials, BrokerTls, HttpHeaders, Secrets,
 };

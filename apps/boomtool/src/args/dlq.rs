@@ -5,8 +5,8 @@ use clap::{Args, Subcommand, ValueEnum};
 
 use super::item::{BulkArgs, LimitArgs};
 use boomerang_client::{DeadLetterFilter, DeadLetterSelection};
-use boomerang_task::time_format::parse_instant;
-use boomerang_task::{ClientRef, DeadLetterId, FailureClass, InstantMs, Invalid, TaskId};
+use boomerang_core::time_format::parse_instant;
+use boomerang_core::{ClientRef, DeadLetterId, FailureClass, InstantMs, Invalid, TaskId};
 
 #[derive(Debug, Subcommand)]
 pub enum DlqCommand {

@@ -4,7 +4,7 @@ use clap::{Args, ValueEnum};
 
 use super::item::parse_label;
 use boomerang_client::What;
-use boomerang_task::{ClientRef, TaskRef};
+use boomerang_core::{ClientRef, TaskRef};
 
 #[derive(Debug, Args)]
 pub struct Watch {

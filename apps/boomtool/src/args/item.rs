@@ -10,8 +10,8 @@ use clap::{Args, ValueEnum, value_parser};
 
 use super::millis;
 use boomerang_client::{Due, Finished, OnConflict};
-use boomerang_task::time_format::{parse_duration, parse_instant};
-use boomerang_task::{ClientRef, InstantMs, Invalid, TaskId};
+use boomerang_core::time_format::{parse_duration, parse_instant};
+use boomerang_core::{ClientRef, InstantMs, Invalid, TaskId};
 
 /// A job or run, given as its ID or as `key:KEY`.
 #[derive(Debug, Clone, PartialEq, Eq)]

@@ -11,8 +11,8 @@ use super::item::{
     BulkArgs, CreateArgs, DueArgs, ItemFilter, ItemRef, LimitArgs, PayloadArgs, parse_label,
 };
 use super::{millis, parse_bytes, parse_timeout, traceparent};
+use boomerang_core::{Invalid, QueueName, TaskId};
 use boomerang_model::jobs::DEFAULT_QUEUE;
-use boomerang_task::{Invalid, QueueName, TaskId};
 use boomerang_wire::convert::retry_to;
 use boomerang_wire::proto::{self, container::Pull};
 

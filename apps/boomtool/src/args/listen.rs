@@ -6,8 +6,8 @@ use std::time::Duration;
 use clap::{ArgGroup, Args};
 
 use super::delivery::parse_secret;
-use boomerang_task::time_format::parse_duration;
-use boomerang_task::{Protocol, Secret};
+use boomerang_core::time_format::parse_duration;
+use boomerang_core::{Protocol, Secret};
 use boomerang_wire::proto::Status;
 
 #[derive(Debug, Args)]

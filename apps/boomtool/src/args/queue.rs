@@ -6,7 +6,7 @@ use clap::{Args, Subcommand};
 
 use super::delivery::RetryArgs;
 use super::{millis, parse_bytes, parse_timeout};
-use boomerang_task::{Invalid, QueueName};
+use boomerang_core::{Invalid, QueueName};
 use boomerang_wire::convert::retry_to;
 use boomerang_wire::proto;
 

@@ -8,7 +8,7 @@ use clap::{Args, Subcommand};
 use super::item::{BulkArgs, CreateArgs, DueArgs, ItemFilter, ItemRef, LimitArgs};
 use super::parse_timeout;
 use super::workflow::{GraphFormat, InputArgs, WorkflowRef, parse_workflow_ref};
-use boomerang_task::Invalid;
+use boomerang_core::Invalid;
 use boomerang_wire::proto::{self, workflow_run::State};
 
 #[derive(Debug, Subcommand)]

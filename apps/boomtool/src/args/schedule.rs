@@ -11,8 +11,8 @@ use super::job::WorkArgs;
 use super::parse_timeout;
 use super::task::List;
 use super::timetable::{RepeatArgs, TimetableArgs};
-use boomerang_task::time_format::parse_instant;
-use boomerang_task::{InstantMs, Missed, TaskRef};
+use boomerang_core::time_format::parse_instant;
+use boomerang_core::{InstantMs, Missed, TaskRef};
 
 #[derive(Debug, Subcommand)]
 pub enum ScheduleCommand {

@@ -12,8 +12,8 @@ use super::item::{BulkArgs, CreateArgs, DueArgs, ItemFilter, LimitArgs, PayloadA
 use super::timetable::RepeatArgs;
 use super::{millis, parse_interval, parse_timeout, traceparent};
 use boomerang_client::{Due, IdempotencyKey, Registration, TaskFilter, TaskState};
-use boomerang_task::time_format::parse_instant;
-use boomerang_task::{ClientRef, Headers, InstantMs, Invalid, Recurrence, Tags, TaskRef};
+use boomerang_core::time_format::parse_instant;
+use boomerang_core::{ClientRef, Headers, InstantMs, Invalid, Recurrence, Tags, TaskRef};
 use boomerang_wire::convert::recurrence_from;
 use boomerang_wire::proto::{self, timetable::Overlap};
 

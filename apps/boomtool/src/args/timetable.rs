@@ -5,8 +5,8 @@ use std::time::Duration;
 use clap::{Args, ValueEnum, value_parser};
 
 use super::{millis, parse_timeout};
-use boomerang_task::time_format::{parse_duration, parse_instant};
-use boomerang_task::{InstantMs, Invalid, Missed};
+use boomerang_core::time_format::{parse_duration, parse_instant};
+use boomerang_core::{InstantMs, Invalid, Missed};
 use boomerang_wire::proto::{self, recurrence, timetable};
 
 /// The rules for a schedule's due times.

@@ -2,7 +2,7 @@
 
 use clap::Subcommand;
 
-use boomerang_task::WorkerId;
+use boomerang_core::WorkerId;
 
 #[derive(Debug, Subcommand)]
 pub enum WorkerCommand {

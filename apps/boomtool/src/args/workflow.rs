@@ -5,7 +5,7 @@ use std::path::PathBuf;
 use clap::{Args, Subcommand, ValueEnum};
 
 use super::delivery::parse_secret;
-use boomerang_task::Secret;
+use boomerang_core::Secret;
 
 #[derive(Debug, Subcommand)]
 pub enum WorkflowCommand {

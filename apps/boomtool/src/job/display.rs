@@ -9,7 +9,7 @@ use crate::display::{
     truncate,
 };
 use crate::output::payload_text;
-use boomerang_task::time_format::{format_duration, format_instant};
+use boomerang_core::time_format::{format_duration, format_instant};
 use boomerang_wire::proto::{Job, JobAttempt, Resources, Work, job_attempt::State};
 
 /// Maximum characters of a command or error in a table cell.

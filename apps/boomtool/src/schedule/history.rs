@@ -7,9 +7,9 @@ use crate::display::{
 use crate::output::note;
 use crate::{Context, ToolError};
 use boomerang_client::{Outcome, PastOccurrence};
-use boomerang_task::TaskRef;
-use boomerang_task::time_format::format_duration;
-use boomerang_task::timetable::BACKFILL_BASE;
+use boomerang_core::TaskRef;
+use boomerang_core::time_format::format_duration;
+use boomerang_core::timetable::BACKFILL_BASE;
 
 const TITLES: [&str; 7] = ["OCCURRENCE", "DUE", "SPREAD", "FIRED", "ATTEMPTS", "OUTCOME", "REASON"];
 /// Maximum records per response.

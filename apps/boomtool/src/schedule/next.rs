@@ -6,9 +6,9 @@ use serde_json::json;
 use crate::args::schedule::Next;
 use crate::display::{non_empty, or_dash};
 use crate::{Context, ToolError, now_ms};
+use boomerang_core::time_format::format_duration;
+use boomerang_core::timetable::{self, Zone};
 use boomerang_model::schedules::preview as model;
-use boomerang_task::time_format::format_duration;
-use boomerang_task::timetable::{self, Zone};
 use boomerang_wire::convert::{preview_to, timetable_from};
 use boomerang_wire::proto::{PreviewScheduleRequest, PreviewedInstant, previewed_instant::Dst};
 

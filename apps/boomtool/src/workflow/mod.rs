@@ -14,8 +14,8 @@ use super::payload::{read_input, utf8};
 use super::{Context, ToolError, args, random_key};
 use crate::output::merged;
 use boomerang_client::Client;
+use boomerang_core::{Invalid, Secret};
 use boomerang_model::workflows as model;
-use boomerang_task::{Invalid, Secret};
 use boomerang_wire::proto::{self, Workflow, publish_event_response::Started};
 
 const WORKFLOW_TITLES: [&str; 6] =

@@ -4,8 +4,8 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use boomerang_task::locks::Mutex;
-use boomerang_task::time_format::{format_duration, parse_duration};
+use boomerang_core::locks::Mutex;
+use boomerang_core::time_format::{format_duration, parse_duration};
 use futures::future::BoxFuture;
 use futures::stream::FuturesUnordered;
 use futures::{FutureExt, StreamExt};

@@ -6,9 +6,9 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use boomerang_client::{Credentials, Options, Tls};
+use boomerang_core::time_format::DurationMs;
+use boomerang_core::{ClientId, NamespaceName, Resources, WorkerId};
 use boomerang_log::{LogFormat, exit_with_usage};
-use boomerang_task::time_format::DurationMs;
-use boomerang_task::{ClientId, NamespaceName, Resources, WorkerId};
 use clap::parser::ValueSource;
 use clap::{CommandFactory, Parser};
 

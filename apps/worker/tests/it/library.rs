@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use boomerang_task::Resources;
+use boomerang_core::Resources;
 use boomerang_wire::proto::{self, finish_job_request::Outcome};
 use boomerang_worker::{Failure, Handlers, Job, Settings, Worker};
 

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use boomerang_task::JitteredBackoff;
+use boomerang_core::JitteredBackoff;
 use boomerang_wire::proto::bulk_change::Action;
 use boomerang_wire::proto::{ListBulkRequest, StartBulkRequest, StopBulkRequest};
 use tokio::time::sleep;

@@ -67,7 +67,7 @@ impl Client {
     /// Also returns the job's queue.
     fn prepare_job(&self, mut job: NewJob) -> std::result::Result<(String, PreparedJob), Invalid> {
         let queue = job.queue.take().unwrap_or_else(|| DEFAULT_QUEUE.to_owned());
-        queue.parse::<boomerang_task::QueueName>()?;
+        queue.parse::<boomerang_core::QueueName>()?;
         let mut message = job.into_message("")?;
         self.add_traceparent(&mut message.headers);
         let is_unique =

@@ -1,6 +1,6 @@
 //! Claiming jobs, extending leases and reporting results.
 
-use boomerang_task::Invalid;
+use boomerang_core::Invalid;
 use boomerang_wire::proto::FinishJobRequest;
 use boomerang_wire::proto::finish_job_request::Outcome;
 use bytes::Bytes;

@@ -10,7 +10,7 @@ use std::collections::BTreeMap;
 
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD as BASE64;
-use boomerang_task::{Invalid, QueueName};
+use boomerang_core::{Invalid, QueueName};
 use boomerang_wire::proto;
 use boomerang_wire::proto::{ListJobsRequest, container, job, job_attempt};
 use serde::{Deserialize, Serialize};

@@ -1,6 +1,6 @@
 //! Queues and their settings.
 
-use boomerang_task::Invalid;
+use boomerang_core::Invalid;
 use boomerang_wire::proto;
 use serde::{Deserialize, Serialize};
 

@@ -8,7 +8,7 @@ pub mod zones;
 
 use std::collections::BTreeMap;
 
-use boomerang_task::{Invalid, QueueName, WorkflowName};
+use boomerang_core::{Invalid, QueueName, WorkflowName};
 use boomerang_wire::proto;
 use boomerang_wire::proto::callback_config::Protocol;
 use serde::{Deserialize, Serialize};

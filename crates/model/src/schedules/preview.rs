@@ -1,6 +1,6 @@
 //! Upcoming due times of a schedule.
 
-use boomerang_task::{Invalid, Recurrence};
+use boomerang_core::{Invalid, Recurrence};
 use boomerang_wire::convert::recurrence_from;
 use boomerang_wire::proto;
 use boomerang_wire::proto::previewed_instant::Dst;

@@ -1,6 +1,6 @@
 //! Timetables, the rules for a task's due times: cron expressions, intervals and exclusions.
 
-use boomerang_task::Invalid;
+use boomerang_core::Invalid;
 use boomerang_wire::proto;
 use boomerang_wire::proto::{recurrence, timetable};
 use serde::{Deserialize, Serialize};

@@ -1,6 +1,6 @@
 //! Bulk changes to the tasks, jobs or runs that match a filter.
 
-use boomerang_task::Invalid;
+use boomerang_core::Invalid;
 use boomerang_wire::proto;
 use boomerang_wire::proto::StartBulkRequest;
 use boomerang_wire::proto::bulk_change::Action;

@@ -9,7 +9,7 @@ use std::collections::BTreeMap;
 
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD as BASE64;
-use boomerang_task::Invalid;
+use boomerang_core::Invalid;
 use boomerang_wire::proto;
 use boomerang_wire::proto::{
     Headers, ListTasksRequest, RegistrationResponse, TaskDetails, TaskState, UpdateTaskRequest,

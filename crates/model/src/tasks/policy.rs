@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 use std::fmt;
 
-use boomerang_task::{BrokerUrl, Invalid};
+use boomerang_core::{BrokerUrl, Invalid};
 use boomerang_wire::proto;
 use boomerang_wire::proto::callback_config::Protocol;
 use boomerang_wire::proto::retry_policy::Strategy;
@@ -220,7 +220,7 @@ fn target_of_url(url: &str) -> Result<CallbackConfig, Invalid> {
     if let Some(endpoint) = url.strip_prefix(DESTINATION_SCHEME) {
         return Ok(target(Protocol::Destination, endpoint.to_owned()));
     }
-    let parsed = boomerang_task::Callback::from_url(url).ok_or_else(|| {
+    let parsed = boomerang_core::Callback::from_url(url).ok_or_else(|| {
         Invalid::new(
             "callback.url: must begin with http://, https://, grpc://, tcp://, udp://, queue://, \
              workflow:// or destination://",
@@ -291,7 +291,7 @@ impl Retry {
             && target.is_none_or(|target| !target.is_long_running())
         {
             self.jitter_percent
-                .get_or_insert(boomerang_task::Retry::CALLBACK.jitter_percent.into());
+                .get_or_insert(boomerang_core::Retry::CALLBACK.jitter_percent.into());
         }
         self.into_message()
     }

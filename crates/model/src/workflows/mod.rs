@@ -5,7 +5,7 @@ pub mod runs;
 
 use std::collections::BTreeMap;
 
-use boomerang_task::{Invalid, WorkflowName};
+use boomerang_core::{Invalid, WorkflowName};
 use boomerang_wire::proto;
 use serde::{Deserialize, Serialize};
 use serde_json::value::RawValue;

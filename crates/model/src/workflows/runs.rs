@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use boomerang_task::{Invalid, WorkflowName};
+use boomerang_core::{Invalid, WorkflowName};
 use boomerang_wire::proto;
 use boomerang_wire::proto::{workflow_history_response, workflow_run, workflow_step};
 use serde::{Deserialize, Serialize};

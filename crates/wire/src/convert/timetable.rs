@@ -1,9 +1,9 @@
 //! Conversions for timetables and their previews.
 
-use boomerang_task::timetable::{
+use boomerang_core::timetable::{
     CompiledTimetable, Dst, DstGap, DstOverlap, Every, Overlap, PreviewEntry, Zone,
 };
-use boomerang_task::{InstantMs, Invalid, Missed, Timetable};
+use boomerang_core::{InstantMs, Invalid, Missed, Timetable};
 
 use crate::proto::{self, previewed_instant, recurrence, timetable};
 

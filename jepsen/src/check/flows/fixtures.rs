@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use boomerang_task::Fence;
+use boomerang_core::Fence;
 
 use crate::check::fixtures::due;
 pub use crate::check::fixtures::{HistoryBuilder, LIMITS};

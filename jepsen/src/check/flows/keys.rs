@@ -201,7 +201,7 @@ pub(super) fn check(history: &History, _: &Limits) -> Verdict {
 
 #[cfg(test)]
 mod tests {
-    use boomerang_task::Fence;
+    use boomerang_core::Fence;
 
     use super::*;
     use crate::check::fixtures::{HistoryBuilder, LIMITS, failed, unknown};

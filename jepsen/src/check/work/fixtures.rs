@@ -4,7 +4,7 @@
 //! lease token, and the term of that token is always 1. Every lease lasts one second. Every
 //! operation takes one millisecond.
 
-use boomerang_task::Fence;
+use boomerang_core::Fence;
 
 pub use crate::check::fixtures::{HistoryBuilder, LIMITS, due, failed, id, unknown};
 use crate::history::work::{

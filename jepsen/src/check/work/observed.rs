@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use boomerang_task::Fence;
+use boomerang_core::Fence;
 
 use crate::history::work::{JobCall, JobCallResult, JobId, JobView, Key, Outcome};
 use crate::history::{Call, CallResult, Due, History, Operation, Token};

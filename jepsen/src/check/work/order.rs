@@ -15,7 +15,7 @@
 
 use std::collections::BTreeMap;
 
-use boomerang_task::Fence;
+use boomerang_core::Fence;
 
 use super::observed::{JobIndex, JobOperation, Submission};
 use crate::check::{Findings, Limits, Verdict};

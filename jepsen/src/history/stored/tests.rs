@@ -1,6 +1,6 @@
 //! Tests that histories round-trip through the file format and that corrupt files are rejected.
 
-use boomerang_task::{Fence, Missed};
+use boomerang_core::{Fence, Missed};
 use boomerang_testkit::seed;
 use rand::rngs::StdRng;
 use rand::{RngExt, SeedableRng};

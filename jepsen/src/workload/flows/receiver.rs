@@ -3,7 +3,7 @@
 
 use std::collections::BTreeMap;
 
-use boomerang_task::{Fence, TaskId};
+use boomerang_core::{Fence, TaskId};
 use bytes::Bytes;
 use serde::Deserialize;
 use serde_json::Value;

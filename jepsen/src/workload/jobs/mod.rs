@@ -13,7 +13,7 @@ use std::sync::atomic::AtomicU32;
 use std::time::Duration;
 
 use boomerang_client::{Client, ClientSettings};
-use boomerang_task::ClientId;
+use boomerang_core::ClientId;
 use boomerang_wire::proto::ListQueuesRequest;
 use rand::rngs::StdRng;
 use rand::{RngExt, SeedableRng};

@@ -4,7 +4,7 @@
 use std::time::Duration;
 
 use boomerang_client::{Client, ClientError, Registration, TaskSettings};
-use boomerang_task::{Callback, Fence, Missed, Protocol, Recurrence, Retry};
+use boomerang_core::{Callback, Fence, Missed, Protocol, Recurrence, Retry};
 use boomerang_wire::problems::Code;
 use boomerang_wire::proto::{self, finish_job_request, job};
 use boomerang_wire::responses::ResponseMessage as _;

@@ -7,7 +7,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use boomerang_task::ClientId;
+use boomerang_core::ClientId;
 use rand::RngExt;
 use rand::rngs::StdRng;
 use tokio::sync::broadcast;

@@ -1,5 +1,6 @@
 //! Test fixture: the rows and requests of the history feed.
 
+use boomerang_core::{FailureClass, NamespaceId, Tags};
 use boomerang_schema::keys::Key;
 use boomerang_schema::rows::feed::{
     FeedContent, FeedEntryRow, FeedJob, FeedLimits, FeedOutcome, FeedPosition, FeedRecord, FeedRow,
@@ -8,7 +9,6 @@ use boomerang_schema::rows::feed::{
 use boomerang_shard::feed::{FeedRequest, Trim};
 use boomerang_shard::{Batch, Migration, MigrationStep, Request};
 use boomerang_store::{LogWrite, Store};
-use boomerang_task::{FailureClass, NamespaceId, Tags};
 use openraft::entry::{Entry, EntryPayload};
 
 use super::{GROUP, id, put};

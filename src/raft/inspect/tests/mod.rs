@@ -6,6 +6,11 @@ mod schedule_samples;
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use boomerang_core::{
+    AccessScope, Callback, CallbackOptions, ClientId, ClientLimits, ClientNumber, DeadLetterId,
+    DedupHash, Failure, FailureClass, Grants, GroupId, Headers, NamespaceId, Outcome, Owner,
+    Policy, Protocol, Quota, Recurrence, Retry, Secret, ShardId, Slot, SlotMove, Tags, TaskId,
+};
 use boomerang_schema::codec;
 use boomerang_schema::codec::Stored;
 use boomerang_schema::format::Format;
@@ -32,11 +37,6 @@ use boomerang_shard::{
     SenderSequence, Settle, ShardClock, SlotMapUpdate, Trigger,
 };
 use boomerang_store::{LogWrite, Store};
-use boomerang_task::{
-    AccessScope, Callback, CallbackOptions, ClientId, ClientLimits, ClientNumber, DeadLetterId,
-    DedupHash, Failure, FailureClass, Grants, GroupId, Headers, NamespaceId, Outcome, Owner,
-    Policy, Protocol, Quota, Recurrence, Retry, Secret, ShardId, Slot, SlotMove, Tags, TaskId,
-};
 use bytes::Bytes;
 use openraft::entry::{Entry, EntryPayload};
 
@@ -313,8 +313,8 @@ fn every_request() -> Vec<Request> {
 fn destination() -> DestinationRow {
     let options = CallbackOptions {
         secret: Secret::new("swordfish").ok(),
-        method: Some(boomerang_task::HttpMethod::Put),
-        headers: boomerang_task::HttpHeaders::new([("x-key", "swordfish")]).unwrap(),
+        method: Some(boomerang_core::HttpMethod::Put),
+        headers: boomerang_core::HttpHeaders::new([("x-key", "swordfish")]).unwrap(),
         extra_secrets: Box::new([Secret::new("old swordfish").unwrap()]),
         ..Default::default()
     };

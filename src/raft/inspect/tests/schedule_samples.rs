@@ -1,5 +1,7 @@
 //! One sample of each row and request related to timetables.
 
+use boomerang_core::timetable::{Dates, Every, Overlap, Timetable};
+use boomerang_core::{AccessScope, GroupId, NamespaceId};
 use boomerang_schema::keys::calendar::CalendarKey;
 use boomerang_schema::keys::{HistoryId, Key};
 use boomerang_schema::overlay::get_row;
@@ -13,8 +15,6 @@ use boomerang_shard::{
     Plan, Request, Review, SkippedRange, read_task,
 };
 use boomerang_store::{LogWrite, Store};
-use boomerang_task::timetable::{Dates, Every, Overlap, Timetable};
-use boomerang_task::{AccessScope, GroupId, NamespaceId};
 use openraft::entry::EntryPayload;
 
 use super::{GROUP, id, put};

@@ -3,7 +3,7 @@
 use std::path::PathBuf;
 
 use boomerang_base::flags::{InvalidFlag, invalid_flag, read_flag_file};
-use boomerang_task::{ClientId, NamespaceName};
+use boomerang_core::{ClientId, NamespaceName};
 
 /// Minimum length of the shared secret. The protocol uses a fast hash, so a short secret could be
 /// brute-forced from one captured handshake.

@@ -5,9 +5,9 @@ use std::collections::BTreeMap;
 
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD as BASE64;
+use boomerang_core::time_format::{format_instant, parse_instant};
+use boomerang_core::{Headers, InstantMs};
 use boomerang_service::problem::Problem;
-use boomerang_task::time_format::{format_instant, parse_instant};
-use boomerang_task::{Headers, InstantMs};
 use boomerang_wire::proto;
 use serde::{Deserialize, Serialize};
 use serde_json::value::{RawValue, to_raw_value};

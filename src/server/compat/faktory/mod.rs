@@ -23,8 +23,8 @@ use std::collections::HashMap;
 use std::sync::Arc;
 use std::sync::atomic::AtomicU64;
 
+use boomerang_core::locks::Mutex;
 use boomerang_service::Service;
-use boomerang_task::locks::Mutex;
 use flags::FaktorySettings;
 use tokio::net::TcpListener;
 use tokio::time::Instant;

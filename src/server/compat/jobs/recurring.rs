@@ -2,7 +2,7 @@
 //! submits carry the recurring job's ID in a label, and the API presents them as runs of the
 //! recurring job.
 
-use boomerang_task::TaskId;
+use boomerang_core::TaskId;
 use boomerang_wire::convert::task_for_job;
 use boomerang_wire::problems::Code;
 use boomerang_wire::proto;

@@ -5,10 +5,10 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use boomerang_core::InstantMs;
+use boomerang_core::locks::Mutex;
 use boomerang_service::api;
 use boomerang_service::problem::Problem;
-use boomerang_task::InstantMs;
-use boomerang_task::locks::Mutex;
 use boomerang_wire::operations::response_mut;
 use boomerang_wire::proto::boomerang_envelope::Payload;
 use boomerang_wire::proto::client_deregistration_request::Tasks;

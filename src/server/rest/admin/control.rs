@@ -2,8 +2,8 @@
 
 use axum::http::StatusCode;
 use axum::response::Response;
+use boomerang_core::GroupId;
 use boomerang_model::admin::{GroupPath, NodePath, Rebalance, ReplicaMove, StopCheck, Verdict};
-use boomerang_task::GroupId;
 use boomerang_wire::proto;
 use boomerang_wire::proto::cluster_request::Ask;
 use boomerang_wire::proto::cluster_response::Answer;

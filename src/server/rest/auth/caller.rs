@@ -18,6 +18,8 @@ use axum::http::request::Parts;
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD as BASE64;
 use boomerang_base::trace::TraceContext;
+use boomerang_core::locks::Mutex;
+use boomerang_core::{ClientId, ClientNumber, InstantMs, NamespaceId};
 #[cfg(not(test))]
 use boomerang_openapi::IntoParams;
 use boomerang_service::auth::Origin;
@@ -26,8 +28,6 @@ use boomerang_service::login::handshake::authenticate;
 use boomerang_service::login::logins::Login;
 use boomerang_service::problem::Problem;
 use boomerang_service::{Service, api};
-use boomerang_task::locks::Mutex;
-use boomerang_task::{ClientId, ClientNumber, InstantMs, NamespaceId};
 use boomerang_wire::PROTOCOL;
 use boomerang_wire::operations::Request as Operation;
 use boomerang_wire::proto::AuthHandshake;

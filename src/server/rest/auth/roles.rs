@@ -16,5 +16,5 @@ use crate::rest::json::ok;
     responses((status = 200, description = "The roles and their permissions", body = Roles), ErrorResponses)
 )]
 pub(crate) async fn list(_caller: HttpCaller) -> Response {
-    ok(&Roles { roles: boomerang_task::Role::ALL.into_iter().map(Role::from).collect() })
+    ok(&Roles { roles: boomerang_core::Role::ALL.into_iter().map(Role::from).collect() })
 }

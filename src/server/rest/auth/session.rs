@@ -4,6 +4,7 @@ use axum::extract::{Extension, FromRequest, Request, State};
 use axum::http::StatusCode;
 use axum::http::request::Parts;
 use axum::response::{AppendHeaders, IntoResponse, Redirect, Response};
+use boomerang_core::Permission;
 use boomerang_model::auth::{
     Credentials, LoginWays, OidcCallbackQuery, OidcLoginQuery, Rights, Session,
 };
@@ -12,7 +13,6 @@ use boomerang_service::auth::sessions;
 use boomerang_service::login::logins::{Login, SignedCookie};
 use boomerang_service::login::oidc::{LoginFlow, Provider};
 use boomerang_service::problem::Problem;
-use boomerang_task::Permission;
 use boomerang_wire::problems::Code;
 use boomerang_wire::proto::{AuthHandshake, LogOutRequest};
 use url::Url;

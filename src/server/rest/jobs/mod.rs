@@ -8,6 +8,7 @@ pub(crate) mod workers;
 
 use axum::http::{HeaderMap, StatusCode};
 use axum::response::Response;
+use boomerang_core::QueueName;
 use boomerang_model::common::{Reschedule, Rescheduled};
 use boomerang_model::jobs::{
     AttemptFilter, AttemptReport, DEFAULT_QUEUE, Filter, Job, JobAttempt, JobAttempts,
@@ -17,7 +18,6 @@ use boomerang_model::jobs::{
 use boomerang_model::times::{Instant, Span};
 use boomerang_model::{Page, page_cursor};
 use boomerang_service::problem::Problem;
-use boomerang_task::QueueName;
 use boomerang_wire::proto;
 use boomerang_wire::proto::{
     CancelJobRequest, GetJobRequest, ListJobsRequest, RetryJobRequest, SubmitJobsRequest,

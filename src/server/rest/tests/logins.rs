@@ -4,13 +4,13 @@ use std::collections::HashMap;
 use std::time::Duration;
 
 use axum::routing::{get, post};
+use boomerang_core::{Grants, GroupId};
 use boomerang_dispatch::propose::Proposal;
 use boomerang_service::audit::node_entry;
 use boomerang_service::auth::flags::TokenFlags;
 use boomerang_service::auth::jwt::JwtVerifier;
 use boomerang_service::auth::test_issuer::{Issuer, Signer, encoded};
 use boomerang_shard::{AdminAction, Administer, PutClient};
-use boomerang_task::{Grants, GroupId};
 use clap::Parser;
 use sha2::{Digest, Sha256};
 use url::{Url, form_urlencoded};

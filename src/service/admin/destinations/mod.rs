@@ -8,17 +8,17 @@ use std::sync::Arc;
 
 use boomerang_base::blocking;
 use boomerang_callback::broker;
+use boomerang_core::{
+    BrokerCredentials, BrokerOptions, BrokerTls, BrokerUrl, Callback, CallbackOptions, ClientId,
+    DestinationName, GroupId, HttpHeaders, HttpMethod, InstantMs, Invalid, NamespaceId, Permission,
+    PermissionExtent, Protocol, Secret,
+};
 use boomerang_dispatch::propose::Proposal;
 use boomerang_schema::keys::{Key, Parsed, parse_state};
 use boomerang_schema::rows::AuditRow;
 use boomerang_schema::rows::destinations::DestinationRow;
 use boomerang_schema::{StoreError, codec};
 use boomerang_shard::{AdminAction, Administer, DestinationChange, Reply, Request};
-use boomerang_task::{
-    BrokerCredentials, BrokerOptions, BrokerTls, BrokerUrl, Callback, CallbackOptions, ClientId,
-    DestinationName, GroupId, HttpHeaders, HttpMethod, InstantMs, Invalid, NamespaceId, Permission,
-    PermissionExtent, Protocol, Secret,
-};
 use boomerang_wire::convert::method_from;
 use boomerang_wire::problems::Code;
 use boomerang_wire::proto::{

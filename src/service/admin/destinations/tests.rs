@@ -2,8 +2,8 @@
 
 use std::time::Duration;
 
+use boomerang_core::Role;
 use boomerang_dispatch::DispatchSettings;
-use boomerang_task::Role;
 use boomerang_wire::convert::callback_to;
 use boomerang_wire::proto;
 use boomerang_wire::proto::put_destination_request::{

@@ -4,9 +4,9 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
+use boomerang_core::timetable::bundled_zones;
+use boomerang_core::{ClientId, ClientLimits, Grants, NamespaceId, Owner, Role};
 use boomerang_shard::{AdminAction, PutClient};
-use boomerang_task::timetable::bundled_zones;
-use boomerang_task::{ClientId, ClientLimits, Grants, NamespaceId, Owner, Role};
 use boomerang_wire::problems::Code;
 use boomerang_wire::proto;
 use boomerang_wire::proto::boomerang_envelope::Payload;

@@ -2,15 +2,15 @@
 //! and one in another namespace.
 //!
 //! The table is written by hand from `docs/operations/security.md` and
-//! `docs/reference/workflows.md`. Do not derive it from [`boomerang_task::Permission`]: it would
+//! `docs/reference/workflows.md`. Do not derive it from [`boomerang_core::Permission`]: it would
 //! then agree with every mistake there.
 
 mod fixtures;
 
 use std::time::Duration;
 
+use boomerang_core::{Grants, NamespaceId, Role};
 use boomerang_faults::Fault;
-use boomerang_task::{Grants, NamespaceId, Role};
 use boomerang_wire::problems::Code;
 use boomerang_wire::proto::boomerang_envelope::Payload;
 use boomerang_wire::{for_each_operation, proto};

@@ -12,7 +12,7 @@ use std::os::unix::fs::FileExt;
 use std::path::{Path, PathBuf};
 use std::time::{Duration, UNIX_EPOCH};
 
-use boomerang_task::{InstantMs, NamespaceId, QueueSettings, TaskId};
+use boomerang_core::{InstantMs, NamespaceId, QueueSettings, TaskId};
 use boomerang_wire::peer::LogPiece;
 use boomerang_wire::proto::LogChunk;
 
@@ -368,7 +368,7 @@ impl LogDirectory {
 
 #[cfg(test)]
 mod tests {
-    use boomerang_task::Slot;
+    use boomerang_core::Slot;
     use tempfile::TempDir;
 
     use super::*;

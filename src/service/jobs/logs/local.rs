@@ -11,12 +11,12 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use boomerang_base::blocking;
+use boomerang_core::locks::Mutex;
+use boomerang_core::{NamespaceId, QueueSettings, TaskId};
 use boomerang_dispatch::propose::DiskState;
 use boomerang_schema::StoreError;
 use boomerang_store::data_dir::job_logs_path;
 use boomerang_store::space::DiskSpace;
-use boomerang_task::locks::Mutex;
-use boomerang_task::{NamespaceId, QueueSettings, TaskId};
 use boomerang_wire::peer::{LogPiece, LogRequest};
 use boomerang_wire::problems::Code;
 use boomerang_wire::proto::LogChunk;

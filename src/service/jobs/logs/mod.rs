@@ -9,7 +9,7 @@ pub mod local;
 pub(crate) mod replicas;
 mod segment;
 
-use boomerang_task::{NamespaceId, QueueName, TaskId};
+use boomerang_core::{NamespaceId, QueueName, TaskId};
 use boomerang_wire::proto::LogChunk;
 
 /// Maximum number of log bytes in one request or response.

@@ -6,7 +6,7 @@
 
 use std::time::Duration;
 
-use boomerang_task::TaskId;
+use boomerang_core::TaskId;
 use boomerang_wire::peer::{LogPiece, LogRequest};
 use boomerang_wire::proto::LogChunk;
 use futures::future::{BoxFuture, join_all};

@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use boomerang_task::{Fence, Role, Roles};
+use boomerang_core::{Fence, Role, Roles};
 use boomerang_wire::problems::Code;
 use boomerang_wire::proto::{
     AppendLogRequest, AppendLogResponse, GetJobRequest, LogChunk, job_attempt,

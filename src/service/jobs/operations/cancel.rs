@@ -2,8 +2,8 @@
 
 use std::sync::Arc;
 
+use boomerang_core::Permission;
 use boomerang_shard::jobs::WorkRequest;
-use boomerang_task::Permission;
 use boomerang_wire::proto::{CancelJobRequest, CancelJobResponse};
 
 use crate::auth::sessions::Session;

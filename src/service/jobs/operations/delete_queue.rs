@@ -4,9 +4,9 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use boomerang_core::{GroupId, QueueName};
 use boomerang_schema::rows::AuditRow;
 use boomerang_shard::jobs::{WorkReply, WorkRequest};
-use boomerang_task::{GroupId, QueueName};
 use boomerang_wire::problems::Code;
 use boomerang_wire::proto::partition_request::Ask;
 use boomerang_wire::proto::{

@@ -2,9 +2,9 @@
 
 use std::sync::Arc;
 
+use boomerang_core::GroupId;
 use boomerang_schema::rows::jobs::Drain;
 use boomerang_shard::jobs::{WorkRequest, WorkerAction};
-use boomerang_task::GroupId;
 use boomerang_wire::proto::{DrainWorkerRequest, DrainWorkerResponse};
 
 use crate::auth::sessions::Session;

@@ -2,9 +2,9 @@
 
 use std::sync::Arc;
 
+use boomerang_core::JobState;
 use boomerang_schema::rows::jobs::{JobRow, OutputRow, Report};
 use boomerang_shard::jobs::{Finish, WorkRequest};
-use boomerang_task::JobState;
 use boomerang_wire::proto::finish_job_request::Outcome;
 use boomerang_wire::proto::{FinishJobRequest, FinishJobResponse, job};
 

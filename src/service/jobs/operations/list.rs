@@ -4,10 +4,10 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
+use boomerang_core::{GroupId, JobState, Partition, Permission, QueueName, TaskId};
 use boomerang_schema::keys::Key;
 use boomerang_schema::keys::jobs::{WorkKey, WorkPrefix, inverted};
 use boomerang_schema::rows::jobs::{JobRow, KeyHolderRow, KeyKind, PartitionRow};
-use boomerang_task::{GroupId, JobState, Partition, Permission, QueueName, TaskId};
 use boomerang_wire::proto::{Finished, Job, ListJobsRequest, ListJobsResponse, job};
 use prost::Message;
 

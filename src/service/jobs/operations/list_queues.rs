@@ -2,10 +2,10 @@
 
 use std::sync::Arc;
 
+use boomerang_core::{GroupId, NamespaceId};
 use boomerang_schema::keys::Key;
 use boomerang_schema::keys::jobs::{WorkKey, WorkPrefix};
 use boomerang_schema::rows::jobs::QueueRow;
-use boomerang_task::{GroupId, NamespaceId};
 use boomerang_wire::problems::Code;
 use boomerang_wire::proto::{ListQueuesRequest, ListQueuesResponse};
 use futures::future::join_all;

@@ -2,10 +2,10 @@
 
 use std::sync::Arc;
 
+use boomerang_core::{GroupId, WorkerId};
 use boomerang_schema::keys::Key;
 use boomerang_schema::keys::jobs::{WorkKey, WorkPrefix};
 use boomerang_schema::rows::jobs::{Drain, WorkerRow};
-use boomerang_task::{GroupId, WorkerId};
 use boomerang_wire::problems::Code;
 use boomerang_wire::proto;
 use boomerang_wire::proto::{ListWorkersRequest, ListWorkersResponse};

@@ -5,12 +5,12 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use boomerang_base::blocking;
+use boomerang_core::{GroupId, JobState, Partition};
 use boomerang_dispatch::propose::limiter::WorkKind;
 use boomerang_schema::keys::jobs::{WorkKey, WorkPrefix};
 use boomerang_schema::keys::{Key, Parsed, parse_state};
 use boomerang_schema::rows::jobs::{ApplicationKeyRow, KeyKind, PartitionRow};
 use boomerang_shard::jobs::{WorkReply, WorkRequest};
-use boomerang_task::{GroupId, JobState, Partition};
 use boomerang_wire::problems::Code;
 use boomerang_wire::proto::partition_request::Ask;
 use boomerang_wire::proto::partition_request::keys::Step;

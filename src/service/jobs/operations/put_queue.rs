@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use boomerang_task::QueueName;
+use boomerang_core::QueueName;
 use boomerang_wire::proto::{PutQueueRequest, PutQueueResponse};
 
 use crate::auth::sessions::Session;

@@ -179,7 +179,7 @@ async fn fill_response(
 
 #[cfg(test)]
 mod tests {
-    use boomerang_task::Role;
+    use boomerang_core::Role;
     use boomerang_wire::problems::Code;
     use boomerang_wire::proto;
     use boomerang_wire::proto::AppendLogRequest;

@@ -2,10 +2,10 @@
 
 use std::sync::Arc;
 
+use boomerang_core::{AccessScope, Permission, TaskId};
 use boomerang_schema::keys::jobs::WorkKey;
 use boomerang_schema::rows::jobs::JobRow;
 use boomerang_shard::jobs::WorkRequest;
-use boomerang_task::{AccessScope, Permission, TaskId};
 use boomerang_wire::proto::{RetryJobRequest, RetryJobResponse};
 
 use crate::auth::sessions::Session;

@@ -2,8 +2,8 @@
 
 use std::sync::Arc;
 
+use boomerang_core::{Due, Permission};
 use boomerang_shard::jobs::WorkRequest;
-use boomerang_task::{Due, Permission};
 use boomerang_wire::proto::{UpdateJobRequest, UpdateJobResponse};
 
 use crate::auth::sessions::Session;

@@ -3,9 +3,9 @@
 use std::sync::Arc;
 
 use boomerang_base::events::EventType;
+use boomerang_core::{GroupId, WorkerId};
 use boomerang_schema::rows::jobs::{Drain, WorkerLoad, WorkerProfile};
 use boomerang_shard::jobs::{WorkReply, WorkRequest, WorkerAction};
-use boomerang_task::{GroupId, WorkerId};
 use boomerang_wire::proto;
 use boomerang_wire::proto::{WorkerHeartbeatRequest, WorkerHeartbeatResponse, worker};
 

@@ -12,7 +12,7 @@ use super::testbed::{LoadProfile, Testbed};
 use crate::FAR_FUTURE;
 use crate::args::Row;
 use crate::deliveries::DueTimes;
-use boomerang_task::Protocol;
+use boomerang_core::Protocol;
 use boomtool::Global;
 
 /// Due in 25 minutes, within the default look-ahead window of 30 minutes.

@@ -13,7 +13,7 @@ use crate::local_cluster::LocalCluster;
 use crate::report::Report;
 use crate::{Bench, configuration};
 use boomerang_client::Options;
-use boomerang_task::Protocol;
+use boomerang_core::Protocol;
 use boomtool::{Global, ToolError, millis};
 
 /// Timeout for requests, and for deliveries after the last due time.

@@ -15,8 +15,8 @@
 //! - [`describe`]: English descriptions
 //!
 //! ```
-//! use boomerang_task::time_format::parse_instant;
-//! use boomerang_task::timetable::{Context, Timetable, Zone, seed};
+//! use boomerang_core::time_format::parse_instant;
+//! use boomerang_core::timetable::{Context, Timetable, Zone, seed};
 //!
 //! let zone = Zone::bundled("America/New_York")?;
 //! let now_ms = parse_instant("2026-03-08T00:00:00Z")?;

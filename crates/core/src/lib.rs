@@ -22,7 +22,7 @@
 //! - [`locks`]: the lock wrappers that all crates use
 //!
 //! ```
-//! use boomerang_task::{Callback, Retry};
+//! use boomerang_core::{Callback, Retry};
 //!
 //! let callback = Callback::from_url("http://shop:8080/due").expect("supported scheme").unwrap();
 //! assert_eq!(callback.endpoint.as_str(), "http://shop:8080/due");

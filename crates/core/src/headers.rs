@@ -11,7 +11,7 @@ const TEXT_BYTES_MAX: usize = 128;
 /// Validated payload metadata. At least one header is set.
 ///
 /// ```
-/// use boomerang_task::Headers;
+/// use boomerang_core::Headers;
 ///
 /// let headers = Headers::new("application/json", "order-7", "").unwrap().expect("two are set");
 /// assert_eq!((headers.content_type(), headers.traceparent()), (Some("application/json"), None));

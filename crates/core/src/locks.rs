@@ -9,7 +9,7 @@
 //! potential deadlock even if the threads never contend.
 //!
 //! ```
-//! use boomerang_task::locks::Mutex;
+//! use boomerang_core::locks::Mutex;
 //!
 //! let numbers = Mutex::new(vec![1, 2]);
 //! numbers.lock().push(3);

@@ -93,7 +93,7 @@ pub struct SlotRange {
 /// The slot map, which assigns each slot to exactly one shard.
 ///
 /// ```
-/// use boomerang_task::{ShardId, Slot, Slots};
+/// use boomerang_core::{ShardId, Slot, Slots};
 ///
 /// let slots = Slots::even(16);
 /// assert_eq!(slots.shard_of(Slot(255)), ShardId(0));

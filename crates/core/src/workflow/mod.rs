@@ -14,14 +14,14 @@
 //! - [`document`], [`graph`], [`order`]: compilation, the compiled graph and topological sorting
 //!
 //! ```
-//! use boomerang_task::workflow::{Document, ResolvedWork, Scope};
+//! use boomerang_core::workflow::{Document, ResolvedWork, Scope};
 //!
 //! let text = r#"{"steps": [{"id": "nap", "sleep": "{{input.minutes}}m"}]}"#;
 //! let graph = Document::from_json(text)?.compile(&"siesta".parse()?, None)?;
 //! let scope = Scope { input: graph.head.input(br#"{"minutes": 2}"#)?, ..Scope::default() };
 //! let work = graph.steps[0].work[0].resolve(&scope, 5)?;
 //! assert_eq!(work, ResolvedWork::Sleep { until_ms: 120_005 });
-//! # Ok::<(), boomerang_task::Invalid>(())
+//! # Ok::<(), boomerang_core::Invalid>(())
 //! ```
 
 mod action;
