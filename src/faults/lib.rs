@@ -59,13 +59,13 @@ faults! {
     /// A removed replica's data is not deleted.
     LeakReplicaData = "leak-replica-data",
     /// Raft heartbeats queue behind client requests, and backpressure is disabled
-    /// (`tests/it/bench.rs`).
+    /// (`tests/it/operations/bench.rs`).
     QueueHeartbeats = "queue-heartbeats",
     /// A leader that regains its lease within a term forgets which attempts are in flight.
     LoseInFlight = "lose-in-flight",
     /// The peer port accepts unauthenticated connections (`tests/it/load/peer_auth.rs`).
     SkipPeerAuth = "skip-peer-auth",
-    /// Callback addresses are not restricted (`tests/it/callback_guard.rs`).
+    /// Callback addresses are not restricted (`tests/it/access/callback_guard.rs`).
     SkipAddressGuard = "skip-address-guard",
     /// A leader that cannot connect to a receiver does not relay attempts through another node.
     SkipRelay = "skip-relay",
@@ -109,7 +109,7 @@ faults! {
     DuplicateOccurrence = "duplicate-occurrence",
     /// A timetable plan computed from an outdated task or calendar is accepted (`src/shard`).
     AcceptStalePlan = "accept-stale-plan",
-    /// Quotas count only the shards that this node leads (`tests/it/quotas.rs`).
+    /// Quotas count only the shards that this node leads (`tests/it/access/quotas.rs`).
     CountLocalOnly = "count-local-only",
     /// A new coordinator of destination limits ignores what its predecessor has granted
     /// (`src/dispatch`).

@@ -6,9 +6,9 @@ use serde_json::{Value, json};
 use super::{
     Nodes, PANEL_ORIGIN, expect_status, list, poll_until, read_response, send, text, with_json,
 };
+use crate::api::rest::client;
 use crate::common::node::NodeProcess;
 use crate::common::until;
-use crate::rest::client;
 
 async fn create(nodes: &Nodes<'_>) -> u64 {
     let created =

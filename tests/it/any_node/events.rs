@@ -5,8 +5,8 @@ use reqwest::{Method, RequestBuilder};
 use serde_json::{Value, json};
 
 use super::{Nodes, TestReceiver, list, send, task_in_an_hour, text};
+use crate::api::rest::Events;
 use crate::common::until;
-use crate::rest::Events;
 
 async fn stream(request: RequestBuilder) -> Events {
     Events::from_response(send(request.header("accept", "text/event-stream")).await)

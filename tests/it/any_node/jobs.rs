@@ -6,8 +6,8 @@ use reqwest::{Method, RequestBuilder};
 use serde_json::{Value, json};
 
 use super::{Nodes, expect_status, list, poll_until, read_response, send, text, with_json};
+use crate::api::rest::Events;
 use crate::common::node::NodeProcess;
-use crate::rest::Events;
 
 const TRACE: &str = "00-4bf92f3577b34da6a3ce929d0e0e4736-00f067aa0ba902b7-01";
 const UNKNOWN_JOB_PATH: &str = "/v1/jobs/01a1fcdf-d301-7000-838b-2ee828ed8c5d";

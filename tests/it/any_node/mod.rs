@@ -32,11 +32,11 @@ use serde_json::{Value, json};
 use tokio::sync::mpsc;
 use tokio::time::timeout;
 
+use crate::api::rest::client;
 use crate::common::cluster::Cluster;
 use crate::common::node::{ADMIN_PASSWORD, NodeProcess};
 use crate::common::three_nodes::ThreeNodes;
 use crate::common::{TIMEOUT, now_ms, until};
-use crate::rest::client;
 
 const PANEL_ORIGIN: &str = "https://panel.example";
 const LOG_FLAG: &str = "--log=info,openraft=error,boomerang_server::rest::middleware=debug";

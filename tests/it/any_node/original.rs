@@ -7,13 +7,13 @@ use reqwest::Method;
 use serde_json::{Value, json};
 
 use super::{HOUR_MS, Nodes, expect_status, list, text, with_json};
+use crate::api::rest::client;
 use crate::common::eventually;
 use crate::common::legacy::{
     Client, ERROR, ListTasksRequest, OK, Payload, SessionRefreshRequest, password_of,
 };
 use crate::common::node::{ADMIN_PASSWORD, NodeProcess};
 use crate::common::receiver::Receiver;
-use crate::rest::client;
 
 /// Minimum duration of a delayed ACK on Linux.
 const DELAYED_ACK: Duration = Duration::from_millis(40);

@@ -7,9 +7,9 @@ use boomerang_testkit::Process;
 use serde_json::{Value, json};
 
 use super::{Nodes, list, task_in_an_hour, text};
+use crate::api::scenarios;
 use crate::common::TIMEOUT;
 use crate::common::node::{ADMIN_PASSWORD, boomtool, run_to_exit};
-use crate::scenarios;
 
 /// Builds a `boomtool` command for the next node in round-robin order. `line` holds the
 /// space-separated arguments.

@@ -1,5 +1,5 @@
 //! Tests of the agent process and the worker library against a fake node. For tests against a real
-//! node, see the server's `tests/it/agent.rs`.
+//! node, see the server's `tests/it/jobs/agent.rs`.
 
 mod commands;
 mod containers;

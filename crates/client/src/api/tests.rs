@@ -1,4 +1,4 @@
-//! Behavior that the shared scenarios in `tests/it/scenarios.rs` do not reach.
+//! Behavior that the shared scenarios in `tests/it/api/scenarios.rs` do not reach.
 
 use std::sync::Arc;
 use std::time::{SystemTime, UNIX_EPOCH};

@@ -352,7 +352,7 @@ fn restore_drill_does_not_stop_the_old_cluster() {
 #[test]
 #[ignore = "ci: needs MinIO"]
 fn backups_work_on_s3() {
-    const MINIO: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/it/minio.sh");
+    const MINIO: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/it/operations/minio.sh");
     const SECRET: &str = "minio-secret";
     assert_succeeds(&run_to_exit(Command::new(MINIO).arg("install"), TOOL_TIMEOUT), "");
     let (temp, address) = (tempfile::tempdir().unwrap(), free_address());

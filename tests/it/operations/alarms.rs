@@ -9,11 +9,11 @@ use boomerang_store::Store;
 use reqwest::Method;
 use serde_json::Value;
 
+use crate::api::rest;
 use crate::common::cluster::Cluster;
 use crate::common::etcd::Etcd;
 use crate::common::eventually_within;
 use crate::common::node::NodeProcess;
-use crate::rest;
 
 /// Covers the delay of the background comparison on a busy machine.
 const TIMEOUT: Duration = Duration::from_secs(150);

@@ -10,11 +10,11 @@ use reqwest::Method;
 use serde_json::{Value, json};
 use tokio::runtime::Runtime;
 
+use crate::api::rest;
 use crate::common::node::{
     ADMIN_PASSWORD, CommandOutput, NodeProcess, TOOL_TIMEOUT, boomtool, run_to_exit,
 };
 use crate::common::{TIMEOUT, eventually_within};
-use crate::rest;
 
 struct Fixture {
     client: Client,

@@ -7,11 +7,11 @@ use std::net::SocketAddr;
 use reqwest::{Method, StatusCode};
 use serde_json::{Value, json};
 
+use crate::api::rest::{call, client};
 use crate::common::cluster::Cluster;
 use crate::common::node::NodeProcess;
 use crate::common::receiver::Receiver;
 use crate::common::until;
-use crate::rest::{call, client};
 
 const TASKS: usize = 100;
 

@@ -169,5 +169,5 @@ fn workflows() {
 #[test]
 fn testing() {
     let node = NodeProcess::start_dev_with(&["--virtual-clock=2027-03-01T00:00:00Z"]);
-    run_examples_on(&node, "testing.md", include_str!("../../docs/guides/testing.md"));
+    run_examples_on(&node, "testing.md", include_str!("../../../docs/guides/testing.md"));
 }

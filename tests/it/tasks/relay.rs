@@ -15,11 +15,11 @@ use tokio::sync::mpsc;
 use tokio::task::block_in_place;
 use tokio::time::timeout;
 
+use crate::api::rest;
 use crate::common::cluster::Cluster;
 use crate::common::node::{ADMIN_PASSWORD, NodeProcess, bind_mount};
 use crate::common::three_nodes::ThreeNodes;
 use crate::common::{TIMEOUT, until};
-use crate::rest;
 
 const CORRECT_HOSTS: &str = "127.0.0.1 localhost receiver.test\n";
 /// No receiver listens on this address, so connections are refused.

@@ -8,7 +8,7 @@ use std::process::Command;
 use tempfile::TempDir;
 
 /// Every fake program is a link to this script, which runs the file named after the program.
-const FAKE: &str = "tests/common/fake_program.sh";
+const FAKE: &str = "tests/it/common/fake_program.sh";
 const APT_INSTALL: &str =
     "env DEBIAN_FRONTEND=noninteractive apt-get install -y -q --no-install-recommends";
 

@@ -11,11 +11,11 @@ use boomerang_receiver::{Received, Receiver, Reply};
 use reqwest::{Client, Method};
 use serde_json::{Value, json};
 
+use crate::api::rest::{call, client};
 use crate::common::node::{
     ANY_PORTS, NodeProcess, administer, free_address, run_boomerang, serve_until_exit,
 };
 use crate::common::until;
-use crate::rest::{call, client};
 
 const HOUR_MS: u64 = 3_600_000;
 const DAY_MS: u64 = 24 * HOUR_MS;

@@ -7,10 +7,10 @@ use reqwest::{Client, Method};
 use serde_json::{Value, json};
 use tokio::task::block_in_place;
 
+use crate::api::rest::{call, client};
 use crate::common::cluster::Cluster;
 use crate::common::node::NodeProcess;
 use crate::common::until;
-use crate::rest::{call, client};
 
 /// A client that follows the feed of the default namespace.
 struct Reader {
@@ -86,7 +86,7 @@ async fn feed_covers_shards_that_are_added_later() {
     reader.read_all().await;
     reader.send(Method::POST, "/v1/cluster/rebalance", json!({"shards": 3})).await;
     reader.cancel_tasks("during").await;
-    let admin = crate::slots::admin(&node).await;
+    let admin = crate::cluster::slots::admin(&node).await;
     until("the slots have migrated", async || {
         admin.slots().await.unwrap().next_move(3).is_none().then_some(())
     })

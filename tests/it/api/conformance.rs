@@ -21,9 +21,9 @@ use tokio::sync::{Mutex, mpsc, oneshot};
 use tokio::task::JoinSet;
 use tokio::time::timeout;
 
+use crate::api::rest::{call, client};
 use crate::common::node::NodeProcess;
 use crate::common::{TIMEOUT, now_ms, until};
-use crate::rest::{call, client};
 
 static DUE: LazyLock<String> = LazyLock::new(|| format_instant(now_ms() + 3_600_000));
 static LATER: LazyLock<String> = LazyLock::new(|| format_instant(now_ms() + 7_200_000));

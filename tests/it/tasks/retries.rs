@@ -3,9 +3,9 @@
 use reqwest::Method;
 use serde_json::{Value, json};
 
+use crate::api::rest::{call, client};
 use crate::common::node::NodeProcess;
 use crate::common::until;
-use crate::rest::{call, client};
 use boomerang_core::Protocol;
 use boomerang_receiver::{Received, Receiver, Rejection, Reply};
 

@@ -68,7 +68,7 @@ fn every_runbook_leaves_a_whole_cluster() {
     clear_boomerang_env(&mut command);
     command.args(["--kill-after=10", &SCENARIO_TIMEOUT.as_secs().to_string()]);
     command.args(["bash", "-c", "exec bash \"$@\" >scenario.log 2>&1", "bash"]);
-    command.arg(root.join("tests/it/runbooks.sh")).current_dir(temp.path());
+    command.arg(root.join("tests/it/operations/runbooks.sh")).current_dir(temp.path());
     command.args(std::iter::repeat_with(free_address).take(ADDRESS_COUNT));
     command.env(
         "PATH",

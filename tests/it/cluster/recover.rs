@@ -6,6 +6,7 @@ use reqwest::Method;
 use serde_json::Value;
 use tokio::sync::mpsc;
 
+use crate::api::rest;
 use crate::common::cluster::Cluster;
 use crate::common::etcd::Etcd;
 use crate::common::node::{
@@ -13,7 +14,6 @@ use crate::common::node::{
     run_to_exit, serve_until_exit,
 };
 use crate::common::{TIMEOUT, eventually, eventually_within, now_ms};
-use crate::rest;
 
 /// Runs a `boomtool` command whose arguments contain no spaces.
 fn ok(cluster: &Cluster, line: &str) -> Vec<Value> {

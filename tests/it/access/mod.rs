@@ -1,0 +1,8 @@
+//! Authentication, authorization, quotas, TLS, and the address guard for callbacks.
+
+mod administration;
+mod callback_guard;
+mod control;
+mod quotas;
+mod tls;
+mod unauthenticated;

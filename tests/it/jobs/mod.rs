@@ -1,0 +1,6 @@
+//! Job queues, job logs and the worker.
+
+mod agent;
+mod job_commands;
+mod job_logs;
+mod task_jobs;
