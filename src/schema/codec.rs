@@ -5,7 +5,7 @@
 //!
 //! # Changing a stored type
 //!
-//! A released format never changes; the fixtures in `tests/compatibility` check this. To add a
+//! A released format never changes; `tests/compatibility` checks each recorded release. To add a
 //! field or variant, raise [`Format::NEWEST`] (once per release) and mark the addition with
 //! [`Since`](boomerang_core::since::Since). This works at any depth of a command or row:
 //!
