@@ -69,8 +69,8 @@ nightly: setup ## Run the slow test tier, for hours (ARGS='soak fuzz' selects su
 release: setup-run ## Build optimized programs (PROFILE=dist adds LTO)
 	$(BUILD_RELEASE)
 
-# Folding identical functions keeps the server below its size limit. It needs LLD, which Rust uses by
-# default on x86-64 since 1.90. The variable replaces the flags in .cargo/config.toml.
+# Folding identical functions makes the server smaller. It needs LLD, which Rust uses by default on
+# x86-64 since 1.90. The variable replaces the flags in .cargo/config.toml.
 dist: export CARGO_TARGET_X86_64_UNKNOWN_LINUX_GNU_RUSTFLAGS := --cfg tokio_unstable -C link-arg=-Wl,--icf=all
 dist: ## Build a Debian package, a tarball, debug symbols and an SBOM in target/packages
 	@scripts/setup.sh dist

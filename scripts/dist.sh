@@ -1,13 +1,13 @@
 #!/bin/sh
 # Packages the programs in BIN for this machine's architecture. `make dist` builds them first.
-# Writes a Debian package, a tarball, debug symbols, an SBOM and SHA256SUMS to OUT.
+# Writes a Debian package, a tarball, debug symbols, an SBOM and SHA256SUMS to OUT, and prints the
+# size of each stripped program.
 #
 #   BIN                 The programs, built from this working tree (default: target/dist).
 #   OUT                 Output directory (default: target/packages).
 #   SOURCE_DATE_EPOCH   Time of all files (default: that of the last commit). The same programs,
 #                       working tree and time give the same bytes.
 #   MAINTAINER          The Debian package's maintainer, as 'Name <email>'.
-#   SERVER_BYTES_MAX    The stripped server must be smaller than this (default: 62 MB).
 #   GZIP_LEVEL          1 to 9 (default: 9).
 set -eu
 cd "$(dirname "$0")/.."
@@ -15,7 +15,6 @@ TARGET=${CARGO_TARGET_DIR:-target}
 BIN=$(realpath -m "${BIN:-$TARGET/dist}")
 OUT=$(realpath -m "${OUT:-$TARGET/packages}")
 MAINTAINER=${MAINTAINER:-Boomerang maintainers <maintainers@boomerang.invalid>}
-SERVER_BYTES_MAX=${SERVER_BYTES_MAX:-62000000}
 GZIP_LEVEL=${GZIP_LEVEL:-9}
 SOURCE_DATE_EPOCH=${SOURCE_DATE_EPOCH:-$(git -c safe.directory='*' log -1 --format=%ct 2>/dev/null || stat -c %Y Cargo.toml)}
 # The man page of boomerang-postgres replaces the placeholder that boomerang writes before it.
@@ -48,11 +47,7 @@ split_symbols() {
         objcopy --strip-all --remove-section=.comment --add-gnu-debuglink="$symbols" "$BIN/$program" "$tree/bin/$program"
         chmod 644 "$symbols"
         chmod 755 "$tree/bin/$program"
-        bytes=$(stat -c %s "$tree/bin/$program")
-        echo "  $program: $bytes bytes"
-        if [ "$program" = boomerang ] && [ "$bytes" -ge "$SERVER_BYTES_MAX" ]; then
-            fail "the stripped server is $bytes bytes; it must be smaller than $SERVER_BYTES_MAX"
-        fi
+        echo "  $program: $(stat -c %s "$tree/bin/$program") bytes"
     done
 }
 

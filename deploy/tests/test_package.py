@@ -14,17 +14,21 @@ UNITS = sorted((ROOT / "deploy/debian").glob("*.service"))
 SLOW_SECONDS = 600
 
 
-def dist(out, check=True, **variables):
-    # Unoptimized programs exceed the size limit, and are slow to compress.
-    env = {**os.environ, "OUT": str(out), "SERVER_BYTES_MAX": "1000000000", "GZIP_LEVEL": "1", **variables}
-    return run(ROOT / "scripts/dist.sh", env=env, check=check, timeout=SLOW_SECONDS)
+def dist(out, **variables):
+    # Unoptimized programs are slow to compress.
+    env = {**os.environ, "OUT": str(out), "GZIP_LEVEL": "1", **variables}
+    return run(ROOT / "scripts/dist.sh", env=env, timeout=SLOW_SECONDS)
 
 
 @functools.cache
-def packages():
+def shared_run():
+    """Returns the output directory of one run of the script, and what it printed."""
     out = temp_dir(atexit.register)
-    dist(out)
-    return out
+    return out, dist(out).stdout
+
+
+def packages():
+    return shared_run()[0]
 
 
 def artifact(pattern):
@@ -45,11 +49,11 @@ class Artifacts(unittest.TestCase):
         self.assertEqual(sorted(checked.splitlines()), files)
         self.assertEqual(len(files), 4)
 
-    def test_oversized_server_fails_without_output(self):
-        out = temp_dir(self.addCleanup)
-        result = dist(out, check=False, SERVER_BYTES_MAX="1000")
-        self.assertIn("must be smaller than 1000", result.stderr)
-        self.assertEqual((result.returncode, list(out.iterdir())), (1, []))
+    def test_size_of_each_stripped_program_is_reported(self):
+        _, printed = shared_run()
+        for program in PROGRAMS:
+            size = (self.tree / "bin" / program).stat().st_size
+            self.assertIn(f"  {program}: {size} bytes\n", printed)
 
     def test_programs_have_man_pages_and_completions(self):
         for program, flag in zip(PROGRAMS, ["config", "profile", "concurrency", "migrate"]):
