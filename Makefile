@@ -13,7 +13,7 @@ PROGRAMS := --bin boomerang --bin boomtool --bin boomerang-worker
 # Excludes jepsen, which would enable tokio's test-util feature in the server.
 BUILD_RELEASE := cargo build --profile $(PROFILE) -p boomerang -p boomtool -p boomerang-worker -p boomerang-postgres --features jemalloc,boomerang-worker/kubernetes --bins
 
-.PHONY: help setup setup-run build run cluster cluster-down test check lint fix docs nightly release dist bench-build bench bench-peers clean-data
+.PHONY: help setup setup-run build run cluster cluster-down test check lint fix generate docs nightly release dist bench-build bench bench-peers clean-data
 
 help: ## List the targets
 	@sed -n 's/^\([a-z-]*\):[^#]*## \(.*\)/  \1\t\2/p' $(MAKEFILE_LIST) | expand -t 16
@@ -58,6 +58,14 @@ lint: setup-run ## Check formatting, clippy and dependency licenses
 fix: setup-run ## Apply clippy's suggestions and format the code
 	cargo clippy --all-targets --fix --allow-dirty --allow-staged
 	cargo fmt --all
+
+generate: setup-run ## Update the generated files: protobuf code, golden files, OpenAPI and SDK types
+	cargo run -p boomerang-generate
+	UPDATE_FORMATS=1 UPDATE_OPENAPI=1 cargo test --lib -- golden committed_openapi_document
+	python3 sdk/python/generate.py
+	python3 sdk/go/generate.py
+	npm --prefix sdk/typescript install
+	npm --prefix sdk/typescript run generate
 
 docs: setup-run ## Build the documentation site in target/book, and check the links in all Markdown files
 	$(BUILD) $(PROGRAMS) --bin boomerang-postgres

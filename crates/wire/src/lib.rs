@@ -4,7 +4,7 @@
 //! [`convert`] validate the messages that they parse.
 //!
 //! The code generated from `proto/` is committed in `src/generated`, so building does not need
-//! `protoc`. A test checks that it is up to date, and regenerates it if `UPDATE_PROTO=1` is set.
+//! `protoc`. `cargo run -p boomerang-generate` updates it, and a test checks that it is current.
 //!
 //! A frame is a 4-byte big-endian length and one [`proto::BoomerangEnvelope`]:
 //!
@@ -49,8 +49,7 @@ use prost::encoding::{WireType, encode_key, encode_varint, uint64};
 use tokio_util::codec::LengthDelimitedCodec;
 
 use proto::boomerang_envelope::Payload;
-// The generated `peer` module refers to these through `super`. A list of names would keep the
-// generator from compiling until a new message has been generated.
+// The generated `peer` module refers to these through `super`.
 use proto::*;
 
 /// The messages of `proto/client.proto` and `proto/callback.proto`.
