@@ -11,7 +11,7 @@ use boomerang_rocksdb_build as _;
 use boomerang_schema::format::Format;
 use boomerang_schema::overlay::{Overlay, sort_writes};
 use boomerang_schema::rows::ShardMetaRow;
-use boomerang_shard::{Batch, Register, Request, Settle};
+use boomerang_shard::{Batch, Create, Request, Settle};
 use boomerang_store::memory::MemoryDisk;
 use boomerang_wheel::{Wheel, WheelConfig};
 use criterion::{BatchSize, Criterion, Throughput, criterion_group, criterion_main};
@@ -44,10 +44,10 @@ fn entry(now_ms: u64, request: impl Fn((u64, TaskId)) -> Request) -> Batch {
     }
 }
 
-fn registrations() -> Batch {
+fn creations() -> Batch {
     let callback = Callback::new(Protocol::Tcp, "127.0.0.1:9").unwrap();
-    let register = |(due_ms, id)| {
-        Request::Register(Register {
+    let create = |(due_ms, id)| {
+        Request::Create(Create {
             id,
             owner: Owner::default(),
             client: "bench".parse().unwrap(),
@@ -55,7 +55,7 @@ fn registrations() -> Batch {
             due_ms,
             recurrence: None,
             tags: None,
-            dedup: None,
+            idempotency: None,
             sequence: None,
             payload: vec![7; 100].into(),
             headers: None,
@@ -67,7 +67,7 @@ fn registrations() -> Batch {
     };
     Batch {
         policies: vec![Policy { callback, retry: Retry::default(), dead_letter: None }],
-        ..entry(NOW_MS, register)
+        ..entry(NOW_MS, create)
     }
 }
 
@@ -129,7 +129,7 @@ fn apply(criterion: &mut Criterion) {
         group.bench_function(name, |bencher| {
             bencher.iter_batched(|| (meta, batch.clone()), apply, BatchSize::PerIteration)
         });
-        // Store the result, so that the `settle` benchmark finds the registered tasks.
+        // Store the result, so that the `settle` benchmark finds the created tasks.
         let (new_meta, writes) = apply((meta, batch));
         store.write_state(sort_writes(writes)).unwrap();
         meta = new_meta;
@@ -137,7 +137,7 @@ fn apply(criterion: &mut Criterion) {
 }
 
 fn codec(criterion: &mut Criterion) {
-    let batch = registrations();
+    let batch = creations();
     let bytes = batch.encode(0);
     criterion
         .benchmark_group("codec")

@@ -136,8 +136,8 @@ class ComposeTest(unittest.TestCase):
     def assert_delivers(self, node, receiver_command, host):
         listen = ["listen", "--http=0.0.0.0:9980", "--count=1"]
         receiver = Process(self.addCleanup, *receiver_command, *listen)
-        register = ["boomtool", "task", "create", "hello", "--delay=1s"]
-        node.exec(*register, f"--callback=http://{host}:9980/")
+        create = ["boomtool", "task", "create", "hello", "--delay=1s"]
+        node.exec(*create, f"--callback=http://{host}:9980/")
         until(f"a delivery to {host}", lambda: "hello" in receiver.output())
 
     def assert_runs_job_without_secrets(self, project, node):
@@ -206,8 +206,8 @@ class ComposeTest(unittest.TestCase):
         run(*on_host, "--addr", address, "--password", password, "task", "list")
 
         # Recreating the containers keeps the tasks and the credentials.
-        register = ["boomtool", "task", "create", "later", "--delay=1h", "--json"]
-        task = json.loads(node.exec(*register, "--callback=http://boomerang:9980/").stdout)
+        create = ["boomtool", "task", "create", "later", "--delay=1h", "--json"]
+        task = json.loads(node.exec(*create, "--callback=http://boomerang:9980/").stdout)
         secrets = project.secrets()
         project.stop("worker", "boomerang")
         project.up()

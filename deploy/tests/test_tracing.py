@@ -160,13 +160,13 @@ class TracingTest(unittest.TestCase):
             self.assert_trace(
                 self.traced(lambda: self.client(node).create_task("private", **task)),
                 "app",
-                "app > Registration",
-                "app > Registration > wait task",
-                "app > Registration > deliver http!",
-                "app > Registration > deliver http! > webhook!",
-                "app > Registration > wait task",
-                "app > Registration > deliver http",
-                "app > Registration > deliver http > webhook",
+                "app > CreateTask",
+                "app > CreateTask > wait task",
+                "app > CreateTask > deliver http!",
+                "app > CreateTask > deliver http! > webhook!",
+                "app > CreateTask > wait task",
+                "app > CreateTask > deliver http",
+                "app > CreateTask > deliver http > webhook",
             )
         self.assertFalse([span for span in self.spans if b"private" in span.SerializeToString()])
 
@@ -180,13 +180,13 @@ class TracingTest(unittest.TestCase):
         self.assert_trace(
             self.traced(lambda: client.create_job(queue="mail", retry=RETRY)),
             "app",
-            "app > SubmitJobs",
-            "app > SubmitJobs > wait mail",
-            "app > SubmitJobs > process mail!",
-            "app > SubmitJobs > process mail! > handler!",
-            "app > SubmitJobs > wait mail",
-            "app > SubmitJobs > process mail",
-            "app > SubmitJobs > process mail > handler",
+            "app > CreateJobs",
+            "app > CreateJobs > wait mail",
+            "app > CreateJobs > process mail!",
+            "app > CreateJobs > process mail! > handler!",
+            "app > CreateJobs > wait mail",
+            "app > CreateJobs > process mail",
+            "app > CreateJobs > process mail > handler",
         )
 
     def test_workflow_is_traced_through_a_command_that_calls_boomtool(self):
@@ -207,10 +207,10 @@ class TracingTest(unittest.TestCase):
             "--allow-shell",
             env={**os.environ, "BOOMERANG_WORKER_TOKEN": re.search(r"\S{30,}", key)[0]},
         )
-        workflow = "app > StartWorkflow > run ship"
+        workflow = "app > CreateRun > run ship"
         self.assert_trace(
             self.traced(lambda: self.client(self.node).create_run("ship")),
-            f"{workflow} > step pack > deliver queue > process shell > SubmitJobs",
+            f"{workflow} > step pack > deliver queue > process shell > CreateJobs",
             f"{workflow} > step notify > deliver http > webhook",
             exact=False,
         )
@@ -250,15 +250,15 @@ class TracingTest(unittest.TestCase):
         nap = Workflow("nap")
         nap.step("a", sleep="10ms")
         client.put_workflow(nap)
-        run_span = "app > StartWorkflow > run nap"
+        run_span = "app > CreateRun > run nap"
         nap_trace = self.traced(lambda: client.create_run("nap"))
-        nap_spans = "app", "app > StartWorkflow", run_span, f"{run_span} > step a"
+        nap_spans = "app", "app > CreateRun", run_span, f"{run_span} > step a"
         self.assert_trace(nap_trace, *nap_spans)
 
         killed = threading.Event()
         self.work(client, "slow", lambda _: killed.wait(90))
         trace_id = self.traced(lambda: client.create_job(queue="slow"))
-        self.assert_trace(trace_id, "app > SubmitJobs", exact=False)
+        self.assert_trace(trace_id, "app > CreateJobs", exact=False)
 
         # The leader grants the lease and dies. Its successor must finish the same span.
         until("a lease", lambda: any(metric(node, "jobs_claimed_total") for node in nodes))
@@ -266,7 +266,7 @@ class TracingTest(unittest.TestCase):
         until("a running job", lambda: list(client.list_jobs({"state": "running"})))
         cluster.execute(f"kill {leader.id}")
         killed.set()
-        self.assert_trace(trace_id, "app > SubmitJobs > process slow > handler", exact=False)
+        self.assert_trace(trace_id, "app > CreateJobs > process slow > handler", exact=False)
         self.assert_trace(nap_trace, *nap_spans)
 
     def test_unresponsive_collector_affects_nothing(self):

@@ -52,8 +52,8 @@ pub struct Metrics {
     pub lateness: Histogram,
     pub requests: Requests,
     pub logins_rejected: Counter,
-    pub registrations: Counter,
-    pub registrations_rejected: Counter,
+    pub tasks_created: Counter,
+    pub tasks_rejected: Counter,
     /// Quota checks made with incomplete usage counts, which may let a quota be exceeded.
     pub quota_checks_incomplete: Counter,
     pub cancellations: Counter,
@@ -215,11 +215,11 @@ impl Metrics {
                 "Logins and HTTP requests rejected for a wrong password, API key, token or \
                  certificate name, or after too many failures",
             ),
-            registrations: counter(r, "registrations", "Tasks accepted"),
-            registrations_rejected: counter(
+            tasks_created: counter(r, "tasks_created", "Tasks created"),
+            tasks_rejected: counter(
                 r,
-                "registrations_rejected",
-                "Registrations rejected, excluding those sent to another node",
+                "tasks_rejected",
+                "New tasks rejected, excluding those sent to another node",
             ),
             quota_checks_incomplete: counter(
                 r,

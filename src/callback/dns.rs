@@ -4,7 +4,7 @@
 //! therefore limited to one per name and a small number in total. Concurrent callers share the
 //! result, which is cached briefly even if the original caller has stopped waiting.
 //!
-//! A client can register callbacks to any number of names whose lookups hang. To keep these lookups
+//! A client can set callbacks to any number of names whose lookups hang. To keep these lookups
 //! from blocking callbacks to working receivers, names that have resolved before have their own
 //! concurrency limit. They also fall back to their last known addresses when a lookup is slow.
 

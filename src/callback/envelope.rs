@@ -17,7 +17,7 @@ pub(crate) fn encode_request(delivery: &Delivery) -> Vec<u8> {
 }
 
 /// Decodes a receiver's response, after checking that the decoded message will not need too much
-/// memory. The response is untrusted, because any client that registers a task can choose the
+/// memory. The response is untrusted, because any client that creates a task can choose the
 /// receiver.
 pub(crate) fn decode_response(frame: Bytes) -> Result<BoomerangEnvelope, decoded_size::Error> {
     decoded_size::check_envelope(&frame)?;

@@ -46,7 +46,7 @@ pub(crate) async fn run(group: GroupId, deps: &DispatchDeps) -> Result<Infallibl
                 deps.proposer
                     .submit_and_wait(group, Proposal::Plain(Request::Review(Box::new(review))))
                     .await
-                    == Ok(Reply::Stored)
+                    == Ok(Reply::Done)
             }
             None => false,
         };

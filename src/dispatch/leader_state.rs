@@ -1704,7 +1704,7 @@ impl Observer for LeaderState {
                 | Effect::QuotasChanged
                 | Effect::DestinationChanged { .. }
                 | Effect::Run(_)
-                | Effect::Work(_)
+                | Effect::Job(_)
                 | Effect::OwnedSlotsChanged { .. }
                 | Effect::SlotsChanged
                 | Effect::DigestRequested { .. }

@@ -11,7 +11,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use boomerang_base::blocking;
-use boomerang_core::{DedupHash, GroupId, InstantMs};
+use boomerang_core::{GroupId, IdempotencyHash, InstantMs};
 use boomerang_schema::keys::{Key, Parsed, parse_state};
 use boomerang_schema::overlay::get_row;
 use boomerang_schema::rows::{DueIndexRow, SenderRow, ShardMetaRow};
@@ -37,7 +37,7 @@ const KEYS_MAX: usize = 4_000;
 /// it.
 const INDEX_START_GAP_MS: u64 = 10_000;
 
-/// How long an idle sender (a client instance that numbers its registrations) is retained. Longer
+/// How long an idle sender (a client instance that numbers its create requests) is retained. Longer
 /// than any client keeps retrying.
 const SENDER_RETENTION_MS: u64 = 10 * 60_000;
 
@@ -46,7 +46,7 @@ pub(crate) async fn run(
     group: GroupId,
     deps: &Arc<DispatchDeps>,
 ) -> Result<Infallible, StoreError> {
-    let mut from = Key::dedup_expiry_range(group, 0).0;
+    let mut from = Key::idempotency_expiry_range(group, 0).0;
     let mut dead_letters = DeadLetterExpiry::new(group, deps);
     let mut runs_from = None;
     let mut history_monitor = HistoryLimitMonitor::new(group);
@@ -62,7 +62,7 @@ pub(crate) async fn run(
         if !Arc::ptr_eq(&owned, &now_owned) {
             // Rows of slots that migrated to this shard may sort before the scan position, so
             // restart the scans.
-            from = Key::dedup_expiry_range(group, 0).0;
+            from = Key::idempotency_expiry_range(group, 0).0;
             dead_letters.restart_scan();
             owned = now_owned;
         }
@@ -71,7 +71,7 @@ pub(crate) async fn run(
             None => false,
             Some(prune) => {
                 // Anything beyond this batch is found in the next round.
-                let may_have_more = !prune.dedup.is_empty() || !prune.senders.is_empty();
+                let may_have_more = !prune.idempotency.is_empty() || !prune.senders.is_empty();
                 let result = deps
                     .proposer
                     .submit_and_wait(group, Proposal::Plain(Request::Prune(prune)))
@@ -169,8 +169,8 @@ fn find_expired(
     from: &mut Key,
 ) -> Result<Option<Prune>, StoreError> {
     let now_ms = deps.clock.now_ms();
-    let (_, until) = Key::dedup_expiry_range(group, now_ms);
-    let mut dedup = Vec::new();
+    let (_, until) = Key::idempotency_expiry_range(group, now_ms);
+    let mut idempotency = Vec::new();
     let rows = if *from < until {
         deps.store.scan_state(from, &until, INDEX_ROWS_MAX)?
     } else {
@@ -186,9 +186,9 @@ fn find_expired(
             break;
         }
         match parse_state(&key) {
-            Some((_, Parsed::DedupExpiry(expires_ms, first))) => {
-                key_count += codec::decode::<Vec<DedupHash>>(&value)?.len();
-                dedup.push((expires_ms, first));
+            Some((_, Parsed::IdempotencyExpiry(expires_ms, first))) => {
+                key_count += codec::decode::<Vec<IdempotencyHash>>(&value)?.len();
+                idempotency.push((expires_ms, first));
             }
             other => {
                 return Err(StoreError::corrupt(
@@ -206,17 +206,17 @@ fn find_expired(
     let has_old_history = has_old_history || !deps.store.scan_state(&from, &until, 1)?.is_empty();
     let history_before = if has_old_history { history_before } else { 0 };
     let senders = find_senders(group, deps, now_ms.saturating_sub(SENDER_RETENTION_MS))?;
-    let has_expired_data = has_old_history || !dedup.is_empty() || !senders.is_empty();
-    Ok(has_expired_data.then_some(Prune { dedup, senders, history_before }))
+    let has_expired_data = has_old_history || !idempotency.is_empty() || !senders.is_empty();
+    Ok(has_expired_data.then_some(Prune { idempotency, senders, history_before }))
 }
 
 /// Finds senders last seen before `before_ms`. The scan stays short, because only senders that
-/// registered tasks recently are still stored.
+/// created tasks recently are still stored.
 fn find_senders(
     group: GroupId,
     deps: &DispatchDeps,
     before_ms: u64,
-) -> Result<Vec<(DedupHash, u64)>, StoreError> {
+) -> Result<Vec<(IdempotencyHash, u64)>, StoreError> {
     let (mut from, until) = Key::sender_range(group);
     let mut senders = Vec::new();
     loop {

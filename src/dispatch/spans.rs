@@ -104,7 +104,7 @@ fn wait_position(
     let CursorRow { occurrence, attempt, due_ms, .. } = *cursor;
     let is_repeat = task.recurrence.is_some()
         || matches!(task.kind, TaskKind::ChildTask { .. } | TaskKind::Timetable(_));
-    // A one-shot task without a context was not sampled at registration.
+    // A one-shot task without a context was not sampled at creation.
     if (stored.is_none() && !is_repeat) || task.kind.is_cancellation() {
         return None;
     }
@@ -122,8 +122,8 @@ fn wait_position(
         let step = step_position(sampler, stored?, step.run, id.created_at(), step_key);
         sampler.child_of(step.context(step_key))
     } else {
-        let registered_ms = boomerang_shard::delivered_as(*id, task, occurrence).0.created_at();
-        sampler.after_delay(stored?, first_due_ms.saturating_sub(registered_ms), first_wait)
+        let created_ms = boomerang_shard::delivered_as(*id, task, occurrence).0.created_at();
+        sampler.after_delay(stored?, first_due_ms.saturating_sub(created_ms), first_wait)
     };
     if attempt == 1 {
         return Some((first, key));

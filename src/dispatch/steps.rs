@@ -789,7 +789,7 @@ impl Dispatcher {
                 attempts: copy.attempts,
                 failure: copy.failure.clone(),
             }),
-            TaskKind::Registered
+            TaskKind::Created
             | TaskKind::ChildTask { .. }
             | TaskKind::Timetable(_)
             | TaskKind::Run(_)
@@ -1103,7 +1103,7 @@ mod tests {
                 recurrence,
                 version: 1,
                 tags: None,
-                kind: TaskKind::Registered,
+                kind: TaskKind::Created,
                 payload: Payload::Inline(bytes::Bytes::new()),
                 headers: None,
                 schedule: None,

@@ -45,7 +45,7 @@ faults! {
     /// Timers fire before they are due.
     FireEarly = "fire-early",
     /// Idempotency keys are not checked.
-    SkipDedup = "skip-dedup",
+    SkipIdempotency = "skip-idempotency",
     /// A new leader skips overdue tasks.
     SkipOverdue = "skip-overdue",
     /// Replicas apply the same entries differently.

@@ -907,7 +907,7 @@ async fn create_admin(
             Proposal::Plain(Request::Administer(Box::new(administer))),
         )
         .await;
-    stored.map(|reply| reply == Reply::Stored).map_err(NodeError::Admin)
+    stored.map(|reply| reply == Reply::Done).map_err(NodeError::Admin)
 }
 
 /// Transfers leadership of every group that has another voter on a healthy node.
@@ -967,7 +967,7 @@ fn check_clock_against_store(
         let ahead_ms = last_ms - now_ms;
         tracing::error!(
             ahead_ms,
-            "the latest stored timestamp is ahead of this machine's clock; tasks registered with \
+            "the latest stored timestamp is ahead of this machine's clock; tasks created with \
              a delay will fire late by that much until you run 'boomtool cluster repair-clock'"
         );
     } else if last_ms > 0 && now_ms > last_ms + TIMESTAMP_BEHIND_MS_MAX {

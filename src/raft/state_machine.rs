@@ -3,7 +3,7 @@
 //! The order of steps matters. The entries that openraft passes in one call are written as one
 //! batch, together with the last applied log ID. Then the [`Observer`] is notified of their
 //! effects, and only then are the replies sent. A caller that has a reply can therefore rely on all
-//! effects of its request. For example, if a client registers a task and cancels it right after the
+//! effects of its request. For example, if a client creates a task and cancels it right after the
 //! reply, the task is already scheduled when the cancellation arrives.
 //!
 //! To Raft, a snapshot is only a marker: the index up to which the state is durable (see

@@ -20,7 +20,7 @@ use boomerang_core::{
 };
 use boomerang_dispatch::limits::{DestinationLimits, read_destination};
 use boomerang_schema::keys::calendar::CalendarKey;
-use boomerang_schema::keys::jobs::{WorkKey, WorkPrefix};
+use boomerang_schema::keys::jobs::{JobKey, JobPrefix};
 use boomerang_schema::keys::parking::DestinationId;
 use boomerang_schema::keys::workflows::RunRowKind;
 use boomerang_schema::keys::{Key, Parsed, parse_state};
@@ -265,7 +265,7 @@ impl Survey<'_> {
     fn waits_for_target(&self, task: TaskId) -> Result<bool, Problem> {
         let Some(id) = self.virtual_time.target_of(task) else { return Ok(false) };
         let (store, group) = (&self.node.store, self.node.slots().group_of(id.slot()));
-        if let Some(job) = read::<JobRow>(store, group, &WorkKey::Job(id))? {
+        if let Some(job) = read::<JobRow>(store, group, &JobKey::Job(id))? {
             return Ok(!job.state.has_ended());
         }
         let run: Option<RunRow> = get_row(store, &Key::run_row(group, RunRowKind::Run, id, 0))?;
@@ -310,9 +310,9 @@ impl Survey<'_> {
     }
 
     fn check_jobs(&mut self, group: GroupId) -> Result<(), Problem> {
-        let range = Key::work_range(group, WorkPrefix::Partitions(None));
+        let range = Key::job_range(group, JobPrefix::Partitions(None));
         for (key, row) in scan::<PartitionRow>(&self.node.store, &range, usize::MAX)? {
-            let WorkKey::Partition(partition) = key else { continue };
+            let JobKey::Partition(partition) = key else { continue };
             if row.counts[JobState::Running as usize] > 0 {
                 self.check_running_jobs(group, partition, &row.queue)?;
             } else if row.lanes > 0 {
@@ -330,10 +330,10 @@ impl Survey<'_> {
         queue: &QueueName,
     ) -> Result<(), Problem> {
         let node = self.node;
-        let range = Key::work_range(group, WorkPrefix::ByState(partition, JobState::Running));
+        let range = Key::job_range(group, JobPrefix::ByState(partition, JobState::Running));
         for (key, ()) in scan::<()>(&node.store, &range, PAGE_ROWS)? {
             let Some(id) = key.job() else { continue };
-            let job: Option<JobRow> = read(&node.store, group, &WorkKey::Job(id))?;
+            let job: Option<JobRow> = read(&node.store, group, &JobKey::Job(id))?;
             let Some(attempt) = job.as_ref().and_then(JobRow::running) else { continue };
             self.virtual_time.record_running(partition.namespace, &attempt.worker);
             self.wait_for(|| {
@@ -357,14 +357,14 @@ impl Survey<'_> {
         }
         let offers = self.worker_offers(partition.namespace, queue)?;
         let not_before_ms = self.virtual_time.rate_limited_until(partition);
-        let lanes = Key::work_range(group, WorkPrefix::Lanes(partition));
+        let lanes = Key::job_range(group, JobPrefix::Lanes(partition));
         for (key, lane) in scan::<LaneRow>(&node.store, &lanes, usize::MAX)? {
-            let WorkKey::Lane(_, hash) = key else { continue };
-            if !offers.iter().any(|offer| lane.needs.fit_into(offer)) {
+            let JobKey::Lane(_, hash) = key else { continue };
+            if !offers.iter().any(|offer| lane.resources.fit_into(offer)) {
                 continue;
             }
-            let waiting = Key::work_range(group, WorkPrefix::Waiting(partition, hash));
-            if let Some((WorkKey::Waiting(.., first), _)) =
+            let waiting = Key::job_range(group, JobPrefix::Waiting(partition, hash));
+            if let Some((JobKey::Waiting(.., first), _)) =
                 scan::<u64>(&node.store, &waiting, 1)?.pop()
             {
                 self.add_due(first.due_ms.max(not_before_ms), || {
@@ -389,7 +389,7 @@ impl Survey<'_> {
                 offers.extend(worker.map(|worker| worker.profile.capacity));
             }
         }
-        let range = Key::work_range(GroupId::SYSTEM, WorkPrefix::Workers(Some(namespace)));
+        let range = Key::job_range(GroupId::SYSTEM, JobPrefix::Workers(Some(namespace)));
         for (_, worker) in scan::<WorkerRow>(store, &range, usize::MAX)? {
             if workers::state(Some(&worker)) == WorkerState::Active
                 && worker.profile.queues.contains(queue)

@@ -2,7 +2,7 @@
 //! occurrences.
 //!
 //! Each dead letter or group of missed occurrences is an incident. The leader of the incident's
-//! shard registers each notice as an ordinary task, so a notice is retried and can itself become a
+//! shard creates each notice as an ordinary task, so a notice is retried and can itself become a
 //! dead letter.
 //!
 //! A node sends at most one notice per namespace per second. Each notice counts all incidents since
@@ -36,7 +36,7 @@ use crate::routing::erased::call;
 const NOTICE_INTERVAL: Duration = Duration::from_secs(1);
 /// Maximum number of incidents listed individually in a notice. The rest are only counted.
 const LISTED_INCIDENTS_MAX: usize = 20;
-/// Name of the client that registers the notices.
+/// Name of the client that creates the notices.
 const NOTICE_CLIENT: &str = "notices";
 
 /// Buffers incidents until they are reported.
@@ -141,7 +141,7 @@ fn emit_missed_events(events: &Events, now_ms: InstantMs, summary: &IncidentSumm
     }
 }
 
-/// Registers one notice per namespace. If a notice is rejected because of overload or a leader
+/// Creates one notice per namespace. If a notice is rejected because of overload or a leader
 /// change, its incidents stay in `unsent` for a retry, since notices matter most when the node is
 /// struggling.
 async fn send_notices(node: &Arc<Node>, unsent: &mut HashMap<NamespaceId, IncidentSummary>) {
@@ -183,7 +183,7 @@ async fn send_notices(node: &Arc<Node>, unsent: &mut HashMap<NamespaceId, Incide
                 dead,
                 missed,
                 error = problem.text,
-                "cannot register notice"
+                "cannot create notice"
             );
         }
     }
@@ -223,7 +223,7 @@ mod tests {
     use boomerang_base::events::EventTarget;
     use boomerang_core::{ClientNumber, Slot, TaskId};
     use boomerang_wire::proto;
-    use boomerang_wire::proto::{CallbackConfig, ListTasksRequest, NamespaceRequest};
+    use boomerang_wire::proto::{CallbackConfig, ListTasksRequest, PutNamespaceRequest};
 
     use super::*;
     use crate::test_util::TestNode;
@@ -233,8 +233,8 @@ mod tests {
         let fixture = TestNode::start().await.with_all_shards().await;
         tokio::spawn(run(fixture.node.clone(), fixture.service.alerts.clone()));
         let callback = CallbackConfig { endpoint: "127.0.0.1:9".into(), ..Default::default() };
-        let notices = proto::Notices { callback: Some(callback), retry: None };
-        let request = NamespaceRequest {
+        let notices = proto::NoticeSettings { callback: Some(callback), retry: None };
+        let request = PutNamespaceRequest {
             name: "default".into(),
             note: String::new(),
             notices: Some(notices),

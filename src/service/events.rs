@@ -162,25 +162,25 @@ struct Filter {
     task: Option<TaskRef>,
     caller: Owner,
     labels: Vec<LabelFilter>,
-    event_types: Vec<event::What>,
+    event_types: Vec<event::Kind>,
 }
 
 impl Filter {
     fn new(node: &Node, session: &Session, request: &ListEventsRequest) -> Result<Self, Problem> {
-        let access_scope = session.caller.access_scope(Permission::See);
+        let access_scope = session.caller.access_scope(Permission::Read);
         let client = (!request.client_id.is_empty())
-            .then(|| node.directory.scope(session, &request.client_id, Permission::See))
+            .then(|| node.directory.scope(session, &request.client_id, Permission::Read))
             .transpose()?;
         let task =
             Some(&request.task_id).filter(|id| !id.is_empty()).map(|id| id.parse()).transpose()?;
         let labels = LabelFilter::parse_all(&request.labels)?;
-        let event_types = request.what.iter().map(|number| event::What::try_from(*number));
+        let event_types = request.kinds.iter().map(|number| event::Kind::try_from(*number));
         let event_types = event_types
             .collect::<Result<Vec<_>, _>>()
-            .map_err(|_| Invalid::new("what: unknown enum value"))?;
+            .map_err(|_| Invalid::new("kinds: unknown enum value"))?;
         let filters_by_task = task.is_some() || !labels.is_empty() || !request.client_id.is_empty();
         let include_cluster_events =
-            !filters_by_task && session.caller.check(Permission::Steer).is_ok();
+            !filters_by_task && session.caller.check(Permission::ManageCluster).is_ok();
         Ok(Self {
             access_scope,
             client,
@@ -231,33 +231,33 @@ impl Filter {
     }
 }
 
-fn event_type_to_proto(event_type: EventType) -> event::What {
+fn event_type_to_proto(event_type: EventType) -> event::Kind {
     match event_type {
-        EventType::Registered => event::What::Created,
-        EventType::Changed => event::What::Changed,
-        EventType::Paused => event::What::Paused,
-        EventType::Resumed => event::What::Resumed,
-        EventType::Cancelled => event::What::Cancelled,
-        EventType::Dispatched => event::What::Dispatched,
-        EventType::Acknowledged => event::What::Succeeded,
-        EventType::Retried => event::What::Retried,
-        EventType::Dead => event::What::Failed,
-        EventType::Missed => event::What::Missed,
-        EventType::LeadershipGained => event::What::LeadershipGained,
-        EventType::LeadershipLost => event::What::LeadershipLost,
-        EventType::NodeUp => event::What::NodeUp,
-        EventType::NodeDown => event::What::NodeDown,
-        EventType::WorkerUp => event::What::WorkerUp,
-        EventType::WorkerDead => event::What::WorkerDead,
-        EventType::RunStarted => event::What::RunStarted,
-        EventType::RunChanged => event::What::RunChanged,
-        EventType::RunEnded => event::What::RunEnded,
+        EventType::Created => event::Kind::Created,
+        EventType::Changed => event::Kind::Changed,
+        EventType::Paused => event::Kind::Paused,
+        EventType::Resumed => event::Kind::Resumed,
+        EventType::Cancelled => event::Kind::Cancelled,
+        EventType::Dispatched => event::Kind::Dispatched,
+        EventType::Acknowledged => event::Kind::Succeeded,
+        EventType::Retried => event::Kind::Retried,
+        EventType::Dead => event::Kind::Failed,
+        EventType::Missed => event::Kind::Missed,
+        EventType::LeadershipGained => event::Kind::LeadershipGained,
+        EventType::LeadershipLost => event::Kind::LeadershipLost,
+        EventType::NodeUp => event::Kind::NodeUp,
+        EventType::NodeDown => event::Kind::NodeDown,
+        EventType::WorkerUp => event::Kind::WorkerUp,
+        EventType::WorkerDead => event::Kind::WorkerDead,
+        EventType::RunStarted => event::Kind::RunStarted,
+        EventType::RunChanged => event::Kind::RunChanged,
+        EventType::RunEnded => event::Kind::RunEnded,
     }
 }
 
 fn to_proto(event: &Event, node_id: u64) -> proto::Event {
     let mut message = proto::Event { at_ms: event.at_ms, node_id, count: 1, ..Default::default() };
-    message.set_what(event_type_to_proto(event.event_type));
+    message.set_kind(event_type_to_proto(event.event_type));
     match &event.target {
         EventTarget::Task(_, subject, details) => {
             let Subject { id, client, tags } = &**subject;
@@ -292,9 +292,9 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn pages_are_consecutive_and_scoped_to_the_caller() {
         let fixture = TestNode::start().await;
-        let mut ids = vec![fixture.register().await];
+        let mut ids = vec![fixture.create_task().await];
         fixture.call(&fixture.other_client(), local_task()).await.unwrap();
-        ids.push(fixture.register().await);
+        ids.push(fixture.create_task().await);
         let mut request = ListEventsRequest { limit: 1, ..Default::default() };
         for id in &ids {
             let page = fixture.call(&fixture.client(), request.clone()).await.unwrap();
@@ -309,10 +309,10 @@ mod tests {
             [],
             "there should be no further events"
         );
-        let registrations_only =
-            ListEventsRequest { what: vec![event::What::Created.into()], ..Default::default() };
+        let created_only =
+            ListEventsRequest { kinds: vec![event::Kind::Created.into()], ..Default::default() };
         assert_eq!(
-            fixture.call(&fixture.admin(), registrations_only).await.unwrap().events.len(),
+            fixture.call(&fixture.admin(), created_only).await.unwrap().events.len(),
             3,
             "an administrator should see all events"
         );
@@ -333,9 +333,9 @@ mod tests {
             ),
             (
                 "unknown event type",
-                ListEventsRequest { what: vec![99], ..unfiltered.clone() },
+                ListEventsRequest { kinds: vec![99], ..unfiltered.clone() },
                 Code::InvalidRequest,
-                "what",
+                "kinds",
             ),
             (
                 "invalid task ID",

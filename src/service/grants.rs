@@ -283,8 +283,8 @@ mod tests {
         fixture.call(&fixture.admin(), request).await.unwrap();
     }
 
-    /// Registers tasks for the destination that are due at once, and returns their IDs.
-    async fn register(fixture: &TestNode, count: usize) -> Vec<String> {
+    /// Creates tasks for the destination that are due at once, and returns their IDs.
+    async fn create(fixture: &TestNode, count: usize) -> Vec<String> {
         let mut ids = Vec::new();
         for _ in 0..count {
             let callback = proto::CallbackConfig {
@@ -306,7 +306,7 @@ mod tests {
     async fn paused_tasks_use_no_memory_and_are_not_overdue() {
         let fixture = start(0, 0, 0).await;
         set_paused(&fixture, true).await;
-        register(&fixture, 100).await;
+        create(&fixture, 100).await;
         sleep(70 * SECOND).await;
         let counts = fixture.leader_state().counts();
         assert_eq!((counts.timers, counts.in_flight, counts.waiting), (0, 0, 0));
@@ -326,7 +326,7 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn attempts_follow_the_rate_limit() {
         let fixture = start(10, 1_000, 0).await;
-        register(&fixture, 150).await;
+        create(&fixture, 150).await;
         let before = attempts(&fixture);
         sleep(10 * SECOND).await;
         let count = attempts(&fixture) - before;
@@ -337,7 +337,7 @@ mod tests {
     async fn attempts_follow_the_concurrency_limit() {
         let fixture = start(0, 0, 2).await;
         fixture.set_receiver_behavior(ReceiverBehavior::Wait);
-        register(&fixture, 20).await;
+        create(&fixture, 20).await;
         sleep(5 * SECOND).await;
         assert_eq!(attempts(&fixture), 2);
         fixture.set_receiver_behavior(ReceiverBehavior::Accept);
@@ -348,7 +348,7 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn restored_node_finds_parked_tasks_and_the_last_slow_grant() {
         let fixture = start(1, 60_000, 0).await;
-        let ids = register(&fixture, 3).await;
+        let ids = create(&fixture, 3).await;
         sleep(10 * SECOND).await;
         assert_eq!(attempts(&fixture), 1);
         let group = GroupId::of_shard(LOCAL_SHARD);

@@ -381,7 +381,7 @@ impl Service {
 
     /// Reads a job from its shard's leader, on behalf of a worker. Requires only
     /// [`Permission::Work`]. Workers cannot send the request through [`api::call`], because that
-    /// requires [`Permission::See`], which they lack.
+    /// requires [`Permission::Read`], which they lack.
     pub async fn get_job_for_worker(
         &self,
         session: &Arc<Session>,

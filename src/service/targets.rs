@@ -23,8 +23,8 @@ use boomerang_wire::convert::{job_from_payload, optional_retry_to};
 use boomerang_wire::operations::Request;
 use boomerang_wire::problems::Code;
 use boomerang_wire::proto::{
-    CancelJobRequest, CancelWorkflowRunRequest, GetJobRequest, GetWorkflowRunRequest, Job, NewJob,
-    PlaceRunRequest, job, job_attempt, place_run_request, workflow_run,
+    CancelJobRequest, CancelRunRequest, GetJobRequest, GetRunRequest, Job, NewJob, PlaceRunRequest,
+    job, job_attempt, place_run_request, run,
 };
 use bytes::Bytes;
 use futures::FutureExt;
@@ -209,12 +209,12 @@ impl TaskTargets {
                     bytes: budget.bytes,
                 }
             }),
-            recalled: origin.is_cancellation,
+            precancelled: origin.is_cancellation,
             ..Default::default()
         };
         for idempotency_key in origin.cancels {
             let earlier_run =
-                PlaceRunRequest { idempotency_key, recalled: true, ..request.clone() };
+                PlaceRunRequest { idempotency_key, precancelled: true, ..request.clone() };
             let run_id = self
                 .retry_until_definite(session, CancelJob, || {
                     start::start(&self.service, session, earlier_run.clone()).boxed()
@@ -225,23 +225,23 @@ impl TaskTargets {
             self.cancel(
                 session,
                 run_id.parse()?,
-                CancelWorkflowRunRequest { run_id, reason, step: String::new() },
+                CancelRunRequest { run_id, reason, step: String::new() },
             )
             .await;
         }
-        let kind = if request.recalled { CancelJob } else { Target };
+        let kind = if request.precancelled { CancelJob } else { Target };
         let run_id = self
             .retry_until_definite(session, kind, || {
                 start::start(&self.service, session, request.clone()).boxed()
             })
             .await?
             .run_id;
-        if request.recalled {
+        if request.precancelled {
             let reason = "the step that started it has ended".to_owned();
             self.cancel(
                 session,
                 run_id.parse()?,
-                CancelWorkflowRunRequest { run_id, reason, step: String::new() },
+                CancelRunRequest { run_id, reason, step: String::new() },
             )
             .await;
             return Ok(Ok(Bytes::new()));
@@ -260,7 +260,7 @@ impl TaskTargets {
             crate::workflows::read::get(
                 &self.service,
                 &reader,
-                GetWorkflowRunRequest { run_id: run_id.clone(), wait_ms: 0 },
+                GetRunRequest { run_id: run_id.clone(), wait_ms: 0 },
             )
             .boxed()
         };
@@ -271,8 +271,8 @@ impl TaskTargets {
             .await?;
         let run = response.run.unwrap_or_default();
         let status = match run.state() {
-            workflow_run::State::Succeeded => return Ok(Ok(run.output.into())),
-            workflow_run::State::Cancelled => "was cancelled",
+            run::State::Succeeded => return Ok(Ok(run.output.into())),
+            run::State::Cancelled => "was cancelled",
             _ => "failed",
         };
         Ok(Err((FailureClass::BadStatus, format!("run {run_id} {status}: {}", run.reason))))
@@ -477,7 +477,7 @@ impl TaskTargets {
 
     /// The client limits that apply to an attempt. A workflow step's payload does not exist until
     /// the step starts, so it is checked against the client's current payload limit. Any other task
-    /// gets no client limits, because its payload was checked at registration.
+    /// gets no client limits, because its payload was checked at creation.
     fn limits(&self, origin: &JobOrigin, client: &ClientId) -> Result<ClientLimits, Problem> {
         if origin.step.is_none() || origin.is_cancellation {
             return Ok(ClientLimits::default());
@@ -598,7 +598,7 @@ mod tests {
 
     async fn poll(fixture: &TestNode, queue: &str) -> Vec<Lease> {
         let queues = vec![queue.to_owned()];
-        let poll = proto::PollRequest {
+        let poll = proto::PollQueuesRequest {
             queues,
             worker_id: "w".into(),
             slots: 10,
@@ -615,8 +615,11 @@ mod tests {
             poll(fixture, queue).await.try_into().expect("exactly one job");
         let job = job.unwrap();
         let progress = Some(format!("attempt {}", job.attempt).into());
-        let heartbeat =
-            proto::HeartbeatRequest { job_id: job.job_id.clone(), token: token.clone(), progress };
+        let heartbeat = proto::HeartbeatJobRequest {
+            job_id: job.job_id.clone(),
+            token: token.clone(),
+            progress,
+        };
         fixture.call(&fixture.admin(), heartbeat).await.unwrap();
         let (job_id, outcome, error) = (job.job_id.clone(), outcome.into(), "out of paper".into());
         let request = proto::FinishJobRequest {
@@ -664,14 +667,14 @@ mod tests {
         for job in [first, second] {
             assert_eq!(job.idempotency_key, format!("{id}/0/1"));
             assert_eq!(
-                (&job.task_id, job.client_id.as_str(), job.max_attempts),
+                (&job.task_id, job.client_id.as_str(), job.attempts_max),
                 (&id, "orders", 2)
             );
             assert_eq!(
                 (&job.name, &job.labels, &job.headers),
                 (&task.name, &task.labels, &task.headers)
             );
-            assert_eq!(job.work.unwrap().payload, task.payload);
+            assert_eq!(job.input.unwrap().payload, task.payload);
         }
         let copy = work(&fixture, "dead", Outcome::Complete).await;
         let dead_letter = fixture.dead_letters().await.remove(0);
@@ -729,7 +732,7 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn schedule_shows_its_job_and_leaves_a_failure_to_the_queue() {
         let fixture = TestNode::start().await.with_all_shards().await;
-        let work = Some(proto::Work { handler: "send".into(), ..Default::default() });
+        let input = Some(proto::JobInput { handler: "send".into(), ..Default::default() });
         let schedule = |job: NewJob| Task {
             name: "s".into(),
             schedule: true,
@@ -741,7 +744,7 @@ mod tests {
         };
         let job = || {
             let labels = (0..8).map(|n| (format!("k{n}"), String::new())).collect();
-            NewJob { work: work.clone(), labels, ..Default::default() }
+            NewJob { input: input.clone(), labels, ..Default::default() }
         };
         let invalid = schedule(NewJob { delay_ms: 5, ..job() });
         let problem = fixture.expect_rejection(&fixture.client(), invalid).await;
@@ -765,7 +768,7 @@ mod tests {
             task.filter(|task| task.occurrence == 1)
         };
         let task = fixture.wait_until("the next occurrence", advanced).await;
-        assert_eq!((task.payload.len(), task.job.unwrap().work), (0, work));
+        assert_eq!((task.payload.len(), task.job.unwrap().input), (0, input));
         assert_eq!(fixture.dead_letters().await, []);
         fixture.call(&fixture.client(), proto::RetryJobRequest { job_id }).await.unwrap();
     }
@@ -785,7 +788,7 @@ mod tests {
             ClientLimits::default(),
         );
         fixture.call(&Arc::new(session), task_for("mail")).await.unwrap();
-        assert_eq!(work(&fixture, "mail", Outcome::Complete).await.max_attempts, 7);
+        assert_eq!(work(&fixture, "mail", Outcome::Complete).await.attempts_max, 7);
     }
 
     #[tokio::test(start_paused = true)]
@@ -840,12 +843,12 @@ mod tests {
         }
     }
 
-    /// Registers a task whose job the queue does not accept, and cancels the task. Then checks that
+    /// Creates a task whose job the queue does not accept, and cancels the task. Then checks that
     /// the cancellation task (the internal task that cancels the job) finishes.
     async fn cancel_blocked_task(fixture: &TestNode, job: &NewJob) {
         let task_count = async || {
             fixture
-                .call(&fixture.client(), proto::UsageRequest::default())
+                .call(&fixture.client(), proto::GetStatsRequest::default())
                 .await
                 .unwrap()
                 .client
@@ -881,7 +884,7 @@ mod tests {
         let put = proto::PutQueueRequest { name: "mail".into(), settings, ..Default::default() };
         fixture.call(&fixture.admin(), put).await.unwrap();
         let job = NewJob::default();
-        let blocker = proto::SubmitJobsRequest { queue: "mail".into(), jobs: vec![job.clone()] };
+        let blocker = proto::CreateJobsRequest { queue: "mail".into(), jobs: vec![job.clone()] };
         fixture.call(&fixture.client(), blocker).await.unwrap();
         cancel_blocked_task(&fixture, &job).await;
         let [lease]: [Lease; 1] = poll(&fixture, "mail").await.try_into().expect("exactly one job");
@@ -911,7 +914,7 @@ mod tests {
         let task = Task { repeat_interval_ms: 1_000, ..task_for(&queue) };
         let task_id = fixture.call(&fixture.client(), task).await.unwrap().task_id;
         sleep(3 * BACKOFF_MAX).await;
-        fixture.register_and_dispatch(ReceiverBehavior::Accept).await;
+        fixture.create_and_dispatch(ReceiverBehavior::Accept).await;
         let edit = proto::UpdateTaskRequest {
             task_id: task_id.clone(),
             delay_ms: Some(1),
@@ -1065,10 +1068,10 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn job_payload_is_validated_at_registration() {
+    async fn job_payload_is_validated_at_creation() {
         let fixture = TestNode::start().await.with_all_shards().await;
-        let work = Some(proto::Work { handler: "send".into(), ..Default::default() });
-        let task = task_for_job("mail", &NewJob { work, priority: 1_000, ..Default::default() });
+        let input = Some(proto::JobInput { handler: "send".into(), ..Default::default() });
+        let task = task_for_job("mail", &NewJob { input, priority: 1_000, ..Default::default() });
         for (task, field) in
             [(task.clone(), "priority"), (Task { payload: "no job".into(), ..task }, "payload")]
         {

@@ -719,25 +719,25 @@ impl TestNode {
         self.call(session, request).await.expect_err("the request should be rejected")
     }
 
-    /// Registers a task that is due in an hour, and returns its ID.
-    pub async fn register(&self) -> String {
+    /// Creates a task that is due in an hour, and returns its ID.
+    pub async fn create_task(&self) -> String {
         self.call(&self.client(), local_task()).await.unwrap().task_id
     }
 
-    /// Registers a task and returns its ID once its first attempt has been dispatched.
-    pub async fn register_and_dispatch(&self, behavior: ReceiverBehavior) -> String {
+    /// Creates a task and returns its ID once its first attempt has been dispatched.
+    pub async fn create_and_dispatch(&self, behavior: ReceiverBehavior) -> String {
         self.set_receiver_behavior(behavior);
         let before = *self.attempts.borrow();
-        let registered =
+        let created =
             self.call(&self.client(), proto::Task { delay_ms: 1, ..local_task() }).await.unwrap();
         self.wait_for_attempts(before + 1).await;
-        registered.task_id
+        created.task_id
     }
 
     /// Makes a task of the default client fail, and returns the ID of its dead letter.
     pub async fn create_dead_letter(&self) -> String {
         let expected_count = self.dead_letters().await.len() + 1;
-        self.register_and_dispatch(ReceiverBehavior::Reject).await;
+        self.create_and_dispatch(ReceiverBehavior::Reject).await;
         let last =
             async || self.dead_letters().await.into_iter().skip(expected_count - 1).next_back();
         self.wait_until("the task should be dead-lettered", last).await.dead_letter_id
@@ -829,7 +829,7 @@ fn in_shard(shard: ShardId) -> proto::Task {
         sender: "test-sender".into(),
         slot: first_slot(shard).0.into(),
         number,
-        answered_below: number,
+        acknowledged_below: number,
     };
     proto::Task {
         delay_ms: HOUR_MS,

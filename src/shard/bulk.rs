@@ -73,7 +73,7 @@ fn apply_step(
         }
         _ => return Reply::Stale,
     }
-    Reply::Stored
+    Reply::Done
 }
 
 #[cfg(test)]
@@ -96,14 +96,14 @@ mod tests {
     fn only_finished_changes_are_evicted() {
         let mut changes = Vec::new();
         for number in 0..BULK_RETAINED_MAX as u64 {
-            assert_eq!(apply_step(&mut changes, number, start(), 0), Reply::Stored);
+            assert_eq!(apply_step(&mut changes, number, start(), 0), Reply::Done);
         }
         let steps = [
             (3, start(), Reply::Exists),
             (3, BulkStep::Delete, Reply::Stale),
             (99, start(), Reply::OverQuota),
-            (3, BulkStep::Stop, Reply::Stored),
-            (99, start(), Reply::Stored),
+            (3, BulkStep::Stop, Reply::Done),
+            (99, start(), Reply::Done),
         ];
         for (number, step, reply) in steps {
             assert_eq!(

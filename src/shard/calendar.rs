@@ -45,7 +45,7 @@ impl Shard<'_, '_> {
             }
         }
         self.rows.put(key(CalendarKey::Version), &row);
-        Ok(Reply::Stored)
+        Ok(Reply::Done)
     }
 
     /// Applies one page of recomputed plans. The review's progress is stored only if none of the
@@ -57,7 +57,7 @@ impl Shard<'_, '_> {
         if self.is_outdated(Some(progress.revision))? {
             return Ok(Reply::Stale);
         }
-        let mut reply = Reply::Stored;
+        let mut reply = Reply::Done;
         for (id, plan, moved) in plans {
             let is_owned = self.owned.as_ref().is_none_or(|owned| owned.slots.contains(id.slot()));
             let Some(task) = self.task(id)?.filter(|_| is_owned) else { continue };
@@ -83,7 +83,7 @@ impl Shard<'_, '_> {
             }
             self.apply_plan(id, &task, &cursor, timing.clone(), plan, cursor.is_paused())?;
         }
-        if reply == Reply::Stored {
+        if reply == Reply::Done {
             self.rows.put(Key::calendar(self.group, &CalendarKey::Review), &progress);
         }
         Ok(reply)

@@ -36,7 +36,7 @@ impl Shard<'_, '_> {
             AdminAction::PutNamespace(name, note) => self.put_namespace(&name, note, &mut meta)?,
             AdminAction::Upgrade(format) => {
                 self.meta.format = self.meta.format.max(format);
-                Reply::Stored
+                Reply::Done
             }
             AdminAction::Calendar(action) => self.change_calendar(action)?,
             AdminAction::Destination(change) => self.change_destination(*change)?,
@@ -50,19 +50,19 @@ impl Shard<'_, '_> {
                     false => self.rows.put(Key::quota(owner), &QuotaRow(quota)),
                 }
                 self.effects.push(Effect::QuotasChanged);
-                Reply::Stored
+                Reply::Done
             }
             AdminAction::PutNotices(name, notices) => {
                 let existing: Option<NamespaceRow> = self.rows.get(&Key::namespace(&name))?;
                 let Some(row) = existing else { return Ok(Reply::NotFound) };
                 self.rows.put(Key::namespace(&name), &NamespaceRow { notices, ..row });
-                Reply::Stored
+                Reply::Done
             }
             AdminAction::PutRetryDefaults(name, retry) => {
                 let existing: Option<NamespaceRow> = self.rows.get(&Key::namespace(&name))?;
                 let Some(row) = existing else { return Ok(Reply::NotFound) };
                 self.rows.put(Key::namespace(&name), &NamespaceRow { retry, ..row });
-                Reply::Stored
+                Reply::Done
             }
             // Another node changed the encryption key first.
             AdminAction::PutSealing(_, expected_fingerprint)
@@ -73,10 +73,10 @@ impl Shard<'_, '_> {
             AdminAction::PutSealing(key, _) => {
                 meta.sealing = Some(key);
                 self.effects.push(Effect::SealingChanged);
-                Reply::Stored
+                Reply::Done
             }
         };
-        if reply == Reply::Stored {
+        if reply == Reply::Done {
             let at_ms = self.meta.now_ms;
             self.put_audit(AuditRow { at_ms, ..entry }, &mut meta);
         }
@@ -143,7 +143,7 @@ impl Shard<'_, '_> {
         let row = ClientRow { number, password_hash, grants, policy, limits, since_ms, api_keys };
         self.rows.put(Key::client(client.as_str()), &row);
         self.effects.push(Effect::ClientChanged { client });
-        Ok(Reply::Stored)
+        Ok(Reply::Done)
     }
 
     /// Removes a client with its API keys and quotas. Its tasks remain and are still delivered.
@@ -167,7 +167,7 @@ impl Shard<'_, '_> {
         self.rows.delete_range(from, until);
         self.effects.push(Effect::QuotasChanged);
         self.effects.push(Effect::ClientChanged { client: client.clone() });
-        Ok(Reply::Stored)
+        Ok(Reply::Done)
     }
 
     fn put_api_key(
@@ -201,7 +201,7 @@ impl Shard<'_, '_> {
         row.api_keys = remaining;
         self.rows.put(Key::client(put.client.as_str()), &row);
         self.rows.put(Key::api_key(&put.key_id.clone()), &put.into_row(self.meta.now_ms));
-        Ok(Reply::Stored)
+        Ok(Reply::Done)
     }
 
     fn api_key(&self, key_id: &str) -> Result<Option<ApiKeyRow>, StoreError> {
@@ -223,7 +223,7 @@ impl Shard<'_, '_> {
         }
         self.rows.delete(Key::api_key(key_id));
         self.effects.push(Effect::KeyChanged { key_id: key_id.to_owned() });
-        Ok(Reply::Stored)
+        Ok(Reply::Done)
     }
 
     /// Creates a namespace. If it already exists, updates only its note.
@@ -255,7 +255,7 @@ impl Shard<'_, '_> {
             }
         };
         self.rows.put(Key::namespace(name), &row);
-        Ok(Reply::Stored)
+        Ok(Reply::Done)
     }
 
     pub(crate) fn log_out(
@@ -267,7 +267,7 @@ impl Shard<'_, '_> {
         let mut row: LogoutsRow = self.rows.get(&Key::logouts(client))?.unwrap_or_default();
         row.add(started_ms, id);
         self.rows.put(Key::logouts(client), &row);
-        Ok(Reply::Stored)
+        Ok(Reply::Done)
     }
 
     /// Appends an audit log entry, atomically with the change that it describes.
@@ -313,7 +313,7 @@ impl Shard<'_, '_> {
         meta.audit_from = meta.audit_from.max(until);
         meta.rejected_from = meta.rejected_from.max(rejected_from);
         self.rows.put(Key::access_meta(), &meta);
-        Ok(Reply::Stored)
+        Ok(Reply::Done)
     }
 }
 

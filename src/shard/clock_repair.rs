@@ -25,7 +25,7 @@ pub fn rewound_interval_due(
 ) -> Option<InstantMs> {
     let interval_ms = task.recurrence?.interval_ms;
     let future_ms = now_ms.saturating_add(AHEAD_MS_MIN);
-    // If the task was registered by the wrong clock, its first due time is wrong too. But a distant
+    // If the task was created by the wrong clock, its first due time is wrong too. But a distant
     // start may be an absolute time, and so may one that an edit has set.
     let has_wrong_start = id.created_at() > future_ms && task.version == 1;
     let has_advanced = cursor.occurrence > task.first_occurrence;
@@ -78,7 +78,7 @@ impl Shard<'_, '_> {
         self.replace(id, task, &moved_task)?;
         self.schedule(id, &moved_task, &to);
         self.emit_scheduled(id, &moved_task, to.due_ms);
-        Ok(Reply::Stored)
+        Ok(Reply::Done)
     }
 
     pub(crate) fn rewind_clock(&mut self, command: RewindClock) -> Result<Reply, StoreError> {
@@ -99,7 +99,7 @@ impl Shard<'_, '_> {
         if let Some(ShardClock { now_ms, watermark_ms }) = to {
             self.meta.now_ms = self.meta.now_ms.min(now_ms);
             self.meta.watermark_ms = self.meta.watermark_ms.min(watermark_ms);
-            // Otherwise tasks that are registered or triggered from now on could count as overdue.
+            // Otherwise tasks that are created or triggered from now on could count as overdue.
             if let Some(restore) = &mut self.meta.restore {
                 restore.restored_ms = restore.restored_ms.min(now_ms);
                 if let Some(resume) = &mut restore.resume {
@@ -108,6 +108,6 @@ impl Shard<'_, '_> {
             }
             self.effects.push(Effect::ClockRewound);
         }
-        Ok(Reply::Stored)
+        Ok(Reply::Done)
     }
 }

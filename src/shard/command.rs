@@ -3,8 +3,8 @@
 //! Enum variants are stored by position, so add new ones only at the end.
 
 use boomerang_core::{
-    AccessScope, Callback, ClientId, ClientLimits, ClientNumber, DeadLetterId, DedupHash, Grants,
-    Headers, InstantMs, Invalid, NamespaceId, NamespaceName, Outcome, Owner, Policy, Quota,
+    AccessScope, Callback, ClientId, ClientLimits, ClientNumber, DeadLetterId, Grants, Headers,
+    IdempotencyHash, InstantMs, Invalid, NamespaceId, NamespaceName, Outcome, Owner, Policy, Quota,
     Recurrence, Retry, Roles, Tags, TaskId,
 };
 use boomerang_schema::codec::stored;
@@ -21,7 +21,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::destinations::DestinationChange;
 use crate::feed::FeedRequest;
-use crate::jobs::{WorkReply, WorkRequest};
+use crate::jobs::{JobReply, JobRequest};
 use crate::parking::ParkingRequest;
 use crate::plan::{CalendarChange, NewTimetable, Plan, Review};
 use crate::slots::{Migration, MigrationWatermarks, SlotMapUpdate};
@@ -47,7 +47,7 @@ pub struct Batch {
     pub history_per_client_max: u64,
     /// Used only to test storage format upgrades.
     pub test_field: TestField,
-    /// The policies that this batch's registrations refer to by index.
+    /// The policies that this batch's create requests refer to by index.
     pub policies: Vec<Policy>,
     pub requests: Vec<Request>,
 }
@@ -73,7 +73,7 @@ stored! {
 /// One command in a [`Batch`]. Applying it produces one [`Reply`].
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 pub enum Request {
-    Register(Register),
+    Create(Create),
     Cancel(Cancel),
     Settle(Settle),
     Administer(Box<Administer>),
@@ -103,7 +103,7 @@ pub enum Request {
     Backfill(Backfill),
     /// Updates the bulk change with this owner and number.
     Bulk(Owner, u64, Box<BulkStep>),
-    Work(Box<WorkRequest>),
+    Job(Box<JobRequest>),
     Review(Box<Review>),
     Run(Box<RunRequest>),
     /// Reports that an internal workflow task without a callback, such as a timer, is due.
@@ -203,7 +203,7 @@ pub struct DueIndexProbe {
 }
 
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
-pub struct Register {
+pub struct Create {
     pub id: TaskId,
     pub owner: Owner,
     /// The owner's client name.
@@ -213,21 +213,21 @@ pub struct Register {
     pub due_ms: InstantMs,
     pub recurrence: Option<Recurrence>,
     pub tags: Option<Tags>,
-    pub dedup: Option<Dedup>,
+    pub idempotency: Option<Idempotency>,
     pub sequence: Option<SenderSequence>,
     pub payload: Bytes,
     pub headers: Option<Box<Headers>>,
     /// Set if the task is a named schedule. `id` must then be in the slot that the name hashes to.
     pub schedule: Option<NewSchedule>,
     pub timetable: Option<Box<NewTimetable>>,
-    /// Whether the client's quota is used up. If so, the registration succeeds only if it
+    /// Whether the client's quota is used up. If so, the create request succeeds only if it
     /// duplicates an earlier one, or takes the place of a task that uses at least as many bytes.
     pub over_quota: bool,
     /// Applies if `tags` has a key. `id` must then be in the slot that the key hashes to.
     pub on_conflict: OnKeyConflict,
 }
 
-/// What a registration does if an unfinished task holds its key.
+/// What a create request does if an unfinished task holds its key.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub enum OnKeyConflict {
     #[default]
@@ -247,27 +247,27 @@ pub struct NewSchedule {
     pub keeps_phase: bool,
 }
 
-/// Identifies a registration by its sender (a client instance) and sequence number, so that a retry
-/// is not stored twice.
+/// Identifies a create request by its sender (a client instance) and sequence number, so that a
+/// retry is not stored twice.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub struct SenderSequence {
     /// A hash of the client and the sender's self-assigned name. The sender also chooses the slot
-    /// for its registrations, and the hash is constructed to map to that slot.
-    pub sender: DedupHash,
+    /// for its create requests, and the hash is constructed to map to that slot.
+    pub sender: IdempotencyHash,
     /// The sequence number, counted per sender and slot.
     pub number: u64,
-    /// The sender will not retry any registration with a lower number: it has either received the
+    /// The sender will not retry any create request with a lower number: it has either received the
     /// response or given up.
     pub acknowledged_below: u64,
 }
 
-/// An idempotency key. Until it expires, repeating the registration or trigger returns the
+/// An idempotency key. Until it expires, repeating the create request or trigger returns the
 /// original result and stores nothing.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Dedup {
-    pub hash: DedupHash,
+pub struct Idempotency {
+    pub hash: IdempotencyHash,
     pub expires_ms: InstantMs,
-    /// Hash of the registration request, to detect a different request that reuses the key. `None`
+    /// Hash of the create request, to detect a different request that reuses the key. `None`
     /// for a trigger.
     pub request_hash: Option<RequestHash>,
 }
@@ -381,7 +381,7 @@ pub struct Trigger {
     pub dispatch_status: DispatchStatus,
     pub copy: TaskId,
     /// Makes the trigger of a recurring task idempotent. The key must map to the task's slot.
-    pub dedup: Option<Dedup>,
+    pub idempotency: Option<Idempotency>,
 }
 
 /// Redelivers the finished occurrences that were due from `from_ms` to `until_ms`, inclusive.
@@ -423,10 +423,10 @@ pub struct Purge {
 pub struct Prune {
     /// The expired idempotency keys, given as rows of the expiry index. Each row lists keys that
     /// expire at the same time, and is identified by that time and its first key.
-    pub dedup: Vec<(InstantMs, DedupHash)>,
-    /// Idle senders (see [`SenderSequence`]), each with the time of its last registration as the
-    /// leader read it. A sender that has registered a task since then is kept.
-    pub senders: Vec<(DedupHash, InstantMs)>,
+    pub idempotency: Vec<(InstantMs, IdempotencyHash)>,
+    /// Idle senders (see [`SenderSequence`]), each with the time of its last create request as the
+    /// leader read it. A sender that has created a task since then is kept.
+    pub senders: Vec<(IdempotencyHash, InstantMs)>,
     /// Deletes the task history of every hour that ended by this time.
     pub history_before: InstantMs,
 }
@@ -525,10 +525,10 @@ impl PutApiKey {
 /// The result of one request. It is identical on every replica.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Reply {
-    Registered {
+    Created {
         id: TaskId,
         due_ms: InstantMs,
-        /// The task was stored by an earlier, equivalent registration, or it holds the key.
+        /// The task was stored by an earlier, equivalent create request, or it holds the key.
         duplicate: bool,
     },
     /// The task or schedule replaced an existing one with the same key or name.
@@ -565,9 +565,8 @@ pub enum Reply {
     /// The request no longer applies, for example because the attempt was already settled or the
     /// task no longer exists.
     Stale,
-    /// The request succeeded and has no result to return. Despite the name, it may only have
-    /// deleted rows (`Purge`) or written nothing (`DigestMarker`).
-    Stored,
+    /// The request succeeded and has no result to return.
+    Done,
     /// The change was already made, or a conflicting change was made first. For example, the object
     /// already exists or the migration step was already applied. Nothing was changed.
     Exists,
@@ -604,7 +603,7 @@ pub enum Reply {
     OverQuota,
     /// A different request already used the idempotency key, and created the task `id`. Nothing
     /// was stored.
-    DedupKeyConflict {
+    IdempotencyKeyConflict {
         id: TaskId,
     },
     /// The unfinished task `id` holds the key. Nothing was stored.
@@ -616,10 +615,10 @@ pub enum Reply {
     WrongShard,
     /// The source shard released the slots. Carries its watermarks for the target shard.
     SlotsReleased(MigrationWatermarks),
-    /// The sender has reached the limit of unacknowledged registrations. Nothing was stored.
+    /// The sender has reached the limit of unacknowledged create requests. Nothing was stored.
     TooManyUnacknowledged {
         limit: usize,
     },
     Run(RunReply),
-    Work(WorkReply),
+    Job(JobReply),
 }

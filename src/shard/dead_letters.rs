@@ -76,7 +76,7 @@ impl Shard<'_, '_> {
             return Ok(Reply::NotFound);
         };
         self.delete_dead_letter(dead_letter_id, &row)?;
-        Ok(Reply::Stored)
+        Ok(Reply::Done)
     }
 
     /// Deletes dead letters that exceed the retention limits. Skips those that were replayed or
@@ -101,7 +101,7 @@ impl Shard<'_, '_> {
                 self.meta.expired += 1;
             }
         }
-        Ok(Reply::Stored)
+        Ok(Reply::Done)
     }
 
     /// Also removes the task that delivers its copy, which nothing else could stop.

@@ -43,6 +43,6 @@ impl Shard<'_, '_> {
             }
         }
         self.effects.push(Effect::DestinationChanged { namespace, name });
-        Ok(Reply::Stored)
+        Ok(Reply::Done)
     }
 }

@@ -34,7 +34,7 @@ impl Shard<'_, '_> {
         let stays_parked = cursor.is_parked() && due_ms.is_none() && callback.is_none();
         let mut task = before.clone();
         task.version += 1;
-        // Clear the definition hash, so that registering the original definition again replaces the
+        // Clear the definition hash, so that creating the original definition again replaces the
         // edited schedule.
         task.schedule = task.schedule.map(|schedule| Schedule { definition: [0; 16], ..schedule });
         task.headers = match (headers, task.headers) {
@@ -85,7 +85,7 @@ impl Shard<'_, '_> {
     ) -> Result<Result<(), Invalid>, StoreError> {
         if task.timetable().is_some() && change.due_ms.is_some() {
             return Ok(Err(Invalid::new(
-                "due_ms: cannot be set on a task with a timetable; register it again with a new \
+                "due_ms: cannot be set on a task with a timetable; create it again with a new \
                  timetable",
             )));
         }

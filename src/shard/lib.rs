@@ -13,7 +13,7 @@
 //! ```text
 //!                         failed, attempts left
 //!                        +-------------------+
-//!   register             v                   |          acknowledged, last occurrence
+//!   create               v                   |          acknowledged, last occurrence
 //!  ----------> pending (occurrence n, attempt k) ------------------------------------> removed
 //!              |  |      ^                   |
 //!              |  |      +-------------------+  acknowledged: occurrence n+1, attempt 1
@@ -25,7 +25,7 @@
 //! ```
 //!
 //! A task's *cursor* holds its current due time, occurrence and attempt. An edit keeps the
-//! occurrence and attempt, but may change the due time. Registering a schedule (a named task) again
+//! occurrence and attempt, but may change the due time. Creating a schedule (a named task) again
 //! with a different definition replaces the task. If a task's occurrences may overlap, each
 //! occurrence is *detached* when it starts: it becomes a *child task*, delivered under its parent's
 //! ID, and the parent advances to the next occurrence. Child tasks also replay dead letters and
@@ -43,6 +43,7 @@ mod cancel;
 mod clients;
 mod clock_repair;
 mod command;
+mod create;
 mod dead_letters;
 mod destinations;
 mod edit;
@@ -54,7 +55,6 @@ mod parking;
 mod payloads;
 mod plan;
 mod recur;
-mod register;
 mod restore;
 mod retention;
 mod schedule;
@@ -73,8 +73,9 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use boomerang_core::{
-    AccessScope, ClientId, ClientNumber, DeadLetterId, DedupHash, DestinationName, Failure,
-    GroupId, InstantMs, NamespaceId, Owner, Partition, Policy, PolicyId, SlotSet, Tags, TaskId,
+    AccessScope, ClientId, ClientNumber, DeadLetterId, DestinationName, Failure, GroupId,
+    IdempotencyHash, InstantMs, NamespaceId, Owner, Partition, Policy, PolicyId, SlotSet, Tags,
+    TaskId,
 };
 use boomerang_schema::keys::{HistoryId, Key};
 use boomerang_schema::overlay::{Overlay, Rows};
@@ -91,13 +92,13 @@ use bytes::Bytes;
 pub use clients::api_key_expiry;
 pub use clock_repair::rewound_interval_due;
 pub use command::{
-    AdminAction, Administer, AuditBatch, Backfill, Batch, BulkStep, Cancel, CatchUp, Change, Dedup,
-    Detach, DispatchStatus, DueIndexProbe, Edit, InFlightAttempt, InFlightAttempts, NewSchedule,
-    OnKeyConflict, Pause, Prune, Purge, PutApiKey, PutClient, RaiseFence, Register, Replay, Reply,
-    Request, RewindClock, SenderSequence, Settle, ShardClock, Trigger,
+    AdminAction, Administer, AuditBatch, Backfill, Batch, BulkStep, Cancel, CatchUp, Change,
+    Create, Detach, DispatchStatus, DueIndexProbe, Edit, Idempotency, InFlightAttempt,
+    InFlightAttempts, NewSchedule, OnKeyConflict, Pause, Prune, Purge, PutApiKey, PutClient,
+    RaiseFence, Replay, Reply, Request, RewindClock, SenderSequence, Settle, ShardClock, Trigger,
 };
 pub use destinations::DestinationChange;
-use jobs::WorkEffect;
+use jobs::JobEffect;
 use labels::LabelChanges;
 pub use parking::{Park, ParkingRequest};
 use payloads::PayloadChanges;
@@ -116,8 +117,8 @@ const TASK_ROW_BYTES: usize = 64;
 /// Approximate size of a policy row, excluding [`Policy::bytes`].
 const POLICY_ROW_BYTES: usize = 48;
 const DUE_INDEX_ROW_BYTES: usize = 8;
-/// Rows written by a plain registration: the task, its entry in the shard's due-time index, and its
-/// entry in the client's due-time index.
+/// Rows written by a plain create request: the task, its entry in the shard's due-time index, and
+/// its entry in the client's due-time index.
 const ROWS_PER_REQUEST: usize = 3;
 /// The number of requests whose rows are prefetched together.
 const PREFETCH_BATCH_SIZE: usize = 128;
@@ -164,7 +165,7 @@ pub enum Effect {
     /// the namespace's operators).
     Incident(Box<Incident>),
     /// A queue, job or worker changed.
-    Work(Box<WorkEffect>),
+    Job(Box<JobEffect>),
     /// A workflow run has changed.
     Run(Box<workflows::RunUpdate>),
 }
@@ -301,10 +302,10 @@ struct Shard<'a, 'b> {
     usage: Usage,
     labels: LabelChanges,
     /// The idempotency keys added by this batch, by expiry time.
-    expiries: BTreeMap<InstantMs, Vec<DedupHash>>,
-    /// The deduplication state of each sender (client instance) that has registrations in this
+    expiries: BTreeMap<InstantMs, Vec<IdempotencyHash>>,
+    /// The deduplication state of each sender (client instance) that has create requests in this
     /// batch.
-    senders: BTreeMap<DedupHash, SenderRow>,
+    senders: BTreeMap<IdempotencyHash, SenderRow>,
     /// The tasks with a key that this batch has added. They cannot have been dispatched.
     new_key_holders: BTreeSet<TaskId>,
     /// Term and index of the log entry.
@@ -334,14 +335,13 @@ impl Shard<'_, '_> {
                         .iter()
                         .flat_map(|id| [Key::task(self.group, *id), Key::cursor(self.group, *id)]),
                 ),
-                Request::Register(Register { dedup: Some(dedup), .. }) => {
-                    keys.push(Key::dedup(self.group, dedup.hash))
+                Request::Create(Create { idempotency: Some(idempotency), .. }) => {
+                    keys.push(Key::idempotency(self.group, idempotency.hash))
                 }
-                Request::Work(request) => self.prefetch_work(request, &mut keys),
-                // Consecutive registrations often have the same sender. Fetch its row only once.
-                Request::Register(Register {
-                    sequence: Some(SenderSequence { sender, .. }),
-                    ..
+                Request::Job(request) => self.prefetch_jobs(request, &mut keys),
+                // Consecutive create requests often have the same sender. Fetch its row only once.
+                Request::Create(Create {
+                    sequence: Some(SenderSequence { sender, .. }), ..
                 }) if last_sender.replace(*sender) != Some(*sender)
                     && !self.senders.contains_key(sender) =>
                 {
@@ -358,13 +358,13 @@ impl Shard<'_, '_> {
             return Ok(reply);
         }
         match request {
-            Request::Register(register) => self.register(register),
+            Request::Create(create) => self.create(create),
             Request::Cancel(cancel) => self.cancel(cancel),
             Request::Settle(settle) => self.settle(settle),
             Request::Administer(administer) => self.administer(*administer),
             Request::AuditBatch(audit_batch) => self.apply_audit_batch(audit_batch),
             Request::Bulk(owner, number, step) => self.bulk(owner, number, *step),
-            Request::Work(request) => self.apply_work_request(*request).map(Reply::Work),
+            Request::Job(request) => self.apply_job_request(*request).map(Reply::Job),
             Request::Edit(edit) => self.edit(edit),
             Request::Run(request) => self.run_request(*request).map(Reply::Run),
             Request::Wake(id) => self.wake_run(id),
@@ -380,7 +380,7 @@ impl Shard<'_, '_> {
             Request::SlotMapUpdate(command) => self.update_slot_map(*command),
             Request::DueIndexProbe(DueIndexProbe { probes, first_ms, unparked_ms }) => {
                 self.meta.due_index_start.apply_probe(probes, first_ms, unparked_ms);
-                Ok(Reply::Stored)
+                Ok(Reply::Done)
             }
             Request::Feed(request) => self.apply_feed_request(*request),
             Request::Replan(id) => self.replan(id),
@@ -396,7 +396,7 @@ impl Shard<'_, '_> {
             Request::Review(review) => self.review(*review),
             Request::DigestMarker(marker) => {
                 self.effects.push(Effect::DigestRequested { marker });
-                Ok(Reply::Stored)
+                Ok(Reply::Done)
             }
         }
     }
@@ -637,7 +637,7 @@ fn first_attempt(due_ms: InstantMs, occurrence: u64) -> CursorRow {
 /// The task ID and occurrence that the receiver sees. For a child task, the ID is its parent's.
 pub fn delivered_as(id: TaskId, task: &TaskRow, occurrence: u64) -> (TaskId, u64) {
     match &task.kind {
-        TaskKind::Registered | TaskKind::Run(_) => (id, occurrence),
+        TaskKind::Created | TaskKind::Run(_) => (id, occurrence),
         TaskKind::ChildTask { task, occurrence, .. } => (*task, *occurrence),
         TaskKind::Copy(copy) => (copy.dead_letter_id.task, copy.occurrence),
         TaskKind::Timetable(timetable) => (timetable.backfills.unwrap_or(id), occurrence),
@@ -655,7 +655,7 @@ pub fn job_keys(id: TaskId, task: &TaskRow, cursor: &CursorRow) -> (String, Vec<
     // occurrence number. Their keys get a suffix, so that their jobs are not deduplicated against
     // the original's job.
     let key = match &task.kind {
-        TaskKind::Registered => key,
+        TaskKind::Created => key,
         TaskKind::Run(workflow_kind) => match **workflow_kind {
             WorkflowTaskKind::Deliver(StepTask { cancels: Some((task, attempt)), .. }) => {
                 format!("{task}/0/{attempt}")
@@ -685,7 +685,7 @@ pub fn job_keys(id: TaskId, task: &TaskRow, cursor: &CursorRow) -> (String, Vec<
 /// from the timetable.
 pub fn delivered_due(task: &TaskRow, cursor: &CursorRow) -> InstantMs {
     match &task.kind {
-        TaskKind::Registered | TaskKind::Run(_) | TaskKind::CancelJob(_) => {
+        TaskKind::Created | TaskKind::Run(_) | TaskKind::CancelJob(_) => {
             occurrence_due(task, cursor.occurrence)
         }
         TaskKind::ChildTask { due_ms, .. } => *due_ms,

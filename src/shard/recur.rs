@@ -32,7 +32,7 @@ const LATE_MS_MAX: u64 = 1_000;
 
 /// Returns a one-shot copy of `task` that is due at `due_ms`. The copy has no key.
 pub(crate) fn one_shot_copy(task: &TaskRow, due_ms: InstantMs) -> TaskRow {
-    let kind = if task.timetable().is_some() { TaskKind::Registered } else { task.kind.clone() };
+    let kind = if task.timetable().is_some() { TaskKind::Created } else { task.kind.clone() };
     TaskRow {
         kind,
         first_due_ms: due_ms,

@@ -14,7 +14,7 @@
 //!   milliseconds*. The restore raises `fence_base` to the current time, which preserves that
 //!   invariant for the next restore. Adding to `fence_base` would not.
 //!
-//! A task is *overdue* if a client registered it before the restore and it is due before the
+//! A task is *overdue* if a client created it before the restore and it is due before the
 //! resume. Unless the operator chose to fire overdue tasks, the dispatcher proposes `SettleOverdue`
 //! instead of delivering one. Every cursor that is moved after the resume gets a due time at or
 //! after the resume, so a task is overdue at most once.
@@ -176,7 +176,7 @@ impl Shard<'_, '_> {
             fence_off(self.meta, &mut owned, now_ms);
             self.set_owned_slots(owned, Some(now_ms));
         }
-        Ok(Reply::Stored)
+        Ok(Reply::Done)
     }
 
     pub(crate) fn pause_delivery(&mut self) -> Reply {
@@ -184,7 +184,7 @@ impl Shard<'_, '_> {
             return Reply::Exists;
         }
         self.meta.restore = Some(RestoreState::pausing(self.meta));
-        Reply::Stored
+        Reply::Done
     }
 
     pub(crate) fn resume_delivery(&mut self, resume: Resume) -> Reply {
@@ -193,7 +193,7 @@ impl Shard<'_, '_> {
         match &mut self.meta.restore {
             Some(restore) if restore.is_paused() => {
                 restore.resume = Some(Resume { at_ms, ..resume });
-                Reply::Stored
+                Reply::Done
             }
             _ => Reply::Exists,
         }

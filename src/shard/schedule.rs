@@ -1,7 +1,7 @@
 //! Schedules: tasks that a client identifies by name.
 //!
-//! A client has at most one schedule per name. Registering the same definition again changes
-//! nothing. Registering a different one replaces the task with a new task that has its own ID. The
+//! A client has at most one schedule per name. Creating the same definition again changes
+//! nothing. Creating a different one replaces the task with a new task that has its own ID. The
 //! new task keeps the old due times, unless the interval changed or the client specified a due
 //! time.
 //!
@@ -11,14 +11,14 @@
 //!
 //! Rows changed: task, payload, due-time index, cursor, policy, schedule, history.
 
-use boomerang_core::{DedupHash, InstantMs, TaskId};
+use boomerang_core::{IdempotencyHash, InstantMs, TaskId};
 use boomerang_faults::Fault;
 use boomerang_schema::StoreError;
 use boomerang_schema::keys::Key;
 use boomerang_schema::rows::schedules::{NextDue, StoredTimetable, TimetableCursor};
 use boomerang_schema::rows::{CursorRow, ScheduleRow, TaskKind, TaskRow};
 
-use crate::{Register, Reply, Shard, delivered_due, occurrence_due, timing_of};
+use crate::{Create, Reply, Shard, delivered_due, occurrence_due, timing_of};
 
 /// The task that currently has a schedule's name, with its cursor.
 pub(crate) struct ExistingSchedule {
@@ -37,7 +37,7 @@ impl ExistingSchedule {
 impl Shard<'_, '_> {
     pub(crate) fn find_schedule(
         &self,
-        name: DedupHash,
+        name: IdempotencyHash,
     ) -> Result<Option<ExistingSchedule>, StoreError> {
         let Some(ScheduleRow(id)) = self.rows.get(&Key::schedule(self.group, name))? else {
             return Ok(None);
@@ -50,15 +50,15 @@ impl Shard<'_, '_> {
         Ok(Some(ExistingSchedule { id, task, cursor }))
     }
 
-    /// The reply to a registration that repeats the existing definition, or `None` if the
+    /// The reply to a create request that repeats the existing definition, or `None` if the
     /// definition differs.
     pub(crate) fn check_duplicate_schedule(
         previous: &ExistingSchedule,
-        register: &Register,
+        create: &Create,
     ) -> Option<Reply> {
         let ExistingSchedule { id, task, cursor } = previous;
-        let is_same = task.schedule == register.schedule.map(|schedule| schedule.identity);
-        is_same.then_some(Reply::Registered { id: *id, due_ms: cursor.due_ms, duplicate: true })
+        let is_same = task.schedule == create.schedule.map(|schedule| schedule.identity);
+        is_same.then_some(Reply::Created { id: *id, due_ms: cursor.due_ms, duplicate: true })
     }
 
     /// Whether the current occurrence may be in flight or is being retried.
@@ -68,15 +68,15 @@ impl Shard<'_, '_> {
             && (previous.cursor.attempt > 1 || self.is_covered_by_watermark(&previous.cursor))
     }
 
-    /// The first due time of a newly registered schedule.
+    /// The first due time of a newly created schedule.
     pub(crate) fn schedule_first_due(
         &self,
         previous: Option<&ExistingSchedule>,
-        register: &Register,
+        create: &Create,
         keeps_phase: bool,
     ) -> InstantMs {
-        let (due_ms, now_ms) = (register.due_ms, self.meta.now_ms);
-        let interval_ms = register.recurrence.map(|recurrence| recurrence.interval_ms);
+        let (due_ms, now_ms) = (create.due_ms, self.meta.now_ms);
+        let interval_ms = create.recurrence.map(|recurrence| recurrence.interval_ms);
         if keeps_phase
             && let Some(previous) = previous
             && previous.task.timetable().is_none()
@@ -96,7 +96,7 @@ impl Shard<'_, '_> {
         }
         match interval_ms {
             // If the requested due time has passed, add whole intervals until it is no longer in
-            // the past. For example, an hourly schedule that is registered at 11:30 with a due time
+            // the past. For example, an hourly schedule that is created at 11:30 with a due time
             // of 09:00 starts at 12:00. The earlier occurrences are not delivered.
             Some(interval_ms) if due_ms < now_ms => due_ms.saturating_add(
                 (now_ms - due_ms).div_ceil(interval_ms).saturating_mul(interval_ms),

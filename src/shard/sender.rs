@@ -1,10 +1,11 @@
-//! Deduplicates retried registrations by sender and sequence number.
+//! Deduplicates retried create requests by sender and sequence number.
 //!
 //! A client that gets no response must retry without creating a second task. An idempotency key
 //! guarantees this for as long as the client chooses, but costs two rows per task. Numbering the
-//! registrations is cheaper, and a client instance that does so is called a *sender*. Each
-//! registration also acknowledges the responses that the sender has received so far (Ongaro's Raft
-//! thesis, section 6.3). The shard stores only the unacknowledged results, in one row per sender.
+//! create requests is cheaper, and a client instance that does so is called a *sender*. Each
+//! create request also acknowledges the responses that the sender has received so far (Ongaro's
+//! Raft thesis, section 6.3). The shard stores only the unacknowledged results, in one row per
+//! sender.
 //!
 //! ```text
 //!   acknowledged_below 5    stored
@@ -13,21 +14,22 @@
 
 use std::collections::btree_map::Entry;
 
-use boomerang_core::{DedupHash, InstantMs, TaskId};
+use boomerang_core::{IdempotencyHash, InstantMs, TaskId};
 use boomerang_faults::Fault;
 use boomerang_schema::StoreError;
 use boomerang_schema::keys::Key;
-use boomerang_schema::rows::{SenderRow, StoredRegistration};
+use boomerang_schema::rows::{CreatedTask, SenderRow};
 
 use crate::{Reply, SenderSequence, Shard};
 
-/// The maximum number of unacknowledged registrations per sender and slot. This bounds the sender's
-/// row, which is rewritten by every log entry that contains a registration from that sender.
+/// The maximum number of unacknowledged create requests per sender and slot. This bounds the
+/// sender's row, which is rewritten by every log entry that contains a create request from that
+/// sender.
 const UNACKNOWLEDGED_MAX: usize = 2_048;
 
 impl Shard<'_, '_> {
     /// Drops the acknowledged results and checks the sequence number. Returns `None` if the
-    /// registration should be stored, or else the reply to send.
+    /// create request should be stored, or else the reply to send.
     pub(crate) fn check_sequence(
         &mut self,
         sequence: SenderSequence,
@@ -46,15 +48,15 @@ impl Shard<'_, '_> {
                 row.stored.partition_point(|entry| entry.number < acknowledged_below);
             row.stored.drain(..acknowledged);
         }
-        if Fault::SkipDedup.is_on() {
+        if Fault::SkipIdempotency.is_on() {
             return Ok(None);
         }
         if number < row.acknowledged_below {
             return Ok(Some(Reply::StaleSequence));
         }
         if let Ok(index) = row.stored.binary_search_by_key(&number, |entry| entry.number) {
-            let StoredRegistration { id, due_ms, .. } = row.stored[index];
-            return Ok(Some(Reply::Registered { id, due_ms, duplicate: true }));
+            let CreatedTask { id, due_ms, .. } = row.stored[index];
+            return Ok(Some(Reply::Created { id, due_ms, duplicate: true }));
         }
         Ok((row.stored.len() >= UNACKNOWLEDGED_MAX)
             .then_some(Reply::TooManyUnacknowledged { limit: UNACKNOWLEDGED_MAX }))
@@ -71,11 +73,11 @@ impl Shard<'_, '_> {
         let row =
             self.senders.get_mut(&sender).expect("sender row was loaded by the sequence check");
         let index = row.stored.partition_point(|entry| entry.number < number);
-        row.stored.insert(index, StoredRegistration { number, id, due_ms });
+        row.stored.insert(index, CreatedTask { number, id, due_ms });
         row.seen_ms = self.meta.now_ms;
     }
 
-    /// Writes the row of each sender that stored a registration in this batch. Those rows are
+    /// Writes the row of each sender that stored a create request in this batch. Those rows are
     /// recognized by `seen_ms`, which [`Shard::record_sequence`] set to the shard's current time.
     pub(crate) fn store_senders(&mut self) {
         let now_ms = self.meta.now_ms;
@@ -90,7 +92,7 @@ impl Shard<'_, '_> {
     /// `seen_ms`.
     pub(crate) fn prune_sender(
         &mut self,
-        sender: DedupHash,
+        sender: IdempotencyHash,
         seen_ms: InstantMs,
     ) -> Result<(), StoreError> {
         let key = Key::sender(self.group, sender);

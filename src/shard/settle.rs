@@ -158,7 +158,7 @@ impl Shard<'_, '_> {
         }
         self.effects
             .push(Effect::InFlightAttempts(InFlightAttempts { attempts, ..reported }.into()));
-        Ok(Reply::Stored)
+        Ok(Reply::Done)
     }
 
     /// Stores a dead letter. If the dead-letter destination is a URL, also creates a task that

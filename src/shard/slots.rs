@@ -23,15 +23,17 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use boomerang_core::{DedupHash, GroupId, InstantMs, Policy, Slot, SlotMove, SlotSet, Slots};
+use boomerang_core::{GroupId, IdempotencyHash, InstantMs, Policy, Slot, SlotMove, SlotSet, Slots};
 use boomerang_faults::Fault;
-use boomerang_schema::keys::jobs::WorkKey;
+use boomerang_schema::keys::jobs::JobKey;
 use boomerang_schema::keys::workflows::{RunKey, RunRowKind};
 use boomerang_schema::keys::{Key, Parsed, parse_state};
 use boomerang_schema::rows::feed::FeedSettingsRow;
 use boomerang_schema::rows::restore::RestoreState;
 use boomerang_schema::rows::workflows::RunRow;
-use boomerang_schema::rows::{DedupRow, DueIndexRow, MigrationRow, OwnedRow, SlotsRow, TaskRow};
+use boomerang_schema::rows::{
+    DueIndexRow, IdempotencyRow, MigrationRow, OwnedRow, SlotsRow, TaskRow,
+};
 use boomerang_schema::{StoreError, codec};
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
@@ -125,10 +127,10 @@ pub fn owned_slots(stored: Option<OwnedRow>, group: GroupId, initial_shards: u16
 fn slots_of(request: &Request) -> [Option<Slot>; 3] {
     let single = |slot| [Some(slot), None, None];
     match request {
-        Request::Register(register) => [
-            Some(register.id.slot()),
-            register.dedup.map(|dedup| dedup.hash.slot()),
-            register.sequence.map(|sequence| sequence.sender.slot()),
+        Request::Create(create) => [
+            Some(create.id.slot()),
+            create.idempotency.map(|idempotency| idempotency.hash.slot()),
+            create.sequence.map(|sequence| sequence.sender.slot()),
         ],
         Request::Cancel(cancel) => single(cancel.id.slot()),
         Request::Settle(settle) => single(settle.id.slot()),
@@ -142,7 +144,7 @@ fn slots_of(request: &Request) -> [Option<Slot>; 3] {
         Request::Purge(purge) => single(purge.dead_letter_id.task.slot()),
         Request::Run(request) => [request.slot(), None, None],
         Request::Wake(id) | Request::Replan(id) | Request::SettleOverdue(id) => single(id.slot()),
-        Request::Work(request) => [request.slot(), None, None],
+        Request::Job(request) => [request.slot(), None, None],
         // These requests access no slot, or any number of slots. Where ownership matters, as in
         // `Review` and `Expire`, the handler checks it for each row.
         Request::Administer(_)
@@ -191,7 +193,7 @@ impl Shard<'_, '_> {
         let mut owned = owned_slots(self.owned.clone(), self.group, initial_shards);
         let is_finished = number <= owned.last_migration;
         match step {
-            MigrationStep::Probe => return Ok(Reply::Stored),
+            MigrationStep::Probe => return Ok(Reply::Done),
             MigrationStep::ConfigureFeeds(settings) => self.configure_feeds(settings)?,
             MigrationStep::Release { slots, term } => {
                 if !is_finished {
@@ -222,7 +224,7 @@ impl Shard<'_, '_> {
                 self.import_rows(rows)?;
             }
             MigrationStep::Acquire { slots, watermarks } => {
-                // Earlier registrations in this batch may have updated the deduplication rows of
+                // Earlier create requests in this batch may have updated the deduplication rows of
                 // their senders (client instances; see `sender.rs`). Write those rows now, because
                 // this step may raise `meta.now_ms`. `store_senders` writes a row only if its
                 // `seen_ms` equals `meta.now_ms`, so it would skip them at the end of the batch.
@@ -250,7 +252,7 @@ impl Shard<'_, '_> {
             }
             MigrationStep::Clear { .. } => return Ok(Reply::Exists),
         }
-        Ok(Reply::Stored)
+        Ok(Reply::Done)
     }
 
     pub(crate) fn set_owned_slots(&mut self, owned: OwnedRow, watermark_ms: Option<InstantMs>) {
@@ -280,7 +282,7 @@ impl Shard<'_, '_> {
         self.rows.prefetch(rows.iter().map(|((key, _), _)| key.clone()).collect())?;
         // The expiry index of idempotency keys is not migrated, because each of its rows lists
         // keys from many slots. Rebuild it for the imported keys.
-        let mut expiries: BTreeMap<InstantMs, Vec<DedupHash>> = BTreeMap::new();
+        let mut expiries: BTreeMap<InstantMs, Vec<IdempotencyHash>> = BTreeMap::new();
         for ((key, parsed), value) in rows {
             // Already imported by an earlier try of this step.
             if self.rows.contains(&key)? {
@@ -297,7 +299,7 @@ impl Shard<'_, '_> {
                     self.count_dead_letter(&codec::decode(&value)?)?;
                     self.meta.dead_letters += 1;
                 }
-                Parsed::Work(WorkKey::Job(_)) => self.count_job(&codec::decode(&value)?, 1)?,
+                Parsed::Job(JobKey::Job(_)) => self.count_job(&codec::decode(&value)?, 1)?,
                 Parsed::Run(RunKey::Row(RunRowKind::Run, ..)) => {
                     let run: RunRow = codec::decode(&value)?;
                     self.count_run(run.spec.owner, 0, run.progress.stored_bytes)?;
@@ -309,21 +311,21 @@ impl Shard<'_, '_> {
                     let row: DueIndexRow = codec::decode(&value)?;
                     self.count_label(*owner, label, *due_ms, row.attempt);
                 }
-                Parsed::Dedup(hash) => {
-                    let dedup: DedupRow = codec::decode(&value)?;
-                    expiries.entry(dedup.expires_ms).or_default().push(*hash);
+                Parsed::Idempotency(hash) => {
+                    let idempotency: IdempotencyRow = codec::decode(&value)?;
+                    expiries.entry(idempotency.expires_ms).or_default().push(*hash);
                 }
                 _ => {}
             }
             self.rows.put_encoded(key, value.into(), parsed.is_written_once());
         }
         for (expires_ms, mut hashes) in expiries {
-            let key = Key::dedup_expiry(self.group, expires_ms, hashes[0]);
+            let key = Key::idempotency_expiry(self.group, expires_ms, hashes[0]);
             // An expiry index row is identified by its expiry time and the first idempotency key
             // that it lists. The row may already exist if that key's slot left this shard and is
             // now coming back, because `Clear` does not delete these rows. Keep the other keys that
             // the row lists, so that they are still pruned when they expire.
-            let existing: Option<Vec<DedupHash>> = self.rows.get(&key)?;
+            let existing: Option<Vec<IdempotencyHash>> = self.rows.get(&key)?;
             hashes.extend(existing.unwrap_or_default().into_iter().skip(1));
             self.rows.put(key, &hashes);
         }
@@ -346,7 +348,7 @@ impl Shard<'_, '_> {
                     self.meta.pending -= 1;
                 }
                 Parsed::Parked(..) => self.meta.parked -= 1,
-                Parsed::Work(WorkKey::Job(_)) => {
+                Parsed::Job(JobKey::Job(_)) => {
                     self.count_job(&self.rows.get(&key)?.expect("row exists"), -1)?
                 }
                 Parsed::Run(RunKey::Row(RunRowKind::Run, ..)) => {
@@ -399,7 +401,7 @@ impl Shard<'_, '_> {
             return Ok(Reply::Exists);
         }
         self.put_slot_map(&SlotsRow { shards, ..row });
-        Ok(Reply::Stored)
+        Ok(Reply::Done)
     }
 
     pub(crate) fn update_slot_map(&mut self, command: SlotMapUpdate) -> Result<Reply, StoreError> {
@@ -424,6 +426,6 @@ impl Shard<'_, '_> {
             _ => return Ok(Reply::Exists),
         }
         self.put_slot_map(&row);
-        Ok(Reply::Stored)
+        Ok(Reply::Done)
     }
 }

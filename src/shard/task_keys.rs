@@ -15,7 +15,7 @@
 //!
 //! Rows changed: task key, task, payload, due-time index, cursor, policy.
 
-use boomerang_core::{DedupHash, InstantMs, Owner, Tags, TaskId};
+use boomerang_core::{IdempotencyHash, InstantMs, Owner, Tags, TaskId};
 use boomerang_faults::Fault;
 use boomerang_schema::StoreError;
 use boomerang_schema::keys::Key;
@@ -27,7 +27,7 @@ use crate::{DispatchStatus, Effect, Shard};
 pub(crate) struct KeyHolder {
     pub id: TaskId,
     pub cursor: CursorRow,
-    key: DedupHash,
+    key: IdempotencyHash,
     task: TaskRow,
 }
 
@@ -46,7 +46,7 @@ impl Replacement {
 }
 
 impl Shard<'_, '_> {
-    fn task_key_row(&self, key: DedupHash) -> Result<Option<TaskKeyRow>, StoreError> {
+    fn task_key_row(&self, key: IdempotencyHash) -> Result<Option<TaskKeyRow>, StoreError> {
         self.rows.get(&Key::task_key(self.group, key))
     }
 
@@ -85,7 +85,7 @@ impl Shard<'_, '_> {
         Ok(None)
     }
 
-    fn put_new_holder(&mut self, key: DedupHash, row: TaskKeyRow) {
+    fn put_new_holder(&mut self, key: IdempotencyHash, row: TaskKeyRow) {
         self.new_key_holders.insert(row.holder);
         self.rows.put(Key::task_key(self.group, key), &row);
     }

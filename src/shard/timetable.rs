@@ -232,7 +232,7 @@ impl Shard<'_, '_> {
         let timing =
             TimetableCursor { revision: timing.revision, ..TimetableCursor::after(now_ms) };
         let to = self.timetable_cursor(occurrence, timing, cursor.is_paused());
-        self.advance(id, &task, &cursor, to).map(|()| Reply::Stored)
+        self.advance(id, &task, &cursor, to).map(|()| Reply::Done)
     }
 
     pub(crate) fn resume_timetable(
@@ -378,7 +378,7 @@ impl Shard<'_, '_> {
         let row =
             TaskRow { kind: TaskKind::Timetable(stored), ..one_shot_copy(task, cursor.due_ms) };
         Ok(match self.add_child_task(id, *child_task, &row, &cursor)? {
-            true => Reply::Stored,
+            true => Reply::Done,
             false => Reply::InvalidChange(Invalid::new(format!(
                 "task_id: already has {CHILD_TASKS_MAX} backfills or occurrences in progress"
             ))),

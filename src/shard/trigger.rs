@@ -6,7 +6,7 @@ use std::ops::Range;
 
 use boomerang_core::{InstantMs, Invalid};
 use boomerang_schema::StoreError;
-use boomerang_schema::rows::{CursorRow, DedupRow, Parking, TaskRow};
+use boomerang_schema::rows::{CursorRow, IdempotencyRow, Parking, TaskRow};
 
 use crate::recur::{CHILD_TASKS_MAX, one_shot_copy};
 use crate::{Backfill, Reply, Shard, Trigger, delivered_as};
@@ -35,9 +35,9 @@ pub fn past_occurrences(
 impl Shard<'_, '_> {
     /// Delivers a task immediately, even if it is paused.
     pub(crate) fn trigger(&mut self, trigger: Trigger) -> Result<Reply, StoreError> {
-        let Trigger { id, access_scope, dispatch_status, copy, dedup } = trigger;
-        if let Some(dedup) = dedup
-            && let Some(DedupRow { id, due_ms, .. }) = self.dedup_row(dedup)?
+        let Trigger { id, access_scope, dispatch_status, copy, idempotency } = trigger;
+        if let Some(idempotency) = idempotency
+            && let Some(IdempotencyRow { id, due_ms, .. }) = self.idempotency_row(idempotency)?
         {
             return Ok(Reply::AlreadyTriggered { id, due_ms });
         }
@@ -52,8 +52,8 @@ impl Shard<'_, '_> {
             // copy that counts against the quota, which bounds the number of keys. Triggering a
             // one-shot task creates no copy, so nothing would limit the number of keys stored for
             // it.
-            if let Some(dedup) = dedup {
-                self.put_idempotency_key(dedup, copy, due_ms);
+            if let Some(idempotency) = idempotency {
+                self.put_idempotency_key(idempotency, copy, due_ms);
             }
             return Ok(Reply::Triggered { id: copy, due_ms });
         }

@@ -43,14 +43,14 @@ impl Shard<'_, '_> {
     }
 
     /// Adds a job to the usage (`change` is 1) or subtracts it (-1). A job counts as a task until
-    /// it finishes. Its `work_bytes` and `attempt_bytes` count as task bytes until it is removed.
+    /// it finishes. Its `input_bytes` and `attempt_bytes` count as task bytes until it is removed.
     ///
     /// Each subtraction must match the earlier addition. The job's state and sizes may therefore
     /// change only after `unindex_job` has subtracted the job, and before `store_job` adds it
     /// again.
     pub(crate) fn count_job(&mut self, job: &JobRow, change: i64) -> Result<(), StoreError> {
         let tasks = if job.state.has_ended() { 0 } else { change };
-        let bytes = change * (job.work_bytes + job.attempt_bytes).cast_signed();
+        let bytes = change * (job.input_bytes + job.attempt_bytes).cast_signed();
         for owner in job.owner.usage_owners() {
             let usage = self.usage(owner)?;
             usage.tasks =

@@ -24,7 +24,7 @@ pub struct StoreFlags {
     #[arg(default_value_t = StoreLimits::default().cache_bytes_max >> 20, value_parser = range::<usize>(1, 1 << 20))]
     pub cache_max: usize,
     /// Maximum memory for write buffers, in MiB. More means fewer flushes and compactions, which
-    /// helps with short-lived tasks and bulk registration
+    /// helps with short-lived tasks and bulk creation
     #[arg(long, value_name = "MIB", env = "BOOMERANG_WRITE_BUFFERS_MAX")]
     #[arg(default_value_t = StoreLimits::default().write_buffers_bytes_max >> 20, value_parser = range::<usize>(4, 1 << 16))]
     pub write_buffers_max: usize,

@@ -1,7 +1,7 @@
 //! Batched reads that use an iterator instead of point lookups when the keys are close together.
 //!
 //! A point lookup checks the Bloom filter of every SST file, so a scan is often cheaper. Tasks that
-//! are due together were usually registered together, which makes their IDs adjacent. One seek plus
+//! are due together were usually created together, which makes their IDs adjacent. One seek plus
 //! one step per key then finds their task rows. Most of these tasks have no cursor row, and a
 //! single seek among the cursor rows can confirm that for all of them.
 //!

@@ -1032,7 +1032,7 @@ fn state_options(cache: &Cache, limits: StoreLimits) -> Options {
     options.set_memtable_prefix_bloom_ratio(MEMTABLE_FILTER_RATIO);
     // Use universal compaction. New rows are spread over the key ranges of all groups, so leveled
     // compaction would rewrite a whole level each time. In a test with leveled compaction, the
-    // registration rate fell to a fifth over the course of 15 million tasks.
+    // creation rate fell to a fifth over the course of 15 million tasks.
     use_universal_compaction(&mut options);
     options.set_level_zero_file_num_compaction_trigger(STATE_COMPACTION_TRIGGER);
     set_write_stall_triggers(&mut options, STATE_FILES_MAX);

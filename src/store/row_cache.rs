@@ -120,7 +120,7 @@ impl Drop for WriteGuard<'_> {
 #[cfg(test)]
 mod tests {
     use boomerang_core::{GroupId, NamespaceId};
-    use boomerang_schema::keys::jobs::WorkKey;
+    use boomerang_schema::keys::jobs::JobKey;
 
     use super::*;
     use crate::export::Staging;
@@ -129,7 +129,7 @@ mod tests {
     const GROUP: GroupId = GroupId(1);
 
     fn key(number: u32) -> Key {
-        Key::work(GROUP, &WorkKey::NamespaceCounters(NamespaceId(number)))
+        Key::job(GROUP, &JobKey::NamespaceCounters(NamespaceId(number)))
     }
 
     /// Reads through the cache from an engine that contains `stored`.

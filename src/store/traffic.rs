@@ -1,7 +1,7 @@
 //! Counts state reads and writes, and classifies the workload so that RocksDB can be tuned for it.
 //!
 //! Frequent compactions and cached indexes make reads cheap, but are wasted while tasks are only
-//! being registered. So during a *bulk load* (many puts, few reads or deletes), compactions are
+//! being created. So during a *bulk load* (many puts, few reads or deletes), compactions are
 //! rarer and merge more files at once. The cache grows to hold the indexes only when the state is
 //! read often.
 
@@ -14,7 +14,7 @@ use std::time::Duration;
 /// bulk load, which starts more compactions.
 const BULK_ROWS_PER_SECOND: f64 = 60_000.0;
 /// Minimum number of puts per read or delete in a bulk load. The ratio falls far below this when
-/// tasks fire or are registered with idempotency keys, because both cause many reads or deletes.
+/// tasks fire or are created with idempotency keys, because both cause many reads or deletes.
 const BULK_PUTS_PER_READ: u64 = 20;
 /// A bulk load ends once its criteria have not been met for this long.
 const BULK_PAUSE_MAX: Duration = Duration::from_millis(1_500);

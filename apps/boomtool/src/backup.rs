@@ -80,7 +80,7 @@ impl Source for SnapshotNode {
 
 fn source_error(error: ClientError) -> SourceError {
     let transient = |text: String| SourceError { error: text.into(), is_transient: true };
-    // The client's own messages for these errors are about registrations.
+    // The client's own messages for these errors are about create requests.
     match &error {
         ClientError::Timeout { after } => transient(format!("no response within {after:?}")),
         ClientError::ConnectionLost { address, reason } => {

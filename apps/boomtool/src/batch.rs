@@ -459,7 +459,7 @@ mod tests {
         let sent = Arc::new(Mutex::new(0));
         let sent_counter = sent.clone();
         fake.serve(move |request| {
-            let Payload::RegistrationBatch(batch) = request else { panic!("{request:?}") };
+            let Payload::CreateTasksRequest(batch) = request else { panic!("{request:?}") };
             *sent_counter.lock() += batch.tasks.len();
             let respond = |task: &proto::Task| match task.payload.as_ref() {
                 b"bad" => proto::RegistrationResponse {
@@ -475,7 +475,7 @@ mod tests {
                 },
             };
             let responses = batch.tasks.iter().map(respond).collect();
-            Payload::RegistrationBatchResponse(proto::RegistrationBatchResponse {
+            Payload::CreateTasksResponse(proto::CreateTasksResponse {
                 responses,
                 ..Default::default()
             })

@@ -22,7 +22,7 @@ use boomerang_model::tasks::bulk as model;
 use boomerang_model::times::Instant;
 use boomerang_wire::problems::Code;
 use boomerang_wire::proto::bulk_change::{Action, State};
-use boomerang_wire::proto::start_bulk_request::Filter;
+use boomerang_wire::proto::start_bulk_change_request::Filter;
 use boomerang_wire::proto::{self, BulkChange};
 
 /// Maximum number of concurrent requests.
@@ -159,7 +159,7 @@ pub(super) async fn change_matching(
     let (noun, is_unfiltered) = match &filter {
         Filter::Tasks(filter) => ("tasks", *filter == proto::ListTasksRequest::default()),
         Filter::Jobs(filter) => ("jobs", *filter == proto::ListJobsRequest::default()),
-        Filter::Runs(filter) => ("runs", *filter == proto::ListWorkflowRunsRequest::default()),
+        Filter::Runs(filter) => ("runs", *filter == proto::ListRunsRequest::default()),
     };
     let verb = past_tense(action);
     if !args.dry_run && !args.yes && !matches!(action, Action::Pause | Action::Resume) {
@@ -167,7 +167,7 @@ pub(super) async fn change_matching(
         let warning = format!("all {noun}{scope} will be {verb}; this cannot be undone");
         context.confirm("a change by filter", &warning)?;
     }
-    let request = proto::StartBulkRequest {
+    let request = proto::StartBulkChangeRequest {
         action: action.into(),
         filter: Some(filter),
         all: args.all,
@@ -185,7 +185,9 @@ pub(super) async fn change_matching(
         Some(change) => {
             change.inspect_err(|_| note(&format!("bulk change {id} continues in the cluster")))?
         }
-        None => client.call(proto::StopBulkRequest { id }).await?.change.ok_or_else(no_change)?,
+        None => {
+            client.call(proto::StopBulkChangeRequest { id }).await?.change.ok_or_else(no_change)?
+        }
     };
     context
         .output
@@ -205,7 +207,7 @@ async fn wait(
     mut change: BulkChange,
     bar: &ProgressBar,
 ) -> Result<BulkChange, ClientError> {
-    let request = proto::ListBulkRequest { id: change.id.clone(), ..Default::default() };
+    let request = proto::ListBulkChangesRequest { id: change.id.clone(), ..Default::default() };
     while change.state() == State::Running {
         tokio::time::sleep(POLL_INTERVAL).await;
         let mut response = with_retries(|| client.call(request.clone())).await?;
@@ -260,21 +262,24 @@ mod tests {
         let (address, started) = (fake.address(), Arc::new(Mutex::new(Vec::new())));
         let recorded = started.clone();
         fake.serve(move |request| match request {
-            Payload::StartBulkRequest(request) => {
+            Payload::StartBulkChangeRequest(request) => {
                 recorded.lock().push(request);
                 let change = BulkChange { state: State::Running.into(), ..Default::default() };
                 let change = Some(change);
-                Payload::StartBulkResponse(proto::StartBulkResponse {
+                Payload::StartBulkChangeResponse(proto::StartBulkChangeResponse {
                     change,
                     ..Default::default()
                 })
             }
-            Payload::ListBulkRequest(_) => {
+            Payload::ListBulkChangesRequest(_) => {
                 let dry_run = recorded.lock().last().unwrap().dry_run;
                 let state = State::Done.into();
                 let change = BulkChange { state, dry_run, found: 3, done: 3, ..Default::default() };
                 let changes = vec![change];
-                Payload::ListBulkResponse(proto::ListBulkResponse { changes, ..Default::default() })
+                Payload::ListBulkChangesResponse(proto::ListBulkChangesResponse {
+                    changes,
+                    ..Default::default()
+                })
             }
             other => panic!("{other:?}"),
         });

@@ -14,14 +14,14 @@ use super::display::{due_text, retry_text};
 use super::output::{merged, note, progress};
 use super::{Context, ToolError};
 use boomerang_client::{
-    ApiKey, ApiKeyDetails, AuditEntry, ClientDetails, ClientError, ClientSettings,
-    NamespaceDetails, TaskDisposition,
+    ApiKey, ApiKeyDetails, AuditEntry, ClientAccount, ClientError, ClientSettings, Namespace,
+    TaskDisposition,
 };
 use boomerang_core::{ClientId, ClientNumber, Invalid, Role, RoleScope, ScopedRole};
 use boomerang_model::auth as model;
 use boomerang_model::times::Instant;
 use boomerang_wire::convert::retry_to;
-use boomerang_wire::proto::{FeedSettings, NamespaceRequest, Status};
+use boomerang_wire::proto::{FeedSettings, PutNamespaceRequest, Status};
 
 /// Limits how much is read if a large file is piped in by mistake.
 const PASSWORD_BYTES_MAX: u64 = 4096;
@@ -44,7 +44,7 @@ pub(super) async fn run(command: ClientCommand, context: &Context) -> Result<(),
             let client = context.connect().await?;
             let entries = fetch_all_pages(async |token| client.clients(&token).await).await?;
             context.release(client).await;
-            let row = |client: &ClientDetails| {
+            let row = |client: &ClientAccount| {
                 let keys = client.api_keys.to_string();
                 vec![
                     client.client_id.clone(),
@@ -53,7 +53,7 @@ pub(super) async fn run(command: ClientCommand, context: &Context) -> Result<(),
                     due_text(client.since_ms),
                 ]
             };
-            let object = |client: &ClientDetails| model::Client::from(client.clone());
+            let object = |client: &ClientAccount| model::ClientAccount::from(client.clone());
             output.rows(&["CLIENT", "ROLES", "KEYS", "SINCE"], &entries, row, object)
         }
         ClientCommand::Remove { client_id, tasks } => remove(&client_id, tasks, context).await,
@@ -83,7 +83,7 @@ pub(super) async fn run(command: ClientCommand, context: &Context) -> Result<(),
                     key.label.clone(),
                 ]
             };
-            let object = |key: &ApiKeyDetails| model::Key::from(key.clone());
+            let object = |key: &ApiKeyDetails| model::ApiKey::from(key.clone());
             output.rows(&["KEY", "CLIENT", "EXPIRES", "LAST USED", "LABEL"], &entries, row, object)
         }
         ClientCommand::RotateKey { key_id, overlap, valid_for } => {
@@ -144,7 +144,7 @@ async fn remove(
     bar.finish_and_clear();
     context.release(client).await;
     let number = removed.number.to_string();
-    let removal = model::ClientGone { tasks: count, more: removed.more };
+    let removal = model::ClientDeleted { tasks: count, more: removed.more };
     let at_least = if removed.more { "at least " } else { "" };
     context.output.line(
         || match tasks {
@@ -170,7 +170,7 @@ async fn remove(
 
 fn print_key(api_key: &ApiKey, extra: Value, context: &Context) -> Result<(), ToolError> {
     note("save this key now: it is not stored and cannot be shown again");
-    let key = model::KeyMade {
+    let key = model::ApiKeyCreated {
         id: api_key.key_id.clone(),
         key: api_key.key.clone(),
         expires: api_key.expires_at_ms.map(Instant),
@@ -205,7 +205,7 @@ pub(super) async fn run_namespace(
                 });
                 let name = name.clone();
                 client
-                    .call(NamespaceRequest { name, note, history_feed, ..Default::default() })
+                    .call(PutNamespaceRequest { name, note, history_feed, ..Default::default() })
                     .await?;
             }
             context.release(client).await;
@@ -230,7 +230,7 @@ pub(super) async fn run_namespace(
             *field = policy.as_ref().map(retry_to);
             let (note, retry) = (stored.note, Some(defaults));
             client
-                .call(NamespaceRequest { name: name.clone(), note, retry, ..Default::default() })
+                .call(PutNamespaceRequest { name: name.clone(), note, retry, ..Default::default() })
                 .await?;
             context.release(client).await;
             let text = policy.as_ref().map_or("the server's default".into(), retry_text);
@@ -243,10 +243,10 @@ pub(super) async fn run_namespace(
         NamespaceCommand::List => {
             let details = client.namespaces().await?;
             context.release(client).await;
-            let row = |details: &NamespaceDetails| {
+            let row = |details: &Namespace| {
                 vec![details.name.clone(), details.roles.join(" "), details.note.clone()]
             };
-            let object = |details: &NamespaceDetails| model::Namespace::from(details.clone());
+            let object = |details: &Namespace| model::Namespace::from(details.clone());
             context.output.rows(&["NAMESPACE", "ROLES", "NOTE"], &details, row, object)
         }
     }
@@ -283,7 +283,7 @@ pub(super) async fn run_audit(args: AuditArgs, context: &Context) -> Result<(), 
             details.join("; "),
         ]
     };
-    let object = |entry: &AuditEntry| model::Entry::from(entry.clone());
+    let object = |entry: &AuditEntry| model::AuditEntry::from(entry.clone());
     context.output.rows(&["TIME", "CLIENT", "ADDRESS", "ACTION", "DETAILS"], &entries, row, object)
 }
 
@@ -348,12 +348,14 @@ mod tests {
                 );
                 Payload::ClientRegistrationResponse(Default::default())
             }
-            Payload::ApiKeyRequest(request) => Payload::ApiKeyResponse(proto::ApiKeyResponse {
-                key_id: request.label,
-                key: "secret".into(),
-                ..Default::default()
-            }),
-            Payload::ApiKeyRevocation(_) => Payload::ApiKeyRevocationResponse(Default::default()),
+            Payload::CreateApiKeyRequest(request) => {
+                Payload::CreateApiKeyResponse(proto::CreateApiKeyResponse {
+                    key_id: request.label,
+                    key: "secret".into(),
+                    ..Default::default()
+                })
+            }
+            Payload::RevokeApiKeyRequest(_) => Payload::RevokeApiKeyResponse(Default::default()),
             Payload::ClientDeregistration(_) => {
                 fake::rejection(Status::Unauthorized, "needs an administrator")
             }
@@ -383,16 +385,16 @@ mod tests {
         let address = fake.address();
         let callbacks = Some(proto::RetryPolicy { max_attempts: 9, ..Default::default() });
         fake.serve(move |request| match request {
-            Payload::NamespaceRequest(request) => {
+            Payload::PutNamespaceRequest(request) => {
                 let retry = request.retry.unwrap();
                 assert_eq!((request.note.as_str(), retry.callbacks), ("orders", callbacks));
                 assert_eq!(retry.jobs.unwrap().max_attempts, 1);
-                Payload::NamespaceResponse(Default::default())
+                Payload::PutNamespaceResponse(Default::default())
             }
             _ => {
                 let retry = Some(proto::RetryDefaults { callbacks, jobs: None });
                 let (name, note) = ("shop".to_owned(), "orders".to_owned());
-                let namespaces = vec![NamespaceDetails { name, note, retry, ..Default::default() }];
+                let namespaces = vec![Namespace { name, note, retry, ..Default::default() }];
                 Payload::ListNamespacesResponse(proto::ListNamespacesResponse {
                     namespaces,
                     ..Default::default()
@@ -413,10 +415,10 @@ mod tests {
             let address = fake.address();
             let (sender, received) = std::sync::mpsc::channel();
             fake.serve(move |request| {
-                if let Payload::NamespaceRequest(request) = request {
+                if let Payload::PutNamespaceRequest(request) = request {
                     sender.send(request.history_feed).unwrap();
                 }
-                Payload::NamespaceResponse(Default::default())
+                Payload::PutNamespaceResponse(Default::default())
             });
             let line = format!("namespace add shop {flags} --addr {address}");
             assert_eq!(boomtool(&line).await.0, "shop  stored\n");

@@ -11,10 +11,10 @@ use super::{Context, ToolError, interrupted};
 use boomerang_client::{Client, ClientError};
 use boomerang_core::GroupId;
 use boomerang_model::admin as model;
-use boomerang_wire::proto::cluster_group::State;
 use boomerang_wire::proto::cluster_nodes::Placement;
+use boomerang_wire::proto::raft_group::State;
 use boomerang_wire::proto::{
-    ClockRepair, ClusterGroup, ClusterNode, ClusterReplica, ClusterVerdict, ReplicaDigest,
+    ClockRepair, ClusterNode, ClusterReplica, RaftGroup, ReplicaComparison, ReplicaDigest,
 };
 
 const EQUAL: &str = "equal";
@@ -156,7 +156,7 @@ async fn shards(client: &Client, context: &Context) -> Result<(), ToolError> {
     let header = ["SHARD", "STATE", "LEADER", "TERM", "REPLICAS"];
     context
         .output
-        .rows(&header, &response.groups, group_row, |group| model::Group::from(group.clone()))
+        .rows(&header, &response.groups, group_row, |group| model::RaftGroup::from(group.clone()))
 }
 
 async fn slots(client: &Client, context: &Context) -> Result<(), ToolError> {
@@ -172,7 +172,7 @@ async fn slots(client: &Client, context: &Context) -> Result<(), ToolError> {
 }
 
 /// Shard N is Raft group N + 1. Returns `None` for group 0, the system shard.
-fn shard_number(group: &ClusterGroup) -> Option<u32> {
+fn shard_number(group: &RaftGroup) -> Option<u32> {
     group.group.checked_sub(1)
 }
 
@@ -181,7 +181,7 @@ pub(super) fn shard_name(group: u32) -> String {
     GroupId(u16::try_from(group).unwrap_or(u16::MAX)).to_string()
 }
 
-fn group_state(group: &ClusterGroup) -> &'static str {
+fn group_state(group: &RaftGroup) -> &'static str {
     match group.state() {
         State::Ok => "ok",
         State::Moving => "moving",
@@ -190,7 +190,7 @@ fn group_state(group: &ClusterGroup) -> &'static str {
     }
 }
 
-fn group_row(group: &ClusterGroup) -> Vec<String> {
+fn group_row(group: &RaftGroup) -> Vec<String> {
     let replicas: Vec<String> =
         group.replicas.iter().map(|replica| replica_text(replica, group.leader_node)).collect();
     vec![
@@ -219,7 +219,7 @@ fn replica_text(replica: &ClusterReplica, leader_node: u64) -> String {
 }
 
 /// Summarizes whether the digests of a shard's replicas match.
-fn verdict_text(verdict: &ClusterVerdict) -> String {
+fn verdict_text(verdict: &ReplicaComparison) -> String {
     let digests: Vec<&ReplicaDigest> =
         verdict.replicas.iter().filter(|replica| replica.failed.is_empty()).collect();
     let matches_first = |replica: &&ReplicaDigest| {
@@ -253,7 +253,7 @@ async fn verify(client: &Client, context: &Context) -> Result<(), ToolError> {
             (pluralize(verdict.replicas.len() as u64, "replica"), pluralize(rows, "row"));
         context.output.line(
             || format!("shard {shard}  {replicas}  {rows}  {result}"),
-            || model::Verdict::from(verdict.clone()),
+            || model::ReplicaComparison::from(verdict.clone()),
         )?;
     }
     match (different_shards, uncompared_shards) {
@@ -286,7 +286,7 @@ async fn move_replica(client: &Client, args: MoveArgs, context: &Context) -> Res
         let group = groups.into_iter().find(|group| shard_number(group) == Some(shard.into()));
         // Check the replicas as well as the state: the responding node may not have seen the new
         // placement yet, and would then not report the shard as moving.
-        let is_moved = |group: &ClusterGroup| {
+        let is_moved = |group: &RaftGroup| {
             let is_new_voter = |replica: &ClusterReplica| {
                 replica.node_id == to && replica.voter && !replica.coming
             };
@@ -528,10 +528,10 @@ mod tests {
     use super::super::tests::boomtool;
     use super::*;
     use boomerang_client::fake::FakeNode;
-    use boomerang_wire::proto::cluster_request::Ask;
-    use boomerang_wire::proto::cluster_response::Answer;
+    use boomerang_wire::proto::cluster_request::Action;
+    use boomerang_wire::proto::cluster_response::Body;
     use boomerang_wire::proto::{
-        self, ClusterGroups, ClusterNodes, Status, boomerang_envelope::Payload,
+        self, ClusterNodes, RaftGroups, Status, boomerang_envelope::Payload,
     };
 
     fn node(node_id: u64, replicas: u32) -> ClusterNode {
@@ -547,14 +547,14 @@ mod tests {
         }
     }
 
-    fn group() -> ClusterGroup {
+    fn group() -> RaftGroup {
         let replica = |replica, node_id| ClusterReplica {
             replica,
             node_id,
             voter: true,
             ..Default::default()
         };
-        ClusterGroup {
+        RaftGroup {
             group: 4,
             state: State::Moving.into(),
             leader_node: 1,
@@ -569,8 +569,8 @@ mod tests {
         }
     }
 
-    fn response(body: Option<Answer>) -> Payload {
-        Payload::ClusterResponse(proto::ClusterResponse { answer: body, ..Default::default() })
+    fn response(body: Option<Body>) -> Payload {
+        Payload::ClusterResponse(proto::ClusterResponse { body, ..Default::default() })
     }
 
     fn rejection(text: &str) -> Payload {
@@ -601,9 +601,9 @@ mod tests {
     #[test]
     fn shard_column_matches_the_api() {
         for (number, name, shard) in [(0, "system", None), (4, "3", Some(3))] {
-            let group = ClusterGroup { group: number, ..group() };
+            let group = RaftGroup { group: number, ..group() };
             assert_eq!(group_row(&group)[0], name);
-            assert_eq!(model::Group::from(group).shard, shard);
+            assert_eq!(model::RaftGroup::from(group).shard, shard);
         }
     }
 
@@ -613,28 +613,31 @@ mod tests {
         let address = fake.address();
         let polls = AtomicU32::new(0);
         fake.serve(move |request| {
-            if let Payload::UpgradeRequest(proto::UpgradeRequest { dry_run, .. }) = request {
+            if let Payload::UpgradeClusterRequest(proto::UpgradeClusterRequest {
+                dry_run, ..
+            }) = request
+            {
                 let (from_format, to_format) = if dry_run { (6, 7) } else { (7, 7) };
-                return Payload::UpgradeResponse(proto::UpgradeResponse {
+                return Payload::UpgradeClusterResponse(proto::UpgradeClusterResponse {
                     from_format,
                     to_format,
                     ..Default::default()
                 });
             }
-            if let Payload::ShardMapRequest(_) = request {
+            if let Payload::GetShardMapRequest(_) = request {
                 let slots = [(0, 0), (1_024, 1)]
                     .map(|(first, shard)| proto::SlotRange { first, shard })
                     .to_vec();
                 let shards = vec![proto::ShardLeader::default(); 2];
-                return Payload::ShardMapResponse(proto::ShardMapResponse {
+                return Payload::GetShardMapResponse(proto::GetShardMapResponse {
                     slots,
                     shards,
                     ..Default::default()
                 });
             }
             let Payload::ClusterRequest(request) = request else { panic!("{request:?}") };
-            match request.ask.unwrap() {
-                Ask::Nodes(_) => {
+            match request.action.unwrap() {
+                Action::Nodes(_) => {
                     let remaining = 1_u32.saturating_sub(polls.fetch_add(1, Ordering::Relaxed));
                     let down_node = ClusterNode {
                         reachable: false,
@@ -643,7 +646,7 @@ mod tests {
                     };
                     let nodes = vec![ClusterNode { paused_shards: 2, ..node(1, 5) }, down_node];
                     let placement = Placement::Etcd.into();
-                    response(Some(Answer::Nodes(ClusterNodes {
+                    response(Some(Body::Nodes(ClusterNodes {
                         cluster: "c".into(),
                         placement,
                         controller: 1,
@@ -651,10 +654,10 @@ mod tests {
                         format: 7,
                     })))
                 }
-                Ask::Groups(_) => {
-                    response(Some(Answer::Groups(ClusterGroups { groups: vec![group()] })))
+                Action::Groups(_) => {
+                    response(Some(Body::Groups(RaftGroups { groups: vec![group()] })))
                 }
-                Ask::Verify(args) => {
+                Action::Verify(args) => {
                     assert_eq!(args.group, 4);
                     let digest = |replica, rows| ReplicaDigest {
                         replica,
@@ -663,47 +666,49 @@ mod tests {
                         ..Default::default()
                     };
                     let replicas = vec![digest(1, 10), digest(2, 10), digest(3, 11)];
-                    response(Some(Answer::Verdict(ClusterVerdict {
+                    response(Some(Body::Verdict(ReplicaComparison {
                         group: 4,
                         replicas,
                         failed: String::new(),
                     })))
                 }
-                Ask::Drain(args) if args.node_id == 2 => response(None),
-                Ask::Drain(_) => rejection("node 9 not found"),
-                Ask::Undrain(_) | Ask::TransferLeaders(_) => response(None),
-                Ask::OkToStop(proto::OkToStop { node_id }) => {
+                Action::Drain(args) if args.node_id == 2 => response(None),
+                Action::Drain(_) => rejection("node 9 not found"),
+                Action::Undrain(_) | Action::TransferLeaders(_) => response(None),
+                Action::OkToStop(proto::OkToStop { node_id }) => {
                     let blocker = proto::StopBlocker { group: 4, reason: "no quorum".into() };
                     let blockers = if node_id == 1 { vec![blocker] } else { Vec::new() };
-                    response(Some(Answer::StopCheck(proto::StopCheck { node_id, blockers })))
+                    response(Some(Body::StopCheck(proto::StopCheck { node_id, blockers })))
                 }
-                Ask::Compact(args) => {
+                Action::Compact(args) => {
                     let failed = if args.node_id == 2 { "no space" } else { "" };
-                    response(Some(Answer::Compaction(proto::CompactionProgress {
+                    response(Some(Body::Compaction(proto::CompactionProgress {
                         bytes_before: 9 << 20,
                         bytes_after: 2 << 20,
                         failed: failed.into(),
                         ..Default::default()
                     })))
                 }
-                Ask::Forget(_) => rejection("node 2 is still running; stop it first"),
-                Ask::Rebalance(args) if args.shards >= 2 => response(None),
-                Ask::Rebalance(_) => {
+                Action::Forget(_) => rejection("node 2 is still running; stop it first"),
+                Action::Rebalance(args) if args.shards >= 2 => response(None),
+                Action::Rebalance(_) => {
                     rejection("shards: the cluster has 2, and the count cannot be reduced")
                 }
-                Ask::Settings(_) => rejection("unexpected settings request"),
-                Ask::ResumeDelivery(_) | Ask::CountOverdue(_) => rejection("unexpected request"),
-                Ask::RepairClock(args) => {
+                Action::Settings(_) => rejection("unexpected settings request"),
+                Action::ResumeDelivery(_) | Action::CountOverdue(_) => {
+                    rejection("unexpected request")
+                }
+                Action::RepairClock(args) => {
                     let repaired = !args.dry_run;
                     let possibly_in_flight = if repaired { 3 } else { 0 };
-                    response(Some(Answer::ClockRepair(ClockRepair {
+                    response(Some(Body::ClockRepair(ClockRepair {
                         group: args.group,
                         ahead_ms: 3_600_050,
                         repaired,
                         possibly_in_flight,
                     })))
                 }
-                Ask::Move(args) => {
+                Action::Move(args) => {
                     assert_eq!((args.shard, args.from_node, args.to_node), (3, 1, 4));
                     rejection("the placement is static: replicas do not move")
                 }

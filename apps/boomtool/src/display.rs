@@ -1,6 +1,6 @@
 //! Formats tasks, their history and dead letters.
 
-use super::job::display::work_text;
+use super::job::display::input_text;
 use super::output::{payload_text, table};
 use super::timetable::{self, missed_text};
 use boomerang_client::{DeadLetter, FailureView, Outcome, PastOccurrence, TaskState, TaskView};
@@ -58,9 +58,9 @@ pub fn task_row(task: &TaskView) -> Vec<String> {
 
 /// The callback, followed by the work of the job that it creates, if any.
 fn target_text(callback: Option<&Callback>, job: Option<&NewJob>) -> String {
-    match job.and_then(|job| job.work.as_ref()) {
-        Some(work) => {
-            format!("{} {}", callback_text(callback), truncate(&work_text(work), PAYLOAD_WIDTH))
+    match job.and_then(|job| job.input.as_ref()) {
+        Some(input) => {
+            format!("{} {}", callback_text(callback), truncate(&input_text(input), PAYLOAD_WIDTH))
         }
         None => callback_text(callback),
     }
@@ -68,13 +68,13 @@ fn target_text(callback: Option<&Callback>, job: Option<&NewJob>) -> String {
 
 /// The payload of the job that a task creates, or else the task's own.
 fn payload_of<'a>(payload: &'a [u8], job: Option<&'a NewJob>) -> &'a [u8] {
-    job.and_then(|job| job.work.as_ref()).map_or(payload, |work| &work.payload[..])
+    job.and_then(|job| job.input.as_ref()).map_or(payload, |input| &input.payload[..])
 }
 
 fn job_rows(job: Option<&NewJob>) -> Vec<(&'static str, String)> {
     let Some(job) = job else { return Vec::new() };
     let rows = [
-        ("job", job.work.as_ref().map(work_text)),
+        ("job", job.input.as_ref().map(input_text)),
         ("job priority", non_zero(job.priority.into()).map(|priority| priority.to_string())),
         ("job timeout", non_zero(job.timeout_ms).map(format_duration)),
     ];

@@ -9,7 +9,7 @@ use super::{Context, ToolError, pages};
 use crate::output::merged;
 use boomerang_client::DeadLetterSelection;
 use boomerang_core::DeadLetterId;
-use boomerang_model::dead_letters::{Purged, ReplayedLetter};
+use boomerang_model::dead_letters::{DeadLettersPurged, ReplayedDeadLetter};
 
 /// Maximum number of IDs in one request.
 const PAGE_SIZE: usize = 100;
@@ -81,7 +81,7 @@ async fn replay(args: DlqSelection, context: &Context) -> Result<(), ToolError> 
             let page = client.replay_dead_letter_page(&batch, 0, &token).await?;
             for replayed in page.replayed {
                 let id = replayed.id.to_string();
-                let dead_letter = ReplayedLetter {
+                let dead_letter = ReplayedDeadLetter {
                     id: id.clone(),
                     task: replayed.task_id.map(|task| task.to_string()),
                 };
@@ -145,9 +145,10 @@ async fn purge(args: DlqSelection, yes: bool, context: &Context) -> Result<(), T
     }
     bar.finish_and_clear();
     context.release(client).await;
-    context
-        .output
-        .line(|| format!("{purged} dead letters purged"), || Purged { purged, next: None })?;
+    context.output.line(
+        || format!("{purged} dead letters purged"),
+        || DeadLettersPurged { purged, next: None },
+    )?;
     match total {
         Some(total) if purged < total => Err(ToolError::Failed(format!(
             "{} of {total} dead letters were not found",
@@ -215,7 +216,7 @@ mod tests {
                         count => ((1..=count).collect(), String::new()),
                     };
                     let by_id = !request.dead_letter_ids.is_empty();
-                    let replayed = numbers.into_iter().map(|n| proto::Replayed {
+                    let replayed = numbers.into_iter().map(|n| proto::ReplayedDeadLetter {
                         dead_letter_id: fake::dead_letter_id(n).to_string(),
                         task_id: if by_id && n > 1 {
                             String::new()

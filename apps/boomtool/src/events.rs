@@ -54,9 +54,9 @@ pub(super) async fn run(
 
 fn event_name(event: &Event) -> String {
     let variant =
-        EventKindArg::value_variants().iter().find(|variant| variant.to_proto() == event.what());
+        EventKindArg::value_variants().iter().find(|variant| variant.to_proto() == event.kind());
     let name = variant.and_then(ValueEnum::to_possible_value);
-    name.map_or_else(|| format!("unknown event {}", event.what), |name| name.get_name().to_owned())
+    name.map_or_else(|| format!("unknown event {}", event.kind), |name| name.get_name().to_owned())
 }
 
 fn event_text(event: &Event) -> String {
@@ -100,7 +100,7 @@ mod tests {
     use super::super::args::Command;
     use super::super::tests::prepare;
     use super::*;
-    use boomerang_client::What;
+    use boomerang_client::EventKind;
     use boomerang_client::fake::FakeNode;
     use boomerang_wire::proto::{ListEventsResponse, boomerang_envelope::Payload};
 
@@ -112,8 +112,8 @@ mod tests {
         let notify = all_received.clone();
         fake.serve(move |request| {
             let Payload::ListEventsRequest(request) = request else { panic!("{request:?}") };
-            let event_of = |kind: What, event| Event {
-                what: kind.into(),
+            let event_of = |kind: EventKind, event| Event {
+                kind: kind.into(),
                 at_ms: 1_896_076_800_000,
                 count: 1,
                 ..event
@@ -122,24 +122,27 @@ mod tests {
                 Event { task_id: "t1".into(), client_id: "orders".into(), ..Default::default() };
             let events = match request.next_token.as_str() {
                 "" => vec![
-                    event_of(What::Created, Event { due_ms: 1_896_076_800_000, ..task.clone() }),
                     event_of(
-                        What::Cancelled,
+                        EventKind::Created,
+                        Event { due_ms: 1_896_076_800_000, ..task.clone() },
+                    ),
+                    event_of(
+                        EventKind::Cancelled,
                         Event { correlation_id: "order-7".into(), ..task.clone() },
                     ),
                     event_of(
-                        What::Retried,
+                        EventKind::Retried,
                         Event { attempt: 1, failure: "refused: no".into(), ..task },
                     ),
                 ],
                 "e1" => vec![
-                    Event { count: 7, ..event_of(What::Dispatched, Event::default()) },
+                    Event { count: 7, ..event_of(EventKind::Dispatched, Event::default()) },
                     event_of(
-                        What::LeadershipGained,
+                        EventKind::LeadershipGained,
                         Event { group: Some(3), node_id: 2, ..Default::default() },
                     ),
                     event_of(
-                        What::NodeDown,
+                        EventKind::NodeDown,
                         Event { about_node: Some(1), node_id: 2, ..Default::default() },
                     ),
                 ],

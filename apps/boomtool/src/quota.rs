@@ -7,7 +7,7 @@ use super::display::non_empty;
 use super::{Context, ToolError};
 use boomerang_core::Quota;
 use boomerang_model as model;
-use boomerang_wire::proto::{self, UsageResponse};
+use boomerang_wire::proto::{self, GetStatsResponse};
 
 pub(super) async fn run(command: QuotaCommand, context: &Context) -> Result<(), ToolError> {
     let client = context.connect().await?;
@@ -35,7 +35,7 @@ pub(super) async fn run(command: QuotaCommand, context: &Context) -> Result<(), 
         QuotaCommand::Show { client_id, each } => {
             let response = client.usage(client_id.as_ref(), each).await?;
             context.release(client).await;
-            let UsageResponse { client, namespace, clients, .. } = response;
+            let GetStatsResponse { client, namespace, clients, .. } = response;
             let object = |usage: &proto::Usage| model::quotas::Usage::from(usage.clone());
             let rows: Vec<proto::Usage> =
                 client.into_iter().chain(clients).chain(namespace).collect();
@@ -72,7 +72,7 @@ fn row(usage: &proto::Usage) -> Vec<String> {
 mod tests {
     use boomerang_client::fake::{self, FakeNode};
     use boomerang_wire::proto::boomerang_envelope::Payload;
-    use boomerang_wire::proto::{Quota, QuotaResponse, Status, Usage, UsageResponse};
+    use boomerang_wire::proto::{GetStatsResponse, PutQuotaResponse, Quota, Status, Usage};
 
     use super::super::tests::boomtool;
 
@@ -81,14 +81,14 @@ mod tests {
         let fake = FakeNode::start().await;
         let address = fake.address();
         fake.serve(|request| match request {
-            Payload::QuotaRequest(request) => {
+            Payload::PutQuotaRequest(request) => {
                 assert_eq!(
                     (request.client_id.as_str(), request.quota.unwrap().tasks),
                     ("shop", 1_000)
                 );
-                Payload::QuotaResponse(QuotaResponse::default())
+                Payload::PutQuotaResponse(PutQuotaResponse::default())
             }
-            Payload::UsageRequest(_) => Payload::UsageResponse(UsageResponse {
+            Payload::GetStatsRequest(_) => Payload::GetStatsResponse(GetStatsResponse {
                 client: Some(Usage {
                     client_id: "shop".into(),
                     tasks: 7,

@@ -183,10 +183,10 @@ fn print_totals(
 mod tests {
     use boomerang_client::fake::FakeNode;
     use boomerang_wire::proto::boomerang_envelope::Payload;
-    use boomerang_wire::proto::cluster_request::Ask;
-    use boomerang_wire::proto::cluster_response::Answer;
+    use boomerang_wire::proto::cluster_request::Action;
+    use boomerang_wire::proto::cluster_response::Body;
     use boomerang_wire::proto::{
-        ClusterGroup, ClusterGroups, ClusterResponse, DeliveryResumed, OverduePosition, Status,
+        ClusterResponse, DeliveryResumed, OverduePosition, RaftGroup, RaftGroups, Status,
     };
     use serde_json::Value;
 
@@ -200,13 +200,13 @@ mod tests {
         let (mut paused, mut has_failed) = ([false, true, true], false);
         fake.serve(move |request| {
             let Payload::ClusterRequest(request) = request else { panic!("{request:?}") };
-            let answer = match request.ask.unwrap() {
-                Ask::Groups(_) => {
-                    let groups = (0..3).map(|group| ClusterGroup { group, ..Default::default() });
-                    Answer::Groups(ClusterGroups { groups: groups.collect() })
+            let body = match request.action.unwrap() {
+                Action::Groups(_) => {
+                    let groups = (0..3).map(|group| RaftGroup { group, ..Default::default() });
+                    Body::Groups(RaftGroups { groups: groups.collect() })
                 }
                 // Each shard has two pages. Only both together exceed the limit.
-                Ask::CountOverdue(count) => Answer::OverdueCounts(OverdueCounts {
+                Action::CountOverdue(count) => Body::OverdueCounts(OverdueCounts {
                     paused: true,
                     one_time: 3,
                     oldest_due_ms: count.group.into(),
@@ -219,20 +219,20 @@ mod tests {
                     next: count.after.is_none().then(OverduePosition::default),
                     ..Default::default()
                 }),
-                Ask::ResumeDelivery(_) if !std::mem::replace(&mut has_failed, true) => {
+                Action::ResumeDelivery(_) if !std::mem::replace(&mut has_failed, true) => {
                     let status = Status::InvalidRequest.into();
                     return Payload::ClusterResponse(ClusterResponse {
                         status,
                         ..Default::default()
                     });
                 }
-                Ask::ResumeDelivery(resume) => Answer::DeliveryResumed(DeliveryResumed {
+                Action::ResumeDelivery(resume) => Body::DeliveryResumed(DeliveryResumed {
                     was_paused: std::mem::take(&mut paused[resume.group as usize]),
                     overdue: resume.overdue,
                 }),
                 other => panic!("{other:?}"),
             };
-            Payload::ClusterResponse(ClusterResponse { answer: Some(answer), ..Default::default() })
+            Payload::ClusterResponse(ClusterResponse { body: Some(body), ..Default::default() })
         });
         let run =
             async |flags: &str| boomtool(&format!("cluster resume {flags} --addr {address}")).await;

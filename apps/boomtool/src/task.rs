@@ -28,7 +28,7 @@ use boomerang_model as model;
 use boomerang_model::tasks::TaskCancelled;
 use boomerang_model::times::Instant;
 use boomerang_wire::proto::bulk_change::Action;
-use boomerang_wire::proto::start_bulk_request::Filter;
+use boomerang_wire::proto::start_bulk_change_request::Filter;
 use boomerang_wire::proto::{self, Status};
 
 pub(super) async fn run(command: TaskCommand, context: &Context) -> Result<(), ToolError> {
@@ -98,9 +98,9 @@ pub(super) fn registered_text(registered: &Registered) -> String {
     created_text(&task_id.to_string(), due_ms, duplicate, replaced)
 }
 
-pub(super) fn registered_object(registered: &Registered) -> model::tasks::Registered {
+pub(super) fn registered_object(registered: &Registered) -> model::tasks::TaskCreated {
     let Registered { task_id, due_ms, duplicate, replaced, state } = *registered;
-    model::tasks::Registered {
+    model::tasks::TaskCreated {
         id: task_id.to_string(),
         state: (state != TaskState::Unspecified).then(|| state.into()),
         due: Instant::unless_zero(due_ms),
@@ -268,7 +268,7 @@ async fn labels(args: Labels, context: &Context) -> Result<(), ToolError> {
         let LabelCount { label, scheduled, retrying, paused } = count;
         vec![label.clone(), scheduled.to_string(), retrying.to_string(), paused.to_string()]
     };
-    let object = |count: &LabelCount| model::tasks::labels::Label::from(count.clone());
+    let object = |count: &LabelCount| model::tasks::labels::LabelCount::from(count.clone());
     context.output.rows(
         &["LABEL", "SCHEDULED", "RETRYING", "PAUSED"],
         &page.labels,
@@ -383,7 +383,7 @@ async fn update(args: Update, context: &Context) -> Result<(), ToolError> {
         Updated::Updated { version, due_ms } => ItemResult::success(
             "updated",
             format!("updated to version {version}  due {}  {due_ms} ms", due_text(due_ms)),
-            model::tasks::Changed { version, due: Instant::unless_zero(due_ms) },
+            model::tasks::TaskUpdated { version, due: Instant::unless_zero(due_ms) },
         ),
         Updated::TooLate { occurrence, attempt } if attempt > 0 => {
             ItemResult::too_late(occurrence, attempt)
@@ -490,7 +490,7 @@ async fn change(
         }
         Action::Retry => {
             let due = Instant(client.retry(task).await?);
-            let retried = model::tasks::TaskRetried { state: model::tasks::State::Queued, due };
+            let retried = model::tasks::TaskRetried { state: model::tasks::TaskState::Queued, due };
             ItemResult::success("retried", "retried", retried)
         }
         Action::Trigger => match client.trigger(task.clone()).await? {
@@ -503,7 +503,7 @@ async fn change(
                 ItemResult::success(
                     "triggered",
                     text,
-                    model::tasks::occurrences::Triggered { id, due },
+                    model::tasks::occurrences::TriggerResult { id, due },
                 )
             }
             Triggered::TooLate { occurrence, attempt } => ItemResult::too_late(occurrence, attempt),
@@ -515,7 +515,7 @@ async fn change(
                 ItemResult::success(
                     "paused",
                     with_attempt("paused", paused.maybe_in_flight),
-                    model::tasks::Paused { paused: true, due: None, attempt_in_flight },
+                    model::tasks::PauseResult { paused: true, due: None, attempt_in_flight },
                 )
             }
             None => ItemResult::not_found(),
@@ -527,7 +527,8 @@ async fn change(
                     _ => ("resumed", format!("resumed  due {}  {due_ms} ms", due_text(due_ms))),
                 };
                 let due = Instant::unless_zero(due_ms);
-                let resumed = model::tasks::Paused { paused: false, due, attempt_in_flight: None };
+                let resumed =
+                    model::tasks::PauseResult { paused: false, due, attempt_in_flight: None };
                 ItemResult::success(result, text, resumed)
             }
             None => ItemResult::not_found(),
@@ -546,7 +547,7 @@ pub(super) async fn backfill(args: Backfill, context: &Context) -> Result<(), To
     context.release(client).await;
     let id = args.task_id.to_string();
     let text = format!("{id}  {occurrences} occurrences will be delivered again");
-    context.output.line(|| text, || model::tasks::occurrences::Backfilled { occurrences })
+    context.output.line(|| text, || model::tasks::occurrences::BackfillResult { occurrences })
 }
 
 #[cfg(test)]
@@ -773,7 +774,8 @@ mod tests {
         let address = fake.address();
         fake.serve(|_| {
             let response_body = "no such\n\x1border".to_owned();
-            let failure = proto::Failure { http_status: 503, response_body, ..Default::default() };
+            let failure =
+                proto::AttemptFailure { http_status: 503, response_body, ..Default::default() };
             let attempt =
                 proto::TaskAttempt { attempt: 2, failure: Some(failure), ..Default::default() };
             Payload::GetTaskResponse(proto::GetTaskResponse {
@@ -915,7 +917,7 @@ mod tests {
                 ended_ms: 1_896_076_801_000,
                 dispatched_ms: 1_896_076_800_004,
                 attempts: 2,
-                failure: Some(proto::Failure {
+                failure: Some(proto::AttemptFailure {
                     class: 1,
                     text: "port is closed".into(),
                     ..Default::default()

@@ -14,7 +14,7 @@ pub(super) async fn run(command: TzCommand, context: &Context) -> Result<(), Too
     let (client, output) = (context.connect().await?, &context.output);
     match command {
         TzCommand::Status => {
-            let status = client.call(proto::ZoneStatusRequest {}).await?;
+            let status = client.call(proto::GetZonesRequest {}).await?;
             let text = key_value_table(vec![
                 ("version", or_dash(&status.version)),
                 ("revision", status.revision.to_string()),

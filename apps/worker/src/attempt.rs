@@ -184,7 +184,7 @@ impl Attempt<'_> {
         };
         let work_task = AbortOnDropHandle::new(tokio::spawn(work_task.in_current_span()));
         let (job_id, token) = self.id_and_token();
-        let template = proto::AppendLogRequest { job_id, token, ..Default::default() };
+        let template = proto::AppendJobLogRequest { job_id, token, ..Default::default() };
         // Reporting the outcome before the lease expires matters more than storing the rest of the
         // job log, so stop shipping it shortly before then.
         let report_deadline = async {
@@ -227,7 +227,7 @@ impl Attempt<'_> {
     async fn heartbeat(&self) -> bool {
         let (job_id, token) = self.id_and_token();
         let progress = self.job.0.progress.borrow().clone();
-        let request = proto::HeartbeatRequest { job_id, token, progress: progress.clone() };
+        let request = proto::HeartbeatJobRequest { job_id, token, progress: progress.clone() };
         *self.saved_progress.lock() = None;
         let sent = now();
         match self.shared.control.call(request).await {

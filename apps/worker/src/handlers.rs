@@ -56,7 +56,7 @@ impl Handlers {
 
 impl Runner for Handlers {
     async fn run(&self, job: Job) -> Outcome {
-        let name = job.details().work.as_ref().map_or("", |work| &work.handler);
+        let name = job.details().input.as_ref().map_or("", |input| &input.handler);
         let Some(handler) = self.0.get(name) else {
             return Outcome::Failed(Failure::new(format!("this worker has no handler '{name}'")));
         };

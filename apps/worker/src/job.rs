@@ -111,7 +111,7 @@ impl Job {
 
     /// The job's input.
     pub fn payload(&self) -> Bytes {
-        self.0.details.work.as_ref().map(|work| work.payload.clone()).unwrap_or_default()
+        self.0.details.input.as_ref().map(|input| input.payload.clone()).unwrap_or_default()
     }
 
     /// Parses the job's input as JSON. A payload with a `text/` content type is a string, and an

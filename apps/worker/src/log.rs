@@ -5,7 +5,7 @@ use std::collections::VecDeque;
 use std::time::Duration;
 
 use boomerang_core::locks::Mutex;
-use boomerang_wire::proto::{AppendLogRequest, LogChunk};
+use boomerang_wire::proto::{AppendJobLogRequest, LogChunk};
 use bytes::Bytes;
 use tokio::sync::mpsc;
 use tokio::time::{Instant, timeout};
@@ -57,7 +57,7 @@ impl Log {
 /// `template` supplies the other request fields.
 pub(crate) async fn ship(
     connection: &Connection,
-    mut template: AppendLogRequest,
+    mut template: AppendJobLogRequest,
     mut queue: mpsc::Receiver<LogChunk>,
     finished: &CancellationToken,
 ) {
@@ -78,7 +78,7 @@ pub(crate) async fn ship(
         if Instant::now() >= drop_until {
             let stored = timeout(
                 APPEND_TIMEOUT,
-                connection.retry_request(AppendLogRequest { chunks, ..template.clone() }),
+                connection.retry_request(AppendJobLogRequest { chunks, ..template.clone() }),
             )
             .await;
             if let Some(error) = stored

@@ -40,8 +40,8 @@ type ActiveJobs = watch::Sender<BTreeMap<(String, String), Option<proto::Resourc
 struct ActiveJobGuard(ActiveJobs, (String, String));
 
 impl ActiveJobGuard {
-    fn set(&self, needs: Option<proto::Resources>) {
-        self.0.send_modify(|active| drop(active.insert(self.1.clone(), needs)));
+    fn set(&self, resources: Option<proto::Resources>) {
+        self.0.send_modify(|active| drop(active.insert(self.1.clone(), resources)));
     }
 }
 
@@ -109,7 +109,7 @@ impl Worker {
             never = self.heartbeat_loop() => match never {},
             () = Box::pin(self.work(Arc::new(runner))) => {}
         }
-        let leave = proto::WorkerHeartbeatRequest { leave: true, ..self.heartbeat_request() };
+        let leave = proto::HeartbeatWorkerRequest { leave: true, ..self.heartbeat_request() };
         // Best effort: if this fails, the cluster eventually marks the worker as dead, which is
         // harmless.
         let _ = timeout(BACKOFF_MAX, self.shared.control.call(leave)).await;
@@ -126,7 +126,7 @@ impl Worker {
             queues: settings.queues.iter().map(|queue| queue.name.to_string()).collect(),
             heartbeat_interval_ms: settings.heartbeat_interval.as_millis() as u64,
         };
-        let request = proto::WorkerHeartbeatRequest {
+        let request = proto::HeartbeatWorkerRequest {
             profile: Some(profile.clone()),
             ..self.heartbeat_request()
         };
@@ -166,9 +166,9 @@ impl Worker {
         }
     }
 
-    fn heartbeat_request(&self) -> proto::WorkerHeartbeatRequest {
+    fn heartbeat_request(&self) -> proto::HeartbeatWorkerRequest {
         let worker_id = self.shared.settings.worker_id.to_string();
-        proto::WorkerHeartbeatRequest { worker_id, load: Some(self.load()), ..Default::default() }
+        proto::HeartbeatWorkerRequest { worker_id, load: Some(self.load()), ..Default::default() }
     }
 
     fn load(&self) -> proto::WorkerLoad {
@@ -177,12 +177,12 @@ impl Worker {
             cpu_millis: active
                 .values()
                 .flatten()
-                .map(|needs| needs.cpu_millis)
+                .map(|resources| resources.cpu_millis)
                 .fold(0, u32::saturating_add),
             memory_bytes: active
                 .values()
                 .flatten()
-                .map(|needs| needs.memory_bytes)
+                .map(|resources| resources.memory_bytes)
                 .fold(0, u64::saturating_add),
             job_ids: active.keys().take(JOBS_MAX).map(|(job_id, _)| job_id.clone()).collect(),
         }
@@ -223,7 +223,7 @@ impl Worker {
                 let Some(job) = &claim.job else { continue };
                 let guard =
                     ActiveJobGuard(self.active.clone(), (job.job_id.clone(), claim.token.clone()));
-                guard.set(Some(job.needs.clone().unwrap_or_default()));
+                guard.set(Some(job.resources.clone().unwrap_or_default()));
                 // A job with a concurrency key keeps its slot until its outcome is reported,
                 // because only the report frees the key. A poll sent before then would skip the
                 // next job with that key and claim a less urgent one.
@@ -265,7 +265,7 @@ impl Worker {
             } else {
                 settings.poll_interval
             };
-            let request = proto::PollRequest {
+            let request = proto::PollQueuesRequest {
                 queues: settings.shuffled_queues(rand::random),
                 worker_id: settings.worker_id.to_string(),
                 slots: slots.min(JOBS_MAX) as u32,

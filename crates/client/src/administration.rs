@@ -13,8 +13,8 @@ use boomerang_core::{
 use boomerang_wire::convert;
 use boomerang_wire::proto::client_deregistration_request::Tasks;
 use boomerang_wire::proto::{
-    self, ApiKeyDetails, ClientDetails, ListApiKeysRequest, ListAuditRequest, ListAuditResponse,
-    ListClientsRequest, ListNamespacesRequest, NamespaceDetails, NamespaceRequest,
+    self, ClientAccount, ListApiKeysRequest, ListAuditRequest, ListAuditResponse,
+    ListClientsRequest, ListNamespacesRequest, Namespace, PutNamespaceRequest,
 };
 
 /// Settings for [`Client::register_client`].
@@ -126,7 +126,7 @@ impl Client {
         tasks: TaskDisposition,
     ) -> Result<Removed, ClientError> {
         let tasks = match tasks {
-            TaskDisposition::Reject => Tasks::Ask,
+            TaskDisposition::Reject => Tasks::Reject,
             TaskDisposition::Keep => Tasks::Keep,
             TaskDisposition::Cancel => Tasks::Cancel,
         };
@@ -148,7 +148,7 @@ impl Client {
     pub async fn clients(
         &self,
         next_token: &str,
-    ) -> Result<(Vec<ClientDetails>, String), ClientError> {
+    ) -> Result<(Vec<ClientAccount>, String), ClientError> {
         let request = ListClientsRequest { limit: 0, next_token: next_token.to_owned() };
         let response = self.call(request).await?;
         Ok((response.clients, response.next_token))
@@ -162,7 +162,7 @@ impl Client {
         label: &str,
         valid_for: Option<Duration>,
     ) -> Result<ApiKey, ClientError> {
-        let request = proto::ApiKeyRequest {
+        let request = proto::CreateApiKeyRequest {
             client_id: client_id.to_string(),
             label: label.to_owned(),
             ..Default::default()
@@ -179,17 +179,20 @@ impl Client {
         valid_for: Option<Duration>,
     ) -> Result<ApiKey, ClientError> {
         let (replaces, overlap_ms) = (key_id.to_owned(), millis(overlap));
-        self.new_key(proto::ApiKeyRequest { replaces, overlap_ms, ..Default::default() }, valid_for)
-            .await
+        self.new_key(
+            proto::CreateApiKeyRequest { replaces, overlap_ms, ..Default::default() },
+            valid_for,
+        )
+        .await
     }
 
     async fn new_key(
         &self,
-        request: proto::ApiKeyRequest,
+        request: proto::CreateApiKeyRequest,
         valid_for: Option<Duration>,
     ) -> Result<ApiKey, ClientError> {
         let valid_for_ms = valid_for.map(millis).unwrap_or_default();
-        let response = self.call(proto::ApiKeyRequest { valid_for_ms, ..request }).await?;
+        let response = self.call(proto::CreateApiKeyRequest { valid_for_ms, ..request }).await?;
         let expires_at_ms = (response.expires_at_ms > 0).then_some(response.expires_at_ms);
         Ok(ApiKey { key_id: response.key_id, key: response.key, expires_at_ms })
     }
@@ -200,7 +203,7 @@ impl Client {
         &self,
         client_id: Option<&ClientId>,
         next_token: &str,
-    ) -> Result<(Vec<ApiKeyDetails>, String), ClientError> {
+    ) -> Result<(Vec<proto::ApiKey>, String), ClientError> {
         let client_id = client_id.map(ClientId::to_string).unwrap_or_default();
         let request = ListApiKeysRequest { client_id, limit: 0, next_token: next_token.to_owned() };
         let response = self.call(request).await?;
@@ -209,13 +212,13 @@ impl Client {
 
     /// Revokes an API key.
     pub async fn revoke_api_key(&self, key_id: &str) -> Result<(), ClientError> {
-        self.call(proto::ApiKeyRevocation { key_id: key_id.to_owned() }).await.map(drop)
+        self.call(proto::RevokeApiKeyRequest { key_id: key_id.to_owned() }).await.map(drop)
     }
 
     /// Creates a namespace, or updates its note.
     pub async fn put_namespace(&self, name: &NamespaceName, note: &str) -> Result<(), ClientError> {
         let (name, note) = (name.to_string(), note.to_owned());
-        self.call(NamespaceRequest { name, note, ..Default::default() }).await.map(drop)
+        self.call(PutNamespaceRequest { name, note, ..Default::default() }).await.map(drop)
     }
 
     /// Sets the callback for a namespace's notices: JSON alerts to its operators about dead letters
@@ -226,10 +229,12 @@ impl Client {
         note: &str,
         callback: Option<&Callback>,
     ) -> Result<(), ClientError> {
-        let notices =
-            Some(proto::Notices { callback: callback.map(convert::callback_to), retry: None });
+        let notices = Some(proto::NoticeSettings {
+            callback: callback.map(convert::callback_to),
+            retry: None,
+        });
         let (name, note) = (name.to_string(), note.to_owned());
-        self.call(NamespaceRequest { name, note, notices, ..Default::default() }).await.map(drop)
+        self.call(PutNamespaceRequest { name, note, notices, ..Default::default() }).await.map(drop)
     }
 
     /// Replaces the quota of a client in the caller's namespace. If `client_id` is `None`, replaces
@@ -247,7 +252,7 @@ impl Client {
         };
         let client_id = client_id.map(ClientId::to_string).unwrap_or_default();
         let request =
-            proto::QuotaRequest { client_id, namespace: String::new(), quota: Some(quota) };
+            proto::PutQuotaRequest { client_id, namespace: String::new(), quota: Some(quota) };
         self.call(request).await.map(drop)
     }
 
@@ -257,13 +262,13 @@ impl Client {
         &self,
         client_id: Option<&ClientId>,
         each: bool,
-    ) -> Result<proto::UsageResponse, ClientError> {
+    ) -> Result<proto::GetStatsResponse, ClientError> {
         let client_id = client_id.map(ClientId::to_string).unwrap_or_default();
-        self.call(proto::UsageRequest { client_id, each }).await
+        self.call(proto::GetStatsRequest { client_id, each }).await
     }
 
     /// Lists the namespaces in which the caller has a role.
-    pub async fn namespaces(&self) -> Result<Vec<NamespaceDetails>, ClientError> {
+    pub async fn namespaces(&self) -> Result<Vec<Namespace>, ClientError> {
         Ok(self.call(ListNamespacesRequest {}).await?.namespaces)
     }
 
@@ -303,7 +308,7 @@ mod tests {
 
     #[tokio::test]
     async fn new_api_key_is_returned_but_omitted_from_debug() {
-        let response = proto::ApiKeyResponse {
+        let response = proto::CreateApiKeyResponse {
             key_id: "k1".into(),
             key: "k1.secret".into(),
             ..Default::default()
@@ -312,8 +317,8 @@ mod tests {
         let create = async |client: Client| {
             client.create_api_key(&"orders".parse().unwrap(), "ci", hour).await
         };
-        let (request, key) = exchange(Payload::ApiKeyResponse(response), create).await;
-        let Payload::ApiKeyRequest(request) = request else { panic!("{request:?}") };
+        let (request, key) = exchange(Payload::CreateApiKeyResponse(response), create).await;
+        let Payload::CreateApiKeyRequest(request) = request else { panic!("{request:?}") };
         assert_eq!((request.label.as_str(), request.valid_for_ms), ("ci", 3_600_000));
         let key = key.unwrap();
         assert_eq!(
@@ -326,7 +331,7 @@ mod tests {
     #[tokio::test]
     async fn wrong_response_type_is_protocol_error() {
         let revoke = async |client: Client| client.revoke_api_key("k1").await;
-        let (_, result) = exchange(Payload::ApiKeyResponse(Default::default()), revoke).await;
+        let (_, result) = exchange(Payload::CreateApiKeyResponse(Default::default()), revoke).await;
         assert!(matches!(result, Err(ClientError::Protocol(_))), "{result:?}");
     }
 }

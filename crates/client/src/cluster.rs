@@ -4,38 +4,38 @@
 
 use super::error::unexpected;
 use super::{Client, ClientError};
-use boomerang_wire::proto::cluster_request::Ask;
-use boomerang_wire::proto::cluster_response::Answer;
+use boomerang_wire::proto::cluster_request::Action;
+use boomerang_wire::proto::cluster_response::Body;
 use boomerang_wire::proto::{
-    ClockRepair, ClusterGroups, ClusterGroupsRequest, ClusterNodes, ClusterNodesRequest,
-    ClusterRequest, ClusterVerdict, ClusterVerifyRequest, CompactNode, CompactionProgress,
-    CountOverdue, DeliveryResumed, DrainNode, MoveReplica, OkToStop, OverdueCounts,
-    OverduePosition, Rebalance, RepairClock, ResumeDelivery, StopCheck, TransferLeaders,
-    UpgradeRequest, boomerang_envelope::Payload, resume_delivery::Overdue,
+    ClockRepair, ClusterGroupsRequest, ClusterNodes, ClusterNodesRequest, ClusterRequest,
+    ClusterVerifyRequest, CompactNode, CompactionProgress, CountOverdue, DeliveryResumed,
+    DrainNode, MoveReplica, OkToStop, OverdueCounts, OverduePosition, RaftGroups, Rebalance,
+    RepairClock, ReplicaComparison, ResumeDelivery, StopCheck, TransferLeaders,
+    UpgradeClusterRequest, boomerang_envelope::Payload, resume_delivery::Overdue,
 };
 
 impl Client {
     /// Lists the nodes, as seen by the node that responds.
     pub async fn cluster_nodes(&self) -> Result<ClusterNodes, ClientError> {
-        match self.cluster_request(Ask::Nodes(ClusterNodesRequest {})).await? {
-            Some(Answer::Nodes(nodes)) => Ok(nodes),
+        match self.cluster_request(Action::Nodes(ClusterNodesRequest {})).await? {
+            Some(Body::Nodes(nodes)) => Ok(nodes),
             _ => Err(unexpected("wrong response type for a node list request")),
         }
     }
 
     /// Lists the Raft groups and their replicas: one group per shard, including the system shard.
-    pub async fn cluster_groups(&self) -> Result<ClusterGroups, ClientError> {
-        match self.cluster_request(Ask::Groups(ClusterGroupsRequest {})).await? {
-            Some(Answer::Groups(groups)) => Ok(groups),
+    pub async fn cluster_groups(&self) -> Result<RaftGroups, ClientError> {
+        match self.cluster_request(Action::Groups(ClusterGroupsRequest {})).await? {
+            Some(Body::Groups(groups)) => Ok(groups),
             _ => Err(unexpected("wrong response type for a shard list request")),
         }
     }
 
     /// Makes every replica of a Raft group compute a digest of its state at the same log entry.
     /// Group 0 is the system shard.
-    pub async fn verify_group(&self, group: u32) -> Result<ClusterVerdict, ClientError> {
-        match self.cluster_request(Ask::Verify(ClusterVerifyRequest { group })).await? {
-            Some(Answer::Verdict(verdict)) => Ok(verdict),
+    pub async fn verify_group(&self, group: u32) -> Result<ReplicaComparison, ClientError> {
+        match self.cluster_request(Action::Verify(ClusterVerifyRequest { group })).await? {
+            Some(Body::Verdict(verdict)) => Ok(verdict),
             _ => Err(unexpected("wrong response type for a verify request")),
         }
     }
@@ -48,8 +48,8 @@ impl Client {
         group: u32,
         dry_run: bool,
     ) -> Result<ClockRepair, ClientError> {
-        match self.cluster_request(Ask::RepairClock(RepairClock { group, dry_run })).await? {
-            Some(Answer::ClockRepair(repair)) => Ok(repair),
+        match self.cluster_request(Action::RepairClock(RepairClock { group, dry_run })).await? {
+            Some(Body::ClockRepair(repair)) => Ok(repair),
             _ => Err(unexpected("wrong response type for a clock repair request")),
         }
     }
@@ -62,8 +62,8 @@ impl Client {
         overdue: Overdue,
     ) -> Result<DeliveryResumed, ClientError> {
         let request = ResumeDelivery { group, overdue: overdue.into() };
-        match self.cluster_request(Ask::ResumeDelivery(request)).await? {
-            Some(Answer::DeliveryResumed(resumed)) => Ok(resumed),
+        match self.cluster_request(Action::ResumeDelivery(request)).await? {
+            Some(Body::DeliveryResumed(resumed)) => Ok(resumed),
             _ => Err(unexpected("wrong response type for a resume request")),
         }
     }
@@ -75,8 +75,8 @@ impl Client {
         group: u32,
         after: Option<OverduePosition>,
     ) -> Result<OverdueCounts, ClientError> {
-        match self.cluster_request(Ask::CountOverdue(CountOverdue { group, after })).await? {
-            Some(Answer::OverdueCounts(counts)) => Ok(counts),
+        match self.cluster_request(Action::CountOverdue(CountOverdue { group, after })).await? {
+            Some(Body::OverdueCounts(counts)) => Ok(counts),
             _ => Err(unexpected("wrong response type for an overdue count request")),
         }
     }
@@ -88,31 +88,31 @@ impl Client {
         from_node: u64,
         to_node: u64,
     ) -> Result<(), ClientError> {
-        self.cluster_request(Ask::Move(MoveReplica { shard: shard.into(), from_node, to_node }))
+        self.cluster_request(Action::Move(MoveReplica { shard: shard.into(), from_node, to_node }))
             .await
             .map(drop)
     }
 
     /// Starts moving all replicas off a node. Returns before the node is drained.
     pub async fn drain_node(&self, node_id: u64) -> Result<(), ClientError> {
-        self.cluster_request(Ask::Drain(DrainNode { node_id })).await.map(drop)
+        self.cluster_request(Action::Drain(DrainNode { node_id })).await.map(drop)
     }
 
     /// Allows a drained node to host replicas again.
     pub async fn undrain_node(&self, node_id: u64) -> Result<(), ClientError> {
-        self.cluster_request(Ask::Undrain(DrainNode { node_id })).await.map(drop)
+        self.cluster_request(Action::Undrain(DrainNode { node_id })).await.map(drop)
     }
 
     /// Removes a permanently lost node from the cluster and frees its ID. Rejected while the node
     /// is reachable or still has replicas assigned to it.
     pub async fn forget_node(&self, node_id: u64) -> Result<(), ClientError> {
-        self.cluster_request(Ask::Forget(DrainNode { node_id })).await.map(drop)
+        self.cluster_request(Action::Forget(DrainNode { node_id })).await.map(drop)
     }
 
     /// Lists the shards that would not keep a quorum of healthy, caught-up voters without a node.
     pub async fn ok_to_stop(&self, node_id: u64) -> Result<StopCheck, ClientError> {
-        match self.cluster_request(Ask::OkToStop(OkToStop { node_id })).await? {
-            Some(Answer::StopCheck(check)) => Ok(check),
+        match self.cluster_request(Action::OkToStop(OkToStop { node_id })).await? {
+            Some(Body::StopCheck(check)) => Ok(check),
             _ => Err(unexpected("wrong response type for an ok-to-stop request")),
         }
     }
@@ -120,7 +120,7 @@ impl Client {
     /// Makes a node transfer its leaderships away until it restarts, or with `undo`, lets it lead
     /// again. Returns before leadership has moved.
     pub async fn transfer_leaders(&self, node_id: u64, undo: bool) -> Result<(), ClientError> {
-        self.cluster_request(Ask::TransferLeaders(TransferLeaders { node_id, undo }))
+        self.cluster_request(Action::TransferLeaders(TransferLeaders { node_id, undo }))
             .await
             .map(drop)
     }
@@ -132,8 +132,8 @@ impl Client {
         node_id: u64,
         start: bool,
     ) -> Result<CompactionProgress, ClientError> {
-        match self.cluster_request(Ask::Compact(CompactNode { node_id, start })).await? {
-            Some(Answer::Compaction(progress)) => Ok(progress),
+        match self.cluster_request(Action::Compact(CompactNode { node_id, start })).await? {
+            Some(Body::Compaction(progress)) => Ok(progress),
             _ => Err(unexpected("wrong response type for a compaction request")),
         }
     }
@@ -142,7 +142,7 @@ impl Client {
     /// evenly across them. Returns before the migration completes; use [`Client::slots`] to follow
     /// its progress.
     pub async fn rebalance(&self, shards: u16) -> Result<(), ClientError> {
-        self.cluster_request(Ask::Rebalance(Rebalance { shards: shards.into() })).await.map(drop)
+        self.cluster_request(Action::Rebalance(Rebalance { shards: shards.into() })).await.map(drop)
     }
 
     /// Switches the cluster to the newest storage format that all its nodes support. Afterwards,
@@ -156,14 +156,14 @@ impl Client {
         dry_run: bool,
         lost_nodes: Vec<u64>,
     ) -> Result<(u32, u32), ClientError> {
-        let response = self.call(UpgradeRequest { dry_run, lost_nodes }).await?;
+        let response = self.call(UpgradeClusterRequest { dry_run, lost_nodes }).await?;
         Ok((response.from_format, response.to_format))
     }
 
-    async fn cluster_request(&self, operation: Ask) -> Result<Option<Answer>, ClientError> {
-        match self.request(Payload::ClusterRequest(ClusterRequest { ask: Some(operation) })).await?
+    async fn cluster_request(&self, action: Action) -> Result<Option<Body>, ClientError> {
+        match self.request(Payload::ClusterRequest(ClusterRequest { action: Some(action) })).await?
         {
-            Payload::ClusterResponse(response) => Ok(response.answer),
+            Payload::ClusterResponse(response) => Ok(response.body),
             _ => Err(unexpected("wrong response type for a cluster request")),
         }
     }

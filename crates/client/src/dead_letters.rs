@@ -200,7 +200,7 @@ impl Client {
     }
 }
 
-fn replayed(message: proto::Replayed) -> Result<Replayed, ClientError> {
+fn replayed(message: proto::ReplayedDeadLetter) -> Result<Replayed, ClientError> {
     let protocol_error = |error: Invalid| unexpected(&error.to_string());
     let task_id = (!message.task_id.is_empty())
         .then(|| message.task_id.parse())
@@ -260,11 +260,11 @@ mod tests {
     async fn replay_and_purge_return_page_tokens() {
         let response = Payload::ReplayDeadLettersResponse(proto::ReplayDeadLettersResponse {
             replayed: vec![
-                proto::Replayed {
+                proto::ReplayedDeadLetter {
                     dead_letter_id: fake::dead_letter_id(1).to_string(),
                     task_id: fake::task_id(9).to_string(),
                 },
-                proto::Replayed {
+                proto::ReplayedDeadLetter {
                     dead_letter_id: fake::dead_letter_id(2).to_string(),
                     task_id: String::new(),
                 },

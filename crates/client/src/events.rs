@@ -3,14 +3,14 @@
 
 use super::{Client, ClientError};
 use boomerang_core::{ClientRef, TaskRef};
-use boomerang_wire::proto::event::What;
+use boomerang_wire::proto::event::Kind as EventKind;
 use boomerang_wire::proto::{Event, ListEventsRequest, ListEventsResponse};
 
 /// Selects events. The default matches all events that the caller may see.
 #[derive(Debug, Clone, Default)]
 pub struct EventFilter {
     /// Only these event types. Empty matches all.
-    pub event_types: Vec<What>,
+    pub event_types: Vec<EventKind>,
     /// Only events for the given client's tasks. Selecting another client requires administrator
     /// permission.
     pub client_id: Option<ClientRef>,
@@ -54,7 +54,7 @@ impl Client {
             next_token,
             from_now,
             limit: 0,
-            what: filter.event_types.into_iter().map(Into::into).collect(),
+            kinds: filter.event_types.into_iter().map(Into::into).collect(),
             client_id: filter.client_id.map(|client| client.to_string()).unwrap_or_default(),
             task_id: filter.task.map(|task| task.to_string()).unwrap_or_default(),
             labels: filter.labels,

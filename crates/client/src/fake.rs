@@ -281,7 +281,7 @@ impl ClusterMember {
                             };
                         }
                         // There are never any jobs, so polls get no response.
-                        Payload::PollRequest(_) => continue,
+                        Payload::PollQueuesRequest(_) => continue,
                         _ => {}
                     }
                     let Some(response) = member.respond(payload, forwards) else { return };
@@ -304,7 +304,7 @@ impl ClusterMember {
             ..Default::default()
         });
         let is_registration =
-            matches!(request, Payload::RegistrationRequest(_) | Payload::RegistrationBatch(_));
+            matches!(request, Payload::RegistrationRequest(_) | Payload::CreateTasksRequest(_));
         if executes
             && is_registration
             && state.responses_to_drop == 0
@@ -322,7 +322,7 @@ impl ClusterMember {
                         ..Default::default()
                     })
                 }
-                _ => Payload::RegistrationBatchResponse(proto::RegistrationBatchResponse {
+                _ => Payload::CreateTasksResponse(proto::CreateTasksResponse {
                     status,
                     detail,
                     ..Default::default()
@@ -344,7 +344,7 @@ impl ClusterMember {
                 state.probes.notify_one();
                 return Some(Payload::SessionRefreshResponse(Default::default()));
             }
-            Payload::ShardMapRequest(_) => {
+            Payload::GetShardMapRequest(_) => {
                 self.map_requested.notify_one();
                 return Some(self.map(&state));
             }
@@ -358,7 +358,7 @@ impl ClusterMember {
                     ..Default::default()
                 })
             }
-            Payload::RegistrationBatch(mut batch) => {
+            Payload::CreateTasksRequest(mut batch) => {
                 for (task, offset) in batch.tasks.iter_mut().zip(0..) {
                     let with_offset = |origin: proto::Origin| proto::Origin {
                         number: origin.number + offset,
@@ -375,7 +375,7 @@ impl ClusterMember {
                     },
                 };
                 let responses = batch.tasks.into_iter().map(entry).collect();
-                Payload::RegistrationBatchResponse(proto::RegistrationBatchResponse {
+                Payload::CreateTasksResponse(proto::CreateTasksResponse {
                     responses,
                     ..Default::default()
                 })
@@ -388,11 +388,11 @@ impl ClusterMember {
                     ..Default::default()
                 })
             }
-            Payload::CancellationBatch(batch) => {
+            Payload::CancelTasksRequest(batch) => {
                 state.cancellations += if executes { batch.task_ids.len() } else { 0 };
                 let entry = proto::CancellationResponse { status, detail, ..Default::default() };
                 let responses = vec![entry; batch.task_ids.len()];
-                Payload::CancellationBatchResponse(proto::CancellationBatchResponse {
+                Payload::CancelTasksResponse(proto::CancelTasksResponse {
                     responses,
                     ..Default::default()
                 })
@@ -420,7 +420,7 @@ impl ClusterMember {
             node_id: node as u64 + 1,
             address: self.address(node, state),
         });
-        Payload::ShardMapResponse(proto::ShardMapResponse {
+        Payload::GetShardMapResponse(proto::GetShardMapResponse {
             shards: vec![proto::ShardLeader { node_id: state.leader as u64 + 1, term: state.term }],
             slots: vec![proto::SlotRange { first: 0, shard: 0 }],
             nodes: nodes.collect(),
@@ -431,7 +431,7 @@ impl ClusterMember {
     /// Stores the task unless it is a duplicate. The response carries this node's index in place of
     /// the due time, so tests can see which node responded.
     fn store(&self, state: &mut ClusterState, task: proto::Task) -> proto::RegistrationResponse {
-        // Ignore `answered_below`, which changes between retries.
+        // Ignore `acknowledged_below`, which changes between retries.
         let origin = |task: &proto::Task| {
             task.origin.clone().map(|origin| (origin.sender, origin.slot, origin.number))
         };
@@ -603,7 +603,7 @@ pub fn dead_letter(random: u64) -> proto::DeadLetter {
         due_ms: task.first_due_ms,
         died_ms: dead_letter_id(random).died_ms,
         attempts: 5,
-        failure: Some(proto::Failure {
+        failure: Some(proto::AttemptFailure {
             class: proto::FailureClass::Refused.into(),
             text: "port is closed".into(),
             at_ms: dead_letter_id(random).died_ms,

@@ -135,14 +135,14 @@ pub use boomerang_core::{
 };
 pub use boomerang_wire::problems::Code;
 pub use boomerang_wire::proto::{
-    ApiKeyDetails, AuditEntry, ClientDetails, ListAuditResponse, NamespaceDetails,
+    ApiKey as ApiKeyDetails, AuditEntry, ClientAccount, ListAuditResponse, Namespace,
 };
 pub use boomerang_wire::proto::{
-    ClusterGroup, ClusterGroups, ClusterNode, ClusterNodes, ClusterReplica, ClusterVerdict,
+    ClusterNode, ClusterNodes, ClusterReplica, RaftGroup, RaftGroups, ReplicaComparison,
     ReplicaDigest, StopBlocker, StopCheck,
 };
 pub use boomerang_wire::proto::{
-    Event, Finished, LabelCount, OnConflict, TaskAttempt, TaskState, event::What,
+    Event, Finished, LabelCount, OnConflict, TaskAttempt, TaskState, event::Kind as EventKind,
     occurrence::Outcome, occurrence::Reason,
 };
 pub use dead_letters::{

@@ -79,7 +79,7 @@ async fn wait_until_replaced(
         {
             let response =
                 timeout(WITNESS_TIMEOUT, fetch_map(witness, options, cluster_info)).await;
-            if matches!(response, Ok(Ok(Payload::ShardMapResponse(map))) if others_lead(&map, silent_address))
+            if matches!(response, Ok(Ok(Payload::GetShardMapResponse(map))) if others_lead(&map, silent_address))
             {
                 // Mark the witness as reached, so that the client prefers it when reconnecting.
                 cluster_info.reached.lock().insert(witness.clone());
@@ -110,12 +110,12 @@ async fn fetch_map(
     cluster_info: &ClusterInfo,
 ) -> Result<Payload, ClientError> {
     let connection = CloseOnDrop::new(dial_address(address, options, cluster_info, false).await?);
-    connection.get().call(Payload::ShardMapRequest(proto::ShardMapRequest {})).await
+    connection.get().call(Payload::GetShardMapRequest(proto::GetShardMapRequest {})).await
 }
 
 /// Whether every shard has a known leader other than the silent node. A witness that knows no
 /// leader for some shard may itself be partitioned, so it is not trusted.
-fn others_lead(map: &proto::ShardMapResponse, silent_address: &str) -> bool {
+fn others_lead(map: &proto::GetShardMapResponse, silent_address: &str) -> bool {
     let is_other = |node_id| {
         map.nodes.iter().any(|node| node.node_id == node_id && node.address != silent_address)
     };
@@ -229,8 +229,8 @@ mod tests {
         let client = Client::connect(cluster.options()).await.unwrap();
         client.slots().await.unwrap();
         let connection = client.router.seed().open_connection().unwrap();
-        let poll =
-            connection.call(proto::PollRequest { wait_ms: 60_000, ..Default::default() }.into());
+        let poll = connection
+            .call(proto::PollQueuesRequest { wait_ms: 60_000, ..Default::default() }.into());
         let probed_twice = async {
             cluster.wait_for_probe().await;
             cluster.wait_for_probe().await;
@@ -245,7 +245,7 @@ mod tests {
 
     #[test]
     fn witness_must_know_another_leader_for_every_shard() {
-        let map = |leaders: [u64; 2]| proto::ShardMapResponse {
+        let map = |leaders: [u64; 2]| proto::GetShardMapResponse {
             nodes: (1..=3)
                 .map(|node_id| proto::NodeAddress { node_id, address: format!("h:{node_id}") })
                 .collect(),
@@ -257,7 +257,7 @@ mod tests {
             [true, false, false]
         );
         assert!(!others_lead(
-            &proto::ShardMapResponse { status: Status::Error.into(), ..Default::default() },
+            &proto::GetShardMapResponse { status: Status::Error.into(), ..Default::default() },
             "h:1"
         ));
     }

@@ -14,7 +14,7 @@ pub(super) fn wait_time(request: &Payload) -> Duration {
 /// Builds requests that release the jobs leased in a poll response that no caller is waiting for.
 /// Otherwise the leases would expire, which would cost each job an attempt.
 pub(super) fn release_requests(response: Payload) -> Vec<Payload> {
-    let Payload::PollResponse(response) = response else { return Vec::new() };
+    let Payload::PollQueuesResponse(response) = response else { return Vec::new() };
     let release = |lease: proto::Lease| {
         let (job_id, token, outcome) = (lease.job?.job_id, lease.token, Outcome::Release.into());
         Some(proto::FinishJobRequest { job_id, token, outcome, ..Default::default() }.into())
@@ -29,7 +29,7 @@ mod tests {
     use crate::{ClientError, Options};
 
     fn poll() -> Payload {
-        proto::PollRequest { wait_ms: WAIT_MS_MAX, ..Default::default() }.into()
+        proto::PollQueuesRequest { wait_ms: WAIT_MS_MAX, ..Default::default() }.into()
     }
 
     #[tokio::test(start_paused = true)]
@@ -46,7 +46,7 @@ mod tests {
             "{get_result:?}"
         );
         let request_id = peer.next().await.unwrap().request_id;
-        peer.send(request_id, Payload::PollResponse(Default::default())).await;
+        peer.send(request_id, Payload::PollQueuesResponse(Default::default())).await;
         pending_poll.await.expect("the poll should not have timed out");
     }
 
@@ -63,7 +63,7 @@ mod tests {
         let request_id = peer.next().await.unwrap().request_id;
         peer.send(
             request_id,
-            Payload::PollResponse(proto::PollResponse { leases, ..Default::default() }),
+            Payload::PollQueuesResponse(proto::PollQueuesResponse { leases, ..Default::default() }),
         )
         .await;
         let next = tokio::time::timeout(Duration::from_secs(20), peer.next())

@@ -204,7 +204,8 @@ impl Client {
         if self.router.is_cluster() && count > 0 {
             return self.send_split_batch(tasks).await;
         }
-        let request = Payload::RegistrationBatch(proto::RegistrationBatch { tasks, origin: None });
+        let request =
+            Payload::CreateTasksRequest(proto::CreateTasksRequest { tasks, origin: None });
         Ok(PendingBatch(Pending::Whole { response: self.submit(request).await?, count }))
     }
 
@@ -219,7 +220,7 @@ impl Client {
                 .map(prost::Message::encoded_len)
                 .map(|bytes| 1 + prost::length_delimiter_len(bytes) + bytes)
                 .sum();
-            let permit = self.permit(&Payload::RegistrationBatch(Default::default())).await?;
+            let permit = self.permit(&Payload::CreateTasksRequest(Default::default())).await?;
             let (size, has_sequence) = (indexes.len(), sequence.is_some());
             let submitted = match self.check_size(bytes) {
                 Ok(()) => self.router.clone().submit_part(tasks, sequence).await,
@@ -302,13 +303,13 @@ impl Future for PendingBatch {
         };
         session::check(&response)?;
         Poll::Ready(match response {
-            Payload::RegistrationBatchResponse(response) if response.responses.len() == count => {
+            Payload::CreateTasksResponse(response) if response.responses.len() == count => {
                 let to_result = |response: proto::RegistrationResponse| {
                     error::check(response.response_status()).and_then(|()| registered(&response))
                 };
                 Ok(response.responses.into_iter().map(to_result).collect())
             }
-            Payload::RegistrationBatchResponse(response) => {
+            Payload::CreateTasksResponse(response) => {
                 let received_count = response.responses.len();
                 Err(unexpected(&format!("{received_count} results for {count} registrations")))
             }
@@ -412,10 +413,7 @@ mod tests {
     }
 
     fn batch_response(responses: Vec<proto::RegistrationResponse>) -> Payload {
-        Payload::RegistrationBatchResponse(proto::RegistrationBatchResponse {
-            responses,
-            ..Default::default()
-        })
+        Payload::CreateTasksResponse(proto::CreateTasksResponse { responses, ..Default::default() })
     }
 
     #[tokio::test]
@@ -444,7 +442,7 @@ mod tests {
             results[1].as_ref().unwrap_err().to_string(),
             "INVALID_REQUEST: payload: too large"
         );
-        let Payload::RegistrationBatch(request) = request else { panic!("{request:?}") };
+        let Payload::CreateTasksRequest(request) = request else { panic!("{request:?}") };
         assert_eq!((request.tasks.len(), request.tasks[1].payload.as_ref()), (2, &b"x"[..]));
 
         let batch = registrations.clone();
@@ -452,11 +450,10 @@ mod tests {
         let error = exchange(batch_response(vec![accepted]), register).await.1.unwrap_err();
         assert!(error.to_string().contains("1 results for 2"), "{error}");
 
-        let batch_rejection =
-            Payload::RegistrationBatchResponse(proto::RegistrationBatchResponse {
-                status: Status::Overloaded.into(),
-                ..Default::default()
-            });
+        let batch_rejection = Payload::CreateTasksResponse(proto::CreateTasksResponse {
+            status: Status::Overloaded.into(),
+            ..Default::default()
+        });
         let register = async |client: Client| client.register_batch(registrations).await;
         assert_eq!(
             exchange(batch_rejection, register).await.1.unwrap_err().status(),

@@ -364,12 +364,12 @@ impl Client {
         task_ids: &[TaskId],
         indexes: &[usize],
     ) -> Result<Vec<Result<Cancelled, ClientError>>, ClientError> {
-        let request = proto::CancellationBatch {
+        let request = proto::CancelTasksRequest {
             task_ids: indexes.iter().map(|index| task_ids[*index].to_string()).collect(),
         };
-        let response = self.submit(Payload::CancellationBatch(request)).await?.await?;
+        let response = self.submit(Payload::CancelTasksRequest(request)).await?.await?;
         session::check(&response)?;
-        let Payload::CancellationBatchResponse(response) = response else {
+        let Payload::CancelTasksResponse(response) = response else {
             return Err(unexpected("wrong response type for a cancellation batch"));
         };
         if response.responses.len() != indexes.len() {
@@ -607,11 +607,11 @@ mod tests {
             entry(Status::Overloaded, ""),
         ];
         let ids: Vec<TaskId> = (0..5).map(fake::task_id).collect();
-        let response = proto::CancellationBatchResponse { responses, ..Default::default() };
+        let response = proto::CancelTasksResponse { responses, ..Default::default() };
         let cancel = async |client: Client| client.cancel_batch(&ids).await;
         let (request, results) =
-            exchange(Payload::CancellationBatchResponse(response.clone()), cancel).await;
-        let Payload::CancellationBatch(request) = request else { panic!("{request:?}") };
+            exchange(Payload::CancelTasksResponse(response.clone()), cancel).await;
+        let Payload::CancelTasksRequest(request) = request else { panic!("{request:?}") };
         assert_eq!(request.task_ids, ids.iter().map(TaskId::to_string).collect::<Vec<_>>());
         let results = results.unwrap();
         let outcomes: Vec<_> =
@@ -626,8 +626,7 @@ mod tests {
             );
         }
         let cancel = async |client: Client| client.cancel_batch(&ids[..2]).await;
-        let error =
-            exchange(Payload::CancellationBatchResponse(response), cancel).await.1.unwrap_err();
+        let error = exchange(Payload::CancelTasksResponse(response), cancel).await.1.unwrap_err();
         assert!(error.to_string().contains("5 results for 2 cancellations"), "{error}");
     }
 
@@ -725,7 +724,11 @@ mod tests {
             occurrence: 3,
             outcome: proto::occurrence::Outcome::Failed.into(),
             attempts: 5,
-            failure: Some(proto::Failure { class: 99, text: "new".into(), ..Default::default() }),
+            failure: Some(proto::AttemptFailure {
+                class: 99,
+                text: "new".into(),
+                ..Default::default()
+            }),
             ..Default::default()
         };
         let response = proto::GetTaskResponse { history: vec![past], ..Default::default() };

@@ -91,7 +91,7 @@ pub(super) struct ShardMap {
 }
 
 impl ShardMap {
-    fn new(message: proto::ShardMapResponse, fetched_at: Instant) -> Result<Self, ClientError> {
+    fn new(message: proto::GetShardMapResponse, fetched_at: Instant) -> Result<Self, ClientError> {
         let epoch = message.epoch;
         let addresses: BTreeMap<u64, String> =
             message.nodes.into_iter().map(|node| (node.node_id, node.address)).collect();
@@ -677,7 +677,7 @@ impl Router {
             (Target::Leader(group, _), _) => route_for_group(group),
             (Target::AnyLeader, _) => Route::AnyLeader,
             // `split` has already grouped the batch by leader.
-            (Target::Batch, Payload::RegistrationBatch(batch)) => {
+            (Target::Batch, Payload::CreateTasksRequest(batch)) => {
                 let origin_slot =
                     batch.origin.as_ref().and_then(|origin| routing::slot_of_origin(origin).ok());
                 let shard = origin_slot.map(|slot| map.slots.shard_of(slot));
@@ -685,7 +685,7 @@ impl Router {
                     || batch.tasks.iter().find_map(|task| self.shard_of(task, map));
                 shard.or_else(shard_of_tasks).map_or(Route::AnyLeader, Route::Shard)
             }
-            (Target::Cancellations, Payload::CancellationBatch(batch)) => {
+            (Target::Cancellations, Payload::CancelTasksRequest(batch)) => {
                 let first_id = batch.task_ids.first().and_then(|id| id.parse().ok());
                 first_id
                     .map_or(Route::Any, |id: TaskId| Route::Shard(map.slots.shard_of(id.slot())))
@@ -776,23 +776,28 @@ impl Router {
         Ok(map)
     }
 
-    async fn request_map(&self, deadline: Instant) -> Result<proto::ShardMapResponse, ClientError> {
+    async fn request_map(
+        &self,
+        deadline: Instant,
+    ) -> Result<proto::GetShardMapResponse, ClientError> {
         let (mut expired_sessions, mut backoff) = (0, new_backoff());
         loop {
             let connection = self.seed.connection(deadline).await?;
             let session_number = connection.session_number();
-            let response =
-                match connection.call(Payload::ShardMapRequest(proto::ShardMapRequest {})).await {
-                    // Without a map, the caller's request cannot have been sent yet. Retry, because
-                    // `ConnectionLost` would wrongly tell the caller that the outcome is unknown.
-                    Err(ClientError::ConnectionLost { .. }) if self.cached_map().is_none() => {
-                        back_off(&mut backoff, None, deadline).await;
-                        continue;
-                    }
-                    response => response?,
-                };
+            let response = match connection
+                .call(Payload::GetShardMapRequest(proto::GetShardMapRequest {}))
+                .await
+            {
+                // Without a map, the caller's request cannot have been sent yet. Retry, because
+                // `ConnectionLost` would wrongly tell the caller that the outcome is unknown.
+                Err(ClientError::ConnectionLost { .. }) if self.cached_map().is_none() => {
+                    back_off(&mut backoff, None, deadline).await;
+                    continue;
+                }
+                response => response?,
+            };
             match (response, expired_sessions) {
-                (Payload::ShardMapResponse(response), _)
+                (Payload::GetShardMapResponse(response), _)
                     if response.status == Status::Ok as i32 =>
                 {
                     return Ok(response);
@@ -873,7 +878,7 @@ impl Router {
         let deadline = self.seed.deadline();
         let origin = sequence.as_ref().map(|(origin, _)| origin.clone());
         let payload =
-            Payload::RegistrationBatch(proto::RegistrationBatch { tasks: tasks.clone(), origin });
+            Payload::CreateTasksRequest(proto::CreateTasksRequest { tasks: tasks.clone(), origin });
         let first_attempt = self.send(Box::new(payload), deadline).await?;
         // Give each task its own sequence number, in case it has to be retried individually.
         if let Some((origin, _)) = &sequence {
@@ -897,9 +902,7 @@ impl Router {
                 Err(error) => error,
             });
             match response {
-                Ok(Payload::RegistrationBatchResponse(response))
-                    if response.responses.len() == count =>
-                {
+                Ok(Payload::CreateTasksResponse(response)) if response.responses.len() == count => {
                     let responses = response.responses.into_iter().zip(tasks);
                     let earlier_result = || unknown_outcome.clone().map(Err);
                     let results = responses.map(|(response, task)| {
@@ -907,7 +910,7 @@ impl Router {
                     });
                     futures::future::join_all(results).await
                 }
-                Ok(Payload::RegistrationBatchResponse(response))
+                Ok(Payload::CreateTasksResponse(response))
                     if response.status == Status::Ok as i32 =>
                 {
                     let received_count = response.responses.len();
@@ -1077,7 +1080,7 @@ mod tests {
         let shards = vec![shard_leader(1, 3), shard_leader(0, 0), shard_leader(2, 1)];
         let slots =
             vec![proto::SlotRange { first: 0, shard: 0 }, proto::SlotRange { first: 9, shard: 2 }];
-        let message = proto::ShardMapResponse { shards, nodes, slots, ..Default::default() };
+        let message = proto::GetShardMapResponse { shards, nodes, slots, ..Default::default() };
         let mut map = ShardMap::new(message.clone(), Instant::now()).unwrap();
         let leaders = [8, 9].map(|slot| map.leader_of(fake::task_id_in(slot, 7)));
         assert_eq!(leaders, [Some("h:1"), Some("h:2")]);
@@ -1089,13 +1092,16 @@ mod tests {
             vec![range(0, u32::MAX)],
             vec![range(0, 0), range(4_096, 1)],
         ] {
-            let invalid =
-                ShardMap::new(proto::ShardMapResponse { slots, ..message.clone() }, Instant::now());
+            let invalid = ShardMap::new(
+                proto::GetShardMapResponse { slots, ..message.clone() },
+                Instant::now(),
+            );
             assert!(matches!(invalid, Err(ClientError::Protocol(_))), "{invalid:?}");
         }
         let shards = vec![shard_leader(0, 0); 70_000];
         assert!(
-            ShardMap::new(proto::ShardMapResponse { shards, ..message }, Instant::now()).is_err()
+            ShardMap::new(proto::GetShardMapResponse { shards, ..message }, Instant::now())
+                .is_err()
         );
         assert_eq!(
             (map.leader(ShardId(0)), map.leader(ShardId(1)), map.leader(ShardId(9))),
@@ -1128,7 +1134,7 @@ mod tests {
     /// 0 for none.
     fn map_of(nodes: u64, leader: impl Fn(u64) -> u64) -> ShardMap {
         let node = |n| proto::NodeAddress { node_id: n, address: format!("h:{n}") };
-        let message = proto::ShardMapResponse {
+        let message = proto::GetShardMapResponse {
             nodes: (1..=nodes).map(node).collect(),
             shards: (0..16).map(|shard| shard_leader(leader(shard), 1)).collect(),
             slots: (0..16).map(|shard| proto::SlotRange { first: shard, shard }).collect(),
@@ -1267,10 +1273,10 @@ mod tests {
                         ..accepted()
                     })
                 }
-                Payload::RegistrationBatch(batch) => {
+                Payload::CreateTasksRequest(batch) => {
                     let responses = batch.tasks.iter().map(|_| accepted()).collect();
                     let status = status.into();
-                    Payload::RegistrationBatchResponse(proto::RegistrationBatchResponse {
+                    Payload::CreateTasksResponse(proto::CreateTasksResponse {
                         responses,
                         status,
                         detail,
@@ -1395,7 +1401,10 @@ mod tests {
         let origins: Vec<_> = stored.into_iter().map(|task| task.origin.unwrap()).collect();
         assert!(!origins[0].sender.is_empty() && origins[0].sender == origins[1].sender);
         assert_eq!(
-            origins.iter().map(|origin| (origin.number, origin.answered_below)).collect::<Vec<_>>(),
+            origins
+                .iter()
+                .map(|origin| (origin.number, origin.acknowledged_below))
+                .collect::<Vec<_>>(),
             [(1, 1), (2, 2)]
         );
     }

@@ -2,13 +2,13 @@
 //!
 //! A sender is an identity under which the client numbers its registrations, with one sequence per
 //! slot (hash bucket). The shard stores its response to each number, so that it can recognize a
-//! retry. Each registration also carries `answered_below`: all lower numbers are complete, so the
-//! shard can drop their responses. The shard rewrites the remaining responses with each of the
+//! retry. Each registration also carries `acknowledged_below`: all lower numbers are complete, so
+//! the shard can drop their responses. The shard rewrites the remaining responses with each of the
 //! sender's log entries, so a sender must not run far ahead of its oldest pending number. When a
 //! sender reaches that limit, the client uses another one until the oldest request completes.
 //!
 //! ```text
-//!   slot 3   sender "f3a9-0"   1 2 3 4 | 5 6 . 8   5, 6 and 8 are pending: answered_below is 5
+//!   slot 3   sender "f3a9-0"   1 2 3 4 | 5 6 . 8   5, 6 and 8 are pending: acknowledged_below is 5
 //!            sender "f3a9-1"   1 2 3 | 4           took over while 5 was pending for too long
 //! ```
 
@@ -44,12 +44,12 @@ struct Sender {
 }
 
 impl Sender {
-    fn answered_below(&self) -> u64 {
+    fn acknowledged_below(&self) -> u64 {
         self.pending.first().copied().unwrap_or(self.next)
     }
 
     fn has_capacity(&self, count: u64) -> bool {
-        self.pending.is_empty() || self.next + count - self.answered_below() <= WINDOW_MAX
+        self.pending.is_empty() || self.next + count - self.acknowledged_below() <= WINDOW_MAX
     }
 }
 
@@ -86,7 +86,7 @@ impl Senders {
             sender: format!("{}-{index}", self.name),
             slot: u32::from(slot.0),
             number: sender.next,
-            answered_below: sender.answered_below(),
+            acknowledged_below: sender.acknowledged_below(),
         };
         sender.pending.insert(sender.next);
         sender.next += count;
@@ -110,7 +110,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn answered_below_stops_at_oldest_pending_number() {
+    fn acknowledged_below_stops_at_oldest_pending_number() {
         let senders = Senders::new();
         let slot = Slot(3);
         let allocate = |count| senders.allocate(slot, count);
@@ -118,15 +118,19 @@ mod tests {
         let (second, second_guard) = allocate(10);
         let (third, third_guard) = allocate(1);
         assert_eq!([&first, &second, &third].map(|origin| origin.number), [1, 2, 12]);
-        assert_eq!([&first, &second, &third].map(|origin| origin.answered_below), [1, 1, 1]);
+        assert_eq!([&first, &second, &third].map(|origin| origin.acknowledged_below), [1, 1, 1]);
         assert!(first.sender == third.sender && first.slot == 3);
         drop(second_guard);
-        assert_eq!(allocate(1).0.answered_below, 1, "the first request should still be pending");
+        assert_eq!(
+            allocate(1).0.acknowledged_below,
+            1,
+            "the first request should still be pending"
+        );
         drop(first_guard);
-        assert_eq!(allocate(1).0.answered_below, 12);
+        assert_eq!(allocate(1).0.acknowledged_below, 12);
         drop(third_guard);
         let (last, _) = allocate(1);
-        assert_eq!((last.number, last.answered_below), (15, 15), "nothing should be pending");
+        assert_eq!((last.number, last.acknowledged_below), (15, 15), "nothing should be pending");
         assert_eq!(
             senders.allocate(Slot(4), 1).0.number,
             1,
@@ -140,11 +144,11 @@ mod tests {
         let (first, _guard) = senders.allocate(Slot(0), 1_000);
         let (second, second_guard) = senders.allocate(Slot(0), 1_000);
         assert_ne!(first.sender, second.sender);
-        assert_eq!((second.number, second.answered_below), (1, 1));
+        assert_eq!((second.number, second.acknowledged_below), (1, 1));
         drop(second_guard);
         assert_eq!(
             senders.allocate(Slot(0), 5_000).0,
-            proto::Origin { number: 1_001, answered_below: 1_001, ..second }
+            proto::Origin { number: 1_001, acknowledged_below: 1_001, ..second }
         );
         assert_eq!(
             senders.allocate(Slot(0), 24).0.sender,
@@ -162,7 +166,7 @@ mod tests {
         assert!(names.len() == 2 && names.contains(&stalled_origin.sender));
         let (last, _) = senders.allocate(Slot(0), 1);
         assert!(
-            last.sender != stalled_origin.sender && last.number == last.answered_below,
+            last.sender != stalled_origin.sender && last.number == last.acknowledged_below,
             "{last:?}"
         );
     }

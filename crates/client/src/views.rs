@@ -216,8 +216,8 @@ impl TaskView {
     }
 }
 
-impl From<proto::Failure> for FailureView {
-    fn from(failure: proto::Failure) -> Self {
+impl From<proto::AttemptFailure> for FailureView {
+    fn from(failure: proto::AttemptFailure) -> Self {
         let class = convert::failure_class_from(failure.class).unwrap_or(None);
         Self {
             class,

@@ -1,4 +1,4 @@
-//! The due time that a client requests when it registers a task.
+//! The due time that a client requests when it creates a task.
 
 use serde::{Deserialize, Serialize};
 

@@ -73,7 +73,7 @@ impl Headers {
         self.correlation_id.as_deref()
     }
 
-    /// The trace and span in which the task was registered, as a W3C Trace Context `traceparent`
+    /// The trace and span in which the task was created, as a W3C Trace Context `traceparent`
     /// header.
     pub fn traceparent(&self) -> Option<&str> {
         self.traceparent.as_deref()

@@ -175,9 +175,9 @@ impl fmt::Display for DeadLetterId {
 /// The hash under which an idempotency key is stored and routed. It includes the owner, so keys of
 /// different owners do not collide.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
-pub struct DedupHash(pub [u8; 16]);
+pub struct IdempotencyHash(pub [u8; 16]);
 
-impl DedupHash {
+impl IdempotencyHash {
     const KEY_BYTES_MAX: usize = 256;
 
     /// Hashes `key` for `owner`. Fails if the key is longer than 256 bytes.
@@ -223,7 +223,7 @@ impl DedupHash {
     }
 
     /// Hashes a sender ID so that the result maps to `slot`. A sender is a client instance that
-    /// numbers its registrations to make retries idempotent. It has a separate sequence for each
+    /// numbers its create requests to make retries idempotent. It has a separate sequence for each
     /// slot.
     pub fn for_sender(owner: Owner, sender: &str, slot: Slot) -> Result<Self, Invalid> {
         Ok(Self::new(owner, sender)?.in_slot(slot))
@@ -233,7 +233,7 @@ impl DedupHash {
     /// each task and maps to the task's slot.
     pub fn for_trigger(owner: Owner, key: &str, task: TaskId) -> Result<Self, Invalid> {
         let Self(mut hash) = Self::new(owner, key)?;
-        // 0xff never occurs in UTF-8, so this cannot collide with the hash of a registration key.
+        // 0xff never occurs in UTF-8, so this cannot collide with the hash of an idempotency key.
         let digest =
             Sha256::new().chain_update(hash).chain_update(task.0).chain_update([0xff]).finalize();
         hash.copy_from_slice(&digest[..16]);
@@ -358,20 +358,21 @@ mod tests {
     }
 
     #[test]
-    fn dedup_hash_differs_between_owners() {
+    fn idempotency_hash_differs_between_owners() {
         let owner = |client, namespace| Owner {
             client: ClientNumber(client),
             namespace: NamespaceId(namespace),
         };
-        let hash =
-            |client, namespace, key: &str| DedupHash::new(owner(client, namespace), key).unwrap();
+        let hash = |client, namespace, key: &str| {
+            IdempotencyHash::new(owner(client, namespace), key).unwrap()
+        };
         assert_eq!(hash(1, 0, "k"), hash(1, 0, "k"));
         assert_ne!(hash(1, 0, "k"), hash(2, 0, "k"));
         assert_ne!(hash(1, 0, "k"), hash(1, 1, "k"));
-        let for_sender = |slot| DedupHash::for_sender(owner(1, 0), "k", Slot(slot)).unwrap();
+        let for_sender = |slot| IdempotencyHash::for_sender(owner(1, 0), "k", Slot(slot)).unwrap();
         assert_eq!([0, 7, SLOTS - 1].map(|slot| for_sender(slot).slot().0), [0, 7, SLOTS - 1]);
         assert_ne!(for_sender(1), for_sender(2), "each slot should have its own sequence");
-        assert!(DedupHash::new(owner(1, 0), &"x".repeat(257)).is_err());
+        assert!(IdempotencyHash::new(owner(1, 0), &"x".repeat(257)).is_err());
     }
 
     #[test]

@@ -68,7 +68,7 @@ pub use destination::{DestinationName, DestinationUser};
 pub use due::Due;
 pub use headers::Headers;
 pub use http::{HttpHeaders, HttpMethod};
-pub use id::{ClientId, DeadLetterId, DedupHash, TaskId, TaskRef};
+pub use id::{ClientId, DeadLetterId, IdempotencyHash, TaskId, TaskRef};
 pub use limits::{ClientLimits, Limits};
 pub use owner::{AccessScope, ClientNumber, ClientRef, NamespaceId, NamespaceName, Owner};
 pub use policy::{

@@ -156,9 +156,9 @@ impl fmt::Display for NamespaceName {
     Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize,
 )]
 pub struct Owner {
-    /// The client that registered the task.
+    /// The client that created the task.
     pub client: ClientNumber,
-    /// The namespace of the session that registered the task.
+    /// The namespace of the session that created the task.
     pub namespace: NamespaceId,
 }
 

@@ -1,7 +1,7 @@
 //! Callback, retry and dead-letter settings of a task.
 //!
 //! Policies are interned: each shard stores a policy once under its content hash, and tasks refer
-//! to that hash. A task therefore keeps its settings after the session that registered it ends, and
+//! to that hash. A task therefore keeps its settings after the session that created it ends, and
 //! a million tasks can share one copy.
 
 use std::fmt::{self, Write as _};
@@ -644,7 +644,7 @@ impl Policy {
     }
 
     /// Rejects a payload that is too large for a UDP callback or dead-letter destination, so that
-    /// the client gets the error at registration instead of a failed delivery later.
+    /// the client gets the error at creation instead of a failed delivery later.
     pub fn check_payload(&self, payload_bytes: usize) -> Result<(), Invalid> {
         let uses_udp = |policy: &Policy| policy.callback.protocol == Protocol::Udp;
         if !Self::fits_all_protocols(payload_bytes)

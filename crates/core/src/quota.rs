@@ -4,8 +4,8 @@ use std::fmt;
 
 use serde::{Deserialize, Serialize};
 
-/// Usage limits. `None` means unlimited. While a limit is exceeded, new registrations are rejected,
-/// but existing data is not deleted.
+/// Usage limits. `None` means unlimited. While a limit is exceeded, new tasks are
+/// rejected, but existing data is not deleted.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Quota {
     /// Tasks that are waiting for their due time or next attempt, or are paused.
@@ -15,7 +15,7 @@ pub struct Quota {
     pub payload_bytes: Option<u64>,
     /// Dead letters that have not been replayed or purged.
     pub dead_letters: Option<u64>,
-    /// Registrations per second.
+    /// New tasks per second.
     pub registrations_per_second: Option<u64>,
 }
 

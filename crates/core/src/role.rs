@@ -1,7 +1,7 @@
 //! Roles that a client can have in a namespace, and the permissions they grant.
 //!
 //! ```text
-//!              connect   register   see   change   work   operate   administer
+//!              connect    create    read  change   work   operate   administer
 //!   viewer        x                 all
 //!   operator      x                 all   all                x
 //!   producer      x         x       own   own
@@ -26,10 +26,10 @@ use super::{Invalid, NamespaceId, NamespaceName};
 pub enum Role {
     /// Read-only access to everything.
     Viewer = 0,
-    /// Can view, cancel, reschedule, pause and replay everything. Cannot register tasks or edit
+    /// Can view, cancel, reschedule, pause and replay everything. Cannot create tasks or edit
     /// their content.
     Operator = 1,
-    /// Can register tasks, and view and change its own.
+    /// Can create tasks, and view and change its own.
     Producer = 2,
     /// Can claim jobs from queues.
     Worker = 3,
@@ -42,10 +42,10 @@ pub enum Role {
 pub enum Permission {
     /// Discover the cluster's nodes and leaders.
     Connect,
-    /// Register tasks.
-    Register,
+    /// Create tasks.
+    Create,
     /// View tasks and dead letters.
-    See,
+    Read,
     /// Change, cancel or delete tasks and dead letters.
     Change,
     /// Claim jobs from any queue in the namespace, and report on them.
@@ -56,7 +56,7 @@ pub enum Permission {
     Administer,
     /// Inspect and manage the cluster's nodes and replicas. Requires the admin role in all
     /// namespaces.
-    Steer,
+    ManageCluster,
     /// Send node-to-node requests, whose fields the receiving node trusts. Never granted to a
     /// client.
     Internal,
@@ -88,18 +88,20 @@ impl Role {
     }
 
     /// The extent to which this role grants `permission`, or `None` if it does not. Always `None`
-    /// for [`Permission::Steer`], because a role in one namespace is not enough to manage the
-    /// cluster.
+    /// for [`Permission::ManageCluster`], because a role in one namespace is not enough to manage
+    /// the cluster.
     pub const fn extent_of(self, permission: Permission) -> Option<PermissionExtent> {
         match (self, permission) {
-            (_, Permission::Steer | Permission::Internal) => None,
+            (_, Permission::ManageCluster | Permission::Internal) => None,
             (_, Permission::Connect) | (Self::Admin, _) => Some(PermissionExtent::All),
-            (Self::Viewer, Permission::See)
-            | (Self::Operator, Permission::See | Permission::Change) => Some(PermissionExtent::All),
+            (Self::Viewer, Permission::Read)
+            | (Self::Operator, Permission::Read | Permission::Change) => {
+                Some(PermissionExtent::All)
+            }
             (Self::Worker, Permission::Work) | (Self::Operator, Permission::Operate) => {
                 Some(PermissionExtent::All)
             }
-            (Self::Producer, Permission::Register | Permission::See | Permission::Change) => {
+            (Self::Producer, Permission::Create | Permission::Read | Permission::Change) => {
                 Some(PermissionExtent::Own)
             }
             _ => None,
@@ -322,7 +324,7 @@ mod tests {
         let roles: Roles = [Role::Viewer, Role::Producer].into_iter().collect();
         assert_eq!(roles.to_string(), "viewer, producer");
         assert_eq!(
-            roles.extent_of(Permission::See),
+            roles.extent_of(Permission::Read),
             Some(PermissionExtent::All),
             "a viewer should see other clients' tasks"
         );
@@ -338,7 +340,7 @@ mod tests {
             "a client without roles should not be able to connect"
         );
         assert_eq!(
-            Roles::ALL.extent_of(Permission::Steer),
+            Roles::ALL.extent_of(Permission::ManageCluster),
             None,
             "no namespace role should grant cluster management"
         );

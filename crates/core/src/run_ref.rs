@@ -8,7 +8,7 @@ use std::str::FromStr;
 
 use sha2::{Digest, Sha256};
 
-use super::{DedupHash, Invalid, NamespaceId, Slot, TaskId, WorkflowName};
+use super::{IdempotencyHash, Invalid, NamespaceId, Slot, TaskId, WorkflowName};
 
 /// The value of a `run_id` field.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -66,7 +66,7 @@ pub fn run_placement_hash(
     namespace: NamespaceId,
     workflow: &WorkflowName,
     text: &str,
-) -> DedupHash {
+) -> IdempotencyHash {
     // The separator is unambiguous, because a workflow name contains no slash.
     let digest = Sha256::new()
         .chain_update(namespace.0.to_be_bytes())
@@ -76,7 +76,7 @@ pub fn run_placement_hash(
         .finalize();
     let mut hash = [0; 16];
     hash.copy_from_slice(&digest[..16]);
-    DedupHash(hash)
+    IdempotencyHash(hash)
 }
 
 #[cfg(test)]

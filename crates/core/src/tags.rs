@@ -2,7 +2,7 @@
 
 use serde::{Deserialize, Serialize};
 
-use super::{DedupHash, Invalid, Owner};
+use super::{IdempotencyHash, Invalid, Owner};
 
 const TEXT_BYTES_MAX: usize = 128;
 const LABELS_MAX: usize = 16;
@@ -55,8 +55,8 @@ impl Tags {
 
     /// The hash under which `owner`'s task with these tags holds its key. `None` if it has no valid
     /// key.
-    pub fn key_hash(&self, owner: Owner) -> Option<DedupHash> {
-        DedupHash::for_task_key(owner, self.key.as_deref()?).ok()
+    pub fn key_hash(&self, owner: Owner) -> Option<IdempotencyHash> {
+        IdempotencyHash::for_task_key(owner, self.key.as_deref()?).ok()
     }
 
     /// The tags for a copy of the task, which does not hold the key. `None` if they would be empty.

@@ -2,23 +2,19 @@
 
 use boomerang_core::{Invalid, Permission};
 use boomerang_wire::proto;
-use boomerang_wire::proto::{
-    ApiKeyDetails, ApiKeyRequest, AuditEntry, ClientDetails, ClientLimits,
-    ClientRegistrationRequest, NamespaceDetails,
-};
+use boomerang_wire::proto::{ClientRegistrationRequest, CreateApiKeyRequest};
 use serde::{Deserialize, Serialize};
 
 use crate::feed::FeedSettings;
 use crate::json::{object, optional_object};
-use crate::tasks::policy::{Callback, CallbackDetails, Retry, dlq_policy};
+use crate::tasks::policy::{Callback, CallbackDetails, RetryPolicy, dlq_policy};
 use crate::times::{Instant, Span};
 use crate::{IntoParams, ToSchema};
 
 /// Per-client limits. Absent fields use the node's limits
 #[derive(Debug, Default, Serialize, Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
-#[schema(as = ClientLimits)]
-pub struct Limits {
+pub struct ClientLimits {
     /// Maximum delay until a task is due
     #[serde(skip_serializing_if = "Option::is_none")]
     pub delay_max: Option<Span>,
@@ -29,8 +25,8 @@ pub struct Limits {
     pub interval_min: Option<Span>,
 }
 
-impl Limits {
-    pub fn from_message(limits: &ClientLimits) -> Self {
+impl ClientLimits {
+    pub fn from_message(limits: &proto::ClientLimits) -> Self {
         let span = |ms| Some(Span(ms)).filter(|span| span.0 > 0);
         Self {
             delay_max: span(limits.delay_max_ms),
@@ -39,9 +35,9 @@ impl Limits {
         }
     }
 
-    pub fn into_message(self) -> ClientLimits {
+    pub fn into_message(self) -> proto::ClientLimits {
         let ms = |span: Option<Span>| span.map_or(0, |span| span.0);
-        ClientLimits {
+        proto::ClientLimits {
             delay_max_ms: ms(self.delay_max),
             payload_bytes_max: self.payload_bytes_max.unwrap_or(0),
             interval_min_ms: ms(self.interval_min),
@@ -51,8 +47,7 @@ impl Limits {
 
 /// The account of an application or person
 #[derive(Debug, Serialize, ToSchema)]
-#[schema(as = ClientAccount)]
-pub struct Client {
+pub struct ClientAccount {
     pub name: String,
     /// Unique number that distinguishes clients that have had the same name
     #[schema(example = "#17")]
@@ -60,26 +55,26 @@ pub struct Client {
     pub roles: Vec<String>,
     pub since: Instant,
     pub api_keys: u32,
-    pub limits: Limits,
+    pub limits: ClientLimits,
     #[serde(skip_serializing_if = "Option::is_none")]
     pub callback: Option<CallbackDetails>,
     #[serde(skip_serializing_if = "Option::is_none")]
-    pub retry: Option<Retry>,
+    pub retry: Option<RetryPolicy>,
     #[serde(skip_serializing_if = "Option::is_none")]
     pub dead_letters: Option<String>,
 }
 
-impl From<ClientDetails> for Client {
-    fn from(client: ClientDetails) -> Self {
+impl From<proto::ClientAccount> for ClientAccount {
+    fn from(client: proto::ClientAccount) -> Self {
         Self {
             name: client.client_id,
             number: format!("#{}", client.client_number),
             roles: client.roles,
             since: Instant(client.since_ms),
             api_keys: client.api_keys,
-            limits: Limits::from_message(&client.limits.unwrap_or_default()),
+            limits: ClientLimits::from_message(&client.limits.unwrap_or_default()),
             callback: client.callback.as_ref().map(CallbackDetails::from_message),
-            retry: client.retry.as_ref().map(Retry::from_message),
+            retry: client.retry.as_ref().map(RetryPolicy::from_message),
             dead_letters: client
                 .dlq
                 .map(|dlq| dlq.destination)
@@ -90,9 +85,8 @@ impl From<ClientDetails> for Client {
 
 /// A page of clients
 #[derive(Debug, Serialize, ToSchema)]
-#[schema(as = ClientAccounts)]
-pub struct Clients {
-    pub clients: Vec<Client>,
+pub struct ClientAccounts {
+    pub clients: Vec<ClientAccount>,
     #[serde(skip_serializing_if = "Option::is_none")]
     pub next: Option<String>,
 }
@@ -101,22 +95,21 @@ pub struct Clients {
 #[derive(Debug, Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
 #[schema(example = json!({"password": "a long password", "roles": ["producer"]}))]
-#[schema(as = ClientSettings)]
-pub struct NewClient {
+pub struct ClientSettings {
     #[schema(min_length = 1, max_length = 1024)]
     pub password: String,
     /// Roles such as `producer`, `operator@shop` or `admin@*`. Default: `producer`
     #[serde(default)]
     pub roles: Vec<String>,
     #[serde(default, deserialize_with = "object")]
-    pub limits: Limits,
+    pub limits: ClientLimits,
     /// Default callback for the client's tasks. `retry` and `dead_letters` are also task defaults
     pub callback: Option<Callback>,
-    pub retry: Option<Retry>,
+    pub retry: Option<RetryPolicy>,
     pub dead_letters: Option<String>,
 }
 
-impl NewClient {
+impl ClientSettings {
     pub fn into_message(self, name: String) -> Result<ClientRegistrationRequest, Invalid> {
         Ok(ClientRegistrationRequest {
             client_id: name,
@@ -159,8 +152,7 @@ pub enum TasksLeft {
 
 /// Result of removing a client
 #[derive(Debug, Serialize, ToSchema)]
-#[schema(as = ClientDeleted)]
-pub struct ClientGone {
+pub struct ClientDeleted {
     /// Number of the client's tasks that were kept or cancelled
     pub tasks: u64,
     /// `true` if there were too many tasks to cancel in one request. The client still exists,
@@ -170,8 +162,7 @@ pub struct ClientGone {
 
 /// Metadata of an API key, without the secret
 #[derive(Debug, Serialize, ToSchema)]
-#[schema(as = ApiKey)]
-pub struct Key {
+pub struct ApiKey {
     /// Public prefix of the key, used to revoke it
     pub id: String,
     pub client: String,
@@ -185,8 +176,8 @@ pub struct Key {
     pub used: Option<Instant>,
 }
 
-impl From<ApiKeyDetails> for Key {
-    fn from(key: ApiKeyDetails) -> Self {
+impl From<proto::ApiKey> for ApiKey {
+    fn from(key: proto::ApiKey) -> Self {
         Self {
             id: key.key_id,
             client: key.client_id,
@@ -218,9 +209,8 @@ pub struct KeyFilter {
 
 /// A page of API keys
 #[derive(Debug, Serialize, ToSchema)]
-#[schema(as = ApiKeys)]
-pub struct Keys {
-    pub keys: Vec<Key>,
+pub struct ApiKeys {
+    pub keys: Vec<ApiKey>,
     #[serde(skip_serializing_if = "Option::is_none")]
     pub next: Option<String>,
 }
@@ -229,8 +219,7 @@ pub struct Keys {
 #[derive(Debug, Default, Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
 #[schema(example = json!({"client": "orders", "valid_for": "90d"}))]
-#[schema(as = NewApiKey)]
-pub struct NewKey {
+pub struct NewApiKey {
     /// Client that owns the key. Required unless `replaces` is set
     pub client: Option<String>,
     /// Description of the key's purpose
@@ -243,10 +232,10 @@ pub struct NewKey {
     pub overlap: Option<Span>,
 }
 
-impl NewKey {
-    pub fn into_message(self) -> ApiKeyRequest {
+impl NewApiKey {
+    pub fn into_message(self) -> CreateApiKeyRequest {
         let ms = |span: Option<Span>| span.map_or(0, |span| span.0);
-        ApiKeyRequest {
+        CreateApiKeyRequest {
             client_id: self.client.unwrap_or_default(),
             label: self.label.unwrap_or_default(),
             valid_for_ms: ms(self.valid_for),
@@ -258,8 +247,7 @@ impl NewKey {
 
 /// A new API key. This is the only response that contains the secret
 #[derive(Debug, Serialize, ToSchema)]
-#[schema(as = ApiKeyCreated)]
-pub struct KeyMade {
+pub struct ApiKeyCreated {
     pub id: String,
     /// The secret, for use in `Authorization: Bearer`
     pub key: String,
@@ -284,8 +272,8 @@ pub struct Namespace {
     pub history_feed: Option<FeedSettings>,
 }
 
-impl From<NamespaceDetails> for Namespace {
-    fn from(namespace: NamespaceDetails) -> Self {
+impl From<proto::Namespace> for Namespace {
+    fn from(namespace: proto::Namespace) -> Self {
         Self {
             name: namespace.name,
             note: namespace.note,
@@ -295,7 +283,7 @@ impl From<NamespaceDetails> for Namespace {
             history_feed: namespace.history_feed.map(FeedSettings::from_message),
             notices: namespace.notices.map(|notices| NoticeDetails {
                 callback: notices.callback.as_ref().map(CallbackDetails::from_message),
-                retry: notices.retry.as_ref().map(Retry::from_message),
+                retry: notices.retry.as_ref().map(RetryPolicy::from_message),
             }),
         }
     }
@@ -318,7 +306,7 @@ pub struct NewNamespace {
     /// Where to send alerts about dead letters and missed occurrences. Omit to keep the current
     /// setting; `{}` disables alerts
     #[serde(default, deserialize_with = "optional_object")]
-    pub notices: Option<Alerts>,
+    pub notices: Option<NoticeSettings>,
     /// Replaces both default retry policies. Omit to keep the current ones
     #[serde(default, deserialize_with = "optional_object")]
     pub retry: Option<RetryDefaults>,
@@ -329,9 +317,9 @@ pub struct NewNamespace {
 }
 
 impl NewNamespace {
-    pub fn into_message(self, name: String) -> Result<proto::NamespaceRequest, Invalid> {
-        let notices = self.notices.map(Alerts::into_message).transpose();
-        Ok(proto::NamespaceRequest {
+    pub fn into_message(self, name: String) -> Result<proto::PutNamespaceRequest, Invalid> {
+        let notices = self.notices.map(NoticeSettings::into_message).transpose();
+        Ok(proto::PutNamespaceRequest {
             name,
             note: self.note,
             notices: notices.map_err(|error| error.within("notices"))?,
@@ -347,9 +335,9 @@ impl NewNamespace {
 #[serde(deny_unknown_fields)]
 pub struct RetryDefaults {
     #[serde(skip_serializing_if = "Option::is_none")]
-    pub callbacks: Option<Retry>,
+    pub callbacks: Option<RetryPolicy>,
     #[serde(skip_serializing_if = "Option::is_none")]
-    pub jobs: Option<Retry>,
+    pub jobs: Option<RetryPolicy>,
 }
 
 impl RetryDefaults {
@@ -358,7 +346,7 @@ impl RetryDefaults {
             Invalid::new(text.replacen("retry.", &format!("retry.{field}."), 1))
         };
         let callbacks = self.callbacks.map(|retry| retry.into_message_for(None)).transpose();
-        let jobs = self.jobs.map(Retry::into_message).transpose();
+        let jobs = self.jobs.map(RetryPolicy::into_message).transpose();
         Ok(proto::RetryDefaults {
             callbacks: callbacks.map_err(|error| error_in("callbacks", error))?,
             jobs: jobs.map_err(|error| error_in("jobs", error))?,
@@ -367,8 +355,8 @@ impl RetryDefaults {
 
     pub fn from_message(message: &proto::RetryDefaults) -> Self {
         Self {
-            callbacks: message.callbacks.as_ref().map(Retry::from_message),
-            jobs: message.jobs.as_ref().map(Retry::from_message),
+            callbacks: message.callbacks.as_ref().map(RetryPolicy::from_message),
+            jobs: message.jobs.as_ref().map(RetryPolicy::from_message),
         }
     }
 }
@@ -379,22 +367,21 @@ pub struct NoticeDetails {
     #[serde(skip_serializing_if = "Option::is_none")]
     pub callback: Option<CallbackDetails>,
     #[serde(skip_serializing_if = "Option::is_none")]
-    pub retry: Option<Retry>,
+    pub retry: Option<RetryPolicy>,
 }
 
 /// Callback for alerts. It receives at most one JSON message per second. Each message counts the
 /// dead letters and missed occurrences since the previous one, and gives details of the first few
 #[derive(Debug, Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
-#[schema(as = NoticeSettings)]
-pub struct Alerts {
+pub struct NoticeSettings {
     pub callback: Option<Callback>,
-    pub retry: Option<Retry>,
+    pub retry: Option<RetryPolicy>,
 }
 
-impl Alerts {
-    pub fn into_message(self) -> Result<proto::Notices, Invalid> {
-        Ok(proto::Notices {
+impl NoticeSettings {
+    pub fn into_message(self) -> Result<proto::NoticeSettings, Invalid> {
+        Ok(proto::NoticeSettings {
             retry: self
                 .retry
                 .map(|retry| retry.into_message_for(self.callback.as_ref()))
@@ -406,8 +393,7 @@ impl Alerts {
 
 /// An audit log entry: an administrative action or a rejected login
 #[derive(Debug, Serialize, ToSchema)]
-#[schema(as = AuditEntry)]
-pub struct Entry {
+pub struct AuditEntry {
     /// Sequence number. Gaps indicate deleted entries
     pub number: u64,
     pub at: Instant,
@@ -427,8 +413,8 @@ pub struct Entry {
     pub count: u64,
 }
 
-impl From<AuditEntry> for Entry {
-    fn from(entry: AuditEntry) -> Self {
+impl From<proto::AuditEntry> for AuditEntry {
+    fn from(entry: proto::AuditEntry) -> Self {
         Self {
             number: entry.number,
             at: Instant(entry.at_ms),
@@ -445,9 +431,8 @@ impl From<AuditEntry> for Entry {
 
 /// A page of the audit log
 #[derive(Debug, Serialize, ToSchema)]
-#[schema(as = AuditEntries)]
-pub struct Audit {
-    pub entries: Vec<Entry>,
+pub struct AuditEntries {
+    pub entries: Vec<AuditEntry>,
     /// `cursor` for the next page; absent on the last page
     #[serde(skip_serializing_if = "Option::is_none")]
     pub next: Option<String>,
@@ -467,8 +452,8 @@ pub struct Role {
     pub name: String,
     /// Permission to register tasks and submit jobs
     pub register: bool,
-    pub see: Extent,
-    pub change: Extent,
+    pub see: PermissionScope,
+    pub change: PermissionScope,
     /// Permission to claim jobs from any queue and report on them
     pub work: bool,
     /// Permission to configure and purge queues, and to drain workers
@@ -481,14 +466,13 @@ pub struct Role {
 /// namespace
 #[derive(Debug, Serialize, ToSchema)]
 #[serde(rename_all = "snake_case")]
-#[schema(as = PermissionScope)]
-pub enum Extent {
+pub enum PermissionScope {
     None,
     Own,
     All,
 }
 
-impl From<Option<boomerang_core::PermissionExtent>> for Extent {
+impl From<Option<boomerang_core::PermissionExtent>> for PermissionScope {
     fn from(extent: Option<boomerang_core::PermissionExtent>) -> Self {
         match extent {
             None => Self::None,
@@ -500,11 +484,11 @@ impl From<Option<boomerang_core::PermissionExtent>> for Extent {
 
 impl From<boomerang_core::Role> for Role {
     fn from(role: boomerang_core::Role) -> Self {
-        let extent = |permission| Extent::from(role.extent_of(permission));
+        let extent = |permission| PermissionScope::from(role.extent_of(permission));
         Self {
             name: role.name().to_owned(),
-            register: role.extent_of(Permission::Register).is_some(),
-            see: extent(Permission::See),
+            register: role.extent_of(Permission::Create).is_some(),
+            see: extent(Permission::Read),
             change: extent(Permission::Change),
             work: role.extent_of(Permission::Work).is_some(),
             operate: role.extent_of(Permission::Operate).is_some(),
@@ -515,8 +499,7 @@ impl From<boomerang_core::Role> for Role {
 
 /// Available login methods
 #[derive(Debug, Serialize, ToSchema)]
-#[schema(as = LoginMethods)]
-pub struct LoginWays {
+pub struct LoginMethods {
     /// Whether the node requires no credentials, as with `boomerang dev`
     pub open: bool,
     /// Whether users can log in through an OpenID Connect provider
@@ -532,7 +515,7 @@ pub struct Session {
     /// All namespaces in which the client has a role
     pub namespaces: Vec<String>,
     pub roles: Vec<String>,
-    pub rights: Rights,
+    pub rights: Permissions,
     /// For a cookie session: when it expires unless refreshed
     #[serde(skip_serializing_if = "Option::is_none")]
     pub expires: Option<Instant>,
@@ -540,14 +523,13 @@ pub struct Session {
 
 /// Combined permissions of the caller's roles; see `GET /v1/roles`
 #[derive(Debug, Serialize, ToSchema)]
-#[schema(as = Permissions)]
-pub struct Rights {
+pub struct Permissions {
     pub register: bool,
-    pub see: Extent,
-    pub change: Extent,
+    pub see: PermissionScope,
+    pub change: PermissionScope,
     /// The tasks in which the caller may replace the payload, headers, callback and dead-letter
     /// destination
-    pub edit_content: Extent,
+    pub edit_content: PermissionScope,
     pub work: bool,
     pub operate: bool,
     pub administer: bool,
@@ -559,8 +541,7 @@ pub struct Rights {
 #[derive(Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
 #[schema(example = json!({"client": "orders", "password": "a password"}))]
-#[schema(as = LoginCredentials)]
-pub struct Credentials {
+pub struct LoginCredentials {
     pub client: Option<String>,
     pub password: Option<String>,
     /// An API key or a JSON Web Token

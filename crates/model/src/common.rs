@@ -116,12 +116,9 @@ impl Reschedule {
         Ok(proto::UpdateJobRequest { job_id, delay_ms, due_ms })
     }
 
-    pub fn into_run_message(
-        self,
-        run_id: String,
-    ) -> Result<proto::UpdateWorkflowRunRequest, Invalid> {
+    pub fn into_run_message(self, run_id: String) -> Result<proto::UpdateRunRequest, Invalid> {
         let (delay_ms, due_ms) = self.into_fields()?;
-        Ok(proto::UpdateWorkflowRunRequest { run_id, delay_ms, due_ms })
+        Ok(proto::UpdateRunRequest { run_id, delay_ms, due_ms })
     }
 }
 

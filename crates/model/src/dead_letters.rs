@@ -4,14 +4,13 @@ use std::collections::BTreeMap;
 
 use boomerang_core::Invalid;
 use boomerang_wire::proto;
-use boomerang_wire::proto::DeadLetterFilter;
 use serde::{Deserialize, Serialize};
 
 use crate::common::check_not_empty;
 use crate::jobs::JobTemplate;
 use crate::json::optional_object;
 use crate::tasks::Payload;
-use crate::tasks::policy::{AttemptFailure, CallbackDetails, Retry};
+use crate::tasks::policy::{AttemptFailure, CallbackDetails, RetryPolicy};
 use crate::times::Instant;
 use crate::{IntoParams, ToSchema, page_limit};
 
@@ -40,7 +39,7 @@ pub struct DeadLetter {
     #[serde(skip_serializing_if = "Option::is_none")]
     pub job: Option<JobTemplate>,
     #[serde(skip_serializing_if = "Option::is_none")]
-    pub retry: Option<Retry>,
+    pub retry: Option<RetryPolicy>,
     /// Destination for a copy of the dead letter
     #[serde(skip_serializing_if = "String::is_empty")]
     pub destination: String,
@@ -67,7 +66,7 @@ impl From<proto::DeadLetter> for DeadLetter {
             failure: dead_letter.failure.map(AttemptFailure::from),
             callback: callback.map(CallbackDetails::from_message),
             job: dead_letter.job.map(|job| JobTemplate::from_message(job, callback)),
-            retry: dead_letter.retry.as_ref().map(Retry::from_message),
+            retry: dead_letter.retry.as_ref().map(RetryPolicy::from_message),
             destination: dead_letter.destination,
             copy: dead_letter.copy,
             payload: Payload::from_bytes(&dead_letter.payload, dead_letter.headers)
@@ -110,7 +109,7 @@ pub struct Filter {
 }
 
 impl Filter {
-    pub fn to_message(&self) -> Result<DeadLetterFilter, Invalid> {
+    pub fn to_message(&self) -> Result<proto::DeadLetterFilter, Invalid> {
         check_not_empty(&[
             ("client", &self.client),
             ("task", &self.task),
@@ -130,7 +129,7 @@ impl Filter {
                     ))
                 })?,
         };
-        Ok(DeadLetterFilter {
+        Ok(proto::DeadLetterFilter {
             client_id: self.client.clone().unwrap_or_default(),
             died_after_ms: self.failed_after.map_or(0, |time| time.0),
             // 0 would mean no limit.
@@ -203,8 +202,7 @@ pub struct DeadLetterGroup {
 /// namespace
 #[derive(Debug, Default, Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
-#[schema(as = DeadLetterFilter)]
-pub struct Filtered {
+pub struct DeadLetterFilter {
     /// Filter by client name, or by client number such as `#17`
     pub client: Option<String>,
     /// Filter by task ID
@@ -228,9 +226,9 @@ pub struct Filtered {
     pub cursor: Option<String>,
 }
 
-impl From<Filtered> for Filter {
-    fn from(filtered: Filtered) -> Self {
-        let Filtered {
+impl From<DeadLetterFilter> for Filter {
+    fn from(filtered: DeadLetterFilter) -> Self {
+        let DeadLetterFilter {
             client,
             task,
             failed_after,
@@ -264,18 +262,17 @@ impl From<Filtered> for Filter {
 #[derive(Debug, Default, Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
 #[schema(example = json!({"filter": {"class": "timeout"}}))]
-#[schema(as = DeadLetterSelection)]
-pub struct Choice {
+pub struct DeadLetterSelection {
     #[schema(max_items = 1000)]
     pub ids: Option<Vec<String>>,
     #[serde(default, deserialize_with = "optional_object")]
-    pub filter: Option<Filtered>,
+    pub filter: Option<DeadLetterFilter>,
     /// Allow a request without `ids` and with an empty filter, which selects every dead letter
     #[serde(default)]
     pub all: bool,
 }
 
-impl Choice {
+impl DeadLetterSelection {
     pub fn into_ids_and_filter(self) -> Result<(Vec<String>, Filter), Invalid> {
         match (self.ids, self.filter) {
             (Some(ids), None) if !ids.is_empty() => Ok((ids, Filter::default())),
@@ -286,7 +283,7 @@ impl Choice {
                 let message = page_limit(filter.limit)
                     .and(filter.to_message())
                     .map_err(|error| error.within("filter"))?;
-                if !self.all && message == DeadLetterFilter::default() {
+                if !self.all && message == proto::DeadLetterFilter::default() {
                     return Err(Invalid::new(
                         "ids, filter, all: one of them must be given; to select every dead \
                          letter, set all to true",
@@ -302,12 +299,11 @@ impl Choice {
 #[derive(Debug, Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
 #[schema(example = json!({"filter": {"class": "timeout"}}))]
-#[schema(as = DeadLetterReplay)]
-pub struct ReplayChoice {
+pub struct DeadLetterReplay {
     #[schema(max_items = 1000)]
     pub ids: Option<Vec<String>>,
     #[serde(default, deserialize_with = "optional_object")]
-    pub filter: Option<Filtered>,
+    pub filter: Option<DeadLetterFilter>,
     /// Allow a request without `ids` and with an empty filter, which selects every dead letter
     #[serde(default)]
     pub all: bool,
@@ -321,9 +317,8 @@ pub struct ReplayChoice {
 
 /// Result of a replay
 #[derive(Debug, Serialize, ToSchema)]
-#[schema(as = ReplayResult)]
-pub struct ReplayedLetters {
-    pub replayed: Vec<ReplayedLetter>,
+pub struct ReplayResult {
+    pub replayed: Vec<ReplayedDeadLetter>,
     /// Present if more dead letters may match. Repeat the request with this as the filter's
     /// `cursor`
     #[serde(skip_serializing_if = "Option::is_none")]
@@ -331,8 +326,7 @@ pub struct ReplayedLetters {
 }
 
 #[derive(Debug, Serialize, ToSchema)]
-#[schema(as = ReplayedDeadLetter)]
-pub struct ReplayedLetter {
+pub struct ReplayedDeadLetter {
     pub id: String,
     /// ID of the task that delivers the replay; absent in a dry run or if the dead letter no longer
     /// exists
@@ -342,8 +336,7 @@ pub struct ReplayedLetter {
 
 /// Result of a purge
 #[derive(Debug, Serialize, ToSchema)]
-#[schema(as = DeadLettersPurged)]
-pub struct Purged {
+pub struct DeadLettersPurged {
     pub purged: u64,
     /// Present if more dead letters may match. Repeat the request with this as the filter's
     /// `cursor`

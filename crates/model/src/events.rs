@@ -13,8 +13,7 @@ use crate::{IntoParams, ToSchema, page_limit};
 /// Type of an event
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(rename_all = "snake_case")]
-#[schema(as = EventKind)]
-pub enum What {
+pub enum EventKind {
     Unknown,
     Created,
     Changed,
@@ -50,27 +49,27 @@ pub enum What {
     RunEnded,
 }
 
-const EVENT_KINDS: [(What, event::What); 20] = [
-    (What::Unknown, event::What::Unknown),
-    (What::Created, event::What::Created),
-    (What::Changed, event::What::Changed),
-    (What::Paused, event::What::Paused),
-    (What::Resumed, event::What::Resumed),
-    (What::Cancelled, event::What::Cancelled),
-    (What::Dispatched, event::What::Dispatched),
-    (What::Succeeded, event::What::Succeeded),
-    (What::Retried, event::What::Retried),
-    (What::Failed, event::What::Failed),
-    (What::Missed, event::What::Missed),
-    (What::LeadershipGained, event::What::LeadershipGained),
-    (What::LeadershipLost, event::What::LeadershipLost),
-    (What::NodeUp, event::What::NodeUp),
-    (What::NodeDown, event::What::NodeDown),
-    (What::WorkerUp, event::What::WorkerUp),
-    (What::WorkerDead, event::What::WorkerDead),
-    (What::RunStarted, event::What::RunStarted),
-    (What::RunChanged, event::What::RunChanged),
-    (What::RunEnded, event::What::RunEnded),
+const EVENT_KINDS: [(EventKind, event::Kind); 20] = [
+    (EventKind::Unknown, event::Kind::Unknown),
+    (EventKind::Created, event::Kind::Created),
+    (EventKind::Changed, event::Kind::Changed),
+    (EventKind::Paused, event::Kind::Paused),
+    (EventKind::Resumed, event::Kind::Resumed),
+    (EventKind::Cancelled, event::Kind::Cancelled),
+    (EventKind::Dispatched, event::Kind::Dispatched),
+    (EventKind::Succeeded, event::Kind::Succeeded),
+    (EventKind::Retried, event::Kind::Retried),
+    (EventKind::Failed, event::Kind::Failed),
+    (EventKind::Missed, event::Kind::Missed),
+    (EventKind::LeadershipGained, event::Kind::LeadershipGained),
+    (EventKind::LeadershipLost, event::Kind::LeadershipLost),
+    (EventKind::NodeUp, event::Kind::NodeUp),
+    (EventKind::NodeDown, event::Kind::NodeDown),
+    (EventKind::WorkerUp, event::Kind::WorkerUp),
+    (EventKind::WorkerDead, event::Kind::WorkerDead),
+    (EventKind::RunStarted, event::Kind::RunStarted),
+    (EventKind::RunChanged, event::Kind::RunChanged),
+    (EventKind::RunEnded, event::Kind::RunEnded),
 ];
 
 /// A task, worker, workflow or cluster event
@@ -78,7 +77,7 @@ const EVENT_KINDS: [(What, event::What); 20] = [
 pub struct Event {
     /// Event ID. Pass it as a cursor to resume a list or stream after this event
     pub id: String,
-    pub event: What,
+    pub event: EventKind,
     pub at: Instant,
     /// Node that reported the event
     pub node: u64,
@@ -122,8 +121,8 @@ impl From<proto::Event> for Event {
     fn from(event: proto::Event) -> Self {
         let kind = EVENT_KINDS
             .iter()
-            .find(|(_, candidate)| *candidate == event.what())
-            .map_or(What::Unknown, |(kind, _)| *kind);
+            .find(|(_, candidate)| *candidate == event.kind())
+            .map_or(EventKind::Unknown, |(kind, _)| *kind);
         let has_attempt = event.attempt > 0;
         Self {
             event: kind,
@@ -161,7 +160,7 @@ pub struct Filter {
     pub _namespace: Option<String>,
     /// Filter by event type; repeatable
     #[serde(default)]
-    pub event: Vec<What>,
+    pub event: Vec<EventKind>,
     /// Filter by client name, or by client number such as `#17`
     pub client: Option<String>,
     /// Filter by task ID, or by `@` followed by a schedule name
@@ -178,7 +177,7 @@ pub struct Filter {
 
 impl Filter {
     pub fn into_message(self) -> Result<ListEventsRequest, Invalid> {
-        let to_number = |kind: What| {
+        let to_number = |kind: EventKind| {
             EVENT_KINDS
                 .iter()
                 .find(|(candidate, _)| *candidate == kind)
@@ -190,7 +189,7 @@ impl Filter {
             next_token: self.cursor.unwrap_or_default(),
             from_now: false,
             limit: page_limit(self.limit)?,
-            what: self.event.into_iter().map(to_number).collect(),
+            kinds: self.event.into_iter().map(to_number).collect(),
             client_id: self.client.unwrap_or_default(),
             task_id: self.task.unwrap_or_default(),
             labels: self.label,
@@ -201,8 +200,7 @@ impl Filter {
 
 /// A page of events
 #[derive(Debug, Serialize, ToSchema)]
-#[schema(as = Events)]
-pub struct Page {
+pub struct Events {
     /// Events in chronological order
     pub events: Vec<Event>,
     /// `cursor` for the events after this page

@@ -53,9 +53,9 @@ pub struct ReadFeed {
 }
 
 impl ReadFeed {
-    pub fn into_message(self) -> Result<proto::ReadFeedRequest, Invalid> {
+    pub fn into_message(self) -> Result<proto::ReadHistoryFeedRequest, Invalid> {
         let limit = page_limit(self.limit)?;
-        Ok(proto::ReadFeedRequest { cursor: self.cursor.unwrap_or_default(), limit })
+        Ok(proto::ReadHistoryFeedRequest { cursor: self.cursor.unwrap_or_default(), limit })
     }
 }
 
@@ -79,8 +79,8 @@ pub struct FeedPage {
     pub shards: Vec<FeedShard>,
 }
 
-impl From<proto::ReadFeedResponse> for FeedPage {
-    fn from(page: proto::ReadFeedResponse) -> Self {
+impl From<proto::ReadHistoryFeedResponse> for FeedPage {
+    fn from(page: proto::ReadHistoryFeedResponse) -> Self {
         let shard = |proto::FeedShard { shard, available, backlog, lag_ms }: proto::FeedShard| {
             FeedShard { shard, available, backlog, lag_ms }
         };

@@ -91,8 +91,7 @@ impl From<proto::Usage> for Usage {
 
 /// Usage and quotas
 #[derive(Debug, Serialize, ToSchema)]
-#[schema(as = UsageReport)]
-pub struct Stats {
+pub struct UsageReport {
     /// Usage of the requested client, or else of the caller
     pub client: Usage,
     /// Total usage of the namespace. Present only if the caller can read all tasks in the namespace

@@ -25,7 +25,7 @@ use super::{
 use boomerang_core::{Fence, Headers, Protocol};
 use boomerang_wire::proto::Status;
 
-/// Content type of a payload that was registered without one.
+/// Content type of a payload that was created without one.
 const DEFAULT_CONTENT_TYPE: &str = "application/octet-stream";
 
 pub(super) async fn serve<H: Handler>(listener: TcpListener, shared: Arc<Shared<H>>) {

@@ -23,7 +23,7 @@
 //! # async fn main() -> std::io::Result<()> {
 //! // Listen on a free TCP port and buffer up to 100 deliveries.
 //! let (receiver, mut deliveries) = Receiver::channel("127.0.0.1:0", 100).await?;
-//! println!("register with --callback tcp://{}", receiver.local_addr());
+//! println!("create with --callback tcp://{}", receiver.local_addr());
 //! # let stopped = async { receiver.finish().await };
 //! # stopped.await;
 //! while let Some(delivery) = deliveries.recv().await {
@@ -74,7 +74,7 @@ pub struct Received {
     pub client_id: String,
     /// The task's name; empty when it has none.
     pub name: String,
-    /// The registered payload. It can keep the connection's whole read buffer allocated, so copy it
+    /// The task's payload. It can keep the connection's whole read buffer allocated, so copy it
     /// if you keep it for long.
     pub payload: Bytes,
     /// Payload metadata set by the client. If the server records the trace, `traceparent`

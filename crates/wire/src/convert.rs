@@ -200,9 +200,9 @@ pub fn redacted_dead_letter(destination: &str) -> proto::DlqPolicy {
 }
 
 /// Encodes a failure that occurred at `at_ms`.
-pub fn failure_to(failure: &Failure, at_ms: InstantMs) -> proto::Failure {
+pub fn failure_to(failure: &Failure, at_ms: InstantMs) -> proto::AttemptFailure {
     let response = failure.response.as_deref();
-    proto::Failure {
+    proto::AttemptFailure {
         class: failure_class_to(failure.class).into(),
         text: failure.text.clone(),
         at_ms,
@@ -382,7 +382,7 @@ pub fn merge_policy(
 ///
 /// The job's name, labels, due time, idempotency key, retry policy, correlation ID and trace
 /// context move to the task. Equal jobs produce equal payloads, so the server can recognize a
-/// repeated registration.
+/// repeated create request.
 pub fn task_for_job(queue: &str, job: &proto::NewJob) -> proto::Task {
     use std::mem::take;
 
@@ -473,10 +473,10 @@ pub fn content_to(
 /// removed, sorted, and appended as one message each. Protobuf merges concatenated messages when
 /// decoding.
 fn encode_deterministic(mut job: proto::NewJob) -> Bytes {
-    let command = job.work.as_mut().and_then(|work| work.command.as_mut());
+    let command = job.input.as_mut().and_then(|input| input.command.as_mut());
     let env: BTreeMap<_, _> = command.into_iter().flat_map(|command| command.env.drain()).collect();
     let labels: BTreeMap<_, _> =
-        job.needs.iter_mut().flat_map(|needs| needs.labels.drain()).collect();
+        job.resources.iter_mut().flat_map(|resources| resources.labels.drain()).collect();
     let job_labels: BTreeMap<_, _> = job.labels.drain().collect();
     let mut bytes = job.encode_to_vec();
     for entry in job_labels {
@@ -484,13 +484,13 @@ fn encode_deterministic(mut job: proto::NewJob) -> Bytes {
         bytes.extend(proto::NewJob { labels, ..Default::default() }.encode_to_vec());
     }
     for entry in env {
-        let command = Some(proto::Command { env: [entry].into(), ..Default::default() });
-        let work = Some(proto::Work { command, ..Default::default() });
-        bytes.extend(proto::NewJob { work, ..Default::default() }.encode_to_vec());
+        let command = Some(proto::JobCommand { env: [entry].into(), ..Default::default() });
+        let input = Some(proto::JobInput { command, ..Default::default() });
+        bytes.extend(proto::NewJob { input, ..Default::default() }.encode_to_vec());
     }
     for entry in labels {
-        let needs = Some(proto::Resources { labels: [entry].into(), ..Default::default() });
-        bytes.extend(proto::NewJob { needs, ..Default::default() }.encode_to_vec());
+        let resources = Some(proto::Resources { labels: [entry].into(), ..Default::default() });
+        bytes.extend(proto::NewJob { resources, ..Default::default() }.encode_to_vec());
     }
     bytes.into()
 }
@@ -502,8 +502,8 @@ pub fn job_from_payload(
     headers: Option<&Headers>,
 ) -> Result<proto::NewJob, Invalid> {
     let Some(headers) = headers.filter(|_| has_job_payload(headers)) else {
-        let work = Some(proto::Work { payload, ..Default::default() });
-        return Ok(proto::NewJob { work, headers: headers.map(headers_to), ..Default::default() });
+        let input = Some(proto::JobInput { payload, ..Default::default() });
+        return Ok(proto::NewJob { input, headers: headers.map(headers_to), ..Default::default() });
     };
     let mut job = proto::NewJob::decode(payload).map_err(|error| {
         Invalid::new(format!("payload: has the job content type but is not a valid job: {error}"))
@@ -575,10 +575,10 @@ mod tests {
         let job = || {
             let map = || (0..20).map(|n| (format!("k{n}"), n.to_string())).collect();
             let command =
-                Some(proto::Command { shell: "date".into(), env: map(), ..Default::default() });
+                Some(proto::JobCommand { shell: "date".into(), env: map(), ..Default::default() });
             proto::NewJob {
-                work: Some(proto::Work { command, ..Default::default() }),
-                needs: Some(proto::Resources {
+                input: Some(proto::JobInput { command, ..Default::default() }),
+                resources: Some(proto::Resources {
                     cpu_millis: 5,
                     labels: map(),
                     ..Default::default()

@@ -149,7 +149,7 @@ impl Shape {
 
 struct Shapes {
     envelope: Shape,
-    /// By gRPC path, such as `/boomerang.v1.Boomerang/Register`.
+    /// By gRPC path, such as `/boomerang.v1.Boomerang/CreateTask`.
     requests: HashMap<String, Shape>,
 }
 
@@ -180,7 +180,7 @@ mod tests {
 
     use super::*;
     use crate::proto::boomerang_envelope::Payload;
-    use crate::proto::{self, RegistrationBatch, Task};
+    use crate::proto::{self, CreateTasksRequest, Task};
     use crate::routing::{BATCH_TASKS_MAX, CANCELLATIONS_MAX};
 
     fn delimited(number: u32, value: &[u8]) -> Vec<u8> {
@@ -224,14 +224,14 @@ mod tests {
             ("packed scalars", task(delimited(32, &delimited(3, &vec![1; 1_000_000])))),
             (
                 "jobs",
-                envelope(proto::SubmitJobsRequest {
+                envelope(proto::CreateJobsRequest {
                     jobs: vec![Default::default(); 10_000],
                     queue: "q".into(),
                 }),
             ),
             (
                 "a response",
-                envelope(proto::PollResponse {
+                envelope(proto::PollQueuesResponse {
                     leases: vec![Default::default(); 10_000],
                     ..Default::default()
                 }),
@@ -240,7 +240,7 @@ mod tests {
             assert_eq!(check_envelope(&frame), Err(Error::TooManyElements), "{name}");
         }
         assert_eq!(
-            check_request("/boomerang.v1.Workers/SubmitJobs", &flood(2)),
+            check_request("/boomerang.v1.Workers/CreateJobs", &flood(2)),
             Err(Error::TooManyElements)
         );
     }
@@ -258,16 +258,17 @@ mod tests {
             proto::Timetable { cron: vec!["@daily".to_owned(); 16], ..Default::default() };
         let labels = (0..16).map(|n| (n.to_string(), String::new())).collect();
         let task = Task { labels, timetable: Some(Box::new(timetable)), ..Default::default() };
-        let command = proto::Command { argv: vec!["word".to_owned(); 100], ..Default::default() };
-        let work = proto::Work { command: Some(command), ..Default::default() };
-        let job = proto::NewJob { work: Some(work), ..Default::default() };
+        let command =
+            proto::JobCommand { argv: vec!["word".to_owned(); 100], ..Default::default() };
+        let input = proto::JobInput { command: Some(command), ..Default::default() };
+        let job = proto::NewJob { input: Some(input), ..Default::default() };
         for frame in [
-            envelope(RegistrationBatch { tasks: vec![task; BATCH_TASKS_MAX], origin: None }),
-            envelope(proto::SubmitJobsRequest {
+            envelope(CreateTasksRequest { tasks: vec![task; BATCH_TASKS_MAX], origin: None }),
+            envelope(proto::CreateJobsRequest {
                 jobs: vec![job; BATCH_TASKS_MAX],
                 queue: "q".into(),
             }),
-            envelope(proto::CancellationBatch {
+            envelope(proto::CancelTasksRequest {
                 task_ids: vec!["id".to_owned(); CANCELLATIONS_MAX],
             }),
             // A payload is not scanned, even if its bytes look like many empty elements.
@@ -297,8 +298,8 @@ mod tests {
     #[test]
     fn estimates_cover_the_largest_element_types() {
         for (path, bytes) in [
-            ("/boomerang.v1.Boomerang/RegisterBatch", size_of::<Task>()),
-            ("/boomerang.v1.Workers/SubmitJobs", size_of::<proto::NewJob>()),
+            ("/boomerang.v1.Boomerang/CreateTasks", size_of::<Task>()),
+            ("/boomerang.v1.Workers/CreateJobs", size_of::<proto::NewJob>()),
         ] {
             let estimate = repeated_fields(&SHAPES.requests[path])[0].1.shape.bytes;
             assert!(estimate >= bytes, "{path}: estimated {estimate} bytes, actual {bytes}");
@@ -307,11 +308,11 @@ mod tests {
 
     #[test]
     fn outline_keeps_request_id_and_payload_type() {
-        let frame = envelope(RegistrationBatch { tasks: vec![Task::default(); 3], origin: None });
+        let frame = envelope(CreateTasksRequest { tasks: vec![Task::default(); 3], origin: None });
         let outline = envelope_outline(frame.into()).unwrap();
         assert_eq!(
             (outline.request_id, outline.payload),
-            (7, Some(Payload::from(RegistrationBatch::default())))
+            (7, Some(Payload::from(CreateTasksRequest::default())))
         );
     }
 }

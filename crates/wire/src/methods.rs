@@ -27,7 +27,7 @@ pub struct Method {
     pub streams_responses: bool,
 }
 
-/// Returns the method at a path such as `/boomerang.v1.Boomerang/Register`.
+/// Returns the method at a path such as `/boomerang.v1.Boomerang/CreateTask`.
 pub fn find(path: &str) -> Option<Method> {
     METHODS.get(path).copied()
 }

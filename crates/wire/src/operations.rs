@@ -55,93 +55,93 @@ pub trait Request: Into<Payload> + Clone + Send + Sync + 'static {
 macro_rules! for_each_operation {
     ($apply:ident) => {
         $apply! {
-            RegistrationRequest: Task => RegistrationResponse, registration_effect, Register, |task, context| context.new_task(task);
-            RegistrationBatch: RegistrationBatch => RegistrationBatchResponse, batch_effect, Register, |batch, _| Target::for_batch(batch);
+            RegistrationRequest: Task => RegistrationResponse, create_task_effect, Create, |task, context| context.new_task(task);
+            CreateTasksRequest: CreateTasksRequest => CreateTasksResponse, batch_effect, Create, |batch, _| Target::for_batch(batch);
             CancellationRequest: CancellationRequest => CancellationResponse, non_idempotent, Change, |request, context| context.task(&request.task_id, Access::Write);
-            CancellationBatch: CancellationBatch => CancellationBatchResponse, non_idempotent, Change, |batch, _| Target::for_cancellations(batch);
+            CancelTasksRequest: CancelTasksRequest => CancelTasksResponse, non_idempotent, Change, |batch, _| Target::for_cancellations(batch);
             UpdateTaskRequest: UpdateTaskRequest => UpdateTaskResponse, non_idempotent, Change, |request, context| context.task(&request.task_id, Access::Write);
             PauseTaskRequest: PauseTaskRequest => PauseTaskResponse, non_idempotent, Change, |request, context| context.task(&request.task_id, Access::Write);
             TriggerTaskRequest: TriggerTaskRequest => TriggerTaskResponse, non_idempotent, Change, |request, context| context.task(&request.task_id, Access::Write);
             RetryTaskRequest: RetryTaskRequest => RetryTaskResponse, non_idempotent, Change, |request, context| context.task(&request.task_id, Access::Write);
             BackfillTaskRequest: BackfillTaskRequest => BackfillTaskResponse, non_idempotent, Change, |request, context| context.task(&request.task_id, Access::Write);
-            PreviewScheduleRequest: PreviewScheduleRequest => PreviewScheduleResponse, read_only, See, |request, context| context.task(&request.task_id, Access::Read);
-            ZoneStatusRequest: ZoneStatusRequest => ZoneStatusResponse, read_only, See, |_, _| Target::SYSTEM_READ;
-            UpdateZonesRequest: UpdateZonesRequest => UpdateZonesResponse, idempotent, Steer, |_, _| Target::SYSTEM_WRITE;
-            ListZoneChangesRequest: ListZoneChangesRequest => ListZoneChangesResponse, read_only, See, |_, _| Target::Page;
+            PreviewScheduleRequest: PreviewScheduleRequest => PreviewScheduleResponse, read_only, Read, |request, context| context.task(&request.task_id, Access::Read);
+            GetZonesRequest: GetZonesRequest => GetZonesResponse, read_only, Read, |_, _| Target::SYSTEM_READ;
+            UpdateZonesRequest: UpdateZonesRequest => UpdateZonesResponse, idempotent, ManageCluster, |_, _| Target::SYSTEM_WRITE;
+            ListZoneChangesRequest: ListZoneChangesRequest => ListZoneChangesResponse, read_only, Read, |_, _| Target::Page;
             PutDateListRequest: PutDateListRequest => PutDateListResponse, idempotent, Administer, |_, _| Target::SYSTEM_WRITE;
-            ListDateListsRequest: ListDateListsRequest => ListDateListsResponse, read_only, See, |_, _| Target::SYSTEM_READ;
+            ListDateListsRequest: ListDateListsRequest => ListDateListsResponse, read_only, Read, |_, _| Target::SYSTEM_READ;
             DeleteDateListRequest: DeleteDateListRequest => DeleteDateListResponse, non_idempotent, Administer, |_, _| Target::SYSTEM_WRITE;
             PutDestinationRequest: PutDestinationRequest => PutDestinationResponse, idempotent, Administer, |_, _| Target::SYSTEM_WRITE;
-            ListDestinationsRequest: ListDestinationsRequest => ListDestinationsResponse, read_only, See, |_, _| Target::SYSTEM_READ;
+            ListDestinationsRequest: ListDestinationsRequest => ListDestinationsResponse, read_only, Read, |_, _| Target::SYSTEM_READ;
             PauseDestinationRequest: PauseDestinationRequest => PauseDestinationResponse, idempotent, Operate, |_, _| Target::SYSTEM_WRITE;
             DeleteDestinationRequest: DeleteDestinationRequest => DeleteDestinationResponse, non_idempotent, Administer, |_, _| Target::SYSTEM_WRITE;
-            StartBulkRequest: StartBulkRequest => StartBulkResponse, |request| keyed_effect(&request.idempotency_key), Change, |_, _| Target::SYSTEM_WRITE;
-            ListBulkRequest: ListBulkRequest => ListBulkResponse, read_only, See, |_, _| Target::SYSTEM_READ;
-            StopBulkRequest: StopBulkRequest => StopBulkResponse, idempotent, Change, |_, _| Target::SYSTEM_READ;
-            GetTaskRequest: GetTaskRequest => GetTaskResponse, read_only, See, |request, context| context.task(&request.task_id, Access::Read);
-            ListTasksRequest: ListTasksRequest => ListTasksResponse, read_only, See, |_, _| Target::Page;
-            ListLabelsRequest: ListLabelsRequest => ListLabelsResponse, read_only, See, |_, _| Target::Page;
-            CountTasksRequest: CountTasksRequest => CountTasksResponse, read_only, See, |_, _| Target::Page;
-            ActivityRequest: ActivityRequest => ActivityResponse, read_only, See, |_, _| Target::Page;
-            GroupDeadLettersRequest: GroupDeadLettersRequest => GroupDeadLettersResponse, read_only, See, |_, _| Target::Page;
+            StartBulkChangeRequest: StartBulkChangeRequest => StartBulkChangeResponse, |request| keyed_effect(&request.idempotency_key), Change, |_, _| Target::SYSTEM_WRITE;
+            ListBulkChangesRequest: ListBulkChangesRequest => ListBulkChangesResponse, read_only, Read, |_, _| Target::SYSTEM_READ;
+            StopBulkChangeRequest: StopBulkChangeRequest => StopBulkChangeResponse, idempotent, Change, |_, _| Target::SYSTEM_READ;
+            GetTaskRequest: GetTaskRequest => GetTaskResponse, read_only, Read, |request, context| context.task(&request.task_id, Access::Read);
+            ListTasksRequest: ListTasksRequest => ListTasksResponse, read_only, Read, |_, _| Target::Page;
+            ListLabelsRequest: ListLabelsRequest => ListLabelsResponse, read_only, Read, |_, _| Target::Page;
+            CountTasksRequest: CountTasksRequest => CountTasksResponse, read_only, Read, |_, _| Target::Page;
+            GetActivityRequest: GetActivityRequest => GetActivityResponse, read_only, Read, |_, _| Target::Page;
+            GroupDeadLettersRequest: GroupDeadLettersRequest => GroupDeadLettersResponse, read_only, Read, |_, _| Target::Page;
             LogOutRequest: LogOutRequest => LogOutResponse, idempotent, Connect, |_, _| Target::SYSTEM_WRITE;
-            ListEventsRequest: ListEventsRequest => ListEventsResponse, read_only, See, |_, _| Target::Page;
-            ListDeadLettersRequest: ListDeadLettersRequest => ListDeadLettersResponse, read_only, See, |_, _| Target::Page;
-            GetDeadLetterRequest: GetDeadLetterRequest => GetDeadLetterResponse, read_only, See, |request, context| context.dead_letter(&request.dead_letter_id, Access::Read);
+            ListEventsRequest: ListEventsRequest => ListEventsResponse, read_only, Read, |_, _| Target::Page;
+            ListDeadLettersRequest: ListDeadLettersRequest => ListDeadLettersResponse, read_only, Read, |_, _| Target::Page;
+            GetDeadLetterRequest: GetDeadLetterRequest => GetDeadLetterResponse, read_only, Read, |request, context| context.dead_letter(&request.dead_letter_id, Access::Read);
             ReplayDeadLettersRequest: ReplayDeadLettersRequest => ReplayDeadLettersResponse, non_idempotent, Change, |request, context| context.dead_letters(&request.dead_letter_ids);
             PurgeDeadLettersRequest: PurgeDeadLettersRequest => PurgeDeadLettersResponse, non_idempotent, Change, |request, context| context.dead_letters(&request.dead_letter_ids);
             ClientRegistration: ClientRegistrationRequest => ClientRegistrationResponse, idempotent, Administer, |_, _| Target::SYSTEM_WRITE;
             ClientDeregistration: ClientDeregistrationRequest => ClientDeregistrationResponse, non_idempotent, Administer, |_, _| Target::SYSTEM_WRITE;
-            ApiKeyRequest: ApiKeyRequest => ApiKeyResponse, non_idempotent, Administer, |_, _| Target::SYSTEM_WRITE;
-            ApiKeyRevocation: ApiKeyRevocation => ApiKeyRevocationResponse, non_idempotent, Administer, |_, _| Target::SYSTEM_WRITE;
-            ShardMapRequest: ShardMapRequest => ShardMapResponse (without_detail), read_only, Connect, |_, _| Target::Any;
-            ClusterRequest: ClusterRequest => ClusterResponse, non_idempotent, Steer, |request, _| Target::for_cluster(request);
+            CreateApiKeyRequest: CreateApiKeyRequest => CreateApiKeyResponse, non_idempotent, Administer, |_, _| Target::SYSTEM_WRITE;
+            RevokeApiKeyRequest: RevokeApiKeyRequest => RevokeApiKeyResponse, non_idempotent, Administer, |_, _| Target::SYSTEM_WRITE;
+            GetShardMapRequest: GetShardMapRequest => GetShardMapResponse (without_detail), read_only, Connect, |_, _| Target::Any;
+            ClusterRequest: ClusterRequest => ClusterResponse, non_idempotent, ManageCluster, |request, _| Target::for_cluster(request);
             ListClientsRequest: ListClientsRequest => ListClientsResponse, read_only, Administer, |_, _| Target::SYSTEM_READ;
             ListApiKeysRequest: ListApiKeysRequest => ListApiKeysResponse, read_only, Administer, |_, _| Target::SYSTEM_READ;
-            NamespaceRequest: NamespaceRequest => NamespaceResponse, idempotent, Steer, |_, _| Target::SYSTEM_WRITE;
+            PutNamespaceRequest: PutNamespaceRequest => PutNamespaceResponse, idempotent, ManageCluster, |_, _| Target::SYSTEM_WRITE;
             ListNamespacesRequest: ListNamespacesRequest => ListNamespacesResponse, read_only, Connect, |_, _| Target::SYSTEM_READ;
-            QuotaRequest: QuotaRequest => QuotaResponse, idempotent, Administer, |_, _| Target::SYSTEM_WRITE;
-            UsageRequest: UsageRequest => UsageResponse, read_only, See, |_, _| Target::Any;
-            UpgradeRequest: UpgradeRequest => UpgradeResponse, idempotent, Steer, |_, _| Target::SYSTEM_WRITE;
-            BackupRequest: BackupRequest => BackupResponse, backup_effect, Steer, |_, _| Target::Any;
+            PutQuotaRequest: PutQuotaRequest => PutQuotaResponse, idempotent, Administer, |_, _| Target::SYSTEM_WRITE;
+            GetStatsRequest: GetStatsRequest => GetStatsResponse, read_only, Read, |_, _| Target::Any;
+            UpgradeClusterRequest: UpgradeClusterRequest => UpgradeClusterResponse, idempotent, ManageCluster, |_, _| Target::SYSTEM_WRITE;
+            BackupRequest: BackupRequest => BackupResponse, backup_effect, ManageCluster, |_, _| Target::Any;
             ListAuditRequest: ListAuditRequest => ListAuditResponse, read_only, Administer, |_, _| Target::SYSTEM_READ;
-            ReadFeedRequest: ReadFeedRequest => ReadFeedResponse, read_only, See, |_, _| Target::Any;
+            ReadHistoryFeedRequest: ReadHistoryFeedRequest => ReadHistoryFeedResponse, read_only, Read, |_, _| Target::Any;
             ShardFeedRequest: ShardFeedRequest => ShardFeedResponse, idempotent, Internal, |request, _| Target::for_shard_feed(request);
-            SubmitJobsRequest: SubmitJobsRequest => SubmitJobsResponse, submit_effect, Register, |_, _| Target::Any;
-            GetJobRequest: GetJobRequest => GetJobResponse, read_only, See, |request, context| context.job(&request.job_id, Access::Read);
+            CreateJobsRequest: CreateJobsRequest => CreateJobsResponse, submit_effect, Create, |_, _| Target::Any;
+            GetJobRequest: GetJobRequest => GetJobResponse, read_only, Read, |request, context| context.job(&request.job_id, Access::Read);
             ListJobsRequest: ListJobsRequest => ListJobsResponse, read_only, Connect, |_, _| Target::Page;
             CancelJobRequest: CancelJobRequest => CancelJobResponse, cancel_job_effect, Change, |request, context| context.job(&request.job_id, Access::Write);
             RetryJobRequest: RetryJobRequest => RetryJobResponse, non_idempotent, Change, |request, context| context.job(&request.job_id, Access::Write);
             UpdateJobRequest: UpdateJobRequest => UpdateJobResponse, non_idempotent, Change, |request, context| context.job(&request.job_id, Access::Write);
-            PollRequest: PollRequest => PollResponse, non_idempotent, Work, |_, _| Target::Any;
-            HeartbeatRequest: HeartbeatRequest => HeartbeatResponse, idempotent, Work, |request, context| context.job(&request.job_id, Access::Write);
+            PollQueuesRequest: PollQueuesRequest => PollQueuesResponse, non_idempotent, Work, |_, _| Target::Any;
+            HeartbeatJobRequest: HeartbeatJobRequest => HeartbeatJobResponse, idempotent, Work, |request, context| context.job(&request.job_id, Access::Write);
             FinishJobRequest: FinishJobRequest => FinishJobResponse, idempotent, Work, |request, context| context.job(&request.job_id, Access::Write);
-            AppendLogRequest: AppendLogRequest => AppendLogResponse, idempotent, Work, |_, _| Target::Any;
-            ReadLogRequest: ReadLogRequest => ReadLogResponse, read_only, See, |_, _| Target::Any;
+            AppendJobLogRequest: AppendJobLogRequest => AppendJobLogResponse, idempotent, Work, |_, _| Target::Any;
+            ReadJobLogRequest: ReadJobLogRequest => ReadJobLogResponse, read_only, Read, |_, _| Target::Any;
             PutQueueRequest: PutQueueRequest => PutQueueResponse, idempotent, Operate, |_, _| Target::Any;
-            ListQueuesRequest: ListQueuesRequest => ListQueuesResponse, read_only, See, |_, _| Target::Any;
+            ListQueuesRequest: ListQueuesRequest => ListQueuesResponse, read_only, Read, |_, _| Target::Any;
             PurgeQueueRequest: PurgeQueueRequest => PurgeQueueResponse, non_idempotent, Operate, |_, _| Target::Any;
             DeleteQueueRequest: DeleteQueueRequest => DeleteQueueResponse, non_idempotent, Operate, |_, _| Target::SYSTEM_WRITE;
-            WorkerHeartbeatRequest: WorkerHeartbeatRequest => WorkerHeartbeatResponse, idempotent, Work, |_, _| Target::SYSTEM_WRITE;
+            HeartbeatWorkerRequest: HeartbeatWorkerRequest => HeartbeatWorkerResponse, idempotent, Work, |_, _| Target::SYSTEM_WRITE;
             DrainWorkerRequest: DrainWorkerRequest => DrainWorkerResponse, idempotent, Operate, |_, _| Target::SYSTEM_WRITE;
-            ListWorkersRequest: ListWorkersRequest => ListWorkersResponse, read_only, See, |_, _| Target::SYSTEM_READ;
+            ListWorkersRequest: ListWorkersRequest => ListWorkersResponse, read_only, Read, |_, _| Target::SYSTEM_READ;
             PartitionRequest: PartitionRequest => PartitionResponse, partition_effect, Internal, |request, context| context.partition(request);
-            PutWorkflowRequest: PutWorkflowRequest => PutWorkflowResponse, idempotent, Register, |_, _| Target::SYSTEM_WRITE;
-            GetWorkflowRequest: GetWorkflowRequest => GetWorkflowResponse, read_only, See, |_, _| Target::SYSTEM_READ;
-            ListWorkflowsRequest: ListWorkflowsRequest => ListWorkflowsResponse, read_only, See, |_, _| Target::SYSTEM_READ;
+            PutWorkflowRequest: PutWorkflowRequest => PutWorkflowResponse, idempotent, Create, |_, _| Target::SYSTEM_WRITE;
+            GetWorkflowRequest: GetWorkflowRequest => GetWorkflowResponse, read_only, Read, |_, _| Target::SYSTEM_READ;
+            ListWorkflowsRequest: ListWorkflowsRequest => ListWorkflowsResponse, read_only, Read, |_, _| Target::SYSTEM_READ;
             DeleteWorkflowRequest: DeleteWorkflowRequest => DeleteWorkflowResponse, non_idempotent, Change, |_, _| Target::SYSTEM_WRITE;
-            StartWorkflowRequest: StartWorkflowRequest => StartWorkflowResponse, |request| keyed_effect(&request.idempotency_key), Register, |_, _| Target::Any;
-            PublishEventRequest: PublishEventRequest => PublishEventResponse, |request| keyed_effect(&request.idempotency_key), Register, |_, _| Target::Any;
+            CreateRunRequest: CreateRunRequest => CreateRunResponse, |request| keyed_effect(&request.idempotency_key), Create, |_, _| Target::Any;
+            PublishWorkflowEventRequest: PublishWorkflowEventRequest => PublishWorkflowEventResponse, |request| keyed_effect(&request.idempotency_key), Create, |_, _| Target::Any;
             PlaceRunRequest: PlaceRunRequest => PlaceRunResponse, place_run_effect, Internal, |request, context| context.place_run(request);
-            GetWorkflowRunRequest: GetWorkflowRunRequest => GetWorkflowRunResponse, read_only, See, |request, context| context.run(&request.run_id, Access::Read);
-            ListWorkflowRunsRequest: ListWorkflowRunsRequest => ListWorkflowRunsResponse, read_only, See, |_, _| Target::Page;
-            ListWorkflowStepsRequest: ListWorkflowStepsRequest => ListWorkflowStepsResponse, read_only, See, |request, context| context.run(&request.run_id, Access::Read);
-            WorkflowHistoryRequest: WorkflowHistoryRequest => WorkflowHistoryResponse, read_only, See, |request, context| context.run(&request.run_id, Access::Read);
-            CancelWorkflowRunRequest: CancelWorkflowRunRequest => CancelWorkflowRunResponse, |request| run_effect(&request.run_id), Change, |request, context| context.run(&request.run_id, Access::Write);
-            UpdateWorkflowRunRequest: UpdateWorkflowRunRequest => UpdateWorkflowRunResponse, non_idempotent, Change, |request, context| context.run(&request.run_id, Access::Write);
-            PauseWorkflowRunRequest: PauseWorkflowRunRequest => PauseWorkflowRunResponse, |request| run_effect(&request.run_id), Change, |request, context| context.run(&request.run_id, Access::Write);
-            RetryWorkflowRunRequest: RetryWorkflowRunRequest => RetryWorkflowRunResponse, non_idempotent, Change, |request, context| context.run(&request.run_id, Access::Write);
-            SignalWorkflowRunRequest: SignalWorkflowRunRequest => SignalWorkflowRunResponse, |request| run_effect(&request.run_id), Change, |request, context| context.run(&request.run_id, Access::Write);
+            GetRunRequest: GetRunRequest => GetRunResponse, read_only, Read, |request, context| context.run(&request.run_id, Access::Read);
+            ListRunsRequest: ListRunsRequest => ListRunsResponse, read_only, Read, |_, _| Target::Page;
+            ListRunStepsRequest: ListRunStepsRequest => ListRunStepsResponse, read_only, Read, |request, context| context.run(&request.run_id, Access::Read);
+            GetRunHistoryRequest: GetRunHistoryRequest => GetRunHistoryResponse, read_only, Read, |request, context| context.run(&request.run_id, Access::Read);
+            CancelRunRequest: CancelRunRequest => CancelRunResponse, |request| run_effect(&request.run_id), Change, |request, context| context.run(&request.run_id, Access::Write);
+            UpdateRunRequest: UpdateRunRequest => UpdateRunResponse, non_idempotent, Change, |request, context| context.run(&request.run_id, Access::Write);
+            PauseRunRequest: PauseRunRequest => PauseRunResponse, |request| run_effect(&request.run_id), Change, |request, context| context.run(&request.run_id, Access::Write);
+            RetryRunRequest: RetryRunRequest => RetryRunResponse, non_idempotent, Change, |request, context| context.run(&request.run_id, Access::Write);
+            SignalRunRequest: SignalRunRequest => SignalRunResponse, |request| run_effect(&request.run_id), Change, |request, context| context.run(&request.run_id, Access::Write);
             ApproveStepRequest: ApproveStepRequest => ApproveStepResponse, non_idempotent, Change, |request, context| context.run(&request.run_id, Access::Write);
             CompleteStepRequest: CompleteStepRequest => CompleteStepResponse, non_idempotent, Connect, |request, context| context.job(request.token.split('.').next().unwrap_or_default(), Access::Write);
         }
@@ -165,7 +165,7 @@ fn keyed_effect(idempotency_key: &str) -> Effect {
     if idempotency_key.is_empty() { Effect::NonIdempotent } else { Effect::Idempotent }
 }
 
-/// A registration is safe to resend if the shard deduplicates it. One exception is a one-shot
+/// A create request is safe to resend if the shard deduplicates it. One exception is a one-shot
 /// schedule: it may already have fired and been deleted, so the resent one would fire again. The
 /// other is [`has_only_key`].
 fn is_safe_to_resend(task: &proto::Task) -> bool {
@@ -180,11 +180,11 @@ fn has_only_key(task: &proto::Task) -> bool {
     !task.key.is_empty() && task.idempotency_key.is_empty()
 }
 
-fn registration_effect(task: &proto::Task) -> Effect {
+fn create_task_effect(task: &proto::Task) -> Effect {
     if is_safe_to_resend(task) { Effect::Idempotent } else { Effect::NonIdempotent }
 }
 
-fn batch_effect(batch: &proto::RegistrationBatch) -> Effect {
+fn batch_effect(batch: &proto::CreateTasksRequest) -> Effect {
     let is_deduplicated = (batch.origin.is_some() && !batch.tasks.iter().any(has_only_key))
         || batch.tasks.iter().all(is_safe_to_resend);
     if is_deduplicated { Effect::Idempotent } else { Effect::NonIdempotent }
@@ -203,7 +203,7 @@ fn cancel_job_effect(request: &proto::CancelJobRequest) -> Effect {
     if request.job_id.starts_with("key:") { Effect::NonIdempotent } else { Effect::Idempotent }
 }
 
-fn submit_effect(request: &proto::SubmitJobsRequest) -> Effect {
+fn submit_effect(request: &proto::CreateJobsRequest) -> Effect {
     jobs_effect(&request.jobs)
 }
 
@@ -226,7 +226,7 @@ fn run_effect(run_id: &str) -> Effect {
 }
 
 fn place_run_effect(request: &proto::PlaceRunRequest) -> Effect {
-    if request.ask() == proto::place_run_request::Ask::Catalog {
+    if request.action() == proto::place_run_request::Action::Catalog {
         Effect::ReadOnly
     } else {
         keyed_effect(&request.idempotency_key)
@@ -234,15 +234,16 @@ fn place_run_effect(request: &proto::PlaceRunRequest) -> Effect {
 }
 
 fn partition_effect(request: &proto::PartitionRequest) -> Effect {
-    use proto::partition_request::Ask;
-    match &request.ask {
-        Some(Ask::Submit(submit)) => jobs_effect(&submit.jobs),
-        Some(Ask::Claim(claim)) if claim.slots > 0 => Effect::NonIdempotent,
-        Some(Ask::Purge(_)) => Effect::NonIdempotent,
-        Some(Ask::Put(_) | Ask::Keys(_) | Ask::Close(_) | Ask::Renew(_)) => Effect::Idempotent,
-        Some(Ask::Claim(_) | Ask::Count(_) | Ask::LookUp(_) | Ask::FindKey(_)) | None => {
-            Effect::ReadOnly
+    use proto::partition_request::Action;
+    match &request.action {
+        Some(Action::Submit(submit)) => jobs_effect(&submit.jobs),
+        Some(Action::Claim(claim)) if claim.slots > 0 => Effect::NonIdempotent,
+        Some(Action::Purge(_)) => Effect::NonIdempotent,
+        Some(Action::Put(_) | Action::Keys(_) | Action::Close(_) | Action::Renew(_)) => {
+            Effect::Idempotent
         }
+        Some(Action::Claim(_) | Action::Count(_) | Action::LookUp(_) | Action::FindKey(_))
+        | None => Effect::ReadOnly,
     }
 }
 
@@ -375,7 +376,7 @@ macro_rules! implement {
 
 for_each_operation!(implement);
 impl_response!(AuthResponse);
-impl_response!(SubmittedJob);
+impl_response!(JobCreated);
 impl_response!(SessionRefreshResponse(without_detail));
 impl_response!(ErrorResponse(without_detail));
 
@@ -386,16 +387,28 @@ impl<'a> ResponseStatus<'a> {
     }
 }
 
+/// The name of an operation in spans and metrics, given the name of its request in the envelope.
+pub fn name(request: &'static str) -> &'static str {
+    match request {
+        // The original protocol fixes these names in the envelope.
+        "RegistrationRequest" => "CreateTask",
+        "CancellationRequest" => "CancelTask",
+        "ClientRegistration" => "PutClient",
+        "ClientDeregistration" => "DeleteClient",
+        _ => request.trim_end_matches("Request"),
+    }
+}
+
 /// Maximum long-poll timeout, in milliseconds.
 pub const WAIT_MS_MAX: u64 = 50_000;
 
 /// The long-poll timeout of `request` in milliseconds, or 0 if it does not wait.
 pub fn wait_ms(request: &Payload) -> u64 {
     match request {
-        Payload::PollRequest(request) => request.wait_ms,
+        Payload::PollQueuesRequest(request) => request.wait_ms,
         Payload::GetJobRequest(request) => request.wait_ms,
-        Payload::ReadLogRequest(request) => request.wait_ms,
-        Payload::GetWorkflowRunRequest(request) => request.wait_ms,
+        Payload::ReadJobLogRequest(request) => request.wait_ms,
+        Payload::GetRunRequest(request) => request.wait_ms,
         _ => 0,
     }
 }
@@ -407,7 +420,9 @@ pub fn is_not_leader(response: &Payload) -> bool {
 
 #[cfg(test)]
 mod tests {
-    use boomerang_core::{ClientNumber, DedupHash, GroupId, Owner, SLOTS, Slot, Slots, TaskId};
+    use boomerang_core::{
+        ClientNumber, GroupId, IdempotencyHash, Owner, SLOTS, Slot, Slots, TaskId,
+    };
 
     use super::*;
     use crate::proto::{Detail, Status};
@@ -432,7 +447,8 @@ mod tests {
             (Status::Conflict.into(), conflict.detail.as_ref())
         );
         // This response type has no `detail` field.
-        let map = rejection(&Payload::ShardMapRequest(proto::ShardMapRequest {}), conflict.clone());
+        let map =
+            rejection(&Payload::GetShardMapRequest(proto::GetShardMapRequest {}), conflict.clone());
         assert_eq!(
             ResponseStatus::from_payload(&map),
             Some(ResponseStatus { status: Status::Conflict.into(), text: "no", detail: None })
@@ -479,7 +495,7 @@ mod tests {
     }
 
     fn batch(tasks: Vec<proto::Task>) -> Payload {
-        Payload::RegistrationBatch(proto::RegistrationBatch { tasks, origin: None })
+        Payload::CreateTasksRequest(proto::CreateTasksRequest { tasks, origin: None })
     }
 
     fn cancel(task_id: String) -> Payload {
@@ -498,7 +514,7 @@ mod tests {
         // Two shards: the second owns all slots from 2,048 on.
         let slots = Slots::even(2);
         let [one, two] = [1, 2].map(|group| move |access| Target::Leader(GroupId(group), access));
-        let key_group = slots.group_of(DedupHash::new(owner(), "k").unwrap().slot());
+        let key_group = slots.group_of(IdempotencyHash::new(owner(), "k").unwrap().slot());
         let get = |task_id| {
             Payload::GetTaskRequest(proto::GetTaskRequest { task_id, ..Default::default() })
         };
@@ -555,7 +571,11 @@ mod tests {
             ),
             ("dead letters by filter", purge(vec![]), Target::DeadLetters),
             ("a list", Payload::ListTasksRequest(proto::ListTasksRequest::default()), Target::Page),
-            ("the shard map", Payload::ShardMapRequest(proto::ShardMapRequest {}), Target::Any),
+            (
+                "the shard map",
+                Payload::GetShardMapRequest(proto::GetShardMapRequest {}),
+                Target::Any,
+            ),
             (
                 "a client",
                 Payload::ClientRegistration(proto::ClientRegistrationRequest::default()),
@@ -579,8 +599,7 @@ mod tests {
     fn run_key_is_routed_to_its_shard_and_not_resent() {
         let (slots, run_id) = (Slots::even(16), "key:ship/order-17");
         let slot = run_id.parse::<boomerang_core::RunRef>().unwrap().slot(owner().namespace);
-        let cancel =
-            proto::CancelWorkflowRunRequest { run_id: run_id.into(), ..Default::default() };
+        let cancel = proto::CancelRunRequest { run_id: run_id.into(), ..Default::default() };
         assert_eq!(
             cancel.target(&RoutingContext { owner: Some(owner()), slots: &slots }),
             Target::Leader(slots.group_of(slot), Access::Write)
@@ -590,7 +609,7 @@ mod tests {
 
     #[test]
     fn only_safe_requests_are_idempotent() {
-        let sender_batch = proto::RegistrationBatch {
+        let sender_batch = proto::CreateTasksRequest {
             tasks: vec![proto::Task::default()],
             origin: Some(proto::Origin::default()),
         };
@@ -617,13 +636,13 @@ mod tests {
             ("both keys", Payload::RegistrationRequest(with_key("k", "i")), true),
             (
                 "only a key, in a batch from a sender",
-                Payload::RegistrationBatch(proto::RegistrationBatch {
+                Payload::CreateTasksRequest(proto::CreateTasksRequest {
                     tasks: vec![with_key("k", "")],
                     ..sender_batch.clone()
                 }),
                 false,
             ),
-            ("a batch from a sender", Payload::RegistrationBatch(sender_batch), true),
+            ("a batch from a sender", Payload::CreateTasksRequest(sender_batch), true),
             // A second cancellation returns "not found".
             ("a cancellation", cancel(task_in(5).to_string()), false),
             ("a read", Payload::GetTaskRequest(proto::GetTaskRequest::default()), true),
@@ -631,7 +650,11 @@ mod tests {
             ("an update", Payload::UpdateTaskRequest(proto::UpdateTaskRequest::default()), false),
             ("a purge", purge(vec![dead_letter_in(4)]), false),
             // Each request creates a new key.
-            ("an API key", Payload::ApiKeyRequest(proto::ApiKeyRequest::default()), false),
+            (
+                "an API key",
+                Payload::CreateApiKeyRequest(proto::CreateApiKeyRequest::default()),
+                false,
+            ),
             (
                 "a client",
                 Payload::ClientRegistration(proto::ClientRegistrationRequest::default()),

@@ -5,15 +5,16 @@
 //! from a response whether the request was executed.
 
 use boomerang_core::{
-    DeadLetterId, DedupHash, GroupId, Owner, Partition, RunRef, SLOTS, Slot, Slots, TaskId, TaskRef,
+    DeadLetterId, GroupId, IdempotencyHash, Owner, Partition, RunRef, SLOTS, Slot, Slots, TaskId,
+    TaskRef,
 };
 
 use crate::proto;
 
-/// Maximum registrations in one message. Each registration counts as one request.
+/// Maximum new tasks in one message. Each task counts as one request.
 pub const BATCH_TASKS_MAX: usize = 1_000;
 /// Maximum cancellations in one message. Higher than [`BATCH_TASKS_MAX`], because a cancellation is
-/// smaller than a registration.
+/// smaller than a create request.
 pub const CANCELLATIONS_MAX: usize = 10_000;
 
 /// What a request requires of the node that handles it.
@@ -32,7 +33,7 @@ pub enum Target {
     Any,
     /// The leader of this shard.
     Leader(GroupId, Access),
-    /// The leader of any shard. Used for registrations that can be stored anywhere.
+    /// The leader of any shard. Used for create requests that can be stored anywhere.
     AnyLeader,
     /// For each task in the batch, the leader of its shard. See [`group_of_task`].
     Batch,
@@ -55,22 +56,24 @@ impl Target {
     /// A read on the leader of the system shard, which sees every acknowledged write.
     pub const SYSTEM_READ: Self = Self::Leader(GroupId::SYSTEM, Access::Read);
 
-    pub(crate) fn for_batch(batch: &proto::RegistrationBatch) -> Self {
+    pub(crate) fn for_batch(batch: &proto::CreateTasksRequest) -> Self {
         if (1..=BATCH_TASKS_MAX).contains(&batch.tasks.len()) { Self::Batch } else { Self::Any }
     }
 
     /// Requests that read or write a shard go to its leader. Any node can handle the others, from
     /// local state or through etcd.
     pub(crate) fn for_cluster(request: &proto::ClusterRequest) -> Self {
-        match request.ask {
-            Some(proto::cluster_request::Ask::Rebalance(_)) => Self::SYSTEM_WRITE,
-            Some(proto::cluster_request::Ask::RepairClock(repair)) => u16::try_from(repair.group)
-                .map_or(Self::Any, |group| Self::Leader(GroupId(group), Access::Write)),
-            Some(proto::cluster_request::Ask::ResumeDelivery(resume)) => {
+        match request.action {
+            Some(proto::cluster_request::Action::Rebalance(_)) => Self::SYSTEM_WRITE,
+            Some(proto::cluster_request::Action::RepairClock(repair)) => {
+                u16::try_from(repair.group)
+                    .map_or(Self::Any, |group| Self::Leader(GroupId(group), Access::Write))
+            }
+            Some(proto::cluster_request::Action::ResumeDelivery(resume)) => {
                 u16::try_from(resume.group)
                     .map_or(Self::Any, |group| Self::Leader(GroupId(group), Access::Write))
             }
-            Some(proto::cluster_request::Ask::CountOverdue(count)) => u16::try_from(count.group)
+            Some(proto::cluster_request::Action::CountOverdue(count)) => u16::try_from(count.group)
                 .map_or(Self::Any, |group| Self::Leader(GroupId(group), Access::Read)),
             _ => Self::Any,
         }
@@ -81,7 +84,7 @@ impl Target {
             .map_or(Self::Any, |group| Self::Leader(GroupId(group), Access::Read))
     }
 
-    pub(crate) fn for_cancellations(batch: &proto::CancellationBatch) -> Self {
+    pub(crate) fn for_cancellations(batch: &proto::CancelTasksRequest) -> Self {
         if (1..=CANCELLATIONS_MAX).contains(&batch.task_ids.len()) {
             Self::Cancellations
         } else {
@@ -137,12 +140,14 @@ impl RoutingContext<'_> {
     pub(crate) fn task(&self, id: &str, access: Access) -> Target {
         match (id.parse(), self.owner) {
             (Ok(TaskRef::Id(id)), _) => self.leader(Some(id.slot()), access),
-            (Ok(TaskRef::Schedule(name)), Some(owner)) => {
-                self.leader(DedupHash::for_schedule(owner, &name).ok().map(DedupHash::slot), access)
-            }
-            (Ok(TaskRef::Key(key)), Some(owner)) => {
-                self.leader(DedupHash::for_task_key(owner, &key).ok().map(DedupHash::slot), access)
-            }
+            (Ok(TaskRef::Schedule(name)), Some(owner)) => self.leader(
+                IdempotencyHash::for_schedule(owner, &name).ok().map(IdempotencyHash::slot),
+                access,
+            ),
+            (Ok(TaskRef::Key(key)), Some(owner)) => self.leader(
+                IdempotencyHash::for_task_key(owner, &key).ok().map(IdempotencyHash::slot),
+                access,
+            ),
             _ => Target::Any,
         }
     }
@@ -152,8 +157,8 @@ impl RoutingContext<'_> {
     }
 
     pub(crate) fn partition(&self, request: &proto::PartitionRequest) -> Target {
-        use proto::partition_request::Ask;
-        if matches!(request.ask, Some(Ask::Put(_) | Ask::LookUp(_) | Ask::Renew(_))) {
+        use proto::partition_request::Action;
+        if matches!(request.action, Some(Action::Put(_) | Action::LookUp(_) | Action::Renew(_))) {
             return Target::SYSTEM_READ;
         }
         let slot = || {
@@ -172,7 +177,7 @@ impl RoutingContext<'_> {
     }
 
     pub(crate) fn place_run(&self, request: &proto::PlaceRunRequest) -> Target {
-        if request.ask() == proto::place_run_request::Ask::Catalog {
+        if request.action() == proto::place_run_request::Action::Catalog {
             return Target::SYSTEM_READ;
         }
         self.leader(
@@ -201,7 +206,7 @@ impl RoutingContext<'_> {
 ///
 /// A schedule is placed by the hash of its name, and a task by the hash of its key or else of its
 /// idempotency key. Any other task goes to the slot that its sender chose, if it has one. A sender
-/// is a client instance that numbers its registrations to make retries idempotent.
+/// is a client instance that numbers its create requests to make retries idempotent.
 pub fn group_of_task(
     task: &proto::Task,
     owner: Option<Owner>,
@@ -209,14 +214,14 @@ pub fn group_of_task(
 ) -> Result<Option<GroupId>, Unroutable> {
     if task.schedule {
         let hash = owner
-            .map(|owner| DedupHash::for_schedule(owner, &task.name))
+            .map(|owner| IdempotencyHash::for_schedule(owner, &task.name))
             .transpose()
             .map_err(|_| Unroutable)?;
         return Ok(hash.map(|hash| slots.group_of(hash.slot())));
     }
     if !task.key.is_empty() {
         let Some(owner) = owner else { return Ok(None) };
-        let hash = DedupHash::for_task_key(owner, &task.key).map_err(|_| Unroutable)?;
+        let hash = IdempotencyHash::for_task_key(owner, &task.key).map_err(|_| Unroutable)?;
         return Ok(Some(slots.group_of(hash.slot())));
     }
     if task.idempotency_key.is_empty() {
@@ -227,17 +232,17 @@ pub fn group_of_task(
             .transpose();
     }
     let Some(owner) = owner else { return Ok(None) };
-    let hash = DedupHash::new(owner, &task.idempotency_key).map_err(|_| Unroutable)?;
+    let hash = IdempotencyHash::new(owner, &task.idempotency_key).map_err(|_| Unroutable)?;
     Ok(Some(slots.group_of(hash.slot())))
 }
 
-/// Returns the slot that a sender chose for its registrations.
+/// Returns the slot that a sender chose for its create requests.
 pub fn slot_of_origin(origin: &proto::Origin) -> Result<Slot, Unroutable> {
     u16::try_from(origin.slot).ok().filter(|slot| *slot < SLOTS).map(Slot).ok_or(Unroutable)
 }
 
 /// Whether the task has an identity of its own, by which its shard is chosen and a repeated
-/// registration is recognized. Such a task must not be given an origin or an idempotency key.
+/// create request is recognized. Such a task must not be given an origin or an idempotency key.
 pub fn is_deduplicated(task: &proto::Task) -> bool {
     !task.idempotency_key.is_empty()
         || task.origin.is_some()

@@ -4,7 +4,7 @@ use boomerang_core::workflow::{Graph, Job, Pull, StepState};
 use bytes::Bytes;
 
 use crate::convert::task_for_job;
-use crate::proto::{self, container, workflow_step};
+use crate::proto::{self, container, step};
 
 /// Encodes a job as the payload of a task with
 /// [`JOB_CONTENT_TYPE`](crate::convert::JOB_CONTENT_TYPE). Equal jobs produce equal bytes.
@@ -19,12 +19,13 @@ pub fn job_payload(job: &Job) -> Bytes {
         user,
         container,
         priority,
-        needs,
+        resources,
         timeout_ms,
         payload,
     } = job.clone();
-    let command = proto::Command { argv, shell, env: env.into_iter().collect(), working_dir, user };
-    let command = (command != proto::Command::default()).then_some(command);
+    let command =
+        proto::JobCommand { argv, shell, env: env.into_iter().collect(), working_dir, user };
+    let command = (command != proto::JobCommand::default()).then_some(command);
     let container = container.map(|(image, pull)| {
         let pull = match pull {
             Pull::IfMissing => container::Pull::IfMissing,
@@ -34,13 +35,13 @@ pub fn job_payload(job: &Job) -> Bytes {
         proto::Container { image, pull: pull.into() }
     });
     let content_type = if payload.is_empty() { "" } else { "application/json" }.to_owned();
-    let labels = needs.labels.into_iter().collect();
+    let labels = resources.labels.into_iter().collect();
     let job = proto::NewJob {
-        work: Some(proto::Work { payload, handler, command, container }),
+        input: Some(proto::JobInput { payload, handler, command, container }),
         priority: priority.into(),
-        needs: Some(proto::Resources {
-            cpu_millis: needs.cpu_millis,
-            memory_bytes: needs.memory_bytes,
+        resources: Some(proto::Resources {
+            cpu_millis: resources.cpu_millis,
+            memory_bytes: resources.memory_bytes,
             labels,
         }),
         timeout_ms: timeout_ms.unwrap_or(0),
@@ -66,7 +67,7 @@ pub fn nodes(graph: &Graph) -> Vec<proto::WorkflowNode> {
     nodes.collect()
 }
 
-impl From<StepState> for workflow_step::State {
+impl From<StepState> for step::State {
     fn from(state: StepState) -> Self {
         match state {
             StepState::Waiting => Self::Pending,

@@ -10,7 +10,7 @@ use boomerang_client::{
 };
 use boomerang_core::{Callback, ClientId, Protocol, Recurrence, Retry, ShardId, TaskId};
 use boomerang_receiver::{Received, Receiver, Reply, TimedReply};
-use boomerang_wire::proto::{self, finish_job_request, job, workflow_run};
+use boomerang_wire::proto::{self, finish_job_request, job, run};
 use boomerang_wire::responses::ResponseMessage as _;
 use futures::future::{BoxFuture, join_all};
 use serde_json::json;
@@ -177,9 +177,10 @@ impl Load {
     ) -> Result<String, ClientError> {
         let callback = match kind {
             Kind::Job => {
-                let work = Some(proto::Work { payload: "job".into(), ..Default::default() });
-                let jobs = vec![proto::NewJob { work, idempotency_key: key, ..Default::default() }];
-                let request = proto::SubmitJobsRequest { queue: queue.to_owned(), jobs };
+                let input = Some(proto::JobInput { payload: "job".into(), ..Default::default() });
+                let jobs =
+                    vec![proto::NewJob { input, idempotency_key: key, ..Default::default() }];
+                let request = proto::CreateJobsRequest { queue: queue.to_owned(), jobs };
                 let job = Box::pin(self.client.call(request)).await?.jobs.pop();
                 let job = job.ok_or_else(|| missing("the job"))?;
                 ClientError::check(job.response_status())?;
@@ -187,11 +188,8 @@ impl Load {
             }
             Kind::Run => {
                 let name = queue.to_owned();
-                let request = proto::StartWorkflowRequest {
-                    name,
-                    idempotency_key: key,
-                    ..Default::default()
-                };
+                let request =
+                    proto::CreateRunRequest { name, idempotency_key: key, ..Default::default() };
                 return Ok(Box::pin(self.client.call(request)).await?.run_id);
             }
             Kind::QueueTask => Callback::new(Protocol::Queue, queue)?,
@@ -228,7 +226,7 @@ impl Load {
                 Box::pin(self.client.call(request)).await?.state() == job::State::Cancelled
             }
             Kind::Run => {
-                let request = proto::CancelWorkflowRunRequest { run_id: id, ..Default::default() };
+                let request = proto::CancelRunRequest { run_id: id, ..Default::default() };
                 !Box::pin(self.client.call(request)).await?.in_progress
             }
             Kind::Task | Kind::Marker | Kind::Recurring | Kind::QueueTask => {
@@ -241,7 +239,7 @@ impl Load {
     /// Completes the jobs in `queues` until `tasks` is shut down.
     pub fn spawn_workers(&self, queues: &[&str], tasks: &mut JoinSet<()>) {
         for number in 0..WORKERS {
-            let poll = proto::PollRequest {
+            let poll = proto::PollQueuesRequest {
                 queues: queues.iter().map(|queue| (*queue).to_owned()).collect(),
                 worker_id: format!("worker-{number}"),
                 slots: 4,
@@ -253,7 +251,7 @@ impl Load {
     }
 
     /// After a failed request, the job's lease expires and the job runs again.
-    async fn work(self, poll: proto::PollRequest) {
+    async fn work(self, poll: proto::PollQueuesRequest) {
         loop {
             let response = Box::pin(self.client.call(poll.clone())).await;
             let mut completions = Vec::new();
@@ -335,17 +333,14 @@ impl Load {
         }
         let mut next = Some(String::new());
         while let Some(next_token) = next {
-            let request = proto::ListWorkflowRunsRequest {
-                limit: PAGE_SIZE,
-                next_token,
-                ..Default::default()
-            };
+            let request =
+                proto::ListRunsRequest { limit: PAGE_SIZE, next_token, ..Default::default() };
             let page = Box::pin(self.client.call(request)).await?;
             for run in page.runs {
                 let state = match run.state() {
-                    workflow_run::State::Succeeded => State::Succeeded,
-                    workflow_run::State::Failed => State::Failed,
-                    workflow_run::State::Cancelled => State::Cancelled,
+                    run::State::Succeeded => State::Succeeded,
+                    run::State::Failed => State::Failed,
+                    run::State::Cancelled => State::Cancelled,
                     _ => State::Pending,
                 };
                 listing.items.insert(run.run_id, state);

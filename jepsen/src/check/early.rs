@@ -57,7 +57,7 @@ pub(super) fn check(history: &History, limits: &Limits) -> Verdict {
 /// Checks that responses report the requested due time.
 fn check_response_due_times(task: &TaskHistory<'_>, findings: &mut Findings) {
     for (request, operation) in &task.registrations {
-        if let (Due::At(due), Some(CallResult::Registered { due_ms, duplicate: false, .. })) =
+        if let (Due::At(due), Some(CallResult::Created { due_ms, duplicate: false, .. })) =
             (request.due, operation.result())
             && due != *due_ms
             && request.key.is_none()

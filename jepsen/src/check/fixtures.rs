@@ -81,11 +81,7 @@ pub fn delivery(token: Token, due_at: u64) -> Delivery {
 }
 
 pub fn registered(token: Token, due_at: u64) -> Completion {
-    Completion::Ok(CallResult::Registered {
-        task: id(token),
-        due_ms: due(due_at),
-        duplicate: false,
-    })
+    Completion::Ok(CallResult::Created { task: id(token), due_ms: due(due_at), duplicate: false })
 }
 
 pub fn unknown() -> Completion {
@@ -130,7 +126,7 @@ impl HistoryBuilder {
         registration: Registration,
         end: Completion,
     ) -> Self {
-        self.operation(called, ended, Call::Register(registration), end)
+        self.operation(called, ended, Call::Create(registration), end)
     }
 
     /// Adds a registration that is sent at `called` and acknowledged one millisecond later.

@@ -158,13 +158,13 @@ fn task_transitions(task: &TaskHistory<'_>, settled: Option<u64>) -> Vec<Transit
     };
     for (_, operation) in &task.registrations {
         let first =
-            matches!(operation.result(), Some(CallResult::Registered { duplicate: false, .. }));
+            matches!(operation.result(), Some(CallResult::Created { duplicate: false, .. }));
         add_transition(
             &mut transitions,
             operation,
             Some(Step::Register { due_ms, first }),
             |result| match result {
-                CallResult::Registered { .. } => Some(Step::Register { due_ms, first }),
+                CallResult::Created { .. } => Some(Step::Register { due_ms, first }),
                 _ => None,
             },
         );
@@ -806,7 +806,7 @@ mod tests {
     fn registrations_with_same_key_create_one_task() {
         let keyed = |token| Registration { key: Some("k".to_owned()), ..one_shot(token, 1_000) };
         let response = |duplicate| {
-            Completion::Ok(CallResult::Registered { task: id(1), due_ms: due(1_000), duplicate })
+            Completion::Ok(CallResult::Created { task: id(1), due_ms: due(1_000), duplicate })
         };
         let two_registrations = |duplicate| {
             let first = HistoryBuilder::new().register(0, 10, keyed(1), response(false));

@@ -158,7 +158,7 @@ impl<'h> TaskIndex<'h> {
             by_id: HashMap::new(),
         };
         let mut operations = history.operations();
-        operations.retain(|operation| !matches!(operation.call, Call::Work(_) | Call::Flow(_)));
+        operations.retain(|operation| !matches!(operation.call, Call::Job(_) | Call::Flow(_)));
         tasks.operations = operations.len() as u64;
         tasks.add_registrations(&operations);
         for operation in &operations {
@@ -253,7 +253,7 @@ impl<'h> TaskIndex<'h> {
     fn add_registrations(&mut self, operations: &[Operation<'h>]) {
         let mut by_key: HashMap<(&str, &str), usize> = HashMap::new();
         for operation in operations {
-            let Call::Register(registration) = operation.call else { continue };
+            let Call::Create(registration) = operation.call else { continue };
             let position = match &registration.key {
                 None => self.position_or_insert(registration.token),
                 Some(key) => {
@@ -267,7 +267,7 @@ impl<'h> TaskIndex<'h> {
                 }
             };
             self.all[position].registrations.push((registration, *operation));
-            if let Some(CallResult::Registered { task, .. }) = operation.result() {
+            if let Some(CallResult::Created { task, .. }) = operation.result() {
                 self.by_id.entry(task).or_insert(position);
             }
         }
@@ -275,7 +275,7 @@ impl<'h> TaskIndex<'h> {
 
     fn add_operation(&mut self, operation: Operation<'h>) {
         match operation.call {
-            Call::Register(_) | Call::Work(_) | Call::Flow(_) => {}
+            Call::Create(_) | Call::Job(_) | Call::Flow(_) => {}
             Call::Cancel { token, .. } => {
                 let position = self.position_or_insert(*token);
                 self.all[position].cancels.push(operation);
@@ -339,7 +339,7 @@ impl<'h> TaskHistory<'h> {
     pub fn acknowledged(&self) -> Option<Acknowledged<'h>> {
         let acknowledgements = self.registrations.iter().filter_map(|(_, operation)| {
             match (operation.result(), operation.end) {
-                (Some(CallResult::Registered { task, due_ms, .. }), Some((_, at_us, index))) => {
+                (Some(CallResult::Created { task, due_ms, .. }), Some((_, at_us, index))) => {
                     Some(Acknowledged {
                         task,
                         due_ms: *due_ms,

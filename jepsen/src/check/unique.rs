@@ -27,7 +27,7 @@ pub(super) fn check(history: &History, _: &Limits) -> Verdict {
         registrations += task.registrations.len() as u64;
         deliveries += task.deliveries.len() as u64;
         for (_, operation) in &task.registrations {
-            if let Some(CallResult::Registered { duplicate, .. }) = operation.result() {
+            if let Some(CallResult::Created { duplicate, .. }) = operation.result() {
                 acknowledged += 1;
                 duplicates += u64::from(*duplicate);
             }
@@ -57,8 +57,7 @@ fn check_consistent_responses(task: &TaskHistory<'_>, findings: &mut Findings) {
     let Some(first_ack) = task.acknowledged() else { return };
     let mut creating_operation = None;
     for (_, operation) in &task.registrations {
-        let Some(CallResult::Registered { task: id, due_ms, duplicate }) = operation.result()
-        else {
+        let Some(CallResult::Created { task: id, due_ms, duplicate }) = operation.result() else {
             continue;
         };
         let events = || first_ack.operation.events().into_iter().chain(operation.events());
@@ -122,11 +121,7 @@ mod tests {
     }
 
     fn response(id: &str, due_at: u64, duplicate: bool) -> Completion {
-        Completion::Ok(CallResult::Registered {
-            task: id.to_owned(),
-            due_ms: due(due_at),
-            duplicate,
-        })
+        Completion::Ok(CallResult::Created { task: id.to_owned(), due_ms: due(due_at), duplicate })
     }
 
     fn first() -> HistoryBuilder {

@@ -111,7 +111,7 @@ pub enum Completion {
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum Call {
-    Register(Registration),
+    Create(Registration),
     Cancel {
         token: Token,
         task: TaskId,
@@ -146,7 +146,7 @@ pub enum Call {
         client: String,
     },
     /// A queue or job operation.
-    Work(work::JobCall),
+    Job(work::JobCall),
     /// A timetable or workflow operation.
     Flow(flows::WorkflowCall),
 }
@@ -155,7 +155,8 @@ pub enum Call {
 #[serde(deny_unknown_fields)]
 pub struct Registration {
     pub token: Token,
-    /// Name of the workload: `one-shot`, `races`, `recurring`, `dedup`, `dead-letters` or `fenced`.
+    /// Name of the workload: `one-shot`, `races`, `recurring`, `idempotency`, `dead-letters` or
+    /// `fenced`.
     pub load: String,
     pub client: String,
     pub due: Due,
@@ -187,7 +188,7 @@ enum MissedDef {
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum CallResult {
-    Registered {
+    Created {
         task: TaskId,
         due_ms: u64,
         duplicate: bool,
@@ -227,7 +228,7 @@ pub enum CallResult {
     Listed {
         tasks: Vec<TaskId>,
     },
-    Work(work::JobCallResult),
+    Job(work::JobCallResult),
     Flow(flows::WorkflowCallResult),
 }
 

@@ -83,10 +83,10 @@ impl JobCall {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum Key {
-    Dedup(String),
+    Idempotency(String),
     /// An idempotency key and a unique key. The unique key only selects the queue partition. It
     /// never causes a conflict, because submissions with different tokens never share it.
-    DedupAndUnique(String, String),
+    IdempotencyAndUnique(String, String),
     Unique(String),
     Concurrency(String),
 }
@@ -113,7 +113,7 @@ pub enum JobCallResult {
         due_ms: u64,
         duplicate: bool,
     },
-    Registered {
+    Created {
         task: TaskId,
     },
     Claimed {

@@ -85,7 +85,7 @@ pub fn series(history: &History) -> Series {
                     Completion::Unknown(_) => &mut series.unknown,
                 };
                 rates[index] += per_second;
-                if matches!(end, Completion::Ok(CallResult::Registered { .. })) {
+                if matches!(end, Completion::Ok(CallResult::Created { .. })) {
                     series.registered[index] += per_second;
                 }
             }

@@ -31,14 +31,14 @@ pub struct Statistics {
 
 pub fn call_name(call: &Call) -> &'static str {
     match call {
-        Call::Register(_) => "register",
+        Call::Create(_) => "create",
         Call::Cancel { .. } => "cancel",
         Call::Edit { .. } => "edit",
         Call::Pause { .. } => "pause",
         Call::Resume { .. } => "resume",
         Call::Get { .. } => "get",
         Call::List { .. } => "list",
-        Call::Work(request) => request.name(),
+        Call::Job(request) => request.name(),
         Call::Flow(request) => request.name(),
     }
 }

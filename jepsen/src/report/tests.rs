@@ -64,7 +64,7 @@ fn push_task_events(
     let process = u32::try_from(token).unwrap();
     let due_ms = START_MS + at_us / 1000 + 2_000;
     let registration = Registration { due: Due::At(due_ms), ..one_shot(token, 0) };
-    events.push((at_us, EventType::Call(process, Call::Register(registration))));
+    events.push((at_us, EventType::Call(process, Call::Create(registration))));
     let task = format!("task-{token}");
     let end = match rng.random_range(0..10) {
         0 if during_fault => {
@@ -74,9 +74,7 @@ fn push_task_events(
             ));
         }
         1 if during_fault => Completion::Unknown("no response".to_owned()),
-        _ => {
-            Completion::Ok(CallResult::Registered { task: task.clone(), due_ms, duplicate: false })
-        }
+        _ => Completion::Ok(CallResult::Created { task: task.clone(), due_ms, duplicate: false }),
     };
     events.push((at_us + 2_000, EventType::End(process, end)));
     let late_us = if during_fault {

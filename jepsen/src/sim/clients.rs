@@ -10,7 +10,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use boomerang_core::{
-    AccessScope, Backoff, Callback, ClientId, ClientNumber, DedupHash, GroupId, Missed,
+    AccessScope, Backoff, Callback, ClientId, ClientNumber, GroupId, IdempotencyHash, Missed,
     NamespaceId, Owner, Policy, Protocol, Recurrence, Retry, Slot, SlotSet, TaskId,
 };
 use boomerang_dispatch::propose::{Proposal, ProposeError};
@@ -44,7 +44,7 @@ const RESPONSE_TIMEOUT: Duration = Duration::from_secs(3);
 const RESPONSE_LOSS_RATE: f64 = 0.03;
 /// How far in the future tasks are due.
 const DUE_DELAY_MS: (u64, u64) = (0, 2_500);
-const DEDUP_TTL_MS: u64 = 3_600_000;
+const IDEMPOTENCY_TTL_MS: u64 = 3_600_000;
 const RETRY_INTERVAL_MS: u64 = 150;
 const RETRY_INTERVAL_MS_MAX: u64 = 600;
 /// Maximum number of recurring tasks that one client has at a time.
@@ -126,7 +126,7 @@ impl Client {
         match self.rng.random_range(0..100) {
             0..30 => self.one_shot("one-shot", 3, 0, false).await,
             30..36 => self.recurring().await,
-            36..48 => self.dedup().await,
+            36..48 => self.idempotency().await,
             48..52 => {
                 let rejections = if self.rng.random_bool(0.5) { u32::MAX } else { 1 };
                 self.one_shot("dead-letters", 2, rejections, false).await;
@@ -246,10 +246,10 @@ impl Client {
 
     /// Sends the same registration up to four times: until it succeeds, and sometimes again after
     /// that.
-    async fn dedup(&mut self) {
+    async fn idempotency(&mut self) {
         self.keys += 1;
         let key = Some(format!("key-{}", self.keys));
-        let registration = Registration { key, ..self.registration("dedup", 3) };
+        let registration = Registration { key, ..self.registration("idempotency", 3) };
         let payload =
             Payload { token: registration.token, version: 1, rejections: 0, fenced: false };
         for _ in 0..4 {
@@ -268,12 +268,12 @@ impl Client {
             _ => "plain",
         };
         let policy = self.policy(registration.attempts, receiver);
-        let dedup = registration.key.as_ref().map(|key| {
-            let hash = DedupHash::new(self.owner, key).expect("a valid key");
+        let idempotency = registration.key.as_ref().map(|key| {
+            let hash = IdempotencyHash::new(self.owner, key).expect("a valid key");
             // A key is only ever used for one request, so the request hash can be constant.
-            (hash, DEDUP_TTL_MS, RequestHash::default())
+            (hash, IDEMPOTENCY_TTL_MS, RequestHash::default())
         });
-        let route = match &dedup {
+        let route = match &idempotency {
             Some((hash, ..)) => Route::Slot(hash.slot()),
             None => Route::Group(GroupId(self.rng.random_range(1..=self.world.plan.shards))),
         };
@@ -285,14 +285,14 @@ impl Client {
         });
         let due = registration.due;
         let (owner, client, bytes) = (self.owner, self.name.clone(), payload.bytes());
-        let proposal = move || Proposal::Register {
+        let proposal = move || Proposal::Create {
             owner,
             client: client.clone(),
             policy: policy.clone(),
             due,
             recurrence,
             tags: None,
-            dedup,
+            idempotency,
             sequence: None,
             payload: bytes.clone(),
             headers: None,
@@ -302,14 +302,14 @@ impl Client {
             timetable: None,
         };
         let recurring = registration.every_ms.is_some();
-        self.record_call(Call::Register(registration));
+        self.record_call(Call::Create(registration));
         match self.propose(route, proposal).await {
-            Ok(Reply::Registered { id, due_ms, duplicate }) => {
+            Ok(Reply::Created { id, due_ms, duplicate }) => {
                 let task = OwnTask { payload, task_id: id, due_ms, recurring, next_version: 2 };
                 if !self.tasks.iter().any(|own_task| own_task.task_id == id) {
                     self.tasks.push(task.clone());
                 }
-                self.record_ok(CallResult::Registered { task: id.to_string(), due_ms, duplicate });
+                self.record_ok(CallResult::Created { task: id.to_string(), due_ms, duplicate });
                 self.read_from_other_nodes(&task);
                 true
             }
@@ -637,6 +637,6 @@ fn list_client_tasks(
     let owned_tasks =
         tasks_in(incarnation, group)?.into_iter().filter(|(id, _)| owned_slots.contains(id.slot()));
     let client_tasks = owned_tasks
-        .filter(|(_, row)| row.client == *client && matches!(row.kind, TaskKind::Registered));
+        .filter(|(_, row)| row.client == *client && matches!(row.kind, TaskKind::Created));
     Ok((client_tasks.map(|(id, _)| id).collect(), owned_slots))
 }

@@ -7,7 +7,7 @@
 //! - [`one_shot`]: tasks that are due once, read with get and list
 //! - [`races`]: cancellations, edits and pauses near the due time
 //! - [`recurring`]: recurring tasks
-//! - [`dedup`]: repeated registrations with the same idempotency key
+//! - [`idempotency`]: repeated registrations with the same idempotency key
 //! - [`dead_letters`]: tasks whose receiver rejects some or all attempts
 //! - [`fenced`]: tasks whose receiver tracks fencing tokens, and sometimes responds late or not at
 //!   all
@@ -21,10 +21,10 @@
 //! - [`final_state`]: records the tasks and dead letters that remain at the end
 
 mod dead_letters;
-mod dedup;
 mod fenced;
 mod final_state;
 pub(crate) mod flows;
+mod idempotency;
 mod jobs;
 mod one_shot;
 mod races;
@@ -60,7 +60,7 @@ pub const NAMES: [&str; 10] = [
     "one-shot",
     "races",
     "recurring",
-    "dedup",
+    "idempotency",
     "dead-letters",
     "fenced",
     WORKERS,
@@ -231,7 +231,7 @@ impl WorkloadProcess {
             "one-shot" => Box::pin(one_shot::run(&mut self)).await,
             "races" => races::run(&mut self).await,
             "recurring" => Box::pin(recurring::run(&mut self)).await,
-            "dedup" => Box::pin(dedup::run(&mut self)).await,
+            "idempotency" => Box::pin(idempotency::run(&mut self)).await,
             "dead-letters" => Box::pin(dead_letters::run(&mut self)).await,
             _ => fenced::run(&mut self).await,
         }
@@ -379,7 +379,7 @@ fn process_count(workload: &str) -> u32 {
         "one-shot" => 8,
         "races" => 10,
         "recurring" => 4,
-        "dedup" => 6,
+        "idempotency" => 6,
         "dead-letters" => 4,
         _ => 6,
     }

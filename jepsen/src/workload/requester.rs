@@ -68,9 +68,9 @@ impl Requester {
         let idempotency_key =
             registration.key.clone().map(|key| IdempotencyKey { key, ttl_ms: None });
         let request = Request { due, idempotency_key, ..request };
-        self.record_ok(Call::Register(registration), self.client.register(request), |registered| {
+        self.record_ok(Call::Create(registration), self.client.register(request), |registered| {
             let Registered { task_id, due_ms, duplicate, .. } = *registered;
-            CallResult::Registered { task: task_id.to_string(), due_ms, duplicate }
+            CallResult::Created { task: task_id.to_string(), due_ms, duplicate }
         })
         .await
     }

@@ -12,7 +12,7 @@ use jepsen::cluster::find_binaries;
 fn run(extra_args: &[&str]) -> Output {
     run_with(
         "--loopback --shards 3 --time 8s --recovery-time 4s --lateness-max 30s --faults kill \
-         --workloads races,dedup",
+         --workloads races,idempotency",
         extra_args,
     )
 }
@@ -49,7 +49,7 @@ fn output_text(output: &Output) -> String {
 #[test]
 #[ignore = "ci: injected fault"]
 fn injected_bugs_are_detected() {
-    let output = run(&["--inject", "fire-early,skip-dedup,diverge-replicas"]);
+    let output = run(&["--inject", "fire-early,skip-idempotency,diverge-replicas"]);
     let text = output_text(&output);
     assert_eq!(output.status.code(), Some(1), "{text}");
     for checker in ["early", "unique", "digests"] {
@@ -121,7 +121,7 @@ fn nightly_trusted_old_state_is_detected() {
 fn run_intruder(fault: &str, extra_args: &[&str]) -> Output {
     let args = format!(
         "--loopback --shards 3 --time 1s --recovery-time 4s --lateness-max 30s --faults {fault} \
-         --workloads races,dedup"
+         --workloads races,idempotency"
     );
     run_with(&args, extra_args)
 }

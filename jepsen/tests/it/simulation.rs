@@ -37,7 +37,7 @@ injected_faults! {
     skip_lease: SkipLease, ["reads"], 19, 0..60;
     lag_applied_index: LagAppliedIndex, ["digests", "occurrences", "lost", "reads"], 2, 0..120;
     fire_early: FireEarly, ["early"], 0, 0..20;
-    skip_dedup: SkipDedup, ["unique"], 0, 0..20;
+    skip_idempotency: SkipIdempotency, ["unique"], 0, 0..20;
     skip_overdue: SkipOverdue, ["lost", "occurrences"], 1, 0..20;
     diverge_replicas: DivergeReplicas, ["digests"], 0, 0..20;
     delay_first_dispatch: DelayFirstDispatch, ["lateness"], 0, 0..20;

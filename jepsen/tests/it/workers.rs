@@ -19,7 +19,7 @@ const FAULT_CHECKERS: [(Fault, &str); 6] = [
     (Fault::JumpQueue, "order"),
     (Fault::DropExpired, "jobs"),
     (Fault::DropResults, "results"),
-    (Fault::SkipDedup, "jobs"),
+    (Fault::SkipIdempotency, "jobs"),
 ];
 
 async fn start(fault: Option<Fault>) -> Fixture {
@@ -33,7 +33,7 @@ impl Fixture {
         let is_task_job_leased = |event_type: &EventType| match event_type {
             EventType::End(
                 _,
-                Completion::Ok(CallResult::Work(JobCallResult::Claimed { leases })),
+                Completion::Ok(CallResult::Job(JobCallResult::Claimed { leases })),
             ) => leases.iter().any(|lease| lease.job.origin.is_some()),
             _ => false,
         };
@@ -123,7 +123,7 @@ async fn injected_bugs_are_detected() {
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "ci: injected fault"]
 async fn duplicate_job_submission_after_restart_is_detected() {
-    let mut fixture = start(Some(Fault::SkipDedup)).await;
+    let mut fixture = start(Some(Fault::SkipIdempotency)).await;
     let duplicate_found = async {
         loop {
             fixture.restart_during_job_submission().await;

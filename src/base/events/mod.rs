@@ -26,7 +26,7 @@ const SECOND_MS: u64 = 1_000;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub enum EventType {
-    Registered,
+    Created,
     Changed,
     Paused,
     Resumed,
@@ -340,7 +340,7 @@ mod tests {
     fn busy_client_is_summarized_without_limiting_others() {
         let events = Events::default();
         for _ in 0..1_000 {
-            events.emit(5_000, EventType::Registered, owner(1), subject(), Details::default());
+            events.emit(5_000, EventType::Created, owner(1), subject(), Details::default());
         }
         assert!(!events.has_capacity(5_000, owner(1)) && events.has_capacity(5_000, owner(2)));
         events.emit(5_001, EventType::Cancelled, owner(2), subject(), Details::default());
@@ -350,7 +350,7 @@ mod tests {
         assert_eq!(
             (last.event_type, &last.target),
             (
-                EventType::Registered,
+                EventType::Created,
                 &EventTarget::Summary(owner(1).into(), 1_000 - u64::from(PER_CLIENT_MAX))
             )
         );

@@ -67,11 +67,11 @@ async fn respond(frames: &mut Frames, request_id: u64, action: ReceiverAction) -
             (request_id, Payload::GetTaskRequest(Default::default()))
         }
         ReceiverAction::SendTooManyElements => {
-            let batch = boomerang_wire::proto::RegistrationBatch {
+            let batch = boomerang_wire::proto::CreateTasksRequest {
                 tasks: vec![Default::default(); 10_000],
                 origin: None,
             };
-            (request_id, Payload::RegistrationBatch(batch))
+            (request_id, Payload::CreateTasksRequest(batch))
         }
         ReceiverAction::SendGarbage => {
             return frames.get_mut().write_all(&[0, 0, 0, 1, 0xff]).await.is_ok();

@@ -144,7 +144,7 @@ impl LocalMigrator {
             None => proposal.await,
         };
         match reply? {
-            Reply::Stored => Ok(StepOutcome::Done),
+            Reply::Done => Ok(StepOutcome::Done),
             Reply::Exists => Ok(StepOutcome::AlreadyFinished),
             Reply::SlotsReleased(watermarks) => Ok(StepOutcome::Released(watermarks)),
             other => Err(MigrationError::Failed(format!(

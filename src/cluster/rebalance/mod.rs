@@ -112,7 +112,7 @@ async fn advance(migrator: &ClusterMigrator) -> Result<bool, String> {
                 }
                 transfer_slots(migrator, row.last_migration, initial_shards, &migration.slot_move)
                     .await?;
-                if record(MapStep::Commit(row.last_migration)).await? != Reply::Stored {
+                if record(MapStep::Commit(row.last_migration)).await? != Reply::Done {
                     return Err("another coordinator advanced the migration".to_owned());
                 }
                 tracing::info!(slots = slots.len(), %from, %to, "slots migrated");
@@ -127,7 +127,7 @@ async fn advance(migrator: &ClusterMigrator) -> Result<bool, String> {
             let slots: SlotSet = next.slots.iter().take(SLOTS_PER_MIGRATION).collect();
             let slot_move = SlotMove { slots, ..next };
             probe_target(migrator, row.last_migration + 1, initial_shards, &slot_move).await?;
-            if record(MapStep::Begin(slot_move)).await? != Reply::Stored {
+            if record(MapStep::Begin(slot_move)).await? != Reply::Done {
                 return Err("a slot migration is already in progress".to_owned());
             }
         }

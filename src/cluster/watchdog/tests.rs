@@ -197,14 +197,14 @@ impl TestNode {
     /// Registers a task in [`SHARD`].
     async fn register(&self, delay_ms: u64) -> Result<(), ProposeError> {
         let callback = Callback::new(Protocol::Tcp, "192.0.2.1:9000").unwrap();
-        let proposal = Proposal::Register {
+        let proposal = Proposal::Create {
             owner: Owner::default(),
             client: "test".parse().unwrap(),
             policy: Arc::new(Policy { callback, retry: Retry::default(), dead_letter: None }),
             due: Due::In(delay_ms),
             recurrence: None,
             tags: None,
-            dedup: None,
+            idempotency: None,
             sequence: None,
             payload: bytes::Bytes::new(),
             headers: None,

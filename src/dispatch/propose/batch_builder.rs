@@ -6,7 +6,7 @@ use std::sync::Arc;
 
 use boomerang_base::clock::Clock;
 use boomerang_core::{
-    DedupHash, GroupId, InstantMs, Policy, PolicyId, SLOTS, Slot, SlotSet, TaskId,
+    GroupId, IdempotencyHash, InstantMs, Policy, PolicyId, SLOTS, Slot, SlotSet, TaskId,
 };
 use boomerang_schema::codec::can_encode;
 use boomerang_schema::format::Format;
@@ -14,8 +14,8 @@ use boomerang_schema::keys::Key;
 use boomerang_schema::overlay::get_row;
 use boomerang_schema::rows::{ShardMetaRow, TaskKeyRow};
 use boomerang_shard::{
-    Backfill, Batch, CHILD_TASKS_MAX, Cancel, Change, Dedup, Detach, Edit, MigrationStep,
-    OnKeyConflict, Pause, Register, Replay, Reply, Request, RewindClock, ShardClock, Trigger,
+    Backfill, Batch, CHILD_TASKS_MAX, Cancel, Change, Create, Detach, Edit, Idempotency,
+    MigrationStep, OnKeyConflict, Pause, Replay, Reply, Request, RewindClock, ShardClock, Trigger,
 };
 use boomerang_store::Store;
 use bytes::Bytes;
@@ -96,7 +96,7 @@ impl Entry {
                     drop(payload_permit);
                 }
                 for on_reply in watermark_callbacks {
-                    on_reply(Ok(Reply::Stored));
+                    on_reply(Ok(Reply::Done));
                 }
                 true
             }
@@ -135,8 +135,8 @@ pub(crate) struct BatchBuilder {
     pub watermark_ms: InstantMs,
     history_per_client_max: u64,
     slots: Arc<SlotOwners>,
-    /// The slots that the group owned at the last registration. The set is used to detect a change
-    /// of ownership, and the list to pick a slot at random.
+    /// The slots that the group owned at the last create request. The set is used to detect a
+    /// change of ownership, and the list to pick a slot at random.
     slot_cache: Option<(Arc<SlotSet>, Vec<Slot>)>,
     random: SmallRng,
 }
@@ -204,7 +204,7 @@ impl BatchBuilder {
 
     /// The task that holds a key according to the applied entries. A storage error can be ignored
     /// here, because `apply` also hits it.
-    fn key_holder(&self, key: DedupHash) -> Option<TaskId> {
+    fn key_holder(&self, key: IdempotencyHash) -> Option<TaskId> {
         let row = get_row::<TaskKeyRow>(self.slots.store(), &Key::task_key(self.group, key));
         row.ok().flatten().map(|row| row.holder)
     }
@@ -259,20 +259,20 @@ impl BatchBuilder {
             let request = match proposal {
                 // Policies are stored in the batch rather than in the request, so the `can_encode`
                 // check after this `match` does not cover them.
-                Proposal::Register { policy, .. }
+                Proposal::Create { policy, .. }
                     if is_upgrading && !can_encode(format, &*policy) =>
                 {
                     on_reply(Err(ProposeError::UpgradeRequired(format.0)));
                     continue;
                 }
-                Proposal::Register {
+                Proposal::Create {
                     owner,
                     client,
                     policy,
                     due,
                     recurrence,
                     tags,
-                    dedup,
+                    idempotency,
                     sequence,
                     payload,
                     headers,
@@ -281,7 +281,7 @@ impl BatchBuilder {
                     over_quota,
                     mut on_conflict,
                 } => {
-                    // Consecutive registrations usually share a policy, and comparing with the
+                    // Consecutive create requests usually share a policy, and comparing with the
                     // previous policy is much cheaper than computing the policy's ID.
                     let position = match &last_policy {
                         Some((last, position)) if *last == policy => *position,
@@ -297,20 +297,20 @@ impl BatchBuilder {
                     let slot = schedule
                         .map(|schedule| schedule.identity.name)
                         .or(key)
-                        .map_or(random_slot, DedupHash::slot);
+                        .map_or(random_slot, IdempotencyHash::slot);
                     if let (Some(key), OnKeyConflict::Replace(held)) = (key, &mut on_conflict) {
                         held_task = self.key_holder(key);
                         *held = held_task
                             .map(|id| Box::new((id, self.tracker.hold(self.group, self.term, id))));
                     }
                     let (id, due_ms) = (self.new_id(now_ms, slot), due.at(now_ms));
-                    let dedup = dedup.map(|(hash, ttl_ms, request_hash)| Dedup {
+                    let idempotency = idempotency.map(|(hash, ttl_ms, request_hash)| Idempotency {
                         hash,
                         expires_ms: now_ms.saturating_add(ttl_ms),
                         request_hash: Some(request_hash),
                     });
                     let policy = position;
-                    Request::Register(Register {
+                    Request::Create(Create {
                         id,
                         owner,
                         client,
@@ -318,7 +318,7 @@ impl BatchBuilder {
                         due_ms,
                         recurrence,
                         tags,
-                        dedup,
+                        idempotency,
                         sequence,
                         payload,
                         headers,
@@ -344,10 +344,10 @@ impl BatchBuilder {
                     held_task = Some(id);
                     Request::Pause(Pause { id, access_scope, paused, dispatch_status, note, plan })
                 }
-                Proposal::Trigger { id, access_scope, dedup } => {
+                Proposal::Trigger { id, access_scope, idempotency } => {
                     let dispatch_status = self.tracker.hold(self.group, self.term, id);
                     held_task = Some(id);
-                    let dedup = dedup.map(|(hash, ttl_ms)| Dedup {
+                    let idempotency = idempotency.map(|(hash, ttl_ms)| Idempotency {
                         hash,
                         expires_ms: now_ms + ttl_ms,
                         request_hash: None,
@@ -357,7 +357,7 @@ impl BatchBuilder {
                         access_scope,
                         dispatch_status,
                         copy: self.new_id(now_ms, id.slot()),
-                        dedup,
+                        idempotency,
                     })
                 }
                 Proposal::Backfill { id, access_scope, from_ms, until_ms, timetable } => {
@@ -424,7 +424,7 @@ impl BatchBuilder {
         }
         if batch.requests.is_empty() && requested_watermark_ms <= self.watermark_ms {
             for on_reply in entry.watermark_callbacks {
-                on_reply(Ok(Reply::Stored));
+                on_reply(Ok(Reply::Done));
             }
             return None;
         }

@@ -130,7 +130,7 @@ impl Calendar {
     }
 
     /// Looks up a time zone. Until the cluster has zone data, falls back to the data bundled with
-    /// this release. Only previews use the fallback, because a registration stores the zone data
+    /// this release. Only previews use the fallback, because a create request stores the zone data
     /// first.
     pub fn zone(&self, name: &str, version: &CalendarRow) -> Result<Zone, PlanError> {
         if name == UTC {

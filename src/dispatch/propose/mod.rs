@@ -8,9 +8,9 @@
 //!
 //! The proposer limits the number of queued proposals per group, the queued payload bytes per node
 //! (see [`admission`]), and the expected queueing delay (see [`backpressure`]). When one of these
-//! limits is reached, *new work* (such as a registration) is rejected, while *existing work* (such
-//! as settling an attempt) waits for capacity. An entry is limited in size too, and proposals that
-//! do not fit wait for the next entry.
+//! limits is reached, *new work* (such as a create request) is rejected, while *existing work*
+//! (such as settling an attempt) waits for capacity. An entry is limited in size too, and proposals
+//! that do not fit wait for the next entry.
 //!
 //! A failed request may still have been stored if the error is [`ProposeError::Unknown`], or if it
 //! is [`ProposeError::Stopping`] and the request was already queued. After any other error it was
@@ -42,8 +42,8 @@ use boomerang_base::opaque::Opaque;
 use boomerang_base::random;
 use boomerang_core::locks::Mutex;
 use boomerang_core::{
-    AccessScope, ClientId, DeadLetterId, DedupHash, Due, GroupId, Headers, InstantMs, Outcome,
-    Owner, Policy, Recurrence, SHARDS_MAX, Tags, TaskId,
+    AccessScope, ClientId, DeadLetterId, Due, GroupId, Headers, IdempotencyHash, InstantMs,
+    Outcome, Owner, Policy, Recurrence, SHARDS_MAX, Tags, TaskId,
 };
 use boomerang_raft::types::{Command, leader_of};
 use boomerang_raft::{Group, Groups, LEASE_MIN};
@@ -123,7 +123,7 @@ pub type ReplyCallback = Box<dyn FnOnce(Result<Reply, ProposeError>) + Send>;
 
 /// A request to a Raft group, before the leader has added timestamps, IDs and dispatch status.
 pub enum Proposal {
-    Register {
+    Create {
         owner: Owner,
         /// The owner's client name.
         client: ClientId,
@@ -133,13 +133,14 @@ pub enum Proposal {
         recurrence: Option<Recurrence>,
         tags: Option<Tags>,
         /// The idempotency key, its TTL in milliseconds, and the hash of the request.
-        dedup: Option<(DedupHash, u64, RequestHash)>,
+        idempotency: Option<(IdempotencyHash, u64, RequestHash)>,
         sequence: Option<SenderSequence>,
         payload: Bytes,
         headers: Option<Box<Headers>>,
         schedule: Option<NewSchedule>,
         timetable: Option<Box<NewTimetable>>,
-        /// The client's quota is used up, so only a duplicate of an earlier registration succeeds.
+        /// The client's quota is used up, so only a duplicate of an earlier create request
+        /// succeeds.
         over_quota: bool,
         /// Applies if `tags` has a key.
         on_conflict: OnKeyConflict,
@@ -169,7 +170,7 @@ pub enum Proposal {
         id: TaskId,
         access_scope: AccessScope,
         /// The idempotency key and its TTL in milliseconds.
-        dedup: Option<(DedupHash, u64)>,
+        idempotency: Option<(IdempotencyHash, u64)>,
     },
     /// Delivers again the occurrences that were due in this time range (inclusive).
     Backfill {
@@ -214,7 +215,7 @@ impl Proposal {
             _ => &None,
         };
         let data = match self {
-            Proposal::Register { payload, tags, headers, policy, timetable, .. } => {
+            Proposal::Create { payload, tags, headers, policy, timetable, .. } => {
                 let tags = tags.as_ref().map_or(0, Tags::bytes)
                     + headers.as_ref().map_or(0, |headers| headers.bytes());
                 // Count the policy only if it belongs to this task alone. A session's policy is
@@ -223,7 +224,7 @@ impl Proposal {
                 payload.len() + tags + policy + timetable.as_deref().map_or(0, NewTimetable::bytes)
             }
             Proposal::Edit { change: Change { payload: Some(payload), .. }, .. } => payload.len(),
-            Proposal::Plain(Request::Work(request)) => request.bytes(),
+            Proposal::Plain(Request::Job(request)) => request.bytes(),
             Proposal::Plain(Request::Parking(request)) => size_of_val(request.tasks()),
             Proposal::Pause { note: Some(note), .. } => note.len(),
             Proposal::Plain(Request::Administer(administer)) => match &administer.action {
@@ -251,12 +252,12 @@ impl Proposal {
         if let Proposal::Plain(Request::Run(request)) = self {
             return request.is_new_work();
         }
-        if let Proposal::Plain(Request::Work(request)) = self {
+        if let Proposal::Plain(Request::Job(request)) = self {
             return request.is_new_work();
         }
         matches!(
             self,
-            Proposal::Register { .. }
+            Proposal::Create { .. }
                 | Proposal::Edit { .. }
                 | Proposal::Replay { .. }
                 | Proposal::Trigger { .. }
@@ -299,7 +300,7 @@ impl Proposal {
             {
                 None
             }
-            (Proposal::Plain(Request::Work(request)), DiskState::Low(_))
+            (Proposal::Plain(Request::Job(request)), DiskState::Low(_))
                 if !request.is_new_work() =>
             {
                 None
@@ -315,7 +316,7 @@ impl Proposal {
                 _,
             ) => None,
             (
-                Proposal::Register { .. }
+                Proposal::Create { .. }
                 | Proposal::Edit { .. }
                 | Proposal::Replay { .. }
                 | Proposal::Trigger { .. }
@@ -334,7 +335,7 @@ impl Proposal {
 impl fmt::Debug for Proposal {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(match self {
-            Proposal::Register { .. } => "register",
+            Proposal::Create { .. } => "create",
             Proposal::Cancel { .. } => "cancel",
             Proposal::Edit { .. } => "edit",
             Proposal::Pause { .. } => "pause",

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use boomerang_base::clock::{ManualClock, SystemClock};
 use boomerang_core::{
-    AccessScope, Callback, DeadLetterId, DedupHash, Due, GroupId, InstantMs, Owner, Policy,
+    AccessScope, Callback, DeadLetterId, Due, GroupId, IdempotencyHash, InstantMs, Owner, Policy,
     Protocol, Retry, Slot, SlotSet, TaskId,
 };
 use boomerang_raft::groups::{GroupsDeps, ReplicaInit};
@@ -159,7 +159,7 @@ async fn messages_that_fill_the_queue_do_not_deadlock() {
         let reply = timeout(TEST_TIMEOUT, replies.recv())
             .await
             .unwrap_or_else(|_| panic!("only {n} replies arrived"));
-        assert_eq!(reply.unwrap(), Ok(Reply::Stored));
+        assert_eq!(reply.unwrap(), Ok(Reply::Done));
     }
     assert!(replies.recv().await.is_none(), "each proposal should get exactly one reply");
     for message in messages {
@@ -287,19 +287,19 @@ impl Incarnation {
         Self { groups, store, proposer, _running: (syncing, disk_tx) }
     }
 
-    /// Registers a task that is due in one second, with an idempotency key that lasts a day.
+    /// Creates a task that is due in one second, with an idempotency key that lasts a day.
     /// Returns its due time and whether it was a duplicate.
-    async fn register(&self, key: &str) -> (InstantMs, bool) {
+    async fn create(&self, key: &str) -> (InstantMs, bool) {
         let callback = Callback::new(Protocol::Tcp, "h:1").unwrap();
-        let proposal = Proposal::Register {
+        let proposal = Proposal::Create {
             owner: Owner::default(),
             client: "client".parse().unwrap(),
             policy: Arc::new(Policy { callback, retry: Retry::default(), dead_letter: None }),
             due: Due::In(1_000),
             recurrence: None,
             tags: None,
-            dedup: Some((
-                DedupHash::new(Owner::default(), key).unwrap(),
+            idempotency: Some((
+                IdempotencyHash::new(Owner::default(), key).unwrap(),
                 DAY_MS,
                 Default::default(),
             )),
@@ -312,8 +312,8 @@ impl Incarnation {
             timetable: None,
         };
         match self.proposer.submit_and_wait(GROUP, proposal).await {
-            Ok(Reply::Registered { due_ms, duplicate, .. }) => (due_ms, duplicate),
-            other => panic!("expected a registration reply, got {other:?}"),
+            Ok(Reply::Created { due_ms, duplicate, .. }) => (due_ms, duplicate),
+            other => panic!("expected `Created`, got {other:?}"),
         }
     }
 }
@@ -321,7 +321,7 @@ impl Incarnation {
 #[tokio::test(start_paused = true)]
 async fn write_barrier_delays_proposals_without_causing_overload() {
     let node = Incarnation::start(&MemoryDisk::default(), DAY_MS).await;
-    node.register("before").await;
+    node.create("before").await;
     // After such a slow round, a long queue would exceed the delay limit.
     let round = node.proposer.inner.queue(GROUP).load().start_round();
     tokio::time::sleep(Duration::from_millis(100)).await;
@@ -330,11 +330,11 @@ async fn write_barrier_delays_proposals_without_causing_overload() {
     let _barrier = node.proposer.raise_barrier(deadline).await.unwrap();
     let keys: Vec<String> = (0..200).map(|number| format!("key-{number}")).collect();
     let node = &node;
-    let registrations = keys.iter().map(|key| async move {
-        node.register(key).await;
+    let creations = keys.iter().map(|key| async move {
+        node.create(key).await;
         tokio::time::Instant::now()
     });
-    let first_reply_at = futures::future::join_all(registrations).await.into_iter().min().unwrap();
+    let first_reply_at = futures::future::join_all(creations).await.into_iter().min().unwrap();
     assert!(first_reply_at >= deadline, "a reply arrived {:?} early", deadline - first_reply_at);
 }
 
@@ -342,7 +342,7 @@ async fn write_barrier_delays_proposals_without_causing_overload() {
 async fn restarted_single_voter_skips_election_timeout() {
     let disk = MemoryDisk::default();
     let first = Incarnation::start(&disk, DAY_MS).await;
-    first.register("before").await;
+    first.create("before").await;
     first.groups.get(GROUP).unwrap().raft.shutdown().await.unwrap();
     drop(first);
     disk.crash(0);
@@ -363,7 +363,7 @@ async fn restarted_single_voter_skips_election_timeout() {
 async fn leader_with_slow_clock_continues_from_logged_time() {
     let disk = MemoryDisk::default();
     let first = Incarnation::start(&disk, 10 * DAY_MS).await;
-    first.register("before").await;
+    first.create("before").await;
     first.groups.get(GROUP).unwrap().raft.shutdown().await.unwrap();
     drop(first);
     disk.crash(0);
@@ -375,8 +375,8 @@ async fn leader_with_slow_clock_continues_from_logged_time() {
         0,
         "the node must become leader before applying its log"
     );
-    assert_eq!(second.register("after").await, (10 * DAY_MS + 1_000, false));
-    assert_eq!(second.register("after").await, (10 * DAY_MS + 1_000, true));
+    assert_eq!(second.create("after").await, (10 * DAY_MS + 1_000, false));
+    assert_eq!(second.create("after").await, (10 * DAY_MS + 1_000, true));
 }
 
 #[tokio::test(start_paused = true)]
@@ -392,8 +392,8 @@ async fn leader_continues_from_time_of_migrated_slots() {
         node.proposer
             .submit_and_wait(GROUP, Proposal::Plain(Request::Migration(Box::new(acquire))))
             .await,
-        Ok(Reply::Stored)
+        Ok(Reply::Done)
     );
-    assert_eq!(node.register("key").await, (10 * DAY_MS + 1_000, false));
-    assert_eq!(node.register("key").await, (10 * DAY_MS + 1_000, true));
+    assert_eq!(node.create("key").await, (10 * DAY_MS + 1_000, false));
+    assert_eq!(node.create("key").await, (10 * DAY_MS + 1_000, true));
 }

@@ -138,7 +138,7 @@ impl Fixture {
             recurrence: None,
             version: 1,
             tags: None,
-            kind: TaskKind::Registered,
+            kind: TaskKind::Created,
             payload: Payload::Inline(bytes::Bytes::new()),
             headers: None,
             schedule: None,

@@ -38,9 +38,9 @@ use boomerang_base::metrics::Metrics;
 use boomerang_callback::{CallbackSettings, CallbackTransport, Callbacks, WaitingAttempt};
 use boomerang_core::locks::Mutex;
 use boomerang_core::{
-    AccessScope, Callback, ClientNumber, DedupHash, Delivery, Due, Failure, FailureClass, Fence,
-    GroupId, InstantMs, Missed, NamespaceId, Owner, Policy, Protocol, Recurrence, Retry, Slot,
-    TaskId,
+    AccessScope, Callback, ClientNumber, Delivery, Due, Failure, FailureClass, Fence, GroupId,
+    IdempotencyHash, InstantMs, Missed, NamespaceId, Owner, Policy, Protocol, Recurrence, Retry,
+    Slot, TaskId,
 };
 use boomerang_faults::Fault;
 use boomerang_raft::Observer;
@@ -89,7 +89,7 @@ const DESTINATIONS: [&str; 2] = ["127.0.0.1:1", "127.0.0.1:2"];
 /// A request that is not in a log entry yet.
 #[derive(Debug, Clone)]
 enum PendingRequest {
-    Register {
+    Create {
         recurrence: Option<Recurrence>,
         due_ms: InstantMs,
         destination: usize,
@@ -424,10 +424,10 @@ impl<'r> Simulation<'r> {
     /// Queues a random client request.
     fn client_request(&mut self) {
         let soon_ms = self.now_ms() + self.rng.random_range(0..1_500);
-        let may_register = self.next_id < TASKS_MAX;
-        let Some(id) = self.random_task().filter(|_| !may_register || self.rng.random_bool(0.7))
+        let may_create = self.next_id < TASKS_MAX;
+        let Some(id) = self.random_task().filter(|_| !may_create || self.rng.random_bool(0.7))
         else {
-            if may_register {
+            if may_create {
                 let recurrence = self.rng.random_bool(0.5).then(|| Recurrence {
                     missed: [Missed::Once, Missed::Skip, Missed::All { max: 2 }]
                         [self.rng.random_range(0..3)],
@@ -438,13 +438,13 @@ impl<'r> Simulation<'r> {
                 let destination = self.rng.random_range(0..DESTINATIONS.len());
                 let name = ["a", "b"][self.rng.random_range(0..2)];
                 let definition = Schedule {
-                    name: DedupHash::for_schedule(Owner::default(), name).unwrap(),
+                    name: IdempotencyHash::for_schedule(Owner::default(), name).unwrap(),
                     definition: [self.rng.random_range(1..4); 16],
                 };
                 let schedule =
                     NewSchedule { identity: definition, keeps_phase: self.rng.random_bool(0.5) };
                 let schedule = self.rng.random_bool(0.5).then_some(schedule);
-                self.pending.push(PendingRequest::Register {
+                self.pending.push(PendingRequest::Create {
                     recurrence,
                     due_ms: soon_ms,
                     destination,
@@ -572,15 +572,15 @@ impl<'r> Simulation<'r> {
     fn submission(&self, request: &PendingRequest) -> Submission {
         let access_scope = AccessScope::Namespace(NamespaceId::DEFAULT);
         let request = match request.clone() {
-            PendingRequest::Register { recurrence, due_ms, destination, schedule } => {
-                propose::Proposal::Register {
+            PendingRequest::Create { recurrence, due_ms, destination, schedule } => {
+                propose::Proposal::Create {
                     owner: Owner::default(),
                     client: "me".parse().unwrap(),
                     policy: self.policies[destination].clone(),
                     due: Due::At(due_ms),
                     recurrence,
                     tags: None,
-                    dedup: None,
+                    idempotency: None,
                     sequence: None,
                     payload: large_payload(b'1'),
                     headers: None,
@@ -591,7 +591,7 @@ impl<'r> Simulation<'r> {
                 }
             }
             PendingRequest::Trigger(id) => {
-                propose::Proposal::Trigger { id, access_scope, dedup: None }
+                propose::Proposal::Trigger { id, access_scope, idempotency: None }
             }
             PendingRequest::Cancel(id) => propose::Proposal::Cancel { id, access_scope },
             PendingRequest::Edit { id, version, due_ms, destination } => {
@@ -653,7 +653,7 @@ impl<'r> Simulation<'r> {
                     | Request::Trigger(Trigger { id, .. })
                     | Request::Pause(Pause { id, .. }),
                 ) => Some(*id),
-                Some(Request::Register(register)) => register.schedule.and_then(|schedule| {
+                Some(Request::Create(create)) => create.schedule.and_then(|schedule| {
                     let row =
                         overlay.get(&Key::schedule(self.group, schedule.identity.name)).unwrap();
                     row.map(|ScheduleRow(id)| id)
@@ -696,14 +696,14 @@ impl<'r> Simulation<'r> {
     ) {
         let coverage = &mut self.coverage;
         match (request, reply) {
-            (Request::Register(_), Reply::Registered { id, duplicate: true, .. }) => {
+            (Request::Create(_), Reply::Created { id, duplicate: true, .. }) => {
                 coverage.same_schedule += 1;
                 assert_eq!(task_id, Some(*id));
                 assert_eq!(before, after, "a duplicate must change nothing");
             }
             (
-                Request::Register(register),
-                Reply::Registered { id, due_ms, duplicate: false } | Reply::Replaced { id, due_ms },
+                Request::Create(create),
+                Reply::Created { id, due_ms, duplicate: false } | Reply::Replaced { id, due_ms },
             ) => {
                 if let Reply::Replaced { .. } = reply {
                     coverage.replaced += 1;
@@ -733,7 +733,7 @@ impl<'r> Simulation<'r> {
                         });
                     }
                 }
-                let recurrence = register.recurrence;
+                let recurrence = create.recurrence;
                 let model = TaskModel {
                     recurring: recurrence.is_some(),
                     overlap: recurrence.is_some_and(|recurrence| recurrence.overlap),
@@ -1100,8 +1100,8 @@ impl<'r> Simulation<'r> {
         let Delivery { task: delivered_id, occurrence, attempt, due_ms, fence, .. } =
             outgoing.delivery;
         assert!(due_ms <= now_ms, "a task should not be dispatched before its due time");
-        let is_registered_task = task.kind == TaskKind::Registered;
-        let model = self.tasks.get_mut(&delivered_id).expect("the task should be registered");
+        let is_client_task = task.kind == TaskKind::Created;
+        let model = self.tasks.get_mut(&delivered_id).expect("the task should be created");
         assert!(model.last_fence < Some(fence), "fencing tokens must increase");
         model.last_fence = Some(fence);
         let attempt_id = (occurrence, attempt);
@@ -1116,7 +1116,7 @@ impl<'r> Simulation<'r> {
             ),
             None => {}
         }
-        if is_registered_task {
+        if is_client_task {
             assert!(
                 task.version >= model.version_min,
                 "{delivered_id} was dispatched at version {} after a reply confirmed version {}",
@@ -1147,7 +1147,7 @@ impl<'r> Simulation<'r> {
         model.delivered.push((
             attempt_id.0,
             attempt_id.1,
-            if is_registered_task { task.version } else { 0 },
+            if is_client_task { task.version } else { 0 },
         ));
         self.in_flight.push(InFlight { term: self.term, outgoing });
     }

@@ -13,7 +13,8 @@ use std::fmt::{self, Write as _};
 use std::io::{self, Write};
 
 use boomerang_core::{
-    DedupHash, GroupId, Headers, NamespaceId, Owner, Policy, PolicyId, Quota, SlotMove, SlotSet,
+    GroupId, Headers, IdempotencyHash, NamespaceId, Owner, Policy, PolicyId, Quota, SlotMove,
+    SlotSet,
 };
 use boomerang_schema::codec::Stored;
 use boomerang_schema::keys::feed::FeedKey;
@@ -25,10 +26,10 @@ use boomerang_schema::rows::logouts::LogoutsRow;
 use boomerang_schema::rows::restore::{RestoreState, Resume};
 use boomerang_schema::rows::{
     AccessMetaRow, ApiKeyRow, Applied, AuditRow, BulkRow, ChildTasksRow, ClientRow, CursorRow,
-    DeadLetterRow, DedupRow, DueIndexRow, HistoryRow, HistoryUseRow, LabelUseRow, MigrationRow,
-    NamespaceRow, OwnedRow, Parking, Payload, PayloadId, PayloadRow, PayloadUsesRow, PolicyRow,
-    QuotaRow, ScheduleRow, SenderRow, ShardMetaRow, SlotsRow, TaskKeyRow, TaskKind, TaskRow,
-    UsageRow,
+    DeadLetterRow, DueIndexRow, HistoryRow, HistoryUseRow, IdempotencyRow, LabelUseRow,
+    MigrationRow, NamespaceRow, OwnedRow, Parking, Payload, PayloadId, PayloadRow, PayloadUsesRow,
+    PolicyRow, QuotaRow, ScheduleRow, SenderRow, ShardMetaRow, SlotsRow, TaskKeyRow, TaskKind,
+    TaskRow, UsageRow,
 };
 use boomerang_schema::{StoreError, codec};
 use boomerang_shard::Batch;
@@ -180,10 +181,10 @@ pub enum StateRow {
     Cursor(CursorRow),
     Policy(PolicyRow),
     DeadLetter(Box<DeadLetterRow>),
-    Dedup(DedupRow),
+    Idempotency(IdempotencyRow),
     Schedule(ScheduleRow),
     TaskKey(TaskKeyRow),
-    DedupExpiry(Vec<DedupHash>),
+    IdempotencyExpiry(Vec<IdempotencyHash>),
     Sender(SenderRow),
     History(HistoryRow),
     /// An index row: all its data is in the key.
@@ -210,7 +211,7 @@ pub enum StateRow {
     Quota(QuotaRow),
     Bulk(BulkRow),
     /// A queue, job, worker, workflow, workflow run or history feed row, already formatted.
-    Work(String),
+    Text(String),
     LabelUse(LabelUseRow),
     NodeOpened,
 }
@@ -225,13 +226,13 @@ pub fn decode_state(key: &Parsed, value: &[u8]) -> Result<StateRow, StoreError> 
         Parsed::Cursor(_) => StateRow::Cursor(read(value)?),
         Parsed::Policy(_) => StateRow::Policy(read(value)?),
         Parsed::DeadLetter(_) => StateRow::DeadLetter(Box::new(read(value)?)),
-        Parsed::Dedup(_) => StateRow::Dedup(read(value)?),
+        Parsed::Idempotency(_) => StateRow::Idempotency(read(value)?),
         Parsed::Schedule(_) => StateRow::Schedule(read(value)?),
         Parsed::TaskKey(_) | Parsed::FinishedTaskKey(..) => StateRow::TaskKey(read(value)?),
-        Parsed::DedupExpiry(..) => StateRow::DedupExpiry(read(value)?),
+        Parsed::IdempotencyExpiry(..) => StateRow::IdempotencyExpiry(read(value)?),
         Parsed::Sender(_) => StateRow::Sender(read(value)?),
         Parsed::History(..) => StateRow::History(read(value)?),
-        Parsed::RateGrant(_) => StateRow::Work(format!("at={}", read::<u64>(value)?)),
+        Parsed::RateGrant(_) => StateRow::Text(format!("at={}", read::<u64>(value)?)),
         Parsed::ClientDeadLetter(..)
         | Parsed::ByTag(..)
         | Parsed::HistoryByTag(_)
@@ -255,9 +256,9 @@ pub fn decode_state(key: &Parsed, value: &[u8]) -> Result<StateRow, StoreError> 
         Parsed::Usage(_) => StateRow::Usage(read(value)?),
         Parsed::HistoryUse(_) => StateRow::HistoryUse(read(value)?),
         Parsed::Quota(_) => StateRow::Quota(read(value)?),
-        Parsed::Run(key) => StateRow::Work(workflows::value_text(key, value)?),
-        Parsed::Work(key) => StateRow::Work(jobs::value_text(key, value)?),
-        Parsed::Feed(key) => StateRow::Work(match key {
+        Parsed::Run(key) => StateRow::Text(workflows::value_text(key, value)?),
+        Parsed::Job(key) => StateRow::Text(jobs::value_text(key, value)?),
+        Parsed::Feed(key) => StateRow::Text(match key {
             FeedKey::Settings => format!("{:?}", read::<FeedSettingsRow>(value)?),
             FeedKey::Feed(_) => format!("{:?}", read::<FeedRow>(value)?),
             FeedKey::Entry(..) => format!("{:?}", read::<FeedEntryRow>(value)?),
@@ -280,11 +281,11 @@ pub fn kind(key: &Parsed) -> &'static str {
         Parsed::Cursor(_) => "cursor",
         Parsed::Policy(_) => "policy",
         Parsed::DeadLetter(_) => "dead-letter",
-        Parsed::Dedup(_) => "dedup",
+        Parsed::Idempotency(_) => "idempotency",
         Parsed::Schedule(_) => "schedule",
         Parsed::TaskKey(_) => "task-key",
         Parsed::FinishedTaskKey(..) => "finished-task-key",
-        Parsed::DedupExpiry(..) => "dedup-expiry",
+        Parsed::IdempotencyExpiry(..) => "idempotency-expiry",
         Parsed::Sender(_) => "sender",
         Parsed::History(..) => "history",
         Parsed::HistoryByTag(_) => "history-by-tag",
@@ -311,7 +312,7 @@ pub fn kind(key: &Parsed) -> &'static str {
         Parsed::HistoryUse(_) => "history-use",
         Parsed::Quota(_) => "quota",
         Parsed::Run(key) => workflows::kind(key),
-        Parsed::Work(key) => jobs::kind(key),
+        Parsed::Job(key) => jobs::kind(key),
         Parsed::Feed(FeedKey::Settings) => "feed-settings",
         Parsed::Feed(FeedKey::Feed(_)) => "feed",
         Parsed::Feed(FeedKey::Entry(..)) => "feed-entry",
@@ -340,13 +341,13 @@ fn state_key_text(key: &Parsed) -> String {
         }
         Parsed::Policy(id) => format!("{kind} {}", short_policy_id(*id)),
         Parsed::DeadLetter(dead_letter_id) => format!("{kind} {dead_letter_id}"),
-        Parsed::Dedup(hash)
+        Parsed::Idempotency(hash)
         | Parsed::Sender(hash)
         | Parsed::Schedule(hash)
         | Parsed::TaskKey(hash) => {
             format!("{kind} {}", HEXLOWER.encode(&hash.0))
         }
-        Parsed::DedupExpiry(at_ms, hash) | Parsed::FinishedTaskKey(at_ms, hash) => {
+        Parsed::IdempotencyExpiry(at_ms, hash) | Parsed::FinishedTaskKey(at_ms, hash) => {
             format!("{kind} {at_ms} {}", HEXLOWER.encode(&hash.0))
         }
         Parsed::HistoryByTag(id) => format!("{kind} {id}"),
@@ -380,7 +381,7 @@ fn state_key_text(key: &Parsed) -> String {
             format!("{kind} {task} version={version}")
         }
         Parsed::Run(key) => format!("{kind} {}", workflows::key_text(key)),
-        Parsed::Work(key) => format!("{kind} {}", jobs::key_text(key)),
+        Parsed::Job(key) => format!("{kind} {}", jobs::key_text(key)),
         Parsed::Usage(row_owner)
         | Parsed::HistoryUse(row_owner)
         | Parsed::Quota(row_owner)
@@ -405,13 +406,13 @@ impl StateRow {
             Self::Cursor(row) => cursor_text(row),
             Self::Policy(row) => policy_row_text(row),
             Self::DeadLetter(row) => dead_letter_text(*row),
-            Self::Dedup(row) => dedup_text(row),
+            Self::Idempotency(row) => idempotency_text(row),
             Self::Schedule(ScheduleRow(id)) => format!("task={id}"),
             Self::TaskKey(TaskKeyRow { holder, predecessor }) => match predecessor {
                 Some(predecessor) => format!("task={holder} predecessor={predecessor}"),
                 None => format!("task={holder}"),
             },
-            Self::DedupExpiry(keys) => {
+            Self::IdempotencyExpiry(keys) => {
                 keys.iter().map(|key| HEXLOWER.encode(&key.0)).collect::<Vec<_>>().join(" ")
             }
             Self::Sender(row) => sender_text(row),
@@ -453,7 +454,7 @@ impl StateRow {
             }
             Self::Logouts(row) => format!("{row:?}"),
             Self::Quota(QuotaRow(quota)) => quota_text(quota),
-            Self::Work(text) | Self::Calendar(text) => text,
+            Self::Text(text) | Self::Calendar(text) => text,
             Self::Bulk(BulkRow(changes)) => format!("{changes:?}"),
             Self::LabelUse(LabelUseRow { scheduled, retrying, paused }) => {
                 format!("scheduled={scheduled} retrying={retrying} paused={paused}")
@@ -605,7 +606,7 @@ fn task_text(row: TaskRow) -> String {
     }
     match task_kind {
         TaskKind::Timetable(timetable) => append(format!(" {timetable:?}")),
-        TaskKind::Registered => {}
+        TaskKind::Created => {}
         TaskKind::ChildTask { task, occurrence, due_ms } => {
             append(format!(" parent={task}.{occurrence} parent-due={due_ms}"))
         }
@@ -696,9 +697,7 @@ fn sender_text(row: SenderRow) -> String {
     let stored: Vec<String> = row
         .stored
         .iter()
-        .map(|registration| {
-            format!("{}={}@{}", registration.number, registration.id, registration.due_ms)
-        })
+        .map(|task| format!("{}={}@{}", task.number, task.id, task.due_ms))
         .collect();
     format!(
         "completed-below={} last-stored={} stored=[{}]",
@@ -708,8 +707,8 @@ fn sender_text(row: SenderRow) -> String {
     )
 }
 
-fn dedup_text(row: DedupRow) -> String {
-    let DedupRow { id, due_ms, expires_ms, request_hash } = row;
+fn idempotency_text(row: IdempotencyRow) -> String {
+    let IdempotencyRow { id, due_ms, expires_ms, request_hash } = row;
     let request_hash = request_hash.map_or_else(String::new, |request_hash| {
         format!(" request-hash={}", HEXLOWER.encode(&request_hash))
     });
@@ -986,8 +985,8 @@ mod tests {
             "state shard=0 dead-letter-by-client ",
             "state shard=0 history ",
             "Acknowledged owner=#2@3",
-            "state shard=0 dedup ",
-            "state shard=0 dedup-expiry 50 ",
+            "state shard=0 idempotency ",
+            "state shard=0 idempotency-expiry 50 ",
             "state shard=0 by-client #2@3 5 ",
             "state shard=0 by-tag ",
             "state shard=0 child-tasks ",

@@ -211,7 +211,7 @@ impl SummaryBuilder {
         match &parsed {
             Parsed::Task(_) => scan.summary.tasks += 1,
             Parsed::DeadLetter(_) => scan.summary.dead_letters += 1,
-            Parsed::Dedup(_) => scan.summary.idempotency_keys += 1,
+            Parsed::Idempotency(_) => scan.summary.idempotency_keys += 1,
             Parsed::Client(name) => self.clients.push(name.clone()),
             Parsed::ApiKey(_) => self.api_keys += 1,
             _ => {}
@@ -430,7 +430,7 @@ impl Summary {
             "VOTERS (NODES)",
             "TASKS",
             "DEAD LETTERS",
-            "DEDUP KEYS",
+            "IDEMPOTENCY KEYS",
         ];
         let rows = self.groups.iter().map(|group| {
             [

@@ -129,11 +129,11 @@ fn key_refers_to(key: &Parsed, id: TaskId) -> bool {
         Parsed::Payload(payload) | Parsed::PayloadUses(payload) => payload.task == id,
         Parsed::Calendar(key) => key.task() == Some(id),
         Parsed::Policy(_)
-        | Parsed::Dedup(_)
+        | Parsed::Idempotency(_)
         | Parsed::Schedule(_)
         | Parsed::TaskKey(_)
         | Parsed::FinishedTaskKey(..)
-        | Parsed::DedupExpiry(..)
+        | Parsed::IdempotencyExpiry(..)
         | Parsed::RateGrant(_)
         | Parsed::Sender(_)
         | Parsed::Applied
@@ -156,7 +156,7 @@ fn key_refers_to(key: &Parsed, id: TaskId) -> bool {
         | Parsed::LabelUse(..)
         | Parsed::NodeOpened => false,
         Parsed::Run(key) => key.run() == Some(id),
-        Parsed::Work(key) => key.job() == Some(id),
+        Parsed::Job(key) => key.job() == Some(id),
     }
 }
 
@@ -164,13 +164,13 @@ fn value_refers_to(row: &StateRow, id: TaskId) -> bool {
     match row {
         StateRow::Task(row) => match &row.kind {
             TaskKind::Timetable(timetable) => timetable.backfills == Some(id),
-            TaskKind::Registered | TaskKind::Run(_) => false,
+            TaskKind::Created | TaskKind::Run(_) => false,
             TaskKind::ChildTask { task, .. } => *task == id,
             TaskKind::Copy(copy) => copy.dead_letter_id.task == id,
             TaskKind::CancelJob(cancellation) => cancellation.task == id,
         },
         StateRow::ChildTasks(ChildTasksRow(ids)) => ids.contains(&id),
-        StateRow::Dedup(row) => row.id == id,
+        StateRow::Idempotency(row) => row.id == id,
         StateRow::TaskKey(row) => row.holder == id || row.predecessor == Some(id),
         StateRow::Schedule(row) => row.0 == id,
         StateRow::Sender(row) => row.stored.iter().any(|stored| stored.id == id),
@@ -178,7 +178,7 @@ fn value_refers_to(row: &StateRow, id: TaskId) -> bool {
         | StateRow::Cursor(_)
         | StateRow::Policy(_)
         | StateRow::DeadLetter(_)
-        | StateRow::DedupExpiry(_)
+        | StateRow::IdempotencyExpiry(_)
         | StateRow::History(_)
         | StateRow::Index
         | StateRow::Applied(_)
@@ -200,7 +200,7 @@ fn value_refers_to(row: &StateRow, id: TaskId) -> bool {
         | StateRow::HistoryUse(_)
         | StateRow::Quota(_)
         | StateRow::Bulk(_)
-        | StateRow::Work(_)
+        | StateRow::Text(_)
         | StateRow::LabelUse(_)
         | StateRow::NodeOpened => false,
     }
@@ -209,7 +209,7 @@ fn value_refers_to(row: &StateRow, id: TaskId) -> bool {
 /// Returns the IDs of the tasks that a request refers to.
 fn referenced_tasks(request: &Request) -> Vec<TaskId> {
     let ids = match request {
-        Request::Work(request) => return request.jobs().to_vec(),
+        Request::Job(request) => return request.jobs().to_vec(),
         Request::Expire(dead_letter_ids) => {
             return dead_letter_ids.iter().map(|dead_letter_id| dead_letter_id.task).collect();
         }
@@ -219,7 +219,7 @@ fn referenced_tasks(request: &Request) -> Vec<TaskId> {
         Request::InFlightAttempts(in_flight) => {
             return in_flight.attempts.iter().map(|in_flight| in_flight.id).collect();
         }
-        Request::Register(register) => [Some(register.id), None],
+        Request::Create(create) => [Some(create.id), None],
         Request::Cancel(cancel) => [Some(cancel.id), None],
         Request::Settle(settle) => [Some(settle.id), None],
         Request::Run(request) => [request.id(), None],
@@ -251,7 +251,7 @@ fn referenced_tasks(request: &Request) -> Vec<TaskId> {
 
 fn request_name(request: &Request) -> &'static str {
     match request {
-        Request::Register(_) => "register",
+        Request::Create(_) => "create",
         Request::Cancel(_) => "cancel",
         Request::Settle(_) => "settle",
         Request::Edit(_) => "edit",
@@ -266,7 +266,7 @@ fn request_name(request: &Request) -> &'static str {
         Request::Purge(_) => "purge",
         Request::Administer(_) => "administer",
         Request::AuditBatch(_) => "audit",
-        Request::Work(_) => "job",
+        Request::Job(_) => "job",
         Request::Bulk(..) => "bulk",
         Request::Prune(_) => "prune",
         Request::Feed(_) => "history feed",

@@ -14,7 +14,7 @@ use boomerang_schema::codec;
 use boomerang_schema::keys::Key;
 use boomerang_schema::overlay::{MemoryRows, Overlay};
 use boomerang_schema::rows::{Applied, ShardMetaRow};
-use boomerang_shard::{Batch, Cancel, DispatchStatus, Register, Request, Settle};
+use boomerang_shard::{Batch, Cancel, Create, DispatchStatus, Request, Settle};
 use boomerang_store::engine::ColumnFamily;
 use boomerang_store::{Row, Store};
 use openraft::entry::{Entry, EntryPayload};
@@ -77,7 +77,7 @@ impl GroupModel {
     }
 
     /// Generates a batch of requests and applies it to the model. As on a real leader, the batch
-    /// settles and cancels only tasks that earlier batches registered.
+    /// settles and cancels only tasks that earlier batches created.
     pub fn next_batch(&mut self) -> Batch {
         let rng = &mut self.rng;
         let now_ms = self.meta.now_ms.max(1_700_000_000_000) + rng.random_range(0..50);
@@ -126,7 +126,7 @@ impl GroupModel {
                 _ => {
                     let payload: Vec<u8> =
                         (0..rng.random_range(0..200)).map(|_| rng.random()).collect();
-                    Request::Register(Register {
+                    Request::Create(Create {
                         id: TaskId::new(now_ms, Slot(0), rng.random()),
                         owner: Owner::default(),
                         client: client(),
@@ -138,7 +138,7 @@ impl GroupModel {
                         tags: rng
                             .random_ratio(1, 4)
                             .then(|| Tags::new("name", []).expect("the name is valid")),
-                        dedup: None,
+                        idempotency: None,
                         sequence: None,
                         payload: payload.into(),
                         headers: None,
@@ -157,7 +157,7 @@ impl GroupModel {
         let writes = overlay.into_writes();
         self.rows.store(writes);
         self.live.extend(batch.requests.iter().filter_map(|request| match request {
-            Request::Register(register) => Some(register.id),
+            Request::Create(create) => Some(create.id),
             _ => None,
         }));
         self.live.retain(|id| self.rows.0.contains_key(&Key::task(self.group, *id)));

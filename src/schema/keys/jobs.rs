@@ -1,16 +1,12 @@
 //! Row keys for queues, jobs and workers: the part of a [`Key`](super::Key) after the group.
 //!
-//! "Work" has two meanings here. In the type names [`WorkKey`] and [`WorkPrefix`], it covers
-//! everything about queues, jobs and workers. The *work row* is one of those rows: it holds what a
-//! job tells its worker to do.
-//!
 //! Waiting jobs are grouped in two levels. A *flow* is the jobs of a queue partition that have the
 //! same priority, client and concurrency key. A *lane* is the jobs of a flow that need the same
 //! resources.
 //!
 //! ```text
 //!   tag 28 job                 id
-//!       29 work                id
+//!       29 input               id
 //!       30 attempt             id claim:u32
 //!       31 output              id claim:u32
 //!       32 partition           partition
@@ -24,7 +20,7 @@
 //!       40 waiting             partition lane due:u64 number:u64 id
 //!       41 by state            partition state:u8 !id    (inverted, so the newest sorts first)
 //!       42 deadline            at:u64 id
-//!       71 dedup pointer       partition hash
+//!       71 idempotency pointer partition hash
 //!       72 pointer check       at:u64 partition hash
 //!       73 closed version      namespace:u32 slot:u16
 //!       90 application key     partition hash client:u64
@@ -37,7 +33,7 @@ use boomerang_core::{
 };
 
 const JOB: u8 = 28;
-const WORK: u8 = 29;
+const INPUT: u8 = 29;
 const ATTEMPT: u8 = 30;
 const OUTPUT: u8 = 31;
 const PARTITION: u8 = 32;
@@ -81,10 +77,10 @@ pub struct LanePosition {
 /// The key of a queue, job or worker row, without the group prefix. Unless noted otherwise, each
 /// key maps to the matching row type in [`crate::rows::jobs`].
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub enum WorkKey {
+pub enum JobKey {
     Job(TaskId),
     /// What the job's worker must do: the command, container or handler, and the payload.
-    Work(TaskId),
+    Input(TaskId),
     /// An earlier attempt, by claim number. The latest attempt is stored in the job row instead.
     Attempt(TaskId, u32),
     /// An attempt's result and the end of its log, by claim number.
@@ -111,14 +107,15 @@ pub enum WorkKey {
     /// Index entry without a value. For a running job, the time is when its lease expires. For a
     /// finished job that was submitted by a task, it is when the job will be deleted.
     Deadline(InstantMs, TaskId),
-    /// A dedup pointer, which locates a job that is stored in another partition. The partition in
-    /// this key is the owning partition: the one that the job's idempotency key hashes to.
+    /// An idempotency pointer, which locates a job that is stored in another partition. The
+    /// partition in this key is the owning partition: the one that the job's idempotency key hashes
+    /// to.
     Pointer(Partition, Hash),
-    /// Indexes dedup pointers by the time of their next check. The partition is the owning
+    /// Indexes idempotency pointers by the time of their next check. The partition is the owning
     /// partition.
     PointerCheck(InstantMs, Partition, Hash),
-    /// Keeps a delayed request from adding a job or a dedup pointer to a deleted queue. Maps to a
-    /// `u64`: the version that the queue's settings had when the queue was deleted.
+    /// Keeps a delayed request from adding a job or an idempotency pointer to a deleted queue. Maps
+    /// to a `u64`: the version that the queue's settings had when the queue was deleted.
     ///
     /// Each such request carries the settings version that the leader read. The state machine
     /// rejects the request unless that version is greater than the one in this row.
@@ -131,7 +128,7 @@ pub enum WorkKey {
 
 /// Key prefixes for range scans.
 #[derive(Debug, Clone, Copy)]
-pub enum WorkPrefix {
+pub enum JobPrefix {
     Jobs,
     /// `None` matches all namespaces.
     Partitions(Option<NamespaceId>),
@@ -159,7 +156,7 @@ pub fn inverted(id: &[u8; 16]) -> [u8; 16] {
     id.map(|byte| !byte)
 }
 
-impl WorkPrefix {
+impl JobPrefix {
     pub(crate) fn bytes(self) -> Vec<u8> {
         match self {
             Self::Jobs => join(JOB, &[]),
@@ -181,11 +178,11 @@ impl WorkPrefix {
     }
 }
 
-impl WorkKey {
+impl JobKey {
     pub(crate) fn bytes(&self) -> Vec<u8> {
         match self {
             Self::Job(id) => join(JOB, &[id.as_bytes()]),
-            Self::Work(id) => join(WORK, &[id.as_bytes()]),
+            Self::Input(id) => join(INPUT, &[id.as_bytes()]),
             Self::Attempt(id, number) => join(ATTEMPT, &[id.as_bytes(), &number.to_be_bytes()]),
             Self::Output(id, number) => join(OUTPUT, &[id.as_bytes(), &number.to_be_bytes()]),
             Self::Partition(partition) => join(PARTITION, &[&partition.to_bytes()]),
@@ -240,7 +237,7 @@ impl WorkKey {
         let mut reader = FieldReader(fields);
         let key = match tag {
             JOB => Self::Job(reader.id()?),
-            WORK => Self::Work(reader.id()?),
+            INPUT => Self::Input(reader.id()?),
             ATTEMPT => Self::Attempt(reader.id()?, reader.u32()?),
             OUTPUT => Self::Output(reader.id()?, reader.u32()?),
             PARTITION => Self::Partition(reader.partition()?),
@@ -289,7 +286,7 @@ impl WorkKey {
     pub fn job(&self) -> Option<TaskId> {
         match self {
             Self::Job(id)
-            | Self::Work(id)
+            | Self::Input(id)
             | Self::Attempt(id, _)
             | Self::Output(id, _)
             | Self::ByState(.., id)
@@ -320,7 +317,7 @@ impl WorkKey {
     pub fn is_written_once(&self) -> bool {
         matches!(
             self,
-            Self::Work(_)
+            Self::Input(_)
                 | Self::Ended(..)
                 | Self::Waiting(..)
                 | Self::ByState(..)

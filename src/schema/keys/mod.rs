@@ -8,14 +8,14 @@
 //!       3 task cursor         id
 //!       4 policy              hash
 //!       5 dead letter         died:u64 id
-//!       6 dedup               key-hash
+//!       6 idempotency         key-hash
 //!       7 history             hour:u64 namespace:u32 id occurrence:u64 ended:u64
 //!       8 meta                name:u8
 //!       9 client              name                 (system shard only)
 //!      10 API key             key-id               (system shard only)
 //!      11 by client           owner due:u64 id
 //!      12 by tag              owner kind:u8 text 0 id
-//!      13 dedup expiry        expires:u64 key-hash
+//!      13 idempotency expiry  expires:u64 key-hash
 //!      14 child tasks         id
 //!      15 client dead letter  owner died:u64 id
 //!      16 sender              hash
@@ -34,7 +34,7 @@
 //!      43 to 48               time zones and date lists: see calendar.rs
 //!      50 to 66               workflows and runs: see workflows.rs
 //!      70 logouts             client:u64           (system shard only)
-//!      71 to 73               dedup pointers, closed queue versions: see jobs.rs
+//!      71 to 73               idempotency pointers, closed queue versions: see jobs.rs
 //!      80 task key            key-hash
 //!      81 finished task key   hour:u64 key-hash
 //!      85 history by tag      hour:u64 namespace:u32 kind:u8 text 0 id occurrence:u64 ended:u64
@@ -66,12 +66,12 @@ pub mod workflows;
 use std::sync::LazyLock;
 
 use boomerang_core::{
-    ClientNumber, DeadLetterId, DedupHash, DestinationName, GroupId, InstantMs, NamespaceId,
+    ClientNumber, DeadLetterId, DestinationName, GroupId, IdempotencyHash, InstantMs, NamespaceId,
     NamespaceName, Owner, PolicyId, Slot, TaskId,
 };
 use calendar::{CalendarKey, CalendarPrefix};
 use feed::FeedKey;
-use jobs::{WorkKey, WorkPrefix};
+use jobs::{JobKey, JobPrefix};
 use parking::DestinationId;
 use workflows::{RunKey, RunPrefix, RunRowKind, StepRef};
 
@@ -82,7 +82,7 @@ const DUE_INDEX: u8 = 2;
 const CURSOR: u8 = 3;
 const POLICY: u8 = 4;
 const DEAD_LETTER: u8 = 5;
-const DEDUP: u8 = 6;
+const IDEMPOTENCY: u8 = 6;
 const HISTORY: u8 = 7;
 const META: u8 = 8;
 const CLIENT: u8 = 9;
@@ -91,7 +91,7 @@ const LOGOUTS: u8 = 70;
 const DESTINATION: u8 = 100;
 const BY_CLIENT: u8 = 11;
 const BY_TAG: u8 = 12;
-const DEDUP_EXPIRY: u8 = 13;
+const IDEMPOTENCY_EXPIRY: u8 = 13;
 const CHILD_TASKS: u8 = 14;
 const CLIENT_DEAD_LETTER: u8 = 15;
 const SENDER: u8 = 16;
@@ -127,7 +127,7 @@ pub fn is_point_lookup(key: &[u8]) -> bool {
         CURSOR,
         POLICY,
         DEAD_LETTER,
-        DEDUP,
+        IDEMPOTENCY,
         META,
         CLIENT,
         API_KEY,
@@ -367,23 +367,23 @@ impl Key {
         )
     }
 
-    pub fn dedup(group: GroupId, hash: DedupHash) -> Self {
-        Self::new(group.0, DEDUP, &[&hash.0])
+    pub fn idempotency(group: GroupId, hash: IdempotencyHash) -> Self {
+        Self::new(group.0, IDEMPOTENCY, &[&hash.0])
     }
 
     /// Maps the hash of a schedule's name to its task.
-    pub fn schedule(group: GroupId, name: DedupHash) -> Self {
+    pub fn schedule(group: GroupId, name: IdempotencyHash) -> Self {
         Self::new(group.0, SCHEDULE, &[&name.0])
     }
 
     /// Maps the hash of a task key to the unfinished tasks that have it.
-    pub fn task_key(group: GroupId, key: DedupHash) -> Self {
+    pub fn task_key(group: GroupId, key: IdempotencyHash) -> Self {
         Self::new(group.0, TASK_KEY, &[&key.0])
     }
 
     /// Maps the hash of a task key to the last task that finished with it in the hour containing
     /// `ended_ms`.
-    pub fn finished_task_key(group: GroupId, ended_ms: InstantMs, key: DedupHash) -> Self {
+    pub fn finished_task_key(group: GroupId, ended_ms: InstantMs, key: IdempotencyHash) -> Self {
         Self::new(group.0, FINISHED_TASK_KEY, &[&history_hour(ended_ms).to_be_bytes(), &key.0])
     }
 
@@ -395,12 +395,16 @@ impl Key {
         )
     }
 
-    pub fn dedup_expiry(group: GroupId, expires_ms: InstantMs, hash: DedupHash) -> Self {
-        Self::new(group.0, DEDUP_EXPIRY, &[&expires_ms.to_be_bytes(), &hash.0])
+    pub fn idempotency_expiry(
+        group: GroupId,
+        expires_ms: InstantMs,
+        hash: IdempotencyHash,
+    ) -> Self {
+        Self::new(group.0, IDEMPOTENCY_EXPIRY, &[&expires_ms.to_be_bytes(), &hash.0])
     }
 
-    /// Deduplication state for a sender: a client instance that numbers its registrations.
-    pub fn sender(group: GroupId, sender: DedupHash) -> Self {
+    /// Deduplication state for a sender: a client instance that numbers its create requests.
+    pub fn sender(group: GroupId, sender: IdempotencyHash) -> Self {
         Self::new(group.0, SENDER, &[&sender.0])
     }
 
@@ -409,11 +413,11 @@ impl Key {
     }
 
     /// Index entries for the idempotency keys that expire at or before `until_ms`.
-    pub fn dedup_expiry_range(group: GroupId, until_ms: InstantMs) -> (Self, Self) {
+    pub fn idempotency_expiry_range(group: GroupId, until_ms: InstantMs) -> (Self, Self) {
         let until = until_ms.saturating_add(1);
         (
-            Self::new(group.0, DEDUP_EXPIRY, &[]),
-            Self::new(group.0, DEDUP_EXPIRY, &[&until.to_be_bytes()]),
+            Self::new(group.0, IDEMPOTENCY_EXPIRY, &[]),
+            Self::new(group.0, IDEMPOTENCY_EXPIRY, &[&until.to_be_bytes()]),
         )
     }
 
@@ -607,12 +611,12 @@ impl Key {
         (Self::new(group.0, USAGE, &[]), Self::new(group.0, USAGE + 1, &[]))
     }
 
-    pub fn work(group: GroupId, key: &WorkKey) -> Self {
+    pub fn job(group: GroupId, key: &JobKey) -> Self {
         Self::with_group_prefix(group, key.bytes())
     }
 
     /// The half-open range of keys with this prefix.
-    pub fn work_range(group: GroupId, prefix: WorkPrefix) -> (Self, Self) {
+    pub fn job_range(group: GroupId, prefix: JobPrefix) -> (Self, Self) {
         let from = Self::with_group_prefix(group, prefix.bytes());
         // This sorts after every key with the prefix. The rest of such a key either contains an
         // ASCII name, which has no byte 255, or is shorter than 40 bytes.
@@ -854,13 +858,13 @@ pub enum Parsed {
     Cursor(TaskId),
     Policy(PolicyId),
     DeadLetter(DeadLetterId),
-    Dedup(DedupHash),
-    DedupExpiry(InstantMs, DedupHash),
-    Sender(DedupHash),
-    Schedule(DedupHash),
-    TaskKey(DedupHash),
+    Idempotency(IdempotencyHash),
+    IdempotencyExpiry(InstantMs, IdempotencyHash),
+    Sender(IdempotencyHash),
+    Schedule(IdempotencyHash),
+    TaskKey(IdempotencyHash),
     /// The start of the hour, and the hash of the key.
-    FinishedTaskKey(InstantMs, DedupHash),
+    FinishedTaskKey(InstantMs, IdempotencyHash),
     /// Task, occurrence number and end time.
     History(TaskId, u64, InstantMs),
     HistoryByTag(TaskId),
@@ -890,14 +894,14 @@ pub enum Parsed {
     Quota(Owner),
     Bulk(Owner),
     Run(RunKey),
-    Work(WorkKey),
+    Job(JobKey),
     Feed(FeedKey),
     NodeOpened,
 }
 
 impl Parsed {
-    /// The slot that the row migrates with, if any. A row of the dedup expiry index has no slot,
-    /// because it lists keys from many slots. A migration's target shard rebuilds that index
+    /// The slot that the row migrates with, if any. A row of the idempotency expiry index has no
+    /// slot, because it lists keys from many slots. A migration's target shard rebuilds that index
     /// instead.
     pub fn slot(&self) -> Option<Slot> {
         match self {
@@ -914,14 +918,16 @@ impl Parsed {
             Self::DeadLetter(dead_letter_id) | Self::ClientDeadLetter(_, dead_letter_id) => {
                 Some(dead_letter_id.task.slot())
             }
-            Self::Dedup(hash) | Self::Sender(hash) | Self::Schedule(hash) => Some(hash.slot()),
+            Self::Idempotency(hash) | Self::Sender(hash) | Self::Schedule(hash) => {
+                Some(hash.slot())
+            }
             Self::TaskKey(hash) | Self::FinishedTaskKey(_, hash) => Some(hash.slot()),
             Self::Calendar(key) => key.task().map(|id| id.slot()),
             Self::Payload(id) | Self::PayloadUses(id) => Some(id.task.slot()),
             Self::Run(key) => key.slot(),
-            Self::Work(key) => key.slot(),
+            Self::Job(key) => key.slot(),
             Self::Policy(_)
-            | Self::DedupExpiry(..)
+            | Self::IdempotencyExpiry(..)
             | Self::RateGrant(_)
             | Self::Applied
             | Self::Membership
@@ -947,7 +953,7 @@ impl Parsed {
 
     /// Whether rows of this kind are written with `Overlay::put_once`.
     pub fn is_written_once(&self) -> bool {
-        if let Self::Work(key) = self {
+        if let Self::Job(key) = self {
             return key.is_written_once();
         }
         matches!(
@@ -995,17 +1001,23 @@ pub fn parse_state(bytes: &[u8]) -> Option<(GroupId, Parsed)> {
         POLICY => Parsed::Policy(PolicyId(rest.try_into().ok()?)),
         DEAD_LETTER => time_and_id(rest)
             .map(|(died_ms, task)| Parsed::DeadLetter(DeadLetterId { died_ms, task }))?,
-        DEDUP => Parsed::Dedup(DedupHash(rest.try_into().ok()?)),
-        DEDUP_EXPIRY => {
+        IDEMPOTENCY => Parsed::Idempotency(IdempotencyHash(rest.try_into().ok()?)),
+        IDEMPOTENCY_EXPIRY => {
             let (time, hash) = rest.split_first_chunk::<8>()?;
-            Parsed::DedupExpiry(u64::from_be_bytes(*time), DedupHash(hash.try_into().ok()?))
+            Parsed::IdempotencyExpiry(
+                u64::from_be_bytes(*time),
+                IdempotencyHash(hash.try_into().ok()?),
+            )
         }
-        SENDER => Parsed::Sender(DedupHash(rest.try_into().ok()?)),
-        SCHEDULE => Parsed::Schedule(DedupHash(rest.try_into().ok()?)),
-        TASK_KEY => Parsed::TaskKey(DedupHash(rest.try_into().ok()?)),
+        SENDER => Parsed::Sender(IdempotencyHash(rest.try_into().ok()?)),
+        SCHEDULE => Parsed::Schedule(IdempotencyHash(rest.try_into().ok()?)),
+        TASK_KEY => Parsed::TaskKey(IdempotencyHash(rest.try_into().ok()?)),
         FINISHED_TASK_KEY => {
             let (hour, hash) = rest.split_first_chunk::<8>()?;
-            Parsed::FinishedTaskKey(u64::from_be_bytes(*hour), DedupHash(hash.try_into().ok()?))
+            Parsed::FinishedTaskKey(
+                u64::from_be_bytes(*hour),
+                IdempotencyHash(hash.try_into().ok()?),
+            )
         }
         HISTORY => {
             let HistoryId { task, occurrence, ended_ms } = HistoryId::parse(rest)?;
@@ -1067,7 +1079,7 @@ pub fn parse_state(bytes: &[u8]) -> Option<(GroupId, Parsed)> {
         }
         tag @ feed::SETTINGS..=feed::ENTRY => Parsed::Feed(FeedKey::parse(tag, rest)?),
         tag if workflows::has_tag(tag) => Parsed::Run(RunKey::parse(tag, rest)?),
-        tag => Parsed::Work(WorkKey::parse(tag, rest)?),
+        tag => Parsed::Job(JobKey::parse(tag, rest)?),
     };
     Some((GroupId(group), parsed))
 }

@@ -14,7 +14,7 @@
 //! ```
 
 use boomerang_core::workflow::StepNumber;
-use boomerang_core::{DedupHash, InstantMs, NamespaceId, Owner, Slot, TaskId, WorkflowName};
+use boomerang_core::{IdempotencyHash, InstantMs, NamespaceId, Owner, Slot, TaskId, WorkflowName};
 use serde::{Deserialize, Serialize};
 use sha2::{Digest, Sha256};
 
@@ -102,18 +102,18 @@ impl RunRowKind {
 pub enum RunKey {
     Row(RunRowKind, TaskId, StepRef),
     /// Maps an idempotency key to the run that holds the key. The slot is that of the run.
-    KeyHolder(Slot, DedupHash),
+    KeyHolder(Slot, IdempotencyHash),
     /// The runs that share a concurrency key.
-    ConcurrencyLimit(DedupHash),
+    ConcurrencyLimit(IdempotencyHash),
     /// An entry in a run [`list`], sorted newest first.
-    Listed(DedupHash, TaskId),
+    Listed(IdempotencyHash, TaskId),
     /// Indexes runs by the time at which they expire.
     Expiry(InstantMs, TaskId),
     Workflow(NamespaceId, WorkflowName),
     Version(NamespaceId, WorkflowName, u64),
     Catalog(NamespaceId),
     /// The runs that have an application key; see [`app_key_hash`]. The slot is that of the runs.
-    AppKey(Slot, DedupHash),
+    AppKey(Slot, IdempotencyHash),
     /// Indexes the steps of a run that wait for a signal, a step token or an approval.
     WaitingStep(TaskId, StepRef),
 }
@@ -121,7 +121,7 @@ pub enum RunKey {
 /// Key prefixes for range scans.
 #[derive(Debug, Clone, Copy)]
 pub enum RunPrefix {
-    Listed(DedupHash),
+    Listed(IdempotencyHash),
     Expiries,
     Workflows(NamespaceId),
     WaitingSteps(TaskId),
@@ -129,33 +129,33 @@ pub enum RunPrefix {
 
 /// Hashes several fields. The result never equals the hash of a task's idempotency key, because
 /// the hashed bytes end with 0xfe, which cannot occur in a UTF-8 key.
-pub fn hash_fields(fields: &[&[u8]]) -> DedupHash {
+pub fn hash_fields(fields: &[&[u8]]) -> IdempotencyHash {
     let with_field = |hash: Sha256, field: &&[u8]| {
         hash.chain_update((field.len() as u64).to_be_bytes()).chain_update(field)
     };
     let digest = fields.iter().fold(Sha256::new(), with_field).chain_update([0xfe]).finalize();
     let mut hash = [0; 16];
     hash.copy_from_slice(&digest[..16]);
-    DedupHash(hash)
+    IdempotencyHash(hash)
 }
 
 /// Identifies the list of a workflow's runs. An empty `workflow` identifies the list of all runs in
 /// the namespace.
-pub fn list(namespace: NamespaceId, workflow: &str) -> DedupHash {
+pub fn list(namespace: NamespaceId, workflow: &str) -> IdempotencyHash {
     hash_fields(&[&namespace.0.to_be_bytes(), workflow.as_bytes()])
 }
 
 /// Identifies the list of the namespace's runs that have a step waiting for approval.
-pub fn approval_list(namespace: NamespaceId) -> DedupHash {
+pub fn approval_list(namespace: NamespaceId) -> IdempotencyHash {
     hash_fields(&[&namespace.0.to_be_bytes(), b"approval", b""])
 }
 
 /// Identifies the list of the namespace's runs with an application key, of any client and workflow.
-pub fn app_key_list(namespace: NamespaceId, key: &str) -> DedupHash {
+pub fn app_key_list(namespace: NamespaceId, key: &str) -> IdempotencyHash {
     hash_fields(&[&namespace.0.to_be_bytes(), b"key", key.as_bytes()])
 }
 
-pub fn app_key_hash(owner: Owner, workflow: &WorkflowName, key: &str) -> DedupHash {
+pub fn app_key_hash(owner: Owner, workflow: &WorkflowName, key: &str) -> IdempotencyHash {
     hash_fields(&[&owner.to_bytes(), workflow.as_str().as_bytes(), key.as_bytes()])
 }
 
@@ -218,10 +218,10 @@ impl RunKey {
         let key = match tag {
             KEY_HOLDER => Self::KeyHolder(
                 Slot(u16::from_be_bytes(bytes_at(fields, 0)?)),
-                DedupHash(bytes_at(fields, 2)?),
+                IdempotencyHash(bytes_at(fields, 2)?),
             ),
-            CONCURRENCY_LIMIT => Self::ConcurrencyLimit(DedupHash(bytes_at(fields, 0)?)),
-            LISTED => Self::Listed(DedupHash(bytes_at(fields, 0)?), id(24)?),
+            CONCURRENCY_LIMIT => Self::ConcurrencyLimit(IdempotencyHash(bytes_at(fields, 0)?)),
+            LISTED => Self::Listed(IdempotencyHash(bytes_at(fields, 0)?), id(24)?),
             EXPIRY => Self::Expiry(u64::from_be_bytes(bytes_at(fields, 0)?), id(8)?),
             WORKFLOW => Self::Workflow(NamespaceId(number(0)?), name(4)?),
             VERSION => Self::Version(
@@ -232,7 +232,7 @@ impl RunKey {
             CATALOG => Self::Catalog(NamespaceId(number(0)?)),
             APP_KEY => Self::AppKey(
                 Slot(u16::from_be_bytes(bytes_at(fields, 0)?)),
-                DedupHash(bytes_at(fields, 2)?),
+                IdempotencyHash(bytes_at(fields, 2)?),
             ),
             WAITING_STEP => Self::WaitingStep(id(0)?, step_ref()?),
             _ => {

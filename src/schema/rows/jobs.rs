@@ -20,7 +20,7 @@ pub struct JobSpec {
     pub headers: Option<Box<Headers>>,
     /// Jobs with a higher priority run first.
     pub priority: u8,
-    pub needs: Resources,
+    pub resources: Resources,
     pub retry: Retry,
     pub lease_ms: u64,
     /// Time limit for one attempt; 0 means no limit.
@@ -39,12 +39,12 @@ pub struct JobSpec {
 impl JobSpec {
     /// A generous estimate of the encoded size.
     pub fn bytes(&self) -> usize {
-        let needs: usize =
-            self.needs.labels.iter().map(|(key, value)| key.len() + value.len()).sum();
+        let resources: usize =
+            self.resources.labels.iter().map(|(key, value)| key.len() + value.len()).sum();
         let keys = self.idempotency_key.len() + self.key.len() + self.concurrency_key.len();
         256 + self.tags.bytes()
             + self.headers.as_ref().map_or(0, |headers| headers.bytes())
-            + needs
+            + resources
             + keys
     }
 }
@@ -52,7 +52,7 @@ impl JobSpec {
 /// The kind of key being hashed. The discriminant is part of the hash.
 #[derive(Debug, Clone, Copy)]
 pub enum KeyKind {
-    Dedup = 0,
+    Idempotency = 0,
     Application = 1,
     Concurrency = 2,
     Lane = 3,
@@ -71,7 +71,7 @@ impl KeyKind {
     }
 }
 
-/// A job. Its work (what the worker executes) and its output are stored in separate rows.
+/// A job. Its input (what the worker executes) and its output are stored in separate rows.
 ///
 /// Invariant: the job is `Running` if and only if its last attempt is `Running`.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -101,10 +101,11 @@ pub struct JobRow {
     /// Opaque progress data that a worker saved with a heartbeat. Later attempts can read it.
     pub progress: Bytes,
     pub last_attempt: Option<JobAttemptRow>,
-    /// Size of the job's [`WorkRow`].
-    pub work_bytes: u64,
-    /// Whether the [`WorkRow`] was emptied when the job finished. The job then cannot be retried.
-    pub is_work_dropped: bool,
+    /// Size of the job's [`JobInputRow`].
+    pub input_bytes: u64,
+    /// Whether the [`JobInputRow`] was emptied when the job finished. The job then cannot be
+    /// retried.
+    pub is_input_dropped: bool,
     /// Approximate size of the retained attempts, including their errors and output.
     pub attempt_bytes: u64,
 }
@@ -137,9 +138,9 @@ impl JobRow {
     }
 }
 
-/// An encoded `Work` message from `proto/client.proto`. Only workers interpret it.
+/// An encoded `JobInput` message from `proto/client.proto`. Only workers interpret it.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct WorkRow(pub Bytes);
+pub struct JobInputRow(pub Bytes);
 
 /// An attempt: one worker's lease of a job.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -211,7 +212,8 @@ pub struct PartitionRow {
     pub ended: std::ops::Range<u64>,
     /// Approximate size of the ended jobs.
     pub ended_bytes: u64,
-    /// Size of the large [`WorkRow`]s that ended jobs of tasks retain so that they can be retried.
+    /// Size of the large [`JobInputRow`]s that ended jobs of tasks retain so that they can be
+    /// retried.
     pub retryable_bytes: u64,
 }
 
@@ -221,7 +223,7 @@ pub struct PartitionRow {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct LaneRow {
     pub flow: Flow,
-    pub needs: Resources,
+    pub resources: Resources,
     /// Number of jobs in the lane; never 0.
     pub waiting: u64,
 }
@@ -246,14 +248,14 @@ impl Flow {
     }
 
     /// Identifies the lane for this flow's jobs that need these resources.
-    pub fn lane(&self, needs: &Resources) -> Hash {
+    pub fn lane(&self, resources: &Resources) -> Hash {
         let mut bytes = Vec::with_capacity(64);
         bytes.extend(self.key.unwrap_or_default());
         bytes.push(self.priority);
-        for number in [self.client.0, needs.cpu_millis.into(), needs.memory_bytes] {
+        for number in [self.client.0, resources.cpu_millis.into(), resources.memory_bytes] {
             bytes.extend(number.to_be_bytes());
         }
-        for (key, value) in &needs.labels {
+        for (key, value) in &resources.labels {
             bytes.extend([key.as_bytes(), &[0], value.as_bytes(), &[0]].concat());
         }
         KeyKind::Lane.hash(&bytes)
@@ -293,9 +295,9 @@ impl ApplicationKeyRow {
     }
 }
 
-/// A dedup pointer. Each idempotency key hashes to one partition, called its owning partition. A
-/// job can be stored in a different partition than the one that owns its key. The owning partition
-/// then stores this pointer to the job's partition.
+/// An idempotency pointer. Each idempotency key hashes to one partition, called its owning
+/// partition. A job can be stored in a different partition than the one that owns its key. The
+/// owning partition then stores this pointer to the job's partition.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub struct PointerRow {
     /// Number of the partition that stores the job.
@@ -307,7 +309,8 @@ pub struct PointerRow {
     pub check_ms: InstantMs,
 }
 
-/// A scheduled check of a dedup pointer: does `partition`, the pointer's target, have the job?
+/// A scheduled check of an idempotency pointer: does `partition`, the pointer's target, have the
+/// job?
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct PointerCheckRow {
     pub queue: QueueName,
@@ -373,7 +376,7 @@ pub enum Drain {
 
 stored! {
     JobRow: "a job",
-    WorkRow: "a job's work",
+    JobInputRow: "a job's input",
     JobAttemptRow: "a job's attempt",
     OutputRow: "an attempt's output",
     PartitionRow: "a partition",
@@ -381,8 +384,8 @@ stored! {
     EndedRow: "an ended job",
     KeyHolderRow: "a key holder",
     ApplicationKeyRow: "a job's key",
-    PointerRow: "a dedup pointer",
-    PointerCheckRow: "a dedup pointer check",
+    PointerRow: "an idempotency pointer",
+    PointerCheckRow: "an idempotency pointer check",
     QueueRow: "a queue",
     NamespaceCountersRow: "a namespace counter row",
     WorkerRow: "a worker",

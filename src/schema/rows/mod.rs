@@ -14,8 +14,8 @@ pub mod workflows;
 use std::net::IpAddr;
 
 use boomerang_core::{
-    ClientId, ClientLimits, ClientNumber, DeadLetterId, DedupHash, DestinationName, Failure,
-    Grants, Headers, InstantMs, NamespaceId, Owner, Policy, PolicyId, Quota, Recurrence, Roles,
+    ClientId, ClientLimits, ClientNumber, DeadLetterId, DestinationName, Failure, Grants, Headers,
+    IdempotencyHash, InstantMs, NamespaceId, Owner, Policy, PolicyId, Quota, Recurrence, Roles,
     ShardId, Slot, SlotMove, SlotRange, SlotSet, Slots, Tags, TaskId,
 };
 use boomerang_faults::Fault;
@@ -73,7 +73,7 @@ pub struct PayloadUsesRow(pub u64);
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct TaskRow {
     pub owner: Owner,
-    /// The owner's name at registration, which is sent to receivers.
+    /// The owner's name at creation, which is sent to receivers.
     pub client: ClientId,
     pub policy: PolicyId,
     pub first_due_ms: InstantMs,
@@ -93,9 +93,9 @@ pub struct TaskRow {
 /// The identity of a named schedule: hashes of its name and of its definition.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Schedule {
-    pub name: DedupHash,
-    /// Hash of the registered definition, used to detect whether a new registration changes the
-    /// schedule. An edit resets the hash to all zeros, so that registering the original definition
+    pub name: IdempotencyHash,
+    /// Hash of the original definition, used to detect whether a new create request changes the
+    /// schedule. An edit resets the hash to all zeros, so that creating the original definition
     /// again replaces the edited schedule.
     pub definition: [u8; 16],
 }
@@ -141,8 +141,8 @@ impl TaskRow {
 /// A task's purpose. Stored by position: add variants only at the end.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub enum TaskKind {
-    /// Registered by a client.
-    Registered,
+    /// Created by a client.
+    Created,
     /// Delivers one occurrence under its parent's ID: an occurrence that overlaps the next one, or
     /// a replayed dead letter. A retried one-time task has this kind too, and is its own parent.
     ChildTask { task: TaskId, occurrence: u64, due_ms: InstantMs },
@@ -572,36 +572,36 @@ impl UsageRow {
     }
 }
 
-/// The result of a registration with an idempotency key, retained until the key expires.
+/// The result of a create request with an idempotency key, retained until the key expires.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
-pub struct DedupRow {
+pub struct IdempotencyRow {
     pub id: TaskId,
     pub due_ms: InstantMs,
     pub expires_ms: InstantMs,
-    /// Hash of the registration request. `None` if the key belongs to a request to trigger a task.
+    /// Hash of the create request. `None` if the key belongs to a request to trigger a task.
     pub request_hash: Option<RequestHash>,
 }
 
 /// Detects whether a repeated request is identical to the original.
 pub type RequestHash = [u8; 8];
 
-/// Deduplication state for a sender, which is a client instance that numbers its registrations.
-/// Holds the registrations that the sender may still retry.
+/// Deduplication state for a sender, which is a client instance that numbers its create requests.
+/// Holds the create requests that the sender may still retry.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct SenderRow {
     /// The sender will not retry any sequence number below this one, because it has received a
     /// response to each of them or given up.
     pub acknowledged_below: u64,
-    /// The stored registrations that are not acknowledged yet, in ascending order of sequence
+    /// The stored create requests that are not acknowledged yet, in ascending order of sequence
     /// number.
-    pub stored: Vec<StoredRegistration>,
-    /// When the sender last stored a registration. Idle senders expire.
+    pub stored: Vec<CreatedTask>,
+    /// When the sender last stored a create request. Idle senders expire.
     pub seen_ms: InstantMs,
 }
 
-/// The result of a sender's registration.
+/// The result of a sender's create request.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
-pub struct StoredRegistration {
+pub struct CreatedTask {
     pub number: u64,
     pub id: TaskId,
     pub due_ms: InstantMs,
@@ -910,7 +910,7 @@ stored! {
     CursorRow: "a cursor",
     DeadLetterRow: "a dead letter",
     UsageRow: "a usage counter",
-    DedupRow: "an idempotency key",
+    IdempotencyRow: "an idempotency key",
     HistoryRow: "history",
     ShardMetaRow: "shard meta",
     NamespaceRow: "a namespace",
@@ -923,7 +923,7 @@ stored! {
     PolicyRow: "a policy",
     ScheduleRow: "a schedule name",
     TaskKeyRow: "a task key",
-    Vec<DedupHash>: "a dedup expiry entry",
+    Vec<IdempotencyHash>: "an idempotency expiry entry",
     SenderRow: "a sender",
     ChildTasksRow: "a child task list",
     OwnedRow: "a shard's slot set",

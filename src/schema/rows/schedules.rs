@@ -14,7 +14,7 @@ pub const UTC: &str = "UTC";
 /// is more than normal clock skew, and more than the dispatch watermark's lead over the clock.
 pub const AHEAD_MS_MIN: u64 = 10_000;
 
-/// A timetable and the values that were fixed when it was registered.
+/// A timetable and the values that were fixed when it was created.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct AnchoredTimetable {
     pub timetable: Timetable,
@@ -29,7 +29,7 @@ pub struct AnchoredTimetable {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct StoredTimetable {
     pub own: AnchoredTimetable,
-    /// Name and timetable of each excluded schedule, copied at registration.
+    /// Name and timetable of each excluded schedule, copied at creation.
     pub excluded: Vec<(String, AnchoredTimetable)>,
     /// For a backfill, the task whose past occurrences it delivers. They are delivered under that
     /// task's ID.

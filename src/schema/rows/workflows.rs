@@ -9,8 +9,8 @@ use boomerang_core::workflow::{
     Budget, Child, Edges, Head, StarterAction, Step, StepNumber, StepState, Tally,
 };
 use boomerang_core::{
-    AccessScope, ClientId, ClientNumber, DedupHash, InstantMs, Owner, Quota, Secret, Tags, TaskId,
-    WorkflowName,
+    AccessScope, ClientId, ClientNumber, IdempotencyHash, InstantMs, Owner, Quota, Secret, Tags,
+    TaskId, WorkflowName,
 };
 use bytes::Bytes;
 use data_encoding::HEXLOWER;
@@ -135,7 +135,7 @@ pub struct RunSpec {
     pub started_by: String,
     /// Number of ancestor runs.
     pub depth: u32,
-    pub dedup: Option<DedupHash>,
+    pub idempotency: Option<IdempotencyHash>,
     pub concurrency_limit: Option<ConcurrencyLimit>,
     /// The secret from which step tokens are derived. Empty if the run uses no step tokens.
     pub secret: Vec<u8>,
@@ -167,7 +167,7 @@ impl RunSpec {
 pub struct AppKey {
     pub text: String,
     /// See [`crate::keys::workflows::app_key_hash`].
-    pub hash: DedupHash,
+    pub hash: IdempotencyHash,
     pub on_conflict: OnConflict,
 }
 
@@ -193,7 +193,7 @@ pub struct AppKeyRow {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ConcurrencyLimit {
     pub key: String,
-    pub hash: DedupHash,
+    pub hash: IdempotencyHash,
     pub limit: u32,
 }
 

@@ -8,7 +8,7 @@ use boomerang_service::problem::Problem;
 use boomerang_wire::methods::{self, Decode};
 use boomerang_wire::operations::Request as Operation;
 use boomerang_wire::proto::boomerang_envelope::Payload;
-use boomerang_wire::proto::{ListEventsRequest, PollRequest, ReadLogRequest, Task};
+use boomerang_wire::proto::{ListEventsRequest, PollQueuesRequest, ReadJobLogRequest, Task};
 use boomerang_wire::responses::ResponseMessage;
 use bytes::{Buf, BufMut, Bytes};
 use futures::future::BoxFuture;
@@ -26,8 +26,8 @@ use crate::rest::events::EventWatcher;
 use crate::rest::jobs::logs;
 use crate::rest::long_poll;
 
-/// Maximum registrations in flight per stream.
-const REGISTRATIONS_IN_FLIGHT_MAX: usize = 256;
+/// Maximum create requests in flight per stream.
+const TASKS_IN_FLIGHT_MAX: usize = 256;
 
 /// Encoded response messages. An error ends the call.
 type Responses = BoxStream<'static, Result<Bytes, Status>>;
@@ -39,8 +39,8 @@ pub(super) async fn serve(mut request: extract::Request, bytes_max: usize) -> Ht
     let Some(method) = methods::find(path) else { return Status::unimplemented("").into_http() };
     let respond: Option<RespondToEach> = match path.rsplit('/').next() {
         _ if !method.streams_requests => None,
-        Some("PollStream") => Some(respond_to_each::<PollRequest, 1>),
-        Some("RegisterStream") => Some(respond_to_each::<Task, REGISTRATIONS_IN_FLIGHT_MAX>),
+        Some("PollQueuesStream") => Some(respond_to_each::<PollQueuesRequest, 1>),
+        Some("CreateTaskStream") => Some(respond_to_each::<Task, TASKS_IN_FLIGHT_MAX>),
         _ => return Status::unimplemented("").into_http(),
     };
     let caller = request.extensions_mut().remove();
@@ -112,7 +112,7 @@ impl ServerStreamingService<Payload> for SingleRequest {
                 Payload::ListEventsRequest(query) if streams_responses => {
                     watch_events(caller, query).await
                 }
-                Payload::ReadLogRequest(query) if streams_responses => {
+                Payload::ReadJobLogRequest(query) if streams_responses => {
                     follow_log(caller, query).await
                 }
                 request => {
@@ -128,10 +128,10 @@ impl ServerStreamingService<Payload> for SingleRequest {
 /// Executes a request and returns the encoded response.
 async fn call(caller: &HttpCaller, request: Payload) -> Result<Bytes, Failure> {
     let response = match request {
-        Payload::PollRequest(request) => long_poll::poll(caller, request).await?.into(),
+        Payload::PollQueuesRequest(request) => long_poll::poll(caller, request).await?.into(),
         Payload::GetJobRequest(request) => long_poll::get_job(caller, request).await?.into(),
-        Payload::ReadLogRequest(request) => long_poll::read_log(caller, request).await?.into(),
-        Payload::GetWorkflowRunRequest(request) => {
+        Payload::ReadJobLogRequest(request) => long_poll::read_log(caller, request).await?.into(),
+        Payload::GetRunRequest(request) => {
             long_poll::get_workflow_run(caller, request).await?.into()
         }
         request => *caller.call_any(request).await?,
@@ -162,7 +162,7 @@ async fn watch_events(caller: HttpCaller, query: ListEventsRequest) -> Result<Re
     Ok(events.boxed())
 }
 
-async fn follow_log(caller: HttpCaller, query: ReadLogRequest) -> Result<Responses, Failure> {
+async fn follow_log(caller: HttpCaller, query: ReadJobLogRequest) -> Result<Responses, Failure> {
     let parts = logs::follow(caller, query).await?;
     let parts = parts.filter(|part| ready(!part.as_ref().is_ok_and(logs::is_keepalive)));
     let parts = parts.map(|part| match part {
@@ -172,8 +172,8 @@ async fn follow_log(caller: HttpCaller, query: ReadLogRequest) -> Result<Respons
     Ok(parts.boxed())
 }
 
-/// `PollStream` or `RegisterStream`. A rejected request produces a normal response with an error
-/// status, and the stream continues.
+/// `PollQueuesStream` or `CreateTaskStream`. A rejected request produces a normal response with an
+/// error status, and the stream continues.
 struct RequestStream {
     caller: HttpCaller,
     respond: RespondToEach,

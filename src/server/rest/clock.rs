@@ -75,7 +75,7 @@ async fn advance(
     caller: HttpCaller,
     Json(request): Json<ClockAdvance>,
 ) -> Result<Response, Failure> {
-    caller.session().caller.check(Permission::Steer).map_err(Problem::from)?;
+    caller.session().caller.check(Permission::ManageCluster).map_err(Problem::from)?;
     let target = match (request.by, request.to) {
         (Some(Span(ms)), None) => AdvanceTarget::By(ms),
         (None, Some(Instant(at_ms))) => AdvanceTarget::To(at_ms),

@@ -49,9 +49,9 @@ paged!(ListDeadLettersRequest, ReplayDeadLettersRequest, PurgeDeadLettersRequest
 paged!(
     ListJobsRequest,
     ListWorkflowsRequest,
-    ListWorkflowRunsRequest,
-    ListWorkflowStepsRequest,
-    WorkflowHistoryRequest
+    ListRunsRequest,
+    ListRunStepsRequest,
+    GetRunHistoryRequest
 );
 
 impl HttpCaller {

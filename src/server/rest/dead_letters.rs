@@ -3,8 +3,8 @@
 use axum::http::StatusCode;
 use axum::response::Response;
 use boomerang_model::dead_letters::{
-    Choice, DeadLetter, DeadLetterGroups, DeadLetters, Filter, Purged, ReplayChoice,
-    ReplayedLetter, ReplayedLetters,
+    DeadLetter, DeadLetterGroups, DeadLetterReplay, DeadLetterSelection, DeadLetters,
+    DeadLettersPurged, Filter, ReplayResult, ReplayedDeadLetter,
 };
 use boomerang_model::json::text_or_base64;
 use boomerang_model::{page_cursor, page_limit};
@@ -98,15 +98,15 @@ pub(super) async fn remove(
 /// Each one becomes due immediately, with its attempt count reset.
 #[boomerang_openapi::endpoint(
     post, path = "/v1/dead-letters/replay", tag = "dead letters", operation_id = "replay_dead_letters",
-    params(NamespaceParam), request_body = ReplayChoice,
-    responses((status = 200, description = "The replayed dead letters", body = ReplayedLetters), ErrorResponses)
+    params(NamespaceParam), request_body = DeadLetterReplay,
+    responses((status = 200, description = "The replayed dead letters", body = ReplayResult), ErrorResponses)
 )]
 pub(super) async fn replay(
     caller: HttpCaller,
-    Json(selection): Json<ReplayChoice>,
+    Json(selection): Json<DeadLetterReplay>,
 ) -> Result<Response, Failure> {
     let (dead_letter_ids, filter) =
-        Choice { ids: selection.ids, filter: selection.filter, all: selection.all }
+        DeadLetterSelection { ids: selection.ids, filter: selection.filter, all: selection.all }
             .into_ids_and_filter()?;
     let request = ReplayDeadLettersRequest {
         all: selection.all,
@@ -118,25 +118,22 @@ pub(super) async fn replay(
         next_token: filter.cursor.unwrap_or_default(),
     };
     let response = caller.call_paged(request).await?;
-    let replayed = response.replayed.into_iter().map(|dead_letter| ReplayedLetter {
+    let replayed = response.replayed.into_iter().map(|dead_letter| ReplayedDeadLetter {
         id: dead_letter.dead_letter_id,
         task: page_cursor(dead_letter.task_id),
     });
-    Ok(ok(&ReplayedLetters {
-        replayed: replayed.collect(),
-        next: page_cursor(response.next_token),
-    }))
+    Ok(ok(&ReplayResult { replayed: replayed.collect(), next: page_cursor(response.next_token) }))
 }
 
 /// Purge dead letters
 #[boomerang_openapi::endpoint(
     post, path = "/v1/dead-letters/purge", tag = "dead letters", operation_id = "purge_dead_letters",
-    params(NamespaceParam), request_body = Choice,
-    responses((status = 200, description = "The number of deleted dead letters", body = Purged), ErrorResponses)
+    params(NamespaceParam), request_body = DeadLetterSelection,
+    responses((status = 200, description = "The number of deleted dead letters", body = DeadLettersPurged), ErrorResponses)
 )]
 pub(super) async fn purge(
     caller: HttpCaller,
-    Json(selection): Json<Choice>,
+    Json(selection): Json<DeadLetterSelection>,
 ) -> Result<Response, Failure> {
     let all = selection.all;
     let (dead_letter_ids, filter) = selection.into_ids_and_filter()?;
@@ -148,5 +145,5 @@ pub(super) async fn purge(
         next_token: filter.cursor.unwrap_or_default(),
     };
     let response = caller.call_paged(request).await?;
-    Ok(ok(&Purged { purged: response.purged, next: page_cursor(response.next_token) }))
+    Ok(ok(&DeadLettersPurged { purged: response.purged, next: page_cursor(response.next_token) }))
 }

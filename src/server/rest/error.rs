@@ -58,7 +58,6 @@ const FIELD_NAMES: &[(&str, &str)] = &[
     ("interval_ms", "interval"),
     ("job_ids", "jobs"),
     ("job_id", "id"),
-    ("needs.labels", "resources.labels"),
     ("lease_ms", "lease"),
     ("timeout_ms", "timeout"),
     ("rate_period_ms", "rate_period"),

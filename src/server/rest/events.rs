@@ -9,7 +9,7 @@ use axum::http::HeaderMap;
 use axum::http::header::{ACCEPT, CACHE_CONTROL, CONTENT_TYPE};
 use axum::response::{IntoResponse, Response};
 use boomerang_model::error::ProblemDetails;
-use boomerang_model::events::{Event, Filter, Page};
+use boomerang_model::events::{Event, Events, Filter};
 use boomerang_wire::problems::Code;
 use boomerang_wire::proto;
 use boomerang_wire::proto::ListEventsRequest;
@@ -55,7 +55,7 @@ pub(super) const ENDPOINTS: &[Endpoint] = endpoints![list];
     get, path = "/v1/events", tag = "events", operation_id = "list_events",
     params(Filter, ("Last-Event-ID" = Option<String>, Header, description = "For streams: resume after the event with this ID")),
     responses(
-        (status = 200, description = "A page of events, or an event stream", content((Page = "application/json"), (String = "text/event-stream"))),
+        (status = 200, description = "A page of events, or an event stream", content((Events = "application/json"), (String = "text/event-stream"))),
         ErrorResponses,
     )
 )]
@@ -77,7 +77,7 @@ pub(super) async fn list(
             .await;
     }
     let page = caller.call(request).await?;
-    Ok(ok(&Page {
+    Ok(ok(&Events {
         events: page.events.into_iter().map(Event::from).collect(),
         next: page.next_token,
     }))

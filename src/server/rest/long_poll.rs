@@ -7,8 +7,8 @@ use boomerang_model::times::Span;
 use boomerang_wire::operations::Request as Operation;
 use boomerang_wire::operations::WAIT_MS_MAX;
 use boomerang_wire::proto::{
-    GetJobRequest, GetJobResponse, GetWorkflowRunRequest, GetWorkflowRunResponse, PollRequest,
-    PollResponse, ReadLogRequest, ReadLogResponse,
+    GetJobRequest, GetJobResponse, GetRunRequest, GetRunResponse, PollQueuesRequest,
+    PollQueuesResponse, ReadJobLogRequest, ReadJobLogResponse,
 };
 use tokio::time::sleep;
 
@@ -58,8 +58,8 @@ async fn call_unless_closing<O: Operation>(
 
 pub(crate) async fn poll(
     caller: &HttpCaller,
-    request: PollRequest,
-) -> Result<PollResponse, Failure> {
+    request: PollQueuesRequest,
+) -> Result<PollQueuesResponse, Failure> {
     Ok(call_unless_closing(caller, request, |request| &mut request.wait_ms)
         .await?
         .unwrap_or_default())
@@ -79,24 +79,24 @@ pub(crate) async fn get_job(
 
 pub(crate) async fn read_log(
     caller: &HttpCaller,
-    request: ReadLogRequest,
-) -> Result<ReadLogResponse, Failure> {
+    request: ReadJobLogRequest,
+) -> Result<ReadJobLogResponse, Failure> {
     if let Some(response) =
         call_unless_closing(caller, request.clone(), |request| &mut request.wait_ms).await?
     {
         return Ok(response);
     }
-    caller.call(ReadLogRequest { wait_ms: 0, ..request }).await
+    caller.call(ReadJobLogRequest { wait_ms: 0, ..request }).await
 }
 
 pub(crate) async fn get_workflow_run(
     caller: &HttpCaller,
-    request: GetWorkflowRunRequest,
-) -> Result<GetWorkflowRunResponse, Failure> {
+    request: GetRunRequest,
+) -> Result<GetRunResponse, Failure> {
     if let Some(response) =
         call_unless_closing(caller, request.clone(), |request| &mut request.wait_ms).await?
     {
         return Ok(response);
     }
-    caller.call(GetWorkflowRunRequest { wait_ms: 0, ..request }).await
+    caller.call(GetRunRequest { wait_ms: 0, ..request }).await
 }

@@ -2,8 +2,8 @@
 
 use axum::http::StatusCode;
 use axum::response::Response;
-use boomerang_model::quotas::{Quota, Stats, StatsQuery, Usage};
-use boomerang_wire::proto::{QuotaRequest, UsageRequest};
+use boomerang_model::quotas::{Quota, StatsQuery, Usage, UsageReport};
+use boomerang_wire::proto::{GetStatsRequest, PutQuotaRequest};
 
 use super::auth::caller::{HttpCaller, NamespaceParam};
 use super::error::{ErrorResponses, Failure};
@@ -15,15 +15,15 @@ pub(super) const ENDPOINTS: &[Endpoint] = endpoints![stats, put_client_quota, pu
 /// Get usage and quotas
 #[boomerang_openapi::endpoint(
     get, path = "/v1/stats", tag = "access", operation_id = "get_stats", params(StatsQuery),
-    responses((status = 200, description = "Usage and quotas, aggregated over all nodes", body = Stats), ErrorResponses)
+    responses((status = 200, description = "Usage and quotas, aggregated over all nodes", body = UsageReport), ErrorResponses)
 )]
 pub(super) async fn stats(
     caller: HttpCaller,
     Query(query): Query<StatsQuery>,
 ) -> Result<Response, Failure> {
-    let request = UsageRequest { client_id: query.client.unwrap_or_default(), each: query.each };
+    let request = GetStatsRequest { client_id: query.client.unwrap_or_default(), each: query.each };
     let response = caller.call(request).await?;
-    Ok(ok(&Stats {
+    Ok(ok(&UsageReport {
         client: response.client.unwrap_or_default().into(),
         namespace: response.namespace.map(Usage::from),
         clients: response.clients.into_iter().map(Usage::from).collect(),
@@ -43,7 +43,7 @@ pub(super) async fn put_client_quota(
     Path(name): Path<String>,
     Json(quota): Json<Quota>,
 ) -> Result<StatusCode, Failure> {
-    put(&caller, QuotaRequest { client_id: name, ..QuotaRequest::default() }, quota).await
+    put(&caller, PutQuotaRequest { client_id: name, ..PutQuotaRequest::default() }, quota).await
 }
 
 /// Set a namespace's quota
@@ -60,14 +60,14 @@ pub(super) async fn put_namespace_quota(
     Path(name): Path<String>,
     Json(quota): Json<Quota>,
 ) -> Result<StatusCode, Failure> {
-    put(&caller, QuotaRequest { namespace: name, ..QuotaRequest::default() }, quota).await
+    put(&caller, PutQuotaRequest { namespace: name, ..PutQuotaRequest::default() }, quota).await
 }
 
 async fn put(
     caller: &HttpCaller,
-    request: QuotaRequest,
+    request: PutQuotaRequest,
     quota: Quota,
 ) -> Result<StatusCode, Failure> {
-    caller.call(QuotaRequest { quota: Some(quota.into_message()?), ..request }).await?;
+    caller.call(PutQuotaRequest { quota: Some(quota.into_message()?), ..request }).await?;
     Ok(StatusCode::NO_CONTENT)
 }

@@ -59,13 +59,13 @@ pub(super) fn handle<'a>(
     };
     let task_count = match &payload {
         Some(Payload::RegistrationRequest(_)) => 1,
-        Some(Payload::RegistrationBatch(batch)) => batch.tasks.len(),
+        Some(Payload::CreateTasksRequest(batch)) => batch.tasks.len(),
         _ => 0,
     };
     let metrics = service.metrics().clone();
     let respond = move |mut response: Box<Payload>| {
         if task_count > 0 {
-            metrics.registrations_rejected.inc_by(count_rejected(&response, task_count));
+            metrics.tasks_rejected.inc_by(count_rejected(&response, task_count));
         }
         if !uses_extended_protocol {
             tcp::adapt_response(&mut response);
@@ -108,13 +108,13 @@ pub(super) fn handle<'a>(
     None
 }
 
-/// Counts how many of a request's `task_count` registrations were rejected. Redirects to the leader
-/// do not count.
+/// Counts how many of a request's `task_count` create requests were rejected. Redirects to the
+/// leader do not count.
 fn count_rejected(response: &Payload, task_count: usize) -> u64 {
     let is_rejected =
         |result: &ResponseStatus<'_>| result.status != Status::Ok as i32 && !result.is_not_leader();
     let rejected = match response {
-        Payload::RegistrationBatchResponse(batch) if !batch.responses.is_empty() => batch
+        Payload::CreateTasksResponse(batch) if !batch.responses.is_empty() => batch
             .responses
             .iter()
             .filter(|response| is_rejected(&response.response_status()))
@@ -135,17 +135,15 @@ mod tests {
     }
 
     #[test]
-    fn counts_each_rejected_registration() {
+    fn counts_each_rejected_creation() {
         let batch = |responses| {
-            Payload::RegistrationBatchResponse(proto::RegistrationBatchResponse {
+            Payload::CreateTasksResponse(proto::CreateTasksResponse {
                 responses,
                 ..Default::default()
             })
         };
-        let rejected_batch = proto::RegistrationBatchResponse {
-            status: Status::Overloaded.into(),
-            ..Default::default()
-        };
+        let rejected_batch =
+            proto::CreateTasksResponse { status: Status::Overloaded.into(), ..Default::default() };
         for (name, payload, tasks, expected) in [
             ("stored", Payload::RegistrationResponse(registration_response(Status::Ok)), 1, 0),
             (
@@ -170,12 +168,7 @@ mod tests {
                 3,
                 1,
             ),
-            (
-                "a fully rejected batch",
-                Payload::RegistrationBatchResponse(rejected_batch),
-                1_000,
-                1_000,
-            ),
+            ("a fully rejected batch", Payload::CreateTasksResponse(rejected_batch), 1_000, 1_000),
             ("an empty batch", batch(vec![]), 0, 0),
         ] {
             assert_eq!(count_rejected(&payload, tasks), expected, "{name}");

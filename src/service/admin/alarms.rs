@@ -13,9 +13,9 @@ use boomerang_core::{GroupId, Permission};
 use boomerang_wire::peer::ShardComparison;
 use boomerang_wire::problems::Code;
 use boomerang_wire::proto;
-use boomerang_wire::proto::cluster_group;
-use boomerang_wire::proto::cluster_request::Ask;
-use boomerang_wire::proto::cluster_response::Answer;
+use boomerang_wire::proto::cluster_request::Action;
+use boomerang_wire::proto::cluster_response::Body;
+use boomerang_wire::proto::raft_group;
 use tokio::time::timeout;
 
 use super::cluster::LIVENESS_TIMEOUT;
@@ -70,8 +70,8 @@ pub enum Severity {
 }
 
 /// Returns the alarms that the caller may see. Every caller sees the alarms for shards that are
-/// paused or have no leader. Node and replica alarms require [`Permission::Steer`] (cluster
-/// administration), and task and quota alarms require [`Permission::See`].
+/// paused or have no leader. Node and replica alarms require [`Permission::ManageCluster`] (cluster
+/// administration), and task and quota alarms require [`Permission::Read`].
 pub(crate) async fn list(
     node: &Node,
     control: &PlacementControl,
@@ -106,7 +106,7 @@ pub(crate) async fn list(
         let text = format!("{shards} paused. Tasks and jobs are not delivered.");
         collector.raise(AlarmKind::Paused, None, text);
     }
-    if session.caller.check(Permission::Steer).is_ok() {
+    if session.caller.check(Permission::ManageCluster).is_ok() {
         collector.check_cluster(node, session).await?;
         collector.check_differences(&node.cluster.comparisons().differences());
         if let PlacementControl::Etcd(etcd) = control {
@@ -117,7 +117,7 @@ pub(crate) async fn list(
             collector.raise(AlarmKind::BackupFailing, None, text);
         }
     }
-    if session.caller.check(Permission::See).is_ok() {
+    if session.caller.check(Permission::Read).is_ok() {
         let result = timeout(SHARD_TIMEOUT, Box::pin(collector.check_tasks(node, session))).await;
         if !matches!(result, Ok(Ok(()))) {
             collector.raise(
@@ -145,9 +145,9 @@ pub(crate) fn leaderless_shards(node: &Node) -> usize {
 }
 
 /// The number of shards that have lost the data of too many voters to elect a leader.
-pub(crate) fn shards_without_quorum(groups: &[proto::ClusterGroup]) -> u64 {
+pub(crate) fn shards_without_quorum(groups: &[proto::RaftGroup]) -> u64 {
     let mut count = 0;
-    for group in groups.iter().filter(|group| group.state() == cluster_group::State::NoLeader) {
+    for group in groups.iter().filter(|group| group.state() == raft_group::State::NoLeader) {
         let voters = || group.replicas.iter().filter(|replica| replica.voter);
         let lost_voters = voters().filter(|replica| replica.lost).count();
         count += u64::from(lost_voters > 0 && 2 * lost_voters >= voters().count());
@@ -155,11 +155,14 @@ pub(crate) fn shards_without_quorum(groups: &[proto::ClusterGroup]) -> u64 {
     count
 }
 
-async fn query_cluster(node: &Node, session: &Arc<Session>, query: Ask) -> Result<Answer, Problem> {
-    let response = call(node, session.clone(), proto::ClusterRequest { ask: Some(query) }).await?;
-    response
-        .answer
-        .ok_or_else(|| Problem::new(Code::Failed, "the cluster status response is empty"))
+async fn query_cluster(
+    node: &Node,
+    session: &Arc<Session>,
+    query: Action,
+) -> Result<Body, Problem> {
+    let response =
+        call(node, session.clone(), proto::ClusterRequest { action: Some(query) }).await?;
+    response.body.ok_or_else(|| Problem::new(Code::Failed, "the cluster status response is empty"))
 }
 
 fn pluralize(count: u64, singular: &str, plural: &str) -> String {
@@ -256,7 +259,7 @@ impl AlarmCollector {
         }
     }
 
-    fn check_quorums(&mut self, groups: &[proto::ClusterGroup]) {
+    fn check_quorums(&mut self, groups: &[proto::RaftGroup]) {
         let count = shards_without_quorum(groups);
         if count > 0 {
             let groups = pluralize(count, "shard has", "shards have");
@@ -319,19 +322,19 @@ impl AlarmCollector {
     }
 
     async fn check_cluster(&mut self, node: &Node, session: &Arc<Session>) -> Result<(), Problem> {
-        if let Answer::Nodes(response) =
-            query_cluster(node, session, Ask::Nodes(proto::ClusterNodesRequest {})).await?
+        if let Body::Nodes(response) =
+            query_cluster(node, session, Action::Nodes(proto::ClusterNodesRequest {})).await?
         {
             response.nodes.iter().for_each(|node| self.check_node(node));
         }
-        if let Answer::Groups(response) =
-            query_cluster(node, session, Ask::Groups(proto::ClusterGroupsRequest {})).await?
+        if let Body::Groups(response) =
+            query_cluster(node, session, Action::Groups(proto::ClusterGroupsRequest {})).await?
         {
             self.check_quorums(&response.groups);
             let under_replicated_count = response
                 .groups
                 .iter()
-                .filter(|group| group.state() == cluster_group::State::UnderReplicated)
+                .filter(|group| group.state() == raft_group::State::UnderReplicated)
                 .count();
             if under_replicated_count > 0 {
                 let text = format!(
@@ -346,7 +349,7 @@ impl AlarmCollector {
 
     async fn check_tasks(&mut self, node: &Node, session: &Arc<Session>) -> Result<(), Problem> {
         let now_ms = node.clock.now_ms();
-        let usage = call(node, session.clone(), proto::UsageRequest::default()).await?;
+        let usage = call(node, session.clone(), proto::GetStatsRequest::default()).await?;
         usage.client.iter().for_each(|usage| self.check_quota("This client", usage));
         usage.namespace.iter().for_each(|usage| self.check_quota("This namespace", usage));
         let dead_letters = usage.namespace.or(usage.client).map_or(0, |usage| usage.dead_letters);
@@ -451,8 +454,8 @@ mod tests {
                 lost: n < lost_voters,
                 ..Default::default()
             };
-            let group = proto::ClusterGroup {
-                state: cluster_group::State::NoLeader.into(),
+            let group = proto::RaftGroup {
+                state: raft_group::State::NoLeader.into(),
                 replicas: (0..3).map(replica).collect(),
                 ..Default::default()
             };

@@ -24,10 +24,10 @@ use boomerang_shard::AdminAction;
 use boomerang_wire::peer::{GroupStatus, NodeStatus};
 use boomerang_wire::problems::Code;
 use boomerang_wire::proto;
-use boomerang_wire::proto::cluster_group::State;
 use boomerang_wire::proto::cluster_nodes::Placement;
-use boomerang_wire::proto::cluster_request::Ask;
-use boomerang_wire::proto::cluster_response::Answer;
+use boomerang_wire::proto::cluster_request::Action;
+use boomerang_wire::proto::cluster_response::Body;
+use boomerang_wire::proto::raft_group::State;
 use boomerang_wire::proto::{ClusterRequest, ClusterResponse};
 
 use super::administer;
@@ -55,7 +55,7 @@ impl Operation<AdminService> for ClusterRequest {
     ) {
         // Boxed, so that this large, rarely used future does not enlarge every connection's state.
         let result = Box::pin(handle(service, &session, self)).await;
-        respond(result.map(|result| ClusterResponse { answer: result, ..Default::default() }));
+        respond(result.map(|result| ClusterResponse { body: result, ..Default::default() }));
     }
 }
 
@@ -76,34 +76,34 @@ async fn handle(
     service: &AdminService,
     session: &Session,
     request: ClusterRequest,
-) -> Result<Option<Answer>, Problem> {
-    match request.ask {
-        None => Err(Invalid::new("ask: is required").into()),
-        Some(Ask::Nodes(_)) => Ok(Some(Answer::Nodes(nodes(service)))),
-        Some(Ask::Groups(_)) => Ok(Some(Answer::Groups(groups(service)))),
-        Some(Ask::Settings(_)) => Ok(Some(Answer::Settings(settings(service)))),
-        Some(Ask::Verify(params)) => {
+) -> Result<Option<Body>, Problem> {
+    match request.action {
+        None => Err(Invalid::new("action: is required").into()),
+        Some(Action::Nodes(_)) => Ok(Some(Body::Nodes(nodes(service)))),
+        Some(Action::Groups(_)) => Ok(Some(Body::Groups(groups(service)))),
+        Some(Action::Settings(_)) => Ok(Some(Body::Settings(settings(service)))),
+        Some(Action::Verify(params)) => {
             let group = parse_group(&service.node, params.group)?;
             let verdict = verify(&service.node.cluster, &*service.digests, group).await;
-            Ok(Some(Answer::Verdict(verdict_to_proto(verdict))))
+            Ok(Some(Body::Verdict(verdict_to_proto(verdict))))
         }
-        Some(Ask::RepairClock(params)) => {
+        Some(Action::RepairClock(params)) => {
             let group = parse_group(&service.node, params.group)?;
-            Ok(Some(Answer::ClockRepair(
+            Ok(Some(Body::ClockRepair(
                 repair(&service.login.audit, session, group, &params).await?,
             )))
         }
-        Some(Ask::ResumeDelivery(params)) => {
+        Some(Action::ResumeDelivery(params)) => {
             let group = parse_group(&service.node, params.group)?;
             let resumed = resume(&service.login.audit, session, group, params.overdue()).await?;
-            Ok(Some(Answer::DeliveryResumed(resumed)))
+            Ok(Some(Body::DeliveryResumed(resumed)))
         }
-        Some(Ask::CountOverdue(params)) => {
+        Some(Action::CountOverdue(params)) => {
             let (node, group) = (service.node.clone(), parse_group(&service.node, params.group)?);
             let count = move || count_overdue(&node, group, params.after);
-            Ok(Some(Answer::OverdueCounts(service.node.readers.read(count).await?)))
+            Ok(Some(Body::OverdueCounts(service.node.readers.read(count).await?)))
         }
-        Some(Ask::Move(params)) => {
+        Some(Action::Move(params)) => {
             let control = service.control.require_etcd()?;
             let shard = u16::try_from(params.shard).ok().map(ShardId);
             let shard =
@@ -124,21 +124,21 @@ async fn handle(
             .await;
             Ok(None)
         }
-        Some(Ask::OkToStop(params)) => {
-            Ok(Some(Answer::StopCheck(ok_to_stop(&service.node, params.node_id).await?)))
+        Some(Action::OkToStop(params)) => {
+            Ok(Some(Body::StopCheck(ok_to_stop(&service.node, params.node_id).await?)))
         }
-        Some(Ask::TransferLeaders(params)) => {
+        Some(Action::TransferLeaders(params)) => {
             transfer_leaders(service, session, params).await?;
             Ok(None)
         }
-        Some(Ask::Compact(params)) => {
-            Ok(Some(Answer::Compaction(compact_node(service, session, params).await?)))
+        Some(Action::Compact(params)) => {
+            Ok(Some(Body::Compaction(compact_node(service, session, params).await?)))
         }
-        Some(Ask::Rebalance(params)) => {
+        Some(Action::Rebalance(params)) => {
             rebalance(&service.node, session, params.shards).await?;
             Ok(None)
         }
-        Some(Ask::Drain(params)) => {
+        Some(Action::Drain(params)) => {
             service.control.require_etcd()?.drain(params.node_id).await?;
             record(
                 &service.login.audit,
@@ -147,7 +147,7 @@ async fn handle(
             .await;
             Ok(None)
         }
-        Some(Ask::Undrain(params)) => {
+        Some(Action::Undrain(params)) => {
             service.control.require_etcd()?.undrain(params.node_id).await?;
             record(
                 &service.login.audit,
@@ -156,7 +156,7 @@ async fn handle(
             .await;
             Ok(None)
         }
-        Some(Ask::Forget(params)) => {
+        Some(Action::Forget(params)) => {
             service.control.require_etcd()?.forget(params.node_id).await?;
             record(
                 &service.login.audit,
@@ -260,7 +260,7 @@ async fn rebalance(node: &Node, session: &Session, shards: u32) -> Result<(), Pr
     .await
 }
 
-fn verdict_to_proto(verdict: VerifyResult) -> proto::ClusterVerdict {
+fn verdict_to_proto(verdict: VerifyResult) -> proto::ReplicaComparison {
     type Replica = (u64, u64, Result<RangeDigest, String>);
     let replica = |(replica, node_id, digest): Replica| match digest {
         Ok(RangeDigest { digest: Digest { applied, rows, hash }, .. }) => proto::ReplicaDigest {
@@ -275,7 +275,7 @@ fn verdict_to_proto(verdict: VerifyResult) -> proto::ClusterVerdict {
             proto::ReplicaDigest { replica, node_id, failed: error, ..Default::default() }
         }
     };
-    proto::ClusterVerdict {
+    proto::ReplicaComparison {
         group: verdict.group.0.into(),
         replicas: verdict.replicas.into_iter().map(replica).collect(),
         failed: verdict.error.unwrap_or_default(),
@@ -389,14 +389,14 @@ pub(crate) fn nodes(service: &AdminService) -> proto::ClusterNodes {
     }
 }
 
-pub(crate) fn groups(service: &AdminService) -> proto::ClusterGroups {
+pub(crate) fn groups(service: &AdminService) -> proto::RaftGroups {
     let statuses = statuses(&service.node);
     let table = service.node.cluster.table().borrow().clone();
     let target_voters = target_voter_count(service);
     let to_proto = |(id, row): (&GroupId, &PlacementRow)| {
         group_to_proto(*id, row, leader_status(&statuses, *id), &statuses, target_voters)
     };
-    proto::ClusterGroups { groups: table.iter().map(to_proto).collect() }
+    proto::RaftGroups { groups: table.iter().map(to_proto).collect() }
 }
 
 /// The number of voters that each group should have. 0 unless etcd manages placement.
@@ -418,7 +418,7 @@ fn group_to_proto(
     leader: Option<&GroupStatus>,
     statuses: &BTreeMap<u64, NodeStatus>,
     target_voters: usize,
-) -> proto::ClusterGroup {
+) -> proto::RaftGroup {
     let is_replica_lost = |replica: u64| {
         row.replicas.iter().filter(|assigned| assigned.replica == replica).any(|assigned| {
             statuses.get(&assigned.node_id).is_some_and(|status| is_lost(status, id, assigned))
@@ -475,7 +475,7 @@ fn group_to_proto(
     let leader_node = statuses
         .values()
         .find(|status| status.groups.iter().any(|group_status| Some(group_status) == leader));
-    proto::ClusterGroup {
+    proto::RaftGroup {
         group: id.0.into(),
         state: state.into(),
         leader_node: leader_node.map_or(0, |status| status.node_id),
@@ -533,7 +533,7 @@ mod tests {
         NodeStatus { node_id, groups: vec![group], ..Default::default() }
     }
 
-    fn group_view(statuses: &[NodeStatus], target_voters: usize) -> proto::ClusterGroup {
+    fn group_view(statuses: &[NodeStatus], target_voters: usize) -> proto::RaftGroup {
         let statuses: BTreeMap<u64, NodeStatus> =
             statuses.iter().map(|status| (status.node_id, status.clone())).collect();
         group_to_proto(
@@ -629,12 +629,12 @@ mod tests {
     async fn sole_voter_can_neither_stop_nor_transfer_leaders() {
         let fixture = TestNode::start().await;
         let admin = fixture.admin();
-        let request = |operation| ClusterRequest { ask: Some(operation) };
-        let ok_to_stop = |node_id| request(Ask::OkToStop(proto::OkToStop { node_id }));
-        let transfer =
-            |node_id, undo| request(Ask::TransferLeaders(proto::TransferLeaders { node_id, undo }));
-        let Some(Answer::StopCheck(check)) =
-            fixture.call(&admin, ok_to_stop(1)).await.unwrap().answer
+        let request = |action| ClusterRequest { action: Some(action) };
+        let ok_to_stop = |node_id| request(Action::OkToStop(proto::OkToStop { node_id }));
+        let transfer = |node_id, undo| {
+            request(Action::TransferLeaders(proto::TransferLeaders { node_id, undo }))
+        };
+        let Some(Body::StopCheck(check)) = fixture.call(&admin, ok_to_stop(1)).await.unwrap().body
         else {
             panic!("expected a stop check")
         };
@@ -643,7 +643,7 @@ mod tests {
             (ok_to_stop(9), Code::NotFound, "there is no node 9"),
             (transfer(9, false), Code::NotFound, "there is no node 9"),
             (
-                request(Ask::Compact(proto::CompactNode { node_id: 9, start: true })),
+                request(Action::Compact(proto::CompactNode { node_id: 9, start: true })),
                 Code::NotFound,
                 "there is no node 9",
             ),
@@ -668,29 +668,28 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn status_requires_admin_and_single_node_rejects_placement_changes() {
         let fixture = TestNode::start().await;
-        let request = |operation| ClusterRequest { ask: Some(operation) };
-        let nodes = request(Ask::Nodes(proto::ClusterNodesRequest {}));
+        let request = |action| ClusterRequest { action: Some(action) };
+        let nodes = request(Action::Nodes(proto::ClusterNodesRequest {}));
         assert_problem(
             "non-admin caller",
             &fixture.expect_rejection(&fixture.client(), nodes).await,
             Code::Unauthorized,
             "administrator",
         );
-        let Some(Answer::Nodes(status)) =
-            fixture.call(&fixture.admin(), nodes).await.unwrap().answer
+        let Some(Body::Nodes(status)) = fixture.call(&fixture.admin(), nodes).await.unwrap().body
         else {
             panic!("expected a node list")
         };
         assert_eq!(status.nodes.len(), 1);
-        let verify = |group| request(Ask::Verify(proto::ClusterVerifyRequest { group }));
+        let verify = |group| request(Action::Verify(proto::ClusterVerifyRequest { group }));
         let move_replica =
-            request(Ask::Move(proto::MoveReplica { shard: 0, from_node: 1, to_node: 2 }));
+            request(Action::Move(proto::MoveReplica { shard: 0, from_node: 1, to_node: 2 }));
         for (name, request, text) in [
-            ("empty request", ClusterRequest { ask: None }, "ask: is required"),
+            ("empty request", ClusterRequest { action: None }, "action: is required"),
             ("unknown group", verify(99), "there is no group 99 (shard 98)"),
             ("move", move_replica, "single-node"),
-            ("drain", request(Ask::Drain(proto::DrainNode { node_id: 1 })), "single-node"),
-            ("forget", request(Ask::Forget(proto::DrainNode { node_id: 2 })), "single-node"),
+            ("drain", request(Action::Drain(proto::DrainNode { node_id: 1 })), "single-node"),
+            ("forget", request(Action::Forget(proto::DrainNode { node_id: 2 })), "single-node"),
         ] {
             assert_problem(
                 name,

@@ -5,7 +5,7 @@ use std::sync::Arc;
 use boomerang_core::{ClientId, InstantMs, Invalid};
 use boomerang_shard::{AdminAction, PutApiKey, api_key_expiry};
 use boomerang_wire::problems::Code;
-use boomerang_wire::proto::{ApiKeyRequest, ApiKeyResponse};
+use boomerang_wire::proto::{CreateApiKeyRequest, CreateApiKeyResponse};
 
 use super::{administer, unknown_key};
 use crate::auth::authenticator::new_key;
@@ -19,7 +19,7 @@ const LABEL_BYTES_MAX: usize = 128;
 /// reads.
 const KEYS_MAX: usize = 100;
 
-impl Operation<Node> for ApiKeyRequest {
+impl Operation<Node> for CreateApiKeyRequest {
     async fn execute_local(self, node: &Arc<Node>, session: Arc<Session>, respond: Respond<Self>) {
         respond(create(node, &session, self).await);
     }
@@ -28,9 +28,9 @@ impl Operation<Node> for ApiKeyRequest {
 async fn create(
     node: &Node,
     session: &Session,
-    request: ApiKeyRequest,
-) -> Result<ApiKeyResponse, Problem> {
-    let ApiKeyRequest { client_id, label, valid_for_ms, replaces, overlap_ms } = request;
+    request: CreateApiKeyRequest,
+) -> Result<CreateApiKeyResponse, Problem> {
+    let CreateApiKeyRequest { client_id, label, valid_for_ms, replaces, overlap_ms } = request;
     if label.len() > LABEL_BYTES_MAX {
         return Err(Invalid::new(format!("label: must be at most {LABEL_BYTES_MAX} bytes")).into());
     }
@@ -68,7 +68,12 @@ async fn create(
     };
     administer(node, session, AdminAction::PutApiKey(put), "key.create", client, note).await?;
     let expires_at_ms = expires_ms.unwrap_or_default();
-    Ok(ApiKeyResponse { key_id: new.key_id, key: new.key, expires_at_ms, ..Default::default() })
+    Ok(CreateApiKeyResponse {
+        key_id: new.key_id,
+        key: new.key,
+        expires_at_ms,
+        ..Default::default()
+    })
 }
 
 /// Counts a client's keys, to compare with [`KEYS_MAX`]. Expired keys do not count against the
@@ -90,13 +95,17 @@ fn keys_in_use(node: &Node, client: &ClientId, now_ms: InstantMs) -> Result<usiz
 
 #[cfg(test)]
 mod tests {
-    use boomerang_wire::proto::{ClientRegistrationRequest, ListAuditRequest, NamespaceRequest};
+    use boomerang_wire::proto::{ClientRegistrationRequest, ListAuditRequest, PutNamespaceRequest};
 
     use super::*;
     use crate::test_util::{DISK_FULL_REASON, TestNode, assert_problem};
 
-    fn key_for(client_id: &str) -> ApiKeyRequest {
-        ApiKeyRequest { client_id: client_id.into(), label: "laptop".into(), ..Default::default() }
+    fn key_for(client_id: &str) -> CreateApiKeyRequest {
+        CreateApiKeyRequest {
+            client_id: client_id.into(),
+            label: "laptop".into(),
+            ..Default::default()
+        }
     }
 
     async fn start_with_orders_client() -> TestNode {
@@ -128,7 +137,7 @@ mod tests {
         let created = fixture.call(&fixture.admin(), key_for("orders")).await.unwrap();
         assert_eq!(fixture.identity_of(&created.key).await.unwrap().client.as_str(), "orders");
         let long_label =
-            ApiKeyRequest { label: "x".repeat(LABEL_BYTES_MAX + 1), ..key_for("orders") };
+            CreateApiKeyRequest { label: "x".repeat(LABEL_BYTES_MAX + 1), ..key_for("orders") };
         assert_problem(
             "label too long",
             &fixture.expect_rejection(&fixture.admin(), long_label).await,
@@ -141,7 +150,10 @@ mod tests {
     async fn key_is_revoked_when_client_gains_roles_outside_its_namespace() {
         let fixture = TestNode::start().await;
         fixture
-            .call(&fixture.admin(), NamespaceRequest { name: "shop".into(), ..Default::default() })
+            .call(
+                &fixture.admin(),
+                PutNamespaceRequest { name: "shop".into(), ..Default::default() },
+            )
             .await
             .unwrap();
         let tenant = fixture.admin_of("shop");
@@ -180,7 +192,10 @@ mod tests {
     async fn key_expires() {
         let fixture = start_with_orders_client().await;
         let created = fixture
-            .call(&fixture.admin(), ApiKeyRequest { valid_for_ms: 60_000, ..key_for("orders") })
+            .call(
+                &fixture.admin(),
+                CreateApiKeyRequest { valid_for_ms: 60_000, ..key_for("orders") },
+            )
             .await
             .unwrap();
         assert_eq!(
@@ -195,7 +210,7 @@ mod tests {
     async fn replaced_key_stays_valid_during_overlap() {
         let fixture = start_with_orders_client().await;
         let old = fixture.call(&fixture.admin(), key_for("orders")).await.unwrap();
-        let replace = |key_id: &str| ApiKeyRequest {
+        let replace = |key_id: &str| CreateApiKeyRequest {
             replaces: key_id.into(),
             overlap_ms: 60_000,
             ..Default::default()
@@ -216,14 +231,15 @@ mod tests {
             Code::NotFound,
             "API key 'x'",
         );
-        let with_client_id = ApiKeyRequest { client_id: "orders".into(), ..replace(&new.key_id) };
+        let with_client_id =
+            CreateApiKeyRequest { client_id: "orders".into(), ..replace(&new.key_id) };
         assert_problem(
             "client_id with replaces",
             &fixture.expect_rejection(&fixture.admin(), with_client_id).await,
             Code::InvalidRequest,
             "replaces",
         );
-        let overlap = ApiKeyRequest { overlap_ms: 1, ..key_for("orders") };
+        let overlap = CreateApiKeyRequest { overlap_ms: 1, ..key_for("orders") };
         assert_problem(
             "overlap_ms without replaces",
             &fixture.expect_rejection(&fixture.admin(), overlap).await,
@@ -237,7 +253,10 @@ mod tests {
         let fixture = start_with_orders_client().await;
         for _ in 0..KEYS_MAX {
             fixture
-                .call(&fixture.admin(), ApiKeyRequest { valid_for_ms: 60_000, ..key_for("orders") })
+                .call(
+                    &fixture.admin(),
+                    CreateApiKeyRequest { valid_for_ms: 60_000, ..key_for("orders") },
+                )
                 .await
                 .unwrap();
         }

@@ -109,7 +109,7 @@ mod tests {
     use boomerang_shard::AuditBatch;
     use boomerang_wire::problems::Code;
     use boomerang_wire::proto::{
-        ApiKeyRequest, ApiKeyRevocation, ClientRegistrationRequest, NamespaceRequest,
+        ClientRegistrationRequest, CreateApiKeyRequest, PutNamespaceRequest, RevokeApiKeyRequest,
     };
 
     use super::*;
@@ -121,7 +121,7 @@ mod tests {
         let fixture = TestNode::start().await;
         let admin = fixture.admin();
         fixture
-            .call(&admin, NamespaceRequest { name: "shop".into(), ..Default::default() })
+            .call(&admin, PutNamespaceRequest { name: "shop".into(), ..Default::default() })
             .await
             .unwrap();
         let orders = ClientRegistrationRequest {
@@ -130,11 +130,11 @@ mod tests {
             ..Default::default()
         };
         fixture.call(&admin, orders.clone()).await.unwrap();
-        let key = ApiKeyRequest { client_id: "orders".into(), ..Default::default() };
+        let key = CreateApiKeyRequest { client_id: "orders".into(), ..Default::default() };
         let key_id = fixture.call(&admin, key).await.unwrap().key_id;
-        fixture.call(&admin, ApiKeyRevocation { key_id: key_id.clone() }).await.unwrap();
+        fixture.call(&admin, RevokeApiKeyRequest { key_id: key_id.clone() }).await.unwrap();
         // A rejected request leaves no entry.
-        fixture.expect_rejection(&admin, ApiKeyRevocation { key_id }).await;
+        fixture.expect_rejection(&admin, RevokeApiKeyRequest { key_id }).await;
         fixture
             .call(
                 &fixture.admin_of("shop"),
@@ -182,7 +182,7 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn rejected_logins_evict_only_other_rejected_logins() {
         let fixture = TestNode::start().await;
-        let shop = || NamespaceRequest { name: "shop".into(), ..Default::default() };
+        let shop = || PutNamespaceRequest { name: "shop".into(), ..Default::default() };
         let limits = AuditLimits { rejected_logins_max: 2, ..AuditLimits::default() };
         fixture.call(&fixture.admin(), shop()).await.unwrap();
         for round in 0..3 {
@@ -221,7 +221,7 @@ mod tests {
             fixture
                 .call(
                     &fixture.admin(),
-                    NamespaceRequest { name: name.into(), ..Default::default() },
+                    PutNamespaceRequest { name: name.into(), ..Default::default() },
                 )
                 .await
                 .unwrap();

@@ -8,7 +8,7 @@ use boomerang_schema::keys::{Key, Parsed, parse_state};
 use boomerang_schema::rows::ClientRow;
 use boomerang_schema::{StoreError, codec};
 use boomerang_wire::convert::{optional_retry_to, redacted_callback, redacted_dead_letter};
-use boomerang_wire::proto::{ClientDetails, ClientLimits, ListClientsRequest, ListClientsResponse};
+use boomerang_wire::proto::{ClientAccount, ClientLimits, ListClientsRequest, ListClientsResponse};
 
 use super::{format_grants, namespace_names, page_limit, scan_page};
 use crate::auth::sessions::Session;
@@ -65,9 +65,9 @@ fn client_name(key: &[u8]) -> Result<String, StoreError> {
     }
 }
 
-fn to_proto(node: &Node, client_id: String, row: &ClientRow, roles: Vec<String>) -> ClientDetails {
+fn to_proto(node: &Node, client_id: String, row: &ClientRow, roles: Vec<String>) -> ClientAccount {
     let ClientRow { number, password_hash: _, grants: _, policy, limits, since_ms, api_keys } = row;
-    ClientDetails {
+    ClientAccount {
         client_id,
         client_number: number.0,
         roles,
@@ -92,7 +92,7 @@ fn to_proto(node: &Node, client_id: String, row: &ClientRow, roles: Vec<String>)
 #[cfg(test)]
 mod tests {
     use boomerang_wire::problems::Code;
-    use boomerang_wire::proto::{ClientRegistrationRequest, NamespaceRequest};
+    use boomerang_wire::proto::{ClientRegistrationRequest, PutNamespaceRequest};
 
     use super::*;
     use crate::test_util::{TestNode, assert_problem};
@@ -101,7 +101,10 @@ mod tests {
     async fn namespace_admin_sees_only_its_clients() {
         let fixture = TestNode::start().await;
         fixture
-            .call(&fixture.admin(), NamespaceRequest { name: "shop".into(), ..Default::default() })
+            .call(
+                &fixture.admin(),
+                PutNamespaceRequest { name: "shop".into(), ..Default::default() },
+            )
             .await
             .unwrap();
         for (name, roles) in [

@@ -8,7 +8,7 @@ use boomerang_core::ClientId;
 use boomerang_schema::keys::{Key, Parsed, parse_state};
 use boomerang_schema::rows::ApiKeyRow;
 use boomerang_schema::{StoreError, codec};
-use boomerang_wire::proto::{ApiKeyDetails, ListApiKeysRequest, ListApiKeysResponse};
+use boomerang_wire::proto::{ApiKey, ListApiKeysRequest, ListApiKeysResponse};
 
 use super::{client_in_scope, page_limit, scan_page};
 use crate::auth::sessions::Session;
@@ -76,10 +76,10 @@ fn key_id(key: &[u8]) -> Result<String, StoreError> {
     }
 }
 
-fn to_proto(key_id: String, row: ApiKeyRow) -> ApiKeyDetails {
+fn to_proto(key_id: String, row: ApiKeyRow) -> ApiKey {
     let ApiKeyRow { client, label, secret_hash: _, since_ms, expires_ms, used_ms } = row;
     let expires_at_ms = expires_ms.unwrap_or_default();
-    ApiKeyDetails {
+    ApiKey {
         key_id,
         client_id: client.to_string(),
         label,
@@ -93,7 +93,7 @@ fn to_proto(key_id: String, row: ApiKeyRow) -> ApiKeyDetails {
 mod tests {
     use boomerang_shard::AuditBatch;
     use boomerang_wire::problems::Code;
-    use boomerang_wire::proto::{ApiKeyRequest, ClientRegistrationRequest};
+    use boomerang_wire::proto::{ClientRegistrationRequest, CreateApiKeyRequest};
 
     use super::*;
     use crate::audit::store;
@@ -109,7 +109,7 @@ mod tests {
                 ..Default::default()
             };
             fixture.call(&fixture.admin(), client).await.unwrap();
-            let key = ApiKeyRequest {
+            let key = CreateApiKeyRequest {
                 client_id: name.into(),
                 label: format!("of {name}"),
                 ..Default::default()

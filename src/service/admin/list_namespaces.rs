@@ -6,7 +6,7 @@ use boomerang_base::blocking;
 use boomerang_core::{Role, Roles};
 use boomerang_wire::convert::{optional_retry_to, redacted_callback, retry_to};
 use boomerang_wire::proto::{
-    FeedSettings, ListNamespacesRequest, ListNamespacesResponse, NamespaceDetails, Notices,
+    FeedSettings, ListNamespacesRequest, ListNamespacesResponse, Namespace, NoticeSettings,
 };
 
 use crate::auth::sessions::Session;
@@ -38,13 +38,13 @@ fn list(node: &Node, session: &Session) -> Result<ListNamespacesResponse, Proble
     let feeds = crate::feed::settings(node)?.feeds;
     let visible = node.directory.namespaces()?.into_iter().filter_map(|(name, row)| {
         let roles: Roles = roles_in(row.id);
-        (!roles.is_empty()).then(|| NamespaceDetails {
+        (!roles.is_empty()).then(|| Namespace {
             name: name.to_string(),
             namespace_number: row.id.0,
             note: row.note,
             since_ms: row.since_ms,
             notices: row.notices.as_ref().filter(|_| roles.has(Role::Admin)).map(|policy| {
-                Notices {
+                NoticeSettings {
                     callback: Some(redacted_callback(&policy.callback)),
                     retry: optional_retry_to(&policy.retry),
                 }
@@ -67,7 +67,7 @@ fn list(node: &Node, session: &Session) -> Result<ListNamespacesResponse, Proble
 
 #[cfg(test)]
 mod tests {
-    use boomerang_wire::proto::NamespaceRequest;
+    use boomerang_wire::proto::PutNamespaceRequest;
 
     use super::*;
     use crate::test_util::TestNode;
@@ -75,7 +75,7 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn caller_sees_namespaces_where_it_has_a_role() {
         let fixture = TestNode::start().await;
-        let shop = NamespaceRequest {
+        let shop = PutNamespaceRequest {
             name: "shop".into(),
             note: "what is sold".into(),
             ..Default::default()

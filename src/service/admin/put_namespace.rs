@@ -10,7 +10,7 @@ use boomerang_shard::AdminAction;
 use boomerang_wire::convert::{redacted_url, retry_from};
 use boomerang_wire::problems::Code;
 use boomerang_wire::proto;
-use boomerang_wire::proto::{NamespaceRequest, NamespaceResponse};
+use boomerang_wire::proto::{PutNamespaceRequest, PutNamespaceResponse};
 
 use super::{administer, unknown_namespace};
 use crate::auth::sessions::Session;
@@ -23,7 +23,7 @@ const NOTE_BYTES_MAX: usize = 256;
 /// Low enough that a list of all namespaces fits in one response.
 const NAMESPACES_MAX: usize = 1_000;
 
-impl Operation<Node> for NamespaceRequest {
+impl Operation<Node> for PutNamespaceRequest {
     async fn execute_local(self, node: &Arc<Node>, session: Arc<Session>, respond: Respond<Self>) {
         respond(put(node, &session, self).await);
     }
@@ -32,9 +32,9 @@ impl Operation<Node> for NamespaceRequest {
 async fn put(
     node: &Arc<Node>,
     session: &Arc<Session>,
-    request: NamespaceRequest,
-) -> Result<NamespaceResponse, Problem> {
-    let NamespaceRequest { name, note, notices, retry, history_feed } = request;
+    request: PutNamespaceRequest,
+) -> Result<PutNamespaceResponse, Problem> {
+    let PutNamespaceRequest { name, note, notices, retry, history_feed } = request;
     let name: NamespaceName = name.parse()?;
     if note.len() > NOTE_BYTES_MAX {
         return Err(Invalid::new(format!("note: must be at most {NOTE_BYTES_MAX} bytes")).into());
@@ -91,7 +91,7 @@ async fn put(
         administer(node, session, change, "namespace.history_feed", &name, note).await?;
         feed::distribute_settings(node, session).await?;
     }
-    Ok(NamespaceResponse::default())
+    Ok(PutNamespaceResponse::default())
 }
 
 fn retry_defaults(defaults: &proto::RetryDefaults) -> Result<NamespaceRetry, Invalid> {
@@ -103,7 +103,7 @@ fn retry_defaults(defaults: &proto::RetryDefaults) -> Result<NamespaceRetry, Inv
 
 /// Builds the policy for notices, which alert operators to dead letters and missed occurrences.
 /// `None` disables them.
-fn notice_policy(node: &Node, notices: &proto::Notices) -> Result<Option<Policy>, Problem> {
+fn notice_policy(node: &Node, notices: &proto::NoticeSettings) -> Result<Option<Policy>, Problem> {
     let policy =
         node.merge_policy(None, notices.callback.as_ref(), notices.retry.as_ref(), None)?;
     Ok(policy.map(|policy| Policy { retry: policy.effective_retry(node.config.retry), ..policy }))
@@ -118,8 +118,8 @@ mod tests {
     use super::*;
     use crate::test_util::{DISK_FULL_REASON, TestNode, assert_problem};
 
-    fn put_request(name: &str, note: &str) -> NamespaceRequest {
-        NamespaceRequest { name: name.into(), note: note.into(), ..Default::default() }
+    fn put_request(name: &str, note: &str) -> PutNamespaceRequest {
+        PutNamespaceRequest { name: name.into(), note: note.into(), ..Default::default() }
     }
 
     #[tokio::test(start_paused = true)]
@@ -144,7 +144,7 @@ mod tests {
             ("a", proto::RetryDefaults { callbacks: policy(7), jobs: policy(9) }, 7, 9),
             ("b", proto::RetryDefaults::default(), 36, 3),
         ] {
-            let request = NamespaceRequest { retry: Some(retry), ..put_request("default", "") };
+            let request = PutNamespaceRequest { retry: Some(retry), ..put_request("default", "") };
             fixture.call(&fixture.admin(), request).await.unwrap();
             assert_eq!(attempts().await, callbacks);
             let put = proto::PutQueueRequest { name: name.into(), ..Default::default() };
@@ -157,7 +157,7 @@ mod tests {
     async fn changing_a_setting_keeps_the_note() {
         let fixture = TestNode::start().await;
         let without_note = put_request("default", "");
-        let retry = NamespaceRequest { retry: Some(Default::default()), ..without_note.clone() };
+        let retry = PutNamespaceRequest { retry: Some(Default::default()), ..without_note.clone() };
         for (request, note) in
             [(put_request("default", "x"), "x"), (retry, "x"), (without_note, "")]
         {

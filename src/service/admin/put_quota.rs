@@ -6,7 +6,7 @@ use boomerang_core::{ClientId, Invalid, NamespaceName, Owner, Permission, Quota}
 use boomerang_shard::AdminAction;
 use boomerang_wire::problems::Code;
 use boomerang_wire::proto;
-use boomerang_wire::proto::{QuotaRequest, QuotaResponse};
+use boomerang_wire::proto::{PutQuotaRequest, PutQuotaResponse};
 
 use super::{administer, client_in_scope};
 use crate::auth::sessions::Session;
@@ -14,7 +14,7 @@ use crate::node::Node;
 use crate::operation::{Operation, Respond};
 use crate::problem::Problem;
 
-impl Operation<Node> for QuotaRequest {
+impl Operation<Node> for PutQuotaRequest {
     async fn execute_local(self, node: &Arc<Node>, session: Arc<Session>, respond: Respond<Self>) {
         respond(put(node, &session, self).await);
     }
@@ -23,9 +23,9 @@ impl Operation<Node> for QuotaRequest {
 async fn put(
     node: &Node,
     session: &Session,
-    request: QuotaRequest,
-) -> Result<QuotaResponse, Problem> {
-    let QuotaRequest { client_id, namespace, quota } = request;
+    request: PutQuotaRequest,
+) -> Result<PutQuotaResponse, Problem> {
+    let PutQuotaRequest { client_id, namespace, quota } = request;
     let quota = quota.ok_or_else(|| {
         Invalid::new("quota: is required; send an empty quota to remove all limits")
     })?;
@@ -43,7 +43,7 @@ async fn put(
                 .admin_namespace()
                 .is_some_and(|admin_namespace| admin_namespace != row.id)
             {
-                session.caller.check(Permission::Steer)?;
+                session.caller.check(Permission::ManageCluster)?;
             }
             row.id
         }
@@ -52,7 +52,7 @@ async fn put(
         "" => {
             // Require an administrator of all namespaces. Otherwise a namespace administrator could
             // raise its own namespace's quota.
-            session.caller.check(Permission::Steer)?;
+            session.caller.check(Permission::ManageCluster)?;
             Owner::whole_namespace(namespace)
         }
         name => {
@@ -64,7 +64,7 @@ async fn put(
     let note = format!("in namespace {}: {}", namespace.0, display_text(&quota));
     administer(node, session, AdminAction::PutQuota(owner, quota), "quota.put", subject, note)
         .await?;
-    Ok(QuotaResponse::default())
+    Ok(PutQuotaResponse::default())
 }
 
 fn quota_from_proto(quota: proto::Quota) -> Quota {
@@ -104,8 +104,8 @@ fn display_text(quota: &Quota) -> String {
 mod tests {
     use boomerang_wire::proto::detail::UsedUp;
     use boomerang_wire::proto::{
-        CancellationRequest, ClientRegistrationRequest, NamespaceRequest, Task, TriggerTaskRequest,
-        UpdateTaskRequest, UsageRequest,
+        CancellationRequest, ClientRegistrationRequest, GetStatsRequest, PutNamespaceRequest, Task,
+        TriggerTaskRequest, UpdateTaskRequest,
     };
 
     use super::*;
@@ -121,8 +121,8 @@ mod tests {
         fixture.session_of(name)
     }
 
-    fn quota_of(client: &str, quota: proto::Quota) -> QuotaRequest {
-        QuotaRequest { client_id: client.into(), namespace: String::new(), quota: Some(quota) }
+    fn quota_of(client: &str, quota: proto::Quota) -> PutQuotaRequest {
+        PutQuotaRequest { client_id: client.into(), namespace: String::new(), quota: Some(quota) }
     }
 
     fn tasks(tasks: u64) -> proto::Quota {
@@ -160,7 +160,7 @@ mod tests {
         assert!(fixture.call(&shop, local_task()).await.is_err());
         fixture.call(&fixture.admin(), quota_of("shop", proto::Quota::default())).await.unwrap();
         fixture.call(&shop, local_task()).await.expect("an empty quota should remove the limit");
-        let usage = fixture.call(&shop, UsageRequest::default()).await.unwrap();
+        let usage = fixture.call(&shop, GetStatsRequest::default()).await.unwrap();
         assert_eq!(usage.client.unwrap().tasks, 4);
         assert_eq!(usage.namespace, None, "a producer should not see namespace usage");
     }
@@ -210,7 +210,7 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn byte_and_rate_quotas_apply_and_batch_is_partly_accepted() {
-        use boomerang_wire::proto::RegistrationBatch;
+        use boomerang_wire::proto::CreateTasksRequest;
         let fixture = TestNode::start().await;
         let shop = register_client(&fixture, "shop").await;
         let quota = proto::Quota {
@@ -227,7 +227,7 @@ mod tests {
             "2600 bytes",
         );
         fixture.call(&shop, with_payload(500)).await.unwrap();
-        let batch = RegistrationBatch { tasks: vec![local_task(); 6], origin: None };
+        let batch = CreateTasksRequest { tasks: vec![local_task(); 6], origin: None };
         let responses = fixture.call(&shop, batch).await.unwrap().responses;
         let rejected: Vec<_> = responses.iter().filter(|response| response.status != 0).collect();
         assert_eq!(
@@ -290,7 +290,7 @@ mod tests {
         );
         assert!(rejection.detail.unwrap().of_namespace);
         let usage = fixture
-            .call(&fixture.admin(), UsageRequest { each: true, ..Default::default() })
+            .call(&fixture.admin(), GetStatsRequest { each: true, ..Default::default() })
             .await
             .unwrap();
         assert_eq!(usage.namespace.unwrap().tasks, 2);
@@ -304,14 +304,17 @@ mod tests {
         let fixture = TestNode::start().await;
         register_client(&fixture, "shop").await;
         fixture
-            .call(&fixture.admin(), NamespaceRequest { name: "other".into(), ..Default::default() })
+            .call(
+                &fixture.admin(),
+                PutNamespaceRequest { name: "other".into(), ..Default::default() },
+            )
             .await
             .unwrap();
         let namespace_admin = fixture.admin_of("other");
         let rejection = fixture.expect_rejection(&namespace_admin, quota_of("", tasks(9))).await;
         assert_problem("its own namespace", &rejection, Code::Unauthorized, "all namespaces");
         let other_namespace =
-            QuotaRequest { namespace: "default".into(), ..quota_of("shop", tasks(9)) };
+            PutQuotaRequest { namespace: "default".into(), ..quota_of("shop", tasks(9)) };
         assert_problem(
             "another namespace",
             &fixture.expect_rejection(&namespace_admin, other_namespace).await,
@@ -319,7 +322,7 @@ mod tests {
             "all namespaces",
         );
         let unknown_namespace =
-            QuotaRequest { namespace: "nowhere".into(), ..quota_of("shop", tasks(9)) };
+            PutQuotaRequest { namespace: "nowhere".into(), ..quota_of("shop", tasks(9)) };
         assert_problem(
             "unknown namespace",
             &fixture.expect_rejection(&fixture.admin(), unknown_namespace).await,
@@ -374,7 +377,7 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn replay_ignores_quota() {
         let fixture = TestNode::start().await;
-        fixture.register().await;
+        fixture.create_task().await;
         let dead_letter_id = fixture.create_dead_letter().await;
         fixture
             .call(&fixture.admin(), quota_of("", proto::Quota { dead_letters: 1, ..tasks(1) }))

@@ -110,7 +110,7 @@ async fn register(
 mod tests {
     use boomerang_core::NamespaceId;
     use boomerang_wire::problems::Code;
-    use boomerang_wire::proto::NamespaceRequest;
+    use boomerang_wire::proto::PutNamespaceRequest;
 
     use super::*;
     use crate::test_util::{DISK_FULL_REASON, TestNode, assert_problem};
@@ -147,7 +147,10 @@ mod tests {
     async fn namespace_admin_is_limited_to_its_namespace() {
         let fixture = TestNode::start().await;
         fixture
-            .call(&fixture.admin(), NamespaceRequest { name: "shop".into(), ..Default::default() })
+            .call(
+                &fixture.admin(),
+                PutNamespaceRequest { name: "shop".into(), ..Default::default() },
+            )
             .await
             .unwrap();
         let shop = fixture.admin_of("shop");

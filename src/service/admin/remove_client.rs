@@ -1,7 +1,7 @@
 //! Removes a client and its API keys. The caller chooses whether its tasks are kept or cancelled.
 //!
 //! If the tasks are to be cancelled, the client's roles are revoked first, so that it cannot
-//! register more. Each request then cancels up to [`CANCELLATIONS_MAX`] tasks, and the request that
+//! create more. Each request then cancels up to [`CANCELLATIONS_MAX`] tasks, and the request that
 //! cancels the last ones removes the client. Because the client is removed last, the request can be
 //! retried after any failure.
 //!
@@ -21,7 +21,7 @@ use boomerang_shard::{AdminAction, PutClient};
 use boomerang_wire::problems::Code;
 use boomerang_wire::proto::client_deregistration_request::Tasks;
 use boomerang_wire::proto::{
-    CancellationBatch, ClientDeregistrationRequest, ClientDeregistrationResponse,
+    CancelTasksRequest, ClientDeregistrationRequest, ClientDeregistrationResponse,
 };
 use boomerang_wire::routing::CANCELLATIONS_MAX;
 
@@ -106,7 +106,7 @@ async fn remove(
         return Err(Problem::invalid("client_id: 'admin' cannot be removed"));
     }
     let tasks = Tasks::try_from(request.tasks)
-        .map_err(|_| Problem::invalid("tasks: must be ASK, KEEP or CANCEL"))?;
+        .map_err(|_| Problem::invalid("tasks: must be REJECT, KEEP or CANCEL"))?;
     let row = client_in_scope(node, session, &client)?;
     let number = row.number;
     if tasks == Tasks::Cancel && row.grants != row.grants.without_roles() {
@@ -120,7 +120,7 @@ async fn remove(
     };
     let (count, more) = (found.items.len() as u64, found.resume_after.is_some());
     let note = match tasks {
-        Tasks::Ask if count > 0 => {
+        Tasks::Reject if count > 0 => {
             let at_least = if more { "at least " } else { "" };
             let text = format!(
                 "client '{client}' has {at_least}{count} tasks: specify whether to keep or cancel \
@@ -128,7 +128,7 @@ async fn remove(
             );
             return Err(Problem::new(Code::Conflict, text));
         }
-        Tasks::Ask => String::new(),
+        Tasks::Reject => String::new(),
         Tasks::Keep => {
             format!("{count}{} tasks of client {number} kept", if more { " or more" } else { "" })
         }
@@ -198,7 +198,7 @@ async fn cancel(
         let session =
             Session::on_behalf_of(client.clone(), owner, Roles::ALL, ClientLimits::default());
         for response in
-            call(node, Arc::new(session), CancellationBatch { task_ids }).await?.responses
+            call(node, Arc::new(session), CancelTasksRequest { task_ids }).await?.responses
         {
             match Problem::check_response(response) {
                 // The task has already finished, or will finish with the attempt in flight.
@@ -229,8 +229,8 @@ fn decode_position(position: &[u8]) -> Result<(NamespaceId, TaskId), StoreError>
 #[cfg(test)]
 mod tests {
     use boomerang_wire::proto::{
-        ApiKeyRequest, AuthHandshake, ClientRegistrationRequest, GetTaskRequest, ListTasksRequest,
-        NamespaceRequest,
+        AuthHandshake, ClientRegistrationRequest, CreateApiKeyRequest, GetTaskRequest,
+        ListTasksRequest, PutNamespaceRequest,
     };
 
     use super::*;
@@ -256,7 +256,7 @@ mod tests {
     async fn admin_removes_clients_except_built_in_admin() {
         let fixture = TestNode::start().await;
         fixture.call(&fixture.admin(), orders()).await.unwrap();
-        let removal = |name| remove(name, Tasks::Ask);
+        let removal = |name| remove(name, Tasks::Reject);
         assert_problem(
             "non-admin caller",
             &fixture.expect_rejection(&fixture.client(), removal("orders")).await,
@@ -294,7 +294,7 @@ mod tests {
             ids.push(fixture.call(&first, local_task()).await.unwrap().task_id);
         }
         let rejection =
-            fixture.expect_rejection(&fixture.admin(), remove("orders", Tasks::Ask)).await;
+            fixture.expect_rejection(&fixture.admin(), remove("orders", Tasks::Reject)).await;
         assert_problem(
             "neither keep nor cancel",
             &rejection,
@@ -347,7 +347,10 @@ mod tests {
     async fn namespace_admin_cancels_no_tasks_in_other_namespaces() {
         let fixture = TestNode::start().await;
         fixture
-            .call(&fixture.admin(), NamespaceRequest { name: "shop".into(), ..Default::default() })
+            .call(
+                &fixture.admin(),
+                PutNamespaceRequest { name: "shop".into(), ..Default::default() },
+            )
             .await
             .unwrap();
         fixture.call(&fixture.admin(), orders()).await.unwrap();
@@ -381,15 +384,15 @@ mod tests {
         key
     }
 
-    fn key_for_orders() -> ApiKeyRequest {
-        ApiKeyRequest { client_id: "orders".into(), ..Default::default() }
+    fn key_for_orders() -> CreateApiKeyRequest {
+        CreateApiKeyRequest { client_id: "orders".into(), ..Default::default() }
     }
 
     #[tokio::test(start_paused = true)]
     async fn removal_in_progress_does_not_change_who_manages_client() {
         let fixture = TestNode::start().await;
         for name in ["shop", "other"] {
-            let namespace = NamespaceRequest { name: name.into(), ..Default::default() };
+            let namespace = PutNamespaceRequest { name: name.into(), ..Default::default() };
             fixture.call(&fixture.admin(), namespace).await.unwrap();
         }
         let (shop, other, global) =
@@ -450,14 +453,14 @@ mod tests {
         fixture.set_disk_low();
         assert_problem(
             "low disk",
-            &fixture.expect_rejection(&fixture.admin(), remove("orders", Tasks::Ask)).await,
+            &fixture.expect_rejection(&fixture.admin(), remove("orders", Tasks::Reject)).await,
             Code::Overloaded,
             DISK_FULL_REASON,
         );
         fixture.set_disk_ok();
         fixture.hang_disk();
         let rejection =
-            fixture.expect_rejection(&fixture.admin(), remove("orders", Tasks::Ask)).await;
+            fixture.expect_rejection(&fixture.admin(), remove("orders", Tasks::Reject)).await;
         assert_problem("hung disk", &rejection, Code::MaybeDone, "may have been");
     }
 }

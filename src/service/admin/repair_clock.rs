@@ -214,8 +214,8 @@ mod tests {
     use boomerang_schema::rows::schedules::NextDue;
     use boomerang_shard::{Plan, Review};
     use boomerang_wire::convert::timetable_to;
-    use boomerang_wire::proto::cluster_request::Ask as ClusterAsk;
-    use boomerang_wire::proto::cluster_response::Answer;
+    use boomerang_wire::proto::cluster_request::Action;
+    use boomerang_wire::proto::cluster_response::Body;
     use boomerang_wire::proto::{ClusterRequest, Task};
 
     use super::*;
@@ -226,14 +226,14 @@ mod tests {
 
     fn repair_request(group: GroupId, dry_run: bool) -> ClusterRequest {
         ClusterRequest {
-            ask: Some(ClusterAsk::RepairClock(RepairClock { group: group.0.into(), dry_run })),
+            action: Some(Action::RepairClock(RepairClock { group: group.0.into(), dry_run })),
         }
     }
 
     async fn run_repair(fixture: &TestNode, dry_run: bool) -> ClockRepair {
-        match fixture.call(&fixture.admin(), repair_request(GROUP, dry_run)).await.unwrap().answer {
-            Some(Answer::ClockRepair(repair)) => repair,
-            answer => panic!("expected a clock repair report, got {answer:?}"),
+        match fixture.call(&fixture.admin(), repair_request(GROUP, dry_run)).await.unwrap().body {
+            Some(Body::ClockRepair(repair)) => repair,
+            body => panic!("expected a clock repair report, got {body:?}"),
         }
     }
 
@@ -242,7 +242,7 @@ mod tests {
         let fixture = TestNode::start().await;
         // More tasks than fit in one log entry.
         for _ in 0..BATCH_TASKS_MAX + 7 {
-            fixture.register().await;
+            fixture.create_task().await;
         }
         fixture.advance_shard_time(2 * HOUR_MS).await;
         let report = run_repair(&fixture, true).await;
@@ -299,12 +299,12 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn interval_task_registered_by_the_wrong_clock_is_rewound_once() {
+    async fn interval_task_created_by_the_wrong_clock_is_rewound_once() {
         let fixture = TestNode::start().await;
         fixture.advance_shard_time(100 * HOUR_MS).await;
         let task = Task { delay_ms: HOUR_MS / 2, repeat_interval_ms: HOUR_MS, ..local_task() };
-        let registered = fixture.call(&fixture.client(), task).await.unwrap();
-        let id: TaskId = registered.task_id.parse().unwrap();
+        let created = fixture.call(&fixture.client(), task).await.unwrap();
+        let id: TaskId = created.task_id.parse().unwrap();
         let due_ms = || read_task(&fixture.node.store, GROUP, id).unwrap().unwrap().1.due_ms;
         let earliest_ms = fixture.node.clock.now_ms() + HOUR_MS / 2;
         assert!(run_repair(&fixture, false).await.repaired);

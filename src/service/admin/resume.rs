@@ -7,7 +7,7 @@ use std::collections::btree_map::Entry;
 use boomerang_core::{GroupId, InstantMs, JobState, SlotSet, TaskId};
 use boomerang_dispatch::propose::Proposal;
 use boomerang_schema::StoreError;
-use boomerang_schema::keys::jobs::{WorkKey, WorkPrefix};
+use boomerang_schema::keys::jobs::{JobKey, JobPrefix};
 use boomerang_schema::keys::{Key, Parsed, parse_state};
 use boomerang_schema::overlay::get_row;
 use boomerang_schema::rows::jobs::PartitionRow;
@@ -65,7 +65,7 @@ pub(super) async fn resume(
     accept_system_clock(node).await?;
     let request = Request::ResumeDelivery(Resume { at_ms: node.clock.now_ms(), overdue: action });
     let reply = node.proposer.submit_and_wait(group, Proposal::Plain(request)).await?;
-    if reply == Reply::Stored {
+    if reply == Reply::Done {
         tracing::info!(shard = %group, overdue = name, "delivery resumed");
         let (subject, note) = (format!("shard {group}"), format!("overdue: {name}"));
         record(service, caller_entry(&session.caller, "delivery.resume", subject, note)).await;
@@ -188,10 +188,10 @@ fn owner_of(node: &Node, group: GroupId, task: &TaskRow) -> Result<OverdueOwner,
 
 /// Counts the shard's waiting and running jobs.
 fn count_jobs(node: &Node, group: GroupId, owned: &SlotSet) -> Result<u64, StoreError> {
-    let range = Key::work_range(group, WorkPrefix::Partitions(None));
+    let range = Key::job_range(group, JobPrefix::Partitions(None));
     let mut jobs = 0;
     for (key, row) in scan::<PartitionRow>(&node.store, &range, usize::MAX)? {
-        if matches!(key, WorkKey::Partition(partition) if owned.contains(partition.slot)) {
+        if matches!(key, JobKey::Partition(partition) if owned.contains(partition.slot)) {
             jobs += row.counts[JobState::Waiting as usize] + row.counts[JobState::Running as usize];
         }
     }
@@ -207,8 +207,8 @@ mod tests {
     use boomerang_dispatch::DispatchSettings;
     use boomerang_wire::convert::{task_for_job, timetable_to};
     use boomerang_wire::proto;
-    use boomerang_wire::proto::cluster_request::Ask;
-    use boomerang_wire::proto::cluster_response::Answer;
+    use boomerang_wire::proto::cluster_request::Action;
+    use boomerang_wire::proto::cluster_response::Body;
     use boomerang_wire::proto::occurrence::Outcome;
     use boomerang_wire::proto::{ClusterRequest, CountOverdue, ResumeDelivery, Task};
     use tokio::time::sleep;
@@ -223,28 +223,28 @@ mod tests {
     const A_WHILE: Duration = Duration::from_secs(3);
 
     fn resume_request(group: u32, overdue: Overdue) -> ClusterRequest {
-        let ask = Ask::ResumeDelivery(ResumeDelivery { group, overdue: overdue.into() });
-        ClusterRequest { ask: Some(ask) }
+        let action = Action::ResumeDelivery(ResumeDelivery { group, overdue: overdue.into() });
+        ClusterRequest { action: Some(action) }
     }
 
     /// Resumes both shards, and returns the last response.
     async fn resume_all(fixture: &TestNode, overdue: Overdue) -> DeliveryResumed {
         fixture.call(&fixture.admin(), resume_request(2, overdue)).await.unwrap();
-        match fixture.call(&fixture.admin(), resume_request(1, overdue)).await.unwrap().answer {
-            Some(Answer::DeliveryResumed(resumed)) => resumed,
-            answer => panic!("expected the result of a resume, got {answer:?}"),
+        match fixture.call(&fixture.admin(), resume_request(1, overdue)).await.unwrap().body {
+            Some(Body::DeliveryResumed(resumed)) => resumed,
+            body => panic!("expected the result of a resume, got {body:?}"),
         }
     }
 
     async fn count(fixture: &TestNode, after: Option<OverduePosition>) -> OverdueCounts {
-        let ask = Some(Ask::CountOverdue(CountOverdue { group: GROUP.0.into(), after }));
-        match fixture.call(&fixture.admin(), ClusterRequest { ask }).await.unwrap().answer {
-            Some(Answer::OverdueCounts(counts)) => counts,
-            answer => panic!("expected overdue counts, got {answer:?}"),
+        let action = Some(Action::CountOverdue(CountOverdue { group: GROUP.0.into(), after }));
+        match fixture.call(&fixture.admin(), ClusterRequest { action }).await.unwrap().body {
+            Some(Body::OverdueCounts(counts)) => counts,
+            body => panic!("expected overdue counts, got {body:?}"),
         }
     }
 
-    async fn register(fixture: &TestNode, task: Task) -> String {
+    async fn create(fixture: &TestNode, task: Task) -> String {
         fixture.call(&fixture.client(), task).await.unwrap().task_id
     }
 
@@ -262,7 +262,8 @@ mod tests {
 
     async fn poll(fixture: &TestNode, queue: &str) -> Vec<proto::Lease> {
         let (queues, worker_id) = (vec![queue.to_owned()], "w".to_owned());
-        let poll = proto::PollRequest { queues, worker_id, slots: 10, wait_ms: 3_000, free: None };
+        let poll =
+            proto::PollQueuesRequest { queues, worker_id, slots: 10, wait_ms: 3_000, free: None };
         fixture.call(&fixture.admin(), poll).await.unwrap().leases
     }
 
@@ -276,13 +277,13 @@ mod tests {
         ] {
             let old = TestNode::start().await.with_all_shards().await;
             let timetable = Some(timetable_to(&Timetable::cron("0 * * * *")).into());
-            let one_time = register(&old, local_task()).await;
-            let hourly = register(&old, Task { repeat_interval_ms: HOUR_MS, ..local_task() }).await;
-            let cron = register(&old, Task { timetable, delay_ms: 0, ..local_task() }).await;
-            register(&old, Task { delay_ms: 9 * HOUR_MS, ..local_task() }).await;
+            let one_time = create(&old, local_task()).await;
+            let hourly = create(&old, Task { repeat_interval_ms: HOUR_MS, ..local_task() }).await;
+            let cron = create(&old, Task { timetable, delay_ms: 0, ..local_task() }).await;
+            create(&old, Task { delay_ms: 9 * HOUR_MS, ..local_task() }).await;
 
             let fixture = old.restore_after(DOWNTIME_MS, DispatchSettings::default()).await;
-            let new = register(&fixture, Task { delay_ms: 1, ..local_task() }).await;
+            let new = create(&fixture, Task { delay_ms: 1, ..local_task() }).await;
             sleep(A_WHILE).await;
             assert_eq!(fixture.node.metrics.dispatches.get(), 0, "delivery should be paused");
             assert!(has_paused_alarm(&fixture).await);
@@ -313,8 +314,8 @@ mod tests {
         let queue = old.local_queue();
         let callback = task_for_job(&queue, &proto::NewJob::default()).callback;
         let task = |delay_ms| Task { delay_ms, callback: callback.clone(), ..local_task() };
-        let submitted = register(&old, task(1)).await;
-        let not_submitted = register(&old, task(HOUR_MS)).await;
+        let submitted = create(&old, task(1)).await;
+        let not_submitted = create(&old, task(HOUR_MS)).await;
         sleep(A_WHILE).await;
 
         let fixture = old.restore_after(DOWNTIME_MS, DispatchSettings::default()).await;
@@ -342,7 +343,7 @@ mod tests {
     async fn count_is_paged_and_reports_the_dead_letter_limit() {
         let old = TestNode::start().await.with_all_shards().await;
         for _ in 0..PAGE_TASKS_MAX + 7 {
-            old.register().await;
+            old.create_task().await;
         }
         let mut settings = DispatchSettings::default();
         settings.dead_letters.per_client_max = 5;

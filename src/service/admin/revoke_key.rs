@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use boomerang_shard::AdminAction;
-use boomerang_wire::proto::{ApiKeyRevocation, ApiKeyRevocationResponse};
+use boomerang_wire::proto::{RevokeApiKeyRequest, RevokeApiKeyResponse};
 
 use super::{administer, unknown_key};
 use crate::auth::sessions::Session;
@@ -11,7 +11,7 @@ use crate::node::Node;
 use crate::operation::{Operation, Respond};
 use crate::problem::Problem;
 
-impl Operation<Node> for ApiKeyRevocation {
+impl Operation<Node> for RevokeApiKeyRequest {
     async fn execute_local(self, node: &Arc<Node>, session: Arc<Session>, respond: Respond<Self>) {
         respond(revoke(node, &session, self).await);
     }
@@ -20,8 +20,8 @@ impl Operation<Node> for ApiKeyRevocation {
 async fn revoke(
     node: &Node,
     session: &Session,
-    request: ApiKeyRevocation,
-) -> Result<ApiKeyRevocationResponse, Problem> {
+    request: RevokeApiKeyRequest,
+) -> Result<RevokeApiKeyResponse, Problem> {
     let key_id = request.key_id;
     let client = node.directory.key(&key_id)?.ok_or_else(|| unknown_key(&key_id))?.client;
     administer(
@@ -33,13 +33,13 @@ async fn revoke(
         key_id,
     )
     .await?;
-    Ok(ApiKeyRevocationResponse::default())
+    Ok(RevokeApiKeyResponse::default())
 }
 
 #[cfg(test)]
 mod tests {
     use boomerang_wire::problems::Code;
-    use boomerang_wire::proto::{ApiKeyRequest, ClientRegistrationRequest};
+    use boomerang_wire::proto::{ClientRegistrationRequest, CreateApiKeyRequest};
 
     use super::*;
     use crate::test_util::{DISK_FULL_REASON, TestNode, assert_problem};
@@ -53,14 +53,14 @@ mod tests {
             ..Default::default()
         };
         fixture.call(&fixture.admin(), orders).await.unwrap();
-        let key = ApiKeyRequest {
+        let key = CreateApiKeyRequest {
             client_id: "orders".into(),
             label: "laptop".into(),
             ..Default::default()
         };
         let created = fixture.call(&fixture.admin(), key.clone()).await.unwrap();
         let second_key = fixture.call(&fixture.admin(), key).await.unwrap();
-        let revoke = ApiKeyRevocation { key_id: created.key_id.clone() };
+        let revoke = RevokeApiKeyRequest { key_id: created.key_id.clone() };
         assert_problem(
             "non-admin caller",
             &fixture.expect_rejection(&fixture.client(), revoke.clone()).await,
@@ -87,7 +87,7 @@ mod tests {
             &created.key_id,
         );
         fixture.hang_disk();
-        let revoke_second = ApiKeyRevocation { key_id: second_key.key_id };
+        let revoke_second = RevokeApiKeyRequest { key_id: second_key.key_id };
         assert_problem(
             "hung disk",
             &fixture.expect_rejection(&fixture.admin(), revoke_second).await,

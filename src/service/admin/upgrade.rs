@@ -6,7 +6,7 @@ use std::sync::Arc;
 use boomerang_cluster::nodes::format_supported_by_all;
 use boomerang_shard::AdminAction;
 use boomerang_wire::problems::Code;
-use boomerang_wire::proto::{UpgradeRequest, UpgradeResponse};
+use boomerang_wire::proto::{UpgradeClusterRequest, UpgradeClusterResponse};
 
 use super::administer;
 use super::cluster::LIVENESS_TIMEOUT;
@@ -15,7 +15,7 @@ use crate::node::Node;
 use crate::operation::{Operation, Respond};
 use crate::problem::Problem;
 
-impl Operation<Node> for UpgradeRequest {
+impl Operation<Node> for UpgradeClusterRequest {
     async fn execute_local(self, node: &Arc<Node>, session: Arc<Session>, respond: Respond<Self>) {
         respond(upgrade(node, &session, self).await);
     }
@@ -24,8 +24,8 @@ impl Operation<Node> for UpgradeRequest {
 async fn upgrade(
     node: &Node,
     session: &Session,
-    request: UpgradeRequest,
-) -> Result<UpgradeResponse, Problem> {
+    request: UpgradeClusterRequest,
+) -> Result<UpgradeClusterResponse, Problem> {
     let current_format = node.store.formats().write_format();
     let supported = format_supported_by_all(&node.cluster, &request.lost_nodes, LIVENESS_TIMEOUT)
         .map_err(|node| {
@@ -41,7 +41,7 @@ async fn upgrade(
         administer(node, session, AdminAction::Upgrade(target), "cluster.upgrade", "", note)
             .await?;
     }
-    Ok(UpgradeResponse {
+    Ok(UpgradeClusterResponse {
         from_format: current_format.0.into(),
         to_format: target.0.into(),
         ..Default::default()
@@ -66,8 +66,8 @@ mod tests {
         let fixture =
             TestNode::start_with_formats(Formats::new(Format::NEXT, Format::OLDEST, None)).await;
         let current_format = || fixture.node.store.formats().write_format();
-        let formats = |response: UpgradeResponse| (response.from_format, response.to_format);
-        let request = |dry_run| UpgradeRequest { dry_run, ..Default::default() };
+        let formats = |response: UpgradeClusterResponse| (response.from_format, response.to_format);
+        let request = |dry_run| UpgradeClusterRequest { dry_run, ..Default::default() };
         assert_problem(
             "non-admin caller",
             &fixture.expect_rejection(&fixture.client(), request(false)).await,
@@ -91,7 +91,7 @@ mod tests {
             Code::Conflict,
             "node 2 is unreachable",
         );
-        let with_lost_node = UpgradeRequest { lost_nodes: vec![2], ..Default::default() };
+        let with_lost_node = UpgradeClusterRequest { lost_nodes: vec![2], ..Default::default() };
         assert_eq!(
             formats(fixture.call(&fixture.admin(), with_lost_node).await.unwrap()),
             (old, new)
@@ -127,7 +127,7 @@ mod tests {
             Code::Conflict,
             "boomtool cluster upgrade",
         );
-        node.call(&node.admin(), UpgradeRequest::default()).await.unwrap();
+        node.call(&node.admin(), UpgradeClusterRequest::default()).await.unwrap();
         propose(1).await.unwrap();
     }
 }

@@ -7,7 +7,7 @@ use boomerang_core::{AccessScope, ClientId, NamespaceId, Owner, Permission};
 use boomerang_schema::codec;
 use boomerang_schema::keys::{Key, Parsed, parse_state};
 use boomerang_schema::rows::ClientRow;
-use boomerang_wire::proto::{Usage, UsageRequest, UsageResponse};
+use boomerang_wire::proto::{GetStatsRequest, GetStatsResponse, Usage};
 
 use super::put_quota::quota_to_proto;
 use super::scan_page;
@@ -24,7 +24,7 @@ const CLIENTS_MAX: usize = 1_000;
 /// Bounds how long each node scans its shards before other requests can run.
 const OWNERS_PER_BATCH: usize = 64;
 
-impl Operation<AdminService> for UsageRequest {
+impl Operation<AdminService> for GetStatsRequest {
     async fn execute_local(
         self,
         service: &Arc<AdminService>,
@@ -45,18 +45,18 @@ impl Operation<AdminService> for UsageRequest {
 async fn usage(
     service: &Arc<AdminService>,
     session: &Arc<Session>,
-    request: UsageRequest,
-) -> Result<UsageResponse, Problem> {
+    request: GetStatsRequest,
+) -> Result<GetStatsResponse, Problem> {
     let caller = &session.caller;
     let target = match (
         request.client_id.as_str(),
-        service.node.directory.scope(session, &request.client_id, Permission::See)?,
+        service.node.directory.scope(session, &request.client_id, Permission::Read)?,
     ) {
         ("", _) | (_, AccessScope::Namespace(_)) => (caller.client.to_string(), caller.owner),
         (name, AccessScope::Own(owner)) => (name.to_owned(), owner),
     };
     let mut subjects = vec![target];
-    let visible_namespace = match caller.access_scope(Permission::See) {
+    let visible_namespace = match caller.access_scope(Permission::Read) {
         AccessScope::Namespace(namespace) => Some(namespace),
         AccessScope::Own(_) => None,
     };
@@ -88,7 +88,7 @@ async fn usage(
     });
     let client = usages.next();
     let namespace = visible_namespace.and_then(|_| usages.next());
-    Ok(UsageResponse { client, namespace, clients: usages.collect(), ..Default::default() })
+    Ok(GetStatsResponse { client, namespace, clients: usages.collect(), ..Default::default() })
 }
 
 /// Returns the clients that have a role or a quota in the namespace, keyed by name.
@@ -114,7 +114,7 @@ fn clients_in(
         let name = names.get(&owner.client).cloned().unwrap_or_else(|| owner.client.to_string());
         clients.insert(name, owner);
     }
-    // Omit the built-in administrator: it has a role in every namespace, but registers tasks only
+    // Omit the built-in administrator: it has a role in every namespace, but creates tasks only
     // in the one that it is using.
     clients.remove(ClientId::ADMIN);
     Ok(clients.into_iter().take(CLIENTS_MAX).collect())
@@ -130,15 +130,15 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn usage_checks_permissions_and_reader_capacity() {
         let fixture = TestNode::start().await;
-        fixture.register().await;
-        let usage_of = |client: &str| UsageRequest { client_id: client.into(), each: false };
+        fixture.create_task().await;
+        let usage_of = |client: &str| GetStatsRequest { client_id: client.into(), each: false };
         let own_usage = fixture.call(&fixture.client(), usage_of("")).await.unwrap();
         assert_eq!((own_usage.client.unwrap().tasks, own_usage.namespace), (1, None));
         let rejection =
             fixture.expect_rejection(&fixture.client(), usage_of("another-client")).await;
         assert_problem("another client", &rejection, Code::Unauthorized, "its own objects");
         let saturation_guard = fixture.node.readers.saturate();
-        let each = UsageRequest { each: true, ..UsageRequest::default() };
+        let each = GetStatsRequest { each: true, ..GetStatsRequest::default() };
         assert_problem(
             "read pool full",
             &fixture.expect_rejection(&fixture.admin(), each.clone()).await,

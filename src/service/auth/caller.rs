@@ -48,7 +48,7 @@ impl Caller {
     /// Fails unless one of the caller's roles grants the permission.
     pub fn check(&self, permission: Permission) -> Result<(), PermissionDenied> {
         let is_allowed = match permission {
-            Permission::Steer => self.global_roles.has(Role::Admin),
+            Permission::ManageCluster => self.global_roles.has(Role::Admin),
             permission => self.roles.extent_of(permission).is_some(),
         };
         if is_allowed || Fault::IgnoreRoles.is_on() {
@@ -56,7 +56,7 @@ impl Caller {
         }
         let client = &self.client;
         Err(PermissionDenied(match permission {
-            Permission::Steer => {
+            Permission::ManageCluster => {
                 format!("client '{client}' is not an administrator of all namespaces")
             }
             Permission::Internal => format!(
@@ -91,7 +91,7 @@ impl Caller {
     ///
     /// `edits_content` is true if the change replaces a payload, headers or a destination. Such
     /// content is executed or signed in the owner's name, so replacing it requires
-    /// [`Permission::Register`], as creating it does. Fails if the caller lacks that permission.
+    /// [`Permission::Create`], as creating it does. Fails if the caller lacks that permission.
     pub fn permission_to_change(
         &self,
         edits_content: bool,
@@ -99,7 +99,7 @@ impl Caller {
         if !edits_content {
             return Ok(Permission::Change);
         }
-        self.check(Permission::Register).map(|()| Permission::Register).map_err(|_| {
+        self.check(Permission::Create).map(|()| Permission::Create).map_err(|_| {
             PermissionDenied(format!(
                 "client '{}' may not set a payload, headers, callback or dead-letter destination: \
                  that requires the producer role for its own objects, or the admin role",
@@ -136,10 +136,10 @@ mod tests {
     fn only_global_admin_manages_cluster() {
         let namespace_admin = caller(&Grants::one(Role::Admin, NamespaceId(1)));
         assert!(namespace_admin.check(Permission::Administer).is_ok());
-        assert!(namespace_admin.check(Permission::Steer).is_err());
+        assert!(namespace_admin.check(Permission::ManageCluster).is_err());
         assert_eq!(namespace_admin.admin_namespace(), Some(NamespaceId(1)));
         let global_admin = caller(&Grants::administrator());
-        assert!(global_admin.check(Permission::Steer).is_ok());
+        assert!(global_admin.check(Permission::ManageCluster).is_ok());
         assert_eq!(global_admin.admin_namespace(), None);
     }
 
@@ -148,11 +148,11 @@ mod tests {
         let other_admin = caller(&Grants::one(Role::Admin, NamespaceId(2)));
         for permission in [
             Permission::Connect,
-            Permission::Register,
-            Permission::See,
+            Permission::Create,
+            Permission::Read,
             Permission::Change,
             Permission::Administer,
-            Permission::Steer,
+            Permission::ManageCluster,
         ] {
             assert!(other_admin.check(permission).is_err(), "{permission:?}");
         }

@@ -1,5 +1,5 @@
 //! Sessions of authenticated callers. They live in one node's memory and are lost when it stops. A
-//! task does not depend on the session that registered it, because the session's policy is copied
+//! task does not depend on the session that created it, because the session's policy is copied
 //! into the task.
 //!
 //! Credentials are stored in the system shard, which every node replicates. Each node revokes its
@@ -417,7 +417,7 @@ impl Observer for SessionRevoker {
                 | Effect::QuotasChanged
                 | Effect::DestinationChanged { .. }
                 | Effect::Run(_)
-                | Effect::Work(_)
+                | Effect::Job(_)
                 | Effect::SlotsChanged
                 | Effect::DigestRequested { .. }
                 | Effect::ClockRewound

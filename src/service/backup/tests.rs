@@ -61,8 +61,8 @@ async fn end(node: &TestNode, handle: u64, stored_at: &str) {
     call(node, Step::End(EndBackup { handle, stored_at: stored_at.into() })).await.unwrap();
 }
 
-/// Registers task `number`, in shard 0 if the number is even and in shard 1 otherwise.
-async fn register(node: &TestNode, number: u8, padding_bytes: usize) {
+/// Creates task `number`, in shard 0 if the number is even and in shard 1 otherwise.
+async fn create(node: &TestNode, number: u8, padding_bytes: usize) {
     let payload = Bytes::from([MARKER.to_vec(), vec![number], vec![0; padding_bytes]].concat());
     let task = if number & 1 == 0 { local_task() } else { remote_task() };
     node.call(&node.client_without_redirects(), Task { payload, ..task }).await.unwrap();
@@ -103,7 +103,7 @@ async fn backup_under_load_holds_prefix(node: &TestNode) -> bool {
     let is_done = Cell::new(false);
     let write = Box::pin(async {
         for number in (0..=u8::MAX).take_while(|_| !is_done.get()) {
-            register(node, number, 0).await;
+            create(node, number, 0).await;
             sleep(Duration::from_millis(10)).await;
         }
     });
@@ -124,11 +124,11 @@ async fn backup_holds_exactly_the_writes_before_begin() {
     let (node, _leader) = Box::pin(two_nodes()).await;
     // Shard 1 needs two pages, which come from the other node.
     for number in 0..6 {
-        register(&node, number, usize::from(number & 1) * 400_000).await;
+        create(&node, number, usize::from(number & 1) * 400_000).await;
     }
     let snapshot = begin(&node).await.unwrap();
-    register(&node, 6, 0).await;
-    register(&node, 7, 0).await;
+    create(&node, 6, 0).await;
+    create(&node, 7, 0).await;
     let shards: Vec<_> = snapshot.shards.iter().map(|shard| (shard.group, shard.tasks)).collect();
     assert_eq!(shards, [(0, 0), (1, 3), (2, 3)]);
     assert_eq!((snapshot.cluster.as_str(), snapshot.initial_shards), ("test", 2));
@@ -179,7 +179,7 @@ async fn stale_backup_fault_is_detected() {
     let node = Box::pin(single_node()).await;
     let mut backups = Vec::new();
     for number in 0..2 {
-        register(&node, number, 0).await;
+        create(&node, number, 0).await;
         let snapshot = begin(&node).await.unwrap();
         backups.push(task_numbers(&node, &snapshot).await);
     }
@@ -196,7 +196,7 @@ async fn barrier_holds_writes_until_confirm() {
         sleep(Duration::from_millis(100)).await;
         peer_step(&node, 1, PeerStep::Confirm(true)).await
     });
-    let ((), confirmed) = tokio::join!(Box::pin(register(&node, 0, 0)), confirm);
+    let ((), confirmed) = tokio::join!(Box::pin(create(&node, 0, 0)), confirm);
     confirmed.unwrap();
     let waited = started_at.elapsed();
     assert!((100..300).contains(&waited.as_millis()), "the write waited {waited:?}");
@@ -206,7 +206,7 @@ async fn barrier_holds_writes_until_confirm() {
 async fn write_after_barrier_timeout_fails_confirm() {
     let node = Box::pin(single_node()).await;
     peer_step(&node, 1, pin_with_barrier()).await.unwrap();
-    register(&node, 1, 0).await;
+    create(&node, 1, 0).await;
     let problem = peer_step(&node, 1, PeerStep::Confirm(true)).await.unwrap_err();
     assert_problem("late", &problem, Code::Conflict, "changed during the snapshot");
 }

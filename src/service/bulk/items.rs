@@ -8,8 +8,8 @@ use boomerang_schema::rows::{BulkAction, BulkChange, BulkResource};
 use boomerang_wire::operations::Request;
 use boomerang_wire::problems::Code;
 use boomerang_wire::proto::{
-    self, Job, ListJobsRequest, ListTasksRequest, ListWorkflowRunsRequest, TaskDetails, TaskState,
-    WorkflowRun, job, workflow_run,
+    self, Job, ListJobsRequest, ListRunsRequest, ListTasksRequest, Run, TaskDetails, TaskState,
+    job, run,
 };
 use futures::future::BoxFuture;
 use futures::{FutureExt, StreamExt, stream};
@@ -84,8 +84,8 @@ impl Items<'_> {
                 // Changing a large run can take seconds, and other namespaces wait for this step.
                 // So list no more runs than are changed concurrently.
                 let limit = if spec.dry_run { limit } else { CONCURRENT_REQUESTS_MAX };
-                let filter: ListWorkflowRunsRequest = self.filter()?;
-                let request = ListWorkflowRunsRequest { limit, next_token, ..filter };
+                let filter: ListRunsRequest = self.filter()?;
+                let request = ListRunsRequest { limit, next_token, ..filter };
                 let page = self.call_as_leader(request).await?;
                 let runs = page.runs.into_iter().filter(|run| self.selects_run(run));
                 Ok((runs.map(|run| run.run_id).collect(), page.next_token))
@@ -126,7 +126,7 @@ impl Items<'_> {
             && self.ended_before_change(job.ended_ms)
     }
 
-    fn selects_run(&self, run: &WorkflowRun) -> bool {
+    fn selects_run(&self, run: &Run) -> bool {
         if self.change.spec.action != BulkAction::Retry {
             return run.may_cancel && run.ended_ms == 0;
         }
@@ -134,7 +134,7 @@ impl Items<'_> {
         let is_child = run.started_by.starts_with("run:");
         run.may_control
             && !is_child
-            && matches!(run.state(), workflow_run::State::Failed | workflow_run::State::Cancelled)
+            && matches!(run.state(), run::State::Failed | run::State::Cancelled)
             && self.ended_before_change(run.ended_ms)
     }
 
@@ -146,7 +146,7 @@ impl Items<'_> {
     ) -> Result<Vec<Result<bool, Problem>>, Problem> {
         let spec = &self.change.spec;
         if (spec.resource, spec.action) == (BulkResource::Tasks, BulkAction::Cancel) {
-            let batch = proto::CancellationBatch { task_ids: ids };
+            let batch = proto::CancelTasksRequest { task_ids: ids };
             let responses = self.call_as_leader(batch).await?.responses;
             return Ok(responses
                 .into_iter()
@@ -182,10 +182,10 @@ impl Items<'_> {
             }
             (BulkResource::Jobs, _) => self.apply(proto::CancelJobRequest { job_id: id }),
             (BulkResource::Runs, BulkAction::Retry) => {
-                self.apply(proto::RetryWorkflowRunRequest { run_id: id, step: String::new() })
+                self.apply(proto::RetryRunRequest { run_id: id, step: String::new() })
             }
             (BulkResource::Runs, _) => {
-                self.apply(proto::CancelWorkflowRunRequest { run_id: id, ..Default::default() })
+                self.apply(proto::CancelRunRequest { run_id: id, ..Default::default() })
             }
         }
     }

@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use boomerang_core::{AccessScope, Permission};
-use boomerang_wire::proto::{ListBulkRequest, ListBulkResponse};
+use boomerang_wire::proto::{ListBulkChangesRequest, ListBulkChangesResponse};
 use data_encoding::HEXLOWER;
 
 use super::{find_change, owners_page, read_owner_changes, to_proto};
@@ -12,7 +12,7 @@ use crate::node::Node;
 use crate::operation::{Operation, Respond};
 use crate::problem::Problem;
 
-impl Operation<Node> for ListBulkRequest {
+impl Operation<Node> for ListBulkChangesRequest {
     async fn execute_local(self, node: &Arc<Node>, session: Arc<Session>, respond: Respond<Self>) {
         respond(list(node, &session, &self));
     }
@@ -25,11 +25,11 @@ impl Operation<Node> for ListBulkRequest {
 fn list(
     node: &Node,
     session: &Session,
-    request: &ListBulkRequest,
-) -> Result<ListBulkResponse, Problem> {
+    request: &ListBulkChangesRequest,
+) -> Result<ListBulkChangesResponse, Problem> {
     if !request.id.is_empty() {
-        let (owner, change) = find_change(node, session, &request.id, Permission::See)?;
-        return Ok(ListBulkResponse {
+        let (owner, change) = find_change(node, session, &request.id, Permission::Read)?;
+        return Ok(ListBulkChangesResponse {
             changes: vec![to_proto(owner, change)],
             ..Default::default()
         });
@@ -38,7 +38,7 @@ fn list(
     let after_key = after_key.map_err(|_| {
         Problem::invalid("next_token: invalid page token; use one from an earlier page")
     })?;
-    let (rows, next_key) = match session.caller.access_scope(Permission::See) {
+    let (rows, next_key) = match session.caller.access_scope(Permission::Read) {
         AccessScope::Own(owner) => (vec![(owner, read_owner_changes(node, owner)?)], None),
         access_scope => owners_page(node, Some(after_key), |owner| access_scope.contains(owner))?,
     };
@@ -46,5 +46,5 @@ fn list(
         .into_iter()
         .flat_map(|(owner, row)| row.0.into_iter().map(move |change| to_proto(owner, change)));
     let next_token = HEXLOWER.encode(&next_key.unwrap_or_default());
-    Ok(ListBulkResponse { changes: changes.collect(), next_token, ..Default::default() })
+    Ok(ListBulkChangesResponse { changes: changes.collect(), next_token, ..Default::default() })
 }

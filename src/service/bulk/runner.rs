@@ -207,9 +207,9 @@ mod tests {
     use boomerang_faults::Fault;
     use boomerang_wire::proto;
     use boomerang_wire::proto::bulk_change::{Action, State};
-    use boomerang_wire::proto::start_bulk_request::Filter;
+    use boomerang_wire::proto::start_bulk_change_request::Filter;
     use boomerang_wire::proto::{
-        ListBulkRequest, ListTasksRequest, StartBulkRequest, StopBulkRequest,
+        ListBulkChangesRequest, ListTasksRequest, StartBulkChangeRequest, StopBulkChangeRequest,
     };
 
     use super::*;
@@ -228,7 +228,7 @@ mod tests {
             vec![proto::Task { repeat_interval_ms: HOUR_MS, ..unrouted_task() }; count].chunks(500)
         {
             fixture
-                .call(&shop, proto::RegistrationBatch { tasks: tasks.to_vec(), origin: None })
+                .call(&shop, proto::CreateTasksRequest { tasks: tasks.to_vec(), origin: None })
                 .await
                 .unwrap();
         }
@@ -242,15 +242,15 @@ mod tests {
         fixture.call(&fixture.admin(), request).await.unwrap();
     }
 
-    fn start_for_all(action: Action) -> StartBulkRequest {
-        StartBulkRequest { action: action.into(), all: true, ..Default::default() }
+    fn start_for_all(action: Action) -> StartBulkChangeRequest {
+        StartBulkChangeRequest { action: action.into(), all: true, ..Default::default() }
     }
 
     /// Waits one poll interval, runs a round and returns all changes.
     async fn next_round(fixture: &TestNode) -> Vec<proto::BulkChange> {
         tokio::time::sleep(Duration::from_millis(POLL_INTERVAL_MS)).await;
         Box::pin(run_round(&fixture.service.bulk)).await.unwrap();
-        fixture.call(&fixture.admin(), ListBulkRequest::default()).await.unwrap().changes
+        fixture.call(&fixture.admin(), ListBulkChangesRequest::default()).await.unwrap().changes
     }
 
     fn progress(changes: &[proto::BulkChange]) -> Vec<(State, u64)> {
@@ -267,7 +267,7 @@ mod tests {
             progress(&next_round(&fixture).await),
             [(State::Running, 1_000), (State::Running, 0)]
         );
-        let stop = StopBulkRequest { id };
+        let stop = StopBulkChangeRequest { id };
         assert_problem(
             "another client",
             &fixture.expect_rejection(&fixture.other_client(), stop.clone()).await,
@@ -276,7 +276,7 @@ mod tests {
         );
         assert_eq!(
             fixture
-                .call(&fixture.other_client(), ListBulkRequest::default())
+                .call(&fixture.other_client(), ListBulkChangesRequest::default())
                 .await
                 .unwrap()
                 .changes,
@@ -313,7 +313,7 @@ mod tests {
         let (fixture, shop) = with_tasks(5).await;
         let quota = Some(proto::Quota { tasks: 5, ..Default::default() });
         fixture
-            .call(&fixture.admin(), proto::QuotaRequest { quota, ..Default::default() })
+            .call(&fixture.admin(), proto::PutQuotaRequest { quota, ..Default::default() })
             .await
             .unwrap();
         fixture.call(&shop, start_for_all(Action::Trigger)).await.unwrap();
@@ -338,7 +338,7 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn repeated_page_does_not_trigger_twice() {
         assert_eq!(copies_after_lost_step().await, 10);
-        boomerang_faults::on_this_thread(&[Fault::SkipDedup]);
+        boomerang_faults::on_this_thread(&[Fault::SkipIdempotency]);
         assert_eq!(
             copies_after_lost_step().await,
             20,
@@ -352,7 +352,7 @@ mod tests {
         let (fixture, shop) = with_tasks(25).await;
         let quota = Some(proto::Quota { registrations_per_second: 10, ..Default::default() });
         fixture
-            .call(&fixture.admin(), proto::QuotaRequest { quota, ..Default::default() })
+            .call(&fixture.admin(), proto::PutQuotaRequest { quota, ..Default::default() })
             .await
             .unwrap();
         fixture.set_disk_low();
@@ -391,7 +391,7 @@ mod tests {
         fixture
             .call(
                 &fixture.admin(),
-                proto::NamespaceRequest { name: "other".into(), ..Default::default() },
+                proto::PutNamespaceRequest { name: "other".into(), ..Default::default() },
             )
             .await
             .unwrap();
@@ -406,14 +406,17 @@ mod tests {
                 rounds,
                 "{changes:?}"
             );
-            let changes =
-                fixture.call(&other_admin, ListBulkRequest::default()).await.unwrap().changes;
+            let changes = fixture
+                .call(&other_admin, ListBulkChangesRequest::default())
+                .await
+                .unwrap()
+                .changes;
             assert_eq!(progress(&changes), [(State::Done, 0)]);
         }
     }
 
-    fn start_for_filter(action: Action, filter: Filter) -> StartBulkRequest {
-        StartBulkRequest { action: action.into(), filter: Some(filter), ..Default::default() }
+    fn start_for_filter(action: Action, filter: Filter) -> StartBulkChangeRequest {
+        StartBulkChangeRequest { action: action.into(), filter: Some(filter), ..Default::default() }
     }
 
     /// Starts a run with each name. Its only step fails as soon as it is executed.
@@ -427,7 +430,7 @@ mod tests {
         let put = proto::PutWorkflowRequest { name: "w".into(), text, ..Default::default() };
         fixture.call(session, put).await.unwrap();
         for name in names {
-            let start = proto::StartWorkflowRequest {
+            let start = proto::CreateRunRequest {
                 name: "w".into(),
                 run_name: (*name).to_owned(),
                 delay_ms,
@@ -441,8 +444,8 @@ mod tests {
     async fn repeated_page_does_not_retry_run_that_failed_again() {
         let (fixture, shop) = with_tasks(0).await;
         start_failing_runs(&fixture, &shop, &["a"], 0).await;
-        let filter = Some(Filter::Runs(proto::ListWorkflowRunsRequest::default()));
-        let retry = StartBulkRequest { filter, ..start_for_all(Action::Retry) };
+        let filter = Some(Filter::Runs(proto::ListRunsRequest::default()));
+        let retry = StartBulkChangeRequest { filter, ..start_for_all(Action::Retry) };
         fixture.call(&shop, retry).await.unwrap();
         let (owner, BulkRow(changes)) =
             owners_page(&fixture.node, None, |_| true).unwrap().0.remove(0);
@@ -450,8 +453,8 @@ mod tests {
         let lost = Box::pin(run_step(&fixture.service.bulk, term, owner, &changes[0])).await;
         assert_eq!(lost.done, 1);
         assert_eq!(progress(&next_round(&fixture).await), [(State::Done, 0)]);
-        let runs = fixture.call(&shop, proto::ListWorkflowRunsRequest::default()).await.unwrap();
-        assert_eq!(runs.runs[0].state(), proto::workflow_run::State::Failed);
+        let runs = fixture.call(&shop, proto::ListRunsRequest::default()).await.unwrap();
+        assert_eq!(runs.runs[0].state(), proto::run::State::Failed);
     }
 
     #[tokio::test(start_paused = true)]
@@ -459,15 +462,14 @@ mod tests {
         let (fixture, shop) = with_tasks(0).await;
         start_failing_runs(&fixture, &shop, &["order-1"], 0).await;
         start_failing_runs(&fixture, &shop, &["order-1", "order-17"], HOUR_MS).await;
-        let start = proto::StartWorkflowRequest {
+        let start = proto::CreateRunRequest {
             name: "w".into(),
             run_name: "order-1".into(),
             delay_ms: HOUR_MS,
             ..Default::default()
         };
         fixture.call(&fixture.client(), start).await.unwrap();
-        let filter =
-            proto::ListWorkflowRunsRequest { name: "order-1".into(), ..Default::default() };
+        let filter = proto::ListRunsRequest { name: "order-1".into(), ..Default::default() };
         let cancel = start_for_filter(Action::Cancel, Filter::Runs(filter));
         // A starter can read its run, but only the author can cancel it.
         for (session, expected) in [(fixture.client(), 0), (shop, 2)] {
@@ -485,7 +487,7 @@ mod tests {
     async fn jobs_are_cancelled_and_retried() {
         let (fixture, shop) = with_tasks(0).await;
         let jobs = vec![proto::NewJob::default(); 3];
-        fixture.call(&shop, proto::SubmitJobsRequest { queue: "q".into(), jobs }).await.unwrap();
+        fixture.call(&shop, proto::CreateJobsRequest { queue: "q".into(), jobs }).await.unwrap();
         let filter = |state: proto::job::State| {
             let (queue, state) = ("q".into(), state.into());
             Filter::Jobs(proto::ListJobsRequest { queue, state, ..Default::default() })
@@ -526,15 +528,10 @@ mod tests {
         let (fixture, shop) = with_tasks(0).await;
         let runs = |workflow: &str, finished: proto::Finished| {
             let (workflow, finished) = (workflow.into(), finished.into());
-            Filter::Runs(proto::ListWorkflowRunsRequest {
-                workflow,
-                finished,
-                ..Default::default()
-            })
+            Filter::Runs(proto::ListRunsRequest { workflow, finished, ..Default::default() })
         };
-        let jobs = Filter::Jobs(proto::ListJobsRequest { with_work: true, ..Default::default() });
-        let bad_label =
-            proto::ListWorkflowRunsRequest { labels: vec!["x".into()], ..Default::default() };
+        let jobs = Filter::Jobs(proto::ListJobsRequest { with_input: true, ..Default::default() });
+        let bad_label = proto::ListRunsRequest { labels: vec!["x".into()], ..Default::default() };
         for (action, filter, text) in [
             (Action::Cancel, runs("", proto::Finished::Exclude), "every run"),
             (Action::Retry, jobs, "every job"),
@@ -551,8 +548,10 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn idempotency_key_starts_one_change() {
         let (fixture, shop) = with_tasks(0).await;
-        let start_with_key =
-            |action| StartBulkRequest { idempotency_key: "k".into(), ..start_for_all(action) };
+        let start_with_key = |action| StartBulkChangeRequest {
+            idempotency_key: "k".into(),
+            ..start_for_all(action)
+        };
         let first = fixture.call(&shop, start_with_key(Action::Pause)).await.unwrap();
         assert_eq!(fixture.call(&shop, start_with_key(Action::Pause)).await.unwrap(), first);
         assert_problem(

@@ -2,15 +2,15 @@
 
 use std::sync::Arc;
 
-use boomerang_core::{AccessScope, DedupHash, Permission};
+use boomerang_core::{AccessScope, IdempotencyHash, Permission};
 use boomerang_schema::rows::{BulkAction, BulkResource, BulkSpec};
 use boomerang_shard::{BULK_RETAINED_MAX, BulkStep, Reply};
 use boomerang_wire::problems::Code;
 use boomerang_wire::proto::bulk_change::Action;
-use boomerang_wire::proto::start_bulk_request::Filter;
+use boomerang_wire::proto::start_bulk_change_request::Filter;
 use boomerang_wire::proto::{
-    Finished, ListJobsRequest, ListTasksRequest, ListWorkflowRunsRequest, StartBulkRequest,
-    StartBulkResponse, TaskState, job, workflow_run,
+    Finished, ListJobsRequest, ListRunsRequest, ListTasksRequest, StartBulkChangeRequest,
+    StartBulkChangeResponse, TaskState, job, run,
 };
 use prost::Message;
 
@@ -28,7 +28,7 @@ use crate::tasks::list::check_filter;
 /// items.
 const FILTER_BYTES_MAX: usize = 4_096;
 
-impl Operation<BulkService> for StartBulkRequest {
+impl Operation<BulkService> for StartBulkChangeRequest {
     async fn execute_local(
         self,
         service: &Arc<BulkService>,
@@ -43,14 +43,14 @@ impl Operation<BulkService> for StartBulkRequest {
 async fn start(
     service: &BulkService,
     session: &Session,
-    request: StartBulkRequest,
-) -> Result<StartBulkResponse, Problem> {
+    request: StartBulkChangeRequest,
+) -> Result<StartBulkChangeResponse, Problem> {
     let caller = &session.caller;
     let spec = build_spec(&service.node, session, &request)?;
     let key =
         if request.idempotency_key.is_empty() { random_hex(16) } else { request.idempotency_key };
     let number = u64::from_be_bytes(
-        *DedupHash::new(caller.owner, &key)?.0.first_chunk().expect("8 of 16 bytes"),
+        *IdempotencyHash::new(caller.owner, &key)?.0.first_chunk().expect("8 of 16 bytes"),
     );
     let step = BulkStep::Start(spec.clone(), caller.client.clone(), caller.roles);
     if store(service, caller.owner, number, step).await? == Reply::OverQuota {
@@ -67,13 +67,16 @@ async fn start(
             "the idempotency key was already used for another bulk change; use a new key",
         ));
     }
-    Ok(StartBulkResponse { change: Some(to_proto(caller.owner, change)), ..Default::default() })
+    Ok(StartBulkChangeResponse {
+        change: Some(to_proto(caller.owner, change)),
+        ..Default::default()
+    })
 }
 
 fn build_spec(
     node: &Node,
     session: &Session,
-    request: &StartBulkRequest,
+    request: &StartBulkChangeRequest,
 ) -> Result<BulkSpec, Problem> {
     let action = match request.action() {
         Action::Cancel => BulkAction::Cancel,
@@ -137,7 +140,7 @@ impl FilterBuilder<'_> {
             limit: 0,
             next_token: String::new(),
             finished: 0,
-            with_work: false,
+            with_input: false,
             ..given
         };
         self.check_size(filter.encoded_len(), "job")?;
@@ -155,16 +158,16 @@ impl FilterBuilder<'_> {
         Ok(filter.encode_to_vec())
     }
 
-    fn runs(&self, given: ListWorkflowRunsRequest) -> Result<Vec<u8>, Problem> {
+    fn runs(&self, given: ListRunsRequest) -> Result<Vec<u8>, Problem> {
         let finished = given.finished();
         let mut filter =
-            ListWorkflowRunsRequest { limit: 0, next_token: String::new(), finished: 0, ..given };
+            ListRunsRequest { limit: 0, next_token: String::new(), finished: 0, ..given };
         self.check_size(filter.encoded_len(), "run")?;
         self.check_list(&filter)?;
-        if filter.state() == workflow_run::State::Any {
+        if filter.state() == run::State::Any {
             self.check_finished(finished)?;
             match self.action {
-                BulkAction::Retry => filter.set_state(workflow_run::State::Failed),
+                BulkAction::Retry => filter.set_state(run::State::Failed),
                 _ => filter.set_finished(Finished::Exclude),
             }
         }

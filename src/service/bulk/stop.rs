@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use boomerang_core::Permission;
 use boomerang_shard::BulkStep;
-use boomerang_wire::proto::{StopBulkRequest, StopBulkResponse};
+use boomerang_wire::proto::{StopBulkChangeRequest, StopBulkChangeResponse};
 
 use super::{find_change, read, store, to_proto};
 use crate::auth::sessions::Session;
@@ -12,7 +12,7 @@ use crate::bulk::BulkService;
 use crate::operation::{Operation, Respond};
 use crate::problem::Problem;
 
-impl Operation<BulkService> for StopBulkRequest {
+impl Operation<BulkService> for StopBulkChangeRequest {
     async fn execute_local(
         self,
         service: &Arc<BulkService>,
@@ -27,10 +27,10 @@ async fn stop(
     service: &BulkService,
     session: &Session,
     id: &str,
-) -> Result<StopBulkResponse, Problem> {
+) -> Result<StopBulkChangeResponse, Problem> {
     let (owner, change) = find_change(&service.node, session, id, Permission::Change)?;
     store(service, owner, change.number, BulkStep::Stop).await?;
-    Ok(StopBulkResponse {
+    Ok(StopBulkChangeResponse {
         change: Some(to_proto(owner, read(&service.node, owner, change.number)?)),
         ..Default::default()
     })

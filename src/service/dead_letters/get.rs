@@ -34,7 +34,7 @@ fn get(
     let (id, group) = group_of(node, &request.dead_letter_id)?;
     let row: Option<DeadLetterRow> = get_row(&node.store, &Key::dead_letter(group, id))?;
     // Report another client's dead letter as not found, so that its existence is not revealed.
-    let row = row.filter(|row| session.caller.access_scope(Permission::See).contains(row.owner));
+    let row = row.filter(|row| session.caller.access_scope(Permission::Read).contains(row.owner));
     let dead_letter = row.map(|row| to_proto(node, group, id, row)).transpose();
     node.check_still_owned(group, id.task.slot())?;
     let dead_letter = dead_letter?.flatten().ok_or_else(|| not_found(id))?;

@@ -56,7 +56,7 @@ impl ScatterGather for GroupDeadLettersRequest {
         session: &Session,
         groups: &[GroupId],
     ) -> Result<Part<Self::Item>, Problem> {
-        let filter = Filter::new(node, session, self.filter.as_ref(), Permission::See)?;
+        let filter = Filter::new(node, session, self.filter.as_ref(), Permission::Read)?;
         let (mut counts, mut count) = (GroupCounts::default(), 0);
         let resume_after = scan(node, &filter, "", groups, usize::MAX, |_, _, id, row| {
             count += 1;
@@ -139,7 +139,7 @@ fn sum(node: &Node, parts: Vec<GroupDeadLettersResponse>) -> GroupDeadLettersRes
 
 #[cfg(test)]
 mod tests {
-    use boomerang_wire::proto::Failure;
+    use boomerang_wire::proto::AttemptFailure;
 
     use super::*;
 
@@ -154,7 +154,7 @@ mod tests {
         ] {
             let mut counts = GroupCounts::default();
             for text in [first, second] {
-                let failure = Some(Failure { text: text.into(), ..Default::default() });
+                let failure = Some(AttemptFailure { text: text.into(), ..Default::default() });
                 counts.add(DeadLetterGroup { failure, count: 1, ..Default::default() });
             }
             assert_eq!(counts.0.len(), groups, "{first} and {second}");

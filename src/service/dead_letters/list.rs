@@ -57,7 +57,7 @@ impl ScatterGather for ListDeadLettersRequest {
         session: &Session,
         groups: &[GroupId],
     ) -> Result<Part<DeadLetter>, Problem> {
-        let filter = Filter::new(node, session, self.filter.as_ref(), Permission::See)?;
+        let filter = Filter::new(node, session, self.filter.as_ref(), Permission::Read)?;
         let budget = self.page_budget(node);
         let mut bytes = 0;
         let mut items = Vec::new();

@@ -21,7 +21,7 @@ impl Operation<Node> for PurgeDeadLettersRequest {
     async fn execute_local(self, node: &Arc<Node>, session: Arc<Session>, respond: Respond<Self>) {
         let result = change_local(node, &session, self).await;
         respond(result.map(|(replies, next_token)| {
-            let purged = replies.iter().filter(|(_, reply)| *reply == Reply::Stored).count() as u64;
+            let purged = replies.iter().filter(|(_, reply)| *reply == Reply::Done).count() as u64;
             PurgeDeadLettersResponse { purged, next_token, ..Default::default() }
         }));
     }

@@ -14,7 +14,9 @@ use boomerang_schema::overlay::get_row;
 use boomerang_schema::rows::DeadLetterRow;
 use boomerang_shard::Reply;
 use boomerang_wire::convert::has_job_payload;
-use boomerang_wire::proto::{ReplayDeadLettersRequest, ReplayDeadLettersResponse, Replayed};
+use boomerang_wire::proto::{
+    ReplayDeadLettersRequest, ReplayDeadLettersResponse, ReplayedDeadLetter,
+};
 
 use super::{ChangeRequest, Selector, change_distributed, change_local, group_of, select_local};
 use crate::auth::sessions::Session;
@@ -48,7 +50,7 @@ impl Operation<TaskService> for ReplayDeadLettersRequest {
                 Reply::Replayed { id } => id.to_string(),
                 _ => String::new(),
             };
-            Replayed { dead_letter_id: id.to_string(), task_id }
+            ReplayedDeadLetter { dead_letter_id: id.to_string(), task_id }
         };
         let result = change_local(&service.node, &session, self).await;
         respond(result.map(|(replies, next_token)| {
@@ -135,7 +137,10 @@ async fn dry_run(
     let mut replayed = Vec::new();
     for id in selection.ids {
         if read_in_scope(node, access_scope, id)?.is_some() {
-            replayed.push(Replayed { dead_letter_id: id.to_string(), task_id: String::new() });
+            replayed.push(ReplayedDeadLetter {
+                dead_letter_id: id.to_string(),
+                task_id: String::new(),
+            });
         }
     }
     Ok(ReplayDeadLettersResponse {

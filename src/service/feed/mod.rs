@@ -20,7 +20,7 @@ use boomerang_schema::overlay::get_row;
 use boomerang_schema::rows::feed::{FeedLimits, FeedSettingsRow};
 use boomerang_shard::feed::Cursor;
 use boomerang_wire::proto::{
-    FeedSettings, FeedShard, ReadFeedRequest, ReadFeedResponse, ShardFeedRequest,
+    FeedSettings, FeedShard, ReadHistoryFeedRequest, ReadHistoryFeedResponse, ShardFeedRequest,
 };
 use boomerang_wire::routing::Access;
 use bytes::Bytes;
@@ -101,7 +101,7 @@ pub(crate) async fn distribute_settings(
     Ok(())
 }
 
-impl Operation<Node> for ReadFeedRequest {
+impl Operation<Node> for ReadHistoryFeedRequest {
     async fn execute_local(self, node: &Arc<Node>, session: Arc<Session>, respond: Respond<Self>) {
         let task_node = node.clone();
         let work = async move { read(&task_node, &session, self).await };
@@ -136,10 +136,10 @@ struct Share {
 async fn read(
     node: &Arc<Node>,
     session: &Arc<Session>,
-    request: ReadFeedRequest,
-) -> Result<ReadFeedResponse, Problem> {
+    request: ReadHistoryFeedRequest,
+) -> Result<ReadHistoryFeedResponse, Problem> {
     let caller = &session.caller;
-    let AccessScope::Namespace(namespace) = caller.access_scope(Permission::See) else {
+    let AccessScope::Namespace(namespace) = caller.access_scope(Permission::Read) else {
         return Err(Problem::unauthorized(format!(
             "client '{}' may not read the history feed, which covers all clients: it needs one of \
              viewer, operator, admin",
@@ -169,7 +169,7 @@ async fn read(
         probes.push(Share { shard, limit: 0, bytes_max: 0 });
     }
 
-    let mut page = ReadFeedResponse { enabled: since_ms.is_some(), ..Default::default() };
+    let mut page = ReadHistoryFeedResponse { enabled: since_ms.is_some(), ..Default::default() };
     read_shards(node, session, &probes, &mut shards, &mut page).await;
     let used_bytes = page.encoded_len() + cursors.len() * OVERHEAD_BYTES_PER_SHARD;
     let shares = divide_page(&shards, limit, page_bytes(node).saturating_sub(used_bytes) as u64);
@@ -217,7 +217,7 @@ async fn read_shards(
     session: &Arc<Session>,
     shares: &[Share],
     shards: &mut [ShardProgress],
-    page: &mut ReadFeedResponse,
+    page: &mut ReadHistoryFeedResponse,
 ) {
     for chunk in shares.chunks(CONCURRENT_REQUESTS_MAX) {
         let mut calls = Vec::new();

@@ -14,9 +14,9 @@ use crate::test_util::{HOUR_MS, TestNode, assert_problem, local_task, remote_tas
 /// Longer than it takes for a shard's leader to notice a feed and maintain it.
 const MAINTENANCE: Duration = Duration::from_secs(10);
 
-fn put_request(retention_ms: u64, max_bytes: u64) -> proto::NamespaceRequest {
+fn put_request(retention_ms: u64, max_bytes: u64) -> proto::PutNamespaceRequest {
     let history_feed = Some(FeedSettings { retention_ms, max_bytes });
-    proto::NamespaceRequest { name: "default".into(), history_feed, ..Default::default() }
+    proto::PutNamespaceRequest { name: "default".into(), history_feed, ..Default::default() }
 }
 
 async fn node_with_feed(retention_ms: u64, max_bytes: u64) -> TestNode {
@@ -25,7 +25,7 @@ async fn node_with_feed(retention_ms: u64, max_bytes: u64) -> TestNode {
     fixture
 }
 
-/// Registers and cancels a task, which yields one record. Returns the task's ID.
+/// Creates and cancels a task, which yields one record. Returns the task's ID.
 async fn cancel_new(fixture: &TestNode, task: proto::Task) -> String {
     let client = fixture.client_without_redirects();
     let task_id = fixture.call(&client, task).await.unwrap().task_id;
@@ -33,16 +33,16 @@ async fn cancel_new(fixture: &TestNode, task: proto::Task) -> String {
     task_id
 }
 
-async fn next_page(fixture: &TestNode, cursor: &str, limit: u32) -> ReadFeedResponse {
-    let request = ReadFeedRequest { cursor: cursor.into(), limit };
+async fn next_page(fixture: &TestNode, cursor: &str, limit: u32) -> ReadHistoryFeedResponse {
+    let request = ReadHistoryFeedRequest { cursor: cursor.into(), limit };
     fixture.call(&fixture.with_role(Role::Viewer), request).await.unwrap()
 }
 
-fn task_ids(page: &ReadFeedResponse) -> Vec<&str> {
+fn task_ids(page: &ReadHistoryFeedResponse) -> Vec<&str> {
     page.records.iter().map(|record| record.task_id.as_str()).collect()
 }
 
-fn reasons(page: &ReadFeedResponse) -> Vec<Reason> {
+fn reasons(page: &ReadHistoryFeedResponse) -> Vec<Reason> {
     page.gaps.iter().map(|gap| gap.reason()).collect()
 }
 
@@ -78,8 +78,7 @@ async fn run_yields_one_record_and_its_internal_tasks_none() {
     let put =
         proto::PutWorkflowRequest { name: "w".into(), text: text.into(), ..Default::default() };
     fixture.call(&fixture.admin(), put).await.unwrap();
-    let start =
-        proto::StartWorkflowRequest { name: "w".into(), key: "k".into(), ..Default::default() };
+    let start = proto::CreateRunRequest { name: "w".into(), key: "k".into(), ..Default::default() };
     let run_id = fixture.call(&fixture.admin(), start).await.unwrap().run_id;
     sleep(MAINTENANCE).await;
     let page = next_page(&fixture, "", 0).await;
@@ -229,7 +228,7 @@ async fn invalid_requests_are_rejected() {
     for (cursor, limit, field) in
         [("?", 0, "cursor"), (other_namespace.as_str(), 0, "cursor"), ("", 1_001, "limit")]
     {
-        let request = ReadFeedRequest { cursor: cursor.into(), limit };
+        let request = ReadHistoryFeedRequest { cursor: cursor.into(), limit };
         let problem = fixture.expect_rejection(&fixture.admin(), request).await;
         assert_problem(field, &problem, Code::InvalidRequest, field);
     }
@@ -238,9 +237,10 @@ async fn invalid_requests_are_rejected() {
 #[tokio::test(start_paused = true)]
 async fn feed_shows_only_the_callers_namespace() {
     let fixture = node_with_feed(HOUR_MS, 0).await;
-    let shop = proto::NamespaceRequest { name: "shop".into(), ..put_request(HOUR_MS, 0) };
+    let shop = proto::PutNamespaceRequest { name: "shop".into(), ..put_request(HOUR_MS, 0) };
     fixture.call(&fixture.admin(), shop).await.unwrap();
     cancel_new(&fixture, local_task()).await;
-    let page = fixture.call(&fixture.admin_of("shop"), ReadFeedRequest::default()).await.unwrap();
+    let page =
+        fixture.call(&fixture.admin_of("shop"), ReadHistoryFeedRequest::default()).await.unwrap();
     assert!(page.enabled && page.records.is_empty(), "{page:?}");
 }

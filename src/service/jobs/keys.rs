@@ -9,7 +9,7 @@ use std::sync::Arc;
 use boomerang_core::QueueName;
 use boomerang_wire::operations::Request;
 use boomerang_wire::problems::Code;
-use boomerang_wire::proto::partition_request::Ask;
+use boomerang_wire::proto::partition_request::Action;
 
 use super::queues::{self, Queue};
 use super::read::job_id;
@@ -44,9 +44,9 @@ pub(super) async fn resolve(
         Box::pin(queues::refresh(service, session)).await?;
     }
     let queue = Queue::existing(&service.node, namespace, &name)?;
-    let (partition, ask) =
-        (partition_of_key(key, queue.settings.partitions), Ask::FindKey(key.to_owned()));
-    let found = Box::pin(queue.call(service, session, partition, ask)).await?.job_id;
+    let (partition, action) =
+        (partition_of_key(key, queue.settings.partitions), Action::FindKey(key.to_owned()));
+    let found = Box::pin(queue.call(service, session, partition, action)).await?.job_id;
     if found.is_empty() {
         let text = format!(
             "job not found: client '{}' has no job with key '{key}' in queue '{name}'. Check the \

@@ -1,5 +1,5 @@
 //! Background work of shard leaders: expiring job leases, declaring silent workers dead, and
-//! removing finished jobs and their dedup pointers.
+//! removing finished jobs and their idempotency pointers.
 //!
 //! Leaders only propose these changes. The state machine checks the condition again when it applies
 //! them, so a race with a heartbeat is harmless.
@@ -12,9 +12,9 @@ use boomerang_base::blocking;
 use boomerang_base::events::EventType;
 use boomerang_core::{GroupId, InstantMs, Owner, Partition, WorkerId};
 use boomerang_schema::keys::Key;
-use boomerang_schema::keys::jobs::{WorkKey, WorkPrefix};
+use boomerang_schema::keys::jobs::{JobKey, JobPrefix};
 use boomerang_schema::rows::jobs::{JobRow, PartitionRow, WorkerRow};
-use boomerang_shard::jobs::{Retention, WorkReply, WorkRequest, WorkerAction};
+use boomerang_shard::jobs::{JobReply, JobRequest, Retention, WorkerAction};
 use futures::StreamExt;
 use futures::future::join_all;
 use futures::stream::FuturesUnordered;
@@ -104,7 +104,7 @@ async fn expire_leases_in_range(
     time_range: std::ops::Range<InstantMs>,
     now_ms: InstantMs,
 ) -> Result<InstantMs, Problem> {
-    let key_at = |at_ms| Key::work_range(group, WorkPrefix::Deadlines(at_ms)).0;
+    let key_at = |at_ms| Key::job_range(group, JobPrefix::Deadlines(at_ms)).0;
     let (mut range, mut next_ms) =
         ((key_at(time_range.start), key_at(time_range.end)), time_range.end);
     loop {
@@ -112,7 +112,7 @@ async fn expire_leases_in_range(
         let owned_slots = node.proposer.slots().owned(group)?;
         let (mut expirations, mut is_complete) = (Vec::new(), rows.len() < SCAN_BATCH_ROWS);
         for (key, ()) in rows {
-            let WorkKey::Deadline(at_ms, id) = key else { continue };
+            let JobKey::Deadline(at_ms, id) = key else { continue };
             if at_ms > now_ms {
                 (next_ms, is_complete) = (next_ms.min(at_ms), true);
                 break;
@@ -120,13 +120,13 @@ async fn expire_leases_in_range(
             range.0 = key_after(group, &key);
             if owned_slots.contains(id.slot()) {
                 expirations.push(async move {
-                    (at_ms, id, propose_and_wait(node, group, WorkRequest::Deadline(id)).await)
+                    (at_ms, id, propose_and_wait(node, group, JobRequest::Deadline(id)).await)
                 });
             }
         }
         for (at_ms, id, reply) in join_all(expirations).await {
             match reply? {
-                WorkReply::Job { job, .. } => {
+                JobReply::Job { job, .. } => {
                     node.metrics.job_leases_expired.inc();
                     read::report_state_change(node, id, &job);
                     spans::end_attempt(node, id, &job);
@@ -145,7 +145,7 @@ async fn expire_leases_in_range(
 /// Rewinds the lease deadlines and retry times of a shard's jobs, after a clock repair has rewound
 /// the shard's time. Otherwise those times would lie far in the future.
 pub(crate) async fn rewind_jobs(node: &Node, group: GroupId) -> Result<(), Problem> {
-    let mut range = Key::work_range(group, WorkPrefix::Jobs);
+    let mut range = Key::job_range(group, JobPrefix::Jobs);
     loop {
         let rows = blocking::in_place(|| scan::<JobRow>(&node.store, &range, SCAN_BATCH_ROWS))?;
         let Some((last, _)) = rows.last() else { return Ok(()) };
@@ -158,7 +158,7 @@ pub(crate) async fn rewind_jobs(node: &Node, group: GroupId) -> Result<(), Probl
             })
             .collect();
         for reply in join_all(
-            ids.into_iter().map(|id| propose_and_wait(node, group, WorkRequest::RewindClock(id))),
+            ids.into_iter().map(|id| propose_and_wait(node, group, JobRequest::RewindClock(id))),
         )
         .await
         {
@@ -181,8 +181,8 @@ async fn trim(node: &Node, group: GroupId) -> Result<(), Problem> {
             // few more jobs always expire during a trim, so a loop that ran until none were left
             // would never finish.
             if matches!(
-                propose_and_wait(node, group, WorkRequest::Trim(partition, retention)).await?,
-                WorkReply::Changed(100..)
+                propose_and_wait(node, group, JobRequest::Trim(partition, retention)).await?,
+                JobReply::Changed(100..)
             ) {
                 pending_partitions.insert(partition, retention);
             }
@@ -198,10 +198,10 @@ fn partitions_to_trim(
     let (mut found, owned_slots) = (HashMap::new(), node.proposer.slots().owned(group)?);
     for (key, row) in scan::<PartitionRow>(
         &node.store,
-        &Key::work_range(group, WorkPrefix::Partitions(None)),
+        &Key::job_range(group, JobPrefix::Partitions(None)),
         usize::MAX,
     )? {
-        if let WorkKey::Partition(partition) = key
+        if let JobKey::Partition(partition) = key
             && !row.ended.is_empty()
             && owned_slots.contains(partition.slot)
             && let Some(settings) = queues::settings(node, partition.namespace, &row.queue)?
@@ -210,7 +210,7 @@ fn partitions_to_trim(
                 keep_ms: settings.keep_ms,
                 keep_bytes: settings.share(settings.keep_bytes),
             };
-            let oldest = read(&node.store, group, &WorkKey::Ended(partition, row.ended.start))?;
+            let oldest = read(&node.store, group, &JobKey::Ended(partition, row.ended.start))?;
             if oldest.is_none_or(|oldest| {
                 retention.should_remove(&oldest, row.ended_bytes, node.clock.now_ms())
             }) {
@@ -250,14 +250,14 @@ async fn watch_workers(service: &JobService) {
 /// system shard's leader. Before then, there may have been no leader to receive them.
 async fn expire_workers(node: &Node, leader_since_ms: InstantMs) -> Result<(), Problem> {
     let (mut range, now_ms) =
-        (Key::work_range(GroupId::SYSTEM, WorkPrefix::Workers(None)), node.clock.now_ms());
+        (Key::job_range(GroupId::SYSTEM, JobPrefix::Workers(None)), node.clock.now_ms());
     loop {
         let rows = scan::<WorkerRow>(&node.store, &range, SCAN_BATCH_ROWS)?;
         let Some((last, _)) = rows.last() else { return Ok(()) };
         range.0 = key_after(GroupId::SYSTEM, last);
         let mut expirations = Vec::new();
         for (key, worker) in rows {
-            let WorkKey::Worker(namespace, id) = key else { continue };
+            let JobKey::Worker(namespace, id) = key else { continue };
             let (action, at_ms) = match worker.is_dead {
                 true => (WorkerAction::Prune, worker.heartbeat_ms + DEAD_WORKER_RETENTION_MS),
                 false => (
@@ -295,9 +295,9 @@ async fn expire_worker(
     action: WorkerAction,
 ) -> Result<(), Problem> {
     let was_alive = action != WorkerAction::Prune;
-    if propose_and_wait(node, GroupId::SYSTEM, WorkRequest::Worker(owner, id.clone(), action))
+    if propose_and_wait(node, GroupId::SYSTEM, JobRequest::Worker(owner, id.clone(), action))
         .await?
-        == WorkReply::Changed(1)
+        == JobReply::Changed(1)
         && was_alive
     {
         tracing::warn!(

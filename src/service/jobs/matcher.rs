@@ -26,9 +26,9 @@ use boomerang_base::rate_limit::{Rate, TokenBucket};
 use boomerang_core::{GroupId, Owner, Partition, Resources};
 use boomerang_schema::StoreError;
 use boomerang_schema::keys::Key;
-use boomerang_schema::keys::jobs::{Hash, LanePosition, WorkKey, WorkPrefix};
+use boomerang_schema::keys::jobs::{Hash, JobKey, JobPrefix, LanePosition};
 use boomerang_schema::rows::jobs::{LaneRow, OutputRow, Report};
-use boomerang_shard::jobs::{ClaimJobs, Finish, Lease, PartitionUpdate, WorkReply, WorkRequest};
+use boomerang_shard::jobs::{ClaimJobs, Finish, JobReply, JobRequest, Lease, PartitionUpdate};
 use boomerang_wire::proto;
 use boomerang_wire::proto::{PartitionResponse, partition_request, worker};
 use boomerang_wire::routing::Access;
@@ -353,15 +353,16 @@ impl Matcher {
         if assignments.is_empty() {
             return Ok(());
         }
-        // A job's work (its handler and payload) can be read before the job is claimed, because the
-        // claim fails if the job has been replaced since it was chosen.
+        // A job's input (its handler and payload) can be read before the job is claimed, because
+        // the claim fails if the job has been replaced since it was chosen.
         let ids = assignments.iter().flat_map(|(_, jobs)| jobs).map(|position| position.id);
-        let mut works = read::read_work(&self.context.node, self.context.group, ids)?.into_iter();
+        let mut inputs =
+            read::read_inputs(&self.context.node, self.context.group, ids)?.into_iter();
         let claims = assignments.into_iter().map(|(poll, jobs)| {
             let jobs = jobs
                 .into_iter()
-                .zip(&mut works)
-                .filter_map(|(position, work)| Some((position, work?)))
+                .zip(&mut inputs)
+                .filter_map(|(position, input)| Some((position, input?)))
                 .collect();
             let reserved = self.ready.is_reserved(&poll.offer.worker);
             self.context.claim(poll, jobs, reserved)
@@ -503,11 +504,11 @@ impl PartitionContext {
     fn load(&self) -> Result<ReadyJobs, StoreError> {
         let lanes = scan(
             &self.node.store,
-            &Key::work_range(self.group, WorkPrefix::Lanes(self.partition)),
+            &Key::job_range(self.group, JobPrefix::Lanes(self.partition)),
             usize::MAX,
         )?;
         let lanes = lanes.into_iter().filter_map(|(key, row)| {
-            if let WorkKey::Lane(_, id) = key { Some((id, row)) } else { None }
+            if let JobKey::Lane(_, id) = key { Some((id, row)) } else { None }
         });
         ReadyJobs::load(lanes.collect(), self)
     }
@@ -517,7 +518,7 @@ impl PartitionContext {
     async fn claim(
         &self,
         poll: Poll,
-        jobs: Vec<(LanePosition, proto::Work)>,
+        jobs: Vec<(LanePosition, proto::JobInput)>,
         reserved: bool,
     ) -> Result<(), Problem> {
         let leases = self.acquire_leases(&poll, jobs).await;
@@ -534,7 +535,7 @@ impl PartitionContext {
     async fn acquire_leases(
         &self,
         poll: &Poll,
-        works: Vec<(LanePosition, proto::Work)>,
+        inputs: Vec<(LanePosition, proto::JobInput)>,
     ) -> Result<Vec<proto::Lease>, Problem> {
         let Self { node, group, partition, queue, number, .. } = self;
         // The worker measures `valid_for_ms` from when it sent the poll, so `valid_for_ms` is the
@@ -545,7 +546,7 @@ impl PartitionContext {
         let (worker, concurrency_per_key) =
             (poll.offer.worker.clone(), queue.settings.concurrency_per_key);
         let (jobs, numbers) =
-            works.iter().map(|(position, _)| (position.id, position.number)).unzip();
+            inputs.iter().map(|(position, _)| (position.id, position.number)).unzip();
         let claim = ClaimJobs {
             partition: *partition,
             holder: poll.holder,
@@ -554,20 +555,20 @@ impl PartitionContext {
             jobs,
             numbers,
         };
-        let WorkReply::Claimed(claimed_jobs) =
-            propose_and_wait(node, *group, WorkRequest::Claim(claim)).await?
+        let JobReply::Claimed(claimed_jobs) =
+            propose_and_wait(node, *group, JobRequest::Claim(claim)).await?
         else {
             unreachable!("unexpected reply to a claim")
         };
-        let (mut leases, mut works) = (Vec::with_capacity(claimed_jobs.len()), works.into_iter());
+        let (mut leases, mut inputs) = (Vec::with_capacity(claimed_jobs.len()), inputs.into_iter());
         for (id, mut job) in claimed_jobs {
-            let (_, work) = works
+            let (_, input) = inputs
                 .find(|(position, _)| (position.id, position.number) == (id, job.number))
                 .expect("jobs are claimed in request order");
             read::report_state_change(node, id, &job);
             spans::start_attempt(node, id, &mut job, &queue.name);
             let job = proto::Job {
-                work: Some(work),
+                input: Some(input),
                 ..read::job_to_proto(id, job, &queue.name, *number, node.clock.now_ms())
             };
             leases.push(proto::Lease {
@@ -581,7 +582,7 @@ impl PartitionContext {
 
     /// Releases a job whose poll was abandoned during the claim. If this fails, the job stays
     /// leased until the lease expires.
-    async fn release(&self, holder: Owner, lease: proto::Lease) -> Result<WorkReply, Problem> {
+    async fn release(&self, holder: Owner, lease: proto::Lease) -> Result<JobReply, Problem> {
         let lease = Lease {
             id: read::job_id(&lease.job.unwrap_or_default().job_id)?,
             token: lease.token.parse()?,
@@ -595,13 +596,13 @@ impl PartitionContext {
             error,
             output: OutputRow::default(),
         };
-        propose_and_wait(&self.node, self.group, WorkRequest::Finish(lease, finish)).await
+        propose_and_wait(&self.node, self.group, JobRequest::Finish(lease, finish)).await
     }
 }
 
 impl PartitionStore for PartitionContext {
     fn lane(&self, lane: Hash) -> Result<Option<LaneRow>, StoreError> {
-        read(&self.node.store, self.group, &WorkKey::Lane(self.partition, lane))
+        read(&self.node.store, self.group, &JobKey::Lane(self.partition, lane))
     }
 
     fn waiting(
@@ -610,25 +611,21 @@ impl PartitionStore for PartitionContext {
         from: LanePosition,
         limit: usize,
     ) -> Result<Vec<(LanePosition, u64)>, StoreError> {
-        let (_, range_end) = Key::work_range(self.group, WorkPrefix::Waiting(self.partition, lane));
+        let (_, range_end) = Key::job_range(self.group, JobPrefix::Waiting(self.partition, lane));
         let rows = scan(
             &self.node.store,
-            &(Key::work(self.group, &WorkKey::Waiting(self.partition, lane, from)), range_end),
+            &(Key::job(self.group, &JobKey::Waiting(self.partition, lane, from)), range_end),
             limit,
         )?;
         Ok(rows
             .into_iter()
             .filter_map(|(key, bytes)| {
-                if let WorkKey::Waiting(.., position) = key {
-                    Some((position, bytes))
-                } else {
-                    None
-                }
+                if let JobKey::Waiting(.., position) = key { Some((position, bytes)) } else { None }
             })
             .collect())
     }
 
     fn running(&self, key: Hash) -> Result<u64, StoreError> {
-        Ok(read(&self.node.store, self.group, &WorkKey::Count(self.partition, key))?.unwrap_or(0))
+        Ok(read(&self.node.store, self.group, &JobKey::Count(self.partition, key))?.unwrap_or(0))
     }
 }

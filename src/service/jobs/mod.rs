@@ -39,7 +39,7 @@ use boomerang_core::{GroupId, InstantMs, Invalid, NamespaceId, Partition, TaskId
 use boomerang_raft::Observer;
 use boomerang_schema::rows::ShardMetaRow;
 use boomerang_shard::Effect;
-use boomerang_shard::jobs::WorkEffect;
+use boomerang_shard::jobs::JobEffect;
 use boomerang_wire::operations::WAIT_MS_MAX;
 use tokio::runtime::Handle;
 use tokio::sync::{Semaphore, mpsc, watch};
@@ -150,21 +150,21 @@ impl JobTracker {
         self.deadlines.lock().entry(group).and_modify(|earliest| *earliest = at_ms.min(*earliest));
     }
 
-    fn handle_effect(&self, group: GroupId, effect: WorkEffect) {
+    fn handle_effect(&self, group: GroupId, effect: JobEffect) {
         match effect {
-            WorkEffect::Partition(partition, update) => {
+            JobEffect::Partition(partition, update) => {
                 if let Some(matcher) = self.matchers.lock().get(&(group, partition)) {
                     let _ = matcher.send(matcher::Message::Update(update));
                 }
             }
-            WorkEffect::Deadline(at_ms) => self.record_deadline(group, at_ms),
-            WorkEffect::Ended { id, has_task } => {
+            JobEffect::Deadline(at_ms) => self.record_deadline(group, at_ms),
+            JobEffect::Ended { id, has_task } => {
                 self.notify_end(id);
                 if has_task {
                     self.ends.record(group, id);
                 }
             }
-            WorkEffect::Registry(namespace) => {
+            JobEffect::Registry(namespace) => {
                 self.registries
                     .lock()
                     .entry(namespace)
@@ -178,7 +178,7 @@ impl Observer for JobTracker {
     fn applied(&self, group: GroupId, _: &ShardMetaRow, effects: &[Effect]) {
         for effect in effects {
             match effect {
-                Effect::Work(effect) => self.handle_effect(group, **effect),
+                Effect::Job(effect) => self.handle_effect(group, **effect),
                 Effect::Run(update) => {
                     self.subscriptions.lock().remove(&(update.id, AwaitedEvent::Change));
                     if update.end.is_some() {

@@ -1,7 +1,7 @@
-//! Requests that maintain dedup pointers.
+//! Requests that maintain idempotency pointers.
 //!
 //! Each idempotency key has an *owning partition*, chosen by its hash. If the key's job is stored
-//! in another partition, the owning partition holds a *dedup pointer* to it.
+//! in another partition, the owning partition holds an *idempotency pointer* to it.
 //! [`boomerang_shard::jobs::pointers`] explains why the protocol is safe.
 
 use std::collections::BTreeMap;
@@ -13,12 +13,12 @@ use boomerang_core::{
     ClientId, ClientLimits, ClientNumber, GroupId, NamespaceId, Owner, QueueName, Roles,
 };
 use boomerang_schema::keys::Key;
-use boomerang_schema::keys::jobs::{Hash, WorkKey, WorkPrefix};
+use boomerang_schema::keys::jobs::{Hash, JobKey, JobPrefix};
 use boomerang_schema::rows::jobs::{PointerCheckRow, PointerRow};
-use boomerang_shard::jobs::{KeyLocation, KeyStatus, WorkReply, WorkRequest};
-use boomerang_wire::proto::JobKey;
+use boomerang_shard::jobs::{JobReply, JobRequest, KeyLocation, KeyStatus};
+use boomerang_wire::proto::JobIdempotencyKey;
 use boomerang_wire::proto::partition_request::keys::Step;
-use boomerang_wire::proto::partition_request::{Ask, Keys};
+use boomerang_wire::proto::partition_request::{Action, Keys};
 use boomerang_wire::routing::BATCH_TASKS_MAX;
 use futures::StreamExt;
 use tokio::time::Instant;
@@ -41,17 +41,21 @@ async fn call_partition(
     session: &Arc<Session>,
     (queue, number): (&Queue, u8),
     keys_request: Keys,
-) -> Result<Vec<JobKey>, Problem> {
+) -> Result<Vec<JobIdempotencyKey>, Problem> {
     let count = if keys_request.step() == Step::Recheck { 0 } else { keys_request.keys.len() };
-    let keys = queue.call(service, session, number, Ask::Keys(keys_request)).await?.keys;
+    let keys = queue.call(service, session, number, Action::Keys(keys_request)).await?.keys;
     if keys.len() != count {
         return Err(Problem::maybe_done("a partition did not return a result for every key"));
     }
     Ok(keys)
 }
 
-fn job_key(key: Hash, partition: u8) -> JobKey {
-    JobKey { hash: key.to_vec().into(), partition: partition.into(), ..Default::default() }
+fn job_key(key: Hash, partition: u8) -> JobIdempotencyKey {
+    JobIdempotencyKey {
+        hash: key.to_vec().into(),
+        partition: partition.into(),
+        ..Default::default()
+    }
 }
 
 fn partition_number(partition: u32) -> Result<u8, Problem> {
@@ -118,7 +122,7 @@ pub(super) async fn remove_unused(
     (group, owning_number): (GroupId, u8),
 ) -> Result<bool, Problem> {
     let (owning_partition, started) = (queue.partition(owning_number), Instant::now());
-    let full_range = Key::work_range(group, WorkPrefix::Pointers(owning_partition));
+    let full_range = Key::job_range(group, JobPrefix::Pointers(owning_partition));
     let mut range = full_range.clone();
     while started.elapsed() < REMOVAL_TIME_LIMIT {
         let rows = blocking::in_place(|| {
@@ -128,7 +132,7 @@ pub(super) async fn remove_unused(
         range.0 = key_after(group, last);
         let mut by_partition = BTreeMap::<u8, Vec<Hash>>::new();
         for (key, pointer) in rows {
-            if let WorkKey::Pointer(_, key) = key {
+            if let JobKey::Pointer(_, key) = key {
                 by_partition.entry(pointer.partition).or_default().push(key);
             }
         }
@@ -155,11 +159,11 @@ pub(crate) async fn handle(
     queue: Queue,
     (group, local_number): (GroupId, u8),
     keys_request: Keys,
-) -> Result<Vec<JobKey>, Problem> {
+) -> Result<Vec<JobIdempotencyKey>, Problem> {
     if keys_request.keys.len() > BATCH_TASKS_MAX {
         return Err(Problem::invalid(format!("keys: the limit is {BATCH_TASKS_MAX}")));
     }
-    let parse_key = |key: &JobKey| {
+    let parse_key = |key: &JobIdempotencyKey| {
         let hash = Hash::try_from(&key.hash[..])
             .map_err(|_| Problem::invalid("hash: must be 16 bytes long"))?;
         Ok((
@@ -174,30 +178,30 @@ pub(crate) async fn handle(
     let request = match keys_request.step() {
         Step::Point => {
             let keys = keys.map(|(status, preferred)| (status.key, preferred)).collect();
-            WorkRequest::LocateKeys(queue.namespace, queue.name, queue.version, local_number, keys)
+            JobRequest::LocateKeys(queue.namespace, queue.name, queue.version, local_number, keys)
         }
         Step::Find => {
-            WorkRequest::FindKeys(local_partition, keys.map(|(status, _)| status.key).collect())
+            JobRequest::FindKeys(local_partition, keys.map(|(status, _)| status.key).collect())
         }
-        Step::Recheck => WorkRequest::RecheckPointers(
+        Step::Recheck => JobRequest::RecheckPointers(
             local_partition,
             partition_number(keys_request.partition)?,
             keys.map(|(status, _)| status).collect(),
         ),
     };
-    let location_to_proto = |location: KeyLocation| JobKey {
+    let location_to_proto = |location: KeyLocation| JobIdempotencyKey {
         partition: location.partition.into(),
         at_ms: location.until_ms,
         ..Default::default()
     };
-    let status_to_proto = |status: KeyStatus| JobKey {
+    let status_to_proto = |status: KeyStatus| JobIdempotencyKey {
         held: status.is_held,
         at_ms: status.at_ms,
         ..job_key(status.key, 0)
     };
     Ok(match propose_and_wait(node, group, request).await? {
-        WorkReply::Located(results) => results.into_iter().map(location_to_proto).collect(),
-        WorkReply::Found(results) => results.into_iter().map(status_to_proto).collect(),
+        JobReply::Located(results) => results.into_iter().map(location_to_proto).collect(),
+        JobReply::Found(results) => results.into_iter().map(status_to_proto).collect(),
         _ => Vec::new(),
     })
 }
@@ -205,7 +209,7 @@ pub(crate) async fn handle(
 /// Rechecks a shard's pointers that are due for a check. Pointers to an unreachable partition are
 /// left for the next pass.
 pub(super) async fn check_due(service: &Arc<JobService>, group: GroupId) -> Result<(), Problem> {
-    let key_at = |at_ms| Key::work_range(group, WorkPrefix::PointerChecks(at_ms)).0;
+    let key_at = |at_ms| Key::job_range(group, JobPrefix::PointerChecks(at_ms)).0;
     let mut range = (key_at(0), key_at(service.node.clock.now_ms()));
     loop {
         let rows = blocking::in_place(|| {
@@ -216,7 +220,7 @@ pub(super) async fn check_due(service: &Arc<JobService>, group: GroupId) -> Resu
         let (owned_slots, mut due_keys) =
             (service.node.proposer.slots().owned(group)?, BTreeMap::<_, Vec<Hash>>::new());
         for (key, PointerCheckRow { queue, owning_partition: owning_number, partition }) in rows {
-            if let WorkKey::PointerCheck(_, owning_partition, key) = key
+            if let JobKey::PointerCheck(_, owning_partition, key) = key
                 && owned_slots.contains(owning_partition.slot)
             {
                 due_keys
@@ -234,7 +238,7 @@ pub(super) async fn check_due(service: &Arc<JobService>, group: GroupId) -> Resu
         let mut checks = futures::stream::iter(checks).buffer_unordered(CONCURRENT_CHECKS_MAX);
         while let Some(result) = checks.next().await {
             if let Err(problem) = result {
-                tracing::debug!(shard = %group, error = problem.text, "dedup pointer check failed, will retry");
+                tracing::debug!(shard = %group, error = problem.text, "idempotency pointer check failed, will retry");
             }
         }
     }

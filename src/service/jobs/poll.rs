@@ -17,10 +17,10 @@ use boomerang_core::locks::Mutex;
 use boomerang_core::{GroupId, Owner, Partition, QueueName, Resources, WorkerId};
 use boomerang_wire::problems::Code;
 use boomerang_wire::proto::finish_job_request::Outcome;
-use boomerang_wire::proto::partition_request::{Ask, Claim};
+use boomerang_wire::proto::partition_request::{Action, Claim};
 use boomerang_wire::proto::{
-    FinishJobRequest, Lease, PartitionResponse, PollRequest, PollResponse, WorkerHeartbeatRequest,
-    worker,
+    FinishJobRequest, HeartbeatWorkerRequest, Lease, PartitionResponse, PollQueuesRequest,
+    PollQueuesResponse, worker,
 };
 use futures::future::{BoxFuture, join_all};
 use futures::stream::FuturesUnordered;
@@ -103,8 +103,8 @@ struct ActivePoll {
 pub(crate) async fn poll(
     service: Arc<JobService>,
     session: Arc<Session>,
-    request: PollRequest,
-) -> Result<PollResponse, Problem> {
+    request: PollQueuesRequest,
+) -> Result<PollQueuesResponse, Problem> {
     if !(1..=QUEUES_MAX).contains(&request.queues.len()) {
         return Err(Problem::invalid(format!("queues: must contain 1 to {QUEUES_MAX} queues")));
     }
@@ -144,7 +144,7 @@ pub(crate) async fn poll(
         let leases = active_poll.claim(&targets, claim_waits).await;
         if leases.as_ref().is_ok_and(|leases| !leases.is_empty()) || active_poll.remaining_ms() == 0
         {
-            return Ok(PollResponse {
+            return Ok(PollQueuesResponse {
                 leases: leases?,
                 worker_state: state.into(),
                 ..Default::default()
@@ -213,7 +213,7 @@ impl ActivePoll {
             RecentPoll { reported_at: Instant::now(), reserved_by: self.reserved_by },
         );
         let (service, session) = (self.service.clone(), self.session.clone());
-        let request = WorkerHeartbeatRequest {
+        let request = HeartbeatWorkerRequest {
             worker_id: self.worker.1.to_string(),
             polled: true,
             ..Default::default()
@@ -286,10 +286,16 @@ impl ActivePoll {
         }
     }
 
-    fn request(&self, target: &PollTarget, slots: u32, wait_ms: u64) -> Ask {
+    fn request(&self, target: &PollTarget, slots: u32, wait_ms: u64) -> Action {
         let [free, capacity] = [&self.free, &self.capacity]
             .map(|resources| Some(resources_to_proto(self.offered(target, resources))));
-        Ask::Claim(Claim { worker_id: self.worker.1.to_string(), slots, wait_ms, free, capacity })
+        Action::Claim(Claim {
+            worker_id: self.worker.1.to_string(),
+            slots,
+            wait_ms,
+            free,
+            capacity,
+        })
     }
 
     /// Claims from the first partition that has jobs. Fails only if no partition returned jobs and
@@ -302,11 +308,11 @@ impl ActivePoll {
             if targets.len() > 1 && self.route(target) == Route::NoLeader {
                 continue;
             }
-            let (elapsed_ms, operation) = (
+            let (elapsed_ms, action) = (
                 millis(self.received_at.elapsed()),
                 self.request(target, self.slots, if waits { self.remaining_ms() } else { 0 }),
             );
-            let mut response = match self.claim_at(target, operation, targets.len() > 1).await {
+            let mut response = match self.claim_at(target, action, targets.len() > 1).await {
                 Ok(response) => response,
                 // The queue was deleted, but this node has not applied the deletion yet.
                 Err(problem) if problem.code == Code::NotFound => continue,
@@ -337,17 +343,17 @@ impl ActivePoll {
     async fn claim_at(
         &self,
         target: &PollTarget,
-        operation: Ask,
+        action: Action,
         has_others: bool,
     ) -> Result<PartitionResponse, Problem> {
         if self.route(target) == Route::Local {
-            return target.queue.call(&self.service, &self.session, target.number, operation).await;
+            return target.queue.call(&self.service, &self.session, target.number, action).await;
         }
         let (service, session, target, (sender, response)) =
             (self.service.clone(), self.session.clone(), target.clone(), oneshot::channel());
         let claim = async move {
             let Err(Ok(undelivered)) =
-                sender.send(target.queue.call(&service, &session, target.number, operation).await)
+                sender.send(target.queue.call(&service, &session, target.number, action).await)
             else {
                 return;
             };
@@ -379,9 +385,9 @@ impl ActivePoll {
         let (service, session, is_local) =
             (self.service.clone(), self.session.clone(), self.route(&target) == Route::Local);
         let key = (self.worker.clone(), target.partition, self.offered(&target, &self.free));
-        let operation = self.request(&target, 0, millis(WAIT_SLICE));
+        let action = self.request(&target, 0, millis(WAIT_SLICE));
         let peek = async move {
-            if target.queue.call(&service, &session, target.number, operation).await.is_err() {
+            if target.queue.call(&service, &session, target.number, action).await.is_err() {
                 tokio::time::sleep(RETRY_DELAY).await;
             }
         };

@@ -8,13 +8,13 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use boomerang_core::{GroupId, NamespaceId, Partition, QueueName, QueueSettings, RetryDefaults};
-use boomerang_schema::keys::jobs::WorkKey;
+use boomerang_schema::keys::jobs::JobKey;
 use boomerang_schema::rows::jobs::{NamespaceCountersRow, QueueRow};
-use boomerang_shard::jobs::{WorkReply, WorkRequest};
+use boomerang_shard::jobs::{JobReply, JobRequest};
 use boomerang_wire::convert::{retry_from, retry_to};
 use boomerang_wire::problems::Code;
 use boomerang_wire::proto;
-use boomerang_wire::proto::partition_request::Ask;
+use boomerang_wire::proto::partition_request::Action;
 use boomerang_wire::proto::{PartitionRequest, PartitionResponse};
 use futures::future::try_join_all;
 
@@ -47,7 +47,7 @@ pub(crate) fn settings(
 /// Version of the latest change to the namespace's queues that this node has applied.
 pub(crate) fn version(node: &Node, namespace: NamespaceId) -> Result<u64, Problem> {
     let counters: Option<NamespaceCountersRow> =
-        read(&node.store, GroupId::SYSTEM, &WorkKey::NamespaceCounters(namespace))?;
+        read(&node.store, GroupId::SYSTEM, &JobKey::NamespaceCounters(namespace))?;
     Ok(counters.map_or(0, |counters| counters.version))
 }
 
@@ -56,7 +56,7 @@ pub(crate) fn version(node: &Node, namespace: NamespaceId) -> Result<u64, Proble
 pub(super) fn check_auto_create_limit(node: &Node, namespace: NamespaceId) -> Result<(), Problem> {
     const AUTO_CREATE_QUEUES_MAX: u32 = 800;
     let counters: Option<NamespaceCountersRow> =
-        read(&node.store, GroupId::SYSTEM, &WorkKey::NamespaceCounters(namespace))?;
+        read(&node.store, GroupId::SYSTEM, &JobKey::NamespaceCounters(namespace))?;
     if counters.is_some_and(|counters| counters.queues >= AUTO_CREATE_QUEUES_MAX) {
         let text = format!(
             "the namespace has {AUTO_CREATE_QUEUES_MAX} or more queues; an operator must create \
@@ -106,9 +106,9 @@ async fn call_registry(
     service: &Arc<JobService>,
     session: &Arc<Session>,
     queue: String,
-    operation: Ask,
+    action: Action,
 ) -> Result<(), Problem> {
-    let request = PartitionRequest { queue, ask: Some(operation), ..Default::default() };
+    let request = PartitionRequest { queue, action: Some(action), ..Default::default() };
     let response = call_leader(
         &service.node,
         session,
@@ -126,7 +126,7 @@ pub(crate) async fn refresh(
     service: &Arc<JobService>,
     session: &Arc<Session>,
 ) -> Result<(), Problem> {
-    call_registry(service, session, String::new(), Ask::LookUp(true)).await
+    call_registry(service, session, String::new(), Action::LookUp(true)).await
 }
 
 /// Gives a queue a new settings version. This is needed after a queue deletion has closed one of
@@ -138,7 +138,7 @@ pub(super) async fn renew(
     name: &QueueName,
     closed_version: u64,
 ) -> Result<(), Problem> {
-    call_registry(service, session, name.to_string(), Ask::Renew(closed_version)).await
+    call_registry(service, session, name.to_string(), Action::Renew(closed_version)).await
 }
 
 /// Handles [`renew`] on the system shard's leader.
@@ -155,7 +155,7 @@ pub(super) async fn store_renewal(
     };
     // Storing the settings again, unchanged, raises the version. If a concurrent change wins, no
     // retry is needed, because that change has either raised the version or deleted the queue.
-    let request = WorkRequest::PutQueue(namespace, queue.name, queue.version, queue.settings);
+    let request = JobRequest::PutQueue(namespace, queue.name, queue.version, queue.settings);
     propose_and_wait(node, GroupId::SYSTEM, request).await.map(drop)
 }
 
@@ -198,13 +198,13 @@ pub(crate) async fn store(
             return Ok(());
         }
         // Compare-and-swap on the version. If a concurrent change wins, retry on top of it.
-        let request = WorkRequest::PutQueue(
+        let request = JobRequest::PutQueue(
             namespace,
             name.clone(),
             current.map_or(0, |queue| queue.version),
             settings,
         );
-        if propose_and_wait(node, GroupId::SYSTEM, request).await? == WorkReply::Changed(1) {
+        if propose_and_wait(node, GroupId::SYSTEM, request).await? == JobReply::Changed(1) {
             return Ok(());
         }
     }
@@ -300,7 +300,7 @@ impl Queue {
         namespace: NamespaceId,
         name: &QueueName,
     ) -> Result<Option<Self>, Problem> {
-        let row = read(&node.store, GroupId::SYSTEM, &WorkKey::Queue(namespace, name.clone()))?;
+        let row = read(&node.store, GroupId::SYSTEM, &JobKey::Queue(namespace, name.clone()))?;
         Ok(row.map(|QueueRow { settings, version }| Self {
             namespace,
             name: name.clone(),
@@ -333,7 +333,7 @@ impl Queue {
         name: &QueueName,
         settings: proto::QueueSettings,
     ) -> Result<Self, Problem> {
-        call_registry(service, session, name.to_string(), Ask::Put(settings)).await?;
+        call_registry(service, session, name.to_string(), Action::Put(settings)).await?;
         Self::existing(&service.node, session.caller.owner.namespace, name)
     }
 
@@ -347,9 +347,9 @@ impl Queue {
         service: &Arc<JobService>,
         session: &Arc<Session>,
         number: u8,
-        operation: Ask,
+        action: Action,
     ) -> Result<PartitionResponse, Problem> {
-        let waits = matches!(&operation, Ask::Claim(claim) if claim.wait_ms > 0);
+        let waits = matches!(&action, Action::Claim(claim) if claim.wait_ms > 0);
         let permits =
             if waits { &service.tracker.peek_permits } else { &service.tracker.call_permits };
         let request = PartitionRequest {
@@ -357,7 +357,7 @@ impl Queue {
             partition: number.into(),
             version: self.version,
             partitions: self.settings.partitions.into(),
-            ask: Some(operation),
+            action: Some(action),
         };
         call_leader(
             &service.node,
@@ -373,11 +373,11 @@ impl Queue {
         &self,
         service: &Arc<JobService>,
         session: &Arc<Session>,
-        operation: Ask,
+        action: Action,
     ) -> Result<Vec<PartitionResponse>, Problem> {
         try_join_all(
             (0..self.settings.partitions)
-                .map(|number| self.call(service, session, number, operation.clone())),
+                .map(|number| self.call(service, session, number, action.clone())),
         )
         .await
     }
@@ -389,7 +389,7 @@ impl Queue {
         service: &Arc<JobService>,
         session: &Arc<Session>,
     ) -> Result<proto::Queue, Problem> {
-        let responses = self.call_all(service, session, Ask::Count(true)).await?;
+        let responses = self.call_all(service, session, Action::Count(true)).await?;
         Ok(proto::Queue {
             name: self.name.to_string(),
             settings: Some(settings_to_proto(&self.settings)),

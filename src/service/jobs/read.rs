@@ -8,12 +8,12 @@ use boomerang_core::{
     GroupId, Headers, InstantMs, Invalid, JobState, Permission, QueueName, TaskId,
 };
 use boomerang_schema::keys::Key;
-use boomerang_schema::keys::jobs::WorkKey;
+use boomerang_schema::keys::jobs::JobKey;
 use boomerang_schema::rows::jobs::{
-    JobAttemptRow, JobAttemptState, JobRow, OutputRow, PartitionRow, WorkRow,
+    JobAttemptRow, JobAttemptState, JobInputRow, JobRow, OutputRow, PartitionRow,
 };
 use boomerang_schema::{StoreError, codec};
-use boomerang_shard::jobs::{Lease, WorkRejection, WorkReply, WorkRequest};
+use boomerang_shard::jobs::{JobRejection, JobReply, JobRequest, Lease};
 use boomerang_wire::convert::headers_to;
 use boomerang_wire::proto;
 use boomerang_wire::proto::{GetJobRequest, job, job_attempt};
@@ -44,8 +44,8 @@ pub(crate) fn is_visible(session: &Session, job: &JobRow) -> bool {
     let is_leased = job.owner.namespace == caller.namespace
         && job.running().is_some_and(|attempt| attempt.holder == caller.client);
     is_leased
-        || session.caller.check(Permission::See).is_ok()
-            && session.caller.access_scope(Permission::See).contains(job.controller())
+        || session.caller.check(Permission::Read).is_ok()
+            && session.caller.access_scope(Permission::Read).contains(job.controller())
 }
 
 /// Whether the caller has permission to cancel or retry a job. The shard enforces the permission,
@@ -123,12 +123,12 @@ pub(crate) fn job_to_proto(
         name: spec.tags.name().unwrap_or_default().to_owned(),
         labels: spec.tags.labels().iter().cloned().collect(),
         priority: spec.priority.into(),
-        needs: Some(resources_to_proto(spec.needs)),
+        resources: Some(resources_to_proto(spec.resources)),
         created_ms: id.created_at(),
         due_ms: job.due_ms,
         ended_ms: job.ended_ms,
         attempt: job.attempt,
-        max_attempts: spec.retry.attempts_max,
+        attempts_max: spec.retry.attempts_max,
         lease_ms: spec.lease_ms,
         timeout_ms: spec.timeout_ms,
         idempotency_key: spec.idempotency_key,
@@ -138,7 +138,7 @@ pub(crate) fn job_to_proto(
             correlation_id,
             ..spec.headers.as_deref().map(headers_to).unwrap_or_default()
         }),
-        work: None,
+        input: None,
         progress: job.progress,
         cancelling: job.cancelling,
         attempts: job.last_attempt.into_iter().map(attempt_to_proto).collect(),
@@ -148,19 +148,19 @@ pub(crate) fn job_to_proto(
     }
 }
 
-/// Reads the work (handler, command and payload) of several jobs in one batch. Returns `None` for a
-/// job that has been removed.
-pub(crate) fn read_work(
+/// Reads the input (handler, command and payload) of several jobs in one batch. Returns `None` for
+/// a job that has been removed.
+pub(crate) fn read_inputs(
     node: &Node,
     group: GroupId,
     ids: impl IntoIterator<Item = TaskId>,
-) -> Result<Vec<Option<proto::Work>>, StoreError> {
+) -> Result<Vec<Option<proto::JobInput>>, StoreError> {
     let decode = |row: Vec<u8>| {
-        let WorkRow(work) = codec::decode(&row)?;
-        proto::Work::decode(work)
+        let JobInputRow(input) = codec::decode(&row)?;
+        proto::JobInput::decode(input)
             .map_err(|error| StoreError::corrupt("job work", error.to_string()))
     };
-    let keys: Vec<_> = ids.into_iter().map(|id| Key::work(group, &WorkKey::Work(id))).collect();
+    let keys: Vec<_> = ids.into_iter().map(|id| Key::job(group, &JobKey::Input(id))).collect();
     node.store.get_state_many(&keys)?.into_iter().map(|row| row.map(decode).transpose()).collect()
 }
 
@@ -172,11 +172,11 @@ fn read_job_details(
     all_attempts: bool,
 ) -> Result<Option<proto::Job>, Problem> {
     let store = &node.store;
-    let Some(job) = read(store, group, &WorkKey::Job(id))?.filter(|job| is_visible(session, job))
+    let Some(job) = read(store, group, &JobKey::Job(id))?.filter(|job| is_visible(session, job))
     else {
         return Ok(None);
     };
-    let Some(partition) = read::<PartitionRow>(store, group, &WorkKey::Partition(job.partition))?
+    let Some(partition) = read::<PartitionRow>(store, group, &JobKey::Partition(job.partition))?
     else {
         return Ok(None);
     };
@@ -186,14 +186,13 @@ fn read_job_details(
         ..job_to_proto(id, job, &partition.queue, partition.number, node.clock.now_ms())
     };
     for claim in earlier_claims {
-        job.attempts
-            .extend(read(store, group, &WorkKey::Attempt(id, claim))?.map(attempt_to_proto));
+        job.attempts.extend(read(store, group, &JobKey::Attempt(id, claim))?.map(attempt_to_proto));
     }
-    job.work = read_work(node, group, [id])?.remove(0);
+    job.input = read_inputs(node, group, [id])?.remove(0);
     let mut bytes_left = page_bytes(node).saturating_sub(job.encoded_len());
     for attempt in job.attempts.iter_mut().filter(|attempt| attempt.ended_ms > 0) {
         let output: OutputRow =
-            read(store, group, &WorkKey::Output(id, attempt.claim))?.unwrap_or_default();
+            read(store, group, &JobKey::Output(id, attempt.claim))?.unwrap_or_default();
         // The extra 16 bytes cover the protobuf tags and lengths of the three fields.
         let Some(remaining) = bytes_left.checked_sub(output.bytes() + 16) else { break };
         bytes_left = remaining;
@@ -201,7 +200,7 @@ fn read_job_details(
             (output.result, output.log_tail, output.stack);
     }
     // If the job was removed during these reads, the result is incomplete, so discard it.
-    Ok(read::<JobRow>(store, group, &WorkKey::Job(id))?.map(|_| job))
+    Ok(read::<JobRow>(store, group, &JobKey::Job(id))?.map(|_| job))
 }
 
 /// Reads a job on its shard's leader, after waiting up to [`WAIT_SLICE`] for it to finish.
@@ -216,7 +215,7 @@ pub(crate) async fn get_local(
         // Subscribe before reading, or the job could finish in between without waking this request.
         // If the job never finishes, `maintenance` removes the unused subscription.
         let mut end_signal = service.tracker.await_end(id);
-        let job: Option<JobRow> = read(&service.node.store, group, &WorkKey::Job(id))?;
+        let job: Option<JobRow> = read(&service.node.store, group, &JobKey::Job(id))?;
         if job.is_some_and(|job| is_visible(session, &job) && !job.state.has_ended()) {
             let _ = tokio::time::timeout(
                 wait_duration(request.wait_ms)?.min(WAIT_SLICE),
@@ -231,7 +230,7 @@ pub(crate) async fn get_local(
     service.node.check_still_owned(group, id.slot())?;
     let job = read_job_details(&service.node, session, group, id, request.all_attempts)?;
     service.node.check_still_owned(group, id.slot())?;
-    job.ok_or_else(|| rejection_to_problem(WorkRejection::NotFound, group))
+    job.ok_or_else(|| rejection_to_problem(JobRejection::NotFound, group))
 }
 
 /// Reads a job, after waiting up to `wait_ms` for it to finish. May be called on any node.
@@ -268,7 +267,7 @@ pub(crate) async fn get(
 /// state, and a flag that is true if the job changed.
 pub(crate) async fn change_job<A: 'static>(
     node: &Arc<Node>,
-    request: Result<WorkRequest, Problem>,
+    request: Result<JobRequest, Problem>,
     respond: Box<dyn FnOnce(Result<A, Problem>) + Send>,
     to_response: fn(&JobRow, job::State, bool) -> A,
 ) {
@@ -277,10 +276,10 @@ pub(crate) async fn change_job<A: 'static>(
         Err(problem) => return respond(Err(problem)),
     };
     let (id, callback_node) = (request.jobs()[0], node.clone());
-    let is_finish = matches!(request, WorkRequest::Finish(..));
-    let is_reschedule = matches!(request, WorkRequest::Reschedule(..));
+    let is_finish = matches!(request, JobRequest::Finish(..));
+    let is_reschedule = matches!(request, JobRequest::Reschedule(..));
     let to_response = move |reply| {
-        let WorkReply::Job { job, changed } = reply else {
+        let JobReply::Job { job, changed } = reply else {
             unreachable!("unexpected reply to a job change: {reply:?}")
         };
         if is_reschedule {
@@ -304,8 +303,7 @@ fn log_failure(node: &Node, id: TaskId, job: &JobRow) {
     let Some(attempt) = &job.last_attempt else { return };
     let group = node.slots().group_of(id.slot());
     let queue = || {
-        let partition =
-            read::<PartitionRow>(&node.store, group, &WorkKey::Partition(job.partition));
+        let partition = read::<PartitionRow>(&node.store, group, &JobKey::Partition(job.partition));
         Some(partition.ok()??.queue.to_string())
     };
     let cause = match attempt.state {
@@ -337,7 +335,7 @@ pub(super) fn report_state_change(node: &Node, id: TaskId, job: &JobRow) {
     let (metrics, attempt) = (&node.metrics, job.last_attempt.as_ref());
     let (event_type, counter) = match job.state {
         JobState::Waiting if attempt.is_none() => {
-            (EventType::Registered, Some(&metrics.jobs_submitted))
+            (EventType::Created, Some(&metrics.jobs_submitted))
         }
         JobState::Waiting => (EventType::Retried, None),
         JobState::Running => (EventType::Dispatched, Some(&metrics.jobs_claimed)),

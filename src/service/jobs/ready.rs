@@ -65,7 +65,7 @@ pub(super) struct WorkerOffer {
 /// Invariant: `jobs` is not empty and contains every job of the lane before `unloaded_from`.
 struct Lane {
     flow: Flow,
-    needs: Resources,
+    resources: Resources,
     /// The size in bytes of each loaded job, by position.
     jobs: BTreeMap<LanePosition, u64>,
     /// The position at which the jobs that are not in memory begin. `None` if all jobs are in
@@ -131,10 +131,10 @@ impl ReadyJobs {
     ) -> Result<Self, StoreError> {
         let mut ready = Self::default();
         let first = LanePosition { due_ms: 0, number: 0, id: TaskId::from_stored([0; 16]) };
-        for (id, LaneRow { flow, needs, .. }) in lanes {
+        for (id, LaneRow { flow, resources, .. }) in lanes {
             ready.lanes.insert(
                 id,
-                Lane { flow, needs, jobs: BTreeMap::new(), unloaded_from: Some(first) },
+                Lane { flow, resources, jobs: BTreeMap::new(), unloaded_from: Some(first) },
             );
             ready.update_lane(id, store, |_| {})?;
         }
@@ -174,11 +174,11 @@ impl ReadyJobs {
         match update {
             PartitionUpdate::Enqueued(id, position, bytes) => {
                 if !self.lanes.contains_key(&id)
-                    && let Some(LaneRow { flow, needs, .. }) = store.lane(id)?
+                    && let Some(LaneRow { flow, resources, .. }) = store.lane(id)?
                 {
                     self.lanes.insert(
                         id,
-                        Lane { flow, needs, jobs: BTreeMap::new(), unloaded_from: None },
+                        Lane { flow, resources, jobs: BTreeMap::new(), unloaded_from: None },
                     );
                 }
                 self.update_lane(id, store, |lane| {
@@ -254,10 +254,10 @@ impl ReadyJobs {
         offer: &mut WorkerOffer,
         store: &impl PartitionStore,
     ) -> Result<(), StoreError> {
-        let Lane { flow, needs, .. } = &self.lanes[&head.1];
+        let Lane { flow, resources, .. } = &self.lanes[&head.1];
         let flow = *flow;
-        offer.free.cpu_millis -= needs.cpu_millis;
-        offer.free.memory_bytes -= needs.memory_bytes;
+        offer.free.cpu_millis -= resources.cpu_millis;
+        offer.free.memory_bytes -= resources.memory_bytes;
         if let Some(key) = flow.key {
             *self.taken.entry(key).or_default() += 1;
         }
@@ -283,11 +283,11 @@ impl ReadyJobs {
         reservation.polled_ms = self.now_ms;
         let job = reservation.job;
         let lane = &self.lanes[&job.1];
-        if self.is_at_limit(lane.flow, store)? || !lane.needs.fit_into(&offer.capacity) {
+        if self.is_at_limit(lane.flow, store)? || !lane.resources.fit_into(&offer.capacity) {
             self.reservation = None;
             return Ok(None);
         }
-        Ok(lane.needs.fit_into(&offer.free).then_some(job))
+        Ok(lane.resources.fit_into(&offer.free).then_some(job))
     }
 
     /// The first job, in priority and round-robin order, that fits the worker's free resources. A
@@ -307,13 +307,13 @@ impl ReadyJobs {
             client_queues.into_iter().flat_map(|(_, client_queue)| client_queue.flows.values())
         {
             for head in &self.flows[flow].heads {
-                let needs = &self.lanes[&head.1].needs;
-                let fits = needs.fit_into(&offer.free)
-                    && !(is_reserved && (needs.cpu_millis > 0 || needs.memory_bytes > 0));
+                let resources = &self.lanes[&head.1].resources;
+                let fits = resources.fit_into(&offer.free)
+                    && !(is_reserved && (resources.cpu_millis > 0 || resources.memory_bytes > 0));
                 let may_reserve = self.reservation.is_none()
                     && (head.0.due_ms + RESERVE_AFTER_MS).max(self.reservation_backoff.1)
                         <= self.now_ms;
-                if !(fits || may_reserve && needs.fit_into(&offer.capacity)) {
+                if !(fits || may_reserve && resources.fit_into(&offer.capacity)) {
                     continue;
                 }
                 if self.is_at_limit(*flow, store)? {

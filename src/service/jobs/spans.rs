@@ -3,7 +3,7 @@
 
 use boomerang_base::trace::{Position, Sampler, Span, SpanKey, SpanKind, TraceContext};
 use boomerang_core::{Headers, QueueName, TaskId};
-use boomerang_schema::keys::jobs::WorkKey;
+use boomerang_schema::keys::jobs::JobKey;
 use boomerang_schema::rows::jobs::{JobAttemptRow, JobAttemptState, JobRow, PartitionRow};
 
 use super::state::read;
@@ -56,7 +56,7 @@ pub(super) fn start_attempt(node: &Node, id: TaskId, job: &mut JobRow, queue: &Q
         // attempt.
         let group = node.slots().group_of(id.slot());
         let previous =
-            read::<JobAttemptRow>(&node.store, group, &WorkKey::Attempt(id, attempt.claim - 1));
+            read::<JobAttemptRow>(&node.store, group, &JobKey::Attempt(id, attempt.claim - 1));
         let since_ms = previous.ok().flatten().map_or(id.created_at(), |attempt| attempt.ended_ms);
         let start_us = job.due_ms.max(since_ms).min(attempt.started_ms) * 1000;
         let name = format!("wait {queue}");
@@ -87,7 +87,7 @@ pub(super) fn end_attempt(node: &Node, id: TaskId, job: &JobRow) {
         JobAttemptState::TimedOut => ("timed_out", true),
     };
     let group = node.slots().group_of(id.slot());
-    let partition = read::<PartitionRow>(&node.store, group, &WorkKey::Partition(job.partition));
+    let partition = read::<PartitionRow>(&node.store, group, &JobKey::Partition(job.partition));
     let Ok(Some(PartitionRow { queue, .. })) = partition else {
         tracer.dropped.inc();
         return;

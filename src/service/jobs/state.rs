@@ -7,13 +7,13 @@ use std::time::Duration;
 use boomerang_core::{GroupId, JobState};
 use boomerang_dispatch::propose::{Proposal, ProposeError};
 use boomerang_schema::codec::Stored;
-use boomerang_schema::keys::jobs::WorkKey;
+use boomerang_schema::keys::jobs::JobKey;
 use boomerang_schema::keys::{Key, Parsed, parse_state};
 use boomerang_schema::overlay::get_row;
 use boomerang_schema::rows::ShardMetaRow;
 use boomerang_schema::{StoreError, codec};
 use boomerang_shard::Reply;
-use boomerang_shard::jobs::{WorkRejection, WorkReply, WorkRequest};
+use boomerang_shard::jobs::{JobRejection, JobReply, JobRequest};
 use boomerang_store::Store;
 use boomerang_wire::operations::Request;
 use boomerang_wire::problems::Code;
@@ -35,9 +35,9 @@ const MISPLACED_RETRY_AFTER: Duration = Duration::from_secs(1);
 pub(crate) fn read<T: Stored>(
     store: &Store,
     group: GroupId,
-    key: &WorkKey,
+    key: &JobKey,
 ) -> Result<Option<T>, StoreError> {
-    get_row(store, &Key::work(group, key))
+    get_row(store, &Key::job(group, key))
 }
 
 /// Whether the shard's delivery is paused.
@@ -55,36 +55,36 @@ pub(crate) fn scan<T: Stored>(
     store: &Store,
     (from, until): &(Key, Key),
     limit: usize,
-) -> Result<Vec<(WorkKey, T)>, StoreError> {
+) -> Result<Vec<(JobKey, T)>, StoreError> {
     let decode = |(key, value): &(Vec<u8>, Vec<u8>)| match parse_state(key) {
-        Some((_, Parsed::Work(key))) => Ok((key, codec::decode(value)?)),
+        Some((_, Parsed::Job(key))) => Ok((key, codec::decode(value)?)),
         _ => Err(StoreError::corrupt(T::NAME, "invalid row key")),
     };
     store.scan_state(from, until, limit)?.iter().map(decode).collect()
 }
 
 /// The smallest key after `key`, for resuming a scan.
-pub(crate) fn key_after(group: GroupId, key: &WorkKey) -> Key {
-    Key::work(group, key).join(&[0])
+pub(crate) fn key_after(group: GroupId, key: &JobKey) -> Key {
+    Key::job(group, key).join(&[0])
 }
 
 /// Converts a state machine rejection to an API error.
-pub(super) fn rejection_to_problem(rejection: WorkRejection, group: GroupId) -> Problem {
+pub(super) fn rejection_to_problem(rejection: JobRejection, group: GroupId) -> Problem {
     let is_worker_request = group == GroupId::SYSTEM;
     match rejection {
-        WorkRejection::NotFound if is_worker_request => {
+        JobRejection::NotFound if is_worker_request => {
             Problem::new(Code::NotFound, "the worker is not registered")
         }
-        WorkRejection::NotFound => Problem::new(
+        JobRejection::NotFound => Problem::new(
             Code::NotFound,
             "job not found: the ID is wrong, the job belongs to another client or namespace, or \
              its retention has ended",
         ),
-        WorkRejection::StaleLease => Problem::stale_lease(
+        JobRejection::StaleLease => Problem::stale_lease(
             "stale lease: it has expired, or the token does not match the job's current \
              attempt; nothing was changed",
         ),
-        WorkRejection::WrongState(state) => {
+        JobRejection::WrongState(state) => {
             let state = match state {
                 JobState::Waiting => "has not finished",
                 JobState::Running => "is running",
@@ -94,44 +94,44 @@ pub(super) fn rejection_to_problem(rejection: WorkRejection, group: GroupId) -> 
             };
             Problem::new(Code::Conflict, format!("the job {state}; nothing was changed"))
         }
-        WorkRejection::InUse if is_worker_request => {
+        JobRejection::InUse if is_worker_request => {
             Problem::new(Code::Conflict, "this worker ID is in use by another client")
         }
-        WorkRejection::InUse => Problem::new(
+        JobRejection::InUse => Problem::new(
             Code::Conflict,
             "idempotency_key: another client's job in the queue has this key; use a different key",
         ),
-        WorkRejection::KeyHeld(holder) => Problem::new(
+        JobRejection::KeyHeld(holder) => Problem::new(
             Code::Conflict,
             format!(
                 "key: the unfinished job {holder} has this key; cancel that job, or wait for \
                  it to finish"
             ),
         ),
-        WorkRejection::Started => {
+        JobRejection::Started => {
             Problem::new(Code::TooLate, "the job has already started, so it cannot be rescheduled")
         }
-        WorkRejection::OwnedByRun(run) => Problem::new(
+        JobRejection::OwnedByRun(run) => Problem::new(
             Code::Conflict,
             format!("the job is a step of workflow run {run}; retry that run instead"),
         ),
-        WorkRejection::WorkDropped(task) => Problem::new(
+        JobRejection::InputDropped(task) => Problem::new(
             Code::Conflict,
             format!(
                 "the job's payload was too large to retain; retry or trigger task {task} instead"
             ),
         ),
-        WorkRejection::Misplaced => Problem::overloaded(
+        JobRejection::Misplaced => Problem::overloaded(
             "idempotency_key: a submission with this idempotency key and a different key or \
              concurrency_key may still be in progress",
             MISPLACED_RETRY_AFTER,
         ),
-        WorkRejection::Closed => Problem::overloaded(
+        JobRejection::Closed => Problem::overloaded(
             "a queue deletion is in progress; nothing was stored, retry the request",
             BUSY_RETRY_AFTER,
         ),
-        WorkRejection::OverQuota => Problem::new(Code::LimitReached, "quota exceeded"),
-        WorkRejection::Limit(limit, resource) => {
+        JobRejection::OverQuota => Problem::new(Code::LimitReached, "quota exceeded"),
+        JobRejection::Limit(limit, resource) => {
             Problem::new(Code::LimitReached, format!("the limit of {limit} {resource} is reached"))
         }
     }
@@ -150,15 +150,15 @@ pub(super) fn conflict_is_too_late(problem: Problem) -> Problem {
 pub(crate) async fn propose(
     node: &Node,
     group: GroupId,
-    request: WorkRequest,
-    on_reply: impl FnOnce(Result<WorkReply, Problem>) + Send + 'static,
+    request: JobRequest,
+    on_reply: impl FnOnce(Result<JobReply, Problem>) + Send + 'static,
 ) {
     let callback = move |reply: Result<Reply, ProposeError>| {
         on_reply(match reply {
-            Ok(Reply::Work(WorkReply::Rejected(rejection))) => {
+            Ok(Reply::Job(JobReply::Rejected(rejection))) => {
                 Err(rejection_to_problem(rejection, group))
             }
-            Ok(Reply::Work(reply)) => Ok(reply),
+            Ok(Reply::Job(reply)) => Ok(reply),
             Ok(other) => unreachable!("unexpected reply to a job request: {other:?}"),
             Err(error) => Err(error.into()),
         });
@@ -166,7 +166,7 @@ pub(crate) async fn propose(
     node.proposer
         .submit(
             group,
-            Proposal::Plain(boomerang_shard::Request::Work(Box::new(request))),
+            Proposal::Plain(boomerang_shard::Request::Job(Box::new(request))),
             Box::new(callback),
         )
         .await;
@@ -176,8 +176,8 @@ pub(crate) async fn propose(
 pub(crate) async fn propose_and_wait(
     node: &Node,
     group: GroupId,
-    request: WorkRequest,
-) -> Result<WorkReply, Problem> {
+    request: JobRequest,
+) -> Result<JobReply, Problem> {
     let (sender, reply) = oneshot::channel();
     propose(node, group, request, move |reply| drop(sender.send(reply))).await;
     reply.await.unwrap_or_else(|_| Err(ProposeError::Stopping.into()))

@@ -14,13 +14,13 @@ use boomerang_core::{
 use boomerang_schema::keys::jobs::Hash;
 use boomerang_schema::rows::jobs::{JobSpec, KeyKind};
 use boomerang_shard::jobs::{
-    KeyLocation, NewJob, OnConflict, Submit, SubmitOutcome, Submitted, WorkRejection, WorkReply,
-    WorkRequest,
+    JobRejection, JobReply, JobRequest, KeyLocation, NewJob, OnConflict, Submit, SubmitOutcome,
+    Submitted,
 };
 use boomerang_wire::convert::{headers_from, retry_from};
 use boomerang_wire::proto;
-use boomerang_wire::proto::partition_request::Ask;
-use boomerang_wire::proto::{PartitionResponse, SubmittedJob, partition_request};
+use boomerang_wire::proto::partition_request::Action;
+use boomerang_wire::proto::{JobCreated, PartitionResponse, partition_request};
 use boomerang_wire::responses::ResponseMessage;
 use boomerang_wire::routing::BATCH_TASKS_MAX;
 use futures::FutureExt;
@@ -39,21 +39,21 @@ use crate::problem::Problem;
 use crate::quotas::QuotaReservation;
 
 /// Maximum number of rounds for one request. Each round locates the remaining jobs and sends them
-/// to their partitions. A job may need one round to discover that its key has a dedup pointer, one
-/// to follow the pointer, and one more if it races with another submission.
+/// to their partitions. A job may need one round to discover that its key has an idempotency
+/// pointer, one to follow the pointer, and one more if it races with another submission.
 const ROUNDS_MAX: usize = 3;
 pub(super) const KEY_BYTES_MAX: usize = 256;
 const TIMEOUT_MS_MAX: u64 = 366 * 24 * 3_600_000;
-/// Maximum encoded size of a job's work, excluding the payload.
+/// Maximum encoded size of a job's input, excluding the payload.
 const COMMAND_BYTES_MAX: usize = 64 * 1024;
 
-fn check_work(work: &proto::Work) -> Result<(), Invalid> {
-    let command = work.command.as_ref();
+fn check_input(input: &proto::JobInput) -> Result<(), Invalid> {
+    let command = input.command.as_ref();
     let programs = command.map_or(0, |command| {
         usize::from(!command.argv.is_empty()) + usize::from(!command.shell.is_empty())
     });
-    let reason = match &work.container {
-        _ if !work.handler.is_empty() && (command.is_some() || work.container.is_some()) => {
+    let reason = match &input.container {
+        _ if !input.handler.is_empty() && (command.is_some() || input.container.is_some()) => {
             "handler: cannot be combined with command or container"
         }
         _ if programs > 1 => "command: set either argv or shell, not both",
@@ -62,7 +62,7 @@ fn check_work(work: &proto::Work) -> Result<(), Invalid> {
         _ => {
             return check_field_size(
                 "command",
-                work.encoded_len() - work.payload.len(),
+                input.encoded_len() - input.payload.len(),
                 COMMAND_BYTES_MAX,
             );
         }
@@ -80,9 +80,9 @@ pub(crate) fn check(
     let proto::NewJob {
         delay_ms, due_ms, timeout_ms, idempotency_key, key, concurrency_key, ..
     } = job;
-    let work = job.work.unwrap_or_default();
-    check_work(&work)?;
-    node.config.limits.for_client(session.limits).check_payload(work.payload.len())?;
+    let input = job.input.unwrap_or_default();
+    check_input(&input)?;
+    node.config.limits.for_client(session.limits).check_payload(input.payload.len())?;
     node.due(session, (delay_ms > 0).then_some(delay_ms), due_ms)?;
     for (field, value) in [
         ("idempotency_key", &idempotency_key),
@@ -129,7 +129,7 @@ pub(crate) fn check(
             .ok()
             .filter(|priority| *priority < queue.priorities)
             .ok_or_else(priority_error)?,
-        needs: resources_from_proto(job.needs)?,
+        resources: resources_from_proto(job.resources)?,
         retry: job.retry.as_ref().map_or(Ok(queue.retry), retry_from)?,
         lease_ms,
         timeout_ms,
@@ -142,7 +142,7 @@ pub(crate) fn check(
     };
     Ok(NewJob {
         spec,
-        work: work.encode_to_vec().into(),
+        input: input.encode_to_vec().into(),
         due_ms,
         delay_ms,
         over_quota: false,
@@ -183,7 +183,7 @@ fn owning_partition([high, low, ..]: Hash, partitions: u8) -> u8 {
 
 /// The partition that stores the jobs with this `key`, which must not be empty.
 pub(super) fn partition_of_key(key: &str, partitions: u8) -> u8 {
-    KeyKind::Dedup.hash_key(key).map_or(0, |hash| owning_partition(hash, partitions))
+    KeyKind::Idempotency.hash_key(key).map_or(0, |hash| owning_partition(hash, partitions))
 }
 
 /// A job whose submission has no final result yet.
@@ -195,7 +195,7 @@ struct PendingJob {
     preferred_partition: u8,
     /// The hash of the idempotency key, and the partition that owns it. `None` if the job has no
     /// idempotency key or the queue has only one partition.
-    dedup_owner: Option<(Hash, u8)>,
+    idempotency_owner: Option<(Hash, u8)>,
     /// Where to send the job next.
     location: KeyLocation,
 }
@@ -208,19 +208,19 @@ impl PendingJob {
         partitions: u8,
     ) -> Self {
         let key_owner = |key: &String| {
-            KeyKind::Dedup.hash_key(key).map(|key| (key, owning_partition(key, partitions)))
+            KeyKind::Idempotency.hash_key(key).map(|key| (key, owning_partition(key, partitions)))
         };
-        let dedup = key_owner(&job.idempotency_key);
+        let idempotency = key_owner(&job.idempotency_key);
         let preferred_partition = key_owner(&job.concurrency_key)
             .or_else(|| key_owner(&job.key))
-            .or(dedup)
+            .or(idempotency)
             .map_or(round_robin_partition, |(_, partition)| partition);
         let location = KeyLocation { partition: preferred_partition, until_ms: InstantMs::MAX };
         Self {
             request_index,
             job,
             preferred_partition,
-            dedup_owner: dedup.filter(|_| partitions > 1),
+            idempotency_owner: idempotency.filter(|_| partitions > 1),
             location,
         }
     }
@@ -232,7 +232,7 @@ struct Submission<'a> {
     session: &'a Arc<Session>,
     queue: Queue,
     origin: Option<TaskOrigin>,
-    results: Vec<SubmittedJob>,
+    results: Vec<JobCreated>,
     /// The most recent error from a request to a partition.
     failure: Option<Problem>,
 }
@@ -252,15 +252,15 @@ impl Submission<'_> {
     ) -> Result<PartitionResponse, Problem> {
         let task_id = self.origin.map(|origin| origin.task.to_string()).unwrap_or_default();
         let author = self.origin.and_then(|origin| origin.author).map(|author| author.0);
-        let recalled = self.origin.is_some_and(|origin| origin.is_cancellation);
+        let precancelled = self.origin.is_some_and(|origin| origin.is_cancellation);
         let run_id = self
             .origin
             .and_then(|origin| origin.run)
             .map(|run| run.to_string())
             .unwrap_or_default();
         let submit =
-            partition_request::Submit { jobs, task_id, until_ms, author, recalled, run_id };
-        self.queue.call(self.service, self.session, partition, Ask::Submit(submit)).await
+            partition_request::Submit { jobs, task_id, until_ms, author, precancelled, run_id };
+        self.queue.call(self.service, self.session, partition, Action::Submit(submit)).await
     }
 
     /// Finds out where to send each job, by asking the partition that owns the job's deduplication
@@ -268,7 +268,7 @@ impl Submission<'_> {
     /// `look_up_all` is set. Returns the jobs that can be sent, and records an error for the rest.
     async fn locate(&mut self, mut jobs: Vec<PendingJob>, look_up_all: bool) -> Vec<PendingJob> {
         let keys_by_owner = group_by_key(jobs.iter().enumerate().filter_map(|(index, job)| {
-            let (key, owner_number) = job.dedup_owner.filter(|(_, owner_number)| {
+            let (key, owner_number) = job.idempotency_owner.filter(|(_, owner_number)| {
                 look_up_all || *owner_number != job.preferred_partition
             })?;
             Some((owner_number, (index, key, job.preferred_partition)))
@@ -287,7 +287,7 @@ impl Submission<'_> {
                 match &response {
                     Ok(locations) => job.location = locations[number],
                     Err(problem) => {
-                        self.results[job.request_index] = SubmittedJob::rejecting(problem.clone());
+                        self.results[job.request_index] = JobCreated::rejecting(problem.clone());
                         failed_indexes.insert(job.request_index);
                     }
                 }
@@ -327,20 +327,20 @@ impl Submission<'_> {
             for (number, job) in (0..).zip(jobs) {
                 self.results[job.request_index] = submitted
                     .next()
-                    .unwrap_or_else(|| SubmittedJob::rejecting(fallback_error.clone()));
+                    .unwrap_or_else(|| JobCreated::rejecting(fallback_error.clone()));
                 misplaced.extend(response.misplaced.binary_search(&number).is_ok().then_some(job));
             }
         }
         misplaced
     }
 
-    /// Removes stale dedup pointers. Each of `jobs` followed a pointer to a partition that turned
-    /// out to have no job with its key. Errors are ignored, because a pointer that remains only
-    /// causes the job to be rejected as misplaced again.
+    /// Removes stale idempotency pointers. Each of `jobs` followed a pointer to a partition that
+    /// turned out to have no job with its key. Errors are ignored, because a pointer that remains
+    /// only causes the job to be rejected as misplaced again.
     async fn recheck(&self, jobs: &[PendingJob]) {
         let keys_by_route = group_by_key(jobs.iter().filter_map(|job| {
             let (key, owner_number) = job
-                .dedup_owner
+                .idempotency_owner
                 .filter(|(_, owner_number)| *owner_number != job.location.partition)?;
             Some(((owner_number, job.location.partition), key))
         }));
@@ -384,7 +384,7 @@ pub(crate) async fn submit(
     name: &QueueName,
     jobs: Vec<proto::NewJob>,
     origin: Option<TaskOrigin>,
-) -> Result<Vec<SubmittedJob>, Problem> {
+) -> Result<Vec<JobCreated>, Problem> {
     let task = origin.map(|origin| origin.task);
     if task.is_none() && jobs.iter().any(|job| is_task_key(&job.idempotency_key)) {
         return Err(Problem::invalid(
@@ -439,7 +439,7 @@ pub(crate) async fn submit(
     let first_partition = jobs[0].preferred_partition;
     if jobs
         .iter()
-        .all(|job| job.preferred_partition == first_partition && job.dedup_owner.is_none())
+        .all(|job| job.preferred_partition == first_partition && job.idempotency_owner.is_none())
     {
         return Ok(submission
             .submit_to_partition(
@@ -458,7 +458,7 @@ pub(crate) async fn submit(
         &validation_settings(settings, task),
         jobs.iter().map(|job| job.job.clone()).collect(),
     )?;
-    submission.results.resize(jobs.len(), SubmittedJob::default());
+    submission.results.resize(jobs.len(), JobCreated::default());
     for round in 0..ROUNDS_MAX {
         jobs = submission.locate(jobs, round > 0).boxed().await;
         // An `until_ms` of 0 means that the job may already exist in another partition. Send these
@@ -481,7 +481,7 @@ pub(crate) async fn submit(
     // clients retry a failed request automatically.
     let Submission { results, failure, .. } = submission;
     let applies_to_all = |problem: &Problem| {
-        results.iter().all(|result| *result == SubmittedJob::rejecting(problem.clone()))
+        results.iter().all(|result| *result == JobCreated::rejecting(problem.clone()))
     };
     failure.filter(applies_to_all).map_or(Ok(results), Err)
 }
@@ -493,7 +493,7 @@ async fn rejection_by_new_queue(
     session: &Session,
     jobs: Vec<proto::NewJob>,
     task: Option<TaskId>,
-) -> Option<Result<Vec<SubmittedJob>, Problem>> {
+) -> Option<Result<Vec<JobCreated>, Problem>> {
     let jobs = match check_all(
         &service.node,
         session,
@@ -509,9 +509,9 @@ async fn rejection_by_new_queue(
     }
     // Jobs are admitted individually, so the queue is needed as long as the smallest job fits the
     // quota.
-    let bytes = jobs.iter().map(|job| job.work.len()).min()?;
+    let bytes = jobs.iter().map(|job| job.input.len()).min()?;
     let shortfall = service.quotas.probe(&service.node, session.caller.owner, bytes).await.err()?;
-    Some(Ok(vec![SubmittedJob::rejecting(Problem::from(shortfall)); jobs.len()]))
+    Some(Ok(vec![JobCreated::rejecting(Problem::from(shortfall)); jobs.len()]))
 }
 
 /// The settings to validate a job against. A job that a task submits is exempt from the queue's
@@ -533,7 +533,7 @@ pub(crate) async fn store(
     let (task, run) = (parse_id(&submission.task_id)?, parse_id(&submission.run_id)?);
     let (owner, settings) = (session.caller.owner, validation_settings(queue.settings, task));
     let mut jobs = check_all(&service.node, session, &settings, submission.jobs)?;
-    let bytes = jobs.iter().map(|job| job.work.len()).sum();
+    let bytes = jobs.iter().map(|job| job.input.len()).sum();
     let mut quota = if task.is_some() {
         QuotaReservation::unlimited()
     } else {
@@ -541,15 +541,15 @@ pub(crate) async fn store(
     };
     let mut reservations = Vec::with_capacity(jobs.len());
     for job in &mut jobs {
-        let reservation = quota.take_task(job.work.len());
+        let reservation = quota.take_task(job.input.len());
         (job.spec.task, job.spec.run, job.spec.author) =
             (task, run, submission.author.map(ClientNumber));
-        (job.over_quota, job.is_precancelled) = (reservation.is_err(), submission.recalled);
+        (job.over_quota, job.is_precancelled) = (reservation.is_err(), submission.precancelled);
         reservations.push(reservation);
     }
     let (client, length_max) = (session.caller.client.clone(), settings.share(settings.length_max));
     let (version, until_ms) = (queue.version, submission.until_ms);
-    let request = WorkRequest::Submit(Submit {
+    let request = JobRequest::Submit(Submit {
         owner,
         client,
         queue: queue.name,
@@ -559,13 +559,13 @@ pub(crate) async fn store(
         jobs,
         until_ms,
     });
-    let WorkReply::Submitted(replies) = propose_and_wait(&service.node, group, request).await?
+    let JobReply::Submitted(replies) = propose_and_wait(&service.node, group, request).await?
     else {
         unreachable!("unexpected reply to a job submission")
     };
     let misplaced = (0..)
         .zip(&replies)
-        .filter(|(_, reply)| **reply == Err(WorkRejection::Misplaced))
+        .filter(|(_, reply)| **reply == Err(JobRejection::Misplaced))
         .map(|(index, _)| index)
         .collect();
     let results = replies.into_iter().zip(reservations).map(|reply| match reply {
@@ -577,7 +577,7 @@ pub(crate) async fn store(
                 SubmitOutcome::Replaced => emit_event(&service.node, id, &job, EventType::Changed),
                 SubmitOutcome::Duplicate => {}
             }
-            SubmittedJob {
+            JobCreated {
                 job_id: id.to_string(),
                 due_ms: job.due_ms,
                 duplicate: outcome == SubmitOutcome::Duplicate,
@@ -586,10 +586,10 @@ pub(crate) async fn store(
                 ..Default::default()
             }
         }
-        (Err(WorkRejection::OverQuota), Err(shortfall)) => {
-            SubmittedJob::rejecting(Problem::from(shortfall))
+        (Err(JobRejection::OverQuota), Err(shortfall)) => {
+            JobCreated::rejecting(Problem::from(shortfall))
         }
-        (Err(rejection), _) => SubmittedJob::rejecting(rejection_to_problem(rejection, group)),
+        (Err(rejection), _) => JobCreated::rejecting(rejection_to_problem(rejection, group)),
     });
     Ok(PartitionResponse { submitted: results.collect(), misplaced, ..Default::default() })
 }

@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use boomerang_core::{GroupId, NamespaceId, Role};
 use boomerang_dispatch::propose::limiter::WorkKind;
-use boomerang_schema::keys::jobs::WorkKey;
+use boomerang_schema::keys::jobs::JobKey;
 use boomerang_schema::keys::{Key, Parsed, parse_state};
 use boomerang_testkit::seed::rounds;
 use boomerang_wire::problems::Code;
@@ -35,8 +35,14 @@ fn cores(count: u32) -> Option<Resources> {
     Some(Resources { cpu_millis: 1_000 * count, ..Default::default() })
 }
 
-fn poll_request(slots: u32, wait_ms: u64) -> PollRequest {
-    PollRequest { queues: vec!["q".into()], worker_id: "w".into(), slots, wait_ms, free: None }
+fn poll_request(slots: u32, wait_ms: u64) -> PollQueuesRequest {
+    PollQueuesRequest {
+        queues: vec!["q".into()],
+        worker_id: "w".into(),
+        slots,
+        wait_ms,
+        free: None,
+    }
 }
 
 fn job(lease: &Lease) -> &Job {
@@ -76,22 +82,22 @@ impl Fixture {
         session: &Arc<Session>,
         queue: &str,
         jobs: impl IntoIterator<Item = NewJob>,
-    ) -> Vec<SubmittedJob> {
+    ) -> Vec<JobCreated> {
         self.test_node
             .call(
                 session,
-                SubmitJobsRequest { queue: queue.into(), jobs: jobs.into_iter().collect() },
+                CreateJobsRequest { queue: queue.into(), jobs: jobs.into_iter().collect() },
             )
             .await
             .unwrap()
             .jobs
     }
 
-    async fn submit(&self, jobs: impl IntoIterator<Item = NewJob>) -> Vec<SubmittedJob> {
+    async fn submit(&self, jobs: impl IntoIterator<Item = NewJob>) -> Vec<JobCreated> {
         self.submit_as(&self.test_node.client(), "q", jobs).await
     }
 
-    async fn poll(&self, request: PollRequest) -> Vec<Lease> {
+    async fn poll(&self, request: PollQueuesRequest) -> Vec<Lease> {
         self.test_node.call(&self.worker, request).await.unwrap().leases
     }
 
@@ -99,8 +105,8 @@ impl Fixture {
         self.poll(poll_request(1, 50_000)).await.pop().expect("a job should become available")
     }
 
-    async fn heartbeat(&self, lease: &Lease) -> Result<HeartbeatResponse, Problem> {
-        let request = HeartbeatRequest {
+    async fn heartbeat(&self, lease: &Lease) -> Result<HeartbeatJobResponse, Problem> {
+        let request = HeartbeatJobRequest {
             job_id: job(lease).job_id.clone(),
             token: lease.token.clone(),
             progress: Some("half".into()),
@@ -164,7 +170,7 @@ impl Fixture {
         self.test_node
             .call(
                 &self.worker,
-                WorkerHeartbeatRequest { worker_id: "w".into(), profile, ..Default::default() },
+                HeartbeatWorkerRequest { worker_id: "w".into(), profile, ..Default::default() },
             )
             .await
             .unwrap();
@@ -201,7 +207,7 @@ async fn expired_lease_requeues_job() {
     assert_eq!(fixture.heartbeat(&first).await.unwrap_err().code, Code::StaleLease);
     assert_eq!(fixture.finish(&first, Outcome::Complete).await.unwrap_err().code, Code::StaleLease);
     let stolen_heartbeat =
-        HeartbeatRequest { job_id: id.clone(), token: second.token.clone(), progress: None };
+        HeartbeatJobRequest { job_id: id.clone(), token: second.token.clone(), progress: None };
     assert_eq!(
         fixture.test_node.expect_rejection(&fixture.test_node.admin(), stolen_heartbeat).await.code,
         Code::StaleLease
@@ -272,7 +278,7 @@ async fn worker_gets_oldest_jobs_that_fit() {
             let ids = fixture
                 .submit(new_jobs.iter().map(|&(due_ms, count)| NewJob {
                     due_ms,
-                    needs: cores(count),
+                    resources: cores(count),
                     ..named("")
                 }))
                 .await;
@@ -290,8 +296,9 @@ async fn worker_gets_oldest_jobs_that_fit() {
                 .unwrap();
             model.sort();
             let (slots, mut free) = (rng.random_range(1..100), rng.random_range(0..60));
-            let leases =
-                fixture.poll(PollRequest { free: cores(free), ..poll_request(slots, 0) }).await;
+            let leases = fixture
+                .poll(PollQueuesRequest { free: cores(free), ..poll_request(slots, 0) })
+                .await;
             let fits = |(.., count): &mut (_, _, u32)| {
                 free.checked_sub(*count).inspect(|left| free = *left).is_some()
             };
@@ -352,20 +359,20 @@ fn keyed_job(key: usize, concurrency: usize) -> NewJob {
     NewJob { idempotency_key: key.to_string(), concurrency_key, ..named("") }
 }
 
-fn work_keys(fixture: &Fixture) -> Vec<WorkKey> {
+fn stored_job_keys(fixture: &Fixture) -> Vec<JobKey> {
     let (from, until) = (Key::first(), Key::group_range(GroupId(9)).1);
     let rows = fixture.test_node.node.store.scan_state(&from, &until, usize::MAX).unwrap();
     rows.iter()
         .filter_map(
             |(key, _)| {
-                if let (_, Parsed::Work(key)) = parse_state(key)? { Some(key) } else { None }
+                if let (_, Parsed::Job(key)) = parse_state(key)? { Some(key) } else { None }
             },
         )
         .collect()
 }
 
 fn pointer_count(fixture: &Fixture) -> usize {
-    work_keys(fixture).iter().filter(|key| matches!(key, WorkKey::Pointer(..))).count()
+    stored_job_keys(fixture).iter().filter(|key| matches!(key, JobKey::Pointer(..))).count()
 }
 
 #[tokio::test(start_paused = true)]
@@ -390,10 +397,10 @@ async fn idempotency_key_is_enforced_across_partitions() {
             "{stored:?}"
         );
         let duplicates: Vec<_> =
-            stored.into_iter().map(|job| SubmittedJob { duplicate: true, ..job }).collect();
+            stored.into_iter().map(|job| JobCreated { duplicate: true, ..job }).collect();
         for shift in 0..9 {
             assert_eq!(fixture.submit(all_jobs(shift)).await, duplicates);
-            // Advance time so that the periodic checks for stale dedup pointers run.
+            // Advance time so that the periodic checks for stale idempotency pointers run.
             sleep(100 * SECOND).await;
         }
         let foreign_results =
@@ -452,7 +459,7 @@ async fn orphaned_pointer_blocks_key_briefly_then_is_removed() {
         ..Default::default()
     })
     .await;
-    let is_stored = |job: &&SubmittedJob| job.status() == Status::Ok;
+    let is_stored = |job: &&JobCreated| job.status() == Status::Ok;
     assert_eq!(
         fixture.submit((0..20).map(|key| keyed_job(key, 1))).await.iter().filter(is_stored).count(),
         1
@@ -490,11 +497,11 @@ async fn purge_respects_namespace_limiter() {
 #[tokio::test(start_paused = true)]
 async fn unmatched_poll_gets_the_next_job_without_delay() {
     let fixture = Fixture::start(QueueSettings::default()).await;
-    fixture.submit([NewJob { needs: cores(64), ..named("too-large") }]).await;
+    fixture.submit([NewJob { resources: cores(64), ..named("too-large") }]).await;
     // With a second queue, the poll waits with a peek.
     for queues in [vec!["q".to_owned()], vec!["q".to_owned(), "other".to_owned()]] {
         for delay_ms in [0, 70, 0, 70] {
-            let request = PollRequest { queues: queues.clone(), ..poll_request(1, 50_000) };
+            let request = PollQueuesRequest { queues: queues.clone(), ..poll_request(1, 50_000) };
             let submit = async {
                 sleep(SECOND / 10).await;
                 fixture.submit([NewJob { delay_ms, ..named("small") }]).await;
@@ -512,11 +519,11 @@ async fn large_job_reserves_worker_for_limited_time() {
     let fixture =
         Fixture::start(QueueSettings { lease_ms: Some(600_000), ..Default::default() }).await;
     fixture.register(600_000).await;
-    let sized = |name, count| NewJob { needs: cores(count), ..named(name) };
+    let sized = |name, count| NewJob { resources: cores(count), ..named(name) };
     let poll = async |queues: [&str; 2], free| {
         names(
             &fixture
-                .poll(PollRequest {
+                .poll(PollQueuesRequest {
                     queues: queues.map(Into::into).into(),
                     free: cores(free),
                     ..poll_request(1, 0)
@@ -555,7 +562,7 @@ async fn queue_settings_are_enforced() {
     })
     .await;
     let statuses: Vec<_> =
-        fixture.submit(vec![named("a"); 7]).await.iter().map(SubmittedJob::status).collect();
+        fixture.submit(vec![named("a"); 7]).await.iter().map(JobCreated::status).collect();
     assert_eq!(statuses[5..], [Status::Ok, Status::Overloaded]);
     let started = Instant::now();
     let mut first = Box::pin(fixture.claim_one());
@@ -712,13 +719,13 @@ async fn job_is_cancelled_retried_timed_out_and_removed() {
 
 fn with_payload(bytes: usize) -> NewJob {
     NewJob {
-        work: Some(Work { payload: vec![b'x'; bytes].into(), ..Default::default() }),
+        input: Some(JobInput { payload: vec![b'x'; bytes].into(), ..Default::default() }),
         ..named("")
     }
 }
 
 async fn set_quota(node: &TestNode, quota: Quota) {
-    node.call(&node.admin(), QuotaRequest { quota: Some(quota), ..Default::default() })
+    node.call(&node.admin(), PutQuotaRequest { quota: Some(quota), ..Default::default() })
         .await
         .unwrap();
 }
@@ -729,23 +736,23 @@ async fn finished_job_counts_against_byte_quota_until_removed() {
     let (node, client) = (&fixture.test_node, fixture.test_node.client());
     set_quota(node, Quota { tasks: 1, payload_bytes: 1_000, ..Default::default() }).await;
     let usage = async || {
-        let usage = node.call(&client, UsageRequest::default()).await.unwrap().client.unwrap();
+        let usage = node.call(&client, GetStatsRequest::default()).await.unwrap().client.unwrap();
         (usage.tasks, usage.payload_bytes)
     };
     let job_id = fixture.submit([with_payload(600)]).await.remove(0).job_id;
-    let (_, work_bytes) = usage().await;
+    let (_, input_bytes) = usage().await;
     node.call(&client, CancelJobRequest { job_id: job_id.clone() }).await.unwrap();
-    assert_eq!(usage().await, (0, work_bytes));
+    assert_eq!(usage().await, (0, input_bytes));
     let rejected = fixture.submit([with_payload(600)]).await.remove(0);
     assert!(rejected.error_message.contains("finished jobs"), "{rejected:?}");
 
     node.call(&client, RetryJobRequest { job_id })
         .await
         .expect("a retry should need no more byte quota");
-    assert_eq!(usage().await, (1, work_bytes));
+    assert_eq!(usage().await, (1, input_bytes));
     let lease = fixture.claim_one().await;
     fixture.finish(&lease, Outcome::Complete).await.unwrap();
-    assert!(usage().await.1 > work_bytes, "the attempt and its result should count too");
+    assert!(usage().await.1 > input_bytes, "the attempt and its result should count too");
     node.call(&node.admin(), PurgeQueueRequest { name: "q".into(), everything: true })
         .await
         .unwrap();
@@ -755,7 +762,7 @@ async fn finished_job_counts_against_byte_quota_until_removed() {
 #[tokio::test(start_paused = true)]
 async fn rejected_submission_creates_no_queue() {
     let request =
-        |queue: &str, job: NewJob| SubmitJobsRequest { queue: queue.into(), jobs: vec![job] };
+        |queue: &str, job: NewJob| CreateJobsRequest { queue: queue.into(), jobs: vec![job] };
     // Each quota admits exactly one job.
     for quota in [
         Quota { tasks: 1, ..Default::default() },
@@ -825,8 +832,8 @@ async fn deletion_removes_partitions_and_pointers() {
     let fixture = Fixture::start(with_partitions(4)).await;
     let jobs = |keys: std::ops::Range<usize>| keys.map(|key| keyed_job(key, 1));
     fixture.submit(jobs(0..20)).await;
-    // Let these dedup pointers pass their first periodic check. The next is ten minutes later, so
-    // only the deletion can remove them during this test.
+    // Let these idempotency pointers pass their first periodic check. The next is ten minutes
+    // later, so only the deletion can remove them during this test.
     sleep(16 * SECOND).await;
     fixture.submit(jobs(20..40)).await;
     fixture.purge_everything().await;
@@ -838,11 +845,11 @@ async fn deletion_removes_partitions_and_pointers() {
     );
     sleep(11 * SECOND).await;
     fixture.delete().await.unwrap();
-    let remaining = work_keys(&fixture);
+    let remaining = stored_job_keys(&fixture);
     assert!(
         remaining
             .iter()
-            .all(|key| matches!(key, WorkKey::NamespaceCounters(_) | WorkKey::ClosedVersion(..))),
+            .all(|key| matches!(key, JobKey::NamespaceCounters(_) | JobKey::ClosedVersion(..))),
         "{remaining:?}"
     );
     // A submission creates the queue again, with the default of one partition.
@@ -863,9 +870,9 @@ async fn stale_node_cannot_submit_to_a_deleted_queue() {
             fixture.put(with_partitions(2)).await.unwrap();
         }
         for number in [0, 3] {
-            let operation = partition_request::Ask::Submit(submission());
+            let action = partition_request::Action::Submit(submission());
             let rejection =
-                Box::pin(stale_queue.call(service, &client, number, operation)).await.unwrap_err();
+                Box::pin(stale_queue.call(service, &client, number, action)).await.unwrap_err();
             assert_problem("stale sender", &rejection, Code::Overloaded, "nothing was stored");
             let group = fixture.test_node.node.slots().group_of(stale_queue.partition(number).slot);
             let rejection = Box::pin(submit::store(
@@ -896,7 +903,7 @@ async fn queue_stays_usable_after_an_interrupted_deletion() {
     Box::pin(queue.call_all(
         &fixture.test_node.service.jobs,
         &admin,
-        partition_request::Ask::Close(true),
+        partition_request::Action::Close(true),
     ))
     .await
     .unwrap();
@@ -918,7 +925,7 @@ async fn job_acknowledged_during_a_deletion_is_delivered() {
             }
             fixture
                 .test_node
-                .call(&client, SubmitJobsRequest { queue: "q".into(), jobs: vec![named("a")] })
+                .call(&client, CreateJobsRequest { queue: "q".into(), jobs: vec![named("a")] })
                 .await
         };
         let (deleted, submitted) =
@@ -954,7 +961,10 @@ async fn invalid_job_error_names_the_field() {
         (
             "command",
             NewJob {
-                work: Some(Work { command: Some(Command::default()), ..Default::default() }),
+                input: Some(JobInput {
+                    command: Some(JobCommand::default()),
+                    ..Default::default()
+                }),
                 ..named("")
             },
         ),
@@ -962,7 +972,7 @@ async fn invalid_job_error_names_the_field() {
         let problem = test_node
             .expect_rejection(
                 &test_node.client(),
-                SubmitJobsRequest { queue: test_node.local_queue(), jobs: vec![named(""), job] },
+                CreateJobsRequest { queue: test_node.local_queue(), jobs: vec![named(""), job] },
             )
             .await;
         assert!(
@@ -978,13 +988,13 @@ fn replacement(name: &str) -> NewJob {
     NewJob {
         key: "k".into(),
         on_conflict: OnConflict::Replace.into(),
-        work: Some(Work { payload: name.to_owned().into(), ..Default::default() }),
+        input: Some(JobInput { payload: name.to_owned().into(), ..Default::default() }),
         ..named(name)
     }
 }
 
 impl Fixture {
-    async fn submit_one(&self, job: NewJob) -> SubmittedJob {
+    async fn submit_one(&self, job: NewJob) -> JobCreated {
         self.submit([job]).await.remove(0)
     }
 
@@ -1025,7 +1035,7 @@ async fn replacement_keeps_the_id_and_is_not_undone_by_a_repeated_request() {
     assert_eq!(other[0].status(), Status::Ok, "each client should have its own keys");
 
     let lease = fixture.claim_one().await;
-    assert_eq!(job(&lease).work.as_ref().unwrap().payload, "b");
+    assert_eq!(job(&lease).input.as_ref().unwrap().payload, "b");
     fixture.finish(&lease, Outcome::Complete).await.unwrap();
     for request in [version("a"), keep()] {
         let response = fixture.submit_one(request).await;
@@ -1035,7 +1045,7 @@ async fn replacement_keeps_the_id_and_is_not_undone_by_a_repeated_request() {
         );
     }
     assert_eq!(fixture.get("key:q/k", 0).await.unwrap().job_id, first.job_id);
-    let read_log = ReadLogRequest { job_id: "key:q/k".into(), ..Default::default() };
+    let read_log = ReadJobLogRequest { job_id: "key:q/k".into(), ..Default::default() };
     assert!(fixture.test_node.call(&fixture.test_node.client(), read_log).await.unwrap().ended);
 }
 
@@ -1079,7 +1089,7 @@ async fn key_refers_to_newest_unfinished_job_or_else_last_finished() {
     }
     let jobs = vec![NewJob { concurrency_key: "c".into(), ..replacement("c") }];
     let problem =
-        node.expect_rejection(&client, SubmitJobsRequest { queue: "q".into(), jobs }).await;
+        node.expect_rejection(&client, CreateJobsRequest { queue: "q".into(), jobs }).await;
     assert_problem("two keys", &problem, Code::InvalidRequest, "must equal concurrency_key");
 }
 

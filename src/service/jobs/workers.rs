@@ -2,7 +2,7 @@
 
 use boomerang_core::{GroupId, Invalid, NamespaceId, Resources, Tags, WorkerId};
 use boomerang_schema::StoreError;
-use boomerang_schema::keys::jobs::WorkKey;
+use boomerang_schema::keys::jobs::JobKey;
 use boomerang_schema::rows::jobs::WorkerRow;
 use boomerang_store::Store;
 use boomerang_wire::proto;
@@ -18,7 +18,7 @@ pub(crate) fn read_worker(
     namespace: NamespaceId,
     id: &WorkerId,
 ) -> Result<Option<WorkerRow>, StoreError> {
-    read(store, GroupId::SYSTEM, &WorkKey::Worker(namespace, id.clone()))
+    read(store, GroupId::SYSTEM, &JobKey::Worker(namespace, id.clone()))
 }
 
 /// The worker's state. An unregistered worker (`None`) counts as active.

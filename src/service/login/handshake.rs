@@ -119,7 +119,7 @@ fn open_session(
     if let Some(policy) = policy.as_ref().filter(|_| extended && sets_address) {
         references::check_addresses(&service.node, policy)?;
     }
-    // Clients of the original protocol may register tasks before a callback is configured.
+    // Clients of the original protocol may create tasks before a callback is configured.
     let policy = policy.or_else(|| (!extended).then(deferred_callback_policy));
     let owner = Owner { client: identity.number, namespace };
     let caller = Caller::new(identity.client.clone(), owner, &identity.grants, address);
@@ -264,7 +264,7 @@ pub(crate) fn applied_index(node: &Node) -> Result<u64, StoreError> {
 
 #[cfg(test)]
 mod tests {
-    use boomerang_wire::proto::{ApiKeyRequest, AuthHandshake, ClientRegistrationRequest};
+    use boomerang_wire::proto::{AuthHandshake, ClientRegistrationRequest, CreateApiKeyRequest};
 
     use super::*;
     use crate::test_util::TestNode;
@@ -279,12 +279,12 @@ mod tests {
             ..Default::default()
         };
         fixture.call(&admin, orders).await.unwrap();
-        let create = ApiKeyRequest { client_id: "orders".into(), ..Default::default() };
+        let create = CreateApiKeyRequest { client_id: "orders".into(), ..Default::default() };
         let old = fixture.call(&admin, create).await.unwrap();
         let identity = fixture.identity_of(&old.key).await.unwrap();
 
         let rotate =
-            ApiKeyRequest { replaces: old.key_id, overlap_ms: 60_000, ..Default::default() };
+            CreateApiKeyRequest { replaces: old.key_id, overlap_ms: 60_000, ..Default::default() };
         fixture.call(&admin, rotate).await.unwrap();
         let deadline_ms = fixture.node.clock.now_ms() + 60_000;
         let origin = Origin { address: ([10, 0, 0, 1], 1).into(), cert_identity: None };

@@ -25,7 +25,7 @@ use boomerang_cluster::PlacementControl;
 use boomerang_core::locks::Mutex;
 use boomerang_core::{GroupId, InstantMs, NamespaceId};
 use boomerang_raft::Group;
-use boomerang_wire::proto::cluster_group::State;
+use boomerang_wire::proto::raft_group::State;
 use survey::{ShardSurvey, Survey, SystemSurvey};
 use tokio::time::{Instant, timeout};
 

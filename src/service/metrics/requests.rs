@@ -3,7 +3,7 @@
 
 use boomerang_base::metrics::Metrics;
 use boomerang_wire::for_each_operation;
-use boomerang_wire::operations::wait_ms;
+use boomerang_wire::operations::{self, wait_ms};
 use boomerang_wire::problems::Code;
 use boomerang_wire::proto::boomerang_envelope::Payload;
 use boomerang_wire::responses::ResponseStatus;
@@ -39,9 +39,9 @@ pub(crate) fn define(metrics: &Metrics) {
 }
 
 /// Converts `ListTasksRequest` to `list_tasks`.
-fn operation_label(variant: &str) -> String {
+fn operation_label(variant: &'static str) -> String {
     let mut label = String::new();
-    for letter in variant.trim_end_matches("Request").chars() {
+    for letter in operations::name(variant).chars() {
         if letter.is_ascii_uppercase() && !label.is_empty() {
             label.push('_');
         }

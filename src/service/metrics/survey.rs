@@ -4,7 +4,7 @@
 use std::ops::ControlFlow;
 
 use boomerang_core::{GroupId, InstantMs, NamespaceId, Owner, Partition, QueueName};
-use boomerang_schema::keys::jobs::{WorkKey, WorkPrefix};
+use boomerang_schema::keys::jobs::{JobKey, JobPrefix};
 use boomerang_schema::keys::{Key, Parsed, parse_state};
 use boomerang_schema::overlay::get_row;
 use boomerang_schema::rows::jobs::{PartitionRow, WorkerRow};
@@ -149,13 +149,13 @@ fn read_partitions(
     lanes_max: usize,
 ) -> Result<Vec<PartitionSurvey>, StoreError> {
     let owned = node.proposer.slots().owned(group)?;
-    let range = Key::work_range(group, WorkPrefix::Partitions(None));
+    let range = Key::job_range(group, JobPrefix::Partitions(None));
     let rows = scan::<PartitionRow>(&node.store, &range, limit)?;
     let with_lanes = rows.iter().filter(|(_, row)| row.lanes > 0).count();
     let lanes_max = (lanes_max / with_lanes.max(1)).clamp(1, LANES_PER_PARTITION_MAX);
     let mut partitions = Vec::new();
     for (key, row) in rows {
-        if let WorkKey::Partition(partition) = key
+        if let JobKey::Partition(partition) = key
             && owned.contains(partition.slot)
         {
             let lanes = lanes_max.min(row.lanes as usize);
@@ -178,12 +178,12 @@ fn first_ready_ms(
     partition: Partition,
     lanes: usize,
 ) -> Result<Option<InstantMs>, StoreError> {
-    let lane_range = |lane: [u8; 16]| Key::work_range(group, WorkPrefix::Waiting(partition, lane));
+    let lane_range = |lane: [u8; 16]| Key::job_range(group, JobPrefix::Waiting(partition, lane));
     let mut range = (lane_range([0; 16]).0, lane_range([u8::MAX; 16]).1);
     let mut earliest: Option<InstantMs> = None;
     for _ in 0..lanes {
         let first = scan::<u64>(&node.store, &range, 1)?.pop();
-        let Some((WorkKey::Waiting(_, lane, position), _)) = first else { break };
+        let Some((JobKey::Waiting(_, lane, position), _)) = first else { break };
         // A job can be submitted with a due time in the past.
         let ready_ms = position.due_ms.max(position.id.created_at());
         earliest = Some(earliest.map_or(ready_ms, |earliest| earliest.min(ready_ms)));
@@ -193,7 +193,7 @@ fn first_ready_ms(
 }
 
 fn read_workers(node: &Node) -> Result<SystemSurvey, StoreError> {
-    let (from, until) = Key::work_range(GroupId::SYSTEM, WorkPrefix::Workers(None));
+    let (from, until) = Key::job_range(GroupId::SYSTEM, JobPrefix::Workers(None));
     let mut system = SystemSurvey::default();
     let mut result: Result<(), StoreError> = Ok(());
     let mut rows = 0;

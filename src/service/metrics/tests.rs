@@ -40,7 +40,7 @@ impl Page {
 async fn submit(fixture: &TestNode, queue: &str, delays_ms: &[u64]) {
     let job = |delay_ms: &u64| proto::NewJob { delay_ms: *delay_ms, ..Default::default() };
     let jobs = delays_ms.iter().map(job).collect();
-    let request = proto::SubmitJobsRequest { queue: queue.into(), jobs };
+    let request = proto::CreateJobsRequest { queue: queue.into(), jobs };
     fixture.call(&fixture.client(), request).await.unwrap();
 }
 
@@ -71,7 +71,7 @@ async fn hung_disk_makes_tasks_overdue() {
 #[tokio::test(start_paused = true)]
 async fn attempt_in_flight_is_not_overdue() {
     let fixture = TestNode::start().await;
-    fixture.register_and_dispatch(ReceiverBehavior::Wait).await;
+    fixture.create_and_dispatch(ReceiverBehavior::Wait).await;
     sleep(5 * SECOND).await;
     let page = Page::scrape(&fixture, 100).await;
     page.assert("tasks_pending", Some(1.0));
@@ -102,7 +102,7 @@ async fn activity_and_metric_count_the_same_attempts() {
     fixture.wait_for_attempts(2).await;
     sleep(2 * SECOND).await;
     let metrics = fixture.service.metrics();
-    let activity = fixture.call(&fixture.admin(), proto::ActivityRequest {}).await.unwrap();
+    let activity = fixture.call(&fixture.admin(), proto::GetActivityRequest {}).await.unwrap();
     assert_eq!((activity.lateness_us.values().sum::<u64>(), metrics.lateness.count()), (1, 1));
 }
 
@@ -160,7 +160,7 @@ async fn frequent_scrapes_share_one_survey() {
     const SERIES: &str = r#"namespace_tasks{namespace="default"}"#;
     let fixture = TestNode::start().await;
     Page::scrape(&fixture, 100).await.assert(SERIES, Some(0.0));
-    fixture.register().await;
+    fixture.create_task().await;
     Page::scrape(&fixture, 100).await.assert(SERIES, Some(0.0));
     sleep(SURVEY_PAUSE_MIN).await;
     Page::scrape(&fixture, 100).await.assert(SERIES, Some(1.0));
@@ -169,14 +169,14 @@ async fn frequent_scrapes_share_one_survey() {
 #[tokio::test(start_paused = true)]
 async fn workers_and_quota_usage_are_reported() {
     let fixture = TestNode::start().await.with_all_shards().await;
-    fixture.register().await;
+    fixture.create_task().await;
     let quota = Some(proto::Quota { tasks: 4, ..Default::default() });
-    let request = proto::QuotaRequest { quota, ..Default::default() };
+    let request = proto::PutQuotaRequest { quota, ..Default::default() };
     fixture.call(&fixture.admin(), request).await.unwrap();
     let profile =
         Some(proto::WorkerProfile { slots: 3, heartbeat_interval_ms: 5_000, ..Default::default() });
     let beat =
-        proto::WorkerHeartbeatRequest { worker_id: "w".into(), profile, ..Default::default() };
+        proto::HeartbeatWorkerRequest { worker_id: "w".into(), profile, ..Default::default() };
     fixture.call(&fixture.with_role(Role::Worker), beat).await.unwrap();
     let page = Page::scrape(&fixture, 100).await;
     page.assert(r#"quota_usage_ratio{resource="tasks"}"#, Some(0.25));
@@ -187,13 +187,13 @@ async fn workers_and_quota_usage_are_reported() {
 #[tokio::test(start_paused = true)]
 async fn requests_are_counted_by_code_and_long_polls_are_not_timed() {
     let fixture = TestNode::start().await.with_all_shards().await;
-    fixture.register().await;
+    fixture.create_task().await;
     let worker = fixture.with_role(Role::Worker);
     fixture.expect_rejection(&worker, local_task()).await;
     // This is the entry point of TCP and gRPC.
     let request = Payload::RegistrationRequest(local_task());
     fixture.service.clone().respond(fixture.client(), request).await.unwrap();
-    let poll = proto::PollRequest {
+    let poll = proto::PollQueuesRequest {
         queues: vec!["q".into()],
         worker_id: "w".into(),
         slots: 1,
@@ -203,17 +203,17 @@ async fn requests_are_counted_by_code_and_long_polls_are_not_timed() {
     submit(&fixture, "q", &[10_000]).await;
     fixture.call(&worker, poll).await.unwrap();
     let page = Page::scrape(&fixture, 100).await;
-    page.assert(r#"requests_total{operation="registration",code="ok"}"#, Some(2.0));
-    page.assert(r#"requests_total{operation="registration",code="unauthorized"}"#, Some(1.0));
-    page.assert(r#"request_duration_seconds_count{operation="registration"}"#, Some(3.0));
-    page.assert(r#"requests_total{operation="submit_jobs",code="ok"}"#, Some(1.0));
-    page.assert(r#"requests_total{operation="poll",code="ok"}"#, Some(1.0));
-    page.assert(r#"request_duration_seconds_count{operation="poll"}"#, None);
+    page.assert(r#"requests_total{operation="create_task",code="ok"}"#, Some(2.0));
+    page.assert(r#"requests_total{operation="create_task",code="unauthorized"}"#, Some(1.0));
+    page.assert(r#"request_duration_seconds_count{operation="create_task"}"#, Some(3.0));
+    page.assert(r#"requests_total{operation="create_jobs",code="ok"}"#, Some(1.0));
+    page.assert(r#"requests_total{operation="poll_queues",code="ok"}"#, Some(1.0));
+    page.assert(r#"request_duration_seconds_count{operation="poll_queues"}"#, None);
 }
 
 #[tokio::test(start_paused = true)]
 async fn forwarded_request_counts_once() {
-    const SERIES: &str = r#"requests_total{operation="registration",code="ok"}"#;
+    const SERIES: &str = r#"requests_total{operation="create_task",code="ok"}"#;
     let leader = TestNode::start().await.with_all_shards().await;
     let response = leader.call(&leader.client(), remote_task()).await.unwrap();
     let response = ScriptedResponse::respond(response.into());

@@ -1,8 +1,8 @@
 //! A thread pool for expensive reads, such as pages of tasks or dead letters.
 //!
 //! A page reads thousands of rows, which costs as much CPU time as a few hundred task
-//! registrations. Unlike registrations and deliveries, pages can wait without making any task late.
-//! They are therefore queued for a few dedicated low-priority threads.
+//! create requests. Unlike create requests and deliveries, pages can wait without making any task
+//! late. They are therefore queued for a few dedicated low-priority threads.
 //!
 //! A read is rejected with a retry delay if its estimated wait is too long. The estimate can be too
 //! low, so a read is also rejected once it has actually waited too long.

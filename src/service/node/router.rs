@@ -277,7 +277,7 @@ impl Router {
     }
 
     /// Builds the response to a shard map request.
-    pub(crate) fn shard_map(&self) -> proto::ShardMapResponse {
+    pub(crate) fn shard_map(&self) -> proto::GetShardMapResponse {
         let slot_map = self.slots.slot_map();
         let leader = |group| {
             let leader = self.cluster.leader(group).unwrap_or(LeaderHint { node_id: 0, term: 0 });
@@ -288,7 +288,7 @@ impl Router {
             shard: range.shard.0.into(),
         };
         let nodes = self.cluster.nodes().into_iter().filter(|node| !node.tcp.is_empty());
-        proto::ShardMapResponse {
+        proto::GetShardMapResponse {
             shards: all_shards(&slot_map).map(leader).collect(),
             cluster: Some(leader(GroupId::SYSTEM)),
             nodes: nodes

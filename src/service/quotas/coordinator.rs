@@ -1,5 +1,5 @@
 //! The quota coordinator runs on the system shard's leader and grants capacity for all
-//! registrations in the cluster.
+//! create requests in the cluster.
 //!
 //! For each client or namespace that has a quota, the coordinator polls all nodes for the current
 //! usage. It then tracks the remaining capacity: what was free at that poll, minus what it has
@@ -55,7 +55,7 @@ struct Account {
     quota: Quota,
     /// The value of [`Quotas::version`] at the last poll. A new version forces a poll even if
     /// `quota` looks unchanged. The quota may have been removed and then set again, and `remaining`
-    /// would not reflect the tasks registered in between.
+    /// would not reflect the tasks created in between.
     version: u64,
     /// The capacity that can still be granted. Effectively infinite for a resource without a limit.
     remaining: Amount,
@@ -64,8 +64,8 @@ struct Account {
     /// [`MIGRATION_RETRY_AFTER`] if a slot migration was in progress at the last poll, otherwise
     /// zero.
     retry_after: Duration,
-    /// The registrations granted in the last second.
-    registrations: SlidingWindow,
+    /// The create requests granted in the last second.
+    creations: SlidingWindow,
 }
 
 struct LastGrant {
@@ -117,9 +117,9 @@ impl Account {
             shortfall = tasks.map(|limit| (QuotaResource::Tasks, limit, self.retry_after));
         }
         if let Some(limit) = registrations_per_second {
-            let (registrations, retry_after) = self.registrations.available(now, limit);
-            if registrations < available.tasks {
-                available.tasks = registrations;
+            let (creations, retry_after) = self.creations.available(now, limit);
+            if creations < available.tasks {
+                available.tasks = creations;
                 shortfall = Some((QuotaResource::Registrations, limit, retry_after));
             }
         }
@@ -239,7 +239,7 @@ impl Accounts {
                 dead_letters: 0,
                 polled_at: now,
                 retry_after,
-                registrations: SlidingWindow::starting_at(now),
+                creations: SlidingWindow::starting_at(now),
             });
             (account.quota, account.version, account.remaining, account.polled_at) =
                 (quota, version, remaining, now);
@@ -271,7 +271,7 @@ impl Accounts {
         for owner in limited_owners.into_iter().flatten() {
             let Some(account) = self.by_owner.get_mut(&owner) else { continue };
             account.remaining.subtract(grant.amount);
-            account.registrations.add(now, grant.amount.tasks);
+            account.creations.add(now, grant.amount.tasks);
         }
         grant
     }

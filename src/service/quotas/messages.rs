@@ -24,7 +24,7 @@ impl Amount {
     }
 }
 
-/// The capacity that a client requests for its registrations.
+/// The capacity that a client requests for its create requests.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct QuotaDemand {
     /// The client that requests the capacity. Never a whole namespace.
@@ -34,7 +34,7 @@ pub struct QuotaDemand {
 
 impl QuotaDemand {
     /// Whether the amount is empty. Such a demand is a *probe*: it checks whether one more task
-    /// would be admitted. It uses no capacity and does not count against the registration rate.
+    /// would be admitted. It uses no capacity and does not count against the creation rate.
     pub(super) fn is_probe(self) -> bool {
         self.amount == Amount::default()
     }
@@ -85,7 +85,7 @@ impl QuotaUsage {
 pub struct NodeUsage {
     /// The sequence number of the last coordinator response that the node received.
     pub acked_sequence: u64,
-    /// Capacity reserved for registrations that are not yet stored or rejected.
+    /// Capacity reserved for create requests that are not yet stored or rejected.
     pub in_flight: Vec<Amount>,
     pub shards: Vec<ShardUsage>,
 }

@@ -1,6 +1,6 @@
 //! Quotas for clients and namespaces.
 //!
-//! A registration that is subject to a quota first reserves capacity from the [`coordinator`] on
+//! A create request that is subject to a quota first reserves capacity from the [`coordinator`] on
 //! the system shard's leader. Concurrent reservations are batched. The coordinator tracks how much
 //! capacity is free. When none seems to be left, it collects the current usage from all nodes (see
 //! [`usage`]).
@@ -8,11 +8,11 @@
 //! Quotas are not enforced by the state machine. That would require dividing each quota among the
 //! shards, and one shard could then reject a client while another still had capacity.
 //!
-//! If a registration was already stored, a retry of it must succeed even when the quota is used up.
-//! A registration that gets no capacity is therefore still proposed, and the state machine accepts
-//! it only if it is a duplicate.
+//! If a create request was already stored, a retry of it must succeed even when the quota is used
+//! up. A create request that gets no capacity is therefore still proposed, and the state machine
+//! accepts it only if it is a duplicate.
 //!
-//! Quotas fail open: without a reachable coordinator, every registration is admitted.
+//! Quotas fail open: without a reachable coordinator, every create request is admitted.
 
 mod coordinator;
 pub mod messages;
@@ -58,9 +58,9 @@ const RESERVE_TIMEOUT: Duration = Duration::from_secs(1);
 /// election takes.
 const COORDINATOR_TIMEOUT: Duration = Duration::from_secs(1);
 const COORDINATOR_RETRY_INTERVAL: Duration = Duration::from_millis(20);
-/// Maximum number of registration requests that this node handles at once. Only requests that are
+/// Maximum number of create requests that this node handles at once. Only requests that are
 /// subject to a quota count.
-const REGISTERING_MAX: usize = 4_096;
+const CREATE_REQUESTS_MAX: usize = 4_096;
 
 impl From<QuotaShortfall> for Problem {
     fn from(shortfall: QuotaShortfall) -> Self {
@@ -77,11 +77,11 @@ impl From<QuotaShortfall> for Problem {
             QuotaResource::DeadLetters => {
                 format!(
                     "{subject} may have {limit} dead letters; replay or purge some before \
-                     registering more tasks"
+                     creating more tasks"
                 )
             }
             QuotaResource::Registrations => {
-                format!("{subject} may register {limit} tasks per second")
+                format!("{subject} may create {limit} tasks per second")
             }
         };
         let used_up = match resource {
@@ -107,7 +107,7 @@ pub struct Quotas {
     store: Store,
     /// Copy of the quotas in the system shard.
     by_owner: RwLock<HashMap<Owner, Quota>>,
-    /// Whether `by_owner` is empty. Lets registrations skip its lock when no quota is set.
+    /// Whether `by_owner` is empty. Lets create requests skip its lock when no quota is set.
     is_empty: AtomicBool,
     /// Incremented whenever `by_owner` is replaced.
     version: AtomicU64,
@@ -117,11 +117,11 @@ pub struct Quotas {
     /// Ensures that only one request to the coordinator is in flight. The value is the sequence
     /// number of the last request.
     request_lock: tokio::sync::Mutex<u64>,
-    registration_permits: Arc<Semaphore>,
+    create_permits: Arc<Semaphore>,
     coordinator: Coordinator,
 }
 
-/// Capacity granted to this node for registrations that are not yet stored or rejected.
+/// Capacity granted to this node for create requests that are not yet stored or rejected.
 #[derive(Default)]
 struct InFlightReservations {
     /// The sequence number of the coordinator's last response.
@@ -147,12 +147,12 @@ impl InFlightReservations {
     }
 }
 
-/// The owners whose quotas apply to a client's registrations: the client and its namespace.
+/// The owners whose quotas apply to a client's create requests: the client and its namespace.
 fn quota_owners(owner: Owner) -> [Owner; 2] {
     [owner, Owner::whole_namespace(owner.namespace)]
 }
 
-/// Capacity reserved for one client's registrations. Dropping it releases the unused part.
+/// Capacity reserved for one client's create requests. Dropping it releases the unused part.
 pub(crate) struct QuotaReservation {
     /// `None` if no quota applies.
     holder: Option<(Arc<Quotas>, Owner)>,
@@ -220,7 +220,7 @@ impl Quotas {
             in_flight: Mutex::default(),
             pending: Mutex::default(),
             request_lock: tokio::sync::Mutex::default(),
-            registration_permits: Arc::new(Semaphore::new(REGISTERING_MAX)),
+            create_permits: Arc::new(Semaphore::new(CREATE_REQUESTS_MAX)),
             coordinator: Coordinator::default(),
         };
         quotas.reload()?;
@@ -269,7 +269,7 @@ impl Quotas {
         self.is_empty.load(Ordering::Acquire)
     }
 
-    /// Whether this client's registrations must reserve capacity.
+    /// Whether this client's create requests must reserve capacity.
     pub(crate) fn applies_to(&self, owner: Owner) -> bool {
         if self.is_empty() || owner.is_notices() {
             return false;
@@ -278,15 +278,11 @@ impl Quotas {
         quota_owners(owner).iter().any(|owner| by_owner.contains_key(owner))
     }
 
-    /// Acquires one of [`REGISTERING_MAX`] permits. These are separate from the router's forwarding
-    /// permits. The caller may already hold a forwarding permit, and waiting for a second one could
-    /// deadlock.
+    /// Acquires one of [`CREATE_REQUESTS_MAX`] permits. These are separate from the router's
+    /// forwarding permits. The caller may already hold a forwarding permit, and waiting for a
+    /// second one could deadlock.
     pub(crate) async fn permit(&self) -> OwnedSemaphorePermit {
-        self.registration_permits
-            .clone()
-            .acquire_owned()
-            .await
-            .expect("the semaphore is never closed")
+        self.create_permits.clone().acquire_owned().await.expect("the semaphore is never closed")
     }
 
     /// Reserves capacity for `tasks` tasks with `bytes` of payload in total. May grant only a part.
@@ -306,7 +302,7 @@ impl Quotas {
     }
 
     /// Checks that one more task with a payload of `bytes` would be admitted now. Keeps no
-    /// reservation and does not count against the registration rate.
+    /// reservation and does not count against the creation rate.
     pub(crate) async fn probe(
         self: &Arc<Self>,
         node: &Node,
@@ -416,7 +412,7 @@ impl Quotas {
                     node.metrics.quota_checks_incomplete.inc();
                     tracing::warn!(
                         demands = demands.len(),
-                        "quota coordinator unreachable, admitting registrations without a quota \
+                        "quota coordinator unreachable, admitting create requests without a quota \
                          check"
                     );
                     return demands

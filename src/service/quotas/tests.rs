@@ -7,7 +7,7 @@ use boomerang_core::{GroupId, SlotMove};
 use boomerang_dispatch::propose::Proposal;
 use boomerang_shard::{MapStep, Request, SlotMapUpdate};
 use boomerang_wire::problems::Code;
-use boomerang_wire::proto::{Quota, QuotaRequest, RegistrationBatch, Task};
+use boomerang_wire::proto::{CreateTasksRequest, PutQuotaRequest, Quota, Task};
 use futures::{FutureExt, poll};
 use tokio::task::coop::unconstrained;
 use tokio::time::{Instant, sleep, timeout};
@@ -22,7 +22,7 @@ const TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Sets the quota of the default namespace.
 async fn set_quota(node: &TestNode, quota: Quota) {
-    node.call(&node.admin(), QuotaRequest { quota: Some(quota), ..Default::default() })
+    node.call(&node.admin(), PutQuotaRequest { quota: Some(quota), ..Default::default() })
         .await
         .unwrap();
 }
@@ -32,12 +32,12 @@ fn tasks(tasks: u64) -> Quota {
 }
 
 /// A batch whose tasks get their sender sequence numbers only from the batch's origin.
-fn batch(tasks: usize) -> RegistrationBatch {
-    RegistrationBatch { tasks: vec![unrouted_task(); tasks], origin: local_task().origin }
+fn batch(tasks: usize) -> CreateTasksRequest {
+    CreateTasksRequest { tasks: vec![unrouted_task(); tasks], origin: local_task().origin }
 }
 
 #[tokio::test(start_paused = true)]
-async fn registration_under_quota_needs_no_router_permit() {
+async fn creation_under_quota_needs_no_router_permit() {
     let node = TestNode::start().await;
     set_quota(&node, tasks(9)).await;
     // Take all forwarding permits. In production, they can all be held by requests that waited for
@@ -47,11 +47,11 @@ async fn registration_under_quota_needs_no_router_permit() {
             .collect();
     timeout(TIMEOUT, node.call(&node.client(), local_task()))
         .await
-        .expect("the task registration should complete")
+        .expect("the task creation should complete")
         .unwrap();
     timeout(TIMEOUT, node.call(&node.client(), batch(2)))
         .await
-        .expect("the batch registration should complete")
+        .expect("the batch create request should complete")
         .unwrap();
 }
 
@@ -79,12 +79,12 @@ async fn served_caller_does_not_wait_for_next_request() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn restored_quota_counts_tasks_registered_without_it() {
+async fn restored_quota_counts_tasks_created_without_it() {
     let node = TestNode::start().await;
     set_quota(&node, tasks(2)).await;
-    node.register().await;
+    node.create_task().await;
     set_quota(&node, Quota::default()).await;
-    node.register().await;
+    node.create_task().await;
     set_quota(&node, tasks(2)).await;
     assert_problem(
         "third task",
@@ -98,7 +98,7 @@ async fn restored_quota_counts_tasks_registered_without_it() {
 async fn uncoordinated_reservation_counts_after_one_second() {
     let node = TestNode::start().await;
     set_quota(&node, tasks(2)).await;
-    node.register().await;
+    node.create_task().await;
     node.service
         .tasks
         .quotas
@@ -174,7 +174,7 @@ async fn rejection_during_migration_has_retry_delay() {
 async fn missing_node_or_coordinator_counts_as_incomplete_check() {
     let node = TestNode::start().await.with_all_shards().await;
     set_quota(&node, tasks(1)).await;
-    node.register().await;
+    node.create_task().await;
     let (service, owner) = (node.service.clone(), node.client().caller.owner);
     let has_capacity = async || {
         service

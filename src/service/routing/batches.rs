@@ -227,7 +227,7 @@ mod tests {
     use boomerang_wire::problems::Code;
     use boomerang_wire::proto::boomerang_envelope::Payload;
     use boomerang_wire::proto::{
-        CancellationBatch, RegistrationBatch, RegistrationBatchResponse, RegistrationResponse,
+        CancelTasksRequest, CreateTasksRequest, CreateTasksResponse, RegistrationResponse,
     };
     use boomerang_wire::responses::ResponseMessage;
 
@@ -241,7 +241,7 @@ mod tests {
     }
 
     fn batch_response(responses: Vec<RegistrationResponse>) -> ScriptedResponse {
-        ScriptedResponse::respond(Payload::RegistrationBatchResponse(RegistrationBatchResponse {
+        ScriptedResponse::respond(Payload::CreateTasksResponse(CreateTasksResponse {
             responses,
             ..Default::default()
         }))
@@ -254,13 +254,12 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn batch_items_are_retried_until_their_outcome_is_known() {
         let stored = RegistrationResponse::default;
-        let batch_rejection = RegistrationBatchResponse::rejecting(Problem::new(
+        let batch_rejection = CreateTasksResponse::rejecting(Problem::new(
             Code::InvalidRequest,
             "whole batch rejected",
         ));
-        let batch_rejection = || {
-            ScriptedResponse::respond(Payload::RegistrationBatchResponse(batch_rejection.clone()))
-        };
+        let batch_rejection =
+            || ScriptedResponse::respond(Payload::CreateTasksResponse(batch_rejection.clone()));
         let (ok, rejected, unknown) = (None, Some(Code::InvalidRequest), Some(Code::MaybeDone));
         for (name, script, sent, expected) in [
             ("stored", vec![batch_response(vec![stored(), stored()])], vec![2], [ok, ok]),
@@ -319,7 +318,7 @@ mod tests {
             let response = fixture
                 .call(
                     &fixture.client_without_redirects(),
-                    RegistrationBatch { tasks, origin: None },
+                    CreateTasksRequest { tasks, origin: None },
                 )
                 .await
                 .unwrap();
@@ -330,7 +329,7 @@ mod tests {
                 "{name}: the task for the local shard should be stored"
             );
             let counts = peer.requests().into_iter().map(|request| match request {
-                Payload::RegistrationBatch(batch) => batch.tasks.len(),
+                Payload::CreateTasksRequest(batch) => batch.tasks.len(),
                 other => panic!("{name}: unexpected request {other:?}"),
             });
             assert_eq!(counts.collect::<Vec<_>>(), sent, "{name}");
@@ -341,9 +340,9 @@ mod tests {
     async fn lost_cancellation_is_not_resent() {
         let (fixture, peer) =
             TestNode::start().await.with_scripted_leader([ScriptedResponse::Lost]);
-        let task_ids = vec![fixture.register().await, unknown_id(REMOTE_SHARD)];
+        let task_ids = vec![fixture.create_task().await, unknown_id(REMOTE_SHARD)];
         let response = fixture
-            .call(&fixture.client_without_redirects(), CancellationBatch { task_ids })
+            .call(&fixture.client_without_redirects(), CancelTasksRequest { task_ids })
             .await
             .unwrap();
         assert_eq!(codes(&response.responses), [None, Some(Code::MaybeDone)]);

@@ -101,7 +101,7 @@ impl ScatterGather for ListZoneChangesRequest {
             };
             let task: Option<TaskRow> = get_row(&node.store, &Key::task(group, id))?;
             let Some(task) = task
-                .filter(|task| session.caller.access_scope(Permission::See).contains(task.owner))
+                .filter(|task| session.caller.access_scope(Permission::Read).contains(task.owner))
             else {
                 continue;
             };

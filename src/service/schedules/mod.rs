@@ -1,4 +1,4 @@
-//! Schedule previews, date lists and time zone rules. Schedules are registered as [`crate::tasks`].
+//! Schedule previews, date lists and time zone rules. Schedules are created as [`crate::tasks`].
 
 mod date_lists;
 mod list_zone_changes;

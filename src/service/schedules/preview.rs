@@ -87,7 +87,7 @@ async fn task_timetable(
     let found = boomerang_shard::read_task(&node.store, group, id)?;
     node.check_still_owned(group, id.slot())?;
     let (task, cursor) = found
-        .filter(|(task, _)| session.caller.access_scope(Permission::See).contains(task.owner))
+        .filter(|(task, _)| session.caller.access_scope(Permission::Read).contains(task.owner))
         .ok_or_else(|| not_found(id))?;
     if let (Some(stored), Some(timing)) = (task.timetable(), &cursor.timing) {
         return Ok((stored.clone(), Some((cursor.occurrence, TimetableCursor::clone(timing)))));

@@ -276,7 +276,7 @@ async fn occurrence_cancels_previous_job() {
         [(0, Reason::Superseded), (1, Reason::Superseded)],
         "the third occurrence is in flight and must not appear as a gap"
     );
-    let poll = proto::PollRequest {
+    let poll = proto::PollQueuesRequest {
         queues: vec!["mail".into()],
         worker_id: "w".into(),
         slots: 9,
@@ -400,18 +400,14 @@ async fn occurrence_cancels_previous_workflow_run() {
         .await
         .unwrap();
     let list_runs = async || {
-        fixture
-            .call(&fixture.client(), proto::ListWorkflowRunsRequest::default())
-            .await
-            .unwrap()
-            .runs
+        fixture.call(&fixture.client(), proto::ListRunsRequest::default()).await.unwrap().runs
     };
     let runs = fixture
         .wait_until("three workflow runs have started", async || {
             Some(list_runs().await).filter(|runs| runs.len() == 3)
         })
         .await;
-    let cancelled = runs.iter().filter(|run| run.state() == proto::workflow_run::State::Cancelled);
+    let cancelled = runs.iter().filter(|run| run.state() == proto::run::State::Cancelled);
     assert_eq!(cancelled.count(), 2, "{runs:?}");
 }
 
@@ -423,7 +419,7 @@ async fn hashed_cron_depends_only_on_namespace_and_name() {
     fixture
         .call(
             &fixture.admin(),
-            proto::NamespaceRequest { name: "shop".into(), ..Default::default() },
+            proto::PutNamespaceRequest { name: "shop".into(), ..Default::default() },
         )
         .await
         .unwrap();
@@ -442,7 +438,7 @@ async fn timetable_and_its_copies_count_against_byte_quota() {
     let fixture = TestNode::start().await.with_all_shards().await;
     let quota = Some(proto::Quota { payload_bytes: 1_000, ..Default::default() });
     fixture
-        .call(&fixture.admin(), proto::QuotaRequest { quota, ..Default::default() })
+        .call(&fixture.admin(), proto::PutQuotaRequest { quota, ..Default::default() })
         .await
         .unwrap();
     let now_ms = fixture.node.clock.now_ms();
@@ -469,6 +465,6 @@ async fn timetable_and_its_copies_count_against_byte_quota() {
         fixture.call(&fixture.client(), hours(90)).await.unwrap().replaced,
         "a smaller timetable should need no additional quota"
     );
-    let usage = fixture.call(&fixture.client(), proto::UsageRequest::default()).await.unwrap();
+    let usage = fixture.call(&fixture.client(), proto::GetStatsRequest::default()).await.unwrap();
     assert_eq!(usage.client.unwrap().payload_bytes, 720);
 }

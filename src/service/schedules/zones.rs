@@ -13,7 +13,7 @@ use boomerang_schema::{StoreError, codec};
 use boomerang_shard::{AdminAction, CalendarChange};
 use boomerang_wire::problems::Code;
 use boomerang_wire::proto::{
-    UpdateZonesRequest, UpdateZonesResponse, ZoneData, ZoneStatusRequest, ZoneStatusResponse,
+    GetZonesRequest, GetZonesResponse, UpdateZonesRequest, UpdateZonesResponse, ZoneData,
 };
 use bytes::Bytes;
 
@@ -31,7 +31,7 @@ const TZIF_BYTES_MAX: usize = 16 * 1024;
 /// log entry.
 const UPDATE_BYTES_MAX: usize = 1024 * 1024;
 
-impl Operation<Node> for ZoneStatusRequest {
+impl Operation<Node> for GetZonesRequest {
     async fn execute_local(self, node: &Arc<Node>, _: Arc<Session>, respond: Respond<Self>) {
         respond(status(node));
     }
@@ -69,7 +69,7 @@ fn bundled() -> Vec<(String, Bytes)> {
     bundled_zones().map(|(name, tzif)| (name.to_owned(), Bytes::from_static(tzif))).collect()
 }
 
-fn status(node: &Node) -> Result<ZoneStatusResponse, Problem> {
+fn status(node: &Node) -> Result<GetZonesResponse, Problem> {
     let (version, current_zones) = (node.proposer.calendar().version()?, read_zones(node)?);
     let changed = current_zones.iter().filter(|(_, row)| row.revision == version.zones_revision);
     let changed_zones = changed.map(|(name, _)| name.clone()).collect();
@@ -78,7 +78,7 @@ fn status(node: &Node) -> Result<ZoneStatusResponse, Problem> {
         zones.extend(bundled_zones().map(|(name, _)| name.to_owned()));
         zones.sort_unstable();
     }
-    Ok(ZoneStatusResponse {
+    Ok(GetZonesResponse {
         version: version.zones_version,
         revision: version.zones_revision,
         updated_ms: version.zones_updated_ms,
@@ -135,9 +135,9 @@ async fn update(
     request: UpdateZonesRequest,
 ) -> Result<UpdateZonesResponse, Problem> {
     let UpdateZonesRequest { zones, version, dry_run } = request;
-    // The default owner marks an internal request from a node that needs zones for a task
-    // registration. That node's replica may lag, so store the bundled zones only if the cluster has
-    // none yet. This never undoes an administrator's update.
+    // The default owner marks an internal request from a node that needs zones to create a
+    // task. That node's replica may lag, so store the bundled zones only if the cluster
+    // has none yet. This never undoes an administrator's update.
     if session.caller.owner == Owner::default() {
         return put(node, session, bundled_version(), bundled(), true)
             .await

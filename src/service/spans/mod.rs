@@ -11,7 +11,7 @@ use boomerang_base::trace::{Span, SpanKey, SpanKind, TraceContext};
 use boomerang_wire::problems::Code;
 use boomerang_wire::proto::boomerang_envelope::Payload;
 use boomerang_wire::responses::ResponseStatus;
-use boomerang_wire::{for_each_operation, proto};
+use boomerang_wire::{for_each_operation, operations, proto};
 
 use crate::auth::sessions::Session;
 use crate::node::Node;
@@ -67,7 +67,7 @@ impl RequestSpan {
             "" => covers_request,
             _ => parent.is_some() && TraceContext::parse(current) == parent,
         });
-        let method = request_name(request).trim_end_matches("Request");
+        let method = operations::name(request_name(request));
         let span = Span::new(position, key, method.into(), SpanKind::Server, node.clock.now_us())
             .with_text("rpc.system.name", "boomerang")
             .with_text("rpc.method", method)
@@ -128,10 +128,10 @@ fn context_in(headers: Option<&proto::Headers>) -> &str {
 fn first_context(request: &Payload) -> Option<&str> {
     Some(match request {
         Payload::RegistrationRequest(task) => context_in(task.headers.as_ref()),
-        Payload::RegistrationBatch(batch) => context_in(batch.tasks.first()?.headers.as_ref()),
-        Payload::SubmitJobsRequest(submit) => context_in(submit.jobs.first()?.headers.as_ref()),
-        Payload::StartWorkflowRequest(start) => start.traceparent.as_str(),
-        Payload::PublishEventRequest(event) => event.traceparent.as_str(),
+        Payload::CreateTasksRequest(batch) => context_in(batch.tasks.first()?.headers.as_ref()),
+        Payload::CreateJobsRequest(submit) => context_in(submit.jobs.first()?.headers.as_ref()),
+        Payload::CreateRunRequest(start) => start.traceparent.as_str(),
+        Payload::PublishWorkflowEventRequest(event) => event.traceparent.as_str(),
         _ => return None,
     })
 }
@@ -145,16 +145,17 @@ fn replace_contexts(request: &mut Payload, context: TraceContext, applies: impl 
     };
     match request {
         Payload::RegistrationRequest(task) => in_headers(&mut task.headers),
-        Payload::RegistrationBatch(batch) => {
+        Payload::CreateTasksRequest(batch) => {
             batch.tasks.iter_mut().for_each(|task| in_headers(&mut task.headers));
         }
-        Payload::SubmitJobsRequest(submit) => {
+        Payload::CreateJobsRequest(submit) => {
             submit.jobs.iter_mut().for_each(|job| in_headers(&mut job.headers));
         }
-        Payload::StartWorkflowRequest(proto::StartWorkflowRequest { traceparent, .. })
-        | Payload::PublishEventRequest(proto::PublishEventRequest { traceparent, .. })
-            if applies(traceparent.as_str()) =>
-        {
+        Payload::CreateRunRequest(proto::CreateRunRequest { traceparent, .. })
+        | Payload::PublishWorkflowEventRequest(proto::PublishWorkflowEventRequest {
+            traceparent,
+            ..
+        }) if applies(traceparent.as_str()) => {
             *traceparent = context.to_string();
         }
         _ => {}

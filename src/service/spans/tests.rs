@@ -86,14 +86,14 @@ fn retry(max_attempts: u32, interval_ms: u64) -> Option<RetryPolicy> {
     Some(RetryPolicy { max_attempts, interval_ms, ..Default::default() })
 }
 
-fn submission(job: NewJob) -> proto::SubmitJobsRequest {
-    let jobs = vec![NewJob { work: Some(proto::Work::default()), ..job }];
-    proto::SubmitJobsRequest { queue: "q".into(), jobs }
+fn submission(job: NewJob) -> proto::CreateJobsRequest {
+    let jobs = vec![NewJob { input: Some(proto::JobInput::default()), ..job }];
+    proto::CreateJobsRequest { queue: "q".into(), jobs }
 }
 
 /// Claims the only job of queue `q`.
 async fn claim(fixture: &TestNode) -> proto::Lease {
-    let poll = proto::PollRequest {
+    let poll = proto::PollQueuesRequest {
         queues: vec!["q".into()],
         worker_id: "w".into(),
         slots: 1,
@@ -143,15 +143,15 @@ async fn retries_and_dead_letter_copy_share_the_callers_trace() {
     assert_eq!(
         paths(&spans),
         [
-            "caller > Registration",
-            "caller > Registration > deliver http!bad_status",
-            "caller > Registration > deliver http!bad_status",
-            "caller > Registration > deliver queue",
-            "caller > Registration > deliver queue > process q",
-            "caller > Registration > deliver queue > wait q",
-            "caller > Registration > wait task",
-            "caller > Registration > wait task",
-            "caller > Registration > wait task",
+            "caller > CreateTask",
+            "caller > CreateTask > deliver http!bad_status",
+            "caller > CreateTask > deliver http!bad_status",
+            "caller > CreateTask > deliver queue",
+            "caller > CreateTask > deliver queue > process q",
+            "caller > CreateTask > deliver queue > wait q",
+            "caller > CreateTask > wait task",
+            "caller > CreateTask > wait task",
+            "caller > CreateTask > wait task",
         ]
     );
     assert_eq!(received, context_of(&spans, "process q"));
@@ -170,11 +170,11 @@ async fn each_job_run_has_spans() {
     assert_eq!(
         paths(&collect(&mut queue).await),
         [
-            "caller > SubmitJobs",
-            "caller > SubmitJobs > process q",
-            "caller > SubmitJobs > process q!failed",
-            "caller > SubmitJobs > wait q",
-            "caller > SubmitJobs > wait q",
+            "caller > CreateJobs",
+            "caller > CreateJobs > process q",
+            "caller > CreateJobs > process q!failed",
+            "caller > CreateJobs > wait q",
+            "caller > CreateJobs > wait q",
         ]
     );
 }
@@ -202,16 +202,16 @@ async fn workflow_trace_includes_steps_child_runs_and_jobs() {
         let put = proto::PutWorkflowRequest { name, text, ..Default::default() };
         fixture.call(&fixture.client(), put).await.unwrap();
     }
-    let start = proto::StartWorkflowRequest { name: "parent".into(), ..Default::default() };
-    let invalid = proto::StartWorkflowRequest { traceparent: "x".into(), ..start.clone() };
+    let start = proto::CreateRunRequest { name: "parent".into(), ..Default::default() };
+    let invalid = proto::CreateRunRequest { traceparent: "x".into(), ..start.clone() };
     call(&fixture, start).await;
     work(&fixture, Outcome::Complete).await;
-    let run = "caller > StartWorkflow > run parent";
+    let run = "caller > CreateRun > run parent";
     let child_run = format!("{run} > step b > deliver workflow > run child");
     assert_eq!(
         paths(&collect(&mut queue).await),
         [
-            "caller > StartWorkflow".to_owned(),
+            "caller > CreateRun".to_owned(),
             run.to_owned(),
             format!("{run} > step a"),
             format!("{run} > step b"),
@@ -227,7 +227,7 @@ async fn workflow_trace_includes_steps_child_runs_and_jobs() {
     );
     let problem = fixture.call(&fixture.client(), invalid).await.unwrap_err();
     assert_eq!(problem.code, Code::InvalidRequest);
-    assert_eq!(paths(&collect(&mut queue).await), ["StartWorkflow!invalid_request"]);
+    assert_eq!(paths(&collect(&mut queue).await), ["CreateRun!invalid_request"]);
 }
 
 #[tokio::test(start_paused = true)]
@@ -243,14 +243,14 @@ async fn long_delay_starts_a_linked_trace() {
     assert_eq!(
         paths(&collect(&mut queue).await),
         [
-            "caller > Registration",
-            "caller > Registration ~ wait task",
-            "caller > Registration ~ wait task > deliver tcp!bad_status",
-            "caller > Registration ~ wait task > deliver tcp!bad_status",
-            "caller > Registration ~ wait task > wait task",
-            "caller > SubmitJobs",
-            "caller > SubmitJobs ~ wait q",
-            "caller > SubmitJobs ~ wait q > process q",
+            "caller > CreateTask",
+            "caller > CreateTask ~ wait task",
+            "caller > CreateTask ~ wait task > deliver tcp!bad_status",
+            "caller > CreateTask ~ wait task > deliver tcp!bad_status",
+            "caller > CreateTask ~ wait task > wait task",
+            "caller > CreateJobs",
+            "caller > CreateJobs ~ wait q",
+            "caller > CreateJobs ~ wait q > process q",
         ]
     );
 }
@@ -264,11 +264,11 @@ async fn each_occurrence_starts_a_linked_trace() {
     assert_eq!(
         paths(&collect(&mut queue).await),
         [
-            "caller > Registration",
-            "caller > Registration ~ wait task",
-            "caller > Registration ~ wait task",
-            "caller > Registration ~ wait task > deliver tcp",
-            "caller > Registration ~ wait task > deliver tcp",
+            "caller > CreateTask",
+            "caller > CreateTask ~ wait task",
+            "caller > CreateTask ~ wait task",
+            "caller > CreateTask ~ wait task > deliver tcp",
+            "caller > CreateTask ~ wait task > deliver tcp",
         ]
     );
 }
@@ -282,26 +282,26 @@ async fn unsampled_occurrence_leaves_the_callers_trace() {
         .await;
     let received = TraceContext::parse(&work(&fixture, Outcome::Complete).await).unwrap();
     assert!(!received.sampled && received.trace_id != CALLER.trace_id, "{received}");
-    assert_eq!(paths(&collect(&mut queue).await), ["caller > Registration"]);
+    assert_eq!(paths(&collect(&mut queue).await), ["caller > CreateTask"]);
 }
 
 #[tokio::test(start_paused = true)]
 async fn only_requests_that_create_work_start_a_trace() {
     let fixture = start_node().await;
     let mut queue = enable(&fixture, DEFAULT_SAMPLER);
-    let task_id = fixture.register().await;
+    let task_id = fixture.create_task().await;
     let stored = stored_context(&fixture, &task_id).await;
     call(&fixture, proto::CancellationRequest { task_id }).await;
     let spans = collect(&mut queue).await;
-    assert_eq!(paths(&spans), ["Registration", "caller > Cancellation"]);
-    assert_eq!(stored, context_of(&spans, "Registration"));
+    assert_eq!(paths(&spans), ["CreateTask", "caller > CancelTask"]);
+    assert_eq!(stored, context_of(&spans, "CreateTask"));
 }
 
 #[tokio::test(start_paused = true)]
 async fn unsampled_request_stores_only_the_callers_context() {
     let fixture = start_node().await;
     let mut queue = enable(&fixture, Sampler { parent_based: false, ratio: 0.0 });
-    assert_eq!(stored_context(&fixture, &fixture.register().await).await, "");
+    assert_eq!(stored_context(&fixture, &fixture.create_task().await).await, "");
     let task_id = call(&fixture, local_task()).await.task_id;
     assert_eq!(stored_context(&fixture, &task_id).await, CALLER.to_string());
     call(&fixture, submission(NewJob::default())).await;
@@ -317,12 +317,12 @@ async fn batch_keeps_unrelated_tasks_out_of_the_first_tasks_trace() {
     let tasks = [headers(CALLER), headers(other), None]
         .map(|headers| Task { headers, ..unrouted_task() })
         .into();
-    let batch = proto::RegistrationBatch { tasks, origin: None };
+    let batch = proto::CreateTasksRequest { tasks, origin: None };
     let mut stored = Vec::new();
     for response in fixture.call(&fixture.client(), batch).await.unwrap().responses {
         stored.push(stored_context(&fixture, &response.task_id).await);
     }
-    let request = context_of(&collect(&mut queue).await, "RegistrationBatch");
+    let request = context_of(&collect(&mut queue).await, "CreateTasksRequest");
     assert_eq!(stored, [request, other.to_string(), String::new()]);
 }
 
@@ -349,5 +349,5 @@ async fn redirect_is_not_an_error_but_a_missing_leader_is() {
         let detail = proto::Detail { leader_address: leader.into(), ..Default::default() };
         span.unwrap().finish(&Err(Problem::not_leader("", detail)));
     }
-    assert_eq!(paths(&collect(&mut queue).await), ["Registration", "Registration!not_leader"]);
+    assert_eq!(paths(&collect(&mut queue).await), ["CreateTask", "CreateTask!not_leader"]);
 }

@@ -6,7 +6,7 @@ use std::sync::Arc;
 use boomerang_base::events::EventType;
 use boomerang_base::events::activity::SECONDS;
 use boomerang_core::{GroupId, Permission};
-use boomerang_wire::proto::{ActivityRequest, ActivityResponse, ActivitySecond};
+use boomerang_wire::proto::{ActivitySecond, GetActivityRequest, GetActivityResponse};
 
 use crate::auth::sessions::Session;
 use crate::node::Node;
@@ -16,7 +16,7 @@ use crate::routing::pages;
 use crate::routing::pages::ScatterGather;
 use crate::scan::{PageBudget, Part};
 
-impl Operation<Node> for ActivityRequest {
+impl Operation<Node> for GetActivityRequest {
     async fn execute_local(self, node: &Arc<Node>, session: Arc<Session>, respond: Respond<Self>) {
         Box::pin(pages::respond_with_aggregate(node, session, self, respond, sum)).await;
     }
@@ -35,8 +35,8 @@ impl Operation<Node> for ActivityRequest {
     }
 }
 
-impl ScatterGather for ActivityRequest {
-    type Item = ActivityResponse;
+impl ScatterGather for GetActivityRequest {
+    type Item = GetActivityResponse;
 
     fn page_budget(&self, _: &Node) -> PageBudget {
         PageBudget::UNLIMITED
@@ -53,9 +53,9 @@ impl ScatterGather for ActivityRequest {
             let tally = node
                 .metrics
                 .events
-                .activity(second.at_ms, session.caller.access_scope(Permission::See));
+                .activity(second.at_ms, session.caller.access_scope(Permission::Read));
             let count = |event_type: EventType| tally.events.get(&event_type).copied().unwrap_or(0);
-            second.registered = count(EventType::Registered);
+            second.registered = count(EventType::Created);
             second.fired = count(EventType::Dispatched);
             second.retried = count(EventType::Retried);
             second.dead = count(EventType::Dead);
@@ -72,14 +72,14 @@ impl ScatterGather for ActivityRequest {
     }
 }
 
-fn empty_minute(node: &Node) -> ActivityResponse {
+fn empty_minute(node: &Node) -> GetActivityResponse {
     let now = node.clock.now_ms() / 1_000;
     let seconds = (now.saturating_sub(SECONDS)..now)
         .map(|second| ActivitySecond { at_ms: second * 1_000, ..Default::default() });
-    ActivityResponse { seconds: seconds.collect(), ..Default::default() }
+    GetActivityResponse { seconds: seconds.collect(), ..Default::default() }
 }
 
-fn sum(_: &Node, mut parts: Vec<ActivityResponse>) -> ActivityResponse {
+fn sum(_: &Node, mut parts: Vec<GetActivityResponse>) -> GetActivityResponse {
     // The parts may cover slightly different minutes. Report the minute that ends first, because
     // every node has data up to its end.
     parts.sort_by_key(|part| part.seconds.last().map(|second| second.at_ms));

@@ -44,7 +44,7 @@ impl Operation<TaskService> for BackfillTaskRequest {
                     occurrences: occurrences.try_into().expect("at most 100 occurrences"),
                     ..Default::default()
                 }),
-                Ok(Reply::Stored) => Ok(planned_response),
+                Ok(Reply::Done) => Ok(planned_response),
                 Ok(Reply::NotFound) => Err(not_found(id)),
                 Ok(Reply::InvalidChange(reason)) => Err(reason.into()),
                 Ok(other) => unreachable!("unexpected reply to a backfill: {other:?}"),
@@ -115,7 +115,7 @@ mod tests {
         let fixture = TestNode::start().await;
         let backfill =
             |task_id: String, from_ms, until_ms| BackfillTaskRequest { task_id, from_ms, until_ms };
-        let one_time_id = fixture.register().await;
+        let one_time_id = fixture.create_task().await;
         let recurring = Task { repeat_interval_ms: 3_600_000, ..local_task() };
         let id = fixture.call(&fixture.client(), recurring).await.unwrap().task_id;
         let response =

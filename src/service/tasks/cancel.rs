@@ -74,7 +74,7 @@ mod tests {
     async fn owner_or_admin_cancels_task_once() {
         let fixture = TestNode::start().await;
         for owner in [fixture.client(), fixture.admin()] {
-            let id = fixture.register().await;
+            let id = fixture.create_task().await;
             assert_problem(
                 "another client",
                 &fixture.expect_rejection(&fixture.other_client(), cancel(&id)).await,
@@ -106,7 +106,7 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn cancel_is_too_late_while_attempt_is_in_flight() {
         let fixture = TestNode::start().await;
-        let id = fixture.register_and_dispatch(ReceiverBehavior::Hang).await;
+        let id = fixture.create_and_dispatch(ReceiverBehavior::Hang).await;
         let rejection = fixture.expect_rejection(&fixture.client(), cancel(&id)).await;
         assert_problem(
             "in flight",
@@ -120,7 +120,7 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn compaction_backlog_rejects_new_tasks_but_allows_cancel() {
         let fixture = TestNode::start().await;
-        let id = fixture.register().await;
+        let id = fixture.create_task().await;
         fixture.node.cluster.groups().set_compaction_behind(true);
         let rejection = fixture.expect_rejection(&fixture.client(), local_task()).await;
         assert_problem(
@@ -131,13 +131,13 @@ mod tests {
         );
         fixture.call(&fixture.client(), cancel(&id)).await.unwrap();
         fixture.node.cluster.groups().set_compaction_behind(false);
-        fixture.register().await;
+        fixture.create_task().await;
     }
 
     #[tokio::test(start_paused = true)]
     async fn cancel_succeeds_on_low_disk_fails_on_full_and_is_unknown_on_hung() {
         let fixture = TestNode::start().await;
-        let (id, second_id) = (fixture.register().await, fixture.register().await);
+        let (id, second_id) = (fixture.create_task().await, fixture.create_task().await);
         fixture.set_disk_low();
         fixture.call(&fixture.client(), cancel(&id)).await.unwrap();
         fixture.set_disk_full();
@@ -148,7 +148,7 @@ mod tests {
             DISK_FULL_REASON,
         );
         let fixture = TestNode::start().await;
-        let id = fixture.register().await;
+        let id = fixture.create_task().await;
         fixture.hang_disk();
         assert_problem(
             "hung disk",

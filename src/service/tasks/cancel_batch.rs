@@ -6,7 +6,7 @@ use std::sync::Arc;
 use boomerang_core::{GroupId, Invalid};
 use boomerang_wire::operations::Request;
 use boomerang_wire::proto::{
-    CancellationBatch, CancellationBatchResponse, CancellationRequest, CancellationResponse,
+    CancelTasksRequest, CancelTasksResponse, CancellationRequest, CancellationResponse,
 };
 use boomerang_wire::responses::ResponseMessage;
 use boomerang_wire::routing::{CANCELLATIONS_MAX, Effect, RoutingContext, Target};
@@ -23,7 +23,7 @@ use crate::routing::leader::respond_in_background;
 /// Estimated response size per item. It excludes the error text, which is sent once per status.
 const ITEM_RESPONSE_BYTES: usize = 64;
 
-impl Operation<Node> for CancellationBatch {
+impl Operation<Node> for CancelTasksRequest {
     async fn execute_local(self, node: &Arc<Node>, session: Arc<Session>, respond: Respond<Self>) {
         let count = self.task_ids.len();
         if count > CANCELLATIONS_MAX {
@@ -31,7 +31,7 @@ impl Operation<Node> for CancellationBatch {
             return respond(Err(Invalid::new(text).into()));
         }
         if count == 0 {
-            return respond(Ok(CancellationBatchResponse::default()));
+            return respond(Ok(CancelTasksResponse::default()));
         }
         let results = BatchResults::new(count, |responses| respond(Ok(to_response(responses))));
         let mut admission = node.proposer.admission();
@@ -57,12 +57,12 @@ impl Operation<Node> for CancellationBatch {
         if !session.redirects {
             let ids = self.task_ids.into_iter().enumerate().collect();
             let work = async move {
-                let responses = send_items::<CancellationBatch>(&node_clone, &session, ids).await;
+                let responses = send_items::<CancelTasksRequest>(&node_clone, &session, ids).await;
                 Ok(to_response(responses.into_values().collect()))
             };
             return respond_in_background(node, respond, work).await;
         }
-        let respond = Box::new(move |response: Result<CancellationBatchResponse, Problem>| {
+        let respond = Box::new(move |response: Result<CancelTasksResponse, Problem>| {
             respond(response.map(|mut response| {
                 add_leader_hints(&node_clone, &mut response.responses);
                 to_response(response.responses)
@@ -77,17 +77,17 @@ impl Operation<Node> for CancellationBatch {
 }
 
 /// Keeps only the first error text for each status. Thousands of texts would not fit in a frame.
-fn to_response(mut responses: Vec<CancellationResponse>) -> CancellationBatchResponse {
+fn to_response(mut responses: Vec<CancellationResponse>) -> CancelTasksResponse {
     let mut seen_statuses = BTreeSet::new();
     for response in &mut responses {
         if !seen_statuses.insert(response.status) {
             response.error_message.clear();
         }
     }
-    CancellationBatchResponse { responses, ..Default::default() }
+    CancelTasksResponse { responses, ..Default::default() }
 }
 
-impl Batch for CancellationBatch {
+impl Batch for CancelTasksRequest {
     type Item = String;
     type ItemResponse = CancellationResponse;
 
@@ -95,7 +95,7 @@ impl Batch for CancellationBatch {
         Self { task_ids }
     }
 
-    fn item_responses(response: CancellationBatchResponse) -> Vec<CancellationResponse> {
+    fn item_responses(response: CancelTasksResponse) -> Vec<CancellationResponse> {
         response.responses
     }
 
@@ -123,7 +123,7 @@ mod tests {
         LOCAL_SHARD, REMOTE_SHARD, ReceiverBehavior, TestNode, assert_problem, unknown_id,
     };
 
-    fn statuses(response: &CancellationBatchResponse) -> Vec<Status> {
+    fn statuses(response: &CancelTasksResponse) -> Vec<Status> {
         response.responses.iter().map(CancellationResponse::status).collect()
     }
 
@@ -131,18 +131,18 @@ mod tests {
     async fn each_item_has_a_status_and_each_status_one_message() {
         let fixture = TestNode::start().await;
         let empty =
-            fixture.call(&fixture.client(), CancellationBatch { task_ids: vec![] }).await.unwrap();
+            fixture.call(&fixture.client(), CancelTasksRequest { task_ids: vec![] }).await.unwrap();
         assert_eq!(empty.responses, []);
-        let in_flight = fixture.register_and_dispatch(ReceiverBehavior::Hang).await;
+        let in_flight = fixture.create_and_dispatch(ReceiverBehavior::Hang).await;
         let task_ids = vec![
-            fixture.register().await,
+            fixture.create_task().await,
             unknown_id(LOCAL_SHARD),
             "seven".into(),
             in_flight,
             unknown_id(LOCAL_SHARD),
         ];
         let response =
-            fixture.call(&fixture.client(), CancellationBatch { task_ids }).await.unwrap();
+            fixture.call(&fixture.client(), CancelTasksRequest { task_ids }).await.unwrap();
         let expected = [
             Status::Ok,
             Status::NotFound,
@@ -155,7 +155,7 @@ mod tests {
             response.responses.iter().map(|response| response.error_message.is_empty()).collect();
         assert_eq!(message_is_empty, [true, false, false, false, true], "{response:?}");
         let oversized =
-            CancellationBatch { task_ids: vec![unknown_id(LOCAL_SHARD); CANCELLATIONS_MAX + 1] };
+            CancelTasksRequest { task_ids: vec![unknown_id(LOCAL_SHARD); CANCELLATIONS_MAX + 1] };
         assert_problem(
             "too many",
             &fixture.expect_rejection(&fixture.client(), oversized).await,
@@ -168,8 +168,8 @@ mod tests {
     async fn remote_shard_does_not_block_other_items() {
         let fixture = TestNode::start().await.with_another_node();
         for session in [fixture.client(), fixture.client_without_redirects()] {
-            let task_ids = vec![unknown_id(REMOTE_SHARD), fixture.register().await];
-            let response = fixture.call(&session, CancellationBatch { task_ids }).await.unwrap();
+            let task_ids = vec![unknown_id(REMOTE_SHARD), fixture.create_task().await];
+            let response = fixture.call(&session, CancelTasksRequest { task_ids }).await.unwrap();
             assert_eq!(
                 statuses(&response),
                 [Status::NotLeader, Status::Ok],
@@ -182,18 +182,18 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn full_disk_rejects_and_hung_disk_leaves_outcome_unknown() {
         let fixture = TestNode::start().await;
-        let task_ids = vec![fixture.register().await];
+        let task_ids = vec![fixture.create_task().await];
         fixture.set_disk_full();
         let response = fixture
-            .call(&fixture.client(), CancellationBatch { task_ids: task_ids.clone() })
+            .call(&fixture.client(), CancelTasksRequest { task_ids: task_ids.clone() })
             .await
             .unwrap();
         assert_eq!(statuses(&response), [Status::Overloaded]);
         let fixture = TestNode::start().await;
-        let task_ids = vec![fixture.register().await];
+        let task_ids = vec![fixture.create_task().await];
         fixture.hang_disk();
         let response =
-            fixture.call(&fixture.client(), CancellationBatch { task_ids }).await.unwrap();
+            fixture.call(&fixture.client(), CancelTasksRequest { task_ids }).await.unwrap();
         assert!(response.responses[0].detail.as_ref().unwrap().maybe_done, "{response:?}");
     }
 }

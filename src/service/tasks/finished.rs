@@ -193,12 +193,12 @@ mod tests {
         fixture.wait_until("the task should finish", ended).await
     }
 
-    async fn register(fixture: &TestNode, task: Task) -> String {
+    async fn create(fixture: &TestNode, task: Task) -> String {
         fixture.call(&fixture.client(), task).await.unwrap().task_id
     }
 
-    async fn register_and_cancel(fixture: &TestNode, task: Task) -> String {
-        let task_id = register(fixture, task).await;
+    async fn create_and_cancel(fixture: &TestNode, task: Task) -> String {
+        let task_id = create(fixture, task).await;
         let cancellation = CancellationRequest { task_id: task_id.clone() };
         fixture.call(&fixture.client(), cancellation).await.unwrap();
         tokio::time::sleep(Duration::from_millis(5)).await;
@@ -218,7 +218,7 @@ mod tests {
     async fn finished_task_is_returned_only_on_request_and_to_its_owner() {
         let fixture = TestNode::start().await.with_all_shards().await;
         fixture.set_receiver_behavior(ReceiverBehavior::Accept);
-        let id = register(&fixture, Task { delay_ms: 1, ..named("a") }).await;
+        let id = create(&fixture, Task { delay_ms: 1, ..named("a") }).await;
         let task = wait_for_end(&fixture, &id).await;
         assert_eq!((task.state(), task.attempt, task.payload.len()), (TaskState::Succeeded, 1, 0));
         assert_eq!((&*task.name, &*task.key, &*task.client_id), ("a", "key of a", "orders"));
@@ -240,7 +240,7 @@ mod tests {
                 boomerang_wire::proto::Recurrence { count: 2, overlap, ..Default::default() };
             let recurrence = Some(recurrence);
             let task = Task { delay_ms: 1, repeat_interval_ms: 1_000, recurrence, ..local_task() };
-            let id = register(&fixture, task).await;
+            let id = create(&fixture, task).await;
             assert_eq!(wait_for_end(&fixture, &id).await.state(), TaskState::Succeeded);
             tokio::time::sleep(Duration::from_secs(1)).await;
             let request = GetTaskRequest { history: true, ..get(&id) };
@@ -254,7 +254,7 @@ mod tests {
         let fixture = TestNode::start().await;
         fixture.set_receiver_behavior(ReceiverBehavior::Reject);
         let retry = Some(RetryPolicy { max_attempts: 12, interval_ms: 10, ..Default::default() });
-        let id = register(&fixture, Task { delay_ms: 1, retry, ..local_task() }).await;
+        let id = create(&fixture, Task { delay_ms: 1, retry, ..local_task() }).await;
         assert_eq!(wait_for_end(&fixture, &id).await.last_failure.unwrap().text, "no");
         let attempts = fixture.call(&fixture.client(), get(&id)).await.unwrap().attempts;
         let numbers: Vec<u32> = attempts.iter().map(|attempt| attempt.attempt).collect();
@@ -263,7 +263,7 @@ mod tests {
             assert!(attempt.state() == TaskState::Failed && attempt.failure.is_some());
             assert!((1..=attempt.ended_ms).contains(&attempt.started_ms), "{attempt:?}");
         }
-        let id = fixture.register_and_dispatch(ReceiverBehavior::Hang).await;
+        let id = fixture.create_and_dispatch(ReceiverBehavior::Hang).await;
         let attempts = fixture.call(&fixture.client(), get(&id)).await.unwrap().attempts;
         assert_eq!((attempts.len(), attempts[0].state()), (1, TaskState::Running));
     }
@@ -274,7 +274,7 @@ mod tests {
         let task = Task { idempotency_key: "k".into(), ..unrouted_task() };
         let first = fixture.call(&fixture.client(), task.clone()).await.unwrap();
         assert_eq!(first.state(), TaskState::Scheduled);
-        register_and_cancel(&fixture, task.clone()).await;
+        create_and_cancel(&fixture, task.clone()).await;
         let again = fixture.call(&fixture.client(), task).await.unwrap();
         assert_eq!((again.duplicate, again.state()), (true, TaskState::Cancelled));
     }
@@ -283,12 +283,12 @@ mod tests {
     async fn filters_select_finished_and_unfinished_tasks() {
         let fixture = TestNode::start().await.with_all_shards().await;
         fixture.set_receiver_behavior(ReceiverBehavior::Reject);
-        wait_for_end(&fixture, &register(&fixture, Task { delay_ms: 1, ..named("x") }).await).await;
+        wait_for_end(&fixture, &create(&fixture, Task { delay_ms: 1, ..named("x") }).await).await;
         for name in ["o-1", "o-17"] {
-            register_and_cancel(&fixture, named(name)).await;
+            create_and_cancel(&fixture, named(name)).await;
         }
-        register(&fixture, named("o-1")).await;
-        register(&fixture, Task { delay_ms: 2 * HOUR_MS, ..named("o-100") }).await;
+        create(&fixture, named("o-1")).await;
+        create(&fixture, Task { delay_ms: 2 * HOUR_MS, ..named("o-100") }).await;
         let all = || ListTasksRequest { finished: Finished::Include.into(), ..Default::default() };
         let in_state = |state: TaskState| ListTasksRequest { state: state.into(), ..all() };
         for (request, expected) in [
@@ -323,12 +323,12 @@ mod tests {
         let fixture = TestNode::start().await;
         let task = |name: &str| Task { name: name.into(), delay_ms: 9 * HOUR_MS, ..local_task() };
         for name in ["e", "d", "c", "b"] {
-            register_and_cancel(&fixture, task(name)).await;
+            create_and_cancel(&fixture, task(name)).await;
             if name == "c" {
                 fixture.advance_shard_time(2 * HOUR_MS).await;
             }
         }
-        register(&fixture, task("a")).await;
+        create(&fixture, task("a")).await;
         let page = async |next_token: String| {
             let finished = Finished::Include.into();
             let request = ListTasksRequest { finished, limit: 2, next_token, ..Default::default() };
@@ -353,7 +353,7 @@ mod tests {
         let fixture = TestNode::start_with(settings).await;
         let mut is_retained = Vec::new();
         for _ in 0..3 {
-            let id = register_and_cancel(&fixture, Task { name: "a".into(), ..local_task() }).await;
+            let id = create_and_cancel(&fixture, Task { name: "a".into(), ..local_task() }).await;
             is_retained.push(fixture.call(&fixture.client(), get(&id)).await.is_ok());
         }
         assert_eq!(is_retained, [true, true, false]);

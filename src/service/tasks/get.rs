@@ -36,7 +36,7 @@ fn get(
     group: GroupId,
     request: &GetTaskRequest,
 ) -> Result<GetTaskResponse, Problem> {
-    let access_scope = session.caller.access_scope(Permission::See);
+    let access_scope = session.caller.access_scope(Permission::Read);
     let response =
         read(History { node, access_scope, group, id, current_occurrence: None }, request);
     // If the slot is migrating, rows may be missing here, so check ownership before trusting the
@@ -106,7 +106,7 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn owner_and_admin_can_read_task() {
         let fixture = TestNode::start().await;
-        let id = fixture.register().await;
+        let id = fixture.create_task().await;
         for session in [fixture.client(), fixture.admin()] {
             let task = fixture.call(&session, get(&id)).await.unwrap().task.unwrap();
             assert_eq!((task.payload, task.version), (local_task().payload, 1));
@@ -139,7 +139,7 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn finished_task_returns_its_history() {
         let fixture = TestNode::start().await;
-        let in_flight = fixture.register_and_dispatch(ReceiverBehavior::Hang).await;
+        let in_flight = fixture.create_and_dispatch(ReceiverBehavior::Hang).await;
         let task = fixture.call(&fixture.client(), get(&in_flight)).await.unwrap().task.unwrap();
         assert_eq!(task.state(), TaskState::Running);
         let dead_letter_id = fixture.create_dead_letter().await;
@@ -160,7 +160,7 @@ mod tests {
     async fn history_is_found_when_the_clock_is_behind_the_shard() {
         let fixture = TestNode::start().await;
         fixture.advance_shard_time(48 * HOUR_MS).await;
-        let task_id = fixture.register().await;
+        let task_id = fixture.create_task().await;
         fixture
             .call(&fixture.client(), CancellationRequest { task_id: task_id.clone() })
             .await
@@ -175,7 +175,7 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn only_shard_leader_serves_reads() {
         let fixture = TestNode::start().await.with_another_node();
-        let id = fixture.register().await;
+        let id = fixture.create_task().await;
         fixture.call(&fixture.client(), get(&id)).await.unwrap();
         assert_problem(
             "remote shard",

@@ -1,4 +1,4 @@
-//! The workload whose CPU instructions `tests/instructions/run` counts. Tasks are registered,
+//! The workload whose CPU instructions `tests/instructions/run` counts. Tasks are created,
 //! dispatched and settled in separate phases, on one thread, with simulated time and fixed seeds.
 
 use boomerang_base::random;

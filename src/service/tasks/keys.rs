@@ -1,7 +1,7 @@
 //! Task keys: validates `on_conflict`, and resolves `key:KEY` to a task.
 
 use boomerang_base::blocking;
-use boomerang_core::{DedupHash, GroupId, TaskId};
+use boomerang_core::{GroupId, IdempotencyHash, TaskId};
 use boomerang_schema::keys::{HISTORY_BUCKET_MS, Key};
 use boomerang_schema::overlay::get_row;
 use boomerang_schema::rows::{ShardMetaRow, TaskKeyRow};
@@ -51,7 +51,7 @@ pub(super) fn resolve<'a>(
     key: String,
 ) -> BoxFuture<'a, Result<(TaskId, GroupId), Problem>> {
     Box::pin(async move {
-        let hash = DedupHash::for_task_key(session.caller.owner, &key)?;
+        let hash = IdempotencyHash::for_task_key(session.caller.owner, &key)?;
         let group = node.slots().group_of(hash.slot());
         if !node.router.is_single_node() && !node.router.can_serve(group, Access::Read).await {
             return Err(node.router.not_leader(group));
@@ -78,7 +78,7 @@ pub(super) fn resolve<'a>(
 fn last_finished(
     node: &Node,
     group: GroupId,
-    key: DedupHash,
+    key: IdempotencyHash,
 ) -> Result<Option<TaskKeyRow>, StoreError> {
     // Rows carry the shard's time, which may be ahead of this node's clock or have been rewound.
     let meta: ShardMetaRow = get_row(&node.store, &Key::shard_meta(group))?.unwrap_or_default();
@@ -98,7 +98,7 @@ mod tests {
 
     use boomerang_core::Slots;
     use boomerang_wire::proto::{
-        CancellationBatch, GetTaskRequest, Origin, RegistrationBatch, Status, TaskState,
+        CancelTasksRequest, CreateTasksRequest, GetTaskRequest, Origin, Status, TaskState,
     };
 
     use super::*;
@@ -109,7 +109,7 @@ mod tests {
     /// A task that is due in an hour, with the `nth` key that routes to the local shard.
     fn keyed(session: &Session, nth: usize, on_conflict: OnConflict) -> Task {
         let is_local = |key: &String| {
-            let hash = DedupHash::for_task_key(session.caller.owner, key).unwrap();
+            let hash = IdempotencyHash::for_task_key(session.caller.owner, key).unwrap();
             Slots::even(2).shard_of(hash.slot()) == LOCAL_SHARD
         };
         let key = (0..1_000).map(|number| format!("order-{number}")).filter(is_local).nth(nth);
@@ -140,7 +140,7 @@ mod tests {
         let found = fixture.call(&client, get(&task)).await.unwrap().task.unwrap();
         assert_eq!((found.key, found.payload), (task.key, large.payload));
         let id: TaskId = found.task_id.parse().unwrap();
-        let hash = DedupHash::for_task_key(client.caller.owner, &large.key).unwrap();
+        let hash = IdempotencyHash::for_task_key(client.caller.owner, &large.key).unwrap();
         assert_eq!(id.slot(), hash.slot(), "the task should be in its key's slot");
     }
 
@@ -151,7 +151,7 @@ mod tests {
         fixture.set_receiver_behavior(ReceiverBehavior::Accept);
         let task = Task { delay_ms: 200, ..keyed(&client, 0, OnConflict::Replace) };
         // Let the node start leading, so that it does not inherit the task's watermark.
-        fixture.register_and_dispatch(ReceiverBehavior::Accept).await;
+        fixture.create_and_dispatch(ReceiverBehavior::Accept).await;
         tokio::time::sleep(Duration::from_secs(2)).await;
         let first = fixture.call(&client, task.clone()).await.unwrap();
         for _ in 0..10 {
@@ -193,7 +193,7 @@ mod tests {
         assert_problem("never used", &rejection, Code::NotFound, &task.key);
         for _ in 0..2 {
             let id = fixture.call(&client, task.clone()).await.unwrap().task_id;
-            let cancel = CancellationBatch { task_ids: vec![get(&task).task_id] };
+            let cancel = CancelTasksRequest { task_ids: vec![get(&task).task_id] };
             let cancelled = fixture.call(&client, cancel).await.unwrap();
             assert_eq!(cancelled.responses[0].status(), Status::Ok, "{cancelled:?}");
             let (found, _) = resolve(&fixture.node, &client, task.key.clone()).await.unwrap();
@@ -211,8 +211,8 @@ mod tests {
         };
         // The last task reuses an idempotency key, which is scoped by the key.
         let tasks = vec![task(0, "i"), task(0, ""), task(0, "i"), task(1, "i")];
-        let origin = Origin { sender: "s".into(), slot: 0, number: 1, answered_below: 1 };
-        let batch = RegistrationBatch { tasks, origin: Some(origin) };
+        let origin = Origin { sender: "s".into(), slot: 0, number: 1, acknowledged_below: 1 };
+        let batch = CreateTasksRequest { tasks, origin: Some(origin) };
         let responses = fixture.call(&client, batch).await.unwrap().responses;
         let results: Vec<_> = responses
             .iter()

@@ -382,7 +382,7 @@ impl Filter {
         session: &Session,
         request: &ListTasksRequest,
     ) -> Result<Self, Problem> {
-        let access_scope = node.directory.scope(session, &request.client_id, Permission::See)?;
+        let access_scope = node.directory.scope(session, &request.client_id, Permission::Read)?;
         let state = TaskState::try_from(request.state)
             .map_err(|_| Invalid::new(format!("state: {} is unknown", request.state)))?;
         let finished = Finished::try_from(request.finished)
@@ -722,7 +722,7 @@ mod tests {
         let fixture = TestNode::start().await;
         let mut ids = Vec::new();
         for _ in 0..5 {
-            ids.push(fixture.register().await);
+            ids.push(fixture.create_task().await);
         }
         fixture.call(&fixture.other_client(), local_task()).await.unwrap();
         let mut found = Vec::new();
@@ -771,7 +771,7 @@ mod tests {
         let labels = [label("city", "Bern"), label("paid", "no")].into();
         let named = Task { name: "bill 7".into(), labels, ..local_task() };
         let id = fixture.call(&fixture.client(), named).await.unwrap().task_id;
-        fixture.register().await;
+        fixture.create_task().await;
         let labels =
             |texts: &[&str]| texts.iter().map(|text| (*text).to_owned()).collect::<Vec<_>>();
         let all = ListTasksRequest::default();
@@ -827,7 +827,7 @@ mod tests {
         ] {
             fixture.call(&session, blue(name)).await.unwrap();
         }
-        fixture.register().await;
+        fixture.create_task().await;
         let labels = vec!["team=blue".to_owned()];
         let by_label = ListTasksRequest { labels, limit: 3, ..Default::default() };
         let first = fixture.call(&fixture.admin(), by_label.clone()).await.unwrap();
@@ -851,7 +851,7 @@ mod tests {
         for number in 0..40 {
             let labels = [("team", "blue"), ("odd", if number % 2 == 1 { "yes" } else { "no" })];
             let labels = labels.map(|(key, value)| (key.to_owned(), value.to_owned())).into();
-            // Shuffle the due times so that they differ from the registration order.
+            // Shuffle the due times so that they differ from the creation order.
             let due_ms = now_ms + 3_600_000 + number * 7_919 % 40 * 1_000;
             let session = if number % 4 == 0 { fixture.other_client() } else { fixture.client() };
             fixture

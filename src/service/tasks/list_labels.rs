@@ -81,7 +81,7 @@ impl ScatterGather for ListLabelsRequest {
         session: &Session,
         groups: &[GroupId],
     ) -> Result<Part<LabelCount>, Problem> {
-        let access_scope = node.directory.scope(session, &self.client_id, Permission::See)?;
+        let access_scope = node.directory.scope(session, &self.client_id, Permission::Read)?;
         let from = match self.next_token.as_str() {
             "" => IndexPosition::new(),
             token => position_after(TOKEN_PREFIX, token).ok_or_else(|| {
@@ -216,7 +216,7 @@ mod tests {
         fixture.call(&fixture.client(), labelled(&blue[..1])).await.unwrap();
         fixture.call(&fixture.other_client(), labelled(&[("team", "blue")])).await.unwrap();
         fixture.call(&fixture.other_client(), labelled(&[("team", "red")])).await.unwrap();
-        fixture.register().await;
+        fixture.create_task().await;
         fixture
             .call(
                 &fixture.client(),

@@ -7,6 +7,8 @@ mod batch_results;
 mod cancel;
 mod cancel_batch;
 mod count;
+pub(crate) mod create;
+mod create_batch;
 mod finished;
 mod get;
 mod history;
@@ -19,8 +21,6 @@ pub(crate) mod list;
 mod list_labels;
 mod pause;
 pub(crate) mod planning;
-pub(crate) mod register;
-mod register_batch;
 mod retry;
 pub(crate) mod trigger;
 mod update;
@@ -31,7 +31,7 @@ use boomerang_base::blocking;
 use boomerang_base::events::{Details, EventType, Subject};
 use boomerang_base::metrics::Metrics;
 use boomerang_core::{
-    AccessScope, DedupHash, GroupId, InstantMs, Owner, Permission, TaskId, TaskRef,
+    AccessScope, GroupId, IdempotencyHash, InstantMs, Owner, Permission, TaskId, TaskRef,
 };
 use boomerang_schema::keys::Key;
 use boomerang_schema::overlay::get_row;
@@ -68,7 +68,7 @@ pub(crate) async fn resolve_task(
         TaskRef::Schedule(name) => name,
         TaskRef::Key(key) => return keys::resolve(node, session, key).await,
     };
-    let hash = DedupHash::for_schedule(session.caller.owner, &name)?;
+    let hash = IdempotencyHash::for_schedule(session.caller.owner, &name)?;
     let group = node.slots().group_of(hash.slot());
     if !node.router.is_single_node() && !node.router.can_serve(group, Access::Read).await {
         return Err(node.router.not_leader(group));

@@ -92,7 +92,7 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn paused_task_has_no_due_time_until_resumed() {
         let fixture = TestNode::start().await;
-        let id = fixture.register().await;
+        let id = fixture.create_task().await;
         assert_problem(
             "another client",
             &fixture.expect_rejection(&fixture.other_client(), pause(&id)).await,
@@ -120,7 +120,7 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn pause_reports_in_flight_attempt() {
         let fixture = TestNode::start().await;
-        let id = fixture.register_and_dispatch(ReceiverBehavior::Hang).await;
+        let id = fixture.create_and_dispatch(ReceiverBehavior::Hang).await;
         let paused = fixture.call(&fixture.client(), pause(&id)).await.unwrap();
         let in_flight = paused.detail.map(|detail| (detail.occurrence, detail.attempt));
         assert_eq!(in_flight, Some((0, 1)), "the pause should report the in-flight attempt");
@@ -129,7 +129,7 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn full_disk_rejects_and_hung_disk_leaves_outcome_unknown() {
         let fixture = TestNode::start().await;
-        let id = fixture.register().await;
+        let id = fixture.create_task().await;
         fixture.set_disk_full();
         assert_problem(
             "full disk",
@@ -138,7 +138,7 @@ mod tests {
             DISK_FULL_REASON,
         );
         let fixture = TestNode::start().await.with_another_node();
-        let id = fixture.register().await;
+        let id = fixture.create_task().await;
         fixture.hang_disk();
         assert_problem(
             "hung disk",

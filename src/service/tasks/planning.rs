@@ -7,7 +7,7 @@ use std::time::Duration;
 use boomerang_base::random;
 use boomerang_core::timetable::{Every, Overlap, Timetable};
 use boomerang_core::{
-    ClientLimits, DedupHash, GroupId, InstantMs, NamespaceId, NamespaceName, Owner, TaskId,
+    ClientLimits, GroupId, IdempotencyHash, InstantMs, NamespaceId, NamespaceName, Owner, TaskId,
     timetable,
 };
 use boomerang_dispatch::propose::planner::{PlanInput, plan_occurrence};
@@ -32,7 +32,7 @@ use crate::node::Node;
 use crate::problem::Problem;
 use crate::routing::leader::send_to_leader;
 use crate::tasks::TargetTask;
-use crate::tasks::register::retry_limit_ms;
+use crate::tasks::create::retry_limit_ms;
 
 /// How many times to poll for a system shard row that the leader has but this node has not applied
 /// yet.
@@ -50,7 +50,7 @@ pub(crate) async fn first_plan(
     task: &Task,
 ) -> Result<Option<(Box<StoredTimetable>, TimetableCursor, Option<u64>)>, Problem> {
     let Some(timetable) = task_timetable(task)? else { return Ok(None) };
-    // Yield, because a registration batch may hold a thousand expensive timetables.
+    // Yield, because a batch of tasks may hold a thousand expensive timetables.
     tokio::task::yield_now().await;
     let owner = session.caller.owner;
     let mut stored = resolve(node, session, timetable, &task.name).await?;
@@ -96,7 +96,7 @@ pub(crate) fn stored_schedule(
     owner: Owner,
     name: &str,
 ) -> Result<Option<(TaskId, TaskRow, CursorRow)>, Problem> {
-    let name = DedupHash::for_schedule(owner, name)?;
+    let name = IdempotencyHash::for_schedule(owner, name)?;
     let group = node.slots().group_of(name.slot());
     let Some(ScheduleRow(id)) = get_row(&node.store, &Key::schedule(group, name))? else {
         return Ok(None);
@@ -133,7 +133,8 @@ pub(crate) async fn resolve(
     }
     let mut excluded = Vec::new();
     for schedule_name in &timetable.except_schedules {
-        let group = node.slots().group_of(DedupHash::for_schedule(owner, schedule_name)?.slot());
+        let group =
+            node.slots().group_of(IdempotencyHash::for_schedule(owner, schedule_name)?.slot());
         let request = GetTaskRequest { task_id: format!("@{schedule_name}"), ..Default::default() };
         let found =
             send_to_leader(node, &internal_session, request, group, Access::Read).boxed().await;

@@ -3,11 +3,11 @@
 use std::sync::Arc;
 
 use boomerang_base::blocking;
-use boomerang_core::{DedupHash, GroupId, TaskId};
+use boomerang_core::{GroupId, IdempotencyHash, TaskId};
 use boomerang_dispatch::propose::{Proposal, ProposeError};
 use boomerang_schema::keys::Key;
 use boomerang_schema::overlay::get_row;
-use boomerang_schema::rows::{DedupRow, TaskRow};
+use boomerang_schema::rows::{IdempotencyRow, TaskRow};
 use boomerang_shard::Reply;
 use boomerang_wire::proto::{TriggerTaskRequest, TriggerTaskResponse};
 
@@ -38,11 +38,11 @@ fn to_response(
 fn earlier_trigger(
     service: &TaskService,
     group: GroupId,
-    key: Option<DedupHash>,
-) -> Result<Option<DedupRow>, Problem> {
+    key: Option<IdempotencyHash>,
+) -> Result<Option<IdempotencyRow>, Problem> {
     let Some(hash) = key.filter(|_| !service.quotas.is_empty()) else { return Ok(None) };
-    let row: Option<DedupRow> =
-        blocking::in_place(|| get_row(&service.node.store, &Key::dedup(group, hash)))?;
+    let row: Option<IdempotencyRow> =
+        blocking::in_place(|| get_row(&service.node.store, &Key::idempotency(group, hash)))?;
     Ok(row.filter(|row| row.expires_ms > service.node.clock.now_ms()))
 }
 
@@ -58,7 +58,11 @@ impl Operation<TaskService> for TriggerTaskRequest {
             let target = TargetTask::resolve(&service.node, &session, &self.task_id).await?;
             let key = has_key
                 .then(|| {
-                    DedupHash::for_trigger(session.caller.owner, &self.idempotency_key, target.id)
+                    IdempotencyHash::for_trigger(
+                        session.caller.owner,
+                        &self.idempotency_key,
+                        target.id,
+                    )
                 })
                 .transpose()?;
             Ok((earlier_trigger(service, target.group, key)?, target, key))
@@ -91,11 +95,11 @@ impl Operation<TaskService> for TriggerTaskRequest {
                 Err(error) => Err(error.into()),
             });
         };
-        let dedup = key.map(|hash| (hash, TRIGGER_KEY_TTL_MS));
+        let idempotency = key.map(|hash| (hash, TRIGGER_KEY_TTL_MS));
         service
             .node
             .proposer
-            .submit(group, Proposal::Trigger { id, access_scope, dedup }, Box::new(reply))
+            .submit(group, Proposal::Trigger { id, access_scope, idempotency }, Box::new(reply))
             .await;
     }
 }
@@ -118,7 +122,7 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn trigger_reschedules_one_off_task_and_copies_recurring_task() {
         let fixture = TestNode::start().await;
-        let id = fixture.register().await;
+        let id = fixture.create_task().await;
         let triggered = fixture.call(&fixture.client(), trigger(&id)).await.unwrap();
         assert_eq!(triggered.task_id, id, "a one-off task should keep its ID");
         assert!(
@@ -161,7 +165,7 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn trigger_errors_have_expected_codes() {
         let fixture = TestNode::start().await;
-        let id = fixture.register().await;
+        let id = fixture.create_task().await;
         assert_problem(
             "another client",
             &fixture.expect_rejection(&fixture.other_client(), trigger(&id)).await,
@@ -180,7 +184,7 @@ mod tests {
             Code::NotFound,
             "not found",
         );
-        let in_flight = fixture.register_and_dispatch(ReceiverBehavior::Hang).await;
+        let in_flight = fixture.create_and_dispatch(ReceiverBehavior::Hang).await;
         assert_problem(
             "in flight",
             &fixture.expect_rejection(&fixture.client(), trigger(&in_flight)).await,

@@ -183,7 +183,7 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn update_increments_version() {
         let fixture = TestNode::start().await;
-        let id = fixture.register().await;
+        let id = fixture.create_task().await;
         let first = fixture.call(&fixture.client(), postpone(&id)).await.unwrap();
         assert_eq!(first.version, 2);
         assert!(
@@ -220,7 +220,7 @@ mod tests {
             ..Default::default()
         };
         fixture.call(&fixture.admin(), registration).await.unwrap();
-        let id = fixture.register().await;
+        let id = fixture.create_task().await;
         let (operator, operator_and_producer) =
             (fixture.with_role(Role::Operator), fixture.session_of("both"));
         fixture.call(&operator, postpone(&id)).await.unwrap();
@@ -255,7 +255,7 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn version_conflict_reports_current_version() {
         let fixture = TestNode::start().await;
-        let id = fixture.register().await;
+        let id = fixture.create_task().await;
         fixture.call(&fixture.client(), postpone(&id)).await.unwrap();
         let rejection = fixture
             .expect_rejection(
@@ -275,7 +275,7 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn update_is_too_late_while_attempt_is_in_flight() {
         let fixture = TestNode::start().await;
-        let id = fixture.register_and_dispatch(ReceiverBehavior::Hang).await;
+        let id = fixture.create_and_dispatch(ReceiverBehavior::Hang).await;
         assert_problem(
             "in flight",
             &fixture.expect_rejection(&fixture.client(), postpone(&id)).await,
@@ -287,7 +287,7 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn invalid_update_error_names_the_field() {
         let fixture = TestNode::start().await;
-        let id = fixture.register().await;
+        let id = fixture.create_task().await;
         let for_task =
             |change: UpdateTaskRequest| UpdateTaskRequest { task_id: id.clone(), ..change };
         let udp =
@@ -340,7 +340,7 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn low_disk_rejects_and_hung_disk_leaves_outcome_unknown() {
         let fixture = TestNode::start().await;
-        let id = fixture.register().await;
+        let id = fixture.create_task().await;
         fixture.set_disk_low();
         assert_problem(
             "low disk",
@@ -349,7 +349,7 @@ mod tests {
             DISK_FULL_REASON,
         );
         let fixture = TestNode::start().await.with_another_node();
-        let id = fixture.register().await;
+        let id = fixture.create_task().await;
         fixture.hang_disk();
         assert_problem(
             "hung disk",

@@ -32,8 +32,8 @@ pub(super) enum RunAccess {
 
 pub(super) fn allows(caller: &Caller, run: &RunSpec, access: RunAccess) -> bool {
     let (permission, is_for_starter) = match access {
-        RunAccess::Read => (Permission::See, true),
-        RunAccess::ReadStepOutputs => (Permission::See, false),
+        RunAccess::Read => (Permission::Read, true),
+        RunAccess::ReadStepOutputs => (Permission::Read, false),
         RunAccess::Delegable(action) => (Permission::Change, run.allow_starter.contains(&action)),
         RunAccess::Reschedule => (Permission::Change, true),
         RunAccess::Control => (Permission::Change, false),

@@ -13,7 +13,7 @@ use boomerang_schema::rows::workflows::{Phase, RunSpec};
 use boomerang_shard::workflows::{RunAction, RunRejection, RunReply, RunRequest, Wait, run_state};
 use boomerang_wire::problems::Code;
 use boomerang_wire::proto;
-use boomerang_wire::proto::CancelWorkflowRunResponse;
+use boomerang_wire::proto::CancelRunResponse;
 use bytes::Bytes;
 
 use super::access::{self, RunAccess};
@@ -61,8 +61,8 @@ fn after_commit_error(problem: Problem) -> Problem {
 pub(crate) async fn cancel(
     service: &WorkflowService,
     session: &Session,
-    request: proto::CancelWorkflowRunRequest,
-) -> Result<CancelWorkflowRunResponse, Problem> {
+    request: proto::CancelRunRequest,
+) -> Result<CancelRunResponse, Problem> {
     check_field_size("reason", request.reason.len(), NOTE_BYTES_MAX)?;
     let required_access = if request.step.is_empty() {
         RunAccess::Delegable(StarterAction::Cancel)
@@ -90,7 +90,7 @@ pub(crate) async fn cancel(
     let has_stopped = stopped.await.map_err(after_commit_error)?;
     let state = run_state(&current_run.row.progress, service.node.clock.now_ms()).into();
     if !has_stopped {
-        return Ok(CancelWorkflowRunResponse { in_progress: true, state, ..Default::default() });
+        return Ok(CancelRunResponse { in_progress: true, state, ..Default::default() });
     }
     let response =
         blocking::in_place(|| cancelled_steps(&run, target_step)).map_err(after_commit_error)?;
@@ -98,14 +98,14 @@ pub(crate) async fn cancel(
     {
         return Err(RunRejection::TooLate("the step has ended").into());
     }
-    Ok(CancelWorkflowRunResponse { state, ..response })
+    Ok(CancelRunResponse { state, ..response })
 }
 
 fn cancelled_steps(
     run: &Run<'_>,
     target_step: Option<StepRef>,
-) -> Result<CancelWorkflowRunResponse, Problem> {
-    let (mut response, mut bytes) = (CancelWorkflowRunResponse::default(), 0);
+) -> Result<CancelRunResponse, Problem> {
+    let (mut response, mut bytes) = (CancelRunResponse::default(), 0);
     run.scan(target_step.unwrap_or_default(), |step_ref, definition, row| {
         let is_targeted = target_step.is_none_or(|target_step| {
             target_step == step_ref || target_step == StepRef::from(step_ref.step)
@@ -129,36 +129,36 @@ fn cancelled_steps(
 pub(crate) async fn reschedule(
     node: &Node,
     session: &Session,
-    request: proto::UpdateWorkflowRunRequest,
-) -> Result<proto::UpdateWorkflowRunResponse, Problem> {
+    request: proto::UpdateRunRequest,
+) -> Result<proto::UpdateRunResponse, Problem> {
     let due_ms = node
         .due(session, request.delay_ms, request.due_ms.map_or(0, |due_ms| due_ms.max(1)))?
         .ok_or_else(|| Problem::invalid("delay_ms: is missing; give a delay or a due time"))?
         .at(node.clock.now_ms());
     let run = Run::open(node, session, &request.run_id, RunAccess::Reschedule)?;
     propose_action(&run, session, RunAction::Reschedule(due_ms)).await?;
-    Ok(proto::UpdateWorkflowRunResponse { due_ms, ..Default::default() })
+    Ok(proto::UpdateRunResponse { due_ms, ..Default::default() })
 }
 
 pub(crate) async fn pause(
     node: &Node,
     session: &Session,
-    request: proto::PauseWorkflowRunRequest,
-) -> Result<proto::PauseWorkflowRunResponse, Problem> {
+    request: proto::PauseRunRequest,
+) -> Result<proto::PauseRunResponse, Problem> {
     let run = Run::open(node, session, &request.run_id, RunAccess::Control)?;
     propose_action(&run, session, RunAction::Pause(request.paused)).await?;
     let run = run
         .reload()
         .and_then(|run| run_details(&run, &session.caller))
         .map_err(after_commit_error)?;
-    Ok(proto::PauseWorkflowRunResponse { run: Some(run), ..Default::default() })
+    Ok(proto::PauseRunResponse { run: Some(run), ..Default::default() })
 }
 
 pub(crate) async fn retry(
     service: &WorkflowService,
     session: &Session,
-    request: proto::RetryWorkflowRunRequest,
-) -> Result<proto::RetryWorkflowRunResponse, Problem> {
+    request: proto::RetryRunRequest,
+) -> Result<proto::RetryRunResponse, Problem> {
     let mut run = Run::open(&service.node, session, &request.run_id, RunAccess::Control)?;
     let from = match run.optional_step_by_name(&request.step)? {
         Some(StepRef { step, child: None }) => Some(step),
@@ -188,7 +188,7 @@ pub(crate) async fn retry(
     run.wait_until(&service.jobs.tracker, WAIT_SLICE, |run| Ok(run.row.progress.rewind.is_none()))
         .await
         .map_err(after_commit_error)?;
-    Ok(proto::RetryWorkflowRunResponse {
+    Ok(proto::RetryRunResponse {
         run: Some(run_details(&run, &session.caller).map_err(after_commit_error)?),
         ..Default::default()
     })
@@ -227,8 +227,8 @@ fn signal_step(run: &Run<'_>, signal: &str) -> Result<(StepNumber, Step), Proble
 pub(crate) async fn signal(
     node: &Node,
     session: &Session,
-    request: proto::SignalWorkflowRunRequest,
-) -> Result<proto::SignalWorkflowRunResponse, Problem> {
+    request: proto::SignalRunRequest,
+) -> Result<proto::SignalRunResponse, Problem> {
     let run =
         Run::open(node, session, &request.run_id, RunAccess::Delegable(StarterAction::Signal))?;
     let (number, step) = blocking::in_place(|| signal_step(&run, &request.signal))?;

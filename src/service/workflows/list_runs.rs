@@ -6,16 +6,16 @@
 
 use std::sync::Arc;
 
-use boomerang_core::{AccessScope, DedupHash, GroupId, InstantMs, NamespaceId, Permission, TaskId};
+use boomerang_core::{
+    AccessScope, GroupId, IdempotencyHash, InstantMs, NamespaceId, Permission, TaskId,
+};
 use boomerang_schema::keys::workflows::RunPrefix;
 use boomerang_schema::keys::{Key, workflows};
 use boomerang_schema::overlay::get_row;
 use boomerang_schema::rows::workflows::{Phase, RunRow};
 use boomerang_shard::workflows::run_state;
-use boomerang_wire::proto::workflow_run::State;
-use boomerang_wire::proto::{
-    Finished, ListWorkflowRunsRequest, ListWorkflowRunsResponse, WorkflowRun,
-};
+use boomerang_wire::proto::run::State;
+use boomerang_wire::proto::{self, Finished, ListRunsRequest, ListRunsResponse};
 use prost::Message;
 
 use super::access::{self, RunAccess};
@@ -39,7 +39,7 @@ const TOKEN_PREFIX: char = 'r';
 /// Maximum runs and waiting steps that one node reads for one page.
 const SCANNED_ROWS_MAX: usize = 5_000;
 
-impl Operation<Node> for ListWorkflowRunsRequest {
+impl Operation<Node> for ListRunsRequest {
     async fn execute_local(self, node: &Arc<Node>, session: Arc<Session>, respond: Respond<Self>) {
         let node = node.clone();
         // Spawned so that it does not block the connection's next request.
@@ -71,15 +71,15 @@ impl Operation<Node> for ListWorkflowRunsRequest {
     }
 }
 
-impl ScatterGather for ListWorkflowRunsRequest {
-    type Item = WorkflowRun;
+impl ScatterGather for ListRunsRequest {
+    type Item = proto::Run;
 
     fn read(
         &self,
         node: &Node,
         session: &Session,
         groups: &[GroupId],
-    ) -> Result<Part<WorkflowRun>, Problem> {
+    ) -> Result<Part<proto::Run>, Problem> {
         let filter = Filter::new(node, session, self)?;
         let from = match self.next_token.as_str() {
             "" => IndexPosition::new(),
@@ -146,7 +146,7 @@ impl ScatterGather for ListWorkflowRunsRequest {
 }
 
 struct Filter<'a> {
-    request: &'a ListWorkflowRunsRequest,
+    request: &'a ListRunsRequest,
     state: State,
     finished: Finished,
     labels: Vec<LabelFilter>,
@@ -154,11 +154,7 @@ struct Filter<'a> {
 }
 
 impl<'a> Filter<'a> {
-    fn new(
-        node: &Node,
-        session: &Session,
-        request: &'a ListWorkflowRunsRequest,
-    ) -> Result<Self, Problem> {
+    fn new(node: &Node, session: &Session, request: &'a ListRunsRequest) -> Result<Self, Problem> {
         Ok(Self {
             request,
             state: State::try_from(request.state)
@@ -167,13 +163,13 @@ impl<'a> Filter<'a> {
                 .map_err(|_| Problem::invalid("finished: unknown enum value"))?,
             labels: LabelFilter::parse_all(&request.labels)?,
             client: (!request.client_id.is_empty())
-                .then(|| node.directory.scope(session, &request.client_id, Permission::See))
+                .then(|| node.directory.scope(session, &request.client_id, Permission::Read))
                 .transpose()?,
         })
     }
 
     /// The list to scan.
-    fn list(&self, namespace: NamespaceId) -> DedupHash {
+    fn list(&self, namespace: NamespaceId) -> IdempotencyHash {
         if !self.request.key.is_empty() {
             workflows::app_key_list(namespace, &self.request.key)
         } else if self.request.awaiting_approval {
@@ -196,8 +192,7 @@ impl<'a> Filter<'a> {
 
     /// Does not check the key, because [`Self::list`] then contains only runs with that key.
     fn matches(&self, RunRow { spec, progress }: &RunRow, now_ms: InstantMs) -> bool {
-        let ListWorkflowRunsRequest { workflow, name, name_prefix, awaiting_approval, .. } =
-            self.request;
+        let ListRunsRequest { workflow, name, name_prefix, awaiting_approval, .. } = self.request;
         let has_state = match (self.state, self.finished) {
             (State::Any, Finished::Exclude) => progress.phase != Phase::Ended,
             (State::Any, Finished::Only) => progress.phase == Phase::Ended,
@@ -215,11 +210,11 @@ impl<'a> Filter<'a> {
     }
 }
 
-fn to_response(part: Part<WorkflowRun>) -> ListWorkflowRunsResponse {
+fn to_response(part: Part<proto::Run>) -> ListRunsResponse {
     let next_token = part
         .resume_after
         .map_or_else(String::new, |position| encode_page_token(TOKEN_PREFIX, &position));
-    ListWorkflowRunsResponse {
+    ListRunsResponse {
         runs: part.items.into_iter().map(|(_, run)| run).collect(),
         next_token,
         ..Default::default()

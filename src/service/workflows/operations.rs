@@ -33,11 +33,11 @@ sequential_operations! {
     PutWorkflowRequest, WorkflowService => definitions::put;
     DeleteWorkflowRequest, WorkflowService => definitions::delete;
     PlaceRunRequest, WorkflowService => start::place_run;
-    CancelWorkflowRunRequest, WorkflowService => control::cancel;
-    UpdateWorkflowRunRequest, Node => control::reschedule;
-    PauseWorkflowRunRequest, Node => control::pause;
-    RetryWorkflowRunRequest, WorkflowService => control::retry;
-    SignalWorkflowRunRequest, Node => control::signal;
+    CancelRunRequest, WorkflowService => control::cancel;
+    UpdateRunRequest, Node => control::reschedule;
+    PauseRunRequest, Node => control::pause;
+    RetryRunRequest, WorkflowService => control::retry;
+    SignalRunRequest, Node => control::signal;
     ApproveStepRequest, Node => control::approve;
     CompleteStepRequest, Node => control::complete;
 }
@@ -63,8 +63,8 @@ macro_rules! pooled_reads {
 pooled_reads! {
     GetWorkflowRequest => definitions::get;
     ListWorkflowsRequest => definitions::list;
-    ListWorkflowStepsRequest => read::steps;
-    WorkflowHistoryRequest => read::history;
+    ListRunStepsRequest => read::steps;
+    GetRunHistoryRequest => read::history;
 }
 
 /// Operations that call the shard leaders themselves. They run in the background on the node that
@@ -82,11 +82,11 @@ macro_rules! self_routed_operations {
 }
 
 self_routed_operations! {
-    StartWorkflowRequest => start::by_request;
-    PublishEventRequest => start::by_event;
+    CreateRunRequest => start::by_request;
+    PublishWorkflowEventRequest => start::by_event;
 }
 
-impl Operation<WorkflowService> for proto::GetWorkflowRunRequest {
+impl Operation<WorkflowService> for proto::GetRunRequest {
     async fn execute_local(
         self,
         service: &Arc<WorkflowService>,

@@ -13,10 +13,8 @@ use boomerang_schema::rows::workflows::{
 use boomerang_shard::workflows::{RunRejection, run_state};
 use boomerang_wire::problems::Code;
 use boomerang_wire::proto;
-use boomerang_wire::proto::workflow_run::State;
-use boomerang_wire::proto::{
-    GetWorkflowRunRequest, GetWorkflowRunResponse, WorkflowRun, workflow_step,
-};
+use boomerang_wire::proto::run::State;
+use boomerang_wire::proto::{GetRunRequest, GetRunResponse, step};
 use futures::FutureExt;
 use prost::Message;
 use tokio::time::Instant;
@@ -72,7 +70,7 @@ fn waiting_steps(
 }
 
 /// Converts a run to protobuf, without its input and output.
-pub(super) fn run_summary(handle: &Run<'_>, caller: &Caller) -> Result<WorkflowRun, Problem> {
+pub(super) fn run_summary(handle: &Run<'_>, caller: &Caller) -> Result<proto::Run, Problem> {
     let (id, RunRow { spec, progress: run }) = (handle.id, handle.row.clone());
     let state = run_state(&run, handle.node.clock.now_ms());
     let [waiting, ready, running, succeeded, failed, skipped, omitted, cancelled] = run.counts;
@@ -82,7 +80,7 @@ pub(super) fn run_summary(handle: &Run<'_>, caller: &Caller) -> Result<WorkflowR
         RunAccess::Control,
     ]
     .map(|required| access::allows(caller, &spec, required));
-    Ok(WorkflowRun {
+    Ok(proto::Run {
         run_id: id.to_string(),
         workflow: spec.workflow.to_string(),
         version: spec.version,
@@ -120,7 +118,7 @@ pub(super) fn run_summary(handle: &Run<'_>, caller: &Caller) -> Result<WorkflowR
 pub(super) fn summary_for_approver(
     run: &Run<'_>,
     caller: &Caller,
-) -> Result<Option<WorkflowRun>, Problem> {
+) -> Result<Option<proto::Run>, Problem> {
     let mut waiting_for = waiting_steps(run, caller, APPROVER_SCANNED_STEPS_MAX)?;
     waiting_for.retain(|step| step.may_decide);
     waiting_for.truncate(WAITING_STEPS_MAX);
@@ -128,7 +126,7 @@ pub(super) fn summary_for_approver(
         return Ok(None);
     }
     let RunRow { spec, progress } = &run.row;
-    Ok(Some(WorkflowRun {
+    Ok(Some(proto::Run {
         run_id: run.id.to_string(),
         workflow: spec.workflow.to_string(),
         version: spec.version,
@@ -144,11 +142,7 @@ pub(super) fn summary_for_approver(
 
 /// Returns a step to a caller that cannot read the run, if it is a waiting approval that names the
 /// caller. Otherwise the run is reported as not found. The run must be in the caller's namespace.
-fn step_for_approver(
-    run: &Run<'_>,
-    caller: &Caller,
-    name: &str,
-) -> Result<proto::WorkflowStep, Problem> {
+fn step_for_approver(run: &Run<'_>, caller: &Caller, name: &str) -> Result<proto::Step, Problem> {
     if name.is_empty() || run.row.progress.waits.approvals == 0 {
         return Err(RunRejection::NotFound.into());
     }
@@ -162,10 +156,10 @@ fn step_for_approver(
     {
         return Err(RunRejection::NotFound.into());
     }
-    Ok(proto::WorkflowStep {
+    Ok(proto::Step {
         id: step_ref.name(&step.id),
         kind: "approval".to_owned(),
-        state: workflow_step::State::Waiting.into(),
+        state: step::State::Waiting.into(),
         started_ms: row.started_ms,
         reason: row.reason,
         may_decide: true,
@@ -174,9 +168,9 @@ fn step_for_approver(
 }
 
 /// Converts a run to protobuf, including its input and, if it succeeded, its output.
-pub(super) fn run_details(run: &Run<'_>, caller: &Caller) -> Result<WorkflowRun, Problem> {
+pub(super) fn run_details(run: &Run<'_>, caller: &Caller) -> Result<proto::Run, Problem> {
     let mut details =
-        WorkflowRun { input: run.json(RunRowKind::Input, 0)?, ..run_summary(run, caller)? };
+        proto::Run { input: run.json(RunRowKind::Input, 0)?, ..run_summary(run, caller)? };
     if details.state() == State::Succeeded {
         details.output = run.json(RunRowKind::Result, 0)?;
     }
@@ -189,8 +183,8 @@ pub(super) fn run_details(run: &Run<'_>, caller: &Caller) -> Result<WorkflowRun,
 pub(crate) async fn get_local(
     service: &WorkflowService,
     session: &Session,
-    request: GetWorkflowRunRequest,
-) -> Result<GetWorkflowRunResponse, Problem> {
+    request: GetRunRequest,
+) -> Result<GetRunResponse, Problem> {
     let mut run = Run::open(&service.node, session, &request.run_id, RunAccess::Read)?;
     if request.wait_ms > 0 {
         let slice = wait_duration(request.wait_ms)?.min(WAIT_SLICE);
@@ -199,18 +193,15 @@ pub(crate) async fn get_local(
         })
         .await?;
     }
-    Ok(GetWorkflowRunResponse {
-        run: Some(run_details(&run, &session.caller)?),
-        ..Default::default()
-    })
+    Ok(GetRunResponse { run: Some(run_details(&run, &session.caller)?), ..Default::default() })
 }
 
 /// Reads a run from any node. Polls the shard's leader until the run ends or `wait_ms` elapses.
 pub(crate) async fn get(
     service: &Arc<WorkflowService>,
     session: &Arc<Session>,
-    mut request: GetWorkflowRunRequest,
-) -> Result<GetWorkflowRunResponse, Problem> {
+    mut request: GetRunRequest,
+) -> Result<GetRunResponse, Problem> {
     let slot = request.run_id.parse::<RunRef>()?.slot(session.caller.owner.namespace);
     let deadline = Instant::now() + wait_duration(request.wait_ms)?;
     let permits = if request.wait_ms > 0 {
@@ -292,8 +283,8 @@ fn parse_page_token(token: &str) -> Result<(u32, u32), Problem> {
     })
 }
 
-fn step_state(row: &StepRow) -> workflow_step::State {
-    if row.wait.is_some() { workflow_step::State::Waiting } else { row.state.into() }
+fn step_state(row: &StepRow) -> step::State {
+    if row.wait.is_some() { step::State::Waiting } else { row.state.into() }
 }
 
 fn step_to_proto(
@@ -303,7 +294,7 @@ fn step_to_proto(
     step_ref: StepRef,
     definition: &StepDefinitionRow,
     mut row: StepRow,
-) -> Result<proto::WorkflowStep, Problem> {
+) -> Result<proto::Step, Problem> {
     if let Some(task) = row.task.filter(|_| row.state == StepState::Running)
         && let Some((_, cursor)) = boomerang_shard::read_task(&run.node.store, run.group, task)?
     {
@@ -320,7 +311,7 @@ fn step_to_proto(
         && (definition.step.fan_out.is_none() || step_ref.child.is_some());
     let after: &[StepNumber] = if step_ref.child.is_some() { &[] } else { &definition.edges.after };
     let text = |id: Option<TaskId>| id.map(|id| id.to_string()).unwrap_or_default();
-    Ok(proto::WorkflowStep {
+    Ok(proto::Step {
         id: step_ref.name(&definition.step.id),
         kind: kind.to_owned(),
         after: after
@@ -347,9 +338,9 @@ fn step_to_proto(
 pub(crate) fn steps(
     node: &Node,
     session: &Session,
-    request: &proto::ListWorkflowStepsRequest,
-) -> Result<proto::ListWorkflowStepsResponse, Problem> {
-    let state_filter = workflow_step::State::try_from(request.state)
+    request: &proto::ListRunStepsRequest,
+) -> Result<proto::ListRunStepsResponse, Problem> {
+    let state_filter = step::State::try_from(request.state)
         .map_err(|_| Problem::invalid("state: unknown enum value"))?;
     let (step, child) = parse_page_token(&request.next_token)?;
     let run = Run::open_if(node, resolve_run_id(node, session, &request.run_id)?, |spec| {
@@ -357,8 +348,8 @@ pub(crate) fn steps(
     })?;
     if !access::allows(&session.caller, &run.row.spec, RunAccess::Read) {
         let mut steps = vec![step_for_approver(&run, &session.caller, &request.step)?];
-        steps.retain(|step| [workflow_step::State::Any, step.state()].contains(&state_filter));
-        return Ok(proto::ListWorkflowStepsResponse { steps, ..Default::default() });
+        steps.retain(|step| [step::State::Any, step.state()].contains(&state_filter));
+        return Ok(proto::ListRunStepsResponse { steps, ..Default::default() });
     }
     let target_step = (!request.step.is_empty())
         .then(|| run.step_by_name(&request.step))
@@ -374,13 +365,13 @@ pub(crate) fn steps(
             if scan_budget.next().is_none() {
                 return Ok(false);
             }
-            if ![workflow_step::State::Any, step_state(&row)].contains(&state_filter) {
+            if ![step::State::Any, step_state(&row)].contains(&state_filter) {
                 return Ok(true);
             }
             let has_output = with_outputs && row.state == StepState::Succeeded;
             let output =
                 if has_output { run.json(RunRowKind::Output, step_ref)? } else { String::new() };
-            Ok(page.add(proto::WorkflowStep {
+            Ok(page.add(proto::Step {
                 output,
                 ..step_to_proto(&run, &session.caller, &mut names, step_ref, definition, row)?
             }))
@@ -391,14 +382,14 @@ pub(crate) fn steps(
         format!("{}-{}", step_ref.step, step_ref.child.map_or(0, |index| index + 1))
     };
     let next_token = next.filter(|_| target_step.is_none()).map(token).unwrap_or_default();
-    Ok(proto::ListWorkflowStepsResponse { steps: page.items, next_token, ..Default::default() })
+    Ok(proto::ListRunStepsResponse { steps: page.items, next_token, ..Default::default() })
 }
 
 pub(crate) fn history(
     node: &Node,
     session: &Session,
-    request: &proto::WorkflowHistoryRequest,
-) -> Result<proto::WorkflowHistoryResponse, Problem> {
+    request: &proto::GetRunHistoryRequest,
+) -> Result<proto::GetRunHistoryResponse, Problem> {
     let from = parse_page_token(&request.next_token)?;
     let run = Run::open(node, session, &request.run_id, RunAccess::Read)?;
     let (mut page, mut names, mut next_token) =
@@ -408,7 +399,7 @@ pub(crate) fn history(
         for (position, event) in
             (0..).zip(events).filter(|(position, _)| (number, *position) >= from)
         {
-            let entry = proto::workflow_history_response::Entry {
+            let entry = proto::get_run_history_response::Entry {
                 at_ms,
                 step: event
                     .step_ref
@@ -425,5 +416,5 @@ pub(crate) fn history(
             }
         }
     }
-    Ok(proto::WorkflowHistoryResponse { entries: page.items, next_token, ..Default::default() })
+    Ok(proto::GetRunHistoryResponse { entries: page.items, next_token, ..Default::default() })
 }

@@ -10,8 +10,8 @@ use std::sync::Arc;
 use boomerang_base::{blocking, random};
 use boomerang_core::workflow::{Budget, Document, Json, NESTING_MAX};
 use boomerang_core::{
-    ClientNumber, DedupHash, Due, GroupId, Headers, Owner, SLOTS, Slot, Tags, TaskId, WorkflowName,
-    run_placement_hash, run_placement_text,
+    ClientNumber, Due, GroupId, Headers, IdempotencyHash, Owner, SLOTS, Slot, Tags, TaskId,
+    WorkflowName, run_placement_hash, run_placement_text,
 };
 use boomerang_schema::keys::workflows::{app_key_hash, hash_fields};
 use boomerang_schema::rows::workflows::{AppKey, ConcurrencyLimit, OnConflict, RunSpec};
@@ -19,10 +19,10 @@ use boomerang_shard::workflows::{ChunkedDefinition, NewRun, RunRejection, RunRep
 use boomerang_wire::problems::Code;
 use boomerang_wire::proto;
 use boomerang_wire::proto::detail::UsedUp;
-use boomerang_wire::proto::place_run_request::Ask;
-use boomerang_wire::proto::publish_event_response::Started;
+use boomerang_wire::proto::place_run_request::Action;
+use boomerang_wire::proto::publish_workflow_event_response::Started;
 use boomerang_wire::proto::{
-    PlaceRunRequest, PlaceRunResponse, StartWorkflowRequest, StartWorkflowResponse,
+    CreateRunRequest, CreateRunResponse, PlaceRunRequest, PlaceRunResponse,
 };
 use futures::FutureExt;
 use rand::RngExt;
@@ -138,7 +138,7 @@ async fn validate(
         .as_ref()
         .map(|key| run_placement_hash(namespace, &workflow, run_placement_text(&key.text)))
         .or(concurrency_limit.as_ref().map(|limit| limit.hash))
-        .map(DedupHash::slot);
+        .map(IdempotencyHash::slot);
     let budget = request
         .parent
         .map_or(Budget::TREE, |parent| Budget { steps: parent.steps, bytes: parent.bytes });
@@ -171,7 +171,7 @@ async fn validate(
     })
 }
 
-fn idempotency_key(session: &Session, request: &PlaceRunRequest) -> Option<DedupHash> {
+fn idempotency_key(session: &Session, request: &PlaceRunRequest) -> Option<IdempotencyHash> {
     let PlaceRunRequest { name, started_by, idempotency_key, .. } = request;
     let owner = session.caller.owner.to_bytes();
     (!idempotency_key.is_empty()).then(|| {
@@ -201,7 +201,7 @@ async fn sync_catalog(
     if service.node.router.is_single_node() {
         return Ok(());
     }
-    let request = PlaceRunRequest { ask: Ask::Catalog.into(), ..Default::default() };
+    let request = PlaceRunRequest { action: Action::Catalog.into(), ..Default::default() };
     let response = call_leader(
         &service.node,
         session,
@@ -231,10 +231,10 @@ async fn call_slot_leader(
     service: &Arc<WorkflowService>,
     session: &Arc<Session>,
     slot: Slot,
-    operation: Ask,
+    action: Action,
     request: &PlaceRunRequest,
 ) -> Result<PlaceRunResponse, Problem> {
-    let request = PlaceRunRequest { ask: operation.into(), slot: slot.0.into(), ..request.clone() };
+    let request = PlaceRunRequest { action: action.into(), slot: slot.0.into(), ..request.clone() };
     call_leader(
         &service.node,
         session,
@@ -253,13 +253,13 @@ async fn resolve_run(
     session: &Arc<Session>,
     request: &PlaceRunRequest,
     mut response: PlaceRunResponse,
-) -> Result<Option<StartWorkflowResponse>, Problem> {
+) -> Result<Option<CreateRunResponse>, Problem> {
     if let Some(reserved) = response.reserved {
-        response =
-            call_slot_leader(service, session, parse_slot(reserved)?, Ask::Find, request).await?;
+        response = call_slot_leader(service, session, parse_slot(reserved)?, Action::Find, request)
+            .await?;
     }
     let PlaceRunResponse { run_id, version, duplicate, replaced, due_ms, state, .. } = response;
-    Ok((!run_id.is_empty()).then(|| StartWorkflowResponse {
+    Ok((!run_id.is_empty()).then(|| CreateRunResponse {
         run_id,
         version,
         duplicate,
@@ -275,9 +275,9 @@ async fn find(
     service: &Arc<WorkflowService>,
     session: &Arc<Session>,
     request: &PlaceRunRequest,
-) -> Result<Option<StartWorkflowResponse>, Problem> {
+) -> Result<Option<CreateRunResponse>, Problem> {
     let Some(key) = idempotency_key(session, request) else { return Ok(None) };
-    let response = call_slot_leader(service, session, key.slot(), Ask::Find, request).await?;
+    let response = call_slot_leader(service, session, key.slot(), Action::Find, request).await?;
     resolve_run(service, session, request, response).await
 }
 
@@ -286,7 +286,7 @@ pub(crate) async fn start(
     service: &Arc<WorkflowService>,
     session: &Arc<Session>,
     mut request: PlaceRunRequest,
-) -> Result<StartWorkflowResponse, Problem> {
+) -> Result<CreateRunResponse, Problem> {
     check_field_size("idempotency_key", request.idempotency_key.len(), KEY_BYTES_MAX)?;
     Headers::new("", "", &request.traceparent)?;
     sync_catalog(service, session).await?;
@@ -298,19 +298,19 @@ pub(crate) async fn start(
         };
     (request.version, request.serial) =
         (version, catalog_serial(&service.node, session.caller.owner.namespace)?);
-    let key_slot = idempotency_key(session, &request).map(DedupHash::slot);
+    let key_slot = idempotency_key(session, &request).map(IdempotencyHash::slot);
     let run_slot = required_slot.or(key_slot).unwrap_or_else(|| any_slot(&service.node));
     // If the run goes to another slot than its idempotency key, first record the run's slot under
     // the key. If the key already has a run or a different slot, an earlier request used it.
     let mut earlier_start = None;
     if let Some(key_slot) = key_slot.filter(|key_slot| *key_slot != run_slot) {
         request.reserve = Some(run_slot.0.into());
-        let response = call_slot_leader(service, session, key_slot, Ask::Find, &request).await?;
+        let response = call_slot_leader(service, session, key_slot, Action::Find, &request).await?;
         earlier_start = (response.reserved != request.reserve).then_some(response);
     }
     let response = match earlier_start {
         Some(response) => response,
-        None => call_slot_leader(service, session, run_slot, Ask::Start, &request).await?,
+        None => call_slot_leader(service, session, run_slot, Action::Start, &request).await?,
     };
     let key_conflict = || {
         Problem::new(
@@ -325,9 +325,9 @@ pub(crate) async fn start(
 pub(crate) async fn by_request(
     service: &Arc<WorkflowService>,
     session: &Arc<Session>,
-    request: StartWorkflowRequest,
-) -> Result<StartWorkflowResponse, Problem> {
-    let StartWorkflowRequest {
+    request: CreateRunRequest,
+) -> Result<CreateRunResponse, Problem> {
+    let CreateRunRequest {
         name,
         version,
         input,
@@ -366,9 +366,9 @@ pub(crate) async fn by_request(
 pub(crate) async fn by_event(
     service: &Arc<WorkflowService>,
     session: &Arc<Session>,
-    request: proto::PublishEventRequest,
-) -> Result<proto::PublishEventResponse, Problem> {
-    let proto::PublishEventRequest { event, input, idempotency_key, traceparent } = request;
+    request: proto::PublishWorkflowEventRequest,
+) -> Result<proto::PublishWorkflowEventResponse, Problem> {
+    let proto::PublishWorkflowEventRequest { event, input, idempotency_key, traceparent } = request;
     event
         .parse::<WorkflowName>()
         .map_err(|invalid| Problem::invalid(invalid.0.replacen("workflow", "event", 1)))?;
@@ -417,7 +417,7 @@ pub(crate) async fn by_event(
         };
         runs.push(started);
     }
-    Ok(proto::PublishEventResponse { runs, ..Default::default() })
+    Ok(proto::PublishWorkflowEventResponse { runs, ..Default::default() })
 }
 
 /// Whether a start was permanently rejected, so that no run exists. An exhausted quota counts as
@@ -447,14 +447,14 @@ pub(crate) async fn place_run(
     request: PlaceRunRequest,
 ) -> Result<PlaceRunResponse, Problem> {
     let (target_slot, mut response) = (parse_slot(request.slot)?, PlaceRunResponse::default());
-    let reply = match request.ask() {
-        Ask::Catalog => {
+    let reply = match request.action() {
+        Action::Catalog => {
             return Ok(PlaceRunResponse {
                 serial: catalog_serial(&service.node, session.caller.owner.namespace)?,
                 ..response
             });
         }
-        Ask::Find => {
+        Action::Find => {
             let key = idempotency_key(session, &request)
                 .ok_or_else(|| Problem::invalid("idempotency_key: is empty"))?;
             let find = RunRequest::Find {
@@ -464,7 +464,7 @@ pub(crate) async fn place_run(
             };
             propose(&service.node, service.node.slots().group_of(target_slot), find).await?
         }
-        Ask::Start => store(service, session, target_slot, request).await?,
+        Action::Start => store(service, session, target_slot, request).await?,
     };
     match reply {
         RunReply::Done => {}
@@ -517,7 +517,7 @@ async fn store(
         (session.caller.owner, definition.bytes + input.as_str().len() + tags.bytes());
     let mut quota = service.jobs.quotas.reserve_capacity(&service.node, owner, 1, bytes).await;
     let reservation = quota.take_task(bytes);
-    if reservation.is_err() && request.recalled {
+    if reservation.is_err() && request.precancelled {
         definition = Arc::new(ChunkedDefinition::from(
             Document::from_json(PLACEHOLDER)?.compile(&workflow, None)?,
         ));
@@ -541,7 +541,7 @@ async fn store(
         serial,
         tags,
         key,
-        dedup: idempotency_key(session, &request),
+        idempotency: idempotency_key(session, &request),
         started_by: request.started_by,
         depth: request.depth,
         concurrency_limit,
@@ -550,7 +550,8 @@ async fn store(
         compensations: head.head.compensations.clone(),
         finally: head.head.finally,
         timeout_ms: head.head.timeout_ms,
-        traceparent: Some(request.traceparent).filter(|text| !text.is_empty() && !request.recalled),
+        traceparent: Some(request.traceparent)
+            .filter(|text| !text.is_empty() && !request.precancelled),
     };
     let new_run = NewRun {
         spec,
@@ -559,8 +560,8 @@ async fn store(
         due,
         step_definitions: definition.chunks[0].clone(),
         quotas: quotas_of(service, owner),
-        over_quota: reservation.is_err() && !request.recalled,
-        is_precancelled: request.recalled,
+        over_quota: reservation.is_err() && !request.precancelled,
+        is_precancelled: request.precancelled,
     };
     let (group, id) = (
         service.node.slots().group_of(slot),

@@ -11,8 +11,8 @@ use boomerang_core::{Role, Roles};
 use boomerang_dispatch::propose::limiter::WorkKind;
 use boomerang_wire::problems::Code;
 use boomerang_wire::proto;
-use boomerang_wire::proto::workflow_run::State;
-use boomerang_wire::proto::{StartWorkflowRequest, WorkflowRun, WorkflowStep};
+use boomerang_wire::proto::run::State;
+use boomerang_wire::proto::{CreateRunRequest, Run, Step};
 use serde_json::{Value, json};
 
 use crate::auth::sessions::Session;
@@ -34,8 +34,8 @@ fn put_request(name: &str, definition: &Value) -> proto::PutWorkflowRequest {
     }
 }
 
-fn start_request(name: &str) -> StartWorkflowRequest {
-    StartWorkflowRequest { name: name.into(), ..Default::default() }
+fn start_request(name: &str) -> CreateRunRequest {
+    CreateRunRequest { name: name.into(), ..Default::default() }
 }
 
 fn single_callback() -> Value {
@@ -73,15 +73,15 @@ async fn put_and_start(fixture: &TestNode, definition: Value) -> String {
     fixture.call(&fixture.client(), start_request("w")).await.unwrap().run_id
 }
 
-async fn wait_for_end(fixture: &TestNode, run_id: &str) -> WorkflowRun {
-    let get = proto::GetWorkflowRunRequest { run_id: run_id.into(), wait_ms: 50_000 };
+async fn wait_for_end(fixture: &TestNode, run_id: &str) -> Run {
+    let get = proto::GetRunRequest { run_id: run_id.into(), wait_ms: 50_000 };
     fixture.call(&fixture.client(), get).await.unwrap().run.unwrap()
 }
 
 /// Lists all steps of a run, in pages of two.
-async fn steps(fixture: &TestNode, run_id: &str) -> Vec<WorkflowStep> {
+async fn steps(fixture: &TestNode, run_id: &str) -> Vec<Step> {
     let mut list =
-        proto::ListWorkflowStepsRequest { run_id: run_id.into(), limit: 2, ..Default::default() };
+        proto::ListRunStepsRequest { run_id: run_id.into(), limit: 2, ..Default::default() };
     let mut steps = Vec::new();
     loop {
         let page = fixture.call(&fixture.client(), list.clone()).await.unwrap();
@@ -95,7 +95,7 @@ async fn steps(fixture: &TestNode, run_id: &str) -> Vec<WorkflowStep> {
 
 /// Completes the only job in queue `q` and returns its payload.
 async fn complete_job(fixture: &TestNode, result: &'static str) -> Value {
-    let poll = proto::PollRequest {
+    let poll = proto::PollQueuesRequest {
         queues: vec!["q".into()],
         worker_id: "w".into(),
         slots: 1,
@@ -113,7 +113,7 @@ async fn complete_job(fixture: &TestNode, result: &'static str) -> Value {
         ..Default::default()
     };
     fixture.call(&fixture.admin(), finish).await.unwrap();
-    serde_json::from_slice(&job.work.unwrap().payload).unwrap()
+    serde_json::from_slice(&job.input.unwrap().payload).unwrap()
 }
 
 #[tokio::test(start_paused = true)]
@@ -161,7 +161,7 @@ async fn run_keeps_its_version_and_workflow_keeps_its_owner() {
         []
     );
 
-    let signal = proto::SignalWorkflowRunRequest {
+    let signal = proto::SignalRunRequest {
         run_id: run_id.clone(),
         signal: "go".into(),
         payload: "7".into(),
@@ -187,8 +187,7 @@ async fn idempotency_key_survives_concurrency_key_changes() {
     let fixture = start_node().await;
     let start = async |key: &str, customer: u32| {
         let input = json!({"customer": customer}).to_string();
-        let request =
-            StartWorkflowRequest { input, idempotency_key: key.into(), ..start_request("w") };
+        let request = CreateRunRequest { input, idempotency_key: key.into(), ..start_request("w") };
         fixture.call(&fixture.client(), request).await.unwrap().run_id
     };
     put(&fixture, "w", single_callback()).await;
@@ -204,7 +203,7 @@ async fn idempotency_key_survives_concurrency_key_changes() {
         [start("old", 1).await, start("first", 1).await, start("first", 2).await],
         [old, first.clone(), first.clone()]
     );
-    let queued = proto::ListWorkflowRunsRequest {
+    let queued = proto::ListRunsRequest {
         workflow: "w".into(),
         state: State::Queued.into(),
         ..Default::default()
@@ -276,7 +275,7 @@ async fn outputs_pass_through_jobs_tokens_and_sub_workflows() {
     let names: Vec<_> = steps(&fixture, &run_id).await.into_iter().map(|step| step.id).collect();
     assert_eq!(names, ["job", "paid", "ok", "sub", "sub[0]", "sub[1]"]);
     let history = fixture
-        .call(&fixture.client(), proto::WorkflowHistoryRequest { run_id, ..Default::default() })
+        .call(&fixture.client(), proto::GetRunHistoryRequest { run_id, ..Default::default() })
         .await
         .unwrap();
     assert!(
@@ -303,7 +302,7 @@ async fn cancel_reports_steps_and_propagates_to_jobs_and_child_runs() {
         fixture.call(&fixture.admin(), proto::ListTasksRequest::default()).await.unwrap().tasks,
         []
     );
-    let cancel = proto::CancelWorkflowRunRequest { run_id: run_id.clone(), ..Default::default() };
+    let cancel = proto::CancelRunRequest { run_id: run_id.clone(), ..Default::default() };
     let response = fixture.call(&fixture.client(), cancel).await.unwrap();
     assert_eq!(
         [response.possibly_in_flight.join(" "), response.not_started.join(" ")],
@@ -341,8 +340,7 @@ async fn cancel_responds_before_compensations_end() {
         (response.in_progress, response.possibly_in_flight.join(" ")),
         (false, "job".into())
     );
-    let signal =
-        proto::SignalWorkflowRunRequest { signal: "undone".into(), ..signal_request(&run_id) };
+    let signal = proto::SignalRunRequest { signal: "undone".into(), ..signal_request(&run_id) };
     fixture.call(&fixture.client(), signal).await.unwrap();
     assert_eq!(wait_for_end(&fixture, &run_id).await.state(), State::Cancelled);
 }
@@ -361,7 +359,7 @@ async fn run_larger_than_one_command_fails_and_is_retried() {
     fixture
         .call(
             &fixture.client(),
-            proto::RetryWorkflowRunRequest { run_id: run_id.clone(), step: String::new() },
+            proto::RetryRunRequest { run_id: run_id.clone(), step: String::new() },
         )
         .await
         .unwrap();
@@ -375,7 +373,7 @@ async fn step_keeps_one_job_until_a_permanent_failure_and_retry_gets_another() {
     let fixture = start_node().await;
     let attempt = async |outcome: Outcome, permanent: bool| {
         let queues = vec!["q".to_owned()];
-        let poll = proto::PollRequest {
+        let poll = proto::PollQueuesRequest {
             queues,
             worker_id: "w".into(),
             slots: 1,
@@ -407,7 +405,7 @@ async fn step_keeps_one_job_until_a_permanent_failure_and_retry_gets_another() {
     let problem = fixture.expect_rejection(&fixture.client(), retry_job).await;
     assert!(problem.code == Code::Conflict && problem.text.contains(&run_id), "{problem:?}");
 
-    let retry = proto::RetryWorkflowRunRequest { run_id: run_id.clone(), step: String::new() };
+    let retry = proto::RetryRunRequest { run_id: run_id.clone(), step: String::new() };
     fixture.call(&fixture.client(), retry).await.unwrap();
     let (second, number) = attempt(Outcome::Complete, false).await;
     assert_ne!(second, first);
@@ -449,12 +447,7 @@ async fn tasks_and_events_start_runs_and_nesting_is_limited() {
     put(&fixture, "w", single_callback()).await;
     let task_id = fixture.call(&fixture.client(), task_for("w")).await.unwrap().task_id;
     let listed = async || {
-        fixture
-            .call(&fixture.client(), proto::ListWorkflowRunsRequest::default())
-            .await
-            .unwrap()
-            .runs
-            .pop()
+        fixture.call(&fixture.client(), proto::ListRunsRequest::default()).await.unwrap().runs.pop()
     };
     assert_eq!(
         fixture.wait_until("the task should start a run", listed).await.started_by,
@@ -464,14 +457,13 @@ async fn tasks_and_events_start_runs_and_nesting_is_limited() {
     put(&fixture, "ping", json!({"events": ["serve"], "steps": [{"id": "a", "workflow": "pong"}]}))
         .await;
     put(&fixture, "pong", json!({"steps": [{"id": "a", "workflow": "ping"}]})).await;
-    let event = proto::PublishEventRequest { event: "serve".into(), ..Default::default() };
+    let event = proto::PublishWorkflowEventRequest { event: "serve".into(), ..Default::default() };
     let started = fixture.call(&fixture.client(), event).await.unwrap().runs;
     assert_eq!(
         (started.len(), wait_for_end(&fixture, &started[0].run_id).await.state()),
         (1, State::Failed)
     );
-    let list_failed =
-        proto::ListWorkflowRunsRequest { state: State::Failed.into(), ..Default::default() };
+    let list_failed = proto::ListRunsRequest { state: State::Failed.into(), ..Default::default() };
     assert_eq!(fixture.call(&fixture.client(), list_failed).await.unwrap().runs.len(), 9);
 }
 
@@ -488,7 +480,8 @@ async fn producer_does_not_receive_other_producers_events() {
         fixture.call(&author, put_request(name, &subscriber(sleep))).await.unwrap();
     }
     for (publisher, expected) in [(fixture.client(), "audit own"), (fixture.admin(), "audit")] {
-        let event = proto::PublishEventRequest { event: "paid".into(), ..Default::default() };
+        let event =
+            proto::PublishWorkflowEventRequest { event: "paid".into(), ..Default::default() };
         let runs = fixture.call(&publisher, event).await.unwrap().runs;
         assert_eq!(
             runs.into_iter().map(|run| run.workflow).collect::<Vec<_>>().join(" "),
@@ -533,7 +526,7 @@ async fn finished_runs_count_against_byte_quota() {
     let fixture = start_node().await;
     let quota = Some(proto::Quota { payload_bytes: 2_000, ..Default::default() });
     fixture
-        .call(&fixture.admin(), proto::QuotaRequest { quota, ..Default::default() })
+        .call(&fixture.admin(), proto::PutQuotaRequest { quota, ..Default::default() })
         .await
         .unwrap();
     let fan_out_run = wait_for_end(
@@ -587,7 +580,7 @@ async fn producer_cannot_start_workflow_with_another_clients_secret() {
         .call(&fixture.client(), start_request("theirs"))
         .await
         .expect("any producer should be able to start a version without a secret");
-    let first = StartWorkflowRequest { version: 1, ..start_request("theirs") };
+    let first = CreateRunRequest { version: 1, ..start_request("theirs") };
     assert_problem(
         "version 1",
         &fixture.expect_rejection(&fixture.client(), first).await,
@@ -596,7 +589,7 @@ async fn producer_cannot_start_workflow_with_another_clients_secret() {
     );
 
     fixture.call(&fixture.admin(), signed("shared")).await.unwrap();
-    let event = proto::PublishEventRequest { event: "paid".into(), ..Default::default() };
+    let event = proto::PublishWorkflowEventRequest { event: "paid".into(), ..Default::default() };
     assert_eq!(
         fixture.call(&fixture.client(), event).await.unwrap().runs[0].error,
         "",
@@ -637,11 +630,7 @@ async fn start_admin_workflow(fixture: &TestNode, definition: Value) -> String {
     fixture.call(&fixture.client(), start_request("w")).await.unwrap().run_id
 }
 
-async fn first_step_when(
-    fixture: &TestNode,
-    run_id: &str,
-    is_ready: fn(&WorkflowStep) -> bool,
-) -> WorkflowStep {
+async fn first_step_when(fixture: &TestNode, run_id: &str, is_ready: fn(&Step) -> bool) -> Step {
     fixture
         .wait_until("the first step should reach the expected state", async || {
             Some(steps(fixture, run_id).await.remove(0)).filter(is_ready)
@@ -649,20 +638,12 @@ async fn first_step_when(
         .await
 }
 
-fn cancel_request(run_id: &str, step: &str) -> proto::CancelWorkflowRunRequest {
-    proto::CancelWorkflowRunRequest {
-        run_id: run_id.into(),
-        step: step.into(),
-        ..Default::default()
-    }
+fn cancel_request(run_id: &str, step: &str) -> proto::CancelRunRequest {
+    proto::CancelRunRequest { run_id: run_id.into(), step: step.into(), ..Default::default() }
 }
 
-fn signal_request(run_id: &str) -> proto::SignalWorkflowRunRequest {
-    proto::SignalWorkflowRunRequest {
-        run_id: run_id.into(),
-        signal: "go".into(),
-        payload: "7".into(),
-    }
+fn signal_request(run_id: &str) -> proto::SignalRunRequest {
+    proto::SignalRunRequest { run_id: run_id.into(), signal: "go".into(), payload: "7".into() }
 }
 
 fn approve_request(run_id: &str, step: &str) -> proto::ApproveStepRequest {
@@ -683,7 +664,7 @@ async fn starter_cannot_control_a_run() {
         start_admin_workflow(&fixture, json!({"steps": definition_steps})).await,
         fixture.client(),
     );
-    let pause = proto::PauseWorkflowRunRequest { run_id: run_id.clone(), paused: true };
+    let pause = proto::PauseRunRequest { run_id: run_id.clone(), paused: true };
     for (name, problem) in [
         ("cancel", fixture.expect_rejection(&starter, cancel_request(&run_id, "")).await),
         (
@@ -703,14 +684,14 @@ async fn starter_cannot_control_a_run() {
     fixture.call(&operator, signal_request(&run_id)).await.unwrap();
     fixture.call(&operator, approve_request(&run_id, "review")).await.unwrap();
     assert_eq!(wait_for_end(&fixture, &run_id).await.state(), State::Succeeded);
-    let retry = proto::RetryWorkflowRunRequest { run_id: run_id.clone(), step: "wait".into() };
+    let retry = proto::RetryRunRequest { run_id: run_id.clone(), step: "wait".into() };
     assert_problem(
         "retry",
         &fixture.expect_rejection(&starter, retry).await,
         Code::Unauthorized,
         "author",
     );
-    let list = proto::ListWorkflowStepsRequest { run_id, with_outputs: true, ..Default::default() };
+    let list = proto::ListRunStepsRequest { run_id, with_outputs: true, ..Default::default() };
     for (reader, output) in [(starter, ""), (operator, "7")] {
         assert_eq!(fixture.call(&reader, list.clone()).await.unwrap().steps[0].output, output);
     }
@@ -750,7 +731,7 @@ async fn starter_cannot_access_or_replace_step_jobs_and_child_runs() {
     let definition_steps =
         json!([{"id": "job", "queue": "q"}, {"id": "sub", "after": ["job"], "workflow": "child"}]);
     let run_id = start_admin_workflow(&fixture, json!({"steps": definition_steps})).await;
-    let WorkflowStep { job_id, task_id, .. } =
+    let Step { job_id, task_id, .. } =
         first_step_when(&fixture, &run_id, |step| !step.job_id.is_empty()).await;
     let get = proto::GetJobRequest { job_id: job_id.clone(), ..Default::default() };
     assert_problem(
@@ -766,7 +747,7 @@ async fn starter_cannot_access_or_replace_step_jobs_and_child_runs() {
         "job not found",
     );
     let job = proto::NewJob { idempotency_key: format!("{task_id}/0/2"), ..Default::default() };
-    let submit = proto::SubmitJobsRequest { queue: "q".into(), jobs: vec![job] };
+    let submit = proto::CreateJobsRequest { queue: "q".into(), jobs: vec![job] };
     assert_problem(
         "the next attempt's key",
         &fixture.expect_rejection(&fixture.client(), submit).await,
@@ -774,7 +755,7 @@ async fn starter_cannot_access_or_replace_step_jobs_and_child_runs() {
         "reserved",
     );
 
-    let poll = proto::PollRequest {
+    let poll = proto::PollQueuesRequest {
         queues: vec!["q".into()],
         worker_id: "w".into(),
         slots: 1,
@@ -793,7 +774,7 @@ async fn starter_cannot_access_or_replace_step_jobs_and_child_runs() {
         .await
         .unwrap();
     assert_eq!(wait_for_end(&fixture, &run_id).await.state(), State::Succeeded);
-    let child = proto::GetWorkflowRunRequest {
+    let child = proto::GetRunRequest {
         run_id: steps(&fixture, &run_id).await.remove(1).child_run_id,
         wait_ms: 0,
     };
@@ -893,7 +874,7 @@ async fn first_author_cannot_borrow_an_administrators_authority() {
         "a run started by a producer should not get the secret"
     );
     let run_id = fixture.call(&fixture.admin(), start_request("w")).await.unwrap().run_id;
-    let get = proto::GetWorkflowRunRequest { run_id, wait_ms: 50_000 };
+    let get = proto::GetRunRequest { run_id, wait_ms: 50_000 };
     assert_eq!(
         fixture.call(&fixture.admin(), get).await.unwrap().run.unwrap().state(),
         State::Succeeded
@@ -907,8 +888,7 @@ async fn recursive_fan_out_exhausts_its_budget() {
     // is too few for its 100 child steps.
     let step = json!({"id": "a", "for_each": 100, "limit": 1, "workflow": "w", "retry": {"attempts": 100, "interval": "1h"}});
     let run_id = put_and_start(&fixture, json!({"steps": [step]})).await;
-    let failed =
-        proto::ListWorkflowRunsRequest { state: State::Failed.into(), ..Default::default() };
+    let failed = proto::ListRunsRequest { state: State::Failed.into(), ..Default::default() };
     let child = fixture
         .wait_until("a child run should fail", async || {
             fixture.call(&fixture.client(), failed.clone()).await.unwrap().runs.pop()
@@ -1003,7 +983,7 @@ async fn step_shows_why_its_job_is_not_accepted() {
         )
         .await
         .unwrap();
-    let fill = proto::SubmitJobsRequest { queue: "q".into(), jobs: vec![proto::NewJob::default()] };
+    let fill = proto::CreateJobsRequest { queue: "q".into(), jobs: vec![proto::NewJob::default()] };
     fixture.call(&fixture.client(), fill).await.unwrap();
     let run_id = put_and_start(&fixture, json!({"steps": [{"id": "a", "queue": "q"}]})).await;
     tokio::time::sleep(Duration::from_secs(2)).await;
@@ -1045,7 +1025,7 @@ async fn pause_suspends_the_timeout_of_finally() {
         json!({"timeout": "2s", "steps": definition_steps, "finally": {"callback": URL}}),
     )
     .await;
-    let pause = |paused| proto::PauseWorkflowRunRequest { run_id: run_id.clone(), paused };
+    let pause = |paused| proto::PauseRunRequest { run_id: run_id.clone(), paused };
     fixture.call(&fixture.client(), pause(true)).await.unwrap();
     tokio::time::sleep(Duration::from_secs(10)).await;
     fixture.call(&fixture.client(), pause(false)).await.unwrap();
@@ -1099,7 +1079,7 @@ async fn events_are_visible_exactly_to_readers_of_the_run_or_job() {
                 "{name} should see the job's events exactly if it can read the job"
             );
             for id in [parent, child] {
-                let get = proto::GetWorkflowRunRequest { run_id: id.into(), wait_ms: 0 };
+                let get = proto::GetRunRequest { run_id: id.into(), wait_ms: 0 };
                 assert_eq!(
                     fixture.call(session, get).await.is_ok(),
                     ids.contains(id),
@@ -1136,14 +1116,10 @@ async fn responses_report_the_callers_permissions() {
         ("viewer named as an approver", viewer, false, false, ""),
         ("author with only the viewer role", demoted, false, false, ""),
     ] {
-        let get = proto::GetWorkflowRunRequest { run_id: run_id.clone(), wait_ms: 0 };
+        let get = proto::GetRunRequest { run_id: run_id.clone(), wait_ms: 0 };
         let read = fixture.call(&session, get).await.unwrap().run.unwrap();
-        let listed = fixture
-            .call(&session, proto::ListWorkflowRunsRequest::default())
-            .await
-            .unwrap()
-            .runs
-            .remove(0);
+        let listed =
+            fixture.call(&session, proto::ListRunsRequest::default()).await.unwrap().runs.remove(0);
         for run in [read, listed] {
             assert_eq!(
                 (run.may_cancel, run.may_control, run.may_signal),
@@ -1152,7 +1128,7 @@ async fn responses_report_the_callers_permissions() {
             );
         }
 
-        let list = proto::ListWorkflowStepsRequest { run_id: run_id.clone(), ..Default::default() };
+        let list = proto::ListRunStepsRequest { run_id: run_id.clone(), ..Default::default() };
         let steps = fixture.call(&session, list).await.unwrap().steps;
         let decidable: Vec<_> =
             steps.into_iter().filter(|step| step.may_decide).map(|step| step.id).collect();

@@ -95,7 +95,7 @@ impl Shard<'_, '_> {
         }
         settings.version += 1;
         self.rows.put(Key::feed_settings(self.group), &settings);
-        Ok(Reply::Stored)
+        Ok(Reply::Done)
     }
 
     /// Skips the versions that lost log entries of the system shard may have assigned. The other
@@ -113,7 +113,7 @@ impl Shard<'_, '_> {
             FeedRequest::MarkRollback(namespace) => self.update_feed(namespace, |_, _| {})?,
             FeedRequest::Trim(trim) => self.trim_feed(trim)?,
         }
-        Ok(Reply::Stored)
+        Ok(Reply::Done)
     }
 
     pub(crate) fn configure_feeds(&mut self, settings: FeedSettingsRow) -> Result<(), StoreError> {

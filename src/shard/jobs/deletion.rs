@@ -1,10 +1,10 @@
 //! Deletes an empty queue. Its settings are in the system shard, and its partitions are in other
 //! shards.
 //!
-//! Every request that adds a job or a dedup pointer (see [`super::pointers`]) carries the *queue
-//! version*: the version of the queue's settings that the partition's leader read. All queues in a
-//! namespace take their versions from one counter, so a re-created queue never reuses one. To
-//! delete a queue at version V, the system shard's leader:
+//! Every request that adds a job or an idempotency pointer (see [`super::pointers`]) carries the
+//! *queue version*: the version of the queue's settings that the partition's leader read. All
+//! queues in a namespace take their versions from one counter, so a re-created queue never reuses
+//! one. To delete a queue at version V, the system shard's leader:
 //!
 //! 1. Closes each partition. If the partition has no jobs, its row is removed, and its slot rejects
 //!    versions up to V from then on. The partition's leader then removes the unused pointers.
@@ -27,17 +27,17 @@
 
 use boomerang_core::{NamespaceId, Partition, QueueName};
 use boomerang_schema::StoreError;
-use boomerang_schema::keys::jobs::WorkKey;
+use boomerang_schema::keys::jobs::JobKey;
 use boomerang_schema::rows::AuditRow;
 use boomerang_schema::rows::jobs::{PartitionRow, QueueRow};
 
-use super::{WorkEffect, WorkReply};
+use super::{JobEffect, JobReply};
 use crate::Shard;
 
 impl Shard<'_, '_> {
     pub(super) fn is_closed(&self, partition: Partition, version: u64) -> Result<bool, StoreError> {
         let closed: Option<u64> =
-            self.read(&WorkKey::ClosedVersion(partition.namespace, partition.slot))?;
+            self.read(&JobKey::ClosedVersion(partition.namespace, partition.slot))?;
         Ok(closed.is_some_and(|closed| version <= closed))
     }
 
@@ -46,7 +46,7 @@ impl Shard<'_, '_> {
         match self.partitions.get(&partition) {
             Some(row) => Ok(Some(row.counts)),
             None => {
-                Ok(self.read::<PartitionRow>(&WorkKey::Partition(partition))?.map(|row| row.counts))
+                Ok(self.read::<PartitionRow>(&JobKey::Partition(partition))?.map(|row| row.counts))
             }
         }
     }
@@ -55,16 +55,16 @@ impl Shard<'_, '_> {
         &mut self,
         partition: Partition,
         version: u64,
-    ) -> Result<WorkReply, StoreError> {
+    ) -> Result<JobReply, StoreError> {
         let counts = self.job_counts(partition)?.unwrap_or_default();
         if counts == [0; 5] {
             self.partitions.remove(&partition);
-            self.erase(&WorkKey::Partition(partition));
+            self.erase(&JobKey::Partition(partition));
             if !self.is_closed(partition, version)? {
-                self.write(&WorkKey::ClosedVersion(partition.namespace, partition.slot), &version);
+                self.write(&JobKey::ClosedVersion(partition.namespace, partition.slot), &version);
             }
         }
-        Ok(WorkReply::Counts(counts))
+        Ok(JobReply::Counts(counts))
     }
 
     pub(super) fn delete_queue(
@@ -73,19 +73,19 @@ impl Shard<'_, '_> {
         name: QueueName,
         version: u64,
         audit_entry: AuditRow,
-    ) -> Result<WorkReply, StoreError> {
-        let key = WorkKey::Queue(namespace, name);
+    ) -> Result<JobReply, StoreError> {
+        let key = JobKey::Queue(namespace, name);
         if self.read::<QueueRow>(&key)?.is_none_or(|queue| queue.version != version) {
-            return Ok(WorkReply::Changed(0));
+            return Ok(JobReply::Changed(0));
         }
         let mut counters = self.namespace_counters(namespace)?;
         counters.queues -= 1;
         counters.version += 1;
         self.erase(&key);
-        self.write(&WorkKey::NamespaceCounters(namespace), &counters);
-        self.emit_work_effect(WorkEffect::Registry(namespace));
+        self.write(&JobKey::NamespaceCounters(namespace), &counters);
+        self.emit_job_effect(JobEffect::Registry(namespace));
         self.audit(audit_entry)?;
-        Ok(WorkReply::Changed(1))
+        Ok(JobReply::Changed(1))
     }
 }
 
@@ -97,7 +97,7 @@ pub(crate) mod tests {
 
     use super::*;
     use crate::jobs::tests::{OWNER, TestShard};
-    use crate::jobs::{NewJob, Retention, Submit, WorkRejection, WorkRequest};
+    use crate::jobs::{JobRejection, JobRequest, NewJob, Retention, Submit};
 
     fn name() -> QueueName {
         "q".parse().unwrap()
@@ -107,12 +107,12 @@ pub(crate) mod tests {
         Partition::new(OWNER.namespace, &name(), 0)
     }
 
-    fn put(version: u64) -> WorkRequest {
-        WorkRequest::PutQueue(OWNER.namespace, name(), version, QueueSettings::default())
+    fn put(version: u64) -> JobRequest {
+        JobRequest::PutQueue(OWNER.namespace, name(), version, QueueSettings::default())
     }
 
-    fn submit(version: u64) -> WorkRequest {
-        WorkRequest::Submit(Submit {
+    fn submit(version: u64) -> JobRequest {
+        JobRequest::Submit(Submit {
             owner: OWNER,
             client: "c".parse().unwrap(),
             queue: name(),
@@ -124,7 +124,7 @@ pub(crate) mod tests {
         })
     }
 
-    fn delete(version: u64) -> WorkRequest {
+    fn delete(version: u64) -> JobRequest {
         let audit_entry = AuditRow {
             at_ms: 0,
             client: "c".into(),
@@ -136,7 +136,7 @@ pub(crate) mod tests {
             note: String::new(),
             count: 1,
         };
-        WorkRequest::DeleteQueue(OWNER.namespace, name(), version, Box::new(audit_entry))
+        JobRequest::DeleteQueue(OWNER.namespace, name(), version, Box::new(audit_entry))
     }
 
     /// The state after a queue with version 1 had a job, was purged and was deleted.
@@ -145,13 +145,13 @@ pub(crate) mod tests {
         shard.request(1, put(0));
         shard.request(1, submit(1));
         assert_eq!(
-            shard.request(1, WorkRequest::Close(partition(), 1)),
-            WorkReply::Counts([1, 0, 0, 0, 0])
+            shard.request(1, JobRequest::Close(partition(), 1)),
+            JobReply::Counts([1, 0, 0, 0, 0])
         );
         let jobs = shard.jobs().into_keys().collect();
-        shard.request(1, WorkRequest::Purge(partition(), JobState::Waiting, jobs));
-        assert_eq!(shard.request(1, WorkRequest::Close(partition(), 1)), WorkReply::Counts([0; 5]));
-        assert_eq!(shard.request(1, delete(1)), WorkReply::Changed(1));
+        shard.request(1, JobRequest::Purge(partition(), JobState::Waiting, jobs));
+        assert_eq!(shard.request(1, JobRequest::Close(partition(), 1)), JobReply::Counts([0; 5]));
+        assert_eq!(shard.request(1, delete(1)), JobReply::Changed(1));
         shard
     }
 
@@ -159,19 +159,19 @@ pub(crate) mod tests {
     fn late_requests_store_nothing_in_a_deleted_queue() {
         let mut shard = after_deletion();
         // An older close must not lower the closed version.
-        shard.request(1, WorkRequest::Close(partition(), 0));
+        shard.request(1, JobRequest::Close(partition(), 0));
         for late_request in
-            [submit(1), WorkRequest::LocateKeys(OWNER.namespace, name(), 1, 0, vec![([1; 16], 1)])]
+            [submit(1), JobRequest::LocateKeys(OWNER.namespace, name(), 1, 0, vec![([1; 16], 1)])]
         {
-            assert_eq!(shard.request(1, late_request), WorkReply::Rejected(WorkRejection::Closed));
+            assert_eq!(shard.request(1, late_request), JobReply::Rejected(JobRejection::Closed));
         }
         for late_request in
-            [WorkRequest::Trim(partition(), Retention { keep_ms: 1, keep_bytes: 0 }), delete(1)]
+            [JobRequest::Trim(partition(), Retention { keep_ms: 1, keep_bytes: 0 }), delete(1)]
         {
-            assert_eq!(shard.request(1, late_request), WorkReply::Changed(0));
+            assert_eq!(shard.request(1, late_request), JobReply::Changed(0));
         }
         let remaining: Vec<_> = shard.rows().collect();
-        let [(WorkKey::NamespaceCounters(_), counters), (WorkKey::ClosedVersion(..), _)] =
+        let [(JobKey::NamespaceCounters(_), counters), (JobKey::ClosedVersion(..), _)] =
             &remaining[..]
         else {
             panic!("unexpected rows remain: {remaining:?}")
@@ -182,10 +182,10 @@ pub(crate) mod tests {
     #[test]
     fn renewal_aborts_a_deletion() {
         let mut shard = TestShard::default();
-        for request in [put(0), WorkRequest::Close(partition(), 1), put(1), submit(2)] {
+        for request in [put(0), JobRequest::Close(partition(), 1), put(1), submit(2)] {
             shard.request(1, request);
         }
-        assert_eq!(shard.request(1, delete(1)), WorkReply::Changed(0));
+        assert_eq!(shard.request(1, delete(1)), JobReply::Changed(0));
         assert_eq!(shard.jobs().len(), 1);
     }
 }

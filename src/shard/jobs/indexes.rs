@@ -6,25 +6,25 @@ use boomerang_core::{InstantMs, JobState, Partition, Resources, TaskId};
 use boomerang_schema::StoreError;
 use boomerang_schema::codec::Stored;
 use boomerang_schema::keys::Key;
-use boomerang_schema::keys::jobs::{Hash, LanePosition, WorkKey};
+use boomerang_schema::keys::jobs::{Hash, JobKey, LanePosition};
 use boomerang_schema::rows::jobs::{
-    EndedRow, Flow, JobRow, KeyKind, LaneRow, PartitionRow, WorkRow,
+    EndedRow, Flow, JobInputRow, JobRow, KeyKind, LaneRow, PartitionRow,
 };
 use bytes::Bytes;
 
-use super::{PartitionUpdate, WorkEffect};
+use super::{JobEffect, PartitionUpdate};
 use crate::{Effect, Shard};
 
 /// How long a job submitted by a task is retained after it finishes, so that the task can read the
 /// outcome. Overrides the queue's retention.
 const TASK_JOB_RETENTION_MS: u64 = 24 * 3_600_000;
-/// The finished job of a task keeps a larger `WorkRow` (the input for the worker) only if the job
-/// can be retried.
-const SMALL_WORK_BYTES_MAX: u64 = 4 * 1024;
+/// The finished job of a task keeps a larger `JobInputRow` (the input for the worker) only if the
+/// job can be retried.
+const SMALL_INPUT_BYTES_MAX: u64 = 4 * 1024;
 /// Limit on the total size of those larger rows in a partition. Neither a quota nor the queue's
 /// retention limits the jobs of tasks, so a failing schedule could otherwise fill the disk.
 const RETRYABLE_BYTES_MAX: u64 = 16 << 20;
-/// Estimated size of a job's names, IDs and attempt in a poll response. The job's spec, work and
+/// Estimated size of a job's names, IDs and attempt in a poll response. The job's spec, input and
 /// progress are counted separately.
 const LEASE_OVERHEAD_BYTES: u64 = 1024;
 /// Approximate size of a job row with an attempt, excluding its spec.
@@ -47,55 +47,55 @@ fn lane_position(id: TaskId, job: &JobRow) -> LanePosition {
 }
 
 fn lease_bytes(job: &JobRow) -> u64 {
-    LEASE_OVERHEAD_BYTES + job.work_bytes + (job.spec.bytes() + job.progress.len()) as u64
+    LEASE_OVERHEAD_BYTES + job.input_bytes + (job.spec.bytes() + job.progress.len()) as u64
 }
 
 fn retained_bytes(job: &JobRow) -> u64 {
-    job.work_bytes + job.attempt_bytes + (job.spec.bytes() + job.progress.len()) as u64
+    job.input_bytes + job.attempt_bytes + (job.spec.bytes() + job.progress.len()) as u64
 }
 
 /// Key of the counter that tracks how many of a flow's lanes have resource requirements. [`super`]
 /// explains flows and lanes.
-pub(super) fn needs_counter(flow: Flow) -> Hash {
+pub(super) fn resources_counter(flow: Flow) -> Hash {
     flow.lane(&Resources::default())
 }
 
 impl Shard<'_, '_> {
-    pub(super) fn read<T: Stored>(&self, key: &WorkKey) -> Result<Option<T>, StoreError> {
-        self.rows.get(&Key::work(self.group, key))
+    pub(super) fn read<T: Stored>(&self, key: &JobKey) -> Result<Option<T>, StoreError> {
+        self.rows.get(&Key::job(self.group, key))
     }
 
     /// Reads a row that another row references. A missing row is reported as corruption.
-    pub(super) fn must_read<T: Stored>(&self, key: &WorkKey) -> Result<T, StoreError> {
+    pub(super) fn must_read<T: Stored>(&self, key: &JobKey) -> Result<T, StoreError> {
         self.read(key)?
             .ok_or_else(|| StoreError::corrupt(T::NAME, "referenced by another row but missing"))
     }
 
-    pub(super) fn write(&mut self, key: &WorkKey, row: &impl Stored) {
+    pub(super) fn write(&mut self, key: &JobKey, row: &impl Stored) {
         self.write_sized(key, row, 64);
     }
 
     /// `bytes` is the approximate encoded size.
-    pub(super) fn write_sized(&mut self, key: &WorkKey, row: &impl Stored, bytes: usize) {
+    pub(super) fn write_sized(&mut self, key: &JobKey, row: &impl Stored, bytes: usize) {
         match key.is_written_once() {
-            true => self.rows.put_once(Key::work(self.group, key), row, bytes),
-            false => self.rows.put_sized(Key::work(self.group, key), row, bytes),
+            true => self.rows.put_once(Key::job(self.group, key), row, bytes),
+            false => self.rows.put_sized(Key::job(self.group, key), row, bytes),
         }
     }
 
-    pub(super) fn erase(&mut self, key: &WorkKey) {
+    pub(super) fn erase(&mut self, key: &JobKey) {
         match key.is_written_once() {
-            true => self.rows.delete_once(Key::work(self.group, key)),
-            false => self.rows.delete(Key::work(self.group, key)),
+            true => self.rows.delete_once(Key::job(self.group, key)),
+            false => self.rows.delete(Key::job(self.group, key)),
         }
     }
 
-    pub(super) fn emit_work_effect(&mut self, effect: WorkEffect) {
-        self.effects.push(Effect::Work(Box::new(effect)));
+    pub(super) fn emit_job_effect(&mut self, effect: JobEffect) {
+        self.effects.push(Effect::Job(Box::new(effect)));
     }
 
     pub(super) fn emit_job_waiting(&mut self, id: TaskId, job: &JobRow) {
-        self.emit_work_effect(WorkEffect::Partition(
+        self.emit_job_effect(JobEffect::Partition(
             job.partition,
             PartitionUpdate::Enqueued(job.lane, lane_position(id, job), lease_bytes(job)),
         ));
@@ -108,7 +108,7 @@ impl Shard<'_, '_> {
         partition: Partition,
     ) -> Result<&mut PartitionRow, StoreError> {
         if !self.partitions.contains_key(&partition) {
-            let stored = self.must_read(&WorkKey::Partition(partition))?;
+            let stored = self.must_read(&JobKey::Partition(partition))?;
             self.partitions.insert(partition, stored);
         }
         Ok(self.partitions.get_mut(&partition).expect("the partition is cached"))
@@ -116,12 +116,12 @@ impl Shard<'_, '_> {
 
     pub(crate) fn store_partitions(&mut self) {
         for (partition, row) in std::mem::take(&mut self.partitions) {
-            self.write(&WorkKey::Partition(partition), &row);
+            self.write(&JobKey::Partition(partition), &row);
         }
     }
 
     pub(super) fn count(&self, partition: Partition, counter: Hash) -> Result<u64, StoreError> {
-        Ok(self.read(&WorkKey::Count(partition, counter))?.unwrap_or(0))
+        Ok(self.read(&JobKey::Count(partition, counter))?.unwrap_or(0))
     }
 
     fn add_to_count(
@@ -135,8 +135,8 @@ impl Shard<'_, '_> {
             .checked_add_signed(delta)
             .expect("a counter never drops below zero")
         {
-            0 => self.erase(&WorkKey::Count(partition, counter)),
-            count => self.write(&WorkKey::Count(partition, counter), &count),
+            0 => self.erase(&JobKey::Count(partition, counter)),
+            count => self.write(&JobKey::Count(partition, counter), &count),
         }
         Ok(())
     }
@@ -144,10 +144,10 @@ impl Shard<'_, '_> {
     /// Adds a job to its lane's count (`delta` is 1) or removes it (-1). The lane row exists only
     /// while the lane has waiting jobs.
     fn add_to_lane(&mut self, job: &JobRow, delta: i8) -> Result<(), StoreError> {
-        let key = WorkKey::Lane(job.partition, job.lane);
+        let key = JobKey::Lane(job.partition, job.lane);
         let empty_lane = || LaneRow {
             flow: Flow::new(job.owner.client, &job.spec),
-            needs: job.spec.needs.clone(),
+            resources: job.spec.resources.clone(),
             waiting: 0,
         };
         let mut lane = self.read(&key)?.unwrap_or_else(empty_lane);
@@ -158,8 +158,8 @@ impl Shard<'_, '_> {
         if before == 0 || lane.waiting == 0 {
             let lanes = &mut self.partition_mut(job.partition)?.lanes;
             *lanes = lanes.saturating_add_signed(delta.into());
-            if lane.needs != Resources::default() {
-                self.add_to_count(job.partition, needs_counter(lane.flow), delta.into())?;
+            if lane.resources != Resources::default() {
+                self.add_to_count(job.partition, resources_counter(lane.flow), delta.into())?;
             }
         }
         match lane.waiting {
@@ -178,7 +178,7 @@ impl Shard<'_, '_> {
             JobState::Waiting => {
                 self.add_to_lane(job, 1)?;
                 self.write(
-                    &WorkKey::Waiting(partition, job.lane, lane_position(id, job)),
+                    &JobKey::Waiting(partition, job.lane, lane_position(id, job)),
                     &lease_bytes(job),
                 );
                 self.emit_job_waiting(id, job);
@@ -201,35 +201,35 @@ impl Shard<'_, '_> {
                     counters.ended.end += 1;
                     counters.ended_bytes += retained_bytes(job);
                     self.write(
-                        &WorkKey::Ended(partition, job.number),
+                        &JobKey::Ended(partition, job.number),
                         &EndedRow { id, ended_ms: job.ended_ms },
                     );
-                } else if job.work_bytes > SMALL_WORK_BYTES_MAX {
-                    self.retain_or_drop_work(id, job)?;
+                } else if job.input_bytes > SMALL_INPUT_BYTES_MAX {
+                    self.retain_or_drop_input(id, job)?;
                 }
-                self.emit_work_effect(WorkEffect::Ended { id, has_task: job.spec.task.is_some() });
+                self.emit_job_effect(JobEffect::Ended { id, has_task: job.spec.task.is_some() });
             }
         }
         if let Some(at_ms) = deadline(job) {
-            self.write(&WorkKey::Deadline(at_ms, id), &());
-            self.emit_work_effect(WorkEffect::Deadline(at_ms));
+            self.write(&JobKey::Deadline(at_ms, id), &());
+            self.emit_job_effect(JobEffect::Deadline(at_ms));
         }
         self.partition_mut(partition)?.counts[job.state as usize] += 1;
-        self.write(&WorkKey::ByState(partition, job.state, id), &());
-        self.write_sized(&WorkKey::Job(id), job, JOB_ROW_BYTES + job.spec.bytes());
+        self.write(&JobKey::ByState(partition, job.state, id), &());
+        self.write_sized(&JobKey::Job(id), job, JOB_ROW_BYTES + job.spec.bytes());
         self.count_job(job, 1)
     }
 
-    /// Decides whether a task's finished job keeps its large work.
-    fn retain_or_drop_work(&mut self, id: TaskId, job: &mut JobRow) -> Result<(), StoreError> {
+    /// Decides whether a task's finished job keeps its large input.
+    fn retain_or_drop_input(&mut self, id: TaskId, job: &mut JobRow) -> Result<(), StoreError> {
         let may_be_retried = job.state != JobState::Succeeded && job.spec.run.is_none();
         let counters = self.partition_mut(job.partition)?;
-        if may_be_retried && counters.retryable_bytes + job.work_bytes <= RETRYABLE_BYTES_MAX {
-            counters.retryable_bytes += job.work_bytes;
+        if may_be_retried && counters.retryable_bytes + job.input_bytes <= RETRYABLE_BYTES_MAX {
+            counters.retryable_bytes += job.input_bytes;
         } else {
-            self.erase(&WorkKey::Work(id));
-            self.write(&WorkKey::Work(id), &WorkRow(Bytes::new()));
-            (job.work_bytes, job.is_work_dropped) = (0, true);
+            self.erase(&JobKey::Input(id));
+            self.write(&JobKey::Input(id), &JobInputRow(Bytes::new()));
+            (job.input_bytes, job.is_input_dropped) = (0, true);
         }
         Ok(())
     }
@@ -241,8 +241,8 @@ impl Shard<'_, '_> {
             JobState::Waiting if job.is_follower => {}
             JobState::Waiting => {
                 self.add_to_lane(job, -1)?;
-                self.erase(&WorkKey::Waiting(partition, job.lane, lane_position(id, job)));
-                self.emit_work_effect(WorkEffect::Partition(
+                self.erase(&JobKey::Waiting(partition, job.lane, lane_position(id, job)));
+                self.emit_job_effect(JobEffect::Partition(
                     partition,
                     PartitionUpdate::Dequeued(job.lane, lane_position(id, job)),
                 ));
@@ -250,7 +250,7 @@ impl Shard<'_, '_> {
             JobState::Running => {
                 if let Some(key) = KeyKind::Concurrency.hash_key(&job.spec.concurrency_key) {
                     self.add_to_count(partition, key, -1)?;
-                    self.emit_work_effect(WorkEffect::Partition(
+                    self.emit_job_effect(JobEffect::Partition(
                         partition,
                         PartitionUpdate::KeyFreed(key),
                     ));
@@ -259,17 +259,17 @@ impl Shard<'_, '_> {
             JobState::Succeeded | JobState::Failed | JobState::Cancelled => {
                 if job.spec.task.is_none() {
                     self.partition_mut(partition)?.ended_bytes -= retained_bytes(job);
-                    self.erase(&WorkKey::Ended(partition, job.number));
-                } else if job.work_bytes > SMALL_WORK_BYTES_MAX {
-                    self.partition_mut(partition)?.retryable_bytes -= job.work_bytes;
+                    self.erase(&JobKey::Ended(partition, job.number));
+                } else if job.input_bytes > SMALL_INPUT_BYTES_MAX {
+                    self.partition_mut(partition)?.retryable_bytes -= job.input_bytes;
                 }
             }
         }
         if let Some(at_ms) = deadline(job) {
-            self.erase(&WorkKey::Deadline(at_ms, id));
+            self.erase(&JobKey::Deadline(at_ms, id));
         }
         self.partition_mut(partition)?.counts[job.state as usize] -= 1;
-        self.erase(&WorkKey::ByState(partition, job.state, id));
+        self.erase(&JobKey::ByState(partition, job.state, id));
         self.count_job(job, -1)
     }
 }

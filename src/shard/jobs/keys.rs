@@ -9,7 +9,7 @@
 
 use boomerang_core::{Owner, Partition, TaskId};
 use boomerang_schema::StoreError;
-use boomerang_schema::keys::jobs::{Hash, WorkKey};
+use boomerang_schema::keys::jobs::{Hash, JobKey};
 use boomerang_schema::rows::jobs::{ApplicationKeyRow, JobRow, KeyHolderRow, KeyKind};
 
 use crate::Shard;
@@ -25,9 +25,9 @@ impl Shard<'_, '_> {
         partition: Partition,
         owner: Owner,
         key: &str,
-    ) -> Result<Option<(WorkKey, ApplicationKeyRow)>, StoreError> {
+    ) -> Result<Option<(JobKey, ApplicationKeyRow)>, StoreError> {
         let Some(hash) = KeyKind::Application.hash_key(key) else { return Ok(None) };
-        let row_key = WorkKey::ApplicationKey(partition, hash, owner.client);
+        let row_key = JobKey::ApplicationKey(partition, hash, owner.client);
         let row: Option<ApplicationKeyRow> = self.read(&row_key)?;
         Ok(Some((row_key, row.unwrap_or_default())))
     }
@@ -68,7 +68,7 @@ impl Shard<'_, '_> {
         if let [first, follower_id] = row.unfinished[..]
             && first == id
         {
-            let mut follower: JobRow = self.must_read(&WorkKey::Job(follower_id))?;
+            let mut follower: JobRow = self.must_read(&JobKey::Job(follower_id))?;
             self.unindex_job(follower_id, &follower)?;
             follower.is_follower = false;
             self.store_job(follower_id, &mut follower)?;
@@ -92,10 +92,10 @@ impl Shard<'_, '_> {
         old: JobRow,
     ) -> Result<(), StoreError> {
         self.unindex_job(id, &old)?;
-        self.erase(&WorkKey::Work(id));
+        self.erase(&JobKey::Input(id));
         (job.is_follower, job.other_idempotency_keys) =
             (old.is_follower, old.other_idempotency_keys);
-        if let Some(key) = KeyKind::Dedup.hash_key(&old.spec.idempotency_key) {
+        if let Some(key) = KeyKind::Idempotency.hash_key(&old.spec.idempotency_key) {
             self.add_job_idempotency_key(id, job, key);
         }
         Ok(())
@@ -106,9 +106,9 @@ impl Shard<'_, '_> {
     pub(super) fn add_job_idempotency_key(&mut self, id: TaskId, job: &mut JobRow, key: Hash) {
         if job.other_idempotency_keys.len() >= OTHER_IDEMPOTENCY_KEYS_MAX {
             let oldest = job.other_idempotency_keys.remove(0);
-            self.erase(&WorkKey::KeyHolder(job.partition, oldest));
+            self.erase(&JobKey::KeyHolder(job.partition, oldest));
         }
         job.other_idempotency_keys.push(key);
-        self.write(&WorkKey::KeyHolder(job.partition, key), &KeyHolderRow(id));
+        self.write(&JobKey::KeyHolder(job.partition, key), &KeyHolderRow(id));
     }
 }

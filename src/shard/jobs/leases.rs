@@ -12,14 +12,14 @@
 use boomerang_core::{Fence, InstantMs, JobState, TaskId};
 use boomerang_faults::Fault;
 use boomerang_schema::StoreError;
-use boomerang_schema::keys::jobs::WorkKey;
+use boomerang_schema::keys::jobs::JobKey;
 use boomerang_schema::rows::jobs::{
     JobAttemptRow, JobAttemptState, JobRow, KeyKind, OutputRow, Report,
 };
 use bytes::Bytes;
 
 use super::indexes::deadline;
-use super::{ClaimJobs, Finish, Lease, WorkEffect, WorkRejection, WorkReply};
+use super::{ClaimJobs, Finish, JobEffect, JobRejection, JobReply, Lease};
 use crate::Shard;
 use crate::settle::deterministic_random;
 
@@ -30,7 +30,7 @@ const ATTEMPT_BYTES: u64 = 128;
 const CLOCK_SKEW_GRACE_MS: u64 = 1_000;
 /// A task reads its job's outcome within this time after the job ends, unless delivery is paused.
 const OUTCOME_READ_MS_MAX: u64 = 10 * 60_000;
-const STALE: WorkReply = WorkReply::Rejected(WorkRejection::StaleLease);
+const STALE: JobReply = JobReply::Rejected(JobRejection::StaleLease);
 
 impl Lease {
     fn matches_attempt(&self, attempt: &JobAttemptRow) -> bool {
@@ -52,7 +52,7 @@ impl Shard<'_, '_> {
         }
     }
 
-    pub(super) fn claim(&mut self, claim: ClaimJobs) -> Result<WorkReply, StoreError> {
+    pub(super) fn claim(&mut self, claim: ClaimJobs) -> Result<JobReply, StoreError> {
         let ClaimJobs { partition, holder, worker, concurrency_per_key, jobs, numbers } = claim;
         let (now_ms, token) = (self.meta.now_ms, self.fence());
         let mut claimed = Vec::with_capacity(jobs.len());
@@ -95,7 +95,7 @@ impl Shard<'_, '_> {
             self.store_job(id, &mut job)?;
             claimed.push((id, job));
         }
-        Ok(WorkReply::Claimed(claimed))
+        Ok(JobReply::Claimed(claimed))
     }
 
     /// Copies the last attempt to its own row before a new one replaces it, and drops the oldest
@@ -103,15 +103,15 @@ impl Shard<'_, '_> {
     /// or 0 if there is none.
     fn archive_last_attempt(&mut self, id: TaskId, job: &mut JobRow) -> Result<u32, StoreError> {
         let Some(attempt) = &job.last_attempt else { return Ok(0) };
-        self.write(&WorkKey::Attempt(id, attempt.claim), attempt);
+        self.write(&JobKey::Attempt(id, attempt.claim), attempt);
         if attempt.claim >= JobRow::ATTEMPTS_RETAINED {
             let oldest = attempt.claim + 1 - JobRow::ATTEMPTS_RETAINED;
-            let dropped_attempt: JobAttemptRow = self.must_read(&WorkKey::Attempt(id, oldest))?;
-            let output: OutputRow = self.read(&WorkKey::Output(id, oldest))?.unwrap_or_default();
+            let dropped_attempt: JobAttemptRow = self.must_read(&JobKey::Attempt(id, oldest))?;
+            let output: OutputRow = self.read(&JobKey::Output(id, oldest))?.unwrap_or_default();
             job.attempt_bytes -=
                 ATTEMPT_BYTES + (output.bytes() + dropped_attempt.error.len()) as u64;
-            self.erase(&WorkKey::Attempt(id, oldest));
-            self.erase(&WorkKey::Output(id, oldest));
+            self.erase(&JobKey::Attempt(id, oldest));
+            self.erase(&JobKey::Output(id, oldest));
         }
         Ok(attempt.claim)
     }
@@ -130,7 +130,7 @@ impl Shard<'_, '_> {
         &mut self,
         lease: Lease,
         progress: Option<Bytes>,
-    ) -> Result<WorkReply, StoreError> {
+    ) -> Result<JobReply, StoreError> {
         let Some(mut job) =
             self.job_for_lease(lease)?.filter(|job| self.is_lease_valid(lease, job))
         else {
@@ -142,17 +142,17 @@ impl Shard<'_, '_> {
         let until_ms =
             attempt.lease_until_ms.max(if cancel { 0 } else { now_ms + job.spec.lease_ms });
         if until_ms > attempt.lease_until_ms && !Fault::LoseLeaseExtension.is_on() {
-            self.erase(&WorkKey::Deadline(attempt.lease_until_ms, lease.id));
-            self.write(&WorkKey::Deadline(until_ms, lease.id), &());
-            self.emit_work_effect(WorkEffect::Deadline(until_ms));
+            self.erase(&JobKey::Deadline(attempt.lease_until_ms, lease.id));
+            self.write(&JobKey::Deadline(until_ms, lease.id), &());
+            self.emit_job_effect(JobEffect::Deadline(until_ms));
             attempt.lease_until_ms = until_ms;
         }
         job.progress = progress.unwrap_or(job.progress);
-        self.write(&WorkKey::Job(lease.id), &job);
-        Ok(WorkReply::Extended { until_ms, remaining_ms: until_ms - now_ms, cancel })
+        self.write(&JobKey::Job(lease.id), &job);
+        Ok(JobReply::Extended { until_ms, remaining_ms: until_ms - now_ms, cancel })
     }
 
-    pub(super) fn finish(&mut self, lease: Lease, finish: Finish) -> Result<WorkReply, StoreError> {
+    pub(super) fn finish(&mut self, lease: Lease, finish: Finish) -> Result<JobReply, StoreError> {
         let Finish { report, delay_ms, exit_code, error, output } = finish;
         let Some(mut job) = self.job_for_lease(lease)? else { return Ok(STALE) };
         if !(self.is_lease_valid(lease, &job)
@@ -163,7 +163,7 @@ impl Shard<'_, '_> {
                 .attempt_for_lease(lease, &job)?
                 .is_some_and(|attempt| attempt.report == Some(report));
             return Ok(if is_repeated {
-                WorkReply::Job { job: Box::new(job), changed: false }
+                JobReply::Job { job: Box::new(job), changed: false }
             } else {
                 STALE
             });
@@ -197,7 +197,7 @@ impl Shard<'_, '_> {
         let attempt = job.last_attempt.as_mut().expect("the job is running");
         (attempt.report, attempt.exit_code, attempt.error) = (Some(report), exit_code, error);
         if output.bytes() > 0 && !Fault::DropResults.is_on() {
-            self.write(&WorkKey::Output(id, attempt.claim), &output);
+            self.write(&JobKey::Output(id, attempt.claim), &output);
         }
         self.end_job_attempt(id, job, state, next_due_ms)
     }
@@ -210,23 +210,23 @@ impl Shard<'_, '_> {
     ) -> Result<Option<JobAttemptRow>, StoreError> {
         let mut attempt = job.last_attempt.clone();
         while let Some(later) = attempt.as_ref().filter(|attempt| attempt.token > lease.token) {
-            attempt = self.read(&WorkKey::Attempt(lease.id, later.claim - 1))?;
+            attempt = self.read(&JobKey::Attempt(lease.id, later.claim - 1))?;
         }
         Ok(attempt.filter(|attempt| lease.matches_attempt(attempt)))
     }
 
-    pub(super) fn handle_job_deadline(&mut self, id: TaskId) -> Result<WorkReply, StoreError> {
+    pub(super) fn handle_job_deadline(&mut self, id: TaskId) -> Result<JobReply, StoreError> {
         let now_ms = self.meta.now_ms;
         let Some(mut job) =
             self.job(id)?.filter(|job| deadline(job).is_some_and(|at_ms| at_ms <= now_ms))
         else {
-            return Ok(WorkReply::Changed(0));
+            return Ok(JobReply::Changed(0));
         };
         if job.running().is_some_and(|attempt| {
             attempt.token.term != self.fence().term
                 && now_ms < attempt.lease_until_ms + CLOCK_SKEW_GRACE_MS
         }) {
-            return Ok(WorkReply::Changed(0));
+            return Ok(JobReply::Changed(0));
         }
         let (restored_ms, backup_ms) = self
             .meta
@@ -240,10 +240,10 @@ impl Shard<'_, '_> {
             // the outcome, and would submit the job again if it were gone. Storing it again
             // restarts its retention.
             self.unindex_job(id, &job)?;
-            return self.store_job(id, &mut job).map(|()| WorkReply::Changed(1));
+            return self.store_job(id, &mut job).map(|()| JobReply::Changed(1));
         }
         if job.state.has_ended() || Fault::DropExpired.is_on() {
-            return self.remove_job(id, &job).map(|()| WorkReply::Changed(1));
+            return self.remove_job(id, &job).map(|()| JobReply::Changed(1));
         }
         self.unindex_job(id, &job)?;
         // Keep the due time, so that the job keeps its queue position and the next poll gets it.
@@ -276,7 +276,7 @@ impl Shard<'_, '_> {
         mut job: JobRow,
         state: JobAttemptState,
         next_due_ms: Option<InstantMs>,
-    ) -> Result<WorkReply, StoreError> {
+    ) -> Result<JobReply, StoreError> {
         let attempt = job.last_attempt.as_mut().expect("the job has an attempt");
         (attempt.state, attempt.ended_ms) = (state, self.meta.now_ms);
         self.feed_job_attempt(id, &job, state)?;
@@ -291,6 +291,6 @@ impl Shard<'_, '_> {
             None => JobState::Failed,
         };
         self.store_job(id, &mut job)?;
-        Ok(WorkReply::Job { job: Box::new(job), changed: true })
+        Ok(JobReply::Job { job: Box::new(job), changed: true })
     }
 }

@@ -56,7 +56,7 @@ const JOB_REFERENCE_BYTES: usize = 1024;
 /// A request that changes queues, jobs or workers. This enum and all enums nested in it are stored
 /// in the Raft log by position: add variants only at the end.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub enum WorkRequest {
+pub enum JobRequest {
     Submit(Submit),
     Claim(ClaimJobs),
     /// Extends a lease, and optionally updates the job's progress.
@@ -80,7 +80,7 @@ pub enum WorkRequest {
     /// Adjusts the job's timestamps after a clock repair moved the shard's time back.
     RewindClock(TaskId),
     /// Finds the partition that stores, or may store, the job with each idempotency key. Writes
-    /// dedup [`pointers`] as needed.
+    /// idempotency [`pointers`] as needed.
     ///
     /// The `u64` is the queue version, as in [`Submit`]. The `u8` is the keys' owning partition,
     /// which handles this request. The list pairs each key with the partition in which the caller
@@ -138,7 +138,7 @@ pub struct Submit {
 pub struct NewJob {
     pub spec: JobSpec,
     /// The encoded input for the worker.
-    pub work: Bytes,
+    pub input: Bytes,
     /// If 0, the job is due `delay_ms` after the log entry's timestamp.
     pub due_ms: InstantMs,
     pub delay_ms: u64,
@@ -170,7 +170,7 @@ pub struct ClaimJobs {
     pub concurrency_per_key: u32,
     pub jobs: Vec<TaskId>,
     /// Each job's [`JobRow::number`] when the leader chose it. Replacing a job changes its number,
-    /// so a job is never leased with the work or the needs that it had before.
+    /// so a job is never leased with the input or the resources that it had before.
     pub numbers: Vec<u64>,
 }
 
@@ -227,7 +227,7 @@ pub enum WorkerAction {
     Prune,
 }
 
-impl WorkRequest {
+impl JobRequest {
     pub fn slot(&self) -> Option<Slot> {
         match self {
             Self::Submit(submit) => {
@@ -276,7 +276,7 @@ impl WorkRequest {
             Self::FindKeys(_, keys) => keys.len() * JOB_REFERENCE_BYTES,
             Self::RecheckPointers(.., statuses) => statuses.len() * JOB_REFERENCE_BYTES,
             Self::Submit(submit) => {
-                submit.jobs.iter().map(|job| job.spec.bytes() + job.work.len()).sum()
+                submit.jobs.iter().map(|job| job.spec.bytes() + job.input.len()).sum()
             }
             Self::Heartbeat(_, progress) => progress.as_ref().map_or(0, Bytes::len),
             Self::Finish(_, finish) => finish.output.bytes() + finish.error.len(),
@@ -291,9 +291,9 @@ impl WorkRequest {
 }
 
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub enum WorkReply {
+pub enum JobReply {
     /// One result per job, in request order.
-    Submitted(Vec<Result<Submitted, WorkRejection>>),
+    Submitted(Vec<Result<Submitted, JobRejection>>),
     /// The jobs that were leased to the worker.
     Claimed(Vec<(TaskId, JobRow)>),
     /// The lease expires at `until_ms`, which is `remaining_ms` after the log entry's timestamp.
@@ -322,7 +322,7 @@ pub enum WorkReply {
     Found(Vec<KeyStatus>),
     /// A partition's job counts, indexed by [`JobState`].
     Counts([u64; 5]),
-    Rejected(WorkRejection),
+    Rejected(JobRejection),
 }
 
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -345,7 +345,7 @@ pub enum SubmitOutcome {
 
 /// The reason a request was rejected. A rejected request changes nothing.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum WorkRejection {
+pub enum JobRejection {
     NotFound,
     StaleLease,
     /// The job's current state does not allow the operation. Contains that state.
@@ -358,9 +358,9 @@ pub enum WorkRejection {
     Started,
     /// The job cannot be retried, because it belongs to a step of this workflow run.
     OwnedByRun(TaskId),
-    /// The job cannot be retried, because its work was dropped. Contains the task that submitted
+    /// The job cannot be retried, because its input was dropped. Contains the task that submitted
     /// it.
-    WorkDropped(TaskId),
+    InputDropped(TaskId),
     OverQuota,
     /// The job's idempotency key is not in this partition, and the key's owning partition does
     /// not currently allow storing the job here; see [`pointers`]. The later jobs in the same
@@ -373,7 +373,7 @@ pub enum WorkRejection {
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum WorkEffect {
+pub enum JobEffect {
     Partition(Partition, PartitionUpdate),
     /// A job deadline was set for this time.
     Deadline(InstantMs),

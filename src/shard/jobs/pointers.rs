@@ -1,4 +1,5 @@
-//! Dedup pointers, which deduplicate jobs across partitions. Rows used: pointer, pointer check.
+//! Idempotency pointers, which deduplicate jobs across partitions. Rows used: pointer, pointer
+//! check.
 //!
 //! Each idempotency key has an *owning partition*, which normally stores the key's job. But a job
 //! with a `concurrency_key` or a `key` must be stored in the partition of that other key. If this
@@ -21,10 +22,10 @@
 use boomerang_core::{InstantMs, NamespaceId, Partition, QueueName};
 use boomerang_faults::Fault;
 use boomerang_schema::StoreError;
-use boomerang_schema::keys::jobs::{Hash, WorkKey};
+use boomerang_schema::keys::jobs::{Hash, JobKey};
 use boomerang_schema::rows::jobs::{PointerCheckRow, PointerRow};
 
-use super::{KeyLocation, KeyStatus, WorkRejection, WorkReply};
+use super::{JobRejection, JobReply, KeyLocation, KeyStatus};
 use crate::Shard;
 
 /// Time allowed for storing a job after its pointer is written. If the job never arrives, its
@@ -43,7 +44,7 @@ impl Shard<'_, '_> {
         owning_partition: Partition,
         key: Hash,
     ) -> Result<Option<PointerRow>, StoreError> {
-        self.read(&WorkKey::Pointer(owning_partition, key))
+        self.read(&JobKey::Pointer(owning_partition, key))
     }
 
     /// Returns a rejection if a new job with this idempotency key may not be stored in this
@@ -53,10 +54,10 @@ impl Shard<'_, '_> {
         partition: Partition,
         key: Option<Hash>,
         until_ms: InstantMs,
-    ) -> Result<Option<WorkRejection>, StoreError> {
+    ) -> Result<Option<JobRejection>, StoreError> {
         let Some(key) = key else { return Ok(None) };
         let is_late = self.meta.now_ms >= until_ms && (until_ms == 0 || !Fault::StoreLate.is_on());
-        Ok((is_late || self.pointer(partition, key)?.is_some()).then_some(WorkRejection::Misplaced))
+        Ok((is_late || self.pointer(partition, key)?.is_some()).then_some(JobRejection::Misplaced))
     }
 
     /// Returns the location of each key's job, and writes a pointer where one is needed. Each entry
@@ -68,11 +69,11 @@ impl Shard<'_, '_> {
         version: u64,
         owning_number: u8,
         keys: Vec<(Hash, u8)>,
-    ) -> Result<WorkReply, StoreError> {
+    ) -> Result<JobReply, StoreError> {
         let (owning_partition, open_until_ms) =
             (Partition::new(namespace, &queue, owning_number), self.meta.now_ms + OPEN_MS);
         if self.is_closed(owning_partition, version)? {
-            return Ok(WorkReply::Rejected(WorkRejection::Closed));
+            return Ok(JobReply::Rejected(JobRejection::Closed));
         }
         let mut locations = Vec::with_capacity(keys.len());
         for (key, target) in keys {
@@ -93,7 +94,7 @@ impl Shard<'_, '_> {
                             partition: target,
                         };
                         self.write(
-                            &WorkKey::PointerCheck(open_until_ms, owning_partition, key),
+                            &JobKey::PointerCheck(open_until_ms, owning_partition, key),
                             &check,
                         );
                     }
@@ -104,7 +105,7 @@ impl Shard<'_, '_> {
                     });
                     let open_until_ms = open_until_ms.max(pointer.open_until_ms);
                     self.write(
-                        &WorkKey::Pointer(owning_partition, key),
+                        &JobKey::Pointer(owning_partition, key),
                         &PointerRow { open_until_ms, ..pointer },
                     );
                     (target, open_until_ms)
@@ -112,14 +113,14 @@ impl Shard<'_, '_> {
             };
             locations.push(KeyLocation { partition, until_ms });
         }
-        Ok(WorkReply::Located(locations))
+        Ok(JobReply::Located(locations))
     }
 
     pub(super) fn find_keys(
         &self,
         partition: Partition,
         keys: Vec<Hash>,
-    ) -> Result<WorkReply, StoreError> {
+    ) -> Result<JobReply, StoreError> {
         let status = |key| {
             Ok(KeyStatus {
                 key,
@@ -127,7 +128,7 @@ impl Shard<'_, '_> {
                 at_ms: self.meta.now_ms,
             })
         };
-        keys.into_iter().map(status).collect::<Result<_, _>>().map(WorkReply::Found)
+        keys.into_iter().map(status).collect::<Result<_, _>>().map(JobReply::Found)
     }
 
     /// Removes or reschedules pointers based on `statuses`, the key statuses that `partition`
@@ -137,7 +138,7 @@ impl Shard<'_, '_> {
         owning_partition: Partition,
         partition: u8,
         statuses: Vec<KeyStatus>,
-    ) -> Result<WorkReply, StoreError> {
+    ) -> Result<JobReply, StoreError> {
         let (now_ms, mut removed) = (self.meta.now_ms, 0);
         for KeyStatus { key, is_held, at_ms } in statuses {
             let Some(pointer) = self
@@ -146,10 +147,10 @@ impl Shard<'_, '_> {
             else {
                 continue;
             };
-            let check = WorkKey::PointerCheck(pointer.check_ms, owning_partition, key);
+            let check = JobKey::PointerCheck(pointer.check_ms, owning_partition, key);
             if !is_held && at_ms >= pointer.open_until_ms {
                 self.erase(&check);
-                self.erase(&WorkKey::Pointer(owning_partition, key));
+                self.erase(&JobKey::Pointer(owning_partition, key));
                 removed += 1;
             } else if pointer.check_ms <= now_ms {
                 let age_ms = now_ms.saturating_sub(pointer.open_until_ms);
@@ -158,21 +159,21 @@ impl Shard<'_, '_> {
                 let check_ms = now_ms + if is_held { delay_ms } else { OPEN_MS };
                 let row: PointerCheckRow = self.must_read(&check)?;
                 self.erase(&check);
-                self.write(&WorkKey::PointerCheck(check_ms, owning_partition, key), &row);
+                self.write(&JobKey::PointerCheck(check_ms, owning_partition, key), &row);
                 self.write(
-                    &WorkKey::Pointer(owning_partition, key),
+                    &JobKey::Pointer(owning_partition, key),
                     &PointerRow { check_ms, ..pointer },
                 );
             } else if pointer.open_until_ms > now_ms + OPEN_MS {
                 // A clock repair moved the shard's time back, so shorten the pointer's deadline to
                 // match.
                 self.write(
-                    &WorkKey::Pointer(owning_partition, key),
+                    &JobKey::Pointer(owning_partition, key),
                     &PointerRow { open_until_ms: now_ms + OPEN_MS, ..pointer },
                 );
             }
         }
-        Ok(WorkReply::Changed(removed))
+        Ok(JobReply::Changed(removed))
     }
 }
 
@@ -189,7 +190,7 @@ pub(crate) mod tests {
 
     use super::*;
     use crate::jobs::tests::{OWNER, TestShard};
-    use crate::jobs::{NewJob, Submit, WorkRequest};
+    use crate::jobs::{JobRequest, NewJob, Submit};
 
     const KEYS: [&str; 3] = ["a", "b", "c"];
     /// Owning partition of all `KEYS`.
@@ -221,21 +222,21 @@ pub(crate) mod tests {
     /// may be delayed or duplicated. Returns the log, or an error as soon as a job is duplicated or
     /// stored in the wrong partition.
     pub(crate) fn simulate(steps: usize, rng: &mut StdRng) -> Result<Vec<Bytes>, String> {
-        let (mut shard, mut in_flight) = (TestShard::default(), Vec::<WorkRequest>::new());
+        let (mut shard, mut in_flight) = (TestShard::default(), Vec::<JobRequest>::new());
         for _ in 0..steps {
             let (name, number) = (KEYS[rng.random_range(0..KEYS.len())], rng.random_range(0..3));
-            let key = KeyKind::Dedup.hash_key(name).unwrap();
+            let key = KeyKind::Idempotency.hash_key(name).unwrap();
             let (job, message_index) =
                 (shard.jobs().into_keys().choose(rng), (0..in_flight.len()).choose(rng));
             let request = match (rng.random_range(0..12), job, message_index) {
-                (0, ..) => WorkRequest::Submit(submit(name, OWNING_PARTITION)),
+                (0, ..) => JobRequest::Submit(submit(name, OWNING_PARTITION)),
                 (1, Some(id), _) => {
-                    WorkRequest::Purge(partition(OWNING_PARTITION), JobState::Waiting, vec![id])
+                    JobRequest::Purge(partition(OWNING_PARTITION), JobState::Waiting, vec![id])
                 }
                 (2, _, Some(selected)) => in_flight[selected].clone(),
                 (3..8, _, Some(selected)) => in_flight.swap_remove(selected),
-                (8..11, ..) => WorkRequest::FindKeys(partition(number), vec![key]),
-                _ => WorkRequest::LocateKeys(
+                (8..11, ..) => JobRequest::FindKeys(partition(number), vec![key]),
+                _ => JobRequest::LocateKeys(
                     OWNER.namespace,
                     "q".parse().unwrap(),
                     1,
@@ -244,14 +245,14 @@ pub(crate) mod tests {
                 ),
             };
             match shard.request(rng.random_range(0..OPEN_MS / 2), request) {
-                WorkReply::Located(locations) => {
+                JobReply::Located(locations) => {
                     let until_ms = vec![locations[0].until_ms];
-                    in_flight.push(WorkRequest::Submit(Submit {
+                    in_flight.push(JobRequest::Submit(Submit {
                         until_ms,
                         ..submit(name, locations[0].partition)
                     }));
                 }
-                WorkReply::Found(statuses) => in_flight.push(WorkRequest::RecheckPointers(
+                JobReply::Found(statuses) => in_flight.push(JobRequest::RecheckPointers(
                     partition(OWNING_PARTITION),
                     number,
                     statuses,
@@ -267,10 +268,10 @@ pub(crate) mod tests {
         let (mut pointers, mut checks) = (Vec::new(), Vec::new());
         for (key, value) in shard.rows() {
             match key {
-                WorkKey::Pointer(_, key) => {
+                JobKey::Pointer(_, key) => {
                     pointers.push((key, decode::<PointerRow>(value).unwrap()))
                 }
-                WorkKey::PointerCheck(at_ms, _, key) => checks.push((key, at_ms)),
+                JobKey::PointerCheck(at_ms, _, key) => checks.push((key, at_ms)),
                 _ => {}
             }
         }
@@ -281,7 +282,7 @@ pub(crate) mod tests {
         );
         for name in KEYS {
             let pointer =
-                pointers.iter().find(|(key, _)| Some(*key) == KeyKind::Dedup.hash_key(name));
+                pointers.iter().find(|(key, _)| Some(*key) == KeyKind::Idempotency.hash_key(name));
             let expected =
                 partition(pointer.map_or(OWNING_PARTITION, |(_, pointer)| pointer.partition));
             let jobs = shard.jobs().into_values().filter(|job| job.spec.idempotency_key == name);
@@ -305,10 +306,10 @@ pub(crate) mod tests {
 
     #[test]
     fn clock_repair_does_not_extend_pointer_lifetime() {
-        let (mut shard, key) = (TestShard::default(), KeyKind::Dedup.hash_key("a").unwrap());
+        let (mut shard, key) = (TestShard::default(), KeyKind::Idempotency.hash_key("a").unwrap());
         shard.request(
             9_000_000,
-            WorkRequest::LocateKeys(
+            JobRequest::LocateKeys(
                 OWNER.namespace,
                 "q".parse().unwrap(),
                 1,
@@ -322,9 +323,9 @@ pub(crate) mod tests {
                 vec![KeyStatus { key, is_held: false, at_ms: shard.meta.now_ms + elapsed_ms }];
             let reply = shard.request(
                 elapsed_ms,
-                WorkRequest::RecheckPointers(partition(OWNING_PARTITION), 1, statuses),
+                JobRequest::RecheckPointers(partition(OWNING_PARTITION), 1, statuses),
             );
-            assert_eq!(reply, WorkReply::Changed(removed), "at {} ms", shard.meta.now_ms);
+            assert_eq!(reply, JobReply::Changed(removed), "at {} ms", shard.meta.now_ms);
         }
     }
 

@@ -3,10 +3,10 @@
 
 use boomerang_core::{NamespaceId, Owner, QueueName, QueueSettings, WorkerId};
 use boomerang_schema::StoreError;
-use boomerang_schema::keys::jobs::WorkKey;
+use boomerang_schema::keys::jobs::JobKey;
 use boomerang_schema::rows::jobs::{NamespaceCountersRow, QueueRow, WorkerRow};
 
-use super::{WorkEffect, WorkRejection, WorkReply, WorkerAction};
+use super::{JobEffect, JobRejection, JobReply, WorkerAction};
 use crate::Shard;
 
 /// Maximum number of queues per namespace.
@@ -19,7 +19,7 @@ impl Shard<'_, '_> {
         &self,
         namespace: NamespaceId,
     ) -> Result<NamespaceCountersRow, StoreError> {
-        Ok(self.read(&WorkKey::NamespaceCounters(namespace))?.unwrap_or_default())
+        Ok(self.read(&JobKey::NamespaceCounters(namespace))?.unwrap_or_default())
     }
 
     pub(super) fn put_queue(
@@ -28,24 +28,24 @@ impl Shard<'_, '_> {
         name: QueueName,
         version: u64,
         settings: QueueSettings,
-    ) -> Result<WorkReply, StoreError> {
-        let key = WorkKey::Queue(namespace, name);
+    ) -> Result<JobReply, StoreError> {
+        let key = JobKey::Queue(namespace, name);
         if self.read::<QueueRow>(&key)?.map_or(0, |queue| queue.version) != version {
-            return Ok(WorkReply::Changed(0));
+            return Ok(JobReply::Changed(0));
         }
         let mut counters = self.namespace_counters(namespace)?;
         counters.queues += u32::from(version == 0);
         if counters.queues > QUEUES_MAX {
-            return Ok(WorkReply::Rejected(WorkRejection::Limit(
+            return Ok(JobReply::Rejected(JobRejection::Limit(
                 QUEUES_MAX.into(),
                 "queues in a namespace",
             )));
         }
         counters.version += 1;
         self.write(&key, &QueueRow { settings, version: counters.version });
-        self.write(&WorkKey::NamespaceCounters(namespace), &counters);
-        self.emit_work_effect(WorkEffect::Registry(namespace));
-        Ok(WorkReply::Changed(1))
+        self.write(&JobKey::NamespaceCounters(namespace), &counters);
+        self.emit_job_effect(JobEffect::Registry(namespace));
+        Ok(JobReply::Changed(1))
     }
 
     /// Adjusts the namespace's worker count. Returns false and changes nothing if the count would
@@ -55,7 +55,7 @@ impl Shard<'_, '_> {
         let workers = counters.workers.saturating_add_signed(delta);
         if workers <= WORKERS_MAX {
             self.write(
-                &WorkKey::NamespaceCounters(namespace),
+                &JobKey::NamespaceCounters(namespace),
                 &NamespaceCountersRow { workers, ..counters },
             );
         }
@@ -67,8 +67,8 @@ impl Shard<'_, '_> {
         caller: Owner,
         id: WorkerId,
         action: WorkerAction,
-    ) -> Result<WorkReply, StoreError> {
-        let (key, now_ms) = (WorkKey::Worker(caller.namespace, id), self.meta.now_ms);
+    ) -> Result<JobReply, StoreError> {
+        let (key, now_ms) = (JobKey::Worker(caller.namespace, id), self.meta.now_ms);
         let existing: Option<WorkerRow> = self.read(&key)?;
         let was_alive = existing.as_ref().is_some_and(|worker| !worker.is_dead);
         let was_blocked =
@@ -77,7 +77,7 @@ impl Shard<'_, '_> {
         let worker = match (action, existing) {
             (WorkerAction::Register(client, profile, load), existing) if is_owner || !was_alive => {
                 if existing.is_none() && !self.count_worker(caller.namespace, 1)? {
-                    return Ok(WorkReply::Rejected(WorkRejection::Limit(
+                    return Ok(JobReply::Rejected(JobRejection::Limit(
                         WORKERS_MAX.into(),
                         "workers in a namespace",
                     )));
@@ -96,7 +96,7 @@ impl Shard<'_, '_> {
                     is_dead: false,
                 }
             }
-            (_, None) => return Ok(WorkReply::Rejected(WorkRejection::NotFound)),
+            (_, None) => return Ok(JobReply::Rejected(JobRejection::NotFound)),
             (WorkerAction::Heartbeat(load), Some(worker)) if is_owner => {
                 WorkerRow { load, heartbeat_ms: now_ms, is_dead: false, ..worker }
             }
@@ -116,7 +116,7 @@ impl Shard<'_, '_> {
                 return self.remove_worker(caller.namespace, &key);
             }
             (WorkerAction::MarkDead(_) | WorkerAction::Prune, _) => {
-                return Ok(WorkReply::Changed(0));
+                return Ok(JobReply::Changed(0));
             }
             (
                 WorkerAction::Register(..)
@@ -125,25 +125,25 @@ impl Shard<'_, '_> {
                 | WorkerAction::Deregister,
                 _,
             ) => {
-                return Ok(WorkReply::Rejected(WorkRejection::InUse));
+                return Ok(JobReply::Rejected(JobRejection::InUse));
             }
         };
         self.write(&key, &worker);
         if worker.is_dead {
-            return Ok(WorkReply::Changed(1));
+            return Ok(JobReply::Changed(1));
         }
         if was_blocked && worker.drain.is_none() {
-            self.emit_work_effect(WorkEffect::Registry(caller.namespace));
+            self.emit_job_effect(JobEffect::Registry(caller.namespace));
         }
-        Ok(WorkReply::Alive { drain: worker.drain, became_alive: !was_alive })
+        Ok(JobReply::Alive { drain: worker.drain, became_alive: !was_alive })
     }
 
     fn remove_worker(
         &mut self,
         namespace: NamespaceId,
-        key: &WorkKey,
-    ) -> Result<WorkReply, StoreError> {
+        key: &JobKey,
+    ) -> Result<JobReply, StoreError> {
         self.erase(key);
-        self.count_worker(namespace, -1).map(|_| WorkReply::Changed(1))
+        self.count_worker(namespace, -1).map(|_| JobReply::Changed(1))
     }
 }

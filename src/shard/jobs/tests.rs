@@ -6,7 +6,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use boomerang_core::{ClientNumber, GroupId, Headers, Resources, Retry, Tags};
 use boomerang_faults::Fault;
 use boomerang_schema::codec::decode;
-use boomerang_schema::keys::jobs::WorkKey;
+use boomerang_schema::keys::jobs::JobKey;
 use boomerang_schema::keys::{Parsed, parse_state};
 use boomerang_schema::overlay::{MemoryRows, Overlay};
 use boomerang_schema::rows::jobs::{ApplicationKeyRow, KeyKind, LaneRow, PartitionRow};
@@ -27,8 +27,8 @@ fn partition() -> Partition {
     Partition::new(OWNER.namespace, &"q".parse().unwrap(), 0)
 }
 
-fn submission(job: NewJob, length_max: u64) -> WorkRequest {
-    WorkRequest::Submit(Submit {
+fn submission(job: NewJob, length_max: u64) -> JobRequest {
+    JobRequest::Submit(Submit {
         owner: OWNER,
         client: "c".parse().unwrap(),
         queue: "q".parse().unwrap(),
@@ -78,10 +78,10 @@ impl TestShard {
         Ok(shard)
     }
 
-    pub(super) fn rows(&self) -> impl Iterator<Item = (WorkKey, &[u8])> {
+    pub(super) fn rows(&self) -> impl Iterator<Item = (JobKey, &[u8])> {
         self.rows.0.iter().filter_map(|(key, value)| {
             match parse_state(key.as_ref()).expect("valid state key").1 {
-                Parsed::Work(key) => Some((key, &value[..])),
+                Parsed::Job(key) => Some((key, &value[..])),
                 _ => None,
             }
         })
@@ -90,7 +90,7 @@ impl TestShard {
     pub(super) fn jobs(&self) -> BTreeMap<TaskId, JobRow> {
         self.rows()
             .filter_map(|(key, value)| {
-                if let WorkKey::Job(id) = key { Some((id, decode(value).unwrap())) } else { None }
+                if let JobKey::Job(id) = key { Some((id, decode(value).unwrap())) } else { None }
             })
             .collect()
     }
@@ -109,19 +109,19 @@ impl TestShard {
     }
 
     fn submit(&mut self, job: NewJob) -> Submitted {
-        let WorkReply::Submitted(mut replies) = self.request(1, submission(job, 0)) else {
+        let JobReply::Submitted(mut replies) = self.request(1, submission(job, 0)) else {
             panic!("the submission was rejected")
         };
         replies.remove(0).unwrap()
     }
 
-    fn random_request(&self, rng: &mut StdRng) -> WorkRequest {
+    fn random_request(&self, rng: &mut StdRng) -> JobRequest {
         let (ids, access_scope) = (self.jobs().into_keys().sample(rng, 3), AccessScope::Own(OWNER));
         let lease = self.leases.iter().rev().take(5).choose(rng).copied();
         match (rng.random_range(0..21), ids.first().copied(), lease) {
-            (0..3, Some(_), _) => WorkRequest::Claim(self.claim(ids)),
+            (0..3, Some(_), _) => JobRequest::Claim(self.claim(ids)),
             (3..6, _, Some(lease)) => {
-                WorkRequest::Heartbeat(lease, rng.random_bool(0.5).then(|| "half".into()))
+                JobRequest::Heartbeat(lease, rng.random_bool(0.5).then(|| "half".into()))
             }
             (6..9, _, Some(lease)) => {
                 let report =
@@ -130,7 +130,7 @@ impl TestShard {
                         .unwrap();
                 let output =
                     OutputRow { result: "42".into(), log_tail: "end".into(), stack: "at".into() };
-                WorkRequest::Finish(
+                JobRequest::Finish(
                     lease,
                     Finish {
                         report,
@@ -141,23 +141,23 @@ impl TestShard {
                     },
                 )
             }
-            (9..11, _, Some(lease)) => WorkRequest::Deadline(lease.id),
-            (11, Some(id), _) => WorkRequest::Deadline(id),
-            (12, Some(id), _) => WorkRequest::Cancel(id, access_scope),
-            (13, Some(id), _) => WorkRequest::Retry(id, access_scope),
+            (9..11, _, Some(lease)) => JobRequest::Deadline(lease.id),
+            (11, Some(id), _) => JobRequest::Deadline(id),
+            (12, Some(id), _) => JobRequest::Cancel(id, access_scope),
+            (13, Some(id), _) => JobRequest::Retry(id, access_scope),
             (14, Some(_), _) => {
-                WorkRequest::Trim(partition(), Retention { keep_ms: 90_000, keep_bytes: 1_000 })
+                JobRequest::Trim(partition(), Retention { keep_ms: 90_000, keep_bytes: 1_000 })
             }
             (15, Some(_), _) => {
-                WorkRequest::Purge(partition(), *JobState::ALL.choose(rng).unwrap(), ids)
+                JobRequest::Purge(partition(), *JobState::ALL.choose(rng).unwrap(), ids)
             }
             (16, ..) => random_registry_request(rng),
-            (17, Some(id), _) => WorkRequest::Reschedule(id, access_scope, Due::In(2_000)),
+            (17, Some(id), _) => JobRequest::Reschedule(id, access_scope, Due::In(2_000)),
             _ => submission(random_job(rng), 8),
         }
     }
 
-    pub(super) fn request(&mut self, elapsed_ms: u64, request: WorkRequest) -> WorkReply {
+    pub(super) fn request(&mut self, elapsed_ms: u64, request: JobRequest) -> JobReply {
         let (now_ms, entry) = (
             self.meta.now_ms + elapsed_ms,
             Applied { term: 1 + self.elections, index: self.log.len() as u64 },
@@ -165,7 +165,7 @@ impl TestShard {
         let batch = Batch {
             entry,
             now_ms,
-            requests: vec![Request::Work(Box::new(request))],
+            requests: vec![Request::Job(Box::new(request))],
             ..Batch::default()
         };
         self.log.push(batch.encode(0));
@@ -175,15 +175,15 @@ impl TestShard {
             .replies
             .remove(0);
         self.rows.store(overlay.into_writes());
-        let Reply::Work(reply) = reply else { panic!("{reply:?}") };
+        let Reply::Job(reply) = reply else { panic!("{reply:?}") };
         reply
     }
 
-    fn apply_and_check(&mut self, elapsed_ms: u64, request: WorkRequest) -> Result<(), String> {
+    fn apply_and_check(&mut self, elapsed_ms: u64, request: JobRequest) -> Result<(), String> {
         let reply = self.request(elapsed_ms, request.clone());
         let now_ms = self.meta.now_ms;
         match (request, reply) {
-            (_, WorkReply::Claimed(claimed)) => {
+            (_, JobReply::Claimed(claimed)) => {
                 for (id, job) in claimed {
                     let run = job.running().unwrap();
                     let previous = self.granted.insert(id, (run.token, run.lease_until_ms));
@@ -200,19 +200,19 @@ impl TestShard {
                     self.leases.push(Lease { id, token: run.token, holder: OWNER });
                 }
             }
-            (WorkRequest::Heartbeat(lease, _) | WorkRequest::Finish(lease, _), reply) => {
+            (JobRequest::Heartbeat(lease, _) | JobRequest::Finish(lease, _), reply) => {
                 let (token, granted_until_ms) = self.granted.get_mut(&lease.id).unwrap();
                 match (*token == lease.token && now_ms < *granted_until_ms, reply) {
-                    (true, WorkReply::Extended { until_ms, .. })
+                    (true, JobReply::Extended { until_ms, .. })
                         if until_ms >= *granted_until_ms =>
                     {
                         *granted_until_ms = until_ms
                     }
-                    (true, WorkReply::Job { changed: true, .. }) => *granted_until_ms = 0,
+                    (true, JobReply::Job { changed: true, .. }) => *granted_until_ms = 0,
                     (
                         false,
-                        WorkReply::Job { changed: false, .. }
-                        | WorkReply::Rejected(WorkRejection::StaleLease),
+                        JobReply::Job { changed: false, .. }
+                        | JobReply::Rejected(JobRejection::StaleLease),
                     ) => {}
                     (is_valid, reply) => {
                         return Err(format!(
@@ -238,23 +238,23 @@ impl TestShard {
                 jobs.get(&id).unwrap_or_else(|| panic!("{key:?} references a missing job"))
             });
             match key {
-                WorkKey::Partition(_) => assert_eq!(
+                JobKey::Partition(_) => assert_eq!(
                     decode::<PartitionRow>(value).unwrap().counts,
                     JobState::ALL.map(|state| count(&|job| job.state == state))
                 ),
-                WorkKey::Lane(_, lane) => assert_eq!(
+                JobKey::Lane(_, lane) => assert_eq!(
                     decode::<LaneRow>(value).unwrap().waiting,
                     count(&|job| job.lane == lane
                         && job.state == JobState::Waiting
                         && !job.is_follower)
                 ),
-                WorkKey::ByState(_, state, _) => assert_eq!(job.unwrap().state, state),
-                WorkKey::ByKey(..) => by_key += 1,
-                WorkKey::ApplicationKey(..) => key_row = decode(value).unwrap(),
-                WorkKey::Waiting(.., position) => {
+                JobKey::ByState(_, state, _) => assert_eq!(job.unwrap().state, state),
+                JobKey::ByKey(..) => by_key += 1,
+                JobKey::ApplicationKey(..) => key_row = decode(value).unwrap(),
+                JobKey::Waiting(.., position) => {
                     waiting += u64::from(position.due_ms == job.unwrap().due_ms)
                 }
-                WorkKey::Deadline(at_ms, _) => {
+                JobKey::Deadline(at_ms, _) => {
                     deadlines += u64::from(
                         job.unwrap().running().is_some_and(|run| run.lease_until_ms == at_ms),
                     )
@@ -290,7 +290,7 @@ impl TestShard {
         let mut keys: Vec<_> = jobs
             .values()
             .flat_map(|job| {
-                let own = KeyKind::Dedup.hash_key(&job.spec.idempotency_key);
+                let own = KeyKind::Idempotency.hash_key(&job.spec.idempotency_key);
                 own.into_iter().chain(job.other_idempotency_keys.iter().copied())
             })
             .collect();
@@ -298,7 +298,7 @@ impl TestShard {
         let held: BTreeSet<_> = self
             .rows()
             .filter_map(
-                |(key, _)| if let WorkKey::KeyHolder(_, hash) = key { Some(hash) } else { None },
+                |(key, _)| if let JobKey::KeyHolder(_, hash) = key { Some(hash) } else { None },
             )
             .collect();
         assert_eq!(keys, Vec::from_iter(held), "each key should be held by exactly one job");
@@ -315,7 +315,7 @@ fn random_job(rng: &mut StdRng) -> NewJob {
         tags: Tags::new("n", []).unwrap(),
         headers: Headers::new("", "c", "").unwrap(),
         priority: rng.random_range(0..2),
-        needs: Resources { cpu_millis: rng.random_range(0..2), ..Resources::default() },
+        resources: Resources { cpu_millis: rng.random_range(0..2), ..Resources::default() },
         retry: Retry { attempts_max: 3, ..Retry::default() },
         lease_ms: 20_000,
         timeout_ms: rng.random_range(0..2) * 25_000,
@@ -333,18 +333,18 @@ fn random_job(rng: &mut StdRng) -> NewJob {
     NewJob {
         spec,
         on_conflict,
-        work: "work".into(),
+        input: "work".into(),
         delay_ms: rng.random_range(0..5_000),
         ..NewJob::default()
     }
 }
 
-fn random_registry_request(rng: &mut StdRng) -> WorkRequest {
+fn random_registry_request(rng: &mut StdRng) -> JobRequest {
     let load =
         WorkerLoad { cpu_millis: 1, memory_bytes: 2, jobs: vec![TaskId::new(1, Slot(1), 1)] };
     let action = match rng.random_range(0..10) {
         0 | 1 => {
-            return WorkRequest::PutQueue(
+            return JobRequest::PutQueue(
                 OWNER.namespace,
                 "q".parse().unwrap(),
                 0,
@@ -363,7 +363,7 @@ fn random_registry_request(rng: &mut StdRng) -> WorkRequest {
             load,
         ),
     };
-    WorkRequest::Worker(OWNER, ["v", "w"].choose(rng).unwrap().parse().unwrap(), action)
+    JobRequest::Worker(OWNER, ["v", "w"].choose(rng).unwrap().parse().unwrap(), action)
 }
 
 #[test]
@@ -373,9 +373,9 @@ fn random_logs_keep_invariants_replay_identically_and_leak_no_rows() {
         assert_eq!(replay(&shard.log), shard.rows);
         for id in shard.jobs().into_keys() {
             for request in [
-                WorkRequest::Cancel(id, AccessScope::Own(OWNER)),
-                WorkRequest::Deadline(id),
-                WorkRequest::Deadline(id),
+                JobRequest::Cancel(id, AccessScope::Own(OWNER)),
+                JobRequest::Deadline(id),
+                JobRequest::Deadline(id),
             ] {
                 shard.apply_and_check(100_000_000, request).unwrap();
             }
@@ -383,11 +383,11 @@ fn random_logs_keep_invariants_replay_identically_and_leak_no_rows() {
         shard
             .apply_and_check(
                 1,
-                WorkRequest::Trim(partition(), Retention { keep_ms: 1, keep_bytes: 0 }),
+                JobRequest::Trim(partition(), Retention { keep_ms: 1, keep_bytes: 0 }),
             )
             .unwrap();
         let remaining: Vec<_> = shard.rows().filter(|(key, _)| key.slot().is_some()).collect();
-        let [(WorkKey::Partition(_), row)] = &remaining[..] else {
+        let [(JobKey::Partition(_), row)] = &remaining[..] else {
             panic!("unexpected rows remain: {remaining:?}")
         };
         let row: PartitionRow = decode(row).unwrap();
@@ -415,7 +415,7 @@ fn shard_with_leased_job(at_ms: InstantMs) -> (TestShard, TaskId) {
     shard
         .apply_and_check(
             at_ms,
-            WorkRequest::Submit(Submit {
+            JobRequest::Submit(Submit {
                 owner: OWNER,
                 client,
                 queue,
@@ -429,7 +429,7 @@ fn shard_with_leased_job(at_ms: InstantMs) -> (TestShard, TaskId) {
         .unwrap();
     let id = shard.jobs().into_keys().next().unwrap();
     let claim = shard.claim(vec![id]);
-    shard.apply_and_check(0, WorkRequest::Claim(claim)).unwrap();
+    shard.apply_and_check(0, JobRequest::Claim(claim)).unwrap();
     (shard, id)
 }
 
@@ -438,12 +438,12 @@ fn lease_expiry_accounts_for_leader_change_and_clock_repair() {
     let (mut elected, mut repaired) = (shard_with_leased_job(1), shard_with_leased_job(9_000_000));
     elected.0.elections = 1;
     repaired.0.meta.now_ms = 1;
-    repaired.0.apply_and_check(0, WorkRequest::RewindClock(repaired.1)).unwrap();
+    repaired.0.apply_and_check(0, JobRequest::RewindClock(repaired.1)).unwrap();
     for ((mut shard, id), duration_ms) in
         [(shard_with_leased_job(1), 20_000), (elected, 21_000), (repaired, 20_000)]
     {
         for (elapsed_ms, state) in [(duration_ms - 1, JobState::Running), (1, JobState::Waiting)] {
-            shard.apply_and_check(elapsed_ms, WorkRequest::Deadline(id)).unwrap();
+            shard.apply_and_check(elapsed_ms, JobRequest::Deadline(id)).unwrap();
             assert_eq!(
                 (shard.jobs()[&id].state, shard.jobs()[&id].due_ms),
                 (state, 1),
@@ -458,10 +458,10 @@ fn restored_job_keeps_its_attempt_and_is_not_leased_while_paused() {
     let (mut shard, id) = shard_with_leased_job(1);
     shard.meta.restore =
         Some(RestoreState { restored_ms: 50_000, backup_watermark_ms: 0, resume: None });
-    shard.request(50_000, WorkRequest::Deadline(id));
+    shard.request(50_000, JobRequest::Deadline(id));
     assert_eq!((shard.jobs()[&id].state, shard.jobs()[&id].attempt), (JobState::Waiting, 1));
     let claim = shard.claim(vec![id]);
-    assert_eq!(shard.request(1, WorkRequest::Claim(claim)), WorkReply::Claimed(Vec::new()));
+    assert_eq!(shard.request(1, JobRequest::Claim(claim)), JobReply::Claimed(Vec::new()));
 }
 
 #[test]
@@ -485,14 +485,14 @@ fn finished_job_is_kept_while_paused_if_its_task_may_not_have_read_it() {
             jobs: vec![NewJob { spec, ..NewJob::default() }],
             until_ms: Vec::new(),
         };
-        shard.request(DAY_MS, WorkRequest::Submit(submit));
+        shard.request(DAY_MS, JobRequest::Submit(submit));
         let id = shard.jobs().into_keys().next().unwrap();
-        shard.request(0, WorkRequest::Cancel(id, AccessScope::Own(OWNER)));
+        shard.request(0, JobRequest::Cancel(id, AccessScope::Own(OWNER)));
         shard.meta.restore = Some(RestoreState { restored_ms, backup_watermark_ms, resume: None });
-        shard.request(DAY_MS, WorkRequest::Deadline(id));
+        shard.request(DAY_MS, JobRequest::Deadline(id));
         assert_eq!(shard.jobs().len(), kept, "{case}");
         shard.meta.restore = None;
-        shard.request(DAY_MS, WorkRequest::Deadline(id));
+        shard.request(DAY_MS, JobRequest::Deadline(id));
         assert_eq!(shard.jobs().len(), 0, "{case}");
     }
 }
@@ -503,10 +503,10 @@ fn dropped_attempts_stop_counting_against_quota() {
     let claim = shard.claim(vec![id]);
     // Let the first attempt's lease expire. The shard then writes the error text instead of the
     // worker, so the test covers both sources.
-    shard.apply_and_check(20_000, WorkRequest::Deadline(id)).unwrap();
+    shard.apply_and_check(20_000, JobRequest::Deadline(id)).unwrap();
     let mut sizes = Vec::new();
     for _ in 0..JobRow::ATTEMPTS_RETAINED + 2 {
-        shard.apply_and_check(1, WorkRequest::Claim(claim.clone())).unwrap();
+        shard.apply_and_check(1, JobRequest::Claim(claim.clone())).unwrap();
         let output = OutputRow { result: "42".into(), log_tail: "end".into(), stack: "at".into() };
         let release = Finish {
             report: Report::Release,
@@ -516,7 +516,7 @@ fn dropped_attempts_stop_counting_against_quota() {
             output,
         };
         let lease = *shard.leases.last().unwrap();
-        shard.apply_and_check(1, WorkRequest::Finish(lease, release)).unwrap();
+        shard.apply_and_check(1, JobRequest::Finish(lease, release)).unwrap();
         sizes.push(shard.jobs()[&id].attempt_bytes);
     }
     assert_eq!(sizes[sizes.len() - 3..], [u64::from(JobRow::ATTEMPTS_RETAINED) * (128 + 10); 3]);
@@ -537,7 +537,7 @@ fn job_replaced_after_it_was_chosen_is_not_claimed() {
     let id = shard.submit(replacement(0)).id;
     let stale_claim = shard.claim(vec![id]);
     assert_eq!(shard.submit(replacement(1)).id, id);
-    assert_eq!(shard.request(1, WorkRequest::Claim(stale_claim)), WorkReply::Claimed(Vec::new()));
+    assert_eq!(shard.request(1, JobRequest::Claim(stale_claim)), JobReply::Claimed(Vec::new()));
 }
 
 #[test]
@@ -554,12 +554,12 @@ fn replaced_job_remembers_a_bounded_number_of_idempotency_keys() {
 #[test]
 fn replacement_needs_no_quota_or_room_unless_it_grows() {
     let mut shard = TestShard::default();
-    shard.submit(NewJob { work: "ab".into(), ..replacement(0) });
-    for (number, work, expected) in
-        [(1, "cd", Ok(SubmitOutcome::Replaced)), (2, "efg", Err(WorkRejection::OverQuota))]
+    shard.submit(NewJob { input: "ab".into(), ..replacement(0) });
+    for (number, input, expected) in
+        [(1, "cd", Ok(SubmitOutcome::Replaced)), (2, "efg", Err(JobRejection::OverQuota))]
     {
-        let job = NewJob { work: work.into(), over_quota: true, ..replacement(number) };
-        let WorkReply::Submitted(mut replies) = shard.request(1, submission(job, 1)) else {
+        let job = NewJob { input: input.into(), over_quota: true, ..replacement(number) };
+        let JobReply::Submitted(mut replies) = shard.request(1, submission(job, 1)) else {
             panic!("the submission was rejected")
         };
         assert_eq!(replies.remove(0).map(|submitted| submitted.outcome), expected);
@@ -567,12 +567,12 @@ fn replacement_needs_no_quota_or_room_unless_it_grows() {
 }
 
 #[test]
-fn job_of_a_task_is_retried_unless_it_is_a_step_or_lost_its_work() {
+fn job_of_a_task_is_retried_unless_it_is_a_step_or_lost_its_input() {
     let (mut shard, task) = (TestShard::default(), TaskId::new(0, Slot(0), 1));
     let mut store_cancelled = |run, bytes| {
         let spec = JobSpec { task: Some(task), run, ..JobSpec::default() };
-        let work = vec![0u8; bytes].into();
-        shard.submit(NewJob { spec, work, is_precancelled: true, ..NewJob::default() }).id
+        let input = vec![0u8; bytes].into();
+        shard.submit(NewJob { spec, input, is_precancelled: true, ..NewJob::default() }).id
     };
     let ids = [
         store_cancelled(None, 16 << 20),
@@ -580,17 +580,17 @@ fn job_of_a_task_is_retried_unless_it_is_a_step_or_lost_its_work() {
         store_cancelled(Some(task), 1),
     ];
     let rejections =
-        ids.map(|id| match shard.request(1, WorkRequest::Retry(id, AccessScope::Own(OWNER))) {
-            WorkReply::Rejected(rejection) => Some(rejection),
+        ids.map(|id| match shard.request(1, JobRequest::Retry(id, AccessScope::Own(OWNER))) {
+            JobReply::Rejected(rejection) => Some(rejection),
             _ => None,
         });
     assert_eq!(
         rejections,
-        [None, Some(WorkRejection::WorkDropped(task)), Some(WorkRejection::OwnedByRun(task))]
+        [None, Some(JobRejection::InputDropped(task)), Some(JobRejection::OwnedByRun(task))]
     );
-    shard.request(1, WorkRequest::Cancel(ids[0], AccessScope::Own(OWNER)));
+    shard.request(1, JobRequest::Cancel(ids[0], AccessScope::Own(OWNER)));
     assert!(
-        !shard.jobs()[&ids[0]].is_work_dropped,
+        !shard.jobs()[&ids[0]].is_input_dropped,
         "a retry should free the job's share of the limit"
     );
 }
@@ -599,7 +599,7 @@ fn job_of_a_task_is_retried_unless_it_is_a_step_or_lost_its_work() {
 fn feed_records_each_job_and_attempt_that_ends() {
     use crate::tests::feed::{enable, kind, records};
 
-    fn check(shard: &mut TestShard, elapsed_ms: u64, request: WorkRequest) {
+    fn check(shard: &mut TestShard, elapsed_ms: u64, request: JobRequest) {
         let (before, recorded) = (shard.jobs(), records(&shard.rows).len());
         shard.apply_and_check(elapsed_ms, request.clone()).unwrap();
         let (after, mut expected) = (shard.jobs(), Vec::new());
@@ -629,7 +629,7 @@ fn feed_records_each_job_and_attempt_that_ends() {
         shard.meta.restore =
             Some(RestoreState { restored_ms: 0, backup_watermark_ms: 0, resume: None });
         for id in shard.jobs().into_keys() {
-            check(&mut shard, 25 * 3_600_000, WorkRequest::Deadline(id));
+            check(&mut shard, 25 * 3_600_000, JobRequest::Deadline(id));
         }
     }
 }

@@ -23,7 +23,7 @@ fn copy_state(shard: &TestShard) -> Option<CopyState> {
 
 /// Returns a shard with the dead letter `a@2001`, and the ID of the task that delivers its copy.
 fn shard_with_copy(url: &str) -> (TestShard, TaskId) {
-    let mut shard = script::shard_after(with_copy(url), 1_000, "register a due=2000");
+    let mut shard = script::shard_after(with_copy(url), 1_000, "create a due=2000");
     submit(&mut shard, 2_001, script::request("settle a 0.1 failed"));
     let Some(CopyState::InProgress(id)) = copy_state(&shard) else { panic!("no copy") };
     (shard, id)
@@ -113,10 +113,10 @@ fn copy_ends_if_it_is_declined_or_its_runs_keep_failing() {
 
 #[test]
 fn only_recurring_tasks_have_a_limit_on_pending_copies() {
-    for (register, is_copied) in
-        [("register a due=2000", true), ("register a due=2000 every=1000", false)]
+    for (create, is_copied) in
+        [("create a due=2000", true), ("create a due=2000 every=1000", false)]
     {
-        let mut shard = script::shard_after(with_copy("tcp://graveyard:1"), 1_000, register);
+        let mut shard = script::shard_after(with_copy("tcp://graveyard:1"), 1_000, create);
         let key = Key::usage(GROUP, owner("me"));
         let stored: UsageRow = shard.get(&key).unwrap();
         let (dead_letters, pending_copies) = (PENDING_COPIES_MAX, PENDING_COPIES_MAX);
@@ -125,6 +125,6 @@ fn only_recurring_tasks_have_a_limit_on_pending_copies() {
         let settle = script::request("settle a 0.1 failed");
         shard.apply_unvalidated(vec![script::batch(three_attempts(), 2_001, settle)]);
         let state = copy_state(&shard).expect("the dead letter should be stored");
-        assert_eq!(matches!(state, CopyState::InProgress(_)), is_copied, "{register}: {state:?}");
+        assert_eq!(matches!(state, CopyState::InProgress(_)), is_copied, "{create}: {state:?}");
     }
 }

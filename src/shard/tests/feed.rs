@@ -93,10 +93,10 @@ fn shard_after(requests: &[&str]) -> TestShard {
 #[test]
 fn occurrences_are_recorded_under_the_id_that_the_receiver_sees() {
     let shard = shard_after(&[
-        "register a due=1000 every=500 missed=skip",
+        "create a due=1000 every=500 missed=skip",
         "settle a 0.1 ok",
         "cancel a not-dispatched",
-        "register b due=4900 every=10000 overlap",
+        "create b due=4900 every=10000 overlap",
         "detach b 0 c",
         "settle c 0.1 ok",
     ]);
@@ -124,9 +124,9 @@ fn notices_and_other_namespaces_are_not_recorded() {
     let mut shard = shard_after(&[]);
     let other_namespace = Owner { namespace: NamespaceId(9), ..owner("me") };
     for owner in [Owner::notices_in(NAMESPACE), other_namespace] {
-        let Request::Register(register) = script::request("register a due=5") else { panic!() };
+        let Request::Create(create) = script::request("create a due=5") else { panic!() };
         let requests =
-            [Request::Register(Register { owner, ..register }), script::request("settle a 0.1 ok")];
+            [Request::Create(Create { owner, ..create }), script::request("settle a 0.1 ok")];
         let applied = shard.apply_unvalidated(requests.map(|request| batch_at(9, request)).into());
         assert_eq!(applied[1].replies, [Reply::Settled]);
     }
@@ -135,7 +135,7 @@ fn notices_and_other_namespaces_are_not_recorded() {
 
 #[test]
 fn cursor_from_another_feed_gets_a_gap_and_all_records() {
-    let shard = shard_after(&["register a due=5", "settle a 0.1 ok"]);
+    let shard = shard_after(&["create a due=5", "settle a 0.1 ok"]);
     let position = |epoch, number| FeedPosition { epoch, number };
     for position in [position(0, 7), position(1, 7), position(u64::MAX, u64::MAX)] {
         let page = read_page(&shard, Cursor { position, read_until_ms: 5 }, 10, 3_000);
@@ -205,10 +205,10 @@ impl Model {
         self.submit(shard, Request::Feed(Box::new(request)));
     }
 
-    fn register(&mut self) {
-        let Request::Register(register) = script::request("register a due=5") else { panic!() };
+    fn create(&mut self) {
+        let Request::Create(create) = script::request("create a due=5") else { panic!() };
         let id = TaskId::new(self.now_ms, Slot(7), 0);
-        self.submit(self.cluster.owner, Request::Register(Register { id, ..register }));
+        self.submit(self.cluster.owner, Request::Create(Create { id, ..create }));
         self.cluster.attempts.insert(id, 1);
     }
 
@@ -348,7 +348,7 @@ fn simulate(rng: &mut StdRng, is_lossy: bool) -> Result<(), String> {
         let shard = rng.random_range(0..2);
         let may_lose = is_lossy && model.cluster.migrations > 0;
         match rng.random_range(0..100) {
-            0..20 => model.register(),
+            0..20 => model.create(),
             20..30 => model.finish(FeedOutcome::Succeeded),
             30..50 => model.finish(FeedOutcome::Failed),
             50..54 => model.finish(FeedOutcome::Cancelled),

@@ -33,7 +33,7 @@ fn encoding_is_unchanged() {
             let key: &[u8] = key.as_ref();
             let line = format!("row {} {}\n", HEXLOWER.encode(key), HEXLOWER.encode(&value));
             hash.update(&line);
-            if matches!(parse_state(key).unwrap().1, Parsed::Work(_) | Parsed::Run(_)) {
+            if matches!(parse_state(key).unwrap().1, Parsed::Job(_) | Parsed::Run(_)) {
                 by_tag.entry(key[2]).or_insert(line);
             }
         }

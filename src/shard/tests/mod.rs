@@ -17,9 +17,9 @@ mod task_keys;
 use std::collections::{BTreeMap, BTreeSet};
 
 use boomerang_core::{
-    Backoff, Callback, ClientLimits, ClientNumber, DeadLetterId, DedupHash, Failure, FailureClass,
-    Grants, Headers, Missed, NamespaceId, Outcome, Owner, Policy, Protocol, Recurrence, Retry,
-    Role as ClientRole, SLOTS, Slot, Tags,
+    Backoff, Callback, ClientLimits, ClientNumber, DeadLetterId, Failure, FailureClass, Grants,
+    Headers, IdempotencyHash, Missed, NamespaceId, Outcome, Owner, Policy, Protocol, Recurrence,
+    Retry, Role as ClientRole, SLOTS, Slot, Tags,
 };
 use boomerang_faults::Fault;
 use boomerang_schema::codec;
@@ -27,7 +27,7 @@ use boomerang_schema::format::Format;
 use boomerang_schema::keys::{Parsed, parse_state};
 use boomerang_schema::overlay::{MemoryRows, get_row};
 use boomerang_schema::rows::{
-    AuditRow, ChildTasksRow, ClientRow, CopyState, DeadLetterRow, DedupRow, HistoryUseRow,
+    AuditRow, ChildTasksRow, ClientRow, CopyState, DeadLetterRow, HistoryUseRow, IdempotencyRow,
     LabelUseRow, NEVER, PayloadId, PayloadRow, PayloadUsesRow, Schedule, ScheduleRow, SenderRow,
     TaskKeyRow, UsageRow,
 };
@@ -139,7 +139,7 @@ impl TestShard {
         let (mut tags, mut by_client, mut by_tag) = (0, 0, 0);
         let (mut labels, mut by_label) = (BTreeMap::<Key, LabelUseRow>::new(), 0);
         let mut label_uses = BTreeMap::new();
-        let (mut dedups, mut dedup_expiries) = (BTreeSet::new(), BTreeSet::new());
+        let (mut idempotency_rows, mut idempotency_expiries) = (BTreeSet::new(), BTreeSet::new());
         let mut policy_uses: BTreeMap<PolicyId, u64> = BTreeMap::new();
         let mut payload_uses: BTreeMap<PayloadId, u64> = BTreeMap::new();
         let mut use_payload = |payload: &Payload| {
@@ -268,15 +268,15 @@ impl TestShard {
                         );
                     }
                 }
-                Parsed::Dedup(hash) => {
-                    let row: DedupRow = self.get(key).unwrap();
-                    dedups.insert((row.expires_ms, hash));
+                Parsed::Idempotency(hash) => {
+                    let row: IdempotencyRow = self.get(key).unwrap();
+                    idempotency_rows.insert((row.expires_ms, hash));
                 }
                 // The row may list a key that has since been reused with a later expiry time.
-                Parsed::DedupExpiry(expires_ms, first) => {
-                    let hashes: Vec<DedupHash> = self.get(key).unwrap();
+                Parsed::IdempotencyExpiry(expires_ms, first) => {
+                    let hashes: Vec<IdempotencyHash> = self.get(key).unwrap();
                     assert_eq!(hashes[0], first, "an expiry row should be keyed by its first hash");
-                    dedup_expiries.extend(hashes.into_iter().map(|hash| (expires_ms, hash)));
+                    idempotency_expiries.extend(hashes.into_iter().map(|hash| (expires_ms, hash)));
                 }
                 Parsed::History(..) | Parsed::HistoryByTag(_) | Parsed::Calendar(_) => {}
                 Parsed::DueIndex(due_ms, id) => {
@@ -395,7 +395,7 @@ impl TestShard {
         let total: u64 = labels.into_values().map(LabelUseRow::total).sum();
         assert_eq!(by_label, total, "every label index entry should belong to a task");
         assert!(
-            dedups.is_subset(&dedup_expiries),
+            idempotency_rows.is_subset(&idempotency_expiries),
             "every idempotency key must be in the expiry index, or it is never pruned"
         );
     }
@@ -441,8 +441,8 @@ fn owner(name: &str) -> Owner {
     }
 }
 
-fn sender_hash(name: &str) -> DedupHash {
-    DedupHash::new(owner("me"), name).unwrap()
+fn sender_hash(name: &str) -> IdempotencyHash {
+    IdempotencyHash::new(owner("me"), name).unwrap()
 }
 
 fn dead_letter_id(text: &str) -> DeadLetterId {
@@ -515,10 +515,10 @@ fn replaced_schedule_does_not_recur() {
         let mut shard = script::shard_after(
             three_attempts(),
             1_000,
-            "register a due=5000 every=1000 schedule=n.1",
+            "create a due=5000 every=1000 schedule=n.1",
         );
         boomerang_faults::on_this_thread(fault);
-        let replacement = script::request("register b due=5000 every=1000 schedule=n.2 keep-phase");
+        let replacement = script::request("create b due=5000 every=1000 schedule=n.2 keep-phase");
         shard.apply(vec![script::batch(three_attempts(), 1_001, replacement)]);
         boomerang_faults::on_this_thread(&[]);
         shard.meta.pending
@@ -546,10 +546,10 @@ fn time_and_watermark_are_monotonic() {
 #[test]
 fn clock_rewind_preserves_in_flight_status() {
     let cancelled_after = |fault: &[Fault]| {
-        let mut shard = script::shard_after(three_attempts(), 1_000, "register a due=5000");
+        let mut shard = script::shard_after(three_attempts(), 1_000, "create a due=5000");
         for name in ["b", "c", "e"] {
-            let register = script::request(&format!("register {name} due=7000"));
-            shard.apply(vec![script::batch(three_attempts(), 1_000, register)]);
+            let create = script::request(&format!("create {name} due=7000"));
+            shard.apply(vec![script::batch(three_attempts(), 1_000, create)]);
         }
         let submit = |shard: &mut TestShard, now_ms, request: &str| {
             shard
@@ -576,7 +576,7 @@ fn clock_rewind_preserves_in_flight_status() {
         boomerang_faults::on_this_thread(&[]);
         assert_eq!(applied.effects, [Effect::ClockRewound]);
         assert_eq!((shard.meta.now_ms, shard.meta.watermark_ms), (2_000, 3_000));
-        submit(&mut shard, 2_001, "register d due=5000");
+        submit(&mut shard, 2_001, "create d due=5000");
         // The rewind marked these tasks as possibly in flight. Neither pausing nor resuming clears
         // that marker.
         submit(&mut shard, 2_001, "pause b unknown");
@@ -588,7 +588,7 @@ fn clock_rewind_preserves_in_flight_status() {
     assert_eq!(
         cancelled_after(&[]),
         [false, false, false, false, true],
-        "only the task registered after the rewind should be cancelled as undispatched"
+        "only the task created after the rewind should be cancelled as undispatched"
     );
     assert_eq!(
         cancelled_after(&[Fault::RewindLosesInFlight]),
@@ -608,7 +608,7 @@ fn edit_exceeding_datagram_size_is_rejected() {
         shard.apply(vec![batch]).remove(0).replies.remove(0)
     };
     let id = id_of("a");
-    reply_to(Request::Register(Register {
+    reply_to(Request::Create(Create {
         id,
         owner: owner("me"),
         client: client("me"),
@@ -616,7 +616,7 @@ fn edit_exceeding_datagram_size_is_rejected() {
         due_ms: 2_000,
         recurrence: None,
         tags: None,
-        dedup: None,
+        idempotency: None,
         sequence: None,
         payload: bytes::Bytes::new(),
         headers: None,
@@ -699,7 +699,7 @@ fn due_index_start_never_passes_first_row() {
         let mut probe = shard.probe();
         for (now_ms, (name, due_ms)) in (1..).zip(requests) {
             let request = match due_ms {
-                Some(due_ms) => script::request(&format!("register {name} due={due_ms}")),
+                Some(due_ms) => script::request(&format!("create {name} due={due_ms}")),
                 None => Request::DueIndexProbe(probe),
             };
             // Each probe reports the state from one request earlier.
@@ -823,12 +823,12 @@ fn migrated_slots_behave_like_unmigrated_ones() {
             for _ in 0..rng.random_range(1..3) {
                 let import =
                     MigrationStep::Import { policies: policies.clone(), rows: rows.to_vec() };
-                assert_eq!(target.step(import), Reply::Stored);
+                assert_eq!(target.step(import), Reply::Done);
             }
         }
         assert_eq!(
             target.step(MigrationStep::Acquire { slots: all_slots.clone(), watermarks }),
-            Reply::Stored
+            Reply::Done
         );
         target.validate();
         let late_import = MigrationStep::Import { policies, rows: rows.clone() };
@@ -839,7 +839,7 @@ fn migrated_slots_behave_like_unmigrated_ones() {
         );
         let keys: Vec<bytes::Bytes> = rows.into_iter().map(|(key, _)| key).collect();
         for _ in 0..2 {
-            assert_eq!(source.step(MigrationStep::Clear { keys: keys.clone() }), Reply::Stored);
+            assert_eq!(source.step(MigrationStep::Clear { keys: keys.clone() }), Reply::Done);
         }
         source.validate();
         assert_eq!(
@@ -852,7 +852,7 @@ fn migrated_slots_behave_like_unmigrated_ones() {
         for batch in rest {
             let source_replies = source.apply(vec![batch.clone()]).remove(0).replies;
             let is_rejected =
-                |reply: &Reply| matches!(reply, Reply::WrongShard | Reply::Stale | Reply::Stored);
+                |reply: &Reply| matches!(reply, Reply::WrongShard | Reply::Stale | Reply::Done);
             assert!(
                 source_replies.iter().all(is_rejected),
                 "the source must reject requests: {source_replies:?}"
@@ -871,10 +871,11 @@ fn migrated_slots_behave_like_unmigrated_ones() {
             rows.retain(|(key, value)| {
                 let is_idempotency_key = matches!(
                     parse_state(&[&[0, 1], &key[..]].concat()),
-                    Some((_, Parsed::Dedup(_)))
+                    Some((_, Parsed::Idempotency(_)))
                 );
                 !is_idempotency_key
-                    || codec::decode::<DedupRow>(value).unwrap().expires_ms > shard.meta.now_ms
+                    || codec::decode::<IdempotencyRow>(value).unwrap().expires_ms
+                        > shard.meta.now_ms
             });
             rows
         };
@@ -894,8 +895,8 @@ fn migrated_slots_behave_like_unmigrated_ones() {
 fn stale_migration_step_deletes_nothing() {
     let all_slots: SlotSet = (0..SLOTS).map(Slot).collect();
     let [mut shard, _] = empty_shards();
-    let hash = DedupHash::new(owner("me"), "key").unwrap();
-    let register = Request::Register(Register {
+    let hash = IdempotencyHash::new(owner("me"), "key").unwrap();
+    let create = Request::Create(Create {
         id: id_of("a"),
         owner: owner("me"),
         client: client("me"),
@@ -903,7 +904,7 @@ fn stale_migration_step_deletes_nothing() {
         due_ms: 2_000,
         recurrence: None,
         tags: None,
-        dedup: Some(Dedup { hash, expires_ms: 5_000, request_hash: None }),
+        idempotency: Some(Idempotency { hash, expires_ms: 5_000, request_hash: None }),
         sequence: None,
         payload: vec![b'p'; 2_000].into(),
         headers: None,
@@ -915,7 +916,7 @@ fn stale_migration_step_deletes_nothing() {
     shard.apply(vec![Batch {
         now_ms: 1_000,
         policies: vec![three_attempts()],
-        requests: vec![register],
+        requests: vec![create],
         ..Batch::default()
     }]);
     let (rows, policies) = (shard.slot_rows(), shard.policies());
@@ -926,11 +927,11 @@ fn stale_migration_step_deletes_nothing() {
     else {
         panic!("the source should release the slots")
     };
-    assert_eq!(shard.step(clear()), Reply::Stored);
+    assert_eq!(shard.step(clear()), Reply::Done);
     assert_eq!(shard.slot_rows(), []);
     assert_eq!(
         shard.step_of_migration(2, MigrationStep::Import { policies, rows: rows.clone() }),
-        Reply::Stored
+        Reply::Done
     );
     assert_eq!(
         shard.step(clear()),
@@ -1041,9 +1042,9 @@ fn random_log(rng: &mut StdRng) -> Vec<Batch> {
                         *[Missed::Once, Missed::Skip, Missed::All { max: 2 }].choose(rng).unwrap();
                     recurrence.count = *[None, Some(4)].choose(rng).unwrap();
                     let key = ["k", "l"].choose(rng).unwrap();
-                    let hash = DedupHash::new(owner("me"), key).unwrap();
+                    let hash = IdempotencyHash::new(owner("me"), key).unwrap();
                     let name = ["me", "you"].choose(rng).unwrap();
-                    Request::Register(Register {
+                    Request::Create(Create {
                         id,
                         owner: owner(name),
                         client: client(name),
@@ -1053,7 +1054,7 @@ fn random_log(rng: &mut StdRng) -> Vec<Batch> {
                         tags: rng
                             .random_ratio(1, 4)
                             .then(|| Tags::new("n", [("k".into(), "v".into())]).unwrap()),
-                        dedup: rng.random_ratio(1, 4).then_some(Dedup {
+                        idempotency: rng.random_ratio(1, 4).then_some(Idempotency {
                             hash,
                             expires_ms: now_ms + 300,
                             request_hash: rng.random_ratio(1, 2).then_some([1; 8]),
@@ -1137,7 +1138,7 @@ fn random_log(rng: &mut StdRng) -> Vec<Batch> {
                         access_scope: AccessScope::Namespace(NamespaceId::DEFAULT),
                         dispatch_status,
                         copy,
-                        dedup: None,
+                        idempotency: None,
                     })
                 }
                 14 => {
@@ -1156,9 +1157,9 @@ fn random_log(rng: &mut StdRng) -> Vec<Batch> {
                 }
                 20 => Request::DueIndexProbe(probe),
                 12 => {
-                    let hash = DedupHash::new(owner("me"), "k").unwrap();
+                    let hash = IdempotencyHash::new(owner("me"), "k").unwrap();
                     Request::Prune(Prune {
-                        dedup: vec![(now_ms.saturating_sub(10), hash)],
+                        idempotency: vec![(now_ms.saturating_sub(10), hash)],
                         ..Prune::default()
                     })
                 }
@@ -1242,11 +1243,11 @@ fn client_and_api_key_lifecycle() {
     // The last column is the total number of rows. Each stored action adds an audit log row, and
     // the first action also creates the access metadata row.
     for (case, action, admin_namespace, reply, rows) in [
-        ("the first client", put("orders", "one", Some(vec![1])), None, Reply::Stored, 3),
+        ("the first client", put("orders", "one", Some(vec![1])), None, Reply::Done, 3),
         ("the first client again", put("orders", "two", Some(vec![2])), None, Reply::Exists, 3),
-        ("a key", key("k1", "orders", None), None, Reply::Stored, 5),
+        ("a key", key("k1", "orders", None), None, Reply::Done, 5),
         ("a key for an unknown client", key("k3", "nobody", None), None, Reply::NotFound, 5),
-        ("a key rotation", key("k2", "orders", Some(("k1", 9))), None, Reply::Stored, 7),
+        ("a key rotation", key("k2", "orders", Some(("k1", 9))), None, Reply::Done, 7),
         (
             "rotation of an unknown key",
             key("k3", "orders", Some(("k9", 9))),
@@ -1255,11 +1256,11 @@ fn client_and_api_key_lifecycle() {
             7,
         ),
         ("revocation from another namespace", revoke("k1"), other_namespace, Reply::OutOfScope, 7),
-        ("a revocation", revoke("k1"), None, Reply::Stored, 7),
+        ("a revocation", revoke("k1"), None, Reply::Done, 7),
         ("a repeated revocation", revoke("k1"), None, Reply::NotFound, 7),
-        ("a new password keeps the keys", put("orders", "three", None), None, Reply::Stored, 8),
+        ("a new password keeps the keys", put("orders", "three", None), None, Reply::Done, 8),
         ("removal with the wrong number", remove(2), None, Reply::NotFound, 8),
-        ("removal deletes the client's keys", remove(1), None, Reply::Stored, 7),
+        ("removal deletes the client's keys", remove(1), None, Reply::Done, 7),
         ("a repeated removal", remove(1), None, Reply::NotFound, 7),
     ] {
         assert_eq!(submit(administer(action, admin_namespace)), (reply, rows), "{case}");
@@ -1272,7 +1273,7 @@ fn client_and_api_key_lifecycle() {
 #[test]
 fn overlapping_occurrences_are_capped() {
     let mut shard =
-        script::shard_after(three_attempts(), 1000, "register a due=2000 every=1 overlap");
+        script::shard_after(three_attempts(), 1000, "create a due=2000 every=1 overlap");
     let limit = crate::recur::CHILD_TASKS_MAX as u64;
     for occurrence in 0..=limit {
         let child_task = TaskId::new(9, id_of("a").slot(), occurrence);
@@ -1295,7 +1296,7 @@ fn dead_letter_copy_is_delivered() {
         dead_letter: Some("tcp://graveyard:1".into()),
         ..policy(Retry { attempts_max: 1, ..three_attempts().retry })
     };
-    let mut shard = script::shard_after(with_copy, 1000, "register a due=2000 name=n");
+    let mut shard = script::shard_after(with_copy, 1000, "create a due=2000 name=n");
     let submit = |shard: &mut TestShard, now_ms, requests| {
         shard
             .apply(vec![Batch {
@@ -1362,16 +1363,16 @@ fn cancel_targets_only_jobs_that_may_exist() {
         ("", "pause a not-dispatched; cancel a unknown", None),
         ("every=1000", "settle a 0.1 ok; cancel a in-flight=0.1", None),
         ("every=1000 overlap", "detach a 0 b; cancel a not-dispatched", Some(&child_key)),
-        ("every=1000 schedule=n.1", "register b due=9000 every=1000 schedule=n.2", None),
+        ("every=1000 schedule=n.1", "create b due=9000 every=1000 schedule=n.2", None),
         (
             "every=1000 schedule=n.1",
-            "pause a in-flight=0.1; register b due=9000 every=1000 schedule=n.2",
+            "pause a in-flight=0.1; create b due=9000 every=1000 schedule=n.2",
             Some(&own_key),
         ),
     ];
     for (options, requests, key) in cases {
         let mut shard =
-            script::shard_after(to_queue.clone(), 1000, &format!("register a due=2000 {options}"));
+            script::shard_after(to_queue.clone(), 1000, &format!("create a due=2000 {options}"));
         let mut effects = Vec::new();
         for request in requests.split("; ").map(script::request) {
             effects =
@@ -1417,7 +1418,7 @@ fn history_is_limited_per_client_and_hour() {
             ["busy", "quiet"].into_iter().flat_map(|name| (0..count).map(move |n| (name, n)))
         {
             let id = TaskId::new(now_ms, Slot(name.len() as u16), n);
-            requests.push(Request::Register(Register {
+            requests.push(Request::Create(Create {
                 id,
                 owner: owner(name),
                 client: client(name),
@@ -1425,7 +1426,7 @@ fn history_is_limited_per_client_and_hour() {
                 due_ms: now_ms,
                 recurrence: None,
                 tags: None,
-                dedup: None,
+                idempotency: None,
                 sequence: None,
                 payload: bytes::Bytes::new(),
                 headers: None,
@@ -1514,7 +1515,7 @@ fn history_is_optional_and_pruned_by_hour() {
         for history_per_client_max in [u64::MAX, 0] {
             let now_ms = HOUR * hour + 5;
             let id = TaskId::new(now_ms, Slot(0), history_per_client_max);
-            let register = Register {
+            let create = Create {
                 id,
                 owner: owner("me"),
                 client: client("me"),
@@ -1522,7 +1523,7 @@ fn history_is_optional_and_pruned_by_hour() {
                 due_ms: now_ms,
                 recurrence: None,
                 tags: None,
-                dedup: None,
+                idempotency: None,
                 sequence: None,
                 payload: bytes::Bytes::new(),
                 headers: None,
@@ -1540,7 +1541,7 @@ fn history_is_optional_and_pruned_by_hour() {
                 dispatched_ms: now_ms,
                 plan: None,
             };
-            let requests = vec![Request::Register(register), Request::Settle(settle)];
+            let requests = vec![Request::Create(create), Request::Settle(settle)];
             shard.apply(vec![Batch {
                 now_ms,
                 history_per_client_max,

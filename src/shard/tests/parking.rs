@@ -40,7 +40,7 @@ fn unpark_request() -> Request {
 /// A shard whose task `a` was parked at its due time, 2,000 ms.
 fn parked(maybe_in_flight: bool) -> TestShard {
     let mut shard = TestShard::default();
-    run(&mut shard, 1_000, "register a due=2000");
+    run(&mut shard, 1_000, "create a due=2000");
     assert_eq!(submit(&mut shard, 2_000, park_request(park(maybe_in_flight))), Reply::Settled);
     shard
 }
@@ -60,7 +60,7 @@ fn parked_task_is_in_flight_only_if_it_was_before_or_is_unparked() {
 #[test]
 fn outdated_park_request_is_stale() {
     let mut shard = TestShard::default();
-    run(&mut shard, 1_000, "register a due=2000");
+    run(&mut shard, 1_000, "create a due=2000");
     for outdated in [
         Park { term: 1, ..park(false) },
         Park { version: 2, ..park(false) },
@@ -104,7 +104,7 @@ fn unparked_task_is_still_overdue_after_a_restore() {
 /// A shard whose task `a` has the key `k`, and was parked at 2,000 ms.
 fn parked_with_key(maybe_in_flight: bool) -> TestShard {
     let mut shard = TestShard::default();
-    run(&mut shard, 1_000, "register a due=2000 task-key=k");
+    run(&mut shard, 1_000, "create a due=2000 task-key=k");
     assert_eq!(submit(&mut shard, 2_000, park_request(park(maybe_in_flight))), Reply::Settled);
     shard
 }
@@ -112,7 +112,7 @@ fn parked_with_key(maybe_in_flight: bool) -> TestShard {
 #[test]
 fn parked_task_is_replaced_in_place() {
     let mut shard = parked_with_key(false);
-    let reply = run(&mut shard, 3_000, "register b due=2000 task-key=k replace");
+    let reply = run(&mut shard, 3_000, "create b due=2000 task-key=k replace");
     assert_eq!(reply, Reply::Replaced { id: id_of("a"), due_ms: 2_000 });
     assert_eq!((shard.meta.pending, shard.meta.parked), (1, 0));
     let reply = submit(&mut shard, 3_000, park_request(park(false)));
@@ -122,11 +122,11 @@ fn parked_task_is_replaced_in_place() {
 #[test]
 fn parked_task_and_its_follower_migrate() {
     let mut source = parked_with_key(true);
-    let reply = run(&mut source, 3_000, "register b due=3000 task-key=k replace");
+    let reply = run(&mut source, 3_000, "create b due=3000 task-key=k replace");
     assert_eq!(reply, Reply::Replaced { id: id_of("b"), due_ms: 3_000 });
-    run(&mut source, 3_000, "register c due=3000 task-key=finished");
+    run(&mut source, 3_000, "create c due=3000 task-key=finished");
     run(&mut source, 3_000, "settle c 0.1 ok");
-    run(&mut source, 3_000, "register d due=3000");
+    run(&mut source, 3_000, "create d due=3000");
     let park_d = Park { id: id_of("d"), due_ms: 3_000, ..park(false) };
     assert_eq!(submit(&mut source, 3_000, park_request(park_d)), Reply::Settled);
 
@@ -149,12 +149,12 @@ fn parked_task_and_its_follower_migrate() {
     source.validate();
     assert_eq!((source.slot_rows().len(), source.meta.parked), (0, 0));
 
-    let finished = DedupHash::for_task_key(owner("me"), "finished").unwrap();
+    let finished = IdempotencyHash::for_task_key(owner("me"), "finished").unwrap();
     let row = target.get::<TaskKeyRow>(&Key::finished_task_key(GROUP, 3_000, finished));
     assert_eq!(row.map(|row| row.holder), Some(id_of("c")));
     let reply = run(&mut target, 5_000, "cancel d unknown");
     assert_eq!(reply, Reply::Cancelled, "the source's watermark should not cover a parked task");
-    let reply = run(&mut target, 5_000, "register e due=5000 task-key=k replace");
+    let reply = run(&mut target, 5_000, "create e due=5000 task-key=k replace");
     assert_eq!(reply, Reply::Replaced { id: id_of("b"), due_ms: 5_000 });
     submit(&mut target, 6_000, unpark_request());
     assert!(cursor(&target).is_unparked());

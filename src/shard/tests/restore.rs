@@ -56,7 +56,7 @@ fn restored(requests: &[&str]) -> TestShard {
 
 #[test]
 fn restore_raises_fence_and_watermark_and_pauses() {
-    let mut shard = restored(&["register a due=5000", "register b due=15000"]);
+    let mut shard = restored(&["create a due=5000", "create b due=15000"]);
     assert_eq!((shard.fence_base(), shard.meta.is_paused()), (RESTORED_MS, true));
     // The old cluster may have delivered "a". Nothing can have delivered "b".
     assert_eq!(shard.run(16_000, "cancel a unknown"), Reply::TooLate { occurrence: 0, attempt: 1 });
@@ -65,7 +65,7 @@ fn restore_raises_fence_and_watermark_and_pauses() {
     shard.restore(17_000);
     assert_eq!(shard.fence_base(), 17_000, "a second restore must not add to the fence");
     assert_eq!(shard.meta.own_watermark_ms(), 1_000);
-    assert_eq!(shard.resume(OverdueAction::Fire), Reply::Stored);
+    assert_eq!(shard.resume(OverdueAction::Fire), Reply::Done);
     assert_eq!(shard.meta.watermark_ms, RESUMED_MS, "the entry's watermark should take effect");
     assert_eq!(shard.resume(OverdueAction::Skip), Reply::Exists);
 
@@ -125,12 +125,12 @@ fn overdue_tasks_are_skipped_or_dead_lettered_once() {
         [(OverdueAction::Skip, "skipped", 0), (OverdueAction::DeadLetter, "dead", 4)]
     {
         let mut shard = restored(&[
-            "register a due=5000",
-            "register b due=5000 every=4000 missed=all:9",
-            "register c due=5000 timetable=5000",
-            "register d due=1000",
+            "create a due=5000",
+            "create b due=5000 every=4000 missed=all:9",
+            "create c due=5000 timetable=5000",
+            "create d due=1000",
             "settle d 0.1 failed",
-            "register e due=20000",
+            "create e due=20000",
         ]);
         assert_eq!(shard.settle_overdue("a"), Reply::Stale, "delivery is still paused");
         shard.resume(overdue);
@@ -157,14 +157,14 @@ fn overdue_tasks_are_skipped_or_dead_lettered_once() {
 #[test]
 fn task_that_a_client_adds_or_moves_is_not_overdue() {
     let mut shard = restored(&[
-        "register a due=30000",
-        "register b due=30000",
-        "register c due=5000",
-        "register d due=15000",
+        "create a due=30000",
+        "create b due=30000",
+        "create c due=5000",
+        "create d due=15000",
     ]);
-    let Request::Register(register) = script::request("register n due=5000") else { panic!() };
+    let Request::Create(create) = script::request("create n due=5000") else { panic!() };
     let new = TaskId::new(RESTORED_MS, Slot(7), 1);
-    shard.submit(RESTORED_MS, Request::Register(Register { id: new, ..register }));
+    shard.submit(RESTORED_MS, Request::Create(Create { id: new, ..create }));
     shard.run(11_000, "pause c unknown");
     shard.run(11_000, "pause d unknown");
     shard.resume(OverdueAction::Skip);
@@ -186,7 +186,7 @@ fn task_that_a_client_adds_or_moves_is_not_overdue() {
 
 #[test]
 fn task_that_waited_for_its_job_continues_after_the_resume() {
-    let mut shard = restored(&["register a due=1000 every=4000"]);
+    let mut shard = restored(&["create a due=1000 every=4000"]);
     shard.resume(OverdueAction::Skip);
     shard.run(RESUMED_MS, "settle a 0.1 ok");
     assert_eq!(shard.history(id_of("a")), "0 acknowledged, 1-4 skipped");
@@ -195,9 +195,9 @@ fn task_that_waited_for_its_job_continues_after_the_resume() {
 #[test]
 fn pause_makes_existing_tasks_overdue_and_keeps_a_restore() {
     let mut shard = TestShard::default();
-    shard.run(1_000, "register a due=5000");
-    assert_eq!(shard.submit(1_000, Request::PauseDelivery), Reply::Stored);
-    assert_eq!(shard.resume(OverdueAction::Skip), Reply::Stored);
+    shard.run(1_000, "create a due=5000");
+    assert_eq!(shard.submit(1_000, Request::PauseDelivery), Reply::Done);
+    assert_eq!(shard.resume(OverdueAction::Skip), Reply::Done);
     assert_eq!(shard.settle_overdue("a"), Reply::Settled);
     assert_eq!(restored(&[]).submit(RESUMED_MS, Request::PauseDelivery), Reply::Exists);
 }
@@ -206,10 +206,10 @@ fn pause_makes_existing_tasks_overdue_and_keeps_a_restore() {
 fn clock_repair_rewinds_interval_tasks() {
     const AHEAD_MS: InstantMs = 1_000_000;
     let mut shard = TestShard::default();
-    shard.run(1_000, "register a due=2000 every=1000");
-    shard.run(1_000, "register b due=2000 every=1000");
-    shard.run(1_000, "register c due=500000 every=1000");
-    shard.run(1_000, "register d due=2000000 every=1000");
+    shard.run(1_000, "create a due=2000 every=1000");
+    shard.run(1_000, "create b due=2000 every=1000");
+    shard.run(1_000, "create c due=500000 every=1000");
+    shard.run(1_000, "create d due=2000000 every=1000");
     for name in ["a", "b", "c"] {
         shard.run(AHEAD_MS, &format!("catch-up {name} 0"));
     }

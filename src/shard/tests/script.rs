@@ -7,14 +7,14 @@
 //! | --- | --- |
 //! | `# ...` | A comment |
 //! | `policy attempts=1 interval=0` | Retry policy of later tasks. Default: 3 attempts, 100 ms |
-//! | `1000 register a due=2000 -> due 2000, a at 2000` | One request at 1000 ms: reply, effects |
+//! | `1000 create a due=2000 -> due 2000, a at 2000` | One request at 1000 ms: reply, effects |
 //! | `show history a -> 0 acknowledged` | Inspects the stored state |
 //!
 //! Tasks are named by one letter and belong to the client "me". Each batch raises the dispatch
 //! watermark to its own time. The requests are:
 //!
 //! ```text
-//! register a due=5 [every=3 [missed=skip|all:2] [count=4] [until=9] [overlap]] [name=n]
+//! create a due=5 [every=3 [missed=skip|all:2] [count=4] [until=9] [overlap]] [name=n]
 //!                  [key=k..expiry] [request-hash=2] [sequence=sender.number/acknowledged-below]
 //!                  [schedule=n.definition [keep-phase]] [over-quota]
 //!                  [task-key=k [reject | replace [held=a STATUS]]]
@@ -210,7 +210,7 @@ enum Show {
     Task(TaskId),
     History(TaskId),
     DeadLetter(DeadLetterId),
-    Sender(DedupHash),
+    Sender(IdempotencyHash),
 }
 
 impl Line {
@@ -265,7 +265,7 @@ fn parse_request(words: &mut Words<'_>) -> Result<Request, String> {
     let verb = words.next("a request")?;
     let mut task = || parse_task(words.next("a task")?);
     Ok(match verb {
-        "register" => Request::Register(parse_register(task()?, words)?),
+        "create" => Request::Create(parse_create(task()?, words)?),
         "cancel" => {
             let id = task()?;
             Request::Cancel(Cancel {
@@ -318,7 +318,7 @@ fn parse_request(words: &mut Words<'_>) -> Result<Request, String> {
                 access_scope: words.access_scope(),
                 dispatch_status: words.dispatch_status()?,
                 copy,
-                dedup: None,
+                idempotency: None,
             })
         }
         "backfill" => {
@@ -366,15 +366,15 @@ fn parse_request(words: &mut Words<'_>) -> Result<Request, String> {
         "expire" => Request::Expire(vec![parse_dead_letter_id(words.next("a dead letter")?)?]),
         "prune" => {
             words.next("'-'")?;
-            let dedup = words.named("key").map(parse_key).transpose()?;
+            let idempotency = words.named("key").map(parse_key).transpose()?;
             let sender =
                 words.named("sender").map(|text| split(text, "..", "sender..seen")).transpose()?;
             let seen = |(sender, seen_ms)| {
                 Ok::<_, String>((sender_hash(sender), parse("a timestamp", seen_ms)?))
             };
             Request::Prune(Prune {
-                dedup: dedup
-                    .map(|Dedup { hash, expires_ms, .. }| (expires_ms, hash))
+                idempotency: idempotency
+                    .map(|Idempotency { hash, expires_ms, .. }| (expires_ms, hash))
                     .into_iter()
                     .collect(),
                 senders: sender.map(seen).transpose()?.into_iter().collect(),
@@ -409,7 +409,7 @@ fn parse_request(words: &mut Words<'_>) -> Result<Request, String> {
     })
 }
 
-fn parse_register(id: TaskId, words: &mut Words<'_>) -> Result<Register, String> {
+fn parse_create(id: TaskId, words: &mut Words<'_>) -> Result<Create, String> {
     let tags = |name: &str| Tags::new(name, []).map_err(|error| format!("name={name}: {error}"));
     let request_hash = words.optional("request-hash")?.map(|request_hash: u8| [request_hash; 8]);
     let mut tags = words.named("name").map(tags).transpose()?;
@@ -425,7 +425,7 @@ fn parse_register(id: TaskId, words: &mut Words<'_>) -> Result<Register, String>
         (false, true) => OnKeyConflict::Reject,
         (false, false) => OnKeyConflict::Keep,
     };
-    Ok(Register {
+    Ok(Create {
         id,
         owner: owner("me"),
         client: client("me"),
@@ -434,11 +434,11 @@ fn parse_register(id: TaskId, words: &mut Words<'_>) -> Result<Register, String>
         recurrence: parse_recurrence(words)?,
         tags,
         on_conflict,
-        dedup: words
+        idempotency: words
             .named("key")
             .map(parse_key)
             .transpose()?
-            .map(|dedup| Dedup { request_hash, ..dedup }),
+            .map(|idempotency| Idempotency { request_hash, ..idempotency }),
         over_quota: words.flag("over-quota"),
         sequence: words.named("sequence").map(parse_sequence).transpose()?,
         payload: bytes::Bytes::from_static(b"payload"),
@@ -505,10 +505,11 @@ fn parse_recurrence(words: &mut Words<'_>) -> Result<Option<Recurrence>, String>
 }
 
 /// Parses `k..expiry`.
-fn parse_key(text: &str) -> Result<Dedup, String> {
+fn parse_key(text: &str) -> Result<Idempotency, String> {
     let (key, expires_ms) = split(text, "..", "key..expiry")?;
-    let hash = DedupHash::new(owner("me"), key).map_err(|error| format!("key={key}: {error}"))?;
-    Ok(Dedup { hash, expires_ms: parse("a timestamp", expires_ms)?, request_hash: None })
+    let hash =
+        IdempotencyHash::new(owner("me"), key).map_err(|error| format!("key={key}: {error}"))?;
+    Ok(Idempotency { hash, expires_ms: parse("a timestamp", expires_ms)?, request_hash: None })
 }
 
 /// Parses `name.definition`.
@@ -616,8 +617,8 @@ impl<'a> Words<'a> {
 
 fn reply_and_effects(reply: &Reply, effects: &[Effect]) -> String {
     let mut text = match reply {
-        Reply::Registered { due_ms, duplicate: false, .. } => format!("due {due_ms}"),
-        Reply::Registered { id, due_ms, duplicate: true } => {
+        Reply::Created { due_ms, duplicate: false, .. } => format!("due {due_ms}"),
+        Reply::Created { id, due_ms, duplicate: true } => {
             format!("duplicate of {}, due {}", name_of(*id), format_due(*due_ms))
         }
         Reply::Edited { version, due_ms } => {
@@ -639,7 +640,7 @@ fn reply_and_effects(reply: &Reply, effects: &[Effect]) -> String {
         Reply::Backfilled { occurrences } => format!("{occurrences} backfilled"),
         Reply::StaleSequence => "stale sequence".into(),
         Reply::OverQuota => "over quota".into(),
-        Reply::DedupKeyConflict { id } => format!("the key was used for {}", name_of(*id)),
+        Reply::IdempotencyKeyConflict { id } => format!("the key was used for {}", name_of(*id)),
         Reply::KeyHeld { id } => format!("the key is held by {}", name_of(*id)),
         Reply::TooLate { occurrence, attempt } => format!("too late {occurrence}.{attempt}"),
         other => format!("{other:?}").to_lowercase(),
@@ -659,7 +660,7 @@ fn reply_and_effects(reply: &Reply, effects: &[Effect]) -> String {
             Effect::OwnedSlotsChanged { slots, .. } => format!(", owns {} slots", slots.len()),
             Effect::SlotsChanged => ", slots changed".into(),
             Effect::Run(update) => format!(", {update:?}"),
-            Effect::Work(effect) => format!(", {effect:?}"),
+            Effect::Job(effect) => format!(", {effect:?}"),
             Effect::QuotasChanged => ", quotas changed".into(),
             Effect::DestinationChanged { name, .. } => format!(", destination {name} changed"),
             Effect::DigestRequested { marker } => format!(", marked {marker}"),
@@ -719,11 +720,11 @@ fn show_rows(shard: &TestShard) -> String {
             Parsed::Cursor(_) => "cursor",
             Parsed::Policy(_) => "policy",
             Parsed::DeadLetter(_) => "dead letter",
-            Parsed::Dedup(_) => "dedup",
+            Parsed::Idempotency(_) => "idempotency",
             Parsed::Schedule(_) => "schedule",
             Parsed::TaskKey(_) => "task key",
             Parsed::FinishedTaskKey(..) => "finished task key",
-            Parsed::DedupExpiry(..) => "dedup expiry",
+            Parsed::IdempotencyExpiry(..) => "idempotency expiry",
             Parsed::Sender(_) => "sender",
             Parsed::History(..) => "history",
             Parsed::HistoryByTag(_) => "history by tag",
@@ -780,18 +781,18 @@ fn show_task(shard: &TestShard, id: TaskId) -> String {
 mod tests {
     use super::*;
 
-    const OUTDATED_SCRIPT: &str = "# A story.\npolicy attempts=1 interval=0\n\n1000  register a \
+    const OUTDATED_SCRIPT: &str = "# A story.\npolicy attempts=1 interval=0\n\n1000  create a \
                                    due=2000   -> wrong\n2000 settle a 0.1 failed -> \nshow counts \
                                    -> tasks 0, dead letters 1, missed 0";
 
     #[test]
     fn recording_changes_only_results() {
         let ScriptResult { recorded, difference } = run_script(OUTDATED_SCRIPT).unwrap();
-        let correct_script = "# A story.\npolicy attempts=1 interval=0\n\n1000  register a \
+        let correct_script = "# A story.\npolicy attempts=1 interval=0\n\n1000  create a \
                               due=2000   -> due 2000, a at 2000\n2000 settle a 0.1 failed -> \
                               settled, a ended\nshow counts -> tasks 0, dead letters 1, missed 0";
         assert_eq!(recorded, correct_script, "recorded script");
-        let expected = "  line 4: 1000  register a due=2000\n    expected  wrong\n    actual    due 2000, a \
+        let expected = "  line 4: 1000  create a due=2000\n    expected  wrong\n    actual    due 2000, a \
              at 2000\n  line 5: 2000 settle a 0.1 failed\n    expected  \n    actual    settled, \
              a ended\n";
         assert_eq!(difference, expected, "failure report");
@@ -806,22 +807,22 @@ mod tests {
     #[test]
     fn malformed_script_is_rejected() {
         for (line, reason) in [
-            ("1000 register a due=2000", "'->' is missing"),
+            ("1000 create a due=2000", "'->' is missing"),
             ("show counts", "'->' is missing"),
             ("policy attempts=1 interval=0 -> ok", "a policy line must not have '->'"),
-            ("soon register a due=2000 ->", "'soon' is not a time in milliseconds"),
+            ("soon create a due=2000 ->", "'soon' is not a time in milliseconds"),
             ("1000 ->", "a request is missing"),
             ("1000 regster a due=2000 ->", "unknown request 'regster'"),
-            ("1000 register a ->", "due= is missing"),
-            ("1000 register a due=x ->", "'x' is not a number for due="),
-            ("1000 register a due=2000 from=b ->", "unexpected 'from=b'"),
-            ("1000 register a due=2000 overlap ->", "unexpected 'overlap'"),
-            ("1000 register ab due=2000 ->", "task name 'ab' must be one letter"),
+            ("1000 create a ->", "due= is missing"),
+            ("1000 create a due=x ->", "'x' is not a number for due="),
+            ("1000 create a due=2000 from=b ->", "unexpected 'from=b'"),
+            ("1000 create a due=2000 overlap ->", "unexpected 'overlap'"),
+            ("1000 create ab due=2000 ->", "task name 'ab' must be one letter"),
             (
-                "1000 register a due=2000 every=9 missed=two ->",
+                "1000 create a due=2000 every=9 missed=two ->",
                 "missed=two must be 'skip' or 'all:N'",
             ),
-            ("1000 register a due=2000 key=k ->", "'k' is not of the form key..expiry"),
+            ("1000 create a due=2000 key=k ->", "'k' is not of the form key..expiry"),
             (
                 "1000 cancel a ->",
                 "exactly one of 'not-dispatched', 'in-flight=0.1' and 'unknown' is required",

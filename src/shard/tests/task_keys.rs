@@ -8,11 +8,11 @@ use super::*;
 fn task_added_in_same_batch_is_replaced_in_place() {
     // The watermark covers every due time, and the leader knew no holder for any of the requests.
     let requests = [
-        "register a due=1000 task-key=k replace",
-        "register b due=1000 task-key=k replace",
+        "create a due=1000 task-key=k replace",
+        "create b due=1000 task-key=k replace",
         "cancel a not-dispatched",
-        "register c due=1000 task-key=k reject",
-        "register d due=1000 task-key=k replace",
+        "create c due=1000 task-key=k reject",
+        "create d due=1000 task-key=k replace",
     ];
     let batch = Batch {
         requests: requests.map(script::request).into(),
@@ -22,10 +22,10 @@ fn task_added_in_same_batch_is_replaced_in_place() {
     assert_eq!(
         shard.apply(vec![batch]).remove(0).replies,
         [
-            Reply::Registered { id: id_of("a"), due_ms, duplicate: false },
+            Reply::Created { id: id_of("a"), due_ms, duplicate: false },
             Reply::Replaced { id: id_of("a"), due_ms },
             Reply::Cancelled,
-            Reply::Registered { id: id_of("c"), due_ms, duplicate: false },
+            Reply::Created { id: id_of("c"), due_ms, duplicate: false },
             Reply::Replaced { id: id_of("c"), due_ms },
         ]
     );
@@ -35,13 +35,13 @@ fn task_added_in_same_batch_is_replaced_in_place() {
 #[test]
 fn finished_key_follows_history_retention_and_limit() {
     let finish = |history_per_client_max| {
-        let mut shard = script::shard_after(three_attempts(), 1, "register a due=5 task-key=k");
+        let mut shard = script::shard_after(three_attempts(), 1, "create a due=5 task-key=k");
         let settle = script::batch(three_attempts(), 5, script::request("settle a 0.1 ok"));
         shard.apply(vec![Batch { history_per_client_max, ..settle }]);
         shard
     };
     assert_eq!(finish(0).rows, MemoryRows::default(), "without history, no row should remain");
-    let key = DedupHash::for_task_key(owner("me"), "k").unwrap();
+    let key = IdempotencyHash::for_task_key(owner("me"), "k").unwrap();
     let row = finish(2).get::<TaskKeyRow>(&Key::finished_task_key(GROUP, 5, key));
     assert!(row.is_none(), "the key should not refer to a task that the limit has dropped");
     let mut shard = finish(3);
@@ -54,7 +54,7 @@ fn finished_key_follows_history_retention_and_limit() {
 
 #[test]
 fn key_rows_migrate_with_their_slot() {
-    let key = DedupHash::for_task_key(owner("me"), "k").unwrap();
+    let key = IdempotencyHash::for_task_key(owner("me"), "k").unwrap();
     for row in [Key::task_key(GROUP, key), Key::finished_task_key(GROUP, 5, key)] {
         assert_eq!(parse_state(row.as_ref()).unwrap().1.slot(), Some(key.slot()), "{row:?}");
     }

@@ -9,7 +9,7 @@ use boomerang_schema::rows::AuditRow;
 use boomerang_schema::rows::workflows::{CatalogRow, RetainedVersion, VersionRow, WorkflowRow};
 
 use super::{RunRejection, RunReply};
-use crate::jobs::WorkEffect;
+use crate::jobs::JobEffect;
 use crate::{Effect, Shard};
 
 /// Maximum number of workflows per namespace.
@@ -115,6 +115,6 @@ impl Shard<'_, '_> {
 
     fn put_catalog(&mut self, namespace: NamespaceId, catalog: CatalogRow) {
         self.rows.put(Key::run(self.group, &RunKey::Catalog(namespace)), &catalog);
-        self.effects.push(Effect::Work(Box::new(WorkEffect::Registry(namespace))));
+        self.effects.push(Effect::Job(Box::new(JobEffect::Registry(namespace))));
     }
 }

@@ -1,4 +1,4 @@
-//! Application keys of runs. Rows used: application key, dedup.
+//! Application keys of runs. Rows used: application key, idempotency.
 //!
 //! All runs with one key are stored in the same slot, together with the key's row. The row names
 //! the key's *holder*, which is its newest unfinished run. A holder that replaced a started run is
@@ -59,7 +59,7 @@ impl Driver<'_, '_, '_> {
                 true
             }
         };
-        if let Some(hash) = self.spec.dedup {
+        if let Some(hash) = self.spec.idempotency {
             self.shard.put_idempotency_alias(hash, holder_id);
         }
         self.shard.started_reply(holder_id, !replaced, replaced).map(Some)
@@ -75,7 +75,7 @@ impl Driver<'_, '_, '_> {
         self.shard.count_run(self.spec.owner, self.counted_bytes, self.run.stored_bytes)?;
         self.counted_bytes = self.run.stored_bytes;
         self.put(RunRowKind::Input, 0, &ValueRow(input));
-        self.spec = RunSpec { dedup: self.spec.dedup, ..spec };
+        self.spec = RunSpec { idempotency: self.spec.idempotency, ..spec };
         let client = self.spec.client.clone();
         self.record(None, "replaced", "", Some(&client));
         self.reschedule(due_ms)?;

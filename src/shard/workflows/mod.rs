@@ -42,7 +42,7 @@ mod waits;
 
 use boomerang_core::workflow::{Graph, StepNumber, StepState, Work};
 use boomerang_core::{
-    AccessScope, ClientId, DedupHash, Due, InstantMs, NamespaceId, Owner, Slot, TaskId,
+    AccessScope, ClientId, Due, IdempotencyHash, InstantMs, NamespaceId, Owner, Slot, TaskId,
     WorkflowName,
 };
 use boomerang_schema::codec::write_fields;
@@ -52,7 +52,7 @@ pub use boomerang_schema::rows::workflows::Wait;
 use boomerang_schema::rows::workflows::{
     HeadRow, RunQuotas, RunSpec, StepDefinitionRow, VersionRow,
 };
-use boomerang_wire::proto::workflow_run;
+use boomerang_wire::proto::run;
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 
@@ -90,7 +90,7 @@ pub enum RunRequest {
     },
     /// Looks up an idempotency key in a slot. If the key is unknown, records `reserve` as the slot
     /// in which the key's run will be stored.
-    Find { slot: Slot, key: DedupHash, reserve: Option<Slot> },
+    Find { slot: Slot, key: IdempotencyHash, reserve: Option<Slot> },
     /// Creates a run with this ID from the first chunk of its step definitions.
     Start(TaskId, Box<NewRun>),
     /// Adds the next chunk of step definitions to a run. The run starts when the last chunk
@@ -151,7 +151,7 @@ pub enum RunReply {
         duplicate: bool,
         replaced: bool,
         due_ms: InstantMs,
-        state: workflow_run::State,
+        state: run::State,
     },
     /// The run with this idempotency key must be stored in the given slot.
     Reserved(Slot),

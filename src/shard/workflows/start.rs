@@ -16,10 +16,10 @@
 //! *alias*, which names the holder.
 //!
 //! Rows used: the run with its definition and input, its keys, the run listings, and reservations
-//! and aliases (both stored as dedup rows).
+//! and aliases (both stored as idempotency rows).
 
 use boomerang_core::workflow::StepState;
-use boomerang_core::{DedupHash, Slot, TaskId};
+use boomerang_core::{IdempotencyHash, Slot, TaskId};
 use boomerang_faults::Fault;
 use boomerang_schema::StoreError;
 use boomerang_schema::keys::Key;
@@ -31,7 +31,7 @@ use bytes::Bytes;
 
 use super::driver::Driver;
 use super::{NewRun, RETENTION_MS, RunRejection, RunReply, charged_bytes, run_state};
-use crate::{Dedup, Shard};
+use crate::{Idempotency, Shard};
 
 /// A run is deleted if its definition is still incomplete this long after the last chunk arrived.
 const LOAD_TIMEOUT_MS: u64 = 600_000;
@@ -51,14 +51,14 @@ impl Shard<'_, '_> {
     pub(super) fn find_run(
         &mut self,
         slot: Slot,
-        hash: DedupHash,
+        hash: IdempotencyHash,
         reserve: Option<Slot>,
     ) -> Result<Option<RunReply>, StoreError> {
         let holder: Option<RunKeyHolderRow> =
             self.rows.get(&Key::run(self.group, &RunKey::KeyHolder(slot, hash)))?;
-        let existing_id = match holder.filter(|_| !Fault::SkipDedup.is_on()) {
+        let existing_id = match holder.filter(|_| !Fault::SkipIdempotency.is_on()) {
             Some(RunKeyHolderRow(id)) => Some(id),
-            None => self.dedup_row(self.alias(hash, slot))?.map(|alias| alias.id),
+            None => self.idempotency_row(self.alias(hash, slot))?.map(|alias| alias.id),
         };
         // An alias normally expires before its run, but not if the shard's clock was set back.
         if let Some(id) = existing_id
@@ -69,18 +69,18 @@ impl Shard<'_, '_> {
         if slot != hash.slot() {
             return Ok(None);
         }
-        let dedup = self.run_dedup(hash);
-        if let Some(existing) = self.dedup_row(dedup)? {
+        let idempotency = self.run_idempotency(hash);
+        if let Some(existing) = self.idempotency_row(idempotency)? {
             return Ok(Some(RunReply::Reserved(existing.id.slot())));
         }
         let Some(reserve) = reserve.filter(|reserve| *reserve != slot) else { return Ok(None) };
-        // A dedup row stores a task ID. For a reservation, only the slot in that ID matters.
-        self.put_idempotency_key(dedup, TaskId::new(0, reserve, 0), 0);
+        // An idempotency row stores a task ID. For a reservation, only the slot in that ID matters.
+        self.put_idempotency_key(idempotency, TaskId::new(0, reserve, 0), 0);
         Ok(Some(RunReply::Reserved(reserve)))
     }
 
-    fn run_dedup(&self, hash: DedupHash) -> Dedup {
-        Dedup {
+    fn run_idempotency(&self, hash: IdempotencyHash) -> Idempotency {
+        Idempotency {
             hash,
             expires_ms: self.meta.now_ms.saturating_add(RETENTION_MS),
             request_hash: None,
@@ -88,11 +88,11 @@ impl Shard<'_, '_> {
     }
 
     /// The key is hashed again, so that its alias differs from its reservation.
-    fn alias(&self, hash: DedupHash, slot: Slot) -> Dedup {
-        self.run_dedup(hash_fields(&[&hash.0]).in_slot(slot))
+    fn alias(&self, hash: IdempotencyHash, slot: Slot) -> Idempotency {
+        self.run_idempotency(hash_fields(&[&hash.0]).in_slot(slot))
     }
 
-    pub(super) fn put_idempotency_alias(&mut self, hash: DedupHash, id: TaskId) {
+    pub(super) fn put_idempotency_alias(&mut self, hash: IdempotencyHash, id: TaskId) {
         let alias = self.alias(hash, id.slot());
         self.put_idempotency_key(alias, id, 0);
     }
@@ -168,7 +168,7 @@ impl Driver<'_, '_, '_> {
     /// the holder of its key takes its place, or if it is due and its concurrency key's wait queue
     /// is full. See [`Self::resolve_key_conflict`] for `input`.
     fn check_start(&mut self, input: Option<&Bytes>) -> Result<Option<RunReply>, StoreError> {
-        if let Some(key) = self.spec.dedup
+        if let Some(key) = self.spec.idempotency
             && let Some(existing) = self.shard.find_run(self.id.slot(), key, None)?
         {
             return Ok(Some(existing));
@@ -226,7 +226,7 @@ impl Driver<'_, '_, '_> {
     }
 
     pub fn idempotency_row_key(&self) -> Option<Key> {
-        self.spec.dedup.map(|hash| self.key(&RunKey::KeyHolder(self.id.slot(), hash)))
+        self.spec.idempotency.map(|hash| self.key(&RunKey::KeyHolder(self.id.slot(), hash)))
     }
 
     fn concurrency_row(&self) -> Result<Option<(Key, ConcurrencyLimitRow)>, StoreError> {

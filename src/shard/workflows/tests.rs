@@ -37,7 +37,7 @@ const GROUP: GroupId = GroupId(1);
 const OWNER: Owner = Owner { client: ClientNumber(2), namespace: NamespaceId(3) };
 const URL: &str = "http://receiver/";
 /// Maps to slot 0, which holds all runs in these tests.
-const KEY: DedupHash = DedupHash([0; 16]);
+const KEY: IdempotencyHash = IdempotencyHash([0; 16]);
 
 struct CountingRows<'a>(&'a MemoryRows, AtomicUsize);
 
@@ -144,7 +144,7 @@ impl TestShard {
             key: None,
             started_by: "request".into(),
             depth: 0,
-            dedup: None,
+            idempotency: None,
             concurrency_limit: head.head.concurrency.as_ref().map(|rule| ConcurrencyLimit {
                 key: String::new(),
                 hash: KEY,
@@ -366,7 +366,7 @@ pub(crate) fn sample_log() -> Vec<Bytes> {
         entry,
     });
     shard.request(RunRequest::Find { slot: Slot(0), key: KEY, reserve: None });
-    let id = shard.start_with(&definition, |new_run| new_run.spec.dedup = Some(KEY));
+    let id = shard.start_with(&definition, |new_run| new_run.spec.idempotency = Some(KEY));
     shard.request(RunRequest::Link { task: shard.due().1[0].id, to: id });
     for action in [
         RunAction::Pause(true),
@@ -792,11 +792,11 @@ fn runs_with_same_concurrency_key_execute_in_order() {
 fn start_overtaken_by_its_cancellation_runs_no_steps() {
     let mut shard = TestShard::default();
     let mut slow_requests =
-        shard.start_requests(&diamond(300), |new_run| new_run.spec.dedup = Some(KEY));
+        shard.start_requests(&diamond(300), |new_run| new_run.spec.idempotency = Some(KEY));
     let slow_id = slow_requests[0].id().unwrap();
     assert_eq!(shard.request(slow_requests.remove(0)), RunReply::Done);
     let id = shard.start_with(&diamond(1), |new_run| {
-        (new_run.spec.dedup, new_run.is_precancelled) = (Some(KEY), true)
+        (new_run.spec.idempotency, new_run.is_precancelled) = (Some(KEY), true)
     });
     let reply = shard.request(slow_requests.remove(0));
     assert!(

@@ -6,7 +6,7 @@ use boomerang_core::workflow::StepState;
 use boomerang_schema::keys::Key;
 use boomerang_schema::keys::workflows::{RunKey, StepRef, approval_list};
 use boomerang_schema::rows::workflows::{Phase, Progress, StepRow, Wait};
-use boomerang_wire::proto::workflow_run::State;
+use boomerang_wire::proto::run::State;
 
 use super::driver::Driver;
 

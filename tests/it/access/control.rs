@@ -128,8 +128,8 @@ async fn namespaces_isolate_tasks_and_roles() {
 
 /// Sends a request in the session and returns whether it fails with `SessionExpired`.
 fn is_session_expired(raw: &mut RawConnection, session_id: &str) -> bool {
-    match raw.call(session_id, Payload::ShardMapRequest(proto::ShardMapRequest {})) {
-        Payload::ShardMapResponse(response) => response.status() == Status::SessionExpired,
+    match raw.call(session_id, Payload::GetShardMapRequest(proto::GetShardMapRequest {})) {
+        Payload::GetShardMapResponse(response) => response.status() == Status::SessionExpired,
         other => panic!("expected a shard map: {other:?}"),
     }
 }

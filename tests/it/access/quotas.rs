@@ -12,7 +12,7 @@ use boomerang_client::{
 };
 use boomerang_core::{Callback, Protocol, Quota};
 use boomerang_wire::problems::Code;
-use boomerang_wire::proto::{self, UsageRequest, boomerang_envelope::Payload};
+use boomerang_wire::proto::{self, GetStatsRequest, boomerang_envelope::Payload};
 use futures::future::join_all;
 
 const TASKS_MAX: u64 = 1_000;
@@ -54,8 +54,10 @@ async fn connect_with_quota(cluster: &ThreeNodes, name: &str, quota: Quota) -> V
     for node in 0..cluster.nodes.len() {
         let mut admin = cluster.proto_client(node, false);
         eventually("the node has received the quota", || {
-            let request = UsageRequest { client_id: name.to_owned(), ..UsageRequest::default() };
-            let Payload::UsageResponse(usage) = admin.call(Payload::UsageRequest(request)) else {
+            let request =
+                GetStatsRequest { client_id: name.to_owned(), ..GetStatsRequest::default() };
+            let Payload::GetStatsResponse(usage) = admin.call(Payload::GetStatsRequest(request))
+            else {
                 return None;
             };
             usage.client?.quota.filter(|quota| *quota != proto::Quota::default())

@@ -33,13 +33,13 @@ fn failed_logins_are_throttled_but_verified_credentials_work() {
     let mut admin = RawConnection::connect(node.started.tcp);
     assert_eq!(login(&mut admin, "admin", ADMIN_PASSWORD).status(), Status::Ok);
     let session_id = login(&mut admin, "admin", ADMIN_PASSWORD).session_id;
-    let request = proto::ApiKeyRequest {
+    let request = proto::CreateApiKeyRequest {
         client_id: "admin".into(),
         label: "a test".into(),
         ..Default::default()
     };
-    let key = match admin.call(&session_id, Payload::ApiKeyRequest(request)) {
-        Payload::ApiKeyResponse(response) => response.key,
+    let key = match admin.call(&session_id, Payload::CreateApiKeyRequest(request)) {
+        Payload::CreateApiKeyResponse(response) => response.key,
         other => panic!("{other:?}"),
     };
     // Use a new connection for each guess. On a busy machine, all guesses together take longer than

@@ -3,16 +3,16 @@
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD as BASE64;
 use boomerang_wire::proto::client_deregistration_request::Tasks;
-use boomerang_wire::proto::event::What;
+use boomerang_wire::proto::event::Kind as EventKind;
 use boomerang_wire::proto::finish_job_request::Outcome;
 use boomerang_wire::proto::v1::boomerang_client::BoomerangClient;
 use boomerang_wire::proto::v1::workers_client::WorkersClient;
 use boomerang_wire::proto::v1::workflows_client::WorkflowsClient;
 use boomerang_wire::proto::{
-    AppendLogRequest, CallbackConfig, CancellationRequest, ClientDeregistrationRequest,
-    ClientRegistrationRequest, FinishJobRequest, GetJobRequest, GetTaskRequest,
-    GetWorkflowRunRequest, ListEventsRequest, LogChunk, NewJob, PollRequest, PutWorkflowRequest,
-    ReadLogRequest, StartWorkflowRequest, Status, SubmitJobsRequest, Task, Work,
+    AppendJobLogRequest, CallbackConfig, CancellationRequest, ClientDeregistrationRequest,
+    ClientRegistrationRequest, CreateJobsRequest, CreateRunRequest, FinishJobRequest,
+    GetJobRequest, GetRunRequest, GetTaskRequest, JobInput, ListEventsRequest, LogChunk, NewJob,
+    PollQueuesRequest, PutWorkflowRequest, ReadJobLogRequest, Status, Task,
 };
 use futures::StreamExt;
 use tonic::transport::Channel;
@@ -72,14 +72,14 @@ macro_rules! call {
 
 pub async fn grpc_task_lifecycle(nodes: &Nodes<'_>) {
     let mut client = BoomerangClient::new(connect(nodes).await);
-    let unauthenticated = client.register(Request::new(task_in_an_hour("x"))).await.unwrap_err();
+    let unauthenticated = client.create_task(Request::new(task_in_an_hour("x"))).await.unwrap_err();
     assert_eq!(unauthenticated.code(), Code::Unauthenticated, "{unauthenticated:?}");
 
-    let filter = ListEventsRequest { what: vec![What::Created.into()], ..Default::default() };
+    let filter = ListEventsRequest { kinds: vec![EventKind::Created.into()], ..Default::default() };
     let mut events = call!(nodes, watch_events, filter.clone()).unwrap();
-    let task_id = call!(nodes, register, task_in_an_hour("hello")).unwrap().task_id;
+    let task_id = call!(nodes, create_task, task_in_an_hour("hello")).unwrap().task_id;
     let event = events.next().await.unwrap().unwrap();
-    assert_eq!((event.what(), &event.task_id), (What::Created, &task_id), "{event:?}");
+    assert_eq!((event.kind(), &event.task_id), (EventKind::Created, &task_id), "{event:?}");
 
     let get = GetTaskRequest { task_id: task_id.clone(), history: false, ..Default::default() };
     assert_eq!(call!(nodes, get_task, get.clone()).unwrap().task.unwrap().payload, "hello");
@@ -109,13 +109,13 @@ pub async fn grpc_stream_closes_when_client_is_removed(nodes: &Nodes<'_>) {
     let credentials = format!("Basic {}", BASE64.encode("till:till's own"));
     request.metadata_mut().insert("authorization", credentials.parse().unwrap());
     let mut client = BoomerangClient::new(connect(nodes).await);
-    let mut responses = client.register_stream(request).await.unwrap().into_inner();
+    let mut responses = client.create_task_stream(request).await.unwrap().into_inner();
     sender.unbounded_send(task_in_an_hour("first")).unwrap();
     let first = responses.next().await.unwrap().unwrap();
     assert!(matches!(first.status(), Status::Ok | Status::Overloaded), "{first:?}");
     let removal =
         ClientDeregistrationRequest { client_id: "till".into(), tasks: Tasks::Keep.into() };
-    call!(nodes, remove_client, removal.clone()).unwrap();
+    call!(nodes, delete_client, removal.clone()).unwrap();
     let error = loop {
         sender.unbounded_send(task_in_an_hour("another")).unwrap();
         match responses.next().await.unwrap() {
@@ -129,7 +129,7 @@ pub async fn grpc_stream_closes_when_client_is_removed(nodes: &Nodes<'_>) {
     assert_eq!(error.code(), Code::Unauthenticated, "{error:?}");
 }
 
-pub async fn grpc_register_stream_responds_in_order(nodes: &Nodes<'_>) {
+pub async fn grpc_create_task_stream_responds_in_order(nodes: &Nodes<'_>) {
     const TASKS: u64 = 1_000;
     const INVALID_INDEX: u64 = 500;
     let first_ms = now_ms() + HOUR_MS;
@@ -146,7 +146,7 @@ pub async fn grpc_register_stream_responds_in_order(nodes: &Nodes<'_>) {
     };
     let mut client = BoomerangClient::new(connect(nodes).await);
     let responses = client
-        .register_stream(admin_request(nodes, futures::stream::iter((0..TASKS).map(task))))
+        .create_task_stream(admin_request(nodes, futures::stream::iter((0..TASKS).map(task))))
         .await
         .unwrap();
     let responses: Vec<_> = responses.into_inner().map(Result::unwrap).collect().await;
@@ -170,26 +170,27 @@ pub async fn grpc_register_stream_responds_in_order(nodes: &Nodes<'_>) {
 }
 
 pub async fn grpc_worker_polls_and_streams_job_log(nodes: &Nodes<'_>) {
-    let poll = PollRequest {
+    let poll = PollQueuesRequest {
         queues: vec!["mail".into()],
         worker_id: "w".into(),
         wait_ms: 20_000,
         ..Default::default()
     };
     let mut client = WorkersClient::new(connect(nodes).await);
-    assert_eq!(client.poll(poll.clone()).await.unwrap_err().code(), Code::Unauthenticated);
-    let (sender, polls) = futures::channel::mpsc::unbounded::<PollRequest>();
-    let mut responses = client.poll_stream(admin_request(nodes, polls)).await.unwrap().into_inner();
-    sender.unbounded_send(PollRequest::default()).unwrap();
+    assert_eq!(client.poll_queues(poll.clone()).await.unwrap_err().code(), Code::Unauthenticated);
+    let (sender, polls) = futures::channel::mpsc::unbounded::<PollQueuesRequest>();
+    let mut responses =
+        client.poll_queues_stream(admin_request(nodes, polls)).await.unwrap().into_inner();
+    sender.unbounded_send(PollQueuesRequest::default()).unwrap();
     assert_eq!(responses.next().await.unwrap().unwrap().status(), Status::InvalidRequest);
     sender.unbounded_send(poll).unwrap();
     let job = NewJob {
-        work: Some(Work { handler: "send".into(), ..Default::default() }),
+        input: Some(JobInput { handler: "send".into(), ..Default::default() }),
         ..Default::default()
     };
-    let submit = SubmitJobsRequest { queue: "mail".into(), jobs: vec![job] };
+    let submit = CreateJobsRequest { queue: "mail".into(), jobs: vec![job] };
     let job_id =
-        call!(nodes, WorkersClient, submit_jobs, submit.clone()).unwrap().jobs[0].job_id.clone();
+        call!(nodes, WorkersClient, create_jobs, submit.clone()).unwrap().jobs[0].job_id.clone();
     let token = responses
         .next()
         .await
@@ -205,12 +206,12 @@ pub async fn grpc_worker_polls_and_streams_job_log(nodes: &Nodes<'_>) {
         "closing the request stream should close the response stream"
     );
 
-    let read = ReadLogRequest { job_id: job_id.clone(), ..Default::default() };
-    let mut log = call!(nodes, WorkersClient, follow_log, read.clone()).unwrap();
+    let read = ReadJobLogRequest { job_id: job_id.clone(), ..Default::default() };
+    let mut log = call!(nodes, WorkersClient, follow_job_log, read.clone()).unwrap();
     let chunks = vec![LogChunk { data: "hello".into(), stderr: false }];
     let append =
-        AppendLogRequest { job_id: job_id.clone(), token: token.clone(), offset: 0, chunks };
-    call!(nodes, WorkersClient, append_log, append.clone()).unwrap();
+        AppendJobLogRequest { job_id: job_id.clone(), token: token.clone(), offset: 0, chunks };
+    call!(nodes, WorkersClient, append_job_log, append.clone()).unwrap();
     assert_eq!(log.next().await.unwrap().unwrap().chunks, append.chunks);
     let get = GetJobRequest { job_id: job_id.clone(), all_attempts: false, wait_ms: 20_000 };
     let finish = FinishJobRequest {
@@ -240,7 +241,7 @@ pub async fn grpc_worker_polls_and_streams_job_log(nodes: &Nodes<'_>) {
 
 pub async fn grpc_polls_do_not_starve_other_requests(nodes: &Nodes<'_>) {
     let mut client = WorkersClient::new(connect(nodes).await);
-    let poll = PollRequest {
+    let poll = PollQueuesRequest {
         queues: vec!["empty".into()],
         worker_id: "w".into(),
         wait_ms: 50_000,
@@ -249,9 +250,10 @@ pub async fn grpc_polls_do_not_starve_other_requests(nodes: &Nodes<'_>) {
     // More polls than the connection has streams.
     let polls = futures::future::join_all((0..300).map(|_| {
         let (mut client, request) = (client.clone(), admin_request(nodes, poll.clone()));
-        async move { client.poll(request).await }
+        async move { client.poll_queues(request).await }
     }));
-    let queued_last = client.poll(admin_request(nodes, PollRequest { wait_ms: 0, ..poll }));
+    let queued_last =
+        client.poll_queues(admin_request(nodes, PollQueuesRequest { wait_ms: 0, ..poll }));
     tokio::select! {
         biased;
         _ = polls => panic!("the polls within the limit should still be waiting"),
@@ -276,11 +278,10 @@ pub async fn grpc_workflow_runs(nodes: &Nodes<'_>) {
         put("steps: [{id: a, sleep: 20ms}]\noutput: '{{input.0}}'")
     )
     .unwrap();
-    let start =
-        StartWorkflowRequest { name: "w".into(), input: "[1.50]".into(), ..Default::default() };
-    let run_id = call!(nodes, WorkflowsClient, start_workflow, start.clone()).unwrap().run_id;
-    let get = GetWorkflowRunRequest { run_id, wait_ms: 20_000 };
-    let run = call!(nodes, WorkflowsClient, get_workflow_run, get.clone()).unwrap().run.unwrap();
+    let start = CreateRunRequest { name: "w".into(), input: "[1.50]".into(), ..Default::default() };
+    let run_id = call!(nodes, WorkflowsClient, create_run, start.clone()).unwrap().run_id;
+    let get = GetRunRequest { run_id, wait_ms: 20_000 };
+    let run = call!(nodes, WorkflowsClient, get_run, get.clone()).unwrap().run.unwrap();
     assert_eq!(run.output, "1.50", "{run:?}");
 }
 

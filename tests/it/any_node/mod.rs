@@ -120,7 +120,7 @@ async fn run_task_checks(all: &[NodeProcess]) -> Vec<&'static str> {
         tools::boomtool_bulk_cancels_and_watches,
         tools::boomtool_shows_quota_in_each_format,
         // These run last because they put the nodes under load.
-        grpc::grpc_register_stream_responds_in_order,
+        grpc::grpc_create_task_stream_responds_in_order,
         events::event_flood_is_aggregated,
     )
 }

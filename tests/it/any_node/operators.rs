@@ -191,7 +191,7 @@ async fn total(nodes: &Nodes<'_>, metric: &str) -> u64 {
             send(nodes.client.get(nodes.url("/metrics")).header("accept", "text/plain")).await;
         assert_eq!(response.headers()["content-type"], "text/plain; version=0.0.4; charset=utf-8");
         let page = response.text().await.unwrap();
-        let is_plain = page.contains("# TYPE boomerang_registrations_total counter\n")
+        let is_plain = page.contains("# TYPE boomerang_tasks_created_total counter\n")
             && !page.contains("# EOF");
         assert!(is_plain, "not in Prometheus text format:\n{page}");
         sum += page

@@ -261,12 +261,12 @@ fn flood_of_elements_is_rejected_before_decoding() {
     let mut raw = fixture.connect_raw();
     let session = fixture.admin_session(&mut raw);
     let batch =
-        proto::RegistrationBatch { tasks: vec![proto::Task::default(); 10_000], origin: None };
+        proto::CreateTasksRequest { tasks: vec![proto::Task::default(); 10_000], origin: None };
     check(
         [
             case(
                 "a flood",
-                Payload::RegistrationBatch(batch),
+                Payload::CreateTasksRequest(batch),
                 Status::InvalidRequest,
                 "too many list or map elements...",
             ),
@@ -362,10 +362,10 @@ fn responses_and_callbacks_are_rejected_as_requests() {
             ),
             rejected("task", Payload::GetTaskResponse(Default::default()), RESPONSE_ERROR),
             rejected("error", Payload::ErrorResponse(Default::default()), RESPONSE_ERROR),
-            rejected("new key", Payload::ApiKeyResponse(Default::default()), RESPONSE_ERROR),
+            rejected("new key", Payload::CreateApiKeyResponse(Default::default()), RESPONSE_ERROR),
             rejected(
                 "key revoked",
-                Payload::ApiKeyRevocationResponse(Default::default()),
+                Payload::RevokeApiKeyResponse(Default::default()),
                 RESPONSE_ERROR,
             ),
         ],
@@ -803,9 +803,9 @@ fn registration_errors_name_the_invalid_field() {
     check(cases.clone(), |task| call(&mut raw, &session, Payload::RegistrationRequest(task)));
     // In a batch, each task is rejected individually with the same error.
     check(cases, |task| {
-        let batch = RegistrationBatch { tasks: vec![task.clone(), task], origin: None };
-        match raw.call(&session, Payload::RegistrationBatch(batch)) {
-            Payload::RegistrationBatchResponse(mut response)
+        let batch = CreateTasksRequest { tasks: vec![task.clone(), task], origin: None };
+        match raw.call(&session, Payload::CreateTasksRequest(batch)) {
+            Payload::CreateTasksResponse(mut response)
                 if response.status() == Status::Ok
                     && matches!(&*response.responses, [one, other] if one == other) =>
             {
@@ -951,16 +951,21 @@ fn api_key_authenticates_until_revoked() {
     let admin = fixture.admin_session(&mut raw);
     let create = |client_id: &str, label: &str| {
         let (client_id, label) = (client_id.into(), label.into());
-        Payload::ApiKeyRequest(proto::ApiKeyRequest { client_id, label, ..Default::default() })
+        Payload::CreateApiKeyRequest(proto::CreateApiKeyRequest {
+            client_id,
+            label,
+            ..Default::default()
+        })
     };
     let create_key = |raw: &mut RawConnection, client_id: &str, label: &str| match raw
         .call(&admin, create(client_id, label))
     {
-        Payload::ApiKeyResponse(response) if response.status() == Status::Ok => response,
+        Payload::CreateApiKeyResponse(response) if response.status() == Status::Ok => response,
         other => panic!("expected an API key: {other:?}"),
     };
-    let revoke =
-        |key_id: &str| Payload::ApiKeyRevocation(proto::ApiKeyRevocation { key_id: key_id.into() });
+    let revoke = |key_id: &str| {
+        Payload::RevokeApiKeyRequest(proto::RevokeApiKeyRequest { key_id: key_id.into() })
+    };
     let with_key = |key: &str| proto::AuthHandshake {
         token: key.into(),
         protocol: boomerang_wire::PROTOCOL,

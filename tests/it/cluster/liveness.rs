@@ -1,6 +1,6 @@
 //! Tests that the cluster emits events when a node goes down and comes back up.
 
-use boomerang_client::{Client, Credentials, EventCursor, EventFilter, Options, What};
+use boomerang_client::{Client, Credentials, EventCursor, EventFilter, EventKind, Options};
 
 use crate::common::node::ADMIN_PASSWORD;
 use crate::common::three_nodes::ThreeNodes;
@@ -10,7 +10,7 @@ use crate::common::until;
 /// event's position.
 async fn wait_for_event(
     client: &Client,
-    event_type: What,
+    event_type: EventKind,
     node_id: u64,
     after: EventCursor,
 ) -> EventCursor {
@@ -38,7 +38,7 @@ async fn down_and_up_events_cover_the_reporting_node() {
             .unwrap();
     // Node 2 leads shard 0, which makes it the node that reports liveness events.
     cluster.nodes[1].kill();
-    let down = wait_for_event(&client, What::NodeDown, 2, EventCursor::Oldest).await;
+    let down = wait_for_event(&client, EventKind::NodeDown, 2, EventCursor::Oldest).await;
     cluster.nodes[1].restart();
-    wait_for_event(&client, What::NodeUp, 2, down).await;
+    wait_for_event(&client, EventKind::NodeUp, 2, down).await;
 }

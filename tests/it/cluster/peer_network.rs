@@ -36,7 +36,7 @@ use boomerang_schema::codec;
 use boomerang_schema::format::Format;
 use boomerang_schema::keys::Key;
 use boomerang_schema::rows::ShardMetaRow;
-use boomerang_shard::{Batch, Effect, Register, Request};
+use boomerang_shard::{Batch, Create, Effect, Request};
 use boomerang_store::writer::{Writer, WriterThreads};
 use boomerang_store::{Row, Store};
 use boomerang_testkit::{ReservedAddress, assert_timing};
@@ -278,7 +278,7 @@ fn register(number: u64, payload_bytes: usize) -> Command {
     let sequence = NEXT_SEQUENCE.fetch_add(1, Relaxed);
     let callback = Callback::new(Protocol::Tcp, "127.0.0.1:1").unwrap();
     let policy = Policy { callback, retry: Retry::default(), dead_letter: None };
-    let register = Register {
+    let create = Create {
         id: TaskId::new(1_700_000_000_000 + number, Slot(0), sequence),
         owner: Owner::default(),
         client: "test".parse::<ClientId>().unwrap(),
@@ -286,7 +286,7 @@ fn register(number: u64, payload_bytes: usize) -> Command {
         due_ms: 1_800_000_000_000 + number,
         recurrence: None,
         tags: None,
-        dedup: None,
+        idempotency: None,
         sequence: None,
         payload: StdRng::seed_from_u64(sequence).random_iter().take(payload_bytes).collect(),
         headers: None,
@@ -295,7 +295,7 @@ fn register(number: u64, payload_bytes: usize) -> Command {
         on_conflict: Default::default(),
         timetable: None,
     };
-    let requests = vec![Request::Register(register)];
+    let requests = vec![Request::Create(create)];
     Command(
         Batch { now_ms: number, policies: vec![policy], requests, ..Batch::default() }
             .encode(payload_bytes + 256),

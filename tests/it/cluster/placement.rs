@@ -13,12 +13,12 @@ use std::thread::JoinHandle;
 use std::time::Duration;
 
 use boomerang_client::{
-    Client, ClusterGroups, ClusterNodes, Credentials, Due, Options, Registered, Registration,
+    Client, ClusterNodes, Credentials, Due, Options, RaftGroups, Registered, Registration,
     TaskSettings,
 };
 use boomerang_core::locks::Mutex;
 use boomerang_core::{Callback, Protocol};
-use boomerang_wire::proto::cluster_group::State;
+use boomerang_wire::proto::raft_group::State;
 use etcd_client::{AlarmAction, AlarmType};
 use tokio::time::MissedTickBehavior;
 
@@ -71,7 +71,7 @@ impl TestCluster {
     }
 
     /// Returns the Raft groups as reported by the given node.
-    fn groups(&self, via_node: u64) -> Option<ClusterGroups> {
+    fn groups(&self, via_node: u64) -> Option<RaftGroups> {
         let address = self.nodes[&via_node].started.tcp;
         self.runtime.block_on(async { connect(address).await?.cluster_groups().await.ok() })
     }
@@ -82,8 +82,8 @@ impl TestCluster {
     }
 
     /// Waits until every group is healthy and has exactly `voters` voters, all of them on `nodes`.
-    fn wait_for_placement(&self, via_node: u64, nodes: &[u64], voters: usize) -> ClusterGroups {
-        let is_placed = |groups: &ClusterGroups| {
+    fn wait_for_placement(&self, via_node: u64, nodes: &[u64], voters: usize) -> RaftGroups {
+        let is_placed = |groups: &RaftGroups| {
             groups.groups.iter().all(|group| {
                 let voter_nodes = || {
                     group
@@ -109,7 +109,7 @@ impl TestCluster {
 
     /// Waits until every group is healthy, and its voter on `node` has a higher replica ID than
     /// any in `before`.
-    fn wait_until_rebuilt(&self, node: u64, before: &ClusterGroups) -> ClusterGroups {
+    fn wait_until_rebuilt(&self, node: u64, before: &RaftGroups) -> RaftGroups {
         wait_for(&format!("node {node} has new replicas"), || {
             let groups = self.groups(1).ok_or("no response")?;
             let is_rebuilt = groups.groups.iter().zip(&before.groups).all(|(group, old_group)| {
@@ -143,8 +143,8 @@ impl TestCluster {
     }
 }
 
-fn describe_groups(groups: &ClusterGroups) -> Vec<String> {
-    let replicas = |group: &boomerang_client::ClusterGroup| -> Vec<String> {
+fn describe_groups(groups: &RaftGroups) -> Vec<String> {
+    let replicas = |group: &boomerang_client::RaftGroup| -> Vec<String> {
         group
             .replicas
             .iter()
@@ -159,7 +159,7 @@ fn describe_groups(groups: &ClusterGroups) -> Vec<String> {
             .collect()
     };
     let line = |group| -> String {
-        let group: &boomerang_client::ClusterGroup = group;
+        let group: &boomerang_client::RaftGroup = group;
         format!(
             "g{} {:?} leader {} {:?}",
             group.group,
@@ -320,7 +320,7 @@ async fn register_until_stopped(
 }
 
 /// Counts the groups that each node leads.
-fn leader_counts(groups: &ClusterGroups) -> BTreeMap<u64, usize> {
+fn leader_counts(groups: &RaftGroups) -> BTreeMap<u64, usize> {
     let mut counts = BTreeMap::new();
     for group in &groups.groups {
         *counts.entry(group.leader_node).or_default() += 1;

@@ -17,7 +17,7 @@ use boomerang_client::{
     TaskFilter,
 };
 use boomerang_core::{
-    Callback, ClientNumber, DedupHash, NamespaceId, Owner, Protocol, Slot, Slots, TaskId,
+    Callback, ClientNumber, IdempotencyHash, NamespaceId, Owner, Protocol, Slot, Slots, TaskId,
 };
 use boomerang_receiver::Receiver;
 use boomerang_wire::proto::{self, Status, boomerang_envelope::Payload};
@@ -152,7 +152,7 @@ fn redirect_points_to_shard_leader() {
         Owner { client: ClientNumber(client_number), namespace: NamespaceId(namespace_number) };
     for n in 0..30 {
         let key = format!("key {n}");
-        let shard = owner_of(DedupHash::new(admin, &key).unwrap().slot());
+        let shard = owner_of(IdempotencyHash::new(admin, &key).unwrap().slot());
         let leader = leaders[&shard];
         let keyed = proto::Task { idempotency_key: key, ..task("keyed") };
         for step in 1..=2 {
@@ -216,11 +216,11 @@ fn check_registration_batch_routing(cluster: &ThreeNodes) {
         let idempotency_key = if n % 2 == 0 { format!("batch {n}") } else { String::new() };
         proto::Task { idempotency_key, ..task(&n.to_string()) }
     });
-    let batch = proto::RegistrationBatch { tasks: tasks.collect(), origin: None };
+    let batch = proto::CreateTasksRequest { tasks: tasks.collect(), origin: None };
     let mut ids: Vec<Vec<String>> = Vec::new();
     for node in 0..3 {
         let response = registration_batch_response(
-            cluster.proto_client(node, false).call(Payload::RegistrationBatch(batch.clone())),
+            cluster.proto_client(node, false).call(Payload::CreateTasksRequest(batch.clone())),
         );
         assert_eq!(
             (response.status(), response.responses.len()),
@@ -244,16 +244,16 @@ fn check_registration_batch_routing(cluster: &ThreeNodes) {
     }
 }
 
-fn registration_batch_response(response: Payload) -> proto::RegistrationBatchResponse {
+fn registration_batch_response(response: Payload) -> proto::CreateTasksResponse {
     match response {
-        Payload::RegistrationBatchResponse(response) => response,
+        Payload::CreateTasksResponse(response) => response,
         other => panic!("expected a registration batch response, got {other:?}"),
     }
 }
 
-fn cancellation_batch_response(response: Payload) -> proto::CancellationBatchResponse {
+fn cancellation_batch_response(response: Payload) -> proto::CancelTasksResponse {
     match response {
-        Payload::CancellationBatchResponse(response) => response,
+        Payload::CancelTasksResponse(response) => response,
         other => panic!("expected a cancellation batch response, got {other:?}"),
     }
 }
@@ -274,15 +274,15 @@ fn cancellations(response: Payload) -> Vec<proto::CancellationResponse> {
 fn check_cancellation_batch_routing(cluster: &ThreeNodes) {
     let tasks = (0..120)
         .map(|n| proto::Task { idempotency_key: format!("cancel {n}"), ..task(&n.to_string()) });
-    let batch = proto::RegistrationBatch { tasks: tasks.collect(), origin: None };
+    let batch = proto::CreateTasksRequest { tasks: tasks.collect(), origin: None };
     let response = registration_batch_response(
-        cluster.proto_client(0, false).call(Payload::RegistrationBatch(batch)),
+        cluster.proto_client(0, false).call(Payload::CreateTasksRequest(batch)),
     );
     let ids: Vec<String> =
         response.responses.into_iter().map(|response| response.task_id).collect();
     let cancel_via = |node, redirects, task_ids: &[String]| {
         let task_ids = task_ids.to_vec();
-        let request = Payload::CancellationBatch(proto::CancellationBatch { task_ids });
+        let request = Payload::CancelTasksRequest(proto::CancelTasksRequest { task_ids });
         cluster.proto_client(node, redirects).call(request)
     };
     let leaders = cluster.leaders(0).unwrap();

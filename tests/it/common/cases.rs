@@ -212,7 +212,7 @@ fn match_response(request: &Payload, response: Payload) -> Observed {
         (P::RegistrationRequest(_), P::RegistrationResponse(response)) => {
             return registered(response);
         }
-        (P::RegistrationBatch(_), P::RegistrationBatchResponse(response)) => {
+        (P::CreateTasksRequest(_), P::CreateTasksResponse(response)) => {
             (response.status, response.error_message)
         }
         (P::SessionRefresh(_), P::SessionRefreshResponse(response)) => {
@@ -242,10 +242,10 @@ fn match_response(request: &Payload, response: Payload) -> Observed {
         (P::ReplayDeadLettersRequest(_), P::ReplayDeadLettersResponse(response)) => {
             (response.status, response.error_message)
         }
-        (P::ApiKeyRequest(_), P::ApiKeyResponse(response)) => {
+        (P::CreateApiKeyRequest(_), P::CreateApiKeyResponse(response)) => {
             (response.status, response.error_message)
         }
-        (P::ApiKeyRevocation(_), P::ApiKeyRevocationResponse(response)) => {
+        (P::RevokeApiKeyRequest(_), P::RevokeApiKeyResponse(response)) => {
             (response.status, response.error_message)
         }
         (_, other) => return Observed::Unexpected(format!("{other:?}")),

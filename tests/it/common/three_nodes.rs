@@ -88,9 +88,9 @@ impl ProtoClient {
         self.raw.call(&self.session.session_id, payload)
     }
 
-    pub fn shard_map(&mut self) -> proto::ShardMapResponse {
-        match self.call(Payload::ShardMapRequest(proto::ShardMapRequest {})) {
-            Payload::ShardMapResponse(map) => map,
+    pub fn shard_map(&mut self) -> proto::GetShardMapResponse {
+        match self.call(Payload::GetShardMapRequest(proto::GetShardMapRequest {})) {
+            Payload::GetShardMapResponse(map) => map,
             other => panic!("not a shard map: {other:?}"),
         }
     }

@@ -225,13 +225,13 @@ fn only_lease_holder_can_ack_even_after_restart() {
     a.assert_reply(&push("pushed", json!({})), "+OK");
     assert_eq!(a.fetch("default")["jid"], "pushed");
 
-    let work = proto::Work {
+    let input = proto::JobInput {
         handler: "Native".into(),
         payload: "{\"to\":1}".into(),
         ..Default::default()
     };
-    let jobs = vec![proto::NewJob { work: Some(work), lease_ms: 600_000, ..Default::default() }];
-    call_native(&node, proto::SubmitJobsRequest { queue: "default".into(), jobs });
+    let jobs = vec![proto::NewJob { input: Some(input), lease_ms: 600_000, ..Default::default() }];
+    call_native(&node, proto::CreateJobsRequest { queue: "default".into(), jobs });
     let native = a.fetch("default");
     assert!(native["jobtype"] == "Native" && native["args"] == json!([{ "to": 1 }]), "{native}");
 

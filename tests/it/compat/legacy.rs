@@ -485,7 +485,7 @@ fn responses_arrive_in_request_order() {
         "only {} tasks were stored, but the proposal queue always admits 64",
         stored.len()
     );
-    assert_eq!(node.metric("boomerang_registrations_total"), stored.len() as f64);
+    assert_eq!(node.metric("boomerang_tasks_created_total"), stored.len() as f64);
     assert_eq!(node.metric("boomerang_tasks_pending"), stored.len() as f64);
     for (number, id) in [&stored[0], &stored[stored.len() / 2], &stored[stored.len() - 1]] {
         let payload = client.get(id).task.unwrap().payload;

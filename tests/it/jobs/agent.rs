@@ -6,7 +6,7 @@ use std::time::Duration;
 use boomerang_client::{Client, ClientSettings, Credentials, Options, Tls};
 use boomerang_core::ClientId;
 use boomerang_testkit::{Process, ProcessHandle, Signal, clear_boomerang_env};
-use boomerang_wire::proto::event::What;
+use boomerang_wire::proto::event::Kind as EventKind;
 use boomerang_wire::proto::job::State;
 use boomerang_wire::proto::job_attempt::State as Attempt;
 use boomerang_wire::proto::{self};
@@ -81,12 +81,12 @@ impl Fixture {
     }
 
     async fn submit(&self, script: &str, max_attempts: u32, job: proto::NewJob) -> String {
-        let command = Some(proto::Command { shell: script.into(), ..Default::default() });
-        let work = Some(proto::Work { command, ..Default::default() });
+        let command = Some(proto::JobCommand { shell: script.into(), ..Default::default() });
+        let input = Some(proto::JobInput { command, ..Default::default() });
         let retry =
             Some(proto::RetryPolicy { max_attempts, interval_ms: 100, ..Default::default() });
-        let request = proto::SubmitJobsRequest {
-            jobs: vec![proto::NewJob { work, retry, ..job }],
+        let request = proto::CreateJobsRequest {
+            jobs: vec![proto::NewJob { input, retry, ..job }],
             ..Default::default()
         };
         self.client.call(request).await.unwrap().jobs.remove(0).job_id
@@ -94,7 +94,7 @@ impl Fixture {
 
     async fn first_output(&self, job_id: &str) -> String {
         let read = || async {
-            let request = proto::ReadLogRequest {
+            let request = proto::ReadJobLogRequest {
                 job_id: job_id.into(),
                 wait_ms: 1_000,
                 ..Default::default()
@@ -160,7 +160,7 @@ async fn shell_job_failure_cancellation_and_timeout_are_reported() {
             .unwrap()
             .events
             .into_iter()
-            .find(|event| event.what() == What::Failed)
+            .find(|event| event.kind() == EventKind::Failed)
     };
     let event = until("the job's failure event", failure_event).await;
     assert_eq!(event.correlation_id, "order-7", "the event lacks the correlation id: {event:?}");

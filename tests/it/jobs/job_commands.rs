@@ -70,7 +70,8 @@ impl Fixture {
     /// Leases the next job in the default queue. Returns the job and its lease token.
     fn claim(&self, worker: &str) -> (proto::Job, String) {
         let (queues, worker_id) = (vec!["default".to_owned()], worker.to_owned());
-        let poll = proto::PollRequest { queues, worker_id, wait_ms: 20_000, ..Default::default() };
+        let poll =
+            proto::PollQueuesRequest { queues, worker_id, wait_ms: 20_000, ..Default::default() };
         let lease = self.call(poll).leases.pop().expect("a job should be available");
         (lease.job.unwrap(), lease.token)
     }
@@ -83,7 +84,7 @@ impl Fixture {
         stderr: bool,
     ) {
         let chunks = vec![proto::LogChunk { data: text.into(), stderr }];
-        self.call(proto::AppendLogRequest {
+        self.call(proto::AppendJobLogRequest {
             job_id: job.job_id.clone(),
             token: token.clone(),
             offset,
@@ -200,7 +201,7 @@ fn boomtool_manages_queues_jobs_and_workers() {
         heartbeat_interval_ms: 600_000,
         ..Default::default()
     });
-    fixture.call(proto::WorkerHeartbeatRequest {
+    fixture.call(proto::HeartbeatWorkerRequest {
         worker_id: "ann".into(),
         profile,
         ..Default::default()

@@ -43,15 +43,15 @@ struct JobRun {
 
 impl JobRun {
     fn start(client: &mut ProtoClient) -> Self {
-        let work = Some(proto::Work { handler: "talk".into(), ..Default::default() });
-        let job = proto::NewJob { work, lease_ms: 3_600_000, ..Default::default() };
+        let input = Some(proto::JobInput { handler: "talk".into(), ..Default::default() });
+        let job = proto::NewJob { input, lease_ms: 3_600_000, ..Default::default() };
         let lease = eventually_within(TIMEOUT, "a job is claimed", || {
             call_with_retry(
                 client,
-                proto::SubmitJobsRequest { queue: "q".into(), jobs: vec![job.clone()] },
+                proto::CreateJobsRequest { queue: "q".into(), jobs: vec![job.clone()] },
             );
             let queues = vec!["q".into()];
-            let poll = proto::PollRequest {
+            let poll = proto::PollQueuesRequest {
                 queues,
                 worker_id: "w".into(),
                 wait_ms: 1_000,
@@ -66,7 +66,7 @@ impl JobRun {
         let chunks = vec![proto::LogChunk { data: data.into(), stderr: false }];
         call_with_retry(
             client,
-            proto::AppendLogRequest {
+            proto::AppendJobLogRequest {
                 job_id: self.job_id.clone(),
                 token: self.token.clone(),
                 offset,
@@ -78,7 +78,7 @@ impl JobRun {
     fn read(&self, client: &mut ProtoClient, offset: u64) -> Vec<u8> {
         let response = call_with_retry(
             client,
-            proto::ReadLogRequest { job_id: self.job_id.clone(), offset, ..Default::default() },
+            proto::ReadJobLogRequest { job_id: self.job_id.clone(), offset, ..Default::default() },
         );
         assert_eq!(response.offset, offset, "the log has a gap");
         response.chunks.iter().map(|chunk| &chunk.data[..]).collect::<Vec<_>>().concat()

@@ -33,22 +33,22 @@ fn call_with_retry<R: Request>(client: &mut ProtoClient, request: &R) -> R::Resp
 fn leader_failures_neither_lose_nor_duplicate_jobs() {
     let mut cluster = ThreeNodes::start();
     let client = &mut cluster.proto_client(0, false);
-    let work = Some(proto::Work { handler: "send".into(), ..Default::default() });
+    let input = Some(proto::JobInput { handler: "send".into(), ..Default::default() });
     let task =
-        task_for_job("mail", &proto::NewJob { work, lease_ms: 3_600_000, ..Default::default() });
+        task_for_job("mail", &proto::NewJob { input, lease_ms: 3_600_000, ..Default::default() });
     // Register one task per shard, so that every node leads a task that is waiting for its job to
     // finish. Each job's idempotency key is `<task ID>/<occurrence>/<attempt>`.
     let mut keys = BTreeSet::new();
     for shard in 0..SHARDS {
         let slot = Slots::even(SHARDS).first_slot_of(ShardId(shard)).unwrap().0.into();
         let origin =
-            Some(proto::Origin { sender: "test".into(), slot, number: 1, answered_below: 1 });
+            Some(proto::Origin { sender: "test".into(), slot, number: 1, acknowledged_below: 1 });
         keys.insert(format!(
             "{}/0/1",
             call_with_retry(client, &proto::Task { origin, ..task.clone() }).task_id
         ));
     }
-    let poll = proto::PollRequest {
+    let poll = proto::PollQueuesRequest {
         queues: vec!["mail".into()],
         worker_id: "w".into(),
         slots: 10,
@@ -116,16 +116,16 @@ fn jobs_leases_and_keys_migrate_with_their_slots() {
     let jobs = (0..200)
         .map(|key| proto::NewJob { idempotency_key: key.to_string(), ..Default::default() })
         .collect();
-    let submit = proto::SubmitJobsRequest { queue: "mail".into(), jobs };
+    let submit = proto::CreateJobsRequest { queue: "mail".into(), jobs };
     call_with_retry(client, &submit);
-    let work = Some(proto::Work { handler: "send".into(), ..Default::default() });
+    let input = Some(proto::JobInput { handler: "send".into(), ..Default::default() });
     for _ in 0..20 {
         call_with_retry(
             client,
-            &task_for_job("mail", &proto::NewJob { work: work.clone(), ..Default::default() }),
+            &task_for_job("mail", &proto::NewJob { input: input.clone(), ..Default::default() }),
         );
     }
-    let poll = proto::PollRequest {
+    let poll = proto::PollQueuesRequest {
         queues: vec!["mail".into()],
         worker_id: "w".into(),
         slots: 4,
@@ -154,7 +154,7 @@ fn jobs_leases_and_keys_migrate_with_their_slots() {
     let mut completed = 0;
     eventually("all jobs are leased and completed", || {
         for lease in
-            call_with_retry(client, &proto::PollRequest { slots: 100, ..poll.clone() }).leases
+            call_with_retry(client, &proto::PollQueuesRequest { slots: 100, ..poll.clone() }).leases
         {
             let (id, token) = finish(client, lease, Outcome::Complete);
             assert!(
@@ -178,7 +178,7 @@ fn jobs_leases_and_keys_migrate_with_their_slots() {
 fn long_polls_do_not_block_their_connection() {
     let node = NodeProcess::start(&["--shards", "1"]);
     let ProtoClient { mut raw, session } = admin(&node);
-    let poll = proto::PollRequest {
+    let poll = proto::PollQueuesRequest {
         queues: vec!["none".into()],
         worker_id: "w".into(),
         wait_ms: 50_000,
@@ -196,7 +196,7 @@ fn long_polls_do_not_block_their_connection() {
         });
     }
     assert_eq!(
-        proto::PollRequest::response_in(raw.read_response()).unwrap().status(),
+        proto::PollQueuesRequest::response_in(raw.read_response()).unwrap().status(),
         Status::Overloaded
     );
     assert_eq!(

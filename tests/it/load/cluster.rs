@@ -27,7 +27,7 @@ const ROLLING_RESTART_LATENESS_MAX: Duration = Duration::from_millis(1_500);
 
 /// Metric names.
 const FIRED: &str = "boomerang_attempts_acknowledged_total";
-const REGISTERED: &str = "boomerang_registrations_total";
+const TASKS_CREATED: &str = "boomerang_tasks_created_total";
 
 /// Index of the node that leads the most shards.
 fn busiest(cluster: &Cluster) -> usize {
@@ -76,7 +76,7 @@ fn registrations_continue_when_leader_is_killed() {
     // The kill comes after 2,000 registrations, while the rest are still being sent.
     let load =
         cluster.load(&["--tasks", load_size("6000", "16000"), "--spread", "8s", "--lead", "1s"]);
-    cluster.wait_for_count(REGISTERED, 2_000);
+    cluster.wait_for_count(TASKS_CREATED, 2_000);
     let victim = busiest(&cluster);
     cluster.nodes[victim].kill();
     let report = load.finish();
@@ -94,7 +94,7 @@ fn registrations_continue_when_leader_is_frozen() {
     let victim = busiest(&cluster);
     let load =
         cluster.load(&["--tasks", load_size("2000", "8000"), "--spread", "8s", "--lead", "1s"]);
-    cluster.wait_for_count(REGISTERED, 1);
+    cluster.wait_for_count(TASKS_CREATED, 1);
     cluster.stop_process(victim);
     let report = load.finish();
     cluster.continue_process(victim);

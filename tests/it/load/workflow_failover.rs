@@ -10,7 +10,7 @@ use boomerang_core::locks::Mutex;
 use boomerang_core::{Protocol, TaskId};
 use boomerang_receiver::{Received, Receiver, Reply, TimedReply};
 use boomerang_wire::operations::Request;
-use boomerang_wire::proto::{self, workflow_run};
+use boomerang_wire::proto::{self, run};
 use serde_json::{Value, json};
 use tokio::runtime::Runtime;
 
@@ -101,12 +101,12 @@ fn connect(runtime: &Runtime, cluster: &Cluster) -> Client {
 
 /// Waits for a run to finish, asserts that it succeeded, and returns its output.
 fn wait_for_success(runtime: &Runtime, client: &Client, run_id: String) -> String {
-    let get = proto::GetWorkflowRunRequest { run_id, wait_ms: 5_000 };
+    let get = proto::GetRunRequest { run_id, wait_ms: 5_000 };
     let run = eventually_within(WAIT_TIMEOUT, "the run finishes", || {
         let run = call_with_retry(runtime, client, get.clone()).run.unwrap();
         if run.ended_ms > 0 { Ok(run) } else { Err(format!("{run:?}")) }
     });
-    assert_eq!(run.state(), workflow_run::State::Succeeded, "{run:?}");
+    assert_eq!(run.state(), run::State::Succeeded, "{run:?}");
     run.output
 }
 
@@ -126,7 +126,7 @@ fn run_with_leader_kills(steps: usize, kills: usize) {
         ..Default::default()
     };
     call_with_retry(&runtime, &client, put);
-    let start = proto::StartWorkflowRequest {
+    let start = proto::CreateRunRequest {
         name: "long".into(),
         idempotency_key: "once".into(),
         ..Default::default()
@@ -144,7 +144,7 @@ fn run_with_leader_kills(steps: usize, kills: usize) {
                 .ok_or(log.accepted.len())
         });
         let leader = eventually_within(WAIT_TIMEOUT, "the leader of the run is known", || {
-            let map = call_with_retry(&runtime, &client, proto::ShardMapRequest {});
+            let map = call_with_retry(&runtime, &client, proto::GetShardMapRequest {});
             let shard = map.slots.iter().rfind(|range| range.first <= slot).unwrap().shard;
             let leader = &map.shards[shard as usize];
             if leader.node_id > 0 && leader.term >= term {
@@ -218,7 +218,7 @@ fn nightly_waiting_steps_survive_slot_migration_and_node_crashes() {
         call_with_retry(&runtime, &client, put);
     }
     let start = |key: usize| {
-        let start = proto::StartWorkflowRequest {
+        let start = proto::CreateRunRequest {
             name: "w".into(),
             idempotency_key: key.to_string(),
             ..Default::default()
@@ -227,8 +227,7 @@ fn nightly_waiting_steps_survive_slot_migration_and_node_crashes() {
     };
     let links = |run_id: &String| {
         eventually_within(WAIT_TIMEOUT, "the job and the child run exist", || {
-            let list =
-                proto::ListWorkflowStepsRequest { run_id: run_id.clone(), ..Default::default() };
+            let list = proto::ListRunStepsRequest { run_id: run_id.clone(), ..Default::default() };
             let steps = call_with_retry(&runtime, &client, list).steps;
             let links = [steps[0].job_id.clone(), steps[1].child_run_id.clone()];
             if links.iter().any(String::is_empty) { Err(format!("{steps:?}")) } else { Ok(links) }
@@ -246,14 +245,14 @@ fn nightly_waiting_steps_survive_slot_migration_and_node_crashes() {
 
     for (key, run_id) in runs.iter().enumerate() {
         assert_eq!(start(key), *run_id, "the same idempotency key should return the same run");
-        let signal = proto::SignalWorkflowRunRequest {
+        let signal = proto::SignalRunRequest {
             run_id: run_id.clone(),
             signal: "go".into(),
             payload: "2".into(),
         };
         call_with_retry(&runtime, &client, signal);
     }
-    let poll = proto::PollRequest {
+    let poll = proto::PollQueuesRequest {
         queues: vec!["q".into()],
         worker_id: "w".into(),
         slots: 99,

@@ -244,7 +244,7 @@ fn inspect_shows_stopped_node_without_modifying_it() {
     assert!(to_apply > 0 && number(&report.0["tasks"]) < 2, "{:?}", report.0);
     let output = inspect(&dir, &["--task", &task]);
     assert_eq!(output.code, Some(0), "{}", output.stderr);
-    assert!(output.stdout.contains(" register (not applied yet)"), "{}", output.stdout);
+    assert!(output.stdout.contains(" create (not applied yet)"), "{}", output.stdout);
     assert_eq!(contents(&dir), before);
 
     node.restart();

@@ -17,8 +17,8 @@ const METRICS: &[(&str, &str)] = &[
     ("boomerang_occurrences_missed", "counter"),
     ("boomerang_dead_letters_expired", "counter"),
     ("process_cpu_seconds", "counter"),
-    ("boomerang_registrations", "counter"),
-    ("boomerang_registrations_rejected", "counter"),
+    ("boomerang_tasks_created", "counter"),
+    ("boomerang_tasks_rejected", "counter"),
     ("boomerang_cancellations", "counter"),
     ("boomerang_dispatches", "counter"),
     ("boomerang_attempts_acknowledged", "counter"),
@@ -122,7 +122,7 @@ fn metrics_are_exported_and_updated() {
     assert_eq!(non_base_units.collect::<Vec<_>>(), Vec::<&str>::new());
     assert!(page.ends_with("# EOF\n"), "the EOF marker is needed to detect a truncated page");
     for metric in [
-        "registrations_total",
+        "tasks_created_total",
         "dispatches_total",
         "attempts_acknowledged_total",
         "tasks_pending",
@@ -143,12 +143,12 @@ fn metrics_are_exported_and_updated() {
     let (due_soon_id, _) = client.register_once(b"y", 600_000);
     let rejected = client.register(b"x", u64::MAX, 0);
     assert_eq!(rejected.status, INVALID_REQUEST, "{rejected:?}");
-    assert_eq!(node.metric("boomerang_registrations_total"), 2.0);
-    assert_eq!(node.metric("boomerang_registrations_rejected_total"), 1.0);
+    assert_eq!(node.metric("boomerang_tasks_created_total"), 2.0);
+    assert_eq!(node.metric("boomerang_tasks_rejected_total"), 1.0);
     for (series, expected) in [
-        (r#"requests_total{operation="registration",code="ok"}"#, 2.0),
-        (r#"requests_total{operation="registration",code="invalid_request"}"#, 1.0),
-        (r#"request_duration_seconds_count{operation="registration"}"#, 3.0),
+        (r#"requests_total{operation="create_task",code="ok"}"#, 2.0),
+        (r#"requests_total{operation="create_task",code="invalid_request"}"#, 1.0),
+        (r#"request_duration_seconds_count{operation="create_task"}"#, 3.0),
         ("shards", 5.0),
         ("shards_leaderless", 0.0),
         ("leader_changes_total", 4.0),

@@ -79,10 +79,10 @@ fn failures_are_logged_with_their_ids_and_cause() {
     command.args(["--allow-shell", "--server", &address, "--password", ADMIN_PASSWORD]);
     command.args(["--namespace", "shop", "--worker-id", "w1"]).args(JSON);
     let worker = Process::start("the worker", &mut command, &dir.path().join("log")).unwrap();
-    let command = Some(proto::Command { shell: "exit 3".into(), ..Default::default() });
-    let work = Some(proto::Work { command, ..Default::default() });
-    let jobs = vec![proto::NewJob { work, retry, headers, ..Default::default() }];
-    let request = proto::SubmitJobsRequest { jobs, ..Default::default() };
+    let command = Some(proto::JobCommand { shell: "exit 3".into(), ..Default::default() });
+    let input = Some(proto::JobInput { command, ..Default::default() });
+    let jobs = vec![proto::NewJob { input, retry, headers, ..Default::default() }];
+    let request = proto::CreateJobsRequest { jobs, ..Default::default() };
     let job_id = runtime.block_on(client.call(request)).unwrap().jobs.remove(0).job_id;
     let job = json!({"job_id": job_id, "queue": "default", "exit_code": 3});
     let line = wait_for("job failed");

@@ -103,8 +103,8 @@ fn cluster_sums_are_true_totals_and_show_failures() {
     wait_for_sums(
         &cluster.nodes,
         &[
-            (r#"requests_total{operation="registration",code="ok"}"#, 12),
-            (r#"requests_total{operation="cancellation",code="ok"}"#, 2),
+            (r#"requests_total{operation="create_task",code="ok"}"#, 12),
+            (r#"requests_total{operation="cancel_task",code="ok"}"#, 2),
             ("shards_under_replicated", 0),
             (r#"peer_up{peer="3"}"#, 2),
             ("etcd_up", 3),

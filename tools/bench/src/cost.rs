@@ -139,7 +139,7 @@ boomerang_log_appends_total 100
 boomerang_peer_messages_total 7
 boomerang_peer_seconds_bucket{le=\"0.1\"} 3
 boomerang_lateness_seconds_sum 0.5
-boomerang_registrations_total 12
+boomerang_tasks_created_total 12
 boomerang_leader_leases_lost_total 1
 # EOF";
 

@@ -152,7 +152,7 @@ impl IsolationTest {
         self.victim.progress.phase("cancelling the recursion", 0);
         let start_time = Instant::now();
         match attacker
-            .call(proto::CancelWorkflowRunRequest { run_id: run_id.clone(), ..Default::default() })
+            .call(proto::CancelRunRequest { run_id: run_id.clone(), ..Default::default() })
             .await
         {
             Ok(_) => result["cancel_response_ms"] = json!(millis(start_time.elapsed())),
@@ -261,7 +261,7 @@ async fn keep_running(
     loop {
         starts += 1;
         let run_id = start_workflow(client, name, starts).await?;
-        let get = proto::GetWorkflowRunRequest { run_id: run_id.clone(), wait_ms: 1_000 };
+        let get = proto::GetRunRequest { run_id: run_id.clone(), wait_ms: 1_000 };
         let run_ended = Box::pin(async {
             while !client
                 .call(get.clone())
@@ -286,7 +286,7 @@ async fn put_workflow(client: &Client, name: &str, steps: Vec<Value>) -> Result<
 }
 
 async fn start_workflow(client: &Client, name: &str, key: u64) -> Result<String, ToolError> {
-    let start = proto::StartWorkflowRequest {
+    let start = proto::CreateRunRequest {
         name: name.to_owned(),
         idempotency_key: key.to_string(),
         ..Default::default()

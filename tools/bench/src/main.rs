@@ -359,25 +359,22 @@ mod tests {
         };
         fake.serve(move |request| match request {
             Payload::RegistrationRequest(task) => Payload::RegistrationResponse(respond(&task)),
-            Payload::RegistrationBatch(batch) => {
+            Payload::CreateTasksRequest(batch) => {
                 let responses = batch.tasks.iter().map(&respond).collect();
-                Payload::RegistrationBatchResponse(proto::RegistrationBatchResponse {
+                Payload::CreateTasksResponse(proto::CreateTasksResponse {
                     responses,
                     ..Default::default()
                 })
             }
-            Payload::CancellationBatch(batch) => cancellation_response(&batch),
+            Payload::CancelTasksRequest(batch) => cancellation_response(&batch),
             _ => fake::rejection(Status::InvalidRequest, "not in this test"),
         });
         address
     }
 
-    fn cancellation_response(batch: &proto::CancellationBatch) -> Payload {
+    fn cancellation_response(batch: &proto::CancelTasksRequest) -> Payload {
         let responses = vec![proto::CancellationResponse::default(); batch.task_ids.len()];
-        Payload::CancellationBatchResponse(proto::CancellationBatchResponse {
-            responses,
-            ..Default::default()
-        })
+        Payload::CancelTasksResponse(proto::CancelTasksResponse { responses, ..Default::default() })
     }
 
     /// Runs a benchmark with one connection, because the fake node serves only one at a time.
@@ -451,7 +448,7 @@ mod tests {
                     node_keys.lock().insert(task.idempotency_key);
                     fake::registered(1_896_076_800_000)
                 }
-                Payload::CancellationBatch(batch) => cancellation_response(&batch),
+                Payload::CancelTasksRequest(batch) => cancellation_response(&batch),
                 _ => fake::rejection(Status::InvalidRequest, "not in this test"),
             });
             let (report, result) = bench(&format!("register --tasks 40 {flag}"), &address).await;

@@ -86,8 +86,13 @@ pub(super) async fn run(args: WorkBench, global: &Global) -> Result<Report, Tool
     let mut worker_tasks = JoinSet::new();
     for (number, client) in clients.iter().enumerate() {
         let (queues, worker_id) = (vec![active_queue.clone()], format!("bench-{number}"));
-        let poll =
-            proto::PollRequest { queues, worker_id, slots, wait_ms: POLL_WAIT_MS, free: None };
+        let poll = proto::PollQueuesRequest {
+            queues,
+            worker_id,
+            slots,
+            wait_ms: POLL_WAIT_MS,
+            free: None,
+        };
         worker_tasks.spawn(pool.clone().run_worker(client.clone(), poll));
     }
     pool.wait(acknowledged, last_due_ms, wait).await;
@@ -210,7 +215,7 @@ impl Producer {
             result.sent += numbers.len() as u64;
             let responses = match self
                 .client
-                .call(proto::SubmitJobsRequest { queue: queue.to_owned(), jobs })
+                .call(proto::CreateJobsRequest { queue: queue.to_owned(), jobs })
                 .await
             {
                 Ok(response) => response.jobs.iter().map(submitted).collect::<Vec<_>>(),
@@ -239,12 +244,12 @@ impl Producer {
             Due::In(delay_ms) => (delay_ms, 0),
             Due::At(due_ms) => (0, due_ms),
         };
-        let work = proto::Work {
+        let input = proto::JobInput {
             payload: self.payloads.get(number),
             handler: "bench".into(),
             ..Default::default()
         };
-        proto::NewJob { work: Some(work), delay_ms, due_ms, ..Default::default() }
+        proto::NewJob { input: Some(input), delay_ms, due_ms, ..Default::default() }
     }
 }
 
@@ -265,7 +270,7 @@ struct WorkerStats {
 impl WorkerPool {
     /// Runs one worker until the future is dropped. Like `boomerang-worker`, it polls again while
     /// its completions are in flight.
-    async fn run_worker(self: Arc<Self>, client: Client, poll: proto::PollRequest) {
+    async fn run_worker(self: Arc<Self>, client: Client, poll: proto::PollQueuesRequest) {
         let (mut leases, mut arrived_us) = (Vec::new(), 0);
         loop {
             let completions =

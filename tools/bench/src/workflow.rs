@@ -22,7 +22,7 @@ use boomerang_client::{Client, ClientError};
 use boomerang_core::Protocol;
 use boomerang_core::locks::Mutex;
 use boomerang_receiver::{Percentiles, Received, Reply};
-use boomerang_wire::proto::{self, workflow_run::State};
+use boomerang_wire::proto::{self, run::State};
 use boomtool::{Global, ToolError, millis, note};
 
 /// Requests in flight while checking the final state of the runs. This is not timed.
@@ -154,9 +154,7 @@ impl PhaseRunner {
         if !self.load.keep && !self.nodes.is_local() {
             for run_id in unfinished_runs {
                 // Ignore errors: a run that has already failed cannot be cancelled.
-                let _ = client
-                    .call(proto::CancelWorkflowRunRequest { run_id, ..Default::default() })
-                    .await;
+                let _ = client.call(proto::CancelRunRequest { run_id, ..Default::default() }).await;
             }
             client.call(proto::DeleteWorkflowRequest { name }).await?;
         }
@@ -207,7 +205,7 @@ impl PhaseRunner {
         let start = |number: usize| async move {
             let idempotency_key = format!("{name}-{number}");
             let input = format!("{{\"number\":{number}}}");
-            let request = proto::StartWorkflowRequest {
+            let request = proto::CreateRunRequest {
                 name: name.to_owned(),
                 input,
                 idempotency_key,
@@ -244,9 +242,8 @@ impl PhaseRunner {
     /// Returns the runs in `ids` that have not succeeded within `--wait`.
     async fn unfinished(&self, mut ids: Vec<String>) -> Vec<String> {
         let check = |id: String| async move {
-            let response = self.clients[0]
-                .call(proto::GetWorkflowRunRequest { run_id: id.clone(), wait_ms: 0 })
-                .await;
+            let response =
+                self.clients[0].call(proto::GetRunRequest { run_id: id.clone(), wait_ms: 0 }).await;
             let state = response.ok().and_then(|response| response.run).map(|run| run.state());
             (state != Some(State::Succeeded)).then_some(id)
         };
@@ -270,7 +267,7 @@ impl PhaseRunner {
 /// idempotency key prevents a retry from starting a second run.
 pub(super) async fn start_with_retries(
     client: &Client,
-    request: proto::StartWorkflowRequest,
+    request: proto::CreateRunRequest,
 ) -> Result<String, ClientError> {
     let (start_time, mut backoff) = (Instant::now(), BACKOFF_MIN);
     loop {
@@ -320,14 +317,13 @@ mod tests {
         let options = Options { wait_for_capacity: false, ..fake.options() };
         let mut statuses = [Status::Overloaded, Status::Overloaded, Status::NotFound].into_iter();
         fake.serve(move |request| match request {
-            Payload::StartWorkflowRequest(start) if start.idempotency_key == "k" => {
+            Payload::CreateRunRequest(start) if start.idempotency_key == "k" => {
                 fake::rejection(statuses.next().unwrap(), "no")
             }
             _ => fake::rejection(Status::InvalidRequest, "not in this test"),
         });
         let client = Client::connect(options).await.unwrap();
-        let request =
-            proto::StartWorkflowRequest { idempotency_key: "k".into(), ..Default::default() };
+        let request = proto::CreateRunRequest { idempotency_key: "k".into(), ..Default::default() };
         assert_eq!(
             start_with_retries(&client, request).await.unwrap_err().status(),
             Some(Status::NotFound)

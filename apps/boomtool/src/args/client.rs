@@ -233,7 +233,7 @@ pub enum WorkKind {
 pub enum QuotaCommand {
     /// Set the quota of a client or of the whole namespace (admin only)
     #[command(after_help = "\
-Omitted limits become unlimited. Once a limit is reached, new registrations are rejected;
+Omitted limits become unlimited. Once a limit is reached, new tasks are rejected;
 existing tasks are not affected.
 
 Examples:
@@ -274,7 +274,7 @@ pub struct QuotaSet {
     /// Maximum number of stored dead letters
     #[arg(long, value_name = "N", value_parser = clap::value_parser!(u64).range(1..))]
     pub dead_letters: Option<u64>,
-    /// Maximum registrations per second
+    /// Maximum new tasks per second
     #[arg(long, value_name = "N", value_parser = parse_per_second)]
     pub rate: Option<u64>,
 }

@@ -202,7 +202,7 @@ Examples:
                       nodes, because a running node follows a backward clock change only \
                       slowly. Recurring tasks and schedules continue from the current \
                       time.\n\nOther effects of the skew are not undone. One-time tasks \
-                      registered during the skew keep their due times (find them with 'task list' \
+                      created during the skew keep their due times (find them with 'task list' \
                       and reschedule them with 'task update'), and early deliveries cannot be \
                       recalled. Tasks that may have been dispatched early, with no recorded \
                       outcome, are delivered again when due. Idempotency keys, history and dead \
@@ -225,7 +225,7 @@ Examples:
                       no callbacks and leases no jobs until you run this command. --overdue \
                       decides what happens to the tasks from the backup that are due by then. The \
                       old cluster may have delivered some of them. Workflow runs, jobs in queues \
-                      and tasks registered after the restore always continue.\n\nA node without \
+                      and tasks created after the restore always continue.\n\nA node without \
                       peers also pauses if its system clock is more than 21 days ahead of its last \
                       run. If that clock is right, run this command. If it is wrong, correct it \
                       and restart the node instead.\n\nIf some shards \

@@ -3,7 +3,7 @@
 use clap::{Args, ValueEnum};
 
 use super::item::parse_label;
-use boomerang_client::What;
+use boomerang_client::EventKind;
 use boomerang_core::{ClientRef, TaskRef};
 
 #[derive(Debug, Args)]
@@ -70,27 +70,27 @@ pub enum EventKindArg {
 }
 
 impl EventKindArg {
-    pub fn to_proto(self) -> What {
+    pub fn to_proto(self) -> EventKind {
         match self {
-            Self::Created => What::Created,
-            Self::Changed => What::Changed,
-            Self::Paused => What::Paused,
-            Self::Resumed => What::Resumed,
-            Self::Cancelled => What::Cancelled,
-            Self::Dispatched => What::Dispatched,
-            Self::Succeeded => What::Succeeded,
-            Self::Retried => What::Retried,
-            Self::Failed => What::Failed,
-            Self::LeadershipGained => What::LeadershipGained,
-            Self::LeadershipLost => What::LeadershipLost,
-            Self::Missed => What::Missed,
-            Self::NodeUp => What::NodeUp,
-            Self::NodeDown => What::NodeDown,
-            Self::WorkerUp => What::WorkerUp,
-            Self::WorkerDead => What::WorkerDead,
-            Self::RunStarted => What::RunStarted,
-            Self::RunChanged => What::RunChanged,
-            Self::RunEnded => What::RunEnded,
+            Self::Created => EventKind::Created,
+            Self::Changed => EventKind::Changed,
+            Self::Paused => EventKind::Paused,
+            Self::Resumed => EventKind::Resumed,
+            Self::Cancelled => EventKind::Cancelled,
+            Self::Dispatched => EventKind::Dispatched,
+            Self::Succeeded => EventKind::Succeeded,
+            Self::Retried => EventKind::Retried,
+            Self::Failed => EventKind::Failed,
+            Self::LeadershipGained => EventKind::LeadershipGained,
+            Self::LeadershipLost => EventKind::LeadershipLost,
+            Self::Missed => EventKind::Missed,
+            Self::NodeUp => EventKind::NodeUp,
+            Self::NodeDown => EventKind::NodeDown,
+            Self::WorkerUp => EventKind::WorkerUp,
+            Self::WorkerDead => EventKind::WorkerDead,
+            Self::RunStarted => EventKind::RunStarted,
+            Self::RunChanged => EventKind::RunChanged,
+            Self::RunEnded => EventKind::RunEnded,
         }
     }
 }

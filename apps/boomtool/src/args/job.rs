@@ -162,7 +162,7 @@ pub struct Create {
     #[arg(hide_short_help = true)]
     correlation_id: Option<String>,
     #[command(flatten)]
-    pub work: WorkArgs,
+    pub input: JobInputArgs,
     /// Maximum duration of one attempt [default: no limit]
     #[arg(long, value_name = "DURATION", value_parser = parse_timeout)]
     #[arg(hide_short_help = true)]
@@ -190,7 +190,7 @@ impl Create {
                 correlation_id: self.correlation_id.unwrap_or_default(),
                 traceparent: traceparent(item.traceparent.as_deref()),
             }),
-            ..self.work.into_job(payload)
+            ..self.input.into_job(payload)
         })
     }
 }
@@ -198,7 +198,7 @@ impl Create {
 /// What a job does and where it runs. Shared by `job create` and `schedule create`.
 #[derive(Debug, Default, PartialEq, Args)]
 #[command(next_help_heading = "Job")]
-pub struct WorkArgs {
+pub struct JobInputArgs {
     /// Program and arguments of a job, run without a shell
     #[arg(last = true, value_name = "ARGV")]
     argv: Vec<String>,
@@ -262,7 +262,7 @@ pub struct WorkArgs {
 const HANDLER_CONFLICTS: [&str; 7] =
     ["argv", "shell", "image", "pull", "env", "working_dir", "user"];
 
-impl WorkArgs {
+impl JobInputArgs {
     pub fn queue_name(&self) -> String {
         self.queue.as_ref().map_or(DEFAULT_QUEUE, QueueName::as_str).to_owned()
     }
@@ -277,7 +277,7 @@ impl WorkArgs {
 
     /// Builds a job without a name, due time, keys, headers, timeout or retry policy.
     pub fn into_job(self, payload: Bytes) -> proto::NewJob {
-        let command = proto::Command {
+        let command = proto::JobCommand {
             argv: self.argv,
             shell: self.shell.unwrap_or_default(),
             env: self.env.into_iter().collect(),
@@ -290,14 +290,14 @@ impl WorkArgs {
             Some(PullArg::Never) => Pull::Never,
         };
         proto::NewJob {
-            work: Some(proto::Work {
+            input: Some(proto::JobInput {
                 payload,
                 handler: self.handler.unwrap_or_default(),
                 command: non_default(command),
                 container: self.image.map(|image| proto::Container { image, pull: pull.into() }),
             }),
             priority: self.priority.unwrap_or(0),
-            needs: non_default(proto::Resources {
+            resources: non_default(proto::Resources {
                 cpu_millis: self.cpu.unwrap_or(0),
                 memory_bytes: self.memory.unwrap_or(0),
                 labels: self.needs.into_iter().collect(),

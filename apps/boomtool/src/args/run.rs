@@ -9,7 +9,7 @@ use super::item::{BulkArgs, CreateArgs, DueArgs, ItemFilter, ItemRef, LimitArgs}
 use super::parse_timeout;
 use super::workflow::{GraphFormat, InputArgs, WorkflowRef, parse_workflow_ref};
 use boomerang_core::Invalid;
-use boomerang_wire::proto::{self, workflow_run::State};
+use boomerang_wire::proto::{self, run::State};
 
 #[derive(Debug, Subcommand)]
 pub enum RunCommand {
@@ -245,9 +245,9 @@ pub struct RunFilter {
 
 impl RunFilter {
     /// The request for the first page.
-    pub fn request(self) -> proto::ListWorkflowRunsRequest {
+    pub fn request(self) -> proto::ListRunsRequest {
         let state = self.state.and_then(|state| State::from_str_name(&state.to_uppercase()));
-        proto::ListWorkflowRunsRequest {
+        proto::ListRunsRequest {
             workflow: self.workflow.unwrap_or_default(),
             state: state.unwrap_or_default().into(),
             awaiting_approval: self.awaiting_approval,

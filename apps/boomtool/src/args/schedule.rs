@@ -7,7 +7,7 @@ use clap::{Args, Subcommand, value_parser};
 
 use super::delivery::PolicyArgs;
 use super::item::{PayloadArgs, parse_label};
-use super::job::WorkArgs;
+use super::job::JobInputArgs;
 use super::parse_timeout;
 use super::task::List;
 use super::timetable::{RepeatArgs, TimetableArgs};
@@ -214,7 +214,7 @@ pub struct Create {
     #[arg(hide_short_help = true)]
     pub grace: Option<Duration>,
     #[command(flatten)]
-    pub work: WorkArgs,
+    pub job_input: JobInputArgs,
     #[command(flatten)]
     pub policy: PolicyArgs,
 }

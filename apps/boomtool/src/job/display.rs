@@ -10,7 +10,7 @@ use crate::display::{
 };
 use crate::output::payload_text;
 use boomerang_core::time_format::{format_duration, format_instant};
-use boomerang_wire::proto::{Job, JobAttempt, Resources, Work, job_attempt::State};
+use boomerang_wire::proto::{Job, JobAttempt, JobInput, Resources, job_attempt::State};
 
 /// Maximum characters of a command or error in a table cell.
 const CELL_WIDTH: usize = 60;
@@ -36,17 +36,17 @@ pub fn job_row(job: &Job) -> Vec<String> {
         or_dash(&job.name),
         job_state(job),
         due_text(job.due_ms),
-        format!("{} of {}", job.attempt, job.max_attempts),
+        format!("{} of {}", job.attempt, job.attempts_max),
         latest.map_or("-".into(), |attempt| attempt.worker_id.clone()),
         latest.map_or("-".into(), exit_text),
-        job.work.as_ref().map_or("-".into(), |work| truncate(&work_text(work), CELL_WIDTH)),
+        job.input.as_ref().map_or("-".into(), |input| truncate(&input_text(input), CELL_WIDTH)),
     ]
 }
 
 /// Formats a job's non-empty fields, one per line.
 pub fn job_text(job: &Job) -> String {
-    let (work, headers) =
-        (job.work.clone().unwrap_or_default(), job.headers.clone().unwrap_or_default());
+    let (input, headers) =
+        (job.input.clone().unwrap_or_default(), job.headers.clone().unwrap_or_default());
     let bytes_text = |bytes: &[u8]| {
         if bytes.is_empty() { String::new() } else { payload_text(bytes, usize::MAX) }
     };
@@ -60,14 +60,14 @@ pub fn job_text(job: &Job) -> String {
         ("name", job.name.clone()),
         ("key", job.key.clone()),
         ("labels", labels_text(&job.labels)),
-        ("work", work_text(&work)),
-        ("payload", bytes_text(&work.payload)),
+        ("work", input_text(&input)),
+        ("payload", bytes_text(&input.payload)),
         ("content type", headers.content_type),
-        ("needs", job.needs.as_ref().map(resources_text).unwrap_or_default()),
+        ("needs", job.resources.as_ref().map(resources_text).unwrap_or_default()),
         ("created", format_instant(job.created_ms)),
         ("due", due_text(job.due_ms)),
         ("ended", non_zero(job.ended_ms).map(format_instant).unwrap_or_default()),
-        ("attempt", format!("{} of {}", job.attempt, job.max_attempts)),
+        ("attempt", format!("{} of {}", job.attempt, job.attempts_max)),
         ("lease", format_duration(job.lease_ms)),
         ("timeout", non_zero(job.timeout_ms).map(format_duration).unwrap_or_default()),
         ("idempotency key", job.idempotency_key.clone()),
@@ -130,11 +130,11 @@ fn exit_text(attempt: &JobAttempt) -> String {
     attempt.exit_code.map_or("-".into(), |code| code.to_string())
 }
 
-pub fn work_text(work: &Work) -> String {
+pub fn input_text(input: &JobInput) -> String {
     let mut words: Vec<String> = Vec::new();
-    words.extend(non_empty(&work.handler).map(|handler| format!("{handler}()")));
-    words.extend(work.container.as_ref().map(|container| format!("[{}]", container.image)));
-    if let Some(command) = &work.command {
+    words.extend(non_empty(&input.handler).map(|handler| format!("{handler}()")));
+    words.extend(input.container.as_ref().map(|container| format!("[{}]", container.image)));
+    if let Some(command) = &input.command {
         words.extend(non_empty(&command.shell).map(str::to_owned));
         words.extend(
             command

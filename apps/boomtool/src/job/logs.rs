@@ -15,7 +15,7 @@ use crate::watch::with_retries;
 use crate::{ToolError, queue};
 use boomerang_client::{Client, ClientError};
 use boomerang_model as model;
-use boomerang_wire::proto::{self, Job, JobAttempt, LogChunk, ReadLogRequest, job::State};
+use boomerang_wire::proto::{self, Job, JobAttempt, LogChunk, ReadJobLogRequest, job::State};
 
 /// Long-poll timeout for more log output.
 const OUTPUT_WAIT_MS: u64 = 20_000;
@@ -86,14 +86,14 @@ fn start_text(job: &Job, attempt: &JobAttempt) -> String {
     };
     format!(
         "attempt {} of {}: worker {} {action}",
-        attempt.attempt, job.max_attempts, attempt.worker_id
+        attempt.attempt, job.attempts_max, attempt.worker_id
     )
 }
 
 /// Waits until claim number `claim` starts or the job ends. If that takes a while, prints the
 /// reason.
 async fn await_claim(client: &Client, job: &Job, claim: u32) -> Result<(), ClientError> {
-    let request = ReadLogRequest {
+    let request = ReadJobLogRequest {
         job_id: job.job_id.clone(),
         claim,
         offset: 0,
@@ -115,11 +115,16 @@ async fn await_claim(client: &Client, job: &Job, claim: u32) -> Result<(), Clien
         } else if queue::get(client, name).await.is_ok_and(|queue| queue::is_paused(&queue)) {
             format!("the queue is paused; resume it with 'boomtool queue resume {name}'")
         } else {
-            let needs = job.needs.as_ref().map(resources_text).filter(|needs| !needs.is_empty());
-            let needs =
-                needs.map(|needs| format!(" (it needs {})", printable(&needs))).unwrap_or_default();
+            let resources = job
+                .resources
+                .as_ref()
+                .map(resources_text)
+                .filter(|resources| !resources.is_empty());
+            let resources = resources
+                .map(|resources| format!(" (it needs {})", printable(&resources)))
+                .unwrap_or_default();
             format!(
-                "no worker has claimed the job from queue '{name}'{needs}; list workers with \
+                "no worker has claimed the job from queue '{name}'{resources}; list workers with \
                  'boomtool worker list', or see 'boomerang-worker --help' to start one"
             )
         };
@@ -140,7 +145,7 @@ pub(super) async fn print(
 ) -> Result<(), ToolError> {
     let wait_ms = if wait { OUTPUT_WAIT_MS } else { 0 };
     let mut request =
-        ReadLogRequest { job_id: id.to_owned(), claim, wait_ms, ..Default::default() };
+        ReadJobLogRequest { job_id: id.to_owned(), claim, wait_ms, ..Default::default() };
     loop {
         let read = || client.call(request.clone());
         let response = if wait { with_retries(read).await? } else { read().await? };

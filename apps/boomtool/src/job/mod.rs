@@ -16,7 +16,7 @@ use boomerang_client::{Client, ClientError, Registered, TaskState};
 use boomerang_core::TaskId;
 use boomerang_model::jobs as model;
 use boomerang_wire::proto::bulk_change::Action;
-use boomerang_wire::proto::start_bulk_request::Filter;
+use boomerang_wire::proto::start_bulk_change_request::Filter;
 use boomerang_wire::proto::{self, Job};
 use boomerang_wire::responses::ResponseStatus;
 use display::{ATTEMPT_TITLES, JOB_TITLES, attempt_row, attempt_state, job_row, job_text};
@@ -73,10 +73,10 @@ pub(super) async fn run(command: JobCommand, context: &Context) -> Result<(), To
 }
 
 async fn create(client: &Client, args: Create, context: &Context) -> Result<(), ToolError> {
-    let (queue, follow, output) = (args.work.queue_name(), args.follow, &context.output);
+    let (queue, follow, output) = (args.input.queue_name(), args.follow, &context.output);
     let (payload, content_type) = payload::read(&args.body, context)?;
     let jobs = vec![args.into_job(payload, content_type)?];
-    let mut response = client.call(proto::SubmitJobsRequest { queue, jobs }).await?;
+    let mut response = client.call(proto::CreateJobsRequest { queue, jobs }).await?;
     let job = response.jobs.pop().ok_or_else(no_job)?;
     submitted(&job)?;
     let text = created_text(&job.job_id, job.due_ms, job.duplicate, job.replaced);
@@ -84,7 +84,7 @@ async fn create(client: &Client, args: Create, context: &Context) -> Result<(), 
         // Reserve stdout for the job's output.
         note(&format!("job {text}"));
     } else {
-        output.line(|| text, || model::Submitted::from(job.clone()))?;
+        output.line(|| text, || model::JobCreated::from(job.clone()))?;
     }
     if !follow {
         return Ok(());
@@ -94,7 +94,7 @@ async fn create(client: &Client, args: Create, context: &Context) -> Result<(), 
 }
 
 /// Converts one job's entry in a submit response. Returns an error if the job was rejected.
-pub fn submitted(job: &proto::SubmittedJob) -> Result<Registered, ClientError> {
+pub fn submitted(job: &proto::JobCreated) -> Result<Registered, ClientError> {
     ClientError::check(ResponseStatus {
         status: job.status,
         text: &job.error_message,
@@ -126,7 +126,7 @@ async fn get(client: &Client, reference: &str) -> Result<Job, ClientError> {
 }
 
 async fn list(client: &Client, args: JobList, context: &Context) -> Result<(), ToolError> {
-    let filter = proto::ListJobsRequest { with_work: true, ..args.filter.request() };
+    let filter = proto::ListJobsRequest { with_input: true, ..args.filter.request() };
     let fetch = async |limit: u32, next_token: String| {
         let request = proto::ListJobsRequest { limit, next_token, ..filter.clone() };
         client.call(request).await.map(|page| (page.jobs, page.next_token))

@@ -9,11 +9,11 @@ use crate::display::{key_value_table, or_dash};
 use crate::output::merged;
 use crate::{Context, ToolError};
 use boomerang_client::{Client, ClientError};
-use boomerang_model::workflows::control::{RunRetried, WorkflowCancelled};
-use boomerang_model::workflows::runs::WorkflowRun;
+use boomerang_model::workflows::control::{RunCancelled, RunRetried};
+use boomerang_model::workflows::runs::Run;
 use boomerang_wire::proto;
 use boomerang_wire::proto::bulk_change::Action;
-use boomerang_wire::proto::start_bulk_request::Filter;
+use boomerang_wire::proto::start_bulk_change_request::Filter;
 
 /// What `run cancel` or `run retry` does to each run.
 pub(super) struct Change {
@@ -30,7 +30,7 @@ pub(super) async fn change(
 ) -> Result<(), ToolError> {
     let (filter, action) = (filter.request(), change.action);
     // With IDs, `--workflow` is not a filter. It names the workflow that keys belong to.
-    let mut no_filter = proto::ListWorkflowRunsRequest::default();
+    let mut no_filter = proto::ListRunsRequest::default();
     if !ids.is_empty() {
         no_filter.workflow.clone_from(&filter.workflow);
     }
@@ -51,12 +51,12 @@ async fn change_run(
 ) -> Result<ItemResult, ClientError> {
     let step = change.step.clone().unwrap_or_default();
     if change.action == Action::Retry {
-        let run = client.call(proto::RetryWorkflowRunRequest { run_id, step }).await?.run;
+        let run = client.call(proto::RetryRunRequest { run_id, step }).await?.run;
         let retried = RunRetried::from(run.ok_or_else(no_run)?);
         return Ok(ItemResult::success("retried", "retried", retried));
     }
     let reason = change.reason.clone().unwrap_or_default();
-    let cancelled = client.call(proto::CancelWorkflowRunRequest { run_id, step, reason }).await?;
+    let cancelled = client.call(proto::CancelRunRequest { run_id, step, reason }).await?;
     let text = if cancelled.in_progress {
         "cancellation stored and in progress; repeat the command to list the steps".to_owned()
     } else {
@@ -66,7 +66,7 @@ async fn change_run(
         let steps = vec![("  not started", not_started), ("  may be in flight", in_flight)];
         format!("cancelled\n{}", key_value_table(steps))
     };
-    Ok(ItemResult::success("cancelled", text, WorkflowCancelled::from(cancelled)))
+    Ok(ItemResult::success("cancelled", text, RunCancelled::from(cancelled)))
 }
 
 pub(super) async fn pause(
@@ -75,12 +75,12 @@ pub(super) async fn pause(
     paused: bool,
     context: &Context,
 ) -> Result<(), ToolError> {
-    let request = proto::PauseWorkflowRunRequest { run_id: run.reference()?, paused };
+    let request = proto::PauseRunRequest { run_id: run.reference()?, paused };
     let changed = client.call(request).await?.run.ok_or_else(no_run)?;
     let result = if paused { "paused" } else { "resumed" };
     context.output.line(
         || format!("{}  {result}", run.id),
-        || merged(WorkflowRun::from(changed), json!({ "result": result })),
+        || merged(Run::from(changed), json!({ "result": result })),
     )
 }
 

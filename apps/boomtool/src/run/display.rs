@@ -2,17 +2,17 @@
 
 use crate::display::{due_text, format_elapsed, key_value_table, non_empty, or_dash};
 use crate::job::display::labels_text;
-use boomerang_wire::proto::{StepCounts, WorkflowRun, WorkflowStep};
+use boomerang_wire::proto::{Run, Step, StepCounts};
 
 pub const RUN_TITLES: [&str; 8] =
     ["RUN", "WORKFLOW", "NAME", "STATE", "DUE", "TOOK", "STEPS", "WAITING FOR"];
 pub const STEP_TITLES: [&str; 6] = ["STEP", "KIND", "STATE", "ATTEMPTS", "TOOK", "REASON"];
 
-pub fn run_state(run: &WorkflowRun) -> String {
+pub fn run_state(run: &Run) -> String {
     run.state().as_str_name().to_lowercase()
 }
 
-pub fn run_row(run: &WorkflowRun) -> Vec<String> {
+pub fn run_row(run: &Run) -> Vec<String> {
     let (workflow, elapsed) =
         (format!("{}@{}", run.workflow, run.version), elapsed_text(run.started_ms, run.ended_ms));
     vec![
@@ -28,12 +28,12 @@ pub fn run_row(run: &WorkflowRun) -> Vec<String> {
 }
 
 /// Text such as `review (approval), collect (signal)`.
-fn waiting_text(run: &WorkflowRun) -> String {
+fn waiting_text(run: &Run) -> String {
     let steps = run.waiting_for.iter().map(|step| format!("{} ({})", step.step, step.kind));
     steps.collect::<Vec<_>>().join(", ")
 }
 
-pub fn run_text(run: &WorkflowRun) -> String {
+pub fn run_text(run: &Run) -> String {
     let mut rows: Vec<_> =
         ["run", "workflow", "name", "state", "due", "took", "steps", "waiting for"]
             .into_iter()
@@ -59,11 +59,11 @@ pub fn run_text(run: &WorkflowRun) -> String {
     key_value_table(rows)
 }
 
-pub fn step_state(step: &WorkflowStep) -> String {
+pub fn step_state(step: &Step) -> String {
     step.state().as_str_name().to_lowercase()
 }
 
-pub fn step_row(step: &WorkflowStep) -> Vec<String> {
+pub fn step_row(step: &Step) -> Vec<String> {
     let output =
         non_empty(&step.output).map(|output| format!("  output {output}")).unwrap_or_default();
     let (elapsed, reason) =
@@ -78,14 +78,14 @@ pub fn step_row(step: &WorkflowStep) -> Vec<String> {
     ]
 }
 
-fn counts(run: &WorkflowRun) -> impl Iterator<Item = (&'static str, u32)> {
+fn counts(run: &Run) -> impl Iterator<Item = (&'static str, u32)> {
     let StepCounts { pending, running, succeeded, failed, skipped, omitted, cancelled } =
         run.steps.unwrap_or_default();
     let names = ["pending", "running", "succeeded", "failed", "skipped", "omitted", "cancelled"];
     names.into_iter().zip([pending, running, succeeded, failed, skipped, omitted, cancelled])
 }
 
-fn counts_text(run: &WorkflowRun) -> String {
+fn counts_text(run: &Run) -> String {
     let parts =
         counts(run).filter(|(_, count)| *count > 0).map(|(name, count)| format!("{count} {name}"));
     or_dash(&parts.collect::<Vec<_>>().join(", "))

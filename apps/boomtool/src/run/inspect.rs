@@ -13,8 +13,8 @@ use crate::{ToolError, interrupted, pages};
 use boomerang_client::{Client, ClientError};
 use boomerang_model::workflows::runs as model;
 use boomerang_wire::operations::WAIT_MS_MAX;
-use boomerang_wire::proto::workflow_history_response::Entry;
-use boomerang_wire::proto::{self, WorkflowRun, WorkflowStep, workflow_run::State, workflow_step};
+use boomerang_wire::proto::get_run_history_response::Entry;
+use boomerang_wire::proto::{self, Run, Step, run::State, step};
 
 /// Maximum items per response.
 const PAGE_SIZE: u32 = 1_000;
@@ -24,17 +24,17 @@ const DISPLAYED_STEPS_MAX: usize = 30;
 pub(super) async fn list(
     client: &Client,
     length: LimitArgs,
-    filter: proto::ListWorkflowRunsRequest,
+    filter: proto::ListRunsRequest,
     output: &Output,
 ) -> Result<(), ToolError> {
     let fetch = async |limit: u32, next_token: String| {
-        let request = proto::ListWorkflowRunsRequest { limit, next_token, ..filter.clone() };
+        let request = proto::ListRunsRequest { limit, next_token, ..filter.clone() };
         client.call(request).await.map(|page| (page.runs, page.next_token))
     };
     pages::print(output, length, fetch, &RUN_TITLES, run_row, run_object).await
 }
 
-fn run_object(run: &WorkflowRun) -> model::WorkflowRun {
+fn run_object(run: &Run) -> model::Run {
     run.clone().into()
 }
 
@@ -45,7 +45,7 @@ pub(super) async fn get(
     output: &Output,
 ) -> Result<(), ToolError> {
     let (run, steps) = fetch_run(client, id, 0, outputs).await?;
-    let step_object = |step: &WorkflowStep| model::WorkflowStep::from(step.clone());
+    let step_object = |step: &Step| model::Step::from(step.clone());
     let details = outputs
         .then(|| BTreeMap::from([("step_details", Vec::from_iter(steps.iter().map(step_object)))]));
     output.line(|| run_text(&run) + "\n", || merged(run_object(&run), details))?;
@@ -78,7 +78,7 @@ async fn poll_until_ended(
     id: &str,
     interval: Duration,
     output: &Output,
-) -> Result<WorkflowRun, ToolError> {
+) -> Result<Run, ToolError> {
     let (mut view, mut wait_ms) = (LiveView::new(output, &STEP_TITLES), 0);
     let mut id = id.to_owned();
     loop {
@@ -103,33 +103,22 @@ async fn poll_until_ended(
     }
 }
 
-fn draw(
-    view: &mut LiveView<'_>,
-    run: &WorkflowRun,
-    mut steps: Vec<WorkflowStep>,
-) -> Result<(), ToolError> {
+fn draw(view: &mut LiveView<'_>, run: &Run, mut steps: Vec<Step>) -> Result<(), ToolError> {
     let mut footer = Vec::new();
     if view.redraws() && steps.len() > DISPLAYED_STEPS_MAX {
         // Not all steps fit, so show the failed ones first, then the active ones.
         steps.sort_by_key(|step| {
             (
-                step.state() != workflow_step::State::Failed,
-                !matches!(
-                    step.state(),
-                    workflow_step::State::Running | workflow_step::State::Waiting
-                ),
+                step.state() != step::State::Failed,
+                !matches!(step.state(), step::State::Running | step::State::Waiting),
             )
         });
         footer.push(format!("and {} more", steps.len() - DISPLAYED_STEPS_MAX));
         steps.truncate(DISPLAYED_STEPS_MAX);
     }
-    let row = |step: &WorkflowStep| {
+    let row = |step: &Step| {
         let cells = step_row(step).iter().map(|cell| printable(cell)).collect();
-        Row {
-            key: step.id.clone(),
-            cells,
-            object: json_line(&model::WorkflowStep::from(step.clone())),
-        }
+        Row { key: step.id.clone(), cells, object: json_line(&model::Step::from(step.clone())) }
     };
     view.update(&run_text(run), steps.iter().map(row).collect(), &footer)
 }
@@ -140,11 +129,10 @@ pub(super) async fn fetch_run(
     id: &str,
     wait_ms: u64,
     with_outputs: bool,
-) -> Result<(WorkflowRun, Vec<WorkflowStep>), ClientError> {
-    let run =
-        client.call(proto::GetWorkflowRunRequest { run_id: id.to_owned(), wait_ms }).await?.run;
+) -> Result<(Run, Vec<Step>), ClientError> {
+    let run = client.call(proto::GetRunRequest { run_id: id.to_owned(), wait_ms }).await?.run;
     let run = run.ok_or_else(|| ClientError::Protocol("the response has no run".into()))?;
-    let mut request = proto::ListWorkflowStepsRequest {
+    let mut request = proto::ListRunStepsRequest {
         run_id: run.run_id.clone(),
         with_outputs,
         limit: PAGE_SIZE,
@@ -170,9 +158,9 @@ pub(super) async fn history(
         let Entry { at_ms, step, what, reason, client_id } = entry;
         vec![due_text(*at_ms), or_dash(step), what.clone(), or_dash(client_id), or_dash(reason)]
     };
-    let object = |entry: &Entry| model::WorkflowHistoryEntry::from(entry.clone());
+    let object = |entry: &Entry| model::RunHistoryEntry::from(entry.clone());
     let mut request =
-        proto::WorkflowHistoryRequest { run_id, limit: PAGE_SIZE, ..Default::default() };
+        proto::GetRunHistoryRequest { run_id, limit: PAGE_SIZE, ..Default::default() };
     loop {
         let page = client.call(request.clone()).await?;
         output.page(

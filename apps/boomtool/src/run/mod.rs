@@ -17,7 +17,7 @@ use super::display::created_text;
 use super::workflow::graph;
 use super::{Context, ToolError, payload, random_key};
 use boomerang_client::Client;
-use boomerang_model::workflows::WorkflowStarted;
+use boomerang_model::workflows::RunCreated;
 use boomerang_wire::proto::{self, bulk_change::Action};
 use control::Change;
 
@@ -41,7 +41,7 @@ pub(super) async fn run(command: RunCommand, context: &Context) -> Result<(), To
         }
         RunCommand::Update { run, time } => {
             let (run_id, (delay_ms, due_ms)) = (run.reference()?, time.update_fields()?);
-            let request = proto::UpdateWorkflowRunRequest { run_id, delay_ms, due_ms };
+            let request = proto::UpdateRunRequest { run_id, delay_ms, due_ms };
             let due_ms = client.call(request).await?.due_ms;
             ItemResult::rescheduled(due_ms).print(&run.id.to_string(), context)?
         }
@@ -59,7 +59,7 @@ pub(super) async fn run(command: RunCommand, context: &Context) -> Result<(), To
         RunCommand::Reject(decision) => control::decide(&client, decision, false, context).await?,
         RunCommand::Signal { run, signal, payload } => {
             let run_id = run.reference()?;
-            client.call(proto::SignalWorkflowRunRequest { run_id, signal, payload }).await?;
+            client.call(proto::SignalRunRequest { run_id, signal, payload }).await?;
             ItemResult::done("signalled").print(&run.id.to_string(), context)?
         }
         RunCommand::Complete { step_token: token, result, error } => {
@@ -77,7 +77,7 @@ pub(super) async fn run(command: RunCommand, context: &Context) -> Result<(), To
 async fn create(client: &Client, args: Create, context: &Context) -> Result<(), ToolError> {
     let Create { workflow, input, item, watch } = args;
     let (delay_ms, due_ms) = item.time.create_fields();
-    let request = proto::StartWorkflowRequest {
+    let request = proto::CreateRunRequest {
         name: workflow.name,
         version: workflow.version,
         on_conflict: item.conflict_rule()?.into(),
@@ -93,7 +93,7 @@ async fn create(client: &Client, args: Create, context: &Context) -> Result<(), 
     let run = client.call(request).await?;
     context.output.line(
         || created_text(&run.run_id, run.due_ms, run.duplicate, run.replaced),
-        || WorkflowStarted::from(run.clone()),
+        || RunCreated::from(run.clone()),
     )?;
     if watch {
         Box::pin(inspect::watch(client, &run.run_id, Duration::from_secs(1), &context.output))

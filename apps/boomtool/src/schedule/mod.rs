@@ -10,7 +10,7 @@ mod history;
 mod next;
 
 use super::args::delivery::PolicyArgs;
-use super::args::job::WorkArgs;
+use super::args::job::JobInputArgs;
 use super::args::millis;
 use super::args::schedule::{Create, ScheduleCommand, ScheduleGet};
 use super::args::task::{Backfill, Get};
@@ -18,7 +18,7 @@ use super::display::created_text;
 use super::task::{self, Shape};
 use super::{Context, ToolError, interrupted, payload};
 use boomerang_core::{Callback, Invalid, Protocol};
-use boomerang_model::schedules::Put;
+use boomerang_model::schedules::ScheduleStored;
 use boomerang_wire::convert::{callback_to, dead_letter_to, retry_to, timetable_from};
 use boomerang_wire::proto::bulk_change::Action;
 use boomerang_wire::proto::{self, timetable::Overlap};
@@ -60,12 +60,12 @@ async fn create(args: Create, context: &Context) -> Result<(), ToolError> {
     context.release(client).await;
     let proto::RegistrationResponse { scheduled_time_ms, duplicate, replaced, .. } = response;
     let text = created_text(&response.task_id, scheduled_time_ms, duplicate, replaced);
-    context.output.line(|| text, || Put::from(response))
+    context.output.line(|| text, || ScheduleStored::from(response))
 }
 
 /// Builds the same request as `PUT /v1/schedules/{name}`.
 fn request(args: Create, context: &Context) -> Result<proto::Task, ToolError> {
-    let Create { body, work, policy, repeat, .. } = args;
+    let Create { body, job_input, policy, repeat, .. } = args;
     let (missed, missed_max) = repeat.missed_fields()?;
     if args.buffer_max.is_some() && repeat.overlap_rule() != Overlap::BufferAll {
         return Err(Invalid::new("--buffer-max: requires '--overlap buffer-all'").into());
@@ -93,47 +93,53 @@ fn request(args: Create, context: &Context) -> Result<proto::Task, ToolError> {
         ..Default::default()
     };
     let has_callback = policy.callback.is_some() || policy.destination.is_some();
-    let (callback, retry) = match (has_callback, work != WorkArgs::default(), args.workflow) {
-        (true, false, None) => {
-            let (settings, (bytes, content_type)) =
-                (policy.settings()?, payload::read(&body, context)?);
-            task.payload = bytes;
-            task.headers = headers(content_type);
-            (settings.callback, settings.retry)
-        }
-        (false, true, None) => {
-            let (timeout_ms, retry) = (policy.timeout.map_or(0, millis), policy.retry.retry()?);
-            // Rejects the flags that apply only to callbacks.
-            PolicyArgs { timeout: None, ..policy }.callback()?;
-            let queue = Callback::new(Protocol::Queue, &work.queue_name())?;
-            if !work.has_program() {
-                return Err(Invalid::new(
-                    "a job requires --handler, --shell, --image or a program after '--'",
-                )
-                .into());
+    let (callback, retry) =
+        match (has_callback, job_input != JobInputArgs::default(), args.workflow) {
+            (true, false, None) => {
+                let (settings, (bytes, content_type)) =
+                    (policy.settings()?, payload::read(&body, context)?);
+                task.payload = bytes;
+                task.headers = headers(content_type);
+                (settings.callback, settings.retry)
             }
-            let (bytes, content_type) = payload::read(&body, context)?;
-            let headers = headers(content_type);
-            task.job =
-                Some(Box::new(proto::NewJob { timeout_ms, headers, ..work.into_job(bytes) }));
-            (Some(queue), retry)
-        }
-        (false, false, Some(workflow)) => {
-            // Rejects the flags that apply only to callbacks.
-            policy.callback()?;
-            let input = payload::read_input(args.input.as_deref(), body.file.as_deref(), context)?;
-            task.headers = headers(if input.is_empty() { "" } else { payload::JSON }.to_owned());
-            task.payload = input.into();
-            (Some(Callback::new(Protocol::Workflow, &workflow)?), policy.retry.retry()?)
-        }
-        _ => {
-            return Err(Invalid::new(
+            (false, true, None) => {
+                let (timeout_ms, retry) = (policy.timeout.map_or(0, millis), policy.retry.retry()?);
+                // Rejects the flags that apply only to callbacks.
+                PolicyArgs { timeout: None, ..policy }.callback()?;
+                let queue = Callback::new(Protocol::Queue, &job_input.queue_name())?;
+                if !job_input.has_program() {
+                    return Err(Invalid::new(
+                        "a job requires --handler, --shell, --image or a program after '--'",
+                    )
+                    .into());
+                }
+                let (bytes, content_type) = payload::read(&body, context)?;
+                let headers = headers(content_type);
+                task.job = Some(Box::new(proto::NewJob {
+                    timeout_ms,
+                    headers,
+                    ..job_input.into_job(bytes)
+                }));
+                (Some(queue), retry)
+            }
+            (false, false, Some(workflow)) => {
+                // Rejects the flags that apply only to callbacks.
+                policy.callback()?;
+                let input =
+                    payload::read_input(args.input.as_deref(), body.file.as_deref(), context)?;
+                task.headers =
+                    headers(if input.is_empty() { "" } else { payload::JSON }.to_owned());
+                task.payload = input.into();
+                (Some(Callback::new(Protocol::Workflow, &workflow)?), policy.retry.retry()?)
+            }
+            _ => {
+                return Err(Invalid::new(
                 "a schedule requires exactly one target: --callback or --destination, a job (such \
                  as --handler or --shell), or --workflow",
             )
             .into());
-        }
-    };
+            }
+        };
     task.callback = callback.as_ref().map(callback_to);
     task.retry = retry.as_ref().map(retry_to);
     Ok(task)

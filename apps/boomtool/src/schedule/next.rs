@@ -10,7 +10,7 @@ use boomerang_core::time_format::format_duration;
 use boomerang_core::timetable::{self, Zone};
 use boomerang_model::schedules::preview as model;
 use boomerang_wire::convert::{preview_to, timetable_from};
-use boomerang_wire::proto::{PreviewScheduleRequest, PreviewedInstant, previewed_instant::Dst};
+use boomerang_wire::proto::{PreviewScheduleRequest, PreviewedTime, previewed_time::Dst};
 
 pub(super) async fn run(args: Next, context: &Context) -> Result<(), ToolError> {
     let Next { schedule, name, from, count, viewer_zone, timing } = args;
@@ -55,7 +55,7 @@ pub(super) async fn run(args: Next, context: &Context) -> Result<(), ToolError> 
             .await?
         }
     };
-    let object = |instant: &PreviewedInstant| model::PreviewedInstant::from(instant.clone());
+    let object = |instant: &PreviewedTime| model::PreviewedTime::from(instant.clone());
     context.output.rows(&["DUE", "ZONE", "YOUR TIME", "NOTE"], &instants, row, object)
 }
 
@@ -69,7 +69,7 @@ pub(super) fn explain(expression: &str, name: &str, context: &Context) -> Result
 async fn preview_on_server(
     request: PreviewScheduleRequest,
     context: &Context,
-) -> Result<Vec<PreviewedInstant>, ToolError> {
+) -> Result<Vec<PreviewedTime>, ToolError> {
     let client = context.connect().await?;
     let response = client.call(request).await?;
     context.release(client).await;
@@ -90,7 +90,7 @@ fn local_zone() -> String {
     String::from(if Zone::bundled(name).is_ok() { name } else { "UTC" })
 }
 
-fn row(instant: &PreviewedInstant) -> Vec<String> {
+fn row(instant: &PreviewedTime) -> Vec<String> {
     let dst = match instant.dst() {
         Dst::None => None,
         Dst::Shifted => Some("shifted to the end of the DST gap"),

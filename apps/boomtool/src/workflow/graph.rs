@@ -10,7 +10,7 @@ use crate::args::workflow::GraphFormat;
 use crate::display::{non_empty, or_dash};
 use crate::output::{Output, table};
 use crate::run::display::step_state;
-use boomerang_wire::proto::{WorkflowNode, WorkflowStep};
+use boomerang_wire::proto::{Step, WorkflowNode};
 
 /// A step in the graph. Its strings need no escaping, because the server allows only letters,
 /// digits, `-` and `_` in step IDs.
@@ -32,11 +32,7 @@ pub(super) fn print_definition(
     print(&definition_nodes(graph), format, output)
 }
 
-pub fn print_run(
-    steps: Vec<WorkflowStep>,
-    format: GraphFormat,
-    output: &Output,
-) -> Result<(), ToolError> {
+pub fn print_run(steps: Vec<Step>, format: GraphFormat, output: &Output) -> Result<(), ToolError> {
     print(&run_nodes(steps), format, output)
 }
 
@@ -59,10 +55,10 @@ fn definition_nodes(graph: Vec<WorkflowNode>) -> Vec<Node> {
     with_finally(graph.into_iter().map(node).collect())
 }
 
-fn run_nodes(mut steps: Vec<WorkflowStep>) -> Vec<Node> {
+fn run_nodes(mut steps: Vec<Step>) -> Vec<Node> {
     steps.retain(|step| step.parent.is_empty());
     let positions: HashMap<&String, usize> = steps.iter().map(|step| &step.id).zip(0..).collect();
-    let node = |step: &WorkflowStep| Node {
+    let node = |step: &Step| Node {
         id: step.id.clone(),
         kind: if step.children > 0 {
             format!("{} x{}", step.kind, step.children)
@@ -178,21 +174,21 @@ fn colour(node: &Node) -> Option<&'static str> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use boomerang_wire::proto::workflow_step::State;
+    use boomerang_wire::proto::step::State;
 
     #[test]
     fn run_graph_shows_states_hides_children_and_ends_with_finally() {
-        let step = |id: &str, state: State| WorkflowStep {
+        let step = |id: &str, state: State| Step {
             id: id.into(),
             kind: "queue".into(),
             state: state.into(),
             ..Default::default()
         };
         let nodes = run_nodes(vec![
-            WorkflowStep { children: 1, ..step("a", State::Succeeded) },
-            WorkflowStep { parent: "a".into(), ..step("a[0]", State::Succeeded) },
-            WorkflowStep { after: vec!["a".into()], ..step("end", State::Failed) },
-            WorkflowStep { is_finally: true, ..step("finally", State::Waiting) },
+            Step { children: 1, ..step("a", State::Succeeded) },
+            Step { parent: "a".into(), ..step("a[0]", State::Succeeded) },
+            Step { after: vec!["a".into()], ..step("end", State::Failed) },
+            Step { is_finally: true, ..step("finally", State::Waiting) },
         ]);
         for (format, parts) in [
             (

@@ -16,7 +16,7 @@ use crate::output::merged;
 use boomerang_client::Client;
 use boomerang_core::{Invalid, Secret};
 use boomerang_model::workflows as model;
-use boomerang_wire::proto::{self, Workflow, publish_event_response::Started};
+use boomerang_wire::proto::{self, Workflow, publish_workflow_event_response::Started};
 
 const WORKFLOW_TITLES: [&str; 6] =
     ["WORKFLOW", "VERSION", "STEPS", "STORED", "EVENTS", "DESCRIPTION"];
@@ -59,7 +59,7 @@ pub(super) async fn run(command: WorkflowCommand, context: &Context) -> Result<(
             )?;
         }
         WorkflowCommand::Event { event, input, idempotency_key, traceparent } => {
-            let request = proto::PublishEventRequest {
+            let request = proto::PublishWorkflowEventRequest {
                 event,
                 input: read_input(input.input.as_deref(), input.file.as_deref(), context)?,
                 idempotency_key: idempotency_key.unwrap_or_else(random_key),
@@ -123,7 +123,7 @@ fn workflow_name(text: &str, file: &Path) -> Option<String> {
 
 async fn publish(
     client: &Client,
-    request: proto::PublishEventRequest,
+    request: proto::PublishWorkflowEventRequest,
     context: &Context,
 ) -> Result<(), ToolError> {
     let runs = client.call(request).await?.runs;

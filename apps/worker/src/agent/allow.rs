@@ -57,7 +57,7 @@ impl Allowlist {
     /// Checks everything about a job except its user.
     pub fn check(
         &self,
-        command: &proto::Command,
+        command: &proto::JobCommand,
         container: Option<&proto::Container>,
     ) -> Result<()> {
         if let Some(name) = command.env.keys().find(|name| name.is_empty() || name.contains('=')) {
@@ -134,7 +134,7 @@ mod tests {
             ("date", "id", "TZ", false),
         ] {
             let env = [(variable.into(), "x".into())].into();
-            let command = proto::Command {
+            let command = proto::JobCommand {
                 argv: vec![program.into()],
                 shell: shell.into(),
                 env,
@@ -153,7 +153,7 @@ mod tests {
         for (program, dir, is_allowed) in
             [("bin/sh", "/", false), ("bin/a", "", true), ("/opt/a", "/", true), ("id", "/", true)]
         {
-            let command = proto::Command {
+            let command = proto::JobCommand {
                 argv: vec![program.into()],
                 working_dir: dir.into(),
                 ..Default::default()

@@ -46,20 +46,22 @@ impl Cgroup {
         Ok(parent)
     }
 
-    /// Creates a child cgroup with the limits in `needs`. Skips limits whose controller is not
+    /// Creates a child cgroup with the limits in `resources`. Skips limits whose controller is not
     /// enabled.
-    pub fn child(&self, name: &str, needs: &proto::Resources) -> Result<Self> {
+    pub fn child(&self, name: &str, resources: &proto::Resources) -> Result<Self> {
         let child = Self(self.0.join(name));
         fs::create_dir_all(&child.0)
             .map_err(|error| format!("cannot create {}: {error}", child.0.display()))?;
         let mut limits = Vec::new();
-        if needs.cpu_millis > 0 {
+        if resources.cpu_millis > 0 {
             // Quota and period in microseconds. The kernel's minimum quota is 1,000.
-            limits
-                .push(("cpu.max", format!("{} 100000", u64::from(needs.cpu_millis.max(10)) * 100)));
+            limits.push((
+                "cpu.max",
+                format!("{} 100000", u64::from(resources.cpu_millis.max(10)) * 100),
+            ));
         }
-        if needs.memory_bytes > 0 {
-            limits.push(("memory.max", needs.memory_bytes.to_string()));
+        if resources.memory_bytes > 0 {
+            limits.push(("memory.max", resources.memory_bytes.to_string()));
             limits.extend([("memory.swap.max", "0".into()), ("memory.oom.group", "1".into())]);
         }
         for (file, value) in limits.iter().filter(|(file, _)| child.0.join(file).exists()) {
@@ -122,11 +124,11 @@ mod tests {
             let dir = tempfile::tempdir().unwrap();
             fs::create_dir(dir.path().join("job")).unwrap();
             files.iter().for_each(|file| fs::write(dir.path().join("job").join(file), "").unwrap());
-            let needs = proto::Resources { cpu_millis, memory_bytes, ..Default::default() };
+            let resources = proto::Resources { cpu_millis, memory_bytes, ..Default::default() };
             let parent = Cgroup(dir.path().into());
-            let job = parent.child("job", &needs).unwrap();
-            assert_eq!(files.map(|file| job.read(file)), expected, "{files:?} for {needs:?}");
-            let without_controllers = parent.child("bare", &needs).unwrap();
+            let job = parent.child("job", &resources).unwrap();
+            assert_eq!(files.map(|file| job.read(file)), expected, "{files:?} for {resources:?}");
+            let without_controllers = parent.child("bare", &resources).unwrap();
             assert_eq!(
                 files.map(|file| without_controllers.read(file)),
                 [""; 4],

@@ -13,7 +13,7 @@ const PROXIES: [&str; 5] = ["HTTP_PROXY", "HTTPS_PROXY", "FTP_PROXY", "ALL_PROXY
 pub(super) struct Container<'a> {
     pub name: &'a str,
     pub image: proto::Container,
-    pub needs: proto::Resources,
+    pub resources: proto::Resources,
     /// Empty means the image's default user.
     pub user: String,
     pub exec: Exec,
@@ -22,7 +22,7 @@ pub(super) struct Container<'a> {
 impl Container<'_> {
     /// Returns the commands that run and remove the container.
     pub fn commands(self, engine: &Engine, capabilities: &Capabilities) -> Result<(Exec, Exec)> {
-        let Self { name, image, needs, user, exec } = self;
+        let Self { name, image, resources, user, exec } = self;
         let base = Exec { env: engine.env.clone(), ..Exec::default() };
         let env_file = Some(
             exec.env
@@ -48,12 +48,13 @@ impl Container<'_> {
             pull,
         ];
         let mut argv = fixed_args.map(String::from).to_vec();
-        if needs.cpu_millis > 0 {
-            argv.push(format!("--cpus={}", f64::from(needs.cpu_millis.max(10)) / 1_000.0));
+        if resources.cpu_millis > 0 {
+            argv.push(format!("--cpus={}", f64::from(resources.cpu_millis.max(10)) / 1_000.0));
         }
-        if needs.memory_bytes > 0 {
+        if resources.memory_bytes > 0 {
             argv.extend(
-                ["memory", "memory-swap"].map(|flag| format!("--{flag}={}", needs.memory_bytes)),
+                ["memory", "memory-swap"]
+                    .map(|flag| format!("--{flag}={}", resources.memory_bytes)),
             );
         }
         argv.extend((!user.is_empty()).then(|| format!("--user={user}")));

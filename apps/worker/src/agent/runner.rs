@@ -77,14 +77,14 @@ impl ProcessRunner {
     }
 
     async fn try_run(&self, job: &Job) -> Result<Outcome> {
-        let work = job.details().work.clone().unwrap_or_default();
-        let needs = job.details().needs.clone().unwrap_or_default();
-        let command = work.command.unwrap_or_default();
-        if work.container.is_none() && command.argv.is_empty() && command.shell.is_empty() {
-            return Ok(outcome_without_command(job, &work.handler));
+        let input = job.details().input.clone().unwrap_or_default();
+        let resources = job.details().resources.clone().unwrap_or_default();
+        let command = input.command.unwrap_or_default();
+        if input.container.is_none() && command.argv.is_empty() && command.shell.is_empty() {
+            return Ok(outcome_without_command(job, &input.handler));
         }
         let capacity = &self.settings.capacity;
-        self.allowlist.check(&command, work.container.as_ref())?;
+        self.allowlist.check(&command, input.container.as_ref())?;
         let argv = if command.shell.is_empty() {
             command.argv
         } else {
@@ -95,18 +95,18 @@ impl ProcessRunner {
             argv,
             env,
             working_dir: command.working_dir,
-            input: work.payload,
+            input: input.payload,
             ..Exec::default()
         };
         let id: String =
             job.details().job_id.chars().filter(char::is_ascii_alphanumeric).take(32).collect();
         let name = format!("boomerang-{}-{:08x}", id.to_lowercase(), rand::random::<u32>());
 
-        let Some(image) = work.container else {
+        let Some(image) = input.container else {
             let user = self.allowlist.resolve_user(&command.user, geteuid().as_raw())?;
-            let needs = limits(&needs, capacity.cpu_millis, capacity.memory_bytes);
+            let resources = limits(&resources, capacity.cpu_millis, capacity.memory_bytes);
             let cgroup =
-                self.cgroup.as_ref().map(|parent| parent.child(&name, &needs)).transpose()?;
+                self.cgroup.as_ref().map(|parent| parent.child(&name, &resources)).transpose()?;
             let run = Exec { user, cgroup: cgroup.clone(), no_new_privileges: true, ..exec };
             return self
                 .supervise(job, run, None, None)
@@ -116,7 +116,7 @@ impl ProcessRunner {
         if !command.user.is_empty() {
             self.allowlist.check_user(&command.user)?;
         }
-        let container = Container { name: &name, image, needs, user: command.user, exec };
+        let container = Container { name: &name, image, resources, user: command.user, exec };
         #[cfg(feature = "kubernetes")]
         if let Some(api) = &self.kubernetes {
             return Box::pin(self.run_on_kubernetes(api, job, &container)).await;
@@ -131,13 +131,13 @@ impl ProcessRunner {
             }
         };
         let memory_bytes = if capabilities.memory { capacity.memory_bytes } else { 0 };
-        let needs = limits(
-            &container.needs,
+        let resources = limits(
+            &container.resources,
             capacity.cpu_millis.min(capabilities.cpu_millis),
             memory_bytes,
         );
         let (run, remove) =
-            Container { needs, ..container }.commands(&self.engine, &capabilities)?;
+            Container { resources, ..container }.commands(&self.engine, &capabilities)?;
         self.supervise(job, run, Some(remove), None).await
     }
 
@@ -299,10 +299,14 @@ fn decline(job: &Job, error: String) -> Outcome {
 }
 
 /// Returns the job's resource needs, using the given defaults for those that are 0.
-fn limits(needs: &proto::Resources, cpu_millis: u32, memory_bytes: u64) -> proto::Resources {
+fn limits(resources: &proto::Resources, cpu_millis: u32, memory_bytes: u64) -> proto::Resources {
     proto::Resources {
-        cpu_millis: if needs.cpu_millis > 0 { needs.cpu_millis } else { cpu_millis },
-        memory_bytes: if needs.memory_bytes > 0 { needs.memory_bytes } else { memory_bytes },
+        cpu_millis: if resources.cpu_millis > 0 { resources.cpu_millis } else { cpu_millis },
+        memory_bytes: if resources.memory_bytes > 0 {
+            resources.memory_bytes
+        } else {
+            memory_bytes
+        },
         ..Default::default()
     }
 }

@@ -18,7 +18,7 @@ async fn command_gets_its_environment_and_output_is_logged() {
     let _agent = fixture.agent(&["--allow-shell", "--worker-id=w"]);
     let line = "pwd; cat; seq 300000 >&2; exit 3".into();
     let report = fixture
-        .run(command(proto::Command {
+        .run(command(proto::JobCommand {
             shell: line,
             working_dir: "/usr".into(),
             ..Default::default()
@@ -39,7 +39,7 @@ async fn command_gets_its_environment_and_output_is_logged() {
             .eq(1..=300_000)
     );
 
-    let env = command(proto::Command {
+    let env = command(proto::JobCommand {
         argv: vec!["env".into()],
         env: [("A".into(), "b".into())].into(),
         ..Default::default()
@@ -62,7 +62,7 @@ async fn command_gets_its_environment_and_output_is_logged() {
     );
 
     let report = fixture
-        .run(command(proto::Command { argv: vec!["/no/such".into()], ..Default::default() }))
+        .run(command(proto::JobCommand { argv: vec!["/no/such".into()], ..Default::default() }))
         .await;
     assert_eq!(report.exit_code, Some(127), "{report:?}");
 }
@@ -91,7 +91,11 @@ async fn allowlist_is_enforced() {
     let fixture = Fixture::new().await;
     let _agent = fixture.agent(&["--allow-command=id", "--allow-user=54321"]);
     let id = |user: &str| {
-        command(proto::Command { argv: vec!["id".into()], user: user.into(), ..Default::default() })
+        command(proto::JobCommand {
+            argv: vec!["id".into()],
+            user: user.into(),
+            ..Default::default()
+        })
     };
     assert!(fixture.run(shell("id")).await.error.contains("--allow-shell"));
     assert!(fixture.run(id("54322")).await.error.contains("--allow-user"));

@@ -11,9 +11,9 @@ use crate::fixture::{Fixture, TIMEOUT, all_exit_within, job, shell};
 
 fn container(image: &str, line: &str) -> proto::Job {
     let mut job = shell(line);
-    job.needs =
+    job.resources =
         Some(proto::Resources { cpu_millis: 500, memory_bytes: 64 << 20, ..Default::default() });
-    job.work.as_mut().unwrap().container =
+    job.input.as_mut().unwrap().container =
         Some(proto::Container { image: image.into(), pull: Pull::Never.into() });
     job
 }
@@ -25,7 +25,7 @@ async fn unsupported_job_is_released() {
         let _agent = fixture.agent(&["--allow-image=a", "--engine", engine]);
         for unsupported in [
             container("a", "work"),
-            job(proto::Work { handler: "mail".into(), ..Default::default() }),
+            job(proto::JobInput { handler: "mail".into(), ..Default::default() }),
         ] {
             let report = fixture.run(unsupported).await;
             assert_eq!(
@@ -43,8 +43,8 @@ async fn job_without_command_is_not_released_forever() {
     let _agent = fixture.agent(&["--allow-image=a"]);
     for (handler, claim, error) in [("", 1, "no command"), ("mail", 100, "handler 'mail'")] {
         let attempts = vec![proto::JobAttempt { claim, ..Default::default() }];
-        let work = proto::Work { handler: handler.into(), ..Default::default() };
-        let report = fixture.run(proto::Job { attempts, ..job(work) }).await;
+        let input = proto::JobInput { handler: handler.into(), ..Default::default() };
+        let report = fixture.run(proto::Job { attempts, ..job(input) }).await;
         assert!(report.outcome() == Outcome::Fail && report.error.contains(error), "{report:?}");
     }
 }
@@ -69,7 +69,7 @@ async fn docker_container_is_removed_if_agent_is_killed() {
     assert!(fixture.run(container("theirs/a", "work")).await.error.contains("--allow-image"));
     let mut env_injection = container("ours/a", "work");
     env_injection
-        .work
+        .input
         .as_mut()
         .unwrap()
         .command
@@ -78,8 +78,8 @@ async fn docker_container_is_removed_if_agent_is_killed() {
         .env
         .insert("A".into(), "b\nHOME".into());
     assert!(fixture.run(env_injection).await.error.contains("line break"));
-    let needs = Some(proto::Resources { cpu_millis: 500, ..Default::default() });
-    fixture.submit(proto::Job { needs, ..container("ours/a", "work") });
+    let resources = Some(proto::Resources { cpu_millis: 500, ..Default::default() });
+    fixture.submit(proto::Job { resources, ..container("ours/a", "work") });
     let shim = fixture.processes(1).await;
     agent.signal(Signal::KILL);
     assert!(all_exit_within(shim, TIMEOUT).await);
@@ -156,7 +156,7 @@ async fn manual_real_engine_passes_input_output_and_limits() {
         "cat; echo \" $BOOMERANG_JOB_ID $A $(id -u) $PWD\"; cd /sys/fs/cgroup; \
          cat memory.max cpu.max pids.max; echo warning >&2; exit 4",
     );
-    let command = job.work.as_mut().unwrap().command.as_mut().unwrap();
+    let command = job.input.as_mut().unwrap().command.as_mut().unwrap();
     command.env.insert("A".into(), "b c".into());
     (command.user, command.working_dir) = ("1234".into(), "/tmp".into());
     let report = engine.fixture.run(job).await;

@@ -26,10 +26,10 @@ pub struct NodeState {
     /// Number of worker registrations that fail before one succeeds.
     pub failing_registrations: u32,
     pub lease_end: Option<Instant>,
-    pub poll: proto::PollRequest,
+    pub poll: proto::PollQueuesRequest,
     /// The load reported in each worker heartbeat.
     pub loads: Vec<proto::WorkerLoad>,
-    pub heartbeats: Vec<proto::HeartbeatRequest>,
+    pub heartbeats: Vec<proto::HeartbeatJobRequest>,
     pub stdout: String,
     pub stderr: String,
     finished: Option<proto::FinishJobRequest>,
@@ -44,15 +44,15 @@ impl NodeState {
     fn respond(&mut self, request: Payload) -> Option<Payload> {
         Some(match request {
             Payload::AuthHandshake(_) => fake::handshake_response("session", 0),
-            Payload::WorkerHeartbeatRequest(_) if self.failing_registrations > 0 => {
+            Payload::HeartbeatWorkerRequest(_) if self.failing_registrations > 0 => {
                 self.failing_registrations -= 1;
                 fake::rejection(Status::Error, "not yet")
             }
-            Payload::WorkerHeartbeatRequest(heartbeat) => {
+            Payload::HeartbeatWorkerRequest(heartbeat) => {
                 self.loads.extend(heartbeat.load);
-                Payload::WorkerHeartbeatResponse(Default::default())
+                Payload::HeartbeatWorkerResponse(Default::default())
             }
-            Payload::PollRequest(poll) => {
+            Payload::PollQueuesRequest(poll) => {
                 self.poll = poll;
                 let lease = self.pending_job.take().map(|job| {
                     self.lease_ms = job.lease_ms;
@@ -62,15 +62,15 @@ impl NodeState {
                         valid_for_ms: self.extend_lease(),
                     }
                 });
-                Payload::PollResponse(proto::PollResponse {
+                Payload::PollQueuesResponse(proto::PollQueuesResponse {
                     leases: Vec::from_iter(lease),
                     ..Default::default()
                 })
             }
-            Payload::HeartbeatRequest(_) if self.ignore_heartbeats => return None,
-            Payload::HeartbeatRequest(heartbeat) => {
+            Payload::HeartbeatJobRequest(_) if self.ignore_heartbeats => return None,
+            Payload::HeartbeatJobRequest(heartbeat) => {
                 self.heartbeats.push(heartbeat);
-                Payload::HeartbeatResponse(proto::HeartbeatResponse {
+                Payload::HeartbeatJobResponse(proto::HeartbeatJobResponse {
                     status: if self.stale_lease { Status::Conflict } else { Status::Ok }.into(),
                     detail: Some(proto::Detail {
                         stale_lease: self.stale_lease,
@@ -81,7 +81,7 @@ impl NodeState {
                     ..Default::default()
                 })
             }
-            Payload::AppendLogRequest(append) => {
+            Payload::AppendJobLogRequest(append) => {
                 let stored = (self.stdout.len() + self.stderr.len()) as u64;
                 assert!(
                     append.offset <= stored,
@@ -95,7 +95,7 @@ impl NodeState {
                     let text = if chunk.stderr { &mut self.stderr } else { &mut self.stdout };
                     text.push_str(&String::from_utf8_lossy(&chunk.data));
                 }
-                Payload::AppendLogResponse(Default::default())
+                Payload::AppendJobLogResponse(Default::default())
             }
             Payload::FinishJobRequest(finish) => {
                 self.finished = Some(finish);
@@ -198,22 +198,22 @@ impl Fixture {
 }
 
 /// Builds a job whose lease outlasts the test.
-pub fn job(work: proto::Work) -> proto::Job {
+pub fn job(input: proto::JobInput) -> proto::Job {
     proto::Job {
         job_id: "j1".into(),
         attempt: 1,
         lease_ms: 600_000,
-        work: Some(work),
+        input: Some(input),
         ..Default::default()
     }
 }
 
-pub fn command(command: proto::Command) -> proto::Job {
-    job(proto::Work { command: Some(command), payload: "input".into(), ..Default::default() })
+pub fn command(command: proto::JobCommand) -> proto::Job {
+    job(proto::JobInput { command: Some(command), payload: "input".into(), ..Default::default() })
 }
 
 pub fn shell(line: &str) -> proto::Job {
-    command(proto::Command { shell: line.into(), ..Default::default() })
+    command(proto::JobCommand { shell: line.into(), ..Default::default() })
 }
 
 pub async fn all_exit_within(processes: Vec<ProcessHandle>, timeout: Duration) -> bool {

@@ -28,14 +28,14 @@ async fn handlers_succeed_fail_panic_and_are_dropped() {
     };
     let worker = Worker::new(fixture.options.clone(), settings).unwrap();
     let call = |name: &str| {
-        job(proto::Work { handler: name.into(), payload: "in".into(), ..Default::default() })
+        job(proto::JobInput { handler: name.into(), payload: "in".into(), ..Default::default() })
     };
     let scenario = async {
         assert_eq!(fixture.run(call("echo")).await.result, "in");
         assert!(fixture.run(call("reject")).await.permanent);
         assert!(fixture.run(call("panic")).await.error.contains("on purpose"));
         fixture.submit(proto::Job {
-            needs: Some(proto::Resources { cpu_millis: 300, ..Default::default() }),
+            resources: Some(proto::Resources { cpu_millis: 300, ..Default::default() }),
             ..call("hang")
         });
         fixture
@@ -43,7 +43,7 @@ async fn handlers_succeed_fail_panic_and_are_dropped() {
                 node.heartbeats.iter().any(|heartbeat| heartbeat.progress() == b"half")
             })
             .await;
-        let poll_params = |poll: &proto::PollRequest| {
+        let poll_params = |poll: &proto::PollQueuesRequest| {
             (poll.slots, poll.wait_ms, poll.free.as_ref().map(|free| free.cpu_millis))
         };
         fixture
@@ -70,7 +70,7 @@ async fn pending_report_frees_slot_unless_job_has_concurrency_key() {
         let call = |job_id: &str| proto::Job {
             job_id: job_id.into(),
             concurrency_key: concurrency_key.into(),
-            ..job(proto::Work { handler: "echo".into(), ..Default::default() })
+            ..job(proto::JobInput { handler: "echo".into(), ..Default::default() })
         };
         let scenario = async {
             for job_id in claimed {
@@ -103,7 +103,7 @@ async fn json_handler_parses_input_and_encodes_result() {
     let worker = Worker::new(fixture.options.clone(), Settings::default()).unwrap();
     let call = |content_type: &str, payload: &'static str| proto::Job {
         headers: Some(proto::Headers { content_type: content_type.into(), ..Default::default() }),
-        ..job(proto::Work {
+        ..job(proto::JobInput {
             handler: "shout".into(),
             payload: payload.into(),
             ..Default::default()
@@ -144,7 +144,7 @@ async fn progress_is_sent_early_and_failure_has_a_stack() {
     // No regular heartbeat is sent during the test.
     let settings = Settings { heartbeat_interval: Duration::from_secs(600), ..Default::default() };
     let worker = Worker::new(fixture.options.clone(), settings).unwrap();
-    let call = |name: &str| job(proto::Work { handler: name.into(), ..Default::default() });
+    let call = |name: &str| job(proto::JobInput { handler: name.into(), ..Default::default() });
     let scenario = async {
         let stack = fixture.run(call("fail")).await.stack;
         assert!(

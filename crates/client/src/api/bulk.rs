@@ -4,7 +4,9 @@ use std::time::Duration;
 
 use boomerang_core::JitteredBackoff;
 use boomerang_wire::proto::bulk_change::Action;
-use boomerang_wire::proto::{ListBulkRequest, StartBulkRequest, StopBulkRequest};
+use boomerang_wire::proto::{
+    ListBulkChangesRequest, StartBulkChangeRequest, StopBulkChangeRequest,
+};
 use tokio::time::sleep;
 
 use super::{
@@ -60,7 +62,7 @@ impl Client {
         self.run_bulk_change(request.into_message(Action::Retry)?).await
     }
 
-    async fn run_bulk_change(&self, mut request: StartBulkRequest) -> Result<BulkChange> {
+    async fn run_bulk_change(&self, mut request: StartBulkChangeRequest) -> Result<BulkChange> {
         self.add_idempotency_key(&mut request.idempotency_key);
         let mut change: BulkChange = required(self.call(request).await?.change)?;
         let mut backoff = JitteredBackoff::new(Duration::from_millis(20), Duration::from_secs(1));
@@ -73,20 +75,21 @@ impl Client {
 
     /// Returns a bulk change with its progress.
     pub async fn get_bulk_change(&self, id: &str) -> Result<BulkChange> {
-        let request = ListBulkRequest { id: not_empty("id", id)?, next_token: String::new() };
+        let request =
+            ListBulkChangesRequest { id: not_empty("id", id)?, next_token: String::new() };
         required(self.call(request).await?.changes.pop())
     }
 
     /// Lists the running and recent bulk changes.
     pub fn list_bulk_changes(&self) -> Listing<BulkChange> {
         self.listing(
-            |_, next_token| ListBulkRequest { id: String::new(), next_token },
+            |_, next_token| ListBulkChangesRequest { id: String::new(), next_token },
             |page| (convert_all(page.changes), page.next_token),
         )
     }
 
     /// Stops a bulk change. The items that it has changed stay changed.
     pub async fn stop_bulk_change(&self, id: &str) -> Result<BulkChange> {
-        required(self.call(StopBulkRequest { id: id.to_owned() }).await?.change)
+        required(self.call(StopBulkChangeRequest { id: id.to_owned() }).await?.change)
     }
 }

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use boomerang_model::jobs::DEFAULT_QUEUE;
-use boomerang_wire::proto::{self, ListJobsRequest, ReadLogRequest, SubmitJobsRequest};
+use boomerang_wire::proto::{self, CreateJobsRequest, ListJobsRequest, ReadJobLogRequest};
 use boomerang_wire::responses::ResponseMessage;
 use prost::Message;
 use tokio::time::sleep;
@@ -88,7 +88,7 @@ impl Client {
     ) -> Result<Vec<Result<JobCreated>>> {
         let (jobs, unique): (Vec<_>, Vec<_>) =
             jobs.into_iter().map(|job| (job.message, job.is_unique)).unzip();
-        let stored = self.call(SubmitJobsRequest { queue: queue.to_owned(), jobs }).await?.jobs;
+        let stored = self.call(CreateJobsRequest { queue: queue.to_owned(), jobs }).await?.jobs;
         if stored.len() != unique.len() {
             return Err(unexpected(&format!("{} results for {} jobs", stored.len(), unique.len())));
         }
@@ -130,7 +130,7 @@ impl Client {
 
     /// Lists jobs, without their results.
     pub fn list_jobs(&self, filter: JobFilter) -> Listing<Job> {
-        let request = ListJobsRequest { with_work: true, ..filter.into_message() };
+        let request = ListJobsRequest { with_input: true, ..filter.into_message() };
         self.listing(
             move |limit, next_token| ListJobsRequest { limit, next_token, ..request.clone() },
             |page| (convert_all(page.jobs), page.next_token),
@@ -172,8 +172,8 @@ impl Client {
             async move {
                 let (claim, offset) =
                     parse_log_cursor(&cursor).expect("the client wrote the cursor");
-                let request = ReadLogRequest { job_id, claim, offset, ..Default::default() };
-                let read = |wait_ms| client.call(ReadLogRequest { wait_ms, ..request.clone() });
+                let request = ReadJobLogRequest { job_id, claim, offset, ..Default::default() };
+                let read = |wait_ms| client.call(ReadJobLogRequest { wait_ms, ..request.clone() });
                 let page = long_poll(wait, read).await?;
                 let next = if page.ended || (page.chunks.is_empty() && !follow) {
                     None

@@ -53,58 +53,50 @@ use crate::{Client, ClientError, Code, Invalid};
 
 pub use boomerang_model::common::{OnConflict, Reschedule, Rescheduled};
 pub use boomerang_model::dead_letters::{
-    Choice as DeadLetterSelection, DeadLetter, Filtered as DeadLetterFilter,
-    ReplayedLetter as ReplayedDeadLetter,
+    DeadLetter, DeadLetterFilter, DeadLetterSelection, ReplayedDeadLetter,
 };
 pub use boomerang_model::destinations::{
     BrokerCredentials, BrokerTls, Destination, NewDestination,
 };
-pub use boomerang_model::events::{
-    Event, Filter as EventFilter, Page as Events, What as EventKind,
-};
+pub use boomerang_model::events::{Event, EventKind, Events, Filter as EventFilter};
 pub use boomerang_model::jobs::logs::LogChunk;
 pub use boomerang_model::jobs::queues::{Queue, QueueCounts, QueueSettings};
 pub use boomerang_model::jobs::workers::{Worker, WorkerLoad, WorkerProfile, WorkerState};
 pub use boomerang_model::jobs::{
-    AttemptReport, Command as JobCommand, Container, Filter as JobFilter, Job, JobAttempt,
-    JobAttemptState, JobCancelled, JobRetried, JobState, JobTemplate, NewJob, Pull as PullPolicy,
-    Resources, Submitted as JobCreated,
+    AttemptReport, Container, Job, JobAttempt, JobAttemptState, JobCancelled, JobCommand,
+    JobCreated, JobFilter, JobRetried, JobState, JobTemplate, NewJob, PullPolicy, Resources,
 };
 pub use boomerang_model::schedules::date_lists::{DateList, NewDateList};
 pub use boomerang_model::schedules::preview::{
-    DstMark as DstEffect, NextTimes, PreviewRequest, PreviewedInstant as PreviewedTime,
+    DstEffect, NextTimes, PreviewRequest, PreviewedTime,
 };
 pub use boomerang_model::schedules::spec::{
-    DstGap, DstOverlap, Missed as MissedPolicy, Overlap as OverlapPolicy, Timetable,
+    DstGap, DstOverlap, MissedPolicy, OverlapPolicy, Timetable,
 };
 pub use boomerang_model::schedules::{
-    Change as ScheduleChange, NewSchedule, Put as ScheduleStored, Schedule, WorkflowTarget,
+    NewSchedule, Schedule, ScheduleChange, ScheduleStored, WorkflowTarget,
 };
 pub use boomerang_model::tasks::bulk::{
-    Bulk as TaskBulkRequest, BulkChange, JobBulk as JobBulkRequest, RunBulk as RunBulkRequest,
+    BulkChange, JobBulkRequest, RunBulkRequest, TaskBulkRequest,
 };
-pub use boomerang_model::tasks::occurrences::Triggered as TriggerResult;
+pub use boomerang_model::tasks::occurrences::TriggerResult;
 pub use boomerang_model::tasks::policy::{
-    AttemptFailure, Backoff, Callback, CallbackDetails, Retry as RetryPolicy,
+    AttemptFailure, Backoff, Callback, CallbackDetails, RetryPolicy,
 };
 pub use boomerang_model::tasks::{
-    Changed as TaskUpdated, Filter as TaskFilter, NewTask, Occurrence, OccurrenceReason,
-    Outcome as OccurrenceOutcome, Paused as PauseResult, Payload, Registered as TaskCreated,
-    State as TaskState, Task, TaskAttempt, TaskCancelled, TaskChange as TaskUpdate, TaskRetried,
+    NewTask, Occurrence, OccurrenceOutcome, OccurrenceReason, PauseResult, Payload, Task,
+    TaskAttempt, TaskCancelled, TaskCreated, TaskFilter, TaskRetried, TaskState, TaskUpdate,
+    TaskUpdated,
 };
 pub use boomerang_model::times::{Instant as Timestamp, Span};
 pub use boomerang_model::workflows::control::{
-    RunRetried, StepCompletion, WorkflowCancellation as RunCancellation,
-    WorkflowCancelled as RunCancelled,
+    RunCancellation, RunCancelled, RunRetried, StepCompletion,
 };
 pub use boomerang_model::workflows::runs::{
-    RunFilter, StepCounts, WaitingStep, WorkflowHistoryEntry as RunHistoryEntry,
-    WorkflowRun as Run, WorkflowRunState as RunState, WorkflowStep as Step,
-    WorkflowStepState as StepState,
+    Run, RunFilter, RunHistoryEntry, RunState, Step, StepCounts, StepState, WaitingStep,
 };
 pub use boomerang_model::workflows::{
-    NewWorkflowRun as NewRun, Workflow, WorkflowDefinition, WorkflowEvent, WorkflowEventRun,
-    WorkflowNode, WorkflowStarted as RunCreated,
+    NewRun, RunCreated, Workflow, WorkflowDefinition, WorkflowEvent, WorkflowEventRun, WorkflowNode,
 };
 pub use listing::Listing;
 pub use workflows::StepFilter;

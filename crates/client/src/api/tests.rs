@@ -33,18 +33,16 @@ async fn connect(
 
 /// Uses each job's name as its ID. Rejects the whole request if a job has a priority.
 fn store_jobs(request: &Message) -> Message {
-    let Message::SubmitJobsRequest(request) = request else { panic!("{request:?}") };
+    let Message::CreateJobsRequest(request) = request else { panic!("{request:?}") };
     if let Some(index) = request.jobs.iter().position(|job| job.priority > 0) {
         return fake::rejection(
             Status::InvalidRequest,
             &format!("jobs[{index}].priority: too high"),
         );
     }
-    let stored = |job: &proto::NewJob| proto::SubmittedJob {
-        job_id: job.name.clone(),
-        ..Default::default()
-    };
-    proto::SubmitJobsResponse {
+    let stored =
+        |job: &proto::NewJob| proto::JobCreated { job_id: job.name.clone(), ..Default::default() };
+    proto::CreateJobsResponse {
         jobs: request.jobs.iter().map(stored).collect(),
         ..Default::default()
     }

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use boomerang_model::workflows::runs::to_json_field;
-use boomerang_wire::proto::{self, ListWorkflowRunsRequest, ListWorkflowStepsRequest};
+use boomerang_wire::proto::{self, ListRunStepsRequest, ListRunsRequest};
 use serde::Deserialize;
 
 use super::{
@@ -103,7 +103,7 @@ impl Client {
         name: &str,
         event: WorkflowEvent,
     ) -> Result<Vec<WorkflowEventRun>> {
-        let mut request = proto::PublishEventRequest {
+        let mut request = proto::PublishWorkflowEventRequest {
             event: name.to_owned(),
             input: to_json_field(event.input),
             idempotency_key: event.idempotency_key.unwrap_or_default(),
@@ -124,32 +124,28 @@ impl Client {
     /// `Duration::MAX` waits indefinitely.
     pub async fn wait_for_run(&self, id: &str, timeout: Duration) -> Result<Run> {
         let read = |id, wait_ms| self.fetch_run(id, wait_ms);
-        let unfinished_id = |run: &proto::WorkflowRun| {
+        let unfinished_id = |run: &proto::Run| {
             (!RunState::from(run.state()).is_finished()).then(|| run.run_id.clone())
         };
         Ok(wait_until_finished(id, timeout, read, unfinished_id).await?.into())
     }
 
-    async fn fetch_run(&self, run_id: String, wait_ms: u64) -> Result<proto::WorkflowRun> {
-        required(self.call(proto::GetWorkflowRunRequest { run_id, wait_ms }).await?.run)
+    async fn fetch_run(&self, run_id: String, wait_ms: u64) -> Result<proto::Run> {
+        required(self.call(proto::GetRunRequest { run_id, wait_ms }).await?.run)
     }
 
     /// Lists runs, without their inputs and outputs.
     pub fn list_runs(&self, filter: RunFilter) -> Listing<Run> {
         let request = filter.into_message();
         self.listing(
-            move |limit, next_token| ListWorkflowRunsRequest {
-                limit,
-                next_token,
-                ..request.clone()
-            },
+            move |limit, next_token| ListRunsRequest { limit, next_token, ..request.clone() },
             |page| (convert_all(page.runs), page.next_token),
         )
     }
 
     /// Lists the steps of a run.
     pub fn list_run_steps(&self, id: &str, filter: StepFilter) -> Listing<Step> {
-        let request = ListWorkflowStepsRequest {
+        let request = ListRunStepsRequest {
             run_id: id.to_owned(),
             step: filter.step.unwrap_or_default(),
             state: filter.state.map_or(0, StepState::number),
@@ -157,11 +153,7 @@ impl Client {
             ..Default::default()
         };
         self.listing(
-            move |limit, next_token| ListWorkflowStepsRequest {
-                limit,
-                next_token,
-                ..request.clone()
-            },
+            move |limit, next_token| ListRunStepsRequest { limit, next_token, ..request.clone() },
             |page| (convert_all(page.steps), page.next_token),
         )
     }
@@ -170,7 +162,7 @@ impl Client {
     pub fn get_run_history(&self, id: &str) -> Listing<RunHistoryEntry> {
         let run_id = id.to_owned();
         self.listing(
-            move |limit, next_token| proto::WorkflowHistoryRequest {
+            move |limit, next_token| proto::GetRunHistoryRequest {
                 run_id: run_id.clone(),
                 limit,
                 next_token,
@@ -192,7 +184,7 @@ impl Client {
         id: &str,
         cancellation: RunCancellation,
     ) -> Result<RunCancelled> {
-        let request = proto::CancelWorkflowRunRequest {
+        let request = proto::CancelRunRequest {
             run_id: id.to_owned(),
             step: optional("step", cancellation.step.as_deref())?,
             reason: cancellation.reason.unwrap_or_default(),
@@ -202,27 +194,27 @@ impl Client {
 
     /// Stops a run from starting further steps.
     pub async fn pause_run(&self, id: &str) -> Result<Run> {
-        let request = proto::PauseWorkflowRunRequest { run_id: id.to_owned(), paused: true };
+        let request = proto::PauseRunRequest { run_id: id.to_owned(), paused: true };
         required(self.call(request).await?.run)
     }
 
     /// Resumes a paused run.
     pub async fn resume_run(&self, id: &str) -> Result<Run> {
-        let request = proto::PauseWorkflowRunRequest { run_id: id.to_owned(), paused: false };
+        let request = proto::PauseRunRequest { run_id: id.to_owned(), paused: false };
         required(self.call(request).await?.run)
     }
 
     /// Retries a run. With `step`, also reruns that step and all steps that depend on it.
     pub async fn retry_run(&self, id: &str, step: Option<&str>) -> Result<RunRetried> {
         let request =
-            proto::RetryWorkflowRunRequest { run_id: id.to_owned(), step: optional("step", step)? };
+            proto::RetryRunRequest { run_id: id.to_owned(), step: optional("step", step)? };
         required(self.call(request).await?.run)
     }
 
     /// Sends a signal to a run. `payload` becomes the output of the step that waits for it.
     pub async fn signal_run(&self, id: &str, name: &str, payload: Json) -> Result<()> {
         let (run_id, signal, payload) = (id.to_owned(), name.to_owned(), to_json_field(payload));
-        self.call(proto::SignalWorkflowRunRequest { run_id, signal, payload }).await.map(drop)
+        self.call(proto::SignalRunRequest { run_id, signal, payload }).await.map(drop)
     }
 
     /// Approves a step that is waiting for a decision. `comment` may be empty.

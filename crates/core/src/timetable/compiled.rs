@@ -32,9 +32,9 @@ pub struct Context {
     /// The seed for hashed cron fields (`H`, `~`) and for the spread. See
     /// [`seed`](super::hash::seed).
     pub seed: u64,
-    /// The registration time. An interval without a phase counts from this time, unless the
+    /// The creation time. An interval without a phase counts from this time, unless the
     /// timetable has a start time.
-    pub registered_ms: InstantMs,
+    pub created_ms: InstantMs,
     /// The excluded date lists, with their names.
     pub dates: Vec<(String, Dates)>,
     /// The excluded schedules, with their names. Their own exclusions are ignored, so there are no
@@ -44,8 +44,8 @@ pub struct Context {
 
 impl Context {
     /// Creates a context with no excluded date lists or schedules.
-    pub fn new(zone: Zone, seed: u64, registered_ms: InstantMs) -> Self {
-        Self { zone, seed, registered_ms, dates: Vec::new(), schedules: Vec::new() }
+    pub fn new(zone: Zone, seed: u64, created_ms: InstantMs) -> Self {
+        Self { zone, seed, created_ms, dates: Vec::new(), schedules: Vec::new() }
     }
 }
 
@@ -122,7 +122,7 @@ impl Timetable {
         }
         patterns.sort_by_key(|pattern| pattern.is_interval);
         explicit_times.sort_unstable();
-        let anchor_ms = self.start_ms.unwrap_or(context.registered_ms);
+        let anchor_ms = self.start_ms.unwrap_or(context.created_ms);
         let interval_and_phase = |every: &Every| {
             (every.interval_ms, every.phase_ms.unwrap_or(anchor_ms % every.interval_ms))
         };
@@ -189,7 +189,7 @@ impl CompiledTimetable {
         pick(self.seed, due_ms, self.spread_ms)
     }
 
-    /// The first due time of a task registered at `now_ms`. Fails if there is none, or if the step
+    /// The first due time of a task created at `now_ms`. Fails if there is none, or if the step
     /// budget runs out.
     pub fn first(&self, now_ms: InstantMs) -> Result<InstantMs, Invalid> {
         match self.search(LONG_STEPS).next(now_ms, LAST_MS) {

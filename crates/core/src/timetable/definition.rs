@@ -54,7 +54,7 @@ pub struct Every {
     /// The interval in milliseconds. At least 1.
     pub interval_ms: u64,
     /// Every due time modulo the interval equals this phase. With `None`, the interval counts from
-    /// the start time, or else from the registration time.
+    /// the start time, or else from the creation time.
     pub phase_ms: Option<u64>,
 }
 

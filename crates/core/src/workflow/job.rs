@@ -40,7 +40,7 @@ pub struct Job {
     /// Jobs with a higher priority run first.
     pub priority: u8,
     /// The resources that the worker must offer.
-    pub needs: Resources,
+    pub resources: Resources,
     /// Timeout of one attempt, in milliseconds.
     pub timeout_ms: Option<u64>,
     /// JSON, or empty.
@@ -92,7 +92,7 @@ impl JobTemplate {
             user: step.or_default("user", Reader::literal)?,
             container: step.read("container", read_container)?,
             priority: step.or_default("priority", |priority| priority.number(0..=99))?,
-            needs: step.or_default("resources", read_resources)?,
+            resources: step.or_default("resources", read_resources)?,
             timeout_ms,
             payload: Bytes::new(),
         };

@@ -3,8 +3,8 @@
 pub mod overview;
 
 use boomerang_wire::proto;
-use boomerang_wire::proto::cluster_group::State;
-use boomerang_wire::proto::{ClusterGroup, ClusterNode};
+use boomerang_wire::proto::ClusterNode;
+use boomerang_wire::proto::raft_group::State;
 use data_encoding::HEXLOWER;
 use serde::{Deserialize, Serialize};
 
@@ -159,15 +159,13 @@ pub struct Setting {
 
 /// All Raft groups
 #[derive(Debug, Serialize, ToSchema)]
-#[schema(as = RaftGroups)]
-pub struct Groups {
-    pub groups: Vec<Group>,
+pub struct RaftGroups {
+    pub groups: Vec<RaftGroup>,
 }
 
 /// A Raft group: the replicas of one shard
 #[derive(Debug, Serialize, ToSchema)]
-#[schema(as = RaftGroup)]
-pub struct Group {
+pub struct RaftGroup {
     /// Shard number; absent for the system shard, which holds cluster-wide data
     #[serde(skip_serializing_if = "Option::is_none")]
     pub shard: Option<u32>,
@@ -200,8 +198,8 @@ pub struct Replica {
     pub lag: Option<u64>,
 }
 
-impl From<ClusterGroup> for Group {
-    fn from(group: ClusterGroup) -> Self {
+impl From<proto::RaftGroup> for RaftGroup {
+    fn from(group: proto::RaftGroup) -> Self {
         let replicas = group.replicas.iter().map(|replica| Replica {
             id: replica.replica,
             node: replica.node_id,
@@ -247,7 +245,10 @@ pub struct Cluster {
     pub groups_without_leader: usize,
 }
 
-pub fn summarize(Nodes { cluster, placement, format, nodes }: Nodes, groups: &[Group]) -> Cluster {
+pub fn summarize(
+    Nodes { cluster, placement, format, nodes }: Nodes,
+    groups: &[RaftGroup],
+) -> Cluster {
     Cluster {
         name: cluster,
         placement,
@@ -297,8 +298,7 @@ pub struct Rebalance {
 
 /// Result of comparing the replicas of a Raft group
 #[derive(Serialize, ToSchema)]
-#[schema(as = ReplicaComparison)]
-pub struct Verdict {
+pub struct ReplicaComparison {
     /// Shard number; absent for the system shard
     #[serde(skip_serializing_if = "Option::is_none")]
     pub shard: Option<u32>,
@@ -310,8 +310,8 @@ pub struct Verdict {
     pub replicas: Vec<ReplicaDigest>,
 }
 
-impl From<proto::ClusterVerdict> for Verdict {
-    fn from(message: proto::ClusterVerdict) -> Self {
+impl From<proto::ReplicaComparison> for ReplicaComparison {
+    fn from(message: proto::ReplicaComparison) -> Self {
         let state = |replica: &proto::ReplicaDigest| {
             (replica.digest.clone(), replica.rows, replica.applied_index)
         };
@@ -371,7 +371,11 @@ mod tests {
         let groups =
             [(State::Ok, 1), (State::Ok, 2), (State::UnderReplicated, 1), (State::NoLeader, 0)];
         let groups = groups.map(|(state, leader_node)| {
-            Group::from(ClusterGroup { state: state.into(), leader_node, ..Default::default() })
+            RaftGroup::from(proto::RaftGroup {
+                state: state.into(),
+                leader_node,
+                ..Default::default()
+            })
         });
         let summary = summarize(nodes, &groups);
         assert_eq!((summary.nodes, summary.nodes_up), (3, 2), "{summary:?}");

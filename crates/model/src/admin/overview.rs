@@ -16,7 +16,7 @@ const RATE_SECONDS: usize = 10;
 pub struct Activity {
     /// The last 60 whole seconds, oldest first
     pub seconds: Vec<ActivitySecond>,
-    pub per_second: Rates,
+    pub per_second: ActivityRates,
     /// Median delay from a task's due time until its first attempt is sent, in milliseconds; absent
     /// if there was none. It is read from a histogram, so it can be up to 12.5% too high
     #[serde(skip_serializing_if = "Option::is_none")]
@@ -26,8 +26,8 @@ pub struct Activity {
     pub lateness_p99_ms: Option<f64>,
 }
 
-impl From<proto::ActivityResponse> for Activity {
-    fn from(response: proto::ActivityResponse) -> Self {
+impl From<proto::GetActivityResponse> for Activity {
+    fn from(response: proto::GetActivityResponse) -> Self {
         let convert = |second| {
             let proto::ActivitySecond { at_ms, registered, fired, retried, dead } = second;
             ActivitySecond { at: Instant(at_ms), registered, fired, retried, dead }
@@ -37,7 +37,7 @@ impl From<proto::ActivityResponse> for Activity {
             seconds.iter().rev().take(RATE_SECONDS).map(counter).sum::<u64>() as f64
                 / RATE_SECONDS as f64
         };
-        let per_second = Rates {
+        let per_second = ActivityRates {
             registered: rate(|second| second.registered),
             fired: rate(|second| second.fired),
             retried: rate(|second| second.retried),
@@ -66,8 +66,7 @@ pub struct ActivitySecond {
 
 /// Per-second averages of the event counts over the last ten seconds
 #[derive(Debug, Serialize, ToSchema)]
-#[schema(as = ActivityRates)]
-pub struct Rates {
+pub struct ActivityRates {
     pub registered: f64,
     pub fired: f64,
     pub retried: f64,
@@ -106,7 +105,7 @@ pub struct TaskCountQuery {
 #[derive(Debug, Serialize, ToSchema)]
 pub struct TaskCount {
     pub count: u64,
-    pub accuracy: Accuracy,
+    pub accuracy: CountAccuracy,
     /// Histogram of due times; empty unless the request sets `bucket` and `buckets`
     pub buckets: Vec<DueBucket>,
 }
@@ -115,8 +114,7 @@ pub struct TaskCount {
 /// because there were too many tasks to scan to the end
 #[derive(Debug, Serialize, ToSchema)]
 #[serde(rename_all = "snake_case")]
-#[schema(as = CountAccuracy)]
-pub enum Accuracy {
+pub enum CountAccuracy {
     Exact,
     Estimated,
     AtLeast,
@@ -141,7 +139,7 @@ pub struct Alarms {
 #[derive(Debug, Serialize, ToSchema)]
 pub struct Alarm {
     pub kind: AlarmKind,
-    pub severity: Severity,
+    pub severity: AlarmSeverity,
     pub text: String,
     /// Recommended action
     pub advice: &'static str,
@@ -198,8 +196,7 @@ pub enum AlarmKind {
 /// Urgency of an alarm
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, ToSchema)]
 #[serde(rename_all = "snake_case")]
-#[schema(as = AlarmSeverity)]
-pub enum Severity {
+pub enum AlarmSeverity {
     Critical,
     Warning,
 }

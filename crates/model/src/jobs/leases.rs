@@ -71,8 +71,7 @@ pub struct Lease {
 #[derive(Debug, Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
 #[schema(example = json!({"token": "1.17", "progress": {"percent": 40}}))]
-#[schema(as = LeaseHeartbeat)]
-pub struct Heartbeat {
+pub struct LeaseHeartbeat {
     pub token: String,
     /// Progress as any JSON value, up to 4 KiB. It is retained for later attempts of the job
     #[serde(default, deserialize_with = "keep_null")]
@@ -85,8 +84,7 @@ pub struct Heartbeat {
 
 /// State of a lease after a heartbeat
 #[derive(Debug, Serialize, ToSchema)]
-#[schema(as = LeaseExtended)]
-pub struct Extended {
+pub struct LeaseExtended {
     /// The lease is valid for at least this many milliseconds, measured from when the heartbeat was
     /// sent
     pub valid_for_ms: u64,
@@ -185,14 +183,13 @@ pub struct WorkerReport {
     #[schema(min_items = 1, max_items = 256)]
     pub reports: Vec<JobReport>,
     #[serde(default, deserialize_with = "optional_object")]
-    pub claim: Option<Claim>,
+    pub claim: Option<JobClaim>,
 }
 
 /// Request to claim jobs without waiting for any
 #[derive(Debug, Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
-#[schema(as = JobClaim)]
-pub struct Claim {
+pub struct JobClaim {
     /// 1 to 32 queue names in order of preference. The queues need not exist yet
     pub queues: Vec<String>,
     /// Maximum number of jobs to claim, up to 256. Default: 1

@@ -3,7 +3,7 @@
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD as BASE64;
 use boomerang_wire::proto;
-use boomerang_wire::proto::ReadLogResponse;
+use boomerang_wire::proto::ReadJobLogResponse;
 use serde::{Deserialize, Serialize};
 
 use crate::times::Span;
@@ -70,8 +70,7 @@ pub struct LogRange {
 
 /// A range of an attempt's log
 #[derive(Debug, Serialize, ToSchema)]
-#[schema(as = JobLog)]
-pub struct Log {
+pub struct JobLog {
     /// The attempt's `claim`; 0 if the attempt has not started
     pub claim: u32,
     /// Byte offset of the first chunk. Larger than requested if the earlier bytes are no longer
@@ -85,10 +84,11 @@ pub struct Log {
     pub correlation_id: String,
 }
 
-impl From<ReadLogResponse> for Log {
-    fn from(response: ReadLogResponse) -> Self {
-        let ReadLogResponse { claim, offset, chunks, next_offset, ended, correlation_id, .. } =
-            response;
+impl From<ReadJobLogResponse> for JobLog {
+    fn from(response: ReadJobLogResponse) -> Self {
+        let ReadJobLogResponse {
+            claim, offset, chunks, next_offset, ended, correlation_id, ..
+        } = response;
         let chunks = chunks.into_iter().map(LogChunk::from).collect();
         Self { claim, offset, chunks, next_offset, ended, correlation_id }
     }

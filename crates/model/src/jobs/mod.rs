@@ -21,7 +21,7 @@ use crate::common::{
 };
 use crate::error::ProblemDetails;
 use crate::json::{keep_null, optional_object};
-use crate::tasks::policy::Retry;
+use crate::tasks::policy::RetryPolicy;
 use crate::tasks::{Payload, decode_payload};
 use crate::times::{Instant, Span};
 use crate::{IntoParams, ToSchema};
@@ -41,7 +41,7 @@ pub struct NewJob {
     pub name: Option<String>,
     #[serde(default)]
     pub labels: BTreeMap<String, String>,
-    pub command: Option<Command>,
+    pub command: Option<JobCommand>,
     /// Complete environment of the command; nothing is inherited from the worker
     #[serde(default)]
     pub env: BTreeMap<String, String>,
@@ -72,7 +72,7 @@ pub struct NewJob {
     #[serde(default, deserialize_with = "optional_object")]
     pub resources: Option<Resources>,
     /// Default: the queue's retry policy
-    pub retry: Option<Retry>,
+    pub retry: Option<RetryPolicy>,
     /// How long a claim or heartbeat reserves the job. Default: the queue's `lease`
     pub lease: Option<Span>,
     /// Maximum duration of one attempt
@@ -93,13 +93,12 @@ pub struct NewJob {
 /// A command for `sh -c`, or an array of a program and its arguments
 #[derive(Debug, Clone, Serialize, Deserialize, ToSchema)]
 #[serde(untagged, expecting = "must be a shell command, or a list of a program and its arguments")]
-#[schema(as = JobCommand)]
-pub enum Command {
+pub enum JobCommand {
     Shell(String),
     Argv(Vec<String>),
 }
 
-impl Command {
+impl JobCommand {
     /// `None` if both are empty.
     fn new(shell: String, argv: Vec<String>) -> Option<Self> {
         match (shell.is_empty(), argv.is_empty()) {
@@ -116,14 +115,13 @@ impl Command {
 pub struct Container {
     pub image: String,
     #[serde(default)]
-    pub pull: Pull,
+    pub pull: PullPolicy,
 }
 
 /// When to pull the image
 #[derive(Debug, Clone, Default, Serialize, Deserialize, ToSchema)]
 #[serde(rename_all = "snake_case")]
-#[schema(as = PullPolicy)]
-pub enum Pull {
+pub enum PullPolicy {
     #[default]
     IfMissing,
     Always,
@@ -133,9 +131,9 @@ pub enum Pull {
 impl From<Container> for proto::Container {
     fn from(Container { image, pull }: Container) -> Self {
         let pull = match pull {
-            Pull::IfMissing => container::Pull::IfMissing,
-            Pull::Always => container::Pull::Always,
-            Pull::Never => container::Pull::Never,
+            PullPolicy::IfMissing => container::Pull::IfMissing,
+            PullPolicy::Always => container::Pull::Always,
+            PullPolicy::Never => container::Pull::Never,
         };
         Self { image, pull: pull.into() }
     }
@@ -144,9 +142,9 @@ impl From<Container> for proto::Container {
 impl From<proto::Container> for Container {
     fn from(message: proto::Container) -> Self {
         let pull = match message.pull() {
-            container::Pull::IfMissing => Pull::IfMissing,
-            container::Pull::Always => Pull::Always,
-            container::Pull::Never => Pull::Never,
+            container::Pull::IfMissing => PullPolicy::IfMissing,
+            container::Pull::Always => PullPolicy::Always,
+            container::Pull::Never => PullPolicy::Never,
         };
         Self { image: message.image, pull }
     }
@@ -195,7 +193,7 @@ pub struct JobTemplate {
     #[serde(skip_serializing_if = "Option::is_none")]
     pub handler: Option<String>,
     #[serde(skip_serializing_if = "Option::is_none")]
-    pub command: Option<Command>,
+    pub command: Option<JobCommand>,
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub env: BTreeMap<String, String>,
     #[serde(skip_serializing_if = "Option::is_none")]
@@ -263,27 +261,27 @@ impl JobTemplate {
 
     /// `callback` belongs to the task that submits the job, and names the queue.
     pub fn from_message(job: proto::NewJob, callback: Option<&proto::CallbackConfig>) -> Self {
-        let work = job.work.unwrap_or_default();
-        let proto::Command { argv, shell, env, working_dir, user } =
-            work.command.unwrap_or_default();
+        let input = job.input.unwrap_or_default();
+        let proto::JobCommand { argv, shell, env, working_dir, user } =
+            input.command.unwrap_or_default();
         let payload =
-            Payload::from_bytes(&work.payload, job.headers).omit_if(work.payload.is_empty());
+            Payload::from_bytes(&input.payload, job.headers).omit_if(input.payload.is_empty());
         Self {
             queue: callback.map(|callback| callback.endpoint.clone()),
             name: non_empty(job.name),
             labels: job.labels.into_iter().collect(),
-            handler: non_empty(work.handler),
-            command: Command::new(shell, argv),
+            handler: non_empty(input.handler),
+            command: JobCommand::new(shell, argv),
             env: env.into_iter().collect(),
             working_dir: non_empty(working_dir),
             user: non_empty(user),
-            container: work.container.map(Container::from),
+            container: input.container.map(Container::from),
             payload: payload.payload,
             payload_base64: payload.payload_base64,
             content_type: payload.content_type,
             correlation_id: payload.correlation_id,
             priority: (job.priority > 0).then_some(job.priority),
-            resources: job.needs.map(Resources::from),
+            resources: job.resources.map(Resources::from),
             lease: Span::unless_zero(job.lease_ms),
             timeout: Span::unless_zero(job.timeout_ms),
             concurrency_key: non_empty(job.concurrency_key),
@@ -304,11 +302,11 @@ impl NewJob {
             || self.working_dir.is_some()
             || self.user.is_some();
         let (shell, argv) = match self.command {
-            Some(Command::Shell(line)) => (line, Vec::new()),
-            Some(Command::Argv(argv)) => (String::new(), argv),
+            Some(JobCommand::Shell(line)) => (line, Vec::new()),
+            Some(JobCommand::Argv(argv)) => (String::new(), argv),
             None => (String::new(), Vec::new()),
         };
-        let command = proto::Command {
+        let command = proto::JobCommand {
             argv,
             shell,
             env: self.env.into_iter().collect(),
@@ -316,7 +314,7 @@ impl NewJob {
             user: self.user.unwrap_or_default(),
         };
         Ok(proto::NewJob {
-            work: Some(proto::Work {
+            input: Some(proto::JobInput {
                 payload,
                 handler: self.handler.unwrap_or_default(),
                 command: has_command.then_some(command),
@@ -330,8 +328,8 @@ impl NewJob {
             lease_ms: self.lease.map_or(0, |lease| lease.0.max(1)),
             timeout_ms: self.timeout.map_or(0, |timeout| timeout.0),
             priority: self.priority.unwrap_or(0),
-            needs: self.resources.map(Into::into),
-            retry: self.retry.map(Retry::into_message).transpose()?,
+            resources: self.resources.map(Into::into),
+            retry: self.retry.map(RetryPolicy::into_message).transpose()?,
             idempotency_key: self.idempotency_key.unwrap_or_default(),
             key,
             on_conflict,
@@ -408,7 +406,7 @@ pub struct Job {
     pub name: String,
     pub labels: BTreeMap<String, String>,
     #[serde(skip_serializing_if = "Option::is_none")]
-    pub command: Option<Command>,
+    pub command: Option<JobCommand>,
     #[serde(skip_serializing_if = "BTreeMap::is_empty")]
     pub env: BTreeMap<String, String>,
     #[serde(skip_serializing_if = "String::is_empty")]
@@ -510,9 +508,9 @@ impl From<JobState> for job::State {
 impl From<proto::Job> for Job {
     fn from(job: proto::Job) -> Self {
         let state = job.state().into();
-        let work = job.work.unwrap_or_default();
-        let proto::Command { argv, shell, env, working_dir, user } =
-            work.command.unwrap_or_default();
+        let input = job.input.unwrap_or_default();
+        let proto::JobCommand { argv, shell, env, working_dir, user } =
+            input.command.unwrap_or_default();
         let (progress, progress_base64) = value_or_base64(&job.progress);
         Self {
             id: job.job_id,
@@ -524,19 +522,19 @@ impl From<proto::Job> for Job {
             may_control: job.may_control,
             name: job.name,
             labels: job.labels.into_iter().collect(),
-            command: Command::new(shell, argv),
+            command: JobCommand::new(shell, argv),
             env: env.into_iter().collect(),
             working_dir,
             user,
-            container: work.container.map(Container::from),
-            handler: work.handler,
+            container: input.container.map(Container::from),
+            handler: input.handler,
             priority: job.priority,
-            resources: job.needs.map(Resources::from),
+            resources: job.resources.map(Resources::from),
             created: Instant(job.created_ms),
             due: Instant::unless_zero(job.due_ms),
             ended: Instant::unless_zero(job.ended_ms),
             attempt: job.attempt,
-            attempts_max: job.max_attempts,
+            attempts_max: job.attempts_max,
             lease: Span(job.lease_ms),
             timeout: Span::unless_zero(job.timeout_ms),
             idempotency_key: job.idempotency_key,
@@ -547,7 +545,7 @@ impl From<proto::Job> for Job {
             progress,
             progress_base64,
             last_attempt: job.attempts.into_iter().next().map(JobAttempt::from),
-            payload: Payload::from_bytes(&work.payload, job.headers),
+            payload: Payload::from_bytes(&input.payload, job.headers),
         }
     }
 }
@@ -661,8 +659,7 @@ fn value_or_base64(bytes: &[u8]) -> (Option<Box<RawValue>>, Option<String>) {
 
 /// Result of creating a job, returned once a quorum of replicas has stored it
 #[derive(Debug, Serialize, ToSchema)]
-#[schema(as = JobCreated)]
-pub struct Submitted {
+pub struct JobCreated {
     pub id: String,
     pub state: JobState,
     #[serde(skip_serializing_if = "Option::is_none")]
@@ -673,8 +670,8 @@ pub struct Submitted {
     pub replaced: bool,
 }
 
-impl From<proto::SubmittedJob> for Submitted {
-    fn from(job: proto::SubmittedJob) -> Self {
+impl From<proto::JobCreated> for JobCreated {
+    fn from(job: proto::JobCreated) -> Self {
         Self {
             state: job.state().into(),
             id: job.job_id,
@@ -699,8 +696,7 @@ pub struct NewJobs {
 
 /// Result for each job, in request order
 #[derive(Debug, Serialize, ToSchema)]
-#[schema(as = JobBatchResult)]
-pub struct SubmittedJobs {
+pub struct JobBatchResult {
     pub results: Vec<JobBatchItem>,
     /// Number of rejected jobs
     pub rejected: usize,
@@ -709,7 +705,7 @@ pub struct SubmittedJobs {
 #[derive(Debug, Serialize, ToSchema)]
 #[serde(untagged)]
 pub enum JobBatchItem {
-    Submitted(Submitted),
+    Submitted(JobCreated),
     #[schema(title = "RejectedItem")]
     Rejected {
         problem: ProblemDetails,
@@ -720,8 +716,7 @@ pub enum JobBatchItem {
 #[derive(Debug, Default, Deserialize, IntoParams, ToSchema)]
 #[serde(deny_unknown_fields)]
 #[into_params(parameter_in = Query)]
-#[schema(as = JobFilter)]
-pub struct Filter {
+pub struct JobFilter {
     pub state: Option<JobState>,
     /// `true` selects items that have succeeded, failed or been cancelled, and `false` the others.
     /// Ignored if `state` is set
@@ -746,7 +741,7 @@ pub struct Filter {
     pub task: Option<String>,
 }
 
-impl Filter {
+impl JobFilter {
     pub fn into_message(self) -> ListJobsRequest {
         ListJobsRequest {
             state: self.state.map_or(0, |state| job::State::from(state).into()),

@@ -4,7 +4,7 @@ use boomerang_core::Invalid;
 use boomerang_wire::proto;
 use serde::{Deserialize, Serialize};
 
-use crate::tasks::policy::Retry;
+use crate::tasks::policy::RetryPolicy;
 use crate::times::{Instant, Span};
 use crate::{IntoParams, ToSchema};
 
@@ -30,7 +30,7 @@ pub struct QueueSettings {
     /// Lease duration, from 100ms to 1 day. Default: 30s. Changes apply only to new jobs
     pub lease: Option<Span>,
     /// Retry policy. Default: 3 attempts. Changes apply only to new jobs
-    pub retry: Option<Retry>,
+    pub retry: Option<RetryPolicy>,
     /// Maximum number of jobs that workers may claim per `rate_period`; 0 means no limit
     #[schema(format = "uint32")]
     pub rate_limit: Option<u32>,
@@ -58,7 +58,7 @@ impl QueueSettings {
             partitions: self.partitions,
             priorities: self.priorities,
             lease_ms: self.lease.map(|span| span.0),
-            retry: self.retry.map(Retry::into_message).transpose()?,
+            retry: self.retry.map(RetryPolicy::into_message).transpose()?,
             rate_limit: self.rate_limit,
             rate_period_ms: self.rate_period.map(|span| span.0),
             concurrency_per_key: self.concurrency_per_key,
@@ -75,7 +75,7 @@ impl QueueSettings {
             partitions: message.partitions,
             priorities: message.priorities,
             lease: message.lease_ms.map(Span),
-            retry: message.retry.as_ref().map(Retry::from_message),
+            retry: message.retry.as_ref().map(RetryPolicy::from_message),
             rate_limit: message.rate_limit,
             rate_period: message.rate_period_ms.map(Span),
             concurrency_per_key: message.concurrency_per_key,

@@ -128,8 +128,7 @@ pub struct Workers {
 
 /// Instructions for a worker
 #[derive(Debug, Serialize, ToSchema)]
-#[schema(as = WorkerInstructions)]
-pub struct WorkerOrders {
+pub struct WorkerInstructions {
     pub state: WorkerState,
     /// Whether the worker should exit once it is drained
     pub terminate: bool,

@@ -17,9 +17,13 @@ use serde_json::value::RawValue;
 use crate::ToSchema;
 use crate::jobs::{DEFAULT_QUEUE, JobTemplate};
 use crate::json::{keep_null, optional_object};
-use crate::schedules::spec::{DstGap, DstOverlap, Missed, Overlap, Timetable, with_timing_fields};
-use crate::tasks::policy::{AttemptFailure, Callback, CallbackDetails, Retry, dlq_policy, target};
-use crate::tasks::{JSON, NewTask, Payload, State, Task};
+use crate::schedules::spec::{
+    DstGap, DstOverlap, MissedPolicy, OverlapPolicy, Timetable, with_timing_fields,
+};
+use crate::tasks::policy::{
+    AttemptFailure, Callback, CallbackDetails, RetryPolicy, dlq_policy, target,
+};
+use crate::tasks::{JSON, NewTask, Payload, Task, TaskState};
 use crate::times::{Instant, Span};
 
 with_timing_fields! {
@@ -57,7 +61,7 @@ with_timing_fields! {
         #[serde(default)]
         pub labels: BTreeMap<String, String>,
         /// Retry policy of each occurrence. The default depends on the kind of target
-        pub retry: Option<Retry>,
+        pub retry: Option<RetryPolicy>,
         /// URL that receives a copy of the dead letter if all attempts of an occurrence fail
         pub dead_letters: Option<String>,
     }
@@ -163,7 +167,7 @@ pub struct Schedule {
     /// Owning client
     pub client: String,
     /// State of the current occurrence
-    pub state: State,
+    pub state: TaskState,
     /// Version of the task. Also returned in the `ETag` header
     pub version: u64,
     pub labels: BTreeMap<String, String>,
@@ -187,7 +191,7 @@ pub struct Schedule {
     #[serde(skip_serializing_if = "Option::is_none")]
     pub workflow: Option<WorkflowTarget>,
     #[serde(skip_serializing_if = "Option::is_none")]
-    pub retry: Option<Retry>,
+    pub retry: Option<RetryPolicy>,
     #[serde(skip_serializing_if = "Option::is_none")]
     pub dead_letters: Option<String>,
     /// Why the previous attempt failed; present while an occurrence is being retried
@@ -219,8 +223,8 @@ impl From<proto::TaskDetails> for Schedule {
             until: task.until,
             count: task.count,
             missed_max: task.missed_max,
-            missed: task.missed.or(Some(Missed::Once)),
-            overlap: task.overlap.or(Some(Overlap::BufferOne)),
+            missed: task.missed.or(Some(MissedPolicy::Once)),
+            overlap: task.overlap.or(Some(OverlapPolicy::BufferOne)),
             dst_gap: Some(DstGap::Shift),
             dst_overlap: Some(DstOverlap::First),
             ..Timetable::default()
@@ -265,28 +269,27 @@ pub struct Schedules {
 
 /// Result of creating or replacing a schedule, returned once a quorum of replicas has stored it
 #[derive(Debug, Serialize, ToSchema)]
-#[schema(as = ScheduleStored)]
-pub struct Put {
+pub struct ScheduleStored {
     /// ID of the task that now holds the schedule's name
     pub id: String,
     /// Next due time; absent while paused
     #[serde(skip_serializing_if = "Option::is_none")]
     pub due: Option<Instant>,
-    pub change: Change,
+    pub change: ScheduleChange,
 }
 
-impl Put {
+impl ScheduleStored {
     pub fn new(id: String, due_ms: u64, duplicate: bool, replaced: bool) -> Self {
         let change = match (duplicate, replaced) {
-            (true, _) => Change::Unchanged,
-            (false, true) => Change::Replaced,
-            (false, false) => Change::Created,
+            (true, _) => ScheduleChange::Unchanged,
+            (false, true) => ScheduleChange::Replaced,
+            (false, false) => ScheduleChange::Created,
         };
         Self { id, due: Instant::unless_zero(due_ms), change }
     }
 }
 
-impl From<proto::RegistrationResponse> for Put {
+impl From<proto::RegistrationResponse> for ScheduleStored {
     fn from(response: proto::RegistrationResponse) -> Self {
         let due_ms = response.scheduled_time_ms;
         Self::new(response.task_id, due_ms, response.duplicate, response.replaced)
@@ -296,8 +299,7 @@ impl From<proto::RegistrationResponse> for Put {
 /// Effect of the request on the schedule
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, ToSchema)]
 #[serde(rename_all = "snake_case")]
-#[schema(as = ScheduleChange)]
-pub enum Change {
+pub enum ScheduleChange {
     /// The schedule was created
     Created,
     /// The schedule replaced a different one of the same name

@@ -3,11 +3,13 @@
 use boomerang_core::{Invalid, Recurrence};
 use boomerang_wire::convert::recurrence_from;
 use boomerang_wire::proto;
-use boomerang_wire::proto::previewed_instant::Dst;
+use boomerang_wire::proto::previewed_time::Dst;
 use boomerang_wire::proto::{PreviewScheduleRequest, PreviewScheduleResponse};
 use serde::{Deserialize, Serialize};
 
-use crate::schedules::spec::{DstGap, DstOverlap, Missed, Overlap, Timetable, with_timing_fields};
+use crate::schedules::spec::{
+    DstGap, DstOverlap, MissedPolicy, OverlapPolicy, Timetable, with_timing_fields,
+};
 use crate::times::{Instant, Span};
 use crate::{ToSchema, page_limit};
 
@@ -54,7 +56,7 @@ pub struct NextTimes {
     /// Details of each time, even while the task is paused. Also lists times that the timetable
     /// excludes, at most as many as the requested number of due times
     #[serde(skip_serializing_if = "Option::is_none")]
-    pub instants: Option<Vec<PreviewedInstant>>,
+    pub instants: Option<Vec<PreviewedTime>>,
     /// Plain-English description of the timetable
     #[serde(skip_serializing_if = "String::is_empty")]
     pub explanation: String,
@@ -67,8 +69,7 @@ pub struct NextTimes {
 
 /// A time that a timetable produces
 #[derive(Debug, Serialize, ToSchema)]
-#[schema(as = PreviewedTime)]
-pub struct PreviewedInstant {
+pub struct PreviewedTime {
     pub due: Instant,
     /// The time in RFC 3339 format, with the offset of the timetable's zone
     pub local: String,
@@ -78,7 +79,7 @@ pub struct PreviewedInstant {
     /// Time zone abbreviation, such as `CEST`
     pub abbreviation: String,
     #[serde(skip_serializing_if = "Option::is_none")]
-    pub dst: Option<DstMark>,
+    pub dst: Option<DstEffect>,
     /// The rule that excludes this time: `cron:`, `schedule:` or `dates:`, followed by the
     /// expression or name. Absent if the time is not excluded
     #[serde(skip_serializing_if = "String::is_empty")]
@@ -94,23 +95,22 @@ pub struct PreviewedInstant {
 /// previous due time
 #[derive(Debug, Serialize, ToSchema)]
 #[serde(rename_all = "snake_case")]
-#[schema(as = DstEffect)]
-pub enum DstMark {
+pub enum DstEffect {
     Shifted,
     First,
     Second,
     OffsetChanged,
 }
 
-impl From<proto::PreviewedInstant> for PreviewedInstant {
-    fn from(instant: proto::PreviewedInstant) -> Self {
+impl From<proto::PreviewedTime> for PreviewedTime {
+    fn from(instant: proto::PreviewedTime) -> Self {
         Self {
             dst: match instant.dst() {
                 Dst::None => None,
-                Dst::Shifted => Some(DstMark::Shifted),
-                Dst::First => Some(DstMark::First),
-                Dst::Second => Some(DstMark::Second),
-                Dst::OffsetChanged => Some(DstMark::OffsetChanged),
+                Dst::Shifted => Some(DstEffect::Shifted),
+                Dst::First => Some(DstEffect::First),
+                Dst::Second => Some(DstEffect::Second),
+                Dst::OffsetChanged => Some(DstEffect::OffsetChanged),
             },
             due: Instant(instant.due_ms),
             local: instant.local,
@@ -155,7 +155,7 @@ impl From<PreviewScheduleResponse> for NextTimes {
             .filter(|instant| instant.excluded_by.is_empty())
             .map(|instant| Instant(instant.due_ms))
             .collect();
-        let instants = Some(instants.into_iter().map(PreviewedInstant::from).collect());
+        let instants = Some(instants.into_iter().map(PreviewedTime::from).collect());
         Self { times, instants, explanation, zone, zones_version }
     }
 }

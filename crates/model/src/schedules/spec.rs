@@ -51,12 +51,12 @@ macro_rules! with_timing_fields {
             /// How late an occurrence may start without counting as missed
             #[serde(skip_serializing_if = "Option::is_none")]
             pub grace: Option<Span>,
-            pub missed: Option<Missed>,
+            pub missed: Option<MissedPolicy>,
             /// If `missed` is `all`: how many of the latest missed occurrences to run. Default: 100
             #[serde(skip_serializing_if = "Option::is_none")]
             #[schema(minimum = 1, maximum = 10_000)]
             pub missed_max: Option<u32>,
-            pub overlap: Option<Overlap>,
+            pub overlap: Option<OverlapPolicy>,
             /// If `overlap` is `buffer_all`: how many occurrences may wait. Default: 100
             #[serde(skip_serializing_if = "Option::is_none")]
             #[schema(minimum = 1, maximum = 10_000)]
@@ -140,8 +140,7 @@ pub enum DstOverlap {
 /// retried. Default: `buffer_one`, which lets one occurrence wait
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(rename_all = "snake_case")]
-#[schema(as = OverlapPolicy)]
-pub enum Overlap {
+pub enum OverlapPolicy {
     BufferOne,
     Skip,
     BufferAll,
@@ -153,8 +152,7 @@ pub enum Overlap {
 /// previous one was still in flight
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(rename_all = "snake_case")]
-#[schema(as = MissedPolicy)]
-pub enum Missed {
+pub enum MissedPolicy {
     /// Run them immediately, as a single occurrence
     Once,
     /// Skip them
@@ -180,10 +178,10 @@ macro_rules! proto_enum {
     };
 }
 
-proto_enum!(Missed, recurrence::Missed: Once = Once, Skip = Skip, All = All);
+proto_enum!(MissedPolicy, recurrence::Missed: Once = Once, Skip = Skip, All = All);
 proto_enum!(DstGap, timetable::DstGap: Shift = GapShift, Skip = GapSkip);
 proto_enum!(DstOverlap, timetable::DstOverlap: First = First, Both = Both);
-proto_enum!(Overlap, timetable::Overlap:
+proto_enum!(OverlapPolicy, timetable::Overlap:
     BufferOne = BufferOne, Skip = Skip, BufferAll = BufferAll, Allow = Allow, CancelPrevious = CancelPrevious);
 
 fn split_expressions(text: Option<String>) -> Vec<String> {
@@ -223,9 +221,9 @@ impl Timetable {
             until_ms: self.until.map_or(0, |until| until.0.max(1)),
             grace_ms: self.grace.map_or(0, |grace| grace.0.max(1)),
             count: self.count.unwrap_or(0),
-            missed: self.missed.map_or(0, Missed::number),
+            missed: self.missed.map_or(0, MissedPolicy::number),
             missed_max: cap("missed_max", self.missed_max)?,
-            overlap: self.overlap.map_or(0, Overlap::number),
+            overlap: self.overlap.map_or(0, OverlapPolicy::number),
             buffer_max: cap("buffer_max", self.buffer_max)?,
         })
     }

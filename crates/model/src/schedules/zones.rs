@@ -29,9 +29,9 @@ pub struct Zones {
     pub changed_zones: Vec<String>,
 }
 
-impl From<proto::ZoneStatusResponse> for Zones {
-    fn from(status: proto::ZoneStatusResponse) -> Self {
-        let proto::ZoneStatusResponse {
+impl From<proto::GetZonesResponse> for Zones {
+    fn from(status: proto::GetZonesResponse) -> Self {
+        let proto::GetZonesResponse {
             version,
             revision,
             updated_ms,

@@ -2,29 +2,29 @@
 
 use boomerang_core::Invalid;
 use boomerang_wire::proto;
-use boomerang_wire::proto::StartBulkRequest;
+use boomerang_wire::proto::StartBulkChangeRequest;
 use boomerang_wire::proto::bulk_change::Action;
-use boomerang_wire::proto::start_bulk_request::Filter as BulkFilter;
+use boomerang_wire::proto::start_bulk_change_request::Filter as BulkFilter;
 use serde::{Deserialize, Serialize};
 
 use crate::ToSchema;
 use crate::common::non_empty;
-use crate::jobs::Filter as JobFilter;
+use crate::jobs::JobFilter;
 use crate::json::object;
-use crate::tasks::Filter as TaskFilter;
+use crate::tasks::TaskFilter;
 use crate::times::Instant;
 use crate::workflows::runs::RunFilter;
 
-fn request(action: Action, filter: BulkFilter, all: bool, dry_run: bool) -> StartBulkRequest {
+fn request(action: Action, filter: BulkFilter, all: bool, dry_run: bool) -> StartBulkChangeRequest {
     let (action, filter) = (action.into(), Some(filter));
-    StartBulkRequest { action, filter, all, dry_run, idempotency_key: String::new() }
+    StartBulkChangeRequest { action, filter, all, dry_run, idempotency_key: String::new() }
 }
 
 /// Request to apply an action to all tasks that match a filter
 #[derive(Debug, Default, Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
-#[schema(as = TaskBulkRequest, example = json!({"filter": {"label": ["team=blue"]}, "dry_run": true}))]
-pub struct Bulk {
+#[schema(example = json!({"filter": {"label": ["team=blue"]}, "dry_run": true}))]
+pub struct TaskBulkRequest {
     #[serde(default, deserialize_with = "object")]
     pub filter: TaskFilter,
     /// Allow an empty filter, which selects all tasks that the caller may change
@@ -35,8 +35,8 @@ pub struct Bulk {
     pub dry_run: bool,
 }
 
-impl Bulk {
-    pub fn into_message(self, action: Action) -> Result<StartBulkRequest, Invalid> {
+impl TaskBulkRequest {
+    pub fn into_message(self, action: Action) -> Result<StartBulkChangeRequest, Invalid> {
         self.filter.check_not_empty().map_err(|error| error.within("filter"))?;
         Ok(request(action, BulkFilter::Tasks(self.filter.into_message()), self.all, self.dry_run))
     }
@@ -45,8 +45,8 @@ impl Bulk {
 /// Request to apply an action to all jobs that match a filter
 #[derive(Debug, Default, Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
-#[schema(as = JobBulkRequest, example = json!({"filter": {"label": ["team=blue"]}, "dry_run": true}))]
-pub struct JobBulk {
+#[schema(example = json!({"filter": {"label": ["team=blue"]}, "dry_run": true}))]
+pub struct JobBulkRequest {
     #[serde(default, deserialize_with = "object")]
     pub filter: JobFilter,
     /// Allow an empty filter, which selects all jobs that the caller may change
@@ -57,8 +57,8 @@ pub struct JobBulk {
     pub dry_run: bool,
 }
 
-impl JobBulk {
-    pub fn into_message(self, action: Action) -> Result<StartBulkRequest, Invalid> {
+impl JobBulkRequest {
+    pub fn into_message(self, action: Action) -> Result<StartBulkChangeRequest, Invalid> {
         self.filter.check_not_empty().map_err(|error| error.within("filter"))?;
         Ok(request(action, BulkFilter::Jobs(self.filter.into_message()), self.all, self.dry_run))
     }
@@ -67,8 +67,8 @@ impl JobBulk {
 /// Request to apply an action to all runs that match a filter
 #[derive(Debug, Default, Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
-#[schema(as = RunBulkRequest, example = json!({"filter": {"label": ["team=blue"]}, "dry_run": true}))]
-pub struct RunBulk {
+#[schema(example = json!({"filter": {"label": ["team=blue"]}, "dry_run": true}))]
+pub struct RunBulkRequest {
     #[serde(default, deserialize_with = "object")]
     pub filter: RunFilter,
     /// Allow an empty filter, which selects all runs that the caller may change
@@ -79,8 +79,8 @@ pub struct RunBulk {
     pub dry_run: bool,
 }
 
-impl RunBulk {
-    pub fn into_message(self, action: Action) -> Result<StartBulkRequest, Invalid> {
+impl RunBulkRequest {
+    pub fn into_message(self, action: Action) -> Result<StartBulkChangeRequest, Invalid> {
         self.filter.check_not_empty().map_err(|error| error.within("filter"))?;
         Ok(request(action, BulkFilter::Runs(self.filter.into_message()), self.all, self.dry_run))
     }

@@ -1,6 +1,6 @@
 //! Task counts by label.
 
-use boomerang_wire::proto::LabelCount;
+use boomerang_wire::proto;
 use serde::{Deserialize, Serialize};
 
 use crate::{IntoParams, ToSchema};
@@ -28,8 +28,7 @@ pub struct Filter {
 
 /// Number of tasks with a label, by state
 #[derive(Debug, Serialize, ToSchema)]
-#[schema(as = LabelCount)]
-pub struct Label {
+pub struct LabelCount {
     /// The label, as `key=value`
     pub label: String,
     /// Tasks on the first attempt of an occurrence, whether waiting or in flight
@@ -39,18 +38,17 @@ pub struct Label {
     pub paused: u64,
 }
 
-impl From<LabelCount> for Label {
-    fn from(count: LabelCount) -> Self {
-        let LabelCount { label, scheduled, retrying, paused } = count;
+impl From<proto::LabelCount> for LabelCount {
+    fn from(count: proto::LabelCount) -> Self {
+        let proto::LabelCount { label, scheduled, retrying, paused } = count;
         Self { label, scheduled, retrying, paused }
     }
 }
 
 /// A page of labels
 #[derive(Debug, Serialize, ToSchema)]
-#[schema(as = LabelCounts)]
-pub struct Labels {
-    pub labels: Vec<Label>,
+pub struct LabelCounts {
+    pub labels: Vec<LabelCount>,
     /// `cursor` for the next page; absent on the last page
     #[serde(skip_serializing_if = "Option::is_none")]
     pub next: Option<String>,

@@ -12,8 +12,7 @@ use base64::engine::general_purpose::STANDARD as BASE64;
 use boomerang_core::Invalid;
 use boomerang_wire::proto;
 use boomerang_wire::proto::{
-    Headers, ListTasksRequest, RegistrationResponse, TaskDetails, TaskState, UpdateTaskRequest,
-    occurrence,
+    Headers, ListTasksRequest, RegistrationResponse, TaskDetails, UpdateTaskRequest, occurrence,
 };
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
@@ -26,8 +25,8 @@ use crate::common::{
 use crate::error::ProblemDetails;
 use crate::jobs::JobTemplate;
 use crate::json::{is_false, keep_null};
-use crate::schedules::spec::{Missed, Overlap, Timetable};
-use crate::tasks::policy::{AttemptFailure, Callback, CallbackDetails, Retry, dlq_policy};
+use crate::schedules::spec::{MissedPolicy, OverlapPolicy, Timetable};
+use crate::tasks::policy::{AttemptFailure, Callback, CallbackDetails, RetryPolicy, dlq_policy};
 use crate::times::{Instant, Span};
 use crate::{IntoParams, ToSchema};
 
@@ -75,11 +74,11 @@ pub struct NewTask {
     /// `due` is set. For cron expressions and other timing rules, create a schedule
     pub every: Option<Span>,
     /// How to handle occurrences that could not start on time. Default: `once`
-    pub missed: Option<Missed>,
+    pub missed: Option<MissedPolicy>,
     /// If `missed` is `all`: how many of the latest missed occurrences to run. Default: 100
     pub missed_max: Option<u32>,
     /// `buffer_one` (the default) or `allow`. The other values require a schedule
-    pub overlap: Option<Overlap>,
+    pub overlap: Option<OverlapPolicy>,
     /// Number of due times after which the task ends
     #[schema(minimum = 1)]
     pub count: Option<u64>,
@@ -89,7 +88,7 @@ pub struct NewTask {
     pub callback: Option<Callback>,
     /// Retry policy. Default: the client's policy, else the server's, which retries a callback for
     /// 24 hours (less for a recurring task)
-    pub retry: Option<Retry>,
+    pub retry: Option<RetryPolicy>,
     /// URL that receives a copy of the dead letter if all attempts fail
     pub dead_letters: Option<String>,
     /// Name for display and filtering; need not be unique
@@ -174,16 +173,18 @@ impl NewTask {
             return Err(Invalid::new("idempotency_ttl: requires an idempotency key"));
         }
         let overlap = match self.overlap {
-            None | Some(Overlap::BufferOne) => false,
-            Some(Overlap::Allow) => true,
-            Some(Overlap::Skip | Overlap::BufferAll | Overlap::CancelPrevious) => {
+            None | Some(OverlapPolicy::BufferOne) => false,
+            Some(OverlapPolicy::Allow) => true,
+            Some(
+                OverlapPolicy::Skip | OverlapPolicy::BufferAll | OverlapPolicy::CancelPrevious,
+            ) => {
                 return Err(Invalid::new(
                     "overlap: must be 'buffer_one' or 'allow'; the other values require a schedule",
                 ));
             }
         };
         let recurrence = proto::Recurrence {
-            missed: self.missed.map_or(0, Missed::number),
+            missed: self.missed.map_or(0, MissedPolicy::number),
             missed_max: self.missed_max.unwrap_or(0),
             overlap,
             count: self.count.unwrap_or(0),
@@ -264,7 +265,7 @@ pub struct Task {
     pub id: String,
     /// Owning client
     pub client: String,
-    pub state: State,
+    pub state: TaskState,
     /// Increases each time a client changes the task. Also returned in the `ETag` header. 0 once
     /// the task has finished
     pub version: u64,
@@ -289,12 +290,12 @@ pub struct Task {
     #[serde(skip_serializing_if = "Option::is_none")]
     pub every: Option<Span>,
     #[serde(skip_serializing_if = "Option::is_none")]
-    pub missed: Option<Missed>,
+    pub missed: Option<MissedPolicy>,
     /// If `missed` is `all`: the maximum number of missed occurrences to run
     #[serde(skip_serializing_if = "Option::is_none")]
     pub missed_max: Option<u32>,
     #[serde(skip_serializing_if = "Option::is_none")]
-    pub overlap: Option<Overlap>,
+    pub overlap: Option<OverlapPolicy>,
     #[serde(skip_serializing_if = "Option::is_none")]
     pub count: Option<u64>,
     #[serde(skip_serializing_if = "Option::is_none")]
@@ -315,7 +316,7 @@ pub struct Task {
     #[serde(skip_serializing_if = "Option::is_none")]
     pub job: Option<JobTemplate>,
     #[serde(skip_serializing_if = "Option::is_none")]
-    pub retry: Option<Retry>,
+    pub retry: Option<RetryPolicy>,
     #[serde(skip_serializing_if = "Option::is_none")]
     pub dead_letters: Option<String>,
     /// Why the last attempt failed
@@ -330,8 +331,7 @@ pub struct Task {
 /// waiting for the next attempt after a failure
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(rename_all = "snake_case")]
-#[schema(as = TaskState)]
-pub enum State {
+pub enum TaskState {
     Scheduled,
     Queued,
     Running,
@@ -342,31 +342,16 @@ pub enum State {
     Cancelled,
 }
 
-impl State {
+impl TaskState {
     pub fn is_finished(self) -> bool {
         matches!(self, Self::Succeeded | Self::Failed | Self::Cancelled)
     }
 }
 
-impl From<State> for TaskState {
-    fn from(state: State) -> Self {
-        match state {
-            State::Scheduled => Self::Scheduled,
-            State::Queued => Self::Queued,
-            State::Running => Self::Running,
-            State::Retrying => Self::Retrying,
-            State::Paused => Self::Paused,
-            State::Succeeded => Self::Succeeded,
-            State::Failed => Self::Failed,
-            State::Cancelled => Self::Cancelled,
-        }
-    }
-}
-
-impl From<TaskState> for State {
+impl From<TaskState> for proto::TaskState {
     fn from(state: TaskState) -> Self {
         match state {
-            TaskState::Unspecified | TaskState::Scheduled => Self::Scheduled,
+            TaskState::Scheduled => Self::Scheduled,
             TaskState::Queued => Self::Queued,
             TaskState::Running => Self::Running,
             TaskState::Retrying => Self::Retrying,
@@ -378,9 +363,24 @@ impl From<TaskState> for State {
     }
 }
 
+impl From<proto::TaskState> for TaskState {
+    fn from(state: proto::TaskState) -> Self {
+        match state {
+            proto::TaskState::Unspecified | proto::TaskState::Scheduled => Self::Scheduled,
+            proto::TaskState::Queued => Self::Queued,
+            proto::TaskState::Running => Self::Running,
+            proto::TaskState::Retrying => Self::Retrying,
+            proto::TaskState::Paused => Self::Paused,
+            proto::TaskState::Succeeded => Self::Succeeded,
+            proto::TaskState::Failed => Self::Failed,
+            proto::TaskState::Cancelled => Self::Cancelled,
+        }
+    }
+}
+
 impl From<TaskDetails> for Task {
     fn from(task: TaskDetails) -> Self {
-        let state = State::from(task.state());
+        let state = TaskState::from(task.state());
         let recurrence = task.recurrence.as_ref().filter(|_| task.repeat_interval_ms > 0);
         let omits_payload = state.is_finished() || task.job.is_some();
         Self {
@@ -399,8 +399,8 @@ impl From<TaskDetails> for Task {
             missed: recurrence.map(|recurrence| recurrence.missed().into()),
             missed_max: recurrence.map(|recurrence| recurrence.missed_max).filter(|max| *max > 0),
             overlap: recurrence.map(|recurrence| match recurrence.overlap {
-                true => Overlap::Allow,
-                false => Overlap::BufferOne,
+                true => OverlapPolicy::Allow,
+                false => OverlapPolicy::BufferOne,
             }),
             count: recurrence.map(|recurrence| recurrence.count).filter(|count| *count > 0),
             until: recurrence.and_then(|recurrence| Instant::unless_zero(recurrence.until_ms)),
@@ -410,7 +410,7 @@ impl From<TaskDetails> for Task {
             attempt: task.attempt,
             job: task.job.map(|job| JobTemplate::from_message(job, task.callback.as_ref())),
             callback: task.callback.as_ref().map(CallbackDetails::from_message),
-            retry: task.retry.as_ref().map(Retry::from_message),
+            retry: task.retry.as_ref().map(RetryPolicy::from_message),
             dead_letters: task.dlq.and_then(|dlq| non_empty(dlq.destination)),
             last_failure: task.last_failure.map(AttemptFailure::from),
             payload: Payload::from_bytes(&task.payload, task.headers).omit_if(omits_payload),
@@ -428,7 +428,7 @@ pub struct TaskAttempt {
     pub attempt: u32,
     /// `running`, `succeeded`, `failed`, or `cancelled` if the task was cancelled during the
     /// attempt
-    pub state: State,
+    pub state: TaskState,
     /// Absent if unknown
     #[serde(skip_serializing_if = "Option::is_none")]
     pub started: Option<Instant>,
@@ -480,7 +480,7 @@ pub struct TaskAttempts {
 /// Result of cancelling a task
 #[derive(Debug, Serialize, ToSchema)]
 pub struct TaskCancelled {
-    pub state: State,
+    pub state: TaskState,
     /// Whether an attempt may be in flight or may have been delivered. No further attempt follows
     pub in_flight: bool,
     /// With `in_flight`: the occurrence, starting at 0
@@ -495,12 +495,13 @@ impl TaskCancelled {
     /// `in_flight` is the occurrence and attempt that may be in flight.
     pub fn new(in_flight: Option<(u64, u32)>) -> Self {
         let (occurrence, attempt) = in_flight.unzip();
-        Self { state: State::Cancelled, in_flight: in_flight.is_some(), occurrence, attempt }
+        Self { state: TaskState::Cancelled, in_flight: in_flight.is_some(), occurrence, attempt }
     }
 
     /// The result for a task that was already cancelled. `attempts` is newest first.
     pub fn from_attempts(attempts: &[proto::TaskAttempt]) -> Self {
-        let interrupted = attempts.first().filter(|last| last.state() == TaskState::Cancelled);
+        let interrupted =
+            attempts.first().filter(|last| last.state() == proto::TaskState::Cancelled);
         Self::new(interrupted.map(|last| (last.occurrence, last.attempt)))
     }
 }
@@ -508,13 +509,13 @@ impl TaskCancelled {
 /// Result of retrying a task
 #[derive(Debug, Serialize, ToSchema)]
 pub struct TaskRetried {
-    pub state: State,
+    pub state: TaskState,
     pub due: Instant,
 }
 
 impl From<proto::RetryTaskResponse> for TaskRetried {
     fn from(response: proto::RetryTaskResponse) -> Self {
-        Self { state: State::Queued, due: Instant(response.due_ms) }
+        Self { state: TaskState::Queued, due: Instant(response.due_ms) }
     }
 }
 
@@ -525,7 +526,7 @@ pub struct Occurrence {
     pub occurrence: u64,
     /// Number of consecutive occurrences that this entry covers, starting with `occurrence`
     pub count: u64,
-    pub outcome: Outcome,
+    pub outcome: OccurrenceOutcome,
     pub due: Instant,
     /// Due time of the last occurrence, if the entry covers several
     #[serde(skip_serializing_if = "Option::is_none")]
@@ -564,8 +565,7 @@ pub enum OccurrenceReason {
 /// How an occurrence ended
 #[derive(Debug, Serialize, ToSchema)]
 #[serde(rename_all = "snake_case")]
-#[schema(as = OccurrenceOutcome)]
-pub enum Outcome {
+pub enum OccurrenceOutcome {
     Unknown,
     Succeeded,
     /// Every attempt failed
@@ -581,12 +581,12 @@ impl From<proto::Occurrence> for Occurrence {
     fn from(message: proto::Occurrence) -> Self {
         Self {
             outcome: match message.outcome() {
-                occurrence::Outcome::Unknown => Outcome::Unknown,
-                occurrence::Outcome::Succeeded => Outcome::Succeeded,
-                occurrence::Outcome::Failed => Outcome::Failed,
-                occurrence::Outcome::Cancelled => Outcome::Cancelled,
-                occurrence::Outcome::Skipped => Outcome::Skipped,
-                occurrence::Outcome::Merged => Outcome::Merged,
+                occurrence::Outcome::Unknown => OccurrenceOutcome::Unknown,
+                occurrence::Outcome::Succeeded => OccurrenceOutcome::Succeeded,
+                occurrence::Outcome::Failed => OccurrenceOutcome::Failed,
+                occurrence::Outcome::Cancelled => OccurrenceOutcome::Cancelled,
+                occurrence::Outcome::Skipped => OccurrenceOutcome::Skipped,
+                occurrence::Outcome::Merged => OccurrenceOutcome::Merged,
             },
             occurrence: message.occurrence,
             count: message.count.max(1),
@@ -612,12 +612,11 @@ impl From<proto::Occurrence> for Occurrence {
 
 /// Result of creating a task, returned once a quorum of replicas has stored it
 #[derive(Debug, Serialize, ToSchema)]
-#[schema(as = TaskCreated)]
-pub struct Registered {
+pub struct TaskCreated {
     pub id: String,
     /// Absent if the request repeats one whose task is no longer retained
     #[serde(skip_serializing_if = "Option::is_none")]
-    pub state: Option<State>,
+    pub state: Option<TaskState>,
     /// Absent if the task is paused
     #[serde(skip_serializing_if = "Option::is_none")]
     pub due: Option<Instant>,
@@ -627,12 +626,12 @@ pub struct Registered {
     pub replaced: bool,
 }
 
-impl From<RegistrationResponse> for Registered {
+impl From<RegistrationResponse> for TaskCreated {
     fn from(response: RegistrationResponse) -> Self {
         let state = response.state();
         Self {
             id: response.task_id,
-            state: (state != TaskState::Unspecified).then_some(state.into()),
+            state: (state != proto::TaskState::Unspecified).then_some(state.into()),
             due: Instant::unless_zero(response.scheduled_time_ms),
             duplicate: response.duplicate,
             replaced: response.replaced,
@@ -651,18 +650,16 @@ pub struct NewTasks {
 
 /// Result for each task, in request order
 #[derive(Debug, Serialize, ToSchema)]
-#[schema(as = TaskBatchResult)]
-pub struct BatchResult {
-    pub results: Vec<OneOfBatch>,
+pub struct TaskBatchResult {
+    pub results: Vec<TaskBatchItem>,
     /// Number of rejected tasks
     pub rejected: usize,
 }
 
 #[derive(Debug, Serialize, ToSchema)]
 #[serde(untagged)]
-#[schema(as = TaskBatchItem)]
-pub enum OneOfBatch {
-    Registered(Registered),
+pub enum TaskBatchItem {
+    Created(TaskCreated),
     #[schema(title = "RejectedItem")]
     Rejected {
         problem: ProblemDetails,
@@ -673,9 +670,8 @@ pub enum OneOfBatch {
 #[derive(Debug, Default, Deserialize, IntoParams, ToSchema)]
 #[serde(deny_unknown_fields)]
 #[into_params(parameter_in = Query)]
-#[schema(as = TaskFilter)]
-pub struct Filter {
-    pub state: Option<State>,
+pub struct TaskFilter {
+    pub state: Option<TaskState>,
     /// `true` selects items that have succeeded, failed or been cancelled, and `false` the others.
     /// Ignored if `state` is set
     pub finished: Option<bool>,
@@ -700,11 +696,11 @@ pub struct Filter {
     pub callback: Option<String>,
 }
 
-impl Filter {
+impl TaskFilter {
     /// Without `state` or `finished`, the message selects only unfinished tasks.
     pub fn into_message(self) -> ListTasksRequest {
         ListTasksRequest {
-            state: self.state.map_or(0, |state| TaskState::from(state).into()),
+            state: self.state.map_or(0, |state| proto::TaskState::from(state).into()),
             finished: finished_field(self.finished),
             name: self.name.unwrap_or_default(),
             name_prefix: self.name_prefix.unwrap_or_default(),
@@ -774,8 +770,7 @@ pub fn due_before(time: Option<Instant>) -> u64 {
 #[derive(Debug, Default, Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
 #[schema(example = json!({"delay": "10m"}))]
-#[schema(as = TaskUpdate)]
-pub struct TaskChange {
+pub struct TaskUpdate {
     /// Delay from now until the next occurrence. Later occurrences follow at the task's interval
     pub delay: Option<Span>,
     /// Absolute due time; alternative to `delay`
@@ -789,12 +784,12 @@ pub struct TaskChange {
     /// Content type of the new payload
     pub content_type: Option<String>,
     pub callback: Option<Callback>,
-    pub retry: Option<Retry>,
+    pub retry: Option<RetryPolicy>,
     /// URL that receives copies of dead letters. An empty string disables copies
     pub dead_letters: Option<String>,
 }
 
-impl TaskChange {
+impl TaskUpdate {
     pub fn into_message(
         self,
         task_id: String,
@@ -830,8 +825,7 @@ impl TaskChange {
 
 /// Result of updating a task
 #[derive(Debug, Serialize, ToSchema)]
-#[schema(as = TaskUpdated)]
-pub struct Changed {
+pub struct TaskUpdated {
     pub version: u64,
     /// Next due time; absent while paused
     #[serde(skip_serializing_if = "Option::is_none")]
@@ -840,8 +834,7 @@ pub struct Changed {
 
 /// Result of pausing or resuming a task
 #[derive(Debug, Serialize, ToSchema)]
-#[schema(as = PauseResult)]
-pub struct Paused {
+pub struct PauseResult {
     pub paused: bool,
     /// Next due time; absent while paused
     #[serde(skip_serializing_if = "Option::is_none")]

@@ -8,8 +8,7 @@ use crate::{IntoParams, ToSchema};
 
 /// A page of a task's history
 #[derive(Debug, Serialize, ToSchema)]
-#[schema(as = TaskHistory)]
-pub struct History {
+pub struct TaskHistory {
     /// Newest first
     pub occurrences: Vec<Occurrence>,
     /// `cursor` for the next, older page; absent on the last page
@@ -39,8 +38,7 @@ pub struct NextTimesQuery {
 
 /// The task that a trigger made due
 #[derive(Debug, Serialize, ToSchema)]
-#[schema(as = TriggerResult)]
-pub struct Triggered {
+pub struct TriggerResult {
     /// ID of the task itself or, for a recurring task, of the one-time copy that the trigger
     /// created
     pub id: String,
@@ -51,8 +49,7 @@ pub struct Triggered {
 #[derive(Debug, Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
 #[schema(example = json!({"from": "2026-01-01T00:00:00Z", "until": "2026-01-02T00:00:00Z"}))]
-#[schema(as = BackfillRange)]
-pub struct Past {
+pub struct BackfillRange {
     /// Start of the range, inclusive
     pub from: Instant,
     /// End of the range, inclusive
@@ -61,8 +58,7 @@ pub struct Past {
 
 /// Result of a backfill
 #[derive(Debug, Serialize, ToSchema)]
-#[schema(as = BackfillResult)]
-pub struct Backfilled {
+pub struct BackfillResult {
     /// Number of occurrences that will be delivered
     pub occurrences: u32,
 }

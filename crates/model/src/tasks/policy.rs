@@ -7,7 +7,7 @@ use boomerang_core::{BrokerUrl, Invalid};
 use boomerang_wire::proto;
 use boomerang_wire::proto::callback_config::Protocol;
 use boomerang_wire::proto::retry_policy::Strategy;
-use boomerang_wire::proto::{CallbackConfig, DlqPolicy, RetryPolicy};
+use boomerang_wire::proto::{CallbackConfig, DlqPolicy};
 use serde::de::value::MapAccessDeserializer;
 use serde::de::{Error, MapAccess, Visitor};
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
@@ -107,8 +107,7 @@ pub struct CallbackDetails {
 /// Retry policy
 #[derive(Debug, Clone, Serialize, Deserialize, ToSchema)]
 #[serde(remote = "Self", deny_unknown_fields)]
-#[schema(as = RetryPolicy)]
-pub struct Retry {
+pub struct RetryPolicy {
     /// Maximum number of attempts, including the first. If the last one fails, the occurrence
     /// becomes a dead letter
     #[schema(minimum = 1, maximum = 1000)]
@@ -128,26 +127,26 @@ pub struct Retry {
     pub jitter_percent: Option<u32>,
 }
 
-impl Serialize for Retry {
+impl Serialize for RetryPolicy {
     fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
-        Retry::serialize(self, serializer)
+        RetryPolicy::serialize(self, serializer)
     }
 }
 
 /// Accepts only an object, and shows an example if it gets anything else, such as a number.
-impl<'de> Deserialize<'de> for Retry {
+impl<'de> Deserialize<'de> for RetryPolicy {
     fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
         struct RetryVisitor;
 
         impl<'de> Visitor<'de> for RetryVisitor {
-            type Value = Retry;
+            type Value = RetryPolicy;
 
             fn expecting(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
                 f.write_str(r#"an object such as {"attempts": 3}"#)
             }
 
-            fn visit_map<A: MapAccess<'de>>(self, members: A) -> Result<Retry, A::Error> {
-                Retry::deserialize(MapAccessDeserializer::new(members))
+            fn visit_map<A: MapAccess<'de>>(self, members: A) -> Result<RetryPolicy, A::Error> {
+                RetryPolicy::deserialize(MapAccessDeserializer::new(members))
             }
         }
 
@@ -277,16 +276,19 @@ impl CallbackDetails {
     }
 }
 
-impl Retry {
+impl RetryPolicy {
     /// Exponential backoff starting at one second.
     pub fn exponential(attempts: u32) -> Self {
         let (backoff, interval) = (Backoff::default(), one_second());
         Self { attempts, backoff, interval, interval_max: None, jitter_percent: None }
     }
 
-    /// Like [`Retry::into_message`], but an exponential policy without `jitter_percent` gets the
-    /// default jitter for callbacks, unless `target` is a queue or a workflow.
-    pub fn into_message_for(mut self, target: Option<&Callback>) -> Result<RetryPolicy, Invalid> {
+    /// Like [`RetryPolicy::into_message`], but an exponential policy without `jitter_percent` gets
+    /// the default jitter for callbacks, unless `target` is a queue or a workflow.
+    pub fn into_message_for(
+        mut self,
+        target: Option<&Callback>,
+    ) -> Result<proto::RetryPolicy, Invalid> {
         if matches!(self.backoff, Backoff::Exponential)
             && target.is_none_or(|target| !target.is_long_running())
         {
@@ -296,7 +298,7 @@ impl Retry {
         self.into_message()
     }
 
-    pub fn into_message(self) -> Result<RetryPolicy, Invalid> {
+    pub fn into_message(self) -> Result<proto::RetryPolicy, Invalid> {
         if self.attempts == 0 {
             return Err(Invalid::new("retry.attempts: must be at least 1"));
         }
@@ -304,7 +306,7 @@ impl Retry {
         if jitter_percent > 100 {
             return Err(Invalid::new("retry.jitter_percent: must be at most 100"));
         }
-        Ok(RetryPolicy {
+        Ok(proto::RetryPolicy {
             max_attempts: self.attempts,
             strategy: match self.backoff {
                 Backoff::Fixed => Strategy::Fixed,
@@ -317,7 +319,7 @@ impl Retry {
         })
     }
 
-    pub fn from_message(message: &RetryPolicy) -> Self {
+    pub fn from_message(message: &proto::RetryPolicy) -> Self {
         Self {
             attempts: message.max_attempts,
             backoff: match message.strategy() {
@@ -358,8 +360,8 @@ pub struct AttemptFailure {
     pub response_body: String,
 }
 
-impl From<proto::Failure> for AttemptFailure {
-    fn from(failure: proto::Failure) -> Self {
+impl From<proto::AttemptFailure> for AttemptFailure {
+    fn from(failure: proto::AttemptFailure) -> Self {
         Self {
             class: failure.class().as_str_name().to_ascii_lowercase(),
             error: failure.text,

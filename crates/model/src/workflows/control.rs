@@ -7,14 +7,13 @@ use serde_json::value::RawValue;
 use crate::ToSchema;
 use crate::json::keep_null;
 use crate::times::Instant;
-use crate::workflows::runs::{WorkflowRun, WorkflowRunState};
+use crate::workflows::runs::{Run, RunState};
 
 /// Request to cancel a run or one of its steps
 #[derive(Debug, Default, Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
 #[schema(example = json!({"reason": "the order was withdrawn"}))]
-#[schema(as = RunCancellation)]
-pub struct WorkflowCancellation {
+pub struct RunCancellation {
     /// Cancel only this step and its child steps. Default: the whole run
     pub step: Option<String>,
     /// Reason for the cancellation, up to 1,024 bytes
@@ -23,10 +22,9 @@ pub struct WorkflowCancellation {
 
 /// Result of cancelling a run or a step. The lists may be truncated, but the counts are complete
 #[derive(Debug, Serialize, ToSchema)]
-#[schema(as = RunCancelled)]
-pub struct WorkflowCancelled {
+pub struct RunCancelled {
     /// The run's state, which is `running` until its compensations and `finally` step have finished
-    pub state: WorkflowRunState,
+    pub state: RunState,
     /// Whether a step may still be executing or may have been delivered
     pub in_flight: bool,
     /// Steps that were not dispatched and never will be
@@ -42,10 +40,10 @@ pub struct WorkflowCancelled {
     pub in_progress: bool,
 }
 
-impl From<proto::CancelWorkflowRunResponse> for WorkflowCancelled {
-    fn from(response: proto::CancelWorkflowRunResponse) -> Self {
+impl From<proto::CancelRunResponse> for RunCancelled {
+    fn from(response: proto::CancelRunResponse) -> Self {
         let state = response.state().into();
-        let proto::CancelWorkflowRunResponse {
+        let proto::CancelRunResponse {
             not_started,
             possibly_in_flight,
             not_started_count,
@@ -69,8 +67,7 @@ impl From<proto::CancelWorkflowRunResponse> for WorkflowCancelled {
 #[derive(Debug, Default, Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
 #[schema(example = json!({"step": "doze"}))]
-#[schema(as = RunRetry)]
-pub struct WorkflowRetry {
+pub struct RunRetry {
     /// Also rerun this step and all steps that depend on it, even if they succeeded
     pub step: Option<String>,
 }
@@ -78,13 +75,13 @@ pub struct WorkflowRetry {
 /// Result of retrying a run
 #[derive(Debug, Serialize, ToSchema)]
 pub struct RunRetried {
-    pub state: WorkflowRunState,
+    pub state: RunState,
     pub due: Instant,
 }
 
-impl From<proto::WorkflowRun> for RunRetried {
-    fn from(run: proto::WorkflowRun) -> Self {
-        let WorkflowRun { state, due, .. } = WorkflowRun::from(run);
+impl From<proto::Run> for RunRetried {
+    fn from(run: proto::Run) -> Self {
+        let Run { state, due, .. } = Run::from(run);
         Self { state, due }
     }
 }
@@ -93,8 +90,7 @@ impl From<proto::WorkflowRun> for RunRetried {
 #[derive(Debug, Default, Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
 #[schema(example = json!({"payload": {"parcel": 7}}))]
-#[schema(as = RunSignal)]
-pub struct WorkflowSignal {
+pub struct RunSignal {
     /// Becomes the output of the step that waits for the signal. Up to 64 KiB
     #[serde(default, deserialize_with = "keep_null")]
     #[schema(value_type = Option<Value>)]

@@ -13,7 +13,7 @@ use serde_json::value::RawValue;
 use crate::common::{OnConflict, due_fields, key_fields};
 use crate::json::keep_null;
 use crate::times::{Instant, Span};
-use crate::workflows::runs::{WorkflowRunState, to_json_field};
+use crate::workflows::runs::{RunState, to_json_field};
 use crate::{IntoParams, ToSchema};
 
 #[derive(Debug, Deserialize, IntoParams)]
@@ -145,8 +145,8 @@ pub struct Workflows {
 /// A run to create
 #[derive(Debug, Default, Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
-#[schema(as = NewRun, example = json!({"workflow": "nap", "input": {"order": 7}}))]
-pub struct NewWorkflowRun {
+#[schema(example = json!({"workflow": "nap", "input": {"order": 7}}))]
+pub struct NewRun {
     /// Name of the workflow
     pub workflow: String,
     /// Run input, up to 64 KiB. Default: `{}`
@@ -175,12 +175,12 @@ pub struct NewWorkflowRun {
     pub on_conflict: Option<OnConflict>,
 }
 
-impl NewWorkflowRun {
-    pub fn into_message(self) -> Result<proto::StartWorkflowRequest, Invalid> {
+impl NewRun {
+    pub fn into_message(self) -> Result<proto::CreateRunRequest, Invalid> {
         self.workflow.parse::<WorkflowName>()?;
         let (delay_ms, due_ms) = due_fields(self.delay, self.due)?;
         let (key, on_conflict) = key_fields(self.key, self.on_conflict)?;
-        Ok(proto::StartWorkflowRequest {
+        Ok(proto::CreateRunRequest {
             name: self.workflow,
             version: self.version.map_or(0, u64::from),
             input: to_json_field(self.input),
@@ -198,10 +198,9 @@ impl NewWorkflowRun {
 
 /// Result of creating a run, returned once a quorum of replicas has stored it
 #[derive(Debug, Serialize, ToSchema)]
-#[schema(as = RunCreated)]
-pub struct WorkflowStarted {
+pub struct RunCreated {
     pub id: String,
-    pub state: WorkflowRunState,
+    pub state: RunState,
     #[serde(skip_serializing_if = "Option::is_none")]
     pub due: Option<Instant>,
     /// Nothing was stored, because this run already has the `idempotency_key` or `key`
@@ -212,8 +211,8 @@ pub struct WorkflowStarted {
     pub version: u64,
 }
 
-impl From<proto::StartWorkflowResponse> for WorkflowStarted {
-    fn from(response: proto::StartWorkflowResponse) -> Self {
+impl From<proto::CreateRunResponse> for RunCreated {
+    fn from(response: proto::CreateRunResponse) -> Self {
         Self {
             state: response.state().into(),
             id: response.run_id,
@@ -257,8 +256,8 @@ pub struct WorkflowEventRun {
     pub error: String,
 }
 
-impl From<proto::publish_event_response::Started> for WorkflowEventRun {
-    fn from(run: proto::publish_event_response::Started) -> Self {
+impl From<proto::publish_workflow_event_response::Started> for WorkflowEventRun {
+    fn from(run: proto::publish_workflow_event_response::Started) -> Self {
         Self { workflow: run.workflow, id: run.run_id, duplicate: run.duplicate, error: run.error }
     }
 }

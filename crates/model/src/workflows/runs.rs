@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 use boomerang_core::{Invalid, WorkflowName};
 use boomerang_wire::proto;
-use boomerang_wire::proto::{workflow_history_response, workflow_run, workflow_step};
+use boomerang_wire::proto::{get_run_history_response, run, step};
 use serde::{Deserialize, Serialize};
 use serde_json::value::RawValue;
 
@@ -27,8 +27,7 @@ pub fn to_json_field(value: Option<Box<RawValue>>) -> String {
 /// step token or an approval
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(rename_all = "snake_case")]
-#[schema(as = RunState)]
-pub enum WorkflowRunState {
+pub enum RunState {
     Scheduled,
     Queued,
     Running,
@@ -39,7 +38,7 @@ pub enum WorkflowRunState {
     Cancelled,
 }
 
-impl WorkflowRunState {
+impl RunState {
     pub fn is_finished(self) -> bool {
         matches!(self, Self::Succeeded | Self::Failed | Self::Cancelled)
     }
@@ -50,8 +49,7 @@ impl WorkflowRunState {
 /// `if` condition was false. `omitted`: its `when` rule was not met
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(rename_all = "snake_case")]
-#[schema(as = StepState)]
-pub enum WorkflowStepState {
+pub enum StepState {
     Pending,
     Ready,
     Running,
@@ -87,19 +85,18 @@ macro_rules! proto_states {
     };
 }
 
-proto_states!(WorkflowRunState, workflow_run:
+proto_states!(RunState, run:
     Scheduled, Queued, Running, Waiting, Paused, Succeeded, Failed, Cancelled);
-proto_states!(WorkflowStepState, workflow_step:
+proto_states!(StepState, step:
     Pending, Ready, Running, Waiting, Succeeded, Failed, Skipped, Omitted, Cancelled);
 
 /// A workflow run and its current state
 #[derive(Debug, Serialize, ToSchema)]
-#[schema(as = Run)]
-pub struct WorkflowRun {
+pub struct Run {
     pub id: String,
     pub workflow: String,
     pub version: u64,
-    pub state: WorkflowRunState,
+    pub state: RunState,
     /// Why the run failed or was cancelled; already set while the `finally` step runs
     #[serde(skip_serializing_if = "String::is_empty")]
     pub reason: String,
@@ -171,8 +168,8 @@ pub struct StepCounts {
     pub cancelled: u32,
 }
 
-impl From<proto::WorkflowRun> for WorkflowRun {
-    fn from(run: proto::WorkflowRun) -> Self {
+impl From<proto::Run> for Run {
+    fn from(run: proto::Run) -> Self {
         let proto::StepCounts { pending, running, succeeded, failed, skipped, omitted, cancelled } =
             run.steps.unwrap_or_default();
         Self {
@@ -204,8 +201,7 @@ impl From<proto::WorkflowRun> for WorkflowRun {
 
 /// A step or child step of a run
 #[derive(Debug, Serialize, ToSchema)]
-#[schema(as = Step)]
-pub struct WorkflowStep {
+pub struct Step {
     /// Step ID. A child step's ID includes its index, such as `resize[3]`
     pub id: String,
     pub kind: String,
@@ -214,7 +210,7 @@ pub struct WorkflowStep {
     /// For a child step: the step that fanned out
     #[serde(skip_serializing_if = "String::is_empty")]
     pub parent: String,
-    pub state: WorkflowStepState,
+    pub state: StepState,
     /// Why the step ended as it did, or what it is waiting for. For a pending approval, the prompt
     #[serde(skip_serializing_if = "String::is_empty")]
     pub reason: String,
@@ -244,8 +240,8 @@ pub struct WorkflowStep {
     pub may_decide: bool,
 }
 
-impl From<proto::WorkflowStep> for WorkflowStep {
-    fn from(step: proto::WorkflowStep) -> Self {
+impl From<proto::Step> for Step {
+    fn from(step: proto::Step) -> Self {
         Self {
             state: step.state().into(),
             id: step.id,
@@ -270,8 +266,7 @@ impl From<proto::WorkflowStep> for WorkflowStep {
 
 /// An event in a run's history
 #[derive(Debug, Serialize, ToSchema)]
-#[schema(as = RunHistoryEntry)]
-pub struct WorkflowHistoryEntry {
+pub struct RunHistoryEntry {
     pub at: Instant,
     /// ID of the affected step; absent for events of the run itself
     #[serde(skip_serializing_if = "String::is_empty")]
@@ -285,9 +280,9 @@ pub struct WorkflowHistoryEntry {
     pub client: String,
 }
 
-impl From<workflow_history_response::Entry> for WorkflowHistoryEntry {
-    fn from(entry: workflow_history_response::Entry) -> Self {
-        let workflow_history_response::Entry { at_ms, step, what, reason, client_id } = entry;
+impl From<get_run_history_response::Entry> for RunHistoryEntry {
+    fn from(entry: get_run_history_response::Entry) -> Self {
+        let get_run_history_response::Entry { at_ms, step, what, reason, client_id } = entry;
         Self { at: Instant(at_ms), step, what, reason, client: client_id }
     }
 }
@@ -348,7 +343,7 @@ pub struct Wait {
 #[serde(deny_unknown_fields)]
 #[into_params(parameter_in = Query)]
 pub struct RunFilter {
-    pub state: Option<WorkflowRunState>,
+    pub state: Option<RunState>,
     /// `true` selects items that have succeeded, failed or been cancelled, and `false` the others.
     /// Ignored if `state` is set
     pub finished: Option<bool>,
@@ -369,9 +364,9 @@ pub struct RunFilter {
 }
 
 impl RunFilter {
-    pub fn into_message(self) -> proto::ListWorkflowRunsRequest {
-        proto::ListWorkflowRunsRequest {
-            state: self.state.map_or(0, WorkflowRunState::number),
+    pub fn into_message(self) -> proto::ListRunsRequest {
+        proto::ListRunsRequest {
+            state: self.state.map_or(0, RunState::number),
             finished: finished_field(self.finished),
             name: self.name.unwrap_or_default(),
             name_prefix: self.name_prefix.unwrap_or_default(),
@@ -380,7 +375,7 @@ impl RunFilter {
             client_id: self.client.unwrap_or_default(),
             workflow: self.workflow.unwrap_or_default(),
             awaiting_approval: self.awaiting_approval.unwrap_or(false),
-            ..proto::ListWorkflowRunsRequest::default()
+            ..proto::ListRunsRequest::default()
         }
     }
 
@@ -397,9 +392,8 @@ impl RunFilter {
 
 /// A page of runs
 #[derive(Debug, Serialize, ToSchema)]
-#[schema(as = Runs)]
-pub struct WorkflowRuns {
-    pub runs: Vec<WorkflowRun>,
+pub struct Runs {
+    pub runs: Vec<Run>,
     /// `cursor` for the next page; absent on the last page. Other pages may be short or empty
     #[serde(skip_serializing_if = "Option::is_none")]
     pub next: Option<String>,
@@ -419,7 +413,7 @@ pub struct StepFilter {
     pub workflow: Option<String>,
     /// Filter by step ID
     pub step: Option<String>,
-    pub state: Option<WorkflowStepState>,
+    pub state: Option<StepState>,
     /// Include each step's output
     pub outputs: Option<bool>,
     /// Page size. Default: 100
@@ -431,9 +425,8 @@ pub struct StepFilter {
 
 /// A page of a run's steps
 #[derive(Debug, Serialize, ToSchema)]
-#[schema(as = Steps)]
-pub struct WorkflowSteps {
-    pub steps: Vec<WorkflowStep>,
+pub struct Steps {
+    pub steps: Vec<Step>,
     /// `cursor` for the next page; absent on the last page. Other pages may be short or empty
     #[serde(skip_serializing_if = "Option::is_none")]
     pub next: Option<String>,
@@ -460,9 +453,8 @@ pub struct HistoryQuery {
 
 /// A page of a run's history
 #[derive(Debug, Serialize, ToSchema)]
-#[schema(as = RunHistory)]
-pub struct WorkflowHistory {
-    pub entries: Vec<WorkflowHistoryEntry>,
+pub struct RunHistory {
+    pub entries: Vec<RunHistoryEntry>,
     /// `cursor` for the next page; absent on the last page. Other pages may be short or empty
     #[serde(skip_serializing_if = "Option::is_none")]
     pub next: Option<String>,

@@ -5,7 +5,7 @@ use boomerang_core::timetable::{
 };
 use boomerang_core::{InstantMs, Invalid, Missed, Timetable};
 
-use crate::proto::{self, previewed_instant, recurrence, timetable};
+use crate::proto::{self, previewed_time, recurrence, timetable};
 
 fn parse_enum<E: TryFrom<i32>>(field: &str, number: i32) -> Result<E, Invalid> {
     E::try_from(number).map_err(|_| Invalid::new(format!("timetable.{field}: {number} is unknown")))
@@ -137,18 +137,18 @@ pub fn preview_to(
     after_ms: InstantMs,
     count: usize,
     viewer: Option<&Zone>,
-) -> Vec<proto::PreviewedInstant> {
-    let message = |PreviewEntry { due_ms, spread_ms, dst, excluded_by }| proto::PreviewedInstant {
+) -> Vec<proto::PreviewedTime> {
+    let message = |PreviewEntry { due_ms, spread_ms, dst, excluded_by }| proto::PreviewedTime {
         due_ms,
         local: compiled.zone().format(due_ms),
         viewer_local: viewer.map(|zone| zone.format(due_ms)).unwrap_or_default(),
         abbreviation: compiled.zone().abbreviation(due_ms),
         dst: i32::from(match dst {
-            None => previewed_instant::Dst::None,
-            Some(Dst::Shifted) => previewed_instant::Dst::Shifted,
-            Some(Dst::First) => previewed_instant::Dst::First,
-            Some(Dst::Second) => previewed_instant::Dst::Second,
-            Some(Dst::OffsetChanged) => previewed_instant::Dst::OffsetChanged,
+            None => previewed_time::Dst::None,
+            Some(Dst::Shifted) => previewed_time::Dst::Shifted,
+            Some(Dst::First) => previewed_time::Dst::First,
+            Some(Dst::Second) => previewed_time::Dst::Second,
+            Some(Dst::OffsetChanged) => previewed_time::Dst::OffsetChanged,
         }),
         excluded_by: excluded_by.unwrap_or_default(),
         spread_ms,

@@ -936,7 +936,7 @@ pub struct Owner {
     #[prost(uint32, tag = "2")]
     pub namespace: u32,
 }
-/// Reserves quota for tasks that the sender is about to register. The request goes to the quota
+/// Reserves quota for tasks that the sender is about to create. The request goes to the quota
 /// coordinator, which runs on the system shard's leader. Each node has at most one such request in
 /// flight.
 #[allow(clippy::all)]
@@ -1025,7 +1025,7 @@ pub struct UsageResponse {
     /// Sequence number of the last `GrantQuotaRequest` for which this node received the response.
     #[prost(uint64, tag = "1")]
     pub acked_sequence: u64,
-    /// Quota reserved for registrations that have not yet been either stored or rejected. One per
+    /// Quota reserved for create requests that have not yet been either stored or rejected. One per
     /// owner, in request order.
     #[prost(message, repeated, tag = "2")]
     pub in_flight: ::prost::alloc::vec::Vec<QuotaUsage>,
@@ -1071,7 +1071,7 @@ pub struct LogRequest {
     pub job_id: ::prost::alloc::string::String,
     /// The attempt's claim number.
     #[prost(uint32, tag = "5")]
-    pub run: u32,
+    pub claim: u32,
     /// Byte offset in the log at which to append or read.
     #[prost(uint64, tag = "6")]
     pub offset: u64,

@@ -583,17 +583,17 @@ pub mod boomerang_envelope {
         #[prost(message, tag = "21")]
         ErrorResponse(super::ErrorResponse),
         #[prost(message, tag = "22")]
-        ApiKeyRequest(super::ApiKeyRequest),
+        CreateApiKeyRequest(super::CreateApiKeyRequest),
         #[prost(message, tag = "23")]
-        ApiKeyResponse(super::ApiKeyResponse),
+        CreateApiKeyResponse(super::CreateApiKeyResponse),
         #[prost(message, tag = "24")]
-        ApiKeyRevocation(super::ApiKeyRevocation),
+        RevokeApiKeyRequest(super::RevokeApiKeyRequest),
         #[prost(message, tag = "25")]
-        ApiKeyRevocationResponse(super::ApiKeyRevocationResponse),
+        RevokeApiKeyResponse(super::RevokeApiKeyResponse),
         #[prost(message, tag = "26")]
-        RegistrationBatch(super::RegistrationBatch),
+        CreateTasksRequest(super::CreateTasksRequest),
         #[prost(message, tag = "27")]
-        RegistrationBatchResponse(super::RegistrationBatchResponse),
+        CreateTasksResponse(super::CreateTasksResponse),
         #[prost(message, tag = "28")]
         UpdateTaskRequest(super::UpdateTaskRequest),
         #[prost(message, tag = "29")]
@@ -623,13 +623,13 @@ pub mod boomerang_envelope {
         #[prost(message, tag = "41")]
         ClusterResponse(super::ClusterResponse),
         #[prost(message, tag = "42")]
-        ShardMapRequest(super::ShardMapRequest),
+        GetShardMapRequest(super::GetShardMapRequest),
         #[prost(message, tag = "43")]
-        ShardMapResponse(super::ShardMapResponse),
+        GetShardMapResponse(super::GetShardMapResponse),
         #[prost(message, tag = "44")]
-        CancellationBatch(super::CancellationBatch),
+        CancelTasksRequest(super::CancelTasksRequest),
         #[prost(message, tag = "45")]
-        CancellationBatchResponse(super::CancellationBatchResponse),
+        CancelTasksResponse(super::CancelTasksResponse),
         #[prost(message, tag = "46")]
         ListClientsRequest(super::ListClientsRequest),
         #[prost(message, tag = "47")]
@@ -639,9 +639,9 @@ pub mod boomerang_envelope {
         #[prost(message, tag = "49")]
         ListApiKeysResponse(super::ListApiKeysResponse),
         #[prost(message, tag = "50")]
-        NamespaceRequest(super::NamespaceRequest),
+        PutNamespaceRequest(super::PutNamespaceRequest),
         #[prost(message, tag = "51")]
-        NamespaceResponse(super::NamespaceResponse),
+        PutNamespaceResponse(super::PutNamespaceResponse),
         #[prost(message, tag = "52")]
         ListNamespacesRequest(super::ListNamespacesRequest),
         #[prost(message, tag = "53")]
@@ -651,9 +651,9 @@ pub mod boomerang_envelope {
         #[prost(message, tag = "55")]
         ListAuditResponse(super::ListAuditResponse),
         #[prost(message, tag = "56")]
-        UpgradeRequest(super::UpgradeRequest),
+        UpgradeClusterRequest(super::UpgradeClusterRequest),
         #[prost(message, tag = "57")]
-        UpgradeResponse(super::UpgradeResponse),
+        UpgradeClusterResponse(super::UpgradeClusterResponse),
         #[prost(message, tag = "58")]
         TriggerTaskRequest(super::TriggerTaskRequest),
         #[prost(message, tag = "59")]
@@ -667,9 +667,9 @@ pub mod boomerang_envelope {
         #[prost(message, tag = "111")]
         PreviewScheduleResponse(super::PreviewScheduleResponse),
         #[prost(message, tag = "112")]
-        ZoneStatusRequest(super::ZoneStatusRequest),
+        GetZonesRequest(super::GetZonesRequest),
         #[prost(message, tag = "113")]
-        ZoneStatusResponse(super::ZoneStatusResponse),
+        GetZonesResponse(super::GetZonesResponse),
         #[prost(message, tag = "114")]
         UpdateZonesRequest(super::UpdateZonesRequest),
         #[prost(message, tag = "115")]
@@ -695,13 +695,13 @@ pub mod boomerang_envelope {
         #[prost(message, tag = "63")]
         ListEventsResponse(super::ListEventsResponse),
         #[prost(message, tag = "64")]
-        QuotaRequest(super::QuotaRequest),
+        PutQuotaRequest(super::PutQuotaRequest),
         #[prost(message, tag = "65")]
-        QuotaResponse(super::QuotaResponse),
+        PutQuotaResponse(super::PutQuotaResponse),
         #[prost(message, tag = "66")]
-        UsageRequest(super::UsageRequest),
+        GetStatsRequest(super::GetStatsRequest),
         #[prost(message, tag = "67")]
-        UsageResponse(super::UsageResponse),
+        GetStatsResponse(super::GetStatsResponse),
         #[prost(message, tag = "68")]
         ListLabelsRequest(super::ListLabelsRequest),
         #[prost(message, tag = "69")]
@@ -711,9 +711,9 @@ pub mod boomerang_envelope {
         #[prost(message, tag = "171")]
         CountTasksResponse(super::CountTasksResponse),
         #[prost(message, tag = "172")]
-        ActivityRequest(super::ActivityRequest),
+        GetActivityRequest(super::GetActivityRequest),
         #[prost(message, tag = "173")]
-        ActivityResponse(super::ActivityResponse),
+        GetActivityResponse(super::GetActivityResponse),
         #[prost(message, tag = "174")]
         GroupDeadLettersRequest(super::GroupDeadLettersRequest),
         #[prost(message, tag = "175")]
@@ -723,21 +723,21 @@ pub mod boomerang_envelope {
         #[prost(message, tag = "177")]
         LogOutResponse(super::LogOutResponse),
         #[prost(message, tag = "70")]
-        StartBulkRequest(super::StartBulkRequest),
+        StartBulkChangeRequest(super::StartBulkChangeRequest),
         #[prost(message, tag = "71")]
-        StartBulkResponse(super::StartBulkResponse),
+        StartBulkChangeResponse(super::StartBulkChangeResponse),
         #[prost(message, tag = "72")]
-        ListBulkRequest(super::ListBulkRequest),
+        ListBulkChangesRequest(super::ListBulkChangesRequest),
         #[prost(message, tag = "73")]
-        ListBulkResponse(super::ListBulkResponse),
+        ListBulkChangesResponse(super::ListBulkChangesResponse),
         #[prost(message, tag = "74")]
-        StopBulkRequest(super::StopBulkRequest),
+        StopBulkChangeRequest(super::StopBulkChangeRequest),
         #[prost(message, tag = "75")]
-        StopBulkResponse(super::StopBulkResponse),
+        StopBulkChangeResponse(super::StopBulkChangeResponse),
         #[prost(message, tag = "76")]
-        SubmitJobsRequest(super::SubmitJobsRequest),
+        CreateJobsRequest(super::CreateJobsRequest),
         #[prost(message, tag = "77")]
-        SubmitJobsResponse(super::SubmitJobsResponse),
+        CreateJobsResponse(super::CreateJobsResponse),
         #[prost(message, tag = "78")]
         GetJobRequest(super::GetJobRequest),
         #[prost(message, tag = "79")]
@@ -755,25 +755,25 @@ pub mod boomerang_envelope {
         #[prost(message, tag = "85")]
         RetryJobResponse(super::RetryJobResponse),
         #[prost(message, tag = "86")]
-        PollRequest(super::PollRequest),
+        PollQueuesRequest(super::PollQueuesRequest),
         #[prost(message, tag = "87")]
-        PollResponse(super::PollResponse),
+        PollQueuesResponse(super::PollQueuesResponse),
         #[prost(message, tag = "88")]
-        HeartbeatRequest(super::HeartbeatRequest),
+        HeartbeatJobRequest(super::HeartbeatJobRequest),
         #[prost(message, tag = "89")]
-        HeartbeatResponse(super::HeartbeatResponse),
+        HeartbeatJobResponse(super::HeartbeatJobResponse),
         #[prost(message, tag = "90")]
         FinishJobRequest(super::FinishJobRequest),
         #[prost(message, tag = "91")]
         FinishJobResponse(super::FinishJobResponse),
         #[prost(message, tag = "92")]
-        AppendLogRequest(super::AppendLogRequest),
+        AppendJobLogRequest(super::AppendJobLogRequest),
         #[prost(message, tag = "93")]
-        AppendLogResponse(super::AppendLogResponse),
+        AppendJobLogResponse(super::AppendJobLogResponse),
         #[prost(message, tag = "94")]
-        ReadLogRequest(super::ReadLogRequest),
+        ReadJobLogRequest(super::ReadJobLogRequest),
         #[prost(message, tag = "95")]
-        ReadLogResponse(super::ReadLogResponse),
+        ReadJobLogResponse(super::ReadJobLogResponse),
         #[prost(message, tag = "96")]
         PutQueueRequest(super::PutQueueRequest),
         #[prost(message, tag = "97")]
@@ -791,9 +791,9 @@ pub mod boomerang_envelope {
         #[prost(message, tag = "179")]
         DeleteQueueResponse(super::DeleteQueueResponse),
         #[prost(message, tag = "102")]
-        WorkerHeartbeatRequest(super::WorkerHeartbeatRequest),
+        HeartbeatWorkerRequest(super::HeartbeatWorkerRequest),
         #[prost(message, tag = "103")]
-        WorkerHeartbeatResponse(super::WorkerHeartbeatResponse),
+        HeartbeatWorkerResponse(super::HeartbeatWorkerResponse),
         #[prost(message, tag = "104")]
         DrainWorkerRequest(super::DrainWorkerRequest),
         #[prost(message, tag = "105")]
@@ -823,45 +823,45 @@ pub mod boomerang_envelope {
         #[prost(message, tag = "137")]
         DeleteWorkflowResponse(super::DeleteWorkflowResponse),
         #[prost(message, tag = "138")]
-        StartWorkflowRequest(super::StartWorkflowRequest),
+        CreateRunRequest(super::CreateRunRequest),
         #[prost(message, tag = "139")]
-        StartWorkflowResponse(super::StartWorkflowResponse),
+        CreateRunResponse(super::CreateRunResponse),
         #[prost(message, tag = "140")]
-        PublishEventRequest(super::PublishEventRequest),
+        PublishWorkflowEventRequest(super::PublishWorkflowEventRequest),
         #[prost(message, tag = "141")]
-        PublishEventResponse(super::PublishEventResponse),
+        PublishWorkflowEventResponse(super::PublishWorkflowEventResponse),
         #[prost(message, tag = "142")]
-        GetWorkflowRunRequest(super::GetWorkflowRunRequest),
+        GetRunRequest(super::GetRunRequest),
         #[prost(message, tag = "143")]
-        GetWorkflowRunResponse(super::GetWorkflowRunResponse),
+        GetRunResponse(super::GetRunResponse),
         #[prost(message, tag = "144")]
-        ListWorkflowRunsRequest(super::ListWorkflowRunsRequest),
+        ListRunsRequest(super::ListRunsRequest),
         #[prost(message, tag = "145")]
-        ListWorkflowRunsResponse(super::ListWorkflowRunsResponse),
+        ListRunsResponse(super::ListRunsResponse),
         #[prost(message, tag = "146")]
-        ListWorkflowStepsRequest(super::ListWorkflowStepsRequest),
+        ListRunStepsRequest(super::ListRunStepsRequest),
         #[prost(message, tag = "147")]
-        ListWorkflowStepsResponse(super::ListWorkflowStepsResponse),
+        ListRunStepsResponse(super::ListRunStepsResponse),
         #[prost(message, tag = "148")]
-        WorkflowHistoryRequest(super::WorkflowHistoryRequest),
+        GetRunHistoryRequest(super::GetRunHistoryRequest),
         #[prost(message, tag = "149")]
-        WorkflowHistoryResponse(super::WorkflowHistoryResponse),
+        GetRunHistoryResponse(super::GetRunHistoryResponse),
         #[prost(message, tag = "150")]
-        CancelWorkflowRunRequest(super::CancelWorkflowRunRequest),
+        CancelRunRequest(super::CancelRunRequest),
         #[prost(message, tag = "151")]
-        CancelWorkflowRunResponse(super::CancelWorkflowRunResponse),
+        CancelRunResponse(super::CancelRunResponse),
         #[prost(message, tag = "152")]
-        PauseWorkflowRunRequest(super::PauseWorkflowRunRequest),
+        PauseRunRequest(super::PauseRunRequest),
         #[prost(message, tag = "153")]
-        PauseWorkflowRunResponse(super::PauseWorkflowRunResponse),
+        PauseRunResponse(super::PauseRunResponse),
         #[prost(message, tag = "154")]
-        RetryWorkflowRunRequest(super::RetryWorkflowRunRequest),
+        RetryRunRequest(super::RetryRunRequest),
         #[prost(message, tag = "155")]
-        RetryWorkflowRunResponse(super::RetryWorkflowRunResponse),
+        RetryRunResponse(super::RetryRunResponse),
         #[prost(message, tag = "156")]
-        SignalWorkflowRunRequest(super::SignalWorkflowRunRequest),
+        SignalRunRequest(super::SignalRunRequest),
         #[prost(message, tag = "157")]
-        SignalWorkflowRunResponse(super::SignalWorkflowRunResponse),
+        SignalRunResponse(super::SignalRunResponse),
         #[prost(message, tag = "158")]
         ApproveStepRequest(super::ApproveStepRequest),
         #[prost(message, tag = "159")]
@@ -887,9 +887,9 @@ pub mod boomerang_envelope {
         #[prost(message, tag = "185")]
         UpdateJobResponse(super::UpdateJobResponse),
         #[prost(message, tag = "186")]
-        UpdateWorkflowRunRequest(super::UpdateWorkflowRunRequest),
+        UpdateRunRequest(super::UpdateRunRequest),
         #[prost(message, tag = "187")]
-        UpdateWorkflowRunResponse(super::UpdateWorkflowRunResponse),
+        UpdateRunResponse(super::UpdateRunResponse),
         #[prost(message, tag = "188")]
         PutDestinationRequest(super::PutDestinationRequest),
         #[prost(message, tag = "189")]
@@ -907,9 +907,9 @@ pub mod boomerang_envelope {
         #[prost(message, tag = "195")]
         DeleteDestinationResponse(super::DeleteDestinationResponse),
         #[prost(message, tag = "196")]
-        ReadFeedRequest(super::ReadFeedRequest),
+        ReadHistoryFeedRequest(super::ReadHistoryFeedRequest),
         #[prost(message, tag = "197")]
-        ReadFeedResponse(super::ReadFeedResponse),
+        ReadHistoryFeedResponse(super::ReadHistoryFeedResponse),
         #[prost(message, tag = "198")]
         ShardFeedRequest(super::ShardFeedRequest),
         #[prost(message, tag = "199")]
@@ -1028,7 +1028,7 @@ pub struct AuthHandshake {
     /// An API key or JWT, used instead of `client_id` and `password`.
     #[prost(string, tag = "20")]
     pub token: ::prost::alloc::string::String,
-    /// Default callback for tasks registered in this session. Overrides the client's default.
+    /// Default callback for tasks created in this session. Overrides the client's default.
     #[prost(message, optional, tag = "21")]
     pub callback: ::core::option::Option<CallbackConfig>,
     /// Default retry policy for this session. Overrides the client's default.
@@ -1095,7 +1095,7 @@ pub struct AuthResponse {
     #[prost(bytes = "bytes", tag = "26")]
     pub ticket: ::prost::bytes::Bytes,
 }
-/// Registers a task.
+/// Creates a task.
 #[allow(clippy::all)]
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct Task {
@@ -1111,7 +1111,7 @@ pub struct Task {
     /// Absolute due time, as an alternative to `delay_ms`. 0 uses `delay_ms`.
     #[prost(uint64, tag = "20")]
     pub due_ms: u64,
-    /// Idempotency key. Until it expires, repeating the registration with the same client and key
+    /// Idempotency key. Until it expires, repeating the create request with the same client and key
     /// returns the first response and creates no second task.
     #[prost(string, tag = "21")]
     pub idempotency_key: ::prost::alloc::string::String,
@@ -1139,14 +1139,14 @@ pub struct Task {
     /// Options for a task that has a `repeat_interval_ms`.
     #[prost(message, optional, tag = "28")]
     pub recurrence: ::core::option::Option<Recurrence>,
-    /// Makes the registration safe to retry. Unlike with an idempotency key, the server can discard
+    /// Makes the create request safe to retry. Unlike with an idempotency key, the server can discard
     /// its record as soon as the client confirms the response. Cannot be combined with `idempotency_key`.
     #[prost(message, optional, tag = "29")]
     pub origin: ::core::option::Option<Origin>,
     #[prost(message, optional, tag = "30")]
     pub headers: ::core::option::Option<Headers>,
-    /// Registers the task as a schedule: a task whose `name` is unique among the client's schedules.
-    /// Registering an identical schedule again changes nothing. Registering a different definition
+    /// Creates the task as a schedule: a task whose `name` is unique among the client's schedules.
+    /// Creating an identical schedule again changes nothing. Creating a different definition
     /// under the same name replaces the schedule. Its next due time is kept, unless the new definition
     /// changes the timing.
     ///
@@ -1173,27 +1173,27 @@ pub struct Task {
     #[prost(bool, tag = "36")]
     pub dry_run: bool,
 }
-/// Identifies one registration of a sender, which is a client instance that numbers its
-/// registrations to make retries idempotent. A repeated registration returns the first response and
-/// stores nothing. The server remembers each registration's response until the sender confirms
-/// receiving it, through `answered_below`.
+/// Identifies one create request of a sender, which is a client instance that numbers its
+/// create requests to make retries idempotent. A repeated create request returns the first response
+/// and stores nothing. The server remembers each create request's response until the sender confirms
+/// receiving it, through `acknowledged_below`.
 #[allow(clippy::all)]
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct Origin {
     /// Unique sender ID of at most 64 bytes, generated randomly when the sender starts.
     #[prost(string, tag = "1")]
     pub sender: ::prost::alloc::string::String,
-    /// The slot in which the server remembers this registration. It must belong to the shard that is
+    /// The slot in which the server remembers this create request. It must belong to the shard that is
     /// to store the task, and must be the same in every retry.
     #[prost(uint32, tag = "2")]
     pub slot: u32,
     /// Sequence number per sender and slot, starting at 1.
     #[prost(uint64, tag = "3")]
     pub number: u64,
-    /// The sender will never resend a registration numbered below this value, because it has either
+    /// The sender will never resend a create request numbered below this value, because it has either
     /// received the response or given up.
     #[prost(uint64, tag = "4")]
-    pub answered_below: u64,
+    pub acknowledged_below: u64,
 }
 /// Options for a task that repeats at a fixed interval.
 #[allow(clippy::all)]
@@ -1334,7 +1334,7 @@ pub mod timetable {
         #[prost(uint64, tag = "1")]
         pub interval_ms: u64,
         /// The task is due when Unix time in milliseconds, modulo `interval_ms`, equals this value. If
-        /// absent, the interval counts from `start_ms`, or from registration if that is not set.
+        /// absent, the interval counts from `start_ms`, or from creation if that is not set.
         #[prost(uint64, optional, tag = "2")]
         pub phase_ms: ::core::option::Option<u64>,
     }
@@ -1505,7 +1505,7 @@ pub struct PreviewScheduleResponse {
     #[prost(string, tag = "2")]
     pub error_message: ::prost::alloc::string::String,
     #[prost(message, repeated, tag = "3")]
-    pub instants: ::prost::alloc::vec::Vec<PreviewedInstant>,
+    pub instants: ::prost::alloc::vec::Vec<PreviewedTime>,
     /// Human-readable description of the timetable.
     #[prost(string, tag = "4")]
     pub explanation: ::prost::alloc::string::String,
@@ -1521,7 +1521,7 @@ pub struct PreviewScheduleResponse {
 /// One due time or excluded time in a preview.
 #[allow(clippy::all)]
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
-pub struct PreviewedInstant {
+pub struct PreviewedTime {
     #[prost(uint64, tag = "1")]
     pub due_ms: u64,
     /// The time in the timetable's zone, in RFC 3339 format.
@@ -1533,7 +1533,7 @@ pub struct PreviewedInstant {
     /// Time zone abbreviation, such as `CEST`.
     #[prost(string, tag = "4")]
     pub abbreviation: ::prost::alloc::string::String,
-    #[prost(enumeration = "previewed_instant::Dst", tag = "5")]
+    #[prost(enumeration = "previewed_time::Dst", tag = "5")]
     pub dst: i32,
     /// Empty unless this time is excluded. Otherwise `cron:`, `schedule:` or `dates:`, followed by the
     /// expression or name that excludes it.
@@ -1543,8 +1543,8 @@ pub struct PreviewedInstant {
     #[prost(uint64, tag = "7")]
     pub spread_ms: u64,
 }
-/// Nested message and enum types in `PreviewedInstant`.
-pub mod previewed_instant {
+/// Nested message and enum types in `PreviewedTime`.
+pub mod previewed_time {
     /// How a daylight saving change affects this time.
     #[allow(clippy::all)]
     #[derive(
@@ -1600,11 +1600,11 @@ pub mod previewed_instant {
 /// Requests a description of the time zone data that the cluster uses.
 #[allow(clippy::all)]
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
-pub struct ZoneStatusRequest {}
-/// The result of a `ZoneStatusRequest`.
+pub struct GetZonesRequest {}
+/// The result of a `GetZonesRequest`.
 #[allow(clippy::all)]
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
-pub struct ZoneStatusResponse {
+pub struct GetZonesResponse {
     #[prost(enumeration = "Status", tag = "1")]
     pub status: i32,
     #[prost(string, tag = "2")]
@@ -1807,11 +1807,11 @@ pub struct DeleteDateListResponse {
     #[prost(message, optional, tag = "20")]
     pub detail: ::core::option::Option<Detail>,
 }
-/// Registers several tasks. The batch is not atomic: some tasks may be rejected while others are
+/// Creates several tasks. The batch is not atomic: some tasks may be rejected while others are
 /// stored.
 #[allow(clippy::all)]
 #[derive(Clone, PartialEq, ::prost::Message)]
-pub struct RegistrationBatch {
+pub struct CreateTasksRequest {
     #[prost(message, repeated, tag = "1")]
     pub tasks: ::prost::alloc::vec::Vec<Task>,
     /// The `Origin` of the first task. Each following task takes the next sequence number. A task with
@@ -1820,10 +1820,10 @@ pub struct RegistrationBatch {
     #[prost(message, optional, tag = "2")]
     pub origin: ::core::option::Option<Origin>,
 }
-/// The result of a `RegistrationBatch`.
+/// The result of a `CreateTasksRequest`.
 #[allow(clippy::all)]
 #[derive(Clone, PartialEq, ::prost::Message)]
-pub struct RegistrationBatchResponse {
+pub struct CreateTasksResponse {
     /// `OK` unless the whole batch was rejected, in which case `responses` is empty.
     #[prost(enumeration = "Status", tag = "1")]
     pub status: i32,
@@ -1835,7 +1835,7 @@ pub struct RegistrationBatchResponse {
     #[prost(message, optional, tag = "20")]
     pub detail: ::core::option::Option<Detail>,
 }
-/// The result of registering a `Task`.
+/// The result of creating a `Task`.
 #[allow(clippy::all)]
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct RegistrationResponse {
@@ -2183,7 +2183,7 @@ pub mod bulk_change {
 /// finish.
 #[allow(clippy::all)]
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
-pub struct StartBulkRequest {
+pub struct StartBulkChangeRequest {
     #[prost(enumeration = "bulk_change::Action", tag = "1")]
     pub action: i32,
     /// Allows an empty filter, which matches every task that the caller may change.
@@ -2198,11 +2198,11 @@ pub struct StartBulkRequest {
     pub idempotency_key: ::prost::alloc::string::String,
     /// Selects the items. Its `limit` and `next_token` are ignored. If absent, it is an empty filter
     /// of tasks.
-    #[prost(oneof = "start_bulk_request::Filter", tags = "2, 6, 7")]
-    pub filter: ::core::option::Option<start_bulk_request::Filter>,
+    #[prost(oneof = "start_bulk_change_request::Filter", tags = "2, 6, 7")]
+    pub filter: ::core::option::Option<start_bulk_change_request::Filter>,
 }
-/// Nested message and enum types in `StartBulkRequest`.
-pub mod start_bulk_request {
+/// Nested message and enum types in `StartBulkChangeRequest`.
+pub mod start_bulk_change_request {
     /// Selects the items. Its `limit` and `next_token` are ignored. If absent, it is an empty filter
     /// of tasks.
     #[allow(clippy::all)]
@@ -2213,13 +2213,13 @@ pub mod start_bulk_request {
         #[prost(message, tag = "6")]
         Jobs(super::ListJobsRequest),
         #[prost(message, tag = "7")]
-        Runs(super::ListWorkflowRunsRequest),
+        Runs(super::ListRunsRequest),
     }
 }
-/// The result of a `StartBulkRequest`.
+/// The result of a `StartBulkChangeRequest`.
 #[allow(clippy::all)]
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
-pub struct StartBulkResponse {
+pub struct StartBulkChangeResponse {
     #[prost(enumeration = "Status", tag = "1")]
     pub status: i32,
     #[prost(string, tag = "2")]
@@ -2233,7 +2233,7 @@ pub struct StartBulkResponse {
 /// every client's tasks.
 #[allow(clippy::all)]
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
-pub struct ListBulkRequest {
+pub struct ListBulkChangesRequest {
     /// If set, returns only this change, or `NOT_FOUND` if it is not retained.
     #[prost(string, tag = "1")]
     pub id: ::prost::alloc::string::String,
@@ -2244,7 +2244,7 @@ pub struct ListBulkRequest {
 /// A page of bulk changes.
 #[allow(clippy::all)]
 #[derive(Clone, PartialEq, ::prost::Message)]
-pub struct ListBulkResponse {
+pub struct ListBulkChangesResponse {
     #[prost(enumeration = "Status", tag = "1")]
     pub status: i32,
     #[prost(string, tag = "2")]
@@ -2261,14 +2261,14 @@ pub struct ListBulkResponse {
 /// in progress is still completed.
 #[allow(clippy::all)]
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
-pub struct StopBulkRequest {
+pub struct StopBulkChangeRequest {
     #[prost(string, tag = "1")]
     pub id: ::prost::alloc::string::String,
 }
-/// The result of a `StopBulkRequest`.
+/// The result of a `StopBulkChangeRequest`.
 #[allow(clippy::all)]
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
-pub struct StopBulkResponse {
+pub struct StopBulkChangeResponse {
     #[prost(enumeration = "Status", tag = "1")]
     pub status: i32,
     #[prost(string, tag = "2")]
@@ -2329,14 +2329,14 @@ pub struct CancellationResponse {
 /// Cancels several tasks. The batch is not atomic: each cancellation has its own result.
 #[allow(clippy::all)]
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
-pub struct CancellationBatch {
+pub struct CancelTasksRequest {
     #[prost(string, repeated, tag = "1")]
     pub task_ids: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
 }
-/// The result of a `CancellationBatch`.
+/// The result of a `CancelTasksRequest`.
 #[allow(clippy::all)]
 #[derive(Clone, PartialEq, ::prost::Message)]
-pub struct CancellationBatchResponse {
+pub struct CancelTasksResponse {
     /// `OK` unless the whole batch was rejected, in which case `responses` is empty.
     #[prost(enumeration = "Status", tag = "1")]
     pub status: i32,
@@ -2446,7 +2446,7 @@ pub mod client_deregistration_request {
     pub enum Tasks {
         /// If the client has tasks, fail with `CONFLICT` and report their number. For callers that use
         /// the original protocol, this means `KEEP`.
-        Ask = 0,
+        Reject = 0,
         /// Keep the tasks. They still fire, and no other client inherits them.
         Keep = 1,
         /// Cancel the tasks.
@@ -2459,7 +2459,7 @@ pub mod client_deregistration_request {
         /// (if the ProtoBuf definition does not change) and safe for programmatic use.
         pub fn as_str_name(&self) -> &'static str {
             match self {
-                Self::Ask => "ASK",
+                Self::Reject => "REJECT",
                 Self::Keep => "KEEP",
                 Self::Cancel => "CANCEL",
             }
@@ -2467,7 +2467,7 @@ pub mod client_deregistration_request {
         /// Creates an enum from field names used in the ProtoBuf definition.
         pub fn from_str_name(value: &str) -> ::core::option::Option<Self> {
             match value {
-                "ASK" => Some(Self::Ask),
+                "REJECT" => Some(Self::Reject),
                 "KEEP" => Some(Self::Keep),
                 "CANCEL" => Some(Self::Cancel),
                 _ => None,
@@ -2500,7 +2500,7 @@ pub struct ClientDeregistrationResponse {
 /// Creates an API key for a client, or rotates one. Administrators only.
 #[allow(clippy::all)]
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
-pub struct ApiKeyRequest {
+pub struct CreateApiKeyRequest {
     #[prost(string, tag = "1")]
     pub client_id: ::prost::alloc::string::String,
     /// Human-readable label, at most 128 bytes.
@@ -2517,10 +2517,10 @@ pub struct ApiKeyRequest {
     #[prost(uint64, tag = "22")]
     pub overlap_ms: u64,
 }
-/// The result of an `ApiKeyRequest`.
+/// The result of an `CreateApiKeyRequest`.
 #[allow(clippy::all)]
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
-pub struct ApiKeyResponse {
+pub struct CreateApiKeyResponse {
     #[prost(enumeration = "Status", tag = "1")]
     pub status: i32,
     #[prost(string, tag = "2")]
@@ -2540,14 +2540,14 @@ pub struct ApiKeyResponse {
 /// Revokes an API key. Administrators only.
 #[allow(clippy::all)]
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
-pub struct ApiKeyRevocation {
+pub struct RevokeApiKeyRequest {
     #[prost(string, tag = "1")]
     pub key_id: ::prost::alloc::string::String,
 }
-/// The result of an `ApiKeyRevocation`.
+/// The result of an `RevokeApiKeyRequest`.
 #[allow(clippy::all)]
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
-pub struct ApiKeyRevocationResponse {
+pub struct RevokeApiKeyResponse {
     #[prost(enumeration = "Status", tag = "1")]
     pub status: i32,
     #[prost(string, tag = "2")]
@@ -2577,7 +2577,7 @@ pub struct ListClientsResponse {
     pub error_message: ::prost::alloc::string::String,
     /// Sorted by client ID.
     #[prost(message, repeated, tag = "3")]
-    pub clients: ::prost::alloc::vec::Vec<ClientDetails>,
+    pub clients: ::prost::alloc::vec::Vec<ClientAccount>,
     /// Token for the next page. Empty on the last page.
     #[prost(string, tag = "4")]
     pub next_token: ::prost::alloc::string::String,
@@ -2587,7 +2587,7 @@ pub struct ListClientsResponse {
 /// A registered client and its default settings.
 #[allow(clippy::all)]
 #[derive(Clone, PartialEq, ::prost::Message)]
-pub struct ClientDetails {
+pub struct ClientAccount {
     #[prost(string, tag = "1")]
     pub client_id: ::prost::alloc::string::String,
     /// Numeric ID, which distinguishes clients that have had the same `client_id`.
@@ -2635,7 +2635,7 @@ pub struct ListApiKeysResponse {
     pub error_message: ::prost::alloc::string::String,
     /// Sorted by key ID.
     #[prost(message, repeated, tag = "3")]
-    pub keys: ::prost::alloc::vec::Vec<ApiKeyDetails>,
+    pub keys: ::prost::alloc::vec::Vec<ApiKey>,
     /// Token for the next page. Empty on the last page.
     #[prost(string, tag = "4")]
     pub next_token: ::prost::alloc::string::String,
@@ -2645,7 +2645,7 @@ pub struct ListApiKeysResponse {
 /// The metadata of an API key. The key itself is not stored.
 #[allow(clippy::all)]
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
-pub struct ApiKeyDetails {
+pub struct ApiKey {
     #[prost(string, tag = "1")]
     pub key_id: ::prost::alloc::string::String,
     #[prost(string, tag = "2")]
@@ -2665,7 +2665,7 @@ pub struct ApiKeyDetails {
 /// Creates or updates a namespace. Requires `admin@*`.
 #[allow(clippy::all)]
 #[derive(Clone, PartialEq, ::prost::Message)]
-pub struct NamespaceRequest {
+pub struct PutNamespaceRequest {
     #[prost(string, tag = "1")]
     pub name: ::prost::alloc::string::String,
     /// Human-readable note, at most 256 bytes.
@@ -2673,7 +2673,7 @@ pub struct NamespaceRequest {
     pub note: ::prost::alloc::string::String,
     /// Replaces the namespace's notice settings. If absent, they are left unchanged.
     #[prost(message, optional, tag = "3")]
-    pub notices: ::core::option::Option<Notices>,
+    pub notices: ::core::option::Option<NoticeSettings>,
     /// Replaces the namespace's default retry policies. If absent, they are left unchanged.
     #[prost(message, optional, tag = "4")]
     pub retry: ::core::option::Option<RetryDefaults>,
@@ -2696,17 +2696,17 @@ pub struct RetryDefaults {
 /// last notice and details of the first few.
 #[allow(clippy::all)]
 #[derive(Clone, PartialEq, ::prost::Message)]
-pub struct Notices {
+pub struct NoticeSettings {
     /// Where to send notices. If absent, none are sent.
     #[prost(message, optional, tag = "1")]
     pub callback: ::core::option::Option<CallbackConfig>,
     #[prost(message, optional, tag = "2")]
     pub retry: ::core::option::Option<RetryPolicy>,
 }
-/// The result of a `NamespaceRequest`.
+/// The result of a `PutNamespaceRequest`.
 #[allow(clippy::all)]
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
-pub struct NamespaceResponse {
+pub struct PutNamespaceResponse {
     #[prost(enumeration = "Status", tag = "1")]
     pub status: i32,
     #[prost(string, tag = "2")]
@@ -2728,14 +2728,14 @@ pub struct ListNamespacesResponse {
     pub error_message: ::prost::alloc::string::String,
     /// Sorted by name.
     #[prost(message, repeated, tag = "3")]
-    pub namespaces: ::prost::alloc::vec::Vec<NamespaceDetails>,
+    pub namespaces: ::prost::alloc::vec::Vec<Namespace>,
     #[prost(message, optional, tag = "20")]
     pub detail: ::core::option::Option<Detail>,
 }
 /// A namespace, as seen by the caller.
 #[allow(clippy::all)]
 #[derive(Clone, PartialEq, ::prost::Message)]
-pub struct NamespaceDetails {
+pub struct Namespace {
     #[prost(string, tag = "1")]
     pub name: ::prost::alloc::string::String,
     #[prost(uint32, tag = "2")]
@@ -2750,14 +2750,14 @@ pub struct NamespaceDetails {
     pub roles: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
     /// The notice settings. Returned only to administrators of the namespace.
     #[prost(message, optional, tag = "6")]
-    pub notices: ::core::option::Option<Notices>,
+    pub notices: ::core::option::Option<NoticeSettings>,
     #[prost(message, optional, tag = "7")]
     pub retry: ::core::option::Option<RetryDefaults>,
     /// Absent if the history feed is disabled.
     #[prost(message, optional, tag = "8")]
     pub history_feed: ::core::option::Option<FeedSettings>,
 }
-/// Limits for a client or namespace. 0 means unlimited. Once a limit is reached, new registrations
+/// Limits for a client or namespace. 0 means unlimited. Once a limit is reached, new tasks
 /// are rejected, but existing data is kept.
 #[allow(clippy::all)]
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
@@ -2771,7 +2771,7 @@ pub struct Quota {
     /// Maximum number of stored dead letters.
     #[prost(uint64, tag = "3")]
     pub dead_letters: u64,
-    /// Maximum number of registrations in any one-second window.
+    /// Maximum number of new tasks in any one-second window.
     #[prost(uint64, tag = "4")]
     pub registrations_per_second: u64,
 }
@@ -2779,7 +2779,7 @@ pub struct Quota {
 /// requires `admin@*`.
 #[allow(clippy::all)]
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
-pub struct QuotaRequest {
+pub struct PutQuotaRequest {
     /// Empty sets the quota that all clients of the namespace share.
     #[prost(string, tag = "1")]
     pub client_id: ::prost::alloc::string::String,
@@ -2790,10 +2790,10 @@ pub struct QuotaRequest {
     #[prost(message, optional, tag = "3")]
     pub quota: ::core::option::Option<Quota>,
 }
-/// The result of a `QuotaRequest`.
+/// The result of a `PutQuotaRequest`.
 #[allow(clippy::all)]
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
-pub struct QuotaResponse {
+pub struct PutQuotaResponse {
     #[prost(enumeration = "Status", tag = "1")]
     pub status: i32,
     #[prost(string, tag = "2")]
@@ -2804,7 +2804,7 @@ pub struct QuotaResponse {
 /// Requests current usage and quotas.
 #[allow(clippy::all)]
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
-pub struct UsageRequest {
+pub struct GetStatsRequest {
     /// Empty means the caller. Querying another client requires permission to see all tasks in the
     /// namespace.
     #[prost(string, tag = "1")]
@@ -2814,10 +2814,10 @@ pub struct UsageRequest {
     #[prost(bool, tag = "2")]
     pub each: bool,
 }
-/// The result of a `UsageRequest`.
+/// The result of a `GetStatsRequest`.
 #[allow(clippy::all)]
 #[derive(Clone, PartialEq, ::prost::Message)]
-pub struct UsageResponse {
+pub struct GetStatsResponse {
     #[prost(enumeration = "Status", tag = "1")]
     pub status: i32,
     #[prost(string, tag = "2")]
@@ -2856,7 +2856,7 @@ pub struct Usage {
 /// releases that do not support the format can no longer start. Requires `admin@*`.
 #[allow(clippy::all)]
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
-pub struct UpgradeRequest {
+pub struct UpgradeClusterRequest {
     /// Reports the result without changing anything.
     #[prost(bool, tag = "1")]
     pub dry_run: bool,
@@ -2865,10 +2865,10 @@ pub struct UpgradeRequest {
     #[prost(uint64, repeated, tag = "2")]
     pub lost_nodes: ::prost::alloc::vec::Vec<u64>,
 }
-/// The result of an `UpgradeRequest`.
+/// The result of an `UpgradeClusterRequest`.
 #[allow(clippy::all)]
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
-pub struct UpgradeResponse {
+pub struct UpgradeClusterResponse {
     #[prost(enumeration = "Status", tag = "1")]
     pub status: i32,
     #[prost(string, tag = "2")]
@@ -2987,7 +2987,7 @@ pub struct BackupSnapshot {
 #[allow(clippy::all)]
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct BackupShard {
-    /// The Raft group. See `ClusterGroup.group`.
+    /// The Raft group. See `RaftGroup.group`.
     #[prost(uint32, tag = "1")]
     pub group: u32,
     /// Number of tasks in the shard.
@@ -3465,7 +3465,7 @@ pub struct DlqPolicy {
 /// The reason that an attempt failed.
 #[allow(clippy::all)]
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
-pub struct Failure {
+pub struct AttemptFailure {
     #[prost(enumeration = "FailureClass", tag = "1")]
     pub class: i32,
     /// Human-readable error message.
@@ -3683,11 +3683,11 @@ pub mod count_tasks_response {
 /// includes only activity recorded by the nodes that currently lead shards.
 #[allow(clippy::all)]
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
-pub struct ActivityRequest {}
-/// The result of an `ActivityRequest`.
+pub struct GetActivityRequest {}
+/// The result of an `GetActivityRequest`.
 #[allow(clippy::all)]
 #[derive(Clone, PartialEq, ::prost::Message)]
-pub struct ActivityResponse {
+pub struct GetActivityResponse {
     #[prost(enumeration = "Status", tag = "1")]
     pub status: i32,
     #[prost(string, tag = "2")]
@@ -3767,7 +3767,7 @@ pub struct DeadLetterGroup {
     pub example_id: ::prost::alloc::string::String,
     /// The failure of that dead letter.
     #[prost(message, optional, tag = "6")]
-    pub failure: ::core::option::Option<Failure>,
+    pub failure: ::core::option::Option<AttemptFailure>,
 }
 /// Ends one of the caller's own browser logins, so that no node accepts its cookie any more. A node
 /// sends this request to handle `DELETE /v1/session`.
@@ -3824,8 +3824,8 @@ pub struct ListEventsRequest {
     #[prost(uint32, tag = "3")]
     pub limit: u32,
     /// Matches only these event types. Empty matches all.
-    #[prost(enumeration = "event::What", repeated, tag = "4")]
-    pub what: ::prost::alloc::vec::Vec<i32>,
+    #[prost(enumeration = "event::Kind", repeated, tag = "4")]
+    pub kinds: ::prost::alloc::vec::Vec<i32>,
     #[prost(string, tag = "5")]
     pub client_id: ::prost::alloc::string::String,
     #[prost(string, tag = "6")]
@@ -3857,8 +3857,8 @@ pub struct ListEventsResponse {
 #[allow(clippy::all)]
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct Event {
-    #[prost(enumeration = "event::What", tag = "1")]
-    pub what: i32,
+    #[prost(enumeration = "event::Kind", tag = "1")]
+    pub kind: i32,
     #[prost(uint64, tag = "2")]
     pub at_ms: u64,
     /// Pass this as `next_token` to resume after this event.
@@ -3894,7 +3894,7 @@ pub struct Event {
     /// Why the attempt failed.
     #[prost(string, tag = "13")]
     pub failure: ::prost::alloc::string::String,
-    /// For `LEADERSHIP_GAINED` and `LEADERSHIP_LOST`: the Raft group. See `ClusterGroup.group`.
+    /// For `LEADERSHIP_GAINED` and `LEADERSHIP_LOST`: the Raft group. See `RaftGroup.group`.
     #[prost(uint32, optional, tag = "14")]
     pub group: ::core::option::Option<u32>,
     /// For `NODE_UP` and `NODE_DOWN`: the affected node.
@@ -3923,7 +3923,7 @@ pub mod event {
         ::prost::Enumeration
     )]
     #[repr(i32)]
-    pub enum What {
+    pub enum Kind {
         Unknown = 0,
         Created = 1,
         Changed = 2,
@@ -3960,7 +3960,7 @@ pub mod event {
         /// A workflow run finished. `failure` is empty if it succeeded.
         RunEnded = 19,
     }
-    impl What {
+    impl Kind {
         /// String value of the enum field names used in the ProtoBuf definition.
         ///
         /// The values are not transformed in any way and thus are considered stable
@@ -4082,7 +4082,7 @@ pub struct TaskAttempt {
     #[prost(uint64, tag = "5")]
     pub ended_ms: u64,
     #[prost(message, optional, tag = "6")]
-    pub failure: ::core::option::Option<Failure>,
+    pub failure: ::core::option::Option<AttemptFailure>,
 }
 /// A task history entry: the outcome of one occurrence, or of several consecutive ones.
 #[allow(clippy::all)]
@@ -4103,7 +4103,7 @@ pub struct Occurrence {
     #[prost(uint32, tag = "6")]
     pub attempts: u32,
     #[prost(message, optional, tag = "7")]
-    pub failure: ::core::option::Option<Failure>,
+    pub failure: ::core::option::Option<AttemptFailure>,
     /// Number of consecutive occurrences that this entry covers, starting at `occurrence`.
     #[prost(uint64, tag = "8")]
     pub count: u64,
@@ -4280,7 +4280,7 @@ pub struct TaskDetails {
     pub dlq: ::core::option::Option<DlqPolicy>,
     /// While the task is being retried: why the previous attempt failed.
     #[prost(message, optional, tag = "31")]
-    pub last_failure: ::core::option::Option<Failure>,
+    pub last_failure: ::core::option::Option<AttemptFailure>,
     /// The owner's numeric ID. Unlike `client_id`, it is never reused for another client.
     #[prost(uint64, tag = "32")]
     pub client_number: u64,
@@ -4289,7 +4289,7 @@ pub struct TaskDetails {
     /// The task is a schedule. See `Task.schedule`.
     #[prost(bool, tag = "34")]
     pub schedule: bool,
-    /// The timetable as registered. If it is set, `repeat_interval_ms` is 0 and `recurrence` is
+    /// The timetable as created. If it is set, `repeat_interval_ms` is 0 and `recurrence` is
     /// absent.
     #[prost(message, optional, boxed, tag = "35")]
     pub timetable: ::core::option::Option<::prost::alloc::boxed::Box<Timetable>>,
@@ -4335,7 +4335,7 @@ pub struct DeadLetter {
     pub attempts: u32,
     /// Why the last attempt failed.
     #[prost(message, optional, tag = "9")]
-    pub failure: ::core::option::Option<Failure>,
+    pub failure: ::core::option::Option<AttemptFailure>,
     #[prost(message, optional, tag = "10")]
     pub callback: ::core::option::Option<CallbackConfig>,
     #[prost(message, optional, tag = "11")]
@@ -4481,7 +4481,7 @@ pub struct ReplayDeadLettersResponse {
     #[prost(string, tag = "2")]
     pub error_message: ::prost::alloc::string::String,
     #[prost(message, repeated, tag = "3")]
-    pub replayed: ::prost::alloc::vec::Vec<Replayed>,
+    pub replayed: ::prost::alloc::vec::Vec<ReplayedDeadLetter>,
     /// Set if more dead letters may match. Repeat the request with this token.
     #[prost(string, tag = "4")]
     pub next_token: ::prost::alloc::string::String,
@@ -4491,7 +4491,7 @@ pub struct ReplayDeadLettersResponse {
 /// The result of replaying one dead letter.
 #[allow(clippy::all)]
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
-pub struct Replayed {
+pub struct ReplayedDeadLetter {
     #[prost(string, tag = "1")]
     pub dead_letter_id: ::prost::alloc::string::String,
     /// ID of the task that delivers the occurrence again, or empty if the dead letter no longer
@@ -4544,11 +4544,11 @@ pub struct PurgeDeadLettersResponse {
 /// fixed number of shards.
 #[allow(clippy::all)]
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
-pub struct ShardMapRequest {}
-/// The result of a `ShardMapRequest`.
+pub struct GetShardMapRequest {}
+/// The result of a `GetShardMapRequest`.
 #[allow(clippy::all)]
 #[derive(Clone, PartialEq, ::prost::Message)]
-pub struct ShardMapResponse {
+pub struct GetShardMapResponse {
     #[prost(enumeration = "Status", tag = "1")]
     pub status: i32,
     #[prost(string, tag = "2")]
@@ -4604,17 +4604,17 @@ pub struct NodeAddress {
 pub struct ClusterRequest {
     /// The operation to perform.
     #[prost(
-        oneof = "cluster_request::Ask",
+        oneof = "cluster_request::Action",
         tags = "1, 2, 3, 4, 5, 6, 7, 8, 9, 10, 50, 51, 30, 31, 32"
     )]
-    pub ask: ::core::option::Option<cluster_request::Ask>,
+    pub action: ::core::option::Option<cluster_request::Action>,
 }
 /// Nested message and enum types in `ClusterRequest`.
 pub mod cluster_request {
     /// The operation to perform.
     #[allow(clippy::all)]
     #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Oneof)]
-    pub enum Ask {
+    pub enum Action {
         #[prost(message, tag = "1")]
         Nodes(super::ClusterNodesRequest),
         #[prost(message, tag = "2")]
@@ -4673,7 +4673,7 @@ pub struct StopCheck {
 #[allow(clippy::all)]
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct StopBlocker {
-    /// The shard's Raft group. See `ClusterGroup.group`.
+    /// The shard's Raft group. See `RaftGroup.group`.
     #[prost(uint32, tag = "1")]
     pub group: u32,
     #[prost(string, tag = "2")]
@@ -4755,7 +4755,7 @@ pub struct Setting {
 #[allow(clippy::all)]
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct RepairClock {
-    /// The shard's Raft group. See `ClusterGroup.group`.
+    /// The shard's Raft group. See `RaftGroup.group`.
     #[prost(uint32, tag = "1")]
     pub group: u32,
     /// Only reports how far ahead the shard's time is.
@@ -4784,7 +4784,7 @@ pub struct ClockRepair {
 #[allow(clippy::all)]
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct ResumeDelivery {
-    /// The shard's Raft group. See `ClusterGroup.group`.
+    /// The shard's Raft group. See `RaftGroup.group`.
     #[prost(uint32, tag = "1")]
     pub group: u32,
     #[prost(enumeration = "resume_delivery::Overdue", tag = "2")]
@@ -4856,7 +4856,7 @@ pub struct DeliveryResumed {
 #[allow(clippy::all)]
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct CountOverdue {
-    /// The shard's Raft group. See `ClusterGroup.group`.
+    /// The shard's Raft group. See `RaftGroup.group`.
     #[prost(uint32, tag = "1")]
     pub group: u32,
     /// `next` from the previous page. Absent for the first page.
@@ -4895,7 +4895,7 @@ pub struct OverdueCounts {
     /// Due steps and timers of workflow runs. They continue regardless of `overdue`.
     #[prost(uint64, tag = "5")]
     pub workflow_steps: u64,
-    /// Other due tasks that continue regardless: those that were registered after the restore or that
+    /// Other due tasks that continue regardless: those that were created after the restore or that
     /// wait for a job, and internal tasks.
     #[prost(uint64, tag = "6")]
     pub other_tasks: u64,
@@ -4934,7 +4934,7 @@ pub struct OverdueOwner {
     pub bytes_free: u64,
 }
 /// Spreads the slots evenly over a number of shards, adding shards if needed. The response is sent
-/// once the change is accepted. Use `ShardMapRequest` to follow the migration.
+/// once the change is accepted. Use `GetShardMapRequest` to follow the migration.
 #[allow(clippy::all)]
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct Rebalance {
@@ -4947,14 +4947,14 @@ pub struct Rebalance {
 #[allow(clippy::all)]
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct ClusterVerifyRequest {
-    /// The shard's Raft group. See `ClusterGroup.group`.
+    /// The shard's Raft group. See `RaftGroup.group`.
     #[prost(uint32, tag = "1")]
     pub group: u32,
 }
 /// The result of a `ClusterVerifyRequest`. The replicas are consistent if their digests are equal.
 #[allow(clippy::all)]
 #[derive(Clone, PartialEq, ::prost::Message)]
-pub struct ClusterVerdict {
+pub struct ReplicaComparison {
     #[prost(uint32, tag = "1")]
     pub group: u32,
     #[prost(message, repeated, tag = "2")]
@@ -5024,21 +5024,21 @@ pub struct ClusterResponse {
     #[prost(message, optional, tag = "20")]
     pub detail: ::core::option::Option<Detail>,
     /// Absent for `move`, `drain`, `undrain`, `forget`, `rebalance` and `transfer_leaders`.
-    #[prost(oneof = "cluster_response::Answer", tags = "3, 4, 5, 6, 7, 50, 51, 30, 31")]
-    pub answer: ::core::option::Option<cluster_response::Answer>,
+    #[prost(oneof = "cluster_response::Body", tags = "3, 4, 5, 6, 7, 50, 51, 30, 31")]
+    pub body: ::core::option::Option<cluster_response::Body>,
 }
 /// Nested message and enum types in `ClusterResponse`.
 pub mod cluster_response {
     /// Absent for `move`, `drain`, `undrain`, `forget`, `rebalance` and `transfer_leaders`.
     #[allow(clippy::all)]
     #[derive(Clone, PartialEq, ::prost::Oneof)]
-    pub enum Answer {
+    pub enum Body {
         #[prost(message, tag = "3")]
         Nodes(super::ClusterNodes),
         #[prost(message, tag = "4")]
-        Groups(super::ClusterGroups),
+        Groups(super::RaftGroups),
         #[prost(message, tag = "5")]
-        Verdict(super::ClusterVerdict),
+        Verdict(super::ReplicaComparison),
         #[prost(message, tag = "6")]
         ClockRepair(super::ClockRepair),
         #[prost(message, tag = "7")]
@@ -5067,7 +5067,7 @@ pub struct ClusterNodes {
     pub controller: u64,
     #[prost(message, repeated, tag = "4")]
     pub nodes: ::prost::alloc::vec::Vec<ClusterNode>,
-    /// The storage format that the nodes write. See `UpgradeRequest`.
+    /// The storage format that the nodes write. See `UpgradeClusterRequest`.
     #[prost(uint32, tag = "5")]
     pub format: u32,
 }
@@ -5160,7 +5160,7 @@ pub struct ClusterNode {
     #[prost(sint64, tag = "13")]
     pub clock_ahead_us: i64,
     /// The newest storage format that the node supports, or 0 while it is unreachable. See
-    /// `UpgradeRequest`.
+    /// `UpgradeClusterRequest`.
     #[prost(uint32, tag = "14")]
     pub format_known: u32,
     /// The node's disk is nearly full, so it accepts no new data.
@@ -5192,18 +5192,18 @@ pub struct ClusterNode {
 /// The cluster's Raft groups, as seen by the responding node.
 #[allow(clippy::all)]
 #[derive(Clone, PartialEq, ::prost::Message)]
-pub struct ClusterGroups {
+pub struct RaftGroups {
     #[prost(message, repeated, tag = "1")]
-    pub groups: ::prost::alloc::vec::Vec<ClusterGroup>,
+    pub groups: ::prost::alloc::vec::Vec<RaftGroup>,
 }
 /// The status of the Raft group that replicates one shard.
 #[allow(clippy::all)]
 #[derive(Clone, PartialEq, ::prost::Message)]
-pub struct ClusterGroup {
+pub struct RaftGroup {
     /// Raft group ID. Group 0 is the system shard, and group `n` replicates shard `n - 1`.
     #[prost(uint32, tag = "1")]
     pub group: u32,
-    #[prost(enumeration = "cluster_group::State", tag = "2")]
+    #[prost(enumeration = "raft_group::State", tag = "2")]
     pub state: i32,
     /// Node ID of the leader, or 0 if there is none.
     #[prost(uint64, tag = "3")]
@@ -5216,8 +5216,8 @@ pub struct ClusterGroup {
     #[prost(uint64, tag = "6")]
     pub epoch: u64,
 }
-/// Nested message and enum types in `ClusterGroup`.
-pub mod cluster_group {
+/// Nested message and enum types in `RaftGroup`.
+pub mod raft_group {
     /// The health of a Raft group.
     #[allow(clippy::all)]
     #[derive(
@@ -5297,7 +5297,7 @@ pub struct ClusterReplica {
 /// What a job executes. The cluster stores it and passes it to the worker without interpreting it.
 #[allow(clippy::all)]
 #[derive(Clone, PartialEq, ::prost::Message)]
-pub struct Work {
+pub struct JobInput {
     /// Input for a handler, or standard input for a command or container.
     #[prost(bytes = "bytes", tag = "1")]
     pub payload: ::prost::bytes::Bytes,
@@ -5308,7 +5308,7 @@ pub struct Work {
     /// The command to run. With `container`, it runs inside the container and replaces the image's
     /// default command.
     #[prost(message, optional, tag = "3")]
-    pub command: ::core::option::Option<Command>,
+    pub command: ::core::option::Option<JobCommand>,
     #[prost(message, optional, tag = "4")]
     pub container: ::core::option::Option<Container>,
 }
@@ -5316,7 +5316,7 @@ pub struct Work {
 /// may be empty.
 #[allow(clippy::all)]
 #[derive(Clone, PartialEq, ::prost::Message)]
-pub struct Command {
+pub struct JobCommand {
     /// The program and its arguments.
     #[prost(string, repeated, tag = "1")]
     pub argv: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
@@ -5409,7 +5409,7 @@ pub struct Resources {
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct NewJob {
     #[prost(message, optional, tag = "1")]
-    pub work: ::core::option::Option<Work>,
+    pub input: ::core::option::Option<JobInput>,
     /// Human-readable name, which can be searched.
     #[prost(string, tag = "2")]
     pub name: ::prost::alloc::string::String,
@@ -5431,7 +5431,7 @@ pub struct NewJob {
     pub priority: u32,
     /// The resources that a worker must have free to run the job.
     #[prost(message, optional, tag = "7")]
-    pub needs: ::core::option::Option<Resources>,
+    pub resources: ::core::option::Option<Resources>,
     /// If absent, the queue's retry policy applies.
     #[prost(message, optional, tag = "8")]
     pub retry: ::core::option::Option<RetryPolicy>,
@@ -5465,7 +5465,7 @@ pub struct NewJob {
 /// Adds jobs to a queue.
 #[allow(clippy::all)]
 #[derive(Clone, PartialEq, ::prost::Message)]
-pub struct SubmitJobsRequest {
+pub struct CreateJobsRequest {
     /// Empty means `default`. A queue that does not exist is created with default settings.
     #[prost(string, tag = "1")]
     pub queue: ::prost::alloc::string::String,
@@ -5473,10 +5473,10 @@ pub struct SubmitJobsRequest {
     #[prost(message, repeated, tag = "2")]
     pub jobs: ::prost::alloc::vec::Vec<NewJob>,
 }
-/// The result of a `SubmitJobsRequest`.
+/// The result of a `CreateJobsRequest`.
 #[allow(clippy::all)]
 #[derive(Clone, PartialEq, ::prost::Message)]
-pub struct SubmitJobsResponse {
+pub struct CreateJobsResponse {
     #[prost(enumeration = "Status", tag = "1")]
     pub status: i32,
     #[prost(string, tag = "2")]
@@ -5485,12 +5485,12 @@ pub struct SubmitJobsResponse {
     pub detail: ::core::option::Option<Detail>,
     /// One per job, in request order.
     #[prost(message, repeated, tag = "3")]
-    pub jobs: ::prost::alloc::vec::Vec<SubmittedJob>,
+    pub jobs: ::prost::alloc::vec::Vec<JobCreated>,
 }
 /// The result of submitting one job.
 #[allow(clippy::all)]
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
-pub struct SubmittedJob {
+pub struct JobCreated {
     /// `OVERLOADED` if the queue is full. `CONFLICT` if another client's job holds the idempotency
     /// key, or if the key is held and `on_conflict` is `ON_CONFLICT_REJECT`.
     #[prost(enumeration = "Status", tag = "1")]
@@ -5538,7 +5538,7 @@ pub struct Job {
     #[prost(uint32, tag = "8")]
     pub priority: u32,
     #[prost(message, optional, tag = "9")]
-    pub needs: ::core::option::Option<Resources>,
+    pub resources: ::core::option::Option<Resources>,
     #[prost(uint64, tag = "10")]
     pub created_ms: u64,
     #[prost(uint64, tag = "11")]
@@ -5551,7 +5551,7 @@ pub struct Job {
     #[prost(uint32, tag = "13")]
     pub attempt: u32,
     #[prost(uint32, tag = "14")]
-    pub max_attempts: u32,
+    pub attempts_max: u32,
     #[prost(uint64, tag = "15")]
     pub lease_ms: u64,
     #[prost(uint64, tag = "16")]
@@ -5565,9 +5565,9 @@ pub struct Job {
     /// `correlation_id` is always set.
     #[prost(message, optional, tag = "20")]
     pub headers: ::core::option::Option<Headers>,
-    /// In lists, set only if `with_work` was requested.
+    /// In lists, set only if `with_input` was requested.
     #[prost(message, optional, tag = "21")]
-    pub work: ::core::option::Option<Work>,
+    pub input: ::core::option::Option<JobInput>,
     /// The latest progress reported by a heartbeat, in any attempt of the job.
     #[prost(bytes = "bytes", tag = "22")]
     pub progress: ::prost::bytes::Bytes,
@@ -5809,9 +5809,9 @@ pub struct ListJobsRequest {
     /// Matches jobs submitted by this task.
     #[prost(string, tag = "9")]
     pub task_id: ::prost::alloc::string::String,
-    /// Includes `Job.work` in the results.
+    /// Includes `Job.input` in the results.
     #[prost(bool, tag = "10")]
-    pub with_work: bool,
+    pub with_input: bool,
     /// Page size. 0 means 100; the maximum is 1,000.
     #[prost(uint32, tag = "11")]
     pub limit: u32,
@@ -5917,7 +5917,7 @@ pub struct UpdateJobResponse {
 /// Claims due jobs for a worker. The poll is cancelled if its connection closes.
 #[allow(clippy::all)]
 #[derive(Clone, PartialEq, ::prost::Message)]
-pub struct PollRequest {
+pub struct PollQueuesRequest {
     /// 1 to 32 queue names, in order of preference. The queues need not exist yet.
     #[prost(string, repeated, tag = "1")]
     pub queues: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
@@ -5935,10 +5935,10 @@ pub struct PollRequest {
     #[prost(message, optional, tag = "5")]
     pub free: ::core::option::Option<Resources>,
 }
-/// The result of a `PollRequest`.
+/// The result of a `PollQueuesRequest`.
 #[allow(clippy::all)]
 #[derive(Clone, PartialEq, ::prost::Message)]
-pub struct PollResponse {
+pub struct PollQueuesResponse {
     #[prost(enumeration = "Status", tag = "1")]
     pub status: i32,
     #[prost(string, tag = "2")]
@@ -5956,7 +5956,7 @@ pub struct PollResponse {
 #[allow(clippy::all)]
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct Lease {
-    /// The job, including its `work` and the new attempt.
+    /// The job, including its `input` and the new attempt.
     #[prost(message, optional, tag = "1")]
     pub job: ::core::option::Option<Job>,
     /// The lease token. Pass it in heartbeats, log appends and `FinishJobRequest`.
@@ -5971,7 +5971,7 @@ pub struct Lease {
 /// replicated.
 #[allow(clippy::all)]
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
-pub struct HeartbeatRequest {
+pub struct HeartbeatJobRequest {
     #[prost(string, tag = "1")]
     pub job_id: ::prost::alloc::string::String,
     /// The lease token.
@@ -5981,10 +5981,10 @@ pub struct HeartbeatRequest {
     #[prost(bytes = "bytes", optional, tag = "3")]
     pub progress: ::core::option::Option<::prost::bytes::Bytes>,
 }
-/// The result of a `HeartbeatRequest`.
+/// The result of a `HeartbeatJobRequest`.
 #[allow(clippy::all)]
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
-pub struct HeartbeatResponse {
+pub struct HeartbeatJobResponse {
     /// `CONFLICT` with `detail.stale_lease` if the worker has lost the lease or the job no longer
     /// exists. Stop the job immediately.
     #[prost(enumeration = "Status", tag = "1")]
@@ -6122,7 +6122,7 @@ pub struct LogChunk {
 /// attempt. Bytes that are already stored are skipped, which makes retries safe.
 #[allow(clippy::all)]
 #[derive(Clone, PartialEq, ::prost::Message)]
-pub struct AppendLogRequest {
+pub struct AppendJobLogRequest {
     #[prost(string, tag = "1")]
     pub job_id: ::prost::alloc::string::String,
     /// The lease token.
@@ -6135,10 +6135,10 @@ pub struct AppendLogRequest {
     #[prost(message, repeated, tag = "4")]
     pub chunks: ::prost::alloc::vec::Vec<LogChunk>,
 }
-/// The result of an `AppendLogRequest`.
+/// The result of an `AppendJobLogRequest`.
 #[allow(clippy::all)]
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
-pub struct AppendLogResponse {
+pub struct AppendJobLogResponse {
     #[prost(enumeration = "Status", tag = "1")]
     pub status: i32,
     #[prost(string, tag = "2")]
@@ -6149,7 +6149,7 @@ pub struct AppendLogResponse {
 /// Reads part of the log of an attempt.
 #[allow(clippy::all)]
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
-pub struct ReadLogRequest {
+pub struct ReadJobLogRequest {
     #[prost(string, tag = "1")]
     pub job_id: ::prost::alloc::string::String,
     /// See `JobAttempt.claim`. 0 selects the latest attempt.
@@ -6166,10 +6166,10 @@ pub struct ReadLogRequest {
     #[prost(uint64, tag = "5")]
     pub wait_ms: u64,
 }
-/// The result of a `ReadLogRequest`.
+/// The result of a `ReadJobLogRequest`.
 #[allow(clippy::all)]
 #[derive(Clone, PartialEq, ::prost::Message)]
-pub struct ReadLogResponse {
+pub struct ReadJobLogResponse {
     #[prost(enumeration = "Status", tag = "1")]
     pub status: i32,
     #[prost(string, tag = "2")]
@@ -6478,10 +6478,10 @@ pub struct WorkerLoad {
     pub job_ids: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
 }
 /// A worker heartbeat, which reports that the worker is alive. It does not extend job leases: use
-/// `HeartbeatRequest` for each job.
+/// `HeartbeatJobRequest` for each job.
 #[allow(clippy::all)]
 #[derive(Clone, PartialEq, ::prost::Message)]
-pub struct WorkerHeartbeatRequest {
+pub struct HeartbeatWorkerRequest {
     #[prost(string, tag = "1")]
     pub worker_id: ::prost::alloc::string::String,
     /// If set, registers the worker. Registering again ends a drain.
@@ -6496,10 +6496,10 @@ pub struct WorkerHeartbeatRequest {
     #[prost(bool, tag = "5")]
     pub polled: bool,
 }
-/// The result of a `WorkerHeartbeatRequest`.
+/// The result of a `HeartbeatWorkerRequest`.
 #[allow(clippy::all)]
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
-pub struct WorkerHeartbeatResponse {
+pub struct HeartbeatWorkerResponse {
     /// `NOT_FOUND` if the worker must register first. `CONFLICT` if a live worker of another client
     /// has this ID.
     #[prost(enumeration = "Status", tag = "1")]
@@ -6583,8 +6583,11 @@ pub struct PartitionRequest {
     #[prost(uint32, tag = "13")]
     pub partitions: u32,
     /// The operation to perform.
-    #[prost(oneof = "partition_request::Ask", tags = "4, 5, 6, 7, 8, 9, 10, 11, 12, 14")]
-    pub ask: ::core::option::Option<partition_request::Ask>,
+    #[prost(
+        oneof = "partition_request::Action",
+        tags = "4, 5, 6, 7, 8, 9, 10, 11, 12, 14"
+    )]
+    pub action: ::core::option::Option<partition_request::Action>,
 }
 /// Nested message and enum types in `PartitionRequest`.
 pub mod partition_request {
@@ -6608,13 +6611,13 @@ pub mod partition_request {
         /// The submitting task was cancelled. If a job's idempotency key is still unused, the job is
         /// stored as already cancelled, so that a delayed submission with that key cannot start it.
         #[prost(bool, tag = "5")]
-        pub recalled: bool,
+        pub precancelled: bool,
         /// For the job of a workflow step: the workflow run.
         #[prost(string, tag = "6")]
         pub run_id: ::prost::alloc::string::String,
     }
     /// An operation on idempotency keys. Each key has an owning partition, chosen by the key's hash.
-    /// If the key's job is stored in a different partition, the owning partition keeps a dedup
+    /// If the key's job is stored in a different partition, the owning partition keeps an idempotency
     /// pointer, which records where the job is.
     #[allow(clippy::all)]
     #[derive(Clone, PartialEq, ::prost::Message)]
@@ -6622,7 +6625,7 @@ pub mod partition_request {
         #[prost(enumeration = "keys::Step", tag = "1")]
         pub step: i32,
         #[prost(message, repeated, tag = "2")]
-        pub keys: ::prost::alloc::vec::Vec<super::JobKey>,
+        pub keys: ::prost::alloc::vec::Vec<super::JobIdempotencyKey>,
         /// With `RECHECK`: the partition that executed the `FIND`.
         #[prost(uint32, tag = "3")]
         pub partition: u32,
@@ -6647,11 +6650,11 @@ pub mod partition_request {
             /// Reports which of the keys have a job in this partition.
             Find = 0,
             /// Sent to the owning partition. Returns the partition that stores each key's job. For an
-            /// unused key, it instead accepts the partition proposed in `JobKey.partition`, and returns a
-            /// deadline for storing the job there.
+            /// unused key, it instead accepts the partition proposed in `JobIdempotencyKey.partition`, and
+            /// returns a deadline for storing the job there.
             Point = 1,
             /// Sent to the owning partition. Passes on the results of a `FIND` in another partition, so
-            /// that dedup pointers to jobs that do not exist can be removed.
+            /// that idempotency pointers to jobs that do not exist can be removed.
             Recheck = 2,
         }
         impl Step {
@@ -6696,7 +6699,7 @@ pub mod partition_request {
     /// The operation to perform.
     #[allow(clippy::all)]
     #[derive(Clone, PartialEq, ::prost::Oneof)]
-    pub enum Ask {
+    pub enum Action {
         #[prost(message, tag = "4")]
         Submit(Submit),
         #[prost(message, tag = "5")]
@@ -6715,8 +6718,8 @@ pub mod partition_request {
         #[prost(message, tag = "10")]
         Keys(Keys),
         /// Prepares a queue deletion. If the partition is empty, it from then on rejects submissions
-        /// made with settings version `version` or older. The response has `counts`, and `more` if dedup
-        /// pointers remain.
+        /// made with settings version `version` or older. The response has `counts`, and `more` if
+        /// idempotency pointers remain.
         #[prost(bool, tag = "11")]
         Close(bool),
         /// Sent to the system shard's leader: if the queue exists, gives its settings a version above
@@ -6731,7 +6734,7 @@ pub mod partition_request {
 /// Internal: an idempotency key, as exchanged between partitions.
 #[allow(clippy::all)]
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
-pub struct JobKey {
+pub struct JobIdempotencyKey {
     /// 16-byte hash of the key.
     #[prost(bytes = "bytes", tag = "1")]
     pub hash: ::prost::bytes::Bytes,
@@ -6757,7 +6760,7 @@ pub struct PartitionResponse {
     #[prost(message, optional, tag = "20")]
     pub detail: ::core::option::Option<Detail>,
     #[prost(message, repeated, tag = "3")]
-    pub submitted: ::prost::alloc::vec::Vec<SubmittedJob>,
+    pub submitted: ::prost::alloc::vec::Vec<JobCreated>,
     #[prost(message, repeated, tag = "4")]
     pub leases: ::prost::alloc::vec::Vec<Lease>,
     /// The partition has reserved the worker for a job that needs more resources than the worker has
@@ -6768,7 +6771,7 @@ pub struct PartitionResponse {
     pub counts: ::core::option::Option<QueueCounts>,
     #[prost(uint64, tag = "7")]
     pub purged: u64,
-    /// After a purge, jobs remain. After a close, dedup pointers remain.
+    /// After a purge, jobs remain. After a close, idempotency pointers remain.
     #[prost(bool, tag = "8")]
     pub more: bool,
     /// The latest settings version of any queue in the namespace.
@@ -6778,7 +6781,7 @@ pub struct PartitionResponse {
     #[prost(uint64, optional, tag = "10")]
     pub oldest_ms: ::core::option::Option<u64>,
     #[prost(message, repeated, tag = "11")]
-    pub keys: ::prost::alloc::vec::Vec<JobKey>,
+    pub keys: ::prost::alloc::vec::Vec<JobIdempotencyKey>,
     /// Indexes of the jobs that were rejected because the sender must first consult the owning
     /// partition of their idempotency key.
     #[prost(uint32, repeated, tag = "12")]
@@ -6950,7 +6953,7 @@ pub struct DeleteWorkflowResponse {
 /// Starts a workflow run.
 #[allow(clippy::all)]
 #[derive(Clone, PartialEq, ::prost::Message)]
-pub struct StartWorkflowRequest {
+pub struct CreateRunRequest {
     #[prost(string, tag = "1")]
     pub name: ::prost::alloc::string::String,
     /// 0 selects the latest version.
@@ -6990,10 +6993,10 @@ pub struct StartWorkflowRequest {
     #[prost(enumeration = "OnConflict", tag = "10")]
     pub on_conflict: i32,
 }
-/// The result of a `StartWorkflowRequest`.
+/// The result of a `CreateRunRequest`.
 #[allow(clippy::all)]
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
-pub struct StartWorkflowResponse {
+pub struct CreateRunResponse {
     #[prost(enumeration = "Status", tag = "1")]
     pub status: i32,
     #[prost(string, tag = "2")]
@@ -7014,7 +7017,7 @@ pub struct StartWorkflowResponse {
     #[prost(uint64, tag = "7")]
     pub due_ms: u64,
     /// The run's current state.
-    #[prost(enumeration = "workflow_run::State", tag = "8")]
+    #[prost(enumeration = "run::State", tag = "8")]
     pub state: i32,
 }
 /// Internal, sent only between nodes: the part of starting a workflow run that one shard's leader
@@ -7022,8 +7025,8 @@ pub struct StartWorkflowResponse {
 #[allow(clippy::all)]
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct PlaceRunRequest {
-    #[prost(enumeration = "place_run_request::Ask", tag = "1")]
-    pub ask: i32,
+    #[prost(enumeration = "place_run_request::Action", tag = "1")]
+    pub action: i32,
     #[prost(uint32, tag = "2")]
     pub slot: u32,
     /// With `FIND`, if the run is to be stored in a different slot than its idempotency key: the
@@ -7033,7 +7036,7 @@ pub struct PlaceRunRequest {
     /// Sequence number of the latest change to the namespace's workflows that the sender has seen.
     #[prost(uint64, tag = "4")]
     pub serial: u64,
-    /// `name`, `version`, `input` and `idempotency_key` are as in `StartWorkflowRequest`.
+    /// `name`, `version`, `input` and `idempotency_key` are as in `CreateRunRequest`.
     #[prost(string, tag = "5")]
     pub name: ::prost::alloc::string::String,
     #[prost(uint64, tag = "6")]
@@ -7042,7 +7045,7 @@ pub struct PlaceRunRequest {
     pub input: ::prost::bytes::Bytes,
     #[prost(string, tag = "8")]
     pub idempotency_key: ::prost::alloc::string::String,
-    /// As in `WorkflowRun`.
+    /// As in `Run`.
     #[prost(string, tag = "9")]
     pub started_by: ::prost::alloc::string::String,
     /// Nesting depth: the number of ancestor runs.
@@ -7052,10 +7055,10 @@ pub struct PlaceRunRequest {
     /// created as already cancelled, so that a delayed start request with the same key cannot start
     /// it.
     #[prost(bool, tag = "11")]
-    pub recalled: bool,
+    pub precancelled: bool,
     #[prost(message, optional, tag = "12")]
     pub parent: ::core::option::Option<place_run_request::Parent>,
-    /// `run_name` to `on_conflict` are as in `StartWorkflowRequest`.
+    /// `run_name` to `on_conflict` are as in `CreateRunRequest`.
     #[prost(string, tag = "13")]
     pub run_name: ::prost::alloc::string::String,
     #[prost(map = "string, string", tag = "14")]
@@ -7071,7 +7074,7 @@ pub struct PlaceRunRequest {
     pub key: ::prost::alloc::string::String,
     #[prost(enumeration = "OnConflict", tag = "18")]
     pub on_conflict: i32,
-    /// As in `StartWorkflowRequest`.
+    /// As in `CreateRunRequest`.
     #[prost(string, tag = "90")]
     pub traceparent: ::prost::alloc::string::String,
 }
@@ -7108,7 +7111,7 @@ pub mod place_run_request {
         ::prost::Enumeration
     )]
     #[repr(i32)]
-    pub enum Ask {
+    pub enum Action {
         /// Sent to the system shard's leader: returns the current `serial` of the namespace's workflows.
         Catalog = 0,
         /// Looks up the idempotency key in `slot`.
@@ -7116,7 +7119,7 @@ pub mod place_run_request {
         /// Creates the run in `slot`.
         Start = 2,
     }
-    impl Ask {
+    impl Action {
         /// String value of the enum field names used in the ProtoBuf definition.
         ///
         /// The values are not transformed in any way and thus are considered stable
@@ -7150,7 +7153,7 @@ pub struct PlaceRunResponse {
     #[prost(message, optional, tag = "20")]
     pub detail: ::core::option::Option<Detail>,
     /// If a run was found or started, `run_id`, `version` and `duplicate` are as in
-    /// `StartWorkflowResponse`.
+    /// `CreateRunResponse`.
     #[prost(string, tag = "3")]
     pub run_id: ::prost::alloc::string::String,
     #[prost(uint64, tag = "4")]
@@ -7163,35 +7166,35 @@ pub struct PlaceRunResponse {
     /// With `CATALOG`: the sequence number of the latest change to the namespace's workflows.
     #[prost(uint64, tag = "7")]
     pub serial: u64,
-    /// `replaced`, `due_ms` and `state` are as in `StartWorkflowResponse`.
+    /// `replaced`, `due_ms` and `state` are as in `CreateRunResponse`.
     #[prost(bool, tag = "8")]
     pub replaced: bool,
     #[prost(uint64, tag = "9")]
     pub due_ms: u64,
-    #[prost(enumeration = "workflow_run::State", tag = "10")]
+    #[prost(enumeration = "run::State", tag = "10")]
     pub state: i32,
 }
 /// Starts a run of every workflow whose latest version subscribes to the event, provided that the
 /// caller or an administrator stored that version.
 #[allow(clippy::all)]
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
-pub struct PublishEventRequest {
+pub struct PublishWorkflowEventRequest {
     #[prost(string, tag = "1")]
     pub event: ::prost::alloc::string::String,
-    /// As in `StartWorkflowRequest`.
+    /// As in `CreateRunRequest`.
     #[prost(string, tag = "2")]
     pub input: ::prost::alloc::string::String,
-    /// As in `StartWorkflowRequest`. It applies to each workflow separately.
+    /// As in `CreateRunRequest`. It applies to each workflow separately.
     #[prost(string, tag = "3")]
     pub idempotency_key: ::prost::alloc::string::String,
     /// W3C Trace Context `traceparent` of the span that publishes the event. Optional.
     #[prost(string, tag = "90")]
     pub traceparent: ::prost::alloc::string::String,
 }
-/// The result of a `PublishEventRequest`.
+/// The result of a `PublishWorkflowEventRequest`.
 #[allow(clippy::all)]
 #[derive(Clone, PartialEq, ::prost::Message)]
-pub struct PublishEventResponse {
+pub struct PublishWorkflowEventResponse {
     #[prost(enumeration = "Status", tag = "1")]
     pub status: i32,
     #[prost(string, tag = "2")]
@@ -7199,10 +7202,10 @@ pub struct PublishEventResponse {
     #[prost(message, optional, tag = "20")]
     pub detail: ::core::option::Option<Detail>,
     #[prost(message, repeated, tag = "3")]
-    pub runs: ::prost::alloc::vec::Vec<publish_event_response::Started>,
+    pub runs: ::prost::alloc::vec::Vec<publish_workflow_event_response::Started>,
 }
-/// Nested message and enum types in `PublishEventResponse`.
-pub mod publish_event_response {
+/// Nested message and enum types in `PublishWorkflowEventResponse`.
+pub mod publish_workflow_event_response {
     /// The result for one subscribed workflow.
     #[allow(clippy::all)]
     #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
@@ -7223,14 +7226,14 @@ pub mod publish_event_response {
 /// One execution of a workflow.
 #[allow(clippy::all)]
 #[derive(Clone, PartialEq, ::prost::Message)]
-pub struct WorkflowRun {
+pub struct Run {
     #[prost(string, tag = "1")]
     pub run_id: ::prost::alloc::string::String,
     #[prost(string, tag = "2")]
     pub workflow: ::prost::alloc::string::String,
     #[prost(uint64, tag = "3")]
     pub version: u64,
-    #[prost(enumeration = "workflow_run::State", tag = "4")]
+    #[prost(enumeration = "run::State", tag = "4")]
     pub state: i32,
     /// Why the run failed or was cancelled. Already set while `finally` is running.
     #[prost(string, tag = "5")]
@@ -7283,8 +7286,8 @@ pub struct WorkflowRun {
     #[prost(message, repeated, tag = "22")]
     pub waiting_for: ::prost::alloc::vec::Vec<WaitingStep>,
 }
-/// Nested message and enum types in `WorkflowRun`.
-pub mod workflow_run {
+/// Nested message and enum types in `Run`.
+pub mod run {
     /// The lifecycle state of a workflow run.
     #[allow(clippy::all)]
     #[derive(
@@ -7389,7 +7392,7 @@ pub struct StepCounts {
 /// A step of a workflow run and its current state.
 #[allow(clippy::all)]
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
-pub struct WorkflowStep {
+pub struct Step {
     #[prost(string, tag = "1")]
     pub id: ::prost::alloc::string::String,
     /// As in `WorkflowNode`.
@@ -7401,7 +7404,7 @@ pub struct WorkflowStep {
     /// For a child step: the step that fanned out.
     #[prost(string, tag = "4")]
     pub parent: ::prost::alloc::string::String,
-    #[prost(enumeration = "workflow_step::State", tag = "5")]
+    #[prost(enumeration = "step::State", tag = "5")]
     pub state: i32,
     /// Why the step ended in its state, or what it is waiting for. For a pending approval, the prompt.
     #[prost(string, tag = "6")]
@@ -7438,8 +7441,8 @@ pub struct WorkflowStep {
     #[prost(string, tag = "17")]
     pub compensates: ::prost::alloc::string::String,
 }
-/// Nested message and enum types in `WorkflowStep`.
-pub mod workflow_step {
+/// Nested message and enum types in `Step`.
+pub mod step {
     /// The lifecycle state of a step.
     #[allow(clippy::all)]
     #[derive(
@@ -7513,17 +7516,17 @@ pub mod workflow_step {
 /// Requests a workflow run, optionally waiting for it to finish.
 #[allow(clippy::all)]
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
-pub struct GetWorkflowRunRequest {
+pub struct GetRunRequest {
     #[prost(string, tag = "1")]
     pub run_id: ::prost::alloc::string::String,
     /// How long to wait for the run to finish before responding. At most 50,000.
     #[prost(uint64, tag = "2")]
     pub wait_ms: u64,
 }
-/// The result of a `GetWorkflowRunRequest`.
+/// The result of a `GetRunRequest`.
 #[allow(clippy::all)]
 #[derive(Clone, PartialEq, ::prost::Message)]
-pub struct GetWorkflowRunResponse {
+pub struct GetRunResponse {
     #[prost(enumeration = "Status", tag = "1")]
     pub status: i32,
     #[prost(string, tag = "2")]
@@ -7531,16 +7534,16 @@ pub struct GetWorkflowRunResponse {
     #[prost(message, optional, tag = "20")]
     pub detail: ::core::option::Option<Detail>,
     #[prost(message, optional, tag = "3")]
-    pub run: ::core::option::Option<WorkflowRun>,
+    pub run: ::core::option::Option<Run>,
 }
 /// Lists workflow runs, newest first.
 #[allow(clippy::all)]
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
-pub struct ListWorkflowRunsRequest {
+pub struct ListRunsRequest {
     /// Workflow name. Empty matches all workflows.
     #[prost(string, tag = "1")]
     pub workflow: ::prost::alloc::string::String,
-    #[prost(enumeration = "workflow_run::State", tag = "2")]
+    #[prost(enumeration = "run::State", tag = "2")]
     pub state: i32,
     /// Page size. 0 means 100; the maximum is 1,000.
     #[prost(uint32, tag = "3")]
@@ -7572,7 +7575,7 @@ pub struct ListWorkflowRunsRequest {
 /// A page of workflow runs.
 #[allow(clippy::all)]
 #[derive(Clone, PartialEq, ::prost::Message)]
-pub struct ListWorkflowRunsResponse {
+pub struct ListRunsResponse {
     #[prost(enumeration = "Status", tag = "1")]
     pub status: i32,
     #[prost(string, tag = "2")]
@@ -7580,7 +7583,7 @@ pub struct ListWorkflowRunsResponse {
     #[prost(message, optional, tag = "20")]
     pub detail: ::core::option::Option<Detail>,
     #[prost(message, repeated, tag = "3")]
-    pub runs: ::prost::alloc::vec::Vec<WorkflowRun>,
+    pub runs: ::prost::alloc::vec::Vec<Run>,
     /// Token for the next page. Empty on the last page.
     #[prost(string, tag = "4")]
     pub next_token: ::prost::alloc::string::String,
@@ -7588,15 +7591,15 @@ pub struct ListWorkflowRunsResponse {
 /// Lists the steps of a run in definition order, and their child steps.
 #[allow(clippy::all)]
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
-pub struct ListWorkflowStepsRequest {
+pub struct ListRunStepsRequest {
     #[prost(string, tag = "1")]
     pub run_id: ::prost::alloc::string::String,
     /// If set, returns only this step.
     #[prost(string, tag = "2")]
     pub step: ::prost::alloc::string::String,
-    #[prost(enumeration = "workflow_step::State", tag = "3")]
+    #[prost(enumeration = "step::State", tag = "3")]
     pub state: i32,
-    /// Includes `WorkflowStep.output` in the results.
+    /// Includes `Step.output` in the results.
     #[prost(bool, tag = "4")]
     pub with_outputs: bool,
     /// Page size. 0 means 100; the maximum is 1,000.
@@ -7609,7 +7612,7 @@ pub struct ListWorkflowStepsRequest {
 /// A page of steps.
 #[allow(clippy::all)]
 #[derive(Clone, PartialEq, ::prost::Message)]
-pub struct ListWorkflowStepsResponse {
+pub struct ListRunStepsResponse {
     #[prost(enumeration = "Status", tag = "1")]
     pub status: i32,
     #[prost(string, tag = "2")]
@@ -7617,7 +7620,7 @@ pub struct ListWorkflowStepsResponse {
     #[prost(message, optional, tag = "20")]
     pub detail: ::core::option::Option<Detail>,
     #[prost(message, repeated, tag = "3")]
-    pub steps: ::prost::alloc::vec::Vec<WorkflowStep>,
+    pub steps: ::prost::alloc::vec::Vec<Step>,
     /// Token for the next page. Empty on the last page.
     #[prost(string, tag = "4")]
     pub next_token: ::prost::alloc::string::String,
@@ -7625,7 +7628,7 @@ pub struct ListWorkflowStepsResponse {
 /// Lists the history of a workflow run, oldest first.
 #[allow(clippy::all)]
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
-pub struct WorkflowHistoryRequest {
+pub struct GetRunHistoryRequest {
     #[prost(string, tag = "1")]
     pub run_id: ::prost::alloc::string::String,
     /// Page size. 0 means 100; the maximum is 1,000.
@@ -7638,7 +7641,7 @@ pub struct WorkflowHistoryRequest {
 /// A page of run history.
 #[allow(clippy::all)]
 #[derive(Clone, PartialEq, ::prost::Message)]
-pub struct WorkflowHistoryResponse {
+pub struct GetRunHistoryResponse {
     #[prost(enumeration = "Status", tag = "1")]
     pub status: i32,
     #[prost(string, tag = "2")]
@@ -7646,13 +7649,13 @@ pub struct WorkflowHistoryResponse {
     #[prost(message, optional, tag = "20")]
     pub detail: ::core::option::Option<Detail>,
     #[prost(message, repeated, tag = "3")]
-    pub entries: ::prost::alloc::vec::Vec<workflow_history_response::Entry>,
+    pub entries: ::prost::alloc::vec::Vec<get_run_history_response::Entry>,
     /// Token for the next page. Empty on the last page.
     #[prost(string, tag = "4")]
     pub next_token: ::prost::alloc::string::String,
 }
-/// Nested message and enum types in `WorkflowHistoryResponse`.
-pub mod workflow_history_response {
+/// Nested message and enum types in `GetRunHistoryResponse`.
+pub mod get_run_history_response {
     /// One state change or action.
     #[allow(clippy::all)]
     #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
@@ -7677,7 +7680,7 @@ pub mod workflow_history_response {
 /// the run or step has already finished in another state.
 #[allow(clippy::all)]
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
-pub struct CancelWorkflowRunRequest {
+pub struct CancelRunRequest {
     #[prost(string, tag = "1")]
     pub run_id: ::prost::alloc::string::String,
     /// Cancels only this step and its child steps. Empty cancels the whole run.
@@ -7687,10 +7690,10 @@ pub struct CancelWorkflowRunRequest {
     #[prost(string, tag = "3")]
     pub reason: ::prost::alloc::string::String,
 }
-/// The result of a `CancelWorkflowRunRequest`.
+/// The result of a `CancelRunRequest`.
 #[allow(clippy::all)]
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
-pub struct CancelWorkflowRunResponse {
+pub struct CancelRunResponse {
     #[prost(enumeration = "Status", tag = "1")]
     pub status: i32,
     #[prost(string, tag = "2")]
@@ -7715,24 +7718,24 @@ pub struct CancelWorkflowRunResponse {
     #[prost(bool, tag = "7")]
     pub in_progress: bool,
     /// The run's state. It is `RUNNING` until the compensations and `finally` have finished.
-    #[prost(enumeration = "workflow_run::State", tag = "8")]
+    #[prost(enumeration = "run::State", tag = "8")]
     pub state: i32,
 }
 /// Pauses or resumes a workflow run. While the run is paused, no new step starts, but running steps
 /// continue. Fails with `TOO_LATE` if the run has finished.
 #[allow(clippy::all)]
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
-pub struct PauseWorkflowRunRequest {
+pub struct PauseRunRequest {
     #[prost(string, tag = "1")]
     pub run_id: ::prost::alloc::string::String,
     /// True pauses the run, and false resumes it.
     #[prost(bool, tag = "2")]
     pub paused: bool,
 }
-/// The result of a `PauseWorkflowRunRequest`.
+/// The result of a `PauseRunRequest`.
 #[allow(clippy::all)]
 #[derive(Clone, PartialEq, ::prost::Message)]
-pub struct PauseWorkflowRunResponse {
+pub struct PauseRunResponse {
     #[prost(enumeration = "Status", tag = "1")]
     pub status: i32,
     #[prost(string, tag = "2")]
@@ -7740,13 +7743,13 @@ pub struct PauseWorkflowRunResponse {
     #[prost(message, optional, tag = "20")]
     pub detail: ::core::option::Option<Detail>,
     #[prost(message, optional, tag = "3")]
-    pub run: ::core::option::Option<WorkflowRun>,
+    pub run: ::core::option::Option<Run>,
 }
 /// Reschedules a run that has not started. Set exactly one of `due_ms` and `delay_ms`. Fails with
 /// `TOO_LATE` once the run has started.
 #[allow(clippy::all)]
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
-pub struct UpdateWorkflowRunRequest {
+pub struct UpdateRunRequest {
     #[prost(string, tag = "1")]
     pub run_id: ::prost::alloc::string::String,
     #[prost(uint64, optional, tag = "2")]
@@ -7755,10 +7758,10 @@ pub struct UpdateWorkflowRunRequest {
     #[prost(uint64, optional, tag = "3")]
     pub delay_ms: ::core::option::Option<u64>,
 }
-/// The result of an `UpdateWorkflowRunRequest`.
+/// The result of an `UpdateRunRequest`.
 #[allow(clippy::all)]
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
-pub struct UpdateWorkflowRunResponse {
+pub struct UpdateRunResponse {
     #[prost(enumeration = "Status", tag = "1")]
     pub status: i32,
     #[prost(string, tag = "2")]
@@ -7773,17 +7776,17 @@ pub struct UpdateWorkflowRunResponse {
 /// finished, if it succeeded and no `step` is given, or if another run now holds its key.
 #[allow(clippy::all)]
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
-pub struct RetryWorkflowRunRequest {
+pub struct RetryRunRequest {
     #[prost(string, tag = "1")]
     pub run_id: ::prost::alloc::string::String,
     /// Also reruns this step and all steps that depend on it, even if they succeeded.
     #[prost(string, tag = "2")]
     pub step: ::prost::alloc::string::String,
 }
-/// The result of a `RetryWorkflowRunRequest`.
+/// The result of a `RetryRunRequest`.
 #[allow(clippy::all)]
 #[derive(Clone, PartialEq, ::prost::Message)]
-pub struct RetryWorkflowRunResponse {
+pub struct RetryRunResponse {
     #[prost(enumeration = "Status", tag = "1")]
     pub status: i32,
     #[prost(string, tag = "2")]
@@ -7791,14 +7794,14 @@ pub struct RetryWorkflowRunResponse {
     #[prost(message, optional, tag = "20")]
     pub detail: ::core::option::Option<Detail>,
     #[prost(message, optional, tag = "3")]
-    pub run: ::core::option::Option<WorkflowRun>,
+    pub run: ::core::option::Option<Run>,
 }
 /// Sends a signal to a workflow run. If no step is waiting for the signal yet, the signal is
 /// buffered. Only the first signal with a given name takes effect. Fails with `NOT_FOUND` if no step
 /// uses the signal name.
 #[allow(clippy::all)]
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
-pub struct SignalWorkflowRunRequest {
+pub struct SignalRunRequest {
     #[prost(string, tag = "1")]
     pub run_id: ::prost::alloc::string::String,
     /// The signal name.
@@ -7808,10 +7811,10 @@ pub struct SignalWorkflowRunRequest {
     #[prost(string, tag = "3")]
     pub payload: ::prost::alloc::string::String,
 }
-/// The result of a `SignalWorkflowRunRequest`.
+/// The result of a `SignalRunRequest`.
 #[allow(clippy::all)]
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
-pub struct SignalWorkflowRunResponse {
+pub struct SignalRunResponse {
     #[prost(enumeration = "Status", tag = "1")]
     pub status: i32,
     #[prost(string, tag = "2")]
@@ -7889,7 +7892,7 @@ pub struct FeedSettings {
 /// has finished, and for each new dead letter. Requires the viewer, operator or admin role.
 #[allow(clippy::all)]
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
-pub struct ReadFeedRequest {
+pub struct ReadHistoryFeedRequest {
     /// The `cursor` of the previous response. Empty starts at the oldest retained record.
     #[prost(string, tag = "1")]
     pub cursor: ::prost::alloc::string::String,
@@ -7900,7 +7903,7 @@ pub struct ReadFeedRequest {
 /// A page of the history feed. Only the records of one shard are in order.
 #[allow(clippy::all)]
 #[derive(Clone, PartialEq, ::prost::Message)]
-pub struct ReadFeedResponse {
+pub struct ReadHistoryFeedResponse {
     #[prost(enumeration = "Status", tag = "1")]
     pub status: i32,
     #[prost(string, tag = "2")]

@@ -92,8 +92,8 @@ pub mod boomerang_client {
             self.inner = self.inner.max_encoding_message_size(limit);
             self
         }
-        /// Registers a task.
-        pub async fn register(
+        /// Creates a task.
+        pub async fn create_task(
             &mut self,
             request: impl tonic::IntoRequest<super::super::Task>,
         ) -> std::result::Result<
@@ -110,19 +110,19 @@ pub mod boomerang_client {
                 })?;
             let codec = tonic_prost::ProstCodec::default();
             let path = http::uri::PathAndQuery::from_static(
-                "/boomerang.v1.Boomerang/Register",
+                "/boomerang.v1.Boomerang/CreateTask",
             );
             let mut req = request.into_request();
             req.extensions_mut()
-                .insert(GrpcMethod::new("boomerang.v1.Boomerang", "Register"));
+                .insert(GrpcMethod::new("boomerang.v1.Boomerang", "CreateTask"));
             self.inner.unary(req, path, codec).await
         }
-        /// Registers several tasks. Each succeeds or fails independently.
-        pub async fn register_batch(
+        /// Creates several tasks. Each succeeds or fails independently.
+        pub async fn create_tasks(
             &mut self,
-            request: impl tonic::IntoRequest<super::super::RegistrationBatch>,
+            request: impl tonic::IntoRequest<super::super::CreateTasksRequest>,
         ) -> std::result::Result<
-            tonic::Response<super::super::RegistrationBatchResponse>,
+            tonic::Response<super::super::CreateTasksResponse>,
             tonic::Status,
         > {
             self.inner
@@ -135,20 +135,20 @@ pub mod boomerang_client {
                 })?;
             let codec = tonic_prost::ProstCodec::default();
             let path = http::uri::PathAndQuery::from_static(
-                "/boomerang.v1.Boomerang/RegisterBatch",
+                "/boomerang.v1.Boomerang/CreateTasks",
             );
             let mut req = request.into_request();
             req.extensions_mut()
-                .insert(GrpcMethod::new("boomerang.v1.Boomerang", "RegisterBatch"));
+                .insert(GrpcMethod::new("boomerang.v1.Boomerang", "CreateTasks"));
             self.inner.unary(req, path, codec).await
         }
-        /// Registers a stream of tasks. Returns one response per task, in request order, and each response
+        /// Creates a stream of tasks. Returns one response per task, in request order, and each response
         /// has its own status.
         ///
         /// After 15 minutes, or when the node shuts down, the node sends its pending responses and then
         /// ends the stream with `UNAVAILABLE`. Open a new stream and resend the tasks that got no
         /// response.
-        pub async fn register_stream(
+        pub async fn create_task_stream(
             &mut self,
             request: impl tonic::IntoStreamingRequest<Message = super::super::Task>,
         ) -> std::result::Result<
@@ -165,11 +165,11 @@ pub mod boomerang_client {
                 })?;
             let codec = tonic_prost::ProstCodec::default();
             let path = http::uri::PathAndQuery::from_static(
-                "/boomerang.v1.Boomerang/RegisterStream",
+                "/boomerang.v1.Boomerang/CreateTaskStream",
             );
             let mut req = request.into_streaming_request();
             req.extensions_mut()
-                .insert(GrpcMethod::new("boomerang.v1.Boomerang", "RegisterStream"));
+                .insert(GrpcMethod::new("boomerang.v1.Boomerang", "CreateTaskStream"));
             self.inner.streaming(req, path, codec).await
         }
         /// Returns a task and, optionally, its history.
@@ -273,11 +273,11 @@ pub mod boomerang_client {
             self.inner.unary(req, path, codec).await
         }
         /// Returns per-second activity counts for the last minute.
-        pub async fn activity(
+        pub async fn get_activity(
             &mut self,
-            request: impl tonic::IntoRequest<super::super::ActivityRequest>,
+            request: impl tonic::IntoRequest<super::super::GetActivityRequest>,
         ) -> std::result::Result<
-            tonic::Response<super::super::ActivityResponse>,
+            tonic::Response<super::super::GetActivityResponse>,
             tonic::Status,
         > {
             self.inner
@@ -290,11 +290,11 @@ pub mod boomerang_client {
                 })?;
             let codec = tonic_prost::ProstCodec::default();
             let path = http::uri::PathAndQuery::from_static(
-                "/boomerang.v1.Boomerang/Activity",
+                "/boomerang.v1.Boomerang/GetActivity",
             );
             let mut req = request.into_request();
             req.extensions_mut()
-                .insert(GrpcMethod::new("boomerang.v1.Boomerang", "Activity"));
+                .insert(GrpcMethod::new("boomerang.v1.Boomerang", "GetActivity"));
             self.inner.unary(req, path, codec).await
         }
         /// Counts dead letters by failure class and callback.
@@ -475,9 +475,9 @@ pub mod boomerang_client {
         /// Cancels several tasks. Each cancellation succeeds or fails independently.
         pub async fn cancel_tasks(
             &mut self,
-            request: impl tonic::IntoRequest<super::super::CancellationBatch>,
+            request: impl tonic::IntoRequest<super::super::CancelTasksRequest>,
         ) -> std::result::Result<
-            tonic::Response<super::super::CancellationBatchResponse>,
+            tonic::Response<super::super::CancelTasksResponse>,
             tonic::Status,
         > {
             self.inner
@@ -498,11 +498,11 @@ pub mod boomerang_client {
             self.inner.unary(req, path, codec).await
         }
         /// Starts a bulk change, which applies one action to every task that matches a filter.
-        pub async fn start_bulk(
+        pub async fn start_bulk_change(
             &mut self,
-            request: impl tonic::IntoRequest<super::super::StartBulkRequest>,
+            request: impl tonic::IntoRequest<super::super::StartBulkChangeRequest>,
         ) -> std::result::Result<
-            tonic::Response<super::super::StartBulkResponse>,
+            tonic::Response<super::super::StartBulkChangeResponse>,
             tonic::Status,
         > {
             self.inner
@@ -515,19 +515,19 @@ pub mod boomerang_client {
                 })?;
             let codec = tonic_prost::ProstCodec::default();
             let path = http::uri::PathAndQuery::from_static(
-                "/boomerang.v1.Boomerang/StartBulk",
+                "/boomerang.v1.Boomerang/StartBulkChange",
             );
             let mut req = request.into_request();
             req.extensions_mut()
-                .insert(GrpcMethod::new("boomerang.v1.Boomerang", "StartBulk"));
+                .insert(GrpcMethod::new("boomerang.v1.Boomerang", "StartBulkChange"));
             self.inner.unary(req, path, codec).await
         }
         /// Lists bulk changes and their progress.
-        pub async fn list_bulk(
+        pub async fn list_bulk_changes(
             &mut self,
-            request: impl tonic::IntoRequest<super::super::ListBulkRequest>,
+            request: impl tonic::IntoRequest<super::super::ListBulkChangesRequest>,
         ) -> std::result::Result<
-            tonic::Response<super::super::ListBulkResponse>,
+            tonic::Response<super::super::ListBulkChangesResponse>,
             tonic::Status,
         > {
             self.inner
@@ -540,19 +540,19 @@ pub mod boomerang_client {
                 })?;
             let codec = tonic_prost::ProstCodec::default();
             let path = http::uri::PathAndQuery::from_static(
-                "/boomerang.v1.Boomerang/ListBulk",
+                "/boomerang.v1.Boomerang/ListBulkChanges",
             );
             let mut req = request.into_request();
             req.extensions_mut()
-                .insert(GrpcMethod::new("boomerang.v1.Boomerang", "ListBulk"));
+                .insert(GrpcMethod::new("boomerang.v1.Boomerang", "ListBulkChanges"));
             self.inner.unary(req, path, codec).await
         }
         /// Stops a bulk change without undoing it.
-        pub async fn stop_bulk(
+        pub async fn stop_bulk_change(
             &mut self,
-            request: impl tonic::IntoRequest<super::super::StopBulkRequest>,
+            request: impl tonic::IntoRequest<super::super::StopBulkChangeRequest>,
         ) -> std::result::Result<
-            tonic::Response<super::super::StopBulkResponse>,
+            tonic::Response<super::super::StopBulkChangeResponse>,
             tonic::Status,
         > {
             self.inner
@@ -565,11 +565,11 @@ pub mod boomerang_client {
                 })?;
             let codec = tonic_prost::ProstCodec::default();
             let path = http::uri::PathAndQuery::from_static(
-                "/boomerang.v1.Boomerang/StopBulk",
+                "/boomerang.v1.Boomerang/StopBulkChange",
             );
             let mut req = request.into_request();
             req.extensions_mut()
-                .insert(GrpcMethod::new("boomerang.v1.Boomerang", "StopBulk"));
+                .insert(GrpcMethod::new("boomerang.v1.Boomerang", "StopBulkChange"));
             self.inner.unary(req, path, codec).await
         }
         /// Computes the next due times of a timetable or task.
@@ -600,9 +600,9 @@ pub mod boomerang_client {
         /// Describes the cluster's time zone data.
         pub async fn get_zones(
             &mut self,
-            request: impl tonic::IntoRequest<super::super::ZoneStatusRequest>,
+            request: impl tonic::IntoRequest<super::super::GetZonesRequest>,
         ) -> std::result::Result<
-            tonic::Response<super::super::ZoneStatusResponse>,
+            tonic::Response<super::super::GetZonesResponse>,
             tonic::Status,
         > {
             self.inner
@@ -872,7 +872,7 @@ pub mod boomerang_client {
                 .insert(GrpcMethod::new("boomerang.v1.Boomerang", "ListEvents"));
             self.inner.unary(req, path, codec).await
         }
-        /// Streams events until the client cancels the call. Like `RegisterStream`, it ends with
+        /// Streams events until the client cancels the call. Like `CreateTaskStream`, it ends with
         /// `UNAVAILABLE` after 15 minutes or at shutdown. To resume, pass the `token` of the last event as
         /// `next_token`. Without `next_token`, only new events are sent.
         pub async fn watch_events(
@@ -1025,7 +1025,7 @@ pub mod boomerang_client {
             self.inner.unary(req, path, codec).await
         }
         /// Removes a client and its API keys. Administrators only.
-        pub async fn remove_client(
+        pub async fn delete_client(
             &mut self,
             request: impl tonic::IntoRequest<super::super::ClientDeregistrationRequest>,
         ) -> std::result::Result<
@@ -1042,11 +1042,11 @@ pub mod boomerang_client {
                 })?;
             let codec = tonic_prost::ProstCodec::default();
             let path = http::uri::PathAndQuery::from_static(
-                "/boomerang.v1.Boomerang/RemoveClient",
+                "/boomerang.v1.Boomerang/DeleteClient",
             );
             let mut req = request.into_request();
             req.extensions_mut()
-                .insert(GrpcMethod::new("boomerang.v1.Boomerang", "RemoveClient"));
+                .insert(GrpcMethod::new("boomerang.v1.Boomerang", "DeleteClient"));
             self.inner.unary(req, path, codec).await
         }
         /// Lists clients. Administrators only.
@@ -1075,11 +1075,11 @@ pub mod boomerang_client {
             self.inner.unary(req, path, codec).await
         }
         /// Creates or rotates an API key. Administrators only.
-        pub async fn create_api_key(
+        pub async fn create_key(
             &mut self,
-            request: impl tonic::IntoRequest<super::super::ApiKeyRequest>,
+            request: impl tonic::IntoRequest<super::super::CreateApiKeyRequest>,
         ) -> std::result::Result<
-            tonic::Response<super::super::ApiKeyResponse>,
+            tonic::Response<super::super::CreateApiKeyResponse>,
             tonic::Status,
         > {
             self.inner
@@ -1092,19 +1092,19 @@ pub mod boomerang_client {
                 })?;
             let codec = tonic_prost::ProstCodec::default();
             let path = http::uri::PathAndQuery::from_static(
-                "/boomerang.v1.Boomerang/CreateApiKey",
+                "/boomerang.v1.Boomerang/CreateKey",
             );
             let mut req = request.into_request();
             req.extensions_mut()
-                .insert(GrpcMethod::new("boomerang.v1.Boomerang", "CreateApiKey"));
+                .insert(GrpcMethod::new("boomerang.v1.Boomerang", "CreateKey"));
             self.inner.unary(req, path, codec).await
         }
         /// Revokes an API key. Administrators only.
-        pub async fn revoke_api_key(
+        pub async fn delete_key(
             &mut self,
-            request: impl tonic::IntoRequest<super::super::ApiKeyRevocation>,
+            request: impl tonic::IntoRequest<super::super::RevokeApiKeyRequest>,
         ) -> std::result::Result<
-            tonic::Response<super::super::ApiKeyRevocationResponse>,
+            tonic::Response<super::super::RevokeApiKeyResponse>,
             tonic::Status,
         > {
             self.inner
@@ -1117,15 +1117,15 @@ pub mod boomerang_client {
                 })?;
             let codec = tonic_prost::ProstCodec::default();
             let path = http::uri::PathAndQuery::from_static(
-                "/boomerang.v1.Boomerang/RevokeApiKey",
+                "/boomerang.v1.Boomerang/DeleteKey",
             );
             let mut req = request.into_request();
             req.extensions_mut()
-                .insert(GrpcMethod::new("boomerang.v1.Boomerang", "RevokeApiKey"));
+                .insert(GrpcMethod::new("boomerang.v1.Boomerang", "DeleteKey"));
             self.inner.unary(req, path, codec).await
         }
         /// Lists API keys, without their secrets. Administrators only.
-        pub async fn list_api_keys(
+        pub async fn list_keys(
             &mut self,
             request: impl tonic::IntoRequest<super::super::ListApiKeysRequest>,
         ) -> std::result::Result<
@@ -1142,19 +1142,19 @@ pub mod boomerang_client {
                 })?;
             let codec = tonic_prost::ProstCodec::default();
             let path = http::uri::PathAndQuery::from_static(
-                "/boomerang.v1.Boomerang/ListApiKeys",
+                "/boomerang.v1.Boomerang/ListKeys",
             );
             let mut req = request.into_request();
             req.extensions_mut()
-                .insert(GrpcMethod::new("boomerang.v1.Boomerang", "ListApiKeys"));
+                .insert(GrpcMethod::new("boomerang.v1.Boomerang", "ListKeys"));
             self.inner.unary(req, path, codec).await
         }
         /// Creates or updates a namespace. Requires `admin@*`.
         pub async fn put_namespace(
             &mut self,
-            request: impl tonic::IntoRequest<super::super::NamespaceRequest>,
+            request: impl tonic::IntoRequest<super::super::PutNamespaceRequest>,
         ) -> std::result::Result<
-            tonic::Response<super::super::NamespaceResponse>,
+            tonic::Response<super::super::PutNamespaceResponse>,
             tonic::Status,
         > {
             self.inner
@@ -1202,9 +1202,9 @@ pub mod boomerang_client {
         /// Sets the quota of a client or namespace. Administrators only.
         pub async fn put_quota(
             &mut self,
-            request: impl tonic::IntoRequest<super::super::QuotaRequest>,
+            request: impl tonic::IntoRequest<super::super::PutQuotaRequest>,
         ) -> std::result::Result<
-            tonic::Response<super::super::QuotaResponse>,
+            tonic::Response<super::super::PutQuotaResponse>,
             tonic::Status,
         > {
             self.inner
@@ -1225,11 +1225,11 @@ pub mod boomerang_client {
             self.inner.unary(req, path, codec).await
         }
         /// Returns current usage and quotas.
-        pub async fn get_usage(
+        pub async fn get_stats(
             &mut self,
-            request: impl tonic::IntoRequest<super::super::UsageRequest>,
+            request: impl tonic::IntoRequest<super::super::GetStatsRequest>,
         ) -> std::result::Result<
-            tonic::Response<super::super::UsageResponse>,
+            tonic::Response<super::super::GetStatsResponse>,
             tonic::Status,
         > {
             self.inner
@@ -1242,11 +1242,11 @@ pub mod boomerang_client {
                 })?;
             let codec = tonic_prost::ProstCodec::default();
             let path = http::uri::PathAndQuery::from_static(
-                "/boomerang.v1.Boomerang/GetUsage",
+                "/boomerang.v1.Boomerang/GetStats",
             );
             let mut req = request.into_request();
             req.extensions_mut()
-                .insert(GrpcMethod::new("boomerang.v1.Boomerang", "GetUsage"));
+                .insert(GrpcMethod::new("boomerang.v1.Boomerang", "GetStats"));
             self.inner.unary(req, path, codec).await
         }
         /// Lists the audit log, newest first. Administrators only.
@@ -1275,11 +1275,11 @@ pub mod boomerang_client {
             self.inner.unary(req, path, codec).await
         }
         /// Reads a page of the namespace's history feed.
-        pub async fn read_feed(
+        pub async fn read_history_feed(
             &mut self,
-            request: impl tonic::IntoRequest<super::super::ReadFeedRequest>,
+            request: impl tonic::IntoRequest<super::super::ReadHistoryFeedRequest>,
         ) -> std::result::Result<
-            tonic::Response<super::super::ReadFeedResponse>,
+            tonic::Response<super::super::ReadHistoryFeedResponse>,
             tonic::Status,
         > {
             self.inner
@@ -1292,11 +1292,11 @@ pub mod boomerang_client {
                 })?;
             let codec = tonic_prost::ProstCodec::default();
             let path = http::uri::PathAndQuery::from_static(
-                "/boomerang.v1.Boomerang/ReadFeed",
+                "/boomerang.v1.Boomerang/ReadHistoryFeed",
             );
             let mut req = request.into_request();
             req.extensions_mut()
-                .insert(GrpcMethod::new("boomerang.v1.Boomerang", "ReadFeed"));
+                .insert(GrpcMethod::new("boomerang.v1.Boomerang", "ReadHistoryFeed"));
             self.inner.unary(req, path, codec).await
         }
         /// Inspects or manages the cluster. Requires `admin@*`.
@@ -1445,11 +1445,11 @@ pub mod workers_client {
             self
         }
         /// Adds jobs to a queue.
-        pub async fn submit_jobs(
+        pub async fn create_jobs(
             &mut self,
-            request: impl tonic::IntoRequest<super::super::SubmitJobsRequest>,
+            request: impl tonic::IntoRequest<super::super::CreateJobsRequest>,
         ) -> std::result::Result<
-            tonic::Response<super::super::SubmitJobsResponse>,
+            tonic::Response<super::super::CreateJobsResponse>,
             tonic::Status,
         > {
             self.inner
@@ -1462,11 +1462,11 @@ pub mod workers_client {
                 })?;
             let codec = tonic_prost::ProstCodec::default();
             let path = http::uri::PathAndQuery::from_static(
-                "/boomerang.v1.Workers/SubmitJobs",
+                "/boomerang.v1.Workers/CreateJobs",
             );
             let mut req = request.into_request();
             req.extensions_mut()
-                .insert(GrpcMethod::new("boomerang.v1.Workers", "SubmitJobs"));
+                .insert(GrpcMethod::new("boomerang.v1.Workers", "CreateJobs"));
             self.inner.unary(req, path, codec).await
         }
         /// Returns a job, optionally waiting for it to finish.
@@ -1595,11 +1595,11 @@ pub mod workers_client {
             self.inner.unary(req, path, codec).await
         }
         /// Leases due jobs to a worker, optionally waiting until one is available.
-        pub async fn poll(
+        pub async fn poll_queues(
             &mut self,
-            request: impl tonic::IntoRequest<super::super::PollRequest>,
+            request: impl tonic::IntoRequest<super::super::PollQueuesRequest>,
         ) -> std::result::Result<
-            tonic::Response<super::super::PollResponse>,
+            tonic::Response<super::super::PollQueuesResponse>,
             tonic::Status,
         > {
             self.inner
@@ -1612,35 +1612,36 @@ pub mod workers_client {
                 })?;
             let codec = tonic_prost::ProstCodec::default();
             let path = http::uri::PathAndQuery::from_static(
-                "/boomerang.v1.Workers/Poll",
-            );
-            let mut req = request.into_request();
-            req.extensions_mut().insert(GrpcMethod::new("boomerang.v1.Workers", "Poll"));
-            self.inner.unary(req, path, codec).await
-        }
-        /// Extends a job lease.
-        pub async fn heartbeat(
-            &mut self,
-            request: impl tonic::IntoRequest<super::super::HeartbeatRequest>,
-        ) -> std::result::Result<
-            tonic::Response<super::super::HeartbeatResponse>,
-            tonic::Status,
-        > {
-            self.inner
-                .ready()
-                .await
-                .map_err(|e| {
-                    tonic::Status::unknown(
-                        format!("Service was not ready: {}", e.into()),
-                    )
-                })?;
-            let codec = tonic_prost::ProstCodec::default();
-            let path = http::uri::PathAndQuery::from_static(
-                "/boomerang.v1.Workers/Heartbeat",
+                "/boomerang.v1.Workers/PollQueues",
             );
             let mut req = request.into_request();
             req.extensions_mut()
-                .insert(GrpcMethod::new("boomerang.v1.Workers", "Heartbeat"));
+                .insert(GrpcMethod::new("boomerang.v1.Workers", "PollQueues"));
+            self.inner.unary(req, path, codec).await
+        }
+        /// Extends a job lease.
+        pub async fn heartbeat_job(
+            &mut self,
+            request: impl tonic::IntoRequest<super::super::HeartbeatJobRequest>,
+        ) -> std::result::Result<
+            tonic::Response<super::super::HeartbeatJobResponse>,
+            tonic::Status,
+        > {
+            self.inner
+                .ready()
+                .await
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
+            let codec = tonic_prost::ProstCodec::default();
+            let path = http::uri::PathAndQuery::from_static(
+                "/boomerang.v1.Workers/HeartbeatJob",
+            );
+            let mut req = request.into_request();
+            req.extensions_mut()
+                .insert(GrpcMethod::new("boomerang.v1.Workers", "HeartbeatJob"));
             self.inner.unary(req, path, codec).await
         }
         /// Completes, fails or releases a leased job.
@@ -1669,11 +1670,11 @@ pub mod workers_client {
             self.inner.unary(req, path, codec).await
         }
         /// Appends output to the log of an attempt.
-        pub async fn append_log(
+        pub async fn append_job_log(
             &mut self,
-            request: impl tonic::IntoRequest<super::super::AppendLogRequest>,
+            request: impl tonic::IntoRequest<super::super::AppendJobLogRequest>,
         ) -> std::result::Result<
-            tonic::Response<super::super::AppendLogResponse>,
+            tonic::Response<super::super::AppendJobLogResponse>,
             tonic::Status,
         > {
             self.inner
@@ -1686,19 +1687,19 @@ pub mod workers_client {
                 })?;
             let codec = tonic_prost::ProstCodec::default();
             let path = http::uri::PathAndQuery::from_static(
-                "/boomerang.v1.Workers/AppendLog",
+                "/boomerang.v1.Workers/AppendJobLog",
             );
             let mut req = request.into_request();
             req.extensions_mut()
-                .insert(GrpcMethod::new("boomerang.v1.Workers", "AppendLog"));
+                .insert(GrpcMethod::new("boomerang.v1.Workers", "AppendJobLog"));
             self.inner.unary(req, path, codec).await
         }
         /// Reads part of the log of an attempt.
-        pub async fn read_log(
+        pub async fn read_job_log(
             &mut self,
-            request: impl tonic::IntoRequest<super::super::ReadLogRequest>,
+            request: impl tonic::IntoRequest<super::super::ReadJobLogRequest>,
         ) -> std::result::Result<
-            tonic::Response<super::super::ReadLogResponse>,
+            tonic::Response<super::super::ReadJobLogResponse>,
             tonic::Status,
         > {
             self.inner
@@ -1711,11 +1712,11 @@ pub mod workers_client {
                 })?;
             let codec = tonic_prost::ProstCodec::default();
             let path = http::uri::PathAndQuery::from_static(
-                "/boomerang.v1.Workers/ReadLog",
+                "/boomerang.v1.Workers/ReadJobLog",
             );
             let mut req = request.into_request();
             req.extensions_mut()
-                .insert(GrpcMethod::new("boomerang.v1.Workers", "ReadLog"));
+                .insert(GrpcMethod::new("boomerang.v1.Workers", "ReadJobLog"));
             self.inner.unary(req, path, codec).await
         }
         /// Creates a queue or changes its settings.
@@ -1819,11 +1820,11 @@ pub mod workers_client {
             self.inner.unary(req, path, codec).await
         }
         /// Registers a worker, reports that it is alive, or deregisters it.
-        pub async fn worker_heartbeat(
+        pub async fn heartbeat_worker(
             &mut self,
-            request: impl tonic::IntoRequest<super::super::WorkerHeartbeatRequest>,
+            request: impl tonic::IntoRequest<super::super::HeartbeatWorkerRequest>,
         ) -> std::result::Result<
-            tonic::Response<super::super::WorkerHeartbeatResponse>,
+            tonic::Response<super::super::HeartbeatWorkerResponse>,
             tonic::Status,
         > {
             self.inner
@@ -1836,11 +1837,11 @@ pub mod workers_client {
                 })?;
             let codec = tonic_prost::ProstCodec::default();
             let path = http::uri::PathAndQuery::from_static(
-                "/boomerang.v1.Workers/WorkerHeartbeat",
+                "/boomerang.v1.Workers/HeartbeatWorker",
             );
             let mut req = request.into_request();
             req.extensions_mut()
-                .insert(GrpcMethod::new("boomerang.v1.Workers", "WorkerHeartbeat"));
+                .insert(GrpcMethod::new("boomerang.v1.Workers", "HeartbeatWorker"));
             self.inner.unary(req, path, codec).await
         }
         /// Starts or stops draining a worker.
@@ -1893,16 +1894,16 @@ pub mod workers_client {
                 .insert(GrpcMethod::new("boomerang.v1.Workers", "ListWorkers"));
             self.inner.unary(req, path, codec).await
         }
-        /// Streaming form of `Poll`. Returns one response per request, in request order. The worker sends
-        /// the next request when it has free capacity. Like `RegisterStream`, the stream ends with
+        /// Streaming form of `PollQueues`. Returns one response per request, in request order. The worker
+        /// sends the next request when it has free capacity. Like `CreateTaskStream`, the stream ends with
         /// `UNAVAILABLE` after 15 minutes or at shutdown.
-        pub async fn poll_stream(
+        pub async fn poll_queues_stream(
             &mut self,
             request: impl tonic::IntoStreamingRequest<
-                Message = super::super::PollRequest,
+                Message = super::super::PollQueuesRequest,
             >,
         ) -> std::result::Result<
-            tonic::Response<tonic::codec::Streaming<super::super::PollResponse>>,
+            tonic::Response<tonic::codec::Streaming<super::super::PollQueuesResponse>>,
             tonic::Status,
         > {
             self.inner
@@ -1915,19 +1916,19 @@ pub mod workers_client {
                 })?;
             let codec = tonic_prost::ProstCodec::default();
             let path = http::uri::PathAndQuery::from_static(
-                "/boomerang.v1.Workers/PollStream",
+                "/boomerang.v1.Workers/PollQueuesStream",
             );
             let mut req = request.into_streaming_request();
             req.extensions_mut()
-                .insert(GrpcMethod::new("boomerang.v1.Workers", "PollStream"));
+                .insert(GrpcMethod::new("boomerang.v1.Workers", "PollQueuesStream"));
             self.inner.streaming(req, path, codec).await
         }
         /// Streams the log of one attempt until the attempt ends.
-        pub async fn follow_log(
+        pub async fn follow_job_log(
             &mut self,
-            request: impl tonic::IntoRequest<super::super::ReadLogRequest>,
+            request: impl tonic::IntoRequest<super::super::ReadJobLogRequest>,
         ) -> std::result::Result<
-            tonic::Response<tonic::codec::Streaming<super::super::ReadLogResponse>>,
+            tonic::Response<tonic::codec::Streaming<super::super::ReadJobLogResponse>>,
             tonic::Status,
         > {
             self.inner
@@ -1940,11 +1941,11 @@ pub mod workers_client {
                 })?;
             let codec = tonic_prost::ProstCodec::default();
             let path = http::uri::PathAndQuery::from_static(
-                "/boomerang.v1.Workers/FollowLog",
+                "/boomerang.v1.Workers/FollowJobLog",
             );
             let mut req = request.into_request();
             req.extensions_mut()
-                .insert(GrpcMethod::new("boomerang.v1.Workers", "FollowLog"));
+                .insert(GrpcMethod::new("boomerang.v1.Workers", "FollowJobLog"));
             self.inner.server_streaming(req, path, codec).await
         }
     }
@@ -2143,11 +2144,11 @@ pub mod workflows_client {
             self.inner.unary(req, path, codec).await
         }
         /// Starts a workflow run.
-        pub async fn start_workflow(
+        pub async fn create_run(
             &mut self,
-            request: impl tonic::IntoRequest<super::super::StartWorkflowRequest>,
+            request: impl tonic::IntoRequest<super::super::CreateRunRequest>,
         ) -> std::result::Result<
-            tonic::Response<super::super::StartWorkflowResponse>,
+            tonic::Response<super::super::CreateRunResponse>,
             tonic::Status,
         > {
             self.inner
@@ -2160,19 +2161,19 @@ pub mod workflows_client {
                 })?;
             let codec = tonic_prost::ProstCodec::default();
             let path = http::uri::PathAndQuery::from_static(
-                "/boomerang.v1.Workflows/StartWorkflow",
+                "/boomerang.v1.Workflows/CreateRun",
             );
             let mut req = request.into_request();
             req.extensions_mut()
-                .insert(GrpcMethod::new("boomerang.v1.Workflows", "StartWorkflow"));
+                .insert(GrpcMethod::new("boomerang.v1.Workflows", "CreateRun"));
             self.inner.unary(req, path, codec).await
         }
         /// Starts the workflows that subscribe to an event.
-        pub async fn publish_event(
+        pub async fn publish_workflow_event(
             &mut self,
-            request: impl tonic::IntoRequest<super::super::PublishEventRequest>,
+            request: impl tonic::IntoRequest<super::super::PublishWorkflowEventRequest>,
         ) -> std::result::Result<
-            tonic::Response<super::super::PublishEventResponse>,
+            tonic::Response<super::super::PublishWorkflowEventResponse>,
             tonic::Status,
         > {
             self.inner
@@ -2185,19 +2186,21 @@ pub mod workflows_client {
                 })?;
             let codec = tonic_prost::ProstCodec::default();
             let path = http::uri::PathAndQuery::from_static(
-                "/boomerang.v1.Workflows/PublishEvent",
+                "/boomerang.v1.Workflows/PublishWorkflowEvent",
             );
             let mut req = request.into_request();
             req.extensions_mut()
-                .insert(GrpcMethod::new("boomerang.v1.Workflows", "PublishEvent"));
+                .insert(
+                    GrpcMethod::new("boomerang.v1.Workflows", "PublishWorkflowEvent"),
+                );
             self.inner.unary(req, path, codec).await
         }
         /// Returns a run, optionally waiting for it to finish.
-        pub async fn get_workflow_run(
+        pub async fn get_run(
             &mut self,
-            request: impl tonic::IntoRequest<super::super::GetWorkflowRunRequest>,
+            request: impl tonic::IntoRequest<super::super::GetRunRequest>,
         ) -> std::result::Result<
-            tonic::Response<super::super::GetWorkflowRunResponse>,
+            tonic::Response<super::super::GetRunResponse>,
             tonic::Status,
         > {
             self.inner
@@ -2210,19 +2213,19 @@ pub mod workflows_client {
                 })?;
             let codec = tonic_prost::ProstCodec::default();
             let path = http::uri::PathAndQuery::from_static(
-                "/boomerang.v1.Workflows/GetWorkflowRun",
+                "/boomerang.v1.Workflows/GetRun",
             );
             let mut req = request.into_request();
             req.extensions_mut()
-                .insert(GrpcMethod::new("boomerang.v1.Workflows", "GetWorkflowRun"));
+                .insert(GrpcMethod::new("boomerang.v1.Workflows", "GetRun"));
             self.inner.unary(req, path, codec).await
         }
         /// Lists runs, newest first.
-        pub async fn list_workflow_runs(
+        pub async fn list_runs(
             &mut self,
-            request: impl tonic::IntoRequest<super::super::ListWorkflowRunsRequest>,
+            request: impl tonic::IntoRequest<super::super::ListRunsRequest>,
         ) -> std::result::Result<
-            tonic::Response<super::super::ListWorkflowRunsResponse>,
+            tonic::Response<super::super::ListRunsResponse>,
             tonic::Status,
         > {
             self.inner
@@ -2235,19 +2238,19 @@ pub mod workflows_client {
                 })?;
             let codec = tonic_prost::ProstCodec::default();
             let path = http::uri::PathAndQuery::from_static(
-                "/boomerang.v1.Workflows/ListWorkflowRuns",
+                "/boomerang.v1.Workflows/ListRuns",
             );
             let mut req = request.into_request();
             req.extensions_mut()
-                .insert(GrpcMethod::new("boomerang.v1.Workflows", "ListWorkflowRuns"));
+                .insert(GrpcMethod::new("boomerang.v1.Workflows", "ListRuns"));
             self.inner.unary(req, path, codec).await
         }
         /// Lists the steps of a run.
-        pub async fn list_workflow_steps(
+        pub async fn list_run_steps(
             &mut self,
-            request: impl tonic::IntoRequest<super::super::ListWorkflowStepsRequest>,
+            request: impl tonic::IntoRequest<super::super::ListRunStepsRequest>,
         ) -> std::result::Result<
-            tonic::Response<super::super::ListWorkflowStepsResponse>,
+            tonic::Response<super::super::ListRunStepsResponse>,
             tonic::Status,
         > {
             self.inner
@@ -2260,19 +2263,19 @@ pub mod workflows_client {
                 })?;
             let codec = tonic_prost::ProstCodec::default();
             let path = http::uri::PathAndQuery::from_static(
-                "/boomerang.v1.Workflows/ListWorkflowSteps",
+                "/boomerang.v1.Workflows/ListRunSteps",
             );
             let mut req = request.into_request();
             req.extensions_mut()
-                .insert(GrpcMethod::new("boomerang.v1.Workflows", "ListWorkflowSteps"));
+                .insert(GrpcMethod::new("boomerang.v1.Workflows", "ListRunSteps"));
             self.inner.unary(req, path, codec).await
         }
         /// Lists the history of a run, oldest first.
-        pub async fn workflow_history(
+        pub async fn get_run_history(
             &mut self,
-            request: impl tonic::IntoRequest<super::super::WorkflowHistoryRequest>,
+            request: impl tonic::IntoRequest<super::super::GetRunHistoryRequest>,
         ) -> std::result::Result<
-            tonic::Response<super::super::WorkflowHistoryResponse>,
+            tonic::Response<super::super::GetRunHistoryResponse>,
             tonic::Status,
         > {
             self.inner
@@ -2285,19 +2288,19 @@ pub mod workflows_client {
                 })?;
             let codec = tonic_prost::ProstCodec::default();
             let path = http::uri::PathAndQuery::from_static(
-                "/boomerang.v1.Workflows/WorkflowHistory",
+                "/boomerang.v1.Workflows/GetRunHistory",
             );
             let mut req = request.into_request();
             req.extensions_mut()
-                .insert(GrpcMethod::new("boomerang.v1.Workflows", "WorkflowHistory"));
+                .insert(GrpcMethod::new("boomerang.v1.Workflows", "GetRunHistory"));
             self.inner.unary(req, path, codec).await
         }
         /// Cancels a run or one of its steps.
-        pub async fn cancel_workflow_run(
+        pub async fn cancel_run(
             &mut self,
-            request: impl tonic::IntoRequest<super::super::CancelWorkflowRunRequest>,
+            request: impl tonic::IntoRequest<super::super::CancelRunRequest>,
         ) -> std::result::Result<
-            tonic::Response<super::super::CancelWorkflowRunResponse>,
+            tonic::Response<super::super::CancelRunResponse>,
             tonic::Status,
         > {
             self.inner
@@ -2310,19 +2313,19 @@ pub mod workflows_client {
                 })?;
             let codec = tonic_prost::ProstCodec::default();
             let path = http::uri::PathAndQuery::from_static(
-                "/boomerang.v1.Workflows/CancelWorkflowRun",
+                "/boomerang.v1.Workflows/CancelRun",
             );
             let mut req = request.into_request();
             req.extensions_mut()
-                .insert(GrpcMethod::new("boomerang.v1.Workflows", "CancelWorkflowRun"));
+                .insert(GrpcMethod::new("boomerang.v1.Workflows", "CancelRun"));
             self.inner.unary(req, path, codec).await
         }
         /// Reschedules a run that has not started.
-        pub async fn update_workflow_run(
+        pub async fn update_run(
             &mut self,
-            request: impl tonic::IntoRequest<super::super::UpdateWorkflowRunRequest>,
+            request: impl tonic::IntoRequest<super::super::UpdateRunRequest>,
         ) -> std::result::Result<
-            tonic::Response<super::super::UpdateWorkflowRunResponse>,
+            tonic::Response<super::super::UpdateRunResponse>,
             tonic::Status,
         > {
             self.inner
@@ -2335,19 +2338,19 @@ pub mod workflows_client {
                 })?;
             let codec = tonic_prost::ProstCodec::default();
             let path = http::uri::PathAndQuery::from_static(
-                "/boomerang.v1.Workflows/UpdateWorkflowRun",
+                "/boomerang.v1.Workflows/UpdateRun",
             );
             let mut req = request.into_request();
             req.extensions_mut()
-                .insert(GrpcMethod::new("boomerang.v1.Workflows", "UpdateWorkflowRun"));
+                .insert(GrpcMethod::new("boomerang.v1.Workflows", "UpdateRun"));
             self.inner.unary(req, path, codec).await
         }
         /// Pauses or resumes a run.
-        pub async fn pause_workflow_run(
+        pub async fn pause_run(
             &mut self,
-            request: impl tonic::IntoRequest<super::super::PauseWorkflowRunRequest>,
+            request: impl tonic::IntoRequest<super::super::PauseRunRequest>,
         ) -> std::result::Result<
-            tonic::Response<super::super::PauseWorkflowRunResponse>,
+            tonic::Response<super::super::PauseRunResponse>,
             tonic::Status,
         > {
             self.inner
@@ -2360,19 +2363,19 @@ pub mod workflows_client {
                 })?;
             let codec = tonic_prost::ProstCodec::default();
             let path = http::uri::PathAndQuery::from_static(
-                "/boomerang.v1.Workflows/PauseWorkflowRun",
+                "/boomerang.v1.Workflows/PauseRun",
             );
             let mut req = request.into_request();
             req.extensions_mut()
-                .insert(GrpcMethod::new("boomerang.v1.Workflows", "PauseWorkflowRun"));
+                .insert(GrpcMethod::new("boomerang.v1.Workflows", "PauseRun"));
             self.inner.unary(req, path, codec).await
         }
         /// Reruns the failed and cancelled steps of a finished run.
-        pub async fn retry_workflow_run(
+        pub async fn retry_run(
             &mut self,
-            request: impl tonic::IntoRequest<super::super::RetryWorkflowRunRequest>,
+            request: impl tonic::IntoRequest<super::super::RetryRunRequest>,
         ) -> std::result::Result<
-            tonic::Response<super::super::RetryWorkflowRunResponse>,
+            tonic::Response<super::super::RetryRunResponse>,
             tonic::Status,
         > {
             self.inner
@@ -2385,19 +2388,19 @@ pub mod workflows_client {
                 })?;
             let codec = tonic_prost::ProstCodec::default();
             let path = http::uri::PathAndQuery::from_static(
-                "/boomerang.v1.Workflows/RetryWorkflowRun",
+                "/boomerang.v1.Workflows/RetryRun",
             );
             let mut req = request.into_request();
             req.extensions_mut()
-                .insert(GrpcMethod::new("boomerang.v1.Workflows", "RetryWorkflowRun"));
+                .insert(GrpcMethod::new("boomerang.v1.Workflows", "RetryRun"));
             self.inner.unary(req, path, codec).await
         }
         /// Sends a signal to a run.
-        pub async fn signal_workflow_run(
+        pub async fn signal_run(
             &mut self,
-            request: impl tonic::IntoRequest<super::super::SignalWorkflowRunRequest>,
+            request: impl tonic::IntoRequest<super::super::SignalRunRequest>,
         ) -> std::result::Result<
-            tonic::Response<super::super::SignalWorkflowRunResponse>,
+            tonic::Response<super::super::SignalRunResponse>,
             tonic::Status,
         > {
             self.inner
@@ -2410,11 +2413,11 @@ pub mod workflows_client {
                 })?;
             let codec = tonic_prost::ProstCodec::default();
             let path = http::uri::PathAndQuery::from_static(
-                "/boomerang.v1.Workflows/SignalWorkflowRun",
+                "/boomerang.v1.Workflows/SignalRun",
             );
             let mut req = request.into_request();
             req.extensions_mut()
-                .insert(GrpcMethod::new("boomerang.v1.Workflows", "SignalWorkflowRun"));
+                .insert(GrpcMethod::new("boomerang.v1.Workflows", "SignalRun"));
             self.inner.unary(req, path, codec).await
         }
         /// Approves or rejects an approval step.

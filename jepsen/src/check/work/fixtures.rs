@@ -24,7 +24,7 @@ fn fence(seq: u64) -> Fence {
 }
 
 pub fn ok(result: JobCallResult) -> Completion {
-    Completion::Ok(CallResult::Work(result))
+    Completion::Ok(CallResult::Job(result))
 }
 
 pub fn submit(token: Token, due_at: u64, key: Option<Key>) -> JobCall {
@@ -89,7 +89,7 @@ pub fn example() -> History {
     HistoryBuilder::new()
         .submitted(0, 1, 100)
         .submitted(10, 2, 100)
-        .job_call_ok(20, submitting_task(1), JobCallResult::Registered { task: id(TASK) })
+        .job_call_ok(20, submitting_task(1), JobCallResult::Created { task: id(TASK) })
         .polled(50, JobView { state: State::Running, ..task_job(3, 0) })
         .completed(60, 3, 1)
         .claimed(100, 1, &[2])
@@ -105,7 +105,7 @@ pub fn example() -> History {
 
 impl HistoryBuilder {
     pub fn job_call(self, at: u64, call: JobCall, end: Completion) -> Self {
-        self.operation(at, at + 1, Call::Work(call), end)
+        self.operation(at, at + 1, Call::Job(call), end)
     }
 
     pub fn job_call_ok(self, at: u64, call: JobCall, result: JobCallResult) -> Self {

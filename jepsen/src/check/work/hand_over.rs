@@ -14,7 +14,7 @@ use crate::history::work::{JobCall, JobCallResult, JobView, State};
 use crate::history::{EventType, FinalState, History};
 
 /// The last observed state of a job that a task submitted.
-struct SubmittedJob<'h> {
+struct JobCreated<'h> {
     view: &'h JobView,
     index: u64,
 }
@@ -35,7 +35,7 @@ pub(super) fn check(history: &History, _: &Limits) -> Verdict {
             _ => None,
         })
         .collect();
-    let mut jobs_by_occurrence: BTreeMap<_, Vec<SubmittedJob<'_>>> = BTreeMap::new();
+    let mut jobs_by_occurrence: BTreeMap<_, Vec<JobCreated<'_>>> = BTreeMap::new();
     for &(op, view) in observed.jobs.values().filter_map(|job| job.views.last()) {
         let Some(origin) = &view.origin else { continue };
         match view
@@ -43,7 +43,7 @@ pub(super) fn check(history: &History, _: &Limits) -> Verdict {
             .filter(|token| tasks.get(token).is_some_and(|(_, count)| origin.occurrence < *count))
         {
             Some(token) => {
-                let job = SubmittedJob { view, index: op.index };
+                let job = JobCreated { view, index: op.index };
                 jobs_by_occurrence.entry((token, origin.occurrence)).or_default().push(job);
             }
             None => findings.add(
@@ -69,7 +69,7 @@ pub(super) fn check(history: &History, _: &Limits) -> Verdict {
     }
     let mut accounted = 0;
     for (token, (op, count)) in tasks {
-        let (Some(JobCallResult::Registered { task }), Some((list, _))) =
+        let (Some(JobCallResult::Created { task }), Some((list, _))) =
             (op.result, observed.final_list)
         else {
             continue;
@@ -107,7 +107,7 @@ mod tests {
         HistoryBuilder::new().job_call_ok(
             0,
             submitting_task(occurrences),
-            JobCallResult::Registered { task: id(TASK) },
+            JobCallResult::Created { task: id(TASK) },
         )
     }
 

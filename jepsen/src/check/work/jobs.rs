@@ -242,7 +242,7 @@ mod tests {
 
     #[test]
     fn deduplication_key_creates_one_job() {
-        let call = || submit(1, 0, Some(Key::Dedup("k".into())));
+        let call = || submit(1, 0, Some(Key::Idempotency("k".into())));
         let first = || HistoryBuilder::new().job_call_ok(0, call(), stored(1, 0, false));
         first().job_call_ok(10, call(), stored(1, 0, true)).passes(check);
         first().job_call_ok(10, call(), stored(2, 0, false)).fails(check, "two jobs");

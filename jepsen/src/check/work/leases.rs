@@ -150,7 +150,7 @@ mod tests {
     fn extension_counts_from_request_and_only_if_acknowledged() {
         let slow_response = ok(JobCallResult::Extended { valid_for_ms: 1_000 });
         leased()
-            .operation(100, 900, Call::Work(heartbeat(1, 5)), slow_response)
+            .operation(100, 900, Call::Job(heartbeat(1, 5)), slow_response)
             .claimed(1_100, 1, &[5, 6])
             .passes(check);
         leased().job_call(500, heartbeat(1, 5), unknown()).claimed(1_100, 1, &[5, 6]).passes(check);

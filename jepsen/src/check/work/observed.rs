@@ -22,8 +22,8 @@ pub(super) struct JobOperation<'h> {
 
 impl<'h> JobOperation<'h> {
     fn from_operation(operation: Operation<'h>) -> Option<Self> {
-        let Call::Work(call) = operation.call else { return None };
-        let result = if let Some(CallResult::Work(result)) = operation.result() {
+        let Call::Job(call) = operation.call else { return None };
+        let result = if let Some(CallResult::Job(result)) = operation.result() {
             Some(result)
         } else {
             None

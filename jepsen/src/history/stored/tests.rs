@@ -83,9 +83,9 @@ fn any_text(rng: &mut StdRng) -> String {
 fn any_call(rng: &mut StdRng) -> Call {
     let (token, task) = (any_number(rng), any_text(rng));
     match rng.random_range(0..5) {
-        0 => Call::Register(Registration {
+        0 => Call::Create(Registration {
             token,
-            load: ["one-shot", "races", "dedup"][rng.random_range(0..3)].to_owned(),
+            load: ["one-shot", "races", "idempotency"][rng.random_range(0..3)].to_owned(),
             client: any_text(rng),
             due: if rng.random_bool(0.5) {
                 Due::In(any_number(rng))
@@ -118,7 +118,7 @@ fn any_completion(rng: &mut StdRng) -> Completion {
     Completion::Ok(match rng.random_range(0..10) {
         0 => return Completion::Fail(any_text(rng)),
         1 => return Completion::Unknown(any_text(rng)),
-        2 => CallResult::Registered { task: any_text(rng), due_ms, duplicate: rng.random() },
+        2 => CallResult::Created { task: any_text(rng), due_ms, duplicate: rng.random() },
         3 => CallResult::Cancelled,
         4 => CallResult::CancelledTooLate { occurrence, attempt },
         5 => CallResult::Edited { due_ms },
@@ -214,16 +214,12 @@ fn file_format_is_stable() {
         state: FinalState::DeadLetter { occurrence: 4, attempts: 3 },
     };
     let events = vec![
-        event(1, EventType::Call(3, Call::Register(registration))),
+        event(1, EventType::Call(3, Call::Create(registration))),
         event(
             2,
             EventType::End(
                 3,
-                Completion::Ok(CallResult::Registered {
-                    task: task(),
-                    due_ms: 600,
-                    duplicate: false,
-                }),
+                Completion::Ok(CallResult::Created { task: task(), due_ms: 600, duplicate: false }),
             ),
         ),
         event(3, EventType::Call(3, Call::Cancel { token: 9, task: task() })),
@@ -239,8 +235,8 @@ fn file_format_is_stable() {
     let settings = BTreeMap::from([("nodes".to_owned(), "5".to_owned())]);
     let text = serialize(&History { start_ms: 77, events }, &Meta { seed: Some(7), settings });
     let expected = r#"{"version":1,"began_ms":77,"seed":7,"settings":{"nodes":"5"},"events":11}
-{"index":0,"at_us":1,"what":{"call":[3,{"register":{"token":9,"load":"recurring","client":"c","due":{"in":500},"every_ms":200,"missed":{"all":{"max":3}},"count":null,"key":"k","attempts":3,"refusals":0}}]}}
-{"index":1,"at_us":2,"what":{"end":[3,{"ok":{"registered":{"task":"t","due_ms":600,"duplicate":false}}}]}}
+{"index":0,"at_us":1,"what":{"call":[3,{"create":{"token":9,"load":"recurring","client":"c","due":{"in":500},"every_ms":200,"missed":{"all":{"max":3}},"count":null,"key":"k","attempts":3,"refusals":0}}]}}
+{"index":1,"at_us":2,"what":{"end":[3,{"ok":{"created":{"task":"t","due_ms":600,"duplicate":false}}}]}}
 {"index":2,"at_us":3,"what":{"call":[3,{"cancel":{"token":9,"task":"t"}}]}}
 {"index":3,"at_us":4,"what":{"end":[3,{"ok":"cancelled"}]}}
 {"index":4,"at_us":5,"what":{"call":[3,{"list":{"client":"c"}}]}}

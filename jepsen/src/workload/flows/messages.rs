@@ -167,7 +167,7 @@ pub(super) fn state(name: &str) -> State {
     serde_json::from_value(name.to_lowercase().into()).unwrap_or(State::Open)
 }
 
-pub(super) fn step_view(step: proto::WorkflowStep) -> StepView {
+pub(super) fn step_view(step: proto::Step) -> StepView {
     let (state, output) =
         (state(step.state().as_str_name()), serde_json::from_str(&step.output).unwrap_or_default());
     StepView { id: step.id, state, reason: step.reason, attempts: step.attempts, output }

@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use boomerang_client::{Client, ClientError};
 use boomerang_wire::operations::Request;
-use boomerang_wire::proto::{self, Status, workflow_run};
+use boomerang_wire::proto::{self, Status, run};
 use futures::FutureExt;
 use futures::future::BoxFuture;
 use tokio::time::timeout;
@@ -131,7 +131,7 @@ impl<D: Transport> Caller<D> {
     pub async fn wait_for_run(&self, run: &str) {
         while self.wait_to_retry().await {
             match self.run_state(run).await {
-                Ok(workflow_run::State::Paused) => {
+                Ok(run::State::Paused) => {
                     self.retry_request(WorkflowCall::PauseRun {
                         run: run.to_owned(),
                         paused: false,
@@ -183,7 +183,7 @@ impl<D: Transport> Caller<D> {
                 let (input, idempotency_key) = (messages::input(token), token.to_string());
                 WorkflowCallResult::Made {
                     id: transport
-                        .send(proto::StartWorkflowRequest {
+                        .send(proto::CreateRunRequest {
                             name,
                             version,
                             input,
@@ -195,12 +195,12 @@ impl<D: Transport> Caller<D> {
                 }
             }
             WorkflowCall::PauseRun { run, paused } => {
-                transport.send(proto::PauseWorkflowRunRequest { run_id: run, paused }).await?;
+                transport.send(proto::PauseRunRequest { run_id: run, paused }).await?;
                 WorkflowCallResult::Done
             }
             WorkflowCall::CancelRun { run, .. } => {
                 let response = transport
-                    .send(proto::CancelWorkflowRunRequest { run_id: run, ..Default::default() })
+                    .send(proto::CancelRunRequest { run_id: run, ..Default::default() })
                     .await?;
                 if response.in_progress {
                     // The cancellation is not complete and steps may still start, so the checker
@@ -256,10 +256,10 @@ impl<D: Transport> Caller<D> {
         }
     }
 
-    async fn run_state(&self, run: &str) -> Result<workflow_run::State, ClientError> {
+    async fn run_state(&self, run: &str) -> Result<run::State, ClientError> {
         let response = self
             .transport
-            .send(proto::GetWorkflowRunRequest { run_id: run.to_owned(), wait_ms: 0 })
+            .send(proto::GetRunRequest { run_id: run.to_owned(), wait_ms: 0 })
             .await?;
         Ok(response.run.unwrap_or_default().state())
     }
@@ -267,7 +267,7 @@ impl<D: Transport> Caller<D> {
     async fn read_run(&self, run_id: String) -> Result<WorkflowCallResult, ClientError> {
         let state = messages::state(self.run_state(&run_id).await?.as_str_name());
         let mut request =
-            proto::ListWorkflowStepsRequest { run_id, with_outputs: true, ..Default::default() };
+            proto::ListRunStepsRequest { run_id, with_outputs: true, ..Default::default() };
         let mut steps = Vec::new();
         loop {
             let page = self.transport.send(request.clone()).await?;

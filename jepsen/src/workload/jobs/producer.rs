@@ -64,8 +64,8 @@ fn random_requests(producer: &mut WorkloadProcess) -> Vec<JobCall> {
         5 => {
             let token = shared.new_token();
             let mut any_key = || match rng.random_range(0..4) {
-                0 => Key::Dedup(token.to_string()),
-                suffix => Key::DedupAndUnique(token.to_string(), format!("{token}-{suffix}")),
+                0 => Key::Idempotency(token.to_string()),
+                suffix => Key::IdempotencyAndUnique(token.to_string(), format!("{token}-{suffix}")),
             };
             (0..2).map(|_| submit(token, Due::In(0), Some(any_key()))).collect()
         }

@@ -49,19 +49,19 @@ pub(super) async fn call_recorded(
     requester: &Requester,
     job_call: JobCall,
 ) -> Result<JobCallResult, ClientError> {
-    let call = Call::Work(job_call.clone());
+    let call = Call::Job(job_call.clone());
     let response = async {
         match Box::pin(send(requester.client(), job_call)).await {
             Err(error) if error.code() == Some(Code::StaleLease) => Ok(JobCallResult::Stale),
             other => other,
         }
     };
-    requester.record(call, response, |result| CallResult::Work(result.clone())).await
+    requester.record(call, response, |result| CallResult::Job(result.clone())).await
 }
 
 /// Sends a request and discards the response. The history records an unknown outcome.
 pub(super) async fn call_and_drop_response(requester: &Requester, job_call: JobCall) {
-    let call = Call::Work(job_call.clone());
+    let call = Call::Job(job_call.clone());
     let response = async {
         let _ = timeout(DISCONNECT_AFTER, Box::pin(send(requester.client(), job_call))).await;
         Err::<CallResult, _>(ClientError::Timeout { after: DISCONNECT_AFTER })
@@ -97,7 +97,7 @@ async fn send(client: &Client, job_call: JobCall) -> Result<JobCallResult, Clien
         }
         JobCall::Submit { token, queue, due, priority, key } => {
             let request =
-                proto::SubmitJobsRequest { queue, jobs: vec![new_job(token, due, priority, key)] };
+                proto::CreateJobsRequest { queue, jobs: vec![new_job(token, due, priority, key)] };
             let job = client.call(request).await?.jobs.pop().ok_or_else(|| missing("the job"))?;
             if let Some(code) = Code::from_status(&job.response_status()) {
                 return Err(ClientError::Server {
@@ -116,7 +116,7 @@ async fn send(client: &Client, job_call: JobCall) -> Result<JobCallResult, Clien
         }
         JobCall::HandOver { token, queue, occurrences } => {
             let task = new_task(token, Callback::new(Protocol::Queue, &queue)?, occurrences);
-            JobCallResult::Registered { task: client.register(task).await?.task_id.to_string() }
+            JobCallResult::Created { task: client.register(task).await?.task_id.to_string() }
         }
         JobCall::WorkerHeartbeat { worker } => {
             let profile = Some(proto::WorkerProfile {
@@ -125,7 +125,7 @@ async fn send(client: &Client, job_call: JobCall) -> Result<JobCallResult, Clien
                 ..Default::default()
             });
             client
-                .call(proto::WorkerHeartbeatRequest {
+                .call(proto::HeartbeatWorkerRequest {
                     worker_id: worker,
                     profile,
                     ..Default::default()
@@ -135,7 +135,7 @@ async fn send(client: &Client, job_call: JobCall) -> Result<JobCallResult, Clien
         }
         JobCall::Poll { worker } => {
             let queues = QUEUES.map(|(name, ..)| name.to_owned()).to_vec();
-            let request = proto::PollRequest {
+            let request = proto::PollQueuesRequest {
                 queues,
                 worker_id: worker,
                 slots: POLL_SLOTS,
@@ -153,8 +153,11 @@ async fn send(client: &Client, job_call: JobCall) -> Result<JobCallResult, Clien
             JobCallResult::Claimed { leases }
         }
         JobCall::Heartbeat { job, lease } => {
-            let request =
-                proto::HeartbeatRequest { job_id: job, token: lease.to_string(), progress: None };
+            let request = proto::HeartbeatJobRequest {
+                job_id: job,
+                token: lease.to_string(),
+                progress: None,
+            };
             JobCallResult::Extended { valid_for_ms: client.call(request).await?.valid_for_ms }
         }
         JobCall::Finish { job, lease, outcome } => {
@@ -202,17 +205,17 @@ async fn send(client: &Client, job_call: JobCall) -> Result<JobCallResult, Clien
 }
 
 fn new_job(token: Token, due: Due, priority: u32, key: Option<Key>) -> proto::NewJob {
-    let work = Some(proto::Work { payload: token.to_string().into(), ..Default::default() });
+    let input = Some(proto::JobInput { payload: token.to_string().into(), ..Default::default() });
     let mut job =
-        proto::NewJob { work, priority, lease_ms: lease_ms(Some(token)), ..Default::default() };
+        proto::NewJob { input, priority, lease_ms: lease_ms(Some(token)), ..Default::default() };
     match due {
         Due::In(delay_ms) => job.delay_ms = delay_ms,
         Due::At(due_ms) => job.due_ms = due_ms,
     }
     match key {
-        Some(Key::Dedup(key)) => job.idempotency_key = key,
-        Some(Key::DedupAndUnique(dedup, unique)) => {
-            (job.idempotency_key, job.key) = (dedup, unique)
+        Some(Key::Idempotency(key)) => job.idempotency_key = key,
+        Some(Key::IdempotencyAndUnique(idempotency, unique)) => {
+            (job.idempotency_key, job.key) = (idempotency, unique)
         }
         Some(Key::Unique(key)) => job.key = key,
         Some(Key::Concurrency(key)) => job.concurrency_key = key,
@@ -277,10 +280,10 @@ fn view(job: Option<proto::Job>) -> Result<JobView, ClientError> {
     Ok(JobView {
         origin: origin(&job),
         id: job.job_id,
-        token: job.work.and_then(|work| std::str::from_utf8(&work.payload).ok()?.parse().ok()),
+        token: job.input.and_then(|input| std::str::from_utf8(&input.payload).ok()?.parse().ok()),
         partition: job.partition,
         state,
-        last_attempt: job.attempt >= job.max_attempts,
+        last_attempt: job.attempt >= job.attempts_max,
         runs,
     })
 }

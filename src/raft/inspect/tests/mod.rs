@@ -8,7 +8,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use boomerang_core::{
     AccessScope, Callback, CallbackOptions, ClientId, ClientLimits, ClientNumber, DeadLetterId,
-    DedupHash, Failure, FailureClass, Grants, GroupId, Headers, NamespaceId, Outcome, Owner,
+    Failure, FailureClass, Grants, GroupId, Headers, IdempotencyHash, NamespaceId, Outcome, Owner,
     Policy, Protocol, Quota, Recurrence, Retry, Secret, ShardId, Slot, SlotMove, Tags, TaskId,
 };
 use boomerang_schema::codec;
@@ -22,19 +22,20 @@ use boomerang_schema::rows::logouts::LogoutsRow;
 use boomerang_schema::rows::restore::{OverdueAction, RestoreState, Resume};
 use boomerang_schema::rows::{
     AccessMetaRow, ApiKeyRow, Applied, AuditRow, BulkAction, BulkChange, BulkProgress,
-    BulkResource, BulkRow, BulkSpec, BulkState, ChildTasksRow, ClientRow, CopyState, CursorRow,
-    DeadLetterRow, DedupRow, DueIndexRow, EndedTask, FailedAttempt, FinishedTask, HistoryRow,
-    HistoryUseRow, LabelUseRow, MigrationRow, NamespaceRow, OccurrenceEnd, OwnedRow, Parking,
-    Payload, PayloadId, PayloadRow, PayloadUsesRow, PolicyRow, QuotaRow, Schedule, ScheduleRow,
-    SenderRow, ShardMetaRow, SlotsRow, StoredRegistration, TaskKeyRow, TaskKind, TaskRow, UsageRow,
+    BulkResource, BulkRow, BulkSpec, BulkState, ChildTasksRow, ClientRow, CopyState, CreatedTask,
+    CursorRow, DeadLetterRow, DueIndexRow, EndedTask, FailedAttempt, FinishedTask, HistoryRow,
+    HistoryUseRow, IdempotencyRow, LabelUseRow, MigrationRow, NamespaceRow, OccurrenceEnd,
+    OwnedRow, Parking, Payload, PayloadId, PayloadRow, PayloadUsesRow, PolicyRow, QuotaRow,
+    Schedule, ScheduleRow, SenderRow, ShardMetaRow, SlotsRow, TaskKeyRow, TaskKind, TaskRow,
+    UsageRow,
 };
 use boomerang_schema::sealing::{KeyFingerprint, WrappedKey};
 use boomerang_shard::{
-    AdminAction, Administer, AuditBatch, Backfill, Batch, BulkStep, Cancel, CatchUp, Change, Dedup,
-    Detach, DispatchStatus, DueIndexProbe, Edit, InFlightAttempt, InFlightAttempts, MapStep,
-    Migration, MigrationStep, MigrationWatermarks, NewSchedule, Park, ParkingRequest, Pause, Prune,
-    Purge, PutApiKey, PutClient, RaiseFence, Register, Replay, Request, RewindClock,
-    SenderSequence, Settle, ShardClock, SlotMapUpdate, Trigger,
+    AdminAction, Administer, AuditBatch, Backfill, Batch, BulkStep, Cancel, CatchUp, Change,
+    Create, Detach, DispatchStatus, DueIndexProbe, Edit, Idempotency, InFlightAttempt,
+    InFlightAttempts, MapStep, Migration, MigrationStep, MigrationWatermarks, NewSchedule, Park,
+    ParkingRequest, Pause, Prune, Purge, PutApiKey, PutClient, RaiseFence, Replay, Request,
+    RewindClock, SenderSequence, Settle, ShardClock, SlotMapUpdate, Trigger,
 };
 use boomerang_store::{LogWrite, Store};
 use bytes::Bytes;
@@ -68,7 +69,7 @@ fn every_request() -> Vec<Request> {
         (Owner { client: ClientNumber(2), namespace: NamespaceId(3) }, "orders".parse().unwrap());
     let (access_scope, dead_letter_id) =
         (AccessScope::Own(owner), DeadLetterId { died_ms: 6, task: id() });
-    let hash = DedupHash::new(owner, "key").unwrap();
+    let hash = IdempotencyHash::new(owner, "key").unwrap();
     let failure = Failure::new(FailureClass::Refused, "refused");
     let payload = Bytes::from_static(b"payload");
     let entry = AuditRow {
@@ -126,7 +127,7 @@ fn every_request() -> Vec<Request> {
         headers: headers(),
     };
     let mut requests = vec![
-        Request::Register(Register {
+        Request::Create(Create {
             id: id(),
             owner,
             client,
@@ -134,7 +135,7 @@ fn every_request() -> Vec<Request> {
             due_ms: 5,
             recurrence: Some(Recurrence::every(9)),
             tags: Some(Tags::new("nightly", [("env".into(), "test".into())]).unwrap()),
-            dedup: Some(Dedup { hash, expires_ms: 50, request_hash: Some([8; 8]) }),
+            idempotency: Some(Idempotency { hash, expires_ms: 50, request_hash: Some([8; 8]) }),
             sequence: Some(SenderSequence { sender: hash, number: 4, acknowledged_below: 3 }),
             payload,
             headers: headers(),
@@ -169,7 +170,7 @@ fn every_request() -> Vec<Request> {
         Request::Detach(Detach { id: id(), occurrence: 1, child_task: id(), plan: None }),
         Request::Purge(Purge { dead_letter_id, access_scope }),
         Request::Prune(Prune {
-            dedup: vec![(50, hash)],
+            idempotency: vec![(50, hash)],
             senders: vec![(hash, 4)],
             history_before: 3,
         }),
@@ -273,13 +274,14 @@ fn every_request() -> Vec<Request> {
         child_tasks,
         timetable: None,
     }));
-    let dedup = Dedup { hash: DedupHash([7; 16]), expires_ms: 8, request_hash: None };
+    let idempotency =
+        Idempotency { hash: IdempotencyHash([7; 16]), expires_ms: 8, request_hash: None };
     requests.push(Request::Trigger(Trigger {
         id: id(),
         access_scope,
         dispatch_status: dispatch_statuses[2],
         copy: id(),
-        dedup: Some(dedup),
+        idempotency: Some(idempotency),
     }));
     let BulkChange { number, spec, client, roles, progress, .. } = bulk_changes().0.remove(0);
     let steps = [
@@ -330,7 +332,7 @@ fn destination() -> DestinationRow {
     }
 }
 
-fn schedule(name: DedupHash) -> Schedule {
+fn schedule(name: IdempotencyHash) -> Schedule {
     Schedule { name, definition: [9; 16] }
 }
 
@@ -413,7 +415,7 @@ pub fn fill(store: &Store) {
             kind: TaskKind::ChildTask { task: id(), occurrence: 7, due_ms: 3 },
             payload: Payload::Inline(payload.clone()),
             headers: headers(),
-            schedule: Some(schedule(DedupHash::new(owner, "nightly").unwrap())),
+            schedule: Some(schedule(IdempotencyHash::new(owner, "nightly").unwrap())),
         },
     );
     let row = DueIndexRow {
@@ -448,13 +450,13 @@ pub fn fill(store: &Store) {
         parking: Parking::Parked(destination_id().name),
     };
     put(store, Key::cursor(GROUP, id()), &cursor);
-    let key = DedupHash::new(owner, "key").unwrap();
+    let key = IdempotencyHash::new(owner, "key").unwrap();
     put(
         store,
-        Key::dedup(GROUP, key),
-        &DedupRow { id: id(), due_ms: 5, expires_ms: 50, request_hash: Some([8; 8]) },
+        Key::idempotency(GROUP, key),
+        &IdempotencyRow { id: id(), due_ms: 5, expires_ms: 50, request_hash: Some([8; 8]) },
     );
-    put(store, Key::dedup_expiry(GROUP, 50, key), &vec![key]);
+    put(store, Key::idempotency_expiry(GROUP, 50, key), &vec![key]);
     put(store, Key::schedule(GROUP, key), &ScheduleRow(id()));
     let task_key = TaskKeyRow { holder: id(), predecessor: Some(id()) };
     put(store, Key::task_key(GROUP, key), &task_key);
@@ -526,7 +528,7 @@ pub fn fill(store: &Store) {
         Key::owned(GROUP),
         &OwnedRow { slots: slot_move().slots, last_migration: 4, last_import: 3, fence_base: 9 },
     );
-    let stored = vec![StoredRegistration { number: 4, id: id(), due_ms: 5 }];
+    let stored = vec![CreatedTask { number: 4, id: id(), due_ms: 5 }];
     put(store, Key::sender(GROUP, key), &SenderRow { acknowledged_below: 3, stored, seen_ms: 4 });
     let options = CallbackOptions {
         secret: Some(Secret::new("whsec_c3dvcmRmaXNo").unwrap()),

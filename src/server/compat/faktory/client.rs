@@ -176,7 +176,7 @@ impl Client {
 
     /// Submits the jobs and returns the errors of the rejected ones, keyed by `jid`.
     async fn push(&self, pushed: Vec<PushedJob>) -> Result<BTreeMap<String, Problem>, Problem> {
-        self.session.caller.check(Permission::Register)?;
+        self.session.caller.check(Permission::Create)?;
         let mut rejected: BTreeMap<String, Problem> = BTreeMap::new();
         let mut by_queue: BTreeMap<QueueName, Vec<proto::NewJob>> = BTreeMap::new();
         for job in pushed {
@@ -190,7 +190,7 @@ impl Client {
             let mut batches: Vec<&[proto::NewJob]> = jobs.chunks(JOBS_PER_SUBMIT).rev().collect();
             while let Some(batch) = batches.pop() {
                 let request =
-                    proto::SubmitJobsRequest { queue: queue.to_string(), jobs: batch.to_vec() };
+                    proto::CreateJobsRequest { queue: queue.to_string(), jobs: batch.to_vec() };
                 match self.call_until(request, all_are_final).await {
                     Ok(response) => {
                         for (job, submitted) in batch.iter().zip(response.jobs) {
@@ -277,8 +277,13 @@ impl Client {
     async fn poll(&self, queues: Vec<String>) -> Result<Option<proto::Lease>, Problem> {
         let deadline = Instant::now() + Duration::from_millis(FETCH_WAIT_MS);
         let worker_id = self.worker_id.clone();
-        let request =
-            proto::PollRequest { queues, worker_id, slots: 1, wait_ms: FETCH_WAIT_MS, free: None };
+        let request = proto::PollQueuesRequest {
+            queues,
+            worker_id,
+            slots: 1,
+            wait_ms: FETCH_WAIT_MS,
+            free: None,
+        };
         let lease = default_if_transient(self.call_once(request).await)?.leases.pop();
         if lease.is_none() {
             tokio::time::sleep_until(deadline).await;
@@ -383,7 +388,7 @@ impl Client {
             memory_bytes: (kib * 1024.0) as u64,
             ..Default::default()
         });
-        let request = proto::WorkerHeartbeatRequest {
+        let request = proto::HeartbeatWorkerRequest {
             worker_id: worker_id(&beat.wid),
             load,
             leave,
@@ -401,7 +406,7 @@ impl Client {
                     heartbeat_interval_ms: BEAT_INTERVAL_MS,
                     ..Default::default()
                 };
-                self.call_once(proto::WorkerHeartbeatRequest { profile: Some(profile), ..request })
+                self.call_once(proto::HeartbeatWorkerRequest { profile: Some(profile), ..request })
                     .await
             }
             response => response,
@@ -525,7 +530,7 @@ fn default_if_transient<A: Default>(response: Result<A, Problem>) -> Result<A, P
 }
 
 /// Whether no job in the batch failed with a transient error.
-fn all_are_final(response: &proto::SubmitJobsResponse) -> bool {
+fn all_are_final(response: &proto::CreateJobsResponse) -> bool {
     !response
         .jobs
         .iter()

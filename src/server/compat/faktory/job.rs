@@ -106,7 +106,7 @@ impl PushedJob {
             .expect("all map keys are strings");
         Ok(proto::NewJob {
             name: jobtype.clone(),
-            work: Some(proto::Work {
+            input: Some(proto::JobInput {
                 payload: payload.into(),
                 handler: jobtype,
                 ..Default::default()
@@ -166,22 +166,22 @@ pub(super) fn jid(job: &proto::Job) -> &str {
 /// Encodes a claimed job as the JSON reply to `FETCH`. Returns `None` if the job has no handler,
 /// because a Faktory worker cannot run it.
 pub(super) fn encode_fetched(job: &proto::Job) -> Option<String> {
-    let work = job.work.as_ref().filter(|work| !work.handler.is_empty())?;
+    let input = job.input.as_ref().filter(|input| !input.handler.is_empty())?;
     let pushed_body =
-        if was_pushed(job) { serde_json::from_slice::<Body>(&work.payload).ok() } else { None };
+        if was_pushed(job) { serde_json::from_slice::<Body>(&input.payload).ok() } else { None };
     let fetched = FetchedJob {
         jid: jid(job),
-        jobtype: &work.handler,
+        jobtype: &input.handler,
         queue: &job.queue,
         priority: job.priority.clamp(1, 9),
         reserve_for: job.lease_ms / 1_000,
-        retry: job.max_attempts.saturating_sub(1),
+        retry: job.attempts_max.saturating_sub(1),
         created_at: format_instant(job.created_ms),
         enqueued_at: format_instant(job.due_ms),
         failure: failure(job),
         body: pushed_body
             .filter(|body| is_array(&body.args))
-            .unwrap_or_else(|| native_body(job, &work.payload)),
+            .unwrap_or_else(|| native_body(job, &input.payload)),
     };
     Some(serde_json::to_string(&fetched).expect("all map keys are strings"))
 }
@@ -217,7 +217,7 @@ fn failure(job: &proto::Job) -> Option<Value> {
     let (errtype, message) = error.split_once(": ").unwrap_or(("unknown", error));
     Some(json!({
         "retry_count": retry_count,
-        "remaining": job.max_attempts.saturating_sub(job.attempt - 1),
+        "remaining": job.attempts_max.saturating_sub(job.attempt - 1),
         "failed_at": format_instant(previous.map_or(job.due_ms, |previous| previous.ended_ms)),
         "errtype": errtype,
         "message": message,
@@ -271,13 +271,13 @@ mod tests {
     #[test]
     fn numbers_round_trip_exactly() {
         let fields = r#""args":[123456789012345678901234567890,1.0],"custom":{"correlation_id":"c","traceparent":"no"}"#;
-        let proto::NewJob { work, headers, idempotency_key, .. } = translated(fields).unwrap();
+        let proto::NewJob { input, headers, idempotency_key, .. } = translated(fields).unwrap();
         assert_eq!(
             headers.as_ref().map(|stored| (&*stored.correlation_id, &*stored.traceparent)),
             Some(("c", ""))
         );
         let json =
-            encode_fetched(&proto::Job { work, headers, idempotency_key, ..Default::default() })
+            encode_fetched(&proto::Job { input, headers, idempotency_key, ..Default::default() })
                 .unwrap();
         assert!(
             json.starts_with(r#"{"jid":"j","jobtype":"Mail""#) && json.contains(fields),

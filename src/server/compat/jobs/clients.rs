@@ -78,15 +78,17 @@ pub(super) async fn create(
 ) -> Result<Response, CompatError> {
     let missing_message = "Name and command are required";
     let name = required(request.name, missing_message)?;
-    let command =
-        proto::Command { shell: required(request.command, missing_message)?, ..Default::default() };
+    let command = proto::JobCommand {
+        shell: required(request.command, missing_message)?,
+        ..Default::default()
+    };
     let schedule = request
         .schedule
         .filter(|text| !text.is_empty())
         .map(|text| (SCHEDULE_LABEL.to_owned(), text));
     let mut job = proto::NewJob {
         name,
-        work: Some(proto::Work { command: Some(command), ..Default::default() }),
+        input: Some(proto::JobInput { command: Some(command), ..Default::default() }),
         labels: schedule
             .into_iter()
             .chain([(SUBMISSION_LABEL.to_owned(), random_hex(8))])
@@ -102,7 +104,7 @@ pub(super) async fn create(
         job.idempotency_key = generate_id(rest.service.now_ms()).to_string();
         let cron = job.labels.get(SCHEDULE_LABEL);
         let submitted = match cron {
-            Some(cron) => Box::pin(recurring::register(&caller, &job, cron)).await,
+            Some(cron) => Box::pin(recurring::create(&caller, &job, cron)).await,
             None => {
                 submit_one(&caller.0, QUEUE, job.clone()).await.map(|submitted| submitted.job_id)
             }
@@ -157,7 +159,7 @@ pub(super) async fn list(caller: Caller, uri: Uri) -> Result<Response, CompatErr
         ))
         .into());
     }
-    let filter = ListJobsRequest { with_work: true, ..Default::default() };
+    let filter = ListJobsRequest { with_input: true, ..Default::default() };
     let mut jobs = recurring::list(&caller, "*").await?;
     // `offset` applies to the merged list of recurring and one-off jobs. Each recurring job that
     // sorts before `offset` means one less one-off job to skip. It is not known yet how many do, so

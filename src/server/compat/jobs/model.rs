@@ -108,7 +108,7 @@ impl Job {
     pub fn from_proto(job: &proto::Job) -> Option<Self> {
         let schedule = job.labels.get(SCHEDULE_LABEL).cloned();
         let command =
-            job.work.as_ref()?.command.as_ref().filter(|command| !command.shell.is_empty())?;
+            job.input.as_ref()?.command.as_ref().filter(|command| !command.shell.is_empty())?;
         let proto::Headers { correlation_id, traceparent, .. } =
             job.headers.clone().unwrap_or_default();
         Some(Self {

@@ -15,9 +15,9 @@ use crate::rest::error::Failure;
 /// Maximum number of pages read per lookup.
 const PAGES_MAX: usize = 20;
 
-/// Registers the task for a recurring job. `job.idempotency_key` holds the job's integer ID. Fails
+/// Creates the task for a recurring job. `job.idempotency_key` holds the job's integer ID. Fails
 /// with a conflict if a different job has that ID.
-pub(super) async fn register(
+pub(super) async fn create(
     caller: &Caller,
     job: &proto::NewJob,
     cron: &str,
@@ -38,14 +38,14 @@ pub(super) async fn register(
 /// Represents a task as a pending job. Both `job_id` and `task_id` are set to the task's ID.
 fn task_as_job(task: TaskDetails) -> Option<Job> {
     task.timetable.as_ref()?;
-    let proto::NewJob { work, headers, .. } = task.job?;
+    let proto::NewJob { input, headers, .. } = task.job?;
     Some(Job {
         created_ms: task.task_id.parse::<TaskId>().ok()?.created_at(),
         job_id: task.task_id.clone(),
         task_id: task.task_id,
         name: task.name,
         labels: task.labels,
-        work,
+        input,
         headers,
         ..Default::default()
     })

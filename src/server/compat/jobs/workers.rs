@@ -17,8 +17,8 @@ use boomerang_wire::problems::Code;
 use boomerang_wire::proto;
 use boomerang_wire::proto::finish_job_request::Outcome;
 use boomerang_wire::proto::{
-    AppendLogRequest, FinishJobRequest, HeartbeatRequest, ListJobsRequest, PollRequest,
-    WorkerHeartbeatRequest, job, job_attempt,
+    AppendJobLogRequest, FinishJobRequest, HeartbeatJobRequest, HeartbeatWorkerRequest,
+    ListJobsRequest, PollQueuesRequest, job, job_attempt,
 };
 use bytes::Bytes;
 use futures::StreamExt;
@@ -113,11 +113,11 @@ pub(super) struct WorkerInfo {
 }
 
 impl WorkerInfo {
-    fn registration(self) -> Result<WorkerHeartbeatRequest, Failure> {
+    fn registration(self) -> Result<HeartbeatWorkerRequest, Failure> {
         let (host, queues) = (self.hostname.unwrap_or_default(), vec![QUEUE.to_owned()]);
         let profile = Some(proto::WorkerProfile { host, queues, slots: 1, ..Default::default() });
         let worker_id = worker_id(self.worker_id.or(self.id), "Worker ID is required")?;
-        Ok(WorkerHeartbeatRequest { worker_id, profile, ..Default::default() })
+        Ok(HeartbeatWorkerRequest { worker_id, profile, ..Default::default() })
     }
 }
 
@@ -154,7 +154,7 @@ pub(super) async fn heartbeat(
     for (run, job) in open_runs(&caller, &worker_id).await? {
         if was_delivered(&run.token, &job.progress) {
             load.job_ids.push(job.job_id.clone());
-            heartbeats.push(caller.retry_request(HeartbeatRequest {
+            heartbeats.push(caller.retry_request(HeartbeatJobRequest {
                 job_id: job.job_id,
                 token: run.token,
                 progress: None,
@@ -165,9 +165,9 @@ pub(super) async fn heartbeat(
     }
     join_all(heartbeats).await.into_iter().try_for_each(ignore_stale_lease)?;
     join_all(releases).await.into_iter().try_for_each(ignore_stale_lease)?;
-    let registration = WorkerHeartbeatRequest { load: Some(load), ..registration };
+    let registration = HeartbeatWorkerRequest { load: Some(load), ..registration };
     match caller
-        .retry_request(WorkerHeartbeatRequest { profile: None, ..registration.clone() })
+        .retry_request(HeartbeatWorkerRequest { profile: None, ..registration.clone() })
         .await
     {
         // The worker's registration has expired. Restore it, because the worker would not register
@@ -193,7 +193,7 @@ pub(super) async fn next(
             Failure::from(Problem::unauthorized("cross-site requests are not allowed")).into()
         );
     }
-    let poll = PollRequest {
+    let poll = PollQueuesRequest {
         queues: vec![QUEUE.to_owned()],
         worker_id: worker?.0,
         slots: 1,
@@ -208,8 +208,11 @@ pub(super) async fn next(
                 // receives. Store a delivery marker in the job's progress, so that heartbeats
                 // extend only the leases of jobs that were delivered.
                 let progress = Some(pack(&token, "", PROGRESS_BYTES_MAX));
-                let marker =
-                    HeartbeatRequest { job_id: job.job_id.clone(), token: token.clone(), progress };
+                let marker = HeartbeatJobRequest {
+                    job_id: job.job_id.clone(),
+                    token: token.clone(),
+                    progress,
+                };
                 if caller.retry_request(marker).await.is_ok() {
                     body = json!({"job": compat_job});
                 } else {
@@ -263,7 +266,7 @@ async fn verify_open_run(caller: &Caller, id: i64) -> Result<(String, String), F
     let (job_id, token) =
         found.ok_or_else(|| Problem::stale_lease(format!("job {id} has no open run")))?;
     caller
-        .retry_request(HeartbeatRequest {
+        .retry_request(HeartbeatJobRequest {
             job_id: job_id.clone(),
             token: token.clone(),
             progress: None,
@@ -338,7 +341,7 @@ async fn append_log(caller: &Caller, job_id: &str, token: &str, logs: &str) -> R
         let chunks = vec![proto::LogChunk { data: Bytes::copy_from_slice(data), stderr: false }];
         let offset = (number * APPEND_BYTES_MAX) as u64;
         caller
-            .retry_request(AppendLogRequest {
+            .retry_request(AppendJobLogRequest {
                 job_id: job_id.to_owned(),
                 token: token.to_owned(),
                 offset,
@@ -383,7 +386,7 @@ pub(super) async fn report(
     if state == job_attempt::State::Running {
         let progress = (!logs.is_empty()).then(|| pack(&token, &logs, PROGRESS_BYTES_MAX));
         caller
-            .retry_request(HeartbeatRequest { job_id, token, progress: progress.clone() })
+            .retry_request(HeartbeatJobRequest { job_id, token, progress: progress.clone() })
             .await?;
         job.progress = progress.unwrap_or(job.progress);
         return Ok(ok(&Run::from_proto(id, &run, &job)));

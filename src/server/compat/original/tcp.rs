@@ -29,7 +29,7 @@ pub(crate) fn adapt_request(payload: &mut Payload, now_ms: InstantMs) {
     match payload {
         // Original clients cannot choose what happens to a removed client's tasks, so keep the
         // tasks.
-        Payload::ClientDeregistration(request) if request.tasks() == Tasks::Ask => {
+        Payload::ClientDeregistration(request) if request.tasks() == Tasks::Reject => {
             request.set_tasks(Tasks::Keep)
         }
         // For original clients, `max_attempts` counts only the retries, not the first attempt.
@@ -72,10 +72,10 @@ pub(crate) fn adapt_response(response: &mut Payload) {
             response.status = Status::Error.into();
             response.error_message = format!("Task not found: {}", response.error_message);
         }
-        Payload::RegistrationBatchResponse(batch) => {
+        Payload::CreateTasksResponse(batch) => {
             batch.responses.iter_mut().for_each(|item| downgrade_status(&mut item.status))
         }
-        Payload::CancellationBatchResponse(batch) => {
+        Payload::CancelTasksResponse(batch) => {
             batch.responses.iter_mut().for_each(|item| downgrade_status(&mut item.status))
         }
         _ => {}
@@ -133,14 +133,12 @@ mod tests {
     fn newer_statuses_become_error() {
         let response =
             |status: Status| RegistrationResponse { status: status.into(), ..Default::default() };
-        let mut batch = proto::RegistrationBatchResponse {
-            status: Status::NotLeader.into(),
-            ..Default::default()
-        };
+        let mut batch =
+            proto::CreateTasksResponse { status: Status::NotLeader.into(), ..Default::default() };
         batch.responses = vec![response(Status::TooLate), response(Status::SessionExpired)];
-        let mut payload = Payload::RegistrationBatchResponse(batch);
+        let mut payload = Payload::CreateTasksResponse(batch);
         adapt_response(&mut payload);
-        let Payload::RegistrationBatchResponse(batch) = payload else {
+        let Payload::CreateTasksResponse(batch) = payload else {
             unreachable!("the payload type should not change")
         };
         let statuses: Vec<Status> =

@@ -2,7 +2,7 @@
 
 use axum::extract::State;
 use axum::response::Response;
-use boomerang_model::admin::overview::{Alarm, AlarmKind, Alarms, Severity};
+use boomerang_model::admin::overview::{Alarm, AlarmKind, AlarmSeverity, Alarms};
 use boomerang_service::admin::alarms;
 
 use crate::rest::Rest;
@@ -52,8 +52,8 @@ fn to_model(alarm: alarms::Alarm) -> Alarm {
         alarms::AlarmKind::Incomplete => AlarmKind::Incomplete,
     };
     let severity = match severity {
-        alarms::Severity::Critical => Severity::Critical,
-        alarms::Severity::Warning => Severity::Warning,
+        alarms::Severity::Critical => AlarmSeverity::Critical,
+        alarms::Severity::Warning => AlarmSeverity::Warning,
     };
     Alarm { kind, severity, text, advice, subject }
 }

@@ -1,7 +1,7 @@
 //! Read-only endpoints for nodes, Raft groups and settings.
 
 use axum::response::Response;
-use boomerang_model::admin::{Cluster, Group, Groups, Nodes, Setting, Settings, summarize};
+use boomerang_model::admin::{Cluster, Nodes, RaftGroup, RaftGroups, Setting, Settings, summarize};
 use boomerang_service::problem::Problem;
 use boomerang_wire::problems::Code;
 use boomerang_wire::proto;
@@ -16,9 +16,9 @@ use crate::rest::json::ok;
 
 pub(crate) async fn call_cluster(
     caller: &HttpCaller,
-    request: cluster_request::Ask,
-) -> Result<cluster_response::Answer, Failure> {
-    let response = caller.call(ClusterRequest { ask: Some(request) }).await?.answer;
+    request: cluster_request::Action,
+) -> Result<cluster_response::Body, Failure> {
+    let response = caller.call(ClusterRequest { action: Some(request) }).await?.body;
     Ok(response.ok_or_else(|| {
         Problem::new(Code::Failed, "internal error: empty response to a cluster request")
     })?)
@@ -34,8 +34,8 @@ pub(crate) async fn nodes(caller: HttpCaller) -> Result<Response, Failure> {
 }
 
 async fn read_nodes(caller: &HttpCaller) -> Result<Nodes, Failure> {
-    match call_cluster(caller, cluster_request::Ask::Nodes(ClusterNodesRequest {})).await? {
-        cluster_response::Answer::Nodes(response) => Ok(response.into()),
+    match call_cluster(caller, cluster_request::Action::Nodes(ClusterNodesRequest {})).await? {
+        cluster_response::Body::Nodes(response) => Ok(response.into()),
         unexpected => Err(Problem::new(
             Code::Failed,
             format!("internal error: expected nodes, got {unexpected:?}"),
@@ -50,8 +50,10 @@ async fn read_nodes(caller: &HttpCaller) -> Result<Nodes, Failure> {
     responses((status = 200, description = "The effective settings", body = Settings), ErrorResponses)
 )]
 pub(crate) async fn settings(caller: HttpCaller) -> Result<Response, Failure> {
-    match call_cluster(&caller, cluster_request::Ask::Settings(ClusterSettingsRequest {})).await? {
-        cluster_response::Answer::Settings(response) => {
+    match call_cluster(&caller, cluster_request::Action::Settings(ClusterSettingsRequest {}))
+        .await?
+    {
+        cluster_response::Body::Settings(response) => {
             let settings = response.settings.into_iter();
             let settings = settings.map(|proto::Setting { name, value, given }| Setting {
                 name,
@@ -73,16 +75,16 @@ pub(crate) async fn settings(caller: HttpCaller) -> Result<Response, Failure> {
 /// Each group replicates one shard. The first is the system shard, which has no number.
 #[boomerang_openapi::endpoint(
     get, path = "/v1/groups", tag = "cluster", operation_id = "list_groups", params(NamespaceParam),
-    responses((status = 200, description = "The groups, as seen by the responding node", body = Groups), ErrorResponses)
+    responses((status = 200, description = "The groups, as seen by the responding node", body = RaftGroups), ErrorResponses)
 )]
 pub(crate) async fn groups(caller: HttpCaller) -> Result<Response, Failure> {
     Ok(ok(&read_groups(&caller).await?))
 }
 
-async fn read_groups(caller: &HttpCaller) -> Result<Groups, Failure> {
-    match call_cluster(caller, cluster_request::Ask::Groups(ClusterGroupsRequest {})).await? {
-        cluster_response::Answer::Groups(response) => {
-            Ok(Groups { groups: response.groups.into_iter().map(Group::from).collect() })
+async fn read_groups(caller: &HttpCaller) -> Result<RaftGroups, Failure> {
+    match call_cluster(caller, cluster_request::Action::Groups(ClusterGroupsRequest {})).await? {
+        cluster_response::Body::Groups(response) => {
+            Ok(RaftGroups { groups: response.groups.into_iter().map(RaftGroup::from).collect() })
         }
         unexpected => Err(Problem::new(
             Code::Failed,

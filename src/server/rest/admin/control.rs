@@ -3,10 +3,12 @@
 use axum::http::StatusCode;
 use axum::response::Response;
 use boomerang_core::GroupId;
-use boomerang_model::admin::{GroupPath, NodePath, Rebalance, ReplicaMove, StopCheck, Verdict};
+use boomerang_model::admin::{
+    GroupPath, NodePath, Rebalance, ReplicaComparison, ReplicaMove, StopCheck,
+};
 use boomerang_wire::proto;
-use boomerang_wire::proto::cluster_request::Ask;
-use boomerang_wire::proto::cluster_response::Answer;
+use boomerang_wire::proto::cluster_request::Action;
+use boomerang_wire::proto::cluster_response::Body;
 use boomerang_wire::proto::{ClusterRequest, ClusterVerifyRequest, DrainNode, MoveReplica};
 
 use super::cluster::call_cluster;
@@ -14,8 +16,8 @@ use crate::rest::auth::caller::{HttpCaller, NamespaceParam};
 use crate::rest::error::{ErrorResponses, Failure};
 use crate::rest::json::{Json, Path, ok};
 
-async fn change_cluster(caller: &HttpCaller, request: Ask) -> Result<StatusCode, Failure> {
-    caller.call(ClusterRequest { ask: Some(request) }).await?;
+async fn change_cluster(caller: &HttpCaller, request: Action) -> Result<StatusCode, Failure> {
+    caller.call(ClusterRequest { action: Some(request) }).await?;
     Ok(StatusCode::NO_CONTENT)
 }
 
@@ -31,7 +33,7 @@ pub(crate) async fn drain(
     caller: HttpCaller,
     Path(node): Path<NodePath>,
 ) -> Result<StatusCode, Failure> {
-    change_cluster(&caller, Ask::Drain(DrainNode { node_id: node.id })).await
+    change_cluster(&caller, Action::Drain(DrainNode { node_id: node.id })).await
 }
 
 /// Stop draining a node
@@ -45,7 +47,7 @@ pub(crate) async fn undrain(
     caller: HttpCaller,
     Path(node): Path<NodePath>,
 ) -> Result<StatusCode, Failure> {
-    change_cluster(&caller, Ask::Undrain(DrainNode { node_id: node.id })).await
+    change_cluster(&caller, Action::Undrain(DrainNode { node_id: node.id })).await
 }
 
 /// Forget a node
@@ -60,7 +62,7 @@ pub(crate) async fn forget(
     caller: HttpCaller,
     Path(node): Path<NodePath>,
 ) -> Result<StatusCode, Failure> {
-    change_cluster(&caller, Ask::Forget(DrainNode { node_id: node.id })).await
+    change_cluster(&caller, Action::Forget(DrainNode { node_id: node.id })).await
 }
 
 /// Check whether a node can be stopped
@@ -75,8 +77,8 @@ pub(crate) async fn ok_to_stop(
     caller: HttpCaller,
     Path(node): Path<NodePath>,
 ) -> Result<Response, Failure> {
-    let Answer::StopCheck(check) =
-        call_cluster(&caller, Ask::OkToStop(proto::OkToStop { node_id: node.id })).await?
+    let Body::StopCheck(check) =
+        call_cluster(&caller, Action::OkToStop(proto::OkToStop { node_id: node.id })).await?
     else {
         return Err(Failure::incomplete());
     };
@@ -96,7 +98,7 @@ pub(crate) async fn transfer_leaders(
     Path(node): Path<NodePath>,
 ) -> Result<StatusCode, Failure> {
     let request = proto::TransferLeaders { node_id: node.id, undo: false };
-    change_cluster(&caller, Ask::TransferLeaders(request)).await
+    change_cluster(&caller, Action::TransferLeaders(request)).await
 }
 
 /// Let a node lead again
@@ -109,7 +111,7 @@ pub(crate) async fn undo_transfer_leaders(
     Path(node): Path<NodePath>,
 ) -> Result<StatusCode, Failure> {
     let request = proto::TransferLeaders { node_id: node.id, undo: true };
-    change_cluster(&caller, Ask::TransferLeaders(request)).await
+    change_cluster(&caller, Action::TransferLeaders(request)).await
 }
 
 /// Move a replica
@@ -129,7 +131,7 @@ pub(crate) async fn move_replica(
     })?;
     change_cluster(
         &caller,
-        Ask::Move(MoveReplica { shard: shard.0.into(), from_node: body.from, to_node: body.to }),
+        Action::Move(MoveReplica { shard: shard.0.into(), from_node: body.from, to_node: body.to }),
     )
     .await
 }
@@ -145,7 +147,7 @@ pub(crate) async fn rebalance(
     caller: HttpCaller,
     Json(body): Json<Rebalance>,
 ) -> Result<StatusCode, Failure> {
-    change_cluster(&caller, Ask::Rebalance(proto::Rebalance { shards: body.shards })).await
+    change_cluster(&caller, Action::Rebalance(proto::Rebalance { shards: body.shards })).await
 }
 
 /// Compare the replicas of a Raft group
@@ -154,17 +156,18 @@ pub(crate) async fn rebalance(
 /// shard.
 #[boomerang_openapi::endpoint(
     post, path = "/v1/groups/{shard}/verify", tag = "cluster", operation_id = "verify_group", params(GroupPath, NamespaceParam),
-    responses((status = 200, description = "The digest of each replica", body = Verdict), ErrorResponses)
+    responses((status = 200, description = "The digest of each replica", body = ReplicaComparison), ErrorResponses)
 )]
 pub(crate) async fn verify(
     caller: HttpCaller,
     Path(group): Path<GroupPath>,
 ) -> Result<Response, Failure> {
     let group: GroupId = group.shard.parse()?;
-    let Answer::Verdict(verdict) =
-        call_cluster(&caller, Ask::Verify(ClusterVerifyRequest { group: group.0.into() })).await?
+    let Body::Verdict(verdict) =
+        call_cluster(&caller, Action::Verify(ClusterVerifyRequest { group: group.0.into() }))
+            .await?
     else {
         return Err(Failure::incomplete());
     };
-    Ok(ok(&Verdict::from(verdict)))
+    Ok(ok(&ReplicaComparison::from(verdict)))
 }

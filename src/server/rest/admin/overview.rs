@@ -2,11 +2,13 @@
 
 use axum::extract;
 use axum::response::Response;
-use boomerang_model::admin::overview::{Accuracy, Activity, DueBucket, TaskCount, TaskCountQuery};
-use boomerang_model::tasks::Filter;
+use boomerang_model::admin::overview::{
+    Activity, CountAccuracy, DueBucket, TaskCount, TaskCountQuery,
+};
+use boomerang_model::tasks::TaskFilter;
 use boomerang_model::times::{Instant, MS_MAX, Span};
 use boomerang_wire::proto::{
-    ActivityRequest, CountTasksRequest, ListTasksRequest, count_tasks_response,
+    CountTasksRequest, GetActivityRequest, ListTasksRequest, count_tasks_response,
 };
 
 use crate::rest::Rest;
@@ -24,7 +26,7 @@ const BUCKET_MS_MAX: u64 = 366 * 24 * 3_600_000;
     responses((status = 200, description = "Activity during the last minute", body = Activity), ErrorResponses)
 )]
 pub(crate) async fn activity(caller: HttpCaller) -> Result<Response, Failure> {
-    Ok(ok(&Activity::from(caller.call(ActivityRequest {}).await?)))
+    Ok(ok(&Activity::from(caller.call(GetActivityRequest {}).await?)))
 }
 
 /// Count tasks
@@ -35,13 +37,13 @@ pub(crate) async fn activity(caller: HttpCaller) -> Result<Response, Failure> {
 /// A task with an attempt in flight may also be counted as scheduled or retrying. Internal tasks,
 /// such as copies of dead letters, may be included.
 #[boomerang_openapi::endpoint(
-    get, path = "/v1/tasks/count", tag = "tasks", operation_id = "count_tasks", params(Filter, TaskCountQuery),
+    get, path = "/v1/tasks/count", tag = "tasks", operation_id = "count_tasks", params(TaskFilter, TaskCountQuery),
     responses((status = 200, description = "The number of matching tasks", body = TaskCount), ErrorResponses)
 )]
 pub(crate) async fn count(
     extract::State(rest): extract::State<Rest>,
     caller: HttpCaller,
-    FilterQuery(filter, query): FilterQuery<Filter, TaskCountQuery>,
+    FilterQuery(filter, query): FilterQuery<TaskFilter, TaskCountQuery>,
 ) -> Result<Response, Failure> {
     let (buckets, bucket_ms, default_from_ms) = match (query.buckets, query.bucket) {
         (None, None) => (0, 0, 0),
@@ -60,9 +62,9 @@ pub(crate) async fn count(
     let response =
         caller.call(CountTasksRequest { filter, buckets, bucket_ms, ..Default::default() }).await?;
     let accuracy = match response.accuracy() {
-        count_tasks_response::Accuracy::Exact => Accuracy::Exact,
-        count_tasks_response::Accuracy::Estimated => Accuracy::Estimated,
-        count_tasks_response::Accuracy::AtLeast => Accuracy::AtLeast,
+        count_tasks_response::Accuracy::Exact => CountAccuracy::Exact,
+        count_tasks_response::Accuracy::Estimated => CountAccuracy::Estimated,
+        count_tasks_response::Accuracy::AtLeast => CountAccuracy::AtLeast,
     };
     let edge = |n: u64| Instant(from_ms.saturating_add(n * bucket_ms).min(MS_MAX));
     let buckets = (0..).zip(response.buckets).map(|(n, count)| DueBucket {

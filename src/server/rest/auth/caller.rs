@@ -475,9 +475,9 @@ impl HttpCaller {
         self.long_polls.try_acquire().ok()
     }
 
-    /// Adds `tasks` to the metric of rejected registrations.
+    /// Adds `tasks` to the metric of rejected create requests.
     pub fn count_rejected(&self, tasks: usize) {
-        self.rest.service.metrics().registrations_rejected.inc_by(tasks as u64);
+        self.rest.service.metrics().tasks_rejected.inc_by(tasks as u64);
     }
 
     /// Changes whenever this node records an event.

@@ -3,15 +3,16 @@
 use axum::http::StatusCode;
 use axum::response::Response;
 use boomerang_model::auth::{
-    Audit, Client, ClientGone, Clients, Entry, Key, KeyFilter, KeyMade, Keys, Namespace,
-    Namespaces, NewClient, NewKey, NewNamespace, RemoveClientQuery, TasksLeft,
+    ApiKey, ApiKeyCreated, ApiKeys, AuditEntries, AuditEntry, ClientAccount, ClientAccounts,
+    ClientDeleted, ClientSettings, KeyFilter, Namespace, Namespaces, NewApiKey, NewNamespace,
+    RemoveClientQuery, TasksLeft,
 };
 use boomerang_model::times::Instant;
 use boomerang_model::{Page, page_cursor, page_limit};
 use boomerang_wire::proto::client_deregistration_request::Tasks;
 use boomerang_wire::proto::{
-    ApiKeyRevocation, ClientDeregistrationRequest, ListApiKeysRequest, ListAuditRequest,
-    ListClientsRequest, ListNamespacesRequest,
+    ClientDeregistrationRequest, ListApiKeysRequest, ListAuditRequest, ListClientsRequest,
+    ListNamespacesRequest, RevokeApiKeyRequest,
 };
 
 use super::caller::{HttpCaller, NamespaceParam};
@@ -24,7 +25,7 @@ use crate::rest::json::{Json, Path, Query, json_response, ok};
 /// all clients.
 #[boomerang_openapi::endpoint(
     get, path = "/v1/clients", tag = "access", operation_id = "list_clients", params(Page),
-    responses((status = 200, description = "A page of clients, sorted by name", body = Clients), ErrorResponses)
+    responses((status = 200, description = "A page of clients, sorted by name", body = ClientAccounts), ErrorResponses)
 )]
 pub(crate) async fn clients(
     caller: HttpCaller,
@@ -32,8 +33,8 @@ pub(crate) async fn clients(
 ) -> Result<Response, Failure> {
     let (limit, next_token) = (page_limit(page.limit)?, page.cursor.unwrap_or_default());
     let response = caller.call(ListClientsRequest { limit, next_token }).await?;
-    Ok(ok(&Clients {
-        clients: response.clients.into_iter().map(Client::from).collect(),
+    Ok(ok(&ClientAccounts {
+        clients: response.clients.into_iter().map(ClientAccount::from).collect(),
         next: page_cursor(response.next_token),
     }))
 }
@@ -43,13 +44,13 @@ pub(crate) async fn clients(
 /// Replaces all settings of an existing client and ends its sessions.
 #[boomerang_openapi::endpoint(
     put, path = "/v1/clients/{name}", tag = "access", operation_id = "put_client",
-    params(("name" = String, Path, description = "Client name, used to authenticate", example = "orders"), NamespaceParam), request_body = NewClient,
+    params(("name" = String, Path, description = "Client name, used to authenticate", example = "orders"), NamespaceParam), request_body = ClientSettings,
     responses((status = 204, description = "The client was created or replaced"), ErrorResponses)
 )]
 pub(crate) async fn put_client(
     caller: HttpCaller,
     Path(name): Path<String>,
-    Json(client): Json<NewClient>,
+    Json(client): Json<ClientSettings>,
 ) -> Result<StatusCode, Failure> {
     caller.call(client.into_message(name)?).await?;
     Ok(StatusCode::NO_CONTENT)
@@ -59,7 +60,7 @@ pub(crate) async fn put_client(
 #[boomerang_openapi::endpoint(
     delete, path = "/v1/clients/{name}", tag = "access", operation_id = "delete_client",
     params(("name" = String, Path, description = "Client name", example = "orders"), RemoveClientQuery),
-    responses((status = 200, description = "The client was deleted", body = ClientGone), ErrorResponses)
+    responses((status = 200, description = "The client was deleted", body = ClientDeleted), ErrorResponses)
 )]
 pub(crate) async fn remove_client(
     caller: HttpCaller,
@@ -67,19 +68,19 @@ pub(crate) async fn remove_client(
     Query(query): Query<RemoveClientQuery>,
 ) -> Result<Response, Failure> {
     let tasks = match query.tasks {
-        None => Tasks::Ask,
+        None => Tasks::Reject,
         Some(TasksLeft::Keep) => Tasks::Keep,
         Some(TasksLeft::Cancel) => Tasks::Cancel,
     };
     let response =
         caller.call(ClientDeregistrationRequest { client_id: name, tasks: tasks.into() }).await?;
-    Ok(ok(&ClientGone { tasks: response.tasks, more: response.more }))
+    Ok(ok(&ClientDeleted { tasks: response.tasks, more: response.more }))
 }
 
 /// List API keys
 #[boomerang_openapi::endpoint(
     get, path = "/v1/keys", tag = "access", operation_id = "list_keys", params(KeyFilter),
-    responses((status = 200, description = "A page of API keys, sorted by ID", body = Keys), ErrorResponses)
+    responses((status = 200, description = "A page of API keys, sorted by ID", body = ApiKeys), ErrorResponses)
 )]
 pub(crate) async fn keys(
     caller: HttpCaller,
@@ -91,23 +92,23 @@ pub(crate) async fn keys(
         next_token: filter.cursor.unwrap_or_default(),
     };
     let response = caller.call_paged(request).await?;
-    Ok(ok(&Keys {
-        keys: response.keys.into_iter().map(Key::from).collect(),
+    Ok(ok(&ApiKeys {
+        keys: response.keys.into_iter().map(ApiKey::from).collect(),
         next: page_cursor(response.next_token),
     }))
 }
 
 /// Create an API key
 #[boomerang_openapi::endpoint(
-    post, path = "/v1/keys", tag = "access", operation_id = "create_key", params(NamespaceParam), request_body = NewKey,
-    responses((status = 201, description = "The new key. Store it now: it cannot be retrieved again", body = KeyMade), ErrorResponses)
+    post, path = "/v1/keys", tag = "access", operation_id = "create_key", params(NamespaceParam), request_body = NewApiKey,
+    responses((status = 201, description = "The new key. Store it now: it cannot be retrieved again", body = ApiKeyCreated), ErrorResponses)
 )]
 pub(crate) async fn create_key(
     caller: HttpCaller,
-    Json(key): Json<NewKey>,
+    Json(key): Json<NewApiKey>,
 ) -> Result<Response, Failure> {
     let created = caller.call(key.into_message()).await?;
-    let created = KeyMade {
+    let created = ApiKeyCreated {
         id: created.key_id,
         key: created.key,
         expires: Instant::unless_zero(created.expires_at_ms),
@@ -125,7 +126,7 @@ pub(crate) async fn revoke_key(
     caller: HttpCaller,
     Path(id): Path<String>,
 ) -> Result<StatusCode, Failure> {
-    caller.call(ApiKeyRevocation { key_id: id }).await?;
+    caller.call(RevokeApiKeyRequest { key_id: id }).await?;
     Ok(StatusCode::NO_CONTENT)
 }
 
@@ -163,7 +164,7 @@ pub(crate) async fn put_namespace(
 /// Returns the newest entries first.
 #[boomerang_openapi::endpoint(
     get, path = "/v1/audit", tag = "access", operation_id = "list_audit", params(Page),
-    responses((status = 200, description = "A page of audit log entries", body = Audit), ErrorResponses)
+    responses((status = 200, description = "A page of audit log entries", body = AuditEntries), ErrorResponses)
 )]
 pub(crate) async fn audit(
     caller: HttpCaller,
@@ -173,5 +174,8 @@ pub(crate) async fn audit(
     let before = before.map_err(|_| Failure::invalid("cursor: must come from a previous page"))?;
     let response = caller.call(ListAuditRequest { before, limit: page_limit(page.limit)? }).await?;
     let next = (response.next_before > 0).then(|| response.next_before.to_string());
-    Ok(ok(&Audit { entries: response.entries.into_iter().map(Entry::from).collect(), next }))
+    Ok(ok(&AuditEntries {
+        entries: response.entries.into_iter().map(AuditEntry::from).collect(),
+        next,
+    }))
 }

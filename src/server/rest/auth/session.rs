@@ -6,7 +6,7 @@ use axum::http::request::Parts;
 use axum::response::{AppendHeaders, IntoResponse, Redirect, Response};
 use boomerang_core::Permission;
 use boomerang_model::auth::{
-    Credentials, LoginWays, OidcCallbackQuery, OidcLoginQuery, Rights, Session,
+    LoginCredentials, LoginMethods, OidcCallbackQuery, OidcLoginQuery, Permissions, Session,
 };
 use boomerang_model::times::Instant;
 use boomerang_service::auth::sessions;
@@ -32,10 +32,10 @@ const ROUTE_BYTES_MAX: usize = 1024;
 /// List login methods
 #[boomerang_openapi::endpoint(
     get, path = "/v1/login", tag = "session", operation_id = "list_login_methods", security(()),
-    responses((status = 200, description = "The methods available in addition to passwords and API keys", body = LoginWays))
+    responses((status = 200, description = "The methods available in addition to passwords and API keys", body = LoginMethods))
 )]
 pub(crate) async fn login_methods(State(rest): State<Rest>) -> Response {
-    ok(&LoginWays { open: rest.service.login().is_open(), oidc: provider(&rest).is_ok() })
+    ok(&LoginMethods { open: rest.service.login().is_open(), oidc: provider(&rest).is_ok() })
 }
 
 fn session_response(
@@ -53,9 +53,9 @@ fn session_response(
         namespace: current.map(|(name, _)| name.to_string()).unwrap_or_default(),
         namespaces: namespaces.keys().map(ToString::to_string).collect(),
         roles: caller.roles.iter().map(|role| role.to_string()).collect(),
-        rights: Rights {
-            register: is_allowed(Permission::Register),
-            see: caller.roles.extent_of(Permission::See).into(),
+        rights: Permissions {
+            register: is_allowed(Permission::Create),
+            see: caller.roles.extent_of(Permission::Read).into(),
             change: caller.roles.extent_of(Permission::Change).into(),
             edit_content: caller
                 .permission_to_change(true)
@@ -65,7 +65,7 @@ fn session_response(
             work: is_allowed(Permission::Work),
             operate: is_allowed(Permission::Operate),
             administer: is_allowed(Permission::Administer),
-            steer: is_allowed(Permission::Steer),
+            steer: is_allowed(Permission::ManageCluster),
         },
         expires: login.map(|login| Instant(login.expires_ms())),
     }))
@@ -100,7 +100,7 @@ fn check_logins_enabled(rest: &Rest) -> Result<(), Problem> {
 /// and every state-changing request that uses the cookie, must have an `Origin` header that matches
 /// the node's own origin.
 #[boomerang_openapi::endpoint(
-    post, path = "/v1/session", tag = "session", operation_id = "log_in", security(()), request_body = Credentials,
+    post, path = "/v1/session", tag = "session", operation_id = "log_in", security(()), request_body = LoginCredentials,
     responses((status = 200, description = "The new session. The response sets the login cookie", body = Session), ErrorResponses)
 )]
 pub(crate) async fn log_in(
@@ -112,9 +112,11 @@ pub(crate) async fn log_in(
     check_logins_enabled(&rest)?;
     check_same_origin(&rest, &parts)?;
     let body = read_body(body, CREDENTIALS_BYTES_MAX).await?;
-    let Json(credentials) =
-        Json::<Credentials>::from_request(Request::from_parts(parts.clone(), body.into()), &rest)
-            .await?;
+    let Json(credentials) = Json::<LoginCredentials>::from_request(
+        Request::from_parts(parts.clone(), body.into()),
+        &rest,
+    )
+    .await?;
     let handshake = match (credentials.client, credentials.password, credentials.key) {
         (Some(client_id), Some(password), None) => {
             AuthHandshake { client_id, password, ..Default::default() }

@@ -5,15 +5,15 @@ use std::time::Duration;
 use axum::response::Response;
 use boomerang_model::jobs::LeasePath;
 use boomerang_model::jobs::leases::{
-    AttemptEnd, AttemptEnded, Claim, Extended, Heartbeat, Lease, Leases, QueuePoll, ReportItem,
-    ReportResults, WorkerPoll, WorkerReport, stored_bytes,
+    AttemptEnd, AttemptEnded, JobClaim, Lease, LeaseExtended, LeaseHeartbeat, Leases, QueuePoll,
+    ReportItem, ReportResults, WorkerPoll, WorkerReport, stored_bytes,
 };
 use boomerang_model::jobs::queues::QueuePath;
 use boomerang_model::jobs::workers::WorkerPath;
 use boomerang_model::times::Instant;
 use boomerang_service::problem::Problem;
 use boomerang_wire::proto::finish_job_request::Outcome;
-use boomerang_wire::proto::{FinishJobRequest, HeartbeatRequest, PollRequest};
+use boomerang_wire::proto::{FinishJobRequest, HeartbeatJobRequest, PollQueuesRequest};
 use futures::StreamExt;
 use futures::stream::FuturesUnordered;
 use tokio_util::sync::CancellationToken;
@@ -37,7 +37,7 @@ async fn claim_jobs(
     if poll.slots == Some(0) {
         return Err(Failure::invalid("slots: must be at least 1"));
     }
-    let request = PollRequest {
+    let request = PollQueuesRequest {
         queues: poll.queues,
         worker_id,
         slots: poll.slots.unwrap_or(1),
@@ -99,19 +99,19 @@ pub(crate) async fn poll_queues(
 /// Fails with `stale_lease` if this worker no longer holds the job.
 #[boomerang_openapi::endpoint(
     post, path = "/v1/jobs/{id}/heartbeat", tag = "leases", operation_id = "heartbeat_job",
-    params(LeasePath, NamespaceParam), request_body = Heartbeat,
-    responses((status = 200, description = "The extended lease, as replicated", body = Extended), ErrorResponses)
+    params(LeasePath, NamespaceParam), request_body = LeaseHeartbeat,
+    responses((status = 200, description = "The extended lease, as replicated", body = LeaseExtended), ErrorResponses)
 )]
 pub(crate) async fn heartbeat(
     caller: HttpCaller,
     Path(job): Path<LeasePath>,
-    Json(body): Json<Heartbeat>,
+    Json(body): Json<LeaseHeartbeat>,
 ) -> Result<Response, Failure> {
     let progress = stored_bytes("progress", body.progress, body.progress_base64)?;
     let lease =
-        caller.call(HeartbeatRequest { job_id: job.id, token: body.token, progress }).await?;
+        caller.call(HeartbeatJobRequest { job_id: job.id, token: body.token, progress }).await?;
     let lease_until = Instant(lease.lease_until_ms);
-    Ok(ok(&Extended { valid_for_ms: lease.valid_for_ms, lease_until, cancel: lease.cancel }))
+    Ok(ok(&LeaseExtended { valid_for_ms: lease.valid_for_ms, lease_until, cancel: lease.cancel }))
 }
 
 async fn end_attempt(
@@ -179,7 +179,7 @@ pub(crate) async fn report(
         }
     };
     let claim_next = async {
-        let Some(Claim { queues, slots, free }) = claim else { return Vec::new() };
+        let Some(JobClaim { queues, slots, free }) = claim else { return Vec::new() };
         let poll = WorkerPoll { queues, slots, wait: None, free };
         let claimed = claim_jobs(caller, worker.id, poll).await;
         let leases = claimed.map(|claimed| claimed.leases).unwrap_or_default();

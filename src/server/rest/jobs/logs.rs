@@ -9,12 +9,14 @@ use axum::http::{HeaderMap, StatusCode};
 use axum::response::{IntoResponse, Response};
 use boomerang_model::common::KEY_PREFIX;
 use boomerang_model::error::ProblemDetails;
-use boomerang_model::jobs::logs::{Log, LogAppend, LogRange};
+use boomerang_model::jobs::logs::{JobLog, LogAppend, LogRange};
 use boomerang_model::jobs::{JobPath, LeasePath, job_reference};
 use boomerang_model::json::text_or_base64;
 use boomerang_service::problem::Problem;
 use boomerang_wire::proto;
-use boomerang_wire::proto::{AppendLogRequest, GetJobRequest, ReadLogRequest, ReadLogResponse};
+use boomerang_wire::proto::{
+    AppendJobLogRequest, GetJobRequest, ReadJobLogRequest, ReadJobLogResponse,
+};
 use futures::stream;
 use futures::stream::{BoxStream, StreamExt};
 use serde_json::json;
@@ -55,7 +57,12 @@ pub(crate) async fn append(
     }
     caller
         .without_redirect()
-        .call(AppendLogRequest { job_id: job.id, token: body.token, offset: body.offset, chunks })
+        .call(AppendJobLogRequest {
+            job_id: job.id,
+            token: body.token,
+            offset: body.offset,
+            chunks,
+        })
         .await?;
     Ok(StatusCode::NO_CONTENT)
 }
@@ -72,7 +79,7 @@ pub(crate) async fn append(
     get, path = "/v1/jobs/{id}/logs", tag = "jobs", operation_id = "read_job_log",
     params(JobPath, LogRange, ("Last-Event-ID" = Option<String>, Header, description = "For streams: resume after the event with this ID")),
     responses(
-        (status = 200, description = "A range of the log, or an event stream", content((Log = "application/json"), (String = "text/event-stream"))),
+        (status = 200, description = "A range of the log, or an event stream", content((JobLog = "application/json"), (String = "text/event-stream"))),
         ErrorResponses,
     )
 )]
@@ -83,7 +90,7 @@ pub(crate) async fn read(
     Query(range): Query<LogRange>,
 ) -> Result<Response, Failure> {
     let caller = caller.without_redirect();
-    let mut request = ReadLogRequest {
+    let mut request = ReadJobLogRequest {
         job_id: job_reference(job.id, range.queue.as_deref())?,
         claim: range.claim.unwrap_or(0),
         offset: range.offset.unwrap_or(0),
@@ -91,7 +98,7 @@ pub(crate) async fn read(
         wait_ms: wait_ms(range.wait)?,
     };
     if !header(&headers, ACCEPT.as_str())?.contains(EVENT_STREAM) {
-        return Ok(ok(&Log::from(read_log(&caller, request).await?)));
+        return Ok(ok(&JobLog::from(read_log(&caller, request).await?)));
     }
     let last_event_id = header(&headers, LAST_EVENT_ID)?;
     if !last_event_id.is_empty() {
@@ -109,11 +116,11 @@ fn parse_event_id(id: &str) -> Option<(u32, u64)> {
     Some((claim.parse().ok()?, offset.parse().ok()?))
 }
 
-fn format_event(response: Result<ReadLogResponse, Failure>) -> String {
+fn format_event(response: Result<ReadJobLogResponse, Failure>) -> String {
     match response {
         Ok(response) if is_keepalive(&response) => ":\n\n".to_owned(),
         Ok(response) => {
-            let log = Log::from(response);
+            let log = JobLog::from(response);
             format!("id: {}:{}\nevent: log\ndata: {}\n\n", log.claim, log.next_offset, json!(log))
         }
         Err(failure) => {
@@ -123,7 +130,7 @@ fn format_event(response: Result<ReadLogResponse, Failure>) -> String {
 }
 
 /// Returns true if the response contains neither data nor the end of the log.
-pub(crate) fn is_keepalive(response: &ReadLogResponse) -> bool {
+pub(crate) fn is_keepalive(response: &ReadJobLogResponse) -> bool {
     response.chunks.is_empty() && !response.ended
 }
 
@@ -134,18 +141,18 @@ pub(crate) fn is_keepalive(response: &ReadLogResponse) -> bool {
 /// extra memory. An invalid request fails before the stream starts.
 pub(crate) async fn follow(
     caller: HttpCaller,
-    mut request: ReadLogRequest,
-) -> Result<BoxStream<'static, Result<ReadLogResponse, Failure>>, Failure> {
+    mut request: ReadJobLogRequest,
+) -> Result<BoxStream<'static, Result<ReadJobLogResponse, Failure>>, Failure> {
     let _permit = StreamPermit::acquire(caller.stream_limiter(), caller.client())?;
     // Resolve a key once: it can pass to another job while the stream is open.
     if request.job_id.starts_with(KEY_PREFIX) {
         let get = GetJobRequest { job_id: request.job_id.clone(), ..Default::default() };
         request.job_id = caller.call(get).await?.job.ok_or_else(Failure::incomplete)?.job_id;
     }
-    let first = caller.call(ReadLogRequest { wait_ms: 0, ..request.clone() }).await?;
+    let first = caller.call(ReadJobLogRequest { wait_ms: 0, ..request.clone() }).await?;
     let follower = LogFollower {
         caller,
-        request: ReadLogRequest { wait_ms: KEEPALIVE_INTERVAL_MS, ..request },
+        request: ReadJobLogRequest { wait_ms: KEEPALIVE_INTERVAL_MS, ..request },
         _permit,
     };
     let rest = stream::unfold(follower.advance(&first), |follower| async move {
@@ -160,21 +167,21 @@ pub(crate) async fn follow(
 /// State of a log stream. `request` is the next read.
 struct LogFollower {
     caller: HttpCaller,
-    request: ReadLogRequest,
+    request: ReadJobLogRequest,
     _permit: StreamPermit,
 }
 
 impl LogFollower {
     /// Advances past `response` and pins the stream to the attempt that `response` came from.
     /// Returns `None` at the end of the log.
-    fn advance(mut self, response: &ReadLogResponse) -> Option<Self> {
+    fn advance(mut self, response: &ReadJobLogResponse) -> Option<Self> {
         if response.claim > 0 {
             (self.request.claim, self.request.offset) = (response.claim, response.next_offset);
         }
         (!response.ended).then_some(self)
     }
 
-    async fn read(&self) -> Result<ReadLogResponse, Failure> {
+    async fn read(&self) -> Result<ReadJobLogResponse, Failure> {
         self.caller.check_authenticated()?;
         let result = tokio::select! {
             biased;
@@ -185,7 +192,7 @@ impl LogFollower {
             result = self.caller.call(self.request.clone()) => result,
         };
         let response = match result {
-            Err(failure) if failure.is_transient() => ReadLogResponse::default(),
+            Err(failure) if failure.is_transient() => ReadJobLogResponse::default(),
             result => result?,
         };
         if is_keepalive(&response) {

@@ -11,16 +11,16 @@ use axum::response::Response;
 use boomerang_core::QueueName;
 use boomerang_model::common::{Reschedule, Rescheduled};
 use boomerang_model::jobs::{
-    AttemptFilter, AttemptReport, DEFAULT_QUEUE, Filter, Job, JobAttempt, JobAttempts,
-    JobBatchItem, JobCancelled, JobPath, JobQuery, JobResult, JobRetried, JobState, Jobs, NewJob,
-    NewJobs, Submitted, SubmittedJobs, Wait, job_reference,
+    AttemptFilter, AttemptReport, DEFAULT_QUEUE, Job, JobAttempt, JobAttempts, JobBatchItem,
+    JobBatchResult, JobCancelled, JobCreated, JobFilter, JobPath, JobQuery, JobResult, JobRetried,
+    JobState, Jobs, NewJob, NewJobs, Wait, job_reference,
 };
 use boomerang_model::times::{Instant, Span};
 use boomerang_model::{Page, page_cursor};
 use boomerang_service::problem::Problem;
 use boomerang_wire::proto;
 use boomerang_wire::proto::{
-    CancelJobRequest, GetJobRequest, ListJobsRequest, RetryJobRequest, SubmitJobsRequest,
+    CancelJobRequest, CreateJobsRequest, GetJobRequest, ListJobsRequest, RetryJobRequest,
 };
 
 use super::auth::caller::{HttpCaller, NamespaceParam, TraceParam};
@@ -78,8 +78,8 @@ pub(crate) async fn submit_one(
     caller: &HttpCaller,
     queue: &str,
     job: proto::NewJob,
-) -> Result<proto::SubmittedJob, Failure> {
-    let request = SubmitJobsRequest { queue: queue.to_owned(), jobs: vec![job] };
+) -> Result<proto::JobCreated, Failure> {
+    let request = CreateJobsRequest { queue: queue.to_owned(), jobs: vec![job] };
     let mut stored = caller.call(request).await.map_err(|failure| failure.strip_path("jobs[0]"))?;
     Ok(Problem::check_response(stored.jobs.pop().ok_or_else(Failure::incomplete)?)?)
 }
@@ -93,8 +93,8 @@ pub(crate) async fn submit_one(
         ("X-Correlation-Id" = Option<String>, Header, description = "Default `correlation_id`, used if the job has none"), TraceParam),
     request_body = NewJob,
     responses(
-        (status = 201, description = "The job was stored", body = Submitted, headers(("Location" = String, description = "Path of the job"))),
-        (status = 200, description = "A job with the same `idempotency_key` or `key` was returned or replaced", body = Submitted),
+        (status = 201, description = "The job was stored", body = JobCreated, headers(("Location" = String, description = "Path of the job"))),
+        (status = 200, description = "A job with the same `idempotency_key` or `key` was returned or replaced", body = JobCreated),
         ErrorResponses,
     )
 )]
@@ -106,7 +106,7 @@ pub(super) async fn create(
     take_idempotency_key(&headers, &mut job.idempotency_key)?;
     let (caller, queue) = (caller.without_redirect(), queue_name(job.queue.as_deref())?);
     let job = job.into_message(header(&headers, CORRELATION_ID)?)?;
-    let job = Submitted::from(submit_one(&caller, queue.as_str(), job).await?);
+    let job = JobCreated::from(submit_one(&caller, queue.as_str(), job).await?);
     Ok(created(format!("/v1/jobs/{}", job.id), job.duplicate || job.replaced, &job))
 }
 
@@ -115,7 +115,7 @@ pub(super) async fn create(
 /// The `X-Correlation-Id` and `traceparent` headers apply to every job in the batch.
 #[boomerang_openapi::endpoint(
     post, path = "/v1/jobs/batch", tag = "jobs", operation_id = "create_jobs", params(NamespaceParam, TraceParam), request_body = NewJobs,
-    responses((status = 200, description = "The result for each job", body = SubmittedJobs), ErrorResponses)
+    responses((status = 200, description = "The result for each job", body = JobBatchResult), ErrorResponses)
 )]
 pub(super) async fn create_batch(
     caller: HttpCaller,
@@ -137,7 +137,7 @@ pub(super) async fn create_batch(
         };
         jobs.push(message.map_err(|failure| failure.prefix_path(&format!("jobs[{position}]")))?);
     }
-    let responses = caller.without_redirect().call(SubmitJobsRequest { queue, jobs }).await?.jobs;
+    let responses = caller.without_redirect().call(CreateJobsRequest { queue, jobs }).await?.jobs;
     let results = responses.into_iter().map(|response| match Problem::check_response(response) {
         Ok(response) => JobBatchItem::Submitted(response.into()),
         Err(problem) => JobBatchItem::Rejected { problem: Failure::from(problem).into() },
@@ -145,7 +145,7 @@ pub(super) async fn create_batch(
     let results: Vec<_> = results.collect();
     let rejected =
         results.iter().filter(|result| matches!(result, JobBatchItem::Rejected { .. })).count();
-    Ok(ok(&SubmittedJobs { results, rejected }))
+    Ok(ok(&JobBatchResult { results, rejected }))
 }
 
 /// List jobs
@@ -153,15 +153,15 @@ pub(super) async fn create_batch(
 /// Returns the newest first. A client with only the worker role may use `state=running` to list the
 /// jobs that it has claimed.
 #[boomerang_openapi::endpoint(
-    get, path = "/v1/jobs", tag = "jobs", operation_id = "list_jobs", params(Filter, Page),
+    get, path = "/v1/jobs", tag = "jobs", operation_id = "list_jobs", params(JobFilter, Page),
     responses((status = 200, description = "A page of jobs", body = Jobs), ErrorResponses)
 )]
 pub(super) async fn list(
     caller: HttpCaller,
-    FilterQuery(filter, page): FilterQuery<Filter, Page>,
+    FilterQuery(filter, page): FilterQuery<JobFilter, Page>,
 ) -> Result<Response, Failure> {
     let (limit, next_token) = page.into_limit_and_token()?;
-    let request = ListJobsRequest { with_work: true, limit, next_token, ..filter.into_message() };
+    let request = ListJobsRequest { with_input: true, limit, next_token, ..filter.into_message() };
     let page = caller.without_redirect().call_paged(request).await?;
     Ok(ok(&Jobs {
         jobs: page.jobs.into_iter().map(Job::from).collect(),

@@ -4,11 +4,11 @@
 use axum::http::StatusCode;
 use axum::response::Response;
 use boomerang_model::jobs::workers::{
-    Drain, Worker, WorkerLoad, WorkerOrders, WorkerPath, WorkerProfile, Workers,
+    Drain, Worker, WorkerInstructions, WorkerLoad, WorkerPath, WorkerProfile, Workers,
 };
 use boomerang_model::{Page, page_cursor, page_limit};
 use boomerang_wire::proto;
-use boomerang_wire::proto::{DrainWorkerRequest, ListWorkersRequest, WorkerHeartbeatRequest};
+use boomerang_wire::proto::{DrainWorkerRequest, HeartbeatWorkerRequest, ListWorkersRequest};
 
 use crate::rest::auth::caller::{HttpCaller, NamespaceParam};
 use crate::rest::error::{ErrorResponses, Failure};
@@ -49,13 +49,13 @@ pub(crate) async fn show(
 
 async fn send_heartbeat(
     caller: &HttpCaller,
-    request: WorkerHeartbeatRequest,
+    request: HeartbeatWorkerRequest,
 ) -> Result<Response, Failure> {
     let response = caller
         .call(request)
         .await
         .map_err(|failure| failure.strip_path("profile").strip_path("load"))?;
-    Ok(ok(&WorkerOrders { state: response.state().into(), terminate: response.terminate }))
+    Ok(ok(&WorkerInstructions { state: response.state().into(), terminate: response.terminate }))
 }
 
 /// Register a worker
@@ -65,7 +65,7 @@ async fn send_heartbeat(
 #[boomerang_openapi::endpoint(
     put, path = "/v1/workers/{id}", tag = "workers", operation_id = "register_worker",
     params(WorkerPath, NamespaceParam), request_body = WorkerProfile,
-    responses((status = 200, description = "The worker is registered", body = WorkerOrders), ErrorResponses)
+    responses((status = 200, description = "The worker is registered", body = WorkerInstructions), ErrorResponses)
 )]
 pub(crate) async fn register(
     caller: HttpCaller,
@@ -85,7 +85,7 @@ pub(crate) async fn register(
     });
     send_heartbeat(
         &caller,
-        WorkerHeartbeatRequest { worker_id: worker.id, profile, ..Default::default() },
+        HeartbeatWorkerRequest { worker_id: worker.id, profile, ..Default::default() },
     )
     .await
 }
@@ -97,7 +97,7 @@ pub(crate) async fn register(
 #[boomerang_openapi::endpoint(
     post, path = "/v1/workers/{id}/heartbeat", tag = "workers", operation_id = "heartbeat_worker",
     params(WorkerPath, NamespaceParam), request_body = WorkerLoad,
-    responses((status = 200, description = "Whether the worker should continue, drain or terminate", body = WorkerOrders), ErrorResponses)
+    responses((status = 200, description = "Whether the worker should continue, drain or terminate", body = WorkerInstructions), ErrorResponses)
 )]
 pub(crate) async fn heartbeat(
     caller: HttpCaller,
@@ -108,7 +108,7 @@ pub(crate) async fn heartbeat(
     let load = Some(proto::WorkerLoad { cpu_millis, memory_bytes, job_ids });
     send_heartbeat(
         &caller,
-        WorkerHeartbeatRequest { worker_id: worker.id, load, ..Default::default() },
+        HeartbeatWorkerRequest { worker_id: worker.id, load, ..Default::default() },
     )
     .await
 }
@@ -125,7 +125,7 @@ pub(crate) async fn leave(
     Path(worker): Path<WorkerPath>,
 ) -> Result<StatusCode, Failure> {
     caller
-        .call(WorkerHeartbeatRequest { worker_id: worker.id, leave: true, ..Default::default() })
+        .call(HeartbeatWorkerRequest { worker_id: worker.id, leave: true, ..Default::default() })
         .await?;
     Ok(StatusCode::NO_CONTENT)
 }

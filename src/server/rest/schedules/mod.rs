@@ -8,9 +8,13 @@ use axum::http::header::ETAG;
 use axum::http::{HeaderMap, StatusCode};
 use axum::response::{IntoResponse, Response};
 use boomerang_model::schedules::preview::NextTimes;
-use boomerang_model::schedules::{Change, NewSchedule, Put, Schedule, Schedules};
-use boomerang_model::tasks::occurrences::{Backfilled, History, NextTimesQuery, Past, Triggered};
-use boomerang_model::tasks::{Filter, PauseQuery, Paused, TaskPage};
+use boomerang_model::schedules::{
+    NewSchedule, Schedule, ScheduleChange, ScheduleStored, Schedules,
+};
+use boomerang_model::tasks::occurrences::{
+    BackfillRange, BackfillResult, NextTimesQuery, TaskHistory, TriggerResult,
+};
+use boomerang_model::tasks::{PauseQuery, PauseResult, TaskFilter, TaskPage};
 use boomerang_model::{Page, page_cursor};
 use boomerang_wire::proto::{CancellationRequest, GetTaskRequest, ListTasksRequest};
 
@@ -62,8 +66,8 @@ fn by_name(name: &str) -> String {
     params(("name" = String, Path, min_length = 1, max_length = 128, example = "nightly"), NamespaceParam, TraceParam),
     request_body = NewSchedule,
     responses(
-        (status = 201, description = "The schedule was created", body = Put),
-        (status = 200, description = "The schedule was replaced, or already had this definition", body = Put),
+        (status = 201, description = "The schedule was created", body = ScheduleStored),
+        (status = 200, description = "The schedule was replaced, or already had this definition", body = ScheduleStored),
         ErrorResponses,
     )
 )]
@@ -73,9 +77,12 @@ pub(super) async fn put(
     Json(schedule): Json<NewSchedule>,
 ) -> Result<Response, Failure> {
     let response = caller.call(schedule.into_message(name)?).await;
-    let put = Put::from(response.inspect_err(|_| caller.count_rejected(1))?);
-    let status =
-        if matches!(put.change, Change::Created) { StatusCode::CREATED } else { StatusCode::OK };
+    let put = ScheduleStored::from(response.inspect_err(|_| caller.count_rejected(1))?);
+    let status = if matches!(put.change, ScheduleChange::Created) {
+        StatusCode::CREATED
+    } else {
+        StatusCode::OK
+    };
     Ok(json_response(status, &put))
 }
 
@@ -84,12 +91,12 @@ pub(super) async fn put(
 /// Sorted by name, unless the filter implies another order. Schedules that have ended are listed
 /// only if `state` or `finished` selects them.
 #[boomerang_openapi::endpoint(
-    get, path = "/v1/schedules", tag = "schedules", operation_id = "list_schedules", params(Filter, TaskPage),
+    get, path = "/v1/schedules", tag = "schedules", operation_id = "list_schedules", params(TaskFilter, TaskPage),
     responses((status = 200, description = "A page of schedules", body = Schedules), ErrorResponses)
 )]
 pub(super) async fn list(
     caller: HttpCaller,
-    FilterQuery(filter, page): FilterQuery<Filter, TaskPage>,
+    FilterQuery(filter, page): FilterQuery<TaskFilter, TaskPage>,
 ) -> Result<Response, Failure> {
     let filter = ListTasksRequest { is_schedule: Some(true), ..filter.into_message() };
     let page = list_page(&caller, filter, page).await?;
@@ -137,7 +144,7 @@ pub(super) async fn remove(
 #[boomerang_openapi::endpoint(
     post, path = "/v1/schedules/{name}/pause", tag = "schedules", operation_id = "pause_schedule",
     params(("name" = String, Path, min_length = 1, max_length = 128, example = "nightly"), PauseQuery),
-    responses((status = 200, description = "The schedule is paused", body = Paused), ErrorResponses)
+    responses((status = 200, description = "The schedule is paused", body = PauseResult), ErrorResponses)
 )]
 pub(super) async fn pause(
     caller: HttpCaller,
@@ -151,7 +158,7 @@ pub(super) async fn pause(
 #[boomerang_openapi::endpoint(
     post, path = "/v1/schedules/{name}/resume", tag = "schedules", operation_id = "resume_schedule",
     params(("name" = String, Path, min_length = 1, max_length = 128, example = "nightly"), NamespaceParam),
-    responses((status = 200, description = "The schedule was resumed", body = Paused), ErrorResponses)
+    responses((status = 200, description = "The schedule was resumed", body = PauseResult), ErrorResponses)
 )]
 pub(super) async fn resume(
     caller: HttpCaller,
@@ -168,7 +175,7 @@ pub(super) async fn resume(
     post, path = "/v1/schedules/{name}/trigger", tag = "schedules", operation_id = "trigger_schedule",
     params(("name" = String, Path, min_length = 1, max_length = 128, example = "nightly"), NamespaceParam,
         ("Idempotency-Key" = Option<String>, Header, description = "Makes retries safe: for one day, requests with the same key return the same copy of a recurring task")),
-    responses((status = 200, description = "The task that is now due", body = Triggered), ErrorResponses)
+    responses((status = 200, description = "The task that is now due", body = TriggerResult), ErrorResponses)
 )]
 pub(super) async fn trigger(
     caller: HttpCaller,
@@ -182,7 +189,7 @@ pub(super) async fn trigger(
 #[boomerang_openapi::endpoint(
     get, path = "/v1/schedules/{name}/history", tag = "schedules", operation_id = "get_schedule_history",
     params(("name" = String, Path, min_length = 1, max_length = 128, example = "nightly"), Page),
-    responses((status = 200, description = "The outcomes of past occurrences of the task that currently has this name", body = History), ErrorResponses)
+    responses((status = 200, description = "The outcomes of past occurrences of the task that currently has this name", body = TaskHistory), ErrorResponses)
 )]
 pub(super) async fn history(
     caller: HttpCaller,
@@ -208,14 +215,14 @@ pub(super) async fn next_times(
 
 /// Backfill past occurrences of a schedule
 #[boomerang_openapi::endpoint(
-    post, path = "/v1/schedules/{name}/backfill", tag = "schedules", operation_id = "backfill_schedule", request_body = Past,
+    post, path = "/v1/schedules/{name}/backfill", tag = "schedules", operation_id = "backfill_schedule", request_body = BackfillRange,
     params(("name" = String, Path, min_length = 1, max_length = 128, example = "nightly"), NamespaceParam),
-    responses((status = 200, description = "The number of occurrences that are now due", body = Backfilled), ErrorResponses)
+    responses((status = 200, description = "The number of occurrences that are now due", body = BackfillResult), ErrorResponses)
 )]
 pub(super) async fn backfill(
     caller: HttpCaller,
     Path(name): Path<String>,
-    Json(range): Json<Past>,
+    Json(range): Json<BackfillRange>,
 ) -> Result<Response, Failure> {
     start_backfill(&caller, by_name(&name), range).await
 }

@@ -3,7 +3,7 @@
 use axum::response::Response;
 use boomerang_model::schedules::zones::{ZoneChanges, ZoneUpdate, Zones, ZonesUpdated};
 use boomerang_model::{Page, page_cursor, page_limit};
-use boomerang_wire::proto::{ListZoneChangesRequest, ZoneStatusRequest};
+use boomerang_wire::proto::{GetZonesRequest, ListZoneChangesRequest};
 
 use crate::rest::auth::caller::{HttpCaller, NamespaceParam};
 use crate::rest::error::{ErrorResponses, Failure};
@@ -15,7 +15,7 @@ use crate::rest::json::{Json, Query, ok};
     responses((status = 200, description = "The version of the time zone database, and the zone names", body = Zones), ErrorResponses)
 )]
 pub(crate) async fn status(caller: HttpCaller) -> Result<Response, Failure> {
-    Ok(ok(&Zones::from(caller.call(ZoneStatusRequest {}).await?)))
+    Ok(ok(&Zones::from(caller.call(GetZonesRequest {}).await?)))
 }
 
 /// Update the time zone database

@@ -6,11 +6,15 @@ use std::time::Duration;
 use axum::http::header::LOCATION;
 use axum::http::{HeaderMap, StatusCode};
 use axum::response::{IntoResponse, Response};
-use boomerang_model::tasks::bulk::{Bulk, BulkChange, BulkChanges, JobBulk, RunBulk};
+use boomerang_model::tasks::bulk::{
+    BulkChange, BulkChanges, JobBulkRequest, RunBulkRequest, TaskBulkRequest,
+};
 use boomerang_model::{Cursor, page_cursor};
 use boomerang_wire::proto;
 use boomerang_wire::proto::bulk_change::Action;
-use boomerang_wire::proto::{ListBulkRequest, StartBulkRequest, StopBulkRequest, bulk_change};
+use boomerang_wire::proto::{
+    ListBulkChangesRequest, StartBulkChangeRequest, StopBulkChangeRequest, bulk_change,
+};
 
 use super::{IDEMPOTENCY_KEY, header};
 use crate::rest::auth::caller::{HttpCaller, NamespaceParam};
@@ -37,10 +41,10 @@ enum StartResponses {
 async fn start(
     caller: HttpCaller,
     headers: &HeaderMap,
-    request: StartBulkRequest,
+    request: StartBulkChangeRequest,
 ) -> Result<Response, Failure> {
     let idempotency_key = header(headers, IDEMPOTENCY_KEY)?.to_owned();
-    let request = StartBulkRequest { idempotency_key, ..request };
+    let request = StartBulkChangeRequest { idempotency_key, ..request };
     let mut change = caller.call(request).await?.change.unwrap_or_default();
     let is_running = |change: &proto::BulkChange| change.state() == bulk_change::State::Running;
     let mut delays = POLL_DELAYS_MS.into_iter();
@@ -59,56 +63,56 @@ async fn start(
 
 /// Cancel tasks that match a filter
 #[boomerang_openapi::endpoint(
-    post, path = "/v1/tasks/cancel", tag = "bulk", operation_id = "cancel_tasks", request_body = Bulk,
+    post, path = "/v1/tasks/cancel", tag = "bulk", operation_id = "cancel_tasks", request_body = TaskBulkRequest,
     params(NamespaceParam, ("Idempotency-Key" = Option<String>, Header, description = "Makes retries safe: requests with the same key return the same bulk change")),
     responses(StartResponses, ErrorResponses)
 )]
 pub(crate) async fn cancel(
     caller: HttpCaller,
     headers: HeaderMap,
-    Json(body): Json<Bulk>,
+    Json(body): Json<TaskBulkRequest>,
 ) -> Result<Response, Failure> {
     start(caller, &headers, body.into_message(Action::Cancel)?).await
 }
 
 /// Retry tasks that match a filter
 #[boomerang_openapi::endpoint(
-    post, path = "/v1/tasks/retry", tag = "bulk", operation_id = "retry_tasks", request_body = Bulk,
+    post, path = "/v1/tasks/retry", tag = "bulk", operation_id = "retry_tasks", request_body = TaskBulkRequest,
     params(NamespaceParam, ("Idempotency-Key" = Option<String>, Header, description = "Makes retries safe: requests with the same key return the same bulk change")),
     responses(StartResponses, ErrorResponses)
 )]
 pub(crate) async fn retry(
     caller: HttpCaller,
     headers: HeaderMap,
-    Json(body): Json<Bulk>,
+    Json(body): Json<TaskBulkRequest>,
 ) -> Result<Response, Failure> {
     start(caller, &headers, body.into_message(Action::Retry)?).await
 }
 
 /// Pause tasks that match a filter
 #[boomerang_openapi::endpoint(
-    post, path = "/v1/tasks/pause", tag = "bulk", operation_id = "pause_tasks", request_body = Bulk,
+    post, path = "/v1/tasks/pause", tag = "bulk", operation_id = "pause_tasks", request_body = TaskBulkRequest,
     params(NamespaceParam, ("Idempotency-Key" = Option<String>, Header, description = "Makes retries safe: requests with the same key return the same bulk change")),
     responses(StartResponses, ErrorResponses)
 )]
 pub(crate) async fn pause(
     caller: HttpCaller,
     headers: HeaderMap,
-    Json(body): Json<Bulk>,
+    Json(body): Json<TaskBulkRequest>,
 ) -> Result<Response, Failure> {
     start(caller, &headers, body.into_message(Action::Pause)?).await
 }
 
 /// Resume tasks that match a filter
 #[boomerang_openapi::endpoint(
-    post, path = "/v1/tasks/resume", tag = "bulk", operation_id = "resume_tasks", request_body = Bulk,
+    post, path = "/v1/tasks/resume", tag = "bulk", operation_id = "resume_tasks", request_body = TaskBulkRequest,
     params(NamespaceParam, ("Idempotency-Key" = Option<String>, Header, description = "Makes retries safe: requests with the same key return the same bulk change")),
     responses(StartResponses, ErrorResponses)
 )]
 pub(crate) async fn resume(
     caller: HttpCaller,
     headers: HeaderMap,
-    Json(body): Json<Bulk>,
+    Json(body): Json<TaskBulkRequest>,
 ) -> Result<Response, Failure> {
     start(caller, &headers, body.into_message(Action::Resume)?).await
 }
@@ -117,70 +121,70 @@ pub(crate) async fn resume(
 ///
 /// Triggers each task once, like `POST /v1/tasks/{id}/trigger`.
 #[boomerang_openapi::endpoint(
-    post, path = "/v1/tasks/trigger", tag = "bulk", operation_id = "trigger_tasks", request_body = Bulk,
+    post, path = "/v1/tasks/trigger", tag = "bulk", operation_id = "trigger_tasks", request_body = TaskBulkRequest,
     params(NamespaceParam, ("Idempotency-Key" = Option<String>, Header, description = "Makes retries safe: requests with the same key return the same bulk change")),
     responses(StartResponses, ErrorResponses)
 )]
 pub(crate) async fn trigger(
     caller: HttpCaller,
     headers: HeaderMap,
-    Json(body): Json<Bulk>,
+    Json(body): Json<TaskBulkRequest>,
 ) -> Result<Response, Failure> {
     start(caller, &headers, body.into_message(Action::Trigger)?).await
 }
 
 /// Cancel jobs that match a filter
 #[boomerang_openapi::endpoint(
-    post, path = "/v1/jobs/cancel", tag = "bulk", operation_id = "cancel_jobs", request_body = JobBulk,
+    post, path = "/v1/jobs/cancel", tag = "bulk", operation_id = "cancel_jobs", request_body = JobBulkRequest,
     params(NamespaceParam, ("Idempotency-Key" = Option<String>, Header, description = "Makes retries safe: requests with the same key return the same bulk change")),
     responses(StartResponses, ErrorResponses)
 )]
 pub(crate) async fn cancel_jobs(
     caller: HttpCaller,
     headers: HeaderMap,
-    Json(body): Json<JobBulk>,
+    Json(body): Json<JobBulkRequest>,
 ) -> Result<Response, Failure> {
     start(caller, &headers, body.into_message(Action::Cancel)?).await
 }
 
 /// Retry jobs that match a filter
 #[boomerang_openapi::endpoint(
-    post, path = "/v1/jobs/retry", tag = "bulk", operation_id = "retry_jobs", request_body = JobBulk,
+    post, path = "/v1/jobs/retry", tag = "bulk", operation_id = "retry_jobs", request_body = JobBulkRequest,
     params(NamespaceParam, ("Idempotency-Key" = Option<String>, Header, description = "Makes retries safe: requests with the same key return the same bulk change")),
     responses(StartResponses, ErrorResponses)
 )]
 pub(crate) async fn retry_jobs(
     caller: HttpCaller,
     headers: HeaderMap,
-    Json(body): Json<JobBulk>,
+    Json(body): Json<JobBulkRequest>,
 ) -> Result<Response, Failure> {
     start(caller, &headers, body.into_message(Action::Retry)?).await
 }
 
 /// Cancel runs that match a filter
 #[boomerang_openapi::endpoint(
-    post, path = "/v1/runs/cancel", tag = "bulk", operation_id = "cancel_runs", request_body = RunBulk,
+    post, path = "/v1/runs/cancel", tag = "bulk", operation_id = "cancel_runs", request_body = RunBulkRequest,
     params(NamespaceParam, ("Idempotency-Key" = Option<String>, Header, description = "Makes retries safe: requests with the same key return the same bulk change")),
     responses(StartResponses, ErrorResponses)
 )]
 pub(crate) async fn cancel_runs(
     caller: HttpCaller,
     headers: HeaderMap,
-    Json(body): Json<RunBulk>,
+    Json(body): Json<RunBulkRequest>,
 ) -> Result<Response, Failure> {
     start(caller, &headers, body.into_message(Action::Cancel)?).await
 }
 
 /// Retry runs that match a filter
 #[boomerang_openapi::endpoint(
-    post, path = "/v1/runs/retry", tag = "bulk", operation_id = "retry_runs", request_body = RunBulk,
+    post, path = "/v1/runs/retry", tag = "bulk", operation_id = "retry_runs", request_body = RunBulkRequest,
     params(NamespaceParam, ("Idempotency-Key" = Option<String>, Header, description = "Makes retries safe: requests with the same key return the same bulk change")),
     responses(StartResponses, ErrorResponses)
 )]
 pub(crate) async fn retry_runs(
     caller: HttpCaller,
     headers: HeaderMap,
-    Json(body): Json<RunBulk>,
+    Json(body): Json<RunBulkRequest>,
 ) -> Result<Response, Failure> {
     start(caller, &headers, body.into_message(Action::Retry)?).await
 }
@@ -197,7 +201,10 @@ pub(crate) async fn list(
     Query(page): Query<Cursor>,
 ) -> Result<Response, Failure> {
     let page = caller
-        .call(ListBulkRequest { id: String::new(), next_token: page.cursor.unwrap_or_default() })
+        .call(ListBulkChangesRequest {
+            id: String::new(),
+            next_token: page.cursor.unwrap_or_default(),
+        })
         .await?;
     Ok(ok(&BulkChanges {
         changes: page.changes.into_iter().map(BulkChange::from).collect(),
@@ -217,7 +224,7 @@ pub(crate) async fn show(caller: HttpCaller, Path(id): Path<String>) -> Result<R
 
 async fn fetch(caller: &HttpCaller, id: String) -> Result<proto::BulkChange, Failure> {
     Ok(caller
-        .call(ListBulkRequest { id, next_token: String::new() })
+        .call(ListBulkChangesRequest { id, next_token: String::new() })
         .await?
         .changes
         .pop()
@@ -234,5 +241,7 @@ async fn fetch(caller: &HttpCaller, id: String) -> Result<proto::BulkChange, Fai
     responses((status = 200, description = "The bulk change", body = BulkChange), ErrorResponses)
 )]
 pub(crate) async fn stop(caller: HttpCaller, Path(id): Path<String>) -> Result<Response, Failure> {
-    Ok(ok(&BulkChange::from(caller.call(StopBulkRequest { id }).await?.change.unwrap_or_default())))
+    Ok(ok(&BulkChange::from(
+        caller.call(StopBulkChangeRequest { id }).await?.change.unwrap_or_default(),
+    )))
 }

@@ -1,7 +1,7 @@
 //! Endpoint that lists task labels.
 
 use axum::response::Response;
-use boomerang_model::tasks::labels::{Filter, Label, Labels};
+use boomerang_model::tasks::labels::{Filter, LabelCount, LabelCounts};
 use boomerang_model::{page_cursor, page_limit};
 use boomerang_wire::proto::ListLabelsRequest;
 
@@ -14,7 +14,7 @@ use crate::rest::json::{Query, ok};
 /// The cost does not depend on the number of tasks.
 #[boomerang_openapi::endpoint(
     get, path = "/v1/labels", tag = "tasks", operation_id = "list_labels", params(Filter),
-    responses((status = 200, description = "A page of labels, in lexicographic order", body = Labels), ErrorResponses)
+    responses((status = 200, description = "A page of labels, in lexicographic order", body = LabelCounts), ErrorResponses)
 )]
 pub(crate) async fn list(
     caller: HttpCaller,
@@ -27,8 +27,8 @@ pub(crate) async fn list(
         next_token: filter.cursor.unwrap_or_default(),
     };
     let page = caller.call_paged(request).await?;
-    Ok(ok(&Labels {
-        labels: page.labels.into_iter().map(Label::from).collect(),
+    Ok(ok(&LabelCounts {
+        labels: page.labels.into_iter().map(LabelCount::from).collect(),
         next: page_cursor(page.next_token),
     }))
 }

@@ -10,9 +10,9 @@ use axum::http::{HeaderMap, StatusCode};
 use axum::response::{IntoResponse, Response};
 use boomerang_model::error::ProblemDetails;
 use boomerang_model::tasks::{
-    BatchResult, Changed, Filter, NewTask, NewTasks, OneOfBatch, PauseQuery, Paused, Registered,
-    State, Task, TaskAttempt, TaskAttempts, TaskCancelled, TaskChange, TaskPage, TaskPath,
-    TaskRetried, Tasks,
+    NewTask, NewTasks, PauseQuery, PauseResult, Task, TaskAttempt, TaskAttempts, TaskBatchItem,
+    TaskBatchResult, TaskCancelled, TaskCreated, TaskFilter, TaskPage, TaskPath, TaskRetried,
+    TaskState, TaskUpdate, TaskUpdated, Tasks,
 };
 use boomerang_model::times::Instant;
 use boomerang_model::{page_cursor, page_limit};
@@ -20,8 +20,8 @@ use boomerang_service::problem::Problem;
 use boomerang_wire::problems::Code;
 use boomerang_wire::proto;
 use boomerang_wire::proto::{
-    CancellationRequest, Finished, GetTaskRequest, ListTasksRequest, ListTasksResponse,
-    PauseTaskRequest, RegistrationBatch, RetryTaskRequest, TaskDetails, TaskState,
+    CancellationRequest, CreateTasksRequest, Finished, GetTaskRequest, ListTasksRequest,
+    ListTasksResponse, PauseTaskRequest, RetryTaskRequest, TaskDetails,
 };
 
 use super::auth::caller::{HttpCaller, NamespaceParam, TraceParam};
@@ -76,11 +76,14 @@ pub(super) fn take_idempotency_key(
     Ok(())
 }
 
-pub(super) async fn register(caller: &HttpCaller, task: proto::Task) -> Result<Response, Failure> {
-    let registered =
-        Registered::from(caller.call(task).await.inspect_err(|_| caller.count_rejected(1))?);
-    let location = format!("/v1/tasks/{}", registered.id);
-    Ok(created(location, registered.duplicate || registered.replaced, &registered))
+pub(super) async fn create_from_message(
+    caller: &HttpCaller,
+    task: proto::Task,
+) -> Result<Response, Failure> {
+    let task =
+        TaskCreated::from(caller.call(task).await.inspect_err(|_| caller.count_rejected(1))?);
+    let location = format!("/v1/tasks/{}", task.id);
+    Ok(created(location, task.duplicate || task.replaced, &task))
 }
 
 /// Create a task
@@ -91,8 +94,8 @@ pub(super) async fn register(caller: &HttpCaller, task: proto::Task) -> Result<R
     params(NamespaceParam, ("Idempotency-Key" = Option<String>, Header, description = "Makes retries safe: requests with the same key return the same task"), TraceParam),
     request_body = NewTask,
     responses(
-        (status = 201, description = "The task was stored", body = Registered, headers(("Location" = String, description = "Path of the task"))),
-        (status = 200, description = "A task with the same `idempotency_key` or `key` was returned or replaced", body = Registered),
+        (status = 201, description = "The task was stored", body = TaskCreated, headers(("Location" = String, description = "Path of the task"))),
+        (status = 200, description = "A task with the same `idempotency_key` or `key` was returned or replaced", body = TaskCreated),
         ErrorResponses,
     )
 )]
@@ -102,14 +105,14 @@ pub(super) async fn create(
     Json(mut task): Json<NewTask>,
 ) -> Result<Response, Failure> {
     take_idempotency_key(&headers, &mut task.idempotency_key)?;
-    register(&caller, task.into_message()?).await
+    create_from_message(&caller, task.into_message()?).await
 }
 
 /// Create a batch of tasks
 #[boomerang_openapi::endpoint(
     post, path = "/v1/tasks/batch", tag = "tasks", operation_id = "create_tasks",
     params(NamespaceParam, TraceParam), request_body = NewTasks,
-    responses((status = 200, description = "The result for each task", body = BatchResult), ErrorResponses)
+    responses((status = 200, description = "The result for each task", body = TaskBatchResult), ErrorResponses)
 )]
 pub(super) async fn create_batch(
     caller: HttpCaller,
@@ -130,17 +133,17 @@ pub(super) async fn create_batch(
     let tasks = tasks.into_iter().enumerate().map(message).collect::<Result<Vec<_>, _>>()?;
     let count = tasks.len();
     let caller = caller.without_redirect();
-    let batch_result = caller.call(RegistrationBatch { tasks, origin: None }).await;
+    let batch_result = caller.call(CreateTasksRequest { tasks, origin: None }).await;
     let responses = batch_result.inspect_err(|_| caller.count_rejected(count))?.responses;
     let results = responses.into_iter().map(|response| match Problem::check_response(response) {
-        Ok(response) => OneOfBatch::Registered(response.into()),
-        Err(problem) => OneOfBatch::Rejected { problem: Failure::from(problem).into() },
+        Ok(response) => TaskBatchItem::Created(response.into()),
+        Err(problem) => TaskBatchItem::Rejected { problem: Failure::from(problem).into() },
     });
-    let results: Vec<OneOfBatch> = results.collect();
+    let results: Vec<TaskBatchItem> = results.collect();
     let rejected_count =
-        results.iter().filter(|result| matches!(result, OneOfBatch::Rejected { .. })).count();
+        results.iter().filter(|result| matches!(result, TaskBatchItem::Rejected { .. })).count();
     caller.count_rejected(rejected_count);
-    Ok(ok(&BatchResult { results, rejected: rejected_count }))
+    Ok(ok(&TaskBatchResult { results, rejected: rejected_count }))
 }
 
 /// List tasks
@@ -148,12 +151,12 @@ pub(super) async fn create_batch(
 /// Unfinished tasks come first, sorted by due time unless the filter implies another order.
 /// Finished tasks follow, newest first.
 #[boomerang_openapi::endpoint(
-    get, path = "/v1/tasks", tag = "tasks", operation_id = "list_tasks", params(Filter, TaskPage),
+    get, path = "/v1/tasks", tag = "tasks", operation_id = "list_tasks", params(TaskFilter, TaskPage),
     responses((status = 200, description = "A page of tasks", body = Tasks), ErrorResponses)
 )]
 pub(super) async fn list(
     caller: HttpCaller,
-    FilterQuery(filter, page): FilterQuery<Filter, TaskPage>,
+    FilterQuery(filter, page): FilterQuery<TaskFilter, TaskPage>,
 ) -> Result<Response, Failure> {
     let mut request = filter.into_message();
     if request.finished() == Finished::Default {
@@ -230,18 +233,18 @@ async fn find_finished(
     caller: &HttpCaller,
     id: String,
     failure: Failure,
-) -> Result<(TaskState, Vec<proto::TaskAttempt>), Failure> {
+) -> Result<(proto::TaskState, Vec<proto::TaskAttempt>), Failure> {
     if failure.code() != Code::NotFound {
         return Err(failure);
     }
     let found = caller.call(attempts_request(id)).await?;
     match found.task.map(|task| task.state()) {
-        Some(state) if State::from(state).is_finished() => Ok((state, found.attempts)),
+        Some(state) if TaskState::from(state).is_finished() => Ok((state, found.attempts)),
         _ => Err(failure),
     }
 }
 
-fn already_finished(state: TaskState) -> Failure {
+fn already_finished(state: proto::TaskState) -> Failure {
     let state = state.as_str_name().to_ascii_lowercase();
     let text = format!("the task has already finished with state {state}; nothing was changed");
     Problem::new(Code::TooLate, text).into()
@@ -259,9 +262,9 @@ pub(super) fn etag(version: u64) -> axum::http::HeaderValue {
     patch, path = "/v1/tasks/{id}", tag = "tasks", operation_id = "update_task",
     params(TaskPath, NamespaceParam,
         ("If-Match" = Option<String>, Header, description = "Update the task only if it still has this `ETag`")),
-    request_body = TaskChange,
+    request_body = TaskUpdate,
     responses(
-        (status = 200, description = "The task was updated", body = Changed),
+        (status = 200, description = "The task was updated", body = TaskUpdated),
         (status = 412, description = "The task's version does not match `If-Match`", body = ProblemDetails, content_type = "application/problem+json"),
         ErrorResponses,
     )
@@ -270,7 +273,7 @@ pub(super) async fn update(
     caller: HttpCaller,
     Path(id): Path<String>,
     headers: HeaderMap,
-    Json(change): Json<TaskChange>,
+    Json(change): Json<TaskUpdate>,
 ) -> Result<Response, Failure> {
     let expected_version = match header(&headers, IF_MATCH.as_str())? {
         "" | "*" => 0,
@@ -292,7 +295,7 @@ pub(super) async fn update(
         Err(failure) => return Err(already_finished(find_finished(&caller, id, failure).await?.0)),
     };
     let due = (changed.scheduled_time_ms > 0).then_some(Instant(changed.scheduled_time_ms));
-    Ok(([(ETAG, etag(changed.version))], ok(&Changed { version: changed.version, due }))
+    Ok(([(ETAG, etag(changed.version))], ok(&TaskUpdated { version: changed.version, due }))
         .into_response())
 }
 
@@ -315,7 +318,7 @@ pub(super) async fn cancel(
         return Ok(ok(&TaskCancelled::new(Some(in_flight))));
     }
     match find_finished(&caller, id, failure).await? {
-        (TaskState::Cancelled, last) => Ok(ok(&TaskCancelled::from_attempts(&last))),
+        (proto::TaskState::Cancelled, last) => Ok(ok(&TaskCancelled::from_attempts(&last))),
         (state, _) => Err(already_finished(state)),
     }
 }
@@ -344,7 +347,7 @@ pub(super) async fn set_paused(
     let due = (response.scheduled_time_ms > 0).then_some(Instant(response.scheduled_time_ms));
     let attempt_in_flight =
         response.detail.map(|detail| detail.attempt).filter(|attempt| *attempt > 0);
-    Ok(ok(&Paused { paused, due, attempt_in_flight }))
+    Ok(ok(&PauseResult { paused, due, attempt_in_flight }))
 }
 
 /// Pause a task
@@ -353,7 +356,7 @@ pub(super) async fn set_paused(
 #[boomerang_openapi::endpoint(
     post, path = "/v1/tasks/{id}/pause", tag = "tasks", operation_id = "pause_task",
     params(TaskPath, PauseQuery),
-    responses((status = 200, description = "The task is paused", body = Paused), ErrorResponses)
+    responses((status = 200, description = "The task is paused", body = PauseResult), ErrorResponses)
 )]
 pub(super) async fn pause(
     caller: HttpCaller,
@@ -367,7 +370,7 @@ pub(super) async fn pause(
 #[boomerang_openapi::endpoint(
     post, path = "/v1/tasks/{id}/resume", tag = "tasks", operation_id = "resume_task",
     params(TaskPath, NamespaceParam),
-    responses((status = 200, description = "The task was resumed", body = Paused), ErrorResponses)
+    responses((status = 200, description = "The task was resumed", body = PauseResult), ErrorResponses)
 )]
 pub(super) async fn resume(
     caller: HttpCaller,

@@ -3,7 +3,9 @@
 use axum::http::HeaderMap;
 use axum::response::Response;
 use boomerang_model::schedules::preview::NextTimes;
-use boomerang_model::tasks::occurrences::{Backfilled, History, NextTimesQuery, Past, Triggered};
+use boomerang_model::tasks::occurrences::{
+    BackfillRange, BackfillResult, NextTimesQuery, TaskHistory, TriggerResult,
+};
 use boomerang_model::tasks::{Occurrence, TaskPath};
 use boomerang_model::times::Instant;
 use boomerang_model::{Page, page_cursor, page_limit};
@@ -23,7 +25,7 @@ use crate::rest::json::{Json, Path, Query, ok};
 #[boomerang_openapi::endpoint(
     get, path = "/v1/tasks/{id}/history", tag = "tasks", operation_id = "get_task_history",
     params(TaskPath, Page),
-    responses((status = 200, description = "The task's finished occurrences", body = History), ErrorResponses)
+    responses((status = 200, description = "The task's finished occurrences", body = TaskHistory), ErrorResponses)
 )]
 pub(crate) async fn history(
     caller: HttpCaller,
@@ -49,7 +51,7 @@ pub(crate) async fn history_response(
         })
         .await?;
     let occurrences = found.history.into_iter().map(Occurrence::from).collect();
-    Ok(ok(&History { occurrences, next: page_cursor(found.next_history_token) }))
+    Ok(ok(&TaskHistory { occurrences, next: page_cursor(found.next_history_token) }))
 }
 
 /// List the next due times of a task
@@ -100,7 +102,7 @@ pub(crate) async fn trigger_now(
 ) -> Result<Response, Failure> {
     let idempotency_key = header(headers, IDEMPOTENCY_KEY)?.to_owned();
     let response = caller.call(TriggerTaskRequest { task_id: id, idempotency_key }).await?;
-    Ok(ok(&Triggered { id: response.task_id, due: Instant(response.scheduled_time_ms) }))
+    Ok(ok(&TriggerResult { id: response.task_id, due: Instant(response.scheduled_time_ms) }))
 }
 
 /// Trigger a task now
@@ -111,7 +113,7 @@ pub(crate) async fn trigger_now(
     post, path = "/v1/tasks/{id}/trigger", tag = "tasks", operation_id = "trigger_task",
     params(TaskPath, NamespaceParam,
         ("Idempotency-Key" = Option<String>, Header, description = "Makes retries safe: for one day, requests with the same key return the same copy of a recurring task")),
-    responses((status = 200, description = "The task that is now due", body = Triggered), ErrorResponses)
+    responses((status = 200, description = "The task that is now due", body = TriggerResult), ErrorResponses)
 )]
 pub(crate) async fn trigger(
     caller: HttpCaller,
@@ -129,13 +131,13 @@ pub(crate) async fn trigger(
 #[boomerang_openapi::endpoint(
     post, path = "/v1/tasks/{id}/backfill", tag = "tasks", operation_id = "backfill_task",
     params(TaskPath, NamespaceParam),
-    request_body = Past,
-    responses((status = 200, description = "The number of occurrences that are now due", body = Backfilled), ErrorResponses)
+    request_body = BackfillRange,
+    responses((status = 200, description = "The number of occurrences that are now due", body = BackfillResult), ErrorResponses)
 )]
 pub(crate) async fn backfill(
     caller: HttpCaller,
     Path(id): Path<String>,
-    Json(range): Json<Past>,
+    Json(range): Json<BackfillRange>,
 ) -> Result<Response, Failure> {
     start_backfill(&caller, id, range).await
 }
@@ -143,10 +145,10 @@ pub(crate) async fn backfill(
 pub(crate) async fn start_backfill(
     caller: &HttpCaller,
     id: String,
-    Past { from, until }: Past,
+    BackfillRange { from, until }: BackfillRange,
 ) -> Result<Response, Failure> {
     let response = caller
         .call(BackfillTaskRequest { task_id: id, from_ms: from.0, until_ms: until.0 })
         .await?;
-    Ok(ok(&Backfilled { occurrences: response.occurrences }))
+    Ok(ok(&BackfillResult { occurrences: response.occurrences }))
 }

@@ -5,13 +5,13 @@
 use axum::http::header::CONTENT_TYPE;
 use axum::http::{HeaderMap, Uri};
 use axum::response::Response;
-use boomerang_model::tasks::policy::{Callback, Retry};
-use boomerang_model::tasks::{NewTask, Registered};
+use boomerang_model::tasks::policy::{Callback, RetryPolicy};
+use boomerang_model::tasks::{NewTask, TaskCreated};
 use serde::Deserialize;
 use serde::de::IntoDeserializer;
 use serde::de::value::Error;
 
-use super::{IDEMPOTENCY_KEY, header, register};
+use super::{IDEMPOTENCY_KEY, create_from_message, header};
 use crate::rest::auth::caller::{HttpCaller, NAMESPACE, PUBLISH_PREFIX, TraceParam};
 use crate::rest::error::{ErrorResponses, Failure};
 use crate::rest::json::RawBody;
@@ -68,8 +68,8 @@ fn parse_header<T: for<'de> Deserialize<'de>>(
     // Generated Java clients can send neither `*/*` nor a body without a schema.
     request_body(content((String = "text/plain")), description = "The payload. Any other content type is also accepted"),
     responses(
-        (status = 201, description = "The task was stored", body = Registered, headers(("Location" = String, description = "Path of the task"))),
-        (status = 200, description = "A task with the same idempotency key or key was returned or replaced", body = Registered),
+        (status = 201, description = "The task was stored", body = TaskCreated, headers(("Location" = String, description = "Path of the task"))),
+        (status = 200, description = "A task with the same idempotency key or key was returned or replaced", body = TaskCreated),
         ErrorResponses,
     )
 )]
@@ -109,7 +109,7 @@ pub(crate) async fn publish(
     let attempts = header(&headers, "boomerang-attempts")?;
     let retry = match attempts.is_empty() {
         true => None,
-        false => Some(Retry::exponential(attempts.parse().map_err(|_| {
+        false => Some(RetryPolicy::exponential(attempts.parse().map_err(|_| {
             Failure::invalid("boomerang-attempts: must be a number from 1 to 1000")
         })?)),
     };
@@ -134,5 +134,5 @@ pub(crate) async fn publish(
     };
     let mut message = task.into_message()?;
     message.payload = body;
-    register(&caller, message).await
+    create_from_message(&caller, message).await
 }

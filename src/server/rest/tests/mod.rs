@@ -275,7 +275,7 @@ async fn task_lifecycle() {
 #[tokio::test(start_paused = true)]
 async fn cancel_reports_attempt_in_flight() {
     let node = TestNode::start().await;
-    let id = node.register_and_dispatch(ReceiverBehavior::Hang).await;
+    let id = node.create_and_dispatch(ReceiverBehavior::Hang).await;
     let server = TestServer::with_node(node, PanelSettings::default()).await;
     let path = format!("/v1/tasks/{id}/cancel");
     assert_eq!(
@@ -363,7 +363,7 @@ async fn put_schedule_is_idempotent() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn publish_registers_task_from_url_and_headers() {
+async fn publish_creates_task_from_url_and_headers() {
     let server = TestServer::start().await;
     let authorization = format!("Basic {}", BASE64.encode(format!("shop:{PASSWORD}")));
     let publish = |url: &str| {
@@ -883,7 +883,7 @@ async fn batch_reports_each_result() {
     );
     assert!(response.body["results"][0]["id"].is_string());
     assert_eq!(response.body["results"][1]["problem"]["code"], "invalid_request");
-    assert_eq!(server.node.service.metrics().registrations_rejected.get(), 1);
+    assert_eq!(server.node.service.metrics().tasks_rejected.get(), 1);
 }
 
 #[tokio::test(start_paused = true)]

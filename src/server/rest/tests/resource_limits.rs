@@ -14,8 +14,8 @@ use crate::grpc::health;
 use crate::http::NodeMonitor;
 use crate::rest::json::BODY_TIMEOUT;
 
-const REGISTER_STREAM: &str = "/boomerang.v1.Boomerang/RegisterStream";
-const POLL_STREAM: &str = "/boomerang.v1.Workers/PollStream";
+const CREATE_TASK_STREAM: &str = "/boomerang.v1.Boomerang/CreateTaskStream";
+const POLL_STREAM: &str = "/boomerang.v1.Workers/PollQueuesStream";
 const TOO_MANY: &str = "too many list or map elements";
 const HOUR: Duration = Duration::from_secs(3_600);
 
@@ -114,7 +114,7 @@ async fn grpc_health_request_has_a_deadline() {
 async fn grpc_stream_checks_the_role_when_opened() {
     let server = TestServer::start().await;
     for (client, path) in
-        [("visitor", REGISTER_STREAM), ("visitor", POLL_STREAM), ("shop", POLL_STREAM)]
+        [("visitor", CREATE_TASK_STREAM), ("visitor", POLL_STREAM), ("shop", POLL_STREAM)]
     {
         let status = server.grpc(client, path, trickle()).await;
         assert_eq!(status.code(), tonic::Code::PermissionDenied, "{client} at {path}: {status:?}");
@@ -124,7 +124,7 @@ async fn grpc_stream_checks_the_role_when_opened() {
 #[tokio::test(start_paused = true)]
 async fn grpc_stream_times_out_inside_a_message_but_not_between_messages() {
     let server = TestServer::start().await;
-    for path in [REGISTER_STREAM, POLL_STREAM] {
+    for path in [CREATE_TASK_STREAM, POLL_STREAM] {
         let start = Instant::now();
         let status = server.grpc("root", path, trickle()).await;
         assert!(status.message().contains("not complete within"), "{path}: {status:?}");
@@ -153,7 +153,7 @@ async fn grpc_rejects_floods_of_elements_before_decoding() {
     let server = TestServer::start().await;
     // Field 1 is `tasks` in a batch and `queues` in a poll.
     let flood = prefixed(&[0x0a_u8, 0].repeat(400_000));
-    let batch = "/boomerang.v1.Boomerang/RegisterBatch";
+    let batch = "/boomerang.v1.Boomerang/CreateTasks";
     for (path, body, expected) in [
         (batch, flood.clone(), TOO_MANY),
         (POLL_STREAM, flood.clone(), TOO_MANY),

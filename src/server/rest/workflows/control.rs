@@ -6,12 +6,9 @@ use axum::response::Response;
 use boomerang_model::common::{Reschedule, Rescheduled};
 use boomerang_model::times::Instant;
 use boomerang_model::workflows::control::{
-    RunRetried, StepCompletion, StepDecision, WorkflowCancellation, WorkflowCancelled,
-    WorkflowRetry, WorkflowSignal,
+    RunCancellation, RunCancelled, RunRetried, RunRetry, RunSignal, StepCompletion, StepDecision,
 };
-use boomerang_model::workflows::runs::{
-    RunPath, RunQuery, WorkflowRun, run_reference, to_json_field,
-};
+use boomerang_model::workflows::runs::{Run, RunPath, RunQuery, run_reference, to_json_field};
 use boomerang_wire::proto;
 
 use super::runs::run_response;
@@ -62,19 +59,19 @@ pub(crate) async fn update(
 /// another outcome.
 #[boomerang_openapi::endpoint(
     post, path = "/v1/runs/{id}/cancel", tag = "runs", operation_id = "cancel_run", params(RunPath, RunQuery),
-    request_body = WorkflowCancellation,
-    responses((status = 200, description = "The run or step was cancelled", body = WorkflowCancelled), ErrorResponses)
+    request_body = RunCancellation,
+    responses((status = 200, description = "The run or step was cancelled", body = RunCancelled), ErrorResponses)
 )]
 pub(crate) async fn cancel(
     caller: HttpCaller,
     Path(run): Path<RunPath>,
     Query(query): Query<RunQuery>,
-    OptionalJson(body): OptionalJson<WorkflowCancellation>,
+    OptionalJson(body): OptionalJson<RunCancellation>,
 ) -> Result<Response, Failure> {
     let run_id = run_reference(run.id, query.workflow.as_deref())?;
     let (step, reason) = (not_empty("step", body.step)?, body.reason.unwrap_or_default());
-    let cancelled = caller.call(proto::CancelWorkflowRunRequest { run_id, step, reason }).await?;
-    Ok(ok(&WorkflowCancelled::from(cancelled)))
+    let cancelled = caller.call(proto::CancelRunRequest { run_id, step, reason }).await?;
+    Ok(ok(&RunCancelled::from(cancelled)))
 }
 
 /// Pause a run
@@ -82,7 +79,7 @@ pub(crate) async fn cancel(
 /// No new steps start. Steps that have already started continue.
 #[boomerang_openapi::endpoint(
     post, path = "/v1/runs/{id}/pause", tag = "runs", operation_id = "pause_run", params(RunPath, RunQuery),
-    responses((status = 200, description = "The paused run", body = WorkflowRun), ErrorResponses)
+    responses((status = 200, description = "The paused run", body = Run), ErrorResponses)
 )]
 pub(crate) async fn pause(
     caller: HttpCaller,
@@ -90,13 +87,13 @@ pub(crate) async fn pause(
     Query(query): Query<RunQuery>,
 ) -> Result<Response, Failure> {
     let run_id = run_reference(run.id, query.workflow.as_deref())?;
-    run_response(caller.call(proto::PauseWorkflowRunRequest { run_id, paused: true }).await?.run)
+    run_response(caller.call(proto::PauseRunRequest { run_id, paused: true }).await?.run)
 }
 
 /// Resume a run
 #[boomerang_openapi::endpoint(
     post, path = "/v1/runs/{id}/resume", tag = "runs", operation_id = "resume_run", params(RunPath, RunQuery),
-    responses((status = 200, description = "The resumed run", body = WorkflowRun), ErrorResponses)
+    responses((status = 200, description = "The resumed run", body = Run), ErrorResponses)
 )]
 pub(crate) async fn resume(
     caller: HttpCaller,
@@ -104,7 +101,7 @@ pub(crate) async fn resume(
     Query(query): Query<RunQuery>,
 ) -> Result<Response, Failure> {
     let run_id = run_reference(run.id, query.workflow.as_deref())?;
-    run_response(caller.call(proto::PauseWorkflowRunRequest { run_id, paused: false }).await?.run)
+    run_response(caller.call(proto::PauseRunRequest { run_id, paused: false }).await?.run)
 }
 
 /// Retry a run
@@ -114,17 +111,17 @@ pub(crate) async fn resume(
 /// have succeeded.
 #[boomerang_openapi::endpoint(
     post, path = "/v1/runs/{id}/retry", tag = "runs", operation_id = "retry_run", params(RunPath, RunQuery),
-    request_body = WorkflowRetry,
+    request_body = RunRetry,
     responses((status = 200, description = "The run was restarted", body = RunRetried), ErrorResponses)
 )]
 pub(crate) async fn retry(
     caller: HttpCaller,
     Path(run): Path<RunPath>,
     Query(query): Query<RunQuery>,
-    OptionalJson(body): OptionalJson<WorkflowRetry>,
+    OptionalJson(body): OptionalJson<RunRetry>,
 ) -> Result<Response, Failure> {
     let run_id = run_reference(run.id, query.workflow.as_deref())?;
-    let request = proto::RetryWorkflowRunRequest { run_id, step: not_empty("step", body.step)? };
+    let request = proto::RetryRunRequest { run_id, step: not_empty("step", body.step)? };
     Ok(ok(&RunRetried::from(caller.call(request).await?.run.ok_or_else(Failure::incomplete)?)))
 }
 
@@ -135,22 +132,18 @@ pub(crate) async fn retry(
 #[boomerang_openapi::endpoint(
     post, path = "/v1/runs/{id}/signals/{signal}", tag = "runs", operation_id = "signal_run",
     params(RunPath, ("signal" = String, Path, description = "Signal name, as specified by the waiting step", example = "collected"), RunQuery),
-    request_body = WorkflowSignal,
+    request_body = RunSignal,
     responses((status = 204, description = "The run received the signal"), ErrorResponses)
 )]
 pub(crate) async fn signal(
     caller: HttpCaller,
     Path((id, signal)): Path<(String, String)>,
     Query(query): Query<RunQuery>,
-    OptionalJson(body): OptionalJson<WorkflowSignal>,
+    OptionalJson(body): OptionalJson<RunSignal>,
 ) -> Result<StatusCode, Failure> {
     let run_id = run_reference(id, query.workflow.as_deref())?;
     caller
-        .call(proto::SignalWorkflowRunRequest {
-            run_id,
-            signal,
-            payload: to_json_field(body.payload),
-        })
+        .call(proto::SignalRunRequest { run_id, signal, payload: to_json_field(body.payload) })
         .await?;
     Ok(StatusCode::NO_CONTENT)
 }

@@ -7,8 +7,8 @@ use axum::http::{HeaderMap, StatusCode};
 use axum::response::Response;
 use boomerang_model::workflows::runs::to_json_field;
 use boomerang_model::workflows::{
-    NewWorkflowRun, PutWorkflowQuery, Version, Workflow, WorkflowDefinition, WorkflowEvent,
-    WorkflowEventRuns, WorkflowPath, WorkflowStarted, Workflows,
+    NewRun, PutWorkflowQuery, RunCreated, Version, Workflow, WorkflowDefinition, WorkflowEvent,
+    WorkflowEventRuns, WorkflowPath, Workflows,
 };
 use boomerang_model::{Page, page_cursor, page_limit};
 use boomerang_wire::proto;
@@ -140,20 +140,20 @@ pub(super) async fn remove(
     post, path = "/v1/runs", tag = "runs", operation_id = "create_run",
     params(NamespaceParam,
         ("Idempotency-Key" = Option<String>, Header, description = "Makes retries safe: requests with the same key return the same run"), TraceParam),
-    request_body = NewWorkflowRun,
+    request_body = NewRun,
     responses(
-        (status = 201, description = "The run was stored", body = WorkflowStarted, headers(("Location" = String, description = "Path of the run"))),
-        (status = 200, description = "A run with the same `idempotency_key` or `key` was returned or replaced", body = WorkflowStarted),
+        (status = 201, description = "The run was stored", body = RunCreated, headers(("Location" = String, description = "Path of the run"))),
+        (status = 200, description = "A run with the same `idempotency_key` or `key` was returned or replaced", body = RunCreated),
         ErrorResponses,
     )
 )]
 pub(super) async fn start(
     caller: HttpCaller,
     headers: HeaderMap,
-    Json(mut run): Json<NewWorkflowRun>,
+    Json(mut run): Json<NewRun>,
 ) -> Result<Response, Failure> {
     take_idempotency_key(&headers, &mut run.idempotency_key)?;
-    let run = WorkflowStarted::from(caller.without_redirect().call(run.into_message()?).await?);
+    let run = RunCreated::from(caller.without_redirect().call(run.into_message()?).await?);
     Ok(created(format!("/v1/runs/{}", run.id), run.duplicate || run.replaced, &run))
 }
 
@@ -179,7 +179,7 @@ pub(super) async fn publish(
         (to_json_field(body.input), body.idempotency_key.unwrap_or_default());
     let started = caller
         .without_redirect()
-        .call(proto::PublishEventRequest {
+        .call(proto::PublishWorkflowEventRequest {
             event,
             input,
             idempotency_key,

@@ -441,7 +441,7 @@ async fn delete(
 /// A producer sees only the destinations that it may use.
 fn list(node: &Node, session: &Session, name: &str) -> Result<ListDestinationsResponse, Problem> {
     let (caller, namespace) = (&session.caller, session.caller.owner.namespace);
-    let sees_all = caller.roles.extent_of(Permission::See) == Some(PermissionExtent::All);
+    let sees_all = caller.roles.extent_of(Permission::Read) == Some(PermissionExtent::All);
     let is_visible = |row: &DestinationRow| sees_all || row.allows(&caller.client);
     let destinations = if name.is_empty() {
         scan(node, namespace, is_visible)?

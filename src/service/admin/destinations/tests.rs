@@ -267,8 +267,10 @@ async fn unusable_target_is_rejected_wherever_it_can_be_set() {
         };
         assert_problem(url, &fixture.expect_rejection(&admin, defaults).await, code, text);
     }
-    let notices = Some(proto::Notices { callback: callback("destination://nope"), retry: None });
-    let request = proto::NamespaceRequest { name: "default".into(), notices, ..Default::default() };
+    let notices =
+        Some(proto::NoticeSettings { callback: callback("destination://nope"), retry: None });
+    let request =
+        proto::PutNamespaceRequest { name: "default".into(), notices, ..Default::default() };
     let problem = fixture.expect_rejection(&admin, request).await;
     assert_problem("notices", &problem, Code::InvalidRequest, "does not exist");
 }
@@ -276,8 +278,10 @@ async fn unusable_target_is_rejected_wherever_it_can_be_set() {
 #[tokio::test(start_paused = true)]
 async fn notices_can_use_a_destination() {
     let fixture = start_node().await;
-    let notices = Some(proto::Notices { callback: callback("destination://crm"), retry: None });
-    let request = proto::NamespaceRequest { name: "default".into(), notices, ..Default::default() };
+    let notices =
+        Some(proto::NoticeSettings { callback: callback("destination://crm"), retry: None });
+    let request =
+        proto::PutNamespaceRequest { name: "default".into(), notices, ..Default::default() };
     fixture.call(&fixture.admin(), request).await.unwrap();
     tokio::spawn(crate::alerts::run(fixture.node.clone(), fixture.service.alerts.clone()));
     fixture.create_dead_letter().await;
@@ -295,7 +299,7 @@ async fn workflow_step_uses_a_destination_with_its_authors_permission() {
     let problem = fixture.expect_rejection(&other, put.clone()).await;
     assert_problem("another author", &problem, Code::Unauthorized, "steps.a.callback: client");
     fixture.call(&author, put).await.unwrap();
-    let start = proto::StartWorkflowRequest { name: "w".into(), ..Default::default() };
+    let start = proto::CreateRunRequest { name: "w".into(), ..Default::default() };
     let problem = fixture.expect_rejection(&other, start.clone()).await;
     assert_problem("another starter", &problem, Code::Unauthorized, "destination");
     // The starter is not in `allowed_clients`, but the author is.

@@ -114,7 +114,8 @@ pub(super) struct Fixture {
 pub(super) async fn start_node() -> TestNode {
     let node = Box::pin(TestNode::start()).await.with_all_shards().await;
     node.set_receiver_behavior(ReceiverBehavior::Reject);
-    let namespace = proto::NamespaceRequest { name: OTHER_NAMESPACE.into(), ..Default::default() };
+    let namespace =
+        proto::PutNamespaceRequest { name: OTHER_NAMESPACE.into(), ..Default::default() };
     node.call(&node.admin(), namespace).await.unwrap();
     node
 }
@@ -276,9 +277,9 @@ impl Fixture {
             }
             Object::Bulk => {
                 let action = proto::bulk_change::Action::Pause.into();
-                let start = proto::StartBulkRequest {
+                let start = proto::StartBulkChangeRequest {
                     action,
-                    filter: self.task_filter().map(proto::start_bulk_request::Filter::Tasks),
+                    filter: self.task_filter().map(proto::start_bulk_change_request::Filter::Tasks),
                     ..Default::default()
                 };
                 self.id = node
@@ -297,7 +298,7 @@ impl Fixture {
             }
             Object::Worker => {
                 let profile = Some(proto::WorkerProfile::default());
-                let heartbeat = proto::WorkerHeartbeatRequest {
+                let heartbeat = proto::HeartbeatWorkerRequest {
                     worker_id: self.name(),
                     profile,
                     ..Default::default()
@@ -316,7 +317,7 @@ impl Fixture {
             | Object::ApproverRun => Box::pin(self.create_run(node)).await?,
             Object::ScheduledRun => {
                 Box::pin(self.put_workflow(node)).await?;
-                let start = proto::StartWorkflowRequest {
+                let start = proto::CreateRunRequest {
                     name: self.name(),
                     key: "k".into(),
                     delay_ms: HOUR_MS,
@@ -326,7 +327,8 @@ impl Fixture {
             }
             Object::Client => self.id = self.client(),
             Object::ApiKey => {
-                let key = proto::ApiKeyRequest { client_id: self.client(), ..Default::default() };
+                let key =
+                    proto::CreateApiKeyRequest { client_id: self.client(), ..Default::default() };
                 self.id = node.call(&self.admin, key).await?.key_id;
             }
             Object::Namespace => self.id = self.namespace.into(),
@@ -335,7 +337,7 @@ impl Fixture {
     }
 
     async fn create_job(&mut self, node: &TestNode) -> Result<(), Problem> {
-        let submit = proto::SubmitJobsRequest { queue: self.name(), jobs: vec![self.job()] };
+        let submit = proto::CreateJobsRequest { queue: self.name(), jobs: vec![self.job()] };
         let submitted =
             node.call(&self.owner, submit).await?.jobs.pop().ok_or_else(|| missing("job"))?;
         self.id = Problem::check_response(submitted)?.job_id;
@@ -346,7 +348,7 @@ impl Fixture {
             self.token = self.claim(node).await?.token;
         }
         if self.object == Object::JobLog {
-            let append = proto::AppendLogRequest {
+            let append = proto::AppendJobLogRequest {
                 job_id: self.id(),
                 token: self.token(),
                 offset: 0,
@@ -358,7 +360,7 @@ impl Fixture {
     }
 
     async fn claim(&self, node: &TestNode) -> Result<proto::Lease, Problem> {
-        let poll = proto::PollRequest {
+        let poll = proto::PollQueuesRequest {
             queues: vec![self.name()],
             worker_id: self.name(),
             slots: 1,
@@ -417,12 +419,12 @@ impl Fixture {
 
     async fn create_run(&mut self, node: &TestNode) -> Result<(), Problem> {
         self.put_workflow(node).await?;
-        let start = proto::StartWorkflowRequest { name: self.name(), ..Default::default() };
+        let start = proto::CreateRunRequest { name: self.name(), ..Default::default() };
         self.id = node.call(&self.owner, start).await?.run_id;
         if self.object == Object::TokenRun {
             let proto::Lease { job, token, .. } = self.claim(node).await?;
-            let proto::Job { job_id, work, .. } = job.unwrap_or_default();
-            let payload = work.unwrap_or_default().payload;
+            let proto::Job { job_id, input, .. } = job.unwrap_or_default();
+            let payload = input.unwrap_or_default().payload;
             self.token = serde_json::from_slice::<String>(&payload)
                 .map_err(|_| missing("token in the payload"))?;
             let outcome = proto::finish_job_request::Outcome::Complete.into();
@@ -436,23 +438,20 @@ impl Fixture {
             node.call(&self.owner, finish).await?;
         } else {
             let payload = json!(self.name()).to_string();
-            let signal = proto::SignalWorkflowRunRequest {
-                run_id: self.id(),
-                signal: "output".into(),
-                payload,
-            };
+            let signal =
+                proto::SignalRunRequest { run_id: self.id(), signal: "output".into(), payload };
             node.call(&self.admin, signal).await?;
         }
         let is_cancelled = self.object == Object::CancelledRun;
         if is_cancelled {
             node.call(
                 &self.admin,
-                proto::CancelWorkflowRunRequest { run_id: self.id(), ..Default::default() },
+                proto::CancelRunRequest { run_id: self.id(), ..Default::default() },
             )
             .await?;
         }
         loop {
-            let get = proto::GetWorkflowRunRequest { run_id: self.id(), wait_ms: 0 };
+            let get = proto::GetRunRequest { run_id: self.id(), wait_ms: 0 };
             let run = node.call(&self.admin, get).await?.run.unwrap_or_default();
             let steps = run.steps.unwrap_or_default();
             let is_ready = if is_cancelled {
@@ -483,7 +482,7 @@ impl Fixture {
             Object::Destination => proto::ListDestinationsRequest { name }.into(),
             Object::DateList => proto::ListDateListsRequest { name, ..Default::default() }.into(),
             Object::DeadLetter => proto::GetDeadLetterRequest { dead_letter_id: id }.into(),
-            Object::Bulk => proto::ListBulkRequest { id, ..Default::default() }.into(),
+            Object::Bulk => proto::ListBulkChangesRequest { id, ..Default::default() }.into(),
             Object::EmptyQueue => proto::ListQueuesRequest { name }.into(),
             Object::Worker => {
                 proto::ListWorkersRequest { worker_id: name, ..Default::default() }.into()
@@ -491,7 +490,7 @@ impl Fixture {
             Object::Job | Object::CancelledJob | Object::Lease => {
                 proto::GetJobRequest { job_id: id, ..Default::default() }.into()
             }
-            Object::JobLog => proto::ReadLogRequest { job_id: id, ..Default::default() }.into(),
+            Object::JobLog => proto::ReadJobLogRequest { job_id: id, ..Default::default() }.into(),
             Object::Workflow | Object::SignedWorkflow => {
                 proto::GetWorkflowRequest { name, version: 0 }.into()
             }
@@ -501,14 +500,16 @@ impl Fixture {
             | Object::StartedRun
             | Object::DelegatedRun
             | Object::ScheduledRun
-            | Object::ApproverRun => proto::GetWorkflowRunRequest { run_id: id, wait_ms: 0 }.into(),
+            | Object::ApproverRun => proto::GetRunRequest { run_id: id, wait_ms: 0 }.into(),
             Object::Client => {
                 proto::ListClientsRequest { limit: 1_000, ..Default::default() }.into()
             }
             Object::ApiKey => {
                 proto::ListApiKeysRequest { client_id: self.client(), ..Default::default() }.into()
             }
-            Object::Quota => proto::UsageRequest { client_id: self.client(), each: false }.into(),
+            Object::Quota => {
+                proto::GetStatsRequest { client_id: self.client(), each: false }.into()
+            }
             Object::Namespace => proto::ListNamespacesRequest {}.into(),
         };
         send(node, self.admin.clone(), request).await.map(Some)
@@ -517,17 +518,17 @@ impl Fixture {
     pub fn appears_in(&self, response: &Payload) -> bool {
         match response {
             Payload::CountTasksResponse(response) => response.count > 0,
-            Payload::UsageResponse(response) => {
+            Payload::GetStatsResponse(response) => {
                 response.client.as_ref().is_some_and(|usage| usage.tasks > 0)
             }
-            Payload::ActivityResponse(response) => response
+            Payload::GetActivityResponse(response) => response
                 .seconds
                 .iter()
                 .any(|second| second.at_ms + 1_000 > self.created_ms && second.registered > 0),
-            Payload::PublishEventResponse(response) => {
+            Payload::PublishWorkflowEventResponse(response) => {
                 response.runs.iter().any(|run| !run.run_id.is_empty())
             }
-            Payload::ListWorkflowStepsResponse(response) => {
+            Payload::ListRunStepsResponse(response) => {
                 response.steps.iter().any(|step| step.output.contains(&self.name))
             }
             _ => {
@@ -584,14 +585,14 @@ impl Fixture {
         Some(proto::ListTasksRequest { name_prefix: self.name(), ..Default::default() })
     }
 
-    pub fn job_filter(&self) -> proto::start_bulk_request::Filter {
+    pub fn job_filter(&self) -> proto::start_bulk_change_request::Filter {
         let filter = proto::ListJobsRequest { queue: self.name(), ..Default::default() };
-        proto::start_bulk_request::Filter::Jobs(filter)
+        proto::start_bulk_change_request::Filter::Jobs(filter)
     }
 
-    pub fn run_filter(&self) -> proto::start_bulk_request::Filter {
-        let filter = proto::ListWorkflowRunsRequest { workflow: self.name(), ..Default::default() };
-        proto::start_bulk_request::Filter::Runs(filter)
+    pub fn run_filter(&self) -> proto::start_bulk_change_request::Filter {
+        let filter = proto::ListRunsRequest { workflow: self.name(), ..Default::default() };
+        proto::start_bulk_change_request::Filter::Runs(filter)
     }
 
     pub fn dead_letter_filter(&self) -> Option<proto::DeadLetterFilter> {

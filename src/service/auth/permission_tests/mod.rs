@@ -76,7 +76,7 @@ fn table() -> Vec<Row> {
     use proto::backup_request::Step;
     use proto::bulk_change::Action;
     use proto::finish_job_request::Outcome;
-    use proto::start_bulk_request::Filter;
+    use proto::start_bulk_change_request::Filter;
 
     rows! {
         x;
@@ -90,15 +90,15 @@ fn table() -> Vec<Row> {
         "VOP-AG VO--AG ------" Shows Task: ListTasksRequest { client_id: x.client() };
         "VOP-AG VO--AG ------" Shows Task: ListLabelsRequest { prefix: x.label() };
         "VOP-AG VO--AG ------" Shows Task: CountTasksRequest { filter: x.task_filter() };
-        "VOP-AG VO--AG ------" Shows Task: UsageRequest { client_id: x.client() };
-        "VOP-AG VO--AG ------" Shows RecentTask: ActivityRequest {};
+        "VOP-AG VO--AG ------" Shows Task: GetStatsRequest { client_id: x.client() };
+        "VOP-AG VO--AG ------" Shows RecentTask: GetActivityRequest {};
         "VOP-AG VO--AG ------" Shows RecentTask: ListEventsRequest { task_id: x.id() };
         "VOP-AG VO--AG ------" Succeeds Schedule: PreviewScheduleRequest { task_id: x.id() };
         "--P-AG"               Succeeds Nothing: Task { delay_ms: HOUR_MS };
         "--P-AG ------ ------" Changes Schedule: Task { name: x.name(), schedule: true, delay_ms: HOUR_MS };
-        "--P-AG ------ ------" Changes Schedule: RegistrationBatch { tasks: vec![x.schedule(2 * HOUR_MS)] };
+        "--P-AG ------ ------" Changes Schedule: CreateTasksRequest { tasks: vec![x.schedule(2 * HOUR_MS)] };
         "-OP-AG -O--AG ------" Changes Task: CancellationRequest { task_id: x.id() };
-        "-OP-AG -O--AG ------" Changes Task: CancellationBatch { task_ids: vec![x.id()] };
+        "-OP-AG -O--AG ------" Changes Task: CancelTasksRequest { task_ids: vec![x.id()] };
         "-OP-AG -O--AG ------" Changes Task: UpdateTaskRequest { task_id: x.id(), delay_ms: Some(2 * HOUR_MS) };
         "--P-AG ----AG ------" Changes Task: UpdateTaskRequest { task_id: x.id(), payload: Some("new".into()) };
         "-OP-AG -O--AG ------" Changes Task: PauseTaskRequest { task_id: x.id(), paused: true };
@@ -107,15 +107,15 @@ fn table() -> Vec<Row> {
         "-OP-AG -O--AG ------" Succeeds Schedule: BackfillTaskRequest { task_id: x.id(), until_ms: u64::MAX };
 
         // Bulk operations
-        "VOP-AG VO--AG ------" Shows Bulk: ListBulkRequest {};
-        "VOP-AG VO--AG ------" Shows Bulk: ListBulkRequest { id: x.id() };
-        "-OP-AG -O--AG ------" Changes Bulk: StopBulkRequest { id: x.id() };
+        "VOP-AG VO--AG ------" Shows Bulk: ListBulkChangesRequest {};
+        "VOP-AG VO--AG ------" Shows Bulk: ListBulkChangesRequest { id: x.id() };
+        "-OP-AG -O--AG ------" Changes Bulk: StopBulkChangeRequest { id: x.id() };
         "-OP-AG -O--AG ------" Changes Task:
-            StartBulkRequest { action: Action::Cancel.into(), filter: x.task_filter().map(Filter::Tasks) };
+            StartBulkChangeRequest { action: Action::Cancel.into(), filter: x.task_filter().map(Filter::Tasks) };
         "-OP-AG -O--AG ------" Changes Job:
-            StartBulkRequest { action: Action::Cancel.into(), filter: Some(x.job_filter()) };
+            StartBulkChangeRequest { action: Action::Cancel.into(), filter: Some(x.job_filter()) };
         "-O--AG -O--AG ------" Changes StartedRun:
-            StartBulkRequest { action: Action::Cancel.into(), filter: Some(x.run_filter()) };
+            StartBulkChangeRequest { action: Action::Cancel.into(), filter: Some(x.run_filter()) };
 
         // Dead letters
         "VOP-AG VO--AG ------" Shows DeadLetter: GetDeadLetterRequest { dead_letter_id: x.id() };
@@ -129,7 +129,7 @@ fn table() -> Vec<Row> {
         "-OP-AG -O--AG ------" Changes DeadLetter: PurgeDeadLettersRequest { filter: x.dead_letter_filter() };
 
         // Time zones and date lists
-        "VOP-AG"               Succeeds Nothing: ZoneStatusRequest {};
+        "VOP-AG"               Succeeds Nothing: GetZonesRequest {};
         "-----G"               Succeeds Nothing: UpdateZonesRequest { dry_run: true };
         "VOP-AG VO--AG ------" Shows ZoneChange: ListZoneChangesRequest {};
         "VOP-AG VOP-AG ------" Shows DateList: ListDateListsRequest {};
@@ -154,61 +154,61 @@ fn table() -> Vec<Row> {
         "-O--AG -O--AG ------" Changes EmptyQueue: DeleteQueueRequest { name: x.name() };
         "VOP-AG VOP-AG ------" Shows Worker: ListWorkersRequest {};
         "VOP-AG VOP-AG ------" Shows Worker: ListWorkersRequest { worker_id: x.name() };
-        "---WAG ------ ------" Changes Worker: WorkerHeartbeatRequest { worker_id: x.name(), profile: two_slots() };
-        "---WAG ------ ------" Changes Worker: WorkerHeartbeatRequest { worker_id: x.name(), leave: true };
+        "---WAG ------ ------" Changes Worker: HeartbeatWorkerRequest { worker_id: x.name(), profile: two_slots() };
+        "---WAG ------ ------" Changes Worker: HeartbeatWorkerRequest { worker_id: x.name(), leave: true };
         "-O--AG -O--AG ------" Changes Worker: DrainWorkerRequest { worker_id: x.name() };
 
         // Jobs
         "VOP-AG VO--AG ------" Shows Job: GetJobRequest { job_id: x.id() };
         "VOP-AG VO--AG ------" Shows Job: ListJobsRequest { limit: 1_000 };
         "VOPWAG VO--AG ------" Shows Lease: ListJobsRequest { queue: x.name() };
-        "VOP-AG VO--AG ------" Shows JobLog: ReadLogRequest { job_id: x.id() };
-        "--P-AG --P-AG ------" Changes EmptyQueue: SubmitJobsRequest { queue: x.name(), jobs: vec![x.job()] };
+        "VOP-AG VO--AG ------" Shows JobLog: ReadJobLogRequest { job_id: x.id() };
+        "--P-AG --P-AG ------" Changes EmptyQueue: CreateJobsRequest { queue: x.name(), jobs: vec![x.job()] };
         "-OP-AG -O--AG ------" Changes Job: CancelJobRequest { job_id: x.id() };
         "-OP-AG -O--AG ------" Changes CancelledJob: RetryJobRequest { job_id: x.id() };
         "-OP-AG -O--AG ------" Changes Job:
             UpdateJobRequest { job_id: x.id(), delay_ms: Some(86_400_000) };
-        "---WAG ---WAG ------" Changes Job: PollRequest { queues: vec![x.name()], worker_id: x.name(), wait_ms: 200 };
+        "---WAG ---WAG ------" Changes Job: PollQueuesRequest { queues: vec![x.name()], worker_id: x.name(), wait_ms: 200 };
         "---WAG ------ ------" Changes Lease:
-            HeartbeatRequest { job_id: x.id(), token: x.token(), progress: Some("half".into()) };
+            HeartbeatJobRequest { job_id: x.id(), token: x.token(), progress: Some("half".into()) };
         "---WAG ------ ------" Changes Lease:
             FinishJobRequest { job_id: x.id(), token: x.token(), outcome: Outcome::Complete.into() };
         "---WAG ------ ------" Changes JobLog:
-            AppendLogRequest { job_id: x.id(), token: x.token(), offset: x.name.len() as u64, chunks: x.log() };
+            AppendJobLogRequest { job_id: x.id(), token: x.token(), offset: x.name.len() as u64, chunks: x.log() };
 
         // Workflows
         "VOP-AG VOP-AG ------" Shows Workflow: GetWorkflowRequest { name: x.name() };
         "VOP-AG VOP-AG ------" Shows Workflow: ListWorkflowsRequest { limit: 1_000 };
         "--P-AG ----AG ------" Changes Workflow: PutWorkflowRequest { name: x.name(), text: NEW_VERSION.into() };
         "-OP-AG -O--AG ------" Changes Workflow: DeleteWorkflowRequest { name: x.name() };
-        "--P-AG --P-AG ------" Succeeds Workflow: StartWorkflowRequest { name: x.name() };
-        "--P-AG ----AG ------" Succeeds SignedWorkflow: StartWorkflowRequest { name: x.name() };
-        "--P-AG ------ ------" Shows Workflow: PublishEventRequest { event: x.name() };
+        "--P-AG --P-AG ------" Succeeds Workflow: CreateRunRequest { name: x.name() };
+        "--P-AG ----AG ------" Succeeds SignedWorkflow: CreateRunRequest { name: x.name() };
+        "--P-AG ------ ------" Shows Workflow: PublishWorkflowEventRequest { event: x.name() };
 
         // Workflow runs, for the workflow's author
-        "VOP-AG VO--AG ------" Shows Run: GetWorkflowRunRequest { run_id: x.id() };
-        "VOP-AG VO--AG ------" Shows Run: ListWorkflowRunsRequest { limit: 1_000 };
-        "VOP-AG VO--AG ------" Shows Run: ListWorkflowStepsRequest { run_id: x.id(), with_outputs: true };
-        "VOP-AG VO--AG ------" Succeeds Run: WorkflowHistoryRequest { run_id: x.id() };
-        "-OP-AG -O--AG ------" Changes Run: CancelWorkflowRunRequest { run_id: x.id() };
-        "-OP-AG -O--AG ------" Changes Run: PauseWorkflowRunRequest { run_id: x.id(), paused: true };
-        "-OP-AG -O--AG ------" Changes ScheduledRun: UpdateWorkflowRunRequest { run_id: x.id(), delay_ms: Some(2 * HOUR_MS) };
-        "VOP-AG ------ ------" Shows ScheduledRun: GetWorkflowRunRequest { run_id: format!("key:{}/k", x.name) };
-        "-OP-AG -O--AG ------" Changes CancelledRun: RetryWorkflowRunRequest { run_id: x.id() };
-        "-OP-AG -O--AG ------" Changes Run: SignalWorkflowRunRequest { run_id: x.id(), signal: "go".into() };
+        "VOP-AG VO--AG ------" Shows Run: GetRunRequest { run_id: x.id() };
+        "VOP-AG VO--AG ------" Shows Run: ListRunsRequest { limit: 1_000 };
+        "VOP-AG VO--AG ------" Shows Run: ListRunStepsRequest { run_id: x.id(), with_outputs: true };
+        "VOP-AG VO--AG ------" Succeeds Run: GetRunHistoryRequest { run_id: x.id() };
+        "-OP-AG -O--AG ------" Changes Run: CancelRunRequest { run_id: x.id() };
+        "-OP-AG -O--AG ------" Changes Run: PauseRunRequest { run_id: x.id(), paused: true };
+        "-OP-AG -O--AG ------" Changes ScheduledRun: UpdateRunRequest { run_id: x.id(), delay_ms: Some(2 * HOUR_MS) };
+        "VOP-AG ------ ------" Shows ScheduledRun: GetRunRequest { run_id: format!("key:{}/k", x.name) };
+        "-OP-AG -O--AG ------" Changes CancelledRun: RetryRunRequest { run_id: x.id() };
+        "-OP-AG -O--AG ------" Changes Run: SignalRunRequest { run_id: x.id(), signal: "go".into() };
         "-OP-AG -O--AG ------" Changes Run: ApproveStepRequest { run_id: x.id(), step: "ok".into(), approved: true };
         "-OPWAG -OPWAG ------" Changes TokenRun: CompleteStepRequest { token: x.token() };
 
         // Workflow runs, for a client that started the run but did not write the workflow
-        "VOP-AG VO--AG ------" Shows StartedRun: GetWorkflowRunRequest { run_id: x.id() };
-        "VOP-AG VO--AG ------" Succeeds StartedRun: ListWorkflowStepsRequest { run_id: x.id() };
-        "VO--AG VO--AG ------" Shows StartedRun: ListWorkflowStepsRequest { run_id: x.id(), with_outputs: true };
-        "-O--AG -O--AG ------" Changes StartedRun: CancelWorkflowRunRequest { run_id: x.id() };
-        "-O--AG -O--AG ------" Changes StartedRun: SignalWorkflowRunRequest { run_id: x.id(), signal: "go".into() };
-        "-OP-AG -O--AG ------" Changes DelegatedRun: CancelWorkflowRunRequest { run_id: x.id() };
-        "-OP-AG -O--AG ------" Changes DelegatedRun: SignalWorkflowRunRequest { run_id: x.id(), signal: "go".into() };
-        "-O--AG -O--AG ------" Changes DelegatedRun: CancelWorkflowRunRequest { run_id: x.id(), step: "ok".into() };
-        "-O--AG -O--AG ------" Changes DelegatedRun: PauseWorkflowRunRequest { run_id: x.id(), paused: true };
+        "VOP-AG VO--AG ------" Shows StartedRun: GetRunRequest { run_id: x.id() };
+        "VOP-AG VO--AG ------" Succeeds StartedRun: ListRunStepsRequest { run_id: x.id() };
+        "VO--AG VO--AG ------" Shows StartedRun: ListRunStepsRequest { run_id: x.id(), with_outputs: true };
+        "-O--AG -O--AG ------" Changes StartedRun: CancelRunRequest { run_id: x.id() };
+        "-O--AG -O--AG ------" Changes StartedRun: SignalRunRequest { run_id: x.id(), signal: "go".into() };
+        "-OP-AG -O--AG ------" Changes DelegatedRun: CancelRunRequest { run_id: x.id() };
+        "-OP-AG -O--AG ------" Changes DelegatedRun: SignalRunRequest { run_id: x.id(), signal: "go".into() };
+        "-O--AG -O--AG ------" Changes DelegatedRun: CancelRunRequest { run_id: x.id(), step: "ok".into() };
+        "-O--AG -O--AG ------" Changes DelegatedRun: PauseRunRequest { run_id: x.id(), paused: true };
         "-O--AG -O--AG ------" Changes DelegatedRun: ApproveStepRequest { run_id: x.id(), step: "ok".into() };
         "-OP-AG ------ ------" Changes ApproverRun: ApproveStepRequest { run_id: x.id(), step: "ok".into() };
 
@@ -223,29 +223,29 @@ fn table() -> Vec<Row> {
         "----AG ----AG -----G" Changes Client: ClientDeregistrationRequest { client_id: x.id() };
         "----AG ----AG -----G" Shows ApiKey: ListApiKeysRequest { limit: 1_000 };
         "----AG ----AG -----G" Shows ApiKey: ListApiKeysRequest { client_id: x.client() };
-        "----AG ----AG -----G" Changes ApiKey: ApiKeyRequest { client_id: x.client() };
-        "----AG ----AG -----G" Changes ApiKey: ApiKeyRequest { replaces: x.id() };
-        "----AG ----AG -----G" Changes ApiKey: ApiKeyRevocation { key_id: x.id() };
+        "----AG ----AG -----G" Changes ApiKey: CreateApiKeyRequest { client_id: x.client() };
+        "----AG ----AG -----G" Changes ApiKey: CreateApiKeyRequest { replaces: x.id() };
+        "----AG ----AG -----G" Changes ApiKey: RevokeApiKeyRequest { key_id: x.id() };
         "VOPWAG VOPWAG -----G" Shows Namespace: ListNamespacesRequest {};
-        "-----G -----G -----G" Changes Namespace: NamespaceRequest { name: x.id(), note: x.name() };
+        "-----G -----G -----G" Changes Namespace: PutNamespaceRequest { name: x.id(), note: x.name() };
         "----AG ----AG -----G" Changes Quota:
-            QuotaRequest { client_id: x.client(), namespace: x.namespace.into(), quota: x.quota() };
-        "-----G -----G -----G" Changes Quota: QuotaRequest { namespace: x.namespace.into(), quota: x.quota() };
+            PutQuotaRequest { client_id: x.client(), namespace: x.namespace.into(), quota: x.quota() };
+        "-----G -----G -----G" Changes Quota: PutQuotaRequest { namespace: x.namespace.into(), quota: x.quota() };
 
         // The history feed
-        "VO--AG"               Succeeds Nothing: ReadFeedRequest {};
+        "VO--AG"               Succeeds Nothing: ReadHistoryFeedRequest {};
 
         // The cluster
-        "VOPWAG"               Succeeds Nothing: ShardMapRequest {};
+        "VOPWAG"               Succeeds Nothing: GetShardMapRequest {};
         "-----G"               Succeeds Nothing:
-            ClusterRequest { ask: Some(proto::cluster_request::Ask::Nodes(proto::ClusterNodesRequest {})) };
-        "-----G"               Succeeds Nothing: UpgradeRequest { dry_run: true };
+            ClusterRequest { action: Some(proto::cluster_request::Action::Nodes(proto::ClusterNodesRequest {})) };
+        "-----G"               Succeeds Nothing: UpgradeClusterRequest { dry_run: true };
         "-----G"               Succeeds Nothing: BackupRequest { step: Some(Step::Begin(proto::BeginBackup {})) };
         "-----G"               Succeeds Nothing: BackupRequest { step: Some(Step::End(proto::EndBackup::default())) };
 
         // Between nodes only
         "------"               Succeeds Nothing:
-            PartitionRequest { ask: Some(proto::partition_request::Ask::LookUp(true)) };
+            PartitionRequest { action: Some(proto::partition_request::Action::LookUp(true)) };
         "------"               Succeeds Nothing: PlaceRunRequest {};
         "------"               Succeeds Nothing: ShardFeedRequest { group: 1 };
     }
@@ -262,7 +262,7 @@ fn two_slots() -> Option<proto::WorkerProfile> {
 }
 
 macro_rules! message_names {
-    ($($request:ident: $message:ident => $answer:ident $(($mark:ident))?, $effect:expr, $right:ident, $target:expr;)*) => {
+    ($($request:ident: $message:ident => $response:ident $(($mark:ident))?, $effect:expr, $right:ident, $target:expr;)*) => {
         const MESSAGES: &[&str] = &[$(stringify!($message)),*];
     };
 }
@@ -303,7 +303,7 @@ async fn run_cell(
     match &response {
         // The bulk runner is not started in the background, so that `Object::Bulk` stays in
         // progress.
-        Ok(Payload::StartBulkResponse(_)) => {
+        Ok(Payload::StartBulkChangeResponse(_)) => {
             let _ = timeout(
                 BACKGROUND_WAIT,
                 Box::pin(crate::bulk::runner::run(node.service.bulk.clone())),

@@ -1,4 +1,4 @@
-//! A node's job log files, `<namespace>/<queue>/<job>_<run>_<offset>.log`, and their in-memory
+//! A node's job log files, `<namespace>/<queue>/<job>_<claim>_<offset>.log`, and their in-memory
 //! index.
 //!
 //! Each file is a *segment*: a contiguous byte range of one attempt's log. This node's copy of a
@@ -33,7 +33,7 @@ const REMOVALS_MAX: usize = 1_000;
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 struct SegmentName {
     job: TaskId,
-    run: u32,
+    claim: u32,
     /// Log offset of the segment's first byte.
     start: u64,
 }
@@ -41,8 +41,12 @@ struct SegmentName {
 impl SegmentName {
     fn parse(text: &str) -> Option<Self> {
         let (job, rest) = text.strip_suffix(".log")?.split_once('_')?;
-        let (run, start) = rest.split_once('_')?;
-        Some(Self { job: job.parse().ok()?, run: run.parse().ok()?, start: start.parse().ok()? })
+        let (claim, start) = rest.split_once('_')?;
+        Some(Self {
+            job: job.parse().ok()?,
+            claim: claim.parse().ok()?,
+            start: start.parse().ok()?,
+        })
     }
 
     fn with_start(self, start: u64) -> Self {
@@ -78,7 +82,7 @@ struct QueueFiles {
 
 impl QueueFiles {
     fn file(&self, name: SegmentName) -> PathBuf {
-        self.path.join(format!("{}_{}_{}.log", name.job, name.run, name.start))
+        self.path.join(format!("{}_{}_{}.log", name.job, name.claim, name.start))
     }
 
     fn add_to_index(&mut self, name: SegmentName, segment: Segment) {
@@ -274,7 +278,7 @@ impl LogDirectory {
         });
         let bytes_before = queue.bytes;
         queue.append(
-            SegmentName { job: log.job, run: log.run, start: offset },
+            SegmentName { job: log.job, claim: log.claim, start: offset },
             chunks,
             file_bytes_max,
             now_ms,
@@ -289,7 +293,7 @@ impl LogDirectory {
     /// have the data at `offset`, the read starts at the next offset that it has.
     pub fn read(&self, log: &LogId, offset: u64, limit: usize) -> io::Result<LogPiece> {
         let Some(queue) = self.queues.get(&log.queue) else { return Ok(LogPiece::default()) };
-        let cursor = SegmentName { job: log.job, run: log.run, start: offset };
+        let cursor = SegmentName { job: log.job, claim: log.claim, start: offset };
         let first = queue.segment_before(cursor).map_or(cursor, |(name, _)| name);
         let mut known = false;
         for (name, indexed_segment) in queue.segments.range(first..=cursor.with_start(u64::MAX)) {
@@ -382,11 +386,11 @@ mod tests {
         now_ms: InstantMs,
     }
 
-    fn log(queue: &str, run: u32) -> LogId {
+    fn log(queue: &str, claim: u32) -> LogId {
         LogId {
             queue: (NamespaceId(1), queue.parse().unwrap()),
             job: TaskId::new(NOW_MS, Slot(1), 1),
-            run,
+            claim,
         }
     }
 
@@ -438,7 +442,7 @@ mod tests {
             // Append to the queue directly, to get small files without eviction.
             let queue = fixture.dir.queues.entry(log.queue.clone()).or_default();
             queue.path = fixture.temp.path().join("1/q");
-            let cursor = SegmentName { job: log.job, run: log.run, start: offset as u64 };
+            let cursor = SegmentName { job: log.job, claim: log.claim, start: offset as u64 };
             let chunk = LogChunk { data: vec![letter; length].into(), stderr: false };
             queue.append(cursor, vec![chunk], 500, NOW_MS).unwrap();
             model.resize(model.len().max(offset + length), b'.');

@@ -120,9 +120,11 @@ fn settings(node: &Node, (namespace, name): &QueueId) -> Result<QueueSettings, P
 
 /// Handles a request on this node's files: an append if it carries data, and otherwise a read.
 pub(crate) async fn serve(service: &JobService, request: LogRequest) -> Result<LogPiece, Problem> {
-    let LogRequest { namespace, queue, job_id, run, offset, append, limit_bytes, wait_ms, .. } =
-        request;
-    let log = LogId { queue: (NamespaceId(namespace), queue.parse()?), job: job_id.parse()?, run };
+    let LogRequest {
+        namespace, queue, job_id, claim, offset, append, limit_bytes, wait_ms, ..
+    } = request;
+    let log =
+        LogId { queue: (NamespaceId(namespace), queue.parse()?), job: job_id.parse()?, claim };
     if append.is_empty() {
         let limit = (limit_bytes as usize).clamp(1, BYTES_MAX);
         return read(&service.logs, log, offset, limit, Duration::from_millis(wait_ms.into()))

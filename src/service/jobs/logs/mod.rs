@@ -37,7 +37,7 @@ type QueueId = (NamespaceId, QueueName);
 pub(crate) struct LogId {
     pub queue: QueueId,
     pub job: TaskId,
-    pub run: u32,
+    pub claim: u32,
 }
 
 /// Total size of the chunks' data, in bytes.

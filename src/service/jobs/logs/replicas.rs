@@ -63,7 +63,7 @@ fn request(log: &LogId, offset: u64) -> LogRequest {
         namespace: namespace.0,
         queue: queue.to_string(),
         job_id: log.job.to_string(),
-        run: log.run,
+        claim: log.claim,
         offset,
         ..Default::default()
     }

@@ -5,7 +5,7 @@ use std::sync::Arc;
 use boomerang_core::{Fence, Role, Roles};
 use boomerang_wire::problems::Code;
 use boomerang_wire::proto::{
-    AppendLogRequest, AppendLogResponse, GetJobRequest, LogChunk, job_attempt,
+    AppendJobLogRequest, AppendJobLogResponse, GetJobRequest, LogChunk, job_attempt,
 };
 
 use crate::auth::sessions::Session;
@@ -19,7 +19,7 @@ use crate::routing::leader::spawn_holding;
 /// Estimated memory of an in-progress append, excluding its chunks.
 const REQUEST_OVERHEAD_BYTES: usize = 16 * 1024;
 
-impl Operation<JobService> for AppendLogRequest {
+impl Operation<JobService> for AppendJobLogRequest {
     async fn execute_local(
         mut self,
         service: &Arc<JobService>,
@@ -47,9 +47,9 @@ impl Operation<JobService> for AppendLogRequest {
 async fn append(
     service: Arc<JobService>,
     session: Arc<Session>,
-    request: AppendLogRequest,
-) -> Result<AppendLogResponse, Problem> {
-    let AppendLogRequest { job_id, token, offset, chunks } = request;
+    request: AppendJobLogRequest,
+) -> Result<AppendJobLogResponse, Problem> {
+    let AppendJobLogRequest { job_id, token, offset, chunks } = request;
     let (id, token) = (read::job_id(&job_id)?, token.parse::<Fence>()?.to_string());
     let stale_lease_error = || {
         Problem::stale_lease("the token does not match a lease that this client holds on the job")
@@ -76,11 +76,11 @@ async fn append(
         LogId {
             queue: (owner.namespace, job.queue.parse()?),
             job: id,
-            run: attempt.ok_or_else(stale_lease_error)?.claim,
+            claim: attempt.ok_or_else(stale_lease_error)?.claim,
         }
     };
     if !chunks.is_empty() {
         replicas::append(&service, &log, offset, chunks).await?;
     }
-    Ok(AppendLogResponse::default())
+    Ok(AppendJobLogResponse::default())
 }

@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use boomerang_core::Permission;
-use boomerang_shard::jobs::WorkRequest;
+use boomerang_shard::jobs::JobRequest;
 use boomerang_wire::proto::{CancelJobRequest, CancelJobResponse};
 
 use crate::auth::sessions::Session;
@@ -21,7 +21,7 @@ impl Operation<JobService> for CancelJobRequest {
         respond: Respond<Self>,
     ) {
         let request = job_id(&self.job_id)
-            .map(|id| WorkRequest::Cancel(id, session.caller.access_scope(Permission::Change)));
+            .map(|id| JobRequest::Cancel(id, session.caller.access_scope(Permission::Change)));
         let respond: Respond<Self> =
             Box::new(move |response| respond(response.map_err(conflict_is_too_late)));
         change_job(&service.node, request, respond, |_, state, _| CancelJobResponse {

@@ -6,9 +6,9 @@ use std::time::Duration;
 
 use boomerang_core::{GroupId, QueueName};
 use boomerang_schema::rows::AuditRow;
-use boomerang_shard::jobs::{WorkReply, WorkRequest};
+use boomerang_shard::jobs::{JobReply, JobRequest};
 use boomerang_wire::problems::Code;
-use boomerang_wire::proto::partition_request::Ask;
+use boomerang_wire::proto::partition_request::Action;
 use boomerang_wire::proto::{
     DeleteQueueRequest, DeleteQueueResponse, PartitionResponse, QueueCounts,
 };
@@ -45,10 +45,10 @@ async fn delete(
     let queue = Queue::existing(&service.node, owner.namespace, &name)?;
     // Count the jobs first, so that the partitions of a queue that is in use are not closed to new
     // submissions.
-    check_empty(&name, &queue.call_all(service, session, Ask::Count(true)).await?)?;
+    check_empty(&name, &queue.call_all(service, session, Action::Count(true)).await?)?;
     service.throttle.admit(owner.client, "queue deletions", service.node.clock.now_ms())?;
 
-    let close_responses = queue.call_all(service, session, Ask::Close(true)).await?;
+    let close_responses = queue.call_all(service, session, Action::Close(true)).await?;
     check_empty(&name, &close_responses)?;
     if close_responses.iter().any(|response| response.more) {
         let text = format!(
@@ -62,8 +62,8 @@ async fn delete(
         ..caller_entry(&session.caller, "queue.delete", &name, "")
     };
     let command =
-        WorkRequest::DeleteQueue(owner.namespace, queue.name, queue.version, Box::new(entry));
-    if propose_and_wait(&service.node, GroupId::SYSTEM, command).await? != WorkReply::Changed(1) {
+        JobRequest::DeleteQueue(owner.namespace, queue.name, queue.version, Box::new(entry));
+    if propose_and_wait(&service.node, GroupId::SYSTEM, command).await? != JobReply::Changed(1) {
         let text = format!(
             "queue '{name}' was used or changed during the deletion; stop its producers and retry"
         );

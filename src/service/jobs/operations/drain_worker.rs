@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use boomerang_core::GroupId;
 use boomerang_schema::rows::jobs::Drain;
-use boomerang_shard::jobs::{WorkRequest, WorkerAction};
+use boomerang_shard::jobs::{JobRequest, WorkerAction};
 use boomerang_wire::proto::{DrainWorkerRequest, DrainWorkerResponse};
 
 use crate::auth::sessions::Session;
@@ -21,7 +21,7 @@ impl Operation<Node> for DrainWorkerRequest {
         };
         let drain =
             (!self.resume).then_some(if self.terminate { Drain::Exit } else { Drain::Stay });
-        let request = WorkRequest::Worker(session.caller.owner, id, WorkerAction::Drain(drain));
+        let request = JobRequest::Worker(session.caller.owner, id, WorkerAction::Drain(drain));
         propose(node, GroupId::SYSTEM, request, move |reply| {
             respond(reply.map(|_| DrainWorkerResponse::default()))
         })

@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use boomerang_core::JobState;
 use boomerang_schema::rows::jobs::{JobRow, OutputRow, Report};
-use boomerang_shard::jobs::{Finish, WorkRequest};
+use boomerang_shard::jobs::{Finish, JobRequest};
 use boomerang_wire::proto::finish_job_request::Outcome;
 use boomerang_wire::proto::{FinishJobRequest, FinishJobResponse, job};
 
@@ -30,7 +30,7 @@ fn validate(
     node: &Node,
     session: &Session,
     request: FinishJobRequest,
-) -> Result<WorkRequest, Problem> {
+) -> Result<JobRequest, Problem> {
     let report = match request.outcome() {
         Outcome::Complete => Report::Complete,
         Outcome::Fail if request.permanent => Report::FailPermanently,
@@ -51,7 +51,7 @@ fn validate(
         log_tail: log_tail.slice(log_tail.len().saturating_sub(STORED_LOG_TAIL_BYTES_MAX)..),
         stack: truncate_utf8(stack, STORED_STACK_BYTES_MAX),
     };
-    Ok(WorkRequest::Finish(
+    Ok(JobRequest::Finish(
         lease(session, &job_id, &token)?,
         Finish { report, delay_ms, exit_code, error, output },
     ))

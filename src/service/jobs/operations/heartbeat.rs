@@ -3,8 +3,8 @@
 
 use std::sync::Arc;
 
-use boomerang_shard::jobs::{WorkReply, WorkRequest};
-use boomerang_wire::proto::{HeartbeatRequest, HeartbeatResponse};
+use boomerang_shard::jobs::{JobReply, JobRequest};
+use boomerang_wire::proto::{HeartbeatJobRequest, HeartbeatJobResponse};
 
 use crate::auth::sessions::Session;
 use crate::jobs::check_field_size;
@@ -16,7 +16,7 @@ use crate::problem::Problem;
 
 const PROGRESS_BYTES_MAX: usize = 4 * 1024;
 
-impl Operation<Node> for HeartbeatRequest {
+impl Operation<Node> for HeartbeatJobRequest {
     async fn execute_local(self, node: &Arc<Node>, session: Arc<Session>, respond: Respond<Self>) {
         let size_check = check_field_size(
             "progress",
@@ -31,19 +31,19 @@ impl Operation<Node> for HeartbeatRequest {
             Err(problem) => return respond(Err(problem)),
         };
         let (group, request) =
-            (node.slots().group_of(lease.id.slot()), WorkRequest::Heartbeat(lease, self.progress));
+            (node.slots().group_of(lease.id.slot()), JobRequest::Heartbeat(lease, self.progress));
         propose(node, group, request, move |reply| respond(reply.map(to_response))).await;
     }
 }
 
-fn to_response(reply: WorkReply) -> HeartbeatResponse {
-    let WorkReply::Extended { until_ms, remaining_ms, cancel } = reply else {
+fn to_response(reply: JobReply) -> HeartbeatJobResponse {
+    let JobReply::Extended { until_ms, remaining_ms, cancel } = reply else {
         unreachable!("unexpected reply to a heartbeat: {reply:?}")
     };
     // The worker measures `valid_for_ms` from when it sent the heartbeat, while `remaining_ms`
     // counts from the leader timestamp. That timestamp is taken later, but it is rounded down to a
     // millisecond, so subtract 1 ms to be safe.
-    HeartbeatResponse {
+    HeartbeatJobResponse {
         valid_for_ms: remaining_ms - 1,
         lease_until_ms: until_ms,
         cancel,

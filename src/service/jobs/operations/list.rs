@@ -6,7 +6,7 @@ use std::sync::Arc;
 
 use boomerang_core::{GroupId, JobState, Partition, Permission, QueueName, TaskId};
 use boomerang_schema::keys::Key;
-use boomerang_schema::keys::jobs::{WorkKey, WorkPrefix, inverted};
+use boomerang_schema::keys::jobs::{JobKey, JobPrefix, inverted};
 use boomerang_schema::rows::jobs::{JobRow, KeyHolderRow, KeyKind, PartitionRow};
 use boomerang_wire::proto::{Finished, Job, ListJobsRequest, ListJobsResponse, job};
 use prost::Message;
@@ -14,7 +14,7 @@ use prost::Message;
 use crate::auth::sessions::Session;
 use crate::jobs::page_limit;
 use crate::jobs::read::{
-    correlation_id, is_visible, job_to_proto, may_control, read_work, state_to_proto,
+    correlation_id, is_visible, job_to_proto, may_control, read_inputs, state_to_proto,
 };
 use crate::jobs::state::{read, scan};
 use crate::node::Node;
@@ -82,7 +82,7 @@ impl ScatterGather for ListJobsRequest {
             .map_err(|_| Problem::invalid("finished: unknown enum value"))?;
         let (labels, now_ms) = (LabelFilter::parse_all(&self.labels)?, node.clock.now_ms());
         let client = (!self.client_id.is_empty())
-            .then(|| node.directory.scope(session, &self.client_id, Permission::See))
+            .then(|| node.directory.scope(session, &self.client_id, Permission::Read))
             .transpose()?;
         let task: Option<TaskId> =
             (!self.task_id.is_empty()).then(|| self.task_id.parse()).transpose()?;
@@ -97,7 +97,7 @@ impl ScatterGather for ListJobsRequest {
             // A job that changes state during the scan may appear in the index under both states,
             // so skip a repeated position.
             if part.resume_after.as_ref() != Some(&position)
-                && let Some(job) = read(&node.store, group, &WorkKey::Job(id))?
+                && let Some(job) = read(&node.store, group, &JobKey::Job(id))?
                     .filter(|job| is_visible(session, job))
                 && client.is_none_or(|client| client.contains(job.owner))
                 && task.is_none_or(|task| job.spec.task == Some(task))
@@ -106,10 +106,10 @@ impl ScatterGather for ListJobsRequest {
                 && matches(self, id, &job)
             {
                 let (_, partition) = &partitions[&job.partition];
-                let work =
-                    if self.with_work { read_work(node, group, [id])?.remove(0) } else { None };
+                let input =
+                    if self.with_input { read_inputs(node, group, [id])?.remove(0) } else { None };
                 let job = Job {
-                    work,
+                    input,
                     may_control: may_control(session, &job),
                     ..job_to_proto(id, job, &partition.queue, partition.number, now_ms)
                 };
@@ -139,13 +139,13 @@ fn partitions(
 ) -> Result<Partitions, Problem> {
     let queue: Option<QueueName> = (!queue.is_empty()).then(|| queue.parse()).transpose()?;
     let (prefix, mut found) =
-        (WorkPrefix::Partitions(Some(session.caller.owner.namespace)), Partitions::new());
+        (JobPrefix::Partitions(Some(session.caller.owner.namespace)), Partitions::new());
     for &group in groups {
         let owned_slots = node.proposer.slots().owned(group)?;
         for (key, row) in
-            scan::<PartitionRow>(&node.store, &Key::work_range(group, prefix), usize::MAX)?
+            scan::<PartitionRow>(&node.store, &Key::job_range(group, prefix), usize::MAX)?
         {
-            if let WorkKey::Partition(partition) = key
+            if let JobKey::Partition(partition) = key
                 && owned_slots.contains(partition.slot)
                 && queue.as_ref().is_none_or(|queue| *queue == row.queue)
             {
@@ -169,10 +169,10 @@ fn candidates<'a>(
         token => position_after(INDEX, token)
             .ok_or_else(|| Problem::invalid("next_token: not a valid page token for this list"))?,
     };
-    if let Some(key) = KeyKind::Dedup.hash_key(&request.idempotency_key) {
+    if let Some(key) = KeyKind::Idempotency.hash_key(&request.idempotency_key) {
         let mut found = BTreeMap::new();
         for (partition, (group, _)) in partitions {
-            let holder = read(&node.store, *group, &WorkKey::KeyHolder(*partition, key))?;
+            let holder = read(&node.store, *group, &JobKey::KeyHolder(*partition, key))?;
             found.extend(
                 holder.map(|KeyHolderRow(id)| (inverted(id.as_bytes()).to_vec(), (*group, id))),
             );
@@ -181,14 +181,14 @@ fn candidates<'a>(
     }
     let (mut ranges, key) = (Vec::new(), KeyKind::Application.hash_key(&request.key));
     for (partition, (group, row)) in partitions {
-        let range = |prefix: WorkPrefix| ShardRange {
+        let range = |prefix: JobPrefix| ShardRange {
             group: *group,
-            prefix: Key::work_range(*group, prefix).0,
+            prefix: Key::job_range(*group, prefix).0,
             from: IndexPosition::new(),
             until: None,
         };
         if let Some(key) = key {
-            ranges.push(range(WorkPrefix::ByKey(*partition, key)));
+            ranges.push(range(JobPrefix::ByKey(*partition, key)));
             continue;
         }
         // A state that has no jobs is normally skipped. It is scanned anyway if the request lists
@@ -201,7 +201,7 @@ fn candidates<'a>(
                 && (row.counts[state as usize] > 0
                     || has_unfinished && request.state() == job::State::Any)
             {
-                ranges.push(range(WorkPrefix::ByState(*partition, state)));
+                ranges.push(range(JobPrefix::ByState(*partition, state)));
             }
         }
     }

@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use boomerang_core::{GroupId, NamespaceId};
 use boomerang_schema::keys::Key;
-use boomerang_schema::keys::jobs::{WorkKey, WorkPrefix};
+use boomerang_schema::keys::jobs::{JobKey, JobPrefix};
 use boomerang_schema::rows::jobs::QueueRow;
 use boomerang_wire::problems::Code;
 use boomerang_wire::proto::{ListQueuesRequest, ListQueuesResponse};
@@ -67,11 +67,11 @@ fn matching_queues(node: &Node, namespace: NamespaceId, name: &str) -> Result<Ve
     }
     let rows = scan(
         &node.store,
-        &Key::work_range(GroupId::SYSTEM, WorkPrefix::Queues(namespace)),
+        &Key::job_range(GroupId::SYSTEM, JobPrefix::Queues(namespace)),
         usize::MAX,
     )?;
     let queue = |(key, QueueRow { settings, version })| match key {
-        WorkKey::Queue(namespace, name) => Some(Queue { namespace, name, settings, version }),
+        JobKey::Queue(namespace, name) => Some(Queue { namespace, name, settings, version }),
         _ => None,
     };
     Ok(rows.into_iter().filter_map(queue).collect())

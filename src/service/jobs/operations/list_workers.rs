@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use boomerang_core::{GroupId, WorkerId};
 use boomerang_schema::keys::Key;
-use boomerang_schema::keys::jobs::{WorkKey, WorkPrefix};
+use boomerang_schema::keys::jobs::{JobKey, JobPrefix};
 use boomerang_schema::rows::jobs::{Drain, WorkerRow};
 use boomerang_wire::problems::Code;
 use boomerang_wire::proto;
@@ -45,12 +45,12 @@ fn list_page(
             .push(to_proto(&id, read_worker(&node.store, namespace, &id)?.ok_or_else(not_found)?));
         return Ok(page);
     }
-    let (from, until) = Key::work_range(GroupId::SYSTEM, WorkPrefix::Workers(Some(namespace)));
+    let (from, until) = Key::job_range(GroupId::SYSTEM, JobPrefix::Workers(Some(namespace)));
     let (limit, mut bytes) = (page_limit(request.limit), 0);
     for (key, row) in
         scan(&node.store, &(from.join(request.next_token.as_bytes()), until), limit + 1)?
     {
-        let WorkKey::Worker(_, id) = key else { continue };
+        let JobKey::Worker(_, id) = key else { continue };
         let worker = to_proto(&id, row);
         bytes += ITEM_OVERHEAD_BYTES + worker.encoded_len();
         if page.workers.len() == limit || bytes > page_bytes(node) && !page.workers.is_empty() {

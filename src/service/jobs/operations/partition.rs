@@ -7,12 +7,12 @@ use std::time::Duration;
 use boomerang_base::blocking;
 use boomerang_core::{GroupId, JobState, Partition};
 use boomerang_dispatch::propose::limiter::WorkKind;
-use boomerang_schema::keys::jobs::{WorkKey, WorkPrefix};
+use boomerang_schema::keys::jobs::{JobKey, JobPrefix};
 use boomerang_schema::keys::{Key, Parsed, parse_state};
 use boomerang_schema::rows::jobs::{ApplicationKeyRow, KeyKind, PartitionRow};
-use boomerang_shard::jobs::{WorkReply, WorkRequest};
+use boomerang_shard::jobs::{JobReply, JobRequest};
 use boomerang_wire::problems::Code;
-use boomerang_wire::proto::partition_request::Ask;
+use boomerang_wire::proto::partition_request::Action;
 use boomerang_wire::proto::partition_request::keys::Step;
 use boomerang_wire::proto::{PartitionRequest, PartitionResponse, QueueCounts};
 use tokio::time::Instant;
@@ -63,7 +63,7 @@ async fn find(
     Ok((queue, group, number))
 }
 
-/// Like [`find`], for requests that add jobs or dedup pointers.
+/// Like [`find`], for requests that add jobs or idempotency pointers.
 ///
 /// After a queue deletion has closed a partition, the partition's slot rejects such requests up to
 /// some settings version (see `src/shard/jobs/deletion.rs`). If this queue's version would be
@@ -75,7 +75,7 @@ async fn find_open(
     request: &PartitionRequest,
 ) -> Result<(Queue, GroupId, u8), Problem> {
     let (mut queue, mut group, number) = find(service, session, request).await?;
-    let key = WorkKey::ClosedVersion(queue.namespace, queue.partition(number).slot);
+    let key = JobKey::ClosedVersion(queue.namespace, queue.partition(number).slot);
     let closed_version: Option<u64> = read(&service.node.store, group, &key)?;
     if let Some(closed_version) =
         closed_version.filter(|closed_version| queue.version <= *closed_version)
@@ -101,14 +101,14 @@ async fn handle(
     mut request: PartitionRequest,
 ) -> Result<PartitionResponse, Problem> {
     let (namespace, mut response) = (session.caller.owner.namespace, PartitionResponse::default());
-    let operation = request.ask.take().ok_or_else(|| Problem::invalid("ask: is required"))?;
-    match operation {
-        Ask::Put(settings) => {
+    let action = request.action.take().ok_or_else(|| Problem::invalid("action: is required"))?;
+    match action {
+        Action::Put(settings) => {
             queues::store(&service.node, namespace, &request.queue.parse()?, &settings).await?;
             response.version = queues::version(&service.node, namespace)?;
         }
-        Ask::LookUp(_) => response.version = queues::version(&service.node, namespace)?,
-        Ask::Renew(closed_version) => {
+        Action::LookUp(_) => response.version = queues::version(&service.node, namespace)?,
+        Action::Renew(closed_version) => {
             queues::store_renewal(
                 &service.node,
                 namespace,
@@ -118,12 +118,12 @@ async fn handle(
             .await?;
             response.version = queues::version(&service.node, namespace)?;
         }
-        Ask::Submit(jobs) => {
+        Action::Submit(jobs) => {
             let (queue, group, number) =
                 find_open(service, session, &request).await.map_err(queues::retry_if_deleted)?;
             response = submit::store(service, session, queue, (group, number), jobs).await?;
         }
-        Ask::Keys(keys) => {
+        Action::Keys(keys) => {
             let found = match keys.step() {
                 Step::Point => find_open(service, session, &request).await,
                 Step::Find | Step::Recheck => find(service, session, &request).await,
@@ -131,56 +131,53 @@ async fn handle(
             let (queue, group, number) = found.map_err(queues::retry_if_deleted)?;
             response.keys = pointers::handle(&service.node, queue, (group, number), keys).await?;
         }
-        Ask::FindKey(key) => {
+        Action::FindKey(key) => {
             let (queue, group, number) = find(service, session, &request).await?;
             let (partition, client) = (queue.partition(number), session.caller.owner.client);
             let hash = KeyKind::Application.hash_key(&key).unwrap_or_default();
-            let row: Option<ApplicationKeyRow> = read(
-                &service.node.store,
-                group,
-                &WorkKey::ApplicationKey(partition, hash, client),
-            )?;
+            let row: Option<ApplicationKeyRow> =
+                read(&service.node.store, group, &JobKey::ApplicationKey(partition, hash, client))?;
             service.node.check_still_owned(group, partition.slot)?;
             response.job_id =
                 row.and_then(|row| row.latest()).map(|id| id.to_string()).unwrap_or_default();
         }
-        Ask::Claim(claim) => {
+        Action::Claim(claim) => {
             let (queue, group, number) = find(service, session, &request).await?;
             response = matcher::claim(service, session, queue, (group, number), claim).await?;
         }
-        Ask::Count(_) => {
+        Action::Count(_) => {
             let (queue, group, number) = find(service, session, &request).await?;
             let row: Option<PartitionRow> =
-                read(&service.node.store, group, &WorkKey::Partition(queue.partition(number)))?;
+                read(&service.node.store, group, &JobKey::Partition(queue.partition(number)))?;
             let [pending, running, succeeded, failed, cancelled] =
                 row.map_or([0; 5], |row| row.counts);
             response.counts = Some(QueueCounts { pending, running, succeeded, failed, cancelled });
             if pending > 0 {
-                let (from, until) = Key::work_range(
+                let (from, until) = Key::job_range(
                     group,
-                    WorkPrefix::ByState(queue.partition(number), JobState::Waiting),
+                    JobPrefix::ByState(queue.partition(number), JobState::Waiting),
                 );
                 // The index is sorted newest first, so the last row is the oldest job.
                 let last =
                     blocking::in_place(|| service.node.store.scan_state_back(&from, &until, 1))?
                         .pop();
-                if let Some((_, Parsed::Work(WorkKey::ByState(.., id)))) =
+                if let Some((_, Parsed::Job(JobKey::ByState(.., id)))) =
                     last.and_then(|(key, _)| parse_state(&key))
                 {
                     response.oldest_ms = Some(id.created_at());
                 }
             }
         }
-        Ask::Purge(purge_request) => {
+        Action::Purge(purge_request) => {
             let (queue, group, number) = find(service, session, &request).await?;
             (response.purged, response.more) =
                 purge(&service.node, group, queue.partition(number), purge_request.everything)
                     .await?;
         }
-        Ask::Close(_) => {
+        Action::Close(_) => {
             let (queue, group, number) = find(service, session, &request).await?;
-            let close = WorkRequest::Close(queue.partition(number), request.version);
-            let WorkReply::Counts(counts) = propose_and_wait(&service.node, group, close).await?
+            let close = JobRequest::Close(queue.partition(number), request.version);
+            let JobReply::Counts(counts) = propose_and_wait(&service.node, group, close).await?
             else {
                 unreachable!("unexpected reply to closing a partition")
             };
@@ -205,7 +202,7 @@ async fn purge(
 ) -> Result<(u64, bool), Problem> {
     let (started, mut purged) = (Instant::now(), 0);
     for &state in if everything { &JobState::ALL[..] } else { &[JobState::Waiting] } {
-        let mut range = Key::work_range(group, WorkPrefix::ByState(partition, state));
+        let mut range = Key::job_range(group, JobPrefix::ByState(partition, state));
         loop {
             let rows = blocking::in_place(|| scan::<()>(&node.store, &range, PURGE_BATCH_SIZE))?;
             let Some((last, ())) = rows.last() else { break };
@@ -214,13 +211,13 @@ async fn purge(
                 return Ok((purged, true));
             }
             range.0 = key_after(group, last);
-            let request = WorkRequest::Purge(
+            let request = JobRequest::Purge(
                 partition,
                 state,
                 rows.iter().filter_map(|(key, ())| key.job()).collect(),
             );
             let page = Box::pin(propose_and_wait(node, group, request));
-            if let WorkReply::Changed(count) =
+            if let JobReply::Changed(count) =
                 node.proposer.limiter().run(partition.namespace, WorkKind::Purge, page).await?
             {
                 purged += count;

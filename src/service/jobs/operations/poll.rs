@@ -2,14 +2,14 @@
 
 use std::sync::Arc;
 
-use boomerang_wire::proto::PollRequest;
+use boomerang_wire::proto::PollQueuesRequest;
 
 use crate::auth::sessions::Session;
 use crate::jobs::JobService;
 use crate::jobs::poll::poll;
 use crate::operation::{LongPoll, Operation, Respond};
 
-impl Operation<JobService> for PollRequest {
+impl Operation<JobService> for PollQueuesRequest {
     async fn execute_local(
         self,
         service: &Arc<JobService>,

@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use boomerang_wire::proto::partition_request::Ask;
+use boomerang_wire::proto::partition_request::Action;
 use boomerang_wire::proto::{PurgeQueueRequest, PurgeQueueResponse};
 
 use crate::auth::sessions::Session;
@@ -28,7 +28,7 @@ impl Operation<JobService> for PurgeQueueRequest {
                 Problem::maybe_done(format!("some jobs may have been removed: {}", problem.text))
             };
             let responses = queue
-                .call_all(&task_service, &session, Ask::Purge(self))
+                .call_all(&task_service, &session, Action::Purge(self))
                 .await
                 .map_err(partial_failure)?;
             let (purged, more) = (

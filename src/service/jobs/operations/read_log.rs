@@ -4,7 +4,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use boomerang_wire::proto::{
-    GetJobRequest, Job, LogChunk, ReadLogRequest, ReadLogResponse, job_attempt,
+    GetJobRequest, Job, LogChunk, ReadJobLogRequest, ReadJobLogResponse, job_attempt,
 };
 use bytes::Bytes;
 use tokio::time::Instant;
@@ -22,7 +22,7 @@ const POLL_INTERVAL: Duration = Duration::from_millis(500);
 /// Upper bound on a chunk's size in a response, excluding its data.
 const CHUNK_OVERHEAD_BYTES: usize = 64;
 
-impl Operation<JobService> for ReadLogRequest {
+impl Operation<JobService> for ReadJobLogRequest {
     async fn execute_local(
         self,
         service: &Arc<JobService>,
@@ -48,8 +48,8 @@ impl Operation<JobService> for ReadLogRequest {
 async fn read(
     service: Arc<JobService>,
     session: Arc<Session>,
-    mut request: ReadLogRequest,
-) -> Result<ReadLogResponse, Problem> {
+    mut request: ReadJobLogRequest,
+) -> Result<ReadJobLogResponse, Problem> {
     crate::jobs::wait_duration(request.wait_ms)?;
     // Any node can serve this request, so the job lookup must not redirect the client to the job's
     // leader. An internal session is never redirected.
@@ -66,7 +66,7 @@ async fn read(
             Some(log) => {
                 // Keep reading this attempt even if a new one starts during the wait, because the
                 // offset refers to this attempt's log.
-                request.claim = log.run;
+                request.claim = log.claim;
                 replicas::wait(&service, &log, request.offset, wait).await;
             }
             None => tokio::time::sleep(wait).await,
@@ -78,7 +78,7 @@ async fn read(
 async fn fetch_job(
     service: &Arc<JobService>,
     session: &Arc<Session>,
-    request: &ReadLogRequest,
+    request: &ReadJobLogRequest,
 ) -> Result<Job, Problem> {
     let get = |all_attempts| GetJobRequest {
         job_id: request.job_id.clone(),
@@ -96,14 +96,14 @@ async fn fetch_job(
 async fn read_once(
     service: &Arc<JobService>,
     session: &Arc<Session>,
-    request: &ReadLogRequest,
-) -> Result<(ReadLogResponse, Option<LogId>), Problem> {
+    request: &ReadJobLogRequest,
+) -> Result<(ReadJobLogResponse, Option<LogId>), Problem> {
     let id = read::job_id(&request.job_id)?;
     // Read the job before the log. If the job shows that the attempt has ended, all of the
     // attempt's log data is already stored, so the log read cannot miss any.
     let Job { queue, attempts, headers, ended_ms, .. } =
         fetch_job(service, session, request).await?;
-    let mut response = ReadLogResponse {
+    let mut response = ReadJobLogResponse {
         offset: request.offset,
         next_offset: request.offset,
         correlation_id: headers.unwrap_or_default().correlation_id,
@@ -111,7 +111,7 @@ async fn read_once(
     };
     let Some(last) = attempts.first().map(|last| last.claim).filter(|last| request.claim <= *last)
     else {
-        return Ok((ReadLogResponse { ended: ended_ms > 0, ..response }, None));
+        return Ok((ReadJobLogResponse { ended: ended_ms > 0, ..response }, None));
     };
     response.claim = if request.claim == 0 { last } else { request.claim };
     let attempt =
@@ -120,7 +120,7 @@ async fn read_once(
     let log = LogId {
         queue: (session.caller.owner.namespace, queue.parse()?),
         job: id,
-        run: response.claim,
+        claim: response.claim,
     };
     let limit = if request.limit_bytes == 0 {
         BYTES_MAX
@@ -141,7 +141,7 @@ async fn fill_response(
     log: &LogId,
     limit: usize,
     tail: Option<Bytes>,
-    response: &mut ReadLogResponse,
+    response: &mut ReadJobLogResponse,
 ) -> Result<(), Problem> {
     let half_page_bytes = page_bytes(&service.node) / 2;
     let (mut bytes_left, chunks_max) =
@@ -182,7 +182,7 @@ mod tests {
     use boomerang_core::Role;
     use boomerang_wire::problems::Code;
     use boomerang_wire::proto;
-    use boomerang_wire::proto::AppendLogRequest;
+    use boomerang_wire::proto::AppendJobLogRequest;
     use boomerang_wire::proto::finish_job_request::Outcome;
     use prost::Message;
 
@@ -202,10 +202,10 @@ mod tests {
         async fn start() -> Self {
             let test_node = TestNode::start().await;
             let (queue, worker) = (test_node.local_queue(), test_node.with_role(Role::Worker));
-            let work = Some(proto::Work { handler: "talk".into(), ..Default::default() });
-            let jobs = vec![proto::NewJob { work, ..Default::default() }];
+            let input = Some(proto::JobInput { handler: "talk".into(), ..Default::default() });
+            let jobs = vec![proto::NewJob { input, ..Default::default() }];
             let submitted = test_node
-                .call(&test_node.client(), proto::SubmitJobsRequest { queue: queue.clone(), jobs })
+                .call(&test_node.client(), proto::CreateJobsRequest { queue: queue.clone(), jobs })
                 .await;
             let job_id = submitted.unwrap().jobs.remove(0).job_id;
             let mut job = Self { test_node, worker, queue, job_id, token: String::new() };
@@ -215,7 +215,7 @@ mod tests {
 
         async fn claim(&mut self) {
             let queues = vec![self.queue.clone()];
-            let poll = proto::PollRequest {
+            let poll = proto::PollQueuesRequest {
                 queues,
                 worker_id: "w".into(),
                 wait_ms: 5_000,
@@ -235,12 +235,12 @@ mod tests {
         }
 
         /// Builds an append request. Each `|` in `text` switches between stdout and stderr.
-        fn append_request(&self, offset: u64, text: &str) -> AppendLogRequest {
+        fn append_request(&self, offset: u64, text: &str) -> AppendJobLogRequest {
             let parts = text.split('|').zip([false, true].into_iter().cycle());
             let chunks = parts
                 .map(|(text, stderr)| LogChunk { data: text.to_owned().into(), stderr })
                 .collect();
-            AppendLogRequest {
+            AppendJobLogRequest {
                 job_id: self.job_id.clone(),
                 token: self.token.clone(),
                 offset,
@@ -255,8 +255,13 @@ mod tests {
         /// Formats the response as the claim number, the byte range, the text with stderr in
         /// brackets, and `$` if the log has ended.
         async fn read(&self, claim: u32, offset: u64, limit_bytes: u32, wait_ms: u64) -> String {
-            let request =
-                ReadLogRequest { job_id: self.job_id.clone(), claim, offset, limit_bytes, wait_ms };
+            let request = ReadJobLogRequest {
+                job_id: self.job_id.clone(),
+                claim,
+                offset,
+                limit_bytes,
+                wait_ms,
+            };
             let response = self.test_node.call(&self.test_node.client(), request).await.unwrap();
             assert!(
                 response.encoded_len() < page_bytes(&self.test_node.node),
@@ -335,7 +340,7 @@ mod tests {
             (
                 "another token",
                 worker,
-                AppendLogRequest { token: "0.0".into(), ..valid_request() },
+                AppendJobLogRequest { token: "0.0".into(), ..valid_request() },
                 Code::StaleLease,
                 "token",
             ),
@@ -357,7 +362,7 @@ mod tests {
         ] {
             assert_problem(name, &test_node.expect_rejection(session, request).await, code, text);
         }
-        let read = ReadLogRequest { job_id: job.job_id.clone(), ..Default::default() };
+        let read = ReadJobLogRequest { job_id: job.job_id.clone(), ..Default::default() };
         assert_problem(
             "another client reads",
             &test_node.expect_rejection(&test_node.other_client(), read).await,

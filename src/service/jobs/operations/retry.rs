@@ -3,9 +3,9 @@
 use std::sync::Arc;
 
 use boomerang_core::{AccessScope, Permission, TaskId};
-use boomerang_schema::keys::jobs::WorkKey;
+use boomerang_schema::keys::jobs::JobKey;
 use boomerang_schema::rows::jobs::JobRow;
-use boomerang_shard::jobs::WorkRequest;
+use boomerang_shard::jobs::JobRequest;
 use boomerang_wire::proto::{RetryJobRequest, RetryJobResponse};
 
 use crate::auth::sessions::Session;
@@ -34,12 +34,9 @@ impl Operation<JobService> for RetryJobRequest {
             drop(reservation);
             respond(response);
         });
-        change_job(
-            &service.node,
-            Ok(WorkRequest::Retry(id, access_scope)),
-            respond,
-            |job, _, _| RetryJobResponse { due_ms: job.due_ms, ..Default::default() },
-        )
+        change_job(&service.node, Ok(JobRequest::Retry(id, access_scope)), respond, |job, _, _| {
+            RetryJobResponse { due_ms: job.due_ms, ..Default::default() }
+        })
         .await;
     }
 
@@ -61,7 +58,7 @@ async fn reserve_quota(
 ) -> Result<(TaskId, QuotaReservation), Problem> {
     let id = job_id(id)?;
     let job: Option<JobRow> =
-        read(&service.node.store, service.node.slots().group_of(id.slot()), &WorkKey::Job(id))?;
+        read(&service.node.store, service.node.slots().group_of(id.slot()), &JobKey::Job(id))?;
     let Some(job) = job.filter(|job| access_scope.contains(job.owner)) else {
         return Ok((id, QuotaReservation::unlimited()));
     };

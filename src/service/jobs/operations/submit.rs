@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use boomerang_wire::proto::{SubmitJobsRequest, SubmitJobsResponse};
+use boomerang_wire::proto::{CreateJobsRequest, CreateJobsResponse};
 
 use crate::auth::sessions::Session;
 use crate::jobs::JobService;
@@ -10,7 +10,7 @@ use crate::jobs::submit::submit;
 use crate::operation::{Operation, Respond};
 use crate::routing::leader::respond_in_background;
 
-impl Operation<JobService> for SubmitJobsRequest {
+impl Operation<JobService> for CreateJobsRequest {
     async fn execute_local(
         self,
         service: &Arc<JobService>,
@@ -20,7 +20,7 @@ impl Operation<JobService> for SubmitJobsRequest {
         let task_service = service.clone();
         let work = async move {
             let queue = if self.queue.is_empty() { "default" } else { &self.queue }.parse()?;
-            Ok(SubmitJobsResponse {
+            Ok(CreateJobsResponse {
                 jobs: submit(&task_service, &session, &queue, self.jobs, None).await?,
                 ..Default::default()
             })

@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use boomerang_core::{Due, Permission};
-use boomerang_shard::jobs::WorkRequest;
+use boomerang_shard::jobs::JobRequest;
 use boomerang_wire::proto::{UpdateJobRequest, UpdateJobResponse};
 
 use crate::auth::sessions::Session;
@@ -45,7 +45,7 @@ fn validate(
     node: &Node,
     session: &Session,
     request: &UpdateJobRequest,
-) -> Result<WorkRequest, Problem> {
+) -> Result<JobRequest, Problem> {
     let id = job_id(&request.job_id)?;
     if request.delay_ms.is_some() == request.due_ms.is_some() {
         return Err(Problem::invalid("due_ms: set either due_ms or delay_ms"));
@@ -53,5 +53,5 @@ fn validate(
     // A due time of 0 is in the past, so it means now.
     let due =
         node.due(session, request.delay_ms, request.due_ms.unwrap_or(0))?.unwrap_or(Due::In(0));
-    Ok(WorkRequest::Reschedule(id, session.caller.access_scope(Permission::Change), due))
+    Ok(JobRequest::Reschedule(id, session.caller.access_scope(Permission::Change), due))
 }

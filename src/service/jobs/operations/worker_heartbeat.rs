@@ -5,9 +5,9 @@ use std::sync::Arc;
 use boomerang_base::events::EventType;
 use boomerang_core::{GroupId, WorkerId};
 use boomerang_schema::rows::jobs::{Drain, WorkerLoad, WorkerProfile};
-use boomerang_shard::jobs::{WorkReply, WorkRequest, WorkerAction};
+use boomerang_shard::jobs::{JobReply, JobRequest, WorkerAction};
 use boomerang_wire::proto;
-use boomerang_wire::proto::{WorkerHeartbeatRequest, WorkerHeartbeatResponse, worker};
+use boomerang_wire::proto::{HeartbeatWorkerRequest, HeartbeatWorkerResponse, worker};
 
 use crate::auth::sessions::Session;
 use crate::jobs::check_field_size;
@@ -21,7 +21,7 @@ use crate::problem::Problem;
 const TEXT_BYTES_MAX: usize = 128;
 const STORED_JOB_IDS_MAX: usize = 256;
 
-impl Operation<Node> for WorkerHeartbeatRequest {
+impl Operation<Node> for HeartbeatWorkerRequest {
     async fn execute_local(self, node: &Arc<Node>, session: Arc<Session>, respond: Respond<Self>) {
         let (id, action) = match validate(&session, self) {
             Ok(validated) => validated,
@@ -33,10 +33,10 @@ impl Operation<Node> for WorkerHeartbeatRequest {
         {
             virtual_time.record_heartbeat(owner.namespace, &id);
         }
-        let request = WorkRequest::Worker(owner, id.clone(), action);
+        let request = JobRequest::Worker(owner, id.clone(), action);
         let to_response = move |reply| {
-            let WorkReply::Alive { drain, became_alive } = reply else {
-                return WorkerHeartbeatResponse::default();
+            let JobReply::Alive { drain, became_alive } = reply else {
+                return HeartbeatWorkerResponse::default();
             };
             if became_alive {
                 callback_node.metrics.events.emit_worker_event(
@@ -48,7 +48,7 @@ impl Operation<Node> for WorkerHeartbeatRequest {
             }
             let state =
                 if drain.is_some() { worker::State::Draining } else { worker::State::Active };
-            WorkerHeartbeatResponse {
+            HeartbeatWorkerResponse {
                 state: state.into(),
                 terminate: drain == Some(Drain::Exit),
                 ..Default::default()
@@ -60,7 +60,7 @@ impl Operation<Node> for WorkerHeartbeatRequest {
 
 fn validate(
     session: &Session,
-    request: WorkerHeartbeatRequest,
+    request: HeartbeatWorkerRequest,
 ) -> Result<(WorkerId, WorkerAction), Problem> {
     let proto::WorkerLoad { cpu_millis, memory_bytes, job_ids } = request.load.unwrap_or_default();
     let jobs =

@@ -1,6 +1,6 @@
 //! Tests of the rules that runs share with tasks and jobs: due times, keys, states and filters.
 
-use boomerang_wire::proto::{Finished, ListWorkflowRunsRequest, OnConflict, workflow_step};
+use boomerang_wire::proto::{Finished, ListRunsRequest, OnConflict, step};
 
 use super::*;
 use crate::test_util::HOUR_MS;
@@ -9,8 +9,8 @@ fn signal_workflow() -> Value {
     json!({"steps": [{"id": "a", "signal": "go"}], "output": "{{input}}"})
 }
 
-fn replacing(key: &str, input: &str, delay_ms: u64) -> StartWorkflowRequest {
-    StartWorkflowRequest {
+fn replacing(key: &str, input: &str, delay_ms: u64) -> CreateRunRequest {
+    CreateRunRequest {
         key: key.into(),
         on_conflict: OnConflict::Replace.into(),
         input: input.into(),
@@ -19,8 +19,8 @@ fn replacing(key: &str, input: &str, delay_ms: u64) -> StartWorkflowRequest {
     }
 }
 
-async fn get_run(fixture: &TestNode, run_id: &str) -> WorkflowRun {
-    let get = proto::GetWorkflowRunRequest { run_id: run_id.into(), wait_ms: 0 };
+async fn get_run(fixture: &TestNode, run_id: &str) -> Run {
+    let get = proto::GetRunRequest { run_id: run_id.into(), wait_ms: 0 };
     fixture.call(&fixture.client(), get).await.unwrap().run.unwrap()
 }
 
@@ -30,10 +30,8 @@ async fn repeated_request_replaces_nothing() {
     put(&fixture, "w", signal_workflow()).await;
     let mut responses = Vec::new();
     for input in ["1", "2", "3", "1", "2"] {
-        let request = StartWorkflowRequest {
-            idempotency_key: input.into(),
-            ..replacing("k", input, HOUR_MS)
-        };
+        let request =
+            CreateRunRequest { idempotency_key: input.into(), ..replacing("k", input, HOUR_MS) };
         let response = fixture.call(&fixture.client(), request).await.unwrap();
         assert_eq!(response.state(), State::Scheduled);
         responses.push((response.replaced, response.duplicate));
@@ -82,16 +80,13 @@ async fn finished_run_is_not_rescheduled_cancelled_or_retried() {
     put(&fixture, "w", single_callback()).await;
     let client = fixture.client();
     let run_id = fixture.call(&client, replacing("k", "1", HOUR_MS)).await.unwrap().run_id;
-    let update = proto::UpdateWorkflowRunRequest {
-        run_id: run_id.clone(),
-        delay_ms: Some(500),
-        due_ms: None,
-    };
+    let update =
+        proto::UpdateRunRequest { run_id: run_id.clone(), delay_ms: Some(500), due_ms: None };
     let due_ms = fixture.call(&client, update.clone()).await.unwrap().due_ms;
     let run = wait_for_end(&fixture, "key:w/k").await;
     assert_eq!((run.state(), run.due_ms), (State::Succeeded, due_ms));
     assert!(run.started_ms >= due_ms, "{run:?}");
-    let retry = proto::RetryWorkflowRunRequest { run_id: run_id.clone(), step: String::new() };
+    let retry = proto::RetryRunRequest { run_id: run_id.clone(), step: String::new() };
     let codes = [
         fixture.expect_rejection(&client, update).await.code,
         fixture.expect_rejection(&client, cancel_request(&run_id, "")).await.code,
@@ -108,29 +103,26 @@ async fn list_filters_runs_and_shows_what_they_wait_for() {
     put(&fixture, "w", json!({"steps": definition_steps})).await;
     for (name, delay_ms) in [("o-1", 0), ("o-17", 0), ("x", HOUR_MS)] {
         let labels = [("name".to_owned(), name.to_owned())].into();
-        let start = StartWorkflowRequest {
-            run_name: name.into(),
-            labels,
-            ..replacing(name, "1", delay_ms)
-        };
+        let start =
+            CreateRunRequest { run_name: name.into(), labels, ..replacing(name, "1", delay_ms) };
         fixture.call(&fixture.client(), start).await.unwrap();
     }
     fixture.call(&fixture.client(), approve_request("key:w/o-17", "ok")).await.unwrap();
     wait_for_end(&fixture, "key:w/o-17").await;
 
-    let any = ListWorkflowRunsRequest::default;
-    let inbox = ListWorkflowRunsRequest { awaiting_approval: true, ..any() };
+    let any = ListRunsRequest::default;
+    let inbox = ListRunsRequest { awaiting_approval: true, ..any() };
     for (filter, expected) in [
-        (ListWorkflowRunsRequest { name: "o-1".into(), ..any() }, "o-1"),
-        (ListWorkflowRunsRequest { name_prefix: "o-1".into(), ..any() }, "o-1 o-17"),
-        (ListWorkflowRunsRequest { labels: vec!["name=o*".into()], ..any() }, "o-1 o-17"),
-        (ListWorkflowRunsRequest { key: "o-17".into(), ..any() }, "o-17"),
-        (ListWorkflowRunsRequest { key: "x".into(), workflow: "other".into(), ..any() }, ""),
-        (ListWorkflowRunsRequest { finished: Finished::Exclude.into(), ..any() }, "o-1 x"),
-        (ListWorkflowRunsRequest { finished: Finished::Only.into(), ..any() }, "o-17"),
-        (ListWorkflowRunsRequest { state: State::Scheduled.into(), ..any() }, "x"),
-        (ListWorkflowRunsRequest { state: State::Waiting.into(), ..any() }, "o-1"),
-        (ListWorkflowRunsRequest { client_id: "admin".into(), ..any() }, ""),
+        (ListRunsRequest { name: "o-1".into(), ..any() }, "o-1"),
+        (ListRunsRequest { name_prefix: "o-1".into(), ..any() }, "o-1 o-17"),
+        (ListRunsRequest { labels: vec!["name=o*".into()], ..any() }, "o-1 o-17"),
+        (ListRunsRequest { key: "o-17".into(), ..any() }, "o-17"),
+        (ListRunsRequest { key: "x".into(), workflow: "other".into(), ..any() }, ""),
+        (ListRunsRequest { finished: Finished::Exclude.into(), ..any() }, "o-1 x"),
+        (ListRunsRequest { finished: Finished::Only.into(), ..any() }, "o-17"),
+        (ListRunsRequest { state: State::Scheduled.into(), ..any() }, "x"),
+        (ListRunsRequest { state: State::Waiting.into(), ..any() }, "o-1"),
+        (ListRunsRequest { client_id: "admin".into(), ..any() }, ""),
         (inbox.clone(), "o-1"),
     ] {
         let runs = fixture.call(&fixture.admin(), filter.clone()).await.unwrap().runs;
@@ -145,9 +137,8 @@ async fn list_filters_runs_and_shows_what_they_wait_for() {
         may_decide: true,
     };
     assert_eq!(run.waiting_for, [waiting]);
-    let states: Vec<_> =
-        steps(&fixture, &run.run_id).await.iter().map(WorkflowStep::state).collect();
-    assert_eq!(states, [workflow_step::State::Waiting, workflow_step::State::Pending]);
+    let states: Vec<_> = steps(&fixture, &run.run_id).await.iter().map(Step::state).collect();
+    assert_eq!(states, [step::State::Waiting, step::State::Pending]);
 }
 
 #[tokio::test(start_paused = true)]
@@ -159,25 +150,25 @@ async fn named_approver_sees_only_its_approval_of_an_unreadable_run() {
         {"id": "open", "approval": {}},
     ]);
     put(&fixture, "w", json!({"steps": definition_steps})).await;
-    let start = StartWorkflowRequest { run_name: "hidden".into(), ..replacing("hidden", "1", 0) };
+    let start = CreateRunRequest { run_name: "hidden".into(), ..replacing("hidden", "1", 0) };
     let run_id = fixture.call(&fixture.client(), start).await.unwrap().run_id;
 
-    let inbox = ListWorkflowRunsRequest { awaiting_approval: true, ..Default::default() };
+    let inbox = ListRunsRequest { awaiting_approval: true, ..Default::default() };
     let run = fixture.call(&boss, inbox.clone()).await.unwrap().runs.remove(0);
     let waiting: Vec<_> = run.waiting_for.iter().map(|waiting| waiting.step.as_str()).collect();
     assert_eq!(waiting, ["named"]);
     assert!(run.run_id == run_id && !format!("{run:?}").contains("hidden"), "{run:?}");
     for (session, filter) in [
         (&stranger, inbox.clone()),
-        (&boss, ListWorkflowRunsRequest::default()),
-        (&boss, ListWorkflowRunsRequest { name_prefix: "h".into(), ..inbox.clone() }),
-        (&boss, ListWorkflowRunsRequest { key: "hidden".into(), ..inbox.clone() }),
+        (&boss, ListRunsRequest::default()),
+        (&boss, ListRunsRequest { name_prefix: "h".into(), ..inbox.clone() }),
+        (&boss, ListRunsRequest { key: "hidden".into(), ..inbox.clone() }),
     ] {
         let runs = fixture.call(session, filter.clone()).await.unwrap().runs;
         assert!(runs.is_empty(), "{filter:?}");
     }
 
-    let get_step = |step: &str| proto::ListWorkflowStepsRequest {
+    let get_step = |step: &str| proto::ListRunStepsRequest {
         run_id: run_id.clone(),
         step: step.into(),
         ..Default::default()
@@ -200,12 +191,7 @@ async fn run_gets_name_and_labels_of_its_task() {
     let task = proto::Task { name: "nightly".into(), labels, ..task_for("w") };
     fixture.call(&fixture.client(), task).await.unwrap();
     let listed = async || {
-        fixture
-            .call(&fixture.client(), ListWorkflowRunsRequest::default())
-            .await
-            .unwrap()
-            .runs
-            .pop()
+        fixture.call(&fixture.client(), ListRunsRequest::default()).await.unwrap().runs.pop()
     };
     let run = fixture.wait_until("the task should start a run", listed).await;
     assert_eq!((run.name.as_str(), run.labels["team"].as_str()), ("nightly", "blue"));
@@ -226,7 +212,7 @@ async fn validation_reports_whether_a_version_would_be_stored() {
 async fn mistyped_signal_lists_the_valid_ones() {
     let fixture = start_node().await;
     let run_id = put_and_start(&fixture, signal_workflow()).await;
-    let signal = proto::SignalWorkflowRunRequest { signal: "og".into(), ..signal_request(&run_id) };
+    let signal = proto::SignalRunRequest { signal: "og".into(), ..signal_request(&run_id) };
     let problem = fixture.expect_rejection(&fixture.client(), signal).await;
     assert_problem("signal", &problem, Code::NotFound, "no signal 'og'; use 'go'");
 }

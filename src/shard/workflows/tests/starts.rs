@@ -2,7 +2,7 @@
 
 use boomerang_schema::keys::workflows::RunKey;
 use boomerang_schema::rows::workflows::{AppKey, OnConflict};
-use boomerang_wire::proto::workflow_run::State;
+use boomerang_wire::proto::run::State;
 
 use super::*;
 

@@ -26,11 +26,11 @@ impl Faults {
     fn should_fail(&mut self, request: &Payload) -> bool {
         // The final path segment of the equivalent HTTP request.
         let segment = match request {
-            Payload::WorkerHeartbeatRequest(request) if request.profile.is_some() => {
+            Payload::HeartbeatWorkerRequest(request) if request.profile.is_some() => {
                 request.worker_id.clone()
             }
-            Payload::PollRequest(_) => "poll".to_owned(),
-            Payload::AppendLogRequest(_) => "logs".to_owned(),
+            Payload::PollQueuesRequest(_) => "poll".to_owned(),
+            Payload::AppendJobLogRequest(_) => "logs".to_owned(),
             Payload::FinishJobRequest(_) => "report".to_owned(),
             _ => return self.cut,
         };

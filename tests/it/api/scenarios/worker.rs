@@ -225,7 +225,7 @@ async fn post(client: &Client, path: &str, job: &Job) -> Result<(), ClientError>
         ["", "v1", "workers", worker_id, "leave"] => {
             let worker_id = worker_id.to_owned();
             client
-                .call(proto::WorkerHeartbeatRequest {
+                .call(proto::HeartbeatWorkerRequest {
                     worker_id,
                     leave: true,
                     ..Default::default()

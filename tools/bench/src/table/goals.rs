@@ -74,9 +74,9 @@ pub(super) fn figures(args: &TableBench) -> Vec<Figure> {
     let single_node = |goal| [Some(goal), None];
     #[rustfmt::skip]
     let all = [
-        (Row::Single, "single_per_second", at_least(60e3, 20e3), "register one by one, 64 connections: tasks/s"),
-        (Row::Bulk, "bulk_per_second", at_least(400e3, 120e3), "register in batches of 1,000, two connections: tasks/s"),
-        (Row::Alone, "alone_p50_ms", at_most(0.3, 0.8), "register with one request in flight: p50, ms"),
+        (Row::Single, "single_per_second", at_least(60e3, 20e3), "create one by one, 64 connections: tasks/s"),
+        (Row::Bulk, "bulk_per_second", at_least(400e3, 120e3), "create in batches of 1,000, two connections: tasks/s"),
+        (Row::Alone, "alone_p50_ms", at_most(0.3, 0.8), "create with one request in flight: p50, ms"),
         (Row::Lateness, "lateness_p50_ms", at_most(0.12, 0.2), &format!("fire 1,000/s for {seconds} s, {million} pending: lateness p50, ms")),
         (Row::Lateness, "lateness_p99_ms", at_most(0.5, 1.0), "… p99, ms"),
         (Row::Lateness, "lateness_p999_ms", at_most(2.0, 4.0), "… p99.9, ms"),
@@ -95,7 +95,7 @@ pub(super) fn figures(args: &TableBench) -> Vec<Figure> {
         (Row::Wheel, "wheel_bytes_per_timer", single_node(AtMost(40.0)), "… bytes per timer"),
         (Row::Wheel, "wheel_worst_ratio", single_node(Under(1.0)), "… time relative to the fastest alternative, worst of the three operations"),
         (Row::Growth, "growth", [Some(AtLeast(0.9)), Some(Open)], &format!("growth to {pending} pending: rate of the last tenth divided by rate of the first")),
-        (Row::Disk, "disk_bytes", [Some(Under(600.0)), Some(Open)], "written to disk per registered and fired task: bytes per node"),
+        (Row::Disk, "disk_bytes", [Some(Under(600.0)), Some(Open)], "written to disk per created and fired task: bytes per node"),
     ];
     let selected = all.into_iter().filter(|(row, ..)| args.selects_any(&[*row]));
     let figures = selected.map(|(_, name, goals, description)| Figure {

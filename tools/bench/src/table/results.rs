@@ -93,7 +93,7 @@ impl<'a> Results<'a> {
             .is_some_and(|lead_ms| registering_ms > Some(lead_ms))
         {
             self.remark(&format!(
-                "{label}: unreliable, because tasks were still being registered when the first \
+                "{label}: unreliable, because tasks were still being created when the first \
                  was due"
             ));
         }

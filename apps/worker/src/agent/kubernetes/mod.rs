@@ -120,7 +120,7 @@ fn manifest(
     active_seconds: u64,
     grace: Duration,
 ) -> Result<Value> {
-    let Container { name, image, needs, user, exec } = container;
+    let Container { name, image, resources, user, exec } = container;
     // Escape `$`, because Kubernetes expands `$(NAME)` and turns `$$` into `$`.
     let literal = |text: &str| text.replace('$', "$$");
     let payload = str::from_utf8(&exec.input).ok().filter(|text| !text.contains('\0'));
@@ -155,11 +155,11 @@ fn manifest(
         security["capabilities"] = json!({ "drop": ["ALL"] });
     }
     let mut limits = json!({});
-    if needs.cpu_millis > 0 {
-        limits["cpu"] = format!("{}m", needs.cpu_millis).into();
+    if resources.cpu_millis > 0 {
+        limits["cpu"] = format!("{}m", resources.cpu_millis).into();
     }
-    if needs.memory_bytes > 0 {
-        limits["memory"] = needs.memory_bytes.to_string().into();
+    if resources.memory_bytes > 0 {
+        limits["memory"] = resources.memory_bytes.to_string().into();
     }
     let pull = match image.pull() {
         Pull::IfMissing => "IfNotPresent",

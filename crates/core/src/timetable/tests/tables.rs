@@ -165,7 +165,7 @@ fn hashes_cover_their_range_and_never_change() {
 }
 
 #[test]
-fn intervals_count_from_phase_start_or_registration() {
+fn intervals_count_from_phase_start_or_creation() {
     let first = |timetable: Timetable| {
         due_times(&timetable.compile(&Context::new(Zone::utc(), 0, 103)).unwrap(), 103)
             .take(3)

@@ -1,4 +1,4 @@
-//! Task registration.
+//! Task creation.
 //!
 //! Rows changed: task, payload, due-time index, policy, idempotency key, expiry index, sender,
 //! schedule, task key.
@@ -7,42 +7,41 @@ use boomerang_core::{InstantMs, TaskId};
 use boomerang_faults::Fault;
 use boomerang_schema::StoreError;
 use boomerang_schema::keys::Key;
-use boomerang_schema::rows::{CursorRow, DedupRow, NEVER, ScheduleRow, TaskKind, TaskRow};
+use boomerang_schema::rows::{CursorRow, IdempotencyRow, NEVER, ScheduleRow, TaskKind, TaskRow};
 
-use crate::{Dedup, NewTimetable, OnKeyConflict, Register, Reply, Shard, first_attempt};
+use crate::{Create, Idempotency, NewTimetable, OnKeyConflict, Reply, Shard, first_attempt};
 
 impl Shard<'_, '_> {
-    pub(crate) fn register(&mut self, register: Register) -> Result<Reply, StoreError> {
-        let schedule = register.schedule;
+    pub(crate) fn create(&mut self, create: Create) -> Result<Reply, StoreError> {
+        let schedule = create.schedule;
         let previous = schedule
             .map(|schedule| self.find_schedule(schedule.identity.name))
             .transpose()?
             .flatten();
-        if let Some(reply) = previous
-            .as_ref()
-            .and_then(|previous| Self::check_duplicate_schedule(previous, &register))
+        if let Some(reply) =
+            previous.as_ref().and_then(|previous| Self::check_duplicate_schedule(previous, &create))
         {
             return Ok(reply);
         }
         let timetable_bytes =
-            register.timetable.as_ref().map_or(0, |new| new.timetable.counted_bytes());
+            create.timetable.as_ref().map_or(0, |new| new.timetable.counted_bytes());
         // Replacing a schedule with one that is no larger needs no additional quota.
         let fits_previous = previous.as_ref().is_some_and(|previous| {
-            previous.has_capacity_for(register.payload.len() + timetable_bytes)
+            previous.has_capacity_for(create.payload.len() + timetable_bytes)
         });
-        let over_quota = register.over_quota && !fits_previous;
+        let over_quota = create.over_quota && !fits_previous;
         let start_ms = match schedule {
             Some(schedule) => {
-                self.schedule_first_due(previous.as_ref(), &register, schedule.keeps_phase)
+                self.schedule_first_due(previous.as_ref(), &create, schedule.keeps_phase)
             }
-            None => register.due_ms,
+            None => create.due_ms,
         };
-        if let (Some(_), Some(recurrence)) = (schedule, &register.recurrence)
+        if let (Some(_), Some(recurrence)) = (schedule, &create.recurrence)
             && let Err(error) = recurrence.validate(Some(start_ms))
         {
             return Ok(Reply::InvalidChange(error));
         }
-        let Register {
+        let Create {
             id,
             owner,
             client,
@@ -50,20 +49,20 @@ impl Shard<'_, '_> {
             due_ms,
             recurrence,
             tags,
-            dedup,
+            idempotency,
             sequence,
             payload,
             headers,
             on_conflict,
             ..
-        } = register;
+        } = create;
         if let Some(sequence) = sequence
             && let Some(reply) = self.check_sequence(sequence)?
         {
             return Ok(reply);
         }
-        if let Some(dedup) = dedup
-            && let Some(reply) = self.check_idempotency_key(dedup)?
+        if let Some(idempotency) = idempotency
+            && let Some(reply) = self.check_idempotency_key(idempotency)?
         {
             return Ok(reply);
         }
@@ -72,10 +71,10 @@ impl Shard<'_, '_> {
             (Some(holder), OnKeyConflict::Keep) => {
                 let (id, due_ms) = (holder.id, holder.cursor.due_ms);
                 // A repeated request must not create a task once the holder has finished.
-                if let Some(dedup) = dedup {
-                    self.put_idempotency_key(dedup, id, due_ms);
+                if let Some(idempotency) = idempotency {
+                    self.put_idempotency_key(idempotency, id, due_ms);
                 }
-                return Ok(Reply::Registered { id, due_ms, duplicate: true });
+                return Ok(Reply::Created { id, due_ms, duplicate: true });
             }
             (Some(holder), OnKeyConflict::Reject) => return Ok(Reply::KeyHeld { id: holder.id }),
             (Some(holder), OnKeyConflict::Replace(held)) => {
@@ -91,14 +90,14 @@ impl Shard<'_, '_> {
             return Ok(Reply::OverQuota);
         }
         let (policy, _) = *self.policies.get(usize::from(policy)).ok_or_else(|| {
-            StoreError::corrupt("a log entry", "a registration's policy index is out of range")
+            StoreError::corrupt("a log entry", "a create request's policy index is out of range")
         })?;
         let (id, version) = match &replacement {
             Some(replacement) => self.begin_replacement(replacement, id)?,
             None => (id, 1),
         };
         let payload = self.add_payload(id, version, payload);
-        let (kind, initial_cursor) = match register.timetable {
+        let (kind, initial_cursor) = match create.timetable {
             Some(new) => {
                 let NewTimetable { timetable, mut timing } = *new;
                 if let Some(previous) = &previous {
@@ -107,7 +106,7 @@ impl Shard<'_, '_> {
                 self.add_calendar_user(id, &timetable, &mut timing)?;
                 (TaskKind::Timetable(timetable), self.timetable_cursor(0, timing, false))
             }
-            None => (TaskKind::Registered, first_attempt(start_ms, 0)),
+            None => (TaskKind::Created, first_attempt(start_ms, 0)),
         };
         let task = TaskRow {
             owner,
@@ -138,54 +137,69 @@ impl Shard<'_, '_> {
             self.emit_scheduled(id, &task, cursor.due_ms);
             let due_ms = if is_paused { NEVER } else { start_ms };
             return Ok(match is_first {
-                true => Reply::Registered { id, due_ms, duplicate: false },
+                true => Reply::Created { id, due_ms, duplicate: false },
                 false => Reply::Replaced { id, due_ms },
             });
         }
         if let Some(replacement) = replacement {
             let due_ms = self.finish_replacement(replacement, id, task, initial_cursor)?;
-            if let Some(dedup) = dedup {
-                self.put_idempotency_key(dedup, id, due_ms);
+            if let Some(idempotency) = idempotency {
+                self.put_idempotency_key(idempotency, id, due_ms);
             }
             return Ok(Reply::Replaced { id, due_ms });
         }
         self.acquire_key(id, owner, task.tags.as_ref())?;
         self.add_at(id, &task, &initial_cursor)?;
-        if let Some(dedup) = dedup {
-            self.put_idempotency_key(dedup, id, due_ms);
+        if let Some(idempotency) = idempotency {
+            self.put_idempotency_key(idempotency, id, due_ms);
         }
         if let Some(sequence) = sequence {
             self.record_sequence(sequence, id, due_ms);
         }
         self.emit_scheduled(id, &task, initial_cursor.due_ms);
-        Ok(Reply::Registered { id, due_ms, duplicate: false })
+        Ok(Reply::Created { id, due_ms, duplicate: false })
     }
 
-    /// The reply to a registration whose idempotency key is already in use, or `None` if the key
+    /// The reply to a create request whose idempotency key is already in use, or `None` if the key
     /// is free.
-    fn check_idempotency_key(&self, dedup: Dedup) -> Result<Option<Reply>, StoreError> {
-        let Some(DedupRow { id, due_ms, request_hash, .. }) = self.dedup_row(dedup)? else {
+    fn check_idempotency_key(&self, idempotency: Idempotency) -> Result<Option<Reply>, StoreError> {
+        let Some(IdempotencyRow { id, due_ms, request_hash, .. }) =
+            self.idempotency_row(idempotency)?
+        else {
             return Ok(None);
         };
-        Ok(Some(match (request_hash, dedup.request_hash) {
-            (Some(stored), Some(received)) if stored != received => Reply::DedupKeyConflict { id },
-            _ => Reply::Registered { id, due_ms, duplicate: true },
+        Ok(Some(match (request_hash, idempotency.request_hash) {
+            (Some(stored), Some(received)) if stored != received => {
+                Reply::IdempotencyKeyConflict { id }
+            }
+            _ => Reply::Created { id, due_ms, duplicate: true },
         }))
     }
 
     /// Returns the row of an idempotency key, unless the key has expired.
-    pub(crate) fn dedup_row(&self, dedup: Dedup) -> Result<Option<DedupRow>, StoreError> {
-        let row: Option<DedupRow> = self.rows.get(&Key::dedup(self.group, dedup.hash))?;
+    pub(crate) fn idempotency_row(
+        &self,
+        idempotency: Idempotency,
+    ) -> Result<Option<IdempotencyRow>, StoreError> {
+        let row: Option<IdempotencyRow> =
+            self.rows.get(&Key::idempotency(self.group, idempotency.hash))?;
         // An expired key counts as free even if its row has not been pruned yet. If the key is
         // reused, the expiry index still lists it under its old expiry time too, which `prune`
         // allows for.
-        Ok(row.filter(|row| row.expires_ms > self.meta.now_ms && !Fault::SkipDedup.is_on()))
+        Ok(row.filter(|row| row.expires_ms > self.meta.now_ms && !Fault::SkipIdempotency.is_on()))
     }
 
-    pub(crate) fn put_idempotency_key(&mut self, dedup: Dedup, id: TaskId, due_ms: InstantMs) {
-        let Dedup { hash, expires_ms, request_hash } = dedup;
-        self.rows
-            .put(Key::dedup(self.group, hash), &DedupRow { id, due_ms, expires_ms, request_hash });
+    pub(crate) fn put_idempotency_key(
+        &mut self,
+        idempotency: Idempotency,
+        id: TaskId,
+        due_ms: InstantMs,
+    ) {
+        let Idempotency { hash, expires_ms, request_hash } = idempotency;
+        self.rows.put(
+            Key::idempotency(self.group, hash),
+            &IdempotencyRow { id, due_ms, expires_ms, request_hash },
+        );
         self.expiries.entry(expires_ms).or_default().push(hash);
     }
 
@@ -195,7 +209,7 @@ impl Shard<'_, '_> {
             // Rows from different batches never collide: the row key contains the expiry time and
             // the first idempotency key. That key can be reused only after it has expired, and it
             // then gets a later expiry time.
-            self.rows.put(Key::dedup_expiry(self.group, expires_ms, hashes[0]), &hashes);
+            self.rows.put(Key::idempotency_expiry(self.group, expires_ms, hashes[0]), &hashes);
         }
     }
 }

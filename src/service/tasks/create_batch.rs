@@ -1,4 +1,4 @@
-//! Registers a batch of tasks. They all go to one shard, so they share a Raft log entry. The
+//! Creates a batch of tasks. They all go to one shard, so they share a Raft log entry. The
 //! exception is a task with a key or an idempotency key, which goes to the shard that owns it.
 
 use std::collections::BTreeMap;
@@ -7,7 +7,7 @@ use std::sync::Arc;
 use boomerang_core::{GroupId, Invalid};
 use boomerang_wire::operations::Request;
 use boomerang_wire::proto::{
-    Origin, RegistrationBatch, RegistrationBatchResponse, RegistrationResponse, Task,
+    CreateTasksRequest, CreateTasksResponse, Origin, RegistrationResponse, Task,
 };
 use boomerang_wire::responses::ResponseMessage;
 use boomerang_wire::routing::{
@@ -15,7 +15,7 @@ use boomerang_wire::routing::{
 };
 
 use super::batch_results::BatchResults;
-use super::register::{TaskRoute, generate_idempotency_key, register, stored_payload_bytes};
+use super::create::{TaskRoute, create, generate_idempotency_key, stored_payload_bytes};
 use crate::auth::sessions::Session;
 use crate::node::Node;
 use crate::operation;
@@ -29,7 +29,7 @@ use crate::tasks::TaskService;
 /// Estimated response size per task, including an error text.
 const ITEM_RESPONSE_BYTES: usize = 160;
 
-impl Operation<TaskService> for RegistrationBatch {
+impl Operation<TaskService> for CreateTasksRequest {
     async fn execute_local(
         mut self,
         service: &Arc<TaskService>,
@@ -38,14 +38,14 @@ impl Operation<TaskService> for RegistrationBatch {
     ) {
         let count = self.tasks.len();
         if count == 0 {
-            return respond(Ok(RegistrationBatchResponse::default()));
+            return respond(Ok(CreateTasksResponse::default()));
         }
         let first = match first_route(&self, &service.node, &session) {
             Ok(first) => first,
             Err(problem) => return respond(Err(problem)),
         };
         if !service.quotas.applies_to(session.caller.owner) {
-            return register_all(
+            return create_all(
                 service,
                 &session,
                 self,
@@ -65,7 +65,7 @@ impl Operation<TaskService> for RegistrationBatch {
                 .reserve_capacity(&service_clone.node, session.caller.owner, count, bytes)
                 .await;
             let (respond, response) = operation::response_channel();
-            register_all(&service_clone, &session, self, first, reservation, respond).await;
+            create_all(&service_clone, &session, self, first, reservation, respond).await;
             response.await
         };
         spawn_holding(service.quotas.permit().await, respond, work);
@@ -97,7 +97,7 @@ impl Operation<TaskService> for RegistrationBatch {
         }
         let retry_copies = (!session.redirects).then(|| self.tasks.clone());
         let respond =
-            Box::new(move |response: Result<RegistrationBatchResponse, Problem>| match response {
+            Box::new(move |response: Result<CreateTasksResponse, Problem>| match response {
                 Ok(response) => {
                     forward_or_redirect(node, session_clone, retry_copies, response, respond)
                 }
@@ -111,13 +111,13 @@ impl Operation<TaskService> for RegistrationBatch {
     }
 }
 
-async fn register_all(
+async fn create_all(
     service: &Arc<TaskService>,
     session: &Session,
-    mut batch: RegistrationBatch,
+    mut batch: CreateTasksRequest,
     first: TaskRoute,
     mut reservation: QuotaReservation,
-    respond: Respond<RegistrationBatch>,
+    respond: Respond<CreateTasksRequest>,
 ) {
     let mut admission = service.node.proposer.admission();
     let same_shard = batch.tasks.iter().all(|task| {
@@ -140,7 +140,7 @@ async fn register_all(
         let record_result = move |result: Result<RegistrationResponse, Problem>| {
             results.put(index, result.unwrap_or_else(RegistrationResponse::rejecting));
         };
-        register(service, session, task, route, &mut reservation, &mut admission, record_result)
+        create(service, session, task, route, &mut reservation, &mut admission, record_result)
             .await;
     }
     admission.send();
@@ -149,7 +149,7 @@ async fn register_all(
 /// Validates the batch and returns the route of its first task. A task with its own deduplication
 /// key or origin does not use this route.
 fn first_route(
-    batch: &RegistrationBatch,
+    batch: &CreateTasksRequest,
     node: &Node,
     session: &Session,
 ) -> Result<TaskRoute, Problem> {
@@ -176,7 +176,7 @@ fn first_route(
 
 /// Copies the batch's origin to its tasks, with consecutive numbers, so that each can be routed
 /// separately.
-fn number_tasks(batch: &mut RegistrationBatch) {
+fn number_tasks(batch: &mut CreateTasksRequest) {
     let Some(origin) = batch.origin.take() else { return };
     for (task, offset) in batch.tasks.iter_mut().zip(0..) {
         if !is_deduplicated(task) {
@@ -188,7 +188,7 @@ fn number_tasks(batch: &mut RegistrationBatch) {
 
 /// Whether this node should try the whole batch locally. A client that follows redirects is
 /// redirected for the tasks that belong on another node.
-fn is_for_this_node(batch: &RegistrationBatch, node: &Node, session: &Session) -> bool {
+fn is_for_this_node(batch: &CreateTasksRequest, node: &Node, session: &Session) -> bool {
     let leads_any = node.router.leads_any();
     if session.redirects {
         return leads_any || batch.origin.is_some() || batch.tasks.iter().all(is_deduplicated);
@@ -202,8 +202,8 @@ fn is_for_this_node(batch: &RegistrationBatch, node: &Node, session: &Session) -
     })
 }
 
-fn to_response(responses: Vec<RegistrationResponse>) -> RegistrationBatchResponse {
-    RegistrationBatchResponse { responses, ..Default::default() }
+fn to_response(responses: Vec<RegistrationResponse>) -> CreateTasksResponse {
+    CreateTasksResponse { responses, ..Default::default() }
 }
 
 /// Handles the tasks that were rejected because this node does not lead their shard: forwards them
@@ -212,8 +212,8 @@ fn forward_or_redirect(
     node: Arc<Node>,
     session: Arc<Session>,
     retry_copies: Option<Vec<Task>>,
-    mut response: RegistrationBatchResponse,
-    respond: Respond<RegistrationBatch>,
+    mut response: CreateTasksResponse,
+    respond: Respond<CreateTasksRequest>,
 ) {
     if !response.responses.iter().any(is_not_leader) {
         return respond(Ok(response));
@@ -244,7 +244,7 @@ async fn forward_to_leaders(
 ) -> BTreeMap<usize, RegistrationResponse> {
     let without_client_key: Vec<usize> =
         tasks.iter().filter(|(_, task)| !is_deduplicated(task)).map(|(index, _)| *index).collect();
-    let mut responses = send_items::<RegistrationBatch>(node, session, tasks).await;
+    let mut responses = send_items::<CreateTasksRequest>(node, session, tasks).await;
     for index in without_client_key {
         // The client set no idempotency key or origin, so a duplicate only means that this node
         // resent the task.
@@ -253,7 +253,7 @@ async fn forward_to_leaders(
     responses
 }
 
-impl Batch for RegistrationBatch {
+impl Batch for CreateTasksRequest {
     type Item = Task;
     type ItemResponse = RegistrationResponse;
 
@@ -261,7 +261,7 @@ impl Batch for RegistrationBatch {
         Self { tasks, origin: None }
     }
 
-    fn item_responses(response: RegistrationBatchResponse) -> Vec<RegistrationResponse> {
+    fn item_responses(response: CreateTasksResponse) -> Vec<RegistrationResponse> {
         response.responses
     }
 
@@ -290,17 +290,17 @@ mod tests {
     use super::*;
     use crate::test_util::{DISK_FULL_REASON, TestNode, assert_problem, local_task, unrouted_task};
 
-    fn batch(tasks: Vec<Task>) -> RegistrationBatch {
-        RegistrationBatch { tasks, origin: None }
+    fn batch(tasks: Vec<Task>) -> CreateTasksRequest {
+        CreateTasksRequest { tasks, origin: None }
     }
 
     /// The first of the two shards owns the first half of the 4,096 slots.
     fn task_in_slot(slot: u32) -> Task {
-        let origin = Origin { sender: "sender".into(), slot, number: 1, answered_below: 1 };
+        let origin = Origin { sender: "sender".into(), slot, number: 1, acknowledged_below: 1 };
         Task { origin: Some(origin), ..local_task() }
     }
 
-    fn statuses(response: &RegistrationBatchResponse) -> Vec<Status> {
+    fn statuses(response: &CreateTasksResponse) -> Vec<Status> {
         response.responses.iter().map(RegistrationResponse::status).collect()
     }
 

@@ -1,11 +1,11 @@
-//! Registers a task.
+//! Creates a task.
 
 use std::sync::Arc;
 
 use boomerang_base::blocking;
 use boomerang_base::events::{Details, EventType, Events, Subject};
 use boomerang_core::{
-    AccessScope, DedupHash, Due, GroupId, InstantMs, Invalid, Owner, Policy, PolicyId,
+    AccessScope, Due, GroupId, IdempotencyHash, InstantMs, Invalid, Owner, Policy, PolicyId,
     QuotaResource, Retry, SLOTS, Tags, TaskId,
 };
 use boomerang_dispatch::propose::{Admission, Proposal, ProposeError};
@@ -38,9 +38,9 @@ use crate::tasks::planning::{first_plan, stored_schedule};
 const SENDER_BYTES_MAX: usize = 64;
 /// Maximum `origin.number`. No sender reaches it, and it leaves headroom against overflow.
 const NUMBER_MAX: u64 = 1 << 62;
-const DEDUP_TTL_MS_DEFAULT: u64 = 24 * 3600 * 1000;
-const DEDUP_TTL_MS_MAX: u64 = 366 * 24 * 3600 * 1000;
-/// TTL of the idempotency keys that this node generates for registrations that it may have to
+const IDEMPOTENCY_TTL_MS_DEFAULT: u64 = 24 * 3600 * 1000;
+const IDEMPOTENCY_TTL_MS_MAX: u64 = 366 * 24 * 3600 * 1000;
+/// TTL of the idempotency keys that this node generates for create requests that it may have to
 /// resend.
 const GENERATED_KEY_TTL_MS: u64 = 10 * 60_000;
 const GENERATED_KEY_BYTES: usize = 16;
@@ -53,7 +53,7 @@ impl Operation<TaskService> for Task {
         respond: Respond<Self>,
     ) {
         if !service.quotas.applies_to(session.caller.owner) {
-            return register_one(
+            return create_one(
                 service,
                 &session,
                 &mut self,
@@ -72,7 +72,7 @@ impl Operation<TaskService> for Task {
                 .reserve_capacity(&service_clone.node, session.caller.owner, 1, bytes)
                 .await;
             let (respond, response) = response_channel();
-            register_one(&service_clone, &session, &mut self, reservation, respond).await;
+            create_one(&service_clone, &session, &mut self, reservation, respond).await;
             response.await
         };
         spawn_holding(service.quotas.permit().await, respond, work);
@@ -87,9 +87,8 @@ impl Operation<TaskService> for Task {
     ) {
         let (session_clone, service_clone) = (session.clone(), service.clone());
         if !service.node.router.leads_any() {
-            let work = async move {
-                forward_registration(&service_clone.node, &session_clone, self).await
-            };
+            let work =
+                async move { forward_create(&service_clone.node, &session_clone, self).await };
             return respond_in_background(&service.node, respond, work).await;
         }
         let retry_copy = Box::new(self.clone());
@@ -98,10 +97,7 @@ impl Operation<TaskService> for Task {
                 service_clone.node.router.refresh_leaders();
                 tokio::spawn(async move {
                     let _permit = service_clone.node.router.forward_permit().await;
-                    respond(
-                        forward_registration(&service_clone.node, &session_clone, *retry_copy)
-                            .await,
-                    );
+                    respond(forward_create(&service_clone.node, &session_clone, *retry_copy).await);
                 });
             }
             result => respond(result),
@@ -110,7 +106,7 @@ impl Operation<TaskService> for Task {
     }
 }
 
-async fn register_one(
+async fn create_one(
     service: &Arc<TaskService>,
     session: &Session,
     task: &mut Task,
@@ -122,20 +118,20 @@ async fn register_one(
         Some(origin) => TaskRoute::from_origin(&service.node, session, origin),
     };
     let mut admission = service.node.proposer.admission();
-    register(service, session, task, route, &mut reservation, &mut admission, respond).await;
+    create(service, session, task, route, &mut reservation, &mut admission, respond).await;
     admission.send();
 }
 
 /// The size of the payload once the task's job, if it has one, is encoded in it.
 pub(crate) fn stored_payload_bytes(task: &mut Task) -> usize {
-    // `register` reports an invalid job.
+    // `create` reports an invalid job.
     let _ = move_job_to_payload(task);
     task.payload.len()
 }
 
 /// Forwards the task to a shard leader. A generated idempotency key selects the shard and makes
 /// resending safe.
-async fn forward_registration(
+async fn forward_create(
     node: &Arc<Node>,
     session: &Arc<Session>,
     mut task: Task,
@@ -180,7 +176,7 @@ impl TaskRoute {
         })?;
         let sender = match origin.sender.len() {
             1..=SENDER_BYTES_MAX => {
-                DedupHash::for_sender(session.caller.owner, &origin.sender, slot)?
+                IdempotencyHash::for_sender(session.caller.owner, &origin.sender, slot)?
             }
             bytes => {
                 return Err(Invalid::new(format!(
@@ -189,14 +185,15 @@ impl TaskRoute {
                 .into());
             }
         };
-        if !(1..=NUMBER_MAX).contains(&origin.number) || origin.answered_below > origin.number {
-            let text = "origin.number: must be 1 to 2^62, and not less than origin.answered_below";
+        if !(1..=NUMBER_MAX).contains(&origin.number) || origin.acknowledged_below > origin.number {
+            let text =
+                "origin.number: must be 1 to 2^62, and not less than origin.acknowledged_below";
             return Err(Invalid::new(text).into());
         }
         let sequence = SenderSequence {
             sender,
             number: origin.number,
-            acknowledged_below: origin.answered_below,
+            acknowledged_below: origin.acknowledged_below,
         };
         Ok(Self { group: node.slots().group_of(slot), sequence: Some(sequence) })
     }
@@ -215,7 +212,7 @@ impl TaskRoute {
 /// `route` selects the shard, unless the task is a schedule or has a key or an idempotency key.
 /// `reservation` is the quota reserved for the client. `task` is borrowed because moving such a
 /// large struct for each item of a batch is slow. Some of its fields are moved out.
-pub(crate) async fn register(
+pub(crate) async fn create(
     service: &Arc<TaskService>,
     session: &Session,
     task: &mut Task,
@@ -293,7 +290,7 @@ pub(crate) async fn register(
         return respond(dry_run(&service.node, owner, &task.name, group, &proposal).boxed().await);
     }
     let event_subject = match &proposal {
-        Proposal::Register { client, tags, .. }
+        Proposal::Create { client, tags, .. }
             if service.node.metrics.events.has_capacity(now_ms, owner) =>
         {
             Some((client.clone(), tags.clone()))
@@ -304,7 +301,7 @@ pub(crate) async fn register(
         let subject = event_subject.map(|(client, tags)| Subject::new(id, &client, tags.as_ref()));
         events.emit(
             now_ms,
-            EventType::Registered,
+            EventType::Created,
             owner,
             subject,
             Details { due_ms, ..Details::default() },
@@ -315,8 +312,8 @@ pub(crate) async fn register(
         // Release the reservations: the shard now counts the task in its usage.
         drop((task_reservation, timetable_reservation));
         respond(match result {
-            Ok(Reply::Registered { id, due_ms, duplicate }) => {
-                metrics.registrations.inc();
+            Ok(Reply::Created { id, due_ms, duplicate }) => {
+                metrics.tasks_created.inc();
                 if !duplicate {
                     emit_event(id, due_ms, clock.now_ms(), &metrics.events);
                 }
@@ -329,7 +326,7 @@ pub(crate) async fn register(
                 })
             }
             Ok(Reply::Replaced { id, due_ms }) => {
-                metrics.registrations.inc();
+                metrics.tasks_created.inc();
                 emit_event(id, due_ms, clock.now_ms(), &metrics.events);
                 let (task_id, scheduled_time_ms) = (id.to_string(), due_or_zero(due_ms));
                 Ok(RegistrationResponse {
@@ -343,7 +340,7 @@ pub(crate) async fn register(
             Ok(Reply::OverQuota) => {
                 Err(shortfall.expect("only a proposal marked as over quota gets this reply").into())
             }
-            Ok(Reply::DedupKeyConflict { id }) => {
+            Ok(Reply::IdempotencyKeyConflict { id }) => {
                 let text = format!(
                     "idempotency_key: already used for task {id} with a different request; use a new key"
                 );
@@ -356,11 +353,11 @@ pub(crate) async fn register(
             Ok(Reply::TooManyUnacknowledged { limit }) => Err(Problem::new(
                 Code::LimitReached,
                 format!(
-                    "origin: this sender has {limit} registrations in this slot that \
-                     origin.answered_below has not passed; raise it, or use another sender"
+                    "origin: this sender has {limit} create requests in this slot that \
+                     origin.acknowledged_below has not passed; raise it, or use another sender"
                 ),
             )),
-            Ok(other) => unreachable!("unexpected reply to a registration: {other:?}"),
+            Ok(other) => unreachable!("unexpected reply to a create request: {other:?}"),
             Err(error) => Err(error.into()),
         });
     };
@@ -390,7 +387,7 @@ fn with_state(
         }
         // Spawned, because the proposer calls this function and must not wait for the disk.
         tokio::spawn(async move {
-            // The registration has succeeded, so a failed read only leaves the state unspecified.
+            // The create request has succeeded, so a failed read only leaves the state unspecified.
             let found = response.task_id.parse().ok().and_then(|id: TaskId| {
                 let group = node.slots().group_of(id.slot());
                 blocking::in_place(|| current_state(&node, AccessScope::Own(owner), group, id))
@@ -411,7 +408,7 @@ async fn dry_run(
     group: GroupId,
     proposal: &Proposal,
 ) -> Result<RegistrationResponse, Problem> {
-    let Proposal::Register { schedule: Some(schedule), due, .. } = proposal else {
+    let Proposal::Create { schedule: Some(schedule), due, .. } = proposal else {
         return Err(Problem::invalid("dry_run: requires a schedule"));
     };
     if !node.router.is_single_node() && !node.router.can_serve(group, Access::Read).await {
@@ -501,7 +498,7 @@ fn build_proposal(
             return Err(Invalid::new(text).into());
         }
         sequence = None;
-        let name = DedupHash::for_schedule(session.caller.owner, &task.name)?;
+        let name = IdempotencyHash::for_schedule(session.caller.owner, &task.name)?;
         group = node.slots().group_of(name.slot());
         let mut definition = definition_hash(task, &tags, policy.id());
         if let Some((stored, ..)) = &planned {
@@ -517,7 +514,7 @@ fn build_proposal(
         sequence = None;
         group = node.slots().group_of(key.slot());
     }
-    let mut dedup = None;
+    let mut idempotency = None;
     if !task.idempotency_key.is_empty() {
         if task.origin.is_some() {
             return Err(
@@ -525,23 +522,23 @@ fn build_proposal(
             );
         }
         sequence = None;
-        let hash = DedupHash::new(session.caller.owner, &task.idempotency_key)?;
+        let hash = IdempotencyHash::new(session.caller.owner, &task.idempotency_key)?;
         let hash = key.map_or(hash, |key| hash.scoped_to(key));
         let ttl_ms = if task.idempotency_ttl_ms == 0 {
-            DEDUP_TTL_MS_DEFAULT
+            IDEMPOTENCY_TTL_MS_DEFAULT
         } else {
             task.idempotency_ttl_ms
         };
-        if ttl_ms > DEDUP_TTL_MS_MAX {
+        if ttl_ms > IDEMPOTENCY_TTL_MS_MAX {
             return Err(Invalid::new(format!(
-                "idempotency_ttl_ms: {ttl_ms}, the limit is {DEDUP_TTL_MS_MAX} (366 days)"
+                "idempotency_ttl_ms: {ttl_ms}, the limit is {IDEMPOTENCY_TTL_MS_MAX} (366 days)"
             ))
             .into());
         }
         let request_hash = *definition_hash(task, &tags, policy.id())
             .first_chunk()
             .expect("the hash is longer than the prefix");
-        dedup = Some((hash, ttl_ms, request_hash));
+        idempotency = Some((hash, ttl_ms, request_hash));
         group = node.slots().group_of(hash.slot());
     }
     // Apply the node's default retry settings only after computing the hashes above, so that a
@@ -558,14 +555,14 @@ fn build_proposal(
     let tags = (!tags.is_empty()).then_some(tags);
     let (owner, client) = (session.caller.owner, session.caller.client.clone());
     let payload = std::mem::take(&mut task.payload);
-    let proposal = Proposal::Register {
+    let proposal = Proposal::Create {
         owner,
         client,
         policy,
         due,
         recurrence,
         tags,
-        dedup,
+        idempotency,
         sequence,
         payload,
         headers,
@@ -642,13 +639,17 @@ mod tests {
     };
 
     fn sequenced_task(slot: Slot, number: u64) -> Task {
-        let origin =
-            Origin { sender: "sender".into(), slot: slot.0.into(), number, answered_below: number };
+        let origin = Origin {
+            sender: "sender".into(),
+            slot: slot.0.into(),
+            number,
+            acknowledged_below: number,
+        };
         Task { origin: Some(origin), ..local_task() }
     }
 
     #[tokio::test(start_paused = true)]
-    async fn idempotency_key_registers_task_once() {
+    async fn idempotency_key_creates_task_once() {
         let fixture = TestNode::start().await;
         let keyed = Task {
             idempotency_key: key_for_shard(&fixture.client(), LOCAL_SHARD),
@@ -677,7 +678,7 @@ mod tests {
         let slots = Slots::even(2);
         let keys = (0..).map(|number: u32| format!("key {number}"));
         let mut matching = keys.filter(|key| {
-            slots.shard_of(DedupHash::new(session.caller.owner, key).unwrap().slot()) == shard
+            slots.shard_of(IdempotencyHash::new(session.caller.owner, key).unwrap().slot()) == shard
         });
         matching.next().unwrap()
     }
