@@ -116,7 +116,8 @@ fn wheel(criterion: &mut Criterion) {
 fn apply(criterion: &mut Criterion) {
     let mut group = criterion.benchmark_group("apply");
     group.throughput(Throughput::Elements(REQUESTS));
-    let (store, mut meta) = (MemoryDisk::default().open(), ShardMetaRow::default());
+    let store = MemoryDisk::default().open();
+    let mut meta = ShardMetaRow::default();
     for (name, batch, pending) in
         [("register", registrations(), REQUESTS), ("settle", settles(), 0)]
     {

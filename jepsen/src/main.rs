@@ -375,7 +375,9 @@ fn simulate(args: Sim) -> ExitCode {
         &BatchSettings { seed, runs: args.runs, threads, inject: args.inject },
         progress,
     );
-    let (runs, events, elapsed) = (summary.runs, summary.events, summary.elapsed.as_secs_f64());
+    let runs = summary.runs;
+    let events = summary.events;
+    let elapsed = summary.elapsed.as_secs_f64();
     print_line(&format!("{runs} simulations, {events} events, {elapsed:.0} s"));
     let Some(failure) = summary.failure else { return ExitCode::SUCCESS };
     print_verdicts(&failure.outcome.verdicts);

@@ -126,7 +126,9 @@ impl Skew {
             return;
         }
         self.gained_us = self.gained_us(boot_us);
-        (self.from_us, self.wall_us, self.drift_ppm) = (boot_us, wall_us, drift_ppm);
+        self.from_us = boot_us;
+        self.wall_us = wall_us;
+        self.drift_ppm = drift_ppm;
     }
 }
 
@@ -213,7 +215,9 @@ fn wall_us() -> i64 {
 /// reads, which would otherwise make the clock run ahead.
 fn boot_and_wall_us() -> (i64, i64) {
     loop {
-        let (before, wall, after) = (boot_us(), wall_us(), boot_us());
+        let before = boot_us();
+        let wall = wall_us();
+        let after = boot_us();
         if after - before <= READING_US_MAX {
             return (after, wall);
         }

@@ -32,8 +32,9 @@ pub async fn connect_any_with<S: AsFd, F: Future<Output = io::Result<S>>>(
     addresses: &[SocketAddr],
     connect: impl Fn(SocketAddr) -> F,
 ) -> io::Result<S> {
-    let (mut rest, mut connecting, mut last_error) =
-        (addresses.iter(), FuturesUnordered::new(), None);
+    let mut rest = addresses.iter();
+    let mut connecting = FuturesUnordered::new();
+    let mut last_error = None;
     loop {
         match rest.next() {
             Some(address) => connecting.push(connect(*address)),

@@ -119,7 +119,8 @@ mod tests {
 
     #[test]
     fn blocked_operation_is_seen_while_others_complete() {
-        let (operations, mut timers) = (Operations::new(2), OperationTimers::default());
+        let operations = Operations::new(2);
+        let mut timers = OperationTimers::default();
         let mut sample = || timers.sample(&operations, SECOND).as_secs();
         assert_eq!([sample(), sample()], [0, 0], "an idle thread is not blocked");
         let blocked = operations.begin();
@@ -137,7 +138,8 @@ mod tests {
 
     #[test]
     fn operation_without_a_slot_does_not_disturb_the_others() {
-        let (operations, mut timers) = (Operations::new(1), OperationTimers::default());
+        let operations = Operations::new(1);
+        let mut timers = OperationTimers::default();
         let _blocked = operations.begin();
         timers.sample(&operations, SECOND);
         operations.begin().advance();

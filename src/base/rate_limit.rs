@@ -87,7 +87,8 @@ mod tests {
 
     #[test]
     fn eviction_keeps_the_most_limited_keys() {
-        let (mut limiter, rate) = (KeyedLimiter::default(), Rate::new(50, Duration::from_secs(1)));
+        let mut limiter = KeyedLimiter::default();
+        let rate = Rate::new(50, Duration::from_secs(1));
         (0..50).for_each(|_| limiter.take(&0, rate, 7));
         (1..3 * KEYS_MAX).for_each(|key| limiter.take(&key, rate, 7));
         assert!(limiter.0.len() <= KEYS_MAX);

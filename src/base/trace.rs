@@ -78,7 +78,8 @@ impl SpanKey {
     }
 
     fn trace_id(self) -> u128 {
-        let (high, low) = (self.with(u64::MAX - 1).0, self.with(u64::MAX - 2).0);
+        let high = self.with(u64::MAX - 1).0;
+        let low = self.with(u64::MAX - 2).0;
         ((u128::from(high) << 64) | u128::from(low)).max(1)
     }
 }

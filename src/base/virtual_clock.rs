@@ -158,8 +158,8 @@ mod tests {
 
     #[test]
     fn clock_runs_unless_stopped() {
-        let (temp, real) =
-            (tempfile::tempdir().unwrap(), Arc::new(SettableClock(AtomicU64::new(9_000))));
+        let temp = tempfile::tempdir().unwrap();
+        let real = Arc::new(SettableClock(AtomicU64::new(9_000)));
         let clock = VirtualClock::open(real.clone(), &temp.path().join("c"), Some(100)).unwrap();
         real.0.store(9_010, Ordering::SeqCst);
         let stopped = clock.stop().unwrap();
@@ -177,8 +177,8 @@ mod tests {
 
     #[test]
     fn reopened_clock_never_goes_back() {
-        let (temp, real) =
-            (tempfile::tempdir().unwrap(), Arc::new(SettableClock(AtomicU64::new(9_000))));
+        let temp = tempfile::tempdir().unwrap();
+        let real = Arc::new(SettableClock(AtomicU64::new(9_000)));
         let path = temp.path().join("clock");
         let open = || VirtualClock::open(real.clone(), &path, Some(100));
         open().unwrap().stop().unwrap().jump_to(50_000).unwrap();

@@ -100,7 +100,9 @@ impl MethodFrame {
     /// Skips heartbeats and the content of returned messages.
     fn decode(input: &mut BytesMut) -> Result<Option<Self>, String> {
         while let Some(mut header) = input.get(..FRAME_OVERHEAD - 1) {
-            let (kind, channel, length) = (header.get_u8(), header.get_u16(), header.get_u32());
+            let kind = header.get_u8();
+            let channel = header.get_u16();
+            let length = header.get_u32();
             if ![METHOD_FRAME, HEADER_FRAME, BODY_FRAME, HEARTBEAT_FRAME].contains(&kind) {
                 return Err("not an AMQP 0-9-1 server; check the URL's scheme and port".to_owned());
             }
@@ -175,7 +177,8 @@ impl Protocol for Amqp {
     ) -> Result<(Transport, AmqpSession), HandshakeError> {
         let mut transport = Transport::new(settings.secure(address, stream).await?);
         let mut start = call(&mut transport, b"AMQP\0\0\x09\x01", CONNECTION_START).await?;
-        let (_version, _properties) = (start.take(2)?, start.long_string()?);
+        let _version = start.take(2)?;
+        let _properties = start.long_string()?;
         let mut output = BytesMut::new();
         put_method(
             &mut output,
@@ -362,7 +365,8 @@ impl AmqpSession {
                 channel.settle(Channel::Closed, Err(PublishError::Rejected(text)));
             }
             (BASIC_RETURN, Some(Channel::Unconfirmed { outcome, .. })) => {
-                let (reason, exchange) = (frame.reason()?, frame.short_text()?);
+                let reason = frame.reason()?;
+                let exchange = frame.short_text()?;
                 let key = frame.short_text()?;
                 *outcome = Err(PublishError::Rejected(format!(
                     "no queue receives the routing key {key:?} from the exchange {exchange:?}: \

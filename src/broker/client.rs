@@ -111,7 +111,8 @@ impl Transport {
         let mut timer = time::interval_at(time::Instant::now() + TICK, TICK);
         // A stall of this process must not count as the server's silence.
         timer.set_missed_tick_behavior(MissedTickBehavior::Delay);
-        let (mut ticks, mut last_read_tick) = (0, 0);
+        let mut ticks = 0;
+        let mut last_read_tick = 0;
         let is_ready = |session: &S, output: &[u8]| session.is_ready(output.len() >= WRITE_BYTES);
 
         first.publish(session, &mut output);

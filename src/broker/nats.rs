@@ -248,7 +248,8 @@ fn parse_reply(subject: &str, headers: &[u8], body: &[u8]) -> Option<Result<(), 
     let Some(error) = ack.error else {
         return (!ack.stream.is_empty() && ack.seq > 0).then_some(Ok(()));
     };
-    let (stream, reason) = (quote(ack.stream.as_bytes()), quote(error.description.as_bytes()));
+    let stream = quote(ack.stream.as_bytes());
+    let reason = quote(error.description.as_bytes());
     let text = format!("the stream {stream} did not store the message: {reason}");
     Some(Err(match error.code == 503 && error.err_code != STORE_FAILED {
         true => PublishError::Unavailable(text),
@@ -301,7 +302,8 @@ impl NatsSession {
                  {max_payload}"
             ));
         }
-        let (subject, header_bytes) = (&message.topic, headers.len());
+        let subject = &message.topic;
+        let header_bytes = headers.len();
         let _ =
             write!(output, "HPUB {subject} {inbox}{next_id} {header_bytes} {total}\r\n{headers}");
         output.put_slice(&message.body);
@@ -516,7 +518,8 @@ mod tests {
 
     #[test]
     fn ping_flood_does_not_grow_output() {
-        let (mut input, mut output) = (BytesMut::from(&*"PING\r\n".repeat(100)), BytesMut::new());
+        let mut input = BytesMut::from(&*"PING\r\n".repeat(100));
+        let mut output = BytesMut::new();
         NatsSession::new(String::new(), 1).receive(&mut input, &mut output).unwrap();
         assert_eq!(output, "PONG\r\n");
     }

@@ -177,7 +177,8 @@ impl BrokerTransport {
         options: &BrokerOptions,
     ) -> Result<Arc<dyn Publisher>, Failure> {
         let BrokerUrl { protocol, uses_tls, servers, virtual_host, .. } = url;
-        let (credentials, tls) = (options.credentials.clone(), options.tls.clone());
+        let credentials = options.credentials.clone();
+        let tls = options.tls.clone();
         let key = PublisherKey { protocol, uses_tls, servers, virtual_host, credentials, tls };
         let now = Instant::now();
         let quota = {
@@ -335,8 +336,8 @@ mod tests {
                 wants_output: false,
                 lateness: Default::default(),
             };
-            let (closed, open) =
-                (transport(Vec::new()), transport(AllowedNetwork::loopback().into()));
+            let closed = transport(Vec::new());
+            let open = transport(AllowedNetwork::loopback().into());
             let error = Box::pin(closed.deliver(&attempt)).await.unwrap_err();
             let SendError::Other(failure) = &error else { panic!("{scheme}: {error:?}") };
             assert_eq!(failure.class, FailureClass::Forbidden, "{scheme}: {failure}");
@@ -410,8 +411,10 @@ mod tests {
     #[test]
     fn tls_settings_are_parsed() {
         let generate = || rcgen::generate_simple_self_signed(["h".to_owned()]).unwrap();
-        let (own, other) = (generate(), generate());
-        let (cert, key) = (own.cert.pem(), own.signing_key.serialize_pem());
+        let own = generate();
+        let other = generate();
+        let cert = own.cert.pem();
+        let key = own.signing_key.serialize_pem();
         let other_key = other.signing_key.serialize_pem();
         let error = |ca: &str, key: &str| {
             let tls = BrokerTls { ca: secret(ca), cert: secret(&cert), key: secret(key) };

@@ -117,7 +117,8 @@ impl Connector {
         )
         .await
         .concat();
-        let (mut allowed, mut block_reason) = (Vec::new(), None);
+        let mut allowed = Vec::new();
+        let mut block_reason = None;
         for ip in resolved {
             let address = SocketAddr::new(ip, port);
             match self.guard.check(address, &protected) {

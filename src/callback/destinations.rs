@@ -183,7 +183,8 @@ pub struct CallbackCounts {
 impl Destinations {
     /// `in_flight` is updated with the number of attempts in flight.
     pub fn new(settings: CallbackSettings, in_flight: Arc<AtomicUsize>) -> Self {
-        let (listener, runtime) = (OnceLock::new(), Handle::current());
+        let listener = OnceLock::new();
+        let runtime = Handle::current();
         let shared = Arc::new(SharedState {
             settings,
             in_flight,
@@ -316,7 +317,8 @@ impl Destination {
             timer: None,
             last_used: Instant::now(),
         };
-        let (state, route) = (Mutex::new(state), Route::default());
+        let state = Mutex::new(state);
+        let route = Route::default();
         Self { namespace, kind, name: name.into(), state, route, shared }
     }
 

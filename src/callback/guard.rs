@@ -152,7 +152,8 @@ impl AddressGuard {
         if Fault::SkipAddressGuard.is_on() {
             return Ok(());
         }
-        let (ip, port) = (canonical_ip(address.ip()), address.port());
+        let ip = canonical_ip(address.ip());
+        let port = address.port();
         if ip.is_unspecified() {
             return Err(BlockedAddress::Unspecified);
         }

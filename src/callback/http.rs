@@ -121,7 +121,8 @@ impl HttpTransport {
             Failure::new(FailureClass::Unreachable, format!("{target}: invalid URL: {error}"))
         })?;
         let (secrets, own_headers) = self.open_credentials(&callback.options)?;
-        let (method, mut is_same_origin) = (callback.options.method.unwrap_or_default(), true);
+        let method = callback.options.method.unwrap_or_default();
+        let mut is_same_origin = true;
         let wants_envelope = callback.endpoint.wants_envelope();
         let body = if wants_envelope {
             Bytes::from(envelope::encode_request(delivery))
@@ -246,8 +247,9 @@ fn request(
         HttpMethod::Delete => Method::DELETE,
         HttpMethod::Get => Method::GET,
     };
-    (*request.method_mut(), *request.uri_mut(), *request.headers_mut()) =
-        (method, uri, headers.clone());
+    *request.method_mut() = method;
+    *request.uri_mut() = uri;
+    *request.headers_mut() = headers.clone();
     if let Some(credentials) = credentials(url) {
         request.headers_mut().insert(AUTHORIZATION, credentials);
     }
@@ -478,7 +480,8 @@ pub(crate) fn metadata_headers(delivery: &Delivery) -> HeaderMap {
 
 /// Builds the request headers, including one signature per secret.
 fn headers(delivery: &Delivery, body: &Bytes, secrets: &[Secret]) -> HeaderMap {
-    let (mut headers, task_headers) = (metadata_headers(delivery), delivery.headers.as_deref());
+    let mut headers = metadata_headers(delivery);
+    let task_headers = delivery.headers.as_deref();
     if !secrets.is_empty() {
         let mut put = |name: &'static str, text: &str| {
             headers.insert(HeaderName::from_static(name), encode_header_value(text));

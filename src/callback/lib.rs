@@ -332,7 +332,8 @@ impl Callbacks {
         keyring: Arc<Keyring>,
         trust: TrustStore,
     ) -> Self {
-        let (resolver, in_flight) = (Resolver::new(), Arc::default());
+        let resolver = Resolver::new();
+        let in_flight = Arc::default();
         let socket_limiter = SocketLimiter::new(
             settings.sockets_max,
             Arc::clone(&in_flight),
@@ -541,7 +542,8 @@ impl Callbacks {
 impl Transports {
     /// Sends the attempt from this node.
     async fn send(&self, attempt: &Attempt) -> SendReport {
-        let (delivery, time_limit) = (&attempt.delivery, attempt.time_limit);
+        let delivery = &attempt.delivery;
+        let time_limit = attempt.time_limit;
         let mut output = attempt.wants_output.then(Bytes::new);
         let (result, pipelined) = match self {
             Transports::Sockets(sockets) => sockets.deliver(attempt, output.as_mut()).await,
@@ -625,7 +627,8 @@ impl SocketTransport {
     }
 
     async fn probe(&self, target: &ProbeTarget) -> Result<(), SendError> {
-        let (address, time_limit) = (target.address.as_str(), self.settings.connect_timeout);
+        let address = target.address.as_str();
+        let time_limit = self.settings.connect_timeout;
         let result = match target.is_udp {
             true => tokio::time::timeout(time_limit, self.udp.check_route(address))
                 .await

@@ -276,7 +276,8 @@ mod tests {
 
     /// Returns a limiter whose breaker has just opened, and the time at which it opened.
     fn open_limiter(limit: usize) -> (DestinationLimiter, Instant) {
-        let (mut limiter, now) = (closed_limiter(limit), Instant::now());
+        let mut limiter = closed_limiter(limit);
+        let now = Instant::now();
         for n in 0..u64::from(FAILURES_MAX) {
             let admission = limiter.admit(waiting_attempt(n), now).unwrap();
             limiter.finish(admission, failed(), now);
@@ -287,7 +288,8 @@ mod tests {
 
     #[test]
     fn attempts_over_limit_wait_in_fifo_order() {
-        let (mut limiter, now) = (closed_limiter(2), Instant::now());
+        let mut limiter = closed_limiter(2);
+        let now = Instant::now();
         let first = limiter.admit(waiting_attempt(0), now).unwrap();
         let second = limiter.admit(waiting_attempt(1), now).unwrap();
         assert!((2..6).all(|n| limiter.admit(waiting_attempt(n), now).is_none()));
@@ -305,7 +307,8 @@ mod tests {
 
     #[test]
     fn unstarted_attempt_blocks_new_attempts_of_its_shard() {
-        let (mut limiter, now) = (closed_limiter(1), Instant::now());
+        let mut limiter = closed_limiter(1);
+        let now = Instant::now();
         let first = limiter.admit(waiting_attempt(0), now).unwrap();
         assert!((1..4).all(|n| limiter.admit(waiting_attempt(n), now).is_none()));
         limiter.set_limit(100);
@@ -334,7 +337,8 @@ mod tests {
 
     #[test]
     fn response_between_failures_keeps_breaker_closed() {
-        let (mut limiter, now) = (closed_limiter(1), Instant::now());
+        let mut limiter = closed_limiter(1);
+        let now = Instant::now();
         for n in 0..10 * u64::from(FAILURES_MAX) {
             let admission = limiter.admit(waiting_attempt(n), now).unwrap();
             let signal =
@@ -393,7 +397,8 @@ mod tests {
 
     #[test]
     fn probe_waits_for_capacity_and_late_response_closes_breaker() {
-        let (mut limiter, now) = (closed_limiter(6), Instant::now());
+        let mut limiter = closed_limiter(6);
+        let now = Instant::now();
         let admissions: Vec<Admission> =
             (0..6).map(|n| limiter.admit(waiting_attempt(n), now).unwrap()).collect();
         for admission in &admissions[..5] {
@@ -405,7 +410,8 @@ mod tests {
         assert!(!limiter.is_open());
         assert_eq!(attempts_in(&limiter.admit_waiting(now)), [waiting_attempt(6)]);
 
-        let (mut limiter, now) = (closed_limiter(5), Instant::now());
+        let mut limiter = closed_limiter(5);
+        let now = Instant::now();
         let hanging_admissions: Vec<Admission> =
             (0..5).map(|n| limiter.admit(waiting_attempt(n), now).unwrap()).collect();
         for admission in hanging_admissions {
@@ -428,7 +434,8 @@ mod tests {
 
     #[test]
     fn stale_failures_do_not_reopen_breaker() {
-        let (mut limiter, now) = (closed_limiter(100), Instant::now());
+        let mut limiter = closed_limiter(100);
+        let now = Instant::now();
         let admissions: Vec<Admission> =
             (0..50).map(|n| limiter.admit(waiting_attempt(n), now).unwrap()).collect();
         for admission in &admissions[..20] {

@@ -190,7 +190,8 @@ impl Pool {
                 .enable_all_versions()
                 .wrap_connector(self.connector.clone())
         });
-        let (mut connector, time_limit) = (shared_connector.clone(), self.settings.connect_timeout);
+        let mut connector = shared_connector.clone();
+        let time_limit = self.settings.connect_timeout;
         timeout(time_limit, connector.call(uri))
             .await
             .unwrap_or_else(|_| Err(ConnectTimeout(time_limit).into()))

@@ -51,7 +51,8 @@ impl Ramp {
         now: Instant,
         mut take_token: impl FnMut() -> bool,
     ) -> bool {
-        let (previous, wanted) = (self.limit, demand.min(max));
+        let previous = self.limit;
+        let wanted = demand.min(max);
         let mut justified = demand.div_ceil(ATTEMPTS_PER_CONNECTION);
         if self.stalls_at.take_if(|at| *at <= now).is_some() {
             justified = justified.max(2 * self.limit);

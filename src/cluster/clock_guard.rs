@@ -100,7 +100,8 @@ pub async fn watch(cluster: Cluster, clock: Arc<dyn Clock>) {
     let mut status_updates = cluster.status_updates();
     let started = Instant::now();
     let round_trip_max = cluster.network().failover_timeout().scale(ROUND_TRIP_MAX);
-    let (mut trust, mut mismatch_logged) = (Trust::Unknown, false);
+    let mut trust = Trust::Unknown;
+    let mut mismatch_logged = false;
     loop {
         cluster.groups().set_clock_skewed(!trust.may_lead());
         if trust == Trust::Skewed {
@@ -251,7 +252,8 @@ mod tests {
     #[test]
     fn clock_is_trusted_when_peer_agrees_or_is_slightly_ahead() {
         use Trust::{Assumed, Confirmed, Skewed, Unknown};
-        let (hour, second) = (3_600_000_000, 1_000_000);
+        let hour = 3_600_000_000;
+        let second = 1_000_000;
         for (current, peer_offsets_us, expected) in [
             (Unknown, vec![], Unknown),
             (Unknown, vec![300], Confirmed),
@@ -286,7 +288,8 @@ mod tests {
     #[test]
     fn unconfirmed_clock_is_used_unless_a_peer_is_far_off() {
         use Trust::{Assumed, Confirmed, Skewed, Unknown};
-        let (hour, second) = (3_600_000_000, 1_000_000);
+        let hour = 3_600_000_000;
+        let second = 1_000_000;
         for (current, peer_offsets_us, expected) in [
             (Unknown, vec![], Assumed),
             (Unknown, vec![-second], Assumed),

@@ -431,7 +431,8 @@ impl Converger {
             return;
         };
         view.mark_ineligible(&self.cluster);
-        let (step, progress) = (view.next_step(row), self.progress.entry(id).or_default());
+        let step = view.next_step(row);
+        let progress = self.progress.entry(id).or_default();
         progress.occupied_since = (step == Step::Wait(OCCUPIED))
             .then(|| progress.occupied_since.unwrap_or_else(Instant::now));
         let cluster = &self.cluster;

@@ -69,7 +69,8 @@ mod tests {
 
     #[test]
     fn dir_id_is_stable_and_unique() {
-        let (first_dir, second_dir) = (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
+        let first_dir = tempfile::tempdir().unwrap();
+        let second_dir = tempfile::tempdir().unwrap();
         let id = dir_id(first_dir.path()).unwrap();
         assert_eq!(id.len(), 2 * DIR_ID_BYTES);
         assert_eq!(dir_id(first_dir.path()).unwrap(), id);

@@ -187,8 +187,8 @@ fn check(record: &BootstrapRecord, nodes: &[u64], replicas: u16) -> Result<(), F
         let ids: Vec<String> = nodes.map(|node| node.to_string()).collect();
         ids.join(", ")
     };
-    let (recorded, configured) =
-        (join_ids(&mut record.dir_ids.keys().copied()), join_ids(&mut nodes.iter().copied()));
+    let recorded = join_ids(&mut record.dir_ids.keys().copied());
+    let configured = join_ids(&mut nodes.iter().copied());
     if recorded != configured {
         return Err(FixedError::PeersChanged { recorded, configured });
     }

@@ -105,8 +105,10 @@ fn reason_to_keep(
             Some(format!("; node {} {problem}", voter.node_id))
         })
         .collect();
-    let (total, healthy) = (voters().count(), others().count() - problems.len());
-    let (quorum, problems) = (total / 2 + 1, problems.concat());
+    let total = voters().count();
+    let healthy = others().count() - problems.len();
+    let quorum = total / 2 + 1;
+    let problems = problems.concat();
     (healthy < quorum).then(|| {
         format!("{healthy} of {total} voters would remain, and a quorum is {quorum}{problems}")
     })
@@ -223,7 +225,8 @@ mod tests {
             ),
         ];
         for (change, problem) in cases {
-            let (mut three, mut five) = (healthy(3), healthy(5));
+            let mut three = healthy(3);
+            let mut five = healthy(5);
             assert_eq!(reasons(1, &three) + &reasons(3, &three), "");
             change(&mut three);
             change(&mut five);

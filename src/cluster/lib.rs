@@ -345,7 +345,8 @@ async fn start_single_node(
     deps: &PlacementDeps,
     tasks: &mut JoinSet<()>,
 ) -> Result<(), PlacementError> {
-    let (cluster, mut slot_maps) = (deps.cluster.clone(), deps.slots.changes());
+    let cluster = deps.cluster.clone();
+    let mut slot_maps = deps.slots.changes();
     let shards = slot_maps.borrow_and_update().shards;
     host_all_groups(&cluster, shards).await?;
     let groups = cluster.groups().clone();
@@ -376,7 +377,8 @@ async fn start_fixed(
 ) -> Result<(), PlacementError> {
     handle.control = PlacementControl::Fixed;
     tracing::warn!("a cluster with --peers cannot replace a lost disk; use --etcd in production");
-    let (cluster, tasks) = (&deps.cluster, &mut handle.tasks);
+    let cluster = &deps.cluster;
+    let tasks = &mut handle.tasks;
     for (node_id, address) in peers.iter().filter(|(node_id, _)| **node_id != cluster.node_id()) {
         cluster.set_node(NodeInfo::with_peer_address(*node_id, address));
     }
@@ -431,7 +433,8 @@ async fn start_etcd(
     options: EtcdOptions,
     handle: &mut PlacementHandle,
 ) -> Result<(), PlacementError> {
-    let (cluster, tasks) = (&deps.cluster, &mut handle.tasks);
+    let cluster = &deps.cluster;
+    let tasks = &mut handle.tasks;
     let dir_id = files::dir_id(&deps.data_dir)?;
     cluster
         .set_bootstrap_info(state::BootstrapInfo { dir_id: dir_id.clone(), ..Default::default() });

@@ -106,7 +106,8 @@ impl Lineage {
             marks: read::<MarksRow>(store, &Key::log_marks())?.unwrap_or_default(),
             has_unsaved_marks: false,
         };
-        let (state, store_id_lock) = (Mutex::new(state), tokio::sync::Mutex::default());
+        let state = Mutex::new(state);
+        let store_id_lock = tokio::sync::Mutex::default();
         Ok(Self { writer, is_new, state, store_id_lock })
     }
 
@@ -198,7 +199,8 @@ impl Lineage {
 
     /// The stores for which this node has a mark, as (node ID, store ID) pairs.
     pub(crate) fn peer_stores(&self) -> Vec<(u64, u64)> {
-        let (state, mut stores) = (self.state.lock(), Vec::new());
+        let state = self.state.lock();
+        let mut stores = Vec::new();
         for (node_id, marks) in &state.marks.by_node {
             stores.extend(marks.iter().map(|mark| (*node_id, mark.store_id)));
         }
@@ -279,7 +281,8 @@ mod tests {
 
     #[test]
     fn restarts_and_power_losses_are_not_losses() {
-        let (disk, peer) = (MemoryDisk::default(), start(&MemoryDisk::default(), 0));
+        let disk = MemoryDisk::default();
+        let peer = start(&MemoryDisk::default(), 0);
         let node = start(&disk, 5);
         node.writer.store().write_log(Vec::new()).unwrap();
         assert!(!proves_loss(&peer, &node));
@@ -297,7 +300,8 @@ mod tests {
     #[test]
     fn old_snapshot_is_detected_after_its_count_has_caught_up() {
         for restarted_after_snapshot in [false, true] {
-            let (disk, peer) = (MemoryDisk::default(), start(&MemoryDisk::default(), 0));
+            let disk = MemoryDisk::default();
+            let peer = start(&MemoryDisk::default(), 0);
             let mut node = start(&disk, 5);
             let snapshot = disk.snapshot();
             if restarted_after_snapshot {
@@ -313,7 +317,8 @@ mod tests {
 
     #[test]
     fn new_store_is_not_compared_with_marks_of_earlier_one() {
-        let (disk, peer) = (MemoryDisk::default(), start(&MemoryDisk::default(), 0));
+        let disk = MemoryDisk::default();
+        let peer = start(&MemoryDisk::default(), 0);
         let node = start(&disk, 5);
         let snapshot = disk.snapshot();
         write_log(&node, 5);
@@ -326,8 +331,10 @@ mod tests {
 
     #[tokio::test]
     async fn marks_survive_restart_of_peer() {
-        let (disk, peer_disk) = (MemoryDisk::default(), MemoryDisk::default());
-        let (node, peer) = (start(&disk, 0), start(&peer_disk, 0));
+        let disk = MemoryDisk::default();
+        let peer_disk = MemoryDisk::default();
+        let node = start(&disk, 0);
+        let peer = start(&peer_disk, 0);
         let snapshot = disk.snapshot();
         write_log(&node, 5);
         assert!(!proves_loss(&peer, &node));

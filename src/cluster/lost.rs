@@ -153,7 +153,8 @@ impl NodeIdWatch {
 
 async fn run_monitor(cluster: Cluster, clock: Arc<dyn Clock>, on_loss: OnLoss) {
     let gate = cluster.network().gate();
-    let (mut stuck, mut logged_groups) = (StuckTracker::default(), Vec::new());
+    let mut stuck = StuckTracker::default();
+    let mut logged_groups = Vec::new();
     let mut in_use = NodeIdWatch::default();
     loop {
         let wait = if gate.is_open() { MONITOR_INTERVAL } else { RETRY_INTERVAL };
@@ -334,7 +335,8 @@ mod tests {
     }
 
     fn cluster(reported: [NodeStatus; 3]) -> (Nodes, Statuses) {
-        let (mut nodes, mut statuses) = (Nodes::new(), Statuses::new());
+        let mut nodes = Nodes::new();
+        let mut statuses = Statuses::new();
         for status in reported {
             let store_id = status.lineage.as_ref().map(|lineage| lineage.store_id);
             nodes.insert(status.node_id, NodeState { alive: true, store_id, ..Default::default() });

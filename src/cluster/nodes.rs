@@ -99,7 +99,8 @@ impl Nodes for NodesService {
         request: Request<peer::StatusRequest>,
     ) -> Result<Response<peer::NodeStatus>, Status> {
         let is_stopping = request.metadata().contains_key(STOPPING_HEADER);
-        let (cluster, request) = (&self.cluster, request.into_inner());
+        let cluster = &self.cluster;
+        let request = request.into_inner();
         cluster.peer_log().record_request(request.node_id, is_stopping);
         cluster.lineage().check(&request.marks, cluster.network().gate());
         if request.is_member {
@@ -221,8 +222,11 @@ pub fn local_status(cluster: &Cluster, clock: &dyn Clock) -> peer::NodeStatus {
         ..Default::default()
     };
     if let Some(local_node) = local_node {
-        (status.peer, status.tcp, status.http) = (local_node.peer, local_node.tcp, local_node.http);
-        (status.zone, status.version) = (local_node.zone, local_node.version);
+        status.peer = local_node.peer;
+        status.tcp = local_node.tcp;
+        status.http = local_node.http;
+        status.zone = local_node.zone;
+        status.version = local_node.version;
     }
     status
 }
@@ -546,7 +550,8 @@ pub async fn request_status(
 ) -> Result<PeerStatus, StatusError> {
     let channel = network.control_to(node_id)?;
     let mut client = NodesClient::new(channel).max_decoding_message_size(MESSAGE_BYTES_MAX);
-    let (sent_at, sent_us) = (Instant::now(), clock.now_us());
+    let sent_at = Instant::now();
+    let sent_us = clock.now_us();
     let time_limit = network.failover_timeout().extend(RESPONSE_TIMEOUT);
     let response = timeout(time_limit, client.status(request)).await;
     let response = response.map_err(|_| format!("no response within {time_limit:?}"))?;
@@ -559,7 +564,8 @@ pub async fn request_status(
     let ahead_us = |time_us: u64| {
         i64::try_from(i128::from(time_us) - i128::from(halfway_us)).unwrap_or(i64::MAX)
     };
-    let (clock_ahead_us, wall_ahead_us) = (ahead_us(status.clock_us), ahead_us(status.wall_us));
+    let clock_ahead_us = ahead_us(status.clock_us);
+    let wall_ahead_us = ahead_us(status.wall_us);
     Ok(PeerStatus {
         status: Arc::new(status),
         received_at: Instant::now(),

@@ -78,7 +78,8 @@ mod tests {
 
     #[test]
     fn each_outage_is_reported_once() {
-        let (mut peer, start) = (PeerState::default(), Instant::now());
+        let mut peer = PeerState::default();
+        let start = Instant::now();
         let back_after = |seconds| Some(Change::ReachableAfter(Duration::from_secs(seconds)));
         for (second, is_stopping, has_responded, expected) in [
             // The peer starts later than this node.
@@ -107,7 +108,8 @@ mod tests {
 
     #[test]
     fn peer_that_never_responds_is_reported() {
-        let (mut peer, start) = (PeerState::default(), Instant::now());
+        let mut peer = PeerState::default();
+        let start = Instant::now();
         assert_eq!(peer.update(false, start), None);
         assert_eq!(peer.update(false, start + NEVER_UP_AFTER), Some(Change::Unreachable));
     }

@@ -653,7 +653,8 @@ mod tests {
             let ids = |row: &PlacementRow| {
                 row.voters().map(|assigned| assigned.replica).collect::<BTreeSet<_>>()
             };
-            let (old_voters, new_voters) = (ids(before), ids(after));
+            let old_voters = ids(before);
+            let new_voters = ids(after);
             assert_eq!(after.epoch, before.epoch + 1);
             assert!(
                 old_voters.difference(&new_voters).count() <= 1,
@@ -955,8 +956,8 @@ mod tests {
             row(&[assigned(20, 4), assigned(17, 5), assigned(21, 8)]),
         )]);
         let mut node_states = Nodes::from([4, 5, 7, 8, 9].map(|id| (id, node(""))));
-        (node_states.get_mut(&8).unwrap().alive, node_states.get_mut(&8).unwrap().lost) =
-            (false, true);
+        node_states.get_mut(&8).unwrap().alive = false;
+        node_states.get_mut(&8).unwrap().lost = true;
         let unconverged = UnconvergedGroups::from([(group, BTreeSet::from([7]))]);
         let planned = |table: &PlacementTable, nodes: &Nodes| {
             plan(table, nodes, 3, &unconverged).pop().map(|change| change.row)
@@ -995,8 +996,8 @@ mod tests {
             moved: 0,
         };
         for id in [2, 3] {
-            (cluster.nodes.get_mut(&id).unwrap().alive, cluster.nodes.get_mut(&id).unwrap().lost) =
-                (false, true);
+            cluster.nodes.get_mut(&id).unwrap().alive = false;
+            cluster.nodes.get_mut(&id).unwrap().lost = true;
         }
         let occupied = UnconvergedGroups::from([(group, BTreeSet::from([1]))]);
         assert!(cluster.step(&occupied));
@@ -1100,7 +1101,9 @@ mod tests {
             }
             // Finally, every node recovers.
             for state in cluster.nodes.values_mut() {
-                (state.alive, state.lost, state.draining) = (true, false, false);
+                state.alive = true;
+                state.lost = false;
+                state.draining = false;
             }
             cluster.run_to_convergence();
             cluster.check_converged();

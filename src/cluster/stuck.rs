@@ -72,7 +72,8 @@ impl StuckTracker {
 }
 
 fn lagging_members(cluster: &Cluster) -> Vec<(MemberId, Progress)> {
-    let (statuses, mut lagging) = (cluster.statuses(), Vec::new());
+    let statuses = cluster.statuses();
+    let mut lagging = Vec::new();
     for group in cluster.groups().all() {
         let metrics = group.raft.metrics();
         let metrics = metrics.borrow_watched();
@@ -99,8 +100,9 @@ mod tests {
 
     #[test]
     fn member_is_stuck_only_while_it_lags_without_progress() {
-        let (mut tracker, start, member) =
-            (StuckTracker::default(), Instant::now(), (GroupId(1), 2));
+        let mut tracker = StuckTracker::default();
+        let start = Instant::now();
+        let member = (GroupId(1), 2);
         let lagging = |matching, snapshot_rows| {
             vec![(member, Progress { matching: Some(matching), snapshot_rows })]
         };

@@ -100,7 +100,8 @@ fn review_page(
         .map_or(first, |id| Key::calendar(group, &CalendarKey::User(id)).join(&[0]));
     let rows = deps.store.scan_state(&from, &until, PAGE_TASKS)?;
     progress.is_done = rows.len() < PAGE_TASKS;
-    let (mut plans, now_ms) = (Vec::new(), deps.clock.now_ms());
+    let mut plans = Vec::new();
+    let now_ms = deps.clock.now_ms();
     for (key, _) in rows {
         let Some((_, Parsed::Calendar(CalendarKey::User(id)))) = parse_state(&key) else {
             return Err(StoreError::corrupt("the calendar usage index", "unexpected key"));

@@ -202,12 +202,13 @@ impl DeadLetterExpiry {
     }
 
     fn warn_about_age(&mut self, deps: &DispatchDeps) -> Result<(), StoreError> {
-        let (retention_ms, now_ms) =
-            (deps.leader_state.settings().dead_letters.age_ms, deps.clock.now_ms());
+        let retention_ms = deps.leader_state.settings().dead_letters.age_ms;
+        let now_ms = deps.clock.now_ms();
         if retention_ms == u64::MAX {
             return Ok(());
         }
-        let (group, (_, until)) = (self.group, Key::dead_letter_range(self.group, InstantMs::MAX));
+        let group = self.group;
+        let (_, until) = Key::dead_letter_range(self.group, InstantMs::MAX);
         let oldest = blocking::in_place(|| deps.store.scan_state(&self.from, &until, 1))?;
         let percent = match oldest.first().and_then(|(key, _)| parse_state(key)) {
             Some((_, Parsed::DeadLetter(dead_letter))) => {
@@ -272,7 +273,8 @@ impl DeadLetterExpiry {
         deps.leader_state.set_dead_letters_limit_percent(self.group, max_percent);
         for (owner, percent) in nearly_full {
             if self.warned.insert(owner) {
-                let (group, client_number) = (self.group, owner.client.0);
+                let group = self.group;
+                let client_number = owner.client.0;
                 let namespace_number = owner.namespace.0;
                 tracing::warn!(shard = %group, namespace_number, client_number, percent, "client is near its dead letter limit; the oldest will be removed above it");
                 let reason = format!(
@@ -326,7 +328,8 @@ impl DeadLetterExpiry {
             if removals.count == 0 || !should_report(removals.last_report) {
                 continue;
             }
-            let (group, count) = (self.group, removals.count);
+            let group = self.group;
+            let count = removals.count;
             let reason = match owner {
                 Some(_) => "the client exceeded its limit, so the oldest were removed",
                 None => "older than the retention period",
@@ -375,7 +378,10 @@ fn find_old(
     before_ms: InstantMs,
 ) -> Result<Candidates, StoreError> {
     let (_, until) = Key::dead_letter_range(group, before_ms);
-    let (mut found, mut rows, mut bytes, mut error) = (Candidates::default(), 0, 0, None);
+    let mut found = Candidates::default();
+    let mut rows = 0;
+    let mut bytes = 0;
+    let mut error = None;
     if *from >= until {
         return Ok(found);
     }
@@ -389,7 +395,8 @@ fn find_old(
             Ok(_) => found.dead_letters.push(dead_letter),
             Err(corrupt) => error = Some(corrupt),
         }
-        (rows, bytes) = (rows + 1, bytes + value.len());
+        rows = rows + 1;
+        bytes = bytes + value.len();
         found.next = Some(Key::dead_letter(group, dead_letter).join(&[0]));
         found.more = rows == REMOVE_BATCH_MAX || bytes >= READ_BYTES_MAX;
         if found.more { ControlFlow::Break(()) } else { ControlFlow::Continue(()) }
@@ -498,7 +505,9 @@ mod tests {
     }
 
     fn put_dead_letter(store: &Store, died_ms: InstantMs, bytes: usize, copy: CopyState) {
-        let (group, owner, id) = (GroupId(1), Owner::default(), dead_letter(died_ms));
+        let group = GroupId(1);
+        let owner = Owner::default();
+        let id = dead_letter(died_ms);
         let callback = Callback::client_default();
         let row = DeadLetterRow {
             owner,
@@ -524,7 +533,8 @@ mod tests {
 
     #[test]
     fn scans_continue_past_pending_copies() {
-        let (store, group) = (MemoryDisk::default().open(), GroupId(1));
+        let store = MemoryDisk::default().open();
+        let group = GroupId(1);
         let last = REMOVE_BATCH_MAX as u64;
         for died_ms in 0..last {
             put_dead_letter(&store, died_ms, 0, CopyState::InProgress(dead_letter(died_ms).task));
@@ -565,7 +575,8 @@ mod tests {
         };
         assert_eq!([allows(5, 500), allows(6, 0), allows(1, 501)], [true, false, false]);
 
-        let (store, group) = (MemoryDisk::default().open(), GroupId(1));
+        let store = MemoryDisk::default().open();
+        let group = GroupId(1);
         let owner_of = |client| Owner { client: ClientNumber(client), ..Owner::default() };
         for (client, dead_letters) in [(1, 3), (2, 4), (3, 6)] {
             let row = codec::encode(Format::NEWEST, &usage_row(dead_letters, 0));
@@ -586,7 +597,8 @@ mod tests {
 
     #[test]
     fn finds_only_expired_dead_letters_in_bounded_batches() {
-        let (store, group) = (MemoryDisk::default().open(), GroupId(1));
+        let store = MemoryDisk::default().open();
+        let group = GroupId(1);
         let put = |died_ms, bytes| put_dead_letter(&store, died_ms, bytes, CopyState::None);
         (5..9).for_each(|died_ms| put(died_ms, 10));
         let first = Key::dead_letter_range(group, 0).0;

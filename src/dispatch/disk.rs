@@ -226,7 +226,8 @@ mod tests {
         assert!(startup_reserve.exists(), "it should be kept until a startup lacks space");
         release_reserves_for_startup(temp.path(), usize::MAX / 2);
         assert!(!startup_reserve.exists());
-        (guard.low_bytes, guard.stop_bytes) = (0, 0);
+        guard.low_bytes = 0;
+        guard.stop_bytes = 0;
         assert_eq!(guard.check().0, DiskState::Normal);
         assert!(reserve.exists(), "the reserve should be restored when space recovers");
     }

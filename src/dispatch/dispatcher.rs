@@ -81,7 +81,8 @@ pub(crate) fn watermark_raiser(
 ) -> impl Fn(GroupId, u64, InstantMs) + Send + Sync + 'static {
     let runtime = tokio::runtime::Handle::current();
     move |group, term, up_to| {
-        let (deps, deliveries) = (deps.clone(), deps.deliveries.clone());
+        let deliveries = deps.deliveries.clone();
+        let deps = deps.clone();
         // The proposal is tracked with the deliveries, so that shutdown waits for it.
         let raise_watermark = async move {
             let _panic_guard = deps.groups.panic_guard("watermark proposer");
@@ -111,7 +112,9 @@ pub(crate) async fn run(
     receiver: mpsc::UnboundedReceiver<DispatchMessage>,
     deps: &Arc<DispatchDeps>,
 ) {
-    let (group, deps, runtime) = (group.clone(), deps.clone(), deps.dispatch_runtime.clone());
+    let group = group.clone();
+    let runtime = deps.dispatch_runtime.clone();
+    let deps = deps.clone();
     let dispatch_handle = runtime.spawn(async move {
         let _panic_guard = deps.groups.panic_guard("dispatcher");
         dispatch(&group, term, receiver, &deps).await;
@@ -158,7 +161,8 @@ async fn suspend_until_lease(
     receiver: &mut mpsc::UnboundedReceiver<DispatchMessage>,
     deps: &Arc<DispatchDeps>,
 ) -> Result<(), StoreError> {
-    let (since, term) = (Instant::now(), dispatcher.term);
+    let since = Instant::now();
+    let term = dispatcher.term;
     let _ = deps.leader_state.suspend(group.id, term);
     // Losing the lease is expected during a leader transfer.
     match group.is_transferred(term) {
@@ -197,7 +201,9 @@ async fn suspend_until_lease(
 
 fn dispatcher(group: GroupId, term: u64, deps: &DispatchDeps) -> Dispatcher {
     let DispatchDeps { leader_state, clock, store, callbacks, metrics, .. } = deps;
-    let (leader_state, clock, store) = (leader_state.clone(), clock.clone(), store.clone());
+    let leader_state = leader_state.clone();
+    let clock = clock.clone();
+    let store = store.clone();
     Dispatcher::new(
         group,
         term,
@@ -218,7 +224,8 @@ fn run_steps(
     deps: &Arc<DispatchDeps>,
 ) -> Result<Vec<CompletedAttempt>, StoreError> {
     let Dispatcher { group, term, .. } = *dispatcher;
-    let (mut failed, mut batch) = (Vec::new(), Vec::new());
+    let mut failed = Vec::new();
+    let mut batch = Vec::new();
     // Shutdown must also wait for attempts that have started but are not spawned yet.
     let _tracked = deps.deliveries.token();
     let running = deps.leader_state.activity().batches.begin();
@@ -504,7 +511,8 @@ fn deliver_job(
     mut outgoing: Box<OutgoingAttempt>,
     deps: Arc<DispatchDeps>,
 ) {
-    let (plan_input, step_namespace) = (outgoing.plan_input.take(), outgoing.step_namespace);
+    let plan_input = outgoing.plan_input.take();
+    let step_namespace = outgoing.step_namespace;
     let Attempt { id, occurrence, attempt: number, .. } = outgoing.attempt;
     let Some(abandon_token) = deps.leader_state.mark_long_running(
         group,
@@ -513,7 +521,8 @@ fn deliver_job(
     ) else {
         return;
     };
-    let (runtime, deliveries) = (deps.work_runtime.clone(), deps.deliveries.clone());
+    let runtime = deps.work_runtime.clone();
+    let deliveries = deps.deliveries.clone();
     let wait_for_job = async move {
         let _panic_guard = deps.groups.panic_guard("job waiter");
         let completed = Box::pin(attempt(outgoing, &deps.callbacks, &deps.metrics, &*deps.clock));
@@ -533,7 +542,8 @@ pub(crate) async fn attempt(
     clock: &dyn Clock,
 ) -> Settle {
     // Move out only the needed fields. The rest stay in the box, which keeps this future small.
-    let (attempt, protocol) = (outgoing.attempt, outgoing.delivery.policy.callback.protocol);
+    let attempt = outgoing.attempt;
+    let protocol = outgoing.delivery.policy.callback.protocol;
     let (outcome, job_retries) = match outgoing.job {
         Some(origin) => {
             outgoing.lateness.record();

@@ -258,7 +258,8 @@ mod tests {
 
     #[test]
     fn clients_are_served_round_robin_in_fifo_order() {
-        let (mut fair_queue, mut throttle) = (FairQueue::default(), BurstThrottle::new(1_000_000));
+        let mut fair_queue = FairQueue::default();
+        let mut throttle = BurstThrottle::new(1_000_000);
         throttle.advance(9);
         for n in 0..1_000 {
             fair_queue.push(5, Timer::new(id(n), ClientNumber(1)));
@@ -288,8 +289,8 @@ mod tests {
 
     #[test]
     fn only_bursts_competing_with_other_clients_are_throttled() {
-        let (mut shards, mut throttle) =
-            ([FairQueue::default(), FairQueue::default()], BurstThrottle::new(10_000));
+        let mut shards = [FairQueue::default(), FairQueue::default()];
+        let mut throttle = BurstThrottle::new(10_000);
         // Columns: time, shard, client, tasks that become due, tasks expected to be dispatched with
         // a capacity of 500, assertion message.
         let script = [
@@ -315,7 +316,8 @@ mod tests {
 
     #[test]
     fn burst_is_lone_until_another_client_has_due_tasks() {
-        let (mut fair_queue, mut throttle) = (FairQueue::default(), BurstThrottle::new(10_000));
+        let mut fair_queue = FairQueue::default();
+        let mut throttle = BurstThrottle::new(10_000);
         let mut is_lone_after = |now_ms, client, due, capacity| {
             throttle.advance(now_ms);
             fair_queue.next_batch(

@@ -55,7 +55,8 @@ impl HistoryLimitMonitor {
     fn should_warn(&mut self, now_ms: InstantMs, owner: Owner, is_over_limit: bool) -> bool {
         let hour = history_hour(now_ms);
         if self.hour != hour {
-            (self.hour, self.warned) = (hour, HashMap::new());
+            self.hour = hour;
+            self.warned = HashMap::new();
         }
         self.warned
             .insert(owner, is_over_limit)
@@ -63,8 +64,9 @@ impl HistoryLimitMonitor {
     }
 
     fn warn(&self, deps: &DispatchDeps, owner: Owner, ended: u64, limit: u64) {
-        let (group, namespace_number, client_number) =
-            (self.group, owner.namespace.0, owner.client.0);
+        let group = self.group;
+        let namespace_number = owner.namespace.0;
+        let client_number = owner.client.0;
         let (action, reason, count) = if ended <= limit {
             let reason = "the client is near its hourly limit of recorded tasks";
             tracing::warn!(shard = %group, namespace_number, client_number, ended, limit, reason, "client history is nearly full");
@@ -130,7 +132,8 @@ mod tests {
 
     #[test]
     fn usage_is_hourly_and_each_warning_is_issued_once() {
-        let (store, group) = (MemoryDisk::default().open(), GroupId(1));
+        let store = MemoryDisk::default().open();
+        let group = GroupId(1);
         let owner_of = |client| Owner { client: ClientNumber(client), ..Owner::default() };
         for (client, hour, ended) in [(1, 1, 900), (1, 2, 3), (2, 2, 8), (3, 2, 25)] {
             let row = codec::encode(Format::NEWEST, &HistoryUseRow { ended });

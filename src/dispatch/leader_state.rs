@@ -356,7 +356,9 @@ struct DriverSleep {
 
 impl DriverSleep {
     fn new() -> Self {
-        let (sleep_lock, thread, task) = (Mutex::new(()), Condvar::new(), Notify::new());
+        let sleep_lock = Mutex::new(());
+        let thread = Condvar::new();
+        let task = Notify::new();
         Self {
             until_ms: AtomicU64::new(0),
             stopped: AtomicBool::new(false),
@@ -732,7 +734,8 @@ impl LeaderState {
         leading.loaded = leading.loaded.max(upto);
         let has_capacity = !has_shrunk && !leading.reaches_limit(self.timers_per_shard());
         if !has_capacity {
-            (leading.window_end, leading.loaded) = (upto, upto);
+            leading.window_end = upto;
+            leading.loaded = upto;
         }
         let wake_ms = leading.wheel.next_wake_ms().unwrap_or(InstantMs::MAX);
         self.sleep.wake_at(wake_ms.saturating_sub(WATERMARK_LEAD_MS));
@@ -750,7 +753,8 @@ impl LeaderState {
     /// - The next task to load may be due soon.
     /// - The term has ended, which the loader detects when it continues.
     pub(crate) fn has_capacity(&self, group: GroupId, term: u64) -> bool {
-        let (share, soon_ms) = (self.timers_per_shard(), self.clock.now_ms() + self.soon_ms());
+        let share = self.timers_per_shard();
+        let soon_ms = self.clock.now_ms() + self.soon_ms();
         self.shard(group).led(term).is_none_or(|leading| {
             leading.loaded.0 <= soon_ms || !leading.reaches_limit(share.div_ceil(4) * 3)
         })
@@ -760,7 +764,8 @@ impl LeaderState {
     /// Timers that are due soon are never evicted. Evicted timers are reloaded when there is
     /// capacity.
     fn shrink_window(&self, leading: &mut LedShard, now_ms: InstantMs) {
-        let (share, soon_ms) = (self.timers_per_shard(), now_ms + self.soon_ms());
+        let share = self.timers_per_shard();
+        let soon_ms = now_ms + self.soon_ms();
         let timers_before = leading.wheel.len();
         while leading.tasks_in_memory() > share
             && leading.wheel.len() > share / 2
@@ -1734,7 +1739,8 @@ impl Observer for LeaderState {
         // A storage error can be ignored here, because `apply` hits it too and stops the node.
         let meta = get_row(&self.store, &Key::shard_meta(group)).ok().flatten();
         let mut shard = self.shard(group);
-        (shard.meta, shard.owned) = (meta, None);
+        shard.meta = meta;
+        shard.owned = None;
     }
 }
 

@@ -95,8 +95,8 @@ pub(crate) async fn record_in_flight<T, E: Display, F: Future<Output = Result<T,
     write: impl Fn(Command) -> F,
 ) {
     loop {
-        let (attempts, format) =
-            (leader_state.dispatched_attempts(group, term), leader_state.format());
+        let attempts = leader_state.dispatched_attempts(group, term);
+        let format = leader_state.format();
         if attempts.is_empty() {
             return;
         }

@@ -198,7 +198,8 @@ impl Dispatch {
         let mut shard_watchers = tokio::task::JoinSet::new();
         shard_watchers.spawn(window::watch_shards(deps.clone()));
         shard_watchers.spawn(limits::unparker::run(deps.clone()));
-        let (leader_state, deliveries) = (deps.leader_state.clone(), deps.deliveries.clone());
+        let leader_state = deps.leader_state.clone();
+        let deliveries = deps.deliveries.clone();
         let panic_guard = deps.groups.panic_guard("timer driver");
         let driver =
             Driver::start(leader_state.clone(), dispatcher::watermark_raiser(deps), panic_guard);

@@ -54,7 +54,8 @@ impl Resolver {
 }
 
 fn resolved_policy(ready: &ReadyTask, destination: &NamedDestination) -> Result<Policy, Failure> {
-    let (NamedDestination { name, row }, policy) = (destination, &*ready.policy);
+    let NamedDestination { name, row } = destination;
+    let policy = &*ready.policy;
     let client = match policy.callback.options.destination_user.as_deref() {
         None => Some(&ready.task.client),
         Some(DestinationUser::Client(author)) => Some(author),

@@ -145,7 +145,8 @@ fn first_unparked_ms(
     store: &Store,
     from_ms: InstantMs,
 ) -> Result<InstantMs, StoreError> {
-    let (from, until) = (Key::due_index_from(group, from_ms), Key::due_index_end(group));
+    let from = Key::due_index_from(group, from_ms);
+    let until = Key::due_index_end(group);
     let mut found_ms = InstantMs::MAX;
     store.visit_state(&from, &until, |(key, value)| {
         if codec::decode::<DueIndexRow>(value).is_ok_and(|row| row.is_parked) {

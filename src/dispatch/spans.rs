@@ -113,7 +113,8 @@ fn wait_position(
         _ => boomerang_shard::delivered_due(task, cursor),
     };
     let occurrence_key = SpanKey::new(*id).with(occurrence).with(first_due_ms);
-    let (first_wait, key) = (occurrence_key.with(1).wait(), occurrence_key.with(attempt.into()));
+    let first_wait = occurrence_key.with(1).wait();
+    let key = occurrence_key.with(attempt.into());
     let first = if is_repeat {
         sampler.root(first_wait, stored)
     } else if let Some(WorkflowTaskKind::Deliver(step)) = task.kind.workflow_kind() {
@@ -169,7 +170,8 @@ pub(crate) fn record_run(tracer: &Tracer, update: &RunUpdate) {
         let position =
             step_position(sampler, run.context(run_key), update.id, step.started_ms, key);
         if position.sampled {
-            let (name, start_us) = (format!("step {}", step.id), step.started_ms * 1000);
+            let name = format!("step {}", step.id);
+            let start_us = step.started_ms * 1000;
             let span = Span::new(position, key, name, SpanKind::Internal, start_us);
             record(span.with_text("boomerang.step", step.step_ref.name(&step.id)), step.state);
         }

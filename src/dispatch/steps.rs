@@ -336,8 +336,10 @@ impl Dispatcher {
         messages: &mut Vec<DispatchMessage>,
     ) -> Vec<(Vec<WaitingAttempt>, Arc<DownDestination>)> {
         self.restore = self.context.leader_state.restore_state(self.group);
-        let (mut due, mut admitted, mut permits, mut down) =
-            (DueIds::new(), DueIds::new(), Vec::new(), Vec::new());
+        let mut due = DueIds::new();
+        let mut admitted = DueIds::new();
+        let mut permits = Vec::new();
+        let mut down = Vec::new();
         for message in messages.drain(..) {
             match message {
                 DispatchMessage::Due(batch) => due.extend(batch),
@@ -352,7 +354,8 @@ impl Dispatcher {
                 }
             }
         }
-        let (due_reasons, due_count) = (due.iter().map(|_| ReadReason::Due).collect(), due.len());
+        let due_reasons = due.iter().map(|_| ReadReason::Due).collect();
+        let due_count = due.len();
         self.pending.extend([
             DispatchStep::MarkRead(admitted, permits),
             DispatchStep::MarkRead(due, due_reasons),
@@ -363,7 +366,9 @@ impl Dispatcher {
 
     /// Like [`Dispatcher::accept`], but for a suspended shard: requeues every task.
     pub fn requeue_all(&mut self, messages: &mut Vec<DispatchMessage>) {
-        let (mut due, mut permits, mut due_count) = (DueIds::new(), Vec::new(), 0);
+        let mut due = DueIds::new();
+        let mut permits = Vec::new();
+        let mut due_count = 0;
         for message in messages.drain(..) {
             match message {
                 DispatchMessage::Due(batch) => {
@@ -535,8 +540,8 @@ impl Dispatcher {
                 };
                 let permit = match callback.is_long_running() {
                     true => {
-                        let (step, is_cancellation) =
-                            (step_origin(task), task.kind.is_cancellation());
+                        let step = step_origin(task);
+                        let is_cancellation = task.kind.is_cancellation();
                         self.context.callbacks.admit_to_queue(
                             callback,
                             step,
@@ -588,8 +593,8 @@ impl Dispatcher {
                 {
                     self.context.metrics.attempt_ended(policy.callback.protocol, false);
                     let outcome = Outcome::Failed(down.failure.clone());
-                    let (now_ms, events) =
-                        (self.context.clock.now_ms(), &self.context.metrics.events);
+                    let now_ms = self.context.clock.now_ms();
+                    let events = &self.context.metrics.events;
                     if let Some(attempt_events) =
                         AttemptEvents::for_attempt(id, task, &ready.cursor, policy, now_ms, events)
                     {
@@ -692,7 +697,8 @@ impl Dispatcher {
         let ReadyTask { id, due_ms, ref task, ref cursor, .. } = *ready;
         let timetable_cursor = boomerang_shard::timing_of(task, cursor)
             .filter(|_| cursor.attempt == 1 && !cursor.is_unparked())?;
-        let (leader_state, occurrence) = (&self.context.leader_state, cursor.occurrence);
+        let leader_state = &self.context.leader_state;
+        let occurrence = cursor.occurrence;
         // Stop throttling this task's burst before occurrences are missed (see
         // `THROTTLE_INTERVAL_DIVISOR`). A timetable has no fixed interval, so the threshold is a
         // quarter of the grace period, which is how late an occurrence may be before it is missed.
@@ -728,7 +734,9 @@ impl Dispatcher {
             Payload::Inline(payload) => return Ok(Some(payload.clone())),
             external => external.clone(),
         };
-        let (group, store, id) = (self.group, &self.context.store, ready.id);
+        let group = self.group;
+        let store = &self.context.store;
+        let id = ready.id;
         let owns_slot = || self.context.leader_state.has_slot(group, self.term, id.slot());
         let owned_before = owns_slot();
         let reread =
@@ -799,8 +807,8 @@ impl Dispatcher {
         let step_namespace = step.map(|_| task.owner.namespace);
         let job = policy.callback.is_long_running().then(|| {
             let (key, cancels) = boomerang_shard::job_keys(id, &task, &cursor);
-            let (tags, is_cancellation) =
-                (task.tags.clone().unwrap_or_default(), task.kind.is_cancellation());
+            let tags = task.tags.clone().unwrap_or_default();
+            let is_cancellation = task.kind.is_cancellation();
             Box::new(JobOrigin { owner: task.owner, tags, step, key, is_cancellation, cancels })
         });
         let delivery = Delivery {
@@ -843,7 +851,9 @@ impl Dispatcher {
         due: &DueIds,
         may_wait: bool,
     ) -> Result<Vec<Option<Box<ReadyTask>>>, StoreError> {
-        let (group, store, policies) = (self.group, &self.context.store, &mut self.policies);
+        let group = self.group;
+        let store = &self.context.store;
+        let policies = &mut self.policies;
         let cached = self.context.leader_state.take_cached_rows(group, self.term, due, may_wait);
         // Telling the runtime that the thread will block costs more than reading a few rows.
         match cached.iter().filter(|row| row.is_none()).count() {
@@ -939,7 +949,8 @@ fn read(
             policy => policy,
         };
         ready.push(policy.map(|policy| {
-            let (destination, unresolved) = (None, None);
+            let destination = None;
+            let unresolved = None;
             Box::new(ReadyTask {
                 id,
                 due_ms,
@@ -1268,7 +1279,8 @@ mod tests {
         use crate::propose::DispatchTracker;
 
         let mut fixture = Fixture::with_url("queue://mail");
-        let (due_ms, leader_state) = (NOW_MS - 600_000, fixture.leader_state.clone());
+        let due_ms = NOW_MS - 600_000;
+        let leader_state = fixture.leader_state.clone();
         let id = fixture.store_due_tasks(1, due_ms, Some(Recurrence::every(1_000)))[0];
         assert!(
             matches!(fixture.dispatch()[..], [StepOutput::Advance(..)]),

@@ -222,7 +222,8 @@ async fn load(
     deps: &Arc<DispatchDeps>,
 ) -> Result<LoadStatus, StoreError> {
     loop {
-        let (store, next) = (deps.store.clone(), loader.clone());
+        let store = deps.store.clone();
+        let next = loader.clone();
         let rows =
             blocking::spawn(move || next.read(&store)).await.expect("window scan panicked")?;
         match loader.load(&deps.leader_state, &rows) {
@@ -296,7 +297,8 @@ impl WindowLoader {
                 Err(StoreError::corrupt("the due-time index", format!("unexpected key {other:?}")))
             }
         };
-        let (mut timers, mut result) = (Vec::new(), Ok(()));
+        let mut timers = Vec::new();
+        let mut result = Ok(());
         store.visit_state(&from, &until, |(key, value)| {
             result = timer(key, value).map(|found| timers.extend(found));
             match result.is_ok() && timers.len() < self.rows_max {

@@ -391,7 +391,8 @@ async fn run(settings: Settings) -> Result<Stopped, NodeError> {
         node = Box::pin(Node::start(settings)) => node?,
     };
     shutdown.set_started(node.cluster.watch_progress());
-    let (tcp, http) = (node.start_line.tcp, node.start_line.http);
+    let tcp = node.start_line.tcp;
+    let http = node.start_line.http;
     tracing::info!(version = env!("CARGO_PKG_VERSION"), %tcp, %http, "node started");
     // The start line signals readiness. A closed stdout is not a reason to stop.
     let line = serde_json::to_string(&node.start_line).expect("the start line is serializable");

@@ -107,7 +107,8 @@ pub(crate) fn run(command: ConfigCommand, views: &[SettingView], cli: Command) -
 /// `given` holds the flags and variables, but not the config file.
 fn to_toml(views: &[SettingView], given: &ArgMatches) -> String {
     let command = all_settings();
-    let (mut explicit, mut defaults) = (String::new(), String::new());
+    let mut explicit = String::new();
+    let mut defaults = String::new();
     for SettingView { name, value, is_explicit } in views {
         let flag = command.get_arguments().find(|flag| flag.get_long() == Some(name.as_str()));
         let flag = flag.expect("every setting is a flag");
@@ -202,7 +203,8 @@ pub(crate) fn startup_errors(settings: &Settings) -> Vec<String> {
         Err(error) => return vec![format!("cannot start the runtime: {error}")],
     };
     let _entered = runtime.enter();
-    let (metrics, mut errors) = (Metrics::new(), Vec::<String>::new());
+    let metrics = Metrics::new();
+    let mut errors = Vec::<String>::new();
     if let Err(error) = Tls::load(&settings.server.tls, &metrics) {
         errors.push(error.to_string());
     }
@@ -265,7 +267,8 @@ pub(crate) fn check_data_dir_access(dir: &Path) -> Result<(), String> {
 }
 
 pub(crate) fn check_data_dir_contents(settings: &Settings) -> Result<(), String> {
-    let (dir, format) = (&settings.data_dir, settings.known_format);
+    let dir = &settings.data_dir;
+    let format = settings.known_format;
     let identity = Identity {
         format,
         cluster: settings.cluster.clone(),

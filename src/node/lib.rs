@@ -306,9 +306,10 @@ impl Node {
         };
         let tls = Tls::load(&settings.server.tls, &metrics)?;
         let frontend_threads = Threads::frontend().map_err(NodeError::Threads)?;
-        let (stop, stop_peers) = (CancellationToken::new(), CancellationToken::new());
-        let (probes, http_service) =
-            (Arc::new(Probes::new(metrics.clone())), Arc::new(SetOnce::new()));
+        let stop = CancellationToken::new();
+        let stop_peers = CancellationToken::new();
+        let probes = Arc::new(Probes::new(metrics.clone()));
+        let http_service = Arc::new(SetOnce::new());
         let connection_limiter = ConnectionLimiter::new(settings.server.tcp.connections);
         let http_server = {
             let listener =
@@ -317,7 +318,9 @@ impl Node {
             let limiter =
                 ConnectionLimiter::new(files.http).with_overflow(connection_limiter.clone());
             let http = HttpSettings { limiter, rest };
-            let (service, tls, stop) = (http_service.clone(), tls.clone(), stop.clone());
+            let service = http_service.clone();
+            let tls = tls.clone();
+            let stop = stop.clone();
             let server = http::serve(listener, probes.clone(), service, http, tls, stop);
             let _entered = frontend_threads.handle().enter();
             critical::spawn("HTTP listener", server)
@@ -357,7 +360,8 @@ impl Node {
             store: store.clone(),
             keyring: keyring.clone(),
         };
-        let (quotas, alerts) = (Quotas::new(store.clone())?, Arc::new(Alerts::default()));
+        let quotas = Quotas::new(store.clone())?;
+        let alerts = Arc::new(Alerts::default());
         let job_tracker = JobTracker::new();
         let (audit, audit_receiver) = mpsc::unbounded_channel();
         probes.set_phase("starting the Raft groups");
@@ -401,7 +405,8 @@ impl Node {
         let monitor = disk_guard.watch(disk_sender, metrics.clone(), node_core.groups.clone());
         node_core.spawn_background("disk monitor", monitor);
         let logs = Logs::open(data_dir.path(), settings.service.logs, disk.clone())?;
-        let (forwarding, migrations) = (PeerRequestServer::new(), MigrationService::new());
+        let forwarding = PeerRequestServer::new();
+        let migrations = MigrationService::new();
         let relays =
             RelayService::new(cluster.clone(), clock.clone(), delivery_threads.handle().clone());
         // Serve peers before starting placement, because nodes must communicate to bootstrap a
@@ -525,7 +530,8 @@ impl Node {
         let faktory_listener =
             faktory_listener.map(|listener| frontend_threads.adopt_listener(listener)).transpose();
         let faktory = faktory_listener.map_err(NodeError::Threads)?.map(|listener| {
-            let (faktory_settings, limits) = (settings.faktory.clone(), settings.server.tcp);
+            let faktory_settings = settings.faktory.clone();
+            let limits = settings.server.tcp;
             let server = faktory::serve(
                 listener,
                 connection_limiter.clone(),
@@ -639,7 +645,9 @@ impl Node {
         if let Some(telemetry) = self.telemetry.take() {
             telemetry.stop().await;
         }
-        let (store, writer, digests) = (self.store, self.writer, self.digests);
+        let store = self.store;
+        let writer = self.writer;
+        let digests = self.digests;
         let threads = [
             self.frontend_threads,
             self.reader_threads,
@@ -921,7 +929,8 @@ async fn transfer_all_leadership(
     // Two passes: a node that is stopping at the same time may have transferred leadership to this
     // node during the first pass.
     for _ in 0..2 {
-        let (ineligible, unhealthy) = (&cluster.ineligible_nodes(), &cluster.unhealthy_nodes());
+        let ineligible = &cluster.ineligible_nodes();
+        let unhealthy = &cluster.unhealthy_nodes();
         let groups = cluster.groups().all().into_iter();
         let led_groups = groups
             .filter(|group| group.leads(Duration::ZERO).is_some() && group.has_other_voters());
@@ -985,7 +994,8 @@ async fn run_housekeeping(service: Arc<Service>, clock: Arc<SystemClock>) {
     let mut clock_syncs = tokio::time::interval(CLOCK_SYNC_INTERVAL);
     clock_syncs.set_missed_tick_behavior(MissedTickBehavior::Delay);
     let mut sweeps = tokio::time::interval(SESSION_SWEEP_INTERVAL);
-    let (mut had_offset, mut was_capped) = (false, false);
+    let mut had_offset = false;
+    let mut was_capped = false;
     loop {
         tokio::select! {
             _ = clock_syncs.tick() => {

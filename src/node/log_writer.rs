@@ -70,7 +70,8 @@ impl LogWriter {
                 queue.is_behind = false;
                 queue = self.queued.wait(queue);
             }
-            let (text, lines) = (std::mem::take(&mut queue.text), queue.lines_queued);
+            let text = std::mem::take(&mut queue.text);
+            let lines = queue.lines_queued;
             let dropped = std::mem::take(&mut queue.lines_dropped);
             drop(queue);
             // There is nowhere to report an error.
@@ -84,7 +85,8 @@ impl LogWriter {
     }
 
     fn wait_until_written(&self, mut queue: MutexGuard<'_, Queue>, timeout: Duration) {
-        let (lines, started) = (queue.lines_queued, Instant::now());
+        let lines = queue.lines_queued;
+        let started = Instant::now();
         while queue.lines_written < lines {
             let Some(remaining) = timeout.checked_sub(started.elapsed()) else {
                 queue.is_behind = true;
@@ -110,7 +112,8 @@ mod tests {
         for _ in 0..total {
             writer.write(line.as_bytes());
         }
-        let (mut accounted, mut dropped) = (0, 0);
+        let mut accounted = 0;
+        let mut dropped = 0;
         let mut lines = BufReader::new(pipe).lines();
         while accounted < total {
             let text = lines.next().unwrap().unwrap();

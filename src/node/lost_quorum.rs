@@ -140,7 +140,8 @@ fn show(text: &str) {
 }
 
 fn confirm() -> bool {
-    let (stdin, mut answer) = (std::io::stdin(), String::new());
+    let stdin = std::io::stdin();
+    let mut answer = String::new();
     if !stdin.is_terminal() {
         return false;
     }
@@ -177,10 +178,12 @@ fn describe(plan: &Plan, now_ms: InstantMs) -> String {
                 format!("{} ({age} ago)", format_instant(at_ms))
             }
         };
-        let (shard, node) = (group.to_string(), rebuild.node_id);
+        let shard = group.to_string();
+        let node = rebuild.node_id;
         let _ = writeln!(text, "{shard:<7} {node:<5} {source:<13} {last_write}");
         if let Some(repair) = &rebuild.slot_repair {
-            let (released, acquired) = (repair.release.len(), repair.acquire.len());
+            let released = repair.release.len();
+            let acquired = repair.acquire.len();
             let _ = writeln!(
                 notes,
                 "Shard {shard} has missed slot migrations. It gives up {released} slots, and takes \
@@ -256,7 +259,8 @@ mod tests {
     #[test]
     fn plan_warns_only_about_corrupt_nodes_that_it_uses() {
         let mut plan = Plan::default();
-        let (source, last_log) = (Source::Voter, Some((1, 1)));
+        let source = Source::Voter;
+        let last_log = Some((1, 1));
         let rebuild = Rebuild { node_id: 1, source, last_log, last_write_ms: 0, slot_repair: None };
         plan.rebuilt.insert(GroupId::SYSTEM, rebuild);
         plan.corrupt_nodes.extend([1_u64, 2]);

@@ -71,8 +71,8 @@ impl StoreOpener {
     fn open(self, formats: Formats) -> Result<OpenedStore, NodeError> {
         let opened =
             |store: Store, damaged| Ok(OpenedStore { store: store.with_formats(formats), damaged });
-        let (opening_wal, preserved_wal) =
-            (self.path.join(OPENING_WAL_DIR), self.path.join(PRESERVED_WAL_DIR));
+        let opening_wal = self.path.join(OPENING_WAL_DIR);
+        let preserved_wal = self.path.join(PRESERVED_WAL_DIR);
         self.preserve_wal(&opening_wal)?;
         let (remaining_store, reason) = match self.open_and_check()? {
             StoreCondition::Intact(store) => {
@@ -240,8 +240,10 @@ mod tests {
     }
 
     fn opener(path: &Path, placement: Placement, accept_data_loss: bool) -> StoreOpener {
-        let (path, limits) = (path.to_owned(), StoreLimits::default());
-        let (database, sync_marker) = (path.join("db"), path.join("synced"));
+        let path = path.to_owned();
+        let limits = StoreLimits::default();
+        let database = path.join("db");
+        let sync_marker = path.join("synced");
         StoreOpener { path, database, sync_marker, limits, placement, accept_data_loss }
     }
 
@@ -265,7 +267,8 @@ mod tests {
 
     /// Builds the data directory of a killed node, with a flipped bit in the middle of its WAL.
     fn corrupt_data_dir() -> tempfile::TempDir {
-        let (live, crashed) = (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
+        let live = tempfile::tempdir().unwrap();
+        let crashed = tempfile::tempdir().unwrap();
         let store = Store::open(live.path())
             .unwrap()
             .with_sync_marker(&crashed.path().join("synced"))
@@ -295,7 +298,8 @@ mod tests {
     fn interrupted_reset_preserves_old_store() {
         for was_interrupted in [true, false] {
             let dir = corrupt_data_dir();
-            let (path, moved_to) = (dir.path(), dir.path().join("corrupt-db-1"));
+            let path = dir.path();
+            let moved_to = dir.path().join("corrupt-db-1");
             if was_interrupted {
                 std::fs::rename(path.join("db"), &moved_to).unwrap();
             }

@@ -56,7 +56,8 @@ impl Repair {
         };
         tracing::error!(reason, advice, "store is corrupt; serving the readable data");
         let PlacementControl::Etcd(control) = control else { return std::future::pending().await };
-        let (mut delay, mut logged) = (RETRY_DELAY_MIN, String::new());
+        let mut delay = RETRY_DELAY_MIN;
+        let mut logged = String::new();
         loop {
             let local_obstacle = blocking::in_place(|| self.obstacle())
                 .unwrap_or_else(|error| Some(format!("cannot read the data directory: {error}")));

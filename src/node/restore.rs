@@ -148,7 +148,8 @@ fn import_rows(
     store: &Store,
     dir: &RestoreDir,
 ) -> Result<(), RestoreError> {
-    let (mut chunks, mut logged_at) = (backup.chunks(), Instant::now());
+    let mut chunks = backup.chunks();
+    let mut logged_at = Instant::now();
     let mut next = runtime.block_on(chunks.next_chunk())?;
     while let Some(group) = next.as_ref().map(|(group, _)| *group) {
         let mut staging = Staging::start(store, group, dir.staging())?;
@@ -236,8 +237,8 @@ Otherwise set the time and restore again, because fencing tokens are derived fro
 }
 
 fn next_steps(options: &RestoreOptions, backup: &Backup, identity: &Identity) -> String {
-    let (summary, Identity { cluster, node_id, shards, .. }) =
-        (backup.manifest.summary(), identity);
+    let summary = backup.manifest.summary();
+    let Identity { cluster, node_id, shards, .. } = identity;
     let now_ms = system_time_ms();
     let (age, clock_step) = if is_future_dated(summary.taken_ms, now_ms) {
         ("in the future".to_owned(), clock_repair_step(now_ms))
@@ -289,7 +290,8 @@ mod tests {
 
     #[test]
     fn unsupported_format_names_the_release() {
-        let (oldest, newest) = (u32::from(Format::OLDEST.0), u32::from(Format::NEWEST.0));
+        let oldest = u32::from(Format::OLDEST.0);
+        let newest = u32::from(Format::NEWEST.0);
         assert_eq!(supported_format(&manifest(0, newest)).unwrap(), Format::NEWEST);
         for format in [oldest - 1, newest + 1, newest + 256] {
             let error = supported_format(&manifest(0, format)).unwrap_err().to_string();

@@ -67,7 +67,8 @@ impl BackupFlags {
         let Some(url) = self.backup_to.filter(|url| !url.is_empty()) else { return Ok(None) };
         let repository = Repository::open(&url)
             .map_err(|error| invalid_flag("--backup-to", error.to_string()))?;
-        let (interval_ms, keep) = (self.backup_interval.0, self.backup_keep);
+        let interval_ms = self.backup_interval.0;
+        let keep = self.backup_keep;
         Ok(Some(BackupSettings { repository, interval_ms, keep }))
     }
 }
@@ -90,7 +91,8 @@ impl BackupScheduler {
         }
         let delay_max = RETRY_DELAY_MAX.min(Duration::from_millis(*interval_ms));
         let delay_min = RETRY_DELAY_MIN.min(delay_max);
-        let (mut retry_delay, mut due_since) = (delay_min, None);
+        let mut retry_delay = delay_min;
+        let mut due_since = None;
         // When this node's last successful backup started. It prevents a tight loop if that backup
         // is unreadable or wrongly dated.
         let mut started_ms = 0;
@@ -99,7 +101,8 @@ impl BackupScheduler {
             let is_failing = match self.back_up_if_due(up_since_ms, &mut started_ms).await {
                 Ok(Some(wait)) => {
                     metrics.backup_failing.set(0);
-                    (retry_delay, due_since) = (delay_min, None);
+                    retry_delay = delay_min;
+                    due_since = None;
                     sleep(wait.min(LIST_INTERVAL_MAX)).await;
                     continue;
                 }

@@ -236,7 +236,8 @@ pub(crate) const MASK: &str = "***";
 pub fn setting_views(matches: &ArgMatches) -> Arc<[SettingView]> {
     let command = all_settings();
     let setting_views = command.get_arguments().filter_map(|flag| {
-        let (name, id) = (flag.get_long()?, flag.get_id().as_str());
+        let name = flag.get_long()?;
+        let id = flag.get_id().as_str();
         let is_explicit =
             matches.value_source(id).is_some_and(|source| source != ValueSource::DefaultValue);
         let value = match matches.get_raw(id) {

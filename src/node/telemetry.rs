@@ -179,7 +179,8 @@ impl Variables<'_> {
     /// variable for traces override the general one.
     fn headers(&mut self) -> Result<HeaderMap, InvalidFlag> {
         let name = self.exporter_variable("HEADERS");
-        let (mut headers, mut masked) = (HeaderMap::new(), Vec::new());
+        let mut headers = HeaderMap::new();
+        let mut masked = Vec::new();
         for (key, value) in self.pairs(&name)? {
             let (Ok(header), Ok(value)) =
                 (HeaderName::from_bytes(key.as_bytes()), HeaderValue::from_str(&value))
@@ -422,7 +423,9 @@ impl Telemetry {
         metrics: &Arc<Metrics>,
     ) -> Result<Self, InvalidFlag> {
         let spans = metrics.tracer.enable(config.sampler, config.queue_size);
-        let (config, metrics, stop) = (config.clone(), metrics.clone(), CancellationToken::new());
+        let config = config.clone();
+        let metrics = metrics.clone();
+        let stop = CancellationToken::new();
         let (report_start, started) = oneshot::channel::<Result<(), BuildError>>();
         let (running, stopped) = oneshot::channel::<()>();
         let telemetry = Self { stop: stop.clone().drop_guard(), stopped };
@@ -470,7 +473,8 @@ async fn export(
     stop: &CancellationToken,
 ) {
     let scope = InstrumentationScope::builder("boomerang").with_version(VERSION).build();
-    let (mut batch, mut next_log_at) = (Vec::new(), Instant::now());
+    let mut batch = Vec::new();
+    let mut next_log_at = Instant::now();
     loop {
         let is_last = stop.is_cancelled();
         if is_last {
@@ -667,8 +671,10 @@ mod tests {
         let second = Duration::from_secs(1);
         let batching = Batching { size: 2, delay: 5 * second, timeout: second };
         for (latency, expected) in [(Duration::ZERO, (6, 0)), (2 * second, (0, 6))] {
-            let (metrics, stop) = (Metrics::new(), CancellationToken::new());
-            let (tracer, exporter) = (&metrics.tracer, SlowExporter(latency));
+            let metrics = Metrics::new();
+            let stop = CancellationToken::new();
+            let tracer = &metrics.tracer;
+            let exporter = SlowExporter(latency);
             let spans = tracer.enable(SAMPLER, 10);
             let produce = async {
                 record_spans(tracer, 1);
@@ -715,7 +721,8 @@ mod tests {
                 "~ENDPOINT=http://{address} ~PROTOCOL={protocol} ~COMPRESSION=gzip \
                  ~TIMEOUT=3600000 BSP_EXPORT_TIMEOUT=3600000"
             );
-            let (config, metrics) = (parse(&words).unwrap().unwrap(), Arc::new(Metrics::new()));
+            let config = parse(&words).unwrap().unwrap();
+            let metrics = Arc::new(Metrics::new());
             let telemetry = Telemetry::start(&config, 1, &metrics).await.unwrap();
             record_spans(&metrics.tracer, 1);
             timeout(Duration::from_secs(60), telemetry.stop()).await.expect("stop should return");

@@ -339,7 +339,8 @@ impl Group {
 
     /// Logs that this leader is about to transfer leadership to `to`, and why.
     pub fn log_transfer(&self, to: ReplicaId, cause: &str) {
-        let (term, to_node) = (self.term(), self.members().get(&to).map(|member| member.node_id));
+        let term = self.term();
+        let to_node = self.members().get(&to).map(|member| member.node_id);
         tracing::info!(shard = %self.id, term, cause, to_node, "transferring leadership");
     }
 
@@ -396,7 +397,8 @@ impl Group {
     pub fn best_transfer_target(&self, ineligible: &BTreeSet<u64>) -> Option<ReplicaId> {
         let receiver = self.raft.metrics();
         let metrics = receiver.borrow_watched();
-        let (matched, last_response) = (metrics.replication.as_ref()?, metrics.heartbeat.as_ref()?);
+        let matched = metrics.replication.as_ref()?;
+        let last_response = metrics.heartbeat.as_ref()?;
         let voters = metrics.membership_config.voter_ids().filter(|voter| *voter != self.replica);
         let is_responsive = |voter: &ReplicaId| {
             last_response
@@ -449,7 +451,8 @@ impl Group {
             last_closed.min(durable).max(durable.saturating_sub(RETAINED_ENTRIES_MIN))
         } else {
             let purge_limit = durable.checked_sub(RETAINED_ENTRIES_MIN)?;
-            let (segments, now) = (self.segments.lock(), Instant::now());
+            let segments = self.segments.lock();
+            let now = Instant::now();
             let last_expired = segments.last_index_older_than(age_max, now)?;
             let last_expired_for_lagging =
                 segments.last_index_older_than(lagging_age_max, now).unwrap_or(0);
@@ -518,7 +521,8 @@ impl ReplicaInit {
 
 /// Returns the groups that have rows in the log column family.
 fn stored_groups(store: &Store) -> Result<Vec<GroupId>, StoreError> {
-    let (mut from, until) = (Key::log_vote(GroupId::SYSTEM), Key::log_end(GroupId(SHARDS_MAX)));
+    let mut from = Key::log_vote(GroupId::SYSTEM);
+    let until = Key::log_end(GroupId(SHARDS_MAX));
     let mut groups = Vec::new();
     while let Some((key, _)) = store.scan_log(&from, &until, 1)?.pop() {
         let (group, _) =
@@ -618,7 +622,8 @@ impl Groups {
     /// more.
     pub async fn start(deps: GroupsDeps) -> Result<Self, GroupError> {
         clear_staging(&deps.staging)?;
-        let (mut stored_replicas, mut lost) = (Vec::new(), BTreeMap::new());
+        let mut stored_replicas = Vec::new();
+        let mut lost = BTreeMap::new();
         for id in stored_groups(&deps.store)? {
             if deps.store.get_log(&Key::log_retired(id))?.is_some() {
                 erase(&deps.store, id).await?;
@@ -756,7 +761,8 @@ impl Groups {
         mut writes: Vec<LogWrite>,
     ) -> Result<(), GroupError> {
         let _lifecycle = self.inner.lifecycle_lock.lock().await;
-        let (mut groups, writer) = (self.all(), &self.inner.deps.writer);
+        let mut groups = self.all();
+        let writer = &self.inner.deps.writer;
         groups.retain(|group| only.is_none_or(|ids| ids.contains(&group.id)));
         for group in &groups {
             writes.push(LogWrite::Put(Key::log_lost(group.id), Vec::new()));
@@ -780,7 +786,8 @@ impl Groups {
     /// Idempotent. See [`crate::recover`].
     pub async fn revive(&self, id: GroupId, revival: Revival) -> Result<(), GroupError> {
         let _lifecycle = self.inner.lifecycle_lock.lock().await;
-        let (deps, replica) = (&self.inner.deps, revival.replica);
+        let deps = &self.inner.deps;
+        let replica = revival.replica;
         let error = |reason: String| GroupError::Raft { group: id, action: "be rebuilt", reason };
         match self.get(id).map(|group| group.replica) {
             Some(hosted) if hosted == replica => return Ok(()),
@@ -924,7 +931,8 @@ impl Groups {
             let machine = machine.with_write_guard(state_guard).with_log(log.clone());
             check_no_gap(&log, &machine)?;
             let network = deps.network.for_group(id).with_last_index(log.watch_last_index());
-            let (grant, log_segments) = (log.grant()?, log.segments());
+            let grant = log.grant()?;
+            let log_segments = log.segments();
             let failover = self.failover_timeout();
             let raft_config = Arc::new(config(&deps.cluster, id, failover));
             let raft = Raft::new(replica, raft_config, network, log, machine)
@@ -947,8 +955,9 @@ impl Groups {
             static NEXT_INCARNATION: AtomicU64 = AtomicU64::new(0);
             let incarnation = NEXT_INCARNATION.fetch_add(1, Ordering::Relaxed);
             let gate = LeadershipGate::new(self.inner.clock_skewed.clone());
-            let (quorum_lease, transfer_term, backlogged) =
-                (QuorumLease::default(), Arc::default(), Arc::default());
+            let quorum_lease = QuorumLease::default();
+            let transfer_term = Arc::default();
+            let backlogged = Arc::default();
             let group = Group {
                 id,
                 replica,
@@ -1195,7 +1204,9 @@ impl Groups {
     }
 
     async fn purge_logs(&self) {
-        let (groups, now, retention) = (self.all(), Instant::now(), self.inner.deps.log_retention);
+        let groups = self.all();
+        let now = Instant::now();
+        let retention = self.inner.deps.log_retention;
         let segments: Vec<_> = groups
             .iter()
             .flat_map(|group| group.segments.lock().ages(now).collect::<Vec<_>>())
@@ -1204,8 +1215,8 @@ impl Groups {
             time: Duration::MAX,
             bytes: retention.bytes.saturating_mul(LAGGING_RETENTION_FACTOR),
         };
-        let (age_max, lagging_age_max) =
-            (retention.age_max(segments.clone()), lagging_retention.age_max(segments));
+        let age_max = retention.age_max(segments.clone());
+        let lagging_age_max = lagging_retention.age_max(segments);
         for group in groups {
             let expired = group.purge_index(age_max, lagging_age_max);
             if let Some(up_to) = expired.max(group.unneeded_index())
@@ -1272,7 +1283,8 @@ impl Groups {
                 tracing::warn!(%error, "Raft group did not stop cleanly");
             }
         }
-        let (store, writer) = (self.inner.deps.store.clone(), &self.inner.deps.writer);
+        let store = self.inner.deps.store.clone();
+        let writer = &self.inner.deps.writer;
         let write_error = |reason: Arc<StoreError>| GroupError::Raft {
             group: GroupId::SYSTEM,
             action: "stop",
@@ -1321,7 +1333,8 @@ async fn erase(store: &Store, id: GroupId) -> Result<(), StoreError> {
 /// Checks that every purged entry has been applied to the state. openraft checks this too, but its
 /// error could not be recognized as corruption.
 fn check_no_gap(log: &LogStore, machine: &StateMachine) -> Result<(), StoreError> {
-    let (purged, applied) = (log.last_purged()?, machine.applied());
+    let purged = log.last_purged()?;
+    let applied = machine.applied();
     if purged.map(|id| id.index) > applied.map(|id| id.index) {
         let describe = |id: Option<LogId>| id.map_or_else(|| "none".into(), |id| id.to_string());
         let reason = format!(

@@ -75,7 +75,8 @@ impl LogSegments {
             segment.bytes < SEGMENT_BYTES_MAX && now < segment.started_at + SEGMENT_AGE_MAX
         });
         if let Some(segment) = open_segment {
-            (segment.last, segment.bytes) = (last, segment.bytes + bytes);
+            segment.last = last;
+            segment.bytes = segment.bytes + bytes;
         } else {
             self.0.push_back(Segment { last, bytes, started_at: now });
         }
@@ -142,8 +143,8 @@ mod tests {
     fn purge_indexes(first: &[u64], second: &[u64]) -> [Option<u64>; 2] {
         let started_at = Instant::now();
         let now = started_at + 10 * SECOND * u32::try_from(first.len()).unwrap();
-        let (first, second) =
-            (build_segments(first, started_at), build_segments(second, started_at));
+        let first = build_segments(first, started_at);
+        let second = build_segments(second, started_at);
         let age = RETENTION.age_max(first.ages(now).chain(second.ages(now)).collect());
         [first.last_index_older_than(age, now), second.last_index_older_than(age, now)]
     }
@@ -179,7 +180,8 @@ mod tests {
 
     #[test]
     fn segments_close_by_size_and_age() {
-        let (mut segments, now) = (LogSegments::default(), Instant::now());
+        let mut segments = LogSegments::default();
+        let now = Instant::now();
         segments.append(1, 1, now);
         segments.append(2, SEGMENT_BYTES_MAX, now + SECOND);
         assert_eq!(segments.last_closed_index(), None);

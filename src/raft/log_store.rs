@@ -281,9 +281,11 @@ impl LogStore {
     /// timestamp in the log. If the clock jumped forward, the entries before the jump look older
     /// than they are and are purged early. A follower that still lacks them then needs a snapshot.
     fn estimate_segments(&self, last: u64, entries: u64) -> Result<LogSegments, StoreError> {
-        let (count, bytes) =
-            (entries.clamp(1, STARTUP_SAMPLES), self.estimate_bytes(last, entries)?);
-        let (mut newest_ms, mut age, mut newest_first) = (None, Duration::ZERO, Vec::new());
+        let count = entries.clamp(1, STARTUP_SAMPLES);
+        let bytes = self.estimate_bytes(last, entries)?;
+        let mut newest_ms = None;
+        let mut age = Duration::ZERO;
+        let mut newest_first = Vec::new();
         for segment in 0..count {
             let index = last - entries * segment / count;
             if let Some(timestamp_ms) = self.leader_timestamp(index)? {
@@ -295,7 +297,8 @@ impl LogStore {
             }
             newest_first.push((index, (bytes + segment) / count, age));
         }
-        let (mut segments, now) = (LogSegments::default(), Instant::now());
+        let mut segments = LogSegments::default();
+        let now = Instant::now();
         for (index, bytes, age) in newest_first.into_iter().rev() {
             segments.append(index, bytes, now.checked_sub(age).unwrap_or(now));
         }

@@ -484,7 +484,8 @@ impl GroupNetwork {
 
     fn client(&self, replica: ReplicaId, member: &Member, is_heartbeat: bool) -> ReplicaClient {
         let to = peer::Address { group: self.group.0.into(), replica };
-        let (network, last_index) = (self.network.clone(), self.last_index.clone());
+        let network = self.network.clone();
+        let last_index = self.last_index.clone();
         ReplicaClient {
             network,
             node_id: member.node_id,
@@ -774,7 +775,9 @@ where
                 return None;
             }
             let AppendStream { remote, requests, responses, to } = &mut self.stream;
-            let (throttle, input, messages) = (&mut self.throttle, &mut self.input, &self.messages);
+            let throttle = &mut self.throttle;
+            let input = &mut self.input;
+            let messages = &self.messages;
             let commits = &mut self.commits;
             let send = async {
                 throttle.wait().await;
@@ -883,8 +886,8 @@ impl NetStreamAppend<TypeConfig> for ReplicaClient {
                 return Ok(futures::stream::empty().boxed());
             }
             let stream = self.open_stream().await?;
-            let (idle_slot, throttle) =
-                (&mut self.idle_stream, SendThrottle::new(self.last_index.clone()));
+            let idle_slot = &mut self.idle_stream;
+            let throttle = SendThrottle::new(self.last_index.clone());
             let messages = self.network.inner.messages.clone();
             let session = AppendSession {
                 idle_slot,
@@ -1068,7 +1071,8 @@ mod tests {
     async fn commit_index_advances_in_batches() {
         let mut commits = CommitBatcher::default();
         let mut send = |commit, up_to, bytes| {
-            let (commit, up_to) = (Some(log_id(1, commit)), Some(log_id(1, up_to)));
+            let commit = Some(log_id(1, commit));
+            let up_to = Some(log_id(1, up_to));
             commits.commit_to_send(commit, up_to, bytes).unwrap().index
         };
         assert_eq!([send(1, 2, 100), send(2, 3, 100), send(3, 4, 100)], [1, 1, 1]);

@@ -153,7 +153,8 @@ impl PeerCredentials {
 
 impl Dial for PeerCredentials {
     fn dial(&self, node_id: u64, address: &str) -> BoxFuture<'static, io::Result<PeerConnection>> {
-        let (credentials, address) = (self.clone(), address.to_owned());
+        let credentials = self.clone();
+        let address = address.to_owned();
         Box::pin(async move {
             credentials.connect_to_peer(node_id, &address).await.inspect_err(|error| {
                 tracing::debug!(
@@ -251,7 +252,8 @@ async fn accept_loop(
             let _ = oldest.task.await;
             log_rejection(oldest.from, "evicted: too many pending handshakes");
         }
-        let (credentials, sender) = (credentials.clone(), sender.clone());
+        let credentials = credentials.clone();
+        let sender = sender.clone();
         let is_authenticated = Arc::new(AtomicBool::new(false));
         let authenticated_flag = is_authenticated.clone();
         let task = tokio::spawn(async move {

@@ -178,7 +178,8 @@ mod tests {
         server: (&str, ServerIdentity<'_>),
     ) -> (io::Result<()>, io::Result<u64>) {
         let (mut client_stream, mut server_stream) = duplex(64);
-        let (client_secret, server_secret) = (secret(client.0), secret(server.0));
+        let client_secret = secret(client.0);
+        let server_secret = secret(server.0);
         // Each side closes its end when it finishes.
         let connect = async move { client_secret.connect(&mut client_stream, 1, client.1).await };
         let accept = async move { server_secret.accept(&mut server_stream, server.1).await };
@@ -237,7 +238,8 @@ mod tests {
         let (mut client_stream, mut relay_to_client) = duplex(1024);
         // Relays the handshake and records both directions.
         let relay = tokio::spawn(async move {
-            let (mut client_bytes, mut server_bytes) = (Vec::new(), Vec::new());
+            let mut client_bytes = Vec::new();
+            let mut server_bytes = Vec::new();
             for (from_client, bytes) in [(true, 49), (false, 32), (true, 32), (false, 32)] {
                 let mut message = vec![0; bytes];
                 let (from, to) = if from_client {
@@ -276,7 +278,8 @@ mod tests {
     #[tokio::test]
     async fn client_and_server_proofs_differ() {
         let shared_secret = secret("a secret of many letters");
-        let (client_nonce, server_nonce) = ([1; NONCE_BYTES], [2; NONCE_BYTES]);
+        let client_nonce = [1; NONCE_BYTES];
+        let server_nonce = [2; NONCE_BYTES];
         let proof_for = |side| {
             shared_secret
                 .proof(side, 1, SERVER, &client_nonce, &server_nonce)

@@ -88,7 +88,8 @@ fn survey_replica(
     id: GroupId,
     replica: ReplicaId,
 ) -> Result<ReplicaSurvey, StoreError> {
-    let (store, group) = (&groups.deps().store, groups.get(id));
+    let store = &groups.deps().store;
+    let group = groups.get(id);
     let mut next_index = applied(store, id)?.map_or(0, |(_, index)| index + 1);
     let mut membership = match store.get_state(&Key::membership(id))? {
         Some(bytes) => decode_membership(&bytes)?.membership().clone(),

@@ -37,7 +37,8 @@ mod tests {
 
     #[test]
     fn backoff_doubles_per_group_and_resets() {
-        let (mut backoff, start) = (RestartBackoff::default(), Instant::now());
+        let mut backoff = RestartBackoff::default();
+        let start = Instant::now();
         let at = |second| start + Duration::from_secs(second);
         let restarts: Vec<u64> = (0..200)
             .filter(|second| backoff.try_restart(GroupId(1), at(*second)).is_some())

@@ -117,7 +117,8 @@ pub fn decode<T: Stored>(bytes: &[u8]) -> Result<T, StoreError> {
         bytes.split_first().ok_or_else(|| corrupt("the value is empty".to_owned()))?;
     let format = Format(*format);
     if !(Format::OLDEST..=Format::MAX).contains(&format) {
-        let (Format(oldest), Format(newest)) = (Format::OLDEST, Format::MAX);
+        let Format(oldest) = Format::OLDEST;
+        let Format(newest) = Format::MAX;
         return Err(corrupt(format!(
             "format {} is unknown; this build reads {oldest} to {newest}",
             format.0

@@ -266,7 +266,8 @@ mod tests {
     fn broker_credentials_are_sealed() {
         let secret = || Secret::new("swordfish").ok();
         let mut options = boomerang_core::BrokerOptions::default();
-        (options.credentials.password, options.tls.key) = (secret(), secret());
+        options.credentials.password = secret();
+        options.tls.key = secret();
         let mut plain = Callback::new(boomerang_core::Protocol::Nats, "nats://h/s").unwrap();
         plain.options.broker = Some(Box::new(options));
         let keyring = Keyring::parse(&key('1')).unwrap();
@@ -284,7 +285,8 @@ mod tests {
     fn header_values_and_extra_secrets_are_sealed() {
         let (keyring, _) = initialized_keyring(&key('1'));
         // The header value is longer than a signing secret may be.
-        let (mut plain, token) = (signed_with("swordfish"), "swordfish".repeat(100));
+        let mut plain = signed_with("swordfish");
+        let token = "swordfish".repeat(100);
         plain.options.headers = HttpHeaders::new([("authorization", token)]).unwrap();
         plain.options.extra_secrets = Box::new([Secret::new("old swordfish").unwrap()]);
         let mut sealed = keyring.seal(plain.clone());

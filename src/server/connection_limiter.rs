@@ -146,7 +146,8 @@ impl ConnectionLimiter {
             let oldest = *state.evictable.first_key_value()?.0;
             state.evict(oldest);
         }
-        let (id, eviction) = (state.next_id, CancellationToken::new());
+        let id = state.next_id;
+        let eviction = CancellationToken::new();
         state.next_id += 1;
         state.total += 1;
         state.evictable.insert(id, EvictableConnection { address, eviction: eviction.clone() });
@@ -281,8 +282,8 @@ mod tests {
         let limiter = new_limiter(3, 3);
         let mut authenticated = admit(&limiter, "10.0.0.1").unwrap();
         authenticate(&mut authenticated, "a");
-        let (first, mut second) =
-            (admit(&limiter, "10.0.0.2").unwrap(), admit(&limiter, "10.0.0.3").unwrap());
+        let first = admit(&limiter, "10.0.0.2").unwrap();
+        let mut second = admit(&limiter, "10.0.0.3").unwrap();
         let mut third = admit(&limiter, "10.0.0.4").unwrap();
         assert!(is_evicted(&first) && !is_evicted(&second) && !is_evicted(&authenticated));
         // Dropping an evicted permit must not decrement the counts again.
@@ -300,9 +301,10 @@ mod tests {
 
     #[tokio::test]
     async fn accept_waits_for_evicted_connections_to_close() {
-        let (limiter, listener) =
-            (new_limiter(2, 2), TcpListener::bind("127.0.0.1:0").await.unwrap());
-        let (mut callers, mut open) = (Vec::new(), Vec::new());
+        let limiter = new_limiter(2, 2);
+        let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+        let mut callers = Vec::new();
+        let mut open = Vec::new();
         for _ in 0..2 + CLOSING_MAX + 1 {
             callers.push(TcpStream::connect(listener.local_addr().unwrap()).await.unwrap());
         }
@@ -325,16 +327,16 @@ mod tests {
     fn per_address_limit_evicts_from_the_same_address() {
         let limiter = new_limiter(10, 2);
         let other_address = admit(&limiter, "10.0.0.9").unwrap();
-        let (first, mut second) =
-            (admit(&limiter, "::ffff:10.0.0.1").unwrap(), admit(&limiter, "10.0.0.1").unwrap());
+        let first = admit(&limiter, "::ffff:10.0.0.1").unwrap();
+        let mut second = admit(&limiter, "10.0.0.1").unwrap();
         let mut third = admit(&limiter, "10.0.0.1").unwrap();
         assert!(is_evicted(&first) && !is_evicted(&second) && !is_evicted(&other_address));
         authenticate(&mut second, "a");
         authenticate(&mut third, "a");
         assert!(admit(&limiter, "10.0.0.1").is_none(), "neither connection should be evictable");
         assert!(admit(&limiter, "10.0.0.2").is_some());
-        let (a, b) =
-            (admit(&limiter, "2001:db8::1").unwrap(), admit(&limiter, "2001:db8::2").unwrap());
+        let a = admit(&limiter, "2001:db8::1").unwrap();
+        let b = admit(&limiter, "2001:db8::2").unwrap();
         let c = admit(&limiter, "2001:db8::3").unwrap();
         assert!(
             is_evicted(&a) && !is_evicted(&b) && !is_evicted(&c),
@@ -348,8 +350,8 @@ mod tests {
         let mut client_a: Vec<ConnectionPermit> =
             (0..4).map(|_| admit(&limiter, "10.0.0.1").unwrap()).collect();
         client_a.iter_mut().for_each(|permit| authenticate(permit, "a"));
-        let (mut b, mut c) =
-            (admit(&limiter, "10.0.0.2").unwrap(), admit(&limiter, "10.0.0.2").unwrap());
+        let mut b = admit(&limiter, "10.0.0.2").unwrap();
+        let mut c = admit(&limiter, "10.0.0.2").unwrap();
         authenticate(&mut b, "b");
         authenticate(&mut c, "c");
         let evicted: Vec<bool> = client_a.iter().map(is_evicted).collect();

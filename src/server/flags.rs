@@ -116,7 +116,8 @@ impl ServerFlags {
             self.tokens,
             self.frame_max,
         )?;
-        let (frame_bytes_max, write_timeout) = (self.frame_max, self.write_timeout.into());
+        let frame_bytes_max = self.frame_max;
+        let write_timeout = self.write_timeout.into();
         let mut tcp = TcpSettings { frame_bytes_max, write_timeout, ..TcpSettings::default() };
         let total = self.connections_max.unwrap_or(tcp.connections.total);
         let per_address = self.connections_per_address_max.unwrap_or(total.div_ceil(2));

@@ -102,7 +102,9 @@ impl Service {
         })?;
         let target_ms = target.resolve(clock.now_ms())?;
         let started = Instant::now();
-        let (mut jumps, mut jumped_at, mut logged_at) = (0_u64, started, started);
+        let mut jumps = 0_u64;
+        let mut jumped_at = started;
+        let mut logged_at = started;
         loop {
             let now_ms = clock.now_ms();
             let survey = Survey {
@@ -126,12 +128,14 @@ impl Service {
                     })?;
                     node.cluster.leader_state().clock_jumped();
                     self.jobs.tracker.wake_matchers();
-                    (jumps, jumped_at) = (jumps + 1, Instant::now());
+                    jumps = jumps + 1;
+                    jumped_at = Instant::now();
                     "the work that is due at that time".to_owned()
                 }
             };
             if started.elapsed() >= timeout {
-                let (now, target) = (format_instant(clock.now_ms()), format_instant(target_ms));
+                let now = format_instant(clock.now_ms());
+                let target = format_instant(target_ms);
                 let text = format!(
                     "the advance to {target} timed out after {}. The clock reached {now} in \
                      {jumps} steps, and had waited {} there for {waiting_for}. Finish or cancel \
@@ -229,7 +233,8 @@ impl Survey<'_> {
         let node = self.node;
         let meta: Option<ShardMetaRow> = get_row(&node.store, &Key::shard_meta(group))?;
         let mut from = Key::due_index_from(group, meta.unwrap_or_default().due_index_start.due_ms);
-        let (until, mut destinations) = (Key::due_index_end(group), BTreeSet::new());
+        let until = Key::due_index_end(group);
+        let mut destinations = BTreeSet::new();
         while self.waiting_for.is_none() {
             let rows = node.store.scan_state(&from, &until, PAGE_ROWS)?;
             let Some((last, _)) = rows.last() else { break };
@@ -264,7 +269,8 @@ impl Survey<'_> {
     /// is checked separately.
     fn waits_for_target(&self, task: TaskId) -> Result<bool, Problem> {
         let Some(id) = self.virtual_time.target_of(task) else { return Ok(false) };
-        let (store, group) = (&self.node.store, self.node.slots().group_of(id.slot()));
+        let store = &self.node.store;
+        let group = self.node.slots().group_of(id.slot());
         if let Some(job) = read::<JobRow>(store, group, &JobKey::Job(id))? {
             return Ok(!job.state.has_ended());
         }
@@ -381,7 +387,8 @@ impl Survey<'_> {
         namespace: NamespaceId,
         queue: &QueueName,
     ) -> Result<Vec<Resources>, Problem> {
-        let (store, mut offers) = (&self.node.store, Vec::new());
+        let store = &self.node.store;
+        let mut offers = Vec::new();
         for (id, free) in self.virtual_time.pollers(namespace, queue) {
             let worker = workers::read_worker(store, namespace, &id)?;
             if workers::state(worker.as_ref()) == WorkerState::Active {

@@ -113,8 +113,8 @@ pub(crate) async fn run(node: Arc<Node>, alerts: Arc<Alerts>) {
                 Entry::Vacant(entry) => drop(entry.insert(summary)),
                 Entry::Occupied(mut existing) => {
                     let existing = existing.get_mut();
-                    (existing.dead, existing.missed) =
-                        (existing.dead + summary.dead, existing.missed + summary.missed);
+                    existing.dead = existing.dead + summary.dead;
+                    existing.missed = existing.missed + summary.missed;
                     existing.first.extend(summary.first);
                     existing.first.truncate(LISTED_INCIDENTS_MAX);
                 }
@@ -177,7 +177,8 @@ async fn send_notices(node: &Arc<Node>, unsent: &mut HashMap<NamespaceId, Incide
         if matches!(problem.code, Code::Overloaded | Code::NotLeader) {
             unsent.insert(row.id, summary);
         } else {
-            let (dead, missed) = (summary.dead, summary.missed);
+            let dead = summary.dead;
+            let missed = summary.missed;
             tracing::warn!(
                 namespace = name.as_str(),
                 dead,
@@ -274,7 +275,8 @@ mod tests {
     #[test]
     fn unlisted_missed_events_are_counted() {
         let owner = Owner { client: ClientNumber(1), namespace: NamespaceId::DEFAULT };
-        let (task, client) = (TaskId::new(1, Slot(0), 1), "orders".parse().unwrap());
+        let task = TaskId::new(1, Slot(0), 1);
+        let client = "orders".parse().unwrap();
         let missed = Incident {
             task,
             owner,
@@ -285,7 +287,8 @@ mod tests {
             count: 3,
             dead_letter: None,
         };
-        let (mut summary, events) = (IncidentSummary::default(), Events::default());
+        let mut summary = IncidentSummary::default();
+        let events = Events::default();
         for _ in 0..LISTED_INCIDENTS_MAX + 7 {
             summary.add(&missed);
         }

@@ -98,7 +98,8 @@ pub fn handle<'a>(
     let timer = RequestTimer::start(&payload);
     match operation_in(payload) {
         Ok(request) => {
-            let (reject, metrics) = (request.rejection_builder(), service.node.metrics.clone());
+            let reject = request.rejection_builder();
+            let metrics = service.node.metrics.clone();
             // A long poll that its client abandons is not a failure of the server.
             let abandoned = timer.is_long_poll().then(|| disconnected.clone());
             let respond = Box::new(move |response: AnyResponse| {

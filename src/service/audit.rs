@@ -285,7 +285,8 @@ fn find_prunable(
 
 /// Reads up to `SCAN_ROWS_MAX` entries with numbers in `from..until`.
 fn read_entries(store: &Store, from: u64, until: u64) -> Result<Vec<(u64, AuditRow)>, StoreError> {
-    let (from, until) = (Key::audit(from), Key::audit(until));
+    let from = Key::audit(from);
+    let until = Key::audit(until);
     let rows =
         if from < until { store.scan_state(&from, &until, SCAN_ROWS_MAX)? } else { Vec::new() };
     let entry = |(key, value): (Vec<u8>, Vec<u8>)| {

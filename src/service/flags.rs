@@ -164,7 +164,8 @@ impl ServiceSettings {
 
 impl TaskFlags {
     fn limits(&self, frame_bytes_max: usize) -> Result<Limits, InvalidFlag> {
-        let (interval_min, delay_max) = (self.interval_min, self.delay_max);
+        let interval_min = self.interval_min;
+        let delay_max = self.delay_max;
         if interval_min > delay_max {
             let reason = format!(
                 "{interval_min} exceeds --delay-max {delay_max}; lower --interval-min or raise \

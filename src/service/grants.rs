@@ -72,7 +72,8 @@ impl GrantService {
         let node = &*self.node;
         let gates = node.cluster.leader_state().gates();
         // The term of the coordinator that knows that this node holds nothing.
-        let (mut idle_term, mut sequence) = (None, 0_u64);
+        let mut idle_term = None;
+        let mut sequence = 0_u64;
         loop {
             let term = node.cluster.leader(GroupId::SYSTEM).map(|leader| leader.term);
             let requested = Instant::now();
@@ -231,7 +232,8 @@ fn demand_to_proto((destination, demand): &(DestinationId, Demand)) -> peer::Att
 
 fn demand_from_proto(demand: &peer::AttemptDemand) -> Result<(DestinationId, Demand), Invalid> {
     let peer::AttemptDemand { waiting, in_flight, tokens, held, .. } = *demand;
-    let (namespace, name) = (NamespaceId(demand.namespace), demand.destination.parse()?);
+    let namespace = NamespaceId(demand.namespace);
+    let name = demand.destination.parse()?;
     let attempt_timeout = Duration::from_millis(demand.attempt_timeout_ms);
     Ok((
         DestinationId { namespace, name },
@@ -272,7 +274,8 @@ mod tests {
             allowed_clients: vec!["*".into()],
             ..Default::default()
         };
-        let (name, settings) = ("crm".to_owned(), Some(settings));
+        let name = "crm".to_owned();
+        let settings = Some(settings);
         let request = proto::PutDestinationRequest { name, settings, ..Default::default() };
         fixture.call(&fixture.admin(), request).await.unwrap();
         fixture

@@ -239,10 +239,12 @@ async fn check_on_any_node(
 
 /// Waits until this node has the leader's version of the workflow or destination in `callback`.
 async fn catch_up(node: &Arc<Node>, caller: &Caller, callback: &Callback) -> Result<(), Problem> {
-    let (client, roles) = (caller.client.clone(), Roles::of(Role::Viewer));
+    let client = caller.client.clone();
+    let roles = Roles::of(Role::Viewer);
     let session =
         Arc::new(Session::on_behalf_of(client, caller.owner, roles, ClientLimits::default()));
-    let (namespace, endpoint) = (caller.owner.namespace, callback.endpoint.as_str());
+    let namespace = caller.owner.namespace;
+    let endpoint = callback.endpoint.as_str();
     let Some(name) = callback.destination() else {
         let request = GetWorkflowRequest { name: endpoint.to_owned(), version: 0 };
         send_to_leader(node, &session, request, GroupId::SYSTEM, Access::Read).await?;

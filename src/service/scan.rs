@@ -197,7 +197,8 @@ impl<'a> Scan<'a> {
                     buffered.push_back((position.to_vec(), buffered_value));
                 }
                 if index < OPEN_ITERATORS_MAX {
-                    (*next, *open_iterator) = (Some(from), Some(iterator));
+                    *next = Some(from);
+                    *open_iterator = Some(iterator);
                     break;
                 }
                 // Also count rows and values that were not buffered: they were still read from
@@ -259,7 +260,8 @@ pub(crate) fn merge<T>(
     size: impl Fn(&T) -> usize,
 ) -> Part<T> {
     let complete_up_to = parts.iter().filter_map(|part| part.resume_after.clone()).min();
-    let (mut slots, mut slots_overlap) = (SlotSet::default(), false);
+    let mut slots = SlotSet::default();
+    let mut slots_overlap = false;
     for part in &parts {
         slots_overlap |= !slots.is_disjoint(&part.slots);
         slots.add(&part.slots);
@@ -415,7 +417,8 @@ mod tests {
             let budget =
                 PageBudget { items: rng.random_range(1..20), bytes: rng.random_range(1..200) };
             let scanned_max = rng.random_range(1..30);
-            let (mut found, mut from) = (Vec::new(), Vec::new());
+            let mut found = Vec::new();
+            let mut from = Vec::new();
             loop {
                 let parts = shards
                     .iter()

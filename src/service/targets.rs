@@ -66,7 +66,8 @@ impl JobRunner for TaskTargets {
         delivery: Delivery,
     ) -> BoxFuture<'_, (Result<Bytes, Failure>, u32)> {
         async move {
-            let (policy, roles) = (delivery.policy.clone(), Roles::from_iter([Role::Producer]));
+            let policy = delivery.policy.clone();
+            let roles = Roles::from_iter([Role::Producer]);
             let outcome: Result<(AttemptOutcome, u32), Problem> = async {
                 let limits = self.limits(&origin, &delivery.client)?;
                 let session = Arc::new(Session::on_behalf_of(
@@ -132,10 +133,8 @@ impl TaskTargets {
         for idempotency_key in
             origin.cancels.into_iter().chain(is_cancellation.then(|| job.idempotency_key.clone()))
         {
-            let (job_to_cancel, task_origin) = (
-                NewJob { idempotency_key, ..job.clone() },
-                TaskOrigin { is_cancellation: true, ..task_origin },
-            );
+            let job_to_cancel = NewJob { idempotency_key, ..job.clone() };
+            let task_origin = TaskOrigin { is_cancellation: true, ..task_origin };
             let job_id =
                 match self.submit(session, &queue, job_to_cancel, task_origin).boxed().await {
                     // The queue does not exist and cannot be created, so there is no job to cancel.
@@ -185,7 +184,9 @@ impl TaskTargets {
         origin: JobOrigin,
         delivery: Delivery,
     ) -> Result<AttemptOutcome, Problem> {
-        let (task, stored_task, step) = (delivery.task, delivery.id.task, origin.step);
+        let task = delivery.task;
+        let stored_task = delivery.id.task;
+        let step = origin.step;
         let traceparent = delivery.headers.as_deref().and_then(Headers::traceparent);
         // The task of a step is named after the step, which says nothing about the child run.
         let tags = if step.is_none() { origin.tags } else { Tags::default() };
@@ -280,7 +281,8 @@ impl TaskTargets {
 
     /// Returns once the job or run is cancelled, has finished, or no longer exists.
     async fn cancel<O: Request>(&self, session: &Arc<Session>, id: TaskId, request: O) {
-        let (service, session) = (&self.service, &operator_session(session));
+        let service = &self.service;
+        let session = &operator_session(session);
         let send = || {
             call_leader(
                 &service.node,
@@ -304,7 +306,8 @@ impl TaskTargets {
         task_origin: TaskOrigin,
     ) -> Result<String, Problem> {
         let kind = if task_origin.is_cancellation { CancelJob } else { Target };
-        let (mut backoff, mut reported_error) = (BACKOFF_MIN, String::new());
+        let mut backoff = BACKOFF_MIN;
+        let mut reported_error = String::new();
         loop {
             let request = submit::submit(
                 &self.service.jobs,
@@ -352,7 +355,8 @@ impl TaskTargets {
                 }
             }
             if backoff < BACKOFF_MAX && next_backoff(backoff) == BACKOFF_MAX {
-                let (directory, headers) = (&self.service.node.directory, job.headers.as_ref());
+                let directory = &self.service.node.directory;
+                let headers = job.headers.as_ref();
                 let trace_id =
                     headers.and_then(|headers| Headers::trace_id_in(&headers.traceparent));
                 let correlation_id = headers.map(|headers| headers.correlation_id.as_str());
@@ -382,9 +386,11 @@ impl TaskTargets {
         fetch: impl Fn() -> F,
         has_ended: fn(&T) -> bool,
     ) -> Result<T, Problem> {
-        let (node, jobs) = (&self.service.node, &self.service.jobs);
+        let node = &self.service.node;
+        let jobs = &self.service.jobs;
         let _wait = node.virtual_time.as_ref().map(|time| time.begin_wait(task, id));
-        let (mut backoff, mut was_notified) = (BACKOFF_MIN, false);
+        let mut backoff = BACKOFF_MIN;
+        let mut was_notified = false;
         loop {
             // Subscribe before the read, so that an end just after the read is not missed. But
             // subscribe only once the limiter has granted a permit, because the slot could move to
@@ -498,7 +504,8 @@ impl TaskTargets {
 /// Returns a session with the operator role. It can read and cancel the task's job or workflow run
 /// even if another client controls that job or run. The session is never used to start work.
 fn operator_session(session: &Session) -> Arc<Session> {
-    let (client, roles) = (session.caller.client.clone(), Roles::of(Role::Operator));
+    let client = session.caller.client.clone();
+    let roles = Roles::of(Role::Operator);
     Arc::new(Session::on_behalf_of(client, session.caller.owner, roles, ClientLimits::default()))
 }
 
@@ -621,7 +628,9 @@ mod tests {
             progress,
         };
         fixture.call(&fixture.admin(), heartbeat).await.unwrap();
-        let (job_id, outcome, error) = (job.job_id.clone(), outcome.into(), "out of paper".into());
+        let job_id = job.job_id.clone();
+        let outcome = outcome.into();
+        let error = "out of paper".into();
         let request = proto::FinishJobRequest {
             job_id,
             token,
@@ -658,10 +667,8 @@ mod tests {
             ..task_for("mail")
         };
         let id = fixture.call(&fixture.client(), task.clone()).await.unwrap().task_id;
-        let (first, second) = (
-            work(&fixture, "mail", Outcome::Fail).await,
-            work(&fixture, "mail", Outcome::Fail).await,
-        );
+        let first = work(&fixture, "mail", Outcome::Fail).await;
+        let second = work(&fixture, "mail", Outcome::Fail).await;
         assert_eq!((&second.job_id, second.attempt), (&first.job_id, 2));
         assert_eq!(second.progress, "attempt 1");
         for job in [first, second] {
@@ -898,7 +905,8 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn cancellation_task_finishes_if_queue_cannot_be_created() {
         let fixture = TestNode::start().await.with_all_shards().await;
-        let (node, settings) = (&fixture.service.workflows.node, proto::QueueSettings::default());
+        let node = &fixture.service.workflows.node;
+        let settings = proto::QueueSettings::default();
         for number in 0..800 {
             let name: QueueName = format!("q{number}").parse().unwrap();
             queues::store(node, NamespaceId::DEFAULT, &name, &settings).await.unwrap();
@@ -963,7 +971,8 @@ mod tests {
                 "every task should submit a job, but only {finished_count} did"
             );
             for Lease { job, token, .. } in leases {
-                let (job, outcome) = (job.unwrap(), Outcome::Complete.into());
+                let job = job.unwrap();
+                let outcome = Outcome::Complete.into();
                 let finish = proto::FinishJobRequest {
                     job_id: job.job_id,
                     token,
@@ -1006,10 +1015,8 @@ mod tests {
         id: TaskId,
         job: &Arc<SilentJob>,
     ) -> JoinHandle<bool> {
-        let (targets, job) = (
-            TaskTargets::new(fixture.service.workflows.clone(), fixture.service.clone()),
-            job.clone(),
-        );
+        let targets = TaskTargets::new(fixture.service.workflows.clone(), fixture.service.clone());
+        let job = job.clone();
         let caller = fixture.client().caller.clone();
         let owner = Owner { namespace, ..caller.owner };
         let session = Session::on_behalf_of(
@@ -1029,8 +1036,8 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn fallback_polls_are_throttled_per_namespace() {
-        let (fixture, id) =
-            (TestNode::start().await, unknown_id(LOCAL_SHARD).parse::<TaskId>().unwrap());
+        let fixture = TestNode::start().await;
+        let id = unknown_id(LOCAL_SHARD).parse::<TaskId>().unwrap();
         let (busy_job, quiet_job): (Arc<SilentJob>, Arc<SilentJob>) = Default::default();
         for _ in 0..10_000 {
             spawn_wait(&fixture, NamespaceId(1), id, &busy_job);
@@ -1055,8 +1062,8 @@ mod tests {
     async fn replaced_shard_wakes_local_and_remote_waits() {
         let leader = TestNode::start().await.with_all_shards().await;
         let (remote, _) = TestNode::start().await.with_remote_shard(&leader);
-        let (id, job) =
-            (unknown_id(REMOTE_SHARD).parse::<TaskId>().unwrap(), Arc::new(SilentJob::default()));
+        let id = unknown_id(REMOTE_SHARD).parse::<TaskId>().unwrap();
+        let job = Arc::new(SilentJob::default());
         let waits =
             [&leader, &remote].map(|fixture| spawn_wait(fixture, NamespaceId::DEFAULT, id, &job));
         sleep(SECOND).await;

@@ -414,8 +414,8 @@ impl TestNode {
     /// Takes a backup and restores it into a new node that leads all shards. The new node's clock
     /// starts `downtime_ms` after the backup.
     pub async fn restore_after(self, downtime_ms: u64, dispatch: DispatchSettings) -> Self {
-        let (store, now_ms) =
-            (MemoryDisk::default().open(), self.node.clock.now_ms() + downtime_ms);
+        let store = MemoryDisk::default().open();
+        let now_ms = self.node.clock.now_ms() + downtime_ms;
         for group in (0..=SHARDS).map(GroupId) {
             let (from, until) = Key::group_range(group);
             for (key, value) in self.node.store.scan_state(&from, &until, usize::MAX).unwrap() {
@@ -459,7 +459,8 @@ impl TestNode {
             keyring: keyring.clone(),
         };
         let revoker: Arc<dyn Observer> = Arc::new(revoker);
-        let (quotas, alerts) = (Quotas::new(store.clone()).unwrap(), Arc::new(Alerts::default()));
+        let quotas = Quotas::new(store.clone()).unwrap();
+        let alerts = Arc::new(Alerts::default());
         let job_tracker = JobTracker::new();
         let node_core = NodeCore::open(NodeDeps {
             cluster: "test".into(),

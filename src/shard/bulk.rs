@@ -63,10 +63,12 @@ fn apply_step(
             // A page of items may finish after the change was stopped. Store its counts, but do not
             // restart the change.
             let state = if change.is_running() { progress.state } else { change.progress.state };
-            (change.progress, change.updated_ms) = (BulkProgress { state, ..progress }, now_ms);
+            change.progress = BulkProgress { state, ..progress };
+            change.updated_ms = now_ms;
         }
         (BulkStep::Stop, Some(change)) if change.is_running() => {
-            (change.progress.state, change.updated_ms) = (BulkState::Stopped, now_ms);
+            change.progress.state = BulkState::Stopped;
+            change.updated_ms = now_ms;
         }
         (BulkStep::Delete, Some(change)) if !change.is_running() => {
             changes.retain(|change| change.number != number)

@@ -30,8 +30,9 @@ impl Shard<'_, '_> {
                 for (name, tzif) in zones {
                     self.rows.put(key(CalendarKey::Zone(name)), &ZoneRow { tzif, revision });
                 }
-                (row.zones_revision, row.zones_version, row.zones_updated_ms) =
-                    (revision, version, self.meta.now_ms);
+                row.zones_revision = revision;
+                row.zones_version = version;
+                row.zones_updated_ms = self.meta.now_ms;
             }
             CalendarChange::PutDates(namespace, name, dates) => {
                 self.rows.put(key(CalendarKey::Dates(namespace, name)), &dates)

@@ -272,7 +272,8 @@ impl Shard<'_, '_> {
 
     /// Appends an audit log entry, atomically with the change that it describes.
     pub(crate) fn audit(&mut self, entry: AuditRow) -> Result<(), StoreError> {
-        let (mut meta, at_ms) = (self.access_meta()?, self.meta.now_ms);
+        let mut meta = self.access_meta()?;
+        let at_ms = self.meta.now_ms;
         self.put_audit(AuditRow { at_ms, ..entry }, &mut meta);
         self.rows.put(Key::access_meta(), &meta);
         Ok(())

@@ -69,7 +69,8 @@ impl Shard<'_, '_> {
         let replacement = match (self.find_key_holder(owner, tags.as_ref())?, on_conflict) {
             (None, _) => None,
             (Some(holder), OnKeyConflict::Keep) => {
-                let (id, due_ms) = (holder.id, holder.cursor.due_ms);
+                let id = holder.id;
+                let due_ms = holder.cursor.due_ms;
                 // A repeated request must not create a task once the holder has finished.
                 if let Some(idempotency) = idempotency {
                     self.put_idempotency_key(idempotency, id, due_ms);

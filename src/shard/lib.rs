@@ -214,7 +214,8 @@ pub fn apply(
     meta.now_ms = meta.now_ms.max(batch.now_ms);
     // A paused shard dispatches nothing, so its watermark stays. Tasks that become due during the
     // pause can then still be cancelled or edited after a leader change.
-    let (was_paused, watermark_ms) = (meta.is_paused(), batch.watermark_ms);
+    let was_paused = meta.is_paused();
+    let watermark_ms = batch.watermark_ms;
     if !was_paused {
         meta.watermark_ms = meta.watermark_ms.max(watermark_ms);
     }
@@ -226,9 +227,13 @@ pub fn apply(
     rows.reserve(requests.len() * ROWS_PER_REQUEST);
     let policies = policies.into_iter().map(|policy| (policy.id(), policy)).collect();
     let policy_changes = BTreeMap::new();
-    let (effects, expiries, senders) = (Vec::new(), BTreeMap::new(), BTreeMap::new());
+    let effects = Vec::new();
+    let expiries = BTreeMap::new();
+    let senders = BTreeMap::new();
     let owned = rows.get(&Key::owned(group))?;
-    let (payloads, usage, history) = (PayloadChanges::default(), Usage::new(), BTreeMap::new());
+    let payloads = PayloadChanges::default();
+    let usage = Usage::new();
+    let history = BTreeMap::new();
     let labels = LabelChanges::new();
     let feed_records = feed::enabled_feeds(group, rows, meta)?;
     let mut shard = Shard {
@@ -560,7 +565,8 @@ impl Shard<'_, '_> {
     }
 
     fn emit_scheduled(&mut self, id: TaskId, task: &TaskRow, due_ms: InstantMs) {
-        let (client, subqueue) = (task.owner.client, task.policy.subqueue());
+        let client = task.owner.client;
+        let subqueue = task.policy.subqueue();
         self.effects.push(Effect::Scheduled { id, due_ms, client, subqueue });
     }
 

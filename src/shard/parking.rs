@@ -122,7 +122,8 @@ impl Shard<'_, '_> {
         let in_flight_due_ms = Some(self.watermark_due_ms(&cursor)).filter(|at_ms| *at_ms != NEVER);
         self.unschedule(id, &task, &cursor);
         self.schedule(id, &task, &CursorRow { due_ms, in_flight_due_ms, parking, ..cursor });
-        let (client, subqueue) = (task.owner.client, UNPARKED_SUBQUEUE);
+        let client = task.owner.client;
+        let subqueue = UNPARKED_SUBQUEUE;
         self.effects.push(Effect::Scheduled { id, due_ms, client, subqueue });
         Ok(())
     }

@@ -40,7 +40,8 @@ impl Shard<'_, '_> {
         if payload.len() <= INLINE_BYTES_MAX {
             return Payload::Inline(payload);
         }
-        let (id, bytes) = (PayloadId { task, version }, payload.len() as u64);
+        let id = PayloadId { task, version };
+        let bytes = payload.len() as u64;
         self.payloads.new.insert(id, payload);
         Payload::Separate { id, bytes }
     }
@@ -55,7 +56,8 @@ impl Shard<'_, '_> {
     pub(crate) fn store_payloads(&mut self) -> Result<(), StoreError> {
         let PayloadChanges { mut new, uses } = std::mem::take(&mut self.payloads);
         for (id, change) in uses.into_iter().filter(|(_, change)| *change != 0) {
-            let (key, uses_key) = (Key::payload(self.group, id), Key::payload_uses(self.group, id));
+            let key = Key::payload(self.group, id);
+            let uses_key = Key::payload_uses(self.group, id);
             let payload = new.remove(&id);
             let before = match payload {
                 Some(_) => 0,

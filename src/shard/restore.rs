@@ -247,8 +247,8 @@ impl Shard<'_, '_> {
             }
             (None, Some(recurrence)) => {
                 let recurrence = Some(Recurrence { missed: Missed::Skip, ..recurrence });
-                let (skipping, next) =
-                    (TaskRow { recurrence, ..task.clone() }, cursor.occurrence.saturating_add(1));
+                let skipping = TaskRow { recurrence, ..task.clone() };
+                let next = cursor.occurrence.saturating_add(1);
                 self.advance_to_occurrence(id, &skipping, cursor, next, last_overdue_ms)
             }
             // A one-time task, or a backfill, whose due times are all in the past.

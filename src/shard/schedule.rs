@@ -75,7 +75,8 @@ impl Shard<'_, '_> {
         create: &Create,
         keeps_phase: bool,
     ) -> InstantMs {
-        let (due_ms, now_ms) = (create.due_ms, self.meta.now_ms);
+        let due_ms = create.due_ms;
+        let now_ms = self.meta.now_ms;
         let interval_ms = create.recurrence.map(|recurrence| recurrence.interval_ms);
         if keeps_phase
             && let Some(previous) = previous

@@ -148,11 +148,13 @@ impl Shard<'_, '_> {
         let KeyHolder { cursor: old, key, .. } = replacement.holder;
         let due_ms = if old.is_paused() { NEVER } else { task.first_due_ms };
         if old.is_paused() {
-            (cursor.due_ms, cursor.note) = (NEVER, old.note);
+            cursor.due_ms = NEVER;
+            cursor.note = old.note;
         }
         if replacement.is_in_place {
             continue_from_occurrence(&mut task, old.occurrence);
-            (cursor.occurrence, cursor.is_blocked) = (old.occurrence, old.is_blocked);
+            cursor.occurrence = old.occurrence;
+            cursor.is_blocked = old.is_blocked;
             self.exempt_from_overdue(id, &task, &mut cursor);
             self.put_task(id, &task)?;
             self.schedule(id, &task, &cursor);
@@ -197,7 +199,8 @@ impl Shard<'_, '_> {
     }
 
     fn emit_rescheduled(&mut self, id: TaskId, task: &TaskRow, due_ms: InstantMs) {
-        let (client, subqueue) = (task.owner.client, task.policy.subqueue());
+        let client = task.owner.client;
+        let subqueue = task.policy.subqueue();
         self.effects.push(Effect::Rescheduled { id, due_ms, client, subqueue });
     }
 }

@@ -206,7 +206,8 @@ impl Shard<'_, '_> {
     /// cursor past due times that are still in the future. Occurrence numbers keep increasing.
     pub(crate) fn replan(&mut self, id: TaskId) -> Result<Reply, StoreError> {
         let Some(task) = self.task(id)? else { return Ok(Reply::Stale) };
-        let (cursor, now_ms) = (self.cursor(id, &task)?, self.meta.now_ms);
+        let cursor = self.cursor(id, &task)?;
+        let now_ms = self.meta.now_ms;
         let Some((timetable, timing)) = task.timetable().zip(cursor.timing.as_deref()) else {
             return self.rewind_interval(id, &task, &cursor);
         };
@@ -249,10 +250,9 @@ impl Shard<'_, '_> {
         if is_in_flight {
             // Emit no `Effect`: the dispatcher already has the attempt, and will settle it as if
             // the task had never been paused.
-            let (due_ms, in_flight_due_ms) = (
-                timing.start_ms(),
-                cursor.in_flight_due_ms.filter(|in_flight_ms| *in_flight_ms == 0),
-            );
+            let due_ms = timing.start_ms();
+            let in_flight_due_ms =
+                cursor.in_flight_due_ms.filter(|in_flight_ms| *in_flight_ms == 0);
             let mut to = CursorRow {
                 due_ms,
                 in_flight_due_ms,

@@ -138,7 +138,8 @@ impl Identity {
 /// Briefly takes a shared lock and writes nothing, so it does not affect a running node or other
 /// callers. However, a node that starts at that very moment fails to lock the directory.
 pub fn check_not_in_use(path: &Path) -> Result<(), DataDirError> {
-    let (display_path, lock_path) = (path.display().to_string(), path.join(LOCK_FILE));
+    let display_path = path.display().to_string();
+    let lock_path = path.join(LOCK_FILE);
     let io = |verb, source| DataDirError::Io { path: display_path.clone(), verb, source };
     let file = match File::open(&lock_path) {
         // The directory is a copy, or no node has started in it yet.
@@ -607,7 +608,8 @@ mod tests {
         formats.adopt_format(Format::NEXT).unwrap();
         assert_eq!(formats.write_format(), Format::NEXT);
         let error = open_as_older_release(temp.path()).unwrap_err().to_string();
-        let (newest, oldest) = (Format::NEXT.0, Format::OLDEST.0);
+        let newest = Format::NEXT.0;
+        let oldest = Format::OLDEST.0;
         let text = format!("has format {newest}, this release knows formats up to {oldest}");
         assert!(error.contains(&text), "{error}");
         assert_eq!(open(temp.path(), &identity()).unwrap().formats().write_format(), Format::NEXT);

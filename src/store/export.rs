@@ -62,7 +62,8 @@ impl Staging {
     /// Starts an import into `store`. `dir` must not be used by another import.
     pub fn start(store: &Store, group: GroupId, dir: PathBuf) -> Result<Self, StoreError> {
         let rows = store.engine.stage(group, dir)?;
-        let (owner_index, row_cache) = (store.owner_index.clone(), store.row_cache.clone());
+        let owner_index = store.owner_index.clone();
+        let row_cache = store.row_cache.clone();
         let activity = store.activity.clone();
         Ok(Self { activity, owner_index, row_cache, group, rows, last: None, applied: None })
     }

@@ -81,8 +81,8 @@ impl Store {
         access_scope: AccessScope,
         limit: usize,
     ) -> Result<Option<Vec<Owner>>, StoreError> {
-        let (prefix, generation) =
-            (index.prefix(group), Some(self.owner_index.snapshots.load(Ordering::SeqCst)));
+        let prefix = index.prefix(group);
+        let generation = Some(self.owner_index.snapshots.load(Ordering::SeqCst));
         let matching = |(row_index, owner): (Index, Owner)| {
             (row_index == index && access_scope.contains(owner)).then_some(owner)
         };
@@ -95,7 +95,8 @@ impl Store {
         if let AccessScope::Own(owner) = access_scope {
             return Ok(Some(vec![owner]));
         }
-        let ((mut from, until), mut owners) = (index.range(group), Vec::new());
+        let (mut from, until) = index.range(group);
+        let mut owners = Vec::new();
         for _ in 0..SEEKS_MAX {
             let Some((key, _)) = self.scan_state(&from, &until, 1)?.pop() else {
                 self.owner_index.entries.lock().entry(prefix).or_default().searched_at = generation;

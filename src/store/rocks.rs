@@ -658,8 +658,8 @@ impl Engine for RocksEngine {
             tuning.workload.is_bulk_load() && self.has_space_to_defer_compaction();
         if wants_bulk_settings != tuning.uses_bulk_settings || tuning.needs_retry {
             let result = self.set_compaction_mode(wants_bulk_settings);
-            (tuning.uses_bulk_settings, tuning.needs_retry) =
-                (wants_bulk_settings, result.is_err());
+            tuning.uses_bulk_settings = wants_bulk_settings;
+            tuning.needs_retry = result.is_err();
             if let Err(error) = result {
                 // The disk is full or slow, which is reported elsewhere.
                 tracing::debug!(%error, "cannot change compaction settings; will retry");
@@ -1143,7 +1143,8 @@ mod tests {
             };
             threads.filter_map(of_thread).collect()
         };
-        let (compactions, flush) = (niceness("rocksdb:low"), niceness("rocksdb:high")[0]);
+        let compactions = niceness("rocksdb:low");
+        let flush = niceness("rocksdb:high")[0];
         // A test that opens RocksDB directly may have started one of the threads.
         assert!(
             compactions.iter().any(|nice| *nice > flush.min(18)),
@@ -1222,7 +1223,8 @@ mod tests {
     #[test]
     fn options_are_restored_after_bulk_load_despite_failure() {
         let temp = tempfile::tempdir().unwrap();
-        let (path, moved) = (temp.path().join("db"), temp.path().join("away"));
+        let path = temp.path().join("db");
+        let moved = temp.path().join("away");
         let engine = RocksEngine::open(&path, StoreLimits::default()).unwrap();
         let initial_options = stored_options(&path);
         simulate_bulk_load_second(&engine);
@@ -1243,7 +1245,8 @@ mod tests {
     #[test]
     fn deferring_compaction_requires_free_space() {
         let temp = tempfile::tempdir().unwrap();
-        let (path, moved) = (temp.path().join("db"), temp.path().join("away"));
+        let path = temp.path().join("db");
+        let moved = temp.path().join("away");
         let engine = RocksEngine::open(&path, StoreLimits::default()).unwrap();
         // Make the free space check fail, which counts as no free space.
         std::fs::rename(&path, &moved).unwrap();
@@ -1303,7 +1306,8 @@ mod tests {
         {
             let temp = tempfile::tempdir().unwrap();
             let engine = RocksEngine::open(temp.path(), StoreLimits::default()).unwrap();
-            let (handle, files_max) = (engine.family(family), files_max.unsigned_abs());
+            let handle = engine.family(family);
+            let files_max = files_max.unsigned_abs();
             // Simulate compactions that never finish. Raise the trigger, because disabling
             // compactions would also disable write stalls.
             engine

@@ -99,7 +99,8 @@ impl Scrub {
             let last_file = files.keys().copied().max().unwrap_or(0);
             self.progress = Progress { file: 0, position: 0, last_file, ..self.progress };
         }
-        let (remaining, mut is_complete) = (self.progress.file..=self.progress.last_file, true);
+        let remaining = self.progress.file..=self.progress.last_file;
+        let mut is_complete = true;
         for (&number, &bytes) in &files {
             if remaining.contains(&number) {
                 is_complete &= self.scrub_file(number, bytes).await;
@@ -118,7 +119,8 @@ impl Scrub {
     /// Returns false if the file could not be checked.
     async fn scrub_file(&mut self, number: u64, bytes: u64) -> bool {
         if self.progress.file != number {
-            (self.progress.file, self.progress.position) = (number, 0);
+            self.progress.file = number;
+            self.progress.position = 0;
         }
         let path = self.database.join(format!("{number:06}.sst"));
         // Try twice, so that one failed read does not cost the node its store.
@@ -143,7 +145,8 @@ impl Scrub {
     }
 
     async fn verify(&mut self, path: &Path, bytes: u64) -> Result<(), VerifyError> {
-        let (path, position) = (path.to_owned(), self.progress.position);
+        let path = path.to_owned();
+        let position = self.progress.position;
         let mut verifier = unblock(move || Verifier::open(&path, bytes, position)).await?;
         loop {
             let (step, returned) = unblock(move || (verifier.step(), verifier)).await;
@@ -157,7 +160,8 @@ impl Scrub {
     }
 
     async fn save_progress(&self) {
-        let (progress, path) = (self.progress, self.database.join(PROGRESS_FILE));
+        let progress = self.progress;
+        let path = self.database.join(PROGRESS_FILE);
         if let Err(error) = unblock(move || progress.save(&path)).await {
             tracing::debug!(%error, "cannot save scrub progress");
         }
@@ -223,7 +227,8 @@ mod tests {
     }
 
     fn flip_bit(path: &Path, offset: u64) {
-        let (file, mut byte) = (File::options().read(true).write(true).open(path).unwrap(), [0_u8]);
+        let file = File::options().read(true).write(true).open(path).unwrap();
+        let mut byte = [0_u8];
         file.read_exact_at(&mut byte, offset).unwrap();
         file.write_all_at(&[byte[0] ^ 1], offset).unwrap();
     }
@@ -242,8 +247,8 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let store = filled_store(dir.path());
         let sizes = store.engine.sst_files().into_values();
-        let (expected, cached) =
-            (sizes.map(|bytes| bytes - FOOTER_BYTES).sum::<u64>(), store.cache_bytes());
+        let expected = sizes.map(|bytes| bytes - FOOTER_BYTES).sum::<u64>();
+        let cached = store.cache_bytes();
         let metrics = scrub_for(&store, dir.path(), PASS_TIME).await;
         assert_eq!(metrics.scrubbed_bytes.get(), expected);
         assert!(metrics.scrub_last_pass_timestamp_seconds.get() > 0);

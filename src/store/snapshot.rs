@@ -63,7 +63,8 @@ impl Page {
     }
 
     pub(crate) fn read(source: &mut dyn PinnedRows, bytes_max: usize) -> Result<Self, StoreError> {
-        let (mut rows, mut last_key) = (Vec::<u8>::with_capacity(bytes_max), 0..0);
+        let mut rows = Vec::<u8>::with_capacity(bytes_max);
+        let mut last_key = 0..0;
         while let Some((key, value)) = source.next()? {
             let row_bytes = ROW_OVERHEAD_BYTES + key.len() + value.len();
             if !rows.is_empty() && rows.len() + row_bytes > bytes_max {
@@ -117,7 +118,8 @@ mod tests {
             store.write_state(rows).unwrap();
             store.write_state([(key(2, 0), Write::Put(vec![8]))]).unwrap();
             let snapshot = store.snapshot();
-            let ((mut from, until), mut pages) = (Key::group_range(GroupId(1)), Vec::new());
+            let (mut from, until) = Key::group_range(GroupId(1));
+            let mut pages = Vec::new();
             loop {
                 let page = snapshot.page(&from, &until, 40).unwrap();
                 pages.push(page.rows);
@@ -160,7 +162,8 @@ mod tests {
         let temp = tempfile::tempdir().unwrap();
         let store = Store::open(temp.path()).unwrap();
         fill(&store);
-        let (snapshot, cached_before) = (store.snapshot(), store.cache_bytes());
+        let snapshot = store.snapshot();
+        let cached_before = store.cache_bytes();
         assert!(read_group(&snapshot, 1).unwrap().len() > 1_000_000);
         let cached = store.cache_bytes();
         assert!(cached < cached_before + 100_000, "{cached_before} bytes cached, then {cached}");

@@ -118,7 +118,8 @@ impl Verifier {
     /// Verifies the next blocks with one read, and returns their size. Returns `None` at the end.
     pub fn step(&mut self) -> Result<Option<u64>, VerifyError> {
         let Some(first) = self.pending.pop() else { return Ok(None) };
-        let (mut blocks, mut end) = (vec![first], first.end);
+        let mut blocks = vec![first];
+        let mut end = first.end;
         while let Some(&next) = self.pending.last()
             && (first.kind, next.kind) == (BlockKind::Leaf, BlockKind::Leaf)
             && next.start == end
@@ -154,7 +155,8 @@ impl Verifier {
         if footer[45..] != MAGIC_NUMBER.to_le_bytes() {
             return Err(VerifyError::Corrupt("the footer has a wrong magic number".into()));
         }
-        let (checksum_type, version) = (footer[0], u32_at(&footer, 41));
+        let checksum_type = footer[0];
+        let version = u32_at(&footer, 41);
         if checksum_type != CHECKSUM_XXH3 || !(6..=7).contains(&version) {
             return Err(VerifyError::Failed(format!(
                 "unsupported format version {version} with checksum type {checksum_type}"
@@ -223,13 +225,15 @@ fn children(kind: BlockKind, block: &[u8], file_bytes: u64) -> Option<Vec<Block>
     let mut entries = &rest[..rest.len().checked_sub(restarts.checked_mul(size_of::<u32>())?)?];
     let mut children: Vec<Block> = Vec::new();
     while !entries.is_empty() {
-        let (shared_bytes, key_bytes) = (varint(&mut entries)?, varint(&mut entries)?);
+        let shared_bytes = varint(&mut entries)?;
+        let key_bytes = varint(&mut entries)?;
         if kind == BlockKind::Metaindex {
             // The length of the value, which an index omits.
             varint(&mut entries)?;
         }
         let key = entries.split_off(..usize::try_from(key_bytes).ok()?)?;
-        let (start, size) = (varint(&mut entries)?, varint(&mut entries)?);
+        let start = varint(&mut entries)?;
+        let size = varint(&mut entries)?;
         let end = start.checked_add(size)?.checked_add(TRAILER_BYTES as u64)?;
         // The blocks in an index are adjacent.
         let is_misplaced =

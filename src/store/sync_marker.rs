@@ -132,7 +132,8 @@ mod tests {
     /// Returns the files that a killed process leaves after 100 synced writes and 3 unsynced ones,
     /// and the path of the WAL.
     fn crashed_database() -> (tempfile::TempDir, PathBuf) {
-        let (temp, crashed) = (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
+        let temp = tempfile::tempdir().unwrap();
+        let crashed = tempfile::tempdir().unwrap();
         let open = Store::open(&temp.path().join("db")).unwrap();
         let (store, missing) = open.with_sync_marker(&crashed.path().join("synced")).unwrap();
         assert_eq!(missing, 0);
@@ -144,7 +145,8 @@ mod tests {
                 store.sync_log().unwrap();
             }
         }
-        let (database, mut wal) = (crashed.path().join("db"), None);
+        let database = crashed.path().join("db");
+        let mut wal = None;
         std::fs::create_dir(&database).unwrap();
         for entry in std::fs::read_dir(temp.path().join("db")).unwrap() {
             let path = entry.unwrap().path();

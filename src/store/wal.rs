@@ -184,7 +184,8 @@ mod tests {
     /// Simulates a process that was killed while all its rows were still in the WAL. Returns the
     /// database directory and the path of the WAL file.
     fn crashed_database() -> (tempfile::TempDir, PathBuf) {
-        let (temp, crashed) = (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
+        let temp = tempfile::tempdir().unwrap();
+        let crashed = tempfile::tempdir().unwrap();
         let store = Store::open(temp.path()).unwrap();
         for index in 0..ROWS {
             // Some values span several blocks.
@@ -255,8 +256,8 @@ mod tests {
         bytes[type_offsets[type_offsets.len() / 2]] ^= 4;
         std::fs::write(&wal, &bytes).unwrap();
         let copies = repaired_copies(crashed.path()).unwrap().unwrap();
-        let (wal_copy, copies_dir) =
-            (copies.path().join(wal.file_name().unwrap()), copies.path().to_owned());
+        let wal_copy = copies.path().join(wal.file_name().unwrap());
+        let copies_dir = copies.path().to_owned();
         assert_ne!(std::fs::read(&wal_copy).unwrap(), bytes);
         drop(copies);
         assert!(!copies_dir.exists());

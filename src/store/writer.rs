@@ -111,8 +111,8 @@ impl Shared {
         let mut queue = self.lock();
         queue.closed.get_or_insert_with(|| error.clone());
         queue.log.clear();
-        let (callbacks, state) =
-            (std::mem::take(&mut queue.callbacks), std::mem::take(&mut queue.state));
+        let callbacks = std::mem::take(&mut queue.callbacks);
+        let state = std::mem::take(&mut queue.state);
         drop(queue);
         callbacks.into_iter().for_each(|callback| callback(Err(error.clone())));
         for (_, sender) in state {
@@ -153,7 +153,8 @@ impl Writer {
         let (syncer, syncer_thread) = Syncer::start(store.clone());
         let shared = Arc::new(Shared::default());
         let writer = Self { store, syncer, shared: Some(shared.clone()) };
-        let (store, syncer) = (writer.store.clone(), writer.syncer.clone());
+        let store = writer.store.clone();
+        let syncer = writer.syncer.clone();
         let thread = std::thread::Builder::new()
             .name("store-write".into())
             .spawn({
@@ -375,7 +376,8 @@ struct StateBatch {
 
 /// Dequeues as many state batches as fit into one write, but at least one.
 fn take_batches<T>(state: &mut VecDeque<(StateBatch, T)>) -> Vec<(StateBatch, T)> {
-    let (mut rows, mut bytes) = (0, 0);
+    let mut rows = 0;
+    let mut bytes = 0;
     let fits = state.iter().take_while(|(batch, _)| {
         rows += batch.writes.len();
         bytes += batch.bytes;
@@ -545,7 +547,8 @@ mod tests {
         let (done, results) = std::sync::mpsc::channel();
         let appenders: Vec<_> = (2..6_u16)
             .map(|group| {
-                let (writer, done) = (writer.clone(), done.clone());
+                let writer = writer.clone();
+                let done = done.clone();
                 std::thread::spawn(move || {
                     for n in 1..=300_u64 {
                         let bytes = if n % 3 == 0 { SMALL_BYTES + 1 } else { 10 };

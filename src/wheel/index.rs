@@ -157,7 +157,8 @@ impl Hasher for IdHasher {
     fn write_u64(&mut self, word: u64) {
         let product = u128::from(self.0 ^ word) * u128::from(Self::FACTOR);
         #[allow(clippy::cast_possible_truncation, reason = "splits the product into halves")]
-        let (low, high) = (product as u64, (product >> u64::BITS) as u64);
+        let low = product as u64;
+        let high = (product >> u64::BITS) as u64;
         self.0 = low ^ high;
     }
 

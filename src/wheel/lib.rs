@@ -279,7 +279,8 @@ impl<K: TimerId> Wheel<K> {
         while count < max
             && let Some(key) = self.slots.first_ready()
         {
-            let (due_ms, id) = (self.slab.due_ms(key), self.slab[key].id);
+            let due_ms = self.slab.due_ms(key);
+            let id = self.slab[key].id;
             assert!(due_ms <= self.now_ms, "{id:?} due {due_ms} fires early");
             self.slots.unlink(&mut self.slab, key);
             out.push((due_ms, id));

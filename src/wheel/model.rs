@@ -73,7 +73,8 @@ struct Model {
 impl Model {
     fn new(tick_ms: u64, now_ms: u64) -> Self {
         let reached = Self::tick_of_now(tick_ms, now_ms);
-        let (by_order, by_id) = (BTreeMap::new(), HashMap::new());
+        let by_order = BTreeMap::new();
+        let by_id = HashMap::new();
         Self { tick_ms, now_ms, reached, arrivals: 0, requeues: 0, by_order, by_id }
     }
 
@@ -161,7 +162,8 @@ impl Pair {
     }
 
     fn expire(&mut self, now_ms: u64, max: usize) -> usize {
-        let (mut actual, mut expected) = (Vec::new(), Vec::new());
+        let mut actual = Vec::new();
+        let mut expected = Vec::new();
         let more = self.wheel.expire(now_ms, max, &mut actual);
         assert_eq!(
             more,
@@ -200,7 +202,8 @@ impl Pair {
 
     /// Applies one random operation, chosen by `weights`, to the wheel and the model.
     fn step(&mut self, rng: &mut StdRng, weights: Weights, id: u64) {
-        let (now_ms, tick_ms) = (self.model.now_ms, self.config.tick_ms);
+        let now_ms = self.model.now_ms;
+        let tick_ms = self.config.tick_ms;
         match draw(rng, weights) {
             0 => {
                 let distance = distance_ms(rng, tick_ms);

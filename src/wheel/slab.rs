@@ -242,12 +242,15 @@ impl<K: Copy> Slab<K> {
     pub(super) fn validate(&self, timers: &[u32]) {
         assert!((0..self.used).filter(|&key| self[key].due != HOLE).eq(timers.iter().copied()));
         assert!(timers.iter().filter(|&&key| self[key].due == DISTANT).eq(self.distant.keys()));
-        let (mut holes, mut prev, mut hole) = (0, NIL, self.first_hole);
+        let mut holes = 0;
+        let mut prev = NIL;
+        let mut hole = self.first_hole;
         while hole != NIL {
             assert!(hole < self.used && self[hole].due == HOLE, "hole {hole}");
             assert_eq!(self[hole].prev, prev, "hole {hole}");
             holes += 1;
-            (prev, hole) = (hole, self[hole].next);
+            prev = hole;
+            hole = self[hole].next;
         }
         assert_eq!(self.holes, holes);
         assert!(!self.is_sparse(), "{holes} holes in {}", self.used);

@@ -227,7 +227,8 @@ impl Slots {
     /// Removes a timer from its list without changing the timer's own links.
     pub(super) fn unlink<K: Copy>(&mut self, slab: &mut Slab<K>, timer: u32) {
         let entry = &slab[timer];
-        let (prev, next) = (entry.prev, entry.next);
+        let prev = entry.prev;
+        let next = entry.next;
         if prev != NIL && next != NIL {
             slab[prev].next = next;
             slab[next].prev = prev;
@@ -262,7 +263,8 @@ impl Slots {
     /// key.
     pub(super) fn relink<K: Copy>(&mut self, slab: &mut Slab<K>, timer: u32) {
         let entry = &slab[timer];
-        let (prev, next) = (entry.prev, entry.next);
+        let prev = entry.prev;
+        let next = entry.next;
         let position = self.position_of(slab.due_ms(timer));
         let list = self.list(position);
         if prev == NIL {

@@ -257,7 +257,8 @@ fn single_timer_needs_few_wakes() {
         for bit in 0..64 {
             let mut wheel = wheel(1, levels, 77);
             wheel.insert((1 << bit) + 12_345, 1);
-            let (mut wakes, mut out) = (0, Vec::new());
+            let mut wakes = 0;
+            let mut out = Vec::new();
             while let Some(wake_ms) = wheel.next_wake_ms() {
                 wheel.expire(wake_ms, 1, &mut out);
                 wakes += 1;
@@ -284,7 +285,8 @@ fn empty_time_ranges_take_constant_work() {
     assert!(wheel.slots.steps <= 50, "{} steps", wheel.slots.steps);
 
     // With timers on both sides of an empty range, the range's length adds no work.
-    let (now_ms, later_ms) = (start_ms + 2 * TEN_YEARS_MS, start_ms + 3 * TEN_YEARS_MS);
+    let now_ms = start_ms + 2 * TEN_YEARS_MS;
+    let later_ms = start_ms + 3 * TEN_YEARS_MS;
     for id in 0..100 {
         wheel.insert(now_ms + 1 + id, id);
         wheel.insert(later_ms + id, 100 + id);
@@ -354,7 +356,8 @@ fn memory_shrinks_with_timer_count() {
 
     // Remove timers by a mix of cancellation and expiry. Memory must stay proportional to the timer
     // count throughout.
-    let (mut now_ms, mut out) = (0, Vec::new());
+    let mut now_ms = 0;
+    let mut out = Vec::new();
     for (step, id) in ids.iter().enumerate() {
         wheel.cancel(id);
         if step % 1_000 == 0 {

@@ -12,7 +12,8 @@ fn job(word: &str) -> Job {
 #[tokio::main]
 async fn main() -> Result<(), faktory::Error> {
     let mut client = Client::connect().await?;
-    let (mut later, due) = (job("later"), SystemTime::now() + Duration::from_secs(1));
+    let mut later = job("later");
+    let due = SystemTime::now() + Duration::from_secs(1);
     later.at = Some(due.into());
     client.enqueue(later).await?;
     client.enqueue(job("fail")).await?;

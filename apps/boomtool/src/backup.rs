@@ -166,7 +166,8 @@ async fn verify(repository: &Repository, context: &Context) -> Result<(), ToolEr
 }
 
 fn print_backup(backup: &Backup, result: &str, context: &Context) -> Result<(), ToolError> {
-    let (url, summary) = (backup.url(), backup.manifest.summary());
+    let url = backup.url();
+    let summary = backup.manifest.summary();
     if let Some(key) = non_empty(&summary.secrets_key) {
         note(&format!(
             "restoring needs the --secrets-key-file key with fingerprint {key}, which is not in \
@@ -282,7 +283,8 @@ mod tests {
 
     #[tokio::test]
     async fn backup_survives_a_lost_connection_and_is_listed_and_verified() {
-        let (node, temp) = (FakeNode::start().await, tempfile::tempdir().unwrap());
+        let node = FakeNode::start().await;
+        let temp = tempfile::tempdir().unwrap();
         let addresses = format!("{},{}", fake::dead_address(), node.address());
         tokio::spawn(async move {
             // The first connection breaks instead of responding to the first read.

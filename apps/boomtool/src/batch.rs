@@ -152,7 +152,9 @@ impl Line {
             (None, None) => return Err("payload: is missing; use \"\" for an empty payload".into()),
         };
         let mut spec = defaults.clone();
-        let (item, repeat, policy) = (&mut spec.item, &mut spec.repeat, &mut spec.policy);
+        let item = &mut spec.item;
+        let repeat = &mut spec.repeat;
+        let policy = &mut spec.policy;
         match (&self.delay, &self.due) {
             (Some(_), Some(_)) => return Err("delay, due: only one of them can be given".into()),
             (None, None) => {}

@@ -99,7 +99,8 @@ pub(super) async fn change_each<'a, T: Display, F>(
 where
     F: Future<Output = Result<ItemResult, ClientError>>,
 {
-    let (mut success_count, mut first_error) = (0, None);
+    let mut success_count = 0;
+    let mut first_error = None;
     let keep_going = AtomicBool::new(true);
     let pending = stream::iter(items).take_while(|_| ready(keep_going.load(Ordering::Relaxed)));
     let mut results = pin!(pending.map(|item| Box::pin(action(item))).buffered(IN_FLIGHT_MAX));
@@ -175,7 +176,8 @@ pub(super) async fn change_matching(
         idempotency_key: random_key(),
     };
     let started = client.call(request).await?.change.ok_or_else(no_change)?;
-    let (id, bar) = (started.id.clone(), progress("found", None));
+    let id = started.id.clone();
+    let bar = progress("found", None);
     let finished = tokio::select! {
         change = Box::pin(wait(client, started, &bar)) => Some(change),
         () = interrupted() => None,
@@ -259,7 +261,8 @@ mod tests {
     #[tokio::test]
     async fn filter_starts_a_bulk_change_and_waits_for_it() {
         let fake = FakeNode::start().await;
-        let (address, started) = (fake.address(), Arc::new(Mutex::new(Vec::new())));
+        let address = fake.address();
+        let started = Arc::new(Mutex::new(Vec::new()));
         let recorded = started.clone();
         fake.serve(move |request| match request {
             Payload::StartBulkChangeRequest(request) => {
@@ -313,8 +316,10 @@ mod tests {
     #[tokio::test]
     async fn error_stops_new_requests_and_reports_completed_ones() {
         let fake = FakeNode::start().await;
-        let (address, cancelled) = (fake.address(), Arc::new(Mutex::new(0)));
-        let (counter, rejected) = (cancelled.clone(), fake::task_id(100).to_string());
+        let address = fake.address();
+        let cancelled = Arc::new(Mutex::new(0));
+        let counter = cancelled.clone();
+        let rejected = fake::task_id(100).to_string();
         fake.serve(move |request| match request {
             Payload::CancellationRequest(request) if request.task_id == rejected => {
                 fake::rejection(Status::InvalidRequest, "no")

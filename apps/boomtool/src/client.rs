@@ -73,8 +73,8 @@ pub(super) async fn run(command: ClientCommand, context: &Context) -> Result<(),
                 if at_ms == 0 { default.to_owned() } else { due_text(at_ms) }
             };
             let row = |key: &ApiKeyDetails| {
-                let (expires, last_used) =
-                    (time_or(key.expires_at_ms, "never"), time_or(key.used_at_ms, "never"));
+                let expires = time_or(key.expires_at_ms, "never");
+                let last_used = time_or(key.used_at_ms, "never");
                 vec![
                     key.key_id.clone(),
                     key.client_id.clone(),
@@ -228,7 +228,8 @@ pub(super) async fn run_namespace(
                 WorkKind::Jobs => (&mut defaults.jobs, retry.retry()?),
             };
             *field = policy.as_ref().map(retry_to);
-            let (note, retry) = (stored.note, Some(defaults));
+            let note = stored.note;
+            let retry = Some(defaults);
             client
                 .call(PutNamespaceRequest { name: name.clone(), note, retry, ..Default::default() })
                 .await?;
@@ -255,7 +256,8 @@ pub(super) async fn run_namespace(
 pub(super) async fn run_audit(args: AuditArgs, context: &Context) -> Result<(), ToolError> {
     let client = context.connect().await?;
     let limit = args.limit as usize;
-    let (mut entries, mut before) = (Vec::new(), 0);
+    let mut entries = Vec::new();
+    let mut before = 0;
     loop {
         let page = client.audit(before, args.limit).await?;
         entries.extend(page.entries);
@@ -393,7 +395,8 @@ mod tests {
             }
             _ => {
                 let retry = Some(proto::RetryDefaults { callbacks, jobs: None });
-                let (name, note) = ("shop".to_owned(), "orders".to_owned());
+                let name = "shop".to_owned();
+                let note = "orders".to_owned();
                 let namespaces = vec![Namespace { name, note, retry, ..Default::default() }];
                 Payload::ListNamespacesResponse(proto::ListNamespacesResponse {
                     namespaces,

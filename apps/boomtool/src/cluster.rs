@@ -81,7 +81,8 @@ async fn status(client: &Client, context: &Context) -> Result<(), ToolError> {
         std::iter::once(header).chain(status.nodes.iter().map(node_row)).collect();
     table(&rows).into_iter().try_for_each(|line| context.output.raw(&format!("{line}\n")))?;
     for node in status.nodes.iter().filter(|node| !node.corruption.is_empty()) {
-        let (id, corruption) = (node.node_id, &node.corruption);
+        let id = node.node_id;
+        let corruption = &node.corruption;
         context
             .output
             .raw(&format!("node {id} has a CORRUPT store; see its log: {corruption}\n"))?;
@@ -147,7 +148,8 @@ fn node_row(node: &ClusterNode) -> Vec<String> {
 }
 
 fn clock_text(ahead_us: i64) -> String {
-    let (sign, us) = (if ahead_us < 0 { '-' } else { '+' }, ahead_us.unsigned_abs());
+    let sign = if ahead_us < 0 { '-' } else { '+' };
+    let us = ahead_us.unsigned_abs();
     format!("{sign}{}.{} ms", us / 1000, us % 1000 / 100)
 }
 
@@ -162,7 +164,9 @@ async fn shards(client: &Client, context: &Context) -> Result<(), ToolError> {
 async fn slots(client: &Client, context: &Context) -> Result<(), ToolError> {
     let slots = client.slots().await?;
     for (range, count) in slots.ranges_with_len() {
-        let (shard, first, last) = (range.shard.0, range.first.0, range.first.0 + count - 1);
+        let shard = range.shard.0;
+        let first = range.first.0;
+        let last = range.first.0 + count - 1;
         context.output.line(
             || format!("slots {first} to {last}  shard {shard}"),
             || json!({ "first": first, "last": last, "shard": shard }),
@@ -241,7 +245,8 @@ fn pluralize(count: u64, noun: &str) -> String {
 
 async fn verify(client: &Client, context: &Context) -> Result<(), ToolError> {
     let groups = client.cluster_groups().await?.groups;
-    let (mut different_shards, mut uncompared_shards) = (0, 0);
+    let mut different_shards = 0;
+    let mut uncompared_shards = 0;
     for group in &groups {
         let verdict = client.verify_group(group.group).await?;
         let result = verdict_text(&verdict);
@@ -249,8 +254,8 @@ async fn verify(client: &Client, context: &Context) -> Result<(), ToolError> {
         uncompared_shards += u32::from(result != EQUAL && result != DIFFERENT);
         let shard = shard_name(group.group);
         let rows = verdict.replicas.first().map_or(0, |replica| replica.rows);
-        let (replicas, rows) =
-            (pluralize(verdict.replicas.len() as u64, "replica"), pluralize(rows, "row"));
+        let replicas = pluralize(verdict.replicas.len() as u64, "replica");
+        let rows = pluralize(rows, "row");
         context.output.line(
             || format!("shard {shard}  {replicas}  {rows}  {result}"),
             || model::ReplicaComparison::from(verdict.clone()),

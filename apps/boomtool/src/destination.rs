@@ -19,7 +19,8 @@ pub(super) async fn run(command: DestinationCommand, context: &Context) -> Resul
         let name = &destination.name;
         context.confirm("delete", &format!("the tasks that use destination '{name}' will fail"))?;
     }
-    let (client, output) = (context.connect().await?, &context.output);
+    let client = context.connect().await?;
+    let output = &context.output;
     match command {
         DestinationCommand::Put(args) => {
             let request = args.into_request()?;

@@ -357,8 +357,8 @@ pub fn retry_text(retry: &Retry) -> String {
     let backoff = match retry.backoff {
         Backoff::Fixed => format!("{} apart", format_duration(retry.interval_ms)),
         Backoff::Exponential => {
-            let (first, max) =
-                (format_duration(retry.interval_ms), format_duration(retry.interval_max_ms));
+            let first = format_duration(retry.interval_ms);
+            let max = format_duration(retry.interval_max_ms);
             format!("{first} apart, doubling up to {max}")
         }
     };

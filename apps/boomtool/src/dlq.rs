@@ -30,7 +30,8 @@ async fn list(args: DlqList, context: &Context) -> Result<(), ToolError> {
         let page = client.dead_letter_page(&filter, limit, &token).await;
         page.map(|page| (page.dead_letters, page.next_token.unwrap_or_default()))
     };
-    let (output, titles) = (&context.output, &DEAD_LETTER_TITLES);
+    let output = &context.output;
+    let titles = &DEAD_LETTER_TITLES;
     pages::print(output, args.length, fetch, titles, dead_letter_row, dead_letter_object).await?;
     context.release(client).await;
     Ok(())
@@ -74,7 +75,8 @@ async fn replay(args: DlqSelection, context: &Context) -> Result<(), ToolError> 
     let total = id_count(&selection);
     let client = context.connect().await?;
     let bar = progress("replaying", total);
-    let (mut replayed_count, mut missing_count) = (0u64, 0u64);
+    let mut replayed_count = 0u64;
+    let mut missing_count = 0u64;
     for batch in batches(selection) {
         let mut token = String::new();
         loop {

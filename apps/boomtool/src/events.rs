@@ -60,7 +60,8 @@ fn event_name(event: &Event) -> String {
 }
 
 fn event_text(event: &Event) -> String {
-    let (at, kind) = (format_instant(event.at_ms), event_name(event));
+    let at = format_instant(event.at_ms);
+    let kind = event_name(event);
     if let Some(group) = event.group {
         return format!("{at}  {kind:<12}  shard {}, node {}", shard_name(group), event.node_id);
     }

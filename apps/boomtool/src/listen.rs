@@ -159,7 +159,8 @@ impl Listener {
         let text = || summary_text(&summary, state.failed, state.rejected);
         let object = || {
             let mut object = json!(summary);
-            (object["failed"], object["refused"]) = (json!(state.failed), json!(state.rejected));
+            object["failed"] = json!(state.failed);
+            object["refused"] = json!(state.rejected);
             object
         };
         if self.args.quiet {

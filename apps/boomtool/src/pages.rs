@@ -49,7 +49,8 @@ pub(super) async fn print<T, O: Serialize>(
     row: impl Fn(&T) -> Vec<String>,
     object: impl Fn(&T) -> O,
 ) -> Result<(), ToolError> {
-    let (limit, mut needs_header) = (length.items_max(), true);
+    let limit = length.items_max();
+    let mut needs_header = true;
     let print_page = |items: Vec<T>| {
         // An empty page is not necessarily the last one, so the header waits for the first item.
         let with_header = needs_header && !items.is_empty();

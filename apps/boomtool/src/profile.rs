@@ -82,11 +82,14 @@ fn fill_from(path: &Path, global: &mut Global, matches: &ArgMatches) -> Result<(
     // never sent with another client ID.
     if !["client", "password", "token"].into_iter().any(is_overridden) {
         global.client = profile.client.parse().map_err(ToolError::Usage)?;
-        (global.password, global.token) = (profile.password, profile.token);
+        global.password = profile.password;
+        global.token = profile.token;
     }
     if !["tls", "ca", "cert"].into_iter().any(is_overridden) {
-        (global.tls, global.ca, global.cert, global.cert_key) =
-            (profile.tls, profile.ca, profile.cert, profile.key);
+        global.tls = profile.tls;
+        global.ca = profile.ca;
+        global.cert = profile.cert;
+        global.cert_key = profile.key;
     }
     Ok(())
 }
@@ -128,10 +131,12 @@ fn run_with_file(path: &Path, command: ProfileCommand, context: &Context) -> Res
                 _ => "password",
             };
             let tls = profile.tls || profile.ca.is_some() || profile.cert.is_some();
-            let (addr, client) = (profile.addr.join(","), &profile.client);
+            let addr = profile.addr.join(",");
+            let client = &profile.client;
             context.output.line(
                 || {
-                    let (tls, default) = (if tls { "TLS" } else { "-" }, if is_default { "  default" } else { "" });
+                    let tls = if tls { "TLS" } else { "-" };
+                    let default = if is_default { "  default" } else { "" };
                     format!("{name}  {addr}  {client}  {auth_method}  {tls}{default}")
                 },
                 || json!({ "profile": name, "addr": profile.addr, "client": client, "by": auth_method, "tls": tls, "default": is_default }),
@@ -166,7 +171,9 @@ fn profile_from_flags(context: &Context) -> Result<Profile, ToolError> {
     };
     let absolute =
         |path: Option<PathBuf>| path.map(|path| std::path::absolute(&path).unwrap_or(path));
-    let (ca, cert, key) = (absolute(ca), absolute(cert), absolute(cert_key));
+    let ca = absolute(ca);
+    let cert = absolute(cert);
+    let key = absolute(cert_key);
     Ok(Profile { addr, client: client.to_string(), password, token, tls, ca, cert, key })
 }
 

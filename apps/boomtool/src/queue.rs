@@ -23,7 +23,8 @@ pub(super) async fn run(command: QueueCommand, context: &Context) -> Result<(), 
         context
             .confirm("purge", &format!("{scope} in queue '{name}' will be permanently deleted"))?;
     }
-    let (client, output) = (context.connect().await?, &context.output);
+    let client = context.connect().await?;
+    let output = &context.output;
     match command {
         QueueCommand::List => {
             let queues = client.call(proto::ListQueuesRequest::default()).await?.queues;
@@ -153,7 +154,8 @@ fn text(queue: &Queue) -> String {
         if max == 0 { "no limit".to_owned() } else { format!("{max} {unit}") }
     };
     let period = format!("in {}", format_duration(settings.rate_period_ms()));
-    let (jobs, logs) = (HumanBytes(settings.keep_bytes()), HumanBytes(settings.log_bytes()));
+    let jobs = HumanBytes(settings.keep_bytes());
+    let logs = HumanBytes(settings.log_bytes());
     key_value_table(vec![
         ("queue", queue.name.clone()),
         ("state", state(queue).to_owned()),

@@ -54,7 +54,8 @@ pub(super) async fn run(
         OverdueArg::Skip => Overdue::Skip,
         OverdueArg::DeadLetter => Overdue::DeadLetter,
     };
-    let (mut resumed, mut failed) = (0, 0);
+    let mut resumed = 0;
+    let mut failed = 0;
     for group in &groups {
         let shard = shard_name(*group);
         match client.resume_delivery(*group, overdue).await {
@@ -70,7 +71,8 @@ pub(super) async fn run(
             }
         }
     }
-    let (shards, name) = (groups.len(), overdue_name(overdue));
+    let shards = groups.len();
+    let name = overdue_name(overdue);
     context.output.line(
         || match (resumed, failed) {
             (0, 0) => NOT_PAUSED.to_owned(),
@@ -94,7 +96,8 @@ async fn count(client: &Client, groups: &[u32]) -> Result<Totals, ToolError> {
     let mut totals = Totals { shards: groups.len(), ..Totals::default() };
     let bar = progress("counting due tasks", None);
     for group in groups {
-        let (mut after, mut owners) = (None, BTreeMap::<_, OverdueOwner>::new());
+        let mut after = None;
+        let mut owners = BTreeMap::<_, OverdueOwner>::new();
         loop {
             let page = client.count_overdue(*group, after).await;
             let page = page.inspect_err(|_| bar.finish_and_clear())?;
@@ -197,7 +200,8 @@ mod tests {
     async fn resume_sums_pages_checks_limits_and_is_repeatable() {
         let fake = FakeNode::start().await;
         let address = fake.address();
-        let (mut paused, mut has_failed) = ([false, true, true], false);
+        let mut paused = [false, true, true];
+        let mut has_failed = false;
         fake.serve(move |request| {
             let Payload::ClusterRequest(request) = request else { panic!("{request:?}") };
             let body = match request.action.unwrap() {

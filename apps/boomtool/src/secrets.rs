@@ -7,7 +7,8 @@ pub fn expand(text: &str) -> Result<String, String> {
 }
 
 fn expand_with(text: &str, variable: impl Fn(&str) -> Option<String>) -> Result<String, String> {
-    let (mut expanded, mut rest) = (String::new(), text);
+    let mut expanded = String::new();
+    let mut rest = text;
     while let Some((before, after)) = rest.split_once("${") {
         expanded.push_str(before);
         if before.ends_with('$') {

@@ -499,7 +499,8 @@ async fn change(
                     true => "due now".to_owned(),
                     false => format!("due now as {task_id}"),
                 };
-                let (id, due) = (task_id.to_string(), Instant(due_ms));
+                let id = task_id.to_string();
+                let due = Instant(due_ms);
                 ItemResult::success(
                     "triggered",
                     text,
@@ -876,7 +877,8 @@ mod tests {
     #[tokio::test]
     async fn pause_and_resume_report_result_per_task() {
         let (address, _) = fake_node().await;
-        let (id, absent_id) = (fake::task_id(1), fake::task_id(2));
+        let id = fake::task_id(1);
+        let absent_id = fake::task_id(2);
         let (printed, result) =
             boomtool(&format!("task pause {id} {absent_id} --addr {address}")).await;
         let expected = format!(
@@ -955,7 +957,8 @@ mod tests {
 
     #[tokio::test]
     async fn get_prints_history_of_ended_task() {
-        let (id, address) = (fake::task_id(1), node_with_ending_task(0).await);
+        let id = fake::task_id(1);
+        let address = node_with_ending_task(0).await;
         let (printed, result) = boomtool(&format!("task get {id} --addr {address}")).await;
         result.unwrap();
         assert!(printed.starts_with(&format!("{id}  ended: failed")), "{printed}");

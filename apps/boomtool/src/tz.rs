@@ -11,7 +11,8 @@ use boomerang_model::schedules::zones as model;
 use boomerang_wire::proto::{self, ZoneChange};
 
 pub(super) async fn run(command: TzCommand, context: &Context) -> Result<(), ToolError> {
-    let (client, output) = (context.connect().await?, &context.output);
+    let client = context.connect().await?;
+    let output = &context.output;
     match command {
         TzCommand::Status => {
             let status = client.call(proto::GetZonesRequest {}).await?;
@@ -76,7 +77,8 @@ fn read_zones(dir: &Path) -> Result<(String, Vec<proto::ZoneData>), ToolError> {
         let path = dir.join(name);
         std::fs::read(&path).map_err(|source| ToolError::file(&path, source))
     };
-    let (mut version, mut zones) = (String::new(), Vec::new());
+    let mut version = String::new();
+    let mut zones = Vec::new();
     for line in String::from_utf8_lossy(&read("tzdata.zi")?).lines() {
         match line.split_whitespace().collect::<Vec<_>>()[..] {
             ["#", "version", value] => version = value.to_owned(),

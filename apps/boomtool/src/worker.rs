@@ -20,7 +20,8 @@ pub(super) async fn run(command: WorkerCommand, context: &Context) -> Result<(),
     let client = context.connect().await?;
     match command {
         WorkerCommand::List => {
-            let (mut workers, mut next_token) = (Vec::new(), String::new());
+            let mut workers = Vec::new();
+            let mut next_token = String::new();
             loop {
                 let page = client
                     .call(proto::ListWorkersRequest { next_token, ..Default::default() })
@@ -50,8 +51,8 @@ pub(super) async fn run(command: WorkerCommand, context: &Context) -> Result<(),
 }
 
 fn row(worker: &Worker) -> Vec<String> {
-    let (profile, load) =
-        (worker.profile.clone().unwrap_or_default(), worker.load.clone().unwrap_or_default());
+    let profile = worker.profile.clone().unwrap_or_default();
+    let load = worker.load.clone().unwrap_or_default();
     let capacity = profile.capacity.unwrap_or_default();
     vec![
         worker.worker_id.clone(),

@@ -154,7 +154,8 @@ impl Api {
         prepare: impl Fn(RequestBuilder) -> RequestBuilder,
     ) -> Result<Response> {
         let namespace = self.namespace_query(path);
-        let (first, count) = (self.current.load(Ordering::Relaxed), self.servers.len());
+        let first = self.current.load(Ordering::Relaxed);
+        let count = self.servers.len();
         let mut errors = Vec::new();
         for index in (first..first + count).map(|index| index % count) {
             let server = &self.servers[index];
@@ -178,7 +179,8 @@ impl Api {
 
     /// Makes the next server the current one, unless a concurrent request has already moved on.
     pub fn avoid(&self, ServerIndex(index): ServerIndex) {
-        let (next, order) = ((index + 1) % self.servers.len(), Ordering::Relaxed);
+        let next = (index + 1) % self.servers.len();
+        let order = Ordering::Relaxed;
         let _ = self.current.compare_exchange(index, next, order, order);
     }
 

@@ -64,12 +64,14 @@ fn parse_pairs(mut text: &str) -> Result<Parameters, &'static str> {
     let mut parameters = Parameters::new();
     while !text.trim().is_empty() {
         let (key, rest) = text.split_once('=').ok_or(MALFORMED)?;
-        let (key, rest) = (key.trim(), rest.trim_start());
+        let key = key.trim();
+        let rest = rest.trim_start();
         if key.is_empty() || key.contains(char::is_whitespace) {
             return Err(MALFORMED);
         }
         let is_quoted = rest.starts_with('\'');
-        let (mut characters, mut value) = (rest[usize::from(is_quoted)..].chars(), String::new());
+        let mut characters = rest[usize::from(is_quoted)..].chars();
+        let mut value = String::new();
         loop {
             match characters.next() {
                 None if is_quoted => return Err("a quoted value has no closing quote"),

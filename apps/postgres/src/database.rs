@@ -120,7 +120,9 @@ impl Database {
             Some(values) => values.split(',').map(str::to_owned).collect(),
             None => Vec::new(),
         };
-        let (mut names, addresses, ports) = (list("host"), list("hostaddr"), list("port"));
+        let mut names = list("host");
+        let addresses = list("hostaddr");
+        let ports = list("port");
         if names.is_empty() {
             names.clone_from(&addresses);
         }
@@ -153,7 +155,8 @@ impl Database {
     pub async fn connect(&self) -> Result<Connection, ConnectError> {
         // Read the files again, in case the certificates have been renewed.
         let tls = self.tls.connector().map_err(|text| ConnectError { text, is_rejected: false })?;
-        let (mut errors, mut is_rejected) = (Vec::new(), true);
+        let mut errors = Vec::new();
+        let mut is_rejected = true;
         for (address, config) in &self.hosts {
             let limit = config.get_connect_timeout().copied().unwrap_or(Duration::MAX);
             match tokio::time::timeout(limit, Box::pin(open(config, tls.clone()))).await {

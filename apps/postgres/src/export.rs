@@ -141,7 +141,8 @@ impl Exporter<'_> {
         let statement = client.prepare(&store_sql()).await?;
         let is_utf8: bool =
             client.query_one("SELECT getdatabaseencoding() = 'UTF8'", &[]).await?.get(0);
-        let (mut stored, mut stored_at) = (self.load_cursor(client).await?, None::<Instant>);
+        let mut stored = self.load_cursor(client).await?;
+        let mut stored_at = None::<Instant>;
         // Runs ahead of `stored` across empty pages.
         let mut cursor = stored.clone();
         let mut backoff = Backoff::default();
@@ -219,7 +220,8 @@ impl Exporter<'_> {
                 "history feed is disabled; enable it with 'boomtool namespace add --history-feed'"
             );
         }
-        (self.has_read, self.is_enabled) = (true, page.enabled);
+        self.has_read = true;
+        self.is_enabled = page.enabled;
         self.metrics.backlog.set(page.backlog);
         Ok(page)
     }
@@ -234,7 +236,8 @@ impl Exporter<'_> {
         complete_ms: Option<u64>,
     ) -> Result<bool> {
         let complete = complete_ms.map(|ms| SystemTime::UNIX_EPOCH + Duration::from_millis(ms));
-        let (records, gaps) = (to_json(&page.records), to_json(&page.gaps));
+        let records = to_json(&page.records);
+        let gaps = to_json(&page.gaps);
         let row = client
             .query_opt(
                 statement,

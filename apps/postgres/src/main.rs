@@ -120,8 +120,8 @@ async fn until_signal(work: impl Future<Output = Result<()>>) -> Result<()> {
     let listen = |kind| {
         signal(kind).map_err(|error| Error::Fatal(format!("cannot handle signals: {error}")))
     };
-    let (mut terminate, mut interrupt) =
-        (listen(SignalKind::terminate())?, listen(SignalKind::interrupt())?);
+    let mut terminate = listen(SignalKind::terminate())?;
+    let mut interrupt = listen(SignalKind::interrupt())?;
     tokio::select! {
         result = work => return result,
         _ = terminate.recv() => {}

@@ -45,8 +45,10 @@ pub fn registry() -> Registry {
 impl Service {
     /// Validates the flags, and starts serving the metrics in `registry`.
     pub async fn start(flags: ServiceFlags, mut registry: Registry) -> Result<Self> {
-        let (database, api) = (Database::new(&flags.database)?, Api::new(flags.api)?);
-        let (connections, errors) = (Gauge::default(), Counter::default());
+        let database = Database::new(&flags.database)?;
+        let api = Api::new(flags.api)?;
+        let connections = Gauge::default();
+        let errors = Counter::default();
         registry.register("connections", "Open connections to PostgreSQL", connections.clone());
         registry.register("errors", "Failures that were followed by a retry", errors.clone());
         if let Some(address) = flags.metrics_addr {
@@ -61,7 +63,8 @@ impl Service {
         &self,
         mut session: impl AsyncFnMut(&mut Connection) -> Result<()>,
     ) -> Result<()> {
-        let (mut backoff, mut has_connected) = (Backoff::default(), false);
+        let mut backoff = Backoff::default();
+        let mut has_connected = false;
         loop {
             let result = match self.database.connect().await {
                 Ok(mut connection) => {

@@ -177,7 +177,8 @@ impl Attempt<'_> {
         }
         info!("job started");
         let finished = CancellationToken::new();
-        let (job, guard) = (self.job.clone(), finished.clone().drop_guard());
+        let job = self.job.clone();
+        let guard = finished.clone().drop_guard();
         let work_task = async move {
             let _guard = guard;
             panics::catch(Box::pin(async move { runner.run(job).await })).await

@@ -117,7 +117,8 @@ impl Job {
     /// Parses the job's input as JSON. A payload with a `text/` content type is a string, and an
     /// empty one is `null`. The failure is permanent, because a retry would get the same input.
     pub fn json<T: DeserializeOwned>(&self) -> Result<T, Failure> {
-        let (payload, headers) = (self.payload(), self.0.details.headers.as_ref());
+        let payload = self.payload();
+        let headers = self.0.details.headers.as_ref();
         let parsed = if headers.is_some_and(|headers| headers.content_type.starts_with("text/")) {
             serde_json::from_value(String::from_utf8_lossy(&payload).into())
         } else if payload.is_empty() {

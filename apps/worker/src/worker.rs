@@ -201,15 +201,16 @@ impl Worker {
     /// outcome is reported. So that reports cannot pile up, running and unreported jobs together
     /// are capped at twice the concurrency.
     fn free_slots(&self) -> usize {
-        let (active, concurrency) =
-            (self.active.borrow(), self.shared.settings.concurrency as usize);
+        let active = self.active.borrow();
+        let concurrency = self.shared.settings.concurrency as usize;
         concurrency
             .saturating_sub(active.values().flatten().count())
             .min((2 * concurrency).saturating_sub(active.len()))
     }
 
     async fn work(&self, runner: Arc<impl Runner>) {
-        let (mut attempts, mut changes) = (JoinSet::new(), self.active.subscribe());
+        let mut attempts = JoinSet::new();
+        let mut changes = self.active.subscribe();
         while !self.stopping.is_cancelled() {
             while attempts.try_join_next().is_some() {}
             changes.mark_unchanged();
@@ -228,7 +229,8 @@ impl Worker {
                 // because only the report frees the key. A poll sent before then would skip the
                 // next job with that key and claim a less urgent one.
                 let frees_slot = job.concurrency_key.is_empty();
-                let (shared, runner) = (self.shared.clone(), runner.clone());
+                let shared = self.shared.clone();
+                let runner = runner.clone();
                 attempts.spawn(async move {
                     let on_work_done = || {
                         if frees_slot {

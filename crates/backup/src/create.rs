@@ -179,7 +179,8 @@ impl BackupWriter<'_> {
         self.wait_for_uploads(0).await?;
         let manifest = self.manifest.encode();
         if manifest.len() > MANIFEST_BYTES_MAX {
-            let (url, reason) = (self.location.url.clone(), "it has too many chunks".to_owned());
+            let url = self.location.url.clone();
+            let reason = "it has too many chunks".to_owned();
             return Err(BackupError::Storage { verb: "complete", url, reason });
         }
         Ok(manifest)
@@ -189,14 +190,18 @@ impl BackupWriter<'_> {
         let group = self.manifest.shards[position].group;
         let mut request =
             ReadBackup { handle: self.handle, group: group.0.into(), ..Default::default() };
-        let (mut checker, mut raw, mut rows, mut index) = (RowChecker::default(), Vec::new(), 0, 0);
+        let mut checker = RowChecker::default();
+        let mut raw = Vec::new();
+        let mut rows = 0;
+        let mut index = 0;
         loop {
             let page = read_page(self.source, &request).await?;
             if page.rows.len() > CHUNK_BYTES_MAX {
                 return Err(invalid_response("its page is too large"));
             }
             if !raw.is_empty() && raw.len() + page.rows.len() > CHUNK_BYTES {
-                let (raw, rows) = (std::mem::take(&mut raw), std::mem::take(&mut rows));
+                let raw = std::mem::take(&mut raw);
+                let rows = std::mem::take(&mut rows);
                 self.start_upload(position, chunk_name(group, index), raw, rows).await?;
                 index += 1;
             }
@@ -269,6 +274,7 @@ async fn upload(
 
 pub(crate) fn encode_chunk(raw: &[u8], rows: u64) -> (Chunk, Vec<u8>) {
     let stored = lz4_flex::block::compress(raw);
-    let (raw_bytes, stored_bytes) = (raw.len(), stored.len());
+    let raw_bytes = raw.len();
+    let stored_bytes = stored.len();
     (Chunk { rows, raw_bytes, stored_bytes, sha256: sha256(&stored) }, stored)
 }

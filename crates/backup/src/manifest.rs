@@ -183,10 +183,14 @@ pub(crate) fn backup_id(taken_ms: InstantMs, suffix: u32) -> String {
 /// The time in a [`backup_id`]. `None` for any other name.
 pub(crate) fn parse_backup_id(id: &str) -> Option<InstantMs> {
     let (time, suffix) = id.split_once('-')?;
-    let (year, month, day_and_hour) = (time.get(..4)?, time.get(4..6)?, time.get(6..11)?);
-    let (minute, seconds) = (time.get(11..13)?, time.get(13..)?);
+    let year = time.get(..4)?;
+    let month = time.get(4..6)?;
+    let day_and_hour = time.get(6..11)?;
+    let minute = time.get(11..13)?;
+    let seconds = time.get(13..)?;
     let taken_ms = parse_instant(&format!("{year}-{month}-{day_and_hour}:{minute}:{seconds}"));
-    let (taken_ms, suffix) = (taken_ms.ok()?, u32::from_str_radix(suffix, 16).ok()?);
+    let taken_ms = taken_ms.ok()?;
+    let suffix = u32::from_str_radix(suffix, 16).ok()?;
     (backup_id(taken_ms, suffix) == id).then_some(taken_ms)
 }
 

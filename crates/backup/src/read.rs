@@ -77,7 +77,8 @@ impl ChunkReader<'_> {
             && let Some((position, index)) = self.unrequested.pop_front()
         {
             let shard = &backup.manifest.shards[position];
-            let (name, chunk) = (chunk_name(shard.group, index), shard.chunks[index].clone());
+            let name = chunk_name(shard.group, index);
+            let chunk = shard.chunks[index].clone();
             let download = tokio::spawn(download(backup.location.clone(), name, chunk));
             self.in_flight.push_back(((position, index), download));
         }
@@ -86,7 +87,8 @@ impl ChunkReader<'_> {
         };
         let bytes = download.await??;
         let shard = &backup.manifest.shards[position];
-        let (name, chunk) = (chunk_name(shard.group, index), &shard.chunks[index]);
+        let name = chunk_name(shard.group, index);
+        let chunk = &shard.chunks[index];
         if index == 0 {
             self.checker = RowChecker::default();
         }

@@ -156,7 +156,8 @@ impl Repository {
         if backup.url() == self.url() {
             return Ok(backup);
         }
-        let (mut clusters, mut choices) = (BTreeSet::new(), String::new());
+        let mut clusters = BTreeSet::new();
+        let mut choices = String::new();
         for Entry { url, state, .. } in self.list().await?.into_iter().rev() {
             let State::Complete(Summary { taken_ms, cluster, origin, tasks, rows, .. }) = state
             else {
@@ -188,7 +189,8 @@ impl Repository {
         entries.retain(|entry| {
             entry.id.as_str() < newest.location.name() || is_future_dated(entry.taken_ms, now_ms)
         });
-        let (mut seen, mut deleted) = (1, Vec::new());
+        let mut seen = 1;
+        let mut deleted = Vec::new();
         while let Some(entry) = entries.pop() {
             let is_expired = match &entry.state {
                 State::Complete(old)
@@ -210,7 +212,8 @@ impl Repository {
 }
 
 async fn entry(location: Location) -> Entry {
-    let (id, url) = (location.name().to_owned(), location.url.clone());
+    let id = location.name().to_owned();
+    let url = location.url.clone();
     let state = match Backup::open(location).await {
         Ok(Some(backup)) => State::Complete(backup.manifest.summary()),
         Ok(None) => State::Incomplete,

@@ -28,7 +28,9 @@ pub(crate) struct RowChecker {
 impl RowChecker {
     /// Checks the shard's next rows and returns their number.
     pub(crate) fn check(&mut self, bytes: &[u8]) -> Result<u64, &'static str> {
-        let (mut rows, mut count, mut last_key) = (Rows(bytes), 0, self.last_key.as_slice());
+        let mut rows = Rows(bytes);
+        let mut count = 0;
+        let mut last_key = self.last_key.as_slice();
         for (key, _) in rows.by_ref() {
             if key <= last_key {
                 return Err("its rows are out of order");

@@ -56,7 +56,8 @@ struct FakeNode {
 
 impl FakeNode {
     fn new(cluster: &'static str, taken_ms: u64, trouble: Trouble) -> Self {
-        let (reads, ended) = (Mutex::new(0), Mutex::new(None));
+        let reads = Mutex::new(0);
+        let ended = Mutex::new(None);
         Self { cluster, origin: "first", taken_ms, trouble, reads, ended }
     }
 }
@@ -142,12 +143,14 @@ fn edit(path: &Path, change: fn(&mut Vec<u8>)) {
 
 #[tokio::test(start_paused = true)]
 async fn backup_round_trips_despite_transient_failure() {
-    let (fixture, node) = (Fixture::new(), FakeNode::new("prod", NOW_MS, Trouble::Transient));
+    let fixture = Fixture::new();
+    let node = FakeNode::new("prod", NOW_MS, Trouble::Transient);
     let created = fixture.create(&node, Kind::Manual).await.unwrap();
     assert_eq!(node.ended.lock().as_deref(), Some(created.url()));
     let backup = Repository::open(created.url()).unwrap().find().await.unwrap();
     assert_eq!(backup.manifest, created.manifest);
-    let (mut chunks, mut found) = (backup.chunks(), vec![Vec::new(); 3]);
+    let mut chunks = backup.chunks();
+    let mut found = vec![Vec::new(); 3];
     while let Some((group, bytes)) = chunks.next_chunk().await.unwrap() {
         assert!(bytes.len() <= CHUNK_BYTES, "{} bytes", bytes.len());
         found[usize::from(group.0)].extend(bytes);
@@ -296,7 +299,8 @@ async fn malformed_rows_with_valid_checksum_are_rejected() {
         (frame([100, 101])[..60].to_vec(), "truncated"),
         (vec![0xff; 8], "truncated"),
     ] {
-        let (mut manifest, (chunk, stored)) = (backup.manifest.clone(), encode_chunk(&raw, 2));
+        let mut manifest = backup.manifest.clone();
+        let (chunk, stored) = encode_chunk(&raw, 2);
         manifest.shards[1].chunks[1] = chunk;
         fs::write(fixture.path(&backup).join(chunk_name(GroupId(1), 1)), stored).unwrap();
         fs::write(fixture.path(&backup).join(MANIFEST_FILE), manifest.encode()).unwrap();

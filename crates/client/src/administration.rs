@@ -178,7 +178,8 @@ impl Client {
         overlap: Duration,
         valid_for: Option<Duration>,
     ) -> Result<ApiKey, ClientError> {
-        let (replaces, overlap_ms) = (key_id.to_owned(), millis(overlap));
+        let replaces = key_id.to_owned();
+        let overlap_ms = millis(overlap);
         self.new_key(
             proto::CreateApiKeyRequest { replaces, overlap_ms, ..Default::default() },
             valid_for,
@@ -217,7 +218,8 @@ impl Client {
 
     /// Creates a namespace, or updates its note.
     pub async fn put_namespace(&self, name: &NamespaceName, note: &str) -> Result<(), ClientError> {
-        let (name, note) = (name.to_string(), note.to_owned());
+        let name = name.to_string();
+        let note = note.to_owned();
         self.call(PutNamespaceRequest { name, note, ..Default::default() }).await.map(drop)
     }
 
@@ -233,7 +235,8 @@ impl Client {
             callback: callback.map(convert::callback_to),
             retry: None,
         });
-        let (name, note) = (name.to_string(), note.to_owned());
+        let name = name.to_string();
+        let note = note.to_owned();
         self.call(PutNamespaceRequest { name, note, notices, ..Default::default() }).await.map(drop)
     }
 

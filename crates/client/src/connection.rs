@@ -176,7 +176,8 @@ impl Connection {
         encode_parts(&session.id, *last_request_id, Some(&payload), write_buffer);
         let (sender, receiver) = oneshot::channel();
         let now = Instant::now();
-        let (deadline, expected_by) = (now + self.request_timeout, now + silence_allowed(wait));
+        let deadline = now + self.request_timeout;
+        let expected_by = now + silence_allowed(wait);
         *silent_at = Some(silent_at.map_or(expected_by, |at| at.min(expected_by)));
         pending
             .insert(*last_request_id, Waiter { response: sender, deadline, wait, _permit: permit });

@@ -168,7 +168,8 @@ impl FakeCluster {
 
     pub fn set_leader(&self, leader: usize, term: u64) {
         let mut state = self.state();
-        (state.leader, state.term) = (leader, term);
+        state.leader = leader;
+        state.term = term;
     }
 
     /// Advertises an unreachable address for this node from now on.
@@ -256,7 +257,8 @@ impl ClusterMember {
         loop {
             let mut peer = node.accept().await;
             accepted.send_modify(|count| *count += 1);
-            let (member, mut accepted) = (self.clone(), accepted.subscribe());
+            let member = self.clone();
+            let mut accepted = accepted.subscribe();
             connections.spawn(async move {
                 if member.shared.lock().starting == Some(member.index) {
                     member.shared.lock().connection_stalled.notify_one();

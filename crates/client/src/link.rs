@@ -88,8 +88,9 @@ impl Link {
     /// Creates a second link to the same addresses. On that link, a node forwards requests to the
     /// leader instead of redirecting the client.
     pub fn with_forwarding(&self) -> Self {
-        let (options, inflight, cluster_info) =
-            (self.options.clone(), self.inflight.clone(), self.cluster_info.clone());
+        let options = self.options.clone();
+        let inflight = self.inflight.clone();
+        let cluster_info = self.cluster_info.clone();
         let mut link = Self::new(options, self.addresses().to_vec(), inflight, cluster_info);
         link.forwards = true;
         link
@@ -237,8 +238,10 @@ impl Link {
         match dial_address(address, &self.options, &self.cluster_info, self.forwards).await {
             Ok(connection) => {
                 self.cluster_info.reached.lock().insert(address.clone());
-                (redial.next, redial.failures, redial.last_error, redial.backoff) =
-                    (index, 0, None, redial_backoff());
+                redial.next = index;
+                redial.failures = 0;
+                redial.last_error = None;
+                redial.backoff = redial_backoff();
                 self.record_session(&connection);
                 tokio::spawn(session::keep_alive(
                     connection.clone(),
@@ -436,7 +439,8 @@ mod tests {
     #[tokio::test]
     async fn ticket_is_renewed_by_password_before_expiry() {
         let fake = FakeNode::start().await;
-        let (options, cluster_info) = (Arc::new(fake.options()), Arc::new(ClusterInfo::default()));
+        let options = Arc::new(fake.options());
+        let cluster_info = Arc::new(ClusterInfo::default());
         let address = fake.address();
         let dial = || dial_address(&address, &options, &cluster_info, false);
         let (connection, mut peer) = tokio::join!(dial(), async {

@@ -65,7 +65,8 @@ async fn wait_until_replaced(
     options: &Options,
     cluster_info: &ClusterInfo,
 ) {
-    let (silent_address, mut backoff) = (connection.address(), WITNESS_BACKOFF);
+    let silent_address = connection.address();
+    let mut backoff = WITNESS_BACKOFF;
     sleep(PROBE_TIMEOUT).await;
     let mut witnesses = cluster_info.advertised.lock().clone();
     witnesses.extend(options.addresses.iter().cloned());

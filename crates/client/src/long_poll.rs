@@ -16,7 +16,9 @@ pub(super) fn wait_time(request: &Payload) -> Duration {
 pub(super) fn release_requests(response: Payload) -> Vec<Payload> {
     let Payload::PollQueuesResponse(response) = response else { return Vec::new() };
     let release = |lease: proto::Lease| {
-        let (job_id, token, outcome) = (lease.job?.job_id, lease.token, Outcome::Release.into());
+        let job_id = lease.job?.job_id;
+        let token = lease.token;
+        let outcome = Outcome::Release.into();
         Some(proto::FinishJobRequest { job_id, token, outcome, ..Default::default() }.into())
     };
     response.leases.into_iter().filter_map(release).collect()

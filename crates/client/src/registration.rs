@@ -221,7 +221,8 @@ impl Client {
                 .map(|bytes| 1 + prost::length_delimiter_len(bytes) + bytes)
                 .sum();
             let permit = self.permit(&Payload::CreateTasksRequest(Default::default())).await?;
-            let (size, has_sequence) = (indexes.len(), sequence.is_some());
+            let size = indexes.len();
+            let has_sequence = sequence.is_some();
             let submitted = match self.check_size(bytes) {
                 Ok(()) => self.router.clone().submit_part(tasks, sequence).await,
                 Err(error) => Err(error),

@@ -145,7 +145,8 @@ impl ShardMap {
     /// Keeps the slot assignment of `cached` if its epoch is newer than that of this map.
     fn keep_newer_slots(mut self, cached: Option<Arc<Self>>) -> Self {
         if let Some(cached) = cached.filter(|cached| cached.epoch > self.epoch) {
-            (self.slots, self.epoch) = (cached.slots.clone(), cached.epoch);
+            self.slots = cached.slots.clone();
+            self.epoch = cached.epoch;
             self.index_first_slots();
         }
         self
@@ -780,7 +781,8 @@ impl Router {
         &self,
         deadline: Instant,
     ) -> Result<proto::GetShardMapResponse, ClientError> {
-        let (mut expired_sessions, mut backoff) = (0, new_backoff());
+        let mut expired_sessions = 0;
+        let mut backoff = new_backoff();
         loop {
             let connection = self.seed.connection(deadline).await?;
             let session_number = connection.session_number();

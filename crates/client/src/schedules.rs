@@ -57,7 +57,8 @@ impl Client {
         limit: u32,
         token: &str,
     ) -> Result<HistoryPage, ClientError> {
-        let (task_id, history_token) = (task.into().to_string(), token.to_owned());
+        let task_id = task.into().to_string();
+        let history_token = token.to_owned();
         let response = self
             .call(GetTaskRequest {
                 task_id,

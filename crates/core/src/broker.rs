@@ -244,7 +244,8 @@ pub struct BrokerOptions {
 impl BrokerOptions {
     /// The values that are set, with their names for display.
     pub fn secrets(&self) -> impl Iterator<Item = (&'static str, &Secret)> {
-        let (credentials, tls) = (&self.credentials, &self.tls);
+        let credentials = &self.credentials;
+        let tls = &self.tls;
         [
             ("username", &credentials.username),
             ("password", &credentials.password),
@@ -271,7 +272,8 @@ impl BrokerOptions {
     pub fn validate(&self, url: &BrokerUrl) -> Result<(), Invalid> {
         for (name, secret) in self.secrets() {
             let is_tls = name.starts_with("tls.");
-            let (prefix, text) = (if is_tls { "" } else { "credentials." }, secret.expose());
+            let prefix = if is_tls { "" } else { "credentials." };
+            let text = secret.expose();
             let reject = |reason: &str| Err(Invalid::new(format!("{prefix}{name}: {reason}")));
             let is_file = is_tls || name == "nkey";
             let bytes_max = if is_file { FILE_BYTES_MAX } else { PASSWORD_BYTES_MAX };

@@ -107,8 +107,8 @@ impl Callback {
             }
             return Ok(resolved);
         }
-        let ((base_url, base_query), (path, query)) =
-            (split_query(base.endpoint.as_str()), split_query(suffix));
+        let (base_url, base_query) = split_query(base.endpoint.as_str());
+        let (path, query) = split_query(suffix);
         // Merging the queries would let a repeated parameter override the destination's.
         if !base_query.is_empty() && !query.is_empty() {
             return Err(Invalid::new(format!(
@@ -278,7 +278,8 @@ mod tests {
     #[test]
     fn reference_cannot_override_or_leak_credentials() {
         let headers = |pairs: &[(&str, &str)]| HttpHeaders::new(pairs.iter().copied()).unwrap();
-        let (none, secret) = (CallbackOptions::default, Secret::new("s").ok());
+        let none = CallbackOptions::default;
+        let secret = Secret::new("s").ok();
         let base = CallbackOptions {
             secret: secret.clone(),
             timeout_ms: Some(5),

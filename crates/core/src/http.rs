@@ -92,9 +92,11 @@ impl HttpHeaders {
         headers: impl IntoIterator<Item = (impl AsRef<str>, impl AsRef<str>)>,
     ) -> Result<Self, Invalid> {
         let reject = |reason: String| Err(Invalid::new(format!("callback.headers: {reason}")));
-        let (mut sorted, mut bytes) = (BTreeMap::new(), 0);
+        let mut sorted = BTreeMap::new();
+        let mut bytes = 0;
         for (name, value) in headers {
-            let (name, value) = (name.as_ref(), value.as_ref());
+            let name = name.as_ref();
+            let value = value.as_ref();
             bytes += name.len() + value.len();
             if sorted.len() == HEADERS_MAX || bytes > BYTES_MAX {
                 return reject(format!(

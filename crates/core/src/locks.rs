@@ -178,7 +178,8 @@ mod tests {
     #[cfg(debug_assertions)]
     #[should_panic = "cycle"]
     fn lock_order_inversion_is_detected_on_one_thread() {
-        let (first, second) = (Mutex::new(()), RwLock::new(()));
+        let first = Mutex::new(());
+        let second = RwLock::new(());
         drop((first.lock(), second.read()));
         drop((second.write(), first.lock()));
     }

@@ -485,7 +485,8 @@ impl Retry {
 
     /// Counts the attempts due before `end_ms` if the first is due at 0 and each fails instantly.
     fn attempts_before(&self, end_ms: u64, random: u64) -> u32 {
-        let (mut attempts, mut next) = (0, Some(0));
+        let mut attempts = 0;
+        let mut next = Some(0);
         while let Some(due_ms) = next.filter(|due_ms| *due_ms < end_ms) {
             attempts += 1;
             next = self.next_due(attempts, due_ms, None, random);

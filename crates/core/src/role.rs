@@ -298,7 +298,8 @@ mod tests {
 
     #[test]
     fn grants_combine_global_and_namespace_roles() {
-        let (shop, other_namespace) = (NamespaceId(1), NamespaceId(2));
+        let shop = NamespaceId(1);
+        let other_namespace = NamespaceId(2);
         let mut grants = Grants::one(Role::Producer, shop);
         assert!(grants.is_limited_to(shop) && !grants.is_limited_to(other_namespace));
         grants.add(Role::Viewer, None);

@@ -210,7 +210,8 @@ impl Slots {
         let shards_above_share = counts.iter().filter(|count| **count > share).count();
         let source_keeps = share + u16::from(shards_above_share <= usize::from(SLOTS % shards));
         let count = (max_count - source_keeps).min(share.saturating_sub(min_count).max(1));
-        let (from, to) = (shard(from), shard(to));
+        let from = shard(from);
+        let to = shard(to);
         let slots = self.owned_by(from).iter().skip((max_count - count).into()).collect();
         Some(SlotMove { slots, from, to })
     }
@@ -387,7 +388,8 @@ mod tests {
                 (0..shards).map(ShardId).collect::<Vec<_>>()
             );
             let counts = owned.values().map(Vec::len);
-            let (min_count, max_count) = (counts.clone().min().unwrap(), counts.max().unwrap());
+            let min_count = counts.clone().min().unwrap();
+            let max_count = counts.max().unwrap();
             assert!(
                 max_count - min_count <= 1,
                 "{shards} shards should be balanced, but have {min_count} to {max_count} slots each"

@@ -174,7 +174,8 @@ fn parse_rfc3339(text: &str) -> Option<InstantMs> {
     let offset_minutes = match bytes.get(at)? {
         b'Z' | b'z' if bytes.len() == at + 1 => 0,
         sign @ (b'+' | b'-') if bytes.len() == at + 6 && byte_is(at + 3, b":") => {
-            let (hours, minutes) = (number(at + 1, 2)?, number(at + 4, 2)?);
+            let hours = number(at + 1, 2)?;
+            let minutes = number(at + 4, 2)?;
             if hours > 23 || minutes > 59 {
                 return None;
             }

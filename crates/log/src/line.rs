@@ -136,7 +136,8 @@ impl Line {
     }
 
     fn to_text(&self, mut text: String, use_colors: bool) -> String {
-        let (level, target) = (self.level.as_str(), &self.target);
+        let level = self.level.as_str();
+        let target = &self.target;
         let _ = if use_colors {
             let color = match self.level {
                 Level::ERROR => 31,

@@ -88,7 +88,8 @@ impl Logger {
 
     /// Counts the event, and returns whether it is within its limit.
     fn admit(&self, event: &Event<'_>) -> bool {
-        let (metadata, mut key) = (event.metadata(), KeyFields::default());
+        let metadata = event.metadata();
+        let mut key = KeyFields::default();
         event.record(&mut key);
         let KeyFields { namespace, fields } = key;
         let mut window = self.0.window.lock();
@@ -201,7 +202,8 @@ mod tests {
             let span = tracing::info_span!("job", job_id = "j1", late = tracing::field::Empty);
             span.record("late", true);
             let _entered = span.enter();
-            let (took_ms, unset) = (Duration::from_secs(2).as_millis(), None::<&str>);
+            let took_ms = Duration::from_secs(2).as_millis();
+            let unset = None::<&str>;
             tracing::warn!(shard = %3, term = 7, took_ms, unset, level = "x", "it happened");
         });
         let timestamp = lines[0].as_object_mut().unwrap().remove("timestamp").unwrap();
@@ -217,7 +219,8 @@ mod tests {
     fn values_cannot_forge_lines_or_fields() {
         let evil = "a\" b=1\r\n\u{1b}[0m\u{2028}";
         let log = |_: &Logger| tracing::info!(text = evil, shown = %evil, word = %"w", "{evil}");
-        let (lines, escaped) = (capture(LogFormat::Text, log), r#" b=1\r\n\u{1b}[0m\u{2028}"#);
+        let lines = capture(LogFormat::Text, log);
+        let escaped = r#" b=1\r\n\u{1b}[0m\u{2028}"#;
         let expected = format!(
             r#"  INFO {}: a"{escaped} text="a\"{escaped}" shown="a\"{escaped}" word=w"#,
             module_path!()

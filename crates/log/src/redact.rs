@@ -7,7 +7,8 @@ const OMITTED: &str = "...";
 /// Removes the secrets from the URLs in `text`, and then truncates it. In the opposite order, the
 /// cut could remove the `@` that marks a password.
 pub(crate) fn redact(text: &str) -> String {
-    let (mut redacted, mut rest) = (String::new(), text);
+    let mut redacted = String::new();
+    let mut rest = text;
     while let Some((before, after)) = rest.split_once("://") {
         let url = after.split(|c: char| c.is_whitespace() || c == '"').next().unwrap_or_default();
         // Punctuation at the end belongs to the surrounding sentence.

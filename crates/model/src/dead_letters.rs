@@ -52,7 +52,8 @@ pub struct DeadLetter {
 
 impl From<proto::DeadLetter> for DeadLetter {
     fn from(dead_letter: proto::DeadLetter) -> Self {
-        let (callback, has_job) = (dead_letter.callback.as_ref(), dead_letter.job.is_some());
+        let callback = dead_letter.callback.as_ref();
+        let has_job = dead_letter.job.is_some();
         Self {
             id: dead_letter.dead_letter_id,
             task: dead_letter.task_id,

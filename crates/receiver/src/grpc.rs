@@ -48,7 +48,8 @@ impl<H: Handler> BoomerangCallback for Service<H> {
 }
 
 pub(super) async fn serve<H: Handler>(listener: TcpListener, shared: Arc<Shared<H>>) {
-    let (finish, stop) = (shared.finish.clone(), shared.stop.clone());
+    let finish = shared.finish.clone();
+    let stop = shared.stop.clone();
     let service =
         BoomerangCallbackServer::new(Service(shared)).max_decoding_message_size(PAYLOAD_BYTES_MAX);
     let incoming = TcpIncoming::from(listener).with_nodelay(Some(true));

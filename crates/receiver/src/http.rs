@@ -29,7 +29,8 @@ use boomerang_wire::proto::Status;
 const DEFAULT_CONTENT_TYPE: &str = "application/octet-stream";
 
 pub(super) async fn serve<H: Handler>(listener: TcpListener, shared: Arc<Shared<H>>) {
-    let (finish, stop) = (shared.finish.clone(), shared.stop.clone());
+    let finish = shared.finish.clone();
+    let stop = shared.stop.clone();
     let app = Router::new()
         .fallback(handle_request::<H>)
         .with_state(shared)

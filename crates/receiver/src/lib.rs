@@ -340,8 +340,9 @@ impl Receiver {
         secret: Option<Secret>,
         channel: Option<mpsc::Sender<Received>>,
     ) -> io::Result<Self> {
-        let (finish, stop, connections) =
-            (CancellationToken::new(), CancellationToken::new(), TaskTracker::new());
+        let finish = CancellationToken::new();
+        let stop = CancellationToken::new();
+        let connections = TaskTracker::new();
         let shared = Arc::new(Shared {
             handler,
             channel,

@@ -46,8 +46,9 @@ pub fn verify(
             headers.get(name).ok_or_else(|| format!("not signed: missing header {name}"))?;
         value.to_str().map_err(|_| format!("{name}: must be ASCII text"))
     };
-    let (id, timestamp, signatures) =
-        (header("webhook-id")?, header("webhook-timestamp")?, header("webhook-signature")?);
+    let id = header("webhook-id")?;
+    let timestamp = header("webhook-timestamp")?;
+    let signatures = header("webhook-signature")?;
     let signed_at: u64 = timestamp
         .parse()
         .map_err(|_| format!("webhook-timestamp: '{timestamp}' is not a number"))?;
@@ -93,7 +94,8 @@ mod tests {
         // From the reference libraries of Standard Webhooks.
         let secret = Secret::new("whsec_MfKQ9r8GKYqrTwjUPD8ILPZIo2LaLaSw").unwrap();
         let body = br#"{"test": 2432232314}"#;
-        let (id, timestamp) = ("msg_p5jXN8AQM9LWM0D4loKWxJek", 1_614_265_330);
+        let id = "msg_p5jXN8AQM9LWM0D4loKWxJek";
+        let timestamp = 1_614_265_330;
         let signature = "v1,g0hM9SsE+OTPJTGt/tmIKtSyZlE3uFJELVlNIOLJ1OE=";
         assert_eq!(sign(&secret, id, timestamp, body), signature);
         let now = UNIX_EPOCH + Duration::from_secs(timestamp + TOLERANCE_S);

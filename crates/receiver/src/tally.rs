@@ -125,7 +125,8 @@ impl Tally {
             self.early += 1;
         }
         let key = (received.task_id, received.occurrence, received.dead_letter.is_some());
-        let (attempt, fence) = (received.attempt, received.fence);
+        let attempt = received.attempt;
+        let fence = received.fence;
         match self.occurrences.entry(key) {
             Entry::Occupied(mut entry) => {
                 let seen = entry.get_mut();

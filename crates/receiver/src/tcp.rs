@@ -147,7 +147,8 @@ impl<H: Handler> Connection<H> {
     /// Rejects a frame that is not a callback request.
     fn reject(&mut self, request_id: u64, reason: &str) {
         self.shared.handler.on_rejected(self.from, reason);
-        let (status, error_message) = (Status::InvalidRequest.into(), reason.to_owned());
+        let status = Status::InvalidRequest.into();
+        let error_message = reason.to_owned();
         let rejection = Payload::ErrorResponse(proto::ErrorResponse { status, error_message });
         self.queue(request_id, rejection, Duration::ZERO);
     }

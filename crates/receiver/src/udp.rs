@@ -52,7 +52,8 @@ pub(super) async fn serve<H: Handler>(socket: UdpSocket, shared: Arc<Shared<H>>)
             send(&socket, from, &response).await;
             continue;
         }
-        let (socket, stop) = (socket.clone(), shared.stop.clone());
+        let socket = socket.clone();
+        let stop = shared.stop.clone();
         shared.connections.spawn(stop.run_until_cancelled_owned(async move {
             tokio::time::sleep(timed_reply.delay).await;
             send(&socket, from, &response).await;

@@ -436,8 +436,8 @@ pub fn move_job_to_payload(task: &mut proto::Task) -> Result<(), Invalid> {
         }
     }
     let mut job = task.job.take().unwrap_or_default();
-    let (of_task, of_job) =
-        (task.headers.take().unwrap_or_default(), job.headers.take().unwrap_or_default());
+    let of_task = task.headers.take().unwrap_or_default();
+    let of_job = job.headers.take().unwrap_or_default();
     let or = |first: String, second: String| if first.is_empty() { second } else { first };
     let content_type = or(of_job.content_type, of_task.content_type);
     job.headers = Some(proto::Headers { content_type, ..Default::default() });
@@ -620,7 +620,8 @@ mod tests {
         };
         let callback = callback_from(&message).unwrap();
         assert_eq!(callback_to(&callback), message);
-        let (headers, header_names) = (Default::default(), vec!["x-key".to_owned()]);
+        let headers = Default::default();
+        let header_names = vec!["x-key".to_owned()];
         assert_eq!(
             redacted_callback(&callback),
             proto::CallbackConfig { headers, header_names, ..message }

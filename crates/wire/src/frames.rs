@@ -120,7 +120,8 @@ mod tests {
     #[test]
     fn encode_frame_matches_prost() {
         let task = Payload::from(Task { payload: vec![b'x'; 300].into(), ..Default::default() });
-        let (mut written, mut expected) = (BytesMut::new(), Vec::new());
+        let mut written = BytesMut::new();
+        let mut expected = Vec::new();
         for (session_id, request_id, payload) in
             [("", 0, None), ("good", 300, Some(task.clone())), ("", 0, Some(task))]
         {
@@ -134,7 +135,8 @@ mod tests {
 
     #[test]
     fn frame_is_returned_only_when_complete() {
-        let (mut decoder, complete) = (decoder(), frame("", 100));
+        let mut decoder = decoder();
+        let complete = frame("", 100);
         let mut buffer = BytesMut::new();
         for byte in &complete[..complete.len() - 1] {
             buffer.extend_from_slice(&[*byte]);

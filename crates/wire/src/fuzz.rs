@@ -125,7 +125,10 @@ mod tests {
     fn random_inputs_uphold_invariants() {
         let seed = seed::one();
         let mut rng = seed.rng();
-        let (mut sent, mut decoded, mut flipped, mut flipped_decoded) = (0, 0, 0, 0);
+        let mut sent = 0;
+        let mut decoded = 0;
+        let mut flipped = 0;
+        let mut flipped_decoded = 0;
         for input in 0..INPUTS {
             let (mut bytes, count) = stream(&mut rng);
             match input % 5 {

@@ -597,7 +597,8 @@ mod tests {
 
     #[test]
     fn run_key_is_routed_to_its_shard_and_not_resent() {
-        let (slots, run_id) = (Slots::even(16), "key:ship/order-17");
+        let slots = Slots::even(16);
+        let run_id = "key:ship/order-17";
         let slot = run_id.parse::<boomerang_core::RunRef>().unwrap().slot(owner().namespace);
         let cancel = proto::CancelRunRequest { run_id: run_id.into(), ..Default::default() };
         assert_eq!(

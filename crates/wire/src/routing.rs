@@ -162,7 +162,8 @@ impl RoutingContext<'_> {
             return Target::SYSTEM_READ;
         }
         let slot = || {
-            let (queue, number) = (request.queue.parse().ok()?, request.partition.try_into().ok()?);
+            let queue = request.queue.parse().ok()?;
+            let number = request.partition.try_into().ok()?;
             Some(Partition::new(self.owner?.namespace, &queue, number).slot)
         };
         self.leader(slot(), Access::Read)

@@ -49,7 +49,8 @@ const PAGE_SIZE: u32 = 1_000;
 /// Starts an HTTP receiver that records and accepts every delivery.
 pub(super) async fn listen(address: &str, recorder: BackupRecorder) -> std::io::Result<Receiver> {
     let handler = move |received: &Received| {
-        let (task, fence) = (received.task_id.to_string(), received.fence);
+        let task = received.task_id.to_string();
+        let fence = received.fence;
         recorder.record(Event::Delivered { task, fence });
         TimedReply::from(Reply::Accept)
     };
@@ -107,7 +108,8 @@ impl Load {
                 {"id": "job", "after": ["first"], "queue": queue, "retry": policy},
                 {"id": "last", "after": ["job"], "callback": self.receiver_url, "retry": policy},
             ]});
-            let (name, text) = (queue.to_owned(), text.to_string());
+            let name = queue.to_owned();
+            let text = text.to_string();
             let put = proto::PutWorkflowRequest { name, text, ..Default::default() };
             retry(|| Box::pin(self.client.call(put.clone()))).await?;
         }
@@ -307,7 +309,8 @@ impl Load {
             }
             next = page.next_token;
         }
-        let (filter, mut next) = (DeadLetterFilter::default(), Some(String::new()));
+        let filter = DeadLetterFilter::default();
+        let mut next = Some(String::new());
         while let Some(token) = next {
             let page = Box::pin(self.client.dead_letter_page(&filter, PAGE_SIZE, &token)).await?;
             for dead_letter in page.dead_letters {

@@ -48,7 +48,8 @@ pub(super) fn check(history: &History, limits: &Limits) -> Verdict {
         "Responses to cancels, edits and pauses agree with what was delivered",
     );
     let mut counts = Counts::default();
-    let (mut cancels, mut edits) = (0, 0);
+    let mut cancels = 0;
+    let mut edits = 0;
     for task in &tasks.all {
         cancels += task.cancels.len() as u64;
         edits += task.edits.len() as u64;

@@ -57,7 +57,9 @@ struct Observed<'a> {
 impl<'a> Observed<'a> {
     fn new(events: &'a [Event]) -> Option<Self> {
         let backup_ended = events.iter().rposition(|event| matches!(event, Event::BackupEnded))?;
-        let (mut items, mut tokens, mut listings) = (Vec::new(), Vec::new(), Vec::new());
+        let mut items = Vec::new();
+        let mut tokens = Vec::new();
+        let mut listings = Vec::new();
         let mut maybe_cancelled = BTreeSet::new();
         let mut executions: BTreeMap<&str, Vec<usize>> = BTreeMap::new();
         for (index, event) in events.iter().enumerate() {
@@ -131,7 +133,9 @@ fn verdict(mut findings: Findings, required: Vec<(&'static str, usize)>) -> Verd
 fn restored(seen: &Observed<'_>) -> Verdict {
     let guarantee = "Everything acknowledged before the backup began is restored";
     let mut findings = Findings::new("restored", guarantee);
-    let (mut created, mut cancelled, mut completed) = (0, 0, 0);
+    let mut created = 0;
+    let mut cancelled = 0;
+    let mut completed = 0;
     for (index, event) in seen.events[..seen.backup_began].iter().enumerate() {
         let problem = match event {
             Event::Created { id, kind, .. } if !seen.maybe_cancelled.contains(id.as_str()) => {
@@ -331,7 +335,8 @@ list recurring marker-1 marker-2 +job-early +job-late -job-x +run-late -run-x
         let mut events = Vec::new();
         for line in text.lines() {
             let mut words: Vec<String> = line.split_whitespace().map(str::to_owned).collect();
-            let (verb, sent) = (words.remove(0), events.len());
+            let verb = words.remove(0);
+            let sent = events.len();
             match (verb.as_str(), words.as_slice()) {
                 ("create", ids) => events.extend(ids.iter().map(|id| Event::Created {
                     id: id.clone(),
@@ -399,7 +404,8 @@ list recurring marker-1 marker-2 +job-early +job-late -job-x +run-late -run-x
 
     #[test]
     fn each_violation_is_found_by_one_checker() {
-        let (first, last) = ("run-late run-x\nresume", "-job-x +run-late -run-x");
+        let first = "run-late run-x\nresume";
+        let last = "-job-x +run-late -run-x";
         for (from, to, expected) in [
             ("begin", "create job-y\nbegin", "restored: Job job-y was acknowledged"),
             ("begin", "create run-y\nbegin", "restored: Run run-y was acknowledged"),

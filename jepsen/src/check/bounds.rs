@@ -31,7 +31,8 @@ pub(super) struct LatenessBounds<'h> {
 
 impl<'h> LatenessBounds<'h> {
     pub fn from_history(history: &'h History, limits: &Limits) -> Self {
-        let (mut periods, mut bounds) = (Vec::<Period<'h>>::new(), Vec::new());
+        let mut periods = Vec::<Period<'h>>::new();
+        let mut bounds = Vec::new();
         for event in &history.events {
             let EventType::Fault(note) = &event.kind else { continue };
             let fault = note.fault.as_str();

@@ -40,7 +40,8 @@ pub(super) fn within_a_term(history: &History, _: &Limits) -> Verdict {
     let tasks = TaskIndex::from_history(history);
     let mut findings =
         Findings::new("duplicates", "No attempt is delivered twice within a term, under any fault");
-    let (mut attempts, mut redelivered) = (0, 0);
+    let mut attempts = 0;
+    let mut redelivered = 0;
     for Attempt { name, arrivals } in group_by_attempt(&tasks) {
         attempts += 1;
         for pair in arrivals.windows(2) {

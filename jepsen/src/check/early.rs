@@ -21,7 +21,9 @@ pub(super) fn check(history: &History, limits: &Limits) -> Verdict {
         "early",
         "No delivery arrives before its due time, and each carries the acknowledged due time",
     );
-    let (mut deliveries, mut with_known_due, mut min_lateness_us) = (0, 0, u64::MAX);
+    let mut deliveries = 0;
+    let mut with_known_due = 0;
+    let mut min_lateness_us = u64::MAX;
     for task in &tasks.all {
         check_response_due_times(task, &mut findings);
         for arrival in &task.deliveries {
@@ -89,7 +91,8 @@ fn due_time_mismatch(task: &TaskHistory<'_>, arrival: &Arrival<'_>) -> Option<St
         // The `lost` and `answers` checkers report this case.
         BaseDueTime::Never => return None,
     };
-    let (due_ms, occurrence) = (delivery.due_ms, delivery.occurrence);
+    let due_ms = delivery.due_ms;
+    let occurrence = delivery.occurrence;
     match task.every_ms() {
         None if occurrence != 0 => {
             Some(format!("occurrence {occurrence} of a one-shot task was delivered"))

@@ -80,7 +80,8 @@ fn check_token_order(
                 format!("{}: two deliveries have fencing token {}", name(), format_fence(previous)),
             );
         } else if next.delivery.attempt < previous.delivery.attempt {
-            let (low, high) = (next.delivery.attempt, previous.delivery.attempt);
+            let low = next.delivery.attempt;
+            let high = previous.delivery.attempt;
             let message =
                 format!("{}: attempt {low} has fencing token {}", name(), format_fence(next));
             findings.add(

@@ -74,7 +74,8 @@ pub(super) fn check(history: &History, limits: &Limits) -> Verdict {
         if task.pause.is_some() {
             continue;
         }
-        let (missed, count) = (request.missed, request.count);
+        let missed = request.missed;
+        let count = request.count;
         let recurring = RecurringTask {
             tasks: &tasks,
             limits,
@@ -132,7 +133,8 @@ fn group_by_occurrence<'a, 'h>(
                 format!("{}: occurrence {n} first arrived after occurrence {later}", task.name());
             findings.add([later_observed.first.index, arrival.index], message);
         }
-        let (attempts, accepted) = (arrival.delivery.attempt, arrival.delivery.accepted);
+        let attempts = arrival.delivery.attempt;
+        let accepted = arrival.delivery.accepted;
         observed
             .insert(n, ObservedOccurrence { first: arrival, last: arrival, attempts, accepted });
     }

@@ -112,7 +112,9 @@ pub(super) fn check(history: &History, limits: &Limits) -> Verdict {
     let mut transitions: Vec<Vec<Transition>> =
         tasks.all.iter().zip(&settled).map(for_task).collect();
     let unknown_ids = add_lists(&tasks, &settled, &mut transitions);
-    let (mut transition_count, mut undecided, mut checked) = (0, 0, 0);
+    let mut transition_count = 0;
+    let mut undecided = 0;
+    let mut checked = 0;
     for (task, transitions) in tasks.all.iter().zip(&transitions) {
         if task.registrations.is_empty() {
             continue;
@@ -177,7 +179,8 @@ fn task_transitions(task: &TaskHistory<'_>, settled: Option<u64>) -> Vec<Transit
         });
     }
     for edit in &task.edits {
-        let (version, due_ms) = (edit.version, edit.acknowledged_due_ms().unwrap_or(edit.due_ms));
+        let version = edit.version;
+        let due_ms = edit.acknowledged_due_ms().unwrap_or(edit.due_ms);
         add_transition(
             &mut transitions,
             &edit.operation,
@@ -203,7 +206,8 @@ fn task_transitions(task: &TaskHistory<'_>, settled: Option<u64>) -> Vec<Transit
         });
     }
     for arrival in &task.deliveries {
-        let (step, index) = (Step::Delivered { cursor: arrival.cursor() }, arrival.index);
+        let step = Step::Delivered { cursor: arrival.cursor() };
+        let index = arrival.index;
         transitions.push(Transition { step, from: index, to: Some(index) });
     }
     transitions.extend(settled.map(|from| Transition { step: Step::Settle, from, to: None }));

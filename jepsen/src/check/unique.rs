@@ -16,8 +16,11 @@ pub(super) fn check(history: &History, _: &Limits) -> Verdict {
         "unique",
         "Registrations with the same key create one task and get consistent responses",
     );
-    let (mut keys, mut registrations, mut acknowledged, mut duplicates, mut deliveries) =
-        (0, 0, 0, 0, 0);
+    let mut keys = 0;
+    let mut registrations = 0;
+    let mut acknowledged = 0;
+    let mut duplicates = 0;
+    let mut deliveries = 0;
     for task in tasks
         .all
         .iter()

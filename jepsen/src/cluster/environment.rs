@@ -157,7 +157,9 @@ impl Environment {
     /// disk: it would find an empty directory at the mount point, as if it had been wiped.
     pub fn ensure_mounted(&self, dir: &Path) -> io::Result<()> {
         let Some(tag) = self.disk_tag() else { return Ok(()) };
-        let (image, copy, disk) = (dir.join("image"), dir.join(POWER_CUT_IMAGE), dir.join("disk"));
+        let image = dir.join("image");
+        let copy = dir.join(POWER_CUT_IMAGE);
+        let disk = dir.join("disk");
         if is_mounted(&disk)? {
             return Ok(());
         }
@@ -321,7 +323,8 @@ fn is_mounted(mount_point: &Path) -> io::Result<bool> {
 }
 
 fn probe_disk_support(tag: &ProcessTag, dir: &Path) -> io::Result<()> {
-    let (image, mount_point) = (dir.join("probe.image"), dir.join("probe"));
+    let image = dir.join("probe.image");
+    let mount_point = dir.join("probe");
     std::fs::create_dir_all(&mount_point)?;
     create_image(tag, &image)?;
     mount(tag, &image, &mount_point)?;

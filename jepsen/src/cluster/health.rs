@@ -174,7 +174,8 @@ impl Cluster {
         if groups.is_empty() {
             return Err("there are no shards".to_owned());
         }
-        let (replicas, lost) = (self.settings().replicas, self.inner.lost_replicas.lock().clone());
+        let replicas = self.settings().replicas;
+        let lost = self.inner.lost_replicas.lock().clone();
         let problems: Vec<String> =
             groups.iter().filter_map(|group| group.problem(replicas, &nodes, &lost)).collect();
         if problems.is_empty() { Ok(()) } else { Err(problems.join("; ")) }

@@ -239,7 +239,8 @@ mod tests {
     use super::*;
 
     fn arrivals(link: Link, packets: u64, seed: u64) -> Vec<(u64, u64)> {
-        let (mut rng, mut last_us) = (StdRng::seed_from_u64(seed), 0);
+        let mut rng = StdRng::seed_from_u64(seed);
+        let mut last_us = 0;
         let mut arrivals: Vec<(u64, u64)> = (0..packets)
             .flat_map(|packet| {
                 let packet_times = link.packet_arrivals(packet * 100, &mut last_us, &mut rng);
@@ -267,7 +268,8 @@ mod tests {
 
     #[test]
     fn slow_link_delays_without_reordering() {
-        let (delay, jitter) = (Duration::from_millis(20), Duration::from_millis(10));
+        let delay = Duration::from_millis(20);
+        let jitter = Duration::from_millis(10);
         let received = arrivals(Link { delay, jitter, ..Link::default() }, 5_000, 2);
         assert_eq!(received.len(), 5_000);
         assert!(in_order(&received));

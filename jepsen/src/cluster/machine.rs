@@ -193,8 +193,10 @@ impl Machine {
             current.disk_space = DiskSpace::Available;
         }
         current.process = Some(process.clone());
-        (current.ready, current.paused, current.clock_was_skewed, current.exit_recorded) =
-            (false, false, clock_skewed, false);
+        current.ready = false;
+        current.paused = false;
+        current.clock_was_skewed = clock_skewed;
+        current.exit_recorded = false;
         process
     }
 
@@ -273,7 +275,9 @@ impl Machine {
         if std::mem::replace(&mut current.exit_recorded, true) {
             return;
         }
-        let (node, host, last_line) = (current.node, self.host, log_tail(&self.log, 1));
+        let node = current.node;
+        let host = self.host;
+        let last_line = log_tail(&self.log, 1);
         let exit_allowed = current.disk_space.allows_exit(status.code());
         let note = if exit_allowed { " (allowed on a full disk)" } else { "" };
         let description = format!(
@@ -310,7 +314,8 @@ impl Machine {
             .map(|lines| lines.join(" "))
             .chain(trailing_panic.map(|line| (*line).to_owned()));
         let last_line = lines.last().copied().unwrap_or_default();
-        let (host, node) = (self.host, self.node());
+        let host = self.host;
+        let node = self.node();
         panic_texts
             .map(|panic| {
                 format!("machine {host} (now node {node}): {panic}; its log ends with: {last_line}")

@@ -152,7 +152,9 @@ impl Cluster {
             .map_err(ClusterError::io("create certificates"))?;
         let next_node =
             AtomicU64::new(u64::try_from(settings.nodes).expect("the node count fits in u64") + 1);
-        let (leaders, stop, run) = (Mutex::default(), CancellationToken::new(), Mutex::new(run));
+        let leaders = Mutex::default();
+        let stop = CancellationToken::new();
+        let run = Mutex::new(run);
         let inner = ClusterInner {
             settings,
             recorder,

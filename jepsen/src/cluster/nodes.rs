@@ -109,7 +109,8 @@ impl Cluster {
 
     /// Creates the data directory of a node that has never started, with `boomerang restore`.
     pub(super) async fn restore_node(&self, host: Host, backup: &Path) -> Result<(), ClusterError> {
-        let (machine, settings) = (self.machine(host)?, &self.inner.settings);
+        let machine = self.machine(host)?;
+        let settings = &self.inner.settings;
         let mut command =
             Command::new(settings.binaries.join(super::server_program(&settings.inject)));
         self.tag_command(&mut command);
@@ -156,7 +157,8 @@ impl Cluster {
     pub async fn cut_power(&self, hosts: &[Host]) -> Result<(), ClusterError> {
         // Hold the locks throughout. A node that restarted after the kill would read its unsynced
         // writes, and keep the disk busy. Sorting gives all callers the same lock order.
-        let (mut machines, mut guards) = (Vec::new(), Vec::new());
+        let mut machines = Vec::new();
+        let mut guards = Vec::new();
         for host in hosts.iter().copied().collect::<BTreeSet<Host>>() {
             let machine = self.machine(host)?;
             guards.push(machine.lifecycle_lock.lock().await);
@@ -178,7 +180,8 @@ impl Cluster {
         machine: &Machine,
         operation: fn(&Environment, &Path) -> io::Result<()>,
     ) -> io::Result<()> {
-        let (cluster, dir) = (self.clone(), machine.disk.with_file_name(""));
+        let cluster = self.clone();
+        let dir = machine.disk.with_file_name("");
         let task = tokio::task::spawn_blocking(move || operation(&cluster.inner.environment, &dir));
         task.await.expect("the disk operation does not panic")
     }

@@ -37,7 +37,8 @@ pub(super) fn rejection(packet: &[u8]) -> Vec<u8> {
     message[2..4].copy_from_slice(&message_checksum);
     let length = u8::try_from(IP_HEADER_LEN + message.len()).expect("the quote is short");
     let fixed_fields = [0x45, 0, 0, length, 0, 0, 0, 0, TTL, ICMP, 0, 0];
-    let (source, destination) = (&packet[12..16], &packet[16..20]);
+    let source = &packet[12..16];
+    let destination = &packet[16..20];
     let mut reply = [&fixed_fields[..], destination, source].concat();
     let header_checksum = checksum(&reply);
     reply[10..12].copy_from_slice(&header_checksum);

@@ -152,7 +152,8 @@ impl Forwarder {
             by_address[usize::from(port.address.octets()[3])] = Some(index);
         }
         let last_us = vec![0; links.lock().pair_count()];
-        let (started, rng) = (Instant::now(), StdRng::seed_from_u64(seed));
+        let started = Instant::now();
+        let rng = StdRng::seed_from_u64(seed);
         let closed = vec![false; ports.len()];
         Self {
             ports,
@@ -229,8 +230,10 @@ impl Forwarder {
         let to = destination(packet, address)
             .and_then(|address| self.by_address[usize::from(address.octets()[3])]);
         let Some(to) = to.filter(|to| *to != from) else { return };
-        let (links, to_host) = (self.links.lock(), self.ports[to].host);
-        let (link, index) = (links.between(host, to_host), links.index(host, to_host));
+        let links = self.links.lock();
+        let to_host = self.ports[to].host;
+        let link = links.between(host, to_host);
+        let index = links.index(host, to_host);
         drop(links);
         if link.egress != Egress::Allow && is_callback(packet) {
             *self.links.lock().blocked_callbacks.entry(host).or_insert(0) += 1;

@@ -22,7 +22,8 @@ pub(super) async fn inject(
     rng: &mut StdRng,
 ) -> Result<ActiveFault, InjectError> {
     require_healthy_shards(cluster).await?;
-    let (host, fraction) = (choose_target(cluster, rng)?, rng.random_range(0.2..0.8));
+    let host = choose_target(cluster, rng)?;
+    let fraction = rng.random_range(0.2..0.8);
     let name = describe_host(cluster, host);
     cluster.kill_node(host).await?;
     let detail = match flip_bit(&cluster.data_dir(host)?.join("db"), fraction) {

@@ -49,7 +49,8 @@ pub(super) fn inject_small_skew(
         details
             .push(format!("machine {host} skewed by {} ms and {drift_ppm} ppm", offset_us / 1000));
     }
-    let (skewed_hosts, cluster) = (hosts[..count].to_vec(), cluster.clone());
+    let skewed_hosts = hosts[..count].to_vec();
+    let cluster = cluster.clone();
     Ok(ActiveFault::new(details.join(", "), async move {
         skewed_hosts.iter().try_for_each(|host| cluster.set_clock(*host, Skew::default()))?;
         Ok(format!("clock skew removed on machines {skewed_hosts:?}; their nodes are slewing back"))
@@ -61,9 +62,10 @@ pub(super) async fn inject_large_skew(
     rng: &mut StdRng,
 ) -> Result<ActiveFault, InjectError> {
     let host = choose_target(cluster, rng)?;
-    let (seconds, ahead) =
-        (one_of(rng, &[2, 30, 600, 3 * 3_600, 40 * 3_600]), rng.random_bool(0.5));
-    let (drift_ppm, with_restart) = (one_of(rng, &[0, 0, 50_000, -50_000]), rng.random_bool(0.5));
+    let seconds = one_of(rng, &[2, 30, 600, 3 * 3_600, 40 * 3_600]);
+    let ahead = rng.random_bool(0.5);
+    let drift_ppm = one_of(rng, &[0, 0, 50_000, -50_000]);
+    let with_restart = rng.random_bool(0.5);
     let offset_us = if ahead { seconds * SECOND_US } else { -seconds * SECOND_US };
     let name = describe_host(cluster, host);
     cluster.set_clock(host, Skew { offset_us, drift_ppm })?;

@@ -104,7 +104,8 @@ fn fill(filler: &Path, free_bytes: u64) -> io::Result<u64> {
     let initial_length = file.metadata()?.len();
     let mut chunk_max = u64::MAX;
     loop {
-        let (stats, length) = (statvfs(filler)?, file.metadata()?.len());
+        let stats = statvfs(filler)?;
+        let length = file.metadata()?.len();
         let chunk = (stats.f_bavail * stats.f_frsize).saturating_sub(free_bytes).min(chunk_max);
         if chunk < stats.f_frsize {
             return Ok(length - initial_length);

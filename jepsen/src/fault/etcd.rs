@@ -23,7 +23,8 @@ pub(super) fn disconnect(cluster: &Cluster, rng: &mut StdRng) -> Result<ActiveFa
     let switch = cluster
         .switch()
         .ok_or_else(|| InjectError::Skipped("the machines have no network namespaces".into()))?;
-    let (cut_all, hosts) = (rng.random_bool(0.5), shuffled_hosts(cluster, rng));
+    let cut_all = rng.random_bool(0.5);
+    let hosts = shuffled_hosts(cluster, rng);
     let count = if cut_all { hosts.len() } else { rng.random_range(1..=hosts.len()) };
     let fault = cut_between(&[switch.etcd()], &hosts[..count]);
     Ok(super::links::apply(

@@ -23,7 +23,8 @@ pub(super) fn inject_lossy(
     rng: &mut StdRng,
 ) -> Result<ActiveFault, InjectError> {
     let loss = rng.random_range(0.01..0.15);
-    let (duplicate, reorder) = (rng.random_range(0.0..0.05), rng.random_range(0.0..0.10));
+    let duplicate = rng.random_range(0.0..0.05);
+    let reorder = rng.random_range(0.0..0.10);
     let link = Link { loss, duplicate, reorder, ..Link::default() };
     let percent = |fraction: f64| format!("{:.1} %", fraction * 100.0);
     let detail = format!(

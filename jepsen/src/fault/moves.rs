@@ -23,15 +23,17 @@ pub(super) async fn inject(
         .map(|status| status.node)
         .filter(|node| !replica_nodes.contains(node))
         .collect();
-    let (source, target) = (replica_nodes.choose(rng), other_nodes.choose(rng));
+    let source = replica_nodes.choose(rng);
+    let target = other_nodes.choose(rng);
     let (Some(source), Some(target)) = (source, target) else {
         return Err(InjectError::Skipped(format!(
             "shard {} has no node to move a replica to",
             group.group - 1
         )));
     };
-    let (shard, source, target) =
-        ((group.group - 1).to_string(), source.to_string(), target.to_string());
+    let shard = (group.group - 1).to_string();
+    let source = source.to_string();
+    let target = target.to_string();
     cluster
         .boomtool_checked(&[
             "cluster",

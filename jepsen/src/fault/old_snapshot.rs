@@ -31,11 +31,13 @@ pub(super) async fn inject(
     rng: &mut StdRng,
 ) -> Result<ActiveFault, InjectError> {
     require_healthy_shards(cluster).await?;
-    let (host, downtime) = (choose_target(cluster, rng)?, one_of(rng, &DOWNTIMES));
+    let host = choose_target(cluster, rng)?;
+    let downtime = one_of(rng, &DOWNTIMES);
     let name = describe_host(cluster, host);
     let mut replicas = cluster.replicas_on(host).await?;
     let snapshot = cluster.take_snapshot(host).await?;
-    let (taken_at, cluster) = (Instant::now(), cluster.clone());
+    let taken_at = Instant::now();
+    let cluster = cluster.clone();
     Ok(ActiveFault::new(format!("copied the data directory of {name}"), async move {
         sleep_until(taken_at + AGE_MIN).await;
         let not_restored =

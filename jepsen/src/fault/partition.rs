@@ -34,7 +34,8 @@ pub(super) fn inject(cluster: &Cluster, rng: &mut StdRng) -> Result<ActiveFault,
             Shape::DropOutbound,
         ],
     );
-    let (cut_etcd, cut_clients) = (rng.random_bool(0.5), rng.random_bool(0.25));
+    let cut_etcd = rng.random_bool(0.5);
+    let cut_clients = rng.random_bool(0.25);
     let host = choose_target(cluster, rng)?;
     let nodes = shuffled_hosts(cluster, rng);
     let mut other_hosts: Vec<Host> = nodes.iter().copied().filter(|other| *other != host).collect();

@@ -43,7 +43,8 @@ pub async fn run(
             }
         }
     }
-    let (mut injected, mut recovered) = (0, true);
+    let mut injected = 0;
+    let mut recovered = true;
     for round in Schedule::new(seed, &supported_kinds) {
         if stop.is_cancelled() {
             break;

@@ -191,8 +191,9 @@ mod tests {
 
     #[test]
     fn rounds_cover_all_kinds_with_at_most_one_hard_fault() {
-        let (mut counts, mut mixed_rounds, mut single_rounds) =
-            (BTreeMap::<FaultKind, u32>::new(), 0, 0);
+        let mut counts = BTreeMap::<FaultKind, u32>::new();
+        let mut mixed_rounds = 0;
+        let mut single_rounds = 0;
         for round in Schedule::new(1, &FaultKind::ALL).take(1_000) {
             assert!(
                 round.faults.iter().filter(|fault| fault.kind.is_hard()).count() <= 1,

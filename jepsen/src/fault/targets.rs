@@ -35,8 +35,9 @@ pub fn running_hosts(cluster: &Cluster) -> Vec<Host> {
 pub fn choose_target(cluster: &Cluster, rng: &mut StdRng) -> Result<Host, InjectError> {
     // Always draw all three values, so that later random choices do not depend on the cluster's
     // state.
-    let (prefer_leader, leader_draw, host_draw) =
-        (rng.random_bool(0.75), rng.random::<u64>(), rng.random::<u64>());
+    let prefer_leader = rng.random_bool(0.75);
+    let leader_draw = rng.random::<u64>();
+    let host_draw = rng.random::<u64>();
     let up_hosts = running_hosts(cluster);
     if up_hosts.is_empty() {
         return Err(InjectError::Skipped("no node is running".into()));

@@ -372,7 +372,8 @@ impl History {
             match &event.kind {
                 EventType::Call(process, call) => {
                     pending_by_process.insert(*process, operations.len());
-                    let (process, called_us) = (*process, event.at_us);
+                    let process = *process;
+                    let called_us = event.at_us;
                     operations.push(Operation {
                         process,
                         call,

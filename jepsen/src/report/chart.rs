@@ -63,18 +63,17 @@ impl Drawing<'_> {
     }
 
     fn stripe(&mut self, height: f64) {
-        let (top, width, height) = (
-            format_coord(self.chart.y + 1.0),
-            format_coord(WIDTH - LEFT - RIGHT),
-            format_coord(height - 2.0),
-        );
+        let top = format_coord(self.chart.y + 1.0);
+        let width = format_coord(WIDTH - LEFT - RIGHT);
+        let height = format_coord(height - 2.0);
         self.chart.append(format_args!(
             r#"<rect class="stripe" x="{LEFT}" y="{top}" width="{width}" height="{height}"/>"#
         ));
     }
 
     fn fault(&mut self, kind: &str, span: &FaultSpan, top: f64) {
-        let (from, to) = (self.chart.x(span.from_us), self.chart.x(span.to_us));
+        let from = self.chart.x(span.from_us);
+        let to = self.chart.x(span.to_us);
         let time_range = if span.note {
             format_elapsed(span.from_us)
         } else {
@@ -82,18 +81,22 @@ impl Drawing<'_> {
         };
         let tooltip = escaped(&format!("{kind}: {} ({time_range})", span.detail));
         if span.note {
-            let (x, top) = (format_coord(from - 1.0), format_coord(top + 3.0));
+            let x = format_coord(from - 1.0);
+            let top = format_coord(top + 3.0);
             let shape = format!(r#"<rect class="c-note" x="{x}" y="{top}" width="2" height="11">"#);
             return self.chart.append(format_args!("{shape}<title>{tooltip}</title></rect>"));
         }
         let width = (to - from).max(2.0);
-        let (x, y, width_text) = (format_coord(from), format_coord(top + 2.5), format_coord(width));
+        let x = format_coord(from);
+        let y = format_coord(top + 2.5);
+        let width_text = format_coord(width);
         let shape = format!(
             r#"<rect class="c-fault" x="{x}" y="{y}" width="{width_text}" height="12" rx="2">"#
         );
         self.chart.append(format_args!("{shape}<title>{tooltip}</title></rect>"));
         if fits(&span.detail, width) {
-            let (x, y) = (format_coord(from + 4.0), format_coord(top + 12.0));
+            let x = format_coord(from + 4.0);
+            let y = format_coord(top + 12.0);
             self.chart.append(format_args!(
                 r#"<text class="in" x="{x}" y="{y}">{}</text>"#,
                 escaped(&span.detail)
@@ -115,20 +118,19 @@ impl Drawing<'_> {
             self.chart.label(self.chart.y + 9.0, &format!("shard {shard}"));
             self.stripe(LEADER_LANE_HEIGHT);
             for leader in leaders {
-                let (from, to) = (self.chart.x(leader.from_us), self.chart.x(leader.to_us));
+                let from = self.chart.x(leader.from_us);
+                let to = self.chart.x(leader.to_us);
                 let tooltip = format!(
                     "shard {shard}: node {}, term {}, from {}",
                     leader.node,
                     leader.term,
                     format_elapsed(leader.from_us)
                 );
-                let (x, y, width) = (
-                    format_coord(from),
-                    format_coord(self.chart.y + 1.0),
-                    format_coord((to - from).max(0.5)),
-                );
-                let (class, height) =
-                    (node_class(leader.node), format_coord(LEADER_LANE_HEIGHT - 2.0));
+                let x = format_coord(from);
+                let y = format_coord(self.chart.y + 1.0);
+                let width = format_coord((to - from).max(0.5));
+                let class = node_class(leader.node);
+                let height = format_coord(LEADER_LANE_HEIGHT - 2.0);
                 let shape = format!(
                     r#"<rect class="{class}" x="{x}" y="{y}" width="{width}" height="{height}">"#
                 );

@@ -73,8 +73,9 @@ fn write_header(page: &mut String, history: &History, verdicts: &[Verdict], meta
         let settings: Vec<String> = settings.map(|setting| escaped(&setting)).collect();
         append(page, format_args!("<p class=\"muted\">{}</p>\n", settings.join(" · ")));
     }
-    let (duration, event_count, started) =
-        (format_elapsed(duration), history.events.len(), format_instant(history.start_ms));
+    let duration = format_elapsed(duration);
+    let event_count = history.events.len();
+    let started = format_instant(history.start_ms);
     append(
         page,
         format_args!(
@@ -116,7 +117,9 @@ fn write_statistics(page: &mut String, statistics: &Statistics) {
     page.push_str("<h2>Statistics</h2>\n<div class=\"columns\">\n<table>\n");
     page.push_str("<thead><tr><th>operation</th><th>ok</th><th>fail</th><th>unknown</th></tr></thead>\n<tbody>\n");
     for (kind, outcomes) in &statistics.operations {
-        let (ok, fail, unknown) = (outcomes.ok, outcomes.fail, outcomes.unknown);
+        let ok = outcomes.ok;
+        let fail = outcomes.fail;
+        let unknown = outcomes.unknown;
         append(
             page,
             format_args!(

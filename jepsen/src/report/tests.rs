@@ -34,7 +34,8 @@ fn example_history(seconds: u64, seed: u64) -> History {
         };
         events.push((second * 1_000_000, note(FaultStage::Begin)));
         events.push((second * 1_000_000 + 10_000_000, note(FaultStage::End)));
-        let (group, node) = (second as u16 % 4 + 1, second / 3 % 3 + 1);
+        let group = second as u16 % 4 + 1;
+        let node = second / 3 % 3 + 1;
         events.push((second * 1_000_000 + 700_000, EventType::Leads { group, node, term: second }));
     }
     events.push((healed_second * 1_000_000, EventType::Healed));
@@ -112,7 +113,8 @@ fn write_and_read_back(
 /// Asserts that all tags are balanced and all attributes are quoted. Returns every attribute as
 /// (element, name, value).
 fn assert_well_formed(page: &str) -> Vec<(String, String, String)> {
-    let (mut open_elements, mut attributes) = (Vec::new(), Vec::new());
+    let mut open_elements = Vec::new();
+    let mut attributes = Vec::new();
     let mut rest = page.strip_prefix("<!DOCTYPE html>").expect("the page should have a doctype");
     while let Some(start) = rest.find('<') {
         let in_style = open_elements.last().is_some_and(|element| element == "style");

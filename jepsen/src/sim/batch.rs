@@ -42,9 +42,11 @@ pub struct FailedRun {
 /// Runs simulations until all have passed or one fails, reporting progress through `progress`.
 pub fn run_batch(settings: &BatchSettings, progress: impl Fn(&str) + Sync) -> Summary {
     let started = Instant::now();
-    let (next_run, finished_runs, events) =
-        (AtomicU64::new(0), AtomicU64::new(0), AtomicU64::new(0));
-    let (stop, failure) = (AtomicBool::new(false), Mutex::new(None));
+    let next_run = AtomicU64::new(0);
+    let finished_runs = AtomicU64::new(0);
+    let events = AtomicU64::new(0);
+    let stop = AtomicBool::new(false);
+    let failure = Mutex::new(None);
     let last_report = Mutex::new(started);
     let work = || {
         // Nodes log many errors during faults, so logging is enabled only if the batch has just one

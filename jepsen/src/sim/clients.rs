@@ -159,7 +159,8 @@ impl Client {
     /// Finds a task that just became due in a leaderless shard. Cancelling it tests a hard case,
     /// because the next leader cannot know whether the task was dispatched.
     fn due_without_leader(&self) -> Option<OwnTask> {
-        let (slots, now_ms) = (self.world.slots(), self.world.now_ms());
+        let slots = self.world.slots();
+        let now_ms = self.world.now_ms();
         let has_leader = |task: &OwnTask| {
             self.world.current_leader(slots.group_of(task.task_id.slot())).is_some()
         };
@@ -277,14 +278,17 @@ impl Client {
             Some((hash, ..)) => Route::Slot(hash.slot()),
             None => Route::Group(GroupId(self.rng.random_range(1..=self.world.plan.shards))),
         };
-        let (missed, count) = (registration.missed, registration.count);
+        let missed = registration.missed;
+        let count = registration.count;
         let recurrence = registration.every_ms.map(|every_ms| Recurrence {
             missed,
             count,
             ..Recurrence::every(every_ms)
         });
         let due = registration.due;
-        let (owner, client, bytes) = (self.owner, self.name.clone(), payload.bytes());
+        let owner = self.owner;
+        let client = self.name.clone();
+        let bytes = payload.bytes();
         let proposal = move || Proposal::Create {
             owner,
             client: client.clone(),
@@ -323,7 +327,8 @@ impl Client {
 
     /// Returns whether the task is known to be cancelled or finished.
     async fn cancel(&mut self, task: &OwnTask) -> bool {
-        let (id, access_scope) = (task.task_id, AccessScope::Own(self.owner));
+        let id = task.task_id;
+        let access_scope = AccessScope::Own(self.owner);
         self.record_call(Call::Cancel { token: task.payload.token, task: id.to_string() });
         let result = self
             .propose(Route::Slot(id.slot()), move || Proposal::Cancel { id, access_scope })
@@ -354,7 +359,8 @@ impl Client {
         {
             own_task.next_version += 1;
         }
-        let (id, access_scope) = (task.task_id, AccessScope::Own(self.owner));
+        let id = task.task_id;
+        let access_scope = AccessScope::Own(self.owner);
         let token = payload.token;
         self.record_call(Call::Edit {
             token,
@@ -428,7 +434,8 @@ impl Client {
     /// together own every slot exactly once, which may not hold while slots migrate between shards.
     async fn list(&mut self) {
         self.record_call(Call::List { client: self.name.to_string() });
-        let (mut tasks, mut slots) = (Vec::new(), SlotSet::default());
+        let mut tasks = Vec::new();
+        let mut slots = SlotSet::default();
         for group in self.world.groups() {
             let name = self.name.clone();
             match self

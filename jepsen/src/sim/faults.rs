@@ -149,8 +149,9 @@ impl FaultInjector {
         };
         links.sort_unstable();
         let reset_connections = self.rng.random_bool(0.4);
-        let (world, duration, stop) =
-            (self.world.clone(), self.random_duration(DURATION_MS), self.stop.clone());
+        let world = self.world.clone();
+        let duration = self.random_duration(DURATION_MS);
+        let stop = self.stop.clone();
         let detail = format!(
             "node {victim} {description}: {links:?}, connections reset: {reset_connections}"
         );
@@ -169,8 +170,9 @@ impl FaultInjector {
     /// heartbeats, so the term does not change.
     fn stall(&mut self) {
         let victim = self.victim();
-        let (world, duration, stop) =
-            (self.world.clone(), self.random_duration(STALL_MS), self.stop.clone());
+        let world = self.world.clone();
+        let duration = self.random_duration(STALL_MS);
+        let stop = self.stop.clone();
         let links: Vec<Link> =
             self.world.nodes().filter(|node| *node != victim).map(|peer| (peer, victim)).collect();
         world.record_fault("stall", FaultStage::Begin, format!("node {victim}"));
@@ -195,8 +197,9 @@ impl FaultInjector {
 
     fn crash_node(&mut self, node: NodeId) {
         let power_loss = self.rng.random_bool(0.6);
-        let (world, downtime, stop) =
-            (self.world.clone(), self.random_duration(DURATION_MS), self.stop.clone());
+        let world = self.world.clone();
+        let downtime = self.random_duration(DURATION_MS);
+        let stop = self.stop.clone();
         if !world.crash(node, power_loss) {
             return;
         }
@@ -225,8 +228,9 @@ impl FaultInjector {
 
     fn slow_links(&mut self) {
         let victim = self.victim();
-        let (world, duration, stop) =
-            (self.world.clone(), self.random_duration(DURATION_MS), self.stop.clone());
+        let world = self.world.clone();
+        let duration = self.random_duration(DURATION_MS);
+        let stop = self.stop.clone();
         let peers = self.world.nodes().filter(|node| *node != victim);
         let links: Vec<Link> = peers.flat_map(|peer| [(victim, peer), (peer, victim)]).collect();
         world.record_fault("slow-links", FaultStage::Begin, format!("node {victim}"));
@@ -239,10 +243,11 @@ impl FaultInjector {
     }
 
     fn slow_disk(&mut self) {
-        let (victim, sync_ms) =
-            (self.victim(), self.rng.random_range(SLOW_SYNC_MS.0..SLOW_SYNC_MS.1));
-        let (world, duration, stop) =
-            (self.world.clone(), self.random_duration(DURATION_MS), self.stop.clone());
+        let victim = self.victim();
+        let sync_ms = self.rng.random_range(SLOW_SYNC_MS.0..SLOW_SYNC_MS.1);
+        let world = self.world.clone();
+        let duration = self.random_duration(DURATION_MS);
+        let stop = self.stop.clone();
         world.record_fault("slow-disk", FaultStage::Begin, format!("node {victim}, {sync_ms} ms"));
         world.disk_latency(victim).sync_ms.store(sync_ms, Ordering::SeqCst);
         let slow_disks = self.slow_disks.clone();
@@ -265,8 +270,8 @@ impl FaultInjector {
     /// Shifts one machine's wall clock until all faults are healed. Only one clock is shifted,
     /// because the guarantees assume that most clocks are correct.
     fn jump_clock(&mut self) {
-        let (victim, seconds) =
-            (self.victim(), JUMP_SECONDS[self.rng.random_range(0..JUMP_SECONDS.len())]);
+        let victim = self.victim();
+        let seconds = JUMP_SECONDS[self.rng.random_range(0..JUMP_SECONDS.len())];
         let seconds = if self.rng.random_bool(0.5) { seconds } else { -seconds };
         self.world.record_fault(
             "clock-wild",

@@ -61,7 +61,8 @@ mod tests {
     #[test]
     fn drops_only_repeated_resets() {
         let reset = |error| [0, 0, 4, RST_STREAM, 0, 0, 0, 0, 1, 0, 0, 0, error];
-        let (cancel, repeated) = (reset(8), reset(STREAM_CLOSED));
+        let cancel = reset(8);
+        let repeated = reset(STREAM_CLOSED);
         let data_header = [0, 0, 13, 0, 0, 0, 0, 0, 3];
         let mut frames = FrameFilter::for_client();
         let mut sent = |parts: &[&[u8]]| frames.without_repeated_resets(&parts.concat());

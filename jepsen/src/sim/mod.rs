@@ -357,7 +357,8 @@ async fn simulate(seed: u64, plan: &Plan) -> (History, Vec<String>, Vec<String>)
     record_final_state(&world);
     record_digests(&world).await;
     leader_monitor.abort();
-    let (history, node_failures) = (world.recorder.snapshot(), world.take_failures());
+    let history = world.recorder.snapshot();
+    let node_failures = world.take_failures();
     for node in world.nodes() {
         if let Some(incarnation) = world.incarnation(node) {
             incarnation.stop();

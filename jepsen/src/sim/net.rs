@@ -254,7 +254,8 @@ impl Net {
         inner.connections += 1;
         let seed = inner.seed ^ (inner.connections << 1);
         let mut pipe = |from, to, seed| {
-            let (queue, rng) = (VecDeque::new(), SmallRng::seed_from_u64(seed));
+            let queue = VecDeque::new();
+            let rng = SmallRng::seed_from_u64(seed);
             let pipe = Pipe {
                 from,
                 to,
@@ -268,7 +269,8 @@ impl Net {
             inner.pipes.push(Arc::downgrade(&pipe));
             pipe
         };
-        let (outbound, inbound) = (pipe(from, to, seed), pipe(to, from, seed + 1));
+        let outbound = pipe(from, to, seed);
+        let inbound = pipe(to, from, seed + 1);
         drop(inner);
         let socket =
             |read, write, frames| Socket { net: self.clone(), read, write, sleep: None, frames };
@@ -295,7 +297,8 @@ impl Dial for Dialer {
     }
 
     fn dial(&self, to: NodeId, _: &str) -> BoxFuture<'static, io::Result<PeerConnection>> {
-        let (net, from) = (self.net.clone(), self.from);
+        let net = self.net.clone();
+        let from = self.from;
         async move {
             // Connecting over a cut link blocks until the link is healed or the caller times out.
             loop {

@@ -85,7 +85,8 @@ impl NodeClock {
         offset_us: i64,
         drift_ppm: i64,
     ) -> Self {
-        let (offset_us, jump) = (AtomicI64::new(offset_us), OnceLock::new());
+        let offset_us = AtomicI64::new(offset_us);
+        let jump = OnceLock::new();
         Self { started, skipped_us, offset_us, drift_ppm, jump, last_us: AtomicU64::new(0) }
     }
 
@@ -240,7 +241,8 @@ impl Machine {
         clock: NodeClock,
         failover: FailoverTimeout,
     ) -> Result<Incarnation, PlacementError> {
-        let (node, shards) = (self.node, self.shards);
+        let node = self.node;
+        let shards = self.shards;
         let mut tasks = JoinSet::new();
         let Release { supported, written } = *self.release.lock();
         let store = self.disk.open().with_formats(Formats::new(supported, written, None));

@@ -81,7 +81,8 @@ pub async fn run_controller(world: Arc<World>) {
             .await;
         let random_incarnation = world.incarnation(rng.random_range(1..=world.plan.nodes));
         let Some(incarnation) = random_incarnation else { continue };
-        let (cluster, clock) = (&incarnation.cluster, &*incarnation.clock);
+        let cluster = &incarnation.cluster;
+        let clock = &*incarnation.clock;
         let table = placement.etcd.table();
         let replacements = plan_replacements(cluster, clock, &table, &node_states(&world));
         if !replacements.is_empty() || !world.plan.moves {
@@ -142,7 +143,8 @@ fn node_states(world: &World) -> Nodes {
 /// Drains a node, undrains one, or moves a replica.
 fn operator_action(world: &World, rng: &mut SmallRng) {
     let mut random_node = || rng.random_range(1..=world.plan.nodes);
-    let (node, target_node) = (random_node(), random_node());
+    let node = random_node();
+    let target_node = random_node();
     let drained = world.placement.drained();
     match rng.random_range(0..3) {
         0 if drained.len() < DRAINED_MAX && !drained.contains(&node) => {
@@ -219,10 +221,8 @@ fn replica_mismatch(
     group: GroupId,
     row: &PlacementRow,
 ) -> Option<String> {
-    let (hosted, assigned) = (
-        incarnation.groups.get(group).map(|hosted| hosted.replica),
-        row.replica_on(incarnation.node).map(|assignment| assignment.replica),
-    );
+    let hosted = incarnation.groups.get(group).map(|hosted| hosted.replica);
+    let assigned = row.replica_on(incarnation.node).map(|assignment| assignment.replica);
     if hosted != assigned {
         return Some(format!(
             "node {} hosts replica {hosted:?} of shard {group}, expected {assigned:?}",

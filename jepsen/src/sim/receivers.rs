@@ -68,9 +68,10 @@ impl Receivers {
         let slow = faults_active && rng.random_bool(0.03);
         let (min_ms, max_ms) = if slow { SLOW_LATENCY_MS } else { LATENCY_MS };
         let mut latency = || Duration::from_millis(rng.random_range(min_ms..max_ms));
-        let (request_latency, response_latency) = (latency(), latency());
-        let (request_lost, response_lost) =
-            (faults_active && rng.random_bool(0.03), faults_active && rng.random_bool(0.05));
+        let request_latency = latency();
+        let response_latency = latency();
+        let request_lost = faults_active && rng.random_bool(0.03);
+        let response_lost = faults_active && rng.random_bool(0.05);
         Transit { request_latency, response_latency, request_lost, response_lost }
     }
 
@@ -133,7 +134,8 @@ impl boomerang_callback::CallbackTransport for SimCallbackTransport {
         delivery: Delivery,
         timeout: Duration,
     ) -> BoxFuture<'static, Result<Bytes, Failure>> {
-        let (receivers, stopped) = (self.receivers.clone(), self.stopped.clone());
+        let receivers = self.receivers.clone();
+        let stopped = self.stopped.clone();
         let attempt = async move {
             if stopped.is_cancelled() {
                 return std::future::pending().await;

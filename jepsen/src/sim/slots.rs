@@ -71,7 +71,8 @@ impl SimMigrator {
     ) -> Result<T, String> {
         self.network_delay().await;
         let incarnation = self.world.current_leader(group).ok_or("shard has no leader")?;
-        let (groups, store) = (incarnation.groups.clone(), incarnation.store.clone());
+        let groups = incarnation.groups.clone();
+        let store = incarnation.store.clone();
         let local = LocalMigrator {
             groups,
             store,

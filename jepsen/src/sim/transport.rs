@@ -39,8 +39,8 @@ pub struct SimTransport {
 }
 
 pub fn caller(world: &Arc<World>) -> Caller<SimTransport> {
-    let (name, grants) =
-        ("flows".parse().expect("a valid name"), Grants::one(Role::Producer, OWNER.namespace));
+    let name = "flows".parse().expect("a valid name");
+    let grants = Grants::one(Role::Producer, OWNER.namespace);
     let identity = auth::caller::Caller::new(name, OWNER, &grants, [127, 0, 0, 1].into());
     let session = Arc::new(Session::internal(identity, None, ClientLimits::default()));
     let transport =

@@ -70,7 +70,8 @@ pub async fn run(world: &Arc<World>, whole_year: bool) {
     let caller = transport::caller(world);
     let mut tasks_by_due_time: BTreeMap<u64, Vec<(Token, String)>> = BTreeMap::new();
     for table in tables {
-        let (token, due_times) = (caller.new_token(), oracle::due_times(&table));
+        let token = caller.new_token();
+        let due_times = oracle::due_times(&table);
         let result = timeout(
             TIMEOUT,
             caller.retry_request(WorkflowCall::PutTimetable { token, table: Box::new(table) }),

@@ -62,7 +62,8 @@ pub(super) async fn record(
 }
 
 async fn list_tasks(admin: &Client) -> Result<Vec<TaskView>, ClientError> {
-    let (mut all, mut token) = (Vec::new(), String::new());
+    let mut all = Vec::new();
+    let mut token = String::new();
     loop {
         let page = admin.list(TaskFilter { limit: PAGE_SIZE, token, ..Default::default() }).await?;
         all.extend(page.tasks);

@@ -216,7 +216,8 @@ impl WorkloadProcess {
     /// Returns the client request that corresponds to [`Self::registration`], with a callback to a
     /// test receiver.
     fn request(&mut self, payload: Payload, attempts_max: u32) -> Request {
-        let (interval_ms, interval_max_ms) = (RETRY_INTERVAL_MS, RETRY_INTERVAL_MS_MAX);
+        let interval_ms = RETRY_INTERVAL_MS;
+        let interval_max_ms = RETRY_INTERVAL_MS_MAX;
         let retry = Retry { attempts_max, interval_ms, interval_max_ms, ..Retry::default() };
         let settings = TaskSettings {
             callback: Some(self.callback()),
@@ -276,7 +277,8 @@ impl Workloads {
             stop: CancellationToken::new(),
         });
         let mut rng = StdRng::seed_from_u64(settings.seed);
-        let (mut processes, next_process) = (JoinSet::new(), Arc::new(AtomicU32::new(0)));
+        let mut processes = JoinSet::new();
+        let next_process = Arc::new(AtomicU32::new(0));
         let count = total_process_count(&workloads);
         let pause =
             Duration::from_secs(1).mul_f64(f64::from(count) / f64::from(settings.rate.max(1)));

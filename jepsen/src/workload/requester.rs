@@ -161,7 +161,8 @@ impl Requester {
     /// Lists all of this client's tasks, recording the pages as one operation.
     pub async fn list(&self) {
         let pages = async {
-            let (mut tasks, mut token) = (Vec::new(), String::new());
+            let mut tasks = Vec::new();
+            let mut token = String::new();
             loop {
                 let filter = TaskFilter { limit: PAGE_SIZE, token, ..Default::default() };
                 let page = self.client.list(filter).await?;

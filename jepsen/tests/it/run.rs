@@ -173,7 +173,8 @@ const STORED_HISTORY: &str = r#"{"version":1,"began_ms":1000000,"seed":7,"settin
 #[test]
 fn stored_history_is_checked() {
     let dir = tempfile::tempdir().unwrap();
-    let (file, report) = (dir.path().join("history.jsonl"), dir.path().join("report"));
+    let file = dir.path().join("history.jsonl");
+    let report = dir.path().join("report");
     fs::write(&file, STORED_HISTORY).unwrap();
     let output = check(&file, &["--out", report.to_str().unwrap()]);
     assert!(

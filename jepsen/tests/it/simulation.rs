@@ -76,7 +76,8 @@ fn assert_reproducible(first: &Outcome) {
     let format_events = |outcome: &Outcome| {
         outcome.history.events.iter().map(|event| format!("{event:?}")).collect::<Vec<_>>()
     };
-    let (first, second) = (format_events(first), format_events(&run(seed, &Plan::from_seed(seed))));
+    let first = format_events(first);
+    let second = format_events(&run(seed, &Plan::from_seed(seed)));
     for number in 0..first.len().max(second.len()) {
         assert_eq!(
             first.get(number),

@@ -108,7 +108,8 @@ impl TlsFiles {
             Some(file) => file.authorities(&text(file)?),
             None => Ok(RootCertStore::empty()),
         };
-        let (callers, nodes) = (authorities(&self.callers_ca)?, authorities(&self.nodes_ca)?);
+        let callers = authorities(&self.callers_ca)?;
+        let nodes = authorities(&self.nodes_ca)?;
         if let (Some(callers_ca), Some(nodes_ca)) = (&self.callers_ca, &self.nodes_ca)
             && share_a_key(&callers, &nodes)
         {

@@ -382,7 +382,8 @@ mod tests {
 
     #[test]
     fn mismatched_ca_files_are_rejected() {
-        let (ours, theirs) = (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
+        let ours = tempfile::tempdir().unwrap();
+        let theirs = tempfile::tempdir().unwrap();
         for dir in [&ours, &theirs] {
             create(&options(dir.path(), &["a,127.0.0.1"])).unwrap();
         }

@@ -110,8 +110,9 @@ impl<T: Send + Sync + 'static> Reloader<T> {
                 _ = polls.tick() => false,
                 _ = hangups.recv() => true,
             };
-            let (files, build, previous_digest) =
-                (self.files.clone(), self.build, (!is_forced).then_some(self.digest));
+            let files = self.files.clone();
+            let build = self.build;
+            let previous_digest = (!is_forced).then_some(self.digest);
             let loaded =
                 tokio::task::spawn_blocking(move || Loaded::load(&files, build, previous_digest));
             let loaded = match loaded.await {
@@ -140,7 +141,9 @@ impl<T: Send + Sync + 'static> Reloader<T> {
 
     fn install(&mut self, Loaded { value, digest, validity }: Loaded<T>) {
         self.expires.set(to_gauge(validity.not_after));
-        (self.digest, self.validity, self.warned_at) = (digest, validity, None);
+        self.digest = digest;
+        self.validity = validity;
+        self.warned_at = None;
         self.value.send_replace(Arc::new(value));
         tracing::info!(cert = %self.files.cert, "certificates reloaded");
     }
@@ -153,7 +156,8 @@ impl<T: Send + Sync + 'static> Reloader<T> {
             return;
         }
         self.warned_at = Some(Instant::now());
-        let (cert, key) = (&self.files.cert, &self.files.key);
+        let cert = &self.files.cert;
+        let key = &self.files.key;
         match self.validity.not_after.checked_sub(now) {
             Some(remaining) => tracing::warn!(
                 %cert,

@@ -137,7 +137,8 @@ impl Producer {
         }
         let (sender, receiver) = watch::channel(None);
         lookups.insert(name.to_owned(), receiver.clone());
-        let (pool, name) = (self.pool.clone(), name.to_owned());
+        let pool = self.pool.clone();
+        let name = name.to_owned();
         let cache = Arc::downgrade(&self.lookups);
         tokio::spawn(async move {
             let look_up = async {

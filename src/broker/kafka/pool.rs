@@ -61,7 +61,8 @@ impl Pool {
     }
 
     pub async fn produce(&self, leader: &Address, record: Record) -> Result<(), PublishError> {
-        let (broker, record) = (self.broker(leader)?, Arc::new(record));
+        let broker = self.broker(leader)?;
+        let record = Arc::new(record);
         call(&broker.records, Arc::downgrade(&record)).await
     }
 
@@ -262,7 +263,8 @@ impl BrokerTask {
 
     fn fill_request(&mut self, first: (Weak<Record>, Reply<()>)) -> Vec<Pending> {
         let queued = iter::once(first).chain(iter::from_fn(|| self.records.try_recv().ok()));
-        let (mut request, mut bytes) = (Vec::new(), 0);
+        let mut request = Vec::new();
+        let mut bytes = 0;
         for pending in queued.take(QUEUE_LENGTH).filter_map(Pending::new) {
             bytes += protocol::max_record_size(&pending.record.message);
             request.push(pending);
@@ -297,7 +299,8 @@ impl BrokerTask {
                     finish(pending, code);
                 }
             }
-            let (mut first_halves, mut second_halves) = (Vec::new(), Vec::new());
+            let mut first_halves = Vec::new();
+            let mut second_halves = Vec::new();
             for (code, mut batch) in rejected.into_values() {
                 if batch.len() == 1 {
                     finish(batch.remove(0), code);

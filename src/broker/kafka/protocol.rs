@@ -116,8 +116,10 @@ pub fn read_metadata(response: &[u8], topic: &str) -> io::Result<Metadata> {
     }
     let mut brokers = BTreeMap::new();
     for _ in 0..count {
-        let (id, host, port, _rack) =
-            (reader.i32()?, reader.string()?, reader.i32()?, reader.string()?);
+        let id = reader.i32()?;
+        let host = reader.string()?;
+        let port = reader.i32()?;
+        let _rack = reader.string()?;
         let is_host = (1..=MAX_HOST_LENGTH).contains(&host.len())
             && host.bytes().all(|byte| byte.is_ascii_graphic());
         let (true, Ok(port)) = (is_host, u16::try_from(port)) else {
@@ -126,15 +128,21 @@ pub fn read_metadata(response: &[u8], topic: &str) -> io::Result<Metadata> {
         let host = host.trim_start_matches('[').trim_end_matches(']').to_owned();
         brokers.insert(id, Arc::new(Address { host, port }));
     }
-    let (_cluster_id, _controller_id, topics) = (reader.string()?, reader.i32()?, reader.length()?);
-    let (code, name, _is_internal) = (ErrorCode(reader.i16()?), reader.string()?, reader.take(1)?);
+    let _cluster_id = reader.string()?;
+    let _controller_id = reader.i32()?;
+    let topics = reader.length()?;
+    let code = ErrorCode(reader.i16()?);
+    let name = reader.string()?;
+    let _is_internal = reader.take(1)?;
     if topics != 1 || name != topic {
         return Err(malformed());
     }
     let mut partitions = Vec::new();
     for _ in 0..reader.length()? {
         // A partition's error code can refer to a follower, so only the leader ID matters.
-        let (_code, index, leader) = (reader.i16()?, reader.i32()?, reader.i32()?);
+        let _code = reader.i16()?;
+        let index = reader.i32()?;
+        let leader = reader.i32()?;
         for _replicas_then_in_sync_replicas in 0..2 {
             let count = reader.length()?;
             reader.take(4 * count)?;
@@ -181,8 +189,10 @@ pub fn read_produce(response: &[u8]) -> io::Result<HashMap<(&str, i32), ErrorCod
             return Err(malformed());
         }
         for _ in 0..reader.length()? {
-            let (partition, code, _offset, _time) =
-                (reader.i32()?, reader.i16()?, reader.i64()?, reader.i64()?);
+            let partition = reader.i32()?;
+            let code = reader.i16()?;
+            let _offset = reader.i64()?;
+            let _time = reader.i64()?;
             codes.insert((topic, partition), ErrorCode(code));
         }
     }
@@ -258,7 +268,8 @@ fn crc32c(data: &[u8]) -> u32 {
         let mut table = [0; 256];
         let mut index = 0;
         while index < 256 {
-            let (mut crc, mut bit) = (index as u32, 0);
+            let mut crc = index as u32;
+            let mut bit = 0;
             while bit < 8 {
                 crc = (crc >> 1) ^ ((crc & 1) * 0x82f6_3b78);
                 bit += 1;

@@ -56,7 +56,9 @@ impl Scram {
         let mut field = |prefix| {
             fields.next().and_then(|field| field.strip_prefix(prefix)).ok_or_else(malformed)
         };
-        let (nonce, salt, iterations) = (field("r=")?, field("s=")?, field("i=")?);
+        let nonce = field("r=")?;
+        let salt = field("s=")?;
+        let iterations = field("i=")?;
         if nonce.strip_prefix(&self.nonce).is_none_or(str::is_empty) {
             return Err(malformed());
         }

@@ -55,7 +55,8 @@ impl Connector for Cluster {
                 return Err("refused".into());
             }
             let (client, server) = tokio::io::duplex(1 << 16);
-            let (cluster, id) = (self.clone(), address.port);
+            let cluster = self.clone();
+            let id = address.port;
             self.state().open_connections += 1;
             tokio::spawn(async move {
                 cluster.serve(id, server).await;
@@ -77,7 +78,8 @@ impl Cluster {
 
     fn settings(&self, servers: &[u16], credentials: Credentials) -> Settings {
         let servers = servers.iter().map(|&port| Address { host: "broker".into(), port }).collect();
-        let (connector, quota) = (Arc::new(self.clone()), Arc::new(Quota::new(1000)));
+        let connector = Arc::new(self.clone());
+        let quota = Arc::new(Quota::new(1000));
         Settings { servers, tls: None, credentials, connector, quota }
     }
 
@@ -94,8 +96,9 @@ impl Cluster {
             stream.read_exact(&mut request).await.ok()?;
             sleep(LATENCY).await;
             let mut reader = Reader(&request);
-            let (key, _version, correlation_id) =
-                (reader.i16().ok()?, reader.i16().ok()?, reader.i32().ok()?);
+            let key = reader.i16().ok()?;
+            let _version = reader.i16().ok()?;
+            let correlation_id = reader.i32().ok()?;
             reader.string().ok()?;
             let fault = {
                 let mut state = self.state();
@@ -128,10 +131,12 @@ impl State {
                 request.take(12)?;
                 out.put_i32(1);
                 put_string(&mut out, request.string()?);
-                let (partitions, mut total) = (request.i32()?, 0);
+                let partitions = request.i32()?;
+                let mut total = 0;
                 out.put_i32(partitions);
                 for _ in 0..partitions {
-                    let (partition, length) = (request.i32()?, request.length()?);
+                    let partition = request.i32()?;
+                    let length = request.length()?;
                     let batch = request.take(length)?;
                     let count = Reader(&batch[57..]).i32()?;
                     total += count;
@@ -407,7 +412,8 @@ async fn publishers_share_the_connection_quota() {
     let cluster = Cluster::new(&[2]);
     let quota = Arc::new(Quota::new(2));
     let settings = Settings { quota, ..cluster.settings(&[1], Credentials::None) };
-    let (first, second) = (publisher(settings.clone()), publisher(settings));
+    let first = publisher(settings.clone());
+    let second = publisher(settings);
     first.publish(message("hello")).await.unwrap();
     let error = second.publish(message("hello")).await.unwrap_err();
     assert!(error.to_string().contains("limit of 2 broker connections"), "{error}");

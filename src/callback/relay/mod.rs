@@ -107,7 +107,8 @@ impl Callbacks {
     /// Sends another node's attempt, unless it cannot start before `start_by`. Dropping the future
     /// cancels the attempt.
     pub async fn send_for_peer(&self, attempt: &Attempt, start_by: Instant) -> RelayResult {
-        let (inner, callback) = (&self.inner, &attempt.delivery.policy.callback);
+        let inner = &self.inner;
+        let callback = &attempt.delivery.policy.callback;
         if callback.is_long_running() {
             return RelayResult::Unavailable;
         }

@@ -226,7 +226,8 @@ impl Router {
         // `CircuitOpen` does not count against the receiver's circuit breaker.
         let busy = || failed(FailureClass::CircuitOpen, "not sent: the relay node is busy");
         let no_lease = || failed(FailureClass::CircuitOpen, "not sent: the leader lost its lease");
-        let (policy, deadline) = (&attempt.delivery.policy, Instant::now() + WAIT_MAX);
+        let policy = &attempt.delivery.policy;
+        let deadline = Instant::now() + WAIT_MAX;
         while let Ok(Some(node)) = timeout_at(deadline, self.find_relay(destination, policy)).await
         {
             let reserve = self.budget.reserve(attempt.namespace, attempt.delivery.payload.len());
@@ -294,7 +295,8 @@ impl Router {
         let found = self.probe_peers(destination, policy, candidates).await;
         let mut state = route.state.lock();
         if found.is_some() {
-            (state.relay, state.relay_used_at) = (found, Some(Instant::now()));
+            state.relay = found;
+            state.relay_used_at = Some(Instant::now());
             self.ensure_monitored(&mut state, destination, policy);
         } else {
             state.search_failed_at = Some(Instant::now());
@@ -363,7 +365,8 @@ impl Router {
     }
 
     fn may_log(&self) -> bool {
-        let (mut limiter, now) = (self.log_limiter.lock(), Instant::now());
+        let mut limiter = self.log_limiter.lock();
+        let now = Instant::now();
         let has_token = limiter.wait(LOG_RATE, now).is_none();
         if has_token {
             limiter.take(LOG_RATE, now);

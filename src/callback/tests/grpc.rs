@@ -49,7 +49,8 @@ impl BoomerangCallback for Receiver {
 
 pub(super) async fn receiver() -> (SocketAddr, Receiver) {
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
-    let (address, receiver) = (listener.local_addr().unwrap(), Receiver::default());
+    let address = listener.local_addr().unwrap();
+    let receiver = Receiver::default();
     let connections = receiver.connections.clone();
     let incoming = futures::StreamExt::inspect(TcpIncoming::from(listener), move |_| {
         connections.fetch_add(1, Ordering::Relaxed);
@@ -196,8 +197,8 @@ async fn invalid_grpc_response_fails_without_panic() {
 async fn untrusted_certificate_fails_as_unreachable() {
     let router = Routes::new(BoomerangCallbackServer::new(Receiver::default())).into_axum_router();
     let (port, roots) = serve_tls(router, &[b"h2"]).await;
-    let (trusted_url, wrong_name_url) =
-        (format!("https://localhost:{port}"), format!("https://127.0.0.1:{port}"));
+    let trusted_url = format!("https://localhost:{port}");
+    let wrong_name_url = format!("https://127.0.0.1:{port}");
     let trusting_root = callbacks_with_trust(settings(), TrustStore::from_roots(roots));
     deliver_once(&trusting_root, &grpc(&trusted_url)).await.unwrap();
     let result = deliver_once(&trusting_root, &grpc(&wrong_name_url)).await;

@@ -28,8 +28,9 @@ async fn counting_server_on(ip: &str) -> (u16, Arc<AtomicUsize>) {
             break (tcp, udp);
         }
     };
-    let (port, connections, datagrams) =
-        (tcp.local_addr().unwrap().port(), count.clone(), count.clone());
+    let port = tcp.local_addr().unwrap().port();
+    let connections = count.clone();
+    let datagrams = count.clone();
     tokio::spawn(async move {
         while tcp.accept().await.is_ok() {
             connections.fetch_add(1, Ordering::Relaxed);

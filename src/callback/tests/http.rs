@@ -43,7 +43,8 @@ fn router(
 ) -> (Router, mpsc::UnboundedReceiver<RecordedRequest>) {
     let (sender, recorded) = mpsc::unbounded_channel();
     let router = Router::new().fallback(move |request: Request| {
-        let (respond, sender) = (respond.clone(), sender.clone());
+        let respond = respond.clone();
+        let sender = sender.clone();
         async move {
             let (parts, body) = request.into_parts();
             let recorded = RecordedRequest {
@@ -216,8 +217,8 @@ async fn signature_verifies_and_id_is_stable_across_attempts() {
             };
             attempt(&callbacks, retry).await.unwrap();
             let recorded = recorded.recv().await.unwrap();
-            let (id, timestamp) =
-                (recorded.header("webhook-id"), recorded.header("webhook-timestamp"));
+            let id = recorded.header("webhook-id");
+            let timestamp = recorded.header("webhook-timestamp");
             let mut message = format!("{id}.{timestamp}.").into_bytes();
             message.extend_from_slice(&recorded.body);
             let expected =
@@ -243,7 +244,8 @@ async fn each_secret_adds_a_signature() {
     };
     deliver_once(&callbacks, &callback_with(&format!("http://{address}/"), options)).await.unwrap();
     let recorded = recorded.recv().await.unwrap();
-    let (id, timestamp) = (recorded.header("webhook-id"), recorded.header("webhook-timestamp"));
+    let id = recorded.header("webhook-id");
+    let timestamp = recorded.header("webhook-timestamp");
     let message = format!("{id}.{timestamp}.payload 1");
     let [new, old] = ["new", "old"].map(|key| {
         base64::engine::general_purpose::STANDARD.encode(hmac(key.as_bytes(), message.as_bytes()))

@@ -9,8 +9,10 @@ use crate::test_util::serve_tls;
 
 /// Makes one attempt that is due now, and returns the lateness that it recorded.
 async fn measure(callbacks: &Callbacks, callback: Callback, payload: &'static str) -> Histogram {
-    let (metrics, clock) = (Arc::new(Metrics::new()), SystemClock::new());
-    let (owner, due_us) = (Owner::whole_namespace(NamespaceId::DEFAULT), clock.now_us());
+    let metrics = Arc::new(Metrics::new());
+    let clock = SystemClock::new();
+    let owner = Owner::whole_namespace(NamespaceId::DEFAULT);
+    let due_us = clock.now_us();
     let lateness = LatenessTimer::new(metrics.clone(), Arc::new(clock), owner, due_us);
     let permit = callbacks
         .admit(&callback, waiting_attempt(0))

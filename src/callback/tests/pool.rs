@@ -29,7 +29,8 @@ fn router(concurrency: usize) -> Router {
 /// Forwards connections to `port`. Returns its own port and the number of connections so far.
 async fn counting_proxy(port: u16) -> (u16, Arc<AtomicUsize>) {
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
-    let (own_port, count) = (listener.local_addr().unwrap().port(), Arc::<AtomicUsize>::default());
+    let own_port = listener.local_addr().unwrap().port();
+    let count = Arc::<AtomicUsize>::default();
     let connections = count.clone();
     tokio::spawn(async move {
         while let Ok((mut client, _)) = listener.accept().await {

@@ -137,8 +137,11 @@ fn random_events_never_lose_reorder_or_duplicate_attempts() {
         let mut rng = seed.rng();
         let limit = rng.random_range(1..20);
         let cool_downs = CoolDowns { min: 50 * MS, max: 400 * MS };
-        let (limiter, now) = (DestinationLimiter::new(limit, cool_downs), Instant::now());
-        let (in_flight, wait_queue, notified) = (BTreeMap::new(), VecDeque::new(), HashSet::new());
+        let limiter = DestinationLimiter::new(limit, cool_downs);
+        let now = Instant::now();
+        let in_flight = BTreeMap::new();
+        let wait_queue = VecDeque::new();
+        let notified = HashSet::new();
         let unstarted = VecDeque::new();
         let mut sim = Simulation {
             rng,
@@ -253,13 +256,14 @@ async fn concurrent_admission_loses_no_attempts() {
     let (sender, mut receiver) = mpsc::unbounded_channel();
     callbacks.set_listener(Arc::new(DroppingListener { sender: sender.clone() }));
     let target = callback("tcp://h:1");
-    let (destination_is_up, in_flight) =
-        (Arc::new(AtomicBool::new(true)), Arc::new(AtomicUsize::new(0)));
+    let destination_is_up = Arc::new(AtomicBool::new(true));
+    let in_flight = Arc::new(AtomicUsize::new(0));
     let seed = seed::one();
     let mut parent_rng = seed.rng();
     let mut spawn_attempt = move |target: Callback, mut permit: Permit| {
-        let (destination_is_up, in_flight, mut rng) =
-            (destination_is_up.clone(), in_flight.clone(), parent_rng.fork());
+        let destination_is_up = destination_is_up.clone();
+        let in_flight = in_flight.clone();
+        let mut rng = parent_rng.fork();
         tokio::spawn(async move {
             assert!(
                 in_flight.fetch_add(1, Ordering::SeqCst) < LIMIT,
@@ -286,7 +290,9 @@ async fn concurrent_admission_loses_no_attempts() {
         })
     };
     for worker in 0..WORKERS {
-        let (callbacks, target, sender) = (callbacks.clone(), target.clone(), sender.clone());
+        let callbacks = callbacks.clone();
+        let target = target.clone();
+        let sender = sender.clone();
         tokio::spawn(async move {
             for number in 0..ATTEMPTS {
                 let waiting = waiting_attempt(worker * ATTEMPTS + number);
@@ -551,7 +557,8 @@ async fn one_client_cannot_use_all_node_capacity() {
 #[tokio::test]
 async fn retargeted_attempt_does_not_affect_original_breaker() {
     let callbacks = loopback_callbacks(settings());
-    let (first, second) = (callback("tcp://h:1"), callback("tcp://h:2"));
+    let first = callback("tcp://h:1");
+    let second = callback("tcp://h:2");
     for _ in 0..20 {
         let mut permit =
             callbacks.admit(&first, waiting_attempt(0)).expect("the breaker should stay closed");
@@ -582,7 +589,8 @@ async fn idle_destinations_are_evicted() {
 async fn deliver_all(callbacks: &Callbacks, target: &Callback, count: u64) -> usize {
     let attempts = (0..count).filter_map(|number| {
         let permit = callbacks.admit(target, waiting_attempt(number))?;
-        let (callbacks, delivery) = (callbacks.clone(), delivery(target.clone(), number));
+        let callbacks = callbacks.clone();
+        let delivery = delivery(target.clone(), number);
         Some(tokio::spawn(async move { callbacks.deliver(permit, delivery).await }))
     });
     let results = futures::future::join_all(attempts.collect::<Vec<_>>()).await;
@@ -605,7 +613,8 @@ async fn hanging_receiver_does_not_delay_other_destinations() {
 
     let unresponsive = callback(&format!("http://{}/x", silent_server().await));
     let hanging_deliveries = tokio::spawn({
-        let (callbacks, unresponsive) = (callbacks.clone(), unresponsive.clone());
+        let callbacks = callbacks.clone();
+        let unresponsive = unresponsive.clone();
         async move { deliver_all(&callbacks, &unresponsive, 4 * limit).await }
     });
     while callbacks.counts().waiting < 3 * limit as usize {

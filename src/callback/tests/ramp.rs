@@ -64,7 +64,8 @@ async fn burst_to_many_hosts_shares_connections() {
 
 #[test]
 fn limit_doubles_only_while_receiver_does_not_respond() {
-    let (mut ramp, start) = (Ramp::default(), Instant::now());
+    let mut ramp = Ramp::default();
+    let start = Instant::now();
     let limit_at = |ramp: &mut Ramp, seconds: u32| {
         ramp.update(10, 256, start + STALL_TIMEOUT * seconds, || false);
         ramp.limit()

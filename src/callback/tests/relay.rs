@@ -256,7 +256,8 @@ async fn attempts_lost_on_pooled_connection_do_not_hold_back_relayed_ones() {
     let target = callback("grpc://h:1");
     // More than the in-flight limit of a relayed destination.
     for _ in 0..300 {
-        let (leader, target) = (leader.clone(), target.clone());
+        let leader = leader.clone();
+        let target = target.clone();
         tokio::spawn(async move { deliver_once(&leader, &target).await });
     }
     sleep(8 * SECOND).await;
@@ -308,7 +309,8 @@ async fn leader_without_lease_does_not_relay() {
 #[tokio::test(start_paused = true)]
 async fn relay_rejects_late_requests_and_jobs_and_never_relays_again() {
     let (relay, network, peers) = cluster(Link::Up, [Link::Up; 2]);
-    let (webhook, job) = (relayed_attempt("http://h:1/"), relayed_attempt("queue://mail"));
+    let webhook = relayed_attempt("http://h:1/");
+    let job = relayed_attempt("queue://mail");
     assert_eq!(relay.send_for_peer(&webhook, Instant::now()).await, RelayResult::Busy);
     assert_eq!(relay.send_for_peer(&job, start_by()).await, RelayResult::Unavailable);
     network.set(Link::Refusing);
@@ -326,7 +328,8 @@ async fn one_namespace_cannot_use_up_the_relay() {
         let mut hanging = small.clone();
         hanging.delivery.payload = vec![0_u8; payload_bytes].into();
         for _ in 0..count {
-            let (relay, hanging) = (relay.clone(), hanging.clone());
+            let relay = relay.clone();
+            let hanging = hanging.clone();
             tokio::spawn(async move { relay.send_for_peer(&hanging, start_by()).await });
         }
         sleep(SECOND).await;
@@ -365,7 +368,8 @@ async fn tcp_attempts_that_wait_for_a_connection_share_its_failure() {
     let socket = tokio::net::TcpSocket::new_v4().unwrap();
     socket.bind("127.0.0.1:0".parse().unwrap()).unwrap();
     let listener = socket.listen(1).unwrap();
-    let (address, mut backlog) = (listener.local_addr().unwrap(), Vec::new());
+    let address = listener.local_addr().unwrap();
+    let mut backlog = Vec::new();
     while let Ok(stream) = std::net::TcpStream::connect_timeout(&address, SECOND / 2) {
         backlog.push(stream);
     }
@@ -413,8 +417,8 @@ async fn blocked_address_bad_certificate_and_redirect_are_not_relayed() {
 async fn relay_applies_its_own_address_guard() {
     let address = silent_server().await;
     let guard = AddressGuard::new(Vec::new(), Arc::new(()));
-    let (open, closed) =
-        (loopback_callbacks(settings()), Callbacks::new(settings(), guard, Arc::default()));
+    let open = loopback_callbacks(settings());
+    let closed = Callbacks::new(settings(), guard, Arc::default());
     for scheme in ["tcp", "grpc", "http", "udp"] {
         let attempt = relayed_attempt(&format!("{scheme}://{address}"));
         let target = ProbeTarget::new(&attempt.delivery.policy.callback);

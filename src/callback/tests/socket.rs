@@ -27,10 +27,8 @@ async fn idle_connections_leave_sockets_for_new_attempts() {
     let mut attempts = Vec::new();
     for number in 0..3 {
         let target = callback(&format!("http://{}/", silent_server().await));
-        let (callbacks, waiting) = (
-            callbacks.clone(),
-            WaitingAttempt { client: ClientNumber(number), ..waiting_attempt(number) },
-        );
+        let callbacks = callbacks.clone();
+        let waiting = WaitingAttempt { client: ClientNumber(number), ..waiting_attempt(number) };
         attempts
             .push(async move { attempt_as(&callbacks, waiting, delivery(target, number)).await });
     }
@@ -51,7 +49,8 @@ async fn socket_exhaustion_fails_attempt_without_opening_breaker() {
     let target = callback(&format!("tcp://{}", hanging_listener.local_addr().unwrap()));
     let mut hanging_attempts = Vec::new();
     for _ in 0..2 {
-        let (callbacks, target) = (callbacks.clone(), target.clone());
+        let callbacks = callbacks.clone();
+        let target = target.clone();
         let attempt = tokio::spawn(async move { deliver_once(&callbacks, &target).await });
         hanging_attempts.push((attempt, hanging_listener.accept().await.unwrap()));
     }

@@ -32,11 +32,12 @@ enum ReceiverAction {
 async fn receiver(action: impl Fn(usize) -> ReceiverAction + Send + Sync + 'static) -> Callback {
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let address = listener.local_addr().unwrap();
-    let (action, connections) = (Arc::new(action), AtomicUsize::new(0));
+    let action = Arc::new(action);
+    let connections = AtomicUsize::new(0);
     tokio::spawn(async move {
         while let Ok((stream, _)) = listener.accept().await {
-            let (action, connection) =
-                (action.clone(), connections.fetch_add(1, Ordering::Relaxed));
+            let action = action.clone();
+            let connection = connections.fetch_add(1, Ordering::Relaxed);
             tokio::spawn(async move {
                 let mut frames = Framed::new(stream, frame_codec(FRAME_BYTES_MAX));
                 while let Some(Ok(frame)) = frames.next().await {
@@ -103,8 +104,8 @@ async fn closing_idle_connections_cannot_deadlock_with_first_response() {
 
 #[tokio::test]
 async fn responses_and_errors_are_classified() {
-    let (callbacks, short_timeout_callbacks) =
-        (loopback_callbacks(settings()), loopback_callbacks(short_timeout_settings()));
+    let callbacks = loopback_callbacks(settings());
+    let short_timeout_callbacks = loopback_callbacks(short_timeout_settings());
     let endpoint_of = |callback: &Callback| callback.endpoint.to_string();
     for action in [ReceiverAction::Respond(Status::Ok, ""), ReceiverAction::RespondWithoutId] {
         let target = receiver(move |_| action).await;

@@ -108,7 +108,8 @@ async fn responses_match_attempts_and_third_parties_are_ignored() {
     let target = acknowledged_callback(socket.local_addr().unwrap());
     let attempts: Vec<_> = (0..50)
         .map(|number| {
-            let (callbacks, delivery) = (callbacks.clone(), delivery(target.clone(), number));
+            let callbacks = callbacks.clone();
+            let delivery = delivery(target.clone(), number);
             tokio::spawn(async move { attempt(&callbacks, delivery).await })
         })
         .collect();

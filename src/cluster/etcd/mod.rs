@@ -291,7 +291,8 @@ async fn watch_once(
         with_timeout(client.get(link.keys.prefix(), Some(GetOptions::new().with_prefix()))).await?;
     let mut view = View::default();
     for kv in response.kvs() {
-        let (create_revision, mod_revision) = (kv.create_revision(), kv.mod_revision());
+        let create_revision = kv.create_revision();
+        let mod_revision = kv.mod_revision();
         view.apply(
             &link.keys,
             &KeyChange { key: kv.key(), value: Some(kv.value()), create_revision, mod_revision },
@@ -329,7 +330,8 @@ async fn watch_once(
         for event in message.events() {
             let Some(kv) = event.kv() else { continue };
             let value = (event.event_type() == EventType::Put).then(|| kv.value());
-            let (create_revision, mod_revision) = (kv.create_revision(), kv.mod_revision());
+            let create_revision = kv.create_revision();
+            let mod_revision = kv.mod_revision();
             view.apply(
                 &link.keys,
                 &KeyChange { key: kv.key(), value, create_revision, mod_revision },
@@ -417,7 +419,8 @@ pub async fn sync_placement(
         let mut updated_cache = cached.clone();
         updated_cache.update(&view);
         if updated_cache != cached {
-            let (path, stored) = (data_dir.join(CACHE_FILE), updated_cache.clone());
+            let path = data_dir.join(CACHE_FILE);
+            let stored = updated_cache.clone();
             let written = blocking::spawn(move || files::write(&path, &stored)).await;
             // Persist first. Otherwise the node could remove a replica, restart, and find that
             // replica still assigned in the cached table.
@@ -686,9 +689,11 @@ mod tests {
 
     #[tokio::test]
     async fn removed_node_stops_without_applying_new_rows() {
-        let (dir, store) = (tempfile::tempdir().unwrap(), MemoryDisk::default().open());
+        let dir = tempfile::tempdir().unwrap();
+        let store = MemoryDisk::default().open();
         let (writer, _syncer) = Writer::manual(store.clone());
-        let (network, clock) = (PeerNetwork::single_node("test", 2), Arc::new(SystemClock::new()));
+        let network = PeerNetwork::single_node("test", 2);
+        let clock = Arc::new(SystemClock::new());
         let leader_state = LeaderState::new(store.clone(), clock, DispatchSettings::default(), 1);
         let lineage = Lineage::load(writer.clone()).unwrap();
         let groups = Box::pin(Groups::start(GroupsDeps {
@@ -704,12 +709,14 @@ mod tests {
         let cluster = Cluster::new(groups.await.unwrap(), network, leader_state, lineage);
         cluster.removed_stores().load(dir.path()).await.unwrap();
 
-        let (mut view, store_id) = (view_with_rows(9, 1), cluster.lineage().store_id());
+        let mut view = view_with_rows(9, 1);
+        let store_id = cluster.lineage().store_id();
         view.removed_stores.insert(store_id);
         view.cluster_id = Some(ClusterId(7));
         cluster.network().identity().set_cluster_id(ClusterId(7));
         let (_, views) = watch::channel(Arc::new(view));
-        let (cached, data_dir) = (CachedPlacement::default(), dir.path().to_owned());
+        let cached = CachedPlacement::default();
+        let data_dir = dir.path().to_owned();
         sync_placement(cached, views, cluster.clone(), data_dir).await;
         assert!(cluster.table().borrow().is_empty(), "the rows should not be applied");
         let reason = cluster.groups().failed().now_or_never();

@@ -22,8 +22,10 @@ impl EtcdSession {
         let response = with_timeout(self.client.get(self.keys.prefix(), options)).await?;
         let mut view = View::default();
         for kv in response.kvs() {
-            let (key, value) = (kv.key(), Some(kv.value()));
-            let (create_revision, mod_revision) = (kv.create_revision(), kv.mod_revision());
+            let key = kv.key();
+            let value = Some(kv.value());
+            let create_revision = kv.create_revision();
+            let mod_revision = kv.mod_revision();
             view.apply(&self.keys, &KeyChange { key, value, create_revision, mod_revision });
         }
         Ok(view)

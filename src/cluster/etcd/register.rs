@@ -363,7 +363,8 @@ impl Registrant {
             });
         }
         if config.replicas != self.replicas {
-            let (cluster, configured) = (config.replicas, self.replicas);
+            let cluster = config.replicas;
+            let configured = self.replicas;
             tracing::warn!(
                 cluster,
                 configured,
@@ -425,7 +426,8 @@ impl Registrant {
 
     /// Whether this data directory may take the node ID over from one that is gone.
     async fn may_take_over(&self, client: &mut Client, is_first: bool) -> Result<bool, EtcdError> {
-        let (node_id, rows) = (self.local_node.node_id, self.read_rows(client).await?);
+        let node_id = self.local_node.node_id;
+        let rows = self.read_rows(client).await?;
         if !is_first {
             let table = self.cluster.table().borrow().clone();
             let stored = self.cluster.groups().stored_replicas();
@@ -559,7 +561,8 @@ mod tests {
 
     #[test]
     fn only_replica_that_was_not_replaced_is_current() {
-        let (local_rows, stored) = (table(2, 4, 40), BTreeMap::from([(GroupId(1), 4)]));
+        let local_rows = table(2, 4, 40);
+        let stored = BTreeMap::from([(GroupId(1), 4)]);
         for (case, etcd_rows, expected) in [
             ("unchanged", table(2, 4, 40), true),
             ("replaced", table(3, 5, 50), false),

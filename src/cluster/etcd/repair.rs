@@ -39,7 +39,8 @@ impl EtcdControl {
         clock: &dyn Clock,
         local_obstacle: Option<String>,
     ) -> Result<Option<String>, EtcdError> {
-        let (node_id, key) = (self.cluster.node_id(), self.link.keys.repair());
+        let node_id = self.cluster.node_id();
+        let key = self.link.keys.repair();
         self.cluster.set_avoids_leadership(true);
         let mut client = self.link.connect().await?;
         let response = with_timeout(client.get(key.clone(), None)).await?;

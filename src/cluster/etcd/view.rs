@@ -210,7 +210,8 @@ impl View {
     /// Records the current time for nodes that have just gone down, and clears the nodes that are
     /// up again.
     pub fn update_down_nodes(&mut self) {
-        let (since, since_ms) = (Instant::now(), wall_ms());
+        let since = Instant::now();
+        let since_ms = wall_ms();
         let down_nodes: BTreeSet<u64> =
             self.ids.keys().filter(|node| !self.nodes.contains_key(node)).copied().collect();
         self.down.retain(|node, _| down_nodes.contains(node));

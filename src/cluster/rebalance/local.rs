@@ -208,8 +208,11 @@ fn read_page(
 ) -> Result<RowPage, StoreError> {
     let (first, _) = Key::group_range(group);
     let from = if after.is_empty() { first } else { first.join(after).join(&[0]) };
-    let (mut page, mut policies) = (RowPage::default(), BTreeSet::<PolicyId>::new());
-    let (mut scanned_rows, mut scanned_bytes, mut bytes) = (0, 0, 0);
+    let mut page = RowPage::default();
+    let mut policies = BTreeSet::<PolicyId>::new();
+    let mut scanned_rows = 0;
+    let mut scanned_bytes = 0;
+    let mut bytes = 0;
     let mut decode_error = None;
     let is_full = Cell::new(false);
     let mut visit = |(key, value): BorrowedRow<'_>| {
@@ -274,7 +277,8 @@ mod tests {
 
     #[test]
     fn pages_contain_exactly_the_requested_slots() {
-        let (store, group) = (MemoryDisk::default().open(), GroupId(1));
+        let store = MemoryDisk::default().open();
+        let group = GroupId(1);
         let mut expected_keys = Vec::new();
         let requested_slots: SlotSet = [2, 3, 7].map(Slot).into_iter().collect();
         for slot in (0..9).map(Slot) {
@@ -293,7 +297,9 @@ mod tests {
             }
         }
         expected_keys.sort();
-        let (mut found_keys, mut after, mut pages) = (Vec::new(), Bytes::new(), 0);
+        let mut found_keys = Vec::new();
+        let mut after = Bytes::new();
+        let mut pages = 0;
         loop {
             let page = read_page(&store, group, &requested_slots, &after, false).unwrap();
             found_keys.extend(page.rows.into_iter().map(|(key, _)| key.to_vec()));

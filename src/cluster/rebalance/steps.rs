@@ -73,7 +73,8 @@ pub async fn transfer_slots(
     slot_move: &SlotMove,
 ) -> Result<(), String> {
     let SlotMove { slots, from, to } = slot_move;
-    let (from, to) = (GroupId::of_shard(*from), GroupId::of_shard(*to));
+    let from = GroupId::of_shard(*from);
+    let to = GroupId::of_shard(*to);
     let step = |step| Migration { number: migration_id, initial_shards, step };
     // `term: 0` is a placeholder. The source shard's leader fills in its own term.
     let release_outcome =

@@ -161,7 +161,8 @@ impl Coordinator {
         }
         // The system shard comes last, so that no slot migration resumes before then.
         for (group, replica, rebuild) in revivals.into_iter().rev() {
-            let (node, term_above) = (rebuild.node_id, plan.highest_term);
+            let node = rebuild.node_id;
+            let term_above = plan.highest_term;
             self.execute(node, &Step::Revive { group, replica, term_above, rebuild }).await?;
             tracing::info!(shard = %group, node, "shard rebuilt");
         }

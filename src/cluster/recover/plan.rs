@@ -347,7 +347,8 @@ impl Plan {
             |shard: ShardId| owned[&GroupId::of_shard(shard)].last_migration == latest;
         for (&group, row) in owned {
             let Some(shard) = group.shard() else { continue };
-            let (mut expected, mut number) = (slots.owned_by(shard), latest);
+            let mut expected = slots.owned_by(shard);
+            let mut number = latest;
             if let Some(SlotMove { slots: moving, from, to }) = pending.map(|row| &row.slot_move) {
                 if shard == *from && (has_finished(*from) || has_finished(*to)) {
                     expected.remove(moving);
@@ -642,7 +643,9 @@ mod tests {
     /// The system shard has Begin, Commit and End, the source has Release, and the target has
     /// Import and Acquire.
     fn migrating(system: u8, source: u8, target: u8) -> Survey {
-        let (from, to, mut slots) = (ShardId(0), ShardId(1), Slots::even(2));
+        let from = ShardId(0);
+        let to = ShardId(1);
+        let mut slots = Slots::even(2);
         if system >= 2 {
             slots = slots.reassigned(&moving(), to);
         }
@@ -653,7 +656,8 @@ mod tests {
                 .then_some(MigrationRow { slot_move, transferred: system == 2 }),
             ..SlotsRow::initial(&slots, 2)
         };
-        let (mut first, mut second) = (owned_slots(None, FIRST, 2), owned_slots(None, SECOND, 2));
+        let mut first = owned_slots(None, FIRST, 2);
+        let mut second = owned_slots(None, SECOND, 2);
         if source >= 1 {
             first.slots.remove(&moving());
             first.last_migration = 1;

@@ -76,7 +76,8 @@ mod tests {
 
     #[tokio::test]
     async fn removed_stores_survive_restart() {
-        let (dir, removed) = (tempfile::tempdir().unwrap(), RemovedStores::default());
+        let dir = tempfile::tempdir().unwrap();
+        let removed = RemovedStores::default();
         removed.load(dir.path()).await.unwrap();
         removed.save().await.unwrap();
         assert!(!dir.path().join(REMOVED_FILE).exists(), "an empty set should need no file");

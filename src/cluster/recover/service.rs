@@ -91,7 +91,8 @@ impl RecoveryService {
     }
 
     async fn survey(&self) -> Result<NodeSurvey, Status> {
-        let (cluster, groups) = (&self.cluster, self.cluster.groups().clone());
+        let cluster = &self.cluster;
+        let groups = self.cluster.groups().clone();
         let replicas = blocking::spawn(move || survey(&groups)).await.map_err(internal)?;
         let table = cluster.table().borrow().clone();
         Ok(NodeSurvey {
@@ -109,7 +110,8 @@ impl RecoveryService {
     }
 
     async fn stop(&self, ids: &BTreeSet<GroupId>, removed_stores: &[u64]) -> Result<(), Status> {
-        let (cluster, groups) = (&self.cluster, self.cluster.groups());
+        let cluster = &self.cluster;
+        let groups = self.cluster.groups();
         // Followers cannot tell, because a leader without a quorum keeps sending heartbeats.
         for group in groups.all() {
             if ids.contains(&group.id) && group.leads(Duration::ZERO).is_some() {
@@ -136,7 +138,8 @@ impl RecoveryService {
         term_above: u64,
         rebuild: Rebuild,
     ) -> Result<(), Status> {
-        let (cluster, initial_shards) = (&self.cluster, self.initial_shards);
+        let cluster = &self.cluster;
+        let initial_shards = self.initial_shards;
         // Under the old row, the new leader would add the old replicas back.
         let table = cluster.table().borrow().clone();
         let assigned = table.get(&group).and_then(|row| row.replica_on(cluster.node_id()));

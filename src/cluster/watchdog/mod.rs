@@ -169,7 +169,8 @@ struct Sampler {
 
 impl Sampler {
     fn sample(&mut self, writer: &Writer, leader_state: &LeaderState, elapsed: Duration) -> Sample {
-        let (store, dispatch) = (writer.store().activity(), leader_state.activity());
+        let store = writer.store().activity();
+        let dispatch = leader_state.activity();
         let write = self.writes.sample(&store.writes, elapsed);
         let is_ingesting = !self.ingests.sample(&store.ingests, elapsed).is_zero();
         // The excuse outlasts the throttling, because the write needs a moment to finish after it.
@@ -257,8 +258,10 @@ pub(crate) async fn run(
     leader_state: Arc<LeaderState>,
     metrics: Arc<Metrics>,
 ) {
-    let (mut sampler, mut tracker) = (Sampler::default(), StallTracker::default());
-    let (mut since_sync, mut sampled_at) = (ProgressTimer::default(), Instant::now());
+    let mut sampler = Sampler::default();
+    let mut tracker = StallTracker::default();
+    let mut since_sync = ProgressTimer::default();
+    let mut sampled_at = Instant::now();
     let mut was_responding = false;
     let failover = cluster.network().failover_timeout();
     let fast_polling = failover.extend(FAST_POLLING.start)..failover.extend(FAST_POLLING.end);

@@ -38,7 +38,8 @@ const SECOND: Duration = Duration::from_secs(1);
 
 #[test]
 fn overload_is_not_a_stall() {
-    let (idle, long) = (Sample::default(), STALL_TIMEOUT);
+    let idle = Sample::default();
+    let long = STALL_TIMEOUT;
     for (sample, expected) in [
         (idle, None),
         (Sample { sync: SECOND, write: SECOND, dispatcher: SECOND, ..idle }, None),
@@ -137,7 +138,8 @@ impl TestNode {
         receiver: Arc<Receiver>,
         dispatch_runtime: Handle,
     ) -> Self {
-        let (store, metrics) = (MemoryDisk::default().open(), Arc::new(Metrics::new()));
+        let store = MemoryDisk::default().open();
+        let metrics = Arc::new(Metrics::new());
         let (writer, syncer) = Writer::manual(store.clone());
         let (sync_latency, latencies) = watch::channel(Some(Duration::ZERO));
         let mut tasks = JoinSet::new();
@@ -305,7 +307,8 @@ async fn stuck_dispatcher_gives_up_its_shard() {
 #[tokio::test(start_paused = true)]
 async fn hung_disk_moves_leadership_until_the_node_has_recovered() {
     let cluster = TestCluster::start().await;
-    let (leader, other) = (cluster.node(LEADER), cluster.node(1));
+    let leader = cluster.node(LEADER);
+    let other = cluster.node(1);
     leader.sync_latency.send_replace(None);
     leader.register(0).await.unwrap();
     until("another node leads", LATENESS_MAX, || {
@@ -346,7 +349,8 @@ async fn hung_read_moves_leadership_unless_the_fault_is_injected() {
 #[tokio::test(start_paused = true)]
 async fn slow_disks_and_receivers_move_nothing() {
     let cluster = TestCluster::start().await;
-    let (leader, terms) = (cluster.node(LEADER), cluster.terms());
+    let leader = cluster.node(LEADER);
+    let terms = cluster.terms();
     cluster.receiver.latency_ms.store(8_000, Ordering::Relaxed);
     for node in cluster.nodes.values() {
         node.sync_latency.send_replace(Some(SECOND / 2));
@@ -371,7 +375,8 @@ async fn slow_disks_and_receivers_move_nothing() {
 #[tokio::test(start_paused = true)]
 async fn stall_of_shared_storage_keeps_the_leaders() {
     let cluster = TestCluster::start().await;
-    let (leader, terms) = (cluster.node(LEADER), cluster.terms());
+    let leader = cluster.node(LEADER);
+    let terms = cluster.terms();
     for node in cluster.nodes.values() {
         node.sync_latency.send_replace(None);
     }
@@ -397,7 +402,8 @@ async fn stall_of_shared_storage_keeps_the_leaders() {
 #[tokio::test(start_paused = true)]
 async fn stalled_node_keeps_leading_without_a_healthy_quorum() {
     let cluster = TestCluster::start().await;
-    let (leader, terms) = (cluster.node(LEADER), cluster.terms());
+    let leader = cluster.node(LEADER);
+    let terms = cluster.terms();
     cluster.node(3).cluster().set_stopping();
     let read = leader.store.activity().reads.begin();
     sleep(LATENESS_MAX).await;
@@ -419,8 +425,8 @@ async fn leadership_is_not_transferred_to_unhealthy_nodes() {
     cluster.node(1).parts.groups.set_disk(true, false);
     cluster.node(3).cluster().set_stopping();
     sleep(SECOND * 2).await;
-    let (group, unhealthy) =
-        (leader.parts.groups.get(SHARD).unwrap(), leader.cluster().unhealthy_nodes());
+    let group = leader.parts.groups.get(SHARD).unwrap();
+    let unhealthy = leader.cluster().unhealthy_nodes();
     let result = transfer_leadership(&leader.parts.leader_state, &group, None, &unhealthy).await;
     assert!(matches!(result, Err(LeaderTransferError::NoTarget(_))), "{result:?}");
     assert!(leader.leads(SHARD));
@@ -429,7 +435,8 @@ async fn leadership_is_not_transferred_to_unhealthy_nodes() {
 #[tokio::test(start_paused = true)]
 async fn node_avoids_leadership_until_undone() {
     let cluster = TestCluster::start().await;
-    let (leader, other) = (cluster.node(LEADER), cluster.node(1));
+    let leader = cluster.node(LEADER);
+    let other = cluster.node(1);
     nodes::avoid_leadership(other.cluster(), LEADER, true).await.unwrap();
     until("the next voter leads", SECOND * 2, || cluster.node(3).leads(SHARD)).await;
     sleep(SECOND * 8).await;

@@ -197,7 +197,8 @@ impl Account {
             self.queue.len() - 1
         });
         let share = &mut self.queue[position];
-        (share.demand, share.requested_at) = (demand, now);
+        share.demand = demand;
+        share.requested_at = now;
         position
     }
 
@@ -213,7 +214,8 @@ impl Account {
         let mut left = limit;
         for (index, smallest) in ascending.into_iter().enumerate() {
             let nodes = u32::try_from(needs.len() - index).unwrap_or(u32::MAX);
-            let (level, remainder) = (left / nodes, left % nodes);
+            let level = left / nodes;
+            let remainder = left % nodes;
             if smallest > level {
                 let ahead = needs[..position].iter().filter(|need| **need > level).count();
                 return needs[position].min(level + u32::from(ahead < remainder as usize));
@@ -231,7 +233,8 @@ impl Account {
         claim: &Claim,
         position: usize,
     ) -> u32 {
-        let (now_ns, interval_ns) = (nanos(now), nanos(interval));
+        let now_ns = nanos(now);
+        let interval_ns = nanos(interval);
         let long_ago_ns = now_ns - interval_ns - nanos(BURST);
         let last_ns = *self.last_token_ns.get_or_insert_with(|| match claim.last_grant_age {
             _ if Fault::ForgetGrants.is_on() => long_ago_ns,

@@ -118,7 +118,8 @@ impl Gate {
     fn expire(&mut self, now: Instant) {
         self.tokens.retain(|tokens| now < tokens.expires);
         if self.permits_expire.is_none_or(|expires| expires <= now) {
-            (self.permits, self.held) = (0, 0);
+            self.permits = 0;
+            self.held = 0;
         }
     }
 
@@ -149,7 +150,8 @@ impl Gate {
 
     fn demand(&mut self, now: Instant) -> Option<Demand> {
         self.expire(now);
-        let (waiting, in_flight) = (self.waiting(), self.in_flight);
+        let waiting = self.waiting();
+        let in_flight = self.in_flight;
         let unparked = saturating_u32(self.unparked.len());
         self.was_waiting = waiting > 0;
         if waiting == 0 {
@@ -165,7 +167,8 @@ impl Gate {
             true => 0,
             false => waiting.saturating_sub(self.tokens()),
         };
-        let (held, attempt_timeout) = (self.held.max(in_flight), self.attempt_timeout);
+        let held = self.held.max(in_flight);
+        let attempt_timeout = self.attempt_timeout;
         (waiting > 0 || held > 0).then_some(Demand {
             waiting,
             in_flight,
@@ -271,13 +274,16 @@ impl Gates {
             gate.limits = limits;
             gate.attempt_timeout = gate.attempt_timeout.max(attempt_timeout);
             gate.expire(now);
-            let (count, last_group) = (gate.capacity().min(PAGE_TASKS_MAX), gate.last_group);
+            let count = gate.capacity().min(PAGE_TASKS_MAX);
+            let last_group = gate.last_group;
             let (group, backlog) = gate
                 .backlogs
                 .iter_mut()
                 .filter(|(_, backlog)| count > 0 && backlog.is_dispatching)
                 .min_by_key(|(group, _)| (Some(**group) <= last_group, **group))?;
-            let (group, term, estimate) = (*group, backlog.term, backlog.tasks);
+            let group = *group;
+            let term = backlog.term;
+            let estimate = backlog.tasks;
             let from = backlog.from.take()?;
             gate.last_group = Some(group);
             Some(Page { group, term, from, count: count as usize, estimate })

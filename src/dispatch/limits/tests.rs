@@ -69,7 +69,8 @@ impl TestCluster {
     }
 
     fn replace_coordinator(&mut self) {
-        (self.coordinator, self.elected_ms) = (Coordinator::default(), self.now_ms);
+        self.coordinator = Coordinator::default();
+        self.elected_ms = self.now_ms;
     }
 
     fn run_for(&mut self, duration_ms: u64) {
@@ -89,7 +90,8 @@ impl TestCluster {
     }
 
     fn request(&mut self, node: usize) {
-        let (now, limits) = (self.now(), self.limits);
+        let now = self.now();
+        let limits = self.limits;
         let last_grant_age =
             self.stored_grant_ms.map(|at_ms| Duration::from_millis(self.now_ms - at_ms));
         let claims: Vec<Claim> = self.gates[node]
@@ -108,7 +110,9 @@ impl TestCluster {
     }
 
     fn dispatch(&mut self, node: usize) {
-        let (gates, id, now) = (self.gates[node].clone(), destination(), self.now());
+        let gates = self.gates[node].clone();
+        let id = destination();
+        let now = self.now();
         let Some(page) = gates.next_page(&id, self.limits, ATTEMPT_TIMEOUT, now) else { return };
         let tasks: Vec<_> = (0..page.count as u64).map(|n| TaskId::new(0, Slot(0), n)).collect();
         gates.finish_page(&id, &page, &tasks, Some(Key::first()));

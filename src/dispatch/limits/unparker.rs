@@ -65,7 +65,8 @@ fn first_parked_keys(
     store: &Store,
     group: GroupId,
 ) -> Result<Vec<(DestinationId, Key)>, StoreError> {
-    let ((mut from, until), mut found) = (Key::parked_range(group), Vec::new());
+    let (mut from, until) = Key::parked_range(group);
+    let mut found = Vec::new();
     while let Some((key, _)) = store.scan_state(&from, &until, 1)?.pop() {
         let (destination, _) = parse_parked(&key)?;
         from = Key::parked_end(group, &destination);
@@ -85,7 +86,8 @@ async fn unpark_forever(deps: &DispatchDeps) -> Result<Infallible, StoreError> {
     let gates = deps.leader_state.gates();
     // The gates' capacities bound the number of proposals.
     let mut proposals: FuturesUnordered<BoxFuture<'_, ()>> = FuturesUnordered::new();
-    let (mut next_sweep, mut has_gates) = (Instant::now(), false);
+    let mut next_sweep = Instant::now();
+    let mut has_gates = false;
     loop {
         tokio::select! {
             biased;
@@ -97,7 +99,8 @@ async fn unpark_forever(deps: &DispatchDeps) -> Result<Infallible, StoreError> {
         has_gates = true;
         if next_sweep <= Instant::now() {
             let all = gates.sweep(&*deps.leader_state, Instant::now());
-            (next_sweep, has_gates) = (Instant::now() + SWEEP_INTERVAL, !all.is_empty());
+            next_sweep = Instant::now() + SWEEP_INTERVAL;
+            has_gates = !all.is_empty();
             destinations.extend(all);
         }
         // Each destination gets one page per round.
@@ -127,7 +130,9 @@ async fn read_page(
     let Some(page) = gates.next_page(destination, limits, timeout, Instant::now()) else {
         return Ok(None);
     };
-    let (store, from, count) = (deps.store.clone(), page.from.clone(), page.count);
+    let store = deps.store.clone();
+    let from = page.from.clone();
+    let count = page.count;
     let until = Key::parked_end(page.group, destination);
     let rows = blocking::spawn(move || store.scan_state(&from, &until, count + 1)).await;
     let mut rows = rows.expect("parked task scan panicked")?;

@@ -290,7 +290,8 @@ impl BackpressureInner {
     }
 
     fn record_lag(&self, lag: Duration) {
-        let (now_ms, lag_ms) = (self.now_ms(), u64::try_from(lag.as_millis()).unwrap_or(u64::MAX));
+        let now_ms = self.now_ms();
+        let lag_ms = u64::try_from(lag.as_millis()).unwrap_or(u64::MAX);
         let is_old = now_ms
             > self.lag_measured_ms.load(Ordering::Relaxed)
                 + u64::try_from(PEAK_LAG_TTL.as_millis()).unwrap_or(0);
@@ -352,10 +353,8 @@ mod tests {
         let millis = Duration::from_millis;
         let failover = FailoverTimeout::default();
         let queued_total = Arc::default();
-        let (load, other_load) = (
-            Arc::new(QueueLoad::with_total(&queued_total)),
-            Arc::new(QueueLoad::with_total(&queued_total)),
-        );
+        let load = Arc::new(QueueLoad::with_total(&queued_total));
+        let other_load = Arc::new(QueueLoad::with_total(&queued_total));
         assert_eq!(
             OverloadReason::detect(LOW_LOAD_RUNTIME_LAG_MAX, LEASE_AGE_MAX, &load, failover),
             None

@@ -211,7 +211,8 @@ impl BatchBuilder {
 
     /// Picks a slot from `owned` uniformly at random.
     fn random_slot(&mut self, owned: Option<&Arc<SlotSet>>) -> Option<Slot> {
-        let (random, owned) = (self.random.next_u32() as usize, owned?);
+        let random = self.random.next_u32() as usize;
+        let owned = owned?;
         self.slot_cache.take_if(|(cached, _)| !Arc::ptr_eq(cached, owned));
         let (_, slots) =
             self.slot_cache.get_or_insert_with(|| (owned.clone(), owned.iter().collect()));
@@ -303,7 +304,8 @@ impl BatchBuilder {
                         *held = held_task
                             .map(|id| Box::new((id, self.tracker.hold(self.group, self.term, id))));
                     }
-                    let (id, due_ms) = (self.new_id(now_ms, slot), due.at(now_ms));
+                    let id = self.new_id(now_ms, slot);
+                    let due_ms = due.at(now_ms);
                     let idempotency = idempotency.map(|(hash, ttl_ms, request_hash)| Idempotency {
                         hash,
                         expires_ms: now_ms.saturating_add(ttl_ms),

@@ -88,7 +88,8 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn backlog_delays_only_its_own_namespace_and_kind() {
-        let (limiter, start) = (WorkLimiter::default(), Instant::now());
+        let limiter = WorkLimiter::default();
+        let start = Instant::now();
         let started_after = async |namespace, kind, takes_ms| {
             let work = async {
                 let waited = start.elapsed();

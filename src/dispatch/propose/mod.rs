@@ -460,7 +460,8 @@ impl ProposerInner {
         self.queues[usize::from(group.0)].get_or_init(|| {
             let (sender, receiver) = mpsc::unbounded_channel();
             let load = Arc::new(QueueLoad::with_total(&self.queued_total));
-            let (barrier, shutdown) = (self.barrier.clone(), self.shutdown.clone());
+            let barrier = self.barrier.clone();
+            let shutdown = self.shutdown.clone();
             let task = run(group, self.deps.clone(), receiver, load.clone(), barrier, shutdown);
             self.tasks.spawn_on(task, &self.runtime);
             Queue::new(sender, load)
@@ -572,7 +573,8 @@ async fn run(
     shutdown: CancellationToken,
 ) {
     let _panic_guard = deps.groups.panic_guard("proposer");
-    let (clock, tracker) = (deps.clock.clone(), deps.tracker.clone());
+    let clock = deps.clock.clone();
+    let tracker = deps.tracker.clone();
     let mut builder = BatchBuilder::new(
         group,
         deps.slots.clone(),
@@ -658,7 +660,8 @@ fn overloaded(reason: String, retry_after: Duration) -> ProposeError {
 /// entries applied anyway.
 async fn ready_leader(groups: &Groups, group: GroupId) -> Result<(Group, u64), ProposeError> {
     let replica = groups.get(group).ok_or(ProposeError::NotLeader { group })?;
-    let (mut changes, started) = (replica.raft.metrics(), Instant::now());
+    let mut changes = replica.raft.metrics();
+    let started = Instant::now();
     loop {
         let term = replica.leads(Duration::ZERO).ok_or(ProposeError::NotLeader { group })?;
         if replica.has_applied_in(term) {
@@ -715,7 +718,8 @@ async fn propose(
                 // `DispatchTracker::hold`). Release them in the background if the entry is applied
                 // later.
                 let held_tasks = entry.held();
-                let (group, tracker) = (replica.id, tracker.clone());
+                let group = replica.id;
+                let tracker = tracker.clone();
                 tokio::spawn(async move {
                     if matches!(reply.await, Ok(Ok(_))) {
                         held_tasks

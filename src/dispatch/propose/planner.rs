@@ -42,18 +42,19 @@ pub struct PlanInput {
 impl PlanInput {
     /// `None` for a task without a timetable.
     pub fn from_task(task: &TaskRow, task_cursor: &CursorRow) -> Option<Box<Self>> {
-        let (stored_timetable, cursor) =
-            (task.timetable()?.clone(), task_cursor.timing.as_deref()?.clone());
-        let (namespace, version, occurrence) =
-            (task.owner.namespace, task.version, task_cursor.occurrence);
+        let stored_timetable = task.timetable()?.clone();
+        let cursor = task_cursor.timing.as_deref()?.clone();
+        let namespace = task.owner.namespace;
+        let version = task.version;
+        let occurrence = task_cursor.occurrence;
         Some(Box::new(Self { namespace, version, stored_timetable, occurrence, cursor }))
     }
 
     /// Advances this copy of the task state to the next occurrence, as `apply` will advance the
     /// stored state.
     pub fn advance(&mut self, now_ms: InstantMs) {
-        (self.occurrence, self.cursor) =
-            (self.occurrence.saturating_add(1), self.cursor.next_occurrence(now_ms));
+        self.occurrence = self.occurrence.saturating_add(1);
+        self.cursor = self.cursor.next_occurrence(now_ms);
     }
 
     /// Compiles the timetable (see [`Calendar::compile`]). Returns `None` while this node lacks the
@@ -84,8 +85,8 @@ impl PlanInput {
         if is_costly && calendar.is_backlogged(self.namespace) {
             return None;
         }
-        let (remaining, done_ms) =
-            (self.stored_timetable.remaining_from(self.occurrence), self.cursor.done_ms);
+        let remaining = self.stored_timetable.remaining_from(self.occurrence);
+        let done_ms = self.cursor.done_ms;
         let mut walk = Walk { input: self, compiled, remaining, done_ms, skipped: Vec::new() };
         let next = match calendar.evaluate(self.namespace, is_costly, || walk.run(now_ms)).await {
             Ok(due_ms) => Some(plan_occurrence(
@@ -102,7 +103,9 @@ impl PlanInput {
 
     /// Builds a plan that moves to `next` and skips nothing.
     pub fn plan_to(&self, next: Option<NextDue>, revision: Option<u64>) -> Plan {
-        let (version, occurrence, from) = (self.version, self.occurrence, self.cursor.next);
+        let version = self.version;
+        let occurrence = self.occurrence;
+        let from = self.cursor.next;
         Plan {
             version,
             occurrence,
@@ -307,7 +310,8 @@ impl Walk<'_> {
         let count = (after_first.count + 1).min(self.remaining);
         let last_ms = self.compiled.latest(first, after_first.reached_ms, 1).pop().unwrap_or(0);
         self.skipped.push(SkippedRange { count, first_ms: first, last_ms, ended, reason });
-        (self.remaining, self.done_ms) = (self.remaining - count, after_first.reached_ms);
+        self.remaining = self.remaining - count;
+        self.done_ms = after_first.reached_ms;
         if after_first.reached_ms < until_ms {
             return Err(Stop::Unfinished(after_first.reached_ms));
         }
@@ -390,7 +394,8 @@ mod tests {
             );
             input.plan(&calendar, now_ms).now_or_never().is_none()
         };
-        let (all, late_ms) = (Missed::All { max: Missed::MAX_LIMIT }, ZERO + 9 * MINUTE);
+        let all = Missed::All { max: Missed::MAX_LIMIT };
+        let late_ms = ZERO + 9 * MINUTE;
         assert_eq!(
             [waits(all, late_ms), waits(all, ZERO), waits(Missed::Once, late_ms)],
             [true, false, false]
@@ -410,8 +415,8 @@ mod tests {
             missed: Missed::All { max: Missed::MAX_LIMIT },
             ..Timetable::cron("* * * * *")
         };
-        let (late_input, now_ms) =
-            (plan_input(timetable, &TimetableCursor::after(ZERO)), ZERO + 9 * MINUTE);
+        let late_input = plan_input(timetable, &TimetableCursor::after(ZERO));
+        let now_ms = ZERO + 9 * MINUTE;
         assert!(
             matches!(late_input.plan(&calendar, now_ms).now_or_never(), Some(None)),
             "a backlogged namespace's plan should be deferred"
@@ -431,10 +436,8 @@ mod tests {
     #[tokio::test]
     async fn past_due_times_follow_pause_overlap_and_missed_rules() {
         let every_minute = || Timetable::cron("* * * * *");
-        let (missed, overlap) = (
-            |missed| Timetable { missed, ..every_minute() },
-            |overlap| Timetable { overlap, ..every_minute() },
-        );
+        let missed = |missed| Timetable { missed, ..every_minute() };
+        let overlap = |overlap| Timetable { overlap, ..every_minute() };
         let after_downtime = TimetableCursor::after(ZERO);
         let after_busy_period =
             TimetableCursor { busy: Some((ZERO, ZERO + 630_000)), ..after_downtime.clone() };

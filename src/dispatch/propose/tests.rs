@@ -137,8 +137,9 @@ async fn messages_that_fill_the_queue_do_not_deadlock() {
     let (replies_tx, mut replies) = mpsc::unbounded_channel();
     let mut messages = Vec::new();
     for _ in 0..MESSAGES {
-        let (proposer, barrier, replies) =
-            (node.proposer.clone(), barrier.clone(), replies_tx.clone());
+        let proposer = node.proposer.clone();
+        let barrier = barrier.clone();
+        let replies = replies_tx.clone();
         messages.push(tokio::spawn(async move {
             let mut admission = proposer.admission();
             for n in 0..PER_MESSAGE {
@@ -172,7 +173,8 @@ async fn messages_that_fill_the_queue_do_not_deadlock() {
 /// request only refers to.
 #[test]
 fn replayed_payloads_count_towards_entry_size() {
-    let (load, permits) = (Arc::new(QueueLoad::default()), Arc::new(Semaphore::new(10)));
+    let load = Arc::new(QueueLoad::default());
+    let permits = Arc::new(Semaphore::new(10));
     let replay = |payload_bytes| {
         let dead_letter_id = DeadLetterId { died_ms: 1, task: TaskId::new(1, Slot(0), 1) };
         let proposal = Proposal::Replay {

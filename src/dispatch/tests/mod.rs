@@ -714,8 +714,10 @@ fn previous_leaders_attempt_is_redelivered_only_without_outcome() {
 
 #[tokio::test]
 async fn slots_do_not_migrate_until_new_leader_can_hold_them() {
-    let (fixture, term) = (fixture(), TERM + 1);
-    let (leader_state, slots) = (&fixture.leader_state, [Slot(0)].into_iter().collect());
+    let fixture = fixture();
+    let term = TERM + 1;
+    let leader_state = &fixture.leader_state;
+    let slots = [Slot(0)].into_iter().collect();
     leader_state.step_down(GROUP, TERM);
     let lead_meanwhile = async {
         leader_state.become_leader(GROUP, term).unwrap();
@@ -1320,7 +1322,8 @@ fn suspension_waiters_wake_on_resume_step_down_and_stop() {
         let mut resumed = fixture.leader_state.suspend(GROUP, TERM).unwrap();
         poller(async move { while resumed.changed().await.is_ok() {} })
     };
-    let (mut first, mut second) = (wait(), wait());
+    let mut first = wait();
+    let mut second = wait();
     assert!(!first() && !second());
     fixture.leader_state.resume(GROUP, TERM);
     assert!(first() && second());
@@ -1378,7 +1381,8 @@ fn concurrently_scheduled_tasks_are_dispatched_once() {
     // Another thread raises the watermark shortly after it is requested.
     let (watermark_tx, watermark_rx) = std::sync::mpsc::channel::<InstantMs>();
     let watermark_thread = std::thread::spawn({
-        let (leader_state, watermark) = (leader_state.clone(), watermark.clone());
+        let leader_state = leader_state.clone();
+        let watermark = watermark.clone();
         move || {
             for up_to in watermark_rx {
                 let watermark_ms = watermark.fetch_max(up_to + 3, Ordering::SeqCst).max(up_to + 3);
@@ -1396,8 +1400,9 @@ fn concurrently_scheduled_tasks_are_dispatched_once() {
     let driver = Driver::spawn_thread(leader_state.clone(), request_watermark, ());
     let feeders: Vec<_> = (0..THREADS)
         .map(|thread| {
-            let (leader_state, clock, watermark) =
-                (leader_state.clone(), clock.clone(), watermark.clone());
+            let leader_state = leader_state.clone();
+            let clock = clock.clone();
+            let watermark = watermark.clone();
             std::thread::spawn(move || {
                 let meta = || ShardMetaRow {
                     watermark_ms: watermark.load(Ordering::SeqCst),
@@ -1497,7 +1502,8 @@ fn concurrent_shards_lose_no_driver_wakeup() {
     );
     let shards: Vec<_> = (1..=SHARDS)
         .map(|shard| {
-            let (leader_state, clock) = (leader_state.clone(), clock.clone());
+            let leader_state = leader_state.clone();
+            let clock = clock.clone();
             std::thread::spawn(move || {
                 let group = GroupId(shard);
                 let meta = ShardMetaRow { watermark_ms: InstantMs::MAX, ..ShardMetaRow::default() };

@@ -86,7 +86,8 @@ struct TestNode {
 
 impl TestNode {
     async fn start() -> Self {
-        let (driver_clock, window_clock) = (FaultyDependency::new(), FaultyDependency::new());
+        let driver_clock = FaultyDependency::new();
+        let window_clock = FaultyDependency::new();
         // Reloads the window every second.
         let settings = DispatchSettings { window_ms: 1, ..DispatchSettings::default() };
         let mut leader_state = None;
@@ -97,7 +98,8 @@ impl TestNode {
         });
         let replica = replica.await;
         let leader_state = leader_state.expect("the observer factory creates the leader state");
-        let (groups, store) = (replica.groups.clone(), replica.store());
+        let groups = replica.groups.clone();
+        let store = replica.store();
         let (disk_tx, disk) = watch::channel(DiskState::Normal);
         let proposer = Proposer::start(propose::ProposerDeps {
             groups: groups.clone(),

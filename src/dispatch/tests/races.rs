@@ -303,7 +303,8 @@ struct Simulation<'r> {
 impl<'r> Simulation<'r> {
     /// Must be called in the context of `runtime`.
     fn new(mut rng: StdRng, runtime: &'r Runtime) -> Self {
-        let (group, store) = (GroupId(1), MemoryDisk::default().open());
+        let group = GroupId(1);
+        let store = MemoryDisk::default().open();
         let clock = Arc::new(ManualClock::at_ms(1_000));
         let timers_max = [DispatchSettings::default().timers_max, 4][rng.random_range(0..2)];
         let in_flight_max = [DispatchSettings::default().in_flight_max, 2][rng.random_range(0..2)];
@@ -554,8 +555,11 @@ impl<'r> Simulation<'r> {
             _ => None,
         };
         let transition_tasks = batch.requests.iter().map(transition_task).collect();
-        let (held, watermark_ms, built) = (built.held(), built.watermark_ms, Some(built));
-        let (term, timed_out) = (self.term, false);
+        let held = built.held();
+        let watermark_ms = built.watermark_ms;
+        let built = Some(built);
+        let term = self.term;
+        let timed_out = false;
         self.entries.push_back(Entry {
             term,
             batch,
@@ -762,8 +766,9 @@ impl<'r> Simulation<'r> {
                     None,
                     "a trigger should not succeed after the attempt was dispatched"
                 );
-                (model.version_min, model.due_min_ms, model.paused) =
-                    (row.version + 1, *due_ms, None);
+                model.version_min = row.version + 1;
+                model.due_min_ms = *due_ms;
+                model.paused = None;
             }
             (Request::Trigger(_), Reply::TooLate { .. }) => {
                 coverage.trigger_too_late += 1;
@@ -940,9 +945,11 @@ impl<'r> Simulation<'r> {
     }
 
     fn dispatcher(&self) -> Dispatcher {
-        let (leader_state, clock, store) =
-            (self.leader_state.clone(), self.clock.clone(), self.store.clone());
-        let (callbacks, metrics) = (self.callbacks.clone(), self.metrics.clone());
+        let leader_state = self.leader_state.clone();
+        let clock = self.clock.clone();
+        let store = self.store.clone();
+        let callbacks = self.callbacks.clone();
+        let metrics = self.metrics.clone();
         Dispatcher::new(
             self.group,
             self.term,
@@ -1289,7 +1296,8 @@ impl<'r> Simulation<'r> {
         // Drop the dispatcher and all its permits before `LeaderState` steps down.
         drop(leadership);
         self.lease = Lease::Valid;
-        (self.scan, self.wheel_full) = (None, false);
+        self.scan = None;
+        self.wheel_full = false;
         self.leader_state.step_down(self.group, self.term);
         // The lease may be regained before the next proposal.
         self.is_elected = self.rng.random_bool(0.2);
@@ -1367,7 +1375,8 @@ impl<'r> Simulation<'r> {
         self.late_releases.clear();
         self.stale_transitions.clear();
         self.failure_dispatchers.clear();
-        (self.scan, self.wheel_full) = (None, false);
+        self.scan = None;
+        self.wheel_full = false;
         self.in_flight.clear();
         self.leader_state =
             LeaderState::new(self.store.clone(), self.clock.clone(), self.settings, self.group.0);

@@ -27,7 +27,8 @@ enum Verifier {
 }
 
 pub(super) fn check(target: &Target) -> Vec<Finding> {
-    let (settings, mut findings) = (&target.settings, Vec::new());
+    let settings = &target.settings;
+    let mut findings = Vec::new();
     let advertised = |address: SocketAddr| {
         let ip = Some(address.ip()).filter(|ip| !ip.is_unspecified());
         settings.advertise_host.clone().or(ip.map(|ip| ip.to_string()))
@@ -87,7 +88,8 @@ fn certificate(verifier: Verifier, files: &TlsFiles, hosts: &[String]) -> Vec<Fi
             validity = other;
         }
     }
-    let (now, provider) = (UnixTime::now(), ring::default_provider());
+    let now = UnixTime::now();
+    let provider = ring::default_provider();
     let (expiry, is_current) = expiry(name, validity, now.as_secs(), verifier);
     let mut problems = Vec::new();
     if let Err(error) =

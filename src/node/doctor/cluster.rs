@@ -141,7 +141,8 @@ fn etcd_failure(subject: &str, error: &EtcdError, prefix: &str) -> Finding {
 
 /// Finds settings with which the cluster in etcd would reject this node.
 fn membership(target: &Target, view: &View) -> Vec<Finding> {
-    let (Settings { node_id, shards, .. }, mut findings) = (&target.settings, Vec::new());
+    let Settings { node_id, shards, .. } = &target.settings;
+    let mut findings = Vec::new();
     let ours = identity::read_file(&target.settings.data_dir).ok().flatten();
     if let Some((ours, theirs)) = ClusterId::conflict(ours, view.cluster_id) {
         let detail = format!("the data directory has cluster ID {ours}, but etcd has {theirs}");
@@ -212,7 +213,8 @@ async fn peer(
         return vec![Finding::warning(&name, format!("{address} is unreachable: {error}"), fix)];
     }
     network.set(node_id, address);
-    let (mut statuses, mut last_error) = (Vec::<PeerStatus>::new(), String::new());
+    let mut statuses = Vec::<PeerStatus>::new();
+    let mut last_error = String::new();
     for _ in 0..STATUS_REQUESTS {
         // Such a request comes from no member and has no marks, so it cannot affect the node.
         let request = StatusRequest { node_id: NO_NODE, ..StatusRequest::default() };
@@ -227,7 +229,8 @@ async fn peer(
     let Some(fastest) = statuses.into_iter().min_by_key(|status| status.round_trip) else {
         return rejected(last_error);
     };
-    let (version, round_trip) = (&fastest.status.version, format_ms(fastest.round_trip));
+    let version = &fastest.status.version;
+    let round_trip = format_ms(fastest.round_trip);
     let mut findings = vec![
         Finding::ok(&name, format!("{address}: version {version}, round trip {round_trip}")),
         clock_offset(node_id, fastest.wall_ahead_us, fastest.round_trip),

@@ -177,7 +177,8 @@ pub(crate) fn run(options: DoctorOptions, cli: &clap::Command) -> ExitCode {
             return ExitCode::from(INVALID);
         }
         Ok(Ok(target)) => {
-            let (target, started) = (Arc::new(target), Instant::now());
+            let target = Arc::new(target);
+            let started = Instant::now();
             let running = CHECKS.map(|(name, limit, check)| {
                 let target = target.clone();
                 (name, limit, start(move || check(&target)))

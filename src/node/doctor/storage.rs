@@ -51,7 +51,8 @@ const FILE_SYSTEMS: [(u32, &str, Option<&str>); 13] = [
 
 pub(super) fn data_directory(target: &Target) -> Vec<Finding> {
     const NAME: &str = "data directory";
-    let (settings, dir) = (&target.settings, &target.settings.data_dir);
+    let settings = &target.settings;
+    let dir = &target.settings.data_dir;
     let usable = if let Err(error) = check_data_dir_access(dir) {
         Finding::failed(NAME, error, DATA_DIR_ACCESS_FIX)
     } else if let Err(error) = check_data_dir_contents(settings) {
@@ -135,7 +136,8 @@ pub(super) fn fsync(target: &Target) -> Vec<Finding> {
 fn measure_fsync(dir: &Path) -> io::Result<Vec<Duration>> {
     // The file has no name, so it disappears however this process ends.
     let mut file = tempfile::tempfile_in(dir)?;
-    let (started, mut samples) = (Instant::now(), Vec::new());
+    let started = Instant::now();
+    let mut samples = Vec::new();
     loop {
         let write_started = Instant::now();
         file.write_all(&[0x5a; FSYNC_BYTES])?;
@@ -151,7 +153,8 @@ fn measure_fsync(dir: &Path) -> io::Result<Vec<Duration>> {
 fn judge_fsync(mut samples: Vec<Duration>, failover: FailoverTimeout) -> Finding {
     samples.sort_unstable();
     let count = samples.len();
-    let (median, slowest) = (samples[count / 2], samples[count - 1]);
+    let median = samples[count / 2];
+    let slowest = samples[count - 1];
     let (status, effect) = if slowest >= failover.extend(STALL_TIMEOUT) {
         (Status::Failed, "; the node would be stalled")
     } else if median > failover.lease() {
@@ -178,7 +181,8 @@ pub(super) fn backups(target: &Target) -> Vec<Finding> {
     let Some(backups) = &target.settings.backups else {
         return vec![Finding::ok(NAME, "not scheduled, because --backup-to is not set")];
     };
-    let (repository, url) = (&backups.repository, backups.repository.url());
+    let repository = &backups.repository;
+    let url = backups.repository.url();
     let dir = Url::parse(url).ok().filter(|_| repository.is_local());
     let dir = dir.and_then(|url| url.to_file_path().ok());
     let fix = match dir {

@@ -552,7 +552,9 @@ impl LogRow {
             }
             Self::Command(id, batch, bytes) => {
                 let Batch { now_ms, watermark_ms, policies, requests, .. } = batch;
-                let (term, requests, policies) = (term_of(&id), requests.len(), policies.len());
+                let term = term_of(&id);
+                let requests = requests.len();
+                let policies = policies.len();
                 format!(
                     "term={term} command now={now_ms} watermark={watermark_ms} \
                      requests={requests} policies={policies} bytes={bytes}"
@@ -581,7 +583,8 @@ fn task_text(row: TaskRow) -> String {
         headers,
         schedule,
     } = row;
-    let (policy, task_owner) = (short_policy_id(policy), owner_text(task_owner));
+    let policy = short_policy_id(policy);
+    let task_owner = owner_text(task_owner);
     let mut out = format!(
         "client={client} owner={task_owner} policy={policy} due={first_due_ms} version={version}"
     );
@@ -911,8 +914,8 @@ fn access_meta_text(row: AccessMetaRow) -> String {
 fn audit_text(row: AuditRow) -> String {
     let AuditRow { at_ms, client, client_number, address, namespace, action, subject, note, count } =
         row;
-    let (address, namespace) =
-        (address.map(|address| address.to_string()), namespace.map(|namespace| namespace.0));
+    let address = address.map(|address| address.to_string());
+    let namespace = namespace.map(|namespace| namespace.0);
     format!(
         "at={at_ms} client={client:?} {client_number} from={address:?} namespace={namespace:?} \
          {action} subject={subject:?} note={note:?} count={count}"

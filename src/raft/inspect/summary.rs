@@ -248,7 +248,8 @@ impl SummaryBuilder {
             |id: LogId| summary.applied.is_none_or(|applied| id.index > applied.index);
         match decode_log(&parsed, value) {
             Ok(LogRow::Vote(vote)) => {
-                let (leader, committed) = (vote.leader_id, vote.committed);
+                let leader = vote.leader_id;
+                let committed = vote.committed;
                 summary.vote =
                     Some(VoteSummary { term: leader.term, voted_for: leader.voted_for, committed });
             }
@@ -301,10 +302,8 @@ impl SummaryBuilder {
             .groups
             .values()
             .filter_map(|scan| {
-                let (purged, applied) = (
-                    scan.summary.log.purged?.index,
-                    scan.summary.applied.map(|applied| applied.index),
-                );
+                let purged = scan.summary.log.purged?.index;
+                let applied = scan.summary.applied.map(|applied| applied.index);
                 let first = applied.map_or(0, |applied| applied + 1);
                 (purged >= first).then_some((scan.summary.group, first, purged))
             })
@@ -408,7 +407,8 @@ impl Summary {
                 .collect::<Vec<_>>()
                 .join(", ");
             let names = if names.is_empty() { names } else { format!(" ({names}{ellipsis})") };
-            let (clients, keys) = (self.clients.len() as u64, self.api_keys);
+            let clients = self.clients.len() as u64;
+            let keys = self.api_keys;
             write!(
                 out,
                 ", {}{names}, {}",

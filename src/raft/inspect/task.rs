@@ -24,8 +24,10 @@ pub(super) fn print_task(
     let group = slots_row.map_or(Ok(initial_slots), |row| row.slots())?.group_of(id.slot());
     let not_found = |reason: String| Err(InspectError::TaskNotFound { id, reason });
     let (from, until) = Key::group_range(group);
-    let (mut has_group, mut found) = (false, false);
-    let (mut policy, mut payload) = (None, None);
+    let mut has_group = false;
+    let mut found = false;
+    let mut policy = None;
+    let mut payload = None;
     let mut rows = dir.store.pin(ColumnFamily::State, &from, Some(&until));
     while let Some((key, value)) = rows.next()? {
         has_group = true;

@@ -54,8 +54,8 @@ fn run(workload: impl Future<Output = ()>) {
 #[ignore = "manual: entry point of the child processes that the crash tests kill"]
 fn manual_child_process() {
     let mode = std::env::var(MODE_VAR).expect("this test must be started by Child::start");
-    let (dir, seed) =
-        (std::env::var(DIR_VAR).unwrap(), std::env::var(SEED_VAR).unwrap().parse().unwrap());
+    let dir = std::env::var(DIR_VAR).unwrap();
+    let seed = std::env::var(SEED_VAR).unwrap().parse().unwrap();
     let (_, workload) = MODES.iter().find(|(name, _)| *name == mode).expect("unknown child mode");
     workload(Path::new(&dir), seed);
 }
@@ -152,7 +152,8 @@ async fn churn(dir: &Path, seed: u64) {
 }
 
 async fn churn_group(fixture: Arc<StoreFixture>, group: GroupId, seed: u64) {
-    let (mut log, mut machine) = (fixture.log(group), fixture.state_machine(group));
+    let mut log = fixture.log(group);
+    let mut machine = fixture.state_machine(group);
     let next = log.get_log_state().await.unwrap().last_log_id.map_or(0, |id| id.index + 1);
     let applied = machine.applied_state().await.unwrap().0.map_or(0, |id| id.index + 1);
     let tail = futures::stream::iter(log.try_get_log_entries(applied..next).await.unwrap());
@@ -194,7 +195,8 @@ async fn state_matches_applied_index_after_random_kills() {
     let mut rng = seed.rng();
     let temp = tempfile::tempdir().unwrap();
     let mut acknowledged: BTreeMap<(String, u16), u64> = BTreeMap::new();
-    let (mut unapplied_cases, mut purged_cases) = (0, 0);
+    let mut unapplied_cases = 0;
+    let mut purged_cases = 0;
     for round in 0..10 {
         let mut child = Child::start("churn", temp.path(), *seed);
         let mut reports = Vec::new();
@@ -274,7 +276,8 @@ const FLUSHED_ENTRIES: u64 = 20;
 
 async fn purge(dir: &Path, seed: u64) {
     let fixture = StoreFixture::open(dir);
-    let (mut log, mut machine) = (fixture.log(GROUP), fixture.state_machine(GROUP));
+    let mut log = fixture.log(GROUP);
+    let mut machine = fixture.state_machine(GROUP);
     let entries = GroupModel::new(seed, GROUP).next_entries(APPENDED_ENTRIES);
     append(&mut log, &entries).await;
     let mut entries = entries.into_iter();
@@ -293,12 +296,14 @@ async fn purge(dir: &Path, seed: u64) {
 
 #[tokio::test]
 async fn purge_never_outruns_durable_state() {
-    let (temp, seed) = (tempfile::tempdir().unwrap(), seed::one());
+    let temp = tempfile::tempdir().unwrap();
+    let seed = seed::one();
     let mut child = Child::start("purge", temp.path(), *seed);
     child.wait_for("purged");
     child.kill();
     let fixture = StoreFixture::open(temp.path());
-    let (mut log, mut machine) = (fixture.log(GROUP), fixture.state_machine(GROUP));
+    let mut log = fixture.log(GROUP);
+    let mut machine = fixture.state_machine(GROUP);
     let entries = read_all_entries(&mut log).await;
     assert_eq!(
         entries.len() as u64,
@@ -370,7 +375,8 @@ fn assert_after(store: &Store, seed: u64) {
 
 #[tokio::test]
 async fn kill_during_snapshot_staging_keeps_state_and_allows_retry() {
-    let (temp, seed) = (tempfile::tempdir().unwrap(), seed::one());
+    let temp = tempfile::tempdir().unwrap();
+    let seed = seed::one();
     let mut child = Child::start("stage", temp.path(), *seed);
     child.wait_for("half");
     child.kill();

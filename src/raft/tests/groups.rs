@@ -231,8 +231,8 @@ async fn stop_applies_abandoned_proposals() {
     let seed = seed::one();
     let temp = tempfile::tempdir().unwrap();
     let node = TestNode::start(temp.path(), 1).await;
-    let (group, mut model) =
-        (node.groups.get(GroupId(1)).unwrap(), GroupModel::new(*seed, GroupId(1)));
+    let group = node.groups.get(GroupId(1)).unwrap();
+    let mut model = GroupModel::new(*seed, GroupId(1));
     wait_for_leader(&group).await;
     let before = node.digests()[1].applied.unwrap().index;
     for _ in 0..20 {

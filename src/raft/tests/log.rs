@@ -53,7 +53,8 @@ async fn vote_is_durable_when_save_returns() {
     let mut cut = PowerCut::new(&fixture);
     let mut log = fixture.log(GROUP);
     for term in 1..4 {
-        let (previous_vote, vote) = (Vote::new(term - 1, 1), Vote::new_committed(term, 1));
+        let previous_vote = Vote::new(term - 1, 1);
+        let vote = Vote::new_committed(term, 1);
         let mut vote_log = log.clone();
         let mut saved = Box::pin(vote_log.save_vote(&vote));
         assert!(poll!(&mut saved).is_pending(), "save_vote must wait for the sync");
@@ -110,7 +111,8 @@ async fn flushing_state_also_syncs_log() {
     let temp = tempfile::tempdir().unwrap();
     let (fixture, _never_synced) = StoreFixture::open_unsynced(temp.path());
     let cut = PowerCut::new(&fixture);
-    let (mut log, mut machine) = (fixture.log(GROUP), fixture.state_machine(GROUP));
+    let mut log = fixture.log(GROUP);
+    let mut machine = fixture.state_machine(GROUP);
     let seed = seed::one();
     let entries = GroupModel::new(*seed, GROUP).next_entries(60);
     for (part, chunk) in entries.chunks(20).enumerate() {
@@ -307,7 +309,8 @@ async fn log_gap_is_reported_as_corruption() {
         let temp = tempfile::tempdir().unwrap();
         let fixture = StoreFixture::open(temp.path());
         append(&mut fixture.log(GROUP), &entries).await;
-        let (key, until) = (Key::log_entry(GROUP, missing), Key::log_entry(GROUP, missing + 1));
+        let key = Key::log_entry(GROUP, missing);
+        let until = Key::log_entry(GROUP, missing + 1);
         fixture.store.write_log(vec![LogWrite::DeleteRange(key, until)]).unwrap();
         // A new log store starts with an empty cache.
         let mut log = fixture.log(GROUP);
@@ -330,7 +333,9 @@ async fn cached_entries_match_disk() {
     let fixture = StoreFixture::open(temp.path());
     let mut log = fixture.log(GROUP);
     let mut model: BTreeMap<u64, LogEntry> = BTreeMap::new();
-    let (mut next, mut purged, mut term) = (0, None, TERM);
+    let mut next = 0;
+    let mut purged = None;
+    let mut term = TERM;
     for step in 0..400 {
         match rng.random_range(0..10) {
             0 if !model.is_empty() => {
@@ -349,7 +354,8 @@ async fn cached_entries_match_disk() {
                     .map(|index| model.get(&index).map_or(purged, |entry| Some(entry.log_id)));
                 log.truncate_after(last.flatten()).await.unwrap();
                 model.split_off(&index);
-                (next, term) = (index, term + 1);
+                next = index;
+                term = term + 1;
             }
             _ => {
                 let entries: Vec<LogEntry> = (0..rng.random_range(1..30))

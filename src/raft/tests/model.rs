@@ -112,7 +112,8 @@ impl GroupModel {
                     } else {
                         Outcome::Acknowledged
                     };
-                    let (occurrence, attempt) = (cursor.occurrence, cursor.attempt);
+                    let occurrence = cursor.occurrence;
+                    let attempt = cursor.attempt;
                     Request::Settle(Settle {
                         id,
                         occurrence,

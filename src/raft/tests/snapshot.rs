@@ -58,7 +58,8 @@ fn dump_text(store: &Store) -> String {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn export_is_consistent_during_concurrent_applies() {
-    let (temp, seed) = (tempfile::tempdir().unwrap(), seed::one());
+    let temp = tempfile::tempdir().unwrap();
+    let seed = seed::one();
     let fixture = StoreFixture::open(temp.path());
     let mut machine = fixture.state_machine(GROUP);
     let mut model = GroupModel::new(*seed, GROUP);
@@ -130,8 +131,10 @@ async fn cancelled_export_future_releases_database() {
 #[tokio::test]
 async fn snapshot_install_replaces_only_its_group() {
     let seed = seed::one();
-    let (from_temp, to_temp) = (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
-    let (from, to) = (StoreFixture::open(from_temp.path()), StoreFixture::open(to_temp.path()));
+    let from_temp = tempfile::tempdir().unwrap();
+    let to_temp = tempfile::tempdir().unwrap();
+    let from = StoreFixture::open(from_temp.path());
+    let to = StoreFixture::open(to_temp.path());
     let mut source = from.state_machine(GROUP);
     let mut model = GroupModel::new(*seed, GROUP);
     apply(&mut source, model.next_entries(400)).await;
@@ -204,7 +207,8 @@ async fn snapshot_install_replaces_only_its_group() {
 
 #[tokio::test]
 async fn invalid_snapshot_is_rejected() {
-    let (temp, seed) = (tempfile::tempdir().unwrap(), seed::one());
+    let temp = tempfile::tempdir().unwrap();
+    let seed = seed::one();
     let fixture = StoreFixture::open(temp.path());
     apply(&mut fixture.state_machine(GROUP), GroupModel::new(*seed, GROUP).next_entries(50)).await;
     apply(&mut fixture.state_machine(NEIGHBOUR), GroupModel::new(*seed, NEIGHBOUR).next_entries(5))
@@ -243,7 +247,8 @@ async fn invalid_snapshot_is_rejected() {
 
 #[tokio::test]
 async fn snapshot_marker_covers_durable_state_unless_forced() {
-    let (temp, seed) = (tempfile::tempdir().unwrap(), seed::one());
+    let temp = tempfile::tempdir().unwrap();
+    let seed = seed::one();
     let fixture = StoreFixture::open(temp.path());
     let mut model = GroupModel::new(*seed, GROUP);
     let mut machine = fixture.state_machine(GROUP);

@@ -20,7 +20,8 @@ impl StoreBuilder<TypeConfig, LogStore, StateMachine, (StoreFixture, tempfile::T
     {
         let temp = tempfile::tempdir().expect("failed to create a temporary directory");
         let fixture = StoreFixture::open(temp.path());
-        let (log, mut machine) = (fixture.log(GroupId(1)), fixture.state_machine(GroupId(1)));
+        let log = fixture.log(GroupId(1));
+        let mut machine = fixture.state_machine(GroupId(1));
         machine.gaps_allowed = true;
         Ok(((fixture, temp), log, machine))
     }

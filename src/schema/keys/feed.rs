@@ -54,7 +54,8 @@ impl Key {
     }
 
     pub fn feed_entry(group: GroupId, namespace: NamespaceId, position: FeedPosition) -> Self {
-        let (epoch, number) = (position.epoch.to_be_bytes(), position.number.to_be_bytes());
+        let epoch = position.epoch.to_be_bytes();
+        let number = position.number.to_be_bytes();
         Self::new(group.0, ENTRY, &[&namespace.0.to_be_bytes(), &epoch, &number])
     }
 }
@@ -66,7 +67,8 @@ mod tests {
 
     #[test]
     fn feed_keys_round_trip_and_belong_to_no_slot() {
-        let (group, namespace) = (GroupId(3), NamespaceId(7));
+        let group = GroupId(3);
+        let namespace = NamespaceId(7);
         let position = FeedPosition { epoch: 2, number: u64::MAX };
         let entry = Key::feed_entry(group, namespace, position);
         assert!(entry < Key::feed_entry(group, namespace, FeedPosition { epoch: 3, number: 0 }));

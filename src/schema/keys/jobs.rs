@@ -254,7 +254,8 @@ impl JobKey {
                 LanePosition { due_ms: reader.u64()?, number: reader.u64()?, id: reader.id()? },
             ),
             BY_STATE => {
-                let (partition, [state]) = (reader.partition()?, reader.bytes()?);
+                let partition = reader.partition()?;
+                let [state] = reader.bytes()?;
                 Self::ByState(
                     partition,
                     *JobState::ALL.get(usize::from(state))?,

@@ -423,8 +423,10 @@ impl Key {
 
     pub fn history(group: GroupId, namespace: NamespaceId, id: HistoryId) -> Self {
         let HistoryId { task, occurrence, ended_ms } = id;
-        let (hour, namespace) = (history_hour(ended_ms).to_be_bytes(), namespace.0.to_be_bytes());
-        let (occurrence, ended) = (occurrence.to_be_bytes(), ended_ms.to_be_bytes());
+        let hour = history_hour(ended_ms).to_be_bytes();
+        let namespace = namespace.0.to_be_bytes();
+        let occurrence = occurrence.to_be_bytes();
+        let ended = ended_ms.to_be_bytes();
         Self::new(group.0, HISTORY, &[&hour, &namespace, task.as_bytes(), &occurrence, &ended])
     }
 
@@ -450,7 +452,8 @@ impl Key {
         namespace: NamespaceId,
         tag: Option<HistoryTag<'_>>,
     ) -> Self {
-        let (hour, namespace) = (history_hour(at_ms).to_be_bytes(), namespace.0.to_be_bytes());
+        let hour = history_hour(at_ms).to_be_bytes();
+        let namespace = namespace.0.to_be_bytes();
         let (kind, text) = match tag {
             None => return Self::new(group.0, HISTORY, &[&hour, &namespace]),
             Some(HistoryTag::Name(text)) => (0, text),

@@ -72,7 +72,8 @@ mod tests {
 
     #[test]
     fn parked_keys_round_trip_and_are_grouped_by_destination() {
-        let (group, id) = (GroupId(3), TaskId::new(1, Slot(2), 3));
+        let group = GroupId(3);
+        let id = TaskId::new(1, Slot(2), 3);
         let [short, long] = ["crm", "crm-2"]
             .map(|name| DestinationId { namespace: NamespaceId(7), name: name.parse().unwrap() });
         let key = Key::parked(group, &short, InstantMs::MAX, id);

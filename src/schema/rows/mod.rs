@@ -737,7 +737,8 @@ impl DueIndexStart {
         if probes == self.probes {
             let cap_ms =
                 if Fault::StaleIndexStart.is_on() { NEVER } else { self.earliest_since_probe_ms };
-            (self.due_ms, self.unparked_ms) = (first_ms.min(cap_ms), unparked_ms.min(cap_ms));
+            self.due_ms = first_ms.min(cap_ms);
+            self.unparked_ms = unparked_ms.min(cap_ms);
         }
         *self = Self { probes: self.probes + 1, earliest_since_probe_ms: InstantMs::MAX, ..*self };
     }

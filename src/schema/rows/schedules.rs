@@ -68,7 +68,8 @@ impl StoredTimetable {
 
     /// Whether both timetables produce the same due times, ignoring exclusions and bounds.
     pub fn has_same_due_times(&self, other: &Self) -> bool {
-        let (a, b) = (&self.own.timetable, &other.own.timetable);
+        let a = &self.own.timetable;
+        let b = &other.own.timetable;
         (&a.every, &a.cron, &a.at_ms, a.zone_name()) == (&b.every, &b.cron, &b.at_ms, b.zone_name())
     }
 

@@ -64,8 +64,8 @@ impl health_server::Health for Health {
             .expect("the HTTP listener sets the connection info")
             .closing
             .clone();
-        let (node, is_known) =
-            (self.0.clone(), SERVICE_NAMES.contains(&&*request.get_ref().service));
+        let node = self.0.clone();
+        let is_known = SERVICE_NAMES.contains(&&*request.get_ref().service);
         let changes = stream::unfold(None, move |last_sent| {
             let node = node.clone();
             async move {

@@ -42,7 +42,8 @@ async fn authenticate(
             .await
             .map_err(|failure| to_status(failure, true))?;
         parts.extensions.insert(caller);
-        let (path, bytes_max) = (parts.uri.path(), rest.service.frame_bytes_max());
+        let path = parts.uri.path();
+        let bytes_max = rest.service.frame_bytes_max();
         let streams_requests = path.ends_with("/ServerReflectionInfo")
             || boomerang_wire::methods::find(path).is_some_and(|method| method.streams_requests);
         let body = match streams_requests {

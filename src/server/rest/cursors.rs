@@ -29,7 +29,8 @@ macro_rules! paged {
         impl Paged for proto::$request {
             fn filter(&self) -> Vec<u8> {
                 let mut filter = self.clone();
-                (filter.limit, filter.next_token) = (0, String::new());
+                filter.limit = 0;
+                filter.next_token = String::new();
                 filter.encode_to_vec()
             }
 

@@ -265,7 +265,8 @@ fn rate_limit(detail: Option<&Detail>, seconds: Option<u64>) -> Vec<(HeaderName,
     let Some((detail, seconds)) = detail.filter(per_second).zip(seconds) else {
         return Vec::new();
     };
-    let (name, limit) = (QuotaResource::Registrations.name(), detail.quota_max);
+    let name = QuotaResource::Registrations.name();
+    let limit = detail.quota_max;
     let header = |text: String| HeaderValue::try_from(text).expect("header value is ASCII");
     vec![
         (RATE_LIMIT, header(format!("\"{name}\";r=0;t={seconds}"))),
@@ -279,8 +280,8 @@ impl IntoResponse for Failure {
             self.problem.detail.as_ref().filter(|_| self.status == StatusCode::TEMPORARY_REDIRECT);
         let location =
             location.and_then(|detail| HeaderValue::try_from(&detail.leader_address).ok());
-        let (status, seconds) =
-            (self.status, retry_after(self.code(), self.problem.detail.as_ref()));
+        let status = self.status;
+        let seconds = retry_after(self.code(), self.problem.detail.as_ref());
         let limits = rate_limit(self.problem.detail.as_ref(), seconds);
         let text =
             serde_json::to_string(&ProblemDetails::from(self)).expect("problem serializes to JSON");

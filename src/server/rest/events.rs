@@ -105,7 +105,8 @@ impl EventWatcher {
         request: ListEventsRequest,
     ) -> Result<(Vec<proto::Event>, Self), Failure> {
         let _permit = StreamPermit::acquire(caller.stream_limiter(), caller.client())?;
-        let (updates, last_poll) = (caller.event_updates(), Moment::now());
+        let updates = caller.event_updates();
+        let last_poll = Moment::now();
         let first = caller.call(request.clone()).await?;
         let request =
             ListEventsRequest { next_token: first.next_token, from_now: false, ..request };
@@ -157,7 +158,8 @@ async fn stream_response(
     request: ListEventsRequest,
 ) -> Result<Response, Failure> {
     let (first, watcher) = EventWatcher::start(caller, request).await?;
-    let (deadline, closing) = (Moment::now() + STREAM_LIFETIME, watcher.closing());
+    let deadline = Moment::now() + STREAM_LIFETIME;
+    let closing = watcher.closing();
     let first = format!("retry: {RETRY_MS}\n\n{}{}", format_events(first), watcher.resume_marker());
     let rest = stream::unfold(Some(watcher), move |watcher| async move {
         let mut watcher = watcher?;

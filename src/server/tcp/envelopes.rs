@@ -51,7 +51,8 @@ pub(super) fn handle<'a>(
     closed: &CancellationToken,
     respond: impl FnOnce(Box<Payload>) + Send + 'static,
 ) -> Option<BoxFuture<'a, ()>> {
-    let (session_id, payload) = (&envelope.session_id, envelope.payload.take());
+    let session_id = &envelope.session_id;
+    let payload = envelope.payload.take();
     let session = service.sessions().get(session_id, service.real_ms());
     let uses_extended_protocol = match &payload {
         Some(Payload::AuthHandshake(handshake)) => handshake.protocol >= PROTOCOL,

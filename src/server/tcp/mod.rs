@@ -106,7 +106,9 @@ pub async fn serve(
     while let Some((stream, peer, permit)) =
         stop.run_until_cancelled(limiter.accept(&listener)).await
     {
-        let (service, tls, stop) = (service.clone(), tls.clone(), stop.clone());
+        let service = service.clone();
+        let tls = tls.clone();
+        let stop = stop.clone();
         connections.spawn(async move {
             service.metrics().connections.inc();
             serve_connection(stream, peer, permit, &service, settings, tls, stop).await;
@@ -214,7 +216,8 @@ async fn serve_frames(
     settings: TcpSettings,
     stop: CancellationToken,
 ) {
-    let (peer, evicted) = (origin.address, permit.evicted());
+    let peer = origin.address;
+    let evicted = permit.evicted();
     let (responses, queue) = mpsc::unbounded_channel();
     let writer_stopped = CancellationToken::new();
     let mut write_task = tokio::spawn(write_loop(

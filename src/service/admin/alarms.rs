@@ -221,7 +221,8 @@ impl AlarmCollector {
     }
 
     fn check_node(&mut self, node: &proto::ClusterNode) {
-        let (id, skew_ms) = (node.node_id, node.clock_ahead_us.unsigned_abs() / 1_000);
+        let id = node.node_id;
+        let skew_ms = node.clock_ahead_us.unsigned_abs() / 1_000;
         let mut raise = |kind, text| self.raise(kind, Some(id.to_string()), text);
         let is_drained = node.draining && node.replicas == 0;
         if !node.reachable && !is_drained {

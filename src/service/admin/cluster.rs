@@ -99,7 +99,8 @@ async fn handle(
             Ok(Some(Body::DeliveryResumed(resumed)))
         }
         Some(Action::CountOverdue(params)) => {
-            let (node, group) = (service.node.clone(), parse_group(&service.node, params.group)?);
+            let node = service.node.clone();
+            let group = parse_group(&service.node, params.group)?;
             let count = move || count_overdue(&node, group, params.after);
             Ok(Some(Body::OverdueCounts(service.node.readers.read(count).await?)))
         }
@@ -320,7 +321,8 @@ fn is_placement_applied(node: &Node, group: GroupId) -> bool {
 }
 
 pub(crate) fn nodes(service: &AdminService) -> proto::ClusterNodes {
-    let (cluster, statuses) = (&service.node.cluster, statuses(&service.node));
+    let cluster = &service.node.cluster;
+    let statuses = statuses(&service.node);
     let table = cluster.table().borrow().clone();
     let view = match &service.control {
         PlacementControl::Etcd(control) => Some(control.view()),

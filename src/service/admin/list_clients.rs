@@ -31,7 +31,8 @@ fn list(
     session: &Session,
     request: &ListClientsRequest,
 ) -> Result<ListClientsResponse, Problem> {
-    let (names, admin_namespace) = (namespace_names(node)?, session.caller.admin_namespace());
+    let names = namespace_names(node)?;
+    let admin_namespace = session.caller.admin_namespace();
     let (first, until) = Key::client_range();
     let from = if request.next_token.is_empty() {
         first
@@ -121,7 +122,8 @@ mod tests {
             fixture.call(&fixture.admin(), client).await.unwrap();
         }
         let list_all = async |session: &Arc<Session>| {
-            let (mut found, mut next_token) = (Vec::new(), String::new());
+            let mut found = Vec::new();
+            let mut next_token = String::new();
             loop {
                 let page = fixture
                     .call(session, ListClientsRequest { limit: 1, next_token })

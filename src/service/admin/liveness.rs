@@ -59,7 +59,8 @@ pub(crate) async fn run(node: Arc<Node>) {
 /// Returns the state of every peer that has ever sent a status, and the leader of shard 0.
 fn poll_liveness(node: &Node) -> (Vec<(u64, EventType)>, Leader) {
     let group = GroupId::of_shard(ShardId(0));
-    let (mut nodes, mut leader) = (Vec::new(), Leader::Unknown);
+    let mut nodes = Vec::new();
+    let mut leader = Leader::Unknown;
     for (node_id, peer) in node.cluster.statuses() {
         let is_up = peer.received_at.elapsed() <= LIVENESS_TIMEOUT;
         nodes.push((node_id, if is_up { EventType::NodeUp } else { EventType::NodeDown }));

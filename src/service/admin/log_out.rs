@@ -54,7 +54,8 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn logouts_are_throttled_per_client() {
         let fixture = TestNode::start().await;
-        let (client, now_ms) = (fixture.client().caller.owner.client, fixture.node.clock.now_ms());
+        let client = fixture.client().caller.owner.client;
+        let now_ms = fixture.node.clock.now_ms();
         let count_admitted = |at_ms| {
             (0..2_000)
                 .filter(|_| {

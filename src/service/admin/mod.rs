@@ -210,7 +210,8 @@ pub(crate) fn scan_page<T>(
     limit: usize,
     mut filter_map: impl FnMut(&[u8], &[u8]) -> Result<Option<T>, StoreError>,
 ) -> Result<(Vec<T>, Option<Vec<u8>>), StoreError> {
-    let (mut items, mut scanned) = (Vec::new(), 0);
+    let mut items = Vec::new();
+    let mut scanned = 0;
     loop {
         // After the last key, `from` can exceed `until`, which is not a valid range.
         let rows = if from < until {

@@ -276,8 +276,8 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn clients_share_namespace_quota() {
         let fixture = TestNode::start().await;
-        let (one, two) =
-            (register_client(&fixture, "one").await, register_client(&fixture, "two").await);
+        let one = register_client(&fixture, "one").await;
+        let two = register_client(&fixture, "two").await;
         fixture.call(&fixture.admin(), quota_of("", tasks(2))).await.unwrap();
         fixture.call(&one, local_task()).await.unwrap();
         fixture.call(&two, local_task()).await.unwrap();

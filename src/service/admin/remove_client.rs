@@ -75,7 +75,8 @@ impl ScatterGather for ClientDeregistrationRequest {
             let prefix = Key::by_client_all_namespaces_prefix(group, client);
             ShardRange { group, prefix, from: from.clone(), until: until.clone() }
         });
-        let (ranges, owners) = (ranges.collect(), Some(node.proposer.slots().as_ref()));
+        let ranges = ranges.collect();
+        let owners = Some(node.proposer.slots().as_ref());
         let mut scan = Scan::new(
             &node.store,
             ScanSpec { ranges, from: IndexPosition::new(), owners, with_values: false },
@@ -118,7 +119,8 @@ async fn remove(
         true => read_all(node, session.clone(), by_number).await?,
         false => gather(node, session, &by_number).await?,
     };
-    let (count, more) = (found.items.len() as u64, found.resume_after.is_some());
+    let count = found.items.len() as u64;
+    let more = found.resume_after.is_some();
     let note = match tasks {
         Tasks::Reject if count > 0 => {
             let at_least = if more { "at least " } else { "" };
@@ -395,8 +397,9 @@ mod tests {
             let namespace = PutNamespaceRequest { name: name.into(), ..Default::default() };
             fixture.call(&fixture.admin(), namespace).await.unwrap();
         }
-        let (shop, other, global) =
-            (fixture.admin_of("shop"), fixture.admin_of("other"), fixture.admin());
+        let shop = fixture.admin_of("shop");
+        let other = fixture.admin_of("other");
+        let global = fixture.admin();
         for (roles, outsider, manager) in [
             ("producer@shop", &other, &shop),
             ("producer@shop viewer@other", &shop, &global),

@@ -72,7 +72,8 @@ pub(crate) async fn repair(
         for (from, until) in [between_watermarks, paused_range] {
             let mut until = Some(until);
             while let Some(batch_end) = until.take() {
-                let (store, from) = (service.node.store.clone(), from.clone());
+                let store = service.node.store.clone();
+                let from = from.clone();
                 let read = blocking::spawn(move || {
                     scan_maybe_in_flight(&store, group, meta.watermark_ms, &from, &batch_end)
                 })
@@ -121,7 +122,8 @@ pub(crate) async fn repair(
 /// Recomputes the next due time of each recurring task that the skewed clock advanced, starting
 /// from the current time.
 async fn replan(node: &Node, group: GroupId) -> Result<(), Problem> {
-    let (mut next, now_ms) = (Some(Key::due_index_end(group)), node.clock.now_ms());
+    let mut next = Some(Key::due_index_end(group));
+    let now_ms = node.clock.now_ms();
     while let Some(until) = next {
         let store = node.store.clone();
         let read = blocking::spawn(move || {
@@ -194,7 +196,8 @@ fn scan_batch(
 ) -> Result<TaskBatch, StoreError> {
     let rows = store.scan_state_back(from, until, BATCH_TASKS_MAX)?;
     let is_full = rows.len() == BATCH_TASKS_MAX;
-    let (mut tasks, mut last) = (Vec::new(), None);
+    let mut tasks = Vec::new();
+    let mut last = None;
     for (key, value) in rows {
         let Some((_, Parsed::DueIndex(due_ms, id))) = parse_state(&key) else {
             return Err(StoreError::corrupt("the due-time index", "unexpected key type"));
@@ -272,8 +275,8 @@ mod tests {
                 .unwrap();
             let id: TaskId = first.task_id.parse().unwrap();
             let read = || read_task(&fixture.node.store, GROUP, id).unwrap().unwrap();
-            let ((task, cursor), due_ms) =
-                (read(), first.scheduled_time_ms + due_in_hours * HOUR_MS);
+            let (task, cursor) = read();
+            let due_ms = first.scheduled_time_ms + due_in_hours * HOUR_MS;
             let next = Some(NextDue::At { due_ms, spread_ms: 0, missed_ms: due_ms, wall: 0 });
             let plan = Plan {
                 done_ms: due_ms - HOUR_MS,

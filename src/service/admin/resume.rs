@@ -67,7 +67,8 @@ pub(super) async fn resume(
     let reply = node.proposer.submit_and_wait(group, Proposal::Plain(request)).await?;
     if reply == Reply::Done {
         tracing::info!(shard = %group, overdue = name, "delivery resumed");
-        let (subject, note) = (format!("shard {group}"), format!("overdue: {name}"));
+        let subject = format!("shard {group}");
+        let note = format!("overdue: {name}");
         record(service, caller_entry(&session.caller, "delivery.resume", subject, note)).await;
         return Ok(DeliveryResumed { was_paused: true, overdue: overdue.into() });
     }
@@ -261,7 +262,8 @@ mod tests {
     }
 
     async fn poll(fixture: &TestNode, queue: &str) -> Vec<proto::Lease> {
-        let (queues, worker_id) = (vec![queue.to_owned()], "w".to_owned());
+        let queues = vec![queue.to_owned()];
+        let worker_id = "w".to_owned();
         let poll =
             proto::PollQueuesRequest { queues, worker_id, slots: 10, wait_ms: 3_000, free: None };
         fixture.call(&fixture.admin(), poll).await.unwrap().leases
@@ -361,8 +363,8 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn resume_requires_admin_and_a_choice_and_ignores_unrestored_shard() {
         let fixture = TestNode::start().await.with_all_shards().await;
-        let (skip, no_choice) =
-            (resume_request(1, Overdue::Skip), resume_request(1, Overdue::Unspecified));
+        let skip = resume_request(1, Overdue::Skip);
+        let no_choice = resume_request(1, Overdue::Unspecified);
         let problem = fixture.expect_rejection(&fixture.client(), skip).await;
         assert_problem("non-admin caller", &problem, Code::Unauthorized, "administrator");
         let problem = fixture.expect_rejection(&fixture.admin(), no_choice).await;

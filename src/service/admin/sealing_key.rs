@@ -83,7 +83,8 @@ async fn renew(node: &Node) -> Result<(), SealingKeyError> {
 }
 
 fn all_peers_have_key(node: &Node, key: KeyFingerprint) -> bool {
-    let (cluster, key) = (&node.cluster, key.to_string());
+    let cluster = &node.cluster;
+    let key = key.to_string();
     let peers = cluster.nodes().into_iter().filter(|node| node.node_id != cluster.node_id());
     peers.into_iter().all(|node| {
         cluster.status(node.node_id).is_some_and(|peer| peer.status.sealing_keys.contains(&key))

@@ -74,7 +74,8 @@ mod tests {
             Code::Unauthorized,
             "administrator",
         );
-        let (old, new) = (Format::OLDEST.0.into(), Format::NEXT.0.into());
+        let old = Format::OLDEST.0.into();
+        let new = Format::NEXT.0.into();
         assert_eq!(
             formats(fixture.call(&fixture.admin(), request(true)).await.unwrap()),
             (old, new)

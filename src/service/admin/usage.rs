@@ -96,7 +96,8 @@ fn clients_in(
     service: &AdminService,
     namespace: NamespaceId,
 ) -> Result<BTreeMap<String, Owner>, Problem> {
-    let (mut clients, mut names) = (BTreeMap::new(), BTreeMap::new());
+    let mut clients = BTreeMap::new();
+    let mut names = BTreeMap::new();
     scan_page(&service.node, Key::client_range(), CLIENTS_MAX, |key, value| {
         let row: ClientRow = codec::decode(value)?;
         if let Some((_, Parsed::Client(name))) = parse_state(key) {

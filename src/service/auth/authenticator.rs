@@ -783,7 +783,8 @@ fn key_checksum(key_body: &str) -> String {
 }
 
 pub fn new_key() -> NewKey {
-    let (key_id, secret) = (random_hex(KEY_ID_BYTES), random_hex(KEY_SECRET_BYTES));
+    let key_id = random_hex(KEY_ID_BYTES);
+    let secret = random_hex(KEY_SECRET_BYTES);
     let secret_hash = hash_secret(&secret);
     let key_body = format!("{KEY_PREFIX}_{key_id}_{secret}");
     NewKey { key: format!("{key_body}_{}", key_checksum(&key_body)), key_id, secret_hash }
@@ -958,10 +959,8 @@ mod tests {
     #[test]
     fn last_handle_removes_check_lock() {
         let check_locks = Mutex::default();
-        let (first, second) = (
-            CheckLockHandle::new(&check_locks, [1; 32]),
-            CheckLockHandle::new(&check_locks, [1; 32]),
-        );
+        let first = CheckLockHandle::new(&check_locks, [1; 32]);
+        let second = CheckLockHandle::new(&check_locks, [1; 32]);
         drop(first);
         assert_eq!(check_locks.lock().len(), 1, "the lock should remain while a handle exists");
         drop(second);

@@ -84,7 +84,8 @@ fn properties_hold_for_mutated_tokens_and_key_sets() {
         include_bytes!("../../../fuzz/seeds/jwt/pem"),
     ];
     let seed = boomerang_testkit::seed::one();
-    let (mut rng, mut accepted) = (seed.rng(), 0);
+    let mut rng = seed.rng();
+    let mut accepted = 0;
     for original in seeds.into_iter().cycle().take(3_000) {
         let mut data = original.to_vec();
         let [to, from] = [(); 2].map(|()| {

@@ -244,7 +244,8 @@ mod tests {
     /// The keys for [`RFC_TOKENS`].
     fn keys() -> Value {
         let mut rsa = Signer::new("RS256", "").jwk();
-        (rsa["alg"], rsa["use"]) = (json!("RS256"), json!("sig"));
+        rsa["alg"] = json!("RS256");
+        rsa["use"] = json!("sig");
         rsa.as_object_mut().unwrap().remove("kid");
         json!({ "keys": [
             {

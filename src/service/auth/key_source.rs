@@ -224,7 +224,8 @@ impl KeyLoader {
 
     /// Replaces the cached keys, even with an empty set, since an issuer may revoke all its keys.
     fn install(&mut self, set: KeySet, text: Vec<u8>) {
-        let (keys, skipped) = (set.keys.len(), set.skipped.join("; "));
+        let keys = set.keys.len();
+        let skipped = set.skipped.join("; ");
         tracing::info!(from = %self.source, keys, skipped, "JWT keys loaded");
         self.cached.send_replace(set.keys);
         self.text = text;

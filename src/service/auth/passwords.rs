@@ -96,8 +96,9 @@ impl PasswordPool {
         let queue_permit = self.queue.clone().try_acquire_owned().map_err(|_| Busy)?;
         let running_permit =
             self.running.clone().acquire_owned().await.expect("the semaphore is never closed");
-        let (queue, queue_max, buffers) =
-            (self.queue.clone(), self.queue_max, self.buffers.clone());
+        let queue = self.queue.clone();
+        let queue_max = self.queue_max;
+        let buffers = self.buffers.clone();
         let result = self.runtime.spawn_blocking(move || {
             let mut memory = buffers.lock().pop().unwrap_or_default();
             let result = work(&mut memory);
@@ -136,7 +137,8 @@ fn verify_password(password: &str, hash: &str, memory: &mut Memory) -> bool {
 /// stored output, or `None` if the stored hash is malformed.
 fn rehash(password: &str, hash: &str, memory: &mut Memory) -> Option<(Output, Output)> {
     let stored = PasswordHash::new(hash).ok()?;
-    let (salt, expected) = (stored.salt?, stored.hash?);
+    let salt = stored.salt?;
+    let expected = stored.hash?;
     let algorithm = Algorithm::try_from(stored.algorithm.as_str()).ok()?;
     let version = Version::try_from(stored.version?).ok()?;
     let params = Params::try_from(&stored).ok()?;

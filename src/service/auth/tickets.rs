@@ -72,7 +72,8 @@ mod tests {
     fn ticket_is_bound_to_client_fingerprint_and_lifetime() {
         let secret = [7; 32];
         let client = |name: &str| -> ClientId { name.parse().unwrap() };
-        let (fingerprint, now) = (Fingerprint::from_number(1), 1_000);
+        let fingerprint = Fingerprint::from_number(1);
+        let now = 1_000;
         let ticket = issue(&secret, &client("orders"), fingerprint, now).unwrap();
         let accepts =
             |ticket: &[u8], secret: &[u8], name: &str, fingerprint: Fingerprint, now: InstantMs| {

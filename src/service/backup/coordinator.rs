@@ -108,13 +108,15 @@ impl ClusterSnapshot {
     }
 
     async fn pin(&self, barrier_timeout: Duration) -> Result<BackupSnapshot, Problem> {
-        let (participant, node) = (&*self.participant, &*self.participant.node);
+        let participant = &*self.participant;
+        let node = &*self.participant.node;
         // A single node needs no barrier. One RocksDB holds all of its groups, and nothing can
         // observe an entry before its rows are written there.
         let is_single_node = node.router.is_single_node();
         let barrier = !is_single_node && !Fault::SkipBackupBarrier.is_on();
         let drain_timeout = if barrier { barrier_timeout } else { DRAIN_TIMEOUT_MAX };
-        let (mut responses, mut taken_ms) = (Vec::new(), 0);
+        let mut responses = Vec::new();
+        let mut taken_ms = 0;
         let batch_size = if Fault::SkipBackupBarrier.is_on() { 1 } else { self.sources.len() };
         for sources in self.sources.chunks(batch_size) {
             let pins = send_all(participant, sources, drain_timeout + RESPONSE_MARGIN, |source| {
@@ -243,7 +245,8 @@ fn send<'a>(
     step: Step,
 ) -> PendingStep<'a> {
     Box::pin(async move {
-        let (node, node_id) = (&*participant.node, source.node_id);
+        let node = &*participant.node;
+        let node_id = source.node_id;
         let request = BackupStepRequest { snapshot_id: source.snapshot_id, step: Some(step) };
         let response: PendingStep<'_> = if node_id == node.cluster.node_id() {
             participant.serve(request)

@@ -86,7 +86,8 @@ mod tests {
     #[test]
     fn runtime_shutdown_drops_values() {
         let runtime = tokio::runtime::Builder::new_current_thread().enable_time().build().unwrap();
-        let (handles, value) = (Handles::new(), Arc::new(()));
+        let handles = Handles::new();
+        let value = Arc::new(());
         runtime.block_on(async { handles.insert(1, value.clone(), Duration::from_secs(600)) });
         assert_eq!(Arc::strong_count(&value), 2);
         drop(runtime);

@@ -132,7 +132,8 @@ impl Participant {
     }
 
     async fn read(&self, id: u64, read: ReadBackup) -> Result<BackupStepResponse, Problem> {
-        let (pinned, group) = (self.renew(id)?, parse_group(read.group)?);
+        let pinned = self.renew(id)?;
+        let group = parse_group(read.group)?;
         if !pinned.positions.iter().any(|position| position.group == group) {
             return Err(unknown_group(read.group));
         }
@@ -237,7 +238,8 @@ async fn check_unchanged(node: &Node, pinned_at: LogPosition) -> Result<(), Prob
 /// Builds the response to `confirm` from the rows in the snapshot.
 fn describe(node: &Node, pinned: &PinnedGroups) -> Result<BackupStepResponse, StoreError> {
     let initial_shards = node.proposer.slots().initial_shards();
-    let (rows, mut response) = (&pinned.snapshot, BackupStepResponse::default());
+    let rows = &pinned.snapshot;
+    let mut response = BackupStepResponse::default();
     for &LogPosition { group, .. } in &pinned.positions {
         let meta: ShardMetaRow = get_row(rows, &Key::shard_meta(group))?.unwrap_or_default();
         response.format = response.format.max(u32::from(meta.format.0));

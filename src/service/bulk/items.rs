@@ -62,7 +62,8 @@ impl Items<'_> {
                 tokio::time::sleep(Duration::from_millis(wait_ms + 1)).await;
             }
         }
-        let (limit, next_token) = (ITEMS_PER_STEP, progress.cursor.clone());
+        let limit = ITEMS_PER_STEP;
+        let next_token = progress.cursor.clone();
         match spec.resource {
             BulkResource::Tasks => {
                 let filter: ListTasksRequest = self.filter()?;

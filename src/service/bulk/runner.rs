@@ -62,7 +62,8 @@ pub(crate) fn next_step_ms(change: &BulkChange) -> InstantMs {
 /// Runs one step per namespace, for the change that has waited longest.
 async fn run_round(service: &Arc<BulkService>) -> Result<(), Problem> {
     let Some(term) = service.node.router.leads(GroupId::SYSTEM) else { return Ok(()) };
-    let (mut after_key, mut runnable_changes) = (None, Vec::new());
+    let mut after_key = None;
+    let mut runnable_changes = Vec::new();
     loop {
         if !service.node.router.is_single_node()
             && !service.node.router.can_serve(GroupId::SYSTEM, Access::Read).await
@@ -179,7 +180,8 @@ async fn process_page(items: &Items<'_>, progress: &mut BulkProgress) -> Result<
         progress.found += ids.len() as u64;
         return Ok(next_cursor);
     }
-    let (mut error, mut rejected) = (None, 0);
+    let mut error = None;
+    let mut rejected = 0;
     for result in Box::pin(items.change_all(ids)).await? {
         match result {
             Ok(true) => progress.done += 1,
@@ -236,7 +238,9 @@ mod tests {
     }
 
     async fn set_role(fixture: &TestNode, role: &str) {
-        let (client_id, password, roles) = ("shop".into(), "a password".into(), vec![role.into()]);
+        let client_id = "shop".into();
+        let password = "a password".into();
+        let roles = vec![role.into()];
         let request =
             proto::ClientRegistrationRequest { client_id, password, roles, ..Default::default() };
         fixture.call(&fixture.admin(), request).await.unwrap();
@@ -489,7 +493,8 @@ mod tests {
         let jobs = vec![proto::NewJob::default(); 3];
         fixture.call(&shop, proto::CreateJobsRequest { queue: "q".into(), jobs }).await.unwrap();
         let filter = |state: proto::job::State| {
-            let (queue, state) = ("q".into(), state.into());
+            let queue = "q".into();
+            let state = state.into();
             Filter::Jobs(proto::ListJobsRequest { queue, state, ..Default::default() })
         };
         for (action, state, expected) in [
@@ -527,7 +532,8 @@ mod tests {
     async fn empty_or_contradictory_filter_is_rejected() {
         let (fixture, shop) = with_tasks(0).await;
         let runs = |workflow: &str, finished: proto::Finished| {
-            let (workflow, finished) = (workflow.into(), finished.into());
+            let workflow = workflow.into();
+            let finished = finished.into();
             Filter::Runs(proto::ListRunsRequest { workflow, finished, ..Default::default() })
         };
         let jobs = Filter::Jobs(proto::ListJobsRequest { with_input: true, ..Default::default() });

@@ -57,7 +57,8 @@ impl ScatterGather for GroupDeadLettersRequest {
         groups: &[GroupId],
     ) -> Result<Part<Self::Item>, Problem> {
         let filter = Filter::new(node, session, self.filter.as_ref(), Permission::Read)?;
-        let (mut counts, mut count) = (GroupCounts::default(), 0);
+        let mut counts = GroupCounts::default();
+        let mut count = 0;
         let resume_after = scan(node, &filter, "", groups, usize::MAX, |_, _, id, row| {
             count += 1;
             counts.add(DeadLetterGroup {
@@ -78,7 +79,8 @@ impl ScatterGather for GroupDeadLettersRequest {
 /// time or an amount are equal. Status and exit codes stay, because they identify the error.
 pub(super) fn error_pattern(text: &str) -> String {
     let is_separator = |c: char| !c.is_alphanumeric() && c != '-' && c != '_';
-    let (mut pattern, mut previous) = (String::new(), "");
+    let mut pattern = String::new();
+    let mut previous = "";
     for piece in text.split_inclusive(is_separator) {
         let word = piece.trim_end_matches(is_separator);
         let is_code =
@@ -114,7 +116,8 @@ impl GroupCounts {
     fn largest(self, node: &Node, count: u64, complete: bool) -> GroupDeadLettersResponse {
         let mut groups: Vec<_> = self.0.into_values().collect();
         groups.sort_by_key(|group| Reverse(group.count));
-        let (total_groups, mut bytes) = (groups.len(), 0);
+        let total_groups = groups.len();
+        let mut bytes = 0;
         groups.truncate(RETURNED_GROUPS_MAX);
         groups.retain(|group| {
             bytes += ITEM_OVERHEAD_BYTES + group.encoded_len();
@@ -130,8 +133,8 @@ impl GroupCounts {
 }
 
 fn sum(node: &Node, parts: Vec<GroupDeadLettersResponse>) -> GroupDeadLettersResponse {
-    let (count, complete) =
-        (parts.iter().map(|part| part.count).sum(), parts.iter().all(|part| part.complete));
+    let count = parts.iter().map(|part| part.count).sum();
+    let complete = parts.iter().all(|part| part.complete);
     let mut totals = GroupCounts::default();
     parts.into_iter().flat_map(|part| part.groups).for_each(|group| totals.add(group));
     totals.largest(node, count, complete)

@@ -257,7 +257,9 @@ pub(crate) async fn change_distributed<C: ChangeRequest>(
     };
     let calls = selection.ids.iter().map(|id| {
         let group = node.slots().group_of(id.task.slot());
-        let (node, session, request) = (node.clone(), session.clone(), request.for_id(*id));
+        let node = node.clone();
+        let session = session.clone();
+        let request = request.for_id(*id);
         async move { send_to_leader(&node, &session, request, group, Access::Write).await }
     });
     // Collected first: a stream over borrowed closures is not `Send`.
@@ -296,7 +298,8 @@ pub(crate) fn scan(
         ShardRange { group, prefix, from: IndexPosition::new(), until: until.clone() }
     });
     // Scan only the keys. Rows contain payloads, so they are read one at a time below.
-    let (ranges, owners) = (ranges.collect(), Some(node.proposer.slots().as_ref()));
+    let ranges = ranges.collect();
+    let owners = Some(node.proposer.slots().as_ref());
     let mut scan = Scan::new(&node.store, ScanSpec { ranges, from, owners, with_values: false })?;
     let mut visited_count = 0;
     let mut last_position: Option<IndexPosition> = None;

@@ -169,7 +169,8 @@ async fn reserve_quota_for_edit(
         ));
     }
     row.policy.check_payload(payload.len())?;
-    let (callback, dead_letter) = (Some(&row.policy.callback), row.policy.dead_letter.as_deref());
+    let callback = Some(&row.policy.callback);
+    let dead_letter = row.policy.dead_letter.as_deref();
     check_edited_content(&service.node, &session.caller, callback, dead_letter)?;
     let added_bytes = payload.len().saturating_sub(row.payload.size());
     if added_bytes == 0 || service.quotas.is_empty() {
@@ -320,8 +321,8 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn dead_letter_is_replayed_only_once() {
         let fixture = TestNode::start().await;
-        let (first, second) =
-            (fixture.create_dead_letter().await, fixture.create_dead_letter().await);
+        let first = fixture.create_dead_letter().await;
+        let second = fixture.create_dead_letter().await;
         fixture.set_receiver_behavior(ReceiverBehavior::Accept);
         let response = fixture.call(&fixture.client(), replay(&[&first])).await.unwrap();
         assert_eq!(response.replayed.len(), 1);

@@ -159,7 +159,8 @@ async fn read(
     let last_read_ms = cursors.iter().map(|cursor| cursor.read_until_ms).min();
     let read_until_ms = last_read_ms.or(since_ms).unwrap_or_else(|| node.clock.now_ms());
     let start = Cursor { read_until_ms, ..Cursor::default() };
-    let (mut shards, mut probes) = (Vec::new(), Vec::new());
+    let mut shards = Vec::new();
+    let mut probes = Vec::new();
     for (shard, group) in node.router.all_shards().enumerate() {
         if shard == cursors.len() {
             cursors.push(start);
@@ -181,7 +182,8 @@ async fn read(
         cursors[index] = cursor;
         if backlog > 0 || !is_available {
             let since_ms = if backlog > 0 { unread_ms } else { cursor.read_until_ms };
-            let (shard, lag_ms) = (index as u32, now_ms.saturating_sub(since_ms));
+            let shard = index as u32;
+            let lag_ms = now_ms.saturating_sub(since_ms);
             page.shards.push(FeedShard { shard, available: is_available, backlog, lag_ms });
         }
     }
@@ -198,7 +200,8 @@ fn divide_page(shards: &[ShardProgress], limit: u32, bytes_max: u64) -> Vec<Shar
     chosen.truncate((bytes_max / (2 * RECORD_BYTES_MAX)).clamp(1, limit.into()) as usize);
     let bytes_max = bytes_max.saturating_sub(chosen.len() as u64 * RECORD_BYTES_MAX);
     chosen.sort_by_key(|&i| shards[i].backlog);
-    let (mut shares, mut total) = (Vec::new(), 0_u32);
+    let mut shares = Vec::new();
+    let mut total = 0_u32;
     for (done, &shard) in chosen.iter().enumerate() {
         let equal_share = (limit - total) / (chosen.len() - done) as u32;
         let limit = shards[shard].backlog.min(equal_share.into()) as u32;
@@ -230,7 +233,8 @@ async fn read_shards(
                 limit,
                 bytes_max,
             };
-            let (node, session) = (node.clone(), session.clone());
+            let node = node.clone();
+            let session = session.clone();
             // Spawn the call, so that the timeout does not cancel it. A peer closes a connection
             // on which many requests are cancelled.
             let call = async move { read_without_waiting(&node, &session, request, group).await };
@@ -246,7 +250,8 @@ async fn read_shards(
             };
             progress.is_available = true;
             progress.cursor = response.cursor.map_or(progress.cursor, shard::cursor_from);
-            (progress.backlog, progress.unread_ms) = (response.backlog, response.unread_ms);
+            progress.backlog = response.backlog;
+            progress.unread_ms = response.unread_ms;
             page.enabled |= response.enabled;
             page.records.extend(response.records);
             page.gaps.extend(response.gaps);

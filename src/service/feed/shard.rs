@@ -64,7 +64,8 @@ fn read(
     group: GroupId,
     request: &ShardFeedRequest,
 ) -> Result<ShardFeedResponse, Problem> {
-    let (store, namespace) = (&node.store, session.caller.owner.namespace);
+    let store = &node.store;
+    let namespace = session.caller.owner.namespace;
     let meta: ShardMetaRow = get_row(store, &Key::shard_meta(group))?.unwrap_or_default();
     let query = Query {
         cursor: cursor_from(request.cursor.unwrap_or_default()),
@@ -148,16 +149,20 @@ fn record_to(id: String, finished_ms: InstantMs, record: FeedRecord) -> proto::F
     let subject_id = record.id.to_string();
     let kind = match record.subject {
         FeedSubject::Task { occurrence, count, is_recurring } => {
-            (message.task_id, message.occurrence) = (subject_id, Some(occurrence));
-            (message.count, message.recurring) = (Some(count), Some(is_recurring));
+            message.task_id = subject_id;
+            message.occurrence = Some(occurrence);
+            message.count = Some(count);
+            message.recurring = Some(is_recurring);
             Kind::Task
         }
         FeedSubject::TaskAttempt { occurrence } => {
-            (message.task_id, message.occurrence) = (subject_id, Some(occurrence));
+            message.task_id = subject_id;
+            message.occurrence = Some(occurrence);
             Kind::TaskAttempt
         }
         FeedSubject::DeadLetter { occurrence, died_ms } => {
-            (message.task_id, message.occurrence) = (subject_id, Some(occurrence));
+            message.task_id = subject_id;
+            message.occurrence = Some(occurrence);
             message.dead_letter_id = DeadLetterId { died_ms, task: record.id }.to_string();
             Kind::DeadLetter
         }
@@ -171,7 +176,8 @@ fn record_to(id: String, finished_ms: InstantMs, record: FeedRecord) -> proto::F
         }
         FeedSubject::Run { workflow, version } => {
             message.run_id = subject_id;
-            (message.workflow, message.workflow_version) = (workflow.to_string(), Some(version));
+            message.workflow = workflow.to_string();
+            message.workflow_version = Some(version);
             Kind::Run
         }
     };

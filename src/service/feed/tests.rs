@@ -107,7 +107,8 @@ async fn pages_are_shared_between_shards_and_report_the_backlog() {
 #[test]
 fn page_goes_to_the_oldest_entries_and_stays_within_its_size() {
     let shards = [(500, 30), (0, 0), (2, 20), (500, 10)].map(|(backlog, unread_ms)| {
-        let (group, cursor) = (GroupId(1), Cursor::default());
+        let group = GroupId(1);
+        let cursor = Cursor::default();
         ShardProgress { group, cursor, is_available: true, backlog, unread_ms }
     });
     for (limit, bytes_max, expected) in [

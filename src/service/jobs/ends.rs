@@ -148,7 +148,8 @@ pub(crate) fn watch_shard(service: &Arc<JobService>, group: GroupId) -> watch::R
 }
 
 async fn poll_leader(service: Arc<JobService>, group: GroupId) {
-    let (node, mut unreachable_node) = (&service.node, None);
+    let node = &service.node;
+    let mut unreachable_node = None;
     while let Some(cursor) = service.tracker.ends.next_poll(group, node.router.has_replica(group)) {
         if let Route::Remote(node_id) = node.router.route(group, unreachable_node.take()) {
             match timeout(POLL_TIMEOUT, forward::poll_ends(node, node_id, group, cursor)).await {

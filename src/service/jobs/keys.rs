@@ -38,14 +38,15 @@ pub(super) async fn resolve(
         .filter(|(_, key)| !key.is_empty())
         .ok_or_else(|| Problem::invalid("job_id: a key must have the form key:QUEUE/KEY"))?;
     check_field_size("key", key.len(), KEY_BYTES_MAX)?;
-    let (namespace, name) = (session.caller.owner.namespace, name.parse::<QueueName>()?);
+    let namespace = session.caller.owner.namespace;
+    let name = name.parse::<QueueName>()?;
     // This node's replica may not have a queue that another node has just created.
     if Queue::find(&service.node, namespace, &name)?.is_none() {
         Box::pin(queues::refresh(service, session)).await?;
     }
     let queue = Queue::existing(&service.node, namespace, &name)?;
-    let (partition, action) =
-        (partition_of_key(key, queue.settings.partitions), Action::FindKey(key.to_owned()));
+    let partition = partition_of_key(key, queue.settings.partitions);
+    let action = Action::FindKey(key.to_owned());
     let found = Box::pin(queue.call(service, session, partition, action)).await?.job_id;
     if found.is_empty() {
         let text = format!(
@@ -70,7 +71,8 @@ pub(super) fn route_by_key<O: Request>(
     if !is_key(id_of(&mut request)) {
         return Err(request);
     }
-    let (service, session) = (service.clone(), session.clone());
+    let service = service.clone();
+    let session = session.clone();
     Ok(Box::pin(async move {
         let key = std::mem::take(id_of(&mut request));
         let id = Box::pin(resolve(&service, &session, key)).await?;

@@ -61,7 +61,8 @@ async fn for_each_led_shard<F: Future<Output = Result<(), Problem>>>(
 ) {
     let mut ticks = tokio::time::interval(interval);
     ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
-    let (mut busy_shards, mut in_progress) = (BTreeSet::new(), FuturesUnordered::new());
+    let mut busy_shards = BTreeSet::new();
+    let mut in_progress = FuturesUnordered::new();
     loop {
         tokio::select! {
             _ = ticks.tick() => {
@@ -105,16 +106,18 @@ async fn expire_leases_in_range(
     now_ms: InstantMs,
 ) -> Result<InstantMs, Problem> {
     let key_at = |at_ms| Key::job_range(group, JobPrefix::Deadlines(at_ms)).0;
-    let (mut range, mut next_ms) =
-        ((key_at(time_range.start), key_at(time_range.end)), time_range.end);
+    let mut range = (key_at(time_range.start), key_at(time_range.end));
+    let mut next_ms = time_range.end;
     loop {
         let rows = blocking::in_place(|| scan::<()>(&node.store, &range, SCAN_BATCH_ROWS))?;
         let owned_slots = node.proposer.slots().owned(group)?;
-        let (mut expirations, mut is_complete) = (Vec::new(), rows.len() < SCAN_BATCH_ROWS);
+        let mut expirations = Vec::new();
+        let mut is_complete = rows.len() < SCAN_BATCH_ROWS;
         for (key, ()) in rows {
             let JobKey::Deadline(at_ms, id) = key else { continue };
             if at_ms > now_ms {
-                (next_ms, is_complete) = (next_ms.min(at_ms), true);
+                next_ms = next_ms.min(at_ms);
+                is_complete = true;
                 break;
             }
             range.0 = key_after(group, &key);
@@ -173,8 +176,8 @@ async fn trim(node: &Node, group: GroupId) -> Result<(), Problem> {
     if is_shard_paused(node, group)? {
         return Ok(());
     }
-    let (mut pending_partitions, started) =
-        (blocking::in_place(|| partitions_to_trim(node, group))?, Instant::now());
+    let mut pending_partitions = blocking::in_place(|| partitions_to_trim(node, group))?;
+    let started = Instant::now();
     while !pending_partitions.is_empty() && started.elapsed() < TRIM_INTERVAL {
         for (partition, retention) in std::mem::take(&mut pending_partitions) {
             // Trim the partition again only if this request removed many jobs. On a busy queue, a
@@ -195,7 +198,8 @@ fn partitions_to_trim(
     node: &Node,
     group: GroupId,
 ) -> Result<HashMap<Partition, Retention>, Problem> {
-    let (mut found, owned_slots) = (HashMap::new(), node.proposer.slots().owned(group)?);
+    let mut found = HashMap::new();
+    let owned_slots = node.proposer.slots().owned(group)?;
     for (key, row) in scan::<PartitionRow>(
         &node.store,
         &Key::job_range(group, JobPrefix::Partitions(None)),
@@ -249,8 +253,8 @@ async fn watch_workers(service: &JobService) {
 /// Missed heartbeats count only from `leader_since_ms`, the time at which this node became the
 /// system shard's leader. Before then, there may have been no leader to receive them.
 async fn expire_workers(node: &Node, leader_since_ms: InstantMs) -> Result<(), Problem> {
-    let (mut range, now_ms) =
-        (Key::job_range(GroupId::SYSTEM, JobPrefix::Workers(None)), node.clock.now_ms());
+    let mut range = Key::job_range(GroupId::SYSTEM, JobPrefix::Workers(None));
+    let now_ms = node.clock.now_ms();
     loop {
         let rows = scan::<WorkerRow>(&node.store, &range, SCAN_BATCH_ROWS)?;
         let Some((last, _)) = rows.last() else { return Ok(()) };

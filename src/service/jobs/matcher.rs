@@ -182,7 +182,8 @@ pub(crate) async fn claim(
         free: resources_from_proto(request.free)?,
         capacity: resources_from_proto(request.capacity)?,
     };
-    let (received_at, (responder, receiver)) = (Instant::now(), oneshot::channel());
+    let received_at = Instant::now();
+    let (responder, receiver) = oneshot::channel();
     let deadline = received_at + Duration::from_millis(request.wait_ms).min(WAIT_SLICE);
     let poll = Poll {
         holder: session.caller.owner,
@@ -199,7 +200,8 @@ pub(crate) async fn claim(
             // Subscribe to updates before the matcher loads its state, so that none is missed.
             let (sender, messages) = mpsc::unbounded_channel();
             matchers.insert((group, partition), sender);
-            let (node, tracker) = (service.node.clone(), service.tracker.clone());
+            let node = service.node.clone();
+            let tracker = service.tracker.clone();
             service.tracker.runtime.spawn(run(
                 PartitionContext { node, tracker, group, partition, queue, number },
                 messages,
@@ -223,7 +225,9 @@ async fn serve(
     context: PartitionContext,
     mut messages: mpsc::UnboundedReceiver<Message>,
 ) -> Result<(), Problem> {
-    let (node, group, started) = (context.node.clone(), context.group, Instant::now());
+    let node = context.node.clone();
+    let group = context.group;
+    let started = Instant::now();
     node.check_still_owned(group, context.partition.slot)?;
     let mut changes = context.tracker.registry_changes(context.partition.namespace);
     changes.mark_changed();
@@ -238,7 +242,8 @@ async fn serve(
         next_peeks: (1, started),
         is_shard_paused: true,
     };
-    let (mut inbox, mut last_poll) = (Vec::new(), started);
+    let mut inbox = Vec::new();
+    let mut last_poll = started;
     while last_poll.elapsed() < IDLE_TIMEOUT
         || node.rate_limit_time(Instant::now()) < matcher.rate_limiter.full_at + IDLE_TIMEOUT
     {
@@ -288,7 +293,8 @@ impl Matcher {
         let node = &self.context.node;
         let Some(virtual_time) = &node.virtual_time else { return };
         // In this order, a concurrent jump makes the result too early, which is safe.
-        let (now_ms, now) = (node.clock.now_ms(), node.rate_limit_time(Instant::now()));
+        let now_ms = node.clock.now_ms();
+        let now = node.rate_limit_time(Instant::now());
         let wait = self.rate_limiter.wait(self.rate(), now);
         let until_ms = wait.map_or(0, |wait| now_ms + millis_rounded_up(wait));
         virtual_time.set_rate_limited_until(self.context.partition, until_ms);
@@ -336,7 +342,8 @@ impl Matcher {
         if self.is_shard_paused {
             self.is_shard_paused = is_shard_paused(&self.context.node, self.context.group)?;
         }
-        let (now, now_ms) = (Instant::now(), self.context.node.clock.now_ms());
+        let now = Instant::now();
+        let now_ms = self.context.node.clock.now_ms();
         if self.next_full_round <= now {
             self.next_full_round = now + ROUND_INTERVAL_MAX;
             self.polls.remove_abandoned();
@@ -374,10 +381,12 @@ impl Matcher {
     /// receive an empty response.
     fn choose(&mut self) -> Result<Vec<(Poll, Vec<LanePosition>)>, StoreError> {
         // An error drops the polls, but it also stops the matcher.
-        let (now, mut polls) = (Instant::now(), std::mem::take(&mut self.polls));
+        let now = Instant::now();
+        let mut polls = std::mem::take(&mut self.polls);
         // Workers often have identical resources. If no job fits one of them, the search is skipped
         // for the others.
-        let (mut unmatched_offers, mut chosen) = (HashSet::new(), Vec::new());
+        let mut unmatched_offers = HashSet::new();
+        let mut chosen = Vec::new();
         for (key, poll) in polls.unchecked(false) {
             if !self.may_claim(now) {
                 break;
@@ -475,7 +484,8 @@ impl Matcher {
         now: Instant,
         unmatched_offers: &mut UnmatchedOffers,
     ) -> Result<(), StoreError> {
-        let ((count, not_before), mut woken) = (self.next_peeks, Vec::new());
+        let (count, not_before) = self.next_peeks;
+        let mut woken = Vec::new();
         if self.may_claim(now) && not_before > now {
             return Ok(());
         }
@@ -543,8 +553,8 @@ impl PartitionContext {
         // leader timestamp of the claim. That timestamp is taken after this point, but it is
         // rounded down to a millisecond, so 1 ms is subtracted to be safe.
         let waited_ms = millis(poll.received_at.elapsed());
-        let (worker, concurrency_per_key) =
-            (poll.offer.worker.clone(), queue.settings.concurrency_per_key);
+        let worker = poll.offer.worker.clone();
+        let concurrency_per_key = queue.settings.concurrency_per_key;
         let (jobs, numbers) =
             inputs.iter().map(|(position, _)| (position.id, position.number)).unzip();
         let claim = ClaimJobs {
@@ -560,7 +570,8 @@ impl PartitionContext {
         else {
             unreachable!("unexpected reply to a claim")
         };
-        let (mut leases, mut inputs) = (Vec::with_capacity(claimed_jobs.len()), inputs.into_iter());
+        let mut leases = Vec::with_capacity(claimed_jobs.len());
+        let mut inputs = inputs.into_iter();
         for (id, mut job) in claimed_jobs {
             let (_, input) = inputs
                 .find(|(position, _)| (position.id, position.number) == (id, job.number))

@@ -121,7 +121,8 @@ pub(super) async fn remove_unused(
     queue: &Queue,
     (group, owning_number): (GroupId, u8),
 ) -> Result<bool, Problem> {
-    let (owning_partition, started) = (queue.partition(owning_number), Instant::now());
+    let owning_partition = queue.partition(owning_number);
+    let started = Instant::now();
     let full_range = Key::job_range(group, JobPrefix::Pointers(owning_partition));
     let mut range = full_range.clone();
     while started.elapsed() < REMOVAL_TIME_LIMIT {
@@ -171,10 +172,9 @@ pub(crate) async fn handle(
             partition_number(key.partition)?,
         ))
     };
-    let (local_partition, keys) = (
-        queue.partition(local_number),
-        keys_request.keys.iter().map(parse_key).collect::<Result<Vec<_>, Problem>>()?.into_iter(),
-    );
+    let local_partition = queue.partition(local_number);
+    let keys =
+        keys_request.keys.iter().map(parse_key).collect::<Result<Vec<_>, Problem>>()?.into_iter();
     let request = match keys_request.step() {
         Step::Point => {
             let keys = keys.map(|(status, preferred)| (status.key, preferred)).collect();
@@ -217,8 +217,8 @@ pub(super) async fn check_due(service: &Arc<JobService>, group: GroupId) -> Resu
         })?;
         let Some((last, _)) = rows.last() else { return Ok(()) };
         range.0 = key_after(group, last);
-        let (owned_slots, mut due_keys) =
-            (service.node.proposer.slots().owned(group)?, BTreeMap::<_, Vec<Hash>>::new());
+        let owned_slots = service.node.proposer.slots().owned(group)?;
+        let mut due_keys = BTreeMap::<_, Vec<Hash>>::new();
         for (key, PointerCheckRow { queue, owning_partition: owning_number, partition }) in rows {
             if let JobKey::PointerCheck(_, owning_partition, key) = key
                 && owned_slots.contains(owning_partition.slot)

@@ -117,7 +117,8 @@ pub(crate) async fn poll(
     let queues =
         request.queues.iter().map(|name| name.parse()).collect::<Result<Vec<QueueName>, _>>()?;
     let reported_free = request.free.map(|free| resources_from_proto(Some(free))).transpose()?;
-    let (owner, received_at) = (session.caller.owner, Instant::now());
+    let owner = session.caller.owner;
+    let received_at = Instant::now();
     let mut changes = service.tracker.registry_changes(owner.namespace);
     let mut active_poll = ActivePoll {
         service: service.clone(),
@@ -212,7 +213,8 @@ impl ActivePoll {
             self.worker.clone(),
             RecentPoll { reported_at: Instant::now(), reserved_by: self.reserved_by },
         );
-        let (service, session) = (self.service.clone(), self.session.clone());
+        let service = self.service.clone();
+        let session = self.session.clone();
         let request = HeartbeatWorkerRequest {
             worker_id: self.worker.1.to_string(),
             polled: true,
@@ -308,10 +310,9 @@ impl ActivePoll {
             if targets.len() > 1 && self.route(target) == Route::NoLeader {
                 continue;
             }
-            let (elapsed_ms, action) = (
-                millis(self.received_at.elapsed()),
-                self.request(target, self.slots, if waits { self.remaining_ms() } else { 0 }),
-            );
+            let elapsed_ms = millis(self.received_at.elapsed());
+            let action =
+                self.request(target, self.slots, if waits { self.remaining_ms() } else { 0 });
             let mut response = match self.claim_at(target, action, targets.len() > 1).await {
                 Ok(response) => response,
                 // The queue was deleted, but this node has not applied the deletion yet.
@@ -349,8 +350,10 @@ impl ActivePoll {
         if self.route(target) == Route::Local {
             return target.queue.call(&self.service, &self.session, target.number, action).await;
         }
-        let (service, session, target, (sender, response)) =
-            (self.service.clone(), self.session.clone(), target.clone(), oneshot::channel());
+        let service = self.service.clone();
+        let session = self.session.clone();
+        let target = target.clone();
+        let (sender, response) = oneshot::channel();
         let claim = async move {
             let Err(Ok(undelivered)) =
                 sender.send(target.queue.call(&service, &session, target.number, action).await)
@@ -359,7 +362,8 @@ impl ActivePoll {
             };
             let group = service.node.slots().group_of(target.partition.slot);
             let release = |Lease { job, token, .. }| {
-                let (job_id, outcome) = (job.unwrap_or_default().job_id, Outcome::Release.into());
+                let job_id = job.unwrap_or_default().job_id;
+                let outcome = Outcome::Release.into();
                 let request = FinishJobRequest {
                     job_id,
                     token,
@@ -382,8 +386,9 @@ impl ActivePoll {
 
     /// Completes when the partition may have a job for the worker.
     fn peek(&self, target: PollTarget) -> BoxFuture<'static, ()> {
-        let (service, session, is_local) =
-            (self.service.clone(), self.session.clone(), self.route(&target) == Route::Local);
+        let service = self.service.clone();
+        let session = self.session.clone();
+        let is_local = self.route(&target) == Route::Local;
         let key = (self.worker.clone(), target.partition, self.offered(&target, &self.free));
         let action = self.request(&target, 0, millis(WAIT_SLICE));
         let peek = async move {
@@ -395,7 +400,8 @@ impl ActivePoll {
             return peek.boxed();
         }
         let start_peek = |key: &(WorkerKey, Partition, Resources)| {
-            let (tracker, key) = (self.service.tracker.clone(), key.clone());
+            let tracker = self.service.tracker.clone();
+            let key = key.clone();
             let shared = async move {
                 peek.await;
                 tracker.pollers.peeks.lock().remove(&key).inspect(CancellationToken::cancel);

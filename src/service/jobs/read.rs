@@ -113,7 +113,8 @@ pub(crate) fn job_to_proto(
     now_ms: InstantMs,
 ) -> proto::Job {
     let state = state_to_proto(id, &job, now_ms);
-    let (correlation_id, spec) = (correlation_id(id, &job), job.spec);
+    let correlation_id = correlation_id(id, &job);
+    let spec = job.spec;
     proto::Job {
         job_id: id.to_string(),
         queue: queue.to_string(),
@@ -196,8 +197,9 @@ fn read_job_details(
         // The extra 16 bytes cover the protobuf tags and lengths of the three fields.
         let Some(remaining) = bytes_left.checked_sub(output.bytes() + 16) else { break };
         bytes_left = remaining;
-        (attempt.result, attempt.log_tail, attempt.stack) =
-            (output.result, output.log_tail, output.stack);
+        attempt.result = output.result;
+        attempt.log_tail = output.log_tail;
+        attempt.stack = output.stack;
     }
     // If the job was removed during these reads, the result is incomplete, so discard it.
     Ok(read::<JobRow>(store, group, &JobKey::Job(id))?.map(|_| job))
@@ -239,8 +241,8 @@ pub(crate) async fn get(
     session: &Arc<Session>,
     mut request: GetJobRequest,
 ) -> Result<proto::Job, Problem> {
-    let (slot, deadline) =
-        (job_id(&request.job_id)?.slot(), Instant::now() + wait_duration(request.wait_ms)?);
+    let slot = job_id(&request.job_id)?.slot();
+    let deadline = Instant::now() + wait_duration(request.wait_ms)?;
     let permits = if request.wait_ms > 0 {
         &service.tracker.wait_permits
     } else {
@@ -275,7 +277,8 @@ pub(crate) async fn change_job<A: 'static>(
         Ok(request) => request,
         Err(problem) => return respond(Err(problem)),
     };
-    let (id, callback_node) = (request.jobs()[0], node.clone());
+    let id = request.jobs()[0];
+    let callback_node = node.clone();
     let is_finish = matches!(request, JobRequest::Finish(..));
     let is_reschedule = matches!(request, JobRequest::Reschedule(..));
     let to_response = move |reply| {
@@ -332,7 +335,8 @@ fn log_failure(node: &Node, id: TaskId, job: &JobRow) {
 /// Reports that a job has just entered its current state. The report goes to the metrics, the event
 /// stream and the server log.
 pub(super) fn report_state_change(node: &Node, id: TaskId, job: &JobRow) {
-    let (metrics, attempt) = (&node.metrics, job.last_attempt.as_ref());
+    let metrics = &node.metrics;
+    let attempt = job.last_attempt.as_ref();
     let (event_type, counter) = match job.state {
         JobState::Waiting if attempt.is_none() => {
             (EventType::Created, Some(&metrics.jobs_submitted))
@@ -363,7 +367,8 @@ pub(super) fn report_state_change(node: &Node, id: TaskId, job: &JobRow) {
 }
 
 pub(super) fn emit_event(node: &Node, id: TaskId, job: &JobRow, event_type: EventType) {
-    let (metrics, now_ms) = (&node.metrics, node.clock.now_ms());
+    let metrics = &node.metrics;
+    let now_ms = node.clock.now_ms();
     let audience = Audience { owner: job.owner, controller: job.controller(), starter: None };
     if !metrics.events.has_capacity(now_ms, job.owner) {
         return metrics.events.count(now_ms, event_type, audience, 1);

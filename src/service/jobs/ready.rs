@@ -301,8 +301,9 @@ impl ReadyJobs {
         client_queues.sort_unstable_by_key(|((priority, _), client_queue)| {
             (Reverse(*priority), client_queue.sequence)
         });
-        let (mut found, mut flows_at_limit, mut is_reserved) =
-            (None, Vec::new(), self.is_reserved(&offer.worker));
+        let mut found = None;
+        let mut flows_at_limit = Vec::new();
+        let mut is_reserved = self.is_reserved(&offer.worker);
         'flows: for flow in
             client_queues.into_iter().flat_map(|(_, client_queue)| client_queue.flows.values())
         {
@@ -377,7 +378,8 @@ impl ReadyJobs {
         let cached_max = (JOBS_MAX / self.lanes.len().max(1)).clamp(2, LANE_JOBS_MAX);
         let Some(lane) = self.lanes.get_mut(&id) else { return Ok(()) };
         let head = |lane: &Lane| lane.jobs.first_key_value().map(|(position, _)| (*position, id));
-        let (flow, old_head) = (lane.flow, head(lane));
+        let flow = lane.flow;
+        let old_head = head(lane);
         modify(lane);
         if lane.jobs.is_empty()
             && let Some(unloaded_from) = lane.unloaded_from.take()

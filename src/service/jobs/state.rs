@@ -218,11 +218,9 @@ fn call_leader_erased<'a>(
                 BUSY_RETRY_AFTER,
             )
         };
-        let (permit, node, session) = (
-            permits.clone().try_acquire_owned().map_err(busy_error)?,
-            node.clone(),
-            session.clone(),
-        );
+        let permit = permits.clone().try_acquire_owned().map_err(busy_error)?;
+        let node = node.clone();
+        let session = session.clone();
         let forward_request = async move {
             let _permit = permit;
             send_erased_to_leader(&node, &session, request, group, Access::Read).await

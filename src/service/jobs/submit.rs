@@ -280,7 +280,8 @@ impl Submission<'_> {
                 .collect();
             pointers::locate(self.service, self.session, (&self.queue, *owner_number), keys)
         });
-        let (responses, mut failed_indexes) = (join_all(calls).await, BTreeSet::new());
+        let responses = join_all(calls).await;
+        let mut failed_indexes = BTreeSet::new();
         for (keys, response) in keys_by_owner.into_values().zip(responses) {
             for (number, (index, ..)) in keys.into_iter().enumerate() {
                 let job = &mut jobs[index];
@@ -313,7 +314,8 @@ impl Submission<'_> {
                 until_ms,
             )
         });
-        let (responses, mut misplaced) = (join_all(calls).await, Vec::new());
+        let responses = join_all(calls).await;
+        let mut misplaced = Vec::new();
         for (jobs, response) in by_partition.into_values().zip(responses) {
             let (response, fallback_error) = match response {
                 Ok(response) => {
@@ -370,7 +372,9 @@ pub(crate) struct TaskOrigin {
 /// workflow step would get the client's job as a duplicate instead of submitting its own.
 fn is_task_key(key: &str) -> bool {
     let mut parts = key.split('/');
-    let (task, occurrence, attempt) = (parts.next(), parts.next(), parts.next());
+    let task = parts.next();
+    let occurrence = parts.next();
+    let attempt = parts.next();
     [occurrence, attempt]
         .into_iter()
         .all(|part| part.is_some_and(|part| part.parse::<u64>().is_ok()))
@@ -530,8 +534,10 @@ pub(crate) async fn store(
     submission: partition_request::Submit,
 ) -> Result<PartitionResponse, Problem> {
     let parse_id = |id: &str| (!id.is_empty()).then(|| id.parse::<TaskId>()).transpose();
-    let (task, run) = (parse_id(&submission.task_id)?, parse_id(&submission.run_id)?);
-    let (owner, settings) = (session.caller.owner, validation_settings(queue.settings, task));
+    let task = parse_id(&submission.task_id)?;
+    let run = parse_id(&submission.run_id)?;
+    let owner = session.caller.owner;
+    let settings = validation_settings(queue.settings, task);
     let mut jobs = check_all(&service.node, session, &settings, submission.jobs)?;
     let bytes = jobs.iter().map(|job| job.input.len()).sum();
     let mut quota = if task.is_some() {
@@ -542,13 +548,17 @@ pub(crate) async fn store(
     let mut reservations = Vec::with_capacity(jobs.len());
     for job in &mut jobs {
         let reservation = quota.take_task(job.input.len());
-        (job.spec.task, job.spec.run, job.spec.author) =
-            (task, run, submission.author.map(ClientNumber));
-        (job.over_quota, job.is_precancelled) = (reservation.is_err(), submission.precancelled);
+        job.spec.task = task;
+        job.spec.run = run;
+        job.spec.author = submission.author.map(ClientNumber);
+        job.over_quota = reservation.is_err();
+        job.is_precancelled = submission.precancelled;
         reservations.push(reservation);
     }
-    let (client, length_max) = (session.caller.client.clone(), settings.share(settings.length_max));
-    let (version, until_ms) = (queue.version, submission.until_ms);
+    let client = session.caller.client.clone();
+    let length_max = settings.share(settings.length_max);
+    let version = queue.version;
+    let until_ms = submission.until_ms;
     let request = JobRequest::Submit(Submit {
         owner,
         client,

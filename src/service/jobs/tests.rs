@@ -115,7 +115,8 @@ impl Fixture {
     }
 
     async fn finish(&self, lease: &Lease, outcome: Outcome) -> Result<FinishJobResponse, Problem> {
-        let (job_id, token) = (job(lease).job_id.clone(), lease.token.clone());
+        let job_id = job(lease).job_id.clone();
+        let token = lease.token.clone();
         self.test_node
             .call(
                 &self.worker,
@@ -269,8 +270,9 @@ async fn orders_by_priority_then_round_robins_clients_and_keys() {
 #[tokio::test(start_paused = true)]
 async fn worker_gets_oldest_jobs_that_fit() {
     for seed in rounds(2) {
-        let (fixture, mut rng, mut model) =
-            (Fixture::start(QueueSettings::default()).await, seed.rng(), Vec::new());
+        let fixture = Fixture::start(QueueSettings::default()).await;
+        let mut rng = seed.rng();
+        let mut model = Vec::new();
         for round in 0..30 {
             let count = if round < 10 { 150 } else { 5 };
             let new_jobs: Vec<(u64, u32)> =
@@ -295,7 +297,8 @@ async fn worker_gets_oldest_jobs_that_fit() {
                 .await
                 .unwrap();
             model.sort();
-            let (slots, mut free) = (rng.random_range(1..100), rng.random_range(0..60));
+            let slots = rng.random_range(1..100);
+            let mut free = rng.random_range(0..60);
             let leases = fixture
                 .poll(PollQueuesRequest { free: cores(free), ..poll_request(slots, 0) })
                 .await;
@@ -360,7 +363,8 @@ fn keyed_job(key: usize, concurrency: usize) -> NewJob {
 }
 
 fn stored_job_keys(fixture: &Fixture) -> Vec<JobKey> {
-    let (from, until) = (Key::first(), Key::group_range(GroupId(9)).1);
+    let from = Key::first();
+    let until = Key::group_range(GroupId(9)).1;
     let rows = fixture.test_node.node.store.scan_state(&from, &until, usize::MAX).unwrap();
     rows.iter()
         .filter_map(
@@ -485,8 +489,8 @@ async fn purge_respects_namespace_limiter() {
     let fixture = Fixture::start(QueueSettings::default()).await;
     fixture.submit([named("a")]).await;
     fixture.test_node.saturate_limiter(WorkKind::Purge).await;
-    let (admin, purge) =
-        (fixture.test_node.admin(), PurgeQueueRequest { name: "q".into(), everything: false });
+    let admin = fixture.test_node.admin();
+    let purge = PurgeQueueRequest { name: "q".into(), everything: false };
     assert!(
         timeout(SECOND, Box::pin(fixture.test_node.call(&admin, purge))).await.is_err(),
         "the purge should wait for the limiter"
@@ -612,8 +616,8 @@ async fn poll_waits_on_all_partitions_and_claims_nothing_once_cancelled() {
             started.elapsed() < SECOND * 6 / 10
                 && leases.iter().all(|lease| job(lease).attempts[0].claim == 1)
         );
-        let (mut listed_ids, mut request) =
-            (Vec::new(), ListJobsRequest { limit: 5, ..Default::default() });
+        let mut listed_ids = Vec::new();
+        let mut request = ListJobsRequest { limit: 5, ..Default::default() };
         for _ in 0..3 {
             let page =
                 fixture.test_node.call(&fixture.test_node.client(), request.clone()).await.unwrap();
@@ -733,7 +737,8 @@ async fn set_quota(node: &TestNode, quota: Quota) {
 #[tokio::test(start_paused = true)]
 async fn finished_job_counts_against_byte_quota_until_removed() {
     let fixture = Fixture::start(QueueSettings::default()).await;
-    let (node, client) = (&fixture.test_node, fixture.test_node.client());
+    let node = &fixture.test_node;
+    let client = fixture.test_node.client();
     set_quota(node, Quota { tasks: 1, payload_bytes: 1_000, ..Default::default() }).await;
     let usage = async || {
         let usage = node.call(&client, GetStatsRequest::default()).await.unwrap().client.unwrap();
@@ -860,8 +865,9 @@ async fn deletion_removes_partitions_and_pointers() {
 #[tokio::test(start_paused = true)]
 async fn stale_node_cannot_submit_to_a_deleted_queue() {
     let fixture = Fixture::start(with_partitions(4)).await;
-    let (service, client, stale_queue) =
-        (&fixture.test_node.service.jobs, fixture.test_node.client(), fixture.queue());
+    let service = &fixture.test_node.service.jobs;
+    let client = fixture.test_node.client();
+    let stale_queue = fixture.queue();
     let submission =
         || partition_request::Submit { jobs: vec![named("stale")], ..Default::default() };
     fixture.delete().await.unwrap();
@@ -899,7 +905,8 @@ async fn stale_node_cannot_submit_to_a_deleted_queue() {
 async fn queue_stays_usable_after_an_interrupted_deletion() {
     let fixture =
         Fixture::start(QueueSettings { lease_ms: Some(7_000), ..with_partitions(4) }).await;
-    let (queue, admin) = (fixture.queue(), fixture.test_node.admin());
+    let queue = fixture.queue();
+    let admin = fixture.test_node.admin();
     Box::pin(queue.call_all(
         &fixture.test_node.service.jobs,
         &admin,
@@ -1069,7 +1076,8 @@ async fn follower_starts_after_its_predecessor_has_finished() {
 #[tokio::test(start_paused = true)]
 async fn key_refers_to_newest_unfinished_job_or_else_last_finished() {
     let fixture = Fixture::start(with_partitions(4)).await;
-    let (node, client) = (&fixture.test_node, fixture.test_node.client());
+    let node = &fixture.test_node;
+    let client = fixture.test_node.client();
     let first = fixture.submit_one(replacement("a")).await;
     let lease = fixture.claim_one().await;
     let follower = fixture.submit_one(replacement("b")).await;

@@ -272,7 +272,8 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn key_rotation_during_handshake_limits_session() {
         let fixture = TestNode::start().await;
-        let (admin, login) = (fixture.admin(), &fixture.service.login);
+        let admin = fixture.admin();
+        let login = &fixture.service.login;
         let orders = ClientRegistrationRequest {
             client_id: "orders".into(),
             password: "x".into(),

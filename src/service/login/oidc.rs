@@ -334,7 +334,8 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn one_address_cannot_take_all_permits() {
         let (node, provider, _listener) = silent_provider().await;
-        let (service, flow) = (node.service.login(), flow());
+        let service = node.service.login();
+        let flow = flow();
         let mut pending_logins = Vec::new();
         for _ in 0..IN_FLIGHT_MAX {
             let start = provider.start(String::new(), ATTACKER.into(), 0).map(drop).boxed_local();
@@ -360,7 +361,8 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn abandoned_logins_count_as_failures() {
         let (node, provider, _listener) = silent_provider().await;
-        let (service, flow) = (node.service.login(), flow());
+        let service = node.service.login();
+        let flow = flow();
         let abandon = |from: [u8; 4]| {
             let result = provider.finish(service, &flow, "code", from.into()).now_or_never();
             result.and_then(Result::err).map(|problem| problem.code)

@@ -124,7 +124,9 @@ pub(crate) fn refresh(admin: &AdminService, surveyor: &Surveyor, names_max: usiz
     set_cluster_gauges(admin);
 
     let reported = reported_shards(node);
-    let (mut pending, mut dead_letters, mut active_runs) = (0_u64, 0_u64, 0_u64);
+    let mut pending = 0_u64;
+    let mut dead_letters = 0_u64;
+    let mut active_runs = 0_u64;
     let mut parked = 0_u64;
     for meta in reported.iter().filter_map(|group| node.cluster.leader_state().meta(*group)) {
         parked += meta.parked;
@@ -174,7 +176,8 @@ fn seconds_between(from_ms: InstantMs, until_ms: InstantMs) -> f64 {
 
 /// Returns the number of overdue tasks, and the age of the oldest in seconds.
 fn count_overdue(shards: &[&ShardSurvey], at_ms: InstantMs) -> (usize, f64) {
-    let (mut count, mut oldest_ms) = (0, at_ms);
+    let mut count = 0;
+    let mut oldest_ms = at_ms;
     for due_times in shards.iter().map(|shard| &shard.unsent_due_ms) {
         let overdue = due_times.partition_point(|due_ms| *due_ms + OVERDUE_AFTER_MS < at_ms);
         if overdue > 0 {
@@ -223,7 +226,8 @@ fn set_namespace_gauges(node: &Node, survey: &Survey, shards: &[&ShardSurvey], n
         totals.tasks += more.tasks;
         totals.dead_letters += more.dead_letters;
     };
-    let (mut tasks, mut dead_letters) = (Vec::new(), Vec::new());
+    let mut tasks = Vec::new();
+    let mut dead_letters = Vec::new();
     for (name, totals) in limit_names(namespaces, names_max, OTHER, rank, merge) {
         tasks.push((label("namespace", name), to_gauge(totals.tasks)));
         dead_letters.push((label("namespace", name), to_gauge(totals.dead_letters)));
@@ -268,7 +272,8 @@ fn set_queue_gauges(
     let queues: Vec<((&str, &str), QueueTotals)> = queues.into_iter().collect();
     let unfinished = |totals: &QueueTotals| totals.jobs[0] + totals.jobs[1];
     let queues = limit_names(queues, names_max, (OTHER, OTHER), unfinished, QueueTotals::merge);
-    let (mut jobs, mut ages) = (Vec::new(), Vec::new());
+    let mut jobs = Vec::new();
+    let mut ages = Vec::new();
     for ((namespace, queue), totals) in queues {
         let labels: Labels = vec![("namespace", namespace.to_owned()), ("queue", queue.to_owned())];
         for (state, count) in JOB_STATES.into_iter().zip(totals.jobs) {
@@ -283,7 +288,8 @@ fn set_queue_gauges(
 /// Sets this node's view of the shards, its peers and etcd.
 fn set_cluster_gauges(admin: &AdminService) {
     let node: &Node = &admin.node;
-    let (metrics, own_id) = (&node.metrics, node.cluster.node_id());
+    let metrics = &node.metrics;
+    let own_id = node.cluster.node_id();
     let groups = cluster::groups(admin).groups;
     let count = |state: State| groups.iter().filter(|group| group.state() == state).count();
     metrics.shards.set(to_gauge(node.router.all_shards().count() + 1));
@@ -310,7 +316,8 @@ fn set_cluster_gauges(admin: &AdminService) {
     let lags = lag_by_peer.into_iter().map(|(peer, lag)| (label("peer", peer), to_gauge(lag)));
     metrics.replication_lag_entries.replace(lags);
 
-    let (mut up, mut offsets) = (Vec::new(), Vec::new());
+    let mut up = Vec::new();
+    let mut offsets = Vec::new();
     for peer in cluster::nodes(admin).nodes {
         let is_drained = peer.draining && peer.replicas == 0;
         if peer.node_id == own_id || is_drained {

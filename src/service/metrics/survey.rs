@@ -71,7 +71,8 @@ pub(super) struct SystemSurvey {
 
 /// Reads everything except quota usage. Blocks on the disk.
 pub(super) fn read(node: &Node) -> Result<Survey, StoreError> {
-    let (taken_ms, groups) = (node.clock.now_ms(), reported_shards(node));
+    let taken_ms = node.clock.now_ms();
+    let groups = reported_shards(node);
     let namespaces: Vec<(NamespaceId, String)> = node
         .directory
         .namespaces()?
@@ -118,7 +119,9 @@ pub(super) fn read_unsent(
     let meta: Option<ShardMetaRow> = get_row(&node.store, &Key::shard_meta(group))?;
     let from = Key::due_index_from(group, meta.unwrap_or_default().due_index_start.unparked_ms);
     let until = Key::due_index_from(group, now_ms + UPCOMING_MS);
-    let (mut due_times, mut rows, mut upcoming) = (Vec::new(), 0, 0);
+    let mut due_times = Vec::new();
+    let mut rows = 0;
+    let mut upcoming = 0;
     if from < until {
         node.store.visit_state(&from, &until, |(key, value)| {
             if let Some((_, Parsed::DueIndex(due_ms, id))) = parse_state(key)

@@ -63,7 +63,8 @@ async fn hung_disk_makes_tasks_overdue() {
     let age = page.get("oldest_overdue_task_age_seconds").unwrap();
     assert!((40.0..42.0).contains(&age), "the first task is 40 s late, not {age} s");
 
-    let (group, now_ms) = (GroupId::of_shard(LOCAL_SHARD), fixture.service.now_ms());
+    let group = GroupId::of_shard(LOCAL_SHARD);
+    let now_ms = fixture.service.now_ms();
     let limited = survey::read_unsent(&fixture.node, group, now_ms, 1).unwrap();
     assert_eq!(limited.len(), 1, "the scan should stop at its limit");
 }
@@ -109,7 +110,8 @@ async fn activity_and_metric_count_the_same_attempts() {
 #[tokio::test(start_paused = true)]
 async fn rejected_logins_are_counted() {
     let fixture = TestNode::start().await;
-    let (login, address) = (fixture.service.login(), SocketAddr::from(([10, 0, 0, 1], 1)));
+    let login = fixture.service.login();
+    let address = SocketAddr::from(([10, 0, 0, 1], 1));
     let handshake = proto::AuthHandshake { token: "wrong".into(), ..Default::default() };
     authenticate(login, handshake, &Origin { address, cert_identity: None }).await.unwrap_err();
     login.check_secret(address.ip(), "", || false).unwrap_err();

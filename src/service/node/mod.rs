@@ -87,7 +87,8 @@ pub(crate) struct Node {
 impl Node {
     /// The retry policies for a namespace's work that has none: the namespace's, or else this node's.
     pub(crate) fn retry_defaults(&self, namespace: NamespaceId) -> Result<RetryDefaults, Problem> {
-        let (own, node) = (self.directory.retry(namespace)?, self.config.retry);
+        let own = self.directory.retry(namespace)?;
+        let node = self.config.retry;
         Ok(RetryDefaults {
             callback: own.callback.unwrap_or(node.callback),
             job: own.job.unwrap_or(node.job),

@@ -243,10 +243,13 @@ mod tests {
         let threads = boomerang_base::threads::Threads::readers().unwrap();
         let readers = ReadPool::new(threads.handle().clone(), 2).with_long_timeout();
         let short_timeout = ReadPool { queue_timeout: Duration::from_millis(1), ..readers.clone() };
-        let (release, started) = (Arc::new(Barrier::new(3)), Arc::new(Barrier::new(3)));
+        let release = Arc::new(Barrier::new(3));
+        let started = Arc::new(Barrier::new(3));
         // Occupy both threads until they are released.
         let blockers = [(); 2].map(|()| {
-            let (readers, release, started) = (readers.clone(), release.clone(), started.clone());
+            let readers = readers.clone();
+            let release = release.clone();
+            let started = started.clone();
             tokio::spawn(async move {
                 let read_fn = move || {
                     started.wait();

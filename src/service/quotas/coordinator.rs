@@ -241,9 +241,12 @@ impl Accounts {
                 retry_after,
                 creations: SlidingWindow::starting_at(now),
             });
-            (account.quota, account.version, account.remaining, account.polled_at) =
-                (quota, version, remaining, now);
-            (account.dead_letters, account.retry_after) = (used.dead_letters, retry_after);
+            account.quota = quota;
+            account.version = version;
+            account.remaining = remaining;
+            account.polled_at = now;
+            account.dead_letters = used.dead_letters;
+            account.retry_after = retry_after;
         }
     }
 

@@ -59,7 +59,8 @@ async fn creation_under_quota_needs_no_router_permit() {
 async fn served_caller_does_not_wait_for_next_request() {
     let node = TestNode::start().await;
     set_quota(&node, tasks(9)).await;
-    let (quotas, owner) = (&node.service.tasks.quotas, node.client().caller.owner);
+    let quotas = &node.service.tasks.quotas;
+    let owner = node.client().caller.owner;
     let earlier_request = quotas.request_lock.lock().await;
     let mut first = Box::pin(quotas.reserve_capacity(&node.node, owner, 1, 0));
     let mut next_request = Box::pin(quotas.request_lock.lock());
@@ -175,7 +176,8 @@ async fn missing_node_or_coordinator_counts_as_incomplete_check() {
     let node = TestNode::start().await.with_all_shards().await;
     set_quota(&node, tasks(1)).await;
     node.create_task().await;
-    let (service, owner) = (node.service.clone(), node.client().caller.owner);
+    let service = node.service.clone();
+    let owner = node.client().caller.owner;
     let has_capacity = async || {
         service
             .tasks
@@ -209,7 +211,8 @@ async fn missing_node_or_coordinator_counts_as_incomplete_check() {
 async fn retrying_client_reaches_its_rate_limit() {
     let node = TestNode::start().await;
     set_quota(&node, Quota { registrations_per_second: 20, ..Default::default() }).await;
-    let (client, until) = (node.client(), Instant::now() + Duration::from_secs(5));
+    let client = node.client();
+    let until = Instant::now() + Duration::from_secs(5);
     let mut stored_count = 0;
     while Instant::now() < until {
         stored_count += u64::from(node.call(&client, local_task()).await.is_ok());

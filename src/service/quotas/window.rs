@@ -73,7 +73,8 @@ mod tests {
     #[test]
     fn limit_holds_in_every_second_and_is_nearly_reached() {
         let mut rng = seed::one().rng();
-        let (start, limit) = (Instant::now(), 100);
+        let start = Instant::now();
+        let limit = 100;
         let mut window = SlidingWindow::starting_at(start);
         let mut admissions: Vec<(u64, u64)> = Vec::new();
         let mut at_ms = 0;

@@ -260,7 +260,9 @@ mod tests {
         ));
         let batch_rejection =
             || ScriptedResponse::respond(Payload::CreateTasksResponse(batch_rejection.clone()));
-        let (ok, rejected, unknown) = (None, Some(Code::InvalidRequest), Some(Code::MaybeDone));
+        let ok = None;
+        let rejected = Some(Code::InvalidRequest);
+        let unknown = Some(Code::MaybeDone);
         for (name, script, sent, expected) in [
             ("stored", vec![batch_response(vec![stored(), stored()])], vec![2], [ok, ok]),
             (

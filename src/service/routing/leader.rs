@@ -111,7 +111,8 @@ pub(crate) fn reroute_if_not_leader(
             response => respond(response),
         });
     }
-    let (session, retry_copy) = (session.clone(), request.clone_box());
+    let session = session.clone();
+    let retry_copy = request.clone_box();
     Box::new(move |response| match response {
         Err(problem) if problem.is_not_leader() => {
             node.router.refresh_leaders();
@@ -193,7 +194,8 @@ pub(crate) async fn read_without_waiting<O: Request>(
     request: O,
     group: GroupId,
 ) -> Result<O::Response, Problem> {
-    let (request, mut failed_node) = (erase(request), None);
+    let request = erase(request);
+    let mut failed_node = None;
     // A node without a replica may need one try to find its leader hint outdated, and another to
     // get a new hint.
     for _ in 0..3 {

@@ -103,9 +103,11 @@ pub(crate) async fn read_all<R: ScatterGather>(
     session: Arc<Session>,
     request: R,
 ) -> Result<Part<R::Item>, Problem> {
-    let (mut deadline, mut slot_maps) = (RetryDeadline::new(), node.proposer.slots().changes());
+    let mut deadline = RetryDeadline::new();
+    let mut slot_maps = node.proposer.slots().changes();
     loop {
-        let (request, groups) = (request.clone(), node.router.shards_with_slots());
+        let request = request.clone();
+        let groups = node.router.shards_with_slots();
         let read =
             move |node: &Node, session: &Session| read_part(node, session, &request, &groups);
         let part = node.read_page(session.clone(), read).await?;
@@ -146,7 +148,8 @@ pub(crate) async fn gather<R: ScatterGather>(
     session: &Arc<Session>,
     request: &R,
 ) -> Result<Part<R::Item>, Problem> {
-    let (mut deadline, mut slot_maps) = (RetryDeadline::new(), node.proposer.slots().changes());
+    let mut deadline = RetryDeadline::new();
+    let mut slot_maps = node.proposer.slots().changes();
     let part = loop {
         let (mut parts, responded) =
             parts_from_leaders(node, session, erase(request.clone())).await?;
@@ -247,7 +250,8 @@ fn parts_from_leaders<'a>(
         let mut deadline = RetryDeadline::new();
         let mut missing_groups: BTreeSet<GroupId> =
             node.router.shards_with_slots().into_iter().collect();
-        let (mut parts, mut responded) = (Vec::new(), BTreeSet::new());
+        let mut parts = Vec::new();
+        let mut responded = BTreeSet::new();
         let mut failed_node = None;
         loop {
             let mut by_node: BTreeMap<TargetNode, Vec<GroupId>> = BTreeMap::new();

@@ -82,8 +82,8 @@ async fn put(
     session: &Session,
     request: PutDateListRequest,
 ) -> Result<PutDateListResponse, Problem> {
-    let (PutDateListRequest { name, dates, note }, namespace) =
-        (request, session.caller.owner.namespace);
+    let PutDateListRequest { name, dates, note } = request;
+    let namespace = session.caller.owner.namespace;
     Dates::check_name(&name)?;
     if note.len() > NOTE_BYTES_MAX {
         return Err(Problem::invalid(format!("note: must be at most {NOTE_BYTES_MAX} bytes")));

@@ -83,13 +83,14 @@ impl ScatterGather for ListZoneChangesRequest {
             from: Vec::new(),
             until: None,
         };
-        let (shard_ranges, owners) =
-            (groups.iter().copied().map(shard_range).collect(), Some(&**node.proposer.slots()));
+        let shard_ranges = groups.iter().copied().map(shard_range).collect();
+        let owners = Some(&**node.proposer.slots());
         let mut scan = Scan::new(
             &node.store,
             ScanSpec { ranges: shard_ranges, from, owners, with_values: true },
         )?;
-        let (mut part, budget) = (Part::<ZoneChange>::default(), self.page_budget(node));
+        let mut part = Part::<ZoneChange>::default();
+        let budget = self.page_budget(node);
         for _ in 0..ROWS_SCANNED_MAX {
             let Some((group, position, value)) = scan.next()? else {
                 part.resume_after = None;

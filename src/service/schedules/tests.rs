@@ -59,7 +59,8 @@ async fn move_berlin_to_london(fixture: &TestNode) {
 
 /// Reads all pages of the schedule's history, oldest entry first.
 async fn full_history(fixture: &TestNode) -> Vec<Occurrence> {
-    let (mut entries, mut history_token) = (Vec::new(), String::new());
+    let mut entries = Vec::new();
+    let mut history_token = String::new();
     loop {
         let request = GetTaskRequest {
             task_id: "@s".into(),

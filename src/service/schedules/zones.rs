@@ -70,7 +70,8 @@ fn bundled() -> Vec<(String, Bytes)> {
 }
 
 fn status(node: &Node) -> Result<GetZonesResponse, Problem> {
-    let (version, current_zones) = (node.proposer.calendar().version()?, read_zones(node)?);
+    let version = node.proposer.calendar().version()?;
+    let current_zones = read_zones(node)?;
     let changed = current_zones.iter().filter(|(_, row)| row.revision == version.zones_revision);
     let changed_zones = changed.map(|(name, _)| name.clone()).collect();
     let mut zones: Vec<String> = current_zones.into_keys().collect();

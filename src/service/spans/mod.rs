@@ -54,7 +54,8 @@ impl RequestSpan {
         if header.is_none() && first.is_none() {
             return None;
         }
-        let (parent, key) = (header.or_else(|| TraceContext::parse(first?)), SpanKey::random());
+        let parent = header.or_else(|| TraceContext::parse(first?));
+        let key = SpanKey::random();
         let position =
             parent.map_or_else(|| sampler.root(key, None), |parent| sampler.child_of(parent));
         if !position.sampled {

@@ -105,7 +105,9 @@ async fn claim(fixture: &TestNode) -> proto::Lease {
 
 /// Ends an attempt, and returns the trace context that the worker received.
 async fn finish(fixture: &TestNode, lease: proto::Lease, outcome: Outcome) -> String {
-    let (job, token, outcome) = (lease.job.unwrap(), lease.token, outcome.into());
+    let job = lease.job.unwrap();
+    let token = lease.token;
+    let outcome = outcome.into();
     let request =
         proto::FinishJobRequest { job_id: job.job_id, token, outcome, ..Default::default() };
     fixture.call(&fixture.admin(), request).await.unwrap();
@@ -198,7 +200,8 @@ async fn workflow_trace_includes_steps_child_runs_and_jobs() {
     let child = json!({"steps": [{"id": "c", "queue": "q"}]});
     let parent = json!({"steps": [{"id": "a", "sleep": "1ms"}, {"id": "b", "workflow": "child"}]});
     for (name, definition) in [("child", child), ("parent", parent)] {
-        let (name, text) = (name.into(), definition.to_string());
+        let name = name.into();
+        let text = definition.to_string();
         let put = proto::PutWorkflowRequest { name, text, ..Default::default() };
         fixture.call(&fixture.client(), put).await.unwrap();
     }

@@ -22,7 +22,8 @@ pub(super) fn latest(history: &History<'_>) -> Result<Vec<TaskAttempt>, StoreErr
         let (_, occurrence) = delivered_as(id, &task, cursor.occurrence);
         attempts = failed(occurrence, &cursor.failed_attempts);
         if state(node, group, id, &cursor) == TaskState::Running {
-            let (attempt, state) = (cursor.attempt, TaskState::Running.into());
+            let attempt = cursor.attempt;
+            let state = TaskState::Running.into();
             attempts.push(TaskAttempt { occurrence, attempt, state, ..Default::default() });
         }
     }

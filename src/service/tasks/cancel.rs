@@ -35,7 +35,8 @@ pub(crate) async fn cancel(
         Ok(target) => target,
         Err(problem) => return respond(Err(problem)),
     };
-    let (metrics, clock) = (node.metrics.clone(), node.clock.clone());
+    let metrics = node.metrics.clone();
+    let clock = node.clock.clone();
     let event = ChangeEvent::prepare(node, session, EventType::Cancelled, group, id);
     let reply = move |result: Result<Reply, ProposeError>| {
         respond(match result {
@@ -137,7 +138,8 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn cancel_succeeds_on_low_disk_fails_on_full_and_is_unknown_on_hung() {
         let fixture = TestNode::start().await;
-        let (id, second_id) = (fixture.create_task().await, fixture.create_task().await);
+        let id = fixture.create_task().await;
+        let second_id = fixture.create_task().await;
         fixture.set_disk_low();
         fixture.call(&fixture.client(), cancel(&id)).await.unwrap();
         fixture.set_disk_full();

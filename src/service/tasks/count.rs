@@ -84,8 +84,9 @@ fn count(
     groups: &[GroupId],
     budget: Budget,
 ) -> Result<CountTasksResponse, Problem> {
-    let (mut list, buckets, bucket_ms) =
-        (request.filter.clone().unwrap_or_default(), request.buckets, request.bucket_ms);
+    let mut list = request.filter.clone().unwrap_or_default();
+    let buckets = request.buckets;
+    let bucket_ms = request.bucket_ms;
     if buckets > BUCKETS_MAX || (buckets == 0) != (bucket_ms == 0) {
         return Err(Problem::invalid(format!(
             "buckets: must be 1 to {BUCKETS_MAX} and be given together with a bucket duration"
@@ -114,7 +115,8 @@ fn count(
         budget,
         spent: 0,
     };
-    let (mut pending_scanned, mut pending_skipped) = (0, 0);
+    let mut pending_scanned = 0;
+    let mut pending_skipped = 0;
     for (pending, group) in shards {
         if counter.spent < budget.soft_limit {
             counter.scan_shard(node, &filter, group)?;
@@ -155,8 +157,8 @@ impl Counter {
     }
 
     fn scan_shard(&mut self, node: &Node, filter: &Filter, group: GroupId) -> Result<(), Problem> {
-        let (owned_slots, is_decided) =
-            (node.proposer.slots().owned(group)?, filter.is_decided_by_index());
+        let owned_slots = node.proposer.slots().owned(group)?;
+        let is_decided = filter.is_decided_by_index();
         let mut sample = Sample { positions: Vec::new(), offered: 0, step: 1 };
         // Only the indexes that are ordered by due time show which tasks are parked.
         let skips_parked = self.without_parked && is_decided;
@@ -166,7 +168,8 @@ impl Counter {
                 let start_ms = meta.unwrap_or_default().due_index_start.unparked_ms;
                 range.from = range.from.max(start_ms.to_be_bytes().to_vec());
             }
-            let (from, until) = (range.prefix.join(&range.from), range.end());
+            let from = range.prefix.join(&range.from);
+            let until = range.end();
             if from >= until {
                 continue;
             }

@@ -85,7 +85,8 @@ impl Operation<TaskService> for Task {
         session: Arc<Session>,
         respond: Respond<Self>,
     ) {
-        let (session_clone, service_clone) = (session.clone(), service.clone());
+        let session_clone = session.clone();
+        let service_clone = service.clone();
         if !service.node.router.leads_any() {
             let work =
                 async move { forward_create(&service_clone.node, &session_clone, self).await };
@@ -307,7 +308,8 @@ pub(crate) async fn create(
             Details { due_ms, ..Details::default() },
         );
     };
-    let (clock, metrics) = (service.node.clock.clone(), service.node.metrics.clone());
+    let clock = service.node.clock.clone();
+    let metrics = service.node.metrics.clone();
     let reply = move |result: Result<Reply, ProposeError>| {
         // Release the reservations: the shard now counts the task in its usage.
         drop((task_reservation, timetable_reservation));
@@ -317,7 +319,8 @@ pub(crate) async fn create(
                 if !duplicate {
                     emit_event(id, due_ms, clock.now_ms(), &metrics.events);
                 }
-                let (task_id, scheduled_time_ms) = (id.to_string(), due_or_zero(due_ms));
+                let task_id = id.to_string();
+                let scheduled_time_ms = due_or_zero(due_ms);
                 Ok(RegistrationResponse {
                     task_id,
                     scheduled_time_ms,
@@ -328,7 +331,8 @@ pub(crate) async fn create(
             Ok(Reply::Replaced { id, due_ms }) => {
                 metrics.tasks_created.inc();
                 emit_event(id, due_ms, clock.now_ms(), &metrics.events);
-                let (task_id, scheduled_time_ms) = (id.to_string(), due_or_zero(due_ms));
+                let task_id = id.to_string();
+                let scheduled_time_ms = due_or_zero(due_ms);
                 Ok(RegistrationResponse {
                     task_id,
                     scheduled_time_ms,
@@ -553,7 +557,8 @@ fn build_proposal(
         policy = with_default_retry(node, session, policy, limit_ms)?;
     }
     let tags = (!tags.is_empty()).then_some(tags);
-    let (owner, client) = (session.caller.owner, session.caller.client.clone());
+    let owner = session.caller.owner;
+    let client = session.caller.client.clone();
     let payload = std::mem::take(&mut task.payload);
     let proposal = Proposal::Create {
         owner,
@@ -616,7 +621,9 @@ fn definition_hash(task: &mut Task, tags: &Tags, policy: PolicyId) -> [u8; 16] {
         .take()
         .map(|headers| Headers { traceparent: String::new(), ..headers })
         .filter(|headers| *headers != Headers::default());
-    (task.callback, task.retry, task.dlq) = (None, None, None);
+    task.callback = None;
+    task.retry = None;
+    task.dlq = None;
     let mut hash = Sha256::new().chain_update(policy.0).chain_update(task.encode_to_vec());
     for text in tags.labels().iter().flat_map(|(key, value)| [key, value]) {
         hash.update((text.len() as u64).to_be_bytes());
@@ -796,7 +803,8 @@ mod tests {
     async fn dry_run_stores_nothing() {
         let fixture = TestNode::start().await.with_all_shards().await;
         let put = async |payload: &'static str, dry_run: bool| {
-            let (name, payload) = ("s".to_owned(), payload.into());
+            let name = "s".to_owned();
+            let payload = payload.into();
             let hourly = Task { schedule: true, repeat_interval_ms: HOUR_MS, ..Task::default() };
             let task = Task { name, payload, dry_run, ..hourly };
             let response = fixture.call(&fixture.client(), task).await.unwrap();

@@ -85,7 +85,8 @@ impl Operation<TaskService> for CreateTasksRequest {
         if !session.redirects {
             number_tasks(&mut self);
         }
-        let (node, session_clone) = (service.node.clone(), session.clone());
+        let node = service.node.clone();
+        let session_clone = session.clone();
         if !is_for_this_node(&self, &service.node, &session) {
             let tasks = self.tasks.into_iter().enumerate().collect();
             let work = async move {

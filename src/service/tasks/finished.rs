@@ -117,7 +117,8 @@ pub(super) fn scan(
         true => groups_by_hour.range(first_hour_ms..).collect(),
         false => groups_by_hour.range(..=first_hour_ms).rev().collect(),
     };
-    let (namespace, tag) = (filter.namespace(), filter.history_tag());
+    let namespace = filter.namespace();
+    let tag = filter.history_tag();
     let mut seeks = 0;
     for (&hour_ms, groups) in hours {
         // The positions in a page always ascend, so they are inverted when paging backwards.

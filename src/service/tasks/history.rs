@@ -64,8 +64,8 @@ impl History<'_> {
         request: &GetTaskRequest,
         bytes_max: usize,
     ) -> Result<(Vec<Occurrence>, String), Problem> {
-        let (before, limit) =
-            (parse_token(&request.history_token)?, page_limit(request.history_limit));
+        let before = parse_token(&request.history_token)?;
+        let limit = page_limit(request.history_limit);
         let backfilled_before = before.filter(|(occurrence, _)| *occurrence >= BACKFILL_BASE);
         let mut entries = if backfilled_before.is_none() {
             self.regular_entries(before, limit + 1)?
@@ -109,7 +109,8 @@ impl History<'_> {
         let gap_limit = if reports_gaps { self.current_occurrence.unwrap_or(u64::MAX) } else { 0 };
         let mut gap_end =
             before.map(|(occurrence, _)| occurrence).or(self.current_occurrence).unwrap_or(0);
-        let (mut entries, is_last_page) = (Vec::new(), rows.len() < limit);
+        let mut entries = Vec::new();
+        let is_last_page = rows.len() < limit;
         for (position, row) in rows {
             push_gaps(
                 position.0.saturating_add(row.count)..gap_end.min(gap_limit),
@@ -148,7 +149,8 @@ impl History<'_> {
         mut range: Range<HistoryPosition>,
         limit: usize,
     ) -> Result<Vec<(HistoryPosition, HistoryRow)>, StoreError> {
-        let (store, mut rows) = (&self.node.store, Vec::new());
+        let store = &self.node.store;
+        let mut rows = Vec::new();
         let hours = retained_hours(self.node, self.group)?;
         let first_hour = hours.start.max(self.id.created_at() / HISTORY_BUCKET_MS);
         for hour in (first_hour..hours.end).rev() {
@@ -230,7 +232,8 @@ fn to_proto((number, ended_ms): HistoryPosition, row: HistoryRow) -> Occurrence 
         Some(Reason::Superseded) => occurrence::Reason::Superseded,
     };
     let failure = failure.map(|failure| failure_to(&failure, ended_ms));
-    let (outcome, reason) = (outcome.into(), reason.into());
+    let outcome = outcome.into();
+    let reason = reason.into();
     Occurrence {
         occurrence: number,
         outcome,

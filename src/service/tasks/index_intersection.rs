@@ -116,7 +116,8 @@ mod tests {
     fn matches_intersection_of_sparse_and_dense_indexes() {
         let labels = ["a=1", "b=1", "b=10"].map(str::to_owned);
         for seed in seed::rounds(30) {
-            let (mut rng, store) = (seed.rng(), MemoryDisk::default().open());
+            let mut rng = seed.rng();
+            let store = MemoryDisk::default().open();
             let indexed = labels.each_ref().map(|label| {
                 let density = [0.005, 0.5, 0.95][rng.random_range(0..3)];
                 let positions: BTreeSet<u16> =
@@ -143,7 +144,8 @@ mod tests {
 
     #[test]
     fn inconclusive_check_counts_as_match() {
-        let (store, labels) = (MemoryDisk::default().open(), ["a=1", "b=1"].map(str::to_owned));
+        let store = MemoryDisk::default().open();
+        let labels = ["a=1", "b=1"].map(str::to_owned);
         let mut intersection = IndexIntersection::new(&store, &labels);
         assert!(
             intersection.may_match(&Key::by_client_prefix(GroupId(1), OWNER), &[1]).unwrap(),

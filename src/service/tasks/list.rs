@@ -400,7 +400,8 @@ impl Filter {
             }
             labels.push(LabelFilter::with_prefix(&request.label_prefix));
         }
-        let (name_prefix, name_part) = (request.name_prefix.clone(), request.name_part.clone());
+        let name_prefix = request.name_prefix.clone();
+        let name_part = request.name_part.clone();
         let exact_labels: Vec<String> =
             labels.iter().filter_map(LabelFilter::exact).map(str::to_owned).collect();
         let order = match (labels.first(), access_scope) {
@@ -424,7 +425,8 @@ impl Filter {
         // 0 means that the field was omitted.
         let until_ms =
             if request.scheduled_before == 0 { InstantMs::MAX } else { request.scheduled_before };
-        let (from_ms, not_due_ms) = (request.scheduled_after, node.clock.now_ms() + 1);
+        let from_ms = request.scheduled_after;
+        let not_due_ms = node.clock.now_ms() + 1;
         let (from_ms, until_ms) = match state {
             TaskState::Scheduled => (from_ms.max(not_due_ms), until_ms),
             TaskState::Queued => (from_ms, until_ms.min(not_due_ms)),
@@ -847,7 +849,8 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn label_filter_orders_by_due_time() {
         let fixture = TestNode::start().await;
-        let (mut due, now_ms) = (Vec::new(), fixture.node.clock.now_ms());
+        let mut due = Vec::new();
+        let now_ms = fixture.node.clock.now_ms();
         for number in 0..40 {
             let labels = [("team", "blue"), ("odd", if number % 2 == 1 { "yes" } else { "no" })];
             let labels = labels.map(|(key, value)| (key.to_owned(), value.to_owned())).into();

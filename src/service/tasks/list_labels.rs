@@ -94,8 +94,8 @@ impl ScatterGather for ListLabelsRequest {
         for &group in groups {
             for owner in owners(&node.store, group, Index::LabelUses, access_scope)? {
                 let prefix = Key::label_use_prefix(group, owner);
-                let (from, until) =
-                    (self.prefix.as_bytes().to_vec(), prefix_end(self.prefix.as_bytes()));
+                let from = self.prefix.as_bytes().to_vec();
+                let until = prefix_end(self.prefix.as_bytes());
                 shard_ranges.push(ShardRange { group, prefix, from, until });
             }
         }

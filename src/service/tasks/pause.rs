@@ -23,7 +23,8 @@ impl Operation<Node> for PauseTaskRequest {
                 Ok(prepared) => prepared,
                 Err(problem) => return respond(Err(problem)),
             };
-        let (metrics, clock) = (node.metrics.clone(), node.clock.clone());
+        let metrics = node.metrics.clone();
+        let clock = node.clock.clone();
         let event_type = if self.paused { EventType::Paused } else { EventType::Resumed };
         let event = ChangeEvent::prepare(node, &session, event_type, group, id);
         let reply = move |result: Result<Reply, ProposeError>| {

@@ -64,7 +64,8 @@ pub(crate) async fn first_plan(
         stored.own.anchor_ms = old.own.anchor_ms;
     }
     let (compiled, revision) = node.proposer.calendar().compile(owner.namespace, &stored)?;
-    let (now_ms, limits) = (node.clock.now_ms(), node.config.limits.for_client(session.limits));
+    let now_ms = node.clock.now_ms();
+    let limits = node.config.limits.for_client(session.limits);
     let is_costly = compiled.next_after(now_ms).is_err();
     let due_ms = node
         .proposer
@@ -298,12 +299,14 @@ pub(crate) async fn backfill_plan(
         until_ms.min(past_end_ms).min(stored.own.timetable.end_ms.unwrap_or(InstantMs::MAX));
     let (compiled, revision) = node.proposer.calendar().compile(namespace, &stored)?;
     let after_ms = from_ms.saturating_sub(1);
-    let (mut count, mut reached_ms) = (0, after_ms);
+    let mut count = 0;
+    let mut reached_ms = after_ms;
     let count_all = || {
         for _ in 0..COUNT_ROUNDS_MAX {
             if reached_ms < until_ms && count <= u64::from(BACKFILL_OCCURRENCES_MAX) {
                 let counted = compiled.count(reached_ms, until_ms);
-                (count, reached_ms) = (count + counted.count, counted.reached_ms);
+                count = count + counted.count;
+                reached_ms = counted.reached_ms;
             }
         }
     };
@@ -318,8 +321,10 @@ pub(crate) async fn backfill_plan(
         ))
     })?;
     let timetable = &mut stored.own.timetable;
-    (timetable.end_ms, timetable.count, timetable.spread_ms, timetable.overlap) =
-        (Some(until_ms), None, 0, Overlap::default());
+    timetable.end_ms = Some(until_ms);
+    timetable.count = None;
+    timetable.spread_ms = 0;
+    timetable.overlap = Overlap::default();
     stored.backfills = Some(target.id);
     let timing = TimetableCursor { revision, ..TimetableCursor::after(after_ms) };
     Ok(Some((Box::new(NewTimetable { timetable: Box::new(stored), timing }), count)))

@@ -121,7 +121,8 @@ mod tests {
         wait_for_state(&fixture, &id, TaskState::Succeeded).await;
         assert_eq!(fixture.dead_letters().await, []);
         for (state, count) in [(TaskState::Unspecified, 1), (TaskState::Failed, 0)] {
-            let (state, finished) = (state.into(), Finished::Include.into());
+            let state = state.into();
+            let finished = Finished::Include.into();
             let list = ListTasksRequest { state, finished, ..Default::default() };
             assert_eq!(fixture.call(&fixture.client(), list).await.unwrap().tasks.len(), count);
         }

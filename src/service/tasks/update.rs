@@ -38,7 +38,8 @@ impl Operation<TaskService> for UpdateTaskRequest {
                 Ok(prepared) => prepared,
                 Err(problem) => return respond(Err(problem)),
             };
-        let (metrics, clock) = (service.node.metrics.clone(), service.node.clock.clone());
+        let metrics = service.node.metrics.clone();
+        let clock = service.node.clock.clone();
         let event = ChangeEvent::prepare(&service.node, &session, EventType::Changed, group, id);
         let reply = move |result: Result<Reply, ProposeError>| {
             drop(reservation);
@@ -221,8 +222,8 @@ mod tests {
         };
         fixture.call(&fixture.admin(), registration).await.unwrap();
         let id = fixture.create_task().await;
-        let (operator, operator_and_producer) =
-            (fixture.with_role(Role::Operator), fixture.session_of("both"));
+        let operator = fixture.with_role(Role::Operator);
+        let operator_and_producer = fixture.session_of("both");
         fixture.call(&operator, postpone(&id)).await.unwrap();
         fixture.call(&operator_and_producer, postpone(&id)).await.unwrap();
 

@@ -105,7 +105,8 @@ fn cancelled_steps(
     run: &Run<'_>,
     target_step: Option<StepRef>,
 ) -> Result<CancelRunResponse, Problem> {
-    let (mut response, mut bytes) = (CancelRunResponse::default(), 0);
+    let mut response = CancelRunResponse::default();
+    let mut bytes = 0;
     run.scan(target_step.unwrap_or_default(), |step_ref, definition, row| {
         let is_targeted = target_step.is_none_or(|target_step| {
             target_step == step_ref || target_step == StepRef::from(step_ref.step)
@@ -257,7 +258,8 @@ pub(crate) async fn approve(
         }
         found => found?,
     };
-    let (work, approver) = (run.work(step_ref, &step)?, session.caller.client.as_str());
+    let work = run.work(step_ref, &step)?;
+    let approver = session.caller.client.as_str();
     let may_decide = access::may_decide(&session.caller, &run.row.spec, work);
     if cannot_read && !may_decide {
         return Err(RunRejection::NotFound.into());

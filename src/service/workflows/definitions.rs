@@ -145,7 +145,8 @@ pub(super) fn scan_workflows(
 
 fn to_proto(name: &WorkflowName, summary: Summary, latest_version: u64) -> proto::Workflow {
     let Summary { version, client, created_ms, description, step_count, events } = summary;
-    let (name, client_id) = (name.to_string(), client.to_string());
+    let name = name.to_string();
+    let client_id = client.to_string();
     proto::Workflow {
         name,
         version,
@@ -244,8 +245,9 @@ pub(crate) async fn put(
     let name: WorkflowName = request.name.parse()?;
     let plain_secret =
         (!request.secret.is_empty()).then(|| Secret::new(&request.secret)).transpose()?;
-    let (owned_name, secret, validate_only) =
-        (name.clone(), seal_secret(&service.node, plain_secret.clone()), request.validate_only);
+    let owned_name = name.clone();
+    let secret = seal_secret(&service.node, plain_secret.clone());
+    let validate_only = request.validate_only;
     let login = service.login.clone();
     let compile = move |node: &Node, session: &Session| {
         let document = parse(&request.text)?;
@@ -254,7 +256,8 @@ pub(crate) async fn put(
         let approvers = resolve_approvers(&login, session.caller.owner.namespace, &graph)?;
         let destination_user = check_callbacks(node, session, &graph)?;
         let Head { description, step_count, events, .. } = graph.head;
-        let (client, created_ms) = (session.caller.client.clone(), node.clock.now_ms());
+        let client = session.caller.client.clone();
+        let created_ms = node.clock.now_ms();
         let summary = Summary { version: 0, client, created_ms, description, step_count, events };
         Ok((
             VersionRow {
@@ -276,8 +279,8 @@ pub(crate) async fn put(
             ..Default::default()
         }
     };
-    let (owner, access_scope) =
-        (session.caller.owner, session.caller.access_scope(Permission::Change));
+    let owner = session.caller.owner;
+    let access_scope = session.caller.access_scope(Permission::Change);
     // If another version is stored concurrently, the proposal is rejected as busy. The loop then
     // retries with the next version number.
     loop {
@@ -335,8 +338,8 @@ pub(crate) async fn delete(
     request: proto::DeleteWorkflowRequest,
 ) -> Result<proto::DeleteWorkflowResponse, Problem> {
     let name: WorkflowName = request.name.parse()?;
-    let (namespace, access_scope) =
-        (session.caller.owner.namespace, session.caller.access_scope(Permission::Change));
+    let namespace = session.caller.owner.namespace;
+    let access_scope = session.caller.access_scope(Permission::Change);
     let entry = audit_entry(service, session, "workflow.delete", &name, "")?;
     match propose(
         &service.node,
@@ -356,7 +359,8 @@ pub(crate) fn get(
     session: &Session,
     request: &proto::GetWorkflowRequest,
 ) -> Result<proto::GetWorkflowResponse, Problem> {
-    let (namespace, name) = (session.caller.owner.namespace, request.name.parse::<WorkflowName>()?);
+    let namespace = session.caller.owner.namespace;
+    let name = request.name.parse::<WorkflowName>()?;
     let (retained, latest) = find_version(node, namespace, &name, request.version)?;
     let (row, graph) = compile_version(node, namespace, &name, retained)?;
     let workflow = Some(to_proto(&name, row.summary, latest));
@@ -379,8 +383,9 @@ pub(crate) fn list(
     let after = after.map_err(|_| {
         Problem::invalid("next_token: is invalid; use the value from the previous page")
     })?;
-    let (limit, mut bytes, mut page) =
-        (page_limit(request.limit), 0, proto::ListWorkflowsResponse::default());
+    let limit = page_limit(request.limit);
+    let mut bytes = 0;
+    let mut page = proto::ListWorkflowsResponse::default();
     for (name, WorkflowRow { latest: summary, .. }) in
         scan_workflows(node, session.caller.owner.namespace, after, limit + 1)?
     {

@@ -99,8 +99,12 @@ impl ScatterGather for ListRunsRequest {
             &node.store,
             ScanSpec { ranges: ranges.collect(), from, owners, with_values: false },
         )?;
-        let (mut part, budget, mut bytes) = (Part::default(), self.page_budget(node), 0);
-        let (mut scanned, now_ms, caller) = (0, node.clock.now_ms(), &session.caller);
+        let mut part = Part::default();
+        let budget = self.page_budget(node);
+        let mut bytes = 0;
+        let mut scanned = 0;
+        let now_ms = node.clock.now_ms();
+        let caller = &session.caller;
         while scanned < SCANNED_ROWS_MAX {
             scanned += 1;
             let Some((group, position, _)) = scan.next()? else {

@@ -104,7 +104,8 @@ impl Operation<WorkflowService> for proto::GetRunRequest {
         if self.wait_ms == 0 {
             return Err(self);
         }
-        let (service, session) = (service.clone(), session.clone());
+        let service = service.clone();
+        let session = session.clone();
         Ok(Box::pin(async move { read::get(&service, &session, self).await }))
     }
 

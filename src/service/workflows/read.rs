@@ -71,7 +71,8 @@ fn waiting_steps(
 
 /// Converts a run to protobuf, without its input and output.
 pub(super) fn run_summary(handle: &Run<'_>, caller: &Caller) -> Result<proto::Run, Problem> {
-    let (id, RunRow { spec, progress: run }) = (handle.id, handle.row.clone());
+    let id = handle.id;
+    let RunRow { spec, progress: run } = handle.row.clone();
     let state = run_state(&run, handle.node.clock.now_ms());
     let [waiting, ready, running, succeeded, failed, skipped, omitted, cancelled] = run.counts;
     let [may_cancel, may_signal, may_control] = [
@@ -358,7 +359,8 @@ pub(crate) fn steps(
     let with_outputs = request.with_outputs
         && access::allows(&session.caller, &run.row.spec, RunAccess::ReadStepOutputs);
     let mut scan_budget = 0..if target_step.is_some() { 1 } else { SCANNED_STEPS_MAX };
-    let (mut page, mut names) = (Page::new(node, request.limit), StepNames::default());
+    let mut page = Page::new(node, request.limit);
+    let mut names = StepNames::default();
     let next = run.scan(
         target_step.unwrap_or(StepRef { step, child: child.checked_sub(1) }),
         |step_ref, definition, row| {
@@ -392,8 +394,9 @@ pub(crate) fn history(
 ) -> Result<proto::GetRunHistoryResponse, Problem> {
     let from = parse_page_token(&request.next_token)?;
     let run = Run::open(node, session, &request.run_id, RunAccess::Read)?;
-    let (mut page, mut names, mut next_token) =
-        (Page::new(node, request.limit), StepNames::default(), String::new());
+    let mut page = Page::new(node, request.limit);
+    let mut names = StepNames::default();
+    let mut next_token = String::new();
     'rows: for number in from.0..run.row.progress.history_pages {
         let RunHistoryRow(at_ms, events) = run.get_required(RunRowKind::History, number)?;
         for (position, event) in

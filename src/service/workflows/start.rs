@@ -115,8 +115,8 @@ async fn validate(
         )));
     }
     check_field_size("started_by", request.started_by.len(), KEY_BYTES_MAX)?;
-    let (namespace, workflow) =
-        (session.caller.owner.namespace, request.name.parse::<WorkflowName>()?);
+    let namespace = session.caller.owner.namespace;
+    let workflow = request.name.parse::<WorkflowName>()?;
     let (definition, retained) =
         load_definition(service, namespace, &workflow, request.version).await?;
     let may_sign = access::check_start(&session.caller, request, &retained)?;
@@ -187,7 +187,9 @@ fn parse_slot(number: u32) -> Result<Slot, Problem> {
 /// Picks a random slot of the shard that is next in the node's round-robin order. Runs started
 /// together thus go to the same shard and share log entries.
 fn any_slot(node: &Node) -> Slot {
-    let (group, slots, mut random) = (node.any_shard(1), node.slots(), random::new_rng());
+    let group = node.any_shard(1);
+    let slots = node.slots();
+    let mut random = random::new_rng();
     let mut candidates = (0..SLOTS).map(|_| Slot(random.random_range(0..SLOTS)));
     candidates.find(|slot| slots.group_of(*slot) == group).unwrap_or(Slot(0))
 }
@@ -296,8 +298,8 @@ pub(crate) async fn start(
             // This may be a retry of a start that succeeded before the definition changed.
             Err(problem) => return find(service, session, &request).await?.ok_or(problem),
         };
-    (request.version, request.serial) =
-        (version, catalog_serial(&service.node, session.caller.owner.namespace)?);
+    request.version = version;
+    request.serial = catalog_serial(&service.node, session.caller.owner.namespace)?;
     let key_slot = idempotency_key(session, &request).map(IdempotencyHash::slot);
     let run_slot = required_slot.or(key_slot).unwrap_or_else(|| any_slot(&service.node));
     // If the run goes to another slot than its idempotency key, first record the run's slot under
@@ -340,7 +342,8 @@ pub(crate) async fn by_request(
         key,
         on_conflict,
     } = request;
-    let (input, started_by) = (input.into(), "request".to_owned());
+    let input = input.into();
+    let started_by = "request".to_owned();
     start(
         service,
         session,
@@ -446,7 +449,8 @@ pub(crate) async fn place_run(
     session: &Session,
     request: PlaceRunRequest,
 ) -> Result<PlaceRunResponse, Problem> {
-    let (target_slot, mut response) = (parse_slot(request.slot)?, PlaceRunResponse::default());
+    let target_slot = parse_slot(request.slot)?;
+    let mut response = PlaceRunResponse::default();
     let reply = match request.action() {
         Action::Catalog => {
             return Ok(PlaceRunResponse {
@@ -469,7 +473,8 @@ pub(crate) async fn place_run(
     match reply {
         RunReply::Done => {}
         RunReply::Started { id, version, duplicate, replaced, due_ms, state } => {
-            let (run_id, state) = (id.to_string(), state.into());
+            let run_id = id.to_string();
+            let state = state.into();
             response = PlaceRunResponse {
                 run_id,
                 version,
@@ -513,8 +518,8 @@ async fn store(
         budgets,
         ..
     } = validated.ok_or(RunRejection::Busy)?;
-    let (owner, bytes) =
-        (session.caller.owner, definition.bytes + input.as_str().len() + tags.bytes());
+    let owner = session.caller.owner;
+    let bytes = definition.bytes + input.as_str().len() + tags.bytes();
     let mut quota = service.jobs.quotas.reserve_capacity(&service.node, owner, 1, bytes).await;
     let reservation = quota.take_task(bytes);
     if reservation.is_err() && request.precancelled {
@@ -563,10 +568,8 @@ async fn store(
         over_quota: reservation.is_err() && !request.precancelled,
         is_precancelled: request.precancelled,
     };
-    let (group, id) = (
-        service.node.slots().group_of(slot),
-        TaskId::new(service.node.clock.now_ms(), slot, random::new_rng().random()),
-    );
+    let group = service.node.slots().group_of(slot);
+    let id = TaskId::new(service.node.clock.now_ms(), slot, random::new_rng().random());
     let mut reply = propose(&service.node, group, RunRequest::Start(id, Box::new(new_run))).await?;
     for chunk in &definition.chunks[1..] {
         if reply == RunReply::Done {

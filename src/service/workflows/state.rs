@@ -96,13 +96,15 @@ pub(super) fn resolve_run_id(
     session: &Session,
     text: &str,
 ) -> Result<TaskId, Problem> {
-    let (run, owner) = (text.parse::<RunRef>()?, session.caller.owner);
+    let run = text.parse::<RunRef>()?;
+    let owner = session.caller.owner;
     let (workflow, key) = match &run {
         RunRef::Id(id) => return Ok(*id),
         RunRef::Key(workflow, key) => (workflow, key),
     };
     let slot = run.slot(owner.namespace);
-    let (group, hash) = (node.slots().group_of(slot), app_key_hash(owner, workflow, key));
+    let group = node.slots().group_of(slot);
+    let hash = app_key_hash(owner, workflow, key);
     node.check_still_owned(group, slot)?;
     let row: Option<AppKeyRow> =
         get_row(&node.store, &Key::run(group, &RunKey::AppKey(slot, hash)))?;

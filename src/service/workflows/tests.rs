@@ -104,7 +104,8 @@ async fn complete_job(fixture: &TestNode, result: &'static str) -> Value {
     };
     let proto::Lease { job, token, .. } =
         fixture.call(&fixture.admin(), poll).await.unwrap().leases.remove(0);
-    let (job, outcome) = (job.unwrap(), proto::finish_job_request::Outcome::Complete.into());
+    let job = job.unwrap();
+    let outcome = proto::finish_job_request::Outcome::Complete.into();
     let finish = proto::FinishJobRequest {
         job_id: job.job_id,
         token,
@@ -198,7 +199,8 @@ async fn idempotency_key_survives_concurrency_key_changes() {
         json!({"concurrency": {"key": "{{input.customer}}", "limit": 1}, "steps": [{"id": "a", "signal": "go"}]}),
     )
     .await;
-    let (first, second) = (start("first", 1).await, start("second", 1).await);
+    let first = start("first", 1).await;
+    let second = start("second", 1).await;
     assert_eq!(
         [start("old", 1).await, start("first", 1).await, start("first", 2).await],
         [old, first.clone(), first.clone()]
@@ -383,7 +385,8 @@ async fn step_keeps_one_job_until_a_permanent_failure_and_retry_gets_another() {
         let proto::Lease { job, token, .. } =
             fixture.call(&fixture.admin(), poll).await.unwrap().leases.remove(0);
         let job = job.unwrap();
-        let (job_id, outcome) = (job.job_id.clone(), outcome.into());
+        let job_id = job.job_id.clone();
+        let outcome = outcome.into();
         let finish =
             proto::FinishJobRequest { job_id, token, outcome, permanent, ..Default::default() };
         fixture.call(&fixture.admin(), finish).await.unwrap();
@@ -660,10 +663,8 @@ async fn starter_cannot_control_a_run() {
     let fixture = start_node().await;
     let definition_steps =
         json!([{"id": "wait", "signal": "go"}, {"id": "review", "approval": {}}]);
-    let (run_id, starter) = (
-        start_admin_workflow(&fixture, json!({"steps": definition_steps})).await,
-        fixture.client(),
-    );
+    let run_id = start_admin_workflow(&fixture, json!({"steps": definition_steps})).await;
+    let starter = fixture.client();
     let pause = proto::PauseRunRequest { run_id: run_id.clone(), paused: true };
     for (name, problem) in [
         ("cancel", fixture.expect_rejection(&starter, cancel_request(&run_id, "")).await),
@@ -764,8 +765,8 @@ async fn starter_cannot_access_or_replace_step_jobs_and_child_runs() {
     };
     let proto::Lease { job, token, .. } =
         fixture.call(&fixture.admin(), poll).await.unwrap().leases.remove(0);
-    let (job_id, outcome) =
-        (job.unwrap().job_id, proto::finish_job_request::Outcome::Complete.into());
+    let job_id = job.unwrap().job_id;
+    let outcome = proto::finish_job_request::Outcome::Complete.into();
     fixture
         .call(
             &fixture.admin(),
@@ -936,8 +937,8 @@ async fn cancel_succeeds_behind_a_backlog() {
 #[tokio::test(start_paused = true)]
 async fn stuck_finally_times_out_and_releases_the_concurrency_key() {
     let fixture = start_node().await;
-    let (definition_steps, finally) =
-        (json!([{"id": "a", "sleep": "1ms"}]), json!({"queue": "no-workers"}));
+    let definition_steps = json!([{"id": "a", "sleep": "1ms"}]);
+    let finally = json!({"queue": "no-workers"});
     let first = put_and_start(
         &fixture,
         json!({"timeout": "1s", "concurrency": {}, "steps": definition_steps, "finally": finally}),
@@ -1005,7 +1006,8 @@ async fn step_shows_why_its_job_is_not_accepted() {
 async fn job_of_a_step_obeys_the_clients_payload_limit() {
     let fixture = start_node().await;
     let limits = Some(proto::ClientLimits { payload_bytes_max: 10, ..Default::default() });
-    let (client_id, password) = ("small".into(), "a password".into());
+    let client_id = "small".into();
+    let password = "a password".into();
     let client =
         proto::ClientRegistrationRequest { client_id, password, limits, ..Default::default() };
     fixture.call(&fixture.admin(), client).await.unwrap();
@@ -1035,9 +1037,10 @@ async fn pause_suspends_the_timeout_of_finally() {
 #[tokio::test(start_paused = true)]
 async fn events_are_visible_exactly_to_readers_of_the_run_or_job() {
     let fixture = start_node().await;
-    let (starter, author) = (fixture.client(), fixture.other_client());
-    let (child_author, outsider) =
-        (register(&fixture, "library").await, register(&fixture, "outsider").await);
+    let starter = fixture.client();
+    let author = fixture.other_client();
+    let child_author = register(&fixture, "library").await;
+    let outsider = register(&fixture, "outsider").await;
     fixture.call(&child_author, put_request("child", &single_callback())).await.unwrap();
     let definition_steps = json!([{"id": "job", "queue": "q", "payload": 1}, {"id": "sub", "after": ["job"], "workflow": "child"}]);
     fixture.call(&author, put_request("w", &json!({"steps": definition_steps}))).await.unwrap();
@@ -1045,8 +1048,9 @@ async fn events_are_visible_exactly_to_readers_of_the_run_or_job() {
     complete_job(&fixture, "").await;
     assert_eq!(wait_for_end(&fixture, &run_id).await.state(), State::Succeeded);
     let ended_steps = steps(&fixture, &run_id).await;
-    let (parent, job, child) =
-        (run_id.as_str(), ended_steps[0].job_id.as_str(), ended_steps[1].child_run_id.as_str());
+    let parent = run_id.as_str();
+    let job = ended_steps[0].job_id.as_str();
+    let child = ended_steps[1].child_run_id.as_str();
     // Events that are only counted are published as one summary event in the next second.
     fixture.node.metrics.events.count(
         fixture.node.clock.now_ms(),

@@ -213,7 +213,8 @@ pub fn find_trim(
             if trim.bytes >= excess_bytes && age_ms(&entry) < retention_ms {
                 break;
             }
-            (trim.until, trim.last_ms) = (position.successor(), entry.at_ms);
+            trim.until = position.successor();
+            trim.last_ms = entry.at_ms;
             trim.bytes += entry.bytes();
             trimmed += 1;
         }

@@ -185,7 +185,8 @@ impl Shard<'_, '_> {
         if self.feed_of(job.owner).is_none() {
             return Ok(());
         }
-        let (spec, attempt) = (&job.spec, job.last_attempt.as_ref());
+        let spec = &job.spec;
+        let attempt = job.last_attempt.as_ref();
         let mut tags = spec.tags.clone();
         tags.key = (!spec.key.is_empty()).then(|| spec.key.clone());
         let record = FeedRecord {

@@ -193,7 +193,9 @@ impl Shard<'_, '_> {
                 if job.ended_ms == 0 {
                     self.feed_job(id, job)?;
                 }
-                (job.ended_ms, job.cancelling, job.is_follower) = (self.meta.now_ms, false, false);
+                job.ended_ms = self.meta.now_ms;
+                job.cancelling = false;
+                job.is_follower = false;
                 self.release_job_key(id, job, true)?;
                 if job.spec.task.is_none() {
                     let counters = self.partition_mut(partition)?;
@@ -229,7 +231,8 @@ impl Shard<'_, '_> {
         } else {
             self.erase(&JobKey::Input(id));
             self.write(&JobKey::Input(id), &JobInputRow(Bytes::new()));
-            (job.input_bytes, job.is_input_dropped) = (0, true);
+            job.input_bytes = 0;
+            job.is_input_dropped = true;
         }
         Ok(())
     }

@@ -93,8 +93,8 @@ impl Shard<'_, '_> {
     ) -> Result<(), StoreError> {
         self.unindex_job(id, &old)?;
         self.erase(&JobKey::Input(id));
-        (job.is_follower, job.other_idempotency_keys) =
-            (old.is_follower, old.other_idempotency_keys);
+        job.is_follower = old.is_follower;
+        job.other_idempotency_keys = old.other_idempotency_keys;
         if let Some(key) = KeyKind::Idempotency.hash_key(&old.spec.idempotency_key) {
             self.add_job_idempotency_key(id, job, key);
         }

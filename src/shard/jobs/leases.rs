@@ -54,7 +54,8 @@ impl Shard<'_, '_> {
 
     pub(super) fn claim(&mut self, claim: ClaimJobs) -> Result<JobReply, StoreError> {
         let ClaimJobs { partition, holder, worker, concurrency_per_key, jobs, numbers } = claim;
-        let (now_ms, token) = (self.meta.now_ms, self.fence());
+        let now_ms = self.meta.now_ms;
+        let token = self.fence();
         let mut claimed = Vec::with_capacity(jobs.len());
         for (id, number) in jobs.into_iter().zip(numbers) {
             let Some(mut job) = self.job(id)?.filter(|job| {
@@ -168,7 +169,8 @@ impl Shard<'_, '_> {
                 STALE
             });
         }
-        let (id, now_ms) = (lease.id, self.meta.now_ms);
+        let id = lease.id;
+        let now_ms = self.meta.now_ms;
         self.unindex_job(id, &job)?;
         let failure_state = if has_timed_out(&job, now_ms) {
             JobAttemptState::TimedOut
@@ -195,7 +197,9 @@ impl Shard<'_, '_> {
         };
         job.attempt_bytes += (output.bytes() + error.len()) as u64;
         let attempt = job.last_attempt.as_mut().expect("the job is running");
-        (attempt.report, attempt.exit_code, attempt.error) = (Some(report), exit_code, error);
+        attempt.report = Some(report);
+        attempt.exit_code = exit_code;
+        attempt.error = error;
         if output.bytes() > 0 && !Fault::DropResults.is_on() {
             self.write(&JobKey::Output(id, attempt.claim), &output);
         }
@@ -278,7 +282,8 @@ impl Shard<'_, '_> {
         next_due_ms: Option<InstantMs>,
     ) -> Result<JobReply, StoreError> {
         let attempt = job.last_attempt.as_mut().expect("the job has an attempt");
-        (attempt.state, attempt.ended_ms) = (state, self.meta.now_ms);
+        attempt.state = state;
+        attempt.ended_ms = self.meta.now_ms;
         self.feed_job_attempt(id, &job, state)?;
         job.state = match next_due_ms {
             Some(due_ms) => {

@@ -103,7 +103,8 @@ impl Shard<'_, '_> {
             return Ok(JobReply::Rejected(JobRejection::Closed));
         }
         if !self.partitions.contains_key(&partition) {
-            let (queue, number) = (submit.queue.clone(), submit.partition);
+            let queue = submit.queue.clone();
+            let number = submit.partition;
             let empty_row = PartitionRow {
                 queue,
                 number,
@@ -120,7 +121,8 @@ impl Shard<'_, '_> {
         let jobs = std::mem::take(&mut submit.jobs)
             .into_iter()
             .zip(submit.until_ms.iter().chain(repeat(&InstantMs::MAX)));
-        let (mut replies, mut is_blocked) = (Vec::new(), false);
+        let mut replies = Vec::new();
+        let mut is_blocked = false;
         for (job, until_ms) in jobs {
             let reply = if is_blocked {
                 Err(JobRejection::Misplaced)
@@ -331,7 +333,8 @@ impl Shard<'_, '_> {
             return Ok(JobReply::Rejected(JobRejection::Started));
         }
         self.unindex_job(id, &job)?;
-        (job.due_ms, job.number) = (due.at(self.meta.now_ms), self.next_number(job.partition)?);
+        job.due_ms = due.at(self.meta.now_ms);
+        job.number = self.next_number(job.partition)?;
         self.store_job(id, &mut job)?;
         Ok(JobReply::Job { job: Box::new(job), changed: true })
     }
@@ -388,8 +391,8 @@ impl Shard<'_, '_> {
             job.due_ms = job
                 .due_ms
                 .min(now_ms + job.due_ms.saturating_sub(attempt.started_ms.max(attempt.ended_ms)));
-            (attempt.started_ms, attempt.ended_ms) =
-                (attempt.started_ms.min(now_ms), attempt.ended_ms.min(now_ms));
+            attempt.started_ms = attempt.started_ms.min(now_ms);
+            attempt.ended_ms = attempt.ended_ms.min(now_ms);
         }
         self.store_job(id, &mut job).map(|()| JobReply::Changed(1))
     }

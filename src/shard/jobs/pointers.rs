@@ -70,8 +70,8 @@ impl Shard<'_, '_> {
         owning_number: u8,
         keys: Vec<(Hash, u8)>,
     ) -> Result<JobReply, StoreError> {
-        let (owning_partition, open_until_ms) =
-            (Partition::new(namespace, &queue, owning_number), self.meta.now_ms + OPEN_MS);
+        let owning_partition = Partition::new(namespace, &queue, owning_number);
+        let open_until_ms = self.meta.now_ms + OPEN_MS;
         if self.is_closed(owning_partition, version)? {
             return Ok(JobReply::Rejected(JobRejection::Closed));
         }
@@ -139,7 +139,8 @@ impl Shard<'_, '_> {
         partition: u8,
         statuses: Vec<KeyStatus>,
     ) -> Result<JobReply, StoreError> {
-        let (now_ms, mut removed) = (self.meta.now_ms, 0);
+        let now_ms = self.meta.now_ms;
+        let mut removed = 0;
         for KeyStatus { key, is_held, at_ms } in statuses {
             let Some(pointer) = self
                 .pointer(owning_partition, key)?
@@ -205,7 +206,8 @@ pub(crate) mod tests {
             spec: JobSpec { idempotency_key: key.into(), ..JobSpec::default() },
             ..NewJob::default()
         };
-        let (client, queue) = ("c".parse().unwrap(), "q".parse().unwrap());
+        let client = "c".parse().unwrap();
+        let queue = "q".parse().unwrap();
         Submit {
             owner: OWNER,
             client,
@@ -222,12 +224,14 @@ pub(crate) mod tests {
     /// may be delayed or duplicated. Returns the log, or an error as soon as a job is duplicated or
     /// stored in the wrong partition.
     pub(crate) fn simulate(steps: usize, rng: &mut StdRng) -> Result<Vec<Bytes>, String> {
-        let (mut shard, mut in_flight) = (TestShard::default(), Vec::<JobRequest>::new());
+        let mut shard = TestShard::default();
+        let mut in_flight = Vec::<JobRequest>::new();
         for _ in 0..steps {
-            let (name, number) = (KEYS[rng.random_range(0..KEYS.len())], rng.random_range(0..3));
+            let name = KEYS[rng.random_range(0..KEYS.len())];
+            let number = rng.random_range(0..3);
             let key = KeyKind::Idempotency.hash_key(name).unwrap();
-            let (job, message_index) =
-                (shard.jobs().into_keys().choose(rng), (0..in_flight.len()).choose(rng));
+            let job = shard.jobs().into_keys().choose(rng);
+            let message_index = (0..in_flight.len()).choose(rng);
             let request = match (rng.random_range(0..12), job, message_index) {
                 (0, ..) => JobRequest::Submit(submit(name, OWNING_PARTITION)),
                 (1, Some(id), _) => {
@@ -265,7 +269,8 @@ pub(crate) mod tests {
     }
 
     fn check_invariants(shard: &TestShard) -> Result<(), String> {
-        let (mut pointers, mut checks) = (Vec::new(), Vec::new());
+        let mut pointers = Vec::new();
+        let mut checks = Vec::new();
         for (key, value) in shard.rows() {
             match key {
                 JobKey::Pointer(_, key) => {
@@ -306,7 +311,8 @@ pub(crate) mod tests {
 
     #[test]
     fn clock_repair_does_not_extend_pointer_lifetime() {
-        let (mut shard, key) = (TestShard::default(), KeyKind::Idempotency.hash_key("a").unwrap());
+        let mut shard = TestShard::default();
+        let key = KeyKind::Idempotency.hash_key("a").unwrap();
         shard.request(
             9_000_000,
             JobRequest::LocateKeys(

@@ -68,7 +68,8 @@ impl Shard<'_, '_> {
         id: WorkerId,
         action: WorkerAction,
     ) -> Result<JobReply, StoreError> {
-        let (key, now_ms) = (JobKey::Worker(caller.namespace, id), self.meta.now_ms);
+        let key = JobKey::Worker(caller.namespace, id);
+        let now_ms = self.meta.now_ms;
         let existing: Option<WorkerRow> = self.read(&key)?;
         let was_alive = existing.as_ref().is_some_and(|worker| !worker.is_dead);
         let was_blocked =
@@ -82,8 +83,8 @@ impl Shard<'_, '_> {
                         "workers in a namespace",
                     )));
                 }
-                let (client_number, polled_ms) =
-                    (caller.client, existing.map_or(0, |worker| worker.polled_ms));
+                let client_number = caller.client;
+                let polled_ms = existing.map_or(0, |worker| worker.polled_ms);
                 WorkerRow {
                     client,
                     client_number,

@@ -42,7 +42,8 @@ fn submission(job: NewJob, length_max: u64) -> JobRequest {
 
 /// Applies a whole log in a single write batch and returns the resulting rows.
 pub(crate) fn replay(log: &[Bytes]) -> MemoryRows {
-    let (mut rows, mut meta) = (MemoryRows::default(), ShardMetaRow::default());
+    let mut rows = MemoryRows::default();
+    let mut meta = ShardMetaRow::default();
     let mut overlay = Overlay::new(&rows);
     for (index, entry) in (0..).zip(log) {
         let batch = Batch { entry: Applied { term: 1, index }, ..Batch::decode(entry).unwrap() };
@@ -116,7 +117,8 @@ impl TestShard {
     }
 
     fn random_request(&self, rng: &mut StdRng) -> JobRequest {
-        let (ids, access_scope) = (self.jobs().into_keys().sample(rng, 3), AccessScope::Own(OWNER));
+        let ids = self.jobs().into_keys().sample(rng, 3);
+        let access_scope = AccessScope::Own(OWNER);
         let lease = self.leases.iter().rev().take(5).choose(rng).copied();
         match (rng.random_range(0..21), ids.first().copied(), lease) {
             (0..3, Some(_), _) => JobRequest::Claim(self.claim(ids)),
@@ -158,10 +160,8 @@ impl TestShard {
     }
 
     pub(super) fn request(&mut self, elapsed_ms: u64, request: JobRequest) -> JobReply {
-        let (now_ms, entry) = (
-            self.meta.now_ms + elapsed_ms,
-            Applied { term: 1 + self.elections, index: self.log.len() as u64 },
-        );
+        let now_ms = self.meta.now_ms + elapsed_ms;
+        let entry = Applied { term: 1 + self.elections, index: self.log.len() as u64 };
         let batch = Batch {
             entry,
             now_ms,
@@ -231,7 +231,9 @@ impl TestShard {
         let count = |predicate: &dyn Fn(&JobRow) -> bool| {
             jobs.values().filter(|job| predicate(job)).count() as u64
         };
-        let (mut waiting, mut deadlines, mut by_key) = (0, 0, 0);
+        let mut waiting = 0;
+        let mut deadlines = 0;
+        let mut by_key = 0;
         let mut key_row = ApplicationKeyRow::default();
         for (key, value) in self.rows() {
             let job = key.job().map(|id| {
@@ -408,10 +410,11 @@ fn injected_lease_faults_are_detected() {
 
 /// Creates a shard with one job, leased for 20 s starting at `at_ms`.
 fn shard_with_leased_job(at_ms: InstantMs) -> (TestShard, TaskId) {
-    let (mut shard, spec) =
-        (TestShard::default(), JobSpec { lease_ms: 20_000, ..JobSpec::default() });
-    let (client, queue, jobs) =
-        ("c".parse().unwrap(), "q".parse().unwrap(), vec![NewJob { spec, ..NewJob::default() }]);
+    let mut shard = TestShard::default();
+    let spec = JobSpec { lease_ms: 20_000, ..JobSpec::default() };
+    let client = "c".parse().unwrap();
+    let queue = "q".parse().unwrap();
+    let jobs = vec![NewJob { spec, ..NewJob::default() }];
     shard
         .apply_and_check(
             at_ms,
@@ -435,7 +438,8 @@ fn shard_with_leased_job(at_ms: InstantMs) -> (TestShard, TaskId) {
 
 #[test]
 fn lease_expiry_accounts_for_leader_change_and_clock_repair() {
-    let (mut elected, mut repaired) = (shard_with_leased_job(1), shard_with_leased_job(9_000_000));
+    let mut elected = shard_with_leased_job(1);
+    let mut repaired = shard_with_leased_job(9_000_000);
     elected.0.elections = 1;
     repaired.0.meta.now_ms = 1;
     repaired.0.apply_and_check(0, JobRequest::RewindClock(repaired.1)).unwrap();
@@ -568,7 +572,8 @@ fn replacement_needs_no_quota_or_room_unless_it_grows() {
 
 #[test]
 fn job_of_a_task_is_retried_unless_it_is_a_step_or_lost_its_input() {
-    let (mut shard, task) = (TestShard::default(), TaskId::new(0, Slot(0), 1));
+    let mut shard = TestShard::default();
+    let task = TaskId::new(0, Slot(0), 1);
     let mut store_cancelled = |run, bytes| {
         let spec = JobSpec { task: Some(task), run, ..JobSpec::default() };
         let input = vec![0u8; bytes].into();
@@ -600,9 +605,11 @@ fn feed_records_each_job_and_attempt_that_ends() {
     use crate::tests::feed::{enable, kind, records};
 
     fn check(shard: &mut TestShard, elapsed_ms: u64, request: JobRequest) {
-        let (before, recorded) = (shard.jobs(), records(&shard.rows).len());
+        let before = shard.jobs();
+        let recorded = records(&shard.rows).len();
         shard.apply_and_check(elapsed_ms, request.clone()).unwrap();
-        let (after, mut expected) = (shard.jobs(), Vec::new());
+        let after = shard.jobs();
+        let mut expected = Vec::new();
         for (id, old) in before {
             let new = after.get(&id);
             if old.running().is_some() && new.is_none_or(|job| job.running().is_none()) {
@@ -619,7 +626,8 @@ fn feed_records_each_job_and_attempt_that_ends() {
     }
 
     for seed in rounds(3) {
-        let (mut shard, mut rng) = (TestShard::default(), seed.rng());
+        let mut shard = TestShard::default();
+        let mut rng = seed.rng();
         enable(&mut shard.rows, &mut shard.meta, OWNER.namespace);
         for _ in 0..300 {
             let request = shard.random_request(&mut rng);

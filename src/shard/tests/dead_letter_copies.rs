@@ -119,7 +119,8 @@ fn only_recurring_tasks_have_a_limit_on_pending_copies() {
         let mut shard = script::shard_after(with_copy("tcp://graveyard:1"), 1_000, create);
         let key = Key::usage(GROUP, owner("me"));
         let stored: UsageRow = shard.get(&key).unwrap();
-        let (dead_letters, pending_copies) = (PENDING_COPIES_MAX, PENDING_COPIES_MAX);
+        let dead_letters = PENDING_COPIES_MAX;
+        let pending_copies = PENDING_COPIES_MAX;
         let full = UsageRow { dead_letters, pending_copies, ..stored };
         shard.rows.0.insert(key, codec::encode(Format::NEWEST, &full));
         let settle = script::request("settle a 0.1 failed");

@@ -229,7 +229,8 @@ impl Model {
             Request::Cancel(cancel) => Request::Cancel(Cancel { id, ..cancel }),
             _ => unreachable!(),
         };
-        let (shard, now_ms) = (self.cluster.owner, self.now_ms);
+        let shard = self.cluster.owner;
+        let now_ms = self.now_ms;
         self.unread.extend(kinds.into_iter().map(|kind| (shard, now_ms, id, kind, outcome)));
         // A new leader, or the slot's previous owner, may repeat the request.
         for shard in [shard, shard, 1 - shard] {
@@ -247,7 +248,8 @@ impl Model {
     }
 
     fn migrate(&mut self) {
-        let (from, to) = (self.cluster.owner, 1 - self.cluster.owner);
+        let from = self.cluster.owner;
+        let to = 1 - self.cluster.owner;
         self.cluster.migrations += 1;
         let number = self.cluster.migrations;
         let step =
@@ -257,7 +259,8 @@ impl Model {
         let release = step(MigrationStep::Release { slots: slots.clone(), term: 1 });
         let Reply::SlotsReleased(watermarks) = self.submit(from, release) else { panic!() };
         let source = &self.cluster.leaders[from];
-        let (rows, policies) = (source.slot_rows(), source.policies());
+        let rows = source.slot_rows();
+        let policies = source.policies();
         let keys = rows.iter().map(|(key, _)| key.clone()).collect();
         self.submit(to, step(MigrationStep::Import { policies, rows }));
         self.submit(to, step(MigrationStep::Acquire { slots, watermarks }));
@@ -290,7 +293,8 @@ impl Model {
     }
 
     fn trim(&mut self, shard: usize) -> Result<(), String> {
-        let (leader, key) = (&self.cluster.leaders[shard], Key::feed(GROUP, NAMESPACE));
+        let leader = &self.cluster.leaders[shard];
+        let key = Key::feed(GROUP, NAMESPACE);
         let Some(feed) = leader.get::<FeedRow>(&key) else { return Ok(()) };
         let trim =
             with_feed_rows(leader, |rows| find_trim(rows, &feed, LIMITS.bytes_max, self.now_ms));
@@ -301,7 +305,8 @@ impl Model {
             }
         }
         let leader = &self.cluster.leaders[shard];
-        let (feed, entries) = (leader.get::<FeedRow>(&key).unwrap(), entries(&leader.rows));
+        let feed = leader.get::<FeedRow>(&key).unwrap();
+        let entries = entries(&leader.rows);
         let bytes: u64 = entries.iter().map(FeedEntryRow::bytes).sum();
         let is_old = |entry: &FeedEntryRow| entry.at_ms + 2 * LIMITS.retention_ms < self.now_ms;
         if bytes != feed.bytes || bytes > LIMITS.bytes_max || entries.iter().any(is_old) {
@@ -330,7 +335,8 @@ impl Model {
 /// Checks that everything that finishes is read exactly once, or lies in a gap. If `is_lossy` is
 /// false, nothing happens that justifies a gap, and there must be none.
 fn simulate(rng: &mut StdRng, is_lossy: bool) -> Result<(), String> {
-    let (leaders, settings) = (empty_shards(), enabled(NAMESPACE));
+    let leaders = empty_shards();
+    let settings = enabled(NAMESPACE);
     let mut model = Model {
         now_ms: 10,
         followers: leaders.clone().map(|shard| (shard, Vec::new())),

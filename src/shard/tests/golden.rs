@@ -26,7 +26,8 @@ fn encoding_is_unchanged() {
             pointers::tests::simulate(150, &mut rng).unwrap(),
         ]);
     }
-    let (mut text, mut by_tag) = (String::new(), BTreeMap::new());
+    let mut text = String::new();
+    let mut by_tag = BTreeMap::new();
     for log in logs {
         let mut hash = Sha256::new_with_prefix(log.concat());
         for (key, value) in replay(&log).0 {

@@ -132,14 +132,23 @@ impl TestShard {
 
     /// Checks all invariants between rows.
     fn validate(&self) {
-        let (mut tasks, mut indexed_tasks) = (0, 0);
-        let (mut due_index, mut parked, mut parked_index) = (0, 0, 0);
-        let (mut dead_letters, mut client_dead_letters) = (0, 0);
-        let (mut copy_tasks, mut pending_copies) = (BTreeMap::new(), BTreeMap::new());
-        let (mut tags, mut by_client, mut by_tag) = (0, 0, 0);
-        let (mut labels, mut by_label) = (BTreeMap::<Key, LabelUseRow>::new(), 0);
+        let mut tasks = 0;
+        let mut indexed_tasks = 0;
+        let mut due_index = 0;
+        let mut parked = 0;
+        let mut parked_index = 0;
+        let mut dead_letters = 0;
+        let mut client_dead_letters = 0;
+        let mut copy_tasks = BTreeMap::new();
+        let mut pending_copies = BTreeMap::new();
+        let mut tags = 0;
+        let mut by_client = 0;
+        let mut by_tag = 0;
+        let mut labels = BTreeMap::<Key, LabelUseRow>::new();
+        let mut by_label = 0;
         let mut label_uses = BTreeMap::new();
-        let (mut idempotency_rows, mut idempotency_expiries) = (BTreeSet::new(), BTreeSet::new());
+        let mut idempotency_rows = BTreeSet::new();
+        let mut idempotency_expiries = BTreeSet::new();
         let mut policy_uses: BTreeMap<PolicyId, u64> = BTreeMap::new();
         let mut payload_uses: BTreeMap<PayloadId, u64> = BTreeMap::new();
         let mut use_payload = |payload: &Payload| {
@@ -150,11 +159,14 @@ impl TestShard {
                 *payload_uses.entry(*id).or_default() += 1;
             }
         };
-        let (mut payloads, mut expected_usage, mut stored_usage) =
-            (0, BTreeMap::<Owner, UsageRow>::new(), BTreeMap::new());
-        let (mut stored_schedules, mut expected_schedules) = (BTreeMap::new(), BTreeMap::new());
+        let mut payloads = 0;
+        let mut expected_usage = BTreeMap::<Owner, UsageRow>::new();
+        let mut stored_usage = BTreeMap::new();
+        let mut stored_schedules = BTreeMap::new();
+        let mut expected_schedules = BTreeMap::new();
         // Each task that has a key, with the key and whether the task is blocked.
-        let (mut stored_keys, mut expected_keys) = (BTreeSet::new(), BTreeSet::new());
+        let mut stored_keys = BTreeSet::new();
+        let mut expected_keys = BTreeSet::new();
         for key in self.rows.0.keys() {
             match parse_state(key.as_ref()).expect("valid row key").1 {
                 Parsed::Task(id) => {
@@ -163,8 +175,8 @@ impl TestShard {
                     *policy_uses.entry(task.policy).or_default() += 1;
                     for usage_owner in task.owner.usage_owners() {
                         let usage = expected_usage.entry(usage_owner).or_default();
-                        (usage.tasks, usage.task_bytes) =
-                            (usage.tasks + 1, usage.task_bytes + task.counted_bytes() as u64);
+                        usage.tasks = usage.tasks + 1;
+                        usage.task_bytes = usage.task_bytes + task.counted_bytes() as u64;
                     }
                     if let TaskKind::Copy(copy) = &task.kind {
                         copy_tasks.insert(id, copy.dead_letter_id);
@@ -817,7 +829,8 @@ fn migrated_slots_behave_like_unmigrated_ones() {
                 restore: None,
             }
         );
-        let (rows, policies) = (source.slot_rows(), source.policies());
+        let rows = source.slot_rows();
+        let policies = source.policies();
         for rows in rows.chunks(rng.random_range(1..40)) {
             // A step is retried if its response is lost.
             for _ in 0..rng.random_range(1..3) {
@@ -919,7 +932,8 @@ fn stale_migration_step_deletes_nothing() {
         requests: vec![create],
         ..Batch::default()
     }]);
-    let (rows, policies) = (shard.slot_rows(), shard.policies());
+    let rows = shard.slot_rows();
+    let policies = shard.policies();
     let keys: Vec<bytes::Bytes> = rows.iter().map(|(key, _)| key.clone()).collect();
     let clear = || MigrationStep::Clear { keys: keys.clone() };
     let Reply::SlotsReleased(watermarks) =
@@ -1023,7 +1037,8 @@ fn random_log(rng: &mut StdRng) -> Vec<Batch> {
         }
         for _ in 0..rng.random_range(0..8) {
             let id = TaskId::new(0, Slot(0), *names.choose(rng).unwrap());
-            let (occurrence, attempt) = (rng.random_range(0..3), rng.random_range(1..3));
+            let occurrence = rng.random_range(0..3);
+            let attempt = rng.random_range(1..3);
             let dispatch_status = *[
                 DispatchStatus::NotDispatched,
                 DispatchStatus::MaybeInFlight { occurrence, attempt },
@@ -1143,8 +1158,8 @@ fn random_log(rng: &mut StdRng) -> Vec<Batch> {
                 }
                 14 => {
                     let child_tasks: Vec<TaskId> = (0..3).filter_map(|_| unused_id()).collect();
-                    let (from_ms, until_ms) =
-                        (now_ms.saturating_sub(rng.random_range(0..200)), now_ms);
+                    let from_ms = now_ms.saturating_sub(rng.random_range(0..200));
+                    let until_ms = now_ms;
                     let access_scope = AccessScope::Namespace(NamespaceId::DEFAULT);
                     Request::Backfill(Backfill {
                         id,
@@ -1238,8 +1253,8 @@ fn client_and_api_key_lifecycle() {
         })
     };
     let remove = |number| AdminAction::RemoveClient(client("orders"), ClientNumber(number));
-    let (other_namespace, revoke) =
-        (Some(NamespaceId(7)), |key_id: &str| AdminAction::RemoveApiKey(key_id.into()));
+    let other_namespace = Some(NamespaceId(7));
+    let revoke = |key_id: &str| AdminAction::RemoveApiKey(key_id.into());
     // The last column is the total number of rows. Each stored action adds an audit log row, and
     // the first action also creates the access metadata row.
     for (case, action, admin_namespace, reply, rows) in [
@@ -1353,8 +1368,8 @@ fn dead_letter_copy_is_delivered() {
 fn cancel_targets_only_jobs_that_may_exist() {
     let to_queue =
         Policy { callback: Callback::new(Protocol::Queue, "mail").unwrap(), ..three_attempts() };
-    let (own_key, child_key) =
-        (format!("{}/0/1", id_of("a")), format!("{}/0/1/{}", id_of("a"), id_of("b")));
+    let own_key = format!("{}/0/1", id_of("a"));
+    let child_key = format!("{}/0/1/{}", id_of("a"), id_of("b"));
     let cases = [
         ("", "cancel a not-dispatched", None),
         ("name=n", "cancel a in-flight=0.1", Some(&own_key)),
@@ -1449,7 +1464,8 @@ fn history_is_limited_per_client_and_hour() {
                 break;
             }
         }
-        let (format, policies) = (Format::NEWEST, vec![three_attempts()]);
+        let format = Format::NEWEST;
+        let policies = vec![three_attempts()];
         shard.apply(vec![Batch {
             format,
             now_ms,

@@ -136,7 +136,8 @@ fn parked_task_and_its_follower_migrate() {
     let Reply::SlotsReleased(watermarks) = source.step(release) else {
         panic!("the source should release the slots")
     };
-    let (rows, policies) = (source.slot_rows(), source.policies());
+    let rows = source.slot_rows();
+    let policies = source.policies();
     for _ in 0..2 {
         target.step(MigrationStep::Import { policies: policies.clone(), rows: rows.clone() });
     }

@@ -87,7 +87,8 @@ fn restore_gives_an_added_shard_no_slots() {
 #[test]
 fn restore_replaces_the_ticket_secret() {
     let encoded = |secret: &[u8]| {
-        let (last_client, secret) = (ClientNumber(4), secret.to_vec());
+        let last_client = ClientNumber(4);
+        let secret = secret.to_vec();
         let row = AccessMetaRow { last_client, secret, ..Default::default() };
         (Key::access_meta(), codec::encode(Format::default(), &row))
     };
@@ -106,7 +107,8 @@ fn raise_fence_does_not_pause() {
 
 #[test]
 fn raise_fence_skips_client_and_namespace_numbers() {
-    let (last_client, last_namespace) = (ClientNumber(4), NamespaceId(2));
+    let last_client = ClientNumber(4);
+    let last_namespace = NamespaceId(2);
     let before =
         AccessMetaRow { last_client, last_namespace, secret: vec![7], ..Default::default() };
     let rows = MemoryRows([(Key::access_meta(), codec::encode(Format::default(), &before))].into());
@@ -115,7 +117,8 @@ fn raise_fence_skips_client_and_namespace_numbers() {
     let batch = Batch { requests, ..Batch::default() };
     apply(GroupId::SYSTEM, &mut overlay, &mut ShardMetaRow::default(), batch).unwrap();
     let after: AccessMetaRow = overlay.get(&Key::access_meta()).unwrap().unwrap();
-    let (last_client, last_namespace) = (ClientNumber(1_000_004), NamespaceId(1_000_002));
+    let last_client = ClientNumber(1_000_004);
+    let last_namespace = NamespaceId(1_000_002);
     assert_eq!(after, AccessMetaRow { last_client, last_namespace, ..before });
 }
 

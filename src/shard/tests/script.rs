@@ -137,7 +137,8 @@ fn run_script(text: &str) -> Result<ScriptResult, ParseError> {
         .collect::<Result<Vec<_>, _>>()?;
     let mut shard = TestShard::default();
     let mut policy = three_attempts();
-    let (mut recorded, mut difference) = (String::new(), String::new());
+    let mut recorded = String::new();
+    let mut difference = String::new();
     for (index, (line, text)) in lines.into_iter().zip(text.split_inclusive('\n')).enumerate() {
         let _guard = LineGuard { line: index + 1, text };
         let actual = match line {
@@ -161,7 +162,9 @@ fn run_script(text: &str) -> Result<ScriptResult, ParseError> {
         let end = if text.ends_with('\n') { "\n" } else { "" };
         recorded += &format!("{input}{ARROW} {actual}{end}");
         if expected.trim() != actual {
-            let (number, input, expected) = (index + 1, input.trim(), expected.trim());
+            let number = index + 1;
+            let input = input.trim();
+            let expected = expected.trim();
             let _ = writeln!(
                 difference,
                 "  line {number}: {input}\n    expected  {expected}\n    actual    {actual}"
@@ -186,7 +189,8 @@ impl Drop for LineGuard<'_> {
 }
 
 pub fn batch(policy: Policy, now_ms: InstantMs, request: Request) -> Batch {
-    let (policies, requests) = (vec![policy], vec![request]);
+    let policies = vec![policy];
+    let requests = vec![request];
     Batch {
         now_ms,
         watermark_ms: now_ms,
@@ -224,8 +228,8 @@ impl Line {
         let mut words = Words::new(input);
         let line = match words.next("a time, 'show' or 'policy'")? {
             "policy" => {
-                let (attempts_max, interval_ms) =
-                    (words.required("attempts")?, words.required("interval")?);
+                let attempts_max = words.required("attempts")?;
+                let interval_ms = words.required("interval")?;
                 let retry = Retry {
                     attempts_max,
                     interval_ms,
@@ -285,8 +289,9 @@ fn parse_request(words: &mut Words<'_>) -> Result<Request, String> {
                 callback: words.named("to").map(callback).transpose()?,
                 ..Change::default()
             };
-            let (access_scope, dispatch_status, version) =
-                (words.access_scope(), words.dispatch_status()?, words.optional("version")?);
+            let access_scope = words.access_scope();
+            let dispatch_status = words.dispatch_status()?;
+            let version = words.optional("version")?;
             Request::Edit(Edit { id, access_scope, dispatch_status, version, change })
         }
         "pause" | "resume" => {
@@ -306,13 +311,15 @@ fn parse_request(words: &mut Words<'_>) -> Result<Request, String> {
             plan: parse_plan(words)?,
         }),
         "review" => {
-            let (id, plan) = (task()?, parse_plan(words)?.ok_or("plan= is missing")?);
+            let id = task()?;
+            let plan = parse_plan(words)?.ok_or("plan= is missing")?;
             let progress =
                 ReviewRow { revision: plan.revision.unwrap_or(0), ..ReviewRow::default() };
             Request::Review(Box::new(Review { plans: vec![(id, *plan, None)], progress }))
         }
         "trigger" => {
-            let (id, copy) = (task()?, parse_task(words.next("a copy")?)?);
+            let id = task()?;
+            let copy = parse_task(words.next("a copy")?)?;
             Request::Trigger(Trigger {
                 id,
                 access_scope: words.access_scope(),
@@ -324,7 +331,8 @@ fn parse_request(words: &mut Words<'_>) -> Result<Request, String> {
         "backfill" => {
             let id = task()?;
             let (from, until) = split(words.next("from..until")?, "..", "from..until")?;
-            let (from_ms, until_ms) = (parse("a timestamp", from)?, parse("a timestamp", until)?);
+            let from_ms = parse("a timestamp", from)?;
+            let until_ms = parse("a timestamp", until)?;
             let child_tasks = words
                 .next("a list of child tasks")?
                 .split(',')
@@ -340,7 +348,8 @@ fn parse_request(words: &mut Words<'_>) -> Result<Request, String> {
             })
         }
         "detach" => {
-            let (id, occurrence) = (task()?, parse("an occurrence", words.next("an occurrence")?)?);
+            let id = task()?;
+            let occurrence = parse("an occurrence", words.next("an occurrence")?)?;
             Request::Detach(Detach {
                 id,
                 occurrence,
@@ -470,8 +479,8 @@ fn parse_timetable(words: &mut Words<'_>) -> Result<Option<Box<NewTimetable>>, S
 fn parse_plan(words: &mut Words<'_>) -> Result<Option<Box<Plan>>, String> {
     let Some(text) = words.named("plan") else { return Ok(None) };
     let (position, step) = split(text, ":", "version.occurrence:from..to")?;
-    let ((version, occurrence), (from, to)) =
-        (split(position, ".", "version.occurrence")?, split(step, "..", "from..to")?);
+    let (version, occurrence) = split(position, ".", "version.occurrence")?;
+    let (from, to) = split(step, "..", "from..to")?;
     let from_ms = parse("a timestamp", from.trim_start_matches('@'))?;
     let skipped = |count| SkippedRange {
         count,
@@ -499,8 +508,9 @@ fn parse_recurrence(words: &mut Words<'_>) -> Result<Option<Recurrence>, String>
         Some((_, Some(max))) => Missed::All { max: parse("a number", max)? },
         Some((other, None)) => return Err(format!("missed={other} must be 'skip' or 'all:N'")),
     };
-    let (overlap, count, until_ms) =
-        (words.flag("overlap"), words.optional("count")?, words.optional("until")?);
+    let overlap = words.flag("overlap");
+    let count = words.optional("count")?;
+    let until_ms = words.optional("until")?;
     Ok(Some(Recurrence { missed, overlap, count, until_ms, ..Recurrence::every(interval_ms) }))
 }
 

@@ -18,7 +18,8 @@ fn task_added_in_same_batch_is_replaced_in_place() {
         requests: requests.map(script::request).into(),
         ..script::batch(three_attempts(), 1_000, Request::DigestMarker(0))
     };
-    let (mut shard, due_ms) = (TestShard::default(), 1_000);
+    let mut shard = TestShard::default();
+    let due_ms = 1_000;
     assert_eq!(
         shard.apply(vec![batch]).remove(0).replies,
         [

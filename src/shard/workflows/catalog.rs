@@ -28,8 +28,9 @@ impl Shard<'_, '_> {
         row: &VersionRow,
         audit_entry: AuditRow,
     ) -> Result<RunReply, StoreError> {
-        let (namespace, version, bytes) =
-            (owner.namespace, row.summary.version, row.document.len() as u64);
+        let namespace = owner.namespace;
+        let version = row.summary.version;
+        let bytes = row.document.len() as u64;
         let key = Key::run(self.group, &RunKey::Workflow(namespace, name.clone()));
         let existing: Option<WorkflowRow> = self.rows.get(&key)?;
         let (previous_owner, mut retained) = existing

@@ -216,7 +216,8 @@ impl Driver<'_, '_, '_> {
         if let Some(rejection) = self.check_wait_queue_limit()? {
             return Ok(Some(rejection));
         }
-        let (rewind, retries) = (Some(Rewind { from, ..Rewind::default() }), retries + 1);
+        let rewind = Some(Rewind { from, ..Rewind::default() });
+        let retries = retries + 1;
         let previous = std::mem::take(&mut self.run);
         self.run = Progress {
             rewind,
@@ -235,8 +236,9 @@ impl Driver<'_, '_, '_> {
             // The ordinary steps keep their results, and the run keeps its outcome.
             let step = self.spec.compensations.start;
             self.run.rewind = Some(Rewind { from, step, ..Rewind::default() });
-            (self.run.verdict, self.run.reason, self.run.ended) =
-                (previous.verdict, previous.reason, previous.ended);
+            self.run.verdict = previous.verdict;
+            self.run.reason = previous.reason;
+            self.run.ended = previous.ended;
         }
         self.delete(RunRowKind::Result, 0);
         self.record(from.map(StepRef::from), "retried", "", Some(caller));

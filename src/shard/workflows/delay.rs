@@ -42,7 +42,8 @@ impl Driver<'_, '_, '_> {
         if self.run.phase == Phase::Queued {
             self.release_concurrency_key()?;
         }
-        (self.run.phase, self.run.due_ms) = (Phase::Scheduled, due_ms);
+        self.run.phase = Phase::Scheduled;
+        self.run.due_ms = due_ms;
         Ok(())
     }
 }

@@ -276,7 +276,8 @@ impl<'s, 'a, 'b> Driver<'s, 'a, 'b> {
 
     /// Sets or clears the time at which the run is deleted, and updates the expiry index.
     pub fn set_expiry(&mut self, expiry_ms: Option<InstantMs>) {
-        let (group, id) = (self.shard.group, self.id);
+        let group = self.shard.group;
+        let id = self.id;
         let key = |at_ms| Key::run(group, &RunKey::Expiry(at_ms, id));
         if let Some(previous_ms) = std::mem::replace(&mut self.run.expiry_ms, expiry_ms) {
             self.shard.rows.delete(key(previous_ms));

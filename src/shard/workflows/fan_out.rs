@@ -43,7 +43,8 @@ impl Driver<'_, '_, '_> {
                     "the run would exceed its budget of {limit} steps and children"
                 )));
             }
-            let (items_size, rows_size) = (item_bytes(&children), children.len() * CHILD_BYTES);
+            let items_size = item_bytes(&children);
+            let rows_size = children.len() * CHILD_BYTES;
             self.check_quota(items_size + rows_size)?;
             self.reserve_bytes(items_size)?;
             self.add_stored_bytes(items_size + rows_size);
@@ -105,7 +106,8 @@ impl Driver<'_, '_, '_> {
         let until = fan_out.count.min(fan_out.stopped + ITEMS_PER_PAGE);
         self.worklist
             .extend((fan_out.stopped..until).map(|index| StepRef::child(step_ref.step, index)));
-        (fan_out.released, fan_out.stopped) = (fan_out.count, until);
+        fan_out.released = fan_out.count;
+        fan_out.stopped = until;
         if until < fan_out.count {
             self.worklist.push_back(step_ref);
         }
@@ -144,7 +146,8 @@ impl Driver<'_, '_, '_> {
             if row.state == StepState::Ready && row.cancel.is_none() {
                 // The step's templates are copied for each child, so charge for them each time.
                 self.spend_bytes(definition_bytes);
-                (row.work, scope.item) = (work, Some((fan_out.released, item)));
+                row.work = work;
+                scope.item = Some((fan_out.released, item));
                 if let Some(reason) =
                     failure_reason(self.start_step(child, step, &mut row, &scope))?
                 {

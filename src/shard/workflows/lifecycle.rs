@@ -124,9 +124,12 @@ impl Driver<'_, '_, '_> {
             // Skip `finally` for a queued run. The run has nothing to clean up, and running
             // `finally` now would exceed the concurrency key's limit.
             self.release_concurrency_key()?;
-            (self.run.phase, self.run.skips_finally) = (Phase::Running, true);
+            self.run.phase = Phase::Running;
+            self.run.skips_finally = true;
         }
-        (self.run.verdict, self.run.reason, self.run.is_paused) = (Some(outcome), reason, false);
+        self.run.verdict = Some(outcome);
+        self.run.reason = reason;
+        self.run.is_paused = false;
         self.schedule_full_pass();
         Ok(())
     }
@@ -139,12 +142,14 @@ impl Driver<'_, '_, '_> {
             && self.run.compensation.is_none()
             && let Some(reason) = failure_reason(self.store_result())?
         {
-            (self.run.verdict, self.run.reason) = (Some(StepState::Failed), reason);
+            self.run.verdict = Some(StepState::Failed);
+            self.run.reason = reason;
         }
         if self.next_compensation() {
             return Ok(());
         }
-        (self.run.phase, self.run.closing_ms) = (Phase::Closing, self.now_ms);
+        self.run.phase = Phase::Closing;
+        self.run.closing_ms = self.now_ms;
         if let Some(finally) = self.spec.finally {
             self.worklist.push_back(finally.into());
         }
@@ -178,8 +183,9 @@ impl Driver<'_, '_, '_> {
                 self.delete(RunRowKind::Result, 0);
             }
         }
-        (self.run.phase, self.run.ended_ms, self.run.is_paused) =
-            (Phase::Ended, self.now_ms, false);
+        self.run.phase = Phase::Ended;
+        self.run.ended_ms = self.now_ms;
+        self.run.is_paused = false;
         let reason = self.run.full_reason();
         self.record(None, self.run.verdict.map_or("", StepState::name), &reason, None);
         self.shard.feed_run(self.id, &self.spec, &self.run);

@@ -300,8 +300,10 @@ impl From<Graph> for ChunkedDefinition {
             graph.head.timeout_ms.unwrap_or(FINALLY_TIMEOUT_MS).max(attempt_ms.unwrap_or(0));
         let waits_for: Vec<u32> = graph.steps.iter().map(|step| step.waits_for).collect();
         let head = HeadRow { bytes: size(&graph.head), head: graph.head };
-        let (mut chunks, mut chunk, mut chunk_bytes, mut bytes) =
-            (Vec::new(), Vec::new(), head.bytes, head.bytes);
+        let mut chunks = Vec::new();
+        let mut chunk = Vec::new();
+        let mut chunk_bytes = head.bytes;
+        let mut bytes = head.bytes;
         for (step, edges) in graph.steps.into_iter().zip(graph.edges) {
             let next_wait_for: Vec<u32> =
                 edges.next.iter().map(|next| waits_for[*next as usize]).collect();

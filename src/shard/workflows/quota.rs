@@ -27,7 +27,8 @@ impl Driver<'_, '_, '_> {
         &mut self,
         is_exceeded: impl Fn(Quota, u64, u64) -> bool,
     ) -> Result<bool, StoreError> {
-        let (owner, RunQuotas { client, namespace }) = (self.spec.owner, self.run.quotas);
+        let owner = self.spec.owner;
+        let RunQuotas { client, namespace } = self.run.quotas;
         let uncounted_bytes = self.run.stored_bytes - self.counted_bytes;
         for (usage_owner, quota) in
             [(owner, client), (Owner::whole_namespace(owner.namespace), namespace)]

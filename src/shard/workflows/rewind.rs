@@ -84,7 +84,8 @@ impl Driver<'_, '_, '_> {
             return Ok(false);
         };
         fan_out.released -= 1;
-        let (index, step_ref) = (fan_out.released, StepRef::child(step, fan_out.released));
+        let index = fan_out.released;
+        let step_ref = StepRef::child(step, fan_out.released);
         let child = self.step(step_ref)?;
         if keep_items && child.state == StepState::Succeeded {
             self.put(RunRowKind::Step, step_ref, &StepRow { notified: 0, ..child });

@@ -104,7 +104,9 @@ impl Shard<'_, '_> {
         replaced: bool,
     ) -> Result<RunReply, StoreError> {
         let Driver { spec, run, now_ms, .. } = Driver::open_existing(self, id)?;
-        let (version, due_ms, state) = (spec.version, run.due_ms, run_state(&run, now_ms));
+        let version = spec.version;
+        let due_ms = run.due_ms;
+        let state = run_state(&run, now_ms);
         Ok(RunReply::Started { id, version, duplicate, replaced, due_ms, state })
     }
 

@@ -15,7 +15,8 @@ use super::driver::{Driver, StepError, failure_reason};
 
 impl Driver<'_, '_, '_> {
     pub fn evaluate_step(&mut self, step_ref: StepRef) -> Result<(), StoreError> {
-        let (definition, original) = (self.step_definition(step_ref.step)?, self.step(step_ref)?);
+        let definition = self.step_definition(step_ref.step)?;
+        let original = self.step(step_ref)?;
         let mut row = original.clone();
         if !row.state.has_ended()
             && let Some(reason) =
@@ -150,7 +151,8 @@ impl Driver<'_, '_, '_> {
         reason.truncate(end.unwrap_or(0));
         self.recount(row.state, state);
         self.record(Some(step_ref), state.name(), &reason, None);
-        (row.state, row.reason) = (state, reason);
+        row.state = state;
+        row.reason = reason;
         if state == StepState::Running {
             row.started_ms = self.now_ms;
         } else if state.has_ended() {
@@ -172,7 +174,8 @@ impl Driver<'_, '_, '_> {
             && state == StepState::Cancelled
             && row.state == StepState::Waiting
         {
-            let (mut scratch_row, counts) = (row.clone(), self.run.counts);
+            let mut scratch_row = row.clone();
+            let counts = self.run.counts;
             failure_reason(
                 self.scope(&step.reads, &step.tokens)
                     .and_then(|scope| self.start_step(step_ref, step, &mut scratch_row, &scope)),
@@ -180,7 +183,9 @@ impl Driver<'_, '_, '_> {
             self.run.counts = counts;
         }
         if self.spec.traceparent.is_some() && row.state == StepState::Running {
-            let (id, task, started_ms) = (step.id.clone(), row.task, row.started_ms);
+            let id = step.id.clone();
+            let task = row.task;
+            let started_ms = row.started_ms;
             self.ended_steps.push(EndedStep { step_ref, id, task, state, started_ms });
         }
         self.set_state(step_ref, row, state, reason);

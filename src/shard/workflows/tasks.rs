@@ -208,8 +208,8 @@ impl Driver<'_, '_, '_> {
                 cancels: None,
                 delegation,
             });
-            let (id, task) =
-                (self.new_task_id(), self.new_task(kind, self.now_ms, callback, work.retry));
+            let id = self.new_task_id();
+            let task = self.new_task(kind, self.now_ms, callback, work.retry);
             let payload = self.shard.add_payload(id, 1, payload);
             self.add_task(id, &TaskRow { tags, headers, payload, ..task })?;
             row.task = Some(id);

@@ -217,7 +217,8 @@ impl TestShard {
 
     /// Returns up to 64 due tasks, split into wake requests and calls to deliver.
     fn due(&self) -> (Vec<Request>, Vec<Call>) {
-        let (mut wakes, mut calls) = (Vec::new(), Vec::new());
+        let mut wakes = Vec::new();
+        let mut calls = Vec::new();
         for (key, _) in self
             .rows
             .0
@@ -313,7 +314,8 @@ fn cancel() -> RunAction {
 
 /// Builds a log for the golden test. It covers the request types and produces rows of every kind.
 pub(crate) fn sample_log() -> Vec<Bytes> {
-    let (mut shard, access_scope) = (TestShard::default(), AccessScope::Own(OWNER));
+    let mut shard = TestShard::default();
+    let access_scope = AccessScope::Own(OWNER);
     let definition = json!({
         "concurrency": {"key": "k", "limit": 1},
         "steps": [
@@ -422,13 +424,15 @@ impl ModelStep {
         let on_failure = if self.is_tolerated { "continue" } else { "fail_branch" };
         let mut step = json!({"id": format!("s{number}"), "callback": URL, "payload": reads, "on_failure": on_failure});
         if !after.is_empty() {
-            (step["after"], step["when"]) = (json!(after), json!(self.when));
+            step["after"] = json!(after);
+            step["when"] = json!(self.when);
         }
         if !self.condition_holds {
             step["if"] = json!("{{input.missing?}}");
         }
         if let Some(children) = self.children {
-            (step["for_each"], step["limit"]) = (json!(children), json!(2));
+            step["for_each"] = json!(children);
+            step["limit"] = json!(2);
         }
         step
     }
@@ -437,8 +441,9 @@ impl ModelStep {
 /// A naive model of a run. Returns each step's final state, and each call's payload keyed by call
 /// name.
 fn reference_model(nodes: &[ModelStep]) -> (Vec<StepState>, BTreeMap<String, Value>) {
-    let (mut states, mut outputs, mut calls) =
-        (Vec::<StepState>::new(), Vec::<Value>::new(), BTreeMap::new());
+    let mut states = Vec::<StepState>::new();
+    let mut outputs = Vec::<Value>::new();
+    let mut calls = BTreeMap::new();
     // Failed steps, and steps that were omitted because of a failure.
     let mut failures = BTreeSet::new();
     for (number, node) in nodes.iter().enumerate() {
@@ -493,8 +498,9 @@ fn compare_with_model(rng: &mut StdRng) -> Result<(), String> {
     let nodes: Vec<ModelStep> = (0..count).map(|number| ModelStep::random(number, rng)).collect();
     let steps: Vec<Value> =
         nodes.iter().enumerate().map(|(number, node)| node.step(number)).collect();
-    let ((states, payloads), definition, mut shard) =
-        (reference_model(&nodes), json!({"steps": steps}), TestShard::default());
+    let (states, payloads) = reference_model(&nodes);
+    let definition = json!({"steps": steps});
+    let mut shard = TestShard::default();
     let has_failed =
         states.iter().zip(&nodes).any(|(state, node)| *state == Failed && !node.is_tolerated);
     let id = shard.start(&definition);
@@ -622,7 +628,8 @@ fn wide_fan_out_is_cancelled_retried_and_gathered_incrementally() {
 
 #[test]
 fn runs_in_one_entry_share_its_budget_and_all_finish() {
-    let (mut shard, mut starts) = (TestShard::default(), Vec::new());
+    let mut shard = TestShard::default();
+    let mut starts = Vec::new();
     for _ in 0..12 {
         shard.now_ms += 1;
         starts.extend(shard.start_requests(
@@ -816,7 +823,8 @@ fn each_scan_of_a_large_value_is_charged() {
             step["id"] = json!(id);
             step.clone()
         });
-        let (mut shard, input) = (TestShard::default(), json!({"large": "x".repeat(60_000)}));
+        let mut shard = TestShard::default();
+        let input = json!({"large": "x".repeat(60_000)});
         shard.start_with(&json!({"steps": steps}), |new_run| {
             new_run.input = input.to_string().into()
         });
@@ -901,7 +909,8 @@ fn run_far_over_byte_quota_fails_until_quota_is_raised() {
 
 #[test]
 fn run_usage_and_active_count_migrate_with_the_slot() {
-    let (mut source, mut target) = (TestShard::default(), TestShard::default());
+    let mut source = TestShard::default();
+    let mut target = TestShard::default();
     source.start(&diamond(1));
     source.run_until_idle(&[]);
     let usage = source.usage();

@@ -225,7 +225,8 @@ fn measure<T: Timers>(
     fired.clear();
     let resident_before = resident_bytes();
 
-    let (started, before) = (Instant::now(), cpu_time());
+    let started = Instant::now();
+    let before = cpu_time();
     let mut timers = new();
     let inserted = input.iter().filter(|(due_ms, id)| timers.insert(*due_ms, *id)).count();
     let insert_time = cpu_time().saturating_sub(before);
@@ -259,7 +260,9 @@ fn measure<T: Timers>(
     }
     let expire_time = cpu_time().saturating_sub(before);
 
-    let (mut late_ms_max, mut early, mut from) = (0, 0, 0);
+    let mut late_ms_max = 0;
+    let mut early = 0;
+    let mut from = 0;
     for (now_ms, until) in progress {
         for (due_ms, _) in &fired[from..until] {
             early += usize::from(*due_ms > now_ms);
@@ -351,7 +354,8 @@ fn measure_all(
     for measure in structures {
         let (result, results) = mpsc::channel();
         let (exit_sender, exit_receiver) = mpsc::channel::<()>();
-        let (workload, measure) = (workload.clone(), *measure);
+        let workload = workload.clone();
+        let measure = *measure;
         let thread = std::thread::spawn(move || {
             let _ = result.send(measure(&workload));
             // Blocks until the sender is dropped.

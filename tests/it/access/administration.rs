@@ -46,7 +46,8 @@ fn boomtool_manages_clients_keys_and_namespaces() {
     assert_eq!(json(&["client", "list"]).len(), 2, "expected 'orders' and the administrator");
 
     let first = &json(&["client", "key", "orders", "--label", "ci", "--valid-for", "1d"])[0];
-    let (key_id, key) = (first["id"].as_str().unwrap(), first["key"].as_str().unwrap());
+    let key_id = first["id"].as_str().unwrap();
+    let key = first["key"].as_str().unwrap();
     assert_prints(&["client", "keys", "orders"], &["KEY", key_id, "never", "ci"]);
     let second = &json(&["client", "rotate-key", key_id, "--overlap", "1h"])[0];
     assert_eq!(second["replaces"], key_id);

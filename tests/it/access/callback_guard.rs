@@ -116,7 +116,8 @@ impl Fixture {
 /// counter.
 async fn counting_listener(bind_address: SocketAddr) -> (SocketAddr, Arc<AtomicUsize>) {
     let listener = TcpListener::bind(bind_address).await.unwrap();
-    let (address, count) = (listener.local_addr().unwrap(), Arc::new(AtomicUsize::new(0)));
+    let address = listener.local_addr().unwrap();
+    let count = Arc::new(AtomicUsize::new(0));
     let counter = count.clone();
     tokio::spawn(async move {
         while listener.accept().await.is_ok() {
@@ -152,7 +153,8 @@ async fn local_callbacks_require_callback_allow() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn callbacks_to_cluster_nodes_and_etcd_are_forbidden() {
-    let (mut etcd, mut cluster) = (None, None);
+    let mut etcd = None;
+    let mut cluster = None;
     let mut fixture = Fixture::new(|_| {
         let etcd = etcd.insert(Etcd::start());
         let started = Cluster::with_etcd(3, &etcd.url(), &["--callback-allow", ALL_NETWORKS]);
@@ -254,7 +256,8 @@ fn dns_response(query: &[u8], ip: impl FnOnce(&[u8]) -> Ipv4Addr) -> Vec<u8> {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "ci: needs root for port 53 and a mount namespace"]
 async fn dns_rebinding_cannot_bypass_guard() {
-    let (allowed_ip, forbidden_ip) = (Ipv4Addr::new(127, 0, 0, 2), Ipv4Addr::new(127, 0, 0, 3));
+    let allowed_ip = Ipv4Addr::new(127, 0, 0, 2);
+    let forbidden_ip = Ipv4Addr::new(127, 0, 0, 3);
     let server = RebindingDnsServer::start(allowed_ip, forbidden_ip)
         .await
         .expect("cannot bind UDP port 53; this test needs root");

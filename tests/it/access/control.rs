@@ -168,8 +168,8 @@ async fn revoking_key_or_role_ends_sessions_on_every_node() {
     let api_key = admin.create_api_key(&orders, "a test", None).await.unwrap();
     let key_handshake =
         proto::AuthHandshake { token: api_key.key, protocol: PROTOCOL, ..Default::default() };
-    let (key_sessions, password_sessions) =
-        (open_sessions(&cluster, &key_handshake), open_sessions(&cluster, &password_handshake));
+    let key_sessions = open_sessions(&cluster, &key_handshake);
+    let password_sessions = open_sessions(&cluster, &password_handshake);
     admin.revoke_api_key(&api_key.key_id).await.unwrap();
     assert_sessions_end(key_sessions, "key revocation");
     put_client(&admin, "orders", &["producer"]).await;

@@ -130,7 +130,8 @@ async fn fill_the_quota(clients: &[Client]) -> Result<(), String> {
 /// Checks only the upper bound. Whether a client reaches its full rate depends on the machine, so
 /// `service::quotas` tests that with a paused clock.
 async fn register_at_full_speed(clients: &[Client]) -> Result<(), String> {
-    let (start, duration) = (Instant::now(), Duration::from_secs(5));
+    let start = Instant::now();
+    let duration = Duration::from_secs(5);
     let registering = clients.iter().flat_map(|client| [client; 8]).map(async |client| {
         let mut stored = 0;
         while start.elapsed() < duration {

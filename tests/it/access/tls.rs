@@ -69,11 +69,13 @@ const GET: &[u8] = b"GET /healthz HTTP/1.1\r\nHost: localhost\r\nConnection: clo
 
 #[test]
 fn tls_listeners_reject_plaintext() {
-    let (dir, other_dir) = (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
-    let (node_certs, foreign_certs) =
-        (certs(dir.path(), &["node"]), certs(other_dir.path(), &["node"]));
+    let dir = tempfile::tempdir().unwrap();
+    let other_dir = tempfile::tempdir().unwrap();
+    let node_certs = certs(dir.path(), &["node"]);
+    let foreign_certs = certs(other_dir.path(), &["node"]);
     let node = start(&flags(&node_certs, "node"));
-    let (tcp, http) = (node.started.tcp, node.started.http);
+    let tcp = node.started.tcp;
+    let http = node.started.http;
     block_on(async {
         let client = login(tcp, Some(tls(&node_certs))).await.unwrap();
         client.list(TaskFilter::default()).await.unwrap();
@@ -144,7 +146,8 @@ fn expiring_cert(name: &str, expires_in: Duration) -> CertificateParams {
     params.distinguished_name.push(DnType::CommonName, name);
     let now = SystemTime::now().duration_since(SystemTime::UNIX_EPOCH).unwrap();
     let epoch = date_time_ymd(1970, 1, 1);
-    (params.not_before, params.not_after) = (epoch + (now - YEAR), epoch + now + expires_in);
+    params.not_before = epoch + (now - YEAR);
+    params.not_after = epoch + now + expires_in;
     params
 }
 
@@ -166,7 +169,8 @@ async fn login_with_certificate(
 
 #[test]
 fn client_certificate_authenticates_client() {
-    let (dir, other_dir) = (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
+    let dir = tempfile::tempdir().unwrap();
+    let other_dir = tempfile::tempdir().unwrap();
     let node_certs = certs(dir.path(), &["node"]);
     for (dir, names) in [(&dir, &["admin", "orders"][..]), (&other_dir, &["admin"])] {
         let mut args = vec!["certs", "--out", dir.path().to_str().unwrap()];
@@ -247,8 +251,10 @@ fn client_certificate_authenticates_client() {
 /// existing connections stay open.
 #[test]
 fn certificate_reload_keeps_connections_open() {
-    let (dir, other_dir) = (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
-    let (old_certs, new_certs) = (certs(dir.path(), &["node"]), certs(other_dir.path(), &["node"]));
+    let dir = tempfile::tempdir().unwrap();
+    let other_dir = tempfile::tempdir().unwrap();
+    let old_certs = certs(dir.path(), &["node"]);
+    let new_certs = certs(other_dir.path(), &["node"]);
     let node = start(&[&flags(&old_certs, "node")[..], &["--insecure-plaintext".into()]].concat());
     let tcp = node.started.tcp;
     let [_, cert, _, key] = flags(&old_certs, "node");
@@ -272,10 +278,8 @@ fn certificate_reload_keeps_connections_open() {
         !node.log().contains("certificate expires soon"),
         "a long-lived certificate should not cause an expiry warning"
     );
-    let (key_pair, expiring) = (
-        KeyPair::generate().unwrap(),
-        expiring_cert("node", Duration::from_secs(5 * 24 * 3_600 + 3_600)),
-    );
+    let key_pair = KeyPair::generate().unwrap();
+    let expiring = expiring_cert("node", Duration::from_secs(5 * 24 * 3_600 + 3_600));
     std::fs::write(&key, key_pair.serialize_pem()).unwrap();
     std::fs::write(&cert, expiring.self_signed(&key_pair).unwrap().pem()).unwrap();
     node.signal(Signal::HUP);
@@ -291,7 +295,8 @@ fn tls_flags_are_validated_at_startup() {
     let dir = tempfile::tempdir().unwrap();
     let node_certs = certs(dir.path(), &["node"]);
     let data = dir.path().join("data");
-    let (flags, peer_flags) = (flags(&node_certs, "node"), node_certs.flags("node"));
+    let flags = flags(&node_certs, "node");
+    let peer_flags = node_certs.flags("node");
     let client_and_peer_flags: Vec<&str> =
         flags.iter().chain(&peer_flags).map(String::as_str).collect();
     let ca = node_certs.flags("any")[5].clone();

@@ -269,7 +269,8 @@ fn dev_node_rejects_non_local_host_and_origin() {
         ("Host: localhost\r\nOrigin: null\r\n", 403),
         ("Host: localhost\r\nSec-Fetch-Site: cross-site\r\n", 403),
     ];
-    let (dev, serve) = (NodeProcess::start_dev(), NodeProcess::start(&[]));
+    let dev = NodeProcess::start_dev();
+    let serve = NodeProcess::start(&[]);
     for (headers, expected) in cases {
         let (actual, text) = status(&dev, headers);
         assert_eq!(actual, expected, "{headers:?}: {text}");

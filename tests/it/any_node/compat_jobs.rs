@@ -50,7 +50,8 @@ pub async fn compat_worker_runs_job(nodes: &Nodes<'_>) {
     );
 
     let id = create(nodes).await;
-    let (job, log) = (format!("/jobs/{id}"), format!("/jobs/{id}/log"));
+    let job = format!("/jobs/{id}");
+    let log = format!("/jobs/{id}/log");
     let pending = nodes.get(&job).await;
     let created_at = text(&pending["created_at"]);
     assert_eq!(pending["updated_at"], created_at);
@@ -258,7 +259,8 @@ pub async fn compat_errors_use_compat_format(nodes: &Nodes<'_>) {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn heartbeats_do_not_retain_job_after_lost_report() {
     let node = NodeProcess::start_dev_with(&["--compat-jobs", "--compat-jobs-timeout", "200ms"]);
-    let (client, url) = (client(), |path: &str| format!("http://{}{path}", node.started.http));
+    let client = client();
+    let url = |path: &str| format!("http://{}{path}", node.started.http);
     let settings = json!({"lease": "500ms", "retry": {"attempts": 9, "interval": "10ms"}});
     poll_until(with_json(client.put(url("/v1/queues/compat-jobs")), &settings), |status, _| {
         status == 200
@@ -287,7 +289,8 @@ async fn heartbeats_do_not_retain_job_after_lost_report() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn unusual_or_oversized_report_finishes_job() {
     let node = NodeProcess::start_dev_with(&["--compat-jobs"]);
-    let (client, url) = (client(), |path: &str| format!("http://{}{path}", node.started.http));
+    let client = client();
+    let url = |path: &str| format!("http://{}{path}", node.started.http);
     poll_until(
         with_json(client.put(url("/v1/queues/compat-jobs")), &json!({"lease": "1h"})),
         |status, _| status == 200,

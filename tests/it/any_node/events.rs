@@ -41,10 +41,8 @@ pub async fn missed_occurrences_emit_one_event(nodes: &Nodes<'_>) {
 /// A node emits the event named `leadership_gained` when it becomes the leader of a shard.
 pub async fn each_leader_emits_event(nodes: &Nodes<'_>) {
     until("every shard leader has emitted a `leadership_gained` event", || async {
-        let (groups, page) = (
-            nodes.get("/v1/groups").await,
-            nodes.get("/v1/events?event=leadership_gained&limit=1000").await,
-        );
+        let groups = nodes.get("/v1/groups").await;
+        let page = nodes.get("/v1/events?event=leadership_gained&limit=1000").await;
         let has_event = |group: &Value| {
             list(&page["events"])
                 .iter()

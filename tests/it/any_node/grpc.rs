@@ -249,7 +249,8 @@ pub async fn grpc_polls_do_not_starve_other_requests(nodes: &Nodes<'_>) {
     };
     // More polls than the connection has streams.
     let polls = futures::future::join_all((0..300).map(|_| {
-        let (mut client, request) = (client.clone(), admin_request(nodes, poll.clone()));
+        let mut client = client.clone();
+        let request = admin_request(nodes, poll.clone());
         async move { client.poll_queues(request).await }
     }));
     let queued_last =

@@ -84,7 +84,8 @@ pub async fn wrong_type_in_any_field_is_rejected_with_path(nodes: &Nodes<'_>) {
     // Use an API key. With a password, each request with an invalid namespace would hash the
     // password again, which takes 100 ms.
     let key = nodes.post("/v1/keys", json!({"client": "test-admin"}), 201).await;
-    let (mut tried_fields, mut mismatches) = (Vec::new(), Vec::new());
+    let mut tried_fields = Vec::new();
+    let mut mismatches = Vec::new();
     for (path, operations) in spec["paths"].as_object().unwrap() {
         // These nodes have no virtual clock, so they respond with 404 without reading the request.
         if path.starts_with("/v1/clock") {

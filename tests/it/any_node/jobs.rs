@@ -50,8 +50,8 @@ pub async fn job_reaches_worker_and_returns_result(nodes: &Nodes<'_>) {
         assert_eq!(&lease["job"][field], value, "{lease}");
     }
     assert_eq!(lease["job"]["traceparent"], TRACE, "{lease}");
-    let (job_path, token) =
-        (|suffix: &str| format!("/v1/jobs/{}{suffix}", text(&created["id"])), &lease["token"]);
+    let job_path = |suffix: &str| format!("/v1/jobs/{}{suffix}", text(&created["id"]));
+    let token = &lease["token"];
     expect_status(nodes.request(Method::GET, &job_path("/result")), 202).await;
     assert_eq!(
         nodes.post(&job_path("/heartbeat"), json!({"token": token, "progress": "40"}), 200).await["cancel"],

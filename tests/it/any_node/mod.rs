@@ -275,7 +275,8 @@ async fn send(request: RequestBuilder) -> Response {
 
 /// Returns the status and the body. A non-JSON body is returned as a JSON string.
 async fn read_response(response: Response) -> (u16, Value) {
-    let (status, body) = (response.status().as_u16(), response.text().await.unwrap());
+    let status = response.status().as_u16();
+    let body = response.text().await.unwrap();
     (status, serde_json::from_str(&body).unwrap_or_else(|_| json!(body)))
 }
 

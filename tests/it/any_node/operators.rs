@@ -74,7 +74,8 @@ pub async fn nodes_and_shards_are_listed(nodes: &Nodes<'_>) {
 /// the namespace's operators. If every replica sent one, a duplicate would arrive where the next
 /// incident's notice is expected.
 pub async fn each_incident_sends_one_notice(nodes: &Nodes<'_>) {
-    let (receiver, mut operator) = (TestReceiver::start().await, TestReceiver::start().await);
+    let receiver = TestReceiver::start().await;
+    let mut operator = TestReceiver::start().await;
     let notices = json!({"notices": {"callback": operator.callback()}});
     // Each node reads the notice callback from its local replica. The quota is written after the
     // callback in the same Raft log, so a node that reports the quota also has the callback.

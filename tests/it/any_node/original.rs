@@ -24,8 +24,8 @@ pub async fn original_panel_api_works(nodes: &Nodes<'_>) {
     // A session is valid only on the node that created it.
     let mut sessions = Vec::new();
     for _ in nodes.all {
-        let (api, login) =
-            (nodes.url("/api"), json!({"clientId": "admin", "password": ADMIN_PASSWORD}));
+        let api = nodes.url("/api");
+        let login = json!({"clientId": "admin", "password": ADMIN_PASSWORD});
         expect_status(nodes.client.get(format!("{api}/tasks")), 401).await;
         let session =
             expect_status(with_json(nodes.client.post(format!("{api}/login")), &login), 200).await;
@@ -57,7 +57,8 @@ pub async fn original_panel_api_works(nodes: &Nodes<'_>) {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn dev_mode_serves_panel_api_only_to_localhost() {
     let node = NodeProcess::start_dev_with(&["--compat-original-web"]);
-    let (client, url) = (client(), format!("http://{}/api/tasks", node.started.http));
+    let client = client();
+    let url = format!("http://{}/api/tasks", node.started.http);
     for (name, value, is_foreign) in [
         ("host", "localhost", false),
         ("origin", "http://localhost:5173", false),
@@ -128,7 +129,8 @@ pub async fn cancelled_task_is_not_found(nodes: &Nodes<'_>) {
     let mut sessions = login_on_each_node(nodes, "seeker").await;
     let (id, _) = sessions[0].register_once(b"x", HOUR_MS);
     for session in &mut sessions {
-        let (cancelled, fetched) = (session.cancel(&id), session.get(&id));
+        let cancelled = session.cancel(&id);
+        let fetched = session.get(&id);
         assert_eq!(cancelled.status, OK, "cancellation should be idempotent: {cancelled:?}");
         assert!(
             fetched.status == ERROR && fetched.error_message.contains("not found"),
@@ -153,7 +155,8 @@ pub async fn separate_length_prefix_avoids_delayed_ack(nodes: &Nodes<'_>) {
         // Enough samples to get past the start of the connection, where Linux never delays ACKs.
         let mut samples = [(); 60].map(|()| round_trip());
         samples.sort_unstable();
-        let (median, limit) = (samples[samples.len() / 2], DELAYED_ACK * 3 / 4);
+        let median = samples[samples.len() / 2];
+        let limit = DELAYED_ACK * 3 / 4;
         report_timing!(median < limit, "the median round trip took {median:?}");
         // Unlike the median, this check also holds on a slow machine: with delayed ACKs, no round
         // trip at all could be this fast.

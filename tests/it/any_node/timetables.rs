@@ -9,7 +9,8 @@ use super::{HOUR_MS, Nodes, TestReceiver, events, list, poll_until, text, with_j
 use crate::common::now_ms;
 
 pub async fn cron_schedule_fires_and_records_history(nodes: &Nodes<'_>) {
-    let (mut receiver, path) = (TestReceiver::start().await, "/v1/schedules/tick");
+    let mut receiver = TestReceiver::start().await;
+    let path = "/v1/schedules/tick";
     let task = json!({"cron": "* * * * * *", "zone": "Asia/Kolkata", "missed": "all", "callback": receiver.callback()});
     nodes.call(Method::PUT, path, task.clone(), 201).await;
     assert_eq!(nodes.call(Method::PUT, path, task, 200).await["change"], "unchanged");

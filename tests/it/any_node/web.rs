@@ -74,7 +74,8 @@ pub async fn responses_have_request_ids(nodes: &Nodes<'_>) {
         "a node should log the request ID order-7"
     );
     let url = nodes.url("/v1/tasks");
-    let (first, second) = (send(nodes.client.get(&url)).await, send(nodes.client.get(&url)).await);
+    let first = send(nodes.client.get(&url)).await;
+    let second = send(nodes.client.get(&url)).await;
     assert_ne!(
         first.headers()["x-request-id"],
         second.headers()["x-request-id"],

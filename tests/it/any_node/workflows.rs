@@ -79,7 +79,8 @@ async fn finish_next_job(nodes: &Nodes<'_>, verb: &str, mut report: Value) -> Va
 
 /// Collects the entries of all pages. `path` must already have a query string.
 async fn all_pages(nodes: &Nodes<'_>, path: &str, field: &str) -> Vec<Value> {
-    let (mut all, mut cursor) = (Vec::new(), String::new());
+    let mut all = Vec::new();
+    let mut cursor = String::new();
     loop {
         let page = nodes.get(&format!("{path}{cursor}")).await;
         all.extend_from_slice(list(&page[field]));
@@ -255,8 +256,8 @@ pub async fn run_is_paused_and_cancelled_then_queued_run_starts(nodes: &Nodes<'_
         json!({"steps": steps, "finally": finally, "concurrency": {"key": "{{input}}"}}),
     )
     .await;
-    let (run, queued_run) =
-        (Run::start(nodes, json!("a")).await, Run::start(nodes, json!("a")).await);
+    let run = Run::start(nodes, json!("a")).await;
+    let queued_run = Run::start(nodes, json!("a")).await;
     Run::start(nodes, json!("b")).await.wait_for_step("gate", "waiting").await;
     assert_eq!(nodes.get(&queued_run.path("")).await["state"], "queued");
     run.wait_for_step("gate", "waiting").await;
@@ -325,7 +326,8 @@ pub async fn invalid_workflows_and_run_actions_are_rejected(nodes: &Nodes<'_>) {
     let approver = register_approver(nodes, "other-approver").await;
     let steps = json!([{"id": "a", "approval": {"approvers": [approver]}}]);
     put(nodes, "w", json!({"input": {"type": "object"}, "steps": steps})).await;
-    let (run, start) = (Run::start(nodes, json!({})).await, "/v1/runs".to_owned());
+    let run = Run::start(nodes, json!({})).await;
+    let start = "/v1/runs".to_owned();
     run.wait_for_step("a", "waiting").await;
     for (path, body, status) in [
         (start.clone(), json!({"workflow": "w", "input": 1}), 400),

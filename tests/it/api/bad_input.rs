@@ -85,7 +85,8 @@ impl Fixture {
         }
         let early_task =
             new_client.get(&self.early_task.0).task.expect("the early task must still exist");
-        let (payload, due_ms) = (early_task.payload.as_slice(), early_task.expiration_ms);
+        let payload = early_task.payload.as_slice();
+        let due_ms = early_task.expiration_ms;
         assert_eq!(
             (payload, due_ms),
             (b"early".as_slice(), self.early_task.1),
@@ -610,7 +611,9 @@ fn client_settings_are_validated() {
         ..valid.clone()
     };
     let rejected = |name, request, text| case(name, request, INVALID_REQUEST, text);
-    let (host, name, password) = ("x".repeat(3_000), "x".repeat(129), "x".repeat(1_025));
+    let host = "x".repeat(3_000);
+    let name = "x".repeat(129);
+    let password = "x".repeat(1_025);
     check(
         [
             rejected("no name", named(""), "client_id..."),
@@ -846,7 +849,8 @@ fn task_and_dead_letter_errors_name_the_invalid_field() {
     let get_dead_letter =
         |dead_letter_id| Payload::GetDeadLetterRequest(GetDeadLetterRequest { dead_letter_id });
     let list_dead_letters = |filter, next_token: &str| {
-        let (filter, next_token) = (Some(filter), next_token.to_owned());
+        let filter = Some(filter);
+        let next_token = next_token.to_owned();
         Payload::ListDeadLettersRequest(ListDeadLettersRequest { filter, next_token, limit: 0 })
     };
     let replay = |dead_letter_ids| {
@@ -950,7 +954,8 @@ fn api_key_authenticates_until_revoked() {
     let mut raw = fixture.connect_raw();
     let admin = fixture.admin_session(&mut raw);
     let create = |client_id: &str, label: &str| {
-        let (client_id, label) = (client_id.into(), label.into());
+        let client_id = client_id.into();
+        let label = label.into();
         Payload::CreateApiKeyRequest(proto::CreateApiKeyRequest {
             client_id,
             label,
@@ -989,8 +994,8 @@ fn api_key_authenticates_until_revoked() {
     let session = fixture.login(&mut raw, with_key(&primary.key)).session_id;
     // Combine one key's ID with the other's secret, and append a valid checksum, as anyone who
     // knows the key format could.
-    let (prefix, secret) =
-        (format!("bmr_{}_", primary.key_id), spare.key.split('_').nth(2).unwrap());
+    let prefix = format!("bmr_{}_", primary.key_id);
+    let secret = spare.key.split('_').nth(2).unwrap();
     let body = format!("{prefix}{secret}");
     let forged_key = format!("{body}_{}", HEXLOWER.encode(&Sha256::digest(&body)[..4]));
     let invalid_key = "API key is invalid, revoked or expired";
@@ -1126,7 +1131,9 @@ fn non_reading_client_is_disconnected_with_bounded_memory() {
         non_reading_clients.push((send_and_never_read(&raw, bytes, sent.clone()), raw));
     }
     let start = Instant::now();
-    let (mut peak_bytes, mut served, mut max_latency) = (0, 0, Duration::ZERO);
+    let mut peak_bytes = 0;
+    let mut served = 0;
+    let mut max_latency = Duration::ZERO;
     while fixture.node.metric("boomerang_connections") > connections
         || non_reading_clients.iter().any(|(thread, _)| !thread.is_finished())
     {
@@ -1135,7 +1142,8 @@ fn non_reading_client_is_disconnected_with_bounded_memory() {
         max_latency = max_latency.max(sent_at.elapsed());
         served += 1;
         peak_bytes = peak_bytes.max(fixture.node.resident_bytes());
-        let (connected, elapsed) = (fixture.node.metric("boomerang_connections"), start.elapsed());
+        let connected = fixture.node.metric("boomerang_connections");
+        let elapsed = start.elapsed();
         assert!(
             elapsed < 3 * common::TIMEOUT,
             "non-reading clients not disconnected: {connected} connections after {elapsed:?}"

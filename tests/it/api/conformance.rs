@@ -263,7 +263,8 @@ async fn cancel_is_idempotent_until_the_end(api: &Api) {
 async fn failed_item_is_retried(api: &Api) {
     let content = json!({api.kind.content_field(): {"n": 1}, "key": "k"});
     let created = api.create(content, 201).await;
-    let (id, conflict) = (id(&created), json!({"code": "conflict"}));
+    let id = id(&created);
+    let conflict = json!({"code": "conflict"});
     let running = api.start().await;
     api.wait_for(id, "running").await;
     assert_fields(&api.act(id, "retry", 409).await, conflict.clone());
@@ -432,7 +433,8 @@ impl Api {
         };
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let receiver_url = format!("http://{}/", listener.local_addr().unwrap());
-        let (router, mut receiver) = (Router::new().route("/", post(receive)), JoinSet::new());
+        let router = Router::new().route("/", post(receive));
+        let mut receiver = JoinSet::new();
         receiver.spawn(async move { axum::serve(listener, router).await });
 
         let mut api = Self {
@@ -519,7 +521,9 @@ impl Api {
 
     /// Returns the names of the items that match `filter`, reading one item per page.
     async fn names(&self, filter: &str) -> BTreeSet<String> {
-        let (plural, mut names, mut cursor) = (self.kind.plural(), BTreeSet::new(), String::new());
+        let plural = self.kind.plural();
+        let mut names = BTreeSet::new();
+        let mut cursor = String::new();
         loop {
             let path = format!("/v1/{plural}?limit=1&{filter}{cursor}");
             let page = self.send(Method::GET, &path, Value::Null, 200).await;

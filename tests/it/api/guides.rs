@@ -67,7 +67,8 @@ fn run_examples(name: &str, markdown: &str) {
 }
 
 fn run_examples_on(node: &NodeProcess, name: &str, markdown: &str) {
-    let (tcp, dir) = (node.started.tcp.to_string(), tempfile::tempdir().unwrap());
+    let tcp = node.started.tcp.to_string();
+    let dir = tempfile::tempdir().unwrap();
     let guide = markdown
         .replace("127.0.0.1:9974", &node.started.http.to_string())
         .replace("127.0.0.1:9000", &free_address());

@@ -59,7 +59,8 @@ async fn call_once(
         body => request.header("content-type", "application/json").body(body.to_string()),
     };
     let response = request.send().await.unwrap();
-    let (status, text) = (response.status(), response.text().await.unwrap());
+    let status = response.status();
+    let text = response.text().await.unwrap();
     (status, if text.is_empty() { Value::Null } else { serde_json::from_str(&text).unwrap() })
 }
 
@@ -166,12 +167,14 @@ async fn any_node_serves_all_shards() {
     );
     assert_eq!(ids.len(), 32);
     for (n, id) in ids.iter().enumerate() {
-        let (node, path) = (nodes[n % 3], format!("/v1/tasks/{id}"));
+        let node = nodes[n % 3];
+        let path = format!("/v1/tasks/{id}");
         let (status, found) = call(&client, node, Method::GET, &path, &Value::Null).await;
         assert_eq!((status, found["id"].as_str()), (StatusCode::OK, Some(&**id)), "{found}");
     }
     for node in &nodes {
-        let (mut listed, mut cursor) = (BTreeSet::new(), String::new());
+        let mut listed = BTreeSet::new();
+        let mut cursor = String::new();
         loop {
             let (status, page) = call(
                 &client,
@@ -396,7 +399,8 @@ async fn every_node_serves_stats_quotas_and_redirects() {
         };
         // Any node may lead the task's shard, and the leader may change between two requests.
         until("one node serves the request and the other two redirect to it", || async {
-            let (mut served, mut locations) = (Vec::new(), Vec::new());
+            let mut served = Vec::new();
+            let mut locations = Vec::new();
             for node in &nodes {
                 let url = format!("http://{node}/v1/tasks/{id}/pause");
                 let response = pause(url.clone()).await.unwrap();

@@ -84,7 +84,8 @@ async fn run_suite(suite: Suite, address: &str, concurrency: usize) {
 }
 
 fn options(addresses: &[String], password: &str) -> Options {
-    let (client_id, password) = ("admin".parse().unwrap(), password.to_owned());
+    let client_id = "admin".parse().unwrap();
+    let password = password.to_owned();
     let options = Options::new(addresses.to_vec(), Credentials::Password { client_id, password });
     Options { request_timeout: REQUEST_TIMEOUT, ..options }
 }
@@ -98,7 +99,8 @@ struct Scenario {
 impl Scenario {
     fn load(wanted: Suite) -> Vec<Self> {
         let root = Path::new(env!("CARGO_MANIFEST_DIR")).join("sdk/scenarios");
-        let (mut paths, mut scenarios) = (vec![root.clone()], Vec::new());
+        let mut paths = vec![root.clone()];
+        let mut scenarios = Vec::new();
         while let Some(path) = paths.pop() {
             if path.is_dir() {
                 paths.extend(path.read_dir().unwrap().map(|entry| entry.unwrap().path()));
@@ -222,7 +224,8 @@ impl ScenarioRunner {
         let variables =
             variables.into_iter().map(|(name, value)| (name.to_owned(), value)).collect();
         let worker = ScenarioWorker::new(client.clone(), addresses, proxy);
-        let (addresses, client) = (addresses.to_vec(), client.clone());
+        let addresses = addresses.to_vec();
+        let client = client.clone();
         Self { addresses, client, worker, receiver, inbox, deliveries, variables }
     }
 
@@ -249,7 +252,8 @@ impl ScenarioRunner {
                 .map_err(|_| "timed out waiting for a delivery")?;
             return check(expected, &found.unwrap(), "delivery");
         }
-        let (deadline, method) = (Instant::now() + within, step["do"].as_str().unwrap());
+        let deadline = Instant::now() + within;
+        let method = step["do"].as_str().unwrap();
         let response = loop {
             let args = Arguments(step.get("with").cloned().unwrap_or_else(|| json!({})));
             let response = match step["as"].as_str() {
@@ -334,7 +338,8 @@ fn check_long_log(expected: &Value, actual: &Value) -> Result<(), String> {
     let text = |chunks: &[Value]| -> String {
         chunks.iter().map(|chunk| chunk["text"].as_str().unwrap()).collect()
     };
-    let (end, log) = (text(&expected.as_array().unwrap()[1..]), text(actual.as_array().unwrap()));
+    let end = text(&expected.as_array().unwrap()[1..]);
+    let log = text(actual.as_array().unwrap());
     match log.strip_suffix(&end) {
         Some(output) if !output.is_empty() && !output.contains(DROPPED_OUTPUT) => Ok(()),
         _ => Err(format!("the log of {} bytes should have the output, then {end:?}", log.len())),

@@ -49,9 +49,12 @@ fn node_authenticates_to_etcd_with_user_and_certificate() {
     enable_auth(&etcd, &certs);
     let password = dir.path().join("password");
     std::fs::write(&password, format!("{PASSWORD}\n")).unwrap();
-    let (url, password) = (etcd.url(), password.to_str().unwrap());
+    let url = etcd.url();
+    let password = password.to_str().unwrap();
     let peer = certs.flags("node");
-    let (cert, key, ca) = (peer[1].as_str(), peer[3].as_str(), peer[5].as_str());
+    let cert = peer[1].as_str();
+    let key = peer[3].as_str();
+    let ca = peer[5].as_str();
     let cluster = ["--etcd", &url, "--replicas", "1", "--bootstrap-expect", "1"];
     let user = ["--etcd-user", USER, "--etcd-password-file", password];
     let identity = ["--etcd-ca", ca, "--etcd-cert", cert, "--etcd-key", key];

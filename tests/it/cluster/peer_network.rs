@@ -165,7 +165,8 @@ impl Node {
         let address = listener.local_addr().unwrap();
         let stop = CancellationToken::new();
         let service = PeerService::new(self.groups.clone());
-        let (credentials, stopped) = (credentials(self.id), stop.clone().cancelled_owned());
+        let credentials = credentials(self.id);
+        let stopped = stop.clone().cancelled_owned();
         let task = tokio::spawn(async {
             peer_service::serve(listener, service, Routes::default(), credentials, stopped)
                 .await
@@ -814,7 +815,8 @@ async fn lagging_replica_gets_snapshot_during_writes() {
 
         let stop = CancellationToken::new();
         let writer = tokio::spawn({
-            let (raft, stop) = (raft.clone(), stop.clone());
+            let raft = raft.clone();
+            let stop = stop.clone();
             async move {
                 let mut written = 0;
                 while !stop.is_cancelled() {
@@ -943,7 +945,8 @@ async fn incomplete_snapshot_leaves_no_trace() {
         let forged = ForgedSnapshot::new(&nodes[0], 2);
         let row_count = forged.rows.len();
         let assert_untouched = || {
-            let (rows, files) = (new_node.rows(GROUP).len(), new_node.staged_files());
+            let rows = new_node.rows(GROUP).len();
+            let files = new_node.staged_files();
             assert!(
                 rows == 0 && files.is_empty(),
                 "a rejected snapshot left {rows} rows and the files {files:?}"
@@ -1280,8 +1283,9 @@ struct FlakyDialer {
 
 impl Dial for FlakyDialer {
     fn dial(&self, _: u64, _: &str) -> BoxFuture<'static, io::Result<PeerConnection>> {
-        let (dial_count, fail_signal, to) =
-            (self.dial_count.fetch_add(1, Relaxed), self.fail_signal.clone(), self.to.clone());
+        let dial_count = self.dial_count.fetch_add(1, Relaxed);
+        let fail_signal = self.fail_signal.clone();
+        let to = self.to.clone();
         async move {
             if dial_count == 0 {
                 fail_signal.notified().await;

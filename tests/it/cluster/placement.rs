@@ -180,7 +180,8 @@ fn owned_flags(flags: &[&str]) -> Vec<String> {
 }
 
 fn etcd_flags(etcd: &Etcd, node_id: u64, extra: &[&str]) -> Vec<String> {
-    let (id, url) = (node_id.to_string(), etcd.url());
+    let id = node_id.to_string();
+    let url = etcd.url();
     let flags = ["--node-id", &id, "--etcd", &url, "--shards", SHARDS];
     let log = ["--log", "info,openraft=error,boomerang_cluster=debug"];
     owned_flags(&[&flags[..], &log, extra].concat())
@@ -212,10 +213,12 @@ impl Workload {
         let receiver = Receiver::accepting();
         let endpoint = receiver.endpoint();
         let nodes = Arc::new(Mutex::new(nodes));
-        let (stop, acknowledged) =
-            (Arc::new(AtomicBool::new(false)), Arc::new(Mutex::new(BTreeMap::new())));
+        let stop = Arc::new(AtomicBool::new(false));
+        let acknowledged = Arc::new(Mutex::new(BTreeMap::new()));
         let thread = {
-            let (nodes, stop, acknowledged) = (nodes.clone(), stop.clone(), acknowledged.clone());
+            let nodes = nodes.clone();
+            let stop = stop.clone();
+            let acknowledged = acknowledged.clone();
             std::thread::spawn(move || {
                 let runtime =
                     tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
@@ -248,7 +251,9 @@ impl Workload {
         self.thread.take().unwrap().join().expect("the workload thread panicked");
         let acknowledged = self.acknowledged.lock().clone();
         let mut missing = acknowledged.clone();
-        let (mut early, mut late_ms, mut delivered) = (0, 0, 0);
+        let mut early = 0;
+        let mut late_ms = 0;
+        let mut delivered = 0;
         while let Some(delivery) =
             self.receiver.next_within(Duration::from_secs(if missing.is_empty() { 0 } else { 15 }))
         {
@@ -441,7 +446,8 @@ fn nightly_scrub_finds_corruption_and_node_repairs_itself() {
     let etcd = Etcd::start();
     let mut cluster = TestCluster::start(&[1, 2, 3].map(|id| etcd_flags(&etcd, id, &[])));
     let before = cluster.wait_for_placement(1, &[1, 2, 3], 3);
-    let (address, payloads) = (cluster.nodes[&1].started.tcp, random_payloads(60, PAYLOAD_BYTES));
+    let address = cluster.nodes[&1].started.tcp;
+    let payloads = random_payloads(60, PAYLOAD_BYTES);
     let client = wait_for("a client connects", || {
         cluster.runtime.block_on(connect(address)).ok_or("no response")
     });
@@ -551,7 +557,8 @@ fn directory_with_current_replicas_takes_its_node_id_back() {
     cluster.wait_for_placement(1, &[1, 2, 3], 3);
     let connecting = etcd_client::Client::connect([etcd.url()], None);
     let mut client = cluster.runtime.block_on(connecting).unwrap();
-    let (id_key, node_key) = ("/boomerang/boomerang/ids/3", "/boomerang/boomerang/nodes/3");
+    let id_key = "/boomerang/boomerang/ids/3";
+    let node_key = "/boomerang/boomerang/nodes/3";
     let read_id_row = |cluster: &TestCluster, client: &mut etcd_client::Client| {
         let response = cluster.runtime.block_on(client.get(id_key, None)).unwrap();
         serde_json::from_slice::<serde_json::Value>(response.kvs()[0].value()).unwrap()

@@ -81,7 +81,8 @@ async fn one_of_three_nodes_recovers_the_cluster() {
     let killed_ms = now_ms();
     let planned = recover(&etcd, &[]);
     assert_exits(&planned, 1, &["Nodes to remove: 2, 3", "may be lost", "nothing was changed"]);
-    let (client, http) = (rest::client(), cluster.nodes[0].started.http);
+    let client = rest::client();
+    let http = cluster.nodes[0].started.http;
     let (_, alarms) = rest::call(&client, http, Method::GET, "/v1/alarms", &Value::Null).await;
     assert!(alarms.to_string().contains("3 shards have no leader"), "{alarms}");
     let removed_file = cluster.nodes[0].data_dir().join("removed-stores.json");

@@ -30,7 +30,8 @@ fn task_due_in_an_hour(number: usize) -> Registration {
 }
 
 pub async fn admin(node: &NodeProcess) -> Client {
-    let (client_id, password) = ("admin".parse().unwrap(), ADMIN_PASSWORD.to_owned());
+    let client_id = "admin".parse().unwrap();
+    let password = ADMIN_PASSWORD.to_owned();
     let credentials = Credentials::Password { client_id, password };
     // The callback is never used, because no task becomes due during the test.
     let callback = Some(Callback::new(Protocol::Tcp, "127.0.0.1:1").unwrap());
@@ -41,7 +42,8 @@ pub async fn admin(node: &NodeProcess) -> Client {
 
 /// Returns the IDs of all pending tasks, across all pages.
 async fn list_task_ids(client: &Client) -> Vec<TaskId> {
-    let (mut found, mut token) = (Vec::new(), String::new());
+    let mut found = Vec::new();
+    let mut token = String::new();
     loop {
         let page =
             client.list(TaskFilter { limit: 500, token, ..TaskFilter::default() }).await.unwrap();

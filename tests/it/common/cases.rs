@@ -67,7 +67,9 @@ pub fn check<M>(
     mut send: impl FnMut(M) -> Observed,
 ) -> Vec<String> {
     let mut cases = cases.into_iter();
-    let (mut texts, mut failures, mut sent) = (Vec::new(), String::new(), 0);
+    let mut texts = Vec::new();
+    let mut failures = String::new();
+    let mut sent = 0;
     while let Some(Case { name, message, status, text }) = cases.next() {
         sent += 1;
         let (mismatch, abort) = match send(message) {

@@ -25,7 +25,8 @@ fn random_request(rng: &mut StdRng) -> Payload {
     match rng.random_range(0..6) {
         // Rare, because password hashing costs more than all other requests together.
         0 if rng.random_ratio(1, 20) => {
-            let (client_id, password) = (random_text(rng), random_text(rng));
+            let client_id = random_text(rng);
+            let password = random_text(rng);
             Payload::AuthHandshake(proto::AuthHandshake {
                 client_id,
                 password,
@@ -33,7 +34,8 @@ fn random_request(rng: &mut StdRng) -> Payload {
             })
         }
         0 | 1 => {
-            let (payload, name) = (random_bytes(rng, 200).into(), random_text(rng));
+            let payload = random_bytes(rng, 200).into();
+            let name = random_text(rng);
             Payload::RegistrationRequest(proto::Task {
                 payload,
                 name,

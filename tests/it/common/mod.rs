@@ -84,7 +84,8 @@ const PAYLOAD_MARKER: &[u8] = b"random payload";
 /// reads the blocks of the first and the last one.
 pub fn corrupt_payload(data_dir: &Path, payload_bytes: usize) -> String {
     for entry in std::fs::read_dir(data_dir.join("db")).unwrap().map(Result::unwrap) {
-        let (name, path) = (entry.file_name().into_string().unwrap(), entry.path());
+        let name = entry.file_name().into_string().unwrap();
+        let path = entry.path();
         let mut bytes = std::fs::read(&path).unwrap();
         if !name.ends_with(".sst")
             || !bytes.windows(STATE_MARKER.len()).any(|window| window == STATE_MARKER)

@@ -86,7 +86,8 @@ impl Receiver {
         // The thread runs until the test process exits.
         std::thread::spawn(move || {
             for (connection, stream) in listener.incoming().map_while(Result::ok).enumerate() {
-                let (handler, sender) = (handler.clone(), sender.clone());
+                let handler = handler.clone();
+                let sender = sender.clone();
                 let serving = std::thread::spawn(move || {
                     handler.serve_connection(stream, connection, &sender)
                 });
@@ -109,8 +110,8 @@ impl Receiver {
     /// Returns the next callback, and asserts that it has this payload.
     pub fn expect_payload(&self, payload: &[u8]) -> Delivery {
         let delivery = self.next();
-        let (actual, expected) =
-            (String::from_utf8_lossy(&delivery.payload), String::from_utf8_lossy(payload));
+        let actual = String::from_utf8_lossy(&delivery.payload);
+        let expected = String::from_utf8_lossy(payload);
         assert_eq!(actual, expected, "payload of the next callback, {delivery:?}");
         delivery
     }
@@ -139,7 +140,8 @@ impl Handler {
         sender: &mpsc::Sender<Delivery>,
     ) {
         while let Some(body) = read_frame(&mut stream) {
-            let (at_ms, at) = (now_ms(), Instant::now());
+            let at_ms = now_ms();
+            let at = Instant::now();
             let Ok(Envelope { payload: Some(Payload::CallbackRequest(request)), .. }) =
                 Envelope::decode(&*body)
             else {

@@ -200,7 +200,8 @@ fn jobs_are_pushed_fetched_and_reported() {
 #[test]
 fn only_lease_holder_can_ack_even_after_restart() {
     let mut node = NodeProcess::start_dev_with(&FLAGS);
-    let (mut a, mut b) = (worker(&node, "a"), worker(&node, "b"));
+    let mut a = worker(&node, "a");
+    let mut b = worker(&node, "b");
     a.assert_reply(&push("slow", json!({ "queue": "short", "reserve_for": 1 })), "+OK");
     a.fetch("short");
     let redelivered = b.fetch("short");
@@ -211,7 +212,8 @@ fn only_lease_holder_can_ack_even_after_restart() {
     // its full 2 s, the loop would take twice `TIMEOUT`.
     let deadline = Instant::now() + TIMEOUT;
     for _ in 0..TIMEOUT.as_secs() {
-        let (mut closing, start) = (worker(&node, "gone"), Instant::now());
+        let mut closing = worker(&node, "gone");
+        let start = Instant::now();
         closing.0.get_mut().write_all(b"FETCH\r\n").unwrap();
         closing.0.get_ref().shutdown(Shutdown::Write).unwrap();
         assert_eq!(closing.read(), "$-1");

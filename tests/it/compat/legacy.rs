@@ -100,7 +100,8 @@ fn recurring_task_fires_without_drift_until_cancelled() {
     let (_node, mut client) = start_with_client(&[], &receiver, None);
     let registered = client.register(b"tick", INTERVAL_MS, INTERVAL_MS);
     assert_eq!(registered.status, OK, "{registered:?}");
-    let (id, first_ms) = (registered.task_id, registered.scheduled_time_ms);
+    let id = registered.task_id;
+    let first_ms = registered.scheduled_time_ms;
     let mut last_period = None;
     for count in 0..4 {
         let delivery = receiver.expect_payload(b"tick");
@@ -621,7 +622,8 @@ fn callback_connections_are_reused() {
     }
     node.wait_for_metric("boomerang_tasks_pending", 0.0);
     eprintln!("{} connections for {} callbacks", connections.len(), ROUNDS * TASKS);
-    let (used, callbacks) = (connections.len(), ROUNDS * TASKS);
+    let used = connections.len();
+    let callbacks = ROUNDS * TASKS;
     assert!(used < callbacks / 4, "connections were not reused: {used} for {callbacks} callbacks");
 }
 

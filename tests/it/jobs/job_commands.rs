@@ -24,7 +24,8 @@ struct Fixture {
 
 impl Fixture {
     fn start() -> Self {
-        let (node, runtime) = (NodeProcess::start(&["--shards", "2"]), Runtime::new().unwrap());
+        let node = NodeProcess::start(&["--shards", "2"]);
+        let runtime = Runtime::new().unwrap();
         let admin = Credentials::Password {
             client_id: "admin".parse().unwrap(),
             password: ADMIN_PASSWORD.into(),
@@ -69,7 +70,8 @@ impl Fixture {
 
     /// Leases the next job in the default queue. Returns the job and its lease token.
     fn claim(&self, worker: &str) -> (proto::Job, String) {
-        let (queues, worker_id) = (vec!["default".to_owned()], worker.to_owned());
+        let queues = vec!["default".to_owned()];
+        let worker_id = worker.to_owned();
         let poll =
             proto::PollQueuesRequest { queues, worker_id, wait_ms: 20_000, ..Default::default() };
         let lease = self.call(poll).leases.pop().expect("a job should be available");
@@ -93,7 +95,8 @@ impl Fixture {
     }
 
     fn finish(&self, (job, token): (proto::Job, String), outcome: Outcome, exit_code: Option<i32>) {
-        let (job_id, outcome) = (job.job_id, outcome.into());
+        let job_id = job.job_id;
+        let outcome = outcome.into();
         self.call(proto::FinishJobRequest {
             job_id,
             token,
@@ -106,7 +109,8 @@ impl Fixture {
 
 #[test]
 fn follow_tracks_job_across_workers_to_exit_code() {
-    let (fixture, dir) = (Fixture::start(), tempfile::tempdir().unwrap());
+    let fixture = Fixture::start();
+    let dir = tempfile::tempdir().unwrap();
     let mut command = fixture.command("job create --follow --attempts 1 --lease 10m --shell make");
     let tool = Process::start("boomtool", &mut command, &dir.path().join("stderr")).unwrap();
     let wait_for_stderr = |text: &str| {
@@ -243,7 +247,8 @@ fn job_is_created_with_json_and_changed_by_key() {
 /// `docs/guides/apply.md` covers the text output and the field-level differences.
 #[test]
 fn apply_is_validated_first_and_idempotent() {
-    let (fixture, dir) = (Fixture::start(), tempfile::tempdir().unwrap());
+    let fixture = Fixture::start();
+    let dir = tempfile::tempdir().unwrap();
     let path = dir.path().join("boomerang.yaml");
     let line = |text: &str, flags: &str| {
         std::fs::write(&path, text).unwrap();
@@ -288,7 +293,8 @@ schedules:
 
 #[test]
 fn cli_json_equals_rest_response() {
-    let (fixture, http) = (Fixture::start(), rest::client());
+    let fixture = Fixture::start();
+    let http = rest::client();
     let request = |method, path: &str, body: Value| {
         let (status, response) = fixture.runtime.block_on(rest::call(
             &http,

@@ -17,8 +17,9 @@ use crate::common::three_nodes::ProtoClient;
 const TIMEOUT: Duration = Duration::from_secs(60);
 
 fn connect(node: &NodeProcess) -> ProtoClient {
-    let (client_id, password, protocol) =
-        ("admin".into(), ADMIN_PASSWORD.into(), boomerang_wire::PROTOCOL);
+    let client_id = "admin".into();
+    let password = ADMIN_PASSWORD.into();
+    let protocol = boomerang_wire::PROTOCOL;
     ProtoClient::open(
         node,
         proto::AuthHandshake { client_id, password, protocol, ..Default::default() },
@@ -116,8 +117,9 @@ fn large_job_log_uses_bounded_memory_and_file_descriptors() {
     let mut client = connect(&node);
     let run = JobRun::start(&mut client);
     let part = |number: u64| vec![number as u8; PART_BYTES as usize];
-    let (baseline_bytes, baseline_files, mut peak_bytes) =
-        (node.resident_bytes(), node.open_files(), 0);
+    let baseline_bytes = node.resident_bytes();
+    let baseline_files = node.open_files();
+    let mut peak_bytes = 0;
     for number in 0..400 {
         run.append(&mut client, number * PART_BYTES, part(number));
         peak_bytes = node.resident_bytes().max(peak_bytes);

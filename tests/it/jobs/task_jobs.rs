@@ -79,7 +79,8 @@ fn leader_failures_neither_lose_nor_duplicate_jobs() {
     });
 
     for proto::Lease { job, token, .. } in leases {
-        let (job_id, outcome) = (job.unwrap().job_id, Outcome::Complete.into());
+        let job_id = job.unwrap().job_id;
+        let outcome = Outcome::Complete.into();
         call_with_retry(
             client,
             &proto::FinishJobRequest { job_id, token, outcome, ..Default::default() },
@@ -206,7 +207,8 @@ fn long_polls_do_not_block_their_connection() {
 }
 
 fn admin(node: &NodeProcess) -> ProtoClient {
-    let (client_id, password) = ("admin".into(), ADMIN_PASSWORD.into());
+    let client_id = "admin".into();
+    let password = ADMIN_PASSWORD.into();
     ProtoClient::open(
         node,
         proto::AuthHandshake {

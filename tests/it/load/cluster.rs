@@ -265,7 +265,8 @@ fn replica_moves_away_and_back() {
         (initial_hosts[2], initial_hosts[0]),
         (spare_node, initial_hosts[2]),
     ] {
-        let (from_text, to_text) = (from.to_string(), to.to_string());
+        let from_text = from.to_string();
+        let to_text = to.to_string();
         let args = ["cluster", "move", "0", "--from", &from_text, "--to", &to_text];
         eventually("the replica moves", || match cluster.run(&args) {
             (0, ..) => Some(()),

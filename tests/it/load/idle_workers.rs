@@ -30,8 +30,8 @@ impl Connection {
 
     /// Returns the response body, or `None` if the node is overloaded.
     async fn try_send(&mut self, target: &str, body: &Value) -> Option<Value> {
-        let (credentials, body) =
-            (BASE64.encode(format!("admin:{ADMIN_PASSWORD}")), body.to_string());
+        let credentials = BASE64.encode(format!("admin:{ADMIN_PASSWORD}"));
+        let body = body.to_string();
         let request = format!(
             "{target} HTTP/1.1\r\nHost: localhost\r\nAuthorization: Basic {credentials}\r\n\
              Content-Type: application/json\r\nContent-Length: {}\r\n\r\n{body}",
@@ -107,7 +107,8 @@ async fn nightly_node_holds_5000_idle_workers() {
     }
     assert!(workers.try_join_next().is_none(), "every worker should still be waiting");
 
-    let (mut producer, mut submitted) = (Connection::open(address).await, BTreeSet::new());
+    let mut producer = Connection::open(address).await;
+    let mut submitted = BTreeSet::new();
     while submitted.len() < WORKERS {
         let jobs = vec![json!({"handler": "send"}); BATCH_JOBS.min(WORKERS - submitted.len())];
         let response = producer.send("POST /v1/jobs/batch", &json!({"jobs": jobs})).await;

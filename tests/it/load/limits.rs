@@ -117,7 +117,8 @@ async fn manual_million_paused_tasks_use_no_memory_and_delay_no_other() {
     const TASKS: usize = 1_000_000;
     const LATENESS_MAX_MS: u64 = 250;
     let mut node = NodeProcess::start(&[]);
-    let (paused, other) = (Receiver::accepting(), Receiver::accepting());
+    let paused = Receiver::accepting();
+    let other = Receiver::accepting();
     let client = admin(&node).await;
     put_destination(&client, "crm", &paused, 0).await;
     put_destination(&client, "other", &other, 0).await;
@@ -133,8 +134,8 @@ async fn manual_million_paused_tasks_use_no_memory_and_delay_no_other() {
         (parked == TASKS as f64).then_some(()).ok_or(parked)
     });
     let report = |node: &NodeProcess, when: &str, lateness_ms: u64| {
-        let (timers, waiting) =
-            (node.metric("boomerang_wheel_timers"), node.metric("boomerang_attempts_waiting"));
+        let timers = node.metric("boomerang_wheel_timers");
+        let waiting = node.metric("boomerang_attempts_waiting");
         let resident_mib = node.resident_bytes() >> 20;
         println!(
             "{when}: {resident_mib} MiB resident, {timers} timers, {waiting} waiting; the other \

@@ -66,7 +66,8 @@ fn healthy_cluster_is_quiet_and_changes_are_logged_once() {
         (0..3).max_by_key(shards_led).unwrap()
     };
     let index = busiest(&cluster);
-    let (node, observer) = (index + 1, (index + 1) % 3 + 1);
+    let node = index + 1;
+    let observer = (index + 1) % 3 + 1;
     assert_eq!(cluster.nodes[index].terminate(), Some(0));
     wait_for(&cluster, &json!({"node_id": node, "cause": "shutdown"}));
     wait_for(&cluster, &json!({"cause": "transfer", "previous_node": node}));

@@ -124,7 +124,8 @@ fn peer_port_requires_certificate_from_cluster_ca() {
     // In `Certs::flags`, the paths at 1, 3 and 5 are the certificate, the key and the CA.
     let read =
         |certs: &Certs, index: usize| std::fs::read_to_string(&certs.flags("node")[index]).unwrap();
-    let (cluster_certs, dir) = (certs(), tempfile::tempdir().unwrap());
+    let cluster_certs = certs();
+    let dir = tempfile::tempdir().unwrap();
     let foreign_certs =
         Certs::generate(boomerang(), dir.path(), [("node".to_owned(), "127.0.0.1")]).unwrap();
     let without_identity =
@@ -179,8 +180,8 @@ fn missing_or_invalid_peer_credentials_fail_startup() {
         std::fs::write(&path, text).unwrap();
         path.to_str().unwrap().to_owned()
     };
-    let (nonsense, secret) =
-        (file("nonsense", "nonsense"), file("secret", "a secret of many letters"));
+    let nonsense = file("nonsense", "nonsense");
+    let secret = file("secret", "a secret of many letters");
     let cert_flags = certs().flags("node");
     let peers = ["--peers", "1=127.0.0.1:1"];
     for (flags, code, expected_error) in [

@@ -71,8 +71,9 @@ async fn random_kills_under_load_lose_nothing() {
     let (acknowledged_tx, mut acknowledged_rx) = mpsc::unbounded_channel();
     let loaders: Vec<_> = (0..LOADERS)
         .map(|n| {
-            let (options, stop, unknown) =
-                (options(&node, &receiver), stop.clone(), unknown.clone());
+            let options = options(&node, &receiver);
+            let stop = stop.clone();
+            let unknown = unknown.clone();
             let acknowledged = acknowledged_tx.clone();
             let mut rng = StdRng::seed_from_u64(seed.wrapping_add(n as u64));
             tokio::spawn(async move {

@@ -55,8 +55,8 @@ async fn start_proxy(to: String, stalled: watch::Receiver<bool>) -> String {
             // If the target is not listening yet, the peer will reconnect.
             let Ok(to) = TcpStream::connect(&to).await else { continue };
             let _ = (from.set_nodelay(true), to.set_nodelay(true));
-            let ((mut client_read, mut client_write), (mut server_read, mut server_write)) =
-                (from.into_split(), to.into_split());
+            let (mut client_read, mut client_write) = from.into_split();
+            let (mut server_read, mut server_write) = to.into_split();
             tokio::spawn(async move { tokio::io::copy(&mut client_read, &mut server_write).await });
             let mut stalled = stalled.clone();
             tokio::spawn(async move {
@@ -133,7 +133,8 @@ async fn receiver(log: Arc<DeliveryLog>, respond: watch::Receiver<bool>) -> Stri
     let address = listener.local_addr().unwrap().to_string();
     tokio::spawn(async move {
         while let Ok((stream, _)) = listener.accept().await {
-            let (log, respond) = (log.clone(), respond.clone());
+            let log = log.clone();
+            let respond = respond.clone();
             tokio::spawn(async move { serve(stream, &log, respond).await });
         }
     });

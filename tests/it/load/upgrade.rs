@@ -35,8 +35,10 @@ fn upgrade(cluster: &Cluster, flags: &[&str]) -> (u64, u64) {
 #[test]
 #[ignore = "ci: cluster"]
 fn rolling_upgrade_and_rollback_lose_nothing() {
-    let (older, newer) = (Release::current(), Release::next());
-    let (from, to) = (u64::from(Format::NEWEST.0), u64::from(Format::NEXT.0));
+    let older = Release::current();
+    let newer = Release::next();
+    let from = u64::from(Format::NEWEST.0);
+    let to = u64::from(Format::NEXT.0);
     let mut cluster = Cluster::with_peers(3, &[]);
     let load = cluster.load(&["--tasks", "9000", "--spread", "30s", "--lead", "3s"]);
     cluster.wait_for_count("boomerang_attempts_acknowledged_total", 200);

@@ -111,8 +111,10 @@ fn wait_for_success(runtime: &Runtime, client: &Client, run_id: String) -> Strin
 }
 
 fn run_with_leader_kills(steps: usize, kills: usize) {
-    let (mut cluster, runtime) = (Cluster::with_peers(3, &[]), Runtime::new().unwrap());
-    let (width, steps_per_leader) = (steps / STAGES, steps.div_ceil(kills + 1));
+    let mut cluster = Cluster::with_peers(3, &[]);
+    let runtime = Runtime::new().unwrap();
+    let width = steps / STAGES;
+    let steps_per_leader = steps.div_ceil(kills + 1);
     let log =
         Arc::new(Mutex::new(DeliveryLog { allowed: steps_per_leader, ..DeliveryLog::default() }));
     let sink = log.clone();
@@ -187,8 +189,8 @@ fn nightly_large_run_survives_ten_leader_kills() {
 fn nightly_waiting_steps_survive_slot_migration_and_node_crashes() {
     /// Half of the slots migrate, so some of these runs do too.
     const RUNS: usize = 16;
-    let (mut cluster, runtime) =
-        (Cluster::with_peers(3, &["--shards", "2"]), Runtime::new().unwrap());
+    let mut cluster = Cluster::with_peers(3, &["--shards", "2"]);
+    let runtime = Runtime::new().unwrap();
     let client = connect(&runtime, &cluster);
     let mut steps = vec![
         json!({"id": "job", "queue": "q"}),
@@ -263,8 +265,8 @@ fn nightly_waiting_steps_survive_slot_migration_and_node_crashes() {
         for proto::Lease { job, token, .. } in
             call_with_retry(&runtime, &client, poll.clone()).leases
         {
-            let (job_id, outcome) =
-                (job.unwrap().job_id, proto::finish_job_request::Outcome::Complete.into());
+            let job_id = job.unwrap().job_id;
+            let outcome = proto::finish_job_request::Outcome::Complete.into();
             jobs.insert(job_id.clone());
             let finish = proto::FinishJobRequest {
                 job_id,

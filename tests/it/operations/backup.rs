@@ -355,7 +355,8 @@ fn backups_work_on_s3() {
     const MINIO: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/it/operations/minio.sh");
     const SECRET: &str = "minio-secret";
     assert_succeeds(&run_to_exit(Command::new(MINIO).arg("install"), TOOL_TIMEOUT), "");
-    let (temp, address) = (tempfile::tempdir().unwrap(), free_address());
+    let temp = tempfile::tempdir().unwrap();
+    let address = free_address();
     let [objects, log, data_dir] = ["minio", "log", "data"].map(|name| temp.path().join(name));
     // MinIO treats a directory that exists at startup as a bucket.
     std::fs::create_dir_all(objects.join("bucket")).unwrap();

@@ -86,7 +86,8 @@ fn backup_under_load_holds_a_prefix_of_each_clients_writes() {
         .map(|writer| {
             let client = cluster.proto_client(usize::from(writer), false);
             let acknowledged = Arc::new(AtomicU32::new(0));
-            let (counter, stop) = (acknowledged.clone(), stop.clone());
+            let counter = acknowledged.clone();
+            let stop = stop.clone();
             (acknowledged, std::thread::spawn(move || write(client, writer, &counter, &stop)))
         })
         .collect();

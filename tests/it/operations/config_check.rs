@@ -102,7 +102,9 @@ fn credentials_in_urls_are_rejected_without_being_printed() {
 fn reports_the_errors_that_serve_finds_while_starting() {
     let dir = tempfile::tempdir().unwrap();
     let peer = certs().flags("node");
-    let (cert, key, ca) = (peer[1].as_str(), peer[3].as_str(), peer[5].as_str());
+    let cert = peer[1].as_str();
+    let key = peer[3].as_str();
+    let ca = peer[5].as_str();
     let cases: [&[&str]; 4] = [
         &["--tls-cert", ca, "--tls-key", key],
         &["--peers", "1=127.0.0.1:1", "--peer-cert", cert, "--peer-key", cert, "--peer-ca", ca],

@@ -51,7 +51,8 @@ fn old_format_is_rejected_and_left_untouched() {
     let dir = node.data_dir();
     let identity = r#"{"format": 17, "cluster": "boomerang", "node_id": 1, "shards": 2}"#;
     std::fs::write(dir.join("boomerang.json"), identity).unwrap();
-    let (before, path) = (contents(&dir), dir.to_str().unwrap());
+    let before = contents(&dir);
+    let path = dir.to_str().unwrap();
     for output in [
         serve_until_exit(&dir, &["--shards", "2", "--accept-data-loss"]),
         run_boomerang(&["dev", "--data-dir", path]),
@@ -438,7 +439,8 @@ fn inspect_reports_corruption() {
         let truncated = store.get_state(&client).unwrap().unwrap()[..40].to_vec();
         store.write_state([(meta, Write::Put(vec![99])), (client, Write::Put(truncated))]).unwrap();
         let system_shard = GroupId::SYSTEM;
-        let (from, until) = (Key::log_entry(system_shard, 0), Key::log_end(system_shard));
+        let from = Key::log_entry(system_shard, 0);
+        let until = Key::log_end(system_shard);
         let rows = store.scan_log(&from, &until, usize::MAX).unwrap();
         let last = rows.len() as u64 - 1;
         assert!(last > 1, "the log needs an entry between its first and last");

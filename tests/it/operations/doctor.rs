@@ -65,16 +65,19 @@ fn doctor_in_shell(dir: &Path, prefix: &str, flags: &str) -> Report {
 
 /// The flags with which `doctor` describes the running `node`.
 fn flags_of(node: &NodeProcess) -> String {
-    let (dir, started) = (node.data_dir(), &node.started);
+    let dir = node.data_dir();
+    let started = &node.started;
     format!("--data-dir {} --tcp-addr {} --http-addr {}", dir.display(), started.tcp, started.http)
 }
 
 #[test]
 fn new_node_is_checked_without_creating_files() {
     let dir = tempfile::tempdir().unwrap();
-    let (data, config) = (dir.path().join("data"), dir.path().join("node.toml"));
+    let data = dir.path().join("data");
+    let config = dir.path().join("node.toml");
     let address = free_address();
-    let (data_dir, any_port) = (data.display(), "127.0.0.1:0");
+    let data_dir = data.display();
+    let any_port = "127.0.0.1:0";
     let file = format!("data-dir = '{data_dir}'\ntcp-addr = '{address}'\nhttp-addr = '{any_port}'");
     std::fs::write(&config, file).unwrap();
     let output = run_boomerang(&["doctor", "--config", config.to_str().unwrap()]);
@@ -156,7 +159,8 @@ fn certificate_problems_are_reported() {
         ("future", now + day, now + 9 * day),
     ] {
         let mut params = rcgen::CertificateParams::new(vec!["other".to_owned()]).unwrap();
-        (params.not_before, params.not_after) = (from, until);
+        params.not_before = from;
+        params.not_after = until;
         let key = rcgen::KeyPair::generate().unwrap();
         let cert = params.self_signed(&key).unwrap().pem();
         std::fs::write(dir.path().join(format!("{name}.pem")), cert).unwrap();
@@ -196,8 +200,10 @@ fn certificate_problems_are_reported() {
 #[test]
 #[ignore = "ci: cluster"]
 fn peers_and_their_clocks_are_checked() {
-    let (dir, mut etcd) = (tempfile::tempdir().unwrap(), Etcd::start());
-    let (url, address) = (etcd.url(), free_address());
+    let dir = tempfile::tempdir().unwrap();
+    let mut etcd = Etcd::start();
+    let url = etcd.url();
+    let address = free_address();
     let mut node = NodeProcess::start(&[
         "--etcd",
         &url,
@@ -241,7 +247,8 @@ fn peers_and_their_clocks_are_checked() {
 #[test]
 #[ignore = "ci: etcd"]
 fn etcd_alarms_and_permissions_are_checked() {
-    let (dir, etcd) = (tempfile::tempdir().unwrap(), Etcd::start());
+    let dir = tempfile::tempdir().unwrap();
+    let etcd = Etcd::start();
     let runtime = tokio::runtime::Runtime::new().unwrap();
     let mut client = runtime.block_on(Client::connect([etcd.url()], None)).unwrap();
     let flags = format!("{SECRET} --etcd {}", etcd.url());

@@ -147,7 +147,8 @@ async fn wait_for_deliveries(
 }
 
 fn start(disk: &Path) -> NodeProcess {
-    let (low, reserve) = (LOW_MIB.to_string(), RESERVE_MIB.to_string());
+    let low = LOW_MIB.to_string();
+    let reserve = RESERVE_MIB.to_string();
     NodeProcess::start_in(
         &disk.join("data"),
         &["--disk-free-min", &low, "--disk-reserve", &reserve],
@@ -279,9 +280,11 @@ fn start_cluster(data_dirs: &[Option<PathBuf>; 3], flags: &[&str]) -> Cluster {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "ci: needs root to mount a tmpfs"]
 async fn quorum_with_full_disks_rejects_tasks_and_recovers() {
-    let (second, third) = (SmallDisk::mount(), SmallDisk::mount());
+    let second = SmallDisk::mount();
+    let third = SmallDisk::mount();
     let data_dirs = [None, Some(second.path.join("data")), Some(third.path.join("data"))];
-    let (low, reserve) = (LOW_MIB.to_string(), RESERVE_MIB.to_string());
+    let low = LOW_MIB.to_string();
+    let reserve = RESERVE_MIB.to_string();
     let cluster = start_cluster(&data_dirs, &["--disk-free-min", &low, "--disk-reserve", &reserve]);
     let (receiver, mut deliveries) = Receiver::channel("127.0.0.1:0", 1_000).await.unwrap();
     let client = connect(&cluster.nodes[0], &receiver).await;

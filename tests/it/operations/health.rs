@@ -10,7 +10,8 @@ use crate::common::{TIMEOUT, eventually, eventually_within, http_get};
 
 #[test]
 fn starting_node_answers_health_checks_and_stops_on_sigterm() {
-    let (http, peer) = (free_address(), free_address());
+    let http = free_address();
+    let peer = free_address();
     // Node 2 never starts, so the cluster cannot bootstrap.
     let peers = format!("1={peer},2={}", free_address());
     let mut node = NodeProcess::start_unready(&[

@@ -33,8 +33,9 @@ fn boomtool(node: &NodeProcess, args: &[&str]) {
 
 #[test]
 fn failures_are_logged_with_their_ids_and_cause() {
-    let (node, runtime, dir) =
-        (start_node(), Runtime::new().unwrap(), tempfile::tempdir().unwrap());
+    let node = start_node();
+    let runtime = Runtime::new().unwrap();
+    let dir = tempfile::tempdir().unwrap();
     let address = node.started.tcp.to_string();
     let admin = Credentials::Password {
         client_id: "admin".parse().unwrap(),
@@ -119,7 +120,8 @@ fn failures_are_logged_with_their_ids_and_cause() {
 fn dead_letter_flood_is_counted_and_hides_no_other_namespace() {
     // More than two limits' worth, in case the test spans the end of a minute.
     const FLOOD: usize = 2 * LINES_MAX + 10;
-    let (mut node, dir) = (start_node(), tempfile::tempdir().unwrap());
+    let mut node = start_node();
+    let dir = tempfile::tempdir().unwrap();
     let mut total = 0;
     for (namespace, count) in [("shop", FLOOD), ("default", 1)] {
         let batch = dir.path().join(namespace);

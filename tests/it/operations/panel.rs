@@ -14,7 +14,8 @@ fn dev_serves_the_panel_and_prints_its_link_unless_it_is_off() {
         // The link is printed after the start line, so its absence is certain only once the node
         // has exited.
         assert_eq!(node.terminate(), Some(0), "with {flags:?}, the node did not shut down cleanly");
-        let (log, link) = (node.log(), format!("The panel is at http://{}/\n", node.started.http));
+        let log = node.log();
+        let link = format!("The panel is at http://{}/\n", node.started.http);
         assert_eq!(log.contains(&link), is_on, "with {flags:?}, the node printed:\n{log}");
         assert_eq!(log.contains("This build is unoptimized"), cfg!(debug_assertions), "{log}");
     }

@@ -154,7 +154,8 @@ fn node_exits_when_on_demand_component_panics() {
 
 #[track_caller]
 fn assert_panic_aborts(component: &str, flags: &[&str]) {
-    let (dir, start) = (tempfile::tempdir().unwrap(), Instant::now());
+    let dir = tempfile::tempdir().unwrap();
+    let start = Instant::now();
     let output = serve_until_abort(dir.path(), flags, component);
     let expected = format!("{component} has panicked");
     assert!(

@@ -50,7 +50,8 @@ fn sections(page: &str) -> Vec<(&str, String)> {
 #[test]
 #[ignore = "ci: cluster"]
 fn every_runbook_leaves_a_whole_cluster() {
-    let (root, temp) = (Path::new(env!("CARGO_MANIFEST_DIR")), tempfile::tempdir().unwrap());
+    let root = Path::new(env!("CARGO_MANIFEST_DIR"));
+    let temp = tempfile::tempdir().unwrap();
     let page = std::fs::read_to_string(root.join("docs/operations/runbooks.md")).unwrap();
     let sections_dir = temp.path().join("sections");
     std::fs::create_dir(&sections_dir).unwrap();

@@ -541,7 +541,8 @@ async fn recurring_tasks_honor_interval_overlap_and_end() {
             .map(|pair| pair[1].duration_since(pair[0]).unwrap())
             .collect::<Vec<_>>()
     };
-    let (overlapping_gaps, serial_gaps) = (gaps(overlapping.task_id), gaps(slow_task.task_id));
+    let overlapping_gaps = gaps(overlapping.task_id);
+    let serial_gaps = gaps(slow_task.task_id);
     assert!(
         overlapping_gaps.iter().any(|gap| *gap < OVERLAP_DELAY),
         "no occurrences overlapped: {overlapping_gaps:?}"

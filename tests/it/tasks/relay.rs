@@ -89,7 +89,8 @@ async fn node_without_egress_relays_until_it_can_connect() {
         });
         ThreeNodes::from_nodes(cluster.nodes)
     });
-    let (healthy, cut_off) = (&cluster.nodes[0], &cluster.nodes[2]);
+    let healthy = &cluster.nodes[0];
+    let cut_off = &cluster.nodes[2];
     let credentials = Credentials::Password {
         client_id: "admin".parse().unwrap(),
         password: ADMIN_PASSWORD.to_owned(),

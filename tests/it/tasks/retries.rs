@@ -75,8 +75,8 @@ async fn retries_end_with_the_window_or_a_410() {
             Reply::Reject(Rejection { http_status: Some(status), ..Rejection::new("no") }).into()
         };
         let receiver = Receiver::listen(Protocol::Http, "127.0.0.1:0", None, reject).await.unwrap();
-        let (url, name) =
-            (format!("http://{}/", receiver.local_addr()), format!("status-{status}"));
+        let url = format!("http://{}/", receiver.local_addr());
+        let name = format!("status-{status}");
 
         let task = create(&node, &url, json!({"name": name, "delay": "1ms", "every": "1h"})).await;
         let path = format!("/v1/dead-letters?name={name}");

@@ -70,7 +70,8 @@ impl Api {
         let profile = json!({"queues": ["mail"], "heartbeat_interval": "10m"});
         self.ok(Method::PUT, "/v1/workers/w", profile).await;
         let starts = Arc::new(Mutex::new(Vec::new()));
-        let (api, recorded) = (self.clone(), starts.clone());
+        let api = self.clone();
+        let recorded = starts.clone();
         tokio::spawn(async move {
             loop {
                 let poll = json!({"queues": ["mail"], "wait": "30s"});
@@ -136,8 +137,8 @@ fn gaps(times: &[u64]) -> Vec<u64> {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn reminder_fires_after_30_days_with_a_real_time_signature() {
-    let ((_node, api), hook) =
-        (start(&["--virtual-clock"]), Webhook::start(Some(SECRET), true).await);
+    let (_node, api) = start(&["--virtual-clock"]);
+    let hook = Webhook::start(Some(SECRET), true).await;
     let callback = json!({"url": hook.url(), "secret": SECRET});
     let task = json!({"payload": "x", "delay": "30d", "callback": callback});
     let task = api.create("/v1/tasks", task).await;
@@ -155,7 +156,8 @@ async fn daily_cron_fires_every_day_across_daylight_saving() {
         ("--virtual-clock=2027-03-15T00:00:00Z", 23 * HOUR_MS),
         ("--virtual-clock=2025-10-15T00:00:00Z", 25 * HOUR_MS),
     ] {
-        let ((_node, api), hook) = (start(&[start_flag]), Webhook::start(None, true).await);
+        let (_node, api) = start(&[start_flag]);
+        let hook = Webhook::start(None, true).await;
         let schedule = json!({
             "cron": "0 9 * * *", "zone": "Europe/Berlin", "missed": "skip", "payload": "x",
             "callback": {"url": hook.url()},
@@ -188,8 +190,8 @@ async fn retries_to_an_unreachable_receiver_follow_the_clock() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn workflow_continues_through_sleeps_and_jobs() {
-    let ((_node, api), hook) =
-        (start(&["--virtual-clock", "--shards", "4"]), Webhook::start(None, true).await);
+    let (_node, api) = start(&["--virtual-clock", "--shards", "4"]);
+    let hook = Webhook::start(None, true).await;
     api.start_worker(0).await;
     let steps = json!([
         {"id": "first", "sleep": "7d"},
@@ -236,7 +238,8 @@ async fn jobs_without_a_worker_do_not_block() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn rate_limits_follow_the_clock() {
-    let ((_node, api), hook) = (start(&["--virtual-clock"]), Webhook::start(None, true).await);
+    let (_node, api) = start(&["--virtual-clock"]);
+    let hook = Webhook::start(None, true).await;
     let destination = json!({"url": hook.url(), "rate_limit": 1, "rate_period": "1h"});
     api.ok(Method::PUT, "/v1/destinations/crm", destination).await;
     let queue = json!({"partitions": 1, "rate_limit": 1, "rate_period": "1h"});
@@ -253,7 +256,8 @@ async fn rate_limits_follow_the_clock() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn parked_tasks_that_are_due_at_the_target_are_delivered() {
-    let ((_node, api), hook) = (start(&["--virtual-clock"]), Webhook::start(None, true).await);
+    let (_node, api) = start(&["--virtual-clock"]);
+    let hook = Webhook::start(None, true).await;
     api.ok(Method::PUT, "/v1/destinations/crm", json!({"url": hook.url(), "concurrency": 1})).await;
     let due = format_instant(api.now_ms().await + DAY_MS);
     for _ in 0..3 {
@@ -281,7 +285,8 @@ async fn advance_waits_for_a_bulk_change() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn hanging_receiver_times_out_the_advance() {
-    let ((_node, api), hook) = (start(&["--virtual-clock"]), Webhook::start(None, false).await);
+    let (_node, api) = start(&["--virtual-clock"]);
+    let hook = Webhook::start(None, false).await;
     let callback = json!({"url": hook.url(), "timeout": "1m"});
     let task = json!({"payload": "x", "delay": "1d", "callback": callback});
     let task = api.create("/v1/tasks", task).await;
@@ -298,7 +303,8 @@ async fn hanging_receiver_times_out_the_advance() {
         let detail = timed_out["detail"].as_str().unwrap();
         assert!(detail.contains(part.as_str().unwrap()), "{part} should be in: {detail}");
     }
-    let (api, due_ms) = (&api, millis(&stored["due"]));
+    let api = &api;
+    let due_ms = millis(&stored["due"]);
     until("the clock runs again", || async move { (api.now_ms().await > due_ms).then_some(()) })
         .await;
 }

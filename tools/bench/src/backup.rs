@@ -76,8 +76,8 @@ pub(super) async fn run(args: BackupBench, global: &Global) -> Result<Report, To
         due.retain(|(_, due_ms)| periods.iter().any(|period| period.contains(due_ms)));
         bench.arrivals.compare(&due)
     };
-    let (without_backup, during_backup) =
-        (due_in(std::slice::from_ref(&baseline)), due_in(&periods));
+    let without_backup = due_in(std::slice::from_ref(&baseline));
+    let during_backup = due_in(&periods);
 
     bench.progress.phase("restoring", 0);
     // A connected client would log in to the restored node, and delay its start.
@@ -92,8 +92,8 @@ pub(super) async fn run(args: BackupBench, global: &Global) -> Result<Report, To
     }
     let bulk_ms = millis(bulk.elapsed).max(1);
     let ratio = |duration_ms: u64| rounded(duration_ms as f64 / bulk_ms as f64, 2);
-    let (backup_ratio, restore_ratio) =
-        (ratio(backup_ms), ratio(millis(restore_time + start_time)));
+    let backup_ratio = ratio(backup_ms);
+    let restore_ratio = ratio(millis(restore_time + start_time));
     let growth_mb = rounded(memory_growth_bytes as f64 / 1e6, 1);
     let mut violations = Vec::new();
     if last.tasks < tasks || restored_tasks != last.tasks {
@@ -156,10 +156,13 @@ pub(super) async fn run(args: BackupBench, global: &Global) -> Result<Report, To
 
 /// Takes one backup after another, until one ends after `until_ms`.
 async fn back_up_until(cluster: &LocalCluster, until_ms: InstantMs) -> Result<Backups, ToolError> {
-    let (mut periods, mut lowest_bytes, mut memory_growth_bytes) = (Vec::new(), u64::MAX, 0_u64);
+    let mut periods = Vec::new();
+    let mut lowest_bytes = u64::MAX;
+    let mut memory_growth_bytes = 0_u64;
     loop {
         cluster.delete_backups();
-        let (started_ms, mut backup) = (now_ms(), Box::pin(cluster.back_up()));
+        let started_ms = now_ms();
+        let mut backup = Box::pin(cluster.back_up());
         let printed = loop {
             let bytes = cluster.memory_bytes();
             lowest_bytes = lowest_bytes.min(bytes);

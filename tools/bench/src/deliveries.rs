@@ -157,10 +157,16 @@ impl DeliveryStats {
             .map(|(key, due_ms)| (key, OccurrenceState { due_ms, fence: None }))
             .collect();
         let mut lateness = histogram();
-        let (mut early, mut early_us_max, mut duplicates, mut unexpected) = (0, 0, 0, 0);
+        let mut early = 0;
+        let mut early_us_max = 0;
+        let mut duplicates = 0;
+        let mut unexpected = 0;
         let mut unexpected_seen = HashSet::new();
-        let (mut duplicates_not_larger, mut duplicates_same_fence) = (0, 0);
-        let (mut fired, mut first_us, mut last_us) = (0, u64::MAX, 0);
+        let mut duplicates_not_larger = 0;
+        let mut duplicates_same_fence = 0;
+        let mut fired = 0;
+        let mut first_us = u64::MAX;
+        let mut last_us = 0;
         for arrival in arrivals {
             let Some(state) = tasks.get_mut(&(arrival.task_id, arrival.occurrence)) else {
                 unexpected += 1;
@@ -232,7 +238,8 @@ pub(super) fn slices(mut times_us: Vec<u64>) -> Vec<f64> {
     let mut start = (0, 0);
     let slice = |number: usize| {
         let end = (total * number / SLICES, times_us[total * number / SLICES - 1]);
-        let (count, duration_us) = (end.0 - start.0, end.1 - start.1);
+        let count = end.0 - start.0;
+        let duration_us = end.1 - start.1;
         start = end;
         rate(count as u64, duration_us)
     };

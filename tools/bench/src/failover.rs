@@ -87,7 +87,8 @@ pub(super) async fn measure(
     // Wait until the first tasks are due.
     tokio::time::sleep(LEAD).await;
     let mut gaps = histogram();
-    let (mut rounds, mut violations) = (Vec::new(), Vec::new());
+    let mut rounds = Vec::new();
+    let mut violations = Vec::new();
     for kill in 0..kills {
         match pause {
             Some(pause) => tokio::time::sleep(pause).await,
@@ -165,7 +166,8 @@ fn latest_terms(slots: &Slots, arrivals: &[Arrival]) -> BTreeMap<ShardId, (u64, 
             .entry(slots.shard_of(arrival.task_id.slot()))
             .or_insert((arrival.fence.term, arrival.arrived_us));
         if arrival.fence.term >= *term {
-            (*term, *last_us) = (arrival.fence.term, arrival.arrived_us);
+            *term = arrival.fence.term;
+            *last_us = arrival.arrived_us;
         }
     }
     terms

@@ -131,11 +131,13 @@ impl IsolationTest {
     /// Measures the `recursion` phase, then cancels the recursive workflow and times how long its
     /// sub-workflows take to stop.
     async fn measure_recursion(&mut self) -> Result<Value, ToolError> {
-        let (attacker, stop) = (self.attacker.clone(), CancellationToken::new());
+        let attacker = self.attacker.clone();
+        let stop = CancellationToken::new();
         let step =
             json!({ "id": "a", "for_each": self.steps, "workflow": "b", "on_failure": "continue" });
         put_workflow(&attacker, "b", vec![step]).await?;
-        let (attack, end) = (Box::pin(keep_running(&attacker, "b", &stop)), sleep(self.time));
+        let attack = Box::pin(keep_running(&attacker, "b", &stop));
+        let end = sleep(self.time);
         let measurement = Box::pin(async {
             let _stop_attack = stop.clone().drop_guard();
             Box::pin(self.measure("recursion", end)).await
@@ -162,14 +164,16 @@ impl IsolationTest {
                 self.violations.push(format!("cancelling the recursive workflow failed: {error}"))
             }
         }
-        let (mut counts, mut changed_at) = (self.run_counts().await?, Instant::now());
+        let mut counts = self.run_counts().await?;
+        let mut changed_at = Instant::now();
         while (counts.0 > counts.1 || changed_at.elapsed() < QUIET_PERIOD)
             && start_time.elapsed() < QUIET_PERIOD + self.wait
         {
             sleep(POLL_INTERVAL).await;
             let latest = self.run_counts().await?;
             if latest != counts {
-                (counts, changed_at) = (latest, Instant::now());
+                counts = latest;
+                changed_at = Instant::now();
             }
         }
         if counts.0 > counts.1 || changed_at.elapsed() < QUIET_PERIOD {
@@ -185,15 +189,18 @@ impl IsolationTest {
     /// Measures the `waiting_steps` phase, in which the attacker's steps wait for jobs that no
     /// worker claims.
     async fn measure_waiting_steps(&mut self) -> Result<Value, ToolError> {
-        let (attacker, steps, time, wait) =
-            (self.attacker.clone(), self.steps, self.time, self.wait);
+        let attacker = self.attacker.clone();
+        let steps = self.steps;
+        let time = self.time;
+        let wait = self.wait;
         let fan_outs = (0..steps.div_ceil(STEPS_PER_QUEUE)).map(|number| {
             let width = STEPS_PER_QUEUE.min(steps - number * STEPS_PER_QUEUE);
             json!({ "id": format!("s{number}"), "for_each": width, "queue": format!("idle-{number}") })
         });
         put_workflow(&attacker, "idle", fan_outs.collect()).await?;
         start_workflow(&attacker, "idle", 1).await?;
-        let (start_time, mut created_ms) = (Instant::now(), None);
+        let start_time = Instant::now();
+        let mut created_ms = None;
         let all_jobs_created = Box::pin(async {
             while !waiting_jobs(&attacker).await.is_ok_and(|jobs| jobs >= u64::from(steps)) {
                 sleep(POLL_INTERVAL).await;
@@ -242,7 +249,8 @@ async fn offer(victim: &Bench, rate: u32, end: impl Future<Output = ()>) -> Regi
     };
     let mut responses =
         pin!(ticks.take_until(end).enumerate().map(register).buffer_unordered(usize::MAX));
-    let (start_time, mut registrations) = (Instant::now(), RegistrationStats::new());
+    let start_time = Instant::now();
+    let mut registrations = RegistrationStats::new();
     while let Some((response, latency)) = responses.next().await {
         registrations.sent += 1;
         registrations.record([response], latency, micros(start_time.elapsed()));

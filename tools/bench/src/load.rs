@@ -133,8 +133,9 @@ pub(super) struct RegistrationStats {
 impl RegistrationStats {
     pub fn new() -> Self {
         let latency_us = histogram();
-        let (acknowledged, acknowledged_at_us, failures) =
-            (Vec::new(), Vec::new(), BTreeMap::new());
+        let acknowledged = Vec::new();
+        let acknowledged_at_us = Vec::new();
+        let failures = BTreeMap::new();
         Self {
             sent: 0,
             acknowledged,
@@ -154,7 +155,8 @@ impl RegistrationStats {
         latency: Duration,
         acknowledged_at_us: u64,
     ) -> u64 {
-        let (before, now_ms) = (self.acknowledged.len(), now_ms());
+        let before = self.acknowledged.len();
+        let now_ms = now_ms();
         for task_result in results {
             match task_result {
                 Ok(Registered { task_id, due_ms, .. }) => {
@@ -210,8 +212,10 @@ pub(super) async fn register(
     let next = Arc::new(AtomicU64::new(0));
     let mut connections = JoinSet::new();
     for client in clients {
-        let (client, next, spec, progress) =
-            (client.clone(), next.clone(), spec.clone(), progress.clone());
+        let client = client.clone();
+        let next = next.clone();
+        let spec = spec.clone();
+        let progress = progress.clone();
         connections.spawn(async move {
             let batch = spec.batch;
             let mut result = RegistrationStats::new();
@@ -329,8 +333,10 @@ pub(super) async fn cancel(
     let next = Arc::new(AtomicU64::new(0));
     let mut connections = JoinSet::new();
     for client in clients {
-        let (client, next, tasks, progress) =
-            (client.clone(), next.clone(), tasks.clone(), progress.clone());
+        let client = client.clone();
+        let next = next.clone();
+        let tasks = tasks.clone();
+        let progress = progress.clone();
         connections.spawn(async move {
             let mut result = CancellationStats::default();
             let batches = std::iter::from_fn(|| {

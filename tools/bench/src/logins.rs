@@ -76,7 +76,9 @@ pub(super) async fn run(args: LoginsBench, global: &Global) -> Result<Report, To
     let node = cluster.addresses()[0].parse().expect("a local node has a valid address");
     let attempts = Arc::new(LoginAttempts::new());
     let mut attack_time = Duration::ZERO;
-    let (mut baseline, mut under_attack, mut total) = (Vec::new(), Vec::new(), RequestStats::new());
+    let mut baseline = Vec::new();
+    let mut under_attack = Vec::new();
+    let mut total = RequestStats::new();
     let mut measure = async || {
         let mut stats = RequestStats::new();
         for time in [WARM_UP, time / ROUNDS] {
@@ -143,7 +145,8 @@ pub(super) async fn run(args: LoginsBench, global: &Global) -> Result<Report, To
         rounds.iter().for_each(|round| total.add(round));
         total
     };
-    let (baseline, under_attack) = (sum(&baseline), sum(&under_attack));
+    let baseline = sum(&baseline);
+    let under_attack = sum(&under_attack);
     let latency_us = Percentiles::from_histogram(&under_attack.accepted_us);
     let extra = Map::from_iter([
         ("baseline_us".to_owned(), json!(Percentiles::from_histogram(&baseline.accepted_us))),
@@ -294,7 +297,8 @@ mod tests {
     fn request_stats(accepted_us: u64, accepted: u64, rejected: u64) -> RequestStats {
         let mut stats = RequestStats::new();
         stats.accepted_us.record_n(accepted_us, accepted).unwrap();
-        (stats.accepted, stats.rejected) = (accepted, rejected);
+        stats.accepted = accepted;
+        stats.rejected = rejected;
         stats
     }
 

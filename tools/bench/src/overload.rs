@@ -159,10 +159,8 @@ impl RequestStats {
 
     /// Formats the results as a row of the report.
     fn to_json(&self, kind: RequestKind, elapsed: Duration) -> Value {
-        let (accepted, rejected) = (
-            Percentiles::from_histogram(&self.accepted_us),
-            Percentiles::from_histogram(&self.rejected_us),
-        );
+        let accepted = Percentiles::from_histogram(&self.accepted_us);
+        let rejected = Percentiles::from_histogram(&self.rejected_us);
         json!({
             "kind": kind.name(),
             "offered": self.offered(),
@@ -457,7 +455,8 @@ impl LoadGenerator {
                 (RequestKind::Cancel, DEFAULT_IN_FLIGHT),
             ] {
                 for _ in 0..if self.kinds.contains(&kind) { initial * multiplier } else { 0 } {
-                    let (generator, stop) = (self.clone(), stop.clone());
+                    let generator = self.clone();
+                    let stop = stop.clone();
                     workers.spawn(async move { generator.run_closed_loop(kind, &stop).await });
                     in_flight += 1;
                 }
@@ -512,7 +511,8 @@ impl LoadGenerator {
         let permits = Arc::new(Semaphore::new(inflight_max as usize));
         let mut pacers = JoinSet::new();
         for (&kind, &per_second) in per_second {
-            let (generator, permits) = (self.clone(), permits.clone());
+            let generator = self.clone();
+            let permits = permits.clone();
             pacers.spawn(async move { generator.pace(kind, per_second, time, permits).await });
         }
         let mut late_us = histogram();

@@ -64,7 +64,8 @@ impl Shared {
     async fn tick(self: Arc<Self>, arrivals: Arc<Arrivals>) {
         let mut seconds = tokio::time::interval(PERIOD);
         seconds.tick().await;
-        let (mut done_before, mut delivered_before) = (0, 0);
+        let mut done_before = 0;
+        let mut delivered_before = 0;
         loop {
             seconds.tick().await;
             let done = self.done.load(Ordering::Relaxed);
@@ -83,7 +84,8 @@ impl Shared {
                     delivered - delivered_before
                 )
             });
-            (done_before, delivered_before) = (done, delivered);
+            done_before = done;
+            delivered_before = delivered;
         }
     }
 }

@@ -247,8 +247,8 @@ impl Report {
 /// Formats a series of rates, followed by the ratio of the last to the first.
 fn format_rates(name: &str, values: &[Value]) -> String {
     let rates: Vec<String> = values.iter().map(Value::to_string).collect();
-    let (first, last) =
-        (values[0].as_f64().unwrap_or(0.0), values[values.len() - 1].as_f64().unwrap_or(0.0));
+    let first = values[0].as_f64().unwrap_or(0.0);
+    let last = values[values.len() - 1].as_f64().unwrap_or(0.0);
     let ratio = rounded(last / first, 2);
     format!("{name}: per second {}  (the last is {ratio} of the first)", rates.join(" "))
 }

@@ -32,7 +32,8 @@ impl StepTracker {
         for (stage, width) in widths.iter().enumerate() {
             stage_starts.push(stage_starts[stage] + width);
         }
-        let (seen, first_missing) = (vec![false; runs * stage_starts[widths.len()]], vec![0; runs]);
+        let seen = vec![false; runs * stage_starts[widths.len()]];
+        let first_missing = vec![0; runs];
         Self {
             stage_starts,
             seen,
@@ -58,8 +59,8 @@ impl StepTracker {
             return false;
         };
         let per_run = self.per_run();
-        let (seen, first_missing) =
-            (&mut self.seen[run * per_run..][..per_run], &mut self.first_missing[run]);
+        let seen = &mut self.seen[run * per_run..][..per_run];
+        let first_missing = &mut self.first_missing[run];
         if std::mem::replace(&mut seen[start + index], true) {
             self.duplicates += 1;
             return false;
@@ -83,7 +84,8 @@ impl StepTracker {
     fn locate(&self, payload: &[u8]) -> Option<(usize, usize, usize)> {
         let (run, stage, index, _): (usize, usize, usize, &str) =
             serde_json::from_slice(payload).ok()?;
-        let (start, end) = (*self.stage_starts.get(stage)?, *self.stage_starts.get(stage + 1)?);
+        let start = *self.stage_starts.get(stage)?;
+        let end = *self.stage_starts.get(stage + 1)?;
         (run < self.first_missing.len() && index < end - start).then_some((run, start, index))
     }
 }

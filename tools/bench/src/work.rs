@@ -60,8 +60,8 @@ pub(super) async fn run(args: WorkBench, global: &Global) -> Result<Report, Tool
     };
     // The queues are not deleted afterwards, so fixed names keep them from accumulating over test
     // runs. The names include the partition count, because a queue's partition count cannot change.
-    let (active_queue, paused_queue) =
-        (format!("boomerang-bench-{partitions}"), format!("boomerang-bench-{partitions}-paused"));
+    let active_queue = format!("boomerang-bench-{partitions}");
+    let paused_queue = format!("boomerang-bench-{partitions}-paused");
     producer.prepare(&active_queue, partitions, false, pending).await?;
     producer.prepare(&paused_queue, partitions, true, paused).await?;
     producer.progress.phase("connecting workers", 0);
@@ -85,7 +85,8 @@ pub(super) async fn run(args: WorkBench, global: &Global) -> Result<Report, Tool
     let start_us = now_us();
     let mut worker_tasks = JoinSet::new();
     for (number, client) in clients.iter().enumerate() {
-        let (queues, worker_id) = (vec![active_queue.clone()], format!("bench-{number}"));
+        let queues = vec![active_queue.clone()];
+        let worker_id = format!("bench-{number}");
         let poll = proto::PollQueuesRequest {
             queues,
             worker_id,
@@ -186,7 +187,8 @@ impl Producer {
     /// Submits `jobs` jobs, stopping at the first failure.
     async fn submit(&self, queue: &str, jobs: u64, due_times: DueTimes) -> RegistrationStats {
         self.progress.phase("submitting", jobs);
-        let (started_at, mut total) = (Instant::now(), RegistrationStats::new());
+        let started_at = Instant::now();
+        let mut total = RegistrationStats::new();
         let mut batches = futures::stream::iter((0..jobs).step_by(self.batch))
             .map(|first| {
                 self.submit_batch(queue, first..jobs.min(first + self.batch as u64), due_times)
@@ -208,7 +210,8 @@ impl Producer {
         numbers: Range<u64>,
         due_times: DueTimes,
     ) -> RegistrationStats {
-        let (started_at, mut result) = (Instant::now(), RegistrationStats::new());
+        let started_at = Instant::now();
+        let mut result = RegistrationStats::new();
         let mut numbers: Vec<u64> = numbers.collect();
         loop {
             let jobs = numbers.iter().map(|number| self.job(*number, due_times)).collect();
@@ -221,7 +224,8 @@ impl Producer {
                 Ok(response) => response.jobs.iter().map(submitted).collect::<Vec<_>>(),
                 Err(error) => vec![Err(error); numbers.len()],
             };
-            let (elapsed, mut rejection) = (started_at.elapsed(), None);
+            let elapsed = started_at.elapsed();
+            let mut rejection = None;
             for (number, response) in std::mem::take(&mut numbers).into_iter().zip(responses) {
                 match response {
                     Err(error)
@@ -271,7 +275,8 @@ impl WorkerPool {
     /// Runs one worker until the future is dropped. Like `boomerang-worker`, it polls again while
     /// its completions are in flight.
     async fn run_worker(self: Arc<Self>, client: Client, poll: proto::PollQueuesRequest) {
-        let (mut leases, mut arrived_us) = (Vec::new(), 0);
+        let mut leases = Vec::new();
+        let mut arrived_us = 0;
         loop {
             let completions =
                 join_all(leases.drain(..).map(|lease| self.complete(&client, lease, arrived_us)));
@@ -288,7 +293,8 @@ impl WorkerPool {
     }
 
     async fn complete(&self, client: &Client, lease: proto::Lease, arrived_us: u64) {
-        let (job_id, token) = (lease.job.map(|job| job.job_id).unwrap_or_default(), lease.token);
+        let job_id = lease.job.map(|job| job.job_id).unwrap_or_default();
+        let token = lease.token;
         let (Ok(task_id), Ok(fence)) = (job_id.parse(), token.parse()) else {
             self.record_failure(&ClientError::Protocol(
                 "lease has no valid job ID or lease token".into(),

@@ -114,7 +114,8 @@ impl PhaseRunner {
         }
         let steps = Arc::new(Mutex::new(StepTracker::new(runs, widths)));
         let permits = Arc::new(Semaphore::new(self.inflight_max()));
-        let (receiver_steps, receiver_permits) = (steps.clone(), permits.clone());
+        let receiver_steps = steps.clone();
+        let receiver_permits = permits.clone();
         let on_delivery = move |received: &Received| {
             if receiver_steps.lock().record(&received.payload) {
                 receiver_permits.add_permits(1);
@@ -122,8 +123,8 @@ impl PhaseRunner {
             Reply::Accept.into()
         };
         let (receiver, callback) = listen(&self.load, Protocol::Http, on_delivery).await?;
-        let (client, name) =
-            (&self.clients[0], format!("boomerang-bench-{:08x}", rand::random::<u32>()));
+        let client = &self.clients[0];
+        let name = format!("boomerang-bench-{:08x}", rand::random::<u32>());
         let text = definition(widths, callback.endpoint.as_str(), self.load.payload).to_string();
         client
             .call(proto::PutWorkflowRequest { name: name.clone(), text, ..Default::default() })
@@ -132,8 +133,8 @@ impl PhaseRunner {
         let before = self.nodes.read_counters().await?;
         let start_time = Instant::now();
         let run_ids = self.start(&name, runs, &permits, totals).await;
-        let (expected, all_started_at) =
-            ((run_ids.len() * steps.lock().per_run()) as u64, Instant::now());
+        let expected = (run_ids.len() * steps.lock().per_run()) as u64;
+        let all_started_at = Instant::now();
         let keep_waiting = || {
             let steps = steps.lock();
             steps.fired < expected && steps.last_arrival.max(all_started_at).elapsed() < self.wait
@@ -269,7 +270,8 @@ pub(super) async fn start_with_retries(
     client: &Client,
     request: proto::CreateRunRequest,
 ) -> Result<String, ClientError> {
-    let (start_time, mut backoff) = (Instant::now(), BACKOFF_MIN);
+    let start_time = Instant::now();
+    let mut backoff = BACKOFF_MIN;
     loop {
         match client.call(request.clone()).await {
             Err(error)

@@ -60,8 +60,9 @@ impl Chart {
         ));
         let mut x = LEFT + title.chars().count() as f64 * 7.6 + 24.0;
         for (name, class) in legend {
-            let (at, top, text) =
-                (format_coord(x), format_coord(self.y - 19.0), format_coord(x + 15.0));
+            let at = format_coord(x);
+            let top = format_coord(self.y - 19.0);
+            let text = format_coord(x + 15.0);
             self.append(format_args!(
                 r#"<rect class="{class}" x="{at}" y="{top}" width="10" height="10" rx="2"/>"#
             ));
@@ -75,7 +76,8 @@ impl Chart {
 
     /// Draws a label in the left margin.
     pub fn label(&mut self, y: f64, text: &str) {
-        let (x, y) = (format_coord(LEFT - 8.0), format_coord(y));
+        let x = format_coord(LEFT - 8.0);
+        let y = format_coord(y);
         self.append(format_args!(
             r#"<text class="small end" x="{x}" y="{y}">{}</text>"#,
             escaped(text)
@@ -93,7 +95,8 @@ impl Chart {
             ));
             self.label(y + 3.5, label);
         }
-        let (x, y) = (format_coord(26.0), format_coord(self.y + PANEL / 2.0));
+        let x = format_coord(26.0);
+        let y = format_coord(self.y + PANEL / 2.0);
         self.append(format_args!(
             r#"<text class="small middle" transform="translate({x} {y}) rotate(-90)">{}</text>"#,
             escaped(unit)
@@ -135,10 +138,8 @@ impl Chart {
         for (step, fraction) in fractions.iter().enumerate() {
             if let Some(fraction) = fraction {
                 let command = if pen_down { 'L' } else { 'M' };
-                let (x, y) = (
-                    format_coord(self.x_of_step(step)),
-                    format_coord(self.y + PANEL * (1.0 - fraction)),
-                );
+                let x = format_coord(self.x_of_step(step));
+                let y = format_coord(self.y + PANEL * (1.0 - fraction));
                 write!(path, "{command}{x} {y}").expect("writing to a String cannot fail");
             }
             // An isolated point needs a nonzero length to be visible.
@@ -195,8 +196,9 @@ impl Chart {
         let step_us = tick_step(self.end_us);
         for at_us in (0..=self.end_us).step_by(usize::try_from(step_us).expect("a day fits")) {
             let x = format_coord(self.x(at_us));
-            let (high, low, label) =
-                (format_coord(top), format_coord(bottom + 5.0), format_coord(bottom + 18.0));
+            let high = format_coord(top);
+            let low = format_coord(bottom + 5.0);
+            let label = format_coord(bottom + 18.0);
             self.append(format_args!(
                 r#"<line class="grid" x1="{x}" x2="{x}" y1="{high}" y2="{low}"/>"#
             ));
@@ -209,7 +211,8 @@ impl Chart {
 
     /// Adds the time axis and returns the SVG. `healed_us` marks the end of fault injection.
     pub fn finish(mut self, healed_us: Option<u64>) -> String {
-        let (top, bottom) = (TITLE_HEIGHT, self.y - GAP);
+        let top = TITLE_HEIGHT;
+        let bottom = self.y - GAP;
         // Draw the grid behind the panels.
         let panels = std::mem::take(&mut self.body);
         self.ticks(top, bottom);
@@ -229,8 +232,8 @@ impl Chart {
                 r#"<text class="small healed-text {class}" x="{text}" y="12">healed</text>"#
             ));
         }
-        let (middle, low) =
-            (format_coord((LEFT + WIDTH - RIGHT) / 2.0), format_coord(bottom + 36.0));
+        let middle = format_coord((LEFT + WIDTH - RIGHT) / 2.0);
+        let low = format_coord(bottom + 36.0);
         let caption = format!(
             "time since the start of the test run (min:s); one step is {}",
             format_duration(self.step_us)

@@ -51,7 +51,8 @@ impl Etcd {
         initial_cluster: &str,
         command: &mut Command,
     ) -> io::Result<Process> {
-        let (client, peer) = (self.url(), format!("http://{}", self.peer));
+        let client = self.url();
+        let peer = format!("http://{}", self.peer);
         command
             .args(["--name", name, "--logger", "zap", "--log-level", "warn", "--data-dir"])
             .arg(&self.data);

@@ -158,7 +158,8 @@ impl Process {
     /// Waits for the first line of stdout, or for the systemd notification if the process was
     /// started with [`Process::start_notifying`].
     pub async fn first_line(&self, max_wait: Duration) -> Result<String, NotReady> {
-        let (mut line, mut exit) = (self.ready_line.clone(), self.exit.clone());
+        let mut line = self.ready_line.clone();
+        let mut exit = self.exit.clone();
         let result = async {
             if let Ok(line) = line.wait_for(Option::is_some).await {
                 return Ok(line.clone().expect("wait_for checked is_some"));

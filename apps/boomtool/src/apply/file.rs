@@ -81,7 +81,9 @@ fn parse(text: &str, directory: &Path) -> Result<Manifest, Vec<String>> {
     let Value::Object(document) = parse_yaml(text).map_err(|error| vec![error])? else {
         return Err(vec![format!("the file must be a map; its sections are {SECTIONS}")]);
     };
-    let (mut resources, mut sections, mut errors) = (BTreeMap::new(), BTreeSet::new(), Vec::new());
+    let mut resources = BTreeMap::new();
+    let mut sections = BTreeSet::new();
+    let mut errors = Vec::new();
     for (section, entries) in document {
         let Some(kind) = Kind::ALL.into_iter().find(|kind| format!("{kind}s") == section) else {
             errors.push(format!("{section}: unknown section; the sections are {SECTIONS}"));
@@ -95,7 +97,8 @@ fn parse(text: &str, directory: &Path) -> Result<Manifest, Vec<String>> {
         for (name, body) in entries {
             match request(kind, &name, body, directory) {
                 Ok(request) => {
-                    let (id, references) = (Id { kind, name }, references(&request));
+                    let id = Id { kind, name };
+                    let references = references(&request);
                     resources.insert(id.clone(), Resource { id, request, references });
                 }
                 Err(error) => errors.push(format!("{kind} {name}: {error}")),
@@ -115,7 +118,8 @@ fn request(kind: Kind, name: &str, body: Value, directory: &Path) -> Result<Requ
         Value::Null => Map::new(),
         _ => return Err("must be a map".into()),
     };
-    let (name, invalid) = (name.to_owned(), |error: Invalid| error.to_string());
+    let name = name.to_owned();
+    let invalid = |error: Invalid| error.to_string();
     Ok(match kind {
         Kind::Destination => {
             expand_secrets(&mut body)?;
@@ -296,7 +300,8 @@ fn destination_id(endpoint: &str) -> Id {
 
 /// Sorts by kind and name, except that each resource follows the ones that it refers to.
 fn in_dependency_order(mut unvisited: BTreeMap<Id, Resource>) -> Vec<Resource> {
-    let (mut ordered, mut stack) = (Vec::new(), Vec::<Resource>::new());
+    let mut ordered = Vec::new();
+    let mut stack = Vec::<Resource>::new();
     while let Some(resource) = stack.pop().or_else(|| unvisited.pop_first().map(|(_, first)| first))
     {
         let dependency = resource.references.iter().find_map(|id| unvisited.remove(id));

@@ -122,7 +122,8 @@ pub(super) async fn run(args: ApplyArgs, context: &Context) -> Result<(), ToolEr
         steps.iter().chain(&pruned).try_for_each(|step| step.print(&context.output))?;
         note("dry run: nothing was changed");
     } else {
-        let (mut changed, output) = (BTreeSet::new(), &context.output);
+        let mut changed = BTreeSet::new();
+        let output = &context.output;
         // A closed pipe exits with 0, so it must not leave the file partly applied.
         let mut printed = Ok(());
         for (resource, step) in manifest.resources.iter().zip(steps) {
@@ -156,7 +157,9 @@ fn invalid_file(errors: &[String]) -> Invalid {
 
 /// Plans a step for each resource. Fails with a list of all resources that the server rejects.
 async fn check_all(client: &Client, resources: &[Resource]) -> Result<Vec<Step>, ToolError> {
-    let (mut steps, mut pending, mut errors) = (Vec::new(), BTreeSet::new(), Vec::new());
+    let mut steps = Vec::new();
+    let mut pending = BTreeSet::new();
+    let mut errors = Vec::new();
     let bar = progress("checking", Some(resources.len() as u64));
     for resource in resources {
         let compared = Box::pin(plan::compare(client, resource, &pending)).await;

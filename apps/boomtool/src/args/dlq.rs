@@ -76,8 +76,8 @@ pub struct DlqSelection {
 impl DlqSelection {
     /// Converts to the client library's type. Fails if filters are combined with IDs.
     pub fn selection(&self) -> Result<DeadLetterSelection, Invalid> {
-        let (filter, bulk) =
-            (self.filter.filter(), BulkArgs { all: self.all, ..Default::default() });
+        let filter = self.filter.filter();
+        let bulk = BulkArgs { all: self.all, ..Default::default() };
         match bulk.selects_by_filter(!self.ids.is_empty(), filter != DeadLetterFilter::default())? {
             true => Ok(DeadLetterSelection::Filter(filter)),
             false => Ok(DeadLetterSelection::Ids(self.ids.clone())),

@@ -173,7 +173,8 @@ pub struct Create {
 
 impl Create {
     pub fn into_job(self, payload: Bytes, content_type: String) -> Result<proto::NewJob, Invalid> {
-        let (item, on_conflict) = (&self.item, self.item.conflict_rule()?);
+        let item = &self.item;
+        let on_conflict = self.item.conflict_rule()?;
         let (delay_ms, due_ms) = item.time.create_fields();
         Ok(proto::NewJob {
             name: item.name.clone().unwrap_or_default(),

@@ -397,8 +397,9 @@ impl Global {
         let is_explicit = |id: &str| matches.value_source(id) == Some(ValueSource::CommandLine);
         // The credential flags are inherited together or not at all.
         if !is_explicit("client") && !is_explicit("password") && !is_explicit("token") {
-            (self.client, self.password, self.token) =
-                (shell.client.clone(), shell.password.clone(), shell.token.clone());
+            self.client = shell.client.clone();
+            self.password = shell.password.clone();
+            self.token = shell.token.clone();
         } else if !is_explicit("token") {
             self.token = None;
         }
@@ -412,11 +413,14 @@ impl Global {
             self.request_timeout = shell.request_timeout;
         }
         if !is_explicit("tls") && !is_explicit("ca") && !is_explicit("cert") {
-            (self.tls, self.ca) = (shell.tls, shell.ca.clone());
-            (self.cert, self.cert_key) = (shell.cert.clone(), shell.cert_key.clone());
+            self.tls = shell.tls;
+            self.ca = shell.ca.clone();
+            self.cert = shell.cert.clone();
+            self.cert_key = shell.cert_key.clone();
         }
         if self.format() == Format::Table {
-            (self.json, self.output) = (shell.json, shell.output);
+            self.json = shell.json;
+            self.output = shell.output;
         }
     }
 

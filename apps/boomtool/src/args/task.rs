@@ -286,8 +286,8 @@ impl TaskSpec {
             }
         };
         let (missed, missed_max) = self.repeat.missed_fields()?;
-        let (count, until_ms) =
-            (self.repeat.count.unwrap_or(0), self.until.map_or(0, |until_ms| until_ms.max(1)));
+        let count = self.repeat.count.unwrap_or(0);
+        let until_ms = self.until.map_or(0, |until_ms| until_ms.max(1));
         let options = proto::Recurrence { missed, missed_max, overlap, count, until_ms };
         let recurrence = recurrence_from(millis(every), Some(&options))?;
         if let Some(recurrence) = &recurrence {

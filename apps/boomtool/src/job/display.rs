@@ -45,8 +45,8 @@ pub fn job_row(job: &Job) -> Vec<String> {
 
 /// Formats a job's non-empty fields, one per line.
 pub fn job_text(job: &Job) -> String {
-    let (input, headers) =
-        (job.input.clone().unwrap_or_default(), job.headers.clone().unwrap_or_default());
+    let input = job.input.clone().unwrap_or_default();
+    let headers = job.headers.clone().unwrap_or_default();
     let bytes_text = |bytes: &[u8]| {
         if bytes.is_empty() { String::new() } else { payload_text(bytes, usize::MAX) }
     };

@@ -22,7 +22,8 @@ use boomerang_wire::responses::ResponseStatus;
 use display::{ATTEMPT_TITLES, JOB_TITLES, attempt_row, attempt_state, job_row, job_text};
 
 pub(super) async fn run(command: JobCommand, context: &Context) -> Result<(), ToolError> {
-    let (client, output) = (context.connect().await?, &context.output);
+    let client = context.connect().await?;
+    let output = &context.output;
     match command {
         JobCommand::Create(args) => Box::pin(create(&client, *args, context)).await?,
         JobCommand::Get(job) => {
@@ -73,7 +74,9 @@ pub(super) async fn run(command: JobCommand, context: &Context) -> Result<(), To
 }
 
 async fn create(client: &Client, args: Create, context: &Context) -> Result<(), ToolError> {
-    let (queue, follow, output) = (args.input.queue_name(), args.follow, &context.output);
+    let queue = args.input.queue_name();
+    let follow = args.follow;
+    let output = &context.output;
     let (payload, content_type) = payload::read(&args.body, context)?;
     let jobs = vec![args.into_job(payload, content_type)?];
     let mut response = client.call(proto::CreateJobsRequest { queue, jobs }).await?;

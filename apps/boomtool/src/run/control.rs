@@ -28,7 +28,8 @@ pub(super) async fn change(
     change: Change,
     context: &Context,
 ) -> Result<(), ToolError> {
-    let (filter, action) = (filter.request(), change.action);
+    let filter = filter.request();
+    let action = change.action;
     // With IDs, `--workflow` is not a filter. It names the workflow that keys belong to.
     let mut no_filter = proto::ListRunsRequest::default();
     if !ids.is_empty() {
@@ -90,7 +91,8 @@ pub(super) async fn decide(
     approved: bool,
     context: &Context,
 ) -> Result<(), ToolError> {
-    let (run_id, comment) = (run.reference()?, comment.unwrap_or_default());
+    let run_id = run.reference()?;
+    let comment = comment.unwrap_or_default();
     client.call(proto::ApproveStepRequest { run_id, step, approved, comment }).await?;
     let result = if approved { "approved" } else { "rejected" };
     ItemResult::done(result).print(&run.id.to_string(), context)

@@ -13,8 +13,8 @@ pub fn run_state(run: &Run) -> String {
 }
 
 pub fn run_row(run: &Run) -> Vec<String> {
-    let (workflow, elapsed) =
-        (format!("{}@{}", run.workflow, run.version), elapsed_text(run.started_ms, run.ended_ms));
+    let workflow = format!("{}@{}", run.workflow, run.version);
+    let elapsed = elapsed_text(run.started_ms, run.ended_ms);
     vec![
         run.run_id.clone(),
         workflow,
@@ -39,7 +39,8 @@ pub fn run_text(run: &Run) -> String {
             .into_iter()
             .zip(run_row(run))
             .collect();
-    let (labels, created) = (labels_text(&run.labels), due_text(run.created_ms));
+    let labels = labels_text(&run.labels);
+    let created = due_text(run.created_ms);
     let optional_rows = [
         ("created", &created),
         ("key", &run.key),
@@ -66,8 +67,8 @@ pub fn step_state(step: &Step) -> String {
 pub fn step_row(step: &Step) -> Vec<String> {
     let output =
         non_empty(&step.output).map(|output| format!("  output {output}")).unwrap_or_default();
-    let (elapsed, reason) =
-        (elapsed_text(step.started_ms, step.ended_ms), or_dash(&step.reason) + &output);
+    let elapsed = elapsed_text(step.started_ms, step.ended_ms);
+    let reason = or_dash(&step.reason) + &output;
     vec![
         step.id.clone(),
         step.kind.clone(),

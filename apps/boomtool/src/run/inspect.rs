@@ -79,7 +79,8 @@ async fn poll_until_ended(
     interval: Duration,
     output: &Output,
 ) -> Result<Run, ToolError> {
-    let (mut view, mut wait_ms) = (LiveView::new(output, &STEP_TITLES), 0);
+    let mut view = LiveView::new(output, &STEP_TITLES);
+    let mut wait_ms = 0;
     let mut id = id.to_owned();
     loop {
         let next_poll = tokio::time::Instant::now() + Duration::from_millis(wait_ms);

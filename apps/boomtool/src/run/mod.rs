@@ -22,7 +22,8 @@ use boomerang_wire::proto::{self, bulk_change::Action};
 use control::Change;
 
 pub(super) async fn run(command: RunCommand, context: &Context) -> Result<(), ToolError> {
-    let (client, output) = (context.connect().await?, &context.output);
+    let client = context.connect().await?;
+    let output = &context.output;
     match command {
         RunCommand::Create(args) => Box::pin(create(&client, *args, context)).await?,
         RunCommand::Get { run, watch: Some(interval), .. } => {
@@ -40,7 +41,8 @@ pub(super) async fn run(command: RunCommand, context: &Context) -> Result<(), To
             graph::print_run(steps, format, output)?
         }
         RunCommand::Update { run, time } => {
-            let (run_id, (delay_ms, due_ms)) = (run.reference()?, time.update_fields()?);
+            let run_id = run.reference()?;
+            let (delay_ms, due_ms) = time.update_fields()?;
             let request = proto::UpdateRunRequest { run_id, delay_ms, due_ms };
             let due_ms = client.call(request).await?.due_ms;
             ItemResult::rescheduled(due_ms).print(&run.id.to_string(), context)?

@@ -11,7 +11,8 @@ use boomerang_wire::proto::{self, DateList};
 const TITLES: [&str; 4] = ["LIST", "DATES", "LAST", "NOTE"];
 
 pub(super) async fn run(command: DatesCommand, context: &Context) -> Result<(), ToolError> {
-    let (client, output) = (context.connect().await?, &context.output);
+    let client = context.connect().await?;
+    let output = &context.output;
     match command {
         DatesCommand::Put { name, mut dates, file, note } => {
             if let Some(path) = file {

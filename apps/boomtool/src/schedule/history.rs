@@ -17,7 +17,8 @@ const PAGE_SIZE: usize = 1_000;
 
 pub(super) async fn run(name: String, limit: usize, context: &Context) -> Result<(), ToolError> {
     let client = context.connect().await?;
-    let (mut records, mut next_token) = (Vec::new(), Some(String::new()));
+    let mut records = Vec::new();
+    let mut next_token = Some(String::new());
     while let Some(token) = next_token {
         if records.len() >= limit {
             note("there may be older records: --limit N shows more");

@@ -96,14 +96,15 @@ fn request(args: Create, context: &Context) -> Result<proto::Task, ToolError> {
     let (callback, retry) =
         match (has_callback, job_input != JobInputArgs::default(), args.workflow) {
             (true, false, None) => {
-                let (settings, (bytes, content_type)) =
-                    (policy.settings()?, payload::read(&body, context)?);
+                let settings = policy.settings()?;
+                let (bytes, content_type) = payload::read(&body, context)?;
                 task.payload = bytes;
                 task.headers = headers(content_type);
                 (settings.callback, settings.retry)
             }
             (false, true, None) => {
-                let (timeout_ms, retry) = (policy.timeout.map_or(0, millis), policy.retry.retry()?);
+                let timeout_ms = policy.timeout.map_or(0, millis);
+                let retry = policy.retry.retry()?;
                 // Rejects the flags that apply only to callbacks.
                 PolicyArgs { timeout: None, ..policy }.callback()?;
                 let queue = Callback::new(Protocol::Queue, &job_input.queue_name())?;

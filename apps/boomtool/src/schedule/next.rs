@@ -14,7 +14,8 @@ use boomerang_wire::proto::{PreviewScheduleRequest, PreviewedTime, previewed_tim
 
 pub(super) async fn run(args: Next, context: &Context) -> Result<(), ToolError> {
     let Next { schedule, name, from, count, viewer_zone, timing } = args;
-    let (name, viewer_zone) = (name.unwrap_or_default(), viewer_zone.unwrap_or_else(local_zone));
+    let name = name.unwrap_or_default();
+    let viewer_zone = viewer_zone.unwrap_or_else(local_zone);
     let request = PreviewScheduleRequest {
         name,
         from_ms: from.unwrap_or(0),
@@ -32,8 +33,8 @@ pub(super) async fn run(args: Next, context: &Context) -> Result<(), ToolError> 
         let message = timing.timetable()?;
         let timetable = timetable_from(&message)?;
         if timetable.except_dates.is_empty() && timetable.except_schedules.is_empty() {
-            let (zone, from_ms) =
-                (Zone::bundled(timetable.zone_name())?, from.unwrap_or_else(now_ms));
+            let zone = Zone::bundled(timetable.zone_name())?;
+            let from_ms = from.unwrap_or_else(now_ms);
             let compiled = timetable.compile(&timetable::Context::new(
                 zone,
                 seed(&request.name, context),

@@ -28,7 +28,8 @@ pub(super) async fn run(command: WorkflowCommand, context: &Context) -> Result<(
             &format!("all versions of workflow '{name}' will be permanently deleted"),
         )?;
     }
-    let (client, output) = (context.connect().await?, &context.output);
+    let client = context.connect().await?;
+    let output = &context.output;
     match command {
         WorkflowCommand::Apply(args) => apply(&client, args, context).await?,
         WorkflowCommand::List => {

@@ -120,7 +120,8 @@ pub async fn run(flags: Flags) -> Result<()> {
     if !(1..=60_000).contains(&flags.settings.poll_interval.0) {
         return Err(Error::Invalid("--poll-interval: must be from 1ms to 1m".into()));
     }
-    let (metrics, stop) = (Metrics::default(), CancellationToken::new());
+    let metrics = Metrics::default();
+    let stop = CancellationToken::new();
     let service = Arc::new(Service::start(flags.service, metrics.registry()).await?);
     let mut relay = Relay {
         service: &service,
@@ -168,7 +169,9 @@ struct Relay<'a> {
 impl Relay<'_> {
     /// Returns `Ok` once `stop` is cancelled and all rounds are settled.
     async fn run(&mut self, client: &Client) -> Result<()> {
-        let (mut next_full_scan, mut since, mut more) = (Instant::now(), None, false);
+        let mut next_full_scan = Instant::now();
+        let mut since = None;
+        let mut more = false;
         loop {
             self.settle(client).await?;
             let may_claim = self.is_cluster_usable && !self.stop.is_cancelled();
@@ -213,7 +216,8 @@ impl Relay<'_> {
         let scanned = outbox::claim(client, scan).await?;
         if let Some(claim) = scanned.claim {
             let rows = outbox::read(client, claim, self.settings.frame_max).await?;
-            let (service, settings) = (self.service.clone(), self.settings);
+            let service = self.service.clone();
+            let settings = self.settings;
             self.rounds.spawn(async move {
                 (claim, Round::new(&service.api, settings, started).send(rows).await)
             });
@@ -224,7 +228,8 @@ impl Relay<'_> {
     async fn settle(&mut self, client: &Client) -> Result<()> {
         let Some((claim, report)) = &self.unsettled else { return Ok(()) };
         outbox::settle(client, *claim, &report.outcomes).await?;
-        let (mut postponed, mut first_reason) = (0, None);
+        let mut postponed = 0;
+        let mut first_reason = None;
         for row in &report.outcomes {
             match &row.outcome {
                 Outcome::Done => drop(self.metrics.relayed.inc()),

@@ -73,7 +73,8 @@ impl Engine {
             .stdin(Stdio::null())
             .stdout(writer.into_blocking_fd()?)
             .spawn()?;
-        let (pid, mut output) = (Pid::from_child(&child), Vec::new());
+        let pid = Pid::from_child(&child);
+        let mut output = Vec::new();
         let exit = async {
             let _ = reader.read_to_end(&mut output).await;
             shim::wait(pid).await

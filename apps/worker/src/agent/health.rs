@@ -37,7 +37,8 @@ pub(super) fn start(
     let validity = VALIDITY_MIN.max(3 * heartbeat_interval);
     tokio::spawn(async move {
         while heartbeats.changed().await.is_ok() {
-            let (path, healthy_until) = (path.clone(), SystemTime::now() + validity);
+            let path = path.clone();
+            let healthy_until = SystemTime::now() + validity;
             // A slow disk must not block the agent's only thread, which also renews job leases.
             let written = tokio::task::spawn_blocking(move || write(&path, healthy_until)).await;
             if let Ok(Err(error)) = written {
@@ -80,7 +81,8 @@ mod tests {
     #[test]
     fn symbolic_link_is_not_followed() {
         let dir = tempfile::tempdir().unwrap();
-        let (path, target) = (dir.path().join("health"), dir.path().join("target"));
+        let path = dir.path().join("health");
+        let target = dir.path().join("target");
         std::os::unix::fs::symlink(&target, &path).unwrap();
         let error = write(&path, SystemTime::now()).unwrap_err().to_string();
         assert!(error.contains("cannot write --health-file") && !target.exists(), "{error}");

@@ -95,8 +95,8 @@ async fn serve() -> Result<ExitCode> {
         health::start(path, settings.heartbeat_interval, worker.heartbeats.subscribe())?;
     }
     let runner = runner::ProcessRunner::new(flags, settings)?;
-    let (mut terminate, mut interrupt) =
-        (signal(SignalKind::terminate())?, signal(SignalKind::interrupt())?);
+    let mut terminate = signal(SignalKind::terminate())?;
+    let mut interrupt = signal(SignalKind::interrupt())?;
     let signals = async {
         for stop in [Worker::stop, Worker::stop_and_release] {
             tokio::select! {

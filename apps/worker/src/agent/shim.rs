@@ -80,7 +80,8 @@ pub(super) async fn main() -> Result<ExitCode> {
     let must_poll_orphans = remove.is_none() && !os::adopt_orphans()?;
     if now() < deadlines.stop {
         let command = run.spawn(Stdio::inherit)?;
-        let (mut grace_end, mut agent_connected) = (None, true);
+        let mut grace_end = None;
+        let mut agent_connected = true;
         loop {
             let has_children = reap(command, &mut report.code);
             let is_running = has_children || (must_poll_orphans && tree::session_is_alive(shim));

@@ -19,7 +19,9 @@ pub(super) fn session_is_alive(shim: Pid) -> bool {
 pub(super) fn signal(shim: Pid, signal: Signal) -> bool {
     let mut unvisited = os::processes();
     unvisited.retain(|process| process.pid != shim);
-    let (mut tree, mut groups, mut any_alive) = (HashSet::from([shim]), HashSet::new(), false);
+    let mut tree = HashSet::from([shim]);
+    let mut groups = HashSet::new();
+    let mut any_alive = false;
     loop {
         let belongs_to_job =
             |process: &mut Process| process.session == shim || tree.contains(&process.parent);

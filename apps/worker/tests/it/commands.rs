@@ -233,7 +233,8 @@ async fn agent_kills_job_if_shim_dies() {
 #[tokio::test]
 #[ignore = "manual: set TEST_CGROUP to an empty, writable cgroup v2"]
 async fn manual_cgroup_kills_orphans_if_shim_dies() {
-    let (fixture, parent) = (Fixture::new().await, std::env::var("TEST_CGROUP").unwrap());
+    let fixture = Fixture::new().await;
+    let parent = std::env::var("TEST_CGROUP").unwrap();
     let _agent = fixture.agent(&["--allow-shell", "--cgroup", &parent]);
     assert_eq!(
         fixture.run(shell("grep boomerang-j1 /proc/self/cgroup")).await.outcome(),

@@ -158,7 +158,8 @@ async fn manual_real_engine_passes_input_output_and_limits() {
     );
     let command = job.input.as_mut().unwrap().command.as_mut().unwrap();
     command.env.insert("A".into(), "b c".into());
-    (command.user, command.working_dir) = ("1234".into(), "/tmp".into());
+    command.user = "1234".into();
+    command.working_dir = "/tmp".into();
     let report = engine.fixture.run(job).await;
     assert_eq!((report.outcome(), report.exit_code), (Outcome::Fail, Some(4)), "{report:?}");
     assert_eq!(

@@ -117,12 +117,14 @@ pub struct Fixture {
 
 impl Fixture {
     pub async fn new() -> Self {
-        let (fake, node) = (FakeNode::start().await, watch::Sender::new(NodeState::default()));
+        let fake = FakeNode::start().await;
+        let node = watch::Sender::new(NodeState::default());
         let fixture =
             Self { node: node.clone(), options: fake.options(), dir: tempfile::tempdir().unwrap() };
         tokio::spawn(async move {
             loop {
-                let (mut peer, node) = (fake.accept().await, node.clone());
+                let mut peer = fake.accept().await;
+                let node = node.clone();
                 tokio::spawn(async move {
                     while let Some(request) = peer.next().await {
                         let mut response = None;

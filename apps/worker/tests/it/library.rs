@@ -62,8 +62,8 @@ async fn pending_report_frees_slot_unless_job_has_concurrency_key() {
     for (concurrency_key, claimed) in [("", &["a", "b"][..]), ("key", &["a"])] {
         let fixture = Fixture::new().await;
         fixture.node.send_modify(|node| node.ignore_reports = true);
-        let (poll_interval, heartbeat_interval) =
-            (Duration::from_millis(10), Duration::from_millis(100));
+        let poll_interval = Duration::from_millis(10);
+        let heartbeat_interval = Duration::from_millis(100);
         let settings =
             Settings { concurrency: 1, poll_interval, heartbeat_interval, ..Default::default() };
         let worker = Worker::new(fixture.options.clone(), settings).unwrap();

@@ -13,10 +13,12 @@ use crate::{Client, ClientError, Code};
 impl Client {
     /// Lists dead letters, oldest first. The filter's `limit` is the default page size.
     pub fn list_dead_letters(&self, filter: DeadLetterFilter) -> Listing<DeadLetter> {
-        let (client, filter) = (self.clone(), Filter::from(filter));
+        let client = self.clone();
+        let filter = Filter::from(filter);
         let message = filter.to_message();
         let listing = Listing::new(filter.cursor.unwrap_or_default(), move |limit, next_token| {
-            let (client, message) = (client.clone(), message.clone());
+            let client = client.clone();
+            let message = message.clone();
             async move {
                 let request =
                     proto::ListDeadLettersRequest { filter: Some(message?), limit, next_token };
@@ -76,7 +78,8 @@ impl Client {
 
     /// Deletes the selected dead letters permanently, and returns their number.
     pub async fn purge_dead_letters(&self, selection: DeadLetterSelection) -> Result<u64> {
-        let (mut request, mut purged) = (purge_request(selection)?, 0);
+        let mut request = purge_request(selection)?;
+        let mut purged = 0;
         loop {
             let page = self.call(request.clone()).await?;
             purged += page.purged;

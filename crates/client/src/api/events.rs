@@ -32,8 +32,8 @@ impl Client {
         let client = self.clone();
         Ok(Listing::new(cursor, move |limit, next_token| {
             let limit = if limit == 0 { request.limit } else { limit };
-            let (client, request) =
-                (client.clone(), ListEventsRequest { limit, next_token, ..request.clone() });
+            let client = client.clone();
+            let request = ListEventsRequest { limit, next_token, ..request.clone() };
             async move {
                 let page = client.call(request).await?;
                 if page.events.is_empty() {

@@ -168,7 +168,8 @@ impl Client {
         let wait = if follow { Duration::MAX } else { Duration::ZERO };
         // The cursor is `CLAIM:OFFSET`.
         Ok(Listing::new(format!("{}:0", claim.unwrap_or(0)), move |_, cursor| {
-            let (client, job_id) = (client.clone(), job_id.clone());
+            let client = client.clone();
+            let job_id = job_id.clone();
             async move {
                 let (claim, offset) =
                     parse_log_cursor(&cursor).expect("the client wrote the cursor");

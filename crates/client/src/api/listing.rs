@@ -55,7 +55,8 @@ impl<T: Send + 'static> Listing<T> {
             }
             let Some(cursor) = self.cursor.clone() else { return Ok(None) };
             let (items, next) = (self.fetch)(page_limit(self.page_size)?, cursor).await?;
-            (self.items, self.cursor) = (items.into_iter(), next);
+            self.items = items.into_iter();
+            self.cursor = next;
         }
     }
 
@@ -92,7 +93,8 @@ impl Client {
     ) -> Listing<T> {
         let client = self.clone();
         Listing::new(String::new(), move |limit, token| {
-            let (client, request) = (client.clone(), request(limit, token));
+            let client = client.clone();
+            let request = request(limit, token);
             async move {
                 let (items, token) = page(client.call(request).await?);
                 Ok((items, page_cursor(token)))

@@ -169,7 +169,8 @@ impl Client {
     /// oversized item gets a batch of its own.
     fn batches<T>(&self, items: Vec<T>, bytes_of: impl Fn(&T) -> usize) -> Vec<Vec<T>> {
         let bytes_max = self.router.options().frame_bytes_max.saturating_sub(BATCH_OVERHEAD_BYTES);
-        let (mut batches, mut batch_bytes) = (Vec::<Vec<T>>::new(), 0);
+        let mut batches = Vec::<Vec<T>>::new();
+        let mut batch_bytes = 0;
         for item in items {
             let bytes = bytes_of(&item);
             let bytes = 1 + prost::length_delimiter_len(bytes) + bytes;
@@ -236,9 +237,11 @@ async fn wait_until_finished<T, F>(
 where
     F: Future<Output = Result<T>>,
 {
-    let (started, mut id) = (Instant::now(), id.to_owned());
+    let started = Instant::now();
+    let mut id = id.to_owned();
     loop {
-        let (sent, remaining) = (Instant::now(), timeout.saturating_sub(started.elapsed()));
+        let sent = Instant::now();
+        let remaining = timeout.saturating_sub(started.elapsed());
         let item = long_poll(remaining, |wait_ms| read(id.clone(), wait_ms)).await?;
         match unfinished_id(&item) {
             Some(unfinished) if started.elapsed() < timeout => id = unfinished,

@@ -8,7 +8,8 @@ use crate::Client;
 impl Client {
     /// Creates a queue, or changes the given settings of an existing one.
     pub async fn put_queue(&self, name: &str, settings: QueueSettings) -> Result<Queue> {
-        let (name, settings) = (name.to_owned(), Some(settings.into_message()?));
+        let name = name.to_owned();
+        let settings = Some(settings.into_message()?);
         let stored =
             self.call(proto::PutQueueRequest { name, settings, ..Default::default() }).await;
         required(stored.map_err(|error| error.strip_path("settings"))?.queue)

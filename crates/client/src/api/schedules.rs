@@ -90,7 +90,8 @@ impl Client {
 
     /// Creates or replaces a list of dates that schedules can exclude.
     pub async fn put_date_list(&self, name: &str, list: NewDateList) -> Result<DateList> {
-        let (name, note) = (name.to_owned(), list.note.unwrap_or_default());
+        let name = name.to_owned();
+        let note = list.note.unwrap_or_default();
         required(self.call(proto::PutDateListRequest { name, dates: list.dates, note }).await?.list)
     }
 

@@ -160,7 +160,8 @@ impl Client {
         from: SystemTime,
         until: SystemTime,
     ) -> Result<u32> {
-        let (from_ms, until_ms) = (Timestamp::from(from).0, Timestamp::from(until).0);
+        let from_ms = Timestamp::from(from).0;
+        let until_ms = Timestamp::from(until).0;
         let request = proto::BackfillTaskRequest { task_id: id.to_owned(), from_ms, until_ms };
         Ok(self.call(request).await?.occurrences)
     }

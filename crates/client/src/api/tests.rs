@@ -118,7 +118,8 @@ async fn wait_for_job_polls_when_long_polls_are_exhausted() {
 async fn listing_continues_after_empty_page_and_error() {
     let page = |ids: &[&str], next_token: &str| -> Message {
         let job = |id: &&str| proto::Job { job_id: (*id).into(), ..Default::default() };
-        let (jobs, next_token) = (ids.iter().map(job).collect(), next_token.into());
+        let jobs = ids.iter().map(job).collect();
+        let next_token = next_token.into();
         proto::ListJobsResponse { jobs, next_token, ..Default::default() }.into()
     };
     let failure = fake::rejection(Status::Error, "no");

@@ -56,8 +56,9 @@ impl Client {
         secret: Option<&str>,
         validate_only: bool,
     ) -> Result<Workflow> {
-        let (name, text, secret) =
-            (name.to_owned(), definition.to_owned(), optional("secret", secret)?);
+        let name = name.to_owned();
+        let text = definition.to_owned();
+        let secret = optional("secret", secret)?;
         let stored =
             self.call(proto::PutWorkflowRequest { name, text, validate_only, secret }).await?;
         Ok(Workflow::new(required(stored.workflow)?, &stored.graph))
@@ -213,7 +214,9 @@ impl Client {
 
     /// Sends a signal to a run. `payload` becomes the output of the step that waits for it.
     pub async fn signal_run(&self, id: &str, name: &str, payload: Json) -> Result<()> {
-        let (run_id, signal, payload) = (id.to_owned(), name.to_owned(), to_json_field(payload));
+        let run_id = id.to_owned();
+        let signal = name.to_owned();
+        let payload = to_json_field(payload);
         self.call(proto::SignalRunRequest { run_id, signal, payload }).await.map(drop)
     }
 
@@ -228,7 +231,9 @@ impl Client {
     }
 
     async fn decide_step(&self, id: &str, step: &str, approved: bool, comment: &str) -> Result<()> {
-        let (run_id, step, comment) = (id.to_owned(), step.to_owned(), comment.to_owned());
+        let run_id = id.to_owned();
+        let step = step.to_owned();
+        let comment = comment.to_owned();
         self.call(proto::ApproveStepRequest { run_id, step, approved, comment }).await.map(drop)
     }
 

@@ -112,8 +112,9 @@ impl Timetable {
     /// Validates the timetable and prepares it for queries.
     pub fn compile(&self, context: &Context) -> Result<CompiledTimetable, Invalid> {
         self.check_bounds()?;
-        let (mut patterns, mut every, mut explicit_times) =
-            (Vec::new(), self.every.clone(), self.at_ms.clone());
+        let mut patterns = Vec::new();
+        let mut every = self.every.clone();
+        let mut explicit_times = self.at_ms.clone();
         for line in &self.cron {
             match parse::expression(line, context.seed)? {
                 Expression::Pattern(pattern) => patterns.push(pattern),
@@ -216,8 +217,10 @@ impl CompiledTimetable {
     /// fewer if exclusions exhaust the step budget. The cost grows with `n`, not with the number of
     /// due times in the range.
     pub fn latest(&self, after_ms: InstantMs, until_ms: InstantMs, n: usize) -> Vec<InstantMs> {
-        let (mut search, mut found) = (self.search(steps_for(n)), Vec::new());
-        let (mut end_ms, mut width_ms) = (until_ms.min(self.rules.end_ms), 1_024);
+        let mut search = self.search(steps_for(n));
+        let mut found = Vec::new();
+        let mut end_ms = until_ms.min(self.rules.end_ms);
+        let mut width_ms = 1_024;
         // Move a window backward from the end and search each window forward. Resize the window so
         // that it holds only a few due times.
         while found.len() < n && end_ms > after_ms {
@@ -245,7 +248,9 @@ impl CompiledTimetable {
     /// interval are counted at least a day at a time, so one call can cover years. Other due times
     /// are counted one by one.
     pub fn count(&self, after_ms: InstantMs, until_ms: InstantMs) -> DueCount {
-        let (mut search, mut count, mut at_ms) = (self.search(LONG_STEPS), 0, after_ms);
+        let mut search = self.search(LONG_STEPS);
+        let mut count = 0;
+        let mut at_ms = after_ms;
         loop {
             match search.next(at_ms, until_ms) {
                 Ok(Some(due_ms)) => {
@@ -299,7 +304,8 @@ impl CompiledTimetable {
 
         let mut offset = self.zone().offset(second_of(after_ms));
         let to_entry = |(due_ms, excluded_by)| {
-            let (second, period) = (second_of(due_ms), search.period_at(second_of(due_ms)));
+            let second = second_of(due_ms);
+            let period = search.period_at(second_of(due_ms));
             let offset_before = std::mem::replace(&mut offset, period.offset);
             let dst = if search.is_shifted(due_ms) {
                 Some(Dst::Shifted)

@@ -105,7 +105,8 @@ fn describe_times(&Pattern { seconds, minutes, hours, .. }: &Pattern) -> String 
     }
     let fields =
         [("second", seconds, ALL_60), ("minute", minutes, ALL_60), ("hour", hours, ALL_HOURS)];
-    let (mut text, mut previous_is_evenly_spaced) = (String::new(), false);
+    let mut text = String::new();
+    let mut previous_is_evenly_spaced = false;
     for (unit, set, all) in fields.into_iter().skip(usize::from(seconds == 1)) {
         let step = (set >> 1).trailing_zeros() + 1;
         let is_evenly_spaced = values(set).eq(values(all).step_by(step as usize))
@@ -146,7 +147,8 @@ fn describe_days(pattern: &Pattern) -> Option<String> {
             .extend(values(set).map(|weekday| format!("the {nth} {} of the month", name(weekday))));
     }
 
-    let (numbers, weekdays) = (join_with_and(numbers), join_with_and(weekdays));
+    let numbers = join_with_and(numbers);
+    let weekdays = join_with_and(weekdays);
     match (pattern.days == ALL_DAYS, pattern.weekdays == ALL_WEEKDAYS, pattern.needs_both_days) {
         (false, false, true) => Some(format!("on {numbers} of the month, but only on {weekdays}")),
         (false, false, false) => Some(format!("on {numbers} of the month and also on {weekdays}")),

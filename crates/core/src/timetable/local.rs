@@ -41,13 +41,15 @@ impl<'a> LocalTimes<'a> {
     /// Returns `time` if it matches. Otherwise returns a later time to try next, without passing
     /// over any match.
     pub fn skip(&self, time: i64) -> i64 {
-        let (day, time_of_day) = (time.div_euclid(DAY), time.rem_euclid(DAY));
+        let day = time.div_euclid(DAY);
+        let time_of_day = time.rem_euclid(DAY);
         let (day_matches, days_ahead) = self.day(day);
         if days_ahead > 0 {
             return (day + days_ahead) * DAY;
         }
-        let (hour, minute, second) =
-            (time_of_day as u32 / 3_600, time_of_day as u32 / 60 % 60, time_of_day as u32 % 60);
+        let hour = time_of_day as u32 / 3_600;
+        let minute = time_of_day as u32 / 60 % 60;
+        let second = time_of_day as u32 % 60;
         let [hours, minutes, seconds] = self.candidates(day_matches, hour, minute);
         match (distance(hours, hour, 24), distance(minutes, minute, 60)) {
             (0, 0) => time + distance(seconds, second, 60),
@@ -60,7 +62,8 @@ impl<'a> LocalTimes<'a> {
     /// `day` because they have no matching time.
     pub fn day(&self, day: i64) -> (DayMatches, i64) {
         let (month, day_of_month) = Month::containing(day);
-        let (mut day_matches, mut candidate_days) = (DayMatches::default(), 0);
+        let mut day_matches = DayMatches::default();
+        let mut candidate_days = 0;
         for (position, pattern) in self.patterns.iter().enumerate() {
             let days = pattern.days_in(month);
             day_matches.patterns |= u64::from(has(days, day_of_month)) << position;
@@ -83,11 +86,14 @@ impl<'a> LocalTimes<'a> {
     /// matching seconds in `minute`.
     fn candidates(&self, day_matches: DayMatches, hour: u32, minute: u32) -> [u64; 3] {
         let only_if = |condition: bool, set: u64| if condition { set } else { 0 };
-        let (mut hours, mut minutes, mut seconds) = (0, 0, 0);
+        let mut hours = 0;
+        let mut minutes = 0;
+        let mut seconds = 0;
         // The minutes and seconds that match in any hour of the day. An exclusion that covers all
         // these seconds rules out whole minutes. If it also covers all these minutes, it rules out
         // whole hours.
-        let (mut any_minutes, mut any_seconds) = (0, 0);
+        let mut any_minutes = 0;
+        let mut any_seconds = 0;
         for (_, pattern) in
             (0..).zip(self.patterns).filter(|(position, _)| has(day_matches.patterns, *position))
         {

@@ -81,7 +81,8 @@ impl Pattern {
         if !has(self.months, month.number) {
             return 0;
         }
-        let (first, last) = (1 << 1, 1u64 << month.days);
+        let first = 1 << 1;
+        let last = 1u64 << month.days;
         let all_days = (last << 1) - first;
         // The multiplication repeats the 7-bit weekday set for six weeks.
         let days_on = |weekdays: u64| ((weekdays * 0x8_1020_4081) >> month.first_weekday) << 1;
@@ -90,8 +91,8 @@ impl Pattern {
             (self.workdays_near & all_days) | if self.last_workday { last } else { 0 };
         // A target on a Saturday moves to Friday, and one on a Sunday moves to Monday. If that
         // would leave the month, it moves two days in the other direction.
-        let (saturdays, sundays) =
-            (workday_targets & days_on(1 << 6), workday_targets & days_on(1));
+        let saturdays = workday_targets & days_on(1 << 6);
+        let sundays = workday_targets & days_on(1);
         let fridays = ((saturdays & !first) >> 1) | ((sundays & last) >> 2);
         let mondays = ((sundays & !last) << 1) | ((saturdays & first) << 2);
         let from_end = self.days_before_last.reverse_bits() >> (63 - month.days);

@@ -143,7 +143,8 @@ impl<'a> Search<'a> {
         until_ms: InstantMs,
     ) -> Result<Option<InstantMs>, BudgetExhausted> {
         let mut at_ms = after_ms.saturating_add(1).max(self.rules.start_ms);
-        let (mut next_pattern_ms, mut next_absolute_ms) = (at_ms, at_ms);
+        let mut next_pattern_ms = at_ms;
+        let mut next_absolute_ms = at_ms;
         while at_ms <= until_ms.min(self.rules.end_ms) {
             if self.steps_left <= 0 {
                 return Err(BudgetExhausted { reached_ms: at_ms - 1 });
@@ -238,8 +239,8 @@ impl<'a> Search<'a> {
         if at_ms != ms_of(start) || jump > SHIFTED_GAP_MAX || self.rules.dst_gap == DstGap::Skip {
             return false;
         }
-        let (times, mut time) =
-            (LocalTimes::new(self.rules.split_patterns().0), start + offset - jump);
+        let times = LocalTimes::new(self.rules.split_patterns().0);
+        let mut time = start + offset - jump;
         // There are no exclusions here, so this takes only a few skips.
         while time < start + offset {
             self.steps_left -= times.cost();
@@ -285,7 +286,8 @@ impl<'a> Search<'a> {
         if !self.excluded_schedules.is_empty() {
             return (0, due_ms);
         }
-        let (rules, second) = (self.rules, second_of(due_ms));
+        let rules = self.rules;
+        let second = second_of(due_ms);
         let (times, end) = self.times_at(second);
         let time = second + self.period_at(second).offset;
         let midnight = second - time.rem_euclid(DAY);
@@ -306,7 +308,8 @@ impl<'a> Search<'a> {
             return (0, due_ms);
         }
         let last_ms = day_end_ms.min(rules.next_absolute(due_ms + 1) - 1);
-        let (from, to) = (second + 1 - midnight, second_of(last_ms) + 1 - midnight);
+        let from = second + 1 - midnight;
+        let to = second_of(last_ms) + 1 - midnight;
         let count =
             self.counts.entry((day_matches, times.patterns.len(), from, to)).or_insert_with(|| {
                 self.steps_left -= times.cost() * (4 + (to - from) / 120);

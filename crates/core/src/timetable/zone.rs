@@ -135,7 +135,8 @@ impl Zone {
             .following(timestamp(second))
             .next()
             .map_or(Timestamp::MAX, |change| change.timestamp());
-        let (start, offset) = (start.as_second().clamp(0, second), self.offset(second));
+        let start = start.as_second().clamp(0, second);
+        let offset = self.offset(second);
         OffsetPeriod {
             start,
             end: end.as_second().max(second + 1),

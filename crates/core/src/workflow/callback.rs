@@ -25,7 +25,8 @@ impl CallbackTemplate {
         resolver: &mut Resolver<'_>,
     ) -> Result<Self, Invalid> {
         let mut options = CallbackOptions { timeout_ms, ..CallbackOptions::default() };
-        let (mut address, mut destination_url) = (reader.clone(), None);
+        let mut address = reader.clone();
+        let mut destination_url = None;
         if reader.node.kind() == Kind::Object {
             let fields = reader.fields()?;
             if let Some(inline_secret) = fields.get("secret") {

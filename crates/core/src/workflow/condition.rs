@@ -101,7 +101,8 @@ impl Condition {
             Self::All(parts) => short_circuit(parts, false),
             Self::Any(parts) => short_circuit(parts, true),
             Self::Compare(value, operator, operand) => {
-                let (value, operand) = (value.render(scope)?, operand.render(scope)?);
+                let value = value.render(scope)?;
+                let operand = operand.render(scope)?;
                 let bytes = value.as_str().len() + operand.as_str().len();
                 compared.set(compared.get() + bytes);
                 check_size("if: compared values", compared.get(), COMPARED_BYTES_MAX)?;

@@ -94,7 +94,8 @@ impl Document {
         let resolver = || Resolver::new(&input, &declarations);
 
         let finally = top.read(FINALLY, |step| Ok((FINALLY.to_owned(), step.fields()?)))?;
-        let (mut compensations, mut targets) = (Vec::new(), Vec::new());
+        let mut compensations = Vec::new();
+        let mut targets = Vec::new();
         for (number, (id, step)) in step_fields.iter().enumerate().rev() {
             if let Some(fields) = step.read("compensate", Reader::fields)? {
                 let include_failed = fields.or_default("include_failed", Reader::boolean)?;
@@ -102,7 +103,8 @@ impl Document {
                 compensations.push((format!("{id}{COMPENSATION_SUFFIX}"), fields));
             }
         }
-        let (mut steps, mut referenced_outputs) = (Vec::new(), Vec::new());
+        let mut steps = Vec::new();
+        let mut referenced_outputs = Vec::new();
         let all_fields = step_fields.iter().chain(&compensations).chain(&finally);
         for (number, (id, step)) in all_fields.enumerate() {
             let mut resolver = resolver();
@@ -171,7 +173,8 @@ struct Outline<'a> {
 
 impl<'a> Outline<'a> {
     fn read(reader: &Reader<'a>) -> Result<Self, Invalid> {
-        let (mut step_fields, mut positions) = (Vec::new(), BTreeMap::new());
+        let mut step_fields = Vec::new();
+        let mut positions = BTreeMap::new();
         for step in reader.list(STEPS_MAX)? {
             let mut fields = step.fields()?;
             let id = read_id(&fields.require("id")?)?;
@@ -265,7 +268,8 @@ fn read_step(
 ) -> Result<Step, Invalid> {
     let after_bytes = step.get("after").map_or(0, |after| after.node.text().len());
     check_size(&step.object.path, step.object.node.text().len() - after_bytes, VALUE_BYTES_MAX)?;
-    let (is_finally, is_compensation) = (id == FINALLY, id.ends_with(COMPENSATION_SUFFIX));
+    let is_finally = id == FINALLY;
+    let is_compensation = id.ends_with(COMPENSATION_SUFFIX);
     resolver.is_cleanup = is_finally || is_compensation;
     let keys: &[&str] = if is_finally {
         &["if", "on_failure"]

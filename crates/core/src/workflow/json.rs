@@ -54,7 +54,8 @@ impl Json {
     /// Removes whitespace from `text`, which must be valid JSON. Rejects duplicate keys and nesting
     /// deeper than [`DEPTH_MAX`].
     pub(super) fn compact(field: &str, mut text: &str) -> Result<Self, Invalid> {
-        let (mut out, mut previous) = (String::with_capacity(text.len()), "");
+        let mut out = String::with_capacity(text.len());
+        let mut previous = "";
         // The keys seen so far in each enclosing object. The set for an array stays empty.
         let mut enclosing_keys = Vec::new();
         while let Some(first) = text.as_bytes().first() {
@@ -181,7 +182,9 @@ impl<'a> Node<'a> {
 
     /// Returns the JSON text of this value.
     pub fn text(self) -> &'a str {
-        let (bytes, mut at, mut depth) = (self.0.as_bytes(), 0, 0);
+        let bytes = self.0.as_bytes();
+        let mut at = 0;
+        let mut depth = 0;
         while at < bytes.len() {
             match bytes[at] {
                 b',' | b':' | b']' | b'}' if depth == 0 => break,

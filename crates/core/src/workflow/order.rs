@@ -32,7 +32,8 @@ pub(super) fn sort(after: &[Vec<usize>]) -> Result<Vec<usize>, Vec<usize>> {
     let Some(mut node) = unsorted_dependencies.iter().position(|count| *count > 0) else {
         return Ok(sorted);
     };
-    let (mut path, mut path_index) = (Vec::new(), vec![None; after.len()]);
+    let mut path = Vec::new();
+    let mut path_index = vec![None; after.len()];
     loop {
         if let Some(start) = path_index[node].replace(path.len()) {
             return Err(path.split_off(start));

@@ -385,8 +385,8 @@ fn values_cannot_leave_a_destination() {
 fn only_signed_callbacks_get_the_secret() {
     let steps = [true, false]
         .map(|signed| json!({"id": signed.to_string(), "callback": {"url": "http://h", "signed": signed}}));
-    let (document, secret) =
-        (Document::from_json(&json!({"steps": steps}).to_string()).unwrap(), Secret::new("s").ok());
+    let document = Document::from_json(&json!({"steps": steps}).to_string()).unwrap();
+    let secret = Secret::new("s").ok();
     let steps = document.compile(&"w".parse().unwrap(), secret.as_ref()).unwrap().steps;
     for (step, expected) in steps.iter().zip([secret, None]) {
         let Ok(ResolvedWork::Callback { callback, .. }) =

@@ -99,8 +99,8 @@ impl From<proto::Worker> for Worker {
         let state = worker.state().into();
         let proto::WorkerProfile { capacity, slots, version, host, queues, heartbeat_interval_ms } =
             worker.profile.unwrap_or_default();
-        let (capacity, heartbeat_interval) =
-            (capacity.map(Resources::from), Some(Span(heartbeat_interval_ms)));
+        let capacity = capacity.map(Resources::from);
+        let heartbeat_interval = Some(Span(heartbeat_interval_ms));
         let proto::WorkerLoad { cpu_millis, memory_bytes, job_ids: jobs } =
             worker.load.unwrap_or_default();
         Self {

@@ -128,7 +128,8 @@ impl NextTimes {
         let recurrence = recurrence_from(task.repeat_interval_ms, task.recurrence.as_ref())?;
         // During retries, `due_ms` is the time of the next attempt, which need not lie on the
         // task's interval. Later due times are therefore computed from the first due time.
-        let (first_ms, due_ms) = (task.first_due_ms, task.expiration_ms);
+        let first_ms = task.first_due_ms;
+        let due_ms = task.expiration_ms;
         let later_times = |recurrence: Recurrence| {
             let whole_intervals_ms =
                 due_ms.saturating_sub(first_ms) / recurrence.interval_ms * recurrence.interval_ms;

@@ -16,7 +16,8 @@ use crate::times::Instant;
 use crate::workflows::runs::RunFilter;
 
 fn request(action: Action, filter: BulkFilter, all: bool, dry_run: bool) -> StartBulkChangeRequest {
-    let (action, filter) = (action.into(), Some(filter));
+    let action = action.into();
+    let filter = Some(filter);
     StartBulkChangeRequest { action, filter, all, dry_run, idempotency_key: String::new() }
 }
 

@@ -279,7 +279,8 @@ impl CallbackDetails {
 impl RetryPolicy {
     /// Exponential backoff starting at one second.
     pub fn exponential(attempts: u32) -> Self {
-        let (backoff, interval) = (Backoff::default(), one_second());
+        let backoff = Backoff::default();
+        let interval = one_second();
         Self { attempts, backoff, interval, interval_max: None, jitter_percent: None }
     }
 

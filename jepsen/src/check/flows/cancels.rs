@@ -13,7 +13,8 @@ pub(super) fn check(history: &History, _: &Limits) -> Verdict {
         "A cancelled run starts no more steps, and steps reported as not started are never \
          delivered",
     );
-    let (mut cancelled, mut not_started_total) = (0, 0);
+    let mut cancelled = 0;
+    let mut not_started_total = 0;
     for (token, run) in runs(history) {
         for &(index, result) in &run.cancels {
             let WorkflowCallResult::Cancelled { not_started, possibly_in_flight: maybe_in_flight } =

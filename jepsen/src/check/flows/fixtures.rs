@@ -73,7 +73,8 @@ pub struct TimetableFixture {
 /// A timetable that is due at seconds 1, 2 and 3. The first occurrence is delivered and the others
 /// are missed.
 pub fn timetable(change: impl FnOnce(&mut TimetableFixture)) -> HistoryBuilder {
-    let (start_ms, end_ms) = (due(1_000), due(3_000));
+    let start_ms = due(1_000);
+    let end_ms = due(3_000);
     let first = LedgerEntry {
         occurrence: 0,
         due_ms: start_ms,

@@ -13,7 +13,8 @@ pub(super) fn check(history: &History, limits: &Limits) -> Verdict {
         "instants",
         "A timetable fires only for its due times, never early, and once for each",
     );
-    let ((by_token, unexpected), clocks) = (timetables(history), ClockSkew::from_history(history));
+    let (by_token, unexpected) = timetables(history);
+    let clocks = ClockSkew::from_history(history);
     for arrival in unexpected {
         let message = format!(
             "timetable {}: fired for {}, which is not a due time",

@@ -164,7 +164,9 @@ pub(super) fn check(history: &History, _: &Limits) -> Verdict {
         "keys",
         "A key's tasks run one at a time, each with the last content that was stored in it",
     );
-    let (mut delivered, mut in_place, mut followers) = (0, 0, 0);
+    let mut delivered = 0;
+    let mut in_place = 0;
+    let mut followers = 0;
     for (name, key) in by_key(history) {
         for (index, attempt) in &key.arrivals {
             delivered += 1;
@@ -213,7 +215,9 @@ mod tests {
         let mut builder = HistoryBuilder::new();
         for (step, text) in (1..).zip(script.split(", ")) {
             let words: Vec<&str> = text.split(' ').collect();
-            let (at, key, id) = (step * 10, "k".to_owned(), words[words.len() - 1].to_owned());
+            let at = step * 10;
+            let key = "k".to_owned();
+            let id = words[words.len() - 1].to_owned();
             if let [verb @ ("accept" | "reject"), token, _] = words[..] {
                 let attempt = Attempt {
                     token: token.parse().unwrap(),
@@ -231,7 +235,8 @@ mod tests {
             }
             let (call, outcome) = match words[..] {
                 ["put", token, outcome, ..] => {
-                    let (token, on_conflict) = (token.parse().unwrap(), OnConflict::Replace);
+                    let token = token.parse().unwrap();
+                    let on_conflict = OnConflict::Replace;
                     let call =
                         WorkflowCall::PutKey { token, key, on_conflict, delay_ms: 0, refusals: 0 };
                     (call, outcome)

@@ -19,7 +19,8 @@ pub(super) fn check(history: &History, limits: &Limits) -> Verdict {
                      recorded in its task history";
     let mut findings = Findings::new("ledger", guarantee);
     let clocks = ClockSkew::from_history(history);
-    let (mut due_times, mut skipped) = (0, 0);
+    let mut due_times = 0;
+    let mut skipped = 0;
     for (token, timetable) in timetables(history).0 {
         let Some(acknowledged_us) = timetable.acknowledged_us else { continue };
         let mut entries_by_due: BTreeMap<u64, Vec<&LedgerEntry>> = BTreeMap::new();

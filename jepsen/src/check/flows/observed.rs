@@ -162,7 +162,8 @@ pub(super) fn runs(history: &History) -> BTreeMap<Token, Run<'_>> {
                 Some(WorkflowCallResult::Run { state, steps }),
             ) => {
                 let run = all.entry(*token).or_default();
-                (run.index, run.state) = (index, Some(*state));
+                run.index = index;
+                run.state = Some(*state);
                 run.views = steps.iter().map(|view| (view.id.as_str(), view)).collect();
             }
             _ => {}

@@ -14,7 +14,8 @@ pub(super) fn check(history: &History, _: &Limits) -> Verdict {
         "once",
         "A step is delivered again only as a retry, or by a new leader with a higher fencing token",
     );
-    let (mut steps, mut redeliveries) = (0, 0);
+    let mut steps = 0;
+    let mut redeliveries = 0;
     for (token, run) in runs(history) {
         let defined_calls: BTreeSet<String> = run.steps.iter().flat_map(Step::calls).collect();
         for (&call, arrivals) in &run.arrivals {

@@ -13,7 +13,8 @@ pub(super) fn check(history: &History, _: &Limits) -> Verdict {
         "outputs",
         "Step outputs are stored and passed to later steps exactly as reported",
     );
-    let (mut stored, mut passed_on) = (0, 0);
+    let mut stored = 0;
+    let mut passed_on = 0;
     for (token, run) in runs(history).iter().filter(|(_, run)| run.has_ended()) {
         for step in run.steps.iter().filter(|step| run.state_of(&step.id) == State::Succeeded) {
             stored += 1;
@@ -75,7 +76,8 @@ mod tests {
     fn child_outputs_keep_their_order() {
         let gathered = |output| {
             run(|fixture| {
-                (fixture.steps[1].children, fixture.views[1].output) = (2, output);
+                fixture.steps[1].children = 2;
+                fixture.views[1].output = output;
                 fixture.steps.push(Step { after: vec!["b".to_owned()], ..Step::default() });
                 fixture.deliveries.extend([(300, attempt("b[1]")), (310, attempt("b[0]"))]);
                 fixture.views.extend([view("b[0]"), view("b[1]")]);

@@ -9,7 +9,8 @@ use crate::history::flows::{FINALLY, OnFailure, State};
 pub(super) fn check(history: &History, _: &Limits) -> Verdict {
     let mut findings =
         Findings::new("runs", "Every workflow run finishes in the state that its steps imply");
-    let (mut started, mut succeeded) = (0, 0);
+    let mut started = 0;
+    let mut succeeded = 0;
     for (token, run) in runs(history).iter().filter(|(_, run)| run.is_acknowledged) {
         started += 1;
         succeeded += u64::from(run.state == Some(State::Succeeded));

@@ -19,7 +19,8 @@ pub(super) fn check(history: &History, _: &Limits) -> Verdict {
         "steps",
         "A step runs only after its dependencies have ended and satisfy its condition",
     );
-    let (mut with_dependencies, mut omitted) = (0, 0);
+    let mut with_dependencies = 0;
+    let mut omitted = 0;
     for (token, run) in runs(history).iter().filter(|(_, run)| run.has_ended()) {
         for step in run.steps {
             let dependencies: Vec<&Step> =
@@ -64,7 +65,8 @@ fn final_state_problem(
     dependencies: &[&Step],
     was_delivered: bool,
 ) -> Option<String> {
-    let (view, is_met) = (run.views.get(step.id.as_str())?, is_met(run, step.when, dependencies));
+    let view = run.views.get(step.id.as_str())?;
+    let is_met = is_met(run, step.when, dependencies);
     let may_run = is_met && !step.unwanted;
     let is_exhausted = |call: &String| {
         run.views.get(call.as_str()).is_some_and(|view| view.attempts >= STEP_ATTEMPTS)
@@ -124,9 +126,10 @@ mod tests {
     fn condition_decides_whether_step_runs_after_failure() {
         let ran = |when, on_failure| {
             run(|fixture| {
-                (fixture.steps[0].on_failure, fixture.steps[1].when) = (on_failure, when);
-                (fixture.views[0].state, fixture.views[0].attempts) =
-                    (State::Failed, STEP_ATTEMPTS);
+                fixture.steps[0].on_failure = on_failure;
+                fixture.steps[1].when = when;
+                fixture.views[0].state = State::Failed;
+                fixture.views[0].attempts = STEP_ATTEMPTS;
                 fixture.deliveries[1].1.inputs.clear();
             })
         };

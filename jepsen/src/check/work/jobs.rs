@@ -17,7 +17,8 @@ use crate::history::work::{JobCall, JobCallResult, Key, Outcome, State};
 use crate::history::{Due, History};
 
 pub(super) fn check(history: &History, limits: &Limits) -> Verdict {
-    let (observed, clocks) = (JobIndex::from_history(history), ClockSkew::from_history(history));
+    let observed = JobIndex::from_history(history);
+    let clocks = ClockSkew::from_history(history);
     let mut findings =
         Findings::new("jobs", "No acknowledged job is lost, duplicated or leased early");
     let listed_ids: BTreeSet<&str> = observed
@@ -26,14 +27,17 @@ pub(super) fn check(history: &History, limits: &Limits) -> Verdict {
         .flat_map(|final_list| final_list.1)
         .map(String::as_str)
         .collect();
-    let (mut acknowledged, mut accounted, mut duplicates) = (0, 0, 0);
+    let mut acknowledged = 0;
+    let mut accounted = 0;
+    let mut duplicates = 0;
     for (id, job) in &observed.jobs {
         let mut due_ms = job.creation().map_or(0, |creation| match creation.requested_due {
             Due::At(requested_ms) => requested_ms.max(creation.due_ms),
             Due::In(_) => creation.due_ms,
         });
         for held_lease in &job.leases {
-            let (at_us, due_us) = (held_lease.poll.ended_us, history.since_start_us(due_ms));
+            let at_us = held_lease.poll.ended_us;
+            let due_us = history.since_start_us(due_ms);
             if at_us + clocks.early_us(limits, at_us) + ROUNDING_US <= due_us {
                 findings.add(
                     [held_lease.poll.index],

@@ -21,7 +21,8 @@ use crate::history::History;
 use crate::history::work::{JobCall, Key};
 
 pub(super) fn check(history: &History, limits: &Limits) -> Verdict {
-    let (observed, clocks) = (JobIndex::from_history(history), ClockSkew::from_history(history));
+    let observed = JobIndex::from_history(history);
+    let clocks = ClockSkew::from_history(history);
     let mut findings = Findings::new(
         "leases",
         "No job has two valid leases at once, lease tokens increase, and no concurrency key \
@@ -33,7 +34,10 @@ pub(super) fn check(history: &History, limits: &Limits) -> Verdict {
             + 2 * (clocks.early_between_us(limits, held_lease.poll.called_us, at_us) + ROUNDING_US)
             < held_lease.until_us()
     };
-    let (mut leases, mut extended, mut taken_over, mut at_limit) = (0, 0, 0, 0);
+    let mut leases = 0;
+    let mut extended = 0;
+    let mut taken_over = 0;
+    let mut at_limit = 0;
     let mut by_key: BTreeMap<_, Vec<&HeldLease<'_>>> = BTreeMap::new();
     for (id, job) in &observed.jobs {
         for held_lease in &job.leases {

@@ -16,7 +16,8 @@ pub(super) fn check(history: &History, _: &Limits) -> Verdict {
         history.events.iter().filter(|event| matches!(event.kind, EventType::Leads { .. }));
     let elections: Vec<u64> = elections.map(|event| event.at_us).collect();
     let elections_before = |at_us: u64| elections.partition_point(|elected_us| *elected_us < at_us);
-    let (mut results, mut after_election) = (0, 0);
+    let mut results = 0;
+    let mut after_election = 0;
     for (id, job) in &observed.jobs {
         for (read, view) in &job.views {
             let read_outcome = match view.state {

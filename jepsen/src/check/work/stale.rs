@@ -18,7 +18,8 @@ pub(super) fn check(history: &History, _: &Limits) -> Verdict {
         "stale",
         "A heartbeat or completion with the lease token of an earlier job run is rejected",
     );
-    let (mut finishes, mut heartbeats) = (0, 0);
+    let mut finishes = 0;
+    let mut heartbeats = 0;
     for (id, job) in &observed.jobs {
         for (old_lease, new_lease) in job.leases.iter().zip(job.leases.iter().skip(1)) {
             let all_finishes_late = old_lease
@@ -35,8 +36,9 @@ pub(super) fn check(history: &History, _: &Limits) -> Verdict {
                 finishes += u64::from(op.outcome().is_some());
                 heartbeats += u64::from(op.outcome().is_none());
                 if op.is_accepted() {
-                    let (name, old_token, new_token) =
-                        (op.call.name(), old_lease.lease, new_lease.lease);
+                    let name = op.call.name();
+                    let old_token = old_lease.lease;
+                    let new_token = new_lease.lease;
                     let message = format!(
                         "job {id}: a {name} with token {old_token} was accepted, although \
                          {new_token} superseded it"

@@ -81,7 +81,8 @@ fn any_text(rng: &mut StdRng) -> String {
 }
 
 fn any_call(rng: &mut StdRng) -> Call {
-    let (token, task) = (any_number(rng), any_text(rng));
+    let token = any_number(rng);
+    let task = any_text(rng);
     match rng.random_range(0..5) {
         0 => Call::Create(Registration {
             token,
@@ -114,7 +115,9 @@ fn any_call(rng: &mut StdRng) -> Call {
 }
 
 fn any_completion(rng: &mut StdRng) -> Completion {
-    let (occurrence, attempt, due_ms) = (any_number(rng), rng.random(), any_number(rng));
+    let occurrence = any_number(rng);
+    let attempt = rng.random();
+    let due_ms = any_number(rng);
     Completion::Ok(match rng.random_range(0..10) {
         0 => return Completion::Fail(any_text(rng)),
         1 => return Completion::Unknown(any_text(rng)),

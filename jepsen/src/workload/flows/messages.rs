@@ -168,7 +168,7 @@ pub(super) fn state(name: &str) -> State {
 }
 
 pub(super) fn step_view(step: proto::Step) -> StepView {
-    let (state, output) =
-        (state(step.state().as_str_name()), serde_json::from_str(&step.output).unwrap_or_default());
+    let state = state(step.state().as_str_name());
+    let output = serde_json::from_str(&step.output).unwrap_or_default();
     StepView { id: step.id, state, reason: step.reason, attempts: step.attempts, output }
 }

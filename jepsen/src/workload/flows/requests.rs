@@ -180,7 +180,8 @@ impl<D: Transport> Caller<D> {
                 }
             }
             WorkflowCall::StartRun { token, name, version } => {
-                let (input, idempotency_key) = (messages::input(token), token.to_string());
+                let input = messages::input(token);
+                let idempotency_key = token.to_string();
                 WorkflowCallResult::Made {
                     id: transport
                         .send(proto::CreateRunRequest {

@@ -24,9 +24,10 @@ const BACKLOGS: [BacklogPolicy; 5] = [
 
 pub(super) async fn run<D: Transport>(caller: Arc<Caller<D>>, mut pacer: Pacer) {
     while pacer.wait().await {
-        let (token, table) =
-            (caller.new_token(), Box::new(random_timetable(&mut pacer, caller.now_ms())));
-        let (end_ms, due_times) = (table.end_ms, oracle::due_times(&table));
+        let token = caller.new_token();
+        let table = Box::new(random_timetable(&mut pacer, caller.now_ms()));
+        let end_ms = table.end_ms;
+        let due_times = oracle::due_times(&table);
         let Some(WorkflowCallResult::Made { id }) =
             caller.retry_request(WorkflowCall::PutTimetable { token, table }).await
         else {

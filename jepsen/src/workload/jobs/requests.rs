@@ -185,7 +185,8 @@ async fn send(client: &Client, job_call: JobCall) -> Result<JobCallResult, Clien
             }
         }
         JobCall::ListJobs => {
-            let (mut jobs, mut next_token) = (Vec::new(), String::new());
+            let mut jobs = Vec::new();
+            let mut next_token = String::new();
             loop {
                 let page = client
                     .call(proto::ListJobsRequest {

@@ -15,7 +15,8 @@ use super::{GROUP, id, put};
 use crate::types::{Command, LogEntry, encode_entry, log_id};
 
 pub fn fill(store: &Store) {
-    let (namespace, limits) = (NamespaceId(3), FeedLimits { retention_ms: 1, bytes_max: 2 });
+    let namespace = NamespaceId(3);
+    let limits = FeedLimits { retention_ms: 1, bytes_max: 2 };
     let feeds = [(namespace, FeedSetting { limits, since_ms: 3 })].into();
     let settings = FeedSettingsRow { version: 4, feeds };
     put(store, Key::feed_settings(GROUP), &settings);

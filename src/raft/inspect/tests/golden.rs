@@ -13,7 +13,8 @@ use crate::inspect::rows::{decode_log, decode_state};
 
 #[test]
 fn encoding_is_unchanged() {
-    let (store, mut text) = (MemoryDisk::default().open(), String::new());
+    let store = MemoryDisk::default().open();
+    let mut text = String::new();
     fill(&store);
     schedule_samples::fill(&store);
     feed_samples::fill(&store);

@@ -67,8 +67,8 @@ pub fn put(store: &Store, key: Key, value: &impl Stored) {
 fn every_request() -> Vec<Request> {
     let (owner, client): (_, ClientId) =
         (Owner { client: ClientNumber(2), namespace: NamespaceId(3) }, "orders".parse().unwrap());
-    let (access_scope, dead_letter_id) =
-        (AccessScope::Own(owner), DeadLetterId { died_ms: 6, task: id() });
+    let access_scope = AccessScope::Own(owner);
+    let dead_letter_id = DeadLetterId { died_ms: 6, task: id() };
     let hash = IdempotencyHash::new(owner, "key").unwrap();
     let failure = Failure::new(FailureClass::Refused, "refused");
     let payload = Bytes::from_static(b"payload");
@@ -210,7 +210,8 @@ fn every_request() -> Vec<Request> {
         backup_watermark_ms: 3,
         resume: Some(resume(OverdueAction::Skip)),
     };
-    let (slots, bytes) = (slot_move().slots, Bytes::from_static(b"row"));
+    let slots = slot_move().slots;
+    let bytes = Bytes::from_static(b"row");
     let steps = [
         MigrationStep::Probe,
         MigrationStep::Release { slots: slots.clone(), term: 3 },
@@ -265,7 +266,9 @@ fn every_request() -> Vec<Request> {
     requests.push(Request::InFlightAttempts(InFlightAttempts { attempts, until_ms: 9 }));
     let to = Some(ShardClock { now_ms: 5, watermark_ms: 6 });
     requests.push(Request::RewindClock(RewindClock { maybe_in_flight: vec![id()], to }));
-    let (from_ms, until_ms, child_tasks) = (5, 6, vec![id()]);
+    let from_ms = 5;
+    let until_ms = 6;
+    let child_tasks = vec![id()];
     requests.push(Request::Backfill(Backfill {
         id: id(),
         access_scope,

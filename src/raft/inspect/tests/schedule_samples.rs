@@ -23,7 +23,8 @@ use crate::types::{Command, LogEntry, encode_entry, log_id};
 /// Adds the samples in a separate group. The store must already contain the rows from
 /// `super::fill`.
 pub fn fill(store: &Store) {
-    let (group, namespace) = (GroupId(9), NamespaceId(3));
+    let group = GroupId(9);
+    let namespace = NamespaceId(3);
     let every = vec![Every { interval_ms: 9, phase_ms: Some(2) }];
     let timetable =
         Timetable { every, overlap: Overlap::BufferAll { max: 3 }, ..Timetable::cron("H 2 * * *") };
@@ -33,8 +34,8 @@ pub fn fill(store: &Store) {
         own,
         backfills: Some(id()),
     });
-    let (next, revision) =
-        (NextDue::At { due_ms: 5, spread_ms: 1, missed_ms: 8, wall: 6 }, Some(2));
+    let next = NextDue::At { due_ms: 5, spread_ms: 1, missed_ms: 8, wall: 6 };
+    let revision = Some(2);
     let timetable_cursor = TimetableCursor {
         next,
         done_ms: 4,
@@ -109,9 +110,10 @@ pub fn fill(store: &Store) {
         progress,
     }))];
     requests.push(Request::Replan(id()));
-    let (access_scope, dispatch_status) =
-        (AccessScope::Namespace(namespace), DispatchStatus::Unknown);
-    let (note, plan) = (Some("why".into()), Some(Box::new(plan)));
+    let access_scope = AccessScope::Namespace(namespace);
+    let dispatch_status = DispatchStatus::Unknown;
+    let note = Some("why".into());
+    let plan = Some(Box::new(plan));
     requests.push(Request::Pause(Pause {
         id: id(),
         access_scope,
@@ -120,10 +122,9 @@ pub fn fill(store: &Store) {
         note,
         plan,
     }));
-    let (child_tasks, timetable) = (
-        vec![id()],
-        Some(Box::new(NewTimetable { timetable: stored_timetable, timing: timetable_cursor })),
-    );
+    let child_tasks = vec![id()];
+    let timetable =
+        Some(Box::new(NewTimetable { timetable: stored_timetable, timing: timetable_cursor }));
     requests.push(Request::Backfill(Backfill {
         id: id(),
         access_scope,

@@ -164,7 +164,8 @@ pub(super) async fn list(caller: Caller, uri: Uri) -> Result<Response, CompatErr
     // `offset` applies to the merged list of recurring and one-off jobs. Each recurring job that
     // sorts before `offset` means one less one-off job to skip. It is not known yet how many do, so
     // assume that all of them do, and skip the remainder after merging.
-    let (overlap, limit) = (offset.min(jobs.len()), limit.min(PAGE_MAX));
+    let overlap = offset.min(jobs.len());
+    let limit = limit.min(PAGE_MAX);
     jobs.extend(caller.list_jobs(filter, offset - overlap, overlap + limit).await?);
     jobs.sort_by(|a, b| b.job_id.cmp(&a.job_id));
     Ok(list_response(jobs.iter().skip(overlap).take(limit).filter_map(Job::from_proto)))
@@ -199,7 +200,8 @@ pub(super) async fn list_runs(
     filter: Result<Query<RunFilter>, Failure>,
 ) -> Result<Response, CompatError> {
     let Query(RunFilter { status }) = filter?;
-    let (job, mut runs) = (recurring::find_job(&caller, id).await?, Vec::<Run>::new());
+    let job = recurring::find_job(&caller, id).await?;
+    let mut runs = Vec::<Run>::new();
     if job.task_id.is_empty() {
         let job = fetch(&caller, job.job_id, true).await?;
         runs.extend(job.attempts.iter().map(|run| Run::from_proto(id, run, &job)));

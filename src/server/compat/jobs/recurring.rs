@@ -60,7 +60,8 @@ pub(super) async fn fetch(caller: &Caller, task_id: String) -> Result<Job, Failu
 pub(super) async fn list(caller: &Caller, id: &str) -> Result<Vec<Job>, Failure> {
     let labels = vec![format!("{RECURRING_ID_LABEL}={id}")];
     let mut request = ListTasksRequest { labels, limit: PAGE_MAX as u32, ..Default::default() };
-    let (mut found, mut bytes) = (Vec::new(), 0);
+    let mut found = Vec::new();
+    let mut bytes = 0;
     for _ in 0..PAGES_MAX {
         let page = match caller.retry_request(request.clone()).await {
             // A worker has no permission to list tasks, so it sees no recurring jobs.

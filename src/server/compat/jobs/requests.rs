@@ -125,7 +125,9 @@ impl Caller {
         limit: usize,
     ) -> Result<Vec<Job>, Failure> {
         let mut request = ListJobsRequest { queue: QUEUE.to_owned(), ..filter };
-        let (mut found, mut bytes, mut dropped) = (Vec::new(), 0, 0);
+        let mut found = Vec::new();
+        let mut bytes = 0;
+        let mut dropped = 0;
         while found.len() < limit && bytes < LIST_BYTES_MAX {
             request.limit = skip.saturating_add(limit - found.len() + dropped).min(PAGE_MAX) as u32;
             let mut page = self.retry_request(request.clone()).await?;

@@ -114,7 +114,8 @@ pub(super) struct WorkerInfo {
 
 impl WorkerInfo {
     fn registration(self) -> Result<HeartbeatWorkerRequest, Failure> {
-        let (host, queues) = (self.hostname.unwrap_or_default(), vec![QUEUE.to_owned()]);
+        let host = self.hostname.unwrap_or_default();
+        let queues = vec![QUEUE.to_owned()];
         let profile = Some(proto::WorkerProfile { host, queues, slots: 1, ..Default::default() });
         let worker_id = worker_id(self.worker_id.or(self.id), "Worker ID is required")?;
         Ok(HeartbeatWorkerRequest { worker_id, profile, ..Default::default() })
@@ -150,7 +151,8 @@ pub(super) async fn heartbeat(
     let registration = worker.registration()?;
     let worker_id = registration.worker_id.clone();
     let mut releases = Vec::new();
-    let (mut load, mut heartbeats) = (proto::WorkerLoad::default(), Vec::new());
+    let mut load = proto::WorkerLoad::default();
+    let mut heartbeats = Vec::new();
     for (run, job) in open_runs(&caller, &worker_id).await? {
         if was_delivered(&run.token, &job.progress) {
             load.job_ids.push(job.job_id.clone());
@@ -284,7 +286,9 @@ async fn read_report(
     small_bytes: usize,
     large_reports: LargeReports,
 ) -> Result<(Report, Option<OwnedSemaphorePermit>), Failure> {
-    let (mut chunks, mut bytes, mut permit) = (body.into_data_stream(), Vec::<u8>::new(), None);
+    let mut chunks = body.into_data_stream();
+    let mut bytes = Vec::<u8>::new();
+    let mut permit = None;
     let bytes_max = REPORT_BYTES_MAX.max(small_bytes);
     while let Some(chunk) = chunks.next().await {
         let chunk = chunk.map_err(|_| Failure::invalid("the request body is incomplete"))?;
@@ -368,8 +372,8 @@ pub(super) async fn report(
         Failure::invalid(format!("the request body was not received within {REPORT_TIMEOUT:?}"))
     })??;
     let missing_message = "Worker ID and status are required";
-    let (worker_id, status) =
-        (worker_id(report.worker_id, missing_message)?, required(report.status, missing_message)?);
+    let worker_id = worker_id(report.worker_id, missing_message)?;
+    let status = required(report.status, missing_message)?;
     let (state, status) = match (parse_status(&status), report.exit_code) {
         (Some(state), _) => (state, status),
         (None, Some(0)) => (job_attempt::State::Succeeded, "success".to_owned()),
@@ -380,9 +384,11 @@ pub(super) async fn report(
             );
         }
     };
-    let (logs, exit_code) = (report.logs.unwrap_or_default(), report.exit_code);
+    let logs = report.logs.unwrap_or_default();
+    let exit_code = report.exit_code;
     let (run, mut job) = reported_run(&caller, id, &worker_id).await?;
-    let (job_id, token) = (job.job_id.clone(), run.token.clone());
+    let job_id = job.job_id.clone();
+    let token = run.token.clone();
     if state == job_attempt::State::Running {
         let progress = (!logs.is_empty()).then(|| pack(&token, &logs, PROGRESS_BYTES_MAX));
         caller

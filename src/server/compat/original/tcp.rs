@@ -182,7 +182,8 @@ mod tests {
         adapt_request(&mut register, 0);
         let Payload::ClientRegistration(request) = register else { unreachable!() };
         assert_eq!(request.retry.unwrap().max_attempts, 4);
-        let (now_ms, timestamp_ms) = (1_800_000_000_000, 1_800_000_900_000);
+        let now_ms = 1_800_000_000_000;
+        let timestamp_ms = 1_800_000_900_000;
         for (input, expected) in [(0, 0), (900_000, timestamp_ms), (timestamp_ms, timestamp_ms)] {
             let mut list = Payload::ListTasksRequest(ListTasksRequest {
                 scheduled_after: input,

@@ -191,7 +191,8 @@ async fn create(
         .map_err(|error| CompatError(StatusCode::BAD_REQUEST, format!("payload: {error}")))?;
     let task = Task { payload: payload.into(), delay_ms, repeat_interval_ms, ..Default::default() };
     let stored = caller.call(task).await?;
-    let (task_id, scheduled_time_ms) = (stored.task_id, stored.scheduled_time_ms);
+    let task_id = stored.task_id;
+    let scheduled_time_ms = stored.scheduled_time_ms;
     Ok(ok(&CreateResponse { task_id, status: "OK", scheduled_time_ms, error_message: "" }))
 }
 

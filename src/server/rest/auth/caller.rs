@@ -199,8 +199,9 @@ impl HttpAuthenticator {
         }
         let id = authenticate(service.login(), handshake, origin).await?.session_id;
         let session = service.sessions().get(&id, service.real_ms())?;
-        let (sessions, now_ms, client) =
-            (service.sessions(), service.real_ms(), session.caller.owner.client);
+        let sessions = service.sessions();
+        let now_ms = service.real_ms();
+        let client = session.caller.owner.client;
         let mut cache = self.cache.lock();
         // A concurrent request cached a session first. Keep that session and revoke the new one,
         // because the concurrent request may be a long-running one that still needs its session.

@@ -31,7 +31,8 @@ pub(crate) async fn clients(
     caller: HttpCaller,
     Query(page): Query<Page>,
 ) -> Result<Response, Failure> {
-    let (limit, next_token) = (page_limit(page.limit)?, page.cursor.unwrap_or_default());
+    let limit = page_limit(page.limit)?;
+    let next_token = page.cursor.unwrap_or_default();
     let response = caller.call(ListClientsRequest { limit, next_token }).await?;
     Ok(ok(&ClientAccounts {
         clients: response.clients.into_iter().map(ClientAccount::from).collect(),

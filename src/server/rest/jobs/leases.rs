@@ -154,7 +154,8 @@ pub(crate) async fn report(
         return Err(Failure::invalid(format!("reports: must contain 1 to {REPORTS_MAX} reports")));
     }
     let caller = &caller.without_redirect();
-    let (has_leases, count) = (&CancellationToken::new(), reports.len());
+    let has_leases = &CancellationToken::new();
+    let count = reports.len();
     let mut results: Vec<Option<Result<AttemptEnded, Failure>>> = Vec::new();
     results.resize_with(count, || None);
     let report_all = async {

@@ -176,7 +176,8 @@ impl LogFollower {
     /// Returns `None` at the end of the log.
     fn advance(mut self, response: &ReadJobLogResponse) -> Option<Self> {
         if response.claim > 0 {
-            (self.request.claim, self.request.offset) = (response.claim, response.next_offset);
+            self.request.claim = response.claim;
+            self.request.offset = response.next_offset;
         }
         (!response.ended).then_some(self)
     }

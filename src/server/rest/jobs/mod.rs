@@ -104,7 +104,8 @@ pub(super) async fn create(
     Json(mut job): Json<NewJob>,
 ) -> Result<Response, Failure> {
     take_idempotency_key(&headers, &mut job.idempotency_key)?;
-    let (caller, queue) = (caller.without_redirect(), queue_name(job.queue.as_deref())?);
+    let caller = caller.without_redirect();
+    let queue = queue_name(job.queue.as_deref())?;
     let job = job.into_message(header(&headers, CORRELATION_ID)?)?;
     let job = JobCreated::from(submit_one(&caller, queue.as_str(), job).await?);
     Ok(created(format!("/v1/jobs/{}", job.id), job.duplicate || job.replaced, &job))

@@ -23,7 +23,8 @@ pub(crate) async fn list(
     caller: HttpCaller,
     Query(paging): Query<Page>,
 ) -> Result<Response, Failure> {
-    let (limit, next_token) = (page_limit(paging.limit)?, paging.cursor.unwrap_or_default());
+    let limit = page_limit(paging.limit)?;
+    let next_token = paging.cursor.unwrap_or_default();
     let page = caller
         .call_paged(ListWorkersRequest { worker_id: String::new(), limit, next_token })
         .await?;
@@ -73,8 +74,8 @@ pub(crate) async fn register(
     Json(profile): Json<WorkerProfile>,
 ) -> Result<Response, Failure> {
     let WorkerProfile { capacity, slots, version, host, queues, heartbeat_interval } = profile;
-    let (capacity, heartbeat_interval_ms) =
-        (capacity.map(Into::into), heartbeat_interval.map_or(0, |span| span.0.max(1)));
+    let capacity = capacity.map(Into::into);
+    let heartbeat_interval_ms = heartbeat_interval.map_or(0, |span| span.0.max(1));
     let profile = Some(proto::WorkerProfile {
         capacity,
         slots,

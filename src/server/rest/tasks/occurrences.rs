@@ -40,7 +40,8 @@ pub(crate) async fn history_response(
     task_id: String,
     page: Page,
 ) -> Result<Response, Failure> {
-    let (history_limit, history_token) = (page_limit(page.limit)?, page.cursor.unwrap_or_default());
+    let history_limit = page_limit(page.limit)?;
+    let history_token = page.cursor.unwrap_or_default();
     let found = caller
         .call(GetTaskRequest {
             task_id,

@@ -29,7 +29,8 @@ async fn schedule_is_returned_as_it_was_put() {
         ("job", json!({"job": job})),
         ("workflow", json!({"workflow": {"name": "nap", "input": {"order": 7}}})),
     ] {
-        let (path, schedule) = (format!("/v1/schedules/{name}"), merged(timing.clone(), target));
+        let path = format!("/v1/schedules/{name}");
+        let schedule = merged(timing.clone(), target);
         let created = server.put(&path, &schedule).await;
         assert_eq!(created.status, StatusCode::CREATED, "{}", created.body);
         assert_eq!(server.put(&path, &schedule).await.body["change"], "unchanged", "{name}");

@@ -129,8 +129,8 @@ async fn cookie_requires_same_origin_and_valid_signature() {
     }
     let admin_cookie =
         server.log_in(json!({"client": "root", "password": PASSWORD})).await.cookie();
-    let (claim, signature) =
-        (admin_cookie.rsplit_once('.').unwrap().0, cookie.rsplit_once('.').unwrap().1);
+    let claim = admin_cookie.rsplit_once('.').unwrap().0;
+    let signature = cookie.rsplit_once('.').unwrap().1;
     for forged in [format!("{claim}.{signature}"), format!("{claim}."), claim.to_owned()] {
         let response = server.get_session(&forged).await;
         assert_eq!((response.problem().0, response.header("www-authenticate")), (401, "Bearer"));
@@ -249,8 +249,9 @@ async fn oidc_login_requires_matching_flow_and_token() {
 
     let redirect = server.browse("GET /v1/login/oidc?to=//evil.example", &[], Value::Null).await;
     let auth_params = fields(Url::parse(redirect.header("location")).unwrap().query().unwrap());
-    let (flow, state, challenge) =
-        (redirect.cookie(), auth_params["state"].as_str(), auth_params["code_challenge"].as_str());
+    let flow = redirect.cookie();
+    let state = auth_params["state"].as_str();
+    let challenge = auth_params["code_challenge"].as_str();
     let expires = server.node.service.now_ms() / 1_000 + 600;
     let claims = json!({"iss": issuer, "aud": "panel", "sub": "ada", "exp": expires, "nonce": auth_params["nonce"], "roles": ["viewer"]});
     let finish_login = async |cookie: &str, state: &str, challenge: &str, overrides: Value| {

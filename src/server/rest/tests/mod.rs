@@ -468,7 +468,8 @@ async fn next_times_backfill_and_trigger() {
     let trigger = async || {
         server.call("shop", Method::POST, &format!("{location}/trigger"), &key, &Value::Null).await
     };
-    let (first, again) = (trigger().await, trigger().await);
+    let first = trigger().await;
+    let again = trigger().await;
     assert_eq!(
         (again.status, again.body),
         (StatusCode::OK, first.body),
@@ -591,7 +592,8 @@ async fn grpc_rejects_unauthenticated_and_cross_site_requests() {
             response.headers().get("grpc-status").map(|code| code.to_str().unwrap().to_owned()),
         )
     };
-    let (auth, grpc) = (("authorization", &*authorization), ("content-type", "application/grpc"));
+    let auth = ("authorization", &*authorization);
+    let grpc = ("content-type", "application/grpc");
     assert_eq!(
         send(&[auth, ("content-type", "text/plain")]).await,
         (415, None),
@@ -742,7 +744,8 @@ async fn validation_errors_name_the_field() {
         400,
         "a repeated namespace parameter should be rejected"
     );
-    let (key, batch) = ([("idempotency-key", "k")], json!({"tasks": [task()]}));
+    let key = [("idempotency-key", "k")];
+    let batch = json!({"tasks": [task()]});
     assert_eq!(
         server.call("shop", Method::POST, "/v1/tasks/batch", &key, &batch).await.problem().0,
         400
@@ -1090,8 +1093,8 @@ async fn original_panel_works_unmodified() {
 #[tokio::test(start_paused = true)]
 async fn dead_letters_can_be_replayed_and_deleted() {
     let server = TestServer::start().await;
-    let (first, second) =
-        (server.node.create_dead_letter().await, server.node.create_dead_letter().await);
+    let first = server.node.create_dead_letter().await;
+    let second = server.node.create_dead_letter().await;
     let as_admin =
         async |method, path: &str, body| server.call("root", method, path, &[], &body).await;
     let all = as_admin(Method::GET, "/v1/dead-letters?class=bad_status", Value::Null).await;

@@ -36,8 +36,8 @@ async fn task_list_pages_both_ways_and_seeks_to_time() {
         let get_page = async |cursor: &str| {
             server.get(&format!("/v1/tasks?{filter}&cursor={cursor}")).await.body
         };
-        let (mut page, mut earlier_pages) =
-            (server.get(&format!("/v1/tasks?{filter}")).await.body, Vec::new());
+        let mut page = server.get(&format!("/v1/tasks?{filter}")).await.body;
+        let mut earlier_pages = Vec::new();
         assert!(page["previous"].is_null() && page["next"].is_string(), "{page}");
         while let Some(next) = page["next"].as_str().map(str::to_owned) {
             earlier_pages.push(std::mem::replace(&mut page, get_page(&next).await));

@@ -69,7 +69,8 @@ pub(crate) async fn cancel(
     OptionalJson(body): OptionalJson<RunCancellation>,
 ) -> Result<Response, Failure> {
     let run_id = run_reference(run.id, query.workflow.as_deref())?;
-    let (step, reason) = (not_empty("step", body.step)?, body.reason.unwrap_or_default());
+    let step = not_empty("step", body.step)?;
+    let reason = body.reason.unwrap_or_default();
     let cancelled = caller.call(proto::CancelRunRequest { run_id, step, reason }).await?;
     Ok(ok(&RunCancelled::from(cancelled)))
 }
@@ -206,7 +207,8 @@ pub(crate) async fn complete(
     caller: HttpCaller,
     Json(body): Json<StepCompletion>,
 ) -> Result<StatusCode, Failure> {
-    let (output, error) = (to_json_field(body.output), not_empty("error", body.error)?);
+    let output = to_json_field(body.output);
+    let error = not_empty("error", body.error)?;
     caller.call(proto::CompleteStepRequest { token: body.token, output, error }).await?;
     Ok(StatusCode::NO_CONTENT)
 }

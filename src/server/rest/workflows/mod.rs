@@ -111,7 +111,8 @@ pub(super) async fn list(
     caller: HttpCaller,
     Query(page): Query<Page>,
 ) -> Result<Response, Failure> {
-    let (limit, next_token) = (page_limit(page.limit)?, page.cursor.unwrap_or_default());
+    let limit = page_limit(page.limit)?;
+    let next_token = page.cursor.unwrap_or_default();
     let page = caller.call_paged(proto::ListWorkflowsRequest { limit, next_token }).await?;
     let workflows =
         page.workflows.into_iter().map(|workflow| Workflow::new(workflow, &[])).collect();
@@ -175,8 +176,8 @@ pub(super) async fn publish(
     Json(mut body): Json<WorkflowEvent>,
 ) -> Result<Response, Failure> {
     take_idempotency_key(&headers, &mut body.idempotency_key)?;
-    let (input, idempotency_key) =
-        (to_json_field(body.input), body.idempotency_key.unwrap_or_default());
+    let input = to_json_field(body.input);
+    let idempotency_key = body.idempotency_key.unwrap_or_default();
     let started = caller
         .without_redirect()
         .call(proto::PublishWorkflowEventRequest {

@@ -92,7 +92,8 @@ pub(crate) async fn history(
     Query(page): Query<HistoryQuery>,
 ) -> Result<Response, Failure> {
     let run_id = run_reference(run.id, page.workflow.as_deref())?;
-    let (limit, next_token) = (page_limit(page.limit)?, page.cursor.unwrap_or_default());
+    let limit = page_limit(page.limit)?;
+    let next_token = page.cursor.unwrap_or_default();
     let page = caller.call_paged(proto::GetRunHistoryRequest { run_id, limit, next_token }).await?;
     let entries = page.entries.into_iter().map(Into::into).collect();
     Ok(ok(&RunHistory { entries, next: page_cursor(page.next_token) }))

@@ -85,8 +85,8 @@ async fn put(
     session: &Session,
     request: PutDestinationRequest,
 ) -> Result<PutDestinationResponse, Problem> {
-    let (namespace, name) =
-        (session.caller.owner.namespace, request.name.parse::<DestinationName>()?);
+    let namespace = session.caller.owner.namespace;
+    let name = request.name.parse::<DestinationName>()?;
     // A destination has a callback's fields at the top level.
     let requested = parse(&request).map_err(|Invalid(text)| {
         Problem::invalid(text.replacen("callback.endpoint", "url", 1).replacen("callback.", "", 1))
@@ -97,7 +97,8 @@ async fn put(
         let mut new = requested.clone();
         if let Some(old) = &old {
             keep_credentials(&request, &old.callback, &mut new.callback)?;
-            (new.paused, new.updated_ms) = (old.paused, old.updated_ms);
+            new.paused = old.paused;
+            new.updated_ms = old.updated_ms;
         }
         new.callback = node.keyring.seal(new.callback);
         let changed_fields =
@@ -296,7 +297,8 @@ fn keep_credentials(
         ))),
     };
     let BrokerOptions { credentials, tls, .. } = broker_options(old);
-    let (old, new) = (&old.options, &mut new.options);
+    let old = &old.options;
+    let new = &mut new.options;
     if request.secrets.is_none() && old.secret.is_some() {
         check_origin("secrets")?;
         new.secret.clone_from(&old.secret);
@@ -320,8 +322,10 @@ fn keep_credentials(
 /// The REST names of the fields that differ. `new` must be sealed.
 fn changed_fields(node: &Node, old: &DestinationRow, new: &DestinationRow) -> Vec<String> {
     // The old credentials are in plaintext if they were stored before the cluster had a key.
-    let (before, after) = (node.keyring.seal(old.callback.clone()), &new.callback);
-    let (broker_before, broker_after) = (broker_options(&before), broker_options(after));
+    let before = node.keyring.seal(old.callback.clone());
+    let after = &new.callback;
+    let broker_before = broker_options(&before);
+    let broker_after = broker_options(after);
     [
         ("url", url_of(&before) != url_of(after)),
         ("method", before.options.method != after.options.method),
@@ -405,8 +409,11 @@ async fn pause(
     session: &Session,
     request: PauseDestinationRequest,
 ) -> Result<PauseDestinationResponse, Problem> {
-    let (node, owner, paused) = (&service.node, session.caller.owner, request.paused);
-    let (namespace, name) = (owner.namespace, request.name.parse::<DestinationName>()?);
+    let node = &service.node;
+    let owner = session.caller.owner;
+    let paused = request.paused;
+    let namespace = owner.namespace;
+    let name = request.name.parse::<DestinationName>()?;
     service.throttle.admit(owner.client, "destination changes", node.clock.now_ms())?;
     let action = if paused { "destination.pause" } else { "destination.resume" };
     loop {
@@ -428,7 +435,8 @@ async fn delete(
     session: &Session,
     name: &str,
 ) -> Result<DeleteDestinationResponse, Problem> {
-    let (namespace, name) = (session.caller.owner.namespace, name.parse::<DestinationName>()?);
+    let namespace = session.caller.owner.namespace;
+    let name = name.parse::<DestinationName>()?;
     loop {
         let old = read_destination(node, namespace, &name)?.ok_or_else(|| not_found(&name))?;
         let change = DestinationChange { namespace, name: name.clone(), old: Some(old), new: None };
@@ -440,7 +448,8 @@ async fn delete(
 
 /// A producer sees only the destinations that it may use.
 fn list(node: &Node, session: &Session, name: &str) -> Result<ListDestinationsResponse, Problem> {
-    let (caller, namespace) = (&session.caller, session.caller.owner.namespace);
+    let caller = &session.caller;
+    let namespace = session.caller.owner.namespace;
     let sees_all = caller.roles.extent_of(Permission::Read) == Some(PermissionExtent::All);
     let is_visible = |row: &DestinationRow| sees_all || row.allows(&caller.client);
     let destinations = if name.is_empty() {

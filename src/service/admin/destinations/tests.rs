@@ -113,7 +113,8 @@ async fn new_origin_requires_credentials_again() {
 #[tokio::test(start_paused = true)]
 async fn change_based_on_an_outdated_row_is_not_applied() {
     let fixture = start_node().await;
-    let (namespace, name) = (NamespaceId::DEFAULT, "crm".parse::<DestinationName>().unwrap());
+    let namespace = NamespaceId::DEFAULT;
+    let name = "crm".parse::<DestinationName>().unwrap();
     let old = read_destination(&fixture.node, namespace, &name).unwrap();
     store(&fixture, with_credentials(put_request(URL, &[]), "marlin")).await;
     let change = DestinationChange { namespace, name, old, new: None };
@@ -204,7 +205,9 @@ async fn administrator_sends_dead_letters_to_any_destination() {
 async fn owner_cannot_edit_what_an_administrator_sends_to_a_destination() {
     let fixture = start_node().await;
     fixture.set_receiver_behavior(crate::test_util::ReceiverBehavior::Reject);
-    let (owner, admin, url) = (fixture.other_client(), fixture.admin(), "destination://crm");
+    let owner = fixture.other_client();
+    let admin = fixture.admin();
+    let url = "destination://crm";
     let task_id = fixture.call(&owner, task("http://shop/")).await.unwrap().task_id;
     for (callback, dlq) in [(None, dlq(url)), (callback(url), dlq(""))] {
         let update = proto::UpdateTaskRequest { task_id: task_id.clone(), ..Default::default() };
@@ -238,7 +241,8 @@ async fn owner_cannot_edit_what_an_administrator_sends_to_a_destination() {
 #[tokio::test(start_paused = true)]
 async fn unusable_target_is_rejected_wherever_it_can_be_set() {
     let fixture = start_node().await;
-    let (client, admin) = (fixture.other_client(), fixture.admin());
+    let client = fixture.other_client();
+    let admin = fixture.admin();
     let task_id = fixture.call(&client, local_task()).await.unwrap().task_id;
     for (url, code, text) in [
         ("destination://crm", Code::Unauthorized, "may not use destination 'crm'"),
@@ -291,7 +295,8 @@ async fn notices_can_use_a_destination() {
 #[tokio::test(start_paused = true)]
 async fn workflow_step_uses_a_destination_with_its_authors_permission() {
     let fixture = start_node().await;
-    let (author, other) = (fixture.client(), fixture.other_client());
+    let author = fixture.client();
+    let other = fixture.other_client();
     let step =
         json!({"id": "a", "callback": {"destination": "crm", "path": "/a", "method": "PUT"}});
     let text = json!({"steps": [step]}).to_string();
@@ -309,7 +314,8 @@ async fn workflow_step_uses_a_destination_with_its_authors_permission() {
 }
 
 fn login(mechanism: &str) -> messages::BrokerCredentials {
-    let (username, password) = ("app".to_owned(), "swordfish".to_owned());
+    let username = "app".to_owned();
+    let password = "swordfish".to_owned();
     messages::BrokerCredentials {
         username,
         password,

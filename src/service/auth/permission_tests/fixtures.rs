@@ -473,7 +473,8 @@ impl Fixture {
 
     /// The object's state, as an administrator of its namespace sees it.
     pub async fn read(&self, node: &TestNode) -> Result<Option<Payload>, Problem> {
-        let (id, name) = (self.id(), self.name());
+        let id = self.id();
+        let name = self.name();
         let request: Payload = match self.object {
             Object::Nothing => return Ok(None),
             Object::Task | Object::RecentTask | Object::Schedule | Object::ZoneChange => {

@@ -381,7 +381,8 @@ async fn check_row(node: &TestNode, row: &Row) -> Vec<String> {
 
 #[tokio::test(start_paused = true)]
 async fn every_operation_follows_the_permission_table() {
-    let (node, rows) = (Box::pin(start_node()).await, table());
+    let node = Box::pin(start_node()).await;
+    let rows = table();
     let untested_messages =
         MESSAGES.iter().filter(|message| !rows.iter().any(|row| row.message == **message));
     let mut failures: Vec<String> =

@@ -435,10 +435,13 @@ mod tests {
 
     #[test]
     fn overlapping_appends_in_any_order_store_each_byte_once() {
-        let (mut fixture, log, mut model) = (Fixture::new(1 << 16, 0), log("q", 1), Vec::new());
+        let mut fixture = Fixture::new(1 << 16, 0);
+        let log = log("q", 1);
+        let mut model = Vec::new();
         for round in 0..100 {
-            let (offset, length, letter) =
-                (round * 7_919 % 9_000, round * round + 1, b'a' + (round % 26) as u8);
+            let offset = round * 7_919 % 9_000;
+            let length = round * round + 1;
+            let letter = b'a' + (round % 26) as u8;
             // Append to the queue directly, to get small files without eviction.
             let queue = fixture.dir.queues.entry(log.queue.clone()).or_default();
             queue.path = fixture.temp.path().join("1/q");
@@ -464,7 +467,8 @@ mod tests {
     fn torn_tail_is_ignored_and_can_be_rewritten() {
         for truncated_len in 0..22 {
             for is_zeroed in [false, true] {
-                let (mut fixture, log) = (Fixture::new(u64::MAX, 0), log("q", 1));
+                let mut fixture = Fixture::new(u64::MAX, 0);
+                let log = log("q", 1);
                 fixture.append(&log, 0, "one");
                 fixture.append(&log, 3, "two");
                 let file = open_to_write(&fixture.files("q")[0].1).unwrap();
@@ -510,8 +514,9 @@ mod tests {
 
     #[test]
     fn retention_counts_from_last_append_across_restarts() {
-        let (mut fixture, ended_log, growing_log) =
-            (Fixture::new(u64::MAX, 0), log("q", 1), log("q", 2));
+        let mut fixture = Fixture::new(u64::MAX, 0);
+        let ended_log = log("q", 1);
+        let growing_log = log("q", 2);
         fixture.append(&ended_log, 0, "a");
         fixture.append(&growing_log, 0, "b");
         fixture.now_ms += fixture.settings.keep_ms;

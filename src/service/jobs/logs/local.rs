@@ -135,8 +135,9 @@ pub(crate) async fn serve(service: &JobService, request: LogRequest) -> Result<L
     if let DiskState::Low(reason) | DiskState::Full(reason) = disk {
         return Err(Problem::overloaded(reason, RETRY_AFTER));
     }
-    let (job, settings, now_ms) =
-        (log.job, settings(&service.node, &log.queue)?, service.node.clock.now_ms());
+    let job = log.job;
+    let settings = settings(&service.node, &log.queue)?;
+    let now_ms = service.node.clock.now_ms();
     service.logs.with_dir(move |dir| dir.append(&log, offset, append, &settings, now_ms)).await?;
     service.logs.append_signal(job).send_replace(());
     Ok(LogPiece::default())
@@ -176,6 +177,7 @@ pub(crate) async fn rotate(service: Arc<JobService>) {
 }
 
 async fn rotate_batch(service: &JobService, queue: QueueId) -> Result<bool, Problem> {
-    let (settings, now_ms) = (settings(&service.node, &queue)?, service.node.clock.now_ms());
+    let settings = settings(&service.node, &queue)?;
+    let now_ms = service.node.clock.now_ms();
     service.logs.with_dir(move |dir| dir.rotate(&queue, &settings, now_ms)).await
 }

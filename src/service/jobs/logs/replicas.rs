@@ -105,7 +105,8 @@ pub(crate) async fn append(
 ) -> Result<(), Problem> {
     let request = LogRequest { append: chunks, ..request(log, offset) };
     let mut nodes = ranked_nodes(&service.node, log.job).into_iter();
-    let (mut stored_copies, mut last_error) = (0, None);
+    let mut stored_copies = 0;
+    let mut last_error = None;
     loop {
         let next_nodes = nodes.by_ref().take(service.logs.replicas - stored_copies);
         let calls: Vec<_> =
@@ -144,7 +145,9 @@ async fn search(
 ) -> Result<LogPiece, Problem> {
     let nodes = ranked_nodes(&service.node, job);
     let copies = service.logs.replicas.min(nodes.len());
-    let (mut nearest_piece, mut failures, mut transient_error) = (LogPiece::default(), 0, None);
+    let mut nearest_piece = LogPiece::default();
+    let mut failures = 0;
+    let mut transient_error = None;
     for node in nodes {
         match call_node(service, node, request.clone()).await {
             Ok(piece) if piece.chunks.is_empty() => nearest_piece.known |= piece.known,

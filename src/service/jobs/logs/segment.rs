@@ -46,7 +46,8 @@ fn walk(
     mut visit: impl FnMut(&[u8], bool) -> bool,
 ) -> io::Result<()> {
     let result = File::open(path).map(BufReader::new).and_then(|mut file| {
-        let (mut offset, mut data) = (start, Vec::new());
+        let mut offset = start;
+        let mut data = Vec::new();
         loop {
             let mut header = [[0; 4]; 2];
             file.read_exact(header.as_flattened_mut())?;
@@ -100,7 +101,8 @@ pub fn read(path: &Path, start: u64, from: u64, mut limit: usize) -> io::Result<
 
 /// Returns the end of the intact records, as (log offset, file position).
 pub fn intact_end(path: &Path, start: u64) -> io::Result<(u64, u64)> {
-    let (mut end, mut bytes) = (start, 0);
+    let mut end = start;
+    let mut bytes = 0;
     walk(path, start, start, |data, _| {
         end += data.len() as u64;
         bytes += HEADER_BYTES + data.len() as u64;

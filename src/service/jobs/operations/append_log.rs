@@ -50,14 +50,16 @@ async fn append(
     request: AppendJobLogRequest,
 ) -> Result<AppendJobLogResponse, Problem> {
     let AppendJobLogRequest { job_id, token, offset, chunks } = request;
-    let (id, token) = (read::job_id(&job_id)?, token.parse::<Fence>()?.to_string());
+    let id = read::job_id(&job_id)?;
+    let token = token.parse::<Fence>()?.to_string();
     let stale_lease_error = || {
         Problem::stale_lease("the token does not match a lease that this client holds on the job")
     };
     // Check that this client holds the job's lease, by reading the job with only the worker role.
     // That role can see no other jobs. A matching token is not enough proof, because a caller that
     // may read all jobs can also read other workers' lease tokens.
-    let (client, owner) = (session.caller.client.clone(), session.caller.owner);
+    let client = session.caller.client.clone();
+    let owner = session.caller.owner;
     let worker_session =
         Arc::new(Session::on_behalf_of(client, owner, Roles::of(Role::Worker), session.limits));
     let log = {

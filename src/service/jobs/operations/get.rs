@@ -27,7 +27,8 @@ impl Operation<JobService> for GetJobRequest {
         if self.wait_ms == 0 && !keys::is_key(&self.job_id) {
             return Err(self);
         }
-        let (service, session) = (service.clone(), session.clone());
+        let service = service.clone();
+        let session = session.clone();
         Ok(Box::pin(async move {
             let job_id = Box::pin(keys::resolve(&service, &session, self.job_id)).await?;
             get(&service, &session, Self { job_id, ..self }).await.map(to_response)

@@ -30,8 +30,8 @@ impl Operation<Node> for HeartbeatJobRequest {
             Ok(lease) => lease,
             Err(problem) => return respond(Err(problem)),
         };
-        let (group, request) =
-            (node.slots().group_of(lease.id.slot()), JobRequest::Heartbeat(lease, self.progress));
+        let group = node.slots().group_of(lease.id.slot());
+        let request = JobRequest::Heartbeat(lease, self.progress);
         propose(node, group, request, move |reply| respond(reply.map(to_response))).await;
     }
 }

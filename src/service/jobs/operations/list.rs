@@ -80,14 +80,17 @@ impl ScatterGather for ListJobsRequest {
             .map_err(|_| Problem::invalid("state: unknown enum value"))?;
         Finished::try_from(self.finished)
             .map_err(|_| Problem::invalid("finished: unknown enum value"))?;
-        let (labels, now_ms) = (LabelFilter::parse_all(&self.labels)?, node.clock.now_ms());
+        let labels = LabelFilter::parse_all(&self.labels)?;
+        let now_ms = node.clock.now_ms();
         let client = (!self.client_id.is_empty())
             .then(|| node.directory.scope(session, &self.client_id, Permission::Read))
             .transpose()?;
         let task: Option<TaskId> =
             (!self.task_id.is_empty()).then(|| self.task_id.parse()).transpose()?;
         let partitions = partitions(node, session, &self.queue, groups)?;
-        let (mut part, budget, mut bytes) = (Part::default(), self.page_budget(node), 0);
+        let mut part = Part::default();
+        let budget = self.page_budget(node);
+        let mut bytes = 0;
         for (scanned_count, candidate) in candidates(node, self, &partitions)?.enumerate() {
             if part.items.len() == budget.items || scanned_count == SCANNED_JOBS_MAX {
                 return Ok(part);
@@ -138,8 +141,8 @@ fn partitions(
     groups: &[GroupId],
 ) -> Result<Partitions, Problem> {
     let queue: Option<QueueName> = (!queue.is_empty()).then(|| queue.parse()).transpose()?;
-    let (prefix, mut found) =
-        (JobPrefix::Partitions(Some(session.caller.owner.namespace)), Partitions::new());
+    let prefix = JobPrefix::Partitions(Some(session.caller.owner.namespace));
+    let mut found = Partitions::new();
     for &group in groups {
         let owned_slots = node.proposer.slots().owned(group)?;
         for (key, row) in
@@ -179,7 +182,8 @@ fn candidates<'a>(
         }
         return Ok(Box::new(found.split_off(&from).into_values().map(Ok)));
     }
-    let (mut ranges, key) = (Vec::new(), KeyKind::Application.hash_key(&request.key));
+    let mut ranges = Vec::new();
+    let key = KeyKind::Application.hash_key(&request.key);
     for (partition, (group, row)) in partitions {
         let range = |prefix: JobPrefix| ShardRange {
             group: *group,

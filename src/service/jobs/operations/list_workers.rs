@@ -37,7 +37,8 @@ fn list_page(
     session: &Session,
     request: &ListWorkersRequest,
 ) -> Result<ListWorkersResponse, Problem> {
-    let (namespace, mut page) = (session.caller.owner.namespace, ListWorkersResponse::default());
+    let namespace = session.caller.owner.namespace;
+    let mut page = ListWorkersResponse::default();
     if !request.worker_id.is_empty() {
         let id = request.worker_id.parse()?;
         let not_found = || Problem::new(Code::NotFound, format!("worker '{id}' is not registered"));
@@ -46,7 +47,8 @@ fn list_page(
         return Ok(page);
     }
     let (from, until) = Key::job_range(GroupId::SYSTEM, JobPrefix::Workers(Some(namespace)));
-    let (limit, mut bytes) = (page_limit(request.limit), 0);
+    let limit = page_limit(request.limit);
+    let mut bytes = 0;
     for (key, row) in
         scan(&node.store, &(from.join(request.next_token.as_bytes()), until), limit + 1)?
     {
@@ -63,7 +65,9 @@ fn list_page(
 }
 
 fn to_proto(id: &WorkerId, worker: WorkerRow) -> proto::Worker {
-    let (state, profile, load) = (state(Some(&worker)), worker.profile, worker.load);
+    let state = state(Some(&worker));
+    let profile = worker.profile;
+    let load = worker.load;
     proto::Worker {
         worker_id: id.to_string(),
         client_id: worker.client.to_string(),

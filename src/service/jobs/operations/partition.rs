@@ -100,7 +100,8 @@ async fn handle(
     session: &Arc<Session>,
     mut request: PartitionRequest,
 ) -> Result<PartitionResponse, Problem> {
-    let (namespace, mut response) = (session.caller.owner.namespace, PartitionResponse::default());
+    let namespace = session.caller.owner.namespace;
+    let mut response = PartitionResponse::default();
     let action = request.action.take().ok_or_else(|| Problem::invalid("action: is required"))?;
     match action {
         Action::Put(settings) => {
@@ -133,7 +134,8 @@ async fn handle(
         }
         Action::FindKey(key) => {
             let (queue, group, number) = find(service, session, &request).await?;
-            let (partition, client) = (queue.partition(number), session.caller.owner.client);
+            let partition = queue.partition(number);
+            let client = session.caller.owner.client;
             let hash = KeyKind::Application.hash_key(&key).unwrap_or_default();
             let row: Option<ApplicationKeyRow> =
                 read(&service.node.store, group, &JobKey::ApplicationKey(partition, hash, client))?;
@@ -200,7 +202,8 @@ async fn purge(
     partition: Partition,
     everything: bool,
 ) -> Result<(u64, bool), Problem> {
-    let (started, mut purged) = (Instant::now(), 0);
+    let started = Instant::now();
+    let mut purged = 0;
     for &state in if everything { &JobState::ALL[..] } else { &[JobState::Waiting] } {
         let mut range = Key::job_range(group, JobPrefix::ByState(partition, state));
         loop {

@@ -31,10 +31,8 @@ impl Operation<JobService> for PurgeQueueRequest {
                 .call_all(&task_service, &session, Action::Purge(self))
                 .await
                 .map_err(partial_failure)?;
-            let (purged, more) = (
-                responses.iter().map(|response| response.purged).sum(),
-                responses.iter().any(|response| response.more),
-            );
+            let purged = responses.iter().map(|response| response.purged).sum();
+            let more = responses.iter().any(|response| response.more);
             Ok(PurgeQueueResponse { purged, more, ..Default::default() })
         };
         // `respond_in_background` waits for a forwarding permit, which could deadlock if this

@@ -144,8 +144,8 @@ async fn fill_response(
     response: &mut ReadJobLogResponse,
 ) -> Result<(), Problem> {
     let half_page_bytes = page_bytes(&service.node) / 2;
-    let (mut bytes_left, chunks_max) =
-        (limit.min(half_page_bytes), half_page_bytes / CHUNK_OVERHEAD_BYTES);
+    let mut bytes_left = limit.min(half_page_bytes);
+    let chunks_max = half_page_bytes / CHUNK_OVERHEAD_BYTES;
     while bytes_left > 0 && response.chunks.len() < chunks_max {
         let mut piece = replicas::read(service, log, response.next_offset, bytes_left).await?;
         if piece.chunks.is_empty() {
@@ -159,7 +159,8 @@ async fn fill_response(
                     data: tail.slice(response.offset as usize..end),
                     stderr: false,
                 });
-                (response.next_offset, response.ended) = (end as u64, end == tail.len());
+                response.next_offset = end as u64;
+                response.ended = end == tail.len();
             }
             break;
         }
@@ -201,7 +202,8 @@ mod tests {
     impl RunningJob {
         async fn start() -> Self {
             let test_node = TestNode::start().await;
-            let (queue, worker) = (test_node.local_queue(), test_node.with_role(Role::Worker));
+            let queue = test_node.local_queue();
+            let worker = test_node.with_role(Role::Worker);
             let input = Some(proto::JobInput { handler: "talk".into(), ..Default::default() });
             let jobs = vec![proto::NewJob { input, ..Default::default() }];
             let submitted = test_node
@@ -226,8 +228,9 @@ mod tests {
         }
 
         async fn finish(&self, outcome: Outcome) {
-            let (job_id, token, outcome) =
-                (self.job_id.clone(), self.token.clone(), outcome.into());
+            let job_id = self.job_id.clone();
+            let token = self.token.clone();
+            let outcome = outcome.into();
             let log_tail = "the tail".into();
             let finish =
                 proto::FinishJobRequest { job_id, token, outcome, log_tail, ..Default::default() };
@@ -305,7 +308,8 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn reader_waits_for_data_and_for_end_of_attempt() {
         let job = RunningJob::start().await;
-        let (started, mut read) = (Instant::now(), Box::pin(job.read(0, 0, 0, 9_000)));
+        let started = Instant::now();
+        let mut read = Box::pin(job.read(0, 0, 0, 9_000));
         tokio::time::timeout(POLL_INTERVAL / 5, &mut read)
             .await
             .expect_err("the reader should wait for data");
@@ -334,8 +338,9 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn append_requires_lease_and_valid_bounds() {
         let job = RunningJob::start().await;
-        let (test_node, worker, valid_request) =
-            (&job.test_node, &job.worker, || job.append_request(0, "x"));
+        let test_node = &job.test_node;
+        let worker = &job.worker;
+        let valid_request = || job.append_request(0, "x");
         for (name, session, request, code, text) in [
             (
                 "another token",

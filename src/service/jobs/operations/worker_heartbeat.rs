@@ -27,7 +27,8 @@ impl Operation<Node> for HeartbeatWorkerRequest {
             Ok(validated) => validated,
             Err(problem) => return respond(Err(problem)),
         };
-        let (owner, callback_node) = (session.caller.owner, node.clone());
+        let owner = session.caller.owner;
+        let callback_node = node.clone();
         if let Some(virtual_time) = &node.virtual_time
             && matches!(action, WorkerAction::Register(..) | WorkerAction::Heartbeat(_))
         {

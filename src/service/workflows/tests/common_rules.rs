@@ -144,7 +144,8 @@ async fn list_filters_runs_and_shows_what_they_wait_for() {
 #[tokio::test(start_paused = true)]
 async fn named_approver_sees_only_its_approval_of_an_unreadable_run() {
     let fixture = start_node().await;
-    let (boss, stranger) = (register(&fixture, "boss").await, fixture.other_client());
+    let boss = register(&fixture, "boss").await;
+    let stranger = fixture.other_client();
     let definition_steps = json!([
         {"id": "named", "approval": {"prompt": "Go?", "approvers": ["boss"]}},
         {"id": "open", "approval": {}},

@@ -126,7 +126,8 @@ fn retry_repeats_step_whose_compensation_was_reset_and_then_skipped() {
 
 /// Starts a run, and cancels it while its second step executes `work`. Returns that step's call.
 fn cancel_during(shard: &mut TestShard, mut work: Value) -> (TaskId, Call) {
-    (work["id"], work["after"]) = (json!("ship"), json!(["reserve"]));
+    work["id"] = json!("ship");
+    work["after"] = json!(["reserve"]);
     let id = shard.start(&json!({"steps": [compensated("reserve", &[]), work]}));
     shard.apply(vec![shard.due().1[0].settle(true)]);
     let ship = shard.due().1.remove(0);
@@ -165,7 +166,8 @@ fn compensation_does_not_wait_for_job_that_was_not_accepted() {
 /// outcome against that set.
 fn check_effects(rng: &mut StdRng) -> Result<(), String> {
     let count = rng.random_range(1..8usize);
-    let (mut steps, mut ancestors) = (Vec::new(), Vec::<BTreeSet<usize>>::new());
+    let mut steps = Vec::new();
+    let mut ancestors = Vec::<BTreeSet<usize>>::new();
     let undoable: BTreeSet<usize> = (0..count).filter(|_| rng.random_bool(0.7)).collect();
     for number in 0..count {
         let after: Vec<usize> = (0..number).filter(|_| rng.random_bool(0.4)).collect();
@@ -183,11 +185,13 @@ fn check_effects(rng: &mut StdRng) -> Result<(), String> {
         all.extend(after.iter().flat_map(|step| ancestors[*step].iter().copied()));
         ancestors.push(all);
     }
-    let (definition, mut shard) = (json!({"steps": steps}), TestShard::default());
+    let definition = json!({"steps": steps});
+    let mut shard = TestShard::default();
     let ensure = |holds: bool, problem: &str| {
         if holds { Ok(()) } else { Err(format!("{problem}: {definition}")) }
     };
-    let (id, mut effects) = (shard.start(&definition), BTreeSet::<usize>::new());
+    let id = shard.start(&definition);
+    let mut effects = BTreeSet::<usize>::new();
     for failure_rate in [0.2, 0.2, 0.0] {
         let mut called = BTreeSet::new();
         while shard.outcome(id).is_none() {

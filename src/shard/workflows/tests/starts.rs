@@ -22,7 +22,8 @@ impl TestShard {
     fn start_keyed(&mut self, on_conflict: OnConflict, input: &'static str, due: Due) -> RunReply {
         let mut requests = self.start_requests(&echo(), |new_run| {
             with_key(new_run, on_conflict);
-            (new_run.input, new_run.due) = (input.into(), due);
+            new_run.input = input.into();
+            new_run.due = due;
         });
         self.request(requests.remove(0))
     }

@@ -124,7 +124,8 @@ pub fn problem_json(error: &ClientError) -> Value {
         ClientError::Invalid(_) => (Some(Code::InvalidRequest), None),
         _ => (None, None),
     };
-    let (code, detail) = (code.map(Code::name), error.to_string());
+    let code = code.map(Code::name);
+    let detail = error.to_string();
     json!({ "code": code, "field": error.field(), "version": version, "detail": detail })
 }
 

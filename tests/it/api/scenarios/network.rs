@@ -79,8 +79,8 @@ async fn forward(
     let mut node = TcpStream::connect(node).await?;
     worker.set_nodelay(true)?;
     node.set_nodelay(true)?;
-    let ((mut from_worker, mut to_worker), (mut from_node, mut to_node)) =
-        (worker.split(), node.split());
+    let (mut from_worker, mut to_worker) = worker.split();
+    let (mut from_node, mut to_node) = node.split();
     let requests = async {
         loop {
             let length = from_worker.read_u32().await?;

@@ -201,7 +201,8 @@ async fn act(shared: Shared, job: Job, actions: Vec<Value>) -> Result<Value, Fai
             }
         }
         if let Some(message) = text("fail") {
-            let (permanent, retry_after) = (action.flag("permanent"), action.duration("delay"));
+            let permanent = action.flag("permanent");
+            let retry_after = action.duration("delay");
             return Err(Failure { permanent, retry_after, ..Failure::new(message) });
         }
         if let Some(message) = text("throw") {
@@ -215,7 +216,8 @@ async fn act(shared: Shared, job: Job, actions: Vec<Value>) -> Result<Value, Fai
 async fn post(client: &Client, path: &str, job: &Job) -> Result<(), ClientError> {
     match path.split('/').collect::<Vec<_>>()[..] {
         ["", "v1", "jobs", "JOB", "release"] => {
-            let (job_id, token) = (job.info().id, job.token().to_owned());
+            let job_id = job.info().id;
+            let token = job.token().to_owned();
             let outcome = Outcome::Release.into();
             client
                 .call(proto::FinishJobRequest { job_id, token, outcome, ..Default::default() })

@@ -59,7 +59,8 @@ impl Machine {
 
 /// Runs `work` repeatedly and returns the p50 and p99 of its duration, in microseconds.
 fn timed(mut work: impl FnMut() -> io::Result<()>) -> io::Result<[u64; 2]> {
-    let (mut times, start) = (histogram(), Instant::now());
+    let mut times = histogram();
+    let start = Instant::now();
     while times.is_empty() || start.elapsed() < MEASUREMENT_TIME {
         let round_start = Instant::now();
         work()?;

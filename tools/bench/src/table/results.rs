@@ -150,8 +150,9 @@ impl<'a> Results<'a> {
     }
 
     pub fn markdown(&self) -> String {
-        let (columns, scale, took_s) =
-            (self.columns(), self.args.scale, self.started_at.elapsed().as_secs());
+        let columns = self.columns();
+        let scale = self.args.scale;
+        let took_s = self.started_at.elapsed().as_secs();
         let line = |first: &str, cells: &dyn Fn(u16) -> String| {
             format!(
                 "| {first} | {} |",

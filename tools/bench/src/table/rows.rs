@@ -46,8 +46,8 @@ async fn start<'a>(
 }
 
 async fn measure_empty_nodes(global: &Global, results: &mut Results<'_>) -> Option<()> {
-    let (args, mut testbed) =
-        (results.args, start(&[Row::Alone, Row::Drain, Row::Single], global, results).await?);
+    let args = results.args;
+    let mut testbed = start(&[Row::Alone, Row::Drain, Row::Single], global, results).await?;
     if args.selects_any(&[Row::Alone])
         && let Some(report) = results.add_report(
             "alone",

@@ -159,7 +159,8 @@ impl Api {
         let response = response
             .map_err(|_| format!("no response from {server}"))?
             .map_err(|error| format!("cannot reach {server}: {}", root_cause(&error)))?;
-        let (status, body) = (response.status(), response.into_body());
+        let status = response.status();
+        let body = response.into_body();
         if status.is_success() {
             return Ok(body);
         }

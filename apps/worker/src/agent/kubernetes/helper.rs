@@ -84,7 +84,8 @@ type Exit = std::result::Result<u8, Report>;
 
 /// Called by the agent. Copies the helper's notes to the job log, and returns its report.
 pub(in crate::agent) async fn read_report(stderr: pipe::Receiver, job: &Job) -> Option<Report> {
-    let (mut lines, mut report) = (BufReader::new(stderr).lines(), None);
+    let mut lines = BufReader::new(stderr).lines();
+    let mut report = None;
     while let Ok(Some(line)) = lines.next_line().await {
         match serde_json::from_str(&line) {
             Ok(parsed) => report = Some(parsed),
@@ -182,7 +183,8 @@ impl Follower {
             return Ok(report.map(Err));
         };
         self.has_seen_pod = true;
-        let (name, state) = (text(&pod["metadata"]["name"]), container_state(&pod));
+        let name = text(&pod["metadata"]["name"]);
+        let state = container_state(&pod);
         let scheduled = find(&pod["status"]["conditions"], "type", "PodScheduled");
         if state["terminated"].is_object() {
             self.log.finish(api, name).await;
@@ -204,8 +206,10 @@ impl Follower {
 }
 
 fn exit_of(pod: &Value) -> Option<Exit> {
-    let (status, state) = (&pod["status"], container_state(pod));
-    let (waiting, terminated) = (&state["waiting"], &state["terminated"]);
+    let status = &pod["status"];
+    let state = container_state(pod);
+    let waiting = &state["waiting"];
+    let terminated = &state["terminated"];
     if FATAL_REASONS.contains(&text(&waiting["reason"])) {
         return Some(Err(Report::failed(describe(waiting))));
     }

@@ -51,7 +51,8 @@ impl PodLog {
         if !self.latest.is_empty() {
             query += &format!("&sinceTime={}", self.latest.replace('+', "%2B"));
         }
-        let (mut body, mut stream) = (api.log(pod, &query).await?, Stream::default());
+        let mut body = api.log(pod, &query).await?;
+        let mut stream = Stream::default();
         while let Some(frame) = timeout(IDLE_TIMEOUT, body.frame()).await? {
             let output = self.new_output(&mut stream, &frame?.into_data().unwrap_or_default());
             let mut stdout = std::io::stdout();
@@ -106,8 +107,9 @@ impl PodLog {
                 stream.is_in_line = true;
                 match timestamp.cmp(&self.latest) {
                     Ordering::Greater => {
-                        (self.latest, self.copied, stream.position) =
-                            (timestamp.into(), 0, Some(0));
+                        self.latest = timestamp.into();
+                        self.copied = 0;
+                        stream.position = Some(0);
                     }
                     Ordering::Equal => stream.position = stream.position.or(Some(0)),
                     Ordering::Less => {}

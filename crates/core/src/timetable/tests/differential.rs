@@ -27,7 +27,8 @@ impl Generator {
     }
 
     fn field(&mut self, min: u64, max: u64) -> String {
-        let (first, step) = (self.in_range(min, max - 1), self.in_range(1, max / 2));
+        let first = self.in_range(min, max - 1);
+        let step = self.in_range(1, max / 2);
         let last = self.in_range(first + 1, max);
         match self.in_range(0, 7) {
             0 => first.to_string(),
@@ -72,8 +73,8 @@ fn wall_clock(at_ms: InstantMs, offset: i64) -> DateTime {
 
 fn compare_with_croner(cases: u64) {
     let seed = seed::one();
-    let (mut generator, zones) =
-        (Generator(*seed, 0), ["UTC", "Asia/Kathmandu", "Pacific/Honolulu"].map(context));
+    let mut generator = Generator(*seed, 0);
+    let zones = ["UTC", "Asia/Kathmandu", "Pacific/Honolulu"].map(context);
     for (_, context) in (0..cases).zip(zones.iter().cycle()) {
         let line = if generator.in_range(0, 1) == 0 {
             generator.line()
@@ -107,12 +108,13 @@ fn reference_due_times(
     let parse_all = |lines: &[String]| {
         lines.iter().map(|line| (line.parse().unwrap(), is_fixed(line))).collect::<Vec<_>>()
     };
-    let (lines, except) = (parse_all(&timetable.cron), parse_all(&timetable.except_cron));
+    let lines = parse_all(&timetable.cron);
+    let except = parse_all(&timetable.except_cron);
     let matches = |cron: &Cron, time: DateTime| cron.is_time_matching(&time).unwrap();
     let dates: BTreeSet<_> =
         context.dates.iter().flat_map(|(_, dates)| dates.to_strings()).collect();
-    let (mut offset, mut latest_local_time) =
-        (context.zone.offset(NEW_YEAR_MS as i64 / 1_000), DateTime::MIN);
+    let mut offset = context.zone.offset(NEW_YEAR_MS as i64 / 1_000);
+    let mut latest_local_time = DateTime::MIN;
     let is_due = |&at_ms: &InstantMs| {
         let previous_offset =
             std::mem::replace(&mut offset, context.zone.offset(at_ms as i64 / 1_000));
@@ -154,8 +156,8 @@ fn compare_with_reference(rounds: u64) {
     ];
     const END_MS: InstantMs = NEW_YEAR_MS + YEAR_MS;
     for seed in seed::rounds(rounds) {
-        let (mut generator, mut context) =
-            (Generator(*seed, 0), context(ZONES[(*seed % 6) as usize]));
+        let mut generator = Generator(*seed, 0);
+        let mut context = context(ZONES[(*seed % 6) as usize]);
         let mut timetable = Timetable {
             cron: vec![format!("{} 0-2,23 * * *", generator.in_range(0, 59)), generator.line()],
             at_ms: vec![NEW_YEAR_MS + generator.in_range(1, 500_000) * MINUTE_MS],
@@ -199,10 +201,8 @@ fn compare_with_reference(rounds: u64) {
         );
         for _ in 0..4 {
             let after_ms = generator.in_range(NEW_YEAR_MS, END_MS);
-            let (until_ms, n) = (
-                generator.in_range(after_ms, END_MS + DAY_MS),
-                generator.in_range(1, 200) as usize,
-            );
+            let until_ms = generator.in_range(after_ms, END_MS + DAY_MS);
+            let n = generator.in_range(1, 200) as usize;
             let count_up_to = |at_ms| expected.partition_point(|due_ms| *due_ms <= at_ms);
             let DueCount { count, reached_ms } = compiled.count(after_ms, until_ms);
             assert_eq!(
@@ -241,7 +241,8 @@ fn random_expressions_never_panic() {
         "é", "@every ",
     ];
     let seed = seed::one();
-    let (mut generator, context) = (Generator(*seed, 0), context("Pacific/Kiritimati"));
+    let mut generator = Generator(*seed, 0);
+    let context = context("Pacific/Kiritimati");
     for _ in 0..10_000 {
         let mut fields = strings(&["*"; 6]);
         fields[generator.in_range(0, 5) as usize] =

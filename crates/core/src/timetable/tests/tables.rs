@@ -234,7 +234,8 @@ fn min_interval_detects_a_distant_burst() {
     let min_interval = |timetable: Timetable| {
         timetable.compile(&context("UTC")).unwrap().interval_min_ms(NEW_YEAR_MS)
     };
-    let (hourly, far_ms) = (every(60 * MINUTE_MS, None), NEW_YEAR_MS + YEAR_MS);
+    let hourly = every(60 * MINUTE_MS, None);
+    let far_ms = NEW_YEAR_MS + YEAR_MS;
     assert_eq!(
         min_interval(Timetable { cron: strings(&["*/2 * * * 2-12 *"]), ..hourly.clone() }),
         Some(2_000)
