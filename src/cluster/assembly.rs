@@ -113,7 +113,8 @@ impl NodeCore {
         let slots = SlotOwners::new(store.clone(), shards)?;
         let run_reporter =
             Arc::new(RunReporter { leader_state: leader_state.clone(), metrics: metrics.clone() });
-        let failure_log = Arc::new(FailureLog::new(leader_state.clone(), store.clone()));
+        let failure_log =
+            Arc::new(FailureLog::new(leader_state.clone(), metrics.clone(), store.clone()));
         let builtin: [Arc<dyn Observer>; 4] =
             [slots.clone(), leader_state.clone(), run_reporter, failure_log];
         let observers: Vec<_> = builtin.into_iter().chain(observers).collect();

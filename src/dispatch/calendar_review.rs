@@ -20,7 +20,7 @@ use boomerang_schema::keys::calendar::{CalendarKey, CalendarPrefix};
 use boomerang_schema::keys::{Key, Parsed, parse_state};
 use boomerang_schema::overlay::get_row;
 use boomerang_schema::rows::OwnedRow;
-use boomerang_schema::rows::schedules::{MovedRow, NextDue, ReviewRow, ZoneRow};
+use boomerang_schema::rows::schedules::{NextDue, ReviewRow, ZoneRow};
 use boomerang_shard::{Plan, Reply, Request, Review};
 
 use crate::DispatchDeps;
@@ -112,9 +112,9 @@ fn review_page(
         if let Some(plan_input) = plan_input
             && plan_input.cursor.revision < Some(progress.revision)
             && plan_input.cursor.start_ms() > now_ms
-            && let Some((plan, moved)) = replan(&plan_input, deps.proposer.calendar(), now_ms)?
+            && let Some(plan) = replan(&plan_input, deps.proposer.calendar(), now_ms)?
         {
-            plans.push((id, plan, moved));
+            plans.push((id, plan));
         }
     }
     Ok(Review { plans, progress })
@@ -126,37 +126,28 @@ fn replan(
     plan_input: &PlanInput,
     calendar: &Calendar,
     now_ms: InstantMs,
-) -> Result<Option<(Plan, Option<MovedRow>)>, StoreError> {
+) -> Result<Option<Plan>, StoreError> {
     let PlanInput { stored_timetable: timetable, cursor, .. } = plan_input;
     let Some((compiled, revision)) = plan_input.compile(calendar) else { return Ok(None) };
-    let mut zone_revision = None;
+    let mut has_zone_changed = false;
     for name in timetable.zones() {
         let zone: Option<ZoneRow> = calendar.row(&CalendarKey::Zone(name.to_owned()))?;
-        zone_revision = zone_revision.max(
-            zone.map(|zone| zone.revision).filter(|revision| Some(*revision) > cursor.revision),
-        );
+        has_zone_changed |= zone.map(|zone| zone.revision) > cursor.revision;
     }
     // Search for a due time in the past only if zone data changed. After a date list changes, an
     // occurrence that was excluded at its due time stays excluded.
-    let lookback_ms = if zone_revision.is_some() { SHIFT_MS_MAX } else { 0 };
+    let lookback_ms = if has_zone_changed { SHIFT_MS_MAX } else { 0 };
     let after_ms = cursor.before_ms().saturating_sub(lookback_ms).min(now_ms).max(cursor.done_ms);
-    let (next, new_due_ms) = match compiled.next_after(after_ms) {
+    let next = match compiled.next_after(after_ms) {
         Ok(Some(due_ms)) if Some(due_ms) == cursor.due_ms() => return Ok(None),
-        Ok(Some(due_ms)) if due_ms <= now_ms => (NextDue::After(after_ms), due_ms),
-        Ok(Some(due_ms)) => {
-            (plan_occurrence(&timetable.own.timetable, &compiled, due_ms, now_ms), due_ms)
-        }
+        Ok(Some(due_ms)) if due_ms <= now_ms => NextDue::After(after_ms),
+        Ok(Some(due_ms)) => plan_occurrence(&timetable.own.timetable, &compiled, due_ms, now_ms),
         // No occurrence remains. The task finishes at its old due time, so the calendar change can
         // be undone until then.
-        Ok(None) => (NextDue::After(cursor.before_ms()), 0),
-        Err(unfinished) => (NextDue::After(unfinished.reached_ms), 0),
+        Ok(None) => NextDue::After(cursor.before_ms()),
+        Err(unfinished) => NextDue::After(unfinished.reached_ms),
     };
-    let moved = zone_revision.zip(cursor.due_ms()).map(|(revision, old_due_ms)| MovedRow {
-        revision,
-        old_due_ms,
-        new_due_ms,
-    });
-    Ok(Some((plan_input.plan_to(Some(next), revision), moved)))
+    Ok(Some(plan_input.plan_to(Some(next), revision)))
 }
 
 #[cfg(test)]

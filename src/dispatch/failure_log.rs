@@ -1,9 +1,12 @@
-//! Logs dead letters and failed workflow runs, on the shard's leader.
+//! Reports failures on the shard's leader: logs dead letters and failed workflow runs, and emits
+//! events for missed occurrences.
 
 use std::collections::HashMap;
 use std::sync::Arc;
 use std::time::Duration;
 
+use boomerang_base::events::{Details, EventType, Subject};
+use boomerang_base::metrics::Metrics;
 use boomerang_core::locks::Mutex;
 use boomerang_core::workflow::StepState;
 use boomerang_core::{Failure, GroupId, Headers, NamespaceId, NamespaceName, Tags};
@@ -12,7 +15,7 @@ use boomerang_schema::codec;
 use boomerang_schema::keys::{Key, Parsed, parse_state};
 use boomerang_schema::rows::{NamespaceRow, ShardMetaRow};
 use boomerang_shard::workflows::RunUpdate;
-use boomerang_shard::{Effect, Incident};
+use boomerang_shard::{DeadLetterInfo, Effect, Incident};
 use boomerang_store::Store;
 use tokio::time::Instant;
 
@@ -25,16 +28,25 @@ const LOOKUP_RETRY_DELAY: Duration = Duration::from_secs(1);
 
 pub struct FailureLog {
     leader_state: Arc<LeaderState>,
+    metrics: Arc<Metrics>,
     namespaces: NamespaceNames,
 }
 
 impl FailureLog {
-    pub fn new(leader_state: Arc<LeaderState>, store: Store) -> Self {
-        Self { leader_state, namespaces: NamespaceNames::new(store) }
+    pub fn new(leader_state: Arc<LeaderState>, metrics: Arc<Metrics>, store: Store) -> Self {
+        Self { leader_state, metrics, namespaces: NamespaceNames::new(store) }
     }
 
-    fn log_incident(&self, group: GroupId, incident: &Incident) {
-        let Some(dead_letter) = &incident.dead_letter else { return };
+    fn emit_missed(&self, incident: &Incident) {
+        let Incident { task, owner, client, tags, occurrence, due_ms, .. } = incident;
+        let subject = Subject::new(*task, client, tags.as_ref());
+        let details = Details { occurrence: *occurrence, due_ms: *due_ms, ..Details::default() };
+        let now_ms = self.leader_state.now_ms();
+        self.metrics.events.emit(now_ms, EventType::Missed, *owner, Some(subject), details);
+    }
+
+    /// The dead letter's event was already emitted when its last attempt failed.
+    fn log_dead_letter(&self, group: GroupId, incident: &Incident, dead_letter: &DeadLetterInfo) {
         let headers = dead_letter.headers.as_deref();
         tracing::warn!(
             task_id = %incident.task,
@@ -73,7 +85,10 @@ impl Observer for FailureLog {
         let leads = || self.leader_state.dispatches_for(group);
         for effect in effects {
             match effect {
-                Effect::Incident(incident) if leads() => self.log_incident(group, incident),
+                Effect::Incident(incident) if leads() => match &incident.dead_letter {
+                    Some(dead_letter) => self.log_dead_letter(group, incident, dead_letter),
+                    None => self.emit_missed(incident),
+                },
                 Effect::Run(run) if run.end.is_some() && leads() => self.log_run(group, run),
                 _ => {}
             }

@@ -73,7 +73,6 @@ use boomerang_server::rest::RestSettings;
 use boomerang_server::tls::Tls;
 use boomerang_server::{http, tcp};
 use boomerang_service::admin::sealing_key::SealingKeyError;
-use boomerang_service::alerts::Alerts;
 use boomerang_service::auth::authenticator::{Authenticator, random_bytes, random_hex};
 use boomerang_service::auth::jwt::JwtVerifier;
 use boomerang_service::auth::sessions::{SessionRevoker, Sessions};
@@ -136,8 +135,7 @@ const TIMESTAMP_BEHIND_MS_MAX: u64 = 24 * 3_600_000;
 const BOOTSTRAP_PEERS_TIMEOUT: Duration = Duration::from_secs(10);
 const ADMIN_PASSWORD_FILE: &str = "admin-password";
 const ADMIN_PASSWORD_BYTES: usize = 16;
-/// Length of the secret that signs login tickets, the credentials that let a client skip password
-/// hashing.
+/// Length of the secret that signs login cookies.
 const CLUSTER_SECRET_BYTES: usize = 32;
 
 #[derive(Debug, thiserror::Error)]
@@ -361,7 +359,6 @@ impl Node {
             keyring: keyring.clone(),
         };
         let quotas = Quotas::new(store.clone())?;
-        let alerts = Arc::new(Alerts::default());
         let job_tracker = JobTracker::new();
         let (audit, audit_receiver) = mpsc::unbounded_channel();
         probes.set_phase("starting the Raft groups");
@@ -382,7 +379,6 @@ impl Node {
                 digest_registry.clone(),
                 Arc::new(session_revoker),
                 quotas.clone(),
-                alerts.clone(),
                 job_tracker.clone(),
             ],
         })
@@ -502,7 +498,6 @@ impl Node {
             metrics: metrics.clone(),
             quotas,
             jobs: job_tracker,
-            alerts,
             settings: settings.setting_views.clone(),
             cluster: cluster.clone(),
             digests: digest_registry.clone(),

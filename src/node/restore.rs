@@ -215,11 +215,11 @@ fn adopt(
 ) -> Result<(), RestoreError> {
     let now_ms = system_time_ms();
     let shards = manifest.initial_shards;
-    let ticket_secret = random_bytes(CLUSTER_SECRET_BYTES);
+    let cookie_secret = random_bytes(CLUSTER_SECRET_BYTES);
     let read_row = |key: &Key| store.get_state(key);
     store.write_log(vec![identity::to_write(cluster_id)])?;
     adopt_groups(store, node_id, shards, |group| {
-        boomerang_shard::restored_rows(group, shards, now_ms, &ticket_secret, &read_row)
+        boomerang_shard::restored_rows(group, shards, now_ms, &cookie_secret, &read_row)
     })?;
     Ok(())
 }

@@ -10,7 +10,7 @@
 //! 5. [`routing`]: gets a request to the leader; then [`references`]: checks callback targets
 //! 6. The features: [`audit`], [`login`], [`quotas`], [`jobs`], [`workflows`], [`targets`],
 //!    [`feed`], [`admin`], [`tasks`], [`schedules`], [`dead_letters`], [`events`], [`bulk`],
-//!    [`alerts`], [`backup`], [`grants`], [`metrics`]
+//!    [`backup`], [`grants`], [`metrics`]
 //! 7. The entry points ([`Service`], its request dispatcher [`api`], and [`peer`]), their tracing
 //!    ([`spans`]), the virtual clock's [`advance`] and the settings ([`flags`])
 //!
@@ -19,7 +19,6 @@
 
 pub mod admin;
 pub mod advance;
-pub mod alerts;
 pub mod api;
 pub mod audit;
 pub mod auth;
@@ -75,7 +74,6 @@ use tokio_util::sync::CancellationToken;
 use crate::admin::AdminService;
 use crate::admin::alarms::Alarm;
 use crate::admin::sealing_key::{self, SealingKeyError};
-use crate::alerts::Alerts;
 use crate::audit::{AuditLimits, AuditService};
 use crate::auth::authenticator::Authenticator;
 use crate::auth::directory::Directory;
@@ -97,7 +95,7 @@ use crate::tasks::TaskService;
 use crate::workflows::WorkflowService;
 
 /// The arguments of [`Service::new`]. The caller must register these as Raft observers: `quotas`,
-/// `jobs`, `alerts`, and an [`auth::sessions::SessionRevoker`] built from `sessions` and `keyring`.
+/// `jobs` and an [`auth::sessions::SessionRevoker`] built from `sessions` and `keyring`.
 pub struct ServiceDeps {
     pub config: Config,
     pub settings: Arc<[SettingView]>,
@@ -117,7 +115,6 @@ pub struct ServiceDeps {
     pub quotas: Arc<Quotas>,
     pub jobs: Arc<JobTracker>,
     pub logs: Logs,
-    pub alerts: Arc<Alerts>,
 }
 
 /// Owns all components of the service. Transports pass it to [`api`], and each handler receives
@@ -131,7 +128,6 @@ pub struct Service {
     bulk: Arc<BulkService>,
     backup: Arc<BackupService>,
     admin: Arc<AdminService>,
-    alerts: Arc<Alerts>,
     surveyor: Arc<Surveyor>,
     grants: Arc<GrantService>,
 }
@@ -242,7 +238,6 @@ impl Service {
                 bulk,
                 backup,
                 admin: Arc::new(admin),
-                alerts: deps.alerts,
                 surveyor: Arc::default(),
             }
         })
@@ -276,7 +271,6 @@ impl Service {
             groups.panic_guarded("job log rotation", jobs::logs::local::rotate(self.jobs.clone())),
             groups.panic_guarded("sealing key rotation", sealing_key::run(self.node.clone())),
             groups.panic_guarded("queue maintenance", jobs::maintenance::run(self.jobs.clone())),
-            groups.panic_guarded("alerting", alerts::run(self.node.clone(), self.alerts.clone())),
             groups.panic_guarded("bulk runner", bulk::runner::run(self.bulk.clone())),
             groups.panic_guarded("destination grants", self.grants.clone().run()),
             groups.panic_guarded("node liveness", admin::liveness::run(self.node.clone())),

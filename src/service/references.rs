@@ -139,8 +139,7 @@ pub(crate) fn has_references(session: &Session, task: &Task) -> bool {
     };
     let is_reference =
         |url: &str| Callback::is_destination_url(url) || url.starts_with("workflow://");
-    // A notice has no caller to read the error, so it is stored and retried instead.
-    (in_callback || dead_letter.is_some_and(is_reference)) && !session.caller.owner.is_notices()
+    in_callback || dead_letter.is_some_and(is_reference)
 }
 
 /// Checks the references of a new task, including those that it inherits from the session.

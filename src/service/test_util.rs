@@ -56,7 +56,6 @@ use tokio::task::AbortHandle;
 use tokio::time::Instant;
 use tonic::transport::Server;
 
-use crate::alerts::Alerts;
 use crate::auth::authenticator::{AuthError, Authenticator, Identity};
 use crate::auth::caller::Caller;
 use crate::auth::jwt::JwtVerifier;
@@ -460,7 +459,6 @@ impl TestNode {
         };
         let revoker: Arc<dyn Observer> = Arc::new(revoker);
         let quotas = Quotas::new(store.clone()).unwrap();
-        let alerts = Arc::new(Alerts::default());
         let job_tracker = JobTracker::new();
         let node_core = NodeCore::open(NodeDeps {
             cluster: "test".into(),
@@ -479,7 +477,6 @@ impl TestNode {
             observers: vec![
                 revoker,
                 quotas.clone(),
-                alerts.clone(),
                 job_tracker.clone(),
                 Arc::new(ApplyNotifier(applied_tx)),
             ],
@@ -519,7 +516,6 @@ impl TestNode {
             metrics,
             quotas,
             jobs: job_tracker,
-            alerts,
             settings: Arc::new([]),
             cluster,
             digests: DigestRegistry::new(store.clone()),

@@ -4,8 +4,7 @@
 //! each shard *reviews* its timetable plans: the leader recomputes each task's next due time with
 //! the new calendar.
 //!
-//! Rows changed: calendar version, time zone, date list, review progress, record of a moved due
-//! time, due-time index, cursor.
+//! Rows changed: calendar version, time zone, date list, review progress, due-time index, cursor.
 
 use boomerang_schema::StoreError;
 use boomerang_schema::keys::Key;
@@ -59,7 +58,7 @@ impl Shard<'_, '_> {
             return Ok(Reply::Stale);
         }
         let mut reply = Reply::Done;
-        for (id, plan, moved) in plans {
+        for (id, plan) in plans {
             let is_owned = self.owned.as_ref().is_none_or(|owned| owned.slots.contains(id.slot()));
             let Some(task) = self.task(id)?.filter(|_| is_owned) else { continue };
             let cursor = self.cursor(id, &task)?;
@@ -75,12 +74,6 @@ impl Shard<'_, '_> {
             if !self.is_plan_current(&plan, &task, cursor.occurrence, timing)? {
                 reply = Reply::Stale;
                 continue;
-            }
-            if let Some(moved) = moved {
-                self.rows.put(
-                    Key::calendar(self.group, &CalendarKey::Moved(task.owner.namespace, id)),
-                    &moved,
-                );
             }
             self.apply_plan(id, &task, &cursor, timing.clone(), plan, cursor.is_paused())?;
         }

@@ -52,12 +52,6 @@ impl Shard<'_, '_> {
                 self.effects.push(Effect::QuotasChanged);
                 Reply::Done
             }
-            AdminAction::PutNotices(name, notices) => {
-                let existing: Option<NamespaceRow> = self.rows.get(&Key::namespace(&name))?;
-                let Some(row) = existing else { return Ok(Reply::NotFound) };
-                self.rows.put(Key::namespace(&name), &NamespaceRow { notices, ..row });
-                Reply::Done
-            }
             AdminAction::PutRetryDefaults(name, retry) => {
                 let existing: Option<NamespaceRow> = self.rows.get(&Key::namespace(&name))?;
                 let Some(row) = existing else { return Ok(Reply::NotFound) };
@@ -240,7 +234,6 @@ impl Shard<'_, '_> {
                 id: NamespaceId::DEFAULT,
                 note,
                 since_ms: self.meta.now_ms,
-                notices: None,
                 retry: Default::default(),
             },
             None => {
@@ -249,7 +242,6 @@ impl Shard<'_, '_> {
                     id: meta.last_namespace,
                     note,
                     since_ms: self.meta.now_ms,
-                    notices: None,
                     retry: Default::default(),
                 }
             }

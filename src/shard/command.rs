@@ -464,9 +464,6 @@ pub enum AdminAction {
     SetShardCount(u16, u16),
     /// Sets an owner's quota. An empty quota removes it.
     PutQuota(Owner, Quota),
-    /// Sets or removes the callback that notifies a namespace's operators of dead letters and
-    /// missed occurrences.
-    PutNotices(NamespaceName, Option<Policy>),
     PutRetryDefaults(NamespaceName, NamespaceRetry),
     Calendar(CalendarChange),
     Destination(Box<DestinationChange>),
@@ -498,9 +495,8 @@ pub struct PutClient {
     pub grants: Grants,
     pub policy: Option<Policy>,
     pub limits: ClientLimits,
-    /// Set only for a cluster's first client: the secret with which nodes sign tickets (credentials
-    /// that skip password hashing). If the secret is set and the client already exists, the request
-    /// changes nothing.
+    /// Set only for a cluster's first client: the secret with which nodes sign login cookies. If
+    /// the secret is set and the client already exists, the request changes nothing.
     pub bootstrap_secret: Option<Vec<u8>>,
 }
 

@@ -73,9 +73,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use boomerang_core::{
-    AccessScope, ClientId, ClientNumber, DeadLetterId, DestinationName, Failure, GroupId,
-    IdempotencyHash, InstantMs, NamespaceId, Owner, Partition, Policy, PolicyId, SlotSet, Tags,
-    TaskId,
+    AccessScope, ClientId, ClientNumber, DestinationName, Failure, GroupId, IdempotencyHash,
+    InstantMs, NamespaceId, Owner, Partition, Policy, PolicyId, SlotSet, Tags, TaskId,
 };
 use boomerang_schema::keys::{HistoryId, Key};
 use boomerang_schema::overlay::{Overlay, Rows};
@@ -161,8 +160,7 @@ pub enum Effect {
     /// These attempts are still in flight on the old leader, so the next leader waits for their
     /// outcomes before it dispatches them again. Processed on every node.
     InFlightAttempts(Arc<InFlightAttempts>),
-    /// An occurrence was dead-lettered or missed, which may trigger a notice (an alert callback to
-    /// the namespace's operators).
+    /// An occurrence was dead-lettered or missed. The leader reports it.
     Incident(Box<Incident>),
     /// A queue, job or worker changed.
     Job(Box<JobEffect>),
@@ -187,7 +185,6 @@ pub struct Incident {
 
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct DeadLetterInfo {
-    pub id: DeadLetterId,
     pub attempts: u32,
     pub failure: Failure,
     pub headers: Option<Box<boomerang_core::Headers>>,

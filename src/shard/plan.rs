@@ -9,7 +9,7 @@
 use boomerang_core::{InstantMs, NamespaceId, TaskId};
 use boomerang_schema::rows::OccurrenceEnd;
 use boomerang_schema::rows::schedules::{
-    DatesRow, MovedRow, NextDue, Reason, ReviewRow, StoredTimetable, TimetableCursor,
+    DatesRow, NextDue, Reason, ReviewRow, StoredTimetable, TimetableCursor,
 };
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
@@ -51,11 +51,10 @@ pub struct SkippedRange {
     pub reason: Reason,
 }
 
-/// One page of a shard's calendar review: the plans that a new calendar revision changes, each with
-/// an optional record of how its due time moved.
+/// One page of a shard's calendar review: the plans that a new calendar revision changes.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Review {
-    pub plans: Vec<(TaskId, Plan, Option<MovedRow>)>,
+    pub plans: Vec<(TaskId, Plan)>,
     pub progress: ReviewRow,
 }
 

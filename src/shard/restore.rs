@@ -47,25 +47,24 @@ const FENCE_STEP_WITHOUT_CLOCK: u64 = 100_000_000;
 /// `rows` reads the backup's rows.
 ///
 /// A data shard gets higher fencing tokens than the old cluster can have issued by `now_ms`, and
-/// its delivery is paused. In the system shard, `ticket_secret` replaces the secret that signs
-/// tickets and browser logins, because the client numbers assigned after the backup will be
-/// assigned again.
+/// its delivery is paused. In the system shard, `cookie_secret` replaces the secret that signs
+/// browser logins, because the client numbers assigned after the backup will be assigned again.
 #[allow(clippy::type_complexity, reason = "an alias would hide that `rows` is a plain lookup")]
 pub fn restored_rows(
     group: GroupId,
     initial_shards: u16,
     now_ms: InstantMs,
-    ticket_secret: &[u8],
+    cookie_secret: &[u8],
     rows: &dyn Fn(&Key) -> Result<Option<Vec<u8>>, StoreError>,
 ) -> Result<Vec<(Key, Vec<u8>)>, StoreError> {
     let mut meta: ShardMetaRow = decode(rows(&Key::shard_meta(group))?)?.unwrap_or_default();
     if group == GroupId::SYSTEM {
         let access: Option<AccessMetaRow> = decode(rows(&Key::access_meta())?)?;
-        // A cluster without a secret has issued no ticket, and creates one with its first client.
+        // A cluster without a secret has signed nothing, and creates one with its first client.
         let Some(access) = access.filter(|access| !access.secret.is_empty()) else {
             return Ok(Vec::new());
         };
-        let access = AccessMetaRow { secret: ticket_secret.to_vec(), ..access };
+        let access = AccessMetaRow { secret: cookie_secret.to_vec(), ..access };
         return Ok(vec![(Key::access_meta(), codec::encode(meta.format, &access))]);
     }
     let backup_watermark_ms = meta.own_watermark_ms();

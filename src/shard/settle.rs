@@ -255,7 +255,6 @@ impl Shard<'_, '_> {
             due_ms,
             count: 1,
             dead_letter: Some(DeadLetterInfo {
-                id: dead_letter_id,
                 attempts: cursor.attempt,
                 failure: row.failure,
                 headers: row.headers,

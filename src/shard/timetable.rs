@@ -406,8 +406,6 @@ impl Shard<'_, '_> {
     pub(crate) fn remove_calendar_user(&mut self, id: TaskId, task: &TaskRow) {
         if task.timetable().is_some_and(StoredTimetable::uses_calendar) {
             self.rows.delete(Key::calendar(self.group, &CalendarKey::User(id)));
-            self.rows
-                .delete(Key::calendar(self.group, &CalendarKey::Moved(task.owner.namespace, id)));
         }
     }
 }

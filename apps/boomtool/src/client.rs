@@ -187,16 +187,11 @@ pub(super) async fn run_namespace(
         NamespaceCommand::Add {
             name,
             note,
-            notices,
-            no_notices,
             history_feed,
             history_feed_max_bytes,
             no_history_feed,
         } => {
             client.put_namespace(&name, &note).await?;
-            if notices.is_some() || no_notices {
-                client.put_notices(&name, &note, notices.as_ref()).await?;
-            }
             let name = name.to_string();
             if history_feed.is_some() || no_history_feed {
                 let history_feed = Some(FeedSettings {

@@ -1,4 +1,4 @@
-//! `boomtool tz`: status, update, changes.
+//! `boomtool tz`: status, update.
 
 use std::path::Path;
 
@@ -8,7 +8,7 @@ use super::output::note;
 use super::{Context, ToolError};
 use boomerang_core::Invalid;
 use boomerang_model::schedules::zones as model;
-use boomerang_wire::proto::{self, ZoneChange};
+use boomerang_wire::proto;
 
 pub(super) async fn run(command: TzCommand, context: &Context) -> Result<(), ToolError> {
     let client = context.connect().await?;
@@ -40,29 +40,7 @@ pub(super) async fn run(command: TzCommand, context: &Context) -> Result<(), Too
                 model::ZonesUpdated { version, revision, changed_zones: changed_zones.clone() };
             output.line(|| text.trim_end().to_owned(), || object)?;
             if !dry_run && !changed_zones.is_empty() {
-                note(
-                    "schedules are being recomputed: 'boomtool tz changes' lists those whose due \
-                     time changed",
-                );
-            }
-        }
-        TzCommand::Changes => {
-            let mut request = proto::ListZoneChangesRequest::default();
-            loop {
-                let page = client.call(request.clone()).await?;
-                let titles = ["TASK", "CLIENT", "NAME", "ZONE", "WAS DUE", "IS DUE"];
-                let object = |change: &ZoneChange| model::ZoneChange::from(change.clone());
-                output.page(
-                    &titles,
-                    request.next_token.is_empty(),
-                    &page.changes,
-                    change_row,
-                    object,
-                )?;
-                if page.next_token.is_empty() {
-                    break;
-                }
-                request.next_token = page.next_token;
+                note("the schedules in these zones are being recomputed");
             }
         }
     }
@@ -96,12 +74,6 @@ fn read_zones(dir: &Path) -> Result<(String, Vec<proto::ZoneData>), ToolError> {
         .into());
     }
     Ok((version, zones))
-}
-
-fn change_row(change: &ZoneChange) -> Vec<String> {
-    let texts =
-        [&change.task_id, &change.client_id, &change.name, &change.zone].map(|text| or_dash(text));
-    texts.into_iter().chain([change.old_due_ms, change.new_due_ms].map(due_text)).collect()
 }
 
 #[cfg(test)]

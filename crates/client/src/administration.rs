@@ -223,23 +223,6 @@ impl Client {
         self.call(PutNamespaceRequest { name, note, ..Default::default() }).await.map(drop)
     }
 
-    /// Sets the callback for a namespace's notices: JSON alerts to its operators about dead letters
-    /// and missed occurrences. `None` disables notices. An empty `note` keeps the current one.
-    pub async fn put_notices(
-        &self,
-        name: &NamespaceName,
-        note: &str,
-        callback: Option<&Callback>,
-    ) -> Result<(), ClientError> {
-        let notices = Some(proto::NoticeSettings {
-            callback: callback.map(convert::callback_to),
-            retry: None,
-        });
-        let name = name.to_string();
-        let note = note.to_owned();
-        self.call(PutNamespaceRequest { name, note, notices, ..Default::default() }).await.map(drop)
-    }
-
     /// Replaces the quota of a client in the caller's namespace. If `client_id` is `None`, replaces
     /// the quota for the namespace as a whole.
     pub async fn put_quota(

@@ -515,22 +515,6 @@ impl Peer {
         );
         self.send(request.request_id, handshake_response(session, expires_at_ms)).await;
     }
-
-    /// Accepts a handshake, issues `ticket`, and returns the client's handshake.
-    pub async fn accept_handshake_with_ticket(
-        &mut self,
-        ticket: &'static str,
-    ) -> proto::AuthHandshake {
-        let request = self.next().await.expect("the client should send a handshake");
-        let Some(Payload::AuthHandshake(handshake)) = request.payload else {
-            panic!("expected a handshake, got {request:?}")
-        };
-        let session_id = format!("session with the {ticket} ticket");
-        let response =
-            proto::AuthResponse { session_id, ticket: ticket.into(), ..Default::default() };
-        self.send(request.request_id, Payload::AuthResponse(response)).await;
-        handshake
-    }
 }
 
 pub fn handshake_response(session: &str, expires_at_ms: u64) -> Payload {

@@ -144,13 +144,7 @@ impl Client {
         let number = connection.session_number();
         match session::refresh(&connection).await {
             Err(ClientError::Server { .. }) => {
-                session::renew(
-                    &connection,
-                    self.router.options(),
-                    self.router.cluster_info(),
-                    number,
-                )
-                .await?;
+                session::renew(&connection, self.router.options(), number).await?;
                 Ok(connection.session().expires_at_ms)
             }
             result => result,

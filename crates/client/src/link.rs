@@ -26,8 +26,6 @@ const REDIAL_BACKOFF_MAX: Duration = Duration::from_secs(2);
 /// The backoff for a link that has never reached any of its addresses. It is long because dialing
 /// delays requests, and another node can forward those requests instead.
 const NEVER_REACHED_BACKOFF: Duration = Duration::from_secs(10);
-/// Delay before retrying a failed ticket renewal.
-const TICKET_RETRY_DELAY: Duration = Duration::from_secs(600);
 
 /// A reconnecting connection to any one of several addresses.
 pub(super) struct Link {
@@ -235,7 +233,7 @@ impl Link {
         // node is unresponsive.
         redial.next = (index + 1) % addresses.len();
         redial.failures += 1;
-        match dial_address(address, &self.options, &self.cluster_info, self.forwards).await {
+        match dial_address(address, &self.options, self.forwards).await {
             Ok(connection) => {
                 self.cluster_info.reached.lock().insert(address.clone());
                 redial.next = index;
@@ -243,20 +241,9 @@ impl Link {
                 redial.last_error = None;
                 redial.backoff = redial_backoff();
                 self.record_session(&connection);
-                tokio::spawn(session::keep_alive(
-                    connection.clone(),
-                    self.options.clone(),
-                    self.cluster_info.clone(),
-                ));
+                tokio::spawn(session::keep_alive(connection.clone(), self.options.clone()));
                 connection.spawn(liveness::watch(
                     connection.clone(),
-                    self.options.clone(),
-                    self.cluster_info.clone(),
-                ));
-                let address = address.clone();
-                tokio::spawn(keep_ticket_fresh(
-                    connection.clone(),
-                    address,
                     self.options.clone(),
                     self.cluster_info.clone(),
                 ));
@@ -332,50 +319,10 @@ async fn start(
     Ok(Connection::start(address, read_half, write_half, options.request_timeout))
 }
 
-/// Until the connection closes, keeps renewing the ticket (the credential that lets a node skip the
-/// password check) before it expires.
-///
-/// Tickets last a day, but connections can last weeks. Without a valid ticket, a node restart would
-/// make all clients authenticate by password at once.
-async fn keep_ticket_fresh(
-    connection: Arc<Connection>,
-    address: String,
-    options: Arc<Options>,
-    cluster_info: Arc<ClusterInfo>,
-) {
-    loop {
-        let renew_at = cluster_info.ticket.lock().as_ref().map(|ticket| ticket.renew_at);
-        // Only password authentication yields a ticket.
-        let Some(renew_at) = renew_at else { return };
-        tokio::select! {
-            () = connection.wait_closed() => return,
-            () = tokio::time::sleep_until(renew_at) => {}
-        }
-        match cluster_info.ticket.lock().as_mut() {
-            // Postponing the renewal stops other connections from also starting it, and schedules a
-            // retry in case it fails.
-            Some(ticket) if ticket.renew_at <= Instant::now() => {
-                ticket.renew_at = Instant::now() + TICKET_RETRY_DELAY
-            }
-            _ => continue,
-        }
-        // A node issues no ticket to a client that presents one, so present only the password. Use
-        // a separate connection, because the slow password check would block other requests.
-        let without_ticket = ClusterInfo::default();
-        if let Ok(renewal) = dial_address(&address, &options, &without_ticket, false).await {
-            renewal.close(ClientError::Closed);
-            if let Some(ticket) = without_ticket.ticket.lock().take() {
-                *cluster_info.ticket.lock() = Some(ticket);
-            }
-        }
-    }
-}
-
 /// Connects and opens a session.
 pub(super) async fn dial_address(
     address: &str,
     options: &Options,
-    cluster_info: &ClusterInfo,
     forwards: bool,
 ) -> Result<Arc<Connection>, ClientError> {
     let attempt = async {
@@ -385,7 +332,7 @@ pub(super) async fn dial_address(
         stream.set_nodelay(true).map_err(|error| ClientError::connect(address, error))?;
         let connection = CloseOnDrop::new(start(address, stream, options).await?);
         connection.get().update_session(|session| session.forwards = forwards);
-        match session::open(connection.get(), options, cluster_info).await {
+        match session::open(connection.get(), options).await {
             Ok(()) => Ok(connection.keep()),
             // No request was in flight, so report a connect failure rather than a lost connection.
             Err(ClientError::ConnectionLost { address, reason }) => Err(ClientError::connect(
@@ -428,56 +375,5 @@ impl Drop for CloseOnDrop {
         if let Some(connection) = &self.0 {
             connection.close(ClientError::Closed);
         }
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::super::fake::FakeNode;
-    use super::*;
-
-    #[tokio::test]
-    async fn ticket_is_renewed_by_password_before_expiry() {
-        let fake = FakeNode::start().await;
-        let options = Arc::new(fake.options());
-        let cluster_info = Arc::new(ClusterInfo::default());
-        let address = fake.address();
-        let dial = || dial_address(&address, &options, &cluster_info, false);
-        let (connection, mut peer) = tokio::join!(dial(), async {
-            let mut peer = fake.accept().await;
-            peer.accept_handshake_with_ticket("first").await;
-            peer
-        });
-        let connection = connection.unwrap();
-        let renew_at = || cluster_info.ticket.lock().as_ref().unwrap().renew_at;
-        assert!(
-            renew_at() > Instant::now() + Duration::from_secs(3_600),
-            "a new ticket should not be due for renewal yet"
-        );
-        cluster_info.ticket.lock().as_mut().unwrap().renew_at = Instant::now();
-        let renewal_task = tokio::spawn(keep_ticket_fresh(
-            connection.clone(),
-            address.clone(),
-            options.clone(),
-            cluster_info.clone(),
-        ));
-        let mut renewal_peer = fake.accept().await;
-        let handshake = renewal_peer.accept_handshake_with_ticket("second").await;
-        assert_eq!(
-            (&*handshake.password, &*handshake.ticket),
-            ("secret", &b""[..]),
-            "renewal must not present the old ticket"
-        );
-        assert!(
-            renewal_peer.next().await.is_none(),
-            "the renewal connection should be closed afterwards"
-        );
-        connection.close(ClientError::Closed);
-        renewal_task.await.unwrap();
-        assert!(peer.next().await.is_none());
-        let (_connection, handshake) = tokio::join!(dial(), async {
-            fake.accept().await.accept_handshake_with_ticket("third").await
-        });
-        assert_eq!(handshake.ticket, "second", "a new connection should present the latest ticket");
     }
 }

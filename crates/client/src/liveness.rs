@@ -75,11 +75,8 @@ async fn wait_until_replaced(
     // Spread the load: all of the silent node's clients query witnesses at the same time.
     witnesses.shuffle(&mut rand::rng());
     for witness in witnesses.iter().cycle() {
-        if connection.is_silent()
-            && !responds_on_new_connection(silent_address, options, cluster_info).await
-        {
-            let response =
-                timeout(WITNESS_TIMEOUT, fetch_map(witness, options, cluster_info)).await;
+        if connection.is_silent() && !responds_on_new_connection(silent_address, options).await {
+            let response = timeout(WITNESS_TIMEOUT, fetch_map(witness, options)).await;
             if matches!(response, Ok(Ok(Payload::GetShardMapResponse(map))) if others_lead(&map, silent_address))
             {
                 // Mark the witness as reached, so that the client prefers it when reconnecting.
@@ -94,23 +91,15 @@ async fn wait_until_replaced(
 
 /// Whether the node completes a handshake on a new connection. If it does, the probe on the old
 /// connection may just be queued behind a slow request.
-async fn responds_on_new_connection(
-    address: &str,
-    options: &Options,
-    cluster_info: &ClusterInfo,
-) -> bool {
-    let dialed = timeout(PROBE_TIMEOUT, dial_address(address, options, cluster_info, false)).await;
+async fn responds_on_new_connection(address: &str, options: &Options) -> bool {
+    let dialed = timeout(PROBE_TIMEOUT, dial_address(address, options, false)).await;
     dialed.is_ok_and(|connection| connection.map(CloseOnDrop::new).is_ok())
 }
 
 /// Fetches the shard map on a dedicated connection, because the router's connection may be the
 /// silent one.
-async fn fetch_map(
-    address: &str,
-    options: &Options,
-    cluster_info: &ClusterInfo,
-) -> Result<Payload, ClientError> {
-    let connection = CloseOnDrop::new(dial_address(address, options, cluster_info, false).await?);
+async fn fetch_map(address: &str, options: &Options) -> Result<Payload, ClientError> {
+    let connection = CloseOnDrop::new(dial_address(address, options, false).await?);
     connection.get().call(Payload::GetShardMapRequest(proto::GetShardMapRequest {})).await
 }
 

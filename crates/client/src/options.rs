@@ -7,7 +7,6 @@ use std::time::Duration;
 
 use boomerang_core::{Callback, ClientId, Invalid, NamespaceName, Retry};
 use boomerang_wire::{self, convert, proto};
-use bytes::Bytes;
 
 /// Beyond this, more in-flight requests only lengthen queues and add no throughput.
 const INFLIGHT_MAX_DEFAULT: usize = 4096;
@@ -157,10 +156,9 @@ impl Options {
         Ok(())
     }
 
-    /// Builds the handshake. `ticket` lets the node skip the password check; it comes from an
-    /// earlier session, or is empty. With `redirects`, the node redirects requests for shards that
-    /// it does not lead, instead of forwarding them.
-    pub(super) fn handshake(&self, ticket: Bytes, redirects: bool) -> proto::AuthHandshake {
+    /// Builds the handshake. With `redirects`, the node redirects requests for shards that it does
+    /// not lead, instead of forwarding them.
+    pub(super) fn handshake(&self, redirects: bool) -> proto::AuthHandshake {
         let (client_id, password, token) = match &self.credentials {
             Credentials::Password { client_id, password } => {
                 (client_id.to_string(), password.clone(), String::new())
@@ -179,8 +177,6 @@ impl Options {
             protocol: boomerang_wire::PROTOCOL,
             redirects,
             namespace: self.namespace.as_ref().map(NamespaceName::to_string).unwrap_or_default(),
-            wants_ticket: true,
-            ticket,
         }
     }
 }

@@ -305,10 +305,6 @@ impl Router {
         &self.inflight
     }
 
-    pub fn cluster_info(&self) -> &ClusterInfo {
-        &self.cluster_info
-    }
-
     pub fn seed(&self) -> &Link {
         &self.seed
     }
@@ -452,13 +448,7 @@ impl Router {
                 if *expired_sessions == EXPIRED_SESSIONS_MAX {
                     return Ok(false);
                 }
-                match Box::pin(session::renew(
-                    connection,
-                    &self.options,
-                    &self.cluster_info,
-                    sent.session_number,
-                ))
-                .await
+                match Box::pin(session::renew(connection, &self.options, sent.session_number)).await
                 {
                     // If the connection broke, the retry reconnects and gets a new session.
                     Ok(()) | Err(ClientError::ConnectionLost { .. } | ClientError::Protocol(_)) => {
@@ -809,8 +799,7 @@ impl Router {
                         == Execution::NotExecuted(RejectReason::NoSession) =>
                 {
                     expired_sessions += 1;
-                    session::renew(&connection, &self.options, &self.cluster_info, session_number)
-                        .await?;
+                    session::renew(&connection, &self.options, session_number).await?;
                 }
                 (response, _) => {
                     session::check(&response)?;

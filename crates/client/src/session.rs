@@ -5,19 +5,13 @@
 //! remaining lifetime, which tolerates slow responses and small clock skew. Large skew is harmless
 //! too: a request that is rejected because its session has expired is retried in a new session (see
 //! [`super::router`]).
-//!
-//! A ticket is a signed credential from an earlier session. It lets the node skip the slow password
-//! check.
 
 use std::collections::BTreeSet;
-use std::ops::Range;
 use std::sync::atomic::AtomicU32;
 use std::sync::{Arc, OnceLock};
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use boomerang_core::locks::Mutex;
-use bytes::Bytes;
-use tokio::time::Instant;
 
 use super::connection::Connection;
 use super::{ClientError, Options, error};
@@ -34,9 +28,6 @@ const REFRESH_DELAY_SKEWED: Duration = Duration::from_secs(10);
 const REFRESH_RETRY_DELAY: Duration = Duration::from_secs(1);
 /// Bounds the timer, since nodes may grant sessions of any length.
 const REFRESH_DELAY_MAX: Duration = Duration::from_secs(3600);
-/// A ticket is valid for 24 hours. It is renewed at a random age in this range, so that clients do
-/// not all renew at once.
-const TICKET_RENEWAL_HOURS: Range<f64> = 6.0..18.0;
 
 /// Session state from the handshake response.
 #[derive(Debug, Clone, Default)]
@@ -62,37 +53,16 @@ pub(super) struct ClusterInfo {
     pub nodes: AtomicU32,
     /// The owner of tasks that this client registers.
     pub owner: OnceLock<Owner>,
-    /// The most recent ticket, which speeds up the next handshake.
-    pub ticket: Mutex<Option<Ticket>>,
     /// Addresses at which a node has been reached.
     pub reached: Mutex<BTreeSet<String>>,
     /// The addresses in the latest shard map.
     pub advertised: Mutex<BTreeSet<String>>,
 }
 
-#[derive(Debug)]
-pub(super) struct Ticket {
-    bytes: Bytes,
-    pub renew_at: Instant,
-}
-
-impl Ticket {
-    fn new(bytes: Bytes) -> Self {
-        let hours = rand::random_range(TICKET_RENEWAL_HOURS);
-        Self { bytes, renew_at: Instant::now() + Duration::from_secs_f64(hours * 3_600.0) }
-    }
-}
-
 /// Opens a session on the connection, replacing any previous one.
-pub(super) async fn open(
-    connection: &Connection,
-    options: &Options,
-    cluster_info: &ClusterInfo,
-) -> Result<(), ClientError> {
-    let ticket =
-        cluster_info.ticket.lock().as_ref().map(|ticket| ticket.bytes.clone()).unwrap_or_default();
+pub(super) async fn open(connection: &Connection, options: &Options) -> Result<(), ClientError> {
     let response = connection
-        .call(Payload::AuthHandshake(options.handshake(ticket, !connection.session().forwards)))
+        .call(Payload::AuthHandshake(options.handshake(!connection.session().forwards)))
         .await?;
     check(&response)?;
     let Payload::AuthResponse(response) = response else {
@@ -108,9 +78,6 @@ pub(super) async fn open(
         session.owner = (response.client_number > 0)
             .then_some(Owner { client: numbers.0, namespace: numbers.1 });
     });
-    if !response.ticket.is_empty() {
-        *cluster_info.ticket.lock() = Some(Ticket::new(response.ticket));
-    }
     Ok(())
 }
 
@@ -118,14 +85,13 @@ pub(super) async fn open(
 pub(super) async fn renew(
     connection: &Connection,
     options: &Options,
-    cluster_info: &ClusterInfo,
     expired_number: u64,
 ) -> Result<(), ClientError> {
     let _guard = connection.renewing.lock().await;
     if connection.session_number() != expired_number {
         return Ok(());
     }
-    open(connection, options, cluster_info).await
+    open(connection, options).await
 }
 
 /// Extends the session. Returns the new expiry time, by the node's clock.
@@ -145,11 +111,7 @@ pub(super) async fn refresh(connection: &Connection) -> Result<InstantMs, Client
 }
 
 /// Refreshes the session, or renews it if it has expired, until the connection closes.
-pub(super) async fn keep_alive(
-    connection: Arc<Connection>,
-    options: Arc<Options>,
-    cluster_info: Arc<ClusterInfo>,
-) {
+pub(super) async fn keep_alive(connection: Arc<Connection>, options: Arc<Options>) {
     let mut delay = refresh_delay(connection.session().expires_at_ms, now_ms());
     loop {
         tokio::select! {
@@ -160,7 +122,7 @@ pub(super) async fn keep_alive(
         let mut result = refresh(&connection).await.map(drop);
         // Whatever the node's reason for rejecting the refresh, a new session is the remedy.
         if matches!(result, Err(ClientError::Server { .. })) {
-            result = renew(&connection, &options, &cluster_info, session.number).await;
+            result = renew(&connection, &options, session.number).await;
         }
         delay = match result {
             Ok(()) => refresh_delay(connection.session().expires_at_ms, now_ms()),

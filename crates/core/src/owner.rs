@@ -21,8 +21,6 @@ pub struct ClientNumber(pub u64);
 
 /// The lowest number of an unregistered client. Assigned numbers never reach it.
 const UNREGISTERED_START: u64 = 1 << 63;
-/// See [`Owner::notices_in`].
-const NOTICES: ClientNumber = ClientNumber(UNREGISTERED_START);
 
 impl ClientNumber {
     /// Derives the number of an unregistered client, such as a JWT subject, or any client of a node
@@ -174,22 +172,10 @@ impl Owner {
         self.client == ClientNumber::default()
     }
 
-    /// The pseudo-owner of a namespace's notices, which are alert callbacks to its operators.
-    pub fn notices_in(namespace: NamespaceId) -> Self {
-        Self { client: NOTICES, namespace }
-    }
-
-    /// Whether this is the pseudo-owner from [`Owner::notices_in`].
-    pub fn is_notices(self) -> bool {
-        self.client == NOTICES
-    }
-
     /// The owners whose quota usage counts this owner's objects: the owner itself, and the
-    /// pseudo-owner for its whole namespace. Notices are not charged to the namespace, so they do
-    /// not use up the quota of the tasks they report on.
-    pub fn usage_owners(self) -> impl Iterator<Item = Self> {
-        let namespace_total = (!self.is_notices()).then(|| Self::whole_namespace(self.namespace));
-        std::iter::once(self).chain(namespace_total)
+    /// pseudo-owner for its whole namespace.
+    pub fn usage_owners(self) -> [Self; 2] {
+        [self, Self::whole_namespace(self.namespace)]
     }
 
     /// Encodes the owner so that it sorts by client, then by namespace.

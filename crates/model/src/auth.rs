@@ -263,9 +263,6 @@ pub struct Namespace {
     pub since: Instant,
     /// The caller's roles in this namespace
     pub roles: Vec<String>,
-    /// Alert settings; visible only to the namespace's administrators
-    #[serde(skip_serializing_if = "Option::is_none")]
-    pub notices: Option<NoticeDetails>,
     pub retry: RetryDefaults,
     /// Absent if the history feed is disabled
     #[serde(skip_serializing_if = "Option::is_none")]
@@ -281,10 +278,6 @@ impl From<proto::Namespace> for Namespace {
             roles: namespace.roles,
             retry: RetryDefaults::from_message(&namespace.retry.unwrap_or_default()),
             history_feed: namespace.history_feed.map(FeedSettings::from_message),
-            notices: namespace.notices.map(|notices| NoticeDetails {
-                callback: notices.callback.as_ref().map(CallbackDetails::from_message),
-                retry: notices.retry.as_ref().map(RetryPolicy::from_message),
-            }),
         }
     }
 }
@@ -303,10 +296,6 @@ pub struct NewNamespace {
     /// one is kept
     #[serde(default)]
     pub note: String,
-    /// Where to send alerts about dead letters and missed occurrences. Omit to keep the current
-    /// setting; `{}` disables alerts
-    #[serde(default, deserialize_with = "optional_object")]
-    pub notices: Option<NoticeSettings>,
     /// Replaces both default retry policies. Omit to keep the current ones
     #[serde(default, deserialize_with = "optional_object")]
     pub retry: Option<RetryDefaults>,
@@ -318,11 +307,9 @@ pub struct NewNamespace {
 
 impl NewNamespace {
     pub fn into_message(self, name: String) -> Result<proto::PutNamespaceRequest, Invalid> {
-        let notices = self.notices.map(NoticeSettings::into_message).transpose();
         Ok(proto::PutNamespaceRequest {
             name,
             note: self.note,
-            notices: notices.map_err(|error| error.within("notices"))?,
             retry: self.retry.map(RetryDefaults::into_message).transpose()?,
             history_feed: self.history_feed.map(FeedSettings::into_message),
         })
@@ -358,36 +345,6 @@ impl RetryDefaults {
             callbacks: message.callbacks.as_ref().map(RetryPolicy::from_message),
             jobs: message.jobs.as_ref().map(RetryPolicy::from_message),
         }
-    }
-}
-
-/// A namespace's stored alert settings, without secrets
-#[derive(Debug, Serialize, ToSchema)]
-pub struct NoticeDetails {
-    #[serde(skip_serializing_if = "Option::is_none")]
-    pub callback: Option<CallbackDetails>,
-    #[serde(skip_serializing_if = "Option::is_none")]
-    pub retry: Option<RetryPolicy>,
-}
-
-/// Callback for alerts. It receives at most one JSON message per second. Each message counts the
-/// dead letters and missed occurrences since the previous one, and gives details of the first few
-#[derive(Debug, Deserialize, ToSchema)]
-#[serde(deny_unknown_fields)]
-pub struct NoticeSettings {
-    pub callback: Option<Callback>,
-    pub retry: Option<RetryPolicy>,
-}
-
-impl NoticeSettings {
-    pub fn into_message(self) -> Result<proto::NoticeSettings, Invalid> {
-        Ok(proto::NoticeSettings {
-            retry: self
-                .retry
-                .map(|retry| retry.into_message_for(self.callback.as_ref()))
-                .transpose()?,
-            callback: self.callback.map(Callback::into_message).transpose()?,
-        })
     }
 }
 

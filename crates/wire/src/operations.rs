@@ -67,7 +67,6 @@ macro_rules! for_each_operation {
             PreviewScheduleRequest: PreviewScheduleRequest => PreviewScheduleResponse, read_only, Read, |request, context| context.task(&request.task_id, Access::Read);
             GetZonesRequest: GetZonesRequest => GetZonesResponse, read_only, Read, |_, _| Target::SYSTEM_READ;
             UpdateZonesRequest: UpdateZonesRequest => UpdateZonesResponse, idempotent, ManageCluster, |_, _| Target::SYSTEM_WRITE;
-            ListZoneChangesRequest: ListZoneChangesRequest => ListZoneChangesResponse, read_only, Read, |_, _| Target::Page;
             PutDateListRequest: PutDateListRequest => PutDateListResponse, idempotent, Administer, |_, _| Target::SYSTEM_WRITE;
             ListDateListsRequest: ListDateListsRequest => ListDateListsResponse, read_only, Read, |_, _| Target::SYSTEM_READ;
             DeleteDateListRequest: DeleteDateListRequest => DeleteDateListResponse, non_idempotent, Administer, |_, _| Target::SYSTEM_WRITE;

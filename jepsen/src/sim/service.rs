@@ -72,7 +72,6 @@ impl ServiceBuilder {
             metrics: Arc::new(Metrics::new()),
             quotas,
             jobs: job_tracker,
-            alerts: Arc::default(),
             settings: Arc::new([]),
             cluster: components.cluster.clone(),
             digests: DigestRegistry::new(store.clone()),

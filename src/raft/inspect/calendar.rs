@@ -3,7 +3,7 @@
 use boomerang_schema::StoreError;
 use boomerang_schema::codec::decode;
 use boomerang_schema::keys::calendar::CalendarKey;
-use boomerang_schema::rows::schedules::{CalendarRow, DatesRow, MovedRow, ReviewRow, ZoneRow};
+use boomerang_schema::rows::schedules::{CalendarRow, DatesRow, ReviewRow, ZoneRow};
 
 pub(super) fn kind(key: &CalendarKey) -> &'static str {
     match key {
@@ -12,7 +12,6 @@ pub(super) fn kind(key: &CalendarKey) -> &'static str {
         CalendarKey::Dates(..) => "dates",
         CalendarKey::Review => "review",
         CalendarKey::User(_) => "calendar-user",
-        CalendarKey::Moved(..) => "moved",
     }
 }
 
@@ -22,7 +21,7 @@ pub(super) fn key_text(key: &CalendarKey) -> String {
         CalendarKey::Version | CalendarKey::Review => kind.to_owned(),
         CalendarKey::Zone(name) => format!("{kind} {name:?}"),
         CalendarKey::Dates(namespace, name) => format!("{kind} {} {name:?}", namespace.0),
-        CalendarKey::User(id) | CalendarKey::Moved(_, id) => format!("{kind} {id}"),
+        CalendarKey::User(id) => format!("{kind} {id}"),
     }
 }
 
@@ -36,6 +35,5 @@ pub(super) fn value_text(key: &CalendarKey, value: &[u8]) -> Result<String, Stor
         }),
         CalendarKey::Review => decode(value).map(|row: ReviewRow| format!("{row:?}")),
         CalendarKey::User(_) => decode(value).map(|()| String::new()),
-        CalendarKey::Moved(..) => decode(value).map(|row: MovedRow| format!("{row:?}")),
     }
 }

@@ -870,11 +870,9 @@ fn client_text(row: ClientRow) -> String {
 }
 
 fn namespace_text(row: NamespaceRow) -> String {
-    let NamespaceRow { id, note, since_ms, notices, retry } = row;
+    let NamespaceRow { id, note, since_ms, retry } = row;
     let retry = if retry == Default::default() { String::new() } else { format!(" {retry:?}") };
-    let notices =
-        notices.map_or_else(String::new, |policy| format!(" notices={}", policy_text(&policy)));
-    format!("number={} since={since_ms} note={note:?}{notices}{retry}", id.0)
+    format!("number={} since={since_ms} note={note:?}{retry}", id.0)
 }
 
 fn quota_text(quota: Quota) -> String {

@@ -7,7 +7,6 @@
 //!       45 dates     namespace:u32 name     (system shard only)
 //!       46 review
 //!       47 user      id
-//!       48 moved     namespace:u32 id
 //! ```
 
 use boomerang_core::{NamespaceId, TaskId};
@@ -17,7 +16,6 @@ const ZONE: u8 = 44;
 const DATES: u8 = 45;
 const REVIEW: u8 = 46;
 const USER: u8 = 47;
-const MOVED: u8 = 48;
 
 /// See [`super::is_point_lookup`].
 pub(crate) const POINT_LOOKUP_TAGS: [u8; 4] = [VERSION, ZONE, DATES, REVIEW];
@@ -34,8 +32,6 @@ pub enum CalendarKey {
     Review,
     /// A task whose timetable uses the calendar.
     User(TaskId),
-    /// A task whose next due time was changed by new time zone data.
-    Moved(NamespaceId, TaskId),
 }
 
 /// Key prefixes for range scans.
@@ -44,7 +40,6 @@ pub enum CalendarPrefix {
     Zones,
     Dates(NamespaceId),
     Users,
-    Moved(NamespaceId),
 }
 
 impl CalendarPrefix {
@@ -53,7 +48,6 @@ impl CalendarPrefix {
             Self::Zones => (ZONE, None),
             Self::Dates(namespace) => (DATES, Some(namespace)),
             Self::Users => (USER, None),
-            Self::Moved(namespace) => (MOVED, Some(namespace)),
         };
         let mut bytes = vec![tag];
         bytes.extend(namespace.iter().flat_map(|namespace| namespace.0.to_be_bytes()));
@@ -72,14 +66,11 @@ impl CalendarKey {
             }
             Self::Review => vec![REVIEW],
             Self::User(id) => CalendarPrefix::Users.with_suffix(id.as_bytes()),
-            Self::Moved(namespace, id) => {
-                CalendarPrefix::Moved(*namespace).with_suffix(id.as_bytes())
-            }
         }
     }
 
     pub(crate) fn has_tag(tag: u8) -> bool {
-        (VERSION..=MOVED).contains(&tag)
+        (VERSION..=USER).contains(&tag)
     }
 
     pub(crate) fn parse(tag: u8, rest: &[u8]) -> Option<Self> {
@@ -94,7 +85,6 @@ impl CalendarKey {
             (DATES, Some((namespace, name))) => Self::Dates(namespace, text(name)?),
             (REVIEW, _) if rest.is_empty() => Self::Review,
             (USER, _) => Self::User(id(rest)?),
-            (MOVED, Some((namespace, task))) => Self::Moved(namespace, id(task)?),
             _ => return None,
         })
     }
@@ -102,7 +92,7 @@ impl CalendarKey {
     /// The task whose slot the row belongs to, if any.
     pub fn task(&self) -> Option<TaskId> {
         match self {
-            Self::User(id) | Self::Moved(_, id) => Some(*id),
+            Self::User(id) => Some(*id),
             Self::Version | Self::Zone(_) | Self::Dates(..) | Self::Review => None,
         }
     }

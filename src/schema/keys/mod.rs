@@ -31,7 +31,7 @@
 //!      26 label use           owner text
 //!      27 bulk changes        owner                (system shard only)
 //!      28 to 42               queues, jobs and workers: see jobs.rs
-//!      43 to 48               time zones and date lists: see calendar.rs
+//!      43 to 47               time zones and date lists: see calendar.rs
 //!      50 to 66               workflows and runs: see workflows.rs
 //!      70 logouts             client:u64           (system shard only)
 //!      71 to 73               idempotency pointers, closed queue versions: see jobs.rs

@@ -837,8 +837,6 @@ pub struct NamespaceRow {
     /// Human-readable description.
     pub note: String,
     pub since_ms: InstantMs,
-    /// The callback that alerts the namespace's operators to dead letters and missed occurrences.
-    pub notices: Option<Policy>,
     pub retry: NamespaceRetry,
 }
 
@@ -864,8 +862,8 @@ pub struct AccessMetaRow {
     /// Where the search for rejected logins to prune starts: no entry with a lower number is a
     /// rejected login.
     pub rejected_from: u64,
-    /// The key that signs tickets, which are credentials that skip password hashing. It has 32
-    /// random bytes, and is set once an administrator exists.
+    /// The key that signs login cookies. It has 32 random bytes, and is set once an administrator
+    /// exists.
     pub secret: Vec<u8>,
     /// The key that encrypts webhook secrets. Set once all nodes have an operator key (see
     /// [`crate::sealing`]).

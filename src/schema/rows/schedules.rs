@@ -270,19 +270,9 @@ pub struct ReviewRow {
     pub is_done: bool,
 }
 
-/// The most recent change that new zone data made to a task's next due time.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
-pub struct MovedRow {
-    pub revision: u64,
-    pub old_due_ms: InstantMs,
-    /// 0 if there is no next due time.
-    pub new_due_ms: InstantMs,
-}
-
 stored! {
     CalendarRow: "the calendar version",
     ZoneRow: "a zone",
     DatesRow: "a date list",
     ReviewRow: "the calendar review",
-    MovedRow: "a due time change",
 }

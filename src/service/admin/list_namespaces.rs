@@ -3,10 +3,10 @@
 use std::sync::Arc;
 
 use boomerang_base::blocking;
-use boomerang_core::{Role, Roles};
-use boomerang_wire::convert::{optional_retry_to, redacted_callback, retry_to};
+use boomerang_core::Roles;
+use boomerang_wire::convert::retry_to;
 use boomerang_wire::proto::{
-    FeedSettings, ListNamespacesRequest, ListNamespacesResponse, Namespace, NoticeSettings,
+    FeedSettings, ListNamespacesRequest, ListNamespacesResponse, Namespace,
 };
 
 use crate::auth::sessions::Session;
@@ -43,12 +43,6 @@ fn list(node: &Node, session: &Session) -> Result<ListNamespacesResponse, Proble
             namespace_number: row.id.0,
             note: row.note,
             since_ms: row.since_ms,
-            notices: row.notices.as_ref().filter(|_| roles.has(Role::Admin)).map(|policy| {
-                NoticeSettings {
-                    callback: Some(redacted_callback(&policy.callback)),
-                    retry: optional_retry_to(&policy.retry),
-                }
-            }),
             retry: (row.retry != Default::default()).then(|| {
                 boomerang_wire::proto::RetryDefaults {
                     callbacks: row.retry.callback.as_ref().map(retry_to),

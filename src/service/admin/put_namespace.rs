@@ -1,23 +1,22 @@
-//! Creates a namespace, or updates its note, its default retry policies, its history feed and the
-//! callback that receives its notices (alerts).
+//! Creates a namespace, or updates its note, its default retry policies and its history feed.
 
 use std::sync::Arc;
 
 use boomerang_core::time_format::format_duration;
-use boomerang_core::{DestinationUser, Invalid, NamespaceId, NamespaceName, Policy};
+use boomerang_core::{Invalid, NamespaceName};
 use boomerang_schema::rows::NamespaceRetry;
 use boomerang_shard::AdminAction;
-use boomerang_wire::convert::{redacted_url, retry_from};
+use boomerang_wire::convert::retry_from;
 use boomerang_wire::problems::Code;
 use boomerang_wire::proto;
 use boomerang_wire::proto::{PutNamespaceRequest, PutNamespaceResponse};
 
 use super::{administer, unknown_namespace};
 use crate::auth::sessions::Session;
+use crate::feed;
 use crate::node::Node;
 use crate::operation::{Operation, Respond};
 use crate::problem::Problem;
-use crate::{feed, references};
 
 const NOTE_BYTES_MAX: usize = 256;
 /// Low enough that a list of all namespaces fits in one response.
@@ -34,7 +33,7 @@ async fn put(
     session: &Arc<Session>,
     request: PutNamespaceRequest,
 ) -> Result<PutNamespaceResponse, Problem> {
-    let PutNamespaceRequest { name, note, notices, retry, history_feed } = request;
+    let PutNamespaceRequest { name, note, retry, history_feed } = request;
     let name: NamespaceName = name.parse()?;
     if note.len() > NOTE_BYTES_MAX {
         return Err(Invalid::new(format!("note: must be at most {NOTE_BYTES_MAX} bytes")).into());
@@ -47,19 +46,9 @@ async fn put(
         );
         return Err(Problem::new(Code::LimitReached, text));
     }
-    // Validate the notice settings before storing anything.
-    let mut notices = notices.map(|notices| notice_policy(node, &notices)).transpose()?;
-    if let Some(Some(policy)) = &mut notices {
-        // A new namespace has no workflows or destinations, just like an unused namespace ID.
-        let mut caller = session.caller.clone();
-        caller.owner.namespace = existing.get(&name).map_or(NamespaceId(u32::MAX), |row| row.id);
-        references::check_addresses(node, policy)?;
-        references::check_references(node, &caller, policy)?;
-        policy.callback.set_destination_user(&DestinationUser::Administrator);
-    }
     let retry = retry.as_ref().map(retry_defaults).transpose()?;
     let feed_limits = history_feed.map(feed::limits_from).transpose()?;
-    let changes_settings = retry.is_some() || notices.is_some() || feed_limits.is_some();
+    let changes_settings = retry.is_some() || feed_limits.is_some();
     let note = match existing.get(&name) {
         Some(row) if note.is_empty() && changes_settings => row.note.clone(),
         _ => note,
@@ -70,14 +59,6 @@ async fn put(
         let change = AdminAction::PutRetryDefaults(name.clone(), retry);
         administer(node, session, change, "namespace.retry", &name, "").await?;
         node.directory.clear_retry_cache();
-    }
-    if let Some(policy) = notices {
-        let note = match &policy {
-            Some(policy) => format!("to {}", redacted_url(&policy.callback)),
-            None => "disabled".to_owned(),
-        };
-        let change = AdminAction::PutNotices(name.clone(), policy);
-        administer(node, session, change, "namespace.notices", &name, note).await?;
     }
     if let Some(limits) = feed_limits {
         let note = limits.map_or_else(
@@ -99,14 +80,6 @@ fn retry_defaults(defaults: &proto::RetryDefaults) -> Result<NamespaceRetry, Inv
         callback: defaults.callbacks.as_ref().map(retry_from).transpose()?,
         job: defaults.jobs.as_ref().map(retry_from).transpose()?,
     })
-}
-
-/// Builds the policy for notices, which alert operators to dead letters and missed occurrences.
-/// `None` disables them.
-fn notice_policy(node: &Node, notices: &proto::NoticeSettings) -> Result<Option<Policy>, Problem> {
-    let policy =
-        node.merge_policy(None, notices.callback.as_ref(), notices.retry.as_ref(), None)?;
-    Ok(policy.map(|policy| Policy { retry: policy.effective_retry(node.config.retry), ..policy }))
 }
 
 #[cfg(test)]

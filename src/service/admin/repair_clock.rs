@@ -282,7 +282,7 @@ mod tests {
                 done_ms: due_ms - HOUR_MS,
                 ..PlanInput::from_task(&task, &cursor).unwrap().plan_to(next, None)
             };
-            let review = Review { plans: vec![(id, plan, None)], progress: Default::default() };
+            let review = Review { plans: vec![(id, plan)], progress: Default::default() };
             fixture
                 .node
                 .proposer

@@ -7,9 +7,8 @@
 //!
 //! Password checks have limited concurrency (see [`super::passwords`]), and repeated failures are
 //! rate limited (see [`super::failures`]). All clients reconnect at once after a failover, so
-//! verified passwords are cached: each is hashed once instead of once per connection. A client can
-//! also skip hashing by presenting a ticket, a signed credential from an earlier login (see
-//! [`super::tickets`]). An API key has 256 random bits, so one fast hash is enough to protect it.
+//! verified passwords are cached: each is hashed once instead of once per connection. An API key
+//! has 256 random bits, so one fast hash is enough to protect it.
 
 use std::collections::HashMap;
 use std::net::IpAddr;
@@ -42,7 +41,6 @@ use super::directory::Directory;
 use super::failures::FailureLimiter;
 use super::fingerprint::Fingerprint;
 use super::passwords::{Busy, PasswordPool};
-use super::tickets;
 use crate::auth::source_network;
 use crate::problem::Problem;
 
@@ -190,7 +188,7 @@ impl AuthError {
     }
 }
 
-/// Verifies passwords, tickets, API keys and certificates.
+/// Verifies passwords, API keys and certificates.
 pub struct Authenticator {
     directory: Directory,
     store: Store,
@@ -429,7 +427,7 @@ impl Authenticator {
         result
     }
 
-    /// Authenticates by password, ticket or API key.
+    /// Authenticates by password or API key.
     async fn identify_by_secret<A: Future<Output = LeaderLookupResult>>(
         &self,
         handshake: &AuthHandshake,
@@ -445,7 +443,7 @@ impl Authenticator {
         };
         // Check the limits early for a password that is neither cached nor being checked. This
         // rejects most of a flood of guesses without reading the store.
-        if handshake.ticket.is_empty() && digest.is_some_and(is_new) {
+        if digest.is_some_and(is_new) {
             if let Some(wait) = self.failures.lock().wait(from, claimed.client(), now_ms) {
                 return Err(AuthError::TooManyFailures(wait));
             }
@@ -454,13 +452,12 @@ impl Authenticator {
             }
         }
         let local_record = self.lookup_local(&claimed)?;
-        // The fast path (a cached password, a ticket or an API key) does not count as a login
-        // attempt, so failures by others at the same address cannot lock out a client that passes
-        // it.
+        // The fast path (a cached password or an API key) does not count as a login attempt, so
+        // failures by others at the same address cannot lock out a client that passes it.
         let check_fast_path = || {
             self.check_fast_path(&claimed, digest, handshake, local_record.clone(), from, now_ms)
         };
-        if let Some(identity) = check_fast_path()? {
+        if let Some(identity) = check_fast_path() {
             return Ok((identity, 0));
         }
         let handle = digest.map(|digest| CheckLockHandle::new(&self.check_locks, digest));
@@ -468,7 +465,7 @@ impl Authenticator {
             Some(handle) => Some(handle.lock.lock().await),
             None => None,
         };
-        if let Some(identity) = check_fast_path()? {
+        if let Some(identity) = check_fast_path() {
             return Ok((identity, 0));
         }
         let was_verified = |digest: &PasswordDigest| {
@@ -497,7 +494,7 @@ impl Authenticator {
                     leader_record.clone(),
                     from,
                     now_ms,
-                )? {
+                ) {
                     return Ok((identity, applied_index));
                 }
                 self.password_cache.remove(&digest);
@@ -621,7 +618,7 @@ impl Authenticator {
         Ok((identity, applied_index))
     }
 
-    /// Authenticates without Argon2, by a cached password, a ticket or an API key.
+    /// Authenticates without Argon2, by a cached password or an API key.
     fn check_fast_path(
         &self,
         claimed: &ClaimedIdentity,
@@ -630,58 +627,21 @@ impl Authenticator {
         record: Option<StoredCredentials>,
         from: IpAddr,
         now_ms: InstantMs,
-    ) -> Result<Option<Identity>, StoreError> {
+    ) -> Option<Identity> {
         let ClaimedIdentity::Client(client) = claimed else {
-            return Ok(check_key(&handshake.token, record, now_ms).ok());
+            return check_key(&handshake.token, record, now_ms).ok();
         };
-        let Some(StoredCredentials { row, .. }) = record else { return Ok(None) };
+        let row = record?.row;
         let is_cached =
             digest.is_some_and(|digest| self.password_cache.matches(&digest, &row.password_hash));
-        let is_valid = is_cached && !self.failures.lock().is_blocked(from, client, now_ms)
-            || !handshake.ticket.is_empty()
-                && tickets::is_valid(
-                    &handshake.ticket,
-                    &self.secret()?,
-                    client,
-                    Fingerprint::of(&row),
-                    now_ms,
-                );
-        Ok(is_valid.then(|| Identity::registered(client.clone(), row)))
+        let is_valid = is_cached && !self.failures.lock().is_blocked(from, client, now_ms);
+        is_valid.then(|| Identity::registered(client.clone(), row))
     }
 
-    /// The cluster secret that signs tickets and cookies. Empty until the first administrator is
-    /// created.
+    /// The cluster secret that signs cookies. Empty until the first administrator is created.
     pub(crate) fn secret(&self) -> Result<Vec<u8>, StoreError> {
         let meta: Option<AccessMetaRow> = get_row(&self.store, &Key::access_meta())?;
         Ok(meta.unwrap_or_default().secret)
-    }
-
-    /// Issues a ticket to a registered client that authenticated with its password. Returns `None`
-    /// for any other caller, and also if `presented` is a valid ticket, because otherwise a stolen
-    /// ticket could be renewed forever.
-    pub fn ticket(
-        &self,
-        identity: &Identity,
-        presented: &[u8],
-        now_ms: InstantMs,
-    ) -> Result<Option<Vec<u8>>, StoreError> {
-        let Identity {
-            client,
-            fingerprint: Some(fingerprint),
-            key_id: None,
-            valid_until_ms: InstantMs::MAX,
-            ..
-        } = identity
-        else {
-            return Ok(None);
-        };
-        let secret = self.secret()?;
-        let has_valid_ticket = tickets::is_valid(presented, &secret, client, *fingerprint, now_ms);
-        Ok(if has_valid_ticket {
-            None
-        } else {
-            tickets::issue(&secret, client, *fingerprint, now_ms)
-        })
     }
 
     /// Verifies the handshake's password or API key against the stored credentials.

@@ -96,7 +96,6 @@ impl Directory {
             id: NamespaceId::DEFAULT,
             note: String::new(),
             since_ms: 0,
-            notices: None,
             retry: NamespaceRetry::default(),
         };
         let mut namespaces = BTreeMap::from([(NamespaceName::default(), default)]);

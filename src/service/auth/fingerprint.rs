@@ -4,11 +4,11 @@ use boomerang_schema::codec;
 use boomerang_schema::rows::ClientRow;
 use sha2::{Digest, Sha256};
 
-/// A hash of the client fields that sessions and [tickets](super::tickets) depend on. Adding or
-/// removing an API key does not change it.
+/// A hash of the client fields that sessions and browser logins depend on. Adding or removing an
+/// API key does not change it.
 ///
-/// All nodes of one release compute the same value. A ticket issued by a node of another release
-/// may be rejected, in which case the client falls back to its password or key.
+/// All nodes of one release compute the same value. A login cookie issued by a node of another
+/// release may be rejected, in which case the user logs in again.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Fingerprint(u64);
 

@@ -23,7 +23,6 @@ pub mod sessions;
 #[cfg(any(test, feature = "test-util"))]
 pub mod test_issuer;
 pub mod throttle;
-mod tickets;
 
 use std::net::{IpAddr, SocketAddr};
 

@@ -1,4 +1,4 @@
-//! The protocol handshake: exchanges a password, ticket, API key, JWT or certificate for a session.
+//! The protocol handshake: exchanges a password, API key, JWT or certificate for a session.
 //! Apart from cookie logins, this is the only place that creates a [`Caller`] from credentials.
 
 use boomerang_core::{
@@ -172,13 +172,6 @@ fn open_session(
         response.namespace_number = owner.namespace.0;
         response.roles = caller.roles.iter().map(|role| role.to_string()).collect();
         response.roles.extend(caller.global_roles.iter().map(|role| format!("{role}@*")));
-        if request.wants_ticket {
-            response.ticket = service
-                .authenticator
-                .ticket(&identity, &request.ticket, now_ms)?
-                .unwrap_or_default()
-                .into();
-        }
     }
     Ok(response)
 }

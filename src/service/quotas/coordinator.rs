@@ -20,7 +20,7 @@ use tokio::time::{Duration, Instant};
 
 use super::messages::{Amount, QuotaDemand, QuotaGrant, QuotaShortfall};
 use super::window::SlidingWindow;
-use super::{Quotas, quota_owners, usage};
+use super::{Quotas, usage};
 use crate::node::Node;
 
 /// Minimum time between usage polls. Other requests wait while a poll is delayed, so a client that
@@ -152,7 +152,9 @@ impl Coordinator {
             demands.iter().map(|demand| accounts.grant(quotas, *demand, now)).collect();
         let mut amounts = BTreeMap::<Owner, Amount>::new();
         for (demand, grant) in demands.iter().zip(&grants) {
-            quota_owners(demand.owner)
+            demand
+                .owner
+                .usage_owners()
                 .into_iter()
                 .for_each(|owner| amounts.entry(owner).or_default().add(grant.amount));
         }
@@ -166,7 +168,9 @@ impl Accounts {
     async fn refresh_accounts(&mut self, node: &Node, quotas: &Quotas, demands: &[QuotaDemand]) {
         let mut requested = BTreeMap::<Owner, Amount>::new();
         for demand in demands {
-            quota_owners(demand.owner)
+            demand
+                .owner
+                .usage_owners()
                 .into_iter()
                 .for_each(|owner| requested.entry(owner).or_default().add(demand.needed()));
         }
@@ -253,8 +257,10 @@ impl Accounts {
     /// Grants as much as both the client's and the namespace's quota allow.
     fn grant(&mut self, quotas: &Quotas, demand: QuotaDemand, now: Instant) -> QuotaGrant {
         let mut grant = QuotaGrant { amount: demand.needed(), shortfall: None };
-        let limited_owners =
-            quota_owners(demand.owner).map(|owner| (!quotas.get(owner).is_none()).then_some(owner));
+        let limited_owners = demand
+            .owner
+            .usage_owners()
+            .map(|owner| (!quotas.get(owner).is_none()).then_some(owner));
         for owner in limited_owners.into_iter().flatten() {
             let Some(account) = self.by_owner.get_mut(&owner) else { continue };
             let (available, shortfall) = account.available(grant.amount, now);

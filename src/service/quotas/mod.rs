@@ -131,13 +131,13 @@ struct InFlightReservations {
 
 impl InFlightReservations {
     fn add(&mut self, owner: Owner, amount: Amount) {
-        for owner in quota_owners(owner) {
+        for owner in owner.usage_owners() {
             self.amounts.entry(owner).or_default().add(amount);
         }
     }
 
     fn release(&mut self, owner: Owner, amount: Amount) {
-        for owner in quota_owners(owner) {
+        for owner in owner.usage_owners() {
             let Some(reserved) = self.amounts.get_mut(&owner) else { continue };
             reserved.subtract(amount);
             if *reserved == Amount::default() {
@@ -145,11 +145,6 @@ impl InFlightReservations {
             }
         }
     }
-}
-
-/// The owners whose quotas apply to a client's create requests: the client and its namespace.
-fn quota_owners(owner: Owner) -> [Owner; 2] {
-    [owner, Owner::whole_namespace(owner.namespace)]
 }
 
 /// Capacity reserved for one client's create requests. Dropping it releases the unused part.
@@ -271,11 +266,11 @@ impl Quotas {
 
     /// Whether this client's create requests must reserve capacity.
     pub(crate) fn applies_to(&self, owner: Owner) -> bool {
-        if self.is_empty() || owner.is_notices() {
+        if self.is_empty() {
             return false;
         }
         let by_owner = self.by_owner.read();
-        quota_owners(owner).iter().any(|owner| by_owner.contains_key(owner))
+        owner.usage_owners().iter().any(|owner| by_owner.contains_key(owner))
     }
 
     /// Acquires one of [`CREATE_REQUESTS_MAX`] permits. These are separate from the router's

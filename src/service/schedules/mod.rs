@@ -1,7 +1,6 @@
 //! Schedule previews, date lists and time zone rules. Schedules are created as [`crate::tasks`].
 
 mod date_lists;
-mod list_zone_changes;
 mod preview;
 #[cfg(test)]
 mod tests;

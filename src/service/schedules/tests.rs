@@ -187,22 +187,6 @@ async fn zone_and_date_list_updates_move_next_due_time() {
     fixture
         .wait_until("the due time follows the new zone rules", async || is_delayed_by(1).await)
         .await;
-    let changes = fixture
-        .call(&fixture.client(), proto::ListZoneChangesRequest::default())
-        .await
-        .unwrap()
-        .changes;
-    let moves: Vec<_> =
-        changes.iter().map(|change| (change.old_due_ms, change.new_due_ms)).collect();
-    assert_eq!(moves, [(first_ms, first_ms + HOUR_MS)]);
-    assert_eq!(
-        fixture
-            .call(&fixture.other_client(), proto::ListZoneChangesRequest::default())
-            .await
-            .unwrap()
-            .changes,
-        []
-    );
 
     fixture.call(&fixture.admin(), exclude_date("2027-01-15")).await.unwrap();
     fixture.wait_until("the excluded date is skipped", async || is_delayed_by(25).await).await;

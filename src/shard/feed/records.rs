@@ -69,7 +69,7 @@ fn task_record(
 impl Shard<'_, '_> {
     /// The list to add the owner's records to. `None` if they are not recorded.
     fn feed_of(&mut self, owner: Owner) -> Option<&mut Vec<FeedRecord>> {
-        self.feed_records.get_mut(&owner.namespace).filter(|_| !owner.is_notices())
+        self.feed_records.get_mut(&owner.namespace)
     }
 
     fn feed_of_task(&mut self, task: &TaskRow) -> Option<&mut Vec<FeedRecord>> {

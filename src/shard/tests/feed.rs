@@ -120,16 +120,14 @@ fn occurrences_are_recorded_under_the_id_that_the_receiver_sees() {
 }
 
 #[test]
-fn notices_and_other_namespaces_are_not_recorded() {
+fn other_namespaces_are_not_recorded() {
     let mut shard = shard_after(&[]);
-    let other_namespace = Owner { namespace: NamespaceId(9), ..owner("me") };
-    for owner in [Owner::notices_in(NAMESPACE), other_namespace] {
-        let Request::Create(create) = script::request("create a due=5") else { panic!() };
-        let requests =
-            [Request::Create(Create { owner, ..create }), script::request("settle a 0.1 ok")];
-        let applied = shard.apply_unvalidated(requests.map(|request| batch_at(9, request)).into());
-        assert_eq!(applied[1].replies, [Reply::Settled]);
-    }
+    let owner = Owner { namespace: NamespaceId(9), ..owner("me") };
+    let Request::Create(create) = script::request("create a due=5") else { panic!() };
+    let requests =
+        [Request::Create(Create { owner, ..create }), script::request("settle a 0.1 ok")];
+    let applied = shard.apply_unvalidated(requests.map(|request| batch_at(9, request)).into());
+    assert_eq!(applied[1].replies, [Reply::Settled]);
     assert_eq!(records(&shard.rows), []);
 }
 

@@ -85,7 +85,7 @@ fn restore_gives_an_added_shard_no_slots() {
 }
 
 #[test]
-fn restore_replaces_the_ticket_secret() {
+fn restore_replaces_the_cookie_secret() {
     let encoded = |secret: &[u8]| {
         let last_client = ClientNumber(4);
         let secret = secret.to_vec();

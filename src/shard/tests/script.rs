@@ -315,7 +315,7 @@ fn parse_request(words: &mut Words<'_>) -> Result<Request, String> {
             let plan = parse_plan(words)?.ok_or("plan= is missing")?;
             let progress =
                 ReviewRow { revision: plan.revision.unwrap_or(0), ..ReviewRow::default() };
-            Request::Review(Box::new(Review { plans: vec![(id, *plan, None)], progress }))
+            Request::Review(Box::new(Review { plans: vec![(id, *plan)], progress }))
         }
         "trigger" => {
             let id = task()?;

@@ -1,5 +1,5 @@
-//! Access control over real connections: namespace roles, session revocation, tickets (signed
-//! credentials that skip password hashing), JWTs and the audit log.
+//! Access control over real connections: namespace roles, session revocation, JWTs and the audit
+//! log.
 
 use boomerang_service::auth::test_issuer as issuer;
 
@@ -241,54 +241,6 @@ async fn session_expires_with_its_api_key() {
     );
     let (keys, _) = admin.api_keys(Some(&orders), "").await.unwrap();
     assert_eq!((keys.len(), Some(keys[0].expires_at_ms)), (1, api_key.expires_at_ms));
-}
-
-#[test]
-fn ticket_survives_restart_but_not_password_change() {
-    let mut node = NodeProcess::start_on_fixed_port(&[]);
-    node.admin().add_client("orders", "127.0.0.1:1", None);
-    let authenticate = |node: &NodeProcess, password: &str, ticket: bytes::Bytes| {
-        let handshake = proto::AuthHandshake {
-            client_id: "orders".into(),
-            password: password.into(),
-            protocol: PROTOCOL,
-            wants_ticket: true,
-            ticket,
-            ..Default::default()
-        };
-        match RawConnection::connect(node.started.tcp).call("", Payload::AuthHandshake(handshake)) {
-            Payload::AuthResponse(response) => response,
-            other => panic!("expected a handshake response: {other:?}"),
-        }
-    };
-    let client_password = common::legacy::password_of("orders");
-    let ticket = authenticate(&node, &client_password, Default::default()).ticket;
-    assert!(!ticket.is_empty(), "the requested ticket is missing");
-    node.kill();
-    node.restart();
-    // The password is empty, so only the ticket can authenticate this login.
-    let resumed = authenticate(&node, "", ticket.clone());
-    assert_eq!(
-        (resumed.status(), resumed.ticket.is_empty()),
-        (Status::Ok, true),
-        "a ticket login must not issue a new ticket: {resumed:?}"
-    );
-    assert_eq!(
-        authenticate(&node, "", Default::default()).status(),
-        Status::Unauthorized,
-        "a login with neither password nor ticket should be rejected"
-    );
-    let password_change = common::legacy::ClientRegistrationRequest {
-        client_id: "orders".into(),
-        password: "another one".into(),
-        ..Default::default()
-    };
-    node.admin().put_client(password_change);
-    assert_eq!(
-        authenticate(&node, "", ticket).status(),
-        Status::Unauthorized,
-        "a password change should invalidate the ticket"
-    );
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

@@ -132,7 +132,7 @@ pub async fn wrong_type_in_any_field_is_rejected_with_path(nodes: &Nodes<'_>) {
     );
     for field in [
         "tasks[0].retry.attempts",
-        "notices.callback.url",
+        "tasks[0].callback.url",
         "labels.key",
         "event[0]",
         "namespace",

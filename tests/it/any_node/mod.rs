@@ -95,7 +95,6 @@ async fn run_task_checks(all: &[NodeProcess]) -> Vec<&'static str> {
         timetables::invalid_timetables_are_rejected,
         operators::clients_and_api_keys_are_created_and_deleted,
         operators::nodes_and_shards_are_listed,
-        operators::each_incident_sends_one_notice,
         operators::payload_bytes_are_limited,
         operators::rate_limit_rejection_has_ratelimit_headers,
         operators::dead_letters_are_limited,

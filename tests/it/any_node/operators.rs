@@ -1,6 +1,4 @@
-//! Administration: clients, API keys, cluster status, notices, quotas and metrics.
-
-use std::collections::BTreeSet;
+//! Administration: clients, API keys, cluster status, quotas and metrics.
 
 use reqwest::Method;
 use serde_json::{Value, json};
@@ -68,41 +66,6 @@ pub async fn nodes_and_shards_are_listed(nodes: &Nodes<'_>) {
         list(&page["groups"]).len() > 1,
         "expected the system shard and at least one data shard: {page}"
     );
-}
-
-/// An incident (a dead letter or missed occurrences) sends a notice, which is an alert callback to
-/// the namespace's operators. If every replica sent one, a duplicate would arrive where the next
-/// incident's notice is expected.
-pub async fn each_incident_sends_one_notice(nodes: &Nodes<'_>) {
-    let receiver = TestReceiver::start().await;
-    let mut operator = TestReceiver::start().await;
-    let notices = json!({"notices": {"callback": operator.callback()}});
-    // Each node reads the notice callback from its local replica. The quota is written after the
-    // callback in the same Raft log, so a node that reports the quota also has the callback.
-    nodes.call(Method::PUT, &format!("/v1/namespaces/{}", nodes.namespace), notices, 204).await;
-    set_quota(nodes, json!({"tasks": 1_000})).await;
-    let mut seen = BTreeSet::new();
-    for (task, dead, missed) in [
-        (receiver.failing_task(), 1, 0),
-        (receiver.overdue_task(), 0, 3),
-        (receiver.failing_task(), 1, 0),
-    ] {
-        let id = nodes.register(task).await;
-        // Skip redeliveries: like any task, a notice may be delivered more than once.
-        let notice: Value = loop {
-            let delivery = operator.next().await;
-            if seen.insert(delivery.task_id.to_string()) {
-                break serde_json::from_slice(&delivery.payload).unwrap();
-            }
-        };
-        let actual = json!([
-            notice["namespace"],
-            notice["failed"],
-            notice["missed"],
-            notice["first"][0]["task"]
-        ]);
-        assert_eq!(actual, json!([nodes.namespace, dead, missed, id]), "{notice}");
-    }
 }
 
 /// Sets the namespace quota and waits until every node reports it.

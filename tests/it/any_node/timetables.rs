@@ -3,7 +3,7 @@
 use base64::prelude::{BASE64_STANDARD, Engine};
 use boomerang_core::timetable::bundled_zones;
 use reqwest::Method;
-use serde_json::json;
+use serde_json::{Value, json};
 
 use super::{HOUR_MS, Nodes, TestReceiver, events, list, poll_until, text, with_json};
 use crate::common::now_ms;
@@ -64,7 +64,6 @@ pub async fn preview_shows_dst_gaps_and_holidays(nodes: &Nodes<'_>) {
     nodes.post("/v1/zones/update", json!({}), 200).await;
     let zones = nodes.get("/v1/zones").await;
     assert_eq!(zones["version"], zones["bundled_version"]);
-    assert_eq!(nodes.get("/v1/zones/changes").await["changes"], json!([]));
 }
 
 pub async fn invalid_timetables_are_rejected(nodes: &Nodes<'_>) {
@@ -108,14 +107,7 @@ pub async fn zone_update_survives_failover(nodes: &Nodes<'_>) {
         client: nodes.client.clone(),
         next_index: Default::default(),
     };
-    survivors
-        .get_until("/v1/zones/changes", |page| list(&page["changes"]).len() == SCHEDULES)
-        .await;
-    let page = survivors
-        .get_until("/v1/schedules", |page| list(&page["schedules"]).len() == SCHEDULES)
-        .await;
-    assert!(
-        list(&page["schedules"]).iter().all(|task| text(&task["due"]).ends_with("T14:00:00.000Z")),
-        "{page}"
-    );
+    let is_moved = |schedule: &&Value| text(&schedule["due"]).ends_with("T14:00:00.000Z");
+    let moved = |page: &Value| list(&page["schedules"]).iter().filter(is_moved).count();
+    survivors.get_until("/v1/schedules", |page| moved(page) == SCHEDULES).await;
 }

@@ -8,7 +8,7 @@ use boomerang_client::{
 };
 use boomerang_core::timetable::{Timetable, bundled_zones};
 use boomerang_core::{Callback, Protocol, TaskId};
-use boomerang_wire::proto::{ListZoneChangesRequest, UpdateZonesRequest, ZoneData};
+use boomerang_wire::proto::{UpdateZonesRequest, ZoneData};
 use bytes::Bytes;
 
 use crate::common::node::{ADMIN_PASSWORD, NodeProcess};
@@ -135,15 +135,11 @@ async fn timetables_follow_zone_updates_during_and_after_migration() {
         })
         .await;
         let due_ms = start_ms + (12 + hours) * HOUR_MS;
-        until("each task has exactly one zone change", async || {
-            let changes = client.call(ListZoneChangesRequest::default()).await.unwrap().changes;
-            (changes.len() == tasks.len()
-                && changes.iter().all(|change| change.new_due_ms == due_ms))
-            .then_some(())
-        })
-        .await;
         for task in &tasks {
-            assert_eq!(client.get(task.task_id).await.unwrap().unwrap().due_ms, due_ms);
+            until("the due time follows the new zone rules", async || {
+                (client.get(task.task_id).await.unwrap().unwrap().due_ms == due_ms).then_some(())
+            })
+            .await;
         }
     }
 }

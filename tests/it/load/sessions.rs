@@ -6,7 +6,6 @@ use std::time::{Duration, Instant};
 use boomerang_testkit::{blocking, raise_open_file_limit, report_timing};
 use boomerang_wire::proto::{self, Status, boomerang_envelope::Payload};
 use boomerang_wire::{FRAME_BYTES_MAX, PROTOCOL, decode_envelope, frame_codec};
-use bytes::Bytes;
 use futures::StreamExt;
 use futures::future::join_all;
 use tokio::io::AsyncWriteExt;
@@ -14,22 +13,22 @@ use tokio::net::{TcpSocket, TcpStream};
 use tokio_util::codec::FramedRead;
 
 use crate::common::node::{ADMIN_PASSWORD, NodeProcess};
-use crate::common::raw::{RawConnection, frame};
+use crate::common::raw::frame;
 
 /// Time allowed from the restart until all sessions are open again.
 const RECONNECT_TIME_MAX: Duration = Duration::from_secs(10);
 
-/// Opens a connection from one of 1,000 loopback addresses, and authenticates with a ticket: a
-/// signed credential from an earlier login, which skips password hashing.
-async fn reconnect(to: SocketAddr, number: u32, ticket: Bytes) -> (TcpStream, Status) {
+/// Opens a connection from one of 1,000 loopback addresses, and authenticates with a password.
+/// The restarted node must hash that password only once, however many connections present it.
+async fn reconnect(to: SocketAddr, number: u32) -> (TcpStream, Status) {
     let socket = TcpSocket::new_v4().unwrap();
     let from = Ipv4Addr::from_bits(Ipv4Addr::new(127, 1, 0, 1).to_bits() + number % 1_000);
     socket.bind((from, 0).into()).unwrap();
     let mut stream = socket.connect(to).await.unwrap();
     let handshake = proto::AuthHandshake {
         client_id: "admin".into(),
+        password: ADMIN_PASSWORD.into(),
         protocol: PROTOCOL,
-        ticket,
         ..Default::default()
     };
     let payload = Some(Payload::AuthHandshake(handshake));
@@ -56,24 +55,10 @@ fn clients_reconnect_within_seconds_of_restart() {
         (files / 4, &[][..])
     };
     let mut node = NodeProcess::start_on_fixed_port(flags);
-    let password_handshake = proto::AuthHandshake {
-        client_id: "admin".into(),
-        password: ADMIN_PASSWORD.into(),
-        protocol: PROTOCOL,
-        wants_ticket: true,
-        ..Default::default()
-    };
-    let ticket = match RawConnection::connect(node.started.tcp)
-        .call("", Payload::AuthHandshake(password_handshake))
-    {
-        Payload::AuthResponse(response) => response.ticket,
-        other => panic!("not a handshake response: {other:?}"),
-    };
     node.kill();
     node.restart();
     let start_time = Instant::now();
-    let reconnects = (0..u32::try_from(sessions).unwrap())
-        .map(|n| reconnect(node.started.tcp, n, ticket.clone()));
+    let reconnects = (0..u32::try_from(sessions).unwrap()).map(|n| reconnect(node.started.tcp, n));
     let results = blocking(join_all(reconnects));
     let elapsed = start_time.elapsed();
     let rejected = results.iter().filter(|(_, status)| *status != Status::Ok).count();

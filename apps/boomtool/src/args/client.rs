@@ -4,12 +4,12 @@ use std::time::Duration;
 
 use clap::{Args, Subcommand, ValueEnum};
 
-use super::delivery::{PolicyArgs, RetryArgs, parse_callback};
+use super::delivery::{PolicyArgs, RetryArgs};
 use super::queue::parse_rate;
 use super::{millis, parse_bytes, parse_timeout};
 use boomerang_client::TaskDisposition;
 use boomerang_core::time_format::parse_duration;
-use boomerang_core::{Callback, ClientId, ClientLimits, NamespaceName, ScopedRole};
+use boomerang_core::{ClientId, ClientLimits, NamespaceName, ScopedRole};
 
 #[derive(Debug, Subcommand)]
 pub enum ClientCommand {
@@ -165,12 +165,10 @@ impl ClientAdd {
 
 #[derive(Debug, Subcommand)]
 pub enum NamespaceCommand {
-    /// Create a namespace, or update its description, alert receiver or history feed
+    /// Create a namespace, or update its description or history feed
     #[command(after_help = "\
 Examples:
   boomtool namespace add shop --note 'orders and invoices'
-  \
-                            boomtool namespace add shop --notices https://ops.internal/hook
   boomtool namespace add shop --history-feed 24h
   boomtool client add till --new-password s3cret --role producer@shop
   boomtool --namespace shop task list")]
@@ -181,13 +179,6 @@ Examples:
         /// Description of the namespace
         #[arg(long, default_value = "", value_name = "TEXT")]
         note: String,
-        /// Receiver of alerts about dead letters and missed occurrences; same format as a task's
-        /// --callback
-        #[arg(long, value_name = "URL", value_parser = parse_callback)]
-        notices: Option<Callback>,
-        /// Stop sending alerts
-        #[arg(long, conflicts_with = "notices")]
-        no_notices: bool,
         /// Enable the history feed, and retain its records for this long
         #[arg(long, value_name = "DURATION", value_parser = parse_timeout)]
         history_feed: Option<Duration>,

@@ -31,9 +31,4 @@ Examples:
         #[arg(long)]
         dry_run: bool,
     },
-    /// List the schedules whose next due time was moved by a time zone update
-    #[command(after_help = "\
-Examples:
-  boomtool tz changes")]
-    Changes,
 }

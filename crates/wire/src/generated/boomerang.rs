@@ -534,7 +534,7 @@ pub struct BoomerangEnvelope {
     pub request_id: u64,
     #[prost(
         oneof = "boomerang_envelope::Payload",
-        tags = "2, 3, 4, 5, 6, 7, 8, 9, 10, 11, 12, 13, 14, 15, 16, 17, 18, 19, 21, 22, 23, 24, 25, 26, 27, 28, 29, 30, 31, 32, 33, 34, 35, 36, 37, 38, 39, 40, 41, 42, 43, 44, 45, 46, 47, 48, 49, 50, 51, 52, 53, 54, 55, 56, 57, 58, 59, 60, 61, 110, 111, 112, 113, 114, 115, 116, 117, 118, 119, 120, 121, 122, 123, 62, 63, 64, 65, 66, 67, 68, 69, 170, 171, 172, 173, 174, 175, 176, 177, 70, 71, 72, 73, 74, 75, 76, 77, 78, 79, 80, 81, 82, 83, 84, 85, 86, 87, 88, 89, 90, 91, 92, 93, 94, 95, 96, 97, 98, 99, 100, 101, 178, 179, 102, 103, 104, 105, 106, 107, 108, 109, 130, 131, 132, 133, 134, 135, 136, 137, 138, 139, 140, 141, 142, 143, 144, 145, 146, 147, 148, 149, 150, 151, 152, 153, 154, 155, 156, 157, 158, 159, 160, 161, 162, 163, 180, 181, 182, 183, 184, 185, 186, 187, 188, 189, 190, 191, 192, 193, 194, 195, 196, 197, 198, 199"
+        tags = "2, 3, 4, 5, 6, 7, 8, 9, 10, 11, 12, 13, 14, 15, 16, 17, 18, 19, 21, 22, 23, 24, 25, 26, 27, 28, 29, 30, 31, 32, 33, 34, 35, 36, 37, 38, 39, 40, 41, 42, 43, 44, 45, 46, 47, 48, 49, 50, 51, 52, 53, 54, 55, 56, 57, 58, 59, 60, 61, 110, 111, 112, 113, 114, 115, 118, 119, 120, 121, 122, 123, 62, 63, 64, 65, 66, 67, 68, 69, 170, 171, 172, 173, 174, 175, 176, 177, 70, 71, 72, 73, 74, 75, 76, 77, 78, 79, 80, 81, 82, 83, 84, 85, 86, 87, 88, 89, 90, 91, 92, 93, 94, 95, 96, 97, 98, 99, 100, 101, 178, 179, 102, 103, 104, 105, 106, 107, 108, 109, 130, 131, 132, 133, 134, 135, 136, 137, 138, 139, 140, 141, 142, 143, 144, 145, 146, 147, 148, 149, 150, 151, 152, 153, 154, 155, 156, 157, 158, 159, 160, 161, 162, 163, 180, 181, 182, 183, 184, 185, 186, 187, 188, 189, 190, 191, 192, 193, 194, 195, 196, 197, 198, 199"
     )]
     pub payload: ::core::option::Option<boomerang_envelope::Payload>,
 }
@@ -674,10 +674,6 @@ pub mod boomerang_envelope {
         UpdateZonesRequest(super::UpdateZonesRequest),
         #[prost(message, tag = "115")]
         UpdateZonesResponse(super::UpdateZonesResponse),
-        #[prost(message, tag = "116")]
-        ListZoneChangesRequest(super::ListZoneChangesRequest),
-        #[prost(message, tag = "117")]
-        ListZoneChangesResponse(super::ListZoneChangesResponse),
         #[prost(message, tag = "118")]
         PutDateListRequest(super::PutDateListRequest),
         #[prost(message, tag = "119")]
@@ -1048,14 +1044,6 @@ pub struct AuthHandshake {
     /// namespace in which it has one.
     #[prost(string, tag = "26")]
     pub namespace: ::prost::alloc::string::String,
-    /// Requests a ticket in the response: a signed credential that makes later handshakes cheaper.
-    #[prost(bool, tag = "27")]
-    pub wants_ticket: bool,
-    /// A ticket from an earlier session of this client. It lets the node skip password hashing, which
-    /// costs about a thousand times as much as checking the ticket. An invalid or expired ticket is
-    /// ignored, so always send the password too.
-    #[prost(bytes = "bytes", tag = "28")]
-    pub ticket: ::prost::bytes::Bytes,
 }
 /// The result of an `AuthHandshake`.
 #[allow(clippy::all)]
@@ -1090,10 +1078,6 @@ pub struct AuthResponse {
     /// namespaces also has `admin@*`.
     #[prost(string, repeated, tag = "25")]
     pub roles: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
-    /// Set if the handshake had `wants_ticket`. Keep the ticket secret: it authenticates as this
-    /// client for one day, or until the client's password or roles change.
-    #[prost(bytes = "bytes", tag = "26")]
-    pub ticket: ::prost::bytes::Bytes,
 }
 /// Creates a task.
 #[allow(clippy::all)]
@@ -1671,54 +1655,6 @@ pub struct UpdateZonesResponse {
     pub changed_zones: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
     #[prost(message, optional, tag = "20")]
     pub detail: ::core::option::Option<Detail>,
-}
-/// Lists the tasks whose next due time was moved by a time zone update.
-#[allow(clippy::all)]
-#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
-pub struct ListZoneChangesRequest {
-    /// Page size. 0 means 100; the maximum is 1,000.
-    #[prost(uint32, tag = "1")]
-    pub limit: u32,
-    /// `next_token` from the previous response. Empty for the first page.
-    #[prost(string, tag = "2")]
-    pub next_token: ::prost::alloc::string::String,
-}
-/// A page of tasks affected by time zone updates.
-#[allow(clippy::all)]
-#[derive(Clone, PartialEq, ::prost::Message)]
-pub struct ListZoneChangesResponse {
-    #[prost(enumeration = "Status", tag = "1")]
-    pub status: i32,
-    #[prost(string, tag = "2")]
-    pub error_message: ::prost::alloc::string::String,
-    #[prost(message, repeated, tag = "3")]
-    pub changes: ::prost::alloc::vec::Vec<ZoneChange>,
-    /// Token for the next page. Empty on the last page.
-    #[prost(string, tag = "4")]
-    pub next_token: ::prost::alloc::string::String,
-    #[prost(message, optional, tag = "20")]
-    pub detail: ::core::option::Option<Detail>,
-}
-/// A task whose next due time was moved by a time zone update.
-#[allow(clippy::all)]
-#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
-pub struct ZoneChange {
-    #[prost(string, tag = "1")]
-    pub task_id: ::prost::alloc::string::String,
-    #[prost(string, tag = "2")]
-    pub client_id: ::prost::alloc::string::String,
-    #[prost(string, tag = "3")]
-    pub name: ::prost::alloc::string::String,
-    #[prost(string, tag = "4")]
-    pub zone: ::prost::alloc::string::String,
-    /// Revision of the time zone data that moved the due time.
-    #[prost(uint64, tag = "5")]
-    pub revision: u64,
-    #[prost(uint64, tag = "6")]
-    pub old_due_ms: u64,
-    /// 0 if the task is never due again.
-    #[prost(uint64, tag = "7")]
-    pub new_due_ms: u64,
 }
 /// A named list of dates in a namespace, such as holidays, that timetables can exclude.
 #[allow(clippy::all)]
@@ -2664,16 +2600,13 @@ pub struct ApiKey {
 }
 /// Creates or updates a namespace. Requires `admin@*`.
 #[allow(clippy::all)]
-#[derive(Clone, PartialEq, ::prost::Message)]
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct PutNamespaceRequest {
     #[prost(string, tag = "1")]
     pub name: ::prost::alloc::string::String,
     /// Human-readable note, at most 256 bytes.
     #[prost(string, tag = "2")]
     pub note: ::prost::alloc::string::String,
-    /// Replaces the namespace's notice settings. If absent, they are left unchanged.
-    #[prost(message, optional, tag = "3")]
-    pub notices: ::core::option::Option<NoticeSettings>,
     /// Replaces the namespace's default retry policies. If absent, they are left unchanged.
     #[prost(message, optional, tag = "4")]
     pub retry: ::core::option::Option<RetryDefaults>,
@@ -2690,18 +2623,6 @@ pub struct RetryDefaults {
     pub callbacks: ::core::option::Option<RetryPolicy>,
     #[prost(message, optional, tag = "2")]
     pub jobs: ::core::option::Option<RetryPolicy>,
-}
-/// Settings for notices: JSON callbacks that alert a namespace's operators to dead letters and
-/// missed occurrences. Each node sends at most one per second, with the number of events since its
-/// last notice and details of the first few.
-#[allow(clippy::all)]
-#[derive(Clone, PartialEq, ::prost::Message)]
-pub struct NoticeSettings {
-    /// Where to send notices. If absent, none are sent.
-    #[prost(message, optional, tag = "1")]
-    pub callback: ::core::option::Option<CallbackConfig>,
-    #[prost(message, optional, tag = "2")]
-    pub retry: ::core::option::Option<RetryPolicy>,
 }
 /// The result of a `PutNamespaceRequest`.
 #[allow(clippy::all)]
@@ -2734,7 +2655,7 @@ pub struct ListNamespacesResponse {
 }
 /// A namespace, as seen by the caller.
 #[allow(clippy::all)]
-#[derive(Clone, PartialEq, ::prost::Message)]
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct Namespace {
     #[prost(string, tag = "1")]
     pub name: ::prost::alloc::string::String,
@@ -2748,9 +2669,6 @@ pub struct Namespace {
     /// The caller's roles in this namespace.
     #[prost(string, repeated, tag = "5")]
     pub roles: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
-    /// The notice settings. Returned only to administrators of the namespace.
-    #[prost(message, optional, tag = "6")]
-    pub notices: ::core::option::Option<NoticeSettings>,
     #[prost(message, optional, tag = "7")]
     pub retry: ::core::option::Option<RetryDefaults>,
     /// Absent if the history feed is disabled.

@@ -647,31 +647,6 @@ pub mod boomerang_client {
                 .insert(GrpcMethod::new("boomerang.v1.Boomerang", "UpdateZones"));
             self.inner.unary(req, path, codec).await
         }
-        /// Lists the tasks whose next due time was moved by a time zone update.
-        pub async fn list_zone_changes(
-            &mut self,
-            request: impl tonic::IntoRequest<super::super::ListZoneChangesRequest>,
-        ) -> std::result::Result<
-            tonic::Response<super::super::ListZoneChangesResponse>,
-            tonic::Status,
-        > {
-            self.inner
-                .ready()
-                .await
-                .map_err(|e| {
-                    tonic::Status::unknown(
-                        format!("Service was not ready: {}", e.into()),
-                    )
-                })?;
-            let codec = tonic_prost::ProstCodec::default();
-            let path = http::uri::PathAndQuery::from_static(
-                "/boomerang.v1.Boomerang/ListZoneChanges",
-            );
-            let mut req = request.into_request();
-            req.extensions_mut()
-                .insert(GrpcMethod::new("boomerang.v1.Boomerang", "ListZoneChanges"));
-            self.inner.unary(req, path, codec).await
-        }
         /// Creates or replaces a date list.
         pub async fn put_date_list(
             &mut self,

@@ -303,7 +303,6 @@ fn every_request() -> Vec<Request> {
         })),
         AdminAction::PutQuota(owner, quota()),
         AdminAction::PutFeed(owner.namespace, None),
-        AdminAction::PutNotices("shop".parse().unwrap(), Some(policy())),
     ];
     requests.extend(actions.map(|action| {
         Request::Administer(Box::new(Administer {
@@ -575,7 +574,6 @@ pub fn fill(store: &Store) {
         id: NamespaceId(3),
         note: String::new(),
         since_ms: 1,
-        notices: Some(policy()),
         retry: Default::default(),
     };
     put(store, Key::namespace(&"shop".parse().unwrap()), &row);

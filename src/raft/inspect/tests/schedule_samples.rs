@@ -6,8 +6,8 @@ use boomerang_schema::keys::calendar::CalendarKey;
 use boomerang_schema::keys::{HistoryId, Key};
 use boomerang_schema::overlay::get_row;
 use boomerang_schema::rows::schedules::{
-    AnchoredTimetable, CalendarRow, DatesRow, MovedRow, NextDue, Reason, ReviewRow,
-    StoredTimetable, TimetableCursor, ZoneRow,
+    AnchoredTimetable, CalendarRow, DatesRow, NextDue, Reason, ReviewRow, StoredTimetable,
+    TimetableCursor, ZoneRow,
 };
 use boomerang_schema::rows::{CursorRow, HistoryRow, OccurrenceEnd, TaskKind, TaskRow};
 use boomerang_shard::{
@@ -81,13 +81,11 @@ pub fn fill(store: &Store) {
     };
     let progress =
         ReviewRow { revision: 2, last_migration: 3, last_checked: Some(id()), is_done: true };
-    let moved = MovedRow { revision: 2, old_due_ms: 4, new_due_ms: 5 };
     put(store, key(CalendarKey::Version), &version);
     put(store, key(CalendarKey::Zone("A/B".into())), &ZoneRow { tzif: "TZif".into(), revision: 1 });
     put(store, key(CalendarKey::Dates(namespace, "off".into())), &dates);
     put(store, key(CalendarKey::Review), &progress);
     put(store, key(CalendarKey::User(id())), &());
-    put(store, key(CalendarKey::Moved(namespace, id())), &moved);
 
     let skipped = vec![SkippedRange {
         count: 2,
@@ -105,10 +103,8 @@ pub fn fill(store: &Store) {
         done_ms: 4,
         next: Some(next),
     };
-    let mut requests = vec![Request::Review(Box::new(Review {
-        plans: vec![(id(), plan.clone(), Some(moved))],
-        progress,
-    }))];
+    let mut requests =
+        vec![Request::Review(Box::new(Review { plans: vec![(id(), plan.clone())], progress }))];
     requests.push(Request::Replan(id()));
     let access_scope = AccessScope::Namespace(namespace);
     let dispatch_status = DispatchStatus::Unknown;

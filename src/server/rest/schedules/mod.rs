@@ -41,7 +41,6 @@ pub(super) const ENDPOINTS: &[Endpoint] = endpoints![
     preview::preview,
     zones::status,
     zones::update,
-    zones::list_changes,
     date_lists::list,
     date_lists::put,
     date_lists::show,

@@ -1,13 +1,12 @@
 //! Endpoints for the cluster's time zone database.
 
 use axum::response::Response;
-use boomerang_model::schedules::zones::{ZoneChanges, ZoneUpdate, Zones, ZonesUpdated};
-use boomerang_model::{Page, page_cursor, page_limit};
-use boomerang_wire::proto::{GetZonesRequest, ListZoneChangesRequest};
+use boomerang_model::schedules::zones::{ZoneUpdate, Zones, ZonesUpdated};
+use boomerang_wire::proto::GetZonesRequest;
 
 use crate::rest::auth::caller::{HttpCaller, NamespaceParam};
 use crate::rest::error::{ErrorResponses, Failure};
-use crate::rest::json::{Json, Query, ok};
+use crate::rest::json::{Json, ok};
 
 /// List time zones
 #[boomerang_openapi::endpoint(
@@ -21,7 +20,7 @@ pub(crate) async fn status(caller: HttpCaller) -> Result<Response, Failure> {
 /// Update the time zone database
 ///
 /// Requires an administrator of all namespaces. After the update, the next due times of tasks are
-/// recomputed, and `/v1/zones/changes` lists those that changed.
+/// recomputed.
 #[boomerang_openapi::endpoint(
     post, path = "/v1/zones/update", tag = "schedules", operation_id = "update_zones", params(NamespaceParam), request_body = ZoneUpdate,
     responses((status = 200, description = "The changes made by the update", body = ZonesUpdated), ErrorResponses)
@@ -31,24 +30,4 @@ pub(crate) async fn update(
     Json(body): Json<ZoneUpdate>,
 ) -> Result<Response, Failure> {
     Ok(ok(&ZonesUpdated::from(caller.call(body.into_message()?).await?)))
-}
-
-/// List tasks rescheduled by a time zone update
-#[boomerang_openapi::endpoint(
-    get, path = "/v1/zones/changes", tag = "schedules", operation_id = "list_zone_changes", params(Page),
-    responses((status = 200, description = "A page of changed due times", body = ZoneChanges), ErrorResponses)
-)]
-pub(crate) async fn list_changes(
-    caller: HttpCaller,
-    Query(page): Query<Page>,
-) -> Result<Response, Failure> {
-    let request = ListZoneChangesRequest {
-        limit: page_limit(page.limit)?,
-        next_token: page.cursor.unwrap_or_default(),
-    };
-    let page = caller.call(request).await?;
-    Ok(ok(&ZoneChanges {
-        changes: page.changes.into_iter().map(Into::into).collect(),
-        next: page_cursor(page.next_token),
-    }))
 }

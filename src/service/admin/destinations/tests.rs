@@ -271,25 +271,6 @@ async fn unusable_target_is_rejected_wherever_it_can_be_set() {
         };
         assert_problem(url, &fixture.expect_rejection(&admin, defaults).await, code, text);
     }
-    let notices =
-        Some(proto::NoticeSettings { callback: callback("destination://nope"), retry: None });
-    let request =
-        proto::PutNamespaceRequest { name: "default".into(), notices, ..Default::default() };
-    let problem = fixture.expect_rejection(&admin, request).await;
-    assert_problem("notices", &problem, Code::InvalidRequest, "does not exist");
-}
-
-#[tokio::test(start_paused = true)]
-async fn notices_can_use_a_destination() {
-    let fixture = start_node().await;
-    let notices =
-        Some(proto::NoticeSettings { callback: callback("destination://crm"), retry: None });
-    let request =
-        proto::PutNamespaceRequest { name: "default".into(), notices, ..Default::default() };
-    fixture.call(&fixture.admin(), request).await.unwrap();
-    tokio::spawn(crate::alerts::run(fixture.node.clone(), fixture.service.alerts.clone()));
-    fixture.create_dead_letter().await;
-    assert_eq!(delivered(&fixture, 2).await.endpoint.as_str(), URL);
 }
 
 #[tokio::test(start_paused = true)]

@@ -4,7 +4,6 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
-use boomerang_core::timetable::bundled_zones;
 use boomerang_core::{ClientId, ClientLimits, Grants, NamespaceId, Owner, Role};
 use boomerang_shard::{AdminAction, PutClient};
 use boomerang_wire::problems::Code;
@@ -20,7 +19,6 @@ use crate::problem::Problem;
 use crate::test_util::{HOUR_MS, ReceiverBehavior, TestNode, session_for_owner};
 
 const OTHER_NAMESPACE: &str = "shop";
-const ZONE: &str = "Europe/Berlin";
 /// Polling loops have no timeout of their own: `CELL_TIMEOUT` in the parent module bounds them.
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
 
@@ -48,8 +46,6 @@ pub(super) enum Object {
     /// The only task registered during a second that has already ended.
     RecentTask,
     Schedule,
-    /// A schedule whose due time was changed by new time zone data.
-    ZoneChange,
     DateList,
     /// A destination whose only allowed client is the owner.
     Destination,
@@ -150,19 +146,6 @@ async fn register(node: &TestNode, admin: &Session, client: &ClientId) -> Result
     administer(&node.node, admin, AdminAction::PutClient(put), "client.register", client, "").await
 }
 
-/// Gives [`ZONE`] the rules of the bundled zone `source`.
-async fn set_zone(node: &TestNode, source: &str) -> Result<(), Problem> {
-    let (_, tzif) =
-        bundled_zones().find(|(name, _)| *name == source).ok_or_else(|| missing("such zone"))?;
-    let zones = vec![proto::ZoneData { name: ZONE.into(), tzif: tzif.into() }];
-    node.call(
-        &node.admin(),
-        proto::UpdateZonesRequest { zones, version: "test".into(), dry_run: false },
-    )
-    .await?;
-    Ok(())
-}
-
 impl Fixture {
     pub async fn create(
         node: &TestNode,
@@ -223,29 +206,6 @@ impl Fixture {
             }
             Object::Schedule => {
                 self.id = node.call(&self.owner, self.schedule(HOUR_MS)).await?.task_id
-            }
-            Object::ZoneChange => {
-                set_zone(node, ZONE).await?;
-                let noon = proto::Timetable {
-                    cron: vec!["0 12 * * *".into()],
-                    zone: ZONE.into(),
-                    ..Default::default()
-                };
-                let task = proto::Task {
-                    timetable: Some(Box::new(noon)),
-                    delay_ms: 0,
-                    ..self.schedule(0)
-                };
-                self.id = node.call(&self.owner, task).await?.task_id;
-                set_zone(node, "Europe/London").await?;
-                while node
-                    .call(&self.owner, proto::ListZoneChangesRequest::default())
-                    .await?
-                    .changes
-                    .is_empty()
-                {
-                    sleep(POLL_INTERVAL).await;
-                }
             }
             Object::Destination => {
                 let settings = self.destination("http://old/");
@@ -477,7 +437,7 @@ impl Fixture {
         let name = self.name();
         let request: Payload = match self.object {
             Object::Nothing => return Ok(None),
-            Object::Task | Object::RecentTask | Object::Schedule | Object::ZoneChange => {
+            Object::Task | Object::RecentTask | Object::Schedule => {
                 proto::GetTaskRequest { task_id: id, ..Default::default() }.into()
             }
             Object::Destination => proto::ListDestinationsRequest { name }.into(),

@@ -131,7 +131,6 @@ fn table() -> Vec<Row> {
         // Time zones and date lists
         "VOP-AG"               Succeeds Nothing: GetZonesRequest {};
         "-----G"               Succeeds Nothing: UpdateZonesRequest { dry_run: true };
-        "VOP-AG VO--AG ------" Shows ZoneChange: ListZoneChangesRequest {};
         "VOP-AG VOP-AG ------" Shows DateList: ListDateListsRequest {};
         "VOP-AG VOP-AG ------" Shows DateList: ListDateListsRequest { name: x.name() };
         "----AG ----AG ------" Changes DateList:
