@@ -138,9 +138,6 @@ faults! {
     WrongOutput = "wrong-output",
     /// A workflow step that is cancelled while it waits for its dependencies is still delivered.
     DeliverCancelledStep = "deliver-cancelled-step",
-    /// A job with an idempotency key is stored after the deadline for storing it has passed, which
-    /// can create a duplicate (`src/shard`).
-    StoreLate = "store-late",
     /// A node with a hung disk or a stuck dispatcher keeps its leaderships.
     IgnoreStall = "ignore-stall",
     /// Compensations run in dependency order instead of in reverse (`src/shard`).

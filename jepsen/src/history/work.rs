@@ -84,9 +84,9 @@ impl JobCall {
 #[serde(rename_all = "snake_case")]
 pub enum Key {
     Idempotency(String),
-    /// An idempotency key and a unique key. The unique key only selects the queue partition. It
-    /// never causes a conflict, because submissions with different tokens never share it.
-    IdempotencyAndUnique(String, String),
+    /// An idempotency key with a concurrency key, which selects the partition. The concurrency key
+    /// never delays the job, because submissions with different tokens never share it.
+    IdempotencyAndConcurrency(String),
     Unique(String),
     Concurrency(String),
 }

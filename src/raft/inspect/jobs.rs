@@ -9,8 +9,7 @@ use boomerang_schema::codec::{Stored, decode};
 use boomerang_schema::keys::jobs::JobKey;
 use boomerang_schema::rows::jobs::{
     ApplicationKeyRow, EndedRow, JobAttemptRow, JobInputRow, JobRow, KeyHolderRow, LaneRow,
-    NamespaceCountersRow, OutputRow, PartitionRow, PointerCheckRow, PointerRow, QueueRow,
-    WorkerRow,
+    NamespaceCountersRow, OutputRow, PartitionRow, QueueRow, WorkerRow,
 };
 use data_encoding::HEXLOWER;
 
@@ -34,8 +33,6 @@ pub(super) fn kind(key: &JobKey) -> &'static str {
         JobKey::Waiting(..) => "job-waiting",
         JobKey::ByState(..) => "job-by-state",
         JobKey::Deadline(..) => "job-deadline",
-        JobKey::Pointer(..) => "job-pointer",
-        JobKey::PointerCheck(..) => "job-pointer-check",
         JobKey::ClosedVersion(..) => "queue-closed-version",
     }
 }
@@ -51,8 +48,7 @@ pub(super) fn key_text(key: &JobKey) -> String {
         JobKey::Partition(partition) => partition_hex(partition),
         JobKey::Lane(partition, hash)
         | JobKey::Count(partition, hash)
-        | JobKey::KeyHolder(partition, hash)
-        | JobKey::Pointer(partition, hash) => {
+        | JobKey::KeyHolder(partition, hash, _) => {
             format!("{} {}", partition_hex(partition), HEXLOWER.encode(hash))
         }
         JobKey::Ended(partition, number) => format!("{} {number}", partition_hex(partition)),
@@ -68,9 +64,6 @@ pub(super) fn key_text(key: &JobKey) -> String {
         JobKey::ByKey(_, hash, id) => format!("{id} key={}", HEXLOWER.encode(hash)),
         JobKey::ByState(_, state, id) => format!("{id} {state:?}"),
         JobKey::Deadline(at_ms, id) => format!("{id} at={at_ms}"),
-        JobKey::PointerCheck(at_ms, partition, hash) => {
-            format!("{} {} at={at_ms}", partition_hex(partition), HEXLOWER.encode(hash))
-        }
         JobKey::ClosedVersion(namespace, slot) => {
             format!("namespace={} slot={}", namespace.0, slot.0)
         }
@@ -97,8 +90,6 @@ pub(super) fn value_text(key: &JobKey, value: &[u8]) -> Result<String, StoreErro
         }
         JobKey::Ended(..) => debug_text::<EndedRow>(value),
         JobKey::KeyHolder(..) => debug_text::<KeyHolderRow>(value),
-        JobKey::Pointer(..) => debug_text::<PointerRow>(value),
-        JobKey::PointerCheck(..) => debug_text::<PointerCheckRow>(value),
         JobKey::Queue(..) => debug_text::<QueueRow>(value),
         JobKey::Worker(..) => debug_text::<WorkerRow>(value),
         JobKey::NamespaceCounters(_) => debug_text::<NamespaceCountersRow>(value),

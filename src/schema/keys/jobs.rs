@@ -13,15 +13,13 @@
 //!       33 lane                partition hash
 //!       34 count               partition hash
 //!       35 ended               partition number:u64
-//!       36 key holder          partition hash
+//!       36 key holder          partition hash hash
 //!       37 queue               namespace:u32 name    (system shard only)
 //!       38 worker              namespace:u32 id      (system shard only)
 //!       39 namespace counters  namespace:u32         (system shard only)
 //!       40 waiting             partition lane due:u64 number:u64 id
 //!       41 by state            partition state:u8 !id    (inverted, so the newest sorts first)
 //!       42 deadline            at:u64 id
-//!       71 idempotency pointer partition hash
-//!       72 pointer check       at:u64 partition hash
 //!       73 closed version      namespace:u32 slot:u16
 //!       90 application key     partition hash client:u64
 //!       91 by key              partition hash !id
@@ -47,15 +45,13 @@ const NAMESPACE_COUNTERS: u8 = 39;
 const WAITING: u8 = 40;
 const BY_STATE: u8 = 41;
 const DEADLINE: u8 = 42;
-const POINTER: u8 = 71;
-const POINTER_CHECK: u8 = 72;
 const CLOSED_VERSION: u8 = 73;
 const APPLICATION_KEY: u8 = 90;
 const BY_KEY: u8 = 91;
 
 /// Whether rows with this tag are read by point lookup.
 pub(crate) fn is_point_lookup(tag: u8) -> bool {
-    matches!(tag, JOB..=NAMESPACE_COUNTERS | POINTER | CLOSED_VERSION | APPLICATION_KEY)
+    matches!(tag, JOB..=NAMESPACE_COUNTERS | CLOSED_VERSION | APPLICATION_KEY)
 }
 
 /// See [`super::Key::is_rarely_written`].
@@ -94,8 +90,9 @@ pub enum JobKey {
     Count(Partition, Hash),
     /// A finished job. The number increases in the order in which the partition's jobs finished.
     Ended(Partition, u64),
-    /// The job that holds the idempotency key with this hash.
-    KeyHolder(Partition, Hash),
+    /// The job that holds an idempotency key: the key's hash, then its
+    /// [scope](crate::rows::jobs::JobSpec::idempotency_scope).
+    KeyHolder(Partition, Hash, Hash),
     Queue(NamespaceId, QueueName),
     Worker(NamespaceId, WorkerId),
     NamespaceCounters(NamespaceId),
@@ -107,15 +104,8 @@ pub enum JobKey {
     /// Index entry without a value. For a running job, the time is when its lease expires. For a
     /// finished job that was submitted by a task, it is when the job will be deleted.
     Deadline(InstantMs, TaskId),
-    /// An idempotency pointer, which locates a job that is stored in another partition. The
-    /// partition in this key is the owning partition: the one that the job's idempotency key hashes
-    /// to.
-    Pointer(Partition, Hash),
-    /// Indexes idempotency pointers by the time of their next check. The partition is the owning
-    /// partition.
-    PointerCheck(InstantMs, Partition, Hash),
-    /// Keeps a delayed request from adding a job or an idempotency pointer to a deleted queue. Maps
-    /// to a `u64`: the version that the queue's settings had when the queue was deleted.
+    /// Keeps a delayed request from adding a job to a deleted queue. Maps to a `u64`: the version
+    /// that the queue's settings had when the queue was deleted.
     ///
     /// Each such request carries the settings version that the leader read. The state machine
     /// rejects the request unless that version is greater than the one in this row.
@@ -138,9 +128,8 @@ pub enum JobPrefix {
     Waiting(Partition, Hash),
     ByState(Partition, JobState),
     ByKey(Partition, Hash),
+    KeyHolders(Partition, Hash),
     Deadlines(InstantMs),
-    Pointers(Partition),
-    PointerChecks(InstantMs),
 }
 
 fn join(tag: u8, fields: &[&[u8]]) -> Vec<u8> {
@@ -171,9 +160,8 @@ impl JobPrefix {
                 join(BY_STATE, &[&partition.to_bytes(), &[state as u8]])
             }
             Self::ByKey(partition, hash) => join(BY_KEY, &[&partition.to_bytes(), &hash]),
+            Self::KeyHolders(partition, hash) => join(KEY_HOLDER, &[&partition.to_bytes(), &hash]),
             Self::Deadlines(at_ms) => join(DEADLINE, &[&at_ms.to_be_bytes()]),
-            Self::Pointers(owning_partition) => join(POINTER, &[&owning_partition.to_bytes()]),
-            Self::PointerChecks(at_ms) => join(POINTER_CHECK, &[&at_ms.to_be_bytes()]),
         }
     }
 }
@@ -191,7 +179,9 @@ impl JobKey {
             Self::Ended(partition, number) => {
                 join(ENDED, &[&partition.to_bytes(), &number.to_be_bytes()])
             }
-            Self::KeyHolder(partition, hash) => join(KEY_HOLDER, &[&partition.to_bytes(), hash]),
+            Self::KeyHolder(partition, hash, scope) => {
+                join(KEY_HOLDER, &[&partition.to_bytes(), hash, scope])
+            }
             Self::Queue(namespace, name) => {
                 join(QUEUE, &[&namespace.0.to_be_bytes(), name.as_str().as_bytes()])
             }
@@ -215,12 +205,6 @@ impl JobKey {
                 join(BY_STATE, &[&partition.to_bytes(), &[*state as u8], &inverted(id.as_bytes())])
             }
             Self::Deadline(at_ms, id) => join(DEADLINE, &[&at_ms.to_be_bytes(), id.as_bytes()]),
-            Self::Pointer(owning_partition, hash) => {
-                join(POINTER, &[&owning_partition.to_bytes(), hash])
-            }
-            Self::PointerCheck(at_ms, owning_partition, hash) => {
-                join(POINTER_CHECK, &[&at_ms.to_be_bytes(), &owning_partition.to_bytes(), hash])
-            }
             Self::ClosedVersion(namespace, slot) => {
                 join(CLOSED_VERSION, &[&namespace.0.to_be_bytes(), &slot.0.to_be_bytes()])
             }
@@ -244,7 +228,7 @@ impl JobKey {
             LANE => Self::Lane(reader.partition()?, reader.bytes()?),
             COUNT => Self::Count(reader.partition()?, reader.bytes()?),
             ENDED => Self::Ended(reader.partition()?, reader.u64()?),
-            KEY_HOLDER => Self::KeyHolder(reader.partition()?, reader.bytes()?),
+            KEY_HOLDER => Self::KeyHolder(reader.partition()?, reader.bytes()?, reader.bytes()?),
             QUEUE => Self::Queue(NamespaceId(reader.u32()?), reader.name()?),
             WORKER => Self::Worker(NamespaceId(reader.u32()?), reader.name()?),
             NAMESPACE_COUNTERS => Self::NamespaceCounters(NamespaceId(reader.u32()?)),
@@ -263,10 +247,6 @@ impl JobKey {
                 )
             }
             DEADLINE => Self::Deadline(reader.u64()?, reader.id()?),
-            POINTER => Self::Pointer(reader.partition()?, reader.bytes()?),
-            POINTER_CHECK => {
-                Self::PointerCheck(reader.u64()?, reader.partition()?, reader.bytes()?)
-            }
             CLOSED_VERSION => Self::ClosedVersion(NamespaceId(reader.u32()?), reader.slot()?),
             APPLICATION_KEY => Self::ApplicationKey(
                 reader.partition()?,
@@ -305,10 +285,8 @@ impl JobKey {
             | Self::Lane(partition, _)
             | Self::Count(partition, _)
             | Self::Ended(partition, _)
-            | Self::KeyHolder(partition, _)
-            | Self::ApplicationKey(partition, ..)
-            | Self::Pointer(partition, _)
-            | Self::PointerCheck(_, partition, _) => Some(partition.slot),
+            | Self::KeyHolder(partition, ..)
+            | Self::ApplicationKey(partition, ..) => Some(partition.slot),
             Self::ClosedVersion(_, slot) => Some(*slot),
             _ => self.job().map(TaskId::slot),
         }
@@ -324,7 +302,6 @@ impl JobKey {
                 | Self::ByState(..)
                 | Self::ByKey(..)
                 | Self::Deadline(..)
-                | Self::PointerCheck(..)
         )
     }
 }

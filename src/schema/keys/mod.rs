@@ -34,7 +34,7 @@
 //!      43 to 47               time zones and date lists: see calendar.rs
 //!      50 to 66               workflows and runs: see workflows.rs
 //!      70 logouts             client:u64           (system shard only)
-//!      71 to 73               idempotency pointers, closed queue versions: see jobs.rs
+//!      73                     closed queue versions: see jobs.rs
 //!      80 task key            key-hash
 //!      81 finished task key   hour:u64 key-hash
 //!      85 history by tag      hour:u64 namespace:u32 kind:u8 text 0 id occurrence:u64 ended:u64

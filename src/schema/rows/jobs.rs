@@ -47,6 +47,16 @@ impl JobSpec {
             + resources
             + keys
     }
+
+    /// The hash of the job's `key`, or else of its `concurrency_key`, or zeros if it has neither. An
+    /// idempotency key is unique only within this scope. All jobs of a scope that have the same
+    /// idempotency key go to one partition, which can therefore detect duplicates on its own.
+    pub fn idempotency_scope(&self) -> Hash {
+        KeyKind::Application
+            .hash_key(&self.key)
+            .or_else(|| KeyKind::Concurrency.hash_key(&self.concurrency_key))
+            .unwrap_or_default()
+    }
 }
 
 /// The kind of key being hashed. The discriminant is part of the hash.
@@ -295,29 +305,6 @@ impl ApplicationKeyRow {
     }
 }
 
-/// An idempotency pointer. Each idempotency key hashes to one partition, called its owning
-/// partition. A job can be stored in a different partition than the one that owns its key. The
-/// owning partition then stores this pointer to the job's partition.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
-pub struct PointerRow {
-    /// Number of the partition that stores the job.
-    pub partition: u8,
-    /// `partition` accepts the job's submission only until this time, by the clock of that
-    /// partition's shard.
-    pub open_until_ms: InstantMs,
-    /// When to check whether `partition` has the job.
-    pub check_ms: InstantMs,
-}
-
-/// A scheduled check of an idempotency pointer: does `partition`, the pointer's target, have the
-/// job?
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct PointerCheckRow {
-    pub queue: QueueName,
-    pub owning_partition: u8,
-    pub partition: u8,
-}
-
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub struct QueueRow {
     pub settings: QueueSettings,
@@ -384,8 +371,6 @@ stored! {
     EndedRow: "an ended job",
     KeyHolderRow: "a key holder",
     ApplicationKeyRow: "a job's key",
-    PointerRow: "an idempotency pointer",
-    PointerCheckRow: "an idempotency pointer check",
     QueueRow: "a queue",
     NamespaceCountersRow: "a namespace counter row",
     WorkerRow: "a worker",

@@ -45,7 +45,7 @@ pub(super) async fn resolve(
         Box::pin(queues::refresh(service, session)).await?;
     }
     let queue = Queue::existing(&service.node, namespace, &name)?;
-    let partition = partition_of_key(key, queue.settings.partitions);
+    let partition = partition_of_key(key, queue.settings.partitions).unwrap_or(0);
     let action = Action::FindKey(key.to_owned());
     let found = Box::pin(queue.call(service, session, partition, action)).await?.job_id;
     if found.is_empty() {

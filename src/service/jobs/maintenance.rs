@@ -1,5 +1,5 @@
 //! Background work of shard leaders: expiring job leases, declaring silent workers dead, and
-//! removing finished jobs and their idempotency pointers.
+//! removing finished jobs.
 //!
 //! Leaders only propose these changes. The state machine checks the condition again when it applies
 //! them, so a race with a heartbeat is harmless.
@@ -21,7 +21,7 @@ use futures::stream::FuturesUnordered;
 use tokio::time::{Instant, MissedTickBehavior};
 
 use super::state::{is_shard_paused, key_after, propose_and_wait, read, scan};
-use super::{millis, pointers, queues, read, spans};
+use super::{millis, queues, read, spans};
 use crate::jobs::JobService;
 use crate::node::Node;
 use crate::problem::Problem;
@@ -46,10 +46,7 @@ pub(crate) async fn run(service: Arc<JobService>) {
     });
     let trimming =
         for_each_led_shard(&service.node, TRIM_INTERVAL, |group| trim(&service.node, group));
-    let pointer_checks = for_each_led_shard(&service.node, TRIM_INTERVAL, |group| {
-        Box::pin(pointers::check_due(&service, group))
-    });
-    tokio::join!(deadlines, trimming, pointer_checks, watch_workers(&service));
+    tokio::join!(deadlines, trimming, watch_workers(&service));
 }
 
 /// Runs `work` periodically for each shard that this node leads. A stuck shard does not delay the

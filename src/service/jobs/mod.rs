@@ -17,7 +17,6 @@ pub mod logs;
 pub(crate) mod maintenance;
 pub(crate) mod matcher;
 mod operations;
-pub(crate) mod pointers;
 pub(crate) mod poll;
 pub(crate) mod queues;
 pub(crate) mod read;

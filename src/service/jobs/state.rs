@@ -30,7 +30,6 @@ use crate::routing::erased::{AnyRequest, erase, execute_local, typed};
 use crate::routing::leader::send_erased_to_leader;
 
 const BUSY_RETRY_AFTER: Duration = Duration::from_millis(250);
-const MISPLACED_RETRY_AFTER: Duration = Duration::from_secs(1);
 
 pub(crate) fn read<T: Stored>(
     store: &Store,
@@ -120,11 +119,6 @@ pub(super) fn rejection_to_problem(rejection: JobRejection, group: GroupId) -> P
             format!(
                 "the job's payload was too large to retain; retry or trigger task {task} instead"
             ),
-        ),
-        JobRejection::Misplaced => Problem::overloaded(
-            "idempotency_key: a submission with this idempotency key and a different key or \
-             concurrency_key may still be in progress",
-            MISPLACED_RETRY_AFTER,
         ),
         JobRejection::Closed => Problem::overloaded(
             "a queue deletion is in progress; nothing was stored, retry the request",

@@ -1,21 +1,15 @@
 //! Job submission: validating jobs, choosing their partitions, and storing them on each partition's
 //! leader.
-//!
-//! See [`pointers`] for how deduplication works across partitions.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
 use boomerang_base::events::EventType;
-use boomerang_core::{
-    ClientNumber, GroupId, InstantMs, Invalid, QueueName, QueueSettings, Tags, TaskId,
-};
-use boomerang_schema::keys::jobs::Hash;
+use boomerang_core::{ClientNumber, GroupId, Invalid, QueueName, QueueSettings, Tags, TaskId};
 use boomerang_schema::rows::jobs::{JobSpec, KeyKind};
 use boomerang_shard::jobs::{
-    JobRejection, JobReply, JobRequest, KeyLocation, NewJob, OnConflict, Submit, SubmitOutcome,
-    Submitted,
+    JobRejection, JobReply, JobRequest, NewJob, OnConflict, Submit, SubmitOutcome, Submitted,
 };
 use boomerang_wire::convert::{headers_from, retry_from};
 use boomerang_wire::proto;
@@ -27,21 +21,17 @@ use futures::FutureExt;
 use futures::future::join_all;
 use prost::Message;
 
+use super::check_field_size;
 use super::queues::{self, Queue};
 use super::read::{emit_event, report_state_change, state_to_proto};
 use super::state::{propose_and_wait, rejection_to_problem};
 use super::workers::resources_from_proto;
-use super::{check_field_size, pointers};
 use crate::auth::sessions::Session;
 use crate::jobs::JobService;
 use crate::node::Node;
 use crate::problem::Problem;
 use crate::quotas::QuotaReservation;
 
-/// Maximum number of rounds for one request. Each round locates the remaining jobs and sends them
-/// to their partitions. A job may need one round to discover that its key has an idempotency
-/// pointer, one to follow the pointer, and one more if it races with another submission.
-const ROUNDS_MAX: usize = 3;
 pub(super) const KEY_BYTES_MAX: usize = 256;
 const TIMEOUT_MS_MAX: u64 = 366 * 24 * 3_600_000;
 /// Maximum encoded size of a job's input, excluding the payload.
@@ -174,183 +164,19 @@ fn check_all(
         .collect()
 }
 
-/// The partition that owns a key. This mapping must never change, or keys held by existing jobs
-/// would no longer be enforced.
-fn owning_partition([high, low, ..]: Hash, partitions: u8) -> u8 {
-    u8::try_from(u16::from_be_bytes([high, low]) % u16::from(partitions))
-        .expect("the remainder is below the partition count")
+/// The partition that stores the jobs that `key` places, or `None` if `key` is empty. This mapping
+/// must never change, or keys held by existing jobs would no longer be enforced.
+pub(super) fn partition_of_key(key: &str, partitions: u8) -> Option<u8> {
+    let [high, low, ..] = KeyKind::Idempotency.hash_key(key)?;
+    u8::try_from(u16::from_be_bytes([high, low]) % u16::from(partitions)).ok()
 }
 
-/// The partition that stores the jobs with this `key`, which must not be empty.
-pub(super) fn partition_of_key(key: &str, partitions: u8) -> u8 {
-    KeyKind::Idempotency.hash_key(key).map_or(0, |hash| owning_partition(hash, partitions))
-}
-
-/// A job whose submission has no final result yet.
-struct PendingJob {
-    request_index: usize,
-    job: proto::NewJob,
-    /// The partition that owns the job's concurrency key, or else its `key`, or else its
-    /// idempotency key. Chosen round-robin if the job has none of them.
-    preferred_partition: u8,
-    /// The hash of the idempotency key, and the partition that owns it. `None` if the job has no
-    /// idempotency key or the queue has only one partition.
-    idempotency_owner: Option<(Hash, u8)>,
-    /// Where to send the job next.
-    location: KeyLocation,
-}
-
-impl PendingJob {
-    fn new(
-        request_index: usize,
-        job: proto::NewJob,
-        round_robin_partition: u8,
-        partitions: u8,
-    ) -> Self {
-        let key_owner = |key: &String| {
-            KeyKind::Idempotency.hash_key(key).map(|key| (key, owning_partition(key, partitions)))
-        };
-        let idempotency = key_owner(&job.idempotency_key);
-        let preferred_partition = key_owner(&job.concurrency_key)
-            .or_else(|| key_owner(&job.key))
-            .or(idempotency)
-            .map_or(round_robin_partition, |(_, partition)| partition);
-        let location = KeyLocation { partition: preferred_partition, until_ms: InstantMs::MAX };
-        Self {
-            request_index,
-            job,
-            preferred_partition,
-            idempotency_owner: idempotency.filter(|_| partitions > 1),
-            location,
-        }
-    }
-}
-
-/// State of one submit request while its jobs are routed to their partitions.
-struct Submission<'a> {
-    service: &'a Arc<JobService>,
-    session: &'a Arc<Session>,
-    queue: Queue,
-    origin: Option<TaskOrigin>,
-    results: Vec<JobCreated>,
-    /// The most recent error from a request to a partition.
-    failure: Option<Problem>,
-}
-
-fn group_by_key<K: Ord, T>(items: impl IntoIterator<Item = (K, T)>) -> BTreeMap<K, Vec<T>> {
-    let mut groups = BTreeMap::<K, Vec<T>>::new();
-    items.into_iter().for_each(|(key, item)| groups.entry(key).or_default().push(item));
-    groups
-}
-
-impl Submission<'_> {
-    async fn submit_to_partition(
-        &self,
-        partition: u8,
-        jobs: Vec<proto::NewJob>,
-        until_ms: Vec<InstantMs>,
-    ) -> Result<PartitionResponse, Problem> {
-        let task_id = self.origin.map(|origin| origin.task.to_string()).unwrap_or_default();
-        let author = self.origin.and_then(|origin| origin.author).map(|author| author.0);
-        let precancelled = self.origin.is_some_and(|origin| origin.is_cancellation);
-        let run_id = self
-            .origin
-            .and_then(|origin| origin.run)
-            .map(|run| run.to_string())
-            .unwrap_or_default();
-        let submit =
-            partition_request::Submit { jobs, task_id, until_ms, author, precancelled, run_id };
-        self.queue.call(self.service, self.session, partition, Action::Submit(submit)).await
-    }
-
-    /// Finds out where to send each job, by asking the partition that owns the job's deduplication
-    /// key. If that is also the job's preferred partition, the lookup is skipped unless
-    /// `look_up_all` is set. Returns the jobs that can be sent, and records an error for the rest.
-    async fn locate(&mut self, mut jobs: Vec<PendingJob>, look_up_all: bool) -> Vec<PendingJob> {
-        let keys_by_owner = group_by_key(jobs.iter().enumerate().filter_map(|(index, job)| {
-            let (key, owner_number) = job.idempotency_owner.filter(|(_, owner_number)| {
-                look_up_all || *owner_number != job.preferred_partition
-            })?;
-            Some((owner_number, (index, key, job.preferred_partition)))
-        }));
-        let calls = keys_by_owner.iter().map(|(owner_number, keys)| {
-            let keys = keys
-                .iter()
-                .map(|(_, key, preferred_partition)| (*key, *preferred_partition))
-                .collect();
-            pointers::locate(self.service, self.session, (&self.queue, *owner_number), keys)
-        });
-        let responses = join_all(calls).await;
-        let mut failed_indexes = BTreeSet::new();
-        for (keys, response) in keys_by_owner.into_values().zip(responses) {
-            for (number, (index, ..)) in keys.into_iter().enumerate() {
-                let job = &mut jobs[index];
-                match &response {
-                    Ok(locations) => job.location = locations[number],
-                    Err(problem) => {
-                        self.results[job.request_index] = JobCreated::rejecting(problem.clone());
-                        failed_indexes.insert(job.request_index);
-                    }
-                }
-            }
-            self.failure = response.err().or(self.failure.take());
-        }
-        jobs.retain(|job| !failed_indexes.contains(&job.request_index));
-        jobs
-    }
-
-    /// Sends the jobs to their partitions and records the results. Returns the jobs that were
-    /// rejected as misplaced, meaning that their location was wrong or had expired. Those jobs must
-    /// be located again.
-    async fn send(&mut self, jobs: Vec<PendingJob>) -> Vec<PendingJob> {
-        let by_partition = group_by_key(jobs.into_iter().map(|job| (job.location.partition, job)));
-        let calls = by_partition.iter().map(|(partition, jobs)| {
-            let has_deadline = jobs.iter().any(|job| job.location.until_ms < InstantMs::MAX);
-            let until_ms =
-                jobs.iter().filter(|_| has_deadline).map(|job| job.location.until_ms).collect();
-            self.submit_to_partition(
-                *partition,
-                jobs.iter().map(|job| job.job.clone()).collect(),
-                until_ms,
-            )
-        });
-        let responses = join_all(calls).await;
-        let mut misplaced = Vec::new();
-        for (jobs, response) in by_partition.into_values().zip(responses) {
-            let (response, fallback_error) = match response {
-                Ok(response) => {
-                    (response, Problem::maybe_done("the partition returned no result for this job"))
-                }
-                Err(problem) => {
-                    (PartitionResponse::default(), self.failure.insert(problem).clone())
-                }
-            };
-            let mut submitted = response.submitted.into_iter();
-            for (number, job) in (0..).zip(jobs) {
-                self.results[job.request_index] = submitted
-                    .next()
-                    .unwrap_or_else(|| JobCreated::rejecting(fallback_error.clone()));
-                misplaced.extend(response.misplaced.binary_search(&number).is_ok().then_some(job));
-            }
-        }
-        misplaced
-    }
-
-    /// Removes stale idempotency pointers. Each of `jobs` followed a pointer to a partition that
-    /// turned out to have no job with its key. Errors are ignored, because a pointer that remains
-    /// only causes the job to be rejected as misplaced again.
-    async fn recheck(&self, jobs: &[PendingJob]) {
-        let keys_by_route = group_by_key(jobs.iter().filter_map(|job| {
-            let (key, owner_number) = job
-                .idempotency_owner
-                .filter(|(_, owner_number)| *owner_number != job.location.partition)?;
-            Some(((owner_number, job.location.partition), key))
-        }));
-        join_all(keys_by_route.into_iter().map(|(route, keys)| {
-            pointers::recheck(self.service, self.session, &self.queue, route, keys)
-        }))
-        .await;
-    }
+/// The partition of the job's placement key: the first that it has of `key`, `concurrency_key` and
+/// `idempotency_key`. A repeated submission has the same keys, so it reaches the same partition.
+fn partition_of_job(job: &proto::NewJob, partitions: u8) -> Option<u8> {
+    [&job.key, &job.concurrency_key, &job.idempotency_key]
+        .into_iter()
+        .find_map(|key| partition_of_key(key, partitions))
 }
 
 /// The task that submits a job.
@@ -365,6 +191,19 @@ pub(crate) struct TaskOrigin {
     /// [`NewJob::is_precancelled`]). If such a submission fails with `LimitReached`, the queue does
     /// not exist and cannot be created.
     pub is_cancellation: bool,
+}
+
+/// The request that stores `jobs` in one partition.
+fn submit_action(jobs: Vec<proto::NewJob>, origin: Option<TaskOrigin>) -> Action {
+    let submit = partition_request::Submit { jobs, ..Default::default() };
+    let Some(origin) = origin else { return Action::Submit(submit) };
+    Action::Submit(partition_request::Submit {
+        task_id: origin.task.to_string(),
+        author: origin.author.map(|author| author.0),
+        precancelled: origin.is_cancellation,
+        run_id: origin.run.map(|run| run.to_string()).unwrap_or_default(),
+        ..submit
+    })
 }
 
 /// Whether an idempotency key starts with `TASK/OCCURRENCE/ATTEMPT`, the form that tasks use for
@@ -429,61 +268,42 @@ pub(crate) async fn submit(
             }
         }
     };
-    let settings = queue.settings;
-    let round_robin_partition = service.tracker.round_robin.fetch_add(1, Ordering::Relaxed)
-        % usize::from(settings.partitions);
-    let round_robin_partition =
-        u8::try_from(round_robin_partition).expect("the remainder is below the partition count");
-    let indexed_jobs = jobs.into_iter().enumerate();
-    let mut jobs: Vec<_> = indexed_jobs
-        .map(|(index, job)| PendingJob::new(index, job, round_robin_partition, settings.partitions))
-        .collect();
-    let mut submission =
-        Submission { service, session, queue, origin, results: Vec::new(), failure: None };
-    let first_partition = jobs[0].preferred_partition;
-    if jobs
-        .iter()
-        .all(|job| job.preferred_partition == first_partition && job.idempotency_owner.is_none())
-    {
-        return Ok(submission
-            .submit_to_partition(
-                first_partition,
-                jobs.into_iter().map(|job| job.job).collect(),
-                Vec::new(),
-            )
-            .await?
-            .submitted);
+    let partitions = queue.settings.partitions;
+    let round_robin =
+        service.tracker.round_robin.fetch_add(1, Ordering::Relaxed) % usize::from(partitions);
+    let round_robin =
+        u8::try_from(round_robin).expect("the remainder is below the partition count");
+    let placement: Vec<u8> =
+        jobs.iter().map(|job| partition_of_job(job, partitions).unwrap_or(round_robin)).collect();
+    if placement.iter().all(|partition| *partition == placement[0]) {
+        let action = submit_action(jobs, origin);
+        return Ok(queue.call(service, session, placement[0], action).await?.submitted);
     }
     // Validate all jobs before sending any. Otherwise one partition could store its jobs while
     // another rejects the request as invalid.
-    check_all(
-        &service.node,
-        session,
-        &validation_settings(settings, task),
-        jobs.iter().map(|job| job.job.clone()).collect(),
-    )?;
-    submission.results.resize(jobs.len(), JobCreated::default());
-    for round in 0..ROUNDS_MAX {
-        jobs = submission.locate(jobs, round > 0).boxed().await;
-        // An `until_ms` of 0 means that the job may already exist in another partition. Send these
-        // jobs first to find out. Those that turn out to be new rejoin the batch, so that all new
-        // jobs are stored in submission order.
-        let possible_duplicates: Vec<_> =
-            jobs.extract_if(.., |job| job.location.until_ms == 0).collect();
-        if !possible_duplicates.is_empty() {
-            let missing_jobs = submission.send(possible_duplicates).boxed().await;
-            submission.recheck(&missing_jobs).boxed().await;
-            jobs.extend(submission.locate(missing_jobs, true).boxed().await);
-        }
-        jobs.sort_unstable_by_key(|job| job.request_index);
-        jobs = submission.send(jobs).boxed().await;
-        if jobs.is_empty() {
-            break;
-        }
+    check_all(&service.node, session, &validation_settings(queue.settings, task), jobs.clone())?;
+    let mut by_partition = BTreeMap::<u8, Vec<_>>::new();
+    for (partition, job) in placement.iter().zip(jobs) {
+        by_partition.entry(*partition).or_default().push(job);
     }
+    let queue = &queue;
+    let calls = by_partition.into_iter().map(|(partition, jobs)| async move {
+        let response = queue.call(service, session, partition, submit_action(jobs, origin)).await;
+        (partition, response.map(|response| response.submitted.into_iter()))
+    });
+    let mut responses = BTreeMap::from_iter(join_all(calls).await);
+    let failure = responses.values().find_map(|response| response.as_ref().err()).cloned();
+    let result_in = |partition| match responses.get_mut(partition).expect("it was called") {
+        Ok(submitted) => submitted.next().unwrap_or_else(|| {
+            JobCreated::rejecting(Problem::maybe_done(
+                "the partition returned no result for this job",
+            ))
+        }),
+        Err(problem) => JobCreated::rejecting(problem.clone()),
+    };
+    let results: Vec<_> = placement.iter().map(result_in).collect();
     // If every job failed with the same error, return that error for the whole request, because
     // clients retry a failed request automatically.
-    let Submission { results, failure, .. } = submission;
     let applies_to_all = |problem: &Problem| {
         results.iter().all(|result| *result == JobCreated::rejecting(problem.clone()))
     };
@@ -558,7 +378,6 @@ pub(crate) async fn store(
     let client = session.caller.client.clone();
     let length_max = settings.share(settings.length_max);
     let version = queue.version;
-    let until_ms = submission.until_ms;
     let request = JobRequest::Submit(Submit {
         owner,
         client,
@@ -567,17 +386,11 @@ pub(crate) async fn store(
         partition,
         length_max,
         jobs,
-        until_ms,
     });
     let JobReply::Submitted(replies) = propose_and_wait(&service.node, group, request).await?
     else {
         unreachable!("unexpected reply to a job submission")
     };
-    let misplaced = (0..)
-        .zip(&replies)
-        .filter(|(_, reply)| **reply == Err(JobRejection::Misplaced))
-        .map(|(index, _)| index)
-        .collect();
     let results = replies.into_iter().zip(reservations).map(|reply| match reply {
         (Ok(Submitted { id, job, outcome }), _) => {
             match outcome {
@@ -601,5 +414,5 @@ pub(crate) async fn store(
         }
         (Err(rejection), _) => JobCreated::rejecting(rejection_to_problem(rejection, group)),
     });
-    Ok(PartitionResponse { submitted: results.collect(), misplaced, ..Default::default() })
+    Ok(PartitionResponse { submitted: results.collect(), ..Default::default() })
 }

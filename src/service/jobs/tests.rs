@@ -375,74 +375,39 @@ fn stored_job_keys(fixture: &Fixture) -> Vec<JobKey> {
         .collect()
 }
 
-fn pointer_count(fixture: &Fixture) -> usize {
-    stored_job_keys(fixture).iter().filter(|key| matches!(key, JobKey::Pointer(..))).count()
-}
-
 #[tokio::test(start_paused = true)]
-async fn idempotency_key_is_enforced_across_partitions() {
-    let fixture = Fixture::start(QueueSettings { partitions: Some(4), ..Default::default() }).await;
-    let all_jobs = |shift: usize| (0..36).map(move |key| keyed_job(key, (key + shift) % 9));
-    let purge = async || {
-        fixture
-            .test_node
-            .call(
-                &fixture.test_node.admin(),
-                PurgeQueueRequest { name: "q".into(), everything: true },
-            )
-            .await
-            .unwrap()
-            .purged
-    };
-    for first_shift in [0, 4] {
-        let stored = fixture.submit(all_jobs(first_shift)).await;
+async fn idempotency_key_is_scoped_by_the_placement_key() {
+    for partitions in [1, 4] {
+        let fixture = Fixture::start(with_partitions(partitions)).await;
+        let jobs = || {
+            let with_key = |key: usize| NewJob { key: key.to_string(), ..keyed_job(key, 0) };
+            let others = (0..36).map(|number| keyed_job(number % 4, number / 4));
+            others.chain((0..4).map(with_key))
+        };
+        let stored = fixture.submit(jobs()).await;
         assert!(
             stored.iter().all(|job| job.status() == Status::Ok && !job.duplicate),
             "{stored:?}"
         );
         let duplicates: Vec<_> =
             stored.into_iter().map(|job| JobCreated { duplicate: true, ..job }).collect();
-        for shift in 0..9 {
-            assert_eq!(fixture.submit(all_jobs(shift)).await, duplicates);
-            // Advance time so that the periodic checks for stale idempotency pointers run.
-            sleep(100 * SECOND).await;
+        assert_eq!(fixture.submit(jobs()).await, duplicates);
+        for (job, duplicate) in jobs().zip(&duplicates) {
+            assert_eq!(fixture.submit_one(job).await, *duplicate);
         }
-        let foreign_results =
-            fixture.submit_as(&fixture.test_node.other_client(), "q", all_jobs(1)).await;
-        assert!(
-            foreign_results.iter().all(|job| job.status() == Status::Conflict),
-            "{foreign_results:?}"
-        );
-        sleep(11 * SECOND).await;
-        assert_eq!(purge().await, 36);
-        assert!(
-            pointer_count(&fixture) > 0,
-            "stale pointers should remain without blocking new jobs"
-        );
+        let foreign = fixture.submit_as(&fixture.test_node.other_client(), "q", jobs()).await;
+        assert!(foreign.iter().all(|job| job.status() == Status::Conflict), "{foreign:?}");
+        let list = ListJobsRequest { idempotency_key: "1".into(), ..Default::default() };
+        let listed = fixture.test_node.call(&fixture.test_node.client(), list).await.unwrap();
+        assert_eq!(listed.jobs.len(), 10, "each scope should have its own job");
     }
-    let race_results =
-        futures::future::join_all((0..9).map(|shift| fixture.submit(all_jobs(shift)))).await;
-    let created =
-        race_results.iter().flatten().filter(|job| job.status() == Status::Ok && !job.duplicate);
-    assert_eq!((created.count(), purge().await), (36, 36));
 }
 
 #[tokio::test(start_paused = true)]
-async fn batch_keeps_order_despite_stale_pointers() {
+async fn batch_keeps_its_order_in_each_partition() {
     for concurrency in [0, 2] {
         let fixture =
             Fixture::start(QueueSettings { partitions: Some(4), ..Default::default() }).await;
-        fixture.submit((0..40).step_by(2).map(|key| keyed_job(key, key % 9))).await;
-        sleep(16 * SECOND).await;
-        fixture
-            .test_node
-            .call(
-                &fixture.test_node.admin(),
-                PurgeQueueRequest { name: "q".into(), everything: true },
-            )
-            .await
-            .unwrap();
-        assert!(pointer_count(&fixture) > 5);
         fixture.submit((0..40).map(|key| keyed_job(key, concurrency))).await;
         let mut count = 0;
         while count < 40 {
@@ -453,35 +418,6 @@ async fn batch_keeps_order_despite_stale_pointers() {
             count += keys.len();
         }
     }
-}
-
-#[tokio::test(start_paused = true)]
-async fn orphaned_pointer_blocks_key_briefly_then_is_removed() {
-    let fixture = Fixture::start(QueueSettings {
-        partitions: Some(4),
-        max_length: Some(4),
-        ..Default::default()
-    })
-    .await;
-    let is_stored = |job: &&JobCreated| job.status() == Status::Ok;
-    assert_eq!(
-        fixture.submit((0..20).map(|key| keyed_job(key, 1))).await.iter().filter(is_stored).count(),
-        1
-    );
-    let retry_results = fixture.submit((1..20).map(|key| keyed_job(key, 0))).await;
-    let blocked_jobs = retry_results
-        .iter()
-        .filter(|job| job.error_message.starts_with("idempotency_key: a submission with this"));
-    assert!(blocked_jobs.count() > 9, "{retry_results:?}");
-    sleep(16 * SECOND).await;
-    assert!(pointer_count(&fixture) <= 1, "at most the stored job should have a pointer");
-    fixture
-        .test_node
-        .call(&fixture.test_node.admin(), PurgeQueueRequest { name: "q".into(), everything: true })
-        .await
-        .unwrap();
-    sleep(606 * SECOND).await;
-    assert_eq!(pointer_count(&fixture), 0);
 }
 
 #[tokio::test(start_paused = true)]
@@ -833,22 +769,11 @@ async fn only_an_empty_queue_is_deleted() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn deletion_removes_partitions_and_pointers() {
+async fn deletion_removes_partitions_and_idempotency_keys() {
     let fixture = Fixture::start(with_partitions(4)).await;
     let jobs = |keys: std::ops::Range<usize>| keys.map(|key| keyed_job(key, 1));
-    fixture.submit(jobs(0..20)).await;
-    // Let these idempotency pointers pass their first periodic check. The next is ten minutes
-    // later, so only the deletion can remove them during this test.
-    sleep(16 * SECOND).await;
-    fixture.submit(jobs(20..40)).await;
+    fixture.submit(jobs(0..40)).await;
     fixture.purge_everything().await;
-    assert_problem(
-        "new pointers",
-        &fixture.delete().await.unwrap_err(),
-        Code::Overloaded,
-        "idempotency keys",
-    );
-    sleep(11 * SECOND).await;
     fixture.delete().await.unwrap();
     let remaining = stored_job_keys(&fixture);
     assert!(

@@ -1,20 +1,20 @@
 //! Deletes an empty queue. Its settings are in the system shard, and its partitions are in other
 //! shards.
 //!
-//! Every request that adds a job or an idempotency pointer (see [`super::pointers`]) carries the
-//! *queue version*: the version of the queue's settings that the partition's leader read. All
-//! queues in a namespace take their versions from one counter, so a re-created queue never reuses
-//! one. To delete a queue at version V, the system shard's leader:
+//! Every request that adds a job carries the *queue version*: the version of the queue's settings
+//! that the partition's leader read. All queues in a namespace take their versions from one
+//! counter, so a re-created queue never reuses one. To delete a queue at version V, the system
+//! shard's leader:
 //!
 //! 1. Closes each partition. If the partition has no jobs, its row is removed, and its slot rejects
-//!    versions up to V from then on. The partition's leader then removes the unused pointers.
-//! 2. Deletes the settings, if no job or pointer remains and the version is still V.
+//!    versions up to V from then on.
+//! 2. Deletes the settings, if no job remains and the version is still V.
 //!
-//! Invariant: a queue that has a job or a pointer has settings. A submission with a version up to V
-//! is applied either before or after the close. If before, the close counts its job and the
-//! deletion fails. If after, the submission is rejected. A submission with a newer version means
-//! that the queue is no longer at V, so step 2 fails. The close counts finished jobs too, so a
-//! deleted queue has no job that could be retried.
+//! Invariant: a queue that has a job has settings. A submission with a version up to V is applied
+//! either before or after the close. If before, the close counts its job and the deletion fails. If
+//! after, the submission is rejected. A submission with a newer version means that the queue is no
+//! longer at V, so step 2 fails. The close counts finished jobs too, so a deleted queue has no job
+//! that could be retried.
 //!
 //! A failed deletion does not need to reopen the partitions. If a leader finds that a queue's
 //! version is closed, it asks the system shard for a new version before submitting. The new version
@@ -120,7 +120,6 @@ pub(crate) mod tests {
             partition: 0,
             length_max: 0,
             jobs: vec![NewJob::default()],
-            until_ms: Vec::new(),
         })
     }
 
@@ -160,11 +159,7 @@ pub(crate) mod tests {
         let mut shard = after_deletion();
         // An older close must not lower the closed version.
         shard.request(1, JobRequest::Close(partition(), 0));
-        for late_request in
-            [submit(1), JobRequest::LocateKeys(OWNER.namespace, name(), 1, 0, vec![([1; 16], 1)])]
-        {
-            assert_eq!(shard.request(1, late_request), JobReply::Rejected(JobRejection::Closed));
-        }
+        assert_eq!(shard.request(1, submit(1)), JobReply::Rejected(JobRejection::Closed));
         for late_request in
             [JobRequest::Trim(partition(), Retention { keep_ms: 1, keep_bytes: 0 }), delete(1)]
         {

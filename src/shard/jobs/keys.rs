@@ -10,13 +10,18 @@
 use boomerang_core::{Owner, Partition, TaskId};
 use boomerang_schema::StoreError;
 use boomerang_schema::keys::jobs::{Hash, JobKey};
-use boomerang_schema::rows::jobs::{ApplicationKeyRow, JobRow, KeyHolderRow, KeyKind};
+use boomerang_schema::rows::jobs::{ApplicationKeyRow, JobRow, JobSpec, KeyHolderRow, KeyKind};
 
 use crate::Shard;
 
 /// Maximum length of [`JobRow::other_idempotency_keys`]. It bounds the size of a job that is
 /// replaced without end, and the work of removing it.
 pub(super) const OTHER_IDEMPOTENCY_KEYS_MAX: usize = 100;
+
+/// The row that names the holder of the idempotency key `hash`, in the scope of the job `spec`.
+pub(super) fn holder_key(partition: Partition, spec: &JobSpec, hash: Hash) -> JobKey {
+    JobKey::KeyHolder(partition, hash, spec.idempotency_scope())
+}
 
 impl Shard<'_, '_> {
     /// Returns `None` if `key` is empty, and an empty row if no job has the key.
@@ -106,9 +111,9 @@ impl Shard<'_, '_> {
     pub(super) fn add_job_idempotency_key(&mut self, id: TaskId, job: &mut JobRow, key: Hash) {
         if job.other_idempotency_keys.len() >= OTHER_IDEMPOTENCY_KEYS_MAX {
             let oldest = job.other_idempotency_keys.remove(0);
-            self.erase(&JobKey::KeyHolder(job.partition, oldest));
+            self.erase(&holder_key(job.partition, &job.spec, oldest));
         }
         job.other_idempotency_keys.push(key);
-        self.write(&JobKey::KeyHolder(job.partition, key), &KeyHolderRow(id));
+        self.write(&holder_key(job.partition, &job.spec, key), &KeyHolderRow(id));
     }
 }

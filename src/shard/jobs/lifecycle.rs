@@ -1,9 +1,7 @@
 //! Routes job requests to their handlers, and implements submit, reschedule, cancel, retry, purge
 //! and retention.
 
-use std::iter::repeat;
-
-use boomerang_core::{AccessScope, Due, InstantMs, JobState, Partition, TaskId};
+use boomerang_core::{AccessScope, Due, JobState, Partition, TaskId};
 use boomerang_faults::Fault;
 use boomerang_schema::StoreError;
 use boomerang_schema::keys::Key;
@@ -14,6 +12,7 @@ use boomerang_schema::rows::jobs::{
 use bytes::Bytes;
 
 use super::indexes::resources_counter;
+use super::keys::holder_key;
 use super::{
     JobRejection, JobReply, JobRequest, NewJob, OnConflict, Retention, Submit, SubmitOutcome,
     Submitted,
@@ -38,13 +37,6 @@ impl Shard<'_, '_> {
     ) -> Result<JobReply, StoreError> {
         match request {
             JobRequest::Submit(submit) => self.submit(submit),
-            JobRequest::LocateKeys(namespace, queue, version, owning_partition, keys) => {
-                self.locate_keys(namespace, queue, version, owning_partition, keys)
-            }
-            JobRequest::FindKeys(partition, keys) => self.find_keys(partition, keys),
-            JobRequest::RecheckPointers(owning_partition, partition, statuses) => {
-                self.recheck_pointers(owning_partition, partition, statuses)
-            }
             JobRequest::Claim(claim) => self.claim(claim),
             JobRequest::Heartbeat(lease, progress) => self.heartbeat(lease, progress),
             JobRequest::Finish(lease, finish) => self.finish(lease, finish),
@@ -76,25 +68,16 @@ impl Shard<'_, '_> {
             return self.rows.reserve(keys.len() * ROWS_PER_JOB);
         };
         let partition = Partition::new(submit.owner.namespace, &submit.queue, submit.partition);
-        let hashes = submit.jobs.iter().map(|job| &job.spec.idempotency_key);
-        for hash in hashes.filter_map(|key| KeyKind::Idempotency.hash_key(key)) {
-            let rows = [JobKey::KeyHolder(partition, hash), JobKey::Pointer(partition, hash)];
-            keys.extend(rows.iter().map(|row| Key::job(group, row)));
-        }
+        let holders = submit.jobs.iter().filter_map(|job| {
+            let hash = KeyKind::Idempotency.hash_key(&job.spec.idempotency_key)?;
+            Some(Key::job(group, &holder_key(partition, &job.spec, hash)))
+        });
+        keys.extend(holders);
         self.rows.reserve(submit.jobs.len() * ROWS_PER_JOB);
     }
 
     pub(super) fn job(&self, id: TaskId) -> Result<Option<JobRow>, StoreError> {
         self.read(&JobKey::Job(id))
-    }
-
-    pub(super) fn key_holder(
-        &self,
-        partition: Partition,
-        key: Option<Hash>,
-    ) -> Result<Option<TaskId>, StoreError> {
-        let Some(key) = key else { return Ok(None) };
-        Ok(self.read(&JobKey::KeyHolder(partition, key))?.map(|KeyHolderRow(id)| id))
     }
 
     fn submit(&mut self, mut submit: Submit) -> Result<JobReply, StoreError> {
@@ -118,23 +101,9 @@ impl Shard<'_, '_> {
             let row = self.read(&JobKey::Partition(partition))?.unwrap_or(empty_row);
             self.partitions.insert(partition, row);
         }
-        let jobs = std::mem::take(&mut submit.jobs)
-            .into_iter()
-            .zip(submit.until_ms.iter().chain(repeat(&InstantMs::MAX)));
-        let mut replies = Vec::new();
-        let mut is_blocked = false;
-        for (job, until_ms) in jobs {
-            let reply = if is_blocked {
-                Err(JobRejection::Misplaced)
-            } else {
-                self.submit_one(partition, &submit, job, *until_ms)?
-            };
-            // If a job with a nonzero `until_ms` is rejected as misplaced, a retry may still store
-            // it in this partition. Reject the later jobs too, so that they do not overtake it.
-            is_blocked |= *until_ms > 0 && matches!(reply, Err(JobRejection::Misplaced));
-            replies.push(reply);
-        }
-        Ok(JobReply::Submitted(replies))
+        let jobs = std::mem::take(&mut submit.jobs);
+        let replies = jobs.into_iter().map(|job| self.submit_one(partition, &submit, job));
+        replies.collect::<Result<_, _>>().map(JobReply::Submitted)
     }
 
     fn submit_one(
@@ -142,21 +111,20 @@ impl Shard<'_, '_> {
         partition: Partition,
         submit: &Submit,
         new_job: NewJob,
-        until_ms: InstantMs,
     ) -> Result<Result<Submitted, JobRejection>, StoreError> {
         let NewJob { spec, input, due_ms, delay_ms, over_quota, is_precancelled, on_conflict } =
             new_job;
         let idempotency = KeyKind::Idempotency
             .hash_key(&spec.idempotency_key)
             .filter(|_| !Fault::SkipIdempotency.is_on());
-        if let Some(id) = self.key_holder(partition, idempotency)? {
+        let holder = idempotency.map(|hash| holder_key(partition, &spec, hash));
+        if let Some(holder) = &holder
+            && let Some(KeyHolderRow(id)) = self.read(holder)?
+        {
             let job: JobRow = self.must_read(&JobKey::Job(id))?;
             return Ok((job.owner == submit.owner)
                 .then_some(Submitted { id, job, outcome: SubmitOutcome::Duplicate })
                 .ok_or(JobRejection::InUse));
-        }
-        if let Some(rejection) = self.check_key_placement(partition, idempotency, until_ms)? {
-            return Ok(Err(rejection));
         }
         // The outcome, and the job whose content is replaced.
         let (outcome, replaced) = match self.job_key_holder(partition, submit.owner, &spec.key)? {
@@ -223,8 +191,8 @@ impl Shard<'_, '_> {
         }
         let row_bytes = input.len() + 16;
         self.write_sized(&JobKey::Input(id), &JobInputRow(input), row_bytes);
-        if let Some(key) = idempotency {
-            self.write(&JobKey::KeyHolder(partition, key), &KeyHolderRow(id));
+        if let Some(holder) = &holder {
+            self.write(holder, &KeyHolderRow(id));
         }
         self.store_job(id, &mut job)?;
         Ok(Ok(Submitted { id, job, outcome }))
@@ -443,7 +411,7 @@ impl Shard<'_, '_> {
         job.claims().skip(1).for_each(|number| self.erase(&JobKey::Attempt(id, number)));
         let idempotency_key = KeyKind::Idempotency.hash_key(&job.spec.idempotency_key);
         for key in idempotency_key.iter().chain(&job.other_idempotency_keys) {
-            self.erase(&JobKey::KeyHolder(job.partition, *key));
+            self.erase(&holder_key(job.partition, &job.spec, *key));
         }
         self.release_job_key(id, job, false)?;
         if let Some(key) = KeyKind::Application.hash_key(&job.spec.key) {

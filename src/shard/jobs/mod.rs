@@ -24,7 +24,6 @@
 //! - [`leases`]: claim, heartbeat, finish and expire
 //! - [`indexes`]: rows derived from a job's state
 //! - [`registry`]: queues and workers, stored in the system shard
-//! - [`pointers`]: deduplication across partitions
 //! - [`deletion`]: deleting an empty queue without losing a concurrent submission
 
 pub(crate) mod deletion;
@@ -32,7 +31,6 @@ mod indexes;
 mod keys;
 mod leases;
 mod lifecycle;
-pub mod pointers;
 mod registry;
 #[cfg(test)]
 pub(crate) mod tests;
@@ -49,7 +47,7 @@ use boomerang_schema::rows::jobs::{
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 
-/// Each job or key that a request references counts as this many bytes toward a log entry's size
+/// Each job that a request references counts as this many bytes toward a log entry's size
 /// limit. As a result, one entry changes at most about 1,000 jobs.
 const JOB_REFERENCE_BYTES: usize = 1024;
 
@@ -79,18 +77,6 @@ pub enum JobRequest {
     Worker(Owner, WorkerId, WorkerAction),
     /// Adjusts the job's timestamps after a clock repair moved the shard's time back.
     RewindClock(TaskId),
-    /// Finds the partition that stores, or may store, the job with each idempotency key. Writes
-    /// idempotency [`pointers`] as needed.
-    ///
-    /// The `u64` is the queue version, as in [`Submit`]. The `u8` is the keys' owning partition,
-    /// which handles this request. The list pairs each key with the partition in which the caller
-    /// wants to store its job.
-    LocateKeys(NamespaceId, QueueName, u64, u8, Vec<(Hash, u8)>),
-    /// Checks which of the idempotency keys have a job in this partition.
-    FindKeys(Partition, Vec<Hash>),
-    /// Reports a `FindKeys` result to the keys' owning partition. The `u8` is the partition that
-    /// was checked.
-    RecheckPointers(Partition, u8, Vec<KeyStatus>),
     /// Removes the partition if it has no jobs. From then on, the partition's slot rejects requests
     /// whose queue version is at most the `u64`. See [`deletion`].
     Close(Partition, u64),
@@ -99,23 +85,6 @@ pub enum JobRequest {
     DeleteQueue(NamespaceId, QueueName, u64, Box<AuditRow>),
     /// Changes the due time of a job that has not started.
     Reschedule(TaskId, AccessScope, Due),
-}
-
-/// The partition that stores, or will store, the job with an idempotency key.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct KeyLocation {
-    pub partition: u8,
-    /// The deadline for storing the job, by the clock of the partition's shard. 0 means that a
-    /// submission may return an existing job but not store a new one.
-    pub until_ms: InstantMs,
-}
-
-/// Whether a job in a partition held an idempotency key at `at_ms`, by that partition's clock.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
-pub struct KeyStatus {
-    pub key: Hash,
-    pub is_held: bool,
-    pub at_ms: InstantMs,
 }
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -130,8 +99,6 @@ pub struct Submit {
     /// Maximum number of waiting jobs in the partition. 0 means no limit.
     pub length_max: u64,
     pub jobs: Vec<NewJob>,
-    /// [`KeyLocation::until_ms`] for each job. Empty if no job has such a deadline.
-    pub until_ms: Vec<InstantMs>,
 }
 
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -233,13 +200,8 @@ impl JobRequest {
             Self::Submit(submit) => {
                 Some(Partition::new(submit.owner.namespace, &submit.queue, submit.partition).slot)
             }
-            Self::LocateKeys(namespace, queue, _, owning_number, _) => {
-                Some(Partition::new(*namespace, queue, *owning_number).slot)
-            }
-            Self::FindKeys(partition, _)
-            | Self::RecheckPointers(partition, ..)
-            | Self::Close(partition, _) => Some(partition.slot),
-            Self::Claim(ClaimJobs { partition, .. })
+            Self::Close(partition, _)
+            | Self::Claim(ClaimJobs { partition, .. })
             | Self::Trim(partition, _)
             | Self::Purge(partition, ..) => Some(partition.slot),
             _ => self.jobs().first().map(|id| id.slot()),
@@ -261,9 +223,6 @@ impl JobRequest {
             | Self::Trim(..)
             | Self::PutQueue(..)
             | Self::Worker(..)
-            | Self::LocateKeys(..)
-            | Self::FindKeys(..)
-            | Self::RecheckPointers(..)
             | Self::Close(..)
             | Self::DeleteQueue(..) => &[],
         }
@@ -272,9 +231,6 @@ impl JobRequest {
     /// Approximate size that the request counts toward a log entry's size limit.
     pub fn bytes(&self) -> usize {
         match self {
-            Self::LocateKeys(.., keys) => keys.len() * JOB_REFERENCE_BYTES,
-            Self::FindKeys(_, keys) => keys.len() * JOB_REFERENCE_BYTES,
-            Self::RecheckPointers(.., statuses) => statuses.len() * JOB_REFERENCE_BYTES,
             Self::Submit(submit) => {
                 submit.jobs.iter().map(|job| job.spec.bytes() + job.input.len()).sum()
             }
@@ -286,7 +242,7 @@ impl JobRequest {
 
     /// Whether the request adds work. A node that is overloaded or low on disk space may reject it.
     pub fn is_new_work(&self) -> bool {
-        matches!(self, Self::Submit(_) | Self::Retry(..) | Self::LocateKeys(..))
+        matches!(self, Self::Submit(_) | Self::Retry(..))
     }
 }
 
@@ -308,7 +264,7 @@ pub enum JobReply {
         job: Box<JobRow>,
         changed: bool,
     },
-    /// Number of jobs, queues, workers or pointers that were changed or removed.
+    /// Number of jobs, queues or workers that were changed or removed.
     Changed(u64),
     /// The worker is registered and alive. `became_alive` is true if the worker is new or had been
     /// marked dead.
@@ -316,10 +272,6 @@ pub enum JobReply {
         drain: Option<Drain>,
         became_alive: bool,
     },
-    /// One location per key, in request order.
-    Located(Vec<KeyLocation>),
-    /// One status per key, in request order.
-    Found(Vec<KeyStatus>),
     /// A partition's job counts, indexed by [`JobState`].
     Counts([u64; 5]),
     Rejected(JobRejection),
@@ -362,10 +314,6 @@ pub enum JobRejection {
     /// it.
     InputDropped(TaskId),
     OverQuota,
-    /// The job's idempotency key is not in this partition, and the key's owning partition does
-    /// not currently allow storing the job here; see [`pointers`]. The later jobs in the same
-    /// request may also get this rejection, so that they do not overtake the rejected job.
-    Misplaced,
     /// A limit was reached. Contains the limit and a description of what it counts.
     Limit(u64, &'static str),
     /// The slot rejects the request's queue version because of a queue deletion. See [`deletion`].

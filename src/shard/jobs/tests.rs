@@ -36,7 +36,6 @@ fn submission(job: NewJob, length_max: u64) -> JobRequest {
         partition: 0,
         length_max,
         jobs: vec![job],
-        until_ms: Vec::new(),
     })
 }
 
@@ -56,7 +55,7 @@ pub(crate) fn replay(log: &[Bytes]) -> MemoryRows {
 #[derive(Default)]
 pub(crate) struct TestShard {
     rows: MemoryRows,
-    pub(super) meta: ShardMetaRow,
+    meta: ShardMetaRow,
     elections: u64,
     pub log: Vec<Bytes>,
     /// Every lease granted so far.
@@ -293,15 +292,16 @@ impl TestShard {
             .values()
             .flat_map(|job| {
                 let own = KeyKind::Idempotency.hash_key(&job.spec.idempotency_key);
-                own.into_iter().chain(job.other_idempotency_keys.iter().copied())
+                let hashes = own.into_iter().chain(job.other_idempotency_keys.iter().copied());
+                hashes.map(|hash| (hash, job.spec.idempotency_scope()))
             })
             .collect();
         keys.sort_unstable();
         let held: BTreeSet<_> = self
             .rows()
-            .filter_map(
-                |(key, _)| if let JobKey::KeyHolder(_, hash) = key { Some(hash) } else { None },
-            )
+            .filter_map(|(key, _)| {
+                if let JobKey::KeyHolder(_, hash, scope) = key { Some((hash, scope)) } else { None }
+            })
             .collect();
         assert_eq!(keys, Vec::from_iter(held), "each key should be held by exactly one job");
     }
@@ -426,7 +426,6 @@ fn shard_with_leased_job(at_ms: InstantMs) -> (TestShard, TaskId) {
                 partition: 0,
                 length_max: 0,
                 jobs,
-                until_ms: Vec::new(),
             }),
         )
         .unwrap();
@@ -487,7 +486,6 @@ fn finished_job_is_kept_while_paused_if_its_task_may_not_have_read_it() {
             partition: 0,
             length_max: 0,
             jobs: vec![NewJob { spec, ..NewJob::default() }],
-            until_ms: Vec::new(),
         };
         shard.request(DAY_MS, JobRequest::Submit(submit));
         let id = shard.jobs().into_keys().next().unwrap();

@@ -11,8 +11,8 @@ use rand::SeedableRng;
 use rand::rngs::StdRng;
 use sha2::{Digest, Sha256};
 
+use crate::jobs::deletion;
 use crate::jobs::tests::{TestShard, replay};
-use crate::jobs::{deletion, pointers};
 use crate::workflows::tests::sample_log;
 
 /// The golden file holds one hash per Raft log, which covers the log and the rows that it produces.
@@ -21,10 +21,7 @@ use crate::workflows::tests::sample_log;
 fn encoding_is_unchanged() {
     let mut logs = vec![sample_log(), deletion::tests::after_deletion().log];
     for mut rng in (0..5).map(StdRng::seed_from_u64) {
-        logs.extend([
-            TestShard::simulate(300, &mut rng).unwrap().log,
-            pointers::tests::simulate(150, &mut rng).unwrap(),
-        ]);
+        logs.push(TestShard::simulate(300, &mut rng).unwrap().log);
     }
     let mut text = String::new();
     let mut by_tag = BTreeMap::new();
@@ -40,7 +37,7 @@ fn encoding_is_unchanged() {
         }
         writeln!(text, "log {}", HEXLOWER.encode(&hash.finalize())).unwrap();
     }
-    assert_eq!(by_tag.len(), 39, "the logs must produce rows of every kind: {:?}", by_tag.keys());
+    assert_eq!(by_tag.len(), 37, "the logs must produce rows of every kind: {:?}", by_tag.keys());
     text.extend(by_tag.into_values());
     assert_golden(concat!(env!("CARGO_MANIFEST_DIR"), "/tests/golden.txt"), &text);
 }

@@ -5360,8 +5360,8 @@ pub struct NewJob {
     #[prost(uint64, tag = "10")]
     pub timeout_ms: u64,
     /// Idempotency key, at most 256 bytes. While the queue retains a job with this key, even a
-    /// finished one, submitting the key again returns that job. This holds even if the two submissions
-    /// differ in `key` or `concurrency_key`.
+    /// finished one, submitting the key again returns that job. It is scoped by the job's `key`, or
+    /// else by its `concurrency_key`: with a different one, the submission is a separate request.
     #[prost(string, tag = "11")]
     pub idempotency_key: ::prost::alloc::string::String,
     /// The application's own name for the job, at most 256 bytes. At most one unfinished job of the
@@ -6497,14 +6497,11 @@ pub struct PartitionRequest {
     /// The receiver must have at least this version of the queue settings before it responds.
     #[prost(uint64, tag = "3")]
     pub version: u64,
-    /// The partition count that the sender used to route jobs and keys.
+    /// The partition count that the sender used to route jobs.
     #[prost(uint32, tag = "13")]
     pub partitions: u32,
     /// The operation to perform.
-    #[prost(
-        oneof = "partition_request::Action",
-        tags = "4, 5, 6, 7, 8, 9, 10, 11, 12, 14"
-    )]
+    #[prost(oneof = "partition_request::Action", tags = "4, 5, 6, 7, 8, 9, 11, 12, 14")]
     pub action: ::core::option::Option<partition_request::Action>,
 }
 /// Nested message and enum types in `PartitionRequest`.
@@ -6518,11 +6515,6 @@ pub mod partition_request {
         /// The task that submits the jobs, if any.
         #[prost(string, tag = "2")]
         pub task_id: ::prost::alloc::string::String,
-        /// Empty, or one deadline per job, as returned by `Keys.POINT`. A job is stored only if the
-        /// partition's time is before that job's deadline. After the deadline, the partition only looks
-        /// for an existing job with the same key.
-        #[prost(uint64, repeated, tag = "3")]
-        pub until_ms: ::prost::alloc::vec::Vec<u64>,
         /// For the job of a workflow step: the client number of the workflow's author.
         #[prost(uint64, optional, tag = "4")]
         pub author: ::core::option::Option<u64>,
@@ -6533,70 +6525,6 @@ pub mod partition_request {
         /// For the job of a workflow step: the workflow run.
         #[prost(string, tag = "6")]
         pub run_id: ::prost::alloc::string::String,
-    }
-    /// An operation on idempotency keys. Each key has an owning partition, chosen by the key's hash.
-    /// If the key's job is stored in a different partition, the owning partition keeps an idempotency
-    /// pointer, which records where the job is.
-    #[allow(clippy::all)]
-    #[derive(Clone, PartialEq, ::prost::Message)]
-    pub struct Keys {
-        #[prost(enumeration = "keys::Step", tag = "1")]
-        pub step: i32,
-        #[prost(message, repeated, tag = "2")]
-        pub keys: ::prost::alloc::vec::Vec<super::JobIdempotencyKey>,
-        /// With `RECHECK`: the partition that executed the `FIND`.
-        #[prost(uint32, tag = "3")]
-        pub partition: u32,
-    }
-    /// Nested message and enum types in `Keys`.
-    pub mod keys {
-        /// The operation to perform on the keys.
-        #[allow(clippy::all)]
-        #[derive(
-            Clone,
-            Copy,
-            Debug,
-            PartialEq,
-            Eq,
-            Hash,
-            PartialOrd,
-            Ord,
-            ::prost::Enumeration
-        )]
-        #[repr(i32)]
-        pub enum Step {
-            /// Reports which of the keys have a job in this partition.
-            Find = 0,
-            /// Sent to the owning partition. Returns the partition that stores each key's job. For an
-            /// unused key, it instead accepts the partition proposed in `JobIdempotencyKey.partition`, and
-            /// returns a deadline for storing the job there.
-            Point = 1,
-            /// Sent to the owning partition. Passes on the results of a `FIND` in another partition, so
-            /// that idempotency pointers to jobs that do not exist can be removed.
-            Recheck = 2,
-        }
-        impl Step {
-            /// String value of the enum field names used in the ProtoBuf definition.
-            ///
-            /// The values are not transformed in any way and thus are considered stable
-            /// (if the ProtoBuf definition does not change) and safe for programmatic use.
-            pub fn as_str_name(&self) -> &'static str {
-                match self {
-                    Self::Find => "FIND",
-                    Self::Point => "POINT",
-                    Self::Recheck => "RECHECK",
-                }
-            }
-            /// Creates an enum from field names used in the ProtoBuf definition.
-            pub fn from_str_name(value: &str) -> ::core::option::Option<Self> {
-                match value {
-                    "FIND" => Some(Self::Find),
-                    "POINT" => Some(Self::Point),
-                    "RECHECK" => Some(Self::Recheck),
-                    _ => None,
-                }
-            }
-        }
     }
     /// Claims jobs from the partition for a worker.
     #[allow(clippy::all)]
@@ -6633,11 +6561,8 @@ pub mod partition_request {
         /// Sent to the system shard's leader: returns the current settings version.
         #[prost(bool, tag = "9")]
         LookUp(bool),
-        #[prost(message, tag = "10")]
-        Keys(Keys),
         /// Prepares a queue deletion. If the partition is empty, it from then on rejects submissions
-        /// made with settings version `version` or older. The response has `counts`, and `more` if
-        /// idempotency pointers remain.
+        /// made with settings version `version` or older. The response has `counts`.
         #[prost(bool, tag = "11")]
         Close(bool),
         /// Sent to the system shard's leader: if the queue exists, gives its settings a version above
@@ -6648,24 +6573,6 @@ pub mod partition_request {
         #[prost(string, tag = "14")]
         FindKey(::prost::alloc::string::String),
     }
-}
-/// Internal: an idempotency key, as exchanged between partitions.
-#[allow(clippy::all)]
-#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
-pub struct JobIdempotencyKey {
-    /// 16-byte hash of the key.
-    #[prost(bytes = "bytes", tag = "1")]
-    pub hash: ::prost::bytes::Bytes,
-    /// With `POINT`: the partition that stores the job or is to store it.
-    #[prost(uint32, tag = "2")]
-    pub partition: u32,
-    /// With `POINT`: the deadline for storing the job. With `FIND` and `RECHECK`: the time at which
-    /// the `FIND` was executed.
-    #[prost(uint64, tag = "3")]
-    pub at_ms: u64,
-    /// A job holds the key.
-    #[prost(bool, tag = "4")]
-    pub held: bool,
 }
 /// Internal: the result of a `PartitionRequest`. Which fields are set depends on the operation.
 #[allow(clippy::all)]
@@ -6689,7 +6596,7 @@ pub struct PartitionResponse {
     pub counts: ::core::option::Option<QueueCounts>,
     #[prost(uint64, tag = "7")]
     pub purged: u64,
-    /// After a purge, jobs remain. After a close, idempotency pointers remain.
+    /// After a purge, jobs remain.
     #[prost(bool, tag = "8")]
     pub more: bool,
     /// The latest settings version of any queue in the namespace.
@@ -6698,12 +6605,6 @@ pub struct PartitionResponse {
     /// As in `Queue`.
     #[prost(uint64, optional, tag = "10")]
     pub oldest_ms: ::core::option::Option<u64>,
-    #[prost(message, repeated, tag = "11")]
-    pub keys: ::prost::alloc::vec::Vec<JobIdempotencyKey>,
-    /// Indexes of the jobs that were rejected because the sender must first consult the owning
-    /// partition of their idempotency key.
-    #[prost(uint32, repeated, tag = "12")]
-    pub misplaced: ::prost::alloc::vec::Vec<u32>,
     /// With `find_key`: the job, or empty if there is none.
     #[prost(string, tag = "13")]
     pub job_id: ::prost::alloc::string::String,

@@ -63,11 +63,11 @@ fn random_requests(producer: &mut WorkloadProcess) -> Vec<JobCall> {
         4 => batch(2, Due::In(0), Some(Key::Unique(key))),
         5 => {
             let token = shared.new_token();
-            let mut any_key = || match rng.random_range(0..4) {
-                0 => Key::Idempotency(token.to_string()),
-                suffix => Key::IdempotencyAndUnique(token.to_string(), format!("{token}-{suffix}")),
+            let key = match rng.random_bool(0.5) {
+                true => Key::Idempotency(token.to_string()),
+                false => Key::IdempotencyAndConcurrency(token.to_string()),
             };
-            (0..2).map(|_| submit(token, Due::In(0), Some(any_key()))).collect()
+            vec![submit(token, Due::In(0), Some(key)); 2]
         }
         6 => vec![JobCall::HandOver {
             token: shared.new_token(),

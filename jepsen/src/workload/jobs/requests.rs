@@ -215,8 +215,9 @@ fn new_job(token: Token, due: Due, priority: u32, key: Option<Key>) -> proto::Ne
     }
     match key {
         Some(Key::Idempotency(key)) => job.idempotency_key = key,
-        Some(Key::IdempotencyAndUnique(idempotency, unique)) => {
-            (job.idempotency_key, job.key) = (idempotency, unique)
+        Some(Key::IdempotencyAndConcurrency(key)) => {
+            job.concurrency_key = format!("group-{key}");
+            job.idempotency_key = key;
         }
         Some(Key::Unique(key)) => job.key = key,
         Some(Key::Concurrency(key)) => job.concurrency_key = key,

@@ -2,7 +2,6 @@
 //! a concurrent submission is never lost.
 
 use std::sync::Arc;
-use std::time::Duration;
 
 use boomerang_core::{GroupId, QueueName};
 use boomerang_schema::rows::AuditRow;
@@ -20,8 +19,6 @@ use crate::jobs::queues::{Queue, refresh, total_counts};
 use crate::jobs::state::propose_and_wait;
 use crate::operation::{Operation, Respond};
 use crate::problem::Problem;
-
-const POINTERS_RETRY_AFTER: Duration = Duration::from_secs(2);
 
 impl Operation<JobService> for DeleteQueueRequest {
     async fn execute_local(
@@ -48,15 +45,7 @@ async fn delete(
     check_empty(&name, &queue.call_all(service, session, Action::Count(true)).await?)?;
     service.throttle.admit(owner.client, "queue deletions", service.node.clock.now_ms())?;
 
-    let close_responses = queue.call_all(service, session, Action::Close(true)).await?;
-    check_empty(&name, &close_responses)?;
-    if close_responses.iter().any(|response| response.more) {
-        let text = format!(
-            "queue '{name}' is still releasing the idempotency keys of removed jobs; retry the \
-             request"
-        );
-        return Err(Problem::overloaded(text, POINTERS_RETRY_AFTER));
-    }
+    check_empty(&name, &queue.call_all(service, session, Action::Close(true)).await?)?;
     let entry = AuditRow {
         namespace: Some(owner.namespace),
         ..caller_entry(&session.caller, "queue.delete", &name, "")

@@ -175,10 +175,15 @@ fn candidates<'a>(
     if let Some(key) = KeyKind::Idempotency.hash_key(&request.idempotency_key) {
         let mut found = BTreeMap::new();
         for (partition, (group, _)) in partitions {
-            let holder = read(&node.store, *group, &JobKey::KeyHolder(*partition, key))?;
-            found.extend(
-                holder.map(|KeyHolderRow(id)| (inverted(id.as_bytes()).to_vec(), (*group, id))),
-            );
+            let range = Key::job_range(*group, JobPrefix::KeyHolders(*partition, key));
+            for (_, KeyHolderRow(id)) in scan(&node.store, &range, SCANNED_JOBS_MAX)? {
+                found.insert(inverted(id.as_bytes()).to_vec(), (*group, id));
+            }
+            if found.len() >= SCANNED_JOBS_MAX {
+                return Err(Problem::invalid(
+                    "idempotency_key: too many jobs have this key; filter by key instead",
+                ));
+            }
         }
         return Ok(Box::new(found.split_off(&from).into_values().map(Ok)));
     }

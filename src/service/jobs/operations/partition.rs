@@ -13,14 +13,13 @@ use boomerang_schema::rows::jobs::{ApplicationKeyRow, KeyKind, PartitionRow};
 use boomerang_shard::jobs::{JobReply, JobRequest};
 use boomerang_wire::problems::Code;
 use boomerang_wire::proto::partition_request::Action;
-use boomerang_wire::proto::partition_request::keys::Step;
 use boomerang_wire::proto::{PartitionRequest, PartitionResponse, QueueCounts};
 use tokio::time::Instant;
 
 use crate::auth::sessions::Session;
 use crate::jobs::queues::Queue;
 use crate::jobs::state::{key_after, propose_and_wait, read, scan};
-use crate::jobs::{JobService, matcher, pointers, queues, submit};
+use crate::jobs::{JobService, matcher, queues, submit};
 use crate::node::Node;
 use crate::operation::{Operation, Respond};
 use crate::problem::Problem;
@@ -63,7 +62,7 @@ async fn find(
     Ok((queue, group, number))
 }
 
-/// Like [`find`], for requests that add jobs or idempotency pointers.
+/// Like [`find`], for requests that add jobs.
 ///
 /// After a queue deletion has closed a partition, the partition's slot rejects such requests up to
 /// some settings version (see `src/shard/jobs/deletion.rs`). If this queue's version would be
@@ -124,14 +123,6 @@ async fn handle(
                 find_open(service, session, &request).await.map_err(queues::retry_if_deleted)?;
             response = submit::store(service, session, queue, (group, number), jobs).await?;
         }
-        Action::Keys(keys) => {
-            let found = match keys.step() {
-                Step::Point => find_open(service, session, &request).await,
-                Step::Find | Step::Recheck => find(service, session, &request).await,
-            };
-            let (queue, group, number) = found.map_err(queues::retry_if_deleted)?;
-            response.keys = pointers::handle(&service.node, queue, (group, number), keys).await?;
-        }
         Action::FindKey(key) => {
             let (queue, group, number) = find(service, session, &request).await?;
             let partition = queue.partition(number);
@@ -185,11 +176,6 @@ async fn handle(
             };
             let [pending, running, succeeded, failed, cancelled] = counts;
             response.counts = Some(QueueCounts { pending, running, succeeded, failed, cancelled });
-            if counts == [0; 5] {
-                response.more =
-                    Box::pin(pointers::remove_unused(service, session, &queue, (group, number)))
-                        .await?;
-            }
         }
     }
     Ok(response)
