@@ -703,7 +703,10 @@ mod tests {
         assert_eq!(poll(&fixture, "mail").await, [], "no job should follow a success");
         assert_eq!(
             fixture
-                .call(&fixture.client(), proto::ListTasksRequest::default())
+                .call(
+                    &fixture.client(),
+                    proto::ListTasksRequest { finished: Some(false), ..Default::default() }
+                )
                 .await
                 .unwrap()
                 .tasks,
@@ -833,10 +836,8 @@ mod tests {
                 _ => {}
             }
 
-            let problem = fixture
-                .expect_rejection(&fixture.client(), proto::CancellationRequest { task_id })
-                .await;
-            test_util::assert_problem(phase, &problem, Code::TooLate, "may be in flight");
+            let cancel = proto::CancellationRequest { task_id };
+            assert!(fixture.call(&fixture.client(), cancel).await.unwrap().in_flight, "{phase}");
             let is_cancelled = |job: &Job| job.cancelling || job.state() == job::State::Cancelled;
             let job =
                 fixture.wait_until(phase, async || jobs().await.pop().filter(is_cancelled)).await;
@@ -869,13 +870,8 @@ mod tests {
             .unwrap()
             .task_id;
         sleep(SECOND).await;
-        assert_eq!(
-            fixture
-                .expect_rejection(&fixture.client(), proto::CancellationRequest { task_id })
-                .await
-                .code,
-            Code::TooLate
-        );
+        let cancel = proto::CancellationRequest { task_id };
+        assert!(fixture.call(&fixture.client(), cancel).await.unwrap().in_flight);
         sleep(SECOND).await;
         assert_eq!(
             task_count().await,
@@ -982,14 +978,9 @@ mod tests {
                 leader.call(&leader.admin(), finish).await.unwrap();
                 sleep(SECOND / 4).await;
                 let get = proto::GetTaskRequest { task_id: job.task_id, ..Default::default() };
-                let found = fixture
-                    .call(&fixture.client(), get)
-                    .await
-                    .map(drop)
-                    .map_err(|problem| problem.code);
-                assert_eq!(
-                    found,
-                    Err(Code::NotFound),
+                let task = fixture.call(&fixture.client(), get).await.unwrap().task.unwrap();
+                assert!(
+                    task.ended_ms > 0,
                     "task {finished_count} should finish as soon as its job ends"
                 );
                 finished_count += 1;

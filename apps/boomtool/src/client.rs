@@ -252,12 +252,12 @@ pub(super) async fn run_audit(args: AuditArgs, context: &Context) -> Result<(), 
     let client = context.connect().await?;
     let limit = args.limit as usize;
     let mut entries = Vec::new();
-    let mut before = 0;
+    let mut token = String::new();
     loop {
-        let page = client.audit(before, args.limit).await?;
+        let page = client.audit(token, args.limit).await?;
         entries.extend(page.entries);
-        before = page.next_before;
-        if before == 0 || entries.len() >= limit {
+        token = page.next_token;
+        if token.is_empty() || entries.len() >= limit {
             break;
         }
     }

@@ -119,11 +119,8 @@ async fn pause(
     paused: bool,
     output: &Output,
 ) -> Result<(), ToolError> {
-    // Check that the queue exists, because `put` creates a missing queue. A mistyped name would
-    // otherwise create a new queue and leave the intended one unchanged.
-    get(client, name).await?;
-    let queue =
-        put(client, name, QueueSettings { paused: Some(paused), ..Default::default() }).await?;
+    let request = proto::PauseQueueRequest { name: name.to_owned(), paused };
+    let queue = client.call(request).await?.queue.ok_or_else(no_queue)?;
     output.line(|| format!("{name}  {}", state(&queue)), || object(&queue))
 }
 

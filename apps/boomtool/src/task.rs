@@ -19,17 +19,16 @@ use super::output::{json_line, merged, note};
 use super::watch::{LiveView, Row, should_retry, sleep_unless_stopped};
 use super::{Context, ToolError, batch, interrupted, pages, payload};
 use boomerang_client::{
-    Cancelled, Client, ClientError, Finished, LabelCount, LabelFilter, Registered, TaskFilter,
-    TaskHistory, TaskState, TaskUpdate, TaskView, Triggered, Updated,
+    Client, ClientError, LabelCount, LabelFilter, Registered, TaskFilter, TaskHistory, TaskState,
+    TaskUpdate, TaskView, Triggered, Updated,
 };
 use boomerang_core::time_format::format_instant;
 use boomerang_core::{Headers, InstantMs, Invalid, TaskRef};
 use boomerang_model as model;
-use boomerang_model::tasks::TaskCancelled;
 use boomerang_model::times::Instant;
+use boomerang_wire::proto::Status;
 use boomerang_wire::proto::bulk_change::Action;
 use boomerang_wire::proto::start_bulk_change_request::Filter;
-use boomerang_wire::proto::{self, Status};
 
 pub(super) async fn run(command: TaskCommand, context: &Context) -> Result<(), ToolError> {
     let (selection, action) = match command {
@@ -293,10 +292,8 @@ pub(super) async fn list(
     let mut filter = args.filter.filter();
     if shape == Shape::Schedule {
         filter.schedule = Some(true);
-    } else if filter.finished == Finished::Default {
-        // As for jobs and runs. The protocol's default for tasks is to omit finished ones.
-        filter.finished = Finished::Include;
     }
+    filter.with_finished = true;
     let client = context.connect().await?;
     let fetch = async |limit: u32, token: String| {
         let page = client.list(TaskFilter { limit, token, ..filter.clone() }).await;
@@ -385,18 +382,13 @@ async fn update(args: Update, context: &Context) -> Result<(), ToolError> {
             format!("updated to version {version}  due {}  {due_ms} ms", due_text(due_ms)),
             model::tasks::TaskUpdated { version, due: Instant::unless_zero(due_ms) },
         ),
-        Updated::TooLate { occurrence, attempt } if attempt > 0 => {
-            ItemResult::too_late(occurrence, attempt)
-        }
+        Updated::TooLate { occurrence, attempt } => ItemResult::too_late(occurrence, attempt),
         Updated::Conflict { version } => ItemResult::failure(
             "conflict",
             format!("conflict: the current version is {version}"),
             json!({ "version": version }),
         ),
-        Updated::TooLate { .. } | Updated::NotFound => {
-            let finished = find_finished(&client, &args.task_id).await?;
-            finished.map_or_else(ItemResult::not_found, |(state, _)| already_finished(state))
-        }
+        Updated::NotFound => ItemResult::not_found(),
     };
     context.release(client).await;
     result.print(&args.task_id.to_string(), context)?;
@@ -404,32 +396,6 @@ async fn update(args: Update, context: &Context) -> Result<(), ToolError> {
         Updated::Updated { .. } => Ok(()),
         _ => Err(ToolError::Failed("the task was not updated".into())),
     }
-}
-
-/// Returns the final state and the attempts of a finished task. The requests that change a task
-/// report such a task as not found, as the original protocol requires.
-async fn find_finished(
-    client: &Client,
-    task: &TaskRef,
-) -> Result<Option<(TaskState, Vec<proto::TaskAttempt>)>, ClientError> {
-    let request = proto::GetTaskRequest {
-        task_id: task.to_string(),
-        include_finished: true,
-        attempts: true,
-        ..Default::default()
-    };
-    match client.call(request).await {
-        Ok(proto::GetTaskResponse { task: Some(task), attempts, .. }) if task.ended_ms > 0 => {
-            Ok(Some((task.state(), attempts)))
-        }
-        Err(error) if error.status() != Some(Status::NotFound) => Err(error),
-        _ => Ok(None),
-    }
-}
-
-fn already_finished(state: TaskState) -> ItemResult {
-    let state = state_text(state);
-    ItemResult::failure("too_late", format!("too late: already {state}"), json!({ "state": state }))
 }
 
 async fn change_selected(
@@ -472,18 +438,18 @@ async fn change(
     };
     Ok(match action {
         Action::Cancel => {
-            let cancelled = match client.cancel(task.clone()).await? {
-                Cancelled::Cancelled => TaskCancelled::new(None),
-                Cancelled::TooLate { occurrence, attempt } => {
-                    TaskCancelled::new(Some((occurrence, attempt)))
+            let cancelled = match client.cancel_task(&task.to_string()).await {
+                Err(error) if error.status() == Some(Status::NotFound) => {
+                    return Ok(ItemResult::not_found());
                 }
-                Cancelled::NotFound => match find_finished(client, &task).await? {
-                    Some((TaskState::Cancelled, attempts)) => {
-                        TaskCancelled::from_attempts(&attempts)
-                    }
-                    Some((state, _)) => return Ok(already_finished(state)),
-                    None => return Ok(ItemResult::not_found()),
-                },
+                Err(error) if error.status() == Some(Status::TooLate) => {
+                    return Ok(ItemResult::failure(
+                        "too_late",
+                        "too late: already finished",
+                        json!({}),
+                    ));
+                }
+                result => result?,
             };
             let text = with_attempt("cancelled", cancelled.occurrence.zip(cancelled.attempt));
             ItemResult::success("cancelled", text, cancelled)
@@ -556,6 +522,7 @@ mod tests {
     use boomerang_core::locks::Mutex;
     use std::sync::Arc;
 
+    use boomerang_wire::proto;
     use serde_json::Value;
 
     use super::super::args::Command;
@@ -617,11 +584,8 @@ mod tests {
                 Payload::PauseTaskRequest(_) => {
                     Payload::PauseTaskResponse(proto::PauseTaskResponse {
                         scheduled_time_ms: 1_896_076_800_000,
-                        detail: Some(proto::Detail {
-                            occurrence: 3,
-                            attempt: 1,
-                            ..Default::default()
-                        }),
+                        occurrence_in_flight: Some(3),
+                        attempt_in_flight: Some(1),
                         ..Default::default()
                     })
                 }
@@ -728,29 +692,14 @@ mod tests {
         fake.serve(|request| match request {
             Payload::CancellationRequest(request) => {
                 let status = match request.task_id.as_str() {
-                    "key:scheduled" => Status::Ok,
-                    "key:running" => Status::TooLate,
-                    _ => Status::NotFound,
+                    "key:succeeded" => Status::TooLate,
+                    "key:unknown" => Status::NotFound,
+                    _ => Status::Ok,
                 };
                 Payload::CancellationResponse(proto::CancellationResponse {
                     status: status.into(),
-                    detail: Some(proto::Detail { occurrence: 3, attempt: 1, ..Default::default() }),
-                    ..Default::default()
-                })
-            }
-            Payload::GetTaskRequest(request) => {
-                let state = match request.task_id.as_str() {
-                    "key:cancelled" => TaskState::Cancelled,
-                    "key:succeeded" => TaskState::Succeeded,
-                    _ => return fake::rejection(Status::NotFound, ""),
-                };
-                let task = proto::TaskDetails {
-                    state: state.into(),
-                    ended_ms: 1,
-                    ..fake::details(1, b"")
-                };
-                Payload::GetTaskResponse(proto::GetTaskResponse {
-                    task: Some(task),
+                    occurrence: Some(3),
+                    attempt: (request.task_id == "key:running").then_some(1),
                     ..Default::default()
                 })
             }
@@ -762,7 +711,7 @@ mod tests {
             "key:scheduled  cancelled",
             "key:running  cancelled; attempt 1 of occurrence 3 may be in flight",
             "key:cancelled  cancelled",
-            "key:succeeded  too late: already succeeded",
+            "key:succeeded  too late: already finished",
             "key:unknown  not found",
         ];
         assert_eq!(printed.lines().collect::<Vec<_>>(), expected);

@@ -258,10 +258,13 @@ impl Client {
         Ok(self.call(ListNamespacesRequest {}).await?.namespaces)
     }
 
-    /// Lists one page of the audit log, newest first. Returns entries numbered below `before`; 0
-    /// starts at the newest entry.
-    pub async fn audit(&self, before: u64, limit: u32) -> Result<ListAuditResponse, ClientError> {
-        self.call(ListAuditRequest { before, limit }).await
+    /// Lists one page of the audit log, newest first. An empty token starts at the newest entry.
+    pub async fn audit(
+        &self,
+        next_token: String,
+        limit: u32,
+    ) -> Result<ListAuditResponse, ClientError> {
+        self.call(ListAuditRequest { next_token, limit }).await
     }
 }
 

@@ -137,17 +137,6 @@ impl ClientError {
         }
     }
 
-    /// A rejection that the client derives from a node's response.
-    pub(super) fn rejected(code: Code, message: String) -> Self {
-        ClientError::Server {
-            status: code.status(),
-            message,
-            retry_after: None,
-            code,
-            version: None,
-        }
-    }
-
     /// Removes `path` from the field path in a node's message, if the caller supplied only that
     /// part of the request.
     pub(super) fn strip_path(mut self, path: &str) -> Self {
@@ -257,6 +246,7 @@ mod tests {
             status: Status::Error.into(),
             error_message: "no response in time".into(),
             detail: Some(Detail { maybe_done: true, ..Default::default() }),
+            ..Default::default()
         });
         assert!(error_of(&maybe_done).is_unknown());
         assert_eq!(error_of(&maybe_done).code(), Some(Code::MaybeDone));

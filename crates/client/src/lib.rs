@@ -142,7 +142,7 @@ pub use boomerang_wire::proto::{
     ReplicaDigest, StopBlocker, StopCheck,
 };
 pub use boomerang_wire::proto::{
-    Event, Finished, LabelCount, OnConflict, TaskAttempt, TaskState, event::Kind as EventKind,
+    Event, LabelCount, OnConflict, TaskAttempt, TaskState, event::Kind as EventKind,
     occurrence::Outcome, occurrence::Reason,
 };
 pub use dead_letters::{

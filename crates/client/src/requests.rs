@@ -16,9 +16,7 @@ use boomerang_core::{
     ClientRef, Due, Headers, InstantMs, Invalid, ShardId, Slots, TaskId, TaskRef,
 };
 use boomerang_wire::convert;
-use boomerang_wire::proto::{
-    self, Detail, Finished, Status, TaskState, boomerang_envelope::Payload,
-};
+use boomerang_wire::proto::{self, Detail, Status, TaskState, boomerang_envelope::Payload};
 use boomerang_wire::responses::ResponseMessage;
 
 /// Maximum number of redirected cancellations from one batch that are retried concurrently.
@@ -129,8 +127,10 @@ pub struct TaskFilter {
     pub recurring: Option<bool>,
     /// Only tasks in this state.
     pub state: Option<TaskState>,
-    /// Whether finished tasks are listed. Ignored if `state` is set.
-    pub finished: Finished,
+    /// Only finished tasks (`true`) or only unfinished ones (`false`). Ignored if `state` is set.
+    pub finished: Option<bool>,
+    /// Without `finished`, lists both kinds instead of only unfinished tasks.
+    pub with_finished: bool,
     /// Only tasks with this key. Empty matches all.
     pub key: String,
     /// Only tasks with exactly this name. Empty matches all.
@@ -171,7 +171,7 @@ impl From<TaskFilter> for proto::ListTasksRequest {
             callback_prefix: filter.callback_prefix,
             name: filter.name,
             key: filter.key,
-            finished: filter.finished.into(),
+            finished: filter.finished.or((!filter.with_finished).then_some(false)),
         }
     }
 }
@@ -219,6 +219,7 @@ impl Client {
         };
         match self.request(Payload::GetTaskRequest(request)).await {
             Ok(Payload::GetTaskResponse(response)) => match response.task {
+                Some(details) if details.ended_ms > 0 => Ok(None),
                 Some(details) => TaskView::from_details(details).map(Some),
                 None => Err(unexpected("the task details are missing")),
             },
@@ -255,12 +256,15 @@ impl Client {
         let request = proto::GetTaskRequest {
             task_id: task.to_string(),
             history: true,
-            include_finished,
             ..Default::default()
         };
         match self.request(Payload::GetTaskRequest(request)).await {
             Ok(Payload::GetTaskResponse(response)) => Ok(Some(TaskHistory {
-                task: response.task.map(TaskView::from_details).transpose()?,
+                task: response
+                    .task
+                    .filter(|task| include_finished || task.ended_ms == 0)
+                    .map(TaskView::from_details)
+                    .transpose()?,
                 past: response.history.into_iter().map(PastOccurrence::from).collect(),
             })),
             Ok(_) => Err(unexpected("wrong response type for a get request")),
@@ -277,7 +281,6 @@ impl Client {
     ) -> Result<Vec<proto::TaskAttempt>, ClientError> {
         let request = proto::GetTaskRequest {
             task_id: task.into().to_string(),
-            include_finished: true,
             attempts: true,
             ..Default::default()
         };
@@ -428,6 +431,7 @@ impl Client {
             let Detail { occurrence, attempt, version, .. } =
                 response.detail.clone().unwrap_or_default();
             match Status::try_from(response.status) {
+                Ok(Status::TooLate) if attempt == 0 => return Ok(Updated::NotFound),
                 Ok(Status::TooLate) => return Ok(Updated::TooLate { occurrence, attempt }),
                 Ok(Status::Conflict) => return Ok(Updated::Conflict { version }),
                 Ok(Status::NotFound) => return Ok(Updated::NotFound),
@@ -457,12 +461,8 @@ impl Client {
         note: &str,
     ) -> Result<Option<Paused>, ClientError> {
         let response = self.set_paused(task.into(), true, note).await?;
-        Ok(response.map(|response| {
-            let detail = response.detail.unwrap_or_default();
-            Paused {
-                maybe_in_flight: (detail.attempt > 0)
-                    .then_some((detail.occurrence, detail.attempt)),
-            }
+        Ok(response.map(|response| Paused {
+            maybe_in_flight: response.occurrence_in_flight.zip(response.attempt_in_flight),
         }))
     }
 
@@ -551,14 +551,14 @@ impl Client {
 }
 
 fn cancelled(response: &proto::CancellationResponse) -> Result<Cancelled, ClientError> {
-    match Status::try_from(response.status) {
-        Ok(Status::TooLate) => {
-            let detail = response.detail.clone().unwrap_or_default();
-            Ok(Cancelled::TooLate { occurrence: detail.occurrence, attempt: detail.attempt })
-        }
-        Ok(Status::NotFound) => Ok(Cancelled::NotFound),
-        _ => error::check(response.response_status()).map(|()| Cancelled::Cancelled),
+    if response.duplicate || matches!(response.status(), Status::TooLate | Status::NotFound) {
+        return Ok(Cancelled::NotFound);
     }
+    error::check(response.response_status())?;
+    Ok(match response.occurrence.zip(response.attempt) {
+        Some((occurrence, attempt)) => Cancelled::TooLate { occurrence, attempt },
+        None => Cancelled::Cancelled,
+    })
 }
 
 #[cfg(test)]
@@ -569,7 +569,6 @@ mod tests {
     fn cancellation(status: Status) -> Payload {
         Payload::CancellationResponse(proto::CancellationResponse {
             status: status.into(),
-            detail: Some(proto::Detail { occurrence: 4, attempt: 2, ..Default::default() }),
             ..Default::default()
         })
     }
@@ -578,7 +577,7 @@ mod tests {
     async fn cancel_maps_status_to_outcome() {
         for (status, result) in [
             (Status::Ok, Cancelled::Cancelled),
-            (Status::TooLate, Cancelled::TooLate { occurrence: 4, attempt: 2 }),
+            (Status::TooLate, Cancelled::NotFound),
             (Status::NotFound, Cancelled::NotFound),
         ] {
             let cancel = async |client: Client| client.cancel(fake::task_id(1)).await;
@@ -597,12 +596,16 @@ mod tests {
         let entry = |status: Status, text: &str| proto::CancellationResponse {
             status: status.into(),
             error_message: text.into(),
-            detail: Some(proto::Detail { occurrence: 1, attempt: 2, ..Default::default() }),
+            ..Default::default()
         };
         let responses = vec![
             entry(Status::Ok, ""),
             entry(Status::NotFound, "not found"),
-            entry(Status::TooLate, "too late"),
+            proto::CancellationResponse {
+                occurrence: Some(1),
+                attempt: Some(2),
+                ..Default::default()
+            },
             entry(Status::Overloaded, "queue is full"),
             entry(Status::Overloaded, ""),
         ];
@@ -699,7 +702,8 @@ mod tests {
         let paused = |attempt| {
             Payload::PauseTaskResponse(proto::PauseTaskResponse {
                 scheduled_time_ms: 5,
-                detail: Some(proto::Detail { occurrence: 2, attempt, ..Default::default() }),
+                occurrence_in_flight: Some(2),
+                attempt_in_flight: (attempt > 0).then_some(attempt),
                 ..Default::default()
             })
         };

@@ -55,15 +55,6 @@ pub(crate) fn due_fields(delay: Option<Span>, due: Option<Instant>) -> Result<(u
     Ok((delay.map_or(0, |delay| delay.0), due.map_or(0, |due| due.0.max(1))))
 }
 
-/// Converts a `finished` filter to its protobuf field.
-pub(crate) fn finished_field(finished: Option<bool>) -> i32 {
-    i32::from(match finished {
-        None => proto::Finished::Default,
-        Some(false) => proto::Finished::Exclude,
-        Some(true) => proto::Finished::Only,
-    })
-}
-
 /// Rejects empty values in the filter of a destructive request. They often come from an unset
 /// script variable, and would match everything.
 pub(crate) fn check_not_empty(fields: &[(&str, &Option<String>)]) -> Result<(), Invalid> {

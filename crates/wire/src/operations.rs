@@ -87,6 +87,7 @@ macro_rules! for_each_operation {
             ListEventsRequest: ListEventsRequest => ListEventsResponse, read_only, Read, |_, _| Target::Page;
             ListDeadLettersRequest: ListDeadLettersRequest => ListDeadLettersResponse, read_only, Read, |_, _| Target::Page;
             GetDeadLetterRequest: GetDeadLetterRequest => GetDeadLetterResponse, read_only, Read, |request, context| context.dead_letter(&request.dead_letter_id, Access::Read);
+            DeleteDeadLetterRequest: DeleteDeadLetterRequest => DeleteDeadLetterResponse, non_idempotent, Change, |request, context| context.dead_letter(&request.dead_letter_id, Access::Write);
             ReplayDeadLettersRequest: ReplayDeadLettersRequest => ReplayDeadLettersResponse, non_idempotent, Change, |request, context| context.dead_letters(&request.dead_letter_ids);
             PurgeDeadLettersRequest: PurgeDeadLettersRequest => PurgeDeadLettersResponse, non_idempotent, Change, |request, context| context.dead_letters(&request.dead_letter_ids);
             ClientRegistration: ClientRegistrationRequest => ClientRegistrationResponse, idempotent, Administer, |_, _| Target::SYSTEM_WRITE;
@@ -118,6 +119,7 @@ macro_rules! for_each_operation {
             AppendJobLogRequest: AppendJobLogRequest => AppendJobLogResponse, idempotent, Work, |_, _| Target::Any;
             ReadJobLogRequest: ReadJobLogRequest => ReadJobLogResponse, read_only, Read, |_, _| Target::Any;
             PutQueueRequest: PutQueueRequest => PutQueueResponse, idempotent, Operate, |_, _| Target::Any;
+            PauseQueueRequest: PauseQueueRequest => PauseQueueResponse, idempotent, Operate, |_, _| Target::Any;
             ListQueuesRequest: ListQueuesRequest => ListQueuesResponse, read_only, Read, |_, _| Target::Any;
             PurgeQueueRequest: PurgeQueueRequest => PurgeQueueResponse, non_idempotent, Operate, |_, _| Target::Any;
             DeleteQueueRequest: DeleteQueueRequest => DeleteQueueResponse, non_idempotent, Operate, |_, _| Target::SYSTEM_WRITE;

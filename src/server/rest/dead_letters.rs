@@ -8,11 +8,9 @@ use boomerang_model::dead_letters::{
 };
 use boomerang_model::json::text_or_base64;
 use boomerang_model::{page_cursor, page_limit};
-use boomerang_service::problem::Problem;
-use boomerang_wire::problems::Code;
 use boomerang_wire::proto::{
-    GetDeadLetterRequest, GroupDeadLettersRequest, ListDeadLettersRequest, PurgeDeadLettersRequest,
-    ReplayDeadLettersRequest,
+    DeleteDeadLetterRequest, GetDeadLetterRequest, GroupDeadLettersRequest, ListDeadLettersRequest,
+    PurgeDeadLettersRequest, ReplayDeadLettersRequest,
 };
 
 use super::auth::caller::{HttpCaller, NamespaceParam};
@@ -67,12 +65,8 @@ pub(super) async fn groups(
     responses((status = 200, description = "The dead letter", body = DeadLetter), ErrorResponses)
 )]
 pub(super) async fn show(caller: HttpCaller, Path(id): Path<String>) -> Result<Response, Failure> {
-    let found = caller.call(GetDeadLetterRequest { dead_letter_id: id.clone() }).await?.dead_letter;
-    Ok(ok(&DeadLetter::from(found.ok_or_else(|| not_found(&id))?)))
-}
-
-fn not_found(id: &str) -> Problem {
-    Problem::new(Code::NotFound, format!("dead letter {id} not found"))
+    let found = caller.call(GetDeadLetterRequest { dead_letter_id: id }).await?.dead_letter;
+    Ok(ok(&DeadLetter::from(found.ok_or_else(Failure::incomplete)?)))
 }
 
 /// Delete a dead letter
@@ -85,12 +79,8 @@ pub(super) async fn remove(
     caller: HttpCaller,
     Path(id): Path<String>,
 ) -> Result<StatusCode, Failure> {
-    let request =
-        PurgeDeadLettersRequest { dead_letter_ids: vec![id.clone()], ..Default::default() };
-    match caller.call(request).await?.purged {
-        0 => Err(not_found(&id).into()),
-        _ => Ok(StatusCode::NO_CONTENT),
-    }
+    caller.call(DeleteDeadLetterRequest { dead_letter_id: id }).await?;
+    Ok(StatusCode::NO_CONTENT)
 }
 
 /// Replay dead letters

@@ -62,6 +62,7 @@ const FIELD_NAMES: &[(&str, &str)] = &[
     ("timeout_ms", "timeout"),
     ("rate_period_ms", "rate_period"),
     ("keep_ms", "keep"),
+    ("bucket_ms", "bucket"),
 ];
 
 /// Rewrites a message about a part of the protobuf API that REST does not have.
@@ -153,12 +154,6 @@ impl Failure {
 
     pub fn code(&self) -> Code {
         self.problem.code
-    }
-
-    /// For `too_late`: the occurrence and attempt that may be in flight.
-    pub fn attempt_in_flight(&self) -> Option<(u64, u32)> {
-        let detail = self.problem.detail.as_ref().filter(|_| self.code() == Code::TooLate)?;
-        (detail.attempt > 0).then_some((detail.occurrence, detail.attempt))
     }
 
     pub fn text(&self) -> &str {

@@ -45,7 +45,12 @@ fn list(
 ) -> Result<ListAuditResponse, Problem> {
     let admin_namespace = session.caller.admin_namespace();
     let limit = page_limit(request.limit);
-    let mut before = if request.before == 0 { u64::MAX } else { request.before };
+    let mut before = match request.next_token.as_str() {
+        "" => u64::MAX,
+        token => token
+            .parse()
+            .map_err(|_| Problem::invalid("next_token: must come from a previous page"))?,
+    };
     let mut entries = Vec::new();
     let mut scanned = 0;
     while scanned < SCANNED_ROWS_MAX {
@@ -56,7 +61,7 @@ fn list(
             if entries.len() == limit {
                 return Ok(ListAuditResponse {
                     entries,
-                    next_before: before,
+                    next_token: before.to_string(),
                     ..Default::default()
                 });
             }
@@ -74,7 +79,7 @@ fn list(
             return Ok(ListAuditResponse { entries, ..Default::default() });
         }
     }
-    Ok(ListAuditResponse { entries, next_before: before, ..Default::default() })
+    Ok(ListAuditResponse { entries, next_token: before.to_string(), ..Default::default() })
 }
 
 fn to_proto(number: u64, row: AuditRow) -> AuditEntry {
@@ -156,7 +161,7 @@ mod tests {
             (2, "client.register"),
             (1, "namespace.put"),
         ];
-        assert_eq!((actions, all.next_before), (expected.to_vec(), 0));
+        assert_eq!((actions, &*all.next_token), (expected.to_vec(), ""));
         let entry = &all.entries[3];
         assert_eq!((entry.client_id.as_str(), entry.subject.as_str()), ("admin", "orders"));
         assert_eq!(
@@ -165,10 +170,11 @@ mod tests {
         );
 
         let page = list(&admin, ListAuditRequest { limit: 2, ..Default::default() }).await;
-        assert_eq!((page.entries.len(), page.next_before), (2, 4));
+        assert_eq!((page.entries.len(), &*page.next_token), (2, "4"));
         let rest =
-            list(&admin, ListAuditRequest { before: page.next_before, ..Default::default() }).await;
-        assert_eq!((rest.entries.len(), rest.next_before), (3, 0));
+            list(&admin, ListAuditRequest { next_token: page.next_token, ..Default::default() })
+                .await;
+        assert_eq!((rest.entries.len(), &*rest.next_token), (3, ""));
         let shop_page = list(&fixture.admin_of("shop"), ListAuditRequest::default()).await;
         assert_eq!(
             shop_page.entries.iter().map(|entry| &*entry.subject).collect::<Vec<_>>(),

@@ -203,7 +203,7 @@ async fn cancel(
             call(node, Arc::new(session), CancelTasksRequest { task_ids }).await?.responses
         {
             match Problem::check_response(response) {
-                // The task has already finished, or will finish with the attempt in flight.
+                // The task has already finished.
                 Err(Problem { code: Code::NotFound | Code::TooLate, .. }) | Ok(_) => {}
                 Err(problem) => {
                     let text = format!(
@@ -333,16 +333,10 @@ mod tests {
         let cancelled =
             fixture.call(&fixture.admin(), remove("orders", Tasks::Cancel)).await.unwrap();
         assert_eq!((cancelled.tasks, cancelled.more), (1, false));
-        assert_problem(
-            "cancelled",
-            &fixture.expect_rejection(&fixture.admin(), get(&id)).await,
-            Code::NotFound,
-            "not found",
-        );
-        fixture
-            .call(&fixture.admin(), get(&ids[0]))
-            .await
-            .expect("the first client's tasks should not be cancelled");
+        let task = fixture.call(&fixture.admin(), get(&id)).await.unwrap().task.unwrap();
+        assert_eq!(task.state(), boomerang_wire::proto::TaskState::Cancelled);
+        let task = fixture.call(&fixture.admin(), get(&ids[0])).await.unwrap().task.unwrap();
+        assert_eq!(task.ended_ms, 0, "the first client's tasks should not be cancelled");
     }
 
     #[tokio::test(start_paused = true)]
@@ -365,13 +359,9 @@ mod tests {
         let response =
             fixture.call(&fixture.admin_of("shop"), remove("orders", Tasks::Cancel)).await.unwrap();
         assert_eq!(response.tasks, 0, "tasks in other namespaces should not be counted");
-        fixture
-            .call(
-                &fixture.admin(),
-                GetTaskRequest { task_id: task_in_default, history: false, ..Default::default() },
-            )
-            .await
-            .expect("the task should still exist");
+        let get = GetTaskRequest { task_id: task_in_default, ..Default::default() };
+        let task = fixture.call(&fixture.admin(), get).await.unwrap().task.unwrap();
+        assert_eq!(task.ended_ms, 0, "the task should not be cancelled");
     }
 
     /// Registers `orders` with `roles` and starts to remove it. Returns an API key of the client.

@@ -149,10 +149,7 @@ impl Items<'_> {
         if (spec.resource, spec.action) == (BulkResource::Tasks, BulkAction::Cancel) {
             let batch = proto::CancelTasksRequest { task_ids: ids };
             let responses = self.call_as_leader(batch).await?.responses;
-            return Ok(responses
-                .into_iter()
-                .map(|response| Problem::check_response(response).map(|_| true))
-                .collect());
+            return Ok(responses.into_iter().map(cancellation_result).collect());
         }
         Ok(stream::iter(ids)
             .map(|id| self.change_one(id))
@@ -194,4 +191,16 @@ impl Items<'_> {
     fn apply<O: Request>(&self, request: O) -> BoxFuture<'_, Result<bool, Problem>> {
         async move { self.call_as_leader(request).await.map(|_| true) }.boxed()
     }
+}
+
+/// Classifies a task's cancellation for the counters of a bulk change: `not_found` if the task had
+/// already ended, and `too_late` if an attempt may be in flight.
+fn cancellation_result(response: proto::CancellationResponse) -> Result<bool, Problem> {
+    let code = match Problem::check_response(response) {
+        Ok(proto::CancellationResponse { duplicate: true, .. })
+        | Err(Problem { code: Code::TooLate, .. }) => Code::NotFound,
+        Ok(response) if response.in_flight => Code::TooLate,
+        result => return result.map(|_| true),
+    };
+    Err(Problem::new(code, ""))
 }

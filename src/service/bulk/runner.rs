@@ -531,19 +531,18 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn empty_or_contradictory_filter_is_rejected() {
         let (fixture, shop) = with_tasks(0).await;
-        let runs = |workflow: &str, finished: proto::Finished| {
+        let runs = |workflow: &str, finished: Option<bool>| {
             let workflow = workflow.into();
-            let finished = finished.into();
             Filter::Runs(proto::ListRunsRequest { workflow, finished, ..Default::default() })
         };
         let jobs = Filter::Jobs(proto::ListJobsRequest { with_input: true, ..Default::default() });
         let bad_label = proto::ListRunsRequest { labels: vec!["x".into()], ..Default::default() };
         for (action, filter, text) in [
-            (Action::Cancel, runs("", proto::Finished::Exclude), "every run"),
+            (Action::Cancel, runs("", Some(false)), "every run"),
             (Action::Retry, jobs, "every job"),
-            (Action::Cancel, runs("w", proto::Finished::Only), "filter.finished"),
-            (Action::Retry, runs("w", proto::Finished::Exclude), "filter.finished"),
-            (Action::Pause, runs("w", proto::Finished::Default), "CANCEL or RETRY"),
+            (Action::Cancel, runs("w", Some(true)), "filter.finished"),
+            (Action::Retry, runs("w", Some(false)), "filter.finished"),
+            (Action::Pause, runs("w", None), "CANCEL or RETRY"),
             (Action::Cancel, Filter::Runs(bad_label), "filter.labels"),
         ] {
             let problem = fixture.expect_rejection(&shop, start_for_filter(action, filter)).await;

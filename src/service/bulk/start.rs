@@ -9,7 +9,7 @@ use boomerang_wire::problems::Code;
 use boomerang_wire::proto::bulk_change::Action;
 use boomerang_wire::proto::start_bulk_change_request::Filter;
 use boomerang_wire::proto::{
-    Finished, ListJobsRequest, ListRunsRequest, ListTasksRequest, StartBulkChangeRequest,
+    ListJobsRequest, ListRunsRequest, ListTasksRequest, StartBulkChangeRequest,
     StartBulkChangeResponse, TaskState, job, run,
 };
 use prost::Message;
@@ -113,9 +113,9 @@ struct FilterBuilder<'a> {
 
 impl FilterBuilder<'_> {
     fn tasks(&self, given: ListTasksRequest) -> Result<Vec<u8>, Problem> {
-        let finished = given.finished();
+        let finished = given.finished;
         let mut filter =
-            ListTasksRequest { limit: 0, next_token: String::new(), finished: 0, ..given };
+            ListTasksRequest { limit: 0, next_token: String::new(), finished: None, ..given };
         self.check_size(filter.encoded_len(), "task")?;
         check_filter(self.node, self.session, &filter).map_err(in_filter)?;
         if filter.state() == TaskState::Unspecified {
@@ -124,7 +124,7 @@ impl FilterBuilder<'_> {
                 BulkAction::Retry => filter.set_state(TaskState::Failed),
                 // Paused tasks sort after all others, so the scan can skip the rest.
                 BulkAction::Resume => filter.set_state(TaskState::Paused),
-                _ => filter.set_finished(Finished::Exclude),
+                _ => filter.finished = Some(false),
             }
         }
         // The runner lists tasks as the caller, who may be able to view more clients' tasks than it
@@ -135,11 +135,11 @@ impl FilterBuilder<'_> {
     }
 
     fn jobs(&self, given: ListJobsRequest) -> Result<Vec<u8>, Problem> {
-        let finished = given.finished();
+        let finished = given.finished;
         let mut filter = ListJobsRequest {
             limit: 0,
             next_token: String::new(),
-            finished: 0,
+            finished: None,
             with_input: false,
             ..given
         };
@@ -149,7 +149,7 @@ impl FilterBuilder<'_> {
             self.check_finished(finished)?;
             match self.action {
                 BulkAction::Retry => filter.set_state(job::State::Failed),
-                _ => filter.set_finished(Finished::Exclude),
+                _ => filter.finished = Some(false),
             }
         }
         if !filter.client_id.is_empty() {
@@ -159,16 +159,16 @@ impl FilterBuilder<'_> {
     }
 
     fn runs(&self, given: ListRunsRequest) -> Result<Vec<u8>, Problem> {
-        let finished = given.finished();
+        let finished = given.finished;
         let mut filter =
-            ListRunsRequest { limit: 0, next_token: String::new(), finished: 0, ..given };
+            ListRunsRequest { limit: 0, next_token: String::new(), finished: None, ..given };
         self.check_size(filter.encoded_len(), "run")?;
         self.check_list(&filter)?;
         if filter.state() == run::State::Any {
             self.check_finished(finished)?;
             match self.action {
                 BulkAction::Retry => filter.set_state(run::State::Failed),
-                _ => filter.set_finished(Finished::Exclude),
+                _ => filter.finished = Some(false),
             }
         }
         if !filter.client_id.is_empty() {
@@ -196,12 +196,12 @@ impl FilterBuilder<'_> {
 
     /// Rejects a `finished` that excludes every item to which the action applies. Overriding it
     /// would change exactly the items that the caller meant to leave alone.
-    fn check_finished(&self, finished: Finished) -> Result<(), Problem> {
+    fn check_finished(&self, finished: Option<bool>) -> Result<(), Problem> {
         match (self.action == BulkAction::Retry, finished) {
-            (true, Finished::Exclude) => Err(Problem::invalid(
+            (true, Some(false)) => Err(Problem::invalid(
                 "filter.finished: only finished items can be retried; omit it",
             )),
-            (false, Finished::Only) => Err(Problem::invalid(
+            (false, Some(true)) => Err(Problem::invalid(
                 "filter.finished: this action applies only to unfinished items; omit it",
             )),
             _ => Ok(()),

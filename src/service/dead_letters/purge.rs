@@ -5,9 +5,12 @@ use std::sync::Arc;
 use boomerang_core::{AccessScope, DeadLetterId, GroupId};
 use boomerang_dispatch::propose::Proposal;
 use boomerang_shard::{Purge, Reply, Request};
-use boomerang_wire::proto::{PurgeDeadLettersRequest, PurgeDeadLettersResponse};
+use boomerang_wire::proto::{
+    DeleteDeadLetterRequest, DeleteDeadLetterResponse, PurgeDeadLettersRequest,
+    PurgeDeadLettersResponse,
+};
 
-use super::{ChangeRequest, Selector, change_distributed, change_local};
+use super::{ChangeRequest, Selector, change_distributed, change_local, not_found};
 use crate::auth::sessions::Session;
 use crate::node::Node;
 use crate::operation::{Operation, PartFuture, Respond};
@@ -48,6 +51,25 @@ impl Operation<Node> for PurgeDeadLettersRequest {
         groups: Vec<GroupId>,
     ) -> PartFuture {
         pages::read_encoded_part(node, session, self, groups)
+    }
+}
+
+impl Operation<Node> for DeleteDeadLetterRequest {
+    async fn execute_local(self, node: &Arc<Node>, session: Arc<Session>, respond: Respond<Self>) {
+        respond(delete(node, &session, self).await);
+    }
+}
+
+async fn delete(
+    node: &Arc<Node>,
+    session: &Arc<Session>,
+    request: DeleteDeadLetterRequest,
+) -> Result<DeleteDeadLetterResponse, Problem> {
+    let dead_letter_ids = vec![request.dead_letter_id];
+    let purge = PurgeDeadLettersRequest { dead_letter_ids, ..Default::default() };
+    match change_local(node, session, purge).await?.0.pop() {
+        Some((id, Reply::NotFound)) => Err(not_found(id)),
+        _ => Ok(DeleteDeadLetterResponse::default()),
     }
 }
 

@@ -1071,8 +1071,8 @@ async fn list_filters_select_jobs() {
         (ListJobsRequest { name_prefix: "order-1".into(), ..all() }, "order-17 order-1"),
         (ListJobsRequest { labels: vec!["shop=ber*".into()], ..all() }, "order-1"),
         (ListJobsRequest { key: "k".into(), ..all() }, "again done"),
-        (ListJobsRequest { finished: Finished::Only.into(), ..all() }, "done"),
-        (ListJobsRequest { finished: Finished::Exclude.into(), ..all() }, "order-17 order-1 again"),
+        (ListJobsRequest { finished: Some(true), ..all() }, "done"),
+        (ListJobsRequest { finished: Some(false), ..all() }, "order-17 order-1 again"),
     ] {
         let page =
             fixture.test_node.call(&fixture.test_node.client(), request.clone()).await.unwrap();

@@ -3,11 +3,13 @@
 
 use std::sync::Arc;
 
-use boomerang_core::Permission;
 use boomerang_core::timetable::bundled_version;
+use boomerang_core::{InstantMs, Permission, Recurrence};
 use boomerang_schema::rows::schedules::{AnchoredTimetable, StoredTimetable, TimetableCursor};
-use boomerang_wire::convert::{preview_count, preview_to, timetable_from};
-use boomerang_wire::proto::{PreviewScheduleRequest, PreviewScheduleResponse};
+use boomerang_wire::convert::{preview_count, preview_to, recurrence_from, timetable_from};
+use boomerang_wire::proto::{
+    PreviewScheduleRequest, PreviewScheduleResponse, TaskDetails, TaskState,
+};
 
 use crate::auth::sessions::Session;
 use crate::node::Node;
@@ -33,11 +35,18 @@ async fn preview(
 ) -> Result<PreviewScheduleResponse, Problem> {
     let PreviewScheduleRequest { timetable, task_id, name, from_ms, count, viewer_zone } = request;
     let count = preview_count(count)?;
-    let (stored, task_progress) = match (timetable, task_id.is_empty()) {
+    let (stored, task_progress, is_paused) = match (timetable, task_id.is_empty()) {
         (Some(timetable), true) => {
-            (resolve(node, &session, timetable_from(&timetable)?, &name).await?, None)
+            (resolve(node, &session, timetable_from(&timetable)?, &name).await?, None, false)
         }
-        (None, false) => task_timetable(node, &session, &task_id).await?,
+        (None, false) => {
+            let (task, stored, progress) = task_timetable(node, &session, &task_id).await?;
+            if task.timetable.is_none() && from_ms == 0 && viewer_zone.is_empty() {
+                let times_ms = interval_due_times(&task, count)?;
+                return Ok(PreviewScheduleResponse { times_ms, ..Default::default() });
+            }
+            (stored, Some(progress), task.state() == TaskState::Paused)
+        }
         _ => return Err(Problem::invalid("specify exactly one of timetable and task_id")),
     };
     let after_ms = if from_ms == 0 { node.clock.now_ms() } else { from_ms };
@@ -62,8 +71,11 @@ async fn preview(
         );
         let count = count
             .min(usize::try_from(stored.remaining_from(occurrences_used)).unwrap_or(usize::MAX));
+        let instants = preview_to(&compiled, after_ms, count, viewer.as_ref());
+        let due = instants.iter().filter(|time| !is_paused && time.excluded_by.is_empty());
         Ok(PreviewScheduleResponse {
-            instants: preview_to(&compiled, after_ms, count, viewer.as_ref()),
+            times_ms: due.map(|time| time.due_ms).collect(),
+            instants,
             explanation: timetable.explain(*seed)?,
             zone: timetable.zone_name().to_owned(),
             zones_version: if version.zones_revision > 0 {
@@ -77,32 +89,51 @@ async fn preview(
     node.read_page(session, compute).await
 }
 
-/// Returns a task's timetable, its current occurrence number and its timetable cursor.
+/// Returns a task, its timetable, and its current occurrence number with its timetable cursor.
 async fn task_timetable(
     node: &Node,
     session: &Session,
     task: &str,
-) -> Result<(StoredTimetable, Option<(u64, TimetableCursor)>), Problem> {
+) -> Result<(TaskDetails, StoredTimetable, (u64, TimetableCursor)), Problem> {
     let (id, group) = resolve_task(node, session, task).await?;
     let found = boomerang_shard::read_task(&node.store, group, id)?;
     node.check_still_owned(group, id.slot())?;
     let (task, cursor) = found
         .filter(|(task, _)| session.caller.access_scope(Permission::Read).contains(task.owner))
+        .filter(|(task, _)| task.kind.workflow_kind().is_none())
         .ok_or_else(|| not_found(id))?;
-    if let (Some(stored), Some(timing)) = (task.timetable(), &cursor.timing) {
-        return Ok((stored.clone(), Some((cursor.occurrence, TimetableCursor::clone(timing)))));
-    }
-    let task_progress = (
-        cursor.occurrence,
-        TimetableCursor::after(boomerang_shard::delivered_due(&task, &cursor).saturating_sub(1)),
-    );
-    let timetable = as_timetable(&details(node, group, id, (task, cursor, bytes::Bytes::new()))?)?;
-    Ok((
-        StoredTimetable {
-            own: AnchoredTimetable { timetable, seed: 0, anchor_ms: 0 },
+    let stored = task.timetable().cloned();
+    let timing = cursor.timing.as_deref().cloned().unwrap_or_else(|| {
+        TimetableCursor::after(boomerang_shard::delivered_due(&task, &cursor).saturating_sub(1))
+    });
+    let progress = (cursor.occurrence, timing);
+    let task = details(node, group, id, (task, cursor, bytes::Bytes::new()))?;
+    let stored = match stored {
+        Some(stored) => stored,
+        None => StoredTimetable {
+            own: AnchoredTimetable { timetable: as_timetable(&task)?, seed: 0, anchor_ms: 0 },
             excluded: Vec::new(),
             backfills: None,
         },
-        Some(task_progress),
-    ))
+    };
+    Ok((task, stored, progress))
+}
+
+/// The next `count` due times of a one-time task, or of a task that repeats at an interval.
+fn interval_due_times(task: &TaskDetails, count: usize) -> Result<Vec<InstantMs>, Problem> {
+    let first_ms = task.first_due_ms;
+    let due_ms = task.expiration_ms;
+    if task.state() == TaskState::Paused {
+        return Ok(Vec::new());
+    }
+    // During retries, `due_ms` is the time of the next attempt, which need not lie on the task's
+    // interval. Later due times are therefore computed from the first due time.
+    let later_times = |recurrence: Recurrence| {
+        let whole_intervals_ms =
+            due_ms.saturating_sub(first_ms) / recurrence.interval_ms * recurrence.interval_ms;
+        recurrence.due_times(first_ms + whole_intervals_ms, task.occurrence).skip(1)
+    };
+    let recurrence = recurrence_from(task.repeat_interval_ms, task.recurrence.as_ref())?;
+    let later_times = recurrence.into_iter().flat_map(later_times);
+    Ok([due_ms].into_iter().chain(later_times).take(count).collect())
 }

@@ -5,9 +5,10 @@ use std::sync::Arc;
 use boomerang_base::events::EventType;
 use boomerang_dispatch::propose::{Admission, Proposal, ProposeError};
 use boomerang_shard::Reply;
-use boomerang_wire::proto::{CancellationRequest, CancellationResponse};
+use boomerang_wire::proto::{CancellationRequest, CancellationResponse, TaskState};
 
-use super::{ChangeEvent, TargetTask, not_found};
+use super::finished::{self, Ending};
+use super::{ChangeEvent, TargetTask};
 use crate::auth::sessions::Session;
 use crate::node::Node;
 use crate::operation::{Operation, Respond};
@@ -30,31 +31,52 @@ pub(crate) async fn cancel(
     admission: &mut Admission<'_>,
     respond: impl FnOnce(Result<CancellationResponse, Problem>) + Send + 'static,
 ) {
-    let TargetTask { id, group, access_scope } = match TargetTask::resolve(node, session, id).await
-    {
+    let target = match TargetTask::resolve(node, session, id).await {
         Ok(target) => target,
         Err(problem) => return respond(Err(problem)),
     };
-    let metrics = node.metrics.clone();
-    let clock = node.clock.clone();
+    let TargetTask { id, group, access_scope } = target;
     let event = ChangeEvent::prepare(node, session, EventType::Cancelled, group, id);
+    let node = node.clone();
     let reply = move |result: Result<Reply, ProposeError>| {
-        respond(match result {
+        let in_flight = match result {
             Ok(Reply::Cancelled) => {
-                metrics.cancellations.inc();
-                event.emit(clock.now_ms(), 0, &metrics);
-                Ok(CancellationResponse::default())
+                node.metrics.cancellations.inc();
+                None
             }
-            Ok(Reply::NotFound) => Err(not_found(id)),
-            Ok(Reply::TooLate { occurrence, attempt }) => {
-                event.emit(clock.now_ms(), 0, &metrics);
-                Err(Problem::too_late(occurrence, attempt, "no further attempts will be made"))
+            Ok(Reply::TooLate { occurrence, attempt }) => Some((occurrence, attempt)),
+            Ok(Reply::NotFound) => {
+                return finished::look_up(node, target, |task| respond(task.and_then(repeated)));
             }
             Ok(other) => unreachable!("unexpected reply to a cancellation: {other:?}"),
-            Err(error) => Err(error.into()),
-        });
+            Err(error) => return respond(Err(error.into())),
+        };
+        event.emit(node.clock.now_ms(), 0, &node.metrics);
+        respond(Ok(cancelled(in_flight)));
     };
     admission.put(group, Proposal::Cancel { id, access_scope }, Box::new(reply)).await;
+}
+
+/// `in_flight` is the occurrence and attempt that may have been delivered.
+fn cancelled(in_flight: Option<(u64, u32)>) -> CancellationResponse {
+    let (occurrence, attempt) = in_flight.unzip();
+    CancellationResponse {
+        state: TaskState::Cancelled.into(),
+        in_flight: in_flight.is_some(),
+        occurrence,
+        attempt,
+        ..Default::default()
+    }
+}
+
+/// The result of cancelling a task that has already finished.
+fn repeated(task: Ending) -> Result<CancellationResponse, Problem> {
+    match task.state {
+        TaskState::Cancelled => {
+            Ok(CancellationResponse { duplicate: true, ..cancelled(task.interrupted_attempt) })
+        }
+        _ => Err(task.too_late()),
+    }
 }
 
 #[cfg(test)]
@@ -72,7 +94,7 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn owner_or_admin_cancels_task_once() {
+    async fn owner_or_admin_cancels_task_repeatedly() {
         let fixture = TestNode::start().await;
         for owner in [fixture.client(), fixture.admin()] {
             let id = fixture.create_task().await;
@@ -82,13 +104,12 @@ mod tests {
                 Code::NotFound,
                 "not found",
             );
-            fixture.call(&owner, cancel(&id)).await.unwrap();
-            assert_problem(
-                "twice",
-                &fixture.expect_rejection(&owner, cancel(&id)).await,
-                Code::NotFound,
-                &id,
-            );
+            for duplicate in [false, true] {
+                let response = fixture.call(&owner, cancel(&id)).await.unwrap();
+                assert_eq!(response, CancellationResponse { duplicate, ..cancelled(None) });
+            }
+            let rejection = fixture.expect_rejection(&fixture.other_client(), cancel(&id)).await;
+            assert_problem("another client, afterwards", &rejection, Code::NotFound, &id);
         }
         assert_problem(
             "unknown ID",
@@ -105,17 +126,22 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn cancel_is_too_late_while_attempt_is_in_flight() {
+    async fn cancel_reports_the_attempt_in_flight() {
         let fixture = TestNode::start().await;
         let id = fixture.create_and_dispatch(ReceiverBehavior::Hang).await;
-        let rejection = fixture.expect_rejection(&fixture.client(), cancel(&id)).await;
-        assert_problem(
-            "in flight",
-            &rejection,
-            Code::TooLate,
-            "attempt 1 of occurrence 0 may be in flight; no further attempts will be made",
-        );
-        assert_eq!(rejection.detail.unwrap().attempt, 1);
+        for duplicate in [false, true] {
+            let response = fixture.call(&fixture.client(), cancel(&id)).await.unwrap();
+            assert_eq!(response, CancellationResponse { duplicate, ..cancelled(Some((0, 1))) });
+        }
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn cancel_is_too_late_for_a_failed_task() {
+        let fixture = TestNode::start().await;
+        let dead_letter_id = fixture.create_dead_letter().await;
+        let id = dead_letter_id.split_once('@').unwrap().0;
+        let rejection = fixture.expect_rejection(&fixture.client(), cancel(id)).await;
+        assert_problem("failed", &rejection, Code::TooLate, "with state failed");
     }
 
     #[tokio::test(start_paused = true)]

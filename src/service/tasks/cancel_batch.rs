@@ -143,17 +143,12 @@ mod tests {
         ];
         let response =
             fixture.call(&fixture.client(), CancelTasksRequest { task_ids }).await.unwrap();
-        let expected = [
-            Status::Ok,
-            Status::NotFound,
-            Status::InvalidRequest,
-            Status::TooLate,
-            Status::NotFound,
-        ];
+        let expected =
+            [Status::Ok, Status::NotFound, Status::InvalidRequest, Status::Ok, Status::NotFound];
         assert_eq!(statuses(&response), expected);
         let message_is_empty: Vec<bool> =
             response.responses.iter().map(|response| response.error_message.is_empty()).collect();
-        assert_eq!(message_is_empty, [true, false, false, false, true], "{response:?}");
+        assert_eq!(message_is_empty, [true, false, false, true, true], "{response:?}");
         let oversized =
             CancelTasksRequest { task_ids: vec![unknown_id(LOCAL_SHARD); CANCELLATIONS_MAX + 1] };
         assert_problem(

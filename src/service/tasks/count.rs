@@ -14,7 +14,7 @@ use boomerang_schema::keys::Key;
 use boomerang_schema::overlay::get_row;
 use boomerang_schema::rows::{DueIndexRow, NEVER, ShardMetaRow};
 use boomerang_wire::proto::count_tasks_response::Accuracy;
-use boomerang_wire::proto::{CountTasksRequest, CountTasksResponse};
+use boomerang_wire::proto::{CountTasksRequest, CountTasksResponse, DueBucket};
 
 use super::list::Filter;
 use crate::auth::sessions::Session;
@@ -26,6 +26,7 @@ use crate::routing::pages::{ScatterGather, aggregate_part};
 use crate::scan::{IndexPosition, PageBudget, Part, slot_at};
 
 const BUCKETS_MAX: u32 = 200;
+const BUCKET_MS_MAX: u64 = 366 * 24 * 3_600_000;
 /// Cost of reading one task or seeking to the start of a range, measured in index rows.
 const LOOKUP_COST: u64 = 20;
 const BUDGET: Budget = Budget { soft_limit: 50_000, hard_limit: 500_000, sample_max: 1_000 };
@@ -42,7 +43,17 @@ struct Budget {
 }
 
 impl Operation<Node> for CountTasksRequest {
-    async fn execute_local(self, node: &Arc<Node>, session: Arc<Session>, respond: Respond<Self>) {
+    async fn execute_local(
+        mut self,
+        node: &Arc<Node>,
+        session: Arc<Session>,
+        respond: Respond<Self>,
+    ) {
+        // Set here, so that all nodes use the same buckets.
+        let filter = self.filter.get_or_insert_default();
+        if self.buckets > 0 && filter.scheduled_after == 0 {
+            filter.scheduled_after = node.clock.now_ms();
+        }
         Box::pin(pages::respond_with_aggregate(node, session, self, respond, sum)).await;
     }
 
@@ -87,12 +98,15 @@ fn count(
     let mut list = request.filter.clone().unwrap_or_default();
     let buckets = request.buckets;
     let bucket_ms = request.bucket_ms;
-    if buckets > BUCKETS_MAX || (buckets == 0) != (bucket_ms == 0) {
+    if !matches!((buckets, bucket_ms), (0, 0) | (1..=BUCKETS_MAX, 1..=BUCKET_MS_MAX)) {
         return Err(Problem::invalid(format!(
-            "buckets: must be 1 to {BUCKETS_MAX} and be given together with a bucket duration"
+            "bucket_ms, buckets: specify both; bucket_ms must be from 1ms to 366d, and buckets \
+             from 1 to {BUCKETS_MAX}"
         )));
     }
-    let end_ms = list.scheduled_after.saturating_add(bucket_ms.saturating_mul(buckets.into()));
+    let from_ms = list.scheduled_after;
+    let edge_ms = |number: u32| from_ms.saturating_add(bucket_ms * u64::from(number));
+    let end_ms = edge_ms(buckets);
     if buckets > 0 && (list.scheduled_before == 0 || list.scheduled_before > end_ms) {
         list.scheduled_before = end_ms;
     }
@@ -106,10 +120,13 @@ fn count(
         shards.push((meta.unwrap_or_default().pending, *group));
     }
     shards.sort_by_key(|(pending, _)| Reverse(*pending));
-    let response = CountTasksResponse { buckets: vec![0; buckets as usize], ..Default::default() };
+    let bucket =
+        |number| DueBucket { from_ms: edge_ms(number), until_ms: edge_ms(number + 1), count: 0 };
+    let response =
+        CountTasksResponse { buckets: (0..buckets).map(bucket).collect(), ..Default::default() };
     let mut counter = Counter {
         response,
-        from_ms: list.scheduled_after,
+        from_ms,
         bucket_ms,
         without_parked: request.without_parked,
         budget,
@@ -129,7 +146,8 @@ fn count(
     // Do not extrapolate an `AtLeast` count: the result would no longer be a lower bound.
     if pending_skipped > 0 && response.accuracy() != Accuracy::AtLeast {
         response.set_accuracy(Accuracy::Estimated);
-        for number in response.buckets.iter_mut().chain([&mut response.count]) {
+        let counts = response.buckets.iter_mut().map(|bucket| &mut bucket.count);
+        for number in counts.chain([&mut response.count]) {
             *number += u64::saturating_mul(*number, pending_skipped) / u64::max(pending_scanned, 1);
         }
     }
@@ -152,7 +170,7 @@ impl Counter {
         if let Some(index) = index
             && let Some(bucket) = self.response.buckets.get_mut(index as usize)
         {
-            *bucket += tasks;
+            bucket.count += tasks;
         }
     }
 
@@ -252,7 +270,11 @@ fn sum(_: &Node, parts: Vec<CountTasksResponse>) -> CountTasksResponse {
     let add = |mut total: CountTasksResponse, part: CountTasksResponse| {
         total.count += part.count;
         total.set_accuracy(total.accuracy().max(part.accuracy()));
-        total.buckets.iter_mut().zip(part.buckets).for_each(|(bucket, added)| *bucket += added);
+        total
+            .buckets
+            .iter_mut()
+            .zip(part.buckets)
+            .for_each(|(bucket, added)| bucket.count += added.count);
         total
     };
     parts.into_iter().reduce(add).unwrap_or_default()

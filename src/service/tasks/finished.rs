@@ -8,6 +8,7 @@
 //! Finished tasks therefore follow all unfinished ones, newest first, and share their page tokens.
 
 use std::collections::BTreeMap;
+use std::sync::Arc;
 
 use boomerang_core::{AccessScope, GroupId, InstantMs, TaskId};
 use boomerang_schema::keys::{HISTORY_BUCKET_MS, HistoryId, Key};
@@ -15,10 +16,12 @@ use boomerang_schema::overlay::get_row;
 use boomerang_schema::rows::{END_OF_TASK, HistoryRow, OccurrenceEnd};
 use boomerang_schema::{StoreError, codec};
 use boomerang_wire::convert::failure_to;
+use boomerang_wire::problems::Code;
 use boomerang_wire::proto::{TaskDetails, TaskState};
 
 use super::history::{History, retained_hours};
 use super::list::{Filter, Page};
+use super::{TargetTask, not_found};
 use crate::node::Node;
 use crate::problem::Problem;
 use crate::scan::{Scan, ScanSpec, ShardRange, inverted};
@@ -50,6 +53,50 @@ pub(super) fn read(
     Ok(history.latest_rows()?.into_iter().find_map(|((occurrence, ended_ms), row)| {
         details(HistoryId { task, occurrence, ended_ms }, row)
     }))
+}
+
+/// How a task finished.
+pub(super) struct Ending {
+    pub state: TaskState,
+    /// The occurrence and the latest attempt, if that occurrence was cancelled after it had started.
+    pub interrupted_attempt: Option<(u64, u32)>,
+}
+
+impl Ending {
+    pub fn too_late(&self) -> Problem {
+        let state = self.state.as_str_name().to_ascii_lowercase();
+        let text = format!("the task has already finished with state {state}; nothing was changed");
+        Problem::new(Code::TooLate, text)
+    }
+}
+
+/// Finds out why the state machine, which knows only unfinished tasks, did not find a task. Passes
+/// `then` how the task finished, or a "not found" error. The read runs in the background, so that
+/// it does not delay the shard's other replies.
+pub(super) fn look_up(
+    node: Arc<Node>,
+    target: TargetTask,
+    then: impl FnOnce(Result<Ending, Problem>) + Send + 'static,
+) {
+    let readers = node.readers.clone();
+    tokio::spawn(async move {
+        then(readers.read_without_timeout(move || read_ending(&node, target)).await);
+    });
+}
+
+fn read_ending(node: &Node, target: TargetTask) -> Result<Ending, Problem> {
+    let TargetTask { id, group, access_scope } = target;
+    let rows = History { node, access_scope, group, id, current_occurrence: None }.latest_rows()?;
+    let Some((_, last_row)) = rows.iter().find(|(_, row)| row.finished.is_some()) else {
+        node.check_still_owned(group, id.slot())?;
+        return Err(not_found(id));
+    };
+    let interrupted_attempt = rows
+        .iter()
+        .find(|(_, row)| row.attempts > 0)
+        .filter(|(_, row)| row.ended == OccurrenceEnd::Cancelled)
+        .map(|((occurrence, _), row)| (*occurrence, row.attempts));
+    Ok(Ending { state: state_of(last_row.ended), interrupted_attempt })
 }
 
 /// Returns `None` unless the task finished with this row.
@@ -172,10 +219,8 @@ mod tests {
     use std::time::Duration;
 
     use boomerang_dispatch::DispatchSettings;
-    use boomerang_wire::problems::Code;
     use boomerang_wire::proto::{
-        CancellationRequest, CountTasksRequest, Finished, GetTaskRequest, ListTasksRequest,
-        RetryPolicy, Task,
+        CancellationRequest, CountTasksRequest, GetTaskRequest, ListTasksRequest, RetryPolicy, Task,
     };
 
     use super::*;
@@ -183,7 +228,7 @@ mod tests {
 
     fn get(task_id: &str) -> GetTaskRequest {
         let task_id = task_id.to_owned();
-        GetTaskRequest { task_id, include_finished: true, attempts: true, ..Default::default() }
+        GetTaskRequest { task_id, attempts: true, ..Default::default() }
     }
 
     async fn wait_for_end(fixture: &TestNode, id: &str) -> TaskDetails {
@@ -216,7 +261,7 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn finished_task_is_returned_only_on_request_and_to_its_owner() {
+    async fn finished_task_is_returned_only_to_its_owner() {
         let fixture = TestNode::start().await.with_all_shards().await;
         fixture.set_receiver_behavior(ReceiverBehavior::Accept);
         let id = create(&fixture, Task { delay_ms: 1, ..named("a") }).await;
@@ -225,11 +270,8 @@ mod tests {
         assert_eq!((&*task.name, &*task.key, &*task.client_id), ("a", "key of a", "orders"));
         assert!(0 < task.created_ms && task.created_ms <= task.expiration_ms, "{task:?}");
         assert_eq!(task.first_due_ms, task.expiration_ms);
-        let original = GetTaskRequest { task_id: id.clone(), ..Default::default() };
-        for (session, request) in [(fixture.client(), original), (fixture.other_client(), get(&id))]
-        {
-            assert_eq!(fixture.expect_rejection(&session, request).await.code, Code::NotFound);
-        }
+        let rejection = fixture.expect_rejection(&fixture.other_client(), get(&id)).await;
+        assert_eq!(rejection.code, Code::NotFound);
     }
 
     #[tokio::test(start_paused = true)]
@@ -290,12 +332,12 @@ mod tests {
         }
         create(&fixture, named("o-1")).await;
         create(&fixture, Task { delay_ms: 2 * HOUR_MS, ..named("o-100") }).await;
-        let all = || ListTasksRequest { finished: Finished::Include.into(), ..Default::default() };
+        let all = ListTasksRequest::default;
         let in_state = |state: TaskState| ListTasksRequest { state: state.into(), ..all() };
         for (request, expected) in [
-            (ListTasksRequest::default(), "o-1 o-100"),
+            (ListTasksRequest { finished: Some(false), ..all() }, "o-1 o-100"),
             (all(), "o-1 o-100 o-17 o-1 x"),
-            (ListTasksRequest { finished: Finished::Only.into(), ..all() }, "o-17 o-1 x"),
+            (ListTasksRequest { finished: Some(true), ..all() }, "o-17 o-1 x"),
             (ListTasksRequest { name: "o-1".into(), ..all() }, "o-1 o-1"),
             (ListTasksRequest { name_prefix: "o-1".into(), ..all() }, "o-1 o-100 o-17 o-1"),
             (ListTasksRequest { key: "key of o-1".into(), ..all() }, "o-1 o-1"),
@@ -331,8 +373,7 @@ mod tests {
         }
         create(&fixture, task("a")).await;
         let page = async |next_token: String| {
-            let finished = Finished::Include.into();
-            let request = ListTasksRequest { finished, limit: 2, next_token, ..Default::default() };
+            let request = ListTasksRequest { limit: 2, next_token, ..Default::default() };
             fixture.call(&fixture.client(), request).await.unwrap()
         };
         let first = page(String::new()).await;

@@ -48,7 +48,7 @@ fn get(
 fn read(mut history: History<'_>, request: &GetTaskRequest) -> Result<GetTaskResponse, Problem> {
     let History { node, access_scope, group, id, .. } = history;
     let mut task = read_unfinished(&mut history)?;
-    if task.is_none() && request.include_finished {
+    if task.is_none() {
         task = match finished::read(node, access_scope, group, id)? {
             // The task may have been retried between the two reads.
             None => read_unfinished(&mut history)?,
@@ -147,7 +147,8 @@ mod tests {
         let found = fixture.call(&fixture.client(), get(id)).await.unwrap();
         let outcomes: Vec<i32> =
             found.history.iter().map(|occurrence| occurrence.outcome).collect();
-        assert_eq!((found.task, outcomes), (None, vec![Outcome::Failed.into()]));
+        let state = found.task.unwrap().state();
+        assert_eq!((state, outcomes), (TaskState::Failed, vec![Outcome::Failed.into()]));
         assert_problem(
             "another client",
             &fixture.expect_rejection(&fixture.other_client(), get(id)).await,

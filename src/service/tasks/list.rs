@@ -28,9 +28,7 @@ use boomerang_schema::rows::{
 use boomerang_schema::{StoreError, codec};
 use boomerang_store::Store;
 use boomerang_wire::convert::redacted_url;
-use boomerang_wire::proto::{
-    Finished, ListTasksRequest, ListTasksResponse, TaskDetails, TaskState,
-};
+use boomerang_wire::proto::{ListTasksRequest, ListTasksResponse, TaskDetails, TaskState};
 use prost::Message;
 
 use super::labels::LabelFilter;
@@ -266,9 +264,8 @@ fn to_response(
             }),
         )
     };
-    match previous_token.get_mut(..1) {
-        Some(prefix) if session.extended => prefix.make_ascii_uppercase(),
-        _ => previous_token.clear(),
+    if let Some(prefix) = previous_token.get_mut(..1) {
+        prefix.make_ascii_uppercase();
     }
     Ok(ListTasksResponse { tasks, next_token, previous_token, ..Default::default() })
 }
@@ -385,12 +382,11 @@ impl Filter {
         let access_scope = node.directory.scope(session, &request.client_id, Permission::Read)?;
         let state = TaskState::try_from(request.state)
             .map_err(|_| Invalid::new(format!("state: {} is unknown", request.state)))?;
-        let finished = Finished::try_from(request.finished)
-            .map_err(|_| Invalid::new(format!("finished: {} is unknown", request.finished)))?;
-        let (includes_unfinished, includes_finished) = match (state, finished) {
-            (TaskState::Succeeded | TaskState::Failed | TaskState::Cancelled, _)
-            | (TaskState::Unspecified, Finished::Only) => (false, true),
-            (TaskState::Unspecified, Finished::Include) => (true, true),
+        // A schedule that has ended no longer holds its name, so it is listed only on request.
+        let finished = request.finished.or(request.is_schedule().then_some(false));
+        let (includes_unfinished, includes_finished) = match state {
+            TaskState::Unspecified => (finished != Some(true), finished != Some(false)),
+            TaskState::Succeeded | TaskState::Failed | TaskState::Cancelled => (false, true),
             _ => (true, false),
         };
         let mut labels = LabelFilter::parse_all(&request.labels)?;

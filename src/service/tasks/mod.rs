@@ -98,6 +98,7 @@ pub(crate) fn not_found(id: TaskId) -> Problem {
 }
 
 /// The task that a request wants to change, and the caller's access scope for changes.
+#[derive(Clone, Copy)]
 pub(crate) struct TargetTask {
     pub id: TaskId,
     pub group: GroupId,

@@ -5,7 +5,7 @@ use std::sync::Arc;
 use boomerang_base::events::EventType;
 use boomerang_dispatch::propose::{Proposal, ProposeError};
 use boomerang_shard::{Plan, Reply};
-use boomerang_wire::proto::{Detail, PauseTaskRequest, PauseTaskResponse};
+use boomerang_wire::proto::{PauseTaskRequest, PauseTaskResponse};
 
 use super::{ChangeEvent, TargetTask, not_found};
 use crate::auth::sessions::Session;
@@ -31,12 +31,13 @@ impl Operation<Node> for PauseTaskRequest {
             respond(match result {
                 Ok(Reply::Paused { in_flight }) => {
                     event.emit(clock.now_ms(), 0, &metrics);
-                    let detail = |(occurrence, attempt)| Detail {
-                        occurrence,
-                        attempt,
+                    let (occurrence_in_flight, attempt_in_flight) = in_flight.unzip();
+                    Ok(PauseTaskResponse {
+                        paused: true,
+                        attempt_in_flight,
+                        occurrence_in_flight,
                         ..Default::default()
-                    };
-                    Ok(PauseTaskResponse { detail: in_flight.map(detail), ..Default::default() })
+                    })
                 }
                 Ok(Reply::Resumed { due_ms }) => {
                     event.emit(clock.now_ms(), due_ms, &metrics);
@@ -101,7 +102,7 @@ mod tests {
             "not found",
         );
         let paused = fixture.call(&fixture.client(), pause(&id)).await.unwrap();
-        assert_eq!((paused.scheduled_time_ms, paused.detail), (0, None));
+        assert_eq!((paused.scheduled_time_ms, paused.attempt_in_flight), (0, None));
         let resumed = fixture.call(&fixture.admin(), resume(&id)).await.unwrap();
         assert!(resumed.scheduled_time_ms > fixture.node.clock.now_ms(), "{resumed:?}");
         assert_problem(
@@ -123,7 +124,7 @@ mod tests {
         let fixture = TestNode::start().await;
         let id = fixture.create_and_dispatch(ReceiverBehavior::Hang).await;
         let paused = fixture.call(&fixture.client(), pause(&id)).await.unwrap();
-        let in_flight = paused.detail.map(|detail| (detail.occurrence, detail.attempt));
+        let in_flight = paused.occurrence_in_flight.zip(paused.attempt_in_flight);
         assert_eq!(in_flight, Some((0, 1)), "the pause should report the in-flight attempt");
     }
 

@@ -28,9 +28,11 @@ impl Operation<Node> for RetryTaskRequest {
         let clock = node.clock.clone();
         let reply = move |result: Result<Reply, ProposeError>| {
             respond(match result {
-                Ok(Reply::Replayed { .. }) => {
-                    Ok(RetryTaskResponse { due_ms: clock.now_ms(), ..Default::default() })
-                }
+                Ok(Reply::Replayed { .. }) => Ok(RetryTaskResponse {
+                    state: TaskState::Queued.into(),
+                    due_ms: clock.now_ms(),
+                    ..Default::default()
+                }),
                 Ok(Reply::NotFound) => Err(conflict(
                     id,
                     "it has no dead letter of its own; for a recurring task, replay the dead \
@@ -74,8 +76,7 @@ fn proposal(node: &Node, target: &TargetTask) -> Result<Proposal, Problem> {
 #[cfg(test)]
 mod tests {
     use boomerang_wire::proto::{
-        Finished, GetTaskRequest, ListTasksRequest, PurgeDeadLettersRequest,
-        ReplayDeadLettersRequest, Task,
+        GetTaskRequest, ListTasksRequest, PurgeDeadLettersRequest, ReplayDeadLettersRequest, Task,
     };
 
     use super::*;
@@ -86,8 +87,7 @@ mod tests {
     }
 
     async fn wait_for_state(fixture: &TestNode, id: &str, state: TaskState) {
-        let get =
-            GetTaskRequest { task_id: id.into(), include_finished: true, ..Default::default() };
+        let get = GetTaskRequest { task_id: id.into(), ..Default::default() };
         let has_state = async || {
             let task = fixture.call(&fixture.client(), get.clone()).await.unwrap().task;
             task.filter(|task| task.state() == state)
@@ -122,8 +122,7 @@ mod tests {
         assert_eq!(fixture.dead_letters().await, []);
         for (state, count) in [(TaskState::Unspecified, 1), (TaskState::Failed, 0)] {
             let state = state.into();
-            let finished = Finished::Include.into();
-            let list = ListTasksRequest { state, finished, ..Default::default() };
+            let list = ListTasksRequest { state, ..Default::default() };
             assert_eq!(fixture.call(&fixture.client(), list).await.unwrap().tasks.len(), count);
         }
     }

@@ -15,7 +15,7 @@ use boomerang_wire::convert::{callback_from, dead_letter_from, headers_from, ret
 use boomerang_wire::proto::{UpdateTaskRequest, UpdateTaskResponse};
 use bytes::Bytes;
 
-use super::{ChangeEvent, TargetTask, due_or_zero, not_found, reserve_quota};
+use super::{ChangeEvent, TargetTask, due_or_zero, finished, reserve_quota};
 use crate::auth::sessions::Session;
 use crate::node::Node;
 use crate::operation::{Operation, Respond};
@@ -33,23 +33,26 @@ impl Operation<TaskService> for UpdateTaskRequest {
         session: Arc<Session>,
         respond: Respond<Self>,
     ) {
-        let (TargetTask { id, group, .. }, proposal, reservation) =
-            match prepare(service, &session, self).await {
-                Ok(prepared) => prepared,
-                Err(problem) => return respond(Err(problem)),
-            };
-        let metrics = service.node.metrics.clone();
-        let clock = service.node.clock.clone();
+        let (target, proposal, reservation) = match prepare(service, &session, self).await {
+            Ok(prepared) => prepared,
+            Err(problem) => return respond(Err(problem)),
+        };
+        let TargetTask { id, group, .. } = target;
+        let node = service.node.clone();
         let event = ChangeEvent::prepare(&service.node, &session, EventType::Changed, group, id);
         let reply = move |result: Result<Reply, ProposeError>| {
             drop(reservation);
-            respond(match result {
+            let response = match result {
                 Ok(Reply::Edited { version, due_ms }) => {
                     let scheduled_time_ms = due_or_zero(due_ms);
-                    event.emit(clock.now_ms(), scheduled_time_ms, &metrics);
+                    event.emit(node.clock.now_ms(), scheduled_time_ms, &node.metrics);
                     Ok(UpdateTaskResponse { version, scheduled_time_ms, ..Default::default() })
                 }
-                Ok(Reply::NotFound) => Err(not_found(id)),
+                Ok(Reply::NotFound) => {
+                    return finished::look_up(node, target, |task| {
+                        respond(task.and_then(|task| Err(task.too_late())));
+                    });
+                }
                 Ok(Reply::TooLate { occurrence, attempt }) => Err(Problem::too_late(
                     occurrence,
                     attempt,
@@ -59,7 +62,8 @@ impl Operation<TaskService> for UpdateTaskRequest {
                 Ok(Reply::Conflict { version }) => Err(Problem::conflict(version)),
                 Ok(other) => unreachable!("unexpected reply to an update: {other:?}"),
                 Err(error) => Err(error.into()),
-            });
+            };
+            respond(response);
         };
         service.node.proposer.submit(group, proposal, Box::new(reply)).await;
     }

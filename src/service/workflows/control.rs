@@ -90,7 +90,12 @@ pub(crate) async fn cancel(
     let has_stopped = stopped.await.map_err(after_commit_error)?;
     let state = run_state(&current_run.row.progress, service.node.clock.now_ms()).into();
     if !has_stopped {
-        return Ok(CancelRunResponse { in_progress: true, state, ..Default::default() });
+        return Ok(CancelRunResponse {
+            in_progress: true,
+            in_flight: true,
+            state,
+            ..Default::default()
+        });
     }
     let response =
         blocking::in_place(|| cancelled_steps(&run, target_step)).map_err(after_commit_error)?;
@@ -98,7 +103,7 @@ pub(crate) async fn cancel(
     {
         return Err(RunRejection::TooLate("the step has ended").into());
     }
-    Ok(CancelRunResponse { state, ..response })
+    Ok(CancelRunResponse { state, in_flight: response.possibly_in_flight_count > 0, ..response })
 }
 
 fn cancelled_steps(
@@ -189,10 +194,9 @@ pub(crate) async fn retry(
     run.wait_until(&service.jobs.tracker, WAIT_SLICE, |run| Ok(run.row.progress.rewind.is_none()))
         .await
         .map_err(after_commit_error)?;
-    Ok(proto::RetryRunResponse {
-        run: Some(run_details(&run, &session.caller).map_err(after_commit_error)?),
-        ..Default::default()
-    })
+    let proto::Run { state, due_ms, .. } =
+        run_details(&run, &session.caller).map_err(after_commit_error)?;
+    Ok(proto::RetryRunResponse { state, due_ms, ..Default::default() })
 }
 
 /// Validates a step's output. An invalid output is rejected instead of failing the step, so that

@@ -15,7 +15,7 @@ use boomerang_schema::overlay::get_row;
 use boomerang_schema::rows::workflows::{Phase, RunRow};
 use boomerang_shard::workflows::run_state;
 use boomerang_wire::proto::run::State;
-use boomerang_wire::proto::{self, Finished, ListRunsRequest, ListRunsResponse};
+use boomerang_wire::proto::{self, ListRunsRequest, ListRunsResponse};
 use prost::Message;
 
 use super::access::{self, RunAccess};
@@ -152,7 +152,6 @@ impl ScatterGather for ListRunsRequest {
 struct Filter<'a> {
     request: &'a ListRunsRequest,
     state: State,
-    finished: Finished,
     labels: Vec<LabelFilter>,
     client: Option<AccessScope>,
 }
@@ -163,8 +162,6 @@ impl<'a> Filter<'a> {
             request,
             state: State::try_from(request.state)
                 .map_err(|_| Problem::invalid("state: unknown enum value"))?,
-            finished: Finished::try_from(request.finished)
-                .map_err(|_| Problem::invalid("finished: unknown enum value"))?,
             labels: LabelFilter::parse_all(&request.labels)?,
             client: (!request.client_id.is_empty())
                 .then(|| node.directory.scope(session, &request.client_id, Permission::Read))
@@ -197,10 +194,9 @@ impl<'a> Filter<'a> {
     /// Does not check the key, because [`Self::list`] then contains only runs with that key.
     fn matches(&self, RunRow { spec, progress }: &RunRow, now_ms: InstantMs) -> bool {
         let ListRunsRequest { workflow, name, name_prefix, awaiting_approval, .. } = self.request;
-        let has_state = match (self.state, self.finished) {
-            (State::Any, Finished::Exclude) => progress.phase != Phase::Ended,
-            (State::Any, Finished::Only) => progress.phase == Phase::Ended,
-            (State::Any, _) => true,
+        let has_state = match (self.state, self.request.finished) {
+            (State::Any, Some(finished)) => finished == (progress.phase == Phase::Ended),
+            (State::Any, None) => true,
             (state, _) => run_state(progress, now_ms) == state,
         };
         let run_name = spec.tags.name().unwrap_or_default();

@@ -257,7 +257,7 @@ async fn audit_log_persists_admin_actions_and_rejected_logins() {
     let orders: ClientId = "orders".parse().unwrap();
     admin.deregister_client(&orders, TaskDisposition::Reject).await.unwrap();
     let entries = async |admin: &Client| {
-        let page = admin.audit(0, 0).await.unwrap();
+        let page = admin.audit(String::new(), 0).await.unwrap();
         let lines = page.entries.into_iter().map(|entry| {
             let source = if entry.address.is_empty() { "node".to_owned() } else { entry.address };
             format!(

@@ -85,13 +85,16 @@ pub async fn grpc_task_lifecycle(nodes: &Nodes<'_>) {
     assert_eq!(call!(nodes, get_task, get.clone()).unwrap().task.unwrap().payload, "hello");
     call!(nodes, cancel_task, CancellationRequest { task_id: task_id.clone() }).unwrap();
     for _ in nodes.all {
-        let not_found = call!(nodes, get_task, get.clone()).unwrap_err();
-        assert_eq!(
-            (not_found.code(), code_of(&not_found)),
-            (Code::NotFound, Some("not_found")),
-            "{not_found:?}"
-        );
+        let task = call!(nodes, get_task, get.clone()).unwrap().task.unwrap();
+        assert_eq!(task.state(), boomerang_wire::proto::TaskState::Cancelled);
     }
+    let get = GetTaskRequest { task_id: "key:unknown".into(), ..get };
+    let not_found = call!(nodes, get_task, get.clone()).unwrap_err();
+    assert_eq!(
+        (not_found.code(), code_of(&not_found)),
+        (Code::NotFound, Some("not_found")),
+        "{not_found:?}"
+    );
     let invalid = call!(nodes, get_task, GetTaskRequest::default()).unwrap_err();
     assert_eq!(invalid.code(), Code::InvalidArgument, "{invalid:?}");
 }

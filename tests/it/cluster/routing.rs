@@ -301,15 +301,8 @@ fn check_cancellation_batch_routing(cluster: &ThreeNodes) {
             assert_eq!(response.status(), expected, "{index}: {}", response.error_message);
         }
         let again = cancellations(cancel_via(2, false, &requested));
-        let with_message =
-            again.iter().filter(|response| !response.error_message.is_empty()).count();
-        assert_eq!(
-            with_message, 2,
-            "only one response per error status should have a message: {again:?}"
-        );
-        let not_found =
-            again.iter().filter(|response| response.status() == Status::NotFound).count();
-        assert_eq!(not_found, ids.len(), "cancelling again should return NotFound: {again:?}");
+        let duplicates = again.iter().filter(|response| response.duplicate).count();
+        assert_eq!(duplicates, ids.len(), "cancelling again should change nothing: {again:?}");
     }
     let mut remaining = ids[60..].to_vec();
     for node in 0..3 {

@@ -69,7 +69,7 @@ fn leader_failures_neither_lose_nor_duplicate_jobs() {
     );
     cluster.nodes[1].restart();
     cluster.nodes[2].kill();
-    let tasks = proto::ListTasksRequest::default();
+    let tasks = proto::ListTasksRequest { finished: Some(false), ..Default::default() };
     eventually("the new leaders have all tasks in flight again", || {
         let in_flight = call_with_retry(client, &tasks)
             .tasks
@@ -166,8 +166,9 @@ fn jobs_leases_and_keys_migrate_with_their_slots() {
         }
         (completed >= 220).then_some(())
     });
+    let tasks = proto::ListTasksRequest { finished: Some(false), ..Default::default() };
     eventually("all tasks are settled", || {
-        call_with_retry(client, &proto::ListTasksRequest::default()).tasks.is_empty().then_some(())
+        call_with_retry(client, &tasks).tasks.is_empty().then_some(())
     });
     assert_eq!(
         call_with_retry(client, &put).queue.unwrap().counts,

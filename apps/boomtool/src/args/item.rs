@@ -9,7 +9,7 @@ use clap::builder::NonEmptyStringValueParser;
 use clap::{Args, ValueEnum, value_parser};
 
 use super::millis;
-use boomerang_client::{Due, Finished, OnConflict};
+use boomerang_client::{Due, OnConflict};
 use boomerang_core::time_format::{parse_duration, parse_instant};
 use boomerang_core::{ClientRef, InstantMs, Invalid, TaskId};
 
@@ -222,14 +222,6 @@ pub struct ItemFilter {
 }
 
 impl ItemFilter {
-    pub fn finished_filter(&self) -> Finished {
-        match self.finished {
-            None => Finished::Default,
-            Some(true) => Finished::Only,
-            Some(false) => Finished::Exclude,
-        }
-    }
-
     pub fn label_filters(&self) -> Vec<String> {
         self.labels.iter().map(|(key, value)| format!("{key}={value}")).collect()
     }

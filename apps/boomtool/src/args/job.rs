@@ -371,7 +371,7 @@ impl JobFilter {
         proto::ListJobsRequest {
             queue: self.queue.map(|queue| queue.to_string()).unwrap_or_default(),
             state: state.unwrap_or_default().into(),
-            finished: self.common.finished_filter().into(),
+            finished: self.common.finished,
             client_id: self.common.client_filter(),
             labels: self.common.label_filters(),
             name: self.common.name.unwrap_or_default(),

@@ -251,7 +251,7 @@ impl RunFilter {
             workflow: self.workflow.unwrap_or_default(),
             state: state.unwrap_or_default().into(),
             awaiting_approval: self.awaiting_approval,
-            finished: self.common.finished_filter().into(),
+            finished: self.common.finished,
             client_id: self.common.client_filter(),
             labels: self.common.label_filters(),
             name: self.common.name.unwrap_or_default(),

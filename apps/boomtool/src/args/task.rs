@@ -404,7 +404,7 @@ impl FilterArgs {
                 .state
                 .as_ref()
                 .and_then(|state| TaskState::from_str_name(&state.to_uppercase())),
-            finished: common.finished_filter(),
+            finished: common.finished,
             key: common.key.clone().unwrap_or_default(),
             name: common.name.clone().unwrap_or_default(),
             name_prefix: common.name_prefix.clone().unwrap_or_default(),

@@ -52,8 +52,8 @@ async fn change_run(
 ) -> Result<ItemResult, ClientError> {
     let step = change.step.clone().unwrap_or_default();
     if change.action == Action::Retry {
-        let run = client.call(proto::RetryRunRequest { run_id, step }).await?.run;
-        let retried = RunRetried::from(run.ok_or_else(no_run)?);
+        let run = client.call(proto::RetryRunRequest { run_id, step }).await?;
+        let retried = RunRetried::from(run);
         return Ok(ItemResult::success("retried", "retried", retried));
     }
     let reason = change.reason.clone().unwrap_or_default();

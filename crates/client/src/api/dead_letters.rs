@@ -8,7 +8,7 @@ use super::{
     DeadLetter, DeadLetterFilter, DeadLetterSelection, Listing, ReplayedDeadLetter, Result,
     convert_all, required,
 };
-use crate::{Client, ClientError, Code};
+use crate::Client;
 
 impl Client {
     /// Lists dead letters, oldest first. The filter's `limit` is the default page size.
@@ -40,12 +40,7 @@ impl Client {
 
     /// Deletes a dead letter permanently.
     pub async fn delete_dead_letter(&self, id: &str) -> Result<()> {
-        let selection =
-            DeadLetterSelection { ids: Some(vec![id.to_owned()]), ..Default::default() };
-        match self.purge_dead_letters(selection).await? {
-            0 => Err(ClientError::rejected(Code::NotFound, format!("dead letter {id} not found"))),
-            _ => Ok(()),
-        }
+        self.call(proto::DeleteDeadLetterRequest { dead_letter_id: id.to_owned() }).await.map(drop)
     }
 
     /// Replaces each selected dead letter with a task that is due now. After an error, some may

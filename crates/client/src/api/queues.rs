@@ -37,9 +37,7 @@ impl Client {
     }
 
     async fn set_queue_paused(&self, name: &str, paused: bool) -> Result<Queue> {
-        // Otherwise a mistyped name would create a queue and appear to succeed.
-        self.get_queue(name).await?;
-        self.put_queue(name, QueueSettings { paused: Some(paused), ..Default::default() }).await
+        required(self.call(proto::PauseQueueRequest { name: name.to_owned(), paused }).await?.queue)
     }
 
     /// Deletes a queue's pending jobs, and returns their number. With `everything`, also deletes

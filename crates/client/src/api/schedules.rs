@@ -10,7 +10,7 @@ use super::{
     PreviewRequest, Result, Schedule, ScheduleStored, TaskFilter, TriggerResult, convert_all,
     not_empty, required,
 };
-use crate::{Cancelled, Client, ClientError, Code, TaskRef};
+use crate::{Client, TaskRef};
 
 fn by_name(name: &str) -> String {
     TaskRef::Schedule(name.to_owned()).to_string()
@@ -39,12 +39,7 @@ impl Client {
 
     /// Deletes a schedule. An attempt that is in flight may still be delivered.
     pub async fn delete_schedule(&self, name: &str) -> Result<()> {
-        match self.cancel(TaskRef::Schedule(name.to_owned())).await? {
-            Cancelled::Cancelled | Cancelled::TooLate { .. } => Ok(()),
-            Cancelled::NotFound => {
-                Err(ClientError::rejected(Code::NotFound, format!("schedule '{name}' not found")))
-            }
-        }
+        self.cancel_task(&by_name(name)).await.map(drop)
     }
 
     /// Like [`Client::pause_task`].

@@ -3,15 +3,15 @@
 use std::time::SystemTime;
 
 use boomerang_model::page_limit;
-use boomerang_wire::proto::{self, Finished, GetTaskRequest, ListTasksRequest};
+use boomerang_wire::proto::{self, GetTaskRequest, ListTasksRequest};
 use prost::Message;
 
 use super::{
     Listing, NewTask, NextTimes, Occurrence, PauseResult, Result, Task, TaskAttempt, TaskCancelled,
-    TaskCreated, TaskFilter, TaskRetried, TaskState, TaskUpdate, TaskUpdated, Timestamp,
-    TriggerResult, convert_all, required,
+    TaskCreated, TaskFilter, TaskRetried, TaskUpdate, TaskUpdated, Timestamp, TriggerResult,
+    convert_all, required,
 };
-use crate::{Cancelled, Client, ClientError, Code, Registered, TaskRef};
+use crate::{Client, Registered};
 
 /// A random idempotency key only has to outlive the retries of its request.
 const RANDOM_KEY_TTL_MS: u64 = 3_600_000;
@@ -54,16 +54,12 @@ impl Client {
 
     /// Returns a task. A finished task is returned until its retention ends.
     pub async fn get_task(&self, id: &str) -> Result<Task> {
-        let request = GetTaskRequest { include_finished: true, ..get_request(id) };
-        required(self.call(request).await?.task)
+        required(self.call(get_request(id)).await?.task)
     }
 
     /// Lists tasks, including finished ones unless the filter excludes them.
     pub fn list_tasks(&self, filter: TaskFilter) -> Listing<Task> {
-        let mut request = filter.into_message();
-        if request.finished() == Finished::Default {
-            request.set_finished(Finished::Include);
-        }
+        let request = filter.into_message();
         self.listing(
             move |limit, next_token| ListTasksRequest { limit, next_token, ..request.clone() },
             |page| (convert_all(page.tasks), page.next_token),
@@ -82,40 +78,17 @@ impl Client {
             return Err(crate::Invalid::new("expected_version: must be at least 1").into());
         }
         let request = update.into_message(id.to_owned(), expected_version.unwrap_or(0))?;
-        match self.call(request).await {
-            Ok(updated) => Ok(TaskUpdated {
-                version: updated.version,
-                due: Timestamp::unless_zero(updated.scheduled_time_ms),
-            }),
-            Err(error) if error.code() == Some(Code::NotFound) => {
-                Err(already_finished(self.find_finished(id).await?.0))
-            }
-            Err(error) => Err(error),
-        }
+        let updated = self.call(request).await?;
+        Ok(TaskUpdated {
+            version: updated.version,
+            due: Timestamp::unless_zero(updated.scheduled_time_ms),
+        })
     }
 
     /// Cancels a task. The result says whether an attempt may still be delivered. Fails with
     /// `too_late` if the task has succeeded or failed.
     pub async fn cancel_task(&self, id: &str) -> Result<TaskCancelled> {
-        match self.cancel(id.parse::<TaskRef>()?).await? {
-            Cancelled::Cancelled => Ok(TaskCancelled::new(None)),
-            Cancelled::TooLate { occurrence, attempt } => {
-                Ok(TaskCancelled::new(Some((occurrence, attempt))))
-            }
-            Cancelled::NotFound => match self.find_finished(id).await? {
-                (TaskState::Cancelled, attempts) => Ok(TaskCancelled::from_attempts(&attempts)),
-                (state, _) => Err(already_finished(state)),
-            },
-        }
-    }
-
-    /// Returns the state and attempts of a finished task, which a change reports as not found.
-    async fn find_finished(&self, id: &str) -> Result<(TaskState, Vec<proto::TaskAttempt>)> {
-        let found = self.call(attempts_request(id)).await?;
-        match found.task.map(|task| TaskState::from(task.state())) {
-            Some(state) if state.is_finished() => Ok((state, found.attempts)),
-            _ => Err(ClientError::rejected(Code::NotFound, format!("task {id} not found"))),
-        }
+        Ok(self.call(proto::CancellationRequest { task_id: id.to_owned() }).await?.into())
     }
 
     /// Retries a failed task now, with its full number of attempts.
@@ -136,13 +109,7 @@ impl Client {
     async fn set_task_paused(&self, id: &str, paused: bool, note: &str) -> Result<PauseResult> {
         let request =
             proto::PauseTaskRequest { task_id: id.to_owned(), paused, note: note.to_owned() };
-        let response = self.call(request).await?;
-        let attempt = response.detail.map(|detail| detail.attempt);
-        Ok(PauseResult {
-            paused,
-            due: Timestamp::unless_zero(response.scheduled_time_ms),
-            attempt_in_flight: attempt.filter(|attempt| *attempt > 0),
-        })
+        Ok(self.call(request).await?.into())
     }
 
     /// Delivers a task now. For a recurring task, this creates a one-time copy.
@@ -168,7 +135,8 @@ impl Client {
 
     /// Returns the last ten attempts of the task's latest occurrence that has any, newest first.
     pub async fn list_task_attempts(&self, id: &str) -> Result<Vec<TaskAttempt>> {
-        Ok(convert_all(self.call(attempts_request(id)).await?.attempts))
+        let request = GetTaskRequest { attempts: true, ..get_request(id) };
+        Ok(convert_all(self.call(request).await?.attempts))
     }
 
     /// Lists the outcomes of a task's occurrences, newest first.
@@ -187,33 +155,14 @@ impl Client {
     /// Returns a task's next due times. `limit` is from 1 to 1,000.
     pub async fn get_task_next_times(&self, id: &str, limit: u32) -> Result<NextTimes> {
         let count = page_limit(Some(limit))?;
-        let task: proto::TaskDetails = required(self.call(get_request(id)).await?.task)?;
-        if task.timetable.is_none() {
-            return Ok(NextTimes::without_timetable(&task, count as usize)?);
-        }
-        let is_paused = task.state() == proto::TaskState::Paused;
-        let request =
-            proto::PreviewScheduleRequest { task_id: task.task_id, count, ..Default::default() };
-        let mut next = NextTimes::from(self.call(request).await?);
-        if is_paused {
-            next.times.clear();
-        }
-        Ok(next)
+        let task_id = id.to_owned();
+        let request = proto::PreviewScheduleRequest { task_id, count, ..Default::default() };
+        Ok(self.call(request).await?.into())
     }
 }
 
 pub(super) fn get_request(id: &str) -> GetTaskRequest {
     GetTaskRequest { task_id: id.to_owned(), ..Default::default() }
-}
-
-fn attempts_request(id: &str) -> GetTaskRequest {
-    GetTaskRequest { include_finished: true, attempts: true, ..get_request(id) }
-}
-
-fn already_finished(state: TaskState) -> ClientError {
-    let state = proto::TaskState::from(state).as_str_name().to_ascii_lowercase();
-    let message = format!("the task has already finished with state {state}; nothing was changed");
-    ClientError::rejected(Code::TooLate, message)
 }
 
 fn task_created(

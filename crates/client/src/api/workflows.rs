@@ -209,7 +209,7 @@ impl Client {
     pub async fn retry_run(&self, id: &str, step: Option<&str>) -> Result<RunRetried> {
         let request =
             proto::RetryRunRequest { run_id: id.to_owned(), step: optional("step", step)? };
-        required(self.call(request).await?.run)
+        Ok(self.call(request).await?.into())
     }
 
     /// Sends a signal to a run. `payload` becomes the output of the step that waits for it.

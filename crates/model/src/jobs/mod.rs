@@ -16,9 +16,7 @@ use boomerang_wire::proto::{ListJobsRequest, container, job, job_attempt};
 use serde::{Deserialize, Serialize};
 use serde_json::value::{RawValue, to_raw_value};
 
-use crate::common::{
-    KEY_PREFIX, OnConflict, check_not_empty, due_fields, finished_field, key_fields, non_empty,
-};
+use crate::common::{KEY_PREFIX, OnConflict, check_not_empty, due_fields, key_fields, non_empty};
 use crate::error::ProblemDetails;
 use crate::json::{keep_null, optional_object};
 use crate::tasks::policy::RetryPolicy;
@@ -745,7 +743,7 @@ impl JobFilter {
     pub fn into_message(self) -> ListJobsRequest {
         ListJobsRequest {
             state: self.state.map_or(0, |state| job::State::from(state).into()),
-            finished: finished_field(self.finished),
+            finished: self.finished,
             name: self.name.unwrap_or_default(),
             name_prefix: self.name_prefix.unwrap_or_default(),
             labels: self.label,
@@ -842,8 +840,7 @@ pub struct JobCancelled {
 
 impl From<proto::CancelJobResponse> for JobCancelled {
     fn from(response: proto::CancelJobResponse) -> Self {
-        let state = JobState::from(response.state());
-        Self { state, in_flight: state == JobState::Running }
+        Self { state: response.state().into(), in_flight: response.in_flight }
     }
 }
 
@@ -856,6 +853,6 @@ pub struct JobRetried {
 
 impl From<proto::RetryJobResponse> for JobRetried {
     fn from(response: proto::RetryJobResponse) -> Self {
-        Self { state: JobState::Queued, due: Instant(response.due_ms) }
+        Self { state: response.state().into(), due: Instant(response.due_ms) }
     }
 }

@@ -1,7 +1,6 @@
 //! Upcoming due times of a schedule.
 
-use boomerang_core::{Invalid, Recurrence};
-use boomerang_wire::convert::recurrence_from;
+use boomerang_core::Invalid;
 use boomerang_wire::proto;
 use boomerang_wire::proto::previewed_time::Dst;
 use boomerang_wire::proto::{PreviewScheduleRequest, PreviewScheduleResponse};
@@ -122,41 +121,13 @@ impl From<proto::PreviewedTime> for PreviewedTime {
     }
 }
 
-impl NextTimes {
-    /// The next `limit` due times of a one-time task, or of a task that repeats at an interval.
-    pub fn without_timetable(task: &proto::TaskDetails, limit: usize) -> Result<Self, Invalid> {
-        let recurrence = recurrence_from(task.repeat_interval_ms, task.recurrence.as_ref())?;
-        // During retries, `due_ms` is the time of the next attempt, which need not lie on the
-        // task's interval. Later due times are therefore computed from the first due time.
-        let first_ms = task.first_due_ms;
-        let due_ms = task.expiration_ms;
-        let later_times = |recurrence: Recurrence| {
-            let whole_intervals_ms =
-                due_ms.saturating_sub(first_ms) / recurrence.interval_ms * recurrence.interval_ms;
-            recurrence.due_times(first_ms + whole_intervals_ms, task.occurrence).skip(1)
-        };
-        let later_times = recurrence.filter(|_| due_ms > 0).into_iter().flat_map(later_times);
-        let next = Some(due_ms).filter(|due_ms| *due_ms > 0).into_iter().chain(later_times);
-        Ok(Self::from(next.take(limit).map(Instant).collect::<Vec<_>>()))
-    }
-}
-
-impl From<Vec<Instant>> for NextTimes {
-    fn from(times: Vec<Instant>) -> Self {
-        Self { times, ..Self::default() }
-    }
-}
-
 impl From<PreviewScheduleResponse> for NextTimes {
     fn from(
-        PreviewScheduleResponse { instants, explanation, zone, zones_version, .. }: PreviewScheduleResponse,
+        PreviewScheduleResponse { times_ms, instants, explanation, zone, zones_version, .. }: PreviewScheduleResponse,
     ) -> Self {
-        let times = instants
-            .iter()
-            .filter(|instant| instant.excluded_by.is_empty())
-            .map(|instant| Instant(instant.due_ms))
-            .collect();
-        let instants = Some(instants.into_iter().map(PreviewedTime::from).collect());
+        let times = times_ms.into_iter().map(Instant).collect();
+        let has_details = !zone.is_empty();
+        let instants = has_details.then(|| instants.into_iter().map(PreviewedTime::from).collect());
         Self { times, instants, explanation, zone, zones_version }
     }
 }

@@ -19,8 +19,7 @@ use serde::{Deserialize, Serialize};
 use serde_json::value::RawValue;
 
 use crate::common::{
-    OnConflict, check_delay_or_due, check_not_empty, due_fields, finished_field, key_fields,
-    non_empty,
+    OnConflict, check_delay_or_due, check_not_empty, due_fields, key_fields, non_empty,
 };
 use crate::error::ProblemDetails;
 use crate::jobs::JobTemplate;
@@ -491,18 +490,10 @@ pub struct TaskCancelled {
     pub attempt: Option<u32>,
 }
 
-impl TaskCancelled {
-    /// `in_flight` is the occurrence and attempt that may be in flight.
-    pub fn new(in_flight: Option<(u64, u32)>) -> Self {
-        let (occurrence, attempt) = in_flight.unzip();
-        Self { state: TaskState::Cancelled, in_flight: in_flight.is_some(), occurrence, attempt }
-    }
-
-    /// The result for a task that was already cancelled. `attempts` is newest first.
-    pub fn from_attempts(attempts: &[proto::TaskAttempt]) -> Self {
-        let interrupted =
-            attempts.first().filter(|last| last.state() == proto::TaskState::Cancelled);
-        Self::new(interrupted.map(|last| (last.occurrence, last.attempt)))
+impl From<proto::CancellationResponse> for TaskCancelled {
+    fn from(response: proto::CancellationResponse) -> Self {
+        let proto::CancellationResponse { in_flight, occurrence, attempt, .. } = response;
+        Self { state: response.state().into(), in_flight, occurrence, attempt }
     }
 }
 
@@ -515,7 +506,7 @@ pub struct TaskRetried {
 
 impl From<proto::RetryTaskResponse> for TaskRetried {
     fn from(response: proto::RetryTaskResponse) -> Self {
-        Self { state: TaskState::Queued, due: Instant(response.due_ms) }
+        Self { state: response.state().into(), due: Instant(response.due_ms) }
     }
 }
 
@@ -697,11 +688,10 @@ pub struct TaskFilter {
 }
 
 impl TaskFilter {
-    /// Without `state` or `finished`, the message selects only unfinished tasks.
     pub fn into_message(self) -> ListTasksRequest {
         ListTasksRequest {
             state: self.state.map_or(0, |state| proto::TaskState::from(state).into()),
-            finished: finished_field(self.finished),
+            finished: self.finished,
             name: self.name.unwrap_or_default(),
             name_prefix: self.name_prefix.unwrap_or_default(),
             labels: self.label,
@@ -842,6 +832,13 @@ pub struct PauseResult {
     /// Number of an attempt that may be in flight despite the pause, starting at 1
     #[serde(skip_serializing_if = "Option::is_none")]
     pub attempt_in_flight: Option<u32>,
+}
+
+impl From<proto::PauseTaskResponse> for PauseResult {
+    fn from(response: proto::PauseTaskResponse) -> Self {
+        let proto::PauseTaskResponse { paused, attempt_in_flight, .. } = response;
+        Self { paused, due: Instant::unless_zero(response.scheduled_time_ms), attempt_in_flight }
+    }
 }
 
 /// Options for pausing a task

@@ -7,7 +7,7 @@ use serde_json::value::RawValue;
 use crate::ToSchema;
 use crate::json::keep_null;
 use crate::times::Instant;
-use crate::workflows::runs::{Run, RunState};
+use crate::workflows::runs::RunState;
 
 /// Request to cancel a run or one of its steps
 #[derive(Debug, Default, Deserialize, ToSchema)]
@@ -49,11 +49,12 @@ impl From<proto::CancelRunResponse> for RunCancelled {
             not_started_count,
             possibly_in_flight_count,
             in_progress,
+            in_flight,
             ..
         } = response;
         Self {
             state,
-            in_flight: in_progress || possibly_in_flight_count > 0,
+            in_flight,
             not_started,
             possibly_in_flight,
             not_started_count,
@@ -79,10 +80,9 @@ pub struct RunRetried {
     pub due: Instant,
 }
 
-impl From<proto::Run> for RunRetried {
-    fn from(run: proto::Run) -> Self {
-        let Run { state, due, .. } = Run::from(run);
-        Self { state, due }
+impl From<proto::RetryRunResponse> for RunRetried {
+    fn from(response: proto::RetryRunResponse) -> Self {
+        Self { state: response.state().into(), due: Instant(response.due_ms) }
     }
 }
 

@@ -8,7 +8,7 @@ use boomerang_wire::proto::{get_run_history_response, run, step};
 use serde::{Deserialize, Serialize};
 use serde_json::value::RawValue;
 
-use crate::common::{KEY_PREFIX, check_not_empty, finished_field};
+use crate::common::{KEY_PREFIX, check_not_empty};
 use crate::times::{Instant, Span};
 use crate::{IntoParams, ToSchema};
 
@@ -367,7 +367,7 @@ impl RunFilter {
     pub fn into_message(self) -> proto::ListRunsRequest {
         proto::ListRunsRequest {
             state: self.state.map_or(0, RunState::number),
-            finished: finished_field(self.finished),
+            finished: self.finished,
             name: self.name.unwrap_or_default(),
             name_prefix: self.name_prefix.unwrap_or_default(),
             labels: self.label,

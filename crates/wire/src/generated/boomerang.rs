@@ -534,7 +534,7 @@ pub struct BoomerangEnvelope {
     pub request_id: u64,
     #[prost(
         oneof = "boomerang_envelope::Payload",
-        tags = "2, 3, 4, 5, 6, 7, 8, 9, 10, 11, 12, 13, 14, 15, 16, 17, 18, 19, 21, 22, 23, 24, 25, 26, 27, 28, 29, 30, 31, 32, 33, 34, 35, 36, 37, 38, 39, 40, 41, 42, 43, 44, 45, 46, 47, 48, 49, 50, 51, 52, 53, 54, 55, 56, 57, 58, 59, 60, 61, 110, 111, 112, 113, 114, 115, 118, 119, 120, 121, 122, 123, 62, 63, 64, 65, 66, 67, 68, 69, 170, 171, 172, 173, 174, 175, 176, 177, 70, 71, 72, 73, 74, 75, 76, 77, 78, 79, 80, 81, 82, 83, 84, 85, 86, 87, 88, 89, 90, 91, 92, 93, 94, 95, 96, 97, 98, 99, 100, 101, 178, 179, 102, 103, 104, 105, 106, 107, 108, 109, 130, 131, 132, 133, 134, 135, 136, 137, 138, 139, 140, 141, 142, 143, 144, 145, 146, 147, 148, 149, 150, 151, 152, 153, 154, 155, 156, 157, 158, 159, 160, 161, 162, 163, 180, 181, 182, 183, 184, 185, 186, 187, 188, 189, 190, 191, 192, 193, 194, 195, 196, 197, 198, 199"
+        tags = "2, 3, 4, 5, 6, 7, 8, 9, 10, 11, 12, 13, 14, 15, 16, 17, 18, 19, 21, 22, 23, 24, 25, 26, 27, 28, 29, 30, 31, 32, 33, 34, 35, 36, 37, 38, 39, 40, 41, 42, 43, 44, 45, 46, 47, 48, 49, 50, 51, 52, 53, 54, 55, 56, 57, 58, 59, 60, 61, 110, 111, 112, 113, 114, 115, 118, 119, 120, 121, 122, 123, 62, 63, 64, 65, 66, 67, 68, 69, 170, 171, 172, 173, 174, 175, 176, 177, 70, 71, 72, 73, 74, 75, 76, 77, 78, 79, 80, 81, 82, 83, 84, 85, 86, 87, 88, 89, 90, 91, 92, 93, 94, 95, 96, 97, 98, 99, 100, 101, 178, 179, 102, 103, 104, 105, 106, 107, 108, 109, 130, 131, 132, 133, 134, 135, 136, 137, 138, 139, 140, 141, 142, 143, 144, 145, 146, 147, 148, 149, 150, 151, 152, 153, 154, 155, 156, 157, 158, 159, 160, 161, 162, 163, 180, 181, 182, 183, 184, 185, 186, 187, 188, 189, 190, 191, 192, 193, 194, 195, 196, 197, 210, 211, 212, 213, 198, 199"
     )]
     pub payload: ::core::option::Option<boomerang_envelope::Payload>,
 }
@@ -906,6 +906,14 @@ pub mod boomerang_envelope {
         ReadHistoryFeedRequest(super::ReadHistoryFeedRequest),
         #[prost(message, tag = "197")]
         ReadHistoryFeedResponse(super::ReadHistoryFeedResponse),
+        #[prost(message, tag = "210")]
+        PauseQueueRequest(super::PauseQueueRequest),
+        #[prost(message, tag = "211")]
+        PauseQueueResponse(super::PauseQueueResponse),
+        #[prost(message, tag = "212")]
+        DeleteDeadLetterRequest(super::DeleteDeadLetterRequest),
+        #[prost(message, tag = "213")]
+        DeleteDeadLetterResponse(super::DeleteDeadLetterResponse),
         #[prost(message, tag = "198")]
         ShardFeedRequest(super::ShardFeedRequest),
         #[prost(message, tag = "199")]
@@ -1480,7 +1488,8 @@ pub struct PreviewScheduleRequest {
     #[prost(string, tag = "6")]
     pub viewer_zone: ::prost::alloc::string::String,
 }
-/// The result of a `PreviewScheduleRequest`.
+/// The result of a `PreviewScheduleRequest`. For a task without a timetable, only `times_ms` is set,
+/// unless the request has `from_ms` or `viewer_zone`.
 #[allow(clippy::all)]
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct PreviewScheduleResponse {
@@ -1488,6 +1497,10 @@ pub struct PreviewScheduleResponse {
     pub status: i32,
     #[prost(string, tag = "2")]
     pub error_message: ::prost::alloc::string::String,
+    /// The due times in ascending order, before any spread is added. Empty while the task is paused.
+    #[prost(uint64, repeated, tag = "7")]
+    pub times_ms: ::prost::alloc::vec::Vec<u64>,
+    /// Details of each due time and each excluded time, even while the task is paused.
     #[prost(message, repeated, tag = "3")]
     pub instants: ::prost::alloc::vec::Vec<PreviewedTime>,
     /// Human-readable description of the timetable.
@@ -1829,8 +1842,8 @@ pub struct UpdateTaskRequest {
 #[allow(clippy::all)]
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct UpdateTaskResponse {
-    /// `TOO_LATE` if an attempt may be in flight (see `detail`), or `CONFLICT` if the version does not
-    /// match. In both cases nothing was changed.
+    /// `TOO_LATE` if an attempt may be in flight (see `detail`) or the task has finished, or
+    /// `CONFLICT` if the version does not match. In each case nothing was changed.
     #[prost(enumeration = "Status", tag = "1")]
     pub status: i32,
     #[prost(string, tag = "2")]
@@ -1867,11 +1880,17 @@ pub struct PauseTaskResponse {
     pub status: i32,
     #[prost(string, tag = "2")]
     pub error_message: ::prost::alloc::string::String,
+    #[prost(bool, tag = "4")]
+    pub paused: bool,
     /// When the task is next due. 0 while it is paused.
     #[prost(uint64, tag = "3")]
     pub scheduled_time_ms: u64,
-    /// After a pause, identifies an attempt that may still be in flight. `attempt` is 0 if there is
-    /// none.
+    /// Number of an attempt that may be in flight despite the pause, starting at 1.
+    #[prost(uint32, optional, tag = "5")]
+    pub attempt_in_flight: ::core::option::Option<u32>,
+    /// The occurrence of `attempt_in_flight`.
+    #[prost(uint64, optional, tag = "6")]
+    pub occurrence_in_flight: ::core::option::Option<u64>,
     #[prost(message, optional, tag = "20")]
     pub detail: ::core::option::Option<Detail>,
 }
@@ -1926,6 +1945,8 @@ pub struct RetryTaskResponse {
     pub error_message: ::prost::alloc::string::String,
     #[prost(message, optional, tag = "20")]
     pub detail: ::core::option::Option<Detail>,
+    #[prost(enumeration = "TaskState", tag = "4")]
+    pub state: i32,
     #[prost(uint64, tag = "3")]
     pub due_ms: u64,
 }
@@ -2242,7 +2263,7 @@ pub struct BackfillTaskResponse {
     #[prost(message, optional, tag = "20")]
     pub detail: ::core::option::Option<Detail>,
 }
-/// Cancels a task.
+/// Cancels a task. No attempt starts afterwards. Succeeds if the task is already cancelled.
 #[allow(clippy::all)]
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct CancellationRequest {
@@ -2253,14 +2274,27 @@ pub struct CancellationRequest {
 #[allow(clippy::all)]
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct CancellationResponse {
-    /// `TOO_LATE` if an attempt may be in flight (see `detail`). The task is cancelled anyway, and no
-    /// further attempt follows.
+    /// `TOO_LATE` if the task has already succeeded or failed.
     #[prost(enumeration = "Status", tag = "1")]
     pub status: i32,
     #[prost(string, tag = "2")]
     pub error_message: ::prost::alloc::string::String,
     #[prost(message, optional, tag = "20")]
     pub detail: ::core::option::Option<Detail>,
+    #[prost(enumeration = "TaskState", tag = "21")]
+    pub state: i32,
+    /// Whether an attempt may be in flight or may have been delivered. No further attempt follows.
+    #[prost(bool, tag = "22")]
+    pub in_flight: bool,
+    /// With `in_flight`: the occurrence, starting at 0.
+    #[prost(uint64, optional, tag = "23")]
+    pub occurrence: ::core::option::Option<u64>,
+    /// With `in_flight`: the attempt, starting at 1.
+    #[prost(uint32, optional, tag = "24")]
+    pub attempt: ::core::option::Option<u32>,
+    /// The task was already cancelled, so this request changed nothing.
+    #[prost(bool, tag = "25")]
+    pub duplicate: bool,
 }
 /// Cancels several tasks. The batch is not atomic: each cancellation has its own result.
 #[allow(clippy::all)]
@@ -2929,11 +2963,11 @@ pub struct BackupPage {
 }
 /// Lists the audit log of administrative actions and rejected logins, newest first.
 #[allow(clippy::all)]
-#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct ListAuditRequest {
-    /// Returns entries with a lower number than this. 0 starts at the newest entry.
-    #[prost(uint64, tag = "1")]
-    pub before: u64,
+    /// `next_token` from the previous response. Empty for the first page.
+    #[prost(string, tag = "1")]
+    pub next_token: ::prost::alloc::string::String,
     /// Page size. 0 means 100; the maximum is 1,000.
     #[prost(uint32, tag = "2")]
     pub limit: u32,
@@ -2948,9 +2982,9 @@ pub struct ListAuditResponse {
     pub error_message: ::prost::alloc::string::String,
     #[prost(message, repeated, tag = "3")]
     pub entries: ::prost::alloc::vec::Vec<AuditEntry>,
-    /// Pass this as `before` to get older entries. 0 on the last page.
-    #[prost(uint64, tag = "4")]
-    pub next_before: u64,
+    /// Token for the next page. Empty on the last page.
+    #[prost(string, tag = "4")]
+    pub next_token: ::prost::alloc::string::String,
     #[prost(message, optional, tag = "20")]
     pub detail: ::core::option::Option<Detail>,
 }
@@ -3451,10 +3485,13 @@ pub struct ListTasksRequest {
     /// Matches tasks with this key.
     #[prost(string, tag = "28")]
     pub key: ::prost::alloc::string::String,
+    /// True matches only finished tasks, and false only unfinished ones. If absent, both match, but a
+    /// list of schedules omits those that have ended. Ignored if `state` is set.
+    ///
     /// Finished tasks follow the unfinished ones, newest first: by the hour in which they finished,
     /// and then by creation time. They never match a `callback_prefix`.
-    #[prost(enumeration = "Finished", tag = "29")]
-    pub finished: i32,
+    #[prost(bool, optional, tag = "29")]
+    pub finished: ::core::option::Option<bool>,
 }
 /// A page of tasks.
 #[allow(clippy::all)]
@@ -3521,11 +3558,11 @@ pub struct CountTasksRequest {
     /// Selects the tasks. Its `limit` and `next_token` are ignored.
     #[prost(message, optional, tag = "1")]
     pub filter: ::core::option::Option<ListTasksRequest>,
-    /// Number of histogram buckets, at most 200. The first starts at the filter's `scheduled_after`.
-    /// If this is set, only tasks due within the buckets are counted.
+    /// Number of histogram buckets, at most 200. The first starts at the filter's `scheduled_after`,
+    /// or else now. If this is set, only tasks due within the buckets are counted.
     #[prost(uint32, tag = "2")]
     pub buckets: u32,
-    /// Width of each bucket.
+    /// Width of each bucket, at most 366 days.
     #[prost(uint64, tag = "3")]
     pub bucket_ms: u64,
     /// Leaves out the tasks that wait for a destination's pause or limits.
@@ -3534,7 +3571,7 @@ pub struct CountTasksRequest {
 }
 /// The result of a `CountTasksRequest`.
 #[allow(clippy::all)]
-#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+#[derive(Clone, PartialEq, ::prost::Message)]
 pub struct CountTasksResponse {
     #[prost(enumeration = "Status", tag = "1")]
     pub status: i32,
@@ -3542,9 +3579,9 @@ pub struct CountTasksResponse {
     pub error_message: ::prost::alloc::string::String,
     #[prost(uint64, tag = "3")]
     pub count: u64,
-    /// Number of tasks due in each bucket.
-    #[prost(uint64, repeated, tag = "4")]
-    pub buckets: ::prost::alloc::vec::Vec<u64>,
+    /// Histogram of due times. Empty unless the request has `buckets`.
+    #[prost(message, repeated, tag = "4")]
+    pub buckets: ::prost::alloc::vec::Vec<DueBucket>,
     #[prost(enumeration = "count_tasks_response::Accuracy", tag = "5")]
     pub accuracy: i32,
     #[prost(message, optional, tag = "20")]
@@ -3596,6 +3633,17 @@ pub mod count_tasks_response {
             }
         }
     }
+}
+/// The number of tasks whose next due time is at or after `from_ms` and before `until_ms`.
+#[allow(clippy::all)]
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct DueBucket {
+    #[prost(uint64, tag = "1")]
+    pub from_ms: u64,
+    #[prost(uint64, tag = "2")]
+    pub until_ms: u64,
+    #[prost(uint64, tag = "3")]
+    pub count: u64,
 }
 /// Requests the last minute of activity for the tasks and jobs that the caller may see. The result
 /// includes only activity recorded by the nodes that currently lead shards.
@@ -3935,14 +3983,15 @@ pub mod event {
         }
     }
 }
-/// Requests a task and, optionally, its history.
+/// Requests a task and, optionally, its history. A finished task is returned, without its payload,
+/// for as long as it is retained.
 #[allow(clippy::all)]
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct GetTaskRequest {
     #[prost(string, tag = "1")]
     pub task_id: ::prost::alloc::string::String,
-    /// Also returns the outcomes of past occurrences. With this flag, a task that has already ended
-    /// yields `OK` with the history but no `task`, instead of `NOT_FOUND`.
+    /// Also returns the outcomes of past occurrences. If only those are retained, the response is `OK`
+    /// and has no `task`.
     #[prost(bool, tag = "20")]
     pub history: bool,
     /// Maximum number of history entries. 0 means 100; the maximum is 1,000.
@@ -3951,10 +4000,6 @@ pub struct GetTaskRequest {
     /// `next_history_token` from the previous response. Empty for the first page.
     #[prost(string, tag = "22")]
     pub history_token: ::prost::alloc::string::String,
-    /// Also returns a task that has finished and is still retained, without its payload. Otherwise
-    /// such a task is `NOT_FOUND`, as the original protocol requires.
-    #[prost(bool, tag = "23")]
-    pub include_finished: bool,
     /// Also returns `attempts`.
     #[prost(bool, tag = "24")]
     pub attempts: bool,
@@ -4360,6 +4405,24 @@ pub struct GetDeadLetterResponse {
     pub error_message: ::prost::alloc::string::String,
     #[prost(message, optional, tag = "3")]
     pub dead_letter: ::core::option::Option<DeadLetter>,
+    #[prost(message, optional, tag = "20")]
+    pub detail: ::core::option::Option<Detail>,
+}
+/// Deletes one dead letter. Unlike a purge, fails with `NOT_FOUND` if it does not exist.
+#[allow(clippy::all)]
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct DeleteDeadLetterRequest {
+    #[prost(string, tag = "1")]
+    pub dead_letter_id: ::prost::alloc::string::String,
+}
+/// The result of a `DeleteDeadLetterRequest`.
+#[allow(clippy::all)]
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct DeleteDeadLetterResponse {
+    #[prost(enumeration = "Status", tag = "1")]
+    pub status: i32,
+    #[prost(string, tag = "2")]
+    pub error_message: ::prost::alloc::string::String,
     #[prost(message, optional, tag = "20")]
     pub detail: ::core::option::Option<Detail>,
 }
@@ -5742,8 +5805,9 @@ pub struct ListJobsRequest {
     /// Matches jobs with this key. Uses an index.
     #[prost(string, tag = "14")]
     pub key: ::prost::alloc::string::String,
-    #[prost(enumeration = "Finished", tag = "15")]
-    pub finished: i32,
+    /// True matches only finished jobs, and false only unfinished ones. Ignored if `state` is set.
+    #[prost(bool, optional, tag = "15")]
+    pub finished: ::core::option::Option<bool>,
 }
 /// A page of jobs.
 #[allow(clippy::all)]
@@ -5783,6 +5847,9 @@ pub struct CancelJobResponse {
     /// tells the worker to stop, and the job does not run again.
     #[prost(enumeration = "job::State", tag = "3")]
     pub state: i32,
+    /// Whether a worker may still be executing the job. No further attempt follows.
+    #[prost(bool, tag = "4")]
+    pub in_flight: bool,
 }
 /// Requeues a failed or cancelled job. It is due immediately and has its full number of attempts.
 #[allow(clippy::all)]
@@ -5803,6 +5870,8 @@ pub struct RetryJobResponse {
     pub error_message: ::prost::alloc::string::String,
     #[prost(message, optional, tag = "20")]
     pub detail: ::core::option::Option<Detail>,
+    #[prost(enumeration = "job::State", tag = "4")]
+    pub state: i32,
     #[prost(uint64, tag = "3")]
     pub due_ms: u64,
 }
@@ -6210,6 +6279,30 @@ pub struct PutQueueRequest {
 #[allow(clippy::all)]
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct PutQueueResponse {
+    #[prost(enumeration = "Status", tag = "1")]
+    pub status: i32,
+    #[prost(string, tag = "2")]
+    pub error_message: ::prost::alloc::string::String,
+    #[prost(message, optional, tag = "20")]
+    pub detail: ::core::option::Option<Detail>,
+    #[prost(message, optional, tag = "3")]
+    pub queue: ::core::option::Option<Queue>,
+}
+/// Pauses or resumes a queue. Unlike `PutQueueRequest`, fails with `NOT_FOUND` if the queue does not
+/// exist.
+#[allow(clippy::all)]
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct PauseQueueRequest {
+    #[prost(string, tag = "1")]
+    pub name: ::prost::alloc::string::String,
+    /// True pauses the queue, and false resumes it.
+    #[prost(bool, tag = "2")]
+    pub paused: bool,
+}
+/// The result of a `PauseQueueRequest`.
+#[allow(clippy::all)]
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct PauseQueueResponse {
     #[prost(enumeration = "Status", tag = "1")]
     pub status: i32,
     #[prost(string, tag = "2")]
@@ -7382,8 +7475,9 @@ pub struct ListRunsRequest {
     /// Matches runs with this key.
     #[prost(string, tag = "8")]
     pub key: ::prost::alloc::string::String,
-    #[prost(enumeration = "Finished", tag = "9")]
-    pub finished: i32,
+    /// True matches only finished runs, and false only unfinished ones. Ignored if `state` is set.
+    #[prost(bool, optional, tag = "9")]
+    pub finished: ::core::option::Option<bool>,
     /// Empty matches all runs that the caller may see.
     #[prost(string, tag = "10")]
     pub client_id: ::prost::alloc::string::String,
@@ -7539,6 +7633,9 @@ pub struct CancelRunResponse {
     /// The run's state. It is `RUNNING` until the compensations and `finally` have finished.
     #[prost(enumeration = "run::State", tag = "8")]
     pub state: i32,
+    /// Whether a step may still be executing or may have been delivered.
+    #[prost(bool, tag = "9")]
+    pub in_flight: bool,
 }
 /// Pauses or resumes a workflow run. While the run is paused, no new step starts, but running steps
 /// continue. Fails with `TOO_LATE` if the run has finished.
@@ -7604,7 +7701,7 @@ pub struct RetryRunRequest {
 }
 /// The result of a `RetryRunRequest`.
 #[allow(clippy::all)]
-#[derive(Clone, PartialEq, ::prost::Message)]
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct RetryRunResponse {
     #[prost(enumeration = "Status", tag = "1")]
     pub status: i32,
@@ -7612,8 +7709,10 @@ pub struct RetryRunResponse {
     pub error_message: ::prost::alloc::string::String,
     #[prost(message, optional, tag = "20")]
     pub detail: ::core::option::Option<Detail>,
-    #[prost(message, optional, tag = "3")]
-    pub run: ::core::option::Option<Run>,
+    #[prost(enumeration = "run::State", tag = "3")]
+    pub state: i32,
+    #[prost(uint64, tag = "4")]
+    pub due_ms: u64,
 }
 /// Sends a signal to a workflow run. If no step is waiting for the signal yet, the signal is
 /// buffered. Only the first signal with a given name takes effect. Fails with `NOT_FOUND` if no step
@@ -8113,42 +8212,6 @@ impl OnConflict {
             "ON_CONFLICT_KEEP" => Some(Self::Keep),
             "ON_CONFLICT_REPLACE" => Some(Self::Replace),
             "ON_CONFLICT_REJECT" => Some(Self::Reject),
-            _ => None,
-        }
-    }
-}
-/// Whether a list contains finished items. Ignored if the filter selects a state.
-#[allow(clippy::all)]
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord, ::prost::Enumeration)]
-#[repr(i32)]
-pub enum Finished {
-    /// `FINISHED_EXCLUDE` for tasks, as the original protocol requires, and otherwise
-    /// `FINISHED_INCLUDE`.
-    Default = 0,
-    Exclude = 1,
-    Include = 2,
-    Only = 3,
-}
-impl Finished {
-    /// String value of the enum field names used in the ProtoBuf definition.
-    ///
-    /// The values are not transformed in any way and thus are considered stable
-    /// (if the ProtoBuf definition does not change) and safe for programmatic use.
-    pub fn as_str_name(&self) -> &'static str {
-        match self {
-            Self::Default => "FINISHED_DEFAULT",
-            Self::Exclude => "FINISHED_EXCLUDE",
-            Self::Include => "FINISHED_INCLUDE",
-            Self::Only => "FINISHED_ONLY",
-        }
-    }
-    /// Creates an enum from field names used in the ProtoBuf definition.
-    pub fn from_str_name(value: &str) -> ::core::option::Option<Self> {
-        match value {
-            "FINISHED_DEFAULT" => Some(Self::Default),
-            "FINISHED_EXCLUDE" => Some(Self::Exclude),
-            "FINISHED_INCLUDE" => Some(Self::Include),
-            "FINISHED_ONLY" => Some(Self::Only),
             _ => None,
         }
     }

@@ -949,6 +949,31 @@ pub mod boomerang_client {
                 .insert(GrpcMethod::new("boomerang.v1.Boomerang", "ReplayDeadLetters"));
             self.inner.unary(req, path, codec).await
         }
+        /// Deletes one dead letter.
+        pub async fn delete_dead_letter(
+            &mut self,
+            request: impl tonic::IntoRequest<super::super::DeleteDeadLetterRequest>,
+        ) -> std::result::Result<
+            tonic::Response<super::super::DeleteDeadLetterResponse>,
+            tonic::Status,
+        > {
+            self.inner
+                .ready()
+                .await
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
+            let codec = tonic_prost::ProstCodec::default();
+            let path = http::uri::PathAndQuery::from_static(
+                "/boomerang.v1.Boomerang/DeleteDeadLetter",
+            );
+            let mut req = request.into_request();
+            req.extensions_mut()
+                .insert(GrpcMethod::new("boomerang.v1.Boomerang", "DeleteDeadLetter"));
+            self.inner.unary(req, path, codec).await
+        }
         /// Deletes dead letters.
         pub async fn purge_dead_letters(
             &mut self,
@@ -1717,6 +1742,31 @@ pub mod workers_client {
             let mut req = request.into_request();
             req.extensions_mut()
                 .insert(GrpcMethod::new("boomerang.v1.Workers", "PutQueue"));
+            self.inner.unary(req, path, codec).await
+        }
+        /// Pauses or resumes a queue.
+        pub async fn pause_queue(
+            &mut self,
+            request: impl tonic::IntoRequest<super::super::PauseQueueRequest>,
+        ) -> std::result::Result<
+            tonic::Response<super::super::PauseQueueResponse>,
+            tonic::Status,
+        > {
+            self.inner
+                .ready()
+                .await
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
+            let codec = tonic_prost::ProstCodec::default();
+            let path = http::uri::PathAndQuery::from_static(
+                "/boomerang.v1.Workers/PauseQueue",
+            );
+            let mut req = request.into_request();
+            req.extensions_mut()
+                .insert(GrpcMethod::new("boomerang.v1.Workers", "PauseQueue"));
             self.inner.unary(req, path, codec).await
         }
         /// Lists queues with their settings and job counts.

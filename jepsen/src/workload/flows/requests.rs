@@ -151,8 +151,10 @@ impl<D: Transport> Caller<D> {
             let request =
                 proto::GetTaskRequest { task_id: format!("key:{key}"), ..Default::default() };
             let result = self.transport.send(request).await;
-            if result.is_err_and(|error| error.status() == Some(Status::NotFound)) {
-                return;
+            match result {
+                Ok(found) if found.task.as_ref().is_some_and(|task| task.ended_ms > 0) => return,
+                Err(error) if error.status() == Some(Status::NotFound) => return,
+                _ => {}
             }
         }
     }
@@ -229,10 +231,18 @@ impl<D: Transport> Caller<D> {
                 }
             }
             WorkflowCall::CancelKey { key } => {
-                transport
-                    .send(proto::CancellationRequest { task_id: format!("key:{key}") })
-                    .await?;
-                WorkflowCallResult::Done
+                let request = proto::CancellationRequest { task_id: format!("key:{key}") };
+                // The checker distinguishes only whether the request ended a task, and if so
+                // whether an attempt had started.
+                match transport.send(request).await {
+                    Ok(cancelled) if cancelled.duplicate => WorkflowCallResult::NotFound,
+                    Ok(cancelled) if cancelled.in_flight => WorkflowCallResult::TooLate,
+                    Ok(_) => WorkflowCallResult::Done,
+                    Err(error) if error.status() == Some(Status::TooLate) => {
+                        WorkflowCallResult::NotFound
+                    }
+                    Err(error) => return Err(error),
+                }
             }
         })
     }

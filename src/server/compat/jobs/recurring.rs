@@ -53,13 +53,19 @@ fn task_as_job(task: TaskDetails) -> Option<Job> {
 
 pub(super) async fn fetch(caller: &Caller, task_id: String) -> Result<Job, Failure> {
     let found = caller.retry_request(GetTaskRequest { task_id, ..Default::default() }).await?.task;
-    found.and_then(task_as_job).ok_or_else(Failure::incomplete)
+    // A finished task has no timetable, so it is not found.
+    found.and_then(task_as_job).ok_or_else(not_found)
 }
 
 /// Lists the recurring jobs with this ID, or all of them if `id` is `*`.
 pub(super) async fn list(caller: &Caller, id: &str) -> Result<Vec<Job>, Failure> {
     let labels = vec![format!("{RECURRING_ID_LABEL}={id}")];
-    let mut request = ListTasksRequest { labels, limit: PAGE_MAX as u32, ..Default::default() };
+    let mut request = ListTasksRequest {
+        labels,
+        finished: Some(false),
+        limit: PAGE_MAX as u32,
+        ..Default::default()
+    };
     let mut found = Vec::new();
     let mut bytes = 0;
     for _ in 0..PAGES_MAX {

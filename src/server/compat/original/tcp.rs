@@ -16,6 +16,8 @@ use boomerang_wire::proto::{
     CancellationResponse, ClientDeregistrationResponse, RetryPolicy, Status,
 };
 
+use super::finished_task_error;
+
 /// How long a request may take before the node responds with an error. Original clients time out
 /// after five seconds. If a response arrived after that, they would mistake it for the response to
 /// their next request.
@@ -39,6 +41,7 @@ pub(crate) fn adapt_request(payload: &mut Payload, now_ms: InstantMs) {
             }
         }
         Payload::ListTasksRequest(request) => {
+            request.finished.get_or_insert(false);
             for time in [&mut request.scheduled_after, &mut request.scheduled_before] {
                 if (1..RELATIVE_MS_MAX).contains(time) {
                     *time += now_ms;
@@ -49,13 +52,15 @@ pub(crate) fn adapt_request(payload: &mut Payload, now_ms: InstantMs) {
     }
 }
 
-/// Rewrites a response for an original client. These clients know only five statuses, and expect
-/// success when they cancel or remove something that no longer exists.
+/// Rewrites a response for an original client. These clients know only five statuses, expect a
+/// finished task to no longer exist, and expect success when they cancel or remove something that
+/// does not exist.
 pub(crate) fn adapt_response(response: &mut Payload) {
     let is_not_found = |status: i32| status == Status::NotFound as i32;
     match response {
         Payload::CancellationResponse(response)
-            if is_not_found(response.status)
+            if response.status == Status::Ok as i32
+                || is_not_found(response.status)
                 || response.status == Status::TooLate as i32
                 // A task ID issued by the original server is not a valid ID here.
                 || response.status == Status::InvalidRequest as i32 =>
@@ -72,6 +77,15 @@ pub(crate) fn adapt_response(response: &mut Payload) {
             response.status = Status::Error.into();
             response.error_message = format!("Task not found: {}", response.error_message);
         }
+        Payload::GetTaskResponse(response) => {
+            if let Some(task) = response.task.take_if(|task| task.ended_ms > 0)
+                && response.history.is_empty()
+            {
+                response.status = Status::Error.into();
+                response.error_message = finished_task_error(&task);
+            }
+        }
+        Payload::ListTasksResponse(response) => response.previous_token.clear(),
         Payload::CreateTasksResponse(batch) => {
             batch.responses.iter_mut().for_each(|item| downgrade_status(&mut item.status))
         }

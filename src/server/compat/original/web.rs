@@ -32,6 +32,7 @@ use http_body_util::Limited;
 use serde::{Deserialize, Deserializer, Serialize};
 use serde_json::{Value, json};
 
+use super::finished_task_error;
 use crate::rest::Rest;
 use crate::rest::auth::caller::ConnectionInfo;
 use crate::rest::error::Failure;
@@ -282,6 +283,7 @@ async fn list(
         scheduled_before: to_timestamp(params.scheduled_before),
         limit: u32::try_from(params.limit).unwrap_or(u32::MAX),
         next_token: params.next_token,
+        finished: Some(false),
         ..Default::default()
     };
     let page = caller.call(request).await?;
@@ -291,7 +293,12 @@ async fn list(
 
 async fn get_task(caller: PanelCaller, Path(id): Path<String>) -> Result<Response, CompatError> {
     match caller.call(GetTaskRequest { task_id: id, history: false, ..Default::default() }).await {
-        Ok(response) => Ok(success(SingleTask { task: response.task.map(TaskView::from) })),
+        Ok(response) => match response.task {
+            Some(task) if task.ended_ms > 0 => {
+                Err(CompatError(StatusCode::NOT_FOUND, finished_task_error(&task)))
+            }
+            task => Ok(success(SingleTask { task: task.map(TaskView::from) })),
+        },
         Err(problem) if matches!(problem.code, Code::NotFound | Code::InvalidRequest) => {
             Err(CompatError(StatusCode::NOT_FOUND, format!("Task not found: {}", problem.text)))
         }

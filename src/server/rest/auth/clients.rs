@@ -171,10 +171,9 @@ pub(crate) async fn audit(
     caller: HttpCaller,
     Query(page): Query<Page>,
 ) -> Result<Response, Failure> {
-    let before = page.cursor.map_or(Ok(0), |cursor| cursor.parse());
-    let before = before.map_err(|_| Failure::invalid("cursor: must come from a previous page"))?;
-    let response = caller.call(ListAuditRequest { before, limit: page_limit(page.limit)? }).await?;
-    let next = (response.next_before > 0).then(|| response.next_before.to_string());
+    let (limit, next_token) = page.into_limit_and_token()?;
+    let response = caller.call(ListAuditRequest { limit, next_token }).await?;
+    let next = page_cursor(response.next_token);
     Ok(ok(&AuditEntries {
         entries: response.entries.into_iter().map(AuditEntry::from).collect(),
         next,

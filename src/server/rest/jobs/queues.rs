@@ -36,17 +36,6 @@ pub(crate) async fn show(
     Ok(ok(&Queue::from(response.queues.pop().ok_or_else(Failure::incomplete)?)))
 }
 
-async fn store(
-    caller: &HttpCaller,
-    name: String,
-    settings: proto::QueueSettings,
-) -> Result<Response, Failure> {
-    let stored =
-        caller.call(PutQueueRequest { name, settings: Some(settings), ..Default::default() }).await;
-    let queue = stored.map_err(|failure| failure.strip_path("settings"))?.queue;
-    Ok(ok(&Queue::from(queue.ok_or_else(Failure::incomplete)?)))
-}
-
 /// Create or update a queue
 #[boomerang_openapi::endpoint(
     put, path = "/v1/queues/{name}", tag = "queues", operation_id = "put_queue",
@@ -58,14 +47,16 @@ pub(crate) async fn put(
     Path(queue): Path<QueuePath>,
     Json(settings): Json<QueueSettings>,
 ) -> Result<Response, Failure> {
-    store(&caller.without_redirect(), queue.name, settings.into_message()?).await
+    let settings = Some(settings.into_message()?);
+    let request = PutQueueRequest { name: queue.name, settings, ..Default::default() };
+    let stored = caller.without_redirect().call(request).await;
+    let queue = stored.map_err(|failure| failure.strip_path("settings"))?.queue;
+    Ok(ok(&Queue::from(queue.ok_or_else(Failure::incomplete)?)))
 }
 
 async fn set_paused(caller: &HttpCaller, name: String, paused: bool) -> Result<Response, Failure> {
-    // Check that the queue exists. Otherwise a mistyped name would create a queue and appear to
-    // succeed.
-    caller.call(ListQueuesRequest { name: name.clone() }).await?;
-    store(caller, name, proto::QueueSettings { paused: Some(paused), ..Default::default() }).await
+    let queue = caller.call(proto::PauseQueueRequest { name, paused }).await?.queue;
+    Ok(ok(&Queue::from(queue.ok_or_else(Failure::incomplete)?)))
 }
 
 /// Pause a queue

@@ -133,10 +133,8 @@ pub(super) async fn remove(
     caller: HttpCaller,
     Path(name): Path<String>,
 ) -> Result<StatusCode, Failure> {
-    match caller.call(CancellationRequest { task_id: by_name(&name) }).await {
-        Err(failure) if failure.attempt_in_flight().is_none() => Err(failure),
-        _ => Ok(StatusCode::NO_CONTENT),
-    }
+    caller.call(CancellationRequest { task_id: by_name(&name) }).await?;
+    Ok(StatusCode::NO_CONTENT)
 }
 
 /// Pause a schedule

@@ -12,7 +12,7 @@ use boomerang_model::error::ProblemDetails;
 use boomerang_model::tasks::{
     NewTask, NewTasks, PauseQuery, PauseResult, Task, TaskAttempt, TaskAttempts, TaskBatchItem,
     TaskBatchResult, TaskCancelled, TaskCreated, TaskFilter, TaskPage, TaskPath, TaskRetried,
-    TaskState, TaskUpdate, TaskUpdated, Tasks,
+    TaskUpdate, TaskUpdated, Tasks,
 };
 use boomerang_model::times::Instant;
 use boomerang_model::{page_cursor, page_limit};
@@ -20,8 +20,8 @@ use boomerang_service::problem::Problem;
 use boomerang_wire::problems::Code;
 use boomerang_wire::proto;
 use boomerang_wire::proto::{
-    CancellationRequest, CreateTasksRequest, Finished, GetTaskRequest, ListTasksRequest,
-    ListTasksResponse, PauseTaskRequest, RetryTaskRequest, TaskDetails,
+    CancellationRequest, CreateTasksRequest, GetTaskRequest, ListTasksRequest, ListTasksResponse,
+    PauseTaskRequest, RetryTaskRequest, TaskDetails,
 };
 
 use super::auth::caller::{HttpCaller, NamespaceParam, TraceParam};
@@ -158,11 +158,7 @@ pub(super) async fn list(
     caller: HttpCaller,
     FilterQuery(filter, page): FilterQuery<TaskFilter, TaskPage>,
 ) -> Result<Response, Failure> {
-    let mut request = filter.into_message();
-    if request.finished() == Finished::Default {
-        request.set_finished(Finished::Include);
-    }
-    let page = list_page(&caller, request, page).await?;
+    let page = list_page(&caller, filter.into_message(), page).await?;
     Ok(ok(&Tasks {
         tasks: page.tasks.into_iter().map(Task::from).collect(),
         previous: page_cursor(page.previous_token),
@@ -197,7 +193,7 @@ pub(super) async fn list_page(
     responses((status = 200, description = "The task", body = Task, headers(("ETag" = String, description = "The task's version"))), ErrorResponses)
 )]
 pub(super) async fn show(caller: HttpCaller, Path(id): Path<String>) -> Result<Response, Failure> {
-    let request = GetTaskRequest { task_id: id, include_finished: true, ..Default::default() };
+    let request = GetTaskRequest { task_id: id, ..Default::default() };
     let task = Task::from(fetch(&caller, request).await?);
     Ok(([(ETAG, etag(task.version))], ok(&task)).into_response())
 }
@@ -218,36 +214,9 @@ pub(super) async fn attempts(
     caller: HttpCaller,
     Path(id): Path<String>,
 ) -> Result<Response, Failure> {
-    let found = caller.call(attempts_request(id)).await?;
+    let found =
+        caller.call(GetTaskRequest { task_id: id, attempts: true, ..Default::default() }).await?;
     Ok(ok(&TaskAttempts { attempts: found.attempts.into_iter().map(TaskAttempt::from).collect() }))
-}
-
-fn attempts_request(task_id: String) -> GetTaskRequest {
-    GetTaskRequest { task_id, include_finished: true, attempts: true, ..Default::default() }
-}
-
-/// Explains why a change failed. The service reports a finished task as not found, as the original
-/// protocol requires, so this returns the state and attempts of such a task. Otherwise it returns
-/// the error.
-async fn find_finished(
-    caller: &HttpCaller,
-    id: String,
-    failure: Failure,
-) -> Result<(proto::TaskState, Vec<proto::TaskAttempt>), Failure> {
-    if failure.code() != Code::NotFound {
-        return Err(failure);
-    }
-    let found = caller.call(attempts_request(id)).await?;
-    match found.task.map(|task| task.state()) {
-        Some(state) if TaskState::from(state).is_finished() => Ok((state, found.attempts)),
-        _ => Err(failure),
-    }
-}
-
-fn already_finished(state: proto::TaskState) -> Failure {
-    let state = state.as_str_name().to_ascii_lowercase();
-    let text = format!("the task has already finished with state {state}; nothing was changed");
-    Problem::new(Code::TooLate, text).into()
 }
 
 pub(super) fn etag(version: u64) -> axum::http::HeaderValue {
@@ -287,12 +256,11 @@ pub(super) async fn update(
             })?
         }
     };
-    let changed = match caller.call(change.into_message(id.clone(), expected_version)?).await {
-        Ok(changed) => changed,
+    let changed = match caller.call(change.into_message(id, expected_version)?).await {
         Err(failure) if failure.code() == Code::Conflict && expected_version > 0 => {
             return Err(failure.with_status(StatusCode::PRECONDITION_FAILED));
         }
-        Err(failure) => return Err(already_finished(find_finished(&caller, id, failure).await?.0)),
+        result => result?,
     };
     let due = (changed.scheduled_time_ms > 0).then_some(Instant(changed.scheduled_time_ms));
     Ok(([(ETAG, etag(changed.version))], ok(&TaskUpdated { version: changed.version, due }))
@@ -311,16 +279,7 @@ pub(super) async fn cancel(
     caller: HttpCaller,
     Path(id): Path<String>,
 ) -> Result<Response, Failure> {
-    let Err(failure) = caller.call(CancellationRequest { task_id: id.clone() }).await else {
-        return Ok(ok(&TaskCancelled::new(None)));
-    };
-    if let Some(in_flight) = failure.attempt_in_flight() {
-        return Ok(ok(&TaskCancelled::new(Some(in_flight))));
-    }
-    match find_finished(&caller, id, failure).await? {
-        (proto::TaskState::Cancelled, last) => Ok(ok(&TaskCancelled::from_attempts(&last))),
-        (state, _) => Err(already_finished(state)),
-    }
+    Ok(ok(&TaskCancelled::from(caller.call(CancellationRequest { task_id: id }).await?)))
 }
 
 /// Retry a task
@@ -341,13 +300,8 @@ pub(super) async fn set_paused(
     paused: bool,
     note: Option<String>,
 ) -> Result<Response, Failure> {
-    let response = caller
-        .call(PauseTaskRequest { task_id: id, paused, note: note.unwrap_or_default() })
-        .await?;
-    let due = (response.scheduled_time_ms > 0).then_some(Instant(response.scheduled_time_ms));
-    let attempt_in_flight =
-        response.detail.map(|detail| detail.attempt).filter(|attempt| *attempt > 0);
-    Ok(ok(&PauseResult { paused, due, attempt_in_flight }))
+    let request = PauseTaskRequest { task_id: id, paused, note: note.unwrap_or_default() };
+    Ok(ok(&PauseResult::from(caller.call(request).await?)))
 }
 
 /// Pause a task

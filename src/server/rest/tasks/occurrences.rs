@@ -9,12 +9,11 @@ use boomerang_model::tasks::occurrences::{
 use boomerang_model::tasks::{Occurrence, TaskPath};
 use boomerang_model::times::Instant;
 use boomerang_model::{Page, page_cursor, page_limit};
-use boomerang_service::problem::Problem;
 use boomerang_wire::proto::{
-    BackfillTaskRequest, GetTaskRequest, PreviewScheduleRequest, TaskState, TriggerTaskRequest,
+    BackfillTaskRequest, GetTaskRequest, PreviewScheduleRequest, TriggerTaskRequest,
 };
 
-use super::{IDEMPOTENCY_KEY, fetch, header};
+use super::{IDEMPOTENCY_KEY, header};
 use crate::rest::auth::caller::{HttpCaller, NamespaceParam};
 use crate::rest::error::{ErrorResponses, Failure};
 use crate::rest::json::{Json, Path, Query, ok};
@@ -74,26 +73,14 @@ pub(crate) async fn next_times_response(
     id: String,
     query: NextTimesQuery,
 ) -> Result<Response, Failure> {
-    let limit = match page_limit(query.limit)? {
-        0 => 10,
-        limit => limit as usize,
+    let request = PreviewScheduleRequest {
+        task_id: id,
+        from_ms: query.from.map_or(0, |from| from.0.max(1)),
+        count: page_limit(query.limit)?,
+        viewer_zone: query.viewer_zone.unwrap_or_default(),
+        ..Default::default()
     };
-    let task = fetch(caller, GetTaskRequest { task_id: id, ..Default::default() }).await?;
-    if task.timetable.is_some() {
-        let request = PreviewScheduleRequest {
-            task_id: task.task_id.clone(),
-            from_ms: query.from.map_or(0, |from| from.0.max(1)),
-            count: limit as u32,
-            viewer_zone: query.viewer_zone.unwrap_or_default(),
-            ..Default::default()
-        };
-        let mut next = NextTimes::from(Box::pin(caller.call(request)).await?);
-        if task.state() == TaskState::Paused {
-            next.times.clear();
-        }
-        return Ok(ok(&next));
-    }
-    Ok(ok(&NextTimes::without_timetable(&task, limit).map_err(Problem::from)?))
+    Ok(ok(&NextTimes::from(caller.call(request).await?)))
 }
 
 pub(crate) async fn trigger_now(

@@ -123,7 +123,7 @@ pub(crate) async fn retry(
 ) -> Result<Response, Failure> {
     let run_id = run_reference(run.id, query.workflow.as_deref())?;
     let request = proto::RetryRunRequest { run_id, step: not_empty("step", body.step)? };
-    Ok(ok(&RunRetried::from(caller.call(request).await?.run.ok_or_else(Failure::incomplete)?)))
+    Ok(ok(&RunRetried::from(caller.call(request).await?)))
 }
 
 /// Send a signal to a run

@@ -125,6 +125,7 @@ fn table() -> Vec<Row> {
         "-OP-AG -O--AG ------" Changes DeadLetter: ReplayDeadLettersRequest { filter: x.dead_letter_filter() };
         "--P-AG ----AG ------" Changes DeadLetter:
             ReplayDeadLettersRequest { dead_letter_ids: vec![x.id()], payload: Some("new".into()) };
+        "-OP-AG -O--AG ------" Changes DeadLetter: DeleteDeadLetterRequest { dead_letter_id: x.id() };
         "-OP-AG -O--AG ------" Changes DeadLetter: PurgeDeadLettersRequest { dead_letter_ids: vec![x.id()] };
         "-OP-AG -O--AG ------" Changes DeadLetter: PurgeDeadLettersRequest { filter: x.dead_letter_filter() };
 
@@ -149,6 +150,7 @@ fn table() -> Vec<Row> {
         "VOP-AG VOP-AG ------" Shows EmptyQueue: ListQueuesRequest {};
         "VOP-AG VOP-AG ------" Shows EmptyQueue: ListQueuesRequest { name: x.name() };
         "-O--AG -O--AG ------" Changes EmptyQueue: PutQueueRequest { name: x.name(), settings: paused() };
+        "-O--AG -O--AG ------" Changes EmptyQueue: PauseQueueRequest { name: x.name(), paused: true };
         "-O--AG -O--AG ------" Changes Job: PurgeQueueRequest { name: x.name() };
         "-O--AG -O--AG ------" Changes EmptyQueue: DeleteQueueRequest { name: x.name() };
         "VOP-AG VOP-AG ------" Shows Worker: ListWorkersRequest {};

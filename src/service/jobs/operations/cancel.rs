@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use boomerang_core::Permission;
 use boomerang_shard::jobs::JobRequest;
-use boomerang_wire::proto::{CancelJobRequest, CancelJobResponse};
+use boomerang_wire::proto::{CancelJobRequest, CancelJobResponse, job};
 
 use crate::auth::sessions::Session;
 use crate::jobs::JobService;
@@ -26,6 +26,7 @@ impl Operation<JobService> for CancelJobRequest {
             Box::new(move |response| respond(response.map_err(conflict_is_too_late)));
         change_job(&service.node, request, respond, |_, state, _| CancelJobResponse {
             state: state.into(),
+            in_flight: state == job::State::Running,
             ..Default::default()
         })
         .await;

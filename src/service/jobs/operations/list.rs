@@ -8,7 +8,7 @@ use boomerang_core::{GroupId, JobState, Partition, Permission, QueueName, TaskId
 use boomerang_schema::keys::Key;
 use boomerang_schema::keys::jobs::{JobKey, JobPrefix, inverted};
 use boomerang_schema::rows::jobs::{JobRow, KeyHolderRow, KeyKind, PartitionRow};
-use boomerang_wire::proto::{Finished, Job, ListJobsRequest, ListJobsResponse, job};
+use boomerang_wire::proto::{Job, ListJobsRequest, ListJobsResponse, job};
 use prost::Message;
 
 use crate::auth::sessions::Session;
@@ -78,8 +78,6 @@ impl ScatterGather for ListJobsRequest {
     ) -> Result<Part<Job>, Problem> {
         job::State::try_from(self.state)
             .map_err(|_| Problem::invalid("state: unknown enum value"))?;
-        Finished::try_from(self.finished)
-            .map_err(|_| Problem::invalid("finished: unknown enum value"))?;
         let labels = LabelFilter::parse_all(&self.labels)?;
         let now_ms = node.clock.now_ms();
         let client = (!self.client_id.is_empty())
@@ -227,11 +225,7 @@ fn candidates<'a>(
 /// Whether the request may select jobs that are stored in this state.
 fn matches_state(request: &ListJobsRequest, state: JobState) -> bool {
     match request.state() {
-        job::State::Any => match request.finished() {
-            Finished::Default | Finished::Include => true,
-            Finished::Exclude => !state.has_ended(),
-            Finished::Only => state.has_ended(),
-        },
+        job::State::Any => request.finished.is_none_or(|finished| finished == state.has_ended()),
         job::State::Scheduled | job::State::Queued | job::State::Retrying => {
             state == JobState::Waiting
         }

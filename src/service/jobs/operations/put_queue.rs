@@ -1,9 +1,11 @@
-//! Creates a queue or updates its settings.
+//! Creates a queue or updates its settings, which include whether it is paused.
 
 use std::sync::Arc;
 
 use boomerang_core::QueueName;
-use boomerang_wire::proto::{PutQueueRequest, PutQueueResponse};
+use boomerang_wire::proto::{
+    self, PauseQueueRequest, PauseQueueResponse, PutQueueRequest, PutQueueResponse, QueueSettings,
+};
 
 use crate::auth::sessions::Session;
 use crate::jobs::JobService;
@@ -32,20 +34,48 @@ impl Operation<JobService> for PutQueueRequest {
                     Box::pin(queues::preview(&task_service, &session, &name, &settings)).await?;
                 return Ok(PutQueueResponse { queue: Some(queue), ..Default::default() });
             }
-            let queue = Queue::put(&task_service, &session, &name, settings).await?;
-            let unconfirmed = |problem: Problem| {
-                Problem::maybe_done(format!(
-                    "the settings were saved, but may not be in effect on all partitions yet: {}",
-                    problem.text
-                ))
-            };
-            Ok(PutQueueResponse {
-                queue: Some(queue.describe(&task_service, &session).await.map_err(unconfirmed)?),
-                ..Default::default()
-            })
+            let queue = store(&task_service, &session, &name, settings).await?;
+            Ok(PutQueueResponse { queue: Some(queue), ..Default::default() })
         };
         // `respond_in_background` waits for a forwarding permit, which could deadlock if this
         // request already held one. It holds none, because this type of request is never forwarded.
         respond_in_background(&service.node, respond, Box::pin(work)).await;
     }
+}
+
+impl Operation<JobService> for PauseQueueRequest {
+    async fn execute_local(
+        self,
+        service: &Arc<JobService>,
+        session: Arc<Session>,
+        respond: Respond<Self>,
+    ) {
+        let task_service = service.clone();
+        let work = async move {
+            let name: QueueName = self.name.parse()?;
+            // Otherwise a mistyped name would create a queue and appear to succeed.
+            queues::refresh(&task_service, &session).await?;
+            Queue::existing(&task_service.node, session.caller.owner.namespace, &name)?;
+            let settings = QueueSettings { paused: Some(self.paused), ..Default::default() };
+            let queue = store(&task_service, &session, &name, settings).await?;
+            Ok(PauseQueueResponse { queue: Some(queue), ..Default::default() })
+        };
+        // Like `PutQueueRequest`, this request is never forwarded.
+        respond_in_background(&service.node, respond, Box::pin(work)).await;
+    }
+}
+
+async fn store(
+    service: &Arc<JobService>,
+    session: &Arc<Session>,
+    name: &QueueName,
+    settings: QueueSettings,
+) -> Result<proto::Queue, Problem> {
+    let queue = Queue::put(service, session, name, settings).await?;
+    queue.describe(service, session).await.map_err(|problem| {
+        Problem::maybe_done(format!(
+            "the settings were saved, but may not be in effect on all partitions yet: {}",
+            problem.text
+        ))
+    })
 }

@@ -6,6 +6,7 @@ use boomerang_core::{AccessScope, Permission, TaskId};
 use boomerang_schema::keys::jobs::JobKey;
 use boomerang_schema::rows::jobs::JobRow;
 use boomerang_shard::jobs::JobRequest;
+use boomerang_wire::proto::job::State;
 use boomerang_wire::proto::{RetryJobRequest, RetryJobResponse};
 
 use crate::auth::sessions::Session;
@@ -35,7 +36,11 @@ impl Operation<JobService> for RetryJobRequest {
             respond(response);
         });
         change_job(&service.node, Ok(JobRequest::Retry(id, access_scope)), respond, |job, _, _| {
-            RetryJobResponse { due_ms: job.due_ms, ..Default::default() }
+            RetryJobResponse {
+                state: State::Queued.into(),
+                due_ms: job.due_ms,
+                ..Default::default()
+            }
         })
         .await;
     }

@@ -1,6 +1,6 @@
 //! Tests of the rules that runs share with tasks and jobs: due times, keys, states and filters.
 
-use boomerang_wire::proto::{Finished, ListRunsRequest, OnConflict, step};
+use boomerang_wire::proto::{ListRunsRequest, OnConflict, step};
 
 use super::*;
 use crate::test_util::HOUR_MS;
@@ -118,8 +118,8 @@ async fn list_filters_runs_and_shows_what_they_wait_for() {
         (ListRunsRequest { labels: vec!["name=o*".into()], ..any() }, "o-1 o-17"),
         (ListRunsRequest { key: "o-17".into(), ..any() }, "o-17"),
         (ListRunsRequest { key: "x".into(), workflow: "other".into(), ..any() }, ""),
-        (ListRunsRequest { finished: Finished::Exclude.into(), ..any() }, "o-1 x"),
-        (ListRunsRequest { finished: Finished::Only.into(), ..any() }, "o-17"),
+        (ListRunsRequest { finished: Some(false), ..any() }, "o-1 x"),
+        (ListRunsRequest { finished: Some(true), ..any() }, "o-17"),
         (ListRunsRequest { state: State::Scheduled.into(), ..any() }, "x"),
         (ListRunsRequest { state: State::Waiting.into(), ..any() }, "o-1"),
         (ListRunsRequest { client_id: "admin".into(), ..any() }, ""),
