@@ -216,7 +216,7 @@ impl DeadLetterExpiry {
             }
             _ => 0,
         };
-        deps.leader_state.set_dead_letters_retention_percent(group, percent);
+        deps.leader_state.in_any_term(group, |led| led.usage.dead_letters_age = percent);
         if percent >= NEARLY_FULL_PERCENT
             && self.last_age_warning.is_none_or(|warned_at| warned_at.elapsed() >= REPORT_INTERVAL)
         {
@@ -270,7 +270,7 @@ impl DeadLetterExpiry {
         let excess_from = std::mem::take(&mut self.excess_from);
         let UsageScan { max_percent, nearly_full, excess } =
             blocking::in_place(|| find_excess(self.group, &deps.store, limits, &excess_from))?;
-        deps.leader_state.set_dead_letters_limit_percent(self.group, max_percent);
+        deps.leader_state.in_any_term(self.group, |led| led.usage.dead_letters_limit = max_percent);
         for (owner, percent) in nearly_full {
             if self.warned.insert(owner) {
                 let group = self.group;

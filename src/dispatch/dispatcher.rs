@@ -41,7 +41,7 @@ use tokio::sync::mpsc;
 use tokio::time::{Instant, MissedTickBehavior};
 use tokio_util::task::AbortOnDropHandle;
 
-use crate::leader_state::DispatchMessage;
+use crate::leader_state::{DispatchMessage, LedShard};
 use crate::propose::limiter::WorkKind;
 use crate::propose::planner::PlanInput;
 use crate::propose::{Proposal, ProposeError};
@@ -92,11 +92,10 @@ pub(crate) fn watermark_raiser(
                 // The driver retries when the shard resumes.
                 Err(ProposeError::NotLeader { .. })
                     if deps.leader_state.suspend(group, term).is_some() => {}
-                // `watermark_raise_failed` does nothing if the term has ended.
                 Err(error) => {
                     tracing::debug!(shard = %group, %error, "failed to raise dispatch watermark, retrying");
                     tokio::time::sleep(PROPOSE_RETRY_DELAY).await;
-                    deps.leader_state.watermark_raise_failed(group, term);
+                    deps.leader_state.in_term(group, term, LedShard::retry_watermark);
                 }
             }
         };
@@ -193,7 +192,7 @@ async fn suspend_until_lease(
             }
         }
     }
-    deps.leader_state.resume(group.id, term);
+    deps.leader_state.in_term(group.id, term, LedShard::resume);
     let suspended_ms = since.elapsed().as_millis();
     tracing::info!(shard = %group.id, term, suspended_ms, "leader lease valid again, dispatch resumed");
     Ok(())
@@ -604,7 +603,9 @@ pub(crate) async fn redeliver_inherited(
     term: u64,
     deps: &DispatchDeps,
 ) -> Result<Infallible, StoreError> {
-    while let Some(until_ms) = deps.leader_state.next_inherited_deadline(group, term) {
+    while let Some(until_ms) =
+        deps.leader_state.in_term(group, term, |led| led.attempts.next_inherited_deadline())
+    {
         tokio::time::sleep(deps.clock.until(until_ms)).await;
         deps.leader_state.expire_inherited(group, term)?;
     }

@@ -38,10 +38,8 @@ impl HistoryLimitMonitor {
         );
         let now_ms = deps.clock.now_ms();
         let usage = blocking::in_place(|| hourly_usage(group, &deps.store, now_ms, limit))?;
-        deps.leader_state.set_history_limit_percent(
-            group,
-            usage.iter().map(|(_, _, percent)| *percent).max().unwrap_or(0),
-        );
+        let highest = usage.iter().map(|(_, _, percent)| *percent).max().unwrap_or(0);
+        deps.leader_state.in_any_term(group, |led| led.usage.history_limit = highest);
         for (owner, ended, percent) in usage {
             if percent >= NEARLY_FULL_PERCENT && self.should_warn(now_ms, owner, percent > 100) {
                 self.warn(deps, owner, ended, limit);

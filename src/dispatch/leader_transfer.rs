@@ -72,15 +72,15 @@ pub async fn with_slots_on_hold<T>(
     struct SlotHoldGuard<'a>(&'a LeaderState, GroupId, u64);
     impl Drop for SlotHoldGuard<'_> {
         fn drop(&mut self) {
-            self.0.release_slots(self.1, self.2);
+            self.0.in_term(self.1, self.2, |led| led.release_slots());
         }
     }
-    let mut completions = leader_state.hold_slots(group, term, slots)?;
+    let mut completions = leader_state.in_term(group, term, |led| Some(led.hold_slots(slots)))?;
     let _guard = SlotHoldGuard(leader_state, group, term);
     let drained = async {
-        while leader_state.has_in_flight(group, term, slots) && completions.changed().await.is_ok()
-        {
-        }
+        while leader_state.in_term(group, term, |led| led.attempts.has_in_flight(slots))
+            && completions.changed().await.is_ok()
+        {}
     };
     let _ = timeout(SLOT_DRAIN_TIMEOUT, drained).await;
     if leader_state.leads(group, term) { Some(work.await) } else { None }
@@ -95,7 +95,7 @@ pub(crate) async fn record_in_flight<T, E: Display, F: Future<Output = Result<T,
     write: impl Fn(Command) -> F,
 ) {
     loop {
-        let attempts = leader_state.dispatched_attempts(group, term);
+        let attempts = leader_state.in_term(group, term, |led| led.attempts.dispatched_in_term());
         let format = leader_state.format();
         if attempts.is_empty() {
             return;
@@ -135,7 +135,7 @@ pub async fn transfer_leadership(
     let term = group.leads(Duration::ZERO).ok_or(LeaderTransferError::NotLeader(group.id))?;
     let best_target = || group.best_transfer_target(excluded_nodes);
     let to = to.or_else(best_target).ok_or(LeaderTransferError::NoTarget(group.id))?;
-    if let Some(idle) = leader_state.start_drain(group.id, term)
+    if let Some(idle) = leader_state.in_term(group.id, term, |led| led.attempts.start_drain())
         && timeout(SETTLE_TIMEOUT, idle.notified()).await.is_err()
     {
         let recorded =

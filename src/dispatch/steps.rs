@@ -51,7 +51,7 @@ use bytes::Bytes;
 use tokio::time::Instant;
 
 use crate::fair_queue::Timer;
-use crate::leader_state::{DispatchMessage, DueIds, LeaderState};
+use crate::leader_state::{DispatchMessage, DueIds, LeaderState, LedShard};
 use crate::limits::DestinationLimits;
 use crate::limits::gates::GatePass;
 use crate::propose::Proposal;
@@ -335,7 +335,7 @@ impl Dispatcher {
         &mut self,
         messages: &mut Vec<DispatchMessage>,
     ) -> Vec<(Vec<WaitingAttempt>, Arc<DownDestination>)> {
-        self.restore = self.context.leader_state.restore_state(self.group);
+        self.restore = self.context.leader_state.in_any_term(self.group, |led| led.restore);
         let mut due = DueIds::new();
         let mut admitted = DueIds::new();
         let mut permits = Vec::new();
@@ -406,218 +406,35 @@ impl Dispatcher {
         self.pending.front()
     }
 
+    /// See [`LeaderState::in_term`].
+    fn in_term<T: Default>(&self, work: impl FnOnce(&mut LedShard) -> T) -> T {
+        self.context.leader_state.in_term(self.group, self.term, work)
+    }
+
     /// Runs one step. Returns `None` if no step is pending.
     pub fn step(&mut self) -> Result<Option<StepOutput>, StoreError> {
         let Some(next_step) = self.pending.pop_front() else { return Ok(None) };
-        let Self { group, term, .. } = *self;
         let leader_state = &self.context.leader_state;
         match next_step {
             DispatchStep::MarkRead(due, reasons) => {
                 if !due.is_empty() {
-                    leader_state.mark_read(group, term, &due);
+                    self.in_term(|led| led.attempts.mark_read(&due));
                     self.pending.push_front(DispatchStep::Read(due, reasons));
                 }
             }
             DispatchStep::Read(due, reasons) => {
                 let tasks = self.read(&due, matches!(reasons.first(), Some(ReadReason::Due)))?;
                 for (((_, id), ready), reason) in due.into_iter().zip(tasks).zip(reasons).rev() {
-                    self.pending.push_front(match (ready, reason) {
-                        (None, _) => DispatchStep::Requeue(id),
-                        (Some(ready), ReadReason::Due) => DispatchStep::Decide(ready),
-                        (Some(ready), ReadReason::Admitted(permit))
-                            if permit.is_valid_for(&ready.policy.callback)
-                                && ready.unresolved.is_none() =>
-                        {
-                            DispatchStep::Start(ready, permit)
-                        }
-                        // The task's callback may have changed while it waited.
-                        (Some(ready), ReadReason::DestinationDown(down))
-                            if down.destination.matches(&ready.policy.callback)
-                                && !ready.must_park() =>
-                        {
-                            DispatchStep::FailUnsent(ready, down)
-                        }
-                        (Some(_), ReadReason::Admitted(_) | ReadReason::DestinationDown(_)) => {
-                            DispatchStep::Requeue(id)
-                        }
-                    });
+                    self.pending.push_front(step_after_read(id, ready, reason));
                 }
             }
-            DispatchStep::Decide(ready) => {
-                let ReadyTask { id, due_ms, ref task, ref cursor, .. } = *ready;
-                if cursor.is_blocked {
-                    leader_state.mark_blocked(group, term, id);
-                    return Ok(Some(StepOutput::Nothing));
-                }
-                if let Some(restore) = self.restore
-                    && boomerang_shard::withheld_by(self.restore, id, task, cursor).is_some()
-                    && !boomerang_shard::may_have_restored_job(
-                        restore,
-                        task,
-                        cursor,
-                        &ready.policy.callback,
-                    )
-                {
-                    self.forget_unparked(&ready);
-                    return Ok(Some(StepOutput::Advance(id, Transition::Overdue(id))));
-                }
-                if let Some(
-                    task_kind @ (WorkflowTaskKind::Continue | WorkflowTaskKind::Timer { .. }),
-                ) = task.kind.workflow_kind()
-                {
-                    let kind = if task_kind == WorkflowTaskKind::Continue {
-                        WorkKind::Advance
-                    } else {
-                        WorkKind::EndStep
-                    };
-                    return Ok(Some(StepOutput::Advance(
-                        id,
-                        Transition::Wake(id, task.owner.namespace, kind),
-                    )));
-                }
-                let occurrence = cursor.occurrence;
-                let now_ms = self.context.clock.now_ms();
-                if task.recurrence.is_some_and(|rule| {
-                    now_ms.saturating_sub(due_ms) > rule.interval_ms / THROTTLE_INTERVAL_DIVISOR
-                }) {
-                    leader_state.unthrottle(group, term, Timer::of_task(id, task));
-                }
-                if let Some(transition) = self.timetable_transition(&ready, now_ms)
-                    && let Some(plan_input) = PlanInput::from_task(task, cursor)
-                {
-                    return Ok(Some(StepOutput::AdvanceWithPlan(id, transition, plan_input)));
-                }
-                let callback = &ready.policy.callback;
-                let overlaps = task.recurrence.is_some_and(|recurrence| recurrence.overlap);
-                // If a previous leader may have submitted this occurrence's job, do not skip the
-                // occurrence as missed: the job may still be running, and the next occurrence must
-                // not run concurrently with it.
-                let may_have_job = callback.is_long_running()
-                    && !overlaps
-                    && leader_state.maybe_dispatched_earlier(
-                        group,
-                        term,
-                        cursor.watermark_due_ms(),
-                    );
-                // An occurrence that has waited for its destination is delivered however late it
-                // is. Otherwise a task could miss every occurrence while there is a backlog.
-                if !may_have_job
-                    && !cursor.is_unparked()
-                    && boomerang_shard::must_catch_up(task, cursor, now_ms)
-                {
-                    return Ok(Some(StepOutput::Advance(
-                        id,
-                        Transition::CatchUp { id, occurrence },
-                    )));
-                }
-                if overlaps && cursor.attempt == 1 {
-                    return Ok(Some(StepOutput::Advance(
-                        id,
-                        Transition::Detach { id, occurrence },
-                    )));
-                }
-                if ready.policy.callback.is_client_default() || ready.unresolved.is_some() {
-                    let failure = ready.unresolved.as_deref().cloned();
-                    let failure = failure
-                        .unwrap_or_else(|| Failure::new(FailureClass::Unreachable, NO_CALLBACK));
-                    let destination = DestinationName::new(&ready.policy.callback);
-                    self.pending.push_front(DispatchStep::FailUnsent(
-                        ready,
-                        Arc::new(DownDestination { failure, destination }),
-                    ));
-                    return Ok(Some(StepOutput::Nothing));
-                }
-                if ready.must_park() {
-                    return Ok(Some(self.park(&ready)));
-                }
-                let waiter = WaitingAttempt {
-                    namespace: task.owner.namespace,
-                    client: task.owner.client,
-                    group,
-                    term,
-                    task: id,
-                    due_ms,
-                };
-                let permit = match callback.is_long_running() {
-                    true => {
-                        let step = step_origin(task);
-                        let is_cancellation = task.kind.is_cancellation();
-                        self.context.callbacks.admit_to_queue(
-                            callback,
-                            step,
-                            is_cancellation,
-                            waiter,
-                        )
-                    }
-                    false => self.context.callbacks.admit(callback, waiter),
-                };
-                self.pending.push_front(match permit {
-                    Some(permit) => DispatchStep::Start(ready, permit),
-                    None => {
-                        if let Some(row) = ready.row {
-                            leader_state.cache_row(group, term, id, row);
-                        }
-                        DispatchStep::Wait(id)
-                    }
-                });
-            }
-            DispatchStep::Start(ready, permit) => {
-                let CursorRow { occurrence, attempt, .. } = ready.cursor;
-                let ControlFlow::Continue(gate_pass) = self.pass_gate(&ready) else {
-                    return Ok(Some(self.park(&ready)));
-                };
-                // Read the payload first. Once the attempt starts, the task may finish and its
-                // payload may be deleted.
-                if let Some(payload) = self.payload(&ready)?
-                    && let Some(fence) =
-                        leader_state.start_attempt(group, term, ready.id, occurrence, attempt)
-                {
-                    return Ok(Some(StepOutput::Deliver(Box::new(
-                        self.build_outgoing(*ready, payload, fence, permit, gate_pass),
-                    ))));
-                }
-                // A leader transfer is in progress, or this attempt is no longer current.
-                self.pending.push_front(DispatchStep::Requeue(ready.id));
-            }
+            DispatchStep::Decide(ready) => return Ok(Some(self.decide(ready))),
+            DispatchStep::Start(ready, permit) => return self.start(ready, permit).map(Some),
             DispatchStep::FailUnsent(mut ready, down) => {
-                self.forget_unparked(&ready);
-                let ReadyTask {
-                    id,
-                    ref task,
-                    cursor: CursorRow { occurrence, attempt, .. },
-                    ref policy,
-                    ..
-                } = *ready;
-                if let Some(fence) =
-                    leader_state.start_attempt(group, term, id, occurrence, attempt)
-                {
-                    self.context.metrics.attempt_ended(policy.callback.protocol, false);
-                    let outcome = Outcome::Failed(down.failure.clone());
-                    let now_ms = self.context.clock.now_ms();
-                    let events = &self.context.metrics.events;
-                    if let Some(attempt_events) =
-                        AttemptEvents::for_attempt(id, task, &ready.cursor, policy, now_ms, events)
-                    {
-                        attempt_events.emit_outcome(now_ms, &outcome, 0, events);
-                    }
-                    if let Some(spans) = self.start_spans(&mut ready, fence) {
-                        let now_us = self.context.clock.now_us();
-                        spans.finish(&self.context.metrics.tracer, &outcome, now_us);
-                    }
-                    return Ok(Some(StepOutput::Failed(Settle {
-                        id,
-                        occurrence,
-                        attempt,
-                        outcome,
-                        job_retries: 0,
-                        dispatched_ms: 0,
-                        plan: None,
-                    })));
-                }
-                self.pending.push_front(DispatchStep::Requeue(id));
+                return Ok(Some(self.fail(&mut ready, &down.failure)));
             }
-            DispatchStep::Wait(id) => leader_state.mark_waiting(group, term, id),
-            DispatchStep::Requeue(id) => leader_state.requeue(group, term, id)?,
+            DispatchStep::Wait(id) => self.in_term(|led| led.attempts.mark_waiting(id)),
+            DispatchStep::Requeue(id) => leader_state.requeue(self.group, self.term, id)?,
             DispatchStep::EndWait(waiters, down) => {
                 let due = leader_state.end_wait(&waiters);
                 if let Some(down) = down {
@@ -627,14 +444,157 @@ impl Dispatcher {
                 }
             }
             DispatchStep::RequeueUnstarted(due, permits) => {
-                leader_state.requeue_unstarted(group, term, &due);
+                self.in_term(|led| led.requeue_unstarted(&due));
                 drop(permits);
             }
-            DispatchStep::Processed(due_count) => {
-                leader_state.mark_processed(group, term, due_count)
-            }
+            DispatchStep::Processed(count) => self.in_term(|led| led.mark_processed(count)),
         }
         Ok(Some(StepOutput::Nothing))
+    }
+
+    /// See [`DispatchStep::Decide`].
+    fn decide(&mut self, ready: Box<ReadyTask>) -> StepOutput {
+        if ready.cursor.is_blocked {
+            self.in_term(|led| led.attempts.mark_blocked(ready.id));
+            return StepOutput::Nothing;
+        }
+        if self.is_withheld(&ready) {
+            self.forget_unparked(&ready);
+            return StepOutput::Advance(ready.id, Transition::Overdue(ready.id));
+        }
+        if let Some(transition) = wake_transition(&ready) {
+            return StepOutput::Advance(ready.id, transition);
+        }
+        let now_ms = self.context.clock.now_ms();
+        if let Some(transition) = self.timetable_transition(&ready, now_ms)
+            && let Some(plan_input) = PlanInput::from_task(&ready.task, &ready.cursor)
+        {
+            return StepOutput::AdvanceWithPlan(ready.id, transition, plan_input);
+        }
+        if let Some(transition) = self.interval_transition(&ready, now_ms) {
+            return StepOutput::Advance(ready.id, transition);
+        }
+        let next_step = if let Some(down) = missing_destination(&ready) {
+            DispatchStep::FailUnsent(ready, down)
+        } else if ready.must_park() {
+            return self.park(&ready);
+        } else {
+            self.request_permit(ready)
+        };
+        self.pending.push_front(next_step);
+        StepOutput::Nothing
+    }
+
+    /// Whether the task was overdue when delivery resumed after a restore, and must not be sent.
+    fn is_withheld(&self, ready: &ReadyTask) -> bool {
+        let Some(restore) = self.restore else { return false };
+        let ReadyTask { id, task, cursor, policy, .. } = ready;
+        boomerang_shard::withheld_by(self.restore, *id, task, cursor).is_some()
+            && !boomerang_shard::may_have_restored_job(restore, task, cursor, &policy.callback)
+    }
+
+    /// The transition to propose for a task with an interval, or `None` to deliver it.
+    fn interval_transition(&self, ready: &ReadyTask, now_ms: InstantMs) -> Option<Transition> {
+        let ReadyTask { id, due_ms, ref task, ref cursor, .. } = *ready;
+        let occurrence = cursor.occurrence;
+        if task.recurrence.is_some_and(|rule| {
+            now_ms.saturating_sub(due_ms) > rule.interval_ms / THROTTLE_INTERVAL_DIVISOR
+        }) {
+            self.unthrottle(ready);
+        }
+        let overlaps = task.recurrence.is_some_and(|recurrence| recurrence.overlap);
+        // If a previous leader may have submitted this occurrence's job, do not skip the occurrence
+        // as missed: the job may still be running, and the next occurrence must not run
+        // concurrently with it.
+        let may_have_job = ready.policy.callback.is_long_running()
+            && !overlaps
+            && self.maybe_dispatched_earlier(cursor);
+        // An occurrence that has waited for its destination is delivered however late it is.
+        // Otherwise a task could miss every occurrence while there is a backlog.
+        if !may_have_job
+            && !cursor.is_unparked()
+            && boomerang_shard::must_catch_up(task, cursor, now_ms)
+        {
+            return Some(Transition::CatchUp { id, occurrence });
+        }
+        (overlaps && cursor.attempt == 1).then_some(Transition::Detach { id, occurrence })
+    }
+
+    /// Stops throttling the burst that the task belongs to.
+    fn unthrottle(&self, ready: &ReadyTask) {
+        self.in_term(|led| led.timers.fair_queue.unthrottle(Timer::of_task(ready.id, &ready.task)));
+    }
+
+    fn maybe_dispatched_earlier(&self, cursor: &CursorRow) -> bool {
+        let due_ms = cursor.watermark_due_ms();
+        self.context.leader_state.maybe_dispatched_earlier(self.group, self.term, due_ms)
+    }
+
+    /// Gets a permit from the task's destination, or else joins the destination's wait queue.
+    fn request_permit(&self, ready: Box<ReadyTask>) -> DispatchStep {
+        let ReadyTask { id, due_ms, ref task, ref policy, .. } = *ready;
+        let Owner { namespace, client } = task.owner;
+        let Self { group, term, .. } = *self;
+        let waiter = WaitingAttempt { namespace, client, group, term, task: id, due_ms };
+        let callbacks = &self.context.callbacks;
+        let permit = if policy.callback.is_long_running() {
+            let is_cancellation = task.kind.is_cancellation();
+            callbacks.admit_to_queue(&policy.callback, step_origin(task), is_cancellation, waiter)
+        } else {
+            callbacks.admit(&policy.callback, waiter)
+        };
+        if let Some(permit) = permit {
+            return DispatchStep::Start(ready, permit);
+        }
+        if let Some(row) = ready.row {
+            self.in_term(|led| led.cache_row(id, row));
+        }
+        DispatchStep::Wait(id)
+    }
+
+    /// See [`DispatchStep::Start`].
+    fn start(&mut self, ready: Box<ReadyTask>, permit: Permit) -> Result<StepOutput, StoreError> {
+        let ControlFlow::Continue(gate_pass) = self.pass_gate(&ready) else {
+            return Ok(self.park(&ready));
+        };
+        let CursorRow { occurrence, attempt, .. } = ready.cursor;
+        // Read the payload first. Once the attempt starts, the task may finish and its payload may
+        // be deleted.
+        if let Some(payload) = self.payload(&ready)?
+            && let Some(fence) =
+                self.in_term(|led| led.start_attempt(ready.id, occurrence, attempt))
+        {
+            let outgoing = self.build_outgoing(*ready, payload, fence, permit, gate_pass);
+            return Ok(StepOutput::Deliver(Box::new(outgoing)));
+        }
+        // A leader transfer is in progress, or this attempt is no longer current.
+        self.pending.push_front(DispatchStep::Requeue(ready.id));
+        Ok(StepOutput::Nothing)
+    }
+
+    /// See [`DispatchStep::FailUnsent`].
+    fn fail(&mut self, ready: &mut ReadyTask, failure: &Failure) -> StepOutput {
+        self.forget_unparked(ready);
+        let ReadyTask { id, ref task, ref cursor, ref policy, .. } = *ready;
+        let CursorRow { occurrence, attempt, .. } = *cursor;
+        let Some(fence) = self.in_term(|led| led.start_attempt(id, occurrence, attempt)) else {
+            self.pending.push_front(DispatchStep::Requeue(id));
+            return StepOutput::Nothing;
+        };
+        let StepContext { clock, metrics, .. } = &self.context;
+        metrics.attempt_ended(policy.callback.protocol, false);
+        let outcome = Outcome::Failed(failure.clone());
+        let now_ms = clock.now_ms();
+        if let Some(attempt_events) =
+            AttemptEvents::for_attempt(id, task, cursor, policy, now_ms, &metrics.events)
+        {
+            attempt_events.emit_outcome(now_ms, &outcome, 0, &metrics.events);
+        }
+        if let Some(spans) = self.start_spans(ready, fence) {
+            spans.finish(&metrics.tracer, &outcome, clock.now_us());
+        }
+        let unsent = Attempt { id, occurrence, attempt, dispatched_ms: 0 };
+        StepOutput::Failed(unsent.into_settle(outcome, 0))
     }
 
     /// Takes a token and a permit if the task's destination has limits. Returns `Break` if the task
@@ -669,14 +629,9 @@ impl Dispatcher {
         let ReadyTask { id, ref task, ref cursor, .. } = *ready;
         let destination = ready.destination.as_ref().expect("only a named destination has limits");
         self.forget_unparked(ready);
-        let Self { group, term, .. } = *self;
-        let Some(maybe_in_flight) = self.context.leader_state.start_parking(
-            group,
-            term,
-            id,
-            task.version,
-            cursor.watermark_due_ms(),
-        ) else {
+        let Some(maybe_in_flight) =
+            self.in_term(|led| led.start_parking(id, task.version, cursor.watermark_due_ms()))
+        else {
             return StepOutput::Nothing;
         };
         let park = Park {
@@ -687,7 +642,7 @@ impl Dispatcher {
             attempt: cursor.attempt,
             destination: destination.name.clone(),
             maybe_in_flight,
-            term,
+            term: self.term,
         };
         StepOutput::Park(task.owner.namespace, Box::new(park))
     }
@@ -697,7 +652,6 @@ impl Dispatcher {
         let ReadyTask { id, due_ms, ref task, ref cursor, .. } = *ready;
         let timetable_cursor = boomerang_shard::timing_of(task, cursor)
             .filter(|_| cursor.attempt == 1 && !cursor.is_unparked())?;
-        let leader_state = &self.context.leader_state;
         let occurrence = cursor.occurrence;
         // Stop throttling this task's burst before occurrences are missed (see
         // `THROTTLE_INTERVAL_DIVISOR`). A timetable has no fixed interval, so the threshold is a
@@ -707,7 +661,7 @@ impl Dispatcher {
         if timetable_cursor
             .needs_plan(due_ms + now_ms.saturating_sub(due_ms) * THROTTLE_INTERVAL_DIVISOR)
         {
-            leader_state.unthrottle(self.group, self.term, Timer::of_task(id, task));
+            self.unthrottle(ready);
         }
         let detaches = task.timetable().is_some_and(StoredTimetable::detaches);
         // Redeliver an occurrence that a previous leader may have sent, so that the history does
@@ -715,11 +669,7 @@ impl Dispatcher {
         let maybe_in_flight = || {
             !detaches
                 && timetable_cursor.due_ms().is_some()
-                && leader_state.maybe_dispatched_earlier(
-                    self.group,
-                    self.term,
-                    cursor.watermark_due_ms(),
-                )
+                && self.maybe_dispatched_earlier(cursor)
         };
         if timetable_cursor.needs_plan(now_ms) && !maybe_in_flight() {
             return Some(Transition::CatchUp { id, occurrence });
@@ -737,7 +687,7 @@ impl Dispatcher {
         let group = self.group;
         let store = &self.context.store;
         let id = ready.id;
-        let owns_slot = || self.context.leader_state.has_slot(group, self.term, id.slot());
+        let owns_slot = || self.in_term(|led| led.slots.contains(id.slot()));
         let owned_before = owns_slot();
         let reread =
             || Ok(boomerang_shard::read_task(store, group, id)?.map(|(task, _)| task.payload));
@@ -851,10 +801,11 @@ impl Dispatcher {
         due: &DueIds,
         may_wait: bool,
     ) -> Result<Vec<Option<Box<ReadyTask>>>, StoreError> {
+        let cached = self.in_term(|led| Some(led.take_cached_rows(due, may_wait)));
+        let cached = cached.unwrap_or_else(|| vec![None; due.len()]);
         let group = self.group;
         let store = &self.context.store;
         let policies = &mut self.policies;
-        let cached = self.context.leader_state.take_cached_rows(group, self.term, due, may_wait);
         // Telling the runtime that the thread will block costs more than reading a few rows.
         match cached.iter().filter(|row| row.is_none()).count() {
             ..=INLINE_READ_ROWS_MAX => read(store, group, due, cached, policies),
@@ -868,6 +819,49 @@ impl Attempt {
         let Self { id, occurrence, attempt, dispatched_ms } = self;
         Settle { id, occurrence, attempt, outcome, job_retries, dispatched_ms, plan: None }
     }
+}
+
+/// The next step of a task that has been read. `ready` is `None` if the task is gone or postponed.
+fn step_after_read(id: TaskId, ready: Option<Box<ReadyTask>>, reason: ReadReason) -> DispatchStep {
+    let Some(ready) = ready else { return DispatchStep::Requeue(id) };
+    // The task's callback may have changed while it waited.
+    match reason {
+        ReadReason::Due => DispatchStep::Decide(ready),
+        ReadReason::Admitted(permit)
+            if permit.is_valid_for(&ready.policy.callback) && ready.unresolved.is_none() =>
+        {
+            DispatchStep::Start(ready, permit)
+        }
+        ReadReason::DestinationDown(down)
+            if down.destination.matches(&ready.policy.callback) && !ready.must_park() =>
+        {
+            DispatchStep::FailUnsent(ready, down)
+        }
+        ReadReason::Admitted(_) | ReadReason::DestinationDown(_) => DispatchStep::Requeue(id),
+    }
+}
+
+/// The transition of an internal workflow task, which is never delivered.
+fn wake_transition(ready: &ReadyTask) -> Option<Transition> {
+    let kind = match ready.task.kind.workflow_kind() {
+        Some(WorkflowTaskKind::Continue) => WorkKind::Advance,
+        Some(WorkflowTaskKind::Timer { .. }) => WorkKind::EndStep,
+        _ => return None,
+    };
+    Some(Transition::Wake(ready.id, ready.task.owner.namespace, kind))
+}
+
+/// The failure of a task that has no callback, or cannot use its named destination.
+fn missing_destination(ready: &ReadyTask) -> Option<Arc<DownDestination>> {
+    let callback = &ready.policy.callback;
+    let failure = match &ready.unresolved {
+        Some(failure) => Failure::clone(failure),
+        None if callback.is_client_default() => {
+            Failure::new(FailureClass::Unreachable, NO_CALLBACK)
+        }
+        None => return None,
+    };
+    Some(Arc::new(DownDestination { failure, destination: DestinationName::new(callback) }))
 }
 
 /// The time from which the attempt's lateness is measured: the due time that the receiver is told,
@@ -1081,7 +1075,9 @@ mod tests {
                 )])
                 .unwrap();
             let (receiver, _) = leader_state.become_leader(GROUP, TERM).unwrap();
-            leader_state.extend_window(GROUP, TERM, (InstantMs::MAX, None)).unwrap();
+            leader_state
+                .in_term(GROUP, TERM, |led| Some(led.timers.extend_window((InstantMs::MAX, None))))
+                .unwrap();
             let context = StepContext {
                 leader_state: leader_state.clone(),
                 clock,
@@ -1219,8 +1215,8 @@ mod tests {
         let Ok(DispatchMessage::Due(due)) = fixture.receiver.try_recv() else {
             panic!("the task should be due")
         };
-        state.mark_read(GROUP, TERM, &due);
-        assert_eq!(state.start_parking(GROUP, TERM, id, 2, NOW_MS), Some(false));
+        state.in_term(GROUP, TERM, |led| led.attempts.mark_read(&due));
+        assert_eq!(state.in_term(GROUP, TERM, |led| led.start_parking(id, 2, NOW_MS)), Some(false));
         assert!(!state.is_in_flight(GROUP, id));
         assert_eq!(state.hold(GROUP, TERM, id), DispatchStatus::NotDispatched);
 
@@ -1290,7 +1286,9 @@ mod tests {
         let term = TERM + 1;
         fixture.receiver = leader_state.become_leader(GROUP, term).unwrap().0;
         fixture.dispatcher.term = term;
-        leader_state.extend_window(GROUP, term, (InstantMs::MAX, None)).unwrap();
+        leader_state
+            .in_term(GROUP, term, |led| Some(led.timers.extend_window((InstantMs::MAX, None))))
+            .unwrap();
         fixture.store_due_tasks(1, due_ms, Some(Recurrence::every(1_000)));
         let Some(StepOutput::Deliver(outgoing)) = fixture.dispatch().pop() else {
             panic!("the occurrence should be redelivered, not treated as missed")
@@ -1307,7 +1305,7 @@ mod tests {
         leader_state.release(GROUP, term, id);
         assert!(fixture.dispatch().is_empty(), "a task should not be dispatched twice in one term");
         assert!(
-            leader_state.start_drain(GROUP, term).is_none(),
+            leader_state.in_term(GROUP, term, |led| led.attempts.start_drain()).is_none(),
             "a leader transfer should not wait for the job"
         );
         assert!(leader_state.is_in_flight(GROUP, id) && !wait_token.is_cancelled());

@@ -267,7 +267,9 @@ impl WindowLoader {
         until: WindowBound,
         rows_max: usize,
     ) -> Option<Self> {
-        let from = match leader_state.extend_window(group, term, until)? {
+        let loaded =
+            leader_state.in_term(group, term, |led| Some(led.timers.extend_window(until)))?;
+        let from = match loaded {
             (due_ms, None) => Key::due_index_from(group, due_ms),
             (due_ms, Some(id)) => Key::due_index(group, due_ms, id),
         };
@@ -312,7 +314,9 @@ impl WindowLoader {
     pub fn load(&mut self, leader_state: &LeaderState, rows: &[(InstantMs, Timer)]) -> LoadStatus {
         let resume_row = rows.last().filter(|_| rows.len() == self.rows_max);
         let upto = resume_row.map_or(self.until, |(due_ms, timer)| (*due_ms, Some(timer.id)));
-        match (leader_state.load(self.group, self.term, rows, upto), resume_row) {
+        let has_capacity =
+            leader_state.in_term(self.group, self.term, |led| Some(led.load(rows, upto)));
+        match (has_capacity, resume_row) {
             (Some(true), Some((due_ms, timer))) => {
                 // The next chunk starts at this chunk's last row. If that row's timer has fired in
                 // the meantime, it is queued twice but dispatched once.

@@ -95,8 +95,11 @@ impl Fixture {
             .unwrap();
         let (dispatch_rx, signals) = leader_state.become_leader(GROUP, TERM).unwrap();
         let until = (1_000_000, None);
-        assert_eq!(leader_state.extend_window(GROUP, TERM, until), Some((0, None)));
-        assert_eq!(leader_state.load(GROUP, TERM, &[], until), Some(true));
+        assert_eq!(
+            leader_state.in_term(GROUP, TERM, |led| Some(led.timers.extend_window(until))),
+            Some((0, None))
+        );
+        assert_eq!(leader_state.in_term(GROUP, TERM, |led| Some(led.load(&[], until))), Some(true));
         Self {
             leader_state,
             clock,
@@ -166,7 +169,7 @@ impl Fixture {
             while let Ok(message) = self.dispatch_rx.try_recv() {
                 let due = expect_due(message);
                 // The driver passes on more tasks only after the dispatcher has processed these.
-                self.leader_state.mark_processed(GROUP, TERM, due.len());
+                self.leader_state.in_term(GROUP, TERM, |led| led.mark_processed(due.len()));
                 for (due_ms, id) in due {
                     assert!(
                         due_ms <= now_ms && due_ms <= self.meta.watermark_ms,
@@ -184,16 +187,18 @@ impl Fixture {
     /// Simulates the dispatcher reading the task and starting an attempt. Returns the sequence
     /// number of the fencing token.
     fn start_attempt(&self, term: u64, id: TaskId, occurrence: u64, attempt: u32) -> Option<u64> {
-        self.leader_state.mark_read(GROUP, term, &[(0, id)]);
-        self.leader_state.start_attempt(GROUP, term, id, occurrence, attempt).map(|fence| {
-            assert_eq!(fence.term, term, "no slot has migrated here");
-            fence.seq
-        })
+        self.leader_state.in_term(GROUP, term, |led| led.attempts.mark_read(&[(0, id)]));
+        self.leader_state
+            .in_term(GROUP, term, |led| led.start_attempt(id, occurrence, attempt))
+            .map(|fence| {
+                assert_eq!(fence.term, term, "no slot has migrated here");
+                fence.seq
+            })
     }
 
     /// Simulates the dispatcher reading the task, finding it not due, and requeueing it.
     fn requeue(&self, n: u64) {
-        self.leader_state.mark_read(GROUP, TERM, &[(0, id(n))]);
+        self.leader_state.in_term(GROUP, TERM, |led| led.attempts.mark_read(&[(0, id(n))]));
         self.leader_state.requeue(GROUP, TERM, id(n)).unwrap();
     }
 
@@ -278,14 +283,14 @@ fn failed_watermark_request_is_retried() {
     fixture.schedule(1, 1_200);
     fixture.advance_to(1_000);
     assert_eq!(fixture.take_watermark_requests(), 1);
-    fixture.leader_state.watermark_raise_failed(GROUP, TERM - 1);
+    fixture.leader_state.in_term(GROUP, TERM - 1, |led| led.retry_watermark());
     fixture.advance_to(1_050);
     assert_eq!(
         fixture.take_watermark_requests(),
         0,
         "a failure from another term should not cause a retry"
     );
-    fixture.leader_state.watermark_raise_failed(GROUP, TERM);
+    fixture.leader_state.in_term(GROUP, TERM, |led| led.retry_watermark());
     fixture.advance_to(1_100);
     assert_eq!(fixture.take_watermark_requests(), 1);
 }
@@ -320,7 +325,9 @@ fn tasks_in_flight_or_beyond_window_are_not_loaded() {
         "a task beyond the window should not be loaded"
     );
     assert_eq!(
-        fixture.leader_state.extend_window(GROUP, TERM, (2_000_000, None)),
+        fixture
+            .leader_state
+            .in_term(GROUP, TERM, |led| Some(led.timers.extend_window((2_000_000, None)))),
         Some((1_000_000, None))
     );
     fixture.schedule(3, 1_000_000);
@@ -361,8 +368,9 @@ fn only_the_slot_owner_dispatches_a_task() {
     );
     assert_eq!(fixture.advance_to(1_200), NOTHING);
     fixture.applied(&[owns(&[Slot(0)], Some(5_000))]);
-    let scan_result =
-        fixture.leader_state.load(GROUP, TERM, &[(1_300, id(4).into())], (1_300, Some(id(4))));
+    let scan_result = fixture
+        .leader_state
+        .in_term(GROUP, TERM, |led| Some(led.load(&[(1_300, id(4).into())], (1_300, Some(id(4))))));
     assert_eq!(
         scan_result,
         Some(false),
@@ -372,14 +380,19 @@ fn only_the_slot_owner_dispatches_a_task() {
         fixture.leader_state.has_capacity(GROUP, TERM),
         "the scan should be able to restart immediately"
     );
-    assert_eq!(fixture.leader_state.extend_window(GROUP, TERM, (1_000_000, None)), Some((0, None)));
+    assert_eq!(
+        fixture
+            .leader_state
+            .in_term(GROUP, TERM, |led| Some(led.timers.extend_window((1_000_000, None)))),
+        Some((0, None))
+    );
     assert_eq!(
         load(&fixture.leader_state, GROUP, TERM, &[(1_100, id(1)), (1_150, id(3))]),
         Some(true)
     );
     assert_eq!(fixture.advance_to(1_200), [1, 3]);
-    fixture.leader_state.mark_read(GROUP, TERM, &[(0, id(3))]);
-    let fence = fixture.leader_state.start_attempt(GROUP, TERM, id(3), 0, 1);
+    fixture.leader_state.in_term(GROUP, TERM, |led| led.attempts.mark_read(&[(0, id(3))]));
+    let fence = fixture.leader_state.in_term(GROUP, TERM, |led| led.start_attempt(id(3), 0, 1));
     assert_eq!(
         fence,
         Some(Fence { term: TERM + 7, seq: 2 }),
@@ -408,7 +421,9 @@ fn full_wheel_ends_window_and_signals_free_capacity() {
         "a task beyond the window end should not be loaded"
     );
     assert_eq!(
-        fixture.leader_state.extend_window(GROUP, TERM, (1_000_000, None)),
+        fixture
+            .leader_state
+            .in_term(GROUP, TERM, |led| Some(led.timers.extend_window((1_000_000, None)))),
         Some((20_999, Some(id(999))))
     );
     fixture.raise_watermark(30_000);
@@ -430,14 +445,16 @@ fn window_shrinks_when_new_timers_exceed_limit() {
     drop(window_shrunk);
     assert_eq!(fixture.leader_state.counts().timers, 1_000);
     let rows = [(600_000, id(2).into())];
-    let late_load = fixture.leader_state.load(GROUP, TERM, &rows, (600_000, Some(id(2))));
+    let late_load = fixture
+        .leader_state
+        .in_term(GROUP, TERM, |led| Some(led.load(&rows, (600_000, Some(id(2))))));
     assert_eq!(
         (late_load, fixture.leader_state.counts().timers),
         (Some(false), 1_000),
         "rows beyond the shrunk window should be ignored"
     );
     let rows = [(400_000, id(3)), (600_000, id(2))].map(|(due_ms, id)| (due_ms, id.into()));
-    fixture.leader_state.load(GROUP, TERM, &rows, (600_000, Some(id(2))));
+    fixture.leader_state.in_term(GROUP, TERM, |led| Some(led.load(&rows, (600_000, Some(id(2))))));
     assert_eq!(
         fixture.leader_state.counts().timers,
         1_001,
@@ -456,7 +473,9 @@ fn window_shrinks_when_new_timers_exceed_limit() {
     );
     assert!(!fixture.leader_state.has_capacity(GROUP, TERM));
     assert_eq!(
-        fixture.leader_state.extend_window(GROUP, TERM, (1_000_000, None)),
+        fixture
+            .leader_state
+            .in_term(GROUP, TERM, |led| Some(led.timers.extend_window((1_000_000, None)))),
         Some((499_000, None))
     );
     fixture.raise_watermark(600_000);
@@ -476,9 +495,9 @@ fn load(
     rows: &[(InstantMs, TaskId)],
 ) -> Option<bool> {
     let upto = rows.last().map_or((0, None), |(due_ms, id)| (*due_ms, Some(*id)));
-    leader_state.extend_window(group, term, upto)?;
+    leader_state.in_term(group, term, |led| Some(led.timers.extend_window(upto)))?;
     let rows: Vec<_> = rows.iter().map(|(due_ms, id)| (*due_ms, (*id).into())).collect();
-    leader_state.load(group, term, &rows, upto)
+    leader_state.in_term(group, term, |led| Some(led.load(&rows, upto)))
 }
 
 /// Returns a closure that polls `future` once per call and reports whether it is ready.
@@ -510,11 +529,9 @@ fn burst_yields_to_other_clients_until_unthrottled() {
         "a throttled burst should start with 4 ms worth of tasks"
     );
     assert_eq!(fixture.advance_to(2_001), [40, 5_001, 41, 42, 43, 44, 45, 46, 47, 48, 49]);
-    fixture.leader_state.unthrottle(
-        GROUP,
-        TERM,
-        crate::fair_queue::Timer::new(id(49), ClientNumber(1)),
-    );
+    fixture.leader_state.in_term(GROUP, TERM, |led| {
+        led.timers.fair_queue.unthrottle(crate::fair_queue::Timer::new(id(49), ClientNumber(1)))
+    });
     assert_eq!(fixture.advance_to(2_002), (50..1_000).collect::<Vec<_>>());
 }
 
@@ -634,7 +651,10 @@ fn releasing_one_hold_keeps_the_others() {
     );
     (fixture.dispatch_rx, fixture.signals) =
         fixture.leader_state.become_leader(GROUP, term).unwrap();
-    fixture.leader_state.extend_window(GROUP, term, (1_000_000, None)).unwrap();
+    fixture
+        .leader_state
+        .in_term(GROUP, term, |led| Some(led.timers.extend_window((1_000_000, None))))
+        .unwrap();
     load(&fixture.leader_state, GROUP, term, &[(1_500, id(1))]);
     assert_eq!(fixture.advance_to(1_600), NOTHING, "the edit's hold should block dispatch");
     fixture.leader_state.hold(GROUP, term, id(1));
@@ -676,7 +696,7 @@ fn previous_leaders_attempt_is_redelivered_only_without_outcome() {
         "tasks 1 and 2 should wait for the previous leader's report"
     );
     assert_eq!(
-        fixture.leader_state.dispatched_attempts(GROUP, term),
+        fixture.leader_state.in_term(GROUP, term, |led| led.attempts.dispatched_in_term()),
         [],
         "attempts sent by the previous leader should not count as this node's"
     );
@@ -701,7 +721,10 @@ fn previous_leaders_attempt_is_redelivered_only_without_outcome() {
     );
     let until_ms = 11_000;
     fixture.raise_watermark(20_000);
-    assert_eq!(fixture.leader_state.next_inherited_deadline(GROUP, term), Some(until_ms));
+    assert_eq!(
+        fixture.leader_state.in_term(GROUP, term, |led| led.attempts.next_inherited_deadline()),
+        Some(until_ms)
+    );
     assert_eq!(fixture.advance_to(until_ms), NOTHING);
     fixture.leader_state.expire_inherited(GROUP, term).unwrap();
     assert_eq!(
@@ -709,7 +732,10 @@ fn previous_leaders_attempt_is_redelivered_only_without_outcome() {
         [2],
         "the attempt without a reported outcome should be redelivered"
     );
-    assert_eq!(fixture.leader_state.next_inherited_deadline(GROUP, term), None);
+    assert_eq!(
+        fixture.leader_state.in_term(GROUP, term, |led| led.attempts.next_inherited_deadline()),
+        None
+    );
 }
 
 #[tokio::test]
@@ -722,13 +748,14 @@ async fn slots_do_not_migrate_until_new_leader_can_hold_them() {
     let lead_meanwhile = async {
         leader_state.become_leader(GROUP, term).unwrap();
         assert!(
-            !leader_state.has_slot(GROUP, term, Slot(0)),
+            !leader_state.in_term(GROUP, term, |led| led.slots.contains(Slot(0))),
             "a migrating slot should not be dispatched"
         );
     };
     assert_eq!(with_slots_on_hold(leader_state, GROUP, term, &slots, lead_meanwhile).await, None);
     leader_state.become_leader(GROUP, term).unwrap();
-    let dispatches_slot = async { leader_state.has_slot(GROUP, term, Slot(0)) };
+    let dispatches_slot =
+        async { leader_state.in_term(GROUP, term, |led| led.slots.contains(Slot(0))) };
     assert_eq!(
         with_slots_on_hold(leader_state, GROUP, term, &slots, dispatches_slot).await,
         Some(false),
@@ -742,8 +769,8 @@ async fn leader_transfer_retries_in_flight_entry_and_tracks_it_before_apply() {
     fixture.raise_watermark(10_000);
     fixture.schedule(1, 1_100);
     assert_eq!(fixture.advance_to(1_100), [1]);
-    fixture.leader_state.mark_read(GROUP, TERM, &[(1_100, id(1))]);
-    fixture.leader_state.start_attempt(GROUP, TERM, id(1), 0, 1).unwrap();
+    fixture.leader_state.in_term(GROUP, TERM, |led| led.attempts.mark_read(&[(1_100, id(1))]));
+    fixture.leader_state.in_term(GROUP, TERM, |led| led.start_attempt(id(1), 0, 1)).unwrap();
     let writes = AtomicU64::new(0);
     let write = |_| async {
         match writes.fetch_add(1, Ordering::Relaxed) {
@@ -788,7 +815,10 @@ fn wheel_advances_to_current_time_before_tasks_are_due() {
     const NOW_MS: InstantMs = 1_800_000_000_000;
     const TIMERS: u64 = 50_000;
     let mut fixture = Fixture::new(DispatchSettings::default(), 0);
-    fixture.leader_state.extend_window(GROUP, TERM, (NOW_MS + 1_800_000, None)).unwrap();
+    fixture
+        .leader_state
+        .in_term(GROUP, TERM, |led| Some(led.timers.extend_window((NOW_MS + 1_800_000, None))))
+        .unwrap();
     assert_eq!(fixture.advance_to(NOW_MS), NOTHING);
     fixture.meta.now_ms = NOW_MS;
     fixture.raise_watermark(NOW_MS + 1_000);
@@ -901,11 +931,14 @@ fn stale_read_does_not_start_attempt() {
     fixture.raise_watermark(10_000);
     fixture.schedule(1, 1_100);
     assert_eq!(fixture.advance_to(1_100), [1]);
-    fixture.leader_state.mark_read(GROUP, TERM, &[(1_100, id(1))]);
+    fixture.leader_state.in_term(GROUP, TERM, |led| led.attempts.mark_read(&[(1_100, id(1))]));
     // Meanwhile, an attempt from before the leader lease was lost and regained is settled.
     fixture.schedule(1, 1_200);
     assert_eq!(fixture.advance_to(1_200), [1]);
-    assert_eq!(fixture.leader_state.start_attempt(GROUP, TERM, id(1), 0, 1), None);
+    assert_eq!(
+        fixture.leader_state.in_term(GROUP, TERM, |led| led.start_attempt(id(1), 0, 1)),
+        None
+    );
     assert_eq!(fixture.start_attempt(TERM, id(1), 0, 2), Some(1));
 }
 
@@ -926,8 +959,8 @@ fn task_queued_twice_for_destination_is_counted_once() {
         due_ms: 1_100,
     };
     assert_eq!(fixture.advance_to(1_100), [1]);
-    fixture.leader_state.mark_read(GROUP, TERM, &[(0, id(1))]);
-    fixture.leader_state.mark_waiting(GROUP, TERM, id(1));
+    fixture.leader_state.in_term(GROUP, TERM, |led| led.attempts.mark_read(&[(0, id(1))]));
+    fixture.leader_state.in_term(GROUP, TERM, |led| led.attempts.mark_waiting(id(1)));
     fixture.leader_state.hold(GROUP, TERM, id(1));
     fixture.leader_state.release(GROUP, TERM, id(1));
     assert_eq!(fixture.advance_to(1_100), [1]);
@@ -965,9 +998,9 @@ fn woken_task_is_requeued_unless_already_dispatched() {
     }
     assert_eq!(fixture.advance_to(1_100), [1, 2, 3, 4]);
     for n in 1..=4 {
-        fixture.leader_state.mark_read(GROUP, TERM, &[(1_100, id(n))]);
+        fixture.leader_state.in_term(GROUP, TERM, |led| led.attempts.mark_read(&[(1_100, id(n))]));
     }
-    fixture.leader_state.mark_waiting(GROUP, TERM, id(1));
+    fixture.leader_state.in_term(GROUP, TERM, |led| led.attempts.mark_waiting(id(1)));
     // Task 2 is woken before it is marked as waiting, and task 3 has been dispatched meanwhile.
     fixture.start_attempt(TERM, id(3), 0, 1);
     fixture.leader_state.on_client_capacity(vec![
@@ -976,7 +1009,7 @@ fn woken_task_is_requeued_unless_already_dispatched() {
         waiter(3),
         WaitingAttempt { term: TERM - 1, ..waiter(4) },
     ]);
-    fixture.leader_state.mark_waiting(GROUP, TERM, id(2));
+    fixture.leader_state.in_term(GROUP, TERM, |led| led.attempts.mark_waiting(id(2)));
     assert_eq!(fixture.advance_to(1_100), [1, 2]);
     let counts = fixture.leader_state.counts();
     assert_eq!((counts.in_flight, counts.waiting, counts.timers), (4, 0, 0));
@@ -1011,7 +1044,10 @@ fn each_shard_has_its_share_of_the_timers() {
         Fixture::new(DispatchSettings { timers_max: 1_000, ..DispatchSettings::default() }, 0);
     let other_group = GroupId(2);
     let (_dispatch_rx, _signals) = fixture.leader_state.become_leader(other_group, TERM).unwrap();
-    fixture.leader_state.extend_window(other_group, TERM, (1_000_000, None)).unwrap();
+    fixture
+        .leader_state
+        .in_term(other_group, TERM, |led| Some(led.timers.extend_window((1_000_000, None))))
+        .unwrap();
     let rows: Vec<_> = (0..500).map(|n| (20_000 + n, id(n))).collect();
     assert_eq!(load(&fixture.leader_state, GROUP, TERM, &rows), Some(false));
     assert!(!fixture.leader_state.has_capacity(GROUP, TERM));
@@ -1102,21 +1138,25 @@ fn in_flight_attempts_are_tracked_while_suspended() {
     }
     // One of the three unstarted tasks had already been read when the leader lease turned out to be
     // invalid.
-    fixture.leader_state.mark_read(GROUP, TERM, &[(1_110, id(not_started[0]))]);
+    fixture
+        .leader_state
+        .in_term(GROUP, TERM, |led| led.attempts.mark_read(&[(1_110, id(not_started[0]))]));
     assert!(fixture.leader_state.suspend(GROUP, TERM).is_some());
     assert!(
         fixture.leader_state.is_suspended(GROUP, TERM) && fixture.leader_state.leads(GROUP, TERM)
     );
     assert_eq!(
-        fixture.leader_state.start_attempt(GROUP, TERM, id(not_started[0]), 0, 1),
+        fixture.leader_state.in_term(GROUP, TERM, |led| led.start_attempt(
+            id(not_started[0]),
+            0,
+            1
+        )),
         None,
         "no attempt should start while the shard is suspended"
     );
-    fixture.leader_state.requeue_unstarted(
-        GROUP,
-        TERM,
-        &not_started.iter().map(|n| (1_110, id(*n))).collect::<DueIds>(),
-    );
+    fixture.leader_state.in_term(GROUP, TERM, |led| {
+        led.requeue_unstarted(&not_started.iter().map(|n| (1_110, id(*n))).collect::<DueIds>())
+    });
     fixture.schedule(20_000, 1_300);
     let counts = fixture.leader_state.counts();
     assert_eq!((counts.led, counts.suspended, counts.in_flight, counts.timers), (0, 1, 10_000, 4));
@@ -1127,7 +1167,9 @@ fn in_flight_attempts_are_tracked_while_suspended() {
     fixture.applied(&[Effect::Ended { id: id(1) }]);
     // The window is unchanged, and reloading old rows adds no timers.
     assert_eq!(
-        fixture.leader_state.extend_window(GROUP, TERM, (1_000_000, None)),
+        fixture
+            .leader_state
+            .in_term(GROUP, TERM, |led| Some(led.timers.extend_window((1_000_000, None)))),
         Some((1_000_000, None))
     );
     load(
@@ -1137,7 +1179,7 @@ fn in_flight_attempts_are_tracked_while_suspended() {
         &(2..IN_FLIGHT).map(|n| (1_100 + n / 1_000, id(n))).collect::<DueIds>(),
     );
     assert_eq!(fixture.advance_to(1_600), NOTHING);
-    fixture.leader_state.resume(GROUP, TERM);
+    fixture.leader_state.in_term(GROUP, TERM, |led| led.resume());
     assert_eq!(
         fixture.advance_to(1_600),
         [&not_started[..], &[20_000, 0]].concat(),
@@ -1160,7 +1202,10 @@ fn suspended_shard_uses_no_in_flight_capacity() {
     let other_group = GroupId(2);
     let (mut dispatch_rx, _signals) =
         fixture.leader_state.become_leader(other_group, TERM).unwrap();
-    fixture.leader_state.extend_window(other_group, TERM, (1_000_000, None)).unwrap();
+    fixture
+        .leader_state
+        .in_term(other_group, TERM, |led| Some(led.timers.extend_window((1_000_000, None))))
+        .unwrap();
     fixture.raise_watermark(10_000);
     for n in 0..20 {
         fixture.schedule(n, 1_100 + n);
@@ -1182,13 +1227,11 @@ fn suspended_shard_uses_no_in_flight_capacity() {
     fixture.leader_state.suspend(GROUP, TERM).unwrap();
     fixture.advance_to(1_200);
     assert_eq!(expect_due(dispatch_rx.try_recv().unwrap()).len(), 10);
-    fixture.leader_state.requeue_unstarted(
-        GROUP,
-        TERM,
-        &(1..10).map(|n| (1_100 + n, id(n))).collect::<DueIds>(),
-    );
+    fixture.leader_state.in_term(GROUP, TERM, |led| {
+        led.requeue_unstarted(&(1..10).map(|n| (1_100 + n, id(n))).collect::<DueIds>())
+    });
     fixture.applied(&[Effect::Ended { id: id(0) }]);
-    fixture.leader_state.resume(GROUP, TERM);
+    fixture.leader_state.in_term(GROUP, TERM, |led| led.resume());
     assert_eq!(
         fixture.advance_to(1_200),
         NOTHING,
@@ -1224,17 +1267,15 @@ fn dispatch_status_stays_correct_while_suspended() {
         in_flight,
         "a task that the dispatcher still has should count as possibly in flight"
     );
-    fixture.leader_state.requeue_unstarted(
-        GROUP,
-        TERM,
-        &[(1_100, id(2)), (1_100, id(3)), (1_100, id(4))],
-    );
+    fixture.leader_state.in_term(GROUP, TERM, |led| {
+        led.requeue_unstarted(&[(1_100, id(2)), (1_100, id(3)), (1_100, id(4))])
+    });
     assert_eq!(
         fixture.leader_state.hold(GROUP, TERM, id(3)),
         DispatchStatus::NotDispatched,
         "a requeued task should count as not dispatched"
     );
-    fixture.leader_state.resume(GROUP, TERM);
+    fixture.leader_state.in_term(GROUP, TERM, |led| led.resume());
     assert_eq!(fixture.advance_to(1_100), [4]);
     for n in 1..=3 {
         fixture.leader_state.release(GROUP, TERM, id(n));
@@ -1265,12 +1306,14 @@ fn destination_waiters_return_to_wheel_while_suspended() {
     }
     assert_eq!(fixture.advance_to(1_100), [1, 2, 3, 4, 5, 6]);
     for n in 1..=4 {
-        fixture.leader_state.mark_read(GROUP, TERM, &[(1_100, id(n))]);
-        fixture.leader_state.mark_waiting(GROUP, TERM, id(n));
+        fixture.leader_state.in_term(GROUP, TERM, |led| led.attempts.mark_read(&[(1_100, id(n))]));
+        fixture.leader_state.in_term(GROUP, TERM, |led| led.attempts.mark_waiting(id(n)));
     }
     // Task 5 is admitted before it is marked as waiting, and task 6 just before the leader lease
     // expires.
-    fixture.leader_state.mark_read(GROUP, TERM, &[(1_100, id(5)), (1_100, id(6))]);
+    fixture
+        .leader_state
+        .in_term(GROUP, TERM, |led| led.attempts.mark_read(&[(1_100, id(5)), (1_100, id(6))]));
     fixture.leader_state.on_admitted(vec![(waiter(6), dummy_permit())]);
     fixture.leader_state.suspend(GROUP, TERM).unwrap();
     fixture.leader_state.on_admitted(vec![
@@ -1278,7 +1321,7 @@ fn destination_waiters_return_to_wheel_while_suspended() {
         (waiter(2), dummy_permit()),
         (waiter(5), dummy_permit()),
     ]);
-    fixture.leader_state.mark_waiting(GROUP, TERM, id(5));
+    fixture.leader_state.in_term(GROUP, TERM, |led| led.attempts.mark_waiting(id(5)));
     let failure = Failure::new(FailureClass::CircuitOpen, "down");
     fixture.leader_state.on_destination_down(vec![waiter(3)], &failure, &dummy_destination());
     let mut admitted = Vec::new();
@@ -1300,14 +1343,14 @@ fn destination_waiters_return_to_wheel_while_suspended() {
         }
     }
     assert_eq!(admitted, [waiter(6)]);
-    fixture.leader_state.requeue_unstarted(GROUP, TERM, &[(1_100, id(6))]);
+    fixture.leader_state.in_term(GROUP, TERM, |led| led.requeue_unstarted(&[(1_100, id(6))]));
     let counts = fixture.leader_state.counts();
     assert_eq!(
         (counts.in_flight, counts.waiting, counts.timers),
         (0, 1, 5),
         "only task 4 should still be in the wait queue"
     );
-    fixture.leader_state.resume(GROUP, TERM);
+    fixture.leader_state.in_term(GROUP, TERM, |led| led.resume());
     assert_eq!(fixture.advance_to(1_100), [6, 1, 2, 5, 3]);
     fixture.leader_state.on_admitted(vec![(waiter(4), dummy_permit())]);
     assert!(
@@ -1325,7 +1368,7 @@ fn suspension_waiters_wake_on_resume_step_down_and_stop() {
     let mut first = wait();
     let mut second = wait();
     assert!(!first() && !second());
-    fixture.leader_state.resume(GROUP, TERM);
+    fixture.leader_state.in_term(GROUP, TERM, |led| led.resume());
     assert!(first() && second());
     assert!(
         fixture.leader_state.suspend(GROUP, TERM - 1).is_none(),
@@ -1356,10 +1399,10 @@ fn watermark_request_is_retried_only_after_resume() {
     assert_eq!(fixture.advance_to(1_000), NOTHING);
     assert_eq!(fixture.take_watermark_requests(), 1);
     fixture.leader_state.suspend(GROUP, TERM).unwrap();
-    fixture.leader_state.watermark_raise_failed(GROUP, TERM);
+    fixture.leader_state.in_term(GROUP, TERM, |led| led.retry_watermark());
     fixture.advance_to(1_100);
     assert_eq!(fixture.take_watermark_requests(), 0);
-    fixture.leader_state.resume(GROUP, TERM);
+    fixture.leader_state.in_term(GROUP, TERM, |led| led.resume());
     fixture.advance_to(1_100);
     assert_eq!(fixture.take_watermark_requests(), 1);
 }
@@ -1376,7 +1419,9 @@ fn concurrently_scheduled_tasks_are_dispatched_once() {
     let settings = DispatchSettings { in_flight_max: 1 << 20, ..DispatchSettings::default() };
     let leader_state = LeaderState::new(store, clock.clone(), settings, 1);
     let (mut dispatch_rx, _signals) = leader_state.become_leader(GROUP, TERM).unwrap();
-    leader_state.extend_window(GROUP, TERM, (InstantMs::MAX, None)).unwrap();
+    leader_state
+        .in_term(GROUP, TERM, |led| Some(led.timers.extend_window((InstantMs::MAX, None))))
+        .unwrap();
     let watermark = Arc::new(AtomicU64::new(0));
     // Another thread raises the watermark shortly after it is requested.
     let (watermark_tx, watermark_rx) = std::sync::mpsc::channel::<InstantMs>();
@@ -1460,7 +1505,7 @@ fn concurrently_scheduled_tasks_are_dispatched_once() {
                 .expect("the node should still lead the shard");
             let now_ms = clock.now_ms();
             let due = expect_due(due);
-            leader_state.mark_processed(GROUP, TERM, due.len());
+            leader_state.in_term(GROUP, TERM, |led| led.mark_processed(due.len()));
             for (due_ms, id) in due {
                 assert!(due_ms <= now_ms, "task due at {due_ms} was dispatched at {now_ms}");
                 assert!(
@@ -1508,7 +1553,11 @@ fn concurrent_shards_lose_no_driver_wakeup() {
                 let group = GroupId(shard);
                 let meta = ShardMetaRow { watermark_ms: InstantMs::MAX, ..ShardMetaRow::default() };
                 let (mut dispatch_rx, _signals) = leader_state.become_leader(group, TERM).unwrap();
-                leader_state.extend_window(group, TERM, (InstantMs::MAX, None)).unwrap();
+                leader_state
+                    .in_term(group, TERM, |led| {
+                        Some(led.timers.extend_window((InstantMs::MAX, None)))
+                    })
+                    .unwrap();
                 let runtime =
                     tokio::runtime::Builder::new_current_thread().enable_time().build().unwrap();
                 for round in 0..ROUNDS {
@@ -1535,7 +1584,7 @@ fn concurrent_shards_lose_no_driver_wakeup() {
                                 .expect("the node should still lead the shard"),
                         );
                         assert!(due.len() <= 3, "a batch should not exceed the in-flight limit");
-                        leader_state.mark_processed(group, TERM, due.len());
+                        leader_state.in_term(group, TERM, |led| led.mark_processed(due.len()));
                         remaining -= u64::try_from(due.len()).unwrap();
                         let ended: Vec<_> =
                             due.into_iter().map(|(_, id)| Effect::Ended { id }).collect();
@@ -1565,7 +1614,9 @@ fn adjacent_shards_share_capacity_equally() {
     let meta = ShardMetaRow { watermark_ms: InstantMs::MAX, ..ShardMetaRow::default() };
     let mut receivers = LED_SHARDS.map(|group| {
         let (dispatch_rx, _) = leader_state.become_leader(group, TERM).unwrap();
-        leader_state.extend_window(group, TERM, (InstantMs::MAX, None)).unwrap();
+        leader_state
+            .in_term(group, TERM, |led| Some(led.timers.extend_window((InstantMs::MAX, None))))
+            .unwrap();
         let scheduled: Vec<Effect> = (0..100)
             .map(|n| Effect::Scheduled {
                 id: id(n),

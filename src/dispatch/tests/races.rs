@@ -539,7 +539,7 @@ impl<'r> Simulation<'r> {
             self.coverage.rejected += 1;
             built.complete(Err(ProposeError::NotLeader { group: self.group }), &*self.leader_state);
             if requests.iter().any(|pending| matches!(pending, PendingRequest::RaiseWatermark(_))) {
-                self.leader_state.watermark_raise_failed(self.group, self.term);
+                self.leader_state.in_term(self.group, self.term, |led| led.retry_watermark());
             }
             // The callers of the other requests retry.
             self.pending.splice(
@@ -967,7 +967,7 @@ impl<'r> Simulation<'r> {
         } else if leadership.suspended && self.lease == Lease::Valid && self.rng.random_bool(0.5) {
             self.coverage.resumed_with_in_flight +=
                 u64::from(self.leader_state.counts().in_flight > 0);
-            self.leader_state.resume(self.group, self.term);
+            self.leader_state.in_term(self.group, self.term, |led| led.resume());
             leadership.suspended = false;
         } else {
             self.receive(&mut leadership);

@@ -1,0 +1,179 @@
+//! The traits through which the other components of a node notify and query [`LeaderState`].
+
+use std::collections::BTreeMap;
+
+use boomerang_callback::{AdmissionListener, DestinationName, Permit, WaitingAttempt};
+use boomerang_core::{Failure, GroupId, TaskId};
+use boomerang_faults::Fault;
+use boomerang_raft::Observer;
+use boomerang_schema::keys::Key;
+use boomerang_schema::overlay::get_row;
+use boomerang_schema::rows::ShardMetaRow;
+use boomerang_shard::{DispatchStatus, Effect, InFlightAttempt};
+
+use super::attempts::Stage;
+use super::{DispatchMessage, LeaderState};
+use crate::fair_queue::Timer;
+use crate::limits::gates::LedShards;
+use crate::propose::DispatchTracker;
+
+/// Maximum number of attempts moved from a destination's wait queue back to the wheel per
+/// acquisition of a shard lock.
+const REQUEUE_BATCH_MAX: usize = 1_024;
+
+impl Observer for LeaderState {
+    fn applied(&self, group: GroupId, meta: &ShardMetaRow, effects: &[Effect]) {
+        self.shard(group).apply(meta, effects);
+    }
+
+    fn replaced(&self, group: GroupId) {
+        // A storage error can be ignored here, because `apply` hits it too and stops the node.
+        let meta = get_row(&self.store, &Key::shard_meta(group)).ok().flatten();
+        let mut shard = self.shard(group);
+        shard.meta = meta;
+        shard.owned = None;
+    }
+}
+
+impl DispatchTracker for LeaderState {
+    fn hold(&self, group: GroupId, term: u64, id: TaskId) -> DispatchStatus {
+        let ignore_watermark = Fault::IgnoreWatermark.is_on();
+        let mut shard = self.shard(group);
+        // Place the hold even if an attempt is in flight. That attempt may settle before the change
+        // is applied, and the next attempt must not start in between. Also, holds are counted, so
+        // the later `release` needs a hold to match.
+        shard.held().hold(term, id);
+        // This node leads the shard, but its leader state may be missing or belong to another term.
+        let led = match shard.led(term) {
+            Some(led) => led,
+            None if ignore_watermark => return DispatchStatus::NotDispatched,
+            None => return DispatchStatus::Unknown,
+        };
+        led.rows.invalidate(id);
+        led.timers.wheel.cancel(&id.into());
+        if let Some(InFlightAttempt { occurrence, attempt, .. }) = led.attempts.sent(id) {
+            return DispatchStatus::MaybeInFlight { occurrence, attempt };
+        }
+        let is_queued = led.attempts.stage(id).is_some_and(Stage::is_unstarted);
+        let inherited_ms = led.watermark.inherited_ms;
+        let fence_base = led.owned.fence_base;
+        drop(shard);
+        // The task belongs to a shard that this node leads, so the local store is current. A
+        // storage error is only logged here, because `apply` hits it too and stops the node.
+        let cursor = match boomerang_shard::read_task(&self.store, group, id) {
+            Ok(Some((_, cursor))) => cursor,
+            Ok(None) => return DispatchStatus::NotDispatched,
+            Err(error) => {
+                tracing::error!(task_id = %id, shard = %group, %error, "cannot read a task");
+                return DispatchStatus::Unknown;
+            }
+        };
+        let is_inherited = !ignore_watermark
+            && !cursor.is_blocked
+            && cursor.fenced_watermark_due_ms(fence_base) <= inherited_ms;
+        // A task counts as in flight if it is queued, or is covered by a previous leader's
+        // watermark. Its cursor identifies the attempt.
+        if is_queued || is_inherited {
+            DispatchStatus::MaybeInFlight { occurrence: cursor.occurrence, attempt: cursor.attempt }
+        } else {
+            DispatchStatus::NotDispatched
+        }
+    }
+
+    fn release(&self, group: GroupId, term: u64, id: TaskId) {
+        // Read the due time from the store, because the task may never have been in the wheel or
+        // may have been rescheduled.
+        let found = boomerang_shard::read_task(&self.store, group, id).unwrap_or_else(|error| {
+            tracing::error!(task_id = %id, shard = %group, %error, "cannot read a task");
+            None
+        });
+        let due = found.map(|(task, cursor)| (Timer::of_task(id, &task), cursor.timer_ms()));
+        let mut shard = self.shard(group);
+        // If the shard is not led in `term`, no timer is needed: the window loader of the next
+        // leader finds the task in the due-time index.
+        if shard.held().release(term, id)
+            && let Some(led) = shard.led(term)
+            && let Some((timer, timer_ms)) = due
+        {
+            led.reschedule(timer, timer_ms);
+        }
+    }
+
+    fn is_in_flight(&self, group: GroupId, id: TaskId) -> bool {
+        self.in_any_term(group, |led| {
+            led.attempts.stage(id).is_some_and(Stage::is_unstarted)
+                || led.attempts.sent(id).is_some()
+        })
+    }
+}
+
+impl LedShards for LeaderState {
+    fn is_dispatching(&self, group: GroupId, term: u64) -> Option<bool> {
+        self.in_term(group, term, |led| Some(led.is_dispatching()))
+    }
+
+    fn is_in_progress(&self, group: GroupId, term: u64, id: TaskId) -> bool {
+        self.in_term(group, term, |led| {
+            led.attempts.stage(id).is_some() || led.attempts.waiting.contains(&id)
+        })
+    }
+}
+
+impl AdmissionListener for LeaderState {
+    fn on_admitted(&self, admitted: Vec<(WaitingAttempt, Permit)>) {
+        for (group, batch) in by_group(admitted, |(waiter, _)| waiter.group) {
+            let mut shard = self.shard(group);
+            let (batch, obsolete): (Vec<_>, Vec<_>) = batch.into_iter().partition(|(waiter, _)| {
+                shard.led(waiter.term).is_some_and(|led| led.try_admit(waiter))
+            });
+            let sender = shard.leading.as_ref().map(|led| led.to_dispatcher.clone());
+            // Release the shard lock before dropping the permits. Dropping a permit admits the next
+            // waiter, and admitting a waiter takes the lock.
+            drop(shard);
+            drop(obsolete);
+            if let Some(sender) = sender
+                && !batch.is_empty()
+            {
+                let _ = sender.send(DispatchMessage::Admitted(batch));
+            }
+        }
+    }
+
+    /// The attempts stay marked as waiting until the dispatcher processes them. Admitting all of
+    /// them at once could exhaust the in-flight capacity.
+    fn on_destination_down(
+        &self,
+        waiters: Vec<WaitingAttempt>,
+        failure: &Failure,
+        destination: &DestinationName,
+    ) {
+        for (group, waiters) in by_group(waiters, |waiter| waiter.group) {
+            let down =
+                DispatchMessage::DestinationDown(waiters, failure.clone(), destination.clone());
+            self.in_any_term(group, |led| drop(led.to_dispatcher.send(down)));
+        }
+    }
+
+    fn on_client_capacity(&self, waiters: Vec<WaitingAttempt>) {
+        // There can be very many attempts, so release the lock between chunks.
+        for waiters in waiters.chunks(REQUEUE_BATCH_MAX) {
+            for same_group in waiters.chunk_by(|left, right| left.group == right.group) {
+                let mut shard = self.shard(same_group[0].group);
+                for waiter in same_group {
+                    if let Some(led) = shard.led(waiter.term) {
+                        led.requeue_waiter(waiter);
+                    }
+                }
+            }
+        }
+        self.totals.wakeup.wake_at(0);
+    }
+}
+
+fn by_group<T>(items: Vec<T>, group_of: impl Fn(&T) -> GroupId) -> BTreeMap<GroupId, Vec<T>> {
+    let mut groups: BTreeMap<GroupId, Vec<T>> = BTreeMap::new();
+    for item in items {
+        groups.entry(group_of(&item)).or_default().push(item);
+    }
+    groups
+}
