@@ -22,7 +22,6 @@ use std::time::Duration;
 use boomerang_base::clock::Clock;
 use boomerang_faults::Fault;
 use boomerang_raft::Groups;
-use openraft::rt::WatchReceiver as _;
 use tokio::time::{Instant, timeout};
 
 use crate::Cluster;
@@ -191,8 +190,7 @@ fn is_confirmed(wall_ahead_us: i64, peer_offsets_us: &[i64], node_count: usize) 
 pub fn has_only_local_groups(groups: &Groups) -> bool {
     let hosted = groups.all();
     let is_local_only = |group: &boomerang_raft::Group| {
-        let metrics = group.raft.metrics();
-        let metrics = metrics.borrow_watched();
+        let metrics = group.metrics();
         // The membership is empty until the group has bootstrapped.
         let mut members = metrics.membership_config.nodes().peekable();
         members.peek().is_some() && members.all(|(_, member)| member.node_id == groups.node_id())

@@ -146,8 +146,7 @@ impl std::fmt::Display for Step {
 
 impl LeaderView {
     fn from_group(group: &Group) -> Option<Self> {
-        let metrics = group.raft.metrics();
-        let metrics = metrics.borrow_watched();
+        let metrics = group.metrics();
         if metrics.state != ServerState::Leader {
             return None;
         }

@@ -122,10 +122,8 @@ impl Lineage {
     /// Makes the current start durable. A standalone node never calls this.
     pub(crate) async fn store_start(&self) -> Result<(), GroupError> {
         let write = to_write(&self.state.lock().row);
-        self.writer.write_log(vec![write]).await.map_err(|error| GroupError::Raft {
-            group: GroupId::SYSTEM,
-            action: "record this node's start",
-            reason: error.to_string(),
+        self.writer.write_log(vec![write]).await.map_err(|error| {
+            GroupError::cannot(GroupId::SYSTEM, "record this node's start", error)
         })?;
         self.state.lock().is_stored = true;
         Ok(())
@@ -144,7 +142,7 @@ impl Lineage {
     pub(crate) async fn start_over(&self, groups: &Groups) -> Result<(), GroupError> {
         let _store_id = self.lock_store_id().await;
         let row = with_new_start(None, self.writer.store());
-        groups.mark_all_lost(to_write(&row)).await?;
+        groups.mark_lost(None, vec![to_write(&row)]).await?;
         self.state.lock().row = row;
         Ok(())
     }
@@ -152,7 +150,7 @@ impl Lineage {
     /// Marks all replicas as lost, but keeps the store ID, so that the peers' marks still apply.
     pub(crate) async fn give_up(&self, groups: &Groups) -> Result<(), GroupError> {
         let write = to_write(&self.state.lock().row);
-        groups.mark_all_lost(write).await
+        groups.mark_lost(None, vec![write]).await
     }
 
     /// The lineage as reported to peers. `None` until the current start is durable.

@@ -18,7 +18,7 @@ use boomerang_base::random;
 use boomerang_core::{GroupId, SHARDS_MAX};
 use boomerang_raft::identity::{ClusterId, NODE_ID_IN_USE, OTHER_CLUSTER};
 use boomerang_raft::inspect::{Digest, DigestRange, RangeDigest};
-use boomerang_raft::types::{LogId, term_of};
+use boomerang_raft::peer_messages::to_log_id;
 use boomerang_raft::{Group, PeerNetwork, ReplicaId};
 use boomerang_schema::codec;
 use boomerang_schema::format::Format;
@@ -26,7 +26,6 @@ use boomerang_wire::peer::nodes_client::NodesClient;
 use boomerang_wire::peer::nodes_server::{Nodes, NodesServer};
 use boomerang_wire::{peer, proto};
 use futures::future::{BoxFuture, join_all};
-use openraft::rt::WatchReceiver as _;
 use rand::RngExt;
 use tokio::task::JoinSet;
 use tokio::time::{Instant, timeout};
@@ -207,7 +206,7 @@ pub fn local_status(cluster: &Cluster, clock: &dyn Clock) -> peer::NodeStatus {
         supported_format: cluster.groups().formats().supported().0.into(),
         written_format: cluster.groups().formats().write_format().0.into(),
         disk_low: cluster.groups().is_disk_low(node_id),
-        compaction_behind: cluster.groups().compaction_behind(),
+        compaction_behind: cluster.groups().disks().compaction_behind(),
         lineage: cluster.lineage().report(),
         lost_replicas: lost_replicas.collect(),
         polled_by_member: cluster.polled_by_member(),
@@ -234,8 +233,7 @@ pub fn local_status(cluster: &Cluster, clock: &dyn Clock) -> peer::NodeStatus {
 fn group_status(cluster: &Cluster, group: &Group) -> peer::GroupStatus {
     let is_leader = group.leads(Duration::ZERO).is_some();
     let leader = cluster.leader(group.id);
-    let metrics = group.raft.metrics();
-    let metrics = metrics.borrow_watched();
+    let metrics = group.metrics();
     let membership = metrics.membership_config.membership();
     let voters: BTreeSet<ReplicaId> = membership.voter_ids().collect();
     let matching =
@@ -271,10 +269,6 @@ pub(crate) fn find_group(status: &peer::NodeStatus, group: GroupId) -> Option<&p
 /// Whether the node that reported `status` runs this replica.
 pub(crate) fn hosts(status: &peer::NodeStatus, group: GroupId, replica: ReplicaId) -> bool {
     find_group(status, group).is_some_and(|found| found.replica == replica)
-}
-
-fn to_log_id(id: &LogId) -> peer::LogId {
-    peer::LogId { term: term_of(id), index: id.index }
 }
 
 /// Polls the status of every peer periodically. Runs until dropped.
@@ -478,10 +472,7 @@ pub fn format_supported_by_all(
         .collect();
     if let Some(group) = cluster.groups().get(GroupId::SYSTEM) {
         // Include the system shard's actual members, which may not match the table yet.
-        let metrics = group.raft.metrics();
-        nodes.extend(
-            metrics.borrow_watched().membership_config.nodes().map(|(_, member)| member.node_id),
-        );
+        nodes.extend(group.members().values().map(|member| member.node_id));
     }
     let mut common_format = cluster.groups().formats().supported();
     for node in nodes.into_iter().filter(|node| *node != cluster.node_id() && !lost.contains(node))

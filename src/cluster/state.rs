@@ -16,7 +16,6 @@ use boomerang_dispatch::LeaderState;
 use boomerang_raft::identity::ClusterId;
 use boomerang_raft::{Groups, PeerNetwork};
 use boomerang_wire::peer::NodeStatus;
-use openraft::rt::WatchReceiver as _;
 use tokio::sync::{Notify, watch};
 use tokio::time::Instant;
 
@@ -340,7 +339,7 @@ impl Cluster {
         let node_id = peer_status.status.node_id;
         self.network().identity().record_process(node_id, peer_status.status.process_id);
         self.inner.status_errors.write().remove(&node_id);
-        self.groups().set_node_disk_low(node_id, peer_status.status.disk_low);
+        self.groups().disks().set_low(node_id, peer_status.status.disk_low);
         let applied_indexes: BTreeMap<u32, u64> = peer_status
             .status
             .groups
@@ -475,8 +474,7 @@ impl Cluster {
                 return hint;
             }
         }
-        let metrics = local.raft.metrics();
-        let metrics = metrics.borrow_watched();
+        let metrics = local.metrics();
         let leader = metrics.current_leader.filter(|leader| *leader != local.replica)?;
         let member = *metrics.membership_config.membership().get_node(&leader)?;
         Some(LeaderHint { node_id: member.node_id, term: metrics.current_term })

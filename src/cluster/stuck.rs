@@ -8,7 +8,6 @@ use std::time::Duration;
 
 use boomerang_core::GroupId;
 use boomerang_raft::ReplicaId;
-use openraft::rt::WatchReceiver as _;
 use tokio::time::Instant;
 
 use crate::Cluster;
@@ -75,8 +74,7 @@ fn lagging_members(cluster: &Cluster) -> Vec<(MemberId, Progress)> {
     let statuses = cluster.statuses();
     let mut lagging = Vec::new();
     for group in cluster.groups().all() {
-        let metrics = group.raft.metrics();
-        let metrics = metrics.borrow_watched();
+        let metrics = group.metrics();
         // Only a leader has replication metrics.
         let Some(replication) = &metrics.replication else { continue };
         for (replica, member) in metrics.membership_config.nodes() {

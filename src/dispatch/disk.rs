@@ -167,14 +167,14 @@ impl DiskGuard {
                 self.store.publish_throttling();
                 (self.check(), self.store.compaction_behind())
             });
-            if compaction_behind && !groups.compaction_behind() {
+            if compaction_behind && !groups.disks().compaction_behind() {
                 tracing::warn!("compaction is falling behind; temporarily rejecting new tasks");
             }
-            groups.set_compaction_behind(compaction_behind);
+            groups.disks().set_compaction_behind(compaction_behind);
             metrics.compaction_behind.set(i64::from(compaction_behind));
             metrics.disk_free_bytes.set(i64::try_from(free).unwrap_or(i64::MAX));
             metrics.disk_headroom_bytes.set(i64::try_from(self.headroom).unwrap_or(i64::MAX));
-            groups.set_disk_has_minimum(free >= self.low_bytes);
+            groups.disks().set_has_minimum(free >= self.low_bytes);
             publish_state(&groups, &state);
             states.send_if_modified(|current| {
                 // The byte count in the message changes constantly. Keep it current, but notify

@@ -199,21 +199,14 @@ async fn suspend_until_lease(
 }
 
 fn dispatcher(group: GroupId, term: u64, deps: &DispatchDeps) -> Dispatcher {
-    let DispatchDeps { leader_state, clock, store, callbacks, metrics, .. } = deps;
-    let leader_state = leader_state.clone();
-    let clock = clock.clone();
-    let store = store.clone();
-    Dispatcher::new(
-        group,
-        term,
-        StepContext {
-            leader_state,
-            clock,
-            store,
-            callbacks: callbacks.clone(),
-            metrics: metrics.clone(),
-        },
-    )
+    let context = StepContext {
+        leader_state: deps.leader_state.clone(),
+        clock: deps.clock.clone(),
+        store: deps.store.clone(),
+        callbacks: deps.callbacks.clone(),
+        metrics: deps.metrics.clone(),
+    };
+    Dispatcher::new(group, term, context)
 }
 
 /// Runs all pending steps and spawns the work that they produce. Returns the attempts that failed
@@ -259,40 +252,23 @@ fn run_steps(
                 if matches!(transition, Transition::Detach { .. }) {
                     plan_input.advance(deps.clock.now_ms());
                 }
-                let spawned_deps = deps.clone();
-                let advance = async move {
-                    let _panic_guard = spawned_deps.groups.panic_guard("task advancement");
-                    let plan = plan(&plan_input, &spawned_deps).await;
-                    advance_task(
-                        group,
-                        term,
-                        id,
-                        move || transition.to_proposal(plan.clone()),
-                        spawned_deps.clone(),
-                    )
-                    .await;
-                };
+                let advance =
+                    advance_task(group, term, id, transition, Some(plan_input), deps.clone());
                 deps.deliveries.spawn_on(advance, &deps.work_runtime);
             }
             StepOutput::Advance(id, transition @ Transition::Wake(_, namespace, kind)) => {
-                let spawned_deps = deps.clone();
-                deps.deliveries.spawn(async move {
-                    let wake = Box::pin(advance_task(
-                        group,
-                        term,
-                        id,
-                        move || transition.to_proposal(None),
-                        spawned_deps.clone(),
-                    ));
-                    spawned_deps.proposer.limiter().run(namespace, kind, wake).await;
-                });
+                let proposer = deps.proposer.clone();
+                let wake = Box::pin(advance_task(group, term, id, transition, None, deps.clone()));
+                deps.deliveries
+                    .spawn(async move { proposer.limiter().run(namespace, kind, wake).await });
             }
             StepOutput::Advance(id, transition) => {
                 deps.deliveries.spawn(advance_task(
                     group,
                     term,
                     id,
-                    move || transition.to_proposal(None),
+                    transition,
+                    None,
                     deps.clone(),
                 ));
             }
@@ -328,10 +304,16 @@ async fn advance_task(
     group: GroupId,
     term: u64,
     id: TaskId,
-    make_proposal: impl Fn() -> Proposal,
+    transition: Transition,
+    plan_input: Option<Box<PlanInput>>,
     deps: Arc<DispatchDeps>,
 ) {
     let _panic_guard = deps.groups.panic_guard("task advancement");
+    let plan = match plan_input {
+        Some(plan_input) => plan(&plan_input, &deps).await,
+        None => None,
+    };
+    let make_proposal = || transition.to_proposal(plan.clone());
     if propose_until_stored(&deps, group, term, id, make_proposal, None).await == Some(Reply::Stale)
         && let Err(error) = deps.leader_state.requeue(group, term, id)
     {

@@ -94,8 +94,6 @@ impl Observer for FailureLog {
             }
         }
     }
-
-    fn replaced(&self, _: GroupId) {}
 }
 
 /// Resolves namespace IDs to names for log lines. Names are cached, because a namespace is never

@@ -14,15 +14,12 @@
 
 use std::collections::BTreeSet;
 use std::fmt::Display;
-use std::sync::Arc;
 use std::time::Duration;
 
 use boomerang_core::{GroupId, SlotSet};
 use boomerang_raft::types::Command;
 use boomerang_raft::{Group, LEASE_MIN, ReplicaId};
 use boomerang_shard::{Batch, InFlightAttempts, Request};
-use openraft::ServerState;
-use openraft::rt::WatchReceiver as _;
 use tokio::time::{sleep, timeout};
 
 use crate::LeaderState;
@@ -127,7 +124,7 @@ pub(crate) async fn record_in_flight<T, E: Display, F: Future<Output = Result<T,
 /// Returns once this replica has stepped down. Even if the result is
 /// [`LeaderTransferError::TransferFailed`], this replica no longer acts as leader in its term.
 pub async fn transfer_leadership(
-    leader_state: &Arc<LeaderState>,
+    leader_state: &LeaderState,
     group: &Group,
     to: Option<ReplicaId>,
     excluded_nodes: &BTreeSet<u64>,
@@ -144,20 +141,10 @@ pub async fn transfer_leadership(
             tracing::warn!(shard = %group.id, "timed out recording in-flight attempts; the next leader may redeliver them");
         }
     }
-    let mut server = group.raft.server_metrics();
-    let transfer_failed = || LeaderTransferError::TransferFailed { group: group.id, to };
-    let transferred = async {
-        group.transfer(term, to).await.map_err(|_| transfer_failed())?;
-        loop {
-            {
-                let metrics = server.borrow_watched();
-                if metrics.state != ServerState::Leader || metrics.vote.leader_id.term != term {
-                    return Ok(());
-                }
-            }
-            server.changed().await.map_err(|_| transfer_failed())?;
-        }
-    };
-    let time_limit = group.failover.extend(TRANSFER_TIMEOUT);
-    timeout(time_limit, transferred).await.unwrap_or_else(|_| Err(transfer_failed()))
+    let transferred =
+        async { group.transfer(term, to).await.is_ok() && group.wait_for_step_down(term).await };
+    match timeout(group.failover.extend(TRANSFER_TIMEOUT), transferred).await {
+        Ok(true) => Ok(()),
+        Ok(false) | Err(_) => Err(LeaderTransferError::TransferFailed { group: group.id, to }),
+    }
 }

@@ -98,7 +98,7 @@ async fn watch_replica(group: &Group, deps: &Arc<DispatchDeps>) {
             leads.then_some(metrics.vote.leader_id.term)
         };
         if let Some(term) = term {
-            lead(group, term, &mut server, deps).await;
+            lead(group, term, deps).await;
             if deps.leader_state.leads(group.id, term) {
                 deps.metrics.events.emit_group_event(
                     deps.clock.now_ms(),
@@ -113,14 +113,9 @@ async fn watch_replica(group: &Group, deps: &Arc<DispatchDeps>) {
     }
 }
 
-type ServerMetrics = openraft::alias::WatchReceiverOf<
-    boomerang_raft::TypeConfig,
-    openraft::metrics::RaftServerMetrics<boomerang_raft::TypeConfig>,
->;
-
 /// Runs the leader's tasks for `term`. Returns when openraft reports that leadership has ended, or
 /// if dispatch cannot start yet.
-async fn lead(group: &Group, term: u64, server: &mut ServerMetrics, deps: &Arc<DispatchDeps>) {
+async fn lead(group: &Group, term: u64, deps: &Arc<DispatchDeps>) {
     // Dispatch cannot start without a leader lease.
     let mut metrics = group.raft.metrics();
     let has_lease = async {
@@ -158,32 +153,20 @@ async fn lead(group: &Group, term: u64, server: &mut ServerMetrics, deps: &Arc<D
         EventType::LeadershipGained,
         group.id,
     );
-    let leadership_ended = async {
-        loop {
-            if server.changed().await.is_err() {
-                return;
-            }
-            let metrics = server.borrow_watched();
-            if metrics.state != ServerState::Leader || metrics.vote.leader_id.term != term {
-                return;
-            }
-        }
-    };
-    tokio::select! {
+    let result = tokio::select! {
         biased;
-        () = leadership_ended => {}
-        result = read_ahead(group.id, term, deps, &signals) => {
-            if let Err(error) = result {
-                deps.groups.fail(&error.to_string());
-            }
-        }
+        _ = group.wait_for_step_down(term) => Ok(()),
+        result = read_ahead(group.id, term, deps, &signals) => result,
         // Returns on a storage error.
-        () = dispatcher::run(group, term, messages, deps) => {}
-        Err(error) = Box::pin(calendar_review::run(group.id, deps)) => deps.groups.fail(&error.to_string()),
-        Err(error) = unparker::find_backlogs(group.id, term, deps) => deps.groups.fail(&error.to_string()),
-        Err(error) = retention::run(group.id, deps) => deps.groups.fail(&error.to_string()),
-        Err(error) = Box::pin(feed::run(group.id, deps)) => deps.groups.fail(&error.to_string()),
-        Err(error) = dispatcher::redeliver_inherited(group.id, term, deps) => deps.groups.fail(&error.to_string()),
+        () = dispatcher::run(group, term, messages, deps) => Ok(()),
+        Err(error) = Box::pin(calendar_review::run(group.id, deps)) => Err(error),
+        Err(error) = unparker::find_backlogs(group.id, term, deps) => Err(error),
+        Err(error) = retention::run(group.id, deps) => Err(error),
+        Err(error) = Box::pin(feed::run(group.id, deps)) => Err(error),
+        Err(error) = dispatcher::redeliver_inherited(group.id, term, deps) => Err(error),
+    };
+    if let Err(error) = result {
+        deps.groups.fail(&error.to_string());
     }
 }
 

@@ -83,8 +83,6 @@ impl Observer for RunReporter {
             }
         }
     }
-
-    fn replaced(&self, _: GroupId) {}
 }
 
 /// Proposes the removal of a batch of expired runs, and returns whether there may be more. `from`

@@ -18,7 +18,7 @@ use boomerang_core::locks::RwLock;
 
 /// This node's view of disk pressure in the cluster.
 #[derive(Default)]
-pub(crate) struct DiskStatus {
+pub struct DiskStatus {
     /// Whether this node's disk is full.
     is_full: AtomicBool,
     /// Whether this node has the minimum of free space. It can be low regardless, because it also
@@ -46,6 +46,7 @@ impl DiskStatus {
         self.has_minimum.load(Ordering::Relaxed)
     }
 
+    /// Records whether `--disk-free-min` is free on this node.
     pub fn set_has_minimum(&self, has_minimum: bool) {
         self.has_minimum.store(has_minimum, Ordering::Relaxed);
     }
@@ -62,6 +63,7 @@ impl DiskStatus {
         self.any_low.load(Ordering::Relaxed) && self.low.read().contains(&node_id)
     }
 
+    /// Records the disk state that a node reported for itself.
     pub fn set_low(&self, node_id: u64, is_low: bool) {
         if self.is_low(node_id) == is_low {
             return;

@@ -18,6 +18,8 @@
 //! else would do that task's work, and the panic may have left shared state inconsistent.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::fmt::Display;
+use std::ops::Deref;
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Weak};
@@ -28,7 +30,8 @@ use boomerang_base::opaque::Opaque;
 use boomerang_core::locks::{Mutex, RwLock};
 use boomerang_core::{GroupId, SHARDS_MAX};
 use boomerang_faults::Fault;
-use boomerang_schema::format::Format;
+use openraft::alias::WatchReceiverOf;
+
 use boomerang_schema::keys::{Key, parse_log};
 use boomerang_schema::overlay::Write;
 use boomerang_schema::{StoreError, codec};
@@ -41,7 +44,7 @@ use futures::future::BoxFuture;
 use openraft::errors::Fatal;
 use openraft::rt::{Instant as _, WatchReceiver as _};
 use openraft::storage::RaftLogStorage as _;
-use openraft::{Config, ServerState, SnapshotPolicy, StepDownPolicy};
+use openraft::{Config, RaftMetrics, ServerState, SnapshotPolicy, StepDownPolicy};
 use tokio::sync::watch;
 use tokio::time::Instant;
 
@@ -54,7 +57,7 @@ use crate::network::PeerNetwork;
 use crate::recover::{self, Revival};
 use crate::restart_backoff::RestartBackoff;
 use crate::state_machine::{Observer, StateMachine, StateWriteGuard};
-use crate::types::{LogId, Member, Raft, ReplicaId, term_of};
+use crate::types::{LogId, Member, Raft, ReplicaId, TypeConfig, term_of};
 use crate::{FailoverTimeout, LEASE_MIN, ticker};
 
 /// If no quorum acknowledges an entry or heartbeat for this long, the leader stops acting as
@@ -95,12 +98,28 @@ pub enum GroupError {
     Staging { path: String, source: std::io::Error },
 }
 
+impl GroupError {
+    /// The message reads "shard `group` cannot `action`: `reason`".
+    pub fn cannot(group: GroupId, action: &'static str, reason: impl Display) -> Self {
+        Self::Raft { group, action, reason: reason.to_string() }
+    }
+}
+
+type Metrics = RaftMetrics<TypeConfig>;
+
+/// Whether the member has responded to this leader `within` the given time.
+fn has_responded(metrics: &Metrics, member: ReplicaId, within: Duration) -> bool {
+    let last_response = metrics.heartbeat.as_ref().and_then(|times| *times.get(&member)?);
+    last_response.is_some_and(|at| at.elapsed() < within)
+}
+
 /// This node's replica of one Raft group. Cheap to clone.
 #[derive(Clone)]
 pub struct Group {
     pub id: GroupId,
     pub replica: ReplicaId,
     pub raft: Raft,
+    metrics: WatchReceiverOf<TypeConfig, Metrics>,
     /// Distinguishes successive starts of the group within this process.
     pub incarnation: u64,
     /// The setting of this node.
@@ -117,10 +136,9 @@ pub struct Group {
     /// While it is closed, the replica does not act as leader, even with a valid lease.
     pub(crate) gate: LeadershipGate,
     segments: Arc<Mutex<LogSegments>>,
-    /// Nodes whose replica had an apply backlog in their last status report. See [`UNAPPLIED_MAX`].
-    backlogged: Arc<Mutex<BTreeSet<u64>>>,
-    /// The applied index in each other node's last status report.
-    reported_applied: Arc<Mutex<BTreeMap<u64, u64>>>,
+    /// The applied index in each other node's last status report, and whether it showed an apply
+    /// backlog. See [`UNAPPLIED_MAX`].
+    reported_applied: Arc<Mutex<BTreeMap<u64, (u64, bool)>>>,
     pub(crate) snapshot_rows: Arc<AtomicU64>,
 }
 
@@ -133,6 +151,11 @@ pub struct LostReplica {
 }
 
 impl Group {
+    /// openraft cannot update the metrics while they are borrowed, so drop the result soon.
+    pub fn metrics(&self) -> impl Deref<Target = Metrics> {
+        self.metrics.borrow_watched()
+    }
+
     /// Returns the current term if this replica may act as leader now. The leader must either be
     /// the only voter or hold a lease from a quorum. The lease must stay valid for at least
     /// `margin`.
@@ -140,8 +163,7 @@ impl Group {
         if self.core_has_panicked() || !self.may_lead() {
             return None;
         }
-        let receiver = self.raft.metrics();
-        let metrics = receiver.borrow_watched();
+        let metrics = self.metrics();
         if metrics.state != ServerState::Leader || metrics.running_state.is_err() {
             return None;
         }
@@ -176,8 +198,7 @@ impl Group {
     /// Time since a quorum last renewed this leader's lease. Returns `None` if the replica is not
     /// the leader, is the only voter, or has only just been elected.
     pub(crate) fn lease_age(&self) -> Option<Duration> {
-        let receiver = self.raft.metrics();
-        let metrics = receiver.borrow_watched();
+        let metrics = self.metrics();
         if metrics.state != ServerState::Leader
             || metrics.membership_config.voter_ids().eq([self.replica])
         {
@@ -195,8 +216,7 @@ impl Group {
     /// Returns this leader's term and the members to request lease grants from, as (replica ID,
     /// node ID) pairs. Returns `None` if this replica should not request grants.
     pub(crate) fn lease_request_targets(&self) -> Option<(u64, Vec<(ReplicaId, u64)>)> {
-        let receiver = self.raft.metrics();
-        let metrics = receiver.borrow_watched();
+        let metrics = self.metrics();
         let stall_timeout = self.failover.extend(LEADER_STALL_TIMEOUT);
         let is_making_progress =
             metrics.last_quorum_acked.is_some_and(|acked| acked.elapsed() < stall_timeout);
@@ -235,8 +255,7 @@ impl Group {
     /// Whether this replica was elected, knows of no later term, and may lead. Unlike
     /// [`Group::leads`], this stays true while the lease has lapsed.
     pub fn holds_term(&self) -> bool {
-        let receiver = self.raft.metrics();
-        let metrics = receiver.borrow_watched();
+        let metrics = self.metrics();
         metrics.state == ServerState::Leader
             && self.grant.term() <= metrics.current_term
             && self.may_lead()
@@ -245,7 +264,7 @@ impl Group {
     /// Whether the other voters for which `counts` returns true form a quorum without this replica.
     /// `counts` is called with a replica ID and its node ID.
     pub fn others_form_quorum(&self, counts: impl Fn(ReplicaId, u64) -> bool) -> bool {
-        let config = self.raft.metrics().borrow_watched().membership_config.clone();
+        let config = self.metrics().membership_config.clone();
         let membership = config.membership();
         let is_counted = |voter: ReplicaId| {
             voter != self.replica
@@ -260,11 +279,7 @@ impl Group {
     /// terms has been applied too. Every leader appends an entry at the start of its term, so this
     /// becomes true even in an idle group.
     pub fn has_applied_in(&self, term: u64) -> bool {
-        self.raft
-            .metrics()
-            .borrow_watched()
-            .last_applied
-            .is_some_and(|applied| term_of(&applied) >= term)
+        self.metrics().last_applied.is_some_and(|applied| term_of(&applied) >= term)
     }
 
     /// Whether this replica leads the group or has heard from its leader within the lease period.
@@ -273,27 +288,20 @@ impl Group {
     }
 
     fn follows(&self) -> bool {
-        let receiver = self.raft.metrics();
-        let metrics = receiver.borrow_watched();
+        let metrics = self.metrics();
         metrics.current_leader.is_some_and(|leader| leader != self.replica)
             && self.grant.last_contact().elapsed() < self.failover.lease()
     }
 
     /// All members of the group, including learners.
     pub fn members(&self) -> BTreeMap<ReplicaId, Member> {
-        let receiver = self.raft.metrics();
-        let metrics = receiver.borrow_watched();
+        let metrics = self.metrics();
         metrics.membership_config.nodes().map(|(replica, member)| (*replica, *member)).collect()
     }
 
     /// Whether another replica could take over leadership.
     pub fn has_other_voters(&self) -> bool {
-        self.raft
-            .metrics()
-            .borrow_watched()
-            .membership_config
-            .voter_ids()
-            .any(|voter| voter != self.replica)
+        self.metrics().membership_config.voter_ids().any(|voter| voter != self.replica)
     }
 
     /// Waits until all earlier proposals are applied, including those whose callers have stopped
@@ -317,17 +325,12 @@ impl Group {
     /// transfer fails. That is necessary because a transfer bypasses leases: the target may become
     /// leader before this replica learns of it.
     pub async fn transfer(&self, term: u64, to: ReplicaId) -> Result<(), GroupError> {
-        let error = |reason: String| GroupError::Raft {
-            group: self.id,
-            action: "transfer leadership",
-            reason,
-        };
+        let error = |reason| GroupError::cannot(self.id, "transfer leadership", reason);
         // openraft's transfer request names no term, and a candidate ignores it. Without this
         // check, `term` could be marked as transferred on a candidate. If that candidate then won
         // the election, it would never act as leader.
         let leads_in_term = {
-            let receiver = self.raft.metrics();
-            let metrics = receiver.borrow_watched();
+            let metrics = self.metrics();
             metrics.state == ServerState::Leader && metrics.current_term == term
         };
         if !leads_in_term {
@@ -335,6 +338,23 @@ impl Group {
         }
         self.transfer_term.store(term, Ordering::Release);
         self.raft.trigger().transfer_leader(to).await.map_err(|fatal| error(fatal.to_string()))
+    }
+
+    /// Waits until openraft reports that this replica is not the leader in `term`. Returns false if
+    /// the group stops before that.
+    pub async fn wait_for_step_down(&self, term: u64) -> bool {
+        let mut server = self.raft.server_metrics();
+        loop {
+            {
+                let metrics = server.borrow_watched();
+                if metrics.state != ServerState::Leader || metrics.vote.leader_id.term != term {
+                    return true;
+                }
+            }
+            if server.changed().await.is_err() {
+                return false;
+            }
+        }
     }
 
     /// Logs that this leader is about to transfer leadership to `to`, and why.
@@ -351,12 +371,12 @@ impl Group {
 
     /// The index of the last entry in this replica's log.
     pub fn last_index(&self) -> u64 {
-        self.raft.metrics().borrow_watched().last_log_index.unwrap_or(0)
+        self.metrics().last_log_index.unwrap_or(0)
     }
 
     /// The latest term that this replica knows of.
     pub fn term(&self) -> u64 {
-        self.raft.metrics().borrow_watched().current_term
+        self.metrics().current_term
     }
 
     /// Whether a leader transfer was started in `term`, regardless of its outcome.
@@ -366,8 +386,7 @@ impl Group {
 
     /// Whether this replica has more than [`UNAPPLIED_MAX`] unapplied entries.
     pub(crate) fn has_backlog(&self) -> bool {
-        let receiver = self.raft.metrics();
-        let metrics = receiver.borrow_watched();
+        let metrics = self.metrics();
         metrics.last_log_index.unwrap_or(0)
             > metrics.last_applied.map_or(0, |id| id.index) + UNAPPLIED_MAX
     }
@@ -375,19 +394,14 @@ impl Group {
     /// Records the applied index that another node reported for this group. `index` is 0 if that
     /// node hosts no replica.
     pub fn record_applied(&self, node_id: u64, index: u64) {
-        self.reported_applied.lock().insert(node_id, index);
-        let local_applied =
-            self.raft.metrics().borrow_watched().last_applied.map_or(0, |id| id.index);
-        if local_applied.saturating_sub(index) > UNAPPLIED_MAX {
-            self.backlogged.lock().insert(node_id);
-        } else {
-            self.backlogged.lock().remove(&node_id);
-        }
+        let local_applied = self.metrics().last_applied.map_or(0, |id| id.index);
+        let has_backlog = local_applied.saturating_sub(index) > UNAPPLIED_MAX;
+        self.reported_applied.lock().insert(node_id, (index, has_backlog));
     }
 
     /// Whether the node's last reported applied index was far behind this replica's.
     pub fn has_backlog_on(&self, node_id: u64) -> bool {
-        self.backlogged.lock().contains(&node_id)
+        self.reported_applied.lock().get(&node_id).is_some_and(|(_, has_backlog)| *has_backlog)
     }
 
     /// Picks a target for a leader transfer. A voter qualifies if it has responded within the lease
@@ -395,18 +409,10 @@ impl Group {
     /// and after that the longest log wins. Returns `None` if no voter qualifies or this replica is
     /// not the leader.
     pub fn best_transfer_target(&self, ineligible: &BTreeSet<u64>) -> Option<ReplicaId> {
-        let receiver = self.raft.metrics();
-        let metrics = receiver.borrow_watched();
+        let metrics = self.metrics();
         let matched = metrics.replication.as_ref()?;
-        let last_response = metrics.heartbeat.as_ref()?;
+
         let voters = metrics.membership_config.voter_ids().filter(|voter| *voter != self.replica);
-        let is_responsive = |voter: &ReplicaId| {
-            last_response
-                .get(voter)
-                .copied()
-                .flatten()
-                .is_some_and(|last_response| last_response.elapsed() < self.failover.lease())
-        };
         let membership = metrics.membership_config.membership();
         let is_eligible = |voter: &ReplicaId| {
             membership.get_node(voter).is_none_or(|member| !ineligible.contains(&member.node_id))
@@ -415,7 +421,7 @@ impl Group {
             membership.get_node(voter).is_some_and(|host| !self.has_backlog_on(host.node_id))
         };
         voters
-            .filter(is_responsive)
+            .filter(|voter| has_responded(&metrics, *voter, self.failover.lease()))
             .filter(is_eligible)
             .max_by_key(|voter| (is_ready(voter), matched.get(voter).copied().flatten()))
     }
@@ -424,12 +430,12 @@ impl Group {
     fn unneeded_index(&self) -> Option<u64> {
         let last_old =
             self.segments.lock().last_index_older_than(APPLIED_RETENTION, Instant::now())?;
-        let receiver = self.raft.metrics();
-        let metrics = receiver.borrow_watched();
+        let metrics = self.metrics();
         let reported = self.reported_applied.lock();
         let members = metrics.membership_config.nodes();
         let others = members.filter(|(replica, _)| **replica != self.replica);
-        let applied = others.map(|(_, member)| reported.get(&member.node_id).copied().unwrap_or(0));
+        let applied =
+            others.map(|(_, member)| reported.get(&member.node_id).map_or(0, |(index, _)| *index));
         let up_to = applied.fold(last_old.min(metrics.snapshot?.index), u64::min);
         (up_to > metrics.purged.map_or(0, |id| id.index)).then_some(up_to)
     }
@@ -438,8 +444,7 @@ impl Group {
     /// purge. Log segments (see [`crate::log_retention`]) expire at `age_max`, or at
     /// `lagging_age_max` if a responsive member still needs them.
     fn purge_index(&self, age_max: Duration, lagging_age_max: Duration) -> Option<u64> {
-        let receiver = self.raft.metrics();
-        let metrics = receiver.borrow_watched();
+        let metrics = self.metrics();
         let index = |id: Option<LogId>| id.map_or(0, |id| id.index);
         let durable = index(metrics.snapshot);
         let members = &metrics.membership_config;
@@ -456,17 +461,10 @@ impl Group {
             let last_expired = segments.last_index_older_than(age_max, now)?;
             let last_expired_for_lagging =
                 segments.last_index_older_than(lagging_age_max, now).unwrap_or(0);
-            let is_responsive = |member: &ReplicaId| {
-                let last_response = metrics
-                    .heartbeat
-                    .as_ref()
-                    .and_then(|last_response| last_response.get(member).copied().flatten());
-                last_response
-                    .is_some_and(|last_response| last_response.elapsed() < RESPONSIVE_WINDOW)
-            };
             let matched = metrics.replication.iter().flatten();
-            let responsive_peers =
-                matched.filter(|(member, _)| **member != self.replica && is_responsive(member));
+            let responsive_peers = matched.filter(|(member, _)| {
+                **member != self.replica && has_responded(&metrics, **member, RESPONSIVE_WINDOW)
+            });
             let min_matched =
                 responsive_peers.map(|(_, matched)| index(*matched)).min().unwrap_or(u64::MAX);
             last_expired.min(min_matched).max(last_expired_for_lagging).min(purge_limit)
@@ -540,11 +538,10 @@ async fn read_lost(
     replica: ReplicaId,
 ) -> Result<LostReplica, GroupError> {
     let mut log = LogStore::new(id, writer.clone());
-    let state = log.get_log_state().await.map_err(|error| GroupError::Raft {
-        group: id,
-        action: "read the log of its lost replica",
-        reason: error.to_string(),
-    })?;
+    let state = log
+        .get_log_state()
+        .await
+        .map_err(|error| GroupError::cannot(id, "read the log of its lost replica", error))?;
     Ok(LostReplica { replica, last_log_id: state.last_log_id })
 }
 
@@ -641,10 +638,8 @@ impl Groups {
         let previous_lease = stored_lease(&deps.store)?;
         if failover.lease() > previous_lease {
             let written = deps.writer.write_log(vec![stored_lease_write(failover)]).await;
-            written.map_err(|error| GroupError::Raft {
-                group: GroupId::SYSTEM,
-                action: "record this node's --failover-timeout",
-                reason: error.to_string(),
+            written.map_err(|error| {
+                GroupError::cannot(GroupId::SYSTEM, "record this node's --failover-timeout", error)
             })?;
         }
         let longer_grants_until =
@@ -663,11 +658,9 @@ impl Groups {
             lease_age_ms: AtomicU64::new(0),
         };
         let groups = Self { inner: Arc::new(Opaque::new(inner)) };
-        let ticker_task = ticker::run(
-            WeakGroups(Arc::downgrade(&groups.inner)),
-            groups.inner.deps.network.clone(),
-        );
-        groups.inner.deps.network.spawn_urgent(groups.panic_guarded("Raft ticker", ticker_task));
+        let network = &groups.inner.deps.network;
+        let ticker_task = ticker::run(WeakGroups(Arc::downgrade(&groups.inner)), network.clone());
+        network.spawn_urgent(groups.panic_guarded("Raft ticker", ticker_task));
         let starts =
             stored_replicas.into_iter().map(|(id, replica)| groups.start_group(id, replica, None));
         for group in futures::future::join_all(starts).await {
@@ -688,15 +681,11 @@ impl Groups {
                 return Ok(group);
             }
             let reason = format!("this node already hosts replica {}", group.replica);
-            return Err(GroupError::Raft {
-                group: id,
-                action: "add another replica on this node",
-                reason,
-            });
+            return Err(GroupError::cannot(id, "add another replica on this node", reason));
         }
         if let Some(lost) = self.lost_replica(id) {
             let reason = format!("this node still stores the lost replica {}", lost.replica);
-            return Err(GroupError::Raft { group: id, action: "start", reason });
+            return Err(GroupError::cannot(id, "start", reason));
         }
         // Erase anything left by an incomplete removal of an earlier replica. Otherwise the new
         // replica would inherit the earlier replica's vote.
@@ -730,8 +719,8 @@ impl Groups {
         let store = &self.inner.deps.store;
         // Write the removal marker first. If the node crashes before the data is erased, the next
         // start finds the marker and completes the removal.
-        self.write_log(id, LogWrite::Put(Key::log_retired(id), Vec::new()), "remove its replica")
-            .await?;
+        let marker = LogWrite::Put(Key::log_retired(id), Vec::new());
+        self.write_log(id, vec![marker], "remove its replica").await?;
         if !Fault::LeakReplicaData.is_on() {
             erase(store, id).await?;
         }
@@ -748,13 +737,8 @@ impl Groups {
         let _ = group.raft.shutdown().await;
     }
 
-    /// Durably marks every hosted replica as lost, and stops it. `extra_write` is stored atomically
-    /// with the markers.
-    pub async fn mark_all_lost(&self, extra_write: LogWrite) -> Result<(), GroupError> {
-        self.mark_lost(None, vec![extra_write]).await
-    }
-
-    /// Like [`Groups::mark_all_lost`], but only for the groups in `only`, if that is set.
+    /// Durably marks the hosted replicas as lost, and stops them. `only` limits that to some groups.
+    /// `writes` are stored atomically with the markers.
     pub async fn mark_lost(
         &self,
         only: Option<&BTreeSet<GroupId>>,
@@ -762,19 +746,14 @@ impl Groups {
     ) -> Result<(), GroupError> {
         let _lifecycle = self.inner.lifecycle_lock.lock().await;
         let mut groups = self.all();
-        let writer = &self.inner.deps.writer;
         groups.retain(|group| only.is_none_or(|ids| ids.contains(&group.id)));
         for group in &groups {
             writes.push(LogWrite::Put(Key::log_lost(group.id), Vec::new()));
         }
-        writer.write_log(writes).await.map_err(|error| GroupError::Raft {
-            group: GroupId::SYSTEM,
-            action: "mark this node's replicas as lost",
-            reason: error.to_string(),
-        })?;
+        self.write_log(GroupId::SYSTEM, writes, "mark this node's replicas as lost").await?;
         for group in groups {
             // List the replica as lost before it stops, so that `stored_replica` never misses it.
-            let lost = read_lost(writer, group.id, group.replica).await?;
+            let lost = read_lost(&self.inner.deps.writer, group.id, group.replica).await?;
             self.inner.lost.write().insert(group.id, lost);
             self.stop_replica(group.id).await;
         }
@@ -788,7 +767,7 @@ impl Groups {
         let _lifecycle = self.inner.lifecycle_lock.lock().await;
         let deps = &self.inner.deps;
         let replica = revival.replica;
-        let error = |reason: String| GroupError::Raft { group: id, action: "be rebuilt", reason };
+        let error = |reason| GroupError::cannot(id, "be rebuilt", reason);
         match self.get(id).map(|group| group.replica) {
             Some(hosted) if hosted == replica => return Ok(()),
             Some(hosted) => return Err(error(format!("replica {hosted} is running"))),
@@ -802,7 +781,7 @@ impl Groups {
             return Err(error("its log has changed since the plan was made".to_owned()));
         }
         let writes = recover::revival_writes(&deps.store, id, deps.node_id, revival)?;
-        deps.writer.write_log(writes).await.map_err(|reason| error(reason.to_string()))?;
+        self.write_log(id, writes, "be rebuilt").await?;
         drop(state_guard);
         // The store no longer matches the list of lost replicas, so a failure here is fatal.
         let started = self.start_group(id, replica, None).await;
@@ -882,14 +861,6 @@ impl Groups {
         self.inner.deps.store.formats()
     }
 
-    /// Raises this node's storage format to `format`. Must be called before storing another node's
-    /// data in that format. Returns an error if this release does not support `format`. The error
-    /// does not stop the node: [`crate::peer_service`] does that, and only if the data belongs to
-    /// the system shard.
-    pub(crate) fn adopt_format(&self, format: Format) -> Result<(), StoreError> {
-        self.inner.deps.store.adopt_format(format)
-    }
-
     pub fn get(&self, id: GroupId) -> Option<Group> {
         self.inner.groups.read().get(&id).cloned()
     }
@@ -918,8 +889,7 @@ impl Groups {
     ) -> BoxFuture<'_, Result<Group, GroupError>> {
         Box::pin(async move {
             let deps = &self.inner.deps;
-            let error =
-                |action| move |reason: String| GroupError::Raft { group: id, action, reason };
+
             let state_guard = self.lock_state(id).await?;
             let log = LogStore::new(id, deps.writer.clone());
             let machine = StateMachine::open(
@@ -932,14 +902,16 @@ impl Groups {
             check_no_gap(&log, &machine)?;
             let network = deps.network.for_group(id).with_last_index(log.watch_last_index());
             let grant = log.grant()?;
-            let log_segments = log.segments();
+            let segments = log.segments();
             let failover = self.failover_timeout();
             let raft_config = Arc::new(config(&deps.cluster, id, failover));
             let raft = Raft::new(replica, raft_config, network, log, machine)
                 .await
-                .map_err(|fatal| error("start")(fatal.to_string()))?;
-            let is_initialized =
-                raft.is_initialized().await.map_err(|fatal| error("start")(fatal.to_string()))?;
+                .map_err(|fatal| GroupError::cannot(id, "start", fatal))?;
+            let is_initialized = raft
+                .is_initialized()
+                .await
+                .map_err(|fatal| GroupError::cannot(id, "start", fatal))?;
             if is_initialized {
                 let longer = self.inner.longer_grants_until.map(|until| until - Instant::now());
                 grant.resume(failover.lease().max(longer.unwrap_or_default()));
@@ -949,28 +921,24 @@ impl Groups {
                     raft.trigger()
                         .elect(false)
                         .await
-                        .map_err(|fatal| error("elect a leader")(fatal.to_string()))?;
+                        .map_err(|fatal| GroupError::cannot(id, "elect a leader", fatal))?;
                 }
             }
             static NEXT_INCARNATION: AtomicU64 = AtomicU64::new(0);
             let incarnation = NEXT_INCARNATION.fetch_add(1, Ordering::Relaxed);
-            let gate = LeadershipGate::new(self.inner.clock_skewed.clone());
-            let quorum_lease = QuorumLease::default();
-            let transfer_term = Arc::default();
-            let backlogged = Arc::default();
             let group = Group {
                 id,
                 replica,
+                metrics: raft.metrics(),
                 raft,
                 incarnation,
                 failover,
                 grant,
-                quorum_lease,
-                transfer_term,
+                quorum_lease: QuorumLease::default(),
+                transfer_term: Arc::default(),
                 takeover_term: Arc::default(),
-                gate,
-                segments: log_segments,
-                backlogged,
+                gate: LeadershipGate::new(self.inner.clock_skewed.clone()),
+                segments,
                 reported_applied: Arc::default(),
                 snapshot_rows: Arc::default(),
             };
@@ -987,8 +955,7 @@ impl Groups {
         members: Option<BTreeMap<ReplicaId, Member>>,
     ) -> Result<(), GroupError> {
         let Some(members) = members else { return Ok(()) };
-        let error =
-            |reason: String| GroupError::Raft { group: group.id, action: "bootstrap", reason };
+        let error = |reason| GroupError::cannot(group.id, "bootstrap", reason);
         if group.raft.is_initialized().await.map_err(|fatal| error(fatal.to_string()))? {
             return Ok(());
         }
@@ -998,21 +965,14 @@ impl Groups {
     /// Acquires exclusive write access to the group's state. Waits for any previous state machine
     /// to stop and for its writes to complete.
     async fn lock_state(&self, id: GroupId) -> Result<StateWriteGuard, GroupError> {
-        let lock = {
-            let mut state_locks = self.inner.state_locks.lock();
-            state_locks.entry(id).or_default().mutex.clone()
-        };
-        let reason = "its previous state machine is still running".to_owned();
-        let timed_out = |_| GroupError::Raft { group: id, action: "start", reason };
+        let lock = self.inner.state_locks.lock().entry(id).or_default().mutex.clone();
         let lock =
-            tokio::time::timeout(STATE_LOCK_TIMEOUT, lock.lock_owned()).await.map_err(timed_out)?;
+            tokio::time::timeout(STATE_LOCK_TIMEOUT, lock.lock_owned()).await.map_err(|_| {
+                GroupError::cannot(id, "start", "its previous state machine is still running")
+            })?;
         // Wait for writes queued by an earlier incarnation of the group.
-        let write_error = |reason: Arc<StoreError>| GroupError::Raft {
-            group: id,
-            action: "start",
-            reason: reason.to_string(),
-        };
-        self.inner.deps.writer.wait_until_written().await.map_err(write_error)?;
+        let written = self.inner.deps.writer.wait_until_written().await;
+        written.map_err(|error| GroupError::cannot(id, "start", error))?;
         let panicked = Arc::new(AtomicBool::new(false));
         let mut state_locks = self.inner.state_locks.lock();
         state_locks.entry(id).or_default().panicked = panicked.clone();
@@ -1023,18 +983,18 @@ impl Groups {
     async fn write_replica(&self, id: GroupId, replica: ReplicaId) -> Result<(), GroupError> {
         let format = self.inner.deps.store.formats().write_format();
         let row = LogWrite::Put(Key::log_replica(id), codec::encode(format, &replica));
-        self.write_log(id, row, "store its replica id").await
+        self.write_log(id, vec![row], "store its replica id").await
     }
 
-    /// Returns once `change` and all earlier log writes are durable.
+    /// Returns once `changes` and all earlier log writes are durable.
     async fn write_log(
         &self,
         group: GroupId,
-        change: LogWrite,
+        changes: Vec<LogWrite>,
         action: &'static str,
     ) -> Result<(), GroupError> {
-        let written = self.inner.deps.writer.write_log(vec![change]).await;
-        written.map_err(|error| GroupError::Raft { group, action, reason: error.to_string() })
+        let written = self.inner.deps.writer.write_log(changes).await;
+        written.map_err(|error| GroupError::cannot(group, action, error))
     }
 
     /// Runs the supervisor loop until the returned future is dropped.
@@ -1058,7 +1018,7 @@ impl Groups {
                 }
             }
             // A flush that fails for lack of space would stop the node.
-            if !self.is_disk_full()
+            if !self.inner.disks.is_full()
                 && let Err(error) = supervisor.flush_if_old(&self.inner.deps.store)
             {
                 self.fail(&error.to_string());
@@ -1078,12 +1038,7 @@ impl Groups {
     /// one writes nothing.
     pub fn set_disk(&self, is_low: bool, is_full: bool) {
         self.inner.disks.set_full(is_full);
-        self.set_node_disk_low(self.node_id(), is_low);
-    }
-
-    /// Records whether `--disk-free-min` is free on this node.
-    pub fn set_disk_has_minimum(&self, has_minimum: bool) {
-        self.inner.disks.set_has_minimum(has_minimum);
+        self.inner.disks.set_low(self.node_id(), is_low);
     }
 
     /// Whether this node has the space to keep its replicas running, for example by receiving a
@@ -1092,27 +1047,12 @@ impl Groups {
         !self.is_disk_low(self.node_id()) || self.inner.disks.has_minimum()
     }
 
-    /// Records the disk state that a node reported for itself.
-    pub fn set_node_disk_low(&self, node_id: u64, is_low: bool) {
-        self.inner.disks.set_low(node_id, is_low);
-    }
-
     pub fn is_disk_low(&self, node_id: u64) -> bool {
         self.inner.disks.is_low(node_id)
     }
 
-    /// The latest result of [`Store::compaction_behind`] on this node. Cheap enough to call for
-    /// every request.
-    pub fn compaction_behind(&self) -> bool {
-        self.inner.disks.compaction_behind()
-    }
-
-    pub fn set_compaction_behind(&self, behind: bool) {
-        self.inner.disks.set_compaction_behind(behind);
-    }
-
-    pub(crate) fn is_disk_full(&self) -> bool {
-        self.inner.disks.is_full()
+    pub fn disks(&self) -> &DiskStatus {
+        &self.inner.disks
     }
 
     /// Checks whether the group's quorum depends on voters that are low on disk space, and if so
@@ -1123,19 +1063,11 @@ impl Groups {
             else {
                 return Vec::new();
             };
-            let metrics = group.raft.metrics();
-            let metrics = metrics.borrow_watched();
-            let is_responsive = |voter: &ReplicaId| {
-                let last_response = metrics
-                    .heartbeat
-                    .as_ref()
-                    .and_then(|last_response| last_response.get(voter).copied().flatten());
-                *voter == group.replica
-                    || last_response
-                        .is_some_and(|last_response| last_response.elapsed() < RESPONSIVE_WINDOW)
-            };
+            let metrics = group.metrics();
+            let is_responsive =
+                |voter| voter == group.replica || has_responded(&metrics, voter, RESPONSIVE_WINDOW);
             let members = metrics.membership_config.membership();
-            let voter = |voter| Some((members.get_node(&voter)?.node_id, is_responsive(&voter)));
+            let voter = |voter| Some((members.get_node(&voter)?.node_id, is_responsive(voter)));
             members.voter_ids().filter_map(voter).collect()
         })
     }
@@ -1172,8 +1104,7 @@ impl Groups {
             return self.restart(group, &mut supervisor.restart_backoff).await;
         }
         let (running_state, applied, marker) = {
-            let receiver = group.raft.metrics();
-            let metrics = receiver.borrow_watched();
+            let metrics = group.metrics();
             let index = |id: Option<LogId>| id.map(|id| id.index);
             (metrics.running_state.clone(), index(metrics.last_applied), index(metrics.snapshot))
         };
@@ -1186,11 +1117,7 @@ impl Groups {
                 return self.restart(group, &mut supervisor.restart_backoff).await;
             }
             Err(Fatal::StorageError(error)) => {
-                return Err(GroupError::Raft {
-                    group: group.id,
-                    action: "continue",
-                    reason: error.to_string(),
-                });
+                return Err(GroupError::cannot(group.id, "continue", error));
             }
         }
         if supervisor.durable(&self.inner.deps.store, group, applied)? > marker {
@@ -1284,13 +1211,8 @@ impl Groups {
             }
         }
         let store = self.inner.deps.store.clone();
-        let writer = &self.inner.deps.writer;
-        let write_error = |reason: Arc<StoreError>| GroupError::Raft {
-            group: GroupId::SYSTEM,
-            action: "stop",
-            reason: reason.to_string(),
-        };
-        writer.wait_until_written().await.map_err(write_error)?;
+        let written = self.inner.deps.writer.wait_until_written().await;
+        written.map_err(|error| GroupError::cannot(GroupId::SYSTEM, "stop", error))?;
         blocking::spawn(move || store.flush_state(true))
             .await
             .expect("the flush should not panic")?;

@@ -6,7 +6,6 @@
 use std::sync::atomic::Ordering;
 
 use openraft::ServerState;
-use openraft::rt::WatchReceiver as _;
 
 use crate::groups::Group;
 use crate::leadership_gate::MustNotLead;
@@ -24,8 +23,7 @@ impl LeadershipLog {
     /// Logs the changes since the last call.
     pub fn observe(&mut self, group: &Group) {
         let (led_term, leader_node, is_sole_voter) = {
-            let receiver = group.raft.metrics();
-            let metrics = receiver.borrow_watched();
+            let metrics = group.metrics();
             if metrics.state == ServerState::Shutdown || metrics.running_state.is_err() {
                 return;
             }

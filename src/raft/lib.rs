@@ -18,7 +18,7 @@
 //! - A replica ID is never reused within a group. The ID is stored with the replica's log, and is
 //!   deleted together with that log.
 //! - A replica that may have lost votes or acknowledged entries never runs again (see [`gate`] and
-//!   [`Groups::mark_all_lost`]). Only an operator can reuse its data, under a new ID ([`recover`]).
+//!   [`Groups::mark_lost`]). Only an operator can reuse its data, under a new ID ([`recover`]).
 
 pub mod dial;
 mod disk_space;
@@ -36,7 +36,7 @@ pub mod log_retention;
 pub mod log_store;
 pub mod network;
 pub mod peer_credentials;
-mod peer_messages;
+pub mod peer_messages;
 pub mod peer_secret;
 pub mod peer_service;
 mod peer_tls;

@@ -136,8 +136,9 @@ const INSTALL_TIMEOUT: Duration = Duration::from_secs(30);
 /// data that the connection has already accepted.
 const SNAPSHOT_BUFFER_PARTS: usize = 1;
 
-type HeartbeatResult = Result<AppendResult<TypeConfig>, RPCError<TypeConfig>>;
-type AppendResponses<'s> = BoxStream<'s, Result<AppendResult<TypeConfig>, RPCError<TypeConfig>>>;
+type RpcResult<T> = Result<T, RPCError<TypeConfig>>;
+type AppendResponse = RpcResult<AppendResult<TypeConfig>>;
+type AppendResponses<'s> = BoxStream<'s, AppendResponse>;
 
 fn unreachable(reason: impl std::fmt::Display) -> Unreachable<TypeConfig> {
     Unreachable::from_string(reason)
@@ -271,10 +272,7 @@ impl PeerNetwork {
 
     /// Spawns latency-critical work that leases and elections depend on.
     pub(crate) fn spawn_urgent(&self, future: impl Future<Output = ()> + Send + 'static) {
-        match self.inner.runtimes.get() {
-            Some(runtimes) => runtimes.urgent.spawn(future),
-            None => tokio::spawn(future),
-        };
+        self.urgent_runtime().spawn(future);
     }
 
     /// Requests lease grants from a node. Returns `None` if the call fails or takes longer than a
@@ -338,20 +336,27 @@ impl PeerNetwork {
     /// Returns the connection for non-Raft requests. Must be called within the runtime that will
     /// drive it.
     pub fn requests_to(&self, node_id: u64) -> Result<PeerChannel, String> {
-        let remote = self.remote(node_id).map_err(|error| error.to_string())?;
-        Ok(remote.connections().map_err(|error| error.to_string())?.requests.clone())
+        self.channel(node_id, |connections| &connections.requests)
     }
 
     /// Like [`Self::requests_to`], but returns the connection for bulk transfers.
     pub fn snapshots_to(&self, node_id: u64) -> Result<PeerChannel, String> {
-        let remote = self.remote(node_id).map_err(|error| error.to_string())?;
-        Ok(remote.connections().map_err(|error| error.to_string())?.snapshots.clone())
+        self.channel(node_id, |connections| &connections.snapshots)
     }
 
     /// Returns the control connection, which keeps working while the main runtime is blocked.
     pub fn control_to(&self, node_id: u64) -> Result<PeerChannel, String> {
-        let remote = self.remote(node_id).map_err(|error| error.to_string())?;
-        Ok(remote.connections().map_err(|error| error.to_string())?.control.clone())
+        self.channel(node_id, |connections| &connections.control)
+    }
+
+    fn channel(
+        &self,
+        node_id: u64,
+        select: fn(&Connections) -> &PeerChannel,
+    ) -> Result<PeerChannel, String> {
+        let channel =
+            self.remote(node_id).and_then(|remote| Ok(select(remote.connections()?).clone()));
+        channel.map_err(|error| error.to_string())
     }
 
     pub fn cluster(&self) -> &str {
@@ -424,17 +429,17 @@ impl Remote {
             .http2_keep_alive_interval(KEEPALIVE_INTERVAL)
             .keep_alive_timeout(self.failover.extend(KEEPALIVE_TIMEOUT))
             .keep_alive_while_idle(true);
-        let connect = || PeerChannel {
-            channel: endpoint.connect_with_connector_lazy(dialer.clone()),
-            identity: self.identity.clone(),
-        };
         // A connection is driven by the runtime in which it was created.
+        let connect = |runtime: Option<&Handle>| {
+            let _entered = runtime.map(Handle::enter);
+            PeerChannel {
+                channel: endpoint.connect_with_connector_lazy(dialer.clone()),
+                identity: self.identity.clone(),
+            }
+        };
         let urgent = self.runtimes.as_ref().map(|runtimes| &runtimes.urgent);
         let general = self.runtimes.as_ref().map(|runtimes| &runtimes.general);
-        let control = {
-            let _entered = urgent.map(Handle::enter);
-            connect()
-        };
+        let control = connect(urgent);
         Ok(self.connections.get_or_init(|| Connections {
             heartbeats: {
                 let _entered = urgent.map(Handle::enter);
@@ -442,18 +447,9 @@ impl Remote {
                 HeartbeatBatcher::start(control.clone(), self.messages.clone(), time_limit)
             },
             control,
-            appends: {
-                let _entered = general.map(Handle::enter);
-                connect()
-            },
-            snapshots: {
-                let _entered = general.map(Handle::enter);
-                connect()
-            },
-            requests: {
-                let _entered = general.map(Handle::enter);
-                connect()
-            },
+            appends: connect(general),
+            snapshots: connect(general),
+            requests: connect(general),
         }))
     }
 }
@@ -484,14 +480,12 @@ impl GroupNetwork {
 
     fn client(&self, replica: ReplicaId, member: &Member, is_heartbeat: bool) -> ReplicaClient {
         let to = peer::Address { group: self.group.0.into(), replica };
-        let network = self.network.clone();
-        let last_index = self.last_index.clone();
         ReplicaClient {
-            network,
+            network: self.network.clone(),
             node_id: member.node_id,
             to,
             is_heartbeat,
-            last_index,
+            last_index: self.last_index.clone(),
             idle_stream: None,
             acked_index: None,
         }
@@ -536,7 +530,7 @@ impl ReplicaClient {
         &self,
         option: &RPCOption,
         rpc: impl AsyncFnOnce(PeerClient<PeerChannel>) -> Result<Response<T>, Status> + Clone,
-    ) -> Result<T, RPCError<TypeConfig>> {
+    ) -> RpcResult<T> {
         let remote = self.remote()?;
         remote.check_reachable()?;
         let client = client(&remote.connections()?.control);
@@ -568,7 +562,7 @@ impl ReplicaClient {
         request: VoteRequest<TypeConfig>,
         pre_vote: bool,
         option: RPCOption,
-    ) -> Result<VoteResponse<TypeConfig>, RPCError<TypeConfig>> {
+    ) -> RpcResult<VoteResponse<TypeConfig>> {
         let request = to_vote_request(self.to, &request, pre_vote);
         let response =
             self.call(&option, async move |mut client| client.vote(request).await).await?;
@@ -576,7 +570,7 @@ impl ReplicaClient {
     }
 
     /// Sends heartbeats sequentially. openraft requests only one at a time.
-    fn send_heartbeats<'s, S>(&'s self, input: S) -> impl Stream<Item = HeartbeatResult> + Send + 's
+    fn send_heartbeats<'s, S>(&'s self, input: S) -> impl Stream<Item = AppendResponse> + Send + 's
     where
         S: Stream<Item = AppendEntriesRequest<TypeConfig>> + Send + Unpin + 'static,
     {
@@ -594,7 +588,7 @@ impl ReplicaClient {
         })
     }
 
-    async fn open_stream(&mut self) -> Result<AppendStream, RPCError<TypeConfig>> {
+    async fn open_stream(&mut self) -> RpcResult<AppendStream> {
         let remote = self.remote()?;
         if let Some(stream) = self.idle_stream.take().filter(|stream| stream.is_open_to(&remote)) {
             return Ok(stream);
@@ -766,9 +760,7 @@ where
     S: Stream<Item = AppendEntriesRequest<TypeConfig>> + Unpin + Send + 'static,
 {
     /// Returns the next response, along with the session if it can continue.
-    async fn next(
-        mut self,
-    ) -> Option<(Result<AppendResult<TypeConfig>, RPCError<TypeConfig>>, Option<Self>)> {
+    async fn next(mut self) -> Option<(AppendResponse, Option<Self>)> {
         loop {
             if self.input_ended && self.in_flight.is_empty() {
                 *self.idle_slot = Some(self.stream);
@@ -862,7 +854,7 @@ impl NetStreamAppend<TypeConfig> for ReplicaClient {
         &'s mut self,
         input: S,
         _option: RPCOption,
-    ) -> BoxFuture<'s, Result<AppendResponses<'s>, RPCError<TypeConfig>>>
+    ) -> BoxFuture<'s, RpcResult<AppendResponses<'s>>>
     where
         S: Stream<Item = AppendEntriesRequest<TypeConfig>> + OptionalSend + Unpin + 'static,
     {
@@ -913,7 +905,7 @@ impl NetVote<TypeConfig> for ReplicaClient {
         &mut self,
         request: VoteRequest<TypeConfig>,
         option: RPCOption,
-    ) -> Result<VoteResponse<TypeConfig>, RPCError<TypeConfig>> {
+    ) -> RpcResult<VoteResponse<TypeConfig>> {
         self.request_vote(request, false, option).await
     }
 
@@ -921,7 +913,7 @@ impl NetVote<TypeConfig> for ReplicaClient {
         &mut self,
         request: VoteRequest<TypeConfig>,
         option: RPCOption,
-    ) -> Result<VoteResponse<TypeConfig>, RPCError<TypeConfig>> {
+    ) -> RpcResult<VoteResponse<TypeConfig>> {
         self.request_vote(request, true, option).await
     }
 }
@@ -931,7 +923,7 @@ impl NetTransferLeader<TypeConfig> for ReplicaClient {
         &mut self,
         request: TransferLeaderRequest<TypeConfig>,
         option: RPCOption,
-    ) -> Result<TransferLeaderResponse<TypeConfig>, RPCError<TypeConfig>> {
+    ) -> RpcResult<TransferLeaderResponse<TypeConfig>> {
         let request = to_transfer(self.to, &request);
         self.call(&option, async move |mut client| client.transfer(request).await).await?;
         Ok(Ok(()))

@@ -35,9 +35,8 @@ use boomerang_store::export::{Staged, Staging};
 use boomerang_wire::peer;
 use boomerang_wire::peer::peer_server::{Peer, PeerServer};
 use boomerang_wire::peer::snapshot_request::Part;
-use futures::{Stream, StreamExt};
+use futures::{Stream, StreamExt, TryStreamExt};
 use openraft::raft::{AppendEntriesRequest, AppendError, AppendResult, VoteResponse};
-use openraft::rt::WatchReceiver as _;
 use openraft::storage::Snapshot;
 use tokio::net::TcpListener;
 use tokio::runtime::Handle;
@@ -173,8 +172,8 @@ fn routes(service: PeerService, other_routes: Routes) -> Routes {
     other_routes.add_service(PeerServer::new(service).max_decoding_message_size(MESSAGE_BYTES_MAX))
 }
 
-fn stopped() -> Status {
-    Status::unavailable("this node is stopping")
+pub fn internal(error: impl ToString) -> Status {
+    Status::internal(error.to_string())
 }
 
 /// The status for a group whose openraft task has ended. The group will be restarted or the node
@@ -231,8 +230,7 @@ fn is_from_leader(response: &Result<AppendResult<TypeConfig>, Status>) -> bool {
 /// Builds a response that denies the vote and changes nothing, as openraft does while its built-in
 /// leader lease is active.
 fn not_granted(group: &Group) -> peer::VoteResponse {
-    let receiver = group.raft.metrics();
-    let metrics = receiver.borrow_watched();
+    let metrics = group.metrics();
     to_vote_response(&VoteResponse::new(metrics.vote, metrics.last_applied, false))
 }
 
@@ -281,10 +279,7 @@ impl Peer for PeerService {
             drop(vote_guard);
             response
         });
-        let response = vote_task
-            .await
-            .map_err(|error| Status::internal(error.to_string()))?
-            .map_err(not_running)?;
+        let response = vote_task.await.map_err(internal)?.map_err(not_running)?;
         Ok(Response::new(to_vote_response(&response)))
     }
 
@@ -320,15 +315,8 @@ impl Peer for PeerService {
         let service = self.clone();
         let stopping = self.inner.stopping.clone();
         let responses = futures::stream::once(service.start_append(requests.into_inner()))
-            .flat_map(|started| {
-                let responses: Self::AppendStream = match started {
-                    Ok(responses) => responses.boxed(),
-                    Err(status) => futures::stream::once(async { Err(status) }).boxed(),
-                };
-                responses
-            });
-        let stop = async move { stopping.cancelled().await };
-        let responses = responses.take_until(Box::pin(stop));
+            .try_flatten()
+            .take_until(Box::pin(stopping.cancelled_owned()));
         Ok(Response::new(responses.boxed()))
     }
 
@@ -377,7 +365,7 @@ impl Peer for PeerService {
             }
             result
         });
-        let result = transfer_task.await.map_err(|error| Status::internal(error.to_string()))?;
+        let result = transfer_task.await.map_err(internal)?;
         match result.map_err(not_running)? {
             Ok(()) => Ok(Response::new(peer::TransferResponse {})),
             Err(rejection) => Err(Status::failed_precondition(rejection.to_string())),
@@ -394,9 +382,9 @@ impl Peer for PeerService {
         tokio::select! {
             biased;
             response = AbortOnDropHandle::new(receive_task) => {
-                response.map_err(|error| Status::internal(error.to_string()))?.map(Response::new)
+                response.map_err(internal)?.map(Response::new)
             }
-            () = self.inner.stopping.cancelled() => Err(stopped()),
+            () = self.inner.stopping.cancelled() => Err(Status::unavailable("this node is stopping")),
         }
     }
 }
@@ -410,7 +398,7 @@ impl PeerService {
     /// it.
     fn adopt_format(&self, group: GroupId, newest: Option<Format>) -> Result<(), Status> {
         let Some(newest) = newest else { return Ok(()) };
-        self.inner.groups.adopt_format(newest).map_err(|error| {
+        self.inner.groups.deps().store.adopt_format(newest).map_err(|error| {
             match &error {
                 StoreError::Format(FormatError::Newer { .. }) if group == GroupId::SYSTEM => {
                     self.inner.groups.fail(&error.to_string());
@@ -444,7 +432,7 @@ impl PeerService {
         mut request: peer::AppendRequest,
     ) -> Result<AppendEntriesRequest<TypeConfig>, Status> {
         if !request.entries.is_empty() {
-            self.check_disk_space(self.inner.groups.is_disk_full())?;
+            self.check_disk_space(self.inner.groups.disks().is_full())?;
         }
         let supported = self.inner.groups.formats().supported();
         let format = |entry: &bytes::Bytes| Format::of(entry);

@@ -22,7 +22,6 @@ use boomerang_base::random;
 use boomerang_core::GroupId;
 use boomerang_wire::peer;
 use openraft::ServerState;
-use openraft::rt::WatchReceiver as _;
 use rand::RngExt;
 use rand::rngs::SmallRng;
 use tokio::time::{Instant, MissedTickBehavior};
@@ -207,8 +206,7 @@ impl GroupTimers {
         self.leadership_log.observe(group);
         let backlog_delay =
             if group.has_backlog() { JITTER + ELECTION_TIMEOUT } else { Duration::ZERO };
-        let metrics = group.raft.metrics();
-        let metrics = metrics.borrow_watched();
+        let metrics = group.metrics();
         let voter_delay = stagger(group.id, group.replica, metrics.membership_config.voter_ids());
         self.stagger = failover.scale(backlog_delay + voter_delay);
         match metrics.state {

@@ -116,7 +116,7 @@ impl<'a> Admission<'a> {
     pub fn put_new(&mut self, group: GroupId, proposal: Proposal, on_reply: ReplyCallback) {
         debug_assert!(
             proposal.is_new_work(),
-            "{proposal:?} is not new work and must wait for capacity"
+            "a proposal that is not new work must wait for capacity"
         );
         if let Some(error) = self
             .check_clock(&proposal)

@@ -254,7 +254,7 @@ impl Backpressure {
         if Fault::QueueHeartbeats.is_on() {
             return None;
         }
-        if self.inner.groups.compaction_behind() {
+        if self.inner.groups.disks().compaction_behind() {
             return Some(OverloadReason::CompactionBehind);
         }
         let groups = &self.inner.groups;

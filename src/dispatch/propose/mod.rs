@@ -27,7 +27,6 @@ pub mod slots;
 #[cfg(test)]
 mod tests;
 
-use std::fmt;
 use std::sync::atomic::AtomicUsize;
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
@@ -249,104 +248,56 @@ impl Proposal {
 
     /// Whether this is new work, which may be rejected under load.
     fn is_new_work(&self) -> bool {
-        if let Proposal::Plain(Request::Run(request)) = self {
-            return request.is_new_work();
-        }
-        if let Proposal::Plain(Request::Job(request)) = self {
-            return request.is_new_work();
-        }
-        matches!(
-            self,
+        match self {
+            Proposal::Plain(Request::Run(request)) => request.is_new_work(),
+            Proposal::Plain(Request::Job(request)) => request.is_new_work(),
             Proposal::Create { .. }
-                | Proposal::Edit { .. }
-                | Proposal::Replay { .. }
-                | Proposal::Trigger { .. }
-                | Proposal::Backfill { .. }
-        )
+            | Proposal::Edit { .. }
+            | Proposal::Replay { .. }
+            | Proposal::Trigger { .. }
+            | Proposal::Backfill { .. } => true,
+            _ => false,
+        }
     }
 
     /// Returns the reason if this proposal must be rejected in the given disk state. A proposal
     /// that is not rejected waits in the queue while the disk is full.
     fn disk_rejection_reason(&self, disk: &DiskState) -> Option<String> {
-        match (self, disk) {
-            // Requests that free space are admitted until the disk is full.
-            (
-                Proposal::Plain(
-                    Request::Purge(_) | Request::Expire(_) | Request::Prune(_) | Request::Bulk(..),
-                ),
-                DiskState::Low(_),
-            ) => None,
-            (Proposal::Plain(Request::LogOut(..) | Request::Feed(_)), DiskState::Low(_)) => None,
-            (
-                Proposal::Plain(
-                    Request::RaiseFence(_) | Request::PauseDelivery | Request::ResumeDelivery(_),
-                ),
-                DiskState::Low(_),
-            ) => None,
-            // A migration that stopped halfway would leave its slots without an owner.
-            (Proposal::Plain(Request::Migration(migration)), DiskState::Low(_))
-                if migration.step != MigrationStep::Probe =>
-            {
-                None
-            }
-            (Proposal::Plain(Request::SlotMapUpdate(migration)), DiskState::Low(_))
-                if !matches!(migration.step, MapStep::Begin(_)) =>
-            {
-                None
-            }
-            // Workflow runs and jobs that have already been accepted continue.
-            (Proposal::Plain(Request::Run(request)), DiskState::Low(_))
-                if !request.is_new_work() =>
-            {
-                None
-            }
-            (Proposal::Plain(Request::Job(request)), DiskState::Low(_))
-                if !request.is_new_work() =>
-            {
-                None
-            }
-            (
-                Proposal::Plain(
-                    Request::CatchUp(_)
-                    | Request::Review(_)
-                    | Request::Wake(_)
-                    | Request::Parking(_)
-                    | Request::SettleOverdue(_),
-                ),
-                _,
-            ) => None,
-            (
-                Proposal::Create { .. }
-                | Proposal::Edit { .. }
-                | Proposal::Replay { .. }
-                | Proposal::Trigger { .. }
-                | Proposal::Backfill { .. }
-                | Proposal::Plain(_),
-                DiskState::Low(reason) | DiskState::Full(reason),
-            )
-            | (Proposal::Cancel { .. } | Proposal::Pause { .. }, DiskState::Full(reason)) => {
-                Some(reason.clone())
-            }
-            _ => None,
-        }
-    }
-}
-
-impl fmt::Debug for Proposal {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str(match self {
-            Proposal::Create { .. } => "create",
-            Proposal::Cancel { .. } => "cancel",
-            Proposal::Edit { .. } => "edit",
-            Proposal::Pause { .. } => "pause",
-            Proposal::Trigger { .. } => "trigger",
-            Proposal::Backfill { .. } => "backfill",
-            Proposal::Detach { .. } => "detach",
-            Proposal::Replay { .. } => "replay",
-            Proposal::Settle(_) => "settle",
-            Proposal::Plain(_) => "plain",
-            Proposal::RaiseWatermark(_) => "raise watermark",
-        })
+        let (is_full, reason) = match disk {
+            DiskState::Normal => return None,
+            DiskState::Low(reason) => (false, reason),
+            DiskState::Full(reason) => (true, reason),
+        };
+        let is_rejected = match self {
+            Proposal::Settle(_) | Proposal::Detach { .. } | Proposal::RaiseWatermark(_) => false,
+            Proposal::Cancel { .. } | Proposal::Pause { .. } => is_full,
+            Proposal::Plain(request) => match request {
+                Request::CatchUp(_)
+                | Request::Review(_)
+                | Request::Wake(_)
+                | Request::Parking(_)
+                | Request::SettleOverdue(_) => false,
+                // Requests that free space are admitted until the disk is full.
+                Request::Purge(_) | Request::Expire(_) | Request::Prune(_) | Request::Bulk(..) => {
+                    is_full
+                }
+                Request::LogOut(..)
+                | Request::Feed(_)
+                | Request::RaiseFence(_)
+                | Request::PauseDelivery
+                | Request::ResumeDelivery(_) => is_full,
+                // A migration that stopped halfway would leave its slots without an owner.
+                Request::Migration(migration) => is_full || migration.step == MigrationStep::Probe,
+                Request::SlotMapUpdate(update) => {
+                    is_full || matches!(update.step, MapStep::Begin(_))
+                }
+                // Workflow runs and jobs that have already been accepted continue.
+                Request::Run(_) | Request::Job(_) => is_full || self.is_new_work(),
+                _ => true,
+            },
+            _ => true,
+        };
+        is_rejected.then(|| reason.clone())
     }
 }
 

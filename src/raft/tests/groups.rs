@@ -475,7 +475,7 @@ async fn lost_replica_keeps_its_data_but_never_runs_again() {
     let temp = tempfile::tempdir().unwrap();
     let node = TestNode::start(temp.path(), 1).await;
     wait_for_leader(&node.groups.get(GROUP).unwrap()).await;
-    node.groups.mark_all_lost(LogWrite::Put(Key::log_marks(), Vec::new())).await.unwrap();
+    node.groups.mark_lost(None, vec![LogWrite::Put(Key::log_marks(), Vec::new())]).await.unwrap();
     assert!(node.groups.all().is_empty());
     let lost = node.groups.lost_replica(GROUP).unwrap();
     assert!(lost.replica == 1 && lost.last_log_id.is_some(), "{lost:?}");

@@ -148,7 +148,7 @@ mod tests {
     async fn compaction_backlog_rejects_new_tasks_but_allows_cancel() {
         let fixture = TestNode::start().await;
         let id = fixture.create_task().await;
-        fixture.node.cluster.groups().set_compaction_behind(true);
+        fixture.node.cluster.groups().disks().set_compaction_behind(true);
         let rejection = fixture.expect_rejection(&fixture.client(), local_task()).await;
         assert_problem(
             "a new task",
@@ -157,7 +157,7 @@ mod tests {
             "compaction on this node is behind",
         );
         fixture.call(&fixture.client(), cancel(&id)).await.unwrap();
-        fixture.node.cluster.groups().set_compaction_behind(false);
+        fixture.node.cluster.groups().disks().set_compaction_behind(false);
         fixture.create_task().await;
     }
 
