@@ -14,6 +14,7 @@ use boomerang_wire::proto::{ListEventsRequest, ListEventsResponse, event};
 use prost::Message;
 
 use crate::auth::sessions::Session;
+use crate::common::page_limit;
 use crate::node::Node;
 use crate::operation::{Operation, PartFuture, Respond};
 use crate::problem::Problem;
@@ -26,8 +27,6 @@ use crate::tasks::labels::LabelFilter;
 const TOKEN_PREFIX: char = 'e';
 /// Size of an event's position: timestamp, node ID and event number.
 const POSITION_BYTES: usize = 24;
-const EVENTS_DEFAULT: u32 = 100;
-const EVENTS_MAX: u32 = 1_000;
 /// Tolerated clock skew between nodes. A node that detects a larger skew logs it.
 const CLOCK_SKEW_MAX_MS: u64 = 300;
 
@@ -128,11 +127,7 @@ impl ScatterGather for ListEventsRequest {
     }
 
     fn page_budget(&self, node: &Node) -> PageBudget {
-        let items = match self.limit {
-            0 => EVENTS_DEFAULT,
-            limit => limit.min(EVENTS_MAX),
-        };
-        PageBudget { items: items as usize, bytes: page_bytes(node) }
+        PageBudget { items: page_limit(self.limit), bytes: page_bytes(node) }
     }
 }
 

@@ -24,6 +24,7 @@ pub mod audit;
 pub mod auth;
 mod backup;
 mod bulk;
+mod common;
 mod dead_letters;
 mod events;
 mod feed;

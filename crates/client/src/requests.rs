@@ -164,7 +164,6 @@ impl From<TaskFilter> for proto::ListTasksRequest {
             next_token: filter.token,
             state: filter.state.unwrap_or(TaskState::Unspecified).into(),
             name_prefix: filter.name_prefix,
-            label_prefix: String::new(),
             labels: filter.labels,
             name_part: filter.name_part,
             is_schedule: filter.schedule,

@@ -69,6 +69,12 @@ problems! {
 }
 
 impl Code {
+    /// Whether the cluster was busy or electing a leader, so that retrying an idempotent request
+    /// may soon succeed.
+    pub fn is_transient(self) -> bool {
+        matches!(self, Code::NotLeader | Code::Overloaded | Code::MaybeDone)
+    }
+
     /// Returns the error code of a response, or `None` on success.
     pub fn from_status(response: &ResponseStatus<'_>) -> Option<Self> {
         let detail = response.detail;

@@ -171,9 +171,10 @@ pub struct AppKey {
     pub on_conflict: OnConflict,
 }
 
-/// What a start does if an unfinished run has its key.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+/// What a create request does if an unfinished job or run holds its key.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub enum OnConflict {
+    #[default]
     Keep,
     Replace,
     Reject,

@@ -36,7 +36,7 @@ pub(super) async fn list(
         limit: page_limit(filter.limit)?,
         next_token: filter.cursor.unwrap_or_default(),
     };
-    let page = caller.call_paged(request).await?;
+    let page = caller.call(request).await?;
     let dead_letters = page.dead_letters.into_iter().map(DeadLetter::from).collect();
     Ok(ok(&DeadLetters { dead_letters, next: page_cursor(page.next_token) }))
 }
@@ -107,7 +107,7 @@ pub(super) async fn replay(
         limit: page_limit(filter.limit)?,
         next_token: filter.cursor.unwrap_or_default(),
     };
-    let response = caller.call_paged(request).await?;
+    let response = caller.call(request).await?;
     let replayed = response.replayed.into_iter().map(|dead_letter| ReplayedDeadLetter {
         id: dead_letter.dead_letter_id,
         task: page_cursor(dead_letter.task_id),
@@ -134,6 +134,6 @@ pub(super) async fn purge(
         limit: page_limit(filter.limit)?,
         next_token: filter.cursor.unwrap_or_default(),
     };
-    let response = caller.call_paged(request).await?;
+    let response = caller.call(request).await?;
     Ok(ok(&DeadLettersPurged { purged: response.purged, next: page_cursor(response.next_token) }))
 }

@@ -90,18 +90,21 @@ impl From<Problem> for Failure {
                     text.replace(proto_name, rest_name)
                 });
         }
-        let status = match problem.code {
-            Code::InvalidRequest => StatusCode::BAD_REQUEST,
-            Code::Unauthorized => StatusCode::FORBIDDEN,
-            Code::SessionExpired => StatusCode::UNAUTHORIZED,
-            Code::NotFound => StatusCode::NOT_FOUND,
-            Code::TooLate | Code::Conflict | Code::StaleLease => StatusCode::CONFLICT,
-            Code::NotLeader | Code::Overloaded => StatusCode::SERVICE_UNAVAILABLE,
-            Code::LimitReached => StatusCode::TOO_MANY_REQUESTS,
-            Code::MaybeDone => StatusCode::GATEWAY_TIMEOUT,
-            Code::Failed => StatusCode::INTERNAL_SERVER_ERROR,
-        };
-        Self { problem, status }
+        Self { status: http_status(problem.code), problem }
+    }
+}
+
+pub(crate) fn http_status(code: Code) -> StatusCode {
+    match code {
+        Code::InvalidRequest => StatusCode::BAD_REQUEST,
+        Code::Unauthorized => StatusCode::FORBIDDEN,
+        Code::SessionExpired => StatusCode::UNAUTHORIZED,
+        Code::NotFound => StatusCode::NOT_FOUND,
+        Code::TooLate | Code::Conflict | Code::StaleLease => StatusCode::CONFLICT,
+        Code::NotLeader | Code::Overloaded => StatusCode::SERVICE_UNAVAILABLE,
+        Code::LimitReached => StatusCode::TOO_MANY_REQUESTS,
+        Code::MaybeDone => StatusCode::GATEWAY_TIMEOUT,
+        Code::Failed => StatusCode::INTERNAL_SERVER_ERROR,
     }
 }
 
@@ -158,12 +161,6 @@ impl Failure {
 
     pub fn text(&self) -> &str {
         &self.problem.text
-    }
-
-    /// Returns true if the cluster was busy or electing a leader, so that retrying an idempotent
-    /// request may soon succeed.
-    pub fn is_transient(&self) -> bool {
-        matches!(self.code(), Code::NotLeader | Code::Overloaded | Code::MaybeDone)
     }
 
     pub fn into_problem(self) -> Problem {

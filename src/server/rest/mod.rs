@@ -12,7 +12,6 @@
 mod admin;
 pub(crate) mod auth;
 mod clock;
-mod cursors;
 mod dead_letters;
 mod destinations;
 mod docs;

@@ -163,67 +163,52 @@ async fn serve_connection(
         () = stop.cancelled() => return,
         () = permit.evicted() => return,
     };
-    match accepted {
-        // Unlike a TLS stream, a plain socket can be split into halves that need no lock.
-        Ok(Ok(Stream::Plain(stream))) => {
-            let (reader, writer) = stream.into_split();
-            let origin = Origin { address: peer, cert_identity: None };
-            serve_frames(
-                QuickAckReader(reader),
-                writer,
-                handshake_deadline,
-                origin,
-                permit,
-                service,
-                settings,
-                stop,
-            )
-            .await;
+    let stream = match accepted {
+        Ok(Ok(stream)) => stream,
+        Ok(Err(error)) => {
+            return tracing::debug!(%peer, %error, "connection closed: TLS handshake failed");
         }
-        Ok(Ok(stream)) => {
-            let origin = Origin { address: peer, cert_identity: stream.client_identity() };
-            let (reader, writer) = tokio::io::split(stream);
-            serve_frames(
-                reader,
-                writer,
-                handshake_deadline,
-                origin,
-                permit,
-                service,
-                settings,
-                stop,
-            )
-            .await;
-        }
-        Ok(Err(error)) => tracing::debug!(%peer, %error, "connection closed: TLS handshake failed"),
         Err(_) => {
-            tracing::debug!(%peer, "connection closed: no data or TLS handshake before the timeout")
+            return tracing::debug!(%peer, "connection closed: no data or TLS handshake before the timeout");
+        }
+    };
+    let origin = Origin { address: peer, cert_identity: stream.client_identity() };
+    let connection = Connection { service, settings, origin, permit, handshake_deadline };
+    match stream {
+        // Unlike a TLS stream, a plain socket can be split into halves that need no lock.
+        Stream::Plain(stream) => {
+            let (reader, writer) = stream.into_split();
+            serve_frames(QuickAckReader(reader), writer, connection, stop).await;
+        }
+        stream => {
+            let (reader, writer) = tokio::io::split(stream);
+            serve_frames(reader, writer, connection, stop).await;
         }
     }
 }
 
-#[expect(
-    clippy::too_many_arguments,
-    reason = "continues `serve_connection`, generic over the socket type"
-)]
+struct Connection<'a> {
+    service: &'a Arc<Service>,
+    settings: TcpSettings,
+    origin: Origin,
+    permit: ConnectionPermit,
+    handshake_deadline: Instant,
+}
+
 async fn serve_frames(
     reader: impl AsyncRead + Send + Unpin + 'static,
     writer: impl AsyncWrite + Send + Unpin + 'static,
-    handshake_deadline: Instant,
-    origin: Origin,
-    mut permit: ConnectionPermit,
-    service: &Arc<Service>,
-    settings: TcpSettings,
+    mut connection: Connection<'_>,
     stop: CancellationToken,
 ) {
-    let peer = origin.address;
-    let evicted = permit.evicted();
+    let peer = connection.origin.address;
+    let evicted = connection.permit.evicted();
     let (responses, queue) = mpsc::unbounded_channel();
     let writer_stopped = CancellationToken::new();
     let mut write_task = tokio::spawn(write_loop(
         writer,
         queue,
-        settings.write_timeout,
+        connection.settings.write_timeout,
         peer,
         writer_stopped.clone(),
     ));
@@ -235,13 +220,13 @@ async fn serve_frames(
         writer_stopped.cancelled().boxed(),
     ]);
     tokio::select! {
-        () = read_loop(reader, handshake_deadline, &origin, &mut permit, service, settings, responses) => {}
+        () = read_loop(reader, &mut connection, responses) => {}
         // Stop reading. Requests that were already read still get their responses.
         _ = stop_signals.next() => {}
     }
     tokio::select! {
         biased;
-        () = permit.evicted() => {
+        () = connection.permit.evicted() => {
             tracing::debug!(%peer, "unauthenticated connection evicted: connection limit reached");
             // Abort the writer, because responses that the client does not read would keep the
             // socket open.
@@ -254,14 +239,15 @@ async fn serve_frames(
 
 async fn read_loop(
     reader: impl AsyncRead + Unpin,
-    handshake_deadline: Instant,
-    origin: &Origin,
-    connection_permit: &mut ConnectionPermit,
-    service: &Arc<Service>,
-    settings: TcpSettings,
+    connection: &mut Connection<'_>,
     responses: mpsc::UnboundedSender<PendingResponse>,
 ) {
+    let Connection { service, settings, ref origin, ref mut permit, handshake_deadline } =
+        *connection;
     let peer = origin.address;
+    let reject = |order, payload, request_permit| {
+        let _ = responses.send(PendingResponse { order, payload, permits: (request_permit, None) });
+    };
     let session = |id: &str| service.sessions().get(id, service.real_ms()).ok();
     let is_session = |id: &str| session(id).is_some();
     let mut frames =
@@ -295,7 +281,7 @@ async fn read_loop(
                 // for longer than their session lasts and never reconnect. The connection is
                 // evictable until the client authenticates again.
                 auth_session = None;
-                connection_permit.mark_unauthenticated();
+                permit.mark_unauthenticated();
                 frames.decoder_mut().set_authenticated(false);
                 continue;
             };
@@ -323,23 +309,13 @@ async fn read_loop(
                 // After a framing error the next frame cannot be located, so send one last response
                 // and close the connection.
                 if let Some(text) = frame_error_message(&error) {
-                    let _ = responses.send(PendingResponse {
-                        order: order(0),
-                        payload: malformed_request(text),
-                        permits: (request_permit, None),
-                    });
+                    reject(order(0), malformed_request(text), request_permit);
                 }
                 tracing::debug!(%peer, %error, "connection closed");
                 return;
             }
             Some(Ok(frame)) => match decode(frame) {
-                Err((request_id, payload)) => {
-                    let _ = responses.send(PendingResponse {
-                        order: order(request_id),
-                        payload,
-                        permits: (request_permit, None),
-                    });
-                }
+                Err((request_id, payload)) => reject(order(request_id), payload, request_permit),
                 Ok(mut envelope) => {
                     let was_authenticated = auth_session.is_some();
                     if !was_authenticated && is_session(&envelope.session_id) {
@@ -365,15 +341,12 @@ async fn read_loop(
                                         "this connection already has {LONG_POLLS_MAX} waiting \
                                          requests; open another connection"
                                     );
-                                    let payload = Box::new(api::rejection(
-                                        payload,
-                                        Problem::new(Code::LimitReached, text),
-                                    ));
-                                    let _ = responses.send(PendingResponse {
+                                    let problem = Problem::new(Code::LimitReached, text);
+                                    reject(
                                         order,
-                                        payload,
-                                        permits: (request_permit, None),
-                                    });
+                                        Box::new(api::rejection(payload, problem)),
+                                        request_permit,
+                                    );
                                     continue;
                                 };
                                 Some(permit)
@@ -411,7 +384,7 @@ async fn read_loop(
                         if let Some(session) = auth_session.as_ref().and_then(|id| session(id)) {
                             frames.decoder_mut().set_authenticated(true);
                             ever_authenticated = true;
-                            connection_permit.mark_authenticated(session.caller.owner.client);
+                            permit.mark_authenticated(session.caller.owner.client);
                         }
                     }
                 }

@@ -8,10 +8,10 @@ use boomerang_schema::rows::AuditRow;
 use boomerang_schema::{StoreError, codec};
 use boomerang_wire::proto::{AuditEntry, ListAuditRequest, ListAuditResponse};
 
-use super::page_limit;
 use crate::audit;
 use crate::audit::AuditService;
 use crate::auth::sessions::Session;
+use crate::common::page_limit;
 use crate::node::Node;
 use crate::operation::{Operation, Respond};
 use crate::problem::Problem;

@@ -10,8 +10,9 @@ use boomerang_schema::{StoreError, codec};
 use boomerang_wire::convert::{optional_retry_to, redacted_callback, redacted_dead_letter};
 use boomerang_wire::proto::{ClientAccount, ClientLimits, ListClientsRequest, ListClientsResponse};
 
-use super::{format_grants, namespace_names, page_limit, scan_page};
+use super::{format_grants, namespace_names, scan_page};
 use crate::auth::sessions::Session;
+use crate::common::page_limit;
 use crate::node::Node;
 use crate::operation::{Operation, Respond};
 use crate::problem::Problem;

@@ -10,8 +10,9 @@ use boomerang_schema::rows::ApiKeyRow;
 use boomerang_schema::{StoreError, codec};
 use boomerang_wire::proto::{ApiKey, ListApiKeysRequest, ListApiKeysResponse};
 
-use super::{client_in_scope, page_limit, scan_page};
+use super::{client_in_scope, scan_page};
 use crate::auth::sessions::Session;
+use crate::common::page_limit;
 use crate::node::Node;
 use crate::operation::{Operation, Respond};
 use crate::problem::Problem;

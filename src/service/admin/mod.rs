@@ -50,8 +50,6 @@ use crate::node::Node;
 use crate::problem::Problem;
 use crate::quotas::Quotas;
 
-const PAGE_DEFAULT: u32 = 100;
-const PAGE_MAX: u32 = 1_000;
 const ROWS_PER_READ: usize = 256;
 /// Maximum rows scanned for one page, including those that the filter drops.
 const SCANNED_ROWS_MAX: usize = 10_000;
@@ -192,12 +190,6 @@ pub(crate) fn namespace_names(
     node: &Node,
 ) -> Result<BTreeMap<NamespaceId, NamespaceName>, StoreError> {
     Ok(node.directory.namespaces()?.into_iter().map(|(name, row)| (row.id, name)).collect())
-}
-
-/// The page size for a requested `limit`. 0 selects the default.
-pub(crate) fn page_limit(limit: u32) -> usize {
-    let limit = if limit == 0 { PAGE_DEFAULT } else { limit.min(PAGE_MAX) };
-    limit as usize
 }
 
 /// Scans the rows in `from..until` and collects up to `limit` items. `filter_map` returns `None` to

@@ -25,15 +25,15 @@ impl Operation<AdminService> for ClientRegistrationRequest {
         respond(register(service, &session, self).await);
     }
 
-    /// Not a long poll. This hook rejects blocked addresses, except for clients of the original
-    /// protocol. Only the node that has the session knows the client's protocol.
+    /// Not a long poll. This hook rejects blocked addresses, unless the session accepts them.
+    /// Only the node that has the session knows that.
     fn long_poll(
         self,
         service: &Arc<AdminService>,
         session: &Arc<Session>,
     ) -> Result<LongPoll<Self>, Self> {
         let policy = merge_policy(None, self.callback.as_ref(), None, self.dlq.as_ref());
-        let policy = policy.ok().flatten().filter(|_| session.extended);
+        let policy = policy.ok().flatten().filter(|_| !session.accepts_blocked_addresses);
         match policy.map(|policy| references::check_addresses(&service.node, &policy)) {
             Some(Err(problem)) => Ok(Box::pin(std::future::ready(Err(problem)))),
             _ => Err(self),

@@ -413,7 +413,10 @@ mod tests {
         let key = start_removal(&fixture, "producer").await;
         let handshake = AuthHandshake { token: key.clone(), ..Default::default() };
         let origin = Origin { address: ([10, 0, 0, 1], 1).into(), cert_identity: None };
-        let rejection = authenticate(&fixture.service.login, handshake, &origin).await.unwrap_err();
+        let rejection =
+            authenticate(&fixture.service.login, handshake, &origin, Default::default())
+                .await
+                .unwrap_err();
         assert_problem("login", &rejection, Code::Unauthorized, "has no role");
 
         let promoted = ClientRegistrationRequest { is_admin: true, ..orders() };

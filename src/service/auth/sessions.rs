@@ -47,8 +47,10 @@ pub struct Session {
     /// `policy` with the default retry filled in. Cached to avoid a copy for each task.
     pub resolved_policy: OnceLock<Arc<Policy>>,
     pub limits: ClientLimits,
-    /// Whether the client supports the extended protocol (protobuf fields 20 and up).
-    pub extended: bool,
+    /// The protocol level that the client announced in its handshake.
+    pub protocol: u32,
+    /// Whether the session may give a client a callback to a blocked IP address.
+    pub accepts_blocked_addresses: bool,
     /// Whether the client wants a redirect instead of having this node forward its requests.
     pub redirects: bool,
     /// The caller's roles in every namespace. Empty if the session was not opened on this node.
@@ -71,7 +73,8 @@ impl Session {
             grants: Grants::default(),
             policy: policy.map(Arc::new),
             limits,
-            extended: true,
+            protocol: boomerang_wire::PROTOCOL,
+            accepts_blocked_addresses: false,
             redirects: true,
             fingerprint: None,
             resolved_policy: OnceLock::new(),
@@ -134,7 +137,8 @@ pub struct NewSession {
     pub key_id: Option<String>,
     pub policy: Option<Policy>,
     pub limits: ClientLimits,
-    pub extended: bool,
+    pub protocol: u32,
+    pub accepts_blocked_addresses: bool,
     pub redirects: bool,
     pub fingerprint: Option<Fingerprint>,
     /// Expiry of the key, token or certificate that opens the session. Refreshes cannot extend the
@@ -255,7 +259,8 @@ impl Sessions {
             key_id,
             policy,
             limits,
-            extended,
+            protocol,
+            accepts_blocked_addresses,
             redirects,
             fingerprint,
             valid_until_ms,
@@ -267,7 +272,8 @@ impl Sessions {
             key_id,
             policy: policy.map(Arc::new),
             limits,
-            extended,
+            protocol,
+            accepts_blocked_addresses,
             redirects,
             fingerprint,
             resolved_policy: OnceLock::new(),
@@ -472,7 +478,8 @@ mod tests {
             key_id: None,
             policy: None,
             limits: ClientLimits::default(),
-            extended: false,
+            protocol: 0,
+            accepts_blocked_addresses: false,
             redirects: false,
             fingerprint: Some(Fingerprint::from_number(0)),
             valid_until_ms: InstantMs::MAX,

@@ -144,7 +144,7 @@ fn needs_second_pass(BulkChange { spec, progress, .. }: &BulkChange) -> bool {
 
 fn is_transient(problem: &Problem) -> bool {
     let has_retry_time = problem.detail.as_ref().is_some_and(|detail| detail.retry_after_ms > 0);
-    has_retry_time || matches!(problem.code, Code::NotLeader | Code::Overloaded | Code::MaybeDone)
+    has_retry_time || problem.code.is_transient()
 }
 
 /// Creates a session for the client that started the change, with its current roles.

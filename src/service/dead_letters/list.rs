@@ -6,8 +6,9 @@ use boomerang_core::{GroupId, Permission};
 use boomerang_wire::proto::{DeadLetter, ListDeadLettersRequest, ListDeadLettersResponse};
 use prost::Message;
 
-use super::{Filter, limit, next_token, scan, to_proto};
+use super::{Filter, next_token, scan, to_proto};
 use crate::auth::sessions::Session;
+use crate::common::page_limit;
 use crate::node::Node;
 use crate::operation::{Operation, PartFuture, Respond};
 use crate::problem::Problem;
@@ -81,7 +82,7 @@ impl ScatterGather for ListDeadLettersRequest {
     }
 
     fn page_budget(&self, node: &Node) -> PageBudget {
-        PageBudget { items: limit(self.limit), bytes: page_bytes(node) }
+        PageBudget { items: page_limit(self.limit), bytes: page_bytes(node) }
     }
 }
 

@@ -33,6 +33,7 @@ use futures::future::join_all;
 use tokio::sync::Semaphore;
 
 use crate::auth::sessions::Session;
+use crate::common::{PAGE_MAX, page_limit};
 use crate::node::Node;
 use crate::problem::Problem;
 use crate::routing::leader::send_to_leader;
@@ -43,8 +44,6 @@ use crate::scan::{
 
 /// Identifies the dead letter index in page tokens.
 const INDEX: char = 'd';
-const PAGE_DEFAULT: u32 = 100;
-const PAGE_MAX: u32 = 1_000;
 /// Maximum rows scanned for one page, including those that the filter drops.
 const SCANNED_ROWS_MAX: usize = 10_000;
 /// Maximum dead letters that one request replays or purges by filter.
@@ -54,12 +53,6 @@ const CHANGES_PER_REQUEST_MAX: usize = 256;
 const IN_FLIGHT_PAYLOAD_BYTES_MAX: usize = 8 * 1024 * 1024;
 /// Maximum concurrent calls to shard leaders for one request.
 const CONCURRENT_CALLS_MAX: usize = 32;
-
-/// The page size for a requested `limit`. 0 selects the default.
-pub(crate) fn limit(limit: u32) -> usize {
-    let limit = if limit == 0 { PAGE_DEFAULT } else { limit.min(PAGE_MAX) };
-    limit as usize
-}
 
 /// The page token that resumes after the given position. Empty on the last page.
 pub(crate) fn next_token(resume_after: Option<IndexPosition>) -> String {
@@ -104,7 +97,7 @@ impl<'a> Selector<'a> {
     pub fn page_budget(self) -> PageBudget {
         let items = match self.limit {
             0 => CHANGES_PER_REQUEST_MAX,
-            requested => limit(requested).min(CHANGES_PER_REQUEST_MAX),
+            requested => page_limit(requested).min(CHANGES_PER_REQUEST_MAX),
         };
         PageBudget { items, bytes: usize::MAX }
     }

@@ -226,11 +226,6 @@ pub(crate) fn check_field_size(field: &str, bytes: usize, bytes_max: usize) -> R
     Ok(())
 }
 
-/// Page size for a request's `limit`: 100 by default, at most 1,000.
-pub(crate) fn page_limit(limit: u32) -> usize {
-    if limit == 0 { 100 } else { limit.min(1_000) as usize }
-}
-
 /// Truncates `text` to at most `bytes_max` bytes, at a character boundary.
 pub fn truncate_utf8(mut text: String, bytes_max: usize) -> String {
     let end = (0..=bytes_max.min(text.len())).rfind(|end| text.is_char_boundary(*end));

@@ -9,7 +9,7 @@ use boomerang_base::events::EventType;
 use boomerang_core::{ClientNumber, GroupId, Invalid, QueueName, QueueSettings, Tags, TaskId};
 use boomerang_schema::rows::jobs::{JobSpec, KeyKind};
 use boomerang_shard::jobs::{
-    JobRejection, JobReply, JobRequest, NewJob, OnConflict, Submit, SubmitOutcome, Submitted,
+    JobRejection, JobReply, JobRequest, NewJob, Submit, SubmitOutcome, Submitted,
 };
 use boomerang_wire::convert::{headers_from, retry_from};
 use boomerang_wire::proto;
@@ -27,6 +27,7 @@ use super::read::{emit_event, report_state_change, state_to_proto};
 use super::state::{propose_and_wait, rejection_to_problem};
 use super::workers::resources_from_proto;
 use crate::auth::sessions::Session;
+use crate::common;
 use crate::jobs::JobService;
 use crate::node::Node;
 use crate::problem::Problem;
@@ -94,13 +95,7 @@ pub(crate) fn check(
                     with one partition.";
         return Err(Problem::invalid(text));
     }
-    let on_conflict = match proto::OnConflict::try_from(job.on_conflict) {
-        Ok(proto::OnConflict::Keep) => OnConflict::Keep,
-        Ok(_) if key.is_empty() => return Err(Problem::invalid("on_conflict: requires a key")),
-        Ok(proto::OnConflict::Replace) => OnConflict::Replace,
-        Ok(proto::OnConflict::Reject) => OnConflict::Reject,
-        Err(_) => return Err(Problem::invalid("on_conflict: unknown enum value")),
-    };
+    let on_conflict = common::on_conflict(job.on_conflict, &key)?;
     let priority_error = || {
         Problem::invalid(format!(
             "priority: must be from 0 to {} in this queue",

@@ -2,8 +2,8 @@
 //! Apart from cookie logins, this is the only place that creates a [`Caller`] from credentials.
 
 use boomerang_core::{
-    Backoff, Callback, ClientId, ClientLimits, ClientNumber, Grants, GroupId, InstantMs,
-    NamespaceId, NamespaceName, Owner, Policy, Retry, RoleScope, ScopedRole,
+    ClientId, ClientLimits, ClientNumber, Grants, GroupId, InstantMs, NamespaceId, NamespaceName,
+    Owner, Policy, RoleScope, ScopedRole,
 };
 use boomerang_schema::StoreError;
 use boomerang_schema::keys::Key;
@@ -11,7 +11,7 @@ use boomerang_schema::overlay::get_row;
 use boomerang_schema::rows::Applied;
 use boomerang_shard::api_key_expiry;
 use boomerang_wire::problems::Code;
-use boomerang_wire::{PROTOCOL, proto};
+use boomerang_wire::proto;
 use futures::future::BoxFuture;
 
 use crate::auth::Origin;
@@ -30,16 +30,27 @@ use crate::routing::forward;
 /// does not see revocations, so clients must authenticate again after this time.
 const NO_REPLICA_SESSION_MS: u64 = 1_000;
 
+/// Settings of a session that its transport chooses.
+#[derive(Default)]
+pub struct SessionOptions {
+    /// The default policy for tasks if neither the handshake nor the client has a callback.
+    pub fallback_policy: Option<Policy>,
+    /// Accepts a default callback to a blocked IP address. Its attempts still fail.
+    pub accepts_blocked_addresses: bool,
+}
+
 /// Opens a session for the identity in the handshake or in the connection's certificate. Rejected
 /// logins are audited.
 pub fn authenticate<'a>(
     service: &'a LoginService,
     request: proto::AuthHandshake,
     from: &'a Origin,
+    options: SessionOptions,
 ) -> BoxFuture<'a, Result<proto::AuthResponse, Problem>> {
     Box::pin(async move {
         let identified = identify(service, &request, from, service.node.clock.real_ms()).await;
-        let response = identified.and_then(|found| open_session(service, &request, from, found));
+        let response =
+            identified.and_then(|found| open_session(service, &request, from, options, found));
         if response.as_ref().is_err_and(|problem| problem.code == Code::Unauthorized) {
             service.record_rejected_login(
                 from.address.ip(),
@@ -102,9 +113,9 @@ fn open_session(
     service: &LoginService,
     request: &proto::AuthHandshake,
     from: &Origin,
+    SessionOptions { fallback_policy, accepts_blocked_addresses }: SessionOptions,
     (identity, leader_applied_index): (Identity, u64),
 ) -> Result<proto::AuthResponse, Problem> {
-    let extended = request.protocol >= PROTOCOL;
     let address = from.address.ip();
     // Read the clock again: the password check may have waited longer than a short session lasts.
     let now_ms = service.node.clock.real_ms();
@@ -116,11 +127,9 @@ fn open_session(
         request.dlq.as_ref(),
     )?;
     let sets_address = request.callback.is_some() || request.dlq.is_some();
-    if let Some(policy) = policy.as_ref().filter(|_| extended && sets_address) {
+    if let Some(policy) = policy.as_ref().filter(|_| sets_address && !accepts_blocked_addresses) {
         references::check_addresses(&service.node, policy)?;
     }
-    // Clients of the original protocol may create tasks before a callback is configured.
-    let policy = policy.or_else(|| (!extended).then(deferred_callback_policy));
     let owner = Owner { client: identity.number, namespace };
     let caller = Caller::new(identity.client.clone(), owner, &identity.grants, address);
     let sees_revocations = service.node.router.has_replica(GroupId::SYSTEM);
@@ -128,9 +137,10 @@ fn open_session(
         grants: identity.grants.clone(),
         caller: caller.clone(),
         key_id: identity.key_id.clone(),
-        policy,
+        policy: policy.or(fallback_policy),
         limits: identity.limits,
-        extended,
+        protocol: request.protocol,
+        accepts_blocked_addresses,
         redirects: request.redirects,
         fingerprint: identity.fingerprint,
         valid_until_ms: if sees_revocations {
@@ -164,29 +174,18 @@ fn open_session(
     if let Some(key_id) = &identity.key_id {
         service.audit.buffer.record_key_use(key_id, now_ms);
     }
-    let mut response = proto::AuthResponse { session_id, expires_at_ms, ..Default::default() };
-    if extended {
-        response.client_id = identity.client.to_string();
-        response.nodes = service.node.router.cluster().node_count();
-        response.client_number = owner.client.0;
-        response.namespace_number = owner.namespace.0;
-        response.roles = caller.roles.iter().map(|role| role.to_string()).collect();
-        response.roles.extend(caller.global_roles.iter().map(|role| format!("{role}@*")));
-    }
-    Ok(response)
-}
-
-/// The policy for tasks without a callback: they use whichever callback the client has when they
-/// become due, and are retried for ten days.
-fn deferred_callback_policy() -> Policy {
-    let retry = Retry {
-        attempts_max: 1_000,
-        backoff: Backoff::Exponential,
-        interval_ms: 1_000,
-        interval_max_ms: 15 * 60_000,
-        jitter_percent: 0,
-    };
-    Policy { callback: Callback::client_default(), retry, dead_letter: None }
+    let roles = caller.roles.iter().map(|role| role.to_string());
+    let global_roles = caller.global_roles.iter().map(|role| format!("{role}@*"));
+    Ok(proto::AuthResponse {
+        session_id,
+        expires_at_ms,
+        client_id: identity.client.to_string(),
+        nodes: service.node.router.cluster().node_count(),
+        client_number: owner.client.0,
+        namespace_number: owner.namespace.0,
+        roles: roles.chain(global_roles).collect(),
+        ..Default::default()
+    })
 }
 
 /// Converts a verified JWT to an identity. Roles in unknown namespaces are ignored.
@@ -282,8 +281,14 @@ mod tests {
         fixture.call(&admin, rotate).await.unwrap();
         let deadline_ms = fixture.node.clock.now_ms() + 60_000;
         let origin = Origin { address: ([10, 0, 0, 1], 1).into(), cert_identity: None };
-        let opened =
-            open_session(login, &AuthHandshake::default(), &origin, (identity, 0)).unwrap();
+        let opened = open_session(
+            login,
+            &AuthHandshake::default(),
+            &origin,
+            Default::default(),
+            (identity, 0),
+        )
+        .unwrap();
         assert!(opened.expires_at_ms <= deadline_ms, "{} > {deadline_ms}", opened.expires_at_ms);
         assert_eq!(login.refresh(&opened.session_id).unwrap(), opened.expires_at_ms);
     }

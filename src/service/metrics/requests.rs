@@ -6,7 +6,7 @@ use boomerang_wire::for_each_operation;
 use boomerang_wire::operations::{self, wait_ms};
 use boomerang_wire::problems::Code;
 use boomerang_wire::proto::boomerang_envelope::Payload;
-use boomerang_wire::responses::ResponseStatus;
+use boomerang_wire::responses::{ResponseMessage, ResponseStatus};
 use tokio::time::Instant;
 
 use crate::operation::AnyResponse;
@@ -56,12 +56,19 @@ pub(crate) struct RequestTimer {
     operation: Option<usize>,
     /// `None` for a long poll, whose duration says nothing about the server.
     started: Option<Instant>,
+    /// The number of tasks that the request creates.
+    new_tasks: usize,
 }
 
 impl RequestTimer {
     pub fn start(request: &Payload) -> Self {
         let started = if wait_ms(request) == 0 { Some(Instant::now()) } else { None };
-        Self { operation: operation_index(request), started }
+        let new_tasks = match request {
+            Payload::RegistrationRequest(_) => 1,
+            Payload::CreateTasksRequest(batch) => batch.tasks.len(),
+            _ => 0,
+        };
+        Self { operation: operation_index(request), started, new_tasks }
     }
 
     pub fn is_long_poll(&self) -> bool {
@@ -76,7 +83,50 @@ impl RequestTimer {
             }
             Err(problem) => Some(problem.code),
         };
+        if self.new_tasks > 0 {
+            metrics.tasks_rejected.inc_by(count_rejected(self.new_tasks, code, response) as u64);
+        }
         let code = code.map_or(0, |code| code as usize + 1);
         metrics.requests.count(operation, code, self.started.map(|started| started.elapsed()));
+    }
+}
+
+/// How many of a request's `new_tasks` were rejected. `code` is the error of the whole request.
+/// Redirects to the leader do not count.
+fn count_rejected(new_tasks: usize, code: Option<Code>, response: &AnyResponse) -> usize {
+    let is_rejected = |code: Option<Code>| code.is_some_and(|code| code != Code::NotLeader);
+    match response.as_deref() {
+        _ if is_rejected(code) => new_tasks,
+        Ok(Payload::CreateTasksResponse(batch)) => batch
+            .responses
+            .iter()
+            .filter(|task| is_rejected(Code::from_status(&task.response_status())))
+            .count(),
+        _ => 0,
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use boomerang_wire::proto::{CreateTasksResponse, RegistrationResponse, Status};
+
+    use super::*;
+    use crate::problem::Problem;
+
+    #[test]
+    fn counts_each_rejected_creation() {
+        for (code, tasks, expected) in
+            [(Code::Overloaded, 1, 1), (Code::Overloaded, 1_000, 1_000), (Code::NotLeader, 1, 0)]
+        {
+            let response = Err(Problem::new(code, ""));
+            assert_eq!(count_rejected(tasks, Some(code), &response), expected, "{code:?}");
+        }
+        let stored = Ok(Box::new(RegistrationResponse::default().into()));
+        assert_eq!(count_rejected(1, None, &stored), 0, "stored");
+        let responses = [Status::Ok, Status::InvalidRequest, Status::NotLeader]
+            .map(|status| RegistrationResponse { status: status.into(), ..Default::default() });
+        let batch = CreateTasksResponse { responses: responses.into(), ..Default::default() };
+        let response = Ok(Box::new(batch.into()));
+        assert_eq!(count_rejected(3, None, &response), 1, "a partly rejected batch");
     }
 }

@@ -113,7 +113,9 @@ async fn rejected_logins_are_counted() {
     let login = fixture.service.login();
     let address = SocketAddr::from(([10, 0, 0, 1], 1));
     let handshake = proto::AuthHandshake { token: "wrong".into(), ..Default::default() };
-    authenticate(login, handshake, &Origin { address, cert_identity: None }).await.unwrap_err();
+    authenticate(login, handshake, &Origin { address, cert_identity: None }, Default::default())
+        .await
+        .unwrap_err();
     login.check_secret(address.ip(), "", || false).unwrap_err();
     login.check_secret(address.ip(), "", || true).unwrap();
     Page::scrape(&fixture, 100).await.assert("logins_rejected_total", Some(2.0));

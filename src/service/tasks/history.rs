@@ -20,7 +20,7 @@ use boomerang_wire::convert::failure_to;
 use boomerang_wire::proto::{GetTaskRequest, Occurrence, occurrence};
 use prost::Message;
 
-use crate::admin::page_limit;
+use crate::common::page_limit;
 use crate::node::Node;
 use crate::problem::Problem;
 use crate::routing::pages::ITEM_OVERHEAD_BYTES;

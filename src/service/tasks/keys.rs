@@ -4,28 +4,28 @@ use boomerang_base::blocking;
 use boomerang_core::{GroupId, IdempotencyHash, TaskId};
 use boomerang_schema::keys::{HISTORY_BUCKET_MS, Key};
 use boomerang_schema::overlay::get_row;
+use boomerang_schema::rows::workflows::OnConflict;
 use boomerang_schema::rows::{ShardMetaRow, TaskKeyRow};
 use boomerang_schema::{StoreError, codec};
 use boomerang_shard::OnKeyConflict;
 use boomerang_wire::problems::Code;
-use boomerang_wire::proto::{OnConflict, Task};
+use boomerang_wire::proto::Task;
 use boomerang_wire::routing::Access;
 use futures::future::BoxFuture;
 
 use crate::auth::sessions::Session;
+use crate::common;
 use crate::node::Node;
 use crate::problem::Problem;
 
 /// Validates the fields that go with a task's key.
 pub(super) fn on_conflict(task: &Task) -> Result<OnKeyConflict, Problem> {
-    let on_conflict = match OnConflict::try_from(task.on_conflict) {
-        Ok(OnConflict::Keep) => OnKeyConflict::Keep,
-        Ok(OnConflict::Replace) => OnKeyConflict::Replace(None),
-        Ok(OnConflict::Reject) => OnKeyConflict::Reject,
-        Err(_) => return Err(Problem::invalid("on_conflict: must be keep, replace or reject")),
+    let on_conflict = match common::on_conflict(task.on_conflict, &task.key)? {
+        OnConflict::Keep => OnKeyConflict::Keep,
+        OnConflict::Replace => OnKeyConflict::Replace(None),
+        OnConflict::Reject => OnKeyConflict::Reject,
     };
     let text = match task.key.is_empty() {
-        true if on_conflict != OnKeyConflict::Keep => "on_conflict: requires a key",
         false if task.schedule => "key: not supported for schedules, which are unique by name",
         false if task.origin.is_some() => {
             "origin: cannot be given together with key; use idempotency_key instead"
@@ -98,7 +98,8 @@ mod tests {
 
     use boomerang_core::Slots;
     use boomerang_wire::proto::{
-        CancelTasksRequest, CreateTasksRequest, GetTaskRequest, Origin, Status, TaskState,
+        CancelTasksRequest, CreateTasksRequest, GetTaskRequest, OnConflict, Origin, Status,
+        TaskState,
     };
 
     use super::*;

@@ -21,11 +21,6 @@ impl LabelFilter {
         Ok(Self { text: prefix.unwrap_or(text).to_owned(), is_prefix: prefix.is_some() })
     }
 
-    /// Matches labels that start with `text`. A `*` in `text` has no special meaning.
-    pub fn with_prefix(text: &str) -> Self {
-        Self { text: text.to_owned(), is_prefix: true }
-    }
-
     /// The full label, or `None` for a prefix filter.
     pub fn exact(&self) -> Option<&str> {
         (!self.is_prefix).then_some(&self.text)

@@ -34,6 +34,7 @@ use prost::Message;
 use super::labels::LabelFilter;
 use super::{details, finished, state};
 use crate::auth::sessions::Session;
+use crate::common::page_limit;
 use crate::node::Node;
 use crate::operation::{Operation, PartFuture, Respond};
 use crate::problem::Problem;
@@ -46,8 +47,6 @@ use crate::scan::{
 };
 use crate::tasks::index_intersection::IndexIntersection;
 
-const TASKS_DEFAULT: u32 = 100;
-const TASKS_MAX: u32 = 1_000;
 /// A page may scan this many rows for each task that it can hold, and at least [`SCAN_LIMIT_MIN`]
 /// rows.
 const SCAN_LIMIT_PER_TASK: usize = 20;
@@ -108,13 +107,9 @@ impl ScatterGather for ListTasksRequest {
     }
 
     fn page_budget(&self, node: &Node) -> PageBudget {
-        let items = match self.limit {
-            0 => TASKS_DEFAULT,
-            limit => limit.min(TASKS_MAX),
-        };
         // The response repeats the request's page token, for paging in the opposite direction.
         PageBudget {
-            items: items as usize,
+            items: page_limit(self.limit),
             bytes: page_bytes(node).saturating_sub(self.next_token.len()),
         }
     }
@@ -389,13 +384,7 @@ impl Filter {
             TaskState::Succeeded | TaskState::Failed | TaskState::Cancelled => (false, true),
             _ => (true, false),
         };
-        let mut labels = LabelFilter::parse_all(&request.labels)?;
-        if !request.label_prefix.is_empty() {
-            if !request.label_prefix.contains('=') {
-                return Err(Invalid::new("label_prefix: must have the form key=prefix").into());
-            }
-            labels.push(LabelFilter::with_prefix(&request.label_prefix));
-        }
+        let labels = LabelFilter::parse_all(&request.labels)?;
         let name_prefix = request.name_prefix.clone();
         let name_part = request.name_part.clone();
         let exact_labels: Vec<String> =
@@ -775,8 +764,12 @@ mod tests {
         let all = ListTasksRequest::default();
         for (name, request, count) in [
             ("name", ListTasksRequest { name_prefix: "bill".into(), ..all.clone() }, 1),
-            ("label", ListTasksRequest { label_prefix: "city=B".into(), ..all.clone() }, 1),
-            ("another label", ListTasksRequest { label_prefix: "city=Z".into(), ..all.clone() }, 0),
+            ("label", ListTasksRequest { labels: vec!["city=B*".into()], ..all.clone() }, 1),
+            (
+                "another label",
+                ListTasksRequest { labels: vec!["city=Z*".into()], ..all.clone() },
+                0,
+            ),
             (
                 "labels",
                 ListTasksRequest { labels: labels(&["city=Bern", "paid=n*"]), ..all.clone() },
@@ -925,9 +918,9 @@ mod tests {
             ),
             (
                 "invalid label prefix",
-                ListTasksRequest { label_prefix: "x".into(), ..all.clone() },
+                ListTasksRequest { labels: vec!["x".into()], ..all.clone() },
                 Code::InvalidRequest,
-                "label_prefix",
+                "labels",
             ),
             (
                 "another client",

@@ -13,6 +13,7 @@ use boomerang_wire::proto::{LabelCount, ListLabelsRequest, ListLabelsResponse};
 
 use super::list::owners;
 use crate::auth::sessions::Session;
+use crate::common::page_limit;
 use crate::node::Node;
 use crate::operation::{Operation, PartFuture, Respond};
 use crate::problem::Problem;
@@ -24,8 +25,6 @@ use crate::scan::{
     prefix_end,
 };
 
-const LABELS_DEFAULT: u32 = 100;
-const LABELS_MAX: u32 = 1_000;
 /// Upper bound on the encoded size of a label's key, value and counts.
 const LABEL_BYTES_MAX: usize = 2 * 128 + 1 + 40;
 /// First character of this list's page tokens.
@@ -113,7 +112,7 @@ impl ScatterGather for ListLabelsRequest {
                 retrying: row.retrying,
                 paused: row.paused,
             };
-            let is_full = part.items.len() == limit(self);
+            let is_full = part.items.len() == page_limit(self.limit);
             match part.items.last_mut() {
                 Some((_, last)) if last.label == counts.label => add(last, &counts),
                 Some((_, last)) if is_full => {
@@ -134,13 +133,6 @@ impl ScatterGather for ListLabelsRequest {
     /// labels are summed.
     fn page_budget(&self, _: &Node) -> PageBudget {
         PageBudget { items: usize::MAX, bytes: usize::MAX }
-    }
-}
-
-fn limit(request: &ListLabelsRequest) -> usize {
-    match request.limit {
-        0 => LABELS_DEFAULT as usize,
-        limit => limit.min(LABELS_MAX) as usize,
     }
 }
 
@@ -166,7 +158,8 @@ fn to_response(
     bytes_max: usize,
     part: Part<LabelCount>,
 ) -> ListLabelsResponse {
-    let labels_max = limit(request).min(bytes_max / (ITEM_OVERHEAD_BYTES + LABEL_BYTES_MAX));
+    let labels_max =
+        page_limit(request.limit).min(bytes_max / (ITEM_OVERHEAD_BYTES + LABEL_BYTES_MAX));
     let mut labels: Vec<LabelCount> = Vec::new();
     let mut resume_after = part.resume_after;
     for (_, counts) in part.items {

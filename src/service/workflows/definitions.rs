@@ -32,7 +32,7 @@ use super::parse::parse;
 use super::state::propose;
 use crate::audit::caller_entry;
 use crate::auth::sessions::Session;
-use crate::jobs::page_limit;
+use crate::common::page_limit;
 use crate::login::LoginService;
 use crate::node::Node;
 use crate::problem::Problem;

@@ -21,7 +21,7 @@ use prost::Message;
 use super::access::{self, RunAccess};
 use super::state::Run;
 use crate::auth::sessions::Session;
-use crate::jobs::page_limit;
+use crate::common::page_limit;
 use crate::node::Node;
 use crate::operation::{Operation, PartFuture, Respond};
 use crate::problem::Problem;

@@ -14,7 +14,7 @@ use boomerang_core::{
     WorkflowName, run_placement_hash, run_placement_text,
 };
 use boomerang_schema::keys::workflows::{app_key_hash, hash_fields};
-use boomerang_schema::rows::workflows::{AppKey, ConcurrencyLimit, OnConflict, RunSpec};
+use boomerang_schema::rows::workflows::{AppKey, ConcurrencyLimit, RunSpec};
 use boomerang_shard::workflows::{ChunkedDefinition, NewRun, RunRejection, RunReply, RunRequest};
 use boomerang_wire::problems::Code;
 use boomerang_wire::proto;
@@ -32,6 +32,7 @@ use super::definitions::{catalog_serial, load_definition, scan_workflows};
 use super::state::{propose, quotas_of};
 use crate::auth::authenticator::random_bytes;
 use crate::auth::sessions::Session;
+use crate::common;
 use crate::jobs::check_field_size;
 use crate::jobs::queues::wait_for_registry;
 use crate::jobs::state::call_leader;
@@ -72,18 +73,10 @@ fn validate_key(
     request: &PlaceRunRequest,
     concurrency_limit: Option<&ConcurrencyLimit>,
 ) -> Result<Option<AppKey>, Problem> {
-    let on_conflict = match proto::OnConflict::try_from(request.on_conflict) {
-        Ok(proto::OnConflict::Keep) => OnConflict::Keep,
-        Ok(proto::OnConflict::Replace) => OnConflict::Replace,
-        Ok(proto::OnConflict::Reject) => OnConflict::Reject,
-        Err(_) => return Err(Problem::invalid("on_conflict: unknown enum value")),
-    };
     let text = request.key.as_str();
+    let on_conflict = common::on_conflict(request.on_conflict, text)?;
     if text.is_empty() {
-        return match on_conflict {
-            OnConflict::Keep => Ok(None),
-            _ => Err(Problem::invalid("on_conflict: requires a key")),
-        };
+        return Ok(None);
     }
     check_field_size("key", text.len(), KEY_BYTES_MAX)?;
     if text.chars().any(char::is_control) {

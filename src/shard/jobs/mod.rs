@@ -44,6 +44,7 @@ use boomerang_schema::rows::AuditRow;
 use boomerang_schema::rows::jobs::{
     Drain, EndedRow, JobRow, JobSpec, OutputRow, Report, WorkerLoad, WorkerProfile,
 };
+use boomerang_schema::rows::workflows::OnConflict;
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 
@@ -117,15 +118,6 @@ pub struct NewJob {
     /// not checked. Only tasks submit such jobs, and their jobs have no `key`.
     pub is_precancelled: bool,
     pub on_conflict: OnConflict,
-}
-
-/// What a submission does if an unfinished job holds its key.
-#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub enum OnConflict {
-    #[default]
-    Keep,
-    Replace,
-    Reject,
 }
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]

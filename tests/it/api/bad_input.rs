@@ -841,7 +841,7 @@ fn task_and_dead_letter_errors_name_the_invalid_field() {
     let list = |request| Payload::ListTasksRequest(request);
     let labelled = |label: &str, name: &str| {
         list(ListTasksRequest {
-            label_prefix: label.into(),
+            labels: vec![label.into()],
             name_prefix: name.into(),
             ..Default::default()
         })
@@ -918,7 +918,7 @@ fn task_and_dead_letter_errors_name_the_invalid_field() {
                 list(ListTasksRequest { state: 77, ..Default::default() }),
                 "state...",
             ),
-            rejected("tasks with a label without a value", labelled("env", ""), "label_prefix..."),
+            rejected("tasks with a label without a value", labelled("env", ""), "labels..."),
             rejected(
                 "tasks with an invalid page token",
                 list(ListTasksRequest { next_token: "t".repeat(99), ..Default::default() }),

@@ -3463,9 +3463,6 @@ pub struct ListTasksRequest {
     /// Matches tasks whose name starts with this text.
     #[prost(string, tag = "21")]
     pub name_prefix: ::prost::alloc::string::String,
-    /// Matches tasks by label, in the form `key=` or `key=prefix`.
-    #[prost(string, tag = "22")]
-    pub label_prefix: ::prost::alloc::string::String,
     /// Matches tasks that have all of these labels. Each is `key=value` for an exact match, or
     /// `key=prefix*` for a prefix match.
     #[prost(string, repeated, tag = "23")]

@@ -18,7 +18,7 @@ use boomerang_service::api;
 use boomerang_service::auth::Origin;
 use boomerang_service::auth::sessions::Session;
 use boomerang_service::jobs::truncate_utf8;
-use boomerang_service::login::handshake::authenticate;
+use boomerang_service::login::handshake::{SessionOptions, authenticate};
 use boomerang_service::problem::Problem;
 use boomerang_wire::operations::Request as Operation;
 use boomerang_wire::problems::Code;
@@ -165,7 +165,7 @@ impl Client {
         let deadline = Instant::now() + RETRY_TIMEOUT;
         loop {
             let response = self.call_once(request.clone()).await;
-            if response.as_ref().map_or_else(|problem| !is_transient(problem.code), is_final)
+            if response.as_ref().map_or_else(|problem| !problem.code.is_transient(), is_final)
                 || Instant::now() >= deadline
             {
                 return response;
@@ -496,10 +496,9 @@ async fn open_session(
     };
     let namespace = settings.namespace.as_ref().map(ToString::to_string).unwrap_or_default();
     let handshake = proto::AuthHandshake { namespace, protocol: PROTOCOL, ..Default::default() };
-    let login =
-        authenticate(service.login(), handshake, &origin).await.map_err(|problem| match problem
-            .code
-        {
+    let login = authenticate(service.login(), handshake, &origin, SessionOptions::default())
+        .await
+        .map_err(|problem| match problem.code {
             Code::Unauthorized => Problem::unauthorized(format!(
                 "client '{client}' of --faktory-client is not registered, or has no role in its \
                  namespace"
@@ -519,14 +518,11 @@ fn worker_id(wid: &str) -> String {
     }
 }
 
-fn is_transient(code: Code) -> bool {
-    matches!(code, Code::NotLeader | Code::MaybeDone | Code::Overloaded)
-}
-
 /// Replaces a transient error with an empty response.
 fn default_if_transient<A: Default>(response: Result<A, Problem>) -> Result<A, Problem> {
-    response
-        .or_else(|problem| if is_transient(problem.code) { Ok(A::default()) } else { Err(problem) })
+    response.or_else(
+        |problem| if problem.code.is_transient() { Ok(A::default()) } else { Err(problem) },
+    )
 }
 
 /// Whether no job in the batch failed with a transient error.
@@ -534,5 +530,5 @@ fn all_are_final(response: &proto::CreateJobsResponse) -> bool {
     !response
         .jobs
         .iter()
-        .any(|job| Code::from_status(&job.response_status()).is_some_and(is_transient))
+        .any(|job| Code::from_status(&job.response_status()).is_some_and(Code::is_transient))
 }

@@ -108,7 +108,7 @@ impl Caller {
         loop {
             let call = Box::pin(self.0.call(request.clone()));
             match call.await {
-                Err(failure) if failure.is_transient() && Instant::now() < deadline => {}
+                Err(failure) if failure.code().is_transient() && Instant::now() < deadline => {}
                 result => return result,
             }
             sleep(RETRY_INTERVAL).await;

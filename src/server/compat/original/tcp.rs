@@ -13,7 +13,7 @@ use boomerang_wire::operations::response_mut;
 use boomerang_wire::proto::boomerang_envelope::Payload;
 use boomerang_wire::proto::client_deregistration_request::Tasks;
 use boomerang_wire::proto::{
-    CancellationResponse, ClientDeregistrationResponse, RetryPolicy, Status,
+    AuthResponse, CancellationResponse, ClientDeregistrationResponse, RetryPolicy, Status,
 };
 
 use super::finished_task_error;
@@ -58,6 +58,13 @@ pub(crate) fn adapt_request(payload: &mut Payload, now_ms: InstantMs) {
 pub(crate) fn adapt_response(response: &mut Payload) {
     let is_not_found = |status: i32| status == Status::NotFound as i32;
     match response {
+        Payload::AuthResponse(response) if response.status == Status::Ok as i32 => {
+            *response = AuthResponse {
+                session_id: std::mem::take(&mut response.session_id),
+                expires_at_ms: response.expires_at_ms,
+                ..Default::default()
+            };
+        }
         Payload::CancellationResponse(response)
             if response.status == Status::Ok as i32
                 || is_not_found(response.status)

@@ -32,10 +32,10 @@ use http_body_util::Limited;
 use serde::{Deserialize, Deserializer, Serialize};
 use serde_json::{Value, json};
 
-use super::finished_task_error;
+use super::{finished_task_error, session_options};
 use crate::rest::Rest;
 use crate::rest::auth::caller::ConnectionInfo;
-use crate::rest::error::Failure;
+use crate::rest::error::{Failure, http_status};
 use crate::rest::json::{Json, Query, json_response, ok};
 
 const LOGIN_BYTES_MAX: usize = 8 * 1024;
@@ -61,15 +61,9 @@ impl IntoResponse for CompatError {
 impl From<Problem> for CompatError {
     fn from(Problem { code, text, .. }: Problem) -> Self {
         let status = match code {
-            Code::InvalidRequest => StatusCode::BAD_REQUEST,
-            Code::SessionExpired => StatusCode::UNAUTHORIZED,
-            Code::Unauthorized => StatusCode::FORBIDDEN,
-            Code::NotFound => StatusCode::NOT_FOUND,
-            Code::TooLate | Code::Conflict | Code::StaleLease => StatusCode::CONFLICT,
-            Code::NotLeader | Code::Overloaded | Code::LimitReached => {
-                StatusCode::SERVICE_UNAVAILABLE
-            }
-            Code::MaybeDone | Code::Failed => StatusCode::INTERNAL_SERVER_ERROR,
+            Code::LimitReached => StatusCode::SERVICE_UNAVAILABLE,
+            Code::MaybeDone => StatusCode::INTERNAL_SERVER_ERROR,
+            code => http_status(code),
         };
         Self(status, text)
     }
@@ -137,7 +131,8 @@ async fn login(
         }
     }
     let handshake = AuthHandshake { client_id: client_id.clone(), password, ..Default::default() };
-    let auth = authenticate(rest.service.login(), handshake, &connection.origin).await?;
+    let auth = authenticate(rest.service.login(), handshake, &connection.origin, session_options())
+        .await?;
     Ok(ok(&LoginResponse { session_id: auth.session_id, client_id }))
 }
 

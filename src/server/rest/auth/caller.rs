@@ -24,7 +24,7 @@ use boomerang_core::{ClientId, ClientNumber, InstantMs, NamespaceId};
 use boomerang_openapi::IntoParams;
 use boomerang_service::auth::Origin;
 use boomerang_service::auth::sessions::{Counts, Session, Sessions};
-use boomerang_service::login::handshake::authenticate;
+use boomerang_service::login::handshake::{SessionOptions, authenticate};
 use boomerang_service::login::logins::Login;
 use boomerang_service::problem::Problem;
 use boomerang_service::{Service, api};
@@ -43,6 +43,7 @@ use tokio_util::sync::{CancellationToken, WaitForCancellationFutureOwned};
 use utoipa::IntoParams;
 
 use super::cookies::{CookieJar, check_same_origin};
+use crate::page_tokens::FilterHash;
 use crate::rest::Rest;
 use crate::rest::error::Failure;
 use crate::rest::stream_limiter::StreamLimiter;
@@ -197,7 +198,8 @@ impl HttpAuthenticator {
         if let Some(cached) = cached.and_then(|id| session(&id).map(|session| (id, session))) {
             return Ok(cached);
         }
-        let id = authenticate(service.login(), handshake, origin).await?.session_id;
+        let options = SessionOptions::default();
+        let id = authenticate(service.login(), handshake, origin, options).await?.session_id;
         let session = service.sessions().get(&id, service.real_ms())?;
         let sessions = service.sessions();
         let now_ms = service.real_ms();
@@ -476,11 +478,6 @@ impl HttpCaller {
         self.long_polls.try_acquire().ok()
     }
 
-    /// Adds `tasks` to the metric of rejected create requests.
-    pub fn count_rejected(&self, tasks: usize) {
-        self.rest.service.metrics().tasks_rejected.inc_by(tasks as u64);
-    }
-
     /// Changes whenever this node records an event.
     pub fn event_updates(&self) -> watch::Receiver<u64> {
         self.rest.service.metrics().events.subscribe()
@@ -495,13 +492,16 @@ impl HttpCaller {
         Ok(O::response_in(*response).expect("the response type matches the request type"))
     }
 
-    pub async fn call_any(&self, request: Payload) -> Result<Box<Payload>, Failure> {
+    pub async fn call_any(&self, mut request: Payload) -> Result<Box<Payload>, Failure> {
+        let filter = FilterHash::unbind(&self.session, &mut request)?;
         let result =
             api::call_in_trace(&self.rest.service, self.session.clone(), request, self.trace).await;
-        result.map_err(|problem| match self.redirect_location(&problem) {
+        let mut response = result.map_err(|problem| match self.redirect_location(&problem) {
             Some(location) => Failure::redirect(problem, location),
             None => problem.into(),
-        })
+        })?;
+        filter.bind(&mut response);
+        Ok(response)
     }
 
     /// Returns the URL of this request on the leader, if the caller prefers a redirect and the

@@ -92,7 +92,7 @@ pub(crate) async fn keys(
         limit: page_limit(filter.limit)?,
         next_token: filter.cursor.unwrap_or_default(),
     };
-    let response = caller.call_paged(request).await?;
+    let response = caller.call(request).await?;
     Ok(ok(&ApiKeys {
         keys: response.keys.into_iter().map(ApiKey::from).collect(),
         next: page_cursor(response.next_token),

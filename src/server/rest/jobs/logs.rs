@@ -193,7 +193,7 @@ impl LogFollower {
             result = self.caller.call(self.request.clone()) => result,
         };
         let response = match result {
-            Err(failure) if failure.is_transient() => ReadJobLogResponse::default(),
+            Err(failure) if failure.code().is_transient() => ReadJobLogResponse::default(),
             result => result?,
         };
         if is_keepalive(&response) {

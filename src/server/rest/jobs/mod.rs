@@ -163,7 +163,7 @@ pub(super) async fn list(
 ) -> Result<Response, Failure> {
     let (limit, next_token) = page.into_limit_and_token()?;
     let request = ListJobsRequest { with_input: true, limit, next_token, ..filter.into_message() };
-    let page = caller.without_redirect().call_paged(request).await?;
+    let page = caller.without_redirect().call(request).await?;
     Ok(ok(&Jobs {
         jobs: page.jobs.into_iter().map(Job::from).collect(),
         next: page_cursor(page.next_token),

@@ -25,9 +25,8 @@ pub(crate) async fn list(
 ) -> Result<Response, Failure> {
     let limit = page_limit(paging.limit)?;
     let next_token = paging.cursor.unwrap_or_default();
-    let page = caller
-        .call_paged(ListWorkersRequest { worker_id: String::new(), limit, next_token })
-        .await?;
+    let page =
+        caller.call(ListWorkersRequest { worker_id: String::new(), limit, next_token }).await?;
     Ok(ok(&Workers {
         workers: page.workers.into_iter().map(Worker::from).collect(),
         next: page_cursor(page.next_token),

@@ -75,8 +75,7 @@ pub(super) async fn put(
     Path(name): Path<String>,
     Json(schedule): Json<NewSchedule>,
 ) -> Result<Response, Failure> {
-    let response = caller.call(schedule.into_message(name)?).await;
-    let put = ScheduleStored::from(response.inspect_err(|_| caller.count_rejected(1))?);
+    let put = ScheduleStored::from(caller.call(schedule.into_message(name)?).await?);
     let status = if matches!(put.change, ScheduleChange::Created) {
         StatusCode::CREATED
     } else {

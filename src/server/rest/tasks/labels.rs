@@ -26,7 +26,7 @@ pub(crate) async fn list(
         limit: page_limit(filter.limit)?,
         next_token: filter.cursor.unwrap_or_default(),
     };
-    let page = caller.call_paged(request).await?;
+    let page = caller.call(request).await?;
     Ok(ok(&LabelCounts {
         labels: page.labels.into_iter().map(LabelCount::from).collect(),
         next: page_cursor(page.next_token),

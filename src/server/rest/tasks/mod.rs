@@ -80,8 +80,7 @@ pub(super) async fn create_from_message(
     caller: &HttpCaller,
     task: proto::Task,
 ) -> Result<Response, Failure> {
-    let task =
-        TaskCreated::from(caller.call(task).await.inspect_err(|_| caller.count_rejected(1))?);
+    let task = TaskCreated::from(caller.call(task).await?);
     let location = format!("/v1/tasks/{}", task.id);
     Ok(created(location, task.duplicate || task.replaced, &task))
 }
@@ -131,19 +130,16 @@ pub(super) async fn create_batch(
         task.into_message().map_err(|failure| failure.within(&format!("tasks[{position}]")))
     };
     let tasks = tasks.into_iter().enumerate().map(message).collect::<Result<Vec<_>, _>>()?;
-    let count = tasks.len();
-    let caller = caller.without_redirect();
-    let batch_result = caller.call(CreateTasksRequest { tasks, origin: None }).await;
-    let responses = batch_result.inspect_err(|_| caller.count_rejected(count))?.responses;
+    let request = CreateTasksRequest { tasks, origin: None };
+    let responses = caller.without_redirect().call(request).await?.responses;
     let results = responses.into_iter().map(|response| match Problem::check_response(response) {
         Ok(response) => TaskBatchItem::Created(response.into()),
         Err(problem) => TaskBatchItem::Rejected { problem: Failure::from(problem).into() },
     });
     let results: Vec<TaskBatchItem> = results.collect();
-    let rejected_count =
+    let rejected =
         results.iter().filter(|result| matches!(result, TaskBatchItem::Rejected { .. })).count();
-    caller.count_rejected(rejected_count);
-    Ok(ok(&TaskBatchResult { results, rejected: rejected_count }))
+    Ok(ok(&TaskBatchResult { results, rejected }))
 }
 
 /// List tasks
@@ -166,23 +162,16 @@ pub(super) async fn list(
     }))
 }
 
-/// Lists one page of tasks. Both tokens in the response are cursors.
 pub(super) async fn list_page(
     caller: &HttpCaller,
     filter: ListTasksRequest,
     page: TaskPage,
 ) -> Result<ListTasksResponse, Failure> {
-    let prefix = caller.cursor_prefix(&filter);
     let next_token = match (page.cursor.filter(|cursor| !cursor.is_empty()), page.at) {
-        (None, Some(Instant(at_ms))) => format!("{prefix}@{at_ms}"),
+        (None, Some(Instant(at_ms))) => format!("@{at_ms}"),
         (cursor, _) => cursor.unwrap_or_default(),
     };
-    let request = ListTasksRequest { limit: page_limit(page.limit)?, next_token, ..filter };
-    let mut response = caller.call_paged(request).await?;
-    if !response.previous_token.is_empty() {
-        response.previous_token.insert_str(0, &prefix);
-    }
-    Ok(response)
+    caller.call(ListTasksRequest { limit: page_limit(page.limit)?, next_token, ..filter }).await
 }
 
 /// Get a task

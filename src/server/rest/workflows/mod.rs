@@ -113,7 +113,7 @@ pub(super) async fn list(
 ) -> Result<Response, Failure> {
     let limit = page_limit(page.limit)?;
     let next_token = page.cursor.unwrap_or_default();
-    let page = caller.call_paged(proto::ListWorkflowsRequest { limit, next_token }).await?;
+    let page = caller.call(proto::ListWorkflowsRequest { limit, next_token }).await?;
     let workflows =
         page.workflows.into_iter().map(|workflow| Workflow::new(workflow, &[])).collect();
     Ok(ok(&Workflows { workflows, next: page_cursor(page.next_token) }))

@@ -45,7 +45,7 @@ pub(crate) async fn list(
 ) -> Result<Response, Failure> {
     let (limit, next_token) = page.into_limit_and_token()?;
     let request = proto::ListRunsRequest { limit, next_token, ..filter.into_message() };
-    let page = caller.without_redirect().call_paged(request).await?;
+    let page = caller.without_redirect().call(request).await?;
     Ok(ok(&Runs {
         runs: page.runs.into_iter().map(Into::into).collect(),
         next: page_cursor(page.next_token),
@@ -72,7 +72,7 @@ pub(crate) async fn steps(
         limit: page_limit(filter.limit)?,
         next_token: filter.cursor.unwrap_or_default(),
     };
-    let page = caller.call_paged(request).await?;
+    let page = caller.call(request).await?;
     Ok(ok(&Steps {
         steps: page.steps.into_iter().map(Into::into).collect(),
         next: page_cursor(page.next_token),
@@ -94,7 +94,7 @@ pub(crate) async fn history(
     let run_id = run_reference(run.id, page.workflow.as_deref())?;
     let limit = page_limit(page.limit)?;
     let next_token = page.cursor.unwrap_or_default();
-    let page = caller.call_paged(proto::GetRunHistoryRequest { run_id, limit, next_token }).await?;
+    let page = caller.call(proto::GetRunHistoryRequest { run_id, limit, next_token }).await?;
     let entries = page.entries.into_iter().map(Into::into).collect();
     Ok(ok(&RunHistory { entries, next: page_cursor(page.next_token) }))
 }

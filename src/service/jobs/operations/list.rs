@@ -12,7 +12,7 @@ use boomerang_wire::proto::{Job, ListJobsRequest, ListJobsResponse, job};
 use prost::Message;
 
 use crate::auth::sessions::Session;
-use crate::jobs::page_limit;
+use crate::common::page_limit;
 use crate::jobs::read::{
     correlation_id, is_visible, job_to_proto, may_control, read_inputs, state_to_proto,
 };

@@ -12,7 +12,7 @@ use boomerang_wire::proto::{ListWorkersRequest, ListWorkersResponse};
 use prost::Message;
 
 use crate::auth::sessions::Session;
-use crate::jobs::page_limit;
+use crate::common::page_limit;
 use crate::jobs::state::scan;
 use crate::jobs::workers::{read_worker, resources_to_proto, state};
 use crate::node::Node;

@@ -1,0 +1,26 @@
+//! Request fields that tasks, jobs and runs have in common.
+
+use boomerang_schema::rows::workflows::OnConflict;
+use boomerang_wire::proto;
+
+use crate::problem::Problem;
+
+const PAGE_DEFAULT: u32 = 100;
+pub(crate) const PAGE_MAX: u32 = 1_000;
+
+/// The page size for a requested `limit`. 0 selects the default.
+pub(crate) fn page_limit(limit: u32) -> usize {
+    let limit = if limit == 0 { PAGE_DEFAULT } else { limit.min(PAGE_MAX) };
+    limit as usize
+}
+
+/// Validates the `on_conflict` field of a create request with this `key`.
+pub(crate) fn on_conflict(field: i32, key: &str) -> Result<OnConflict, Problem> {
+    match proto::OnConflict::try_from(field) {
+        Err(_) => Err(Problem::invalid("on_conflict: must be keep, replace or reject")),
+        Ok(proto::OnConflict::Keep) => Ok(OnConflict::Keep),
+        Ok(_) if key.is_empty() => Err(Problem::invalid("on_conflict: requires a key")),
+        Ok(proto::OnConflict::Replace) => Ok(OnConflict::Replace),
+        Ok(proto::OnConflict::Reject) => Ok(OnConflict::Reject),
+    }
+}
