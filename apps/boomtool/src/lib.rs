@@ -496,6 +496,7 @@ mod tests {
                 retry_after: None,
                 code,
                 version: None,
+                in_flight: None,
             };
             assert_eq!(
                 ToolError::from(rejection).explanation(),

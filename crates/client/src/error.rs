@@ -12,7 +12,7 @@ use std::time::Duration;
 use boomerang_core::Invalid;
 use boomerang_model::error::field_path;
 use boomerang_wire::problems::Code;
-use boomerang_wire::proto::Status;
+use boomerang_wire::proto::{Detail, Status};
 use boomerang_wire::responses::ResponseStatus;
 
 /// The reason a request failed.
@@ -31,6 +31,8 @@ pub enum ClientError {
         code: Code,
         /// With `CONFLICT` from an update of a task: its current version.
         version: Option<u64>,
+        /// With `TOO_LATE`: the occurrence and attempt that may be in flight, if any.
+        in_flight: Option<(u64, u32)>,
     },
     /// The request was sent, but no response arrived in time.
     #[error(
@@ -43,7 +45,7 @@ pub enum ClientError {
     /// The connection broke while the request was in flight.
     #[error(
         "the connection to {address} was lost before the response arrived ({reason}); the outcome \
-         is unknown: a registration may have been stored, so check before resending it"
+         is unknown: the change may have been stored, so check before resending it"
     )]
     ConnectionLost {
         /// The node's address.
@@ -166,6 +168,14 @@ impl ClientError {
     }
 }
 
+/// Converts a `not_found` error to `None`, and leaves any other result unchanged.
+pub fn found<T>(result: Result<T, ClientError>) -> Result<Option<T>, ClientError> {
+    match result {
+        Err(error) if error.code() == Some(Code::NotFound) => Ok(None),
+        result => result.map(Some),
+    }
+}
+
 pub(super) fn unexpected(description: &str) -> ClientError {
     ClientError::Protocol(description.to_owned())
 }
@@ -175,30 +185,24 @@ pub(super) fn check(response_status: ResponseStatus<'_>) -> Result<(), ClientErr
     if response_status.status == Status::Ok as i32 {
         return Ok(());
     }
-    let retry_after = response_status.detail.filter(|detail| detail.retry_after_ms > 0);
-    let retry_after = retry_after.map(|detail| Duration::from_millis(detail.retry_after_ms));
-    let version =
-        response_status.detail.map(|detail| detail.version).filter(|version| *version > 0);
-    let code = Code::from_status(&response_status).unwrap_or(Code::Failed);
-    Err(match Status::try_from(response_status.status) {
-        Ok(status) => {
-            let message = if response_status.text.is_empty() {
-                "the node gave no reason"
-            } else {
-                response_status.text
-            };
-            ClientError::Server { status, message: message.to_owned(), retry_after, code, version }
+    let text = response_status.text;
+    let (status, message) = match Status::try_from(response_status.status) {
+        Ok(status) if text.is_empty() => (status, "the node gave no reason".to_owned()),
+        Ok(status) => (status, text.to_owned()),
+        Err(_) => {
+            let number = response_status.status;
+            (Status::Error, format!("status {number}, unknown to this client: {text}"))
         }
-        Err(_) => ClientError::Server {
-            status: Status::Error,
-            message: format!(
-                "status {}, unknown to this client: {}",
-                response_status.status, response_status.text
-            ),
-            retry_after,
-            code,
-            version,
-        },
+    };
+    let Detail { retry_after_ms, version, occurrence, attempt, .. } =
+        response_status.detail.cloned().unwrap_or_default();
+    Err(ClientError::Server {
+        status,
+        message,
+        retry_after: (retry_after_ms > 0).then(|| Duration::from_millis(retry_after_ms)),
+        code: Code::from_status(&response_status).unwrap_or(Code::Failed),
+        version: (version > 0).then_some(version),
+        in_flight: (attempt > 0).then_some((occurrence, attempt)),
     })
 }
 
@@ -206,9 +210,7 @@ pub(super) fn check(response_status: ResponseStatus<'_>) -> Result<(), ClientErr
 mod tests {
     use super::*;
     use boomerang_wire::proto::boomerang_envelope::Payload;
-    use boomerang_wire::proto::{
-        CancellationResponse, Detail, ErrorResponse, RegistrationResponse,
-    };
+    use boomerang_wire::proto::{CancellationResponse, ErrorResponse, RegistrationResponse};
 
     fn error_of(response: &Payload) -> ClientError {
         check(ResponseStatus::from_payload(response).unwrap()).unwrap_err()

@@ -148,7 +148,7 @@ pub use boomerang_wire::proto::{
 pub use dead_letters::{
     DeadLetterFilter, DeadLetterPage, DeadLetterSelection, PurgePage, ReplayPage, Replayed,
 };
-pub use error::ClientError;
+pub use error::{ClientError, found};
 pub use events::{EventCursor, EventFilter, EventPage};
 pub use handle::{Client, InFlight};
 pub use options::{Credentials, Options};

@@ -6,9 +6,9 @@ use boomerang_core::Invalid;
 use boomerang_wire::proto;
 use serde::{Deserialize, Serialize};
 
-use crate::common::check_not_empty;
+use crate::common::{check_not_empty, non_empty};
 use crate::jobs::JobTemplate;
-use crate::json::optional_object;
+use crate::json::{optional_object, text_or_base64};
 use crate::tasks::Payload;
 use crate::tasks::policy::{AttemptFailure, CallbackDetails, RetryPolicy};
 use crate::times::Instant;
@@ -274,7 +274,19 @@ pub struct DeadLetterSelection {
 }
 
 impl DeadLetterSelection {
-    pub fn into_ids_and_filter(self) -> Result<(Vec<String>, Filter), Invalid> {
+    pub fn into_message(self) -> Result<proto::PurgeDeadLettersRequest, Invalid> {
+        let all = self.all;
+        let (dead_letter_ids, filter) = self.into_ids_and_filter()?;
+        Ok(proto::PurgeDeadLettersRequest {
+            all,
+            dead_letter_ids,
+            filter: Some(filter.to_message()?),
+            limit: page_limit(filter.limit)?,
+            next_token: filter.cursor.unwrap_or_default(),
+        })
+    }
+
+    fn into_ids_and_filter(self) -> Result<(Vec<String>, Filter), Invalid> {
         match (self.ids, self.filter) {
             (Some(ids), None) if !ids.is_empty() => Ok((ids, Filter::default())),
             (Some(_), None) => Err(Invalid::new("ids: must not be empty")),
@@ -297,7 +309,7 @@ impl DeadLetterSelection {
 }
 
 /// Selects dead letters to replay, by `ids`, `filter` or `all`
-#[derive(Debug, Deserialize, ToSchema)]
+#[derive(Debug, Default, Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
 #[schema(example = json!({"filter": {"class": "timeout"}}))]
 pub struct DeadLetterReplay {
@@ -314,6 +326,29 @@ pub struct DeadLetterReplay {
     pub payload: Option<String>,
     /// Base64 alternative to `payload`, for binary data
     pub payload_base64: Option<String>,
+}
+
+impl DeadLetterReplay {
+    pub fn into_message(self) -> Result<proto::ReplayDeadLettersRequest, Invalid> {
+        let selection = DeadLetterSelection { ids: self.ids, filter: self.filter, all: self.all };
+        let proto::PurgeDeadLettersRequest { all, dead_letter_ids, filter, limit, next_token } =
+            selection.into_message()?;
+        Ok(proto::ReplayDeadLettersRequest {
+            all,
+            dead_letter_ids,
+            filter,
+            limit,
+            next_token,
+            dry_run: self.dry_run.unwrap_or_default(),
+            payload: text_or_base64("payload", self.payload, self.payload_base64)?,
+        })
+    }
+}
+
+impl From<proto::ReplayedDeadLetter> for ReplayedDeadLetter {
+    fn from(replayed: proto::ReplayedDeadLetter) -> Self {
+        Self { id: replayed.dead_letter_id, task: non_empty(replayed.task_id) }
+    }
 }
 
 /// Result of a replay

@@ -1,6 +1,8 @@
 //! Durations and timestamps: strings in requests and responses. A timestamp in a request may also
 //! be a number of milliseconds.
 
+use std::fmt;
+use std::str::FromStr;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use boomerang_core::InstantMs;
@@ -66,7 +68,7 @@ pub struct TextOrNumber<F> {
 impl<F: Fn(&str) -> Result<u64, String>> Visitor<'_> for TextOrNumber<F> {
     type Value = u64;
 
-    fn expecting(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+    fn expecting(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(self.expected)
     }
 
@@ -84,12 +86,40 @@ impl<F: Fn(&str) -> Result<u64, String>> Visitor<'_> for TextOrNumber<F> {
     }
 }
 
+impl FromStr for Span {
+    type Err = String;
+
+    fn from_str(text: &str) -> Result<Self, String> {
+        match u64::try_from(parse_duration(text)?.as_millis()) {
+            Ok(ms @ ..=MS_MAX) => Ok(Self(ms)),
+            _ => Err(format!("'{text}' extends beyond the year 9999")),
+        }
+    }
+}
+
+impl FromStr for Instant {
+    type Err = String;
+
+    fn from_str(text: &str) -> Result<Self, String> {
+        parse_instant(text).map(Self)
+    }
+}
+
+impl fmt::Display for Span {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.pad(&format_duration(self.0))
+    }
+}
+
+impl fmt::Display for Instant {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.pad(&format_instant(self.0))
+    }
+}
+
 impl<'de> Deserialize<'de> for Span {
     fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
-        let read = |text: &str| {
-            let ms = u64::try_from(parse_duration(text)?.as_millis()).unwrap_or(u64::MAX);
-            if ms > MS_MAX { Err(format!("'{text}' extends beyond the year 9999")) } else { Ok(ms) }
-        };
+        let read = |text: &str| text.parse().map(|Span(ms)| ms);
         // A number reaches `parse_duration` too, whose error suggests a unit.
         let visitor = TextOrNumber { expected: "a duration like '1h30m' or '3 days'", read };
         deserializer.deserialize_any(visitor).map(Self)

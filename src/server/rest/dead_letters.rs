@@ -6,11 +6,9 @@ use boomerang_model::dead_letters::{
     DeadLetter, DeadLetterGroups, DeadLetterReplay, DeadLetterSelection, DeadLetters,
     DeadLettersPurged, Filter, ReplayResult, ReplayedDeadLetter,
 };
-use boomerang_model::json::text_or_base64;
 use boomerang_model::{page_cursor, page_limit};
 use boomerang_wire::proto::{
     DeleteDeadLetterRequest, GetDeadLetterRequest, GroupDeadLettersRequest, ListDeadLettersRequest,
-    PurgeDeadLettersRequest, ReplayDeadLettersRequest,
 };
 
 use super::auth::caller::{HttpCaller, NamespaceParam};
@@ -95,23 +93,8 @@ pub(super) async fn replay(
     caller: HttpCaller,
     Json(selection): Json<DeadLetterReplay>,
 ) -> Result<Response, Failure> {
-    let (dead_letter_ids, filter) =
-        DeadLetterSelection { ids: selection.ids, filter: selection.filter, all: selection.all }
-            .into_ids_and_filter()?;
-    let request = ReplayDeadLettersRequest {
-        all: selection.all,
-        dry_run: selection.dry_run.unwrap_or_default(),
-        payload: text_or_base64("payload", selection.payload, selection.payload_base64)?,
-        dead_letter_ids,
-        filter: Some(filter.to_message()?),
-        limit: page_limit(filter.limit)?,
-        next_token: filter.cursor.unwrap_or_default(),
-    };
-    let response = caller.call(request).await?;
-    let replayed = response.replayed.into_iter().map(|dead_letter| ReplayedDeadLetter {
-        id: dead_letter.dead_letter_id,
-        task: page_cursor(dead_letter.task_id),
-    });
+    let response = caller.call(selection.into_message()?).await?;
+    let replayed = response.replayed.into_iter().map(ReplayedDeadLetter::from);
     Ok(ok(&ReplayResult { replayed: replayed.collect(), next: page_cursor(response.next_token) }))
 }
 
@@ -125,15 +108,7 @@ pub(super) async fn purge(
     caller: HttpCaller,
     Json(selection): Json<DeadLetterSelection>,
 ) -> Result<Response, Failure> {
-    let all = selection.all;
-    let (dead_letter_ids, filter) = selection.into_ids_and_filter()?;
-    let request = PurgeDeadLettersRequest {
-        all,
-        dead_letter_ids,
-        filter: Some(filter.to_message()?),
-        limit: page_limit(filter.limit)?,
-        next_token: filter.cursor.unwrap_or_default(),
-    };
+    let request = selection.into_message()?;
     let response = caller.call(request).await?;
     Ok(ok(&DeadLettersPurged { purged: response.purged, next: page_cursor(response.next_token) }))
 }

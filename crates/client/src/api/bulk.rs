@@ -62,9 +62,17 @@ impl Client {
         self.run_bulk_change(request.into_message(Action::Retry)?).await
     }
 
-    async fn run_bulk_change(&self, mut request: StartBulkChangeRequest) -> Result<BulkChange> {
+    /// Starts a bulk change without waiting for it to end.
+    pub async fn start_bulk_change(
+        &self,
+        mut request: StartBulkChangeRequest,
+    ) -> Result<BulkChange> {
         self.add_idempotency_key(&mut request.idempotency_key);
-        let mut change: BulkChange = required(self.call(request).await?.change)?;
+        required(self.call(request).await?.change)
+    }
+
+    async fn run_bulk_change(&self, request: StartBulkChangeRequest) -> Result<BulkChange> {
+        let mut change = self.start_bulk_change(request).await?;
         let mut backoff = JitteredBackoff::new(Duration::from_millis(20), Duration::from_secs(1));
         while change.state == "running" {
             sleep(backoff.next(rand::random())).await;

@@ -1,12 +1,12 @@
 //! Dead letters: occurrences whose attempts have all failed.
 
 use boomerang_model::dead_letters::Filter;
-use boomerang_model::{page_cursor, page_limit};
-use boomerang_wire::proto::{self, PurgeDeadLettersRequest, ReplayDeadLettersRequest};
+use boomerang_model::page_cursor;
+use boomerang_wire::proto::{self, ReplayDeadLettersRequest};
 
 use super::{
-    DeadLetter, DeadLetterFilter, DeadLetterSelection, Listing, ReplayedDeadLetter, Result,
-    convert_all, required,
+    DeadLetter, DeadLetterFilter, DeadLetterReplay, DeadLetterSelection, Listing,
+    ReplayedDeadLetter, Result, convert_all, required,
 };
 use crate::Client;
 
@@ -47,33 +47,28 @@ impl Client {
     /// have been replayed; repeating the call replays the rest.
     pub async fn replay_dead_letters(
         &self,
-        selection: DeadLetterSelection,
+        replay: DeadLetterReplay,
     ) -> Result<Vec<ReplayedDeadLetter>> {
-        let PurgeDeadLettersRequest { all, dead_letter_ids, filter, limit, next_token } =
-            purge_request(selection)?;
-        let mut request = ReplayDeadLettersRequest {
-            all,
-            dead_letter_ids,
-            filter,
-            limit,
-            next_token,
-            ..Default::default()
-        };
-        let mut replayed = Vec::new();
-        loop {
-            let page = self.call(request.clone()).await?;
-            replayed.extend(page.replayed.into_iter().map(|item| ReplayedDeadLetter {
-                id: item.dead_letter_id,
-                task: Some(item.task_id).filter(|id| !id.is_empty()),
-            }));
-            let Some(next_token) = page_cursor(page.next_token) else { return Ok(replayed) };
-            request.next_token = next_token;
-        }
+        self.replay_dead_letters_lazily(replay)?.all().await
+    }
+
+    /// Like [`Client::replay_dead_letters`], but replays a page at a time as the listing is read.
+    pub fn replay_dead_letters_lazily(
+        &self,
+        replay: DeadLetterReplay,
+    ) -> Result<Listing<ReplayedDeadLetter>> {
+        let request = replay.into_message()?;
+        let cursor = request.next_token.clone();
+        let listing = self.listing(
+            move |_, next_token| ReplayDeadLettersRequest { next_token, ..request.clone() },
+            |page| (convert_all(page.replayed), page.next_token),
+        );
+        Ok(listing.starting_at(cursor))
     }
 
     /// Deletes the selected dead letters permanently, and returns their number.
     pub async fn purge_dead_letters(&self, selection: DeadLetterSelection) -> Result<u64> {
-        let mut request = purge_request(selection)?;
+        let mut request = selection.into_message()?;
         let mut purged = 0;
         loop {
             let page = self.call(request.clone()).await?;
@@ -82,16 +77,4 @@ impl Client {
             request.next_token = next_token;
         }
     }
-}
-
-fn purge_request(selection: DeadLetterSelection) -> Result<PurgeDeadLettersRequest> {
-    let all = selection.all;
-    let (dead_letter_ids, filter) = selection.into_ids_and_filter()?;
-    Ok(PurgeDeadLettersRequest {
-        all,
-        dead_letter_ids,
-        filter: Some(filter.to_message()?),
-        limit: page_limit(filter.limit)?,
-        next_token: filter.cursor.unwrap_or_default(),
-    })
 }

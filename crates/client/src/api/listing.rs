@@ -9,6 +9,7 @@ use futures::stream::{self, BoxStream};
 
 use super::Result;
 use crate::Client;
+use crate::error::unexpected;
 
 /// The items of a page, and the cursor of the next page unless this one is the last.
 type Page<T> = (Vec<T>, Option<String>);
@@ -46,6 +47,15 @@ impl<T: Send + 'static> Listing<T> {
         Self { page_size: Some(page_size), ..self }
     }
 
+    pub(super) fn starting_at(self, cursor: String) -> Self {
+        Self { cursor: Some(cursor), ..self }
+    }
+
+    /// Whether all items have been read. If not, the remaining pages may still be empty.
+    pub fn is_finished(&self) -> bool {
+        self.cursor.is_none() && self.items.len() == 0
+    }
+
     /// Returns the next item, or `None` at the end. After an error, or if the future is dropped,
     /// another call continues at the same position.
     pub async fn next(&mut self) -> Result<Option<T>> {
@@ -60,13 +70,20 @@ impl<T: Send + 'static> Listing<T> {
         }
     }
 
-    /// Reads all remaining items into memory.
-    pub async fn all(mut self) -> Result<Vec<T>> {
+    /// Reads the next `count` items, or fewer at the end. An error discards those read so far.
+    pub async fn take(&mut self, count: usize) -> Result<Vec<T>> {
         let mut items = Vec::new();
-        while let Some(item) = self.next().await? {
+        while items.len() < count
+            && let Some(item) = self.next().await?
+        {
             items.push(item);
         }
         Ok(items)
+    }
+
+    /// Reads all remaining items into memory.
+    pub async fn all(mut self) -> Result<Vec<T>> {
+        self.take(usize::MAX).await
     }
 
     /// Converts the listing to a stream, which ends after the first error.
@@ -84,9 +101,9 @@ impl<T> fmt::Debug for Listing<T> {
 }
 
 impl Client {
-    /// `request` takes a page size and a page token. `page` returns the items of a response and its
-    /// next page token.
-    pub(super) fn listing<R: Request, T: Send + 'static>(
+    /// Pages through any protobuf list request. `request` takes a page size and a page token.
+    /// `page` returns the items of a response and its next page token.
+    pub fn listing<R: Request, T: Send + 'static>(
         &self,
         request: impl Fn(u32, String) -> R + Send + Sync + 'static,
         page: fn(R::Response) -> (Vec<T>, String),
@@ -94,10 +111,14 @@ impl Client {
         let client = self.clone();
         Listing::new(String::new(), move |limit, token| {
             let client = client.clone();
-            let request = request(limit, token);
+            let request = request(limit, token.clone());
             async move {
-                let (items, token) = page(client.call(request).await?);
-                Ok((items, page_cursor(token)))
+                let (items, next) = page(client.call(request).await?);
+                match page_cursor(next) {
+                    // The caller would loop forever.
+                    Some(next) if next == token => Err(unexpected("a page token was repeated")),
+                    next => Ok((items, next)),
+                }
             }
         })
     }

@@ -53,7 +53,7 @@ use crate::{Client, ClientError, Code, Invalid};
 
 pub use boomerang_model::common::{OnConflict, Reschedule, Rescheduled};
 pub use boomerang_model::dead_letters::{
-    DeadLetter, DeadLetterFilter, DeadLetterSelection, ReplayedDeadLetter,
+    DeadLetter, DeadLetterFilter, DeadLetterReplay, DeadLetterSelection, ReplayedDeadLetter,
 };
 pub use boomerang_model::destinations::{
     BrokerCredentials, BrokerTls, Destination, NewDestination,

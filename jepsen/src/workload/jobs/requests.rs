@@ -99,15 +99,7 @@ async fn send(client: &Client, job_call: JobCall) -> Result<JobCallResult, Clien
             let request =
                 proto::CreateJobsRequest { queue, jobs: vec![new_job(token, due, priority, key)] };
             let job = client.call(request).await?.jobs.pop().ok_or_else(|| missing("the job"))?;
-            if let Some(code) = Code::from_status(&job.response_status()) {
-                return Err(ClientError::Server {
-                    status: job.status(),
-                    message: job.error_message,
-                    retry_after: None,
-                    code,
-                    version: None,
-                });
-            }
+            ClientError::check(job.response_status())?;
             JobCallResult::Submitted {
                 job: job.job_id,
                 due_ms: job.due_ms,
