@@ -196,7 +196,12 @@ fn summary_object(summary: &Summary) -> Value {
 async fn list(repository: &Repository, context: &Context) -> Result<(), ToolError> {
     let entries = repository.list().await?;
     let header = ["STATE", "CLUSTER", "ORIGIN", "TASKS", "SIZE", "URL"];
-    context.output.rows(&header, &entries, entry_row, entry_object)?;
+    context.output.page(
+        &header,
+        true,
+        entries.iter().map(entry_row),
+        entries.iter().map(entry_object),
+    )?;
     for entry in &entries {
         if let State::Unreadable(reason) = &entry.state {
             note(&format!("{} is unreadable: {reason}", entry.id));

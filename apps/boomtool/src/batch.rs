@@ -1,43 +1,35 @@
-//! `boomtool task create --batch`: registers tasks from a file with one JSON object per line.
+//! `boomtool task create --batch`: creates tasks from a file with one JSON object per line.
 //!
-//! All lines are validated before anything is sent, so an invalid line cannot cause a partial
-//! registration. Tasks are then sent in concurrent batches, and results are printed in input order.
+//! All lines are parsed before anything is sent, so a malformed line cannot leave the file partly
+//! applied. Tasks are then sent in concurrent batches, and results are printed in input order.
 
 use std::collections::BTreeMap;
+use std::error::Error;
 use std::io::{BufRead, BufReader};
+use std::num::NonZeroU64;
 use std::path::Path;
-use std::time::Duration;
 
-use bytes::Bytes;
-use clap::ValueEnum;
-use data_encoding::BASE64;
 use futures::StreamExt;
 use serde::Deserialize;
-use serde_json::{Value, json};
+use serde_json::json;
 
-use super::args::delivery::{HeaderLines, parse_callback, parse_dead_letters, parse_destination};
+use super::args::delivery::{HeaderLines, parse_callback};
 use super::args::item::DueArgs;
-use super::args::parse_timeout;
+use super::args::parse_choice;
 use super::args::task::TaskSpec;
+use super::bulk::error_fields;
 use super::output::{merged, note, progress};
-use super::task::{registered_object, registered_text};
-use super::{Context, ToolError, payload};
-use boomerang_client::{ClientError, Registered, Registration};
-use boomerang_core::time_format::{parse_duration, parse_instant};
-use boomerang_core::{InstantMs, Invalid, Secret};
-use boomerang_model::tasks::is_json;
-use boomerang_wire::FRAME_BYTES_MAX;
-use boomerang_wire::problems::Code;
+use super::task::task_created_text;
+use super::{Context, ToolError};
+use boomerang_client::api::{
+    Backoff, Json, MissedPolicy, NewTask, OnConflict, Payload, Span, Timestamp,
+};
+use boomerang_client::{Client, Code};
+use boomerang_core::{Invalid, Secret};
+use boomerang_model::json::keep_null;
 
 /// Maximum tasks per batch. Larger batches do not improve throughput.
 const BATCH_TASKS: usize = 500;
-
-/// Maximum bytes of tasks per batch. The rest of the protocol frame is left for the request
-/// envelope.
-const BATCH_BYTES: usize = FRAME_BYTES_MAX / 4 * 3;
-
-/// Encoding overhead per task in a batch.
-const TASK_OVERHEAD_BYTES: usize = 8;
 
 /// Maximum number of concurrent batch requests.
 const BATCHES_IN_FLIGHT: usize = 16;
@@ -46,20 +38,21 @@ const BATCHES_IN_FLIGHT: usize = 16;
 #[derive(Deserialize)]
 #[serde(deny_unknown_fields)]
 struct Line {
-    payload: Option<Value>,
+    #[serde(default, deserialize_with = "keep_null")]
+    payload: Json,
     payload_base64: Option<String>,
-    delay: Option<Time>,
-    due: Option<Time>,
-    every: Option<Time>,
-    missed: Option<String>,
+    delay: Option<Span>,
+    due: Option<Timestamp>,
+    every: Option<Span>,
+    missed: Option<MissedPolicy>,
     missed_max: Option<u32>,
     overlap: Option<String>,
-    count: Option<u64>,
-    until: Option<Time>,
+    count: Option<NonZeroU64>,
+    until: Option<Timestamp>,
     key: Option<String>,
-    on_conflict: Option<String>,
+    on_conflict: Option<OnConflict>,
     idempotency_key: Option<String>,
-    idempotency_ttl: Option<Time>,
+    idempotency_ttl: Option<Span>,
     name: Option<String>,
     labels: Option<BTreeMap<String, String>>,
     content_type: Option<String>,
@@ -70,268 +63,160 @@ struct Line {
     method: Option<String>,
     headers: Option<BTreeMap<String, String>>,
     secret: Option<String>,
-    timeout: Option<Time>,
+    timeout: Option<Span>,
     acknowledge: Option<bool>,
     http2: Option<bool>,
     follow_redirects: Option<bool>,
     attempts: Option<u32>,
-    backoff: Option<String>,
-    retry_interval: Option<Time>,
-    retry_interval_max: Option<Time>,
-    jitter_percent: Option<u8>,
+    backoff: Option<Backoff>,
+    retry_interval: Option<Span>,
+    retry_interval_max: Option<Span>,
+    jitter_percent: Option<u32>,
     dead_letters: Option<String>,
 }
 
-/// A duration or timestamp. Numbers are parsed as text, so they get the same errors as in a flag.
-#[derive(Deserialize)]
-#[serde(untagged)]
-enum Time {
-    Text(String),
-    Number(u64),
-}
-
-impl Time {
-    fn text(self) -> String {
-        match self {
-            Time::Text(text) => text,
-            Time::Number(number) => number.to_string(),
-        }
-    }
-
-    fn duration(self) -> Result<Duration, String> {
-        parse_duration(&self.text())
-    }
-
-    fn nonzero_duration(self) -> Result<Duration, String> {
-        parse_timeout(&self.text())
-    }
-
-    fn timestamp(self) -> Result<InstantMs, String> {
-        parse_instant(&self.text())
-    }
-}
-
-fn parse_choice<T: ValueEnum>(text: String) -> Result<T, String> {
-    T::from_str(&text, true)
-}
-
-/// If `value` is set, parses it with `parse` and stores it in `target`. Errors are prefixed with
-/// `field`.
-fn override_field<T, U>(
-    target: &mut Option<U>,
-    field: &str,
-    value: Option<T>,
-    parse: impl FnOnce(T) -> Result<U, String>,
-) -> Result<(), String> {
-    if let Some(value) = value {
-        *target = Some(parse(value).map_err(|error| format!("{field}: {error}"))?);
-    }
-    Ok(())
+/// Replaces the value of a flag if the line has that field.
+fn set<T>(flag: &mut Option<T>, field: Option<T>) {
+    *flag = field.or(flag.take());
 }
 
 impl Line {
-    /// Builds the registration. Fields of this line override `defaults` and `content_type`.
-    fn registration(
+    /// Fields of this line override `spec` and `content_type`.
+    fn into_task(
         self,
-        defaults: &TaskSpec,
-        content_type: Option<&str>,
-    ) -> Result<Registration, String> {
-        let content_type = self.content_type.as_deref().or(content_type);
-        let (bytes, default_type) = match (self.payload, self.payload_base64) {
-            (Some(_), Some(_)) => {
-                return Err("payload, payload_base64: only one of them can be given".into());
-            }
-            (Some(Value::String(text)), None) if !content_type.is_some_and(is_json) => {
-                (text.into_bytes(), payload::TEXT)
-            }
-            (Some(value), None) => (value.to_string().into_bytes(), payload::JSON),
-            (None, Some(text)) => {
-                let bytes = BASE64.decode(text.as_bytes());
-                (bytes.map_err(|error| format!("payload_base64: {error}"))?, payload::BINARY)
-            }
-            (None, None) => return Err("payload: is missing; use \"\" for an empty payload".into()),
-        };
-        let mut spec = defaults.clone();
+        mut spec: TaskSpec,
+        content_type: Option<String>,
+    ) -> Result<NewTask, Box<dyn Error>> {
+        if self.payload.is_none() && self.payload_base64.is_none() {
+            return Err("payload: is missing; use \"\" for an empty payload".into());
+        }
         let item = &mut spec.item;
+        if self.delay.is_some() || self.due.is_some() {
+            item.time = DueArgs { delay: self.delay, due: self.due };
+        }
+        set(&mut item.key, self.key);
+        set(&mut item.on_conflict, self.on_conflict);
+        set(&mut item.idempotency_key, self.idempotency_key);
+        set(&mut item.name, self.name);
+        item.labels.extend(self.labels.unwrap_or_default());
+        set(&mut spec.every, self.every);
+        set(&mut spec.until, self.until);
+        set(&mut spec.idempotency_ttl, self.idempotency_ttl);
+        set(&mut spec.correlation_id, self.correlation_id);
+        set(&mut spec.policy.dead_letters, self.dead_letters);
+
         let repeat = &mut spec.repeat;
-        let policy = &mut spec.policy;
-        match (&self.delay, &self.due) {
-            (Some(_), Some(_)) => return Err("delay, due: only one of them can be given".into()),
-            (None, None) => {}
-            // Either field overrides both flags.
-            _ => item.time = DueArgs::default(),
+        set(&mut repeat.missed, self.missed);
+        set(&mut repeat.missed_max, self.missed_max);
+        set(&mut repeat.overlap, self.overlap.map(parse_choice).transpose()?);
+        set(&mut repeat.count, self.count.map(u64::from));
+
+        let target = &mut spec.policy.callback;
+        if self.callback.is_some() {
+            target.path = None;
         }
-        match (&self.callback, &self.destination) {
-            (Some(_), Some(_)) => {
-                return Err("callback, destination: only one of them can be given".into());
-            }
-            (Some(_), None) => (policy.destination, policy.path) = (None, None),
-            (None, Some(_)) => policy.callback = None,
-            (None, None) => {}
+        if self.callback.is_some() || self.destination.is_some() {
+            target.callback = self.callback.as_deref().map(parse_callback).transpose()?;
+            target.destination = self.destination;
         }
-        override_field(&mut item.time.delay, "delay", self.delay, Time::duration)?;
-        override_field(&mut item.time.due, "due", self.due, Time::timestamp)?;
-        override_field(&mut item.key, "key", self.key, Ok)?;
-        override_field(&mut item.on_conflict, "on_conflict", self.on_conflict, parse_choice)?;
-        override_field(&mut item.idempotency_key, "idempotency_key", self.idempotency_key, Ok)?;
-        override_field(&mut item.name, "name", self.name, Ok)?;
-        if let Some(labels) = self.labels {
-            item.labels.retain(|(key, _)| !labels.contains_key(key));
-            item.labels.extend(labels);
-        }
-        override_field(&mut repeat.missed, "missed", self.missed, parse_choice)?;
-        override_field(&mut repeat.missed_max, "missed_max", self.missed_max, Ok)?;
-        override_field(&mut repeat.overlap, "overlap", self.overlap, parse_choice)?;
-        override_field(&mut repeat.count, "count", self.count, |count| match count {
-            0 => Err("must be at least 1".into()),
-            count => Ok(count),
-        })?;
-        override_field(&mut policy.callback, "callback", self.callback, |url| {
-            parse_callback(&url)
-        })?;
-        override_field(&mut policy.destination, "destination", self.destination, |name| {
-            parse_destination(&name)
-        })?;
-        override_field(&mut policy.path, "path", self.path, Ok)?;
-        override_field(&mut policy.method, "method", self.method, Ok)?;
+        set(&mut target.path, self.path);
+        set(&mut target.method, self.method);
+        set(&mut target.secret, self.secret.as_deref().map(Secret::new).transpose()?);
+        set(&mut target.timeout, self.timeout);
         if let Some(headers) = self.headers {
-            policy.headers = vec![HeaderLines(headers.into_iter().collect())];
+            target.headers = vec![HeaderLines(headers.into_iter().collect())];
         }
-        override_field(&mut policy.secret, "secret", self.secret, |text| {
-            Secret::new(&text).map_err(|error| error.to_string())
+        target.acknowledge = self.acknowledge.unwrap_or(target.acknowledge);
+        target.http2 = self.http2.unwrap_or(target.http2);
+        target.follow_redirects = self.follow_redirects.unwrap_or(target.follow_redirects);
+
+        let retry = &mut spec.policy.retry;
+        set(&mut retry.attempts, self.attempts);
+        set(&mut retry.backoff, self.backoff);
+        set(&mut retry.retry_interval, self.retry_interval);
+        set(&mut retry.retry_interval_max, self.retry_interval_max);
+        set(&mut retry.jitter_percent, self.jitter_percent);
+
+        let task = spec.into_task(Payload {
+            payload: self.payload,
+            payload_base64: self.payload_base64,
+            content_type: self.content_type.or(content_type),
+            ..Default::default()
         })?;
-        override_field(&mut policy.timeout, "timeout", self.timeout, Time::nonzero_duration)?;
-        policy.acknowledge = self.acknowledge.unwrap_or(policy.acknowledge);
-        policy.http2 = self.http2.unwrap_or(policy.http2);
-        policy.follow_redirects = self.follow_redirects.unwrap_or(policy.follow_redirects);
-        override_field(&mut policy.dead_letters, "dead_letters", self.dead_letters, |text| {
-            parse_dead_letters(&text)
-        })?;
-        let retry = &mut policy.retry;
-        override_field(&mut retry.attempts, "attempts", self.attempts, Ok)?;
-        override_field(&mut retry.backoff, "backoff", self.backoff, parse_choice)?;
-        override_field(
-            &mut retry.retry_interval,
-            "retry_interval",
-            self.retry_interval,
-            Time::duration,
-        )?;
-        override_field(
-            &mut retry.retry_interval_max,
-            "retry_interval_max",
-            self.retry_interval_max,
-            Time::duration,
-        )?;
-        override_field(&mut retry.jitter_percent, "jitter_percent", self.jitter_percent, Ok)?;
-        override_field(&mut spec.every, "every", self.every, Time::nonzero_duration)?;
-        override_field(&mut spec.until, "until", self.until, Time::timestamp)?;
-        override_field(
-            &mut spec.idempotency_ttl,
-            "idempotency_ttl",
-            self.idempotency_ttl,
-            Time::duration,
-        )?;
-        override_field(&mut spec.correlation_id, "correlation_id", self.correlation_id, Ok)?;
-        spec.registration(Bytes::from(bytes), content_type.unwrap_or(default_type))
-            .map_err(|error| error.to_string())
+        // The client would validate the task only after sending earlier batches.
+        task.clone().into_message()?;
+        Ok(task)
     }
 }
 
-/// A task with its 1-based line number.
-type NumberedTask = (usize, Registration);
+fn parse_line(line: &str) -> Result<Line, Box<dyn Error>> {
+    let mut parser = serde_json::Deserializer::from_str(line);
+    let line = serde_path_to_error::deserialize(&mut parser)?;
+    parser.end()?;
+    Ok(line)
+}
 
-/// Reads and validates all lines. Blank lines are skipped but count toward line numbers.
+/// Reads and validates all lines. Returns each task with its 1-based line number. Blank lines are
+/// skipped but count toward line numbers.
 fn read(
     input: impl BufRead,
     path: &Path,
     defaults: &TaskSpec,
-    content_type: Option<&str>,
-) -> Result<Vec<NumberedTask>, ToolError> {
+    content_type: Option<String>,
+) -> Result<Vec<(usize, NewTask)>, ToolError> {
     let mut tasks = Vec::new();
-    for (index, line) in input.lines().enumerate() {
+    for (number, line) in (1..).zip(input.lines()) {
         let line = line.map_err(|source| ToolError::file(path, source))?;
         if line.trim().is_empty() {
             continue;
         }
-        let number = index + 1;
-        let registration = serde_json::from_str::<Line>(&line)
-            // The JSON parser sees one line at a time, so its errors always say line 1. Report only
-            // the column.
+        let task = parse_line(&line)
+            .and_then(|line| line.into_task(defaults.clone(), content_type.clone()))
             .map_err(|error| {
-                format!("column {}: {}", error.column(), strip_position(&error.to_string()))
-            })
-            .and_then(|line| line.registration(defaults, content_type))
-            .map_err(|reason| Invalid(format!("line {number}: {reason}; nothing was sent")))?;
-        tasks.push((number, registration));
+                // The JSON parser sees one line at a time, so its errors always say line 1.
+                let reason = error.to_string().replace(" at line 1 column ", " at column ");
+                Invalid(format!("line {number}: {reason}; nothing was sent"))
+            })?;
+        tasks.push((number, task));
     }
     Ok(tasks)
 }
 
-/// Removes the trailing "at line L column C" from a JSON error.
-fn strip_position(error: &str) -> &str {
-    error.rsplit_once(" at line ").map_or(error, |(text, _)| text)
-}
-
-/// Splits tasks into batches that each fit in one protocol frame.
-fn batches(tasks: Vec<NumberedTask>) -> Vec<Vec<NumberedTask>> {
-    let mut batches: Vec<Vec<NumberedTask>> = Vec::new();
-    let mut bytes = 0;
-    for task in tasks {
-        let task_bytes = task.1.message_bytes() + TASK_OVERHEAD_BYTES;
-        match batches.last_mut() {
-            Some(batch) if batch.len() < BATCH_TASKS && bytes + task_bytes <= BATCH_BYTES => {
-                bytes += task_bytes;
-                batch.push(task);
-            }
-            _ => {
-                bytes = task_bytes;
-                batches.push(vec![task]);
-            }
-        }
-    }
-    batches
-}
-
 pub(super) async fn run(
+    client: &Client,
     path: &Path,
     defaults: &TaskSpec,
-    content_type: Option<&str>,
+    content_type: Option<String>,
     context: &Context,
 ) -> Result<(), ToolError> {
     let tasks = read(BufReader::new(context.open_input(path)?), path, defaults, content_type)?;
     let total = tasks.len();
-    let client = context.connect().await?;
     let bar = progress("creating", Some(total as u64));
-    let send = |batch: Vec<NumberedTask>| {
-        let client = client.clone();
-        async move {
-            let (numbers, batch): (Vec<usize>, Vec<Registration>) = batch.into_iter().unzip();
-            let results = match client.register_batch(batch).await {
-                Ok(results) => results,
-                // The whole request failed, so report the error for each of its tasks.
-                Err(error) => numbers.iter().map(|_| Err(error.clone())).collect(),
-            };
-            numbers.into_iter().zip(results)
-        }
+    let send = async |batch: Vec<(usize, NewTask)>| {
+        let (numbers, tasks): (Vec<_>, Vec<_>) = batch.into_iter().unzip();
+        client.create_tasks(tasks).await.map(|results| numbers.into_iter().zip(results))
     };
-    let mut in_flight = futures::stream::iter(batches(tasks)).map(send).buffered(BATCHES_IN_FLIGHT);
+    let batches = futures::stream::iter(tasks).chunks(BATCH_TASKS);
+    let mut in_flight = batches.map(|batch| Box::pin(send(batch))).buffered(BATCHES_IN_FLIGHT);
     let mut failed_count = 0;
     let mut first_error_by_code = BTreeMap::new();
     while let Some(results) = in_flight.next().await {
-        for (number, result) in results {
-            if let Err(error) = &result {
-                failed_count += 1;
-                first_error_by_code
-                    .entry(error.code().map(Code::name))
-                    .or_insert_with(|| ToolError::Client(error.clone()));
-            }
-            bar.suspend(|| print(number, result, context))?;
+        for (number, result) in results? {
+            let (text, fields) = match result {
+                Ok(created) => (task_created_text(&created), json!(created)),
+                Err(error) => {
+                    failed_count += 1;
+                    let code = error.code().map(Code::name);
+                    first_error_by_code.entry(code).or_insert(ToolError::Client(error.clone()));
+                    (format!("failed: {error}"), error_fields(&error))
+                }
+            };
+            let object = merged(fields, json!({ "line": number }));
+            bar.suspend(|| context.output.print(format!("line {number}  {text}"), object))?;
             bar.inc(1);
         }
     }
-    drop(in_flight);
     bar.finish_and_clear();
-    context.release(client).await;
     note(&format!("{} of {total} tasks created", total - failed_count));
     for line in first_error_by_code.values().flat_map(ToolError::explanation) {
         note(&line);
@@ -342,36 +227,20 @@ pub(super) async fn run(
     }
 }
 
-fn print(
-    number: usize,
-    result: Result<Registered, ClientError>,
-    context: &Context,
-) -> Result<(), ToolError> {
-    match result {
-        Ok(registered) => context.output.line(
-            || format!("line {number}  {}", registered_text(&registered)),
-            || merged(registered_object(&registered), json!({ "line": number })),
-        ),
-        Err(error) => context.output.line(
-            || format!("line {number}  failed: {error}"),
-            || json!({ "line": number, "error": error.to_string(), "code": error.code().map(Code::name) }),
-        ),
-    }
-}
-
 #[cfg(test)]
 mod tests {
     use boomerang_core::locks::Mutex;
     use std::io::Write as _;
     use std::sync::Arc;
 
+    use serde_json::Value;
+
     use super::super::tests::boomtool;
     use super::*;
-    use boomerang_client::Due;
     use boomerang_client::fake::{self, FakeNode};
     use boomerang_wire::proto::{self, Status, boomerang_envelope::Payload};
 
-    fn read_text(text: &str, defaults: &TaskSpec) -> Result<Vec<NumberedTask>, ToolError> {
+    fn read_text(text: &str, defaults: &TaskSpec) -> Result<Vec<(usize, NewTask)>, ToolError> {
         read(text.as_bytes(), Path::new("-"), defaults, None)
     }
 
@@ -383,30 +252,22 @@ mod tests {
             {"payload_base64":"/wA=","every":"1m","missed":"all","overlap":"allow","callback":"http://h/x","secret":"s"}
             {"payload":"","attempts":2,"backoff":"fixed","dead_letters":"ops"}"#;
         let mut defaults = TaskSpec::default();
-        defaults.item.time.delay = Some(Duration::from_secs(9));
+        defaults.item.time.delay = Some(Span(9_000));
         defaults.item.name = Some("many".into());
         defaults.item.labels = vec![("a".into(), "1".into()), ("b".into(), "1".into())];
         let tasks = read_text(text, &defaults).unwrap();
         assert_eq!(tasks.iter().map(|(number, _)| *number).collect::<Vec<_>>(), [2, 3, 4, 5]);
-        let [a, b, c, d] = <[NumberedTask; 4]>::try_from(tasks).unwrap().map(|(_, task)| task);
-        assert_eq!(
-            (a.payload.as_ref(), a.due, a.tags.name()),
-            (&b"a"[..], Due::In(5_000), Some("many"))
-        );
-        assert_eq!((b.payload.as_ref(), b.due), (&br#"{"k":1}"#[..], Due::At(1_896_076_800_000)));
-        assert_eq!(
-            (b.tags.name(), b.tags.labels()[0].1.as_str(), b.tags.labels().len()),
-            (Some("n"), "2", 2)
-        );
-        assert_eq!(b.headers.unwrap().content_type(), Some(payload::JSON));
-        assert_eq!(b.idempotency_key.unwrap().ttl_ms, Some(1_000));
-        assert_eq!(
-            (c.payload.as_ref(), c.recurrence.unwrap().interval_ms),
-            (&[0xff, 0][..], 60_000)
-        );
-        assert!(c.settings.callback.unwrap().options.secret.is_some());
-        assert_eq!((d.due, d.settings.retry.unwrap().attempts_max), (Due::In(9_000), 2));
-        assert_eq!(d.settings.dead_letters.as_deref(), Some("ops"));
+        let tasks = <[_; 4]>::try_from(tasks).unwrap();
+        let [a, b, c, d] = tasks.map(|(_, task)| task.into_message().unwrap());
+        assert_eq!((a.payload.as_ref(), a.delay_ms, a.name.as_str()), (&b"a"[..], 5_000, "many"));
+        assert_eq!((b.payload.as_ref(), b.due_ms), (&br#"{"k":1}"#[..], 1_896_076_800_000));
+        assert_eq!((b.name.as_str(), b.labels["a"].as_str(), b.labels.len()), ("n", "2", 2));
+        assert_eq!(b.headers.unwrap().content_type, "application/json");
+        assert_eq!(b.idempotency_ttl_ms, 1_000);
+        assert_eq!((c.payload.as_ref(), c.repeat_interval_ms), (&[0xff, 0][..], 60_000));
+        assert_eq!(c.callback.unwrap().secret, "s");
+        assert_eq!((d.delay_ms, d.retry.unwrap().max_attempts), (9_000, 2));
+        assert_eq!(d.dlq.unwrap().destination, "ops");
     }
 
     #[test]
@@ -422,9 +283,9 @@ mod tests {
             (r#"{"payload":"x","due":1896076800}"#, "due: '1896076800' looks like seconds"),
             (r#"{"payload":"x","delay":"1s","nmae":"n"}"#, "unknown field `nmae`"),
             (r#"{"payload":"x","delay":"1s","backoff":"never"}"#, "backoff"),
-            (r#"{"payload":"x","delay":"1s","callback":"h:1"}"#, "callback: 'h:1' has no scheme"),
+            (r#"{"payload":"x","delay":"1s","callback":"h:1"}"#, "callback.url: must begin with"),
             (r#"{"payload":"x","delay":"1s","secret":"s"}"#, "--callback"),
-            (r#"{"payload":"x","delay":"1s","attempts":0}"#, "--attempts"),
+            (r#"{"payload":"x","delay":"1s","attempts":0}"#, "attempts: must be at least 1"),
         ] {
             let text = format!("{{\"payload\":\"good\",\"delay\":\"1s\"}}\n\n{line}\n");
             let error = read_text(&text, &TaskSpec::default()).unwrap_err();
@@ -432,26 +293,6 @@ mod tests {
             let error = error.to_string();
             assert!(error.starts_with("line 3: ") && error.contains(expected), "{line}: {error}");
         }
-    }
-
-    #[test]
-    fn batches_respect_task_and_byte_limits() {
-        let task =
-            |bytes: usize| Registration { payload: vec![0; bytes].into(), ..Default::default() };
-        let sizes = |tasks: Vec<Registration>| {
-            batches(tasks.into_iter().enumerate().collect())
-                .iter()
-                .map(Vec::len)
-                .collect::<Vec<_>>()
-        };
-        assert_eq!(sizes(vec![task(1); BATCH_TASKS + 1]), [BATCH_TASKS, 1]);
-        assert_eq!(sizes(vec![task(BATCH_BYTES / 2 - 100); 3]), [2, 1]);
-        assert_eq!(
-            sizes(vec![task(BATCH_BYTES * 2), task(1)]),
-            [1, 1],
-            "an oversized task should get its own batch, so that no other task fails with it"
-        );
-        assert!(sizes(Vec::new()).is_empty());
     }
 
     #[tokio::test]

@@ -1,6 +1,5 @@
 //! Applies an action to several tasks, jobs or runs, selected by ID or by filter.
 
-use std::fmt::Display;
 use std::future::ready;
 use std::pin::pin;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -12,18 +11,15 @@ use serde::Serialize;
 use serde_json::{Value, json};
 
 use super::args::item::BulkArgs;
-use super::display::due_text;
+use super::display::{optional, printable, with_due};
 use super::output::{merged, note, progress};
 use super::watch::with_retries;
-use super::{Context, ToolError, interrupted, random_key};
-use boomerang_client::{Client, ClientError};
-use boomerang_model::common::Rescheduled;
-use boomerang_model::tasks::bulk as model;
-use boomerang_model::times::Instant;
-use boomerang_wire::problems::Code;
-use boomerang_wire::proto::bulk_change::{Action, State};
+use super::{Context, ToolError, interrupted};
+use boomerang_client::api::{BulkChange, Rescheduled};
+use boomerang_client::{Client, ClientError, Code};
+use boomerang_wire::proto::StartBulkChangeRequest;
+use boomerang_wire::proto::bulk_change::Action;
 use boomerang_wire::proto::start_bulk_change_request::Filter;
-use boomerang_wire::proto::{self, BulkChange};
 
 /// Maximum number of concurrent requests.
 const IN_FLIGHT_MAX: usize = 64;
@@ -33,7 +29,7 @@ const POLL_INTERVAL: Duration = Duration::from_millis(100);
 
 /// The result of an action for one item.
 pub(super) struct ItemResult {
-    succeeded: bool,
+    pub succeeded: bool,
     text: String,
     /// The JSON output, except for `id`.
     fields: Value,
@@ -46,30 +42,35 @@ impl ItemResult {
         Self { succeeded: true, text: text.into(), fields }
     }
 
-    pub fn failure(result: &str, text: impl Into<String>, details: Value) -> Self {
+    fn failure(result: &str, text: impl Into<String>, details: Value) -> Self {
         Self { succeeded: false, ..Self::success(result, text, details) }
     }
 
-    /// The result of a request whose REST response has no body.
-    pub fn done(result: &str) -> Self {
-        Self::success(result, result, json!({}))
+    pub fn rescheduled(rescheduled: Rescheduled) -> Self {
+        Self::success("updated", with_due("updated", Some(rescheduled.due)), rescheduled)
     }
 
-    pub fn rescheduled(due_ms: u64) -> Self {
-        let text = format!("updated  due {}  {due_ms} ms", due_text(due_ms));
-        Self::success("updated", text, Rescheduled { due: Instant(due_ms) })
-    }
-
-    pub fn not_found() -> Self {
-        Self::failure("not_found", "not found", json!({}))
-    }
-
-    pub fn too_late(occurrence: u64, attempt: u32) -> Self {
-        Self::failure(
-            "too_late",
-            format!("too late: {}", in_flight_text(occurrence, attempt)),
-            json!({ "occurrence": occurrence, "attempt": attempt }),
-        )
+    /// Converts a rejection that concerns only one item, and returns any other error.
+    pub fn rejected(error: ClientError) -> Result<Self, ClientError> {
+        let ClientError::Server {
+            code: code @ (Code::NotFound | Code::TooLate | Code::Conflict),
+            message,
+            version,
+            in_flight,
+            ..
+        } = &error
+        else {
+            return Err(error);
+        };
+        let mut details = json!({ "error": message });
+        if let Some(version) = version {
+            details["version"] = json!(version);
+        }
+        if let Some((occurrence, attempt)) = in_flight {
+            details["occurrence"] = json!(occurrence);
+            details["attempt"] = json!(attempt);
+        }
+        Ok(Self::failure(code.name(), printable(message), details))
     }
 
     pub fn print(&self, id: &str, context: &Context) -> Result<(), ToolError> {
@@ -81,63 +82,56 @@ impl ItemResult {
     }
 }
 
-pub(super) fn in_flight_text(occurrence: u64, attempt: u32) -> String {
-    format!("attempt {attempt} of occurrence {occurrence} may be in flight")
-}
-
-/// Applies `action` to each item concurrently, and prints the results in input order. `noun` and
-/// `verb` complete the sentence "1 of 2 tasks were not cancelled".
+/// Calls `change` for each ID concurrently, and prints the results in input order. `noun` and
+/// `action` complete the sentence "1 of 2 tasks were not cancelled".
 ///
 /// A rejection that concerns only one item, such as "not found", does not affect the others. After
 /// any other error, no new request is sent.
-pub(super) async fn change_each<'a, T: Display, F>(
-    items: &'a [T],
-    (noun, verb): (&str, &str),
-    action: impl Fn(&'a T) -> F,
+pub(super) async fn change_each(
+    ids: &[String],
+    noun: &str,
+    action: Action,
+    change: impl AsyncFn(&str) -> Result<ItemResult, ClientError>,
     context: &Context,
-) -> Result<(), ToolError>
-where
-    F: Future<Output = Result<ItemResult, ClientError>>,
-{
+) -> Result<(), ToolError> {
     let mut success_count = 0;
     let mut first_error = None;
     let keep_going = AtomicBool::new(true);
-    let pending = stream::iter(items).take_while(|_| ready(keep_going.load(Ordering::Relaxed)));
-    let mut results = pin!(pending.map(|item| Box::pin(action(item))).buffered(IN_FLIGHT_MAX));
-    for item in items {
-        let result = match results.next().await {
-            None => break,
-            Some(Ok(result)) => result,
-            Some(Err(ClientError::Server {
-                code: code @ (Code::NotFound | Code::TooLate | Code::Conflict),
-                message,
-                ..
-            })) => ItemResult::failure(code.name(), &message, json!({ "error": message })),
-            Some(Err(error)) => {
+    let pending = stream::iter(ids).take_while(|_| ready(keep_going.load(Ordering::Relaxed)));
+    let mut results = pin!(pending.map(|id| Box::pin(change(id))).buffered(IN_FLIGHT_MAX));
+    for id in ids {
+        let Some(result) = results.next().await else { break };
+        let result = match result.or_else(ItemResult::rejected) {
+            Ok(result) => result,
+            Err(error) => {
                 keep_going.store(false, Ordering::Relaxed);
-                let details =
-                    json!({ "error": error.to_string(), "code": error.code().map(Code::name) });
+                let details = error_fields(&error);
                 let result = ItemResult::failure("failed", format!("failed: {error}"), details);
                 first_error.get_or_insert(error);
                 result
             }
         };
         success_count += usize::from(result.succeeded);
-        result.print(&item.to_string(), context)?;
+        result.print(id, context)?;
     }
-    let summary =
-        format!("{} of {} {noun} were not {verb}", items.len() - success_count, items.len());
+    let verb = past_tense(action);
+    let summary = format!("{} of {} {noun} were not {verb}", ids.len() - success_count, ids.len());
     match first_error {
         Some(error) => {
             note(&summary);
             Err(error.into())
         }
-        None if success_count < items.len() => Err(ToolError::Failed(summary)),
+        None if success_count < ids.len() => Err(ToolError::Failed(summary)),
         None => Ok(()),
     }
 }
 
-pub(super) fn past_tense(action: Action) -> &'static str {
+/// The JSON fields for an item that failed.
+pub(super) fn error_fields(error: &ClientError) -> Value {
+    json!({ "error": error.to_string(), "code": error.code().map(Code::name) })
+}
+
+fn past_tense(action: Action) -> &'static str {
     match action {
         Action::Cancel => "cancelled",
         Action::Pause => "paused",
@@ -158,9 +152,9 @@ pub(super) async fn change_matching(
     context: &Context,
 ) -> Result<(), ToolError> {
     let (noun, is_unfiltered) = match &filter {
-        Filter::Tasks(filter) => ("tasks", *filter == proto::ListTasksRequest::default()),
-        Filter::Jobs(filter) => ("jobs", *filter == proto::ListJobsRequest::default()),
-        Filter::Runs(filter) => ("runs", *filter == proto::ListRunsRequest::default()),
+        Filter::Tasks(filter) => ("tasks", *filter == Default::default()),
+        Filter::Jobs(filter) => ("jobs", *filter == Default::default()),
+        Filter::Runs(filter) => ("runs", *filter == Default::default()),
     };
     let verb = past_tense(action);
     if !args.dry_run && !args.yes && !matches!(action, Action::Pause | Action::Resume) {
@@ -168,14 +162,14 @@ pub(super) async fn change_matching(
         let warning = format!("all {noun}{scope} will be {verb}; this cannot be undone");
         context.confirm("a change by filter", &warning)?;
     }
-    let request = proto::StartBulkChangeRequest {
+    let request = StartBulkChangeRequest {
         action: action.into(),
         filter: Some(filter),
         all: args.all,
         dry_run: args.dry_run,
-        idempotency_key: random_key(),
+        ..Default::default()
     };
-    let started = client.call(request).await?.change.ok_or_else(no_change)?;
+    let started = client.start_bulk_change(request).await?;
     let id = started.id.clone();
     let bar = progress("found", None);
     let finished = tokio::select! {
@@ -187,17 +181,13 @@ pub(super) async fn change_matching(
         Some(change) => {
             change.inspect_err(|_| note(&format!("bulk change {id} continues in the cluster")))?
         }
-        None => {
-            client.call(proto::StopBulkChangeRequest { id }).await?.change.ok_or_else(no_change)?
-        }
+        None => client.stop_bulk_change(&id).await?,
     };
-    context
-        .output
-        .line(|| summary(&change, noun, verb), || model::BulkChange::from(change.clone()))?;
-    let problem = match change.state() {
-        State::Done if change.rejected == 0 => return Ok(()),
-        State::Done => format!("{} {noun} were not {verb}", change.rejected),
-        State::Failed => format!("the bulk change failed: {}", change.error),
+    context.output.print(summary(&change, noun, verb), &change)?;
+    let problem = match change.state.as_str() {
+        "done" if change.rejected == 0 => return Ok(()),
+        "done" => format!("{} {noun} were not {verb}", change.rejected),
+        "failed" => format!("the bulk change failed: {}", optional(change.error)),
         _ => "the bulk change was stopped before it finished; nothing is undone".to_owned(),
     };
     Err(ToolError::Failed(problem))
@@ -209,25 +199,19 @@ async fn wait(
     mut change: BulkChange,
     bar: &ProgressBar,
 ) -> Result<BulkChange, ClientError> {
-    let request = proto::ListBulkChangesRequest { id: change.id.clone(), ..Default::default() };
-    while change.state() == State::Running {
+    while change.state == "running" {
         tokio::time::sleep(POLL_INTERVAL).await;
-        let mut response = with_retries(|| client.call(request.clone())).await?;
-        let latest = response.changes.pop().ok_or_else(no_change)?;
-        if latest.state() == State::Running
-            && !latest.error.is_empty()
+        let latest = with_retries(|| client.get_bulk_change(&change.id)).await?;
+        if let Some(error) = &latest.error
+            && latest.state == "running"
             && latest.error != change.error
         {
-            bar.suspend(|| note(&format!("waiting: {}", latest.error)));
+            bar.suspend(|| note(&format!("waiting: {error}")));
         }
         bar.set_position(latest.found);
         change = latest;
     }
     Ok(change)
-}
-
-fn no_change() -> ClientError {
-    ClientError::Protocol("the response has no bulk change".into())
 }
 
 fn summary(change: &BulkChange, noun: &str, verb: &str) -> String {
@@ -253,7 +237,8 @@ mod tests {
 
     use boomerang_client::fake::{self, FakeNode};
     use boomerang_core::locks::Mutex;
-    use boomerang_wire::proto::{Status, boomerang_envelope::Payload};
+    use boomerang_wire::proto::bulk_change::State;
+    use boomerang_wire::proto::{self, BulkChange, Status, boomerang_envelope::Payload};
 
     use super::super::tests::boomtool;
     use super::*;
@@ -267,7 +252,8 @@ mod tests {
         fake.serve(move |request| match request {
             Payload::StartBulkChangeRequest(request) => {
                 recorded.lock().push(request);
-                let change = BulkChange { state: State::Running.into(), ..Default::default() };
+                let state = State::Running.into();
+                let change = BulkChange { id: "b1".into(), state, ..Default::default() };
                 let change = Some(change);
                 Payload::StartBulkChangeResponse(proto::StartBulkChangeResponse {
                     change,

@@ -9,19 +9,17 @@ use serde_json::{Value, json};
 use super::args::client::{
     AuditArgs, ClientAdd, ClientCommand, NamespaceCommand, RemovedTasksArg, WorkKind,
 };
-use super::args::millis;
-use super::display::{due_text, retry_text};
+use super::display::{due_text, join, non_empty, retry_text, row};
 use super::output::{merged, note, progress};
 use super::{Context, ToolError};
-use boomerang_client::{
-    ApiKey, ApiKeyDetails, AuditEntry, ClientAccount, ClientError, ClientSettings, Namespace,
-    TaskDisposition,
+use boomerang_client::Code;
+use boomerang_client::api::{Span, Timestamp};
+use boomerang_core::{ClientNumber, Invalid};
+use boomerang_model::auth::{
+    ApiKey, ApiKeyCreated, AuditEntry, ClientAccount, ClientDeleted, ClientLimits, ClientSettings,
+    Namespace, NewApiKey, NewNamespace,
 };
-use boomerang_core::{ClientId, ClientNumber, Invalid, Role, RoleScope, ScopedRole};
-use boomerang_model::auth as model;
-use boomerang_model::times::Instant;
-use boomerang_wire::convert::retry_to;
-use boomerang_wire::proto::{FeedSettings, PutNamespaceRequest, Status};
+use boomerang_wire::proto::{self, client_deregistration_request::Tasks};
 
 /// Limits how much is read if a large file is piped in by mistake.
 const PASSWORD_BYTES_MAX: u64 = 4096;
@@ -30,105 +28,76 @@ pub(super) async fn run(command: ClientCommand, context: &Context) -> Result<(),
     let output = &context.output;
     match command {
         ClientCommand::Add(args) => {
-            let settings = settings(*args, context)?;
-            let client_id = settings.client_id.to_string();
-            let client = context.connect().await?;
-            client.register_client(settings).await?;
-            context.release(client).await;
-            output.line(
-                || format!("{client_id}  registered"),
-                || json!({ "name": client_id, "result": "registered" }),
-            )
+            let name = args.client_id.clone();
+            let request = settings(*args)?.into_message(name.clone())?;
+            context.connect().await?.call(request).await?;
+            output.done("name", &name, "registered")
         }
         ClientCommand::List => {
-            let client = context.connect().await?;
-            let entries = fetch_all_pages(async |token| client.clients(&token).await).await?;
-            context.release(client).await;
-            let row = |client: &ClientAccount| {
-                let keys = client.api_keys.to_string();
-                vec![
-                    client.client_id.clone(),
-                    client.roles.join(" "),
-                    keys,
-                    due_text(client.since_ms),
-                ]
-            };
-            let object = |client: &ClientAccount| model::ClientAccount::from(client.clone());
-            output.rows(&["CLIENT", "ROLES", "KEYS", "SINCE"], &entries, row, object)
+            let clients = context.connect().await?.listing(
+                |limit, next_token| proto::ListClientsRequest { limit, next_token },
+                |page| {
+                    (page.clients.into_iter().map(ClientAccount::from).collect(), page.next_token)
+                },
+            );
+            output.rows(&["CLIENT", "ROLES", "KEYS", "SINCE"], &clients.all().await?, |client| {
+                row![client.name, client.roles.join(" "), client.api_keys, due_text(client.since.0)]
+            })
         }
-        ClientCommand::Remove { client_id, tasks } => remove(&client_id, tasks, context).await,
+        ClientCommand::Remove { client_id, tasks } => remove(client_id, tasks, context).await,
         ClientCommand::Key { client_id, label, valid_for } => {
-            let client = context.connect().await?;
-            let api_key = client.create_api_key(&client_id, &label, valid_for).await?;
-            context.release(client).await;
-            print_key(&api_key, json!({ "client": client_id.to_string() }), context)
+            let extra = json!({ "client": client_id });
+            let client = Some(client_id);
+            let key = NewApiKey { client, label: Some(label), valid_for, ..Default::default() };
+            create_key(key, extra, context).await
         }
         ClientCommand::Keys { client_id } => {
-            let client = context.connect().await?;
-            let entries =
-                fetch_all_pages(async |token| client.api_keys(client_id.as_ref(), &token).await)
-                    .await?;
-            context.release(client).await;
-            let time_or = |at_ms: u64, default: &str| {
-                if at_ms == 0 { default.to_owned() } else { due_text(at_ms) }
-            };
-            let row = |key: &ApiKeyDetails| {
-                let expires = time_or(key.expires_at_ms, "never");
-                let last_used = time_or(key.used_at_ms, "never");
-                vec![
-                    key.key_id.clone(),
-                    key.client_id.clone(),
-                    expires,
-                    last_used,
-                    key.label.clone(),
-                ]
-            };
-            let object = |key: &ApiKeyDetails| model::ApiKey::from(key.clone());
-            output.rows(&["KEY", "CLIENT", "EXPIRES", "LAST USED", "LABEL"], &entries, row, object)
+            let keys = context.connect().await?.listing(
+                move |limit, next_token| {
+                    let client_id = client_id.clone().unwrap_or_default();
+                    proto::ListApiKeysRequest { client_id, limit, next_token }
+                },
+                |page| (page.keys.into_iter().map(ApiKey::from).collect(), page.next_token),
+            );
+            let or_never = |at: Option<Timestamp>| at.map_or("never".into(), |at| at.to_string());
+            let titles = ["KEY", "CLIENT", "EXPIRES", "LAST USED", "LABEL"];
+            output.rows(&titles, &keys.all().await?, |key| {
+                row![key.id, key.client, or_never(key.expires), or_never(key.used), key.label]
+            })
         }
         ClientCommand::RotateKey { key_id, overlap, valid_for } => {
-            let client = context.connect().await?;
-            let api_key = client.replace_api_key(&key_id, overlap, valid_for).await?;
-            context.release(client).await;
-            print_key(&api_key, json!({ "replaces": key_id }), context)
+            let extra = json!({ "replaces": key_id });
+            let replaces = Some(key_id);
+            let key =
+                NewApiKey { replaces, overlap: Some(overlap), valid_for, ..Default::default() };
+            create_key(key, extra, context).await
         }
         ClientCommand::RevokeKey { key_id } => {
-            let client = context.connect().await?;
-            client.revoke_api_key(&key_id).await?;
-            context.release(client).await;
-            output.line(
-                || format!("{key_id}  revoked"),
-                || json!({ "id": key_id, "result": "revoked" }),
-            )
+            let request = proto::RevokeApiKeyRequest { key_id: key_id.clone() };
+            context.connect().await?.call(request).await?;
+            output.done("id", &key_id, "revoked")
         }
     }
-}
-
-/// Follows page tokens to the last page and returns all items.
-async fn fetch_all_pages<T>(
-    mut fetch_page: impl AsyncFnMut(String) -> Result<(Vec<T>, String), ClientError>,
-) -> Result<Vec<T>, ClientError> {
-    let (mut items, mut next_token) = fetch_page(String::new()).await?;
-    while !next_token.is_empty() {
-        let page_items;
-        (page_items, next_token) = fetch_page(next_token).await?;
-        items.extend(page_items);
-    }
-    Ok(items)
 }
 
 async fn remove(
-    client_id: &ClientId,
+    name: String,
     tasks: Option<RemovedTasksArg>,
     context: &Context,
 ) -> Result<(), ToolError> {
     let client = context.connect().await?;
-    let task_policy = tasks.map_or(TaskDisposition::Reject, TaskDisposition::from);
+    let tasks = match tasks {
+        None => Tasks::Reject,
+        Some(RemovedTasksArg::Keep) => Tasks::Keep,
+        Some(RemovedTasksArg::Cancel) => Tasks::Cancel,
+    };
+    let request =
+        proto::ClientDeregistrationRequest { client_id: name.clone(), tasks: tasks.into() };
     let bar = progress("cancelling", None);
     let mut count = 0;
     let removed = loop {
-        let removed = match client.deregister_client(client_id, task_policy).await {
-            Err(error) if error.status() == Some(Status::Conflict) => {
+        let removed = match client.call(request.clone()).await {
+            Err(error) if error.code() == Some(Code::Conflict) => {
                 let advice = "use --tasks keep to keep delivering its tasks, or --tasks cancel to \
                               cancel them";
                 return Err(ToolError::Failed(format!("{error}; {advice}")));
@@ -137,45 +106,30 @@ async fn remove(
         };
         count += removed.tasks;
         bar.set_position(count);
-        if tasks != Some(RemovedTasksArg::Cancel) || !removed.more {
+        if tasks != Tasks::Cancel || !removed.more {
             break removed;
         }
     };
     bar.finish_and_clear();
-    context.release(client).await;
-    let number = removed.number.to_string();
-    let removal = model::ClientDeleted { tasks: count, more: removed.more };
+    let number = ClientNumber(removed.client_number).to_string();
     let at_least = if removed.more { "at least " } else { "" };
-    context.output.line(
-        || match tasks {
-            Some(RemovedTasksArg::Keep) if count > 0 => {
-                format!(
-                    "{client_id}  removed; {at_least}{count} tasks remain, see 'task list \
-                     --client-id {number}'"
-                )
-            }
-            Some(RemovedTasksArg::Cancel) if count > 0 => {
-                format!("{client_id}  removed, and {count} tasks cancelled")
-            }
-            _ => format!("{client_id}  removed"),
-        },
-        || {
-            merged(
-                removal,
-                json!({ "name": client_id.to_string(), "result": "removed", "number": number }),
-            )
-        },
-    )
+    let text = match tasks {
+        Tasks::Keep if count > 0 => format!(
+            "{name}  removed; {at_least}{count} tasks remain, see 'task list --client-id {number}'"
+        ),
+        Tasks::Cancel if count > 0 => format!("{name}  removed, and {count} tasks cancelled"),
+        _ => format!("{name}  removed"),
+    };
+    let extra = json!({ "name": name, "result": "removed", "number": number });
+    context.output.print(text, merged(ClientDeleted { tasks: count, more: removed.more }, extra))
 }
 
-fn print_key(api_key: &ApiKey, extra: Value, context: &Context) -> Result<(), ToolError> {
+async fn create_key(key: NewApiKey, extra: Value, context: &Context) -> Result<(), ToolError> {
+    let created = context.connect().await?.call(key.into_message()).await?;
     note("save this key now: it is not stored and cannot be shown again");
-    let key = model::ApiKeyCreated {
-        id: api_key.key_id.clone(),
-        key: api_key.key.clone(),
-        expires: api_key.expires_at_ms.map(Instant),
-    };
-    context.output.line(|| format!("{}  {}", api_key.key_id, api_key.key), || merged(key, extra))
+    let expires = Timestamp::unless_zero(created.expires_at_ms);
+    let key = ApiKeyCreated { id: created.key_id, key: created.key, expires };
+    context.output.print(format!("{}  {}", key.id, key.key), merged(key, extra))
 }
 
 pub(super) async fn run_namespace(
@@ -183,6 +137,11 @@ pub(super) async fn run_namespace(
     context: &Context,
 ) -> Result<(), ToolError> {
     let client = context.connect().await?;
+    let output = &context.output;
+    let list = async || {
+        let response = client.call(proto::ListNamespacesRequest {}).await;
+        response.map(|list| Vec::from_iter(list.namespaces.into_iter().map(Namespace::from)))
+    };
     match command {
         NamespaceCommand::Add {
             name,
@@ -191,120 +150,90 @@ pub(super) async fn run_namespace(
             history_feed_max_bytes,
             no_history_feed,
         } => {
-            client.put_namespace(&name, &note).await?;
-            let name = name.to_string();
-            if history_feed.is_some() || no_history_feed {
-                let history_feed = Some(FeedSettings {
-                    retention_ms: history_feed.map_or(0, millis),
+            let history_feed =
+                (history_feed.is_some() || no_history_feed).then(|| proto::FeedSettings {
+                    retention_ms: history_feed.map_or(0, |Span(ms)| ms),
                     max_bytes: history_feed_max_bytes.unwrap_or(0),
                 });
-                let name = name.clone();
-                client
-                    .call(PutNamespaceRequest { name, note, history_feed, ..Default::default() })
-                    .await?;
-            }
-            context.release(client).await;
-            context
-                .output
-                .line(|| format!("{name}  stored"), || json!({ "name": name, "result": "stored" }))
+            let request = proto::PutNamespaceRequest {
+                name: name.clone(),
+                note,
+                history_feed,
+                ..Default::default()
+            };
+            client.call(request).await?;
+            output.done("name", &name, "stored")
         }
         NamespaceCommand::Retry { name, kind, retry } => {
             // The request replaces the note and both policies, so start from the stored ones.
-            let name = name.to_string();
-            let stored = client.namespaces().await?.into_iter().find(|stored| stored.name == name);
-            let stored = stored.ok_or_else(|| {
+            let stored = list().await?.into_iter().find(|stored| stored.name == name);
+            let Namespace { note, retry: mut defaults, .. } = stored.ok_or_else(|| {
                 ToolError::Failed(format!(
                     "namespace '{name}' not found; see 'boomtool namespace list'"
                 ))
             })?;
-            let mut defaults = stored.retry.unwrap_or_default();
-            let (field, policy) = match kind {
-                WorkKind::Callbacks => (&mut defaults.callbacks, retry.callback_retry()?),
-                WorkKind::Jobs => (&mut defaults.jobs, retry.retry()?),
-            };
-            *field = policy.as_ref().map(retry_to);
-            let note = stored.note;
-            let retry = Some(defaults);
-            client
-                .call(PutNamespaceRequest { name: name.clone(), note, retry, ..Default::default() })
-                .await?;
-            context.release(client).await;
+            let policy = retry.policy()?;
             let text = policy.as_ref().map_or("the server's default".into(), retry_text);
-            let defaults = model::RetryDefaults::from_message(&defaults);
-            context.output.line(
-                || format!("{name}  {text}"),
-                || json!({ "name": name, "retry": defaults, "result": "stored" }),
-            )
+            match kind {
+                WorkKind::Callbacks => defaults.callbacks = policy,
+                WorkKind::Jobs => defaults.jobs = policy,
+            }
+            let object = json!({ "name": name, "retry": defaults, "result": "stored" });
+            let namespace = NewNamespace { note, retry: Some(defaults), ..Default::default() };
+            client.call(namespace.into_message(name.clone())?).await?;
+            output.print(format!("{name}  {text}"), object)
         }
         NamespaceCommand::List => {
-            let details = client.namespaces().await?;
-            context.release(client).await;
-            let row = |details: &Namespace| {
-                vec![details.name.clone(), details.roles.join(" "), details.note.clone()]
-            };
-            let object = |details: &Namespace| model::Namespace::from(details.clone());
-            context.output.rows(&["NAMESPACE", "ROLES", "NOTE"], &details, row, object)
+            output.rows(&["NAMESPACE", "ROLES", "NOTE"], &list().await?, |namespace| {
+                row![namespace.name, namespace.roles.join(" "), namespace.note]
+            })
         }
     }
 }
 
 pub(super) async fn run_audit(args: AuditArgs, context: &Context) -> Result<(), ToolError> {
-    let client = context.connect().await?;
-    let limit = args.limit as usize;
-    let mut entries = Vec::new();
-    let mut token = String::new();
-    loop {
-        let page = client.audit(token, args.limit).await?;
-        entries.extend(page.entries);
-        token = page.next_token;
-        if token.is_empty() || entries.len() >= limit {
-            break;
-        }
-    }
-    entries.truncate(limit);
-    context.release(client).await;
-    let row = |entry: &AuditEntry| {
-        let times = if entry.count > 1 { format!("{} times", entry.count) } else { String::new() };
-        let details = [&entry.subject, &entry.note, &times].map(String::as_str);
-        let details: Vec<_> = details.into_iter().filter(|text| !text.is_empty()).collect();
-        let caller = match ClientNumber(entry.client_number) {
-            ClientNumber(0) => entry.client_id.clone(),
-            number if number.is_registered() => format!("{} {number}", entry.client_id),
-            _ => format!("{} (not registered)", entry.client_id),
-        };
-        vec![
-            due_text(entry.at_ms),
-            caller,
-            entry.address.clone(),
-            entry.action.clone(),
-            details.join("; "),
-        ]
-    };
-    let object = |entry: &AuditEntry| model::AuditEntry::from(entry.clone());
-    context.output.rows(&["TIME", "CLIENT", "ADDRESS", "ACTION", "DETAILS"], &entries, row, object)
+    let mut listing = context.connect().await?.listing(
+        |limit, next_token| proto::ListAuditRequest { limit, next_token },
+        |page| (page.entries, page.next_token),
+    );
+    let entries = listing.take(args.limit as usize).await?;
+    let titles = ["TIME", "CLIENT", "ADDRESS", "ACTION", "DETAILS"];
+    let objects = entries.iter().cloned().map(AuditEntry::from);
+    context.output.page(&titles, true, entries.iter().map(audit_row), objects)
 }
 
-fn settings(args: ClientAdd, context: &Context) -> Result<ClientSettings, ToolError> {
-    let policy = args.policy.settings()?;
-    let limits = args.limits();
+fn audit_row(entry: &proto::AuditEntry) -> Vec<String> {
+    let times = if entry.count > 1 { format!("{} times", entry.count) } else { String::new() };
+    let details = join([&entry.subject, &entry.note, &times].map(|text| non_empty(text)), "; ");
+    let caller = match ClientNumber(entry.client_number) {
+        ClientNumber(0) => entry.client_id.clone(),
+        number if number.is_registered() => format!("{} {number}", entry.client_id),
+        _ => format!("{} (not registered)", entry.client_id),
+    };
+    row![due_text(entry.at_ms), caller, entry.address, entry.action, details]
+}
+
+fn settings(args: ClientAdd) -> Result<ClientSettings, ToolError> {
     let password = match args.new_password.as_str() {
-        "-" => read_password(io::BufReader::new(context.open_input(Path::new("-"))?))?,
+        "-" => read_password(io::stdin().lock())?,
         _ => args.new_password,
     };
     if password.is_empty() {
         return Err(Invalid("--new-password: must not be empty".into()).into());
     }
     let mut roles = args.roles;
-    if args.admin {
-        roles.push(ScopedRole { role: Role::Admin, scope: RoleScope::AllNamespaces });
-    }
+    roles.extend(args.admin.then(|| "admin@*".to_owned()));
     Ok(ClientSettings {
+        password,
         roles,
-        callback: policy.callback,
-        retry: policy.retry,
-        dead_letter: policy.dead_letters,
-        limits,
-        ..ClientSettings::new(args.client_id, password)
+        limits: ClientLimits {
+            delay_max: args.delay_max,
+            payload_bytes_max: args.payload_max,
+            interval_min: args.interval_min,
+        },
+        callback: args.policy.callback.into_callback()?,
+        retry: args.policy.retry.policy()?,
+        dead_letters: args.policy.dead_letters,
     })
 }
 
@@ -323,7 +252,7 @@ mod tests {
     use super::super::tests::boomtool;
     use super::*;
     use boomerang_client::fake::{self, FakeNode};
-    use boomerang_wire::proto::{self, boomerang_envelope::Payload};
+    use boomerang_wire::proto::{FeedSettings, Namespace, Status, boomerang_envelope::Payload};
 
     #[tokio::test]
     async fn client_add_key_revoke_and_remove() {

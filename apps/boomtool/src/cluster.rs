@@ -5,8 +5,8 @@ use std::time::Duration;
 use serde_json::json;
 
 use super::args::cluster::{ClusterCommand, MoveArgs};
-use super::display::due_text;
-use super::output::{note, table};
+use super::display::{due_text, optional, row};
+use super::output::note;
 use super::{Context, ToolError, interrupted};
 use boomerang_client::{Client, ClientError};
 use boomerang_core::GroupId;
@@ -25,7 +25,7 @@ const POLL_INTERVAL: Duration = Duration::from_millis(500);
 
 pub(super) async fn run(command: ClusterCommand, context: &Context) -> Result<(), ToolError> {
     let client = context.connect().await?;
-    let result = match command {
+    match command {
         ClusterCommand::Status => status(&client, context).await,
         ClusterCommand::Shards => shards(&client, context).await,
         ClusterCommand::Slots => slots(&client, context).await,
@@ -55,9 +55,7 @@ pub(super) async fn run(command: ClusterCommand, context: &Context) -> Result<()
             client.forget_node(node).await?;
             print_node_result(context, node, "forgotten")
         }
-    };
-    context.release(client).await;
-    result
+    }
 }
 
 fn print_node_result(context: &Context, node: u64, result: &str) -> Result<(), ToolError> {
@@ -68,18 +66,13 @@ fn print_node_result(context: &Context, node: u64, result: &str) -> Result<(), T
 
 async fn status(client: &Client, context: &Context) -> Result<(), ToolError> {
     let status = client.cluster_nodes().await?;
-    if context.output.json {
-        return status
-            .nodes
-            .into_iter()
-            .try_for_each(|node| context.output.line(String::new, || model::Node::from(node)));
-    }
-    let header =
+    let titles =
         ["NODE", "STATE", "REPLICAS", "LEADS", "ZONE", "CLOCK", "VERSION", "TCP", "HTTP", "PEER"];
-    let header = header.map(str::to_owned).to_vec();
-    let rows: Vec<Vec<String>> =
-        std::iter::once(header).chain(status.nodes.iter().map(node_row)).collect();
-    table(&rows).into_iter().try_for_each(|line| context.output.raw(&format!("{line}\n")))?;
+    let objects = status.nodes.iter().cloned().map(model::Node::from);
+    context.output.page(&titles, true, status.nodes.iter().map(node_row), objects)?;
+    if context.output.json {
+        return Ok(());
+    }
     for node in status.nodes.iter().filter(|node| !node.corruption.is_empty()) {
         let id = node.node_id;
         let corruption = &node.corruption;
@@ -122,7 +115,6 @@ fn node_state(node: &ClusterNode) -> &'static str {
 }
 
 fn node_row(node: &ClusterNode) -> Vec<String> {
-    let or_dash = |text: &str| if text.is_empty() { "-".to_owned() } else { text.to_owned() };
     let mut state = node_state(node).to_owned();
     if !node.reachable && node.unreachable_since_ms > 0 {
         state = format!("unreachable since {}", due_text(node.unreachable_since_ms));
@@ -133,17 +125,17 @@ fn node_row(node: &ClusterNode) -> Vec<String> {
     if !node.reachable && node.draining {
         state.push_str(", draining");
     }
-    vec![
-        node.node_id.to_string(),
+    row![
+        node.node_id,
         state,
-        node.replicas.to_string(),
-        node.leaders.to_string(),
-        or_dash(&node.zone),
-        if node.reachable { clock_text(node.clock_ahead_us) } else { "-".into() },
-        or_dash(&node.version),
-        or_dash(&node.tcp),
-        or_dash(&node.http),
-        or_dash(&node.peer),
+        node.replicas,
+        node.leaders,
+        node.zone,
+        optional(node.reachable.then(|| clock_text(node.clock_ahead_us))),
+        node.version,
+        node.tcp,
+        node.http,
+        node.peer,
     ]
 }
 
@@ -154,11 +146,10 @@ fn clock_text(ahead_us: i64) -> String {
 }
 
 async fn shards(client: &Client, context: &Context) -> Result<(), ToolError> {
-    let response = client.cluster_groups().await?;
-    let header = ["SHARD", "STATE", "LEADER", "TERM", "REPLICAS"];
-    context
-        .output
-        .rows(&header, &response.groups, group_row, |group| model::RaftGroup::from(group.clone()))
+    let groups = client.cluster_groups().await?.groups;
+    let titles = ["SHARD", "STATE", "LEADER", "TERM", "REPLICAS"];
+    let objects = groups.iter().cloned().map(model::RaftGroup::from);
+    context.output.page(&titles, true, groups.iter().map(group_row), objects)
 }
 
 async fn slots(client: &Client, context: &Context) -> Result<(), ToolError> {
@@ -197,13 +188,8 @@ fn group_state(group: &RaftGroup) -> &'static str {
 fn group_row(group: &RaftGroup) -> Vec<String> {
     let replicas: Vec<String> =
         group.replicas.iter().map(|replica| replica_text(replica, group.leader_node)).collect();
-    vec![
-        shard_name(group.group),
-        group_state(group).to_owned(),
-        if group.leader_node == 0 { "-".into() } else { group.leader_node.to_string() },
-        group.term.to_string(),
-        replicas.join(" "),
-    ]
+    let leader = optional((group.leader_node > 0).then_some(group.leader_node));
+    row![shard_name(group.group), group_state(group), leader, group.term, replicas.join(" ")]
 }
 
 fn replica_text(replica: &ClusterReplica, leader_node: u64) -> String {

@@ -1,160 +1,102 @@
 //! `boomtool dlq`: list, get, replay, purge.
 
+use data_encoding::BASE64;
 use serde_json::json;
 
-use super::args::dlq::{DlqCommand, DlqList, DlqSelection};
-use super::display::{DEAD_LETTER_TITLES, dead_letter_object, dead_letter_row, dead_letter_text};
-use super::output::{note, progress};
-use super::{Context, ToolError, pages};
-use crate::output::merged;
-use boomerang_client::DeadLetterSelection;
-use boomerang_core::DeadLetterId;
-use boomerang_model::dead_letters::{DeadLettersPurged, ReplayedDeadLetter};
-
-/// Maximum number of IDs in one request.
-const PAGE_SIZE: usize = 100;
+use super::args::dlq::{DlqCommand, DlqSelection, FilterArgs, Replay};
+use super::display::{DEAD_LETTER_TITLES, dead_letter_row};
+use super::output::{merged, note, progress};
+use super::{Context, ToolError, payload};
+use boomerang_client::api::{DeadLetterReplay, DeadLetterSelection};
+use boomerang_client::{Client, found};
 
 pub(super) async fn run(command: DlqCommand, context: &Context) -> Result<(), ToolError> {
-    match command {
-        DlqCommand::List(args) => list(args, context).await,
-        DlqCommand::Get { id } => get(id, context).await,
-        DlqCommand::Replay(selection) => replay(selection, context).await,
-        DlqCommand::Purge { selection, yes } => purge(selection, yes, context).await,
-    }
-}
-
-async fn list(args: DlqList, context: &Context) -> Result<(), ToolError> {
     let client = context.connect().await?;
-    let filter = args.filter.filter();
-    let fetch = async |limit: u32, token: String| {
-        let page = client.dead_letter_page(&filter, limit, &token).await;
-        page.map(|page| (page.dead_letters, page.next_token.unwrap_or_default()))
-    };
     let output = &context.output;
-    let titles = &DEAD_LETTER_TITLES;
-    pages::print(output, args.length, fetch, titles, dead_letter_row, dead_letter_object).await?;
-    context.release(client).await;
-    Ok(())
-}
-
-async fn get(id: DeadLetterId, context: &Context) -> Result<(), ToolError> {
-    let client = context.connect().await?;
-    let dead_letter = client.dead_letter(id).await?;
-    context.release(client).await;
-    match dead_letter {
-        Some(dead_letter) => context
-            .output
-            .line(|| dead_letter_text(&dead_letter), || dead_letter_object(&dead_letter)),
-        None => Err(ToolError::Failed(format!(
-            "dead letter {id} not found: it never existed, was replayed or purged, or belongs to \
-             another client"
-        ))),
-    }
-}
-
-/// Splits a list of IDs into batches that each fit in one protocol frame. A filter is not split.
-fn batches(selection: DeadLetterSelection) -> Vec<DeadLetterSelection> {
-    match selection {
-        DeadLetterSelection::Ids(ids) => {
-            ids.chunks(PAGE_SIZE).map(|batch| DeadLetterSelection::Ids(batch.to_vec())).collect()
+    match command {
+        DlqCommand::List { length, filter } => {
+            let listing = client.list_dead_letters(filter.into_filter());
+            output.list(DEAD_LETTER_TITLES, listing, length.items_max(), dead_letter_row).await
         }
-        filter => vec![filter],
+        DlqCommand::Get { id } => match found(client.get_dead_letter(&id).await)? {
+            Some(dead_letter) => output.details(&dead_letter),
+            None => Err(ToolError::Failed(format!(
+                "dead letter {id} not found: it never existed, was replayed or purged, or belongs \
+                 to another client"
+            ))),
+        },
+        DlqCommand::Replay(args) => replay(&client, args, context).await,
+        DlqCommand::Purge { selection, yes } => purge(&client, selection, yes, context).await,
     }
+}
+
+async fn replay(client: &Client, args: Replay, context: &Context) -> Result<(), ToolError> {
+    let Replay { dry_run, payload, file, selection } = args;
+    let payload = payload::read_bytes(payload.as_deref(), file.as_deref(), context)?;
+    let verb = if dry_run { "would be replayed" } else { "replayed" };
+    let bar = progress("replaying", id_count(&selection));
+    let mut count = 0;
+    for DeadLetterSelection { ids, filter, all } in selection.batches()? {
+        let mut listing = client.replay_dead_letters_lazily(DeadLetterReplay {
+            ids,
+            filter,
+            all,
+            dry_run: Some(dry_run),
+            payload: None,
+            payload_base64: payload.as_ref().map(|payload| BASE64.encode(payload)),
+        })?;
+        while let Some(replayed) = listing.next().await? {
+            let (result, text) = match &replayed.task {
+                Some(task) => ("replayed", format!("replayed as {task}")),
+                None if dry_run => ("found", verb.to_owned()),
+                None => ("not_found", "not found".to_owned()),
+            };
+            count += u64::from(replayed.task.is_some() || dry_run);
+            let text = format!("{}  {text}", replayed.id);
+            let object = merged(replayed, json!({ "result": result }));
+            bar.suspend(|| context.output.print(text, object))?;
+            bar.inc(1);
+        }
+    }
+    bar.finish_and_clear();
+    note(&format!("{count} dead letters {verb}"));
+    check_all_found(&selection, count)
+}
+
+async fn purge(
+    client: &Client,
+    selection: DlqSelection,
+    yes: bool,
+    context: &Context,
+) -> Result<(), ToolError> {
+    let batches = selection.batches()?;
+    if selection.ids.is_empty() && !yes {
+        let is_unfiltered = selection.filter == FilterArgs::default();
+        let scope = if is_unfiltered { "" } else { " that match the filters" };
+        let warning = format!("all dead letters{scope} will be permanently deleted");
+        context.confirm("a purge by filter", &warning)?;
+    }
+    let bar = progress("purging", id_count(&selection));
+    let mut purged = 0;
+    for batch in batches {
+        purged += client.purge_dead_letters(batch).await?;
+        bar.set_position(purged);
+    }
+    bar.finish_and_clear();
+    context.output.print(format!("{purged} dead letters purged"), json!({ "purged": purged }))?;
+    check_all_found(&selection, purged)
 }
 
 /// The number of IDs given, or `None` for a filter.
-fn id_count(selection: &DeadLetterSelection) -> Option<u64> {
-    match selection {
-        DeadLetterSelection::Ids(ids) => Some(ids.len() as u64),
-        DeadLetterSelection::Filter(_) => None,
-    }
+fn id_count(selection: &DlqSelection) -> Option<u64> {
+    Some(selection.ids.len() as u64).filter(|count| *count > 0)
 }
 
-async fn replay(args: DlqSelection, context: &Context) -> Result<(), ToolError> {
-    let selection = args.selection()?;
-    let total = id_count(&selection);
-    let client = context.connect().await?;
-    let bar = progress("replaying", total);
-    let mut replayed_count = 0u64;
-    let mut missing_count = 0u64;
-    for batch in batches(selection) {
-        let mut token = String::new();
-        loop {
-            let page = client.replay_dead_letter_page(&batch, 0, &token).await?;
-            for replayed in page.replayed {
-                let id = replayed.id.to_string();
-                let dead_letter = ReplayedDeadLetter {
-                    id: id.clone(),
-                    task: replayed.task_id.map(|task| task.to_string()),
-                };
-                bar.inc(1);
-                bar.suspend(|| match replayed.task_id {
-                    Some(task_id) => {
-                        replayed_count += 1;
-                        let object = merged(dead_letter, json!({ "result": "replayed" }));
-                        context.output.line(|| format!("{id}  replayed as {task_id}"), || object)
-                    }
-                    None => {
-                        missing_count += 1;
-                        let object = merged(dead_letter, json!({ "result": "not_found" }));
-                        context.output.line(|| format!("{id}  not found"), || object)
-                    }
-                })?;
-            }
-            match page.next_token {
-                Some(next) => token = next,
-                None => break,
-            }
-        }
-    }
-    bar.finish_and_clear();
-    context.release(client).await;
-    note(&format!("{replayed_count} dead letters replayed"));
-    match total {
-        Some(total) if missing_count > 0 => Err(ToolError::Failed(format!(
-            "{missing_count} of {total} dead letters were not found"
-        ))),
-        _ => Ok(()),
-    }
-}
-
-async fn purge(args: DlqSelection, yes: bool, context: &Context) -> Result<(), ToolError> {
-    let selection = args.selection()?;
-    let total = id_count(&selection);
-    if total.is_none() && !yes {
-        let is_unfiltered = selection == DeadLetterSelection::Filter(Default::default());
-        let scope = if is_unfiltered {
-            "all dead letters"
-        } else {
-            "all dead letters that match the filters"
-        };
-        context.confirm("a purge by filter", &format!("{scope} will be permanently deleted"))?;
-    }
-    let client = context.connect().await?;
-    let bar = progress("purging", total);
-    let mut purged = 0;
-    for batch in batches(selection) {
-        let mut token = String::new();
-        loop {
-            let page = client.purge_dead_letter_page(&batch, 0, &token).await?;
-            purged += page.purged;
-            bar.set_position(purged);
-            match page.next_token {
-                Some(next) => token = next,
-                None => break,
-            }
-        }
-    }
-    bar.finish_and_clear();
-    context.release(client).await;
-    context.output.line(
-        || format!("{purged} dead letters purged"),
-        || DeadLettersPurged { purged, next: None },
-    )?;
-    match total {
-        Some(total) if purged < total => Err(ToolError::Failed(format!(
+fn check_all_found(selection: &DlqSelection, count: u64) -> Result<(), ToolError> {
+    match id_count(selection) {
+        Some(total) if count < total => Err(ToolError::Failed(format!(
             "{} of {total} dead letters were not found",
-            total - purged
+            total - count
         ))),
         _ => Ok(()),
     }
@@ -220,7 +162,7 @@ mod tests {
                     let by_id = !request.dead_letter_ids.is_empty();
                     let replayed = numbers.into_iter().map(|n| proto::ReplayedDeadLetter {
                         dead_letter_id: fake::dead_letter_id(n).to_string(),
-                        task_id: if by_id && n > 1 {
+                        task_id: if request.dry_run || (by_id && n > 1) {
                             String::new()
                         } else {
                             fake::task_id(n + 100).to_string()
@@ -287,8 +229,8 @@ mod tests {
             "orders",
             "tcp://h:1",
             "\"dead\"",
-            "attempts     5",
-            "refused: port is closed",
+            "\nattempts    5\n",
+            "port is closed",
         ] {
             assert!(printed.contains(part), "{part}: {printed}");
         }
@@ -327,6 +269,18 @@ mod tests {
             .map(|line| serde_json::from_str::<Value>(line).unwrap()["result"].clone())
             .collect();
         assert_eq!(results, [json!("replayed"), json!("not_found")]);
+    }
+
+    #[tokio::test]
+    async fn replay_sends_dry_run_and_payload() {
+        let (address, requests) = fake_node().await;
+        let id = fake::dead_letter_id(1);
+        let (printed, result) =
+            boomtool(&format!("dlq replay {id} --dry-run --payload new --addr {address}")).await;
+        result.unwrap();
+        assert_eq!(printed, format!("{id}  would be replayed\n"));
+        let Payload::ReplayDeadLettersRequest(request) = &requests.lock()[0] else { panic!() };
+        assert_eq!((request.dry_run, request.payload.as_deref()), (true, Some(&b"new"[..])));
     }
 
     #[tokio::test]

@@ -1,95 +1,61 @@
 //! `boomtool watch`: prints events as they happen, one per line.
 
-use std::pin::pin;
-use std::time::Duration;
-
-use super::args::events::{EventKindArg, Watch};
-use super::cluster::shard_name;
-use super::display::due_text;
-use super::watch::{should_retry, sleep_unless_stopped};
+use super::args::events::Watch;
+use super::display::{join, name_of, non_empty};
+use super::watch::{until_stopped, with_retries};
 use super::{Context, ToolError};
-use boomerang_client::{Event, EventCursor, EventFilter, EventPage};
-use boomerang_core::time_format::format_instant;
-use boomerang_model as model;
-use clap::ValueEnum;
-
-/// Delay before the next poll after an empty page or a transient error.
-const POLL_INTERVAL: Duration = Duration::from_millis(300);
+use boomerang_client::api::{Event, EventFilter, EventKind};
 
 pub(super) async fn run(
     args: Watch,
     context: &Context,
     stop: impl Future<Output = ()>,
 ) -> Result<(), ToolError> {
-    let client = context.connect().await?;
     let filter = EventFilter {
-        event_types: args.events.iter().map(|event| event.to_proto()).collect(),
-        client_id: args.client_id,
+        event: args.events,
+        client: args.client_id,
         task: args.task,
-        labels: args.labels.iter().map(|(key, value)| format!("{key}={value}")).collect(),
+        label: args.labels,
+        ..Default::default()
     };
-    let mut cursor = if args.recent { EventCursor::Oldest } else { EventCursor::Now };
-    let mut stop = pin!(stop);
-    loop {
-        let delay = match client.events(filter.clone(), cursor.clone()).await {
-            Ok(EventPage { events, cursor: next_cursor }) => {
-                cursor = next_cursor;
-                for event in &events {
-                    context
-                        .output
-                        .line(|| event_text(event), || model::events::Event::from(event.clone()))?;
-                }
-                if events.is_empty() { POLL_INTERVAL } else { Duration::ZERO }
-            }
-            Err(error) if should_retry(&error) => POLL_INTERVAL,
-            Err(error) => return Err(error.into()),
-        };
-        if !sleep_unless_stopped(delay, stop.as_mut()).await {
-            break;
+    let mut events = context.connect().await?.follow_events(filter, args.recent).await?;
+    let watch = async {
+        while let Some(event) = with_retries(async || events.next().await).await? {
+            let kind = name_of(event.event).replace('_', "-");
+            let text = || format!("{}  {kind:<12}  {}", event.at, subject_text(&event));
+            context.output.line(text, || &event)?;
         }
-    }
-    context.release(client).await;
-    Ok(())
+        Ok(())
+    };
+    until_stopped(watch, stop).await
 }
 
-fn event_name(event: &Event) -> String {
-    let variant =
-        EventKindArg::value_variants().iter().find(|variant| variant.to_proto() == event.kind());
-    let name = variant.and_then(ValueEnum::to_possible_value);
-    name.map_or_else(|| format!("unknown event {}", event.kind), |name| name.get_name().to_owned())
-}
-
-fn event_text(event: &Event) -> String {
-    let at = format_instant(event.at_ms);
-    let kind = event_name(event);
-    if let Some(group) = event.group {
-        return format!("{at}  {kind:<12}  shard {}, node {}", shard_name(group), event.node_id);
+fn subject_text(event: &Event) -> String {
+    if matches!(event.event, EventKind::LeadershipGained | EventKind::LeadershipLost) {
+        let shard = event.shard.map_or("system".into(), |shard| shard.to_string());
+        return format!("shard {shard}, node {}", event.node);
     }
-    if let Some(node_id) = event.about_node {
-        return format!("{at}  {kind:<12}  node {node_id}");
+    if let Some(node) = event.about_node {
+        return format!("node {node}");
     }
-    if !event.worker_id.is_empty() {
-        return format!("{at}  {kind:<12}  worker {}", event.worker_id);
+    if !event.worker.is_empty() {
+        return format!("worker {}", event.worker);
     }
-    if event.task_id.is_empty() {
-        return format!("{at}  {kind:<12}  {} more within a second", event.count);
+    if event.task.is_empty() {
+        return format!("{} more within a second", event.count);
     }
-    let mut text = format!("{at}  {kind:<12}  {}  {}", event.task_id, event.client_id);
-    if !event.name.is_empty() {
-        text.push_str(&format!("  {:?}", event.name));
-    }
-    if event.attempt > 0 {
-        text.push_str(&format!("  attempt {} of occurrence {}", event.attempt, event.occurrence));
-    } else if event.due_ms > 0 {
-        text.push_str(&format!("  due {}", due_text(event.due_ms)));
-    }
-    if !event.correlation_id.is_empty() && event.correlation_id != event.task_id {
-        text.push_str(&format!("  correlation {:?}", event.correlation_id));
-    }
-    if !event.failure.is_empty() {
-        text.push_str(&format!("  {}", event.failure));
-    }
-    text
+    let attempt = event.attempt.zip(event.occurrence);
+    let correlation_id = non_empty(&event.correlation_id).filter(|id| *id != event.task);
+    let parts = [
+        Some(format!("{}  {}", event.task, event.client)),
+        non_empty(&event.name).map(|name| format!("{name:?}")),
+        attempt
+            .map(|(attempt, occurrence)| format!("attempt {attempt} of occurrence {occurrence}"))
+            .or(event.due.map(|due| format!("due {due}"))),
+        correlation_id.map(|id| format!("correlation {id:?}")),
+        non_empty(&event.failure).map(str::to_owned),
+    ];
+    join(parts, "  ")
 }
 
 #[cfg(test)]
@@ -101,9 +67,9 @@ mod tests {
     use super::super::args::Command;
     use super::super::tests::prepare;
     use super::*;
-    use boomerang_client::EventKind;
     use boomerang_client::fake::FakeNode;
-    use boomerang_wire::proto::{ListEventsResponse, boomerang_envelope::Payload};
+    use boomerang_wire::proto::event::Kind as EventKind;
+    use boomerang_wire::proto::{Event, ListEventsResponse, boomerang_envelope::Payload};
 
     #[tokio::test]
     async fn prints_one_line_per_event() {
@@ -161,7 +127,7 @@ mod tests {
             })
         });
         let (command, context, printed) =
-            prepare(&format!("watch --event created --addr {address}"));
+            prepare(&format!("watch --recent --event created --addr {address}"));
         let Command::Watch(args) = command else { unreachable!() };
         run(args, &context, all_received.notified()).await.unwrap();
         let at = "2030-01-31T08:00:00.000Z";

@@ -1,16 +1,16 @@
 //! `boomtool`: the Boomerang CLI, built on the Rust client.
 //!
-//! Each command module takes parsed arguments from [`args`], sends its requests through the client
-//! and prints the result. Results go to stdout; progress, hints and errors go to stderr. The exit
-//! code is 0 for success, 1 for failure and 2 for a usage error.
+//! The arguments in [`args`] build the request types of the REST API. Each command module passes
+//! them to the client, and prints the response types. Results go to stdout; progress, hints and
+//! errors go to stderr. The exit code is 0 for success, 1 for failure and 2 for a usage error.
 //!
 //! - [`args`]: commands, flags and help text
 //! - `task`, `job`, `run`, `schedule`, `apply`, `destination`, `tz`, `workflow`, `dlq`, `queue`,
-//!   `worker`, `events`, `client`, `quota`, `cluster`, `backup`, `profile`, `listen`, `shell`: one
-//!   module per command group
-//! - `batch`, `bulk`, `pages`: creating, changing and listing many items
+//!   `worker`, `events`, `client`, `quota`, `cluster`, `backup`, `profile`, `listen`: one module
+//!   per command group
+//! - `batch`, `bulk`: creating and changing many items
 //! - `payload`, `secrets`: reading payloads and credentials
-//! - `output`: output formats; `display`, `timetable`: text formatting; `watch`: `--watch` support
+//! - `output`: output formats; `display`, `details`: text formatting; `watch`: `--watch` support
 
 mod apply;
 mod args;
@@ -20,13 +20,13 @@ mod bulk;
 mod client;
 mod cluster;
 mod destination;
+mod details;
 mod display;
 mod dlq;
 mod events;
 mod job;
 mod listen;
 mod output;
-mod pages;
 mod payload;
 mod profile;
 mod queue;
@@ -35,9 +35,7 @@ mod resume;
 mod run;
 mod schedule;
 mod secrets;
-mod shell;
 mod task;
-mod timetable;
 mod tz;
 mod watch;
 mod worker;
@@ -47,7 +45,6 @@ use std::error::Error;
 use std::io::{self, IsTerminal, Read, Write};
 use std::path::{Path, PathBuf};
 use std::process::ExitCode;
-use std::sync::Arc;
 use std::time::{SystemTime, UNIX_EPOCH};
 
 use clap::CommandFactory;
@@ -61,10 +58,8 @@ use boomerang_wire::proto::Status;
 
 // Shared with `boomerang-bench`.
 pub use args::{Format, Global, millis, parse_bytes, parse_timeout};
-pub use job::submitted;
 pub use output::{Output, note};
 pub use profile::fill as apply_profile;
-pub use queue::{purge as purge_queue, put as put_queue};
 
 /// An error that ends a command.
 #[derive(Debug, thiserror::Error)]
@@ -183,30 +178,16 @@ impl ToolError {
 }
 
 /// State that all commands share: global flags, output and connection.
-#[derive(Clone)]
 struct Context {
     global: Global,
     output: Output,
     /// Whether stdin and stderr are terminals, so that the user can be prompted.
     interactive: bool,
-    /// The connection that commands reuse in `boomtool shell`. `None` outside the shell.
-    shell_connection: Option<Arc<shell::CachedConnection>>,
 }
 
 impl Context {
-    /// Opens a connection. In `boomtool shell`, reuses the cached one.
     async fn connect(&self) -> Result<Client, ToolError> {
-        match &self.shell_connection {
-            Some(shell_connection) => shell_connection.connect(&self.global).await,
-            None => Ok(Client::connect(self.global.options()?).await?),
-        }
-    }
-
-    /// Closes the connection, unless the shell will reuse it.
-    async fn release(&self, client: Client) {
-        if self.shell_connection.is_none() {
-            client.close().await;
-        }
+        Ok(Box::pin(Client::connect(self.global.options()?)).await?)
     }
 
     /// Prompts the user to confirm an irreversible action. Without a terminal, fails with a usage
@@ -246,12 +227,6 @@ impl Context {
             let file = std::fs::File::open(path).map_err(|source| ToolError::file(path, source))?;
             return Ok(Box::new(file));
         }
-        if self.shell_connection.is_some() {
-            return Err(Invalid::new(
-                "-: the shell reads its commands from standard input; pass the data in a file",
-            )
-            .into());
-        }
         Ok(Box::new(io::stdin().lock()))
     }
 }
@@ -268,7 +243,7 @@ pub fn main() -> ExitCode {
         }
         let output = Output::new(io::stdout(), global.format(), io::stdout().is_terminal());
         let interactive = io::stdin().is_terminal() && io::stderr().is_terminal();
-        execute(command, Context { global, output, interactive, shell_connection: None }).await
+        execute(command, &Context { global, output, interactive }).await
     })
 }
 
@@ -286,44 +261,36 @@ pub fn run_command(command: impl Future<Output = Result<(), ToolError>>) -> Exit
         Err(error) => {
             let code = error.exit_code();
             if code != 0 {
-                report(&error);
+                note(&format!("error: {}", error_chain(&error)));
+                error.explanation().iter().for_each(|line| note(line));
             }
             ExitCode::from(code)
         }
     }
 }
 
-/// Prints an error with its causes, its code and the hint.
-fn report(error: &ToolError) {
-    note(&format!("error: {}", error_chain(error)));
-    for line in error.explanation() {
-        note(&line);
-    }
-}
-
-async fn execute(command: Command, context: Context) -> Result<(), ToolError> {
+async fn execute(command: Command, context: &Context) -> Result<(), ToolError> {
     match command {
-        Command::Task(command) => Box::pin(task::run(command, &context)).await,
-        Command::Run(command) => Box::pin(run::run(command, &context)).await,
-        Command::Apply(args) => Box::pin(apply::run(args, &context)).await,
-        Command::Destination(command) => Box::pin(destination::run(command, &context)).await,
-        Command::Schedule(command) => Box::pin(schedule::run(command, &context)).await,
-        Command::Tz(command) => Box::pin(tz::run(command, &context)).await,
-        Command::Workflow(command) => Box::pin(workflow::run(command, &context)).await,
-        Command::Dlq(command) => Box::pin(dlq::run(command, &context)).await,
-        Command::Job(command) => Box::pin(job::run(command, &context)).await,
-        Command::Queue(command) => Box::pin(queue::run(command, &context)).await,
-        Command::Worker(command) => Box::pin(worker::run(command, &context)).await,
-        Command::Client(command) => Box::pin(client::run(command, &context)).await,
-        Command::Namespace(command) => client::run_namespace(command, &context).await,
-        Command::Quota(command) => quota::run(command, &context).await,
-        Command::Audit(args) => client::run_audit(args, &context).await,
-        Command::Cluster(command) => cluster::run(command, &context).await,
-        Command::Backup(command) => Box::pin(backup::run(command, &context)).await,
-        Command::Profile(command) => profile::run(command, &context),
-        Command::Watch(args) => events::run(args, &context, interrupted()).await,
-        Command::Listen(listen) => listen::run(*listen, &context).await,
-        Command::Shell(args) => shell::run(args, context).await,
+        Command::Task(command) => Box::pin(task::run(command, context)).await,
+        Command::Run(command) => Box::pin(run::run(command, context)).await,
+        Command::Apply(args) => Box::pin(apply::run(args, context)).await,
+        Command::Destination(command) => Box::pin(destination::run(command, context)).await,
+        Command::Schedule(command) => Box::pin(schedule::run(command, context)).await,
+        Command::Tz(command) => Box::pin(tz::run(command, context)).await,
+        Command::Workflow(command) => Box::pin(workflow::run(command, context)).await,
+        Command::Dlq(command) => Box::pin(dlq::run(command, context)).await,
+        Command::Job(command) => Box::pin(job::run(command, context)).await,
+        Command::Queue(command) => Box::pin(queue::run(command, context)).await,
+        Command::Worker(command) => Box::pin(worker::run(command, context)).await,
+        Command::Client(command) => Box::pin(client::run(command, context)).await,
+        Command::Namespace(command) => client::run_namespace(command, context).await,
+        Command::Quota(command) => quota::run(command, context).await,
+        Command::Audit(args) => client::run_audit(args, context).await,
+        Command::Cluster(command) => cluster::run(command, context).await,
+        Command::Backup(command) => Box::pin(backup::run(command, context)).await,
+        Command::Profile(command) => profile::run(command, context),
+        Command::Watch(args) => events::run(args, context, interrupted()).await,
+        Command::Listen(listen) => listen::run(*listen, context).await,
         Command::Completions { shell } => {
             let mut script = Vec::new();
             clap_complete::generate(shell, &mut Cli::command(), "boomtool", &mut script);
@@ -356,11 +323,6 @@ pub async fn interrupted() {
     if signal.await.is_err() {
         std::future::pending().await
     }
-}
-
-/// A default idempotency key, which lets the client resend a request whose response was lost.
-fn random_key() -> String {
-    format!("{:032x}", rand::random::<u128>())
 }
 
 /// Wall-clock time in milliseconds since the Unix epoch.
@@ -415,17 +377,13 @@ mod tests {
         let cli = Cli::parse_words(std::iter::once("boomtool".to_owned()).chain(words)).unwrap();
         let printed = CapturedOutput::default();
         let output = Output::new(printed.clone(), cli.global.format(), false);
-        (
-            cli.command,
-            Context { global: cli.global, output, interactive: false, shell_connection: None },
-            printed,
-        )
+        (cli.command, Context { global: cli.global, output, interactive: false }, printed)
     }
 
     /// Runs a command line and returns its stdout and result.
     pub async fn boomtool(line: &str) -> (String, Result<(), ToolError>) {
         let (command, context, printed) = prepare(line);
-        let result = execute(command, context).await;
+        let result = execute(command, &context).await;
         (printed.text(), result)
     }
 

@@ -12,11 +12,16 @@ use boomerang_core::locks::Mutex;
 use data_encoding::HEXLOWER;
 use indicatif::{ProgressBar, ProgressStyle};
 use serde::Serialize;
-use serde_json::Value;
+use serde_json::{Value, json};
 use unicode_width::UnicodeWidthStr;
 
 use super::ToolError;
 use super::args::Format;
+use super::details::details;
+use boomerang_client::api::Listing;
+
+/// Rows per page of a listing.
+const PAGE_ITEMS: usize = 100;
 
 /// Redraw interval of a progress bar, even when there is no progress.
 const PROGRESS_TICK: Duration = Duration::from_millis(100);
@@ -40,11 +45,6 @@ impl Output {
         Self { writer: Arc::new(Mutex::new(Box::new(writer))), json, format, terminal }
     }
 
-    /// Changes the format and keeps the writer.
-    pub fn with_format(self, format: Format) -> Self {
-        Self { json: format != Format::Table, format, ..self }
-    }
-
     /// Prints one result: `text` in table format, otherwise `object`.
     pub fn line<O: Serialize>(
         &self,
@@ -52,6 +52,22 @@ impl Output {
         object: impl FnOnce() -> O,
     ) -> Result<(), ToolError> {
         self.print_line(if self.json { json_line(&object()) } else { text() })
+    }
+
+    /// Like [`Self::line`], for values that are cheap to build.
+    pub(crate) fn print(&self, text: String, object: impl Serialize) -> Result<(), ToolError> {
+        self.line(|| text, || object)
+    }
+
+    /// Prints all fields of one resource.
+    pub(crate) fn details(&self, object: &impl Serialize) -> Result<(), ToolError> {
+        self.line(|| details(object, &[]), || object)
+    }
+
+    /// Prints the result of a request whose REST response has no body. `field` is the JSON field
+    /// for `subject`.
+    pub(crate) fn done(&self, field: &str, subject: &str, result: &str) -> Result<(), ToolError> {
+        self.print(format!("{subject}  {result}"), json!({ field: subject, "result": result }))
     }
 
     fn print_line(&self, mut line: String) -> Result<(), ToolError> {
@@ -71,42 +87,49 @@ impl Output {
     }
 
     /// Prints a table, or one object per item in the structured formats.
-    pub fn rows<T, O: Serialize>(
+    pub(crate) fn rows<T: Serialize>(
         &self,
-        header: &[&str],
+        titles: &[&str],
         items: &[T],
         row: impl Fn(&T) -> Vec<String>,
-        object: impl Fn(&T) -> O,
     ) -> Result<(), ToolError> {
-        self.page(header, true, items, row, object)
+        self.page(titles, true, items.iter().map(row), items)
     }
 
-    /// Like [`Self::rows`], for one page of a listing. Prints the header only if `is_first`.
-    pub fn page<T, O: Serialize>(
+    /// Like [`Self::rows`], for up to `limit` items of a listing. Column widths are computed per
+    /// page, because later pages are not known yet.
+    pub(crate) async fn list<T: Serialize + Send + 'static>(
         &self,
-        header: &[&str],
-        is_first: bool,
-        items: &[T],
+        titles: &[&str],
+        mut listing: Listing<T>,
+        limit: usize,
         row: impl Fn(&T) -> Vec<String>,
-        object: impl Fn(&T) -> O,
+    ) -> Result<(), ToolError> {
+        let mut count = 0;
+        while count < limit && !listing.is_finished() {
+            let items = listing.take(PAGE_ITEMS.min(limit - count)).await?;
+            self.page(titles, count == 0 && !items.is_empty(), items.iter().map(&row), &items)?;
+            count += items.len();
+        }
+        if !listing.is_finished() {
+            note(&format!("there may be more than {limit}: --limit N shows more, --all shows all"));
+        }
+        Ok(())
+    }
+
+    /// Prints `rows` in table format, otherwise `objects`.
+    pub(crate) fn page(
+        &self,
+        titles: &[&str],
+        with_titles: bool,
+        rows: impl Iterator<Item = Vec<String>>,
+        objects: impl IntoIterator<Item = impl Serialize>,
     ) -> Result<(), ToolError> {
         if self.json {
-            return items.iter().try_for_each(|item| self.line(String::new, || object(item)));
+            return objects.into_iter().try_for_each(|object| self.print_line(json_line(&object)));
         }
-        self.print_table(header, is_first, items.iter().map(row).collect())
-    }
-
-    fn print_table(
-        &self,
-        header: &[&str],
-        is_first: bool,
-        mut rows: Vec<Vec<String>>,
-    ) -> Result<(), ToolError> {
-        rows.insert(0, header.iter().map(|name| (*name).to_owned()).collect());
-        table(&rows)
-            .into_iter()
-            .skip(usize::from(!is_first))
-            .try_for_each(|line| self.raw(&format!("{line}\n")))
+        let mut lines = titled_table(titles, rows).into_iter().skip(usize::from(!with_titles));
+        lines.try_for_each(|line| self.print_line(line))
     }
 
     /// Prints the text blocks that follow a table. Prints nothing in the structured formats.
@@ -228,6 +251,12 @@ fn escape_char(c: char) -> impl Iterator<Item = char> {
     escaped
 }
 
+/// Like [`table`], with a first line of titles.
+pub fn titled_table(titles: &[&str], rows: impl Iterator<Item = Vec<String>>) -> Vec<String> {
+    let titles = titles.iter().map(|title| (*title).to_owned()).collect();
+    table(&Vec::from_iter([titles].into_iter().chain(rows)))
+}
+
 /// Aligns columns by display width. Escapes control characters, because cells may be untrusted.
 pub fn table(rows: &[Vec<String>]) -> Vec<String> {
     let escape_control =
@@ -253,8 +282,6 @@ pub fn table(rows: &[Vec<String>]) -> Vec<String> {
 
 #[cfg(test)]
 mod tests {
-    use serde_json::json;
-
     use super::super::tests::CapturedOutput;
     use super::*;
 

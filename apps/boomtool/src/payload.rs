@@ -2,39 +2,42 @@
 
 use std::path::Path;
 
-use bytes::Bytes;
+use data_encoding::BASE64;
 use serde::de::IgnoredAny;
 
 use super::args::item::PayloadArgs;
 use super::{Context, ToolError};
+use boomerang_client::api::{Json, Payload};
 use boomerang_core::Invalid;
 use boomerang_model::tasks::is_json;
 
-pub const JSON: &str = "application/json";
-pub const TEXT: &str = "text/plain; charset=utf-8";
-pub const BINARY: &str = "application/octet-stream";
+const JSON: &str = "application/json";
+const TEXT: &str = "text/plain; charset=utf-8";
+const BINARY: &str = "application/octet-stream";
 
 /// Reads a flag's text, a file or stdin. `None` if neither text nor a file was given.
 pub(super) fn read_bytes(
     text: Option<&str>,
     file: Option<&Path>,
     context: &Context,
-) -> Result<Option<Bytes>, ToolError> {
-    let bytes = match (text, file) {
-        (_, Some(path)) => context.read_input(path)?,
-        (Some("-"), None) => context.read_input(Path::new("-"))?,
-        (Some(text), None) => text.as_bytes().to_vec(),
-        (None, None) => return Ok(None),
-    };
-    Ok(Some(bytes.into()))
+) -> Result<Option<Vec<u8>>, ToolError> {
+    match (text, file) {
+        (_, Some(path)) => context.read_input(path).map(Some),
+        (Some("-"), None) => context.read_input(Path::new("-")).map(Some),
+        (text, None) => Ok(text.map(Vec::from)),
+    }
 }
 
-/// Returns the payload and its content type. Without a payload flag, the payload is empty.
-pub(super) fn read(args: &PayloadArgs, context: &Context) -> Result<(Bytes, String), ToolError> {
-    let payload =
-        read_bytes(args.payload.as_deref(), args.file.as_deref(), context)?.unwrap_or_default();
-    let content_type = content_type(&payload, args.content_type.as_deref())?.to_owned();
-    Ok((payload, content_type))
+/// Returns the payload and its content type. The payload is in base64, which preserves its bytes.
+pub(super) fn read(args: &PayloadArgs, context: &Context) -> Result<Payload, ToolError> {
+    let bytes = read_bytes(args.payload.as_deref(), args.file.as_deref(), context)?;
+    let flag = args.content_type.as_deref();
+    let content_type = content_type(bytes.as_deref().unwrap_or_default(), flag)?;
+    Ok(Payload {
+        content_type: (bytes.is_some() || flag.is_some()).then(|| content_type.to_owned()),
+        payload_base64: bytes.map(|bytes| BASE64.encode(&bytes)),
+        ..Default::default()
+    })
 }
 
 /// Returns `flag` if it is set, and otherwise the type that the REST API gives such a payload. SDKs
@@ -53,21 +56,19 @@ fn content_type<'a>(payload: &[u8], flag: Option<&'a str>) -> Result<&'a str, In
     }
 }
 
-/// Reads the input of a run. Returns an empty string if there is none.
+/// Reads the input of a run, if there is one.
 pub(super) fn read_input(
     text: Option<&str>,
     file: Option<&Path>,
     context: &Context,
-) -> Result<String, ToolError> {
-    let Some(bytes) = read_bytes(text, file, context)? else { return Ok(String::new()) };
-    let input = utf8("the input", bytes.to_vec())?;
-    serde_json::from_str::<IgnoredAny>(&input)
-        .map_err(|error| Invalid::new(format!("the input is not JSON: {error}")))?;
-    Ok(input)
+) -> Result<Json, ToolError> {
+    let Some(bytes) = read_bytes(text, file, context)? else { return Ok(None) };
+    Ok(parse_json("the input", &bytes)?)
 }
 
-pub fn utf8(subject: &str, bytes: Vec<u8>) -> Result<String, Invalid> {
-    String::from_utf8(bytes).map_err(|_| Invalid::new(format!("{subject} is not valid UTF-8")))
+pub(super) fn parse_json(subject: &str, bytes: &[u8]) -> Result<Json, Invalid> {
+    let json = serde_json::from_slice(bytes).map(Some);
+    json.map_err(|error| Invalid::new(format!("{subject} is not JSON: {error}")))
 }
 
 #[cfg(test)]

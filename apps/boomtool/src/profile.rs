@@ -182,7 +182,7 @@ fn prompt_password(client: &ClientId, context: &Context) -> Result<String, ToolE
         let password = rpassword::prompt_password(format!("password for {client}: "));
         return password.map_err(|source| ToolError::file(Path::new("-"), source));
     }
-    read_password(io::BufReader::new(context.open_input(Path::new("-"))?))
+    read_password(io::stdin().lock())
 }
 
 /// The path of the profiles file. `None` if none of `BOOMERANG_PROFILES`, `XDG_CONFIG_HOME` and

@@ -3,68 +3,54 @@
 use serde_json::json;
 
 use super::args::client::{QuotaCommand, QuotaSet};
-use super::display::non_empty;
+use super::display::{optional, row};
 use super::{Context, ToolError};
-use boomerang_core::Quota;
-use boomerang_model as model;
-use boomerang_wire::proto::{self, GetStatsResponse};
+use boomerang_model::quotas::{Quota, Usage};
+use boomerang_wire::proto::{GetStatsRequest, PutQuotaRequest};
+
+const TITLES: &[&str] = &["CLIENT", "TASKS", "BYTES", "DEAD LETTERS", "PER SECOND"];
 
 pub(super) async fn run(command: QuotaCommand, context: &Context) -> Result<(), ToolError> {
     let client = context.connect().await?;
     match command {
         QuotaCommand::Set(QuotaSet {
-            client_id,
-            all: _,
-            tasks,
-            payload_bytes,
-            dead_letters,
-            rate,
+            client_id, tasks, payload_bytes, dead_letters, rate, ..
         }) => {
             let quota =
                 Quota { tasks, payload_bytes, dead_letters, registrations_per_second: rate };
-            client.put_quota(client_id.as_ref(), quota).await?;
-            context.release(client).await;
-            let client_id = client_id.map(|client| client.to_string());
+            let quota = quota.into_message()?;
+            let result = if quota == Default::default() { "not limited" } else { "limited" };
+            let request = PutQuotaRequest {
+                client_id: client_id.clone().unwrap_or_default(),
+                quota: Some(quota),
+                ..Default::default()
+            };
+            client.call(request).await?;
             let subject = client_id.as_deref().unwrap_or("all clients together");
-            let result = if quota.is_none() { "not limited" } else { "limited" };
-            context.output.line(
-                || format!("{subject}  {result}"),
-                || json!({ "client": client_id, "result": result }),
-            )
+            let object = json!({ "client": client_id, "result": result });
+            context.output.print(format!("{subject}  {result}"), object)
         }
         QuotaCommand::Show { client_id, each } => {
-            let response = client.usage(client_id.as_ref(), each).await?;
-            context.release(client).await;
-            let GetStatsResponse { client, namespace, clients, .. } = response;
-            let object = |usage: &proto::Usage| model::quotas::Usage::from(usage.clone());
-            let rows: Vec<proto::Usage> =
-                client.into_iter().chain(clients).chain(namespace).collect();
-            context.output.rows(
-                &["CLIENT", "TASKS", "BYTES", "DEAD LETTERS", "PER SECOND"],
-                &rows,
-                row,
-                object,
-            )
+            let request = GetStatsRequest { client_id: client_id.unwrap_or_default(), each };
+            let stats = client.call(request).await?;
+            let usages = stats.client.into_iter().chain(stats.clients).chain(stats.namespace);
+            context.output.rows(TITLES, &Vec::from_iter(usages.map(Usage::from)), usage_row)
         }
     }
 }
 
 /// Formats current usage next to each limit.
-fn row(usage: &proto::Usage) -> Vec<String> {
-    let quota = usage.quota.unwrap_or_default();
-    let used_of_limit = |used: u64, limit: u64| {
-        if limit == 0 { used.to_string() } else { format!("{used} of {limit}") }
+fn usage_row(usage: &Usage) -> Vec<String> {
+    let used_of_limit = |used: u64, limit: Option<u64>| match limit {
+        Some(limit) => format!("{used} of {limit}"),
+        None => used.to_string(),
     };
-    let rate = match quota.registrations_per_second {
-        0 => "-".to_owned(),
-        limit => limit.to_string(),
-    };
-    vec![
-        non_empty(&usage.client_id).unwrap_or("(all clients)").to_owned(),
-        used_of_limit(usage.tasks, quota.tasks),
-        used_of_limit(usage.payload_bytes, quota.payload_bytes),
-        used_of_limit(usage.dead_letters, quota.dead_letters),
-        rate,
+    row![
+        usage.client.as_deref().unwrap_or("(all clients)"),
+        used_of_limit(usage.tasks, usage.quota.tasks),
+        used_of_limit(usage.payload_bytes, usage.quota.payload_bytes),
+        used_of_limit(usage.dead_letters, usage.quota.dead_letters),
+        optional(usage.quota.registrations_per_second),
     ]
 }
 

@@ -10,8 +10,8 @@ use serde_json::json;
 
 use super::args::cluster::{OverdueArg, ResumeArgs};
 use super::cluster::shard_name;
-use super::display::due_text;
-use super::output::{note, progress, table};
+use super::display::{due_text, key_value_table};
+use super::output::{note, progress};
 use super::{Context, ToolError};
 
 const NOT_PAUSED: &str = "delivery is not paused; nothing was changed";
@@ -162,7 +162,7 @@ fn print_totals(
         if totals.paused_shards == 0 {
             return NOT_PAUSED.to_owned();
         }
-        let rows = [
+        key_value_table(vec![
             ("paused shards", format!("{} of {}", totals.paused_shards, totals.shards)),
             ("overdue one-time tasks", totals.one_time.to_string()),
             ("overdue recurring tasks", totals.recurring.to_string()),
@@ -170,8 +170,7 @@ fn print_totals(
             ("workflow steps that continue", totals.workflow_steps.to_string()),
             ("other due tasks that continue", totals.other_tasks.to_string()),
             ("jobs that continue", totals.jobs.to_string()),
-        ];
-        table(&rows.map(|(name, value)| vec![name.to_owned(), value])).join("\n")
+        ])
     };
     context.output.line(text, || totals)?;
     if choice.is_none_or(|choice| choice == OverdueArg::DeadLetter)

@@ -1,280 +1,193 @@
-//! `boomtool task`. `boomtool schedule` shares the commands that read and change a stored task.
+//! `boomtool task`. `boomtool schedule` shares the code that lists and changes tasks.
 
 use std::collections::BTreeSet;
-use std::pin::pin;
-use std::time::Duration;
+use std::time::{Duration, SystemTime};
 
-use bytes::Bytes;
 use serde::Serialize;
 use serde_json::json;
 
 use super::args::item::PayloadArgs;
-use super::args::task::{Backfill, Create, Get, Labels, List, TaskCommand, TaskSelection, Update};
-use super::bulk::{self, ItemResult, in_flight_text};
+use super::args::task::{Create, Get, Labels, List, RangeArgs, TaskCommand, TaskSelection, Update};
+use super::bulk::{self, ItemResult};
+use super::details::details;
 use super::display::{
-    ATTEMPT_TITLES, TASK_TITLES, attempt_row, created_text, due_text, failure_text, history_table,
-    occurrence_object, outcome_name, state_text, task_row, task_text, text_block,
+    ATTEMPT_TITLES, TASK_TITLES, attempt_row, created_text, failure_text, history_table, name_of,
+    optional, row, task_row, text_block, with_due,
 };
-use super::output::{json_line, merged, note};
-use super::watch::{LiveView, Row, should_retry, sleep_unless_stopped};
-use super::{Context, ToolError, batch, interrupted, pages, payload};
-use boomerang_client::{
-    Client, ClientError, LabelCount, LabelFilter, Registered, TaskFilter, TaskHistory, TaskState,
-    TaskUpdate, TaskView, Triggered, Updated,
-};
-use boomerang_core::time_format::format_instant;
-use boomerang_core::{Headers, InstantMs, Invalid, TaskRef};
-use boomerang_model as model;
-use boomerang_model::times::Instant;
-use boomerang_wire::proto::Status;
+use super::output::{Output, merged, note};
+use super::watch::{LiveView, Row, until_stopped, with_retries};
+use super::{Context, ToolError, batch, interrupted, payload};
+use boomerang_client::api::{Listing, Occurrence, Task, TaskCreated, TaskUpdate, Timestamp};
+use boomerang_client::{Client, ClientError, found};
+use boomerang_core::Invalid;
+use boomerang_model::tasks::labels::LabelCount;
+use boomerang_model::times::MS_MAX;
 use boomerang_wire::proto::bulk_change::Action;
 use boomerang_wire::proto::start_bulk_change_request::Filter;
+use boomerang_wire::proto::{ListLabelsRequest, ListTasksRequest};
+
+/// The number of history entries shown with a task.
+const HISTORY_LENGTH: usize = 100;
 
 pub(super) async fn run(command: TaskCommand, context: &Context) -> Result<(), ToolError> {
-    let (selection, action) = match command {
-        TaskCommand::Create(args) => return Box::pin(create(*args, context)).await,
-        TaskCommand::Get(args) => {
-            return Box::pin(get(args, Shape::Task, context, interrupted())).await;
+    let client = &context.connect().await?;
+    let output = &context.output;
+    let change = |selection: Box<_>, action| change_selected(client, *selection, action, context);
+    match command {
+        TaskCommand::Create(args) => Box::pin(create(client, *args, context)).await,
+        TaskCommand::Get(Get { id, watch: Some(interval), .. }) => {
+            until_stopped(watch(client, &id, interval, output), interrupted()).await
+        }
+        TaskCommand::Get(Get { id, history: with_history, .. }) => {
+            match fetch(client, &id).await? {
+                (Some(task), history) => print_details(&task, &history, with_history, output),
+                (None, history) if history.is_empty() => Err(not_found(&id)),
+                (None, history) => print_ended(&id, None, &history, output),
+            }
         }
         TaskCommand::List(args) => {
-            return Box::pin(list(*args, Shape::Task, context, interrupted())).await;
+            let listing = || list_tasks(client, args.filter.request());
+            list(listing, task_row, &args, output, interrupted()).await
         }
-        TaskCommand::Attempts { task_id } => return Box::pin(attempts(task_id, context)).await,
-        TaskCommand::Labels(args) => return Box::pin(labels(args, context)).await,
-        TaskCommand::Update(args) => return Box::pin(update(*args, context)).await,
-        TaskCommand::Backfill(args) => return Box::pin(backfill(args, context)).await,
-        TaskCommand::Trigger(selection) => (selection, Action::Trigger),
-        TaskCommand::Pause(selection) => (selection, Action::Pause),
-        TaskCommand::Resume(selection) => (selection, Action::Resume),
-        TaskCommand::Cancel(selection) => (selection, Action::Cancel),
-        TaskCommand::Retry(selection) => (selection, Action::Retry),
-    };
-    Box::pin(change_selected(*selection, action, context)).await
-}
-
-/// The REST resource as which JSON output shows a task.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum Shape {
-    Task,
-    Schedule,
-}
-
-#[derive(Serialize)]
-#[serde(untagged)]
-enum TaskObject {
-    Task(Box<model::tasks::Task>),
-    Schedule(Box<model::schedules::Schedule>),
-}
-
-impl Shape {
-    fn object(self, task: &TaskView) -> TaskObject {
-        let details = (*task.message).clone();
-        match self {
-            Shape::Task => TaskObject::Task(Box::new(details.into())),
-            Shape::Schedule => TaskObject::Schedule(Box::new(details.into())),
+        TaskCommand::Attempts { id } => {
+            let attempts = client.list_task_attempts(&id).await?;
+            output.rows(ATTEMPT_TITLES, &attempts, attempt_row)?;
+            output.blocks(attempts.iter().filter_map(|attempt| {
+                let title = format!("response to attempt {}", attempt.attempt);
+                text_block(&title, &attempt.response_body)
+            }))
         }
+        TaskCommand::Labels(args) => labels(client, args, output).await,
+        TaskCommand::Update(args) => update(client, *args, context).await,
+        TaskCommand::Backfill(args) => backfill(client, &args.id, args.range, output).await,
+        TaskCommand::Trigger(selection) => change(selection, Action::Trigger).await,
+        TaskCommand::Pause(selection) => change(selection, Action::Pause).await,
+        TaskCommand::Resume(selection) => change(selection, Action::Resume).await,
+        TaskCommand::Cancel(selection) => change(selection, Action::Cancel).await,
+        TaskCommand::Retry(selection) => change(selection, Action::Retry).await,
     }
 }
 
-async fn create(args: Create, context: &Context) -> Result<(), ToolError> {
+async fn create(client: &Client, args: Create, context: &Context) -> Result<(), ToolError> {
     let Create { text, batch: batch_file, body, spec } = args;
+    let client = client.with_traceparent(&spec.item.trace.traceparent());
     if let Some(path) = batch_file {
-        return Box::pin(batch::run(&path, &spec, body.content_type.as_deref(), context)).await;
+        return batch::run(&client, &path, &spec, body.content_type, context).await;
     }
-    // Validate the flags before reading input or connecting.
-    spec.registration(Bytes::new(), "")?;
     let body = PayloadArgs { payload: text.or(body.payload), ..body };
-    let (payload, content_type) = payload::read(&body, context)?;
-    let registration = spec.registration(payload, &content_type)?;
-    let client = context.connect().await?;
-    let registered = client.register(registration).await?;
-    context.release(client).await;
-    context.output.line(|| registered_text(&registered), || registered_object(&registered))
+    let created = client.create_task(spec.into_task(payload::read(&body, context)?)?).await?;
+    context.output.print(task_created_text(&created), created)
 }
 
-pub(super) fn registered_text(registered: &Registered) -> String {
-    let Registered { task_id, due_ms, duplicate, replaced, .. } = *registered;
-    created_text(&task_id.to_string(), due_ms, duplicate, replaced)
-}
-
-pub(super) fn registered_object(registered: &Registered) -> model::tasks::TaskCreated {
-    let Registered { task_id, due_ms, duplicate, replaced, state } = *registered;
-    model::tasks::TaskCreated {
-        id: task_id.to_string(),
-        state: (state != TaskState::Unspecified).then(|| state.into()),
-        due: Instant::unless_zero(due_ms),
-        duplicate,
-        replaced,
-    }
+pub(super) fn task_created_text(task: &TaskCreated) -> String {
+    created_text(&task.id, task.due, task.duplicate, task.replaced)
 }
 
 /// The error for a task that does not exist and has no history.
-fn task_not_found(task_id: &TaskRef) -> ToolError {
-    ToolError::Failed(match task_id {
-        TaskRef::Schedule(name) => format!(
+pub(super) fn not_found(id: &str) -> ToolError {
+    ToolError::Failed(match id.strip_prefix('@') {
+        Some(name) => format!(
             "schedule '{name}' not found; see 'boomtool schedule list'. To find a task, use \
              key:{name} or 'boomtool task list --name {name}'"
         ),
-        _ => format!(
-            "task {task_id} not found: it never existed, its retention has ended, or it belongs to \
+        None => format!(
+            "task {id} not found: it never existed, its retention has ended, or it belongs to \
              another client"
         ),
     })
 }
 
-pub(super) async fn get(
-    args: Get,
-    shape: Shape,
-    context: &Context,
-    stop: impl Future<Output = ()>,
-) -> Result<(), ToolError> {
-    let client = context.connect().await?;
-    if let Some(interval) = args.watch {
-        watch_task(&client, &args.task_id, interval, context, stop).await?;
-    } else {
-        let details = client.describe(args.task_id.clone()).await?;
-        let details = details.filter(|details| details.task.is_some() || !details.past.is_empty());
-        let details = details.ok_or_else(|| task_not_found(&args.task_id))?;
-        context.output.line(
-            || details_text(&args.task_id, &details),
-            || details_object(&args.task_id, &details, shape, args.history),
-        )?;
-    }
-    context.release(client).await;
-    Ok(())
+/// Returns a task and its latest history, which can outlast the task.
+async fn fetch(client: &Client, id: &str) -> Result<(Option<Task>, Vec<Occurrence>), ClientError> {
+    let task = found(client.get_task(id).await)?;
+    let history = history(client, task.as_ref().map_or(id, |task| &task.id)).await?;
+    Ok((task, history))
 }
 
-fn details_text(task_id: &TaskRef, details: &TaskHistory) -> String {
-    let mut text = match &details.task {
-        Some(task) => task_text(task),
-        None => ended_text(task_id, details),
-    };
-    if !details.past.is_empty() {
-        text.push_str("\n\n");
-        text.push_str(&history_table(&details.past).join("\n"));
-    }
-    text
+pub(super) async fn history(client: &Client, id: &str) -> Result<Vec<Occurrence>, ClientError> {
+    Ok(found(client.get_task_history(id).take(HISTORY_LENGTH).await)?.unwrap_or_default())
 }
 
-fn details_object(
-    task_id: &TaskRef,
-    details: &TaskHistory,
-    shape: Shape,
+/// Prints a task or schedule. The table format always includes the history.
+pub(super) fn print_details(
+    task: &impl Serialize,
+    history: &[Occurrence],
     with_history: bool,
-) -> impl Serialize {
-    let history: Vec<_> = details.past.iter().map(occurrence_object).collect();
-    let extra = match details.task {
-        None => json!({ "id": task_id.to_string(), "history": history }),
-        Some(_) if with_history => json!({ "history": history }),
-        Some(_) => json!({}),
-    };
-    merged(details.task.as_ref().map(|task| shape.object(task)), extra)
+    output: &Output,
+) -> Result<(), ToolError> {
+    let text = format!("{}\n\n{}", details(task, &[]), history_table(history).join("\n"));
+    let extra = with_history.then(|| json!({ "history": history }));
+    output.print(text.trim_end().to_owned(), merged(task, extra))
 }
 
-/// Describes how a task ended. If only its history remains, uses the latest occurrence.
-fn ended_text(task_id: &TaskRef, details: &TaskHistory) -> String {
-    let last = details.past.first();
-    let (outcome, ended_ms) = match (&details.task, last) {
-        (Some(task), _) => (state_text(task.state), task.ended_ms.unwrap_or(0)),
-        (None, Some(last)) => (outcome_name(last.outcome), last.ended_ms),
-        (None, None) => return format!("{task_id}  ended"),
-    };
+/// Prints how a task ended. If only its history remains, uses the latest occurrence.
+fn print_ended(
+    id: &str,
+    task: Option<Task>,
+    history: &[Occurrence],
+    output: &Output,
+) -> Result<(), ToolError> {
+    let last = history.first();
     let failure = last.and_then(|last| last.failure.as_ref());
-    let failure =
-        failure.map(|failure| format!(" ({})", failure_text(failure))).unwrap_or_default();
-    format!("{task_id}  ended: {outcome}{failure} at {}", format_instant(ended_ms))
+    let failure = optional(failure.map(|failure| format!(" ({})", failure_text(failure))));
+    let outcome = match (&task, last) {
+        (Some(task), _) => {
+            format!(": {}{failure} at {}", name_of(task.state), optional(task.ended))
+        }
+        (None, Some(last)) => format!(": {}{failure} at {}", name_of(&last.outcome), last.ended),
+        (None, None) => String::new(),
+    };
+    let mut text = format!("{id}  ended{outcome}");
+    let mut extra = json!({ "history": history });
+    if task.is_none() {
+        text = format!("{text}\n\n{}", history_table(history).join("\n")).trim_end().to_owned();
+        extra["id"] = id.into();
+    }
+    output.print(text, merged(task, extra))
 }
 
 /// Polls a task until it ends, then prints its outcome.
-async fn watch_task(
+async fn watch(
     client: &Client,
-    task_id: &TaskRef,
+    id: &str,
     interval: Duration,
-    context: &Context,
-    stop: impl Future<Output = ()>,
+    output: &Output,
 ) -> Result<(), ToolError> {
-    let mut stop = pin!(stop);
-    let mut view = LiveView::new(
-        &context.output,
-        &["TASK", "STATE", "VERSION", "DUE", "OCCURRENCE", "ATTEMPT"],
-    );
+    let titles = ["TASK", "STATE", "VERSION", "DUE", "OCCURRENCE", "ATTEMPT"];
+    let mut view = LiveView::new(output, &titles);
     let mut was_found = false;
     loop {
-        match client.describe(task_id.clone()).await {
-            Ok(Some(TaskHistory { task: Some(task), past })) if task.ended_ms.is_none() => {
-                was_found = true;
-                let history = if past.is_empty() { Vec::new() } else { history_table(&past) };
-                let (heading, footer) =
-                    if view.redraws() { (task_text(&task), history) } else { Default::default() };
-                view.update(&heading, vec![watch_row(&task)], &footer)?;
-            }
-            Ok(details) => {
-                let ended = details.unwrap_or(TaskHistory { task: None, past: Vec::new() });
-                if ended.task.is_none() && ended.past.is_empty() && !was_found {
-                    return Err(task_not_found(task_id));
-                }
-                return context.output.line(
-                    || ended_text(task_id, &ended),
-                    || details_object(task_id, &ended, Shape::Task, true),
-                );
-            }
-            Err(error) if should_retry(&error) => {}
-            Err(error) => return Err(error.into()),
-        }
-        if !sleep_unless_stopped(interval, stop.as_mut()).await {
-            return Ok(());
-        }
+        let (task, history) = match with_retries(|| fetch(client, id)).await? {
+            (Some(task), history) if !task.state.is_finished() => (task, history),
+            (None, history) if history.is_empty() && !was_found => return Err(not_found(id)),
+            (task, history) => return print_ended(id, task, &history, output),
+        };
+        was_found = true;
+        let failure = task.last_failure.as_ref().map(failure_text);
+        let failure = optional(failure.map(|failure| format!("  after {failure}")));
+        let cells = row![
+            task.id,
+            name_of(task.state),
+            task.version,
+            optional(task.due),
+            task.occurrence,
+            format!("{}{failure}", task.attempt),
+        ];
+        view.update(&details(&task, &[]), vec![Row::new(cells, &task)], &history_table(&history))?;
+        tokio::time::sleep(interval).await;
     }
 }
 
-fn watch_row(task: &TaskView) -> Row {
-    let mut cells = vec![
-        task.task_id.to_string(),
-        state_text(task.state).to_owned(),
-        task.version.to_string(),
-        due_text(task.due_ms),
-        task.occurrence.to_string(),
-        task.attempt.to_string(),
-    ];
-    if let Some(last) = cells.last_mut()
-        && let Some(failure) = &task.last_failure
-    {
-        last.push_str(&format!("  after {}", failure_text(failure)));
-    }
-    Row { key: task.task_id.to_string(), cells, object: json_line(&Shape::Task.object(task)) }
-}
-
-async fn attempts(task_id: TaskRef, context: &Context) -> Result<(), ToolError> {
-    let client = context.connect().await?;
-    let attempts = client.attempts(task_id).await?;
-    context.release(client).await;
-    context.output.rows(&ATTEMPT_TITLES, &attempts, attempt_row, |attempt| {
-        model::tasks::TaskAttempt::from(attempt.clone())
-    })?;
-    context.output.blocks(attempts.iter().filter_map(|attempt| {
-        let title = format!("response to attempt {}", attempt.attempt);
-        text_block(&title, &attempt.failure.as_ref()?.response_body)
-    }))
-}
-
-async fn labels(args: Labels, context: &Context) -> Result<(), ToolError> {
-    let client = context.connect().await?;
+async fn labels(client: &Client, args: Labels, output: &Output) -> Result<(), ToolError> {
     let Labels { prefix, client_id, limit } = args;
-    let page =
-        client.labels(LabelFilter { client_id, prefix, limit, ..Default::default() }).await?;
-    context.release(client).await;
-    let row = |count: &LabelCount| {
-        let LabelCount { label, scheduled, retrying, paused } = count;
-        vec![label.clone(), scheduled.to_string(), retrying.to_string(), paused.to_string()]
-    };
-    let object = |count: &LabelCount| model::tasks::labels::LabelCount::from(count.clone());
-    context.output.rows(
-        &["LABEL", "SCHEDULED", "RETRYING", "PAUSED"],
-        &page.labels,
-        row,
-        object,
-    )?;
-    if page.next_token.is_some() {
+    let client_id = client_id.unwrap_or_default();
+    let request = ListLabelsRequest { client_id, prefix, limit, ..Default::default() };
+    let page = client.call(request).await?;
+    let labels = Vec::from_iter(page.labels.into_iter().map(LabelCount::from));
+    output.rows(&["LABEL", "SCHEDULED", "RETRYING", "PAUSED"], &labels, |count| {
+        row![count.label, count.scheduled, count.retrying, count.paused]
+    })?;
+    if !page.next_token.is_empty() {
         note(&format!(
             "there are more than {limit} labels: give a prefix to narrow the list, or raise \
              --limit"
@@ -283,238 +196,173 @@ async fn labels(args: Labels, context: &Context) -> Result<(), ToolError> {
     Ok(())
 }
 
-pub(super) async fn list(
-    args: List,
-    shape: Shape,
-    context: &Context,
+/// Like [`Client::list_tasks`], which cannot select only schedules.
+fn list_tasks(client: &Client, request: ListTasksRequest) -> Listing<Task> {
+    client.listing(
+        move |limit, next_token| ListTasksRequest { limit, next_token, ..request.clone() },
+        |page| (page.tasks.into_iter().map(Task::from).collect(), page.next_token),
+    )
+}
+
+/// Lists tasks or schedules. With `--watch`, lists them again until `stop` completes.
+pub(super) async fn list<T: Serialize + Send + 'static>(
+    listing: impl Fn() -> Listing<T>,
+    row: fn(&T) -> Vec<String>,
+    args: &List,
+    output: &Output,
     stop: impl Future<Output = ()>,
 ) -> Result<(), ToolError> {
-    let mut filter = args.filter.filter();
-    if shape == Shape::Schedule {
-        filter.schedule = Some(true);
-    }
-    filter.with_finished = true;
-    let client = context.connect().await?;
-    let fetch = async |limit: u32, token: String| {
-        let page = client.list(TaskFilter { limit, token, ..filter.clone() }).await;
-        page.map(|page| (page.tasks, page.next_token.unwrap_or_default()))
+    let limit = args.length.items_max();
+    let Some(interval) = args.watch else {
+        return output.list(TASK_TITLES, listing(), limit, row).await;
     };
-    match args.watch {
-        Some(interval) => {
-            watch_list(fetch, args.length.items_max(), shape, interval, context, stop).await?
+    let fetch = async || {
+        let mut listing = listing();
+        listing.take(limit).await.map(|tasks| (tasks, listing.is_finished()))
+    };
+    let watch = async {
+        let mut view = LiveView::new(output, TASK_TITLES);
+        loop {
+            let (mut tasks, is_complete) = with_retries(&fetch).await?;
+            // A task that moved to a later page during the listing appears twice.
+            let mut ids = BTreeSet::new();
+            tasks.retain(|task| ids.insert(row(task).remove(0)));
+            let more = if is_complete { "" } else { " and more" };
+            let heading = format!("{} tasks{more}, press Ctrl-C to stop", tasks.len());
+            let rows = tasks.iter().map(|task| Row::new(row(task), task));
+            view.update(&heading, rows.collect(), &[])?;
+            tokio::time::sleep(interval).await;
         }
-        None => {
-            let object = |task: &TaskView| shape.object(task);
-            pages::print(&context.output, args.length, fetch, &TASK_TITLES, task_row, object)
-                .await?
-        }
-    }
-    context.release(client).await;
-    Ok(())
+    };
+    until_stopped(watch, stop).await
 }
 
-async fn watch_list(
-    fetch: impl AsyncFn(u32, String) -> Result<(Vec<TaskView>, String), ClientError>,
-    limit: u64,
-    shape: Shape,
-    interval: Duration,
-    context: &Context,
-    stop: impl Future<Output = ()>,
-) -> Result<(), ToolError> {
-    let mut stop = pin!(stop);
-    let mut view = LiveView::new(&context.output, &TASK_TITLES);
-    loop {
-        let mut tasks: Vec<TaskView> = Vec::new();
-        let listing = pages::for_each(limit, &fetch, |page: Vec<TaskView>| {
-            tasks.extend(page);
-            Ok(())
-        });
-        match listing.await {
-            Ok(more) => {
-                // A task that moved to a later page during the listing appears twice.
-                let mut ids = BTreeSet::new();
-                tasks.retain(|task| ids.insert(task.task_id));
-                let heading = format!(
-                    "{} tasks{}, press Ctrl-C to stop",
-                    ids.len(),
-                    if more { " and more" } else { "" }
-                );
-                let rows = tasks.iter().map(|task| Row {
-                    key: task.task_id.to_string(),
-                    cells: task_row(task),
-                    object: json_line(&shape.object(task)),
-                });
-                view.update(&heading, rows.collect(), &[])?;
-            }
-            Err(ToolError::Client(error)) if should_retry(&error) => {}
-            Err(error) => return Err(error),
-        }
-        if !sleep_unless_stopped(interval, stop.as_mut()).await {
-            return Ok(());
-        }
-    }
-}
-
-async fn update(args: Update, context: &Context) -> Result<(), ToolError> {
-    let has_payload = args.body.payload.is_some() || args.body.file.is_some();
-    if args.body.content_type.is_some() && !has_payload {
-        return Err(Invalid::new("--content-type: requires --payload or --file").into());
-    }
-    let (payload, content_type) = payload::read(&args.body, context)?;
+async fn update(client: &Client, args: Update, context: &Context) -> Result<(), ToolError> {
+    let Update { id, time, body, if_version, policy } = args;
+    let payload = payload::read(&body, context)?;
     let update = TaskUpdate {
-        expected_version: args.if_version,
-        due: args.time.to_due(),
-        payload: has_payload.then_some(payload),
-        headers: Headers::new(&content_type, "", "")?,
-        settings: args.policy.settings()?,
+        delay: time.delay,
+        due: time.due,
+        payload: None,
+        payload_base64: payload.payload_base64,
+        content_type: payload.content_type,
+        callback: policy.callback.into_callback()?,
+        retry: policy.retry.policy()?,
+        dead_letters: policy.dead_letters,
     };
-    if update.due.is_none() && !has_payload && update.settings == Default::default() {
+    if let TaskUpdate {
+        delay: None,
+        due: None,
+        content_type: None,
+        callback: None,
+        retry: None,
+        dead_letters: None,
+        ..
+    } = update
+    {
         return Err(Invalid::new(
             "nothing to update: specify --delay, --due, --payload, --file or a delivery flag",
         )
         .into());
     }
-    let client = context.connect().await?;
-    let updated = client.update(args.task_id.clone(), update).await?;
-    let result = match updated {
-        Updated::Updated { version, due_ms } => ItemResult::success(
-            "updated",
-            format!("updated to version {version}  due {}  {due_ms} ms", due_text(due_ms)),
-            model::tasks::TaskUpdated { version, due: Instant::unless_zero(due_ms) },
-        ),
-        Updated::TooLate { occurrence, attempt } => ItemResult::too_late(occurrence, attempt),
-        Updated::Conflict { version } => ItemResult::failure(
-            "conflict",
-            format!("conflict: the current version is {version}"),
-            json!({ "version": version }),
-        ),
-        Updated::NotFound => ItemResult::not_found(),
+    let result = match client.update_task(&id, update, if_version).await {
+        Ok(updated) => {
+            let text = with_due(&format!("updated to version {}", updated.version), updated.due);
+            ItemResult::success("updated", text, updated)
+        }
+        Err(error) => ItemResult::rejected(error)?,
     };
-    context.release(client).await;
-    result.print(&args.task_id.to_string(), context)?;
-    match updated {
-        Updated::Updated { .. } => Ok(()),
-        _ => Err(ToolError::Failed("the task was not updated".into())),
+    result.print(&id, context)?;
+    if result.succeeded {
+        Ok(())
+    } else {
+        Err(ToolError::Failed("the task was not updated".into()))
     }
 }
 
 async fn change_selected(
-    TaskSelection { task_ids, bulk: args, filter }: TaskSelection,
+    client: &Client,
+    TaskSelection { ids, bulk: args, filter }: TaskSelection,
     action: Action,
     context: &Context,
 ) -> Result<(), ToolError> {
-    let filter = filter.filter();
-    if !args.selects_by_filter(!task_ids.is_empty(), filter != TaskFilter::default())? {
-        return change_each(&task_ids, action, "", context).await;
+    let filter = filter.request();
+    match args.selects_by_filter(!ids.is_empty(), filter != Default::default())? {
+        true => bulk::change_matching(client, action, Filter::Tasks(filter), args, context).await,
+        false => change_each(client, &ids, action, "", context).await,
     }
-    let client = context.connect().await?;
-    bulk::change_matching(&client, action, Filter::Tasks(filter.into()), args, context).await?;
-    context.release(client).await;
-    Ok(())
 }
 
 pub(super) async fn change_each(
-    tasks: &[TaskRef],
+    client: &Client,
+    ids: &[String],
     action: Action,
     pause_note: &str,
     context: &Context,
 ) -> Result<(), ToolError> {
-    let client = context.connect().await?;
-    let change_one = |task: &TaskRef| change(&client, task.clone(), action, pause_note);
-    bulk::change_each(tasks, ("tasks", bulk::past_tense(action)), change_one, context).await?;
-    context.release(client).await;
-    Ok(())
+    let change_one = async |id: &str| change(client, id, action, pause_note).await;
+    bulk::change_each(ids, "tasks", action, change_one, context).await
 }
 
 async fn change(
     client: &Client,
-    task: TaskRef,
+    id: &str,
     action: Action,
     pause_note: &str,
 ) -> Result<ItemResult, ClientError> {
-    let with_attempt = |result: &str, in_flight: Option<(u64, u32)>| match in_flight {
-        Some((occurrence, attempt)) => format!("{result}; {}", in_flight_text(occurrence, attempt)),
-        None => result.to_owned(),
-    };
     Ok(match action {
         Action::Cancel => {
-            let cancelled = match client.cancel_task(&task.to_string()).await {
-                Err(error) if error.status() == Some(Status::NotFound) => {
-                    return Ok(ItemResult::not_found());
-                }
-                Err(error) if error.status() == Some(Status::TooLate) => {
-                    return Ok(ItemResult::failure(
-                        "too_late",
-                        "too late: already finished",
-                        json!({}),
-                    ));
-                }
-                result => result?,
+            let cancelled = client.cancel_task(id).await?;
+            let text = match cancelled.occurrence.zip(cancelled.attempt) {
+                Some((occurrence, attempt)) => format!(
+                    "cancelled; attempt {attempt} of occurrence {occurrence} may be in flight"
+                ),
+                None => "cancelled".to_owned(),
             };
-            let text = with_attempt("cancelled", cancelled.occurrence.zip(cancelled.attempt));
             ItemResult::success("cancelled", text, cancelled)
         }
-        Action::Retry => {
-            let due = Instant(client.retry(task).await?);
-            let retried = model::tasks::TaskRetried { state: model::tasks::TaskState::Queued, due };
-            ItemResult::success("retried", "retried", retried)
+        Action::Retry => ItemResult::success("retried", "retried", client.retry_task(id).await?),
+        Action::Trigger => {
+            let triggered = client.trigger_task(id).await?;
+            let text = match triggered.id == id {
+                true => "due now".to_owned(),
+                false => format!("due now as {}", triggered.id),
+            };
+            ItemResult::success("triggered", text, triggered)
         }
-        Action::Trigger => match client.trigger(task.clone()).await? {
-            Triggered::Triggered { task_id, due_ms } => {
-                let text = match task == TaskRef::Id(task_id) {
-                    true => "due now".to_owned(),
-                    false => format!("due now as {task_id}"),
-                };
-                let id = task_id.to_string();
-                let due = Instant(due_ms);
-                ItemResult::success(
-                    "triggered",
-                    text,
-                    model::tasks::occurrences::TriggerResult { id, due },
-                )
-            }
-            Triggered::TooLate { occurrence, attempt } => ItemResult::too_late(occurrence, attempt),
-            Triggered::NotFound => ItemResult::not_found(),
-        },
-        Action::Pause => match client.pause_with_note(task, pause_note).await? {
-            Some(paused) => {
-                let attempt_in_flight = paused.maybe_in_flight.map(|(_, attempt)| attempt);
-                ItemResult::success(
-                    "paused",
-                    with_attempt("paused", paused.maybe_in_flight),
-                    model::tasks::PauseResult { paused: true, due: None, attempt_in_flight },
-                )
-            }
-            None => ItemResult::not_found(),
-        },
-        Action::Resume => match client.resume(task).await?.map(|resumed| resumed.due_ms) {
-            Some(due_ms) => {
-                let (result, text) = match due_ms {
-                    0 => ("ended", "resumed and ended: it has no further due time".to_owned()),
-                    _ => ("resumed", format!("resumed  due {}  {due_ms} ms", due_text(due_ms))),
-                };
-                let due = Instant::unless_zero(due_ms);
-                let resumed =
-                    model::tasks::PauseResult { paused: false, due, attempt_in_flight: None };
-                ItemResult::success(result, text, resumed)
-            }
-            None => ItemResult::not_found(),
-        },
+        Action::Pause => {
+            let paused = client.pause_task(id, pause_note).await?;
+            let text = match paused.attempt_in_flight {
+                Some(attempt) => format!("paused; attempt {attempt} may be in flight"),
+                None => "paused".to_owned(),
+            };
+            ItemResult::success("paused", text, paused)
+        }
+        Action::Resume => {
+            let resumed = client.resume_task(id).await?;
+            let (result, text) = match resumed.due {
+                None => ("ended", "resumed and ended: it has no further due time".to_owned()),
+                due => ("resumed", with_due("resumed", due)),
+            };
+            ItemResult::success(result, text, resumed)
+        }
         Action::Unspecified => unreachable!("every command has an action"),
     })
 }
 
-pub(super) async fn backfill(args: Backfill, context: &Context) -> Result<(), ToolError> {
-    let client = context.connect().await?;
+pub(super) async fn backfill(
+    client: &Client,
+    id: &str,
+    range: RangeArgs,
+    output: &Output,
+) -> Result<(), ToolError> {
     // Without `--until`, leave the range open-ended. This is safe, because the server delivers only
     // past occurrences.
-    let until_ms = args.until.unwrap_or(InstantMs::MAX);
-    let result = client.backfill(args.task_id.clone(), args.from, until_ms).await?;
-    let occurrences = result.ok_or_else(|| task_not_found(&args.task_id))?;
-    context.release(client).await;
-    let id = args.task_id.to_string();
+    let until = SystemTime::from(range.until.unwrap_or(Timestamp(MS_MAX)));
+    let occurrences = found(client.backfill_task(id, range.from.into(), until).await)?;
+    let occurrences = occurrences.ok_or_else(|| not_found(id))?;
     let text = format!("{id}  {occurrences} occurrences will be delivered again");
-    context.output.line(|| text, || model::tasks::occurrences::BackfillResult { occurrences })
+    output.print(text, json!({ "occurrences": occurrences }))
 }
 
 #[cfg(test)]
@@ -522,14 +370,13 @@ mod tests {
     use boomerang_core::locks::Mutex;
     use std::sync::Arc;
 
-    use boomerang_wire::proto;
     use serde_json::Value;
 
     use super::super::args::Command;
     use super::super::tests::{boomtool, prepare};
     use super::*;
     use boomerang_client::fake::{self, FakeNode};
-    use boomerang_wire::proto::boomerang_envelope::Payload;
+    use boomerang_wire::proto::{self, Status, boomerang_envelope::Payload};
 
     /// Starts a stateless fake node that records requests and returns canned responses.
     async fn fake_node() -> (String, Arc<Mutex<Vec<Payload>>>) {
@@ -548,7 +395,7 @@ mod tests {
                 Payload::ListTasksRequest(request) => {
                     // Five tasks in total.
                     let from: u64 = request.next_token.parse().unwrap_or(0);
-                    let until = (from + u64::from(request.limit).min(2)).min(5);
+                    let until = (from + 2).min(5);
                     Payload::ListTasksResponse(proto::ListTasksResponse {
                         tasks: (from..until).map(|n| fake::details(n, &[0xff])).collect(),
                         next_token: if until < 5 { until.to_string() } else { String::new() },
@@ -564,6 +411,7 @@ mod tests {
                     };
                     Payload::UpdateTaskResponse(proto::UpdateTaskResponse {
                         status: status.into(),
+                        error_message: status.as_str_name().into(),
                         version: 9,
                         scheduled_time_ms: 1_896_076_800_000,
                         detail: Some(proto::Detail {
@@ -578,14 +426,15 @@ mod tests {
                 Payload::PauseTaskRequest(request) if request.task_id.ends_with('2') => {
                     Payload::PauseTaskResponse(proto::PauseTaskResponse {
                         status: Status::NotFound.into(),
+                        error_message: "not found".into(),
                         ..Default::default()
                     })
                 }
-                Payload::PauseTaskRequest(_) => {
+                Payload::PauseTaskRequest(request) => {
                     Payload::PauseTaskResponse(proto::PauseTaskResponse {
                         scheduled_time_ms: 1_896_076_800_000,
-                        occurrence_in_flight: Some(3),
-                        attempt_in_flight: Some(1),
+                        paused: request.paused,
+                        attempt_in_flight: request.paused.then_some(1),
                         ..Default::default()
                     })
                 }
@@ -623,23 +472,26 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn invalid_flags_fail_before_connecting() {
+    async fn invalid_flags_are_usage_errors() {
+        let (address, requests) = fake_node().await;
         for (flags, expected) in [
-            ("--attempts 0", "--attempts"),
-            ("--idempotency-ttl 1s", "--idempotency-key"),
-            ("--on-conflict replace", "--key"),
-            ("--overlap allow", "--every"),
-            ("--every 1s --overlap skip", "schedule create"),
+            ("--attempts 0", "attempts: must be at least 1"),
+            ("--idempotency-ttl 1s", "requires an idempotency key"),
+            ("--on-conflict replace", "requires a key"),
+            ("--overlap allow", "require 'every'"),
+            ("--every 1s --overlap skip", "require a schedule"),
             ("--every 1s --missed-max 3", "--missed all"),
-            ("--callback http://h/ --path /x", "--destination"),
+            ("--callback http://h/ --path /x", "requires 'destination'"),
+            ("--destination crm/orders", "name of a destination"),
             ("--method PUT", "--callback"),
             ("--content-type application/json", "not JSON"),
         ] {
-            let line = format!("task create x {flags} --addr 127.0.0.1:1");
+            let line = format!("task create x {flags} --addr {address}");
             let error = boomtool(&line).await.1.unwrap_err();
             assert_eq!(error.exit_code(), 2, "{flags}: {error}");
             assert!(error.to_string().contains(expected), "{flags}: {error}");
         }
+        assert!(requests.lock().is_empty(), "a usage error should send nothing");
     }
 
     #[tokio::test]
@@ -648,7 +500,7 @@ mod tests {
         let id = fake::task_id(1);
         let (printed, result) = boomtool(&format!("task get {id} --addr {address}")).await;
         result.unwrap();
-        for part in [&id.to_string(), "orders", "tcp://h:1", "\"hello\"", "once"] {
+        for part in [&id.to_string(), "orders", "tcp://h:1", "\"hello\""] {
             assert!(printed.contains(part), "{part}: {printed}");
         }
         let (printed, _) = boomtool(&format!("task get {id} --json --addr {address}")).await;
@@ -679,10 +531,7 @@ mod tests {
         let Payload::ListTasksRequest(last) = requests.last().unwrap() else {
             panic!("{requests:?}")
         };
-        assert_eq!(
-            (last.limit, last.is_recurring, last.next_token.as_str()),
-            (1, Some(false), "2")
-        );
+        assert_eq!((last.is_recurring, last.next_token.as_str()), (Some(false), "2"));
     }
 
     #[tokio::test]
@@ -698,6 +547,7 @@ mod tests {
                 };
                 Payload::CancellationResponse(proto::CancellationResponse {
                     status: status.into(),
+                    error_message: status.as_str_name().into(),
                     occurrence: Some(3),
                     attempt: (request.task_id == "key:running").then_some(1),
                     ..Default::default()
@@ -711,8 +561,8 @@ mod tests {
             "key:scheduled  cancelled",
             "key:running  cancelled; attempt 1 of occurrence 3 may be in flight",
             "key:cancelled  cancelled",
-            "key:succeeded  too late: already finished",
-            "key:unknown  not found",
+            "key:succeeded  TOO_LATE",
+            "key:unknown  NOT_FOUND",
         ];
         assert_eq!(printed.lines().collect::<Vec<_>>(), expected);
         assert_eq!(result.unwrap_err().to_string(), "2 of 5 tasks were not cancelled");
@@ -801,13 +651,9 @@ mod tests {
                 "updated to version 9  due 2030-01-31T08:00:00.000Z  1896076800000 ms",
                 0,
             ),
-            ("--payload y --if-version 1", "conflict: the current version is 8", 1),
-            (
-                "--due 1896076800000 --if-version 2",
-                "too late: attempt 1 of occurrence 3 may be in flight",
-                1,
-            ),
-            ("--dead-letters ops --if-version 3", "not found", 1),
+            ("--payload y --if-version 1", "CONFLICT", 1),
+            ("--due 1896076800000 --if-version 2", "TOO_LATE", 1),
+            ("--dead-letters ops --if-version 3", "NOT_FOUND", 1),
         ] {
             let (printed, result) =
                 boomtool(&format!("task update {id} {flags} --addr {address}")).await;
@@ -819,7 +665,10 @@ mod tests {
             (request.payload.as_deref(), request.delay_ms, request.due_ms),
             (Some(&b"y"[..]), None, None)
         );
-        let error = boomtool(&format!("task update {id} --addr 127.0.0.1:1")).await.1.unwrap_err();
+        let line = format!("task update {id} --delay 1s --if-version 2 --json --addr {address}");
+        let object: Value = serde_json::from_str(&boomtool(&line).await.0).unwrap();
+        assert_eq!((&object["result"], &object["attempt"]), (&json!("too_late"), &json!(1)));
+        let error = boomtool(&format!("task update {id} --addr {address}")).await.1.unwrap_err();
         assert_eq!(error.exit_code(), 2, "{error}");
     }
 
@@ -830,9 +679,8 @@ mod tests {
         let absent_id = fake::task_id(2);
         let (printed, result) =
             boomtool(&format!("task pause {id} {absent_id} --addr {address}")).await;
-        let expected = format!(
-            "{id}  paused; attempt 1 of occurrence 3 may be in flight\n{absent_id}  not found\n"
-        );
+        let expected =
+            format!("{id}  paused; attempt 1 may be in flight\n{absent_id}  not found\n");
         assert_eq!((printed, result.unwrap_err().exit_code()), (expected, 1));
         let (printed, result) =
             boomtool(&format!("task resume {id} --json --addr {address}")).await;
@@ -848,20 +696,25 @@ mod tests {
         let object: Value = serde_json::from_str(&printed).unwrap();
         assert_eq!(
             object,
-            json!({ "id": id, "result": "paused", "paused": true, "attempt_in_flight": 1 })
+            json!({ "id": id, "result": "paused", "paused": true, "due": "2030-01-31T08:00:00.000Z", "attempt_in_flight": 1 })
         );
     }
 
-    /// Starts a fake node that returns one task for the first `polls` requests, and only its
+    /// Starts a fake node that returns one task for the first `polls` polls, and only its
     /// history after that.
     async fn node_with_ending_task(polls: usize) -> String {
         let fake = FakeNode::start().await;
         let address = fake.address();
         let remaining = Mutex::new(polls);
-        fake.serve(move |_| {
+        fake.serve(move |request| {
+            let Payload::GetTaskRequest(request) = request else { panic!("{request:?}") };
             let mut remaining = remaining.lock();
             let polls_left = *remaining;
-            *remaining = remaining.saturating_sub(1);
+            if request.history {
+                *remaining = remaining.saturating_sub(1);
+            } else if polls_left == 0 {
+                return fake::rejection(Status::NotFound, "not found");
+            }
             let past = proto::Occurrence {
                 outcome: proto::occurrence::Outcome::Failed.into(),
                 due_ms: 1_896_076_800_000,
@@ -896,7 +749,7 @@ mod tests {
             boomtool(&format!("task get {id} --watch 1ms --addr {address}")).await;
         result.unwrap();
         let lines: Vec<&str> = printed.lines().collect();
-        assert_eq!(lines.len(), 3, "expected attempt 1, attempt 2 and the outcome: {printed}");
+        assert_eq!(lines.len(), 6, "expected two attempts, the outcome and the history: {printed}");
         assert!(lines[1].ends_with("  0  2"), "{printed}");
         assert_eq!(
             lines[2],
@@ -930,7 +783,7 @@ mod tests {
         fake.serve(move |_| {
             let mut polls = polls.lock();
             *polls += 1;
-            if *polls == 3 {
+            if *polls == 4 {
                 stop.lock().take().unwrap().send(()).unwrap();
             }
             // The second task disappears on the third poll.
@@ -941,7 +794,10 @@ mod tests {
         let (command, context, printed) =
             prepare(&format!("task list --watch 1ms --addr {address}"));
         let Command::Task(TaskCommand::List(args)) = command else { unreachable!() };
-        list(*args, Shape::Task, &context, async { stopped.await.unwrap() }).await.unwrap();
+        let client = context.connect().await.unwrap();
+        let listing = || list_tasks(&client, args.filter.request());
+        let stop = async { stopped.await.unwrap() };
+        list(listing, task_row, &args, &context.output, stop).await.unwrap();
         let lines = printed.text();
         assert_eq!(lines.lines().count(), 3, "expected two tasks and one removal: {lines}");
         assert_eq!(lines.lines().last(), Some(format!("{}  gone", fake::task_id(2)).as_str()));

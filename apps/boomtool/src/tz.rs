@@ -44,7 +44,6 @@ pub(super) async fn run(command: TzCommand, context: &Context) -> Result<(), Too
             }
         }
     }
-    context.release(client).await;
     Ok(())
 }
 

@@ -7,10 +7,12 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
+use serde::Serialize;
 use serde_json::json;
 
 use super::ToolError;
-use super::output::{Output, note, table};
+use super::display::printable;
+use super::output::{Output, json_line, note, titled_table};
 use boomerang_client::ClientError;
 use boomerang_wire::problems::Code;
 
@@ -22,12 +24,17 @@ const RETRY_DELAY: Duration = Duration::from_millis(500);
 
 /// One watched item.
 pub struct Row {
-    /// Identifies the row across updates.
-    pub key: String,
-    /// The cells for text output.
-    pub cells: Vec<String>,
+    /// The cells for text output. The first identifies the row across updates.
+    cells: Vec<String>,
     /// One line of JSON.
-    pub object: String,
+    object: String,
+}
+
+impl Row {
+    pub fn new(cells: Vec<String>, object: &impl Serialize) -> Self {
+        let cells = cells.iter().map(|cell| printable(cell)).collect();
+        Self { cells, object: json_line(object) }
+    }
 }
 
 /// Prints successive updates of a table, and remembers the last one to detect changes.
@@ -56,21 +63,21 @@ impl<'a> LiveView<'a> {
         footer: &[String],
     ) -> Result<(), ToolError> {
         if self.redraws() {
-            let mut lines = vec![self.titles.iter().map(|title| (*title).to_owned()).collect()];
-            lines.extend(rows.into_iter().map(|row| row.cells));
-            let lines = table(&lines).into_iter().chain(footer.iter().cloned()).collect::<Vec<_>>();
+            let mut lines = titled_table(self.titles, rows.into_iter().map(|row| row.cells));
+            lines.extend_from_slice(footer);
             return self.output.raw(&format!("{CLEAR}{heading}\n\n{}\n", lines.join("\n")));
         }
         let mut previous_rows = std::mem::take(&mut self.previous);
         for row in rows {
+            let key = row.cells[0].clone();
             let text = if self.output.json { row.object } else { row.cells.join("  ") };
-            if previous_rows.remove(&row.key).as_ref() != Some(&text) {
+            if previous_rows.remove(&key).as_ref() != Some(&text) {
                 self.output.raw(&format!("{text}\n"))?;
             }
-            self.previous.insert(row.key, text);
+            self.previous.insert(key, text);
         }
         for key in previous_rows.into_keys() {
-            self.output.line(|| format!("{key}  gone"), || json!({ "id": key, "gone": true }))?;
+            self.output.print(format!("{key}  gone"), json!({ "id": key, "gone": true }))?;
         }
         Ok(())
     }
@@ -92,8 +99,8 @@ pub fn should_retry(error: &ClientError) -> bool {
 
 /// Retries on transient errors indefinitely, so that waiting for a result survives node restarts
 /// and leader elections.
-pub async fn with_retries<T, F: Future<Output = Result<T, ClientError>>>(
-    call: impl Fn() -> F,
+pub async fn with_retries<T>(
+    mut call: impl AsyncFnMut() -> Result<T, ClientError>,
 ) -> Result<T, ClientError> {
     loop {
         match Box::pin(call()).await {
@@ -112,14 +119,14 @@ pub async fn with_retries<T, F: Future<Output = Result<T, ClientError>>>(
     }
 }
 
-/// Sleeps for `interval`. Returns false if `stop` completes first.
-pub async fn sleep_unless_stopped(
-    interval: Duration,
-    mut stop: std::pin::Pin<&mut impl Future<Output = ()>>,
-) -> bool {
+/// Runs `watch` until it ends or `stop` completes.
+pub async fn until_stopped(
+    watch: impl Future<Output = Result<(), ToolError>>,
+    stop: impl Future<Output = ()>,
+) -> Result<(), ToolError> {
     tokio::select! {
-        () = tokio::time::sleep(interval) => true,
-        () = &mut stop => false,
+        result = watch => result,
+        () = stop => Ok(()),
     }
 }
 
@@ -131,7 +138,7 @@ mod tests {
 
     fn row(key: &str, state: &str) -> Row {
         let cells = vec![key.to_owned(), state.to_owned()];
-        Row { key: key.to_owned(), cells, object: json!({ "id": key, "state": state }).to_string() }
+        Row::new(cells, &json!({ "id": key, "state": state }))
     }
 
     #[test]

@@ -143,7 +143,8 @@ fn follow_tracks_job_across_workers_to_exit_code() {
     let logs = fixture.assert_exit_code(0, &format!("job logs {id}"));
     assert_eq!((logs.stdout.as_str(), logs.stderr.as_str()), ("two\n", "oops\n"));
     assert_eq!(fixture.json(&format!("job logs {id} --claim 1"))[0]["text"], "one\n");
-    fixture.assert_prints(&format!("job get {id}"), &["make", "exit code 3"]);
+    fixture
+        .assert_prints(&format!("job get {id}"), &["make", "\nlast_attempt\n", "\n  exit_code "]);
     fixture.assert_prints(&format!("job attempts {id}"), &["WORKER", "released", "failed"]);
     assert_eq!(fixture.json(&format!("job attempts {id} --state released"))[0]["worker_id"], "ann");
 
@@ -169,7 +170,8 @@ fn follow_tracks_job_across_workers_to_exit_code() {
 #[test]
 fn boomtool_manages_queues_jobs_and_workers() {
     let fixture = Fixture::start();
-    fixture.assert_prints("queue set mail --max-length 2 --attempts 7", &["2 jobs", "7 attempts"]);
+    fixture
+        .assert_prints("queue set mail --max-length 2 --attempts 7", &["max_length", "7 attempts"]);
     fixture.assert_prints("queue pause mail", &["mail  paused"]);
     fixture.assert_exit_code(1, "queue pause mial");
     let id = fixture.submit("--queue mail --label team=blue --cpu 0.5 -- ls -l");

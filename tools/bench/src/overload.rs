@@ -825,6 +825,7 @@ mod tests {
             retry_after: None,
             code: Code::Failed,
             version: None,
+            in_flight: None,
         })
     }
 

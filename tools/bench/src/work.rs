@@ -21,12 +21,14 @@ use super::local_cluster::Nodes;
 use super::progress::Progress;
 use super::report::Report;
 use super::{LINGER, POLL_INTERVAL};
-use boomerang_client::{Client, ClientError, Due};
+use boomerang_client::api::QueueSettings;
+use boomerang_client::{Client, ClientError, Due, Registered};
 use boomerang_core::InstantMs;
 use boomerang_core::locks::Mutex;
 use boomerang_wire::problems::Code;
 use boomerang_wire::proto::{self, finish_job_request::Outcome};
-use boomtool::{Global, ToolError, millis, purge_queue, put_queue, submitted};
+use boomerang_wire::responses::ResponseMessage;
+use boomtool::{Global, ToolError, millis};
 
 /// Maximum number of jobs per submission request.
 const BATCH_JOBS: usize = 500;
@@ -162,12 +164,12 @@ impl Producer {
         paused: bool,
         jobs: u64,
     ) -> Result<(), ToolError> {
-        let settings = proto::QueueSettings {
+        let settings = QueueSettings {
             partitions: Some(partitions),
             paused: Some(paused),
             ..Default::default()
         };
-        put_queue(&self.client, name, settings).await?;
+        self.client.put_queue(name, settings).await?;
         self.purge(name).await?;
         let submissions =
             self.submit(name, jobs, DueTimes::In(if paused { 0 } else { PENDING_DELAY_MS })).await;
@@ -181,7 +183,7 @@ impl Producer {
 
     async fn purge(&self, name: &str) -> Result<u64, ClientError> {
         self.progress.phase("purging", 0);
-        purge_queue(&self.client, name, true, |_| {}).await
+        self.client.purge_queue(name, true).await
     }
 
     /// Submits `jobs` jobs, stopping at the first failure.
@@ -255,6 +257,18 @@ impl Producer {
         };
         proto::NewJob { input: Some(input), delay_ms, due_ms, ..Default::default() }
     }
+}
+
+/// Converts one job's entry in a response. Returns an error if the job was rejected.
+fn submitted(job: &proto::JobCreated) -> Result<Registered, ClientError> {
+    ClientError::check(job.response_status())?;
+    Ok(Registered {
+        task_id: job.job_id.parse()?,
+        due_ms: job.due_ms,
+        duplicate: job.duplicate,
+        replaced: job.replaced,
+        state: Default::default(),
+    })
 }
 
 /// State shared by all workers.

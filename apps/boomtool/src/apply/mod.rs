@@ -20,9 +20,9 @@ use super::args::ApplyArgs;
 use super::display::printable;
 use super::output::{Output, note, progress};
 use super::{Context, ToolError};
-use boomerang_client::{Client, ClientError};
-use boomerang_core::{Invalid, TaskRef};
-use boomerang_wire::proto::{self, Status};
+use boomerang_client::{Client, ClientError, found};
+use boomerang_core::Invalid;
+use boomerang_wire::proto::Status;
 use diff::Change;
 use file::{Request, Resource};
 
@@ -137,13 +137,12 @@ pub(super) async fn run(args: ApplyArgs, context: &Context) -> Result<(), ToolEr
         for step in pruned {
             if step.action == Action::Delete {
                 let deleted = Box::pin(delete(&client, &step.id)).await;
-                plan::unless_missing(deleted).inspect_err(|_| note_failure(&step.id))?;
+                found(deleted).inspect_err(|_| note_failure(&step.id))?;
             }
             printed = printed.and_then(|()| step.print(output));
         }
         printed?;
     }
-    context.release(client).await;
     Ok(())
 }
 
@@ -213,12 +212,10 @@ async fn store(
 }
 
 async fn delete(client: &Client, id: &Id) -> Result<(), ClientError> {
-    let name = id.name.clone();
     match id.kind {
-        Kind::Destination => client.call(proto::DeleteDestinationRequest { name }).await.map(drop),
-        Kind::Queue => client.call(proto::DeleteQueueRequest { name }).await.map(drop),
-        Kind::Workflow => client.call(proto::DeleteWorkflowRequest { name }).await.map(drop),
-        // The schedule ends even if an attempt is in flight.
-        Kind::Schedule => client.cancel(TaskRef::Schedule(name)).await.map(drop),
+        Kind::Destination => client.delete_destination(&id.name).await,
+        Kind::Queue => client.delete_queue(&id.name).await,
+        Kind::Workflow => client.delete_workflow(&id.name).await,
+        Kind::Schedule => client.delete_schedule(&id.name).await,
     }
 }

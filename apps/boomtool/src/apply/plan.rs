@@ -11,12 +11,9 @@ use serde_json::Value;
 use super::diff::{Change, changes};
 use super::file::{Manifest, Request, Resource};
 use super::{Action, Id, Kind, Step};
-use crate::{ToolError, destination, pages, queue};
-use boomerang_client::{Client, ClientError, TaskFilter, TaskView};
-use boomerang_core::TaskRef;
-use boomerang_model::destinations::Destination;
-use boomerang_model::jobs::queues::QueueSettings;
-use boomerang_model::schedules::Schedule;
+use crate::ToolError;
+use boomerang_client::api::{Destination, Queue, QueueCounts, Schedule, TaskFilter};
+use boomerang_client::{Client, ClientError, found};
 use boomerang_wire::convert;
 use boomerang_wire::proto::{self, Status};
 
@@ -57,41 +54,38 @@ pub(super) async fn compare(
         Request::Destination(request) => {
             let request = proto::PutDestinationRequest { dry_run: true, ..(**request).clone() };
             let response = client.call(request).await?;
-            let stored = unless_missing(destination::get(client, name).await)?;
-            let view = |destination: proto::Destination| {
+            let stored = found(client.get_destination(name).await)?;
+            let view = |destination: Destination| {
                 to_value(
-                    Destination::from(destination),
+                    destination,
                     &["updated", "secret_count", "header_names", "credential_names"],
                 )
             };
-            let desired = view(response.destination.unwrap_or_default());
+            let desired = view(response.destination.unwrap_or_default().into());
             let differences = stored.map(|stored| {
                 let secrets = response.changed_fields.iter().filter(|field| {
                     ["secrets", "headers", "credentials", "tls"].contains(&field.as_str())
                 });
-                let mut found = changes(&view(stored), &desired, true);
-                found.extend(secrets.cloned().map(Change::without_values));
-                found
+                let mut differences = changes(&view(stored), &desired, true);
+                differences.extend(secrets.cloned().map(Change::without_values));
+                differences
             });
             (!response.changed_fields.is_empty(), differences)
         }
         Request::Queue(request) => {
             let request = proto::PutQueueRequest { dry_run: true, ..(**request).clone() };
-            let desired = client.call(request).await?.queue.unwrap_or_default();
-            let stored = unless_missing(queue::get(client, name).await)?;
-            let view = |queue: proto::Queue| {
-                to_value(QueueSettings::from_message(&queue.settings.unwrap_or_default()), &[])
-            };
+            let desired = Queue::from(client.call(request).await?.queue.unwrap_or_default());
+            let stored = found(client.get_queue(name).await)?;
+            let view = |queue: Queue| to_value(queue.settings, &[]);
             let differences = stored.map(|stored| changes(&view(stored), &view(desired), true));
-            (differences.as_ref().is_some_and(|found| !found.is_empty()), differences)
+            (differences.as_ref().is_some_and(|differences| !differences.is_empty()), differences)
         }
         Request::Workflow { request, definition } => {
             let request = proto::PutWorkflowRequest { validate_only: true, ..(**request).clone() };
             let response = client.call(request).await;
             let is_changed = response.map(|response| response.created).or_else(assume_change)?;
-            let request = proto::GetWorkflowRequest { name: name.to_owned(), version: 0 };
-            let differences = unless_missing(client.call(request).await)?.map(|stored| {
-                let stored: Value = serde_json::from_str(&stored.definition).unwrap_or_default();
+            let differences = found(client.get_workflow(name, None).await)?.map(|stored| {
+                let stored = to_value(stored.definition, &[]);
                 // Commands and URLs in a definition may contain credentials.
                 changes(&with_steps_by_id(stored), &with_steps_by_id(definition.clone()), false)
             });
@@ -100,27 +94,20 @@ pub(super) async fn compare(
         Request::Schedule(task) => {
             let response = client.call(proto::Task { dry_run: true, ..(**task).clone() }).await;
             let is_changed = response.map(|response| !response.duplicate).or_else(assume_change)?;
-            let stored = client.get(TaskRef::Schedule(name.to_owned())).await?;
-            (is_changed, stored.map(|stored| schedule_changes(*stored.message, task)))
+            let stored = found(client.get_schedule(name).await)?;
+            (is_changed, stored.map(|stored| schedule_changes(stored, task)))
         }
     };
     let step = |action| Step::new(resource.id.clone(), action);
     Ok(match differences {
         None => step(Action::Create),
         Some(_) if !is_changed => step(Action::Unchanged),
-        Some(found) if found.is_empty() => Step {
+        Some(differences) if differences.is_empty() => Step {
             note: Some("a secret, a header value, an order or a default differs".into()),
             ..step(Action::Update)
         },
-        Some(found) => Step { changes: found, ..step(Action::Update) },
+        Some(differences) => Step { changes: differences, ..step(Action::Update) },
     })
-}
-
-pub(super) fn unless_missing<T>(result: Result<T, ClientError>) -> Result<Option<T>, ClientError> {
-    match result {
-        Err(error) if error.status() == Some(Status::NotFound) => Ok(None),
-        result => result.map(Some),
-    }
 }
 
 fn to_value(model: impl Serialize, omitted_fields: &[&str]) -> Value {
@@ -142,10 +129,10 @@ fn with_steps_by_id(mut definition: Value) -> Value {
     definition
 }
 
-fn schedule_changes(mut stored: proto::TaskDetails, task: &proto::Task) -> Vec<Change> {
+fn schedule_changes(mut stored: Schedule, task: &proto::Task) -> Vec<Change> {
     // The stored schedule shows inherited settings, which the file does not have.
     stored.retry = stored.retry.filter(|_| task.retry.is_some());
-    stored.dlq = stored.dlq.filter(|_| task.dlq.is_some());
+    stored.dead_letters = stored.dead_letters.filter(|_| task.dlq.is_some());
     // Fill in defaults and remove secrets, as the server does.
     let callback =
         task.callback.as_ref().and_then(|callback| convert::callback_from(callback).ok());
@@ -164,8 +151,8 @@ fn schedule_changes(mut stored: proto::TaskDetails, task: &proto::Task) -> Vec<C
         timetable: timetable.as_ref().map(convert::timetable_to).map(Box::new),
         ..Default::default()
     };
-    let view = |details: proto::TaskDetails| to_value(Schedule::from(details), &SCHEDULE_STATE);
-    changes(&view(stored), &view(desired), true)
+    let view = |schedule: Schedule| to_value(schedule, &SCHEDULE_STATE);
+    changes(&view(stored), &view(desired.into()), true)
 }
 
 /// Finds what is stored but missing from the file's sections. Schedules come first, and
@@ -184,9 +171,7 @@ pub(super) async fn prune(client: &Client, manifest: &Manifest) -> Result<Vec<St
                 continue;
             }
             // The list includes other clients' schedules, but a name refers to the caller's own.
-            if kind == Kind::Schedule
-                && client.get(TaskRef::Schedule(id.name.clone())).await?.is_none()
-            {
+            if kind == Kind::Schedule && found(client.get_schedule(&id.name).await)?.is_none() {
                 continue;
             }
             let note = match users.get(&id) {
@@ -204,42 +189,26 @@ pub(super) async fn prune(client: &Client, manifest: &Manifest) -> Result<Vec<St
 
 /// Maps each name to whether it is a queue that has jobs.
 async fn stored_names(client: &Client, kind: Kind) -> Result<BTreeMap<String, bool>, ToolError> {
-    let mut names: BTreeMap<String, bool> = BTreeMap::new();
-    match kind {
+    let without_jobs = |name: String| (name, false);
+    Ok(match kind {
         Kind::Destination => {
-            let response = client.call(proto::ListDestinationsRequest::default()).await?;
-            names.extend(response.destinations.into_iter().map(|stored| (stored.name, false)));
+            let stored = client.list_destinations().await?;
+            stored.into_iter().map(|stored| without_jobs(stored.name)).collect()
         }
         Kind::Queue => {
-            for stored in client.call(proto::ListQueuesRequest::default()).await?.queues {
-                let has_jobs = stored.counts.unwrap_or_default() != proto::QueueCounts::default();
-                names.insert(stored.name, has_jobs);
-            }
+            let entry = |Queue { name, counts, .. }| {
+                let QueueCounts { pending, running, succeeded, failed, cancelled } = counts;
+                (name, pending + running + succeeded + failed + cancelled > 0)
+            };
+            client.list_queues().await?.into_iter().map(entry).collect()
         }
         Kind::Workflow => {
-            let fetch = async |limit: u32, next_token: String| {
-                let page = client.call(proto::ListWorkflowsRequest { limit, next_token }).await;
-                page.map(|page| (page.workflows, page.next_token))
-            };
-            let add = |page: Vec<proto::Workflow>| {
-                names.extend(page.into_iter().map(|stored| (stored.name, false)));
-                Ok(())
-            };
-            pages::for_each(u64::MAX, fetch, add).await?;
+            let stored = client.list_workflows().all().await?;
+            stored.into_iter().map(|stored| without_jobs(stored.name)).collect()
         }
         Kind::Schedule => {
-            let fetch = async |limit: u32, token: String| {
-                let filter =
-                    TaskFilter { schedule: Some(true), limit, token, ..Default::default() };
-                let page = client.list(filter).await;
-                page.map(|page| (page.tasks, page.next_token.unwrap_or_default()))
-            };
-            let add = |page: Vec<TaskView>| {
-                names.extend(page.into_iter().map(|stored| (stored.message.name, false)));
-                Ok(())
-            };
-            pages::for_each(u64::MAX, fetch, add).await?;
+            let stored = client.list_schedules(TaskFilter::default()).all().await?;
+            stored.into_iter().map(|stored| without_jobs(stored.name)).collect()
         }
-    }
-    Ok(names)
+    })
 }

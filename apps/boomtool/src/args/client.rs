@@ -1,15 +1,12 @@
 //! Arguments of `boomtool client`, `namespace`, `quota` and `audit`.
 
-use std::time::Duration;
-
 use clap::{Args, Subcommand, ValueEnum};
 
 use super::delivery::{PolicyArgs, RetryArgs};
 use super::queue::parse_rate;
-use super::{millis, parse_bytes, parse_timeout};
-use boomerang_client::TaskDisposition;
-use boomerang_core::time_format::parse_duration;
-use boomerang_core::{ClientId, ClientLimits, NamespaceName, ScopedRole};
+use super::{parse_bytes, parse_nonzero, valid};
+use boomerang_client::api::Span;
+use boomerang_core::{ClientId, NamespaceName, ScopedRole};
 
 #[derive(Debug, Subcommand)]
 pub enum ClientCommand {
@@ -44,8 +41,8 @@ Examples:
   boomtool client remove orders --tasks cancel")]
     Remove {
         /// Client ID
-        #[arg(value_name = "ID")]
-        client_id: ClientId,
+        #[arg(value_name = "ID", value_parser = valid::<ClientId>)]
+        client_id: String,
         /// What to do with the client's tasks
         #[arg(long, value_enum, value_name = "ACTION")]
         tasks: Option<RemovedTasksArg>,
@@ -57,14 +54,14 @@ Examples:
   export BOOMERANG_TOKEN=$(boomtool client key orders --json | jq -r .key)")]
     Key {
         /// Client ID
-        #[arg(value_name = "ID")]
-        client_id: ClientId,
+        #[arg(value_name = "ID", value_parser = valid::<ClientId>)]
+        client_id: String,
         /// Description of the key's purpose
         #[arg(long, default_value = "", value_name = "TEXT")]
         label: String,
         /// Lifetime of the key [default: until revoked]
-        #[arg(long, value_name = "DURATION", value_parser = parse_timeout)]
-        valid_for: Option<Duration>,
+        #[arg(long, value_name = "DURATION", value_parser = parse_nonzero)]
+        valid_for: Option<Span>,
     },
     /// List API keys with their client, expiry and last use
     #[command(after_help = "\
@@ -73,8 +70,8 @@ Examples:
   boomtool client keys orders")]
     Keys {
         /// Only keys of this client
-        #[arg(value_name = "ID")]
-        client_id: Option<ClientId>,
+        #[arg(value_name = "ID", value_parser = valid::<ClientId>)]
+        client_id: Option<String>,
     },
     /// Replace an API key and print the new one; the old key stays valid for --overlap
     #[command(after_help = "\
@@ -85,11 +82,11 @@ Examples:
         #[arg(value_name = "KEYID")]
         key_id: String,
         /// How long the old key remains valid
-        #[arg(long, default_value = "1h", value_name = "DURATION", value_parser = parse_duration)]
-        overlap: Duration,
+        #[arg(long, default_value = "1h", value_name = "DURATION")]
+        overlap: Span,
         /// Lifetime of the new key [default: until revoked]
-        #[arg(long, value_name = "DURATION", value_parser = parse_timeout)]
-        valid_for: Option<Duration>,
+        #[arg(long, value_name = "DURATION", value_parser = parse_nonzero)]
+        valid_for: Option<Span>,
     },
     /// Revoke an API key
     #[command(after_help = "\
@@ -111,56 +108,36 @@ pub enum RemovedTasksArg {
     Cancel,
 }
 
-impl From<RemovedTasksArg> for TaskDisposition {
-    fn from(tasks: RemovedTasksArg) -> Self {
-        match tasks {
-            RemovedTasksArg::Keep => Self::Keep,
-            RemovedTasksArg::Cancel => Self::Cancel,
-        }
-    }
-}
-
 /// Arguments of `client add`.
 #[derive(Debug, Args)]
 pub struct ClientAdd {
     /// Client ID
-    #[arg(value_name = "ID")]
-    pub client_id: ClientId,
+    #[arg(value_name = "ID", value_parser = valid::<ClientId>)]
+    pub client_id: String,
     /// Password to set; '-' reads one line from standard input
     #[arg(long, value_name = "TEXT")]
     pub new_password: String,
     /// Role to grant: ROLE, ROLE@NAMESPACE, or ROLE@* for all namespaces; repeatable
-    #[arg(long = "role", value_name = "ROLE")]
-    pub roles: Vec<ScopedRole>,
+    #[arg(long = "role", value_name = "ROLE", value_parser = valid::<ScopedRole>)]
+    pub roles: Vec<String>,
     /// Grant all permissions; same as --role admin@*
     #[arg(long)]
     pub admin: bool,
     /// Maximum delay of the client's tasks; can only lower the node's limit
-    #[arg(long, value_name = "DURATION", value_parser = parse_timeout)]
+    #[arg(long, value_name = "DURATION", value_parser = parse_nonzero)]
     #[arg(hide_short_help = true)]
-    pub delay_max: Option<Duration>,
+    pub delay_max: Option<Span>,
     /// Maximum payload size, such as 65536, 64KiB or 1MiB; can only lower the node's limit
     #[arg(long, value_name = "BYTES", value_parser = parse_bytes)]
     #[arg(hide_short_help = true)]
     pub payload_max: Option<u64>,
     /// Minimum interval of the client's recurring tasks; may be above or below the node's limit
-    #[arg(long, value_name = "DURATION", value_parser = parse_timeout)]
+    #[arg(long, value_name = "DURATION", value_parser = parse_nonzero)]
     #[arg(hide_short_help = true)]
-    pub interval_min: Option<Duration>,
+    pub interval_min: Option<Span>,
     /// Defaults for the client's tasks.
     #[command(flatten)]
     pub policy: PolicyArgs,
-}
-
-impl ClientAdd {
-    /// The limits given on the command line. Omitted ones are `None`.
-    pub fn limits(&self) -> ClientLimits {
-        ClientLimits {
-            delay_max_ms: self.delay_max.map(millis),
-            payload_bytes_max: self.payload_max,
-            interval_min_ms: self.interval_min.map(millis),
-        }
-    }
 }
 
 #[derive(Debug, Subcommand)]
@@ -174,14 +151,14 @@ Examples:
   boomtool --namespace shop task list")]
     Add {
         /// Namespace name; may contain a-z, 0-9, '-', '_' and '.'
-        #[arg(value_name = "NAME")]
-        name: NamespaceName,
+        #[arg(value_name = "NAME", value_parser = valid::<NamespaceName>)]
+        name: String,
         /// Description of the namespace
         #[arg(long, default_value = "", value_name = "TEXT")]
         note: String,
         /// Enable the history feed, and retain its records for this long
-        #[arg(long, value_name = "DURATION", value_parser = parse_timeout)]
-        history_feed: Option<Duration>,
+        #[arg(long, value_name = "DURATION", value_parser = parse_nonzero)]
+        history_feed: Option<Span>,
         /// Size limit of the history feed [default: 4GiB]
         #[arg(long, value_name = "BYTES", value_parser = parse_bytes, requires = "history_feed")]
         history_feed_max_bytes: Option<u64>,
@@ -199,8 +176,8 @@ Examples:
   boomtool namespace retry shop jobs    # use the server's default again")]
     Retry {
         /// Namespace name
-        #[arg(value_name = "NAME")]
-        name: NamespaceName,
+        #[arg(value_name = "NAME", value_parser = valid::<NamespaceName>)]
+        name: String,
         /// Kind of work
         kind: WorkKind,
         #[command(flatten)]
@@ -239,8 +216,8 @@ Examples:
   boomtool quota show --each --json | jq 'select(.tasks > 1000)'")]
     Show {
         /// Client to show [default: the logged-in client]
-        #[arg(value_name = "CLIENT")]
-        client_id: Option<ClientId>,
+        #[arg(value_name = "CLIENT", value_parser = valid::<ClientId>)]
+        client_id: Option<String>,
         /// Also list every client in the namespace
         #[arg(long)]
         each: bool,
@@ -251,8 +228,8 @@ Examples:
 #[derive(Debug, Args)]
 pub struct QuotaSet {
     /// Client whose quota to set
-    #[arg(value_name = "CLIENT", required_unless_present = "all")]
-    pub client_id: Option<ClientId>,
+    #[arg(value_name = "CLIENT", required_unless_present = "all", value_parser = valid::<ClientId>)]
+    pub client_id: Option<String>,
     /// Limit the combined usage of all clients in the namespace
     #[arg(long, conflicts_with = "client_id")]
     pub all: bool,
@@ -274,7 +251,7 @@ pub struct QuotaSet {
 fn parse_per_second(text: &str) -> Result<u64, String> {
     match parse_rate(text)? {
         (0, _) => Err("must not be zero".into()),
-        (_, Some(period)) if period != Duration::from_secs(1) => {
+        (_, Some(period)) if period != Span(1_000) => {
             Err("a quota counts per second; use a value like 5/s".into())
         }
         (count, _) => Ok(count.into()),

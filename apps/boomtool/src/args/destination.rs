@@ -1,18 +1,14 @@
 //! Arguments of `boomtool destination`.
 
-use std::time::Duration;
-
 use clap::{Args, Subcommand};
 
 use super::delivery::{HeaderLines, header_map, parse_headers, parse_secret};
+use super::parse_nonzero;
 use super::queue::RateArgs;
-use super::{millis, parse_timeout};
 use crate::secrets::read_flag;
+use boomerang_client::api::{BrokerCredentials, BrokerTls, NewDestination, Span};
 use boomerang_core::{Invalid, Secret};
-use boomerang_wire::proto::put_destination_request::{
-    BrokerCredentials, BrokerTls, HttpHeaders, Secrets,
-};
-use boomerang_wire::proto::{DestinationSettings, PutDestinationRequest};
+use boomerang_wire::proto::PutDestinationRequest;
 
 #[derive(Debug, Subcommand)]
 pub enum DestinationCommand {
@@ -85,8 +81,8 @@ pub struct Put {
     #[arg(long, value_name = "METHOD")]
     method: Option<String>,
     /// Timeout for callbacks that set none
-    #[arg(long, value_name = "DURATION", value_parser = parse_timeout)]
-    timeout: Option<Duration>,
+    #[arg(long, value_name = "DURATION", value_parser = parse_nonzero)]
+    timeout: Option<Span>,
     /// Signing secret; repeat to sign with several during a rotation
     ///
     /// '${VARIABLE}' and @FILE work as in --header.
@@ -169,51 +165,37 @@ fn read_file(path: &str) -> Result<String, String> {
     read_flag(&format!("@{path}"))
 }
 
-impl BrokerArgs {
-    /// `None` keeps the stored value.
-    fn into_messages(self) -> (Option<BrokerCredentials>, Option<BrokerTls>) {
-        let credentials = BrokerCredentials {
-            username: self.broker_username.unwrap_or_default(),
-            password: self.broker_password.unwrap_or_default(),
-            mechanism: self.broker_mechanism.unwrap_or_default(),
-            token: self.broker_token.unwrap_or_default(),
-            nkey: self.broker_nkey.unwrap_or_default(),
-        };
-        let tls = BrokerTls {
-            ca: self.broker_ca.unwrap_or_default(),
-            cert: self.broker_cert.unwrap_or_default(),
-            key: self.broker_key.unwrap_or_default(),
-        };
-        let sets_credentials =
-            self.no_broker_credentials || credentials != BrokerCredentials::default();
-        let sets_tls = self.no_broker_tls || tls != BrokerTls::default();
-        (sets_credentials.then_some(credentials), sets_tls.then_some(tls))
-    }
-}
-
 impl Put {
     pub fn into_request(self) -> Result<PutDestinationRequest, Invalid> {
-        let (rate_limit, rate_period_ms) = self.rate.fields()?;
+        let (rate_limit, rate_period) = self.rate.fields()?;
+        let broker = self.broker;
         let secrets = self.secrets.iter().map(|secret| secret.expose().to_owned()).collect();
-        let headers = HttpHeaders { values: header_map(&self.headers)? };
-        let (credentials, tls) = self.broker.into_messages();
-        Ok(PutDestinationRequest {
-            name: self.name,
-            settings: Some(DestinationSettings {
-                url: self.url,
-                method: self.method.unwrap_or_default().to_ascii_uppercase(),
-                timeout_ms: self.timeout.map_or(0, millis),
-                rate_limit: rate_limit.unwrap_or(0),
-                rate_period_ms: rate_period_ms.unwrap_or(0),
-                concurrency: self.concurrency.unwrap_or(0),
-                allowed_clients: self.allowed_clients,
-            }),
-            secrets: (self.no_secrets || !self.secrets.is_empty())
-                .then_some(Secrets { values: secrets }),
+        let headers = header_map(&self.headers)?;
+        let credentials = BrokerCredentials {
+            username: broker.broker_username,
+            password: broker.broker_password,
+            mechanism: broker.broker_mechanism,
+            token: broker.broker_token,
+            nkey: broker.broker_nkey,
+        };
+        let BrokerCredentials { username, password, token, nkey, .. } = &credentials;
+        let has_credentials = [username, password, token, nkey].into_iter().any(Option::is_some);
+        let tls =
+            BrokerTls { ca: broker.broker_ca, cert: broker.broker_cert, key: broker.broker_key };
+        let destination = NewDestination {
+            url: self.url,
+            method: self.method.map(|method| method.to_ascii_uppercase()),
+            timeout: self.timeout,
+            // For the next four, `None` keeps the stored value.
+            secrets: (self.no_secrets || !self.secrets.is_empty()).then_some(secrets),
             headers: (self.no_headers || !self.headers.is_empty()).then_some(headers),
-            dry_run: self.dry_run,
-            credentials,
-            tls,
-        })
+            credentials: (broker.no_broker_credentials || has_credentials).then_some(credentials),
+            tls: (broker.no_broker_tls || tls.ca.is_some() || tls.cert.is_some()).then_some(tls),
+            rate_limit,
+            rate_period,
+            concurrency: self.concurrency,
+            allowed_clients: self.allowed_clients,
+        };
+        Ok(PutDestinationRequest { dry_run: self.dry_run, ..destination.into_message(self.name) })
     }
 }

@@ -1,12 +1,17 @@
 //! Arguments of `boomtool dlq`.
 
+use std::path::PathBuf;
+
 use clap::builder::NonEmptyStringValueParser;
-use clap::{Args, Subcommand, ValueEnum};
+use clap::{Args, Subcommand};
 
 use super::item::{BulkArgs, LimitArgs};
-use boomerang_client::{DeadLetterFilter, DeadLetterSelection};
-use boomerang_core::time_format::parse_instant;
-use boomerang_core::{ClientRef, DeadLetterId, FailureClass, InstantMs, Invalid, TaskId};
+use super::{choice, described, valid};
+use boomerang_client::api::{DeadLetterFilter, DeadLetterSelection, Timestamp};
+use boomerang_core::{ClientRef, DeadLetterId, Invalid, TaskId};
+
+/// Maximum number of IDs in one request.
+const IDS_MAX: usize = 100;
 
 #[derive(Debug, Subcommand)]
 pub enum DlqCommand {
@@ -15,15 +20,20 @@ pub enum DlqCommand {
 Examples:
   boomtool dlq list --failed-after 2030-01-01T00:00:00Z --class timeout
   boomtool dlq list --all --json | jq -r .id")]
-    List(DlqList),
+    List {
+        #[command(flatten)]
+        length: LimitArgs,
+        #[command(flatten)]
+        filter: FilterArgs,
+    },
     /// Show one dead letter
     #[command(after_help = "\
 Examples:
   boomtool dlq get 0190b2c4-...@1896076800000")]
     Get {
         /// Dead letter ID, as printed by 'dlq list': TASK@MILLISECONDS
-        #[arg(value_name = "ID")]
-        id: DeadLetterId,
+        #[arg(value_name = "ID", value_parser = valid::<DeadLetterId>)]
+        id: String,
     },
     /// Deliver dead letters again now, with a full set of attempts
     #[command(
@@ -34,9 +44,10 @@ Examples:
         after_help = "\
 Examples:
   boomtool dlq replay 0190b2c4-...@1896076800000
-  boomtool dlq replay --class refused --name-prefix night"
+  boomtool dlq replay 0190b2c4-...@1896076800000 --payload '{\"order\": 17}'
+  boomtool dlq replay --class refused --name-prefix night --dry-run"
     )]
-    Replay(DlqSelection),
+    Replay(Replay),
     /// Delete dead letters permanently
     #[command(after_help = "\
 Examples:
@@ -51,21 +62,30 @@ Examples:
     },
 }
 
-/// Arguments of `dlq list`.
+/// Arguments of `dlq replay`.
 #[derive(Debug, Args)]
-pub struct DlqList {
+pub struct Replay {
+    /// List the dead letters that would be replayed without changing anything
+    #[arg(long)]
+    pub dry_run: bool,
+    /// Payload to deliver instead of the stored one; requires exactly one ID. '-' reads it from
+    /// standard input
+    #[arg(long, value_name = "TEXT", allow_negative_numbers = true, requires = "ids")]
+    pub payload: Option<String>,
+    /// Read that payload from a file
+    #[arg(long, value_name = "FILE", conflicts_with = "payload", requires = "ids")]
+    #[arg(hide_short_help = true)]
+    pub file: Option<PathBuf>,
     #[command(flatten)]
-    pub length: LimitArgs,
-    #[command(flatten)]
-    pub filter: FilterArgs,
+    pub selection: DlqSelection,
 }
 
 /// Dead letters selected by ID or by filter.
 #[derive(Debug, Args)]
 pub struct DlqSelection {
     /// Dead letter IDs, as printed by 'dlq list': TASK@MILLISECONDS
-    #[arg(value_name = "ID")]
-    pub ids: Vec<DeadLetterId>,
+    #[arg(value_name = "ID", value_parser = valid::<DeadLetterId>)]
+    pub ids: Vec<String>,
     /// Select every dead letter if there is no filter
     #[arg(long, conflicts_with = "ids")]
     pub all: bool,
@@ -74,36 +94,39 @@ pub struct DlqSelection {
 }
 
 impl DlqSelection {
-    /// Converts to the client library's type. Fails if filters are combined with IDs.
-    pub fn selection(&self) -> Result<DeadLetterSelection, Invalid> {
-        let filter = self.filter.filter();
-        let bulk = BulkArgs { all: self.all, ..Default::default() };
-        match bulk.selects_by_filter(!self.ids.is_empty(), filter != DeadLetterFilter::default())? {
-            true => Ok(DeadLetterSelection::Filter(filter)),
-            false => Ok(DeadLetterSelection::Ids(self.ids.clone())),
+    /// The selection of each request. Fails if filters are combined with IDs.
+    pub fn batches(&self) -> Result<Vec<DeadLetterSelection>, Invalid> {
+        let all = self.all;
+        let bulk = BulkArgs { all, ..Default::default() };
+        if bulk.selects_by_filter(!self.ids.is_empty(), self.filter != FilterArgs::default())? {
+            let filter = Some(self.filter.clone().into_filter());
+            return Ok(vec![DeadLetterSelection { ids: None, filter, all }]);
         }
+        let batch =
+            |ids: &[String]| DeadLetterSelection { ids: Some(ids.to_vec()), ..Default::default() };
+        Ok(self.ids.chunks(IDS_MAX).map(batch).collect())
     }
 }
 
 /// Dead letter filters.
-#[derive(Debug, Clone, Default, Args)]
+#[derive(Debug, Clone, Default, PartialEq, Args)]
 #[command(next_help_heading = "Filters")]
 pub struct FilterArgs {
     /// Only dead letters of this client
-    #[arg(long, value_name = "ID")]
-    pub client_id: Option<ClientRef>,
+    #[arg(long, value_name = "ID", value_parser = valid::<ClientRef>)]
+    pub client_id: Option<String>,
     /// Only dead letters created after this time: RFC 3339 or Unix milliseconds
-    #[arg(long, value_name = "TIME", value_parser = parse_instant)]
-    pub failed_after: Option<InstantMs>,
+    #[arg(long, value_name = "TIME")]
+    pub failed_after: Option<Timestamp>,
     /// Only dead letters created before this time
-    #[arg(long, value_name = "TIME", value_parser = parse_instant)]
-    pub failed_before: Option<InstantMs>,
+    #[arg(long, value_name = "TIME")]
+    pub failed_before: Option<Timestamp>,
     /// Only dead letters of this task
-    #[arg(long, value_name = "ID")]
-    pub task: Option<TaskId>,
+    #[arg(long, value_name = "ID", value_parser = valid::<TaskId>)]
+    pub task: Option<String>,
     /// Only dead letters whose last attempt failed in this way
-    #[arg(long, value_name = "CLASS")]
-    pub class: Option<ClassArg>,
+    #[arg(long, value_name = "CLASS", value_parser = choice::<String>(described(CLASSES)))]
+    pub class: Option<String>,
     /// Only dead letters whose task has exactly this name
     #[arg(long, value_name = "TEXT", value_parser = NonEmptyStringValueParser::new())]
     pub name: Option<String>,
@@ -113,57 +136,30 @@ pub struct FilterArgs {
 }
 
 impl FilterArgs {
-    pub fn filter(&self) -> DeadLetterFilter {
+    pub fn into_filter(self) -> DeadLetterFilter {
         DeadLetterFilter {
-            client_id: self.client_id.clone(),
-            died_after_ms: self.failed_after,
-            died_before_ms: self.failed_before,
-            task_id: self.task,
-            class: self.class.map(FailureClass::from),
-            name: self.name.clone().unwrap_or_default(),
-            name_prefix: self.name_prefix.clone().unwrap_or_default(),
+            client: self.client_id,
+            failed_after: self.failed_after,
+            failed_before: self.failed_before,
+            task: self.task,
+            class: self.class,
+            name: self.name,
+            name_prefix: self.name_prefix,
+            ..Default::default()
         }
     }
 }
 
 /// The values of `--class`.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
-pub enum ClassArg {
-    /// The connection was refused
-    Refused,
-    /// Connecting or waiting for the response timed out
-    Timeout,
-    /// The receiver responded with an error status
-    BadStatus,
-    /// The response could not be parsed
-    BadResponse,
-    /// The connection broke before the response arrived
-    Broken,
-    /// DNS lookup, routing or the TLS handshake failed
-    Unreachable,
-    /// The payload is too large for the protocol
-    TooLarge,
-    /// Not sent: the origin's circuit breaker was open
-    CircuitOpen,
-    /// Not sent: callbacks to this address are not allowed
-    Forbidden,
-    /// Not sent: overdue when delivery resumed after a restore
-    Overdue,
-}
-
-impl From<ClassArg> for FailureClass {
-    fn from(class: ClassArg) -> Self {
-        match class {
-            ClassArg::Refused => FailureClass::Refused,
-            ClassArg::Timeout => FailureClass::Timeout,
-            ClassArg::BadStatus => FailureClass::BadStatus,
-            ClassArg::BadResponse => FailureClass::BadResponse,
-            ClassArg::Broken => FailureClass::Broken,
-            ClassArg::Unreachable => FailureClass::Unreachable,
-            ClassArg::TooLarge => FailureClass::TooLarge,
-            ClassArg::CircuitOpen => FailureClass::CircuitOpen,
-            ClassArg::Forbidden => FailureClass::Forbidden,
-            ClassArg::Overdue => FailureClass::Overdue,
-        }
-    }
-}
+const CLASSES: &[(&str, &str)] = &[
+    ("refused", "The connection was refused"),
+    ("timeout", "Connecting or waiting for the response timed out"),
+    ("bad-status", "The receiver responded with an error status"),
+    ("bad-response", "The response could not be parsed"),
+    ("broken", "The connection broke before the response arrived"),
+    ("unreachable", "DNS lookup, routing or the TLS handshake failed"),
+    ("too-large", "The payload is too large for the protocol"),
+    ("circuit-open", "Not sent: the origin's circuit breaker was open"),
+    ("forbidden", "Not sent: callbacks to this address are not allowed"),
+    ("overdue", "Not sent: overdue when delivery resumed after a restore"),
+];

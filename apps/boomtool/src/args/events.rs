@@ -1,96 +1,51 @@
 //! Arguments of `boomtool watch`.
 
-use clap::{Args, ValueEnum};
+use clap::Args;
 
-use super::item::parse_label;
-use boomerang_client::EventKind;
+use super::item::parse_label_filter;
+use super::{choice, described, valid};
+use boomerang_client::api::EventKind;
 use boomerang_core::{ClientRef, TaskRef};
 
 #[derive(Debug, Args)]
 pub struct Watch {
     /// Only events of this kind; repeatable
-    #[arg(long = "event", value_name = "KIND")]
-    pub events: Vec<EventKindArg>,
+    #[arg(long = "event", value_name = "KIND", value_parser = choice::<EventKind>(described(KINDS)))]
+    pub events: Vec<EventKind>,
     /// Only events for this task: an ID, or '@NAME' for a schedule
-    #[arg(long, value_name = "ID")]
-    pub task: Option<TaskRef>,
+    #[arg(long, value_name = "ID", value_parser = valid::<TaskRef>)]
+    pub task: Option<String>,
     /// Only events for this client's tasks
-    #[arg(long, value_name = "ID")]
-    pub client_id: Option<ClientRef>,
+    #[arg(long, value_name = "ID", value_parser = valid::<ClientRef>)]
+    pub client_id: Option<String>,
     /// Only events for tasks with this label; KEY=PREFIX* matches a prefix. Repeat to require
     /// several labels
-    #[arg(long = "label", value_name = "KEY=VALUE", value_parser = parse_label)]
-    pub labels: Vec<(String, String)>,
+    #[arg(long = "label", value_name = "KEY=VALUE", value_parser = parse_label_filter)]
+    pub labels: Vec<String>,
     /// Start with the recent events that the nodes have buffered
     #[arg(long)]
     pub recent: bool,
 }
 
 /// The values of `--event`.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
-pub enum EventKindArg {
-    /// A task was created
-    Created,
-    /// A client updated a task
-    Changed,
-    /// A task was paused
-    Paused,
-    /// A task was resumed
-    Resumed,
-    /// A task was cancelled
-    Cancelled,
-    /// An attempt was dispatched
-    Dispatched,
-    /// An attempt succeeded
-    Succeeded,
-    /// An attempt failed and will be retried
-    Retried,
-    /// The last attempt failed, so the occurrence became a dead letter
-    Failed,
-    /// Occurrences that could not start on time were skipped or merged
-    Missed,
-    /// A node became the leader of a shard
-    LeadershipGained,
-    /// A node stopped leading a shard
-    LeadershipLost,
-    /// A node became reachable
-    NodeUp,
-    /// A node has been unreachable for three seconds
-    NodeDown,
-    /// A worker registered, or resumed heartbeats after being marked dead
-    WorkerUp,
-    /// A worker missed three heartbeats
-    WorkerDead,
-    /// A workflow run started
-    RunStarted,
-    /// A workflow run or some of its steps changed state
-    RunChanged,
-    /// A workflow run ended
-    RunEnded,
-}
-
-impl EventKindArg {
-    pub fn to_proto(self) -> EventKind {
-        match self {
-            Self::Created => EventKind::Created,
-            Self::Changed => EventKind::Changed,
-            Self::Paused => EventKind::Paused,
-            Self::Resumed => EventKind::Resumed,
-            Self::Cancelled => EventKind::Cancelled,
-            Self::Dispatched => EventKind::Dispatched,
-            Self::Succeeded => EventKind::Succeeded,
-            Self::Retried => EventKind::Retried,
-            Self::Failed => EventKind::Failed,
-            Self::LeadershipGained => EventKind::LeadershipGained,
-            Self::LeadershipLost => EventKind::LeadershipLost,
-            Self::Missed => EventKind::Missed,
-            Self::NodeUp => EventKind::NodeUp,
-            Self::NodeDown => EventKind::NodeDown,
-            Self::WorkerUp => EventKind::WorkerUp,
-            Self::WorkerDead => EventKind::WorkerDead,
-            Self::RunStarted => EventKind::RunStarted,
-            Self::RunChanged => EventKind::RunChanged,
-            Self::RunEnded => EventKind::RunEnded,
-        }
-    }
-}
+const KINDS: &[(&str, &str)] = &[
+    ("created", "A task was created"),
+    ("changed", "A client updated a task"),
+    ("paused", "A task was paused"),
+    ("resumed", "A task was resumed"),
+    ("cancelled", "A task was cancelled"),
+    ("dispatched", "An attempt was dispatched"),
+    ("succeeded", "An attempt succeeded"),
+    ("retried", "An attempt failed and will be retried"),
+    ("failed", "The last attempt failed, so the occurrence became a dead letter"),
+    ("missed", "Occurrences that could not start on time were skipped or merged"),
+    ("leadership-gained", "A node became the leader of a shard"),
+    ("leadership-lost", "A node stopped leading a shard"),
+    ("node-up", "A node became reachable"),
+    ("node-down", "A node has been unreachable for three seconds"),
+    ("worker-up", "A worker registered, or resumed heartbeats after being marked dead"),
+    ("worker-dead", "A worker missed three heartbeats"),
+    ("run-started", "A workflow run started"),
+    ("run-changed", "A workflow run or some of its steps changed state"),
+    ("run-ended", "A workflow run ended"),
+];

@@ -1,53 +1,20 @@
 //! Flags that `task`, `job` and `run` share. An item is a task, a job or a workflow run.
 
-use std::fmt;
 use std::path::PathBuf;
-use std::str::FromStr;
-use std::time::Duration;
 
 use clap::builder::NonEmptyStringValueParser;
-use clap::{Args, ValueEnum, value_parser};
+use clap::{Args, value_parser};
 
-use super::millis;
-use boomerang_client::{Due, OnConflict};
-use boomerang_core::time_format::{parse_duration, parse_instant};
-use boomerang_core::{ClientRef, InstantMs, Invalid, TaskId};
+use super::{choice, described, valid};
+use boomerang_client::api::{OnConflict, Reschedule, Span, Timestamp};
+use boomerang_core::{ClientRef, Headers, Invalid, TaskId};
 
-/// A job or run, given as its ID or as `key:KEY`.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub enum ItemRef {
-    Id(TaskId),
-    Key(String),
-}
-
-impl ItemRef {
-    /// The form that requests use. `scope` is the queue or workflow that a key belongs to.
-    pub fn within(&self, scope: &str) -> String {
-        match self {
-            ItemRef::Id(id) => id.to_string(),
-            ItemRef::Key(key) => format!("key:{scope}/{key}"),
-        }
-    }
-}
-
-impl FromStr for ItemRef {
-    type Err = &'static str;
-
-    fn from_str(text: &str) -> Result<Self, Self::Err> {
-        match text.strip_prefix("key:") {
-            Some("") => Err("'key:' must be followed by a key"),
-            Some(key) => Ok(ItemRef::Key(key.to_owned())),
-            None => text.parse().map(ItemRef::Id).map_err(|_| "is neither an ID nor key:KEY"),
-        }
-    }
-}
-
-impl fmt::Display for ItemRef {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        match self {
-            ItemRef::Id(id) => write!(f, "{id}"),
-            ItemRef::Key(key) => write!(f, "key:{key}"),
-        }
+/// Validates the ID of a job or run, or `key:KEY`.
+pub(super) fn parse_item(text: &str) -> Result<String, &'static str> {
+    match text.strip_prefix("key:") {
+        Some("") => Err("'key:' must be followed by a key"),
+        Some(_) => Ok(text.to_owned()),
+        None => valid::<TaskId>(text).map_err(|_| "is neither an ID nor key:KEY"),
     }
 }
 
@@ -55,29 +22,16 @@ impl fmt::Display for ItemRef {
 #[derive(Debug, Clone, Copy, Default, Args)]
 pub struct DueArgs {
     /// Time from now until the due time: 250ms, 5s, 1h30m, 2d
-    #[arg(long, value_name = "DURATION", value_parser = parse_duration, conflicts_with = "due")]
-    pub delay: Option<Duration>,
+    #[arg(long, value_name = "DURATION", conflicts_with = "due")]
+    pub delay: Option<Span>,
     /// Due time: RFC 3339 or Unix milliseconds
-    #[arg(long, value_name = "TIME", value_parser = parse_instant)]
-    pub due: Option<InstantMs>,
+    #[arg(long, value_name = "TIME")]
+    pub due: Option<Timestamp>,
 }
 
-impl DueArgs {
-    pub fn to_due(self) -> Option<Due> {
-        self.due.map(Due::At).or(self.delay.map(|delay| Due::In(millis(delay))))
-    }
-
-    /// `delay_ms` and `due_ms` of a create request, in which 0 means unset.
-    pub fn create_fields(self) -> (u64, u64) {
-        (self.delay.map_or(0, millis), self.due.map_or(0, |due_ms| due_ms.max(1)))
-    }
-
-    /// `delay_ms` and `due_ms` of an update request, which needs one of them.
-    pub fn update_fields(self) -> Result<(Option<u64>, Option<u64>), Invalid> {
-        match self.to_due() {
-            Some(_) => Ok((self.delay.map(millis), self.due)),
-            None => Err(Invalid::new("nothing to update: specify --delay or --due")),
-        }
+impl From<DueArgs> for Reschedule {
+    fn from(DueArgs { delay, due }: DueArgs) -> Self {
+        Self { delay, due }
     }
 }
 
@@ -93,9 +47,9 @@ pub struct CreateArgs {
     #[arg(long, value_name = "KEY", value_parser = NonEmptyStringValueParser::new())]
     pub key: Option<String>,
     /// What to do if an unfinished item has --key [default: keep]
-    #[arg(long, value_name = "RULE")]
+    #[arg(long, value_name = "RULE", value_parser = choice::<OnConflict>(described(ON_CONFLICT)))]
     #[arg(hide_short_help = true)]
-    pub on_conflict: Option<OnConflictArg>,
+    pub on_conflict: Option<OnConflict>,
     /// Makes the command safe to repeat: a repeat returns the original item
     #[arg(long, value_name = "KEY", value_parser = NonEmptyStringValueParser::new())]
     #[arg(hide_short_help = true)]
@@ -107,33 +61,41 @@ pub struct CreateArgs {
     #[arg(long = "label", value_name = "KEY=VALUE", value_parser = parse_label)]
     #[arg(hide_short_help = true)]
     pub labels: Vec<(String, String)>,
-    /// W3C traceparent value of the trace that the item belongs to [default: $TRACEPARENT]
-    #[arg(long, value_name = "TEXT")]
-    #[arg(hide_short_help = true)]
-    pub traceparent: Option<String>,
+    #[command(flatten)]
+    pub trace: TraceArgs,
 }
 
-impl CreateArgs {
-    pub fn conflict_rule(&self) -> Result<OnConflict, Invalid> {
-        match (self.on_conflict, &self.key) {
-            (Some(_), None) => Err(Invalid::new("--on-conflict: requires --key")),
-            (None | Some(OnConflictArg::Keep), _) => Ok(OnConflict::Keep),
-            (Some(OnConflictArg::Replace), _) => Ok(OnConflict::Replace),
-            (Some(OnConflictArg::Reject), _) => Ok(OnConflict::Reject),
-        }
+/// The trace that new items belong to.
+#[derive(Debug, Clone, Default, Args)]
+pub struct TraceArgs {
+    /// W3C traceparent value of the trace that the work belongs to [default: $TRACEPARENT]
+    #[arg(long, value_name = "TEXT", value_parser = parse_traceparent)]
+    #[arg(hide_short_help = true)]
+    traceparent: Option<String>,
+}
+
+impl TraceArgs {
+    /// The flag, or else `TRACEPARENT`, or else an empty string. An invalid variable is ignored,
+    /// because the user may not have set it.
+    pub fn traceparent(&self) -> String {
+        let inherited = || parse_traceparent(&std::env::var("TRACEPARENT").ok()?).ok();
+        self.traceparent.clone().or_else(inherited).unwrap_or_default()
     }
 }
 
-/// The values of `--on-conflict`.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
-pub enum OnConflictArg {
-    /// Return the existing item
-    Keep,
-    /// Replace its content and due time. If it has started, it finishes and the new item follows
-    Replace,
-    /// Fail
-    Reject,
+fn parse_traceparent(text: &str) -> Result<String, Invalid> {
+    Headers::new("", "", text).map(|_| text.to_owned())
 }
+
+/// The values of `--on-conflict`.
+const ON_CONFLICT: &[(&str, &str)] = &[
+    ("keep", "Return the existing item"),
+    (
+        "replace",
+        "Replace its content and due time. If it has started, it finishes and the new item follows",
+    ),
+    ("reject", "Fail"),
+];
 
 /// A payload and its content type.
 #[derive(Debug, Clone, Default, Args)]
@@ -156,16 +118,16 @@ pub struct PayloadArgs {
 #[derive(Debug, Clone, Copy, Args)]
 pub struct LimitArgs {
     /// Maximum number of items to show
-    #[arg(long, value_name = "N", default_value_t = 100, value_parser = value_parser!(u64).range(1..))]
-    limit: u64,
+    #[arg(long, value_name = "N", default_value_t = 100, value_parser = value_parser!(u32).range(1..))]
+    limit: u32,
     /// Show all matching items
     #[arg(long, conflicts_with = "limit")]
     all: bool,
 }
 
 impl LimitArgs {
-    pub fn items_max(self) -> u64 {
-        if self.all { u64::MAX } else { self.limit }
+    pub fn items_max(self) -> usize {
+        if self.all { usize::MAX } else { self.limit as usize }
     }
 }
 
@@ -211,24 +173,18 @@ pub struct ItemFilter {
     #[arg(long, value_name = "TEXT", value_parser = NonEmptyStringValueParser::new())]
     pub name_prefix: Option<String>,
     /// Only items with this label; KEY=PREFIX* matches a prefix. Repeatable
-    #[arg(long = "label", value_name = "KEY=VALUE", value_parser = parse_label)]
-    pub labels: Vec<(String, String)>,
+    #[arg(long = "label", value_name = "KEY=VALUE", value_parser = parse_label_filter)]
+    pub labels: Vec<String>,
     /// Only items with this key
     #[arg(long, value_name = "KEY", value_parser = NonEmptyStringValueParser::new())]
     pub key: Option<String>,
     /// Only items of this client
-    #[arg(long, value_name = "ID")]
-    pub client_id: Option<ClientRef>,
+    #[arg(long, value_name = "ID", value_parser = valid::<ClientRef>)]
+    pub client_id: Option<String>,
 }
 
-impl ItemFilter {
-    pub fn label_filters(&self) -> Vec<String> {
-        self.labels.iter().map(|(key, value)| format!("{key}={value}")).collect()
-    }
-
-    pub fn client_filter(&self) -> String {
-        self.client_id.as_ref().map(ToString::to_string).unwrap_or_default()
-    }
+pub(super) fn parse_label_filter(text: &str) -> Result<String, String> {
+    parse_label(text).map(|_| text.to_owned())
 }
 
 /// Parses `key=value`. The value may be empty.

@@ -1,20 +1,19 @@
 //! Arguments of `boomtool job`.
 
-use std::time::Duration;
-
-use bytes::Bytes;
 use clap::builder::NonEmptyStringValueParser;
-use clap::{ArgGroup, Args, Subcommand, ValueEnum, value_parser};
+use clap::{ArgGroup, Args, Subcommand, value_parser};
 
 use super::delivery::RetryArgs;
 use super::item::{
-    BulkArgs, CreateArgs, DueArgs, ItemFilter, ItemRef, LimitArgs, PayloadArgs, parse_label,
+    BulkArgs, CreateArgs, DueArgs, ItemFilter, LimitArgs, PayloadArgs, parse_item, parse_label,
 };
-use super::{millis, parse_bytes, parse_timeout, traceparent};
+use super::{choice, parse_bytes, parse_nonzero, valid};
+use boomerang_client::api::{
+    self, Container, JobAttemptState, JobState, JobTemplate, NewJob, Payload, PullPolicy,
+    Resources, Span,
+};
 use boomerang_core::{Invalid, QueueName, TaskId};
-use boomerang_model::jobs::DEFAULT_QUEUE;
-use boomerang_wire::convert::retry_to;
-use boomerang_wire::proto::{self, container::Pull};
+use boomerang_model::jobs::job_reference;
 
 #[derive(Debug, Subcommand)]
 pub enum JobCommand {
@@ -51,7 +50,12 @@ Examples:
 Examples:
   boomtool job list --queue video --state failed
   boomtool job list --worker-id build-1 --all --json | jq -r .id")]
-    List(Box<JobList>),
+    List {
+        #[command(flatten)]
+        length: LimitArgs,
+        #[command(flatten)]
+        filter: Box<JobFilter>,
+    },
     /// List a job's attempts, newest first, with the error and stack trace of each failure
     #[command(after_help = "\
 Examples:
@@ -64,9 +68,9 @@ Examples:
         #[arg(
             long,
             value_name = "STATE",
-            value_parser = ["running", "succeeded", "failed", "released", "expired", "timed_out", "cancelled"]
+            value_parser = choice::<JobAttemptState>(["running", "succeeded", "failed", "released", "expired", "timed_out", "cancelled"])
         )]
-        state: Option<String>,
+        state: Option<JobAttemptState>,
     },
     /// Print the output of a job
     #[command(
@@ -120,17 +124,17 @@ Examples:
 #[derive(Debug, Args)]
 pub struct JobId {
     /// Job ID, or key:KEY
-    #[arg(value_name = "ID")]
-    pub id: ItemRef,
-    /// Queue that key:KEY belongs to
-    #[arg(long, value_name = "NAME", default_value = DEFAULT_QUEUE)]
-    queue: QueueName,
+    #[arg(value_name = "ID", value_parser = parse_item)]
+    pub id: String,
+    /// Queue that key:KEY belongs to [default: default]
+    #[arg(long, value_name = "NAME", value_parser = valid::<QueueName>)]
+    queue: Option<String>,
 }
 
 impl JobId {
     /// The form that requests use.
-    pub fn reference(&self) -> String {
-        self.id.within(self.queue.as_str())
+    pub fn reference(&self) -> Result<String, Invalid> {
+        job_reference(self.id.clone(), self.queue.as_deref())
     }
 }
 
@@ -138,8 +142,8 @@ impl JobId {
 #[derive(Debug, Args)]
 pub struct JobSelection {
     /// Job IDs, or key:KEY with --queue; or use filters instead
-    #[arg(value_name = "ID")]
-    pub ids: Vec<ItemRef>,
+    #[arg(value_name = "ID", value_parser = parse_item)]
+    pub ids: Vec<String>,
     #[command(flatten)]
     pub bulk: BulkArgs,
     #[command(flatten)]
@@ -156,42 +160,36 @@ pub struct Create {
     #[command(flatten)]
     pub body: PayloadArgs,
     #[command(flatten)]
-    item: CreateArgs,
+    pub item: CreateArgs,
     /// Correlation ID passed to the worker and included in logs [default: the job ID]
     #[arg(long, value_name = "TEXT")]
     #[arg(hide_short_help = true)]
     correlation_id: Option<String>,
     #[command(flatten)]
-    pub input: JobInputArgs,
+    input: JobInputArgs,
     /// Maximum duration of one attempt [default: no limit]
-    #[arg(long, value_name = "DURATION", value_parser = parse_timeout)]
+    #[arg(long, value_name = "DURATION", value_parser = parse_nonzero)]
     #[arg(hide_short_help = true)]
-    timeout: Option<Duration>,
+    timeout: Option<Span>,
     #[command(flatten)]
     retry: RetryArgs,
 }
 
 impl Create {
-    pub fn into_job(self, payload: Bytes, content_type: String) -> Result<proto::NewJob, Invalid> {
-        let item = &self.item;
-        let on_conflict = self.item.conflict_rule()?;
-        let (delay_ms, due_ms) = item.time.create_fields();
-        Ok(proto::NewJob {
-            name: item.name.clone().unwrap_or_default(),
-            labels: item.labels.iter().cloned().collect(),
-            delay_ms,
-            due_ms,
-            retry: self.retry.retry()?.as_ref().map(retry_to),
-            timeout_ms: self.timeout.map_or(0, millis),
-            idempotency_key: item.idempotency_key.clone().unwrap_or_default(),
-            key: item.key.clone().unwrap_or_default(),
-            on_conflict: on_conflict.into(),
-            headers: non_default(proto::Headers {
-                content_type,
-                correlation_id: self.correlation_id.unwrap_or_default(),
-                traceparent: traceparent(item.traceparent.as_deref()),
-            }),
-            ..self.input.into_job(payload)
+    pub fn into_job(self, payload: Payload) -> Result<NewJob, Invalid> {
+        let item = self.item;
+        Ok(NewJob {
+            name: item.name,
+            labels: item.labels.into_iter().collect(),
+            delay: item.time.delay,
+            due: item.time.due,
+            idempotency_key: item.idempotency_key,
+            key: item.key,
+            on_conflict: item.on_conflict,
+            correlation_id: self.correlation_id,
+            timeout: self.timeout,
+            retry: self.retry.policy()?,
+            ..self.input.into_template(payload).into()
         })
     }
 }
@@ -204,8 +202,8 @@ pub struct JobInputArgs {
     #[arg(last = true, value_name = "ARGV")]
     argv: Vec<String>,
     /// Queue of the job [default: default]
-    #[arg(long, value_name = "NAME")]
-    queue: Option<QueueName>,
+    #[arg(long, value_name = "NAME", value_parser = valid::<QueueName>)]
+    queue: Option<String>,
     /// Command to run with 'sh -c'
     #[arg(long, value_name = "COMMAND", conflicts_with = "argv")]
     shell: Option<String>,
@@ -217,9 +215,9 @@ pub struct JobInputArgs {
     #[arg(hide_short_help = true)]
     image: Option<String>,
     /// When to pull the image [default: if-missing]
-    #[arg(long, value_name = "WHEN", requires = "image")]
+    #[arg(long, value_name = "WHEN", requires = "image", value_parser = choice::<PullPolicy>(["if-missing", "always", "never"]))]
     #[arg(hide_short_help = true)]
-    pull: Option<PullArg>,
+    pull: Option<PullPolicy>,
     /// Environment variable; repeatable. Nothing is inherited from the worker
     #[arg(long, value_name = "KEY=VALUE", value_parser = parse_label)]
     #[arg(hide_short_help = true)]
@@ -255,19 +253,15 @@ pub struct JobInputArgs {
     needs: Vec<(String, String)>,
     /// Time without a heartbeat before the job is reassigned [default: the queue's lease, initially
     /// 30s]
-    #[arg(long, value_name = "DURATION", value_parser = parse_timeout)]
+    #[arg(long, value_name = "DURATION", value_parser = parse_nonzero)]
     #[arg(hide_short_help = true)]
-    lease: Option<Duration>,
+    lease: Option<Span>,
 }
 
 const HANDLER_CONFLICTS: [&str; 7] =
     ["argv", "shell", "image", "pull", "env", "working_dir", "user"];
 
 impl JobInputArgs {
-    pub fn queue_name(&self) -> String {
-        self.queue.as_ref().map_or(DEFAULT_QUEUE, QueueName::as_str).to_owned()
-    }
-
     /// Whether the flags say what the job executes.
     pub fn has_program(&self) -> bool {
         self.handler.is_some()
@@ -276,59 +270,33 @@ impl JobInputArgs {
             || !self.argv.is_empty()
     }
 
-    /// Builds a job without a name, due time, keys, headers, timeout or retry policy.
-    pub fn into_job(self, payload: Bytes) -> proto::NewJob {
-        let command = proto::JobCommand {
-            argv: self.argv,
-            shell: self.shell.unwrap_or_default(),
+    pub fn into_template(self, payload: Payload) -> JobTemplate {
+        let argv = (!self.argv.is_empty()).then_some(api::JobCommand::Argv(self.argv));
+        let has_resources = self.cpu.is_some() || self.memory.is_some() || !self.needs.is_empty();
+        JobTemplate {
+            queue: self.queue,
+            handler: self.handler,
+            command: self.shell.map(api::JobCommand::Shell).or(argv),
             env: self.env.into_iter().collect(),
-            working_dir: self.working_dir.unwrap_or_default(),
-            user: self.user.unwrap_or_default(),
-        };
-        let pull = match self.pull {
-            Some(PullArg::IfMissing) | None => Pull::IfMissing,
-            Some(PullArg::Always) => Pull::Always,
-            Some(PullArg::Never) => Pull::Never,
-        };
-        proto::NewJob {
-            input: Some(proto::JobInput {
-                payload,
-                handler: self.handler.unwrap_or_default(),
-                command: non_default(command),
-                container: self.image.map(|image| proto::Container { image, pull: pull.into() }),
-            }),
-            priority: self.priority.unwrap_or(0),
-            resources: non_default(proto::Resources {
+            working_dir: self.working_dir,
+            user: self.user,
+            container: self
+                .image
+                .map(|image| Container { image, pull: self.pull.unwrap_or_default() }),
+            payload_base64: payload.payload_base64,
+            content_type: payload.content_type,
+            correlation_id: payload.correlation_id,
+            priority: self.priority,
+            resources: has_resources.then(|| Resources {
                 cpu_millis: self.cpu.unwrap_or(0),
                 memory_bytes: self.memory.unwrap_or(0),
                 labels: self.needs.into_iter().collect(),
             }),
-            lease_ms: self.lease.map_or(0, millis),
-            concurrency_key: self.concurrency_key.unwrap_or_default(),
+            lease: self.lease,
+            concurrency_key: self.concurrency_key,
             ..Default::default()
         }
     }
-}
-
-fn non_default<M: Default + PartialEq>(message: M) -> Option<M> {
-    (message != M::default()).then_some(message)
-}
-
-/// The values of `--pull`.
-#[derive(Debug, Clone, Copy, PartialEq, ValueEnum)]
-enum PullArg {
-    IfMissing,
-    Always,
-    Never,
-}
-
-/// Arguments of `job list`.
-#[derive(Debug, Args)]
-pub struct JobList {
-    #[command(flatten)]
-    pub length: LimitArgs,
-    #[command(flatten)]
-    pub filter: JobFilter,
 }
 
 /// Job filters.
@@ -336,15 +304,15 @@ pub struct JobList {
 #[command(next_help_heading = "Filters")]
 pub struct JobFilter {
     /// Only jobs in this queue
-    #[arg(long, value_name = "NAME")]
-    queue: Option<QueueName>,
+    #[arg(long, value_name = "NAME", value_parser = valid::<QueueName>)]
+    queue: Option<String>,
     /// Only jobs in this state
     #[arg(
         long,
         value_name = "STATE",
-        value_parser = ["scheduled", "queued", "running", "retrying", "succeeded", "failed", "cancelled"]
+        value_parser = choice::<JobState>(["scheduled", "queued", "running", "retrying", "succeeded", "failed", "cancelled"])
     )]
-    state: Option<String>,
+    state: Option<JobState>,
     #[command(flatten)]
     common: ItemFilter,
     /// Only jobs whose latest attempt was on this worker
@@ -359,29 +327,26 @@ pub struct JobFilter {
     #[arg(hide_short_help = true)]
     correlation_id: Option<String>,
     /// Only jobs created by this task or schedule
-    #[arg(long, value_name = "ID")]
-    task: Option<TaskId>,
+    #[arg(long, value_name = "ID", value_parser = valid::<TaskId>)]
+    task: Option<String>,
 }
 
 impl JobFilter {
-    /// The request for the first page.
-    pub fn request(self) -> proto::ListJobsRequest {
-        let state =
-            self.state.and_then(|state| proto::job::State::from_str_name(&state.to_uppercase()));
-        proto::ListJobsRequest {
-            queue: self.queue.map(|queue| queue.to_string()).unwrap_or_default(),
-            state: state.unwrap_or_default().into(),
-            finished: self.common.finished,
-            client_id: self.common.client_filter(),
-            labels: self.common.label_filters(),
-            name: self.common.name.unwrap_or_default(),
-            name_prefix: self.common.name_prefix.unwrap_or_default(),
-            key: self.common.key.unwrap_or_default(),
-            worker_id: self.worker_id.unwrap_or_default(),
-            idempotency_key: self.idempotency_key.unwrap_or_default(),
-            correlation_id: self.correlation_id.unwrap_or_default(),
-            task_id: self.task.map(|id| id.to_string()).unwrap_or_default(),
-            ..Default::default()
+    pub fn into_filter(self) -> api::JobFilter {
+        let common = self.common;
+        api::JobFilter {
+            state: self.state,
+            finished: common.finished,
+            name: common.name,
+            name_prefix: common.name_prefix,
+            label: common.labels,
+            key: common.key,
+            client: common.client_id,
+            queue: self.queue,
+            worker_id: self.worker_id,
+            idempotency_key: self.idempotency_key,
+            correlation_id: self.correlation_id,
+            task: self.task,
         }
     }
 }

@@ -1,8 +1,8 @@
 //! Command-line definitions and help text.
 //!
 //! Arguments are validated in two stages. First, clap parses each argument separately; on failure
-//! it prints a message and exits with code 2. Then the code that runs the command performs the
-//! checks that involve several arguments or read a file. Defaults match those of [`Options`].
+//! it prints a message and exits with code 2. Then the arguments become a request of the
+//! REST API, which applies its own rules. Defaults match those of [`Options`].
 //!
 //! Each command family has its own module. [`item`] holds the flags that tasks, jobs and runs
 //! share, [`delivery`] the callback and retry flags, and [`timetable`] those for recurring work.
@@ -29,17 +29,20 @@ pub mod workflow;
 
 use std::ffi::OsString;
 use std::path::{Path, PathBuf};
+use std::str::FromStr;
 use std::time::Duration;
 
-use clap::parser::ValueSource;
+use clap::builder::{PossibleValue, PossibleValuesParser, TypedValueParser, ValueParser};
 use clap::{ArgMatches, Args, CommandFactory, FromArgMatches, Parser, Subcommand, ValueEnum};
 use clap_complete::Shell;
+use serde::de::DeserializeOwned;
 
 use super::ToolError;
 use backup::BackupCommand;
+use boomerang_client::api::Span;
 use boomerang_client::{Credentials, Options, Tls};
 use boomerang_core::time_format::parse_duration;
-use boomerang_core::{ClientId, Headers, Invalid, NamespaceName};
+use boomerang_core::{ClientId, Invalid, NamespaceName};
 use client::{AuditArgs, ClientCommand, NamespaceCommand, QuotaCommand};
 use cluster::ClusterCommand;
 use destination::DestinationCommand;
@@ -305,22 +308,6 @@ Examples:
   boomtool listen --http 127.0.0.1:9982 --secret whsec_c2VjcmV0    # require a valid signature"
     )]
     Listen(Box<Listen>),
-    /// Run commands at an interactive prompt, over one connection
-    #[command(
-        long_about = "Run commands at an interactive prompt, over one connection.\n\nType \
-                      commands without the leading 'boomtool'; quoting works as in a shell. \
-                      Connection flags and --json apply to every line that does not override \
-                      them. A line cannot use --profile; pass it when you start the shell. \
-                      Errors do not end the session. Ctrl-C interrupts a command, and \
-                      'exit' or Ctrl-D quits. Lines that contain a secret are not saved in the \
-                      history.\n\nIf standard input is not a terminal, no prompt is shown, and \
-                      the exit code is 1 if any line failed.",
-        after_help = "\
-Examples:
-  boomtool shell --addr 10.0.0.7:9973
-  printf 'task list\\nclient add orders --new-password x\\n' | boomtool shell --json"
-    )]
-    Shell(ShellArgs),
     /// Print a shell completion script
     #[command(after_help = "\
 Examples:
@@ -360,17 +347,6 @@ pub struct ApplyArgs {
     pub prune: bool,
 }
 
-/// Arguments of `shell`.
-#[derive(Debug, Args)]
-pub struct ShellArgs {
-    /// History file [default: boomtool/history in $XDG_STATE_HOME or ~/.local/state]
-    #[arg(long, value_name = "FILE")]
-    pub history: Option<PathBuf>,
-    /// Do not save the history to a file
-    #[arg(long, conflicts_with = "history")]
-    pub no_history: bool,
-}
-
 impl Cli {
     /// Parses a command line whose first word is the program name.
     #[cfg(test)]
@@ -391,39 +367,6 @@ impl Cli {
 }
 
 impl Global {
-    /// Fills in the flags that a line typed in `boomtool shell` omits. `matches` is the parsed
-    /// line, and `shell` holds the flags that the shell was started with.
-    pub fn inherit(&mut self, shell: &Global, matches: &ArgMatches) {
-        let is_explicit = |id: &str| matches.value_source(id) == Some(ValueSource::CommandLine);
-        // The credential flags are inherited together or not at all.
-        if !is_explicit("client") && !is_explicit("password") && !is_explicit("token") {
-            self.client = shell.client.clone();
-            self.password = shell.password.clone();
-            self.token = shell.token.clone();
-        } else if !is_explicit("token") {
-            self.token = None;
-        }
-        if !is_explicit("addr") {
-            self.addr = shell.addr.clone();
-        }
-        if !is_explicit("namespace") {
-            self.namespace = shell.namespace.clone();
-        }
-        if !is_explicit("request_timeout") {
-            self.request_timeout = shell.request_timeout;
-        }
-        if !is_explicit("tls") && !is_explicit("ca") && !is_explicit("cert") {
-            self.tls = shell.tls;
-            self.ca = shell.ca.clone();
-            self.cert = shell.cert.clone();
-            self.cert_key = shell.cert_key.clone();
-        }
-        if self.format() == Format::Table {
-            self.json = shell.json;
-            self.output = shell.output;
-        }
-    }
-
     /// The output format selected by `--json` or `--output`.
     pub fn format(&self) -> Format {
         if self.json { Format::Json } else { self.output }
@@ -480,28 +423,37 @@ pub fn millis(duration: Duration) -> u64 {
     u64::try_from(duration.as_millis()).unwrap_or(u64::MAX)
 }
 
-/// The value of `--traceparent`, or else of `TRACEPARENT`, or else an empty string. An invalid
-/// variable is ignored, because the user may not have set it.
-pub fn traceparent(flag: Option<&str>) -> String {
-    let inherited =
-        || std::env::var("TRACEPARENT").ok().filter(|text| Headers::is_traceparent(text));
-    flag.map(str::to_owned).or_else(inherited).unwrap_or_default()
-}
-
 pub fn parse_timeout(text: &str) -> Result<Duration, String> {
     parse_duration(text).and_then(|timeout| {
         if timeout.is_zero() { Err("must not be zero".into()) } else { Ok(timeout) }
     })
 }
 
-fn parse_interval(text: &str) -> Result<Duration, String> {
-    parse_duration(text).and_then(|interval| {
-        if interval.is_zero() {
-            Err("must not be zero; omit --every for a one-time task".into())
-        } else {
-            Ok(interval)
-        }
-    })
+fn parse_nonzero(text: &str) -> Result<Span, String> {
+    parse_timeout(text).map(Span::from)
+}
+
+/// Returns the text if it is a valid `T`.
+fn valid<T: FromStr>(text: &str) -> Result<String, T::Err> {
+    text.parse::<T>().map(|_| text.to_owned())
+}
+
+/// Parses a value of one of the REST API's enums. Accepts `-` in place of `_`.
+pub fn parse_choice<T: DeserializeOwned>(name: String) -> serde_json::Result<T> {
+    serde_json::from_value(name.replace('-', "_").into())
+}
+
+/// A parser for these values of one of the REST API's enums.
+fn choice<T: DeserializeOwned + Clone + Send + Sync + 'static>(
+    values: impl Into<PossibleValuesParser>,
+) -> ValueParser {
+    let parser: PossibleValuesParser = values.into();
+    parser.try_map(parse_choice::<T>).into()
+}
+
+/// The values of a [`choice`], each with its help text.
+fn described(values: &[(&'static str, &'static str)]) -> Vec<PossibleValue> {
+    values.iter().map(|&(name, help)| PossibleValue::new(name).help(help)).collect()
 }
 
 /// Parses a non-zero size such as `65536`, `64KiB`, `1MiB` or `1GiB`.
@@ -570,7 +522,7 @@ mod tests {
             "quota set orders --rate 5/s",
             "schedule create n --cron @daily --overlap cancel_previous -- ls -l",
             "completions zsh",
-            "shell --no-history",
+            "dlq replay --all --dry-run",
         ] {
             if let Err(error) = parse(line) {
                 panic!("{line}: {error}");
@@ -598,13 +550,12 @@ mod tests {
             ("task create x --delay 30", "has no unit"),
             ("task create x --every 0s", "must not be zero"),
             ("task create x --due tomorrow", "not a valid timestamp"),
-            ("task create x --delay 1s --callback h:1", "has no scheme"),
+            ("task create x --delay 1s --callback h:1", "must begin with http://"),
             ("task create x --delay 1s --callback tcp://h", "not host:port"),
-            ("task create x --delay 1s --callback ftp://h:1", "not a callback protocol"),
+            ("task create x --delay 1s --callback ftp://h:1", "must begin with http://"),
             ("task get nonsense", "invalid value"),
             ("job get nonsense", "neither an ID nor key:KEY"),
             ("run cancel --name=", "a value is required"),
-            ("task create --destination crm/orders", "not a destination name"),
             ("cluster resume", "--overdue"),
             ("schedule delete", "required"),
             ("schedule next nightly --cron @daily", "cannot be used with"),
@@ -715,23 +666,19 @@ mod tests {
     }
 
     #[test]
-    fn shell_line_inherits_unspecified_flags() {
-        let shell = parse("shell --addr a:1 --token t --request-timeout 3s --json").unwrap().global;
-        let inherited = |line: &str| {
-            let words = std::iter::once("boomtool").chain(line.split_whitespace());
-            let matches = Cli::command().try_get_matches_from(words).unwrap();
-            let mut cli = Cli::from_arg_matches(&matches).unwrap();
-            cli.global.inherit(&shell, &matches);
-            cli.global
-        };
-        assert_eq!(inherited("task list"), shell);
-        assert_eq!(inherited("task list --addr b:2").addr, ["b:2"]);
-        let global = inherited("task list --client orders --password p");
-        assert_eq!(
-            (global.client.as_str(), global.token, global.addr),
-            ("orders", None, vec!["a:1".to_owned()])
-        );
-        assert_eq!(inherited("--token u task list").token.as_deref(), Some("u"));
+    fn every_listed_value_parses() {
+        fn check(command: &clap::Command) {
+            for arg in command.get_arguments().filter(|arg| arg.get_action().takes_values()) {
+                let alone = clap::Arg::new("value").value_parser(arg.get_value_parser().clone());
+                for value in arg.get_possible_values() {
+                    let parser = clap::Command::new("test").arg(alone.clone());
+                    let result = parser.try_get_matches_from(["test", value.get_name()]);
+                    assert!(result.is_ok(), "{}: {result:?}", arg.get_id());
+                }
+            }
+            command.get_subcommands().for_each(check);
+        }
+        check(&Cli::command());
     }
 
     #[test]

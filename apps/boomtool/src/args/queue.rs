@@ -1,14 +1,11 @@
 //! Arguments of `boomtool queue`.
 
-use std::time::Duration;
-
 use clap::{Args, Subcommand};
 
 use super::delivery::RetryArgs;
-use super::{millis, parse_bytes, parse_timeout};
+use super::{parse_bytes, parse_nonzero, valid};
+use boomerang_client::api::{QueueSettings, Span};
 use boomerang_core::{Invalid, QueueName};
-use boomerang_wire::convert::retry_to;
-use boomerang_wire::proto;
 
 #[derive(Debug, Subcommand)]
 pub enum QueueCommand {
@@ -40,9 +37,8 @@ Examples:
   boomtool queue purge mail
   boomtool queue purge mail --everything --yes")]
     Purge {
-        /// Queue name
-        #[arg(value_name = "QUEUE")]
-        name: QueueName,
+        #[command(flatten)]
+        queue: QueueNameArg,
         /// Also delete finished jobs and cancel running jobs
         #[arg(long)]
         everything: bool,
@@ -67,16 +63,15 @@ Examples:
 #[derive(Debug, Args)]
 pub struct QueueNameArg {
     /// Queue name
-    #[arg(value_name = "QUEUE")]
-    pub name: QueueName,
+    #[arg(value_name = "QUEUE", value_parser = valid::<QueueName>)]
+    pub name: String,
 }
 
 /// Arguments of `queue set`.
 #[derive(Debug, Args)]
 pub struct QueueSet {
-    /// Queue name
-    #[arg(value_name = "QUEUE")]
-    pub name: QueueName,
+    #[command(flatten)]
+    pub queue: QueueNameArg,
     /// Number of partitions, up to 64; fixed at creation. 1 keeps strict order, and more spread the
     /// queue over shards [initially: 1]
     #[arg(long, value_name = "N")]
@@ -85,8 +80,8 @@ pub struct QueueSet {
     #[arg(long, value_name = "N")]
     priorities: Option<u32>,
     /// Time without a heartbeat before a job is reassigned; applies to new jobs [initially: 30s]
-    #[arg(long, value_name = "DURATION", value_parser = parse_timeout)]
-    lease: Option<Duration>,
+    #[arg(long, value_name = "DURATION", value_parser = parse_nonzero)]
+    lease: Option<Span>,
     #[command(flatten)]
     rate: RateArgs,
     /// Maximum running jobs per concurrency key; 0 means no limit
@@ -96,8 +91,8 @@ pub struct QueueSet {
     #[arg(long, value_name = "N")]
     max_length: Option<u64>,
     /// Retention of finished jobs, results and logs [initially: 1d]
-    #[arg(long, value_name = "DURATION", value_parser = parse_timeout)]
-    keep: Option<Duration>,
+    #[arg(long, value_name = "DURATION", value_parser = parse_nonzero)]
+    keep: Option<Span>,
     /// Size limit for finished jobs; the oldest are deleted first [initially: 256MiB]
     #[arg(long, value_name = "BYTES", value_parser = parse_bytes)]
     keep_bytes: Option<u64>,
@@ -110,19 +105,19 @@ pub struct QueueSet {
 
 impl QueueSet {
     /// The settings given on the command line. Omitted ones are `None`.
-    pub fn settings(&self) -> Result<proto::QueueSettings, Invalid> {
-        let (rate_limit, rate_period_ms) = self.rate.fields()?;
-        Ok(proto::QueueSettings {
+    pub fn settings(&self) -> Result<QueueSettings, Invalid> {
+        let (rate_limit, rate_period) = self.rate.fields()?;
+        Ok(QueueSettings {
             partitions: self.partitions,
             priorities: self.priorities,
-            lease_ms: self.lease.map(millis),
-            retry: self.retry.retry()?.as_ref().map(retry_to),
+            lease: self.lease,
+            retry: self.retry.policy()?,
             rate_limit,
-            rate_period_ms,
+            rate_period,
             concurrency_per_key: self.concurrency_per_key,
             max_length: self.max_length,
             paused: None,
-            keep_ms: self.keep.map(millis),
+            keep: self.keep,
             keep_bytes: self.keep_bytes,
             log_bytes: self.log_bytes,
         })
@@ -134,31 +129,31 @@ impl QueueSet {
 pub struct RateArgs {
     /// Maximum attempts per period: 5/s, 100/10m, or 0 for no limit
     #[arg(long, value_name = "RATE", value_parser = parse_rate)]
-    rate_limit: Option<(u32, Option<Duration>)>,
+    rate_limit: Option<(u32, Option<Span>)>,
     /// Period of a --rate-limit that names none [initially: 1s]
-    #[arg(long, value_name = "DURATION", value_parser = parse_timeout)]
+    #[arg(long, value_name = "DURATION", value_parser = parse_nonzero)]
     #[arg(hide_short_help = true)]
-    rate_period: Option<Duration>,
+    rate_period: Option<Span>,
 }
 
 impl RateArgs {
-    /// `rate_limit` and `rate_period_ms`. Omitted ones are `None`.
-    pub(super) fn fields(&self) -> Result<(Option<u32>, Option<u64>), Invalid> {
+    /// `rate_limit` and `rate_period`. Omitted ones are `None`.
+    pub(super) fn fields(&self) -> Result<(Option<u32>, Option<Span>), Invalid> {
         let period = self.rate_limit.and_then(|(_, period)| period);
         if period.is_some() && self.rate_period.is_some() {
             return Err(Invalid::new("--rate-period: --rate-limit already names a period"));
         }
-        Ok((self.rate_limit.map(|(limit, _)| limit), period.or(self.rate_period).map(millis)))
+        Ok((self.rate_limit.map(|(limit, _)| limit), period.or(self.rate_period)))
     }
 }
 
 /// Parses `5`, `5/s` or `100/10m` into a count and its period.
-pub(super) fn parse_rate(text: &str) -> Result<(u32, Option<Duration>), String> {
+pub(super) fn parse_rate(text: &str) -> Result<(u32, Option<Span>), String> {
     let (count, period) = match text.split_once('/') {
         Some((count, unit)) if unit.starts_with(char::is_alphabetic) => {
-            (count, Some(parse_timeout(&format!("1{unit}"))?))
+            (count, Some(parse_nonzero(&format!("1{unit}"))?))
         }
-        Some((count, period)) => (count, Some(parse_timeout(period)?)),
+        Some((count, period)) => (count, Some(parse_nonzero(period)?)),
         None => (text, None),
     };
     let count = count.parse().map_err(|_| "is not a rate; use a value like 5/s or 100/10m")?;
@@ -171,7 +166,7 @@ mod tests {
 
     #[test]
     fn rate_may_name_its_period() {
-        let seconds = |seconds| Some(Duration::from_secs(seconds));
+        let seconds = |seconds: u64| Some(Span(seconds * 1_000));
         assert_eq!(
             ["5", "5/s", "100/10m"].map(parse_rate),
             [Ok((5, None)), Ok((5, seconds(1))), Ok((100, seconds(600)))]

@@ -5,11 +5,12 @@ use std::time::Duration;
 use clap::builder::NonEmptyStringValueParser;
 use clap::{Args, Subcommand};
 
-use super::item::{BulkArgs, CreateArgs, DueArgs, ItemFilter, ItemRef, LimitArgs};
-use super::parse_timeout;
+use super::item::{BulkArgs, CreateArgs, DueArgs, ItemFilter, LimitArgs, parse_item};
 use super::workflow::{GraphFormat, InputArgs, WorkflowRef, parse_workflow_ref};
+use super::{choice, parse_timeout};
+use boomerang_client::api::{self, RunState};
 use boomerang_core::Invalid;
-use boomerang_wire::proto::{self, run::State};
+use boomerang_model::workflows::runs::run_reference;
 
 #[derive(Debug, Subcommand)]
 pub enum RunCommand {
@@ -174,8 +175,8 @@ pub struct Create {
 #[derive(Debug, Args)]
 pub struct RunId {
     /// Run ID, or key:KEY
-    #[arg(value_name = "ID")]
-    pub id: ItemRef,
+    #[arg(value_name = "ID", value_parser = parse_item)]
+    pub id: String,
     /// Workflow that key:KEY belongs to
     #[arg(long, value_name = "NAME")]
     workflow: Option<String>,
@@ -184,17 +185,7 @@ pub struct RunId {
 impl RunId {
     /// The form that requests use.
     pub fn reference(&self) -> Result<String, Invalid> {
-        run_reference(&self.id, self.workflow.as_deref().unwrap_or_default())
-    }
-}
-
-/// The form of `run` that requests use. Fails if it is a key and `workflow` is empty.
-pub fn run_reference(run: &ItemRef, workflow: &str) -> Result<String, Invalid> {
-    match run {
-        ItemRef::Key(_) if workflow.is_empty() => Err(Invalid::new(format!(
-            "{run}: requires --workflow, because each workflow has its own keys"
-        ))),
-        _ => Ok(run.within(workflow)),
+        run_reference(self.id.clone(), self.workflow.as_deref())
     }
 }
 
@@ -206,16 +197,16 @@ pub struct Decision {
     /// Step ID
     pub step: String,
     /// Comment stored with the decision
-    #[arg(long, value_name = "TEXT")]
-    pub comment: Option<String>,
+    #[arg(long, value_name = "TEXT", default_value = "", hide_default_value = true)]
+    pub comment: String,
 }
 
 /// Runs selected by ID or by filter.
 #[derive(Debug, Args)]
 pub struct RunSelection {
     /// Run IDs, or key:KEY with --workflow; or use filters instead
-    #[arg(value_name = "ID")]
-    pub ids: Vec<ItemRef>,
+    #[arg(value_name = "ID", value_parser = parse_item)]
+    pub ids: Vec<String>,
     #[command(flatten)]
     pub bulk: BulkArgs,
     #[command(flatten)]
@@ -233,9 +224,9 @@ pub struct RunFilter {
     #[arg(
         long,
         value_name = "STATE",
-        value_parser = ["scheduled", "queued", "running", "waiting", "paused", "succeeded", "failed", "cancelled"]
+        value_parser = choice::<RunState>(["scheduled", "queued", "running", "waiting", "paused", "succeeded", "failed", "cancelled"])
     )]
-    state: Option<String>,
+    state: Option<RunState>,
     /// Only runs with a step that is waiting for approval
     #[arg(long)]
     awaiting_approval: bool,
@@ -244,20 +235,18 @@ pub struct RunFilter {
 }
 
 impl RunFilter {
-    /// The request for the first page.
-    pub fn request(self) -> proto::ListRunsRequest {
-        let state = self.state.and_then(|state| State::from_str_name(&state.to_uppercase()));
-        proto::ListRunsRequest {
-            workflow: self.workflow.unwrap_or_default(),
-            state: state.unwrap_or_default().into(),
-            awaiting_approval: self.awaiting_approval,
-            finished: self.common.finished,
-            client_id: self.common.client_filter(),
-            labels: self.common.label_filters(),
-            name: self.common.name.unwrap_or_default(),
-            name_prefix: self.common.name_prefix.unwrap_or_default(),
-            key: self.common.key.unwrap_or_default(),
-            ..Default::default()
+    pub fn into_filter(self) -> api::RunFilter {
+        let common = self.common;
+        api::RunFilter {
+            state: self.state,
+            finished: common.finished,
+            name: common.name,
+            name_prefix: common.name_prefix,
+            label: common.labels,
+            key: common.key,
+            client: common.client_id,
+            workflow: self.workflow,
+            awaiting_approval: self.awaiting_approval.then_some(true),
         }
     }
 }

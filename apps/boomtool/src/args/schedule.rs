@@ -1,18 +1,17 @@
 //! Arguments of `boomtool schedule`.
 
 use std::path::PathBuf;
-use std::time::Duration;
 
 use clap::{Args, Subcommand, value_parser};
 
 use super::delivery::PolicyArgs;
 use super::item::{PayloadArgs, parse_label};
 use super::job::JobInputArgs;
-use super::parse_timeout;
-use super::task::List;
+use super::parse_nonzero;
+use super::task::{List, RangeArgs};
 use super::timetable::{RepeatArgs, TimetableArgs};
-use boomerang_core::time_format::parse_instant;
-use boomerang_core::{InstantMs, Missed, TaskRef};
+use boomerang_client::api::{Span, Timestamp};
+use boomerang_core::{Missed, TaskRef};
 
 #[derive(Debug, Subcommand)]
 pub enum ScheduleCommand {
@@ -87,15 +86,21 @@ Examples:
     #[command(after_help = "\
 Examples:
   boomtool schedule get nightly")]
-    Get(ScheduleGet),
+    Get {
+        /// Schedule name
+        #[arg(value_name = "NAME", value_parser = parse_name)]
+        name: String,
+        /// Include the history in --json output; table output always includes it
+        #[arg(long)]
+        history: bool,
+    },
     /// Pause schedules until they are resumed
     #[command(after_help = "\
 Examples:
   boomtool schedule pause nightly hourly --note 'until the database has moved'")]
     Pause {
-        /// Schedule names
-        #[arg(value_name = "NAME", value_parser = parse_schedule, required = true)]
-        schedules: Vec<TaskRef>,
+        #[command(flatten)]
+        names: ScheduleNames,
         /// Reason for the pause, shown by 'schedule get'
         #[arg(long, value_name = "TEXT")]
         note: Option<String>,
@@ -117,13 +122,9 @@ Examples:
     Backfill {
         /// Schedule name
         #[arg(value_name = "NAME", value_parser = parse_schedule)]
-        schedule: TaskRef,
-        /// Start of the range, inclusive: RFC 3339 or Unix milliseconds
-        #[arg(long, value_name = "TIME", value_parser = parse_instant)]
-        from: InstantMs,
-        /// End of the range, inclusive [default: now]
-        #[arg(long, value_name = "TIME", value_parser = parse_instant)]
-        until: Option<InstantMs>,
+        schedule: String,
+        #[command(flatten)]
+        range: RangeArgs,
     },
     /// Delete schedules and free their names
     #[command(after_help = "\
@@ -210,9 +211,9 @@ pub struct Create {
     #[arg(hide_short_help = true)]
     pub buffer_max: Option<u32>,
     /// How late an occurrence may start without counting as missed
-    #[arg(long, value_name = "DURATION", value_parser = parse_timeout)]
+    #[arg(long, value_name = "DURATION", value_parser = parse_nonzero)]
     #[arg(hide_short_help = true)]
-    pub grace: Option<Duration>,
+    pub grace: Option<Span>,
     #[command(flatten)]
     pub job_input: JobInputArgs,
     #[command(flatten)]
@@ -230,8 +231,8 @@ pub struct Next {
     #[arg(long, value_name = "NAME", value_parser = parse_name)]
     pub name: Option<String>,
     /// Show due times strictly after this time: RFC 3339 or Unix milliseconds [default: now]
-    #[arg(long, value_name = "TIME", value_parser = parse_instant)]
-    pub from: Option<InstantMs>,
+    #[arg(long, value_name = "TIME")]
+    pub from: Option<Timestamp>,
     /// Number of due times; a node returns at most 1,000
     #[arg(long, value_name = "N", default_value_t = 10, value_parser = value_parser!(u32).range(1..=100_000))]
     pub count: u32,
@@ -242,22 +243,11 @@ pub struct Next {
     pub timing: TimetableArgs,
 }
 
-/// Arguments of `schedule get`.
-#[derive(Debug, Args)]
-pub struct ScheduleGet {
-    /// Schedule name
-    #[arg(value_name = "NAME", value_parser = parse_schedule)]
-    pub schedule: TaskRef,
-    /// Include the history in --json output; table output always includes it
-    #[arg(long)]
-    pub history: bool,
-}
-
 #[derive(Debug, Args)]
 pub struct ScheduleNames {
     /// Schedule names
     #[arg(value_name = "NAME", value_parser = parse_schedule, required = true)]
-    pub schedules: Vec<TaskRef>,
+    pub schedules: Vec<String>,
 }
 
 /// Accepts a schedule name with or without the `@` prefix that `boomtool task` requires.
@@ -268,6 +258,7 @@ fn parse_name(text: &str) -> Result<String, String> {
     }
 }
 
-fn parse_schedule(text: &str) -> Result<TaskRef, String> {
-    parse_name(text).map(TaskRef::Schedule)
+/// Returns the reference to the schedule's task.
+fn parse_schedule(text: &str) -> Result<String, String> {
+    parse_name(text).map(|name| TaskRef::Schedule(name).to_string())
 }

@@ -3,19 +3,16 @@
 use std::path::PathBuf;
 use std::time::Duration;
 
-use bytes::Bytes;
 use clap::builder::NonEmptyStringValueParser;
 use clap::{Args, Subcommand};
 
 use super::delivery::PolicyArgs;
 use super::item::{BulkArgs, CreateArgs, DueArgs, ItemFilter, LimitArgs, PayloadArgs};
 use super::timetable::RepeatArgs;
-use super::{millis, parse_interval, parse_timeout, traceparent};
-use boomerang_client::{Due, IdempotencyKey, Registration, TaskFilter, TaskState};
-use boomerang_core::time_format::parse_instant;
-use boomerang_core::{ClientRef, Headers, InstantMs, Invalid, Recurrence, Tags, TaskRef};
-use boomerang_wire::convert::recurrence_from;
-use boomerang_wire::proto::{self, timetable::Overlap};
+use super::{choice, parse_nonzero, parse_timeout, valid};
+use boomerang_client::api::{NewTask, Payload, Span, TaskFilter, TaskState, Timestamp};
+use boomerang_core::{ClientRef, Invalid, TaskRef};
+use boomerang_wire::proto::ListTasksRequest;
 
 /// Poll interval for `--watch` without a value.
 const DEFAULT_WATCH_INTERVAL: &str = "2s";
@@ -73,8 +70,8 @@ Examples:
   boomtool task attempts 0190b2c4-... --json | jq .response_body")]
     Attempts {
         /// Task ID, key:KEY, or @NAME for a schedule
-        #[arg(value_name = "ID")]
-        task_id: TaskRef,
+        #[arg(value_name = "ID", value_parser = valid::<TaskRef>)]
+        id: String,
     },
     /// List task labels with the number of tasks that have each
     #[command(after_help = "\
@@ -85,9 +82,9 @@ Examples:
     /// Update a task that has no attempt in flight
     #[command(
         long_about = "Update a task that has no attempt in flight.\n\n\
-            Omitted settings are unchanged. The result is final: 'updated' with the new version, \
-            'too late' if the reported attempt may be in flight, 'conflict' if --if-version does \
-            not match, or 'not found'. The exit code is 0 only if the task was updated. \
+            Omitted settings are unchanged. The result is final: the task is updated, unless an \
+            attempt may be in flight, the task has finished, or --if-version does not match. The \
+            exit code is 0 only if the task was updated. \
             --callback replaces the callback and all of its options, and any retry flag replaces \
             all five retry settings.",
         after_help = "\
@@ -140,7 +137,7 @@ Examples:
     #[command(
         long_about = "Cancel tasks.\n\n\
             A cancelled task gets no further attempt. If an attempt may already be in flight, the \
-            output reports it. It is 'too late' to cancel a task that has succeeded or failed. \
+            output reports it. It is too late to cancel a task that has succeeded or failed. \
             The exit code is 0 only if every task is now cancelled.",
         after_help = "\
 Examples:
@@ -164,8 +161,8 @@ pub struct Labels {
     #[arg(value_name = "TEXT", default_value = "")]
     pub prefix: String,
     /// Only labels of this client's tasks
-    #[arg(long, value_name = "ID")]
-    pub client_id: Option<ClientRef>,
+    #[arg(long, value_name = "ID", value_parser = valid::<ClientRef>)]
+    pub client_id: Option<String>,
     /// Maximum number of labels to show
     #[arg(long, value_name = "N", default_value_t = 1_000, value_parser = clap::value_parser!(u32).range(1..=1_000))]
     pub limit: u32,
@@ -175,14 +172,21 @@ pub struct Labels {
 #[derive(Debug, Args)]
 pub struct Backfill {
     /// Task ID, key:KEY, or @NAME for a schedule
-    #[arg(value_name = "ID")]
-    pub task_id: TaskRef,
+    #[arg(value_name = "ID", value_parser = valid::<TaskRef>)]
+    pub id: String,
+    #[command(flatten)]
+    pub range: RangeArgs,
+}
+
+/// The time range of a backfill.
+#[derive(Debug, Clone, Copy, Args)]
+pub struct RangeArgs {
     /// Start of the range, inclusive: RFC 3339 or Unix milliseconds
-    #[arg(long, value_name = "TIME", value_parser = parse_instant)]
-    pub from: InstantMs,
+    #[arg(long, value_name = "TIME")]
+    pub from: Timestamp,
     /// End of the range, inclusive [default: now]
-    #[arg(long, value_name = "TIME", value_parser = parse_instant)]
-    pub until: Option<InstantMs>,
+    #[arg(long, value_name = "TIME")]
+    pub until: Option<Timestamp>,
 }
 
 /// Arguments of `task create`.
@@ -207,18 +211,18 @@ pub struct TaskSpec {
     #[command(flatten)]
     pub item: CreateArgs,
     /// Repeat at this interval, by default starting one interval from now
-    #[arg(long, value_name = "DURATION", value_parser = parse_interval)]
-    pub every: Option<Duration>,
+    #[arg(long, value_name = "DURATION", value_parser = parse_nonzero)]
+    pub every: Option<Span>,
     /// Stop repeating at this time
-    #[arg(long, value_name = "TIME", value_parser = parse_instant)]
+    #[arg(long, value_name = "TIME")]
     #[arg(hide_short_help = true)]
-    pub until: Option<InstantMs>,
+    pub until: Option<Timestamp>,
     #[command(flatten)]
     pub repeat: RepeatArgs,
     /// How long --idempotency-key is retained [default: 24h]
-    #[arg(long, value_name = "DURATION", value_parser = parse_timeout)]
+    #[arg(long, value_name = "DURATION", value_parser = parse_nonzero)]
     #[arg(hide_short_help = true)]
-    pub idempotency_ttl: Option<Duration>,
+    pub idempotency_ttl: Option<Span>,
     /// Correlation ID of your choice; sent to the receiver
     #[arg(long, value_name = "TEXT")]
     #[arg(hide_short_help = true)]
@@ -228,72 +232,31 @@ pub struct TaskSpec {
 }
 
 impl TaskSpec {
-    /// Validates the settings and combines them with `payload`.
-    pub fn registration(
-        &self,
-        payload: Bytes,
-        content_type: &str,
-    ) -> Result<Registration, Invalid> {
-        let item = &self.item;
-        if item.key.as_deref() == Some("") {
-            return Err(Invalid::new("key: is empty"));
-        }
-        let idempotency_key = match (&item.idempotency_key, self.idempotency_ttl) {
-            (Some(key), _) if key.is_empty() => {
-                return Err(Invalid::new("idempotency_key: is empty"));
-            }
-            (Some(key), ttl) => Some(IdempotencyKey { key: key.clone(), ttl_ms: ttl.map(millis) }),
-            (None, Some(_)) => {
-                return Err(Invalid::new("--idempotency-ttl: requires --idempotency-key"));
-            }
-            (None, None) => None,
-        };
-        Ok(Registration {
-            payload,
-            due: item.time.to_due().unwrap_or(Due::In(self.every.map_or(0, millis))),
-            recurrence: self.recurrence()?,
-            idempotency_key,
-            key: item.key.clone(),
-            on_conflict: item.conflict_rule()?,
-            tags: Tags::new(item.name.as_deref().unwrap_or_default(), item.labels.iter().cloned())?,
-            headers: Headers::new(
-                content_type,
-                self.correlation_id.as_deref().unwrap_or_default(),
-                &traceparent(item.traceparent.as_deref()),
-            )?,
-            settings: self.policy.settings()?,
-            ..Default::default()
+    pub fn into_task(self, payload: Payload) -> Result<NewTask, Invalid> {
+        let Self { item, repeat, policy, .. } = self;
+        Ok(NewTask {
+            payload: payload.payload,
+            payload_base64: payload.payload_base64,
+            content_type: payload.content_type,
+            correlation_id: self.correlation_id,
+            delay: item.time.delay,
+            due: item.time.due,
+            every: self.every,
+            missed: repeat.missed,
+            missed_max: repeat.missed_max()?,
+            overlap: repeat.overlap,
+            count: repeat.count,
+            until: self.until,
+            callback: policy.callback.into_callback()?,
+            retry: policy.retry.policy()?,
+            dead_letters: policy.dead_letters,
+            name: item.name,
+            labels: item.labels.into_iter().collect(),
+            idempotency_key: item.idempotency_key,
+            idempotency_ttl: self.idempotency_ttl,
+            key: item.key,
+            on_conflict: item.on_conflict,
         })
-    }
-
-    fn recurrence(&self) -> Result<Option<Recurrence>, Invalid> {
-        let Some(every) = self.every else {
-            return match self.repeat == RepeatArgs::default() && self.until.is_none() {
-                true => Ok(None),
-                false => {
-                    Err(Invalid::new("--missed, --overlap, --count, --until: require --every"))
-                }
-            };
-        };
-        let overlap = match self.repeat.overlap_rule() {
-            Overlap::BufferOne => false,
-            Overlap::Allow => true,
-            _ => {
-                return Err(Invalid::new(
-                    "--overlap: a task supports only buffer-one and allow; for the other rules, \
-                     use 'schedule create'",
-                ));
-            }
-        };
-        let (missed, missed_max) = self.repeat.missed_fields()?;
-        let count = self.repeat.count.unwrap_or(0);
-        let until_ms = self.until.map_or(0, |until_ms| until_ms.max(1));
-        let options = proto::Recurrence { missed, missed_max, overlap, count, until_ms };
-        let recurrence = recurrence_from(millis(every), Some(&options))?;
-        if let Some(recurrence) = &recurrence {
-            recurrence.validate(self.item.time.due)?;
-        }
-        Ok(recurrence)
     }
 }
 
@@ -301,8 +264,8 @@ impl TaskSpec {
 #[derive(Debug, Args)]
 pub struct Get {
     /// Task ID, key:KEY, or @NAME for a schedule
-    #[arg(value_name = "ID")]
-    pub task_id: TaskRef,
+    #[arg(value_name = "ID", value_parser = valid::<TaskRef>)]
+    pub id: String,
     /// Include the history in --json output; table output always includes it
     #[arg(long)]
     pub history: bool,
@@ -347,8 +310,8 @@ pub struct List {
 #[derive(Debug, Args)]
 pub struct TaskSelection {
     /// Task IDs, key:KEY, or @NAME for a schedule; or use filters instead
-    #[arg(value_name = "ID")]
-    pub task_ids: Vec<TaskRef>,
+    #[arg(value_name = "ID", value_parser = valid::<TaskRef>)]
+    pub ids: Vec<String>,
     #[command(flatten)]
     pub bulk: BulkArgs,
     #[command(flatten)]
@@ -363,9 +326,9 @@ pub struct FilterArgs {
     #[arg(
         long,
         value_name = "STATE",
-        value_parser = ["scheduled", "queued", "running", "retrying", "paused", "succeeded", "failed", "cancelled"]
+        value_parser = choice::<TaskState>(["scheduled", "queued", "running", "retrying", "paused", "succeeded", "failed", "cancelled"])
     )]
-    pub state: Option<String>,
+    pub state: Option<TaskState>,
     #[command(flatten)]
     pub common: ItemFilter,
     /// Only tasks whose name contains this text
@@ -381,11 +344,11 @@ pub struct FilterArgs {
     #[arg(hide_short_help = true)]
     pub callback: Option<String>,
     /// Only tasks due after this time: RFC 3339 or Unix milliseconds
-    #[arg(long, value_name = "TIME", value_parser = parse_instant)]
-    pub due_after: Option<InstantMs>,
+    #[arg(long, value_name = "TIME")]
+    pub due_after: Option<Timestamp>,
     /// Only tasks due before this time
-    #[arg(long, value_name = "TIME", value_parser = parse_instant)]
-    pub due_before: Option<InstantMs>,
+    #[arg(long, value_name = "TIME")]
+    pub due_before: Option<Timestamp>,
     /// Only recurring tasks, or with 'false' only one-time tasks
     #[arg(long, value_name = "BOOL", num_args = 0..=1, default_missing_value = "true")]
     #[arg(hide_short_help = true)]
@@ -393,27 +356,29 @@ pub struct FilterArgs {
 }
 
 impl FilterArgs {
+    /// Ignores `--schedules`, which the REST API does not have.
     pub fn filter(&self) -> TaskFilter {
-        let common = &self.common;
+        let Self { common, name_part, callback, .. } = self.clone();
         TaskFilter {
-            client_id: common.client_id.clone(),
-            due_after_ms: self.due_after,
-            due_before_ms: self.due_before,
-            recurring: self.recurring,
-            state: self
-                .state
-                .as_ref()
-                .and_then(|state| TaskState::from_str_name(&state.to_uppercase())),
+            state: self.state,
             finished: common.finished,
-            key: common.key.clone().unwrap_or_default(),
-            name: common.name.clone().unwrap_or_default(),
-            name_prefix: common.name_prefix.clone().unwrap_or_default(),
-            name_part: self.name_part.clone().unwrap_or_default(),
-            labels: common.label_filters(),
-            callback_prefix: self.callback.clone().unwrap_or_default(),
-            schedule: self.schedules.then_some(true),
-            ..Default::default()
+            name: common.name,
+            name_prefix: common.name_prefix,
+            label: common.labels,
+            key: common.key,
+            client: common.client_id,
+            name_part,
+            recurring: self.recurring,
+            due_after: self.due_after,
+            due_before: self.due_before,
+            callback,
         }
+    }
+
+    /// The request for the first page.
+    pub fn request(&self) -> ListTasksRequest {
+        let is_schedule = self.schedules.then_some(true);
+        ListTasksRequest { is_schedule, ..self.filter().into_message() }
     }
 }
 
@@ -421,8 +386,8 @@ impl FilterArgs {
 #[derive(Debug, Args)]
 pub struct Update {
     /// Task ID, key:KEY, or @NAME for a schedule
-    #[arg(value_name = "ID")]
-    pub task_id: TaskRef,
+    #[arg(value_name = "ID", value_parser = valid::<TaskRef>)]
+    pub id: String,
     #[command(flatten)]
     pub time: DueArgs,
     #[command(flatten)]

@@ -1,13 +1,13 @@
 //! Flags that define a schedule's due times, shared by `schedule create` and `schedule next`.
 
-use std::time::Duration;
+use clap::builder::PossibleValue;
+use clap::{Args, value_parser};
 
-use clap::{Args, ValueEnum, value_parser};
-
-use super::{millis, parse_timeout};
-use boomerang_core::time_format::{parse_duration, parse_instant};
-use boomerang_core::{InstantMs, Invalid, Missed};
-use boomerang_wire::proto::{self, recurrence, timetable};
+use super::{choice, described, parse_nonzero};
+use boomerang_client::api::{
+    DstGap, DstOverlap, MissedPolicy, NewSchedule, OverlapPolicy, Span, Timestamp,
+};
+use boomerang_core::{Invalid, Missed};
 
 /// The rules for a schedule's due times.
 #[derive(Debug, Args)]
@@ -18,17 +18,17 @@ pub struct TimetableArgs {
     #[arg(long, value_name = "EXPR")]
     cron: Vec<String>,
     /// Interval, counted from --start or else from now
-    #[arg(long, value_name = "DURATION", value_parser = parse_timeout)]
-    every: Option<Duration>,
+    #[arg(long, value_name = "DURATION", value_parser = parse_nonzero)]
+    every: Option<Span>,
     /// Count --every from the Unix epoch plus this offset: 1h with 15m is a quarter past each UTC
     /// hour
-    #[arg(long, value_name = "DURATION", value_parser = parse_duration, requires = "every")]
+    #[arg(long, value_name = "DURATION", requires = "every")]
     #[arg(hide_short_help = true)]
-    phase: Option<Duration>,
+    phase: Option<Span>,
     /// Explicit due time: RFC 3339 or Unix milliseconds; repeatable
     #[arg(hide_short_help = true)]
-    #[arg(long, value_name = "TIME", value_parser = parse_instant)]
-    at: Vec<InstantMs>,
+    #[arg(long, value_name = "TIME")]
+    at: Vec<Timestamp>,
     /// Exclude the local times that match this cron expression
     #[arg(long, value_name = "EXPR")]
     #[arg(hide_short_help = true)]
@@ -46,155 +46,113 @@ pub struct TimetableArgs {
     zone: Option<String>,
     /// What to do if a cron expression names a time of day that is skipped when daylight saving
     /// time starts
-    #[arg(long, value_name = "RULE", default_value = "shift")]
+    #[arg(long, value_name = "RULE", default_value = "shift", value_parser = choice::<DstGap>(described(DST_GAP)))]
     #[arg(hide_short_help = true)]
-    dst_gap: GapArg,
+    dst_gap: DstGap,
     /// What to do if a cron expression names a time of day that occurs twice when daylight saving
     /// time ends
-    #[arg(long, value_name = "RULE", default_value = "first")]
+    #[arg(long, value_name = "RULE", default_value = "first", value_parser = choice::<DstOverlap>(described(DST_OVERLAP)))]
     #[arg(hide_short_help = true)]
-    dst_overlap: DstOverlapArg,
+    dst_overlap: DstOverlap,
     /// Delay each occurrence by up to this duration, so that schedules do not all start at once
-    #[arg(long, value_name = "DURATION", value_parser = parse_duration)]
+    #[arg(long, value_name = "DURATION")]
     #[arg(hide_short_help = true)]
-    spread: Option<Duration>,
+    spread: Option<Span>,
     /// Earliest due time
-    #[arg(long, value_name = "TIME", value_parser = parse_instant)]
+    #[arg(long, value_name = "TIME")]
     #[arg(hide_short_help = true)]
-    start: Option<InstantMs>,
+    start: Option<Timestamp>,
     /// Latest due time
-    #[arg(long, value_name = "TIME", value_parser = parse_instant)]
+    #[arg(long, value_name = "TIME")]
     #[arg(hide_short_help = true)]
-    until: Option<InstantMs>,
+    until: Option<Timestamp>,
 }
 
 /// The values of `--dst-gap`.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
-enum GapArg {
-    /// Fire as soon as the clocks have gone forward
-    Shift,
-    /// Skip that day's occurrence
-    Skip,
-}
+const DST_GAP: &[(&str, &str)] = &[
+    ("shift", "Fire as soon as the clocks have gone forward"),
+    ("skip", "Skip that day's occurrence"),
+];
 
 /// The values of `--dst-overlap`.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
-enum DstOverlapArg {
-    /// Fire only the first time
-    First,
-    /// Fire both times
-    Both,
-}
+const DST_OVERLAP: &[(&str, &str)] =
+    &[("first", "Fire only the first time"), ("both", "Fire both times")];
 
 impl TimetableArgs {
-    /// Builds the timetable, with the default policies for missed and overlapping occurrences.
-    pub fn timetable(self) -> Result<proto::Timetable, Invalid> {
-        if self.cron.is_empty() && self.every.is_none() && self.at.is_empty() {
-            return Err(Invalid::new("--cron, --every, --at: one of them is required"));
-        }
-        // As in the REST API, `;` separates several expressions.
-        let expressions = |flags: Vec<String>| -> Vec<String> {
-            flags.iter().flat_map(|flag| flag.split(';')).map(|text| text.trim().into()).collect()
-        };
-        let phase_ms = self.phase.map(millis);
-        // 0 would mean unset.
-        let bound = |time: Option<InstantMs>| time.map_or(0, |at_ms| at_ms.max(1));
-        Ok(proto::Timetable {
-            every: self
-                .every
-                .map(|every| timetable::Every { interval_ms: millis(every), phase_ms }),
+    /// A schedule that has only these due times.
+    pub fn into_schedule(self) -> NewSchedule {
+        let expressions = |flags: Vec<String>| (!flags.is_empty()).then(|| flags.join(";"));
+        NewSchedule {
             cron: expressions(self.cron),
-            at_ms: self.at,
+            every: self.every,
+            phase: self.phase,
+            at: self.at,
             except_cron: expressions(self.except_cron),
             except_schedules: self.except_schedules,
             except_dates: self.except_dates,
-            zone: self.zone.unwrap_or_default(),
-            dst_gap: i32::from(match self.dst_gap {
-                GapArg::Shift => timetable::DstGap::GapShift,
-                GapArg::Skip => timetable::DstGap::GapSkip,
-            }),
-            dst_overlap: i32::from(match self.dst_overlap {
-                DstOverlapArg::First => timetable::DstOverlap::First,
-                DstOverlapArg::Both => timetable::DstOverlap::Both,
-            }),
-            spread_ms: self.spread.map_or(0, millis),
-            start_ms: bound(self.start),
-            until_ms: bound(self.until),
+            zone: self.zone,
+            dst_gap: Some(self.dst_gap),
+            dst_overlap: Some(self.dst_overlap),
+            spread: self.spread,
+            start: self.start,
+            until: self.until,
             ..Default::default()
-        })
+        }
     }
 }
 
 /// The settings that a recurring task and a schedule have in common.
-#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Args)]
+#[derive(Debug, Clone, Copy, Default, Args)]
 pub struct RepeatArgs {
     /// Stop after N occurrences
     #[arg(long, value_name = "N", value_parser = value_parser!(u64).range(1..))]
     #[arg(hide_short_help = true)]
     pub count: Option<u64>,
     /// What to do with occurrences that could not start on time [default: once]
-    #[arg(long, value_name = "RULE")]
+    #[arg(long, value_name = "RULE", value_parser = choice::<MissedPolicy>(described(MISSED)))]
     #[arg(hide_short_help = true)]
-    pub missed: Option<MissedArg>,
+    pub missed: Option<MissedPolicy>,
     /// With '--missed all': how many of the latest missed occurrences to deliver [default: 100]
     #[arg(long, value_name = "N", value_parser = value_parser!(u32).range(1..=i64::from(Missed::MAX_LIMIT)))]
     #[arg(hide_short_help = true)]
     pub missed_max: Option<u32>,
     /// What to do if the previous occurrence has not finished. A task supports only buffer-one and
     /// allow [default: buffer-one]
-    #[arg(long, value_name = "RULE")]
+    #[arg(long, value_name = "RULE", value_parser = choice::<OverlapPolicy>(overlap_values()))]
     #[arg(hide_short_help = true)]
-    pub overlap: Option<OverlapArg>,
+    pub overlap: Option<OverlapPolicy>,
 }
 
 impl RepeatArgs {
-    /// `missed` and `missed_max` of a request.
-    pub fn missed_fields(self) -> Result<(i32, u32), Invalid> {
-        let missed = match (self.missed, self.missed_max) {
-            (Some(MissedArg::All), _) => recurrence::Missed::All,
-            (_, Some(_)) => return Err(Invalid::new("--missed-max: requires '--missed all'")),
-            (Some(MissedArg::Skip), None) => recurrence::Missed::Skip,
-            (Some(MissedArg::Once) | None, None) => recurrence::Missed::Once,
-        };
-        Ok((missed.into(), self.missed_max.unwrap_or(0)))
-    }
-
-    pub fn overlap_rule(self) -> timetable::Overlap {
-        match self.overlap {
-            Some(OverlapArg::BufferOne) | None => timetable::Overlap::BufferOne,
-            Some(OverlapArg::Skip) => timetable::Overlap::Skip,
-            Some(OverlapArg::BufferAll) => timetable::Overlap::BufferAll,
-            Some(OverlapArg::Allow) => timetable::Overlap::Allow,
-            Some(OverlapArg::CancelPrevious) => timetable::Overlap::CancelPrevious,
+    /// Rejects a `--missed-max` that the server would ignore.
+    pub fn missed_max(self) -> Result<Option<u32>, Invalid> {
+        if self.missed_max.is_some() && self.missed != Some(MissedPolicy::All) {
+            return Err(Invalid::new("--missed-max: requires '--missed all'"));
         }
+        Ok(self.missed_max)
     }
 }
 
 /// The values of `--missed`.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
-pub enum MissedArg {
-    /// Merge them into one occurrence
-    Once,
-    /// Skip them
-    Skip,
-    /// Deliver each of them, up to --missed-max
-    All,
-}
+const MISSED: &[(&str, &str)] = &[
+    ("once", "Merge them into one occurrence"),
+    ("skip", "Skip them"),
+    ("all", "Deliver each of them, up to --missed-max"),
+];
 
 /// The values of `--overlap`. The JSON spellings are accepted too.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
-pub enum OverlapArg {
-    /// Wait, then deliver the latest waiting occurrence
-    #[value(alias = "buffer_one")]
-    BufferOne,
-    /// Skip the new occurrence
-    Skip,
-    /// Wait, then deliver each waiting occurrence, up to --buffer-max
-    #[value(alias = "buffer_all")]
-    BufferAll,
-    /// Start the new occurrence anyway
-    Allow,
-    /// Cancel the previous occurrence
-    #[value(alias = "cancel_previous")]
-    CancelPrevious,
+fn overlap_values() -> [PossibleValue; 5] {
+    [
+        PossibleValue::new("buffer-one")
+            .alias("buffer_one")
+            .help("Wait, then deliver the latest waiting occurrence"),
+        PossibleValue::new("skip").help("Skip the new occurrence"),
+        PossibleValue::new("buffer-all")
+            .alias("buffer_all")
+            .help("Wait, then deliver each waiting occurrence, up to --buffer-max"),
+        PossibleValue::new("allow").help("Start the new occurrence anyway"),
+        PossibleValue::new("cancel-previous")
+            .alias("cancel_previous")
+            .help("Cancel the previous occurrence"),
+    ]
 }

@@ -5,6 +5,7 @@ use std::path::PathBuf;
 use clap::{Args, Subcommand, ValueEnum};
 
 use super::delivery::parse_secret;
+use super::item::TraceArgs;
 use boomerang_core::Secret;
 
 #[derive(Debug, Subcommand)]
@@ -63,10 +64,8 @@ Examples:
         /// Makes the command safe to repeat: a repeat returns the original runs
         #[arg(long, value_name = "KEY")]
         idempotency_key: Option<String>,
-        /// W3C traceparent value of the trace that the runs belong to [default: $TRACEPARENT]
-        #[arg(long, value_name = "TEXT")]
-        #[arg(hide_short_help = true)]
-        traceparent: Option<String>,
+        #[command(flatten)]
+        trace: TraceArgs,
     },
     /// Print the step dependency graph
     #[command(after_help = "\
@@ -126,14 +125,14 @@ pub enum GraphFormat {
 #[derive(Debug, Clone)]
 pub struct WorkflowRef {
     pub name: String,
-    /// 0 selects the latest version.
-    pub version: u64,
+    /// `None` selects the latest version.
+    pub version: Option<u32>,
 }
 
 pub(super) fn parse_workflow_ref(text: &str) -> Result<WorkflowRef, String> {
     let (name, version) = text.split_once('@').unwrap_or((text, "0"));
-    let version = version
+    let version: u32 = version
         .parse()
         .map_err(|_| format!("'{version}' is not a version number; use a value like {name}@2"))?;
-    Ok(WorkflowRef { name: name.to_owned(), version })
+    Ok(WorkflowRef { name: name.to_owned(), version: (version > 0).then_some(version) })
 }

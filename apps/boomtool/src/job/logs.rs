@@ -3,19 +3,17 @@
 
 use std::borrow::Cow;
 use std::io::{self, IsTerminal, Write};
-use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use serde_json::json;
 
-use super::display::{attempt_text, job_state, resources_text};
-use super::get;
-use crate::display::{due_text, printable};
+use super::display::{attempt_text, resources_text};
+use crate::display::{name_of, non_empty, optional, printable};
 use crate::output::{Output, merged, note};
 use crate::watch::with_retries;
-use crate::{ToolError, queue};
+use crate::{ToolError, now_ms, queue};
+use boomerang_client::api::{self, Job, JobAttempt, JobAttemptState, JobState};
 use boomerang_client::{Client, ClientError};
-use boomerang_model as model;
-use boomerang_wire::proto::{self, Job, JobAttempt, LogChunk, ReadJobLogRequest, job::State};
+use boomerang_wire::proto::{GetJobRequest, LogChunk, ReadJobLogRequest};
 
 /// Long-poll timeout for more log output.
 const OUTPUT_WAIT_MS: u64 = 20_000;
@@ -31,55 +29,58 @@ pub(super) async fn follow(
     first_claim: Option<u32>,
     output: &Output,
 ) -> Result<(), ToolError> {
-    let mut job = with_retries(|| get(client, reference)).await?;
+    let (mut job, mut attempts) = fetch(client, reference).await?;
     // Use the ID from here on, because a key can pass to another job.
-    let id = job.job_id.clone();
-    let mut next_claim =
-        first_claim.or(job.attempts.first().map(|latest| latest.claim)).unwrap_or(1);
+    let id = job.id.clone();
+    let mut next_claim = first_claim.or(attempts.first().map(|latest| latest.claim)).unwrap_or(1);
     loop {
         // Attempts are ordered newest first, so this finds the oldest that is still to be printed.
-        let to_print = job.attempts.iter().rfind(|attempt| attempt.claim >= next_claim);
+        let to_print = attempts.iter().rfind(|attempt| attempt.claim >= next_claim);
         match to_print {
             Some(attempt) => {
-                note(&start_text(&job, attempt));
+                note(&start_text(&job, &attempts, attempt));
                 print(client, &id, attempt.claim, true, output).await?;
                 next_claim = attempt.claim.saturating_add(1);
             }
-            None if has_ended(&job) => break,
+            None if job.state.is_finished() => break,
             None => await_claim(client, &job, next_claim).await?,
         }
         let printed_claim = to_print.map(|attempt| attempt.claim);
-        job = with_retries(|| get(client, &id)).await?;
+        (job, attempts) = fetch(client, &id).await?;
         // Report how the printed attempt ended. Skip the job's final attempt, whose outcome is
         // printed after the loop.
-        let mut attempts = job.attempts.iter().skip(usize::from(has_ended(&job)));
-        if let Some(attempt) = attempts.find(|attempt| Some(attempt.claim) == printed_claim) {
+        let mut earlier = attempts.iter().skip(usize::from(job.state.is_finished()));
+        if let Some(attempt) = earlier.find(|attempt| Some(attempt.claim) == printed_claim) {
             note(&attempt_text(attempt));
         }
     }
     if output.json {
-        output.line(String::new, || model::jobs::Job::from(job.clone()))?;
+        output.details(&job)?;
     }
     let summary = format!(
         "job {}: {}",
-        job_state(&job),
-        job.attempts.first().map_or("it never ran".into(), attempt_text)
+        name_of(job.state),
+        attempts.first().map_or("it never ran".into(), attempt_text)
     );
-    if job.state() != State::Succeeded {
+    if job.state != JobState::Succeeded {
         return Err(ToolError::Failed(summary));
     }
     note(&summary);
     Ok(())
 }
 
-fn has_ended(job: &Job) -> bool {
-    matches!(job.state(), State::Succeeded | State::Failed | State::Cancelled)
+/// Returns a job and all its attempts, which one request reads at the same moment.
+async fn fetch(client: &Client, id: &str) -> Result<(Job, Vec<JobAttempt>), ClientError> {
+    let request = GetJobRequest { job_id: id.to_owned(), all_attempts: true, wait_ms: 0 };
+    let job = with_retries(|| client.call(request.clone())).await?.job.unwrap_or_default();
+    let attempts = job.attempts.iter().cloned().map(JobAttempt::from).collect();
+    Ok((job.into(), attempts))
 }
 
-fn start_text(job: &Job, attempt: &JobAttempt) -> String {
-    let previous = job.attempts.iter().find(|previous| previous.claim < attempt.claim);
+fn start_text(job: &Job, attempts: &[JobAttempt], attempt: &JobAttempt) -> String {
+    let previous = attempts.iter().find(|previous| previous.claim < attempt.claim);
     let action = match previous.filter(|previous| previous.worker_id != attempt.worker_id) {
-        Some(previous) if previous.state() != proto::job_attempt::State::Failed => {
+        Some(previous) if previous.state != JobAttemptState::Failed => {
             format!("takes over from {}", previous.worker_id)
         }
         _ => "started the job".to_owned(),
@@ -94,7 +95,7 @@ fn start_text(job: &Job, attempt: &JobAttempt) -> String {
 /// reason.
 async fn await_claim(client: &Client, job: &Job, claim: u32) -> Result<(), ClientError> {
     let request = ReadJobLogRequest {
-        job_id: job.job_id.clone(),
+        job_id: job.id.clone(),
         claim,
         offset: 0,
         limit_bytes: 1,
@@ -102,27 +103,21 @@ async fn await_claim(client: &Client, job: &Job, claim: u32) -> Result<(), Clien
     };
     let mut last_reason = String::new();
     loop {
-        let was_due = UNIX_EPOCH + Duration::from_millis(job.due_ms) <= SystemTime::now();
+        let future_due = job.due.filter(|due| due.0 > now_ms());
         let response = with_retries(|| client.call(request.clone())).await?;
         if response.claim > 0 || response.ended {
             return Ok(());
         }
         let name = &job.queue;
-        let reason = if job.state() == State::Running {
+        let reason = if job.state == JobState::Running {
             format!("claim {claim} has not started")
-        } else if !was_due {
-            format!("the job is due at {}", due_text(job.due_ms))
-        } else if queue::get(client, name).await.is_ok_and(|queue| queue::is_paused(&queue)) {
+        } else if let Some(due) = future_due {
+            format!("the job is due at {due}")
+        } else if client.get_queue(name).await.is_ok_and(|queue| queue::is_paused(&queue)) {
             format!("the queue is paused; resume it with 'boomtool queue resume {name}'")
         } else {
-            let resources = job
-                .resources
-                .as_ref()
-                .map(resources_text)
-                .filter(|resources| !resources.is_empty());
-            let resources = resources
-                .map(|resources| format!(" (it needs {})", printable(&resources)))
-                .unwrap_or_default();
+            let needs = printable(&optional(job.resources.as_ref().map(resources_text)));
+            let resources = optional(non_empty(&needs).map(|needs| format!(" (it needs {needs})")));
             format!(
                 "no worker has claimed the job from queue '{name}'{resources}; list workers with \
                  'boomtool worker list', or see 'boomerang-worker --help' to start one"
@@ -185,9 +180,7 @@ fn print_chunk(
 ) -> Result<(), ToolError> {
     if output.json {
         let position = json!({ "claim": claim, "offset": offset });
-        output.line(String::new, || {
-            merged(model::jobs::logs::LogChunk::from(chunk.clone()), position)
-        })
+        output.print(String::new(), merged(api::LogChunk::from(chunk.clone()), position))
     } else if chunk.stderr {
         let _ =
             io::stderr().write_all(&escape_for_terminal(&chunk.data, io::stderr().is_terminal()));

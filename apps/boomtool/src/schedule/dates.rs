@@ -1,14 +1,11 @@
 //! `boomtool schedule dates`: put, list, get, delete.
 
-use serde_json::json;
-
 use crate::args::schedule::DatesCommand;
-use crate::display::or_dash;
+use crate::display::{optional, row};
 use crate::{Context, ToolError};
-use boomerang_model as model;
-use boomerang_wire::proto::{self, DateList};
+use boomerang_client::api::{DateList, NewDateList};
 
-const TITLES: [&str; 4] = ["LIST", "DATES", "LAST", "NOTE"];
+const TITLES: &[&str] = &["LIST", "DATES", "LAST", "NOTE"];
 
 pub(super) async fn run(command: DatesCommand, context: &Context) -> Result<(), ToolError> {
     let client = context.connect().await?;
@@ -22,46 +19,21 @@ pub(super) async fn run(command: DatesCommand, context: &Context) -> Result<(), 
                     );
                 }
             }
-            let response = client
-                .call(proto::PutDateListRequest { name, dates, note: note.unwrap_or_default() })
-                .await?;
-            output.rows(&TITLES, response.list.as_slice(), row, object)?;
+            let list = client.put_date_list(&name, NewDateList { dates, note }).await?;
+            output.rows(TITLES, &[list], list_row)
         }
-        DatesCommand::List => {
-            let mut request = proto::ListDateListsRequest::default();
-            loop {
-                let page = client.call(request.clone()).await?;
-                output.page(&TITLES, request.next_token.is_empty(), &page.lists, row, object)?;
-                if page.next_token.is_empty() {
-                    break;
-                }
-                request.next_token = page.next_token;
-            }
-        }
+        DatesCommand::List => output.rows(TITLES, &client.list_date_lists().all().await?, list_row),
         DatesCommand::Get { name } => {
-            for list in
-                client.call(proto::ListDateListsRequest { name, ..Default::default() }).await?.lists
-            {
-                output.line(|| list.dates.join("\n"), || object(&list))?;
-            }
+            let list = client.get_date_list(&name).await?;
+            output.print(list.dates.join("\n"), list)
         }
         DatesCommand::Delete { name } => {
-            client.call(proto::DeleteDateListRequest { name: name.clone() }).await?;
-            output.line(
-                || format!("{name}  deleted"),
-                || json!({ "name": name, "result": "deleted" }),
-            )?;
+            client.delete_date_list(&name).await?;
+            output.done("name", &name, "deleted")
         }
     }
-    context.release(client).await;
-    Ok(())
 }
 
-fn row(list: &DateList) -> Vec<String> {
-    let last = list.dates.last().map_or("-", String::as_str);
-    vec![list.name.clone(), list.dates.len().to_string(), last.to_owned(), or_dash(&list.note)]
-}
-
-fn object(list: &DateList) -> model::schedules::date_lists::DateList {
-    list.clone().into()
+fn list_row(list: &DateList) -> Vec<String> {
+    row![list.name, list.dates.len(), optional(list.dates.last()), list.note]
 }

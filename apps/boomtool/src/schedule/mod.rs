@@ -9,146 +9,104 @@ mod dates;
 mod history;
 mod next;
 
-use super::args::delivery::PolicyArgs;
 use super::args::job::JobInputArgs;
-use super::args::millis;
-use super::args::schedule::{Create, ScheduleCommand, ScheduleGet};
-use super::args::task::{Backfill, Get};
-use super::display::created_text;
-use super::task::{self, Shape};
-use super::{Context, ToolError, interrupted, payload};
-use boomerang_core::{Callback, Invalid, Protocol};
-use boomerang_model::schedules::ScheduleStored;
-use boomerang_wire::convert::{callback_to, dead_letter_to, retry_to, timetable_from};
+use super::args::schedule::{Create, ScheduleCommand, ScheduleNames};
+use super::display::{created_text, schedule_row};
+use super::{Context, ToolError, interrupted, payload, task};
+use boomerang_client::api::{
+    JobTemplate, NewSchedule, OverlapPolicy, Payload, ScheduleChange, WorkflowTarget,
+};
+use boomerang_client::found;
+use boomerang_core::Invalid;
 use boomerang_wire::proto::bulk_change::Action;
-use boomerang_wire::proto::{self, timetable::Overlap};
 
 pub(super) async fn run(command: ScheduleCommand, context: &Context) -> Result<(), ToolError> {
-    let (schedules, action, note) = match command {
-        ScheduleCommand::Create(args) => return Box::pin(create(*args, context)).await,
-        ScheduleCommand::Next(args) => return Box::pin(next::run(*args, context)).await,
-        ScheduleCommand::Explain { expression, name } => {
-            return next::explain(&expression, &name.unwrap_or_default(), context);
-        }
-        ScheduleCommand::History { name, limit } => {
-            return Box::pin(history::run(name, limit as usize, context)).await;
-        }
-        ScheduleCommand::Dates(command) => return Box::pin(dates::run(command, context)).await,
-        ScheduleCommand::List(args) => {
-            return Box::pin(task::list(*args, Shape::Schedule, context, interrupted())).await;
-        }
-        ScheduleCommand::Get(ScheduleGet { schedule, history }) => {
-            let args = Get { task_id: schedule, history, watch: None };
-            return Box::pin(task::get(args, Shape::Schedule, context, interrupted())).await;
-        }
-        ScheduleCommand::Backfill { schedule, from, until } => {
-            let args = Backfill { task_id: schedule, from, until };
-            return Box::pin(task::backfill(args, context)).await;
-        }
-        ScheduleCommand::Pause { schedules, note } => (schedules, Action::Pause, note),
-        ScheduleCommand::Resume(names) => (names.schedules, Action::Resume, None),
-        ScheduleCommand::Trigger(names) => (names.schedules, Action::Trigger, None),
-        ScheduleCommand::Delete(names) => (names.schedules, Action::Cancel, None),
+    let output = &context.output;
+    let change = async |names: ScheduleNames, action, note: &str| {
+        task::change_each(&context.connect().await?, &names.schedules, action, note, context).await
     };
-    Box::pin(task::change_each(&schedules, action, &note.unwrap_or_default(), context)).await
+    match command {
+        ScheduleCommand::Create(args) => {
+            let name = args.name.clone();
+            let schedule = new_schedule(*args, context)?;
+            let stored = context.connect().await?.put_schedule(&name, schedule).await?;
+            let duplicate = stored.change == ScheduleChange::Unchanged;
+            let replaced = stored.change == ScheduleChange::Replaced;
+            output.print(created_text(&stored.id, stored.due, duplicate, replaced), stored)
+        }
+        ScheduleCommand::Next(args) => next::run(*args, context).await,
+        ScheduleCommand::Explain { expression, name } => {
+            next::explain(&expression, &name.unwrap_or_default(), context)
+        }
+        ScheduleCommand::History { name, limit } => history::run(&name, limit, context).await,
+        ScheduleCommand::Dates(command) => dates::run(command, context).await,
+        ScheduleCommand::List(args) => {
+            let client = context.connect().await?;
+            let listing = || client.list_schedules(args.filter.filter());
+            task::list(listing, schedule_row, &args, output, interrupted()).await
+        }
+        ScheduleCommand::Get { name, history: with_history } => {
+            let client = context.connect().await?;
+            let schedule = found(client.get_schedule(&name).await)?;
+            let schedule = schedule.ok_or_else(|| task::not_found(&format!("@{name}")))?;
+            let history = task::history(&client, &schedule.id).await?;
+            task::print_details(&schedule, &history, with_history, output)
+        }
+        ScheduleCommand::Backfill { schedule, range } => {
+            task::backfill(&context.connect().await?, &schedule, range, output).await
+        }
+        ScheduleCommand::Pause { names, note } => {
+            change(names, Action::Pause, &note.unwrap_or_default()).await
+        }
+        ScheduleCommand::Resume(names) => change(names, Action::Resume, "").await,
+        ScheduleCommand::Trigger(names) => change(names, Action::Trigger, "").await,
+        ScheduleCommand::Delete(names) => change(names, Action::Cancel, "").await,
+    }
 }
 
-async fn create(args: Create, context: &Context) -> Result<(), ToolError> {
-    let request = request(args, context)?;
-    let client = context.connect().await?;
-    let response = client.call(request).await?;
-    context.release(client).await;
-    let proto::RegistrationResponse { scheduled_time_ms, duplicate, replaced, .. } = response;
-    let text = created_text(&response.task_id, scheduled_time_ms, duplicate, replaced);
-    context.output.line(|| text, || ScheduleStored::from(response))
-}
-
-/// Builds the same request as `PUT /v1/schedules/{name}`.
-fn request(args: Create, context: &Context) -> Result<proto::Task, ToolError> {
-    let Create { body, job_input, policy, repeat, .. } = args;
-    let (missed, missed_max) = repeat.missed_fields()?;
-    if args.buffer_max.is_some() && repeat.overlap_rule() != Overlap::BufferAll {
+fn new_schedule(args: Create, context: &Context) -> Result<NewSchedule, ToolError> {
+    let Create { body, job_input, mut policy, repeat, .. } = args;
+    if args.buffer_max.is_some() && repeat.overlap != Some(OverlapPolicy::BufferAll) {
         return Err(Invalid::new("--buffer-max: requires '--overlap buffer-all'").into());
     }
-    let timetable = proto::Timetable {
-        count: repeat.count.unwrap_or(0),
-        missed,
-        missed_max,
-        grace_ms: args.grace.map_or(0, millis),
-        overlap: repeat.overlap_rule().into(),
-        buffer_max: args.buffer_max.unwrap_or(0),
-        ..args.timing.timetable()?
-    };
-    timetable_from(&timetable)?;
-    let correlation_id = args.correlation_id.unwrap_or_default();
-    let headers = |content_type: String| {
-        Some(proto::Headers { content_type, correlation_id, ..Default::default() })
-    };
-    let mut task = proto::Task {
-        name: args.name,
-        schedule: true,
+    let mut schedule = NewSchedule {
         labels: args.labels.into_iter().collect(),
-        timetable: Some(Box::new(timetable)),
-        dlq: policy.dead_letters.as_deref().map(dead_letter_to),
-        ..Default::default()
+        count: repeat.count,
+        missed: repeat.missed,
+        missed_max: repeat.missed_max()?,
+        overlap: repeat.overlap,
+        buffer_max: args.buffer_max,
+        grace: args.grace,
+        retry: policy.retry.policy()?,
+        dead_letters: policy.dead_letters,
+        ..args.timing.into_schedule()
     };
-    let has_callback = policy.callback.is_some() || policy.destination.is_some();
-    let (callback, retry) =
-        match (has_callback, job_input != JobInputArgs::default(), args.workflow) {
-            (true, false, None) => {
-                let settings = policy.settings()?;
-                let (bytes, content_type) = payload::read(&body, context)?;
-                task.payload = bytes;
-                task.headers = headers(content_type);
-                (settings.callback, settings.retry)
-            }
-            (false, true, None) => {
-                let timeout_ms = policy.timeout.map_or(0, millis);
-                let retry = policy.retry.retry()?;
-                // Rejects the flags that apply only to callbacks.
-                PolicyArgs { timeout: None, ..policy }.callback()?;
-                let queue = Callback::new(Protocol::Queue, &job_input.queue_name())?;
-                if !job_input.has_program() {
-                    return Err(Invalid::new(
-                        "a job requires --handler, --shell, --image or a program after '--'",
-                    )
-                    .into());
-                }
-                let (bytes, content_type) = payload::read(&body, context)?;
-                let headers = headers(content_type);
-                task.job = Some(Box::new(proto::NewJob {
-                    timeout_ms,
-                    headers,
-                    ..job_input.into_job(bytes)
-                }));
-                (Some(queue), retry)
-            }
-            (false, false, Some(workflow)) => {
-                // Rejects the flags that apply only to callbacks.
-                policy.callback()?;
-                let input =
-                    payload::read_input(args.input.as_deref(), body.file.as_deref(), context)?;
-                task.headers =
-                    headers(if input.is_empty() { "" } else { payload::JSON }.to_owned());
-                task.payload = input.into();
-                (Some(Callback::new(Protocol::Workflow, &workflow)?), policy.retry.retry()?)
-            }
-            _ => {
-                return Err(Invalid::new(
-                "a schedule requires exactly one target: --callback or --destination, a job (such \
-                 as --handler or --shell), or --workflow",
-            )
-            .into());
-            }
-        };
-    task.callback = callback.as_ref().map(callback_to);
-    task.retry = retry.as_ref().map(retry_to);
-    Ok(task)
+    let mut payload = Payload::default();
+    if let Some(name) = args.workflow {
+        let input = payload::read_input(args.input.as_deref(), body.file.as_deref(), context)?;
+        schedule.workflow = Some(WorkflowTarget { name, input });
+    } else {
+        payload = payload::read(&body, context)?;
+    }
+    payload.correlation_id = args.correlation_id;
+    if job_input.has_program() {
+        let timeout = policy.callback.timeout.take();
+        schedule.job = Some(JobTemplate { timeout, ..job_input.into_template(payload) });
+    } else if job_input == JobInputArgs::default() {
+        schedule.payload_base64 = payload.payload_base64;
+        schedule.content_type = payload.content_type;
+        schedule.correlation_id = payload.correlation_id;
+    } else {
+        let reason = "a job requires --handler, --shell, --image or a program after '--'";
+        return Err(Invalid::new(reason).into());
+    }
+    schedule.callback = policy.callback.into_callback()?;
+    Ok(schedule)
 }
 
 #[cfg(test)]
 mod tests {
-    use boomerang_model::schedules::NewSchedule;
+    use boomerang_wire::proto;
 
     use super::*;
     use crate::args::Command;
@@ -157,7 +115,7 @@ mod tests {
     fn request_for(flags: &str) -> Result<proto::Task, ToolError> {
         let (command, context, _) = prepare(&format!("schedule create n --cron @daily {flags}"));
         let Command::Schedule(ScheduleCommand::Create(args)) = command else { unreachable!() };
-        request(*args, &context)
+        Ok(new_schedule(*args, &context)?.into_message("n".into())?)
     }
 
     #[test]
@@ -184,9 +142,9 @@ mod tests {
     #[test]
     fn schedule_needs_exactly_one_complete_target() {
         for (flags, expected) in [
-            ("", "exactly one target"),
-            ("--handler h --callback http://h/", "exactly one target"),
-            ("--handler h --workflow w", "exactly one target"),
+            ("", "exactly one of them"),
+            ("--handler h --callback http://h/", "exactly one of them"),
+            ("--handler h --workflow w", "exactly one of them"),
             ("--queue q", "requires --handler"),
             ("--handler h --method PUT", "require --callback"),
             ("--workflow w --input {", "not JSON"),

@@ -4,60 +4,41 @@
 use serde_json::json;
 
 use crate::args::schedule::Next;
-use crate::display::{non_empty, or_dash};
+use crate::display::{join, non_empty, or_dash};
 use crate::{Context, ToolError, now_ms};
-use boomerang_core::time_format::format_duration;
+use boomerang_client::api::{DstEffect, PreviewedTime};
 use boomerang_core::timetable::{self, Zone};
-use boomerang_model::schedules::preview as model;
 use boomerang_wire::convert::{preview_to, timetable_from};
-use boomerang_wire::proto::{PreviewScheduleRequest, PreviewedTime, previewed_time::Dst};
+use boomerang_wire::proto::PreviewScheduleRequest;
 
 pub(super) async fn run(args: Next, context: &Context) -> Result<(), ToolError> {
     let Next { schedule, name, from, count, viewer_zone, timing } = args;
-    let name = name.unwrap_or_default();
-    let viewer_zone = viewer_zone.unwrap_or_else(local_zone);
-    let request = PreviewScheduleRequest {
-        name,
-        from_ms: from.unwrap_or(0),
+    let mut request = PreviewScheduleRequest {
+        name: name.unwrap_or_default(),
+        from_ms: from.map_or(0, |from| from.0),
         count,
-        viewer_zone,
+        viewer_zone: viewer_zone.unwrap_or_else(local_zone),
         ..Default::default()
     };
-    let instants = if let Some(schedule) = schedule {
-        preview_on_server(
-            PreviewScheduleRequest { task_id: format!("@{schedule}"), ..request },
-            context,
-        )
-        .await?
-    } else {
-        let message = timing.timetable()?;
-        let timetable = timetable_from(&message)?;
-        if timetable.except_dates.is_empty() && timetable.except_schedules.is_empty() {
-            let zone = Zone::bundled(timetable.zone_name())?;
-            let from_ms = from.unwrap_or_else(now_ms);
-            let compiled = timetable.compile(&timetable::Context::new(
-                zone,
-                seed(&request.name, context),
-                from_ms,
-            ))?;
+    match schedule {
+        Some(name) => request.task_id = format!("@{name}"),
+        None => request.timetable = Some(timing.into_schedule().take_timetable().into_message()?),
+    }
+    let instants = match request.timetable.as_ref().map(timetable_from).transpose()? {
+        Some(rules) if rules.except_dates.is_empty() && rules.except_schedules.is_empty() => {
+            let zone = Zone::bundled(rules.zone_name())?;
+            let from_ms = from.map_or_else(now_ms, |from| from.0);
+            let seed = seed(&request.name, context);
+            let compiled = rules.compile(&timetable::Context::new(zone, seed, from_ms))?;
             // Like the server, reject a timetable that is never due.
             compiled.first(from_ms)?;
-            preview_to(
-                &compiled,
-                from_ms,
-                count as usize,
-                Some(&Zone::bundled(&request.viewer_zone)?),
-            )
-        } else {
-            preview_on_server(
-                PreviewScheduleRequest { timetable: Some(message), ..request },
-                context,
-            )
-            .await?
+            let viewer_zone = Zone::bundled(&request.viewer_zone)?;
+            preview_to(&compiled, from_ms, count as usize, Some(&viewer_zone))
         }
+        _ => context.connect().await?.call(request).await?.instants,
     };
-    let object = |instant: &PreviewedTime| model::PreviewedTime::from(instant.clone());
-    context.output.rows(&["DUE", "ZONE", "YOUR TIME", "NOTE"], &instants, row, object)
+    let instants = Vec::from_iter(instants.into_iter().map(PreviewedTime::from));
+    context.output.rows(&["DUE", "ZONE", "YOUR TIME", "NOTE"], &instants, row)
 }
 
 pub(super) fn explain(expression: &str, name: &str, context: &Context) -> Result<(), ToolError> {
@@ -65,16 +46,6 @@ pub(super) fn explain(expression: &str, name: &str, context: &Context) -> Result
     context
         .output
         .line(|| explanation.clone(), || json!({ "cron": expression, "explanation": explanation }))
-}
-
-async fn preview_on_server(
-    request: PreviewScheduleRequest,
-    context: &Context,
-) -> Result<Vec<PreviewedTime>, ToolError> {
-    let client = context.connect().await?;
-    let response = client.call(request).await?;
-    context.release(client).await;
-    Ok(response.instants)
 }
 
 /// The hash that determines a schedule's spread and the values of `H` and `~` in its cron
@@ -92,25 +63,22 @@ fn local_zone() -> String {
 }
 
 fn row(instant: &PreviewedTime) -> Vec<String> {
-    let dst = match instant.dst() {
-        Dst::None => None,
-        Dst::Shifted => Some("shifted to the end of the DST gap"),
-        Dst::First => Some("repeated local time, first instance"),
-        Dst::Second => Some("repeated local time, second instance"),
-        Dst::OffsetChanged => Some("UTC offset changed"),
-    };
+    let dst = instant.dst.as_ref().map(|dst| match dst {
+        DstEffect::Shifted => "shifted to the end of the DST gap",
+        DstEffect::First => "repeated local time, first instance",
+        DstEffect::Second => "repeated local time, second instance",
+        DstEffect::OffsetChanged => "UTC offset changed",
+    });
     let notes = [
         non_empty(&instant.excluded_by).map(|by| format!("EXCLUDED by {by}")),
         dst.map(str::to_owned),
-        (instant.spread_ms > 0)
-            .then(|| format!("starts {} later", format_duration(instant.spread_ms))),
+        instant.spread.map(|spread| format!("starts {spread} later")),
     ];
-    let notes: Vec<String> = notes.into_iter().flatten().collect();
     vec![
         instant.local.clone(),
         or_dash(&instant.abbreviation),
         or_dash(&instant.viewer_local),
-        notes.join("; "),
+        join(notes, "; "),
     ]
 }
 

@@ -7,14 +7,13 @@ use serde_json::json;
 
 use crate::ToolError;
 use crate::args::workflow::GraphFormat;
-use crate::display::{non_empty, or_dash};
-use crate::output::{Output, table};
-use crate::run::display::step_state;
-use boomerang_wire::proto::{Step, WorkflowNode};
+use crate::display::{join, name_of, non_empty, row};
+use crate::output::{Output, titled_table};
+use boomerang_client::api::{Step, WorkflowNode};
 
 /// A step in the graph. Its strings need no escaping, because the server allows only letters,
 /// digits, `-` and `_` in step IDs.
-struct Node {
+pub struct Node {
     id: String,
     kind: String,
     /// Empty when drawing a definition rather than a run.
@@ -24,19 +23,7 @@ struct Node {
     is_finally: bool,
 }
 
-pub(super) fn print_definition(
-    graph: Vec<WorkflowNode>,
-    format: GraphFormat,
-    output: &Output,
-) -> Result<(), ToolError> {
-    print(&definition_nodes(graph), format, output)
-}
-
-pub fn print_run(steps: Vec<Step>, format: GraphFormat, output: &Output) -> Result<(), ToolError> {
-    print(&run_nodes(steps), format, output)
-}
-
-fn print(nodes: &[Node], format: GraphFormat, output: &Output) -> Result<(), ToolError> {
+pub fn print(nodes: &[Node], format: GraphFormat, output: &Output) -> Result<(), ToolError> {
     let object = |node: &Node| json!({ "id": node.id, "kind": node.kind, "state": non_empty(&node.state), "after": dependency_ids(node, nodes) });
     output.line(
         || draw(nodes, format),
@@ -44,18 +31,19 @@ fn print(nodes: &[Node], format: GraphFormat, output: &Output) -> Result<(), Too
     )
 }
 
-fn definition_nodes(graph: Vec<WorkflowNode>) -> Vec<Node> {
-    let node = |step: WorkflowNode| Node {
-        id: step.id,
-        kind: if step.fans_out { format!("{} xN", step.kind) } else { step.kind },
+pub fn definition_nodes(steps: &[WorkflowNode]) -> Vec<Node> {
+    let positions: HashMap<&String, usize> = steps.iter().map(|step| &step.id).zip(0..).collect();
+    let node = |step: &WorkflowNode| Node {
+        id: step.id.clone(),
+        kind: if step.fans_out { format!("{} xN", step.kind) } else { step.kind.clone() },
         state: String::new(),
-        after: step.after.iter().map(|index| *index as usize).collect(),
-        is_finally: step.is_finally,
+        after: step.after.iter().filter_map(|id| positions.get(id).copied()).collect(),
+        is_finally: step.finally,
     };
-    with_finally(graph.into_iter().map(node).collect())
+    with_finally(steps.iter().map(node).collect())
 }
 
-fn run_nodes(mut steps: Vec<Step>) -> Vec<Node> {
+pub fn run_nodes(mut steps: Vec<Step>) -> Vec<Node> {
     steps.retain(|step| step.parent.is_empty());
     let positions: HashMap<&String, usize> = steps.iter().map(|step| &step.id).zip(0..).collect();
     let node = |step: &Step| Node {
@@ -65,9 +53,9 @@ fn run_nodes(mut steps: Vec<Step>) -> Vec<Node> {
         } else {
             step.kind.clone()
         },
-        state: step_state(step),
+        state: name_of(step.state),
         after: step.after.iter().filter_map(|id| positions.get(id).copied()).collect(),
-        is_finally: step.is_finally,
+        is_finally: step.finally,
     };
     with_finally(steps.iter().map(node).collect())
 }
@@ -111,18 +99,10 @@ fn text(nodes: &[Node]) -> Vec<String> {
         staged.push((dependency_stage.unwrap_or(0) + 1, node));
     }
     staged.sort_by_key(|(stage, _)| *stage);
-    let mut rows = vec![["STAGE", "STEP", "KIND", "STATE", "AFTER"].map(str::to_owned).to_vec()];
-    for (stage, node) in staged {
-        let after = or_dash(&dependency_ids(node, nodes).join(", "));
-        rows.push(vec![
-            stage.to_string(),
-            node.id.clone(),
-            node.kind.clone(),
-            or_dash(&node.state),
-            after,
-        ]);
-    }
-    table(&rows)
+    let rows = staged.into_iter().map(|(stage, node)| {
+        row![stage, node.id, node.kind, node.state, dependency_ids(node, nodes).join(", ")]
+    });
+    titled_table(&["STAGE", "STEP", "KIND", "STATE", "AFTER"], rows)
 }
 
 /// Nodes are named by index, because a step ID could be a Mermaid keyword, such as `end`.
@@ -154,11 +134,7 @@ fn dot(nodes: &[Node]) -> Vec<String> {
 }
 
 fn label(node: &Node, line_break: &str) -> String {
-    [&node.id, &node.kind, &node.state]
-        .into_iter()
-        .filter_map(|text| non_empty(text))
-        .collect::<Vec<_>>()
-        .join(line_break)
+    join([&node.id, &node.kind, &node.state].map(|text| non_empty(text)), line_break)
 }
 
 fn colour(node: &Node) -> Option<&'static str> {
@@ -174,7 +150,7 @@ fn colour(node: &Node) -> Option<&'static str> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use boomerang_wire::proto::step::State;
+    use boomerang_wire::proto::{Step, step::State};
 
     #[test]
     fn run_graph_shows_states_hides_children_and_ends_with_finally() {
@@ -184,12 +160,13 @@ mod tests {
             state: state.into(),
             ..Default::default()
         };
-        let nodes = run_nodes(vec![
+        let steps = [
             Step { children: 1, ..step("a", State::Succeeded) },
             Step { parent: "a".into(), ..step("a[0]", State::Succeeded) },
             Step { after: vec!["a".into()], ..step("end", State::Failed) },
             Step { is_finally: true, ..step("finally", State::Waiting) },
-        ]);
+        ];
+        let nodes = run_nodes(steps.into_iter().map(Into::into).collect());
         for (format, parts) in [
             (
                 GraphFormat::Text,

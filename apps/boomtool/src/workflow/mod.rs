@@ -9,108 +9,105 @@ use std::path::Path;
 use serde_json::{Value, json};
 
 use super::args::workflow::{Apply, WorkflowCommand, WorkflowRef};
-use super::display::{due_text, non_empty, or_dash};
-use super::payload::{read_input, utf8};
-use super::{Context, ToolError, args, random_key};
-use crate::output::merged;
+use super::display::{optional, row};
+use super::output::merged;
+use super::payload::read_input;
+use super::{Context, ToolError};
 use boomerang_client::Client;
+use boomerang_client::api::{Workflow, WorkflowEvent, WorkflowEventRun};
 use boomerang_core::{Invalid, Secret};
-use boomerang_model::workflows as model;
-use boomerang_wire::proto::{self, Workflow, publish_workflow_event_response::Started};
+use boomerang_wire::proto::PutWorkflowRequest;
 
-const WORKFLOW_TITLES: [&str; 6] =
-    ["WORKFLOW", "VERSION", "STEPS", "STORED", "EVENTS", "DESCRIPTION"];
+const TITLES: &[&str] = &["WORKFLOW", "VERSION", "STEPS", "STORED", "EVENTS", "DESCRIPTION"];
 
 pub(super) async fn run(command: WorkflowCommand, context: &Context) -> Result<(), ToolError> {
-    if let WorkflowCommand::Delete { name, yes: false } = &command {
-        context.confirm(
-            "delete",
-            &format!("all versions of workflow '{name}' will be permanently deleted"),
-        )?;
-    }
     let client = context.connect().await?;
     let output = &context.output;
+    let get = async |workflow: WorkflowRef| {
+        client.get_workflow(&workflow.name, workflow.version.map(u64::from)).await
+    };
     match command {
-        WorkflowCommand::Apply(args) => apply(&client, args, context).await?,
+        WorkflowCommand::Apply(args) => apply(&client, args, context).await,
         WorkflowCommand::List => {
-            let mut request = proto::ListWorkflowsRequest::default();
-            loop {
-                let page = client.call(request.clone()).await?;
-                let object =
-                    |workflow: &proto::Workflow| model::Workflow::new(workflow.clone(), &[]);
-                let is_first = request.next_token.is_empty();
-                output.page(&WORKFLOW_TITLES, is_first, &page.workflows, workflow_row, object)?;
-                if page.next_token.is_empty() {
-                    break;
-                }
-                request.next_token = page.next_token;
+            output.rows(TITLES, &client.list_workflows().all().await?, workflow_row)
+        }
+        WorkflowCommand::Get { workflow } => {
+            let workflow = get(workflow).await?;
+            let definition = serde_json::to_value(&workflow.definition).unwrap_or_default();
+            output.print(format!("{definition:#}"), workflow)
+        }
+        WorkflowCommand::Delete { name, yes } => {
+            if !yes {
+                let warning =
+                    format!("all versions of workflow '{name}' will be permanently deleted");
+                context.confirm("delete", &warning)?;
+            }
+            client.delete_workflow(&name).await?;
+            output.done("name", &name, "deleted")
+        }
+        WorkflowCommand::Event { event: name, input, idempotency_key, trace } => {
+            let input = read_input(input.input.as_deref(), input.file.as_deref(), context)?;
+            let client = client.with_traceparent(&trace.traceparent());
+            let event = WorkflowEvent { input, idempotency_key };
+            let runs = client.publish_workflow_event(&name, event).await?;
+            output.rows(&["RUN", "WORKFLOW", "RESULT"], &runs, started_row)?;
+            match runs.iter().filter(|run| run.id.is_empty()).count() {
+                0 => Ok(()),
+                rejected => Err(ToolError::Failed(format!(
+                    "{rejected} of {} workflows were not started",
+                    runs.len()
+                ))),
             }
         }
-        WorkflowCommand::Get { workflow: WorkflowRef { name, version } } => {
-            let response = client.call(proto::GetWorkflowRequest { name, version }).await?;
-            let definition: Value = serde_json::from_str(&response.definition).unwrap_or_default();
-            output
-                .line(|| format!("{definition:#}"), || model::Workflow::from_response(response))?;
-        }
-        WorkflowCommand::Delete { name, .. } => {
-            client.call(proto::DeleteWorkflowRequest { name: name.clone() }).await?;
-            output.line(
-                || format!("{name}  deleted"),
-                || json!({ "name": name, "result": "deleted" }),
-            )?;
-        }
-        WorkflowCommand::Event { event, input, idempotency_key, traceparent } => {
-            let request = proto::PublishWorkflowEventRequest {
-                event,
-                input: read_input(input.input.as_deref(), input.file.as_deref(), context)?,
-                idempotency_key: idempotency_key.unwrap_or_else(random_key),
-                traceparent: args::traceparent(traceparent.as_deref()),
-            };
-            publish(&client, request, context).await?
-        }
-        WorkflowCommand::Graph { workflow: WorkflowRef { name, version }, format } => {
-            let response = client.call(proto::GetWorkflowRequest { name, version }).await?;
-            graph::print_definition(response.graph, format, output)?
+        WorkflowCommand::Graph { workflow, format } => {
+            let steps = get(workflow).await?.graph.unwrap_or_default();
+            graph::print(&graph::definition_nodes(&steps), format, output)
         }
     }
-    context.release(client).await;
-    Ok(())
 }
 
 fn workflow_row(workflow: &Workflow) -> Vec<String> {
-    vec![
-        workflow.name.clone(),
-        workflow.version.to_string(),
-        workflow.step_count.to_string(),
-        due_text(workflow.created_ms),
-        or_dash(&workflow.events.join(",")),
-        or_dash(&workflow.description),
+    row![
+        workflow.name,
+        workflow.version,
+        workflow.step_count,
+        optional(workflow.created),
+        workflow.events.join(","),
+        workflow.description,
     ]
 }
 
+fn started_row(run: &WorkflowEventRun) -> Vec<String> {
+    let result = match run.error.as_str() {
+        "" if run.duplicate => "already exists",
+        "" => "started",
+        error => error,
+    };
+    row![run.id, run.workflow, result]
+}
+
 async fn apply(client: &Client, args: Apply, context: &Context) -> Result<(), ToolError> {
-    let text = utf8("the definition", context.read_input(&args.file)?)?;
+    let text = String::from_utf8(context.read_input(&args.file)?)
+        .map_err(|_| Invalid::new("the definition is not valid UTF-8"))?;
     let name = args.name.or_else(|| workflow_name(&text, &args.file));
     let name =
         name.ok_or_else(|| Invalid::new("--name: required because the definition has no name"))?;
-    let request = proto::PutWorkflowRequest {
+    // `put_workflow` does not report whether the version is new.
+    let request = PutWorkflowRequest {
         name,
         text,
         validate_only: args.dry_run,
         secret: args.secret.as_ref().map_or("", Secret::expose).to_owned(),
     };
     let response = client.call(request).await?;
-    let workflow = response.workflow.unwrap_or_default();
+    let workflow = Workflow::new(response.workflow.unwrap_or_default(), &response.graph);
     let result = match (args.dry_run, response.created) {
         (true, _) => "valid".to_owned(),
         (_, true) => format!("version {}  stored", workflow.version),
         (_, false) => format!("version {}  unchanged", workflow.version),
     };
-    let object = merged(
-        model::Workflow::new(workflow.clone(), &response.graph),
-        json!({ "stored": response.created && !args.dry_run }),
-    );
-    context.output.line(|| format!("{}  {result}", workflow.name), || object)
+    let extra = json!({ "stored": response.created && !args.dry_run });
+    context.output.print(format!("{}  {result}", workflow.name), merged(workflow, extra))
 }
 
 /// The name in the definition, or else the file stem. A rough scan of the YAML is enough, because
@@ -120,31 +117,6 @@ fn workflow_name(text: &str, file: &Path) -> Option<String> {
     let yaml = text.lines().find_map(|line| line.strip_prefix("name:")?.split_whitespace().next());
     let stem = file.file_stem().and_then(|stem| stem.to_str()).filter(|stem| *stem != "-");
     json["name"].as_str().or(yaml).or(stem).map(|name| name.trim_matches(['"', '\'']).to_owned())
-}
-
-async fn publish(
-    client: &Client,
-    request: proto::PublishWorkflowEventRequest,
-    context: &Context,
-) -> Result<(), ToolError> {
-    let runs = client.call(request).await?.runs;
-    let row = |run: &Started| {
-        let result = non_empty(&run.error).unwrap_or(started_text(run.duplicate));
-        vec![or_dash(&run.run_id), run.workflow.clone(), result.to_owned()]
-    };
-    let object = |run: &Started| model::WorkflowEventRun::from(run.clone());
-    context.output.rows(&["RUN", "WORKFLOW", "RESULT"], &runs, row, object)?;
-    match runs.iter().filter(|run| run.run_id.is_empty()).count() {
-        0 => Ok(()),
-        rejected => Err(ToolError::Failed(format!(
-            "{rejected} of {} workflows were not started",
-            runs.len()
-        ))),
-    }
-}
-
-fn started_text(duplicate: bool) -> &'static str {
-    if duplicate { "already exists" } else { "started" }
 }
 
 #[cfg(test)]

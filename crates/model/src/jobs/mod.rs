@@ -117,7 +117,7 @@ pub struct Container {
 }
 
 /// When to pull the image
-#[derive(Debug, Clone, Default, Serialize, Deserialize, ToSchema)]
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(rename_all = "snake_case")]
 pub enum PullPolicy {
     #[default]
@@ -231,30 +231,36 @@ pub struct JobTemplate {
     pub concurrency_key: Option<String>,
 }
 
+impl From<JobTemplate> for NewJob {
+    fn from(job: JobTemplate) -> Self {
+        Self {
+            queue: job.queue,
+            name: job.name,
+            labels: job.labels,
+            handler: job.handler,
+            command: job.command,
+            env: job.env,
+            working_dir: job.working_dir,
+            user: job.user,
+            container: job.container,
+            payload: job.payload,
+            payload_base64: job.payload_base64,
+            content_type: job.content_type,
+            correlation_id: job.correlation_id,
+            priority: job.priority,
+            resources: job.resources,
+            lease: job.lease,
+            timeout: job.timeout,
+            concurrency_key: job.concurrency_key,
+            ..Self::default()
+        }
+    }
+}
+
 impl JobTemplate {
     /// Converts the job to its protobuf message, ignoring `queue`.
     pub fn into_message(self) -> Result<proto::NewJob, Invalid> {
-        let job = NewJob {
-            name: self.name,
-            labels: self.labels,
-            handler: self.handler,
-            command: self.command,
-            env: self.env,
-            working_dir: self.working_dir,
-            user: self.user,
-            container: self.container,
-            payload: self.payload,
-            payload_base64: self.payload_base64,
-            content_type: self.content_type,
-            correlation_id: self.correlation_id,
-            priority: self.priority,
-            resources: self.resources,
-            lease: self.lease,
-            timeout: self.timeout,
-            concurrency_key: self.concurrency_key,
-            ..NewJob::default()
-        };
-        job.into_message("")
+        NewJob::from(self).into_message("")
     }
 
     /// `callback` belongs to the task that submits the job, and names the queue.
