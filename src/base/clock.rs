@@ -206,6 +206,11 @@ fn boot_us() -> i64 {
     now.tv_sec * 1_000_000 + now.tv_nsec / 1000
 }
 
+/// The system's wall clock, which can jump. Not for scheduling: use a [`Clock`] for that.
+pub fn wall_ms() -> InstantMs {
+    u64::try_from(wall_us() / 1000).unwrap_or(0)
+}
+
 fn wall_us() -> i64 {
     let since = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
     i64::try_from(since.as_micros()).unwrap_or(i64::MAX)

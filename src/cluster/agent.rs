@@ -21,12 +21,13 @@ use boomerang_core::GroupId;
 use boomerang_faults::Fault;
 use boomerang_raft::groups::GroupError;
 use boomerang_raft::{Member, ReplicaId, ReplicaInit};
-use boomerang_wire::peer::{GroupMember, GroupStatus, NodeStatus};
+use boomerang_wire::peer::{GroupMember, GroupStatus};
 use tokio::time::timeout;
 
 use crate::lost::blocks_hosting;
-use crate::nodes::{fetch_status, find_group, local_status};
+use crate::nodes::{Statuses, fetch_status, reachable_statuses};
 use crate::plan::UnconvergedGroups;
+use crate::status::{find_group, find_leader, hosts};
 use crate::{Cluster, PlacementRow, PlacementTable};
 
 /// Interval for retrying failed actions and rechecking pending removals.
@@ -83,7 +84,7 @@ pub async fn reconcile_once(
         };
         done &= finished.unwrap_or_else(|error| {
             if let GroupError::Store(error) = &error {
-                cluster.groups().fail(&error.to_string());
+                cluster.groups().fail(&error);
             }
             tracing::warn!(shard = %id, %error, "cannot apply placement to local replica, will retry");
             false
@@ -112,13 +113,10 @@ pub async fn reconcile(cluster: Cluster, clock: Arc<dyn Clock>) {
     loop {
         let table = tables.borrow_and_update().clone();
         let done = reconcile_once(&cluster, &clock, &table).await;
-        let changed = tables.changed();
-        if done {
-            if changed.await.is_err() {
-                return;
-            }
-        } else {
-            let _ = timeout(POLL_INTERVAL, changed).await;
+        if !done {
+            let _ = timeout(POLL_INTERVAL, tables.changed()).await;
+        } else if tables.changed().await.is_err() {
+            return;
         }
     }
 }
@@ -137,15 +135,10 @@ async fn try_remove(
         cluster.groups().remove_replica(id).await?;
         return Ok(row.replica_on(cluster.node_id()).is_none());
     }
-    // Query every node: the current leader may not be in the row.
-    let candidates = cluster
-        .nodes()
-        .into_iter()
-        .map(|node| node.node_id)
-        .filter(|node| *node != cluster.node_id());
-    // Use fresh statuses. A cached one could be from before this replica joined the group, and
-    // would wrongly suggest that the replica has been removed.
-    for node in candidates {
+    // Query every node: the current leader may not be in the row. Use fresh statuses. A cached one
+    // could be from before this replica joined the group, and would wrongly suggest that the
+    // replica has been removed.
+    for node in cluster.peer_ids() {
         let Ok(peer) = fetch_status(cluster, &**clock, node).await else { continue };
         // A recovery may have given the replica a new ID in the meantime.
         if find_group(&peer.status, id).is_some_and(|status| confirms_removal(status, replica))
@@ -170,37 +163,24 @@ fn confirms_removal(status: &GroupStatus, replica: u64) -> bool {
 /// leader reports a membership that matches the group's row.
 ///
 /// Each returned group maps to the nodes that still host an old voter, that is, one that the row no
-/// longer lists. Peer statuses older than `max_age` are ignored.
+/// longer lists. Only reachable nodes are considered.
 pub fn unconverged_groups(
     cluster: &Cluster,
     clock: &dyn Clock,
     table: &PlacementTable,
-    max_age: Duration,
 ) -> UnconvergedGroups {
-    let own_status = local_status(cluster, clock);
-    let peers = cluster.statuses();
-    let peer_statuses = peers
-        .values()
-        .filter(|peer| peer.received_at.elapsed() <= max_age)
-        .map(|peer| &*peer.status);
-    let statuses: Vec<&NodeStatus> = peer_statuses.chain([&own_status]).collect();
-    let leaders = |id: GroupId| {
-        statuses.iter().filter_map(move |status| find_group(status, id)).filter(|s| s.is_leader)
-    };
-    let if_unconverged = |(id, row): (&GroupId, &PlacementRow)| match leaders(*id)
-        .max_by_key(|status| status.term)
-    {
-        Some(status) if has_converged(status, row) => None,
-        Some(status) => Some((*id, occupied_nodes(status, row, &statuses))),
-        // Without a leader, use the followers' membership, which may be stale.
-        None => {
-            let follower_statuses = statuses.iter().filter_map(|status| find_group(status, *id));
-            Some((
-                *id,
-                follower_statuses
-                    .flat_map(|status| occupied_nodes(status, row, &statuses))
-                    .collect(),
-            ))
+    let statuses = reachable_statuses(cluster, clock);
+    let all = || statuses.values().map(|status| &**status);
+    let if_unconverged = |(&id, row): (&GroupId, &PlacementRow)| {
+        let occupied = |status| occupied_nodes(id, status, row, &statuses);
+        match find_leader(all(), id) {
+            Some((_, leader)) if has_converged(leader, row) => None,
+            Some((_, leader)) => Some((id, occupied(leader))),
+            // Without a leader, use the followers' membership, which may be stale.
+            None => {
+                let followers = all().filter_map(|status| find_group(status, id));
+                Some((id, followers.flat_map(occupied).collect()))
+            }
         }
     };
     table.iter().filter_map(if_unconverged).collect()
@@ -210,16 +190,13 @@ pub fn unconverged_groups(
 /// `row`. A voter that its node does not run, according to `statuses`, is not counted, because the
 /// leader removes it without waiting.
 fn occupied_nodes(
+    group: GroupId,
     status: &GroupStatus,
     row: &PlacementRow,
-    statuses: &[&NodeStatus],
+    statuses: &Statuses,
 ) -> BTreeSet<u64> {
     let is_gone = |member: &GroupMember| {
-        let is_member =
-            |hosted: &GroupStatus| hosted.group == status.group && hosted.replica == member.replica;
-        statuses
-            .iter()
-            .any(|node| node.node_id == member.node_id && !node.groups.iter().any(is_member))
+        statuses.get(&member.node_id).is_some_and(|node| !hosts(node, group, member.replica))
     };
     let is_assigned = |member: &GroupMember| {
         row.replica_on(member.node_id).is_some_and(|assigned| assigned.replica == member.replica)
@@ -244,6 +221,8 @@ pub fn has_converged(status: &GroupStatus, row: &PlacementRow) -> bool {
 
 #[cfg(test)]
 mod tests {
+    use boomerang_wire::peer::NodeStatus;
+
     use super::*;
     use crate::ReplicaAssignment;
 
@@ -331,7 +310,10 @@ mod tests {
             stuck: false,
         });
         assert!(!has_converged(&extra_member, &row(2)));
-        assert_eq!(occupied_nodes(&status(), &row(2), &[]), BTreeSet::new());
+        assert_eq!(
+            occupied_nodes(GroupId(1), &status(), &row(2), &Statuses::new()),
+            BTreeSet::new()
+        );
         let mut with_old_members = status();
         with_old_members.members.extend([(3, 2, true), (4, 9, true), (2, 8, false)].map(
             |(replica, node_id, voter)| GroupMember {
@@ -343,13 +325,18 @@ mod tests {
             },
         ));
         assert_eq!(
-            occupied_nodes(&with_old_members, &row(2), &[]),
+            occupied_nodes(GroupId(1), &with_old_members, &row(2), &Statuses::new()),
             BTreeSet::from([2, 9]),
             "old learners should not count, because they are removed without waiting"
         );
         let wiped = NodeStatus { node_id: 2, ..Default::default() };
         assert_eq!(
-            occupied_nodes(&with_old_members, &row(2), &[&wiped]),
+            occupied_nodes(
+                GroupId(1),
+                &with_old_members,
+                &row(2),
+                &Statuses::from([(wiped.node_id, Arc::new(wiped))])
+            ),
             BTreeSet::from([9]),
             "a lost voter should not count"
         );

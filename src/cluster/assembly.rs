@@ -13,27 +13,23 @@
 //!    Components       ... the caller starts the client listeners ...
 //! ```
 
-use std::collections::BTreeSet;
 use std::path::PathBuf;
 use std::sync::Arc;
 
 use boomerang_base::clock::Clock;
 use boomerang_base::metrics::Metrics;
 use boomerang_callback::Callbacks;
-use boomerang_core::GroupId;
 use boomerang_dispatch::dead_letters::AuditSender;
 use boomerang_dispatch::failure_log::FailureLog;
-use boomerang_dispatch::leader_transfer::transfer_leadership;
 use boomerang_dispatch::propose::slots::SlotOwners;
 use boomerang_dispatch::propose::{DiskState, Proposer};
 use boomerang_dispatch::workflows::RunReporter;
 use boomerang_dispatch::{Dispatch, DispatchSettings, LeaderState, propose};
 use boomerang_raft::groups::GroupError;
 use boomerang_raft::log_retention::LogRetention;
-use boomerang_raft::{Groups, Observer, PeerNetwork, ReplicaId, groups};
+use boomerang_raft::{Groups, Observer, PeerNetwork, groups};
 use boomerang_store::Store;
 use boomerang_store::writer::Writer;
-use futures::future::BoxFuture;
 use tokio::runtime::Handle;
 use tokio::sync::watch;
 use tokio::task::JoinSet;
@@ -41,7 +37,7 @@ use tokio_util::task::TaskTracker;
 
 use crate::lineage::Lineage;
 use crate::outcomes::OutcomeForwarder;
-use crate::{Cluster, LeaderTransfer, clock_guard, identity, watchdog};
+use crate::{Cluster, clock_guard, identity, watchdog};
 
 pub struct NodeDeps {
     /// Cluster name. Peers from other clusters are rejected.
@@ -94,21 +90,7 @@ pub struct Components {
 impl NodeCore {
     /// Opens the Raft groups found in the store.
     pub async fn open(deps: NodeDeps) -> Result<Self, GroupError> {
-        let NodeDeps {
-            cluster,
-            node_id,
-            shards,
-            store,
-            writer,
-            staging,
-            clock,
-            network,
-            log_retention,
-            dispatch,
-            audit,
-            metrics,
-            observers,
-        } = deps;
+        let NodeDeps { shards, store, writer, clock, network, dispatch, metrics, .. } = deps;
         let leader_state = LeaderState::new(store.clone(), clock.clone(), dispatch, shards);
         let slots = SlotOwners::new(store.clone(), shards)?;
         let run_reporter =
@@ -117,7 +99,7 @@ impl NodeCore {
             Arc::new(FailureLog::new(leader_state.clone(), metrics.clone(), store.clone()));
         let builtin: [Arc<dyn Observer>; 4] =
             [slots.clone(), leader_state.clone(), run_reporter, failure_log];
-        let observers: Vec<_> = builtin.into_iter().chain(observers).collect();
+        let observers: Vec<_> = builtin.into_iter().chain(deps.observers).collect();
         let lineage = Lineage::load(writer.clone())?;
         if let Some(id) = identity::read_store(&store)? {
             network.identity().set_cluster_id(id);
@@ -125,14 +107,14 @@ impl NodeCore {
         // `lost::start` opens the gate once the peers have been consulted.
         network.gate().require_verification();
         let groups = Groups::start(groups::GroupsDeps {
-            cluster,
-            node_id,
+            cluster: deps.cluster,
+            node_id: deps.node_id,
             store: store.clone(),
             writer: writer.clone(),
-            staging,
+            staging: deps.staging,
             network: network.clone(),
             observer: Arc::new(observers),
-            log_retention,
+            log_retention: deps.log_retention,
         })
         .await?;
         let cluster = Cluster::new(groups.clone(), network, leader_state.clone(), lineage);
@@ -144,8 +126,7 @@ impl NodeCore {
         background_tasks.spawn(
             groups.panic_guarded("clock guard", clock_guard::watch(cluster.clone(), clock.clone())),
         );
-        let watchdog =
-            watchdog::run(cluster.clone(), writer, leader_state.clone(), metrics.clone());
+        let watchdog = watchdog::run(cluster.clone(), writer, metrics.clone());
         background_tasks.spawn_on(
             groups.panic_guarded("watchdog", watchdog),
             &cluster.network().urgent_runtime(),
@@ -160,7 +141,7 @@ impl NodeCore {
             store,
             clock,
             dispatch,
-            audit,
+            audit: deps.audit,
             metrics,
             background_tasks,
         })
@@ -173,14 +154,6 @@ impl NodeCore {
         work: impl Future<Output = ()> + Send + 'static,
     ) {
         self.background_tasks.spawn(self.groups.panic_guarded(name, work));
-    }
-
-    /// Returns the graceful leader transfer implementation that placement uses.
-    pub fn leader_transfer(&self) -> Arc<dyn LeaderTransfer> {
-        Arc::new(GracefulLeaderTransfer {
-            groups: self.groups.clone(),
-            leader_state: self.leader_state.clone(),
-        })
     }
 
     /// Starts the proposer and dispatch. The node then accepts writes while `disk` reports enough
@@ -234,24 +207,5 @@ impl NodeCore {
             next_leader: outcomes,
         });
         Components { groups, cluster, leader_state, proposer, dispatch, background_tasks }
-    }
-}
-
-/// Pauses a shard's dispatch before transferring its leadership.
-struct GracefulLeaderTransfer {
-    groups: Groups,
-    leader_state: Arc<LeaderState>,
-}
-
-impl LeaderTransfer for GracefulLeaderTransfer {
-    fn transfer_leadership(&self, group: GroupId, to: ReplicaId) -> BoxFuture<'_, ()> {
-        Box::pin(async move {
-            let Some(group) = self.groups.get(group) else { return };
-            if let Err(error) =
-                transfer_leadership(&self.leader_state, &group, Some(to), &BTreeSet::new()).await
-            {
-                tracing::warn!(shard = %group.id, %error, "leader transfer failed");
-            }
-        })
     }
 }

@@ -25,7 +25,7 @@ use boomerang_raft::Groups;
 use tokio::time::{Instant, timeout};
 
 use crate::Cluster;
-use crate::state::PeerStatus;
+use crate::status::PeerStatus;
 
 /// Maximum tolerated skew. Clocks with any kind of synchronization agree far more closely.
 pub const SKEW_MAX: Duration = Duration::from_millis(500);
@@ -190,10 +190,9 @@ fn is_confirmed(wall_ahead_us: i64, peer_offsets_us: &[i64], node_count: usize) 
 pub fn has_only_local_groups(groups: &Groups) -> bool {
     let hosted = groups.all();
     let is_local_only = |group: &boomerang_raft::Group| {
-        let metrics = group.metrics();
         // The membership is empty until the group has bootstrapped.
-        let mut members = metrics.membership_config.nodes().peekable();
-        members.peek().is_some() && members.all(|(_, member)| member.node_id == groups.node_id())
+        let members = group.members();
+        !members.is_empty() && members.values().all(|member| member.node_id == groups.node_id())
     };
     !hosted.is_empty() && hosted.iter().all(is_local_only)
 }

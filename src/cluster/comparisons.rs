@@ -1,8 +1,4 @@
-//! Compares the replicas of each shard in the background, and remembers which of them differ.
-//!
-//! A shard's leader compares a few megabytes at a time, each range at its own
-//! [digest marker](crate::verify), and pauses after each range. A replica therefore holds a
-//! snapshot only briefly, however large the shard is.
+//! Remembers which replicas of each shard differ. [`crate::verify`] compares them.
 //!
 //! A [`ShardComparison`] holds the position and the last result. Every node reports all of them in
 //! its status, keeps the newest that it hears of, and saves them in a file. So every node raises
@@ -12,30 +8,19 @@
 //! cleared once that range and the rest of the shard are equal.
 
 use std::collections::BTreeMap;
-use std::path::PathBuf;
-use std::sync::Arc;
 use std::time::Duration;
 
-use boomerang_base::blocking;
+use boomerang_base::clock::wall_ms;
 use boomerang_core::GroupId;
 use boomerang_core::locks::Mutex;
-use boomerang_raft::inspect::DigestRange;
-use boomerang_store::scrub;
+use boomerang_raft::ReplicaId;
+use boomerang_raft::inspect::{DigestRange, RangeDigest};
 use boomerang_wire::peer::ShardComparison;
-use prost::Message;
-use tokio::time::{Instant, sleep};
 
-use crate::etcd::view::wall_ms;
-use crate::verify::{VerifyResult, collect_digests};
-use crate::{Cluster, Digests};
+use crate::error::RequestError;
 
-/// File in the database directory that holds the comparisons, as length-delimited messages.
-const FILE: &str = "replica-comparisons";
-/// The delay after startup, and between checks for due shards while no comparison is advancing.
-const IDLE_INTERVAL: Duration = Duration::from_secs(30);
-const RANGE_BYTES: u64 = 4 * 1024 * 1024;
-/// A range counts as at least this large, so that many small shards do not cause many markers.
-const CHARGED_BYTES_MIN: u64 = 256 * 1024;
+/// Each replica's ID, node ID, and digest or error.
+pub type ReplicaDigests = Vec<(ReplicaId, u64, Result<RangeDigest, RequestError>)>;
 
 /// The newest comparison of each shard that this node knows of.
 #[derive(Default)]
@@ -73,13 +58,13 @@ impl Comparisons {
         &self,
         previous: &ShardComparison,
         range: &DigestRange,
-        result: &VerifyResult,
+        digests: &ReplicaDigests,
     ) {
-        let Some(next) = advance(previous, range, result, wall_ms()) else { return };
+        let Some(next) = advance(previous, range, digests, wall_ms()) else { return };
         if differs(&next) && next.differing_nodes != previous.differing_nodes {
-            tracing::error!(shard = %result.group, nodes = ?next.differing_nodes, has_majority = next.has_majority, "replicas differ");
+            tracing::error!(shard = previous.group, nodes = ?next.differing_nodes, has_majority = next.has_majority, "replicas differ");
         } else if differs(previous) && !differs(&next) {
-            tracing::info!(shard = %result.group, "replicas are equal again");
+            tracing::info!(shard = previous.group, "replicas are equal again");
         }
         self.merge(&[next]);
     }
@@ -98,16 +83,16 @@ fn precedence(comparison: &ShardComparison) -> (u64, bool, &[u8]) {
 fn advance(
     previous: &ShardComparison,
     range: &DigestRange,
-    result: &VerifyResult,
+    digests: &ReplicaDigests,
     now_ms: u64,
 ) -> Option<ShardComparison> {
     let mut nodes_by_hash: BTreeMap<[u8; 32], Vec<u64>> = BTreeMap::new();
-    for (_, node_id, response) in &result.replicas {
+    for (_, node_id, response) in digests {
         if let Ok(found) = response {
             nodes_by_hash.entry(found.digest.hash).or_default().push(*node_id);
         }
     }
-    let is_majority = |nodes: &[u64]| 2 * nodes.len() > result.replicas.len();
+    let is_majority = |nodes: &[u64]| 2 * nodes.len() > digests.len();
     let has_majority = nodes_by_hash.values().any(|nodes| is_majority(nodes));
     let mut next = previous.clone();
     if nodes_by_hash.len() > 1 {
@@ -119,14 +104,13 @@ fn advance(
         next.version += 1;
         return Some(next);
     }
-    let lacks_differing_node = result
-        .replicas
+    let lacks_differing_node = digests
         .iter()
         .any(|(_, node_id, response)| response.is_err() && next.differing_nodes.contains(node_id));
     if !has_majority || lacks_differing_node {
         return None;
     }
-    let agreed = result.replicas.iter().find_map(|(_, _, response)| response.as_ref().ok())?;
+    let agreed = digests.iter().find_map(|(_, _, response)| response.as_ref().ok())?;
     next.bytes = if range.from.is_empty() { agreed.bytes } else { previous.bytes + agreed.bytes };
     next.resume_from = agreed.resume_from.clone().into();
     if agreed.resume_from.is_empty() {
@@ -137,117 +121,32 @@ fn advance(
     Some(next)
 }
 
-fn is_due(comparison: &ShardComparison, age_max: Duration, now_ms: u64) -> bool {
+pub(crate) fn is_due(comparison: &ShardComparison, age_max: Duration, now_ms: u64) -> bool {
     // A time in the future comes from a wrong clock, and must not postpone the comparison.
     let age = Duration::from_millis(now_ms.abs_diff(comparison.finished_ms));
     differs(comparison) || !comparison.resume_from.is_empty() || age >= age_max
 }
 
-/// The due shards that this node leads, starting with the one that has waited longest. Shards are
-/// due at the scrub's interval, and once after this node has started.
-fn due_groups(cluster: &Cluster, bytes_per_second: u64, uptime: Duration) -> Vec<GroupId> {
-    let comparisons = cluster.comparisons();
-    let bytes: u64 = comparisons.all().iter().map(|known| known.bytes.max(CHARGED_BYTES_MIN)).sum();
-    let age_max = scrub::period(bytes, bytes_per_second).min(uptime);
-    let mut due = Vec::new();
-    for group in cluster.groups().all() {
-        let comparison = comparisons.get(group.id);
-        if group.leads(Duration::ZERO).is_some() && is_due(&comparison, age_max, wall_ms()) {
-            due.push((comparison.finished_ms, group.id));
-        }
-    }
-    due.sort_unstable();
-    due.into_iter().map(|(_, group)| group).collect()
-}
-
-/// Compares the shards that this node leads. `database` is the store's directory. Runs until
-/// dropped.
-pub async fn run(
-    cluster: Cluster,
-    digests: Arc<dyn Digests>,
-    database: PathBuf,
-    bytes_per_second: u64,
-) {
-    let started = Instant::now();
-    let path = database.join(FILE);
-    let mut saved = load(path.clone()).await;
-    cluster.comparisons().merge(&saved);
-    let mut is_advancing = false;
-    loop {
-        if !is_advancing {
-            sleep(IDLE_INTERVAL).await;
-        }
-        is_advancing = false;
-        // Shards take turns, so that a large one does not delay the others.
-        for group in due_groups(&cluster, bytes_per_second, started.elapsed()) {
-            is_advancing |= compare_next_range(&cluster, &*digests, group, bytes_per_second).await;
-        }
-        let current = cluster.comparisons().all();
-        if current != saved {
-            save(path.clone(), &current).await;
-            saved = current;
-        }
-    }
-}
-
-/// Compares one range and then pauses. Returns true if it was equal and more rows follow.
-async fn compare_next_range(
-    cluster: &Cluster,
-    digests: &dyn Digests,
-    group: GroupId,
-    bytes_per_second: u64,
-) -> bool {
-    let previous = cluster.comparisons().get(group);
-    let range = DigestRange { from: previous.resume_from.to_vec(), bytes_max: RANGE_BYTES };
-    let result = Box::pin(collect_digests(cluster, digests, group, &range)).await;
-    cluster.comparisons().record(&previous, &range, &result);
-    // A node also reads for the other leaders. Charging each leader for the reads of all replicas
-    // keeps the average node within the rate.
-    let responses = result.replicas.iter().filter_map(|(_, _, response)| response.as_ref().ok());
-    let bytes: u64 = responses.map(|found| found.bytes.max(CHARGED_BYTES_MIN)).sum();
-    sleep(Duration::from_secs_f64(bytes as f64 / bytes_per_second as f64)).await;
-    let current = cluster.comparisons().get(group);
-    current.version == previous.version && current.resume_from != previous.resume_from
-}
-
-async fn load(path: PathBuf) -> Vec<ShardComparison> {
-    let read = blocking::spawn(move || std::fs::read(path)).await;
-    let bytes = read.expect("reading does not panic").unwrap_or_default();
-    let mut rest = bytes.as_slice();
-    let mut comparisons = Vec::new();
-    while let Ok(comparison) = ShardComparison::decode_length_delimited(&mut rest) {
-        comparisons.push(comparison);
-    }
-    comparisons
-}
-
-/// Does not sync the file. If it is lost, the peers still have the comparisons, or they start over.
-async fn save(path: PathBuf, comparisons: &[ShardComparison]) {
-    let bytes: Vec<u8> =
-        comparisons.iter().flat_map(Message::encode_length_delimited_to_vec).collect();
-    let written = blocking::spawn(move || std::fs::write(path, bytes)).await;
-    if let Err(error) = written.expect("writing does not panic") {
-        tracing::debug!(%error, "cannot save replica comparisons");
-    }
-}
-
 #[cfg(test)]
 mod tests {
-    use boomerang_raft::inspect::{Digest, RangeDigest};
+    use boomerang_raft::inspect::Digest;
 
     use super::*;
 
     const GROUP: GroupId = GroupId(1);
 
     /// `hashes` has a letter for each of the nodes 1, 2 and so on, or `-` if it did not respond.
-    fn digests(hashes: &str, resume_from: &str) -> VerifyResult {
+    fn digests(hashes: &str, resume_from: &str) -> ReplicaDigests {
         let replica = |(hash, node_id): (u8, u64)| {
             let digest = Digest { applied: None, rows: 1, hash: [hash; 32] };
             let found = RangeDigest { digest, bytes: 10, resume_from: resume_from.into() };
-            (node_id, node_id, if hash == b'-' { Err("down".to_owned()) } else { Ok(found) })
+            (
+                node_id,
+                node_id,
+                if hash == b'-' { Err(RequestError::failed("down")) } else { Ok(found) },
+            )
         };
-        let replicas = hashes.bytes().zip(1_u64..).map(replica).collect();
-        VerifyResult { group: GROUP, replicas, error: None }
+        hashes.bytes().zip(1_u64..).map(replica).collect()
     }
 
     /// Records a result for the next range, and returns the new state.
@@ -312,15 +211,5 @@ mod tests {
         assert!(is_due(&equal, age_max, 0), "the time is in the future");
         assert!(is_due(&unfinished, age_max, 100_000));
         assert!(is_due(&differing, age_max, 100_000));
-    }
-
-    #[tokio::test]
-    async fn comparisons_are_saved_and_loaded() {
-        let dir = tempfile::tempdir().unwrap();
-        let path = dir.path().join(FILE);
-        assert!(load(path.clone()).await.is_empty());
-        let saved = ["aab", "aaa"].map(|hashes| step(&Comparisons::default(), hashes, "k"));
-        save(path.clone(), &saved).await;
-        assert_eq!(load(path).await, saved);
     }
 }

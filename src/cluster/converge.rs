@@ -34,18 +34,17 @@
 //!   [lost](crate::lost) voter is removed at once, because it will never respond again.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::sync::Arc;
 use std::time::Duration;
 
 use boomerang_core::GroupId;
-use boomerang_raft::{Group, Groups, Member, ReplicaId};
-use futures::future::BoxFuture;
-use openraft::rt::{Instant as _, WatchReceiver as _};
+use boomerang_dispatch::leader_transfer::transfer_leadership;
+use boomerang_raft::{Group, Member, ReplicaId};
+use openraft::rt::Instant as _;
 use openraft::{ChangeMembers, ServerState};
 use tokio::task::JoinSet;
 use tokio::time::{Instant, MissedTickBehavior, timeout};
 
-use crate::nodes::hosts;
+use crate::status::{VOTER_LAG_MAX, hosts};
 use crate::{Cluster, PlacementRow};
 
 const POLL_INTERVAL: Duration = Duration::from_millis(250);
@@ -54,9 +53,6 @@ const POLL_INTERVAL: Duration = Duration::from_millis(250);
 const STEP_TIMEOUT: Duration = Duration::from_secs(10);
 /// A replica that has not responded for this long counts as unresponsive.
 const HEARTBEAT_AGE_MAX: Duration = Duration::from_secs(2);
-/// Maximum lag, in entries, at which a learner may be promoted to voter. This is roughly the number
-/// of entries appended during one or two round trips.
-pub(crate) const VOTER_LAG_MAX: u64 = 64;
 /// Maximum lag, in entries, for a transfer target. Lower than [`VOTER_LAG_MAX`], because writes
 /// stall while the target catches up.
 const TRANSFER_LAG_MAX: u64 = 8;
@@ -75,24 +71,6 @@ const PREFERRED_TRANSFER_RETRY_INTERVAL: Duration = Duration::from_secs(60);
 const BLOCKING_VOTER_TIMEOUT: Duration = Duration::from_secs(5);
 /// The reason for waiting while an old voter blocks a new one.
 const OCCUPIED: &str = "a new voter's node still hosts an old voter";
-
-/// Transfers leadership gracefully. Returns once the transfer has been requested, without reporting
-/// whether it succeeded.
-pub trait LeaderTransfer: Send + Sync + 'static {
-    fn transfer_leadership(&self, group: GroupId, to: ReplicaId) -> BoxFuture<'_, ()>;
-}
-
-/// Transfers immediately, without pausing dispatch first.
-impl LeaderTransfer for Groups {
-    fn transfer_leadership(&self, group: GroupId, to: ReplicaId) -> BoxFuture<'_, ()> {
-        Box::pin(async move {
-            let Some(group) = self.get(group) else { return };
-            if let Err(error) = group.transfer(group.term(), to).await {
-                tracing::warn!(shard = %group.id, to, %error, "leader transfer failed");
-            }
-        })
-    }
-}
 
 /// The leader's view of its group.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
@@ -117,35 +95,29 @@ struct LeaderView {
     ineligible: BTreeSet<ReplicaId>,
 }
 
-#[derive(Debug, Clone, PartialEq, Eq)]
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 enum Step {
     /// The membership matches the row.
+    #[error("converged")]
     Converged,
+    #[error("wait: {0}")]
     Wait(&'static str),
+    #[error("leave the joint configuration")]
     LeaveJoint,
     /// The replica and its node ID.
+    #[error("add learner {0} on node {1}")]
     AddLearner(ReplicaId, u64),
+    #[error("change the voters to replicas {0:?}")]
     ChangeVoters(BTreeSet<ReplicaId>),
+    #[error("transfer leadership to replica {0}")]
     LeaderTransfer(ReplicaId),
+    #[error("remove learners {0:?}")]
     RemoveLearners(BTreeSet<ReplicaId>),
 }
 
-impl std::fmt::Display for Step {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        match self {
-            Step::Converged => f.write_str("converged"),
-            Step::Wait(reason) => write!(f, "wait: {reason}"),
-            Step::LeaveJoint => f.write_str("leave the joint configuration"),
-            Step::AddLearner(replica, node) => write!(f, "add learner {replica} on node {node}"),
-            Step::ChangeVoters(voters) => write!(f, "change the voters to replicas {voters:?}"),
-            Step::LeaderTransfer(to) => write!(f, "transfer leadership to replica {to}"),
-            Step::RemoveLearners(replicas) => write!(f, "remove learners {replicas:?}"),
-        }
-    }
-}
-
 impl LeaderView {
-    fn from_group(group: &Group) -> Option<Self> {
+    fn from_group(group: &Group, cluster: &Cluster) -> Option<Self> {
+        let ineligible_nodes = cluster.ineligible_nodes();
         let metrics = group.metrics();
         if metrics.state != ServerState::Leader {
             return None;
@@ -158,8 +130,13 @@ impl LeaderView {
         let heartbeats = heartbeats.filter(|(_, acked_at)| {
             acked_at.as_ref().is_some_and(|acked_at| acked_at.elapsed() < age_max)
         });
-        let backlogged =
-            membership.nodes().filter(|(_, member)| group.has_backlog_on(member.node_id));
+        let members_on = |is_match: &dyn Fn(u64) -> bool| {
+            membership
+                .nodes()
+                .filter(|(_, member)| is_match(member.node_id))
+                .map(|(id, _)| *id)
+                .collect()
+        };
         Some(Self {
             leader: group.replica,
             committed: metrics.committed_membership_config == metrics.membership_config,
@@ -169,19 +146,9 @@ impl LeaderView {
             last_index: metrics.last_log_index.unwrap_or(0),
             matching: matching.collect(),
             responsive: heartbeats.map(|(id, _)| *id).chain([group.replica]).collect(),
-            backlogged: backlogged.map(|(id, _)| *id).collect(),
-            ineligible: BTreeSet::new(),
+            backlogged: members_on(&|node| group.has_backlog_on(node)),
+            ineligible: members_on(&|node| ineligible_nodes.contains(&node)),
         })
-    }
-
-    fn mark_ineligible(&mut self, cluster: &Cluster) {
-        let nodes = cluster.ineligible_nodes();
-        self.ineligible = self
-            .members
-            .iter()
-            .filter(|(_, node)| nodes.contains(*node))
-            .map(|(replica, _)| *replica)
-            .collect();
     }
 
     fn could_lead(&self, replica: ReplicaId) -> bool {
@@ -212,11 +179,7 @@ impl LeaderView {
             return Step::LeaveJoint;
         }
         if !self.voters.contains(&self.leader) {
-            let targets = row
-                .voters()
-                .map(|assigned| assigned.replica)
-                .filter(|replica| self.voters.contains(replica));
-            return self.transfer_step(targets.chain(self.voters.iter().copied()));
+            return self.transfer_step(self.staying_voters(row).chain(self.voters.iter().copied()));
         }
         let is_needed = |id: &ReplicaId| {
             self.voters.contains(id) || row.replicas.iter().any(|assigned| assigned.replica == *id)
@@ -233,6 +196,14 @@ impl LeaderView {
         }
         let desired: BTreeSet<ReplicaId> = row.voters().map(|assigned| assigned.replica).collect();
         if desired == self.voters { Step::Converged } else { self.voter_step(row, desired) }
+    }
+
+    /// The current voters that `row` keeps. They are in row order, so that the preferred leader is
+    /// tried first.
+    fn staying_voters(&self, row: &PlacementRow) -> impl Iterator<Item = ReplicaId> {
+        row.voters()
+            .map(|assigned| assigned.replica)
+            .filter(|replica| self.voters.contains(replica))
     }
 
     /// Transfers leadership to the first eligible replica in `targets`.
@@ -334,15 +305,9 @@ impl LeaderView {
         if desired.contains(&self.leader) {
             return Step::ChangeVoters(desired);
         }
-        // The leader is being removed, so it must transfer leadership. List the targets in row
-        // order, so that the preferred leader is tried first.
-        let targets = || {
-            row.voters()
-                .map(|assigned| assigned.replica)
-                .filter(|replica| self.voters.contains(replica))
-        };
-        match targets().next() {
-            Some(_) => self.transfer_step(targets()),
+        // The leader is being removed, so it must transfer leadership.
+        match self.staying_voters(row).next() {
+            Some(_) => self.transfer_step(self.staying_voters(row)),
             // Every current voter is being removed, so add the new ones alongside them first.
             None => Step::ChangeVoters(&desired | &self.voters),
         }
@@ -364,7 +329,6 @@ struct GroupProgress {
 
 struct Converger {
     cluster: Cluster,
-    leader_transfer: Arc<dyn LeaderTransfer>,
     progress: BTreeMap<GroupId, GroupProgress>,
     /// Groups with a step in progress.
     busy: BTreeSet<GroupId>,
@@ -378,11 +342,10 @@ struct FinishedStep {
 }
 
 /// Converges the membership of the groups that this node leads. Runs until dropped.
-pub async fn converge(cluster: Cluster, leader_transfer: Arc<dyn LeaderTransfer>) {
+pub async fn converge(cluster: Cluster) {
     let mut tables = cluster.table();
     let mut converger = Converger {
         cluster,
-        leader_transfer,
         progress: BTreeMap::new(),
         busy: BTreeSet::new(),
         transferring: false,
@@ -424,12 +387,13 @@ impl Converger {
         if self.busy.contains(&id) {
             return;
         }
-        let view = group.leads(Duration::ZERO).and_then(|_| LeaderView::from_group(&group));
-        let Some(mut view) = view else {
+        let view =
+            group.leads(Duration::ZERO).and_then(|_| LeaderView::from_group(&group, &self.cluster));
+        let Some(view) = view else {
             self.progress.remove(&id);
             return;
         };
-        view.mark_ineligible(&self.cluster);
+
         let step = view.next_step(row);
         let progress = self.progress.entry(id).or_default();
         progress.occupied_since = (step == Step::Wait(OCCUPIED))
@@ -445,11 +409,8 @@ impl Converger {
             Step::Converged | Step::Wait(_)
                 if view.committed && self.cluster.avoids_leadership() =>
             {
-                let voters = row.voters().map(|assigned| assigned.replica);
-                let targets = voters
-                    .chain(view.voters.iter().copied())
-                    .filter(|replica| *replica != view.leader && view.voters.contains(replica));
-                let step = view.transfer_step(targets);
+                let voters = view.staying_voters(row).chain(view.voters.iter().copied());
+                let step = view.transfer_step(voters.filter(|replica| *replica != view.leader));
                 self.start_step(
                     group,
                     step,
@@ -498,11 +459,17 @@ impl Converger {
                 progress.not_before = Some(Instant::now() + retry_interval);
                 self.transferring = true;
                 self.busy.insert(id);
-                let leader_transfer = self.leader_transfer.clone();
+                let cluster = self.cluster.clone();
                 steps.spawn(async move {
                     group.log_transfer(to, transfer_cause);
-                    leader_transfer.transfer_leadership(id, to).await;
-                    let _ = timeout(TRANSFER_TIMEOUT, wait_for_step_down(&group)).await;
+                    let term = group.term();
+                    let leader_state = cluster.leader_state();
+                    if let Err(error) =
+                        transfer_leadership(leader_state, &group, Some(to), &BTreeSet::new()).await
+                    {
+                        tracing::warn!(shard = %id, %error, "leader transfer failed");
+                    }
+                    let _ = timeout(TRANSFER_TIMEOUT, group.wait_for_step_down(term)).await;
                     FinishedStep { group: id, was_transfer: true }
                 });
             }
@@ -538,15 +505,6 @@ impl Converger {
         }
         let since = *progress.healthy_since.get_or_insert_with(Instant::now);
         (since.elapsed() >= HEALTHY_PERIOD).then_some(candidate.replica)
-    }
-}
-
-async fn wait_for_step_down(group: &Group) {
-    let mut metrics = group.raft.server_metrics();
-    while metrics.borrow_watched().state == ServerState::Leader {
-        if metrics.changed().await.is_err() {
-            return;
-        }
     }
 }
 

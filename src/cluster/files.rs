@@ -4,6 +4,7 @@ use std::fs::File;
 use std::io::{ErrorKind, Write};
 use std::path::{Path, PathBuf};
 
+use boomerang_base::blocking;
 use data_encoding::HEXLOWER;
 use rand::Rng;
 use serde::Serialize;
@@ -48,6 +49,14 @@ pub fn write(path: &Path, value: &impl Serialize) -> Result<(), FileError> {
         File::open(path.parent().unwrap_or(Path::new(".")))?.sync_all()
     };
     try_write().map_err(file_error("write", path))
+}
+
+/// Like [`write()`], without blocking the runtime.
+pub(crate) async fn save(
+    path: PathBuf,
+    value: impl Serialize + Send + 'static,
+) -> Result<(), FileError> {
+    blocking::spawn(move || write(&path, &value)).await.expect("writing does not panic")
 }
 
 /// Returns the data directory's ID, creating it on first use.

@@ -21,7 +21,6 @@
 
 use std::collections::BTreeMap;
 use std::path::Path;
-use std::time::Duration;
 
 use boomerang_core::GroupId;
 use boomerang_raft::ReplicaId;
@@ -31,48 +30,14 @@ use serde::{Deserialize, Serialize};
 use sha2::{Digest, Sha256};
 use tokio::time::{Instant, timeout};
 
-use crate::files::FileError;
-use crate::nodes::supported_format;
+use crate::error::PlacementError;
+use crate::peer_log::LOG_INTERVAL;
 use crate::state::BootstrapInfo;
+use crate::status::supported_format;
 use crate::{Cluster, NodeInfo, PlacementRow, PlacementTable, ReplicaAssignment, files};
 
 /// Stores the bootstrap record. Written before the first group is bootstrapped.
 pub const BOOTSTRAP_FILE: &str = "peers.json";
-const LOG_INTERVAL: Duration = Duration::from_secs(10);
-
-#[derive(Debug, thiserror::Error)]
-pub enum FixedError {
-    #[error(transparent)]
-    File(#[from] FileError),
-    #[error(
-        "the cluster is already bootstrapped: node {peer} recorded a different data directory for \
-         node {node}, and this one is empty. A node that lost its disk cannot rejoin under the \
-         same ID, because it could vote twice. Restore the data directory, or use --etcd, which \
-         can rebuild a node"
-    )]
-    DataDirLost { node: u64, peer: u64 },
-    #[error(
-        "the data directory lacks votes or writes that this node acknowledged, probably because it \
-         was restored from an old snapshot. Running it could lose data, and a node in a fixed \
-         --peers list cannot be rebuilt. Start the node on its latest data directory, or leave it \
-         stopped"
-    )]
-    StateLost,
-    #[error(
-        "--peers: the cluster was bootstrapped with nodes {recorded}, not {configured}; the node \
-         list cannot change"
-    )]
-    PeersChanged { recorded: String, configured: String },
-    #[error("--replicas: the cluster was bootstrapped with {recorded}, not {configured}")]
-    ReplicasChanged { recorded: u16, configured: u16 },
-    #[error(
-        "the data directory belongs to a node that was not bootstrapped with --peers; use an \
-         empty --data-dir"
-    )]
-    NotBootstrapped,
-    #[error("--peers: the cluster was rebuilt by 'boomerang recover'; use --etcd instead")]
-    Recovered,
-}
 
 /// The configuration that the cluster was bootstrapped with.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -150,7 +115,7 @@ pub async fn bootstrap(
     nodes: &[u64],
     replicas: u16,
     has_replicas: bool,
-) -> Result<(), FixedError> {
+) -> Result<(), PlacementError> {
     let path = data_dir.join(BOOTSTRAP_FILE);
     if let Some(record) = files::read::<BootstrapRecord>(&path)? {
         check(&record, nodes, replicas)?;
@@ -158,7 +123,7 @@ pub async fn bootstrap(
         return Ok(());
     }
     if has_replicas {
-        return Err(FixedError::NotBootstrapped);
+        return Err(PlacementError::NotBootstrapped);
     }
     cluster.set_bootstrap_info(BootstrapInfo {
         dir_id: dir_id.clone(),
@@ -175,14 +140,14 @@ pub(crate) fn check_data_dir(
     data_dir: &Path,
     nodes: &[u64],
     replicas: u16,
-) -> Result<(), FixedError> {
+) -> Result<(), PlacementError> {
     match files::read::<BootstrapRecord>(&data_dir.join(BOOTSTRAP_FILE))? {
         Some(record) => check(&record, nodes, replicas),
         None => Ok(()),
     }
 }
 
-fn check(record: &BootstrapRecord, nodes: &[u64], replicas: u16) -> Result<(), FixedError> {
+fn check(record: &BootstrapRecord, nodes: &[u64], replicas: u16) -> Result<(), PlacementError> {
     let join_ids = |nodes: &mut dyn Iterator<Item = u64>| {
         let ids: Vec<String> = nodes.map(|node| node.to_string()).collect();
         ids.join(", ")
@@ -190,10 +155,10 @@ fn check(record: &BootstrapRecord, nodes: &[u64], replicas: u16) -> Result<(), F
     let recorded = join_ids(&mut record.dir_ids.keys().copied());
     let configured = join_ids(&mut nodes.iter().copied());
     if recorded != configured {
-        return Err(FixedError::PeersChanged { recorded, configured });
+        return Err(PlacementError::PeersChanged { recorded, configured });
     }
     if record.replicas != replicas {
-        return Err(FixedError::ReplicasChanged {
+        return Err(PlacementError::ReplicasChanged {
             recorded: record.replicas,
             configured: replicas,
         });
@@ -205,7 +170,7 @@ async fn wait_for_peers(
     cluster: &Cluster,
     dir_id: &str,
     nodes: &[u64],
-) -> Result<BTreeMap<u64, String>, FixedError> {
+) -> Result<BTreeMap<u64, String>, PlacementError> {
     let mut status_updates = cluster.status_updates();
     let mut logged_at = Instant::now();
     loop {
@@ -239,7 +204,7 @@ fn decide_bootstrap(
     dir_id: &str,
     nodes: &[u64],
     statuses: &BTreeMap<u64, &NodeStatus>,
-) -> Result<BootstrapDecision, FixedError> {
+) -> Result<BootstrapDecision, PlacementError> {
     let mut dir_ids = BTreeMap::from([(local_id, dir_id.to_owned())]);
     let mut missing_nodes = Vec::new();
     for &node in nodes.iter().filter(|node| **node != local_id) {
@@ -253,7 +218,7 @@ fn decide_bootstrap(
             .iter()
             .any(|initial| initial.node_id == local_id && initial.dir_id == dir_id);
         if bootstrapped && !recorded_our_dir {
-            return Err(FixedError::DataDirLost { node: local_id, peer: node });
+            return Err(PlacementError::DataDirLost { node: local_id, peer: node });
         }
         // The peer is responding but has not loaded its data directory ID yet.
         if status.dir_id.is_empty() {
@@ -324,7 +289,10 @@ mod tests {
         }
     }
 
-    fn decide(dir_id: &str, peers: &[(u64, NodeStatus)]) -> Result<BootstrapDecision, FixedError> {
+    fn decide(
+        dir_id: &str,
+        peers: &[(u64, NodeStatus)],
+    ) -> Result<BootstrapDecision, PlacementError> {
         let peers: BTreeMap<u64, &NodeStatus> =
             peers.iter().map(|(node, status)| (*node, status)).collect();
         decide_bootstrap(2, dir_id, &[1, 2, 3], &peers)
@@ -364,11 +332,11 @@ mod tests {
         let peer = bootstrapped("a", &[(1, "a"), (2, "b"), (3, "c")]);
         assert!(matches!(
             decide("d", &[(1, peer.clone())]),
-            Err(FixedError::DataDirLost { node: 2, peer: 1 })
+            Err(PlacementError::DataDirLost { node: 2, peer: 1 })
         ));
         assert!(matches!(
             decide("d", &[(1, fresh("a")), (3, peer)]),
-            Err(FixedError::DataDirLost { peer: 3, .. })
+            Err(PlacementError::DataDirLost { peer: 3, .. })
         ));
     }
 

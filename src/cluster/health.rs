@@ -7,43 +7,11 @@ use std::time::Duration;
 use boomerang_core::GroupId;
 use boomerang_wire::peer::{GroupMember, GroupStatus, NodeStatus};
 
-use crate::converge::VOTER_LAG_MAX;
-use crate::nodes::{find_group, hosts};
+use crate::status::{NodeProblem, VOTER_LAG_MAX, find_group, find_leader, hosts};
 use crate::{Cluster, PlacementTable};
 
-/// A node counts as unreachable if its last status is older than this.
-pub(crate) const STATUS_AGE_MAX: Duration = Duration::from_secs(3);
 /// A node is not ready if it has heard from no peer for this long, and from no leader either.
 const ISOLATION_TIMEOUT: Duration = Duration::from_secs(5);
-
-/// Why a node is unhealthy. Displayed after the node's name.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
-pub enum NodeProblem {
-    #[error("is unreachable")]
-    Unreachable,
-    #[error("is stalled")]
-    Stalled,
-    #[error("is starting or stopping")]
-    NotRunning,
-    #[error("has a skewed clock")]
-    ClockSkewed,
-    #[error("is low on disk space")]
-    DiskLow,
-}
-
-impl NodeProblem {
-    /// The node's most serious problem. `status` is `None` if the node has not reported recently.
-    pub fn of(status: Option<&NodeStatus>) -> Option<Self> {
-        match status {
-            None => Some(Self::Unreachable),
-            Some(status) if !status.stall.is_empty() => Some(Self::Stalled),
-            Some(status) if status.stopping => Some(Self::NotRunning),
-            Some(status) if status.clock_skewed => Some(Self::ClockSkewed),
-            Some(status) if status.disk_low => Some(Self::DiskLow),
-            Some(_) => None,
-        }
-    }
-}
 
 /// A shard that might have no quorum if a node stopped.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -84,8 +52,7 @@ fn reason_to_keep(
     let has_vote = |replica: &GroupStatus| {
         replica.members.iter().any(|member| member.voter && member.node_id == node_id)
     };
-    let leader = replicas().filter(|replica| replica.is_leader).max_by_key(|leader| leader.term);
-    let Some(leader) = leader else {
+    let Some((_, leader)) = find_leader(statuses.values(), group) else {
         let assigned = table.get(&group).and_then(|row| row.replica_on(node_id));
         let may_vote = assigned.is_some_and(|assigned| assigned.voter) || replicas().any(has_vote);
         return may_vote.then(|| "the shard has no leader".to_owned());

@@ -22,7 +22,6 @@
 //! Only a group with a leader gets new replicas. A group whose quorum is lost keeps its row and its
 //! stale data, and stays unavailable until an operator [recovers](crate::recover) it.
 
-use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -32,15 +31,14 @@ use boomerang_wire::peer::NodeStatus;
 use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep, timeout};
 
-use crate::etcd::controller::STATUS_AGE_MAX;
-use crate::fixed::FixedError;
-use crate::identity::{self, IdentityError, TAKEOVER_TIMEOUT};
-use crate::nodes::{find_group, hosts, local_status, poll_peers_once};
+use crate::error::{IdentityError, PlacementError};
+use crate::identity::{self, TAKEOVER_TIMEOUT};
+use crate::nodes::{Statuses, poll_peers_once, reachable_statuses};
+use crate::peer_log::LOG_INTERVAL;
 use crate::plan::{Nodes, RowChange};
+use crate::status::{find_group, hosts};
 use crate::stuck::StuckTracker;
-use crate::{
-    Cluster, LOG_INTERVAL, PlacementError, PlacementRow, PlacementTable, ReplicaAssignment,
-};
+use crate::{Cluster, PlacementRow, PlacementTable, ReplicaAssignment};
 
 /// Interval for saving write marks and for looking for stuck replicas and lost quorums.
 const MONITOR_INTERVAL: Duration = Duration::from_secs(1);
@@ -55,9 +53,6 @@ pub enum OnLoss {
     /// Stop the node, because static placement cannot replace replicas.
     Stop,
 }
-
-/// The latest status of each reachable node, including this one.
-type Statuses = BTreeMap<u64, Arc<NodeStatus>>;
 
 /// Records this start in the store and checks the store against the reachable peers. Then spawns
 /// into `tasks` the loop that keeps checking. The known peers must already be set in `cluster`.
@@ -115,7 +110,7 @@ async fn verify_store(
         }
         OnLoss::Stop => {
             cluster.lineage().give_up(cluster.groups()).await?;
-            return Err(FixedError::StateLost.into());
+            return Err(PlacementError::StateLost);
         }
     }
     Ok(())
@@ -164,10 +159,10 @@ async fn run_monitor(cluster: Cluster, clock: Arc<dyn Clock>, on_loss: OnLoss) {
         }
         let is_replaced = cluster.is_node_id_in_use() && !(gate.is_open() && cluster.is_accepted());
         if let Err(error) = in_use.check(&cluster, is_replaced) {
-            return cluster.groups().fail(&error.to_string());
+            return cluster.groups().fail(&error);
         }
         if let Err(error) = verify_store(&cluster, &*clock, on_loss).await {
-            return cluster.groups().fail(&error.to_string());
+            return cluster.groups().fail(&error);
         }
         stuck.sample(&cluster);
         log_lost_quorums(&cluster, &*clock, &mut logged_groups);
@@ -182,7 +177,7 @@ async fn run_monitor(cluster: Cluster, clock: Arc<dyn Clock>, on_loss: OnLoss) {
 /// Logs each group that has lost its quorum, unless it is in `logged_groups` from the last call.
 fn log_lost_quorums(cluster: &Cluster, clock: &dyn Clock, logged_groups: &mut Vec<GroupId>) {
     let table = cluster.table().borrow().clone();
-    let groups = lost_quorums(&table, &recent_statuses(cluster, clock));
+    let groups = lost_quorums(&table, &reachable_statuses(cluster, clock));
     for group in groups.iter().filter(|group| !logged_groups.contains(*group)) {
         tracing::error!(
             shard = %group,
@@ -191,13 +186,6 @@ fn log_lost_quorums(cluster: &Cluster, clock: &dyn Clock, logged_groups: &mut Ve
         );
     }
     *logged_groups = groups;
-}
-
-fn recent_statuses(cluster: &Cluster, clock: &dyn Clock) -> Statuses {
-    let peers = cluster.statuses().into_iter();
-    let recent = peers.filter(|(_, peer)| peer.received_at.elapsed() <= STATUS_AGE_MAX);
-    let own = (cluster.node_id(), Arc::new(local_status(cluster, clock)));
-    recent.map(|(node, peer)| (node, peer.status)).chain([own]).collect()
 }
 
 fn has_leader(statuses: &Statuses, group: GroupId) -> bool {
@@ -272,7 +260,7 @@ pub fn plan_replacements(
     table: &PlacementTable,
     nodes: &Nodes,
 ) -> Vec<RowChange> {
-    replacements(table, nodes, &recent_statuses(cluster, clock))
+    replacements(table, nodes, &reachable_statuses(cluster, clock))
 }
 
 fn replacements(table: &PlacementTable, nodes: &Nodes, statuses: &Statuses) -> Vec<RowChange> {

@@ -16,7 +16,6 @@ use std::time::Duration;
 use boomerang_base::clock::Clock;
 use boomerang_base::random;
 use boomerang_core::{GroupId, SHARDS_MAX};
-use boomerang_raft::identity::{ClusterId, NODE_ID_IN_USE, OTHER_CLUSTER};
 use boomerang_raft::inspect::{Digest, DigestRange, RangeDigest};
 use boomerang_raft::peer_messages::to_log_id;
 use boomerang_raft::{Group, PeerNetwork, ReplicaId};
@@ -25,7 +24,7 @@ use boomerang_schema::format::Format;
 use boomerang_wire::peer::nodes_client::NodesClient;
 use boomerang_wire::peer::nodes_server::{Nodes, NodesServer};
 use boomerang_wire::{peer, proto};
-use futures::future::{BoxFuture, join_all};
+use futures::future::join_all;
 use rand::RngExt;
 use tokio::task::JoinSet;
 use tokio::time::{Instant, timeout};
@@ -33,11 +32,11 @@ use tonic::metadata::MetadataValue;
 use tonic::service::Routes;
 use tonic::{Request, Response, Status};
 
-use crate::error_text::status_text;
-use crate::health::STATUS_AGE_MAX;
+use crate::error::invalid_argument;
 use crate::outcomes::OutcomeForwarder;
-use crate::state::PeerStatus;
-use crate::{Cluster, LeaderHint, identity};
+use crate::status::{PeerStatus, STATUS_AGE_MAX, StatusError, has_cluster_id, supported_format};
+use crate::verify::DigestRegistry;
+use crate::{Cluster, LeaderHint};
 
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
 /// Fraction of the poll interval that is randomized, so that nodes do not all poll at the same
@@ -52,26 +51,15 @@ const MESSAGE_BYTES_MAX: usize = 16 * 1024 * 1024;
 /// absence from a crash. A shutdown is often over before their next poll.
 const STOPPING_HEADER: &str = "boomerang-stopping";
 
-/// Computes digests of this node's replicas. See [`crate::verify`].
-pub trait Digests: Send + Sync + 'static {
-    /// Appends a digest marker to the Raft log of a group that this node leads.
-    fn propose_marker(&self, group: GroupId, marker: u64) -> BoxFuture<'_, Result<(), String>>;
-    /// Waits until `marker` has been applied here, and hashes `range` as of that entry. Succeeds
-    /// once per marker.
-    fn digest(
-        &self,
-        group: GroupId,
-        marker: u64,
-        range: DigestRange,
-    ) -> BoxFuture<'_, Result<RangeDigest, String>>;
-}
+/// By node ID.
+pub(crate) type Statuses = BTreeMap<u64, Arc<peer::NodeStatus>>;
 
 /// Serves status, digest and outcome requests from peers. Cheap to clone.
 #[derive(Clone)]
 pub struct NodesService {
     cluster: Cluster,
     clock: Arc<dyn Clock>,
-    digests: Arc<dyn Digests>,
+    digests: Arc<DigestRegistry>,
     outcomes: Arc<OutcomeForwarder>,
 }
 
@@ -79,7 +67,7 @@ impl NodesService {
     pub fn new(
         cluster: Cluster,
         clock: Arc<dyn Clock>,
-        digests: Arc<dyn Digests>,
+        digests: Arc<DigestRegistry>,
         outcomes: Arc<OutcomeForwarder>,
     ) -> Self {
         Self { cluster, clock, digests, outcomes }
@@ -116,7 +104,8 @@ impl Nodes for NodesService {
         request: Request<peer::AvoidLeadershipRequest>,
     ) -> Result<Response<peer::AvoidLeadershipResponse>, Status> {
         let request = request.into_inner();
-        avoid_leadership_here(&self.cluster, request.avoid).map_err(Status::failed_precondition)?;
+        avoid_leadership_here(&self.cluster, request.avoid)
+            .map_err(|error| Status::failed_precondition(error.to_string()))?;
         Ok(Response::new(peer::AvoidLeadershipResponse {}))
     }
 
@@ -134,7 +123,7 @@ impl Nodes for NodesService {
         let request = request.into_inner();
         let range = DigestRange { from: request.from_key.to_vec(), bytes_max: request.bytes_max };
         let result = self.digests.digest(group_id(request.group)?, request.marker, range).await;
-        let RangeDigest { digest, bytes, resume_from } = result.map_err(Status::unavailable)?;
+        let RangeDigest { digest, bytes, resume_from } = result?;
         let Digest { applied, rows, hash } = digest;
         let applied =
             applied.map(|applied| peer::LogId { term: applied.term, index: applied.index });
@@ -152,8 +141,7 @@ impl Nodes for NodesService {
         request: Request<peer::ProposeMarkerRequest>,
     ) -> Result<Response<peer::ProposeMarkerResponse>, Status> {
         let request = request.into_inner();
-        let proposed = self.digests.propose_marker(group_id(request.group)?, request.marker).await;
-        proposed.map_err(Status::unavailable)?;
+        self.digests.propose_marker(group_id(request.group)?, request.marker).await?;
         Ok(Response::new(peer::ProposeMarkerResponse {}))
     }
 
@@ -162,14 +150,13 @@ impl Nodes for NodesService {
         request: Request<peer::OutcomeRequest>,
     ) -> Result<Response<peer::OutcomeResponse>, Status> {
         let request = request.into_inner();
-        let settle = codec::decode(&request.settle)
-            .map_err(|error| Status::invalid_argument(error.to_string()))?;
-        self.outcomes.store(group_id(request.group)?, settle).await.map_err(Status::unavailable)?;
+        let settle = codec::decode(&request.settle).map_err(invalid_argument)?;
+        self.outcomes.store(group_id(request.group)?, settle).await?;
         Ok(Response::new(peer::OutcomeResponse {}))
     }
 }
 
-fn group_id(number: u32) -> Result<GroupId, Status> {
+pub(crate) fn group_id(number: u32) -> Result<GroupId, Status> {
     let group = u16::try_from(number).ok().filter(|number| *number <= SHARDS_MAX).map(GroupId);
     group.ok_or_else(|| Status::invalid_argument("group: out of range"))
 }
@@ -260,17 +247,6 @@ fn group_status(cluster: &Cluster, group: &Group) -> peer::GroupStatus {
     }
 }
 
-/// The status of the node's replica of `group`. A node reports its groups in ascending order.
-pub(crate) fn find_group(status: &peer::NodeStatus, group: GroupId) -> Option<&peer::GroupStatus> {
-    let position = status.groups.binary_search_by_key(&u32::from(group.0), |found| found.group);
-    status.groups.get(position.ok()?)
-}
-
-/// Whether the node that reported `status` runs this replica.
-pub(crate) fn hosts(status: &peer::NodeStatus, group: GroupId, replica: ReplicaId) -> bool {
-    find_group(status, group).is_some_and(|found| found.replica == replica)
-}
-
 /// Polls the status of every peer periodically. Runs until dropped.
 pub async fn poll_peers(cluster: Cluster, clock: Arc<dyn Clock>) {
     let mut random = random::new_rng();
@@ -297,12 +273,15 @@ pub async fn poll_peers(cluster: Cluster, clock: Arc<dyn Clock>) {
 /// Polls every peer now, and stores each status as soon as it arrives. Returns whether any peer
 /// responded.
 pub async fn poll_peers_once(cluster: &Cluster, clock: &dyn Clock) -> bool {
-    let nodes = cluster
-        .nodes()
-        .into_iter()
-        .map(|node| node.node_id)
-        .filter(|node| *node != cluster.node_id());
+    let nodes = cluster.peer_ids().into_iter();
     join_all(nodes.map(|node| poll_peer(cluster, clock, node))).await.contains(&true)
+}
+
+/// The latest status of each reachable node, including this one.
+pub(crate) fn reachable_statuses(cluster: &Cluster, clock: &dyn Clock) -> Statuses {
+    let own = (cluster.node_id(), Arc::new(local_status(cluster, clock)));
+    let peers = cluster.recent_statuses().into_iter();
+    peers.map(|(node, peer)| (node, peer.status)).chain([own]).collect()
 }
 
 /// Polls every peer, and returns the statuses of this node and of the peers that responded. Takes
@@ -337,7 +316,7 @@ pub async fn avoid_leadership(
     avoid: bool,
 ) -> Result<(), AvoidLeadershipError> {
     if node_id == cluster.node_id() {
-        return avoid_leadership_here(cluster, avoid).map_err(AvoidLeadershipError::Rejected);
+        return avoid_leadership_here(cluster, avoid);
     }
     let unreachable = AvoidLeadershipError::Unreachable(node_id);
     let Ok(channel) = cluster.network().control_to(node_id) else { return Err(unreachable) };
@@ -388,14 +367,14 @@ fn compact_here(cluster: &Cluster, start: bool) -> proto::CompactionProgress {
     }
 }
 
-fn avoid_leadership_here(cluster: &Cluster, avoid: bool) -> Result<(), String> {
+fn avoid_leadership_here(cluster: &Cluster, avoid: bool) -> Result<(), AvoidLeadershipError> {
     let is_sole_voter = |group: &Group| group.holds_term() && !group.has_other_voters();
     if avoid && let Some(group) = cluster.groups().all().into_iter().find(is_sole_voter) {
-        return Err(format!(
+        return Err(AvoidLeadershipError::Rejected(format!(
             "node {} hosts the only voter of shard {}, so no other node can lead that shard",
             cluster.node_id(),
             group.id
-        ));
+        )));
     }
     cluster.set_avoids_leadership(avoid);
     tracing::info!(avoid, "leadership avoidance set by an operator");
@@ -405,31 +384,7 @@ fn avoid_leadership_here(cluster: &Cluster, avoid: bool) -> Result<(), String> {
 async fn poll_peer(cluster: &Cluster, clock: &dyn Clock, node_id: u64) -> bool {
     match fetch_status(cluster, clock, node_id).await {
         Ok(peer_status) => {
-            // Until this node has joined a cluster, the peer may be of another one. Its terms could
-            // then be higher, and the hints would never be replaced.
-            let is_member = ClusterId::same(cluster.id(), identity::of_status(&peer_status.status));
-            for group in &peer_status.status.groups {
-                let Ok(id) = u16::try_from(group.group).map(GroupId) else { continue };
-                if group.leader_node != 0 && is_member {
-                    cluster.record_leader(
-                        id,
-                        LeaderHint { node_id: group.leader_node, term: group.term },
-                    );
-                }
-            }
-            if let Err(error) =
-                cluster.groups().formats().check(written_format(&peer_status.status))
-            {
-                cluster.groups().fail(&error.to_string());
-            }
-            if is_member {
-                cluster.removed_stores().add(&peer_status.status.removed_stores);
-                cluster.comparisons().merge(&peer_status.status.comparisons);
-            }
-            cluster.lineage().check(&peer_status.status.marks, cluster.network().gate());
-            if let Some(lineage) = &peer_status.status.lineage {
-                cluster.lineage().observe(node_id, lineage);
-            }
+            learn_from(cluster, &peer_status.status);
             cluster.record_status(peer_status);
             cluster.peer_log().record_result(node_id, None);
             true
@@ -446,13 +401,26 @@ async fn poll_peer(cluster: &Cluster, clock: &dyn Clock, node_id: u64) -> bool {
     }
 }
 
-fn written_format(status: &peer::NodeStatus) -> Format {
-    Format(u8::try_from(status.written_format).unwrap_or(u8::MAX))
-}
-
-/// The newest storage format that a node reports it supports.
-pub fn supported_format(status: &peer::NodeStatus) -> Format {
-    Format(u8::try_from(status.supported_format).unwrap_or(0)).max(Format::OLDEST)
+/// Takes over what a peer's status says about the cluster and about this node.
+fn learn_from(cluster: &Cluster, status: &peer::NodeStatus) {
+    let written_format = Format(u8::try_from(status.written_format).unwrap_or(u8::MAX));
+    if let Err(error) = cluster.groups().formats().check(written_format) {
+        cluster.groups().fail(&error);
+    }
+    // Until this node has joined a cluster, the peer may be of another one. Its terms could then be
+    // higher, and the hints would never be replaced.
+    if has_cluster_id(status, cluster.id()) {
+        for group in status.groups.iter().filter(|group| group.leader_node != 0) {
+            let Ok(id) = u16::try_from(group.group).map(GroupId) else { continue };
+            cluster.record_leader(id, LeaderHint { node_id: group.leader_node, term: group.term });
+        }
+        cluster.removed_stores().add(&status.removed_stores);
+        cluster.comparisons().merge(&status.comparisons);
+    }
+    cluster.lineage().check(&status.marks, cluster.network().gate());
+    if let Some(lineage) = &status.lineage {
+        cluster.lineage().observe(status.node_id, lineage);
+    }
 }
 
 /// The newest storage format supported by every node that hosts a replica, ignoring the `lost`
@@ -486,33 +454,6 @@ pub fn format_supported_by_all(
     Ok(common_format)
 }
 
-#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
-pub enum StatusError {
-    /// The peer belongs to another cluster.
-    #[error("{0}")]
-    OtherCluster(String),
-    #[error("the peer hears from another process that has this node's ID")]
-    NodeIdInUse,
-    #[error("{0}")]
-    Failed(String),
-}
-
-impl From<String> for StatusError {
-    fn from(reason: String) -> Self {
-        Self::Failed(reason)
-    }
-}
-
-impl From<Status> for StatusError {
-    fn from(status: Status) -> Self {
-        match status.code() {
-            OTHER_CLUSTER => Self::OtherCluster(status.message().to_owned()),
-            NODE_ID_IN_USE => Self::NodeIdInUse,
-            _ => Self::Failed(status_text(&status)),
-        }
-    }
-}
-
 /// Requests a node's status and measures its clock offset.
 pub async fn fetch_status(
     cluster: &Cluster,
@@ -539,16 +480,17 @@ pub async fn request_status(
     node_id: u64,
     request: impl tonic::IntoRequest<peer::StatusRequest>,
 ) -> Result<PeerStatus, StatusError> {
-    let channel = network.control_to(node_id)?;
+    let channel = network.control_to(node_id).map_err(StatusError::Failed)?;
     let mut client = NodesClient::new(channel).max_decoding_message_size(MESSAGE_BYTES_MAX);
     let sent_at = Instant::now();
     let sent_us = clock.now_us();
     let time_limit = network.failover_timeout().extend(RESPONSE_TIMEOUT);
     let response = timeout(time_limit, client.status(request)).await;
-    let response = response.map_err(|_| format!("no response within {time_limit:?}"))?;
+    let response =
+        response.map_err(|_| StatusError::Failed(format!("no response within {time_limit:?}")))?;
     let status = response?.into_inner();
     if status.node_id != node_id {
-        return Err(format!("the address is used by node {}", status.node_id).into());
+        return Err(StatusError::Failed(format!("the address is used by node {}", status.node_id)));
     }
     let round_trip = sent_at.elapsed();
     let halfway_us = sent_us + u64::try_from(round_trip.as_micros() / 2).unwrap_or(0);

@@ -19,6 +19,7 @@ use rand::RngExt;
 use tokio::time::{Instant, sleep, timeout, timeout_at};
 
 use crate::Cluster;
+use crate::error::RequestError;
 
 /// Timeout for one forwarding request. It is longer than the ten seconds that the leader's proposer
 /// waits for an entry to be applied. A leader that is still applying its log may take longer, in
@@ -44,25 +45,27 @@ impl OutcomeForwarder {
     }
 
     /// Settles the attempt if this node leads the shard. Idempotent.
-    pub async fn store(&self, group: GroupId, settle: Settle) -> Result<(), String> {
-        let proposer = self.proposer.get().ok_or("the node is starting")?;
-        let stored = proposer.submit_and_wait(group, Proposal::Settle(settle)).await;
-        stored.map(|_| ()).map_err(|error| error.to_string())
+    pub async fn store(&self, group: GroupId, settle: Settle) -> Result<(), RequestError> {
+        let proposer =
+            self.proposer.get().ok_or_else(|| RequestError::failed("the node is starting"))?;
+        proposer.submit_and_wait(group, Proposal::Settle(settle)).await?;
+        Ok(())
     }
 
-    async fn forward_once(&self, group: GroupId, settle: &Settle) -> Result<(), String> {
-        let leader = self.cluster.leader(group).ok_or("the shard has no leader")?;
+    async fn forward_once(&self, group: GroupId, settle: &Settle) -> Result<(), RequestError> {
+        let leader = self
+            .cluster
+            .leader(group)
+            .ok_or_else(|| RequestError::failed("the shard has no leader"))?;
         if leader.node_id == self.cluster.node_id() {
             return self.store(group, settle.clone()).await;
         }
-        let network = self.cluster.network();
+
         let settle = codec::encode(self.cluster.groups().formats().write_format(), settle).into();
         let request = OutcomeRequest { group: group.0.into(), settle };
-        let mut client = NodesClient::new(network.requests_to(leader.node_id)?);
-        let response = timeout(RESPONSE_TIMEOUT, client.outcome(request))
-            .await
-            .map_err(|_| "request timed out".to_owned())?;
-        response.map(|_| ()).map_err(|status| status.message().to_owned())
+        let mut client = NodesClient::new(self.cluster.requests_to(leader.node_id)?);
+        timeout(RESPONSE_TIMEOUT, client.outcome(request)).await??;
+        Ok(())
     }
 }
 
@@ -76,7 +79,7 @@ impl NextLeader for OutcomeForwarder {
         let forward = async move {
             let mut backoff = JitteredBackoff::new(BACKOFF_MIN, BACKOFF_MAX);
             while let Err(error) = self.forward_once(group, &settle).await {
-                tracing::debug!(shard = %group, task = %settle.id, error, "cannot forward attempt outcome to the new leader, retrying");
+                tracing::debug!(shard = %group, task = %settle.id, %error, "cannot forward attempt outcome to the new leader, retrying");
                 sleep(backoff.next(random::new_rng().random())).await;
             }
         };

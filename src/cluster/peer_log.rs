@@ -8,6 +8,8 @@ use std::time::Duration;
 use boomerang_core::locks::Mutex;
 use tokio::time::Instant;
 
+/// Interval between log messages while a node waits for its peers or for etcd.
+pub(crate) const LOG_INTERVAL: Duration = Duration::from_secs(10);
 /// How long requests must keep failing before a peer counts as down.
 const DOWN_AFTER: Duration = Duration::from_secs(2);
 /// Replaces [`DOWN_AFTER`] for a peer that has never responded, because the nodes of a cluster do

@@ -122,10 +122,9 @@ pub fn add_initial_rows(
         // Choose the preferred leader: the voter whose node is the preferred leader of the fewest
         // groups so far.
         let leader_counts = planner.leader_counts();
-        let row = &planner.table[&group];
-        let leader_node = row
-            .voters()
-            .map(|assigned| assigned.node_id)
+        let leader_node = planner
+            .voter_nodes(group)
+            .into_iter()
             .min_by_key(|node| leader_counts.get(node).copied().unwrap_or(0));
         if let Some(leader_node) = leader_node {
             planner.set_preferred_leader(group, leader_node);
@@ -190,6 +189,10 @@ pub fn move_replica(
     planner.move_voter(group, from, to);
     let change = planner.changes(table).pop();
     Ok(change.expect("moving a voter changes its row").row)
+}
+
+fn position_of(row: &PlacementRow, node: u64) -> Option<usize> {
+    row.replicas.iter().position(|assigned| assigned.node_id == node)
 }
 
 /// A working copy of the table, with the changes planned so far.
@@ -275,6 +278,10 @@ impl<'a> Planner<'a> {
         leader_counts
     }
 
+    fn voter_nodes(&self, group: GroupId) -> Vec<u64> {
+        self.row(group).voters().map(|assigned| assigned.node_id).collect()
+    }
+
     fn has_voter_on(&self, group: GroupId, node: u64) -> bool {
         self.row(group).voters().any(|assigned| assigned.node_id == node)
     }
@@ -325,8 +332,7 @@ impl<'a> Planner<'a> {
     fn add_voter(&mut self, group: GroupId, node: u64) {
         let store_id = self.nodes[&node].store_id;
         let row = self.row_mut(group);
-        let existing = row.replicas.iter().position(|assigned| assigned.node_id == node);
-        let (replica, store_id) = match existing {
+        let (replica, store_id) = match position_of(row, node) {
             Some(position) => {
                 let learner = row.replicas.remove(position);
                 (learner.replica, learner.store_id)
@@ -344,11 +350,7 @@ impl<'a> Planner<'a> {
     /// demotes it to a learner instead.
     fn remove_voter(&mut self, group: GroupId, node: u64) {
         let row = self.row_mut(group);
-        let position = row
-            .replicas
-            .iter()
-            .position(|assigned| assigned.node_id == node)
-            .expect("the node has a voter in the row");
+        let position = position_of(row, node).expect("the node has a voter in the row");
         let assigned = row.replicas.remove(position);
         if group == GroupId::SYSTEM {
             row.replicas.push(ReplicaAssignment { voter: false, ..assigned });
@@ -364,7 +366,7 @@ impl<'a> Planner<'a> {
     /// Moves `group` one step toward the desired number of voters, replacing those that cannot stay
     /// on their nodes.
     fn repair(&mut self, group: GroupId) {
-        let voters: Vec<u64> = self.row(group).voters().map(|assigned| assigned.node_id).collect();
+        let voters = self.voter_nodes(group);
         let staying_count = voters.iter().filter(|node| self.is_viable(group, **node)).count();
         let usable_nodes = self.nodes.values().filter(|node| node.keeps_replicas()).count();
         let desired_count = self.replicas.min(usable_nodes).max(1);
@@ -388,7 +390,7 @@ impl<'a> Planner<'a> {
         count_before: usize,
         desired_count: usize,
     ) -> Option<u64> {
-        let voters: Vec<u64> = self.row(group).voters().map(|assigned| assigned.node_id).collect();
+        let voters = self.voter_nodes(group);
         let staying_count = voters.iter().filter(|node| self.is_viable(group, **node)).count();
         let leaving_nodes = || voters.iter().copied().filter(|node| !self.is_viable(group, *node));
         // Remove voters on down nodes first, so that a shrinking group keeps its live voters.
@@ -418,7 +420,7 @@ impl<'a> Planner<'a> {
     /// Whether an optional move is safe: the group is unchanged so far in this plan, and a quorum
     /// of its voters is alive.
     fn can_rebalance(&self, group: GroupId, before: &PlacementTable) -> bool {
-        let voters: Vec<u64> = self.row(group).voters().map(|assigned| assigned.node_id).collect();
+        let voters = self.voter_nodes(group);
         self.table.get(&group) == before.get(&group) && self.has_live_quorum(&voters)
     }
 
@@ -474,8 +476,7 @@ impl<'a> Planner<'a> {
     fn spread_zones(&mut self, converged: &[GroupId], before: &PlacementTable) -> bool {
         let loads = self.loads();
         for &group in converged.iter().filter(|group| self.can_rebalance(**group, before)) {
-            let crowded_zone_nodes = self.row(group).voters().map(|assigned| assigned.node_id);
-            let crowded_zone_nodes = crowded_zone_nodes.filter(|node| {
+            let crowded_zone_nodes = self.voter_nodes(group).into_iter().filter(|node| {
                 self.accepts_replicas(*node) && self.voters_in_zone(group, self.zone(*node)) > 1
             });
             let Some(from) = crowded_zone_nodes.max_by_key(|node| (loads[node], *node)) else {
@@ -532,11 +533,7 @@ impl<'a> Planner<'a> {
 
     fn set_preferred_leader(&mut self, group: GroupId, node: u64) {
         let row = self.row_mut(group);
-        let position = row
-            .replicas
-            .iter()
-            .position(|assigned| assigned.node_id == node)
-            .expect("the node has a voter in the row");
+        let position = position_of(row, node).expect("the node has a voter in the row");
         row.replicas[..=position].rotate_right(1);
     }
 

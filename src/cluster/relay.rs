@@ -17,6 +17,7 @@ use boomerang_core::{
     GroupId, Headers, InstantMs, NamespaceId, Outcome, Policy, Retry, TaskId,
 };
 use boomerang_raft::identity::PeerChannel;
+use boomerang_raft::peer_service::internal;
 use boomerang_schema::format::Format;
 use boomerang_schema::{StoreError, codec};
 use boomerang_wire::peer::relays_client::RelaysClient;
@@ -33,10 +34,9 @@ use tokio_util::task::AbortOnDropHandle;
 use tonic::{Code, ConnectError, Request, Response, Status};
 
 use crate::Cluster;
+use crate::error::invalid_argument;
+use crate::status::STATUS_AGE_MAX;
 
-/// A peer whose last status is older than this is not used. Peers are polled about once a second,
-/// or every two seconds while one of them hangs.
-const STATUS_AGE_MAX: Duration = Duration::from_secs(3);
 /// Larger than a request with the largest payload that `--payload-max` can allow.
 const MESSAGE_BYTES_MAX: usize = 72 * 1024 * 1024;
 
@@ -147,14 +147,9 @@ fn from_response(response: Result<RelayResponse, Status>) -> RelayResult {
 /// Whether a failed call provably sent no attempt: the peer rejected the request, or no connection
 /// to the peer could be opened.
 fn was_not_executed(status: &Status) -> bool {
-    let mut next = status.source();
-    while let Some(error) = next {
-        if error.is::<ConnectError>() {
-            return true;
-        }
-        next = error.source();
-    }
-    matches!(status.code(), Code::FailedPrecondition | Code::InvalidArgument)
+    let mut causes = std::iter::successors(status.source(), |&cause| cause.source());
+    causes.any(|cause| cause.is::<ConnectError>())
+        || matches!(status.code(), Code::FailedPrecondition | Code::InvalidArgument)
 }
 
 /// The leader's side.
@@ -287,7 +282,7 @@ impl RelayService {
             work.await
         };
         let result = AbortOnDropHandle::new(self.runtime.spawn(guarded)).await;
-        result.map_err(|error| Status::internal(error.to_string()))
+        result.map_err(internal)
     }
 }
 
@@ -313,8 +308,7 @@ impl Relays for RelayService {
         let callbacks = self.accept()?;
         let remaining_us = request.start_by_us.saturating_sub(self.clock.now_us());
         let start_by = Instant::now() + Duration::from_micros(remaining_us).min(START_TIMEOUT);
-        let attempt =
-            from_request(request).map_err(|error| Status::invalid_argument(error.to_string()))?;
+        let attempt = from_request(request).map_err(invalid_argument)?;
         let send = async move { callbacks.send_for_peer(&attempt, start_by).await };
         let result = match self.run(Box::pin(send)).await? {
             RelayResult::Finished(outcome) => {

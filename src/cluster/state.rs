@@ -13,21 +13,20 @@ use boomerang_base::opaque::Opaque;
 use boomerang_core::GroupId;
 use boomerang_core::locks::RwLock;
 use boomerang_dispatch::LeaderState;
-use boomerang_raft::identity::ClusterId;
-use boomerang_raft::{Groups, PeerNetwork};
-use boomerang_wire::peer::NodeStatus;
+use boomerang_raft::identity::{ClusterId, PeerChannel};
+use boomerang_raft::{Groups, PeerNetwork, ReplicaId};
 use tokio::sync::{Notify, watch};
 use tokio::time::Instant;
 
 use crate::comparisons::Comparisons;
-use crate::health::{NodeProblem, STATUS_AGE_MAX};
-use crate::identity::{is_running_member, of_status};
+use crate::error::RequestError;
 use crate::lineage::Lineage;
-use crate::nodes::StatusError;
 use crate::peer_log::PeerLog;
-use crate::recover::removed::RemovedStores;
-use crate::stuck::MemberId;
-use crate::watchdog::{NodeProgress, STALL_TIMEOUT, is_blocked_for};
+use crate::removed_stores::RemovedStores;
+use crate::stall::{NodeProgress, STALL_TIMEOUT};
+use crate::status::{
+    NodeProblem, PeerStatus, STATUS_AGE_MAX, StatusError, is_blocked_for, is_running_member,
+};
 use crate::{NodeInfo, PlacementTable};
 
 /// A node that has this node's address polls it at least this often, even if another of its peers
@@ -39,24 +38,13 @@ const MEMBER_POLL_RETENTION: Duration = Duration::from_secs(10);
 /// is close to the limit at which [`clock_guard`](crate::clock_guard) would stop it from leading.
 const CLOCK_SKEW_US_MAX: u64 = 400_000;
 
+pub(crate) type MemberId = (GroupId, ReplicaId);
+
 /// The last known leader of a group.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct LeaderHint {
     pub node_id: u64,
     pub term: u64,
-}
-
-/// A status response from another node, with the timing measured when it was received.
-#[derive(Debug, Clone)]
-pub struct PeerStatus {
-    pub status: Arc<NodeStatus>,
-    pub received_at: Instant,
-    /// How far the peer's clock is ahead of ours, accurate to half the round-trip time.
-    pub clock_ahead_us: i64,
-    /// How far the peer's wall clock is ahead of our `Clock`. A wall clock can be stepped, whereas
-    /// a `Clock` never jumps.
-    pub wall_ahead_us: i64,
-    pub round_trip: Duration,
 }
 
 /// The identity this node reports to its peers during bootstrap. See [`crate::fixed`].
@@ -152,6 +140,11 @@ impl Cluster {
         &self.inner.network
     }
 
+    /// The connection for requests other than Raft messages.
+    pub(crate) fn requests_to(&self, node_id: u64) -> Result<PeerChannel, RequestError> {
+        self.inner.network.requests_to(node_id).map_err(RequestError::Failed)
+    }
+
     pub fn leader_state(&self) -> &LeaderState {
         &self.inner.leader_state
     }
@@ -199,7 +192,7 @@ impl Cluster {
 
     /// Whether any node with this cluster ID responds to this process.
     pub(crate) fn has_member(&self, id: ClusterId) -> bool {
-        self.recent_statuses().values().any(|peer| of_status(&peer.status) == Some(id))
+        self.recent_statuses().values().any(|peer| peer.status.cluster_id == Some(id.0))
     }
 
     pub(crate) fn uptime(&self) -> Duration {
@@ -215,12 +208,12 @@ impl Cluster {
         *self.inner.member_poll.write() = Some((node_id, Instant::now()));
     }
 
-    /// See [`NodeStatus::polled_by_member`].
+    /// See [`boomerang_wire::peer::NodeStatus::polled_by_member`].
     pub(crate) fn polled_by_member(&self) -> Option<u64> {
         let member_poll = *self.inner.member_poll.read();
         match member_poll {
             Some((node_id, at)) if at.elapsed() < MEMBER_POLL_RETENTION => Some(node_id),
-            _ => (self.inner.created_at.elapsed() >= POLL_GAP_MAX).then_some(0),
+            _ => (self.uptime() >= POLL_GAP_MAX).then_some(0),
         }
     }
 
@@ -258,6 +251,11 @@ impl Cluster {
         self.inner.nodes.read().values().cloned().collect()
     }
 
+    /// The IDs of all other nodes.
+    pub(crate) fn peer_ids(&self) -> BTreeSet<u64> {
+        self.inner.nodes.read().keys().copied().filter(|node| *node != self.node_id()).collect()
+    }
+
     /// Adds a node or updates its metadata. A node stays listed while it is down; requests to it
     /// simply fail.
     pub fn set_node(&self, info: NodeInfo) {
@@ -267,10 +265,7 @@ impl Cluster {
 
     /// Removes the peers for which `keep` returns false. Removed nodes are no longer polled.
     pub fn retain_nodes(&self, keep: impl Fn(u64) -> bool) {
-        let is_removed = |node: &u64| *node != self.node_id() && !keep(*node);
-        let removed: Vec<u64> =
-            self.inner.nodes.read().keys().copied().filter(is_removed).collect();
-        for node in removed {
+        for node in self.peer_ids().into_iter().filter(|node| !keep(*node)) {
             self.inner.network.remove(node);
             self.inner.nodes.write().remove(&node);
             self.inner.statuses.write().remove(&node);
@@ -315,8 +310,7 @@ impl Cluster {
 
     fn unhealthy_nodes_and(&self, also: impl Fn(&PeerStatus) -> bool) -> BTreeSet<u64> {
         let statuses = self.recent_statuses();
-        let mut nodes: BTreeSet<u64> = self.inner.nodes.read().keys().copied().collect();
-        nodes.remove(&self.node_id());
+        let mut nodes = self.peer_ids();
         nodes.retain(|node| {
             let peer = statuses.get(node);
             NodeProblem::of(peer.map(|peer| &*peer.status)).is_some() || peer.is_some_and(&also)

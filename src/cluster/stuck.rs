@@ -6,18 +6,14 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use boomerang_core::GroupId;
-use boomerang_raft::ReplicaId;
 use tokio::time::Instant;
 
 use crate::Cluster;
-use crate::health::STATUS_AGE_MAX;
-use crate::nodes::find_group;
+use crate::state::MemberId;
+use crate::status::{STATUS_AGE_MAX, find_group};
 
 /// A member is stuck once it has been missing entries for this long without any progress.
 const STUCK_AFTER: Duration = Duration::from_secs(10);
-
-pub(crate) type MemberId = (GroupId, ReplicaId);
 
 /// How far a member has come. Any change counts as progress.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -94,6 +90,8 @@ fn lagging_members(cluster: &Cluster) -> Vec<(MemberId, Progress)> {
 
 #[cfg(test)]
 mod tests {
+    use boomerang_core::GroupId;
+
     use super::*;
 
     #[test]

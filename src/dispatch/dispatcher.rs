@@ -145,7 +145,7 @@ async fn dispatch(
             suspend_until_lease(group, &mut dispatcher, &mut messages, &mut receiver, deps).await
         };
         if let Err(error) = result {
-            deps.groups.fail(&error.to_string());
+            deps.groups.fail(&error);
             return;
         }
     }
@@ -317,7 +317,7 @@ async fn advance_task(
     if propose_until_stored(&deps, group, term, id, make_proposal, None).await == Some(Reply::Stale)
         && let Err(error) = deps.leader_state.requeue(group, term, id)
     {
-        deps.groups.fail(&error.to_string());
+        deps.groups.fail(&error);
     }
 }
 
@@ -338,7 +338,7 @@ async fn park(group: GroupId, namespace: NamespaceId, request: Park, deps: Arc<D
     if reply == Reply::Stale
         && let Err(error) = deps.leader_state.abort_parking(group, term, id, version)
     {
-        deps.groups.fail(&error.to_string());
+        deps.groups.fail(&error);
     }
 }
 
@@ -367,7 +367,7 @@ async fn fail_unsent(
         dispatcher.fail_unsent(waiters, down.clone());
         let failed = match run_steps(&mut dispatcher, &deps) {
             Ok(failed) => failed,
-            Err(error) => return deps.groups.fail(&error.to_string()),
+            Err(error) => return deps.groups.fail(&error),
         };
         let mut settled = Box::pin(settle_all(&deps, group, term, failed));
         let in_time = tokio::time::timeout(UNSENT_BATCH_TIMEOUT, &mut settled).await;

@@ -166,7 +166,7 @@ async fn lead(group: &Group, term: u64, deps: &Arc<DispatchDeps>) {
         Err(error) = dispatcher::redeliver_inherited(group.id, term, deps) => Err(error),
     };
     if let Err(error) = result {
-        deps.groups.fail(&error.to_string());
+        deps.groups.fail(&error);
     }
 }
 

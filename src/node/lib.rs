@@ -43,13 +43,12 @@ use boomerang_base::threads::{READER_THREADS, Threads};
 use boomerang_callback::Callbacks;
 use boomerang_callback::guard::AddressGuard;
 use boomerang_cluster::assembly::{Components, NodeCore};
-use boomerang_cluster::comparisons;
 use boomerang_cluster::nodes::{format_supported_by_all, poll_peers_once};
 use boomerang_cluster::rebalance::leaders::{ClusterMigrator, MigrationService};
 use boomerang_cluster::rebalance::local::LocalMigrator;
 use boomerang_cluster::recover::service::RecoveryService;
 use boomerang_cluster::relay::{PeerRelay, RelayService};
-use boomerang_cluster::verify::DigestRegistry;
+use boomerang_cluster::verify::{self, DigestRegistry};
 use boomerang_cluster::{
     Cluster, NodeInfo, NodesService, Placement, PlacementError, health, rebalance,
 };
@@ -432,7 +431,6 @@ impl Node {
             local_node: local_node_info(&settings, &start_line, known_format),
             cluster: cluster.clone(),
             clock: clock.clone(),
-            leader_transfer: node_core.leader_transfer(),
         });
         let placement =
             unless_failed(&node_core.groups, Box::pin(async { Ok(placement_start.await?) }))
@@ -574,7 +572,7 @@ impl Node {
                 .spawn_on(groups.panic_guarded("scrub", scrub), reader_threads.handle());
             if settings.placement != Placement::SingleNode {
                 let database = data_dir.database();
-                let comparison = comparisons::run(cluster.clone(), digest_registry, database, rate);
+                let comparison = verify::run(cluster.clone(), digest_registry, database, rate);
                 background_tasks.spawn(groups.panic_guarded("replica comparison", comparison));
             }
         }
@@ -670,7 +668,7 @@ async fn check_membership(
     let Settings { cluster, node_id, peers, placement, data_dir, .. } = settings;
     let credentials = PeerCredentials::read(cluster, *node_id, peers, metrics)?;
     let network = PeerNetwork::new(cluster, NO_NODE, Arc::new(credentials.clone()));
-    boomerang_cluster::identity::check_data_dir(placement, data_dir, *node_id, &network).await?;
+    boomerang_cluster::check_cluster_id(placement, data_dir, *node_id, &network).await?;
     Ok(credentials)
 }
 

@@ -6,10 +6,10 @@ use std::fmt::Write as _;
 use std::io::{IsTerminal, Write as _};
 use std::sync::Arc;
 
+use boomerang_base::clock::wall_ms;
 use boomerang_base::flags::{InvalidFlag, invalid_flag};
 use boomerang_base::metrics::Metrics;
 use boomerang_cluster::Placement;
-use boomerang_cluster::etcd::view::wall_ms;
 use boomerang_cluster::recover::plan::{PUT_BACK_STORE, Plan, Source};
 use boomerang_cluster::recover::{Coordinator, RecoverError};
 use boomerang_core::InstantMs;

@@ -6,7 +6,7 @@
 use std::sync::{Arc, OnceLock};
 use std::time::{Duration, Instant};
 
-use boomerang_cluster::watchdog::NodeProgress;
+use boomerang_cluster::stall::NodeProgress;
 use rustix::process::{Signal, getpid, kill_process};
 use tokio::signal::unix::{SignalKind, signal};
 use tokio::sync::watch;
@@ -92,7 +92,7 @@ impl Shutdown {
 
 #[cfg(test)]
 mod tests {
-    use boomerang_cluster::watchdog::{Stall, StallCause};
+    use boomerang_cluster::stall::{Stall, StallCause};
 
     use super::*;
 

@@ -4,30 +4,29 @@
 //! streams, and the gRPC and Raft code on top of them runs unchanged.
 
 use std::io;
-use std::pin::Pin;
 use std::sync::Arc;
 use std::task::{Context, Poll};
 use std::time::Duration;
 
 use futures::future::BoxFuture;
 use hyper_util::rt::TokioIo;
-use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
+use tokio::io::{AsyncRead, AsyncWrite};
 use tonic::codegen::Service;
 use tonic::codegen::http::Uri;
 use tonic::transport::server::Connected;
 
 /// An ordered, bidirectional byte stream, such as a TCP connection.
-pub trait ByteStream: AsyncRead + AsyncWrite + Send + Unpin + 'static {}
+pub trait ByteStream: AsyncRead + AsyncWrite + Send + Unpin {}
 
-impl<T: AsyncRead + AsyncWrite + Send + Unpin + 'static> ByteStream for T {}
+impl<T: AsyncRead + AsyncWrite + Send + Unpin> ByteStream for T {}
 
 /// One end of a connection between two nodes.
-pub struct PeerConnection(Box<dyn ByteStream>);
+pub type PeerConnection = Box<dyn ByteStream>;
 
-impl PeerConnection {
-    pub fn new(stream: impl ByteStream) -> Self {
-        Self(Box::new(stream))
-    }
+impl Connected for Box<dyn ByteStream + '_> {
+    type ConnectInfo = ();
+
+    fn connect_info(&self) {}
 }
 
 /// Opens connections to other nodes.
@@ -63,50 +62,4 @@ impl Service<Uri> for Dialer {
         let connecting = self.dial.dial(self.node_id, &self.address);
         Box::pin(async { Ok(TokioIo::new(connecting.await?)) })
     }
-}
-
-impl AsyncRead for PeerConnection {
-    fn poll_read(
-        mut self: Pin<&mut Self>,
-        context: &mut Context<'_>,
-        buf: &mut ReadBuf<'_>,
-    ) -> Poll<io::Result<()>> {
-        Pin::new(&mut *self.0).poll_read(context, buf)
-    }
-}
-
-impl AsyncWrite for PeerConnection {
-    fn poll_write(
-        mut self: Pin<&mut Self>,
-        context: &mut Context<'_>,
-        bytes: &[u8],
-    ) -> Poll<io::Result<usize>> {
-        Pin::new(&mut *self.0).poll_write(context, bytes)
-    }
-
-    fn poll_write_vectored(
-        mut self: Pin<&mut Self>,
-        context: &mut Context<'_>,
-        buffers: &[io::IoSlice<'_>],
-    ) -> Poll<io::Result<usize>> {
-        Pin::new(&mut *self.0).poll_write_vectored(context, buffers)
-    }
-
-    fn is_write_vectored(&self) -> bool {
-        self.0.is_write_vectored()
-    }
-
-    fn poll_flush(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<io::Result<()>> {
-        Pin::new(&mut *self.0).poll_flush(context)
-    }
-
-    fn poll_shutdown(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<io::Result<()>> {
-        Pin::new(&mut *self.0).poll_shutdown(context)
-    }
-}
-
-impl Connected for PeerConnection {
-    type ConnectInfo = ();
-
-    fn connect_info(&self) {}
 }

@@ -737,8 +737,8 @@ impl Groups {
         let _ = group.raft.shutdown().await;
     }
 
-    /// Durably marks the hosted replicas as lost, and stops them. `only` limits that to some groups.
-    /// `writes` are stored atomically with the markers.
+    /// Durably marks the hosted replicas as lost, and stops them. `only` limits that to some
+    /// groups. `writes` are stored atomically with the markers.
     pub async fn mark_lost(
         &self,
         only: Option<&BTreeSet<GroupId>>,
@@ -785,7 +785,7 @@ impl Groups {
         drop(state_guard);
         // The store no longer matches the list of lost replicas, so a failure here is fatal.
         let started = self.start_group(id, replica, None).await;
-        self.insert(started.inspect_err(|reason| self.fail(&reason.to_string()))?);
+        self.insert(started.inspect_err(|reason| self.fail(&reason))?);
         self.inner.lost.write().remove(&id);
         tracing::warn!(shard = %id, replica, "shard rebuilt with this replica as its only voter");
         Ok(())
@@ -1014,14 +1014,14 @@ impl Groups {
             }
             for group in self.all() {
                 if let Err(error) = self.supervise_group(&group, &mut supervisor).await {
-                    self.fail(&error.to_string());
+                    self.fail(&error);
                 }
             }
             // A flush that fails for lack of space would stop the node.
             if !self.inner.disks.is_full()
                 && let Err(error) = supervisor.flush_if_old(&self.inner.deps.store)
             {
-                self.fail(&error.to_string());
+                self.fail(&error);
             }
             self.purge_logs().await;
             let elapsed = std::mem::replace(&mut tuned_at, Instant::now()).elapsed();
@@ -1030,8 +1030,8 @@ impl Groups {
     }
 
     /// Reports a fatal error, which resolves [`Groups::failed`].
-    pub fn fail(&self, reason: &str) {
-        self.inner.fail(reason);
+    pub fn fail(&self, reason: &dyn Display) {
+        self.inner.fail(&reason.to_string());
     }
 
     /// Records this node's disk state. A node that is low on space accepts no new work, and a full

@@ -14,7 +14,7 @@ use boomerang_wire::peer;
 use boomerang_wire::peer::heartbeat_result::Result as HeartbeatResult;
 use tokio::sync::{mpsc, oneshot};
 use tokio::time::timeout;
-use tonic::{Code, Status};
+use tonic::Status;
 
 use crate::identity::PeerChannel;
 use crate::network::client;
@@ -78,30 +78,24 @@ async fn send_batch(channel: PeerChannel, batch: Vec<PendingHeartbeat>, time_lim
         batch.into_iter().map(|heartbeat| (heartbeat.request, heartbeat.response_tx)).unzip();
     let request = peer::HeartbeatRequest { requests };
     let result = timeout(time_limit, client(&channel).heartbeat(request)).await;
-    let responses = match result {
-        Ok(Ok(response)) => Ok(response.into_inner().results),
-        Ok(Err(status)) => Err(status),
-        Err(_) => Err(Status::deadline_exceeded("heartbeat timed out")),
-    };
-    match responses {
-        Ok(responses) if responses.len() == senders.len() => {
-            for (sender, outcome) in senders.into_iter().zip(responses) {
-                let outcome = match outcome.result {
-                    Some(HeartbeatResult::Response(response)) => Ok(response),
-                    Some(HeartbeatResult::Rejected(reason)) => {
-                        Err(Status::new(Code::FailedPrecondition, reason))
-                    }
-                    None => Err(Status::new(Code::Internal, "empty heartbeat response")),
-                };
-                // The caller may have timed out.
-                let _ = sender.send(outcome);
-            }
+    let results = match result {
+        Ok(Ok(response)) if response.get_ref().results.len() == senders.len() => {
+            response.into_inner().results
         }
-        Ok(_) => fail_all(
-            senders,
-            &Status::internal("the number of responses does not match the number of heartbeats"),
-        ),
-        Err(status) => fail_all(senders, &status),
+        Ok(Ok(_)) => {
+            let reason = "the number of responses does not match the number of heartbeats";
+            return fail_all(senders, &Status::internal(reason));
+        }
+        Ok(Err(status)) => return fail_all(senders, &status),
+        Err(_) => return fail_all(senders, &Status::deadline_exceeded("heartbeat timed out")),
+    };
+    for (sender, outcome) in senders.into_iter().zip(results) {
+        // The caller may have timed out.
+        let _ = sender.send(match outcome.result {
+            Some(HeartbeatResult::Response(response)) => Ok(response),
+            Some(HeartbeatResult::Rejected(reason)) => Err(Status::failed_precondition(reason)),
+            None => Err(Status::internal("empty heartbeat response")),
+        });
     }
 }
 

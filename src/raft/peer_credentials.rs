@@ -110,7 +110,7 @@ impl PeerCredentials {
             return Err(ErrorKind::UnexpectedEof.into());
         }
         if Fault::SkipPeerAuth.is_on() && first_byte[0] == b'P' {
-            return Ok(PeerConnection::new(stream));
+            return Ok(Box::new(stream));
         }
         match (&self.tls, &self.secret) {
             (Some(tls), _) if first_byte[0] == TLS_HANDSHAKE => tls.get().accept(stream).await,
@@ -118,7 +118,7 @@ impl PeerCredentials {
                 require_loopback(&stream)?;
                 let address = stream.local_addr()?;
                 secret.accept(&mut stream, self.server_identity(self.node_id, address)).await?;
-                Ok(PeerConnection::new(stream))
+                Ok(Box::new(stream))
             }
             _ => Err(io::Error::new(
                 ErrorKind::PermissionDenied,
@@ -143,7 +143,7 @@ impl PeerCredentials {
         secret
             .connect(&mut stream, self.node_id, self.server_identity(node_id, server_address))
             .await?;
-        Ok(PeerConnection::new(stream))
+        Ok(Box::new(stream))
     }
 
     fn server_identity(&self, node_id: u64, address: SocketAddr) -> ServerIdentity<'_> {

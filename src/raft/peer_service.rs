@@ -122,7 +122,7 @@ pub async fn serve(
     };
     let mut connections = incoming(listener, credentials);
     let connections = futures::stream::poll_fn(move |context| connections.poll_recv(context))
-        .map(Ok::<PeerConnection, std::io::Error>);
+        .map(std::io::Result::Ok);
     let server = server(&service)
         .add_routes(routes(service, other_routes))
         .serve_with_incoming_shutdown(connections, stop);
@@ -150,7 +150,7 @@ pub async fn serve_connections(
         response
     });
     let router = server(&service).layer(fixed_date).add_routes(routes(service, other_routes));
-    router.serve_with_incoming(connections.map(Ok::<PeerConnection, std::io::Error>)).await
+    router.serve_with_incoming(connections.map(std::io::Result::Ok)).await
 }
 
 fn server(service: &PeerService) -> Server<Stack<CheckCallerLayer, Identity>> {
@@ -401,7 +401,7 @@ impl PeerService {
         self.inner.groups.deps().store.adopt_format(newest).map_err(|error| {
             match &error {
                 StoreError::Format(FormatError::Newer { .. }) if group == GroupId::SYSTEM => {
-                    self.inner.groups.fail(&error.to_string());
+                    self.inner.groups.fail(&error);
                 }
                 _ => tracing::error!(shard = %group, %error, "rejected data from peer"),
             }

@@ -50,7 +50,7 @@ impl PeerTls {
 
     /// Performs the server handshake, which requires a valid client certificate.
     pub async fn accept(&self, stream: TcpStream) -> io::Result<PeerConnection> {
-        Ok(PeerConnection::new(self.acceptor.accept(stream).await?))
+        Ok(Box::new(self.acceptor.accept(stream).await?))
     }
 
     /// Performs the client handshake. The server's certificate must be valid for `host`.
@@ -59,7 +59,7 @@ impl PeerTls {
         let name = name.map_err(|error| {
             io::Error::new(io::ErrorKind::InvalidInput, format!("'{host}': {error}"))
         })?;
-        Ok(PeerConnection::new(self.connector.connect(name, stream).await?))
+        Ok(Box::new(self.connector.connect(name, stream).await?))
     }
 }
 

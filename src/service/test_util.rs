@@ -289,11 +289,9 @@ struct FakePeerDialer(mpsc::UnboundedSender<PeerConnection>);
 impl Dial for FakePeerDialer {
     fn dial(&self, _: u64, _: &str) -> BoxFuture<'static, io::Result<PeerConnection>> {
         let (client_end, server_end) = tokio::io::duplex(64 * 1024);
-        let dialed = self
-            .0
-            .send(PeerConnection::new(server_end))
-            .map_err(|_| io::Error::other("the test is over"));
-        async move { dialed.map(|()| PeerConnection::new(client_end)) }.boxed()
+        let dialed =
+            self.0.send(Box::new(server_end)).map_err(|_| io::Error::other("the test is over"));
+        async move { dialed.map(|()| -> PeerConnection { Box::new(client_end) }) }.boxed()
     }
 }
 

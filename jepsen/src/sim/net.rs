@@ -277,9 +277,9 @@ impl Net {
         let client = socket(inbound.clone(), outbound.clone(), FrameFilter::for_client());
         let server = socket(outbound, inbound, FrameFilter::for_server());
         accept
-            .send(PeerConnection::new(server))
+            .send(Box::new(server))
             .map_err(|_| io::Error::from(io::ErrorKind::ConnectionRefused))?;
-        Ok(PeerConnection::new(client))
+        Ok(Box::new(client))
     }
 }
 

@@ -16,14 +16,12 @@ use boomerang_base::metrics::Metrics;
 use boomerang_callback::{CallbackSettings, Callbacks};
 use boomerang_cluster::assembly::{Components as Assembled, NodeCore, NodeDeps};
 use boomerang_cluster::lost::{self, OnLoss};
-use boomerang_cluster::{
-    Cluster, Digests, NodeInfo, NodesService, PlacementError, PlacementTable, nodes,
-};
+use boomerang_cluster::verify::DigestRegistry;
+use boomerang_cluster::{Cluster, NodeInfo, NodesService, PlacementError, PlacementTable, nodes};
 use boomerang_core::GroupId;
 use boomerang_core::locks::Mutex;
 use boomerang_dispatch::propose::{DiskState, Proposer};
 use boomerang_dispatch::{Dispatch, DispatchSettings, LeaderState};
-use boomerang_raft::inspect::{DigestRange, RangeDigest};
 use boomerang_raft::log_retention::LogRetention;
 use boomerang_raft::{FailoverTimeout, Groups, Observer, PeerNetwork, PeerService, peer_service};
 use boomerang_schema::codec;
@@ -39,8 +37,7 @@ use boomerang_store::memory::MemoryDisk;
 use boomerang_store::syncer::ManualSyncer;
 use boomerang_store::writer::Writer;
 use boomerang_store::{LogWrite, Store};
-use futures::future::BoxFuture;
-use futures::{FutureExt, stream};
+use futures::stream;
 use tokio::sync::{Notify, mpsc, watch};
 use tokio::task::JoinSet;
 use tokio::time::Instant;
@@ -183,24 +180,6 @@ impl Observer for ApplyNotifier {
     }
 }
 
-/// A stub. The simulation computes digests directly from the stores.
-struct NoDigests;
-
-impl Digests for NoDigests {
-    fn propose_marker(&self, _: GroupId, _: u64) -> BoxFuture<'_, Result<(), String>> {
-        async { Err("digest markers are not simulated".to_owned()) }.boxed()
-    }
-
-    fn digest(
-        &self,
-        _: GroupId,
-        _: u64,
-        _: DigestRange,
-    ) -> BoxFuture<'_, Result<RangeDigest, String>> {
-        async { Err("digest markers are not simulated".to_owned()) }.boxed()
-    }
-}
-
 /// One start of a node.
 pub struct Incarnation {
     pub node: NodeId,
@@ -285,7 +264,8 @@ impl Machine {
         let mut routes = NodesService::new(
             cluster.clone(),
             clock.clone(),
-            Arc::new(NoDigests),
+            // Never started. The simulation computes digests directly from the stores.
+            DigestRegistry::new(store.clone()),
             node_core.outcomes.clone(),
         )
         .routes();
@@ -301,13 +281,7 @@ impl Machine {
         tasks.spawn(nodes::poll_peers(cluster.clone(), dyn_clock.clone()));
         let table = self.stored_table.lock().clone();
         cluster.set_table((*table).clone());
-        boomerang_cluster::follow_table(
-            &cluster,
-            &dyn_clock,
-            &node_core.leader_transfer(),
-            &mut tasks,
-        )
-        .await;
+        boomerang_cluster::follow_table(&cluster, &dyn_clock, &mut tasks).await;
         let stopped = CancellationToken::new();
         let transport =
             SimCallbackTransport { receivers: self.receivers.clone(), stopped: stopped.clone() };

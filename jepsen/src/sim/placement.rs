@@ -10,7 +10,6 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use boomerang_cluster::agent::{has_converged, unconverged_groups};
-use boomerang_cluster::etcd::controller::STATUS_AGE_MAX;
 use boomerang_cluster::lost::plan_replacements;
 use boomerang_cluster::nodes::local_status;
 use boomerang_cluster::plan::{NodeState, Nodes, move_replica};
@@ -95,7 +94,7 @@ pub async fn run_controller(world: Arc<World>) {
             operator_action(&world, &mut rng);
         }
         let table = placement.etcd.table();
-        let unconverged = unconverged_groups(cluster, clock, &table, STATUS_AGE_MAX);
+        let unconverged = unconverged_groups(cluster, clock, &table);
         for change in plan::plan(&table, &node_states(&world), world.plan.replicas, &unconverged) {
             write_row(&world, change.group, change.row);
         }

@@ -7,10 +7,9 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use boomerang_cluster::rebalance::local::{LocalMigrator, MigrationError};
-use boomerang_cluster::rebalance::steps::{
-    Migrator, RowPage, StepOutcome, clear_source, transfer_slots,
-};
+use boomerang_cluster::RequestError;
+use boomerang_cluster::rebalance::local::LocalMigrator;
+use boomerang_cluster::rebalance::steps::{Migrator, RowPage, StepOutcome, StepSender};
 use boomerang_core::locks::Mutex;
 use boomerang_core::{GroupId, ShardId, SlotMove, SlotSet};
 use boomerang_dispatch::propose::Proposal;
@@ -67,10 +66,13 @@ impl SimMigrator {
     async fn call<T>(
         &self,
         group: GroupId,
-        call: impl AsyncFnOnce(LocalMigrator) -> Result<T, MigrationError>,
-    ) -> Result<T, String> {
+        call: impl AsyncFnOnce(LocalMigrator) -> Result<T, RequestError>,
+    ) -> Result<T, RequestError> {
         self.network_delay().await;
-        let incarnation = self.world.current_leader(group).ok_or("shard has no leader")?;
+        let incarnation = self
+            .world
+            .current_leader(group)
+            .ok_or_else(|| RequestError::failed("shard has no leader"))?;
         let groups = incarnation.groups.clone();
         let store = incarnation.store.clone();
         let local = LocalMigrator {
@@ -81,19 +83,25 @@ impl SimMigrator {
         };
         let result = tokio::select! {
             biased;
-            () = incarnation.stopped.cancelled() => return Err("leader crashed".to_owned()),
+            () = incarnation.stopped.cancelled() => {
+                return Err(RequestError::failed("leader crashed"));
+            }
             result = call(local) => result,
         };
         self.network_delay().await;
         if self.rng.lock().random_bool(RESPONSE_LOSS_RATE) {
-            return Err("response lost".to_owned());
+            return Err(RequestError::failed("response lost"));
         }
-        result.map_err(|error| format!("{error:?}"))
+        result
     }
 }
 
 impl Migrator for SimMigrator {
-    fn step(&self, group: GroupId, step: Migration) -> BoxFuture<'_, Result<StepOutcome, String>> {
+    fn step(
+        &self,
+        group: GroupId,
+        step: Migration,
+    ) -> BoxFuture<'_, Result<StepOutcome, RequestError>> {
         self.call(group, async move |local: LocalMigrator| local.step(group, step).await).boxed()
     }
 
@@ -103,7 +111,7 @@ impl Migrator for SimMigrator {
         slots: SlotSet,
         after: Bytes,
         keys_only: bool,
-    ) -> BoxFuture<'_, Result<RowPage, String>> {
+    ) -> BoxFuture<'_, Result<RowPage, RequestError>> {
         self.call(group, async move |local: LocalMigrator| {
             local.rows(group, slots, after, keys_only).await
         })
@@ -137,7 +145,8 @@ pub async fn run_migrations(world: Arc<World>, stop: CancellationToken) {
         let migration = SlotMove { slots: chosen_slots, from, to };
         let detail = format!("{} slots from shard {from} to shard {to}", migration.slots.len());
         world.record_fault("slots", FaultStage::Begin, detail.clone());
-        while transfer_slots(&migrator, number, initial_shards, &migration).await.is_err() {
+        let sender = StepSender { migrator: &migrator, number, initial_shards };
+        while sender.transfer_slots(&migration).await.is_err() {
             sleep(RETRY_INTERVAL).await;
         }
         world.set_slots(slots.reassigned(&migration.slots, to));
@@ -148,7 +157,7 @@ pub async fn run_migrations(world: Arc<World>, stop: CancellationToken) {
                 migrator.update_slot_map(step).await;
             }
         }
-        while clear_source(&migrator, number, initial_shards, &migration).await.is_err() {
+        while sender.clear_source(&migration).await.is_err() {
             sleep(RETRY_INTERVAL).await;
         }
         world.record_fault("slots", FaultStage::End, detail);

@@ -16,44 +16,44 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
-use boomerang_base::clock::Clock;
+use boomerang_base::clock::{Clock, wall_ms};
 use boomerang_core::GroupId;
 use boomerang_dispatch::propose::slots::SlotOwners;
 use boomerang_raft::ReplicaId;
 use boomerang_raft::identity::ClusterId;
 use boomerang_wire::peer::NodeStatus;
-use etcd_client::{Client, Compare, CompareOp, PutOptions, Txn, TxnOp};
+use etcd_client::{Compare, CompareOp, PutOptions, TxnOp};
 use tokio::sync::watch;
 use tokio::time::{Instant, timeout};
 use tokio_util::task::AbortOnDropHandle;
 
-use super::register::{Registration, wait_for_lease};
-use super::view::{ClusterRow, ControllerRow, View, wall_ms};
-use super::{
-    EtcdConnector, EtcdError, absent, backoff, node_states, sleep_backoff, to_json, unchanged,
-    with_timeout,
+use super::client::{
+    EtcdClient, EtcdConnector, absent, backoff, put, sleep_backoff, to_json, unchanged,
 };
+use super::register::{Registration, wait_for_lease};
+use super::view::{ClusterRow, ControllerRow, View};
 use crate::agent::unconverged_groups;
-use crate::lineage::NO_STORE;
+use crate::error::EtcdError;
 use crate::lost::plan_replacements;
 use crate::nodes::local_status;
-use crate::plan::{Nodes, add_initial_rows, plan};
-use crate::{Cluster, PlacementRow, PlacementTable, ReplicaAssignment};
+use crate::plan::{NodeState, Nodes, add_initial_rows, plan};
+use crate::table::{REBUILT_EPOCH_MIN, assign_members};
+use crate::{Cluster, NodeInfo, PlacementRow, PlacementTable, ReplicaAssignment};
 
 /// The controller runs after every change in etcd, and at least this often.
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
 /// The shorter interval used while groups are moving.
 const ACTIVE_POLL_INTERVAL: Duration = Duration::from_millis(300);
-/// Peer statuses older than this are ignored.
-pub const STATUS_AGE_MAX: Duration = Duration::from_secs(3);
 /// Maximum number of rows per transaction. etcd allows 128 operations in one transaction.
 const ROWS_PER_TXN_MAX: usize = 64;
-/// Epochs at or above this value identify rows created by [`rebuild_rows`], which starts an epoch
-/// at the Unix time in seconds instead of at 1.
-pub(crate) const REBUILT_EPOCH_MIN: u64 = 1_000_000_000;
 
 /// Delay before restarting after a panic.
 const RESTART_DELAY: Duration = Duration::from_secs(5);
+
+/// Why the missing rows cannot be created yet.
+#[derive(Debug, PartialEq, Eq, thiserror::Error)]
+#[error("{0}")]
+struct NotReady(String);
 
 #[derive(Clone)]
 pub struct Controller {
@@ -163,23 +163,25 @@ impl Controller {
 
     /// Tries to acquire the controller key. Returns its creation revision, or `None` if another
     /// node holds it.
-    async fn campaign(&self, client: &mut Client, lease: i64) -> Result<Option<i64>, EtcdError> {
+    async fn campaign(
+        &self,
+        client: &mut EtcdClient,
+        lease: i64,
+    ) -> Result<Option<i64>, EtcdError> {
         let row = to_json(&ControllerRow { node_id: self.cluster.node_id() });
-        let put =
-            TxnOp::put(self.link.keys.controller(), row, Some(PutOptions::new().with_lease(lease)));
-        let txn = Txn::new().when([absent(self.link.keys.controller())]).and_then([put]);
-        let response = with_timeout(client.txn(txn)).await?;
-        Ok(response.succeeded().then(|| response.header().map_or(0, |header| header.revision())))
+        let key = self.link.keys.controller();
+        let write = TxnOp::put(key.clone(), row, Some(PutOptions::new().with_lease(lease)));
+        client.commit([absent(key)], [write]).await
     }
 
     /// Runs the planner once and writes the changed rows. Returns true while changes are in
     /// progress.
     async fn reconcile(
         &self,
-        client: &mut Client,
+        client: &mut EtcdClient,
         view: &View,
         revision: i64,
-        logged_reason: &mut Option<String>,
+        logged_reason: &mut Option<NotReady>,
     ) -> Result<bool, EtcdError> {
         let nodes = node_states(view, &self.cluster, |node| self.is_lost(view, node));
         let replicas = view.config.as_ref().map_or(1, |config| usize::from(config.replicas));
@@ -197,7 +199,7 @@ impl Controller {
             Ok(rows) => rows,
             Err(reason) => {
                 if logged_reason.as_ref() != Some(&reason) {
-                    tracing::info!(reason, "cannot create placement for some shards yet");
+                    tracing::info!(%reason,  "cannot create placement for some shards yet");
                     *logged_reason = Some(reason);
                 }
                 // New shards that own no slots yet must not block planning for the existing ones.
@@ -228,8 +230,7 @@ impl Controller {
             let rolled_back: PlacementTable =
                 cached.iter().filter(is_newer).map(|(group, row)| (*group, row.clone())).collect();
             table.extend(rolled_back.clone());
-            let unconverged =
-                unconverged_groups(&self.cluster, &*self.clock, &table, STATUS_AGE_MAX);
+            let unconverged = unconverged_groups(&self.cluster, &*self.clock, &table);
             if !unconverged.is_empty() {
                 self.cluster.poll_now();
             }
@@ -267,7 +268,7 @@ impl Controller {
     /// has written its ID first. Every registered node must have responded to this one.
     async fn create_cluster_id(
         &self,
-        client: &mut Client,
+        client: &mut EtcdClient,
         view: &View,
         revision: i64,
     ) -> Result<(), EtcdError> {
@@ -276,9 +277,8 @@ impl Controller {
         let founders = registered.map(|row| row.dir_id.clone()).collect();
         let row = ClusterRow { id: ClusterId::random(), founders };
         let is_controller = Compare::create_revision(keys.controller(), CompareOp::Equal, revision);
-        let put = TxnOp::put(keys.cluster_id(), to_json(&row), None);
-        let txn = Txn::new().when([is_controller, absent(keys.cluster_id())]).and_then([put]);
-        if with_timeout(client.txn(txn)).await?.succeeded() {
+        let conditions = [is_controller, absent(keys.cluster_id())];
+        if client.commit(conditions, [put(keys.cluster_id(), &row)]).await?.is_some() {
             tracing::info!(cluster_id = %row.id, "cluster created");
         }
         Ok(())
@@ -288,7 +288,7 @@ impl Controller {
     /// if one of the rows has changed since `view`.
     async fn write(
         &self,
-        client: &mut Client,
+        client: &mut EtcdClient,
         view: &View,
         revision: i64,
         rows: &[(GroupId, PlacementRow)],
@@ -300,11 +300,9 @@ impl Controller {
             None => absent(keys.group(*group)),
         });
         let conditions: Vec<Compare> = rows_unchanged.chain([is_controller]).collect();
-        let puts: Vec<TxnOp> = rows
-            .iter()
-            .map(|(group, row)| TxnOp::put(keys.group(*group), to_json(row), None))
-            .collect();
-        Ok(with_timeout(client.txn(Txn::new().when(conditions).and_then(puts))).await?.succeeded())
+        let puts: Vec<TxnOp> =
+            rows.iter().map(|(group, row)| put(keys.group(*group), row)).collect();
+        Ok(client.commit(conditions, puts).await?.is_some())
     }
 
     fn is_lost(&self, view: &View, node: u64) -> bool {
@@ -324,23 +322,23 @@ impl Controller {
         view: &View,
         nodes: &Nodes,
         replicas: usize,
-    ) -> Result<PlacementTable, String> {
+    ) -> Result<PlacementTable, NotReady> {
         let registered_count = view.nodes.keys().filter(|node| !view.drains.contains(node)).count();
         if table.is_empty() && registered_count < self.bootstrap_expect {
-            return Err(format!(
+            return Err(NotReady(format!(
                 "{registered_count} of {} nodes are registered",
                 self.bootstrap_expect
-            ));
+            )));
         }
-        let peers = self.cluster.statuses();
+        let peers = self.cluster.recent_statuses();
         let mut statuses = vec![local_status(&self.cluster, &*self.clock)];
         for node in view.nodes.keys().filter(|node| **node != self.cluster.node_id()) {
             let peer_status = peers
                 .get(node)
-                .filter(|peer_status| peer_status.received_at.elapsed() <= STATUS_AGE_MAX)
                 .filter(|_| nodes.get(node).is_some_and(|state| state.store_id.is_some()));
-            let peer_status = peer_status
-                .ok_or_else(|| format!("node {node} has not reported its replicas yet"))?;
+            let peer_status = peer_status.ok_or_else(|| {
+                NotReady(format!("node {node} has not reported its replicas yet"))
+            })?;
             statuses.push((*peer_status.status).clone());
         }
         let cached = self.cluster.table().borrow().clone();
@@ -358,7 +356,7 @@ impl Controller {
                 .into_iter()
                 .find(|id| !table.contains_key(id) && !rebuilt_rows.contains_key(id));
             if let Some(unreachable_group) = unreachable_group {
-                return Err(format!("no reachable node hosts shard {unreachable_group}"));
+                return Err(NotReady(format!("no reachable node hosts shard {unreachable_group}")));
             }
             tracing::warn!(
                 shards = rebuilt_rows.len(),
@@ -374,6 +372,38 @@ impl Controller {
         new_rows.retain(|group, _| !table.contains_key(group));
         Ok(new_rows)
     }
+}
+
+/// Builds the planner's node states. `is_lost` reports whether a node has been down for too long.
+pub(super) fn node_states(view: &View, cluster: &Cluster, is_lost: impl Fn(u64) -> bool) -> Nodes {
+    let write_format = cluster.groups().formats().write_format();
+    let state = |(node_id, info): (u64, NodeInfo)| {
+        let alive = view.nodes.contains_key(&node_id);
+        let draining = view.drains.contains(&node_id);
+        let store_id = if node_id == cluster.node_id() {
+            Some(cluster.lineage().store_id())
+        } else {
+            // Ignore a process that responds at the node's address but does not hold its ID.
+            let holder = view.ids.get(&node_id);
+            cluster
+                .status(node_id)
+                .filter(|peer| holder.is_some_and(|holder| holder.dir_id == peer.status.dir_id))
+                .and_then(|peer| peer.status.lineage.as_ref().map(|lineage| lineage.store_id))
+        };
+        (
+            node_id,
+            NodeState {
+                zone: info.zone,
+                alive,
+                draining,
+                lost: !alive && is_lost(node_id),
+                disk_low: cluster.groups().is_disk_low(node_id),
+                outdated: info.format_known < write_format,
+                store_id,
+            },
+        )
+    };
+    view.known_nodes().into_iter().map(state).collect()
 }
 
 /// Whether the cluster's groups are older than the rows in etcd, for example because etcd lost its
@@ -394,18 +424,24 @@ fn is_existing_cluster(
 /// Fails if a cluster already exists, although etcd and the running replicas show no sign of it.
 /// That happens when etcd and these nodes have lost their data, and a survivor has not registered
 /// again yet. The survivor still polls the addresses that it knows.
-fn check_cluster_is_new(statuses: &[NodeStatus]) -> Result<(), String> {
+fn check_cluster_is_new(statuses: &[NodeStatus]) -> Result<(), NotReady> {
     for status in statuses {
         if !status.lost_replicas.is_empty() {
-            return Err(format!(
+            return Err(NotReady(format!(
                 "node {} has lost replicas of an existing cluster",
                 status.node_id
-            ));
+            )));
         }
         match status.polled_by_member {
-            None => return Err("waiting for nodes of an existing cluster to make contact".into()),
+            None => {
+                return Err(NotReady(
+                    "waiting for nodes of an existing cluster to make contact".into(),
+                ));
+            }
             Some(0) => {}
-            Some(node) => return Err(format!("node {node} belongs to an existing cluster")),
+            Some(node) => {
+                return Err(NotReady(format!("node {node} belongs to an existing cluster")));
+            }
         }
     }
     Ok(())
@@ -436,47 +472,26 @@ fn rebuild_rows(
     statuses: &[NodeStatus],
     cached: &PlacementTable,
     unix_seconds: u64,
-) -> Result<PlacementTable, String> {
+) -> Result<PlacementTable, NotReady> {
     let groups = || statuses.iter().flat_map(|status| &status.groups);
-    let highest_replica_ids: BTreeMap<u32, ReplicaId> = groups()
-        .filter(|group| !group.members.is_empty())
-        .fold(BTreeMap::new(), |mut highest_replica_ids, group| {
+    let mut highest_replica_ids: BTreeMap<u32, ReplicaId> = BTreeMap::new();
+    for group in groups() {
+        for member in &group.members {
             let highest_id = highest_replica_ids.entry(group.group).or_default();
-            *highest_id = group
-                .members
-                .iter()
-                .map(|member| member.replica)
-                .chain([group.replica, *highest_id])
-                .max()
-                .unwrap_or(0);
-            highest_replica_ids
-        });
+            *highest_id = member.replica.max(group.replica).max(*highest_id);
+        }
+    }
     let mut rows = PlacementTable::new();
     for (number, highest_id) in highest_replica_ids {
-        let id =
-            GroupId(u16::try_from(number).map_err(|_| format!("group {number} is out of range"))?);
-        let leader =
-            groups().filter(|group| group.group == number && group.is_leader && !group.joint);
-        let leader = leader
+        let id = u16::try_from(number).map(GroupId);
+        let id = id.map_err(|_| NotReady(format!("group {number} is out of range")))?;
+        let leader = groups()
+            .filter(|group| group.group == number && group.is_leader && !group.joint)
             .max_by_key(|group| group.term)
-            .ok_or_else(|| format!("shard {id} has no leader"))?;
-        // While a replica is being replaced, its node has two members. Keep the newer one.
-        let mut replicas: Vec<ReplicaAssignment> = Vec::new();
-        for member in &leader.members {
-            match replicas.iter().position(|assigned| assigned.node_id == member.node_id) {
-                Some(position) => {
-                    let assigned = &mut replicas[position];
-                    assigned.replica = assigned.replica.max(member.replica);
-                    assigned.voter |= member.voter;
-                }
-                None => replicas.push(ReplicaAssignment {
-                    replica: member.replica,
-                    node_id: member.node_id,
-                    voter: member.voter,
-                    store_id: Some(NO_STORE),
-                }),
-            }
-        }
+            .ok_or_else(|| NotReady(format!("shard {id} has no leader")))?;
+        let members = leader.members.iter();
+        let mut replicas =
+            assign_members(members.map(|member| (member.replica, member.node_id, member.voter)));
         replicas.sort_by_key(|assigned| !assigned.voter);
         let (epoch, next) = cached.get(&id).map_or((0, 0), |row| (row.epoch, row.next_replica));
         let row = PlacementRow {
@@ -494,6 +509,7 @@ mod tests {
     use boomerang_wire::peer::{GroupMember, GroupStatus, LostReplica};
 
     use super::*;
+    use crate::lineage::NO_STORE;
 
     #[test]
     fn rows_are_rebuilt_from_hosted_groups() {
@@ -518,6 +534,7 @@ mod tests {
         assert!(
             rebuild_rows(&[status(std::slice::from_ref(&follower))], &PlacementTable::new(), 50)
                 .unwrap_err()
+                .0
                 .contains("no leader")
         );
         let joint = GroupStatus { joint: true, ..leader.clone() };
@@ -556,10 +573,10 @@ mod tests {
         let status = |polled_by_member| NodeStatus { polled_by_member, ..Default::default() };
         let check = |other| check_cluster_is_new(&[status(Some(0)), other]);
         assert_eq!(check(status(Some(0))), Ok(()));
-        assert!(check(status(None)).unwrap_err().contains("waiting"));
-        assert!(check(status(Some(4))).unwrap_err().contains("node 4 belongs to an existing"));
+        assert!(check(status(None)).unwrap_err().0.contains("waiting"));
+        assert!(check(status(Some(4))).unwrap_err().0.contains("node 4 belongs to an existing"));
         let restored =
             NodeStatus { lost_replicas: vec![LostReplica::default()], ..status(Some(0)) };
-        assert!(check(restored).unwrap_err().contains("lost replicas"));
+        assert!(check(restored).unwrap_err().0.contains("lost replicas"));
     }
 }

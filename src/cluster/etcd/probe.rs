@@ -2,9 +2,9 @@
 
 use std::time::{Duration, Instant};
 
-use super::recover::EtcdSession;
+use super::client::{EtcdConnector, with_timeout};
 use super::view::View;
-use super::{EtcdConnector, EtcdError, with_timeout};
+use crate::error::EtcdError;
 
 pub struct EtcdProbe {
     /// `None` if etcd does not show its status to this user.
@@ -21,18 +21,18 @@ pub struct EtcdProbe {
 
 /// Connects as a node does. Fails if the cluster's keys cannot be read.
 pub async fn probe(link: &EtcdConnector) -> Result<EtcdProbe, EtcdError> {
-    let mut session = Box::pin(EtcdSession::connect(link)).await?;
-    let status = match with_timeout(session.client.status()).await {
+    let mut client = Box::pin(link.connect()).await?;
+    let status = match with_timeout(client.raw.status()).await {
         Err(EtcdError::Timeout) => return Err(EtcdError::Timeout),
         // Any error other than a missing permission recurs in the next request.
         status => status.ok(),
     };
     let started = Instant::now();
-    let view = Box::pin(session.view()).await?;
+    let view = client.view(link.keys.prefix()).await?;
     let read_time = started.elapsed();
     // Deleting a key requires write permission, even though this one never exists.
     let key = format!("{}doctor", link.keys.prefix());
-    let write_error = with_timeout(session.client.delete(key, None)).await.err();
+    let write_error = with_timeout(client.raw.delete(key, None)).await.err();
     Ok(EtcdProbe {
         version: status.as_ref().map(|status| status.version().to_owned()),
         alarms: status.map(|status| status.errors().to_vec()).unwrap_or_default(),

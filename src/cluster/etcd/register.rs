@@ -13,7 +13,7 @@
 //!   used by mistake, or the binding comes from an old etcd backup.
 //!
 //! Any other directory is rejected, and a node that still runs on it stops. A store that a recovery
-//! has [removed](crate::recover::removed) is rejected before any of these rules apply.
+//! has [removed](crate::removed_stores) is rejected before any of these rules apply.
 //!
 //! These rules keep two processes from competing for one node ID. Raft's safety does not depend on
 //! them, because the new directory never creates the old one's replicas (see [`crate::lost`]).
@@ -28,18 +28,20 @@ use boomerang_core::GroupId;
 use boomerang_faults::Fault;
 use boomerang_raft::ReplicaId;
 use boomerang_raft::identity::ClusterId;
-use etcd_client::{Client, Compare, DeleteOptions, GetOptions, PutOptions, Txn, TxnOp};
-use serde::de::DeserializeOwned;
+use etcd_client::{Compare, DeleteOptions, PutOptions, TxnOp};
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep, timeout};
 
-use super::view::{ClusterRow, Config, FORMAT, IdRow, Versioned, View};
-use super::{
-    EtcdConnector, EtcdError, absent, backoff, sleep_backoff, to_json, unchanged, with_timeout,
+use super::client::{
+    EtcdClient, EtcdConnector, absent, backoff, put, sleep_backoff, to_json, unchanged,
+    with_timeout,
 };
-use crate::identity::{self, IdentityError, TAKEOVER_TIMEOUT};
+use super::view::{ClusterRow, Config, FORMAT, IdRow, Versioned, View};
+use crate::error::{EtcdError, IdentityError};
+use crate::identity::{self, TAKEOVER_TIMEOUT};
 use crate::nodes::poll_peers_once;
-use crate::{Cluster, LOG_INTERVAL, NodeInfo, PlacementRow, PlacementTable};
+use crate::peer_log::LOG_INTERVAL;
+use crate::{Cluster, NodeInfo, PlacementRow, PlacementTable};
 
 /// Lifetime of the etcd lease. A node that does not renew its lease for this long counts as down.
 const LEASE_SECONDS: i64 = 5;
@@ -105,7 +107,7 @@ pub async fn stay_registered(registrant: Registrant) {
             }
             Err(error) if registrant.must_stop(&error, last_lease.is_some()) => {
                 tracing::error!(%error, "the cluster rejected this node");
-                registrant.cluster.groups().fail(&error.to_string());
+                registrant.cluster.groups().fail(&error);
                 registration.send_replace(Registration::Rejected(error));
                 return;
             }
@@ -126,15 +128,15 @@ pub async fn stay_registered(registrant: Registrant) {
 
 /// Revokes the lease, so that other nodes do not have to wait for it to expire.
 pub async fn revoke_lease(link: &EtcdConnector, lease: i64) {
-    let revoke = async { with_timeout((link.connect().await?).lease_revoke(lease)).await };
+    let revoke = async { with_timeout(link.connect().await?.raw.lease_revoke(lease)).await };
     if let Err(error) = revoke.await {
         tracing::debug!(%error, "cannot revoke etcd lease, leaving it to expire");
     }
 }
 
-async fn keep_alive(mut client: Client, lease: i64) -> EtcdError {
+async fn keep_alive(mut client: EtcdClient, lease: i64) -> EtcdError {
     let renewal = async {
-        let (mut keeper, mut responses) = with_timeout(client.lease_keep_alive(lease)).await?;
+        let (mut keeper, mut responses) = with_timeout(client.raw.lease_keep_alive(lease)).await?;
         loop {
             sleep(LEASE_RENEW_INTERVAL).await;
             with_timeout(keeper.keep_alive()).await?;
@@ -147,43 +149,24 @@ async fn keep_alive(mut client: Client, lease: i64) -> EtcdError {
     renewal.await.expect_err("the loop only exits on error")
 }
 
-async fn read<T: DeserializeOwned>(
-    client: &mut Client,
-    key: String,
-) -> Result<Option<Versioned<T>>, EtcdError> {
-    let response = with_timeout(client.get(key.as_str(), None)).await?;
-    let Some(kv) = response.kvs().first() else { return Ok(None) };
-    let value = serde_json::from_slice(kv.value())
-        .map_err(|error| EtcdError::Failed(format!("cannot parse key {key}: {error}")))?;
-    Ok(Some(Versioned {
-        value,
-        create_revision: kv.create_revision(),
-        mod_revision: kv.mod_revision(),
-    }))
-}
-
-/// Transaction condition: the key is still as it was [`read`].
+/// Transaction condition: the key is still as it was read.
 fn as_read<T>(key: String, row: Option<&Versioned<T>>) -> Compare {
-    // The revision of a missing key compares as 0.
     unchanged(key, row.map_or(0, |row| row.mod_revision))
-}
-
-pub(crate) async fn read_cluster_id(
-    link: &EtcdConnector,
-    client: &mut Client,
-) -> Result<Option<Versioned<ClusterRow>>, EtcdError> {
-    read(client, link.keys.cluster_id()).await
 }
 
 /// Returns `lease` if it has not expired, and otherwise a new one. Keeping the lease keeps the
 /// node up, and the controller in place, when an etcd member fails.
-async fn renew_or_grant(client: &mut Client, lease: Option<i64>) -> Result<i64, EtcdError> {
+async fn renew_or_grant(client: &mut EtcdClient, lease: Option<i64>) -> Result<i64, EtcdError> {
     if let Some(lease) = lease
-        && with_timeout(client.lease_time_to_live(lease, None)).await?.ttl() > 0
+        && with_timeout(client.raw.lease_time_to_live(lease, None)).await?.ttl() > 0
     {
         return Ok(lease);
     }
-    Ok(with_timeout(client.lease_grant(LEASE_SECONDS, None)).await?.id())
+    Ok(with_timeout(client.raw.lease_grant(LEASE_SECONDS, None)).await?.id())
+}
+
+fn keys_changed_error() -> EtcdError {
+    EtcdError::Failed("the keys changed during registration".into())
 }
 
 impl Registrant {
@@ -220,18 +203,18 @@ impl Registrant {
     }
 
     /// `last_lease` is `None` until this process has registered once.
-    async fn register(&self, last_lease: Option<i64>) -> Result<(Client, i64), EtcdError> {
+    async fn register(&self, last_lease: Option<i64>) -> Result<(EtcdClient, i64), EtcdError> {
         let node_id = self.local_node.node_id;
         let keys = &self.link.keys;
         let is_first = last_lease.is_none();
         let mut client = self.link.connect().await?;
-        let mut cluster_row = read_cluster_id(&self.link, &mut client).await?;
+        let mut cluster_row = client.read::<ClusterRow>(keys.cluster_id()).await?;
         let etcd_id = cluster_row.as_ref().map(|row| row.value.id);
         if let Some((ours, theirs)) = ClusterId::conflict(self.cluster.id(), etcd_id) {
             return Err(IdentityError::OtherClusterInEtcd { ours, theirs }.into());
         }
         let store_id = self.cluster.lineage().store_id();
-        if !with_timeout(client.get(keys.removed(store_id), None)).await?.kvs().is_empty() {
+        if client.get(keys.removed(store_id)).await?.is_some() {
             self.cluster.removed_stores().add(&[store_id]);
         }
         self.cluster.removed_stores().check(store_id).await?;
@@ -253,13 +236,10 @@ impl Registrant {
         let lease_options = Some(PutOptions::new().with_lease(lease));
         let id_row = IdRow { dir_id: self.dir_id.clone(), node: self.local_node.clone() };
         let puts = [
-            TxnOp::put(keys.id(node_id), to_json(&id_row), None),
+            put(keys.id(node_id), &id_row),
             TxnOp::put(keys.node(node_id), to_json(&self.local_node), lease_options),
         ];
-        let txn = Txn::new().when(conditions).and_then(puts);
-        if !with_timeout(client.txn(txn)).await?.succeeded() {
-            return Err(EtcdError::Failed("the keys changed during registration".into()));
-        }
+        client.commit(conditions, puts).await?.ok_or_else(keys_changed_error)?;
         if last_lease != Some(lease) {
             tracing::info!(node = node_id, "registered in etcd");
         }
@@ -270,7 +250,7 @@ impl Registrant {
     /// may be anyone's, so their keys are deleted, and they register again under this ID.
     async fn write_cluster_id(
         &self,
-        client: &mut Client,
+        client: &mut EtcdClient,
         id: ClusterId,
     ) -> Result<Versioned<ClusterRow>, EtcdError> {
         // Otherwise one node with a wrong volume could lock all the others out. The last survivor
@@ -285,28 +265,25 @@ impl Registrant {
         let with_prefix = || Some(DeleteOptions::new().with_prefix());
         let value = ClusterRow { id, founders: Vec::new() };
         let mut writes = vec![
-            TxnOp::put(keys.cluster_id(), to_json(&value), None),
+            put(keys.cluster_id(), &value),
             TxnOp::delete(keys.controller(), None),
             TxnOp::delete(keys.ids_prefix(), with_prefix()),
             TxnOp::delete(keys.nodes_prefix(), with_prefix()),
         ];
         if self.read_rows(client).await?.is_empty() {
-            writes.push(TxnOp::put(keys.config(), to_json(&self.config()), None));
+            writes.push(put(keys.config(), &self.config()));
         }
-        let txn = Txn::new().when([absent(keys.cluster_id())]).and_then(writes);
-        let response = with_timeout(client.txn(txn)).await?;
-        if !response.succeeded() {
+        let Some(revision) = client.commit([absent(keys.cluster_id())], writes).await? else {
             return Err(EtcdError::Failed("another node wrote the cluster ID first".into()));
-        }
+        };
         tracing::warn!(cluster_id = %id, "etcd has no cluster ID, writing this node's");
-        let revision = response.header().map_or(0, |header| header.revision());
         Ok(Versioned { value, create_revision: revision, mod_revision: revision })
     }
 
     /// Checks that this node, which has no cluster ID, may join the cluster in `row`.
     async fn check_member_responds(
         &self,
-        client: &mut Client,
+        client: &mut EtcdClient,
         row: &ClusterRow,
     ) -> Result<(), EtcdError> {
         if row.founders.contains(&self.dir_id) {
@@ -321,13 +298,11 @@ impl Registrant {
     }
 
     /// Requests the status of every node that has claimed an ID.
-    async fn poll_known_nodes(&self, client: &mut Client) -> Result<(), EtcdError> {
-        let options = Some(GetOptions::new().with_prefix());
-        let response = with_timeout(client.get(self.link.keys.ids_prefix(), options)).await?;
-        for kv in response.kvs() {
+    async fn poll_known_nodes(&self, client: &mut EtcdClient) -> Result<(), EtcdError> {
+        for IdRow { node, .. } in client.view(&self.link.keys.ids_prefix()).await?.ids.into_values()
+        {
             // A node that follows etcd may already know a newer address.
-            if let Ok(IdRow { node, .. }) = serde_json::from_slice::<IdRow>(kv.value())
-                && node.node_id != self.local_node.node_id
+            if node.node_id != self.local_node.node_id
                 && (self.cluster.id().is_none() || self.cluster.node(node.node_id).is_none())
             {
                 self.cluster.set_node(node);
@@ -343,18 +318,15 @@ impl Registrant {
 
     /// Checks this node's settings against the cluster configuration, which the first node to
     /// register writes.
-    async fn check_config(&self, client: &mut Client) -> Result<(), EtcdError> {
-        let Some(existing) =
-            self.put_if_absent(client, self.link.keys.config(), to_json(&self.config())).await?
-        else {
+    async fn check_config(&self, client: &mut EtcdClient) -> Result<(), EtcdError> {
+        let key = self.link.keys.config();
+        let write = put(key.clone(), &self.config());
+        if client.commit([absent(key.clone())], [write]).await?.is_some() {
             return Ok(());
-        };
-        let parse_error = |error: serde_json::Error| {
-            EtcdError::Failed(format!("cannot parse key 'config': {error}"))
-        };
-        let config: Config = serde_json::from_slice(&existing).map_err(parse_error)?;
+        }
+        let config = client.read::<Config>(key).await?.ok_or_else(keys_changed_error)?.value;
         if config.format > FORMAT {
-            return Err(EtcdError::UnsupportedFormat(config.format));
+            return Err(EtcdError::UnsupportedFormat { found: config.format, supported: FORMAT });
         }
         if config.shards != self.shards {
             return Err(EtcdError::ShardCountMismatch {
@@ -378,15 +350,15 @@ impl Registrant {
     /// has it to be gone. Returns the transaction conditions under which the check remains valid.
     async fn check_node_id(
         &self,
-        client: &mut Client,
+        client: &mut EtcdClient,
         is_first: bool,
     ) -> Result<Vec<Compare>, EtcdError> {
         let node_id = self.local_node.node_id;
         let keys = &self.link.keys;
         let started = Instant::now();
         loop {
-            let binding: Option<Versioned<IdRow>> = read(client, keys.id(node_id)).await?;
-            let running: Option<Versioned<NodeInfo>> = read(client, keys.node(node_id)).await?;
+            let binding = client.read::<IdRow>(keys.id(node_id)).await?;
+            let running = client.read::<NodeInfo>(keys.node(node_id)).await?;
             let is_ours = binding.as_ref().is_some_and(|row| row.value.dir_id == self.dir_id);
             if binding.is_some() && !is_ours && !self.may_take_over(client, is_first).await? {
                 return Err(EtcdError::NodeIdTaken(node_id));
@@ -425,7 +397,11 @@ impl Registrant {
     }
 
     /// Whether this data directory may take the node ID over from one that is gone.
-    async fn may_take_over(&self, client: &mut Client, is_first: bool) -> Result<bool, EtcdError> {
+    async fn may_take_over(
+        &self,
+        client: &mut EtcdClient,
+        is_first: bool,
+    ) -> Result<bool, EtcdError> {
         let node_id = self.local_node.node_id;
         let rows = self.read_rows(client).await?;
         if !is_first {
@@ -444,9 +420,9 @@ impl Registrant {
     ///
     /// etcd may lack this node's ID only if it has lost its data. In that case, it either has no
     /// placement rows yet, or has rebuilt rows that list one of the local replicas.
-    async fn check_replicas_belong(&self, client: &mut Client) -> Result<(), EtcdError> {
+    async fn check_replicas_belong(&self, client: &mut EtcdClient) -> Result<(), EtcdError> {
         let node_id = self.local_node.node_id;
-        if read::<IdRow>(client, self.link.keys.id(node_id)).await?.is_some() {
+        if client.read::<IdRow>(self.link.keys.id(node_id)).await?.is_some() {
             return Ok(());
         }
         let rows = self.read_rows(client).await?;
@@ -460,48 +436,8 @@ impl Registrant {
         Ok(())
     }
 
-    async fn read_rows(&self, client: &mut Client) -> Result<PlacementTable, EtcdError> {
-        let prefix = self.link.keys.groups_prefix();
-        let response =
-            with_timeout(client.get(prefix.as_str(), Some(GetOptions::new().with_prefix())))
-                .await?;
-        let rows = response.kvs().iter().filter_map(|kv| {
-            let group = std::str::from_utf8(kv.key())
-                .ok()?
-                .strip_prefix(&prefix)?
-                .parse()
-                .ok()
-                .map(GroupId)?;
-            Some((group, serde_json::from_slice::<PlacementRow>(kv.value()).ok()?))
-        });
-        Ok(rows.collect())
-    }
-
-    /// Writes the key unless it exists. Returns the existing value, if any.
-    async fn put_if_absent(
-        &self,
-        client: &mut Client,
-        key: String,
-        value: Vec<u8>,
-    ) -> Result<Option<Vec<u8>>, EtcdError> {
-        let txn = Txn::new()
-            .when([absent(key.clone())])
-            .and_then([TxnOp::put(key.clone(), value, None)])
-            .or_else([TxnOp::get(key, None)]);
-        let txn_response = with_timeout(client.txn(txn)).await?;
-        if txn_response.succeeded() {
-            return Ok(None);
-        }
-        let existing =
-            txn_response.op_responses().into_iter().find_map(|response| match response {
-                etcd_client::TxnOpResponse::Get(existing) => {
-                    existing.kvs().first().map(|kv| kv.value().to_vec())
-                }
-                _ => None,
-            });
-        existing
-            .map(Some)
-            .ok_or_else(|| EtcdError::Failed("an existing key returned no value".into()))
+    async fn read_rows(&self, client: &mut EtcdClient) -> Result<PlacementTable, EtcdError> {
+        Ok(client.view(&self.link.keys.groups_prefix()).await?.table())
     }
 }
 

@@ -13,15 +13,18 @@ use std::collections::BTreeMap;
 
 use boomerang_base::clock::Clock;
 use boomerang_wire::peer::NodeStatus;
-use etcd_client::{Txn, TxnOp};
+use etcd_client::TxnOp;
 use serde::{Deserialize, Serialize};
 
-use super::{EtcdControl, EtcdError, to_json, unchanged, with_timeout};
+use super::client::{put, unchanged};
+use super::control::EtcdControl;
 use crate::PlacementTable;
 use crate::agent::has_converged;
+use crate::error::EtcdError;
 use crate::health::stop_blockers;
 use crate::lost::is_lost;
-use crate::nodes::{current_statuses, find_group};
+use crate::nodes::current_statuses;
+use crate::status::find_leader;
 
 /// The node that was last allowed to discard its store.
 #[derive(Serialize, Deserialize)]
@@ -43,25 +46,19 @@ impl EtcdControl {
         let key = self.link.keys.repair();
         self.cluster.set_avoids_leadership(true);
         let mut client = self.link.connect().await?;
-        let response = with_timeout(client.get(key.clone(), None)).await?;
-        // A missing key has revision 0.
-        let revision = response.kvs().first().map_or(0, |kv| kv.mod_revision());
-        let row = response.kvs().first().map(|kv| serde_json::from_slice::<RepairRow>(kv.value()));
-        let holder = row
-            .transpose()
-            .map_err(|error| EtcdError::Failed(format!("cannot parse key {key}: {error}")))?
-            .map(|row| row.node_id);
+        let row = client.read::<RepairRow>(key.clone()).await?;
+        let revision = row.as_ref().map_or(0, |row| row.mod_revision);
+        let holder = row.map(|row| row.value.node_id);
         let statuses = current_statuses(&self.cluster, clock).await;
         let table = self.cluster.table().borrow().clone();
         let obstacle = local_obstacle.or_else(|| obstacle(node_id, holder, &table, &statuses));
         let operation = match &obstacle {
-            None => TxnOp::put(key.clone(), to_json(&RepairRow { node_id }), None),
+            None => put(key.clone(), &RepairRow { node_id }),
             // Do not keep other nodes waiting for a repair that cannot start.
             Some(_) if holder == Some(node_id) => TxnOp::delete(key.clone(), None),
             Some(_) => return Ok(obstacle),
         };
-        let txn = Txn::new().when([unchanged(key, revision)]).and_then([operation]);
-        if !with_timeout(client.txn(txn)).await?.succeeded() {
+        if client.commit([unchanged(key, revision)], [operation]).await?.is_none() {
             return Ok(Some("another node has started a repair".to_owned()));
         }
         Ok(obstacle)
@@ -89,10 +86,7 @@ fn obstacle(
         return Some(format!("shard {} needs this node: {}", blocker.group, blocker.reason));
     }
     for (&group, row) in table {
-        let replicas =
-            statuses.values().filter_map(|status| Some((status, find_group(status, group)?)));
-        let leaders = replicas.filter(|(_, replica)| replica.is_leader);
-        let Some((leader_node, leader)) = leaders.max_by_key(|(_, replica)| replica.term) else {
+        let Some((leader_node, leader)) = find_leader(statuses.values(), group) else {
             return Some(format!("shard {group} has no leader"));
         };
         let has_lost_replica = row.replicas.iter().any(|assigned| {

@@ -17,8 +17,8 @@
 //! are logged and ignored, because a newer release may have written them.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::time::{SystemTime, UNIX_EPOCH};
 
+use boomerang_base::clock::wall_ms;
 use boomerang_core::{GroupId, InstantMs};
 use boomerang_raft::identity::ClusterId;
 use serde::de::DeserializeOwned;
@@ -149,6 +149,8 @@ pub struct DownSince {
 
 #[derive(Debug, Clone, Default)]
 pub struct View {
+    /// etcd's revision when the keys were read. Later changes do not update it.
+    pub read_revision: i64,
     pub cluster_id: Option<ClusterId>,
     pub config: Option<Config>,
     /// Every node that has claimed an ID, whether it is up or down.
@@ -235,11 +237,6 @@ impl View {
         let last_registered = self.ids.iter().map(|(node, row)| (*node, row.node.clone()));
         last_registered.chain(self.nodes.iter().map(|(node, info)| (*node, info.clone()))).collect()
     }
-}
-
-pub fn wall_ms() -> InstantMs {
-    let since_epoch = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
-    u64::try_from(since_epoch.as_millis()).unwrap_or(u64::MAX)
 }
 
 fn put_or_remove<K: Ord, V>(map: &mut BTreeMap<K, V>, key: Option<K>, value: Option<V>) {

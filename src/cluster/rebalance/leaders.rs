@@ -5,24 +5,28 @@ use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use boomerang_core::{GroupId, SlotSet};
+use boomerang_dispatch::propose::ProposeError;
 use boomerang_raft::identity::PeerChannel;
+use boomerang_raft::peer_service::internal;
 use boomerang_schema::codec;
 use boomerang_schema::rows::PolicyRow;
 use boomerang_shard::Migration;
 use boomerang_wire::peer;
+use boomerang_wire::peer::migration_rows_response::Result as RowsResult;
+use boomerang_wire::peer::migration_step_response::Result as StepResult;
 use boomerang_wire::peer::migrations_client::MigrationsClient;
 use boomerang_wire::peer::migrations_server::{Migrations, MigrationsServer};
-use boomerang_wire::peer::{migration_rows_response, migration_step_response};
 use bytes::Bytes;
-use futures::FutureExt;
 use futures::future::BoxFuture;
 use tokio::runtime::Handle;
 use tokio::time::timeout;
 use tokio_util::task::AbortOnDropHandle;
 use tonic::{Request, Response, Status};
 
-use super::local::{LocalMigrator, MigrationError};
+use super::local::LocalMigrator;
 use super::steps::{Migrator, RowPage, StepOutcome};
+use crate::error::{RequestError, invalid_argument};
+use crate::nodes::group_id;
 use crate::{Cluster, LeaderHint};
 
 /// Timeout for one request to a leader. It is longer than the ten seconds that the leader's
@@ -49,131 +53,78 @@ impl ClusterMigrator {
     }
 
     /// The node that leads `group`, or `None` if this node does.
-    fn remote_leader(&self, group: GroupId) -> Result<Option<u64>, String> {
-        let leader =
-            self.cluster.leader(group).ok_or_else(|| format!("shard {group} has no leader"))?;
+    fn remote_leader(&self, group: GroupId) -> Result<Option<u64>, RequestError> {
+        let leader = self
+            .cluster
+            .leader(group)
+            .ok_or_else(|| RequestError::Failed(format!("shard {group} has no leader")))?;
         Ok((leader.node_id != self.cluster.node_id()).then_some(leader.node_id))
     }
 
-    fn client(&self, node: u64) -> Result<MigrationsClient<PeerChannel>, String> {
-        let client = MigrationsClient::new(self.cluster.network().requests_to(node)?);
+    fn client(&self, node: u64) -> Result<MigrationsClient<PeerChannel>, RequestError> {
+        let client = MigrationsClient::new(self.cluster.requests_to(node)?);
         Ok(client
             .max_decoding_message_size(MESSAGE_BYTES_MAX)
             .max_encoding_message_size(MESSAGE_BYTES_MAX))
     }
 
-    /// Records the leader hint from a not-leader response and returns the error message.
-    fn handle_not_leader(&self, group: GroupId, hint: &peer::NotLeader) -> String {
+    /// Records the leader hint from a not-leader response and returns the error.
+    fn handle_not_leader(&self, group: GroupId, hint: &peer::NotLeader) -> RequestError {
         if hint.leader_node != 0 && self.local.groups.get(group).is_none() {
             self.cluster
                 .record_leader(group, LeaderHint { node_id: hint.leader_node, term: hint.term });
         }
-        format!("shard {group} is led by another node")
+        RequestError::Failed(format!("shard {group} is led by another node"))
     }
 
     fn encode<T: codec::Stored>(&self, value: &T) -> Bytes {
         codec::encode(self.local.store.formats().write_format(), value).into()
     }
 
-    async fn send_step(&self, group: GroupId, step: Migration) -> Result<StepOutcome, String> {
-        let Some(node) = self.remote_leader(group)? else {
-            return self.local.step(group, step).await.map_err(display_text);
-        };
-        let request =
-            peer::MigrationStepRequest { group: group.0.into(), step: self.encode(&step) };
-        let mut client = self.client(node)?;
-        let response =
-            timeout(RESPONSE_TIMEOUT, client.step(request)).await.map_err(|_| no_response(node))?;
-        match response.map_err(|status| status.message().to_owned())?.into_inner().result {
-            Some(migration_step_response::Result::Done(watermarks)) if watermarks.is_empty() => {
-                Ok(StepOutcome::Done)
-            }
-            Some(migration_step_response::Result::Done(watermarks)) => codec::decode(&watermarks)
-                .map(StepOutcome::Released)
-                .map_err(|error| error.to_string()),
-            Some(migration_step_response::Result::AlreadyFinished(_)) => {
-                Ok(StepOutcome::AlreadyFinished)
-            }
-            Some(migration_step_response::Result::NotLeader(hint)) => {
-                Err(self.handle_not_leader(group, &hint))
-            }
-            None => Err(no_response(node)),
-        }
-    }
-
-    async fn fetch_rows(
-        &self,
-        group: GroupId,
-        slots: SlotSet,
-        after: Bytes,
-        keys_only: bool,
-    ) -> Result<RowPage, String> {
-        let Some(node) = self.remote_leader(group)? else {
-            return self.local.rows(group, slots, after, keys_only).await.map_err(display_text);
-        };
-        let slots = self.encode(&slots);
-        let request = peer::MigrationRowsRequest { group: group.0.into(), slots, after, keys_only };
-        let mut client = self.client(node)?;
-        let response =
-            timeout(RESPONSE_TIMEOUT, client.rows(request)).await.map_err(|_| no_response(node))?;
-        match response.map_err(|status| status.message().to_owned())?.into_inner().result {
-            Some(migration_rows_response::Result::Rows(page))
-                if page.keys.len() == page.values.len() =>
-            {
-                let policies = page
-                    .policies
-                    .iter()
-                    .map(|row| codec::decode::<PolicyRow>(row).map(|row| row.policy));
-                Ok(RowPage {
-                    rows: page.keys.into_iter().zip(page.values).collect(),
-                    policies: policies
-                        .collect::<Result<_, _>>()
-                        .map_err(|error| error.to_string())?,
-                    resume_after: page.resume_after,
-                })
-            }
-            Some(migration_rows_response::Result::NotLeader(hint)) => {
-                Err(self.handle_not_leader(group, &hint))
-            }
-            _ => Err(no_response(node)),
-        }
-    }
-
-    fn validate_request(&self, group: u32) -> Result<GroupId, Status> {
-        u16::try_from(group)
-            .map(GroupId)
-            .map_err(|_| Status::invalid_argument("group: out of range"))
-    }
-
     /// Converts an error into a not-leader response with a leader hint, or into a gRPC status.
-    fn rejection(&self, group: GroupId, error: MigrationError) -> Result<peer::NotLeader, Status> {
-        match error {
-            MigrationError::Failed(error) => Err(Status::unavailable(error)),
-            MigrationError::NotLeader => {
-                let local_id = self.cluster.node_id();
-                let leader = self.cluster.leader(group).filter(|leader| leader.node_id != local_id);
-                let (leader_node, term) =
-                    leader.map_or((0, 0), |leader| (leader.node_id, leader.term));
-                Ok(peer::NotLeader { group: group.0.into(), leader_node, term })
-            }
+    fn rejection(&self, group: GroupId, error: RequestError) -> Result<peer::NotLeader, Status> {
+        if !matches!(error, RequestError::Propose(ProposeError::NotLeader { .. })) {
+            return Err(error.into());
         }
+        let leader =
+            self.cluster.leader(group).filter(|leader| leader.node_id != self.cluster.node_id());
+        let (leader_node, term) = leader.map_or((0, 0), |leader| (leader.node_id, leader.term));
+        Ok(peer::NotLeader { group: group.0.into(), leader_node, term })
     }
 }
 
-fn no_response(node: u64) -> String {
-    format!("no response from node {node}")
-}
-
-fn display_text(error: MigrationError) -> String {
-    match error {
-        MigrationError::NotLeader => "the shard's leader has changed".to_owned(),
-        MigrationError::Failed(error) => error,
-    }
+fn no_response(node: u64) -> RequestError {
+    RequestError::Failed(format!("no response from node {node}"))
 }
 
 impl Migrator for ClusterMigrator {
-    fn step(&self, group: GroupId, step: Migration) -> BoxFuture<'_, Result<StepOutcome, String>> {
-        self.send_step(group, step).boxed()
+    fn step(
+        &self,
+        group: GroupId,
+        step: Migration,
+    ) -> BoxFuture<'_, Result<StepOutcome, RequestError>> {
+        Box::pin(async move {
+            let Some(node) = self.remote_leader(group)? else {
+                return self.local.step(group, step).await;
+            };
+            let request =
+                peer::MigrationStepRequest { group: group.0.into(), step: self.encode(&step) };
+            let mut client = self.client(node)?;
+            let response = timeout(RESPONSE_TIMEOUT, client.step(request))
+                .await
+                .map_err(|_| no_response(node))?;
+            match response?.into_inner().result {
+                Some(StepResult::Done(watermarks)) if watermarks.is_empty() => {
+                    Ok(StepOutcome::Done)
+                }
+                Some(StepResult::Done(watermarks)) => {
+                    Ok(StepOutcome::Released(codec::decode(&watermarks)?))
+                }
+                Some(StepResult::AlreadyFinished(_)) => Ok(StepOutcome::AlreadyFinished),
+                Some(StepResult::NotLeader(hint)) => Err(self.handle_not_leader(group, &hint)),
+                None => Err(no_response(node)),
+            }
+        })
     }
 
     fn rows(
@@ -182,8 +133,34 @@ impl Migrator for ClusterMigrator {
         slots: SlotSet,
         after: Bytes,
         keys_only: bool,
-    ) -> BoxFuture<'_, Result<RowPage, String>> {
-        self.fetch_rows(group, slots, after, keys_only).boxed()
+    ) -> BoxFuture<'_, Result<RowPage, RequestError>> {
+        Box::pin(async move {
+            let Some(node) = self.remote_leader(group)? else {
+                return self.local.rows(group, slots, after, keys_only).await;
+            };
+            let slots = self.encode(&slots);
+            let request =
+                peer::MigrationRowsRequest { group: group.0.into(), slots, after, keys_only };
+            let mut client = self.client(node)?;
+            let response = timeout(RESPONSE_TIMEOUT, client.rows(request))
+                .await
+                .map_err(|_| no_response(node))?;
+            match response?.into_inner().result {
+                Some(RowsResult::Rows(page)) if page.keys.len() == page.values.len() => {
+                    let policies = page
+                        .policies
+                        .iter()
+                        .map(|row| codec::decode::<PolicyRow>(row).map(|row| row.policy));
+                    Ok(RowPage {
+                        rows: page.keys.into_iter().zip(page.values).collect(),
+                        policies: policies.collect::<Result<_, _>>()?,
+                        resume_after: page.resume_after,
+                    })
+                }
+                Some(RowsResult::NotLeader(hint)) => Err(self.handle_not_leader(group, &hint)),
+                _ => Err(no_response(node)),
+            }
+        })
     }
 }
 
@@ -226,8 +203,7 @@ impl MigrationService {
         work: impl Future<Output = T> + Send + 'static,
     ) -> Result<T, Status> {
         // Abort the spawned work if the caller stops waiting.
-        let mut work = AbortOnDropHandle::new(self.runtime.spawn(work));
-        (&mut work).await.map_err(|error| Status::internal(error.to_string()))
+        AbortOnDropHandle::new(self.runtime.spawn(work)).await.map_err(internal)
     }
 }
 
@@ -239,22 +215,18 @@ impl Migrations for MigrationService {
     ) -> Result<Response<peer::MigrationStepResponse>, Status> {
         let peer::MigrationStepRequest { group, step } = request.into_inner();
         let migrator = self.migrator()?;
-        let group = migrator.validate_request(group)?;
-        let step =
-            codec::decode(&step).map_err(|error| Status::invalid_argument(error.to_string()))?;
-        migrator.local.validate_step(group, &step).map_err(Status::failed_precondition)?;
+        let group = group_id(group)?;
+        let step = codec::decode(&step).map_err(invalid_argument)?;
+        migrator
+            .local
+            .validate_step(group, &step)
+            .map_err(|error| Status::failed_precondition(error.to_string()))?;
         let local = migrator.local.clone();
         let result = match self.run(async move { local.step(group, step).await }).await? {
-            Ok(StepOutcome::Done) => migration_step_response::Result::Done(Bytes::new()),
-            Ok(StepOutcome::Released(watermarks)) => {
-                migration_step_response::Result::Done(migrator.encode(&watermarks))
-            }
-            Ok(StepOutcome::AlreadyFinished) => {
-                migration_step_response::Result::AlreadyFinished(true)
-            }
-            Err(failure) => {
-                migration_step_response::Result::NotLeader(migrator.rejection(group, failure)?)
-            }
+            Ok(StepOutcome::Done) => StepResult::Done(Bytes::new()),
+            Ok(StepOutcome::Released(watermarks)) => StepResult::Done(migrator.encode(&watermarks)),
+            Ok(StepOutcome::AlreadyFinished) => StepResult::AlreadyFinished(true),
+            Err(failure) => StepResult::NotLeader(migrator.rejection(group, failure)?),
         };
         Ok(Response::new(peer::MigrationStepResponse { result: Some(result) }))
     }
@@ -265,9 +237,8 @@ impl Migrations for MigrationService {
     ) -> Result<Response<peer::MigrationRowsResponse>, Status> {
         let peer::MigrationRowsRequest { group, slots, after, keys_only } = request.into_inner();
         let migrator = self.migrator()?;
-        let group = migrator.validate_request(group)?;
-        let slots =
-            codec::decode(&slots).map_err(|error| Status::invalid_argument(error.to_string()))?;
+        let group = group_id(group)?;
+        let slots = codec::decode(&slots).map_err(invalid_argument)?;
         let local = migrator.local.clone();
         let result = match self
             .run(async move { local.rows(group, slots, after, keys_only).await })
@@ -279,16 +250,9 @@ impl Migrations for MigrationService {
                     .into_iter()
                     .map(|policy| migrator.encode(&PolicyRow { policy, tasks: 0 }))
                     .collect();
-                migration_rows_response::Result::Rows(peer::RowPage {
-                    keys,
-                    values,
-                    policies,
-                    resume_after,
-                })
+                RowsResult::Rows(peer::RowPage { keys, values, policies, resume_after })
             }
-            Err(failure) => {
-                migration_rows_response::Result::NotLeader(migrator.rejection(group, failure)?)
-            }
+            Err(failure) => RowsResult::NotLeader(migrator.rejection(group, failure)?),
         };
         Ok(Response::new(peer::MigrationRowsResponse { result: Some(result) }))
     }

@@ -26,6 +26,7 @@ use bytes::Bytes;
 use openraft::ReadPolicy;
 
 use super::steps::{RowPage, StepOutcome};
+use crate::error::RequestError;
 
 /// Approximate size limit of one page of migrated rows. Each page becomes one Raft log entry of the
 /// target shard.
@@ -46,42 +47,18 @@ pub struct LocalMigrator {
     pub proposer: Proposer,
 }
 
-/// Why a step was not executed, or why its outcome is unknown.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub enum MigrationError {
-    /// This node does not lead the shard.
-    NotLeader,
-    Failed(String),
-}
-
-impl From<ProposeError> for MigrationError {
-    fn from(error: ProposeError) -> Self {
-        match error {
-            ProposeError::NotLeader { .. } => Self::NotLeader,
-            error => Self::Failed(error.to_string()),
-        }
-    }
-}
-
-impl From<StoreError> for MigrationError {
-    fn from(error: StoreError) -> Self {
-        Self::Failed(error.to_string())
-    }
-}
-
 impl LocalMigrator {
-    fn require_leader(&self, group: GroupId) -> Result<(Group, u64), MigrationError> {
-        let group = self.groups.get(group).ok_or(MigrationError::NotLeader)?;
-        let term = group.leads(Duration::ZERO).ok_or(MigrationError::NotLeader)?;
+    fn require_leader(&self, id: GroupId) -> Result<(Group, u64), ProposeError> {
+        let group = self.groups.get(id).ok_or(ProposeError::NotLeader { group: id })?;
+        let term = group.leads(Duration::ZERO).ok_or(ProposeError::NotLeader { group: id })?;
         Ok((group, term))
     }
 
     /// Validates a step received from another node. Except for a probe, the step must belong to the
     /// migration recorded in the system shard. Its rows must also decode, because an entry that
     /// cannot be applied must never reach the Raft log.
-    pub fn validate_step(&self, group: GroupId, migration: &Migration) -> Result<(), String> {
-        let stored: Option<SlotsRow> =
-            get_row(&self.store, &Key::slots()).map_err(|error| error.to_string())?;
+    pub fn validate_step(&self, group: GroupId, migration: &Migration) -> Result<(), RequestError> {
+        let stored: Option<SlotsRow> = get_row(&self.store, &Key::slots())?;
         let slot_move = stored
             .as_ref()
             .and_then(|row| row.migration.as_ref())
@@ -95,25 +72,21 @@ impl LocalMigrator {
             || group.shard().is_none()
             || !(is_probe || is_known)
         {
-            return Err(format!(
-                "this node does not know migration {} of shard {group}",
-                migration.number
-            ));
+            let number = migration.number;
+            let reason = format!("this node does not know migration {number} of shard {group}");
+            return Err(RequestError::Failed(reason));
         }
         let MigrationStep::Import { rows, .. } = &migration.step else { return Ok(()) };
         for (key, value) in rows {
             let key = [&group.0.to_be_bytes(), &key[..]].concat();
-            let (_, parsed) = parse_state(&key).ok_or("a migrated row has an invalid key")?;
-            decode_state(&parsed, value).map_err(|error| error.to_string())?;
+            let (_, parsed) = parse_state(&key)
+                .ok_or_else(|| RequestError::failed("a migrated row has an invalid key"))?;
+            decode_state(&parsed, value)?;
         }
         Ok(())
     }
 
-    pub async fn step(
-        &self,
-        group: GroupId,
-        step: Migration,
-    ) -> Result<StepOutcome, MigrationError> {
+    pub async fn step(&self, group: GroupId, step: Migration) -> Result<StepOutcome, RequestError> {
         let (_, term) = self.require_leader(group)?;
         let released_slots = match &step.step {
             MigrationStep::Release { slots, .. } => Some(slots.clone()),
@@ -140,14 +113,14 @@ impl LocalMigrator {
             // that.
             Some(slots) => with_slots_on_hold(&self.leader_state, group, term, &slots, proposal)
                 .await
-                .ok_or(MigrationError::NotLeader)?,
+                .ok_or(ProposeError::NotLeader { group })?,
             None => proposal.await,
         };
         match reply? {
             Reply::Done => Ok(StepOutcome::Done),
             Reply::Exists => Ok(StepOutcome::AlreadyFinished),
             Reply::SlotsReleased(watermarks) => Ok(StepOutcome::Released(watermarks)),
-            other => Err(MigrationError::Failed(format!(
+            other => Err(RequestError::Failed(format!(
                 "unexpected reply to a migration step: {other:?}"
             ))),
         }
@@ -159,7 +132,7 @@ impl LocalMigrator {
         slots: SlotSet,
         after: Bytes,
         keys_only: bool,
-    ) -> Result<RowPage, MigrationError> {
+    ) -> Result<RowPage, RequestError> {
         let (replica, term) = self.require_leader(group)?;
         // Wait until all committed entries are applied, because a new leader may not have applied
         // the release of the slots yet.
@@ -167,10 +140,10 @@ impl LocalMigrator {
             .raft
             .ensure_linearizable(ReadPolicy::ReadIndex)
             .await
-            .map_err(|_| MigrationError::NotLeader)?;
+            .map_err(|_| ProposeError::NotLeader { group })?;
         let owned = self.proposer.slots().owned(group)?;
         if slots.iter().any(|slot| owned.contains(slot)) {
-            return Err(MigrationError::Failed(format!(
+            return Err(RequestError::Failed(format!(
                 "shard {group} still owns some of these slots"
             )));
         }
@@ -183,7 +156,7 @@ impl LocalMigrator {
         if self.require_leader(group)?.1 == term {
             Ok(page)
         } else {
-            Err(MigrationError::NotLeader)
+            Err(ProposeError::NotLeader { group }.into())
         }
     }
 }

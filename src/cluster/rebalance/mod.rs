@@ -24,10 +24,12 @@ use boomerang_dispatch::propose::Proposal;
 use boomerang_schema::keys::Key;
 use boomerang_schema::overlay::get_row;
 use boomerang_schema::rows::SlotsRow;
-use boomerang_shard::{MapStep, Reply, Request, SlotMapUpdate};
+use boomerang_shard::{MapStep, MigrationStep, Reply, Request, SlotMapUpdate};
 use leaders::ClusterMigrator;
-use steps::{clear_source, configure_target, probe_target, transfer_slots};
+use steps::StepSender;
 use tokio::time::{Instant, timeout};
+
+use crate::error::RequestError;
 
 /// How often to check for work. A slot map change also triggers a check.
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
@@ -61,13 +63,12 @@ pub async fn run(migrator: ClusterMigrator) {
                 let since = *failing_since.get_or_insert(started_at);
                 if since.elapsed() >= WARN_INTERVAL && warned_at.elapsed() >= WARN_INTERVAL {
                     warned_at = Instant::now();
-                    tracing::warn!(
-                        error,
+                    tracing::warn!(%error,
                         stuck_ms = since.elapsed().as_millis(),
                         "slot migration is stuck, tasks in the migrating slots are delayed"
                     );
                 } else {
-                    tracing::debug!(error, "slot migration failed, retrying");
+                    tracing::debug!(%error, "slot migration failed, retrying");
                 }
                 tokio::time::sleep(RETRY_DELAY).await;
             }
@@ -76,7 +77,7 @@ pub async fn run(migrator: ClusterMigrator) {
 }
 
 /// Starts the next migration or finishes the current one. Returns whether there was any work.
-async fn advance(migrator: &ClusterMigrator) -> Result<bool, String> {
+async fn advance(migrator: &ClusterMigrator) -> Result<bool, RequestError> {
     let local = migrator.local();
     let group = local.groups.get(GroupId::SYSTEM);
     if group.is_none_or(|group| group.leads(Duration::ZERO).is_none()) {
@@ -84,8 +85,7 @@ async fn advance(migrator: &ClusterMigrator) -> Result<bool, String> {
     }
     // This read may be stale, if a previous leader's entries are not applied yet. That is safe,
     // because the system shard rejects an update derived from a stale read.
-    let stored: Option<SlotsRow> =
-        get_row(&local.store, &Key::slots()).map_err(|error| error.to_string())?;
+    let stored: Option<SlotsRow> = get_row(&local.store, &Key::slots())?;
     let Some(row) = stored else { return Ok(false) };
     let initial_shards = local.proposer.slots().initial_shards();
     let record = async |step| {
@@ -93,42 +93,40 @@ async fn advance(migrator: &ClusterMigrator) -> Result<bool, String> {
             initial_shards,
             step,
         })));
-        local
-            .proposer
-            .submit_and_wait(GroupId::SYSTEM, proposal)
-            .await
-            .map_err(|rejection| rejection.to_string())
+        local.proposer.submit_and_wait(GroupId::SYSTEM, proposal).await
     };
+    let sender = |number| StepSender { migrator, number, initial_shards };
     match row.migration.clone() {
         Some(migration) => {
             let SlotMove { ref slots, from, to } = migration.slot_move;
+            let sender = sender(row.last_migration);
             if !migration.transferred {
-                // This read includes every change before the migration began. A later change is
-                // sent to the target shard directly.
+                // The target shard must have the history feed settings before it owns slots. This
+                // read includes every change before the migration began. A later change is sent to
+                // the target shard directly.
                 let feeds = get_row(&local.store, &Key::feed_settings(GroupId::SYSTEM));
-                if let Some(feeds) = feeds.map_err(|error| error.to_string())? {
-                    configure_target(migrator, row.last_migration, initial_shards, to, feeds)
-                        .await?;
+                if let Some(feeds) = feeds? {
+                    sender.send(to, MigrationStep::ConfigureFeeds(feeds)).await?;
                 }
-                transfer_slots(migrator, row.last_migration, initial_shards, &migration.slot_move)
-                    .await?;
+                sender.transfer_slots(&migration.slot_move).await?;
                 if record(MapStep::Commit(row.last_migration)).await? != Reply::Done {
-                    return Err("another coordinator advanced the migration".to_owned());
+                    return Err(RequestError::failed("another coordinator advanced the migration"));
                 }
                 tracing::info!(slots = slots.len(), %from, %to, "slots migrated");
             }
-            clear_source(migrator, row.last_migration, initial_shards, &migration.slot_move)
-                .await?;
+            sender.clear_source(&migration.slot_move).await?;
             record(MapStep::End(row.last_migration)).await?;
         }
         None => {
-            let slots = row.slots().map_err(|error| error.to_string())?;
+            let slots = row.slots()?;
             let Some(next) = slots.next_move(row.shards) else { return Ok(false) };
             let slots: SlotSet = next.slots.iter().take(SLOTS_PER_MIGRATION).collect();
             let slot_move = SlotMove { slots, ..next };
-            probe_target(migrator, row.last_migration + 1, initial_shards, &slot_move).await?;
+            // Check first that the target shard accepts writes. Once the source shard releases the
+            // slots, they are unavailable until the target acquires them.
+            sender(row.last_migration + 1).send(slot_move.to, MigrationStep::Probe).await?;
             if record(MapStep::Begin(slot_move)).await? != Reply::Done {
-                return Err("a slot migration is already in progress".to_owned());
+                return Err(RequestError::failed("a slot migration is already in progress"));
             }
         }
     }

@@ -15,15 +15,17 @@
 //! until its last step. After an interruption, a new plan therefore covers the remaining groups.
 
 pub mod plan;
-pub mod removed;
+
 pub mod service;
 
 use std::collections::BTreeMap;
 use std::time::Duration;
 
+use boomerang_base::clock::wall_ms;
 use boomerang_base::flags::InvalidFlag;
 use boomerang_core::GroupId;
 use boomerang_raft::PeerNetwork;
+use boomerang_raft::peer_service::internal;
 use boomerang_schema::codec;
 use boomerang_schema::format::Format;
 use boomerang_schema::rows::AuditRow;
@@ -31,16 +33,17 @@ use boomerang_shard::AuditBatch;
 use boomerang_wire::peer;
 use boomerang_wire::peer::recovery_client::RecoveryClient;
 use boomerang_wire::peer::requests_client::RequestsClient;
+use etcd_client::TxnOp;
 use futures::future::join_all;
-use plan::{Plan, Refusal, Survey, make_plan};
-use service::{NodeSurvey, Step};
+use plan::{NodeSurvey, Plan, Refusal, Survey, make_plan};
+use service::Step;
 use tokio::time::{Instant, sleep, timeout};
 use tonic::{Code, Status};
 
+use crate::PlacementRow;
+use crate::error::EtcdError;
 use crate::etcd::access::{Access, AccessSettings};
-use crate::etcd::recover::EtcdSession;
-use crate::etcd::view::wall_ms;
-use crate::etcd::{EtcdConnector, EtcdError};
+use crate::etcd::client::{EtcdClient, EtcdConnector, put, unchanged};
 
 const POLL_INTERVAL: Duration = Duration::from_millis(250);
 /// The nodes are surveyed for at least this long, so that one that is restarting is not removed.
@@ -74,7 +77,7 @@ pub enum RecoverError {
 pub struct Coordinator {
     network: PeerNetwork,
     link: EtcdConnector,
-    etcd: EtcdSession,
+    etcd: EtcdClient,
 }
 
 impl Coordinator {
@@ -85,7 +88,7 @@ impl Coordinator {
         access: &AccessSettings,
     ) -> Result<Self, RecoverError> {
         let link = EtcdConnector::new(endpoints, Access::read(access)?, network.cluster());
-        Ok(Self { etcd: EtcdSession::connect(&link).await?, link, network })
+        Ok(Self { etcd: link.connect().await?, link, network })
     }
 
     /// Surveys the cluster for several seconds, and changes nothing.
@@ -94,7 +97,7 @@ impl Coordinator {
         let mut addresses: BTreeMap<u64, String> = BTreeMap::new();
         let mut logged_refusal: Option<Refusal> = None;
         loop {
-            let view = self.etcd.view().await?;
+            let view = self.etcd.view(self.link.keys.prefix()).await?;
             // From then on, the nodes of any other cluster reject the requests.
             if let Some(id) = view.cluster_id {
                 self.network.identity().set_cluster_id(id);
@@ -108,7 +111,7 @@ impl Coordinator {
             for (node, result) in self.survey(addresses.keys().copied()).await {
                 match result {
                     Ok(found) => drop(survey.nodes.insert(node, found)),
-                    Err(reason) => drop(survey.errors.insert(node, reason)),
+                    Err(status) => drop(survey.errors.insert(node, status.message().to_owned())),
                 }
             }
             // If etcd has lost its data, only the survivors know the other nodes.
@@ -134,7 +137,7 @@ impl Coordinator {
     /// Returns once every group has a leader. `audit_entry` is then added to the audit log.
     pub async fn apply(&mut self, plan: &Plan, audit_entry: AuditRow) -> Result<(), RecoverError> {
         // The etcd member may have failed while the operator read the plan.
-        self.etcd = EtcdSession::connect(&self.link).await?;
+        self.etcd = self.link.connect().await?;
         tracing::info!("stopping the old replicas");
         let stop = Step::Stop {
             groups: plan.rebuilt.keys().copied().collect(),
@@ -145,18 +148,18 @@ impl Coordinator {
         }
         tracing::info!("writing the new placement");
         for store_id in &plan.removed_stores {
-            self.etcd.remove_store(*store_id).await?;
+            let write = TxnOp::put(self.link.keys.removed(*store_id), "{}", None);
+            self.etcd.commit([], [write]).await?;
         }
         let mut revivals = Vec::new();
         for &group in plan.rebuilt.keys().chain(plan.kept.keys()) {
-            let unix_seconds = wall_ms() / 1_000;
-            let written =
-                self.etcd.update_row(group, |row| plan.new_row(group, row, unix_seconds)).await?;
+            let written = self.update_row(plan, group).await?;
             if let (Some(row), Some(rebuild)) = (written, plan.rebuilt.get(&group)) {
                 revivals.push((group, row.replicas[0].replica, rebuild.clone()));
             }
         }
         for node in &plan.removed_nodes {
+            // This does nothing if an empty node has just taken the ID over.
             self.etcd.forget_node(*node).await?;
         }
         // The system shard comes last, so that no slot migration resumes before then.
@@ -171,6 +174,27 @@ impl Coordinator {
             tracing::warn!("cannot record the recovery in the audit log");
         }
         Ok(())
+    }
+
+    /// Writes and returns the group's new row, if it needs one. Starts over if the controller
+    /// writes the row in between.
+    async fn update_row(
+        &mut self,
+        plan: &Plan,
+        group: GroupId,
+    ) -> Result<Option<PlacementRow>, EtcdError> {
+        let key = self.link.keys.group(group);
+        loop {
+            let stored = self.etcd.get(key.clone()).await?;
+            let current = stored.as_ref().and_then(|kv| serde_json::from_slice(kv.value()).ok());
+            let Some(row) = plan.new_row(group, current.as_ref(), wall_ms() / 1_000) else {
+                return Ok(None);
+            };
+            let condition = unchanged(key.clone(), stored.map_or(0, |kv| kv.mod_revision()));
+            if self.etcd.commit([condition], [put(key.clone(), &row)]).await?.is_some() {
+                return Ok(Some(row));
+            }
+        }
     }
 
     /// Returns the node that leads the system shard.
@@ -213,13 +237,10 @@ impl Coordinator {
     async fn survey(
         &self,
         nodes: impl Iterator<Item = u64>,
-    ) -> Vec<(u64, Result<NodeSurvey, String>)> {
+    ) -> Vec<(u64, Result<NodeSurvey, Status>)> {
         let surveys = nodes.map(|node| async move {
-            let result = match self.call(node, &Step::Survey).await {
-                Ok(json) => serde_json::from_slice(&json).map_err(|error| error.to_string()),
-                Err(status) => Err(status.message().to_owned()),
-            };
-            (node, result)
+            let json = self.call(node, &Step::Survey).await;
+            (node, json.and_then(|json| serde_json::from_slice(&json).map_err(internal)))
         });
         join_all(surveys).await
     }

@@ -10,9 +10,8 @@ use boomerang_schema::rows::{OwnedRow, SlotsRow};
 use boomerang_shard::{Migration, MigrationStep, MigrationWatermarks, Request, owned_slots};
 use serde::{Deserialize, Serialize};
 
-use super::service::NodeSurvey;
-use crate::etcd::controller::REBUILT_EPOCH_MIN;
 use crate::lineage::NO_STORE;
+use crate::table::{REBUILT_EPOCH_MIN, assign_members};
 use crate::{PlacementRow, PlacementTable, ReplicaAssignment};
 
 /// Advice for a node that has discarded its store, and may have been needed for a quorum.
@@ -20,6 +19,26 @@ pub const PUT_BACK_STORE: &str = "\
 If a node has moved a corrupt store to corrupt-db-N, most of that store is probably readable.
 To use it, stop the node, move 'db' and 'synced' out of its data directory, rename corrupt-db-N
 to 'db', and start the node. It moves the store aside again if it needs the corrupt data.";
+
+/// What one node has and knows.
+#[derive(Debug, Clone, Default, Serialize, Deserialize)]
+pub(super) struct NodeSurvey {
+    pub store_id: u64,
+    pub initial_shards: u16,
+    /// Whether the node has found corruption in its store.
+    pub is_corrupt: bool,
+    pub replicas: BTreeMap<GroupId, ReplicaSurvey>,
+    pub table: PlacementTable,
+    /// The peer address of each known node.
+    pub addresses: BTreeMap<u64, String>,
+    /// The peers that have responded to this node in the last few seconds.
+    pub reachable: BTreeSet<u64>,
+    /// The stores that peers have ever reported, as (node ID, store ID) pairs.
+    pub peer_stores: Vec<(u64, u64)>,
+    pub removed_stores: Vec<u64>,
+    /// The highest term of any leader that the node has heard of.
+    pub leader_term: u64,
+}
 
 /// The state of the nodes and of etcd.
 #[derive(Debug, Clone, Default)]
@@ -308,24 +327,18 @@ impl Plan {
         replica
     }
 
-    /// Any member may already have voted, so no store may create it (see [`crate::lost`]).
     fn surviving_members(
         &self,
         leader_node: u64,
         leader: &ReplicaSurvey,
     ) -> Vec<ReplicaAssignment> {
-        let mut by_node: BTreeMap<u64, ReplicaAssignment> = BTreeMap::new();
-        // While a replica is being replaced, its node has two members. Keep the newer one.
-        for (&replica, &node_id) in &leader.members {
-            if self.survivors.contains(&node_id) {
-                let voter =
-                    leader.is_voter(replica) || by_node.get(&node_id).is_some_and(|old| old.voter);
-                let store_id = Some(NO_STORE);
-                by_node.insert(node_id, ReplicaAssignment { replica, node_id, voter, store_id });
-            }
-        }
-        let mut members: Vec<ReplicaAssignment> = by_node.into_values().collect();
-        members.sort_by_key(|assigned| (!assigned.voter, assigned.node_id != leader_node));
+        let surviving = leader.members.iter().filter(|(_, node)| self.survivors.contains(node));
+        let mut members = assign_members(
+            surviving.map(|(&replica, &node)| (replica, node, leader.is_voter(replica))),
+        );
+        members.sort_by_key(|assigned| {
+            (!assigned.voter, assigned.node_id != leader_node, assigned.node_id)
+        });
         members
     }
 

@@ -1,6 +1,6 @@
 //! The `Recovery` gRPC service, with which a surviving node executes the steps of a recovery.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -8,7 +8,8 @@ use boomerang_base::blocking;
 use boomerang_base::clock::Clock;
 use boomerang_core::GroupId;
 use boomerang_raft::ReplicaId;
-use boomerang_raft::recover::{ReplicaSurvey, Revival, survey};
+use boomerang_raft::peer_service::internal;
+use boomerang_raft::recover::{Revival, survey};
 use boomerang_shard::{RaiseFence, Request as ShardRequest};
 use boomerang_wire::peer;
 use boomerang_wire::peer::recovery_server::{Recovery, RecoveryServer};
@@ -16,8 +17,9 @@ use serde::{Deserialize, Serialize};
 use tokio::runtime::Handle;
 use tonic::{Request, Response, Status};
 
-use super::plan::Rebuild;
-use crate::{Cluster, PlacementTable};
+use super::plan::{NodeSurvey, Rebuild};
+use crate::Cluster;
+use crate::error::invalid_argument;
 
 /// A request to a node. Every step is idempotent.
 #[derive(Debug, Serialize, Deserialize)]
@@ -29,26 +31,6 @@ pub(super) enum Step {
     Stop { groups: BTreeSet<GroupId>, removed_stores: Vec<u64> },
     /// Starts the group with `replica`, on this node, as its only voter.
     Revive { group: GroupId, replica: ReplicaId, term_above: u64, rebuild: Rebuild },
-}
-
-/// What one node has and knows.
-#[derive(Debug, Clone, Default, Serialize, Deserialize)]
-pub(super) struct NodeSurvey {
-    pub store_id: u64,
-    pub initial_shards: u16,
-    /// Whether the node has found corruption in its store.
-    pub is_corrupt: bool,
-    pub replicas: BTreeMap<GroupId, ReplicaSurvey>,
-    pub table: PlacementTable,
-    /// The peer address of each known node.
-    pub addresses: BTreeMap<u64, String>,
-    /// The peers that have responded to this node in the last few seconds.
-    pub reachable: BTreeSet<u64>,
-    /// The stores that peers have ever reported, as (node ID, store ID) pairs.
-    pub peer_stores: Vec<(u64, u64)>,
-    pub removed_stores: Vec<u64>,
-    /// The highest term of any leader that the node has heard of.
-    pub leader_term: u64,
 }
 
 #[derive(Clone)]
@@ -156,10 +138,6 @@ impl RecoveryService {
     }
 }
 
-fn internal(error: impl ToString) -> Status {
-    Status::internal(error.to_string())
-}
-
 #[tonic::async_trait]
 impl Recovery for RecoveryService {
     async fn execute(
@@ -172,8 +150,7 @@ impl Recovery for RecoveryService {
             let reason = format!("the address is used by node {node_id}");
             return Err(Status::failed_precondition(reason));
         }
-        let step: Step = serde_json::from_slice(&request.step)
-            .map_err(|error| Status::invalid_argument(error.to_string()))?;
+        let step: Step = serde_json::from_slice(&request.step).map_err(invalid_argument)?;
         // A spawned step runs to its end even if the caller disconnects.
         let result = self.runtime.spawn(self.clone().run(step)).await.map_err(internal)??;
         Ok(Response::new(peer::RecoveryResponse { result: result.into() }))

@@ -27,7 +27,6 @@
 mod tests;
 
 use std::collections::BTreeMap;
-use std::fmt;
 use std::ops::Range;
 use std::sync::Arc;
 use std::time::Duration;
@@ -42,17 +41,13 @@ use boomerang_wire::peer::NodeStatus;
 use tokio::time::{Instant, MissedTickBehavior};
 
 use crate::Cluster;
-use crate::health::NodeProblem;
-use crate::nodes::hosts;
-use crate::state::PeerStatus;
+use crate::stall::{NodeProgress, STALL_TIMEOUT, Stall, StallCause};
+use crate::status::{NodeProblem, PeerStatus, hosts, is_blocked_for};
 
 const SAMPLE_INTERVAL: Duration = Duration::from_millis(100);
 /// The most that one sample adds to a timer. A longer gap means that the watchdog did not run
 /// either, for example because the process was paused.
 const SAMPLE_GAP_MAX: Duration = Duration::from_millis(200);
-/// Time without progress after which the node is stalled. Together with an election, it keeps tasks
-/// less than five seconds late. [Extended](boomerang_raft::FailoverTimeout::extend).
-pub const STALL_TIMEOUT: Duration = Duration::from_millis(2_500);
 /// Time without progress after which a node may be about to stall. If shared storage hangs, every
 /// node exceeds this before the first reaches [`STALL_TIMEOUT`], even one that notices the hang a
 /// whole [`PROBE_INTERVAL`] later.
@@ -69,56 +64,6 @@ const RECOVERY_MIN: Duration = Duration::from_secs(5);
 const RECOVERY_MAX: Duration = Duration::from_secs(40);
 /// A stall counts as a recurrence if the node was last blocked less than this long ago.
 const RECURRENCE_WINDOW: Duration = Duration::from_secs(600);
-
-#[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
-pub enum StallCause {
-    #[error("a disk sync hung")]
-    DiskSync,
-    #[error("a disk write hung")]
-    DiskWrite,
-    #[error("a disk read hung")]
-    DiskRead,
-    #[error("the timer thread got stuck")]
-    TimerThread,
-    #[error("a dispatcher got stuck")]
-    Dispatcher,
-}
-
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Stall {
-    pub cause: StallCause,
-    /// The node is making progress again, but has not done so for long enough.
-    pub is_recovering: bool,
-}
-
-impl Stall {
-    /// Whether a restart would end the stall. It would not fix a hung disk.
-    pub fn needs_restart(self) -> bool {
-        !self.is_recovering
-            && matches!(self.cause, StallCause::TimerThread | StallCause::Dispatcher)
-    }
-}
-
-impl fmt::Display for Stall {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "{}{}", self.cause, if self.is_recovering { " (recovering)" } else { "" })
-    }
-}
-
-/// The watchdog's latest findings about this node.
-#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
-pub struct NodeProgress {
-    pub stall: Option<Stall>,
-    /// The longest time that a disk operation or a dispatcher has currently been without progress.
-    pub blocked: Duration,
-}
-
-impl NodeProgress {
-    /// Whether the node is stalled and not yet recovering.
-    pub fn is_stuck(self) -> bool {
-        self.stall.is_some_and(|stall| !stall.is_recovering)
-    }
-}
 
 /// How long each kind of work has been without progress.
 #[derive(Debug, Clone, Copy, Default)]
@@ -219,11 +164,6 @@ impl StallTracker {
     }
 }
 
-/// Whether the node had been without progress for at least `duration` when it reported `status`.
-pub(crate) fn is_blocked_for(status: &NodeStatus, duration: Duration) -> bool {
-    Duration::from_millis(status.blocked_ms) >= duration
-}
-
 /// Applies the rules in the module documentation. `peers` holds only recent statuses.
 fn stall_response(
     group: &Group,
@@ -252,12 +192,7 @@ fn stall_response(
 }
 
 /// Runs until dropped. Must run on the urgent threads.
-pub(crate) async fn run(
-    cluster: Cluster,
-    writer: Writer,
-    leader_state: Arc<LeaderState>,
-    metrics: Arc<Metrics>,
-) {
+pub(crate) async fn run(cluster: Cluster, writer: Writer, metrics: Arc<Metrics>) {
     let mut sampler = Sampler::default();
     let mut tracker = StallTracker::default();
     let mut since_sync = ProgressTimer::default();
@@ -271,7 +206,7 @@ pub(crate) async fn run(
         ticks.tick().await;
         let elapsed = std::mem::replace(&mut sampled_at, Instant::now()).elapsed();
         let elapsed = elapsed.min(SAMPLE_GAP_MAX);
-        let sample = sampler.sample(&writer, &leader_state, elapsed);
+        let sample = sampler.sample(&writer, cluster.leader_state(), elapsed);
         let previous = tracker.stall;
         let stall = tracker.update(sample.cause(failover.extend(STALL_TIMEOUT)), elapsed);
 

@@ -90,9 +90,9 @@ struct MemoryDialer(BTreeMap<u64, mpsc::UnboundedSender<PeerConnection>>);
 impl Dial for MemoryDialer {
     fn dial(&self, node_id: u64, _: &str) -> BoxFuture<'static, io::Result<PeerConnection>> {
         let (client, server) = tokio::io::duplex(64 * 1024);
-        let sent = self.0[&node_id].send(PeerConnection::new(server));
+        let sent = self.0[&node_id].send(Box::new(server));
         let sent = sent.map_err(|_| io::Error::other("the node is gone"));
-        async move { sent.map(|()| PeerConnection::new(client)) }.boxed()
+        async move { sent.map(|()| -> PeerConnection { Box::new(client) }) }.boxed()
     }
 }
 
@@ -176,7 +176,7 @@ impl TestNode {
         Box::pin(lost::start(&cluster, &clock, OnLoss::Stop, &mut tasks)).await.unwrap();
         tasks.spawn(nodes::poll_peers(cluster.clone(), clock.clone()));
         cluster.set_table(fixed::table(1, &NODES, 3));
-        Box::pin(follow_table(&cluster, &clock, &core.leader_transfer(), &mut tasks)).await;
+        Box::pin(follow_table(&cluster, &clock, &mut tasks)).await;
         let (disk, disk_states) = watch::channel(DiskState::Normal);
         let callbacks = Callbacks::with_transport(CallbackSettings::default(), receiver);
         let parts = core.build(disk_states, callbacks, dispatch_runtime);

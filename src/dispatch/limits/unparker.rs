@@ -79,7 +79,7 @@ fn first_parked_keys(
 pub(crate) async fn run(deps: Arc<DispatchDeps>) {
     let _panic_guard = deps.groups.panic_guard("unparker");
     let Err(error) = unpark_forever(&deps).await;
-    deps.groups.fail(&error.to_string());
+    deps.groups.fail(&error);
 }
 
 async fn unpark_forever(deps: &DispatchDeps) -> Result<Infallible, StoreError> {

@@ -6,7 +6,6 @@
 //! the age of the leader leases, and whether compaction is behind. Existing work continues: due
 //! tasks are dispatched and settled, and cancellations are accepted.
 
-use std::fmt;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
 use std::time::Duration;
@@ -42,6 +41,7 @@ const PEAK_LAG_TTL: Duration = Duration::from_millis(100);
 /// Retry delay while compaction is behind. It is fixed because the end of a compaction cannot be
 /// predicted.
 const COMPACTION_RETRY: Duration = Duration::from_millis(250);
+const RETRY_ADVICE: &str = "nothing was stored, retry later";
 
 /// Monitors the load of this node. Cheap to clone.
 #[derive(Clone)]
@@ -164,11 +164,15 @@ impl QueueLoad {
 }
 
 /// Why new work is rejected.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 pub enum OverloadReason {
+    #[error("requests wait {} ms in this shard's queue; {RETRY_ADVICE}", .0.as_millis())]
     QueueDelay(Duration),
+    #[error("this node is {} ms behind with its work; {RETRY_ADVICE}", .0.as_millis())]
     RuntimeLag(Duration),
+    #[error("the last heartbeat response from a quorum was {} ms ago; {RETRY_ADVICE}", .0.as_millis())]
     StaleLease(Duration),
+    #[error("compaction on this node is behind; {RETRY_ADVICE}")]
     CompactionBehind,
 }
 
@@ -211,26 +215,6 @@ impl OverloadReason {
     }
 }
 
-impl fmt::Display for OverloadReason {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        match self {
-            OverloadReason::QueueDelay(delay) => {
-                write!(f, "requests wait {} ms in this shard's queue", delay.as_millis())
-            }
-            OverloadReason::RuntimeLag(lag) => {
-                write!(f, "this node is {} ms behind with its work", lag.as_millis())
-            }
-            OverloadReason::StaleLease(age) => write!(
-                f,
-                "the last heartbeat response from a quorum was {} ms ago",
-                age.as_millis()
-            ),
-            OverloadReason::CompactionBehind => write!(f, "compaction on this node is behind"),
-        }?;
-        write!(f, "; nothing was stored, retry later")
-    }
-}
-
 impl Backpressure {
     /// Starts monitoring, until the returned handle and all its clones are dropped. `queued_total`
     /// is the node-wide count of queued requests.
@@ -263,6 +247,10 @@ impl Backpressure {
     }
 }
 
+pub(super) fn millis(duration: Duration) -> u64 {
+    u64::try_from(duration.as_millis()).unwrap_or(u64::MAX)
+}
+
 impl BackpressureInner {
     fn new(groups: Groups, queued_total: Arc<AtomicUsize>) -> Self {
         let ms = || AtomicU64::new(0);
@@ -280,21 +268,18 @@ impl BackpressureInner {
     fn schedule_probe(&self) -> Instant {
         let idle = self.queued_total.load(Ordering::Relaxed) == 0;
         let due = Instant::now() + if idle { IDLE_POLL_INTERVAL } else { POLL_INTERVAL };
-        let due_ms = due.duration_since(self.started).as_millis();
-        self.next_probe_ms.store(u64::try_from(due_ms).unwrap_or(u64::MAX), Ordering::Relaxed);
+        self.next_probe_ms.store(millis(due - self.started), Ordering::Relaxed);
         due
     }
 
     fn now_ms(&self) -> u64 {
-        u64::try_from(self.started.elapsed().as_millis()).unwrap_or(u64::MAX)
+        millis(self.started.elapsed())
     }
 
     fn record_lag(&self, lag: Duration) {
         let now_ms = self.now_ms();
-        let lag_ms = u64::try_from(lag.as_millis()).unwrap_or(u64::MAX);
-        let is_old = now_ms
-            > self.lag_measured_ms.load(Ordering::Relaxed)
-                + u64::try_from(PEAK_LAG_TTL.as_millis()).unwrap_or(0);
+        let lag_ms = millis(lag);
+        let is_old = now_ms > self.lag_measured_ms.load(Ordering::Relaxed) + millis(PEAK_LAG_TTL);
         if lag_ms >= self.lag_ms.load(Ordering::Relaxed) || is_old {
             self.lag_ms.store(lag_ms, Ordering::Relaxed);
             self.lag_measured_ms.store(now_ms, Ordering::Relaxed);

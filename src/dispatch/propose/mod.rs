@@ -599,8 +599,7 @@ async fn run(
 
 /// The error for a request that was not executed for lack of capacity.
 fn overloaded(reason: String, retry_after: Duration) -> ProposeError {
-    let retry_after_ms = u64::try_from(retry_after.as_millis()).unwrap_or(u64::MAX);
-    ProposeError::Overloaded { reason, retry_after_ms }
+    ProposeError::Overloaded { reason, retry_after_ms: backpressure::millis(retry_after) }
 }
 
 /// Waits until this node's replica, which must be the leader, has applied all entries of earlier

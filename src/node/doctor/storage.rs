@@ -6,7 +6,7 @@ use std::path::Path;
 use std::time::{Duration, Instant};
 
 use boomerang_backup::{State, format_size};
-use boomerang_cluster::watchdog::STALL_TIMEOUT;
+use boomerang_cluster::stall::STALL_TIMEOUT;
 use boomerang_raft::FailoverTimeout;
 use boomerang_store::flags::StoreSettings;
 use boomerang_store::space::DiskSpace;

@@ -10,14 +10,15 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use boomerang_cluster::agent::has_converged;
+use boomerang_cluster::comparisons::ReplicaDigests;
 use boomerang_cluster::health::{StopBlocker, stop_blockers};
 use boomerang_cluster::lost::is_lost;
 use boomerang_cluster::nodes::{
     AvoidLeadershipError, avoid_leadership, compact, current_statuses, local_status,
-    supported_format,
 };
-use boomerang_cluster::verify::{VerifyResult, verify};
-use boomerang_cluster::{ControlError, PlacementControl, PlacementRow};
+use boomerang_cluster::status::supported_format;
+use boomerang_cluster::verify::verify;
+use boomerang_cluster::{ControlError, PlacementControl, PlacementRow, RequestError};
 use boomerang_core::{GroupId, Invalid, SHARDS_MAX, ShardId};
 use boomerang_raft::inspect::{Digest, RangeDigest};
 use boomerang_shard::AdminAction;
@@ -84,8 +85,8 @@ async fn handle(
         Some(Action::Settings(_)) => Ok(Some(Body::Settings(settings(service)))),
         Some(Action::Verify(params)) => {
             let group = parse_group(&service.node, params.group)?;
-            let verdict = verify(&service.node.cluster, &*service.digests, group).await;
-            Ok(Some(Body::Verdict(verdict_to_proto(verdict))))
+            let verdict = verify(&service.node.cluster, &service.digests, group).await;
+            Ok(Some(Body::Verdict(verdict_to_proto(group, verdict))))
         }
         Some(Action::RepairClock(params)) => {
             let group = parse_group(&service.node, params.group)?;
@@ -261,8 +262,11 @@ async fn rebalance(node: &Node, session: &Session, shards: u32) -> Result<(), Pr
     .await
 }
 
-fn verdict_to_proto(verdict: VerifyResult) -> proto::ReplicaComparison {
-    type Replica = (u64, u64, Result<RangeDigest, String>);
+fn verdict_to_proto(
+    group: GroupId,
+    verdict: Result<ReplicaDigests, RequestError>,
+) -> proto::ReplicaComparison {
+    type Replica = (u64, u64, Result<RangeDigest, RequestError>);
     let replica = |(replica, node_id, digest): Replica| match digest {
         Ok(RangeDigest { digest: Digest { applied, rows, hash }, .. }) => proto::ReplicaDigest {
             replica,
@@ -272,14 +276,17 @@ fn verdict_to_proto(verdict: VerifyResult) -> proto::ReplicaComparison {
             applied_index: applied.map_or(0, |applied| applied.index),
             failed: String::new(),
         },
-        Err(error) => {
-            proto::ReplicaDigest { replica, node_id, failed: error, ..Default::default() }
-        }
+        Err(error) => proto::ReplicaDigest {
+            replica,
+            node_id,
+            failed: error.to_string(),
+            ..Default::default()
+        },
     };
     proto::ReplicaComparison {
-        group: verdict.group.0.into(),
-        replicas: verdict.replicas.into_iter().map(replica).collect(),
-        failed: verdict.error.unwrap_or_default(),
+        group: group.0.into(),
+        failed: verdict.as_ref().err().map(ToString::to_string).unwrap_or_default(),
+        replicas: verdict.into_iter().flatten().map(replica).collect(),
     }
 }
 

@@ -228,7 +228,7 @@ mod tests {
     use std::sync::Arc;
     use std::time::Duration;
 
-    use boomerang_cluster::state::PeerStatus;
+    use boomerang_cluster::status::PeerStatus;
     use boomerang_wire::peer::NodeStatus;
     use boomerang_wire::problems::Code;
     use boomerang_wire::proto::boomerang_envelope::Payload;

@@ -6,7 +6,6 @@
 use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
 
-use boomerang_base::blocking;
 use boomerang_core::locks::Mutex;
 
 use crate::files::{self, FileError};
@@ -61,9 +60,7 @@ impl RemovedStores {
         if let Some((path, saved_count)) = &mut *file
             && *saved_count != count
         {
-            let path = path.clone();
-            let written = blocking::spawn(move || files::write(&path, &ids)).await;
-            written.expect("writing does not panic")?;
+            files::save(path.clone(), ids).await?;
             *saved_count = count;
         }
         Ok(())
