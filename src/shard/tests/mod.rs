@@ -10,6 +10,7 @@ mod dead_letter_copies;
 pub(crate) mod feed;
 mod golden;
 mod parking;
+mod recurrence_races;
 mod restore;
 mod script;
 mod task_keys;
