@@ -39,7 +39,6 @@ use boomerang_schema::keys::Key;
 use boomerang_schema::keys::parking::DestinationId;
 use boomerang_schema::overlay::get_row;
 use boomerang_schema::rows::restore::RestoreState;
-use boomerang_schema::rows::schedules::StoredTimetable;
 use boomerang_schema::rows::workflows::{StepTask, WorkflowTaskKind};
 use boomerang_schema::rows::{
     ClientRow, CursorRow, Parking, Payload, PolicyRow, TaskKind, TaskRow,
@@ -466,13 +465,11 @@ impl Dispatcher {
             return StepOutput::Advance(ready.id, transition);
         }
         let now_ms = self.context.clock.now_ms();
-        if let Some(transition) = self.timetable_transition(&ready, now_ms)
-            && let Some(plan_input) = PlanInput::from_task(&ready.task, &ready.cursor)
-        {
-            return StepOutput::AdvanceWithPlan(ready.id, transition, plan_input);
-        }
-        if let Some(transition) = self.interval_transition(&ready, now_ms) {
-            return StepOutput::Advance(ready.id, transition);
+        if let Some(transition) = self.recurrence_transition(&ready, now_ms) {
+            return match PlanInput::from_task(&ready.task, &ready.cursor) {
+                Some(plan_input) => StepOutput::AdvanceWithPlan(ready.id, transition, plan_input),
+                None => StepOutput::Advance(ready.id, transition),
+            };
         }
         let next_step = if let Some(down) = missing_destination(&ready) {
             DispatchStep::FailUnsent(ready, down)
@@ -493,41 +490,41 @@ impl Dispatcher {
             && !boomerang_shard::may_have_restored_job(restore, task, cursor, &policy.callback)
     }
 
-    /// The transition to propose for a task with an interval, or `None` to deliver it.
-    fn interval_transition(&self, ready: &ReadyTask, now_ms: InstantMs) -> Option<Transition> {
+    /// The transition to propose for a recurring task, or `None` to deliver it.
+    fn recurrence_transition(&self, ready: &ReadyTask, now_ms: InstantMs) -> Option<Transition> {
         let ReadyTask { id, due_ms, ref task, ref cursor, .. } = *ready;
-        let occurrence = cursor.occurrence;
-        if task.recurrence.is_some_and(|rule| {
-            now_ms.saturating_sub(due_ms) > rule.interval_ms / THROTTLE_INTERVAL_DIVISOR
-        }) {
-            self.unthrottle(ready);
+        let timing = boomerang_shard::timing_of(task, cursor);
+        // Stop throttling this task's burst if the occurrence would be missed at four times its
+        // current lateness (see `THROTTLE_INTERVAL_DIVISOR`). For a timetable, which has no fixed
+        // interval, that is the case after its grace period.
+        let scaled_late_ms = now_ms.saturating_sub(due_ms) * THROTTLE_INTERVAL_DIVISOR;
+        let is_urgent = match timing {
+            Some(timing) => cursor.attempt == 1 && timing.needs_plan(due_ms + scaled_late_ms),
+            None => scaled_late_ms > task.recurrence?.interval_ms,
+        };
+        if is_urgent {
+            self.in_term(|led| led.timers.fair_queue.unthrottle(Timer::of_task(id, task)));
         }
-        let overlaps = task.recurrence.is_some_and(|recurrence| recurrence.overlap);
-        // If a previous leader may have submitted this occurrence's job, do not skip the occurrence
-        // as missed: the job may still be running, and the next occurrence must not run
-        // concurrently with it.
-        let may_have_job = ready.policy.callback.is_long_running()
-            && !overlaps
-            && self.maybe_dispatched_earlier(cursor);
         // An occurrence that has waited for its destination is delivered however late it is.
         // Otherwise a task could miss every occurrence while there is a backlog.
-        if !may_have_job
-            && !cursor.is_unparked()
-            && boomerang_shard::must_catch_up(task, cursor, now_ms)
-        {
+        if cursor.attempt > 1 || cursor.is_unparked() {
+            return None;
+        }
+        // Redeliver an occurrence that a previous leader may have sent, in two cases. The history
+        // of a timetable must not record it as skipped. And if it submitted a job, the job may
+        // still be running, and the next occurrence must not run concurrently with it.
+        let must_redeliver = || {
+            let due_ms = cursor.watermark_due_ms();
+            (timing.is_some() || ready.policy.callback.is_long_running())
+                && cursor.is_planned()
+                && !task.detaches()
+                && self.context.leader_state.maybe_dispatched_earlier(self.group, self.term, due_ms)
+        };
+        let occurrence = cursor.occurrence;
+        if boomerang_shard::needs_catch_up(task, cursor, now_ms) && !must_redeliver() {
             return Some(Transition::CatchUp { id, occurrence });
         }
-        (overlaps && cursor.attempt == 1).then_some(Transition::Detach { id, occurrence })
-    }
-
-    /// Stops throttling the burst that the task belongs to.
-    fn unthrottle(&self, ready: &ReadyTask) {
-        self.in_term(|led| led.timers.fair_queue.unthrottle(Timer::of_task(ready.id, &ready.task)));
-    }
-
-    fn maybe_dispatched_earlier(&self, cursor: &CursorRow) -> bool {
-        let due_ms = cursor.watermark_due_ms();
-        self.context.leader_state.maybe_dispatched_earlier(self.group, self.term, due_ms)
+        task.detaches().then_some(Transition::Detach { id, occurrence })
     }
 
     /// Gets a permit from the task's destination, or else joins the destination's wait queue.
@@ -645,36 +642,6 @@ impl Dispatcher {
             term: self.term,
         };
         StepOutput::Park(task.owner.namespace, Box::new(park))
-    }
-
-    /// The transition to propose for a task with a timetable, or `None` to deliver it.
-    fn timetable_transition(&self, ready: &ReadyTask, now_ms: InstantMs) -> Option<Transition> {
-        let ReadyTask { id, due_ms, ref task, ref cursor, .. } = *ready;
-        let timetable_cursor = boomerang_shard::timing_of(task, cursor)
-            .filter(|_| cursor.attempt == 1 && !cursor.is_unparked())?;
-        let occurrence = cursor.occurrence;
-        // Stop throttling this task's burst before occurrences are missed (see
-        // `THROTTLE_INTERVAL_DIVISOR`). A timetable has no fixed interval, so the threshold is a
-        // quarter of the grace period, which is how late an occurrence may be before it is missed.
-        // The condition therefore asks whether the occurrence would be missed if it were four times
-        // as late as it is now.
-        if timetable_cursor
-            .needs_plan(due_ms + now_ms.saturating_sub(due_ms) * THROTTLE_INTERVAL_DIVISOR)
-        {
-            self.unthrottle(ready);
-        }
-        let detaches = task.timetable().is_some_and(StoredTimetable::detaches);
-        // Redeliver an occurrence that a previous leader may have sent, so that the history does
-        // not record it as skipped.
-        let maybe_in_flight = || {
-            !detaches
-                && timetable_cursor.due_ms().is_some()
-                && self.maybe_dispatched_earlier(cursor)
-        };
-        if timetable_cursor.needs_plan(now_ms) && !maybe_in_flight() {
-            return Some(Transition::CatchUp { id, occurrence });
-        }
-        detaches.then_some(Transition::Detach { id, occurrence })
     }
 
     /// Reads the task's payload. Returns `None` if the task has changed since it was read, or if

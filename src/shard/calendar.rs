@@ -12,6 +12,7 @@ use boomerang_schema::keys::calendar::CalendarKey;
 use boomerang_schema::rows::schedules::{CalendarRow, ZoneRow};
 
 use crate::plan::{CalendarChange, Review};
+use crate::recur::NextOccurrence;
 use crate::{Reply, Shard};
 
 impl Shard<'_, '_> {
@@ -59,23 +60,21 @@ impl Shard<'_, '_> {
         }
         let mut reply = Reply::Done;
         for (id, plan) in plans {
-            let is_owned = self.owned.as_ref().is_none_or(|owned| owned.slots.contains(id.slot()));
-            let Some(task) = self.task(id)?.filter(|_| is_owned) else { continue };
-            let cursor = self.cursor(id, &task)?;
+            let Some((task, cursor)) = self.task_in_owned_slot(id)? else { continue };
             // Do not replan an occurrence that may have started. The plan for the task's next
             // occurrence will use the new calendar.
-            let Some(timing) = cursor
-                .timing
-                .as_deref()
-                .filter(|_| cursor.attempt == 1 && !self.is_covered_by_watermark(&cursor))
+            let Some(timing) =
+                cursor.timing.as_deref().filter(|_| self.attempts_made(&cursor) == 0)
             else {
                 continue;
             };
-            if !self.is_plan_current(&plan, &task, cursor.occurrence, timing)? {
+            let plan = self.current_plan(Some(Box::new(plan)), &task, cursor.occurrence, timing)?;
+            if plan.is_none() {
                 reply = Reply::Stale;
                 continue;
             }
-            self.apply_plan(id, &task, &cursor, timing.clone(), plan, cursor.is_paused())?;
+            let next = NextOccurrence::by_timetable(cursor.occurrence, timing.clone(), plan);
+            self.continue_at(id, &task, &cursor, next, cursor.is_paused())?;
         }
         if reply == Reply::Done {
             self.rows.put(Key::calendar(self.group, &CalendarKey::Review), &progress);

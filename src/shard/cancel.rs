@@ -8,7 +8,7 @@
 
 use boomerang_core::{AccessScope, TaskId};
 use boomerang_schema::StoreError;
-use boomerang_schema::rows::{CancelJobOf, CursorRow, OccurrenceEnd, TaskKind, TaskRow};
+use boomerang_schema::rows::{CancelJobOf, CursorRow, TaskKind, TaskRow};
 
 use crate::recur::one_shot_copy;
 use crate::settle::deterministic_random;
@@ -18,13 +18,12 @@ impl Shard<'_, '_> {
     pub(crate) fn cancel(&mut self, cancel: Cancel) -> Result<Reply, StoreError> {
         let Cancel { id, access_scope, dispatch_status } = cancel;
         let child_reply = self.cancel_child_tasks(id, access_scope)?;
-        let Some(task) = self.accessible_task(id, access_scope)? else {
+        let Some((task, cursor)) = self.accessible_task(id, access_scope)? else {
             return Ok(self
                 .abort_run(id, access_scope)?
                 .or(child_reply)
                 .unwrap_or(Reply::NotFound));
         };
-        let cursor = self.cursor(id, &task)?;
         // Resolve `Unknown` if possible: an attempt that is due after the dispatch watermark cannot
         // have been dispatched.
         let dispatch_status = if self.is_covered_by_watermark(&cursor)
@@ -34,34 +33,15 @@ impl Shard<'_, '_> {
         } else {
             DispatchStatus::NotDispatched
         };
-        let attempts = if dispatch_status == DispatchStatus::NotDispatched {
-            cursor.attempt - 1
-        } else {
-            cursor.attempt
-        };
-        self.remove_cancelled(
-            id,
-            &task,
-            &cursor,
-            attempts,
-            self.maybe_in_flight(dispatch_status, &cursor).is_some(),
-        )?;
-        // A child task reports its parent's occurrence number.
-        let too_late = |occurrence, attempt| Reply::TooLate {
-            occurrence: delivered_as(id, &task, occurrence).1,
-            attempt,
-        };
-        Ok(match (dispatch_status, child_reply) {
-            (DispatchStatus::MaybeInFlight { occurrence, attempt }, _) => {
-                too_late(occurrence, attempt)
-            }
-            (DispatchStatus::Unknown, _) => too_late(cursor.occurrence, cursor.attempt),
-            // This attempt was not dispatched, but an earlier attempt of the same occurrence was.
-            (DispatchStatus::NotDispatched, _) if cursor.attempt > 1 => {
-                too_late(cursor.occurrence, cursor.attempt - 1)
-            }
-            (DispatchStatus::NotDispatched, Some(child_reply)) => child_reply,
-            (DispatchStatus::NotDispatched, None) => Reply::Cancelled,
+        let attempts = cursor.attempt - u32::from(dispatch_status == DispatchStatus::NotDispatched);
+        let maybe_in_flight = self.maybe_in_flight(dispatch_status, &cursor).is_some();
+        self.remove_cancelled(id, &task, &cursor, attempts, maybe_in_flight)?;
+        let too_late = |occurrence, attempt| Reply::too_late(id, &task, (occurrence, attempt));
+        Ok(match dispatch_status {
+            DispatchStatus::MaybeInFlight { occurrence, attempt } => too_late(occurrence, attempt),
+            // The cursor's attempt may have been dispatched, or an earlier one was.
+            _ if attempts > 0 => too_late(cursor.occurrence, attempts),
+            _ => child_reply.unwrap_or(Reply::Cancelled),
         })
     }
 
@@ -75,17 +55,12 @@ impl Shard<'_, '_> {
     ) -> Result<Option<Reply>, StoreError> {
         let mut reply = None;
         for child_id in self.child_tasks(id)? {
-            let Some(task) = self.accessible_task(child_id, access_scope)? else { continue };
-            let cursor = self.cursor(child_id, &task)?;
-            self.remove_cancelled(
-                child_id,
-                &task,
-                &cursor,
-                cursor.attempt,
-                self.is_covered_by_watermark(&cursor),
-            )?;
-            let (_, occurrence) = delivered_as(child_id, &task, cursor.occurrence);
-            reply = Some(Reply::TooLate { occurrence, attempt: cursor.attempt });
+            let Some((task, cursor)) = self.accessible_task(child_id, access_scope)? else {
+                continue;
+            };
+            let maybe_in_flight = self.is_covered_by_watermark(&cursor);
+            self.remove_cancelled(child_id, &task, &cursor, cursor.attempt, maybe_in_flight)?;
+            reply = Some(Reply::too_late(child_id, &task, (cursor.occurrence, cursor.attempt)));
         }
         Ok(reply)
     }
@@ -100,9 +75,7 @@ impl Shard<'_, '_> {
         attempts: u32,
         maybe_in_flight: bool,
     ) -> Result<(), StoreError> {
-        let failure = cursor.last_failure().cloned();
-        let history_cursor = CursorRow { attempt: attempts, ..cursor.clone() };
-        self.record(id, task, &history_cursor, OccurrenceEnd::Cancelled, 0, failure);
+        self.record_cancelled(id, task, cursor, attempts, None);
         self.remove(id, task, cursor)?;
         if maybe_in_flight && cursor.is_planned() && self.policy(task.policy)?.callback.is_queue() {
             self.add_cancellation_task(id, task, cursor)?;
@@ -123,12 +96,8 @@ impl Shard<'_, '_> {
         let (key, superseded) = job_keys(id, task, cursor);
         let target =
             CancelJobOf { task: delivered_as(id, task, cursor.occurrence).0, key, superseded };
-        let cancellation =
-            TaskRow { kind: TaskKind::CancelJob(Box::new(target)), ..one_shot_copy(task, now_ms) };
         let cancellation_id =
             TaskId::new(now_ms, id.slot(), deterministic_random(id, cursor.occurrence, 0));
-        self.add(cancellation_id, &cancellation)?;
-        self.emit_scheduled(cancellation_id, &cancellation, now_ms);
-        Ok(())
+        self.add(cancellation_id, &one_shot_copy(task, TaskKind::CancelJob(target.into()), now_ms))
     }
 }

@@ -230,20 +230,13 @@ impl Shard<'_, '_> {
         let existing: Option<NamespaceRow> = self.rows.get(&Key::namespace(name))?;
         let row = match existing {
             Some(row) => NamespaceRow { note, ..row },
-            None if name.as_str() == NamespaceName::DEFAULT => NamespaceRow {
-                id: NamespaceId::DEFAULT,
-                note,
-                since_ms: self.meta.now_ms,
-                retry: Default::default(),
-            },
             None => {
-                meta.last_namespace.0 += 1;
-                NamespaceRow {
-                    id: meta.last_namespace,
-                    note,
-                    since_ms: self.meta.now_ms,
-                    retry: Default::default(),
+                let mut id = NamespaceId::DEFAULT;
+                if name.as_str() != NamespaceName::DEFAULT {
+                    meta.last_namespace.0 += 1;
+                    id = meta.last_namespace;
                 }
+                NamespaceRow { id, note, since_ms: self.meta.now_ms, retry: Default::default() }
             }
         };
         self.rows.put(Key::namespace(name), &row);

@@ -10,73 +10,56 @@ use boomerang_core::{InstantMs, TaskId};
 use boomerang_faults::Fault;
 use boomerang_schema::StoreError;
 use boomerang_schema::keys::Key;
-use boomerang_schema::rows::schedules::AHEAD_MS_MIN;
-use boomerang_schema::rows::{CursorRow, NEVER, OccurrenceEnd, TaskRow};
+use boomerang_schema::rows::schedules::{Reason, TimetableCursor};
+use boomerang_schema::rows::{CursorRow, TaskRow};
 
-use crate::{Effect, Reply, RewindClock, Shard, ShardClock, first_attempt, occurrence_due};
+use crate::interval::rewound_interval_due;
+use crate::recur::is_within_count;
+use crate::{Effect, Reply, RewindClock, Shard, ShardClock, timing_of};
 
-/// The time at which an interval task should be due, if a clock that ran ahead has moved it past
-/// due times that are still in the future. The task keeps its phase.
-pub fn rewound_interval_due(
-    id: TaskId,
-    task: &TaskRow,
-    cursor: &CursorRow,
-    now_ms: InstantMs,
-) -> Option<InstantMs> {
-    let interval_ms = task.recurrence?.interval_ms;
-    let future_ms = now_ms.saturating_add(AHEAD_MS_MIN);
-    // If the task was created by the wrong clock, its first due time is wrong too. But a distant
-    // start may be an absolute time, and so may one that an edit has set.
-    let has_wrong_start = id.created_at() > future_ms && task.version == 1;
-    let has_advanced = cursor.occurrence > task.first_occurrence;
-    let earliest_ms = match task.first_due_ms.checked_sub(id.created_at()) {
-        Some(delay_ms) if has_wrong_start && (has_advanced || delay_ms <= interval_ms) => {
-            now_ms.saturating_add(delay_ms)
-        }
-        _ => task.first_due_ms.max(now_ms),
-    };
-    let due_ms = occurrence_due(task, cursor.occurrence);
-    let intervals = due_ms.checked_sub(earliest_ms)? / interval_ms;
-    (intervals > 0 && due_ms - interval_ms > future_ms).then(|| due_ms - intervals * interval_ms)
+/// Whether a clock that ran ahead has moved a recurring task past due times that are still in the
+/// future. A backfill has no such due times.
+pub fn is_ahead(id: TaskId, task: &TaskRow, cursor: &CursorRow, now_ms: InstantMs) -> bool {
+    match timing_of(task, cursor) {
+        Some(timing) => timing.is_ahead(now_ms) && task.parent_task().is_none(),
+        None => rewound_interval_due(id, task, cursor, now_ms).is_some(),
+    }
 }
 
 impl Shard<'_, '_> {
-    /// Moves an interval task to its [`rewound_interval_due`]. Occurrence numbers keep increasing.
-    pub(crate) fn rewind_interval(
-        &mut self,
-        id: TaskId,
-        task: &TaskRow,
-        cursor: &CursorRow,
-    ) -> Result<Reply, StoreError> {
-        let Some(due_ms) = rewound_interval_due(id, task, cursor, self.meta.now_ms) else {
-            return Ok(Reply::Stale);
-        };
-        // Do not reuse an occurrence number that a receiver may have seen.
-        let attempts = cursor.attempt - u32::from(!self.is_covered_by_watermark(cursor));
-        let occurrence = cursor.occurrence.saturating_add(u64::from(attempts > 0));
-        let count = task.recurrence.and_then(|recurrence| recurrence.count);
-        if count.is_some_and(|count| occurrence >= count) {
+    /// Restarts a task that [`is_ahead`] from the current time. Occurrence numbers keep increasing.
+    pub(crate) fn replan(&mut self, id: TaskId) -> Result<Reply, StoreError> {
+        let Some((task, cursor)) = self.task_and_cursor(id)? else { return Ok(Reply::Stale) };
+        let now_ms = self.meta.now_ms;
+        // Do not reuse an occurrence number that a receiver may have seen. The receiver would
+        // discard the new occurrence as a duplicate.
+        let attempts = self.attempts_made(&cursor);
+        let has_started = attempts > 0 && cursor.is_planned();
+        let occurrence = cursor.occurrence.saturating_add(has_started.into());
+        if !is_ahead(id, &task, &cursor, now_ms) || !is_within_count(&task, occurrence) {
             return Ok(Reply::Stale);
         }
-        if attempts > 0 {
-            let reported = CursorRow { attempt: attempts, ..cursor.clone() };
-            let failure = cursor.last_failure().cloned();
-            self.record(id, task, &reported, OccurrenceEnd::Cancelled, 0, failure);
+        if has_started {
+            self.record_cancelled(id, &task, &cursor, attempts, Some(Reason::Superseded));
         }
-        let moved_task = TaskRow {
-            first_due_ms: due_ms,
-            first_occurrence: occurrence,
-            version: task.version + 1,
-            ..task.clone()
-        };
+        let mut moved_task = task.clone();
+        if let Some(due_ms) = rewound_interval_due(id, &task, &cursor, now_ms) {
+            moved_task.first_due_ms = due_ms;
+            moved_task.first_occurrence = occurrence;
+            moved_task.version += 1;
+        }
+        let timing = timing_of(&task, &cursor).map(|timing| {
+            Box::new(TimetableCursor {
+                revision: timing.revision,
+                ..TimetableCursor::after(now_ms)
+            })
+        });
         let to = CursorRow {
             note: cursor.note.clone(),
             is_blocked: cursor.is_blocked,
-            ..first_attempt(if cursor.is_paused() { NEVER } else { due_ms }, occurrence)
+            ..self.occurrence_cursor(&moved_task, occurrence, timing, cursor.is_paused())
         };
-        self.unschedule(id, task, cursor);
-        self.replace(id, task, &moved_task)?;
-        self.schedule(id, &moved_task, &to);
+        self.replace(id, &task, &cursor, &moved_task, &to)?;
         self.emit_scheduled(id, &moved_task, to.due_ms);
         Ok(Reply::Done)
     }
@@ -84,8 +67,7 @@ impl Shard<'_, '_> {
     pub(crate) fn rewind_clock(&mut self, command: RewindClock) -> Result<Reply, StoreError> {
         let RewindClock { maybe_in_flight, to } = command;
         for id in maybe_in_flight {
-            let Some(task) = self.task(id)? else { continue };
-            let cursor = self.cursor(id, &task)?;
+            let Some((_, cursor)) = self.task_and_cursor(id)? else { continue };
             if self.is_covered_by_watermark(&cursor) && !Fault::RewindLosesInFlight.is_on() {
                 // `in_flight_due_ms` replaces the due time in comparisons with the watermark. No
                 // watermark is below 0, so the attempt now counts as possibly in flight however far

@@ -9,7 +9,7 @@ use boomerang_schema::StoreError;
 use boomerang_schema::keys::Key;
 use boomerang_schema::rows::{CursorRow, IdempotencyRow, NEVER, ScheduleRow, TaskKind, TaskRow};
 
-use crate::{Create, Idempotency, NewTimetable, OnKeyConflict, Reply, Shard, first_attempt};
+use crate::{Create, Idempotency, NewTimetable, OnKeyConflict, Reply, Shard};
 
 impl Shard<'_, '_> {
     pub(crate) fn create(&mut self, create: Create) -> Result<Reply, StoreError> {
@@ -46,7 +46,6 @@ impl Shard<'_, '_> {
             owner,
             client,
             policy,
-            due_ms,
             recurrence,
             tags,
             idempotency,
@@ -98,16 +97,16 @@ impl Shard<'_, '_> {
             None => (id, 1),
         };
         let payload = self.add_payload(id, version, payload);
-        let (kind, initial_cursor) = match create.timetable {
+        let (kind, timing) = match create.timetable {
             Some(new) => {
                 let NewTimetable { timetable, mut timing } = *new;
                 if let Some(previous) = &previous {
                     self.continue_timetable(previous, &timetable, &mut timing);
                 }
                 self.add_calendar_user(id, &timetable, &mut timing)?;
-                (TaskKind::Timetable(timetable), self.timetable_cursor(0, timing, false))
+                (TaskKind::Timetable(timetable), Some(Box::new(timing)))
             }
-            None => (TaskKind::Created, first_attempt(start_ms, 0)),
+            None => (TaskKind::Created, None),
         };
         let task = TaskRow {
             owner,
@@ -123,42 +122,38 @@ impl Shard<'_, '_> {
             headers,
             schedule: schedule.map(|schedule| schedule.identity),
         };
-        if let Some(schedule) = schedule {
-            let is_first = previous.is_none();
-            let note = previous.as_ref().and_then(|previous| previous.cursor.note.clone());
-            let is_paused =
-                previous.map(|previous| self.retire_schedule(previous)).transpose()? == Some(true);
-            let cursor = if is_paused {
-                CursorRow { due_ms: NEVER, note, ..initial_cursor }
-            } else {
-                initial_cursor
-            };
-            self.add_at(id, &task, &cursor)?;
-            self.rows.put(Key::schedule(self.group, schedule.identity.name), &ScheduleRow(id));
-            self.emit_scheduled(id, &task, cursor.due_ms);
-            let due_ms = if is_paused { NEVER } else { start_ms };
-            return Ok(match is_first {
-                true => Reply::Created { id, due_ms, duplicate: false },
-                false => Reply::Replaced { id, due_ms },
-            });
+        // The new task takes over the pause of the schedule or key holder that it replaces.
+        let old_cursor = match &previous {
+            Some(previous) => Some(&previous.cursor),
+            None => replacement.as_ref().map(|replacement| &replacement.holder.cursor),
+        };
+        let is_paused = old_cursor.is_some_and(CursorRow::is_paused);
+        let mut cursor = self.occurrence_cursor(&task, 0, timing, is_paused);
+        cursor.note = old_cursor.and_then(|old| old.note.clone());
+        let due_ms = if is_paused { NEVER } else { start_ms };
+        let reply = match old_cursor {
+            Some(_) => Reply::Replaced { id, due_ms },
+            None => Reply::Created { id, due_ms, duplicate: false },
+        };
+        if let Some(previous) = previous {
+            self.retire_schedule(previous)?;
+        }
+        if let Some(schedule) = task.schedule {
+            self.rows.put(Key::schedule(self.group, schedule.name), &ScheduleRow(id));
         }
         if let Some(replacement) = replacement {
-            let due_ms = self.finish_replacement(replacement, id, task, initial_cursor)?;
-            if let Some(idempotency) = idempotency {
-                self.put_idempotency_key(idempotency, id, due_ms);
-            }
-            return Ok(Reply::Replaced { id, due_ms });
+            self.finish_replacement(replacement, id, task, cursor)?;
+        } else {
+            self.acquire_key(id, owner, task.tags.as_ref())?;
+            self.add_at(id, &task, &cursor)?;
         }
-        self.acquire_key(id, owner, task.tags.as_ref())?;
-        self.add_at(id, &task, &initial_cursor)?;
         if let Some(idempotency) = idempotency {
             self.put_idempotency_key(idempotency, id, due_ms);
         }
         if let Some(sequence) = sequence {
             self.record_sequence(sequence, id, due_ms);
         }
-        self.emit_scheduled(id, &task, initial_cursor.due_ms);
-        Ok(Reply::Created { id, due_ms, duplicate: false })
+        Ok(reply)
     }
 
     /// The reply to a create request whose idempotency key is already in use, or `None` if the key

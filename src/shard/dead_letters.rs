@@ -48,12 +48,11 @@ impl Shard<'_, '_> {
         };
         let payload = new_payload.map_or(payload, |bytes| self.add_payload(id, version, bytes));
         let policy = self.add_policy(policy);
-        let now_ms = self.meta.now_ms;
         let task = TaskRow {
             owner,
             client,
             policy,
-            first_due_ms: now_ms,
+            first_due_ms: self.meta.now_ms,
             first_occurrence,
             recurrence: None,
             version,
@@ -64,7 +63,6 @@ impl Shard<'_, '_> {
             schedule: None,
         };
         self.add(id, &task)?;
-        self.emit_scheduled(id, &task, now_ms);
         Ok(Reply::Replayed { id })
     }
 
@@ -85,13 +83,12 @@ impl Shard<'_, '_> {
         &mut self,
         dead_letter_ids: Vec<DeadLetterId>,
     ) -> Result<Reply, StoreError> {
-        let owned = self.owned.as_ref().map(|owned| owned.slots.clone());
-        // Skip dead letters in slots that this shard does not own. If a slot is still being
-        // imported, some of a dead letter's rows, such as its payload, may not have arrived yet.
-        let is_owned = |dead_letter_id: &DeadLetterId| {
-            owned.as_ref().is_none_or(|owned| owned.contains(dead_letter_id.task.slot()))
-        };
-        for dead_letter_id in dead_letter_ids.into_iter().filter(is_owned) {
+        for dead_letter_id in dead_letter_ids {
+            // If a slot is still being imported, some of a dead letter's rows, such as its payload,
+            // may not have arrived yet.
+            if !self.owns_slot_of(dead_letter_id.task) {
+                continue;
+            }
             let row: Option<DeadLetterRow> =
                 self.rows.get(&Key::dead_letter(self.group, dead_letter_id))?;
             if let Some(row) = row
@@ -111,20 +108,13 @@ impl Shard<'_, '_> {
         row: &DeadLetterRow,
     ) -> Result<(), StoreError> {
         if let CopyState::InProgress(id) = row.copy
-            && let Some(task) = self.task(id)?
+            && let Some((task, cursor)) = self.task_and_cursor(id)?
         {
-            let cursor = self.cursor(id, &task)?;
             self.remove(id, &task, &cursor)?;
         }
         self.use_payload(&row.payload, -1);
-        self.uncount_dead_letter(row)?;
         self.rows.delete(Key::dead_letter(self.group, dead_letter_id));
         self.rows.delete(Key::client_dead_letter(self.group, row.owner, dead_letter_id));
-        self.meta.dead_letters = self
-            .meta
-            .dead_letters
-            .checked_sub(1)
-            .expect("dead letter count includes every stored dead letter");
-        Ok(())
+        self.count_dead_letter(row, -1)
     }
 }

@@ -16,7 +16,7 @@ use crate::{Change, DispatchStatus, Edit, Pause, Reply, Shard, delivered_as};
 impl Shard<'_, '_> {
     pub(crate) fn edit(&mut self, edit: Edit) -> Result<Reply, StoreError> {
         let Edit { id, access_scope, dispatch_status, version, change } = edit;
-        let Some(before) = self.accessible_task(id, access_scope)? else {
+        let Some((before, cursor)) = self.accessible_task(id, access_scope)? else {
             return Ok(Reply::NotFound);
         };
         if version.is_some_and(|version| version != before.version) {
@@ -25,10 +25,8 @@ impl Shard<'_, '_> {
         if let Err(error) = self.validate_change(&before, &change)? {
             return Ok(Reply::InvalidChange(error));
         }
-        let cursor = self.cursor(id, &before)?;
-        if let Some((occurrence, attempt)) = self.maybe_in_flight(dispatch_status, &cursor) {
-            let (_, occurrence) = delivered_as(id, &before, occurrence);
-            return Ok(Reply::TooLate { occurrence, attempt });
+        if let Some(attempt) = self.maybe_in_flight(dispatch_status, &cursor) {
+            return Ok(Reply::too_late(id, &before, attempt));
         }
         let Change { due_ms, payload, callback, retry, dead_letter, headers } = change;
         let stays_parked = cursor.is_parked() && due_ms.is_none() && callback.is_none();
@@ -67,12 +65,7 @@ impl Shard<'_, '_> {
                 self.exempt_from_overdue(id, &task, &mut new_cursor);
             }
         }
-        // Rewrite all of the task's rows, even if the cursor is unchanged. A cursor row is stored
-        // only if it differs from the task's initial cursor, and the edit may have changed that
-        // initial cursor.
-        self.unschedule(id, &before, &cursor);
-        self.replace(id, &before, &task)?;
-        self.schedule(id, &task, &new_cursor);
+        self.replace(id, &before, &cursor, &task, &new_cursor)?;
         self.emit_scheduled(id, &task, new_cursor.timer_ms());
         Ok(Reply::Edited { version: task.version, due_ms: new_cursor.due_ms })
     }
@@ -116,10 +109,9 @@ impl Shard<'_, '_> {
 
     pub(crate) fn pause(&mut self, pause: Pause) -> Result<Reply, StoreError> {
         let Pause { id, access_scope, paused, dispatch_status, note, plan } = pause;
-        let Some(task) = self.accessible_task(id, access_scope)? else {
+        let Some((task, cursor)) = self.accessible_task(id, access_scope)? else {
             return Ok(Reply::NotFound);
         };
-        let cursor = self.cursor(id, &task)?;
         let in_flight = self.maybe_in_flight(dispatch_status, &cursor);
         if !paused {
             let due_ms = if cursor.is_paused() {
@@ -137,8 +129,7 @@ impl Shard<'_, '_> {
                 in_flight_due_ms: in_flight.map(|_| self.watermark_due_ms(&cursor)),
                 ..cursor.clone()
             };
-            self.unschedule(id, &task, &cursor);
-            self.schedule(id, &task, &paused_cursor);
+            self.reschedule(id, &task, &cursor, &paused_cursor);
             // The dispatcher needs no `Effect`. An in-flight attempt continues, and the proposer
             // has already stopped any other attempt from being dispatched.
         } else if note.is_some() {

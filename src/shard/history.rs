@@ -9,20 +9,16 @@
 use boomerang_core::{Failure, GroupId, InstantMs, Owner, Tags, TaskId};
 use boomerang_schema::StoreError;
 use boomerang_schema::keys::{HistoryId, HistoryTag, Key};
+use boomerang_schema::rows::schedules::{Reason, TimetableHistory};
 use boomerang_schema::rows::{
     CursorRow, END_OF_TASK, FinishedTask, HISTORY_ENTRY_BYTES, HistoryRow, HistoryUseRow,
     OccurrenceEnd, TaskKeyRow, TaskRow,
 };
 
-use crate::{Effect, Incident, Shard, delivered_as, delivered_due, occurrence_due};
+use crate::{Effect, Incident, Shard, SkippedRange, delivered_as, delivered_due};
 
 /// A row for occurrences without attempts.
-pub(crate) fn unattempted(
-    owner: Owner,
-    ended: OccurrenceEnd,
-    count: u64,
-    due_ms: InstantMs,
-) -> HistoryRow {
+fn unattempted(owner: Owner, ended: OccurrenceEnd, count: u64, due_ms: InstantMs) -> HistoryRow {
     HistoryRow {
         owner,
         ended,
@@ -34,6 +30,21 @@ pub(crate) fn unattempted(
         timing: None,
         failed_attempts: Vec::new(),
         finished: None,
+    }
+}
+
+/// A row for the cursor's occurrence and attempts.
+fn attempted(
+    task: &TaskRow,
+    cursor: &CursorRow,
+    ended: OccurrenceEnd,
+    reason: Option<Reason>,
+) -> HistoryRow {
+    HistoryRow {
+        attempts: cursor.attempt,
+        timing: cursor.timing.as_ref().map(|timing| timing.to_history(reason)),
+        failed_attempts: cursor.failed_attempts.clone(),
+        ..unattempted(task.owner, ended, 1, delivered_due(task, cursor))
     }
 }
 
@@ -75,20 +86,22 @@ impl Shard<'_, '_> {
         dispatched_ms: InstantMs,
         failure: Option<Failure>,
     ) {
-        let (_, occurrence) = delivered_as(id, task, cursor.occurrence);
-        let row = HistoryRow {
-            owner: task.owner,
-            ended,
-            count: 1,
-            due_ms: delivered_due(task, cursor),
-            dispatched_ms,
-            attempts: cursor.attempt,
-            failure,
-            timing: cursor.timing.as_ref().map(|timing| timing.to_history(None)),
-            failed_attempts: cursor.failed_attempts.clone(),
-            finished: None,
-        };
-        self.end_occurrences(id, task, occurrence, row);
+        let row = HistoryRow { dispatched_ms, failure, ..attempted(task, cursor, ended, None) };
+        self.end_occurrences(id, task, cursor.occurrence, row);
+    }
+
+    /// Records the task's current occurrence as cancelled after `attempts` attempts.
+    pub(crate) fn record_cancelled(
+        &mut self,
+        id: TaskId,
+        task: &TaskRow,
+        cursor: &CursorRow,
+        attempts: u32,
+        reason: Option<Reason>,
+    ) {
+        let row = attempted(task, cursor, OccurrenceEnd::Cancelled, reason);
+        let row = HistoryRow { attempts, failure: cursor.last_failure().cloned(), ..row };
+        self.end_occurrences(id, task, cursor.occurrence, row);
     }
 
     /// Marks a task that is being removed as finished, with the outcome that was just recorded for
@@ -131,18 +144,27 @@ impl Shard<'_, '_> {
         Ok(())
     }
 
-    /// Records `count` occurrences, starting at `first`, as missed, and emits an [`Incident`] for
-    /// them.
-    pub(crate) fn record_missed(
+    /// Records that occurrences, starting at `first`, are not delivered. Unless the task was
+    /// paused, also emits an [`Incident`] for them.
+    pub(crate) fn record_skipped(
         &mut self,
         id: TaskId,
         task: &TaskRow,
         first: u64,
-        count: u64,
-        outcome: OccurrenceEnd,
+        range: SkippedRange,
     ) {
-        self.record_skipped(id, task, first, count, outcome);
-        self.emit_missed(id, task, first, occurrence_due(task, first), count);
+        let SkippedRange { count, first_ms, last_ms, ended, reason } = range;
+        self.meta.missed = self.meta.missed.saturating_add(count);
+        let timing = task.timetable().map(|_| TimetableHistory {
+            reason: Some(reason),
+            last_due_ms: last_ms,
+            ..TimetableHistory::default()
+        });
+        let row = HistoryRow { timing, ..unattempted(task.owner, ended, count, first_ms) };
+        self.end_occurrences(id, task, first, row);
+        if reason != Reason::Paused {
+            self.emit_missed(id, task, first, first_ms, count);
+        }
     }
 
     pub(crate) fn emit_missed(
@@ -165,32 +187,12 @@ impl Shard<'_, '_> {
         })));
     }
 
-    /// Records that `count` occurrences, starting at `first`, are not delivered. Unlike
-    /// [`Self::record_missed`], emits no [`Incident`].
-    pub(crate) fn record_skipped(
-        &mut self,
-        id: TaskId,
-        task: &TaskRow,
-        first: u64,
-        count: u64,
-        outcome: OccurrenceEnd,
-    ) {
-        self.meta.missed = self.meta.missed.saturating_add(count);
-        let row = unattempted(task.owner, outcome, count, occurrence_due(task, first));
-        self.end_occurrences(id, task, first, row);
-    }
-
-    /// Adds the outcome of occurrences to the history feed and to the task history. `id` is the
-    /// task's own ID, and `occurrence` is the number that the receiver sees.
-    pub(crate) fn end_occurrences(
-        &mut self,
-        id: TaskId,
-        task: &TaskRow,
-        occurrence: u64,
-        row: HistoryRow,
-    ) {
+    /// Adds the outcome of occurrences to the history feed and to the task history, under the ID
+    /// and occurrence number that the receiver sees.
+    fn end_occurrences(&mut self, id: TaskId, task: &TaskRow, occurrence: u64, row: HistoryRow) {
+        let (delivered_id, occurrence) = delivered_as(id, task, occurrence);
         self.feed_occurrences(id, task, occurrence, &row);
-        self.push_history(delivered_as(id, task, occurrence).0, occurrence, row);
+        self.push_history(delivered_id, occurrence, row);
     }
 
     fn push_history(&mut self, id: TaskId, occurrence: u64, row: HistoryRow) {

@@ -51,37 +51,30 @@ impl Shard<'_, '_> {
         for label in labels(task) {
             let key = Key::by_label(self.group, task.owner, &label, due_ms, id);
             self.rows.put_once(key, row, DUE_INDEX_ROW_BYTES);
-            self.count_label(task.owner, &label, due_ms, row.attempt);
+            self.count_label(task.owner, &label, due_ms, row.attempt, 1);
         }
     }
 
     pub(crate) fn unschedule_labels(&mut self, id: TaskId, task: &TaskRow, cursor: &CursorRow) {
         for label in labels(task) {
             self.rows.delete_once(Key::by_label(self.group, task.owner, &label, cursor.due_ms, id));
-            self.uncount_label(task.owner, &label, cursor.due_ms, cursor.attempt);
+            self.count_label(task.owner, &label, cursor.due_ms, cursor.attempt, -1);
         }
     }
 
+    /// Adds a task to a label's counter (`change` is 1) or subtracts it (-1).
     pub(crate) fn count_label(
         &mut self,
         owner: Owner,
         label: &str,
         due_ms: InstantMs,
         attempt: u32,
+        change: i64,
     ) {
-        let (added, _) = self.labels.entry(Key::label_use(self.group, owner, label)).or_default();
-        *added = added.plus(LabelUseRow::for_task(due_ms, attempt));
-    }
-
-    pub(crate) fn uncount_label(
-        &mut self,
-        owner: Owner,
-        label: &str,
-        due_ms: InstantMs,
-        attempt: u32,
-    ) {
-        let (_, removed) = self.labels.entry(Key::label_use(self.group, owner, label)).or_default();
-        *removed = removed.plus(LabelUseRow::for_task(due_ms, attempt));
+        let (added, removed) =
+            self.labels.entry(Key::label_use(self.group, owner, label)).or_default();
+        let counts = if change > 0 { added } else { removed };
+        *counts = counts.plus(LabelUseRow::for_task(due_ms, attempt));
     }
 
     pub(crate) fn store_labels(&mut self) -> Result<(), StoreError> {

@@ -49,6 +49,7 @@ mod destinations;
 mod edit;
 pub mod feed;
 mod history;
+mod interval;
 pub mod jobs;
 mod labels;
 mod parking;
@@ -89,7 +90,7 @@ use boomerang_schema::{StoreError, codec, rows};
 pub use bulk::BULK_RETAINED_MAX;
 use bytes::Bytes;
 pub use clients::api_key_expiry;
-pub use clock_repair::rewound_interval_due;
+pub use clock_repair::is_ahead;
 pub use command::{
     AdminAction, Administer, AuditBatch, Backfill, Batch, BulkStep, Cancel, CatchUp, Change,
     Create, Detach, DispatchStatus, DueIndexProbe, Edit, Idempotency, InFlightAttempt,
@@ -97,18 +98,19 @@ pub use command::{
     RaiseFence, Replay, Reply, Request, RewindClock, SenderSequence, Settle, ShardClock, Trigger,
 };
 pub use destinations::DestinationChange;
+use interval::occurrence_due;
+pub use interval::past_occurrences;
 use jobs::JobEffect;
 use labels::LabelChanges;
 pub use parking::{Park, ParkingRequest};
 use payloads::PayloadChanges;
 pub use payloads::with_payload;
-pub use plan::{CalendarChange, NewTimetable, Plan, Review, SkippedRange};
-pub use recur::{CHILD_TASKS_MAX, must_catch_up};
+pub use plan::{CalendarChange, NewTimetable, Plan, Review, SkipRule, SkippedRange};
+pub use recur::{CHILD_TASKS_MAX, needs_catch_up};
 pub use restore::{is_restored_task, may_have_restored_job, restored_rows, withheld_by};
 pub use slots::{
     MapStep, Migration, MigrationStep, MigrationWatermarks, SlotMapUpdate, owned_slots,
 };
-pub use trigger::past_occurrences;
 use usage::Usage;
 
 /// Approximate size of a task row, excluding its fields of variable size.
@@ -222,37 +224,26 @@ pub fn apply(
     rows.set_format(meta.format);
     let Batch { entry, history_per_client_max, policies, requests, .. } = batch;
     rows.reserve(requests.len() * ROWS_PER_REQUEST);
-    let policies = policies.into_iter().map(|policy| (policy.id(), policy)).collect();
-    let policy_changes = BTreeMap::new();
-    let effects = Vec::new();
-    let expiries = BTreeMap::new();
-    let senders = BTreeMap::new();
-    let owned = rows.get(&Key::owned(group))?;
-    let payloads = PayloadChanges::default();
-    let usage = Usage::new();
-    let history = BTreeMap::new();
-    let labels = LabelChanges::new();
-    let feed_records = feed::enabled_feeds(group, rows, meta)?;
     let mut shard = Shard {
         group,
+        owned: rows.get(&Key::owned(group))?,
+        feed_records: feed::enabled_feeds(group, rows, meta)?,
         rows,
         meta,
         history_per_client_max,
-        history,
-        feed_records,
-        owned,
-        policies,
-        policy_changes,
-        payloads,
-        usage,
-        labels,
-        expiries,
-        senders,
+        history: BTreeMap::new(),
+        policies: policies.into_iter().map(|policy| (policy.id(), policy)).collect(),
+        policy_changes: BTreeMap::new(),
+        payloads: PayloadChanges::default(),
+        usage: Usage::new(),
+        labels: LabelChanges::new(),
+        expiries: BTreeMap::new(),
+        senders: BTreeMap::new(),
         new_key_holders: BTreeSet::new(),
         entry,
         partitions: BTreeMap::new(),
         run_units: 0,
-        effects,
+        effects: Vec::new(),
     };
     let mut replies = Vec::with_capacity(requests.len());
     let mut requests = requests.into_iter();
@@ -277,8 +268,7 @@ pub fn apply(
     shard.store_expiries();
     shard.store_senders();
     shard.store_partitions();
-    let effects = shard.effects;
-    Ok(Applied { replies, effects })
+    Ok(Applied { replies, effects: shard.effects })
 }
 
 /// A shard's state while one batch is being applied.
@@ -407,10 +397,33 @@ impl Shard<'_, '_> {
         self.rows.get(&Key::task(self.group, id))
     }
 
-    /// Returns the task's cursor. A task that is still at its initial cursor has no cursor row.
-    fn cursor(&self, id: TaskId, task: &TaskRow) -> Result<CursorRow, StoreError> {
+    /// A task that is still at its initial cursor has no cursor row.
+    fn task_and_cursor(&self, id: TaskId) -> Result<Option<(TaskRow, CursorRow)>, StoreError> {
+        let Some(task) = self.task(id)? else { return Ok(None) };
         let stored = self.rows.get(&Key::cursor(self.group, id))?;
-        Ok(stored.unwrap_or_else(|| first_cursor(task)))
+        let cursor = stored.unwrap_or_else(|| first_cursor(&task));
+        Ok(Some((task, cursor)))
+    }
+
+    /// Returns a task that a schedule name or a key refers to.
+    fn existing_task(&self, id: TaskId) -> Result<(TaskRow, CursorRow), StoreError> {
+        self.task_and_cursor(id)?.ok_or_else(|| {
+            StoreError::corrupt("a schedule or task key", format!("its task {id} is missing"))
+        })
+    }
+
+    /// Returns the task and its cursor, unless the task is gone or its slot has migrated.
+    fn task_in_owned_slot(&self, id: TaskId) -> Result<Option<(TaskRow, CursorRow)>, StoreError> {
+        if self.owns_slot_of(id) { self.task_and_cursor(id) } else { Ok(None) }
+    }
+
+    fn owns_slot_of(&self, id: TaskId) -> bool {
+        self.owned.as_ref().is_none_or(|owned| owned.slots.contains(id.slot()))
+    }
+
+    /// The number of attempts of the cursor's occurrence that may have been dispatched.
+    fn attempts_made(&self, cursor: &CursorRow) -> u32 {
+        cursor.attempt - u32::from(!self.is_covered_by_watermark(cursor))
     }
 
     /// Whether the cursor's attempt may have been dispatched. No attempt is dispatched until the
@@ -429,27 +442,31 @@ impl Shard<'_, '_> {
         &self,
         id: TaskId,
         access_scope: AccessScope,
-    ) -> Result<Option<TaskRow>, StoreError> {
+    ) -> Result<Option<(TaskRow, CursorRow)>, StoreError> {
         Ok(self
-            .task(id)?
-            .filter(|task| access_scope.contains(task.owner) && !task.kind.is_internal()))
+            .task_and_cursor(id)?
+            .filter(|(task, _)| access_scope.contains(task.owner) && !task.kind.is_internal()))
     }
 
-    /// Adds a new task at its first occurrence.
+    /// Adds a new task at its first occurrence, and notifies the dispatcher.
     fn add(&mut self, id: TaskId, task: &TaskRow) -> Result<(), StoreError> {
         self.add_at(id, task, &first_cursor(task))
     }
 
     fn add_at(&mut self, id: TaskId, task: &TaskRow, cursor: &CursorRow) -> Result<(), StoreError> {
-        self.put_task(id, task)?;
-        self.schedule(id, task, cursor);
-        self.meta.pending += 1;
+        self.put_task(id, task, cursor)?;
+        self.emit_scheduled(id, task, cursor.due_ms);
         Ok(())
     }
 
-    /// Writes the task row and its name index entries, and counts the task toward its policy's and
-    /// payload's reference counts and its owner's quota. [`Self::schedule`] writes the other rows.
-    fn put_task(&mut self, id: TaskId, task: &TaskRow) -> Result<(), StoreError> {
+    /// Writes a task's rows, and counts the task toward its policy's and payload's reference counts
+    /// and its owner's quota.
+    fn put_task(
+        &mut self,
+        id: TaskId,
+        task: &TaskRow,
+        cursor: &CursorRow,
+    ) -> Result<(), StoreError> {
         let payload_bytes =
             if let Payload::Inline(payload) = &task.payload { payload.len() } else { 0 };
         let bytes = TASK_ROW_BYTES
@@ -461,32 +478,44 @@ impl Shard<'_, '_> {
         for key in labels::tag_keys(self.group, id, task) {
             self.rows.put_once(key, &(), 1);
         }
-        *self.policy_changes.entry(task.policy).or_default() += 1;
+        self.schedule(id, task, cursor);
         self.use_payload(&task.payload, 1);
-        self.count_task(task)
+        self.count_task(task, 1)
     }
 
     /// Reverses [`Self::put_task`].
-    fn delete_task(&mut self, id: TaskId, task: &TaskRow) -> Result<(), StoreError> {
-        self.uncount_task(task)?;
+    fn delete_task(
+        &mut self,
+        id: TaskId,
+        task: &TaskRow,
+        cursor: &CursorRow,
+    ) -> Result<(), StoreError> {
+        self.unschedule(id, task, cursor);
         for key in labels::tag_keys(self.group, id, task) {
             self.rows.delete_once(key);
         }
         self.rows.delete_once(Key::task(self.group, id));
-        *self.policy_changes.entry(task.policy).or_default() -= 1;
         self.use_payload(&task.payload, -1);
-        Ok(())
+        self.count_task(task, -1)
     }
 
-    fn replace(&mut self, id: TaskId, before: &TaskRow, after: &TaskRow) -> Result<(), StoreError> {
-        self.delete_task(id, before)?;
-        self.put_task(id, after)
+    /// Rewrites all of a task's rows, even if the cursor is unchanged. A cursor row is stored only
+    /// if it differs from the task's initial cursor, which may have changed.
+    fn replace(
+        &mut self,
+        id: TaskId,
+        old_task: &TaskRow,
+        old_cursor: &CursorRow,
+        task: &TaskRow,
+        cursor: &CursorRow,
+    ) -> Result<(), StoreError> {
+        self.delete_task(id, old_task, old_cursor)?;
+        self.put_task(id, task, cursor)
     }
 
     /// Removes a task together with its cursor, index entries, schedule name and key.
     fn remove(&mut self, id: TaskId, task: &TaskRow, cursor: &CursorRow) -> Result<(), StoreError> {
-        self.unschedule(id, task, cursor);
-        self.delete_task(id, task)?;
+        self.delete_task(id, task, cursor)?;
         self.record_finished(id, task, cursor);
         self.remove_calendar_user(id, task);
         if let Some(parent_id) = task.parent_task() {
@@ -495,8 +524,6 @@ impl Shard<'_, '_> {
         if let Some(schedule) = task.schedule {
             self.rows.delete(Key::schedule(self.group, schedule.name));
         }
-        self.meta.pending =
-            self.meta.pending.checked_sub(1).expect("pending count includes every stored task");
         self.effects.push(Effect::Ended { id });
         self.release_key(id, task)
     }
@@ -543,6 +570,12 @@ impl Shard<'_, '_> {
         }
     }
 
+    /// Replaces a task's cursor without notifying the dispatcher.
+    fn reschedule(&mut self, id: TaskId, task: &TaskRow, from: &CursorRow, to: &CursorRow) {
+        self.unschedule(id, task, from);
+        self.schedule(id, task, to);
+    }
+
     /// Moves a task's cursor to its next attempt and notifies the dispatcher.
     fn advance(
         &mut self,
@@ -555,8 +588,7 @@ impl Shard<'_, '_> {
         to.is_blocked = from.is_blocked;
         to.parking = Parking::None;
         self.exempt_from_overdue(id, task, &mut to);
-        self.unschedule(id, task, from);
-        self.schedule(id, task, &to);
+        self.reschedule(id, task, from, &to);
         self.emit_scheduled(id, task, to.due_ms);
         Ok(())
     }
@@ -615,6 +647,14 @@ impl Shard<'_, '_> {
 
 fn missing_policy() -> StoreError {
     StoreError::corrupt("a policy", "a task refers to it, but it is missing")
+}
+
+impl Reply {
+    /// [`Reply::TooLate`] for an occurrence and attempt of a task's cursor. A child task reports its
+    /// parent's occurrence number.
+    fn too_late(id: TaskId, task: &TaskRow, (occurrence, attempt): (u64, u32)) -> Self {
+        Self::TooLate { occurrence: delivered_as(id, task, occurrence).1, attempt }
+    }
 }
 
 /// The initial cursor of a task.
@@ -733,12 +773,4 @@ pub fn read_payload(
     let loaded =
         with_payload(rows, group, found, |(task, _)| &task.payload, || read_task(rows, group, id))?;
     Ok(loaded.map(|((task, cursor), payload)| (task, cursor, payload)))
-}
-
-/// The due time of an occurrence. It is computed from the task's first due time, so a late delivery
-/// does not shift later occurrences.
-pub fn occurrence_due(task: &TaskRow, occurrence: u64) -> InstantMs {
-    let interval_ms = task.recurrence.map_or(0, |recurrence| recurrence.interval_ms);
-    let intervals = occurrence.saturating_sub(task.first_occurrence);
-    task.first_due_ms.saturating_add(interval_ms.saturating_mul(intervals))
 }

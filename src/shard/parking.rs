@@ -78,16 +78,6 @@ impl Shard<'_, '_> {
         Ok(Reply::Settled)
     }
 
-    /// Returns the task and its cursor, unless the task is gone or its slot has migrated.
-    fn task_in_owned_slot(&self, id: TaskId) -> Result<Option<(TaskRow, CursorRow)>, StoreError> {
-        if self.owned.as_ref().is_some_and(|owned| !owned.slots.contains(id.slot())) {
-            return Ok(None);
-        }
-        let Some(task) = self.task(id)? else { return Ok(None) };
-        let cursor = self.cursor(id, &task)?;
-        Ok(Some((task, cursor)))
-    }
-
     fn park(&mut self, park: Park) -> Result<Reply, StoreError> {
         let Park { id, version, due_ms, occurrence, attempt, destination, maybe_in_flight, term } =
             park;
@@ -102,8 +92,7 @@ impl Shard<'_, '_> {
             parking: Parking::Parked(destination),
             ..cursor.clone()
         };
-        self.unschedule(id, &task, &cursor);
-        self.schedule(id, &task, &parked);
+        self.reschedule(id, &task, &cursor, &parked);
         self.emit_scheduled(id, &task, NEVER);
         Ok(Reply::Settled)
     }
@@ -120,8 +109,8 @@ impl Shard<'_, '_> {
         };
         let parking = Parking::Unparked(destination.clone());
         let in_flight_due_ms = Some(self.watermark_due_ms(&cursor)).filter(|at_ms| *at_ms != NEVER);
-        self.unschedule(id, &task, &cursor);
-        self.schedule(id, &task, &CursorRow { due_ms, in_flight_due_ms, parking, ..cursor });
+        let unparked = CursorRow { due_ms, in_flight_due_ms, parking, ..cursor.clone() };
+        self.reschedule(id, &task, &cursor, &unparked);
         let client = task.owner.client;
         let subqueue = UNPARKED_SUBQUEUE;
         self.effects.push(Effect::Scheduled { id, due_ms, client, subqueue });

@@ -6,7 +6,7 @@
 //!
 //! Enum variants are stored by position, so add new ones only at the end.
 
-use boomerang_core::{InstantMs, NamespaceId, TaskId};
+use boomerang_core::{InstantMs, Missed, NamespaceId, TaskId};
 use boomerang_schema::rows::OccurrenceEnd;
 use boomerang_schema::rows::schedules::{
     DatesRow, NextDue, Reason, ReviewRow, StoredTimetable, TimetableCursor,
@@ -51,6 +51,33 @@ pub struct SkippedRange {
     pub reason: Reason,
 }
 
+/// What to do with a range of past due times.
+#[derive(Debug, Clone, Copy)]
+pub struct SkipRule {
+    /// How many of the latest ones to keep for delivery.
+    pub keep: u32,
+    /// How the history records the others.
+    pub ended: OccurrenceEnd,
+    pub reason: Reason,
+}
+
+impl SkipRule {
+    /// Due times that pass during a pause are always skipped, regardless of the missed-occurrence
+    /// policy.
+    pub const PAUSED: Self =
+        Self { keep: 0, ended: OccurrenceEnd::Skipped, reason: Reason::Paused };
+
+    /// Applies `policy` to due times that have passed for `reason`.
+    pub fn new(policy: Missed, reason: Reason) -> Self {
+        let ended = OccurrenceEnd::Skipped;
+        match policy {
+            Missed::Skip => Self { keep: 0, ended, reason },
+            Missed::Once => Self { keep: 1, ended: OccurrenceEnd::Merged, reason },
+            Missed::All { max } => Self { keep: max, ended, reason: Reason::OverCap },
+        }
+    }
+}
+
 /// One page of a shard's calendar review: the plans that a new calendar revision changes.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Review {
@@ -86,7 +113,7 @@ impl CalendarChange {
     }
 }
 
-fn encoded_bytes(value: &impl Serialize) -> usize {
+pub(crate) fn encoded_bytes(value: &impl Serialize) -> usize {
     let mut bytes = Vec::new();
     boomerang_schema::codec::write_fields(value, &mut bytes);
     bytes.len()

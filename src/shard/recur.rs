@@ -1,38 +1,55 @@
-//! Advances recurring tasks and handles missed occurrences.
+//! Moves a task from one occurrence to the next: after an outcome, a catch-up, a detach or a pause.
 //!
-//! Each due time is computed from the task's first due time, so a late delivery does not shift
-//! later ones. By default, an occurrence waits for the previous one to finish. Occurrences that
-//! become due in the meantime, or while the node is down, are *missed*. The task *catches up* by
-//! skipping or merging them, as its missed-occurrence policy specifies.
+//! These transitions are the same for every task. Only the source of the due times differs, and
+//! each source yields a [`NextOccurrence`]: the state machine computes it for an
+//! [`interval`](crate::interval), and the leader plans it for a [`timetable`](crate::timetable).
 //!
-//! At dispatch, an occurrence is still delivered normally if it is late by less than one interval
-//! or less than one second. Without the one-second allowance, a task whose interval is shorter than
-//! the commit latency would never be delivered. Each catch-up must be committed through Raft, and
-//! by then the task would be more than one interval late again.
+//! By default, an occurrence waits for the previous one to finish. Occurrences that become due in
+//! the meantime, or while the node is down, are *missed*. The task *catches up* by skipping or
+//! merging them, as its missed-occurrence policy specifies.
 //!
 //! If overlap is allowed, each occurrence becomes a child task when it starts, and the next
 //! occurrence waits only for its own due time.
 //!
 //! Rows changed: task, due-time index, cursor, policy, child tasks, history.
 
-use boomerang_core::{InstantMs, Missed, Recurrence, Tags, TaskId};
+use boomerang_core::timetable::{BACKFILL_BASE, Overlap};
+use boomerang_core::{InstantMs, Missed, Tags, TaskId};
 use boomerang_schema::StoreError;
 use boomerang_schema::keys::Key;
+use boomerang_schema::rows::restore::Resume;
+use boomerang_schema::rows::schedules::{Reason, TimetableCursor};
 use boomerang_schema::rows::{ChildTasksRow, CursorRow, NEVER, OccurrenceEnd, TaskKind, TaskRow};
 
+use crate::interval::{is_missed, occurrence_due};
 use crate::{
-    CatchUp, Detach, Plan, Reply, Shard, first_attempt, occurrence_due, timing_of, withheld_by,
+    CatchUp, Detach, Plan, Reply, Shard, SkipRule, SkippedRange, delivered_due, first_attempt,
+    timing_of, withheld_by,
 };
 
 /// The maximum number of child tasks per task. Further overlapping occurrences are skipped.
 pub const CHILD_TASKS_MAX: usize = 100;
+/// Delay before planning a task again when the leader does not have the current calendar yet.
+const REPLAN_DELAY_MS: u64 = 1_000;
+/// With [`Overlap::CancelPrevious`], a new child task first cancels the jobs or workflow runs that
+/// earlier attempts started. This is the maximum number of earlier attempts that one child task
+/// cancels. There can be several: if child B must cancel A's job, but C supersedes B before B has
+/// done so, then C must cancel the jobs of both.
+const SUPERSEDED_MAX: usize = 4;
 
-/// An occurrence that is late by less than this starts normally, however short the interval.
-const LATE_MS_MAX: u64 = 1_000;
+/// Where a task continues.
+pub(crate) struct NextOccurrence {
+    /// The first occurrence that has not ended. The skipped ones use up numbers from here.
+    pub first: u64,
+    pub skipped: Vec<SkippedRange>,
+    /// The position in the timetable, if the task has one.
+    pub timing: Option<Box<TimetableCursor>>,
+    /// No due time follows the skipped ones.
+    pub has_ended: bool,
+}
 
 /// Returns a one-shot copy of `task` that is due at `due_ms`. The copy has no key.
-pub(crate) fn one_shot_copy(task: &TaskRow, due_ms: InstantMs) -> TaskRow {
-    let kind = if task.timetable().is_some() { TaskKind::Created } else { task.kind.clone() };
+pub(crate) fn one_shot_copy(task: &TaskRow, kind: TaskKind, due_ms: InstantMs) -> TaskRow {
     TaskRow {
         kind,
         first_due_ms: due_ms,
@@ -45,81 +62,73 @@ pub(crate) fn one_shot_copy(task: &TaskRow, due_ms: InstantMs) -> TaskRow {
     }
 }
 
-/// The next occurrence to deliver, and the ones skipped to reach it.
-#[derive(Debug, PartialEq, Eq)]
-struct NextOccurrence {
-    /// `None` if the task has ended.
-    occurrence: Option<u64>,
-    /// The first skipped occurrence, the number skipped, and how the history records them.
-    skipped: Option<(u64, u64, OccurrenceEnd)>,
+/// Whether the task's `count`, if it has one, allows this occurrence.
+pub(crate) fn is_within_count(task: &TaskRow, occurrence: u64) -> bool {
+    let count = match task.timetable() {
+        Some(stored) => stored.own.timetable.count,
+        None => task.recurrence.and_then(|recurrence| recurrence.count),
+    };
+    count.is_none_or(|count| occurrence < count)
 }
 
-/// The final occurrence that the recurrence's count and end time allow.
-fn last_occurrence(task: &TaskRow, recurrence: &Recurrence) -> u64 {
-    let by_count = recurrence.count.map_or(u64::MAX, |count| count.saturating_sub(1));
-    let by_time = |until_ms: InstantMs| {
-        let intervals = until_ms.saturating_sub(task.first_due_ms) / recurrence.interval_ms;
-        task.first_occurrence.saturating_add(intervals)
-    };
-    // Due times must also stay below `NEVER`.
-    by_count.min(by_time(recurrence.until_ms.unwrap_or(NEVER - 1).min(NEVER - 1)))
-}
-
-/// The latest occurrence that is due by `now_ms`, if any.
-fn latest_due_occurrence(
-    task: &TaskRow,
-    recurrence: &Recurrence,
-    now_ms: InstantMs,
-) -> Option<u64> {
-    let elapsed_intervals = now_ms.checked_sub(task.first_due_ms)? / recurrence.interval_ms;
-    Some(task.first_occurrence.saturating_add(elapsed_intervals))
-}
-
-/// Applies the missed-occurrence policy, given that all occurrences before `first` are finished.
-fn next_occurrence(
-    task: &TaskRow,
-    recurrence: &Recurrence,
-    first: u64,
-    now_ms: InstantMs,
-) -> NextOccurrence {
-    let last = last_occurrence(task, recurrence);
-    if first > last {
-        return NextOccurrence { occurrence: None, skipped: None };
-    }
-    let Some(latest) = latest_due_occurrence(task, recurrence, now_ms)
-        .map(|latest| latest.min(last))
-        .filter(|latest| *latest >= first)
-    else {
-        return NextOccurrence { occurrence: Some(first), skipped: None };
-    };
-    let from = match recurrence.missed {
-        Missed::Skip => latest + 1,
-        Missed::Once => latest,
-        Missed::All { max } => first.max((latest + 1).saturating_sub(max.into())),
-    };
-    let outcome = if recurrence.missed == Missed::Once {
-        OccurrenceEnd::Merged
-    } else {
-        OccurrenceEnd::Skipped
-    };
-    let skipped = (from > first).then_some((first, from - first, outcome));
-    NextOccurrence { occurrence: (from <= last).then_some(from), skipped }
-}
-
-/// Whether the current occurrence is so late that it must be skipped or merged. If so, the
-/// dispatcher proposes a [`CatchUp`] instead of delivering it.
-pub fn must_catch_up(task: &TaskRow, cursor: &CursorRow, now_ms: InstantMs) -> bool {
-    let Some(recurrence) = &task.recurrence else { return false };
-    let late_ms = now_ms.saturating_sub(occurrence_due(task, cursor.occurrence));
-    if cursor.attempt > 1 || late_ms < recurrence.interval_ms.max(LATE_MS_MAX) {
-        return false;
-    }
-    next_occurrence(task, recurrence, cursor.occurrence, now_ms).occurrence
-        != Some(cursor.occurrence)
+/// Whether the current occurrence has no due time yet, or is so late that it must be skipped or
+/// merged. If so, the dispatcher proposes a [`CatchUp`] instead of delivering it.
+pub fn needs_catch_up(task: &TaskRow, cursor: &CursorRow, now_ms: InstantMs) -> bool {
+    cursor.attempt == 1
+        && match timing_of(task, cursor) {
+            Some(timing) => timing.needs_plan(now_ms),
+            None => is_missed(task, cursor.occurrence, now_ms),
+        }
 }
 
 impl Shard<'_, '_> {
-    /// Advances a task after an occurrence has ended, or removes it if that was the last one.
+    /// The cursor for the first attempt of an occurrence.
+    pub(crate) fn occurrence_cursor(
+        &self,
+        task: &TaskRow,
+        occurrence: u64,
+        timing: Option<Box<TimetableCursor>>,
+        is_paused: bool,
+    ) -> CursorRow {
+        let due_ms = match &timing {
+            _ if is_paused => NEVER,
+            // A due time in the past could be below an earlier leader's dispatch watermark, and the
+            // attempt would appear to have been dispatched.
+            Some(timing) => timing.start_ms().max(self.meta.now_ms).min(NEVER - 1),
+            None => occurrence_due(task, occurrence),
+        };
+        CursorRow { timing, ..first_attempt(due_ms, occurrence) }
+    }
+
+    /// Records the skipped occurrences and moves the task to the one after them. Returns the task's
+    /// new due time, or 0 if it has ended and was removed.
+    pub(crate) fn continue_at(
+        &mut self,
+        id: TaskId,
+        task: &TaskRow,
+        cursor: &CursorRow,
+        next: NextOccurrence,
+        is_paused: bool,
+    ) -> Result<InstantMs, StoreError> {
+        let NextOccurrence { first: mut occurrence, skipped, timing, has_ended } = next;
+        for range in skipped {
+            self.record_skipped(id, task, occurrence, range);
+            occurrence = occurrence.saturating_add(range.count);
+        }
+        if has_ended || !is_within_count(task, occurrence) {
+            return self.remove(id, task, cursor).map(|()| 0);
+        }
+        if task.parent_task().is_some()
+            && let Some(due_ms) = timing.as_ref().and_then(|timing| timing.due_ms())
+        {
+            occurrence = BACKFILL_BASE.saturating_add(due_ms);
+        }
+        let to = self.occurrence_cursor(task, occurrence, timing, is_paused);
+        let due_ms = to.due_ms;
+        self.advance(id, task, cursor, to).map(|()| due_ms)
+    }
+
+    /// Advances a task after an occurrence has ended or been detached.
     pub(crate) fn finish_occurrence(
         &mut self,
         id: TaskId,
@@ -131,86 +140,194 @@ impl Shard<'_, '_> {
         if let Some(resume) = withheld_by(self.meta.restore, id, task, cursor) {
             return self.skip_to_resume(id, task, cursor, resume);
         }
-        if let Some(timing) = timing_of(task, cursor) {
-            return self.finish_timetable_occurrence(id, task, cursor, timing, plan);
-        }
-        self.advance_to_occurrence(
-            id,
-            task,
-            cursor,
-            cursor.occurrence.saturating_add(1),
-            self.meta.now_ms,
-        )
+        let now_ms = self.meta.now_ms;
+        let is_paused = cursor.is_paused();
+        let first = cursor.occurrence.saturating_add(1);
+        let next = match timing_of(task, cursor) {
+            Some(timing) => {
+                // Ignore the plan if the task is paused, or if it was resumed after this occurrence
+                // started. Due times that pass during a pause must be skipped, and the plan does
+                // not account for that. The task is left unplanned, and the leader computes a new
+                // plan once the task is no longer paused.
+                let was_paused =
+                    is_paused || timing.resumed_ms >= timing.fired_ms.max(timing.start_ms());
+                let timing = timing.next_occurrence(now_ms);
+                let plan = self.current_plan(plan.filter(|_| !was_paused), task, first, &timing)?;
+                NextOccurrence::by_timetable(first, timing, plan)
+            }
+            // A paused task misses nothing: the elapsed occurrences are handled when it is resumed.
+            // Neither does a task whose next occurrence did not have to wait for this one.
+            None if is_paused || task.detaches() => {
+                NextOccurrence::by_interval(task, first, 0, None)
+            }
+            None => NextOccurrence::by_interval(task, first, now_ms, None),
+        };
+        self.continue_at(id, task, cursor, next, is_paused).map(drop)
     }
 
-    /// Moves the task to occurrence `first`, or to a later one if occurrences have been missed by
-    /// `now_ms`. Removes the task if no occurrence remains. With a `now_ms` of 0, no occurrence
-    /// counts as missed.
-    pub(crate) fn advance_to_occurrence(
+    /// Moves an overdue task, whose current occurrence has ended, to its first occurrence after the
+    /// resume. Removes the task if it has none.
+    pub(crate) fn skip_to_resume(
         &mut self,
         id: TaskId,
         task: &TaskRow,
         cursor: &CursorRow,
-        first: u64,
-        now_ms: InstantMs,
+        resume: Resume,
     ) -> Result<(), StoreError> {
-        let Some(recurrence) = &task.recurrence else { return self.remove(id, task, cursor) };
-        // A paused task misses nothing. The elapsed occurrences are handled when it is resumed.
-        let now_ms = if cursor.is_paused() { 0 } else { now_ms };
-        let NextOccurrence { occurrence, skipped } =
-            next_occurrence(task, recurrence, first, now_ms);
-        if let Some((from, count, outcome)) = skipped {
-            self.record_missed(id, task, from, count, outcome);
-        }
-        match occurrence {
-            Some(occurrence) => {
-                let due_ms =
-                    if cursor.is_paused() { NEVER } else { occurrence_due(task, occurrence) };
-                self.advance(id, task, cursor, first_attempt(due_ms, occurrence))
+        let last_overdue_ms = resume.at_ms.saturating_sub(1);
+        let first = cursor.occurrence.saturating_add(cursor.is_planned().into());
+        let next = match timing_of(task, cursor) {
+            // The due times of a backfill are all in the past.
+            Some(_) if task.parent_task().is_some() => return self.remove(id, task, cursor),
+            // The planner skips the due times up to `resumed_ms`, as after a pause of the task.
+            Some(timing) => {
+                let mut timing = TimetableCursor { resumed_ms: last_overdue_ms, ..timing.clone() };
+                if cursor.is_planned() {
+                    timing = timing.next_occurrence(self.meta.now_ms);
+                }
+                NextOccurrence::by_timetable(first, timing, None)
             }
-            None => self.remove(id, task, cursor),
-        }
+            None => {
+                let rule = SkipRule::new(Missed::Skip, Reason::Missed);
+                NextOccurrence::by_interval(task, first, last_overdue_ms, Some(rule))
+            }
+        };
+        self.continue_at(id, task, cursor, next, false).map(drop)
     }
 
     pub(crate) fn catch_up(&mut self, catch_up: CatchUp) -> Result<Reply, StoreError> {
         let CatchUp { id, occurrence, plan } = catch_up;
-        let Some(task) = self.task(id)? else { return Ok(Reply::Stale) };
-        let cursor = self.cursor(id, &task)?;
-        if cursor.occurrence != occurrence || cursor.is_paused() {
+        let Some((task, cursor)) = self.task_at(id, occurrence)? else { return Ok(Reply::Stale) };
+        let now_ms = self.meta.now_ms;
+        if !needs_catch_up(&task, &cursor, now_ms) {
             return Ok(Reply::Stale);
         }
-        if let Some(timing) = timing_of(&task, &cursor) {
-            return self.catch_up_timetable(id, &task, &cursor, timing, plan);
+        let next = match timing_of(&task, &cursor) {
+            Some(timing) => {
+                let plan = self.current_plan(plan, &task, occurrence, timing)?;
+                if plan.is_none() {
+                    // Wait before planning again. Otherwise a leader with an outdated calendar
+                    // would flood the Raft log with retries.
+                    let due_ms = cursor.due_ms.max(now_ms.saturating_add(REPLAN_DELAY_MS));
+                    self.advance(id, &task, &cursor, CursorRow { due_ms, ..cursor.clone() })?;
+                    return Ok(Reply::Settled);
+                }
+                NextOccurrence::by_timetable(occurrence, timing.clone(), plan)
+            }
+            None => NextOccurrence::by_interval(&task, occurrence, now_ms, None),
+        };
+        self.continue_at(id, &task, &cursor, next, false).map(|_| Reply::Settled)
+    }
+
+    /// Returns the task if it is waiting to start `occurrence`, and is not paused.
+    fn task_at(
+        &self,
+        id: TaskId,
+        occurrence: u64,
+    ) -> Result<Option<(TaskRow, CursorRow)>, StoreError> {
+        Ok(self.task_and_cursor(id)?.filter(|(_, cursor)| {
+            cursor.occurrence == occurrence && cursor.attempt == 1 && !cursor.is_paused()
+        }))
+    }
+
+    /// Resumes a paused task and returns its due time, or 0 if it has ended. If an attempt is still
+    /// in flight, the task stays at that attempt.
+    pub(crate) fn resume(
+        &mut self,
+        id: TaskId,
+        task: &TaskRow,
+        cursor: &CursorRow,
+        is_in_flight: bool,
+        plan: Option<Box<Plan>>,
+    ) -> Result<InstantMs, StoreError> {
+        let now_ms = self.meta.now_ms;
+        let occurrence = cursor.occurrence;
+        let timing = timing_of(task, cursor);
+        if task.is_recurring() && cursor.attempt == 1 && !is_in_flight {
+            let next = match timing.map(|timing| timing.resumed(now_ms)) {
+                Some(timing) => {
+                    let plan = self.current_plan(plan, task, occurrence, &timing)?;
+                    NextOccurrence::by_timetable(occurrence, timing, plan)
+                }
+                None => {
+                    NextOccurrence::by_interval(task, occurrence, now_ms, Some(SkipRule::PAUSED))
+                }
+            };
+            return self.continue_at(id, task, cursor, next, false);
         }
-        if !must_catch_up(&task, &cursor, self.meta.now_ms) {
-            return Ok(Reply::Stale);
+        let mut due_ms = timing.map_or(occurrence_due(task, occurrence), TimetableCursor::start_ms);
+        if cursor.attempt > 1 && !is_in_flight {
+            // Retry now, unless an edit has moved the occurrence to a later time.
+            due_ms = due_ms.max(now_ms);
         }
-        self.advance_to_occurrence(id, &task, &cursor, occurrence, self.meta.now_ms)?;
-        Ok(Reply::Settled)
+        let mut to = CursorRow { due_ms, in_flight_due_ms: None, note: None, ..cursor.clone() };
+        if let Some(timing) = timing {
+            to.timing = Some(Box::new(TimetableCursor { resumed_ms: now_ms, ..timing.clone() }));
+        }
+        if !is_in_flight {
+            return self.advance(id, task, cursor, to).map(|()| due_ms);
+        }
+        // During the pause, `due_ms` was `NEVER`, so `in_flight_due_ms` held the time to compare
+        // with the dispatch watermark. Now that `due_ms` is restored, keep `in_flight_due_ms` only
+        // if it is 0, which a clock repair sets to mean "may be in flight regardless of the
+        // watermark".
+        to.in_flight_due_ms = cursor.in_flight_due_ms.filter(|in_flight_ms| *in_flight_ms == 0);
+        self.exempt_from_overdue(id, task, &mut to);
+        // Emit no `Effect`: the dispatcher already has the attempt, and will settle it as if the
+        // task had never been paused.
+        self.reschedule(id, task, cursor, &to);
+        Ok(due_ms)
     }
 
     pub(crate) fn detach(&mut self, detach: Detach) -> Result<Reply, StoreError> {
         let Detach { id, occurrence, child_task, plan } = detach;
-        let Some(task) = self.task(id)? else { return Ok(Reply::Stale) };
-        let cursor = self.cursor(id, &task)?;
-        if (cursor.occurrence, cursor.attempt) != (occurrence, 1) || cursor.is_paused() {
+        let Some((task, cursor)) = self.task_at(id, occurrence)? else { return Ok(Reply::Stale) };
+        // The task may have been replaced after this request was proposed. If it now delivers the
+        // occurrence itself, it may have sent it already.
+        if !task.detaches() || !cursor.is_planned() {
             return Ok(Reply::Stale);
         }
-        if let Some(timing) = timing_of(&task, &cursor) {
-            return self.detach_timetable(id, &task, &cursor, timing, child_task, plan);
+        let mut timing = cursor.timing.clone();
+        if let Some((stored, timing)) = task.timetable().zip(timing.as_mut())
+            && stored.own.timetable.overlap == Overlap::CancelPrevious
+        {
+            timing.supersedes = self.supersede(id)?;
         }
-        // The task was replaced after this request was proposed. It now delivers the occurrence
-        // itself, and may have sent it already.
-        if !task.recurrence.is_some_and(|recurrence| recurrence.overlap) {
-            return Ok(Reply::Stale);
+        let due_ms = delivered_due(&task, &cursor);
+        let kind = TaskKind::ChildTask { task: id, occurrence, due_ms };
+        let child = one_shot_copy(&task, kind, cursor.due_ms);
+        let child_cursor = CursorRow { timing, ..first_attempt(cursor.due_ms, 0) };
+        if !self.add_child_task(id, child_task, &child, &child_cursor)? {
+            let skipped = SkippedRange {
+                count: 1,
+                first_ms: due_ms,
+                last_ms: 0,
+                ended: OccurrenceEnd::Skipped,
+                reason: Reason::OverCap,
+            };
+            self.record_skipped(id, &task, occurrence, skipped);
         }
-        if self.child_tasks(id)?.len() >= CHILD_TASKS_MAX {
-            self.record_missed(id, &task, occurrence, 1, OccurrenceEnd::Skipped);
-        } else {
-            self.add_child_for_occurrence(id, &task, occurrence, cursor.due_ms, child_task)?;
+        self.finish_occurrence(id, &task, &cursor, plan).map(|()| Reply::Settled)
+    }
+
+    /// Cancels the child tasks that deliver a task's overlapping occurrences, but not its
+    /// backfills. Returns the attempts that may have started a job or workflow run.
+    fn supersede(&mut self, parent: TaskId) -> Result<Vec<(TaskId, u64, u32)>, StoreError> {
+        let mut started = Vec::new();
+        for id in self.child_tasks(parent)? {
+            let Some((task, cursor)) = self.task_and_cursor(id)? else { continue };
+            let (&TaskKind::ChildTask { occurrence, .. }, Some(timing)) =
+                (&task.kind, &cursor.timing)
+            else {
+                continue;
+            };
+            let attempts = self.attempts_made(&cursor);
+            started.extend(timing.supersedes.iter().copied().filter(|_| cursor.attempt == 1));
+            started.extend((attempts == cursor.attempt).then_some((id, occurrence, attempts)));
+            self.record_cancelled(id, &task, &cursor, attempts, Some(Reason::Superseded));
+            self.remove(id, &task, &cursor)?;
         }
-        self.advance_to_occurrence(id, &task, &cursor, occurrence + 1, 0)?;
-        Ok(Reply::Settled)
+        Ok(started.split_off(started.len().saturating_sub(SUPERSEDED_MAX)))
     }
 
     /// The IDs of a task's current child tasks.
@@ -219,23 +336,21 @@ impl Shard<'_, '_> {
         Ok(row.unwrap_or_default().0)
     }
 
-    /// Creates a child task that delivers `occurrence` at `due_ms`.
-    pub(crate) fn add_child_for_occurrence(
+    /// Adds a child task. Returns `false` if the parent already has [`CHILD_TASKS_MAX`] of them.
+    pub(crate) fn add_child_task(
         &mut self,
+        parent: TaskId,
         id: TaskId,
         task: &TaskRow,
-        occurrence: u64,
-        due_ms: InstantMs,
-        child_task: TaskId,
-    ) -> Result<(), StoreError> {
-        let mut children = self.child_tasks(id)?;
-        children.push(child_task);
-        self.rows.put(Key::child_tasks(self.group, id), &ChildTasksRow(children));
-        let kind =
-            TaskKind::ChildTask { task: id, occurrence, due_ms: occurrence_due(task, occurrence) };
-        self.add(child_task, &TaskRow { kind, ..one_shot_copy(task, due_ms) })?;
-        self.emit_scheduled(child_task, task, due_ms);
-        Ok(())
+        cursor: &CursorRow,
+    ) -> Result<bool, StoreError> {
+        let mut children = self.child_tasks(parent)?;
+        if children.len() >= CHILD_TASKS_MAX {
+            return Ok(false);
+        }
+        children.push(id);
+        self.rows.put(Key::child_tasks(self.group, parent), &ChildTasksRow(children));
+        self.add_at(id, task, cursor).map(|()| true)
     }
 
     /// Removes a finished child task from its parent's list.
@@ -255,66 +370,5 @@ impl Shard<'_, '_> {
             self.rows.put(key, &ChildTasksRow(children));
         }
         Ok(())
-    }
-
-    /// Resumes a paused task and returns its due time, or 0 if it has ended. If an attempt is still
-    /// in flight, the task stays at that attempt.
-    pub(crate) fn resume(
-        &mut self,
-        id: TaskId,
-        task: &TaskRow,
-        cursor: &CursorRow,
-        is_in_flight: bool,
-        plan: Option<Box<Plan>>,
-    ) -> Result<InstantMs, StoreError> {
-        if let Some(timing) = timing_of(task, cursor) {
-            return self.resume_timetable(id, task, cursor, timing, is_in_flight, plan);
-        }
-        let now_ms = self.meta.now_ms;
-        if is_in_flight {
-            let due_ms = occurrence_due(task, cursor.occurrence);
-            // During the pause, `due_ms` was `NEVER`, so `in_flight_due_ms` held the time to
-            // compare with the dispatch watermark. Now that `due_ms` is restored, keep
-            // `in_flight_due_ms` only if it is 0, which a clock repair sets to mean "may be in
-            // flight regardless of the watermark".
-            let mut to = CursorRow {
-                due_ms,
-                in_flight_due_ms: cursor.in_flight_due_ms.filter(|in_flight_ms| *in_flight_ms == 0),
-                note: None,
-                ..cursor.clone()
-            };
-            self.exempt_from_overdue(id, task, &mut to);
-            self.unschedule(id, task, cursor);
-            self.schedule(id, task, &to);
-            // Emit no `Effect`: the dispatcher already has the attempt, and will settle it as if
-            // the task had never been paused.
-            return Ok(due_ms);
-        }
-        let mut to = CursorRow {
-            due_ms: occurrence_due(task, cursor.occurrence),
-            in_flight_due_ms: None,
-            ..cursor.clone()
-        };
-        if cursor.attempt > 1 {
-            // Retry now, unless an edit has moved the occurrence to a later time.
-            to.due_ms = now_ms.max(to.due_ms);
-        } else if let Some(recurrence) = &task.recurrence {
-            // Occurrences that became due during the pause are always skipped, regardless of the
-            // missed-occurrence policy.
-            let skip = Recurrence { missed: Missed::Skip, ..*recurrence };
-            let NextOccurrence { occurrence, skipped } =
-                next_occurrence(task, &skip, cursor.occurrence, now_ms);
-            if let Some((from, count, outcome)) = skipped {
-                self.record_skipped(id, task, from, count, outcome);
-            }
-            let Some(occurrence) = occurrence else {
-                self.remove(id, task, cursor)?;
-                return Ok(0);
-            };
-            to = first_attempt(occurrence_due(task, occurrence), occurrence);
-        }
-        let due_ms = to.due_ms;
-        self.advance(id, task, cursor, to)?;
-        Ok(due_ms)
     }
 }

@@ -24,20 +24,17 @@
 //!
 //! Rows changed: shard metadata, owned slots, and the rows that settling an attempt changes.
 
-use boomerang_core::{
-    Callback, Failure, FailureClass, GroupId, InstantMs, Missed, Recurrence, TaskId,
-};
+use boomerang_core::{Callback, Failure, FailureClass, GroupId, InstantMs, TaskId};
 use boomerang_faults::Fault;
 use boomerang_schema::codec::Stored;
 use boomerang_schema::keys::Key;
 use boomerang_schema::rows::restore::{OverdueAction, RestoreState, Resume};
-use boomerang_schema::rows::schedules::{StoredTimetable, TimetableCursor};
 use boomerang_schema::rows::{
     AccessMetaRow, CursorRow, OccurrenceEnd, OwnedRow, ShardMetaRow, TaskRow,
 };
 use boomerang_schema::{StoreError, codec};
 
-use crate::{RaiseFence, Reply, Shard, delivered_as, delivered_due, owned_slots, timing_of};
+use crate::{RaiseFence, Reply, Shard, delivered_as, delivered_due, owned_slots};
 
 /// Raises the fencing tokens if the clock is too far behind to do so. It is more than the number of
 /// terms that a shard can plausibly have had.
@@ -156,10 +153,8 @@ pub fn may_have_restored_job(
     callback: &Callback,
 ) -> bool {
     // A task whose occurrences may overlap starts jobs only through its child tasks.
-    let detaches = task.recurrence.is_some_and(|recurrence| recurrence.overlap)
-        || task.timetable().is_some_and(StoredTimetable::detaches);
     callback.is_long_running()
-        && !detaches
+        && !task.detaches()
         && cursor.is_planned()
         && cursor.watermark_due_ms() <= restore.backup_watermark_ms
 }
@@ -200,8 +195,7 @@ impl Shard<'_, '_> {
 
     /// Skips or dead-letters the current occurrence of an overdue task.
     pub(crate) fn settle_overdue(&mut self, id: TaskId) -> Result<Reply, StoreError> {
-        let Some(task) = self.task(id)? else { return Ok(Reply::Stale) };
-        let cursor = self.cursor(id, &task)?;
+        let Some((task, cursor)) = self.task_and_cursor(id)? else { return Ok(Reply::Stale) };
         let Some(resume) = withheld_by(self.meta.restore, id, &task, &cursor) else {
             return Ok(Reply::Stale);
         };
@@ -222,37 +216,6 @@ impl Shard<'_, '_> {
         }
         self.skip_to_resume(id, &task, &cursor, resume)?;
         Ok(Reply::Settled)
-    }
-
-    /// Moves an overdue task, whose current occurrence has ended, to its first occurrence after the
-    /// resume. Removes the task if it has none.
-    pub(crate) fn skip_to_resume(
-        &mut self,
-        id: TaskId,
-        task: &TaskRow,
-        cursor: &CursorRow,
-        resume: Resume,
-    ) -> Result<(), StoreError> {
-        let last_overdue_ms = resume.at_ms.saturating_sub(1);
-        match (timing_of(task, cursor), task.recurrence) {
-            // The planner skips the due times up to `resumed_ms`, as after a pause of the task.
-            (Some(timing), _) if task.parent_task().is_none() => {
-                let timing = TimetableCursor { resumed_ms: last_overdue_ms, ..timing.clone() };
-                if cursor.is_planned() {
-                    return self.finish_timetable_occurrence(id, task, cursor, &timing, None);
-                }
-                let to = self.timetable_cursor(cursor.occurrence, timing, false);
-                self.advance(id, task, cursor, to)
-            }
-            (None, Some(recurrence)) => {
-                let recurrence = Some(Recurrence { missed: Missed::Skip, ..recurrence });
-                let skipping = TaskRow { recurrence, ..task.clone() };
-                let next = cursor.occurrence.saturating_add(1);
-                self.advance_to_occurrence(id, &skipping, cursor, next, last_overdue_ms)
-            }
-            // A one-time task, or a backfill, whose due times are all in the past.
-            _ => self.remove(id, task, cursor),
-        }
     }
 
     /// Raises the due time of a cursor that is being moved after the resume, if the task would

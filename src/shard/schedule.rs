@@ -42,11 +42,7 @@ impl Shard<'_, '_> {
         let Some(ScheduleRow(id)) = self.rows.get(&Key::schedule(self.group, name))? else {
             return Ok(None);
         };
-        let task = self.task(id)?;
-        let task = task.ok_or_else(|| {
-            StoreError::corrupt("a schedule", format!("its task {id} is missing"))
-        })?;
-        let cursor = self.cursor(id, &task)?;
+        let (task, cursor) = self.existing_task(id)?;
         Ok(Some(ExistingSchedule { id, task, cursor }))
     }
 
@@ -65,7 +61,7 @@ impl Shard<'_, '_> {
     fn is_in_progress(&self, previous: &ExistingSchedule) -> bool {
         previous.cursor.is_planned()
             && !previous.cursor.is_paused()
-            && (previous.cursor.attempt > 1 || self.is_covered_by_watermark(&previous.cursor))
+            && self.attempts_made(&previous.cursor) > 0
     }
 
     /// The first due time of a newly created schedule.
@@ -139,26 +135,15 @@ impl Shard<'_, '_> {
     }
 
     /// Ends a replaced schedule. If an occurrence is in progress, the task stays until that
-    /// occurrence has finished. Returns whether the schedule was paused.
-    pub(crate) fn retire_schedule(
-        &mut self,
-        previous: ExistingSchedule,
-    ) -> Result<bool, StoreError> {
+    /// occurrence has finished.
+    pub(crate) fn retire_schedule(&mut self, previous: ExistingSchedule) -> Result<(), StoreError> {
         let is_in_progress = self.is_in_progress(&previous);
         let ExistingSchedule { id, task: old, cursor } = previous;
         if is_in_progress || Fault::KeepReplaced.is_on() {
-            self.end_after_occurrence(id, &old, &cursor)?;
-        } else {
-            let maybe_in_flight = self.is_covered_by_watermark(&cursor);
-            self.remove_cancelled(
-                id,
-                &old,
-                &cursor,
-                cursor.attempt - u32::from(!maybe_in_flight),
-                maybe_in_flight,
-            )?;
+            return self.end_after_occurrence(id, &old, &cursor);
         }
-        Ok(cursor.is_paused())
+        let maybe_in_flight = self.is_covered_by_watermark(&cursor);
+        self.remove_cancelled(id, &old, &cursor, self.attempts_made(&cursor), maybe_in_flight)
     }
 
     /// Makes the current occurrence the task's last one, and takes away its schedule name.
@@ -183,9 +168,6 @@ impl Shard<'_, '_> {
             // `count` limit that was just set.
             retired.version += 1;
         }
-        self.unschedule(id, old, cursor);
-        self.replace(id, old, &retired)?;
-        self.schedule(id, &retired, cursor);
-        Ok(())
+        self.replace(id, old, cursor, &retired, cursor)
     }
 }

@@ -10,7 +10,8 @@
 //!
 //! Rows changed: task, due-time index, cursor, policy, dead letter, child tasks, history.
 
-use boomerang_core::{DeadLetterId, Failure, FailureClass, Outcome, Tags, TaskId};
+use boomerang_core::timetable::split_mix;
+use boomerang_core::{DeadLetterId, Failure, FailureClass, Outcome, TaskId};
 use boomerang_faults::Fault;
 use boomerang_schema::StoreError;
 use boomerang_schema::keys::Key;
@@ -19,6 +20,7 @@ use boomerang_schema::rows::{
     TaskKind, TaskRow,
 };
 
+use crate::recur::one_shot_copy;
 use crate::{
     DeadLetterInfo, Effect, InFlightAttempts, Incident, Reply, Settle, Shard, delivered_as,
 };
@@ -30,8 +32,7 @@ pub(crate) const PENDING_COPIES_MAX: u64 = 100_000;
 impl Shard<'_, '_> {
     pub(crate) fn settle(&mut self, settle: Settle) -> Result<Reply, StoreError> {
         let Settle { id, occurrence, attempt, outcome, job_retries, dispatched_ms, plan } = settle;
-        let Some(task) = self.task(id)? else { return Ok(Reply::Stale) };
-        let mut cursor = self.cursor(id, &task)?;
+        let Some((task, mut cursor)) = self.task_and_cursor(id)? else { return Ok(Reply::Stale) };
         if let Some(timing) = &mut cursor.timing {
             timing.record_dispatch(dispatched_ms);
         }
@@ -150,8 +151,7 @@ impl Shard<'_, '_> {
     ) -> Result<Reply, StoreError> {
         let mut attempts = Vec::new();
         for in_flight in reported.attempts {
-            let Some(task) = self.task(in_flight.id)? else { continue };
-            let cursor = self.cursor(in_flight.id, &task)?;
+            let Some((_, cursor)) = self.task_and_cursor(in_flight.id)? else { continue };
             if (cursor.occurrence, cursor.attempt) == (in_flight.occurrence, in_flight.attempt) {
                 attempts.push(in_flight);
             }
@@ -223,28 +223,16 @@ impl Shard<'_, '_> {
             ended_task,
         };
         self.use_payload(&row.payload, 1);
-        self.count_dead_letter(&row)?;
+        self.count_dead_letter(&row, 1)?;
         self.rows.put(Key::dead_letter(self.group, dead_letter_id), &row);
         self.rows.put(Key::client_dead_letter(self.group, task.owner, dead_letter_id), &());
-        self.meta.dead_letters += 1;
         self.feed_dead_letter(id, task, cursor, &failure, dead_letter_id.died_ms);
         if let Some(policy) = copy.filter(|_| row.has_pending_copy()) {
             let copy_of =
                 CopyOf { dead_letter_id, occurrence, due_ms, attempts: cursor.attempt, failure };
             let policy = self.add_policy(policy);
-            let copy = TaskRow {
-                policy,
-                first_due_ms: self.meta.now_ms,
-                first_occurrence: 0,
-                recurrence: None,
-                version: 1,
-                tags: task.tags.clone().and_then(Tags::without_key),
-                kind: TaskKind::Copy(Box::new(copy_of)),
-                schedule: None,
-                ..task.clone()
-            };
-            self.add(copy_id, &copy)?;
-            self.emit_scheduled(copy_id, &copy, self.meta.now_ms);
+            let copy = one_shot_copy(task, TaskKind::Copy(copy_of.into()), self.meta.now_ms);
+            self.add(copy_id, &TaskRow { policy, ..copy })?;
         }
         self.effects.push(Effect::Incident(Box::new(Incident {
             task: delivered_id,
@@ -267,9 +255,9 @@ impl Shard<'_, '_> {
     fn set_copy_state(&mut self, copy: &CopyOf, state: CopyState) -> Result<(), StoreError> {
         let key = Key::dead_letter(self.group, copy.dead_letter_id);
         if let Some(row) = self.rows.get::<DeadLetterRow>(&key)? {
-            self.uncount_dead_letter(&row)?;
+            self.count_dead_letter(&row, -1)?;
             let row = DeadLetterRow { copy: state, ..row };
-            self.count_dead_letter(&row)?;
+            self.count_dead_letter(&row, 1)?;
             self.rows.put(key, &row);
         }
         Ok(())
@@ -278,13 +266,6 @@ impl Shard<'_, '_> {
 
 /// Returns a pseudorandom number that is identical on every replica.
 pub(crate) fn deterministic_random(id: TaskId, occurrence: u64, salt: u64) -> u64 {
-    let mut hash = u64::from_be_bytes(id.as_bytes()[8..].try_into().expect("task ID has 16 bytes"));
-    for part in [occurrence, salt] {
-        // The finalizer of SplitMix64.
-        hash = hash.wrapping_add(part).wrapping_add(0x9e37_79b9_7f4a_7c15);
-        hash = (hash ^ hash >> 30).wrapping_mul(0xbf58_476d_1ce4_e5b9);
-        hash = (hash ^ hash >> 27).wrapping_mul(0x94d0_49bb_1331_11eb);
-        hash ^= hash >> 31;
-    }
-    hash
+    let hash = u64::from_be_bytes(id.as_bytes()[8..].try_into().expect("task ID has 16 bytes"));
+    [occurrence, salt].into_iter().fold(hash, |hash, part| split_mix(hash.wrapping_add(part), 1))
 }

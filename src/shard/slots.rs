@@ -31,14 +31,12 @@ use boomerang_schema::keys::{Key, Parsed, parse_state};
 use boomerang_schema::rows::feed::FeedSettingsRow;
 use boomerang_schema::rows::restore::RestoreState;
 use boomerang_schema::rows::workflows::RunRow;
-use boomerang_schema::rows::{
-    DueIndexRow, IdempotencyRow, MigrationRow, OwnedRow, SlotsRow, TaskRow,
-};
+use boomerang_schema::rows::{DueIndexRow, IdempotencyRow, MigrationRow, OwnedRow, SlotsRow};
 use boomerang_schema::{StoreError, codec};
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 
-use crate::{Effect, Reply, Request, Shard, restore};
+use crate::{Effect, Reply, Request, Shard, restore, usage};
 
 /// One step of a slot migration, applied on the source or target shard.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
@@ -289,35 +287,15 @@ impl Shard<'_, '_> {
                 continue;
             }
             match &parsed {
-                Parsed::Task(_) => {
-                    let task: TaskRow = codec::decode(&value)?;
-                    *self.policy_changes.entry(task.policy).or_default() += 1;
-                    self.count_task(&task)?;
-                    self.meta.pending += 1;
-                }
-                Parsed::DeadLetter(_) => {
-                    self.count_dead_letter(&codec::decode(&value)?)?;
-                    self.meta.dead_letters += 1;
-                }
-                Parsed::Job(JobKey::Job(_)) => self.count_job(&codec::decode(&value)?, 1)?,
-                Parsed::Run(RunKey::Row(RunRowKind::Run, ..)) => {
-                    let run: RunRow = codec::decode(&value)?;
-                    self.count_run(run.spec.owner, 0, run.progress.stored_bytes)?;
-                    self.meta.active_runs += u64::from(run.progress.phase.is_live());
-                }
-                Parsed::Parked(..) => self.meta.parked += 1,
                 Parsed::DueIndex(due_ms, _) => self.meta.due_index_start.schedule(*due_ms),
-                Parsed::ByLabel(owner, label, due_ms, _) => {
-                    let row: DueIndexRow = codec::decode(&value)?;
-                    self.count_label(*owner, label, *due_ms, row.attempt);
-                }
                 Parsed::Idempotency(hash) => {
                     let idempotency: IdempotencyRow = codec::decode(&value)?;
                     expiries.entry(idempotency.expires_ms).or_default().push(*hash);
                 }
                 _ => {}
             }
-            self.rows.put_encoded(key, value.into(), parsed.is_written_once());
+            self.rows.put_encoded(key.clone(), value.into(), parsed.is_written_once());
+            self.count_migrated_row(&key, &parsed, 1)?;
         }
         for (expires_ms, mut hashes) in expiries {
             let key = Key::idempotency_expiry(self.group, expires_ms, hashes[0]);
@@ -340,35 +318,7 @@ impl Shard<'_, '_> {
             if parsed.slot().is_none_or(|slot| owned.contains(slot)) || !self.rows.contains(&key)? {
                 continue;
             }
-            match &parsed {
-                Parsed::Task(_) => {
-                    let task: TaskRow = self.rows.get(&key)?.expect("row exists");
-                    self.uncount_task(&task)?;
-                    *self.policy_changes.entry(task.policy).or_default() -= 1;
-                    self.meta.pending -= 1;
-                }
-                Parsed::Parked(..) => self.meta.parked -= 1,
-                Parsed::Job(JobKey::Job(_)) => {
-                    self.count_job(&self.rows.get(&key)?.expect("row exists"), -1)?
-                }
-                Parsed::Run(RunKey::Row(RunRowKind::Run, ..)) => {
-                    let run: RunRow = self.rows.get(&key)?.expect("row exists");
-                    self.count_run(run.spec.owner, run.progress.stored_bytes, 0)?;
-                    self.meta.active_runs = self
-                        .meta
-                        .active_runs
-                        .saturating_sub(u64::from(run.progress.phase.is_live()));
-                }
-                Parsed::DeadLetter(_) => {
-                    self.uncount_dead_letter(&self.rows.get(&key)?.expect("row exists"))?;
-                    self.meta.dead_letters -= 1;
-                }
-                Parsed::ByLabel(owner, label, due_ms, _) => {
-                    let row: DueIndexRow = self.rows.get(&key)?.expect("row exists");
-                    self.uncount_label(*owner, label, *due_ms, row.attempt);
-                }
-                _ => {}
-            }
+            self.count_migrated_row(&key, &parsed, -1)?;
             if parsed.is_written_once() {
                 self.rows.delete_once(key);
             } else {
@@ -376,6 +326,38 @@ impl Shard<'_, '_> {
             }
         }
         Ok(())
+    }
+
+    /// Adds a stored row to the counters that include it (`change` is 1) or subtracts it (-1).
+    fn count_migrated_row(
+        &mut self,
+        key: &Key,
+        parsed: &Parsed,
+        change: i64,
+    ) -> Result<(), StoreError> {
+        match parsed {
+            Parsed::Task(_) => self.count_task(&self.migrated_row(key)?, change)?,
+            Parsed::DeadLetter(_) => self.count_dead_letter(&self.migrated_row(key)?, change)?,
+            Parsed::Job(JobKey::Job(_)) => self.count_job(&self.migrated_row(key)?, change)?,
+            Parsed::Run(RunKey::Row(RunRowKind::Run, ..)) => {
+                let RunRow { spec, progress } = self.migrated_row(key)?;
+                self.add_task_usage(spec.owner, 0, change * progress.stored_bytes.cast_signed())?;
+                if progress.phase.is_live() {
+                    self.meta.active_runs = self.meta.active_runs.saturating_add_signed(change);
+                }
+            }
+            Parsed::Parked(..) => usage::add(&mut self.meta.parked, change),
+            Parsed::ByLabel(owner, label, due_ms, _) => {
+                let row: DueIndexRow = self.migrated_row(key)?;
+                self.count_label(*owner, label, *due_ms, row.attempt, change);
+            }
+            _ => {}
+        }
+        Ok(())
+    }
+
+    fn migrated_row<T: codec::Stored>(&self, key: &Key) -> Result<T, StoreError> {
+        Ok(self.rows.get(key)?.expect("the row exists"))
     }
 
     fn slot_map(&self, initial_shards: u16) -> Result<SlotsRow, StoreError> {

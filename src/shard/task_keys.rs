@@ -19,7 +19,7 @@ use boomerang_core::{IdempotencyHash, InstantMs, Owner, Tags, TaskId};
 use boomerang_faults::Fault;
 use boomerang_schema::StoreError;
 use boomerang_schema::keys::Key;
-use boomerang_schema::rows::{CursorRow, NEVER, TaskKeyRow, TaskKind, TaskRow};
+use boomerang_schema::rows::{CursorRow, TaskKeyRow, TaskKind, TaskRow};
 
 use crate::{DispatchStatus, Effect, Shard};
 
@@ -33,7 +33,7 @@ pub(crate) struct KeyHolder {
 
 /// A holder that is about to be replaced.
 pub(crate) struct Replacement {
-    holder: KeyHolder,
+    pub holder: KeyHolder,
     has_started: bool,
     is_in_place: bool,
 }
@@ -50,14 +50,6 @@ impl Shard<'_, '_> {
         self.rows.get(&Key::task_key(self.group, key))
     }
 
-    fn keyed_task(&self, id: TaskId) -> Result<(TaskRow, CursorRow), StoreError> {
-        let task = self.task(id)?.ok_or_else(|| {
-            StoreError::corrupt("a task key", format!("its task {id} is missing"))
-        })?;
-        let cursor = self.cursor(id, &task)?;
-        Ok((task, cursor))
-    }
-
     pub(crate) fn find_key_holder(
         &self,
         owner: Owner,
@@ -65,7 +57,7 @@ impl Shard<'_, '_> {
     ) -> Result<Option<KeyHolder>, StoreError> {
         let Some(key) = tags.and_then(|tags| tags.key_hash(owner)) else { return Ok(None) };
         let Some(TaskKeyRow { holder: id, .. }) = self.task_key_row(key)? else { return Ok(None) };
-        let (task, cursor) = self.keyed_task(id)?;
+        let (task, cursor) = self.existing_task(id)?;
         Ok(Some(KeyHolder { id, cursor, key, task }))
     }
 
@@ -123,8 +115,7 @@ impl Shard<'_, '_> {
     ) -> Result<(TaskId, u64), StoreError> {
         let KeyHolder { id, cursor, task, .. } = &replacement.holder;
         if replacement.is_in_place {
-            self.unschedule(*id, task, cursor);
-            self.delete_task(*id, task)?;
+            self.delete_task(*id, task, cursor)?;
             self.remove_calendar_user(*id, task);
             return Ok((*id, task.version + 1));
         }
@@ -136,37 +127,29 @@ impl Shard<'_, '_> {
         Ok((new_id, 1))
     }
 
-    /// Adds the new holder at its initial `cursor`, and returns its due time. It is paused if the
-    /// old holder was.
+    /// Adds the new holder at its initial `cursor`.
     pub(crate) fn finish_replacement(
         &mut self,
         replacement: Replacement,
         id: TaskId,
         mut task: TaskRow,
         mut cursor: CursorRow,
-    ) -> Result<InstantMs, StoreError> {
+    ) -> Result<(), StoreError> {
         let KeyHolder { cursor: old, key, .. } = replacement.holder;
-        let due_ms = if old.is_paused() { NEVER } else { task.first_due_ms };
-        if old.is_paused() {
-            cursor.due_ms = NEVER;
-            cursor.note = old.note;
-        }
         if replacement.is_in_place {
             continue_from_occurrence(&mut task, old.occurrence);
             cursor.occurrence = old.occurrence;
             cursor.is_blocked = old.is_blocked;
             self.exempt_from_overdue(id, &task, &mut cursor);
-            self.put_task(id, &task)?;
-            self.schedule(id, &task, &cursor);
+            self.put_task(id, &task, &cursor)?;
             self.emit_rescheduled(id, &task, cursor.due_ms);
         } else {
             let predecessor = self.task_key_row(key)?.map(|row| row.holder);
             self.put_new_holder(key, TaskKeyRow { holder: id, predecessor });
             cursor.is_blocked = predecessor.is_some();
             self.add_at(id, &task, &cursor)?;
-            self.emit_scheduled(id, &task, cursor.due_ms);
         }
-        Ok(due_ms)
+        Ok(())
     }
 
     /// Releases the key of a task that has been removed, and unblocks its follower.
@@ -180,10 +163,9 @@ impl Shard<'_, '_> {
         let remaining = match predecessor {
             Some(predecessor) if id == holder => predecessor,
             Some(predecessor) if id == predecessor => {
-                let (follower, blocked) = self.keyed_task(holder)?;
+                let (follower, blocked) = self.existing_task(holder)?;
                 let cursor = CursorRow { is_blocked: false, ..blocked.clone() };
-                self.unschedule(holder, &follower, &blocked);
-                self.schedule(holder, &follower, &cursor);
+                self.reschedule(holder, &follower, &blocked, &cursor);
                 self.emit_rescheduled(holder, &follower, cursor.due_ms);
                 holder
             }

@@ -2,34 +2,17 @@
 //!
 //! Rows changed: task, payload, due-time index, cursor, policy, child tasks, idempotency key.
 
-use std::ops::Range;
-
-use boomerang_core::{InstantMs, Invalid};
+use boomerang_core::Invalid;
+use boomerang_core::timetable::BACKFILL_BASE;
 use boomerang_schema::StoreError;
-use boomerang_schema::rows::{CursorRow, IdempotencyRow, Parking, TaskRow};
+use boomerang_schema::rows::{CursorRow, IdempotencyRow, Parking, TaskKind, TaskRow};
 
+use crate::interval::{occurrence_due, past_occurrences};
 use crate::recur::{CHILD_TASKS_MAX, one_shot_copy};
-use crate::{Backfill, Reply, Shard, Trigger, delivered_as};
+use crate::{Backfill, NewTimetable, Reply, Shard, Trigger, first_cursor};
 
-/// The finished occurrences that were due from `from_ms` to `until_ms` inclusive, as offsets from
-/// the task's `first_occurrence`. Returns `None` for a one-shot task.
-pub fn past_occurrences(
-    task: &TaskRow,
-    cursor: &CursorRow,
-    from_ms: InstantMs,
-    until_ms: InstantMs,
-) -> Option<Range<u64>> {
-    let interval_ms = task.recurrence?.interval_ms;
-    // The number of due times before the given time, counted from `first_due_ms`.
-    let count_before = |time_ms: InstantMs| {
-        time_ms
-            .checked_sub(task.first_due_ms)
-            .map_or(0, |elapsed_ms| elapsed_ms.div_ceil(interval_ms))
-    };
-    let finished = cursor.occurrence.saturating_sub(task.first_occurrence);
-    Some(
-        count_before(from_ms).min(finished)..count_before(until_ms.saturating_add(1)).min(finished),
-    )
+fn invalid(text: impl Into<String>) -> Reply {
+    Reply::InvalidChange(Invalid::new(text))
 }
 
 impl Shard<'_, '_> {
@@ -41,13 +24,12 @@ impl Shard<'_, '_> {
         {
             return Ok(Reply::AlreadyTriggered { id, due_ms });
         }
-        let Some(task) = self.accessible_task(id, access_scope)? else {
+        let Some((task, cursor)) = self.accessible_task(id, access_scope)? else {
             return Ok(Reply::NotFound);
         };
         let due_ms = self.meta.now_ms;
         if task.is_recurring() {
-            self.add(copy, &one_shot_copy(&task, due_ms))?;
-            self.emit_scheduled(copy, &task, due_ms);
+            self.add(copy, &one_shot_copy(&task, TaskKind::Created, due_ms))?;
             // Store the idempotency key only for a recurring task. Each key then comes with a
             // copy that counts against the quota, which bounds the number of keys. Triggering a
             // one-shot task creates no copy, so nothing would limit the number of keys stored for
@@ -57,10 +39,8 @@ impl Shard<'_, '_> {
             }
             return Ok(Reply::Triggered { id: copy, due_ms });
         }
-        let cursor = self.cursor(id, &task)?;
-        if let Some((occurrence, attempt)) = self.maybe_in_flight(dispatch_status, &cursor) {
-            let (_, occurrence) = delivered_as(id, &task, occurrence);
-            return Ok(Reply::TooLate { occurrence, attempt });
+        if let Some(attempt) = self.maybe_in_flight(dispatch_status, &cursor) {
+            return Ok(Reply::too_late(id, &task, attempt));
         }
         let moved_task = TaskRow {
             first_due_ms: due_ms,
@@ -75,48 +55,54 @@ impl Shard<'_, '_> {
             parking: Parking::None,
             ..cursor.clone()
         };
-        self.unschedule(id, &task, &cursor);
-        self.replace(id, &task, &moved_task)?;
-        self.schedule(id, &moved_task, &to);
+        self.replace(id, &task, &cursor, &moved_task, &to)?;
         self.emit_scheduled(id, &moved_task, due_ms);
         Ok(Reply::Triggered { id, due_ms })
     }
 
-    /// Redelivers past occurrences under their original task ID and occurrence number, so that
-    /// receivers can deduplicate them.
+    /// Redelivers past occurrences under their original task ID.
     pub(crate) fn backfill(&mut self, backfill: Backfill) -> Result<Reply, StoreError> {
         let Backfill { id, access_scope, from_ms, until_ms, child_tasks, timetable } = backfill;
-        let Some(task) = self.accessible_task(id, access_scope)? else {
+        let Some((task, cursor)) = self.accessible_task(id, access_scope)? else {
             return Ok(Reply::NotFound);
         };
+        let now_ms = self.meta.now_ms;
+        // For a timetable, a single child task iterates over the time range, so the cost of this
+        // command does not depend on the range's length.
         if task.timetable().is_some() {
-            return self.backfill_timetable(id, &task, &child_tasks, timetable.map(|new| *new));
+            let Some((new, child_id)) = timetable.zip(child_tasks.first()) else {
+                return Ok(invalid(
+                    "task_id: the task was not yet visible when the backfill was planned; try again",
+                ));
+            };
+            let NewTimetable { timetable, timing } = *new;
+            let cursor = self.occurrence_cursor(&task, BACKFILL_BASE, Some(timing.into()), false);
+            let child = one_shot_copy(&task, TaskKind::Timetable(timetable), cursor.due_ms);
+            return Ok(match self.add_child_task(id, *child_id, &child, &cursor)? {
+                true => Reply::Done,
+                false => invalid(format!(
+                    "task_id: already has {CHILD_TASKS_MAX} backfills or occurrences in progress"
+                )),
+            });
         }
-        let cursor = self.cursor(id, &task)?;
-        let Some(Range { start: first, end }) = past_occurrences(&task, &cursor, from_ms, until_ms)
-        else {
-            return Ok(Reply::InvalidChange(Invalid::new(
-                "task_id: is due once; only recurring tasks can be backfilled",
-            )));
+        // For an interval, each occurrence keeps its number, so that receivers can deduplicate it.
+        let Some(occurrences) = past_occurrences(&task, &cursor, from_ms, until_ms) else {
+            return Ok(invalid("task_id: is due once; only recurring tasks can be backfilled"));
         };
-        let count = end.saturating_sub(first);
+        let count = occurrences.end.saturating_sub(occurrences.start);
         let capacity =
             CHILD_TASKS_MAX.min(child_tasks.len()).saturating_sub(self.child_tasks(id)?.len());
         if count > capacity as u64 {
-            let text = format!(
+            return Ok(invalid(format!(
                 "until: the range has {count} occurrences, but only {capacity} can be backfilled \
                  now"
-            );
-            return Ok(Reply::InvalidChange(Invalid::new(text)));
+            )));
         }
-        for (occurrence, child_task) in (first..end).zip(child_tasks) {
-            self.add_child_for_occurrence(
-                id,
-                &task,
-                task.first_occurrence + occurrence,
-                self.meta.now_ms,
-                child_task,
-            )?;
+        for (occurrence, child_id) in occurrences.zip(child_tasks) {
+            let due_ms = occurrence_due(&task, occurrence);
+            let kind = TaskKind::ChildTask { task: id, occurrence, due_ms };
+            let child = one_shot_copy(&task, kind, now_ms);
+            self.add_child_task(id, child_id, &child, &first_cursor(&child))?;
         }
         Ok(Reply::Backfilled { occurrences: count })
     }

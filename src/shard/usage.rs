@@ -14,32 +14,19 @@ use crate::Shard;
 /// The usage rows that a batch has changed. Written once, at the end of the batch.
 pub(crate) type Usage = BTreeMap<Owner, UsageRow>;
 
+/// Changes a counter, from which only what was added earlier is ever subtracted.
+#[track_caller]
+pub(crate) fn add(counter: &mut u64, change: i64) {
+    *counter = counter.checked_add_signed(change).expect("a counter does not underflow");
+}
+
 impl Shard<'_, '_> {
-    pub(crate) fn count_task(&mut self, task: &TaskRow) -> Result<(), StoreError> {
-        self.change_tasks(task, |usage, bytes| {
-            usage.tasks += 1;
-            usage.task_bytes += bytes;
-        })
-    }
-
-    pub(crate) fn uncount_task(&mut self, task: &TaskRow) -> Result<(), StoreError> {
-        self.change_tasks(task, |usage, bytes| {
-            usage.tasks = usage.tasks.checked_sub(1).expect("task count does not underflow");
-            usage.task_bytes =
-                usage.task_bytes.checked_sub(bytes).expect("task bytes do not underflow");
-        })
-    }
-
-    fn change_tasks(
-        &mut self,
-        task: &TaskRow,
-        change: impl Fn(&mut UsageRow, u64),
-    ) -> Result<(), StoreError> {
-        let bytes = task.counted_bytes() as u64;
-        for owner in task.owner.usage_owners() {
-            change(self.usage(owner)?, bytes);
-        }
-        Ok(())
+    /// Adds a task to the usage, the shard's total and its policy's reference count (`change` is 1)
+    /// or subtracts it (-1).
+    pub(crate) fn count_task(&mut self, task: &TaskRow, change: i64) -> Result<(), StoreError> {
+        add(&mut self.meta.pending, change);
+        *self.policy_changes.entry(task.policy).or_default() += change;
+        self.add_task_usage(task.owner, change, change * task.counted_bytes() as i64)
     }
 
     /// Adds a job to the usage (`change` is 1) or subtracts it (-1). A job counts as a task until
@@ -51,14 +38,7 @@ impl Shard<'_, '_> {
     pub(crate) fn count_job(&mut self, job: &JobRow, change: i64) -> Result<(), StoreError> {
         let tasks = if job.state.has_ended() { 0 } else { change };
         let bytes = change * (job.input_bytes + job.attempt_bytes).cast_signed();
-        for owner in job.owner.usage_owners() {
-            let usage = self.usage(owner)?;
-            usage.tasks =
-                usage.tasks.checked_add_signed(tasks).expect("job count does not underflow");
-            usage.task_bytes =
-                usage.task_bytes.checked_add_signed(bytes).expect("job bytes do not underflow");
-        }
-        Ok(())
+        self.add_task_usage(job.owner, tasks, bytes)
     }
 
     /// Changes the stored size of a workflow run from `before` to `after` bytes.
@@ -68,40 +48,38 @@ impl Shard<'_, '_> {
         before: u64,
         after: u64,
     ) -> Result<(), StoreError> {
-        for usage_owner in owner.usage_owners() {
-            let usage = self.usage(usage_owner)?;
-            usage.task_bytes =
-                (usage.task_bytes + after).checked_sub(before).expect("run bytes do not underflow");
+        self.add_task_usage(owner, 0, after.cast_signed() - before.cast_signed())
+    }
+
+    pub(crate) fn add_task_usage(
+        &mut self,
+        owner: Owner,
+        tasks: i64,
+        bytes: i64,
+    ) -> Result<(), StoreError> {
+        for owner in owner.usage_owners() {
+            let usage = self.usage(owner)?;
+            add(&mut usage.tasks, tasks);
+            add(&mut usage.task_bytes, bytes);
         }
         Ok(())
     }
 
+    /// Adds a dead letter to the usage and the shard's total (`change` is 1) or subtracts it (-1).
     pub(crate) fn count_dead_letter(
         &mut self,
         dead_letter: &DeadLetterRow,
+        change: i64,
     ) -> Result<(), StoreError> {
+        add(&mut self.meta.dead_letters, change);
+        let bytes = change * dead_letter.counted_bytes.cast_signed();
         for owner in dead_letter.owner.usage_owners() {
             let usage = self.usage(owner)?;
-            usage.dead_letters += 1;
-            usage.dead_letter_bytes += dead_letter.counted_bytes;
+            add(&mut usage.dead_letters, change);
+            add(&mut usage.dead_letter_bytes, bytes);
             if dead_letter.has_pending_copy() {
-                usage.pending_copies += 1;
-                usage.pending_copy_bytes += dead_letter.counted_bytes;
-            }
-        }
-        Ok(())
-    }
-
-    pub(crate) fn uncount_dead_letter(
-        &mut self,
-        dead_letter: &DeadLetterRow,
-    ) -> Result<(), StoreError> {
-        for owner in dead_letter.owner.usage_owners() {
-            let usage = self.usage(owner)?;
-            *usage = usage.without_dead_letter(dead_letter.counted_bytes);
-            if dead_letter.has_pending_copy() {
-                usage.pending_copies -= 1;
-                usage.pending_copy_bytes -= dead_letter.counted_bytes;
+                add(&mut usage.pending_copies, change);
+                add(&mut usage.pending_copy_bytes, bytes);
             }
         }
         Ok(())

@@ -9,8 +9,8 @@ use boomerang_core::timetable::{CompiledTimetable, Overlap, Timetable};
 use boomerang_core::{InstantMs, Missed, NamespaceId};
 use boomerang_faults::Fault;
 use boomerang_schema::rows::schedules::{NextDue, Reason, StoredTimetable, TimetableCursor};
-use boomerang_schema::rows::{CursorRow, OccurrenceEnd, TaskRow};
-use boomerang_shard::{Plan, SkippedRange};
+use boomerang_schema::rows::{CursorRow, TaskRow};
+use boomerang_shard::{Plan, SkipRule, SkippedRange};
 
 use super::calendar::Calendar;
 
@@ -163,10 +163,6 @@ enum Stop {
     Unfinished(InstantMs),
 }
 
-/// What to do with a range of past due times. The first field is how many of the latest ones to
-/// keep for delivery. The rest are skipped, and are recorded with the given outcome and reason.
-struct SkipRule(u32, OccurrenceEnd, Reason);
-
 /// Walks forward through a timetable's due times and collects the skipped ones.
 struct Walk<'a> {
     input: &'a PlanInput,
@@ -201,21 +197,18 @@ impl Walk<'_> {
             first = self.apply_rule(
                 first,
                 self.started_by(first, cursor.resumed_ms),
-                SkipRule(0, OccurrenceEnd::Skipped, Reason::Paused),
+                SkipRule::PAUSED,
             )?;
         }
         if let Some((_, free_ms)) = cursor.busy_at(self.start_ms(first)) {
-            let rule = match timetable.overlap {
-                Overlap::Skip => SkipRule(0, OccurrenceEnd::Skipped, Reason::Overlap),
-                Overlap::BufferAll { max } => {
-                    SkipRule(max, OccurrenceEnd::Skipped, Reason::OverCap)
-                }
+            let policy = match timetable.overlap {
+                Overlap::Skip => Missed::Skip,
+                Overlap::BufferAll { max } => Missed::All { max },
                 // With `Allow` and `CancelPrevious`, child tasks deliver the occurrences, so the
                 // task itself is never busy.
-                Overlap::BufferOne | Overlap::Allow | Overlap::CancelPrevious => {
-                    SkipRule(1, OccurrenceEnd::Merged, Reason::Overlap)
-                }
+                Overlap::BufferOne | Overlap::Allow | Overlap::CancelPrevious => Missed::Once,
             };
+            let rule = SkipRule::new(policy, Reason::Overlap);
             first = self.apply_rule(first, self.started_by(first, free_ms), rule)?;
             // A buffered occurrence could not start before the previous one ended at `free_ms`, so
             // its lateness is measured from `free_ms`.
@@ -231,11 +224,7 @@ impl Walk<'_> {
         if first >= on_time_from_ms {
             return Ok(first);
         }
-        let rule = match timetable.missed {
-            Missed::Skip => SkipRule(0, OccurrenceEnd::Skipped, Reason::Missed),
-            Missed::Once => SkipRule(1, OccurrenceEnd::Merged, Reason::Missed),
-            Missed::All { max } => SkipRule(max, OccurrenceEnd::Skipped, Reason::OverCap),
-        };
+        let rule = SkipRule::new(timetable.missed, Reason::Missed);
         // A due time that is still within its grace period is normally exempt from the missed rule.
         // The exception is `Once` or `All` without an explicit grace period, where the rule covers
         // all past due times. Otherwise `Once` would deliver twice: once for the missed due times,
@@ -283,7 +272,7 @@ impl Walk<'_> {
         &mut self,
         first: InstantMs,
         mut until_ms: InstantMs,
-        SkipRule(keep, ended, reason): SkipRule,
+        SkipRule { keep, ended, reason }: SkipRule,
     ) -> Result<InstantMs, Stop> {
         if keep > 0 && self.remaining <= u64::from(keep) {
             return Ok(first);

@@ -13,6 +13,7 @@ pub mod workflows;
 
 use std::net::IpAddr;
 
+use boomerang_core::timetable::Overlap;
 use boomerang_core::{
     ClientId, ClientLimits, ClientNumber, DeadLetterId, DestinationName, Failure, Grants, Headers,
     IdempotencyHash, InstantMs, NamespaceId, Owner, Policy, PolicyId, Quota, Recurrence, Roles,
@@ -126,6 +127,13 @@ impl TaskRow {
 
     pub fn is_recurring(&self) -> bool {
         self.recurrence.is_some() || self.timetable().is_some()
+    }
+
+    /// Whether occurrences may overlap, and are therefore delivered by child tasks.
+    pub fn detaches(&self) -> bool {
+        let overlap = self.timetable().map(|stored| stored.own.timetable.overlap);
+        matches!(overlap, Some(Overlap::Allow | Overlap::CancelPrevious))
+            || self.recurrence.is_some_and(|recurrence| recurrence.overlap)
     }
 
     /// For a child task or a backfill, the ID of the task on whose behalf it delivers occurrences.

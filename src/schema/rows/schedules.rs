@@ -1,7 +1,7 @@
 //! Rows for tasks with a timetable (rules for due times, such as cron expressions), and for the
 //! calendar: the time zones and date lists in the system shard.
 
-use boomerang_core::timetable::{Dates, Overlap, Timetable};
+use boomerang_core::timetable::{Dates, Timetable};
 use boomerang_core::{InstantMs, TaskId};
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
@@ -59,11 +59,6 @@ impl StoredTimetable {
 
     pub fn uses_calendar(&self) -> bool {
         !self.own.timetable.except_dates.is_empty() || self.zones().next().is_some()
-    }
-
-    /// Whether occurrences are delivered by child tasks.
-    pub fn detaches(&self) -> bool {
-        matches!(self.own.timetable.overlap, Overlap::Allow | Overlap::CancelPrevious)
     }
 
     /// Whether both timetables produce the same due times, ignoring exclusions and bounds.
@@ -228,7 +223,7 @@ pub enum Reason {
     Paused,
     /// More occurrences were waiting than the timetable's limit allows.
     OverCap,
-    /// A later occurrence replaced this one under [`Overlap::CancelPrevious`].
+    /// A later occurrence replaced this one under `Overlap::CancelPrevious`.
     Superseded,
 }
 

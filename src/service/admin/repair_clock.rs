@@ -11,9 +11,7 @@ use boomerang_schema::keys::{Key, Parsed, parse_state};
 use boomerang_schema::overlay::get_row;
 use boomerang_schema::rows::{DueIndexRow, NEVER, ShardMetaRow, SlotsRow};
 use boomerang_schema::{StoreError, codec};
-use boomerang_shard::{
-    Request, RewindClock, ShardClock, read_task, rewound_interval_due, timing_of,
-};
+use boomerang_shard::{Request, RewindClock, ShardClock, is_ahead, read_task};
 use boomerang_store::Store;
 use boomerang_wire::problems::Code;
 use boomerang_wire::proto::{ClockRepair, RepairClock};
@@ -129,10 +127,7 @@ async fn replan(node: &Node, group: GroupId) -> Result<(), Problem> {
         let read = blocking::spawn(move || {
             scan_batch(&store, &Key::due_index_from(group, now_ms), &until, |id, row| {
                 let found = if row.recurring { read_task(&store, group, id)? } else { None };
-                Ok(found.is_some_and(|(task, cursor)| {
-                    timing_of(&task, &cursor).is_some_and(|timing| timing.is_ahead(now_ms))
-                        || rewound_interval_due(id, &task, &cursor, now_ms).is_some()
-                }))
+                Ok(found.is_some_and(|(task, cursor)| is_ahead(id, &task, &cursor, now_ms)))
             })
         });
         let TaskBatch { tasks, last } = read.await.expect("the index scan does not panic")?;

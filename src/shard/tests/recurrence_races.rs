@@ -94,17 +94,14 @@ impl Simulation {
         if withheld_by(self.shard.meta.restore, id, task, cursor).is_some() {
             return Request::SettleOverdue(id);
         }
-        let needs_plan = attempt == 1 && timing.is_some_and(|timing| timing.needs_plan(now_ms));
-        if needs_plan || must_catch_up(task, cursor, now_ms) {
+        if needs_catch_up(task, cursor, now_ms) {
             let plan = timing.map(|timing| plan(task, occurrence, timing, now_ms));
             return Request::CatchUp(CatchUp { id, occurrence, plan });
         }
         let plan = timing
             .filter(|_| self.rng.random_bool(0.8))
             .map(|timing| plan(task, occurrence + 1, &timing.next_occurrence(now_ms), now_ms));
-        let detaches = task.recurrence.is_some_and(|recurrence| recurrence.overlap)
-            || task.timetable().is_some_and(StoredTimetable::detaches);
-        if detaches && attempt == 1 {
+        if task.detaches() && attempt == 1 {
             return Request::Detach(Detach { id, occurrence, child_task: self.new_id(), plan });
         }
         let outcome = match self.rng.random_bool(0.7) {

@@ -45,7 +45,6 @@ use boomerang_core::{
     AccessScope, ClientId, Due, IdempotencyHash, InstantMs, NamespaceId, Owner, Slot, TaskId,
     WorkflowName,
 };
-use boomerang_schema::codec::write_fields;
 use boomerang_schema::keys::workflows::StepRef;
 use boomerang_schema::rows::AuditRow;
 pub use boomerang_schema::rows::workflows::Wait;
@@ -57,6 +56,7 @@ use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 
 pub use self::waits::run_state;
+use crate::plan::encoded_bytes;
 
 /// How long a finished run can be read and retried.
 pub const RETENTION_MS: u64 = 7 * 24 * 3_600_000;
@@ -285,11 +285,6 @@ pub struct ChunkedDefinition {
 
 impl From<Graph> for ChunkedDefinition {
     fn from(graph: Graph) -> Self {
-        fn size(value: &impl Serialize) -> usize {
-            let mut encoded = Vec::new();
-            write_fields(value, &mut encoded);
-            encoded.len()
-        }
         let has_tokens = graph.steps.iter().any(|step| step.work[0].is_token());
         let workflow_steps =
             graph.steps.iter().filter(|step| step.work.iter().any(Work::is_workflow)).count()
@@ -299,7 +294,7 @@ impl From<Graph> for ChunkedDefinition {
         let finally_timeout_ms =
             graph.head.timeout_ms.unwrap_or(FINALLY_TIMEOUT_MS).max(attempt_ms.unwrap_or(0));
         let waits_for: Vec<u32> = graph.steps.iter().map(|step| step.waits_for).collect();
-        let head = HeadRow { bytes: size(&graph.head), head: graph.head };
+        let head = HeadRow { bytes: encoded_bytes(&graph.head), head: graph.head };
         let mut chunks = Vec::new();
         let mut chunk = Vec::new();
         let mut chunk_bytes = head.bytes;
@@ -308,7 +303,7 @@ impl From<Graph> for ChunkedDefinition {
             let next_wait_for: Vec<u32> =
                 edges.next.iter().map(|next| waits_for[*next as usize]).collect();
             let definition = StepDefinitionRow {
-                bytes: size(&(&step, &edges, &next_wait_for)),
+                bytes: encoded_bytes(&(&step, &edges, &next_wait_for)),
                 step,
                 edges,
                 next_wait_for,

@@ -28,9 +28,7 @@ impl Shard<'_, '_> {
         id: Option<TaskId>,
     ) -> Result<Option<(TaskId, TaskRow, CursorRow)>, StoreError> {
         let Some(id) = id else { return Ok(None) };
-        let Some(task) = self.task(id)? else { return Ok(None) };
-        let cursor = self.cursor(id, &task)?;
-        Ok(Some((id, task, cursor)))
+        Ok(self.task_and_cursor(id)?.map(|(task, cursor)| (id, task, cursor)))
     }
 
     /// Settles an attempt of a step's task. Returns true if the task ended. Returns false if the
@@ -77,10 +75,8 @@ impl Shard<'_, '_> {
     /// Handles a timer task or a run's main task that has become due. Neither is delivered to a
     /// receiver.
     pub(crate) fn wake_run(&mut self, id: TaskId) -> Result<Reply, StoreError> {
-        let due = self
-            .task_with_cursor(Some(id))?
-            .filter(|(_, _, cursor)| cursor.due_ms <= self.meta.now_ms);
-        let Some((_, task, cursor)) = due else { return Ok(Reply::Stale) };
+        let due = self.task_and_cursor(id)?.filter(|(_, cursor)| cursor.due_ms <= self.meta.now_ms);
+        let Some((task, cursor)) = due else { return Ok(Reply::Stale) };
         match task.kind.workflow_kind() {
             Some(WorkflowTaskKind::Continue) => {
                 // Pass the task to the dispatcher again. If the run still has work after this
@@ -211,7 +207,7 @@ impl Driver<'_, '_, '_> {
             let id = self.new_task_id();
             let task = self.new_task(kind, self.now_ms, callback, work.retry);
             let payload = self.shard.add_payload(id, 1, payload);
-            self.add_task(id, &TaskRow { tags, headers, payload, ..task })?;
+            self.shard.add(id, &TaskRow { tags, headers, payload, ..task })?;
             row.task = Some(id);
             Ok(String::new())
         };
@@ -265,7 +261,7 @@ impl Driver<'_, '_, '_> {
             return Ok(());
         };
         let maybe_in_flight = self.shard.is_covered_by_watermark(&cursor);
-        row.attempts = cursor.attempt - u32::from(!maybe_in_flight);
+        row.attempts = self.shard.attempts_made(&cursor);
         let must_cancel =
             maybe_in_flight && self.shard.policy(task.policy)?.callback.is_long_running();
         // A running step has a reason only if its queue has not accepted its job.
@@ -282,7 +278,8 @@ impl Driver<'_, '_, '_> {
                 ..step_task
             })));
             let cancellation_id = self.new_task_id();
-            self.add_task(cancellation_id, &TaskRow { kind, first_due_ms: self.now_ms, ..task })?;
+            self.shard
+                .add(cancellation_id, &TaskRow { kind, first_due_ms: self.now_ms, ..task })?;
         }
         Ok(())
     }
@@ -342,12 +339,6 @@ impl Driver<'_, '_, '_> {
         due_ms: InstantMs,
     ) -> Result<(), StoreError> {
         let task = self.new_task(kind, due_ms, Callback::client_default(), Retry::default());
-        self.add_task(id, &task)
-    }
-
-    fn add_task(&mut self, id: TaskId, task: &TaskRow) -> Result<(), StoreError> {
-        self.shard.add(id, task)?;
-        self.shard.emit_scheduled(id, task, task.first_due_ms);
-        Ok(())
+        self.shard.add(id, &task)
     }
 }

@@ -11,11 +11,15 @@ pub fn seed(namespace: &str, name: &str) -> u64 {
     digest[..8].iter().fold(0, |seed, byte| (seed << 8) | u64::from(*byte))
 }
 
-/// Element `index` of the SplitMix64 sequence for `seed`, modulo `bound`. Returns 0 if `bound` is
-/// 0.
-pub(super) fn pick(seed: u64, index: u64, bound: u64) -> u64 {
+/// Element `index` of the SplitMix64 sequence for `seed`.
+pub fn split_mix(seed: u64, index: u64) -> u64 {
     let mut mixed = seed.wrapping_add(index.wrapping_mul(0x9e37_79b9_7f4a_7c15));
     mixed = (mixed ^ (mixed >> 30)).wrapping_mul(0xbf58_476d_1ce4_e5b9);
     mixed = (mixed ^ (mixed >> 27)).wrapping_mul(0x94d0_49bb_1331_11eb);
-    (mixed ^ (mixed >> 31)) % bound.max(1)
+    mixed ^ (mixed >> 31)
+}
+
+/// [`split_mix`] modulo `bound`. Returns 0 if `bound` is 0.
+pub(super) fn pick(seed: u64, index: u64, bound: u64) -> u64 {
+    split_mix(seed, index) % bound.max(1)
 }

@@ -44,7 +44,7 @@ pub use calendar::Dates;
 pub use compiled::{CompiledTimetable, Context, Dst, DueCount, PreviewEntry};
 pub use definition::{DstGap, DstOverlap, Every, Overlap, Timetable};
 pub use describe::explain;
-pub use hash::seed;
+pub use hash::{seed, split_mix};
 pub use search::BudgetExhausted;
 pub use zone::{Zone, bundled_version, bundled_zones};
 
