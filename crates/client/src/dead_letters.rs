@@ -78,15 +78,13 @@ pub struct PurgePage {
 
 impl DeadLetterFilter {
     fn to_proto(&self) -> proto::DeadLetterFilter {
-        let class =
-            self.class.map_or(proto::FailureClass::UnknownFailure, convert::failure_class_to);
         proto::DeadLetterFilter {
             client_id: self.client_id.as_ref().map(ClientRef::to_string).unwrap_or_default(),
             died_after_ms: self.died_after_ms.unwrap_or(0),
             // 0 would mean no limit.
             died_before_ms: self.died_before_ms.map_or(0, |died_ms| died_ms.max(1)),
             task_id: self.task_id.map(|task_id| task_id.to_string()).unwrap_or_default(),
-            failure_class: class.into(),
+            failure_class: self.class.map_or(0, convert::Mirrored::to_number),
             name: self.name.clone(),
             name_prefix: self.name_prefix.clone(),
             ..Default::default()

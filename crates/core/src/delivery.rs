@@ -7,7 +7,9 @@ use std::sync::Arc;
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 
-use super::{ClientId, DeadLetterId, Headers, InstantMs, Invalid, Policy, TaskId};
+use super::{
+    ClientId, DeadLetterId, Headers, InstantMs, Invalid, Policy, TaskId, truncate_utf8, truncated,
+};
 
 /// A fencing token. It increases with each delivery of an occurrence, even across nodes: a new
 /// leader has a higher term, and the sequence number increases within a term.
@@ -145,15 +147,9 @@ impl FailedResponse {
     /// Truncates `body` and replaces invalid UTF-8.
     pub fn new(status: u16, body: &[u8]) -> Self {
         let body = &body[..body.len().min(Self::BODY_BYTES_MAX)];
-        let mut body = String::from_utf8_lossy(body).into_owned();
-        truncate(&mut body, Self::BODY_BYTES_MAX);
+        let body = truncate_utf8(String::from_utf8_lossy(body).into(), Self::BODY_BYTES_MAX);
         Self { status, body }
     }
-}
-
-fn truncate(text: &mut String, bytes_max: usize) {
-    let end = (0..=bytes_max.min(text.len())).rev().find(|end| text.is_char_boundary(*end));
-    text.truncate(end.unwrap_or(0));
 }
 
 impl Failure {
@@ -183,9 +179,9 @@ impl Failure {
 
     /// Truncates the text and the response body to `bytes_max` bytes each.
     pub fn truncate(&mut self, bytes_max: usize) {
-        truncate(&mut self.text, bytes_max);
+        self.text.truncate(truncated(&self.text, bytes_max).len());
         if let Some(response) = &mut self.response {
-            truncate(&mut response.body, bytes_max);
+            response.body.truncate(truncated(&response.body, bytes_max).len());
         }
     }
 }

@@ -1,11 +1,9 @@
 //! Named destinations: endpoints that callbacks refer to by name.
 
-use std::fmt;
-use std::str::FromStr;
-
 use serde::{Deserialize, Serialize};
 
 use super::broker::check_headers;
+use super::name::{is_name, name};
 use super::{BrokerUrl, Callback, CallbackOptions, ClientId, Invalid, Protocol};
 
 const NAME_BYTES_MAX: usize = 64;
@@ -16,40 +14,20 @@ const URL_PREFIX: &str = "destination://";
 /// cannot send it, because `#` is not valid in a destination's name or path.
 const ADMINISTRATOR_SUFFIX: &str = "#administrator";
 
-/// Name of a destination within its namespace. Has 1 to 64 letters, digits and `-_.`, and starts
-/// with a letter, a digit or `_`, so it is safe to use in a path.
-#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
-pub struct DestinationName(String);
+name!(
+    /// Name of a destination within its namespace. Has 1 to 64 letters, digits and `-_.`, and
+    /// starts with a letter, a digit or `_`, so it is safe to use in a path.
+    DestinationName, check_name
+);
 
-impl DestinationName {
-    /// Returns the name as a string.
-    pub fn as_str(&self) -> &str {
-        &self.0
+fn check_name(text: &str) -> Result<(), Invalid> {
+    if text.len() <= NAME_BYTES_MAX && is_name(text, "-.") {
+        return Ok(());
     }
-}
-
-impl FromStr for DestinationName {
-    type Err = Invalid;
-
-    fn from_str(text: &str) -> Result<Self, Invalid> {
-        let is_word = |c: char| c.is_ascii_alphanumeric() || c == '_';
-        if text.len() <= NAME_BYTES_MAX
-            && text.starts_with(is_word)
-            && text.chars().all(|c| is_word(c) || "-.".contains(c))
-        {
-            return Ok(Self(text.to_owned()));
-        }
-        Err(Invalid::new(format!(
-            "destination: the name must be 1 to {NAME_BYTES_MAX} letters, digits and '-_.', and \
-             begin with a letter, a digit or '_'"
-        )))
-    }
-}
-
-impl fmt::Display for DestinationName {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str(&self.0)
-    }
+    Err(Invalid::new(format!(
+        "destination: the name must be 1 to {NAME_BYTES_MAX} letters, digits and '-_.', and begin \
+         with a letter, a digit or '_'"
+    )))
 }
 
 /// Whose permission a callback needs to use its destination, if not that of the task's owner. Set
@@ -159,7 +137,7 @@ impl Callback {
 pub(crate) fn check_endpoint(endpoint: &str) -> Result<(), Invalid> {
     let reject = |reason: &str| Err(Invalid::new(format!("callback.path: {reason}")));
     let (name, suffix) = split_endpoint(endpoint);
-    name.parse::<DestinationName>()?;
+    check_name(name)?;
     if !suffix.is_ascii() || suffix.contains(['#', '\\']) {
         return reject("must be ASCII without '#' or '\\'; percent-encode other characters");
     }

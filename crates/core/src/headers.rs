@@ -4,7 +4,7 @@ use std::fmt::{Display, Write};
 
 use serde::{Deserialize, Serialize};
 
-use super::Invalid;
+use super::{Invalid, check_limit};
 
 const TEXT_BYTES_MAX: usize = 128;
 
@@ -128,18 +128,18 @@ impl Headers {
 
 /// Checks that `text` is safe to send as an HTTP header value.
 fn check_header_value(field: &str, text: &str) -> Result<(), Invalid> {
-    if text.len() > TEXT_BYTES_MAX {
-        return Err(Invalid::new(format!(
-            "{field}: {} bytes, the limit is {TEXT_BYTES_MAX}",
-            text.len()
-        )));
-    }
-    if text.bytes().any(|byte| !(byte.is_ascii_graphic() || byte == b' ')) || text.trim() != text {
+    check_limit(field, text.len(), TEXT_BYTES_MAX, "bytes")?;
+    if !is_header_value(text) {
         return Err(Invalid::new(format!(
             "{field}: must be printable ASCII without leading or trailing spaces"
         )));
     }
     Ok(())
+}
+
+/// Whether `text` is printable ASCII without leading or trailing spaces.
+pub(crate) fn is_header_value(text: &str) -> bool {
+    text.bytes().all(|byte| byte.is_ascii_graphic() || byte == b' ') && text.trim() == text
 }
 
 /// Checks for `type/subtype`. Parameters after `;` are ignored.

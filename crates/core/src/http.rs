@@ -6,7 +6,7 @@ use std::str::FromStr;
 
 use serde::{Deserialize, Serialize};
 
-use super::headers::is_token;
+use super::headers::{is_header_value, is_token};
 use super::{Invalid, Secret};
 
 const HEADERS_MAX: usize = 16;
@@ -117,8 +117,7 @@ impl HttpHeaders {
             if is_listed(&name, &RESERVED) {
                 return reject(format!("'{name}' is reserved and cannot be set"));
             }
-            let is_printable = value.bytes().all(|byte| byte.is_ascii_graphic() || byte == b' ');
-            if !is_printable || value.trim() != value {
+            if !is_header_value(value) {
                 return reject(format!(
                     "the value of '{name}' must be printable ASCII without leading or trailing \
                      spaces"

@@ -6,7 +6,8 @@ use std::str::FromStr;
 use serde::{Deserialize, Serialize};
 use sha2::{Digest, Sha256};
 
-use super::{InstantMs, Invalid, Owner, SLOTS, Slot};
+use super::name::name;
+use super::{InstantMs, Invalid, Owner, SLOTS, Slot, check_limit};
 
 const CLIENT_ID_BYTES_MAX: usize = 128;
 
@@ -180,46 +181,37 @@ pub struct IdempotencyHash(pub [u8; 16]);
 impl IdempotencyHash {
     const KEY_BYTES_MAX: usize = 256;
 
+    /// The start of the SHA-256 hash of the concatenated `parts`.
+    pub fn of(parts: &[&[u8]]) -> Self {
+        let digest = parts.iter().fold(Sha256::new(), Sha256::chain_update).finalize();
+        Self(digest[..16].try_into().expect("slice has 16 bytes"))
+    }
+
     /// Hashes `key` for `owner`. Fails if the key is longer than 256 bytes.
     pub fn new(owner: Owner, key: &str) -> Result<Self, Invalid> {
-        if key.len() > Self::KEY_BYTES_MAX {
-            return Err(Invalid::new(format!(
-                "idempotency_key: {} bytes, the limit is {}",
-                key.len(),
-                Self::KEY_BYTES_MAX
-            )));
-        }
-        let digest = Sha256::new().chain_update(owner.to_bytes()).chain_update(key).finalize();
-        let mut hash = [0; 16];
-        hash.copy_from_slice(&digest[..16]);
-        Ok(Self(hash))
+        Self::for_field("idempotency_key", owner, key)
+    }
+
+    fn for_field(field: &str, owner: Owner, key: &str) -> Result<Self, Invalid> {
+        check_limit(field, key.len(), Self::KEY_BYTES_MAX, "bytes")?;
+        Ok(Self::of(&[&owner.to_bytes(), key.as_bytes()]))
     }
 
     /// Hashes a schedule name.
     pub fn for_schedule(owner: Owner, name: &str) -> Result<Self, Invalid> {
-        Self::new(owner, name)
-            .map_err(|_| Invalid::new(format!("name: is too long ({} bytes)", name.len())))
+        Self::for_field("name", owner, name)
     }
 
     /// Hashes a task's key. Fails if the key is longer than 256 bytes.
     pub fn for_task_key(owner: Owner, key: &str) -> Result<Self, Invalid> {
-        Self::new(owner, key).map_err(|_| {
-            Invalid::new(format!("key: {} bytes, the limit is {}", key.len(), Self::KEY_BYTES_MAX))
-        })
+        Self::for_field("key", owner, key)
     }
 
     /// Scopes the hash of an idempotency key to a task's key. The result differs for each task key
     /// and maps to that key's slot.
     pub fn scoped_to(self, task_key: Self) -> Self {
         // 0xfe never occurs in UTF-8, so this cannot collide with an unscoped hash.
-        let digest = Sha256::new()
-            .chain_update(self.0)
-            .chain_update(task_key.0)
-            .chain_update([0xfe])
-            .finalize();
-        let mut hash = [0; 16];
-        hash.copy_from_slice(&digest[..16]);
-        Self(hash).in_slot(task_key.slot())
+        Self::of(&[&self.0, &task_key.0, &[0xfe]]).in_slot(task_key.slot())
     }
 
     /// Hashes a sender ID so that the result maps to `slot`. A sender is a client instance that
@@ -232,12 +224,9 @@ impl IdempotencyHash {
     /// Hashes the idempotency key of a request to trigger `task` manually. The result differs for
     /// each task and maps to the task's slot.
     pub fn for_trigger(owner: Owner, key: &str, task: TaskId) -> Result<Self, Invalid> {
-        let Self(mut hash) = Self::new(owner, key)?;
+        let Self(hash) = Self::new(owner, key)?;
         // 0xff never occurs in UTF-8, so this cannot collide with the hash of an idempotency key.
-        let digest =
-            Sha256::new().chain_update(hash).chain_update(task.0).chain_update([0xff]).finalize();
-        hash.copy_from_slice(&digest[..16]);
-        Ok(Self(hash).in_slot(task.slot()))
+        Ok(Self::of(&[&hash, &task.0, &[0xff]]).in_slot(task.slot()))
     }
 
     /// Overwrites the first 12 bits, which select the slot.
@@ -254,52 +243,33 @@ impl IdempotencyHash {
     }
 }
 
-/// A client's name.
-#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
-pub struct ClientId(String);
+name!(
+    /// A client's name.
+    ClientId, check_client_id
+);
 
 impl ClientId {
     /// The administrator account that every new cluster has.
     pub const ADMIN: &'static str = "admin";
-
-    /// Returns the name as a string.
-    pub fn as_str(&self) -> &str {
-        &self.0
-    }
 }
 
-impl FromStr for ClientId {
-    type Err = Invalid;
-
-    fn from_str(text: &str) -> Result<Self, Invalid> {
-        if text.is_empty() {
-            return Err(Invalid::new("client_id: is empty"));
-        }
-        if text.len() > CLIENT_ID_BYTES_MAX {
-            return Err(Invalid::new(format!(
-                "client_id: {} bytes, the limit is {CLIENT_ID_BYTES_MAX}",
-                text.len()
-            )));
-        }
-        if text.starts_with('#') {
-            return Err(Invalid::new(
-                "client_id: must not start with '#', which is reserved for client numbers",
-            ));
-        }
-        // The name is printed in tables, logs and HTTP headers.
-        if text.chars().any(|c| c.is_control()) || text.trim() != text {
-            return Err(Invalid::new(
-                "client_id: must not contain control characters or leading or trailing whitespace",
-            ));
-        }
-        Ok(Self(text.to_owned()))
+fn check_client_id(text: &str) -> Result<(), Invalid> {
+    if text.is_empty() {
+        return Err(Invalid::new("client_id: is empty"));
     }
-}
-
-impl fmt::Display for ClientId {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str(&self.0)
+    check_limit("client_id", text.len(), CLIENT_ID_BYTES_MAX, "bytes")?;
+    if text.starts_with('#') {
+        return Err(Invalid::new(
+            "client_id: must not start with '#', which is reserved for client numbers",
+        ));
     }
+    // The name is printed in tables, logs and HTTP headers.
+    if text.chars().any(|c| c.is_control()) || text.trim() != text {
+        return Err(Invalid::new(
+            "client_id: must not contain control characters or leading or trailing whitespace",
+        ));
+    }
+    Ok(())
 }
 
 /// Truncates and escapes user input for use in an error message.

@@ -17,6 +17,7 @@
 //! - [`workflow`]: workflow definitions and step graphs
 //! - [`owner`], [`role`]: ownership, roles and permissions
 //! - [`limits`], [`quota`](Quota): limits on one request and on total usage
+//! - [`name`], [`check`]: validation of names, sizes and numbers
 //! - [`time_format`]: parsing and formatting of durations and timestamps
 //! - [`since`]: serde helpers for fields that older storage formats lack
 //! - [`locks`]: the lock wrappers that all crates use
@@ -35,6 +36,7 @@
 
 mod backoff;
 mod broker;
+mod check;
 mod delivery;
 mod destination;
 mod due;
@@ -43,6 +45,7 @@ mod http;
 mod id;
 mod limits;
 pub mod locks;
+mod name;
 mod owner;
 mod policy;
 mod queue;
@@ -61,6 +64,7 @@ pub use backoff::JitteredBackoff;
 pub use broker::{
     BROKER_SERVERS_MAX, BrokerCredentials, BrokerOptions, BrokerTls, BrokerUrl, SaslMechanism,
 };
+pub use check::{check_limit, truncate_utf8, truncated};
 pub use delivery::{
     DeadLetterNotice, Delivery, DeliveryId, FailedResponse, Failure, FailureClass, Fence, Outcome,
 };
@@ -70,6 +74,7 @@ pub use headers::Headers;
 pub use http::{HttpHeaders, HttpMethod};
 pub use id::{ClientId, DeadLetterId, IdempotencyHash, TaskId, TaskRef};
 pub use limits::{ClientLimits, Limits};
+pub use name::check_name;
 pub use owner::{AccessScope, ClientNumber, ClientRef, NamespaceId, NamespaceName, Owner};
 pub use policy::{
     Backoff, Callback, CallbackOptions, Endpoint, Policy, PolicyId, Protocol, Retry, RetryDefaults,

@@ -9,6 +9,7 @@ use std::str::FromStr;
 use serde::{Deserialize, Serialize};
 use sha2::{Digest, Sha256};
 
+use super::name::name;
 use super::{ClientId, Invalid};
 
 const NAME_BYTES_MAX: usize = 64;
@@ -108,18 +109,14 @@ impl NamespaceId {
     pub const DEFAULT: Self = Self(0);
 }
 
-/// A namespace name: 1 to 64 lowercase letters, digits, `-`, `_` and `.`.
-#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
-pub struct NamespaceName(String);
+name!(
+    /// A namespace name: 1 to 64 lowercase letters, digits, `-`, `_` and `.`.
+    NamespaceName, check_namespace
+);
 
 impl NamespaceName {
     /// The name of [`NamespaceId::DEFAULT`].
     pub const DEFAULT: &'static str = "default";
-
-    /// Returns the name as a string.
-    pub fn as_str(&self) -> &str {
-        &self.0
-    }
 }
 
 impl Default for NamespaceName {
@@ -128,25 +125,15 @@ impl Default for NamespaceName {
     }
 }
 
-impl FromStr for NamespaceName {
-    type Err = Invalid;
-
-    fn from_str(text: &str) -> Result<Self, Invalid> {
-        // The name appears in URLs and in arguments such as `operator@shop`.
-        let is_allowed =
-            |c: char| c.is_ascii_lowercase() || c.is_ascii_digit() || matches!(c, '-' | '_' | '.');
-        if text.is_empty() || text.len() > NAME_BYTES_MAX || !text.chars().all(is_allowed) {
-            let rule = format!("1 to {NAME_BYTES_MAX} characters from a-z, 0-9, '-', '_' and '.'");
-            return Err(Invalid::new(format!("namespace: must be {rule}")));
-        }
-        Ok(Self(text.to_owned()))
+fn check_namespace(text: &str) -> Result<(), Invalid> {
+    // The name appears in URLs and in arguments such as `operator@shop`.
+    let is_allowed =
+        |c: char| c.is_ascii_lowercase() || c.is_ascii_digit() || matches!(c, '-' | '_' | '.');
+    if text.is_empty() || text.len() > NAME_BYTES_MAX || !text.chars().all(is_allowed) {
+        let rule = format!("1 to {NAME_BYTES_MAX} characters from a-z, 0-9, '-', '_' and '.'");
+        return Err(Invalid::new(format!("namespace: must be {rule}")));
     }
-}
-
-impl fmt::Display for NamespaceName {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str(&self.0)
-    }
+    Ok(())
 }
 
 /// The owner of a task: a client within one namespace.

@@ -12,10 +12,11 @@ use serde::{Deserialize, Serialize};
 use sha2::{Digest, Sha256};
 
 use super::broker::check_headers;
+use super::check::check_range;
 use super::destination::check_endpoint;
 use super::{
     BrokerOptions, BrokerUrl, DestinationUser, HttpHeaders, HttpMethod, InstantMs, Invalid,
-    QueueName, WorkflowName,
+    QueueName, WorkflowName, check_limit,
 };
 
 const ENDPOINT_BYTES_MAX: usize = 2048;
@@ -165,25 +166,17 @@ impl CallbackOptions {
                  direct the request to another host or path"
             )));
         }
-        if self.secret.is_some() && protocol != Protocol::Http {
-            return unsupported("secret", Protocol::Http);
+        for (option, is_set, required) in [
+            ("secret", self.secret.is_some(), Protocol::Http),
+            ("http2", self.http2, Protocol::Http),
+            ("follow_redirects", self.follow_redirects, Protocol::Http),
+            ("acknowledge", self.acknowledge, Protocol::Udp),
+        ] {
+            if is_set && protocol != required {
+                return unsupported(option, required);
+            }
         }
-        if self.http2 && protocol != Protocol::Http {
-            return unsupported("http2", Protocol::Http);
-        }
-        if self.follow_redirects && protocol != Protocol::Http {
-            return unsupported("follow_redirects", Protocol::Http);
-        }
-        if self.acknowledge && protocol != Protocol::Udp {
-            return unsupported("acknowledge", Protocol::Udp);
-        }
-        if self.timeout_ms.is_some_and(|timeout_ms| timeout_ms == 0 || timeout_ms > TIMEOUT_MS_MAX)
-        {
-            return Err(Invalid::new(format!(
-                "callback.timeout_ms: must be from 1 to {TIMEOUT_MS_MAX}"
-            )));
-        }
-        Ok(())
+        check_range("callback.timeout_ms", self.timeout_ms, 1..=TIMEOUT_MS_MAX)
     }
 }
 
@@ -337,9 +330,7 @@ impl Callback {
         if endpoint.is_empty() {
             return reject("is empty");
         }
-        if endpoint.len() > ENDPOINT_BYTES_MAX {
-            return reject(&format!("{} bytes, the limit is {ENDPOINT_BYTES_MAX}", endpoint.len()));
-        }
+        check_limit("callback.endpoint", endpoint.len(), ENDPOINT_BYTES_MAX, "bytes")?;
         if endpoint.chars().any(|c| c.is_control() || c.is_whitespace()) {
             return reject("must not contain whitespace or control characters");
         }
@@ -348,14 +339,10 @@ impl Callback {
         }
         // Clients of the original Boomerang write a TCP endpoint as `host:port` or
         // `tcp://host:port`. Normalize it so that both forms share one policy.
-        let endpoint = match protocol {
-            Protocol::Tcp => endpoint.strip_prefix("tcp://").unwrap_or(endpoint),
-            Protocol::Udp => endpoint.strip_prefix("udp://").unwrap_or(endpoint),
-            Protocol::Grpc => endpoint.strip_prefix("grpc://").unwrap_or(endpoint),
-            Protocol::Http | Protocol::Nats | Protocol::Kafka | Protocol::Amqp => endpoint,
-            Protocol::Queue => endpoint.strip_prefix("queue://").unwrap_or(endpoint),
-            Protocol::Workflow => endpoint.strip_prefix("workflow://").unwrap_or(endpoint),
-            Protocol::Destination => endpoint.strip_prefix("destination://").unwrap_or(endpoint),
+        let endpoint = match endpoint.split_once("://") {
+            _ if protocol == Protocol::Http || protocol.is_broker() => endpoint,
+            Some((scheme, rest)) if scheme == protocol.name() => rest,
+            _ => endpoint,
         };
         match protocol {
             Protocol::Tcp => check_host_port(endpoint)?,
@@ -496,12 +483,7 @@ impl Retry {
 
     /// Checks that all values are in range. The error names the invalid field.
     pub fn validate(&self) -> Result<(), Invalid> {
-        if self.attempts_max == 0 || self.attempts_max > ATTEMPTS_MAX {
-            return Err(Invalid::new(format!(
-                "retry.max_attempts: must be from 1 to {ATTEMPTS_MAX}, not {}",
-                self.attempts_max
-            )));
-        }
+        check_range("retry.max_attempts", u64::from(self.attempts_max), 1..=ATTEMPTS_MAX.into())?;
         for (name, value) in
             [("interval_ms", self.interval_ms), ("max_interval_ms", self.interval_max_ms)]
         {
@@ -511,12 +493,7 @@ impl Retry {
                 )));
             }
         }
-        if self.jitter_percent > 100 {
-            return Err(Invalid::new(format!(
-                "retry.jitter_percent: must be at most 100, not {}",
-                self.jitter_percent
-            )));
-        }
+        check_range("retry.jitter_percent", u64::from(self.jitter_percent), 0..=100)?;
         if self.interval_max_ms < self.interval_ms {
             return Err(Invalid::new("retry.max_interval_ms: must be at least interval_ms"));
         }

@@ -1,75 +1,28 @@
 //! Names, partitions and settings of job queues.
 
 use std::collections::BTreeMap;
-use std::fmt;
-use std::ops::RangeInclusive;
-use std::str::FromStr;
 
 use serde::{Deserialize, Serialize};
 use sha2::{Digest, Sha256};
 
+use super::check::check_range;
+use super::name::{check_name, name};
 use super::{Invalid, NamespaceId, Retry, SLOTS, Slot};
 
-const NAME_BYTES_MAX: usize = 128;
 const DAY_MS: u64 = 24 * 3_600_000;
 
-macro_rules! name {
-    ($(#[$doc:meta])* $name:ident, $field:literal) => {
-        $(#[$doc])*
-        /// Has 1 to 128 letters, digits and `-_.:@`, and starts with a letter, a digit or `_`, so
-        /// it is safe to use in a path.
-        #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
-        pub struct $name(String);
-
-        impl $name {
-            /// Returns the name as a string.
-            pub fn as_str(&self) -> &str {
-                &self.0
-            }
-        }
-
-        impl FromStr for $name {
-            type Err = Invalid;
-
-            fn from_str(text: &str) -> Result<Self, Invalid> {
-                check_name($field, text).map(|()| Self(text.to_owned()))
-            }
-        }
-
-        impl fmt::Display for $name {
-            fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-                f.write_str(&self.0)
-            }
-        }
-    };
-}
-
 name!(
-    /// Name of a queue within its namespace.
-    QueueName, "queue"
+    /// Name of a queue within its namespace. See [`check_name`].
+    QueueName, |text| check_name("queue", text)
 );
 name!(
-    /// A worker's self-assigned name within its namespace.
-    WorkerId, "worker_id"
+    /// A worker's self-assigned name within its namespace. See [`check_name`].
+    WorkerId, |text| check_name("worker_id", text)
 );
 name!(
-    /// Name of a workflow within its namespace.
-    WorkflowName, "workflow"
+    /// Name of a workflow within its namespace. See [`check_name`].
+    WorkflowName, |text| check_name("workflow", text)
 );
-
-pub(crate) fn check_name(field: &str, text: &str) -> Result<(), Invalid> {
-    let is_word = |c: char| c.is_ascii_alphanumeric() || c == '_';
-    if text.len() <= NAME_BYTES_MAX
-        && text.starts_with(is_word)
-        && text.chars().all(|c| is_word(c) || "-.:@".contains(c))
-    {
-        return Ok(());
-    }
-    Err(Invalid::new(format!(
-        "{field}: must be 1 to {NAME_BYTES_MAX} letters, digits and '-_.:@', and begin with a \
-         letter, a digit or '_'"
-    )))
-}
 
 /// A queue partition. All its jobs are stored in one slot.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
@@ -218,8 +171,8 @@ impl QueueSettings {
 
     /// Checks that all values are in range. The error names the invalid field.
     pub fn validate(&self) -> Result<(), Invalid> {
-        check_range("partitions", self.partitions.into(), 1..=64)?;
-        check_range("priorities", self.priorities.into(), 1..=100)?;
+        check_range("partitions", u64::from(self.partitions), 1..=64)?;
+        check_range("priorities", u64::from(self.priorities), 1..=100)?;
         check_range("rate_period_ms", self.rate_period_ms, 1..=DAY_MS)?;
         check_range("keep_ms", self.keep_ms, Self::KEEP_MS_MIN..=366 * DAY_MS)?;
         Self::check_lease(self.lease_ms)?;
@@ -235,13 +188,6 @@ impl QueueSettings {
     pub fn share(&self, limit: u64) -> u64 {
         limit.div_ceil(self.partitions.into())
     }
-}
-
-fn check_range(field: &str, value: u64, range: RangeInclusive<u64>) -> Result<(), Invalid> {
-    if range.contains(&value) {
-        return Ok(());
-    }
-    Err(Invalid::new(format!("{field}: must be from {} to {}", range.start(), range.end())))
 }
 
 #[cfg(test)]

@@ -2,6 +2,7 @@
 
 use serde::{Deserialize, Serialize};
 
+use super::check::check_range;
 use super::{InstantMs, Invalid};
 
 /// The settings of a task that repeats at a fixed interval. Occurrence n is due n intervals after
@@ -65,13 +66,8 @@ impl Recurrence {
         if self.interval_ms == 0 {
             return Err(Invalid::new("recurrence: requires repeat_interval_ms"));
         }
-        if let Missed::All { max } = self.missed
-            && (max == 0 || max > Missed::MAX_LIMIT)
-        {
-            return Err(Invalid::new(format!(
-                "recurrence.missed_max: must be from 1 to {}, not {max}",
-                Missed::MAX_LIMIT
-            )));
+        if let Missed::All { max } = self.missed {
+            check_range("recurrence.missed_max", u64::from(max), 1..=Missed::MAX_LIMIT.into())?;
         }
         if let (Some(until_ms), Some(first)) = (self.until_ms, first_due_ms)
             && until_ms < first

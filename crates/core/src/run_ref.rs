@@ -6,8 +6,6 @@
 
 use std::str::FromStr;
 
-use sha2::{Digest, Sha256};
-
 use super::{IdempotencyHash, Invalid, NamespaceId, Slot, TaskId, WorkflowName};
 
 /// The value of a `run_id` field.
@@ -68,15 +66,8 @@ pub fn run_placement_hash(
     text: &str,
 ) -> IdempotencyHash {
     // The separator is unambiguous, because a workflow name contains no slash.
-    let digest = Sha256::new()
-        .chain_update(namespace.0.to_be_bytes())
-        .chain_update(workflow.as_str())
-        .chain_update("/")
-        .chain_update(text)
-        .finalize();
-    let mut hash = [0; 16];
-    hash.copy_from_slice(&digest[..16]);
-    IdempotencyHash(hash)
+    let namespace = namespace.0.to_be_bytes();
+    IdempotencyHash::of(&[&namespace, workflow.as_str().as_bytes(), b"/", text.as_bytes()])
 }
 
 #[cfg(test)]

@@ -2,7 +2,7 @@
 
 use serde::{Deserialize, Serialize};
 
-use super::{IdempotencyHash, Invalid, Owner};
+use super::{IdempotencyHash, Invalid, Owner, check_limit};
 
 const TEXT_BYTES_MAX: usize = 128;
 const LABELS_MAX: usize = 16;
@@ -25,12 +25,7 @@ impl Tags {
     ) -> Result<Self, Invalid> {
         let mut labels: Vec<(String, String)> = labels.into_iter().collect();
         labels.sort();
-        if labels.len() > LABELS_MAX {
-            return Err(Invalid::new(format!(
-                "labels: {} entries, the limit is {LABELS_MAX}",
-                labels.len()
-            )));
-        }
+        check_limit("labels", labels.len(), LABELS_MAX, "entries")?;
         if labels.windows(2).any(|pair| pair[0].0 == pair[1].0) {
             return Err(Invalid::new("labels: duplicate key; use each key once"));
         }
@@ -90,12 +85,7 @@ impl Tags {
 }
 
 fn check_text(field: &str, text: &str, bytes_max: usize) -> Result<(), Invalid> {
-    if text.len() > bytes_max {
-        return Err(Invalid::new(format!(
-            "{field}: {} bytes, the limit is {bytes_max}",
-            text.len()
-        )));
-    }
+    check_limit(field, text.len(), bytes_max, "bytes")?;
     if text.chars().any(char::is_control) {
         return Err(Invalid::new(format!("{field}: contains control characters")));
     }

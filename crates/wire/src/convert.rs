@@ -1,6 +1,7 @@
 //! Conversions between protobuf messages and domain types. Conversions from messages validate their
 //! input.
 
+mod enums;
 mod timetable;
 
 use std::collections::BTreeMap;
@@ -8,12 +9,14 @@ use std::collections::BTreeMap;
 use bytes::Bytes;
 use prost::Message;
 
-use super::proto::{self, callback_config, recurrence, retry_policy};
+use super::proto::{self, callback_config};
 use boomerang_core::{
     Backoff, Callback, CallbackOptions, Delivery, Failure, FailureClass, Headers, HttpHeaders,
-    HttpMethod, InstantMs, Invalid, Missed, Policy, Protocol, Recurrence, Retry, Secret,
+    HttpMethod, InstantMs, Invalid, Policy, Protocol, Recurrence, Retry, Secret, check_limit,
 };
 
+pub use enums::Mirrored;
+use enums::{missed_from, missed_to, parse_enum};
 pub use timetable::{preview_count, preview_to, task_timetable, timetable_from, timetable_to};
 
 /// Content type of a task whose payload is an encoded [`proto::NewJob`].
@@ -26,20 +29,14 @@ const DESTINATION_BYTES_MAX: usize = 2048;
 
 /// Parses and validates a callback. Errors name the invalid field.
 pub fn callback_from(message: &proto::CallbackConfig) -> Result<Callback, Invalid> {
-    let protocol = match callback_config::Protocol::try_from(message.protocol) {
-        Ok(callback_config::Protocol::Tcp) => Protocol::Tcp,
-        Ok(callback_config::Protocol::Grpc) => Protocol::Grpc,
-        Ok(callback_config::Protocol::Http) => Protocol::Http,
-        Ok(callback_config::Protocol::Udp) => Protocol::Udp,
-        Ok(callback_config::Protocol::Queue) => Protocol::Queue,
-        Ok(callback_config::Protocol::Workflow) => Protocol::Workflow,
-        Ok(callback_config::Protocol::Destination) => Protocol::Destination,
-        Err(_) => {
-            return Err(Invalid::new(format!(
-                "callback.protocol: {} is unknown",
-                message.protocol
-            )));
-        }
+    let protocol = match parse_enum("callback.protocol", message.protocol)? {
+        callback_config::Protocol::Tcp => Protocol::Tcp,
+        callback_config::Protocol::Grpc => Protocol::Grpc,
+        callback_config::Protocol::Http => Protocol::Http,
+        callback_config::Protocol::Udp => Protocol::Udp,
+        callback_config::Protocol::Queue => Protocol::Queue,
+        callback_config::Protocol::Workflow => Protocol::Workflow,
+        callback_config::Protocol::Destination => Protocol::Destination,
     };
     let options = CallbackOptions {
         secret: (!message.secret.is_empty()).then(|| Secret::new(&message.secret)).transpose()?,
@@ -141,13 +138,7 @@ fn strip_credentials(address: &str) -> String {
 /// Parses and validates a retry policy. A zero field counts as unset, because proto3 cannot
 /// distinguish the two and clients of the original Boomerang protocol omit fields.
 pub fn retry_from(message: &proto::RetryPolicy) -> Result<Retry, Invalid> {
-    let backoff = match retry_policy::Strategy::try_from(message.strategy) {
-        Ok(retry_policy::Strategy::Fixed) => Backoff::Fixed,
-        Ok(retry_policy::Strategy::Exponential) => Backoff::Exponential,
-        Err(_) => {
-            return Err(Invalid::new(format!("retry.strategy: {} is unknown", message.strategy)));
-        }
-    };
+    let backoff = Backoff::parse("retry.strategy", message.strategy)?;
     let interval_max_ms = match (backoff, message.max_interval_ms) {
         (Backoff::Fixed, 0) => message.interval_ms,
         (Backoff::Exponential, 0) => message.interval_ms.max(INTERVAL_MAX_MS_DEFAULT),
@@ -168,13 +159,9 @@ pub fn retry_from(message: &proto::RetryPolicy) -> Result<Retry, Invalid> {
 
 /// Encodes a retry policy.
 pub fn retry_to(retry: &Retry) -> proto::RetryPolicy {
-    let strategy = match retry.backoff {
-        Backoff::Fixed => retry_policy::Strategy::Fixed,
-        Backoff::Exponential => retry_policy::Strategy::Exponential,
-    };
     proto::RetryPolicy {
         max_attempts: retry.attempts_max,
-        strategy: strategy.into(),
+        strategy: retry.backoff.to_number(),
         interval_ms: retry.interval_ms,
         max_interval_ms: retry.interval_max_ms,
         jitter_percent: retry.jitter_percent.into(),
@@ -203,7 +190,7 @@ pub fn redacted_dead_letter(destination: &str) -> proto::DlqPolicy {
 pub fn failure_to(failure: &Failure, at_ms: InstantMs) -> proto::AttemptFailure {
     let response = failure.response.as_deref();
     proto::AttemptFailure {
-        class: failure_class_to(failure.class).into(),
+        class: failure.class.to_number(),
         text: failure.text.clone(),
         at_ms,
         http_status: response.map_or(0, |response| response.status.into()),
@@ -211,39 +198,9 @@ pub fn failure_to(failure: &Failure, at_ms: InstantMs) -> proto::AttemptFailure 
     }
 }
 
-/// Encodes a failure class.
-pub fn failure_class_to(class: FailureClass) -> proto::FailureClass {
-    match class {
-        FailureClass::Refused => proto::FailureClass::Refused,
-        FailureClass::Timeout => proto::FailureClass::Timeout,
-        FailureClass::BadStatus => proto::FailureClass::BadStatus,
-        FailureClass::BadResponse => proto::FailureClass::BadResponse,
-        FailureClass::Broken => proto::FailureClass::Broken,
-        FailureClass::Unreachable => proto::FailureClass::Unreachable,
-        FailureClass::TooLarge => proto::FailureClass::TooLarge,
-        FailureClass::CircuitOpen => proto::FailureClass::CircuitOpen,
-        FailureClass::Forbidden => proto::FailureClass::Forbidden,
-        FailureClass::Overdue => proto::FailureClass::Overdue,
-    }
-}
-
 /// Parses a failure class. Returns `None` for 0, which in a filter means any class.
 pub fn failure_class_from(number: i32) -> Result<Option<FailureClass>, Invalid> {
-    let class = proto::FailureClass::try_from(number)
-        .map_err(|_| Invalid::new(format!("failure_class: {number} is unknown")))?;
-    Ok(Some(match class {
-        proto::FailureClass::UnknownFailure => return Ok(None),
-        proto::FailureClass::Refused => FailureClass::Refused,
-        proto::FailureClass::Timeout => FailureClass::Timeout,
-        proto::FailureClass::BadStatus => FailureClass::BadStatus,
-        proto::FailureClass::BadResponse => FailureClass::BadResponse,
-        proto::FailureClass::Broken => FailureClass::Broken,
-        proto::FailureClass::Unreachable => FailureClass::Unreachable,
-        proto::FailureClass::TooLarge => FailureClass::TooLarge,
-        proto::FailureClass::CircuitOpen => FailureClass::CircuitOpen,
-        proto::FailureClass::Forbidden => FailureClass::Forbidden,
-        proto::FailureClass::Overdue => FailureClass::Overdue,
-    }))
+    (number != 0).then(|| FailureClass::parse("failure_class", number)).transpose()
 }
 
 /// Parses a recurrence. Returns `None` for a one-shot task, and rejects a recurrence without an
@@ -255,20 +212,9 @@ pub fn recurrence_from(
     let Some(message) = message else {
         return Ok((interval_ms > 0).then(|| Recurrence::every(interval_ms)));
     };
-    let missed = match recurrence::Missed::try_from(message.missed) {
-        Ok(recurrence::Missed::Once) => Missed::Once,
-        Ok(recurrence::Missed::Skip) => Missed::Skip,
-        Ok(recurrence::Missed::All) if message.missed_max == 0 => {
-            Missed::All { max: Missed::MAX_DEFAULT }
-        }
-        Ok(recurrence::Missed::All) => Missed::All { max: message.missed_max },
-        Err(_) => {
-            return Err(Invalid::new(format!("recurrence.missed: {} is unknown", message.missed)));
-        }
-    };
     let recurrence = Recurrence {
         interval_ms,
-        missed,
+        missed: missed_from("recurrence.missed", message.missed, message.missed_max)?,
         overlap: message.overlap,
         count: (message.count > 0).then_some(message.count),
         until_ms: (message.until_ms > 0).then_some(message.until_ms),
@@ -279,13 +225,9 @@ pub fn recurrence_from(
 
 /// Encodes a recurrence.
 pub fn recurrence_to(recurrence: &Recurrence) -> proto::Recurrence {
-    let (missed, missed_max) = match recurrence.missed {
-        Missed::Once => (recurrence::Missed::Once, 0),
-        Missed::Skip => (recurrence::Missed::Skip, 0),
-        Missed::All { max } => (recurrence::Missed::All, max),
-    };
+    let (missed, missed_max) = missed_to(recurrence.missed);
     proto::Recurrence {
-        missed: missed.into(),
+        missed,
         missed_max,
         overlap: recurrence.overlap,
         count: recurrence.count.unwrap_or(0),
@@ -326,7 +268,7 @@ pub fn callback_request(delivery: &Delivery) -> proto::CallbackRequest {
         dead_letter: delivery.dead_letter.as_ref().map(|notice| proto::DeadLetterNotice {
             dead_letter_id: notice.id.to_string(),
             attempts: notice.attempts,
-            failure_class: failure_class_to(notice.failure.class).into(),
+            failure_class: notice.failure.class.to_number(),
             error: notice.failure.text.clone(),
             died_ms: notice.id.died_ms,
         }),
@@ -338,11 +280,7 @@ pub fn callback_request(delivery: &Delivery) -> proto::CallbackRequest {
 /// so that an undeliverable destination is rejected up front.
 pub fn dead_letter_from(message: &proto::DlqPolicy) -> Result<Option<String>, Invalid> {
     let bytes = message.destination.len();
-    if bytes > DESTINATION_BYTES_MAX {
-        return Err(Invalid::new(format!(
-            "dlq.destination: {bytes} bytes, the limit is {DESTINATION_BYTES_MAX}"
-        )));
-    }
+    check_limit("dlq.destination", bytes, DESTINATION_BYTES_MAX, "bytes")?;
     // The original protocol allows any identifier, so a broker's URL is stored like other text.
     let is_broker = boomerang_core::BrokerUrl::protocol_of(&message.destination).is_some();
     let callback = Callback::from_url(&message.destination).filter(|_| !is_broker).transpose();

@@ -14,7 +14,7 @@ use boomerang_schema::rows::feed::{
 };
 use boomerang_shard::Request;
 use boomerang_shard::feed::{self, Cursor, FeedRequest, FeedRows, Gap, Query};
-use boomerang_wire::convert::failure_class_to;
+use boomerang_wire::convert::Mirrored;
 use boomerang_wire::proto::feed_gap::Reason;
 use boomerang_wire::proto::feed_record::{Kind, Outcome};
 use boomerang_wire::proto::{self, ShardFeedCursor, ShardFeedRequest, ShardFeedResponse};
@@ -142,7 +142,7 @@ fn record_to(id: String, finished_ms: InstantMs, record: FeedRecord) -> proto::F
         key: record.tags.key.unwrap_or_default(),
         attempt: record.attempt,
         error: record.error,
-        error_class: record.error_class.map_or(0, |class| failure_class_to(class).into()),
+        error_class: record.error_class.map_or(0, Mirrored::to_number),
         http_status: record.http_status.into(),
         ..Default::default()
     };

@@ -220,15 +220,5 @@ pub(crate) fn millis_rounded_up(duration: Duration) -> u64 {
 
 /// Rejects a field that is longer than `bytes_max`.
 pub(crate) fn check_field_size(field: &str, bytes: usize, bytes_max: usize) -> Result<(), Invalid> {
-    if bytes > bytes_max {
-        return Err(Invalid::new(format!("{field}: {bytes} bytes, the limit is {bytes_max}")));
-    }
-    Ok(())
-}
-
-/// Truncates `text` to at most `bytes_max` bytes, at a character boundary.
-pub fn truncate_utf8(mut text: String, bytes_max: usize) -> String {
-    let end = (0..=bytes_max.min(text.len())).rfind(|end| text.is_char_boundary(*end));
-    text.truncate(end.unwrap_or(0));
-    text
+    boomerang_core::check_limit(field, bytes, bytes_max, "bytes")
 }

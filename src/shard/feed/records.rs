@@ -1,7 +1,7 @@
 //! Builds the records of the history feed. No record is built for a namespace without a feed.
 
 use boomerang_core::workflow::StepState;
-use boomerang_core::{Failure, InstantMs, JobState, Outcome, Owner, TaskId};
+use boomerang_core::{Failure, InstantMs, JobState, Outcome, Owner, TaskId, truncate_utf8};
 use boomerang_schema::StoreError;
 use boomerang_schema::rows::feed::{FeedJob, FeedOutcome, FeedRecord, FeedSubject};
 use boomerang_schema::rows::jobs::{JobAttemptState, JobRow};
@@ -37,9 +37,7 @@ fn sanitized(error: &str) -> String {
             None => text.push_str(word),
         }
     }
-    let end = (0..=ERROR_BYTES_MAX.min(text.len())).rev().find(|end| text.is_char_boundary(*end));
-    text.truncate(end.unwrap_or(0));
-    text
+    truncate_utf8(text, ERROR_BYTES_MAX)
 }
 
 /// A record of a task, without the attempt and the times.

@@ -4,6 +4,7 @@
 //! The row of the step being evaluated is written when the evaluation finishes. Nothing else may
 //! write that row in the meantime, because the change would be overwritten.
 
+use boomerang_core::truncate_utf8;
 use boomerang_core::workflow::{NOTE_BYTES_MAX, OnFailure, Step, StepState};
 use boomerang_faults::Fault;
 use boomerang_schema::StoreError;
@@ -142,13 +143,12 @@ impl Driver<'_, '_, '_> {
         step_ref: StepRef,
         row: &mut StepRow,
         state: StepState,
-        mut reason: String,
+        reason: String,
     ) {
         if row.state == state {
             return;
         }
-        let end = (0..=reason.len().min(NOTE_BYTES_MAX)).rfind(|end| reason.is_char_boundary(*end));
-        reason.truncate(end.unwrap_or(0));
+        let reason = truncate_utf8(reason, NOTE_BYTES_MAX);
         self.recount(row.state, state);
         self.record(Some(step_ref), state.name(), &reason, None);
         row.state = state;

@@ -8,7 +8,7 @@ use jiff::tz::Offset;
 use serde::{Deserialize, Serialize};
 
 use crate::time_format::parse_instant;
-use crate::{InstantMs, Invalid};
+use crate::{InstantMs, Invalid, check_limit};
 
 /// Seconds in a day of local time.
 pub(super) const DAY: i64 = 86_400;
@@ -67,13 +67,7 @@ impl Dates {
 
     /// Parses dates such as `2030-12-25`, in any order.
     pub fn parse(texts: &[String]) -> Result<Self, Invalid> {
-        if texts.len() > Self::MAX {
-            return Err(Invalid::new(format!(
-                "dates: {} entries, the limit is {}",
-                texts.len(),
-                Self::MAX
-            )));
-        }
+        check_limit("dates", texts.len(), Self::MAX, "entries")?;
         let day = |text: &String| match parse_instant(&format!("{text}T00:00:00Z")) {
             Ok(at_ms) if at_ms < LAST_MS => Ok((at_ms as i64 / 1_000 / DAY) as i32),
             _ => Err(Invalid::new(format!(

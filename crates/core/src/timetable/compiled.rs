@@ -96,18 +96,6 @@ pub enum Dst {
     OffsetChanged,
 }
 
-impl Dst {
-    /// The name used in JSON.
-    pub fn as_str(self) -> &'static str {
-        match self {
-            Self::Shifted => "shifted",
-            Self::First => "first",
-            Self::Second => "second",
-            Self::OffsetChanged => "offset_changed",
-        }
-    }
-}
-
 impl Timetable {
     /// Validates the timetable and prepares it for queries.
     pub fn compile(&self, context: &Context) -> Result<CompiledTimetable, Invalid> {
@@ -185,7 +173,8 @@ impl CompiledTimetable {
         self
     }
 
-    /// See [`Timetable::spread_of`].
+    /// The delay that the spread adds to the occurrence due at `due_ms`, in milliseconds. It is
+    /// deterministic and less than [`Timetable::spread_ms`].
     pub fn spread_of(&self, due_ms: InstantMs) -> u64 {
         pick(self.seed, due_ms, self.spread_ms)
     }

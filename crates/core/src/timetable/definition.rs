@@ -3,10 +3,10 @@
 use serde::{Deserialize, Serialize};
 
 use super::calendar::{Dates, LAST_MS};
-use super::hash::pick;
 use super::parse;
 use super::zone::{UTC, Zone};
-use crate::{InstantMs, Invalid, Missed};
+use crate::check::check_range;
+use crate::{InstantMs, Invalid, Missed, check_limit};
 
 /// A task's rules for due times. The task is due at every time that matches `every`, `cron` or
 /// `at_ms`, unless an exclusion also matches it.
@@ -130,12 +130,6 @@ impl Timetable {
         self.zone.as_deref().into_iter().chain(from_prefixes)
     }
 
-    /// The delay that the spread adds to the occurrence due at `due_ms`, in milliseconds. It is
-    /// deterministic and less than `spread_ms`.
-    pub fn spread_of(&self, seed: u64, due_ms: InstantMs) -> u64 {
-        pick(seed, due_ms, self.spread_ms)
-    }
-
     /// Runs the checks that do not depend on which time zones, date lists and schedules exist.
     pub fn validate(&self) -> Result<(), Invalid> {
         self.check_bounds()?;
@@ -151,35 +145,33 @@ impl Timetable {
             ));
         }
         for (field, count, max) in [
-            ("cron", self.cron.len() + self.every.len(), Self::LINES_MAX),
-            ("at_ms", self.at_ms.len(), Self::INSTANTS_MAX),
-            ("except_cron", self.except_cron.len(), Self::LINES_MAX),
-            ("except_schedules", self.except_schedules.len(), Self::NAMES_MAX),
-            ("except_dates", self.except_dates.len(), Self::NAMES_MAX),
+            ("timetable.cron", self.cron.len() + self.every.len(), Self::LINES_MAX),
+            ("timetable.at_ms", self.at_ms.len(), Self::INSTANTS_MAX),
+            ("timetable.except_cron", self.except_cron.len(), Self::LINES_MAX),
+            ("timetable.except_schedules", self.except_schedules.len(), Self::NAMES_MAX),
+            ("timetable.except_dates", self.except_dates.len(), Self::NAMES_MAX),
         ] {
-            if count > max {
-                return Err(Invalid::new(format!(
-                    "timetable.{field}: {count} entries, the limit is {max}"
-                )));
-            }
+            check_limit(field, count, max, "entries")?;
         }
         for every in &self.every {
-            check_range("every.interval_ms", Some(every.interval_ms), 1, LAST_MS)?;
-            check_range("every.phase_ms", every.phase_ms, 0, every.interval_ms - 1)?;
+            check_range("timetable.every.interval_ms", every.interval_ms, 1..=LAST_MS)?;
+            check_range("timetable.every.phase_ms", every.phase_ms, 0..=every.interval_ms - 1)?;
         }
-        self.at_ms.iter().try_for_each(|at_ms| check_range("at_ms", Some(*at_ms), 1, LAST_MS))?;
-        check_range("spread_ms", Some(self.spread_ms), 0, Self::SPREAD_MS_MAX)?;
-        check_range("start_ms", self.start_ms, 0, LAST_MS)?;
-        check_range("grace_ms", self.grace_ms, 0, LAST_MS)?;
-        check_range("count", self.count, 1, u64::MAX)?;
+        self.at_ms
+            .iter()
+            .try_for_each(|at_ms| check_range("timetable.at_ms", *at_ms, 1..=LAST_MS))?;
+        check_range("timetable.spread_ms", self.spread_ms, 0..=Self::SPREAD_MS_MAX)?;
+        check_range("timetable.start_ms", self.start_ms, 0..=LAST_MS)?;
+        check_range("timetable.grace_ms", self.grace_ms, 0..=LAST_MS)?;
+        check_range("timetable.count", self.count, 1..=u64::MAX)?;
         if self.end_ms.is_some() && self.end_ms < self.start_ms {
             return Err(Invalid::new("timetable.until_ms: is before the start"));
         }
         if let Missed::All { max } = self.missed {
-            check_range("missed_max", Some(max.into()), 1, Missed::MAX_LIMIT.into())?;
+            check_range("timetable.missed_max", u64::from(max), 1..=Missed::MAX_LIMIT.into())?;
         }
         if let Overlap::BufferAll { max } = self.overlap {
-            check_range("buffer_max", Some(max.into()), 1, Missed::MAX_LIMIT.into())?;
+            check_range("timetable.buffer_max", u64::from(max), 1..=Missed::MAX_LIMIT.into())?;
         }
         if self.except_schedules.iter().any(|name| !(1..=128).contains(&name.len())) {
             return Err(Invalid::new(
@@ -197,14 +189,5 @@ impl Timetable {
             ))),
             None => Ok(()),
         }
-    }
-}
-
-fn check_range(field: &str, value: Option<u64>, min: u64, max: u64) -> Result<(), Invalid> {
-    match value.filter(|value| !(min..=max).contains(value)) {
-        Some(value) => Err(Invalid::new(format!(
-            "timetable.{field}: must be from {min} to {max}, not {value}"
-        ))),
-        None => Ok(()),
     }
 }

@@ -10,13 +10,14 @@ use super::NOTE_BYTES_MAX;
 use super::callback::CallbackTemplate;
 use super::job::{Job, JobTemplate};
 use super::json::{Json, Kind};
-use super::reader::{DAY_MS, DURATION_MS_MAX, Fields, Reader, truncate};
+use super::reader::{DAY_MS, DURATION_MS_MAX, Fields, Reader};
 use super::resolver::Resolver;
 use super::schema::{Schema, Types};
 use super::template::{Scope, Template, Text};
 use crate::time_format::parse_instant;
 use crate::{
     Backoff, Callback, ClientNumber, InstantMs, Invalid, Policy, Retry, Secret, WorkflowName,
+    truncated,
 };
 
 const APPROVERS_MAX: usize = 64;
@@ -226,7 +227,7 @@ impl Work {
             Action::Signal(name) => ResolvedWork::Signal(name.clone()),
             Action::Token => ResolvedWork::Token,
             Action::Approval { prompt, .. } => ResolvedWork::Approval {
-                prompt: truncate(&prompt.render(scope)?, NOTE_BYTES_MAX).to_owned(),
+                prompt: truncated(&prompt.render(scope)?, NOTE_BYTES_MAX).to_owned(),
             },
         })
     }

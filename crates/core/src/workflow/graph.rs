@@ -14,7 +14,7 @@ use super::rules::{OnFailure, When};
 use super::schema::Schema;
 use super::template::{Scope, Template, Text};
 use super::{CHILDREN_MAX, StepNumber};
-use crate::{ClientNumber, DestinationUser, Invalid, Retry, RetryDefaults};
+use crate::{ClientNumber, DestinationUser, Invalid, Retry, RetryDefaults, check_limit};
 
 const KEY_BYTES_MAX: usize = 256;
 pub(super) const COMPENSATION_SUFFIX: &str = ".compensate";
@@ -36,7 +36,7 @@ impl Graph {
     /// job step without a policy gets its queue's.
     pub fn with_retry_defaults(mut self, defaults: RetryDefaults) -> Self {
         for work in self.steps.iter_mut().flat_map(|step| &mut step.work) {
-            if work.retry == Retry::UNSET && work.kind() == "callback" {
+            if work.retry == Retry::UNSET && work.callback().is_some() {
                 work.retry = defaults.callback;
             }
         }
@@ -138,12 +138,7 @@ impl Head {
     pub fn concurrency_key(&self, input: &Json) -> Result<Option<String>, Invalid> {
         let Some(concurrency) = &self.concurrency else { return Ok(None) };
         let key = concurrency.key.render(&Scope { input: input.clone(), ..Scope::default() })?;
-        if key.len() > KEY_BYTES_MAX {
-            return Err(Invalid::new(format!(
-                "concurrency.key: {} bytes, the limit is {KEY_BYTES_MAX}",
-                key.len()
-            )));
-        }
+        check_limit("concurrency.key", key.len(), KEY_BYTES_MAX, "bytes")?;
         Ok(Some(key))
     }
 

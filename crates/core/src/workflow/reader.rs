@@ -6,9 +6,8 @@ use std::fmt::Display;
 use std::ops::RangeInclusive;
 
 use super::json::{Kind, Node, check_size};
-use crate::Invalid;
-use crate::queue::check_name;
 use crate::time_format::parse_duration;
+use crate::{Invalid, check_name, truncated};
 
 pub(super) const DAY_MS: u64 = 24 * 3_600_000;
 /// Maximum duration of a sleep or wait.
@@ -28,14 +27,9 @@ pub(super) struct Fields<'a> {
     entries: BTreeMap<Cow<'a, str>, Node<'a>>,
 }
 
-/// Truncates `text` to at most `bytes_max` bytes, at a character boundary.
-pub(super) fn truncate(text: &str, bytes_max: usize) -> &str {
-    (0..=bytes_max.min(text.len())).rev().find_map(|end| text.get(..end)).unwrap_or_default()
-}
-
 /// Truncates user input for use in an error message.
 pub(super) fn excerpt(text: &str) -> &str {
-    truncate(text, 64)
+    truncated(text, 64)
 }
 
 impl<'a> Reader<'a> {
@@ -121,7 +115,7 @@ impl<'a> Reader<'a> {
                 self.invalid(format!(
                     "'{}' is not one of {}",
                     excerpt(&value),
-                    truncate(&names.join(", "), 512)
+                    truncated(&names.join(", "), 512)
                 ))
             },
         )

@@ -8,8 +8,8 @@ use std::fmt;
 use serde::{Deserialize, Serialize};
 
 use super::json::{Json, Kind, Node};
-use super::reader::{Reader, excerpt, truncate};
-use crate::Invalid;
+use super::reader::{Reader, excerpt};
+use crate::{Invalid, truncated};
 
 const ENTRIES_MAX: usize = 1_000;
 const NUMBER_BYTES_MAX: usize = 40;
@@ -152,7 +152,7 @@ impl Schema {
     /// Validates `value`. The error includes the path of the first invalid part.
     pub fn check(&self, field: &str, value: Node<'_>) -> Result<(), Invalid> {
         self.validate(value)
-            .map_err(|reason| Invalid::new(format!("{field}{}", truncate(&reason, 900))))
+            .map_err(|reason| Invalid::new(format!("{field}{}", truncated(&reason, 900))))
     }
 
     fn validate(&self, value: Node<'_>) -> Result<(), String> {

@@ -3,13 +3,10 @@
 use boomerang_core::timetable::{
     CompiledTimetable, Dst, DstGap, DstOverlap, Every, Overlap, PreviewEntry, Zone,
 };
-use boomerang_core::{InstantMs, Invalid, Missed, Timetable};
+use boomerang_core::{InstantMs, Invalid, Timetable};
 
-use crate::proto::{self, previewed_time, recurrence, timetable};
-
-fn parse_enum<E: TryFrom<i32>>(field: &str, number: i32) -> Result<E, Invalid> {
-    E::try_from(number).map_err(|_| Invalid::new(format!("timetable.{field}: {number} is unknown")))
-}
+use super::enums::{Mirrored, max_or_default, missed_from, missed_to, parse_enum};
+use crate::proto::{self, previewed_time, timetable};
 
 /// Parses a task's timetable, which cannot be combined with any other way to set the due time.
 pub fn task_timetable(task: &proto::Task) -> Result<Option<Timetable>, Invalid> {
@@ -30,7 +27,6 @@ pub fn task_timetable(task: &proto::Task) -> Result<Option<Timetable>, Invalid> 
 /// that it names exist.
 pub fn timetable_from(message: &proto::Timetable) -> Result<Timetable, Invalid> {
     let nonzero = |number: u64| (number > 0).then_some(number);
-    let cap = |max: u32| if max == 0 { Missed::MAX_DEFAULT } else { max };
     let every = |every: &timetable::Every| Every {
         interval_ms: every.interval_ms,
         phase_ms: every.phase_ms,
@@ -43,28 +39,23 @@ pub fn timetable_from(message: &proto::Timetable) -> Result<Timetable, Invalid> 
         except_schedules: message.except_schedules.clone(),
         except_dates: message.except_dates.clone(),
         zone: (!message.zone.is_empty()).then(|| message.zone.clone()),
-        dst_gap: match parse_enum("dst_gap", message.dst_gap)? {
+        dst_gap: match parse_enum("timetable.dst_gap", message.dst_gap)? {
             timetable::DstGap::GapShift => DstGap::Shift,
             timetable::DstGap::GapSkip => DstGap::Skip,
         },
-        dst_overlap: match parse_enum("dst_overlap", message.dst_overlap)? {
-            timetable::DstOverlap::First => DstOverlap::First,
-            timetable::DstOverlap::Both => DstOverlap::Both,
-        },
+        dst_overlap: DstOverlap::parse("timetable.dst_overlap", message.dst_overlap)?,
         spread_ms: message.spread_ms,
         start_ms: nonzero(message.start_ms),
         end_ms: nonzero(message.until_ms),
         count: nonzero(message.count),
-        missed: match parse_enum("missed", message.missed)? {
-            recurrence::Missed::Once => Missed::Once,
-            recurrence::Missed::Skip => Missed::Skip,
-            recurrence::Missed::All => Missed::All { max: cap(message.missed_max) },
-        },
+        missed: missed_from("timetable.missed", message.missed, message.missed_max)?,
         grace_ms: nonzero(message.grace_ms),
-        overlap: match parse_enum("overlap", message.overlap)? {
+        overlap: match parse_enum("timetable.overlap", message.overlap)? {
             timetable::Overlap::BufferOne => Overlap::BufferOne,
             timetable::Overlap::Skip => Overlap::Skip,
-            timetable::Overlap::BufferAll => Overlap::BufferAll { max: cap(message.buffer_max) },
+            timetable::Overlap::BufferAll => {
+                Overlap::BufferAll { max: max_or_default(message.buffer_max) }
+            }
             timetable::Overlap::Allow => Overlap::Allow,
             timetable::Overlap::CancelPrevious => Overlap::CancelPrevious,
         },
@@ -75,11 +66,7 @@ pub fn timetable_from(message: &proto::Timetable) -> Result<Timetable, Invalid> 
 
 /// Encodes a timetable.
 pub fn timetable_to(source: &Timetable) -> proto::Timetable {
-    let (missed, missed_max) = match source.missed {
-        Missed::Once => (recurrence::Missed::Once, 0),
-        Missed::Skip => (recurrence::Missed::Skip, 0),
-        Missed::All { max } => (recurrence::Missed::All, max),
-    };
+    let (missed, missed_max) = missed_to(source.missed);
     let (overlap, buffer_max) = match source.overlap {
         Overlap::BufferOne => (timetable::Overlap::BufferOne, 0),
         Overlap::Skip => (timetable::Overlap::Skip, 0),
@@ -105,15 +92,12 @@ pub fn timetable_to(source: &Timetable) -> proto::Timetable {
             DstGap::Shift => timetable::DstGap::GapShift.into(),
             DstGap::Skip => timetable::DstGap::GapSkip.into(),
         },
-        dst_overlap: match source.dst_overlap {
-            DstOverlap::First => timetable::DstOverlap::First.into(),
-            DstOverlap::Both => timetable::DstOverlap::Both.into(),
-        },
+        dst_overlap: source.dst_overlap.to_number(),
         spread_ms: source.spread_ms,
         start_ms: number(source.start_ms),
         until_ms: number(source.end_ms),
         count: number(source.count),
-        missed: missed.into(),
+        missed,
         missed_max,
         grace_ms: number(source.grace_ms),
         overlap: overlap.into(),
@@ -158,6 +142,8 @@ pub fn preview_to(
 
 #[cfg(test)]
 mod tests {
+    use boomerang_core::Missed;
+
     use super::*;
 
     #[test]

@@ -13,11 +13,11 @@ use std::time::Duration;
 
 use boomerang_base::certs::contents::CertIdentity;
 use boomerang_core::time_format::format_instant;
+use boomerang_core::truncate_utf8;
 use boomerang_core::{ClientNumber, InstantMs, Permission, QueueName, WorkerId};
 use boomerang_service::api;
 use boomerang_service::auth::Origin;
 use boomerang_service::auth::sessions::Session;
-use boomerang_service::jobs::truncate_utf8;
 use boomerang_service::login::handshake::{SessionOptions, authenticate};
 use boomerang_service::problem::Problem;
 use boomerang_wire::operations::Request as Operation;

@@ -3,14 +3,15 @@
 use std::sync::Arc;
 
 use boomerang_core::JobState;
+use boomerang_core::truncate_utf8;
 use boomerang_schema::rows::jobs::{JobRow, OutputRow, Report};
 use boomerang_shard::jobs::{Finish, JobRequest};
 use boomerang_wire::proto::finish_job_request::Outcome;
 use boomerang_wire::proto::{FinishJobRequest, FinishJobResponse, job};
 
 use crate::auth::sessions::Session;
+use crate::jobs::check_field_size;
 use crate::jobs::read::{change_job, lease};
-use crate::jobs::{check_field_size, truncate_utf8};
 use crate::node::Node;
 use crate::operation::{Operation, Respond};
 use crate::problem::Problem;

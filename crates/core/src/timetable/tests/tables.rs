@@ -156,11 +156,14 @@ fn hashes_cover_their_range_and_never_change() {
     }
     let nightly = seed("default", "nightly");
     assert_eq!(explain("H ~ * * *", nightly).unwrap(), "at 16:37 every day");
-    let spread = |spread_ms| Timetable { spread_ms, ..Timetable::default() };
-    assert_eq!(spread(50_000).spread_of(nightly, NEW_YEAR_MS), 23_712);
-    assert_eq!(spread(0).spread_of(nightly, NEW_YEAR_MS), 0);
+    let spread = |spread_ms| {
+        let context = super::Context::new(super::Zone::utc(), nightly, 0);
+        Timetable { spread_ms, ..Timetable::cron("@daily") }.compile(&context).unwrap()
+    };
+    assert_eq!(spread(50_000).spread_of(NEW_YEAR_MS), 23_712);
+    assert_eq!(spread(0).spread_of(NEW_YEAR_MS), 0);
     let seen: BTreeSet<_> =
-        (0..200).map(|minute| spread(10).spread_of(nightly, minute * MINUTE_MS)).collect();
+        (0..200).map(|minute| spread(10).spread_of(minute * MINUTE_MS)).collect();
     assert_eq!(seen, (0..10).collect(), "the spread should vary by occurrence and cover its range");
 }
 

@@ -1,0 +1,35 @@
+//! Limits on sizes and numbers, with one wording for their errors.
+
+use std::ops::RangeInclusive;
+
+use super::Invalid;
+
+/// Rejects a size above `max`. `unit` is what the size counts, such as `bytes`.
+pub fn check_limit(field: &str, size: usize, max: usize, unit: &str) -> Result<(), Invalid> {
+    if size > max {
+        return Err(Invalid::new(format!("{field}: {size} {unit}, the limit is {max}")));
+    }
+    Ok(())
+}
+
+/// Rejects a value outside `range`. `None` is accepted.
+pub(crate) fn check_range(
+    field: &str,
+    value: impl Into<Option<u64>>,
+    range: RangeInclusive<u64>,
+) -> Result<(), Invalid> {
+    let Some(value) = value.into().filter(|value| !range.contains(value)) else { return Ok(()) };
+    let (min, max) = range.into_inner();
+    Err(Invalid::new(format!("{field}: must be from {min} to {max}, not {value}")))
+}
+
+/// The first `bytes_max` bytes of `text`, or fewer if that would split a character.
+pub fn truncated(text: &str, bytes_max: usize) -> &str {
+    (0..=bytes_max.min(text.len())).rev().find_map(|end| text.get(..end)).unwrap_or_default()
+}
+
+/// Like [`truncated`], for an owned string.
+pub fn truncate_utf8(mut text: String, bytes_max: usize) -> String {
+    text.truncate(truncated(&text, bytes_max).len());
+    text
+}
