@@ -32,7 +32,11 @@ const RULES: &[(&str, &str, &str)] = &[
         TRANSITIVE,
         "boomerang-core boomerang-wheel boomerang-faults boomerang-rocksdb-build",
     ),
-    ("-p boomerang-shard -p boomerang-schema", WITH_TESTS, "tokio rocksdb openraft"),
+    (
+        "-p boomerang-shard -p boomerang-schema -p boomerang-workflow",
+        WITH_TESTS,
+        "tokio rocksdb openraft",
+    ),
     ("-p boomerang-service", DIRECT, "axum"),
     // It would wait for the C++ compiler; see tools/rocksdb-build/src/lib.rs.
     ("-p boomerang-server", TRANSITIVE, "boomerang-rocksdb-build"),

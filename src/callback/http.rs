@@ -24,12 +24,12 @@ use std::time::{Duration, SystemTime};
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD as BASE64;
 use boomerang_base::metric_types::LatenessTimer;
-use boomerang_core::workflow::VALUE_BYTES_MAX;
 use boomerang_core::{
     CallbackOptions, Delivery, FailedResponse, Failure, FailureClass, Headers, HttpMethod,
     NamespaceId, Secret,
 };
 use boomerang_schema::sealing::Keyring;
+use boomerang_workflow::VALUE_BYTES_MAX;
 use bytes::Bytes;
 use hmac::{Hmac, KeyInit, Mac};
 use http_body_util::{BodyExt, Full};

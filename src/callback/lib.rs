@@ -48,7 +48,6 @@ use boomerang_base::critical;
 use boomerang_base::metric_types::LatenessTimer;
 use boomerang_base::opaque::Opaque;
 use boomerang_core::locks::Mutex;
-use boomerang_core::workflow::NESTING_MAX;
 use boomerang_core::{
     BROKER_SERVERS_MAX, Callback, ClientNumber, Delivery, Endpoint, Failure, FailureClass, GroupId,
     InstantMs, NamespaceId, Outcome, Owner, Protocol, Tags, TaskId,
@@ -57,6 +56,7 @@ use boomerang_faults::Fault;
 use boomerang_schema::rows::workflows::Delegation;
 use boomerang_schema::sealing::Keyring;
 use boomerang_wire::proto::{CallbackResponse, Status};
+use boomerang_workflow::NESTING_MAX;
 use broker::BrokerTransport;
 use bytes::Bytes;
 use connect::{ConnectTimeout, Connector};

@@ -8,7 +8,6 @@ use std::time::Duration;
 use boomerang_base::events::{Details, EventType, Subject};
 use boomerang_base::metrics::Metrics;
 use boomerang_core::locks::Mutex;
-use boomerang_core::workflow::StepState;
 use boomerang_core::{Failure, GroupId, Headers, NamespaceId, NamespaceName, Tags};
 use boomerang_raft::Observer;
 use boomerang_schema::codec;
@@ -17,6 +16,7 @@ use boomerang_schema::rows::{NamespaceRow, ShardMetaRow};
 use boomerang_shard::workflows::RunUpdate;
 use boomerang_shard::{DeadLetterInfo, Effect, Incident};
 use boomerang_store::Store;
+use boomerang_workflow::StepState;
 use tokio::time::Instant;
 
 use crate::leader_state::LeaderState;

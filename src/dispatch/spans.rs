@@ -2,11 +2,11 @@
 
 use boomerang_base::trace::{Position, Sampler, Span, SpanKey, SpanKind, TraceContext, Tracer};
 use boomerang_callback::DestinationName;
-use boomerang_core::workflow::StepState;
 use boomerang_core::{BrokerUrl, Fence, Headers, InstantMs, Outcome, TaskId};
 use boomerang_schema::rows::workflows::WorkflowTaskKind;
 use boomerang_schema::rows::{CursorRow, TaskKind};
 use boomerang_shard::workflows::RunUpdate;
+use boomerang_workflow::StepState;
 
 use crate::steps::ReadyTask;
 

@@ -5,7 +5,6 @@ use std::sync::Arc;
 use boomerang_base::blocking;
 use boomerang_base::events::{Audience, Details, EventType, Subject};
 use boomerang_base::metrics::Metrics;
-use boomerang_core::workflow::StepState;
 use boomerang_core::{GroupId, InstantMs, Tags};
 use boomerang_raft::Observer;
 use boomerang_schema::StoreError;
@@ -14,6 +13,7 @@ use boomerang_schema::keys::{Key, Parsed, parse_state};
 use boomerang_schema::rows::ShardMetaRow;
 use boomerang_shard::workflows::{RunRequest, RunUpdate};
 use boomerang_shard::{Effect, Request};
+use boomerang_workflow::StepState;
 use futures::future::join_all;
 
 use crate::leader_state::LeaderState;

@@ -12,7 +12,6 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use boomerang_callback::{JobOrigin, JobRunner};
-use boomerang_core::workflow::Json;
 use boomerang_core::{
     Callback, ClientId, ClientLimits, Delivery, Failure, FailureClass, Headers, Invalid, QueueName,
     Role, Roles, Tags, TaskId,
@@ -26,6 +25,7 @@ use boomerang_wire::proto::{
     CancelJobRequest, CancelRunRequest, GetJobRequest, GetRunRequest, Job, NewJob, PlaceRunRequest,
     job, job_attempt, place_run_request, run,
 };
+use boomerang_workflow::Json;
 use bytes::Bytes;
 use futures::FutureExt;
 use futures::future::BoxFuture;

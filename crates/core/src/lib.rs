@@ -14,7 +14,6 @@
 //! - [`delivery`]: one outgoing attempt, its fencing token and its outcome
 //! - [`tags`], [`headers`](Headers): a task's name, labels and payload metadata
 //! - [`queue`](QueueName): job queues
-//! - [`workflow`]: workflow definitions and step graphs
 //! - [`owner`], [`role`]: ownership, roles and permissions
 //! - [`limits`], [`quota`](Quota): limits on one request and on total usage
 //! - [`name`], [`check`]: validation of names, sizes and numbers
@@ -58,7 +57,6 @@ mod slot;
 mod tags;
 pub mod time_format;
 pub mod timetable;
-pub mod workflow;
 
 pub use backoff::JitteredBackoff;
 pub use broker::{

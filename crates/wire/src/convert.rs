@@ -342,7 +342,7 @@ pub fn task_for_job(queue: &str, job: &proto::NewJob) -> proto::Task {
         due_ms: take(&mut job.due_ms),
         idempotency_key: take(&mut job.idempotency_key),
         retry: job.retry.take(),
-        payload: encode_deterministic(job),
+        payload: encode_job(job),
         ..Default::default()
     }
 }
@@ -385,7 +385,7 @@ pub fn move_job_to_payload(task: &mut proto::Task) -> Result<(), Invalid> {
         correlation_id: or(of_task.correlation_id, of_job.correlation_id),
         traceparent: or(of_task.traceparent, of_job.traceparent),
     });
-    task.payload = encode_deterministic(*job);
+    task.payload = encode_job(*job);
     Ok(())
 }
 
@@ -410,7 +410,7 @@ pub fn content_to(
 /// Encodes a job deterministically. Maps would be encoded in arbitrary order, so their entries are
 /// removed, sorted, and appended as one message each. Protobuf merges concatenated messages when
 /// decoding.
-fn encode_deterministic(mut job: proto::NewJob) -> Bytes {
+pub fn encode_job(mut job: proto::NewJob) -> Bytes {
     let command = job.input.as_mut().and_then(|input| input.command.as_mut());
     let env: BTreeMap<_, _> = command.into_iter().flat_map(|command| command.env.drain()).collect();
     let labels: BTreeMap<_, _> =

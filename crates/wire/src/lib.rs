@@ -40,7 +40,6 @@ pub mod operations;
 pub mod problems;
 pub mod responses;
 pub mod routing;
-pub mod workflows;
 
 use bytes::{BufMut, Bytes, BytesMut};
 use prost::Message;

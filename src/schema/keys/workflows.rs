@@ -13,8 +13,8 @@
 //!       96 waiting step         id step:u32 child:u32
 //! ```
 
-use boomerang_core::workflow::StepNumber;
 use boomerang_core::{IdempotencyHash, InstantMs, NamespaceId, Owner, Slot, TaskId, WorkflowName};
+use boomerang_workflow::StepNumber;
 use serde::{Deserialize, Serialize};
 use sha2::{Digest, Sha256};
 

@@ -5,12 +5,12 @@
 use std::collections::{BTreeMap, VecDeque};
 use std::ops::Range;
 
-use boomerang_core::workflow::{
-    Budget, Child, Edges, Head, StarterAction, Step, StepNumber, StepState, Tally,
-};
 use boomerang_core::{
     AccessScope, ClientId, ClientNumber, IdempotencyHash, InstantMs, Owner, Quota, Secret, Tags,
     TaskId, WorkflowName,
+};
+use boomerang_workflow::{
+    Budget, Child, Edges, Head, StarterAction, Step, StepNumber, StepState, Tally,
 };
 use bytes::Bytes;
 use data_encoding::HEXLOWER;

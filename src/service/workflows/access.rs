@@ -5,10 +5,10 @@
 //! only supplies the input, and the run counts against the starter's quota. Responses report the
 //! caller's permissions using the same functions, so the panel need not duplicate these rules.
 
-use boomerang_core::workflow::{StarterAction, Work};
 use boomerang_core::{ClientNumber, Permission};
 use boomerang_schema::rows::workflows::{RetainedVersion, RunSpec};
 use boomerang_wire::proto::PlaceRunRequest;
+use boomerang_workflow::{StarterAction, Work};
 
 use crate::auth::caller::Caller;
 use crate::problem::Problem;

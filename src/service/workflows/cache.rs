@@ -61,7 +61,7 @@ impl DefinitionCache {
 
 #[cfg(test)]
 mod tests {
-    use boomerang_core::workflow::Document;
+    use boomerang_workflow::Document;
 
     use super::*;
 

@@ -5,15 +5,15 @@
 
 use boomerang_base::blocking;
 use boomerang_core::TaskId;
-use boomerang_core::workflow::{
-    Json, NOTE_BYTES_MAX, StarterAction, Step, StepNumber, StepState, Work, approval_output,
-};
 use boomerang_schema::keys::workflows::{StepRef, hash_fields};
 use boomerang_schema::rows::workflows::{Phase, RunSpec};
 use boomerang_shard::workflows::{RunAction, RunRejection, RunReply, RunRequest, Wait, run_state};
 use boomerang_wire::problems::Code;
 use boomerang_wire::proto;
 use boomerang_wire::proto::CancelRunResponse;
+use boomerang_workflow::{
+    Json, NOTE_BYTES_MAX, StarterAction, Step, StepNumber, StepState, Work, approval_output,
+};
 use bytes::Bytes;
 
 use super::access::{self, RunAccess};

@@ -8,7 +8,6 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use boomerang_core::workflow::{Document, Graph, Head};
 use boomerang_core::{
     Callback, ClientId, ClientNumber, DestinationUser, GroupId, NamespaceId, Permission, Secret,
     WorkflowName,
@@ -25,7 +24,7 @@ use boomerang_schema::{StoreError, codec};
 use boomerang_shard::workflows::{ChunkedDefinition, RunRejection, RunReply, RunRequest};
 use boomerang_wire::problems::Code;
 use boomerang_wire::proto;
-use boomerang_wire::workflows::nodes;
+use boomerang_workflow::{Document, Graph, Head, nodes};
 use prost::Message;
 
 use super::parse::parse;

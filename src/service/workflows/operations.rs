@@ -112,6 +112,6 @@ impl Operation<WorkflowService> for proto::GetRunRequest {
     fn response_bytes_max(&self, frame_bytes_max: usize) -> usize {
         // Allow `VALUE_BYTES_MAX` for each of three parts: the input, the output, and the remaining
         // fields.
-        frame_bytes_max.min(3 * boomerang_core::workflow::VALUE_BYTES_MAX)
+        frame_bytes_max.min(3 * boomerang_workflow::VALUE_BYTES_MAX)
     }
 }

@@ -1,7 +1,7 @@
 //! Parses a workflow definition from JSON or YAML.
 
 use boomerang_core::Invalid;
-use boomerang_core::workflow::{DEPTH_MAX, DOCUMENT_BYTES_MAX, Document};
+use boomerang_workflow::{DEPTH_MAX, DOCUMENT_BYTES_MAX, Document};
 use serde::de::IgnoredAny;
 
 /// Maximum YAML nodes (keys, values, lists and maps) after alias expansion.

@@ -3,7 +3,6 @@
 use std::collections::hash_map::{Entry, HashMap};
 use std::sync::Arc;
 
-use boomerang_core::workflow::{StarterAction, StepNumber, StepState};
 use boomerang_core::{RunRef, TaskId};
 use boomerang_schema::keys::workflows::{RunKey, RunPrefix, RunRowKind, StepRef};
 use boomerang_schema::keys::{Key, Parsed, parse_state};
@@ -15,6 +14,7 @@ use boomerang_wire::problems::Code;
 use boomerang_wire::proto;
 use boomerang_wire::proto::run::State;
 use boomerang_wire::proto::{GetRunRequest, GetRunResponse, step};
+use boomerang_workflow::{StarterAction, StepNumber, StepState};
 use futures::FutureExt;
 use prost::Message;
 use tokio::time::Instant;

@@ -8,7 +8,6 @@
 use std::sync::Arc;
 
 use boomerang_base::{blocking, random};
-use boomerang_core::workflow::{Budget, Document, Json, NESTING_MAX};
 use boomerang_core::{
     ClientNumber, Due, GroupId, Headers, IdempotencyHash, Owner, SLOTS, Slot, Tags, TaskId,
     WorkflowName, run_placement_hash, run_placement_text,
@@ -24,6 +23,7 @@ use boomerang_wire::proto::publish_workflow_event_response::Started;
 use boomerang_wire::proto::{
     CreateRunRequest, CreateRunResponse, PlaceRunRequest, PlaceRunResponse,
 };
+use boomerang_workflow::{Budget, Document, Json, NESTING_MAX};
 use futures::FutureExt;
 use rand::RngExt;
 

@@ -4,7 +4,6 @@
 use std::time::Duration;
 
 use boomerang_base::blocking;
-use boomerang_core::workflow::{Step, StepNumber, Work};
 use boomerang_core::{GroupId, Owner, RunRef, TaskId};
 use boomerang_dispatch::propose::Proposal;
 use boomerang_schema::codec::Stored;
@@ -18,6 +17,7 @@ use boomerang_schema::rows::workflows::{
 use boomerang_shard::workflows::{RunRejection, RunReply, RunRequest};
 use boomerang_shard::{Reply, Request};
 use boomerang_wire::problems::Code;
+use boomerang_workflow::{Step, StepNumber, Work};
 use tokio::time::{Instant, timeout_at};
 
 use super::access::{self, RunAccess};

@@ -1,12 +1,12 @@
 //! Builds the records of the history feed. No record is built for a namespace without a feed.
 
-use boomerang_core::workflow::StepState;
 use boomerang_core::{Failure, InstantMs, JobState, Outcome, Owner, TaskId, truncate_utf8};
 use boomerang_schema::StoreError;
 use boomerang_schema::rows::feed::{FeedJob, FeedOutcome, FeedRecord, FeedSubject};
 use boomerang_schema::rows::jobs::{JobAttemptState, JobRow};
 use boomerang_schema::rows::workflows::{Progress, RunSpec};
 use boomerang_schema::rows::{CursorRow, HistoryRow, OccurrenceEnd, TaskRow};
+use boomerang_workflow::StepState;
 
 use crate::{Shard, delivered_as, delivered_due};
 

@@ -10,11 +10,11 @@
 //!
 //! [`Progress::compensation`]: boomerang_schema::rows::workflows::Progress::compensation
 
-use boomerang_core::workflow::{Compensates, OnFailure, Step, StepNumber, StepState};
 use boomerang_faults::Fault;
 use boomerang_schema::StoreError;
 use boomerang_schema::keys::workflows::StepRef;
 use boomerang_schema::rows::workflows::{Phase, StepRow};
+use boomerang_workflow::{Compensates, OnFailure, Step, StepNumber, StepState};
 
 use super::driver::Driver;
 

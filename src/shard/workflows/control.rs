@@ -1,11 +1,11 @@
 //! Routes workflow requests to their handlers, and implements client operations on a run: cancel,
 //! reschedule, pause, retry, and resolving a waiting step.
 
-use boomerang_core::workflow::{StepNumber, StepState};
 use boomerang_core::{AccessScope, ClientId, TaskId};
 use boomerang_schema::StoreError;
 use boomerang_schema::keys::workflows::{RunRowKind, StepRef};
 use boomerang_schema::rows::workflows::{Phase, Progress, Rewind, RunQuotas};
+use boomerang_workflow::{StepNumber, StepState};
 use bytes::Bytes;
 
 use super::driver::{Driver, failure_reason};

@@ -9,7 +9,6 @@
 use std::collections::VecDeque;
 use std::rc::Rc;
 
-use boomerang_core::workflow::{Json, Scope, StepNumber, StepResult, StepState};
 use boomerang_core::{ClientId, InstantMs, Invalid, TaskId};
 use boomerang_faults::Fault;
 use boomerang_schema::StoreError;
@@ -20,6 +19,7 @@ use boomerang_schema::rows::workflows::{
     Phase, Progress, RunEvent, RunHistoryRow, RunRow, RunSpec, StepDefinitionRow, StepRow,
     ValueRow, WorklistRow,
 };
+use boomerang_workflow::{Json, Scope, StepNumber, StepResult, StepState};
 use bytes::Bytes;
 
 use super::{EndedStep, RunTrace, RunUpdate};

@@ -2,12 +2,12 @@
 //! a limited number run at a time. Their outputs are gathered into a list. Rows used: step, items,
 //! output.
 
-use boomerang_core::workflow::{
-    Child, FanOutSpec, Json, Scope, Step, StepNumber, StepState, VALUE_BYTES_MAX,
-};
 use boomerang_schema::StoreError;
 use boomerang_schema::keys::workflows::{RunRowKind, StepRef};
 use boomerang_schema::rows::workflows::{FanOut, ITEMS_PER_PAGE, ItemsRow, StepRow, ValueRow};
+use boomerang_workflow::{
+    Child, FanOutSpec, Json, Scope, Step, StepNumber, StepState, VALUE_BYTES_MAX,
+};
 
 use super::driver::{Driver, StepError, failure_reason};
 use super::lifecycle::outcome_of;

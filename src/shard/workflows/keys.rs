@@ -5,12 +5,12 @@
 //! a *follower*, and does not start until that *predecessor* has ended. Only a holder that has not
 //! started can have a predecessor, so a key never has more than one.
 
-use boomerang_core::workflow::StepState;
 use boomerang_core::{InstantMs, TaskId};
 use boomerang_schema::StoreError;
 use boomerang_schema::keys::Key;
 use boomerang_schema::keys::workflows::{RunKey, RunRowKind};
 use boomerang_schema::rows::workflows::{AppKeyRow, OnConflict, RunSpec, ValueRow};
+use boomerang_workflow::StepState;
 use bytes::Bytes;
 
 use super::driver::Driver;

@@ -1,12 +1,12 @@
 //! A run's state transitions: the driver loop, timeouts, stopping, and the final outcome.
 
 use boomerang_core::InstantMs;
-use boomerang_core::workflow::{OnFailure, StepState, Tally};
 use boomerang_faults::Fault;
 use boomerang_schema::StoreError;
 use boomerang_schema::keys::workflows::RunRowKind;
 use boomerang_schema::rows::NEVER;
 use boomerang_schema::rows::workflows::{HeadRow, Phase, ValueRow, WorklistRow};
+use boomerang_workflow::{OnFailure, StepState, Tally};
 
 use super::RETENTION_MS;
 use super::driver::{Driver, StepError, failure_reason};

@@ -40,7 +40,6 @@ mod tasks;
 pub(crate) mod tests;
 mod waits;
 
-use boomerang_core::workflow::{Graph, StepNumber, StepState, Work};
 use boomerang_core::{
     AccessScope, ClientId, Due, IdempotencyHash, InstantMs, NamespaceId, Owner, Slot, TaskId,
     WorkflowName,
@@ -52,6 +51,7 @@ use boomerang_schema::rows::workflows::{
     HeadRow, RunQuotas, RunSpec, StepDefinitionRow, VersionRow,
 };
 use boomerang_wire::proto::run;
+use boomerang_workflow::{Graph, StepNumber, StepState, Work};
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 

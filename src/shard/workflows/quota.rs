@@ -6,10 +6,10 @@
 //! quota, because each shard can fill it separately. The excess depends on the number of shards,
 //! not on the size of the runs.
 
-use boomerang_core::workflow::StepNumber;
 use boomerang_core::{Owner, Quota};
 use boomerang_schema::StoreError;
 use boomerang_schema::rows::workflows::{Phase, RunQuotas};
+use boomerang_workflow::StepNumber;
 
 use super::driver::{Driver, StepError};
 

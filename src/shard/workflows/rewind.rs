@@ -1,10 +1,10 @@
 //! Incrementally removes a finished run's state: some of it for a retry, or all of it when the run
 //! expires. Each iteration changes only a few rows.
 
-use boomerang_core::workflow::{StepNumber, StepState};
 use boomerang_schema::StoreError;
 use boomerang_schema::keys::workflows::{RunRowKind, StepRef};
 use boomerang_schema::rows::workflows::{FanOut, ITEMS_PER_PAGE, Phase, Rewind, StepRow};
+use boomerang_workflow::{StepNumber, StepState};
 
 use super::driver::Driver;
 

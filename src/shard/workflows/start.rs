@@ -18,7 +18,6 @@
 //! Rows used: the run with its definition and input, its keys, the run listings, and reservations
 //! and aliases (both stored as idempotency rows).
 
-use boomerang_core::workflow::StepState;
 use boomerang_core::{IdempotencyHash, Slot, TaskId};
 use boomerang_faults::Fault;
 use boomerang_schema::StoreError;
@@ -27,6 +26,7 @@ use boomerang_schema::keys::workflows::{RunKey, RunRowKind, app_key_list, hash_f
 use boomerang_schema::rows::workflows::{
     ConcurrencyLimitRow, Phase, Progress, RunKeyHolderRow, RunRow, StepDefinitionRow, ValueRow,
 };
+use boomerang_workflow::StepState;
 use bytes::Bytes;
 
 use super::driver::Driver;

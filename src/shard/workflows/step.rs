@@ -5,11 +5,11 @@
 //! write that row in the meantime, because the change would be overwritten.
 
 use boomerang_core::truncate_utf8;
-use boomerang_core::workflow::{NOTE_BYTES_MAX, OnFailure, Step, StepState};
 use boomerang_faults::Fault;
 use boomerang_schema::StoreError;
 use boomerang_schema::keys::workflows::{RunRowKind, StepRef};
 use boomerang_schema::rows::workflows::{Phase, StepDefinitionRow, StepRow, ValueRow};
+use boomerang_workflow::{NOTE_BYTES_MAX, OnFailure, Step, StepState};
 
 use super::EndedStep;
 use super::driver::{Driver, StepError, failure_reason};

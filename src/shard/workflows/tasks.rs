@@ -2,7 +2,6 @@
 //! task history or dead letters, because the run has its own history and can be retried. Rows used:
 //! task, due-time index, cursor, policy, payload, step, output.
 
-use boomerang_core::workflow::{Budget, ResolvedWork, Scope, Step, StepState};
 use boomerang_core::{
     Callback, Headers, InstantMs, Outcome, Policy, Protocol, Retry, Tags, TaskId,
 };
@@ -13,7 +12,7 @@ use boomerang_schema::rows::workflows::{
 };
 use boomerang_schema::rows::{CursorRow, Payload, TaskKind, TaskRow};
 use boomerang_wire::convert::JOB_CONTENT_TYPE;
-use boomerang_wire::workflows::job_payload;
+use boomerang_workflow::{Budget, ResolvedWork, Scope, Step, StepState};
 use bytes::Bytes;
 
 use super::driver::{Driver, StepError};
@@ -161,7 +160,7 @@ impl Driver<'_, '_, '_> {
         let timer = match &resolved {
             // For callbacks and jobs, the timeout applies to each attempt, so no timer task is
             // needed.
-            ResolvedWork::Callback { .. } | ResolvedWork::Job(_) => None,
+            ResolvedWork::Callback { .. } | ResolvedWork::Job { .. } => None,
             ResolvedWork::Sleep { until_ms } => Some((self.now_ms.max(*until_ms), false)),
             _ => work.timeout_ms.map(|timeout_ms| (self.now_ms.saturating_add(timeout_ms), true)),
         };
@@ -213,12 +212,9 @@ impl Driver<'_, '_, '_> {
         };
         let reason = match resolved {
             ResolvedWork::Callback { callback, payload } => deliver(callback, payload, JSON, 0)?,
-            ResolvedWork::Job(job) => deliver(
-                Callback::new(Protocol::Queue, job.queue.as_str())?,
-                job_payload(&job),
-                JOB_CONTENT_TYPE,
-                0,
-            )?,
+            ResolvedWork::Job { queue, job } => {
+                deliver(Callback::new(Protocol::Queue, queue.as_str())?, job, JOB_CONTENT_TYPE, 0)?
+            }
             ResolvedWork::Workflow { name, version, input } => {
                 let callback = Callback::new(Protocol::Workflow, name.as_str())?;
                 deliver(callback, input.as_str().to_owned().into(), JSON, version.unwrap_or(0))?

@@ -7,8 +7,6 @@ mod starts;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::atomic::{AtomicUsize, Ordering};
 
-use boomerang_core::workflow::StepState::{Cancelled, Failed, Omitted, Ready, Skipped, Succeeded};
-use boomerang_core::workflow::{Budget, Document};
 use boomerang_core::{
     ClientNumber, Failure, FailureClass, GroupId, Outcome, Quota, Retry, RetryDefaults, ShardId,
     Slots,
@@ -25,6 +23,8 @@ use boomerang_schema::rows::workflows::{
 };
 use boomerang_schema::rows::{PolicyRow, ShardMetaRow, UsageRow};
 use boomerang_seed::rounds;
+use boomerang_workflow::StepState::{Cancelled, Failed, Omitted, Ready, Skipped, Succeeded};
+use boomerang_workflow::{Budget, Document};
 use rand::RngExt;
 use rand::rngs::StdRng;
 use rand::seq::SliceRandom;

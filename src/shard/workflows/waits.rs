@@ -2,11 +2,11 @@
 //! clients see. Rows used: waiting step, run list entry.
 
 use boomerang_core::InstantMs;
-use boomerang_core::workflow::StepState;
 use boomerang_schema::keys::Key;
 use boomerang_schema::keys::workflows::{RunKey, StepRef, approval_list};
 use boomerang_schema::rows::workflows::{Phase, Progress, StepRow, Wait};
 use boomerang_wire::proto::run::State;
+use boomerang_workflow::StepState;
 
 use super::driver::Driver;
 

@@ -3,12 +3,13 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use super::StepNumber;
-use super::json::{Json, Kind, Node};
-use super::reader::{Reader, excerpt};
-use super::schema::{Schema, Shape, Types};
-use super::template::{Reference, Source, Template, Text};
-use crate::Invalid;
+use boomerang_core::Invalid;
+
+use crate::StepNumber;
+use crate::json::{Json, Kind, Node};
+use crate::reader::{Reader, excerpt};
+use crate::schema::{Schema, Shape, Types};
+use crate::template::{Reference, Source, Template, Text};
 
 /// These limits bound how much data is read and scanned when a step starts.
 const REFERENCES_MAX: usize = 64;
@@ -16,7 +17,7 @@ const READS_MAX: usize = 32;
 const REFERENCE_BYTES_MAX: usize = 256;
 
 /// The properties of a step that are needed to resolve references to it.
-pub(super) struct StepDeclaration {
+pub(crate) struct StepDeclaration {
     pub number: StepNumber,
     pub output: Schema,
     pub fans_out: bool,
@@ -24,7 +25,7 @@ pub(super) struct StepDeclaration {
 }
 
 /// Resolves the references in one step, or in one workflow-level field.
-pub(super) struct Resolver<'a> {
+pub(crate) struct Resolver<'a> {
     input: &'a Schema,
     steps: &'a BTreeMap<&'a str, StepDeclaration>,
     /// The shape of `{{item}}`. Set only while parsing the work of a fan-out step.

@@ -3,22 +3,22 @@
 
 use std::collections::BTreeMap;
 
+use boomerang_core::time_format::parse_instant;
+use boomerang_core::{
+    Backoff, Callback, ClientNumber, InstantMs, Invalid, Policy, QueueName, Retry, Secret,
+    WorkflowName, truncated,
+};
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 
-use super::NOTE_BYTES_MAX;
-use super::callback::CallbackTemplate;
-use super::job::{Job, JobTemplate};
-use super::json::{Json, Kind};
-use super::reader::{DAY_MS, DURATION_MS_MAX, Fields, Reader};
-use super::resolver::Resolver;
-use super::schema::{Schema, Types};
-use super::template::{Scope, Template, Text};
-use crate::time_format::parse_instant;
-use crate::{
-    Backoff, Callback, ClientNumber, InstantMs, Invalid, Policy, Retry, Secret, WorkflowName,
-    truncated,
-};
+use crate::NOTE_BYTES_MAX;
+use crate::callback::CallbackTemplate;
+use crate::job::{JOB_KEYS, JobTemplate, PROCESS_KEYS};
+use crate::json::{Json, Kind};
+use crate::reader::{DAY_MS, DURATION_MS_MAX, Fields, Reader};
+use crate::resolver::Resolver;
+use crate::schema::{Schema, Types};
+use crate::template::{Scope, Template, Text};
 
 const APPROVERS_MAX: usize = 64;
 const HOUR_MS: u64 = 3_600_000;
@@ -31,8 +31,6 @@ const NO_RETRY: Retry = Retry {
 };
 
 const WAIT_KEYS: &[&str] = &["timeout", "output"];
-const JOB_KEYS: &[&str] = &["queue", "payload", "retry", "priority", "resources"];
-const PROCESS_KEYS: &[&str] = &["env", "working_dir", "user"];
 /// For each kind of step, the key that selects it and the other keys that it allows. The first
 /// entry whose key is present in a step determines its kind.
 const KINDS: [(&str, &[&[&str]]); 11] = [
@@ -88,7 +86,12 @@ pub enum ResolvedWork {
         payload: Bytes,
     },
     /// Submit a job. Its result becomes the step's output.
-    Job(Box<Job>),
+    Job {
+        /// A queue in the same namespace.
+        queue: QueueName,
+        /// An encoded `NewJob` message. Equal definitions and values produce equal bytes.
+        job: Bytes,
+    },
     /// Start a child run. Its output becomes the step's output.
     Workflow {
         /// A workflow in the same namespace.
@@ -127,7 +130,7 @@ pub fn approval_output(by: &str, comment: &str) -> Json {
 impl Work {
     /// Parses the work of `step`. `other_keys` lists the allowed keys that are not part of the
     /// work.
-    pub(super) fn read(
+    pub(crate) fn read(
         step: &Fields<'_>,
         other_keys: &[&str],
         secret: Option<&Secret>,
@@ -204,7 +207,9 @@ impl Work {
                 policy.check_payload(payload.len())?;
                 ResolvedWork::Callback { callback: policy.callback, payload }
             }
-            Action::Job(job) => ResolvedWork::Job(Box::new(job.render(scope, payload)?)),
+            Action::Job(job) => {
+                ResolvedWork::Job { queue: job.queue.clone(), job: job.render(scope, payload)? }
+            }
             Action::Workflow { name, version } => {
                 let input = value.map_or_else(|| Json::compact("input", "{}"), Ok)?;
                 ResolvedWork::Workflow { name: name.clone(), version: *version, input }
@@ -241,10 +246,10 @@ impl Work {
     }
 
     /// The kind of work, for display.
-    pub fn kind(&self) -> &'static str {
+    pub fn kind(&self) -> &str {
         match &self.action {
             Action::Callback(_) => "callback",
-            Action::Job(job) => job.kind(),
+            Action::Job(job) => &job.kind,
             Action::Workflow { .. } => "workflow",
             Action::Sleep(_) | Action::SleepUntil(_) => "sleep",
             Action::Signal(_) => "signal",
@@ -264,7 +269,7 @@ impl Work {
         if let Action::Callback(template) = &self.action { Some(&template.fixed) } else { None }
     }
 
-    pub(super) fn callback_mut(&mut self) -> Option<&mut Callback> {
+    pub(crate) fn callback_mut(&mut self) -> Option<&mut Callback> {
         if let Action::Callback(template) = &mut self.action {
             Some(&mut template.fixed)
         } else {
@@ -292,7 +297,7 @@ impl Work {
         if let Action::Approval { approvers, .. } = &self.action { approvers } else { &[] }
     }
 
-    pub(super) fn bind_approvers(&mut self, clients: &BTreeMap<String, ClientNumber>) {
+    pub(crate) fn bind_approvers(&mut self, clients: &BTreeMap<String, ClientNumber>) {
         if let Action::Approval { approvers, approver_clients, .. } = &mut self.action {
             *approver_clients =
                 approvers.iter().filter_map(|name| clients.get(name).copied()).collect();

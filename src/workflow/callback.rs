@@ -1,16 +1,16 @@
 //! The callback of a step. The host or destination must be a literal in the definition. Values
 //! from a run can appear only in the URL's path and query.
 
+use boomerang_core::{Callback, CallbackOptions, DestinationName, HttpMethod, Invalid, Secret};
 use serde::{Deserialize, Serialize};
 
-use super::json::Kind;
-use super::reader::{Fields, Reader};
-use super::resolver::Resolver;
-use super::template::{Scope, Text};
-use crate::{Callback, CallbackOptions, DestinationName, HttpMethod, Invalid, Secret};
+use crate::json::Kind;
+use crate::reader::{Fields, Reader};
+use crate::resolver::Resolver;
+use crate::template::{Scope, Text};
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub(super) struct CallbackTemplate {
+pub(crate) struct CallbackTemplate {
     /// The callback, with its URL truncated at the first reference.
     pub fixed: Callback,
     /// The full URL template, if it has references.
@@ -78,8 +78,8 @@ impl CallbackTemplate {
         };
         let (scheme, rest) = url.start.split_once("://").ok_or_else(unknown_scheme)?;
         let has_path = matches!(scheme, "http" | "https" | "destination");
-        if crate::BrokerUrl::protocol_of(&url.start).is_some() {
-            return Err(address.invalid(crate::BrokerUrl::NEEDS_DESTINATION));
+        if boomerang_core::BrokerUrl::protocol_of(&url.start).is_some() {
+            return Err(address.invalid(boomerang_core::BrokerUrl::NEEDS_DESTINATION));
         }
         if !(has_path || matches!(scheme, "grpc" | "tcp" | "udp")) {
             return Err(unknown_scheme());

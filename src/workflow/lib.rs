@@ -1,7 +1,7 @@
 //! Workflow definitions: the [`Document`] that users write, the [`Graph`] it compiles to, and the
 //! rules that advance a run. `docs/reference/workflows.md` describes the language.
 //!
-//! Replicas call into this module while they apply the Raft log, so results must be identical in
+//! Replicas call into this crate while they apply the Raft log, so results must be identical in
 //! every build, including error messages. Changing a result or a stored type requires a new storage
 //! format. Stored documents are recompiled, so a document that was once valid must stay valid.
 //!
@@ -12,9 +12,10 @@
 //! - [`action`], [`callback`], [`job`]: what a step does
 //! - [`budget`]: limits on the total work of a run and its child runs
 //! - [`document`], [`graph`], [`order`]: compilation, the compiled graph and topological sorting
+//! - [`messages`]: conversions to protobuf messages
 //!
 //! ```
-//! use boomerang_core::workflow::{Document, ResolvedWork, Scope};
+//! use boomerang_workflow::{Document, ResolvedWork, Scope};
 //!
 //! let text = r#"{"steps": [{"id": "nap", "sleep": "{{input.minutes}}m"}]}"#;
 //! let graph = Document::from_json(text)?.compile(&"siesta".parse()?, None)?;
@@ -24,6 +25,8 @@
 //! # Ok::<(), boomerang_core::Invalid>(())
 //! ```
 
+#![warn(missing_docs)]
+
 mod action;
 mod budget;
 mod callback;
@@ -32,6 +35,7 @@ mod document;
 mod graph;
 mod job;
 mod json;
+mod messages;
 mod order;
 mod reader;
 mod resolver;
@@ -47,8 +51,8 @@ pub use document::Document;
 pub use graph::{
     Child, Compensates, Concurrency, Edges, FanOutSpec, Graph, Head, StarterAction, Step,
 };
-pub use job::{Job, Pull};
 pub use json::Json;
+pub use messages::nodes;
 pub use rules::{OnFailure, StepState, Tally, When};
 pub use template::{Scope, StepResult};
 
@@ -66,7 +70,7 @@ pub const DOCUMENT_BYTES_MAX: usize = 960 * 1024;
 /// Maximum size of a description, prompt, comment or reason.
 pub const NOTE_BYTES_MAX: usize = 1024;
 /// Maximum nesting depth of arrays and objects in a value or document. It bounds all recursion in
-/// this module.
+/// this crate.
 pub const DEPTH_MAX: usize = 32;
 /// Maximum number of ancestors of a child run.
 pub const NESTING_MAX: u32 = 8;

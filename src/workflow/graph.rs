@@ -4,20 +4,20 @@ use std::cell::Cell;
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
 
+use boomerang_core::{ClientNumber, DestinationUser, Invalid, Retry, RetryDefaults, check_limit};
 use serde::{Deserialize, Serialize};
 
-use super::action::Work;
-use super::condition::Condition;
-use super::json::{Json, Kind};
-use super::reader::Reader;
-use super::rules::{OnFailure, When};
-use super::schema::Schema;
-use super::template::{Scope, Template, Text};
-use super::{CHILDREN_MAX, StepNumber};
-use crate::{ClientNumber, DestinationUser, Invalid, Retry, RetryDefaults, check_limit};
+use crate::action::Work;
+use crate::condition::Condition;
+use crate::json::{Json, Kind};
+use crate::reader::Reader;
+use crate::rules::{OnFailure, When};
+use crate::schema::Schema;
+use crate::template::{Scope, Template, Text};
+use crate::{CHILDREN_MAX, StepNumber};
 
 const KEY_BYTES_MAX: usize = 256;
-pub(super) const COMPENSATION_SUFFIX: &str = ".compensate";
+pub(crate) const COMPENSATION_SUFFIX: &str = ".compensate";
 
 /// A validated workflow definition.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -113,8 +113,8 @@ pub struct Head {
     /// The steps that the run's output references. Their results must be in the [`Scope`] passed to
     /// [`Head::output`].
     pub reads: Vec<StepNumber>,
-    pub(super) input: Schema,
-    pub(super) output: Option<Template>,
+    pub(crate) input: Schema,
+    pub(crate) output: Option<Template>,
 }
 
 /// Limits the concurrent runs of a workflow that have the same key. Additional runs are queued.
@@ -122,7 +122,7 @@ pub struct Head {
 pub struct Concurrency {
     /// Maximum number of concurrent runs per key. At least 1.
     pub limit: u32,
-    pub(super) key: Text,
+    pub(crate) key: Text,
 }
 
 impl Head {
@@ -175,7 +175,7 @@ pub struct Step {
     pub compensation: Option<StepNumber>,
     /// Set if this step is a compensation.
     pub compensates: Option<Compensates>,
-    pub(super) condition: Option<Condition>,
+    pub(crate) condition: Option<Condition>,
 }
 
 /// The step that a compensation undoes.
@@ -195,10 +195,10 @@ pub struct FanOutSpec {
     /// Whether another step or the run's output references this step's output. If so, the output is
     /// the list of its children's outputs. Otherwise it is `null`.
     pub collects_outputs: bool,
-    pub(super) list: Template,
+    pub(crate) list: Template,
     /// For a step that uses `children`, the name of each entry in [`Step::work`]. Empty for
     /// `for_each`.
-    pub(super) templates: Vec<String>,
+    pub(crate) templates: Vec<String>,
 }
 
 /// One child step of a fan-out.
@@ -217,7 +217,7 @@ impl Step {
     }
 
     /// The kind of step, for display.
-    pub fn kind(&self) -> &'static str {
+    pub fn kind(&self) -> &str {
         if self.fan_out.as_ref().is_some_and(|fan_out| !fan_out.templates.is_empty()) {
             "children"
         } else {
@@ -234,7 +234,7 @@ impl Step {
 }
 
 /// The items of a group of child steps that do the same work.
-pub(super) enum Items {
+pub(crate) enum Items {
     /// The numbers in `0..n`.
     Count(u64),
     Listed(Vec<Json>),
@@ -277,7 +277,7 @@ impl FanOutSpec {
 
     /// Validates `list` and returns its groups as `(work index, items)`, without creating the child
     /// steps.
-    pub(super) fn groups(&self, list: &Json) -> Result<Vec<(u8, Items)>, Invalid> {
+    pub(crate) fn groups(&self, list: &Json) -> Result<Vec<(u8, Items)>, Invalid> {
         let names: Vec<_> = self.templates.iter().map(String::as_str).zip(0..).collect();
         let list = Reader::new(if names.is_empty() { "for_each" } else { "children" }, list.node());
         let group = |entry: &Reader<'_>| {

@@ -115,7 +115,7 @@ pub enum When {
 }
 
 impl When {
-    pub(super) const ALL: [Self; 5] =
+    pub(crate) const ALL: [Self; 5] =
         [Self::AllSucceeded, Self::AllDone, Self::AnySucceeded, Self::AnyFailed, Self::NoneFailed];
 
     /// The name used in a definition.

@@ -4,7 +4,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 /// Returns the dependents of each node, in ascending order.
-pub(super) fn successors(after: &[Vec<usize>]) -> Vec<Vec<usize>> {
+pub(crate) fn successors(after: &[Vec<usize>]) -> Vec<Vec<usize>> {
     let mut next = vec![Vec::new(); after.len()];
     for (node, dependencies) in after.iter().enumerate() {
         dependencies.iter().for_each(|dependency| next[*dependency].push(node));
@@ -14,7 +14,7 @@ pub(super) fn successors(after: &[Vec<usize>]) -> Vec<Vec<usize>> {
 
 /// Sorts the nodes topologically with Kahn's algorithm, breaking ties by node number. If the graph
 /// has a cycle, the error lists its nodes: each depends on the next, and the last on the first.
-pub(super) fn sort(after: &[Vec<usize>]) -> Result<Vec<usize>, Vec<usize>> {
+pub(crate) fn sort(after: &[Vec<usize>]) -> Result<Vec<usize>, Vec<usize>> {
     let next = successors(after);
     let mut unsorted_dependencies: Vec<_> = after.iter().map(Vec::len).collect();
     let mut ready: BTreeSet<_> =
@@ -49,7 +49,7 @@ pub(super) fn sort(after: &[Vec<usize>]) -> Result<Vec<usize>, Vec<usize>> {
 /// Finds a pair whose first node does not depend on the second, directly or transitively. The nodes
 /// must be in topological order. Ancestors are tracked as bits of a `u128`, so one pass over the
 /// edges checks a block of 128 possible ancestors. 10,000 steps take at most 79 passes.
-pub(super) fn find_missing_dependency(
+pub(crate) fn find_missing_dependency(
     after: &[Vec<usize>],
     pairs: impl Iterator<Item = (usize, usize)>,
 ) -> Option<(usize, usize)> {

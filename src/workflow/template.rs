@@ -4,12 +4,12 @@
 use std::cell::Cell;
 use std::collections::BTreeMap;
 
+use boomerang_core::Invalid;
 use serde::{Deserialize, Serialize};
 
-use super::json::{Json, Node, check_size};
-use super::rules::StepState;
-use super::{StepNumber, VALUE_BYTES_MAX};
-use crate::Invalid;
+use crate::json::{Json, Node, check_size};
+use crate::rules::StepState;
+use crate::{StepNumber, VALUE_BYTES_MAX};
 
 const RENDERED_LABEL: &str = "rendered template";
 
@@ -36,7 +36,7 @@ pub struct Scope {
 }
 
 impl Scope {
-    pub(super) fn add_scanned(&self, bytes: usize) {
+    pub(crate) fn add_scanned(&self, bytes: usize) {
         self.scanned.set(self.scanned.get() + bytes);
     }
 }
@@ -54,7 +54,7 @@ pub struct StepResult {
 
 /// The root value of a reference. Stored by position: add variants only at the end.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
-pub(super) enum Source {
+pub(crate) enum Source {
     Input,
     Item,
     Index,
@@ -68,7 +68,7 @@ pub(super) enum Source {
 }
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub(super) struct Reference {
+pub(crate) struct Reference {
     /// The text between the braces, for error messages.
     pub expression: String,
     pub source: Source,
@@ -106,15 +106,15 @@ impl Reference {
 /// Literal text with placeholders: `start`, followed by each placeholder and the literal text after
 /// it.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub(super) struct Interpolated<T> {
+pub(crate) struct Interpolated<T> {
     pub start: String,
     pub rest: Vec<(T, String)>,
 }
 
 /// A string whose placeholders are references.
-pub(super) type Text = Interpolated<Reference>;
+pub(crate) type Text = Interpolated<Reference>;
 /// JSON text in which each string that contains references is a placeholder.
-pub(super) type Template = Interpolated<Text>;
+pub(crate) type Template = Interpolated<Text>;
 
 impl<T> Default for Interpolated<T> {
     fn default() -> Self {

@@ -1,7 +1,9 @@
+use boomerang_core::{Invalid, Secret};
+use boomerang_wire::proto::NewJob;
+use prost::Message;
 use serde_json::{Value, json};
 
 use super::*;
-use crate::{Invalid, Secret};
 
 fn compile(definition: &Value) -> Result<Graph, Invalid> {
     Document::from_json(&definition.to_string())?.compile(&"w".parse()?, None)
@@ -78,10 +80,13 @@ fn steps_are_numbered_in_dependency_order() {
     let left =
         StepResult { state: StepState::Failed, reason: "no".into(), output: Json::default() };
     let scope = Scope { steps: [(1, left)].into(), run_state: "cancelled", ..Scope::default() };
-    let Ok(ResolvedWork::Job(job)) = steps[4].work[0].resolve(&scope, 0) else {
+    let Ok(ResolvedWork::Job { job, .. }) = steps[4].work[0].resolve(&scope, 0) else {
         panic!("expected finally to be a job")
     };
-    assert_eq!(job.payload, r#"["cancelled","failed: no"]"#);
+    assert_eq!(
+        NewJob::decode(job).unwrap().input.unwrap().payload,
+        r#"["cancelled","failed: no"]"#
+    );
 }
 
 #[test]
@@ -360,9 +365,10 @@ fn values_cannot_inject_into_urls_or_commands() {
     assert_eq!(callback.endpoint.as_str(), "http://h/a/..%2F%26%23%0D?q=..%2F%26%23%0D");
     assert_rejected(resolve(call, json!("..")), "is not allowed in a URL path");
     let command = json!({"command": ["show", "", "\\{{.Id}}"], "env": {"A": "{{input}}"}});
-    let Ok(ResolvedWork::Job(job)) = resolve(command.clone(), json!("a; b")) else {
+    let Ok(ResolvedWork::Job { job, .. }) = resolve(command.clone(), json!("a; b")) else {
         panic!("the step should resolve to a job")
     };
+    let job = NewJob::decode(job).unwrap().input.unwrap().command.unwrap();
     assert_eq!(job.argv, ["show", "", "{{.Id}}"]);
     assert_eq!(job.env["A"], "a; b");
     assert_rejected(resolve(command, json!("\0")), "NUL");
@@ -376,7 +382,11 @@ fn values_cannot_leave_a_destination() {
     };
     assert_eq!(
         (callback.protocol, callback.endpoint.as_str(), callback.options.method),
-        (crate::Protocol::Destination, "crm/b%2Fc/a", Some(crate::HttpMethod::Put))
+        (
+            boomerang_core::Protocol::Destination,
+            "crm/b%2Fc/a",
+            Some(boomerang_core::HttpMethod::Put)
+        )
     );
     assert_rejected(resolve(call, json!("../b")), "'..' segments");
 }
@@ -542,13 +552,13 @@ fn retry_defaults_depend_on_the_kind_of_step() {
     for (step, expected) in [
         (json!({"id": "s", "callback": "http://h/"}), (36, 20)),
         (json!({"id": "s", "callback": "http://h/", "retry": {"attempts": 2}}), (2, 20)),
-        (json!({"id": "s", "queue": "q"}), (crate::Retry::UNSET.attempts_max, 0)),
+        (json!({"id": "s", "queue": "q"}), (boomerang_core::Retry::UNSET.attempts_max, 0)),
         (json!({"id": "s", "queue": "q", "retry": {"attempts": 2}}), (2, 0)),
         (json!({"id": "s", "workflow": "child"}), (1, 0)),
     ] {
         let graph = compile(&json!({"steps": [step]}))
             .unwrap()
-            .with_retry_defaults(crate::RetryDefaults::default());
+            .with_retry_defaults(boomerang_core::RetryDefaults::default());
         let retry = graph.steps[0].work[0].retry;
         assert_eq!((retry.attempts_max, retry.jitter_percent), expected, "{step}");
     }

@@ -5,11 +5,11 @@ use std::cmp::Ordering;
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 
+use boomerang_core::{Invalid, truncated};
 use serde::{Deserialize, Serialize};
 
-use super::json::{Json, Kind, Node};
-use super::reader::{Reader, excerpt};
-use crate::{Invalid, truncated};
+use crate::json::{Json, Kind, Node};
+use crate::reader::{Reader, excerpt};
 
 const ENTRIES_MAX: usize = 1_000;
 const NUMBER_BYTES_MAX: usize = 40;
@@ -32,7 +32,7 @@ const KEYWORDS: [&str; 14] = [
 
 /// A bit set of JSON types.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
-pub(super) struct Types(u8);
+pub(crate) struct Types(u8);
 
 impl Types {
     const NULL: Self = Self(1);
@@ -104,7 +104,7 @@ impl fmt::Display for Types {
 
 /// Constraints on a value. The default accepts any value.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub(super) struct Schema {
+pub(crate) struct Schema {
     types: Types,
     properties: BTreeMap<String, Schema>,
     required: BTreeSet<String>,
@@ -225,7 +225,7 @@ fn check_bounds(bounds: &Bounds, number: Node<'_>, subject: &str) -> Result<(), 
 
 /// What is known about a value at compile time. The default means that nothing is known.
 #[derive(Clone, Copy, Default)]
-pub(super) struct Shape<'a> {
+pub(crate) struct Shape<'a> {
     pub types: Types,
     object: Option<&'a Schema>,
     items: Option<&'a Schema>,

@@ -4,15 +4,15 @@
 use std::cell::Cell;
 use std::cmp::Ordering;
 
+use boomerang_core::Invalid;
 use serde::{Deserialize, Serialize};
 
-use super::json::{Kind, Node, check_size};
-use super::reader::Reader;
-use super::resolver::Resolver;
-use super::schema::Types;
-use super::template::{Scope, Template};
-use super::{DEPTH_MAX, VALUE_BYTES_MAX};
-use crate::Invalid;
+use crate::json::{Kind, Node, check_size};
+use crate::reader::Reader;
+use crate::resolver::Resolver;
+use crate::schema::Types;
+use crate::template::{Scope, Template};
+use crate::{DEPTH_MAX, VALUE_BYTES_MAX};
 
 const PARTS_MAX: usize = 32;
 /// Maximum total size of the values that one `if` compares.
@@ -20,7 +20,7 @@ const COMPARED_BYTES_MAX: usize = 4 * VALUE_BYTES_MAX;
 
 /// A step's parsed `if` condition. Stored by position: add variants only at the end.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub(super) enum Condition {
+pub(crate) enum Condition {
     True(Template),
     Not(Box<Condition>),
     All(Vec<Condition>),
@@ -30,7 +30,7 @@ pub(super) enum Condition {
 
 /// The operator of a comparison. Stored by position: add variants only at the end.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
-pub(super) enum Operator {
+pub(crate) enum Operator {
     Equals,
     In,
     LessThan,

@@ -7,12 +7,12 @@ use std::borrow::Cow;
 use std::cmp::Ordering;
 use std::collections::BTreeSet;
 
+use boomerang_core::Invalid;
 use serde::de::IgnoredAny;
 use serde::{Deserialize, Serialize};
 
-use super::reader::excerpt;
-use super::{DEPTH_MAX, VALUE_BYTES_MAX};
-use crate::Invalid;
+use crate::reader::excerpt;
+use crate::{DEPTH_MAX, VALUE_BYTES_MAX};
 
 /// Valid JSON without whitespace between tokens. The default is `null`.
 ///
@@ -40,7 +40,7 @@ impl Json {
     }
 
     /// Like [`Self::value`], but converts input that is not JSON to a string.
-    pub(super) fn value_or_text(field: &str, bytes: &[u8]) -> Result<Self, Invalid> {
+    pub(crate) fn value_or_text(field: &str, bytes: &[u8]) -> Result<Self, Invalid> {
         Self::value(field, bytes).or_else(|error| {
             match bytes.len() > VALUE_BYTES_MAX || as_json(bytes).is_some() {
                 true => Err(error),
@@ -53,7 +53,7 @@ impl Json {
 
     /// Removes whitespace from `text`, which must be valid JSON. Rejects duplicate keys and nesting
     /// deeper than [`DEPTH_MAX`].
-    pub(super) fn compact(field: &str, mut text: &str) -> Result<Self, Invalid> {
+    pub(crate) fn compact(field: &str, mut text: &str) -> Result<Self, Invalid> {
         let mut out = String::with_capacity(text.len());
         let mut previous = "";
         // The keys seen so far in each enclosing object. The set for an array stays empty.
@@ -90,7 +90,7 @@ impl Json {
         Self(serde_json::to_string(text).expect("serializing a string cannot fail"))
     }
 
-    pub(super) fn number(number: u64) -> Self {
+    pub(crate) fn number(number: u64) -> Self {
         Self(number.to_string())
     }
 
@@ -99,7 +99,7 @@ impl Json {
         &self.0
     }
 
-    pub(super) fn node(&self) -> Node<'_> {
+    pub(crate) fn node(&self) -> Node<'_> {
         Node(&self.0)
     }
 }
@@ -136,7 +136,7 @@ fn as_json(bytes: &[u8]) -> Option<&str> {
     str::from_utf8(bytes).ok().filter(|text| serde_json::from_str::<IgnoredAny>(text).is_ok())
 }
 
-pub(super) fn check_size(field: &str, bytes: usize, bytes_max: usize) -> Result<(), Invalid> {
+pub(crate) fn check_size(field: &str, bytes: usize, bytes_max: usize) -> Result<(), Invalid> {
     if bytes > bytes_max {
         Err(Invalid::new(format!("{field}: more than {bytes_max} bytes")))
     } else {
@@ -154,7 +154,7 @@ fn string_len(bytes: &[u8]) -> usize {
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum Kind {
+pub(crate) enum Kind {
     Null,
     Boolean,
     Number,
@@ -166,7 +166,7 @@ pub(super) enum Kind {
 /// A value inside a [`Json`], represented as the text from its first byte onward. The end of the
 /// value is found lazily, so following a path reads no byte twice.
 #[derive(Debug, Clone, Copy)]
-pub(super) struct Node<'a>(&'a str);
+pub(crate) struct Node<'a>(&'a str);
 
 impl<'a> Node<'a> {
     pub fn kind(self) -> Kind {

@@ -2,26 +2,26 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use boomerang_core::{Invalid, Secret, WorkflowName};
 use serde::de::IgnoredAny;
 use serde::{Deserialize, Serialize};
 
-use super::action::Work;
-use super::condition::Condition;
-use super::graph::{
+use crate::action::Work;
+use crate::condition::Condition;
+use crate::graph::{
     COMPENSATION_SUFFIX, Compensates, Concurrency, Edges, FanOutSpec, Graph, Head, StarterAction,
     Step,
 };
-use super::json::{Json, check_size};
-use super::order;
-use super::reader::{DURATION_MS_MAX, Fields, Reader, excerpt};
-use super::resolver::{Resolver, StepDeclaration};
-use super::rules::{OnFailure, When};
-use super::schema::{Schema, Shape, Types};
-use super::template::{Scope, Source};
-use super::{
+use crate::json::{Json, check_size};
+use crate::order;
+use crate::reader::{DURATION_MS_MAX, Fields, Reader, excerpt};
+use crate::resolver::{Resolver, StepDeclaration};
+use crate::rules::{OnFailure, When};
+use crate::schema::{Schema, Shape, Types};
+use crate::template::{Scope, Source};
+use crate::{
     CHILDREN_MAX, DOCUMENT_BYTES_MAX, NOTE_BYTES_MAX, STEPS_MAX, StepNumber, VALUE_BYTES_MAX,
 };
-use crate::{Invalid, Secret, WorkflowName};
 
 const EDGES_MAX: usize = 100_000;
 const EVENTS_MAX: usize = 16;

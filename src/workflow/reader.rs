@@ -5,30 +5,31 @@ use std::collections::BTreeMap;
 use std::fmt::Display;
 use std::ops::RangeInclusive;
 
-use super::json::{Kind, Node, check_size};
-use crate::time_format::parse_duration;
-use crate::{Invalid, check_name, truncated};
+use boomerang_core::time_format::parse_duration;
+use boomerang_core::{Invalid, check_name, truncated};
 
-pub(super) const DAY_MS: u64 = 24 * 3_600_000;
+use crate::json::{Kind, Node, check_size};
+
+pub(crate) const DAY_MS: u64 = 24 * 3_600_000;
 /// Maximum duration of a sleep or wait.
-pub(super) const DURATION_MS_MAX: u64 = 5 * 365 * DAY_MS;
+pub(crate) const DURATION_MS_MAX: u64 = 5 * 365 * DAY_MS;
 
 /// A JSON value and its path in the document.
 #[derive(Clone)]
-pub(super) struct Reader<'a> {
+pub(crate) struct Reader<'a> {
     /// Empty for the document root.
     pub path: String,
     pub node: Node<'a>,
 }
 
 /// The fields of an object. Keys are unique.
-pub(super) struct Fields<'a> {
+pub(crate) struct Fields<'a> {
     pub object: Reader<'a>,
     entries: BTreeMap<Cow<'a, str>, Node<'a>>,
 }
 
 /// Truncates user input for use in an error message.
-pub(super) fn excerpt(text: &str) -> &str {
+pub(crate) fn excerpt(text: &str) -> &str {
     truncated(text, 64)
 }
 
