@@ -840,7 +840,7 @@ pub fn unrouted_task() -> proto::Task {
 }
 
 fn first_slot(shard: ShardId) -> Slot {
-    Slots::even(SHARDS).first_slot_of(shard).expect("the shard owns slots")
+    Slots::even(SHARDS).owned_by(shard).iter().next().expect("the shard owns slots")
 }
 
 /// A task ID in `shard` that does not exist.

@@ -15,7 +15,7 @@ use boomerang_schema::rows::{
     OccurrenceEnd, TaskKeyRow, TaskRow,
 };
 
-use crate::{Effect, Incident, Shard, SkippedRange, delivered_as, delivered_due};
+use crate::{DeadLetterInfo, Effect, Incident, Shard, SkippedRange, delivered_as, delivered_due};
 
 /// A row for occurrences without attempts.
 fn unattempted(owner: Owner, ended: OccurrenceEnd, count: u64, due_ms: InstantMs) -> HistoryRow {
@@ -163,27 +163,27 @@ impl Shard<'_, '_> {
         let row = HistoryRow { timing, ..unattempted(task.owner, ended, count, first_ms) };
         self.end_occurrences(id, task, first, row);
         if reason != Reason::Paused {
-            self.emit_missed(id, task, first, first_ms, count);
+            self.emit_incident(id, task, first, first_ms, None);
         }
     }
 
-    pub(crate) fn emit_missed(
+    /// `id` and `occurrence` are those that the receiver sees.
+    pub(crate) fn emit_incident(
         &mut self,
         id: TaskId,
         task: &TaskRow,
-        first: u64,
+        occurrence: u64,
         due_ms: InstantMs,
-        count: u64,
+        dead_letter: Option<DeadLetterInfo>,
     ) {
         self.effects.push(Effect::Incident(Box::new(Incident {
             task: id,
             owner: task.owner,
             client: task.client.clone(),
             tags: task.tags.clone(),
-            occurrence: first,
+            occurrence,
             due_ms,
-            count,
-            dead_letter: None,
+            dead_letter,
         })));
     }
 

@@ -180,7 +180,6 @@ pub struct Incident {
     /// The first affected occurrence.
     pub occurrence: u64,
     pub due_ms: InstantMs,
-    pub count: u64,
     /// `None` if the occurrences were missed.
     pub dead_letter: Option<DeadLetterInfo>,
 }

@@ -211,7 +211,13 @@ impl Shard<'_, '_> {
                 self.meta.missed = self.meta.missed.saturating_add(1);
                 self.record(id, &task, &reported, OccurrenceEnd::Skipped, 0, previous_failure);
                 let (delivered_id, occurrence) = delivered_as(id, &task, cursor.occurrence);
-                self.emit_missed(delivered_id, &task, occurrence, delivered_due(&task, &cursor), 1);
+                self.emit_incident(
+                    delivered_id,
+                    &task,
+                    occurrence,
+                    delivered_due(&task, &cursor),
+                    None,
+                );
             }
         }
         self.skip_to_resume(id, &task, &cursor, resume)?;

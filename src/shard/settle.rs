@@ -21,9 +21,7 @@ use boomerang_schema::rows::{
 };
 
 use crate::recur::one_shot_copy;
-use crate::{
-    DeadLetterInfo, Effect, InFlightAttempts, Incident, Reply, Settle, Shard, delivered_as,
-};
+use crate::{DeadLetterInfo, Effect, InFlightAttempts, Reply, Settle, Shard, delivered_as};
 
 /// While a client has this many undelivered copies in a shard, the new dead letters of its
 /// recurring tasks get no copy.
@@ -234,20 +232,9 @@ impl Shard<'_, '_> {
             let copy = one_shot_copy(task, TaskKind::Copy(copy_of.into()), self.meta.now_ms);
             self.add(copy_id, &TaskRow { policy, ..copy })?;
         }
-        self.effects.push(Effect::Incident(Box::new(Incident {
-            task: delivered_id,
-            owner: row.owner,
-            client: row.client,
-            tags: row.tags,
-            occurrence,
-            due_ms,
-            count: 1,
-            dead_letter: Some(DeadLetterInfo {
-                attempts: cursor.attempt,
-                failure: row.failure,
-                headers: row.headers,
-            }),
-        })));
+        let DeadLetterRow { attempts, failure, headers, .. } = row;
+        let dead_letter = DeadLetterInfo { attempts, failure, headers };
+        self.emit_incident(delivered_id, task, occurrence, due_ms, Some(dead_letter));
         Ok(())
     }
 

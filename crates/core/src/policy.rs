@@ -64,6 +64,17 @@ pub enum Protocol {
 }
 
 impl Protocol {
+    /// The protocols that a callback can use without a destination, and `Destination` itself.
+    pub const DIRECT: [Self; 7] = [
+        Self::Tcp,
+        Self::Grpc,
+        Self::Http,
+        Self::Udp,
+        Self::Queue,
+        Self::Workflow,
+        Self::Destination,
+    ];
+
     /// Whether this is NATS, Kafka or AMQP.
     pub fn is_broker(self) -> bool {
         matches!(self, Protocol::Nats | Protocol::Kafka | Protocol::Amqp)
@@ -304,17 +315,13 @@ impl Callback {
     pub fn from_url(url: &str) -> Option<Result<Self, Invalid>> {
         let (scheme, rest) = url.split_once("://")?;
         Some(match scheme {
-            "tcp" => Self::new(Protocol::Tcp, rest),
-            "udp" => Self::new(Protocol::Udp, rest),
-            "grpc" => Self::new(Protocol::Grpc, rest),
-            "queue" => Self::new(Protocol::Queue, rest),
-            "workflow" => Self::new(Protocol::Workflow, rest),
-            "destination" => Self::new(Protocol::Destination, rest),
             "http" | "https" => Self::new(Protocol::Http, url),
             _ if BrokerUrl::protocol_of(url).is_some() => {
                 Err(Invalid::new(format!("callback.endpoint: {}", BrokerUrl::NEEDS_DESTINATION)))
             }
-            _ => return None,
+            _ => {
+                Self::new(Protocol::DIRECT.into_iter().find(|known| known.name() == scheme)?, rest)
+            }
         })
     }
 

@@ -160,11 +160,6 @@ impl Slots {
         GroupId::of_shard(self.shard_of(slot))
     }
 
-    /// The first slot that `shard` owns, or `None` if it owns no slots.
-    pub fn first_slot_of(&self, shard: ShardId) -> Option<Slot> {
-        self.ranges.iter().find(|range| range.shard == shard).map(|range| range.first)
-    }
-
     /// All slots that `shard` owns.
     pub fn owned_by(&self, shard: ShardId) -> SlotSet {
         let mut slots = SlotSet::default();
@@ -404,7 +399,6 @@ mod tests {
         let owned = owned(&slots);
         assert_eq!(owned[&ShardId(0)], [Slot(5), Slot(6)]);
         for (shard, expected_slots) in owned {
-            assert_eq!(slots.first_slot_of(shard), Some(expected_slots[0]));
             let set = slots.owned_by(shard);
             assert_eq!(
                 (set.iter().collect::<Vec<_>>(), usize::from(set.len())),
@@ -413,7 +407,7 @@ mod tests {
             let stored: Vec<(u16, u16)> = set.clone().into();
             assert_eq!(SlotSet::try_from(stored).unwrap(), set);
         }
-        assert_eq!(slots.first_slot_of(ShardId(3)), None, "shard 3 should own no slots");
+        assert_eq!(slots.owned_by(ShardId(3)).len(), 0, "shard 3 should own no slots");
         assert!(slots.owned_by(ShardId(3)).is_empty());
         assert!(SlotSet::try_from(vec![(4_000, 97)]).is_err());
     }

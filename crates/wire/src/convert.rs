@@ -16,7 +16,7 @@ use boomerang_core::{
 };
 
 pub use enums::Mirrored;
-use enums::{missed_from, missed_to, parse_enum};
+use enums::{missed_from, missed_to};
 pub use timetable::{preview_count, preview_to, task_timetable, timetable_from, timetable_to};
 
 /// Content type of a task whose payload is an encoded [`proto::NewJob`].
@@ -29,15 +29,7 @@ const DESTINATION_BYTES_MAX: usize = 2048;
 
 /// Parses and validates a callback. Errors name the invalid field.
 pub fn callback_from(message: &proto::CallbackConfig) -> Result<Callback, Invalid> {
-    let protocol = match parse_enum("callback.protocol", message.protocol)? {
-        callback_config::Protocol::Tcp => Protocol::Tcp,
-        callback_config::Protocol::Grpc => Protocol::Grpc,
-        callback_config::Protocol::Http => Protocol::Http,
-        callback_config::Protocol::Udp => Protocol::Udp,
-        callback_config::Protocol::Queue => Protocol::Queue,
-        callback_config::Protocol::Workflow => Protocol::Workflow,
-        callback_config::Protocol::Destination => Protocol::Destination,
-    };
+    let protocol = Protocol::parse("callback.protocol", message.protocol)?;
     let options = CallbackOptions {
         secret: (!message.secret.is_empty()).then(|| Secret::new(&message.secret)).transpose()?,
         timeout_ms: (message.timeout_ms > 0).then_some(message.timeout_ms),
@@ -77,22 +69,10 @@ pub fn callback_to(callback: &Callback) -> proto::CallbackConfig {
 
 /// Encodes a callback without its secrets, for display.
 pub fn redacted_callback(callback: &Callback) -> proto::CallbackConfig {
-    let protocol = match callback.protocol {
-        Protocol::Tcp => callback_config::Protocol::Tcp,
-        Protocol::Grpc => callback_config::Protocol::Grpc,
-        Protocol::Http => callback_config::Protocol::Http,
-        Protocol::Udp => callback_config::Protocol::Udp,
-        Protocol::Queue => callback_config::Protocol::Queue,
-        Protocol::Workflow => callback_config::Protocol::Workflow,
-        // Clients reach a broker only through a destination.
-        Protocol::Destination | Protocol::Nats | Protocol::Kafka | Protocol::Amqp => {
-            callback_config::Protocol::Destination
-        }
-    };
     let CallbackOptions { timeout_ms, acknowledge, http2, follow_redirects, method, .. } =
         callback.options;
     proto::CallbackConfig {
-        protocol: protocol.into(),
+        protocol: callback.protocol.to_number(),
         endpoint: redacted_endpoint(callback),
         secret: String::new(),
         timeout_ms: timeout_ms.unwrap_or(0),
@@ -325,26 +305,23 @@ pub fn task_for_job(queue: &str, job: &proto::NewJob) -> proto::Task {
     use std::mem::take;
 
     let mut job = job.clone();
-    let mut headers = job.headers.take().unwrap_or_default();
-    let content_type = std::mem::replace(&mut headers.content_type, JOB_CONTENT_TYPE.to_owned());
-    job.headers = Some(proto::Headers { content_type, ..Default::default() });
     let protocol = callback_config::Protocol::Queue.into();
-    proto::Task {
+    let mut task = proto::Task {
         callback: Some(proto::CallbackConfig {
             protocol,
             endpoint: queue.to_owned(),
             ..Default::default()
         }),
-        headers: Some(headers),
         name: take(&mut job.name),
         labels: take(&mut job.labels),
         delay_ms: take(&mut job.delay_ms),
         due_ms: take(&mut job.due_ms),
         idempotency_key: take(&mut job.idempotency_key),
         retry: job.retry.take(),
-        payload: encode_job(job),
         ..Default::default()
-    }
+    };
+    set_job_payload(&mut task, job);
+    task
 }
 
 /// Moves `task.job`, if set, into the task's payload, which is how it is stored. Leaves the task
@@ -358,6 +335,14 @@ pub fn move_job_to_payload(task: &mut proto::Task) -> Result<(), Invalid> {
     if !task.payload.is_empty() {
         return Err(Invalid::new("payload: cannot be given with job; use job.payload"));
     }
+    check_job_of_task(job)?;
+    let job = task.job.take().unwrap_or_default();
+    set_job_payload(task, *job);
+    Ok(())
+}
+
+/// Rejects the fields of a job that belong to the task that submits it.
+fn check_job_of_task(job: &proto::NewJob) -> Result<(), Invalid> {
     for (field, is_set) in [
         ("delay_ms", job.delay_ms > 0),
         ("due_ms", job.due_ms > 0),
@@ -373,7 +358,10 @@ pub fn move_job_to_payload(task: &mut proto::Task) -> Result<(), Invalid> {
             )));
         }
     }
-    let mut job = task.job.take().unwrap_or_default();
+    Ok(())
+}
+
+fn set_job_payload(task: &mut proto::Task, mut job: proto::NewJob) {
     let of_task = task.headers.take().unwrap_or_default();
     let of_job = job.headers.take().unwrap_or_default();
     let or = |first: String, second: String| if first.is_empty() { second } else { first };
@@ -385,8 +373,7 @@ pub fn move_job_to_payload(task: &mut proto::Task) -> Result<(), Invalid> {
         correlation_id: or(of_task.correlation_id, of_job.correlation_id),
         traceparent: or(of_task.traceparent, of_job.traceparent),
     });
-    task.payload = encode_job(*job);
-    Ok(())
+    task.payload = encode_job(job);
 }
 
 /// Whether a task with these headers has an encoded job as its payload.
@@ -446,15 +433,7 @@ pub fn job_from_payload(
     let mut job = proto::NewJob::decode(payload).map_err(|error| {
         Invalid::new(format!("payload: has the job content type but is not a valid job: {error}"))
     })?;
-    if job.delay_ms > 0 || job.due_ms > 0 || !job.idempotency_key.is_empty() || job.retry.is_some()
-    {
-        return Err(Invalid::new(
-            "payload: delay_ms, due_ms, idempotency_key and retry belong to the task, not to its job",
-        ));
-    }
-    if !job.key.is_empty() {
-        return Err(Invalid::new("payload: the job of a task cannot have a key"));
-    }
+    check_job_of_task(&job).map_err(|error| Invalid::new(format!("payload: {error}")))?;
     let job_headers = job.headers.take().unwrap_or_default();
     job.headers = Some(proto::Headers {
         content_type: job_headers.content_type,

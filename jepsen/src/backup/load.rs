@@ -284,7 +284,11 @@ impl Load {
         retry(|| Box::pin(self.client.rebalance(shards + 1))).await?;
         let has_migrated = || async move {
             let slots = Box::pin(self.client.slots()).await?;
-            slots.first_slot_of(ShardId(shards)).ok_or_else(|| missing("slots of the new shard"))
+            slots
+                .owned_by(ShardId(shards))
+                .iter()
+                .next()
+                .ok_or_else(|| missing("slots of the new shard"))
         };
         retry(has_migrated).await.map(drop)
     }

@@ -12,7 +12,7 @@ use std::sync::Arc;
 
 use boomerang_base::blocking;
 use boomerang_core::locks::Mutex;
-use boomerang_core::timetable::{CompiledTimetable, Context, Dates, Zone};
+use boomerang_core::timetable::{CompiledTimetable, Context, Dates, UTC, Zone};
 use boomerang_core::{GroupId, Invalid, NamespaceId};
 use boomerang_schema::StoreError;
 use boomerang_schema::codec::Stored;
@@ -20,7 +20,7 @@ use boomerang_schema::keys::Key;
 use boomerang_schema::keys::calendar::CalendarKey;
 use boomerang_schema::overlay::get_row;
 use boomerang_schema::rows::schedules::{
-    AnchoredTimetable, CalendarRow, DatesRow, StoredTimetable, UTC, ZoneRow,
+    AnchoredTimetable, CalendarRow, DatesRow, StoredTimetable, ZoneRow,
 };
 use boomerang_store::Store;
 

@@ -1,15 +1,13 @@
 //! Rows for tasks with a timetable (rules for due times, such as cron expressions), and for the
 //! calendar: the time zones and date lists in the system shard.
 
-use boomerang_core::timetable::{Dates, Timetable};
+use boomerang_core::timetable::{Dates, Timetable, UTC};
 use boomerang_core::{InstantMs, TaskId};
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 
 use crate::codec::stored;
 
-/// The only time zone that needs no zone data.
-pub const UTC: &str = "UTC";
 /// How far a cursor must be ahead of the clock before [`TimetableCursor::is_ahead`] is true. This
 /// is more than normal clock skew, and more than the dispatch watermark's lead over the clock.
 pub const AHEAD_MS_MIN: u64 = 10_000;

@@ -40,10 +40,16 @@ impl Shard<'_, '_> {
             JobRequest::Claim(claim) => self.claim(claim),
             JobRequest::Heartbeat(lease, progress) => self.heartbeat(lease, progress),
             JobRequest::Finish(lease, finish) => self.finish(lease, finish),
-            JobRequest::Cancel(id, access_scope) => self.cancel_job(id, access_scope),
-            JobRequest::Retry(id, access_scope) => self.retry_job(id, access_scope),
+            JobRequest::Cancel(id, access_scope) => {
+                self.control_job(id, access_scope, Self::cancel_job)
+            }
+            JobRequest::Retry(id, access_scope) => {
+                self.control_job(id, access_scope, Self::retry_job)
+            }
             JobRequest::Reschedule(id, access_scope, due) => {
-                self.reschedule_job(id, access_scope, due)
+                self.control_job(id, access_scope, |shard, id, job| {
+                    shard.reschedule_job(id, job, due)
+                })
             }
             JobRequest::Deadline(id) => self.handle_job_deadline(id),
             JobRequest::RewindClock(id) => self.rewind_job_clock(id),
@@ -254,15 +260,20 @@ impl Shard<'_, '_> {
         }
     }
 
-    fn cancel_job(
+    /// Applies a client's `action` to a job, if the client may change that job.
+    fn control_job(
         &mut self,
         id: TaskId,
         access_scope: AccessScope,
+        action: impl FnOnce(&mut Self, TaskId, JobRow) -> Result<JobReply, StoreError>,
     ) -> Result<JobReply, StoreError> {
-        let Some(mut job) = self.job(id)?.filter(|job| access_scope.contains(job.controller()))
-        else {
-            return Ok(JobReply::Rejected(JobRejection::NotFound));
-        };
+        match self.job(id)?.filter(|job| access_scope.contains(job.controller())) {
+            Some(job) => action(self, id, job),
+            None => Ok(JobReply::Rejected(JobRejection::NotFound)),
+        }
+    }
+
+    fn cancel_job(&mut self, id: TaskId, mut job: JobRow) -> Result<JobReply, StoreError> {
         if let JobState::Succeeded | JobState::Failed = job.state {
             return Ok(JobReply::Rejected(JobRejection::WrongState(job.state)));
         }
@@ -287,13 +298,9 @@ impl Shard<'_, '_> {
     fn reschedule_job(
         &mut self,
         id: TaskId,
-        access_scope: AccessScope,
+        mut job: JobRow,
         due: Due,
     ) -> Result<JobReply, StoreError> {
-        let Some(mut job) = self.job(id)?.filter(|job| access_scope.contains(job.controller()))
-        else {
-            return Ok(JobReply::Rejected(JobRejection::NotFound));
-        };
         if job.state.has_ended() {
             return Ok(JobReply::Rejected(JobRejection::WrongState(job.state)));
         }
@@ -307,11 +314,7 @@ impl Shard<'_, '_> {
         Ok(JobReply::Job { job: Box::new(job), changed: true })
     }
 
-    fn retry_job(&mut self, id: TaskId, access_scope: AccessScope) -> Result<JobReply, StoreError> {
-        let Some(mut job) = self.job(id)?.filter(|job| access_scope.contains(job.controller()))
-        else {
-            return Ok(JobReply::Rejected(JobRejection::NotFound));
-        };
+    fn retry_job(&mut self, id: TaskId, mut job: JobRow) -> Result<JobReply, StoreError> {
         if !matches!(job.state, JobState::Failed | JobState::Cancelled) {
             return Ok(JobReply::Rejected(JobRejection::WrongState(job.state)));
         }

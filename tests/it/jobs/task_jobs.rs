@@ -40,7 +40,7 @@ fn leader_failures_neither_lose_nor_duplicate_jobs() {
     // finish. Each job's idempotency key is `<task ID>/<occurrence>/<attempt>`.
     let mut keys = BTreeSet::new();
     for shard in 0..SHARDS {
-        let slot = Slots::even(SHARDS).first_slot_of(ShardId(shard)).unwrap().0.into();
+        let slot = Slots::even(SHARDS).owned_by(ShardId(shard)).iter().next().unwrap().0.into();
         let origin =
             Some(proto::Origin { sender: "test".into(), slot, number: 1, acknowledged_below: 1 });
         keys.insert(format!(

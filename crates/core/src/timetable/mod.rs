@@ -46,7 +46,7 @@ pub use definition::{DstGap, DstOverlap, Every, Overlap, Timetable};
 pub use describe::explain;
 pub use hash::{seed, split_mix};
 pub use search::BudgetExhausted;
-pub use zone::{Zone, bundled_version, bundled_zones};
+pub use zone::{UTC, Zone, bundled_version, bundled_zones};
 
 /// A backfilled occurrence (one that is run on request for a past due time) is numbered with this
 /// base plus its due time. The sum is above all regular occurrence numbers, and small enough to be

@@ -6,7 +6,8 @@ use jiff::tz::{Offset, TimeZone};
 use super::calendar::timestamp;
 use crate::{InstantMs, Invalid};
 
-pub(super) const UTC: &str = "UTC";
+/// The only time zone that needs no zone data.
+pub const UTC: &str = "UTC";
 
 /// A time zone's UTC offsets over time. Clones share their memory.
 #[derive(Debug, Clone)]

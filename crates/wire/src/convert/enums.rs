@@ -1,13 +1,13 @@
 //! Conversions between protobuf enums and domain enums.
 
 use boomerang_core::timetable::DstOverlap;
-use boomerang_core::{Backoff, FailureClass, Invalid, Missed};
+use boomerang_core::{Backoff, FailureClass, Invalid, Missed, Protocol};
 
-use crate::proto::{self, recurrence, retry_policy, timetable};
+use crate::proto::{self, callback_config, recurrence, retry_policy, timetable};
 
 /// A domain enum that has a protobuf value for each variant.
 pub trait Mirrored: Copy + 'static {
-    /// Every variant.
+    /// The variants that a message can name.
     const VARIANTS: &[Self];
 
     /// The number of the protobuf value.
@@ -41,6 +41,25 @@ mirror!(
     FailureClass = proto::FailureClass: Refused, Timeout, BadStatus, BadResponse, Broken,
     Unreachable, TooLarge, CircuitOpen, Forbidden, Overdue
 );
+
+impl Mirrored for Protocol {
+    const VARIANTS: &[Self] = &Self::DIRECT;
+
+    fn to_number(self) -> i32 {
+        i32::from(match self {
+            Self::Tcp => callback_config::Protocol::Tcp,
+            Self::Grpc => callback_config::Protocol::Grpc,
+            Self::Http => callback_config::Protocol::Http,
+            Self::Udp => callback_config::Protocol::Udp,
+            Self::Queue => callback_config::Protocol::Queue,
+            Self::Workflow => callback_config::Protocol::Workflow,
+            // Clients reach a broker only through a destination.
+            Self::Destination | Self::Nats | Self::Kafka | Self::Amqp => {
+                callback_config::Protocol::Destination
+            }
+        })
+    }
+}
 
 fn unknown(field: &str, number: i32) -> Invalid {
     Invalid::new(format!("{field}: {number} is unknown"))

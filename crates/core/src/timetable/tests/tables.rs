@@ -157,7 +157,7 @@ fn hashes_cover_their_range_and_never_change() {
     let nightly = seed("default", "nightly");
     assert_eq!(explain("H ~ * * *", nightly).unwrap(), "at 16:37 every day");
     let spread = |spread_ms| {
-        let context = super::Context::new(super::Zone::utc(), nightly, 0);
+        let context = Context::new(Zone::utc(), nightly, 0);
         Timetable { spread_ms, ..Timetable::cron("@daily") }.compile(&context).unwrap()
     };
     assert_eq!(spread(50_000).spread_of(NEW_YEAR_MS), 23_712);
