@@ -93,7 +93,9 @@ def metrics():
     text = scrape_metrics()
     types = dict(re.findall(r"^# TYPE (\S+) (\S+)", text, re.M))
     source = Path("src/base/metrics.rs").read_text()
-    registered_names = set(re.findall(r'(?:register\w*|counter|gauge|histogram)\(\s*(?:r,\s*)?"(\w+)"', source))
+    registered_names = set(re.findall(r'register\(&mut registry, "(\w+)"', source))
+    declarations = re.search(r"^metrics! {$(.*?)^}", source, re.M | re.S)[1]
+    registered_names |= set(re.findall(r"^    (?:pub )?(\w+):", declarations, re.M))
     suffixes = {"counter": "_total", "histogram": "_seconds"}
     exported_names = {name.removeprefix("boomerang_").removesuffix(suffixes.get(kind, "")) for name, kind in types.items()}
     if registered_names != exported_names:

@@ -206,14 +206,18 @@ fn boot_us() -> i64 {
     now.tv_sec * 1_000_000 + now.tv_nsec / 1000
 }
 
-/// The system's wall clock, which can jump. Not for scheduling: use a [`Clock`] for that.
+/// Reads the machine's wall clock, which can jump. Scheduling uses a [`Clock`] instead.
+pub fn unix_time() -> Duration {
+    SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default()
+}
+
+/// [`unix_time`] in milliseconds.
 pub fn wall_ms() -> InstantMs {
-    u64::try_from(wall_us() / 1000).unwrap_or(0)
+    u64::try_from(unix_time().as_millis()).unwrap_or(u64::MAX)
 }
 
 fn wall_us() -> i64 {
-    let since = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
-    i64::try_from(since.as_micros()).unwrap_or(i64::MAX)
+    i64::try_from(unix_time().as_micros()).unwrap_or(i64::MAX)
 }
 
 /// Reads (boot time, wall time) at the same moment. Retries if the thread was preempted between the

@@ -21,6 +21,12 @@ const KEEPALIVE_PROBES: u32 = 3;
 /// The connection is closed if sent data stays unacknowledged for this long.
 const USER_TIMEOUT_MS: u32 = 30_000;
 
+/// Splits `host:port`. The host has no brackets, even if it is an IPv6 address.
+pub fn split_host_port(address: &str) -> Option<(&str, u16)> {
+    let (host, port) = address.rsplit_once(':')?;
+    Some((host.trim_start_matches('[').trim_end_matches(']'), port.parse().ok()?))
+}
+
 /// Returns the first connection that succeeds. If an address is slow to connect, the next one is
 /// tried in parallel.
 pub async fn connect_any(addresses: &[SocketAddr]) -> io::Result<TcpStream> {

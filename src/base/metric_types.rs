@@ -14,6 +14,29 @@ use prometheus_client::metrics::MetricType;
 use crate::clock::Clock;
 use crate::metrics::Metrics;
 
+/// Bucket bounds from 0.1 ms to an hour. Lateness and fsyncs normally take a few milliseconds; the
+/// upper buckets show failovers and outages.
+const DEFAULT_BOUNDS_US: &[u64] = &[
+    100,
+    250,
+    500,
+    1_000,
+    2_500,
+    5_000,
+    10_000,
+    25_000,
+    50_000,
+    100_000,
+    250_000,
+    500_000,
+    1_000_000,
+    2_500_000,
+    5_000_000,
+    15_000_000,
+    60_000_000,
+    300_000_000,
+    3_600_000_000,
+];
 /// Bucket bounds from 1 ms to 10 s. They are few, because each operation has its own histogram.
 const REQUEST_BOUNDS_US: &[u64] = &[
     1_000, 2_500, 5_000, 10_000, 25_000, 50_000, 100_000, 250_000, 1_000_000, 2_500_000, 10_000_000,
@@ -33,6 +56,12 @@ struct Buckets {
 
 fn zeros(count: usize) -> Box<[AtomicU64]> {
     (0..count).map(|_| AtomicU64::new(0)).collect()
+}
+
+impl Default for Histogram {
+    fn default() -> Self {
+        Self::new(DEFAULT_BOUNDS_US)
+    }
 }
 
 impl Histogram {
@@ -264,6 +293,19 @@ mod tests {
             assert!(text.contains(&format!("boomerang_lateness_seconds_{sample}\n")), "{text}");
         }
         assert_eq!(metrics.lateness.sum(), Duration::from_millis(7_200_003));
+    }
+
+    #[test]
+    fn table_yields_names_and_help() {
+        let text = Metrics::new().text();
+        for line in [
+            "# HELP process_open_fds Open file descriptors.\n",
+            "# HELP boomerang_tasks_pending Pending tasks in the shards that this node leads, \
+             including those that drive workflow runs.\n",
+            "# UNIT boomerang_lateness_seconds seconds\n",
+        ] {
+            assert!(text.contains(line), "expected {line:?} in {text}");
+        }
     }
 
     #[test]

@@ -232,6 +232,7 @@ impl Span {
 }
 
 /// A node's sampler and span queue. Tracing is off until [`Tracer::enable`] is called.
+#[derive(Default)]
 pub struct Tracer {
     enabled: OnceLock<(Sampler, mpsc::Sender<Span>)>,
     pub exported: Counter,
@@ -240,10 +241,6 @@ pub struct Tracer {
 }
 
 impl Tracer {
-    pub(crate) fn new(exported: Counter, dropped: Counter) -> Self {
-        Self { enabled: OnceLock::new(), exported, dropped }
-    }
-
     /// Turns tracing on, and returns a queue that holds up to `capacity` spans. Panics if it is
     /// called twice.
     pub fn enable(&self, sampler: Sampler, capacity: usize) -> mpsc::Receiver<Span> {

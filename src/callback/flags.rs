@@ -1,22 +1,65 @@
 //! Flags for callback timeouts, concurrency and allowed networks.
 
-use boomerang_base::flags::{DurationMs, InvalidFlag, duration, invalid_flag, range};
+use std::time::Duration;
 
-use crate::CallbackSettings;
+use boomerang_base::flags::{InvalidFlag, defaults, duration, invalid_flag, range, split_list};
+
 use crate::guard::AllowedNetwork;
+
+#[derive(Debug, Clone, Copy, clap::Args)]
+pub struct CallbackSettings {
+    #[arg(skip = Duration::from_secs(3))]
+    pub connect_timeout: Duration,
+    // A callback can override it.
+    /// How long a receiver may take to respond
+    #[arg(long = "callback-timeout", value_name = "DURATION", env = "BOOMERANG_CALLBACK_TIMEOUT")]
+    #[arg(default_value = "10s", value_parser = duration("10ms", "1h"))]
+    pub response_timeout: Duration,
+    /// Maximum open connections per TCP destination.
+    #[arg(skip = 64_usize)]
+    pub connections_max: usize,
+    /// Maximum requests in flight on one TCP connection, if the receiver echoes request IDs.
+    #[arg(skip = 1_024_usize)]
+    pub pipeline_max: usize,
+    /// Connections and destination state are dropped after being unused for this long.
+    #[arg(skip = Duration::from_secs(60))]
+    pub idle_timeout: Duration,
+    // Further attempts join the destination's wait queue.
+    /// Maximum callbacks in flight per origin (protocol, host and port); at most 256 if each needs
+    /// its own connection
+    #[arg(id = "destination-in-flight-max", long = "destination-in-flight-max", value_name = "N")]
+    #[arg(env = "BOOMERANG_DESTINATION_IN_FLIGHT_MAX")]
+    #[arg(default_value_t = 2_048, value_parser = range::<usize>(1, 1 << 20))]
+    pub in_flight_max: usize,
+    /// Maximum attempts in flight across all destinations. Each destination's limit is capped at a
+    /// quarter of the unused part of this capacity.
+    #[arg(skip = 16_384_usize)]
+    pub total_in_flight_max: usize,
+    /// A further per-destination limit for transports that may need one socket per attempt.
+    #[arg(skip = 256_usize)]
+    pub unmultiplexed_in_flight_max: usize,
+    /// Maximum open sockets across all destinations, including idle pooled connections.
+    #[arg(skip = 32_768_usize)]
+    pub sockets_max: usize,
+    /// How long a circuit breaker initially stays open. Each failed probe (a single trial attempt)
+    /// doubles this time, up to `cool_down_max`.
+    #[arg(skip = Duration::from_secs(1))]
+    pub cool_down_min: Duration,
+    #[arg(skip = Duration::from_secs(30))]
+    pub cool_down_max: Duration,
+}
+
+impl Default for CallbackSettings {
+    fn default() -> Self {
+        defaults()
+    }
+}
 
 #[derive(Debug, Clone, clap::Args)]
 #[command(next_help_heading = "Callbacks")]
 pub struct CallbackFlags {
-    /// How long a receiver may take to respond
-    #[arg(long, value_name = "DURATION", env = "BOOMERANG_CALLBACK_TIMEOUT")]
-    #[arg(default_value_t = CallbackSettings::default().response_timeout.into(), value_parser = duration("10ms", "1h"))]
-    pub callback_timeout: DurationMs,
-    /// Maximum callbacks in flight per origin (protocol, host and port); at most 256 if each needs
-    /// its own connection
-    #[arg(long, value_name = "N", env = "BOOMERANG_DESTINATION_IN_FLIGHT_MAX")]
-    #[arg(default_value_t = CallbackSettings::default().in_flight_max, value_parser = range::<usize>(1, 1 << 20))]
-    pub destination_in_flight_max: usize,
+    #[command(flatten)]
+    pub settings: CallbackSettings,
     /// Non-public networks that callbacks may reach, each with an optional port, for example
     /// 10.0.0.0/8,127.0.0.1:9000. By default, loopback, private and other non-public addresses are
     /// blocked; 'boomerang dev' allows loopback. Cluster nodes and etcd are always blocked
@@ -27,27 +70,12 @@ pub struct CallbackFlags {
 impl CallbackFlags {
     /// Parses `--callback-allow`, and adds the loopback networks if `allow_loopback` is set.
     pub fn allowed(&self, allow_loopback: bool) -> Result<Vec<AllowedNetwork>, InvalidFlag> {
-        let entries = self.callback_allow.as_deref().unwrap_or_default();
-        let entries = entries.split(',').map(str::trim).filter(|text| !text.is_empty());
-        let allowed = entries.map(|text| {
-            text.parse::<AllowedNetwork>()
-                .map_err(|reason| invalid_flag("--callback-allow", reason))
-        });
-        AllowedNetwork::loopback()
-            .into_iter()
-            .filter(|_| allow_loopback)
-            .map(Ok)
-            .chain(allowed)
-            .collect()
-    }
-
-    /// `total_in_flight_max` limits the attempts in flight across all origins.
-    pub fn settings(self, total_in_flight_max: usize) -> CallbackSettings {
-        CallbackSettings {
-            response_timeout: self.callback_timeout.into(),
-            in_flight_max: self.destination_in_flight_max,
-            total_in_flight_max,
-            ..CallbackSettings::default()
+        let entries = split_list(self.callback_allow.as_deref().unwrap_or_default());
+        let allowed: Result<Vec<_>, String> = entries.map(str::parse).collect();
+        let mut allowed = allowed.map_err(|reason| invalid_flag("--callback-allow", reason))?;
+        if allow_loopback {
+            allowed.extend(AllowedNetwork::loopback());
         }
+        Ok(allowed)
     }
 }

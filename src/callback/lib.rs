@@ -64,6 +64,7 @@ use destinations::Destinations;
 pub use destinations::{CallbackCounts, Name as DestinationName, Permit};
 use dns::Resolver;
 use failures::SendError;
+pub use flags::CallbackSettings;
 use futures::TryFutureExt;
 use futures::future::{BoxFuture, select_ok};
 use grpc::GrpcTransport;
@@ -96,50 +97,6 @@ const RUNS_MAX: usize = 16_384;
 /// One permit pool each for jobs, cancellations and top-level workflow runs, plus one per depth of
 /// child run.
 const POOL_COUNT: usize = 3 + NESTING_MAX as usize;
-
-#[derive(Debug, Clone, Copy)]
-pub struct CallbackSettings {
-    pub connect_timeout: Duration,
-    /// Maximum time from request to response. A callback can override it.
-    pub response_timeout: Duration,
-    /// Maximum open connections per TCP destination.
-    pub connections_max: usize,
-    /// Maximum requests in flight on one TCP connection, if the receiver echoes request IDs.
-    pub pipeline_max: usize,
-    /// Connections and destination state are dropped after being unused for this long.
-    pub idle_timeout: Duration,
-    /// Maximum attempts in flight per destination. Further attempts join its wait queue.
-    pub in_flight_max: usize,
-    /// Maximum attempts in flight across all destinations. Each destination's limit is capped at a
-    /// quarter of the unused part of this capacity.
-    pub total_in_flight_max: usize,
-    /// A further per-destination limit for transports that may need one socket per attempt.
-    pub unmultiplexed_in_flight_max: usize,
-    /// Maximum open sockets across all destinations, including idle pooled connections.
-    pub sockets_max: usize,
-    /// How long a circuit breaker initially stays open. Each failed probe (a single trial attempt)
-    /// doubles this time, up to `cool_down_max`.
-    pub cool_down_min: Duration,
-    pub cool_down_max: Duration,
-}
-
-impl Default for CallbackSettings {
-    fn default() -> Self {
-        Self {
-            connect_timeout: Duration::from_secs(3),
-            response_timeout: Duration::from_secs(10),
-            connections_max: 64,
-            pipeline_max: 1_024,
-            idle_timeout: Duration::from_secs(60),
-            in_flight_max: 2_048,
-            total_in_flight_max: 16_384,
-            unmultiplexed_in_flight_max: 256,
-            sockets_max: 32_768,
-            cool_down_min: Duration::from_secs(1),
-            cool_down_max: Duration::from_secs(30),
-        }
-    }
-}
 
 /// Identifies an attempt in a wait queue. It is returned to the dispatcher when the wait ends.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

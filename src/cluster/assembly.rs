@@ -186,7 +186,7 @@ impl NodeCore {
             store: store.clone(),
             slots,
             history_per_client_max: if dispatch.history_ms > 0 {
-                dispatch.history_per_client_max
+                dispatch.history_per_client_max.unwrap_or(u64::MAX)
             } else {
                 0
             },

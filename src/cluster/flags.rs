@@ -2,11 +2,16 @@
 
 use std::collections::BTreeMap;
 use std::path::PathBuf;
+use std::time::Duration;
 
-use boomerang_base::flags::{DurationMs, InvalidFlag, duration, invalid_flag, range};
+use boomerang_base::certs::files::{PemFile, TlsFiles};
+use boomerang_base::dial::split_host_port;
+use boomerang_base::flags::{
+    InvalidFlag, SecretSource, duration, invalid_flag, range, split_list, together,
+};
 
 use crate::Placement;
-use crate::etcd::access::{AccessSettings, IdentityFiles, PasswordSource};
+use crate::etcd::access::AccessSettings;
 
 #[derive(Debug, Clone, clap::Args)]
 #[command(next_help_heading = "Placement")]
@@ -53,7 +58,7 @@ pub struct PlacementFlags {
     /// How long a node may be unreachable before it is replaced
     #[arg(long, value_name = "DURATION", env = "BOOMERANG_NODE_GRACE")]
     #[arg(default_value = "5m", value_parser = duration("1s", "30d"))]
-    pub node_grace: DurationMs,
+    pub node_grace: Duration,
 }
 
 impl PlacementFlags {
@@ -66,7 +71,9 @@ impl PlacementFlags {
             }
             (None, None) => Ok(Placement::SingleNode),
             (None, Some(text)) => {
-                Ok(Placement::Static { peers: parse_peers(text, node_id)?, replicas })
+                let peers = parse_peers(text, node_id);
+                let peers = peers.map_err(|reason| invalid_flag("--peers", reason))?;
+                Ok(Placement::Static { peers, replicas })
             }
             (Some(text), None) => {
                 let endpoints = parse_endpoints(text)?;
@@ -75,41 +82,28 @@ impl PlacementFlags {
                     endpoints,
                     replicas,
                     bootstrap_expect: self.bootstrap_expect.unwrap_or(replicas),
-                    node_grace: self.node_grace.into(),
+                    node_grace: self.node_grace,
                 })
             }
         }
     }
-}
 
-impl PlacementFlags {
     fn etcd_access(&self, endpoints: &[String]) -> Result<AccessSettings, InvalidFlag> {
-        let text = self.etcd_password.clone().filter(|text| !text.is_empty());
-        let password = match (&self.etcd_password_file, text) {
-            (Some(_), Some(_)) => {
-                return Err(invalid_flag(
-                    "--etcd-password-file",
-                    "cannot be used together with BOOMERANG_ETCD_PASSWORD",
-                ));
-            }
-            (Some(file), None) => Some(PasswordSource::File(file.clone())),
-            (None, text) => text.map(PasswordSource::Text),
-        };
-        let user = match (self.etcd_user.clone(), password) {
-            (Some(name), Some(password)) => Some((name, password)),
-            (None, None) => None,
-            _ => {
-                return Err(invalid_flag(
-                    "--etcd-user, --etcd-password-file",
-                    "must be set together",
-                ));
-            }
-        };
-        let identity = match (self.etcd_cert.clone(), self.etcd_key.clone()) {
-            (Some(cert), Some(key)) => Some(IdentityFiles { cert, key }),
-            (None, None) => None,
-            _ => return Err(invalid_flag("--etcd-cert, --etcd-key", "must be set together")),
-        };
+        let password = SecretSource::choose(
+            "--etcd-password-file",
+            self.etcd_password_file.clone(),
+            "BOOMERANG_ETCD_PASSWORD",
+            self.etcd_password.clone(),
+        )?;
+        let user = together("--etcd-user, --etcd-password-file", self.etcd_user.clone(), password)?;
+        let identity =
+            together("--etcd-cert, --etcd-key", self.etcd_cert.as_ref(), self.etcd_key.as_ref())?;
+        let identity = identity.map(|(cert, key)| TlsFiles {
+            cert: PemFile::new("--etcd-cert", cert),
+            key: PemFile::new("--etcd-key", key),
+            callers_ca: None,
+            nodes_ca: None,
+        });
         let tls = endpoints.iter().any(|url| url.starts_with("https://"));
         if !tls && (self.etcd_ca.is_some() || identity.is_some()) {
             return Err(invalid_flag(
@@ -122,41 +116,33 @@ impl PlacementFlags {
 }
 
 /// Parses `1=host:port,2=host:port`.
-fn parse_peers(text: &str, node_id: u64) -> Result<BTreeMap<u64, String>, InvalidFlag> {
+fn parse_peers(text: &str, node_id: u64) -> Result<BTreeMap<u64, String>, String> {
     let mut peers = BTreeMap::new();
-    for peer in text.split(',').map(str::trim).filter(|peer| !peer.is_empty()) {
+    for peer in split_list(text) {
         let parsed = peer.split_once('=').and_then(|(number, address)| {
             Some((number.trim().parse::<u64>().ok()?, address.trim()))
         });
-        let (number, address) = parsed
-            .ok_or_else(|| invalid_flag("--peers", format!("'{peer}' is not number=host:port")))?;
-        let port = address
-            .rsplit_once(':')
-            .and_then(|(host, port)| (!host.is_empty()).then(|| port.parse::<u16>().ok())?);
-        if port.is_none_or(|port| port == 0) {
-            return Err(invalid_flag("--peers", format!("'{address}' is not host:port")));
+        let (number, address) = parsed.ok_or(format!("'{peer}' is not number=host:port"))?;
+        if split_host_port(address).is_none_or(|(host, port)| host.is_empty() || port == 0) {
+            return Err(format!("'{address}' is not host:port"));
         }
         // These node IDs are also replica IDs, which must be exact as JSON numbers.
         let number_max = 100_000_000_000_000;
         if number > number_max {
-            return Err(invalid_flag("--peers", format!("node ID {number} exceeds {number_max}")));
+            return Err(format!("node ID {number} exceeds {number_max}"));
         }
         if peers.insert(number, address.to_owned()).is_some() {
-            return Err(invalid_flag("--peers", format!("node {number} is listed twice")));
+            return Err(format!("node {number} is listed twice"));
         }
     }
     if !peers.contains_key(&node_id) {
-        return Err(invalid_flag(
-            "--peers",
-            format!("must include this node (--node-id {node_id})"),
-        ));
+        return Err(format!("must include this node (--node-id {node_id})"));
     }
     Ok(peers)
 }
 
 fn parse_endpoints(text: &str) -> Result<Vec<String>, InvalidFlag> {
-    let endpoints: Vec<String> =
-        text.split(',').map(str::trim).filter(|url| !url.is_empty()).map(str::to_owned).collect();
+    let endpoints: Vec<String> = split_list(text).map(str::to_owned).collect();
     if endpoints.is_empty() {
         return Err(invalid_flag("--etcd", "must list at least one URL"));
     }

@@ -18,6 +18,7 @@ use std::time::Duration;
 
 use boomerang_base::blocking;
 use boomerang_base::clock::Clock;
+use boomerang_base::flags::{defaults, millis, range};
 use boomerang_core::{ClientNumber, DeadLetterId, GroupId, InstantMs, Owner};
 use boomerang_raft::Groups;
 use boomerang_schema::keys::{Key, Parsed, parse_state};
@@ -74,20 +75,35 @@ pub(crate) fn audit_entry(
 }
 
 /// Age and size limits for dead letters.
-#[derive(Debug, Clone, Copy)]
+#[derive(Debug, Clone, Copy, clap::Args)]
 pub struct DeadLetterRetention {
-    pub age_ms: u64,
-    /// Maximum number of dead letters per client and shard.
+    /// How long to keep dead letters; forever if unset. Must match on all nodes. The audit log and
+    /// the dead_letters_retention_usage_ratio metric warn before expiry, and
+    /// dead_letters_expired_total counts the removals
+    #[arg(long = "dead-letters-retention", value_name = "DURATION")]
+    #[arg(env = "BOOMERANG_DEAD_LETTERS_RETENTION")]
+    #[arg(value_parser = millis("1s", "36500d"))]
+    pub age_ms: Option<u64>,
+    /// Maximum number of dead letters per client and shard. Beyond it the oldest are removed, with
+    /// an audit log entry. The dead_letters_limit_usage_ratio metric warns near the limit
+    #[arg(long = "dead-letters-per-client-max", value_name = "N")]
+    #[arg(env = "BOOMERANG_DEAD_LETTERS_PER_CLIENT_MAX")]
+    #[arg(default_value_t = 100_000, value_parser = range::<u64>(1, 1 << 40))]
     pub per_client_max: u64,
-    /// Percentage of the disk that one client's dead letter payloads may use.
+    /// Percentage of the disk that one client's dead letter payloads may use. The space is divided
+    /// among the shards. Beyond a shard's share, the client's oldest dead letters are removed
+    #[arg(long = "dead-letters-disk-percent", value_name = "PERCENT")]
+    #[arg(env = "BOOMERANG_DEAD_LETTERS_DISK_PERCENT")]
+    #[arg(default_value_t = 10, value_parser = range::<u64>(1, 100))]
     pub disk_percent: u64,
     /// Total disk size, or `u64::MAX` if unknown.
+    #[arg(skip = u64::MAX)]
     pub disk_bytes: u64,
 }
 
 impl Default for DeadLetterRetention {
     fn default() -> Self {
-        Self { age_ms: u64::MAX, per_client_max: 100_000, disk_percent: 10, disk_bytes: u64::MAX }
+        defaults()
     }
 }
 
@@ -202,11 +218,10 @@ impl DeadLetterExpiry {
     }
 
     fn warn_about_age(&mut self, deps: &DispatchDeps) -> Result<(), StoreError> {
-        let retention_ms = deps.leader_state.settings().dead_letters.age_ms;
-        let now_ms = deps.clock.now_ms();
-        if retention_ms == u64::MAX {
+        let Some(retention_ms) = deps.leader_state.settings().dead_letters.age_ms else {
             return Ok(());
-        }
+        };
+        let now_ms = deps.clock.now_ms();
         let group = self.group;
         let (_, until) = Key::dead_letter_range(self.group, InstantMs::MAX);
         let oldest = blocking::in_place(|| deps.store.scan_state(&self.from, &until, 1))?;
@@ -236,7 +251,7 @@ impl DeadLetterExpiry {
     }
 
     async fn remove_old(&mut self, deps: &DispatchDeps) -> Result<bool, StoreError> {
-        let retention_ms = deps.leader_state.settings().dead_letters.age_ms;
+        let retention_ms = deps.leader_state.settings().dead_letters.age_ms.unwrap_or(u64::MAX);
         let before_ms = deps.clock.now_ms().saturating_sub(retention_ms);
         if self.rescan_at.take_if(|at| *at <= Instant::now()).is_some() {
             self.restart_scan();

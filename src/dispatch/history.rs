@@ -33,7 +33,7 @@ impl HistoryLimitMonitor {
     pub fn check(&mut self, deps: &Arc<DispatchDeps>) -> Result<(), StoreError> {
         let group = self.group;
         let limit = shard_share(
-            deps.leader_state.settings().history_per_client_max,
+            deps.leader_state.settings().history_per_client_max.unwrap_or(u64::MAX),
             &*deps.proposer.slots().owned(group)?,
         );
         let now_ms = deps.clock.now_ms();

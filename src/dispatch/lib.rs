@@ -56,7 +56,6 @@ mod tests;
 mod window;
 pub mod workflows;
 
-use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -67,88 +66,17 @@ use boomerang_core::GroupId;
 use boomerang_raft::Groups;
 #[cfg(test)]
 use boomerang_rocksdb_build as _;
-use boomerang_schema::keys::HISTORY_BUCKET_MS;
-use boomerang_schema::rows::HISTORY_ENTRY_BYTES;
 use boomerang_shard::Settle;
 use boomerang_store::Store;
-use boomerang_store::space::DiskSpace;
-use boomerang_wheel::WheelConfig;
-use dead_letters::{AuditSender, DeadLetterRetention};
+use dead_letters::AuditSender;
 use driver::Driver;
+pub use flags::DispatchSettings;
 use futures::future::BoxFuture;
 pub use leader_state::LeaderState;
 use tokio::runtime::Handle;
 use tokio_util::task::TaskTracker;
 
 use crate::propose::Proposer;
-
-/// Default retention of task history.
-const DEFAULT_HISTORY_MS: u64 = 24 * 3600 * 1000;
-/// By default, one client's history may use at most a tenth of the disk.
-const HISTORY_DISK_DIVISOR: u64 = 10;
-/// Default burst rate per CPU core, in tasks per second. Well below what one core can deliver and
-/// settle, so that the core is usually idle when another client's task becomes due.
-const BURST_RATE_PER_CORE: u64 = 2_000;
-
-/// Timer precision, dispatch limits and retention.
-#[derive(Debug, Clone, Copy)]
-pub struct DispatchSettings {
-    pub wheel: WheelConfig,
-    /// `SCHED_FIFO` priority of the driver thread, 1 to 99. `None` uses normal scheduling.
-    pub timer_thread_priority: Option<u8>,
-    /// Length of the look-ahead window: tasks due within it are held in memory.
-    pub window_ms: u64,
-    /// Maximum number of timers across all wheels on the node. The look-ahead window shrinks to
-    /// stay within this limit.
-    pub timers_max: usize,
-    /// Maximum number of attempts in flight on the node.
-    pub in_flight_max: usize,
-    /// After a leader transfer, how long the new leader waits for the outcome of an in-flight
-    /// attempt before redelivering it.
-    pub outcome_wait_ms: u64,
-    /// Rate limit, in tasks per second, for bursts (many tasks of one client that are due at once).
-    /// Applies only while other clients have tasks due. See [`fair_queue`](mod@crate::fair_queue).
-    pub burst_rate: u64,
-    /// How long to retain the outcome of each occurrence. 0 disables history.
-    pub history_ms: u64,
-    /// Maximum number of history entries per client and hour, across all shards.
-    pub history_per_client_max: u64,
-    pub dead_letters: DeadLetterRetention,
-}
-
-impl DispatchSettings {
-    /// Derives the limits that depend on the size of the disk that holds `dir`.
-    pub fn sized_for_disk(mut self, dir: &Path) -> Self {
-        // Some file systems report a size of zero.
-        let total =
-            DiskSpace { path: dir.to_owned() }.total_bytes().ok().filter(|bytes| *bytes > 0);
-        self.dead_letters.disk_bytes = total.unwrap_or(u64::MAX);
-        if let Some(total) = total.filter(|_| self.history_per_client_max == u64::MAX) {
-            let hours = self.history_ms.div_ceil(HISTORY_BUCKET_MS).max(1);
-            self.history_per_client_max =
-                (total / HISTORY_DISK_DIVISOR / HISTORY_ENTRY_BYTES / hours).max(1);
-        }
-        self
-    }
-}
-
-impl Default for DispatchSettings {
-    fn default() -> Self {
-        Self {
-            wheel: WheelConfig::default(),
-            timer_thread_priority: None,
-            window_ms: 30 * 60 * 1000,
-            timers_max: 4_000_000,
-            in_flight_max: 16_384,
-            // Matches how long a stopping node waits for its callbacks.
-            outcome_wait_ms: 10_000,
-            burst_rate: BURST_RATE_PER_CORE,
-            history_ms: DEFAULT_HISTORY_MS,
-            history_per_client_max: u64::MAX,
-            dead_letters: DeadLetterRetention::default(),
-        }
-    }
-}
 
 /// Connection to the node that leads a shard after this one.
 pub trait NextLeader: Send + Sync + 'static {

@@ -57,14 +57,14 @@ impl RunReporter {
         let now_ms = self.leader_state.now_ms();
         spans::record_run(&self.metrics.tracer, update);
         if update.is_new {
-            self.metrics.runs_started.inc();
+            self.metrics.workflow_runs_started.inc();
             self.emit(now_ms, EventType::RunStarted, update, "");
         }
         if let Some((state, reason)) = &update.end {
             match state {
-                StepState::Succeeded => self.metrics.runs_succeeded.inc(),
-                StepState::Cancelled => self.metrics.runs_cancelled.inc(),
-                _ => self.metrics.runs_failed.inc(),
+                StepState::Succeeded => self.metrics.workflow_runs_succeeded.inc(),
+                StepState::Cancelled => self.metrics.workflow_runs_cancelled.inc(),
+                _ => self.metrics.workflow_runs_failed.inc(),
             };
             self.emit(now_ms, EventType::RunEnded, update, reason);
         } else if !update.is_new {

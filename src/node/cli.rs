@@ -390,7 +390,7 @@ async fn run(settings: Settings) -> Result<Stopped, NodeError> {
         }
         node = Box::pin(Node::start(settings)) => node?,
     };
-    shutdown.set_started(node.cluster.watch_progress());
+    shutdown.set_started(node.components.cluster.watch_progress());
     let tcp = node.start_line.tcp;
     let http = node.start_line.http;
     tracing::info!(version = env!("CARGO_PKG_VERSION"), %tcp, %http, "node started");

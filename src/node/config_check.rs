@@ -16,15 +16,15 @@ use boomerang_log::{fatal, report};
 use boomerang_raft::peer_credentials::PeerCredentials;
 use boomerang_server::tls::Tls;
 use boomerang_service::auth::jwt::JwtVerifier;
-use boomerang_store::data_dir::{DataDir, Identity, writable_paths};
+use boomerang_store::data_dir::{DataDir, writable_paths};
 use clap::parser::ValueSource;
 use clap::{Arg, ArgMatches, Command};
 use rustix::fs::{Access as FileAccess, access};
 use rustix::io::Errno;
 use tracing::Level;
 
+use crate::file_limits;
 use crate::settings::{MASK, NodeFlags, Settings, all_settings, innermost};
-use crate::{allocate_files, file_limits};
 
 /// Exit code for an invalid configuration.
 pub(crate) const INVALID: u8 = 2;
@@ -184,17 +184,6 @@ fn is_service_link(name: &str, value: &str) -> bool {
         || has_port_number
 }
 
-/// The addresses that the node listens on, each with its flag.
-pub(crate) fn listeners(settings: &Settings) -> Vec<(&'static str, SocketAddr)> {
-    let mut listeners =
-        vec![("--tcp-addr", settings.tcp_addr), ("--http-addr", settings.http_addr)];
-    if settings.placement != Placement::SingleNode {
-        listeners.push(("--peer-addr", settings.peer_addr));
-    }
-    listeners.extend(settings.faktory_addr.map(|address| ("--faktory-addr", address)));
-    listeners
-}
-
 /// The errors in the configuration that a node finds only while it starts.
 pub(crate) fn startup_errors(settings: &Settings) -> Vec<String> {
     // The loaders spawn Tokio tasks that reload files and fetch keys. This runtime never runs them.
@@ -208,7 +197,7 @@ pub(crate) fn startup_errors(settings: &Settings) -> Vec<String> {
     if let Err(error) = Tls::load(&settings.server.tls, &metrics) {
         errors.push(error.to_string());
     }
-    if settings.placement != Placement::SingleNode
+    if settings.is_clustered()
         && let Err(error) =
             PeerCredentials::read(&settings.cluster, settings.node_id, &settings.peers, &metrics)
     {
@@ -219,10 +208,10 @@ pub(crate) fn startup_errors(settings: &Settings) -> Vec<String> {
     {
         errors.push(error.to_string());
     }
-    if let Some(Err(error)) = settings.service.tokens.clone().map(JwtVerifier::new) {
+    if let Some(Err(error)) = settings.server.tokens.clone().map(JwtVerifier::new) {
         errors.push(error.to_string());
     }
-    let listeners = listeners(settings);
+    let listeners = settings.listeners();
     for (index, (flag, address)) in listeners.iter().enumerate() {
         let conflict = listeners[..index].iter().find(|(_, other)| overlap(*address, *other));
         if let Some((other_flag, _)) = conflict {
@@ -248,7 +237,7 @@ fn machine_errors(settings: &Settings) -> Vec<String> {
     let data_dir = check_data_dir_access(&settings.data_dir)
         .map_err(|error| format!("--data-dir: {error}; {DATA_DIR_ACCESS_FIX}"))
         .and_then(|()| check_data_dir_contents(settings));
-    let files = allocate_files(settings, file_limits::raise_limit());
+    let files = file_limits::fit(&mut settings.clone(), file_limits::raise_limit());
     data_dir.err().into_iter().chain(files.err().map(|error| error.to_string())).collect()
 }
 
@@ -268,14 +257,8 @@ pub(crate) fn check_data_dir_access(dir: &Path) -> Result<(), String> {
 
 pub(crate) fn check_data_dir_contents(settings: &Settings) -> Result<(), String> {
     let dir = &settings.data_dir;
-    let format = settings.known_format;
-    let identity = Identity {
-        format,
-        cluster: settings.cluster.clone(),
-        node_id: settings.node_id,
-        shards: settings.shards,
-    };
-    DataDir::validate(dir, &identity, format).map_err(|error| error.to_string())?;
+    DataDir::validate(dir, &settings.identity(), settings.known_format)
+        .map_err(|error| error.to_string())?;
     crate::virtual_clock::check_data_dir(settings).map_err(|error| error.to_string())?;
     settings.placement.check_data_dir(dir).map_err(|error| error.to_string())
 }

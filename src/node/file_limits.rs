@@ -11,6 +11,7 @@ use boomerang_server::http;
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 
 use crate::os;
+use crate::settings::Settings;
 
 /// Reserved for threads, listeners, the lock file, one job log, certificate reads and up to 64
 /// concurrent DNS lookups.
@@ -66,6 +67,28 @@ pub fn raise_limit() -> usize {
     }
     let limit = getrlimit(Resource::Nofile).current;
     limit.map_or(usize::MAX, |limit| usize::try_from(limit).unwrap_or(usize::MAX))
+}
+
+/// Divides `limit` descriptors, and lowers the concurrency and connection limits in `settings` to
+/// fit.
+pub(crate) fn fit(settings: &mut Settings, limit: usize) -> Result<FileBudget, InvalidFlag> {
+    let demand = FileDemand {
+        is_clustered: settings.is_clustered(),
+        // Most attempts need their own socket, and the pool may hold the same number of idle
+        // connections again.
+        callbacks: 2 * settings.dispatch.in_flight_max,
+        clients: settings.server.connections,
+        client_limit_is_explicit: settings.server.connections_max_is_explicit,
+    };
+    let files = allocate(limit, demand)?;
+    settings.store.limits.open_files_max = files.sst_files;
+    settings.callback.sockets_max = files.callbacks;
+    // Leave spare sockets, so that attempts wait in the dispatch queue rather than for a socket.
+    let attempts_max = settings.dispatch.in_flight_max.min(files.callbacks - files.callbacks / 4);
+    settings.dispatch.in_flight_max = attempts_max;
+    settings.callback.total_in_flight_max = attempts_max;
+    settings.server.connections = files.clients;
+    Ok(files)
 }
 
 /// Divides `limit` descriptors. Fails if there are too few for a node, or for an explicit

@@ -34,6 +34,11 @@ const POLL_INTERVAL: Duration = Duration::from_secs(1);
 /// Applies while the clock is held, so that a restart right after the release does not hold it
 /// again.
 const HELD_POLL_INTERVAL: Duration = Duration::from_millis(20);
+/// Startup logs an error if the latest stored timestamp is more than this far ahead of the clock.
+const TIMESTAMP_AHEAD_MS_MAX: u64 = 10_000;
+/// Startup logs a warning if the latest stored timestamp is more than this far behind the clock. A
+/// running cluster writes more often than daily.
+const TIMESTAMP_BEHIND_MS_MAX: u64 = 24 * 3_600_000;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 struct LastRun {
@@ -73,8 +78,33 @@ pub(crate) fn checked_clock(settings: &Settings, system: Arc<SystemClock>) -> Ar
     Arc::new(HeldClock::new(system, last_run_ms))
 }
 
+/// Logs if the clock is far from the latest stored timestamp. Such a gap means that the clock or
+/// the timestamp is wrong, or that the node was down for a long time.
+pub(crate) fn check_clock_against_store(
+    store: &Store,
+    groups: &Groups,
+    now_ms: InstantMs,
+) -> Result<(), StoreError> {
+    let last_ms = latest_write_ms(store, groups)?;
+    if last_ms > now_ms + TIMESTAMP_AHEAD_MS_MAX {
+        let ahead_ms = last_ms - now_ms;
+        tracing::error!(
+            ahead_ms,
+            "the latest stored timestamp is ahead of this machine's clock; tasks created with \
+             a delay will fire late by that much until you run 'boomtool cluster repair-clock'"
+        );
+    } else if last_ms > 0 && now_ms > last_ms + TIMESTAMP_BEHIND_MS_MAX {
+        let hours = (now_ms - last_ms) / 3_600_000;
+        tracing::warn!(
+            hours,
+            "the last write is old by this machine's clock; overdue tasks will fire now"
+        );
+    }
+    Ok(())
+}
+
 /// The latest time that any of this node's shards has stored.
-pub(crate) fn latest_write_ms(store: &Store, groups: &Groups) -> Result<InstantMs, StoreError> {
+fn latest_write_ms(store: &Store, groups: &Groups) -> Result<InstantMs, StoreError> {
     let mut latest_ms = 0;
     for group in groups.all() {
         let meta: Option<ShardMetaRow> = get_row(store, &Key::shard_meta(group.id))?;

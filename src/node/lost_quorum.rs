@@ -4,7 +4,6 @@
 use std::collections::BTreeSet;
 use std::fmt::Write as _;
 use std::io::{IsTerminal, Write as _};
-use std::sync::Arc;
 
 use boomerang_base::clock::wall_ms;
 use boomerang_base::flags::{InvalidFlag, invalid_flag};
@@ -14,7 +13,6 @@ use boomerang_cluster::recover::plan::{PUT_BACK_STORE, Plan, Source};
 use boomerang_cluster::recover::{Coordinator, RecoverError};
 use boomerang_core::InstantMs;
 use boomerang_core::time_format::{format_duration, format_instant};
-use boomerang_raft::PeerNetwork;
 use boomerang_raft::identity::NO_NODE;
 use boomerang_raft::peer_credentials::{CredentialsError, PeerCredentials};
 use boomerang_service::audit;
@@ -96,14 +94,14 @@ pub fn run(options: RecoverOptions) -> Result<(), CommandError> {
             invalid_flag("--etcd", "is required; pass the flags of a surviving node").into()
         );
     };
-    let peers = flags.peers.check(Some(std::iter::empty::<&str>()))?;
+    let peers = flags.peers.check(Some(Vec::new()))?;
     let cluster = flags.cluster;
     let runtime = Runtime::new().map_err(CommandError::Runtime)?;
     let credentials = {
         let _entered = runtime.enter();
         PeerCredentials::read(&cluster, NO_NODE, &peers, &Metrics::new())?
     };
-    let network = PeerNetwork::new(&cluster, NO_NODE, Arc::new(credentials));
+    let network = credentials.network(NO_NODE);
     let mut coordinator = runtime.block_on(Coordinator::connect(network, endpoints, &access))?;
     tracing::info!("surveying the nodes");
     let mut plan = runtime.block_on(coordinator.plan())?;
@@ -236,6 +234,8 @@ fn describe(plan: &Plan, now_ms: InstantMs) -> String {
 
 #[cfg(test)]
 mod tests {
+    use std::sync::Arc;
+
     use boomerang_cluster::recover::plan::Rebuild;
     use boomerang_core::GroupId;
     use boomerang_raft::Observer;
@@ -249,7 +249,7 @@ mod tests {
         let start = SingleReplica::start(|_| Arc::new(Vec::<Arc<dyn Observer>>::new()));
         let node = Box::pin(start).await;
         node.groups.mark_lost(None, Vec::new()).await.unwrap();
-        let mut ready = Box::pin(crate::wait_until_ready(&node.groups, false));
+        let mut ready = Box::pin(crate::bootstrap::wait_until_ready(&node.groups, false));
         assert!(ready.as_mut().now_or_never().is_none(), "its credentials may be stale");
         node.groups.remove_replica(GroupId::SYSTEM).await.unwrap();
         ready.await.unwrap();

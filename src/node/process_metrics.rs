@@ -1,9 +1,9 @@
 //! Metrics of the process: its identity, CPU time, memory and file descriptors.
 
 use std::sync::atomic::Ordering;
-use std::time::{SystemTime, UNIX_EPOCH};
 
-use boomerang_base::metrics::{Metrics, ProcessMetrics, to_gauge};
+use boomerang_base::clock::unix_time;
+use boomerang_base::metrics::{Metrics, to_gauge};
 use rustix::process::{Resource, getrlimit};
 use rustix::time::{ClockId, clock_gettime};
 
@@ -17,20 +17,19 @@ pub(crate) fn init(metrics: &Metrics, cluster: &str, node_id: u64) {
         ("cluster", cluster.to_owned()),
     ];
     metrics.build_info.replace([(labels, 1)]);
-    let now = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
-    metrics.process.start_time_seconds.set(to_gauge(now.as_secs()));
+    metrics.process_start_time_seconds.set(to_gauge(unix_time().as_secs()));
 }
 
 /// A value that cannot be read, for example because no file descriptor is free, stays unchanged.
-pub(crate) fn refresh(process: &ProcessMetrics) {
+pub(crate) fn refresh(metrics: &Metrics) {
     let cpu = clock_gettime(ClockId::ProcessCPUTime);
     let cpu_seconds = cpu.tv_sec as f64 + cpu.tv_nsec as f64 / 1e9;
-    process.cpu_seconds.inner().store(cpu_seconds.to_bits(), Ordering::Relaxed);
-    process.max_fds.set(to_gauge(getrlimit(Resource::Nofile).current.unwrap_or(u64::MAX)));
+    metrics.process_cpu_seconds.inner().store(cpu_seconds.to_bits(), Ordering::Relaxed);
+    metrics.process_max_fds.set(to_gauge(getrlimit(Resource::Nofile).current.unwrap_or(u64::MAX)));
     if let Ok(fds) = std::fs::read_dir(os::OPEN_FILES_DIR) {
-        process.open_fds.set(to_gauge(fds.count()));
+        metrics.process_open_fds.set(to_gauge(fds.count()));
     }
     if let Some(kib) = os::resident_kib() {
-        process.resident_memory_bytes.set(kib * 1024);
+        metrics.process_resident_memory_bytes.set(kib * 1024);
     }
 }

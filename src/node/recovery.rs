@@ -33,16 +33,12 @@ pub struct OpenedStore {
 
 /// Opens the store. With etcd placement, a corrupt store is moved aside and replaced by an empty
 /// one. The node then gets new replicas (see [`boomerang_cluster::lost`]).
-pub async fn open(
-    settings: &Settings,
-    dir: &DataDir,
-    sst_files_max: usize,
-) -> Result<OpenedStore, NodeError> {
+pub async fn open(settings: &Settings, dir: &DataDir) -> Result<OpenedStore, NodeError> {
     let opener = StoreOpener {
         path: dir.path().to_owned(),
         database: dir.database(),
         sync_marker: dir.sync_marker_path(),
-        limits: StoreLimits { open_files_max: sst_files_max, ..settings.store.limits },
+        limits: settings.store.limits,
         placement: settings.placement.clone(),
         accept_data_loss: settings.accept_data_loss,
     };

@@ -42,7 +42,7 @@ impl Repair {
     /// Waits until the store is corrupt and the node must shut down to repair it. Returns the
     /// description of the corruption.
     pub async fn wait_until_due(&self, node: &Node) -> String {
-        let reason = node.store.latent_corruption().found().await;
+        let reason = node.storage.store.latent_corruption().found().await;
         let control = node.placement.control();
         let advice = match control {
             PlacementControl::SingleNode => "restore a backup with 'boomerang restore'",
@@ -61,12 +61,12 @@ impl Repair {
         loop {
             let local_obstacle = blocking::in_place(|| self.obstacle())
                 .unwrap_or_else(|error| Some(format!("cannot read the data directory: {error}")));
-            let obstacle = match Box::pin(control.claim_repair(&*node.clock, local_obstacle)).await
-            {
-                Ok(None) => return reason.to_owned(),
-                Ok(Some(obstacle)) => obstacle,
-                Err(error) => error.to_string(),
-            };
+            let obstacle =
+                match Box::pin(control.claim_repair(&*node.host.clock, local_obstacle)).await {
+                    Ok(None) => return reason.to_owned(),
+                    Ok(Some(obstacle)) => obstacle,
+                    Err(error) => error.to_string(),
+                };
             if obstacle != logged {
                 tracing::warn!(reason = obstacle, "repair of the corrupt store is waiting");
                 logged = obstacle;

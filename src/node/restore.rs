@@ -30,7 +30,7 @@ use boomerang_store::export::Staging;
 use boomerang_store::space::DiskSpace;
 use tokio::runtime::Runtime;
 
-use crate::CLUSTER_SECRET_BYTES;
+use crate::bootstrap::CLUSTER_SECRET_BYTES;
 use crate::settings::check_cluster_name;
 
 const PROGRESS_INTERVAL: Duration = Duration::from_secs(2);

@@ -17,7 +17,7 @@ use std::time::Duration;
 use boomerang_backup::{
     BackupError, Entry, Kind, Progress, Repository, Source, SourceError, State, is_future_dated,
 };
-use boomerang_base::flags::{DurationMs, InvalidFlag, duration, invalid_flag, range};
+use boomerang_base::flags::{InvalidFlag, invalid_flag, millis, non_empty, range};
 use boomerang_base::metrics::to_gauge;
 use boomerang_core::{GroupId, InstantMs};
 use boomerang_raft::Groups;
@@ -44,8 +44,8 @@ pub struct BackupFlags {
     pub backup_to: Option<String>,
     /// Time between scheduled backups
     #[arg(long, value_name = "DURATION", env = "BOOMERANG_BACKUP_INTERVAL")]
-    #[arg(default_value = "6h", value_parser = duration("1s", "365d"))]
-    pub backup_interval: DurationMs,
+    #[arg(default_value = "6h", value_parser = millis("1s", "365d"))]
+    pub backup_interval: u64,
     /// Number of scheduled backups to keep. Manual backups and those of other clusters are never
     /// deleted
     #[arg(long, value_name = "N", env = "BOOMERANG_BACKUP_KEEP")]
@@ -64,12 +64,14 @@ impl BackupFlags {
     /// Returns `None` if scheduled backups are off. Does not access the repository, because a node
     /// must be able to start while it is unavailable.
     pub fn check(self) -> Result<Option<BackupSettings>, InvalidFlag> {
-        let Some(url) = self.backup_to.filter(|url| !url.is_empty()) else { return Ok(None) };
-        let repository = Repository::open(&url)
-            .map_err(|error| invalid_flag("--backup-to", error.to_string()))?;
-        let interval_ms = self.backup_interval.0;
-        let keep = self.backup_keep;
-        Ok(Some(BackupSettings { repository, interval_ms, keep }))
+        let Some(url) = non_empty(self.backup_to) else { return Ok(None) };
+        let repository =
+            Repository::open(&url).map_err(|error| invalid_flag("--backup-to", error))?;
+        Ok(Some(BackupSettings {
+            repository,
+            interval_ms: self.backup_interval,
+            keep: self.backup_keep,
+        }))
     }
 }
 

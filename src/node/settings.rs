@@ -13,7 +13,8 @@ use std::net::{SocketAddr, ToSocketAddrs};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-use boomerang_base::flags::{InvalidFlag, SettingView, invalid_flag, range};
+use boomerang_base::clock::SystemClock;
+use boomerang_base::flags::{InvalidFlag, SettingView, invalid_flag, non_empty, range};
 use boomerang_callback::CallbackSettings;
 use boomerang_callback::flags::CallbackFlags;
 use boomerang_callback::guard::AllowedNetwork;
@@ -21,18 +22,18 @@ use boomerang_cluster::Placement;
 use boomerang_cluster::flags::PlacementFlags;
 use boomerang_core::SHARDS_MAX;
 use boomerang_dispatch::DispatchSettings;
-use boomerang_dispatch::flags::DispatchFlags;
+use boomerang_dispatch::flags::allowed_priority;
 use boomerang_log::LogFormat;
 use boomerang_raft::FailoverTimeout;
-use boomerang_raft::flags::{FailoverFlags, LogRetentionFlags, PeerFlags, PeerSettings};
+use boomerang_raft::flags::{PeerFlags, PeerSettings};
 use boomerang_raft::log_retention::LogRetention;
 use boomerang_schema::format::Format;
+use boomerang_schema::sealing::Keyring;
 use boomerang_server::compat::faktory::flags::{FaktoryFlags, FaktorySettings};
 use boomerang_server::flags::{ServerFlags, ServerSettings};
 use boomerang_server::tls::TlsSettings;
-use boomerang_service::flags::ServiceSettings;
 use boomerang_store::data_dir::Identity;
-use boomerang_store::flags::{StoreFlags, StoreSettings};
+use boomerang_store::flags::StoreSettings;
 use clap::parser::ValueSource;
 use clap::{ArgMatches, Args as _};
 
@@ -89,21 +90,19 @@ pub struct NodeFlags {
     #[command(flatten)]
     pub peers: PeerFlags,
     #[command(flatten)]
-    pub failover: FailoverFlags,
-    #[command(flatten)]
-    pub log_retention: LogRetentionFlags,
+    pub log_retention: LogRetention,
     #[command(flatten)]
     pub server: ServerFlags,
     #[command(flatten)]
     pub faktory: FaktoryFlags,
     #[command(flatten)]
-    pub dispatch: DispatchFlags,
+    pub dispatch: DispatchSettings,
     #[command(flatten)]
     pub callback: CallbackFlags,
     #[command(flatten)]
     pub backups: BackupFlags,
     #[command(flatten)]
-    pub store: StoreFlags,
+    pub store: StoreSettings,
     /// Follow forward jumps of this machine's clock without limit. By default, a running node
     /// follows at most 10 seconds of a jump unless a majority of nodes confirms the new time, so
     /// that a wrong clock cannot fire tasks early. For the same reason, a node without peers pauses
@@ -186,20 +185,13 @@ pub fn flags_in_file(path: &Path, matches: &ArgMatches) -> Result<Vec<OsString>,
         let flag = flag.ok_or_else(|| {
             file_error(format!("unknown setting '{name}'; see 'boomerang serve --help'"))
         })?;
-        let expected_type = if flag.get_action().takes_values() {
-            "a string or an integer"
-        } else {
-            "true or false"
-        };
+        let takes_value = flag.get_action().takes_values();
+        let expected_type = if takes_value { "a string or an integer" } else { "true or false" };
         let arg = match value {
-            toml::Value::String(text) if flag.get_action().takes_values() => {
-                format!("--{name}={text}")
-            }
-            toml::Value::Integer(number) if flag.get_action().takes_values() => {
-                format!("--{name}={number}")
-            }
-            toml::Value::Boolean(true) if !flag.get_action().takes_values() => format!("--{name}"),
-            toml::Value::Boolean(false) if !flag.get_action().takes_values() => continue,
+            toml::Value::String(text) if takes_value => format!("--{name}={text}"),
+            toml::Value::Integer(number) if takes_value => format!("--{name}={number}"),
+            toml::Value::Boolean(true) if !takes_value => format!("--{name}"),
+            toml::Value::Boolean(false) if !takes_value => continue,
             other => {
                 return Err(file_error(format!(
                     "'{name}' must be {expected_type}, not {}",
@@ -217,10 +209,15 @@ pub fn flags_in_file(path: &Path, matches: &ArgMatches) -> Result<Vec<OsString>,
         let first_line = text.lines().next().unwrap_or_default();
         return Err(file_error(first_line.trim_start_matches("error: ").to_owned()));
     }
-    let is_explicit = |id: &str| {
-        matches.value_source(id).is_some_and(|source| source != ValueSource::DefaultValue)
-    };
-    Ok(flags.into_iter().filter(|(id, _)| !is_explicit(id)).map(|(_, flag)| flag).collect())
+    Ok(flags
+        .into_iter()
+        .filter(|(id, _)| !is_explicit(matches, id))
+        .map(|(_, flag)| flag)
+        .collect())
+}
+
+fn is_explicit(matches: &ArgMatches, id: &str) -> bool {
+    matches.value_source(id).is_some_and(|source| source != ValueSource::DefaultValue)
 }
 
 /// The matches of the subcommand that takes the flags, such as `check` in `config check`.
@@ -238,8 +235,7 @@ pub fn setting_views(matches: &ArgMatches) -> Arc<[SettingView]> {
     let setting_views = command.get_arguments().filter_map(|flag| {
         let name = flag.get_long()?;
         let id = flag.get_id().as_str();
-        let is_explicit =
-            matches.value_source(id).is_some_and(|source| source != ValueSource::DefaultValue);
+        let is_explicit = is_explicit(matches, id);
         let value = match matches.get_raw(id) {
             None => computed_default(flag),
             Some(_) if !flag.get_action().takes_values() => matches.get_flag(id).to_string(),
@@ -305,7 +301,8 @@ pub struct Settings {
     /// Set by `boomerang dev`: accepts any client name as an administrator. Loopback only.
     pub dev_mode: bool,
     pub server: ServerSettings,
-    pub service: ServiceSettings,
+    /// The keys that encrypt webhook secrets.
+    pub keyring: Arc<Keyring>,
     pub dispatch: DispatchSettings,
     pub callback: CallbackSettings,
     /// Networks that callbacks may reach in addition to public addresses.
@@ -352,34 +349,25 @@ impl Settings {
                  nodes. With --etcd, a node rebuilds a corrupt store by itself",
             ));
         }
-        if dev_mode && !flags.server.cors_origins.is_empty() {
-            return Err(invalid_flag(
-                "--cors-origins",
-                "requires 'boomerang serve'; 'boomerang dev' has no authentication, so it allows \
-                 no other origins",
-            ));
-        }
-        let dispatch = flags.dispatch.check()?;
+        flags.dispatch.timer_thread_priority.map(allowed_priority).transpose()?;
         let peer_addr = resolve_address("--peer-addr", &flags.peer_addr)?;
-        let advertise_host = flags.advertise_host.filter(|host| !host.is_empty());
-        let hosts = placement.hosts().map(|hosts| {
-            let own_hosts = [peer_addr.ip().to_string()].into_iter().chain(advertise_host.clone());
-            hosts.into_iter().chain(own_hosts).collect::<Vec<_>>()
-        });
-        let peers =
-            flags.peers.check(hosts.as_ref().map(|hosts| hosts.iter().map(String::as_str)))?;
+        let advertise_host = non_empty(flags.advertise_host);
+        let mut hosts = placement.hosts();
+        if let Some(hosts) = &mut hosts {
+            hosts.push(peer_addr.ip().to_string());
+            hosts.extend(advertise_host.clone());
+        }
+        let failover_timeout = FailoverTimeout::new(flags.peers.failover_timeout.into());
+        let peers = flags.peers.check(hosts)?;
         let nodes_ca = peers.tls.as_ref().and_then(|files| files.callers_ca.clone());
-        let (server, service) = flags.server.check(nodes_ca)?;
+        let faktory_addr = flags.faktory.faktory_addr.as_deref();
         let settings = Self {
             node_id,
             data_dir,
             tcp_addr: resolve_address("--tcp-addr", &flags.tcp_addr)?,
             http_addr: resolve_address("--http-addr", &flags.http_addr)?,
             peer_addr,
-            faktory_addr: flags
-                .faktory
-                .faktory_addr
-                .as_deref()
+            faktory_addr: faktory_addr
                 .map(|text| resolve_address("--faktory-addr", text))
                 .transpose()?,
             faktory: flags.faktory.check(dev_mode)?,
@@ -387,17 +375,17 @@ impl Settings {
             placement,
             zone: flags.placement.zone.unwrap_or_default(),
             peers,
-            failover_timeout: flags.failover.timeout(),
-            log_retention: flags.log_retention.retention(),
+            failover_timeout,
+            log_retention: flags.log_retention,
             advertise_host,
             shards,
             dev_mode,
-            server,
-            service,
-            dispatch,
+            keyring: flags.server.service.keyring()?,
+            server: flags.server.check(nodes_ca, dev_mode)?,
+            dispatch: flags.dispatch,
             callback_allowed: flags.callback.allowed(dev_mode)?,
-            callback: flags.callback.settings(dispatch.in_flight_max),
-            store: flags.store.settings(),
+            callback: flags.callback.settings,
+            store: flags.store,
             backups: flags.backups.check()?,
             telemetry: telemetry::Config::from_env()?.map(Box::new),
             accept_clock_jump: flags.accept_clock_jump,
@@ -413,41 +401,66 @@ impl Settings {
             known_format: Format::NEWEST,
             setting_views: Arc::new([]),
         };
-        let listeners = [
-            ("--tcp-addr", settings.tcp_addr),
-            ("--http-addr", settings.http_addr),
-            ("--peer-addr", settings.peer_addr),
-        ];
-        for (flag, address) in
-            listeners.into_iter().chain(settings.faktory_addr.map(|addr| ("--faktory-addr", addr)))
-        {
-            if dev_mode && !address.ip().is_loopback() {
-                return Err(invalid_flag(
-                    flag,
-                    "'boomerang dev' has no authentication and must listen on loopback; use \
-                     'boomerang serve'",
-                ));
-            }
-            let TlsSettings { files, plaintext } = &settings.server.tls;
-            if flag != "--peer-addr" && !address.ip().is_loopback() && files.is_none() && !plaintext
-            {
-                let reason = format!(
-                    "{address} is not a loopback address, so passwords would cross the network \
-                     unencrypted; set --tls-cert and --tls-key, or --insecure-plaintext if \
-                     another layer encrypts the traffic"
-                );
-                return Err(invalid_flag(flag, reason));
-            }
-            let is_routable = settings.advertise_host.is_some() || !address.ip().is_unspecified();
-            if settings.placement != Placement::SingleNode
-                && !is_routable
-                && flag != "--faktory-addr"
-            {
-                let reason = format!("is required because {flag} listens on all interfaces");
-                return Err(invalid_flag("--advertise-host", reason));
-            }
+        for (flag, address) in settings.listeners() {
+            settings.check_listener(flag, address)?;
         }
         Ok(settings)
+    }
+
+    fn check_listener(&self, flag: &str, address: SocketAddr) -> Result<(), InvalidFlag> {
+        if address.ip().is_loopback() {
+            return Ok(());
+        }
+        if self.dev_mode {
+            let reason = "'boomerang dev' has no authentication and must listen on loopback; use \
+                          'boomerang serve'";
+            return Err(invalid_flag(flag, reason));
+        }
+        let TlsSettings { files, plaintext } = &self.server.tls;
+        if flag != "--peer-addr" && files.is_none() && !plaintext {
+            let reason = format!(
+                "{address} is not a loopback address, so passwords would cross the network \
+                 unencrypted; set --tls-cert and --tls-key, or --insecure-plaintext if another \
+                 layer encrypts the traffic"
+            );
+            return Err(invalid_flag(flag, reason));
+        }
+        let is_routable = self.advertise_host.is_some() || !address.ip().is_unspecified();
+        if self.is_clustered() && !is_routable && flag != "--faktory-addr" {
+            let reason = format!("is required because {flag} listens on all interfaces");
+            return Err(invalid_flag("--advertise-host", reason));
+        }
+        Ok(())
+    }
+
+    pub(crate) fn is_clustered(&self) -> bool {
+        self.placement != Placement::SingleNode
+    }
+
+    /// The addresses that the node listens on, each with its flag.
+    pub(crate) fn listeners(&self) -> Vec<(&'static str, SocketAddr)> {
+        let mut listeners = vec![("--tcp-addr", self.tcp_addr), ("--http-addr", self.http_addr)];
+        if self.is_clustered() {
+            listeners.push(("--peer-addr", self.peer_addr));
+        }
+        listeners.extend(self.faktory_addr.map(|address| ("--faktory-addr", address)));
+        listeners
+    }
+
+    /// The identity that the data directory must have, or gets if it is new.
+    pub(crate) fn identity(&self) -> Identity {
+        Identity {
+            // A cluster node starts at the oldest storage format and learns the current one from
+            // the cluster.
+            format: if self.is_clustered() { Format::OLDEST } else { self.known_format },
+            cluster: self.cluster.clone(),
+            node_id: self.node_id,
+            shards: self.shards,
+        }
+    }
+
+    pub(crate) fn system_clock(&self) -> SystemClock {
+        self.test_clock.as_deref().map_or_else(SystemClock::new, SystemClock::skewed_by)
     }
 }
 
@@ -464,13 +477,11 @@ pub(crate) fn check_cluster_name(cluster: &str) -> Result<(), InvalidFlag> {
 }
 
 pub(crate) fn resolve_address(flag: &str, text: &str) -> Result<SocketAddr, InvalidFlag> {
-    let addresses = text
+    let mut addresses = text
         .to_socket_addrs()
         .map_err(|error| invalid_flag(flag, format!("'{text}' is not host:port: {error}")))?;
-    addresses
-        .into_iter()
-        .next()
-        .ok_or_else(|| invalid_flag(flag, format!("'{text}' does not resolve to an address")))
+    let address = addresses.next();
+    address.ok_or_else(|| invalid_flag(flag, format!("'{text}' does not resolve to an address")))
 }
 
 #[cfg(test)]
@@ -552,12 +563,12 @@ mod tests {
         let build_with_window = |window: &str| build(&format!("--callback-retry-window {window}"));
         for (window, attempts) in [("0s", 1), ("15s", 5), ("16s", 6), ("24h", 36), ("30d", 732)] {
             assert_eq!(
-                build_with_window(window).unwrap().service.retry.callback.attempts_max,
+                build_with_window(window).unwrap().server.retry.callback.attempts_max,
                 attempts,
                 "{window}"
             );
         }
-        assert_eq!(build("").unwrap().service.retry.callback, boomerang_core::Retry::CALLBACK);
+        assert_eq!(build("").unwrap().server.retry.callback, boomerang_core::Retry::CALLBACK);
         for window in ["31d", "soon"] {
             let error = build_with_window(window).unwrap_err().to_string();
             assert!(error.contains("for '--callback-retry-window "), "{error}");

@@ -49,7 +49,7 @@ pub(crate) fn enable(
     settings.virtual_clock = Some(VirtualClockSettings { start_ms });
     // An advance stops the clock at a due time. A later tick or a throttled burst would then wait
     // forever.
-    settings.dispatch.wheel.tick_ms = 1;
+    settings.dispatch.tick_ms = 1;
     settings.dispatch.burst_rate = BURST_RATE;
     // Circuit breakers cool down in real time, which would delay every retry to a receiver that is
     // down.

@@ -1,14 +1,12 @@
-//! Flags for peer authentication, failover and log retention.
+//! Flags for peer authentication and failover.
 
-use std::fmt;
 use std::net::IpAddr;
 use std::path::PathBuf;
 
 use boomerang_base::certs::files::{PemFile, TlsFiles};
-use boomerang_base::flags::{DurationMs, InvalidFlag, duration, invalid_flag, range};
+use boomerang_base::flags::{DurationMs, InvalidFlag, SecretSource, invalid_flag, range, together};
 
-use crate::FailoverTimeout;
-use crate::log_retention::LogRetention;
+use crate::LEASE_MIN;
 
 #[derive(Debug, Clone, clap::Args)]
 #[command(next_help_heading = "Between nodes")]
@@ -34,62 +32,13 @@ pub struct PeerFlags {
     /// command-line arguments.
     #[arg(long, value_name = "TEXT", env = "BOOMERANG_CLUSTER_SECRET", hide = true)]
     pub cluster_secret: Option<String>,
-}
-
-#[derive(Debug, Clone, clap::Args)]
-#[command(next_help_heading = "Between nodes")]
-pub struct FailoverFlags {
     /// How long a leader may be silent before the other nodes replace it, from 450ms to 10s. Raise
     /// it on all nodes if a slow network or busy machines cause elections. It should be at least
     /// five times the round-trip time between nodes
     #[arg(long, value_name = "DURATION", env = "BOOMERANG_FAILOVER_TIMEOUT")]
-    #[arg(default_value_t = FailoverTimeout::default().lease().into())]
-    #[arg(value_parser = duration("450ms", "10s"))]
+    #[arg(default_value_t = LEASE_MIN.into())]
+    #[arg(value_parser = range(LEASE_MIN.into(), DurationMs(10_000)))]
     pub failover_timeout: DurationMs,
-}
-
-impl FailoverFlags {
-    pub fn timeout(self) -> FailoverTimeout {
-        FailoverTimeout::new(self.failover_timeout.into())
-    }
-}
-
-/// Limits on the Raft log that is retained for offline nodes.
-#[derive(Debug, Clone, clap::Args)]
-#[command(next_help_heading = "Between nodes")]
-pub struct LogRetentionFlags {
-    /// How long a node may be offline and still catch up from the log instead of a snapshot; at
-    /// most 6h
-    #[arg(long, value_name = "DURATION", env = "BOOMERANG_RAFT_LOG_RETENTION")]
-    #[arg(default_value_t = LogRetention::default().time.into(), value_parser = duration("0s", "6h"))]
-    pub raft_log_retention: DurationMs,
-    /// Size limit of the retained Raft log, in MiB. A larger log is purged before
-    /// --raft-log-retention has passed. The limit is four times as high while a node is catching up
-    #[arg(long, value_name = "MIB", env = "BOOMERANG_RAFT_LOG_RETENTION_SIZE")]
-    #[arg(default_value_t = LogRetention::default().bytes >> 20, value_parser = range::<u64>(0, 1 << 40))]
-    pub raft_log_retention_size: u64,
-}
-
-impl LogRetentionFlags {
-    pub fn retention(self) -> LogRetention {
-        LogRetention {
-            time: self.raft_log_retention.into(),
-            bytes: self.raft_log_retention_size << 20,
-        }
-    }
-}
-
-/// The source of the cluster secret.
-#[derive(Clone)]
-pub enum SecretSource {
-    File(PathBuf),
-    Text(String),
-}
-
-impl fmt::Debug for SecretSource {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str("SecretSource")
-    }
 }
 
 /// How nodes authenticate each other. At least one method is set, except in single-node mode.
@@ -102,43 +51,28 @@ pub struct PeerSettings {
 impl PeerFlags {
     /// Validates the flags. `hosts` lists the configured hosts of this node and its peers, and is
     /// `None` in single-node mode.
-    pub fn check<'a>(
-        self,
-        hosts: Option<impl IntoIterator<Item = &'a str>>,
-    ) -> Result<PeerSettings, InvalidFlag> {
-        let tls = match (self.peer_cert, self.peer_key, self.peer_ca) {
-            (Some(cert), Some(key), Some(ca)) => Some(TlsFiles {
-                cert: PemFile::new("--peer-cert", cert),
-                key: PemFile::new("--peer-key", key),
-                callers_ca: Some(PemFile::new("--peer-ca", ca)),
-                nodes_ca: None,
-            }),
-            (None, None, None) => None,
-            _ => {
-                return Err(invalid_flag(
-                    "--peer-cert, --peer-key, --peer-ca",
-                    "must be set together",
-                ));
-            }
-        };
-        let secret =
-            match (self.cluster_secret_file, self.cluster_secret.filter(|text| !text.is_empty())) {
-                (Some(_), Some(_)) => {
-                    return Err(invalid_flag(
-                        "--cluster-secret-file",
-                        "cannot be given together with BOOMERANG_CLUSTER_SECRET",
-                    ));
-                }
-                (Some(file), None) => Some(SecretSource::File(file)),
-                (None, text) => text.map(SecretSource::Text),
-            };
+    pub fn check(self, hosts: Option<Vec<String>>) -> Result<PeerSettings, InvalidFlag> {
+        const TLS_FLAGS: &str = "--peer-cert, --peer-key, --peer-ca";
+        let identity = together(TLS_FLAGS, self.peer_cert, self.peer_key)?;
+        let tls = together(TLS_FLAGS, identity, self.peer_ca)?.map(|((cert, key), ca)| TlsFiles {
+            cert: PemFile::new("--peer-cert", cert),
+            key: PemFile::new("--peer-key", key),
+            callers_ca: Some(PemFile::new("--peer-ca", ca)),
+            nodes_ca: None,
+        });
+        let secret = SecretSource::choose(
+            "--cluster-secret-file",
+            self.cluster_secret_file,
+            "BOOMERANG_CLUSTER_SECRET",
+            self.cluster_secret,
+        )?;
         let settings = PeerSettings { tls, secret };
         let Some(hosts) = hosts else { return Ok(settings) };
         if settings.tls.is_none() && settings.secret.is_none() {
             let reason = "are needed in a cluster: without them, anyone who can reach the peer \
                           port has administrator access. Generate them with 'boomerang certs', or \
                           use --cluster-secret-file on loopback";
-            return Err(invalid_flag("--peer-cert, --peer-key, --peer-ca", reason));
+            return Err(invalid_flag(TLS_FLAGS, reason));
         }
         if settings.secret.is_some()
             && let Some(host) = hosts.into_iter().find(|host| !is_loopback(host))

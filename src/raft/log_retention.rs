@@ -10,6 +10,7 @@
 use std::collections::VecDeque;
 use std::time::Duration;
 
+use boomerang_base::flags::{defaults, duration, mebibytes};
 use tokio::time::Instant;
 
 /// A segment is closed once it reaches this size.
@@ -22,17 +23,26 @@ const SEGMENT_AGE_MAX: Duration = Duration::from_secs(5);
 pub(crate) const APPLIED_RETENTION: Duration = Duration::from_secs(30);
 
 /// Retention limits for the logs of all groups on a node combined.
-#[derive(Debug, Clone, Copy)]
+#[derive(Debug, Clone, Copy, clap::Args)]
 pub struct LogRetention {
-    /// How long entries are retained while the logs are within the size limit.
+    /// How long a node may be offline and still catch up from the log instead of a snapshot; at
+    /// most 6h
+    #[arg(long = "raft-log-retention", value_name = "DURATION")]
+    #[arg(env = "BOOMERANG_RAFT_LOG_RETENTION")]
+    #[arg(default_value = "10m", value_parser = duration("0s", "6h"))]
     pub time: Duration,
-    /// Limit on the size of the encoded entries. The space that they use on disk is smaller.
+    // Counts the encoded entries. The space that they use on disk is smaller.
+    /// Size limit of the retained Raft log, in MiB. A larger log is purged before
+    /// --raft-log-retention has passed. The limit is four times as high while a node is catching up
+    #[arg(long = "raft-log-retention-size", value_name = "MIB")]
+    #[arg(env = "BOOMERANG_RAFT_LOG_RETENTION_SIZE")]
+    #[arg(default_value = "1024", value_parser = mebibytes::<u64>(0, 1 << 40))]
     pub bytes: u64,
 }
 
 impl Default for LogRetention {
     fn default() -> Self {
-        Self { time: Duration::from_secs(600), bytes: 1024 * 1024 * 1024 }
+        defaults()
     }
 }
 

@@ -24,7 +24,7 @@ use boomerang_base::certs::files::TlsFiles;
 use boomerang_base::certs::reload::Reloading;
 use boomerang_base::critical;
 use boomerang_base::dial::connect_any;
-use boomerang_base::flags::InvalidFlag;
+use boomerang_base::flags::{InvalidFlag, SecretSource};
 use boomerang_base::metrics::Metrics;
 use boomerang_faults::Fault;
 use futures::future::BoxFuture;
@@ -33,8 +33,9 @@ use tokio::sync::mpsc;
 use tokio::task::JoinHandle;
 use tokio::time::timeout;
 
+use crate::PeerNetwork;
 use crate::dial::{Dial, PeerConnection};
-use crate::flags::{PeerSettings, SecretSource};
+use crate::flags::PeerSettings;
 use crate::peer_secret::{ClusterSecret, SECRET_BYTES_MIN, ServerIdentity};
 use crate::peer_tls::{PeerTls, error_chain};
 
@@ -100,6 +101,11 @@ impl PeerCredentials {
     /// Creates credentials with only a shared secret.
     pub fn secret(cluster: &str, node_id: u64, secret: ClusterSecret) -> Self {
         Self { cluster: cluster.to_owned(), node_id, tls: None, secret: Some(secret) }
+    }
+
+    /// A network that connects with these credentials, and sends its requests as `node_id`.
+    pub fn network(&self, node_id: u64) -> PeerNetwork {
+        PeerNetwork::new(&self.cluster, node_id, Arc::new(self.clone()))
     }
 
     /// Authenticates an inbound connection. Fails and closes it unless the peer belongs to this

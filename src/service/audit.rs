@@ -15,6 +15,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use boomerang_base::blocking;
+use boomerang_base::flags::{millis, range};
 use boomerang_core::locks::Mutex;
 use boomerang_core::{ClientId, ClientNumber, GroupId, InstantMs};
 use boomerang_dispatch::propose::{Proposal, ProposeError};
@@ -48,16 +49,17 @@ pub(crate) struct AuditService {
 }
 
 /// Retention limits of the audit log.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, clap::Args)]
 pub struct AuditLimits {
+    /// How long to keep audit log entries; see 'boomtool audit'
+    #[arg(long = "audit-retention", value_name = "DURATION", env = "BOOMERANG_AUDIT_RETENTION")]
+    #[arg(default_value = "365d", value_parser = millis("1m", "36500d"))]
     pub retention_ms: u64,
+    /// Maximum number of audit log entries for rejected logins
+    #[arg(long = "audit-rejected-logins-max", value_name = "N")]
+    #[arg(env = "BOOMERANG_AUDIT_REJECTED_LOGINS_MAX")]
+    #[arg(default_value_t = 100_000, value_parser = range::<u64>(1, 100_000_000))]
     pub rejected_logins_max: u64,
-}
-
-impl Default for AuditLimits {
-    fn default() -> Self {
-        Self { retention_ms: 365 * 24 * 3_600_000, rejected_logins_max: 100_000 }
-    }
 }
 
 /// Audit data that has not been flushed yet.

@@ -59,41 +59,11 @@ use boomerang_schema::rows::Applied;
 use corruption::LatentCorruption;
 use engine::{BorrowedRow, ColumnFamily, Engine, PinnedRows};
 pub use engine::{LogWrite, Row};
+pub use flags::StoreLimits;
 use formats::Formats;
 use reclaim::Reclaimer;
 use rocks::RocksEngine;
 use sync_marker::SyncMarker;
-
-/// Resource limits for RocksDB.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct StoreLimits {
-    /// Maximum block cache size. The cache grows with the data size and read load; see
-    /// [`Store::tune`].
-    pub cache_bytes_max: usize,
-    /// Maximum total size of the memtables.
-    pub write_buffers_bytes_max: usize,
-    /// Threads for flushes and compactions.
-    pub compaction_threads: u16,
-    /// Rate limit for flush and compaction writes. `None` means unlimited.
-    pub compaction_bytes_per_second: Option<u64>,
-    /// Maximum number of open SST files. RocksDB also opens a few dozen other files.
-    pub open_files_max: usize,
-}
-
-impl Default for StoreLimits {
-    fn default() -> Self {
-        Self {
-            // Enough for the indexes and filters of over 100 million rows.
-            cache_bytes_max: 256 * 1024 * 1024,
-            write_buffers_bytes_max: 32 * 1024 * 1024,
-            // One thread flushes and two compact, so that a large compaction cannot block the small
-            // ones.
-            compaction_threads: 3,
-            compaction_bytes_per_second: None,
-            open_files_max: 512,
-        }
-    }
-}
 
 /// A handle to a node's storage; cheap to clone. [`Engine`] documents the guarantees.
 #[derive(Clone)]

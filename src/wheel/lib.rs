@@ -34,7 +34,8 @@ use std::hash::Hash;
 
 use self::index::Index;
 use self::slab::Slab;
-use self::slots::{LEVELS_MAX, Slots};
+pub use self::slots::LEVELS_MAX;
+use self::slots::Slots;
 
 /// Maximum tick length. A coarser wheel would make every timer noticeably late.
 pub const TICK_MS_MAX: u64 = 1_000;

@@ -27,7 +27,7 @@ const SLOTS: u32 = 1 << SLOT_BITS;
 const _: () = assert!(SLOTS == u64::BITS);
 
 /// Eight levels of 1 ms ticks span 8,900 years.
-pub(super) const LEVELS_MAX: u32 = 8;
+pub const LEVELS_MAX: u32 = 8;
 const _: () =
     assert!(LEVELS_MAX * SLOT_BITS < u64::BITS, "the overflow row needs at least one bit");
 

@@ -106,7 +106,7 @@ impl LedShard {
         // A timer that is due before the wheel's current time expires immediately, even if the
         // watermark does not cover it. The wheel must therefore start at a time no later than the
         // watermark.
-        let wheel = Wheel::new(totals.settings.wheel, now_ms.min(meta.watermark_ms));
+        let wheel = Wheel::new(totals.settings.wheel(), now_ms.min(meta.watermark_ms));
         let led = Self {
             term,
             totals: totals.clone(),

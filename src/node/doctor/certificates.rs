@@ -4,7 +4,8 @@ use std::net::SocketAddr;
 use std::os::unix::fs::MetadataExt;
 
 use boomerang_base::certs::contents::Validity;
-use boomerang_base::certs::files::{PemFile, TlsFiles};
+use boomerang_base::certs::files::TlsFiles;
+use boomerang_base::dial::split_host_port;
 use boomerang_cluster::Placement;
 use boomerang_core::time_format::format_instant;
 use rustls::client::{verify_server_cert_signed_by_trust_anchor, verify_server_name};
@@ -42,8 +43,8 @@ pub(super) fn check(target: &Target) -> Vec<Finding> {
     let peer_host = match &settings.placement {
         Placement::SingleNode => None,
         Placement::Static { peers, .. } => {
-            let parts = peers.get(&settings.node_id).and_then(|address| address.rsplit_once(':'));
-            parts.map(|(host, _)| host.trim_matches(['[', ']']).to_owned())
+            let parts = peers.get(&settings.node_id).and_then(|address| split_host_port(address));
+            parts.map(|(host, _)| host.to_owned())
         }
         Placement::Etcd { .. } => advertised(settings.peer_addr),
     };
@@ -51,15 +52,9 @@ pub(super) fn check(target: &Target) -> Vec<Finding> {
         findings.extend(certificate(Verifier::Peers, files, &[host]));
     }
     if let Placement::Etcd { access, .. } = &settings.placement
-        && let Some(identity) = &access.identity
+        && let Some(files) = &access.identity
     {
-        let files = TlsFiles {
-            cert: PemFile::new("--etcd-cert", identity.cert.clone()),
-            key: PemFile::new("--etcd-key", identity.key.clone()),
-            callers_ca: None,
-            nodes_ca: None,
-        };
-        findings.extend(certificate(Verifier::Etcd, &files, &[]));
+        findings.extend(certificate(Verifier::Etcd, files, &[]));
     }
     findings
 }

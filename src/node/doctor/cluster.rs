@@ -2,7 +2,6 @@
 
 use std::collections::BTreeMap;
 use std::io::ErrorKind;
-use std::sync::Arc;
 use std::time::Duration;
 
 use boomerang_base::clock::SystemClock;
@@ -175,13 +174,12 @@ async fn peers(settings: &Settings, addresses: &BTreeMap<u64, String>) -> Vec<Fi
             Ok(credentials) => credentials,
             Err(error) => return vec![Finding::failed("peers", error, NOT_LOADED_FIX)],
         };
-    let network = PeerNetwork::new(&settings.cluster, NO_NODE, Arc::new(credentials.clone()));
+    let network = credentials.network(NO_NODE);
     network.set_failover_timeout(settings.failover_timeout);
     if let Ok(Some(id)) = identity::read_file(&settings.data_dir) {
         network.identity().set_cluster_id(id);
     }
-    let clock =
-        settings.test_clock.as_deref().map_or_else(SystemClock::new, SystemClock::skewed_by);
+    let clock = settings.system_clock();
     let checks = addresses
         .iter()
         .map(|(node_id, address)| peer(&credentials, &network, &clock, *node_id, address));

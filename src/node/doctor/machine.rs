@@ -4,15 +4,14 @@ use std::io::{self, ErrorKind};
 use std::net::SocketAddr;
 use std::process::Command;
 
-use boomerang_base::clock::{Clock, SystemClock};
+use boomerang_base::clock::Clock;
 use boomerang_base::held_clock::HELD_CLOCK_ADVICE;
 use boomerang_core::time_format::format_instant;
 use boomerang_dispatch::flags::allowed_priority;
 use tokio::net::TcpSocket;
 
 use super::{Finding, Status, Target};
-use crate::config_check::listeners;
-use crate::{allocate_files, apply_file_budget, file_limits, last_run, os};
+use crate::{file_limits, last_run, os};
 
 pub(super) const CLOCK_FIX: &str =
     "synchronize the clock with NTP, for example with chrony or 'timedatectl set-ntp true'";
@@ -22,9 +21,7 @@ pub(super) const CLOCK_FIX: &str =
 pub(super) fn clock(target: &Target) -> Vec<Finding> {
     const NAME: &str = "clock";
     let settings = &target.settings;
-    let system =
-        settings.test_clock.as_deref().map_or_else(SystemClock::new, SystemClock::skewed_by);
-    let now_ms = system.now_ms();
+    let now_ms = settings.system_clock().now_ms();
     if let Some(last_run_ms) = last_run::implausibly_old(settings, now_ms) {
         let [now, last_run] = [now_ms, last_run_ms].map(format_instant);
         let detail = format!("{now} is far ahead of the last run ({last_run}), so delivery pauses");
@@ -50,12 +47,12 @@ pub(super) fn open_files(target: &Target) -> Vec<Finding> {
         Some(limit) => ("the running node's", limit),
         None => ("this process's", file_limits::raise_limit()),
     };
-    let reduced = match allocate_files(settings, limit) {
-        Ok(budget) => apply_file_budget(settings.clone(), &budget),
-        Err(error) => return vec![Finding::failed(NAME, error, fix)],
-    };
+    let mut reduced = settings.clone();
+    if let Err(error) = file_limits::fit(&mut reduced, limit) {
+        return vec![Finding::failed(NAME, error, fix)];
+    }
     let [wanted, allowed] = [settings, &reduced]
-        .map(|settings| (settings.server.tcp.connections.total, settings.dispatch.in_flight_max));
+        .map(|settings| (settings.server.connections.total, settings.dispatch.in_flight_max));
     let detail = format!(
         "{owner} limit of {limit} allows {} of {} connections and {} of {} callbacks in flight",
         allowed.0, wanted.0, allowed.1, wanted.1
@@ -86,7 +83,7 @@ pub(super) fn timer_priority(target: &Target) -> Vec<Finding> {
 }
 
 pub(super) fn ports(target: &Target) -> Vec<Finding> {
-    let listeners = listeners(&target.settings).into_iter();
+    let listeners = target.settings.listeners().into_iter();
     listeners.map(|(flag, address)| port(flag, address, target.running_pid)).collect()
 }
 

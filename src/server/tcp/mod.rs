@@ -14,7 +14,7 @@
 //! and disconnects it after [`TcpSettings::write_timeout`].
 //!
 //! An unauthenticated connection may send only one small frame at a time, must authenticate within
-//! [`TcpSettings::handshake_timeout`], and is the first to be evicted when the node reaches its
+//! [`HANDSHAKE_TIMEOUT`], and is the first to be evicted when the node reaches its
 //! connection limit.
 //!
 //! [`crate::compat::original::tcp`] and [`quick_ack`] contain further support for clients of the
@@ -51,7 +51,7 @@ use tokio_util::codec::FramedRead;
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 
-use crate::connection_limiter::{ConnectionLimiter, ConnectionLimits, ConnectionPermit};
+use crate::connection_limiter::{ConnectionLimiter, ConnectionPermit};
 use crate::tls::{AlpnProtocol, Stream, Tls};
 
 /// Initial size of the write buffer. Fits a typical response, except to a list or get request.
@@ -64,32 +64,18 @@ const SESSION_CHECK_INTERVAL: Duration = Duration::from_secs(30);
 /// Idle time after which the OS starts sending TCP keepalive probes.
 const KEEPALIVE_IDLE: Duration = Duration::from_secs(5 * 60);
 const CLOSE_TIMEOUT: Duration = Duration::from_secs(1);
+/// Maximum in-flight requests per connection.
+const REQUESTS_MAX: usize = 4_096;
+/// Maximum unwritten bytes of large responses per connection.
+const RESPONSE_BYTES_MAX: usize = 4 * 1024 * 1024;
+/// A connection is closed if it does not authenticate within this time.
+pub(crate) const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(10);
 
 #[derive(Debug, Clone, Copy)]
 pub struct TcpSettings {
     pub frame_bytes_max: usize,
-    /// Maximum in-flight requests per connection.
-    pub requests_max: usize,
-    /// Maximum unwritten bytes of large responses per connection.
-    pub response_bytes_max: usize,
     /// A connection is closed if one write takes longer than this.
     pub write_timeout: Duration,
-    /// A connection is closed if it does not authenticate within this time.
-    pub handshake_timeout: Duration,
-    pub connections: ConnectionLimits,
-}
-
-impl Default for TcpSettings {
-    fn default() -> Self {
-        Self {
-            frame_bytes_max: boomerang_wire::FRAME_BYTES_MAX,
-            requests_max: 4_096,
-            response_bytes_max: 4 * 1024 * 1024,
-            write_timeout: Duration::from_secs(10),
-            handshake_timeout: Duration::from_secs(10),
-            connections: ConnectionLimits { total: 10_000, per_address: 5_000 },
-        }
-    }
 }
 
 /// Serves connections until `stop` is cancelled. Then stops reading requests, but still sends the
@@ -157,7 +143,7 @@ async fn serve_connection(
     stop: CancellationToken,
 ) {
     configure_socket(&stream);
-    let handshake_deadline = Instant::now() + settings.handshake_timeout;
+    let handshake_deadline = Instant::now() + HANDSHAKE_TIMEOUT;
     let accepted = tokio::select! {
         accepted = tokio::time::timeout_at(handshake_deadline, tls.accept(stream, AlpnProtocol::Frames)) => accepted,
         () = stop.cancelled() => return,
@@ -252,8 +238,8 @@ async fn read_loop(
     let is_session = |id: &str| session(id).is_some();
     let mut frames =
         FramedRead::new(reader, FrameDecoder::new(settings.frame_bytes_max, is_session));
-    let in_flight = Arc::new(Semaphore::new(settings.requests_max));
-    let response_bytes = Arc::new(Semaphore::new(settings.response_bytes_max));
+    let in_flight = Arc::new(Semaphore::new(REQUESTS_MAX));
+    let response_bytes = Arc::new(Semaphore::new(RESPONSE_BYTES_MAX));
     let long_polls = Arc::new(Semaphore::new(LONG_POLLS_MAX));
     // Cancels pending long polls when the read loop exits.
     let closed = CancellationToken::new();
@@ -325,7 +311,7 @@ async fn read_loop(
                     // Reserve the largest possible response size before executing the request.
                     let reserve_bytes = envelope.payload.as_ref().map_or(0, |payload| {
                         api::response_bytes_max(payload, settings.frame_bytes_max)
-                            .min(settings.response_bytes_max)
+                            .min(RESPONSE_BYTES_MAX)
                     });
                     let long_poll =
                         envelope.payload.as_ref().filter(|payload| wait_ms(payload) > 0);

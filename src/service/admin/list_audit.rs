@@ -189,7 +189,7 @@ mod tests {
     async fn rejected_logins_evict_only_other_rejected_logins() {
         let fixture = TestNode::start().await;
         let shop = || PutNamespaceRequest { name: "shop".into(), ..Default::default() };
-        let limits = AuditLimits { rejected_logins_max: 2, ..AuditLimits::default() };
+        let limits = AuditLimits { rejected_logins_max: 2, ..boomerang_base::flags::defaults() };
         fixture.call(&fixture.admin(), shop()).await.unwrap();
         for round in 0..3 {
             for address in 0..5 {

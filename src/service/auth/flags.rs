@@ -2,7 +2,7 @@
 
 use std::collections::HashMap;
 
-use boomerang_base::flags::{DurationMs, InvalidFlag, OrDefault, duration, invalid_flag};
+use boomerang_base::flags::{InvalidFlag, OrDefault, invalid_flag, millis, non_empty, split_list};
 use boomerang_core::ScopedRole;
 use clap::builder::StringValueParser;
 
@@ -24,8 +24,8 @@ pub struct TokenFlags {
     pub jwt_audience: Option<String>,
     /// Allowed clock skew between the issuer and this node, at most 60s
     #[arg(long, value_name = "DURATION", env = "BOOMERANG_JWT_LEEWAY")]
-    #[arg(default_value = "30s", value_parser = OrDefault(duration("0s", "60s")))]
-    pub jwt_leeway: DurationMs,
+    #[arg(default_value = "30s", value_parser = OrDefault(millis("0s", "60s")))]
+    pub jwt_leeway: u64,
     /// Claim that names the client. A user who can choose its value can impersonate any client
     #[arg(long, value_name = "CLAIM", env = "BOOMERANG_JWT_CLIENT_CLAIM")]
     #[arg(default_value = "sub", value_parser = OrDefault(StringValueParser::new()))]
@@ -45,8 +45,6 @@ pub struct TokenFlags {
 impl TokenFlags {
     /// Validates the flags. Returns `None` if JWT authentication is disabled.
     pub fn check(self) -> Result<Option<TokenSettings>, InvalidFlag> {
-        // An empty environment variable counts as unset.
-        let non_empty = |text: Option<String>| text.filter(|text| !text.is_empty());
         let (keys, issuer, audience) = match (
             non_empty(self.jwt_keys),
             non_empty(self.jwt_issuer),
@@ -60,14 +58,14 @@ impl TokenFlags {
                 return Err(invalid_flag("--jwt-keys, --jwt-issuer, --jwt-audience", reason));
             }
         };
-        let roles = parse_role_map(&non_empty(self.jwt_role_map).unwrap_or_default())
+        let roles = parse_role_map(&self.jwt_role_map.unwrap_or_default())
             .map_err(|reason| invalid_flag("--jwt-role-map", reason))?;
         Ok(Some(TokenSettings {
             keys: keys.parse().map_err(|reason: String| invalid_flag("--jwt-keys", reason))?,
             claims: ClaimRules {
                 issuer,
                 audience,
-                leeway_ms: self.jwt_leeway.0,
+                leeway_ms: self.jwt_leeway,
                 client_claim: self.jwt_client_claim,
                 roles_claim: self.jwt_roles_claim,
                 roles,
@@ -79,7 +77,7 @@ impl TokenFlags {
 /// Parses `--jwt-role-map`. A claim value that is listed several times maps to several roles.
 fn parse_role_map(text: &str) -> Result<HashMap<String, Vec<ScopedRole>>, String> {
     let mut roles: HashMap<String, Vec<ScopedRole>> = HashMap::new();
-    for pair in text.split(',').map(str::trim).filter(|pair| !pair.is_empty()) {
+    for pair in split_list(text) {
         let (value, role) = pair
             .rsplit_once('=')
             .ok_or_else(|| format!("'{pair}' must have the form VALUE=ROLE[@NAMESPACE]"))?;

@@ -174,7 +174,8 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn warning_precedes_expiry() {
-        let retention = DeadLetterRetention { age_ms: 1_000, ..DeadLetterRetention::default() };
+        let retention =
+            DeadLetterRetention { age_ms: Some(1_000), ..DeadLetterRetention::default() };
         let mut fixture = TestNode::start_with(DispatchSettings {
             dead_letters: retention,
             ..DispatchSettings::default()

@@ -137,7 +137,7 @@ pub(crate) fn refresh(admin: &AdminService, surveyor: &Surveyor, names_max: usiz
     metrics.tasks_parked.set(to_gauge(parked));
     metrics.tasks_pending.set(to_gauge(pending));
     metrics.dead_letters.set(to_gauge(dead_letters));
-    metrics.runs_active.set(to_gauge(active_runs));
+    metrics.workflow_runs_active.set(to_gauge(active_runs));
 
     let survey = Arc::clone(&surveyor.last.lock());
     let now_ms = node.clock.now_ms();

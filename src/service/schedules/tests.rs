@@ -129,9 +129,11 @@ async fn history_records_each_due_time_once_across_pause() {
 
 #[tokio::test(start_paused = true)]
 async fn occurrences_over_history_limit_appear_as_gap() {
-    let fixture =
-        TestNode::start_with(DispatchSettings { history_per_client_max: 4, ..Default::default() })
-            .await;
+    let fixture = TestNode::start_with(DispatchSettings {
+        history_per_client_max: Some(4),
+        ..Default::default()
+    })
+    .await;
     let fixture = fixture.with_all_shards().await;
     fixture.call(&fixture.client(), schedule(&each_second())).await.unwrap();
     wait_for_occurrence(&fixture, 5).await;
@@ -144,9 +146,11 @@ async fn occurrences_over_history_limit_appear_as_gap() {
 #[tokio::test(start_paused = true)]
 async fn history_warns_before_dropping_entries() {
     // History usage is checked once a minute.
-    let fixture =
-        TestNode::start_with(DispatchSettings { history_per_client_max: 10, ..Default::default() })
-            .await;
+    let fixture = TestNode::start_with(DispatchSettings {
+        history_per_client_max: Some(10),
+        ..Default::default()
+    })
+    .await;
     let mut fixture = fixture.with_all_shards().await;
     fixture.call(&fixture.client(), schedule(&Timetable::cron("30 * * * * *"))).await.unwrap();
     assert_eq!(fixture.removals.recv().await.unwrap().action, "history.nearly_full");

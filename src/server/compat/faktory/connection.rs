@@ -51,7 +51,7 @@ async fn run_connection(
     permit: &mut ConnectionPermit,
 ) -> io::Result<()> {
     let handshake_result = tokio::time::timeout(
-        shared.limits.handshake_timeout,
+        crate::tcp::HANDSHAKE_TIMEOUT,
         Box::pin(handshake(shared, stream, peer)),
     );
     let Some(handshake_result) = shared.stop.run_until_cancelled(handshake_result).await else {

@@ -2,7 +2,7 @@
 
 use std::path::PathBuf;
 
-use boomerang_base::flags::{InvalidFlag, invalid_flag, read_flag_file};
+use boomerang_base::flags::{InvalidFlag, SecretSource, invalid_flag};
 use boomerang_core::{ClientId, NamespaceName};
 
 /// Minimum length of the shared secret. The protocol uses a fast hash, so a short secret could be
@@ -36,7 +36,7 @@ pub struct FaktoryFlags {
     /// Namespace for Faktory connections [default: the first namespace in which --faktory-client
     /// has a role]
     #[arg(long, value_name = "NAME", env = "BOOMERANG_FAKTORY_NAMESPACE")]
-    pub faktory_namespace: Option<String>,
+    pub faktory_namespace: Option<NamespaceName>,
 }
 
 /// How Faktory connections authenticate, and which client they act as.
@@ -53,37 +53,28 @@ impl FaktoryFlags {
     /// without a secret.
     pub fn check(self, open: bool) -> Result<FaktorySettings, InvalidFlag> {
         const FLAG: &str = "--faktory-secret-file";
-        let secret =
-            match (self.faktory_secret_file, self.faktory_secret.filter(|text| !text.is_empty())) {
-                (Some(_), Some(_)) => {
-                    return Err(invalid_flag(
-                        FLAG,
-                        "cannot be used together with BOOMERANG_FAKTORY_SECRET",
-                    ));
-                }
-                (Some(path), None) => Some(read_flag_file(FLAG, &path)?.trim_ascii().to_vec()),
-                (None, Some(text)) => Some(text.into_bytes()),
-                (None, None) if open || self.faktory_addr.is_none() => None,
-                (None, None) => {
-                    return Err(invalid_flag(
-                        FLAG,
-                        "is required with --faktory-addr, unless BOOMERANG_FAKTORY_SECRET is set",
-                    ));
-                }
-            };
+        const VARIABLE: &str = "BOOMERANG_FAKTORY_SECRET";
+        let source =
+            SecretSource::choose(FLAG, self.faktory_secret_file, VARIABLE, self.faktory_secret)?;
+        let secret = match source {
+            Some(SecretSource::Text(text)) => Some(text.into_bytes()),
+            Some(file) => Some(file.read(FLAG)?.trim_ascii().into()),
+            None if open || self.faktory_addr.is_none() => None,
+            None => {
+                let reason = format!("is required with --faktory-addr, unless {VARIABLE} is set");
+                return Err(invalid_flag(FLAG, reason));
+            }
+        };
         if secret.as_ref().is_some_and(|secret| secret.len() < SECRET_BYTES_MIN) {
             return Err(invalid_flag(
                 FLAG,
                 format!("the secret is shorter than {SECRET_BYTES_MIN} bytes"),
             ));
         }
-        let namespace =
-            self.faktory_namespace.as_deref().map(str::parse::<NamespaceName>).transpose();
         Ok(FaktorySettings {
             secret,
             client: self.faktory_client,
-            namespace: namespace
-                .map_err(|error| invalid_flag("--faktory-namespace", error.to_string()))?,
+            namespace: self.faktory_namespace,
         })
     }
 }

@@ -3,7 +3,7 @@
 use std::borrow::Cow;
 use std::path::PathBuf;
 
-use boomerang_base::flags::{InvalidFlag, OrDefault, invalid_flag};
+use boomerang_base::flags::{InvalidFlag, OrDefault, invalid_flag, non_empty};
 use boomerang_service::auth::jwt::TokenSettings;
 use boomerang_service::login::oidc::{OidcSettings, safe_url};
 use clap::builder::{PossibleValuesParser, StringValueParser};
@@ -53,8 +53,6 @@ pub struct PanelSettings {
 
 impl PanelFlags {
     pub fn check(self, tokens: Option<&TokenSettings>) -> Result<PanelSettings, InvalidFlag> {
-        // Treat an empty environment variable as unset.
-        let non_empty = |text: Option<String>| text.filter(|text| !text.is_empty());
         let is_off = self.panel == "off";
         if let Some(dir) = self.panel_dir.as_ref().filter(|dir| !dir.is_dir()) {
             return Err(invalid_flag(

@@ -9,6 +9,7 @@ pub mod local;
 pub(crate) mod replicas;
 mod segment;
 
+use boomerang_base::flags::{defaults, mebibytes, range};
 use boomerang_core::{NamespaceId, QueueName, TaskId};
 use boomerang_wire::proto::LogChunk;
 
@@ -16,17 +17,24 @@ use boomerang_wire::proto::LogChunk;
 pub(crate) const BYTES_MAX: usize = 256 * 1024;
 
 /// A node's job log settings.
-#[derive(Debug, Clone, Copy)]
+#[derive(Debug, Clone, Copy, clap::Args)]
 pub struct LogSettings {
-    /// Number of nodes that store each append, capped at the cluster size. Defaults to 2.
+    // Capped at the cluster size.
+    /// Number of nodes that store each job's log; must match on all nodes
+    #[arg(id = "job-log-replicas", long = "job-log-replicas", value_name = "N")]
+    #[arg(env = "BOOMERANG_JOB_LOG_REPLICAS")]
+    #[arg(default_value_t = 2, value_parser = range::<usize>(1, 16))]
     pub replicas: usize,
-    /// Maximum total size of this node's job logs. `None` derives it from the disk size.
+    /// Disk space, in MiB, for all job logs on this node; the oldest are deleted first [default:
+    /// 10240, or a tenth of the disk if that is less]
+    #[arg(long = "job-logs-max", value_name = "MIB", env = "BOOMERANG_JOB_LOGS_MAX")]
+    #[arg(value_parser = mebibytes::<u64>(1, 200_000))]
     pub bytes_max: Option<u64>,
 }
 
 impl Default for LogSettings {
     fn default() -> Self {
-        Self { replicas: 2, bytes_max: None }
+        defaults()
     }
 }
 
