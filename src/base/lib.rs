@@ -6,6 +6,7 @@ pub mod clock;
 pub mod critical;
 pub mod dial;
 pub mod events;
+pub mod files;
 pub mod flags;
 pub mod held_clock;
 pub mod metric_types;

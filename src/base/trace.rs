@@ -322,7 +322,7 @@ mod tests {
 
     #[test]
     fn full_queue_drops_and_counts_spans() {
-        let tracer = Tracer::new(Counter::default(), Counter::default());
+        let tracer = Tracer::default();
         let queue = tracer.enable(ALWAYS, 2);
         let span = Span::new(ALWAYS.root(key(1), None), key(1), "a".into(), SpanKind::Internal, 0);
         (0..5).for_each(|_| tracer.record(span.clone(), 1));

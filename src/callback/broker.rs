@@ -28,7 +28,7 @@ use tokio::time::{Instant, timeout};
 use crate::connect::Connector;
 use crate::failures::{self, SendError};
 use crate::trust::{self, TrustStore};
-use crate::{Attempt, CallbackSettings, http};
+use crate::{Attempt, CallbackSettings, http, open_secret};
 
 /// Maximum number of publishers per namespace. A further one replaces the least recently used.
 const PUBLISHERS_MAX: usize = 128;
@@ -151,7 +151,7 @@ impl BrokerTransport {
             headers.push((name.as_str().to_owned(), value.to_str().unwrap_or_default().to_owned()));
         }
         for (name, value) in delivery.policy.callback.options.headers.iter() {
-            headers.push((name.to_owned(), self.open(value)?.expose().to_owned()));
+            headers.push((name.to_owned(), open_secret(&self.keyring, value)?.expose().to_owned()));
         }
         let content_type = delivery.headers.as_deref().and_then(Headers::content_type);
         Ok(Message {
@@ -162,12 +162,6 @@ impl BrokerTransport {
             headers,
             body: delivery.payload.clone(),
         })
-    }
-
-    fn open(&self, secret: &Secret) -> Result<Secret, Failure> {
-        // This is the node's problem, and `CircuitOpen` does not count against the circuit breaker.
-        let opened = self.keyring.open(secret);
-        opened.map_err(|error| Failure::new(FailureClass::CircuitOpen, error.to_string()))
     }
 
     fn publisher(
@@ -212,7 +206,7 @@ impl BrokerTransport {
         quota: Arc<Quota>,
     ) -> Result<Box<dyn Publisher>, Failure> {
         for secret in options.secrets_mut() {
-            *secret = self.open(secret)?;
+            *secret = open_secret(&self.keyring, secret)?;
         }
         let tls = key.uses_tls.then(|| tls_config(&options.tls, &self.trust));
         let settings = Settings {

@@ -13,7 +13,7 @@ use std::sync::Arc;
 use std::task::{Context, Poll};
 use std::time::Duration;
 
-use boomerang_base::dial::connect_any_with;
+use boomerang_base::dial::{connect_any_with, split_host_port};
 use boomerang_core::locks::Mutex;
 use futures::future::{BoxFuture, join_all};
 use hyper_util::rt::TokioIo;
@@ -184,9 +184,7 @@ fn strip_brackets(host: &str) -> &str {
 }
 
 fn host_and_port(endpoint: &str) -> Result<(&str, u16), ConnectorError> {
-    let parsed =
-        endpoint.rsplit_once(':').and_then(|(host, port)| Some((host, port.parse().ok()?)));
-    parsed.ok_or_else(|| invalid_address(endpoint))
+    split_host_port(endpoint).ok_or_else(|| invalid_address(endpoint))
 }
 
 fn invalid_address(text: &str) -> ConnectorError {

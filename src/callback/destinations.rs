@@ -33,7 +33,7 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
-use boomerang_core::locks::{Mutex, MutexGuard};
+use boomerang_core::locks::Mutex;
 use boomerang_core::{
     Callback, ClientNumber, Endpoint, Failure, FailureClass, GroupId, NamespaceId, Protocol,
 };
@@ -149,8 +149,7 @@ struct SharedState {
 
 pub(crate) struct Destination {
     pub namespace: NamespaceId,
-    kind: TransportKind,
-    name: Box<str>,
+    name: Name,
     state: Mutex<State>,
     pub route: Route,
     shared: Arc<SharedState>,
@@ -215,7 +214,7 @@ impl Destinations {
     fn admit_to(&self, kind: TransportKind, name: &str, attempt: WaitingAttempt) -> Option<Permit> {
         let destination = self.destination(attempt.namespace, kind, name);
         let now = Instant::now();
-        let mut state = destination.state();
+        let mut state = destination.state.lock();
         state.last_used = now;
         let has_ramped_up = destination.set_limit(&mut state, 1, now);
         let Some(admission) = state.limiter.admit(attempt, now) else {
@@ -275,7 +274,7 @@ impl Destinations {
         };
         for namespaces in &self.by_kind {
             for destination in namespaces.lock().values().flat_map(HashMap::values) {
-                let state = destination.state();
+                let state = destination.state.lock();
                 counts.destinations += 1;
                 counts.waiting += state.limiter.waiting();
                 counts.breakers_open += usize::from(state.limiter.is_open());
@@ -319,18 +318,14 @@ impl Destination {
         };
         let state = Mutex::new(state);
         let route = Route::default();
-        Self { namespace, kind, name: name.into(), state, route, shared }
-    }
-
-    fn state(&self) -> MutexGuard<'_, State> {
-        self.state.lock()
+        Self { namespace, name: Name { kind, name: name.into() }, state, route, shared }
     }
 
     /// `arriving` counts attempts that are about to be admitted or queued. Returns whether the ramp
     /// limit has risen.
     fn set_limit(&self, state: &mut State, arriving: usize, now: Instant) -> bool {
         let State { limiter, ramp, pipelined, .. } = state;
-        let limit = self.kind.limit(&self.shared.settings, *pipelined);
+        let limit = self.name.kind.limit(&self.shared.settings, *pipelined);
         let mut limit = limit.min(self.shared.available() / 4);
         let mut has_ramped_up = false;
         if let Some(ramp) = ramp {
@@ -348,7 +343,7 @@ impl Destination {
     }
 
     fn is_unused(&self, idle_for: Duration) -> bool {
-        let state = self.state();
+        let state = self.state.lock();
         state.limiter.is_idle() && state.last_used.elapsed() >= idle_for
     }
 
@@ -369,7 +364,7 @@ impl Destination {
             HealthSignal::Failed(failure) => Some(failures::reason(failure).to_owned()),
             HealthSignal::NotSent | HealthSignal::Responded => None,
         };
-        let mut state = self.state();
+        let mut state = self.state.lock();
         state.pipelined |= pipelined;
         state.last_used = now;
         if let Some(ramp) = &mut state.ramp
@@ -395,7 +390,7 @@ impl Destination {
     }
 
     fn start(self: &Arc<Self>, admission: &mut Admission) {
-        let mut state = self.state();
+        let mut state = self.state.lock();
         state.limiter.start(admission);
         // While this attempt was unstarted, new attempts of its shard had to queue even if there
         // was capacity. Admit them now.
@@ -408,7 +403,7 @@ impl Destination {
 
     /// Reports failed and newly admitted attempts to the listener until none remain.
     fn drain_queue(self: &Arc<Self>) {
-        let mut state = self.state();
+        let mut state = self.state.lock();
         if state.draining {
             return;
         }
@@ -428,7 +423,7 @@ impl Destination {
                 listener.on_destination_down(
                     attempts,
                     &self.circuit_open_failure(&failure),
-                    &Name { kind: self.kind, name: self.name.clone() },
+                    &self.name,
                 );
             }
             let admitted = dequeued.into_iter().filter_map(|(attempt, admission)| {
@@ -438,7 +433,7 @@ impl Destination {
             if !admitted.is_empty() {
                 listener.on_admitted(admitted);
             }
-            state = self.state();
+            state = self.state.lock();
         }
     }
 
@@ -451,7 +446,7 @@ impl Destination {
     ) -> Option<Permit> {
         let WaitingAttempt { client, group, term, .. } = attempt;
         if !self.shared.client_limiter.acquire(attempt, self.shared.available()) {
-            self.state().limiter.finish(admission, HealthSignal::NotSent, Instant::now());
+            self.state.lock().limiter.finish(admission, HealthSignal::NotSent, Instant::now());
             return None;
         }
         self.shared.in_flight.fetch_add(1, Ordering::Relaxed);
@@ -467,11 +462,11 @@ impl Destination {
     }
 
     fn circuit_open_failure(&self, probe: &Failure) -> Failure {
-        let name = &self.name;
+        let name = self.name.address();
         // The probe's message usually starts with the destination name. Avoid repeating it.
         let reason = probe
             .text
-            .strip_prefix(&**name)
+            .strip_prefix(name)
             .and_then(|rest| rest.strip_prefix(": "))
             .unwrap_or(&probe.text);
         Failure::new(FailureClass::CircuitOpen, format!("not sent: {name} is down: {reason}"))
@@ -488,7 +483,7 @@ impl Destination {
         let destination = self.clone();
         self.shared.runtime.spawn(async move {
             tokio::time::sleep_until(at).await;
-            let mut state = destination.state();
+            let mut state = destination.state.lock();
             if state.timer == Some(at) {
                 state.timer = None;
             }
@@ -500,7 +495,7 @@ impl Destination {
 
 impl fmt::Display for Destination {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "{}{}", self.kind.url_prefix(), self.name)
+        write!(f, "{}{}", self.name.kind.url_prefix(), self.name.address())
     }
 }
 
@@ -525,15 +520,13 @@ impl Permit {
     /// The permit's destination, or `None` if `callback` targets another one. That happens when a
     /// task is edited while it waits.
     pub(crate) fn destination_of(&self, callback: &Callback) -> Option<&Arc<Destination>> {
-        let Destination { kind, name, .. } = &*self.destination;
-        (*kind == TransportKind::from_callback(callback) && **name == *host_and_port(callback))
-            .then_some(&self.destination)
+        self.destination.name.matches(callback).then_some(&self.destination)
     }
 
     /// Whether an attempt to `callback` may use this permit. Permits for job queues and for network
     /// receivers are not interchangeable.
     pub fn is_valid_for(&self, callback: &Callback) -> bool {
-        (self.destination.kind == TransportKind::Queue) == callback.is_long_running()
+        (self.destination.name.kind == TransportKind::Queue) == callback.is_long_running()
     }
 
     /// Marks the attempt as started. If the attempt came from the wait queue, new attempts of its

@@ -7,6 +7,7 @@ use std::error::Error;
 use std::io::{self, ErrorKind};
 use std::time::Duration;
 
+use boomerang_core::causes::{causes, find_cause, root_cause};
 use boomerang_core::{Failure, FailureClass};
 
 use crate::connect::ConnectTimeout;
@@ -66,7 +67,7 @@ pub fn reason(failure: &Failure) -> &str {
 
 /// Classifies an error that occurred while connecting.
 pub fn cannot_connect(target: &str, error: &(dyn Error + 'static)) -> Failure {
-    if let Some(ConnectTimeout(time_limit)) = find_source(error) {
+    if let Some(ConnectTimeout(time_limit)) = find_cause(error) {
         return connect_timeout(target, *time_limit);
     }
     let (class, reason) =
@@ -103,8 +104,7 @@ pub fn response_timeout(target: &str, time_limit: Duration) -> Failure {
 
 /// Classifies the first recognized error in the source chain, if there is one.
 fn classify(error: &(dyn Error + 'static)) -> Option<(FailureClass, String)> {
-    let mut next = Some(error);
-    while let Some(error) = next {
+    for error in causes(error) {
         if let Some(error) = error.downcast_ref::<ResolveError>() {
             return Some((FailureClass::Unreachable, error.to_string()));
         }
@@ -121,14 +121,9 @@ fn classify(error: &(dyn Error + 'static)) -> Option<(FailureClass, String)> {
         }
         if let Some(error) = error.downcast_ref::<io::Error>() {
             // `io::Error::source` skips the wrapped error, so unwrap it explicitly.
-            return match error.get_ref() {
-                Some(inner) => {
-                    classify(inner).or_else(|| Some((io_class(error.kind()), error.to_string())))
-                }
-                None => Some((io_class(error.kind()), error.to_string())),
-            };
+            let wrapped = error.get_ref().and_then(|inner| classify(inner));
+            return wrapped.or_else(|| Some((io_class(error.kind()), error.to_string())));
         }
-        next = error.source();
     }
     None
 }
@@ -139,18 +134,6 @@ fn is_tls_error(error: &(dyn Error + 'static)) -> bool {
         Some(inner) => is_tls_error(inner),
         None => error.is::<rustls::Error>() || error.source().is_some_and(is_tls_error),
     }
-}
-
-/// Finds the first error of type `E` in the source chain.
-fn find_source<'a, E: Error + 'static>(error: &'a (dyn Error + 'static)) -> Option<&'a E> {
-    let mut next = Some(error);
-    while let Some(error) = next {
-        if let Some(source_error) = error.downcast_ref() {
-            return Some(source_error);
-        }
-        next = error.source();
-    }
-    None
 }
 
 fn io_class(kind: ErrorKind) -> FailureClass {
@@ -171,12 +154,4 @@ fn describe_tls_error(error: &rustls::Error) -> String {
         rustls::Error::InvalidCertificate(_) => format!("TLS certificate rejected: {error}"),
         _ => format!("TLS handshake failed: {error}"),
     }
-}
-
-fn root_cause<'a>(error: &'a (dyn Error + 'static)) -> &'a (dyn Error + 'static) {
-    let mut cause = error;
-    while let Some(source) = cause.source() {
-        cause = source;
-    }
-    cause
 }

@@ -16,6 +16,7 @@ use std::task::{Context, Poll};
 use std::time::Duration;
 
 use boomerang_base::metric_types::LatenessTimer;
+use boomerang_core::causes::find_cause;
 use boomerang_core::locks::Mutex;
 use boomerang_core::{Delivery, Endpoint, Failure, FailureClass};
 use boomerang_wire::convert::callback_request;
@@ -165,10 +166,10 @@ impl GrpcTransport {
 
 fn status_to_error(target: &str, status: &Status, time_limit: Duration) -> SendError {
     let failure = match status.source() {
-        Some(source) if has_source::<TimeoutExpired>(source) => {
+        Some(source) if find_cause::<TimeoutExpired>(source).is_some() => {
             failures::response_timeout(target, time_limit)
         }
-        Some(source) if has_source::<ConnectError>(source) => {
+        Some(source) if find_cause::<ConnectError>(source).is_some() => {
             return failures::connect_error(target, source);
         }
         Some(source) => failures::connection_lost(target, source),
@@ -187,15 +188,4 @@ fn status_to_error(target: &str, status: &Status, time_limit: Duration) -> SendE
         }
     };
     SendError::Other(failure)
-}
-
-fn has_source<E: Error + 'static>(error: &(dyn Error + 'static)) -> bool {
-    let mut next = Some(error);
-    while let Some(error) = next {
-        if error.is::<E>() {
-            return true;
-        }
-        next = error.source();
-    }
-    false
 }

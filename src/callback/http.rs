@@ -15,7 +15,7 @@
 //! that owns the callback.
 
 use std::convert::Infallible;
-use std::fmt::Write as _;
+use std::fmt::{Display, Write as _};
 use std::pin::Pin;
 use std::sync::Arc;
 use std::task::{Context, Poll};
@@ -23,7 +23,9 @@ use std::time::{Duration, SystemTime};
 
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD as BASE64;
+use boomerang_base::clock::unix_time;
 use boomerang_base::metric_types::LatenessTimer;
+use boomerang_core::causes::find_cause;
 use boomerang_core::{
     CallbackOptions, Delivery, FailedResponse, Failure, FailureClass, Headers, HttpMethod,
     NamespaceId, Secret,
@@ -48,7 +50,7 @@ use crate::connect::Connector;
 use crate::failures::SendError;
 use crate::pool::{Pool, RequestError};
 use crate::trust::TrustStore;
-use crate::{AttemptResult, CallbackSettings, USER_AGENT_TEXT, envelope, failures};
+use crate::{AttemptResult, CallbackSettings, USER_AGENT_TEXT, envelope, failures, open_secret};
 
 const REDIRECTS_MAX: usize = 5;
 /// Size and time limits for reading a response body.
@@ -117,9 +119,8 @@ impl HttpTransport {
     ) -> Result<(), SendError> {
         let callback = &delivery.policy.callback;
         let target = redacted_url(callback.endpoint.as_str());
-        let mut url = Url::parse(callback.endpoint.as_str()).map_err(|error| {
-            Failure::new(FailureClass::Unreachable, format!("{target}: invalid URL: {error}"))
-        })?;
+        let mut url =
+            Url::parse(callback.endpoint.as_str()).map_err(|error| invalid_url(target, &error))?;
         let (secrets, own_headers) = self.open_credentials(&callback.options)?;
         let method = callback.options.method.unwrap_or_default();
         let mut is_same_origin = true;
@@ -136,6 +137,7 @@ impl HttpTransport {
         let deadline = Instant::now() + time_limit;
         for redirects in 0..=REDIRECTS_MAX {
             let target = redacted_url(url.as_str());
+            let timed_out = |_| failures::response_timeout(target, time_limit);
             let build_request = || {
                 let mut request = request(method, &url, &headers, &body, lateness)?;
                 if is_same_origin {
@@ -155,7 +157,7 @@ impl HttpTransport {
                 }
             };
             let exchange: Result<Result<_, Failure>, _> = timeout_at(deadline, exchange).await;
-            let result = exchange.map_err(|_| failures::response_timeout(target, time_limit))??;
+            let result = exchange.map_err(timed_out)??;
             let (response, _lease) = result.map_err(|error| match &error {
                 RequestError::Connect(error) if redirects == 0 => {
                     failures::connect_error(target, &**error)
@@ -164,23 +166,18 @@ impl HttpTransport {
                 _ => SendError::Other(request_failure(target, &error)),
             })?;
             if wants_envelope && response.status().is_success() {
-                let envelope_result =
-                    timeout_at(deadline, check_envelope_body(target, response)).await;
-                return envelope_result
-                    .unwrap_or_else(|_| Err(failures::response_timeout(target, time_limit)))
-                    .map_err(SendError::Other);
+                let checked = timeout_at(deadline, check_envelope_body(target, response)).await;
+                return Ok(checked.map_err(timed_out)??);
             }
             if let Some(output) = output.take_if(|_| response.status().is_success()) {
                 let body = timeout_at(deadline, read_full_body(target, response)).await;
-                *output = body.map_err(|_| failures::response_timeout(target, time_limit))??;
+                *output = body.map_err(timed_out)??;
                 return Ok(());
             }
             let next =
                 if callback.options.follow_redirects { redirect(&url, &response) } else { None };
             let Some(next) = next else {
-                return check_status(target, response, deadline, &own_headers)
-                    .await
-                    .map_err(SendError::Other);
+                return Ok(check_status(target, response, deadline, &own_headers).await?);
             };
             if url.scheme() == "https" && next.scheme() != "https" {
                 let text =
@@ -202,17 +199,14 @@ impl HttpTransport {
         &self,
         options: &CallbackOptions,
     ) -> Result<(Vec<Secret>, HeaderMap), Failure> {
-        // Failing to decrypt a secret is this node's problem. Use `CircuitOpen`, because that class
-        // does not count against the receiver's circuit breaker.
-        let failure = |text: String| Failure::new(FailureClass::CircuitOpen, text);
-        let open =
-            |secret: &Secret| self.keyring.open(secret).map_err(|error| failure(error.to_string()));
+        let open = |secret: &Secret| open_secret(&self.keyring, secret);
         let mut headers = HeaderMap::new();
         for (name, value) in options.headers.iter() {
             let (Ok(header_name), Ok(mut value)) =
                 (HeaderName::try_from(name), HeaderValue::from_str(open(value)?.expose()))
             else {
-                return Err(failure(format!("header '{name}' is not valid")));
+                let text = format!("header '{name}' is not valid");
+                return Err(Failure::new(FailureClass::CircuitOpen, text));
             };
             value.set_sensitive(true);
             headers.insert(header_name, value);
@@ -235,9 +229,7 @@ fn request(
     let _ = request_url.set_username("");
     let _ = request_url.set_password(None);
     request_url.set_fragment(None);
-    let uri: Uri = request_url.as_str().parse().map_err(|error| {
-        Failure::new(FailureClass::Unreachable, format!("{target}: invalid URL: {error}"))
-    })?;
+    let uri: Uri = request_url.as_str().parse().map_err(|error| invalid_url(target, &error))?;
     let mut request =
         Request::new(TimedBody { body: Full::new(payload.clone()), lateness: lateness.clone() });
     let method = match method {
@@ -254,6 +246,10 @@ fn request(
         request.headers_mut().insert(AUTHORIZATION, credentials);
     }
     Ok(request)
+}
+
+fn invalid_url(target: &str, error: &dyn Display) -> Failure {
+    Failure::new(FailureClass::Unreachable, format!("{target}: invalid URL: {error}"))
 }
 
 /// Builds a Basic `Authorization` value from a URL like `https://name:password@host/`.
@@ -296,18 +292,10 @@ fn redacted_url(url: &str) -> &str {
 /// Whether an HTTP/2 receiver guaranteed that it did not process the request, through
 /// `REFUSED_STREAM` or a graceful `GOAWAY`.
 fn was_not_processed(error: &hyper::Error) -> bool {
-    let mut next: Option<&(dyn std::error::Error + 'static)> = Some(error);
-    while let Some(error) = next {
-        if let Some(error) = error.downcast_ref::<h2::Error>() {
-            let is_stream_refused =
-                error.is_reset() && error.reason() == Some(h2::Reason::REFUSED_STREAM);
-            let is_graceful_shutdown =
-                error.is_go_away() && error.reason() == Some(h2::Reason::NO_ERROR);
-            return error.is_remote() && (is_stream_refused || is_graceful_shutdown);
-        }
-        next = error.source();
-    }
-    false
+    let Some(error) = find_cause::<h2::Error>(error) else { return false };
+    let is_stream_refused = error.is_reset() && error.reason() == Some(h2::Reason::REFUSED_STREAM);
+    let is_graceful_shutdown = error.is_go_away() && error.reason() == Some(h2::Reason::NO_ERROR);
+    error.is_remote() && (is_stream_refused || is_graceful_shutdown)
 }
 
 /// Returns the redirect target if the request should be repeated there.
@@ -390,13 +378,10 @@ fn redact_header_values(text: &str, headers: &HeaderMap) -> String {
 /// receivers written for the original Boomerang protocol return 200 even on failure.
 async fn check_envelope_body(target: &str, mut response: Response<Incoming>) -> AttemptResult {
     let mut body = Vec::new();
-    while body.len() < BODY_BYTES_MAX {
-        let Some(frame) = response.frame().await else { break };
-        if let Ok(chunk) =
-            frame.map_err(|error| failures::connection_lost(target, &error))?.into_data()
-        {
-            body.extend_from_slice(&chunk);
-        }
+    while body.len() < BODY_BYTES_MAX
+        && let Some(chunk) = next_chunk(target, &mut response).await?
+    {
+        body.extend_from_slice(&chunk);
     }
     envelope::check_envelope(target, Bytes::from(body))
 }
@@ -405,12 +390,7 @@ async fn check_envelope_body(target: &str, mut response: Response<Incoming>) -> 
 /// attempt.
 async fn read_full_body(target: &str, mut response: Response<Incoming>) -> Result<Bytes, Failure> {
     let mut body = Vec::new();
-    while let Some(frame) = response.frame().await {
-        let Ok(chunk) =
-            frame.map_err(|error| failures::connection_lost(target, &error))?.into_data()
-        else {
-            continue;
-        };
+    while let Some(chunk) = next_chunk(target, &mut response).await? {
         if body.len() + chunk.len() > VALUE_BYTES_MAX {
             let text = format!(
                 "{target}: the response exceeds the step output limit of {VALUE_BYTES_MAX} bytes"
@@ -420,6 +400,16 @@ async fn read_full_body(target: &str, mut response: Response<Incoming>) -> Resul
         body.extend_from_slice(&chunk);
     }
     Ok(body.into())
+}
+
+/// The next part of the body, which is empty for trailers. `None` at the end.
+async fn next_chunk(
+    target: &str,
+    response: &mut Response<Incoming>,
+) -> Result<Option<Bytes>, Failure> {
+    let frame = response.frame().await.transpose();
+    let frame = frame.map_err(|error| failures::connection_lost(target, &error))?;
+    Ok(frame.map(|frame| frame.into_data().unwrap_or_default()))
 }
 
 /// Reads at most [`BODY_BYTES_MAX`] of the body, for at most [`BODY_TIMEOUT`].
@@ -486,8 +476,7 @@ fn headers(delivery: &Delivery, body: &Bytes, secrets: &[Secret]) -> HeaderMap {
         let mut put = |name: &'static str, text: &str| {
             headers.insert(HeaderName::from_static(name), encode_header_value(text));
         };
-        let now =
-            SystemTime::now().duration_since(SystemTime::UNIX_EPOCH).unwrap_or_default().as_secs();
+        let now = unix_time().as_secs();
         let id = message_id(delivery);
         let signatures: Vec<_> =
             secrets.iter().map(|secret| signature(secret, &id, now, body)).collect();

@@ -50,7 +50,7 @@ use boomerang_base::opaque::Opaque;
 use boomerang_core::locks::Mutex;
 use boomerang_core::{
     BROKER_SERVERS_MAX, Callback, ClientNumber, Delivery, Endpoint, Failure, FailureClass, GroupId,
-    InstantMs, NamespaceId, Outcome, Owner, Protocol, Tags, TaskId,
+    InstantMs, NamespaceId, Outcome, Owner, Protocol, Secret, Tags, TaskId,
 };
 use boomerang_faults::Fault;
 use boomerang_schema::rows::workflows::Delegation;
@@ -425,9 +425,12 @@ impl Callbacks {
 
     /// The longest time that an attempt to `callback` can take, including connecting.
     pub fn attempt_timeout(&self, callback: &Callback) -> Duration {
-        let CallbackSettings { connect_timeout, response_timeout, .. } = self.inner.settings;
-        connect_timeout
-            + callback.options.timeout_ms.map_or(response_timeout, Duration::from_millis)
+        self.inner.settings.connect_timeout + self.response_timeout(callback)
+    }
+
+    fn response_timeout(&self, callback: &Callback) -> Duration {
+        let default = self.inner.settings.response_timeout;
+        callback.options.timeout_ms.map_or(default, Duration::from_millis)
     }
 
     pub fn counts(&self) -> CallbackCounts {
@@ -471,8 +474,7 @@ impl Callbacks {
         lateness: LatenessTimer,
     ) -> Outcome {
         let inner = &self.inner;
-        let timeout_ms = delivery.policy.callback.options.timeout_ms;
-        let time_limit = timeout_ms.map_or(inner.settings.response_timeout, Duration::from_millis);
+        let time_limit = self.response_timeout(&delivery.policy.callback);
         let attempt =
             Attempt { namespace: permit.namespace(), delivery, time_limit, wants_output, lateness };
         let callback = &attempt.delivery.policy.callback;
@@ -634,6 +636,12 @@ impl SocketTransport {
             !destinations.is_empty()
         });
     }
+}
+
+/// Failing to decrypt a secret is this node's problem. The failure has the class `CircuitOpen`,
+/// which does not count against the receiver's circuit breaker.
+fn open_secret(keyring: &Keyring, secret: &Secret) -> Result<Secret, Failure> {
+    keyring.open(secret).map_err(|error| Failure::new(FailureClass::CircuitOpen, error.to_string()))
 }
 
 /// Converts a receiver's `CallbackResponse` to a result, for any transport.

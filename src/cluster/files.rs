@@ -1,10 +1,9 @@
 //! Crash-safe reads and writes of the small JSON files that this crate keeps in the data directory.
 
-use std::fs::File;
-use std::io::{ErrorKind, Write};
 use std::path::{Path, PathBuf};
 
 use boomerang_base::blocking;
+use boomerang_base::files::{if_found, replace};
 use data_encoding::HEXLOWER;
 use rand::Rng;
 use serde::Serialize;
@@ -29,10 +28,8 @@ fn file_error(verb: &'static str, path: &Path) -> impl FnOnce(std::io::Error) ->
 
 /// Reads a JSON file. Returns `None` if it does not exist.
 pub fn read<T: DeserializeOwned>(path: &Path) -> Result<Option<T>, FileError> {
-    let text = match std::fs::read(path) {
-        Ok(text) => text,
-        Err(error) if error.kind() == ErrorKind::NotFound => return Ok(None),
-        Err(error) => return Err(file_error("read", path)(error)),
+    let Some(text) = if_found(std::fs::read(path)).map_err(file_error("read", path))? else {
+        return Ok(None);
     };
     serde_json::from_slice(&text).map(Some).map_err(|error| file_error("parse", path)(error.into()))
 }
@@ -40,15 +37,7 @@ pub fn read<T: DeserializeOwned>(path: &Path) -> Result<Option<T>, FileError> {
 /// Replaces the file atomically and durably.
 pub fn write(path: &Path, value: &impl Serialize) -> Result<(), FileError> {
     let text = serde_json::to_vec_pretty(value).expect("the value serializes to JSON");
-    let temp_path = path.with_extension("new");
-    let try_write = || {
-        let mut file = File::create(&temp_path)?;
-        file.write_all(&text)?;
-        file.sync_all()?;
-        std::fs::rename(&temp_path, path)?;
-        File::open(path.parent().unwrap_or(Path::new(".")))?.sync_all()
-    };
-    try_write().map_err(file_error("write", path))
+    replace(path, &path.with_extension("new"), &text).map_err(file_error("write", path))
 }
 
 /// Like [`write()`], without blocking the runtime.

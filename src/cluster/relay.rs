@@ -2,7 +2,6 @@
 //! attempt to a peer ([`PeerRelay`]), which sends it and returns the outcome ([`RelayService`]).
 //! [`boomerang_callback::relay`] decides when to do so.
 
-use std::error::Error;
 use std::sync::atomic::Ordering;
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
@@ -12,6 +11,7 @@ use boomerang_base::metrics::Metrics;
 use boomerang_base::random;
 use boomerang_callback::relay::{ProbeTarget, Relay, RelayResult, START_TIMEOUT};
 use boomerang_callback::{Attempt, Callbacks};
+use boomerang_core::causes::find_cause;
 use boomerang_core::{
     Callback, ClientId, DeadLetterId, DeadLetterNotice, Delivery, DeliveryId, Failure, Fence,
     GroupId, Headers, InstantMs, NamespaceId, Outcome, Policy, Retry, TaskId,
@@ -147,8 +147,7 @@ fn from_response(response: Result<RelayResponse, Status>) -> RelayResult {
 /// Whether a failed call provably sent no attempt: the peer rejected the request, or no connection
 /// to the peer could be opened.
 fn was_not_executed(status: &Status) -> bool {
-    let mut causes = std::iter::successors(status.source(), |&cause| cause.source());
-    causes.any(|cause| cause.is::<ConnectError>())
+    find_cause::<ConnectError>(status).is_some()
         || matches!(status.code(), Code::FailedPrecondition | Code::InvalidArgument)
 }
 

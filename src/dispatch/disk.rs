@@ -19,14 +19,14 @@
 //! A slow disk is handled similarly: new work is rejected while compaction falls behind, long
 //! before RocksDB would stall Raft log writes.
 
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use boomerang_base::metrics::Metrics;
+use boomerang_base::metrics::{Metrics, to_gauge};
 use boomerang_raft::Groups;
 use boomerang_store::Store;
 use boomerang_store::reclaim::Reclaimer;
-use boomerang_store::space::{DiskSpace, Reserve};
+use boomerang_store::space::{self, Reserve};
 use tokio::sync::watch;
 use tokio::time::MissedTickBehavior;
 
@@ -50,10 +50,9 @@ pub fn publish_state(groups: &Groups, state: &DiskState) {
 /// Deletes the reserve files in `dir` if the store might not open otherwise. Opening it flushes up
 /// to `write_buffers_bytes` from the WAL.
 pub fn release_reserves_for_startup(dir: &Path, write_buffers_bytes: usize) {
-    let space = DiskSpace { path: dir.to_owned() };
     let needed_bytes = write_buffers_bytes as u64 + STOP_BYTES;
     for file in [STARTUP_RESERVE_FILE, RESERVE_FILE] {
-        if space.free_bytes().is_ok_and(|free| free < needed_bytes)
+        if space::free_bytes(dir).is_ok_and(|free| free < needed_bytes)
             && std::fs::remove_file(dir.join(file)).is_ok()
         {
             tracing::warn!(file, "disk full, releasing a reserve to start");
@@ -62,7 +61,7 @@ pub fn release_reserves_for_startup(dir: &Path, write_buffers_bytes: usize) {
 }
 
 pub struct DiskGuard {
-    space: DiskSpace,
+    dir: PathBuf,
     reserve: Reserve,
     startup_reserve: Reserve,
     store: Store,
@@ -77,7 +76,7 @@ impl DiskGuard {
     /// reserve files set aside another `reserve_bytes`, and half of that for startup.
     pub fn new(dir: &Path, low_bytes: u64, reserve_bytes: u64, store: Store) -> Self {
         Self {
-            space: DiskSpace { path: dir.to_owned() },
+            dir: dir.to_owned(),
             reserve: Reserve::find(dir.join(RESERVE_FILE), reserve_bytes),
             startup_reserve: Reserve::find(dir.join(STARTUP_RESERVE_FILE), reserve_bytes / 2),
             store,
@@ -146,7 +145,7 @@ impl DiskGuard {
 
     fn free_bytes(&self) -> u64 {
         // Keep running if free space cannot be queried. A real problem would also fail a write.
-        self.space.free_bytes().unwrap_or(u64::MAX)
+        space::free_bytes(&self.dir).unwrap_or(u64::MAX)
     }
 
     /// Polls the disk and publishes its state to the proposer, through `states`, and to `groups`.
@@ -172,9 +171,9 @@ impl DiskGuard {
             }
             groups.disks().set_compaction_behind(compaction_behind);
             metrics.compaction_behind.set(i64::from(compaction_behind));
-            metrics.disk_free_bytes.set(i64::try_from(free).unwrap_or(i64::MAX));
-            metrics.disk_headroom_bytes.set(i64::try_from(self.headroom).unwrap_or(i64::MAX));
             groups.disks().set_has_minimum(free >= self.low_bytes);
+            metrics.disk_free_bytes.set(to_gauge(free));
+            metrics.disk_headroom_bytes.set(to_gauge(self.headroom));
             publish_state(&groups, &state);
             states.send_if_modified(|current| {
                 // The byte count in the message changes constantly. Keep it current, but notify

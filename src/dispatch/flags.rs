@@ -6,7 +6,7 @@ use boomerang_base::flags::{InvalidFlag, defaults, invalid_flag, millis, range};
 use boomerang_base::threads;
 use boomerang_schema::keys::HISTORY_BUCKET_MS;
 use boomerang_schema::rows::HISTORY_ENTRY_BYTES;
-use boomerang_store::space::DiskSpace;
+use boomerang_store::space;
 use boomerang_wheel::{LEVELS_MAX, TICK_MS_MAX, WheelConfig};
 
 use crate::dead_letters::DeadLetterRetention;
@@ -81,8 +81,7 @@ impl DispatchSettings {
     /// Derives the limits that depend on the size of the disk that holds `dir`.
     pub fn sized_for_disk(mut self, dir: &Path) -> Self {
         // Some file systems report a size of zero.
-        let total =
-            DiskSpace { path: dir.to_owned() }.total_bytes().ok().filter(|bytes| *bytes > 0);
+        let total = space::total_bytes(dir).ok().filter(|bytes| *bytes > 0);
         self.dead_letters.disk_bytes = total.unwrap_or(u64::MAX);
         let hours = self.history_ms.div_ceil(HISTORY_BUCKET_MS).max(1);
         let entries =

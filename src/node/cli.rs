@@ -3,21 +3,23 @@
 //! Exit codes: 0 graceful shutdown, 1 failure, 2 usage error. A panic in a thread or task started
 //! by `boomerang_base::critical` aborts the process, and a shutdown that hangs kills it.
 
+use std::error::Error;
 use std::ffi::OsString;
 use std::io::{BufWriter, Write};
 use std::os::unix::process::CommandExt;
 use std::path::PathBuf;
 use std::process::ExitCode;
-use std::sync::Arc;
 
 use boomerang_base::certs::generate as certs;
-use boomerang_base::flags::{InvalidFlag, SettingView};
+use boomerang_base::flags::{InvalidFlag, invalid_flag};
+use boomerang_base::threads::lower_priority;
 use boomerang_log::{LogFormat, Logger, exit_with_usage};
 use boomerang_raft::inspect::{InspectOptions, inspect};
 use boomerang_server::rest::panel::flags::EmbeddedFiles;
 use boomerang_store::data_dir::Identity;
 use clap::{ArgMatches, CommandFactory, FromArgMatches, Parser, Subcommand};
 use futures::FutureExt;
+use tokio::runtime::{Builder, Runtime};
 use tokio::signal::unix::{SignalKind, signal};
 use tracing_subscriber::EnvFilter;
 
@@ -25,14 +27,14 @@ use crate::config_check::{self, ConfigCommand};
 use crate::doctor::{self, DoctorOptions};
 use crate::help_files::HelpFiles;
 use crate::log_writer::LogWriter;
-use crate::lost_quorum::{self, CommandError, RecoverOptions};
+use crate::lost_quorum::{self, RecoverOptions};
 use crate::repair::{Repair, restart_process};
-use crate::restore::{self, RestoreError, RestoreOptions};
+use crate::restore::{self, RestoreOptions};
 use crate::settings::{
     LOG_FORMAT_VARIABLE, LogFlags, NodeFlags, Settings, flags_in_file, innermost, setting_views,
 };
 use crate::shutdown::{Shutdown, stop_signal};
-use crate::{Node, NodeError, file_limits, virtual_clock};
+use crate::{Node, NodeError, file_limits, health_check, virtual_clock};
 
 /// A durable, replicated scheduler for tasks, jobs and workflows.
 #[derive(Parser)]
@@ -173,197 +175,152 @@ Examples:
 const DEV_DATA_DIR: &str = ".boomerang-dev";
 
 const THREADS_MIN: usize = 4;
+/// Exit code for a usage error or an invalid configuration.
+pub(crate) const INVALID: u8 = 2;
+
+/// Why a command failed. An [`InvalidFlag`] is a usage error.
+pub(crate) type CommandError = Box<dyn Error>;
 
 /// Runs the command given by the process arguments. `panel` holds the web panel's files by path.
 pub fn main(panel: EmbeddedFiles) -> ExitCode {
     LogFormat::requested(LOG_FORMAT_VARIABLE).select();
+    run_command(panel).unwrap_or_else(|error| {
+        boomerang_log::fatal("error", &error.to_string());
+        if error.is::<InvalidFlag>() { ExitCode::from(INVALID) } else { ExitCode::FAILURE }
+    })
+}
+
+fn run_command(panel: EmbeddedFiles) -> Result<ExitCode, CommandError> {
     // Bypass clap, which would take --help and the global flags for itself.
     if std::env::args_os().nth(1).is_some_and(|command| command == "postgres") {
-        return run_postgres();
+        return Err(run_postgres().into());
     }
-    let (cli, setting_views) = match parse_with_config() {
-        Ok(parsed) => parsed,
-        Err(error) => return usage_error(&error.to_string()),
-    };
+    let (cli, matches) = parse_with_config()?;
     cli.log.log_format.select();
     // openraft logs errors during every normal shutdown, and the node reports its real failures.
     // The verifier would log each attempt to reach an HTTPS server with an untrusted certificate.
     // The filter overrides these defaults.
     let defaults = "info,openraft=off,rustls_platform_verifier=off";
-    let filter = match EnvFilter::try_new(format!("{defaults},{}", cli.log.log)) {
-        Ok(filter) => filter,
-        Err(error) => return usage_error(&format!("--log: {error}")),
-    };
-    let log = match LogWriter::start(std::io::stderr()) {
-        Ok(log) => log,
-        Err(error) => return failure(&format!("cannot start the log thread: {error}")),
-    };
+    let filter = EnvFilter::try_new(format!("{defaults},{}", cli.log.log))
+        .map_err(|error| invalid_flag("--log", error))?;
+    let cannot_log = |error| format!("cannot start the log thread: {error}");
+    let log = LogWriter::start(std::io::stderr()).map_err(cannot_log)?;
     let writer = log.clone();
-    let logger = match Logger::install(filter, tracing::Level::INFO, move |line| writer.write(line))
-    {
-        Ok(logger) => logger,
-        Err(error) => return failure(&format!("cannot start the log thread: {error}")),
+    let logger = Logger::install(filter, tracing::Level::INFO, move |line| writer.write(line))
+        .map_err(cannot_log)?;
+    let run_node = |flags: NodeFlags, dev_mode, clock_start| {
+        boomerang_log::set_identity("node_id", flags.node_id);
+        let mut settings = Settings::build(flags, dev_mode)?;
+        settings.setting_views = setting_views(innermost(&matches));
+        settings.server.rest.panel.files = panel;
+        if let Some(start_ms) = clock_start {
+            virtual_clock::enable(&mut settings, start_ms)?;
+        }
+        let runtime = main_runtime()?;
+        let result = runtime.block_on(run(settings));
+        logger.end_window();
+        log.finish();
+        match result? {
+            Stopped::Exit => Ok::<_, CommandError>(()),
+            Stopped::Restart => {
+                let error = restart_process();
+                Err(format!("cannot restart to repair the store: {error}; start the node again")
+                    .into())
+            }
+        }
     };
-    let (flags, dev_mode, clock_start) = match cli.command {
+    match cli.command {
         Command::Dev { mut flags, virtual_clock: clock_start } => {
             let data_dir = flags.data_dir.get_or_insert_with(|| DEV_DATA_DIR.into());
             // Tests start many nodes, and one shard starts in less than half the time.
             if clock_start.is_some() && matches!(Identity::read(data_dir), Ok(None)) {
                 flags.shards = flags.shards.or(Some(1));
             }
-            (flags, true, clock_start)
+            run_node(flags, true, clock_start)?;
         }
-        Command::Serve(flags) => (flags, false, None),
-        Command::Health(flags) => {
-            return crate::health_check::run(&flags.http_addr)
-                .map_or_else(|error| failure(&error), |()| ExitCode::SUCCESS);
-        }
+        Command::Serve(flags) => run_node(flags, false, None)?,
+        Command::Health(flags) => health_check::run(&flags.http_addr)?,
         Command::Config(command) => {
-            return config_check::run(command, &setting_views, Cli::command());
+            return config_check::run(command, &setting_views(innermost(&matches)), Cli::command());
         }
-        Command::Doctor(options) => return doctor::run(options, &Cli::command()),
-        Command::Inspect(options) => return run_inspect(&options),
-        Command::Restore(options) => return run_restore(&options),
-        Command::Recover(options) => return run_recover(options),
-        Command::Certs(options) => return run_certs(&options),
-        Command::Postgres { .. } => return usage_error("put all flags after 'postgres'"),
-        Command::HelpFiles(files) => {
-            let result = files.write(Cli::command());
-            return result.map_or_else(|error| failure(&error), |()| ExitCode::SUCCESS);
+        Command::Doctor(options) => return Ok(doctor::run(options, &Cli::command())?),
+        Command::Inspect(options) => {
+            // Inspection opens all of the store's files at once.
+            file_limits::raise_limit();
+            inspect(&options, &mut BufWriter::new(std::io::stdout()))?;
         }
-    };
-    boomerang_log::set_identity("node_id", flags.node_id);
-    let mut settings = match Settings::build(flags, dev_mode) {
-        Ok(settings) => Settings { setting_views, ..settings },
-        Err(error) => return usage_error(&error.to_string()),
-    };
-    settings.server.rest.panel.files = panel;
-    if let Some(start_ms) = clock_start
-        && let Err(error) = virtual_clock::enable(&mut settings, start_ms)
-    {
-        return usage_error(&error.to_string());
+        Command::Restore(options) => restore::run(&options)?,
+        Command::Recover(options) => lost_quorum::run(options)?,
+        Command::Certs(options) => {
+            for (cert, key) in certs::create(&options)? {
+                show(&format!("created {} and {}\n", cert.display(), key.display()));
+            }
+        }
+        Command::Postgres { .. } => {
+            return Err(invalid_flag("postgres", "put all flags after 'postgres'").into());
+        }
+        Command::HelpFiles(files) => files.write(Cli::command())?,
     }
+    Ok(ExitCode::SUCCESS)
+}
+
+/// Parses the command line merged with the `--config` file.
+fn parse_with_config() -> Result<(Cli, ArgMatches), InvalidFlag> {
+    let parse = |args: &[OsString]| {
+        let matches = Cli::command()
+            .try_get_matches_from(args)
+            .unwrap_or_else(|error| exit_with_usage(error));
+        (Cli::from_arg_matches(&matches).unwrap_or_else(|error| error.exit()), matches)
+    };
+    let mut args: Vec<OsString> = std::env::args_os().collect();
+    let (cli, matches) = parse(&args);
+    let takes_node_flags = matches!(
+        cli.command,
+        Command::Dev { .. }
+            | Command::Serve(_)
+            | Command::Recover(_)
+            | Command::Config(_)
+            | Command::Doctor(_)
+            | Command::Health(_)
+    );
+    let Some(path) = cli.config.as_ref().filter(|_| takes_node_flags) else {
+        return Ok((cli, matches));
+    };
+    let end = args.iter().position(|arg| arg == "--").unwrap_or(args.len());
+    args.splice(end..end, flags_in_file(path, innermost(&matches))?);
+    Ok(parse(&args))
+}
+
+/// Writes to stdout. A closed stdout must not interrupt a command or change its exit code.
+pub(crate) fn show(text: &str) {
+    let _ = std::io::stdout().write_all(text.as_bytes());
+}
+
+/// Replaces this process with `boomerang-postgres`. Returns the reason if that fails.
+fn run_postgres() -> String {
+    let program = match std::env::current_exe() {
+        Ok(path) => path.with_file_name("boomerang-postgres"),
+        Err(error) => return format!("cannot find this program's directory: {error}"),
+    };
+    let error = std::process::Command::new(&program).args(std::env::args_os().skip(2)).exec();
+    format!(
+        "cannot run {}: {error}; install it next to boomerang, or build it with 'make build'",
+        program.display()
+    )
+}
+
+pub(crate) fn start_runtime(builder: &mut Builder) -> Result<Runtime, String> {
+    builder.enable_all().build().map_err(|error| format!("cannot start the runtime: {error}"))
+}
+
+fn main_runtime() -> Result<Runtime, String> {
     // RocksDB blocks the threads that write to it when flushes fall behind. A minimum number of
     // threads keeps other Tokio tasks running on machines with few cores.
     let threads = std::thread::available_parallelism()
         .map_or(THREADS_MIN, |cores| cores.get().max(THREADS_MIN));
-    let mut runtime = tokio::runtime::Builder::new_multi_thread();
-    runtime
-        .worker_threads(threads)
-        .on_thread_start(boomerang_base::threads::lower_priority)
-        .enable_all();
-    let runtime = match runtime.build() {
-        Ok(runtime) => runtime,
-        Err(error) => return failure(&format!("cannot start the runtime: {error}")),
-    };
-    let result = runtime.block_on(run(settings));
-    logger.end_window();
-    log.finish();
-    match result {
-        Ok(Stopped::Exit) => ExitCode::SUCCESS,
-        Ok(Stopped::Restart) => {
-            let error = restart_process();
-            failure(&format!("cannot restart to repair the store: {error}; start the node again"))
-        }
-        Err(error) => failure(&error.to_string()),
-    }
-}
-
-/// Parses the command line merged with the `--config` file. Also returns the resulting settings for
-/// display.
-fn parse_with_config() -> Result<(Cli, Arc<[SettingView]>), InvalidFlag> {
-    let matches = Cli::command().try_get_matches().unwrap_or_else(|error| exit_with_usage(error));
-    let views_of = |matches: &ArgMatches| match matches.subcommand() {
-        Some(("dev" | "serve" | "config", sub_matches)) => setting_views(innermost(sub_matches)),
-        _ => Arc::new([]),
-    };
-    let cli = Cli::from_arg_matches(&matches).unwrap_or_else(|error| error.exit());
-    match (&cli.config, matches.subcommand()) {
-        (Some(path), Some((_, sub_matches)))
-            if matches!(
-                cli.command,
-                Command::Dev { .. }
-                    | Command::Serve(_)
-                    | Command::Recover(_)
-                    | Command::Config(_)
-                    | Command::Doctor(_)
-                    | Command::Health(_)
-            ) =>
-        {
-            let mut args: Vec<OsString> = std::env::args_os().collect();
-            let end = args.iter().position(|arg| arg == "--").unwrap_or(args.len());
-            args.splice(end..end, flags_in_file(path, innermost(sub_matches))?);
-            let matches = Cli::command()
-                .try_get_matches_from(args)
-                .unwrap_or_else(|error| exit_with_usage(error));
-            let cli = Cli::from_arg_matches(&matches).unwrap_or_else(|error| error.exit());
-            Ok((cli, views_of(&matches)))
-        }
-        _ => Ok((cli, views_of(&matches))),
-    }
-}
-
-fn usage_error(error: &str) -> ExitCode {
-    boomerang_log::fatal("error", error);
-    ExitCode::from(2)
-}
-
-fn failure(error: &str) -> ExitCode {
-    boomerang_log::fatal("error", error);
-    ExitCode::FAILURE
-}
-
-/// Replaces this process with `boomerang-postgres`. Returns only if that fails.
-fn run_postgres() -> ExitCode {
-    let program = match std::env::current_exe() {
-        Ok(path) => path.with_file_name("boomerang-postgres"),
-        Err(error) => return failure(&format!("cannot find this program's directory: {error}")),
-    };
-    let error = std::process::Command::new(&program).args(std::env::args_os().skip(2)).exec();
-    failure(&format!(
-        "cannot run {}: {error}; install it next to boomerang, or build it with 'make build'",
-        program.display()
-    ))
-}
-
-fn run_inspect(options: &InspectOptions) -> ExitCode {
-    // Inspection opens all of the store's files at once.
-    file_limits::raise_limit();
-    let result = inspect(options, &mut BufWriter::new(std::io::stdout()));
-    match result {
-        Ok(()) => ExitCode::SUCCESS,
-        Err(error) => failure(&error.to_string()),
-    }
-}
-
-fn run_restore(options: &RestoreOptions) -> ExitCode {
-    file_limits::raise_limit();
-    match restore::run(options) {
-        Ok(()) => ExitCode::SUCCESS,
-        Err(RestoreError::Flag(error)) => usage_error(&error.to_string()),
-        Err(error) => failure(&error.to_string()),
-    }
-}
-
-fn run_recover(options: RecoverOptions) -> ExitCode {
-    match lost_quorum::run(options) {
-        Ok(()) => ExitCode::SUCCESS,
-        Err(CommandError::Flag(error)) => usage_error(&error.to_string()),
-        Err(error) => failure(&error.to_string()),
-    }
-}
-
-fn run_certs(options: &certs::CertsOptions) -> ExitCode {
-    match certs::create(options) {
-        Ok(created) => {
-            let mut out = std::io::stdout();
-            for (cert, key) in created {
-                let _ = writeln!(out, "created {} and {}", cert.display(), key.display());
-            }
-            ExitCode::SUCCESS
-        }
-        Err(error) => failure(&error.to_string()),
-    }
+    start_runtime(
+        Builder::new_multi_thread().worker_threads(threads).on_thread_start(lower_priority),
+    )
 }
 
 /// What the process does after the node has stopped.
@@ -394,9 +351,9 @@ async fn run(settings: Settings) -> Result<Stopped, NodeError> {
     let tcp = node.start_line.tcp;
     let http = node.start_line.http;
     tracing::info!(version = env!("CARGO_PKG_VERSION"), %tcp, %http, "node started");
-    // The start line signals readiness. A closed stdout is not a reason to stop.
+    // The start line signals readiness.
     let line = serde_json::to_string(&node.start_line).expect("the start line is serializable");
-    let _ = writeln!(std::io::stdout(), "{line}");
+    show(&format!("{line}\n"));
     if print_hints && cfg!(debug_assertions) {
         let hint = "This build is unoptimized. Use `make release` for benchmarks and production.";
         let _ = writeln!(std::io::stderr(), "{hint}");

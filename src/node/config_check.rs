@@ -21,13 +21,13 @@ use clap::parser::ValueSource;
 use clap::{Arg, ArgMatches, Command};
 use rustix::fs::{Access as FileAccess, access};
 use rustix::io::Errno;
+use tokio::runtime::Builder;
 use tracing::Level;
 
+use crate::cli::{CommandError, INVALID, start_runtime};
 use crate::file_limits;
 use crate::settings::{MASK, NodeFlags, Settings, all_settings, innermost};
 
-/// Exit code for an invalid configuration.
-pub(crate) const INVALID: u8 = 2;
 const PREFIX: &str = "BOOMERANG_";
 /// Variables that `boomtool` and the SDKs read, or that a worker passes to a job, without
 /// [`PREFIX`]. The worker's own variables start with `WORKER_`, and those of `boomerang postgres`
@@ -66,7 +66,11 @@ fn hide_node_flag(flag: Arg) -> Arg {
 }
 
 /// `cli` is the program's whole command line interface.
-pub(crate) fn run(command: ConfigCommand, views: &[SettingView], cli: Command) -> ExitCode {
+pub(crate) fn run(
+    command: ConfigCommand,
+    views: &[SettingView],
+    cli: Command,
+) -> Result<ExitCode, CommandError> {
     let ConfigCommand::Check(CheckOptions { node: flags }) = command;
     let unknown = unknown_variables(&cli);
     // Print even an invalid configuration, to show where the invalid value comes from.
@@ -81,8 +85,7 @@ pub(crate) fn run(command: ConfigCommand, views: &[SettingView], cli: Command) -
     if let Err(error) = std::io::stdout().write_all(text.as_bytes())
         && error.kind() != std::io::ErrorKind::BrokenPipe
     {
-        fatal("error", &format!("cannot write the configuration: {error}"));
-        return ExitCode::FAILURE;
+        return Err(format!("cannot write the configuration: {error}").into());
     }
     for (name, advice) in unknown {
         report(Level::WARN, &format!("{name} is not a setting and has no effect; {advice}"));
@@ -95,13 +98,13 @@ pub(crate) fn run(command: ConfigCommand, views: &[SettingView], cli: Command) -
         fatal("error", error);
     }
     if !invalid.is_empty() {
-        return ExitCode::from(INVALID);
+        return Ok(ExitCode::from(INVALID));
     }
     if !unusable.is_empty() {
-        return ExitCode::FAILURE;
+        return Ok(ExitCode::FAILURE);
     }
     report(Level::INFO, "The configuration is valid.");
-    ExitCode::SUCCESS
+    Ok(ExitCode::SUCCESS)
 }
 
 /// `given` holds the flags and variables, but not the config file.
@@ -187,9 +190,9 @@ fn is_service_link(name: &str, value: &str) -> bool {
 /// The errors in the configuration that a node finds only while it starts.
 pub(crate) fn startup_errors(settings: &Settings) -> Vec<String> {
     // The loaders spawn Tokio tasks that reload files and fetch keys. This runtime never runs them.
-    let runtime = match tokio::runtime::Builder::new_current_thread().enable_all().build() {
+    let runtime = match start_runtime(&mut Builder::new_current_thread()) {
         Ok(runtime) => runtime,
-        Err(error) => return vec![format!("cannot start the runtime: {error}")],
+        Err(error) => return vec![error],
     };
     let _entered = runtime.enter();
     let metrics = Metrics::new();

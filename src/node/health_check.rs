@@ -1,10 +1,13 @@
 //! `boomerang health`: asks the node on this machine whether it is ready. Container images run it
 //! as their health check, so that they need no HTTP client.
 
-use std::error::Error;
 use std::net::{Ipv4Addr, Ipv6Addr, SocketAddr};
 use std::time::Duration;
 
+use boomerang_core::causes::root_cause;
+use tokio::runtime::Builder;
+
+use crate::cli::start_runtime;
 use crate::settings::resolve_address;
 
 const TIMEOUT: Duration = Duration::from_secs(3);
@@ -13,19 +16,12 @@ const TIMEOUT: Duration = Duration::from_secs(3);
 pub(crate) fn run(http_addr: &str) -> Result<(), String> {
     let listen = resolve_address("--http-addr", http_addr).map_err(|error| error.to_string())?;
     let address = connect_address(listen);
-    let runtime = tokio::runtime::Builder::new_current_thread()
-        .enable_all()
-        .build()
-        .map_err(|error| format!("cannot start the runtime: {error}"))?;
+    let runtime = start_runtime(&mut Builder::new_current_thread())?;
     match runtime.block_on(async { tokio::time::timeout(TIMEOUT, get_readyz(address)).await }) {
         Ok(Ok((status, _))) if status.is_success() => Ok(()),
         Ok(Ok((status, body))) => Err(format!("{address} responded {status}: {}", body.trim_end())),
         Ok(Err(error)) => {
-            let mut cause: &dyn Error = &error;
-            while let Some(source) = cause.source() {
-                cause = source;
-            }
-            Err(format!("cannot reach a node at --http-addr {address}: {cause}"))
+            Err(format!("cannot reach a node at --http-addr {address}: {}", root_cause(&error)))
         }
         Err(_) => Err(format!("{address} did not respond within {TIMEOUT:?}")),
     }

@@ -3,21 +3,22 @@
 
 use std::collections::BTreeSet;
 use std::fmt::Write as _;
-use std::io::{IsTerminal, Write as _};
+use std::io::IsTerminal;
 
 use boomerang_base::clock::wall_ms;
-use boomerang_base::flags::{InvalidFlag, invalid_flag};
+use boomerang_base::flags::invalid_flag;
 use boomerang_base::metrics::Metrics;
 use boomerang_cluster::Placement;
+use boomerang_cluster::recover::Coordinator;
 use boomerang_cluster::recover::plan::{PUT_BACK_STORE, Plan, Source};
-use boomerang_cluster::recover::{Coordinator, RecoverError};
 use boomerang_core::InstantMs;
 use boomerang_core::time_format::{format_duration, format_instant};
 use boomerang_raft::identity::NO_NODE;
-use boomerang_raft::peer_credentials::{CredentialsError, PeerCredentials};
+use boomerang_raft::peer_credentials::PeerCredentials;
 use boomerang_service::audit;
-use tokio::runtime::Runtime;
+use tokio::runtime::Builder;
 
+use crate::cli::{CommandError, show, start_runtime};
 use crate::settings::NodeFlags;
 
 const CONSEQUENCES: &str = "
@@ -61,28 +62,7 @@ fn hide_unused(flag: clap::Arg) -> clap::Arg {
     }
 }
 
-#[derive(Debug, thiserror::Error)]
-pub enum CommandError {
-    #[error(transparent)]
-    Flag(#[from] InvalidFlag),
-    #[error(transparent)]
-    Credentials(#[from] CredentialsError),
-    #[error(transparent)]
-    Recover(#[from] RecoverError),
-    #[error(
-        "these shards have no surviving replica: {0}. Restore a backup, or add --recreate-empty to \
-         continue without their data"
-    )]
-    NoSurvivor(String),
-    #[error("the plan was not confirmed, and nothing was changed; add --yes to apply it")]
-    NotConfirmed,
-    #[error("the plan is out of date, and nothing was changed; run the command again")]
-    PlanChanged,
-    #[error("cannot start the runtime: {0}")]
-    Runtime(std::io::Error),
-}
-
-pub fn run(options: RecoverOptions) -> Result<(), CommandError> {
+pub(crate) fn run(options: RecoverOptions) -> Result<(), CommandError> {
     let RecoverOptions { yes, recreate_empty, node: flags } = options;
     if flags.placement.peers.is_some() {
         let reason = "a static cluster cannot replace nodes. Start an etcd, restart the surviving \
@@ -96,7 +76,7 @@ pub fn run(options: RecoverOptions) -> Result<(), CommandError> {
     };
     let peers = flags.peers.check(Some(Vec::new()))?;
     let cluster = flags.cluster;
-    let runtime = Runtime::new().map_err(CommandError::Runtime)?;
+    let runtime = start_runtime(&mut Builder::new_multi_thread())?;
     let credentials = {
         let _entered = runtime.enter();
         PeerCredentials::read(&cluster, NO_NODE, &peers, &Metrics::new())?
@@ -108,16 +88,23 @@ pub fn run(options: RecoverOptions) -> Result<(), CommandError> {
     show(&describe(&plan, wall_ms()));
     let empty_groups = plan.empty_groups();
     if !empty_groups.is_empty() && !recreate_empty {
-        return Err(CommandError::NoSurvivor(list(&empty_groups)));
+        let shards = list(&empty_groups);
+        let text = format!(
+            "these shards have no surviving replica: {shards}. Restore a backup, or add \
+             --recreate-empty to continue without their data"
+        );
+        return Err(text.into());
     }
     if !yes {
         if !confirm() {
-            return Err(CommandError::NotConfirmed);
+            let text = "the plan was not confirmed, and nothing was changed; add --yes to apply it";
+            return Err(text.into());
         }
         // A node may have returned while the prompt was waiting.
         let current = runtime.block_on(coordinator.plan())?;
         if current.removed_nodes != plan.removed_nodes || current.rebuilt != plan.rebuilt {
-            return Err(CommandError::PlanChanged);
+            let text = "the plan is out of date, and nothing was changed; run the command again";
+            return Err(text.into());
         }
         plan = current;
     }
@@ -130,11 +117,6 @@ pub fn run(options: RecoverOptions) -> Result<(), CommandError> {
     runtime.block_on(coordinator.apply(&plan, audit::node_entry("cluster.recover", "", note)))?;
     show(NEXT_STEPS);
     Ok(())
-}
-
-/// A closed stdout must not interrupt a recovery.
-fn show(text: &str) {
-    let _ = std::io::stdout().write_all(text.as_bytes());
 }
 
 fn confirm() -> bool {

@@ -5,10 +5,10 @@
 //! Opening a database modifies it: RocksDB flushes the readable part of its WAL to SST files and
 //! deletes the rest. The original WAL is therefore preserved until the store is known to be intact.
 
-use std::fs::File;
-use std::io::{self, ErrorKind};
+use std::io;
 use std::path::{Path, PathBuf};
 
+use boomerang_base::files::{self, if_found};
 use boomerang_cluster::Placement;
 use boomerang_schema::StoreError;
 use boomerang_store::data_dir::DataDir;
@@ -199,20 +199,16 @@ impl StoreOpener {
 }
 
 fn sync_dir(dir: &Path) -> Result<(), StoreError> {
-    File::open(dir).and_then(|dir| dir.sync_all()).map_err(StoreError::file("sync", dir))
+    files::sync_dir(dir).map_err(StoreError::file("sync", dir))
 }
 
 fn remove_file(path: &Path) -> Result<(), StoreError> {
-    ignore_not_found(std::fs::remove_file(path)).map_err(StoreError::file("remove", path))?;
+    if_found(std::fs::remove_file(path)).map_err(StoreError::file("remove", path))?;
     sync_dir(path.parent().expect("the file is inside the data directory"))
 }
 
 fn remove_dir(dir: &Path) -> Result<(), StoreError> {
-    ignore_not_found(std::fs::remove_dir_all(dir)).map_err(StoreError::file("remove", dir))
-}
-
-fn ignore_not_found(removed: io::Result<()>) -> io::Result<()> {
-    removed.or_else(|error| if error.kind() == ErrorKind::NotFound { Ok(()) } else { Err(error) })
+    if_found(std::fs::remove_dir_all(dir)).map(drop).map_err(StoreError::file("remove", dir))
 }
 
 #[cfg(test)]

@@ -16,7 +16,7 @@ use boomerang_cluster::PlacementControl;
 use boomerang_schema::StoreError;
 use boomerang_store::Store;
 use boomerang_store::data_dir::database_path;
-use boomerang_store::space::DiskSpace;
+use boomerang_store::space;
 
 use crate::Node;
 use crate::recovery::MOVED_STORE_PREFIX;
@@ -78,7 +78,7 @@ impl Repair {
 
     /// Why this node's disk does not allow a repair now.
     fn obstacle(&self) -> io::Result<Option<String>> {
-        let mut free_bytes = DiskSpace { path: self.data_dir.clone() }.free_bytes()?;
+        let mut free_bytes = space::free_bytes(&self.data_dir)?;
         for moved in self.moved_stores()? {
             // The directory was last modified when it was moved aside.
             if moved.metadata()?.modified()?.elapsed().unwrap_or_default() < REPAIR_INTERVAL_MIN {

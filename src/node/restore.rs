@@ -3,34 +3,34 @@
 //! The node hosts every group. It grows into a cluster as any single node does: started with
 //! `--etcd`, it sends snapshots to the empty nodes that join it.
 
-use std::io::Write;
 use std::path::PathBuf;
-use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
+use std::time::{Duration, Instant};
 
-use boomerang_backup::{
-    Backup, BackupError, Manifest, Repository, Rows, format_size, is_future_dated,
-};
-use boomerang_base::flags::{InvalidFlag, invalid_flag, range};
+use boomerang_backup::{Backup, Manifest, Repository, Rows, format_size, is_future_dated};
+use boomerang_base::clock::wall_ms;
+use boomerang_base::flags::{invalid_flag, range};
 use boomerang_cluster::identity;
 use boomerang_core::time_format::{format_duration, format_instant};
 use boomerang_core::{ClientId, InstantMs};
 use boomerang_raft::identity::ClusterId;
 use boomerang_raft::restore::adopt_groups;
+use boomerang_schema::codec;
 use boomerang_schema::format::Format;
 use boomerang_schema::keys::Key;
 use boomerang_schema::overlay::{self, get_row};
 use boomerang_schema::rows::{AccessMetaRow, AuditRow, ClientRow};
-use boomerang_schema::{StoreError, codec};
 use boomerang_service::audit::node_entry;
 use boomerang_service::auth::authenticator::{PASSWORD_BYTES_MAX, random_bytes};
 use boomerang_service::auth::hash_password;
 use boomerang_store::Store;
-use boomerang_store::data_dir::{DataDirError, Identity, RestoreDir};
+use boomerang_store::data_dir::{Identity, RestoreDir};
 use boomerang_store::export::Staging;
-use boomerang_store::space::DiskSpace;
-use tokio::runtime::Runtime;
+use boomerang_store::space;
+use tokio::runtime::{Builder, Runtime};
 
 use crate::bootstrap::CLUSTER_SECRET_BYTES;
+use crate::cli::{CommandError, show, start_runtime};
+use crate::file_limits;
 use crate::settings::check_cluster_name;
 
 const PROGRESS_INTERVAL: Duration = Duration::from_secs(2);
@@ -57,38 +57,18 @@ pub struct RestoreOptions {
     new_admin_password: Option<String>,
 }
 
-#[derive(Debug, thiserror::Error)]
-pub enum RestoreError {
-    #[error(transparent)]
-    Flag(#[from] InvalidFlag),
-    #[error(transparent)]
-    Backup(#[from] BackupError),
-    #[error(transparent)]
-    DataDir(#[from] DataDirError),
-    #[error(transparent)]
-    Store(#[from] StoreError),
-    #[error(
-        "the backup has storage format {format}, which this release cannot read; restore it with \
-         release {release}, which wrote it"
-    )]
-    UnsupportedFormat { format: u32, release: String },
-    #[error("--data-dir has {free} free, but the backup needs more than {needed}")]
-    NoSpace { free: String, needed: String },
-    #[error("cannot start the runtime: {0}")]
-    Runtime(std::io::Error),
-}
-
 /// Restores the backup and prints the next steps. After an error, the data directory is empty or
 /// unchanged.
-pub fn run(options: &RestoreOptions) -> Result<(), RestoreError> {
+pub(crate) fn run(options: &RestoreOptions) -> Result<(), CommandError> {
+    file_limits::raise_limit();
     let password = options.new_admin_password.as_deref();
     if password.is_some_and(|password| !(1..=PASSWORD_BYTES_MAX).contains(&password.len())) {
         let reason = format!("must have 1 to {PASSWORD_BYTES_MAX} bytes");
         return Err(invalid_flag("--new-admin-password", reason).into());
     }
-    let repository = Repository::open(&options.from)
-        .map_err(|error| invalid_flag("--from", error.to_string()))?;
-    let runtime = Runtime::new().map_err(RestoreError::Runtime)?;
+    let repository =
+        Repository::open(&options.from).map_err(|error| invalid_flag("--from", error))?;
+    let runtime = start_runtime(&mut Builder::new_multi_thread())?;
     let backup = runtime.block_on(repository.find_unambiguous())?;
     if let Some(warning) = runtime.block_on(repository.future_backups_warning()) {
         tracing::warn!(warning, "the repository has backups from the future");
@@ -103,9 +83,12 @@ pub fn run(options: &RestoreOptions) -> Result<(), RestoreError> {
     check_cluster_name(&identity.cluster)?;
     let dir = RestoreDir::create(&options.data_dir, &identity)?;
     let needed = manifest.summary().bytes;
-    let free = DiskSpace { path: options.data_dir.clone() }.free_bytes().unwrap_or(u64::MAX);
+    let free = space::free_bytes(&options.data_dir).unwrap_or(u64::MAX);
     if free < needed {
-        return Err(RestoreError::NoSpace { free: format_size(free), needed: format_size(needed) });
+        let [free, needed] = [free, needed].map(format_size);
+        return Err(
+            format!("--data-dir has {free} free, but the backup needs more than {needed}").into()
+        );
     }
     tracing::info!(backup = backup.url(), size = format_size(needed), "restoring");
     let store = Store::open(&dir.database())?;
@@ -120,24 +103,19 @@ pub fn run(options: &RestoreOptions) -> Result<(), RestoreError> {
     dir.commit()?;
     // The store has the ID, so the node writes this copy if it is missing.
     let _ = identity::write_file(&options.data_dir, cluster_id);
-    let _ = write!(std::io::stdout(), "{}", next_steps(options, &backup, &identity));
+    show(&next_steps(options, &backup, &identity));
     Ok(())
 }
 
-fn supported_format(manifest: &Manifest) -> Result<Format, RestoreError> {
+fn supported_format(manifest: &Manifest) -> Result<Format, String> {
     let format = u8::try_from(manifest.format).ok().map(Format);
     format.filter(|format| (Format::OLDEST..=Format::NEWEST).contains(format)).ok_or_else(|| {
-        RestoreError::UnsupportedFormat {
-            format: manifest.format,
-            release: manifest.release.clone(),
-        }
+        format!(
+            "the backup has storage format {}, which this release cannot read; restore it with \
+             release {}, which wrote it",
+            manifest.format, manifest.release
+        )
     })
-}
-
-/// Returns the current time, from which the restored cluster's fencing tokens are derived.
-fn system_time_ms() -> InstantMs {
-    let since_epoch = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
-    u64::try_from(since_epoch.as_millis()).unwrap_or(u64::MAX)
 }
 
 /// Writes each shard's rows to an SST file and ingests it. Meanwhile, `runtime` downloads and
@@ -147,7 +125,7 @@ fn import_rows(
     backup: &Backup,
     store: &Store,
     dir: &RestoreDir,
-) -> Result<(), RestoreError> {
+) -> Result<(), CommandError> {
     let mut chunks = backup.chunks();
     let mut logged_at = Instant::now();
     let mut next = runtime.block_on(chunks.next_chunk())?;
@@ -173,7 +151,7 @@ fn set_admin_password(
     store: &Store,
     format: Format,
     password: Option<&str>,
-) -> Result<(), RestoreError> {
+) -> Result<(), CommandError> {
     let Some(password) = password else { return Ok(()) };
     let key = Key::client(ClientId::ADMIN);
     let Some(admin) = get_row::<ClientRow>(store, &key)? else {
@@ -190,11 +168,11 @@ fn add_audit_entry(
     format: Format,
     backup: &Backup,
     replaces_password: bool,
-) -> Result<(), RestoreError> {
+) -> Result<(), CommandError> {
     let taken = format_instant(backup.manifest.taken_ms);
     let password = if replaces_password { "; the admin password was replaced" } else { "" };
     let note = format!("a backup taken at {taken}{password}");
-    let at_ms = system_time_ms();
+    let at_ms = wall_ms();
     let entry = AuditRow { at_ms, ..node_entry("cluster.restore", backup.url(), note) };
     let meta: AccessMetaRow = get_row(store, &Key::access_meta())?.unwrap_or_default();
     // Entry numbers start at 1.
@@ -212,8 +190,9 @@ fn adopt(
     manifest: &Manifest,
     node_id: u64,
     cluster_id: ClusterId,
-) -> Result<(), RestoreError> {
-    let now_ms = system_time_ms();
+) -> Result<(), CommandError> {
+    // The restored cluster's fencing tokens are derived from this time.
+    let now_ms = wall_ms();
     let shards = manifest.initial_shards;
     let cookie_secret = random_bytes(CLUSTER_SECRET_BYTES);
     let read_row = |key: &Key| store.get_state(key);
@@ -239,7 +218,7 @@ Otherwise set the time and restore again, because fencing tokens are derived fro
 fn next_steps(options: &RestoreOptions, backup: &Backup, identity: &Identity) -> String {
     let summary = backup.manifest.summary();
     let Identity { cluster, node_id, shards, .. } = identity;
-    let now_ms = system_time_ms();
+    let now_ms = wall_ms();
     let (age, clock_step) = if is_future_dated(summary.taken_ms, now_ms) {
         ("in the future".to_owned(), clock_repair_step(now_ms))
     } else {
@@ -294,7 +273,7 @@ mod tests {
         let newest = u32::from(Format::NEWEST.0);
         assert_eq!(supported_format(&manifest(0, newest)).unwrap(), Format::NEWEST);
         for format in [oldest - 1, newest + 1, newest + 256] {
-            let error = supported_format(&manifest(0, format)).unwrap_err().to_string();
+            let error = supported_format(&manifest(0, format)).unwrap_err();
             assert!(error.contains("release 9.0.0"), "{error}");
         }
     }

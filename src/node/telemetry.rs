@@ -8,12 +8,16 @@ use std::collections::BTreeMap;
 use std::error::Error;
 use std::fmt;
 use std::path::Path;
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 
-use boomerang_base::flags::{InvalidFlag, SettingView, invalid_flag, read_flag_file, within};
+use boomerang_base::flags::{
+    InvalidFlag, SettingView, invalid_flag, read_flag_file, together, within,
+};
 use boomerang_base::metrics::Metrics;
 use boomerang_base::trace::{Attribute, Sampler, Span, SpanKind, TraceContext, Tracer};
+use boomerang_core::causes::root_cause;
+use boomerang_core::locks::Mutex;
 use opentelemetry::trace::{self as otel, Link, SpanContext, Status, TraceState};
 use opentelemetry::{InstrumentationScope, KeyValue, SpanId, TraceFlags, TraceId};
 use opentelemetry_http::{Bytes, HttpClient, HttpError, Request, Response};
@@ -208,11 +212,8 @@ impl Variables<'_> {
         let (certificate_name, certificate) = self.file("CLIENT_CERTIFICATE")?;
         let (key_name, key) = self.file("CLIENT_KEY")?;
         let names = format!("{certificate_name}, {key_name}");
-        let pem = match (certificate, key) {
-            (None, None) => return Ok(None),
-            (Some(certificate), Some(key)) => [certificate, key].join(&b'\n'),
-            _ => return Err(invalid_flag(&names, "must be set together")),
-        };
+        let Some((certificate, key)) = together(&names, certificate, key)? else { return Ok(None) };
+        let pem = [certificate, key].join(&b'\n');
         match reqwest::Identity::from_pem(&pem) {
             Ok(_) => Ok(Some(pem)),
             Err(_) => Err(invalid_flag(&names, "must name a PEM certificate and its private key")),
@@ -386,7 +387,7 @@ struct FailureCause(Arc<Mutex<Option<String>>>);
 
 impl FailureCause {
     fn replace(&self, cause: Option<String>) -> Option<String> {
-        std::mem::replace(&mut *self.0.lock().expect("no thread panics with the lock"), cause)
+        std::mem::replace(&mut *self.0.lock(), cause)
     }
 }
 
@@ -402,8 +403,7 @@ impl HttpClient for HttpTransport {
         let result = self.client.send_bytes(request).await;
         // Skip the outermost error, whose URL may have a key in its query.
         let source = result.as_ref().err().and_then(|error| error.source());
-        let root = std::iter::successors(source, |&error| error.source()).last();
-        self.cause.replace(root.map(|error| error.to_string()));
+        self.cause.replace(source.map(|source| root_cause(source).to_string()));
         result
     }
 }

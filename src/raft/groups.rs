@@ -26,6 +26,7 @@ use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use boomerang_base::blocking;
+use boomerang_base::files::if_found;
 use boomerang_base::opaque::Opaque;
 use boomerang_core::locks::{Mutex, RwLock};
 use boomerang_core::{GroupId, SHARDS_MAX};
@@ -1324,12 +1325,8 @@ impl SupervisorState {
 /// Deletes partial snapshots left by a killed process. Their names are never reused, so nothing
 /// else would remove them.
 fn clear_staging(dir: &Path) -> Result<(), GroupError> {
-    match std::fs::remove_dir_all(dir) {
-        Err(error) if error.kind() != std::io::ErrorKind::NotFound => {
-            Err(GroupError::Staging { path: dir.display().to_string(), source: error })
-        }
-        _ => Ok(()),
-    }
+    let removed = if_found(std::fs::remove_dir_all(dir)).map(drop);
+    removed.map_err(|source| GroupError::Staging { path: dir.display().to_string(), source })
 }
 
 fn millis(duration: Duration) -> u64 {

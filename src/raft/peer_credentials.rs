@@ -24,8 +24,10 @@ use boomerang_base::certs::files::TlsFiles;
 use boomerang_base::certs::reload::Reloading;
 use boomerang_base::critical;
 use boomerang_base::dial::connect_any;
+use boomerang_base::dial::split_host_port;
 use boomerang_base::flags::{InvalidFlag, SecretSource};
 use boomerang_base::metrics::Metrics;
+use boomerang_core::causes::error_chain;
 use boomerang_faults::Fault;
 use futures::future::BoxFuture;
 use tokio::net::{TcpListener, TcpStream, lookup_host};
@@ -37,7 +39,7 @@ use crate::PeerNetwork;
 use crate::dial::{Dial, PeerConnection};
 use crate::flags::PeerSettings;
 use crate::peer_secret::{ClusterSecret, SECRET_BYTES_MIN, ServerIdentity};
-use crate::peer_tls::{PeerTls, error_chain};
+use crate::peer_tls::PeerTls;
 
 /// Time limit for an inbound handshake. Allows for two round trips and a signature on a busy
 /// machine.
@@ -192,11 +194,9 @@ fn require_loopback(stream: &TcpStream) -> io::Result<()> {
 }
 
 fn host_and_port(address: &str) -> io::Result<(&str, u16)> {
-    let parsed = address.rsplit_once(':').and_then(|(host, port)| Some((host, port.parse().ok()?)));
-    let (host, port) = parsed.ok_or_else(|| {
+    split_host_port(address).ok_or_else(|| {
         io::Error::new(ErrorKind::InvalidInput, "the address is not in the form host:port")
-    })?;
-    Ok((host.trim_start_matches('[').trim_end_matches(']'), port))
+    })
 }
 
 fn is_disconnect(error: &io::Error) -> bool {

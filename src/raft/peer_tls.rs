@@ -62,14 +62,3 @@ impl PeerTls {
         Ok(Box::new(self.connector.connect(name, stream).await?))
     }
 }
-
-/// Formats an error with its sources, which is where TLS reports the actual cause.
-pub(crate) fn error_chain(error: &dyn Error) -> String {
-    let mut text = error.to_string();
-    let mut source = error.source();
-    while let Some(inner) = source {
-        text = format!("{text}: {inner}");
-        source = inner.source();
-    }
-    text
-}

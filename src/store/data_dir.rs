@@ -14,6 +14,7 @@ use std::fs::{File, OpenOptions, TryLockError};
 use std::io::Write;
 use std::path::{Path, PathBuf};
 
+use boomerang_base::files::{replace, sync_dir};
 use boomerang_core::SHARDS_MAX;
 use boomerang_core::locks::Mutex;
 use boomerang_schema::format::Format;
@@ -338,9 +339,9 @@ impl RestoreDir {
         file.write_all(serde_json::to_string_pretty(identity)?.as_bytes())?;
         file.sync_all()?;
         if self.created {
-            File::open(self.path.join(".."))?.sync_all()?;
+            sync_dir(&self.path.join(".."))?;
         }
-        File::open(&self.path)?.sync_all()
+        sync_dir(&self.path)
     }
 
     fn delete_data(&self) -> std::io::Result<()> {
@@ -349,7 +350,7 @@ impl RestoreDir {
                 std::fs::remove_dir_all(dir)?;
             }
         }
-        File::open(&self.path)?.sync_all()
+        sync_dir(&self.path)
     }
 
     pub fn database(&self) -> PathBuf {
@@ -502,12 +503,8 @@ fn check(
 
 /// Atomically and durably replaces the identity file.
 fn write_synced(dir: &Path, identity: &Identity) -> std::io::Result<()> {
-    let temp_path = dir.join(IDENTITY_TEMP_FILE);
-    let mut file = File::create(&temp_path)?;
-    file.write_all(serde_json::to_string_pretty(identity)?.as_bytes())?;
-    file.sync_all()?;
-    std::fs::rename(&temp_path, dir.join(IDENTITY_FILE))?;
-    File::open(dir)?.sync_all()
+    let text = serde_json::to_string_pretty(identity)?;
+    replace(&dir.join(IDENTITY_FILE), &dir.join(IDENTITY_TEMP_FILE), text.as_bytes())
 }
 
 #[cfg(test)]

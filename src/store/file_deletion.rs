@@ -27,7 +27,7 @@ use std::time::{Duration, Instant};
 
 use boomerang_base::critical;
 
-use crate::space::{DiskSpace, STAT_BLOCK_BYTES};
+use crate::space::{self, STAT_BLOCK_BYTES};
 
 /// How often the directory is scanned. A file that is created and deleted between two scans is
 /// missed, and is freed all at once.
@@ -131,8 +131,9 @@ impl OpenFiles {
                 self.deleted.push((file, metadata.len()));
             }
         }
-        let space = DiskSpace { path: self.dir.clone() };
-        if !self.deleted.is_empty() && space.free_bytes().is_ok_and(|free| free < self.backlog()) {
+        if !self.deleted.is_empty()
+            && space::free_bytes(&self.dir).is_ok_and(|free| free < self.backlog())
+        {
             self.deleted.clear();
         }
         for entry in std::fs::read_dir(&self.dir).into_iter().flatten().flatten() {

@@ -23,7 +23,7 @@ use boomerang_core::locks::Mutex;
 use rocksdb::{BoundColumnFamily, CompactOptions, FlushOptions, LiveFile, Range};
 
 use crate::rocks::{Db, LOG_FAMILY, STATE_FAMILY, scan_options};
-use crate::space::DiskSpace;
+use crate::space;
 
 const MIB: u64 = 1024 * 1024;
 /// The log comes first, because it is quick to compact and that makes room for the state.
@@ -483,7 +483,7 @@ impl Shared {
     }
 
     fn free_bytes(&self) -> u64 {
-        DiskSpace { path: self.db.path().to_owned() }.free_bytes().unwrap_or(0)
+        space::free_bytes(self.db.path()).unwrap_or(0)
     }
 }
 

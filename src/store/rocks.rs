@@ -9,6 +9,7 @@ use std::path::{Path, PathBuf};
 use std::sync::{Arc, LazyLock, Once, Weak};
 use std::time::Duration;
 
+use boomerang_base::files::if_found;
 use boomerang_base::threads;
 use boomerang_core::GroupId;
 use boomerang_core::locks::Mutex;
@@ -34,7 +35,7 @@ use crate::engine::{
 use crate::file_deletion::{self, FileDeleter, ReaderLock};
 use crate::reclaim::{Reclaimer, space_to_compact};
 use crate::snapshot::Page;
-use crate::space::DiskSpace;
+use crate::space;
 use crate::traffic::{Traffic, Workload};
 use crate::{StoreLimits, multi_get, wal};
 
@@ -197,7 +198,7 @@ struct TuningState {
 /// make a WAL write fail. RocksDB then also refuses every compaction, even a manual one, unless the
 /// free space is twice the size of its input.
 fn has_space_to_compact(dir: &Path, bytes: u64) -> bool {
-    let free_bytes = DiskSpace { path: dir.to_owned() }.free_bytes().unwrap_or(u64::MAX);
+    let free_bytes = space::free_bytes(dir).unwrap_or(u64::MAX);
     free_bytes >= space_to_compact(bytes)
 }
 
@@ -217,12 +218,8 @@ pub(crate) fn record_corruption(path: &Path, reason: &str) -> Result<(), StoreEr
 
 /// Deletes the record of a corruption error, once the caller has handled it.
 pub(crate) fn clear_recorded_corruption(path: &Path) -> Result<(), StoreError> {
-    match std::fs::remove_file(path.join(CORRUPTION_FILE)) {
-        Err(error) if error.kind() != std::io::ErrorKind::NotFound => {
-            Err(StoreError::file("remove the corruption record in", path)(error))
-        }
-        _ => Ok(()),
-    }
+    let removed = if_found(std::fs::remove_file(path.join(CORRUPTION_FILE))).map(drop);
+    removed.map_err(StoreError::file("remove the corruption record in", path))
 }
 
 /// Whether the error shows that a file's bytes differ from those written. Only such an error
@@ -378,7 +375,7 @@ impl RocksEngine {
             &self.family(ColumnFamily::State),
             "rocksdb.live-sst-files-size",
         );
-        let free_bytes = DiskSpace { path: self.db.path().to_owned() }.free_bytes().unwrap_or(0);
+        let free_bytes = space::free_bytes(self.db.path()).unwrap_or(0);
         state_bytes.ok().flatten().is_some_and(|bytes| free_bytes / 3 > bytes)
     }
 

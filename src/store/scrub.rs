@@ -9,9 +9,10 @@ use std::fs::File;
 use std::os::unix::fs::FileExt;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
-use std::time::{Duration, SystemTime, UNIX_EPOCH};
+use std::time::Duration;
 
 use boomerang_base::blocking;
+use boomerang_base::clock::unix_time;
 use boomerang_base::metrics::Metrics;
 use tokio::time::{Instant, sleep, sleep_until};
 
@@ -108,8 +109,7 @@ impl Scrub {
         }
         self.progress.last_file = 0;
         if is_complete {
-            let now = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
-            self.progress.completed_at = now.as_secs();
+            self.progress.completed_at = unix_time().as_secs();
         }
         self.save_progress().await;
         self.publish_completion();

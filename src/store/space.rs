@@ -11,6 +11,7 @@ use std::io::{self, Write};
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 
+use boomerang_base::files::if_found;
 use rustix::fs::{FallocateFlags, fallocate, statvfs};
 use rustix::io::Errno;
 
@@ -19,24 +20,17 @@ pub(crate) const STAT_BLOCK_BYTES: u64 = 512;
 /// Size of each write when the reserve is filled with zeros because `fallocate` is unsupported.
 const ZEROS_BYTES: usize = 256 * 1024;
 
-/// The file system that holds `path`.
-#[derive(Debug, Clone)]
-pub struct DiskSpace {
-    pub path: PathBuf,
+/// Bytes available to this process on the file system that holds `path`. Excludes any blocks
+/// reserved for root.
+pub fn free_bytes(path: &Path) -> io::Result<u64> {
+    let stats = statvfs(path)?;
+    Ok(stats.f_bavail.saturating_mul(stats.f_frsize))
 }
 
-impl DiskSpace {
-    /// Bytes available to this process, which excludes any blocks reserved for root.
-    pub fn free_bytes(&self) -> io::Result<u64> {
-        let stats = statvfs(&self.path)?;
-        Ok(stats.f_bavail.saturating_mul(stats.f_frsize))
-    }
-
-    /// The total size of the file system.
-    pub fn total_bytes(&self) -> io::Result<u64> {
-        let stats = statvfs(&self.path)?;
-        Ok(stats.f_blocks.saturating_mul(stats.f_frsize))
-    }
+/// The total size of the file system that holds `path`.
+pub fn total_bytes(path: &Path) -> io::Result<u64> {
+    let stats = statvfs(path)?;
+    Ok(stats.f_blocks.saturating_mul(stats.f_frsize))
 }
 
 /// A ballast file that reserves `bytes` of disk space.
@@ -66,13 +60,9 @@ impl Reserve {
 
     /// Deletes the reserve file, if it exists.
     pub fn release(&mut self) -> io::Result<()> {
-        match std::fs::remove_file(&self.path) {
-            Err(error) if error.kind() != io::ErrorKind::NotFound => Err(error),
-            _ => {
-                self.held = false;
-                Ok(())
-            }
-        }
+        if_found(std::fs::remove_file(&self.path))?;
+        self.held = false;
+        Ok(())
     }
 
     /// Creates the reserve file unless it exists. If there is not enough space, fails and allocates
@@ -92,10 +82,10 @@ impl Reserve {
         }
         // The file is missing, incomplete or the wrong size.
         self.release()?;
-        let dir = self.path.parent().unwrap_or(Path::new(".")).to_owned();
+        let dir = self.path.parent().unwrap_or(Path::new("."));
         // Check the free space first. An allocation that is too large would fill the disk before it
         // fails, and other writers would fail in the meantime.
-        let free = DiskSpace { path: dir }.free_bytes()?;
+        let free = free_bytes(dir)?;
         if free < self.bytes {
             let message = format!("need {} bytes, but only {free} are free", self.bytes);
             return Err(io::Error::new(io::ErrorKind::StorageFull, message));
@@ -110,13 +100,8 @@ impl Reserve {
 
     /// Whether the file has the right size and is fully allocated, rather than sparse.
     fn is_allocated(&self) -> io::Result<bool> {
-        match std::fs::metadata(&self.path) {
-            Ok(stats) => {
-                Ok(stats.len() == self.bytes && stats.blocks() * STAT_BLOCK_BYTES >= self.bytes)
-            }
-            Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(false),
-            Err(error) => Err(error),
-        }
+        let Some(stats) = if_found(std::fs::metadata(&self.path))? else { return Ok(false) };
+        Ok(stats.len() == self.bytes && stats.blocks() * STAT_BLOCK_BYTES >= self.bytes)
     }
 
     fn fill(&self, allocate: impl FnOnce(&File, u64) -> io::Result<()>) -> io::Result<()> {
@@ -165,7 +150,6 @@ mod tests {
     #[test]
     fn free_bytes_matches_df() {
         let temp = tempfile::tempdir().unwrap();
-        let space = DiskSpace { path: temp.path().into() };
         let output = std::process::Command::new("df")
             .args(["--output=avail", "-B1"])
             .arg(temp.path())
@@ -173,10 +157,10 @@ mod tests {
             .unwrap();
         let text = String::from_utf8(output.stdout).unwrap();
         let df: u64 = text.lines().nth(1).unwrap().trim().parse().unwrap();
-        let measured = space.free_bytes().unwrap();
+        let measured = free_bytes(temp.path()).unwrap();
         // Other processes write concurrently.
         assert!(measured.abs_diff(df) < 4 * 1024 * 1024 * 1024, "{measured} and {df}");
-        assert!(DiskSpace { path: temp.path().join("missing") }.free_bytes().is_err());
+        assert!(free_bytes(&temp.path().join("missing")).is_err());
     }
 
     #[test]

@@ -5,6 +5,7 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 
 use boomerang_core::NamespaceName;
+use boomerang_core::causes::error_chain;
 use boomerang_core::locks::Mutex;
 use reqwest::header::{AUTHORIZATION, CONTENT_TYPE, HeaderValue};
 use reqwest::{Method, RequestBuilder, StatusCode};
@@ -12,7 +13,7 @@ use serde::Deserialize;
 use serde::de::DeserializeOwned;
 use url::Url;
 
-use crate::error::{Error, Result, describe};
+use crate::error::{Error, Result};
 use crate::tls::{self, Verify};
 
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
@@ -118,7 +119,7 @@ impl Api {
             .connect_timeout(CONNECT_TIMEOUT)
             .timeout(REQUEST_TIMEOUT)
             .build()
-            .map_err(|error| describe(&error))?;
+            .map_err(|error| error_chain(&error))?;
         Ok(Self {
             http,
             servers,
@@ -165,7 +166,7 @@ impl Api {
                     return Ok(response);
                 }
                 Ok(response) => response.describe(),
-                Err(error) => describe(&error.without_url()),
+                Err(error) => error_chain(&error.without_url()),
             };
             errors.push(format!("{server}: {error}"));
             self.avoid(ServerIndex(index));
@@ -202,7 +203,7 @@ impl Api {
         }
         self.exchange(request).await.map_err(|error| NoResponse {
             was_sent: !error.is_connect(),
-            text: format!("{server}: {}", describe(&error.without_url())),
+            text: format!("{server}: {}", error_chain(&error.without_url())),
         })
     }
 

@@ -4,11 +4,12 @@
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
+use boomerang_core::causes::error_chain;
 use tokio_postgres::{Client, Config};
 use tokio_postgres_rustls::MakeRustlsConnect;
 
 use crate::conninfo::{self, Parameters};
-use crate::error::{Error, Result, describe, describe_postgres};
+use crate::error::{Error, Result, describe_postgres};
 use crate::tls::{self, Verify};
 
 /// The variables that supply a parameter which the connection string omits.
@@ -145,7 +146,7 @@ impl Database {
                 // Like libpq, ignore sslmode for a Unix socket.
                 own.insert("sslmode".into(), "disable".into());
             }
-            let config = conninfo::format(&own).parse().map_err(|error| describe(&error))?;
+            let config = conninfo::format(&own).parse().map_err(|error| error_chain(&error))?;
             hosts.push((format!("{name}:{port}"), config));
         }
         Ok(Self { hosts, tls })

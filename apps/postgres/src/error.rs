@@ -1,5 +1,7 @@
 //! Errors, classified by what the program does about them.
 
+use boomerang_core::causes::error_chain;
+
 pub type Result<T, E = Error> = std::result::Result<T, E>;
 
 #[derive(Debug, thiserror::Error)]
@@ -25,12 +27,6 @@ impl From<tokio_postgres::Error> for Error {
 pub fn describe_postgres(error: &tokio_postgres::Error) -> String {
     match error.as_db_error() {
         Some(error) => format!("{} (SQLSTATE {})", error.message(), error.code().code()),
-        None => describe(error),
+        None => error_chain(error),
     }
-}
-
-/// The error followed by its causes.
-pub fn describe(error: &dyn std::error::Error) -> String {
-    let causes = std::iter::successors(Some(error), |error| error.source());
-    causes.map(ToString::to_string).collect::<Vec<_>>().join(": ")
 }

@@ -7,6 +7,7 @@ use std::time::Duration;
 
 use boomerang_client::api;
 use boomerang_core::Invalid;
+use boomerang_core::causes::causes;
 use boomerang_wire::proto;
 use bytes::Bytes;
 use serde::Serialize;
@@ -76,11 +77,7 @@ impl<E: Into<Box<dyn Error + Send + Sync>>> From<E> for Failure {
     fn from(error: E) -> Self {
         let error: Box<dyn Error + Send + Sync> = error.into();
         let mut lines = vec![error.to_string(), format!("at {}", Location::caller())];
-        let mut source = error.source();
-        while let Some(cause) = source {
-            lines.push(format!("caused by: {cause}"));
-            source = cause.source();
-        }
+        lines.extend(causes(&*error).skip(1).map(|cause| format!("caused by: {cause}")));
         Self { stack: lines.join("\n"), ..Self::new(error) }
     }
 }

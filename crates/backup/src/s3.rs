@@ -1,8 +1,8 @@
 //! A prefix in an S3 bucket, configured by `AWS_*` variables.
 
-use std::error::Error as _;
 use std::time::Duration;
 
+use boomerang_core::causes::causes;
 use futures::StreamExt;
 use object_store::aws::{AmazonS3, AmazonS3Builder, AmazonS3ConfigKey as Setting};
 use object_store::path::Path;
@@ -176,13 +176,11 @@ fn parse_endpoint(text: &str) -> Option<String> {
 fn describe(error: Error) -> String {
     let mut text = error.to_string();
     // A transport error names its cause, such as an untrusted certificate, only in its source.
-    let mut source = error.source();
-    while let Some(cause) = source {
+    for cause in causes(&error).skip(1) {
         let cause_text = cause.to_string();
         if !text.contains(&cause_text) {
             text = format!("{text}: {cause_text}");
         }
-        source = cause.source();
     }
     explain(&text)
 }

@@ -35,6 +35,7 @@
 
 mod backoff;
 mod broker;
+pub mod causes;
 mod check;
 mod delivery;
 mod destination;

@@ -12,7 +12,7 @@ use std::os::unix::fs::OpenOptionsExt;
 use std::path::{Path, PathBuf};
 use std::str::FromStr;
 use std::sync::Arc;
-use std::time::{Duration, SystemTime};
+use std::time::Duration;
 
 use data_encoding::HEXLOWER;
 use rcgen::{
@@ -25,6 +25,9 @@ use rustls::pki_types::pem::PemObject;
 use rustls::pki_types::{CertificateDer, UnixTime};
 use rustls::server::WebPkiClientVerifier;
 use sha2::{Digest, Sha256};
+
+use crate::clock::unix_time;
+use crate::flags::range;
 
 /// A certificate authority, for either nodes or clients.
 struct Authority {
@@ -60,7 +63,7 @@ pub struct CertsOptions {
     #[arg(long, value_name = "NAME", value_parser = parse_client)]
     pub client: Vec<CertSubject>,
     /// Validity of the certificates in days; the CAs are valid for 20 years
-    #[arg(long, value_name = "DAYS", default_value_t = DAYS_DEFAULT, value_parser = clap::value_parser!(u32).range(1..=i64::from(DAYS_MAX)))]
+    #[arg(long, value_name = "DAYS", default_value_t = DAYS_DEFAULT, value_parser = range(1, DAYS_MAX))]
     pub days: u32,
 }
 
@@ -275,7 +278,7 @@ fn common_name(name: &str) -> DistinguishedName {
 }
 
 fn set_validity(params: &mut CertificateParams, days: u32) {
-    let now = SystemTime::now().duration_since(SystemTime::UNIX_EPOCH).unwrap_or_default();
+    let now = unix_time();
     let epoch = date_time_ymd(1970, 1, 1);
     params.not_before = epoch + now.saturating_sub(BACKDATE);
     params.not_after = epoch + now + DAY * days;

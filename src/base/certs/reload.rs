@@ -19,6 +19,7 @@ use super::contents::Validity;
 use super::files::{TlsFiles, TlsMaterial};
 use crate::critical;
 use crate::flags::InvalidFlag;
+use crate::metrics::to_gauge;
 
 /// How often the files are checked for changes.
 const POLL_INTERVAL: Duration = Duration::from_secs(5);
@@ -54,10 +55,6 @@ impl<T: Send + Sync + 'static> Reloading<T> {
     pub fn get(&self) -> Arc<T> {
         self.0.borrow().clone()
     }
-}
-
-fn to_gauge(seconds: u64) -> i64 {
-    i64::try_from(seconds).unwrap_or(i64::MAX)
 }
 
 struct Loaded<T> {

@@ -10,7 +10,6 @@ mod machine;
 mod storage;
 
 use std::fmt::Display;
-use std::io::Write;
 use std::process::ExitCode;
 use std::sync::Arc;
 use std::sync::mpsc::{self, Receiver, RecvTimeoutError};
@@ -19,8 +18,10 @@ use std::time::{Duration, Instant};
 use boomerang_base::flags::InvalidFlag;
 use boomerang_store::data_dir::lock_holder;
 use serde::Serialize;
+use tokio::runtime::Builder;
 
-use crate::config_check::{INVALID, startup_errors, unknown_variables};
+use crate::cli::{show, start_runtime};
+use crate::config_check::{startup_errors, unknown_variables};
 use crate::settings::{NodeFlags, Settings};
 
 pub(crate) const HELP: &str = "\
@@ -157,7 +158,7 @@ const CHECKS: [(&str, TimeLimit, Check); 10] = [
 ];
 
 /// `cli` is the program's whole command line interface.
-pub(crate) fn run(options: DoctorOptions, cli: &clap::Command) -> ExitCode {
+pub(crate) fn run(options: DoctorOptions, cli: &clap::Command) -> Result<ExitCode, InvalidFlag> {
     let DoctorOptions { json, node: flags } = options;
     let mut findings: Vec<Finding> = Vec::new();
     let mut report = |finding: Finding| {
@@ -172,12 +173,8 @@ pub(crate) fn run(options: DoctorOptions, cli: &clap::Command) -> ExitCode {
     // Building the settings reads files, including one in the data directory.
     match wait("configuration", DISK, Instant::now(), &start(move || Target::new(flags))) {
         Err(finding) => report(finding),
-        Ok(Err(error)) => {
-            boomerang_log::fatal("error", &error.to_string());
-            return ExitCode::from(INVALID);
-        }
-        Ok(Ok(target)) => {
-            let target = Arc::new(target);
+        Ok(target) => {
+            let target = Arc::new(target?);
             let started = Instant::now();
             let running = CHECKS.map(|(name, limit, check)| {
                 let target = target.clone();
@@ -197,12 +194,7 @@ pub(crate) fn run(options: DoctorOptions, cli: &clap::Command) -> ExitCode {
         let [ok, warnings, failed] = [Status::Ok, Status::Warning, Status::Failed].map(count);
         show(&format!("\nok: {ok}, warnings: {warnings}, failed: {failed}\n"));
     }
-    if worst == Status::Failed { ExitCode::FAILURE } else { ExitCode::SUCCESS }
-}
-
-/// The exit code is meaningful even if stdout is closed.
-fn show(text: &str) {
-    let _ = std::io::stdout().write_all(text.as_bytes());
+    Ok(if worst == Status::Failed { ExitCode::FAILURE } else { ExitCode::SUCCESS })
 }
 
 /// Runs `work` on a new thread.
@@ -236,8 +228,7 @@ fn wait<T>(
 
 /// Runs `work` on its own runtime. Does not wait for a DNS lookup that has timed out.
 fn block_on<T>(work: impl Future<Output = T>) -> T {
-    let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
-    let runtime = runtime.expect("cannot start a runtime");
+    let runtime = start_runtime(&mut Builder::new_current_thread()).expect("a runtime starts");
     let result = runtime.block_on(work);
     runtime.shutdown_background();
     result

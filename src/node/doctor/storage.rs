@@ -9,7 +9,7 @@ use boomerang_backup::{State, format_size};
 use boomerang_cluster::stall::STALL_TIMEOUT;
 use boomerang_raft::FailoverTimeout;
 use boomerang_store::flags::StoreSettings;
-use boomerang_store::space::DiskSpace;
+use boomerang_store::space;
 use rustix::fs::statfs;
 use rustix::process::geteuid;
 use url::Url;
@@ -77,9 +77,9 @@ pub(super) fn data_directory(target: &Target) -> Vec<Finding> {
             format!("run this command as the node's user, for example with sudo -u '#{owner}'"),
         ));
     }
-    let space = DiskSpace { path: nearest_existing(dir) };
-    findings.extend(statfs(space.path.as_path()).ok().map(|fs| file_system(fs.f_type as u32)));
-    findings.push(match (space.free_bytes(), space.total_bytes()) {
+    let dir = nearest_existing(dir);
+    findings.extend(statfs(&dir).ok().map(|fs| file_system(fs.f_type as u32)));
+    findings.push(match (space::free_bytes(&dir), space::total_bytes(&dir)) {
         (Ok(free), Ok(total)) => free_space(free, total, &settings.store),
         (Err(error), _) | (_, Err(error)) => {
             Finding::warning("free space", error, "check the file system with 'df'")
@@ -117,16 +117,16 @@ fn free_space(free: u64, total: u64, store: &StoreSettings) -> Finding {
 }
 
 pub(super) fn fsync(target: &Target) -> Vec<Finding> {
-    let space = DiskSpace { path: nearest_existing(&target.settings.data_dir) };
-    if space.free_bytes().is_ok_and(|free| free < FSYNC_FREE_BYTES_MIN) {
+    let dir = nearest_existing(&target.settings.data_dir);
+    if space::free_bytes(&dir).is_ok_and(|free| free < FSYNC_FREE_BYTES_MIN) {
         let detail = "not measured, because the disk is almost full";
         return vec![Finding::warning("fsync", detail, "free some space")];
     }
-    vec![match measure_fsync(&space.path) {
+    vec![match measure_fsync(&dir) {
         Ok(samples) => judge_fsync(samples, target.settings.failover_timeout),
         Err(error) => Finding::failed(
             "fsync",
-            format!("cannot write a file in {}: {error}", space.path.display()),
+            format!("cannot write a file in {}: {error}", dir.display()),
             "make the data directory writable, and look for I/O errors in 'dmesg'",
         ),
     }]

@@ -6,7 +6,6 @@
 //! seconds. During a reload, requests with an unknown key wait for its result. If a reload fails,
 //! the cached keys stay in use.
 
-use std::error::Error;
 use std::fmt;
 use std::fs::File;
 use std::io::Read;
@@ -19,6 +18,7 @@ use boomerang_base::critical;
 use boomerang_callback::USER_AGENT_TEXT;
 use boomerang_callback::trust::TrustStore;
 use boomerang_core::InstantMs;
+use boomerang_core::causes::root_cause;
 use bytes::Bytes;
 use http_body_util::{BodyExt, Full, Limited};
 use hyper::header::{ACCEPT, USER_AGENT};
@@ -259,20 +259,12 @@ pub(crate) async fn fetch(
         Client::builder(TokioExecutor::new()).pool_max_idle_per_host(0).build(tls);
     let request = request.header(USER_AGENT, USER_AGENT_TEXT).header(ACCEPT, "application/json");
     let request = request.body(Full::new(body)).map_err(|error| error.to_string())?;
-    let response = client.request(request).await.map_err(|error| root_cause(&error))?;
+    let response = client.request(request).await.map_err(|error| root_cause(&error).to_string())?;
     if response.status() != StatusCode::OK {
         return Err(format!("unexpected HTTP status {}", response.status()));
     }
     let body = Limited::new(response.into_body(), SET_BYTES_MAX as usize).collect().await;
-    Ok(body.map_err(|error| root_cause(&*error))?.to_bytes().into())
-}
-
-/// The message of the innermost error.
-fn root_cause(mut error: &(dyn Error + 'static)) -> String {
-    while let Some(source) = error.source() {
-        error = source;
-    }
-    error.to_string()
+    Ok(body.map_err(|error| root_cause(&*error).to_string())?.to_bytes().into())
 }
 
 #[cfg(test)]

@@ -8,6 +8,7 @@
 use std::time::Duration;
 
 use boomerang_cluster::LeaderHint;
+use boomerang_core::causes::find_cause;
 use boomerang_core::{ClientLimits, GroupId, Policy, SlotSet};
 use boomerang_raft::identity::PeerChannel;
 use boomerang_schema::codec;
@@ -89,14 +90,7 @@ pub(crate) enum Forwarded<T> {
 
 /// Whether the call failed to connect, which means that the request was never sent.
 fn is_connect_error(status: &Status) -> bool {
-    let mut cause = std::error::Error::source(status);
-    while let Some(error) = cause {
-        if error.is::<tonic::ConnectError>() {
-            return true;
-        }
-        cause = error.source();
-    }
-    false
+    find_cause::<tonic::ConnectError>(status).is_some()
 }
 
 pub(crate) fn classify_error<T>(status: &Status) -> Forwarded<T> {

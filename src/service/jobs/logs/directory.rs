@@ -7,11 +7,12 @@
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::fs::{self, File};
-use std::io::{self, ErrorKind};
+use std::io::{self};
 use std::os::unix::fs::FileExt;
 use std::path::{Path, PathBuf};
 use std::time::{Duration, UNIX_EPOCH};
 
+use boomerang_base::files::if_found;
 use boomerang_core::{InstantMs, NamespaceId, QueueSettings, TaskId};
 use boomerang_wire::peer::LogPiece;
 use boomerang_wire::proto::LogChunk;
@@ -103,10 +104,7 @@ impl QueueFiles {
         // Update the index first. Otherwise a file that cannot be deleted would stay the oldest in
         // the index and block the removal of all others.
         self.remove_from_index(name);
-        match fs::remove_file(self.file(name)) {
-            Err(error) if error.kind() == ErrorKind::NotFound => Ok(()),
-            result => result,
-        }
+        if_found(fs::remove_file(self.file(name))).map(drop)
     }
 
     fn remove_oldest(&mut self) -> io::Result<()> {

@@ -16,7 +16,7 @@ use boomerang_core::{NamespaceId, QueueSettings, TaskId};
 use boomerang_dispatch::propose::DiskState;
 use boomerang_schema::StoreError;
 use boomerang_store::data_dir::job_logs_path;
-use boomerang_store::space::DiskSpace;
+use boomerang_store::space;
 use boomerang_wire::peer::{LogPiece, LogRequest};
 use boomerang_wire::problems::Code;
 use boomerang_wire::proto::LogChunk;
@@ -65,7 +65,7 @@ impl Logs {
         settings: LogSettings,
         disk: watch::Receiver<DiskState>,
     ) -> Result<Self, StoreError> {
-        let disk_bytes = DiskSpace { path: data_dir.to_owned() }.total_bytes().unwrap_or(u64::MAX);
+        let disk_bytes = space::total_bytes(data_dir).unwrap_or(u64::MAX);
         let bytes_max = settings.bytes_max.unwrap_or(NODE_BYTES_DEFAULT.min(disk_bytes / 10));
         let path = job_logs_path(data_dir);
         let dir = blocking::in_place(|| LogDirectory::open(path.clone(), bytes_max));

@@ -5,6 +5,7 @@ use std::error::Error;
 use std::sync::Arc;
 use std::time::Duration;
 
+use boomerang_core::causes::root_cause;
 use bytes::Bytes;
 use http_body_util::{BodyExt, Full, Limited};
 use hyper::body::Incoming;
@@ -176,10 +177,6 @@ fn selector(Claim { job_id, number }: &Claim) -> String {
 
 fn status_of(error: &(dyn Error + 'static)) -> Option<StatusCode> {
     error.downcast_ref::<Rejection>().map(|rejection| rejection.status)
-}
-
-fn root_cause<'a>(error: &'a (dyn Error + 'static)) -> &'a (dyn Error + 'static) {
-    error.source().map_or(error, root_cause)
 }
 
 async fn read_json(body: Incoming) -> Result<Value> {
