@@ -13,6 +13,7 @@ use std::process::ExitCode;
 use boomerang_base::certs::generate as certs;
 use boomerang_base::flags::{InvalidFlag, invalid_flag};
 use boomerang_base::threads::lower_priority;
+use boomerang_help::HelpFiles;
 use boomerang_log::{LogFormat, Logger, exit_with_usage};
 use boomerang_raft::inspect::{InspectOptions, inspect};
 use boomerang_server::rest::panel::flags::EmbeddedFiles;
@@ -25,7 +26,6 @@ use tracing_subscriber::EnvFilter;
 
 use crate::config_check::{self, ConfigCommand};
 use crate::doctor::{self, DoctorOptions};
-use crate::help_files::HelpFiles;
 use crate::log_writer::LogWriter;
 use crate::lost_quorum::{self, RecoverOptions};
 use crate::repair::{Repair, restart_process};

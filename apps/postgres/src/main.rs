@@ -21,9 +21,9 @@ mod service;
 mod tls;
 
 use std::io::Write;
-use std::path::PathBuf;
 use std::process::ExitCode;
 
+use boomerang_help::HelpFiles;
 use boomerang_log::{LogFormat, Logger};
 use clap::{CommandFactory, Parser, Subcommand};
 use tokio::signal::unix::{SignalKind, signal};
@@ -56,18 +56,8 @@ enum Command {
     Migrate(migrate::Flags),
     Relay(relay::Flags),
     Export(export::Flags),
-    /// Print a shell completion script for boomerang-postgres
-    Completions {
-        /// Shell to generate the script for
-        #[arg(value_name = "SHELL")]
-        shell: clap_complete::Shell,
-    },
-    /// Write man pages to a directory
-    Manual {
-        /// Output directory; created if missing
-        #[arg(value_name = "DIR")]
-        dir: PathBuf,
-    },
+    #[command(flatten)]
+    HelpFiles(HelpFiles),
 }
 
 fn main() -> ExitCode {
@@ -101,17 +91,7 @@ async fn run(command: Command) -> Result<()> {
         Command::Migrate(flags) => migrate::run(flags).await,
         Command::Relay(flags) => relay::run(flags).await,
         Command::Export(flags) => until_signal(export::run(flags)).await,
-        Command::Completions { shell } => {
-            // Buffer the script, because `generate` panics if a write fails.
-            let mut script = Vec::new();
-            clap_complete::generate(shell, &mut Cli::command(), PROGRAM, &mut script);
-            // For Bash, clap_complete 4.6 spells a hyphen in the program's name in two ways.
-            let script = String::from_utf8_lossy(&script);
-            print(script.replace("boomerang__subcmd__postgres", "boomerang__postgres").as_bytes())
-        }
-        Command::Manual { dir } => std::fs::create_dir_all(&dir)
-            .and_then(|()| clap_mangen::generate_to(show_all_flags(Cli::command()), &dir))
-            .map_err(|error| Error::Fatal(format!("cannot write to {}: {error}", dir.display()))),
+        Command::HelpFiles(files) => files.write(Cli::command()).map_err(Error::Fatal),
     }
 }
 
@@ -138,11 +118,6 @@ fn print(text: &[u8]) -> Result<()> {
         }
         _ => Ok(()),
     }
-}
-
-/// `clap_mangen` omits the description of a flag that `-h` hides.
-fn show_all_flags(command: clap::Command) -> clap::Command {
-    command.mut_args(|flag| flag.hide_short_help(false)).mut_subcommands(show_all_flags)
 }
 
 #[cfg(test)]

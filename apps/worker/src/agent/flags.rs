@@ -8,13 +8,13 @@ use std::time::Duration;
 use boomerang_client::{Credentials, Options, Tls};
 use boomerang_core::time_format::DurationMs;
 use boomerang_core::{ClientId, NamespaceName, Resources, WorkerId};
+use boomerang_help::HelpFiles;
 use boomerang_log::{LogFormat, exit_with_usage};
 use clap::parser::ValueSource;
 use clap::{CommandFactory, Parser};
 
 use super::Result;
 use super::allow::Allowlist;
-use super::help_files::HelpFiles;
 use crate::settings::{Queue, Settings};
 
 /// Short enough that a heartbeat can be retried on another node within the default job lease.

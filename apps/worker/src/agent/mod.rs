@@ -13,7 +13,6 @@
 //!
 //! - `flags`, `allow`: configuration
 //! - `health`: the health check for containers
-//! - `help_files`: man pages and shell completions
 //! - `runner`: turns a job into a shim spec, and supervises the shim
 //! - `shim`, `exec`, `tree`, `cgroup`: process management
 //! - `engine`, `container`, `kubernetes`: container support
@@ -25,7 +24,6 @@ mod engine;
 mod exec;
 mod flags;
 mod health;
-mod help_files;
 #[cfg(feature = "kubernetes")]
 mod kubernetes;
 mod last_line;

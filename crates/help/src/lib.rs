@@ -1,13 +1,13 @@
-//! Generates the man pages and shell completions that `make dist` packages.
+//! The subcommands that generate the man pages and shell completions that `make dist` packages.
 
-use std::io::Write;
+use std::io::{ErrorKind, Write};
 use std::path::PathBuf;
 
 use clap::{Command, Subcommand};
 use clap_complete::Shell;
 
-#[derive(Subcommand)]
-pub(super) enum HelpFiles {
+#[derive(Debug, Subcommand)]
+pub enum HelpFiles {
     /// Print a shell completion script
     Completions {
         /// Shell to generate the script for
@@ -23,15 +23,23 @@ pub(super) enum HelpFiles {
 }
 
 impl HelpFiles {
-    pub(super) fn write(&self, mut program: Command) -> Result<(), String> {
+    /// Runs the subcommand. `program` is the whole command line interface.
+    pub fn write(&self, mut program: Command) -> Result<(), String> {
         match self {
             Self::Completions { shell } => {
                 // Buffer the script, because `generate` panics if a write fails.
                 let mut script = Vec::new();
-                clap_complete::generate(*shell, &mut program, "boomerang", &mut script);
-                std::io::stdout()
-                    .write_all(&script)
-                    .map_err(|error| format!("cannot write to stdout: {error}"))
+                let name = program.get_name().to_owned();
+                clap_complete::generate(*shell, &mut program, &name, &mut script);
+                // For Bash, clap_complete 4.6 spells a hyphen in the program's name in two ways.
+                let script = String::from_utf8_lossy(&script)
+                    .replace(&name.replace('-', "__subcmd__"), &name.replace('-', "__"));
+                match std::io::stdout().write_all(script.as_bytes()) {
+                    Err(error) if error.kind() != ErrorKind::BrokenPipe => {
+                        Err(format!("cannot write to stdout: {error}"))
+                    }
+                    _ => Ok(()),
+                }
             }
             Self::Manual { dir } => std::fs::create_dir_all(dir)
                 .and_then(|()| clap_mangen::generate_to(show_all_flags(program), dir))
