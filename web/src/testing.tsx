@@ -59,21 +59,21 @@ export const sessionWith = (rights: Partial<Api["Session"]["rights"]> = {}): Api
   namespaces: ["default"],
   roles: [],
   rights: {
-    register: true,
-    see: "own",
+    create: true,
+    read: "own",
     change: "own",
     edit_content: "own",
     work: false,
     operate: false,
     administer: false,
-    steer: false,
+    manage_cluster: false,
     ...rights,
   },
 });
 
 export const OPERATOR = sessionWith({
-  register: false,
-  see: "all",
+  create: false,
+  read: "all",
   change: "all",
   edit_content: "none",
   operate: true,

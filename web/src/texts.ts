@@ -178,7 +178,7 @@ export const t = {
     payloadBytes: "Payload bytes",
     payloads: "Payloads",
     quotaHint: (name: string) => `Limits for ${name}. Leave a field empty for no limit.`,
-    register: "Register",
+    create: "Create",
     registrationsPerSecond: "Registrations per second",
     remove: "Remove",
     removeQuestion: (name: string) => `Remove ${name} and its API keys? This cannot be undone.`,

@@ -65,7 +65,7 @@ pub enum Permission {
 /// Which objects a permission covers.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub enum PermissionExtent {
-    /// Only the objects that the client registered.
+    /// Only the objects that the client created.
     Own,
     /// All objects in the namespace.
     All,

@@ -407,9 +407,9 @@ pub struct Roles {
 pub struct Role {
     #[schema(example = "producer")]
     pub name: String,
-    /// Permission to register tasks and submit jobs
-    pub register: bool,
-    pub see: PermissionScope,
+    /// Permission to create tasks and submit jobs
+    pub create: bool,
+    pub read: PermissionScope,
     pub change: PermissionScope,
     /// Permission to claim jobs from any queue and report on them
     pub work: bool,
@@ -444,8 +444,8 @@ impl From<boomerang_core::Role> for Role {
         let extent = |permission| PermissionScope::from(role.extent_of(permission));
         Self {
             name: role.name().to_owned(),
-            register: role.extent_of(Permission::Create).is_some(),
-            see: extent(Permission::Read),
+            create: role.extent_of(Permission::Create).is_some(),
+            read: extent(Permission::Read),
             change: extent(Permission::Change),
             work: role.extent_of(Permission::Work).is_some(),
             operate: role.extent_of(Permission::Operate).is_some(),
@@ -481,8 +481,8 @@ pub struct Session {
 /// Combined permissions of the caller's roles; see `GET /v1/roles`
 #[derive(Debug, Serialize, ToSchema)]
 pub struct Permissions {
-    pub register: bool,
-    pub see: PermissionScope,
+    pub create: bool,
+    pub read: PermissionScope,
     pub change: PermissionScope,
     /// The tasks in which the caller may replace the payload, headers, callback and dead-letter
     /// destination
@@ -491,7 +491,7 @@ pub struct Permissions {
     pub operate: bool,
     pub administer: bool,
     /// Permission to inspect and manage the cluster
-    pub steer: bool,
+    pub manage_cluster: bool,
 }
 
 /// Login credentials: either `client` and `password`, or `key`

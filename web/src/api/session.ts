@@ -11,14 +11,14 @@ export const useSession = () => use(SessionContext)!;
  */
 export function usePermissions() {
   const { rights, client } = useSession();
-  const { see, steer, ...others } = rights;
+  const { read, manage_cluster, ...others } = rights;
   const covers = (extent: Api["PermissionScope"], owner: string) =>
     extent === "all" || (extent === "own" && owner === client);
   return {
     ...others,
-    view: see !== "none",
-    viewAll: see === "all",
-    manageCluster: steer,
+    view: read !== "none",
+    viewAll: read === "all",
+    manageCluster: manage_cluster,
     change: (owner = client) => covers(rights.change, owner),
     editContent: (owner = client) => covers(rights.edit_content, owner),
   };

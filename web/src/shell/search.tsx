@@ -24,10 +24,10 @@ const contains = (title: string, text: string) => title.toLowerCase().includes(t
 /** Searches the pages and actions that the user has permission for. */
 export function searchLocal(text: string, can: Permissions): SearchResult[] {
   const actions: [boolean, string, ReactNode][] = [
-    [can.register, t.createTask, <CreateTask />],
-    [can.register, t.createSchedule, <ScheduleForm />],
-    [can.register, t.createJob, <CreateJob />],
-    [can.register, t.createWorkflow, <WorkflowForm />],
+    [can.create, t.createTask, <CreateTask />],
+    [can.create, t.createSchedule, <ScheduleForm />],
+    [can.create, t.createJob, <CreateJob />],
+    [can.create, t.createWorkflow, <WorkflowForm />],
     [can.operate, t.createQueue, <QueueForm />],
     [can.administer, t.createDestination, <DestinationForm />],
     [can.administer, t.registerClient, <ClientForm />],

@@ -335,11 +335,11 @@ pub async fn check_access(api: &Api, server: ServerIndex) -> Result<(), String> 
     }
     #[derive(Deserialize)]
     struct Rights {
-        register: bool,
+        create: bool,
     }
     let response = api.send_once(server, Method::GET, "/v1/session", None, REQUEST_TIMEOUT).await;
     let error = match response.map(|response| response.json::<Session>()) {
-        Ok(Ok(session)) if session.rights.register => return Ok(()),
+        Ok(Ok(session)) if session.rights.create => return Ok(()),
         Ok(Ok(Session { client, .. })) => {
             format!("the client '{client}' may not create work; give it the role 'producer'")
         }

@@ -54,8 +54,8 @@ fn session_response(
         namespaces: namespaces.keys().map(ToString::to_string).collect(),
         roles: caller.roles.iter().map(|role| role.to_string()).collect(),
         rights: Permissions {
-            register: is_allowed(Permission::Create),
-            see: caller.roles.extent_of(Permission::Read).into(),
+            create: is_allowed(Permission::Create),
+            read: caller.roles.extent_of(Permission::Read).into(),
             change: caller.roles.extent_of(Permission::Change).into(),
             edit_content: caller
                 .permission_to_change(true)
@@ -65,7 +65,7 @@ fn session_response(
             work: is_allowed(Permission::Work),
             operate: is_allowed(Permission::Operate),
             administer: is_allowed(Permission::Administer),
-            steer: is_allowed(Permission::ManageCluster),
+            manage_cluster: is_allowed(Permission::ManageCluster),
         },
         expires: login.map(|login| Instant(login.expires_ms())),
     }))

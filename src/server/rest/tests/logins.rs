@@ -104,7 +104,12 @@ async fn cookie_requires_same_origin_and_valid_signature() {
     );
     let me = server.get_session(&format!("other=ä; {cookie}")).await.body;
     assert_eq!(
-        json!([me["client"], me["namespaces"], me["rights"]["see"], me["rights"]["steer"]]),
+        json!([
+            me["client"],
+            me["namespaces"],
+            me["rights"]["read"],
+            me["rights"]["manage_cluster"]
+        ]),
         json!(["shop", ["default"], "own", false])
     );
     assert_eq!(me["rights"]["edit_content"], "own");

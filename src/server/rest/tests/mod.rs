@@ -958,11 +958,11 @@ async fn requests_are_authenticated_and_authorized() {
 async fn any_client_can_list_roles() {
     let server = TestServer::start().await;
     let body = server.get("/v1/roles").await.body;
-    let producer = json!({"name": "producer", "register": true, "see": "own", "change": "own",
+    let producer = json!({"name": "producer", "create": true, "read": "own", "change": "own",
         "work": false, "operate": false, "administer": false});
-    let worker = json!({"name": "worker", "register": false, "see": "none", "change": "none",
+    let worker = json!({"name": "worker", "create": false, "read": "none", "change": "none",
         "work": true, "operate": false, "administer": false});
-    let operator = json!({"name": "operator", "register": false, "see": "all", "change": "all",
+    let operator = json!({"name": "operator", "create": false, "read": "all", "change": "all",
         "work": false, "operate": true, "administer": false});
     let roles = body["roles"].as_array().unwrap();
     assert!([producer, worker, operator].iter().all(|role| roles.contains(role)), "{body}");

@@ -29,8 +29,8 @@ export function RoleList() {
             rowKey={(role) => role.name}
             columns={[
               [t.access.role, (role) => role.name],
-              permissionColumn(t.access.register, "register"),
-              permissionColumn(t.access.view, "see"),
+              permissionColumn(t.access.create, "create"),
+              permissionColumn(t.access.view, "read"),
               permissionColumn(t.access.change, "change"),
               permissionColumn(t.work, "work"),
               permissionColumn(t.access.operate, "operate"),

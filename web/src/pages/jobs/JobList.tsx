@@ -34,7 +34,7 @@ export function JobList() {
       actions={
         <>
           <BulkButton resource="jobs" filter={filter} />
-          {can.register && <DialogButton primary label={t.createJob} dialog={<CreateJob />} />}
+          {can.create && <DialogButton primary label={t.createJob} dialog={<CreateJob />} />}
         </>
       }
     >

@@ -15,7 +15,7 @@ export function Overview() {
   return (
     <Page
       title={t.overviewTitle}
-      actions={can.register && <DialogButton primary label={t.createTask} dialog={<CreateTask />} />}
+      actions={can.create && <DialogButton primary label={t.createTask} dialog={<CreateTask />} />}
     >
       <Alarms />
       {can.view && (

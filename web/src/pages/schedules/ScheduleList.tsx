@@ -23,7 +23,7 @@ export function ScheduleList() {
   return (
     <Page
       title={t.schedulesTitle}
-      actions={can.register && <DialogButton primary label={t.createSchedule} dialog={<ScheduleForm />} />}
+      actions={can.create && <DialogButton primary label={t.createSchedule} dialog={<ScheduleForm />} />}
     >
       <Filters filters={TASK_FILTERS.filter(({ name }) => name !== "key")} />
       <PagedTable

@@ -40,7 +40,7 @@ export function TaskList() {
             !filter.finished &&
             !isFinished(filter) && <DialogButton label={t.tasks.jumpToTime} dialog={<JumpToTime />} />}
           <BulkButton resource="tasks" filter={filter} />
-          {can.register && <DialogButton primary label={t.createTask} dialog={<CreateTask />} />}
+          {can.create && <DialogButton primary label={t.createTask} dialog={<CreateTask />} />}
         </>
       }
     >

@@ -46,7 +46,7 @@ function Actions({ task }: { task: Api["Task"] }) {
   if (isFinished(task)) return <TaskActions task={task} />;
   // Schedules are saved by name, and names are scoped to a client. If another client used the
   // schedule form, it would create a second schedule.
-  const isOwnSchedule = client === task.client && task.schedule && can.register;
+  const isOwnSchedule = client === task.client && task.schedule && can.create;
   return (
     can.change(task.client) && (
       <>

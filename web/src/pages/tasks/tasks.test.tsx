@@ -47,7 +47,7 @@ test("an edit sends only changed fields with If-Match, and can be undone", async
 
 test.each([
   ["an operator", OPERATOR],
-  ["an operator that is also a producer", sessionWith({ see: "all", change: "all" })],
+  ["an operator that is also a producer", sessionWith({ read: "all", change: "all" })],
 ])("%s can edit another client's task, but not its payload or callback", async (_, session) => {
   const requests = mockServer({ "PATCH v1/tasks/t1": () => ({ version: 4 }) });
   renderWithSession(<EditTask task={{ ...SAMPLE_TASK, client: "bob" }} />, session);

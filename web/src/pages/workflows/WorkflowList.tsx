@@ -15,7 +15,7 @@ export function WorkflowList() {
   return (
     <Page
       title={t.workflowsTitle}
-      actions={can.register && <DialogButton primary label={t.createWorkflow} dialog={<WorkflowForm />} />}
+      actions={can.create && <DialogButton primary label={t.createWorkflow} dialog={<WorkflowForm />} />}
     >
       <PagedTable
         label={t.workflowsTitle}
@@ -30,7 +30,7 @@ export function WorkflowList() {
           [t.changed, (workflow) => <Time at={workflow.created} />, 4.2],
         ]}
         actions={
-          can.register &&
+          can.create &&
           ((workflow) => <DialogButton label={t.workflows.startRun} dialog={<StartRun workflow={workflow} />} />)
         }
         empty={<EmptyState text={t.workflows.none} command="boomtool workflow apply order.yaml" />}

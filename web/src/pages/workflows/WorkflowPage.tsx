@@ -91,13 +91,13 @@ function Actions({ workflow }: { workflow: Api["Workflow"] }) {
       <a className="button" href={listLink("runs", { workflow: name })}>
         {t.workflows.showRuns}
       </a>
-      {can.change(workflow.client) && can.register && (
+      {can.change(workflow.client) && can.create && (
         <DialogButton label={t.edit} dialog={<WorkflowForm workflow={workflow} />} />
       )}
       {can.change(workflow.client) && (
         <ConfirmButton danger label={t.delete} question={t.workflows.deleteQuestion(name)} run={remove} />
       )}
-      {can.register && <DialogButton primary label={t.workflows.startRun} dialog={<StartRun workflow={workflow} />} />}
+      {can.create && <DialogButton primary label={t.workflows.startRun} dialog={<StartRun workflow={workflow} />} />}
     </>
   );
 }
