@@ -1,14 +1,24 @@
 //! Publishes messages to [NATS JetStream](nats), [Kafka](kafka) and [AMQP 0-9-1](amqp) brokers.
 //!
-//! These clients can only publish. They exist because the usual crates (async-nats, rskafka and
-//! amqprs) resolve names and open sockets themselves. A tenant chooses the broker, and the broker
-//! names further addresses, so every connection must go through the node's [`Connector`], which
-//! enforces the outbound address policy and the socket limit. For the same reason, a broker is not
-//! trusted: everything read from it has a size limit, and no response may cause a panic.
+//! These clients can only publish. A tenant chooses the broker, and the broker names further
+//! addresses, so every connection must go through the node's [`Connector`], which enforces the
+//! outbound address policy and the socket limit. For the same reason, a broker is not trusted:
+//! everything read from it has a size limit, and no response may cause a panic.
+//!
+//! The usual crates do not fit, each for its own reason:
+//!
+//! - async-nats 0.53 can be confined to a checked address, but has no limit on the size of an
+//!   incoming message.
+//! - rskafka 0.6 opens its own sockets, so the address policy would need a SOCKS proxy in the node.
+//!   That is worth it only if publishing needs idempotence or compression.
+//! - lapin 4.13 accepts a socket and limits frames, but needs Rust 1.91, which is newer than this
+//!   project's minimum.
 
 pub mod amqp;
 mod client;
 mod connect;
+#[cfg(any(test, feature = "test-util"))]
+pub mod fuzz;
 pub mod kafka;
 pub mod nats;
 
