@@ -14,7 +14,7 @@ const RELEASE: &str = "-p boomerang -p boomtool -p boomerang-worker -p boomerang
 const BENCH: &str = "-p boomerang-bench -p boomerang-testkit";
 const CLIENT_SIDE: &str = "-p boomerang-core -p boomerang-wire -p boomerang-client -p \
                            boomerang-receiver -p boomerang-worker -p boomtool -p boomerang-backup \
-                           -p boomerang-help -p boomerang-log -p boomerang-postgres";
+                           -p boomerang-cli -p boomerang-log -p boomerang-postgres";
 
 /// Each rule lists the packages to check, which of their dependencies to look at, and the
 /// dependencies that they must not have.

@@ -473,16 +473,13 @@ fn headers(delivery: &Delivery, body: &Bytes, secrets: &[Secret]) -> HeaderMap {
     let mut headers = metadata_headers(delivery);
     let task_headers = delivery.headers.as_deref();
     if !secrets.is_empty() {
-        let mut put = |name: &'static str, text: &str| {
-            headers.insert(HeaderName::from_static(name), encode_header_value(text));
-        };
         let now = unix_time().as_secs();
         let id = message_id(delivery);
         let signatures: Vec<_> =
             secrets.iter().map(|secret| signature(secret, &id, now, body)).collect();
-        put("webhook-signature", &signatures.join(" "));
-        put("webhook-id", &id);
-        put("webhook-timestamp", &now.to_string());
+        headers.insert("webhook-signature", encode_header_value(&signatures.join(" ")));
+        headers.insert("webhook-id", encode_header_value(&id));
+        headers.insert("webhook-timestamp", now.into());
     }
     let content_type = task_headers
         .and_then(Headers::content_type)

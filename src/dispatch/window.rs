@@ -20,7 +20,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use boomerang_base::blocking;
-use boomerang_base::events::EventType;
+use boomerang_base::events::{EventTarget, EventType};
 use boomerang_core::{GroupId, InstantMs};
 use boomerang_faults::Fault;
 use boomerang_raft::Group;
@@ -100,10 +100,10 @@ async fn watch_replica(group: &Group, deps: &Arc<DispatchDeps>) {
         if let Some(term) = term {
             lead(group, term, deps).await;
             if deps.leader_state.leads(group.id, term) {
-                deps.metrics.events.emit_group_event(
+                deps.metrics.events.emit_unthrottled(
                     deps.clock.now_ms(),
                     EventType::LeadershipLost,
-                    group.id,
+                    EventTarget::Group(group.id),
                 );
             }
             deps.leader_state.step_down(group.id, term);
@@ -148,10 +148,10 @@ async fn lead(group: &Group, term: u64, deps: &Arc<DispatchDeps>) {
     };
     tracing::debug!(shard = %group.id, term, "dispatch started");
     deps.metrics.leader_changes.inc();
-    deps.metrics.events.emit_group_event(
+    deps.metrics.events.emit_unthrottled(
         deps.clock.now_ms(),
         EventType::LeadershipGained,
-        group.id,
+        EventTarget::Group(group.id),
     );
     let result = tokio::select! {
         biased;

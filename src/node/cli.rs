@@ -13,7 +13,7 @@ use std::process::ExitCode;
 use boomerang_base::certs::generate as certs;
 use boomerang_base::flags::{InvalidFlag, invalid_flag};
 use boomerang_base::threads::lower_priority;
-use boomerang_help::HelpFiles;
+use boomerang_cli::HelpFiles;
 use boomerang_log::{LogFormat, Logger, exit_with_usage};
 use boomerang_raft::inspect::{InspectOptions, inspect};
 use boomerang_server::rest::panel::flags::EmbeddedFiles;

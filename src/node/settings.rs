@@ -18,6 +18,7 @@ use boomerang_base::flags::{InvalidFlag, SettingView, invalid_flag, non_empty, r
 use boomerang_callback::CallbackSettings;
 use boomerang_callback::flags::CallbackFlags;
 use boomerang_callback::guard::AllowedNetwork;
+use boomerang_cli::{hide_unless, is_explicit, read_config_file};
 use boomerang_cluster::Placement;
 use boomerang_cluster::flags::PlacementFlags;
 use boomerang_core::SHARDS_MAX;
@@ -34,7 +35,6 @@ use boomerang_server::flags::{ServerFlags, ServerSettings};
 use boomerang_server::tls::TlsSettings;
 use boomerang_store::data_dir::Identity;
 use boomerang_store::flags::StoreSettings;
-use clap::parser::ValueSource;
 use clap::{ArgMatches, Args as _};
 
 use crate::scheduled_backups::{BackupFlags, BackupSettings};
@@ -148,7 +148,6 @@ pub(crate) fn all_settings() -> clap::Command {
     LogFlags::augment_args(NodeFlags::augment_args(clap::Command::new("boomerang")))
 }
 
-/// Hides all but the most common flags from `-h`. `--help` lists them all.
 fn hide_uncommon(flag: clap::Arg) -> clap::Arg {
     let common = [
         "data-dir",
@@ -160,64 +159,29 @@ fn hide_uncommon(flag: clap::Arg) -> clap::Arg {
         "tls-key",
         "callback-allow",
     ];
-    let is_common = flag.get_long().is_some_and(|name| common.contains(&name));
-    flag.hide_short_help(!is_common)
+    hide_unless(flag, &common)
 }
 
 /// Converts the TOML config file into command-line arguments, omitting settings that `matches`
 /// already has from flags or environment variables.
 pub fn flags_in_file(path: &Path, matches: &ArgMatches) -> Result<Vec<OsString>, InvalidFlag> {
-    let text = std::fs::read_to_string(path).map_err(|error| {
-        invalid_flag("--config", format!("cannot read {}: {error}", path.display()))
-    })?;
-    let file_error =
-        |reason: String| invalid_flag("--config", format!("{}: {reason}", path.display()));
-    // The error's own text quotes the line, which may contain a secret.
-    let file = toml::from_str::<toml::Table>(&text).map_err(|error| {
-        let offset = error.span().map_or(0, |span| span.start);
-        let line = 1 + text.bytes().take(offset).filter(|byte| *byte == b'\n').count();
-        file_error(format!("invalid TOML in line {line}: {}", error.message()))
-    })?;
     let command = all_settings();
-    let mut flags = Vec::new();
-    for (name, value) in file {
-        let flag = command.get_arguments().find(|flag| flag.get_long() == Some(&name));
-        let flag = flag.ok_or_else(|| {
-            file_error(format!("unknown setting '{name}'; see 'boomerang serve --help'"))
-        })?;
-        let takes_value = flag.get_action().takes_values();
-        let expected_type = if takes_value { "a string or an integer" } else { "true or false" };
-        let arg = match value {
-            toml::Value::String(text) if takes_value => format!("--{name}={text}"),
-            toml::Value::Integer(number) if takes_value => format!("--{name}={number}"),
-            toml::Value::Boolean(true) if !takes_value => format!("--{name}"),
-            toml::Value::Boolean(false) if !takes_value => continue,
-            other => {
-                return Err(file_error(format!(
-                    "'{name}' must be {expected_type}, not {}",
-                    other.type_str()
-                )));
-            }
-        };
-        flags.push((flag.get_id().to_string(), OsString::from(arg)));
-    }
+    let flags =
+        read_config_file(&command, path).map_err(|error| invalid_flag("--config", error))?;
     // Validate the values here, where an error can still name the file.
     let args =
         [OsString::from("boomerang")].into_iter().chain(flags.iter().map(|(_, flag)| flag.clone()));
     if let Err(error) = command.try_get_matches_from(args) {
         let text = error.to_string();
         let first_line = text.lines().next().unwrap_or_default();
-        return Err(file_error(first_line.trim_start_matches("error: ").to_owned()));
+        let reason = first_line.trim_start_matches("error: ");
+        return Err(invalid_flag("--config", format!("{}: {reason}", path.display())));
     }
     Ok(flags
         .into_iter()
         .filter(|(id, _)| !is_explicit(matches, id))
         .map(|(_, flag)| flag)
         .collect())
-}
-
-fn is_explicit(matches: &ArgMatches, id: &str) -> bool {
-    matches.value_source(id).is_some_and(|source| source != ValueSource::DefaultValue)
 }
 
 /// The matches of the subcommand that takes the flags, such as `check` in `config check`.
@@ -235,7 +199,7 @@ pub fn setting_views(matches: &ArgMatches) -> Arc<[SettingView]> {
     let setting_views = command.get_arguments().filter_map(|flag| {
         let name = flag.get_long()?;
         let id = flag.get_id().as_str();
-        let is_explicit = is_explicit(matches, id);
+        let is_explicit = is_explicit(matches, flag.get_id());
         let value = match matches.get_raw(id) {
             None => computed_default(flag),
             Some(_) if !flag.get_action().takes_values() => matches.get_flag(id).to_string(),

@@ -23,7 +23,7 @@ mod tls;
 use std::io::Write;
 use std::process::ExitCode;
 
-use boomerang_help::HelpFiles;
+use boomerang_cli::HelpFiles;
 use boomerang_log::{LogFormat, Logger};
 use clap::{CommandFactory, Parser, Subcommand};
 use tokio::signal::unix::{SignalKind, signal};

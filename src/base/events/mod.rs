@@ -159,6 +159,11 @@ impl Subject {
 }
 
 impl Ring {
+    fn has_capacity(&self, owner: Owner) -> bool {
+        self.emitted < TOTAL_MAX
+            && self.emitted_by_owner.get(&owner).is_none_or(|emitted| *emitted < PER_CLIENT_MAX)
+    }
+
     fn push(&mut self, at_ms: InstantMs, event_type: EventType, target: EventTarget) {
         self.last_ms = self.last_ms.max(at_ms);
         self.number += 1;
@@ -200,8 +205,7 @@ impl Events {
     pub fn has_capacity(&self, now_ms: InstantMs, owner: Owner) -> bool {
         let mut ring = self.ring.lock();
         ring.roll_over(now_ms);
-        ring.emitted < TOTAL_MAX
-            && ring.emitted_by_owner.get(&owner).is_none_or(|emitted| *emitted < PER_CLIENT_MAX)
+        ring.has_capacity(owner)
     }
 
     /// Records an event about a task, job or workflow run. If `subject` is `None` or the rate limit
@@ -219,9 +223,7 @@ impl Events {
         let mut ring = self.ring.lock();
         ring.roll_over(now_ms);
         ring.activity.count(now_ms, audience.controller, event_type, 1);
-        let has_capacity = ring.emitted < TOTAL_MAX
-            && ring.emitted_by_owner.get(&owner).is_none_or(|emitted| *emitted < PER_CLIENT_MAX);
-        let Some(subject) = subject.filter(|_| has_capacity) else {
+        let Some(subject) = subject.filter(|_| ring.has_capacity(owner)) else {
             *ring.omitted.entry((audience, event_type)).or_default() += 1;
             return;
         };
@@ -260,28 +262,8 @@ impl Events {
         self.ring.lock().activity.sum_at(at_ms, access_scope)
     }
 
-    /// Records a change of this node's role in a Raft group.
-    pub fn emit_group_event(&self, now_ms: InstantMs, event_type: EventType, group: GroupId) {
-        self.emit_unthrottled(now_ms, event_type, EventTarget::Group(group));
-    }
-
-    /// Records that another node came up or went down.
-    pub fn emit_node_event(&self, now_ms: InstantMs, event_type: EventType, node_id: u64) {
-        self.emit_unthrottled(now_ms, event_type, EventTarget::Node(node_id));
-    }
-
-    /// Records that a worker came up or was declared dead.
-    pub fn emit_worker_event(
-        &self,
-        now_ms: InstantMs,
-        event_type: EventType,
-        owner: Owner,
-        id: WorkerId,
-    ) {
-        self.emit_unthrottled(now_ms, event_type, EventTarget::Worker(owner, id));
-    }
-
-    fn emit_unthrottled(&self, now_ms: InstantMs, event_type: EventType, target: EventTarget) {
+    /// Records an event about a Raft group, a node or a worker. These are not rate limited.
+    pub fn emit_unthrottled(&self, now_ms: InstantMs, event_type: EventType, target: EventTarget) {
         let mut ring = self.ring.lock();
         ring.push(now_ms, event_type, target);
         let number = ring.number;
@@ -357,7 +339,7 @@ mod tests {
         assert!(events.has_capacity(6_000, owner(1)), "the limit should reset every second");
         let after = (last.at_ms, last.number);
         assert_eq!(events_after(&events, after, 6_000), [], "no event should follow the last one");
-        events.emit_group_event(5_999, EventType::LeadershipGained, GroupId(1));
+        events.emit_unthrottled(5_999, EventType::LeadershipGained, EventTarget::Group(GroupId(1)));
         assert_eq!(
             events_after(&events, (6_000, u64::MAX), 6_001).len(),
             1,
@@ -389,7 +371,11 @@ mod tests {
     fn oldest_events_are_evicted_and_time_is_monotonic() {
         let events = Events::default();
         for n in 0..=CAPACITY as u64 {
-            events.emit_group_event(7_000 - n % 2, EventType::LeadershipGained, GroupId(1));
+            events.emit_unthrottled(
+                7_000 - n % 2,
+                EventType::LeadershipGained,
+                EventTarget::Group(GroupId(1)),
+            );
         }
         let all = events_after(&events, (0, 0), 9_000);
         assert_eq!((all.len(), all[0].number), (CAPACITY, 2));

@@ -10,7 +10,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
-use boomerang_base::events::EventType;
+use boomerang_base::events::{EventTarget, EventType};
 use boomerang_core::{GroupId, ShardId};
 
 use super::cluster::LIVENESS_TIMEOUT;
@@ -51,7 +51,11 @@ pub(crate) async fn run(node: Arc<Node>) {
         tokio::time::sleep(POLL_INTERVAL).await;
         let (nodes, leader) = poll_liveness(&node);
         for (node_id, event) in reported.update(nodes, leader) {
-            node.metrics.events.emit_node_event(node.clock.now_ms(), event, node_id);
+            node.metrics.events.emit_unthrottled(
+                node.clock.now_ms(),
+                event,
+                EventTarget::Node(node_id),
+            );
         }
     }
 }

@@ -9,7 +9,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use boomerang_base::blocking;
-use boomerang_base::events::EventType;
+use boomerang_base::events::{EventTarget, EventType};
 use boomerang_core::{GroupId, InstantMs, Owner, Partition, WorkerId};
 use boomerang_schema::keys::Key;
 use boomerang_schema::keys::jobs::{JobKey, JobPrefix};
@@ -306,11 +306,10 @@ async fn expire_worker(
             namespace = node.directory.namespace_label(owner.namespace),
             "worker declared dead after three missed heartbeats"
         );
-        node.metrics.events.emit_worker_event(
+        node.metrics.events.emit_unthrottled(
             node.clock.now_ms(),
             EventType::WorkerDead,
-            owner,
-            id,
+            EventTarget::Worker(owner, id),
         );
     }
     Ok(())

@@ -5,12 +5,11 @@ use std::ffi::OsString;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
+use boomerang_cli::{HelpFiles, hide_unless, is_explicit, read_config_file};
 use boomerang_client::{Credentials, Options, Tls};
 use boomerang_core::time_format::DurationMs;
 use boomerang_core::{ClientId, NamespaceName, Resources, WorkerId};
-use boomerang_help::HelpFiles;
 use boomerang_log::{LogFormat, exit_with_usage};
-use clap::parser::ValueSource;
 use clap::{CommandFactory, Parser};
 
 use super::Result;
@@ -132,7 +131,6 @@ pub(super) struct Flags {
     pub cluster: super::kubernetes::KubernetesFlags,
 }
 
-/// Hides all but the most common flags from `-h`. `--help` lists them all.
 fn hide_uncommon(flag: clap::Arg) -> clap::Arg {
     let common = [
         "config",
@@ -145,8 +143,7 @@ fn hide_uncommon(flag: clap::Arg) -> clap::Arg {
         "allow-command",
         "allow-image",
     ];
-    let is_common = flag.get_long().is_some_and(|name| common.contains(&name));
-    flag.hide_short_help(!is_common)
+    hide_unless(flag, &common)
 }
 
 fn parse_label(text: &str) -> Result<(String, String)> {
@@ -172,36 +169,9 @@ impl Flags {
         let Some(path) = config.filter(|_| matches.subcommand().is_none()) else {
             return Ok(Self::parse_from(args));
         };
-        let config_error = |text: &str| format!("{}: {text}", path.display());
-        // Report only the message, because the full error quotes a line that may contain a secret.
-        for (key, value) in
-            read(path)?.parse::<toml::Table>().map_err(|error| config_error(error.message()))?
-        {
-            let flag = key.replace('_', "-");
-            let arg = command.get_arguments().find(|arg| arg.get_long() == Some(&flag));
-            let id = arg.ok_or_else(|| config_error(&format!("unknown setting '{key}'")))?.get_id();
-            if matches
-                .value_source(id.as_str())
-                .is_some_and(|source| source != ValueSource::DefaultValue)
-            {
-                continue;
-            }
-            for value in value.as_array().map_or(std::slice::from_ref(&value), Vec::as_slice) {
-                args.push(match value {
-                    toml::Value::Boolean(false) => continue,
-                    toml::Value::Boolean(true) => format!("--{flag}").into(),
-                    toml::Value::String(text) => format!("--{flag}={text}").into(),
-                    toml::Value::Integer(number) => format!("--{flag}={number}").into(),
-                    _ => {
-                        return Err(config_error(&format!(
-                            "{key}: must be a string, an integer or a boolean"
-                        ))
-                        .into());
-                    }
-                });
-            }
-        }
-        Ok(Self::try_parse_from(args).map_err(|error| config_error(&error.to_string()))?)
+        let from_file = read_config_file(&command, path)?.into_iter();
+        args.extend(from_file.filter(|(id, _)| !is_explicit(&matches, id)).map(|(_, arg)| arg));
+        Ok(Self::try_parse_from(args).map_err(|error| format!("{}: {error}", path.display()))?)
     }
 
     pub fn options(&self) -> Result<Options> {

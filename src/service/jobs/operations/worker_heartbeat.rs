@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use boomerang_base::events::EventType;
+use boomerang_base::events::{EventTarget, EventType};
 use boomerang_core::{GroupId, WorkerId};
 use boomerang_schema::rows::jobs::{Drain, WorkerLoad, WorkerProfile};
 use boomerang_shard::jobs::{JobReply, JobRequest, WorkerAction};
@@ -40,11 +40,10 @@ impl Operation<Node> for HeartbeatWorkerRequest {
                 return HeartbeatWorkerResponse::default();
             };
             if became_alive {
-                callback_node.metrics.events.emit_worker_event(
+                callback_node.metrics.events.emit_unthrottled(
                     callback_node.clock.now_ms(),
                     EventType::WorkerUp,
-                    owner,
-                    id,
+                    EventTarget::Worker(owner, id),
                 );
             }
             let state =
