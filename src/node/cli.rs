@@ -184,10 +184,12 @@ pub(crate) type CommandError = Box<dyn Error>;
 /// Runs the command given by the process arguments. `panel` holds the web panel's files by path.
 pub fn main(panel: EmbeddedFiles) -> ExitCode {
     LogFormat::requested(LOG_FORMAT_VARIABLE).select();
-    run_command(panel).unwrap_or_else(|error| {
-        boomerang_log::fatal("error", &error.to_string());
-        if error.is::<InvalidFlag>() { ExitCode::from(INVALID) } else { ExitCode::FAILURE }
-    })
+    run_command(panel).unwrap_or_else(fail)
+}
+
+fn fail(error: CommandError) -> ExitCode {
+    boomerang_log::fatal("error", &error.to_string());
+    if error.is::<InvalidFlag>() { ExitCode::from(INVALID) } else { ExitCode::FAILURE }
 }
 
 fn run_command(panel: EmbeddedFiles) -> Result<ExitCode, CommandError> {
@@ -208,7 +210,7 @@ fn run_command(panel: EmbeddedFiles) -> Result<ExitCode, CommandError> {
     let writer = log.clone();
     let logger = Logger::install(filter, tracing::Level::INFO, move |line| writer.write(line))
         .map_err(cannot_log)?;
-    let run_node = |flags: NodeFlags, dev_mode, clock_start| {
+    let run_node = |flags: NodeFlags, dev_mode, clock_start| -> Result<ExitCode, CommandError> {
         boomerang_log::set_identity("node_id", flags.node_id);
         let mut settings = Settings::build(flags, dev_mode)?;
         settings.setting_views = setting_views(innermost(&matches));
@@ -220,14 +222,17 @@ fn run_command(panel: EmbeddedFiles) -> Result<ExitCode, CommandError> {
         let result = runtime.block_on(run(settings));
         logger.end_window();
         log.finish();
-        match result? {
-            Stopped::Exit => Ok::<_, CommandError>(()),
-            Stopped::Restart => {
+        // Report an error before the runtime is dropped, which blocks if the disk is hung.
+        Ok(match result {
+            Ok(Stopped::Exit) => ExitCode::SUCCESS,
+            Ok(Stopped::Restart) => {
                 let error = restart_process();
-                Err(format!("cannot restart to repair the store: {error}; start the node again")
-                    .into())
+                let text =
+                    format!("cannot restart to repair the store: {error}; start the node again");
+                fail(text.into())
             }
-        }
+            Err(error) => fail(error.into()),
+        })
     };
     match cli.command {
         Command::Dev { mut flags, virtual_clock: clock_start } => {
@@ -236,9 +241,9 @@ fn run_command(panel: EmbeddedFiles) -> Result<ExitCode, CommandError> {
             if clock_start.is_some() && matches!(Identity::read(data_dir), Ok(None)) {
                 flags.shards = flags.shards.or(Some(1));
             }
-            run_node(flags, true, clock_start)?;
+            return run_node(flags, true, clock_start);
         }
-        Command::Serve(flags) => run_node(flags, false, None)?,
+        Command::Serve(flags) => return run_node(flags, false, None),
         Command::Health(flags) => health_check::run(&flags.http_addr)?,
         Command::Config(command) => {
             return config_check::run(command, &setting_views(innermost(&matches)), Cli::command());
