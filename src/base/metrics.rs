@@ -20,8 +20,8 @@ use crate::trace::Tracer;
 
 type FloatGauge = Gauge<f64, AtomicU64>;
 
-/// Defines [`Metrics`] from a table. A field's name is the metric's name, and its doc comment is the
-/// help text.
+/// Defines [`Metrics`] from a table. A field's name is the metric's name, and its doc comment is
+/// the help text.
 macro_rules! metrics {
     ($($(#[doc = $help:literal])+ $visibility:vis $name:ident: $kind:ty,)+) => {
         #[derive(Default)]

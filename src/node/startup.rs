@@ -75,7 +75,7 @@ impl Node {
         let mut core = host.open_groups(&storage, audit).await?;
         // Check the disk before serving peers: a leader may have a large backlog to send to a
         // disk that is already full.
-        host.watch_disk(&storage, &mut core);
+        let disk = host.watch_disk(&storage, &mut core);
         // Serve peers before starting placement, because nodes must communicate to bootstrap a
         // group.
         let peer_services = host.serve_peers(ports.peer, &storage, &core);
@@ -84,13 +84,14 @@ impl Node {
         let internal = InternalAddresses::new(&host.settings, &start_line, &core.cluster);
         let guard = AddressGuard::new(host.settings.callback_allowed.clone(), Arc::new(internal));
         let (mut components, callbacks) =
-            host.start_dispatch(core, &guard, &storage, &peer_services);
+            host.start_dispatch(core, &guard, &storage, &disk, &peer_services);
         let migrator = start_migrator(&components, &storage, &peer_services);
         // This waits for the replicas to catch up, so that no request sees stale state.
-        let service = host.start_service(&mut components, &storage, &placement, guard).await?;
+        let service =
+            host.start_service(&mut components, &storage, &disk, &placement, guard).await?;
         peer_services.forwarding.start(service.clone());
         callbacks.set_job_runner(service.task_targets());
-        host.report_started(&components, &storage, &service, callbacks);
+        host.report_started(&components, &storage, &disk, &service, callbacks);
         host.serve_clients(ports.tcp, ports.faktory, &components.groups, &service);
         host.start_background_tasks(&mut components, &storage, service, migrator, audit_receiver);
         Ok(Self { start_line, components, placement, storage, host })
@@ -112,7 +113,6 @@ pub(crate) struct Host {
     connection_limiter: ConnectionLimiter,
     /// HTTP requests other than health checks and metrics wait until this is set.
     http_service: Arc<SetOnce<Arc<Service>>>,
-    disk: watch::Sender<DiskState>,
     /// Client listeners: TCP, HTTP and Faktory.
     pub listeners: ListenerGroup,
     /// The peer listener, if any.
@@ -217,7 +217,6 @@ impl Host {
             http_connections: files.http,
             connection_limiter: ConnectionLimiter::new(files.clients),
             http_service: Arc::default(),
-            disk: watch::Sender::new(DiskState::Normal),
             listeners: ListenerGroup::default(),
             peers: ListenerGroup::default(),
             runtimes: Runtimes::start().map_err(NodeError::Threads)?,
@@ -334,17 +333,18 @@ impl Host {
         Ok(core)
     }
 
-    fn watch_disk(&self, storage: &Storage, core: &mut NodeCore) {
+    fn watch_disk(&self, storage: &Storage, core: &mut NodeCore) -> watch::Receiver<DiskState> {
         let mut guard = DiskGuard::new(
             self.data_dir.path(),
             self.settings.store.disk_free_min_bytes,
             self.settings.store.disk_reserve_bytes,
             storage.store.clone(),
         );
-        self.disk.send_replace(guard.check().0);
-        disk::publish_state(&core.groups, &self.disk.borrow());
-        let monitor = guard.watch(self.disk.clone(), self.metrics.clone(), core.groups.clone());
+        let (sender, state) = watch::channel(guard.check().0);
+        disk::publish_state(&core.groups, &state.borrow());
+        let monitor = guard.watch(sender, self.metrics.clone(), core.groups.clone());
         core.spawn_background("disk monitor", monitor);
+        state
     }
 
     fn serve_peers(
@@ -412,6 +412,7 @@ impl Host {
         core: NodeCore,
         guard: &AddressGuard,
         storage: &Storage,
+        disk: &watch::Receiver<DiskState>,
         peer_services: &PeerServices,
     ) -> (Components, Callbacks) {
         let Self { settings, runtimes, .. } = self;
@@ -423,7 +424,7 @@ impl Host {
             callbacks.set_relay(Arc::new(relay));
         }
         let delivery = runtimes.delivery.handle().clone();
-        let components = core.build(self.disk.subscribe(), callbacks.clone(), delivery);
+        let components = core.build(disk.clone(), callbacks.clone(), delivery);
         storage.digests.start(components.proposer.clone(), runtimes.readers.handle().clone());
         (components, callbacks)
     }
@@ -432,6 +433,7 @@ impl Host {
         &self,
         components: &mut Components,
         storage: &Storage,
+        disk: &watch::Receiver<DiskState>,
         placement: &PlacementHandle,
         guard: AddressGuard,
     ) -> Result<Arc<Service>, NodeError> {
@@ -442,7 +444,7 @@ impl Host {
         let server = &settings.server;
         let readers = runtimes.readers.handle();
         // These can fail, so they precede the wait.
-        let logs = Logs::open(self.data_dir.path(), server.service.logs, self.disk.subscribe())?;
+        let logs = Logs::open(self.data_dir.path(), server.service.logs, disk.clone())?;
         let tokens = server.tokens.clone().map(JwtVerifier::new).transpose()?;
         let authenticator = Authenticator::new(store.clone(), readers.clone(), settings.dev_mode);
         self.probes.set_phase("waiting for the shards to have a quorum and a leader");
@@ -496,6 +498,7 @@ impl Host {
         &self,
         Components { cluster, .. }: &Components,
         storage: &Storage,
+        disk: &watch::Receiver<DiskState>,
         service: &Arc<Service>,
         callbacks: Callbacks,
     ) {
@@ -505,7 +508,7 @@ impl Host {
             callbacks,
             store: storage.store.clone(),
             writer: storage.writer.clone(),
-            disk: self.disk.subscribe(),
+            disk: disk.clone(),
             service: service.clone(),
             metrics_names_max: self.settings.server.service.metrics_names_max,
         });
