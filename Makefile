@@ -62,8 +62,7 @@ fix: setup-run ## Apply clippy's suggestions and format the code
 generate: setup-run ## Update the generated files: protobuf code, golden files, OpenAPI and SDK types
 	cargo run -p boomerang-generate
 	UPDATE_FORMATS=1 UPDATE_OPENAPI=1 cargo test --lib -- golden committed_openapi_document
-	python3 sdk/python/generate.py
-	python3 sdk/go/generate.py
+	python3 sdk/generate
 	npm --prefix sdk/typescript install
 	npm --prefix sdk/typescript run generate
 

@@ -318,8 +318,11 @@ func TestNodeAcceptsEveryWorkflowField(t *testing.T) {
 			{ID: "b", Callback: &StepCallback{Destination: "d", Path: "/p"}, After: []string{"a"}, When: "all_done", OnFailure: "continue"},
 			{ID: "c", Callback: &StepCallback{URL: "udp://a.example:1", Acknowledge: true}, If: object{"not": false}},
 			{
-				ID: "d", Queue: "q", Command: Command{Args: []string{"ls"}}, Container: &Container{Image: "i"}, Env: map[string]string{"A": "b"},
-				WorkingDir: "/", User: "u", Priority: 1, Resources: &Resources{CPUMillis: 1}, ForEach: 2, Limit: 1,
+				ID: "d", ForEach: 2, Limit: 1,
+				Job: StepJob{
+					Queue: "q", Command: Command{Args: []string{"ls"}}, Container: &Container{Image: "i"}, Env: map[string]string{"A": "b"},
+					WorkingDir: "/", User: "u", Priority: 1, Resources: &Resources{CPUMillis: 1},
+				},
 			},
 			{ID: "e", Workflow: &ChildWorkflow{Name: "w", Version: 1}, Input: schema},
 			{ID: "f", Sleep: time.Second},

@@ -2,6 +2,8 @@ package boomerang
 
 import (
 	"context"
+	"encoding/json"
+	"errors"
 	"net/http"
 	"time"
 )
@@ -33,7 +35,7 @@ type RunConcurrency struct {
 }
 
 // StepDefinition is a step, a compensation or a template. Set one action: Callback, a job (Handler,
-// Command or Container), Workflow, Sleep, SleepUntil, Signal, Token or Approval.
+// Job.Command or Job.Container), Workflow, Sleep, SleepUntil, Signal, Token or Approval.
 type StepDefinition struct {
 	ID string `json:"id,omitzero"`
 	// IDs of the steps that must finish first.
@@ -47,15 +49,10 @@ type StepDefinition struct {
 
 	Callback *StepCallback `json:"callback,omitzero"`
 
-	Queue      string            `json:"queue,omitzero"`
-	Handler    string            `json:"handler,omitzero"`
-	Command    Command           `json:"command,omitzero"`
-	Container  *Container        `json:"container,omitzero"`
-	Env        map[string]string `json:"env,omitzero"`
-	WorkingDir string            `json:"working_dir,omitzero"`
-	User       string            `json:"user,omitzero"`
-	Priority   int               `json:"priority,omitzero"`
-	Resources  *Resources        `json:"resources,omitzero"`
+	// Name of the worker's handler. Its result becomes the step's output.
+	Handler string `json:"handler,omitzero"`
+	// The job's other fields, such as Queue. In JSON, they are fields of the step itself.
+	Job StepJob `json:"-"`
 	// JSON for the callback or job.
 	Payload any `json:"payload,omitzero"`
 
@@ -139,11 +136,28 @@ func (s StepDefinition) MarshalJSON() ([]byte, error) {
 	if s.Token {
 		token = &struct{}{}
 	}
-	return marshal(struct {
+	step, err := marshal(struct {
 		plain
 		Timeout duration  `json:"timeout,omitzero"`
 		Token   *struct{} `json:"token,omitzero"`
 	}{plain(s), duration(s.Timeout), token})
+	if err != nil {
+		return nil, err
+	}
+	job, err := marshal(s.Job)
+	if err != nil {
+		return nil, err
+	}
+	fields := map[string]json.RawMessage{}
+	if err := errors.Join(json.Unmarshal(step, &fields), json.Unmarshal(job, &fields)); err != nil {
+		return nil, err
+	}
+	return marshal(fields)
+}
+
+func (s *StepDefinition) UnmarshalJSON(data []byte) error {
+	type plain StepDefinition
+	return errors.Join(json.Unmarshal(data, (*plain)(s)), json.Unmarshal(data, &s.Job))
 }
 
 // PutWorkflowOptions holds the optional parameters of [Client.PutWorkflow].

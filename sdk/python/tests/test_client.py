@@ -82,7 +82,8 @@ def sleeps(monkeypatch: pytest.MonkeyPatch) -> list[float]:
 def test_retries_reuse_idempotency_key_and_honor_retry_after(sleeps: list[float]) -> None:
     node = MockNode(MaybeDone("lost"), problem(503, "overloaded", retry_after_ms=1300), httpx.Response(201, json=CREATED))
     task = node.client().create_task("x", delay=timedelta(seconds=1.5))
-    assert task == Created("a", "scheduled", datetime(2030, 1, 31, 8, 0, 0, 250_000, timezone.utc), False, False)
+    due = datetime(2030, 1, 31, 8, 0, 0, 250_000, timezone.utc)
+    assert task == Created(id="a", state="scheduled", due=due, duplicate=False, replaced=False)
     first, second, third = node.bodies()
     assert first == second == third and first["idempotency_key"], "every attempt must send the same body and idempotency key"
     assert first["delay"] == "1500ms"
@@ -290,6 +291,16 @@ def test_local_durations_use_the_syntax_of_the_api() -> None:
             JobFailure("x", delay=invalid)
 
 
+def test_results_decode_known_fields_and_ignore_others() -> None:
+    fields = {"name": "s", "id": "a", "client": "c", "state": "paused", "version": 1, "labels": {}, "occurrence": 0, "attempt": 1}
+    job = {"payload_base64": "AP8=", "env": {"lease": "x"}, "resources": {"cpu_millis": 5, "future": 1}, "user": None, "future": 1}
+    wire = {**fields, "created": "1970-01-01T00:00:01.000Z", "every": "1h", "job": job, "future": 1}
+    schedule = MockNode(httpx.Response(200, json=wire)).client().get_schedule("s")
+    assert schedule.created == datetime(1970, 1, 1, 0, 0, 1, tzinfo=timezone.utc)
+    assert schedule.timetable == {"every": "1h"}
+    assert schedule.job == {"payload": b"\x00\xff", "env": {"lease": "x"}, "resources": {"cpu_millis": 5}}
+
+
 def test_pages_are_fetched_lazily() -> None:
     task = {
         "client": "c",
@@ -317,7 +328,7 @@ def test_pages_are_fetched_lazily() -> None:
 
 def test_schedule_names_are_escaped_and_validated() -> None:
     node = MockNode(httpx.Response(200, json={"id": "a", "change": "unchanged"}), httpx.Response(204))
-    assert node.client().put_schedule("a/b?é", payload=1, every="1h") == ScheduleStored("a", None, "unchanged")
+    assert node.client().put_schedule("a/b?é", payload=1, every="1h") == ScheduleStored(id="a", due=None, change="unchanged")
     assert node.bodies() == [{"payload": 1, "every": "1h"}]
     node.client().delete_schedule("100%")
     assert [request.url.raw_path for request in node.requests] == [b"/v1/schedules/a%2Fb%3F%C3%A9", b"/v1/schedules/100%25"]

@@ -50,7 +50,7 @@ class Harness:
 
         async def stop_when_done(worker: Any) -> None:
             try:
-                await asyncio.to_thread(wait_until, lambda: self.client.get_queue(self.queue).counts["succeeded"] == len(payloads))
+                await asyncio.to_thread(wait_until, lambda: self.client.get_queue(self.queue).counts.succeeded == len(payloads))
             finally:
                 worker.stop()
 

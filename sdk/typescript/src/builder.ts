@@ -1,16 +1,14 @@
 // Builder for workflow definitions. It only collects data; the server validates and runs it.
-import type { JobTemplate } from "./jobs.js";
 import type { Handler } from "./lease.js";
+import type { Callback, Retry, StepJob } from "./models.js";
 import { toWire } from "./requests.js";
 import type { Duration, Instant } from "./times.js";
-import type { Callback, Retry } from "./types.js";
 
 /**
  * The action of a step: a callback, a job (`handler`, `command`, `container`), a child workflow, or
  * a wait.
  */
-export interface StepAction
-  extends Pick<JobTemplate, "queue" | "command" | "container" | "env" | "workingDir" | "user" | "priority" | "resources"> {
+export interface StepAction extends StepJob {
   /** Callback to invoke. Its response body becomes the step's output. */
   callback?: string | (Omit<Callback, "secret" | "timeout"> & { signed?: boolean });
   /**

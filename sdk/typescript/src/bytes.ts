@@ -26,6 +26,11 @@ export function fromBase64(text: string): Uint8Array {
   return Uint8Array.from(atob(text), (char) => char.charCodeAt(0));
 }
 
+/** Decodes a pair of fields such as `payload_base64` and `payload`. */
+export function binaryOr(base64: string | null | undefined, value: unknown): unknown {
+  return typeof base64 === "string" ? fromBase64(base64) : value;
+}
+
 export function webCrypto(): Crypto {
   return platform.crypto ?? crypto;
 }

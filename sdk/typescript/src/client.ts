@@ -1,24 +1,55 @@
 import type { Workflow } from "./builder.js";
 import { fromBase64, randomKey } from "./bytes.js";
 import { Creator, encodeJob, encodeTask } from "./creation.js";
-import { type Destination, type DestinationSettings, parseDestination } from "./destinations.js";
 import { BoomerangError, isRetryable } from "./errors.js";
 import { EventReader, IDLE_TIMEOUT_MS, RECONNECT_DELAY_MS } from "./events.js";
-import {
-  type Job,
-  type JobAttempt,
-  type JobFilter,
-  type LogChunk,
-  type NewJob,
-  type Queue,
-  type QueueSettings,
-  parseJob,
-  parseJobAttempt,
-  parseQueue,
-} from "./jobs.js";
+import type {
+  BulkChange,
+  Cancelled,
+  Created,
+  DeadLetter,
+  DeadLetterFilter,
+  Destination,
+  DestinationSettings,
+  Event,
+  EventFilter,
+  EventPage,
+  EventRun,
+  Job,
+  JobAttempt,
+  JobFilter,
+  NewJob,
+  NewRun,
+  NewSchedule,
+  NewTask,
+  Occurrence,
+  Paused,
+  Preview,
+  Queue,
+  QueueSettings,
+  Replayed,
+  Rescheduled,
+  Retried,
+  Run,
+  RunCancelled,
+  RunCreated,
+  RunFilter,
+  RunHistoryEntry,
+  RunStep,
+  Schedule,
+  ScheduleStored,
+  StepFilter,
+  StoredWorkflow,
+  Task,
+  TaskAttempt,
+  TaskFilter,
+  TaskUpdate,
+  Timetable,
+  Triggered,
+  Updated,
+} from "./models.js";
 import type { components } from "./openapi.js";
 import { platform } from "./platform.js";
-import { type Preview, parsePreview } from "./preview.js";
 import {
   type Credentials,
   type RequestOptions,
@@ -32,68 +63,39 @@ import {
   withIdempotencyKey,
 } from "./requests.js";
 import { NodeList, RetryState } from "./retries.js";
+import { type Duration, type Instant, toMillis } from "./times.js";
+import { type OpenTelemetry, activeTraceparent } from "./tracing.js";
+import { FetchTransport, type TlsOptions, type Transport, errorFromFetch } from "./transport.js";
+import { abortAfter, sleep } from "./waiting.js";
 import {
-  type EventRun,
-  type NewRun,
-  type Run,
-  type RunCancelled,
-  type RunCreated,
-  type RunFilter,
-  type RunHistoryEntry,
-  type RunStep,
-  type StepFilter,
-  type StoredWorkflow,
+  parseBulkChange,
+  parseCancelled,
+  parseDeadLetter,
+  parseDestination,
+  parseEventPage,
   parseEventRun,
+  parseJob,
+  parseJobAttempt,
+  parseOccurrence,
+  parsePaused,
+  parsePreview,
+  parseQueue,
+  parseReplayed,
+  parseRescheduled,
+  parseRetried,
   parseRun,
   parseRunCancelled,
   parseRunCreated,
   parseRunHistoryEntry,
   parseRunStep,
-  parseWorkflow,
-} from "./runs.js";
-import { type NewSchedule, type Schedule, type ScheduleStored, parseSchedule, parseScheduleStored } from "./schedules.js";
-import { type Duration, type Instant, toMillis } from "./times.js";
-import { type OpenTelemetry, activeTraceparent } from "./tracing.js";
-import { FetchTransport, type TlsOptions, type Transport, errorFromFetch } from "./transport.js";
-import {
-  type BulkChange,
-  type Cancelled,
-  type Created,
-  type DeadLetter,
-  type DeadLetterFilter,
-  type Event,
-  type EventFilter,
-  type EventPage,
-  type NewTask,
-  type Occurrence,
-  type Paused,
-  type Replayed,
-  type Reschedule,
-  type Rescheduled,
-  type Retried,
-  type Task,
-  type TaskAttempt,
-  type TaskFilter,
-  type TaskUpdate,
-  type Timetable,
-  type Triggered,
-  type Updated,
-  parseBulkChange,
-  parseCancelled,
-  parseDeadLetter,
-  parseEvent,
-  parseOccurrence,
-  parsePaused,
-  parseReplayed,
-  parseRescheduled,
-  parseRetried,
+  parseSchedule,
+  parseScheduleStored,
+  parseStoredWorkflow,
   parseTask,
   parseTaskAttempt,
-  parseTime,
   parseTriggered,
   parseUpdated,
-} from "./types.js";
-import { abortAfter, sleep } from "./waiting.js";
+} from "./wire.js";
 
 type Wire = components["schemas"];
 
@@ -196,6 +198,16 @@ export interface BulkOptions extends CallOptions {
   wait?: boolean;
 }
 
+/** A new due time for a job or run. */
+export type Reschedule = { delay: Duration } | { due: Instant };
+
+/** Part of a job log. It can end in the middle of a line. */
+export interface LogChunk {
+  /** Invalid UTF-8 is replaced with U+FFFD. */
+  text: string;
+  stderr: boolean;
+}
+
 /** Selects dead letters by ID, by a non-empty filter, or all of them. */
 export type DeadLetterSelection = { ids: readonly string[] } | { filter: DeadLetterFilter } | { all: true };
 
@@ -292,7 +304,7 @@ export class Boomerang {
    */
   async getTaskNextTimes(id: string, { limit = 10, ...call }: CallOptions & { limit?: number } = {}): Promise<Date[]> {
     const { times } = await this.#send<Wire["NextTimes"]>("GET", `${pathTo("tasks", id)}/next-times`, { ...call, query: { limit } });
-    return times.map(parseTime);
+    return times.map((time) => new Date(time));
   }
 
   /** Lists tasks, including finished ones unless the filter excludes them. Pages load lazily. */
@@ -530,8 +542,7 @@ export class Boomerang {
    */
   async listEvents(filter: EventFilter = {}, options: CallOptions & { after?: string; limit?: number } = {}): Promise<EventPage> {
     const { after: cursor, limit = 100, ...call } = options;
-    const page = await this.#send<Wire["Events"]>("GET", "/v1/events", { ...call, query: { ...filterToWire(filter), cursor, limit } });
-    return { events: page.events.map(parseEvent), next: page.next };
+    return parseEventPage(await this.#send("GET", "/v1/events", { ...call, query: { ...filterToWire(filter), cursor, limit } }));
   }
 
   /** Lists dead letters (occurrences that exhausted their attempts), oldest first. */
@@ -698,16 +709,16 @@ export class Boomerang {
     const { secret, validateOnly, ...call } = options;
     const headers: Record<string, string> = secret ? { "Boomerang-Secret": secret } : {};
     const request = { ...call, body: workflow.definition, headers, query: { validateOnly }, idempotent: true };
-    return parseWorkflow(await this.#send("PUT", pathTo("workflows", workflow.name), request));
+    return parseStoredWorkflow(await this.#send("PUT", pathTo("workflows", workflow.name), request));
   }
 
   async getWorkflow(name: string, { version, ...call }: CallOptions & { version?: number } = {}): Promise<StoredWorkflow> {
-    return parseWorkflow(await this.#send("GET", pathTo("workflows", name), { ...call, query: { version } }));
+    return parseStoredWorkflow(await this.#send("GET", pathTo("workflows", name), { ...call, query: { version } }));
   }
 
   /** Lists the latest version of each workflow, ordered by name. */
   async *listWorkflows(options: ListOptions = {}): AsyncGenerator<StoredWorkflow, void, undefined> {
-    for await (const page of this.#pages<Wire["Workflows"]>("/v1/workflows", {}, options)) yield* page.workflows.map(parseWorkflow);
+    for await (const page of this.#pages<Wire["Workflows"]>("/v1/workflows", {}, options)) yield* page.workflows.map(parseStoredWorkflow);
   }
 
   /** Deletes all versions of a workflow. Runs that already started continue. */

@@ -2,11 +2,11 @@
 import { BATCH_BYTES_MAX, Batcher, jsonArray } from "./batcher.js";
 import { randomKey, utf8Length } from "./bytes.js";
 import { BoomerangError, InvalidRequest, MaybeDone, errorFromProblem, isRetryable } from "./errors.js";
-import type { NewJob } from "./jobs.js";
+import type { Created, NewJob, NewTask } from "./models.js";
 import type { components } from "./openapi.js";
 import { type RequestOptions, toWire, withIdempotencyKey } from "./requests.js";
 import type { RetryState } from "./retries.js";
-import { type Created, type NewTask, parseCreated } from "./types.js";
+import { parseCreated } from "./wire.js";
 
 type Wire = components["schemas"];
 type Result = Created | BoomerangError;

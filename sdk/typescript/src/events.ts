@@ -1,5 +1,6 @@
 import { errorFromProblem } from "./errors.js";
-import { type Event, parseEvent } from "./types.js";
+import type { Event } from "./models.js";
+import { parseEvent } from "./wire.js";
 
 /** A node sends data at least every 15 s, so a stream that is idle for this long is dead. */
 export const IDLE_TIMEOUT_MS = 30_000;

@@ -1,6 +1,6 @@
 import { type Boomerang, OPENTELEMETRY, SEND } from "./client.js";
 import { StaleLease, isRetryable } from "./errors.js";
-import { type Job, parseJob } from "./jobs.js";
+import type { Job } from "./models.js";
 import type { components } from "./openapi.js";
 import {
   JobFailure,
@@ -18,6 +18,7 @@ import { backoff } from "./retries.js";
 import { type Duration, toMillis } from "./times.js";
 import { continueTrace } from "./tracing.js";
 import { Monitor } from "./waiting.js";
+import { parseJob } from "./wire.js";
 
 type Wire = components["schemas"];
 

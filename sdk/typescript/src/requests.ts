@@ -3,13 +3,15 @@ import { type BoomerangError, errorFromProblem, errorFromStatus } from "./errors
 import type { RetryState } from "./retries.js";
 import { type Duration, durationToWire } from "./times.js";
 import type { HttpResponse } from "./transport.js";
+import { DURATION_FIELDS, OBJECT_FIELDS } from "./wire.js";
 
-/** Options whose values are option objects themselves, so `toWire` converts their keys too. */
-const NESTED_OPTIONS = new Set(["callback", "retry", "job", "resources"]);
-const DURATION_OPTIONS = new Set([
-  "delay", "every", "idempotencyTtl", "timeout", "interval", "intervalMax", "lease", "ratePeriod", "keep",
-  "phase", "spread", "grace", "sleep",
-]);
+/**
+ * Options whose values are option objects themselves, so `toWire` converts their keys too. Other
+ * objects, such as payloads and labels, are user data.
+ */
+const NESTED_OPTIONS = new Set(OBJECT_FIELDS);
+/** The API's schemas do not describe workflow steps, which have `sleep`. */
+const DURATION_OPTIONS = new Set([...DURATION_FIELDS, "sleep"]);
 /** Limits the cache of converted names, in case a caller passes arbitrary keys. */
 const CACHED_NAMES_MAX = 1_000;
 const snakeCaseNames = new Map<string, string>();
@@ -79,7 +81,7 @@ export function toWire(options: object): Record<string, unknown> {
     if (value === undefined) continue;
     const bytes = name === "payload" ? bytesOf(value) : undefined;
     if (bytes) wire["payload_base64"] = toBase64(bytes);
-    else if (NESTED_OPTIONS.has(name) && typeof value === "object") wire[name] = toWire(value as object);
+    else if (NESTED_OPTIONS.has(name) && value && typeof value === "object") wire[snakeCase(name)] = toWire(value);
     else if (DURATION_OPTIONS.has(name)) wire[snakeCase(name)] = durationToWire(value as Duration, name);
     else wire[snakeCase(name)] = value;
   }

@@ -65,3 +65,14 @@ export function durationToWire(duration: Duration, option: string): string {
   const unit = UNITS.find(({ ms }) => total % ms === 0)!;
   return total ? `${total / unit.ms}${unit.names[0]}` : "0s";
 }
+
+/**
+ * Parses a timestamp in a response. A worker parses four for each job, so the server's usual form,
+ * `2030-01-31T08:00:00.250Z`, avoids the slower general parser of `Date`.
+ */
+export function parseTime(text: string): Date {
+  if (text?.length !== 24 || text[23] !== "Z") return new Date(text);
+  const digit = (index: number) => text.charCodeAt(index) - 48;
+  const pair = (index: number) => digit(index) * 10 + digit(index + 1);
+  return new Date(Date.UTC(pair(0) * 100 + pair(2), pair(5) - 1, pair(8), pair(11), pair(14), pair(17), pair(20) * 10 + digit(22)));
+}

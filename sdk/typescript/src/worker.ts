@@ -1,8 +1,8 @@
 import { Batcher, jsonArray } from "./batcher.js";
 import { type Boomerang, SEND } from "./client.js";
 import { BoomerangError, Conflict, InvalidRequest, MaybeDone, NotFound, Unauthorized, errorFromProblem, isRetryable } from "./errors.js";
-import type { Job, Resources } from "./jobs.js";
 import { ActiveLease, type Handler, type PendingReport, type WorkerContext } from "./lease.js";
+import type { Job, Resources } from "./models.js";
 import type { components } from "./openapi.js";
 import { pathTo, toWire } from "./requests.js";
 import { backoff } from "./retries.js";
@@ -324,6 +324,6 @@ type Resource = "cpuMillis" | "memoryBytes";
 
 function used(leases: Iterable<ActiveLease>, name: Resource): number {
   let sum = 0;
-  for (const { job } of leases) sum += job.resources[name] ?? 0;
+  for (const { job } of leases) sum += job.resources?.[name] ?? 0;
   return sum;
 }

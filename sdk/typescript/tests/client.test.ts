@@ -20,6 +20,7 @@ import {
   Workflow,
   toMillis,
 } from "../src/index.js";
+import { parseTime } from "../src/times.js";
 
 const CREATED = { id: "a", due: "2030-01-31T08:00:00.250Z", state: "scheduled", duplicate: false, replaced: false };
 
@@ -271,6 +272,24 @@ test("durations are strings in the syntax of the API, or objects like Temporal.D
   for (const invalid of ["", "3600", "1s1h", {}, { months: 1 }, { hours: 1, minute: 5 }, { seconds: NaN }, new Date(), null]) {
     assert.throws(() => toMillis(invalid as any, "delay"), /delay/, JSON.stringify(invalid));
   }
+});
+
+test("timestamps are parsed as by Date", () => {
+  for (const text of ["1987-12-23T14:56:49.371Z", "2030-01-31T08:00:00Z", "2030-01-31T08:00:00.250+01:00"]) {
+    assert.deepEqual(parseTime(text), new Date(text));
+  }
+});
+
+test("only the API's own field names change case, and unknown fields are ignored", async () => {
+  const data = { snake_case: "a", camelCase: "b" };
+  const job = { working_dir: "/", env: data, payload: data, resources: { cpu_millis: 5, labels: data } };
+  const stored = { labels: data, dst_gap: "skip", job: { ...job, future: 1 }, future: 1 };
+  const { client, requests } = mockClient([json(stored), json({})]);
+  const schedule = await client.getSchedule("s");
+  assert.deepEqual(schedule.job, { workingDir: "/", env: data, payload: data, resources: { cpuMillis: 5, labels: data } });
+  assert.deepEqual([schedule.labels, schedule.timetable, "future" in schedule], [data, { dstGap: "skip" }, false]);
+  await client.putSchedule("s", { ...schedule.timetable, job: schedule.job, workflow: { name: "w", input: data } });
+  assert.deepEqual(requests[1]!.body, { dst_gap: "skip", job, workflow: { name: "w", input: data } });
 });
 
 test("pages are fetched on demand", async () => {

@@ -34,10 +34,10 @@ class BoomerangQueue:
         return self.client.create_job(payload, queue=self.name, handler="bench")
 
     async def waiting(self):
-        return (await self.client.get_queue(self.name)).counts["pending"]
+        return (await self.client.get_queue(self.name)).counts.pending
 
     async def completed(self):
-        return (await self.client.get_queue(self.name)).counts["succeeded"]
+        return (await self.client.get_queue(self.name)).counts.succeeded
 
     def start_worker(self, handle):
         from boomerang_sdk import AsyncWorker

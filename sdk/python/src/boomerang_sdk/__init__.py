@@ -1,107 +1,41 @@
 """Boomerang SDK: schedule tasks, receive signed webhooks, and run jobs and workflows."""
 
-from ._client import Boomerang
-from ._client_async import AsyncBoomerang
-from ._events import Events
-from ._events_async import AsyncEvents
-from ._lease import Lease
-from ._lease_async import AsyncLease
-from ._output import JobFailure, Stopped, StopReason
-from ._times import Duration, Instant
-from ._worker import Worker
-from ._worker_async import AsyncWorker
-from .builder import Compensation, FinallyOptions, Step, StepAction, StepOptions, Workflow, WorkflowOptions
-from .delivery import DeadLetterCopy, Delivery, Fence, Rejected
-from .destinations import Destination, DestinationSettings
+# `as` tells type checkers that a name is exported.
+from ._client import Boomerang as Boomerang
+from ._client_async import AsyncBoomerang as AsyncBoomerang
+from ._events import Events as Events
+from ._events_async import AsyncEvents as AsyncEvents
+from ._lease import Lease as Lease
+from ._lease_async import AsyncLease as AsyncLease
+from ._output import JobFailure as JobFailure, LogChunk as LogChunk, Stopped as Stopped, StopReason as StopReason
+from ._times import Duration as Duration, Instant as Instant
+from ._worker import Worker as Worker
+from ._worker_async import AsyncWorker as AsyncWorker
+from .builder import (
+    Compensation as Compensation,
+    FinallyOptions as FinallyOptions,
+    Step as Step,
+    StepAction as StepAction,
+    StepOptions as StepOptions,
+    Workflow as Workflow,
+    WorkflowOptions as WorkflowOptions,
+)
+from .delivery import DeadLetterCopy as DeadLetterCopy, Delivery as Delivery, Fence as Fence, Rejected as Rejected
 from .errors import (
-    BoomerangError,
-    Conflict,
-    InvalidRequest,
-    LimitReached,
-    MaybeDone,
-    NotFound,
-    NotLeader,
-    Overloaded,
-    SessionExpired,
-    StaleLease,
-    TooLate,
-    Unauthorized,
-    Unreachable,
+    BoomerangError as BoomerangError,
+    Conflict as Conflict,
+    InvalidRequest as InvalidRequest,
+    LimitReached as LimitReached,
+    MaybeDone as MaybeDone,
+    NotFound as NotFound,
+    NotLeader as NotLeader,
+    Overloaded as Overloaded,
+    SessionExpired as SessionExpired,
+    StaleLease as StaleLease,
+    TooLate as TooLate,
+    Unauthorized as Unauthorized,
+    Unreachable as Unreachable,
 )
-from .jobs import (
-    Container,
-    Job,
-    JobAttempt,
-    JobFilter,
-    JobOptions,
-    JobState,
-    JobTemplate,
-    LogChunk,
-    NewJob,
-    Queue,
-    QueueSettings,
-    Resources,
-)
-from .preview import Preview, PreviewedTime
-from .receiver import Receiver, ReceiverResponse
-from .runs import (
-    EventRun,
-    Run,
-    RunCancelled,
-    RunCreated,
-    RunFilter,
-    RunHistoryEntry,
-    RunOptions,
-    RunState,
-    RunStep,
-    StepFilter,
-    StoredWorkflow,
-    WaitingStep,
-)
-from .schedules import Schedule, ScheduleOptions, ScheduleStored, WorkflowTarget
-from .store import Claim, MemoryStore, Store
-from .types import (
-    BulkChange,
-    Callback,
-    CallbackDetails,
-    Cancelled,
-    Created,
-    CreateOptions,
-    DeadLetter,
-    DeadLetterFilter,
-    Event,
-    EventFilter,
-    EventPage,
-    Failure,
-    NewTask,
-    Occurrence,
-    Paused,
-    Replayed,
-    Rescheduled,
-    Retried,
-    Retry,
-    State,
-    Task,
-    TaskAttempt,
-    TaskFilter,
-    TaskOptions,
-    TaskState,
-    TaskUpdate,
-    Timetable,
-    Triggered,
-    Updated,
-)
-
-__all__ = [
-    "AsyncBoomerang", "AsyncEvents", "AsyncLease", "AsyncWorker", "Boomerang", "BoomerangError", "BulkChange", "Callback",
-    "CallbackDetails", "Cancelled", "Claim", "Compensation", "Conflict", "Container", "CreateOptions", "Created", "DeadLetter",
-    "DeadLetterCopy", "DeadLetterFilter", "Delivery", "Destination", "DestinationSettings", "Duration", "Event", "EventFilter", "EventPage",
-    "EventRun", "Events", "Failure", "Fence", "FinallyOptions", "Instant", "InvalidRequest", "Job", "JobAttempt", "JobFailure", "JobFilter",
-    "JobOptions", "JobState", "JobTemplate", "Lease", "LimitReached", "LogChunk", "MaybeDone", "MemoryStore", "NewJob", "NewTask",
-    "NotFound", "NotLeader", "Occurrence", "Overloaded", "Paused", "Preview", "PreviewedTime", "Queue", "QueueSettings", "Receiver",
-    "ReceiverResponse", "Rejected", "Replayed", "Rescheduled", "Resources", "Retried", "Retry", "Run", "RunCancelled", "RunCreated",
-    "RunFilter", "RunHistoryEntry", "RunOptions", "RunState", "RunStep", "Schedule", "ScheduleOptions", "ScheduleStored", "SessionExpired",
-    "StaleLease", "State", "Step", "StepAction", "StepFilter", "StepOptions", "StopReason", "Stopped", "Store", "StoredWorkflow", "Task",
-    "TaskAttempt", "TaskFilter", "TaskOptions", "TaskState", "TaskUpdate", "Timetable", "TooLate", "Triggered", "Unauthorized",
-    "Unreachable", "Updated", "WaitingStep", "Worker", "Workflow", "WorkflowOptions", "WorkflowTarget",
-]  # fmt: skip
+from .models import *  # noqa: F403
+from .receiver import Receiver as Receiver, ReceiverResponse as ReceiverResponse
+from .store import Claim as Claim, MemoryStore as MemoryStore, Store as Store

@@ -7,7 +7,7 @@ import ssl
 import uuid
 from datetime import datetime
 from time import monotonic
-from typing import TYPE_CHECKING, Any, AsyncIterator, Iterable, Mapping, Optional, Sequence, Union, cast
+from typing import TYPE_CHECKING, Any, AsyncIterator, Iterable, Mapping, Optional, Sequence, Union
 from urllib.parse import quote
 
 from . import _requests, _tracing
@@ -15,31 +15,50 @@ from ._coalescer_async import AsyncCoalescer, Group
 from ._concurrency import AsyncRuntime
 from ._events_async import AsyncEvents
 from ._http_async import AsyncConnection, AsyncHttp, Traffic
-from ._protocol import Response, format_headers
+from ._output import LogChunk
+from ._protocol import Response, decode_field, format_headers
 from ._requests import is_key, resource_path
 from ._retries import Attempts, Nodes
 from ._times import Duration, Instant, duration_to_wire, parse_timestamp, to_seconds
 from .builder import Workflow
-from .destinations import Destination, DestinationSettings
 from .errors import NOT_EXECUTED, BoomerangError, InvalidRequest, MaybeDone
-from .jobs import Job, JobAttempt, JobFilter, JobOptions, LogChunk, NewJob, Queue, QueueSettings
-from .preview import Preview
-from .runs import EventRun, Run, RunCancelled, RunCreated, RunFilter, RunHistoryEntry, RunOptions, RunStep, StepFilter, StoredWorkflow
-from .schedules import Schedule, ScheduleOptions, ScheduleStored
-from .types import (
+from .models import (
     BulkChange,
     Cancelled,
     Created,
     DeadLetter,
     DeadLetterFilter,
+    Destination,
+    DestinationSettings,
     EventFilter,
     EventPage,
+    EventRun,
+    Job,
+    JobAttempt,
+    JobFilter,
+    JobOptions,
+    NewJob,
     NewTask,
     Occurrence,
     Paused,
+    Preview,
+    Queue,
+    QueueSettings,
     Replayed,
     Rescheduled,
     Retried,
+    Run,
+    RunCancelled,
+    RunCreated,
+    RunFilter,
+    RunHistoryEntry,
+    RunOptions,
+    RunStep,
+    Schedule,
+    ScheduleOptions,
+    ScheduleStored,
+    StepFilter,
+    StoredWorkflow,
     Task,
     TaskAttempt,
     TaskFilter,
@@ -48,7 +67,6 @@ from .types import (
     Timetable,
     Triggered,
     Updated,
-    _decode_field,
 )
 
 if TYPE_CHECKING:
@@ -469,7 +487,7 @@ class AsyncBoomerang:
         while True:
             page: _wire.JobLog = await self._request("GET", resource_path("jobs", id, "/logs"), query=query, wait=wait)
             for chunk in page["chunks"]:
-                data, stderr = _decode_field(chunk, "text"), chunk.get("stderr", False)
+                data, stderr = decode_field(chunk, "text"), chunk.get("stderr", False)
                 yield LogChunk(decoders[stderr].decode(data.encode() if isinstance(data, str) else data), stderr)
             if page["ended"] or not (follow or page["chunks"]):
                 return
@@ -684,7 +702,7 @@ class AsyncBoomerang:
             coalescer = self._coalescer = AsyncCoalescer()
         outcome = await coalescer.submit(self, Group(kind, _requests.queue_of(item), tuple(headers.items())), body, attempts)
         if isinstance(outcome, dict):
-            return Created.of(cast("_wire.JobCreated", outcome))
+            return Created.of(outcome)
         if outcome:
             await asyncio.sleep(attempts.retry_delay(outcome))
         return Created.of(await self._retry(attempts, "POST", self._target(f"/v1/{kind}"), body, headers))

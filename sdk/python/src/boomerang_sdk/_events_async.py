@@ -7,7 +7,7 @@ from . import _requests, _stream
 from ._concurrency import AsyncFlag
 from ._http_async import AsyncConnection
 from .errors import BoomerangError
-from .types import Event, EventFilter, EventPage
+from .models import Event, EventFilter, EventPage
 
 if TYPE_CHECKING:
     from ._client_async import AsyncBoomerang

@@ -14,7 +14,7 @@ from ._requests import resource_path
 from ._retries import backoff, log
 from ._times import Duration, to_seconds
 from .errors import NOT_EXECUTED, BoomerangError, MaybeDone, StaleLease
-from .jobs import Job
+from .models import Job
 
 if TYPE_CHECKING:
     from . import _wire

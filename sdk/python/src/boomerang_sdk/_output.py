@@ -6,6 +6,7 @@ import base64
 import json
 import traceback
 from collections import deque
+from dataclasses import dataclass
 from datetime import timedelta
 from typing import Any, Literal, Optional
 
@@ -26,6 +27,15 @@ StopReason = Literal["cancelled", "timeout", "lease_lost", "shutdown"]
 
 Report = tuple[Literal["complete", "fail", "release"], dict[str, Any]]
 """The action and body of the request that ends an attempt."""
+
+
+@dataclass(frozen=True)
+class LogChunk:
+    """A piece of a job log. It may end in the middle of a line."""
+
+    text: str
+    """Invalid UTF-8 is replaced with U+FFFD."""
+    stderr: bool
 
 
 class Stopped(Exception):

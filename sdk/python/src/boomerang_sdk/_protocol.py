@@ -5,7 +5,7 @@ from __future__ import annotations
 import base64
 import re
 import urllib.request
-from typing import Mapping, NamedTuple, Optional
+from typing import Any, Mapping, NamedTuple, Optional
 from urllib.parse import quote, unquote, urlsplit
 
 _STATUS_LINE = re.compile(r"HTTP/1\.[01] (\d{3})\b")
@@ -16,6 +16,12 @@ class Response(NamedTuple):
     headers: dict[str, str]
     """Names are in lower case."""
     body: bytes = b""
+
+
+def decode_field(wire: Mapping[str, Any], name: str) -> Any:
+    """Returns the field `name` of a JSON object, or the bytes in its field `<name>_base64`."""
+    encoded = wire.get(f"{name}_base64")
+    return wire.get(name) if encoded is None else base64.b64decode(encoded)
 
 
 def basic_credentials(user: str, password: str) -> str:

@@ -7,21 +7,17 @@ import json
 import re
 import uuid
 from datetime import datetime, timedelta
-from typing import TYPE_CHECKING, Any, Iterable, Iterator, Mapping, Optional, Sequence, Union, cast
+from typing import Any, Iterable, Iterator, Mapping, Optional, Sequence, Union
 from urllib.parse import quote, urlencode
 
 from . import errors
 from ._protocol import Response, basic_credentials
 from ._times import duration_to_wire, timestamp_to_wire
-from .types import Created
+from .models import DURATION_FIELDS, OBJECT_FIELDS, Created
 
-if TYPE_CHECKING:
-    from . import _wire
-
-_DURATION_FIELDS = {
-    "delay", "every", "idempotency_ttl", "timeout", "interval", "interval_max", "lease", "rate_period", "keep",
-    "phase", "spread", "grace", "sleep",
-}  # fmt: skip
+# The API's schemas do not describe workflow steps, which have `sleep`.
+_DURATION_FIELDS = {*DURATION_FIELDS, "sleep"}
+_OBJECT_FIELDS = set(OBJECT_FIELDS)
 
 # The node's limits per request. The byte limit leaves a margin for the rest of the body.
 _BATCH_ITEMS_MAX = 1_000
@@ -70,7 +66,7 @@ def to_wire(options: Mapping[str, Any]) -> dict[str, Any]:
                 wire["payload"] = value
         elif value is None:
             continue
-        elif name in ("callback", "retry", "job") and isinstance(value, Mapping):
+        elif name in _OBJECT_FIELDS and isinstance(value, Mapping):
             wire[name] = to_wire(value)
         elif name == "at" and isinstance(value, (list, tuple)):
             wire[name] = [timestamp_to_wire(item) for item in value]
@@ -188,9 +184,9 @@ def map_batch_index(error: errors.InvalidRequest, positions: Sequence[int]) -> e
     return mapped
 
 
-def batch_result(wire: _wire.TaskBatchItem) -> Union[Created, errors.BoomerangError]:
+def batch_result(wire: Mapping[str, Any]) -> Union[Created, errors.BoomerangError]:
     if "problem" in wire:
-        return errors.error_from_problem(cast("_wire.RejectedItem", wire)["problem"])
+        return errors.error_from_problem(wire["problem"])
     return Created.of(wire)
 
 

@@ -6,7 +6,7 @@ import json
 from typing import Iterator
 
 from .errors import error_from_problem
-from .types import Event
+from .models import Event
 
 IDLE_TIMEOUT = 30.0
 """Seconds of silence before the connection is presumed dead. Nodes send a keepalive every 15 s."""

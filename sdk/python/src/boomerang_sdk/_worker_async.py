@@ -24,7 +24,7 @@ from ._requests import BATCH_BYTES_MAX, encode, resource_path
 from ._retries import backoff, log
 from ._times import Duration, duration_to_wire, to_seconds
 from .errors import BoomerangError, Conflict, InvalidRequest, NotFound, Unauthorized
-from .jobs import Job, Resources
+from .models import Job, Resources
 
 if TYPE_CHECKING:
     from . import _wire
@@ -348,7 +348,7 @@ class AsyncWorker:
     def _used_resources(self) -> dict[str, int]:
         if not self._has_resources:
             return dict.fromkeys(_RESOURCES, 0)
-        needs: list[Mapping[str, Any]] = [lease.job.resources for lease in self._leases - self._reporting]
+        needs: list[Mapping[str, Any]] = [lease.job.resources or {} for lease in self._leases - self._reporting]
         return {name: sum(need.get(name, 0) for need in needs) for name in _RESOURCES}
 
     async def _send(

@@ -7,14 +7,13 @@ from typing import TYPE_CHECKING, Any, Callable, Literal, Mapping, Sequence, Typ
 
 from ._requests import to_wire
 from ._times import Duration, Instant
-from .jobs import Container, Resources
-from .types import Retry
+from .models import Retry, StepJob
 
 if TYPE_CHECKING:
     from typing_extensions import Unpack
 
 
-class StepAction(TypedDict, total=False):
+class StepAction(StepJob, total=False):
     """A step's action: a callback, a job, a child workflow or a wait.
 
     For a job, set `handler`, `command` or `container`.
@@ -30,14 +29,6 @@ class StepAction(TypedDict, total=False):
 
     The handler's result becomes the step's output.
     """
-    queue: str
-    command: Union[str, Sequence[str]]
-    container: Container
-    env: Mapping[str, str]
-    working_dir: str
-    user: str
-    priority: int
-    resources: Resources
     payload: Any
     """JSON for the callback or job. References like `{{input}}` are replaced by their values."""
     workflow: Union[str, Mapping[str, Any]]

@@ -9,7 +9,6 @@ import { createInterface } from "node:readline";
 import { SEND } from "../client.js";
 import type { components } from "../openapi.js";
 import { durationToWire, toMillis } from "../times.js";
-import { parseTime } from "../types.js";
 import { Boomerang, type BoomerangOptions, type Duration, type Instant } from "./index.js";
 
 type ClockTime = components["schemas"]["ClockTime"];
@@ -108,13 +107,13 @@ export async function startTestNode(options: TestNodeOptions = {}): Promise<Test
     const admin = new Boomerang({ url });
     const advance = async (target: object, { timeout = "1m" }: AdvanceOptions = {}) => {
       const request = { body: { ...target, timeout: durationToWire(timeout, "timeout") }, wait: toMillis(timeout, "timeout") };
-      return parseTime((await admin[SEND]<ClockTime>("POST", "/v1/clock/advance", request)).now);
+      return new Date((await admin[SEND]<ClockTime>("POST", "/v1/clock/advance", request)).now);
     };
     for (const handle of handles) handle.unref();
     return {
       url,
       client,
-      now: async () => parseTime((await admin[SEND]<ClockTime>("GET", "/v1/clock", {})).now),
+      now: async () => new Date((await admin[SEND]<ClockTime>("GET", "/v1/clock", {})).now),
       advance: async (duration, options) => advance({ by: durationToWire(duration, "duration") }, options),
       advanceTo: (time, options) => advance({ to: time }, options),
       log: () => log,
