@@ -18,18 +18,12 @@ impl Shard<'_, '_> {
             .map(|schedule| self.find_schedule(schedule.identity.name))
             .transpose()?
             .flatten();
-        if let Some(reply) =
-            previous.as_ref().and_then(|previous| Self::check_duplicate_schedule(previous, &create))
+        if let Some(previous) = &previous
+            && previous.task.schedule == schedule.map(|schedule| schedule.identity)
         {
-            return Ok(reply);
+            let due_ms = previous.cursor.due_ms;
+            return Ok(Reply::Created { id: previous.id, due_ms, duplicate: true });
         }
-        let timetable_bytes =
-            create.timetable.as_ref().map_or(0, |new| new.timetable.counted_bytes());
-        // Replacing a schedule with one that is no larger needs no additional quota.
-        let fits_previous = previous.as_ref().is_some_and(|previous| {
-            previous.has_capacity_for(create.payload.len() + timetable_bytes)
-        });
-        let over_quota = create.over_quota && !fits_previous;
         let start_ms = match schedule {
             Some(schedule) => {
                 self.schedule_first_due(previous.as_ref(), &create, schedule.keeps_phase)
@@ -67,7 +61,7 @@ impl Shard<'_, '_> {
         }
         let replacement = match (self.find_key_holder(owner, tags.as_ref())?, on_conflict) {
             (None, _) => None,
-            (Some(holder), OnKeyConflict::Keep) => {
+            (Some((_, holder)), OnKeyConflict::Keep) => {
                 let id = holder.id;
                 let due_ms = holder.cursor.due_ms;
                 // A repeated request must not create a task once the holder has finished.
@@ -76,17 +70,25 @@ impl Shard<'_, '_> {
                 }
                 return Ok(Reply::Created { id, due_ms, duplicate: true });
             }
-            (Some(holder), OnKeyConflict::Reject) => return Ok(Reply::KeyHeld { id: holder.id }),
-            (Some(holder), OnKeyConflict::Replace(held)) => {
-                Some(self.plan_replacement(holder, held.map(|held| *held))?)
+            (Some((_, holder)), OnKeyConflict::Reject) => {
+                return Ok(Reply::KeyHeld { id: holder.id });
+            }
+            (Some((key, holder)), OnKeyConflict::Replace(held)) => {
+                Some(self.plan_replacement(key, holder, held.map(|held| *held))?)
             }
         };
-        let fits_holder = replacement.as_ref().is_some_and(|replacement| {
-            replacement.has_capacity_for(payload.len() + timetable_bytes)
-        });
+        let replaced =
+            previous.as_ref().or(replacement.as_ref().map(|replacement| &replacement.holder));
         // Check the quota after deduplication, so that a retry succeeds even when the client is
-        // over quota.
-        if over_quota && !fits_holder {
+        // over quota. A task needs no additional quota if it is no larger than the one that it
+        // replaces, unless that one is a key holder that has started.
+        let fits_replaced = || {
+            let timetable_bytes =
+                create.timetable.as_ref().map_or(0, |new| new.timetable.counted_bytes());
+            replaced.is_some_and(|old| payload.len() + timetable_bytes <= old.task.counted_bytes())
+                && replacement.as_ref().is_none_or(|replacement| !replacement.has_started)
+        };
+        if create.over_quota && !fits_replaced() {
             return Ok(Reply::OverQuota);
         }
         let (policy, _) = *self.policies.get(usize::from(policy)).ok_or_else(|| {
@@ -123,10 +125,7 @@ impl Shard<'_, '_> {
             schedule: schedule.map(|schedule| schedule.identity),
         };
         // The new task takes over the pause of the schedule or key holder that it replaces.
-        let old_cursor = match &previous {
-            Some(previous) => Some(&previous.cursor),
-            None => replacement.as_ref().map(|replacement| &replacement.holder.cursor),
-        };
+        let old_cursor = replaced.map(|old| &old.cursor);
         let is_paused = old_cursor.is_some_and(CursorRow::is_paused);
         let mut cursor = self.occurrence_cursor(&task, 0, timing, is_paused);
         cursor.note = old_cursor.and_then(|old| old.note.clone());

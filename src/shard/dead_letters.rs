@@ -107,10 +107,8 @@ impl Shard<'_, '_> {
         dead_letter_id: DeadLetterId,
         row: &DeadLetterRow,
     ) -> Result<(), StoreError> {
-        if let CopyState::InProgress(id) = row.copy
-            && let Some((task, cursor)) = self.task_and_cursor(id)?
-        {
-            self.remove(id, &task, &cursor)?;
+        if let CopyState::InProgress(id) = row.copy {
+            self.remove_if_present(id)?;
         }
         self.use_payload(&row.payload, -1);
         self.rows.delete(Key::dead_letter(self.group, dead_letter_id));

@@ -270,6 +270,13 @@ pub fn apply(
     Ok(Applied { replies, effects: shard.effects })
 }
 
+/// The task that currently has a schedule's name, or holds a key.
+struct ExistingTask {
+    id: TaskId,
+    task: TaskRow,
+    cursor: CursorRow,
+}
+
 /// A shard's state while one batch is being applied.
 ///
 /// Changes to rows that many requests share are accumulated here and written once, at the end of
@@ -405,10 +412,11 @@ impl Shard<'_, '_> {
     }
 
     /// Returns a task that a schedule name or a key refers to.
-    fn existing_task(&self, id: TaskId) -> Result<(TaskRow, CursorRow), StoreError> {
-        self.task_and_cursor(id)?.ok_or_else(|| {
+    fn existing_task(&self, id: TaskId) -> Result<ExistingTask, StoreError> {
+        let (task, cursor) = self.task_and_cursor(id)?.ok_or_else(|| {
             StoreError::corrupt("a schedule or task key", format!("its task {id} is missing"))
-        })
+        })?;
+        Ok(ExistingTask { id, task, cursor })
     }
 
     /// Returns the task and its cursor, unless the task is gone or its slot has migrated.
@@ -525,6 +533,12 @@ impl Shard<'_, '_> {
         }
         self.effects.push(Effect::Ended { id });
         self.release_key(id, task)
+    }
+
+    /// Like [`Self::remove`]. Returns whether the task existed.
+    fn remove_if_present(&mut self, id: TaskId) -> Result<bool, StoreError> {
+        let Some((task, cursor)) = self.task_and_cursor(id)? else { return Ok(false) };
+        self.remove(id, &task, &cursor).map(|()| true)
     }
 
     /// Writes the cursor and index entries of a task whose task row is already stored.

@@ -18,47 +18,19 @@ use boomerang_schema::keys::Key;
 use boomerang_schema::rows::schedules::{NextDue, StoredTimetable, TimetableCursor};
 use boomerang_schema::rows::{CursorRow, ScheduleRow, TaskKind, TaskRow};
 
-use crate::{Create, Reply, Shard, delivered_due, occurrence_due, timing_of};
-
-/// The task that currently has a schedule's name, with its cursor.
-pub(crate) struct ExistingSchedule {
-    id: TaskId,
-    task: TaskRow,
-    pub cursor: CursorRow,
-}
-
-impl ExistingSchedule {
-    /// Whether a replacement with `bytes` of payload and timetable needs no additional quota.
-    pub fn has_capacity_for(&self, bytes: usize) -> bool {
-        bytes <= self.task.counted_bytes()
-    }
-}
+use crate::{Create, ExistingTask, Shard, delivered_due, occurrence_due, timing_of};
 
 impl Shard<'_, '_> {
     pub(crate) fn find_schedule(
         &self,
         name: IdempotencyHash,
-    ) -> Result<Option<ExistingSchedule>, StoreError> {
-        let Some(ScheduleRow(id)) = self.rows.get(&Key::schedule(self.group, name))? else {
-            return Ok(None);
-        };
-        let (task, cursor) = self.existing_task(id)?;
-        Ok(Some(ExistingSchedule { id, task, cursor }))
-    }
-
-    /// The reply to a create request that repeats the existing definition, or `None` if the
-    /// definition differs.
-    pub(crate) fn check_duplicate_schedule(
-        previous: &ExistingSchedule,
-        create: &Create,
-    ) -> Option<Reply> {
-        let ExistingSchedule { id, task, cursor } = previous;
-        let is_same = task.schedule == create.schedule.map(|schedule| schedule.identity);
-        is_same.then_some(Reply::Created { id: *id, due_ms: cursor.due_ms, duplicate: true })
+    ) -> Result<Option<ExistingTask>, StoreError> {
+        let row = self.rows.get(&Key::schedule(self.group, name))?;
+        row.map(|ScheduleRow(id)| self.existing_task(id)).transpose()
     }
 
     /// Whether the current occurrence may be in flight or is being retried.
-    fn is_in_progress(&self, previous: &ExistingSchedule) -> bool {
+    fn is_in_progress(&self, previous: &ExistingTask) -> bool {
         previous.cursor.is_planned()
             && !previous.cursor.is_paused()
             && self.attempts_made(&previous.cursor) > 0
@@ -67,7 +39,7 @@ impl Shard<'_, '_> {
     /// The first due time of a newly created schedule.
     pub(crate) fn schedule_first_due(
         &self,
-        previous: Option<&ExistingSchedule>,
+        previous: Option<&ExistingTask>,
         create: &Create,
         keeps_phase: bool,
     ) -> InstantMs {
@@ -107,11 +79,11 @@ impl Shard<'_, '_> {
     /// the old one stopped.
     pub(crate) fn continue_timetable(
         &self,
-        previous: &ExistingSchedule,
+        previous: &ExistingTask,
         timetable: &StoredTimetable,
         timing: &mut TimetableCursor,
     ) {
-        let ExistingSchedule { task, cursor, .. } = previous;
+        let ExistingTask { task, cursor, .. } = previous;
         let (handled_ms, stop_ms) = match timing_of(task, cursor) {
             _ if self.is_in_progress(previous) => {
                 (delivered_due(task, cursor), delivered_due(task, cursor))
@@ -136,9 +108,9 @@ impl Shard<'_, '_> {
 
     /// Ends a replaced schedule. If an occurrence is in progress, the task stays until that
     /// occurrence has finished.
-    pub(crate) fn retire_schedule(&mut self, previous: ExistingSchedule) -> Result<(), StoreError> {
+    pub(crate) fn retire_schedule(&mut self, previous: ExistingTask) -> Result<(), StoreError> {
         let is_in_progress = self.is_in_progress(&previous);
-        let ExistingSchedule { id, task: old, cursor } = previous;
+        let ExistingTask { id, task: old, cursor } = previous;
         if is_in_progress || Fault::KeepReplaced.is_on() {
             return self.end_after_occurrence(id, &old, &cursor);
         }

@@ -21,28 +21,14 @@ use boomerang_schema::StoreError;
 use boomerang_schema::keys::Key;
 use boomerang_schema::rows::{CursorRow, TaskKeyRow, TaskKind, TaskRow};
 
-use crate::{DispatchStatus, Effect, Shard};
-
-/// The task that holds a key.
-pub(crate) struct KeyHolder {
-    pub id: TaskId,
-    pub cursor: CursorRow,
-    key: IdempotencyHash,
-    task: TaskRow,
-}
+use crate::{DispatchStatus, Effect, ExistingTask, Shard};
 
 /// A holder that is about to be replaced.
 pub(crate) struct Replacement {
-    pub holder: KeyHolder,
-    has_started: bool,
+    key: IdempotencyHash,
+    pub holder: ExistingTask,
+    pub has_started: bool,
     is_in_place: bool,
-}
-
-impl Replacement {
-    /// Whether a new task with `bytes` of payload and timetable needs no additional quota.
-    pub fn has_capacity_for(&self, bytes: usize) -> bool {
-        !self.has_started && bytes <= self.holder.task.counted_bytes()
-    }
 }
 
 impl Shard<'_, '_> {
@@ -54,11 +40,10 @@ impl Shard<'_, '_> {
         &self,
         owner: Owner,
         tags: Option<&Tags>,
-    ) -> Result<Option<KeyHolder>, StoreError> {
+    ) -> Result<Option<(IdempotencyHash, ExistingTask)>, StoreError> {
         let Some(key) = tags.and_then(|tags| tags.key_hash(owner)) else { return Ok(None) };
         let Some(TaskKeyRow { holder: id, .. }) = self.task_key_row(key)? else { return Ok(None) };
-        let (task, cursor) = self.existing_task(id)?;
-        Ok(Some(KeyHolder { id, cursor, key, task }))
+        Ok(Some((key, self.existing_task(id)?)))
     }
 
     /// Gives the key in `tags`, if any, to the task `id`, which the caller must then add. If
@@ -86,7 +71,8 @@ impl Shard<'_, '_> {
     /// dispatch status. An earlier request may have given the key to another task since then.
     pub(crate) fn plan_replacement(
         &self,
-        holder: KeyHolder,
+        key: IdempotencyHash,
+        holder: ExistingTask,
         held: Option<(TaskId, DispatchStatus)>,
     ) -> Result<Replacement, StoreError> {
         let status = match held {
@@ -102,7 +88,7 @@ impl Shard<'_, '_> {
             && self.maybe_in_flight(status, cursor).is_some();
         let has_started = (maybe_in_flight || cursor.attempt > 1) && !Fault::ReplaceStarted.is_on();
         let is_in_place = !has_started && self.child_tasks(holder.id)?.is_empty();
-        Ok(Replacement { holder, has_started, is_in_place })
+        Ok(Replacement { key, holder, has_started, is_in_place })
     }
 
     /// Ends or removes the old holder. Returns the ID and version of the task that
@@ -113,7 +99,7 @@ impl Shard<'_, '_> {
         replacement: &Replacement,
         new_id: TaskId,
     ) -> Result<(TaskId, u64), StoreError> {
-        let KeyHolder { id, cursor, task, .. } = &replacement.holder;
+        let ExistingTask { id, task, cursor } = &replacement.holder;
         if replacement.is_in_place {
             self.delete_task(*id, task, cursor)?;
             self.remove_calendar_user(*id, task);
@@ -135,7 +121,8 @@ impl Shard<'_, '_> {
         mut task: TaskRow,
         mut cursor: CursorRow,
     ) -> Result<(), StoreError> {
-        let KeyHolder { cursor: old, key, .. } = replacement.holder;
+        let key = replacement.key;
+        let old = replacement.holder.cursor;
         if replacement.is_in_place {
             continue_from_occurrence(&mut task, old.occurrence);
             cursor.occurrence = old.occurrence;
@@ -163,7 +150,8 @@ impl Shard<'_, '_> {
         let remaining = match predecessor {
             Some(predecessor) if id == holder => predecessor,
             Some(predecessor) if id == predecessor => {
-                let (follower, blocked) = self.existing_task(holder)?;
+                let ExistingTask { task: follower, cursor: blocked, .. } =
+                    self.existing_task(holder)?;
                 let cursor = CursorRow { is_blocked: false, ..blocked.clone() };
                 self.reschedule(holder, &follower, &blocked, &cursor);
                 self.emit_rescheduled(holder, &follower, cursor.due_ms);

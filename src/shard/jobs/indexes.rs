@@ -13,6 +13,7 @@ use boomerang_schema::rows::jobs::{
 use bytes::Bytes;
 
 use super::{JobEffect, PartitionUpdate};
+use crate::usage::add;
 use crate::{Effect, Shard};
 
 /// How long a job submitted by a task is retained after it finishes, so that the task can read the
@@ -130,11 +131,9 @@ impl Shard<'_, '_> {
         counter: Hash,
         delta: i64,
     ) -> Result<(), StoreError> {
-        match self
-            .count(partition, counter)?
-            .checked_add_signed(delta)
-            .expect("a counter never drops below zero")
-        {
+        let mut count = self.count(partition, counter)?;
+        add(&mut count, delta);
+        match count {
             0 => self.erase(&JobKey::Count(partition, counter)),
             count => self.write(&JobKey::Count(partition, counter), &count),
         }

@@ -22,14 +22,6 @@ use crate::{Reply, Shard, first_attempt};
 const JSON: &str = "application/json";
 
 impl Shard<'_, '_> {
-    fn task_with_cursor(
-        &self,
-        id: Option<TaskId>,
-    ) -> Result<Option<(TaskId, TaskRow, CursorRow)>, StoreError> {
-        let Some(id) = id else { return Ok(None) };
-        Ok(self.task_and_cursor(id)?.map(|(task, cursor)| (id, task, cursor)))
-    }
-
     /// Settles an attempt of a step's task. Returns true if the task ended. Returns false if the
     /// task will be retried or does not belong to a step.
     pub(crate) fn settle_step(
@@ -118,9 +110,8 @@ impl Shard<'_, '_> {
                 driver.put(RunRowKind::Step, step_ref, &StepRow { link, reason, ..row });
             } else if link.is_some() {
                 driver.put(RunRowKind::Step, step_ref, &StepRow { link, ..row });
-            } else if let Some((id, task, cursor)) = driver.shard.task_with_cursor(Some(task))? {
+            } else if driver.shard.remove_if_present(task)? {
                 // There is no job to wait for, and the queue may never accept one.
-                driver.shard.remove(id, &task, &cursor)?;
                 driver.run.active_steps -= 1;
                 driver.drive()?;
             }
@@ -250,12 +241,11 @@ impl Driver<'_, '_, '_> {
     /// keeps its task.
     pub fn remove_step_tasks(&mut self, row: &mut StepRow) -> Result<(), StoreError> {
         self.run.active_steps -= u32::from(row.has_created_task());
-        if let Some((id, task, cursor)) = self.shard.task_with_cursor(row.timer_task.take())? {
-            self.shard.remove(id, &task, &cursor)?;
+        if let Some(id) = row.timer_task.take() {
+            self.shard.remove_if_present(id)?;
         }
-        let Some((id, task, cursor)) = self.shard.task_with_cursor(row.task)? else {
-            return Ok(());
-        };
+        let Some(id) = row.task else { return Ok(()) };
+        let Some((task, cursor)) = self.shard.task_and_cursor(id)? else { return Ok(()) };
         let maybe_in_flight = self.shard.is_covered_by_watermark(&cursor);
         row.attempts = self.shard.attempts_made(&cursor);
         let must_cancel =
@@ -286,12 +276,14 @@ impl Driver<'_, '_, '_> {
         if previous_ms == wake_ms {
             return Ok(());
         }
-        match (self.shard.task_with_cursor(previous_ms.and(Some(self.id)))?, wake_ms) {
-            (Some((id, task, cursor)), Some(due_ms)) => {
+        let id = self.id;
+        let existing = if previous_ms.is_some() { self.shard.task_and_cursor(id)? } else { None };
+        match (existing, wake_ms) {
+            (Some((task, cursor)), Some(due_ms)) => {
                 self.shard.advance(id, &task, &cursor, first_attempt(due_ms, 0))
             }
-            (Some((id, task, cursor)), None) => self.shard.remove(id, &task, &cursor),
-            (None, Some(due_ms)) => self.add_timer(self.id, WorkflowTaskKind::Continue, due_ms),
+            (Some((task, cursor)), None) => self.shard.remove(id, &task, &cursor),
+            (None, Some(due_ms)) => self.add_timer(id, WorkflowTaskKind::Continue, due_ms),
             (None, None) => Ok(()),
         }
     }
