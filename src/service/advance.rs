@@ -127,7 +127,7 @@ impl Service {
                         Problem::new(Code::Failed, format!("cannot store the clock: {error}"))
                     })?;
                     node.cluster.leader_state().clock_jumped();
-                    self.jobs.tracker.wake_matchers();
+                    self.tracker.wake_matchers();
                     jumps = jumps + 1;
                     jumped_at = Instant::now();
                     "the work that is due at that time".to_owned()

@@ -6,7 +6,7 @@ use boomerang_wire::proto;
 use crate::problem::Problem;
 
 const PAGE_DEFAULT: u32 = 100;
-pub(crate) const PAGE_MAX: u32 = 1_000;
+const PAGE_MAX: u32 = 1_000;
 
 /// The page size for a requested `limit`. 0 selects the default.
 pub(crate) fn page_limit(limit: u32) -> usize {

@@ -13,15 +13,12 @@ use boomerang_wire::proto;
 use boomerang_wire::proto::{ListEventsRequest, ListEventsResponse, event};
 use prost::Message;
 
+use crate::Service;
 use crate::auth::sessions::Session;
-use crate::common::page_limit;
 use crate::node::Node;
-use crate::operation::{Operation, PartFuture, Respond};
 use crate::problem::Problem;
-use crate::routing::leader::respond_in_background;
-use crate::routing::pages;
-use crate::routing::pages::{ITEM_OVERHEAD_BYTES, ScatterGather, gather, page_bytes, read_all};
-use crate::scan::{IndexPosition, PageBudget, Part, encode_page_token, position_after};
+use crate::routing::pages::{ITEM_OVERHEAD_BYTES, collect, page_budget};
+use crate::scan::{IndexPosition, Part, encode_page_token, invalid_page_token, page_start};
 use crate::tasks::labels::LabelFilter;
 
 const TOKEN_PREFIX: char = 'e';
@@ -30,121 +27,74 @@ const POSITION_BYTES: usize = 24;
 /// Tolerated clock skew between nodes. A node that detects a larger skew logs it.
 const CLOCK_SKEW_MAX_MS: u64 = 300;
 
-impl Operation<Node> for ListEventsRequest {
-    async fn execute_local(self, node: &Arc<Node>, session: Arc<Session>, respond: Respond<Self>) {
-        let node = node.clone();
-        let request = Self { until_ms: node.clock.now_ms(), ..self };
-        tokio::spawn(
-            async move { respond(read_all(&node, session, request).await.map(to_response)) },
-        );
-    }
-
-    async fn execute_distributed(
-        self,
-        node: &Arc<Node>,
-        session: Arc<Session>,
-        respond: Respond<Self>,
-    ) {
-        let task_node = node.clone();
-        let request =
-            Self { until_ms: node.clock.now_ms().saturating_sub(CLOCK_SKEW_MAX_MS), ..self };
-        let work = async move { gather(&task_node, &session, &request).await.map(to_response) };
-        respond_in_background(node, respond, work).await;
-    }
-
-    fn read_part(
-        self,
-        node: &Arc<Node>,
-        session: Arc<Session>,
-        groups: Vec<GroupId>,
-    ) -> PartFuture {
-        pages::read_encoded_part(node, session, self, groups)
-    }
-
-    fn response_bytes_max(&self, frame_bytes_max: usize) -> usize {
-        frame_bytes_max
-    }
+pub(crate) async fn list(
+    service: &Service,
+    session: &Arc<Session>,
+    mut request: ListEventsRequest,
+) -> Result<ListEventsResponse, Problem> {
+    let node = &service.node;
+    let skew_ms = if node.router.is_single_node() { 0 } else { CLOCK_SKEW_MAX_MS };
+    request.until_ms = node.clock.now_ms().saturating_sub(skew_ms);
+    let page =
+        collect(node, session, &request, read_part, page_budget(node, request.limit)).await?;
+    let next_token = page.next_token(TOKEN_PREFIX);
+    let events = page.items.into_iter().map(|(position, event)| proto::Event {
+        token: encode_page_token(TOKEN_PREFIX, &position),
+        ..event
+    });
+    Ok(ListEventsResponse { events: events.collect(), next_token, ..Default::default() })
 }
 
-impl ScatterGather for ListEventsRequest {
-    type Item = proto::Event;
-
-    const STORED_PER_NODE: bool = true;
-
-    fn read(
-        &self,
-        node: &Node,
-        session: &Session,
-        _: &[GroupId],
-    ) -> Result<Part<proto::Event>, Problem> {
-        let filter = Filter::new(node, session, self)?;
-        let node_id = node.cluster.groups().node_id();
-        let now_ms = node.clock.now_ms();
-        // The requesting node's clock may be ahead of this one's.
-        let until_ms = self.until_ms.min(now_ms);
-        let from = match self.next_token.as_str() {
-            // Without a page token, start at the current time if `from_now` is set, and otherwise
-            // at the oldest retained event.
-            "" if self.from_now => event_position(until_ms, u64::MAX, u64::MAX),
-            "" => IndexPosition::new(),
-            token => position_after(TOKEN_PREFIX, token)
-                .filter(|from| from.len() == POSITION_BYTES + 1)
-                .ok_or_else(|| {
-                    Invalid::new(
-                        "next_token: invalid page token; use one from an earlier page of events",
-                    )
-                })?,
-        };
-        let from_ms = from.first_chunk().copied().map_or(0, InstantMs::from_be_bytes);
-        let budget = self.page_budget(node);
-        let mut part = Part::default();
-        // The next page resumes after this position. It starts out just after all events up to
-        // `until_ms`, and is moved back to the page's last event if the page fills up.
-        let mut scanned_to = event_position(until_ms, u64::MAX, u64::MAX)
-            .max(from.iter().copied().take(POSITION_BYTES).collect());
-        let mut bytes = 0;
-        for event in
-            node.metrics.events.since(now_ms, (from_ms.saturating_sub(1), u64::MAX), until_ms)
-        {
-            let position = event_position(event.at_ms, node_id, event.number);
-            if position < from || !filter.matches(&event) {
-                continue;
-            }
-            let message = to_proto(&event, node_id);
-            bytes += ITEM_OVERHEAD_BYTES + message.encoded_len();
-            if part.items.len() == budget.items || bytes > budget.bytes && !part.items.is_empty() {
-                scanned_to = part
-                    .items
-                    .last()
-                    .map(|(last, _)| last.clone())
-                    .expect("a full page is not empty");
-                break;
-            }
-            part.items.push((position, message));
+pub(crate) fn read_part(
+    node: &Node,
+    session: &Session,
+    request: &ListEventsRequest,
+    _: &[GroupId],
+) -> Result<Part<proto::Event>, Problem> {
+    let filter = Filter::new(node, session, request)?;
+    let node_id = node.cluster.groups().node_id();
+    let now_ms = node.clock.now_ms();
+    // The requesting node's clock may be ahead of this one's.
+    let until_ms = request.until_ms.min(now_ms);
+    let from = match request.next_token.as_str() {
+        // Without a page token, start at the current time if `from_now` is set, and otherwise
+        // at the oldest retained event.
+        "" if request.from_now => event_position(until_ms, u64::MAX, u64::MAX),
+        "" => IndexPosition::new(),
+        token => Some(page_start(TOKEN_PREFIX, token)?)
+            .filter(|from| from.len() == POSITION_BYTES + 1)
+            .ok_or_else(invalid_page_token)?,
+    };
+    let from_ms = from.first_chunk().copied().map_or(0, InstantMs::from_be_bytes);
+    let budget = page_budget(node, request.limit);
+    let mut part = Part::default();
+    // The next page resumes after this position. It starts out just after all events up to
+    // `until_ms`, and is moved back to the page's last event if the page fills up.
+    let mut scanned_to = event_position(until_ms, u64::MAX, u64::MAX)
+        .max(from.iter().copied().take(POSITION_BYTES).collect());
+    let mut bytes = 0;
+    for event in node.metrics.events.since(now_ms, (from_ms.saturating_sub(1), u64::MAX), until_ms)
+    {
+        let position = event_position(event.at_ms, node_id, event.number);
+        if position < from || !filter.matches(&event) {
+            continue;
         }
-        part.resume_after = Some(scanned_to);
-        Ok(part)
+        let message = to_proto(&event, node_id);
+        bytes += ITEM_OVERHEAD_BYTES + message.encoded_len();
+        if part.items.len() == budget.items || bytes > budget.bytes && !part.items.is_empty() {
+            scanned_to =
+                part.items.last().map(|(last, _)| last.clone()).expect("a full page is not empty");
+            break;
+        }
+        part.items.push((position, message));
     }
-
-    fn page_budget(&self, node: &Node) -> PageBudget {
-        PageBudget { items: page_limit(self.limit), bytes: page_bytes(node) }
-    }
+    part.resume_after = Some(scanned_to);
+    Ok(part)
 }
 
 /// Positions sort by time, then by node, then by event number.
 fn event_position(at_ms: InstantMs, node_id: u64, number: u64) -> IndexPosition {
     [at_ms, node_id, number].map(u64::to_be_bytes).concat()
-}
-
-fn to_response(part: Part<proto::Event>) -> ListEventsResponse {
-    let next_token = part
-        .resume_after
-        .map_or_else(String::new, |position| encode_page_token(TOKEN_PREFIX, &position));
-    let events = part.items.into_iter().map(|(position, event)| proto::Event {
-        token: encode_page_token(TOKEN_PREFIX, &position),
-        ..event
-    });
-    ListEventsResponse { events: events.collect(), next_token, ..Default::default() }
 }
 
 struct Filter {

@@ -1,21 +1,13 @@
 //! Request handling, independent of the transport: authorization, validation and routing, followed
 //! by a read of the local store or a Raft proposal. This crate never writes to the store.
 //!
-//! Each module depends only on those listed before it:
+//! A transport passes a request to [`api`], which authorizes it. [`routing`] takes it to its shard's
+//! leader, where it may arrive through [`peer`]. The table in [`handlers`] names the function that
+//! handles it, and says how that function is run.
 //!
-//! 1. [`problem`] (errors) and [`scan`] (index scans across shards)
-//! 2. [`auth`]: credentials, sessions and permissions
-//! 3. [`operation`]: the traits for request handlers and the request dispatcher
-//! 4. [`node`]: access to replicated state
-//! 5. [`routing`]: gets a request to the leader; then [`references`]: checks callback targets
-//! 6. The features: [`audit`], [`login`], [`quotas`], [`jobs`], [`workflows`], [`targets`],
-//!    [`feed`], [`admin`], [`tasks`], [`schedules`], [`dead_letters`], [`events`], [`bulk`],
-//!    [`backup`], [`grants`], [`metrics`]
-//! 7. The entry points ([`Service`], its request dispatcher [`api`], and [`peer`]), their tracing
-//!    ([`spans`]), the virtual clock's [`advance`] and the settings ([`flags`])
-//!
-//! A handler receives [`Node`]. If it needs more state, it receives its feature's component
-//! instead, such as [`JobService`].
+//! The handlers are in the module of their feature, such as [`tasks`], [`jobs`], [`workflows`] or
+//! [`admin`]. They build on [`node`] (replicated state), [`auth`] (sessions and permissions),
+//! [`scan`] (index scans across shards) and [`problem`] (errors).
 
 pub mod admin;
 pub mod advance;
@@ -30,6 +22,7 @@ mod events;
 mod feed;
 pub mod flags;
 mod grants;
+mod handlers;
 pub mod jobs;
 pub mod login;
 mod metrics;
@@ -59,8 +52,6 @@ use boomerang_cluster::verify::DigestRegistry;
 use boomerang_cluster::{Cluster, PlacementControl};
 use boomerang_core::{InstantMs, NamespaceId, Permission, QueueName, QueueSettings};
 use boomerang_dispatch::propose::{DispatchTracker, Proposer};
-#[cfg(test)]
-use boomerang_rocksdb_build as _;
 use boomerang_schema::rows::AuditRow;
 use boomerang_schema::sealing::Keyring;
 use boomerang_store::Store;
@@ -69,22 +60,22 @@ use boomerang_wire::proto::{BackupRequest, BackupResponse, GetJobRequest, Job};
 use boomerang_wire::responses::ResponseMessage;
 use futures::FutureExt;
 use futures::future::BoxFuture;
-use tokio::sync::{mpsc, oneshot};
+use tokio::sync::{mpsc, oneshot, watch};
 use tokio_util::sync::CancellationToken;
 
-use crate::admin::AdminService;
 use crate::admin::alarms::Alarm;
-use crate::admin::sealing_key::{self, SealingKeyError};
+use crate::admin::sealing_key;
+use crate::admin::sealing_key::SealingKeyError;
 use crate::audit::{AuditLimits, AuditService};
 use crate::auth::authenticator::Authenticator;
 use crate::auth::directory::Directory;
 use crate::auth::jwt::JwtVerifier;
 use crate::auth::sessions::{Session, Sessions};
+use crate::auth::throttle::Throttle;
 use crate::backup::BackupService;
-use crate::bulk::BulkService;
 use crate::grants::GrantService;
+use crate::jobs::JobTracker;
 use crate::jobs::logs::local::Logs;
-use crate::jobs::{JobService, JobTracker};
 use crate::login::LoginService;
 use crate::metrics::Surveyor;
 use crate::node::read_pool::ReadPool;
@@ -92,8 +83,10 @@ use crate::node::router::Router;
 use crate::node::{Config, Node};
 use crate::problem::Problem;
 use crate::quotas::Quotas;
-use crate::tasks::TaskService;
-use crate::workflows::WorkflowService;
+use crate::workflows::cache::DefinitionCache;
+
+#[cfg(test)]
+use boomerang_rocksdb_build as _;
 
 /// The arguments of [`Service::new`]. The caller must register these as Raft observers: `quotas`,
 /// `jobs` and an [`auth::sessions::SessionRevoker`] built from `sessions` and `keyring`.
@@ -118,66 +111,36 @@ pub struct ServiceDeps {
     pub logs: Logs,
 }
 
-/// Owns all components of the service. Transports pass it to [`api`], and each handler receives
-/// only the component that it needs.
+/// The state that request handlers share. Transports pass it to [`api`].
 pub struct Service {
     node: Arc<Node>,
     login: Arc<LoginService>,
-    tasks: Arc<TaskService>,
-    jobs: Arc<JobService>,
-    workflows: Arc<WorkflowService>,
-    bulk: Arc<BulkService>,
-    backup: Arc<BackupService>,
-    admin: Arc<AdminService>,
+    quotas: Arc<Quotas>,
+    /// Limits the rate of changes that each add an entry to the audit log.
+    throttle: Throttle,
+    tracker: Arc<JobTracker>,
+    logs: Logs,
+    definition_cache: DefinitionCache,
+    /// Signalled when this node has started, advanced, stopped or deleted a bulk change.
+    bulk_changed: watch::Sender<()>,
+    backup: BackupService,
+    control: PlacementControl,
+    /// Digests of this node's replicas.
+    digests: Arc<DigestRegistry>,
+    /// The effective settings, for display.
+    settings: Arc<[SettingView]>,
     surveyor: Arc<Surveyor>,
     grants: Arc<GrantService>,
 }
 
-/// Selects the component that an [`operation::Operation`] needs.
-trait Provides<C> {
-    fn component(&self) -> &Arc<C>;
-}
-
-macro_rules! provides {
-    ($($component:ty => $($field:ident).+;)*) => {$(
-        impl Provides<$component> for Service {
-            fn component(&self) -> &Arc<$component> {
-                &self.$($field).+
-            }
-        }
-    )*};
-}
-
-provides! {
-    Node => node;
-    TaskService => tasks;
-    JobService => jobs;
-    WorkflowService => workflows;
-    BulkService => bulk;
-    BackupService => backup;
-    AuditService => login.audit;
-    AdminService => admin;
-}
-
 impl Service {
     pub fn new(deps: ServiceDeps) -> Arc<Self> {
-        let ServiceDeps {
-            authenticator,
-            sessions,
-            tokens,
-            quotas,
-            logs,
-            control,
-            digests,
-            settings,
-            ..
-        } = deps;
         metrics::requests::define(&deps.metrics);
         Arc::new_cyclic(|this: &Weak<Self>| {
             let node = Arc::new(Node {
                 directory: Directory::new(deps.store.clone()),
                 router: Router::new(deps.cluster.clone(), deps.proposer.slots().clone()),
-                dispatcher: this.clone(),
+                service: this.clone(),
                 config: deps.config,
                 virtual_time: deps.clock.as_virtual().map(|_| Default::default()),
                 clock: deps.clock,
@@ -190,56 +153,28 @@ impl Service {
                 cluster: deps.cluster,
             });
             let audit = Arc::new(AuditService { node: node.clone(), buffer: Default::default() });
-            let backup = Arc::new(BackupService::new(node.clone(), audit.clone()));
             let login = Arc::new(LoginService {
                 node: node.clone(),
-                authenticator,
-                sessions,
-                tokens,
-                audit,
+                authenticator: deps.authenticator,
+                sessions: deps.sessions,
+                tokens: deps.tokens,
+                audit: audit.clone(),
             });
-            let tasks = Arc::new(TaskService { node: node.clone(), quotas: quotas.clone() });
-            let jobs = Arc::new(JobService {
-                node: node.clone(),
-                quotas: quotas.clone(),
-                tracker: deps.jobs,
-                logs,
-                throttle: Default::default(),
-            });
-            let bulk = Arc::new(BulkService {
-                node: node.clone(),
-                auth_disabled: login.is_open(),
-                changed: Default::default(),
-            });
-            let (definitions, throttle) = Default::default();
-            let workflows = Arc::new(WorkflowService {
-                node: node.clone(),
-                jobs: jobs.clone(),
-                login: login.clone(),
-                definition_cache: definitions,
-                throttle,
-            });
-            let throttle = workflows.throttle.clone();
-            let admin = AdminService {
-                node: node.clone(),
-                login: login.clone(),
-                quotas,
-                throttle,
-                control,
-                digests,
-                settings,
-            };
             Self {
+                login,
+                quotas: deps.quotas,
+                throttle: Throttle::default(),
+                tracker: deps.jobs,
+                logs: deps.logs,
+                definition_cache: DefinitionCache::default(),
+                bulk_changed: watch::Sender::default(),
+                backup: BackupService::new(node.clone(), audit),
+                control: deps.control,
+                digests: deps.digests,
+                settings: deps.settings,
+                surveyor: Arc::default(),
                 grants: Arc::new(GrantService::new(node.clone())),
                 node,
-                login,
-                tasks,
-                jobs,
-                workflows,
-                bulk,
-                backup,
-                admin: Arc::new(admin),
-                surveyor: Arc::default(),
             }
         })
     }
@@ -251,13 +186,13 @@ impl Service {
 
     /// Returns the component that delivers tasks whose target is a queue or a workflow.
     pub fn task_targets(self: &Arc<Self>) -> Arc<dyn JobRunner> {
-        targets::TaskTargets::new(self.workflows.clone(), self.clone())
+        targets::TaskTargets::new(self.clone())
     }
 
     /// Returns the background loops, which the caller must run until shutdown. `removals` carries
     /// the audit entries of automatic deletions.
     pub fn background_tasks(
-        &self,
+        self: &Arc<Self>,
         limits: AuditLimits,
         mut removals: mpsc::UnboundedReceiver<AuditRow>,
     ) -> Vec<BoxFuture<'static, ()>> {
@@ -269,10 +204,10 @@ impl Service {
         };
         let groups = self.node.cluster.groups();
         vec![
-            groups.panic_guarded("job log rotation", jobs::logs::local::rotate(self.jobs.clone())),
+            groups.panic_guarded("job log rotation", jobs::logs::local::rotate(self.clone())),
             groups.panic_guarded("sealing key rotation", sealing_key::run(self.node.clone())),
-            groups.panic_guarded("queue maintenance", jobs::maintenance::run(self.jobs.clone())),
-            groups.panic_guarded("bulk runner", bulk::runner::run(self.bulk.clone())),
+            groups.panic_guarded("queue maintenance", jobs::maintenance::run(self.clone())),
+            groups.panic_guarded("bulk runner", bulk::runner::run(self.clone())),
             groups.panic_guarded("destination grants", self.grants.clone().run()),
             groups.panic_guarded("node liveness", admin::liveness::run(self.node.clone())),
             groups.panic_guarded("audit reporting", audit::run(self.login.audit.clone(), limits)),
@@ -292,12 +227,9 @@ impl Service {
             let (respond, response) = oneshot::channel();
             let disconnected = CancellationToken::new();
             let _cancel_on_drop = disconnected.drop_guard_ref();
-            if let Some(work) =
-                api::handle(&self, session, request, &disconnected, move |payload| {
-                    drop(respond.send(*payload))
-                })
-            {
-                work.await;
+            let respond = move |payload: Box<Payload>| drop(respond.send(*payload));
+            if let Some(turn) = api::handle(&self, session, request, &disconnected, respond) {
+                turn.await;
             }
             response.await.ok()
         }
@@ -351,13 +283,13 @@ impl Service {
     /// Reads the store for [`Service::refresh_metrics`], unless that was done in the last few
     /// seconds. Returns within about a second, even if the disk hangs.
     pub fn survey_store(&self) -> BoxFuture<'static, ()> {
-        self.surveyor.clone().survey_if_due(self.node.clone(), self.tasks.quotas.clone()).boxed()
+        self.surveyor.clone().survey_if_due(self.node.clone(), self.quotas.clone()).boxed()
     }
 
     /// Sets the gauges of stored data and of the cluster, from memory. At most `names_max`
     /// namespaces and as many queues get their own series.
     pub fn refresh_metrics(&self, names_max: usize) {
-        metrics::refresh(&self.admin, &self.surveyor, names_max);
+        metrics::refresh(self, &self.surveyor, names_max);
     }
 
     /// Reads a queue's settings from the local replica.
@@ -371,18 +303,18 @@ impl Service {
 
     /// The alarms that the caller is permitted to see, critical ones first.
     pub async fn alarms(&self, session: &Arc<Session>) -> Result<Vec<Alarm>, Problem> {
-        admin::alarms::list(&self.node, &self.admin.control, session).await
+        admin::alarms::list(&self.node, &self.control, session).await
     }
 
     /// Reads a job from its shard's leader, on behalf of a worker. Requires only
     /// [`Permission::Work`]. Workers cannot send the request through [`api::call`], because that
     /// requires [`Permission::Read`], which they lack.
     pub async fn get_job_for_worker(
-        &self,
+        self: &Arc<Self>,
         session: &Arc<Session>,
         request: GetJobRequest,
     ) -> Result<Job, Problem> {
         session.caller.check(Permission::Work)?;
-        jobs::read::get(&self.jobs, session, request).await
+        jobs::read::get(self, session, request).await
     }
 }

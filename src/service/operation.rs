@@ -1,87 +1,34 @@
-//! The interfaces between the request dispatcher ([`crate::api`]) and the request handlers.
+//! The ways to run a request handler. [`crate::handlers`] assigns one to each request.
 
 use std::sync::Arc;
 
-use boomerang_core::GroupId;
 use boomerang_dispatch::propose::ProposeError;
-use boomerang_wire::operations::Request;
 use boomerang_wire::proto::boomerang_envelope::Payload;
-use bytes::Bytes;
 use futures::future::BoxFuture;
 use tokio::sync::oneshot;
+use tokio_util::sync::CancellationToken;
 
+use crate::Service;
 use crate::auth::sessions::Session;
 use crate::problem::Problem;
-use crate::scan::Part;
+use crate::routing::leader::respond_in_background;
 
-/// Callback that receives the response to a request. Called once, on any thread.
-pub(crate) type Respond<R> = RespondWith<<R as Request>::Response>;
+/// Receives the response to a request. Called once, on any thread.
+pub(crate) type Respond<A> = Box<dyn FnOnce(Result<A, Problem>) + Send>;
 
-type RespondWith<A> = Box<dyn FnOnce(Result<A, Problem>) + Send>;
+/// A response that is not ready yet.
+pub(crate) type Pending<A> = BoxFuture<'static, Result<A, Problem>>;
 
-/// The pending response to a long poll.
-pub(crate) type LongPoll<R> = BoxFuture<'static, Result<<R as Request>::Response, Problem>>;
+/// The response to a request of any type.
+pub(crate) type AnyResponse = Result<Box<Payload>, Problem>;
 
-/// One node's pending partial result, with its items encoded for the node that merges the results.
-pub(crate) type PartFuture = BoxFuture<'static, Result<Part<Bytes>, Problem>>;
-
-/// The handler of a request of `proto/client.proto`. `C` is the service component that the handler
-/// needs, such as `Node` or `JobService`.
-///
-/// The dispatcher has checked the role of the caller and chosen the node. The handler validates
-/// the request and checks access to individual resources.
-pub(crate) trait Operation<C>: Request {
-    /// Executes the request on this node without checking leadership; the proposer rejects writes
-    /// to shards that this node does not lead.
-    ///
-    /// Calls `respond` with the response, possibly after the returned future has completed. That
-    /// future completes once the connection may read its next request. For a write, this is as soon
-    /// as the write's order among other writes is fixed, which is before the response is ready.
-    fn execute_local(
-        self,
-        service: &Arc<C>,
-        session: Arc<Session>,
-        respond: Respond<Self>,
-    ) -> impl Future<Output = ()> + Send;
-
-    /// If the request is a long poll, returns the future of its response. That future routes the
-    /// request itself, and is dropped when the client disconnects. Any other request is returned
-    /// unchanged in `Err`.
-    fn long_poll(self, _service: &Arc<C>, _session: &Arc<Session>) -> Result<LongPoll<Self>, Self> {
-        Err(self)
-    }
-
-    /// Executes the request in a multi-node cluster, if it has no single target shard. Such a
-    /// request either needs responses from several leaders, or can be served by any leader.
-    fn execute_distributed(
-        self,
-        service: &Arc<C>,
-        session: Arc<Session>,
-        respond: Respond<Self>,
-    ) -> impl Future<Output = ()> + Send {
-        self.execute_local(service, session, respond)
-    }
-
-    /// Reads the data in `groups`, which is this node's partial result for a scatter-gather
-    /// request.
-    fn read_part(
-        self,
-        _service: &Arc<C>,
-        _session: Arc<Session>,
-        _groups: Vec<GroupId>,
-    ) -> PartFuture {
-        Box::pin(async { Err(Problem::invalid("this request does not support partial reads")) })
-    }
-
-    /// Upper bound on the size of the response, or 0 if it is always small.
-    fn response_bytes_max(&self, _frame_bytes_max: usize) -> usize {
-        0
-    }
-}
+/// What a connection must await, if anything, before it reads its next request. For a write, that
+/// is as soon as its order among other writes is fixed, which can be before its response is ready.
+pub(crate) type Turn<'a> = Option<BoxFuture<'a, ()>>;
 
 /// Returns a response callback and a future that resolves to the response passed to it.
 pub(crate) fn response_channel<A: Send + 'static>()
--> (RespondWith<A>, impl Future<Output = Result<A, Problem>> + Send) {
+-> (Respond<A>, impl Future<Output = Result<A, Problem>> + Send) {
     let (sender, response) = oneshot::channel();
     let respond = Box::new(move |response| {
         // The caller may have stopped waiting.
@@ -90,30 +37,54 @@ pub(crate) fn response_channel<A: Send + 'static>()
     (respond, async { response.await.unwrap_or_else(|_| Err(ProposeError::Stopping.into())) })
 }
 
-/// The response to a request of any type.
-pub(crate) type AnyResponse = Result<Box<Payload>, Problem>;
+/// The context of one request. Each method runs `work`, the handler's future, and responds with its
+/// result.
+pub(crate) struct Call<'a> {
+    pub service: &'a Arc<Service>,
+    pub session: Arc<Session>,
+    /// Cancelled when the client disconnects. `None` once the request has been routed.
+    pub disconnected: Option<&'a CancellationToken>,
+    pub respond: Respond<Box<Payload>>,
+}
 
-/// Receives an [`AnyResponse`]. Called once, on any thread.
-pub(crate) type AnyRespond = Box<dyn FnOnce(AnyResponse) + Send>;
+impl<'a> Call<'a> {
+    /// The connection's next request waits for the response, which keeps changes in order.
+    pub fn in_order(self, work: Pending<Box<Payload>>) -> Turn<'a> {
+        Some(Box::pin(async { (self.respond)(work.await) }))
+    }
 
-/// Lets the routing code and the feature modules run any request without depending on its handler.
-pub(crate) trait Dispatcher: Send + Sync {
-    /// Authorizes a request, routes it and waits for the response.
-    fn call(&self, session: Arc<Session>, request: Payload) -> BoxFuture<'_, AnyResponse>;
+    /// For slow work that must not delay the connection's next request.
+    pub fn spawned(self, work: Pending<Box<Payload>>) -> Turn<'a> {
+        tokio::spawn(async { (self.respond)(work.await) });
+        None
+    }
 
-    /// Calls [`Operation::execute_local`] for an authorized request.
-    fn execute(
-        &self,
-        session: Arc<Session>,
-        request: Payload,
-        respond: AnyRespond,
-    ) -> BoxFuture<'_, ()>;
+    /// Like [`Self::spawned`], for a handler that calls the shard leaders itself and so needs a
+    /// forwarding permit. Its request must never be forwarded: see [`respond_in_background`].
+    pub fn self_routed(self, work: Pending<Box<Payload>>) -> Turn<'a> {
+        Some(respond_in_background(&self.service.node, self.respond, work))
+    }
 
-    /// Calls [`Operation::read_part`] for an authorized request.
-    fn read_part(
-        &self,
-        session: Arc<Session>,
-        request: Payload,
-        groups: Vec<GroupId>,
-    ) -> PartFuture;
+    /// For a list that is [collected](crate::routing::pages::collect) from all shards.
+    pub fn gathered(self, work: Pending<Box<Payload>>) -> Turn<'a> {
+        match self.service.node.router.is_single_node() {
+            true => self.spawned(work),
+            false => self.self_routed(work),
+        }
+    }
+
+    /// Like [`Self::spawned`], but drops `work` when the client disconnects. The handler calls the
+    /// shard leaders itself.
+    pub fn long_poll(self, work: Pending<Box<Payload>>) -> Turn<'a> {
+        let Some(disconnected) = self.disconnected.cloned() else { return self.in_order(work) };
+        let closing = || {
+            Err(Problem::maybe_done(
+                "the connection is closing; the request was abandoned and its outcome is unknown",
+            ))
+        };
+        tokio::spawn(async move {
+            (self.respond)(disconnected.run_until_cancelled(work).await.unwrap_or_else(closing));
+        });
+        None
+    }
 }

@@ -10,25 +10,44 @@ use boomerang_core::{GroupId, Invalid, Owner};
 use boomerang_schema::{StoreError, codec};
 use boomerang_wire::operations::{is_not_leader, target};
 use boomerang_wire::peer::{
-    forward_response, grant_quota_response, identify_request, identify_response,
+    forward_request, forward_response, grant_quota_response, identify_request, identify_response,
     list_partial_response, log_response, poll_ends_response,
 };
 use boomerang_wire::proto::boomerang_envelope::Payload;
+use boomerang_wire::responses::ResponseMessage;
 use boomerang_wire::routing::{Access, RoutingContext, Target};
 use boomerang_wire::{decode_envelope, encode_envelope, peer};
 use bytes::Bytes;
-use tonic::{Code, Status};
+use futures::{FutureExt, TryFutureExt};
+use tonic::Status;
 
 use crate::auth::authenticator::ClaimedIdentity;
 use crate::auth::sessions::Session;
 use crate::jobs::logs::local;
 use crate::login::handshake::applied_index;
-use crate::operation::Dispatcher;
 use crate::quotas::messages::{QuotaDemand, owner_from_proto};
 use crate::quotas::usage;
+use crate::routing::erased::Forwardable;
 use crate::routing::forward::{CallerRow, encode_problem};
+use crate::routing::pages::read_local_part;
 use crate::scan::Part;
 use crate::{Service, api, audit};
+
+fn decode_session(caller: &[u8]) -> Result<Arc<Session>, Status> {
+    let row: CallerRow =
+        codec::decode(caller).map_err(|error| Status::invalid_argument(error.to_string()))?;
+    Ok(Arc::new(row.into()))
+}
+
+fn decode_payload(envelope: Bytes) -> Result<Payload, Status> {
+    let envelope =
+        decode_envelope(envelope).map_err(|error| Status::invalid_argument(error.to_string()))?;
+    envelope.payload.ok_or_else(|| Status::invalid_argument("the envelope holds no request"))
+}
+
+fn decode_group(group: u32) -> Result<GroupId, Status> {
+    u16::try_from(group).map(GroupId).map_err(|_| Status::invalid_argument("group: out of range"))
+}
 
 pub struct PeerHandler {
     service: Arc<Service>,
@@ -44,21 +63,6 @@ impl PeerHandler {
     pub fn shed_load(&self) -> Option<list_partial_response::Result> {
         let problem = self.service.node.readers.overload_error()?;
         Some(list_partial_response::Result::Problem(encode_problem(problem)))
-    }
-
-    fn decode_request(
-        &self,
-        caller: &[u8],
-        envelope: Bytes,
-    ) -> Result<(Arc<Session>, Payload), Status> {
-        let row: CallerRow =
-            codec::decode(caller).map_err(|error| Status::invalid_argument(error.to_string()))?;
-        let envelope = decode_envelope(envelope);
-        let payload =
-            envelope.map_err(|error| Status::invalid_argument(error.to_string()))?.payload;
-        let payload = payload
-            .ok_or_else(|| Status::new(Code::InvalidArgument, "the envelope holds no request"))?;
-        Ok((Arc::new(row.into()), payload))
     }
 
     fn leader_hint(&self, group: GroupId) -> peer::NotLeader {
@@ -83,13 +87,48 @@ impl PeerHandler {
         None
     }
 
-    /// Executes a forwarded client request.
+    /// Executes a forwarded request.
     pub async fn forward(
         &self,
         request: peer::ForwardRequest,
     ) -> Result<forward_response::Result, Status> {
-        let peer::ForwardRequest { caller, envelope: bytes } = request;
-        let (session, payload) = self.decode_request(&caller, bytes)?;
+        use forward_request::Request;
+        use forward_response::Result as Response;
+        let session = &decode_session(&request.caller)?;
+        let group = decode_group(request.group)?;
+        let service = &self.service;
+        let work = match request.request {
+            None => return Err(Status::invalid_argument("request: is missing")),
+            Some(Request::Envelope(bytes)) => {
+                return self
+                    .forward_envelope(session.clone(), decode_payload(bytes)?)
+                    .boxed()
+                    .await;
+            }
+            Some(Request::Partition(request)) => {
+                request.execute(service, session).map_ok(Response::Partition).boxed()
+            }
+            Some(Request::PlaceRun(request)) => {
+                request.execute(service, session).map_ok(Response::PlaceRun).boxed()
+            }
+            Some(Request::ShardFeed(request)) => {
+                request.execute(service, session).map_ok(Response::ShardFeed).boxed()
+            }
+        };
+        if !service.node.router.can_serve(group, Access::Read).await {
+            return Ok(Response::NotLeader(self.leader_hint(group)));
+        }
+        Ok(work.await.unwrap_or_else(|problem| match problem.is_not_leader() {
+            true => Response::NotLeader(self.leader_hint(group)),
+            false => Response::Rejection(peer::Rejection::rejecting(problem)),
+        }))
+    }
+
+    async fn forward_envelope(
+        &self,
+        session: Arc<Session>,
+        payload: Payload,
+    ) -> Result<forward_response::Result, Status> {
         let context =
             RoutingContext { owner: Some(session.caller.owner), slots: &self.service.node.slots() };
         let target = target(&payload, &context);
@@ -113,16 +152,13 @@ impl PeerHandler {
         request: peer::ListPartialRequest,
     ) -> Result<list_partial_response::Result, Status> {
         let peer::ListPartialRequest { caller, envelope, groups } = request;
-        let (session, payload) = self.decode_request(&caller, envelope)?;
-        let groups = groups
-            .into_iter()
-            .map(|group| u16::try_from(group).map(GroupId))
-            .collect::<Result<Vec<_>, _>>();
-        let groups = groups.map_err(|_| Status::invalid_argument("groups: out of range"))?;
+        let session = decode_session(&caller)?;
+        let payload = Box::new(decode_payload(envelope)?);
+        let groups = groups.into_iter().map(decode_group).collect::<Result<Vec<_>, _>>()?;
         if let Some(group) = self.first_unreadable(&groups).await {
             return Ok(list_partial_response::Result::NotLeader(self.leader_hint(group)));
         }
-        let part = self.service.read_part(session, payload, groups.clone()).await;
+        let part = read_local_part(&self.service.node, session, payload, groups.clone()).await;
         // Check leadership again after the read. If another node became the leader in the meantime,
         // the result could lack its writes.
         let lost_group = groups
@@ -189,7 +225,7 @@ impl PeerHandler {
         let peer::GrantQuotaRequest { node_id, sequence, demands } = request;
         let demands: Vec<QuotaDemand> = demands.into_iter().map(QuotaDemand::from).collect();
         let granted =
-            self.service.tasks.quotas.grant(&self.service.node, node_id, sequence, &demands).await;
+            self.service.quotas.grant(&self.service.node, node_id, sequence, &demands).await;
         Ok(peer::GrantQuotaResponse {
             result: Some(match granted {
                 Some(granted) => grant_quota_response::Result::Granted(peer::QuotaGrants {
@@ -214,14 +250,14 @@ impl PeerHandler {
         let peer::UsageRequest { owners } = request;
         let owners: Vec<Owner> = owners.into_iter().map(owner_from_proto).collect();
         let local_usage = blocking::in_place(|| {
-            usage::local_usage(&self.service.node, &self.service.tasks.quotas, &owners)
+            usage::local_usage(&self.service.node, &self.service.quotas, &owners)
         });
         Ok(local_usage.map_err(|_| Status::internal("the node cannot read its store"))?.into())
     }
 
     /// Appends to or reads from a job log on this node.
     pub async fn log(&self, request: peer::LogRequest) -> Result<peer::LogResponse, Status> {
-        let result = match local::serve(&self.service.jobs, request).await {
+        let result = match local::serve(&self.service, request).await {
             Ok(piece) => log_response::Result::Piece(piece),
             Err(problem) => log_response::Result::Problem(encode_problem(problem)),
         };
@@ -233,12 +269,10 @@ impl PeerHandler {
         &self,
         request: peer::PollEndsRequest,
     ) -> Result<peer::PollEndsResponse, Status> {
-        let group = u16::try_from(request.group)
-            .map_err(|_| Status::invalid_argument("group: out of range"))?;
-        let group = GroupId(group);
+        let group = decode_group(request.group)?;
         let result = match self.service.node.router.can_serve(group, Access::Read).await {
             true => poll_ends_response::Result::Ended(
-                self.service.jobs.tracker.ends.serve(group, request.cursor).await,
+                self.service.tracker.ends.serve(group, request.cursor).await,
             ),
             false => poll_ends_response::Result::NotLeader(self.leader_hint(group)),
         };

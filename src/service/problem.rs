@@ -10,7 +10,7 @@ use boomerang_dispatch::propose::calendar::PlanError;
 use boomerang_schema::StoreError;
 use boomerang_wire::problems::Code;
 use boomerang_wire::proto::Detail;
-use boomerang_wire::responses::{Rejection, ResponseMessage};
+use boomerang_wire::responses::{Rejection, ResponseMessage, ResponseStatus};
 
 /// An API error, before a transport encodes it for the caller.
 #[derive(Debug, Clone)]
@@ -87,13 +87,13 @@ impl Problem {
     /// Converts another node's error response to a `Problem`, and passes a successful response
     /// through.
     pub fn check_response<A: ResponseMessage>(response: A) -> Result<A, Self> {
-        let status = response.response_status();
-        match Code::from_status(&status) {
-            None => Ok(response),
-            Some(code) => {
-                Err(Self { code, text: status.text.to_owned(), detail: status.detail.cloned() })
-            }
-        }
+        Self::from_status(&response.response_status()).map_or(Ok(response), Err)
+    }
+
+    /// `None` if the status is a success.
+    pub(crate) fn from_status(status: &ResponseStatus<'_>) -> Option<Self> {
+        let code = Code::from_status(status)?;
+        Some(Self { code, text: status.text.to_owned(), detail: status.detail.cloned() })
     }
 }
 

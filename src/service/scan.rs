@@ -25,6 +25,8 @@ use boomerang_store::Store;
 use boomerang_store::engine::PinnedRows;
 use data_encoding::HEXLOWER;
 
+use crate::problem::Problem;
+
 /// Maximum number of ranges per scan that keep their iterator open. These ranges seek only once and
 /// need no read-ahead. The limit bounds memory: an open iterator pins one block of every SST file
 /// that it has searched.
@@ -240,6 +242,26 @@ impl<T> Default for Part<T> {
     }
 }
 
+impl<T> Part<T> {
+    pub(crate) fn into_items(self) -> Vec<T> {
+        self.items.into_iter().map(|(_, item)| item).collect()
+    }
+
+    /// The token of the next page of `index`. Empty on the last page.
+    pub(crate) fn next_token(&self, index: char) -> String {
+        self.resume_after.as_ref().map_or_else(String::new, |last| encode_page_token(index, last))
+    }
+
+    pub(crate) fn try_map<U>(
+        self,
+        convert: impl Fn(T) -> Result<U, Problem>,
+    ) -> Result<Part<U>, Problem> {
+        let items = self.items.into_iter().map(|(position, item)| Ok((position, convert(item)?)));
+        let items = items.collect::<Result<_, Problem>>()?;
+        Ok(Part { slots: self.slots, items, resume_after: self.resume_after })
+    }
+}
+
 /// Size limits of a page.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct PageBudget {
@@ -334,9 +356,21 @@ pub(crate) fn encode_page_token(index: char, position: &[u8]) -> String {
     format!("{index}{}", HEXLOWER.encode(position))
 }
 
+pub(crate) fn invalid_page_token() -> Problem {
+    Problem::invalid("next_token: invalid page token; use one from an earlier page of this list")
+}
+
+/// The position at which the page with this token starts. An empty token requests the first page.
+pub(crate) fn page_start(index: char, token: &str) -> Result<IndexPosition, Problem> {
+    match token {
+        "" => Ok(IndexPosition::new()),
+        token => position_after(index, token).ok_or_else(invalid_page_token),
+    }
+}
+
 /// Decodes a page token into the position to resume from. Returns `None` if it is not a valid token
 /// for this index.
-pub(crate) fn position_after(index: char, token: &str) -> Option<IndexPosition> {
+fn position_after(index: char, token: &str) -> Option<IndexPosition> {
     let mut position = HEXLOWER.decode(token.strip_prefix(index)?.as_bytes()).ok()?;
     // Every position ends with a 16-byte ID.
     (position.len() >= 16).then(|| {

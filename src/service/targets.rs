@@ -16,14 +16,16 @@ use boomerang_core::{
     Callback, ClientId, ClientLimits, Delivery, Failure, FailureClass, Headers, Invalid, QueueName,
     Role, Roles, Tags, TaskId,
 };
-use boomerang_dispatch::propose::limiter::WorkKind::{self, CancelJob, FallbackPoll, Target};
+use boomerang_dispatch::propose::limiter::WorkKind;
+use boomerang_dispatch::propose::limiter::WorkKind::{CancelJob, FallbackPoll, Target};
 use boomerang_schema::rows::workflows::Delegation;
 use boomerang_wire::convert::{job_from_payload, optional_retry_to};
 use boomerang_wire::operations::Request;
+use boomerang_wire::peer::{PlaceRunRequest, place_run_request};
 use boomerang_wire::problems::Code;
 use boomerang_wire::proto::{
-    CancelJobRequest, CancelRunRequest, GetJobRequest, GetRunRequest, Job, NewJob, PlaceRunRequest,
-    job, job_attempt, place_run_request, run,
+    CancelJobRequest, CancelRunRequest, GetJobRequest, GetRunRequest, Job, NewJob, job,
+    job_attempt, run,
 };
 use boomerang_workflow::Json;
 use bytes::Bytes;
@@ -31,14 +33,15 @@ use futures::FutureExt;
 use futures::future::BoxFuture;
 use tokio::time::sleep;
 
+use crate::Service;
 use crate::auth::sessions::Session;
 use crate::jobs::state::call_leader;
 use crate::jobs::submit::TaskOrigin;
 use crate::jobs::{ends, queues, read, submit};
 use crate::node::Node;
-use crate::operation::Dispatcher;
 use crate::problem::Problem;
-use crate::workflows::{WorkflowService, start};
+use crate::routing::erased::erase;
+use crate::workflows::start;
 
 const BACKOFF_MIN: Duration = Duration::from_millis(50);
 /// A task is normally notified when its job or workflow run ends. In case that notification is
@@ -51,9 +54,7 @@ const BACKOFF_MAX: Duration = Duration::from_secs(30);
 
 /// Delivers this node's attempts to the cluster's queues and workflows.
 pub(crate) struct TaskTargets {
-    service: Arc<WorkflowService>,
-    /// Keeps the request dispatcher alive for attempts that are still in flight during shutdown.
-    _dispatcher: Arc<dyn Dispatcher>,
+    service: Arc<Service>,
 }
 
 /// The output of an attempt, or the class and text of its failure.
@@ -103,8 +104,8 @@ impl JobRunner for TaskTargets {
 }
 
 impl TaskTargets {
-    pub fn new(service: Arc<WorkflowService>, dispatcher: Arc<dyn Dispatcher>) -> Arc<Self> {
-        Arc::new(Self { service, _dispatcher: dispatcher })
+    pub fn new(service: Arc<Service>) -> Arc<Self> {
+        Arc::new(Self { service })
     }
 
     /// Submits the job and waits for it to finish. Also returns how many attempts the job made
@@ -158,7 +159,7 @@ impl TaskTargets {
         let reader = operator_session(session);
         let fetch = || {
             read::get(
-                &self.service.jobs,
+                &self.service,
                 &reader,
                 GetJobRequest { job_id: job_id.clone(), all_attempts: false, wait_ms: 0 },
             )
@@ -284,14 +285,8 @@ impl TaskTargets {
         let service = &self.service;
         let session = &operator_session(session);
         let send = || {
-            call_leader(
-                &service.node,
-                session,
-                service.node.slots().group_of(id.slot()),
-                request.clone(),
-                &service.jobs.tracker.call_permits,
-            )
-            .boxed()
+            let group = service.node.slots().group_of(id.slot());
+            call_leader(service, session, group, erase(request.clone()))
         };
         let _ = self.retry_until_definite(session, CancelJob, send).await;
     }
@@ -309,14 +304,9 @@ impl TaskTargets {
         let mut backoff = BACKOFF_MIN;
         let mut reported_error = String::new();
         loop {
-            let request = submit::submit(
-                &self.service.jobs,
-                session,
-                queue,
-                vec![job.clone()],
-                Some(task_origin),
-            )
-            .boxed();
+            let request =
+                submit::submit(&self.service, session, queue, vec![job.clone()], Some(task_origin))
+                    .boxed();
             let responses = self.run_limited(session, kind, request).await;
             let response = responses.and_then(|mut responses| {
                 responses
@@ -387,7 +377,7 @@ impl TaskTargets {
         has_ended: fn(&T) -> bool,
     ) -> Result<T, Problem> {
         let node = &self.service.node;
-        let jobs = &self.service.jobs;
+        let jobs = &self.service;
         let _wait = node.virtual_time.as_ref().map(|time| time.begin_wait(task, id));
         let mut backoff = BACKOFF_MIN;
         let mut was_notified = false;
@@ -901,7 +891,7 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn cancellation_task_finishes_if_queue_cannot_be_created() {
         let fixture = TestNode::start().await.with_all_shards().await;
-        let node = &fixture.service.workflows.node;
+        let node = &fixture.service.node;
         let settings = proto::QueueSettings::default();
         for number in 0..800 {
             let name: QueueName = format!("q{number}").parse().unwrap();
@@ -1006,7 +996,7 @@ mod tests {
         id: TaskId,
         job: &Arc<SilentJob>,
     ) -> JoinHandle<bool> {
-        let targets = TaskTargets::new(fixture.service.workflows.clone(), fixture.service.clone());
+        let targets = TaskTargets::new(fixture.service.clone());
         let job = job.clone();
         let caller = fixture.client().caller.clone();
         let owner = Owner { namespace, ..caller.owner };
@@ -1059,7 +1049,7 @@ mod tests {
             [&leader, &remote].map(|fixture| spawn_wait(fixture, NamespaceId::DEFAULT, id, &job));
         sleep(SECOND).await;
         job.has_ended.store(true, Ordering::Relaxed);
-        leader.service.jobs.tracker.replaced(GroupId::of_shard(REMOTE_SHARD));
+        leader.service.tracker.replaced(GroupId::of_shard(REMOTE_SHARD));
         for wait in waits {
             timeout(SECOND, wait).await.expect("replacing the shard should wake the wait").unwrap();
         }

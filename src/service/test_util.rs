@@ -177,7 +177,7 @@ pub struct FakePeer {
 }
 
 impl FakePeer {
-    /// All requests forwarded to this peer so far.
+    /// All client requests forwarded to this peer so far.
     pub fn requests(&self) -> Vec<Payload> {
         self.requests.lock().clone()
     }
@@ -190,9 +190,10 @@ impl Requests for FakePeer {
         request: tonic::Request<peer::ForwardRequest>,
     ) -> Result<tonic::Response<peer::ForwardResponse>, tonic::Status> {
         let request = request.into_inner();
-        let forwarded =
-            boomerang_wire::decode_envelope(request.envelope.clone()).unwrap().payload.unwrap();
-        self.requests.lock().push(forwarded);
+        if let Some(peer::forward_request::Request::Envelope(bytes)) = request.request.clone() {
+            let forwarded = boomerang_wire::decode_envelope(bytes).unwrap().payload.unwrap();
+            self.requests.lock().push(forwarded);
+        }
         if let Some(service) = self.service.clone() {
             let result = PeerHandler::new(service).forward(request).boxed().await?;
             return Ok(tonic::Response::new(peer::ForwardResponse { result: Some(result) }));
@@ -380,7 +381,7 @@ impl TestNode {
     }
 
     pub fn spawn_bulk_runner(&self) {
-        tokio::spawn(crate::bulk::runner::run(self.service.bulk.clone()));
+        tokio::spawn(crate::bulk::runner::run(self.service.clone()));
     }
 
     pub async fn start() -> Self {

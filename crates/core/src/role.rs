@@ -57,9 +57,6 @@ pub enum Permission {
     /// Inspect and manage the cluster's nodes and replicas. Requires the admin role in all
     /// namespaces.
     ManageCluster,
-    /// Send node-to-node requests, whose fields the receiving node trusts. Never granted to a
-    /// client.
-    Internal,
 }
 
 /// Which objects a permission covers.
@@ -92,7 +89,7 @@ impl Role {
     /// the cluster.
     pub const fn extent_of(self, permission: Permission) -> Option<PermissionExtent> {
         match (self, permission) {
-            (_, Permission::ManageCluster | Permission::Internal) => None,
+            (_, Permission::ManageCluster) => None,
             (_, Permission::Connect) | (Self::Admin, _) => Some(PermissionExtent::All),
             (Self::Viewer, Permission::Read)
             | (Self::Operator, Permission::Read | Permission::Change) => {

@@ -68,7 +68,7 @@ pub mod proto {
 }
 
 /// The messages of `proto/peer.proto`.
-#[allow(clippy::pedantic, missing_docs)]
+#[allow(clippy::pedantic, clippy::large_enum_variant, missing_docs)]
 pub mod peer {
     include!("generated/boomerang.peer.rs");
 }

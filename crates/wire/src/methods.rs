@@ -9,9 +9,10 @@ use prost::encoding::{decode_key, decode_varint};
 use prost::{DecodeError, Message};
 use prost_types::{FileDescriptorProto, FileDescriptorSet, MethodDescriptorProto};
 
+use crate::encode_envelope;
+use crate::operations::OPERATIONS;
+use crate::proto::FILE_DESCRIPTOR_SET;
 use crate::proto::boomerang_envelope::Payload;
-use crate::proto::{self, FILE_DESCRIPTOR_SET};
-use crate::{encode_envelope, for_each_operation};
 
 /// Decodes the request message of a method.
 pub type Decode = fn(Bytes) -> Result<Payload, DecodeError>;
@@ -71,18 +72,11 @@ pub(crate) fn api_methods(files: &[FileDescriptorProto]) -> Vec<(String, &Method
     methods
 }
 
-macro_rules! implement {
-    ($($request:ident: $message:ident => $response:ident $(($mark:ident))?, $effect:expr, $permission:ident, $target:expr;)*) => {
-        fn decoder(input_type: &str) -> Decode {
-            match input_type.trim_start_matches(".boomerang.") {
-                $(stringify!($message) => |bytes| Ok(Payload::$request(proto::$message::decode(bytes)?)),)*
-                name => panic!("api.proto uses {name}; add it to `for_each_operation!`"),
-            }
-        }
-    };
+fn decoder(input_type: &str) -> Decode {
+    let name = input_type.trim_start_matches(".boomerang.");
+    let operation = OPERATIONS.iter().find(|operation| operation.message == name);
+    operation.unwrap_or_else(|| panic!("api.proto uses {name}; add it to `operations!`")).decode
 }
-
-for_each_operation!(implement);
 
 #[cfg(test)]
 mod tests {

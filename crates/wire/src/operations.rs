@@ -1,14 +1,19 @@
 //! The table of all client operations, and the code generated from it.
 //!
-//! Each row gives a request's message and response types, its side effects, the permission it
-//! requires, and its routing target. The server generates its request dispatch from the same table.
-//! See [`for_each_operation!`](crate::for_each_operation).
+//! The server and the Rust client both use it, so they agree on where a request goes and whether it
+//! may be resent.
 
-use boomerang_core::Permission;
+use boomerang_core::{Permission, RunRef};
+use bytes::Bytes;
+use prost::{DecodeError, Message};
 
-use crate::proto::{self, boomerang_envelope::Payload};
+use crate::proto;
+use crate::proto::boomerang_envelope::Payload;
 use crate::responses::{Rejection, ResponseMessage, ResponseStatus};
-use crate::routing::{Access, Effect, RoutingContext, Target, is_deduplicated};
+use crate::routing::Access::{Read, Write};
+use crate::routing::Effect::{Idempotent, NonIdempotent, ReadOnly};
+use crate::routing::Target::{Any, Page};
+use crate::routing::{Effect, RoutingContext, Target, is_deduplicated};
 
 /// A request message.
 ///
@@ -42,128 +47,40 @@ pub trait Request: Into<Payload> + Clone + Send + Sync + 'static {
     fn response_in(payload: Payload) -> Option<Self::Response>;
 }
 
-/// Invokes the macro `$apply` with the table of operations. Each row has this form:
-///
-/// ```text
-/// Request: Message => Response (without_detail), effect, Permission, |message, context| target;
-/// ```
-///
-/// `Request` and `Response` are the variant names in the envelope. `without_detail` marks a
-/// response that has no `detail` field. `effect` is a function that returns the message's `Effect`,
-/// and the final closure returns its routing `Target`.
-#[macro_export]
-macro_rules! for_each_operation {
-    ($apply:ident) => {
-        $apply! {
-            RegistrationRequest: Task => RegistrationResponse, create_task_effect, Create, |task, context| context.new_task(task);
-            CreateTasksRequest: CreateTasksRequest => CreateTasksResponse, batch_effect, Create, |batch, _| Target::for_batch(batch);
-            CancellationRequest: CancellationRequest => CancellationResponse, non_idempotent, Change, |request, context| context.task(&request.task_id, Access::Write);
-            CancelTasksRequest: CancelTasksRequest => CancelTasksResponse, non_idempotent, Change, |batch, _| Target::for_cancellations(batch);
-            UpdateTaskRequest: UpdateTaskRequest => UpdateTaskResponse, non_idempotent, Change, |request, context| context.task(&request.task_id, Access::Write);
-            PauseTaskRequest: PauseTaskRequest => PauseTaskResponse, non_idempotent, Change, |request, context| context.task(&request.task_id, Access::Write);
-            TriggerTaskRequest: TriggerTaskRequest => TriggerTaskResponse, non_idempotent, Change, |request, context| context.task(&request.task_id, Access::Write);
-            RetryTaskRequest: RetryTaskRequest => RetryTaskResponse, non_idempotent, Change, |request, context| context.task(&request.task_id, Access::Write);
-            BackfillTaskRequest: BackfillTaskRequest => BackfillTaskResponse, non_idempotent, Change, |request, context| context.task(&request.task_id, Access::Write);
-            PreviewScheduleRequest: PreviewScheduleRequest => PreviewScheduleResponse, read_only, Read, |request, context| context.task(&request.task_id, Access::Read);
-            GetZonesRequest: GetZonesRequest => GetZonesResponse, read_only, Read, |_, _| Target::SYSTEM_READ;
-            UpdateZonesRequest: UpdateZonesRequest => UpdateZonesResponse, idempotent, ManageCluster, |_, _| Target::SYSTEM_WRITE;
-            PutDateListRequest: PutDateListRequest => PutDateListResponse, idempotent, Administer, |_, _| Target::SYSTEM_WRITE;
-            ListDateListsRequest: ListDateListsRequest => ListDateListsResponse, read_only, Read, |_, _| Target::SYSTEM_READ;
-            DeleteDateListRequest: DeleteDateListRequest => DeleteDateListResponse, non_idempotent, Administer, |_, _| Target::SYSTEM_WRITE;
-            PutDestinationRequest: PutDestinationRequest => PutDestinationResponse, idempotent, Administer, |_, _| Target::SYSTEM_WRITE;
-            ListDestinationsRequest: ListDestinationsRequest => ListDestinationsResponse, read_only, Read, |_, _| Target::SYSTEM_READ;
-            PauseDestinationRequest: PauseDestinationRequest => PauseDestinationResponse, idempotent, Operate, |_, _| Target::SYSTEM_WRITE;
-            DeleteDestinationRequest: DeleteDestinationRequest => DeleteDestinationResponse, non_idempotent, Administer, |_, _| Target::SYSTEM_WRITE;
-            StartBulkChangeRequest: StartBulkChangeRequest => StartBulkChangeResponse, |request| keyed_effect(&request.idempotency_key), Change, |_, _| Target::SYSTEM_WRITE;
-            ListBulkChangesRequest: ListBulkChangesRequest => ListBulkChangesResponse, read_only, Read, |_, _| Target::SYSTEM_READ;
-            StopBulkChangeRequest: StopBulkChangeRequest => StopBulkChangeResponse, idempotent, Change, |_, _| Target::SYSTEM_READ;
-            GetTaskRequest: GetTaskRequest => GetTaskResponse, read_only, Read, |request, context| context.task(&request.task_id, Access::Read);
-            ListTasksRequest: ListTasksRequest => ListTasksResponse, read_only, Read, |_, _| Target::Page;
-            ListLabelsRequest: ListLabelsRequest => ListLabelsResponse, read_only, Read, |_, _| Target::Page;
-            CountTasksRequest: CountTasksRequest => CountTasksResponse, read_only, Read, |_, _| Target::Page;
-            GetActivityRequest: GetActivityRequest => GetActivityResponse, read_only, Read, |_, _| Target::Page;
-            GroupDeadLettersRequest: GroupDeadLettersRequest => GroupDeadLettersResponse, read_only, Read, |_, _| Target::Page;
-            LogOutRequest: LogOutRequest => LogOutResponse, idempotent, Connect, |_, _| Target::SYSTEM_WRITE;
-            ListEventsRequest: ListEventsRequest => ListEventsResponse, read_only, Read, |_, _| Target::Page;
-            ListDeadLettersRequest: ListDeadLettersRequest => ListDeadLettersResponse, read_only, Read, |_, _| Target::Page;
-            GetDeadLetterRequest: GetDeadLetterRequest => GetDeadLetterResponse, read_only, Read, |request, context| context.dead_letter(&request.dead_letter_id, Access::Read);
-            DeleteDeadLetterRequest: DeleteDeadLetterRequest => DeleteDeadLetterResponse, non_idempotent, Change, |request, context| context.dead_letter(&request.dead_letter_id, Access::Write);
-            ReplayDeadLettersRequest: ReplayDeadLettersRequest => ReplayDeadLettersResponse, non_idempotent, Change, |request, context| context.dead_letters(&request.dead_letter_ids);
-            PurgeDeadLettersRequest: PurgeDeadLettersRequest => PurgeDeadLettersResponse, non_idempotent, Change, |request, context| context.dead_letters(&request.dead_letter_ids);
-            ClientRegistration: ClientRegistrationRequest => ClientRegistrationResponse, idempotent, Administer, |_, _| Target::SYSTEM_WRITE;
-            ClientDeregistration: ClientDeregistrationRequest => ClientDeregistrationResponse, non_idempotent, Administer, |_, _| Target::SYSTEM_WRITE;
-            CreateApiKeyRequest: CreateApiKeyRequest => CreateApiKeyResponse, non_idempotent, Administer, |_, _| Target::SYSTEM_WRITE;
-            RevokeApiKeyRequest: RevokeApiKeyRequest => RevokeApiKeyResponse, non_idempotent, Administer, |_, _| Target::SYSTEM_WRITE;
-            GetShardMapRequest: GetShardMapRequest => GetShardMapResponse (without_detail), read_only, Connect, |_, _| Target::Any;
-            ClusterRequest: ClusterRequest => ClusterResponse, non_idempotent, ManageCluster, |request, _| Target::for_cluster(request);
-            ListClientsRequest: ListClientsRequest => ListClientsResponse, read_only, Administer, |_, _| Target::SYSTEM_READ;
-            ListApiKeysRequest: ListApiKeysRequest => ListApiKeysResponse, read_only, Administer, |_, _| Target::SYSTEM_READ;
-            PutNamespaceRequest: PutNamespaceRequest => PutNamespaceResponse, idempotent, ManageCluster, |_, _| Target::SYSTEM_WRITE;
-            ListNamespacesRequest: ListNamespacesRequest => ListNamespacesResponse, read_only, Connect, |_, _| Target::SYSTEM_READ;
-            PutQuotaRequest: PutQuotaRequest => PutQuotaResponse, idempotent, Administer, |_, _| Target::SYSTEM_WRITE;
-            GetStatsRequest: GetStatsRequest => GetStatsResponse, read_only, Read, |_, _| Target::Any;
-            UpgradeClusterRequest: UpgradeClusterRequest => UpgradeClusterResponse, idempotent, ManageCluster, |_, _| Target::SYSTEM_WRITE;
-            BackupRequest: BackupRequest => BackupResponse, backup_effect, ManageCluster, |_, _| Target::Any;
-            ListAuditRequest: ListAuditRequest => ListAuditResponse, read_only, Administer, |_, _| Target::SYSTEM_READ;
-            ReadHistoryFeedRequest: ReadHistoryFeedRequest => ReadHistoryFeedResponse, read_only, Read, |_, _| Target::Any;
-            ShardFeedRequest: ShardFeedRequest => ShardFeedResponse, idempotent, Internal, |request, _| Target::for_shard_feed(request);
-            CreateJobsRequest: CreateJobsRequest => CreateJobsResponse, submit_effect, Create, |_, _| Target::Any;
-            GetJobRequest: GetJobRequest => GetJobResponse, read_only, Read, |request, context| context.job(&request.job_id, Access::Read);
-            ListJobsRequest: ListJobsRequest => ListJobsResponse, read_only, Connect, |_, _| Target::Page;
-            CancelJobRequest: CancelJobRequest => CancelJobResponse, cancel_job_effect, Change, |request, context| context.job(&request.job_id, Access::Write);
-            RetryJobRequest: RetryJobRequest => RetryJobResponse, non_idempotent, Change, |request, context| context.job(&request.job_id, Access::Write);
-            UpdateJobRequest: UpdateJobRequest => UpdateJobResponse, non_idempotent, Change, |request, context| context.job(&request.job_id, Access::Write);
-            PollQueuesRequest: PollQueuesRequest => PollQueuesResponse, non_idempotent, Work, |_, _| Target::Any;
-            HeartbeatJobRequest: HeartbeatJobRequest => HeartbeatJobResponse, idempotent, Work, |request, context| context.job(&request.job_id, Access::Write);
-            FinishJobRequest: FinishJobRequest => FinishJobResponse, idempotent, Work, |request, context| context.job(&request.job_id, Access::Write);
-            AppendJobLogRequest: AppendJobLogRequest => AppendJobLogResponse, idempotent, Work, |_, _| Target::Any;
-            ReadJobLogRequest: ReadJobLogRequest => ReadJobLogResponse, read_only, Read, |_, _| Target::Any;
-            PutQueueRequest: PutQueueRequest => PutQueueResponse, idempotent, Operate, |_, _| Target::Any;
-            PauseQueueRequest: PauseQueueRequest => PauseQueueResponse, idempotent, Operate, |_, _| Target::Any;
-            ListQueuesRequest: ListQueuesRequest => ListQueuesResponse, read_only, Read, |_, _| Target::Any;
-            PurgeQueueRequest: PurgeQueueRequest => PurgeQueueResponse, non_idempotent, Operate, |_, _| Target::Any;
-            DeleteQueueRequest: DeleteQueueRequest => DeleteQueueResponse, non_idempotent, Operate, |_, _| Target::SYSTEM_WRITE;
-            HeartbeatWorkerRequest: HeartbeatWorkerRequest => HeartbeatWorkerResponse, idempotent, Work, |_, _| Target::SYSTEM_WRITE;
-            DrainWorkerRequest: DrainWorkerRequest => DrainWorkerResponse, idempotent, Operate, |_, _| Target::SYSTEM_WRITE;
-            ListWorkersRequest: ListWorkersRequest => ListWorkersResponse, read_only, Read, |_, _| Target::SYSTEM_READ;
-            PartitionRequest: PartitionRequest => PartitionResponse, partition_effect, Internal, |request, context| context.partition(request);
-            PutWorkflowRequest: PutWorkflowRequest => PutWorkflowResponse, idempotent, Create, |_, _| Target::SYSTEM_WRITE;
-            GetWorkflowRequest: GetWorkflowRequest => GetWorkflowResponse, read_only, Read, |_, _| Target::SYSTEM_READ;
-            ListWorkflowsRequest: ListWorkflowsRequest => ListWorkflowsResponse, read_only, Read, |_, _| Target::SYSTEM_READ;
-            DeleteWorkflowRequest: DeleteWorkflowRequest => DeleteWorkflowResponse, non_idempotent, Change, |_, _| Target::SYSTEM_WRITE;
-            CreateRunRequest: CreateRunRequest => CreateRunResponse, |request| keyed_effect(&request.idempotency_key), Create, |_, _| Target::Any;
-            PublishWorkflowEventRequest: PublishWorkflowEventRequest => PublishWorkflowEventResponse, |request| keyed_effect(&request.idempotency_key), Create, |_, _| Target::Any;
-            PlaceRunRequest: PlaceRunRequest => PlaceRunResponse, place_run_effect, Internal, |request, context| context.place_run(request);
-            GetRunRequest: GetRunRequest => GetRunResponse, read_only, Read, |request, context| context.run(&request.run_id, Access::Read);
-            ListRunsRequest: ListRunsRequest => ListRunsResponse, read_only, Read, |_, _| Target::Page;
-            ListRunStepsRequest: ListRunStepsRequest => ListRunStepsResponse, read_only, Read, |request, context| context.run(&request.run_id, Access::Read);
-            GetRunHistoryRequest: GetRunHistoryRequest => GetRunHistoryResponse, read_only, Read, |request, context| context.run(&request.run_id, Access::Read);
-            CancelRunRequest: CancelRunRequest => CancelRunResponse, |request| run_effect(&request.run_id), Change, |request, context| context.run(&request.run_id, Access::Write);
-            UpdateRunRequest: UpdateRunRequest => UpdateRunResponse, non_idempotent, Change, |request, context| context.run(&request.run_id, Access::Write);
-            PauseRunRequest: PauseRunRequest => PauseRunResponse, |request| run_effect(&request.run_id), Change, |request, context| context.run(&request.run_id, Access::Write);
-            RetryRunRequest: RetryRunRequest => RetryRunResponse, non_idempotent, Change, |request, context| context.run(&request.run_id, Access::Write);
-            SignalRunRequest: SignalRunRequest => SignalRunResponse, |request| run_effect(&request.run_id), Change, |request, context| context.run(&request.run_id, Access::Write);
-            ApproveStepRequest: ApproveStepRequest => ApproveStepResponse, non_idempotent, Change, |request, context| context.run(&request.run_id, Access::Write);
-            CompleteStepRequest: CompleteStepRequest => CompleteStepResponse, non_idempotent, Connect, |request, context| context.job(request.token.split('.').next().unwrap_or_default(), Access::Write);
+/// The properties of an operation that do not depend on the fields of its request.
+#[derive(Debug)]
+pub struct Operation {
+    /// The position in [`OPERATIONS`].
+    pub index: usize,
+    /// The name of the request's message.
+    pub message: &'static str,
+    /// The permission that the caller needs.
+    pub permission: Permission,
+    /// Decodes the request's message, without an envelope.
+    pub decode: fn(Bytes) -> Result<Payload, DecodeError>,
+    /// Builds the response that rejects the request.
+    pub reject: fn(Rejection) -> Payload,
+    /// Whether a payload has the type of this operation's response.
+    pub is_response: fn(&Payload) -> bool,
+}
+
+impl Operation {
+    /// The name in spans and metrics, such as `ListTasks`.
+    pub fn name(&self) -> &'static str {
+        match self.message {
+            // The original protocol fixes the names of these messages.
+            "Task" => "CreateTask",
+            "CancellationRequest" => "CancelTask",
+            "ClientRegistrationRequest" => "PutClient",
+            "ClientDeregistrationRequest" => "DeleteClient",
+            message => message.trim_end_matches("Request"),
         }
-    };
-}
-
-fn read_only<M>(_: &M) -> Effect {
-    Effect::ReadOnly
-}
-
-fn non_idempotent<M>(_: &M) -> Effect {
-    Effect::NonIdempotent
-}
-
-fn idempotent<M>(_: &M) -> Effect {
-    Effect::Idempotent
+    }
 }
 
 /// A write is idempotent if it has an idempotency key.
-fn keyed_effect(idempotency_key: &str) -> Effect {
-    if idempotency_key.is_empty() { Effect::NonIdempotent } else { Effect::Idempotent }
+pub fn keyed_effect(idempotency_key: &str) -> Effect {
+    if idempotency_key.is_empty() { NonIdempotent } else { Idempotent }
 }
 
 /// A create request is safe to resend if the shard deduplicates it. One exception is a one-shot
@@ -182,74 +99,38 @@ fn has_only_key(task: &proto::Task) -> bool {
 }
 
 fn create_task_effect(task: &proto::Task) -> Effect {
-    if is_safe_to_resend(task) { Effect::Idempotent } else { Effect::NonIdempotent }
+    if is_safe_to_resend(task) { Idempotent } else { NonIdempotent }
 }
 
 fn batch_effect(batch: &proto::CreateTasksRequest) -> Effect {
     let is_deduplicated = (batch.origin.is_some() && !batch.tasks.iter().any(has_only_key))
         || batch.tasks.iter().all(is_safe_to_resend);
-    if is_deduplicated { Effect::Idempotent } else { Effect::NonIdempotent }
+    if is_deduplicated { Idempotent } else { NonIdempotent }
 }
 
 /// Repeating `begin` takes a second snapshot, and repeating `end` writes a second audit entry.
 fn backup_effect(request: &proto::BackupRequest) -> Effect {
     match request.step {
-        Some(proto::backup_request::Step::Read(_)) => Effect::ReadOnly,
-        _ => Effect::NonIdempotent,
+        Some(proto::backup_request::Step::Read(_)) => ReadOnly,
+        _ => NonIdempotent,
     }
 }
 
-/// After a job was cancelled by key, the key may refer to another job.
-fn cancel_job_effect(request: &proto::CancelJobRequest) -> Effect {
-    if request.job_id.starts_with("key:") { Effect::NonIdempotent } else { Effect::Idempotent }
+/// Submitting jobs is idempotent if each has an idempotency key.
+pub fn jobs_effect(jobs: &[proto::NewJob]) -> Effect {
+    if jobs.iter().any(|job| job.idempotency_key.is_empty()) { NonIdempotent } else { Idempotent }
 }
 
-fn submit_effect(request: &proto::CreateJobsRequest) -> Effect {
-    jobs_effect(&request.jobs)
-}
-
-fn jobs_effect(jobs: &[proto::NewJob]) -> Effect {
-    if jobs.iter().any(|job| job.idempotency_key.is_empty()) {
-        Effect::NonIdempotent
-    } else {
-        Effect::Idempotent
-    }
-}
-
-/// The effect of a change that is idempotent for one run. A key may refer to another run by the
-/// time that the request is resent.
-fn run_effect(run_id: &str) -> Effect {
-    if run_id.starts_with(boomerang_core::RunRef::KEY_PREFIX) {
-        Effect::NonIdempotent
-    } else {
-        Effect::Idempotent
-    }
-}
-
-fn place_run_effect(request: &proto::PlaceRunRequest) -> Effect {
-    if request.action() == proto::place_run_request::Action::Catalog {
-        Effect::ReadOnly
-    } else {
-        keyed_effect(&request.idempotency_key)
-    }
-}
-
-fn partition_effect(request: &proto::PartitionRequest) -> Effect {
-    use proto::partition_request::Action;
-    match &request.action {
-        Some(Action::Submit(submit)) => jobs_effect(&submit.jobs),
-        Some(Action::Claim(claim)) if claim.slots > 0 => Effect::NonIdempotent,
-        Some(Action::Purge(_)) => Effect::NonIdempotent,
-        Some(Action::Put(_) | Action::Close(_) | Action::Renew(_)) => Effect::Idempotent,
-        Some(Action::Claim(_) | Action::Count(_) | Action::LookUp(_) | Action::FindKey(_))
-        | None => Effect::ReadOnly,
-    }
+/// The effect of a change that is idempotent for one job or run. A key may refer to another one by
+/// the time that the request is resent.
+fn idempotent_by_id(id_or_key: &str) -> Effect {
+    if id_or_key.starts_with(RunRef::KEY_PREFIX) { NonIdempotent } else { Idempotent }
 }
 
 /// Implements the status accessors for one response type. Some types have no `detail` field.
 macro_rules! impl_response {
-    ($response:ident $(($without_detail:ident))?) => {
-        impl ResponseMessage for proto::$response {
+    ($response:ty $(, $without_detail:ident)?) => {
+        impl ResponseMessage for $response {
             fn response_status(&self) -> ResponseStatus<'_> {
                 ResponseStatus {
                     status: self.status,
@@ -275,14 +156,24 @@ macro_rules! impl_response {
     (@reject $response:ident ($detail:expr) without_detail) => { drop($detail) };
 }
 
-/// Generates the trait implementations and the functions over `Payload` from the table.
-macro_rules! implement {
-    ($($request:ident: $message:ident => $response:ident $(($without_detail:ident))?, $effect:expr, $permission:ident, $target:expr;)*) => {
-        $(
-            impl_response!($response $(($without_detail))?);
+/// The type of a request's message: the one after `as`, or else the name of its envelope variant.
+macro_rules! message {
+    ($message:ident $($variant:ident)?) => {
+        proto::$message
+    };
+}
 
-            impl From<proto::$message> for Payload {
-                fn from(request: proto::$message) -> Self {
+/// Generates the trait implementations and the functions over `Payload` from the table.
+macro_rules! operations {
+    (|$fields:ident, $context:ident| $(
+        $request:ident $(as $message:ident)? => $response:ident $(($without_detail:ident))?,
+        $effect:expr, $permission:ident, $target:expr;
+    )*) => {
+        $(
+            impl_response!(proto::$response $(, $without_detail)?);
+
+            impl From<message!($($message)? $request)> for Payload {
+                fn from(request: message!($($message)? $request)) -> Self {
                     Payload::$request(request)
                 }
             }
@@ -293,19 +184,20 @@ macro_rules! implement {
                 }
             }
 
-            impl Request for proto::$message {
+            #[allow(unused_variables)]
+            impl Request for message!($($message)? $request) {
                 type Response = proto::$response;
 
                 const PERMISSION: Permission = Permission::$permission;
 
                 fn effect(&self) -> Effect {
-                    let effect: fn(&Self) -> Effect = $effect;
-                    effect(self)
+                    let $fields = self;
+                    $effect
                 }
 
-                fn target(&self, context: &RoutingContext<'_>) -> Target {
-                    let target: fn(&Self, &RoutingContext<'_>) -> Target = $target;
-                    target(self, context)
+                fn target(&self, $context: &RoutingContext<'_>) -> Target {
+                    let $fields = self;
+                    $target
                 }
 
                 fn response_in(payload: Payload) -> Option<Self::Response> {
@@ -316,6 +208,37 @@ macro_rules! implement {
                 }
             }
         )*
+
+        /// The discriminants index [`OPERATIONS`].
+        enum Index {
+            $($request),*
+        }
+
+        /// All operations.
+        pub static OPERATIONS: &[Operation] = &[$(Operation {
+            index: Index::$request as usize,
+            message: [$(stringify!($message),)? stringify!($request)][0],
+            permission: Permission::$permission,
+            decode: |bytes| Message::decode(bytes).map(Payload::$request),
+            reject: |rejection| Payload::$response(proto::$response::rejecting(rejection)),
+            is_response: |payload| matches!(payload, Payload::$response(_)),
+        }),*];
+
+        /// Returns the operation of `request`, or `None` if the payload is not in the table.
+        pub fn operation(request: &Payload) -> Option<&'static Operation> {
+            match request {
+                $(Payload::$request(_) => Some(&OPERATIONS[Index::$request as usize]),)*
+                // No wildcard, so that a new request without a row fails to compile.
+                Payload::AuthHandshake(_)
+                | Payload::AuthResponse(_)
+                | Payload::SessionRefresh(_)
+                | Payload::SessionRefreshResponse(_)
+                | Payload::CallbackRequest(_)
+                | Payload::CallbackResponse(_)
+                | Payload::ErrorResponse(_)
+                $(| Payload::$response(_))* => None,
+            }
+        }
 
         /// Builds the response that rejects `request`. Returns a generic `ErrorResponse` if the
         /// payload is not a request.
@@ -367,34 +290,119 @@ macro_rules! implement {
         pub fn effect(request: &Payload) -> Effect {
             match request {
                 $(Payload::$request(request) => request.effect(),)*
-                _ => Effect::NonIdempotent,
+                _ => NonIdempotent,
             }
         }
     };
 }
 
-for_each_operation!(implement);
-impl_response!(AuthResponse);
-impl_response!(JobCreated);
-impl_response!(SessionRefreshResponse(without_detail));
-impl_response!(ErrorResponse(without_detail));
+// Each row has this form:
+//
+//     Request => Response, effect, permission, target;
+//
+// `Request` and `Response` are variants of the envelope. `as` names a request's message if it has
+// another name, and `without_detail` marks a response that has no `detail` field.
+operations! {
+    |request, context|
+    RegistrationRequest as Task => RegistrationResponse, create_task_effect(request), Create, context.new_task(request);
+    CreateTasksRequest => CreateTasksResponse, batch_effect(request), Create, Target::for_batch(request);
+    CancellationRequest => CancellationResponse, NonIdempotent, Change, context.task(&request.task_id, Write);
+    CancelTasksRequest => CancelTasksResponse, NonIdempotent, Change, Target::for_cancellations(request);
+    UpdateTaskRequest => UpdateTaskResponse, NonIdempotent, Change, context.task(&request.task_id, Write);
+    PauseTaskRequest => PauseTaskResponse, NonIdempotent, Change, context.task(&request.task_id, Write);
+    TriggerTaskRequest => TriggerTaskResponse, NonIdempotent, Change, context.task(&request.task_id, Write);
+    RetryTaskRequest => RetryTaskResponse, NonIdempotent, Change, context.task(&request.task_id, Write);
+    BackfillTaskRequest => BackfillTaskResponse, NonIdempotent, Change, context.task(&request.task_id, Write);
+    PreviewScheduleRequest => PreviewScheduleResponse, ReadOnly, Read, context.task(&request.task_id, Read);
+    GetZonesRequest => GetZonesResponse, ReadOnly, Read, Target::SYSTEM_READ;
+    UpdateZonesRequest => UpdateZonesResponse, Idempotent, ManageCluster, Target::SYSTEM_WRITE;
+    PutDateListRequest => PutDateListResponse, Idempotent, Administer, Target::SYSTEM_WRITE;
+    ListDateListsRequest => ListDateListsResponse, ReadOnly, Read, Target::SYSTEM_READ;
+    DeleteDateListRequest => DeleteDateListResponse, NonIdempotent, Administer, Target::SYSTEM_WRITE;
+    PutDestinationRequest => PutDestinationResponse, Idempotent, Administer, Target::SYSTEM_WRITE;
+    ListDestinationsRequest => ListDestinationsResponse, ReadOnly, Read, Target::SYSTEM_READ;
+    PauseDestinationRequest => PauseDestinationResponse, Idempotent, Operate, Target::SYSTEM_WRITE;
+    DeleteDestinationRequest => DeleteDestinationResponse, NonIdempotent, Administer, Target::SYSTEM_WRITE;
+    StartBulkChangeRequest => StartBulkChangeResponse, keyed_effect(&request.idempotency_key), Change, Target::SYSTEM_WRITE;
+    ListBulkChangesRequest => ListBulkChangesResponse, ReadOnly, Read, Target::SYSTEM_READ;
+    StopBulkChangeRequest => StopBulkChangeResponse, Idempotent, Change, Target::SYSTEM_READ;
+    GetTaskRequest => GetTaskResponse, ReadOnly, Read, context.task(&request.task_id, Read);
+    ListTasksRequest => ListTasksResponse, ReadOnly, Read, Page;
+    ListLabelsRequest => ListLabelsResponse, ReadOnly, Read, Page;
+    CountTasksRequest => CountTasksResponse, ReadOnly, Read, Page;
+    GetActivityRequest => GetActivityResponse, ReadOnly, Read, Page;
+    GroupDeadLettersRequest => GroupDeadLettersResponse, ReadOnly, Read, Page;
+    LogOutRequest => LogOutResponse, Idempotent, Connect, Target::SYSTEM_WRITE;
+    ListEventsRequest => ListEventsResponse, ReadOnly, Read, Page;
+    ListDeadLettersRequest => ListDeadLettersResponse, ReadOnly, Read, Page;
+    GetDeadLetterRequest => GetDeadLetterResponse, ReadOnly, Read, context.dead_letter(&request.dead_letter_id, Read);
+    DeleteDeadLetterRequest => DeleteDeadLetterResponse, NonIdempotent, Change, context.dead_letter(&request.dead_letter_id, Write);
+    ReplayDeadLettersRequest => ReplayDeadLettersResponse, NonIdempotent, Change, context.dead_letters(&request.dead_letter_ids);
+    PurgeDeadLettersRequest => PurgeDeadLettersResponse, NonIdempotent, Change, context.dead_letters(&request.dead_letter_ids);
+    ClientRegistration as ClientRegistrationRequest => ClientRegistrationResponse, Idempotent, Administer, Target::SYSTEM_WRITE;
+    ClientDeregistration as ClientDeregistrationRequest => ClientDeregistrationResponse, NonIdempotent, Administer, Target::SYSTEM_WRITE;
+    CreateApiKeyRequest => CreateApiKeyResponse, NonIdempotent, Administer, Target::SYSTEM_WRITE;
+    RevokeApiKeyRequest => RevokeApiKeyResponse, NonIdempotent, Administer, Target::SYSTEM_WRITE;
+    GetShardMapRequest => GetShardMapResponse (without_detail), ReadOnly, Connect, Any;
+    ClusterRequest => ClusterResponse, NonIdempotent, ManageCluster, Target::for_cluster(request);
+    ListClientsRequest => ListClientsResponse, ReadOnly, Administer, Target::SYSTEM_READ;
+    ListApiKeysRequest => ListApiKeysResponse, ReadOnly, Administer, Target::SYSTEM_READ;
+    PutNamespaceRequest => PutNamespaceResponse, Idempotent, ManageCluster, Target::SYSTEM_WRITE;
+    ListNamespacesRequest => ListNamespacesResponse, ReadOnly, Connect, Target::SYSTEM_READ;
+    PutQuotaRequest => PutQuotaResponse, Idempotent, Administer, Target::SYSTEM_WRITE;
+    GetStatsRequest => GetStatsResponse, ReadOnly, Read, Any;
+    UpgradeClusterRequest => UpgradeClusterResponse, Idempotent, ManageCluster, Target::SYSTEM_WRITE;
+    BackupRequest => BackupResponse, backup_effect(request), ManageCluster, Any;
+    ListAuditRequest => ListAuditResponse, ReadOnly, Administer, Target::SYSTEM_READ;
+    ReadHistoryFeedRequest => ReadHistoryFeedResponse, ReadOnly, Read, Any;
+    CreateJobsRequest => CreateJobsResponse, jobs_effect(&request.jobs), Create, Any;
+    GetJobRequest => GetJobResponse, ReadOnly, Read, context.job(&request.job_id, Read);
+    ListJobsRequest => ListJobsResponse, ReadOnly, Connect, Page;
+    CancelJobRequest => CancelJobResponse, idempotent_by_id(&request.job_id), Change, context.job(&request.job_id, Write);
+    RetryJobRequest => RetryJobResponse, NonIdempotent, Change, context.job(&request.job_id, Write);
+    UpdateJobRequest => UpdateJobResponse, NonIdempotent, Change, context.job(&request.job_id, Write);
+    PollQueuesRequest => PollQueuesResponse, NonIdempotent, Work, Any;
+    HeartbeatJobRequest => HeartbeatJobResponse, Idempotent, Work, context.job(&request.job_id, Write);
+    FinishJobRequest => FinishJobResponse, Idempotent, Work, context.job(&request.job_id, Write);
+    AppendJobLogRequest => AppendJobLogResponse, Idempotent, Work, Any;
+    ReadJobLogRequest => ReadJobLogResponse, ReadOnly, Read, Any;
+    PutQueueRequest => PutQueueResponse, Idempotent, Operate, Any;
+    PauseQueueRequest => PauseQueueResponse, Idempotent, Operate, Any;
+    ListQueuesRequest => ListQueuesResponse, ReadOnly, Read, Any;
+    PurgeQueueRequest => PurgeQueueResponse, NonIdempotent, Operate, Any;
+    DeleteQueueRequest => DeleteQueueResponse, NonIdempotent, Operate, Target::SYSTEM_WRITE;
+    HeartbeatWorkerRequest => HeartbeatWorkerResponse, Idempotent, Work, Target::SYSTEM_WRITE;
+    DrainWorkerRequest => DrainWorkerResponse, Idempotent, Operate, Target::SYSTEM_WRITE;
+    ListWorkersRequest => ListWorkersResponse, ReadOnly, Read, Target::SYSTEM_READ;
+    PutWorkflowRequest => PutWorkflowResponse, Idempotent, Create, Target::SYSTEM_WRITE;
+    GetWorkflowRequest => GetWorkflowResponse, ReadOnly, Read, Target::SYSTEM_READ;
+    ListWorkflowsRequest => ListWorkflowsResponse, ReadOnly, Read, Target::SYSTEM_READ;
+    DeleteWorkflowRequest => DeleteWorkflowResponse, NonIdempotent, Change, Target::SYSTEM_WRITE;
+    CreateRunRequest => CreateRunResponse, keyed_effect(&request.idempotency_key), Create, Any;
+    PublishWorkflowEventRequest => PublishWorkflowEventResponse, keyed_effect(&request.idempotency_key), Create, Any;
+    GetRunRequest => GetRunResponse, ReadOnly, Read, context.run(&request.run_id, Read);
+    ListRunsRequest => ListRunsResponse, ReadOnly, Read, Page;
+    ListRunStepsRequest => ListRunStepsResponse, ReadOnly, Read, context.run(&request.run_id, Read);
+    GetRunHistoryRequest => GetRunHistoryResponse, ReadOnly, Read, context.run(&request.run_id, Read);
+    CancelRunRequest => CancelRunResponse, idempotent_by_id(&request.run_id), Change, context.run(&request.run_id, Write);
+    UpdateRunRequest => UpdateRunResponse, NonIdempotent, Change, context.run(&request.run_id, Write);
+    PauseRunRequest => PauseRunResponse, idempotent_by_id(&request.run_id), Change, context.run(&request.run_id, Write);
+    RetryRunRequest => RetryRunResponse, NonIdempotent, Change, context.run(&request.run_id, Write);
+    SignalRunRequest => SignalRunResponse, idempotent_by_id(&request.run_id), Change, context.run(&request.run_id, Write);
+    ApproveStepRequest => ApproveStepResponse, NonIdempotent, Change, context.run(&request.run_id, Write);
+    CompleteStepRequest => CompleteStepResponse, NonIdempotent, Connect, context.job(request.token.split('.').next().unwrap_or_default(), Write);
+}
+
+impl_response!(proto::AuthResponse);
+impl_response!(proto::JobCreated);
+impl_response!(proto::SessionRefreshResponse, without_detail);
+impl_response!(proto::ErrorResponse, without_detail);
+impl_response!(crate::peer::Rejection);
 
 impl<'a> ResponseStatus<'a> {
     /// Returns the status of the response in `payload`, or `None` if it is a request.
     pub fn from_payload(payload: &'a Payload) -> Option<Self> {
         response(payload).map(ResponseMessage::response_status)
-    }
-}
-
-/// The name of an operation in spans and metrics, given the name of its request in the envelope.
-pub fn name(request: &'static str) -> &'static str {
-    match request {
-        // The original protocol fixes these names in the envelope.
-        "RegistrationRequest" => "CreateTask",
-        "CancellationRequest" => "CancelTask",
-        "ClientRegistration" => "PutClient",
-        "ClientDeregistration" => "DeleteClient",
-        _ => request.trim_end_matches("Request"),
     }
 }
 
@@ -425,7 +433,7 @@ mod tests {
 
     use super::*;
     use crate::proto::{Detail, Status};
-    use crate::routing::{BATCH_TASKS_MAX, RoutingContext};
+    use crate::routing::{Access, BATCH_TASKS_MAX, RoutingContext};
 
     #[test]
     fn rejection_uses_matching_response_type() {

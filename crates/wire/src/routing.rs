@@ -5,8 +5,7 @@
 //! from a response whether the request was executed.
 
 use boomerang_core::{
-    DeadLetterId, GroupId, IdempotencyHash, Owner, Partition, RunRef, SLOTS, Slot, Slots, TaskId,
-    TaskRef,
+    DeadLetterId, GroupId, IdempotencyHash, Owner, RunRef, SLOTS, Slot, Slots, TaskId, TaskRef,
 };
 
 use crate::proto;
@@ -63,25 +62,15 @@ impl Target {
     /// Requests that read or write a shard go to its leader. Any node can handle the others, from
     /// local state or through etcd.
     pub(crate) fn for_cluster(request: &proto::ClusterRequest) -> Self {
-        match request.action {
-            Some(proto::cluster_request::Action::Rebalance(_)) => Self::SYSTEM_WRITE,
-            Some(proto::cluster_request::Action::RepairClock(repair)) => {
-                u16::try_from(repair.group)
-                    .map_or(Self::Any, |group| Self::Leader(GroupId(group), Access::Write))
-            }
-            Some(proto::cluster_request::Action::ResumeDelivery(resume)) => {
-                u16::try_from(resume.group)
-                    .map_or(Self::Any, |group| Self::Leader(GroupId(group), Access::Write))
-            }
-            Some(proto::cluster_request::Action::CountOverdue(count)) => u16::try_from(count.group)
-                .map_or(Self::Any, |group| Self::Leader(GroupId(group), Access::Read)),
-            _ => Self::Any,
-        }
-    }
-
-    pub(crate) fn for_shard_feed(request: &proto::ShardFeedRequest) -> Self {
-        u16::try_from(request.group)
-            .map_or(Self::Any, |group| Self::Leader(GroupId(group), Access::Read))
+        use proto::cluster_request::Action;
+        let (group, access) = match request.action {
+            Some(Action::Rebalance(_)) => return Self::SYSTEM_WRITE,
+            Some(Action::RepairClock(repair)) => (repair.group, Access::Write),
+            Some(Action::ResumeDelivery(resume)) => (resume.group, Access::Write),
+            Some(Action::CountOverdue(count)) => (count.group, Access::Read),
+            _ => return Self::Any,
+        };
+        u16::try_from(group).map_or(Self::Any, |group| Self::Leader(GroupId(group), access))
     }
 
     pub(crate) fn for_cancellations(batch: &proto::CancelTasksRequest) -> Self {
@@ -156,35 +145,12 @@ impl RoutingContext<'_> {
         self.leader(id.parse().ok().map(TaskId::slot), access)
     }
 
-    pub(crate) fn partition(&self, request: &proto::PartitionRequest) -> Target {
-        use proto::partition_request::Action;
-        if matches!(request.action, Some(Action::Put(_) | Action::LookUp(_) | Action::Renew(_))) {
-            return Target::SYSTEM_READ;
-        }
-        let slot = || {
-            let queue = request.queue.parse().ok()?;
-            let number = request.partition.try_into().ok()?;
-            Some(Partition::new(self.owner?.namespace, &queue, number).slot)
-        };
-        self.leader(slot(), Access::Read)
-    }
-
     pub(crate) fn run(&self, id: &str, access: Access) -> Target {
         match (id.parse::<RunRef>(), self.owner) {
             (Ok(RunRef::Id(id)), _) => self.leader(Some(id.slot()), access),
             (Ok(run), Some(owner)) => self.leader(Some(run.slot(owner.namespace)), access),
             _ => Target::Any,
         }
-    }
-
-    pub(crate) fn place_run(&self, request: &proto::PlaceRunRequest) -> Target {
-        if request.action() == proto::place_run_request::Action::Catalog {
-            return Target::SYSTEM_READ;
-        }
-        self.leader(
-            u16::try_from(request.slot).ok().filter(|slot| *slot < SLOTS).map(Slot),
-            Access::Read,
-        )
     }
 
     pub(crate) fn dead_letter(&self, id: &str, access: Access) -> Target {

@@ -48,7 +48,7 @@ pub(super) fn handle<'a>(
     service: &'a Arc<Service>,
     envelope: &mut proto::BoomerangEnvelope,
     origin: &'a Origin,
-    closed: &CancellationToken,
+    closed: &'a CancellationToken,
     respond: impl FnOnce(Box<Payload>) + Send + 'static,
 ) -> Option<BoxFuture<'a, ()>> {
     let session_id = &envelope.session_id;

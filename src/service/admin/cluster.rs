@@ -6,7 +6,6 @@
 //! first, because an outdated answer would be unsafe.
 
 use std::collections::BTreeMap;
-use std::sync::Arc;
 use std::time::Duration;
 
 use boomerang_cluster::agent::has_converged;
@@ -29,16 +28,17 @@ use boomerang_wire::proto::cluster_nodes::Placement;
 use boomerang_wire::proto::cluster_request::Action;
 use boomerang_wire::proto::cluster_response::Body;
 use boomerang_wire::proto::raft_group::State;
-use boomerang_wire::proto::{ClusterRequest, ClusterResponse};
+use boomerang_wire::proto::{
+    ClusterRequest, ClusterResponse, GetShardMapRequest, GetShardMapResponse,
+};
 
 use super::administer;
 use super::repair_clock::repair;
 use super::resume::{count_overdue, resume};
-use crate::admin::AdminService;
+use crate::Service;
 use crate::audit::{caller_entry, record};
 use crate::auth::sessions::Session;
 use crate::node::Node;
-use crate::operation::{Operation, Respond};
 use crate::problem::Problem;
 
 /// Maximum factor by which one rebalance may increase the shard count. Guards against typos,
@@ -47,17 +47,22 @@ const GROWTH_FACTOR_MAX: u16 = 8;
 /// A node whose last status is older than this is considered down.
 pub(crate) const LIVENESS_TIMEOUT: Duration = Duration::from_secs(3);
 
-impl Operation<AdminService> for ClusterRequest {
-    async fn execute_local(
-        self,
-        service: &Arc<AdminService>,
-        session: Arc<Session>,
-        respond: Respond<Self>,
-    ) {
-        // Boxed, so that this large, rarely used future does not enlarge every connection's state.
-        let result = Box::pin(handle(service, &session, self)).await;
-        respond(result.map(|result| ClusterResponse { body: result, ..Default::default() }));
-    }
+pub(crate) async fn manage(
+    service: &Service,
+    session: &Session,
+    request: ClusterRequest,
+) -> Result<ClusterResponse, Problem> {
+    let body = handle(service, session, request).await?;
+    Ok(ClusterResponse { body, ..Default::default() })
+}
+
+/// Returns this node's view of each shard's leader and slots.
+pub(crate) async fn shard_map(
+    service: &Service,
+    _: &Session,
+    _: GetShardMapRequest,
+) -> Result<GetShardMapResponse, Problem> {
+    Ok(service.node.router.shard_map())
 }
 
 fn group_exists(node: &Node, group: GroupId) -> bool {
@@ -74,7 +79,7 @@ fn parse_group(node: &Node, number: u32) -> Result<GroupId, Invalid> {
 }
 
 async fn handle(
-    service: &AdminService,
+    service: &Service,
     session: &Session,
     request: ClusterRequest,
 ) -> Result<Option<Body>, Problem> {
@@ -188,7 +193,7 @@ async fn ok_to_stop(node: &Node, node_id: u64) -> Result<proto::StopCheck, Probl
 }
 
 async fn transfer_leaders(
-    service: &AdminService,
+    service: &Service,
     session: &Session,
     proto::TransferLeaders { node_id, undo }: proto::TransferLeaders,
 ) -> Result<(), Problem> {
@@ -204,7 +209,7 @@ async fn transfer_leaders(
 }
 
 async fn compact_node(
-    service: &AdminService,
+    service: &Service,
     session: &Session,
     request: proto::CompactNode,
 ) -> Result<proto::CompactionProgress, Problem> {
@@ -220,7 +225,7 @@ async fn compact_node(
     Ok(progress)
 }
 
-fn settings(service: &AdminService) -> proto::ClusterSettings {
+fn settings(service: &Service) -> proto::ClusterSettings {
     let entries = service.settings.iter().map(|setting| proto::Setting {
         name: setting.name.clone(),
         value: setting.value.clone(),
@@ -327,7 +332,7 @@ fn is_placement_applied(node: &Node, group: GroupId) -> bool {
     table.get(&group).is_none_or(|row| leader.is_some_and(|leader| has_converged(leader, row)))
 }
 
-pub(crate) fn nodes(service: &AdminService) -> proto::ClusterNodes {
+pub(crate) fn nodes(service: &Service) -> proto::ClusterNodes {
     let cluster = &service.node.cluster;
     let statuses = statuses(&service.node);
     let table = cluster.table().borrow().clone();
@@ -398,7 +403,7 @@ pub(crate) fn nodes(service: &AdminService) -> proto::ClusterNodes {
     }
 }
 
-pub(crate) fn groups(service: &AdminService) -> proto::RaftGroups {
+pub(crate) fn groups(service: &Service) -> proto::RaftGroups {
     let statuses = statuses(&service.node);
     let table = service.node.cluster.table().borrow().clone();
     let target_voters = target_voter_count(service);
@@ -409,7 +414,7 @@ pub(crate) fn groups(service: &AdminService) -> proto::RaftGroups {
 }
 
 /// The number of voters that each group should have. 0 unless etcd manages placement.
-fn target_voter_count(service: &AdminService) -> usize {
+fn target_voter_count(service: &Service) -> usize {
     let PlacementControl::Etcd(control) = &service.control else { return 0 };
     let view = control.view();
     let eligible_nodes = view.ids.keys().filter(|node| !view.drains.contains(node)).count();
@@ -707,5 +712,15 @@ mod tests {
                 text,
             );
         }
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn any_authenticated_client_can_read_shard_map() {
+        let fixture = TestNode::start().await;
+        let map = fixture.call(&fixture.other_client(), GetShardMapRequest {}).await.unwrap();
+        let leaders: Vec<u64> = map.shards.iter().map(|leader| leader.node_id).collect();
+        assert_eq!((leaders, map.cluster.unwrap().node_id), (vec![1, 0], 1));
+        let slots: Vec<_> = map.slots.iter().map(|range| (range.first, range.shard)).collect();
+        assert_eq!(slots, [(0, 0), (2_048, 1)]);
     }
 }

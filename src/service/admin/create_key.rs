@@ -1,17 +1,15 @@
 //! Creates an API key for a client, or rotates an existing key.
 
-use std::sync::Arc;
-
 use boomerang_core::{ClientId, InstantMs, Invalid};
 use boomerang_shard::{AdminAction, PutApiKey, api_key_expiry};
 use boomerang_wire::problems::Code;
 use boomerang_wire::proto::{CreateApiKeyRequest, CreateApiKeyResponse};
 
 use super::{administer, unknown_key};
+use crate::Service;
 use crate::auth::authenticator::new_key;
 use crate::auth::sessions::Session;
 use crate::node::Node;
-use crate::operation::{Operation, Respond};
 use crate::problem::Problem;
 
 const LABEL_BYTES_MAX: usize = 128;
@@ -19,17 +17,12 @@ const LABEL_BYTES_MAX: usize = 128;
 /// reads.
 const KEYS_MAX: usize = 100;
 
-impl Operation<Node> for CreateApiKeyRequest {
-    async fn execute_local(self, node: &Arc<Node>, session: Arc<Session>, respond: Respond<Self>) {
-        respond(create(node, &session, self).await);
-    }
-}
-
-async fn create(
-    node: &Node,
+pub(crate) async fn create(
+    service: &Service,
     session: &Session,
     request: CreateApiKeyRequest,
 ) -> Result<CreateApiKeyResponse, Problem> {
+    let node = &service.node;
     let CreateApiKeyRequest { client_id, label, valid_for_ms, replaces, overlap_ms } = request;
     if label.len() > LABEL_BYTES_MAX {
         return Err(Invalid::new(format!("label: must be at most {LABEL_BYTES_MAX} bytes")).into());

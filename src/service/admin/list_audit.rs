@@ -1,44 +1,33 @@
 //! Lists the audit log, newest first. The log records administrative changes and rejected logins.
 
-use std::sync::Arc;
-
 use boomerang_base::blocking;
 use boomerang_schema::keys::{Key, Parsed, parse_state};
 use boomerang_schema::rows::AuditRow;
 use boomerang_schema::{StoreError, codec};
 use boomerang_wire::proto::{AuditEntry, ListAuditRequest, ListAuditResponse};
 
-use crate::audit;
-use crate::audit::AuditService;
 use crate::auth::sessions::Session;
 use crate::common::page_limit;
 use crate::node::Node;
-use crate::operation::{Operation, Respond};
 use crate::problem::Problem;
+use crate::{Service, audit};
 
 /// Maximum entries scanned for one page. A namespace administrator sees only that namespace's
 /// entries, so a page may skip many.
 const SCANNED_ROWS_MAX: usize = 10_000;
 const ROWS_PER_READ: usize = 256;
 
-impl Operation<AuditService> for ListAuditRequest {
-    async fn execute_local(
-        self,
-        service: &Arc<AuditService>,
-        session: Arc<Session>,
-        respond: Respond<Self>,
-    ) {
-        // Flush this node's audit buffer first, so that the page includes its latest entries.
-        audit::flush(service, None).await;
-        respond(blocking::in_place(|| list(&service.node, &session, &self)));
-    }
-
-    fn response_bytes_max(&self, frame_bytes_max: usize) -> usize {
-        frame_bytes_max
-    }
+pub(crate) async fn list(
+    service: &Service,
+    session: &Session,
+    request: ListAuditRequest,
+) -> Result<ListAuditResponse, Problem> {
+    // Flush this node's audit buffer first, so that the page includes its latest entries.
+    audit::flush(&service.login.audit, None).await;
+    blocking::in_place(|| read_page(&service.node, session, &request))
 }
 
-fn list(
+fn read_page(
     node: &Node,
     session: &Session,
     request: &ListAuditRequest,
@@ -111,6 +100,8 @@ fn to_proto(number: u64, row: AuditRow) -> AuditEntry {
 
 #[cfg(test)]
 mod tests {
+    use std::sync::Arc;
+
     use boomerang_shard::AuditBatch;
     use boomerang_wire::problems::Code;
     use boomerang_wire::proto::{

@@ -1,9 +1,6 @@
 //! Lists clients by name. A namespace administrator sees only clients with a role in that
 //! namespace.
 
-use std::sync::Arc;
-
-use boomerang_base::blocking;
 use boomerang_schema::keys::{Key, Parsed, parse_state};
 use boomerang_schema::rows::ClientRow;
 use boomerang_schema::{StoreError, codec};
@@ -11,27 +8,18 @@ use boomerang_wire::convert::{optional_retry_to, redacted_callback, redacted_dea
 use boomerang_wire::proto::{ClientAccount, ClientLimits, ListClientsRequest, ListClientsResponse};
 
 use super::{format_grants, namespace_names, scan_page};
+use crate::Service;
 use crate::auth::sessions::Session;
 use crate::common::page_limit;
 use crate::node::Node;
-use crate::operation::{Operation, Respond};
 use crate::problem::Problem;
 
-impl Operation<Node> for ListClientsRequest {
-    async fn execute_local(self, node: &Arc<Node>, session: Arc<Session>, respond: Respond<Self>) {
-        respond(blocking::in_place(|| list(node, &session, &self)));
-    }
-
-    fn response_bytes_max(&self, frame_bytes_max: usize) -> usize {
-        frame_bytes_max
-    }
-}
-
-fn list(
-    node: &Node,
+pub(crate) fn list(
+    service: &Service,
     session: &Session,
     request: &ListClientsRequest,
 ) -> Result<ListClientsResponse, Problem> {
+    let node = &service.node;
     let names = namespace_names(node)?;
     let admin_namespace = session.caller.admin_namespace();
     let (first, until) = Key::client_range();
@@ -93,6 +81,8 @@ fn to_proto(node: &Node, client_id: String, row: &ClientRow, roles: Vec<String>)
 
 #[cfg(test)]
 mod tests {
+    use std::sync::Arc;
+
     use boomerang_wire::problems::Code;
     use boomerang_wire::proto::{ClientRegistrationRequest, PutNamespaceRequest};
 

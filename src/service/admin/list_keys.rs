@@ -1,9 +1,6 @@
 //! Lists API keys with their client, expiry and last use. Secrets cannot be listed, because only
 //! their hashes are stored.
 
-use std::sync::Arc;
-
-use boomerang_base::blocking;
 use boomerang_core::ClientId;
 use boomerang_schema::keys::{Key, Parsed, parse_state};
 use boomerang_schema::rows::ApiKeyRow;
@@ -11,27 +8,17 @@ use boomerang_schema::{StoreError, codec};
 use boomerang_wire::proto::{ApiKey, ListApiKeysRequest, ListApiKeysResponse};
 
 use super::{client_in_scope, scan_page};
+use crate::Service;
 use crate::auth::sessions::Session;
 use crate::common::page_limit;
-use crate::node::Node;
-use crate::operation::{Operation, Respond};
 use crate::problem::Problem;
 
-impl Operation<Node> for ListApiKeysRequest {
-    async fn execute_local(self, node: &Arc<Node>, session: Arc<Session>, respond: Respond<Self>) {
-        respond(blocking::in_place(|| list(node, &session, &self)));
-    }
-
-    fn response_bytes_max(&self, frame_bytes_max: usize) -> usize {
-        frame_bytes_max
-    }
-}
-
-fn list(
-    node: &Node,
+pub(crate) fn list(
+    service: &Service,
     session: &Session,
     request: &ListApiKeysRequest,
 ) -> Result<ListApiKeysResponse, Problem> {
+    let node = &service.node;
     if !request.client_id.is_empty() {
         let client: ClientId = request.client_id.parse()?;
         let row = client_in_scope(node, session, &client)?;

@@ -1,30 +1,21 @@
 //! Lists the namespaces in which the caller has a role.
 
-use std::sync::Arc;
-
-use boomerang_base::blocking;
 use boomerang_core::Roles;
 use boomerang_wire::convert::retry_to;
 use boomerang_wire::proto::{
     FeedSettings, ListNamespacesRequest, ListNamespacesResponse, Namespace,
 };
 
+use crate::Service;
 use crate::auth::sessions::Session;
-use crate::node::Node;
-use crate::operation::{Operation, Respond};
 use crate::problem::Problem;
 
-impl Operation<Node> for ListNamespacesRequest {
-    async fn execute_local(self, node: &Arc<Node>, session: Arc<Session>, respond: Respond<Self>) {
-        respond(blocking::in_place(|| list(node, &session)));
-    }
-
-    fn response_bytes_max(&self, frame_bytes_max: usize) -> usize {
-        frame_bytes_max
-    }
-}
-
-fn list(node: &Node, session: &Session) -> Result<ListNamespacesResponse, Problem> {
+pub(crate) fn list(
+    service: &Service,
+    session: &Session,
+    _: &ListNamespacesRequest,
+) -> Result<ListNamespacesResponse, Problem> {
+    let node = &service.node;
     let caller = &session.caller;
     // An unregistered caller's roles come from its JWT, which is not stored. The session holds only
     // the caller's global roles and its roles in the current namespace.
@@ -61,6 +52,8 @@ fn list(node: &Node, session: &Session) -> Result<ListNamespacesResponse, Proble
 
 #[cfg(test)]
 mod tests {
+    use std::sync::Arc;
+
     use boomerang_wire::proto::PutNamespaceRequest;
 
     use super::*;

@@ -1,15 +1,12 @@
 //! Revokes one of the caller's own cookie logins on all nodes.
 
-use std::sync::Arc;
-
 use boomerang_core::GroupId;
 use boomerang_dispatch::propose::Proposal;
 use boomerang_shard::Request;
 use boomerang_wire::proto::{LogOutRequest, LogOutResponse};
 
-use crate::admin::AdminService;
+use crate::Service;
 use crate::auth::sessions::Session;
-use crate::operation::{Operation, Respond};
 use crate::problem::Problem;
 
 /// How far a login's start time (`began_ms`) may be in the future, to allow for clock skew between
@@ -18,19 +15,8 @@ use crate::problem::Problem;
 /// revoke all its future logins.
 const CLOCK_SKEW_MS_MAX: u64 = 60_000;
 
-impl Operation<AdminService> for LogOutRequest {
-    async fn execute_local(
-        self,
-        service: &Arc<AdminService>,
-        session: Arc<Session>,
-        respond: Respond<Self>,
-    ) {
-        respond(log_out(service, &session, self).await);
-    }
-}
-
-async fn log_out(
-    service: &AdminService,
+pub(crate) async fn log_out(
+    service: &Service,
     session: &Session,
     request: LogOutRequest,
 ) -> Result<LogOutResponse, Problem> {
@@ -58,9 +44,7 @@ mod tests {
         let now_ms = fixture.node.clock.now_ms();
         let count_admitted = |at_ms| {
             (0..2_000)
-                .filter(|_| {
-                    fixture.service.workflows.throttle.admit(client, "logouts", at_ms).is_ok()
-                })
+                .filter(|_| fixture.service.throttle.admit(client, "logouts", at_ms).is_ok())
                 .count()
         };
         assert_eq!(count_admitted(now_ms), 1_000);

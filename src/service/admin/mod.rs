@@ -4,32 +4,27 @@
 
 pub mod alarms;
 pub(crate) mod cluster;
-mod create_key;
-mod destinations;
-mod list_audit;
-mod list_clients;
-mod list_keys;
-mod list_namespaces;
+pub(crate) mod create_key;
+pub(crate) mod destinations;
+pub(crate) mod list_audit;
+pub(crate) mod list_clients;
+pub(crate) mod list_keys;
+pub(crate) mod list_namespaces;
 pub(crate) mod liveness;
-mod log_out;
-mod put_namespace;
-mod put_quota;
-mod register_client;
-mod remove_client;
+pub(crate) mod log_out;
+pub(crate) mod put_namespace;
+pub(crate) mod put_quota;
+pub(crate) mod register_client;
+pub(crate) mod remove_client;
 mod repair_clock;
 mod resume;
-mod revoke_key;
+pub(crate) mod revoke_key;
 pub mod sealing_key;
-mod shard_map;
-mod upgrade;
-mod usage;
+pub(crate) mod upgrade;
+pub(crate) mod usage;
 
 use std::collections::BTreeMap;
-use std::sync::Arc;
 
-use boomerang_base::flags::SettingView;
-use boomerang_cluster::PlacementControl;
-use boomerang_cluster::verify::DigestRegistry;
 use boomerang_core::{
     ClientId, Grants, GroupId, NamespaceId, NamespaceName, RoleScope, Roles, ScopedRole,
 };
@@ -44,28 +39,12 @@ use boomerang_wire::problems::Code;
 
 use crate::audit::caller_entry;
 use crate::auth::sessions::Session;
-use crate::auth::throttle::Throttle;
-use crate::login::LoginService;
 use crate::node::Node;
 use crate::problem::Problem;
-use crate::quotas::Quotas;
 
 const ROWS_PER_READ: usize = 256;
 /// Maximum rows scanned for one page, including those that the filter drops.
 const SCANNED_ROWS_MAX: usize = 10_000;
-
-/// Dependencies of client and cluster administration.
-pub(crate) struct AdminService {
-    pub node: Arc<Node>,
-    pub login: Arc<LoginService>,
-    pub quotas: Arc<Quotas>,
-    pub throttle: Arc<Throttle>,
-    pub control: PlacementControl,
-    /// Digests of this node's replicas.
-    pub digests: Arc<DigestRegistry>,
-    /// The effective settings, for display.
-    pub settings: Arc<[SettingView]>,
-}
 
 /// Commits `change` on the system shard, together with an audit entry.
 ///

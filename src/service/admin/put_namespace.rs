@@ -13,26 +13,19 @@ use boomerang_wire::proto::{PutNamespaceRequest, PutNamespaceResponse};
 
 use super::{administer, unknown_namespace};
 use crate::auth::sessions::Session;
-use crate::feed;
-use crate::node::Node;
-use crate::operation::{Operation, Respond};
 use crate::problem::Problem;
+use crate::{Service, feed};
 
 const NOTE_BYTES_MAX: usize = 256;
 /// Low enough that a list of all namespaces fits in one response.
 const NAMESPACES_MAX: usize = 1_000;
 
-impl Operation<Node> for PutNamespaceRequest {
-    async fn execute_local(self, node: &Arc<Node>, session: Arc<Session>, respond: Respond<Self>) {
-        respond(put(node, &session, self).await);
-    }
-}
-
-async fn put(
-    node: &Arc<Node>,
+pub(crate) async fn put(
+    service: &Service,
     session: &Arc<Session>,
     request: PutNamespaceRequest,
 ) -> Result<PutNamespaceResponse, Problem> {
+    let node = &service.node;
     let PutNamespaceRequest { name, note, retry, history_feed } = request;
     let name: NamespaceName = name.parse()?;
     if note.len() > NOTE_BYTES_MAX {

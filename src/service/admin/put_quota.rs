@@ -1,7 +1,5 @@
 //! Sets the quota of one client, or the quota shared by all clients of a namespace.
 
-use std::sync::Arc;
-
 use boomerang_core::{ClientId, Invalid, NamespaceName, Owner, Permission, Quota};
 use boomerang_shard::AdminAction;
 use boomerang_wire::problems::Code;
@@ -9,22 +7,16 @@ use boomerang_wire::proto;
 use boomerang_wire::proto::{PutQuotaRequest, PutQuotaResponse};
 
 use super::{administer, client_in_scope};
+use crate::Service;
 use crate::auth::sessions::Session;
-use crate::node::Node;
-use crate::operation::{Operation, Respond};
 use crate::problem::Problem;
 
-impl Operation<Node> for PutQuotaRequest {
-    async fn execute_local(self, node: &Arc<Node>, session: Arc<Session>, respond: Respond<Self>) {
-        respond(put(node, &session, self).await);
-    }
-}
-
-async fn put(
-    node: &Node,
+pub(crate) async fn put(
+    service: &Service,
     session: &Session,
     request: PutQuotaRequest,
 ) -> Result<PutQuotaResponse, Problem> {
+    let node = &service.node;
     let PutQuotaRequest { client_id, namespace, quota } = request;
     let quota = quota.ok_or_else(|| {
         Invalid::new("quota: is required; send an empty quota to remove all limits")
@@ -102,6 +94,8 @@ fn display_text(quota: &Quota) -> String {
 
 #[cfg(test)]
 mod tests {
+    use std::sync::Arc;
+
     use boomerang_wire::proto::detail::UsedUp;
     use boomerang_wire::proto::{
         CancellationRequest, ClientRegistrationRequest, GetStatsRequest, PutNamespaceRequest, Task,

@@ -1,48 +1,35 @@
 //! Registers a client, or updates an existing one.
 
-use std::sync::Arc;
-
 use boomerang_core::{ClientId, ClientLimits, Grants, Owner, Role};
 use boomerang_shard::{AdminAction, PutClient};
 use boomerang_wire::convert::merge_policy;
 use boomerang_wire::proto::{ClientRegistrationRequest, ClientRegistrationResponse};
 
 use super::{administer, format_grants, namespace_names, parse_grants};
-use crate::admin::AdminService;
 use crate::auth::caller::Caller;
 use crate::auth::sessions::Session;
-use crate::operation::{LongPoll, Operation, Respond};
+use crate::node::Node;
 use crate::problem::Problem;
-use crate::references;
+use crate::{Service, references};
 
-impl Operation<AdminService> for ClientRegistrationRequest {
-    async fn execute_local(
-        self,
-        service: &Arc<AdminService>,
-        session: Arc<Session>,
-        respond: Respond<Self>,
-    ) {
-        respond(register(service, &session, self).await);
+/// Rejects blocked addresses, unless the session accepts them. Only the node that has the session
+/// knows that.
+pub(crate) fn validate(
+    node: &Node,
+    session: &Session,
+    request: &ClientRegistrationRequest,
+) -> Result<(), Problem> {
+    if !session.accepts_blocked_addresses
+        && let Ok(Some(policy)) =
+            merge_policy(None, request.callback.as_ref(), None, request.dlq.as_ref())
+    {
+        references::check_addresses(node, &policy)?;
     }
-
-    /// Not a long poll. This hook rejects blocked addresses, unless the session accepts them.
-    /// Only the node that has the session knows that.
-    fn long_poll(
-        self,
-        service: &Arc<AdminService>,
-        session: &Arc<Session>,
-    ) -> Result<LongPoll<Self>, Self> {
-        let policy = merge_policy(None, self.callback.as_ref(), None, self.dlq.as_ref());
-        let policy = policy.ok().flatten().filter(|_| !session.accepts_blocked_addresses);
-        match policy.map(|policy| references::check_addresses(&service.node, &policy)) {
-            Some(Err(problem)) => Ok(Box::pin(std::future::ready(Err(problem)))),
-            _ => Err(self),
-        }
-    }
+    Ok(())
 }
 
-async fn register(
-    service: &AdminService,
+pub(crate) async fn register(
+    service: &Service,
     session: &Session,
     request: ClientRegistrationRequest,
 ) -> Result<ClientRegistrationResponse, Problem> {

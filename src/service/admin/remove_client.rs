@@ -26,82 +26,58 @@ use boomerang_wire::proto::{
 use boomerang_wire::routing::CANCELLATIONS_MAX;
 
 use super::{administer, client_in_scope};
+use crate::Service;
 use crate::auth::sessions::Session;
 use crate::node::Node;
-use crate::operation::{Operation, PartFuture, Respond};
 use crate::problem::Problem;
 use crate::routing::erased::call;
-use crate::routing::pages;
-use crate::routing::pages::{ScatterGather, gather, read_all};
+use crate::routing::pages::collect;
 use crate::scan::{IndexPosition, PageBudget, Part, Scan, ScanSpec, ShardRange};
-
-impl Operation<Node> for ClientDeregistrationRequest {
-    async fn execute_local(self, node: &Arc<Node>, session: Arc<Session>, respond: Respond<Self>) {
-        // Boxed, so that this large, rarely used future does not enlarge every connection's state.
-        respond(Box::pin(remove(node, &session, self)).await);
-    }
-
-    fn read_part(
-        self,
-        node: &Arc<Node>,
-        session: Arc<Session>,
-        groups: Vec<GroupId>,
-    ) -> PartFuture {
-        pages::read_encoded_part(node, session, self, groups)
-    }
-}
 
 /// Finds the client's tasks in the namespaces that the caller administers, and returns their
 /// positions in the per-client index. Here `client_id` holds the client's number instead of its
 /// name, because a node whose system shard replica lags may be unable to resolve the name.
-impl ScatterGather for ClientDeregistrationRequest {
-    type Item = ();
-
-    fn read(
-        &self,
-        node: &Node,
-        session: &Session,
-        groups: &[GroupId],
-    ) -> Result<Part<()>, Problem> {
-        let client: ClientNumber = self.client_id.parse()?;
-        let position = |namespace: u32| namespace.to_be_bytes().to_vec();
-        let (from, until) = match session.caller.admin_namespace() {
-            Some(NamespaceId(namespace)) => {
-                (position(namespace), namespace.checked_add(1).map(position))
-            }
-            None => (IndexPosition::new(), None),
-        };
-        let ranges = groups.iter().map(|&group| {
-            let prefix = Key::by_client_all_namespaces_prefix(group, client);
-            ShardRange { group, prefix, from: from.clone(), until: until.clone() }
-        });
-        let ranges = ranges.collect();
-        let owners = Some(node.proposer.slots().as_ref());
-        let mut scan = Scan::new(
-            &node.store,
-            ScanSpec { ranges, from: IndexPosition::new(), owners, with_values: false },
-        )?;
-        let mut part = Part::default();
-        while part.items.len() < CANCELLATIONS_MAX {
-            let Some((_, position, _)) = scan.next()? else {
-                return Ok(Part { resume_after: None, ..part });
-            };
-            part.items.push((position.clone(), ()));
-            part.resume_after = Some(position);
+pub(crate) fn read_part(
+    node: &Node,
+    session: &Session,
+    request: &ClientDeregistrationRequest,
+    groups: &[GroupId],
+) -> Result<Part<()>, Problem> {
+    let client: ClientNumber = request.client_id.parse()?;
+    let position = |namespace: u32| namespace.to_be_bytes().to_vec();
+    let (from, until) = match session.caller.admin_namespace() {
+        Some(NamespaceId(namespace)) => {
+            (position(namespace), namespace.checked_add(1).map(position))
         }
-        Ok(part)
+        None => (IndexPosition::new(), None),
+    };
+    let ranges = groups.iter().map(|&group| {
+        let prefix = Key::by_client_all_namespaces_prefix(group, client);
+        ShardRange { group, prefix, from: from.clone(), until: until.clone() }
+    });
+    let ranges = ranges.collect();
+    let owners = Some(node.proposer.slots().as_ref());
+    let mut scan = Scan::new(
+        &node.store,
+        ScanSpec { ranges, from: IndexPosition::new(), owners, with_values: false },
+    )?;
+    let mut part = Part::default();
+    while part.items.len() < CANCELLATIONS_MAX {
+        let Some((_, position, _)) = scan.next()? else {
+            return Ok(Part { resume_after: None, ..part });
+        };
+        part.items.push((position.clone(), ()));
+        part.resume_after = Some(position);
     }
-
-    fn page_budget(&self, _: &Node) -> PageBudget {
-        PageBudget { items: CANCELLATIONS_MAX, bytes: usize::MAX }
-    }
+    Ok(part)
 }
 
-async fn remove(
-    node: &Arc<Node>,
+pub(crate) async fn remove(
+    service: &Service,
     session: &Arc<Session>,
     request: ClientDeregistrationRequest,
 ) -> Result<ClientDeregistrationResponse, Problem> {
+    let node = &service.node;
     let client: ClientId = request.client_id.parse()?;
     if client.as_str() == ClientId::ADMIN {
         return Err(Problem::invalid("client_id: 'admin' cannot be removed"));
@@ -115,10 +91,8 @@ async fn remove(
     }
     let by_number =
         ClientDeregistrationRequest { client_id: number.to_string(), ..Default::default() };
-    let found = match node.router.is_single_node() {
-        true => read_all(node, session.clone(), by_number).await?,
-        false => gather(node, session, &by_number).await?,
-    };
+    let budget = PageBudget { items: CANCELLATIONS_MAX, bytes: usize::MAX };
+    let found = collect(node, session, &by_number, read_part, budget).await?;
     let count = found.items.len() as u64;
     let more = found.resume_after.is_some();
     let note = match tasks {

@@ -1,31 +1,22 @@
 //! Revokes an API key, which ends the sessions that were opened with it.
 
-use std::sync::Arc;
-
 use boomerang_shard::AdminAction;
 use boomerang_wire::proto::{RevokeApiKeyRequest, RevokeApiKeyResponse};
 
 use super::{administer, unknown_key};
+use crate::Service;
 use crate::auth::sessions::Session;
-use crate::node::Node;
-use crate::operation::{Operation, Respond};
 use crate::problem::Problem;
 
-impl Operation<Node> for RevokeApiKeyRequest {
-    async fn execute_local(self, node: &Arc<Node>, session: Arc<Session>, respond: Respond<Self>) {
-        respond(revoke(node, &session, self).await);
-    }
-}
-
-async fn revoke(
-    node: &Node,
+pub(crate) async fn revoke(
+    service: &Service,
     session: &Session,
     request: RevokeApiKeyRequest,
 ) -> Result<RevokeApiKeyResponse, Problem> {
     let key_id = request.key_id;
-    let client = node.directory.key(&key_id)?.ok_or_else(|| unknown_key(&key_id))?.client;
+    let client = service.node.directory.key(&key_id)?.ok_or_else(|| unknown_key(&key_id))?.client;
     administer(
-        node,
+        &service.node,
         session,
         AdminAction::RemoveApiKey(key_id.clone()),
         "key.revoke",

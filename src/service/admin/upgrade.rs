@@ -1,8 +1,6 @@
 //! Switches the cluster to a newer data format once all nodes support it. See
 //! [`boomerang_schema::format`].
 
-use std::sync::Arc;
-
 use boomerang_cluster::nodes::format_supported_by_all;
 use boomerang_shard::AdminAction;
 use boomerang_wire::problems::Code;
@@ -10,22 +8,16 @@ use boomerang_wire::proto::{UpgradeClusterRequest, UpgradeClusterResponse};
 
 use super::administer;
 use super::cluster::LIVENESS_TIMEOUT;
+use crate::Service;
 use crate::auth::sessions::Session;
-use crate::node::Node;
-use crate::operation::{Operation, Respond};
 use crate::problem::Problem;
 
-impl Operation<Node> for UpgradeClusterRequest {
-    async fn execute_local(self, node: &Arc<Node>, session: Arc<Session>, respond: Respond<Self>) {
-        respond(upgrade(node, &session, self).await);
-    }
-}
-
-async fn upgrade(
-    node: &Node,
+pub(crate) async fn upgrade(
+    service: &Service,
     session: &Session,
     request: UpgradeClusterRequest,
 ) -> Result<UpgradeClusterResponse, Problem> {
+    let node = &service.node;
     let current_format = node.store.formats().write_format();
     let supported = format_supported_by_all(&node.cluster, &request.lost_nodes, LIVENESS_TIMEOUT)
         .map_err(|node| {

@@ -11,10 +11,9 @@ use boomerang_wire::proto::{GetStatsRequest, GetStatsResponse, Usage};
 
 use super::put_quota::quota_to_proto;
 use super::scan_page;
-use crate::admin::AdminService;
+use crate::Service;
 use crate::auth::sessions::Session;
 use crate::node::Node;
-use crate::operation::{Operation, Respond};
 use crate::problem::Problem;
 use crate::quotas::messages::QuotaUsage;
 use crate::quotas::usage;
@@ -24,26 +23,12 @@ const CLIENTS_MAX: usize = 1_000;
 /// Bounds how long each node scans its shards before other requests can run.
 const OWNERS_PER_BATCH: usize = 64;
 
-impl Operation<AdminService> for GetStatsRequest {
-    async fn execute_local(
-        self,
-        service: &Arc<AdminService>,
-        session: Arc<Session>,
-        respond: Respond<Self>,
-    ) {
-        let service = service.clone();
-        // This queries every node. Spawn it so that it does not block the connection's next
-        // request.
-        tokio::spawn(async move { respond(usage(&service, &session, self).await) });
-    }
-
-    fn response_bytes_max(&self, frame_bytes_max: usize) -> usize {
-        if self.each { frame_bytes_max } else { 0 }
-    }
+pub(crate) fn response_bytes(request: &GetStatsRequest, frame_bytes_max: usize) -> usize {
+    if request.each { frame_bytes_max } else { 0 }
 }
 
-async fn usage(
-    service: &Arc<AdminService>,
+pub(crate) async fn usage(
+    service: &Arc<Service>,
     session: &Arc<Session>,
     request: GetStatsRequest,
 ) -> Result<GetStatsResponse, Problem> {
@@ -93,7 +78,7 @@ async fn usage(
 
 /// Returns the clients that have a role or a quota in the namespace, keyed by name.
 fn clients_in(
-    service: &AdminService,
+    service: &Service,
     namespace: NamespaceId,
 ) -> Result<BTreeMap<String, Owner>, Problem> {
     let mut clients = BTreeMap::new();

@@ -1,7 +1,7 @@
 //! The authenticated caller and its permissions, independent of the credential that it used and of
 //! the node that handles the request.
 //!
-//! The operation table ([`boomerang_wire::for_each_operation!`]) lists the [`Permission`] that each
+//! The operation table ([`boomerang_wire::operations`]) lists the [`Permission`] that each
 //! operation requires, and `crates/core/src/role.rs` defines what each role grants.
 //! [`Caller::check`] is the only place that compares the two.
 
@@ -59,9 +59,6 @@ impl Caller {
             Permission::ManageCluster => {
                 format!("client '{client}' is not an administrator of all namespaces")
             }
-            Permission::Internal => format!(
-                "client '{client}' may not send this request: only nodes of the cluster can"
-            ),
             Permission::Administer => {
                 format!("client '{client}' is not an administrator of the current namespace")
             }

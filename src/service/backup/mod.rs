@@ -26,12 +26,12 @@ use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use self::coordinator::ClusterSnapshot;
 use self::handles::Handles;
 use self::participant::{PAGE_BYTES, Participant};
-use crate::audit::{self, AuditService};
+use crate::audit::AuditService;
 use crate::auth::caller::Caller;
 use crate::auth::sessions::Session;
 use crate::node::Node;
-use crate::operation::{Operation, Respond};
 use crate::problem::Problem;
+use crate::{Service, audit};
 
 /// Maximum number of backups that one node coordinates at once.
 const BACKUPS_MAX: usize = 4;
@@ -53,24 +53,16 @@ pub(crate) struct BackupService {
     backup_permits: Arc<Semaphore>,
 }
 
-impl Operation<BackupService> for BackupRequest {
-    async fn execute_local(
-        self,
-        service: &Arc<BackupService>,
-        session: Arc<Session>,
-        respond: Respond<Self>,
-    ) {
-        // A step can take seconds, and must not block the connection's other requests.
-        let service = service.clone();
-        tokio::spawn(async move {
-            let response = service.step(Some(&session.caller), self).await;
-            respond(response);
-        });
-    }
+pub(crate) async fn step(
+    service: &Service,
+    session: &Session,
+    request: BackupRequest,
+) -> Result<BackupResponse, Problem> {
+    service.backup.step(Some(&session.caller), request).await
+}
 
-    fn response_bytes_max(&self, _frame_bytes_max: usize) -> usize {
-        if matches!(self.step, Some(Step::Read(_))) { PAGE_BYTES } else { 0 }
-    }
+pub(crate) fn response_bytes(request: &BackupRequest, _: usize) -> usize {
+    if matches!(request.step, Some(Step::Read(_))) { PAGE_BYTES } else { 0 }
 }
 
 impl BackupService {

@@ -1,32 +1,21 @@
 //! Lists bulk changes with their progress.
 
-use std::sync::Arc;
-
 use boomerang_core::{AccessScope, Permission};
 use boomerang_wire::proto::{ListBulkChangesRequest, ListBulkChangesResponse};
 use data_encoding::HEXLOWER;
 
 use super::{find_change, owners_page, read_owner_changes, to_proto};
+use crate::Service;
 use crate::auth::sessions::Session;
-use crate::node::Node;
-use crate::operation::{Operation, Respond};
 use crate::problem::Problem;
+use crate::scan::invalid_page_token;
 
-impl Operation<Node> for ListBulkChangesRequest {
-    async fn execute_local(self, node: &Arc<Node>, session: Arc<Session>, respond: Respond<Self>) {
-        respond(list(node, &session, &self));
-    }
-
-    fn response_bytes_max(&self, frame_bytes_max: usize) -> usize {
-        frame_bytes_max
-    }
-}
-
-fn list(
-    node: &Node,
+pub(crate) fn list(
+    service: &Service,
     session: &Session,
     request: &ListBulkChangesRequest,
 ) -> Result<ListBulkChangesResponse, Problem> {
+    let node = &service.node;
     if !request.id.is_empty() {
         let (owner, change) = find_change(node, session, &request.id, Permission::Read)?;
         return Ok(ListBulkChangesResponse {
@@ -35,9 +24,7 @@ fn list(
         });
     }
     let after_key = HEXLOWER.decode(request.next_token.as_bytes());
-    let after_key = after_key.map_err(|_| {
-        Problem::invalid("next_token: invalid page token; use one from an earlier page")
-    })?;
+    let after_key = after_key.map_err(|_| invalid_page_token())?;
     let (rows, next_key) = match session.caller.access_scope(Permission::Read) {
         AccessScope::Own(owner) => (vec![(owner, read_owner_changes(node, owner)?)], None),
         access_scope => owners_page(node, Some(after_key), |owner| access_scope.contains(owner))?,

@@ -2,12 +2,10 @@
 //! system shard stores each change and its progress, and [`runner`] executes it.
 
 mod items;
-mod list;
+pub(crate) mod list;
 pub mod runner;
-mod start;
-mod stop;
-
-use std::sync::Arc;
+pub(crate) mod start;
+pub(crate) mod stop;
 
 use boomerang_base::blocking;
 use boomerang_core::{ClientNumber, GroupId, Owner, Permission};
@@ -22,8 +20,8 @@ use boomerang_shard::{BulkStep, Reply, Request};
 use boomerang_wire::problems::Code;
 use boomerang_wire::proto;
 use boomerang_wire::proto::bulk_change::{Action, Resource, State};
-use tokio::sync::watch;
 
+use crate::Service;
 use crate::admin::scan_page;
 use crate::auth::sessions::Session;
 use crate::node::Node;
@@ -35,16 +33,6 @@ use crate::tasks::trigger::TRIGGER_KEY_TTL_MS;
 pub(crate) const RUNNING_MS_MAX: u64 = TRIGGER_KEY_TTL_MS / 2;
 /// Maximum number of owners whose changes are returned in one page.
 const OWNERS_PER_PAGE: usize = 32;
-
-/// Connects bulk operations to the [`runner`].
-pub(crate) struct BulkService {
-    pub node: Arc<Node>,
-    /// When set, the runner uses the roles that a change was started with, instead of the client's
-    /// current roles.
-    pub auth_disabled: bool,
-    /// Signalled when this node has started, advanced, stopped or deleted a bulk change.
-    pub changed: watch::Sender<()>,
-}
 
 /// Bulk changes by owner, and the row key after which the next page starts.
 pub(crate) type OwnersPage = (Vec<(Owner, BulkRow)>, Option<Vec<u8>>);
@@ -71,7 +59,7 @@ pub(crate) fn owners_page(
 }
 
 pub(crate) async fn store(
-    service: &BulkService,
+    service: &Service,
     owner: Owner,
     number: u64,
     step: BulkStep,
@@ -84,7 +72,7 @@ pub(crate) async fn store(
             Proposal::Plain(Request::Bulk(owner, number, Box::new(step))),
         )
         .await?;
-    service.changed.send_replace(());
+    service.bulk_changed.send_replace(());
     Ok(reply)
 }
 

@@ -24,8 +24,8 @@ use boomerang_wire::routing::Access;
 
 use super::items::{CLOCK_SKEW_MS, Items};
 use super::{RUNNING_MS_MAX, owners_page, read, store};
+use crate::Service;
 use crate::auth::sessions::Session;
-use crate::bulk::BulkService;
 use crate::problem::Problem;
 
 /// Backoff before a page is retried after a transient error. Also the longest that a new leader
@@ -35,8 +35,8 @@ const POLL_INTERVAL_MS: u64 = 500;
 const RETENTION_MS: u64 = 24 * 3_600_000;
 
 /// Runs until the node shuts down.
-pub(crate) async fn run(service: Arc<BulkService>) {
-    let mut changed = service.changed.subscribe();
+pub(crate) async fn run(service: Arc<Service>) {
+    let mut changed = service.bulk_changed.subscribe();
     loop {
         if let Err(problem) = Box::pin(run_round(&service)).await {
             tracing::debug!(error = problem.text, "bulk change round failed");
@@ -60,7 +60,7 @@ pub(crate) fn next_step_ms(change: &BulkChange) -> InstantMs {
 }
 
 /// Runs one step per namespace, for the change that has waited longest.
-async fn run_round(service: &Arc<BulkService>) -> Result<(), Problem> {
+async fn run_round(service: &Arc<Service>) -> Result<(), Problem> {
     let Some(term) = service.node.router.leads(GroupId::SYSTEM) else { return Ok(()) };
     let mut after_key = None;
     let mut runnable_changes = Vec::new();
@@ -105,12 +105,7 @@ async fn run_round(service: &Arc<BulkService>) -> Result<(), Problem> {
 }
 
 /// Processes the next page and returns the updated progress.
-async fn run_step(
-    service: &BulkService,
-    term: u64,
-    owner: Owner,
-    change: &BulkChange,
-) -> BulkProgress {
+async fn run_step(service: &Service, term: u64, owner: Owner, change: &BulkChange) -> BulkProgress {
     let mut progress = BulkProgress {
         steps: change.progress.steps + 1,
         error: String::new(),
@@ -149,12 +144,13 @@ fn is_transient(problem: &Problem) -> bool {
 
 /// Creates a session for the client that started the change, with its current roles.
 fn owner_session(
-    service: &BulkService,
+    service: &Service,
     owner: Owner,
     change: &BulkChange,
 ) -> Result<Arc<Session>, Problem> {
     let mut roles = change.roles;
-    if owner.client.is_registered() && !service.auth_disabled {
+    // Without authentication, keep the roles that the change was started with.
+    if owner.client.is_registered() && !service.login.is_open() {
         let row = blocking::in_place(|| service.node.directory.client(&change.client))?
             .filter(|row| row.number == owner.client);
         roles = row.map(|row| row.grants.roles_in(owner.namespace)).unwrap_or_default();
@@ -253,7 +249,7 @@ mod tests {
     /// Waits one poll interval, runs a round and returns all changes.
     async fn next_round(fixture: &TestNode) -> Vec<proto::BulkChange> {
         tokio::time::sleep(Duration::from_millis(POLL_INTERVAL_MS)).await;
-        Box::pin(run_round(&fixture.service.bulk)).await.unwrap();
+        Box::pin(run_round(&fixture.service)).await.unwrap();
         fixture.call(&fixture.admin(), ListBulkChangesRequest::default()).await.unwrap().changes
     }
 
@@ -333,7 +329,7 @@ mod tests {
         let (owner, BulkRow(changes)) =
             owners_page(&fixture.node, None, |_| true).unwrap().0.remove(0);
         let term = fixture.node.router.leads(GroupId::SYSTEM).unwrap();
-        Box::pin(run_step(&fixture.service.bulk, term, owner, &changes[0])).await;
+        Box::pin(run_step(&fixture.service, term, owner, &changes[0])).await;
         assert_eq!(next_round(&fixture).await[0].state(), State::Done);
         let copies = ListTasksRequest { is_recurring: Some(false), ..Default::default() };
         fixture.call(&shop, copies).await.unwrap().tasks.len()
@@ -454,7 +450,7 @@ mod tests {
         let (owner, BulkRow(changes)) =
             owners_page(&fixture.node, None, |_| true).unwrap().0.remove(0);
         let term = fixture.node.router.leads(GroupId::SYSTEM).unwrap();
-        let lost = Box::pin(run_step(&fixture.service.bulk, term, owner, &changes[0])).await;
+        let lost = Box::pin(run_step(&fixture.service, term, owner, &changes[0])).await;
         assert_eq!(lost.done, 1);
         assert_eq!(progress(&next_round(&fixture).await), [(State::Done, 0)]);
         let runs = fixture.call(&shop, proto::ListRunsRequest::default()).await.unwrap();

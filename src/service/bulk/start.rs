@@ -1,7 +1,5 @@
 //! Validates and stores a bulk change, which the [runner](crate::bulk::runner) then executes.
 
-use std::sync::Arc;
-
 use boomerang_core::{AccessScope, IdempotencyHash, Permission};
 use boomerang_schema::rows::{BulkAction, BulkResource, BulkSpec};
 use boomerang_shard::{BULK_RETAINED_MAX, BulkStep, Reply};
@@ -17,31 +15,19 @@ use prost::Message;
 use super::{read, store, to_proto};
 use crate::auth::authenticator::random_hex;
 use crate::auth::sessions::Session;
-use crate::bulk::BulkService;
 use crate::node::Node;
-use crate::operation::{Operation, Respond};
 use crate::problem::Problem;
-use crate::routing::pages::ScatterGather;
+use crate::routing::pages::ReadPart;
 use crate::tasks::list::check_filter;
+use crate::workflows::list_runs;
+use crate::{Service, jobs};
 
 /// Maximum size of the encoded filter, which is written to the store again after every page of
 /// items.
 const FILTER_BYTES_MAX: usize = 4_096;
 
-impl Operation<BulkService> for StartBulkChangeRequest {
-    async fn execute_local(
-        self,
-        service: &Arc<BulkService>,
-        session: Arc<Session>,
-        respond: Respond<Self>,
-    ) {
-        // Boxed so that this large, rarely used future does not enlarge every connection's future.
-        respond(Box::pin(start(service, &session, self)).await);
-    }
-}
-
-async fn start(
-    service: &BulkService,
+pub(crate) async fn start(
+    service: &Service,
     session: &Session,
     request: StartBulkChangeRequest,
 ) -> Result<StartBulkChangeResponse, Problem> {
@@ -144,7 +130,7 @@ impl FilterBuilder<'_> {
             ..given
         };
         self.check_size(filter.encoded_len(), "job")?;
-        self.check_list(&filter)?;
+        self.check_list(&filter, jobs::operations::list::read_part)?;
         if filter.state() == job::State::Any {
             self.check_finished(finished)?;
             match self.action {
@@ -163,7 +149,7 @@ impl FilterBuilder<'_> {
         let mut filter =
             ListRunsRequest { limit: 0, next_token: String::new(), finished: None, ..given };
         self.check_size(filter.encoded_len(), "run")?;
-        self.check_list(&filter)?;
+        self.check_list(&filter, list_runs::read_part)?;
         if filter.state() == run::State::Any {
             self.check_finished(finished)?;
             match self.action {
@@ -190,8 +176,8 @@ impl FilterBuilder<'_> {
     }
 
     /// Validates a list request by reading it from no shards.
-    fn check_list(&self, filter: &impl ScatterGather) -> Result<(), Problem> {
-        ScatterGather::read(filter, self.node, self.session, &[]).map(drop).map_err(in_filter)
+    fn check_list<R, T>(&self, filter: &R, read: ReadPart<R, T>) -> Result<(), Problem> {
+        read(self.node, self.session, filter, &[]).map(drop).map_err(in_filter)
     }
 
     /// Rejects a `finished` that excludes every item to which the action applies. Overriding it

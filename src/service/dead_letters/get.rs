@@ -1,8 +1,5 @@
 //! Returns one dead letter by ID.
 
-use std::sync::Arc;
-
-use boomerang_base::blocking;
 use boomerang_core::Permission;
 use boomerang_schema::keys::Key;
 use boomerang_schema::overlay::get_row;
@@ -10,27 +7,16 @@ use boomerang_schema::rows::DeadLetterRow;
 use boomerang_wire::proto::{GetDeadLetterRequest, GetDeadLetterResponse};
 
 use super::{group_of, not_found, to_proto};
+use crate::Service;
 use crate::auth::sessions::Session;
-use crate::node::Node;
-use crate::operation::{Operation, Respond};
 use crate::problem::Problem;
 
-impl Operation<Node> for GetDeadLetterRequest {
-    async fn execute_local(self, node: &Arc<Node>, session: Arc<Session>, respond: Respond<Self>) {
-        // The read may block on disk I/O.
-        respond(blocking::in_place(|| get(node, &session, &self)));
-    }
-
-    fn response_bytes_max(&self, frame_bytes_max: usize) -> usize {
-        frame_bytes_max
-    }
-}
-
-fn get(
-    node: &Node,
+pub(crate) fn get(
+    service: &Service,
     session: &Session,
     request: &GetDeadLetterRequest,
 ) -> Result<GetDeadLetterResponse, Problem> {
+    let node = &service.node;
     let (id, group) = group_of(node, &request.dead_letter_id)?;
     let row: Option<DeadLetterRow> = get_row(&node.store, &Key::dead_letter(group, id))?;
     // Report another client's dead letter as not found, so that its existence is not revealed.

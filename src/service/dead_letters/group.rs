@@ -11,12 +11,11 @@ use boomerang_wire::proto::{DeadLetterGroup, GroupDeadLettersRequest, GroupDeadL
 use prost::Message;
 
 use super::{Filter, scan};
+use crate::Service;
 use crate::auth::sessions::Session;
 use crate::node::Node;
-use crate::operation::{Operation, PartFuture, Respond};
 use crate::problem::Problem;
-use crate::routing::pages;
-use crate::routing::pages::{ITEM_OVERHEAD_BYTES, ScatterGather, aggregate_part, page_bytes};
+use crate::routing::pages::{ITEM_OVERHEAD_BYTES, aggregate_part, collect, page_bytes};
 use crate::scan::{PageBudget, Part};
 
 /// A group here is a set of similar dead letters, not a Raft group.
@@ -24,55 +23,43 @@ const RETURNED_GROUPS_MAX: usize = 100;
 /// A node stops counting once it has this many groups in memory.
 const COUNTED_GROUPS_MAX: usize = 1_000;
 
-impl Operation<Node> for GroupDeadLettersRequest {
-    async fn execute_local(self, node: &Arc<Node>, session: Arc<Session>, respond: Respond<Self>) {
-        Box::pin(pages::respond_with_aggregate(node, session, self, respond, sum)).await;
-    }
-
-    fn read_part(
-        self,
-        node: &Arc<Node>,
-        session: Arc<Session>,
-        groups: Vec<GroupId>,
-    ) -> PartFuture {
-        pages::read_encoded_part(node, session, self, groups)
-    }
-
-    fn response_bytes_max(&self, frame_bytes_max: usize) -> usize {
-        frame_bytes_max
-    }
+pub(crate) async fn group(
+    service: &Service,
+    session: &Arc<Session>,
+    request: GroupDeadLettersRequest,
+) -> Result<GroupDeadLettersResponse, Problem> {
+    let node = &service.node;
+    let parts =
+        collect(node, session, &request, read_part, PageBudget::UNLIMITED).await?.into_items();
+    let count = parts.iter().map(|part| part.count).sum();
+    let complete = parts.iter().all(|part| part.complete);
+    let mut totals = GroupCounts::default();
+    parts.into_iter().flat_map(|part| part.groups).for_each(|group| totals.add(group));
+    Ok(totals.largest(node, count, complete))
 }
 
-impl ScatterGather for GroupDeadLettersRequest {
-    type Item = GroupDeadLettersResponse;
-
-    fn page_budget(&self, _: &Node) -> PageBudget {
-        PageBudget::UNLIMITED
-    }
-
-    fn read(
-        &self,
-        node: &Node,
-        session: &Session,
-        groups: &[GroupId],
-    ) -> Result<Part<Self::Item>, Problem> {
-        let filter = Filter::new(node, session, self.filter.as_ref(), Permission::Read)?;
-        let mut counts = GroupCounts::default();
-        let mut count = 0;
-        let resume_after = scan(node, &filter, "", groups, usize::MAX, |_, _, id, row| {
-            count += 1;
-            counts.add(DeadLetterGroup {
-                callback: redacted_url(&row.policy.callback),
-                count: 1,
-                first_died_ms: id.died_ms,
-                last_died_ms: id.died_ms,
-                example_id: id.to_string(),
-                failure: Some(failure_to(&row.failure, id.died_ms)),
-            });
-            Ok(counts.0.len() < COUNTED_GROUPS_MAX)
-        })?;
-        Ok(aggregate_part(groups, counts.largest(node, count, resume_after.is_none())))
-    }
+pub(crate) fn read_part(
+    node: &Node,
+    session: &Session,
+    request: &GroupDeadLettersRequest,
+    groups: &[GroupId],
+) -> Result<Part<GroupDeadLettersResponse>, Problem> {
+    let filter = Filter::new(node, session, request.filter.as_ref(), Permission::Read)?;
+    let mut counts = GroupCounts::default();
+    let mut count = 0;
+    let resume_after = scan(node, &filter, "", groups, usize::MAX, |_, _, id, row| {
+        count += 1;
+        counts.add(DeadLetterGroup {
+            callback: redacted_url(&row.policy.callback),
+            count: 1,
+            first_died_ms: id.died_ms,
+            last_died_ms: id.died_ms,
+            example_id: id.to_string(),
+            failure: Some(failure_to(&row.failure, id.died_ms)),
+        });
+        Ok(counts.0.len() < COUNTED_GROUPS_MAX)
+    })?;
+    Ok(aggregate_part(groups, counts.largest(node, count, resume_after.is_none())))
 }
 
 /// Replaces each word that contains a digit with `#`, so that errors that differ only in an ID, a
@@ -130,14 +117,6 @@ impl GroupCounts {
             ..Default::default()
         }
     }
-}
-
-fn sum(node: &Node, parts: Vec<GroupDeadLettersResponse>) -> GroupDeadLettersResponse {
-    let count = parts.iter().map(|part| part.count).sum();
-    let complete = parts.iter().all(|part| part.complete);
-    let mut totals = GroupCounts::default();
-    parts.into_iter().flat_map(|part| part.groups).for_each(|group| totals.add(group));
-    totals.largest(node, count, complete)
 }
 
 #[cfg(test)]

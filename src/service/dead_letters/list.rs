@@ -6,90 +6,55 @@ use boomerang_core::{GroupId, Permission};
 use boomerang_wire::proto::{DeadLetter, ListDeadLettersRequest, ListDeadLettersResponse};
 use prost::Message;
 
-use super::{Filter, next_token, scan, to_proto};
+use super::{Filter, INDEX, scan, to_proto};
+use crate::Service;
 use crate::auth::sessions::Session;
-use crate::common::page_limit;
 use crate::node::Node;
-use crate::operation::{Operation, PartFuture, Respond};
 use crate::problem::Problem;
-use crate::routing::leader::respond_in_background;
-use crate::routing::pages;
-use crate::routing::pages::{ITEM_OVERHEAD_BYTES, ScatterGather, gather, page_bytes, read_all};
-use crate::scan::{PageBudget, Part};
+use crate::routing::pages::{ITEM_OVERHEAD_BYTES, collect, page_budget};
+use crate::scan::Part;
 
-impl Operation<Node> for ListDeadLettersRequest {
-    async fn execute_local(self, node: &Arc<Node>, session: Arc<Session>, respond: Respond<Self>) {
-        let node = node.clone();
-        // Spawned so that it does not block the connection's next request.
-        tokio::spawn(async move { respond(read_all(&node, session, self).await.map(to_response)) });
-    }
-
-    async fn execute_distributed(
-        self,
-        node: &Arc<Node>,
-        session: Arc<Session>,
-        respond: Respond<Self>,
-    ) {
-        let task_node = node.clone();
-        let work = async move { gather(&task_node, &session, &self).await.map(to_response) };
-        respond_in_background(node, respond, work).await;
-    }
-
-    fn read_part(
-        self,
-        node: &Arc<Node>,
-        session: Arc<Session>,
-        groups: Vec<GroupId>,
-    ) -> PartFuture {
-        pages::read_encoded_part(node, session, self, groups)
-    }
-
-    fn response_bytes_max(&self, frame_bytes_max: usize) -> usize {
-        frame_bytes_max
-    }
+pub(crate) async fn list(
+    service: &Service,
+    session: &Arc<Session>,
+    request: ListDeadLettersRequest,
+) -> Result<ListDeadLettersResponse, Problem> {
+    let budget = page_budget(&service.node, request.limit);
+    let page = collect(&service.node, session, &request, read_part, budget).await?;
+    Ok(ListDeadLettersResponse {
+        next_token: page.next_token(INDEX),
+        dead_letters: page.into_items(),
+        ..Default::default()
+    })
 }
 
-impl ScatterGather for ListDeadLettersRequest {
-    type Item = DeadLetter;
-
-    fn read(
-        &self,
-        node: &Node,
-        session: &Session,
-        groups: &[GroupId],
-    ) -> Result<Part<DeadLetter>, Problem> {
-        let filter = Filter::new(node, session, self.filter.as_ref(), Permission::Read)?;
-        let budget = self.page_budget(node);
-        let mut bytes = 0;
-        let mut items = Vec::new();
-        let resume_after = scan(
-            node,
-            &filter,
-            &self.next_token,
-            groups,
-            budget.items,
-            |group, position, id, row| {
-                let Some(dead_letter) = to_proto(node, group, id, row)? else { return Ok(true) };
-                bytes += ITEM_OVERHEAD_BYTES + dead_letter.encoded_len();
-                let fits = bytes <= budget.bytes || items.is_empty();
-                if fits {
-                    items.push((position.clone(), dead_letter));
-                }
-                Ok(fits)
-            },
-        )?;
-        Ok(Part { items, resume_after, ..Part::default() })
-    }
-
-    fn page_budget(&self, node: &Node) -> PageBudget {
-        PageBudget { items: page_limit(self.limit), bytes: page_bytes(node) }
-    }
-}
-
-fn to_response(part: Part<DeadLetter>) -> ListDeadLettersResponse {
-    let next_token = next_token(part.resume_after);
-    let dead_letters = part.items.into_iter().map(|(_, dead_letter)| dead_letter).collect();
-    ListDeadLettersResponse { dead_letters, next_token, ..Default::default() }
+pub(crate) fn read_part(
+    node: &Node,
+    session: &Session,
+    request: &ListDeadLettersRequest,
+    groups: &[GroupId],
+) -> Result<Part<DeadLetter>, Problem> {
+    let filter = Filter::new(node, session, request.filter.as_ref(), Permission::Read)?;
+    let budget = page_budget(node, request.limit);
+    let mut bytes = 0;
+    let mut items = Vec::new();
+    let resume_after = scan(
+        node,
+        &filter,
+        &request.next_token,
+        groups,
+        budget.items,
+        |group, position, id, row| {
+            let Some(dead_letter) = to_proto(node, group, id, row)? else { return Ok(true) };
+            bytes += ITEM_OVERHEAD_BYTES + dead_letter.encoded_len();
+            let fits = bytes <= budget.bytes || items.is_empty();
+            if fits {
+                items.push((position.clone(), dead_letter));
+            }
+            Ok(fits)
+        },
+    )?;
+    Ok(Part { items, resume_after, ..Part::default() })
 }
 
 #[cfg(test)]

@@ -3,17 +3,16 @@
 //! A replay or purge by filter handles one page per request and returns a cursor, so the client
 //! can show progress or stop.
 
-mod get;
-mod group;
-mod list;
-mod purge;
-mod replay;
+pub(crate) mod get;
+pub(crate) mod group;
+pub(crate) mod list;
+pub(crate) mod purge;
+pub(crate) mod replay;
 
 use std::sync::Arc;
 
 use boomerang_core::{
-    AccessScope, BrokerUrl, DeadLetterId, FailureClass, GroupId, InstantMs, Invalid, Permission,
-    TaskId,
+    AccessScope, BrokerUrl, DeadLetterId, FailureClass, GroupId, InstantMs, Permission, TaskId,
 };
 use boomerang_dispatch::propose::Proposal;
 use boomerang_schema::StoreError;
@@ -25,25 +24,26 @@ use boomerang_wire::convert::{
     content_to, failure_class_from, failure_to, optional_retry_to, redacted_callback,
     redacted_dead_letter, redacted_url,
 };
+use boomerang_wire::operations::Request;
 use boomerang_wire::problems::Code;
-use boomerang_wire::proto::{DeadLetter, DeadLetterFilter};
+use boomerang_wire::proto::{DeadLetter, DeadLetterFilter, PurgeDeadLettersRequest};
 use boomerang_wire::routing::Access;
 use futures::StreamExt;
 use futures::future::join_all;
 use tokio::sync::Semaphore;
 
 use crate::auth::sessions::Session;
-use crate::common::{PAGE_MAX, page_limit};
 use crate::node::Node;
 use crate::problem::Problem;
 use crate::routing::leader::send_to_leader;
-use crate::routing::pages::{ScatterGather, gather, read_all};
+use crate::routing::pages::collect;
 use crate::scan::{
-    IndexPosition, PageBudget, Part, Scan, ScanSpec, ShardRange, encode_page_token, position_after,
+    IndexPosition, PageBudget, Part, Scan, ScanSpec, ShardRange, invalid_page_token, page_start,
 };
 
 /// Identifies the dead letter index in page tokens.
 const INDEX: char = 'd';
+const IDS_MAX: usize = 1_000;
 /// Maximum rows scanned for one page, including those that the filter drops.
 const SCANNED_ROWS_MAX: usize = 10_000;
 /// Maximum dead letters that one request replays or purges by filter.
@@ -54,213 +54,120 @@ const IN_FLIGHT_PAYLOAD_BYTES_MAX: usize = 8 * 1024 * 1024;
 /// Maximum concurrent calls to shard leaders for one request.
 const CONCURRENT_CALLS_MAX: usize = 32;
 
-/// The page token that resumes after the given position. Empty on the last page.
-pub(crate) fn next_token(resume_after: Option<IndexPosition>) -> String {
-    resume_after.map_or_else(String::new, |position| encode_page_token(INDEX, &position))
+/// Selects the dead letters to replay or purge, by ID or by filter. A purge request has exactly the
+/// fields for that. Sending it to [`read_positions`] on other nodes purges nothing.
+type Selector = PurgeDeadLettersRequest;
+
+fn selection_budget(selector: &Selector) -> PageBudget {
+    let items = match selector.limit {
+        0 => CHANGES_PER_REQUEST_MAX,
+        limit => CHANGES_PER_REQUEST_MAX.min(limit as usize),
+    };
+    PageBudget { items, bytes: usize::MAX }
 }
 
-/// A request that replays or purges dead letters, selected by ID or by filter.
-pub(crate) trait ChangeRequest: ScatterGather<Item = ()> {
-    fn selector(&self) -> Selector<'_>;
-
-    /// A copy of this request with the given page token.
-    fn with_page_token(&self, next_token: String) -> Self;
-
-    /// A request that applies the same operation to a single dead letter.
-    fn for_id(&self, id: DeadLetterId) -> Self;
-
-    /// The dead letters that the caller may apply this request to.
-    fn caller_scope(&self, session: &Session) -> Result<AccessScope, Problem> {
-        Ok(session.caller.access_scope(Permission::Change))
-    }
-
-    /// The proposal that applies the change on the dead letter's shard.
-    fn proposal(
-        &self,
-        node: &Node,
-        id: DeadLetterId,
-        access_scope: AccessScope,
-    ) -> Result<Proposal, Problem>;
+/// Splits a selector's page token, `<cutoff>-<position>`, into the cutoff time and the encoded scan
+/// position.
+///
+/// Dead letters created after the cutoff are excluded. Otherwise a replay to a failing receiver
+/// would keep finding the new dead letters that it causes, and never finish.
+fn split_token(token: &str) -> Result<(InstantMs, &str), Problem> {
+    let parts = token.split_once('-').and_then(|(cutoff, rest)| Some((cutoff.parse().ok()?, rest)));
+    parts.ok_or_else(invalid_page_token)
 }
 
-/// The fields of a replay or purge request that select dead letters.
-#[derive(Clone, Copy)]
-pub(crate) struct Selector<'a> {
-    pub ids: &'a [String],
-    pub filter: Option<&'a DeadLetterFilter>,
-    pub all: bool,
-    pub limit: u32,
-    pub next_token: &'a str,
+/// The index positions of the next dead letters in `groups` that match the selector's filter.
+pub(crate) fn read_positions(
+    node: &Node,
+    session: &Session,
+    selector: &Selector,
+    groups: &[GroupId],
+) -> Result<Part<()>, Problem> {
+    let mut filter = Filter::new(node, session, selector.filter.as_ref(), Permission::Change)?;
+    let (cutoff_ms, next_token) = split_token(&selector.next_token)?;
+    filter.until_ms = filter.until_ms.min(cutoff_ms);
+    let limit = selection_budget(selector).items;
+    let mut items = Vec::new();
+    let resume_after = scan(node, &filter, next_token, groups, limit, |_, position, _, _| {
+        items.push((position.clone(), ()));
+        Ok(true)
+    })?;
+    Ok(Part { items, resume_after, ..Part::default() })
 }
 
-impl<'a> Selector<'a> {
-    pub fn page_budget(self) -> PageBudget {
-        let items = match self.limit {
-            0 => CHANGES_PER_REQUEST_MAX,
-            requested => page_limit(requested).min(CHANGES_PER_REQUEST_MAX),
-        };
-        PageBudget { items, bytes: usize::MAX }
-    }
-
-    /// Splits the page token, `<cutoff>-<position>`, into the cutoff time and the encoded scan
-    /// position. On the first page, the cutoff is the current time.
-    ///
-    /// Dead letters created after the cutoff are excluded. Otherwise a replay to a failing receiver
-    /// would keep finding the new dead letters that it causes, and never finish.
-    fn cutoff(self, node: &Node) -> Result<(InstantMs, &'a str), Problem> {
-        match self.next_token {
-            "" => Ok((node.clock.now_ms() + 1, "")),
-            token => {
-                let parts = token
-                    .split_once('-')
-                    .and_then(|(cutoff, rest)| Some((cutoff.parse().ok()?, rest)));
-                Ok(parts.ok_or_else(invalid_page_token)?)
-            }
-        }
-    }
-
-    /// The dead letters listed by ID. `None` if the request selects by filter.
-    fn by_ids(self, node: &Node) -> Result<Option<Selection>, Problem> {
-        let count = self.ids.len();
-        if count == 0 {
-            if !self.all && self.filter.is_none_or(|filter| *filter == DeadLetterFilter::default())
-            {
-                return Err(Problem::invalid(
-                    "all: is required to select every dead letter; otherwise give IDs or a filter",
-                ));
-            }
-            return Ok(None);
-        }
-        if count > PAGE_MAX as usize {
-            return Err(Invalid::new(format!(
-                "dead_letter_ids: {count} IDs given, the limit is {PAGE_MAX}"
-            ))
-            .into());
-        }
-        let ids = self
-            .ids
-            .iter()
-            .map(|id| group_of(node, id).map(|(id, _)| id))
-            .collect::<Result<_, _>>()?;
-        Ok(Some(Selection { ids, next_token: String::new() }))
-    }
-
-    /// The index positions of the next dead letters in `groups` that match the filter.
-    pub fn read_positions(
-        self,
-        node: &Node,
-        session: &Session,
-        groups: &[GroupId],
-    ) -> Result<Part<()>, Problem> {
-        let mut filter = Filter::new(node, session, self.filter, Permission::Change)?;
-        let (cutoff_ms, next_token) = self.cutoff(node)?;
-        filter.until_ms = filter.until_ms.min(cutoff_ms);
-        let mut items = Vec::new();
-        let resume_after = scan(
-            node,
-            &filter,
-            next_token,
-            groups,
-            self.page_budget().items,
-            |_, position, _, _| {
-                items.push((position.clone(), ()));
-                Ok(true)
-            },
-        )?;
-        Ok(Part { items, resume_after, ..Part::default() })
-    }
-}
-
-/// The dead letters that one request changes, and the token for the next page.
-pub(crate) struct Selection {
-    pub ids: Vec<DeadLetterId>,
-    pub next_token: String,
-}
-
-impl Selection {
-    fn by_filter(cutoff_ms: InstantMs, part: Part<()>) -> Result<Self, Problem> {
-        let ids = part
-            .items
-            .iter()
-            .map(|(position, ())| decode_position(position))
-            .collect::<Result<_, _>>()?;
-        let next_token = part.resume_after.map_or_else(String::new, |position| {
-            format!("{cutoff_ms}-{}", encode_page_token(INDEX, &position))
-        });
-        Ok(Self { ids, next_token })
-    }
-}
-
-/// Selects the dead letters that `request` lists by ID, or the next page of filter matches on this
-/// node.
-pub(crate) async fn select_local<C: ChangeRequest>(
+/// Returns the dead letters that `selector` lists by ID, or else the next page of its filter's
+/// matches. Also returns the token of the page after that.
+async fn select(
     node: &Arc<Node>,
     session: &Arc<Session>,
-    request: &C,
-) -> Result<Selection, Problem> {
-    if let Some(selection) = request.selector().by_ids(node)? {
-        return Ok(selection);
+    mut selector: Selector,
+) -> Result<(Vec<DeadLetterId>, String), Problem> {
+    let count = selector.dead_letter_ids.len();
+    if count > IDS_MAX {
+        let text = format!("dead_letter_ids: {count} IDs given, the limit is {IDS_MAX}");
+        return Err(Problem::invalid(text));
     }
-    let (cutoff_ms, from) = request.selector().cutoff(node)?;
-    let request = request.with_page_token(format!("{cutoff_ms}-{from}"));
-    Selection::by_filter(cutoff_ms, read_all(node, session.clone(), request).await?)
+    if count > 0 {
+        let ids = selector.dead_letter_ids.iter().map(|id| id.parse());
+        return Ok((ids.collect::<Result<_, _>>()?, String::new()));
+    }
+    if !selector.all && selector.filter.as_ref().is_none_or(|filter| *filter == Default::default())
+    {
+        return Err(Problem::invalid(
+            "all: is required to select every dead letter; otherwise give IDs or a filter",
+        ));
+    }
+    if selector.next_token.is_empty() {
+        // This node's clock sets the cutoff time for all nodes.
+        selector.next_token = format!("{}-", node.clock.now_ms() + 1);
+    }
+    let (cutoff_ms, _) = split_token(&selector.next_token)?;
+    let part =
+        collect(node, session, &selector, read_positions, selection_budget(&selector)).await?;
+    let ids = part.items.iter().map(|(position, ())| decode_position(position));
+    let next_token = match part.resume_after {
+        Some(_) => format!("{cutoff_ms}-{}", part.next_token(INDEX)),
+        None => String::new(),
+    };
+    Ok((ids.collect::<Result<_, _>>()?, next_token))
 }
 
-/// Applies `request` concurrently to each selected dead letter on this node. Returns the replies
-/// and the next page token.
+/// Proposes a change to each dead letter on this node, concurrently, and returns the replies.
 ///
 /// Not atomic: if one change is rejected, the others may still be applied.
-pub(crate) async fn change_local<C: ChangeRequest>(
-    node: &Arc<Node>,
-    session: &Arc<Session>,
-    request: C,
-) -> Result<(Vec<(DeadLetterId, Reply)>, String), Problem> {
-    let selection = select_local(node, session, &request).await?;
-    let access_scope = request.caller_scope(session)?;
+async fn propose_each(
+    node: &Node,
+    ids: &[DeadLetterId],
+    proposal: impl Fn(DeadLetterId) -> Result<Proposal, Problem>,
+) -> Result<Vec<Reply>, Problem> {
     let payload_permits = Semaphore::new(IN_FLIGHT_PAYLOAD_BYTES_MAX);
-    let changes = selection.ids.iter().map(async |id| -> Result<_, Problem> {
-        let proposal = request.proposal(node, *id, access_scope)?;
+    let changes = ids.iter().map(async |id| -> Result<_, Problem> {
+        let proposal = proposal(*id)?;
         let bytes = u32::try_from(proposal.payload_bytes().min(IN_FLIGHT_PAYLOAD_BYTES_MAX))
             .expect("capped at a few MiB");
         let _permit =
             payload_permits.acquire_many(bytes).await.expect("the semaphore is never closed");
-        Ok((
-            *id,
-            node.proposer.submit_and_wait(node.slots().group_of(id.task.slot()), proposal).await?,
-        ))
+        Ok(node.proposer.submit_and_wait(node.slots().group_of(id.task.slot()), proposal).await?)
     });
-    let replies = join_all(changes).await.into_iter().collect::<Result<_, _>>()?;
-    Ok((replies, selection.next_token))
+    join_all(changes).await.into_iter().collect()
 }
 
-/// Like [`change_local`], but sends each change to its shard's leader. This node's clock sets the
-/// cutoff time (see [`Selector::cutoff`]) for all nodes.
-pub(crate) async fn change_distributed<C: ChangeRequest>(
+/// Like [`propose_each`], but sends a request with each ID to its shard's leader.
+async fn send_each<R: Request>(
     node: &Arc<Node>,
     session: &Arc<Session>,
-    request: C,
-) -> Result<(Vec<C::Response>, String), Problem> {
-    let selection = match request.selector().by_ids(node)? {
-        Some(selection) => selection,
-        None => {
-            let (cutoff_ms, from) = request.selector().cutoff(node)?;
-            let request = request.with_page_token(format!("{cutoff_ms}-{from}"));
-            Selection::by_filter(cutoff_ms, gather(node, session, &request).await?)?
-        }
-    };
-    let calls = selection.ids.iter().map(|id| {
+    ids: Vec<DeadLetterId>,
+    request: impl Fn(Vec<String>) -> R,
+) -> Result<Vec<R::Response>, Problem> {
+    let mut calls = Vec::new();
+    for id in ids {
         let group = node.slots().group_of(id.task.slot());
-        let node = node.clone();
-        let session = session.clone();
-        let request = request.for_id(*id);
-        async move { send_to_leader(&node, &session, request, group, Access::Write).await }
-    });
-    // Collected first: a stream over borrowed closures is not `Send`.
-    let calls: Vec<_> = calls.collect();
+        let request = request(vec![id.to_string()]);
+        calls.push(send_to_leader(node, session, request, group, Access::Write));
+    }
     let responses: Vec<_> =
         futures::stream::iter(calls).buffered(CONCURRENT_CALLS_MAX).collect().await;
-    // Not atomic: if one change was rejected, the others may still have been applied.
-    Ok((responses.into_iter().collect::<Result<_, _>>()?, selection.next_token))
+    responses.into_iter().collect()
 }
 
 /// Calls `visit` for each dead letter that matches `filter`, up to `limit` times or until it
@@ -280,7 +187,7 @@ pub(crate) fn scan(
 ) -> Result<Option<IndexPosition>, Problem> {
     let from = match next_token {
         "" => filter.from_ms.to_be_bytes().to_vec(),
-        token => position_after(INDEX, token).ok_or_else(invalid_page_token)?,
+        token => page_start(INDEX, token)?,
     };
     let until = (filter.until_ms < InstantMs::MAX).then(|| filter.until_ms.to_be_bytes().to_vec());
     let ranges = groups.iter().map(|&group| {
@@ -313,10 +220,6 @@ pub(crate) fn scan(
         last_position = Some(position);
     }
     Ok(last_position)
-}
-
-fn invalid_page_token() -> Invalid {
-    Invalid::new("next_token: is invalid; use the value from the previous page")
 }
 
 fn decode_position(position: &[u8]) -> Result<DeadLetterId, StoreError> {

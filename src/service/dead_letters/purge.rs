@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use boomerang_core::{AccessScope, DeadLetterId, GroupId};
+use boomerang_core::{DeadLetterId, Permission};
 use boomerang_dispatch::propose::Proposal;
 use boomerang_shard::{Purge, Reply, Request};
 use boomerang_wire::proto::{
@@ -10,108 +10,54 @@ use boomerang_wire::proto::{
     PurgeDeadLettersResponse,
 };
 
-use super::{ChangeRequest, Selector, change_distributed, change_local, not_found};
+use super::{not_found, propose_each, select, send_each};
+use crate::Service;
 use crate::auth::sessions::Session;
 use crate::node::Node;
-use crate::operation::{Operation, PartFuture, Respond};
 use crate::problem::Problem;
-use crate::routing::leader::respond_in_background;
-use crate::routing::pages;
-use crate::routing::pages::ScatterGather;
-use crate::scan::{PageBudget, Part};
 
-impl Operation<Node> for PurgeDeadLettersRequest {
-    async fn execute_local(self, node: &Arc<Node>, session: Arc<Session>, respond: Respond<Self>) {
-        let result = change_local(node, &session, self).await;
-        respond(result.map(|(replies, next_token)| {
-            let purged = replies.iter().filter(|(_, reply)| *reply == Reply::Done).count() as u64;
-            PurgeDeadLettersResponse { purged, next_token, ..Default::default() }
-        }));
-    }
-
-    async fn execute_distributed(
-        self,
-        node: &Arc<Node>,
-        session: Arc<Session>,
-        respond: Respond<Self>,
-    ) {
-        let task_node = node.clone();
-        let work = async move {
-            let (responses, next_token) = change_distributed(&task_node, &session, self).await?;
-            let purged = responses.iter().map(|response| response.purged).sum();
-            Ok(PurgeDeadLettersResponse { purged, next_token, ..Default::default() })
-        };
-        respond_in_background(node, respond, work).await;
-    }
-
-    fn read_part(
-        self,
-        node: &Arc<Node>,
-        session: Arc<Session>,
-        groups: Vec<GroupId>,
-    ) -> PartFuture {
-        pages::read_encoded_part(node, session, self, groups)
-    }
-}
-
-impl Operation<Node> for DeleteDeadLetterRequest {
-    async fn execute_local(self, node: &Arc<Node>, session: Arc<Session>, respond: Respond<Self>) {
-        respond(delete(node, &session, self).await);
-    }
-}
-
-async fn delete(
-    node: &Arc<Node>,
+pub(crate) async fn purge(
+    service: &Service,
     session: &Arc<Session>,
+    request: PurgeDeadLettersRequest,
+) -> Result<PurgeDeadLettersResponse, Problem> {
+    let (ids, next_token) = select(&service.node, session, request).await?;
+    let purged = purge_local(&service.node, session, &ids).await?;
+    Ok(PurgeDeadLettersResponse { purged, next_token, ..Default::default() })
+}
+
+pub(crate) async fn purge_in_cluster(
+    service: &Service,
+    session: &Arc<Session>,
+    request: PurgeDeadLettersRequest,
+) -> Result<PurgeDeadLettersResponse, Problem> {
+    let (ids, next_token) = select(&service.node, session, request).await?;
+    let purge = |dead_letter_ids| PurgeDeadLettersRequest { dead_letter_ids, ..Default::default() };
+    let responses = send_each(&service.node, session, ids, purge).await?;
+    let purged = responses.iter().map(|response| response.purged).sum();
+    Ok(PurgeDeadLettersResponse { purged, next_token, ..Default::default() })
+}
+
+pub(crate) async fn delete(
+    service: &Service,
+    session: &Session,
     request: DeleteDeadLetterRequest,
 ) -> Result<DeleteDeadLetterResponse, Problem> {
-    let dead_letter_ids = vec![request.dead_letter_id];
-    let purge = PurgeDeadLettersRequest { dead_letter_ids, ..Default::default() };
-    match change_local(node, session, purge).await?.0.pop() {
-        Some((id, Reply::NotFound)) => Err(not_found(id)),
+    let id = request.dead_letter_id.parse()?;
+    match purge_local(&service.node, session, &[id]).await? {
+        0 => Err(not_found(id)),
         _ => Ok(DeleteDeadLetterResponse::default()),
     }
 }
 
-impl ScatterGather for PurgeDeadLettersRequest {
-    type Item = ();
-
-    fn read(
-        &self,
-        node: &Node,
-        session: &Session,
-        groups: &[GroupId],
-    ) -> Result<Part<()>, Problem> {
-        self.selector().read_positions(node, session, groups)
-    }
-
-    fn page_budget(&self, _: &Node) -> PageBudget {
-        self.selector().page_budget()
-    }
-}
-
-impl ChangeRequest for PurgeDeadLettersRequest {
-    fn selector(&self) -> Selector<'_> {
-        let Self { dead_letter_ids: ids, filter, all, limit, next_token } = self;
-        Selector { ids, filter: filter.as_ref(), all: *all, limit: *limit, next_token }
-    }
-
-    fn with_page_token(&self, next_token: String) -> Self {
-        Self { next_token, ..self.clone() }
-    }
-
-    fn for_id(&self, id: DeadLetterId) -> Self {
-        Self { dead_letter_ids: vec![id.to_string()], ..Default::default() }
-    }
-
-    fn proposal(
-        &self,
-        _: &Node,
-        id: DeadLetterId,
-        access_scope: AccessScope,
-    ) -> Result<Proposal, Problem> {
-        Ok(Proposal::Plain(Request::Purge(Purge { dead_letter_id: id, access_scope })))
-    }
+/// Returns the number of dead letters that were purged.
+async fn purge_local(node: &Node, session: &Session, ids: &[DeadLetterId]) -> Result<u64, Problem> {
+    let access_scope = session.caller.access_scope(Permission::Change);
+    let purge = |dead_letter_id| {
+        Ok(Proposal::Plain(Request::Purge(Purge { dead_letter_id, access_scope })))
+    };
+    let replies = propose_each(node, ids, purge).await?;
+    Ok(replies.iter().filter(|reply| **reply == Reply::Done).count() as u64)
 }
 
 #[cfg(test)]

@@ -7,7 +7,7 @@
 use std::sync::Arc;
 
 use boomerang_base::blocking;
-use boomerang_core::{AccessScope, DeadLetterId, GroupId};
+use boomerang_core::{AccessScope, DeadLetterId};
 use boomerang_dispatch::propose::Proposal;
 use boomerang_schema::keys::Key;
 use boomerang_schema::overlay::get_row;
@@ -17,92 +17,94 @@ use boomerang_wire::convert::has_job_payload;
 use boomerang_wire::proto::{
     ReplayDeadLettersRequest, ReplayDeadLettersResponse, ReplayedDeadLetter,
 };
+use bytes::Bytes;
 
-use super::{ChangeRequest, Selector, change_distributed, change_local, group_of, select_local};
+use super::{Selector, propose_each, select, send_each};
 use crate::auth::sessions::Session;
 use crate::node::Node;
-use crate::operation::{LongPoll, Operation, PartFuture, Respond};
 use crate::problem::Problem;
-use crate::quotas;
 use crate::references::check_edited_content;
-use crate::routing::leader::respond_in_background;
-use crate::routing::pages;
-use crate::routing::pages::ScatterGather;
-use crate::scan::{PageBudget, Part};
-use crate::tasks::TaskService;
+use crate::{Service, quotas};
 
-impl Operation<TaskService> for ReplayDeadLettersRequest {
-    async fn execute_local(
-        self,
-        service: &Arc<TaskService>,
-        session: Arc<Session>,
-        respond: Respond<Self>,
-    ) {
-        if self.dry_run {
-            return respond(Box::pin(dry_run(&service.node, &session, &self)).await);
+pub(crate) async fn replay(
+    service: &Service,
+    session: &Arc<Session>,
+    request: ReplayDeadLettersRequest,
+) -> Result<ReplayDeadLettersResponse, Problem> {
+    let node = &service.node;
+    let permission = session.caller.permission_to_change(request.payload.is_some())?;
+    let access_scope = session.caller.access_scope(permission);
+    let (ids, next_token) = select(node, session, selector(&request)).await?;
+    let entry =
+        |id: DeadLetterId, task_id| ReplayedDeadLetter { dead_letter_id: id.to_string(), task_id };
+    let mut replayed = Vec::new();
+    if request.dry_run {
+        for id in ids {
+            replayed
+                .extend(read_in_scope(node, access_scope, id)?.map(|_| entry(id, String::new())));
         }
-        let _reservation = match Box::pin(reserve_quota_for_edit(service, &session, &self)).await {
-            Ok(reservation) => reservation,
-            Err(problem) => return respond(Err(problem)),
-        };
-        let to_entry = |(id, reply): (DeadLetterId, Reply)| {
-            let task_id = match reply {
-                Reply::Replayed { id } => id.to_string(),
-                _ => String::new(),
-            };
-            ReplayedDeadLetter { dead_letter_id: id.to_string(), task_id }
-        };
-        let result = change_local(&service.node, &session, self).await;
-        respond(result.map(|(replies, next_token)| {
-            let replayed = replies.into_iter().map(to_entry).collect();
-            ReplayDeadLettersResponse { replayed, next_token, ..Default::default() }
-        }));
+        return Ok(ReplayDeadLettersResponse { replayed, next_token, ..Default::default() });
     }
-
-    async fn execute_distributed(
-        self,
-        service: &Arc<TaskService>,
-        session: Arc<Session>,
-        respond: Respond<Self>,
-    ) {
-        let task_service = service.clone();
-        let work = async move {
-            let (responses, next_token) =
-                change_distributed(&task_service.node, &session, self).await?;
-            let replayed = responses.into_iter().flat_map(|response| response.replayed).collect();
-            Ok(ReplayDeadLettersResponse { replayed, next_token, ..Default::default() })
-        };
-        respond_in_background(&service.node, respond, work).await;
-    }
-
-    fn read_part(
-        self,
-        service: &Arc<TaskService>,
-        session: Arc<Session>,
-        groups: Vec<GroupId>,
-    ) -> PartFuture {
-        pages::read_encoded_part(&service.node, session, self, groups)
-    }
-
-    /// A replay is not a long poll. This hook is used because it runs first, so invalid options are
-    /// rejected before the request is routed or split by shard.
-    fn long_poll(
-        self,
-        service: &Arc<TaskService>,
-        session: &Arc<Session>,
-    ) -> Result<LongPoll<Self>, Self> {
-        match check_options(&service.node, session, &self) {
-            Ok(()) => Err(self),
-            Err(problem) => Ok(Box::pin(std::future::ready(Err(problem)))),
+    let _reservation = match (&request.payload, &ids[..]) {
+        (Some(payload), [id]) => {
+            Box::pin(reserve_quota_for_edit(service, session, access_scope, *id, payload)).await?
         }
+        _ => None,
+    };
+    let replies =
+        propose_each(node, &ids, |id| proposal(node, id, access_scope, request.payload.clone()))
+            .await?;
+    for (id, reply) in ids.into_iter().zip(replies) {
+        replayed.push(match reply {
+            Reply::Replayed { id: task } => entry(id, task.to_string()),
+            _ => entry(id, String::new()),
+        });
     }
-
-    fn response_bytes_max(&self, frame_bytes_max: usize) -> usize {
-        frame_bytes_max
-    }
+    Ok(ReplayDeadLettersResponse { replayed, next_token, ..Default::default() })
 }
 
-fn check_options(
+pub(crate) async fn replay_in_cluster(
+    service: &Service,
+    session: &Arc<Session>,
+    request: ReplayDeadLettersRequest,
+) -> Result<ReplayDeadLettersResponse, Problem> {
+    let (ids, next_token) = select(&service.node, session, selector(&request)).await?;
+    let replay = |dead_letter_ids| ReplayDeadLettersRequest {
+        dead_letter_ids,
+        dry_run: request.dry_run,
+        ..Default::default()
+    };
+    let responses = send_each(&service.node, session, ids, replay).await?;
+    let replayed = responses.into_iter().flat_map(|response| response.replayed).collect();
+    Ok(ReplayDeadLettersResponse { replayed, next_token, ..Default::default() })
+}
+
+fn selector(request: &ReplayDeadLettersRequest) -> Selector {
+    let ReplayDeadLettersRequest { dead_letter_ids, filter, all, limit, next_token, .. } =
+        request.clone();
+    Selector { dead_letter_ids, filter, all, limit, next_token }
+}
+
+fn proposal(
+    node: &Node,
+    dead_letter_id: DeadLetterId,
+    access_scope: AccessScope,
+    edited_payload: Option<Bytes>,
+) -> Result<Proposal, Problem> {
+    let key = Key::dead_letter(node.slots().group_of(dead_letter_id.task.slot()), dead_letter_id);
+    let row = blocking::in_place(|| node.store.get_state(&key))?;
+    let payload_bytes =
+        row.map_or(0, |row| row.len()) + edited_payload.as_ref().map_or(0, Bytes::len);
+    Ok(Proposal::Replay {
+        dead_letter_id,
+        access_scope,
+        payload_bytes,
+        edited_payload,
+        is_retry: false,
+    })
+}
+
+pub(crate) fn validate(
     node: &Node,
     session: &Session,
     request: &ReplayDeadLettersRequest,
@@ -127,42 +129,14 @@ fn read_in_scope(
     Ok(row.filter(|row| access_scope.contains(row.owner)))
 }
 
-async fn dry_run(
-    node: &Arc<Node>,
-    session: &Arc<Session>,
-    request: &ReplayDeadLettersRequest,
-) -> Result<ReplayDeadLettersResponse, Problem> {
-    let access_scope = request.caller_scope(session)?;
-    let selection = select_local(node, session, request).await?;
-    let mut replayed = Vec::new();
-    for id in selection.ids {
-        if read_in_scope(node, access_scope, id)?.is_some() {
-            replayed.push(ReplayedDeadLetter {
-                dead_letter_id: id.to_string(),
-                task_id: String::new(),
-            });
-        }
-    }
-    Ok(ReplayDeadLettersResponse {
-        replayed,
-        next_token: selection.next_token,
-        ..Default::default()
-    })
-}
-
 async fn reserve_quota_for_edit(
-    service: &TaskService,
+    service: &Service,
     session: &Session,
-    request: &ReplayDeadLettersRequest,
+    access_scope: AccessScope,
+    id: DeadLetterId,
+    payload: &Bytes,
 ) -> Result<Option<quotas::QuotaReservation>, Problem> {
-    let (Some(payload), [id]) = (&request.payload, request.dead_letter_ids.as_slice()) else {
-        return Ok(None);
-    };
-    let access_scope = request.caller_scope(session)?;
-    let Some(row) = read_in_scope(&service.node, access_scope, group_of(&service.node, id)?.0)?
-    else {
-        return Ok(None);
-    };
+    let Some(row) = read_in_scope(&service.node, access_scope, id)? else { return Ok(None) };
     if has_job_payload(row.headers.as_deref()) {
         return Err(Problem::invalid(
             "payload: the dead letter holds a job, which cannot be edited; submit a new job",
@@ -183,63 +157,6 @@ async fn reserve_quota_for_edit(
             .await
             .require_full()?,
     ))
-}
-
-impl ScatterGather for ReplayDeadLettersRequest {
-    type Item = ();
-
-    fn read(
-        &self,
-        node: &Node,
-        session: &Session,
-        groups: &[GroupId],
-    ) -> Result<Part<()>, Problem> {
-        self.selector().read_positions(node, session, groups)
-    }
-
-    fn page_budget(&self, _: &Node) -> PageBudget {
-        self.selector().page_budget()
-    }
-}
-
-impl ChangeRequest for ReplayDeadLettersRequest {
-    fn selector(&self) -> Selector<'_> {
-        let Self { dead_letter_ids: ids, filter, all, limit, next_token, .. } = self;
-        Selector { ids, filter: filter.as_ref(), all: *all, limit: *limit, next_token }
-    }
-
-    fn with_page_token(&self, next_token: String) -> Self {
-        Self { next_token, ..self.clone() }
-    }
-
-    fn for_id(&self, id: DeadLetterId) -> Self {
-        Self { dead_letter_ids: vec![id.to_string()], dry_run: self.dry_run, ..Default::default() }
-    }
-
-    fn caller_scope(&self, session: &Session) -> Result<AccessScope, Problem> {
-        Ok(session
-            .caller
-            .access_scope(session.caller.permission_to_change(self.payload.is_some())?))
-    }
-
-    fn proposal(
-        &self,
-        node: &Node,
-        id: DeadLetterId,
-        access_scope: AccessScope,
-    ) -> Result<Proposal, Problem> {
-        let key = Key::dead_letter(node.slots().group_of(id.task.slot()), id);
-        let row = blocking::in_place(|| node.store.get_state(&key))?;
-        let payload_bytes = row.map_or(0, |row| row.len())
-            + self.payload.as_ref().map_or(0, |payload| payload.len());
-        Ok(Proposal::Replay {
-            dead_letter_id: id,
-            access_scope,
-            payload_bytes,
-            edited_payload: self.payload.clone(),
-            is_retry: false,
-        })
-    }
 }
 
 #[cfg(test)]
@@ -369,7 +286,7 @@ mod tests {
         let fixture = TestNode::start().await;
         let id = fixture.create_dead_letter().await.parse().unwrap();
         let access_scope = fixture.admin().caller.access_scope(Permission::Change);
-        let proposal = replay(&[]).proposal(&fixture.node, id, access_scope).unwrap();
+        let proposal = proposal(&fixture.node, id, access_scope, None).unwrap();
         assert!(
             proposal.payload_bytes() >= local_task().payload.len(),
             "{} bytes",

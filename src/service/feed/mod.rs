@@ -4,7 +4,7 @@
 //! backlog, and the second divides the page among the shards that have one. Unlike a list, a page
 //! does not fail if a shard is unavailable: that shard keeps its place in the cursor.
 
-mod shard;
+pub(crate) mod shard;
 #[cfg(test)]
 mod tests;
 
@@ -19,8 +19,9 @@ use boomerang_schema::keys::Key;
 use boomerang_schema::overlay::get_row;
 use boomerang_schema::rows::feed::{FeedLimits, FeedSettingsRow};
 use boomerang_shard::feed::Cursor;
+use boomerang_wire::peer::ShardFeedRequest;
 use boomerang_wire::proto::{
-    FeedSettings, FeedShard, ReadHistoryFeedRequest, ReadHistoryFeedResponse, ShardFeedRequest,
+    FeedSettings, FeedShard, ReadHistoryFeedRequest, ReadHistoryFeedResponse,
 };
 use boomerang_wire::routing::Access;
 use bytes::Bytes;
@@ -29,11 +30,11 @@ use futures::future::join_all;
 use prost::Message;
 use tokio::time::{Instant, timeout_at};
 
+use crate::Service;
 use crate::auth::sessions::Session;
 use crate::node::Node;
-use crate::operation::{Operation, Respond};
 use crate::problem::Problem;
-use crate::routing::leader::{read_without_waiting, respond_in_background, send_to_leader};
+use crate::routing::leader::{read_without_waiting, route_to_leader};
 use crate::routing::pages::page_bytes;
 
 const RETENTION_MS_MIN: u64 = 1_000;
@@ -86,7 +87,7 @@ pub(crate) async fn distribute_settings(
     for &group in &groups {
         let settings = encoded.clone();
         let request = ShardFeedRequest { group: group.0.into(), settings, ..Default::default() };
-        calls.push(send_to_leader(node, session, request, group, Access::Write));
+        calls.push(route_to_leader(node, session, request, group, Access::Write));
     }
     let responses = join_all(calls).await;
     for (group, response) in groups.into_iter().zip(responses) {
@@ -99,19 +100,6 @@ pub(crate) async fn distribute_settings(
         })?;
     }
     Ok(())
-}
-
-impl Operation<Node> for ReadHistoryFeedRequest {
-    async fn execute_local(self, node: &Arc<Node>, session: Arc<Session>, respond: Respond<Self>) {
-        let task_node = node.clone();
-        let work = async move { read(&task_node, &session, self).await };
-        // This request is never forwarded, so it does not hold a forwarding permit yet.
-        respond_in_background(node, respond, Box::pin(work)).await;
-    }
-
-    fn response_bytes_max(&self, frame_bytes_max: usize) -> usize {
-        frame_bytes_max
-    }
 }
 
 /// What a read has learned about one shard.
@@ -133,11 +121,12 @@ struct Share {
     bytes_max: u64,
 }
 
-async fn read(
-    node: &Arc<Node>,
+pub(crate) async fn read(
+    service: &Service,
     session: &Arc<Session>,
     request: ReadHistoryFeedRequest,
 ) -> Result<ReadHistoryFeedResponse, Problem> {
+    let node = &service.node;
     let caller = &session.caller;
     let AccessScope::Namespace(namespace) = caller.access_scope(Permission::Read) else {
         return Err(Problem::unauthorized(format!(

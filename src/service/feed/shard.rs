@@ -12,30 +12,26 @@ use boomerang_schema::rows::ShardMetaRow;
 use boomerang_schema::rows::feed::{
     FeedJob, FeedOutcome, FeedPosition, FeedRecord, FeedSubject, GapReason,
 };
-use boomerang_shard::Request;
-use boomerang_shard::feed::{self, Cursor, FeedRequest, FeedRows, Gap, Query};
+use boomerang_shard::feed::{Cursor, FeedRequest, FeedRows, Gap, Query};
+use boomerang_shard::{Request, feed};
 use boomerang_wire::convert::Mirrored;
+use boomerang_wire::peer::{ShardFeedCursor, ShardFeedRequest, ShardFeedResponse};
+use boomerang_wire::proto;
 use boomerang_wire::proto::feed_gap::Reason;
 use boomerang_wire::proto::feed_record::{Kind, Outcome};
-use boomerang_wire::proto::{self, ShardFeedCursor, ShardFeedRequest, ShardFeedResponse};
 use boomerang_wire::routing::Access;
 
+use crate::Service;
 use crate::auth::sessions::Session;
 use crate::node::Node;
-use crate::operation::{Operation, Respond};
 use crate::problem::Problem;
 
-impl Operation<Node> for ShardFeedRequest {
-    async fn execute_local(self, node: &Arc<Node>, session: Arc<Session>, respond: Respond<Self>) {
-        respond(execute(node, session, self).await);
-    }
-}
-
-async fn execute(
-    node: &Arc<Node>,
-    session: Arc<Session>,
+pub(crate) async fn handle(
+    service: &Service,
+    session: &Arc<Session>,
     request: ShardFeedRequest,
 ) -> Result<ShardFeedResponse, Problem> {
+    let node = &service.node;
     let group = u16::try_from(request.group).ok().filter(|group| (1..=SHARDS_MAX).contains(group));
     let group = GroupId(group.ok_or_else(|| Problem::invalid("group: must be a data shard"))?);
     if !request.settings.is_empty() {
@@ -45,10 +41,10 @@ async fn execute(
         return Ok(ShardFeedResponse::default());
     }
     let response = if request.limit == 0 {
-        blocking::in_place(|| read(node, &session, group, &request))?
+        blocking::in_place(|| read(node, session, group, &request))?
     } else {
         let read = move |node: &Node, session: &Session| read(node, session, group, &request);
-        node.read_page(session, read).await?
+        node.read_page(session.clone(), read).await?
     };
     // A replica that was removed during the read may have missed rows.
     if node.router.may_serve(group, Access::Read) {
@@ -88,7 +84,6 @@ fn read(
         enabled: page.is_enabled,
         backlog: page.backlog,
         unread_ms: page.unread_ms,
-        ..Default::default()
     })
 }
 

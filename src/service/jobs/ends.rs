@@ -21,9 +21,11 @@ use rand::RngExt;
 use tokio::sync::watch;
 use tokio::time::{sleep, timeout};
 
-use super::{JobService, JobTracker, WAIT_SLICE};
+use super::{JobTracker, WAIT_SLICE};
+use crate::Service;
 use crate::node::router::Route;
-use crate::routing::forward::{self, Forwarded};
+use crate::routing::forward;
+use crate::routing::forward::Forwarded;
 
 /// Number of IDs retained per shard (128 KiB).
 const LOG_IDS_MAX: usize = 8_192;
@@ -133,7 +135,7 @@ impl EndFeeds {
 /// The receiver is signalled when an end may have been missed, for example after a snapshot, a slot
 /// migration or a leader change. The caller must then call `await_end` again, and read the job or
 /// run again.
-pub(crate) fn watch_shard(service: &Arc<JobService>, group: GroupId) -> watch::Receiver<()> {
+pub(crate) fn watch_shard(service: &Arc<Service>, group: GroupId) -> watch::Receiver<()> {
     let has_replica = service.node.router.has_replica(group);
     let mut subscriptions = service.tracker.ends.subscriptions.lock();
     let subscription = subscriptions.entry(group).or_default();
@@ -147,7 +149,7 @@ pub(crate) fn watch_shard(service: &Arc<JobService>, group: GroupId) -> watch::R
     missed
 }
 
-async fn poll_leader(service: Arc<JobService>, group: GroupId) {
+async fn poll_leader(service: Arc<Service>, group: GroupId) {
     let node = &service.node;
     let mut unreachable_node = None;
     while let Some(cursor) = service.tracker.ends.next_poll(group, node.router.has_replica(group)) {

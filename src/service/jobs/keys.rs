@@ -7,28 +7,25 @@
 use std::sync::Arc;
 
 use boomerang_core::QueueName;
-use boomerang_wire::operations::Request;
+use boomerang_wire::peer::partition_request::Action;
 use boomerang_wire::problems::Code;
-use boomerang_wire::proto::partition_request::Action;
+use boomerang_wire::proto::boomerang_envelope::Payload;
 
-use super::queues::{self, Queue};
+use super::queues::Queue;
 use super::read::job_id;
 use super::state::call_leader;
 use super::submit::{KEY_BYTES_MAX, partition_of_key};
-use super::{JobService, check_field_size};
+use super::{check_field_size, queues};
+use crate::Service;
 use crate::auth::sessions::Session;
-use crate::operation::LongPoll;
+use crate::operation::AnyResponse;
 use crate::problem::Problem;
 
 const PREFIX: &str = "key:";
 
-pub(super) fn is_key(id_or_key: &str) -> bool {
-    id_or_key.starts_with(PREFIX)
-}
-
 /// Returns the ID of the caller's job that a key refers to. Any other text is returned unchanged.
 pub(super) async fn resolve(
-    service: &Arc<JobService>,
+    service: &Arc<Service>,
     session: &Arc<Session>,
     id_or_key: String,
 ) -> Result<String, Problem> {
@@ -60,24 +57,26 @@ pub(super) async fn resolve(
     Ok(found)
 }
 
-/// Implements `Operation::long_poll` for a request that changes one job: if the field `id_of` holds
-/// a key, returns a future that resolves the key and routes the request.
-pub(super) fn route_by_key<O: Request>(
-    service: &Arc<JobService>,
-    session: &Arc<Session>,
-    mut request: O,
-    id_of: fn(&mut O) -> &mut String,
-) -> Result<LongPoll<O>, O> {
-    if !is_key(id_of(&mut request)) {
-        return Err(request);
-    }
-    let service = service.clone();
-    let session = session.clone();
-    Ok(Box::pin(async move {
-        let key = std::mem::take(id_of(&mut request));
-        let id = Box::pin(resolve(&service, &session, key)).await?;
-        let group = service.node.slots().group_of(job_id(&id)?.slot());
-        *id_of(&mut request) = id;
-        call_leader(&service.node, &session, group, request, &service.tracker.call_permits).await
-    }))
+/// The field of `request` that names its job, if that field holds a key.
+pub(crate) fn job_key_in(request: &mut Payload) -> Option<&mut String> {
+    let id_or_key = match request {
+        Payload::GetJobRequest(request) => &mut request.job_id,
+        Payload::CancelJobRequest(request) => &mut request.job_id,
+        Payload::RetryJobRequest(request) => &mut request.job_id,
+        Payload::UpdateJobRequest(request) => &mut request.job_id,
+        _ => return None,
+    };
+    id_or_key.starts_with(PREFIX).then_some(id_or_key)
+}
+
+/// Replaces the key in `request` with the job's ID, and executes the request on the job's leader.
+pub(crate) async fn route(
+    service: Arc<Service>,
+    session: Arc<Session>,
+    mut request: Box<Payload>,
+) -> AnyResponse {
+    let field = job_key_in(&mut request).expect("the request has a key");
+    *field = Box::pin(resolve(&service, &session, std::mem::take(field))).await?;
+    let group = service.node.slots().group_of(job_id(field)?.slot());
+    call_leader(&service, &session, group, request).await
 }

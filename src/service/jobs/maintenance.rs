@@ -22,7 +22,7 @@ use tokio::time::{Instant, MissedTickBehavior};
 
 use super::state::{is_shard_paused, key_after, propose_and_wait, read, scan};
 use super::{millis, queues, read, spans};
-use crate::jobs::JobService;
+use crate::Service;
 use crate::node::Node;
 use crate::problem::Problem;
 
@@ -40,7 +40,7 @@ const MISSED_HEARTBEATS_MAX: u64 = 3;
 const DEAD_WORKER_RETENTION_MS: u64 = 3_600_000;
 
 /// Runs all maintenance loops until the node stops.
-pub(crate) async fn run(service: Arc<JobService>) {
+pub(crate) async fn run(service: Arc<Service>) {
     let deadlines = for_each_led_shard(&service.node, DEADLINE_CHECK_INTERVAL, |group| {
         expire_leases(&service, group)
     });
@@ -80,7 +80,7 @@ async fn for_each_led_shard<F: Future<Output = Result<(), Problem>>>(
     }
 }
 
-async fn expire_leases(service: &JobService, group: GroupId) -> Result<(), Problem> {
+async fn expire_leases(service: &Service, group: GroupId) -> Result<(), Problem> {
     let now_ms = service.node.clock.now_ms();
     let until_ms = now_ms + LOOK_AHEAD_MS;
     // `deadlines` holds a lower bound on the shard's earliest deadline. Raise the bound before the
@@ -222,7 +222,7 @@ fn partitions_to_trim(
     Ok(found)
 }
 
-async fn watch_workers(service: &JobService) {
+async fn watch_workers(service: &Service) {
     let mut leader_since = None;
     loop {
         tokio::time::sleep(WORKER_CHECK_INTERVAL).await;

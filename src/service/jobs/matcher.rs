@@ -29,8 +29,9 @@ use boomerang_schema::keys::Key;
 use boomerang_schema::keys::jobs::{Hash, JobKey, JobPrefix, LanePosition};
 use boomerang_schema::rows::jobs::{LaneRow, OutputRow, Report};
 use boomerang_shard::jobs::{ClaimJobs, Finish, JobReply, JobRequest, Lease, PartitionUpdate};
+use boomerang_wire::peer::{PartitionResponse, partition_request};
 use boomerang_wire::proto;
-use boomerang_wire::proto::{PartitionResponse, partition_request, worker};
+use boomerang_wire::proto::worker;
 use boomerang_wire::routing::Access;
 use futures::future::join_all;
 use tokio::sync::{mpsc, oneshot};
@@ -39,10 +40,11 @@ use tokio::time::Instant;
 use super::queues::Queue;
 use super::ready::{PartitionStore, ReadyJobs, WorkerOffer};
 use super::state::{is_shard_paused, propose_and_wait, read, scan};
-use super::workers::{self, resources_from_proto};
-use super::{WAIT_SLICE, millis, millis_rounded_up, read, spans};
+use super::workers::resources_from_proto;
+use super::{WAIT_SLICE, millis, millis_rounded_up, read, spans, workers};
+use crate::Service;
 use crate::auth::sessions::Session;
-use crate::jobs::{JobService, JobTracker};
+use crate::jobs::JobTracker;
 use crate::node::Node;
 use crate::problem::Problem;
 use crate::routing::pages::page_bytes;
@@ -171,7 +173,7 @@ struct Matcher {
 
 /// Claims jobs from a partition that this node leads. A request with zero slots only peeks.
 pub(crate) async fn claim(
-    service: &Arc<JobService>,
+    service: &Arc<Service>,
     session: &Session,
     queue: Queue,
     (group, number): (GroupId, u8),

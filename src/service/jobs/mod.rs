@@ -12,11 +12,12 @@
 //! module keeps only a cache of that state in memory, and the cache is valid for one leader term.
 
 pub(crate) mod ends;
-mod keys;
+pub(crate) mod keys;
 pub mod logs;
 pub(crate) mod maintenance;
 pub(crate) mod matcher;
-mod operations;
+pub(crate) mod operations;
+pub(crate) mod partition;
 pub(crate) mod poll;
 pub(crate) mod queues;
 pub(crate) mod read;
@@ -43,10 +44,6 @@ use boomerang_wire::operations::WAIT_MS_MAX;
 use tokio::runtime::Handle;
 use tokio::sync::{Semaphore, mpsc, watch};
 
-use crate::auth::throttle::Throttle;
-use crate::node::Node;
-use crate::quotas::Quotas;
-
 /// Maximum time that one long poll between nodes may wait. Longer waits are split into several
 /// requests.
 pub(crate) const WAIT_SLICE: Duration = Duration::from_secs(5);
@@ -54,16 +51,6 @@ pub(crate) const WAIT_SLICE: Duration = Duration::from_secs(5);
 /// in-flight requests to other nodes. The total of the three must stay below the stream limit of
 /// one connection between nodes.
 const IN_FLIGHT_MAX: usize = 4_000;
-
-/// Dependencies of the operations on jobs, queues and job logs.
-pub(crate) struct JobService {
-    pub node: Arc<Node>,
-    pub quotas: Arc<Quotas>,
-    pub tracker: Arc<JobTracker>,
-    pub logs: logs::local::Logs,
-    /// Limits the rate of queue deletions, because each one adds an entry to the audit log.
-    pub throttle: Throttle,
-}
 
 /// What a subscriber waits for: any change to a workflow run, or the end of a job or workflow run.
 #[derive(Clone, Copy, PartialEq, Eq, Hash)]

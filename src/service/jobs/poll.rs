@@ -15,12 +15,12 @@ use std::time::Duration;
 
 use boomerang_core::locks::Mutex;
 use boomerang_core::{GroupId, Owner, Partition, QueueName, Resources, WorkerId};
+use boomerang_wire::peer::PartitionResponse;
+use boomerang_wire::peer::partition_request::{Action, Claim};
 use boomerang_wire::problems::Code;
 use boomerang_wire::proto::finish_job_request::Outcome;
-use boomerang_wire::proto::partition_request::{Action, Claim};
 use boomerang_wire::proto::{
-    FinishJobRequest, HeartbeatWorkerRequest, Lease, PartitionResponse, PollQueuesRequest,
-    PollQueuesResponse, worker,
+    FinishJobRequest, HeartbeatWorkerRequest, Lease, PollQueuesRequest, PollQueuesResponse, worker,
 };
 use futures::future::{BoxFuture, join_all};
 use futures::stream::FuturesUnordered;
@@ -32,12 +32,13 @@ use tokio_util::sync::CancellationToken;
 use super::matcher::{RESERVED_WAIT, UNDELIVERED_ERROR};
 use super::queues::Queue;
 use super::state::call_leader;
-use super::workers::{self, QUEUES_MAX, resources_from_proto, resources_to_proto};
-use super::{WAIT_SLICE, millis, wait_duration};
+use super::workers::{QUEUES_MAX, resources_from_proto, resources_to_proto};
+use super::{WAIT_SLICE, millis, wait_duration, workers};
+use crate::Service;
 use crate::auth::sessions::Session;
-use crate::jobs::JobService;
 use crate::node::router::Route;
 use crate::problem::Problem;
+use crate::routing::erased::erase;
 
 /// Maximum number of jobs that one poll may ask for.
 const SLOTS_MAX: u32 = 256;
@@ -88,7 +89,7 @@ struct PollTarget {
 }
 
 struct ActivePoll {
-    service: Arc<JobService>,
+    service: Arc<Service>,
     session: Arc<Session>,
     worker: WorkerKey,
     /// Maximum number of jobs to claim.
@@ -101,8 +102,8 @@ struct ActivePoll {
 }
 
 pub(crate) async fn poll(
-    service: Arc<JobService>,
-    session: Arc<Session>,
+    service: &Arc<Service>,
+    session: &Arc<Session>,
     request: PollQueuesRequest,
 ) -> Result<PollQueuesResponse, Problem> {
     if !(1..=QUEUES_MAX).contains(&request.queues.len()) {
@@ -122,7 +123,7 @@ pub(crate) async fn poll(
     let mut changes = service.tracker.registry_changes(owner.namespace);
     let mut active_poll = ActivePoll {
         service: service.clone(),
-        session,
+        session: session.clone(),
         worker: (owner, request.worker_id.parse()?),
         slots: request.slots.max(1),
         free: Resources::default(),
@@ -221,19 +222,7 @@ impl ActivePoll {
             ..Default::default()
         };
         tokio::spawn(
-            async move {
-                drop(
-                    call_leader(
-                        &service.node,
-                        &session,
-                        GroupId::SYSTEM,
-                        request,
-                        &service.tracker.call_permits,
-                    )
-                    .await,
-                )
-            }
-            .boxed(),
+            async move { drop(call_leader(&service, &session, GroupId::SYSTEM, erase(request)).await) }.boxed(),
         );
     }
 
@@ -371,7 +360,7 @@ impl ActivePoll {
                     error: UNDELIVERED_ERROR.into(),
                     ..Default::default()
                 };
-                call_leader(&service.node, &session, group, request, &service.tracker.call_permits)
+                call_leader(&service, &session, group, erase(request))
             };
             join_all(undelivered.leases.into_iter().map(release)).await;
         };

@@ -12,15 +12,15 @@ use boomerang_schema::keys::jobs::JobKey;
 use boomerang_schema::rows::jobs::{NamespaceCountersRow, QueueRow};
 use boomerang_shard::jobs::{JobReply, JobRequest};
 use boomerang_wire::convert::{retry_from, retry_to};
+use boomerang_wire::peer::partition_request::Action;
+use boomerang_wire::peer::{PartitionRequest, PartitionResponse};
 use boomerang_wire::problems::Code;
 use boomerang_wire::proto;
-use boomerang_wire::proto::partition_request::Action;
-use boomerang_wire::proto::{PartitionRequest, PartitionResponse};
 use futures::future::try_join_all;
 
-use super::state::{call_leader, propose_and_wait, read};
+use super::state::{call_leader, call_leader_with, propose_and_wait, read};
+use crate::Service;
 use crate::auth::sessions::Session;
-use crate::jobs::JobService;
 use crate::node::Node;
 use crate::problem::Problem;
 
@@ -69,7 +69,7 @@ pub(super) fn check_auto_create_limit(node: &Node, namespace: NamespaceId) -> Re
 
 /// Waits until this node has applied the namespace's queue settings up to `min_version`.
 pub(crate) async fn catch_up(
-    service: &JobService,
+    service: &Service,
     namespace: NamespaceId,
     min_version: u64,
 ) -> Result<(), Problem> {
@@ -80,7 +80,7 @@ pub(crate) async fn catch_up(
 /// Waits until `is_recent` returns true, checking again whenever this node applies a change to the
 /// namespace's queues, workers or workflows. Fails after [`CATCH_UP_TIMEOUT`].
 pub(crate) async fn wait_for_registry(
-    service: &JobService,
+    service: &Service,
     namespace: NamespaceId,
     is_recent: impl Fn() -> Result<bool, Problem>,
 ) -> Result<(), Problem> {
@@ -103,29 +103,19 @@ pub(crate) async fn wait_for_registry(
 /// Sends a request to the system shard's leader, then waits until this node has applied the version
 /// in the response.
 async fn call_registry(
-    service: &Arc<JobService>,
+    service: &Arc<Service>,
     session: &Arc<Session>,
     queue: String,
     action: Action,
 ) -> Result<(), Problem> {
     let request = PartitionRequest { queue, action: Some(action), ..Default::default() };
-    let response = call_leader(
-        &service.node,
-        session,
-        GroupId::SYSTEM,
-        request,
-        &service.tracker.call_permits,
-    )
-    .await?;
+    let response = call_leader(service, session, GroupId::SYSTEM, request).await?;
     catch_up(service, session.caller.owner.namespace, response.version).await
 }
 
 /// Waits until this node has applied all changes to the namespace's queues that were acknowledged
 /// before this call.
-pub(crate) async fn refresh(
-    service: &Arc<JobService>,
-    session: &Arc<Session>,
-) -> Result<(), Problem> {
+pub(crate) async fn refresh(service: &Arc<Service>, session: &Arc<Session>) -> Result<(), Problem> {
     call_registry(service, session, String::new(), Action::LookUp(true)).await
 }
 
@@ -133,7 +123,7 @@ pub(crate) async fn refresh(
 /// the queue's partitions, because that partition then rejects versions up to `closed_version`.
 /// Returns once this node has applied either a later version or the deletion of this queue.
 pub(super) async fn renew(
-    service: &Arc<JobService>,
+    service: &Arc<Service>,
     session: &Arc<Session>,
     name: &QueueName,
     closed_version: u64,
@@ -273,7 +263,7 @@ pub(super) fn with_defaults(
 
 /// Returns the queue as [`Queue::put`] would leave it, without storing anything.
 pub(super) async fn preview(
-    service: &Arc<JobService>,
+    service: &Arc<Service>,
     session: &Arc<Session>,
     name: &QueueName,
     requested: &proto::QueueSettings,
@@ -328,7 +318,7 @@ impl Queue {
 
     /// Creates or updates a queue. May be called on any node.
     pub async fn put(
-        service: &Arc<JobService>,
+        service: &Arc<Service>,
         session: &Arc<Session>,
         name: &QueueName,
         settings: proto::QueueSettings,
@@ -344,7 +334,7 @@ impl Queue {
     /// Sends a request to the leader of one partition.
     pub async fn call(
         &self,
-        service: &Arc<JobService>,
+        service: &Arc<Service>,
         session: &Arc<Session>,
         number: u8,
         action: Action,
@@ -359,19 +349,13 @@ impl Queue {
             partitions: self.settings.partitions.into(),
             action: Some(action),
         };
-        call_leader(
-            &service.node,
-            session,
-            service.node.slots().group_of(self.partition(number).slot),
-            request,
-            permits,
-        )
-        .await
+        let group = service.node.slots().group_of(self.partition(number).slot);
+        call_leader_with(service, session, group, request, permits).await
     }
 
     pub async fn call_all(
         &self,
-        service: &Arc<JobService>,
+        service: &Arc<Service>,
         session: &Arc<Session>,
         action: Action,
     ) -> Result<Vec<PartitionResponse>, Problem> {
@@ -386,7 +370,7 @@ impl Queue {
     /// partition's leader catches up to these settings.
     pub async fn describe(
         self,
-        service: &Arc<JobService>,
+        service: &Arc<Service>,
         session: &Arc<Session>,
     ) -> Result<proto::Queue, Problem> {
         let responses = self.call_all(service, session, Action::Count(true)).await?;

@@ -16,16 +16,17 @@ use boomerang_schema::{StoreError, codec};
 use boomerang_shard::jobs::{JobRejection, JobReply, JobRequest, Lease};
 use boomerang_wire::convert::headers_to;
 use boomerang_wire::proto;
-use boomerang_wire::proto::{GetJobRequest, job, job_attempt};
+use boomerang_wire::proto::{GetJobRequest, GetJobResponse, job, job_attempt};
 use prost::Message;
 use tokio::time::Instant;
 
-use super::state::{call_leader, propose, read, rejection_to_problem};
+use super::state::{propose, read, read_from_leader, rejection_to_problem};
 use super::workers::resources_to_proto;
-use super::{WAIT_SLICE, millis, spans, wait_duration};
+use super::{WAIT_SLICE, keys, millis, spans, wait_duration};
+use crate::Service;
 use crate::auth::sessions::Session;
-use crate::jobs::JobService;
 use crate::node::Node;
+use crate::operation::Respond;
 use crate::problem::Problem;
 use crate::routing::pages::page_bytes;
 
@@ -207,10 +208,10 @@ fn read_job_details(
 
 /// Reads a job on its shard's leader, after waiting up to [`WAIT_SLICE`] for it to finish.
 pub(crate) async fn get_local(
-    service: &JobService,
+    service: &Service,
     session: &Session,
-    request: &GetJobRequest,
-) -> Result<proto::Job, Problem> {
+    request: GetJobRequest,
+) -> Result<GetJobResponse, Problem> {
     let id = job_id(&request.job_id)?;
     let group = service.node.slots().group_of(id.slot());
     if request.wait_ms > 0 {
@@ -232,31 +233,33 @@ pub(crate) async fn get_local(
     service.node.check_still_owned(group, id.slot())?;
     let job = read_job_details(&service.node, session, group, id, request.all_attempts)?;
     service.node.check_still_owned(group, id.slot())?;
-    job.ok_or_else(|| rejection_to_problem(JobRejection::NotFound, group))
+    let job = job.ok_or_else(|| rejection_to_problem(JobRejection::NotFound, group))?;
+    Ok(GetJobResponse { job: Some(job), ..Default::default() })
+}
+
+/// Like [`get`], but also accepts a key.
+pub(crate) async fn wait(
+    service: &Arc<Service>,
+    session: &Arc<Session>,
+    request: GetJobRequest,
+) -> Result<GetJobResponse, Problem> {
+    let job_id = Box::pin(keys::resolve(service, session, request.job_id)).await?;
+    let job = get(service, session, GetJobRequest { job_id, ..request }).await?;
+    Ok(GetJobResponse { job: Some(job), ..Default::default() })
 }
 
 /// Reads a job, after waiting up to `wait_ms` for it to finish. May be called on any node.
 pub(crate) async fn get(
-    service: &Arc<JobService>,
+    service: &Arc<Service>,
     session: &Arc<Session>,
     mut request: GetJobRequest,
 ) -> Result<proto::Job, Problem> {
     let slot = job_id(&request.job_id)?.slot();
     let deadline = Instant::now() + wait_duration(request.wait_ms)?;
-    let permits = if request.wait_ms > 0 {
-        &service.tracker.wait_permits
-    } else {
-        &service.tracker.call_permits
-    };
     loop {
-        let response = call_leader(
-            &service.node,
-            session,
-            service.node.slots().group_of(slot),
-            request.clone(),
-            permits,
-        )
-        .await?;
+        let group = service.node.slots().group_of(slot);
+        let response =
+            read_from_leader(service, session, group, request.clone(), request.wait_ms).await?;
         let job = response.job.unwrap_or_default();
         request.wait_ms = millis(deadline.saturating_duration_since(Instant::now()));
         if job.ended_ms > 0 || request.wait_ms == 0 {
@@ -270,7 +273,7 @@ pub(crate) async fn get(
 pub(crate) async fn change_job<A: 'static>(
     node: &Arc<Node>,
     request: Result<JobRequest, Problem>,
-    respond: Box<dyn FnOnce(Result<A, Problem>) + Send>,
+    respond: Respond<A>,
     to_response: fn(&JobRow, job::State, bool) -> A,
 ) {
     let request = match request {

@@ -22,12 +22,12 @@ use futures::FutureExt;
 use futures::future::BoxFuture;
 use tokio::sync::{Semaphore, oneshot};
 
+use crate::Service;
 use crate::auth::sessions::Session;
 use crate::node::Node;
-use crate::operation::AnyResponse;
 use crate::problem::Problem;
-use crate::routing::erased::{AnyRequest, erase, execute_local, typed};
-use crate::routing::leader::send_erased_to_leader;
+use crate::routing::erased::{Forwardable, erase, typed};
+use crate::routing::leader::route_to_leader;
 
 const BUSY_RETRY_AFTER: Duration = Duration::from_millis(250);
 
@@ -166,15 +166,24 @@ pub(crate) async fn propose(
         .await;
 }
 
+/// Like [`propose`], but returns the future of the reply.
+pub(crate) async fn propose_pipelined(
+    node: &Node,
+    group: GroupId,
+    request: JobRequest,
+) -> impl Future<Output = Result<JobReply, Problem>> + use<> {
+    let (sender, reply) = oneshot::channel();
+    propose(node, group, request, move |reply| drop(sender.send(reply))).await;
+    async { reply.await.unwrap_or_else(|_| Err(ProposeError::Stopping.into())) }
+}
+
 /// Like [`propose`], but waits for the reply.
 pub(crate) async fn propose_and_wait(
     node: &Node,
     group: GroupId,
     request: JobRequest,
 ) -> Result<JobReply, Problem> {
-    let (sender, reply) = oneshot::channel();
-    propose(node, group, request, move |reply| drop(sender.send(reply))).await;
-    reply.await.unwrap_or_else(|_| Err(ProposeError::Stopping.into()))
+    propose_pipelined(node, group, request).await.await
 }
 
 /// Executes a request on the shard's leader.
@@ -182,26 +191,17 @@ pub(crate) async fn propose_and_wait(
 /// If the leader is another node, the request takes one of `permits`, or fails if none is free. A
 /// request to another node runs to completion even if this future is dropped, because that node
 /// would close the connection if many requests were cancelled.
-pub(crate) async fn call_leader<O: Request>(
-    node: &Arc<Node>,
-    session: &Arc<Session>,
-    group: GroupId,
-    request: O,
-    permits: &Arc<Semaphore>,
-) -> Result<O::Response, Problem> {
-    typed::<O>(call_leader_erased(node, session, group, erase(request), permits).await)
-}
-
-fn call_leader_erased<'a>(
-    node: &'a Arc<Node>,
+pub(crate) fn call_leader_with<'a, R: Forwardable>(
+    service: &'a Arc<Service>,
     session: &'a Arc<Session>,
     group: GroupId,
-    request: AnyRequest,
+    request: R,
     permits: &'a Arc<Semaphore>,
-) -> BoxFuture<'a, AnyResponse> {
+) -> BoxFuture<'a, Result<R::Response, Problem>> {
+    let node = &service.node;
     Box::pin(async move {
         if node.router.may_serve(group, Access::Read) {
-            match execute_local(node, session.clone(), request.clone_box()).await {
+            match request.clone().execute(service, session).await {
                 Err(problem) if problem.is_not_leader() => {}
                 response => return response,
             }
@@ -217,10 +217,33 @@ fn call_leader_erased<'a>(
         let session = session.clone();
         let forward_request = async move {
             let _permit = permit;
-            send_erased_to_leader(&node, &session, request, group, Access::Read).await
+            route_to_leader(&node, &session, request, group, Access::Read).await
         };
         tokio::spawn(forward_request.boxed())
             .await
             .unwrap_or_else(|_| Err(ProposeError::Stopping.into()))
     })
+}
+
+/// Like [`call_leader_with`], for a request that does not long-poll.
+pub(crate) fn call_leader<'a, R: Forwardable>(
+    service: &'a Arc<Service>,
+    session: &'a Arc<Session>,
+    group: GroupId,
+    request: R,
+) -> BoxFuture<'a, Result<R::Response, Problem>> {
+    call_leader_with(service, session, group, request, &service.tracker.call_permits)
+}
+
+/// Like [`call_leader_with`], for a read that waits on the leader for up to `wait_ms`.
+pub(crate) async fn read_from_leader<O: Request>(
+    service: &Arc<Service>,
+    session: &Arc<Session>,
+    group: GroupId,
+    request: O,
+    wait_ms: u64,
+) -> Result<O::Response, Problem> {
+    let tracker = &service.tracker;
+    let permits = if wait_ms > 0 { &tracker.wait_permits } else { &tracker.call_permits };
+    typed::<O>(call_leader_with(service, session, group, erase(request), permits).await)
 }

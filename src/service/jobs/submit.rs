@@ -12,26 +12,26 @@ use boomerang_shard::jobs::{
     JobRejection, JobReply, JobRequest, NewJob, Submit, SubmitOutcome, Submitted,
 };
 use boomerang_wire::convert::{headers_from, retry_from};
+use boomerang_wire::peer::partition_request::Action;
+use boomerang_wire::peer::{PartitionResponse, partition_request};
 use boomerang_wire::proto;
-use boomerang_wire::proto::partition_request::Action;
-use boomerang_wire::proto::{JobCreated, PartitionResponse, partition_request};
+use boomerang_wire::proto::{CreateJobsRequest, CreateJobsResponse, JobCreated};
 use boomerang_wire::responses::ResponseMessage;
 use boomerang_wire::routing::BATCH_TASKS_MAX;
 use futures::FutureExt;
 use futures::future::join_all;
 use prost::Message;
 
-use super::check_field_size;
-use super::queues::{self, Queue};
+use super::queues::Queue;
 use super::read::{emit_event, report_state_change, state_to_proto};
 use super::state::{propose_and_wait, rejection_to_problem};
 use super::workers::resources_from_proto;
+use super::{check_field_size, queues};
 use crate::auth::sessions::Session;
-use crate::common;
-use crate::jobs::JobService;
 use crate::node::Node;
 use crate::problem::Problem;
 use crate::quotas::QuotaReservation;
+use crate::{Service, common};
 
 pub(super) const KEY_BYTES_MAX: usize = 256;
 const TIMEOUT_MS_MAX: u64 = 366 * 24 * 3_600_000;
@@ -215,9 +215,24 @@ fn is_task_key(key: &str) -> bool {
         && task.is_some_and(|task| task.parse::<TaskId>().is_ok())
 }
 
+pub(crate) async fn create(
+    service: &Arc<Service>,
+    session: &Arc<Session>,
+    request: CreateJobsRequest,
+) -> Result<CreateJobsResponse, Problem> {
+    let queue = if request.queue.is_empty() { "default" } else { &request.queue }.parse()?;
+    let jobs = submit(service, session, &queue, request.jobs, None).await?;
+    Ok(CreateJobsResponse { jobs, ..Default::default() })
+}
+
+/// Each result holds a job ID or an error message.
+pub(crate) fn response_bytes(request: &CreateJobsRequest, _: usize) -> usize {
+    request.jobs.len() * 256
+}
+
 /// Submits jobs, and creates the queue if it is new. May be called on any node.
 pub(crate) async fn submit(
-    service: &Arc<JobService>,
+    service: &Arc<Service>,
     session: &Arc<Session>,
     name: &QueueName,
     jobs: Vec<proto::NewJob>,
@@ -308,7 +323,7 @@ pub(crate) async fn submit(
 /// Checks whether a new queue with default settings would reject all of `jobs`. If so, returns the
 /// response that rejects them, so that the caller can avoid creating the queue.
 async fn rejection_by_new_queue(
-    service: &JobService,
+    service: &Service,
     session: &Session,
     jobs: Vec<proto::NewJob>,
     task: Option<TaskId>,
@@ -342,7 +357,7 @@ fn validation_settings(settings: QueueSettings, task: Option<TaskId>) -> QueueSe
 
 /// Stores jobs in a partition that this node leads.
 pub(crate) async fn store(
-    service: &JobService,
+    service: &Service,
     session: &Session,
     queue: Queue,
     (group, partition): (GroupId, u8),

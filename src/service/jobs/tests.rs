@@ -9,6 +9,7 @@ use boomerang_dispatch::propose::limiter::WorkKind;
 use boomerang_schema::keys::jobs::JobKey;
 use boomerang_schema::keys::{Key, Parsed, parse_state};
 use boomerang_testkit::seed::rounds;
+use boomerang_wire::peer::partition_request;
 use boomerang_wire::problems::Code;
 use boomerang_wire::proto::finish_job_request::Outcome;
 use boomerang_wire::proto::*;
@@ -56,7 +57,7 @@ fn names(leases: &[Lease]) -> String {
 impl Fixture {
     async fn start(settings: QueueSettings) -> Self {
         let test_node = TestNode::start().await.with_all_shards().await;
-        tokio::spawn(maintenance::run(test_node.service.jobs.clone()));
+        tokio::spawn(maintenance::run(test_node.service.clone()));
         let fixture = Self { worker: test_node.with_role(Role::Worker), test_node };
         fixture.put(settings).await.unwrap();
         fixture
@@ -790,7 +791,7 @@ async fn deletion_removes_partitions_and_idempotency_keys() {
 #[tokio::test(start_paused = true)]
 async fn stale_node_cannot_submit_to_a_deleted_queue() {
     let fixture = Fixture::start(with_partitions(4)).await;
-    let service = &fixture.test_node.service.jobs;
+    let service = &fixture.test_node.service;
     let client = fixture.test_node.client();
     let stale_queue = fixture.queue();
     let submission =
@@ -833,7 +834,7 @@ async fn queue_stays_usable_after_an_interrupted_deletion() {
     let queue = fixture.queue();
     let admin = fixture.test_node.admin();
     Box::pin(queue.call_all(
-        &fixture.test_node.service.jobs,
+        &fixture.test_node.service,
         &admin,
         partition_request::Action::Close(true),
     ))

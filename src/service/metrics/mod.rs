@@ -29,8 +29,9 @@ use boomerang_wire::proto::raft_group::State;
 use survey::{ShardSurvey, Survey, SystemSurvey};
 use tokio::time::{Instant, timeout};
 
+use crate::Service;
 use crate::admin::cluster::LIVENESS_TIMEOUT;
-use crate::admin::{AdminService, alarms, cluster};
+use crate::admin::{alarms, cluster};
 use crate::node::Node;
 use crate::quotas::Quotas;
 
@@ -118,7 +119,7 @@ fn reported_shards(node: &Node) -> Vec<GroupId> {
 
 /// Sets the gauges without reading the store. At most `names_max` namespaces and as many queues get
 /// their own series.
-pub(crate) fn refresh(admin: &AdminService, surveyor: &Surveyor, names_max: usize) {
+pub(crate) fn refresh(admin: &Service, surveyor: &Surveyor, names_max: usize) {
     let node: &Node = &admin.node;
     let metrics = &node.metrics;
     set_cluster_gauges(admin);
@@ -286,7 +287,7 @@ fn set_queue_gauges(
 }
 
 /// Sets this node's view of the shards, its peers and etcd.
-fn set_cluster_gauges(admin: &AdminService) {
+fn set_cluster_gauges(admin: &Service) {
     let node: &Node = &admin.node;
     let metrics = &node.metrics;
     let own_id = node.cluster.node_id();

@@ -2,8 +2,7 @@
 //! and the node's own requests do not pass through here, so each request counts once.
 
 use boomerang_base::metrics::Metrics;
-use boomerang_wire::for_each_operation;
-use boomerang_wire::operations::{self, wait_ms};
+use boomerang_wire::operations::{OPERATIONS, Operation, operation, wait_ms};
 use boomerang_wire::problems::Code;
 use boomerang_wire::proto::boomerang_envelope::Payload;
 use boomerang_wire::responses::{ResponseMessage, ResponseStatus};
@@ -11,37 +10,17 @@ use tokio::time::Instant;
 
 use crate::operation::AnyResponse;
 
-macro_rules! number_operations {
-    ($($request:ident: $message:ident => $response:ident $(($mark:ident))?, $effect:expr, $permission:ident, $target:expr;)*) => {
-        const OPERATIONS: &[&str] = &[$(stringify!($request)),*];
-
-        /// The discriminants index [`OPERATIONS`].
-        enum OperationIndex {
-            $($request),*
-        }
-
-        fn operation_index(payload: &Payload) -> Option<usize> {
-            match payload {
-                $(Payload::$request(_) => Some(OperationIndex::$request as usize),)*
-                _ => None,
-            }
-        }
-    };
-}
-
-for_each_operation!(number_operations);
-
 /// Sets the label values of the request metrics.
 pub(crate) fn define(metrics: &Metrics) {
-    let operations = OPERATIONS.iter().map(|variant| operation_label(variant)).collect();
+    let operations = OPERATIONS.iter().map(operation_label).collect();
     let codes = std::iter::once("ok").chain(Code::ALL.iter().map(|code| code.name())).collect();
     metrics.requests.define(operations, codes);
 }
 
-/// Converts `ListTasksRequest` to `list_tasks`.
-fn operation_label(variant: &'static str) -> String {
+/// Converts `ListTasks` to `list_tasks`.
+fn operation_label(operation: &Operation) -> String {
     let mut label = String::new();
-    for letter in operations::name(variant).chars() {
+    for letter in operation.name().chars() {
         if letter.is_ascii_uppercase() && !label.is_empty() {
             label.push('_');
         }
@@ -68,7 +47,7 @@ impl RequestTimer {
             Payload::CreateTasksRequest(batch) => batch.tasks.len(),
             _ => 0,
         };
-        Self { operation: operation_index(request), started, new_tasks }
+        Self { operation: operation(request).map(|operation| operation.index), started, new_tasks }
     }
 
     pub fn is_long_poll(&self) -> bool {

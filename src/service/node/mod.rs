@@ -16,8 +16,9 @@ use boomerang_cluster::Cluster;
 use boomerang_core::{
     Due, GroupId, InstantMs, Invalid, Limits, NamespaceId, Policy, RetryDefaults, Slot, Slots,
 };
-use boomerang_dispatch::propose::{DispatchTracker, ProposeError, Proposer};
+use boomerang_dispatch::propose::{DispatchTracker, Proposal, ProposeError, Proposer};
 use boomerang_schema::sealing::Keyring;
+use boomerang_shard::Reply;
 use boomerang_store::Store;
 use boomerang_wire::convert::merge_policy;
 use boomerang_wire::proto::{CallbackConfig, DlqPolicy, RetryPolicy};
@@ -27,9 +28,10 @@ use router::Router;
 use tokio::time::Instant;
 use virtual_time::VirtualTime;
 
+use crate::Service;
 use crate::auth::directory::Directory;
 use crate::auth::sessions::Session;
-use crate::operation::Dispatcher;
+use crate::operation::{Pending, response_channel};
 use crate::problem::Problem;
 
 /// Retry delay suggested while a slot is migrating between shards.
@@ -80,8 +82,8 @@ pub(crate) struct Node {
     pub dispatches: Arc<dyn DispatchTracker>,
     pub cluster: Cluster,
     pub router: Router,
-    /// The request dispatcher. The reference is weak because the dispatcher owns this `Node`.
-    pub dispatcher: Weak<dyn Dispatcher>,
+    /// Weak, because the service owns this `Node`.
+    pub service: Weak<Service>,
 }
 
 impl Node {
@@ -100,9 +102,17 @@ impl Node {
         self.clock.as_virtual().map_or(now, VirtualClock::instant)
     }
 
-    /// Returns the request dispatcher. Fails once the node has shut down.
-    pub(crate) fn dispatcher(&self) -> Result<Arc<dyn Dispatcher>, Problem> {
-        self.dispatcher.upgrade().ok_or_else(|| ProposeError::Stopping.into())
+    /// Returns the service, which can execute any request. Fails once the node has shut down.
+    pub(crate) fn service(&self) -> Result<Arc<Service>, Problem> {
+        self.service.upgrade().ok_or_else(|| ProposeError::Stopping.into())
+    }
+
+    /// Proposes a change, and returns once its order among other writes is fixed.
+    pub(crate) async fn propose(&self, group: GroupId, proposal: Proposal) -> Pending<Reply> {
+        let (respond, reply) = response_channel();
+        let on_reply = move |reply: Result<_, ProposeError>| respond(reply.map_err(Problem::from));
+        self.proposer.submit(group, proposal, Box::new(on_reply)).await;
+        Box::pin(reply)
     }
 
     /// The current assignment of slots to shards.
@@ -142,6 +152,14 @@ impl Node {
     ) -> Result<Option<Policy>, Problem> {
         let policy = merge_policy(defaults, callback, retry, dlq)?;
         Ok(policy.map(|policy| Policy { callback: self.keyring.seal(policy.callback), ..policy }))
+    }
+
+    /// Fails unless this node can serve reads of `group`. A new leader first catches up.
+    pub(crate) async fn require_readable(&self, group: GroupId) -> Result<(), Problem> {
+        if self.router.is_single_node() || self.router.can_serve(group, Access::Read).await {
+            return Ok(());
+        }
+        Err(self.router.not_leader(group))
     }
 
     /// Runs a long read on the read pool.

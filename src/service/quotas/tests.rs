@@ -59,7 +59,7 @@ async fn creation_under_quota_needs_no_router_permit() {
 async fn served_caller_does_not_wait_for_next_request() {
     let node = TestNode::start().await;
     set_quota(&node, tasks(9)).await;
-    let quotas = &node.service.tasks.quotas;
+    let quotas = &node.service.quotas;
     let owner = node.client().caller.owner;
     let earlier_request = quotas.request_lock.lock().await;
     let mut first = Box::pin(quotas.reserve_capacity(&node.node, owner, 1, 0));
@@ -101,7 +101,6 @@ async fn uncoordinated_reservation_counts_after_one_second() {
     set_quota(&node, tasks(2)).await;
     node.create_task().await;
     node.service
-        .tasks
         .quotas
         .in_flight
         .lock()
@@ -179,13 +178,7 @@ async fn missing_node_or_coordinator_counts_as_incomplete_check() {
     let service = node.service.clone();
     let owner = node.client().caller.owner;
     let has_capacity = async || {
-        service
-            .tasks
-            .quotas
-            .reserve_capacity(&service.node, owner, 1, 0)
-            .await
-            .require_full()
-            .is_ok()
+        service.quotas.reserve_capacity(&service.node, owner, 1, 0).await.require_full().is_ok()
     };
     let incomplete_checks = &service.node.metrics.quota_checks_incomplete;
     assert_eq!(

@@ -10,7 +10,8 @@ use boomerang_wire::routing::{Effect, final_response};
 use futures::future::join_all;
 
 use super::erased::{erase, execute_local, typed};
-use super::forward::{self, Forwarded};
+use super::forward;
+use super::forward::Forwarded;
 use super::leader::lost_response;
 use crate::auth::sessions::Session;
 use crate::node::Node;
@@ -68,10 +69,11 @@ pub(crate) async fn send_items<B: Batch>(
             ));
             async move {
                 let response = match node_id {
-                    None => {
-                        Forwarded::Response(execute_local(node, session.clone(), request).await)
+                    None => Forwarded::Response(execute_local(node, session, request).await),
+                    // The receiver routes each item by itself, so it ignores the group.
+                    Some(node_id) => {
+                        forward::send(node, node_id, session, &request, GroupId::SYSTEM).await
                     }
-                    Some(node_id) => forward::send(node, node_id, session, request).await,
                 };
                 (node_id, indexes, response)
             }

@@ -1,48 +1,146 @@
-//! Type-erased requests. They let the request dispatcher and the routing code be compiled once
-//! instead of once per request type. They are also boxed, which makes them cheap to move.
-//!
-//! Generic code in this module is still compiled once per request type, so limit it to converting
-//! and boxing.
+//! The requests that routing can take to a shard's leader. A client's request is routed as a boxed
+//! [`Payload`], so that the routing code is compiled once instead of once per request type.
 
-use std::marker::PhantomData;
 use std::sync::Arc;
 
-use boomerang_core::Permission;
-use boomerang_wire::operations::Request;
+use boomerang_wire::operations::{self, Request, jobs_effect, keyed_effect, operation};
+use boomerang_wire::peer::forward_request::Request as Sent;
+use boomerang_wire::peer::forward_response::Result as Received;
+use boomerang_wire::peer::{self, partition_request, place_run_request};
 use boomerang_wire::proto::boomerang_envelope::Payload;
-use boomerang_wire::responses::ResponseMessage;
-use boomerang_wire::routing::{Effect, RoutingContext, Target};
+use boomerang_wire::responses::ResponseStatus;
+use boomerang_wire::routing::Effect;
+use boomerang_wire::{decode_envelope, encode_envelope};
+use futures::future::BoxFuture;
 
 use crate::auth::sessions::Session;
+use crate::handlers::{self, Variant};
 use crate::node::Node;
-use crate::operation::{AnyResponse, response_channel};
+use crate::operation::{AnyResponse, Call, response_channel};
 use crate::problem::Problem;
+use crate::{Service, api, feed, jobs, workflows};
 
-/// A request of any type, created by [`erase`].
-pub(crate) type AnyRequest = Box<dyn ErasedRequest>;
+/// An authorized request that this node can execute, or send to another in a `ForwardRequest`.
+pub(crate) trait Forwardable: Clone + Send + Sync + 'static {
+    type Response: Send + 'static;
 
-/// [`Request`] as a trait object; methods of the same name have the same contract.
-pub(crate) trait ErasedRequest: Send + Sync {
-    fn permission(&self) -> Permission;
     fn effect(&self) -> Effect;
-    fn target(&self, context: &RoutingContext<'_>) -> Target;
-    fn clone_box(&self) -> AnyRequest;
-    fn into_payload(self: Box<Self>) -> Payload;
 
-    /// Returns a function that builds the error response for this request type.
-    fn rejection_builder(&self) -> fn(Problem) -> Box<Payload>;
+    /// Executes the request on this node without checking leadership; the proposer rejects writes
+    /// to shards that this node does not lead.
+    fn execute<'a>(
+        self,
+        service: &'a Arc<Service>,
+        session: &'a Arc<Session>,
+    ) -> BoxFuture<'a, Result<Self::Response, Problem>>;
 
-    /// Returns a function that parses another node's response to this request type. That function
-    /// returns `None` for a response of the wrong type.
-    fn response_parser(&self) -> fn(Payload) -> Option<AnyResponse>;
+    fn to_message(&self) -> Sent;
+
+    /// Parses another node's response. Returns `None` if it is malformed or has the wrong type.
+    fn parse(&self, response: Received) -> Option<Result<Self::Response, Problem>>;
 }
 
-/// Wraps a request of type `O` to implement [`ErasedRequest`]. `C` is the service component that
-/// handles the request. Only the request dispatcher specifies `C`; other code uses `()`.
-pub(crate) struct Erased<O, C = ()>(pub O, pub PhantomData<fn(C)>);
+impl Forwardable for Box<Payload> {
+    type Response = Self;
 
-pub(crate) fn erase<O: Request>(request: O) -> AnyRequest {
-    Box::new(Erased::<O>(request, PhantomData))
+    fn effect(&self) -> Effect {
+        operations::effect(self)
+    }
+
+    fn execute<'a>(
+        self,
+        service: &'a Arc<Service>,
+        session: &'a Arc<Session>,
+    ) -> BoxFuture<'a, AnyResponse> {
+        Box::pin(async move {
+            let (respond, response) = response_channel();
+            let call = Call { service, session: session.clone(), disconnected: None, respond };
+            if let Some(turn) = handlers::run(call, self, Variant::Local) {
+                turn.await;
+            }
+            response.await
+        })
+    }
+
+    fn to_message(&self) -> Sent {
+        Sent::Envelope(encode_envelope(self))
+    }
+
+    fn parse(&self, response: Received) -> Option<AnyResponse> {
+        let Received::Envelope(bytes) = response else { return None };
+        let response = Box::new(decode_envelope(bytes).ok()?.payload?);
+        match Problem::from_status(&ResponseStatus::from_payload(&response)?) {
+            Some(problem) => Some(Err(problem)),
+            None => (operation(self)?.is_response)(&response).then_some(Ok(response)),
+        }
+    }
+}
+
+/// Declares the requests that only nodes can send: their variant in `ForwardRequest` and
+/// `ForwardResponse`, their messages, their handler and their effect.
+macro_rules! peer_requests {
+    ($($variant:ident($request:ident) => $response:ident, $handler:path, $effect:path;)*) => {
+        $(impl Forwardable for peer::$request {
+            type Response = peer::$response;
+
+            fn effect(&self) -> Effect {
+                $effect(self)
+            }
+
+            fn execute<'a>(
+                self,
+                service: &'a Arc<Service>,
+                session: &'a Arc<Session>,
+            ) -> BoxFuture<'a, Result<Self::Response, Problem>> {
+                Box::pin($handler(service, session, self))
+            }
+
+            fn to_message(&self) -> Sent {
+                Sent::$variant(self.clone())
+            }
+
+            fn parse(&self, response: Received) -> Option<Result<Self::Response, Problem>> {
+                match response {
+                    Received::$variant(response) => Some(Ok(response)),
+                    Received::Rejection(error) => Problem::check_response(error).err().map(Err),
+                    _ => None,
+                }
+            }
+        })*
+    };
+}
+
+peer_requests! {
+    Partition(PartitionRequest) => PartitionResponse, jobs::partition::handle, partition_effect;
+    PlaceRun(PlaceRunRequest) => PlaceRunResponse, workflows::start::place_run, place_run_effect;
+    ShardFeed(ShardFeedRequest) => ShardFeedResponse, feed::shard::handle, shard_feed_effect;
+}
+
+fn partition_effect(request: &peer::PartitionRequest) -> Effect {
+    use partition_request::Action;
+    match &request.action {
+        Some(Action::Submit(submit)) => jobs_effect(&submit.jobs),
+        Some(Action::Claim(claim)) if claim.slots > 0 => Effect::NonIdempotent,
+        Some(Action::Purge(_)) => Effect::NonIdempotent,
+        Some(Action::Put(_) | Action::Close(_) | Action::Renew(_)) => Effect::Idempotent,
+        Some(Action::Claim(_) | Action::Count(_) | Action::LookUp(_) | Action::FindKey(_))
+        | None => Effect::ReadOnly,
+    }
+}
+
+fn place_run_effect(request: &peer::PlaceRunRequest) -> Effect {
+    match request.action() {
+        place_run_request::Action::Catalog => Effect::ReadOnly,
+        _ => keyed_effect(&request.idempotency_key),
+    }
+}
+
+fn shard_feed_effect(_: &peer::ShardFeedRequest) -> Effect {
+    Effect::Idempotent
+}
+
+pub(crate) fn erase(request: impl Request) -> Box<Payload> {
+    Box::new(request.into())
 }
 
 /// Restores the type of the response to an erased request. Panics if the request was not an `O`.
@@ -50,49 +148,13 @@ pub(crate) fn typed<O: Request>(response: AnyResponse) -> Result<O::Response, Pr
     Ok(O::response_in(*response?).expect("the response type matches the request type"))
 }
 
-pub(crate) fn erase_response<O: Request>(response: Result<O::Response, Problem>) -> AnyResponse {
-    Ok(Box::new(response?.into()))
-}
-
-impl<O: Request, C> ErasedRequest for Erased<O, C> {
-    fn permission(&self) -> Permission {
-        O::PERMISSION
-    }
-
-    fn effect(&self) -> Effect {
-        self.0.effect()
-    }
-
-    fn target(&self, context: &RoutingContext<'_>) -> Target {
-        self.0.target(context)
-    }
-
-    fn clone_box(&self) -> AnyRequest {
-        erase(self.0.clone())
-    }
-
-    fn into_payload(self: Box<Self>) -> Payload {
-        self.0.into()
-    }
-
-    fn rejection_builder(&self) -> fn(Problem) -> Box<Payload> {
-        |problem| Box::new(O::Response::rejecting(problem).into())
-    }
-
-    fn response_parser(&self) -> fn(Payload) -> Option<AnyResponse> {
-        |payload| Some(erase_response::<O>(Problem::check_response(O::response_in(payload)?)))
-    }
-}
-
-/// Executes an authorized request on this node and waits for the response.
-pub(crate) async fn execute_local(
+/// Like [`Forwardable::execute`], for a caller that has only the [`Node`].
+pub(crate) async fn execute_local<R: Forwardable>(
     node: &Node,
-    session: Arc<Session>,
-    request: AnyRequest,
-) -> AnyResponse {
-    let (respond, response) = response_channel();
-    node.dispatcher()?.execute(session, request.into_payload(), respond).await;
-    response.await
+    session: &Arc<Session>,
+    request: R,
+) -> Result<R::Response, Problem> {
+    request.execute(&node.service()?, session).await
 }
 
 /// Authorizes, routes and executes a request that this node makes on behalf of `session`.
@@ -101,5 +163,5 @@ pub(crate) async fn call<O: Request>(
     session: Arc<Session>,
     request: O,
 ) -> Result<O::Response, Problem> {
-    typed::<O>(node.dispatcher()?.call(session, request.into()).await)
+    typed::<O>(api::call_unobserved(&node.service()?, session, erase(request)).await)
 }

@@ -21,7 +21,7 @@ use boomerang_wire::peer::{
 };
 use boomerang_wire::problems::Code;
 use boomerang_wire::proto::boomerang_envelope::Payload;
-use boomerang_wire::{decode_envelope, encode_envelope, peer, proto};
+use boomerang_wire::{encode_envelope, peer, proto};
 use bytes::Bytes;
 use futures::future::BoxFuture;
 use prost::Message;
@@ -29,13 +29,12 @@ use serde::{Deserialize, Serialize};
 use tokio::time::{sleep, timeout};
 use tonic::Status;
 
-use super::erased::AnyRequest;
+use super::erased::Forwardable;
 use crate::auth::authenticator::{ClaimedIdentity, StoredCredentials};
 use crate::auth::caller::Caller;
 use crate::auth::sessions::Session;
 use crate::node::Node;
 use crate::node::router::Route;
-use crate::operation::AnyResponse;
 use crate::problem::Problem;
 use crate::scan::Part;
 
@@ -120,20 +119,22 @@ pub(crate) fn record_leader_hint(node: &Node, hint: &peer::NotLeader) {
     }
 }
 
-/// Forwards a request to another node and waits for the response.
-pub(super) fn send<'a>(
+/// Forwards a request to another node and waits for the response. See [`peer::ForwardRequest`] for
+/// `group`.
+pub(super) fn send<'a, R: Forwardable>(
     node: &'a Node,
     node_id: u64,
     session: &'a Session,
-    request: AnyRequest,
-) -> BoxFuture<'a, Forwarded<AnyResponse>> {
+    request: &'a R,
+    group: GroupId,
+) -> BoxFuture<'a, Forwarded<Result<R::Response, Problem>>> {
     Box::pin(async move {
         let Ok(mut client) = client(node, node_id) else { return Forwarded::NotSent };
         node.metrics.requests_forwarded.inc();
-        let parse = request.response_parser();
-        let request = peer::ForwardRequest {
+        let message = peer::ForwardRequest {
             caller: encode_caller(node, session),
-            envelope: encode_envelope(&request.into_payload()),
+            request: Some(request.to_message()),
+            group: group.0.into(),
         };
         let stalled = async {
             loop {
@@ -145,7 +146,7 @@ pub(super) fn send<'a>(
         };
         let response = tokio::select! {
             biased;
-            response = timeout(RESPONSE_TIMEOUT, client.forward(request)) => response,
+            response = timeout(RESPONSE_TIMEOUT, client.forward(message)) => response,
             () = stalled => return Forwarded::Unknown(format!("node {node_id} is stalled")),
         };
         let response = match response {
@@ -158,22 +159,10 @@ pub(super) fn send<'a>(
                 record_leader_hint(node, &hint);
                 Forwarded::NotLeader
             }
-            Some(forward_response::Result::Envelope(bytes)) => {
-                let response =
-                    match decode_envelope(bytes).ok().and_then(|envelope| envelope.payload) {
-                        Some(Payload::ErrorResponse(rejection)) => {
-                            Problem::check_response(rejection).err().map(Err)
-                        }
-                        payload => payload.and_then(parse),
-                    };
-                match response {
-                    Some(response) => Forwarded::Response(response),
-                    None => {
-                        Forwarded::Unknown(format!("the response of node {node_id} is malformed"))
-                    }
-                }
-            }
-            None => Forwarded::Unknown(format!("the response of node {node_id} is empty")),
+            result => match result.and_then(|result| request.parse(result)) {
+                Some(response) => Forwarded::Response(response),
+                None => Forwarded::Unknown(format!("the response of node {node_id} is malformed")),
+            },
         }
     })
 }
@@ -183,14 +172,14 @@ pub(super) fn fetch_part<'a>(
     node: &'a Node,
     node_id: u64,
     session: &'a Session,
-    request: AnyRequest,
+    request: &'a Payload,
     groups: &'a [GroupId],
 ) -> BoxFuture<'a, Forwarded<Result<Part<Bytes>, Problem>>> {
     Box::pin(async move {
         let Ok(mut client) = client(node, node_id) else { return Forwarded::NotSent };
         let request = peer::ListPartialRequest {
             caller: encode_caller(node, session),
-            envelope: encode_envelope(&request.into_payload()),
+            envelope: encode_envelope(request),
             groups: groups.iter().map(|group| u32::from(group.0)).collect(),
         };
         let response = match timeout(PART_TIMEOUT, client.list_partial(request)).await {

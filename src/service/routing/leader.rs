@@ -5,17 +5,19 @@ use std::sync::Arc;
 
 use boomerang_core::GroupId;
 use boomerang_wire::operations::Request;
+use boomerang_wire::proto::boomerang_envelope::Payload;
 use boomerang_wire::routing::{Access, final_response};
 use futures::FutureExt;
 use futures::future::BoxFuture;
 use tokio::sync::OwnedSemaphorePermit;
 
-use super::erased::{AnyRequest, ErasedRequest, erase, execute_local, typed};
-use super::forward::{self, Forwarded};
+use super::erased::{Forwardable, erase, execute_local, typed};
+use super::forward;
+use super::forward::Forwarded;
 use crate::auth::sessions::Session;
 use crate::node::Node;
 use crate::node::router::{RetryDeadline, Route};
-use crate::operation::{AnyRespond, AnyResponse};
+use crate::operation::Respond;
 use crate::problem::Problem;
 
 /// Whether to redirect the client to the leader. Requests for the system shard are rare
@@ -27,7 +29,7 @@ fn is_redirected(session: &Session, group: GroupId) -> bool {
 /// Waits for a forwarding permit, then runs `work` in a new Tokio task and responds with its
 /// result.
 ///
-/// Do not call this from `Operation::execute_local`, whose caller may already hold a permit. The
+/// Do not call this for a request that has been routed, because it may already hold a permit. The
 /// node deadlocks if every permit is held by a request that waits for a second one.
 pub(crate) fn respond_in_background<A: 'static>(
     node: &Arc<Node>,
@@ -72,10 +74,10 @@ fn spawn(permit: OwnedSemaphorePermit, work: BoxFuture<'static, ()>) {
 pub(crate) fn redirect_or_forward(
     node: &Arc<Node>,
     session: Arc<Session>,
-    request: AnyRequest,
+    request: Box<Payload>,
     group: GroupId,
     access: Access,
-    respond: AnyRespond,
+    respond: Respond<Box<Payload>>,
 ) -> Option<BoxFuture<'_, ()>> {
     // Do not redirect if this node is the leader but is not ready to serve yet.
     if is_redirected(&session, group) && node.router.route(group, None) != Route::Local {
@@ -84,8 +86,7 @@ pub(crate) fn redirect_or_forward(
         return None;
     }
     let node_clone = node.clone();
-    let work =
-        async move { send_erased_to_leader(&node_clone, &session, request, group, access).await };
+    let work = async move { route_to_leader(&node_clone, &session, request, group, access).await };
     Some(respond_in_background(node, respond, work))
 }
 
@@ -95,11 +96,11 @@ pub(crate) fn redirect_or_forward(
 pub(crate) fn reroute_if_not_leader(
     node: &Arc<Node>,
     session: &Arc<Session>,
-    request: &dyn ErasedRequest,
+    request: &Payload,
     group: GroupId,
     access: Access,
-    respond: AnyRespond,
-) -> AnyRespond {
+    respond: Respond<Box<Payload>>,
+) -> Respond<Box<Payload>> {
     let node = node.clone();
     if is_redirected(session, group) {
         return Box::new(move |response| match response {
@@ -112,13 +113,13 @@ pub(crate) fn reroute_if_not_leader(
         });
     }
     let session = session.clone();
-    let retry_copy = request.clone_box();
+    let retry_copy = Box::new(request.clone());
     Box::new(move |response| match response {
         Err(problem) if problem.is_not_leader() => {
             node.router.refresh_leaders();
             let work = async move {
                 let _permit = node.router.forward_permit().await;
-                respond(send_erased_to_leader(&node, &session, retry_copy, group, access).await);
+                respond(route_to_leader(&node, &session, retry_copy, group, access).await);
             };
             tokio::spawn(work.boxed());
         }
@@ -135,17 +136,17 @@ pub(crate) async fn send_to_leader<O: Request>(
     group: GroupId,
     access: Access,
 ) -> Result<O::Response, Problem> {
-    typed::<O>(send_erased_to_leader(node, session, erase(request), group, access).await)
+    typed::<O>(route_to_leader(node, session, erase(request), group, access).await)
 }
 
-/// Like [`send_to_leader`], for a type-erased request.
-pub(crate) fn send_erased_to_leader<'a>(
+/// Like [`send_to_leader`], for an erased request or one that only nodes send.
+pub(crate) fn route_to_leader<'a, R: Forwardable>(
     node: &'a Arc<Node>,
     session: &'a Arc<Session>,
-    request: AnyRequest,
+    request: R,
     group: GroupId,
     access: Access,
-) -> BoxFuture<'a, AnyResponse> {
+) -> BoxFuture<'a, Result<R::Response, Problem>> {
     Box::pin(async move {
         let mut deadline = RetryDeadline::new();
         let mut failed_node = None;
@@ -156,14 +157,14 @@ pub(crate) fn send_erased_to_leader<'a>(
         loop {
             match node.router.route(group, failed_node) {
                 Route::Local if node.router.can_serve(group, access).await => {
-                    match execute_local(node, session.clone(), request.clone_box()).await {
+                    match execute_local(node, session, request.clone()).await {
                         Err(problem) if problem.is_not_leader() => {}
                         response => return finish(response, unknown_outcome),
                     }
                 }
                 Route::Local | Route::NoLeader => failed_node = None,
                 Route::Remote(node_id) => {
-                    match forward::send(node, node_id, session, request.clone_box()).await {
+                    match forward::send(node, node_id, session, &request, group).await {
                         Forwarded::Response(response) => return finish(response, unknown_outcome),
                         Forwarded::NotLeader => failed_node = None,
                         Forwarded::NotSent => failed_node = Some(node_id),
@@ -188,24 +189,23 @@ pub(crate) fn send_erased_to_leader<'a>(
 
 /// Sends a read to the leader of `group`. Unlike [`send_to_leader`], fails instead of waiting for
 /// an election.
-pub(crate) async fn read_without_waiting<O: Request>(
+pub(crate) async fn read_without_waiting<R: Forwardable>(
     node: &Arc<Node>,
     session: &Arc<Session>,
-    request: O,
+    request: R,
     group: GroupId,
-) -> Result<O::Response, Problem> {
-    let request = erase(request);
+) -> Result<R::Response, Problem> {
     let mut failed_node = None;
     // A node without a replica may need one try to find its leader hint outdated, and another to
     // get a new hint.
     for _ in 0..3 {
         match node.router.route(group, failed_node) {
             Route::Local if node.router.can_serve(group, Access::Read).await => {
-                return typed::<O>(execute_local(node, session.clone(), request).await);
+                return execute_local(node, session, request).await;
             }
             Route::Remote(node_id) if Some(node_id) != failed_node => {
-                match forward::send(node, node_id, session, request.clone_box()).await {
-                    Forwarded::Response(response) => return typed::<O>(response),
+                match forward::send(node, node_id, session, &request, group).await {
+                    Forwarded::Response(response) => return response,
                     Forwarded::NotLeader => failed_node = None,
                     Forwarded::NotSent | Forwarded::Unknown(_) => failed_node = Some(node_id),
                 }

@@ -8,9 +8,6 @@
 //! For a client that does not follow redirects, the node retries during a failover, so the client
 //! sees only a delay. A request is retried only if it is idempotent or is known not to have been
 //! executed. Otherwise the response reports that the outcome is unknown.
-//!
-//! Local execution goes through the [`crate::operation::Dispatcher`] trait, so this module does not
-//! depend on any request handler.
 
 pub(crate) mod batches;
 pub(crate) mod erased;

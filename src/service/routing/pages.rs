@@ -10,6 +10,7 @@ use boomerang_core::GroupId;
 use boomerang_wire::FRAME_BYTES_MAX;
 use boomerang_wire::operations::Request;
 use boomerang_wire::problems::Code;
+use boomerang_wire::proto::boomerang_envelope::Payload;
 use boomerang_wire::routing::Access;
 use bytes::Bytes;
 use futures::future::{BoxFuture, join_all};
@@ -17,13 +18,14 @@ use futures::stream::FuturesUnordered;
 use futures::{FutureExt, StreamExt};
 use prost::Message;
 
-use super::erased::{AnyRequest, erase};
-use super::forward::{self, Forwarded};
-use super::leader::respond_in_background;
+use super::erased::erase;
+use super::forward;
+use super::forward::Forwarded;
 use crate::auth::sessions::Session;
+use crate::common::page_limit;
+use crate::handlers;
 use crate::node::Node;
 use crate::node::router::{RetryDeadline, Route};
-use crate::operation::{PartFuture, Respond};
 use crate::problem::Problem;
 use crate::scan::{PageBudget, Part, merge};
 
@@ -50,39 +52,28 @@ pub(crate) fn page_bytes(node: &Node) -> usize {
     node.config.frame_bytes_max.min(FRAME_BYTES_MAX) - PAGE_OVERHEAD_BYTES
 }
 
-/// A request whose response is merged from the partial results of all shards.
-pub(crate) trait ScatterGather: Request {
-    /// An item of the result, or `()` if only the items' index positions matter.
-    type Item: Message + Default + Send + 'static;
-
-    /// Set if the items are stored per node rather than per shard. Nodes that lead no shard are
-    /// then queried too, with an empty list of groups.
-    const STORED_PER_NODE: bool = false;
-
-    /// Reads the partial result for `groups`. May be slow, so it runs on the read pool.
-    fn read(
-        &self,
-        node: &Node,
-        session: &Session,
-        groups: &[GroupId],
-    ) -> Result<Part<Self::Item>, Problem>;
-
-    /// Size limits of the merged response.
-    fn page_budget(&self, node: &Node) -> PageBudget;
+/// The size limits of a page of a list. See [`page_limit`] for `limit`.
+pub(crate) fn page_budget(node: &Node, limit: u32) -> PageBudget {
+    PageBudget { items: page_limit(limit), bytes: page_bytes(node) }
 }
+
+/// Reads the partial result of a request `R` for some groups. May be slow, so it runs on the read
+/// pool. The items are `()` if only their index positions matter.
+pub(crate) type ReadPart<R, T> = fn(&Node, &Session, &R, &[GroupId]) -> Result<Part<T>, Problem>;
 
 /// Reads the partial result for `groups` and records which slots it covers. If a shard gained or
 /// lost slots during the read, its rows may be incomplete, so none of its slots count as covered.
-fn read_part<R: ScatterGather>(
+fn read_with_slots<R, T>(
     node: &Node,
     session: &Session,
     request: &R,
     groups: &[GroupId],
-) -> Result<Part<R::Item>, Problem> {
+    read: ReadPart<R, T>,
+) -> Result<Part<T>, Problem> {
     let owners = node.proposer.slots();
     let owned = || groups.iter().map(|group| owners.owned(*group)).collect::<Result<Vec<_>, _>>();
     let before = owned()?;
-    let mut part = request.read(node, session, groups)?;
+    let mut part = read(node, session, request, groups)?;
     for (before, after) in before.into_iter().zip(owned()?) {
         if Arc::ptr_eq(&before, &after) {
             part.slots.add(&after);
@@ -91,89 +82,83 @@ fn read_part<R: ScatterGather>(
     Ok(part)
 }
 
-fn incomplete_result() -> Problem {
-    let text = "some slots are migrating between shards, so the result would not be complete; \
-                retry shortly";
-    Problem::overloaded(text.to_owned(), MIGRATION_RETRY)
-}
-
-/// Reads all shards locally. This node must lead all of them.
-pub(crate) async fn read_all<R: ScatterGather>(
+/// Reads every shard from its leader and merges the results within `budget`. If a shard is
+/// unavailable, fails with an error that names it.
+///
+/// In a cluster, each leader reads its part with the function that [`crate::handlers`] lists under
+/// `parts`, which must be `read`.
+pub(crate) async fn collect<R: Request, T: Message + Default + 'static>(
     node: &Arc<Node>,
-    session: Arc<Session>,
-    request: R,
-) -> Result<Part<R::Item>, Problem> {
+    session: &Arc<Session>,
+    request: &R,
+    read: ReadPart<R, T>,
+    budget: PageBudget,
+) -> Result<Part<T>, Problem> {
     let mut deadline = RetryDeadline::new();
     let mut slot_maps = node.proposer.slots().changes();
     loop {
         let request = request.clone();
-        let groups = node.router.shards_with_slots();
-        let read =
-            move |node: &Node, session: &Session| read_part(node, session, &request, &groups);
-        let part = node.read_page(session.clone(), read).await?;
+        let part = if node.router.is_single_node() {
+            let groups = node.router.shards_with_slots();
+            let read = move |node: &Node, session: &Session| {
+                read_with_slots(node, session, &request, &groups, read)
+            };
+            node.read_page(session.clone(), read).await?
+        } else {
+            gather(node, session, erase(request), budget).boxed().await?.try_map(|item| {
+                T::decode(item).map_err(|error| {
+                    let text = format!("cannot decode another node's partial result: {error}");
+                    Problem::new(Code::Failed, text)
+                })
+            })?
+        };
         if part.slots.is_all() {
             return Ok(part);
         }
         if !deadline.wait_for(slot_maps.changed()).await {
-            return Err(incomplete_result());
+            let text = "some slots are migrating between shards, so the result would not be \
+                        complete; retry shortly";
+            return Err(Problem::overloaded(text, MIGRATION_RETRY));
         }
     }
 }
 
 /// Reads this node's partial result and encodes its items for the node that merges the results.
-pub(crate) fn read_encoded_part<R: ScatterGather>(
-    node: &Arc<Node>,
-    session: Arc<Session>,
-    request: R,
-    groups: Vec<GroupId>,
-) -> PartFuture {
-    let node = node.clone();
-    Box::pin(async move {
-        let part = node.read_page(session, move |node, session| {
-            let Part { slots, items, resume_after } = read_part(node, session, &request, &groups)?;
-            let items = items
-                .into_iter()
-                .map(|(position, item)| (position, item.encode_to_vec().into()))
-                .collect();
-            Ok(Part { slots, items, resume_after })
-        });
-        part.await
-    })
+pub(crate) fn read_encoded_part<R, T: Message>(
+    node: &Node,
+    session: &Session,
+    request: &R,
+    groups: &[GroupId],
+    read: ReadPart<R, T>,
+) -> Result<Part<Bytes>, Problem> {
+    read_with_slots(node, session, request, groups, read)?
+        .try_map(|item| Ok(item.encode_to_vec().into()))
 }
 
-/// Reads every shard from its leader and merges the results. If a shard is unavailable, fails with
-/// an error that names it.
-pub(crate) async fn gather<R: ScatterGather>(
+/// Reads this node's partial result for an authorized request, on the read pool.
+pub(crate) async fn read_local_part(
+    node: &Arc<Node>,
+    session: Arc<Session>,
+    request: Box<Payload>,
+    groups: Vec<GroupId>,
+) -> Result<Part<Bytes>, Problem> {
+    let read =
+        move |node: &Node, session: &Session| handlers::read_part(node, session, &request, &groups);
+    node.read_page(session, read).await
+}
+
+async fn gather(
     node: &Arc<Node>,
     session: &Arc<Session>,
-    request: &R,
-) -> Result<Part<R::Item>, Problem> {
-    let mut deadline = RetryDeadline::new();
-    let mut slot_maps = node.proposer.slots().changes();
-    let part = loop {
-        let (mut parts, responded) =
-            parts_from_leaders(node, session, erase(request.clone())).await?;
-        if R::STORED_PER_NODE {
-            parts.extend(
-                parts_from_remaining_nodes(node, session, erase(request.clone()), responded)
-                    .boxed()
-                    .await?,
-            );
-        }
-        let part = merge(parts, request.page_budget(node), |item| ITEM_OVERHEAD_BYTES + item.len());
-        if part.slots.is_all() {
-            break part;
-        }
-        if !deadline.wait_for(slot_maps.changed()).await {
-            return Err(incomplete_result());
-        }
-    };
-    let decode = |(position, item): (_, Bytes)| R::Item::decode(item).map(|item| (position, item));
-    let items = part.items.into_iter().map(decode).collect::<Result<_, _>>();
-    let items = items.map_err(|error| {
-        Problem::new(Code::Failed, format!("cannot decode another node's partial result: {error}"))
-    })?;
-    Ok(Part { slots: part.slots, items, resume_after: part.resume_after })
+    request: Box<Payload>,
+    budget: PageBudget,
+) -> Result<Part<Bytes>, Problem> {
+    let (mut parts, responded) = parts_from_leaders(node, session, &request).await?;
+    // Events are stored per node, so nodes that lead no shard are queried too, with no groups.
+    if matches!(*request, Payload::ListEventsRequest(_)) {
+        parts.extend(parts_from_remaining_nodes(node, session, &request, responded).await?);
+    }
+    Ok(merge(parts, budget, |item| ITEM_OVERHEAD_BYTES + item.len()))
 }
 
 /// A node ID, or `None` for this node.
@@ -184,18 +169,17 @@ type GatheredParts = (Vec<Part<Bytes>>, BTreeSet<TargetNode>);
 async fn part_from_node(
     node: Arc<Node>,
     session: Arc<Session>,
-    request: AnyRequest,
+    request: Box<Payload>,
     target: TargetNode,
     groups: Vec<GroupId>,
 ) -> Forwarded<Result<Part<Bytes>, Problem>> {
     let Some(node_id) = target else {
-        let read =
-            async { node.dispatcher()?.read_part(session, request.into_payload(), groups).await };
-        return Forwarded::Response(read.await);
+        return Forwarded::Response(read_local_part(&node, session, request, groups).await);
     };
     // Spawn the call, so that it is not cancelled if another part fails first. A peer closes a
     // connection on which many requests are cancelled.
-    let part = async move { forward::fetch_part(&node, node_id, &session, request, &groups).await };
+    let part =
+        async move { forward::fetch_part(&node, node_id, &session, &request, &groups).await };
     tokio::spawn(part).await.unwrap_or_else(|error| Forwarded::Unknown(error.to_string()))
 }
 
@@ -205,7 +189,7 @@ async fn part_from_node(
 async fn parts_from_remaining_nodes(
     node: &Arc<Node>,
     session: &Arc<Session>,
-    request: AnyRequest,
+    request: &Payload,
     responded: BTreeSet<TargetNode>,
 ) -> Result<Vec<Part<Bytes>>, Problem> {
     let mut peer_statuses = node.cluster.statuses();
@@ -218,7 +202,7 @@ async fn parts_from_remaining_nodes(
             calls.push(part_from_node(
                 node.clone(),
                 session.clone(),
-                request.clone_box(),
+                Box::new(request.clone()),
                 target,
                 Vec::new(),
             ));
@@ -240,7 +224,7 @@ async fn parts_from_remaining_nodes(
 fn parts_from_leaders<'a>(
     node: &'a Arc<Node>,
     session: &'a Arc<Session>,
-    request: AnyRequest,
+    request: &'a Payload,
 ) -> BoxFuture<'a, Result<GatheredParts, Problem>> {
     Box::pin(async move {
         if let Some(overloaded) = node.readers.overload_error() {
@@ -271,7 +255,7 @@ fn parts_from_leaders<'a>(
                 let response = part_from_node(
                     node.clone(),
                     session.clone(),
-                    request.clone_box(),
+                    Box::new(request.clone()),
                     node_id,
                     groups.clone(),
                 );
@@ -307,24 +291,4 @@ fn parts_from_leaders<'a>(
 pub(crate) fn aggregate_part<T>(groups: &[GroupId], item: T) -> Part<T> {
     let position = groups.iter().flat_map(|group| group.0.to_be_bytes()).collect();
     Part { items: vec![(position, item)], ..Part::default() }
-}
-
-/// Reads the items of all shards and responds with their aggregate, computed by `sum`. Works on a
-/// single node and in a cluster.
-pub(crate) async fn respond_with_aggregate<R: ScatterGather>(
-    node: &Arc<Node>,
-    session: Arc<Session>,
-    request: R,
-    respond: Respond<R>,
-    sum: fn(&Node, Vec<R::Item>) -> R::Response,
-) {
-    let node_clone = node.clone();
-    let work = async move {
-        let part = match node_clone.router.is_single_node() {
-            true => read_all(&node_clone, session, request).await?,
-            false => gather(&node_clone, &session, &request).await?,
-        };
-        Ok(sum(&node_clone, part.items.into_iter().map(|(_, item)| item).collect()))
-    };
-    respond_in_background(node, respond, work).await;
 }

@@ -1,8 +1,6 @@
 //! Stores, lists and deletes a namespace's date lists: named sets of dates, such as holidays, that
 //! timetables refer to.
 
-use std::sync::Arc;
-
 use boomerang_base::blocking;
 use boomerang_core::timetable::Dates;
 use boomerang_core::{GroupId, NamespaceId};
@@ -17,42 +15,16 @@ use boomerang_wire::proto::{
     ListDateListsResponse, PutDateListRequest, PutDateListResponse,
 };
 
+use crate::Service;
 use crate::admin::{administer, scan_page};
 use crate::auth::sessions::Session;
 use crate::node::Node;
-use crate::operation::{Operation, Respond};
 use crate::problem::Problem;
 use crate::routing::pages::{ITEM_OVERHEAD_BYTES, page_bytes};
 
 /// Maximum number of date lists per namespace.
 const LISTS_MAX: usize = 256;
 const NOTE_BYTES_MAX: usize = 1_024;
-
-impl Operation<Node> for PutDateListRequest {
-    async fn execute_local(self, node: &Arc<Node>, session: Arc<Session>, respond: Respond<Self>) {
-        respond(put(node, &session, self).await);
-    }
-
-    fn response_bytes_max(&self, frame_bytes_max: usize) -> usize {
-        frame_bytes_max
-    }
-}
-
-impl Operation<Node> for ListDateListsRequest {
-    async fn execute_local(self, node: &Arc<Node>, session: Arc<Session>, respond: Respond<Self>) {
-        respond(blocking::in_place(|| list(node, session.caller.owner.namespace, self)));
-    }
-
-    fn response_bytes_max(&self, frame_bytes_max: usize) -> usize {
-        frame_bytes_max
-    }
-}
-
-impl Operation<Node> for DeleteDateListRequest {
-    async fn execute_local(self, node: &Arc<Node>, session: Arc<Session>, respond: Respond<Self>) {
-        respond(delete(node, &session, self.name).await);
-    }
-}
 
 fn to_proto(name: String, row: DatesRow) -> DateList {
     DateList { name, dates: row.dates.to_strings(), note: row.note, updated_ms: row.updated_ms }
@@ -77,11 +49,12 @@ fn read_date_lists(
     .0)
 }
 
-async fn put(
-    node: &Node,
+pub(crate) async fn put(
+    service: &Service,
     session: &Session,
     request: PutDateListRequest,
 ) -> Result<PutDateListResponse, Problem> {
+    let node = &service.node;
     let PutDateListRequest { name, dates, note } = request;
     let namespace = session.caller.owner.namespace;
     Dates::check_name(&name)?;
@@ -108,12 +81,14 @@ async fn put(
     Ok(PutDateListResponse { list: Some(to_proto(name, row)), ..Default::default() })
 }
 
-fn list(
-    node: &Node,
-    namespace: NamespaceId,
-    request: ListDateListsRequest,
+pub(crate) fn list(
+    service: &Service,
+    session: &Session,
+    request: &ListDateListsRequest,
 ) -> Result<ListDateListsResponse, Problem> {
-    let ListDateListsRequest { name, next_token } = request;
+    let node = &service.node;
+    let ListDateListsRequest { name, next_token } = request.clone();
+    let namespace = session.caller.owner.namespace;
     let mut response = ListDateListsResponse::default();
     if !name.is_empty() {
         Dates::check_name(&name)?;
@@ -138,16 +113,17 @@ fn list(
     Ok(response)
 }
 
-async fn delete(
-    node: &Node,
+pub(crate) async fn delete(
+    service: &Service,
     session: &Session,
-    name: String,
+    request: DeleteDateListRequest,
 ) -> Result<DeleteDateListResponse, Problem> {
+    let name = request.name;
     Dates::check_name(&name)?;
     let action = AdminAction::Calendar(CalendarChange::RemoveDates(
         session.caller.owner.namespace,
         name.clone(),
     ));
-    administer(node, session, action, "dates.delete", name, "").await?;
+    administer(&service.node, session, action, "dates.delete", name, "").await?;
     Ok(DeleteDateListResponse::default())
 }

@@ -1,7 +1,7 @@
 //! Schedule previews, date lists and time zone rules. Schedules are created as [`crate::tasks`].
 
-mod date_lists;
-mod preview;
+pub(crate) mod date_lists;
+pub(crate) mod preview;
 #[cfg(test)]
 mod tests;
-mod zones;
+pub(crate) mod zones;

@@ -11,36 +11,27 @@ use boomerang_wire::proto::{
     PreviewScheduleRequest, PreviewScheduleResponse, TaskDetails, TaskState,
 };
 
+use crate::Service;
 use crate::auth::sessions::Session;
 use crate::node::Node;
-use crate::operation::{Operation, Respond};
 use crate::problem::Problem;
 use crate::tasks::planning::{as_timetable, resolve};
 use crate::tasks::{details, not_found, resolve_task};
 
-impl Operation<Node> for PreviewScheduleRequest {
-    async fn execute_local(self, node: &Arc<Node>, session: Arc<Session>, respond: Respond<Self>) {
-        respond(Box::pin(preview(node, session, self)).await);
-    }
-
-    fn response_bytes_max(&self, frame_bytes_max: usize) -> usize {
-        frame_bytes_max
-    }
-}
-
-async fn preview(
-    node: &Arc<Node>,
-    session: Arc<Session>,
+pub(crate) async fn preview(
+    service: &Service,
+    session: &Arc<Session>,
     request: PreviewScheduleRequest,
 ) -> Result<PreviewScheduleResponse, Problem> {
+    let node = &service.node;
     let PreviewScheduleRequest { timetable, task_id, name, from_ms, count, viewer_zone } = request;
     let count = preview_count(count)?;
     let (stored, task_progress, is_paused) = match (timetable, task_id.is_empty()) {
         (Some(timetable), true) => {
-            (resolve(node, &session, timetable_from(&timetable)?, &name).await?, None, false)
+            (resolve(node, session, timetable_from(&timetable)?, &name).await?, None, false)
         }
         (None, false) => {
-            let (task, stored, progress) = task_timetable(node, &session, &task_id).await?;
+            let (task, stored, progress) = task_timetable(node, session, &task_id).await?;
             if task.timetable.is_none() && from_ms == 0 && viewer_zone.is_empty() {
                 let times_ms = interval_due_times(&task, count)?;
                 return Ok(PreviewScheduleResponse { times_ms, ..Default::default() });
@@ -86,7 +77,7 @@ async fn preview(
             ..Default::default()
         })
     };
-    node.read_page(session, compute).await
+    node.read_page(session.clone(), compute).await
 }
 
 /// Returns a task, its timetable, and its current occurrence number with its timetable cursor.

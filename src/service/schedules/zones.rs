@@ -1,7 +1,6 @@
 //! Reports and updates the cluster's time zone data.
 
 use std::collections::BTreeMap;
-use std::sync::Arc;
 
 use boomerang_base::blocking;
 use boomerang_core::timetable::{Zone, bundled_version, bundled_zones};
@@ -17,10 +16,10 @@ use boomerang_wire::proto::{
 };
 use bytes::Bytes;
 
+use crate::Service;
 use crate::admin::{administer, scan_page};
 use crate::auth::sessions::Session;
 use crate::node::Node;
-use crate::operation::{Operation, Respond};
 use crate::problem::Problem;
 
 /// About twice the number of zones in the IANA database.
@@ -30,26 +29,6 @@ const TZIF_BYTES_MAX: usize = 16 * 1024;
 /// Maximum total size of the zones that one update changes. They are replicated in a single Raft
 /// log entry.
 const UPDATE_BYTES_MAX: usize = 1024 * 1024;
-
-impl Operation<Node> for GetZonesRequest {
-    async fn execute_local(self, node: &Arc<Node>, _: Arc<Session>, respond: Respond<Self>) {
-        respond(status(node));
-    }
-
-    fn response_bytes_max(&self, frame_bytes_max: usize) -> usize {
-        frame_bytes_max
-    }
-}
-
-impl Operation<Node> for UpdateZonesRequest {
-    async fn execute_local(self, node: &Arc<Node>, session: Arc<Session>, respond: Respond<Self>) {
-        respond(Box::pin(update(node, &session, self)).await);
-    }
-
-    fn response_bytes_max(&self, frame_bytes_max: usize) -> usize {
-        frame_bytes_max
-    }
-}
 
 fn read_zones(node: &Node) -> Result<BTreeMap<String, ZoneRow>, StoreError> {
     let decode_row = |key: &[u8], value: &[u8]| match parse_state(key) {
@@ -69,9 +48,13 @@ fn bundled() -> Vec<(String, Bytes)> {
     bundled_zones().map(|(name, tzif)| (name.to_owned(), Bytes::from_static(tzif))).collect()
 }
 
-fn status(node: &Node) -> Result<GetZonesResponse, Problem> {
-    let version = node.proposer.calendar().version()?;
-    let current_zones = read_zones(node)?;
+pub(crate) fn get(
+    service: &Service,
+    _: &Session,
+    _: &GetZonesRequest,
+) -> Result<GetZonesResponse, Problem> {
+    let version = service.node.proposer.calendar().version()?;
+    let current_zones = read_zones(&service.node)?;
     let changed = current_zones.iter().filter(|(_, row)| row.revision == version.zones_revision);
     let changed_zones = changed.map(|(name, _)| name.clone()).collect();
     let mut zones: Vec<String> = current_zones.into_keys().collect();
@@ -130,11 +113,12 @@ async fn put(
     .await
 }
 
-async fn update(
-    node: &Node,
+pub(crate) async fn update(
+    service: &Service,
     session: &Session,
     request: UpdateZonesRequest,
 ) -> Result<UpdateZonesResponse, Problem> {
+    let node = &service.node;
     let UpdateZonesRequest { zones, version, dry_run } = request;
     // The default owner marks an internal request from a node that needs zones to create a
     // task. That node's replica may lag, so store the bundled zones only if the cluster

@@ -8,10 +8,11 @@ mod tests;
 use std::sync::Arc;
 
 use boomerang_base::trace::{Span, SpanKey, SpanKind, TraceContext};
+use boomerang_wire::operations::{Operation, operation};
 use boomerang_wire::problems::Code;
+use boomerang_wire::proto;
 use boomerang_wire::proto::boomerang_envelope::Payload;
 use boomerang_wire::responses::ResponseStatus;
-use boomerang_wire::{for_each_operation, operations, proto};
 
 use crate::auth::sessions::Session;
 use crate::node::Node;
@@ -68,7 +69,7 @@ impl RequestSpan {
             "" => covers_request,
             _ => parent.is_some() && TraceContext::parse(current) == parent,
         });
-        let method = operations::name(request_name(request));
+        let method = operation(request).map_or("Unknown", Operation::name);
         let span = Span::new(position, key, method.into(), SpanKind::Server, node.clock.now_us())
             .with_text("rpc.system.name", "boomerang")
             .with_text("rpc.method", method)
@@ -106,19 +107,6 @@ impl Drop for RequestSpan {
         self.record(Some("abandoned"));
     }
 }
-
-macro_rules! define_request_name {
-    ($($request:ident: $message:ident => $response:ident $(($mark:ident))?, $effect:expr, $permission:ident, $target:expr;)*) => {
-        fn request_name(request: &Payload) -> &'static str {
-            match request {
-                $(Payload::$request(_) => stringify!($request),)*
-                _ => "Unknown",
-            }
-        }
-    };
-}
-
-for_each_operation!(define_request_name);
 
 fn context_in(headers: Option<&proto::Headers>) -> &str {
     headers.map_or("", |headers| headers.traceparent.as_str())

@@ -8,68 +8,49 @@ use boomerang_base::events::activity::SECONDS;
 use boomerang_core::{GroupId, Permission};
 use boomerang_wire::proto::{ActivitySecond, GetActivityRequest, GetActivityResponse};
 
+use crate::Service;
 use crate::auth::sessions::Session;
 use crate::node::Node;
-use crate::operation::{Operation, PartFuture, Respond};
 use crate::problem::Problem;
-use crate::routing::pages;
-use crate::routing::pages::ScatterGather;
+use crate::routing::pages::collect;
 use crate::scan::{PageBudget, Part};
 
-impl Operation<Node> for GetActivityRequest {
-    async fn execute_local(self, node: &Arc<Node>, session: Arc<Session>, respond: Respond<Self>) {
-        Box::pin(pages::respond_with_aggregate(node, session, self, respond, sum)).await;
-    }
-
-    fn read_part(
-        self,
-        node: &Arc<Node>,
-        session: Arc<Session>,
-        groups: Vec<GroupId>,
-    ) -> PartFuture {
-        pages::read_encoded_part(node, session, self, groups)
-    }
-
-    fn response_bytes_max(&self, frame_bytes_max: usize) -> usize {
-        frame_bytes_max
-    }
+pub(crate) async fn get(
+    service: &Service,
+    session: &Arc<Session>,
+    request: GetActivityRequest,
+) -> Result<GetActivityResponse, Problem> {
+    let parts = collect(&service.node, session, &request, read_part, PageBudget::UNLIMITED).await?;
+    Ok(sum(parts.into_items()))
 }
 
-impl ScatterGather for GetActivityRequest {
-    type Item = GetActivityResponse;
-
-    fn page_budget(&self, _: &Node) -> PageBudget {
-        PageBudget::UNLIMITED
-    }
-
-    fn read(
-        &self,
-        node: &Node,
-        session: &Session,
-        _: &[GroupId],
-    ) -> Result<Part<Self::Item>, Problem> {
-        let mut response = empty_minute(node);
-        for second in &mut response.seconds {
-            let tally = node
-                .metrics
-                .events
-                .activity(second.at_ms, session.caller.access_scope(Permission::Read));
-            let count = |event_type: EventType| tally.events.get(&event_type).copied().unwrap_or(0);
-            second.registered = count(EventType::Created);
-            second.fired = count(EventType::Dispatched);
-            second.retried = count(EventType::Retried);
-            second.dead = count(EventType::Dead);
-            for (late_us, count) in tally.lateness_us {
-                *response.lateness_us.entry(late_us).or_default() += count;
-            }
+pub(crate) fn read_part(
+    node: &Node,
+    session: &Session,
+    _: &GetActivityRequest,
+    _: &[GroupId],
+) -> Result<Part<GetActivityResponse>, Problem> {
+    let mut response = empty_minute(node);
+    for second in &mut response.seconds {
+        let tally = node
+            .metrics
+            .events
+            .activity(second.at_ms, session.caller.access_scope(Permission::Read));
+        let count = |event_type: EventType| tally.events.get(&event_type).copied().unwrap_or(0);
+        second.registered = count(EventType::Created);
+        second.fired = count(EventType::Dispatched);
+        second.retried = count(EventType::Retried);
+        second.dead = count(EventType::Dead);
+        for (late_us, count) in tally.lateness_us {
+            *response.lateness_us.entry(late_us).or_default() += count;
         }
-        // The node ID is the item's position, so the merge counts a node once even if it is queried
-        // twice.
-        Ok(Part {
-            items: vec![(node.cluster.node_id().to_be_bytes().to_vec(), response)],
-            ..Part::default()
-        })
     }
+    // The node ID is the item's position, so the merge counts a node once even if it is queried
+    // twice.
+    Ok(Part {
+        items: vec![(node.cluster.node_id().to_be_bytes().to_vec(), response)],
+        ..Part::default()
+    })
 }
 
 fn empty_minute(node: &Node) -> GetActivityResponse {
@@ -79,7 +60,7 @@ fn empty_minute(node: &Node) -> GetActivityResponse {
     GetActivityResponse { seconds: seconds.collect(), ..Default::default() }
 }
 
-fn sum(_: &Node, mut parts: Vec<GetActivityResponse>) -> GetActivityResponse {
+fn sum(mut parts: Vec<GetActivityResponse>) -> GetActivityResponse {
     // The parts may cover slightly different minutes. Report the minute that ends first, because
     // every node has data up to its end.
     parts.sort_by_key(|part| part.seconds.last().map(|second| second.at_ms));

@@ -1,10 +1,8 @@
 //! Delivers past occurrences of a recurring task again.
 
-use std::sync::Arc;
-
 use boomerang_base::blocking;
 use boomerang_core::Invalid;
-use boomerang_dispatch::propose::{Proposal, ProposeError};
+use boomerang_dispatch::propose::Proposal;
 use boomerang_schema::keys::Key;
 use boomerang_schema::overlay::get_row;
 use boomerang_schema::rows::{CursorRow, TaskRow};
@@ -12,54 +10,40 @@ use boomerang_shard::{CHILD_TASKS_MAX, NewTimetable, Reply, first_cursor, past_o
 use boomerang_wire::proto::{BackfillTaskRequest, BackfillTaskResponse};
 
 use super::{TargetTask, not_found, reserve_quota};
+use crate::Service;
 use crate::auth::sessions::Session;
-use crate::operation::{Operation, Respond};
+use crate::operation::Pending;
 use crate::problem::Problem;
 use crate::quotas::QuotaReservation;
-use crate::tasks::TaskService;
 use crate::tasks::planning::backfill_plan;
 
-impl Operation<TaskService> for BackfillTaskRequest {
-    async fn execute_local(
-        self,
-        service: &Arc<TaskService>,
-        session: Arc<Session>,
-        respond: Respond<Self>,
-    ) {
-        let (TargetTask { id, group, access_scope }, reservation, plan) =
-            match prepare(service, &session, &self).await {
-                Ok(prepared) => prepared,
-                Err(problem) => return respond(Err(problem)),
-            };
-        let (timetable, occurrences) = plan.unzip();
-        let planned_response =
-            BackfillTaskResponse { occurrences: occurrences.unwrap_or(0), ..Default::default() };
-        if occurrences == Some(0) {
-            return respond(Ok(planned_response));
-        }
-        let reply = move |result: Result<Reply, ProposeError>| {
-            drop(reservation);
-            respond(match result {
-                Ok(Reply::Backfilled { occurrences }) => Ok(BackfillTaskResponse {
-                    occurrences: occurrences.try_into().expect("at most 100 occurrences"),
-                    ..Default::default()
-                }),
-                Ok(Reply::Done) => Ok(planned_response),
-                Ok(Reply::NotFound) => Err(not_found(id)),
-                Ok(Reply::InvalidChange(reason)) => Err(reason.into()),
-                Ok(other) => unreachable!("unexpected reply to a backfill: {other:?}"),
-                Err(error) => Err(error.into()),
-            });
-        };
-        let proposal = Proposal::Backfill {
-            id,
-            access_scope,
-            from_ms: self.from_ms,
-            until_ms: self.until_ms,
-            timetable,
-        };
-        service.node.proposer.submit(group, proposal, Box::new(reply)).await;
+pub(crate) async fn backfill(
+    service: &Service,
+    session: &Session,
+    request: BackfillTaskRequest,
+) -> Result<Pending<BackfillTaskResponse>, Problem> {
+    let (TargetTask { id, group, access_scope }, reservation, plan) =
+        prepare(service, session, &request).await?;
+    let (timetable, planned) = plan.unzip();
+    if planned == Some(0) {
+        return Ok(Box::pin(async { Ok(BackfillTaskResponse::default()) }));
     }
+    let BackfillTaskRequest { from_ms, until_ms, .. } = request;
+    let proposal = Proposal::Backfill { id, access_scope, from_ms, until_ms, timetable };
+    let reply = service.node.propose(group, proposal).await;
+    Ok(Box::pin(async move {
+        let _reservation = reservation;
+        let occurrences = match reply.await? {
+            Reply::Backfilled { occurrences } => {
+                occurrences.try_into().expect("at most 100 occurrences")
+            }
+            Reply::Done => planned.unwrap_or(0),
+            Reply::NotFound => return Err(not_found(id)),
+            Reply::InvalidChange(reason) => return Err(reason.into()),
+            other => unreachable!("unexpected reply to a backfill: {other:?}"),
+        };
+        Ok(BackfillTaskResponse { occurrences, ..Default::default() })
+    }))
 }
 
 /// Resolves the task and reserves quota for the backfill. Past occurrences are delivered by child
@@ -67,7 +51,7 @@ impl Operation<TaskService> for BackfillTaskRequest {
 /// occurrence. A task with a timetable gets one child task for all of them, and the child's
 /// timetable and occurrence count are returned too.
 async fn prepare(
-    service: &TaskService,
+    service: &Service,
     session: &Session,
     request: &BackfillTaskRequest,
 ) -> Result<(TargetTask, Option<QuotaReservation>, Option<(Box<NewTimetable>, u32)>), Problem> {

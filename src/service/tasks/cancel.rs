@@ -7,24 +7,28 @@ use boomerang_dispatch::propose::{Admission, Proposal, ProposeError};
 use boomerang_shard::Reply;
 use boomerang_wire::proto::{CancellationRequest, CancellationResponse, TaskState};
 
-use super::finished::{self, Ending};
-use super::{ChangeEvent, TargetTask};
+use super::finished::Ending;
+use super::{ChangeEvent, TargetTask, finished};
+use crate::Service;
 use crate::auth::sessions::Session;
 use crate::node::Node;
-use crate::operation::{Operation, Respond};
+use crate::operation::Respond;
 use crate::problem::Problem;
 
-impl Operation<Node> for CancellationRequest {
-    async fn execute_local(self, node: &Arc<Node>, session: Arc<Session>, respond: Respond<Self>) {
-        let mut admission = node.proposer.admission();
-        cancel(node, &session, &self.task_id, &mut admission, respond).await;
-        admission.send();
-    }
+pub(crate) async fn cancel(
+    service: &Service,
+    session: Arc<Session>,
+    request: CancellationRequest,
+    respond: Respond<CancellationResponse>,
+) {
+    let mut admission = service.node.proposer.admission();
+    propose_cancellation(&service.node, &session, &request.task_id, &mut admission, respond).await;
+    admission.send();
 }
 
 /// Adds the cancellation to `admission`, a batch of proposals that the caller must then send. Calls
 /// `respond` exactly once.
-pub(crate) async fn cancel(
+pub(super) async fn propose_cancellation(
     node: &Arc<Node>,
     session: &Session,
     id: &str,
@@ -46,12 +50,14 @@ pub(crate) async fn cancel(
             }
             Ok(Reply::TooLate { occurrence, attempt }) => Some((occurrence, attempt)),
             Ok(Reply::NotFound) => {
-                return finished::look_up(node, target, |task| respond(task.and_then(repeated)));
+                // Spawned, so that the read does not delay the shard's other replies.
+                let look_up = finished::look_up(node, target);
+                return drop(tokio::spawn(async { respond(look_up.await.and_then(repeated)) }));
             }
             Ok(other) => unreachable!("unexpected reply to a cancellation: {other:?}"),
             Err(error) => return respond(Err(error.into())),
         };
-        event.emit(node.clock.now_ms(), 0, &node.metrics);
+        event.emit(&node, 0);
         respond(Ok(cancelled(in_flight)));
     };
     admission.put(group, Proposal::Cancel { id, access_scope }, Box::new(reply)).await;

@@ -12,10 +12,11 @@ use boomerang_wire::responses::ResponseMessage;
 use boomerang_wire::routing::{CANCELLATIONS_MAX, Effect, RoutingContext, Target};
 
 use super::batch_results::BatchResults;
-use super::cancel::cancel;
+use super::cancel::propose_cancellation;
+use crate::Service;
 use crate::auth::sessions::Session;
 use crate::node::Node;
-use crate::operation::{Operation, Respond};
+use crate::operation::Respond;
 use crate::problem::Problem;
 use crate::routing::batches::{Batch, add_leader_hints, send_items};
 use crate::routing::leader::respond_in_background;
@@ -23,57 +24,60 @@ use crate::routing::leader::respond_in_background;
 /// Estimated response size per item. It excludes the error text, which is sent once per status.
 const ITEM_RESPONSE_BYTES: usize = 64;
 
-impl Operation<Node> for CancelTasksRequest {
-    async fn execute_local(self, node: &Arc<Node>, session: Arc<Session>, respond: Respond<Self>) {
-        let count = self.task_ids.len();
-        if count > CANCELLATIONS_MAX {
-            let text = format!("task_ids: {count} in one batch, the limit is {CANCELLATIONS_MAX}");
-            return respond(Err(Invalid::new(text).into()));
-        }
-        if count == 0 {
-            return respond(Ok(CancelTasksResponse::default()));
-        }
-        let results = BatchResults::new(count, |responses| respond(Ok(to_response(responses))));
-        let mut admission = node.proposer.admission();
-        for (index, id) in self.task_ids.iter().enumerate() {
-            let results = results.clone();
-            let record_result = move |result: Result<CancellationResponse, Problem>| {
-                results.put(index, result.unwrap_or_else(CancellationResponse::rejecting));
-            };
-            cancel(node, &session, id, &mut admission, record_result).await;
-        }
-        admission.send();
+pub(crate) async fn cancel(
+    service: &Service,
+    session: Arc<Session>,
+    request: CancelTasksRequest,
+    respond: Respond<CancelTasksResponse>,
+) {
+    let count = request.task_ids.len();
+    if count > CANCELLATIONS_MAX {
+        let text = format!("task_ids: {count} in one batch, the limit is {CANCELLATIONS_MAX}");
+        return respond(Err(Invalid::new(text).into()));
     }
+    if count == 0 {
+        return respond(Ok(CancelTasksResponse::default()));
+    }
+    let results = BatchResults::new(count, |responses| respond(Ok(to_response(responses))));
+    let mut admission = service.node.proposer.admission();
+    for (index, id) in request.task_ids.iter().enumerate() {
+        let results = results.clone();
+        let record_result = move |result: Result<CancellationResponse, Problem>| {
+            results.put(index, result.unwrap_or_else(CancellationResponse::rejecting));
+        };
+        propose_cancellation(&service.node, &session, id, &mut admission, record_result).await;
+    }
+    admission.send();
+}
 
-    /// A client that follows redirects gets results for the shards that this node leads, and the
-    /// leader's address for the rest. For other clients, this node forwards the cancellations.
-    async fn execute_distributed(
-        self,
-        node: &Arc<Node>,
-        session: Arc<Session>,
-        respond: Respond<Self>,
-    ) {
-        let node_clone = node.clone();
-        if !session.redirects {
-            let ids = self.task_ids.into_iter().enumerate().collect();
-            let work = async move {
-                let responses = send_items::<CancelTasksRequest>(&node_clone, &session, ids).await;
-                Ok(to_response(responses.into_values().collect()))
-            };
-            return respond_in_background(node, respond, work).await;
-        }
-        let respond = Box::new(move |response: Result<CancelTasksResponse, Problem>| {
-            respond(response.map(|mut response| {
-                add_leader_hints(&node_clone, &mut response.responses);
-                to_response(response.responses)
-            }));
-        });
-        self.execute_local(node, session, respond).await;
+/// A client that follows redirects gets results for the shards that this node leads, and the
+/// leader's address for the rest. For other clients, this node forwards the cancellations.
+pub(crate) async fn cancel_in_cluster(
+    service: &Service,
+    session: Arc<Session>,
+    request: CancelTasksRequest,
+    respond: Respond<CancelTasksResponse>,
+) {
+    let node = service.node.clone();
+    if !session.redirects {
+        let ids = request.task_ids.into_iter().enumerate().collect();
+        let work = async move {
+            let responses = send_items::<CancelTasksRequest>(&node, &session, ids).await;
+            Ok(to_response(responses.into_values().collect()))
+        };
+        return respond_in_background(&service.node, respond, work).await;
     }
+    let respond = Box::new(move |response: Result<CancelTasksResponse, Problem>| {
+        respond(response.map(|mut response| {
+            add_leader_hints(&node, &mut response.responses);
+            to_response(response.responses)
+        }));
+    });
+    cancel(service, session, request, respond).await;
+}
 
-    fn response_bytes_max(&self, _: usize) -> usize {
-        self.task_ids.len() * ITEM_RESPONSE_BYTES
-    }
+pub(crate) fn response_bytes(request: &CancelTasksRequest, _: usize) -> usize {
+    request.task_ids.len() * ITEM_RESPONSE_BYTES
 }
 
 /// Keeps only the first error text for each status. Thousands of texts would not fit in a frame.

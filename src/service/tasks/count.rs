@@ -17,12 +17,11 @@ use boomerang_wire::proto::count_tasks_response::Accuracy;
 use boomerang_wire::proto::{CountTasksRequest, CountTasksResponse, DueBucket};
 
 use super::list::Filter;
+use crate::Service;
 use crate::auth::sessions::Session;
 use crate::node::Node;
-use crate::operation::{Operation, PartFuture, Respond};
 use crate::problem::Problem;
-use crate::routing::pages;
-use crate::routing::pages::{ScatterGather, aggregate_part};
+use crate::routing::pages::{aggregate_part, collect};
 use crate::scan::{IndexPosition, PageBudget, Part, slot_at};
 
 const BUCKETS_MAX: u32 = 200;
@@ -42,50 +41,27 @@ struct Budget {
     sample_max: usize,
 }
 
-impl Operation<Node> for CountTasksRequest {
-    async fn execute_local(
-        mut self,
-        node: &Arc<Node>,
-        session: Arc<Session>,
-        respond: Respond<Self>,
-    ) {
-        // Set here, so that all nodes use the same buckets.
-        let filter = self.filter.get_or_insert_default();
-        if self.buckets > 0 && filter.scheduled_after == 0 {
-            filter.scheduled_after = node.clock.now_ms();
-        }
-        Box::pin(pages::respond_with_aggregate(node, session, self, respond, sum)).await;
+pub(crate) async fn count_all(
+    service: &Service,
+    session: &Arc<Session>,
+    mut request: CountTasksRequest,
+) -> Result<CountTasksResponse, Problem> {
+    // Set here, so that all nodes use the same buckets.
+    let filter = request.filter.get_or_insert_default();
+    if request.buckets > 0 && filter.scheduled_after == 0 {
+        filter.scheduled_after = service.node.clock.now_ms();
     }
-
-    fn read_part(
-        self,
-        node: &Arc<Node>,
-        session: Arc<Session>,
-        groups: Vec<GroupId>,
-    ) -> PartFuture {
-        pages::read_encoded_part(node, session, self, groups)
-    }
-
-    fn response_bytes_max(&self, frame_bytes_max: usize) -> usize {
-        frame_bytes_max
-    }
+    let parts = collect(&service.node, session, &request, read_part, PageBudget::UNLIMITED).await?;
+    Ok(sum(parts.into_items()))
 }
 
-impl ScatterGather for CountTasksRequest {
-    type Item = CountTasksResponse;
-
-    fn page_budget(&self, _: &Node) -> PageBudget {
-        PageBudget::UNLIMITED
-    }
-
-    fn read(
-        &self,
-        node: &Node,
-        session: &Session,
-        groups: &[GroupId],
-    ) -> Result<Part<Self::Item>, Problem> {
-        Ok(aggregate_part(groups, count(node, session, self, groups, BUDGET)?))
-    }
+pub(crate) fn read_part(
+    node: &Node,
+    session: &Session,
+    request: &CountTasksRequest,
+    groups: &[GroupId],
+) -> Result<Part<CountTasksResponse>, Problem> {
+    Ok(aggregate_part(groups, count(node, session, request, groups, BUDGET)?))
 }
 
 fn count(
@@ -266,7 +242,7 @@ impl Sample {
     }
 }
 
-fn sum(_: &Node, parts: Vec<CountTasksResponse>) -> CountTasksResponse {
+fn sum(parts: Vec<CountTasksResponse>) -> CountTasksResponse {
     let add = |mut total: CountTasksResponse, part: CountTasksResponse| {
         total.count += part.count;
         total.set_accuracy(total.accuracy().max(part.accuracy()));

@@ -25,14 +25,12 @@ use super::{current_state, due_or_zero, keys};
 use crate::auth::authenticator::random_hex;
 use crate::auth::sessions::Session;
 use crate::node::Node;
-use crate::operation::{Operation, Respond, response_channel};
+use crate::operation::{Respond, response_channel};
 use crate::problem::Problem;
 use crate::quotas::QuotaReservation;
-use crate::references;
 use crate::routing::leader::{respond_in_background, send_to_leader, spawn_holding};
-use crate::targets;
-use crate::tasks::TaskService;
 use crate::tasks::planning::{first_plan, stored_schedule};
+use crate::{Service, references, targets};
 
 /// Maximum length of `origin.sender`.
 const SENDER_BYTES_MAX: usize = 64;
@@ -45,87 +43,78 @@ const IDEMPOTENCY_TTL_MS_MAX: u64 = 366 * 24 * 3600 * 1000;
 const GENERATED_KEY_TTL_MS: u64 = 10 * 60_000;
 const GENERATED_KEY_BYTES: usize = 16;
 
-impl Operation<TaskService> for Task {
-    async fn execute_local(
-        mut self,
-        service: &Arc<TaskService>,
-        session: Arc<Session>,
-        respond: Respond<Self>,
-    ) {
-        if !service.quotas.applies_to(session.caller.owner) {
-            return create_one(
-                service,
-                &session,
-                &mut self,
-                QuotaReservation::unlimited(),
-                respond,
-            )
+pub(crate) async fn create(
+    service: &Arc<Service>,
+    session: Arc<Session>,
+    mut task: Task,
+    respond: Respond<RegistrationResponse>,
+) {
+    if !service.quotas.applies_to(session.caller.owner) {
+        return create_one(service, &session, &mut task, QuotaReservation::unlimited(), respond)
             .await;
-        }
-        // Reserving quota may need a call to another node, so spawn the work to avoid blocking the
-        // connection's next request.
-        let service_clone = service.clone();
-        let work = async move {
-            let bytes = stored_payload_bytes(&mut self);
-            let reservation = service_clone
-                .quotas
-                .reserve_capacity(&service_clone.node, session.caller.owner, 1, bytes)
-                .await;
-            let (respond, response) = response_channel();
-            create_one(&service_clone, &session, &mut self, reservation, respond).await;
-            response.await
-        };
-        spawn_holding(service.quotas.permit().await, respond, work);
     }
+    // Reserving quota may need a call to another node, so spawn the work to avoid blocking the
+    // connection's next request.
+    let service_clone = service.clone();
+    let work = async move {
+        let bytes = stored_payload_bytes(&mut task);
+        let reservation = service_clone
+            .quotas
+            .reserve_capacity(&service_clone.node, session.caller.owner, 1, bytes)
+            .await;
+        let (respond, response) = response_channel();
+        create_one(&service_clone, &session, &mut task, reservation, respond).await;
+        response.await
+    };
+    spawn_holding(service.quotas.permit().await, respond, work);
+}
 
-    /// Handles a task that may go to any shard, preferring a shard that this node leads.
-    async fn execute_distributed(
-        self,
-        service: &Arc<TaskService>,
-        session: Arc<Session>,
-        respond: Respond<Self>,
-    ) {
-        let session_clone = session.clone();
-        let service_clone = service.clone();
-        if !service.node.router.leads_any() {
-            let work =
-                async move { forward_create(&service_clone.node, &session_clone, self).await };
-            return respond_in_background(&service.node, respond, work).await;
-        }
-        let retry_copy = Box::new(self.clone());
-        let respond = Box::new(move |result| match result {
-            Err(problem) if Problem::is_not_leader(&problem) => {
-                service_clone.node.router.refresh_leaders();
-                tokio::spawn(async move {
-                    let _permit = service_clone.node.router.forward_permit().await;
-                    respond(forward_create(&service_clone.node, &session_clone, *retry_copy).await);
-                });
-            }
-            result => respond(result),
-        });
-        self.execute_local(service, session, respond).await;
+/// Handles a task that may go to any shard, preferring a shard that this node leads.
+pub(crate) async fn create_in_cluster(
+    service: &Arc<Service>,
+    session: Arc<Session>,
+    task: Task,
+    respond: Respond<RegistrationResponse>,
+) {
+    let session_clone = session.clone();
+    let service_clone = service.clone();
+    if !service.node.router.leads_any() {
+        let work = async move { forward_create(&service_clone.node, &session_clone, task).await };
+        return respond_in_background(&service.node, respond, work).await;
     }
+    let retry_copy = Box::new(task.clone());
+    let respond = Box::new(move |result| match result {
+        Err(problem) if Problem::is_not_leader(&problem) => {
+            service_clone.node.router.refresh_leaders();
+            tokio::spawn(async move {
+                let _permit = service_clone.node.router.forward_permit().await;
+                respond(forward_create(&service_clone.node, &session_clone, *retry_copy).await);
+            });
+        }
+        result => respond(result),
+    });
+    create(service, session, task, respond).await;
 }
 
 async fn create_one(
-    service: &Arc<TaskService>,
+    service: &Arc<Service>,
     session: &Session,
     task: &mut Task,
     mut reservation: QuotaReservation,
-    respond: Respond<Task>,
+    respond: Respond<RegistrationResponse>,
 ) {
     let route = match &task.origin {
         None => Ok(TaskRoute::any_shard(&service.node, 1)),
         Some(origin) => TaskRoute::from_origin(&service.node, session, origin),
     };
     let mut admission = service.node.proposer.admission();
-    create(service, session, task, route, &mut reservation, &mut admission, respond).await;
+    propose_task(service, session, task, route, &mut reservation, &mut admission, respond).await;
     admission.send();
 }
 
 /// The size of the payload once the task's job, if it has one, is encoded in it.
 pub(crate) fn stored_payload_bytes(task: &mut Task) -> usize {
-    // `create` reports an invalid job.
+    // `propose_task` reports an invalid job.
     let _ = move_job_to_payload(task);
     task.payload.len()
 }
@@ -213,8 +202,8 @@ impl TaskRoute {
 /// `route` selects the shard, unless the task is a schedule or has a key or an idempotency key.
 /// `reservation` is the quota reserved for the client. `task` is borrowed because moving such a
 /// large struct for each item of a batch is slow. Some of its fields are moved out.
-pub(crate) async fn create(
-    service: &Arc<TaskService>,
+pub(super) async fn propose_task(
+    service: &Arc<Service>,
     session: &Session,
     task: &mut Task,
     route: Result<TaskRoute, Problem>,
@@ -415,9 +404,7 @@ async fn dry_run(
     let Proposal::Create { schedule: Some(schedule), due, .. } = proposal else {
         return Err(Problem::invalid("dry_run: requires a schedule"));
     };
-    if !node.router.is_single_node() && !node.router.can_serve(group, Access::Read).await {
-        return Err(node.router.not_leader(group));
-    }
+    node.require_readable(group).await?;
     let stored = blocking::in_place(|| stored_schedule(node, owner, name));
     node.check_still_owned(group, schedule.identity.name.slot())?;
     let mut response = RegistrationResponse {

@@ -15,110 +15,97 @@ use boomerang_wire::routing::{
 };
 
 use super::batch_results::BatchResults;
-use super::create::{TaskRoute, create, generate_idempotency_key, stored_payload_bytes};
+use super::create::{TaskRoute, generate_idempotency_key, propose_task, stored_payload_bytes};
 use crate::auth::sessions::Session;
 use crate::node::Node;
-use crate::operation;
-use crate::operation::{Operation, Respond};
+use crate::operation::Respond;
 use crate::problem::Problem;
 use crate::quotas::QuotaReservation;
 use crate::routing::batches::{Batch, add_leader_hints, is_not_leader, send_items};
 use crate::routing::leader::{respond_in_background, spawn_holding};
-use crate::tasks::TaskService;
+use crate::{Service, operation};
 
 /// Estimated response size per task, including an error text.
 const ITEM_RESPONSE_BYTES: usize = 160;
 
-impl Operation<TaskService> for CreateTasksRequest {
-    async fn execute_local(
-        mut self,
-        service: &Arc<TaskService>,
-        session: Arc<Session>,
-        respond: Respond<Self>,
-    ) {
-        let count = self.tasks.len();
-        if count == 0 {
-            return respond(Ok(CreateTasksResponse::default()));
-        }
-        let first = match first_route(&self, &service.node, &session) {
-            Ok(first) => first,
-            Err(problem) => return respond(Err(problem)),
-        };
-        if !service.quotas.applies_to(session.caller.owner) {
-            return create_all(
-                service,
-                &session,
-                self,
-                first,
-                QuotaReservation::unlimited(),
-                respond,
-            )
+pub(crate) async fn create(
+    service: &Arc<Service>,
+    session: Arc<Session>,
+    mut batch: CreateTasksRequest,
+    respond: Respond<CreateTasksResponse>,
+) {
+    let count = batch.tasks.len();
+    if count == 0 {
+        return respond(Ok(CreateTasksResponse::default()));
+    }
+    let first = match first_route(&batch, &service.node, &session) {
+        Ok(first) => first,
+        Err(problem) => return respond(Err(problem)),
+    };
+    if !service.quotas.applies_to(session.caller.owner) {
+        return create_all(service, &session, batch, first, QuotaReservation::unlimited(), respond)
             .await;
-        }
-        // Reserving quota may need a call to another node, so spawn the work to avoid blocking the
-        // connection's next request.
-        let service_clone = service.clone();
+    }
+    // Reserving quota may need a call to another node, so spawn the work to avoid blocking the
+    // connection's next request.
+    let service_clone = service.clone();
+    let work = async move {
+        let bytes = batch.tasks.iter_mut().map(stored_payload_bytes).sum();
+        let reservation = service_clone
+            .quotas
+            .reserve_capacity(&service_clone.node, session.caller.owner, count, bytes)
+            .await;
+        let (respond, response) = operation::response_channel();
+        create_all(&service_clone, &session, batch, first, reservation, respond).await;
+        response.await
+    };
+    spawn_holding(service.quotas.permit().await, respond, work);
+}
+
+pub(crate) async fn create_in_cluster(
+    service: &Arc<Service>,
+    session: Arc<Session>,
+    mut batch: CreateTasksRequest,
+    respond: Respond<CreateTasksResponse>,
+) {
+    if let Some(origin) = &batch.origin
+        && let Err(problem) = TaskRoute::from_origin(&service.node, &session, origin)
+    {
+        return respond(Err(problem));
+    }
+    if !session.redirects {
+        number_tasks(&mut batch);
+    }
+    let node = service.node.clone();
+    let session_clone = session.clone();
+    if !is_for_this_node(&batch, &service.node, &session) {
+        let tasks = batch.tasks.into_iter().enumerate().collect();
         let work = async move {
-            let bytes = self.tasks.iter_mut().map(stored_payload_bytes).sum();
-            let reservation = service_clone
-                .quotas
-                .reserve_capacity(&service_clone.node, session.caller.owner, count, bytes)
-                .await;
-            let (respond, response) = operation::response_channel();
-            create_all(&service_clone, &session, self, first, reservation, respond).await;
-            response.await
+            Ok(to_response(
+                forward_to_leaders(&node, &session_clone, tasks).await.into_values().collect(),
+            ))
         };
-        spawn_holding(service.quotas.permit().await, respond, work);
+        return respond_in_background(&service.node, respond, work).await;
     }
+    let retry_copies = (!session.redirects).then(|| batch.tasks.clone());
+    let respond = Box::new(move |response: Result<CreateTasksResponse, Problem>| match response {
+        Ok(response) => forward_or_redirect(node, session_clone, retry_copies, response, respond),
+        Err(problem) => respond(Err(problem)),
+    });
+    create(service, session, batch, respond).await;
+}
 
-    async fn execute_distributed(
-        mut self,
-        service: &Arc<TaskService>,
-        session: Arc<Session>,
-        respond: Respond<Self>,
-    ) {
-        if let Some(origin) = &self.origin
-            && let Err(problem) = TaskRoute::from_origin(&service.node, &session, origin)
-        {
-            return respond(Err(problem));
-        }
-        if !session.redirects {
-            number_tasks(&mut self);
-        }
-        let node = service.node.clone();
-        let session_clone = session.clone();
-        if !is_for_this_node(&self, &service.node, &session) {
-            let tasks = self.tasks.into_iter().enumerate().collect();
-            let work = async move {
-                Ok(to_response(
-                    forward_to_leaders(&node, &session_clone, tasks).await.into_values().collect(),
-                ))
-            };
-            return respond_in_background(&service.node, respond, work).await;
-        }
-        let retry_copies = (!session.redirects).then(|| self.tasks.clone());
-        let respond =
-            Box::new(move |response: Result<CreateTasksResponse, Problem>| match response {
-                Ok(response) => {
-                    forward_or_redirect(node, session_clone, retry_copies, response, respond)
-                }
-                Err(problem) => respond(Err(problem)),
-            });
-        self.execute_local(service, session, respond).await;
-    }
-
-    fn response_bytes_max(&self, _: usize) -> usize {
-        self.tasks.len() * ITEM_RESPONSE_BYTES
-    }
+pub(crate) fn response_bytes(batch: &CreateTasksRequest, _: usize) -> usize {
+    batch.tasks.len() * ITEM_RESPONSE_BYTES
 }
 
 async fn create_all(
-    service: &Arc<TaskService>,
+    service: &Arc<Service>,
     session: &Session,
     mut batch: CreateTasksRequest,
     first: TaskRoute,
     mut reservation: QuotaReservation,
-    respond: Respond<CreateTasksRequest>,
+    respond: Respond<CreateTasksResponse>,
 ) {
     let mut admission = service.node.proposer.admission();
     let same_shard = batch.tasks.iter().all(|task| {
@@ -141,8 +128,16 @@ async fn create_all(
         let record_result = move |result: Result<RegistrationResponse, Problem>| {
             results.put(index, result.unwrap_or_else(RegistrationResponse::rejecting));
         };
-        create(service, session, task, route, &mut reservation, &mut admission, record_result)
-            .await;
+        propose_task(
+            service,
+            session,
+            task,
+            route,
+            &mut reservation,
+            &mut admission,
+            record_result,
+        )
+        .await;
     }
     admission.send();
 }
@@ -214,7 +209,7 @@ fn forward_or_redirect(
     session: Arc<Session>,
     retry_copies: Option<Vec<Task>>,
     mut response: CreateTasksResponse,
-    respond: Respond<CreateTasksRequest>,
+    respond: Respond<CreateTasksResponse>,
 ) {
     if !response.responses.iter().any(is_not_leader) {
         return respond(Ok(response));

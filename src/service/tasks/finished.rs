@@ -70,18 +70,11 @@ impl Ending {
     }
 }
 
-/// Finds out why the state machine, which knows only unfinished tasks, did not find a task. Passes
-/// `then` how the task finished, or a "not found" error. The read runs in the background, so that
-/// it does not delay the shard's other replies.
-pub(super) fn look_up(
-    node: Arc<Node>,
-    target: TargetTask,
-    then: impl FnOnce(Result<Ending, Problem>) + Send + 'static,
-) {
+/// Finds out why the state machine, which knows only unfinished tasks, did not find a task. Returns
+/// how the task finished, or a "not found" error.
+pub(super) async fn look_up(node: Arc<Node>, target: TargetTask) -> Result<Ending, Problem> {
     let readers = node.readers.clone();
-    tokio::spawn(async move {
-        then(readers.read_without_timeout(move || read_ending(&node, target)).await);
-    });
+    readers.read_without_timeout(move || read_ending(&node, target)).await
 }
 
 fn read_ending(node: &Node, target: TargetTask) -> Result<Ending, Problem> {

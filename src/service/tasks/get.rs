@@ -1,44 +1,26 @@
 //! Returns a task and, on request, its latest attempts and the history of its occurrences.
 
-use std::sync::Arc;
-
 use boomerang_base::blocking;
-use boomerang_core::{GroupId, Permission, TaskId};
+use boomerang_core::Permission;
 use boomerang_wire::proto::{GetTaskRequest, GetTaskResponse, TaskDetails};
 
 use super::history::History;
 use super::{attempts, details, finished, not_found, resolve_task};
+use crate::Service;
 use crate::auth::sessions::Session;
-use crate::node::Node;
-use crate::operation::{Operation, Respond};
 use crate::problem::Problem;
 use crate::routing::pages::page_bytes;
 
-impl Operation<Node> for GetTaskRequest {
-    async fn execute_local(self, node: &Arc<Node>, session: Arc<Session>, respond: Respond<Self>) {
-        let (id, group) = match resolve_task(node, &session, &self.task_id).await {
-            Ok(found) => found,
-            Err(problem) => return respond(Err(problem)),
-        };
-        // The read may block on disk I/O.
-        respond(blocking::in_place(|| get(node, &session, id, group, &self)));
-    }
-
-    fn response_bytes_max(&self, frame_bytes_max: usize) -> usize {
-        frame_bytes_max
-    }
-}
-
-fn get(
-    node: &Node,
+pub(crate) async fn get(
+    service: &Service,
     session: &Session,
-    id: TaskId,
-    group: GroupId,
-    request: &GetTaskRequest,
+    request: GetTaskRequest,
 ) -> Result<GetTaskResponse, Problem> {
+    let node = &service.node;
+    let (id, group) = resolve_task(node, session, &request.task_id).await?;
     let access_scope = session.caller.access_scope(Permission::Read);
-    let response =
-        read(History { node, access_scope, group, id, current_occurrence: None }, request);
+    let history = History { node, access_scope, group, id, current_occurrence: None };
+    let response = blocking::in_place(|| read(history, &request));
     // If the slot is migrating, rows may be missing here, so check ownership before trusting the
     // reads.
     node.check_still_owned(group, id.slot())?;

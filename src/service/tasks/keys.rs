@@ -10,7 +10,6 @@ use boomerang_schema::{StoreError, codec};
 use boomerang_shard::OnKeyConflict;
 use boomerang_wire::problems::Code;
 use boomerang_wire::proto::Task;
-use boomerang_wire::routing::Access;
 use futures::future::BoxFuture;
 
 use crate::auth::sessions::Session;
@@ -53,9 +52,7 @@ pub(super) fn resolve<'a>(
     Box::pin(async move {
         let hash = IdempotencyHash::for_task_key(session.caller.owner, &key)?;
         let group = node.slots().group_of(hash.slot());
-        if !node.router.is_single_node() && !node.router.can_serve(group, Access::Read).await {
-            return Err(node.router.not_leader(group));
-        }
+        node.require_readable(group).await?;
         // Read in this order, because one write moves a key from the first row to the second.
         let row = match get_row::<TaskKeyRow>(&node.store, &Key::task_key(group, hash))? {
             Some(row) => Some(row),

@@ -33,17 +33,15 @@ use prost::Message;
 
 use super::labels::LabelFilter;
 use super::{details, finished, state};
+use crate::Service;
 use crate::auth::sessions::Session;
 use crate::common::page_limit;
 use crate::node::Node;
-use crate::operation::{Operation, PartFuture, Respond};
 use crate::problem::Problem;
-use crate::routing::leader::respond_in_background;
-use crate::routing::pages;
-use crate::routing::pages::{ITEM_OVERHEAD_BYTES, ScatterGather, gather, page_bytes, read_all};
+use crate::routing::pages::{ITEM_OVERHEAD_BYTES, collect, page_bytes};
 use crate::scan::{
     IndexPosition, PageBudget, Part, Scan, ScanSpec, ShardRange, encode_page_token, inverted,
-    position_after, position_before, prefix_end,
+    page_start, position_before, prefix_end,
 };
 use crate::tasks::index_intersection::IndexIntersection;
 
@@ -57,65 +55,23 @@ const CLIENTS_MAX: usize = 1_000;
 /// has fewer and none matches, its tasks are not scanned.
 const POLICIES_MAX: usize = 64;
 
-impl Operation<Node> for ListTasksRequest {
-    async fn execute_local(self, node: &Arc<Node>, session: Arc<Session>, respond: Respond<Self>) {
-        let node = node.clone();
-        // Spawned so that the read does not block the connection's next request.
-        tokio::spawn(async move {
-            let part = read_all(&node, session.clone(), self.clone()).await;
-            respond(part.and_then(|part| to_response(&node, &session, &self, part)));
-        });
-    }
-
-    async fn execute_distributed(
-        self,
-        node: &Arc<Node>,
-        session: Arc<Session>,
-        respond: Respond<Self>,
-    ) {
-        let node_clone = node.clone();
-        let work = async move {
-            to_response(&node_clone, &session, &self, gather(&node_clone, &session, &self).await?)
-        };
-        respond_in_background(node, respond, work).await;
-    }
-
-    fn read_part(
-        self,
-        node: &Arc<Node>,
-        session: Arc<Session>,
-        groups: Vec<GroupId>,
-    ) -> PartFuture {
-        pages::read_encoded_part(node, session, self, groups)
-    }
-
-    fn response_bytes_max(&self, frame_bytes_max: usize) -> usize {
-        frame_bytes_max
-    }
+pub(crate) async fn list(
+    service: &Service,
+    session: &Arc<Session>,
+    request: ListTasksRequest,
+) -> Result<ListTasksResponse, Problem> {
+    let node = &service.node;
+    let page = collect(node, session, &request, read_part, budget(node, &request)).await?;
+    to_response(node, session, &request, page)
 }
 
-impl ScatterGather for ListTasksRequest {
-    type Item = TaskDetails;
-
-    fn read(
-        &self,
-        node: &Node,
-        session: &Session,
-        groups: &[GroupId],
-    ) -> Result<Part<TaskDetails>, Problem> {
-        scan_page(node, session, self, groups)
-    }
-
-    fn page_budget(&self, node: &Node) -> PageBudget {
-        // The response repeats the request's page token, for paging in the opposite direction.
-        PageBudget {
-            items: page_limit(self.limit),
-            bytes: page_bytes(node).saturating_sub(self.next_token.len()),
-        }
-    }
+fn budget(node: &Node, request: &ListTasksRequest) -> PageBudget {
+    // The response repeats the request's page token, for paging in the opposite direction.
+    let bytes = page_bytes(node).saturating_sub(request.next_token.len());
+    PageBudget { items: page_limit(request.limit), bytes }
 }
 
-fn scan_page(
+pub(crate) fn read_part(
     node: &Node,
     session: &Session,
     request: &ListTasksRequest,
@@ -123,16 +79,9 @@ fn scan_page(
 ) -> Result<Part<TaskDetails>, Problem> {
     let filter = Filter::new(node, session, request)?;
     let (boundary, is_backwards) = filter.order.parse_token(&request.next_token)?;
-    let from = match boundary.as_str() {
-        "" => IndexPosition::new(),
-        token => position_after(filter.order.token_prefix(), token).ok_or_else(|| {
-            Invalid::new(
-                "next_token: invalid page token; use one from an earlier page of this list",
-            )
-        })?,
-    };
+    let from = page_start(filter.order.token_prefix(), &boundary)?;
     let mut page =
-        Page { part: Part::default(), budget: request.page_budget(node), bytes: 0, scanned: 0 };
+        Page { part: Part::default(), budget: budget(node, request), bytes: 0, scanned: 0 };
     let starts_in_finished = finished::contains(&from);
     let add_unfinished = |page: &mut Page| {
         if !filter.includes_unfinished || (starts_in_finished && !is_backwards) {
@@ -242,23 +191,18 @@ fn to_response(
 ) -> Result<ListTasksResponse, Problem> {
     let order = Filter::new(node, session, request)?.order;
     let (boundary, is_backwards) = order.parse_token(&request.next_token)?;
-    let mut tasks: Vec<_> = part.items.into_iter().map(|(_, task)| task).collect();
     let (mut previous_token, next_token) = if is_backwards {
-        tasks.reverse();
-        (
-            part.resume_after.map_or_else(String::new, |position| {
-                encode_page_token(order.token_prefix(), &position_before(inverted(&position)))
-            }),
-            boundary,
-        )
+        let token = |last: &IndexPosition| {
+            encode_page_token(order.token_prefix(), &position_before(inverted(last)))
+        };
+        (part.resume_after.as_ref().map_or_else(String::new, token), boundary)
     } else {
-        (
-            boundary,
-            part.resume_after.map_or_else(String::new, |position| {
-                encode_page_token(order.token_prefix(), &position)
-            }),
-        )
+        (boundary, part.next_token(order.token_prefix()))
     };
+    let mut tasks = part.into_items();
+    if is_backwards {
+        tasks.reverse();
+    }
     if let Some(prefix) = previous_token.get_mut(..1) {
         prefix.make_ascii_uppercase();
     }

@@ -5,23 +5,21 @@
 
 use std::sync::Arc;
 
-use boomerang_core::{GroupId, Invalid, Permission};
+use boomerang_core::{GroupId, Permission};
 use boomerang_schema::codec;
 use boomerang_schema::keys::{Index, Key};
 use boomerang_schema::rows::LabelUseRow;
 use boomerang_wire::proto::{LabelCount, ListLabelsRequest, ListLabelsResponse};
 
 use super::list::owners;
+use crate::Service;
 use crate::auth::sessions::Session;
 use crate::common::page_limit;
 use crate::node::Node;
-use crate::operation::{Operation, PartFuture, Respond};
 use crate::problem::Problem;
-use crate::routing::leader::respond_in_background;
-use crate::routing::pages;
-use crate::routing::pages::{ITEM_OVERHEAD_BYTES, ScatterGather, gather, page_bytes, read_all};
+use crate::routing::pages::{ITEM_OVERHEAD_BYTES, collect, page_bytes};
 use crate::scan::{
-    IndexPosition, PageBudget, Part, Scan, ScanSpec, ShardRange, encode_page_token, position_after,
+    IndexPosition, PageBudget, Part, Scan, ScanSpec, ShardRange, encode_page_token, page_start,
     prefix_end,
 };
 
@@ -30,110 +28,60 @@ const LABEL_BYTES_MAX: usize = 2 * 128 + 1 + 40;
 /// First character of this list's page tokens.
 const TOKEN_PREFIX: char = 'u';
 
-impl Operation<Node> for ListLabelsRequest {
-    async fn execute_local(self, node: &Arc<Node>, session: Arc<Session>, respond: Respond<Self>) {
-        let node = node.clone();
-        // Spawned so that it does not block the connection's next request.
-        tokio::spawn(async move {
-            let part = read_all(&node, session, self.clone()).await;
-            respond(part.map(|part| to_response(&self, page_bytes(&node), part)));
-        });
-    }
-
-    async fn execute_distributed(
-        self,
-        node: &Arc<Node>,
-        session: Arc<Session>,
-        respond: Respond<Self>,
-    ) {
-        let node_clone = node.clone();
-        let work = async move {
-            Ok(to_response(
-                &self,
-                page_bytes(&node_clone),
-                gather(&node_clone, &session, &self).await?,
-            ))
-        };
-        respond_in_background(node, respond, work).await;
-    }
-
-    fn read_part(
-        self,
-        node: &Arc<Node>,
-        session: Arc<Session>,
-        groups: Vec<GroupId>,
-    ) -> PartFuture {
-        pages::read_encoded_part(node, session, self, groups)
-    }
-
-    fn response_bytes_max(&self, frame_bytes_max: usize) -> usize {
-        frame_bytes_max
-    }
+pub(crate) async fn list(
+    service: &Service,
+    session: &Arc<Session>,
+    request: ListLabelsRequest,
+) -> Result<ListLabelsResponse, Problem> {
+    // Each partial result is already bounded, and the page is cut only after equal labels are summed.
+    let part = collect(&service.node, session, &request, read_part, PageBudget::UNLIMITED).await?;
+    Ok(to_response(&request, page_bytes(&service.node), part))
 }
 
-impl ScatterGather for ListLabelsRequest {
-    type Item = LabelCount;
-
-    fn read(
-        &self,
-        node: &Node,
-        session: &Session,
-        groups: &[GroupId],
-    ) -> Result<Part<LabelCount>, Problem> {
-        let access_scope = node.directory.scope(session, &self.client_id, Permission::Read)?;
-        let from = match self.next_token.as_str() {
-            "" => IndexPosition::new(),
-            token => position_after(TOKEN_PREFIX, token).ok_or_else(|| {
-                Invalid::new(
-                    "next_token: invalid page token; use one from an earlier page of this list",
-                )
-            })?,
+pub(crate) fn read_part(
+    node: &Node,
+    session: &Session,
+    request: &ListLabelsRequest,
+    groups: &[GroupId],
+) -> Result<Part<LabelCount>, Problem> {
+    let access_scope = node.directory.scope(session, &request.client_id, Permission::Read)?;
+    let from = page_start(TOKEN_PREFIX, &request.next_token)?;
+    let mut shard_ranges = Vec::new();
+    for &group in groups {
+        for owner in owners(&node.store, group, Index::LabelUses, access_scope)? {
+            let prefix = Key::label_use_prefix(group, owner);
+            let from = request.prefix.as_bytes().to_vec();
+            let until = prefix_end(request.prefix.as_bytes());
+            shard_ranges.push(ShardRange { group, prefix, from, until });
+        }
+    }
+    let mut scan = Scan::new(
+        &node.store,
+        ScanSpec { ranges: shard_ranges, from, owners: None, with_values: true },
+    )?;
+    let mut part: Part<LabelCount> = Part::default();
+    while let Some((_, label, row)) = scan.next()? {
+        let row: LabelUseRow = codec::decode(&row)?;
+        let label = String::from_utf8_lossy(&label).into_owned();
+        let counts = LabelCount {
+            label,
+            scheduled: row.scheduled,
+            retrying: row.retrying,
+            paused: row.paused,
         };
-        let mut shard_ranges = Vec::new();
-        for &group in groups {
-            for owner in owners(&node.store, group, Index::LabelUses, access_scope)? {
-                let prefix = Key::label_use_prefix(group, owner);
-                let from = self.prefix.as_bytes().to_vec();
-                let until = prefix_end(self.prefix.as_bytes());
-                shard_ranges.push(ShardRange { group, prefix, from, until });
+        let is_full = part.items.len() == page_limit(request.limit);
+        match part.items.last_mut() {
+            Some((_, last)) if last.label == counts.label => add(last, &counts),
+            Some((_, last)) if is_full => {
+                part.resume_after = Some(label_end(&last.label));
+                break;
             }
+            // Other nodes may report the same label, so the position includes the ID of this
+            // node's first shard to make it unique.
+            _ => part.items.push((label_position(&counts.label, u128::from(groups[0].0)), counts)),
         }
-        let mut scan = Scan::new(
-            &node.store,
-            ScanSpec { ranges: shard_ranges, from, owners: None, with_values: true },
-        )?;
-        let mut part: Part<LabelCount> = Part::default();
-        while let Some((_, label, row)) = scan.next()? {
-            let row: LabelUseRow = codec::decode(&row)?;
-            let label = String::from_utf8_lossy(&label).into_owned();
-            let counts = LabelCount {
-                label,
-                scheduled: row.scheduled,
-                retrying: row.retrying,
-                paused: row.paused,
-            };
-            let is_full = part.items.len() == page_limit(self.limit);
-            match part.items.last_mut() {
-                Some((_, last)) if last.label == counts.label => add(last, &counts),
-                Some((_, last)) if is_full => {
-                    part.resume_after = Some(label_end(&last.label));
-                    break;
-                }
-                // Other nodes may report the same label, so the position includes the ID of this
-                // node's first shard to make it unique.
-                _ => part
-                    .items
-                    .push((label_position(&counts.label, u128::from(groups[0].0)), counts)),
-            }
-        }
-        Ok(part)
     }
-
-    /// Unlimited: each partial result is already bounded, and the page is cut only after equal
-    /// labels are summed.
-    fn page_budget(&self, _: &Node) -> PageBudget {
-        PageBudget { items: usize::MAX, bytes: usize::MAX }
-    }
+    Ok(part)
 }
 
 /// The sort position of one node's counts for a label. `tiebreaker` takes the place of the 16-byte

@@ -1,16 +1,16 @@
 //! Task operations, one per file, and their shared lookups and conversions.
 
-mod activity;
+pub(crate) mod activity;
 mod attempts;
-mod backfill;
+pub(crate) mod backfill;
 mod batch_results;
-mod cancel;
-mod cancel_batch;
-mod count;
+pub(crate) mod cancel;
+pub(crate) mod cancel_batch;
+pub(crate) mod count;
 pub(crate) mod create;
-mod create_batch;
+pub(crate) mod create_batch;
 mod finished;
-mod get;
+pub(crate) mod get;
 mod history;
 mod index_intersection;
 #[cfg(test)]
@@ -18,18 +18,15 @@ mod instruction_tests;
 mod keys;
 pub(crate) mod labels;
 pub(crate) mod list;
-mod list_labels;
-mod pause;
+pub(crate) mod list_labels;
+pub(crate) mod pause;
 pub(crate) mod planning;
-mod retry;
+pub(crate) mod retry;
 pub(crate) mod trigger;
-mod update;
-
-use std::sync::Arc;
+pub(crate) mod update;
 
 use boomerang_base::blocking;
 use boomerang_base::events::{Details, EventType, Subject};
-use boomerang_base::metrics::Metrics;
 use boomerang_core::{
     AccessScope, GroupId, IdempotencyHash, InstantMs, Owner, Permission, TaskId, TaskRef,
 };
@@ -42,19 +39,13 @@ use boomerang_wire::convert::{
 };
 use boomerang_wire::problems::Code;
 use boomerang_wire::proto::{TaskDetails, TaskState};
-use boomerang_wire::routing::Access;
 use bytes::Bytes;
 
+use crate::Service;
 use crate::auth::sessions::Session;
 use crate::node::Node;
 use crate::problem::Problem;
-use crate::quotas::{QuotaReservation, Quotas};
-
-/// Dependencies of the operations that add tasks or enlarge them.
-pub(crate) struct TaskService {
-    pub node: Arc<Node>,
-    pub quotas: Arc<Quotas>,
-}
+use crate::quotas::QuotaReservation;
 
 /// Resolves a task ID, `@schedule` or `key:KEY` to the task's ID and shard. A name or key is
 /// resolved once, when the request arrives.
@@ -70,9 +61,7 @@ pub(crate) async fn resolve_task(
     };
     let hash = IdempotencyHash::for_schedule(session.caller.owner, &name)?;
     let group = node.slots().group_of(hash.slot());
-    if !node.router.is_single_node() && !node.router.can_serve(group, Access::Read).await {
-        return Err(node.router.not_leader(group));
-    }
+    node.require_readable(group).await?;
     let row: Option<ScheduleRow> = get_row(&node.store, &Key::schedule(group, hash))?;
     // The row may be missing only because its slot has migrated to another shard. Rule that out
     // before reporting "not found".
@@ -115,7 +104,7 @@ impl TargetTask {
 /// Reserves quota for the `(tasks, payload bytes)` that a change adds to the task owner's usage.
 /// Keep the reservation until the change is stored.
 pub(crate) async fn reserve_quota(
-    service: &TaskService,
+    service: &Service,
     target: &TargetTask,
     added_usage: impl FnOnce(&TaskRow) -> (usize, usize),
 ) -> Result<Option<QuotaReservation>, Problem> {
@@ -168,9 +157,15 @@ impl ChangeEvent {
         Self { event_type, owner, subject }
     }
 
-    pub fn emit(self, now_ms: InstantMs, due_ms: InstantMs, metrics: &Metrics) {
+    pub fn emit(self, node: &Node, due_ms: InstantMs) {
         let details = Details { due_ms, ..Details::default() };
-        metrics.events.emit(now_ms, self.event_type, self.owner, self.subject, details);
+        node.metrics.events.emit(
+            node.clock.now_ms(),
+            self.event_type,
+            self.owner,
+            self.subject,
+            details,
+        );
     }
 }
 

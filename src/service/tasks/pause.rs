@@ -1,76 +1,50 @@
 //! Pauses or resumes a task.
 
-use std::sync::Arc;
-
 use boomerang_base::events::EventType;
-use boomerang_dispatch::propose::{Proposal, ProposeError};
-use boomerang_shard::{Plan, Reply};
+use boomerang_dispatch::propose::Proposal;
+use boomerang_shard::Reply;
 use boomerang_wire::proto::{PauseTaskRequest, PauseTaskResponse};
 
 use super::{ChangeEvent, TargetTask, not_found};
+use crate::Service;
 use crate::auth::sessions::Session;
-use crate::node::Node;
-use crate::operation::{Operation, Respond};
+use crate::operation::Pending;
 use crate::problem::Problem;
 use crate::tasks::planning::resume_plan;
 
 const NOTE_BYTES_MAX: usize = 1_024;
 
-impl Operation<Node> for PauseTaskRequest {
-    async fn execute_local(self, node: &Arc<Node>, session: Arc<Session>, respond: Respond<Self>) {
-        let (TargetTask { id, group, access_scope }, plan) =
-            match prepare(node, &session, &self).await {
-                Ok(prepared) => prepared,
-                Err(problem) => return respond(Err(problem)),
-            };
-        let metrics = node.metrics.clone();
-        let clock = node.clock.clone();
-        let event_type = if self.paused { EventType::Paused } else { EventType::Resumed };
-        let event = ChangeEvent::prepare(node, &session, event_type, group, id);
-        let reply = move |result: Result<Reply, ProposeError>| {
-            respond(match result {
-                Ok(Reply::Paused { in_flight }) => {
-                    event.emit(clock.now_ms(), 0, &metrics);
-                    let (occurrence_in_flight, attempt_in_flight) = in_flight.unzip();
-                    Ok(PauseTaskResponse {
-                        paused: true,
-                        attempt_in_flight,
-                        occurrence_in_flight,
-                        ..Default::default()
-                    })
-                }
-                Ok(Reply::Resumed { due_ms }) => {
-                    event.emit(clock.now_ms(), due_ms, &metrics);
-                    Ok(PauseTaskResponse { scheduled_time_ms: due_ms, ..Default::default() })
-                }
-                Ok(Reply::NotFound) => Err(not_found(id)),
-                Ok(other) => unreachable!("unexpected reply to a pause or resume: {other:?}"),
-                Err(error) => Err(error.into()),
-            });
-        };
-        let note = (self.paused && !self.note.is_empty()).then(|| self.note.into_boxed_str());
-        node.proposer
-            .submit(
-                group,
-                Proposal::Pause { id, access_scope, paused: self.paused, note, plan },
-                Box::new(reply),
-            )
-            .await;
-    }
-}
-
-async fn prepare(
-    node: &Node,
+pub(crate) async fn pause(
+    service: &Service,
     session: &Session,
-    request: &PauseTaskRequest,
-) -> Result<(TargetTask, Option<Box<Plan>>), Problem> {
-    let target = TargetTask::resolve(node, session, &request.task_id).await?;
-    let plan = match request.note.len() {
-        _ if !request.paused => Box::pin(resume_plan(node, &target)).await?,
+    request: PauseTaskRequest,
+) -> Result<Pending<PauseTaskResponse>, Problem> {
+    let PauseTaskRequest { task_id, paused, note } = request;
+    let node = service.node.clone();
+    let target = TargetTask::resolve(&node, session, &task_id).await?;
+    let plan = match note.len() {
+        _ if !paused => Box::pin(resume_plan(&node, &target)).await?,
         0..=NOTE_BYTES_MAX => None,
         _ => return Err(Problem::invalid(format!("note: must be at most {NOTE_BYTES_MAX} bytes"))),
     };
-    Ok((target, plan))
+    let TargetTask { id, group, access_scope } = target;
+    let event_type = if paused { EventType::Paused } else { EventType::Resumed };
+    let event = ChangeEvent::prepare(&node, session, event_type, group, id);
+    let note = (paused && !note.is_empty()).then(|| note.into_boxed_str());
+    let reply = node.propose(group, Proposal::Pause { id, access_scope, paused, note, plan }).await;
+    Ok(Box::pin(async move {
+        let mut response = PauseTaskResponse { paused, ..Default::default() };
+        match reply.await? {
+            Reply::Paused { in_flight } => {
+                (response.occurrence_in_flight, response.attempt_in_flight) = in_flight.unzip();
+            }
+            Reply::Resumed { due_ms } => response.scheduled_time_ms = due_ms,
+            Reply::NotFound => return Err(not_found(id)),
+            other => unreachable!("unexpected reply to a pause or resume: {other:?}"),
+        }
+        event.emit(&node, response.scheduled_time_ms);
+        Ok(response)
+    }))
 }
 
 #[cfg(test)]

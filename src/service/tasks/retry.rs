@@ -1,52 +1,46 @@
 //! Retries a failed task, by replaying its dead letter under the same task ID.
 
-use std::sync::Arc;
-
 use boomerang_base::blocking;
 use boomerang_core::{DeadLetterId, TaskId};
-use boomerang_dispatch::propose::{Proposal, ProposeError};
+use boomerang_dispatch::propose::Proposal;
 use boomerang_schema::keys::Key;
 use boomerang_shard::Reply;
 use boomerang_wire::problems::Code;
 use boomerang_wire::proto::{RetryTaskRequest, RetryTaskResponse, TaskState};
 
 use super::{TargetTask, current_state, not_found};
+use crate::Service;
 use crate::auth::sessions::Session;
 use crate::node::Node;
-use crate::operation::{Operation, Respond};
+use crate::operation::Pending;
 use crate::problem::Problem;
 
-impl Operation<Node> for RetryTaskRequest {
-    async fn execute_local(self, node: &Arc<Node>, session: Arc<Session>, respond: Respond<Self>) {
-        let prepared = TargetTask::resolve(node, &session, &self.task_id)
-            .await
-            .and_then(|target| Ok((blocking::in_place(|| proposal(node, &target))?, target)));
-        let (proposal, TargetTask { id, group, .. }) = match prepared {
-            Ok(prepared) => prepared,
-            Err(problem) => return respond(Err(problem)),
-        };
-        let clock = node.clock.clone();
-        let reply = move |result: Result<Reply, ProposeError>| {
-            respond(match result {
-                Ok(Reply::Replayed { .. }) => Ok(RetryTaskResponse {
-                    state: TaskState::Queued.into(),
-                    due_ms: clock.now_ms(),
-                    ..Default::default()
-                }),
-                Ok(Reply::NotFound) => Err(conflict(
-                    id,
-                    "it has no dead letter of its own; for a recurring task, replay the dead \
-                     letters of its occurrences, and otherwise create the task again",
-                )),
-                Ok(Reply::KeyHeld { id: holder }) => {
-                    Err(conflict(id, &format!("task {holder} now holds its key")))
-                }
-                Ok(other) => unreachable!("unexpected reply to a retry: {other:?}"),
-                Err(error) => Err(error.into()),
-            });
-        };
-        node.proposer.submit(group, proposal, Box::new(reply)).await;
-    }
+pub(crate) async fn retry(
+    service: &Service,
+    session: &Session,
+    request: RetryTaskRequest,
+) -> Result<Pending<RetryTaskResponse>, Problem> {
+    let node = service.node.clone();
+    let target = TargetTask::resolve(&node, session, &request.task_id).await?;
+    let reply = node.propose(target.group, blocking::in_place(|| proposal(&node, &target))?).await;
+    Ok(Box::pin(async move {
+        match reply.await? {
+            Reply::Replayed { .. } => Ok(RetryTaskResponse {
+                state: TaskState::Queued.into(),
+                due_ms: node.clock.now_ms(),
+                ..Default::default()
+            }),
+            Reply::NotFound => Err(conflict(
+                target.id,
+                "it has no dead letter of its own; for a recurring task, replay the dead letters \
+                 of its occurrences, and otherwise create the task again",
+            )),
+            Reply::KeyHeld { id } => {
+                Err(conflict(target.id, &format!("task {id} now holds its key")))
+            }
+            other => unreachable!("unexpected reply to a retry: {other:?}"),
+        }
+    }))
 }
 
 fn conflict(id: TaskId, reason: &str) -> Problem {

@@ -1,10 +1,8 @@
 //! Triggers a task: delivers it now instead of at its due time, or delivers a copy if it recurs.
 
-use std::sync::Arc;
-
 use boomerang_base::blocking;
 use boomerang_core::{GroupId, IdempotencyHash, TaskId};
-use boomerang_dispatch::propose::{Proposal, ProposeError};
+use boomerang_dispatch::propose::Proposal;
 use boomerang_schema::keys::Key;
 use boomerang_schema::overlay::get_row;
 use boomerang_schema::rows::{IdempotencyRow, TaskRow};
@@ -12,10 +10,10 @@ use boomerang_shard::Reply;
 use boomerang_wire::proto::{TriggerTaskRequest, TriggerTaskResponse};
 
 use super::{TargetTask, not_found, reserve_quota};
+use crate::Service;
 use crate::auth::sessions::Session;
-use crate::operation::{Operation, Respond};
+use crate::operation::Pending;
 use crate::problem::Problem;
-use crate::tasks::TaskService;
 
 /// How long a trigger's idempotency key is retained.
 pub(crate) const TRIGGER_KEY_TTL_MS: u64 = 24 * 3_600_000;
@@ -36,7 +34,7 @@ fn to_response(
 /// Looks up an earlier trigger with the same key, so that a repeated trigger consumes no quota.
 /// Skipped if there are no quotas: the state machine then detects the duplicate.
 fn earlier_trigger(
-    service: &TaskService,
+    service: &Service,
     group: GroupId,
     key: Option<IdempotencyHash>,
 ) -> Result<Option<IdempotencyRow>, Problem> {
@@ -46,62 +44,38 @@ fn earlier_trigger(
     Ok(row.filter(|row| row.expires_ms > service.node.clock.now_ms()))
 }
 
-impl Operation<TaskService> for TriggerTaskRequest {
-    async fn execute_local(
-        self,
-        service: &Arc<TaskService>,
-        session: Arc<Session>,
-        respond: Respond<Self>,
-    ) {
-        let lookup = async {
-            let has_key = !self.idempotency_key.is_empty();
-            let target = TargetTask::resolve(&service.node, &session, &self.task_id).await?;
-            let key = has_key
-                .then(|| {
-                    IdempotencyHash::for_trigger(
-                        session.caller.owner,
-                        &self.idempotency_key,
-                        target.id,
-                    )
-                })
-                .transpose()?;
-            Ok((earlier_trigger(service, target.group, key)?, target, key))
-        };
-        let (target, key) = match lookup.await {
-            Ok((None, target, key)) => (target, key),
-            Ok((Some(earlier), ..)) => {
-                return respond(to_response(earlier.id, earlier.due_ms, true));
-            }
-            Err(problem) => return respond(Err(problem)),
-        };
-        // Triggering a recurring task creates a one-off copy, which counts against the quota.
-        let copy_usage =
-            |task: &TaskRow| if task.is_recurring() { (1, task.payload.size()) } else { (0, 0) };
-        let reservation = match reserve_quota(service, &target, copy_usage).await {
-            Ok(reservation) => reservation,
-            Err(problem) => return respond(Err(problem)),
-        };
-        let TargetTask { id, group, access_scope } = target;
-        let reply = move |result: Result<Reply, ProposeError>| {
-            drop(reservation);
-            respond(match result {
-                Ok(Reply::Triggered { id, due_ms }) => to_response(id, due_ms, false),
-                Ok(Reply::AlreadyTriggered { id, due_ms }) => to_response(id, due_ms, true),
-                Ok(Reply::NotFound) => Err(not_found(id)),
-                Ok(Reply::TooLate { occurrence, attempt }) => {
-                    Err(Problem::too_late(occurrence, attempt, "nothing was changed"))
-                }
-                Ok(other) => unreachable!("unexpected reply to a trigger: {other:?}"),
-                Err(error) => Err(error.into()),
-            });
-        };
-        let idempotency = key.map(|hash| (hash, TRIGGER_KEY_TTL_MS));
-        service
-            .node
-            .proposer
-            .submit(group, Proposal::Trigger { id, access_scope, idempotency }, Box::new(reply))
-            .await;
+pub(crate) async fn trigger(
+    service: &Service,
+    session: &Session,
+    request: TriggerTaskRequest,
+) -> Result<Pending<TriggerTaskResponse>, Problem> {
+    let target = TargetTask::resolve(&service.node, session, &request.task_id).await?;
+    let TargetTask { id, group, access_scope } = target;
+    let key = (!request.idempotency_key.is_empty())
+        .then(|| IdempotencyHash::for_trigger(session.caller.owner, &request.idempotency_key, id))
+        .transpose()?;
+    if let Some(earlier) = earlier_trigger(service, group, key)? {
+        return Ok(Box::pin(async move { to_response(earlier.id, earlier.due_ms, true) }));
     }
+    // Triggering a recurring task creates a one-off copy, which counts against the quota.
+    let copy_usage =
+        |task: &TaskRow| if task.is_recurring() { (1, task.payload.size()) } else { (0, 0) };
+    let reservation = reserve_quota(service, &target, copy_usage).await?;
+    let idempotency = key.map(|hash| (hash, TRIGGER_KEY_TTL_MS));
+    let reply =
+        service.node.propose(group, Proposal::Trigger { id, access_scope, idempotency }).await;
+    Ok(Box::pin(async move {
+        let _reservation = reservation;
+        match reply.await? {
+            Reply::Triggered { id, due_ms } => to_response(id, due_ms, false),
+            Reply::AlreadyTriggered { id, due_ms } => to_response(id, due_ms, true),
+            Reply::NotFound => Err(not_found(id)),
+            Reply::TooLate { occurrence, attempt } => {
+                Err(Problem::too_late(occurrence, attempt, "nothing was changed"))
+            }
+            other => unreachable!("unexpected reply to a trigger: {other:?}"),
+        }
+    }))
 }
 
 #[cfg(test)]

@@ -1,12 +1,11 @@
 //! Updates a task's due time, payload, headers or policy.
 
-use std::sync::Arc;
 use std::time::Duration;
 
 use boomerang_base::blocking;
 use boomerang_base::events::EventType;
 use boomerang_core::Invalid;
-use boomerang_dispatch::propose::{Proposal, ProposeError};
+use boomerang_dispatch::propose::Proposal;
 use boomerang_schema::keys::Key;
 use boomerang_schema::overlay::get_row;
 use boomerang_schema::rows::{PolicyRow, TaskRow};
@@ -18,56 +17,11 @@ use bytes::Bytes;
 use super::{ChangeEvent, TargetTask, due_or_zero, finished, reserve_quota};
 use crate::auth::sessions::Session;
 use crate::node::Node;
-use crate::operation::{Operation, Respond};
+use crate::operation::Pending;
 use crate::problem::Problem;
-use crate::quotas::QuotaReservation;
-use crate::references;
-use crate::tasks::TaskService;
+use crate::{Service, references};
 
 const BUSY_RETRY: Duration = Duration::from_millis(100);
-
-impl Operation<TaskService> for UpdateTaskRequest {
-    async fn execute_local(
-        self,
-        service: &Arc<TaskService>,
-        session: Arc<Session>,
-        respond: Respond<Self>,
-    ) {
-        let (target, proposal, reservation) = match prepare(service, &session, self).await {
-            Ok(prepared) => prepared,
-            Err(problem) => return respond(Err(problem)),
-        };
-        let TargetTask { id, group, .. } = target;
-        let node = service.node.clone();
-        let event = ChangeEvent::prepare(&service.node, &session, EventType::Changed, group, id);
-        let reply = move |result: Result<Reply, ProposeError>| {
-            drop(reservation);
-            let response = match result {
-                Ok(Reply::Edited { version, due_ms }) => {
-                    let scheduled_time_ms = due_or_zero(due_ms);
-                    event.emit(node.clock.now_ms(), scheduled_time_ms, &node.metrics);
-                    Ok(UpdateTaskResponse { version, scheduled_time_ms, ..Default::default() })
-                }
-                Ok(Reply::NotFound) => {
-                    return finished::look_up(node, target, |task| {
-                        respond(task.and_then(|task| Err(task.too_late())));
-                    });
-                }
-                Ok(Reply::TooLate { occurrence, attempt }) => Err(Problem::too_late(
-                    occurrence,
-                    attempt,
-                    "nothing was changed; try again when the attempt has finished",
-                )),
-                Ok(Reply::InvalidChange(reason)) => Err(reason.into()),
-                Ok(Reply::Conflict { version }) => Err(Problem::conflict(version)),
-                Ok(other) => unreachable!("unexpected reply to an update: {other:?}"),
-                Err(error) => Err(error.into()),
-            };
-            respond(response);
-        };
-        service.node.proposer.submit(group, proposal, Box::new(reply)).await;
-    }
-}
 
 /// Whether the request changes what is delivered or where, as opposed to when.
 fn edits_content(request: &UpdateTaskRequest) -> bool {
@@ -107,11 +61,11 @@ fn check_kept_targets(
     references::check_edited_content(node, &session.caller, callback, dead_letter)
 }
 
-async fn prepare(
-    service: &TaskService,
+pub(crate) async fn update(
+    service: &Service,
     session: &Session,
     request: UpdateTaskRequest,
-) -> Result<(TargetTask, Proposal, Option<QuotaReservation>), Problem> {
+) -> Result<Pending<UpdateTaskResponse>, Problem> {
     let access_scope =
         session.caller.access_scope(session.caller.permission_to_change(edits_content(&request))?);
     let target = TargetTask {
@@ -160,7 +114,28 @@ async fn prepare(
             .await?;
     let proposal =
         Proposal::Edit { id: target.id, access_scope: target.access_scope, version, due, change };
-    Ok((target, proposal, reservation))
+    let node = service.node.clone();
+    let event = ChangeEvent::prepare(&node, session, EventType::Changed, target.group, target.id);
+    let reply = node.propose(target.group, proposal).await;
+    Ok(Box::pin(async move {
+        let _reservation = reservation;
+        match reply.await? {
+            Reply::Edited { version, due_ms } => {
+                let scheduled_time_ms = due_or_zero(due_ms);
+                event.emit(&node, scheduled_time_ms);
+                Ok(UpdateTaskResponse { version, scheduled_time_ms, ..Default::default() })
+            }
+            Reply::NotFound => Err(finished::look_up(node, target).await?.too_late()),
+            Reply::TooLate { occurrence, attempt } => Err(Problem::too_late(
+                occurrence,
+                attempt,
+                "nothing was changed; try again when the attempt has finished",
+            )),
+            Reply::InvalidChange(reason) => Err(reason.into()),
+            Reply::Conflict { version } => Err(Problem::conflict(version)),
+            other => unreachable!("unexpected reply to an update: {other:?}"),
+        }
+    }))
 }
 
 #[cfg(test)]

@@ -7,7 +7,7 @@
 
 use boomerang_core::{ClientNumber, Permission};
 use boomerang_schema::rows::workflows::{RetainedVersion, RunSpec};
-use boomerang_wire::proto::PlaceRunRequest;
+use boomerang_wire::peer::PlaceRunRequest;
 use boomerang_workflow::{StarterAction, Work};
 
 use crate::auth::caller::Caller;

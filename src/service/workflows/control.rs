@@ -16,15 +16,15 @@ use boomerang_workflow::{
 };
 use bytes::Bytes;
 
-use super::access::{self, RunAccess};
+use super::access;
+use super::access::RunAccess;
 use super::read::run_details;
 use super::state::{Run, propose, quotas_of, resolve_run_id};
+use crate::Service;
 use crate::auth::sessions::Session;
 use crate::jobs::{WAIT_SLICE, check_field_size};
-use crate::node::Node;
 use crate::problem::Problem;
 use crate::routing::pages::{ITEM_OVERHEAD_BYTES, page_bytes};
-use crate::workflows::WorkflowService;
 
 /// Maximum number of a run's signals that an error message lists.
 const LISTED_SIGNALS_MAX: usize = 10;
@@ -59,7 +59,7 @@ fn after_commit_error(problem: Problem) -> Problem {
 /// entries for a large run. If that takes longer than [`WAIT_SLICE`], responds with `in_progress`
 /// set.
 pub(crate) async fn cancel(
-    service: &WorkflowService,
+    service: &Service,
     session: &Session,
     request: proto::CancelRunRequest,
 ) -> Result<CancelRunResponse, Problem> {
@@ -78,15 +78,14 @@ pub(crate) async fn cancel(
     };
     propose_action(&run, session, RunAction::Cancel(target_step, reason)).await?;
     let mut current_run = run.reload().map_err(after_commit_error)?;
-    let stopped =
-        current_run.wait_until(&service.jobs.tracker, WAIT_SLICE, |run| match target_step {
-            Some(step_ref) => Ok(run.step(step_ref)?.state.has_ended()),
-            None if run.row.spec.compensations.is_empty() => {
-                Ok(matches!(run.row.progress.phase, Phase::Closing | Phase::Ended))
-            }
-            // Compensations can take much longer, so do not wait for them.
-            None => Ok(run.row.progress.ended.ended() == run.row.spec.compensations.start),
-        });
+    let stopped = current_run.wait_until(&service.tracker, WAIT_SLICE, |run| match target_step {
+        Some(step_ref) => Ok(run.step(step_ref)?.state.has_ended()),
+        None if run.row.spec.compensations.is_empty() => {
+            Ok(matches!(run.row.progress.phase, Phase::Closing | Phase::Ended))
+        }
+        // Compensations can take much longer, so do not wait for them.
+        None => Ok(run.row.progress.ended.ended() == run.row.spec.compensations.start),
+    });
     let has_stopped = stopped.await.map_err(after_commit_error)?;
     let state = run_state(&current_run.row.progress, service.node.clock.now_ms()).into();
     if !has_stopped {
@@ -133,10 +132,11 @@ fn cancelled_steps(
 }
 
 pub(crate) async fn reschedule(
-    node: &Node,
+    service: &Service,
     session: &Session,
     request: proto::UpdateRunRequest,
 ) -> Result<proto::UpdateRunResponse, Problem> {
+    let node = &service.node;
     let due_ms = node
         .due(session, request.delay_ms, request.due_ms.map_or(0, |due_ms| due_ms.max(1)))?
         .ok_or_else(|| Problem::invalid("delay_ms: is missing; give a delay or a due time"))?
@@ -147,11 +147,11 @@ pub(crate) async fn reschedule(
 }
 
 pub(crate) async fn pause(
-    node: &Node,
+    service: &Service,
     session: &Session,
     request: proto::PauseRunRequest,
 ) -> Result<proto::PauseRunResponse, Problem> {
-    let run = Run::open(node, session, &request.run_id, RunAccess::Control)?;
+    let run = Run::open(&service.node, session, &request.run_id, RunAccess::Control)?;
     propose_action(&run, session, RunAction::Pause(request.paused)).await?;
     let run = run
         .reload()
@@ -161,7 +161,7 @@ pub(crate) async fn pause(
 }
 
 pub(crate) async fn retry(
-    service: &WorkflowService,
+    service: &Service,
     session: &Session,
     request: proto::RetryRunRequest,
 ) -> Result<proto::RetryRunResponse, Problem> {
@@ -183,7 +183,6 @@ pub(crate) async fn retry(
     };
     // Reserve one byte as well as one task, so that an exhausted byte quota rejects the retry.
     let reservation = service
-        .jobs
         .quotas
         .reserve_capacity(&service.node, run.row.spec.owner, 1, 1)
         .await
@@ -191,7 +190,7 @@ pub(crate) async fn retry(
     propose_action(&run, session, RunAction::Retry(from, quotas_of(service, run.row.spec.owner)))
         .await?;
     drop(reservation);
-    run.wait_until(&service.jobs.tracker, WAIT_SLICE, |run| Ok(run.row.progress.rewind.is_none()))
+    run.wait_until(&service.tracker, WAIT_SLICE, |run| Ok(run.row.progress.rewind.is_none()))
         .await
         .map_err(after_commit_error)?;
     let proto::Run { state, due_ms, .. } =
@@ -230,12 +229,16 @@ fn signal_step(run: &Run<'_>, signal: &str) -> Result<(StepNumber, Step), Proble
 }
 
 pub(crate) async fn signal(
-    node: &Node,
+    service: &Service,
     session: &Session,
     request: proto::SignalRunRequest,
 ) -> Result<proto::SignalRunResponse, Problem> {
-    let run =
-        Run::open(node, session, &request.run_id, RunAccess::Delegable(StarterAction::Signal))?;
+    let run = Run::open(
+        &service.node,
+        session,
+        &request.run_id,
+        RunAccess::Delegable(StarterAction::Signal),
+    )?;
     let (number, step) = blocking::in_place(|| signal_step(&run, &request.signal))?;
     let payload = validate_output(&step.work[0], "payload", request.payload)?;
     propose_action(&run, session, RunAction::Resolve(number.into(), Wait::Signal, Ok(payload)))
@@ -244,15 +247,16 @@ pub(crate) async fn signal(
 }
 
 pub(crate) async fn approve(
-    node: &Node,
+    service: &Service,
     session: &Session,
     request: proto::ApproveStepRequest,
 ) -> Result<proto::ApproveStepResponse, Problem> {
     let proto::ApproveStepRequest { run_id, step, approved, comment } = request;
     check_field_size("comment", comment.len(), NOTE_BYTES_MAX)?;
-    let run = Run::open_if(node, resolve_run_id(node, session, &run_id)?, |spec| {
-        spec.owner.namespace == session.caller.owner.namespace
-    })?;
+    let run =
+        Run::open_if(&service.node, resolve_run_id(&service.node, session, &run_id)?, |spec| {
+            spec.owner.namespace == session.caller.owner.namespace
+        })?;
     // A named approver needs no access to the run. Any other caller without read access gets "not
     // found".
     let cannot_read = !access::allows(&session.caller, &run.row.spec, RunAccess::Read);
@@ -294,7 +298,7 @@ fn parse_step_token(token: &str) -> Option<(TaskId, StepNumber)> {
 }
 
 pub(crate) async fn complete(
-    node: &Node,
+    service: &Service,
     session: &Session,
     request: proto::CompleteStepRequest,
 ) -> Result<proto::CompleteStepResponse, Problem> {
@@ -302,7 +306,9 @@ pub(crate) async fn complete(
     check_field_size("error", request.error.len(), NOTE_BYTES_MAX)?;
     let unknown = || Problem::new(Code::NotFound, "token: does not match any step");
     let (id, number) = parse_step_token(&request.token).ok_or_else(unknown)?;
-    let run = Run::open_if(node, id, |spec| spec.owner.namespace == session.caller.owner.namespace);
+    let run = Run::open_if(&service.node, id, |spec| {
+        spec.owner.namespace == session.caller.owner.namespace
+    });
     let run =
         run.map_err(|problem| if problem.code == Code::NotFound { unknown() } else { problem })?;
     // Compare hashes, so that timing reveals nothing about the correct token.

@@ -35,9 +35,9 @@ use crate::common::page_limit;
 use crate::login::LoginService;
 use crate::node::Node;
 use crate::problem::Problem;
-use crate::references;
 use crate::routing::pages::{ITEM_OVERHEAD_BYTES, page_bytes};
-use crate::workflows::WorkflowService;
+use crate::scan::invalid_page_token;
+use crate::{Service, references};
 
 /// Maximum distinct names across all `approvers` lists of a definition.
 const APPROVERS_MAX: usize = 256;
@@ -102,7 +102,7 @@ fn compile_version(
 /// Returns the compiled definition of a version, from the cache if possible, and the version's
 /// metadata.
 pub(super) async fn load_definition(
-    service: &WorkflowService,
+    service: &Service,
     namespace: NamespaceId,
     name: &WorkflowName,
     version: u64,
@@ -222,7 +222,7 @@ fn check_callbacks(
 /// Builds the audit entry for a change. Also rate-limits the client's changes, because each one
 /// leaves an audit entry that is retained for a long time.
 fn audit_entry(
-    service: &WorkflowService,
+    service: &Service,
     session: &Session,
     action: &str,
     name: &WorkflowName,
@@ -237,7 +237,7 @@ fn audit_entry(
 }
 
 pub(crate) async fn put(
-    service: &Arc<WorkflowService>,
+    service: &Arc<Service>,
     session: &Arc<Session>,
     request: proto::PutWorkflowRequest,
 ) -> Result<proto::PutWorkflowResponse, Problem> {
@@ -332,7 +332,7 @@ pub(crate) async fn put(
 }
 
 pub(crate) async fn delete(
-    service: &WorkflowService,
+    service: &Service,
     session: &Session,
     request: proto::DeleteWorkflowRequest,
 ) -> Result<proto::DeleteWorkflowResponse, Problem> {
@@ -354,14 +354,14 @@ pub(crate) async fn delete(
 }
 
 pub(crate) fn get(
-    node: &Node,
+    service: &Service,
     session: &Session,
     request: &proto::GetWorkflowRequest,
 ) -> Result<proto::GetWorkflowResponse, Problem> {
     let namespace = session.caller.owner.namespace;
     let name = request.name.parse::<WorkflowName>()?;
-    let (retained, latest) = find_version(node, namespace, &name, request.version)?;
-    let (row, graph) = compile_version(node, namespace, &name, retained)?;
+    let (retained, latest) = find_version(&service.node, namespace, &name, request.version)?;
+    let (row, graph) = compile_version(&service.node, namespace, &name, retained)?;
     let workflow = Some(to_proto(&name, row.summary, latest));
     Ok(proto::GetWorkflowResponse {
         workflow,
@@ -372,21 +372,19 @@ pub(crate) fn get(
 }
 
 pub(crate) fn list(
-    node: &Node,
+    service: &Service,
     session: &Session,
     request: &proto::ListWorkflowsRequest,
 ) -> Result<proto::ListWorkflowsResponse, Problem> {
     let after = (!request.next_token.is_empty())
         .then(|| request.next_token.parse::<WorkflowName>())
         .transpose();
-    let after = after.map_err(|_| {
-        Problem::invalid("next_token: is invalid; use the value from the previous page")
-    })?;
+    let after = after.map_err(|_| invalid_page_token())?;
     let limit = page_limit(request.limit);
     let mut bytes = 0;
     let mut page = proto::ListWorkflowsResponse::default();
     for (name, WorkflowRow { latest: summary, .. }) in
-        scan_workflows(node, session.caller.owner.namespace, after, limit + 1)?
+        scan_workflows(&service.node, session.caller.owner.namespace, after, limit + 1)?
     {
         let version = summary.version;
         let workflow = to_proto(&name, summary, version);
@@ -394,7 +392,7 @@ pub(crate) fn list(
         if let Some(last) = page
             .workflows
             .last()
-            .filter(|_| page.workflows.len() == limit || bytes > page_bytes(node))
+            .filter(|_| page.workflows.len() == limit || bytes > page_bytes(&service.node))
         {
             page.next_token = last.name.clone();
             break;

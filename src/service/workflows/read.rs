@@ -14,22 +14,24 @@ use boomerang_wire::problems::Code;
 use boomerang_wire::proto;
 use boomerang_wire::proto::run::State;
 use boomerang_wire::proto::{GetRunRequest, GetRunResponse, step};
+use boomerang_workflow::VALUE_BYTES_MAX;
 use boomerang_workflow::{StarterAction, StepNumber, StepState};
-use futures::FutureExt;
 use prost::Message;
 use tokio::time::Instant;
 
-use super::access::{self, RunAccess};
+use super::access;
+use super::access::RunAccess;
 use super::state::{Run, resolve_run_id};
+use crate::Service;
 use crate::auth::caller::Caller;
 use crate::auth::sessions::Session;
 use crate::common::page_limit;
-use crate::jobs::state::call_leader;
+use crate::jobs::state::read_from_leader;
 use crate::jobs::{WAIT_SLICE, millis, wait_duration};
 use crate::node::Node;
 use crate::problem::Problem;
 use crate::routing::pages::{ITEM_OVERHEAD_BYTES, page_bytes};
-use crate::workflows::WorkflowService;
+use crate::scan::invalid_page_token;
 
 /// Maximum steps scanned for one page.
 const SCANNED_STEPS_MAX: usize = 25_000;
@@ -183,44 +185,31 @@ pub(super) fn run_details(run: &Run<'_>, caller: &Caller) -> Result<proto::Run, 
 /// Reads a run on its shard's leader. If `wait_ms` is set, first waits for the run to end, for at
 /// most [`WAIT_SLICE`].
 pub(crate) async fn get_local(
-    service: &WorkflowService,
+    service: &Service,
     session: &Session,
     request: GetRunRequest,
 ) -> Result<GetRunResponse, Problem> {
     let mut run = Run::open(&service.node, session, &request.run_id, RunAccess::Read)?;
     if request.wait_ms > 0 {
         let slice = wait_duration(request.wait_ms)?.min(WAIT_SLICE);
-        run.wait_until(&service.jobs.tracker, slice, |run| {
-            Ok(run.row.progress.phase == Phase::Ended)
-        })
-        .await?;
+        run.wait_until(&service.tracker, slice, |run| Ok(run.row.progress.phase == Phase::Ended))
+            .await?;
     }
     Ok(GetRunResponse { run: Some(run_details(&run, &session.caller)?), ..Default::default() })
 }
 
 /// Reads a run from any node. Polls the shard's leader until the run ends or `wait_ms` elapses.
 pub(crate) async fn get(
-    service: &Arc<WorkflowService>,
+    service: &Arc<Service>,
     session: &Arc<Session>,
     mut request: GetRunRequest,
 ) -> Result<GetRunResponse, Problem> {
     let slot = request.run_id.parse::<RunRef>()?.slot(session.caller.owner.namespace);
     let deadline = Instant::now() + wait_duration(request.wait_ms)?;
-    let permits = if request.wait_ms > 0 {
-        &service.jobs.tracker.wait_permits
-    } else {
-        &service.jobs.tracker.call_permits
-    };
     loop {
-        let response = call_leader(
-            &service.node,
-            session,
-            service.node.slots().group_of(slot),
-            request.clone(),
-            permits,
-        )
-        .boxed()
-        .await?;
+        let group = service.node.slots().group_of(slot);
+        let response =
+            read_from_leader(service, session, group, request.clone(), request.wait_ms).await?;
         request.wait_ms = millis(deadline.saturating_duration_since(Instant::now()));
         if response.run.as_ref().is_some_and(|run| run.ended_ms > 0) || request.wait_ms == 0 {
             return Ok(response);
@@ -280,9 +269,7 @@ fn parse_page_token(token: &str) -> Result<(u32, u32), Problem> {
     let numbers = token
         .split_once('-')
         .and_then(|(first, second)| first.parse().ok().zip(second.parse().ok()));
-    numbers.ok_or_else(|| {
-        Problem::invalid("next_token: is invalid; use the value from the previous page")
-    })
+    numbers.ok_or_else(invalid_page_token)
 }
 
 fn step_state(row: &StepRow) -> step::State {
@@ -338,10 +325,11 @@ fn step_to_proto(
 }
 
 pub(crate) fn steps(
-    node: &Node,
+    service: &Service,
     session: &Session,
     request: &proto::ListRunStepsRequest,
 ) -> Result<proto::ListRunStepsResponse, Problem> {
+    let node = &service.node;
     let state_filter = step::State::try_from(request.state)
         .map_err(|_| Problem::invalid("state: unknown enum value"))?;
     let (step, child) = parse_page_token(&request.next_token)?;
@@ -389,13 +377,13 @@ pub(crate) fn steps(
 }
 
 pub(crate) fn history(
-    node: &Node,
+    service: &Service,
     session: &Session,
     request: &proto::GetRunHistoryRequest,
 ) -> Result<proto::GetRunHistoryResponse, Problem> {
     let from = parse_page_token(&request.next_token)?;
-    let run = Run::open(node, session, &request.run_id, RunAccess::Read)?;
-    let mut page = Page::new(node, request.limit);
+    let run = Run::open(&service.node, session, &request.run_id, RunAccess::Read)?;
+    let mut page = Page::new(&service.node, request.limit);
     let mut names = StepNames::default();
     let mut next_token = String::new();
     'rows: for number in from.0..run.row.progress.history_pages {
@@ -421,4 +409,10 @@ pub(crate) fn history(
         }
     }
     Ok(proto::GetRunHistoryResponse { entries: page.items, next_token, ..Default::default() })
+}
+
+/// Allows [`VALUE_BYTES_MAX`] for each of three parts: the input, the output, and the remaining
+/// fields.
+pub(crate) fn response_bytes(_: &GetRunRequest, frame_bytes_max: usize) -> usize {
+    frame_bytes_max.min(3 * VALUE_BYTES_MAX)
 }

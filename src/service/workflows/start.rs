@@ -15,30 +15,28 @@ use boomerang_core::{
 use boomerang_schema::keys::workflows::{app_key_hash, hash_fields};
 use boomerang_schema::rows::workflows::{AppKey, ConcurrencyLimit, RunSpec};
 use boomerang_shard::workflows::{ChunkedDefinition, NewRun, RunRejection, RunReply, RunRequest};
+use boomerang_wire::peer::place_run_request::Action;
+use boomerang_wire::peer::{PlaceRunRequest, PlaceRunResponse};
 use boomerang_wire::problems::Code;
 use boomerang_wire::proto;
 use boomerang_wire::proto::detail::UsedUp;
-use boomerang_wire::proto::place_run_request::Action;
 use boomerang_wire::proto::publish_workflow_event_response::Started;
-use boomerang_wire::proto::{
-    CreateRunRequest, CreateRunResponse, PlaceRunRequest, PlaceRunResponse,
-};
+use boomerang_wire::proto::{CreateRunRequest, CreateRunResponse};
 use boomerang_workflow::{Budget, Document, Json, NESTING_MAX};
-use futures::FutureExt;
 use rand::RngExt;
 
-use super::access::{self, BY_EVENT};
+use super::access;
+use super::access::BY_EVENT;
 use super::definitions::{catalog_serial, load_definition, scan_workflows};
 use super::state::{propose, quotas_of};
 use crate::auth::authenticator::random_bytes;
 use crate::auth::sessions::Session;
-use crate::common;
 use crate::jobs::check_field_size;
 use crate::jobs::queues::wait_for_registry;
 use crate::jobs::state::call_leader;
 use crate::node::Node;
 use crate::problem::Problem;
-use crate::workflows::WorkflowService;
+use crate::{Service, common};
 
 const KEY_BYTES_MAX: usize = 256;
 const SECRET_BYTES: usize = 16;
@@ -98,7 +96,7 @@ fn validate_key(
 }
 
 async fn validate(
-    service: &WorkflowService,
+    service: &Service,
     session: &Session,
     request: &PlaceRunRequest,
 ) -> Result<ValidatedStart, Problem> {
@@ -189,62 +187,39 @@ fn any_slot(node: &Node) -> Slot {
 
 /// Waits until this node has applied every previously acknowledged change to the namespace's
 /// definitions.
-async fn sync_catalog(
-    service: &Arc<WorkflowService>,
-    session: &Arc<Session>,
-) -> Result<(), Problem> {
+async fn sync_catalog(service: &Arc<Service>, session: &Arc<Session>) -> Result<(), Problem> {
     if service.node.router.is_single_node() {
         return Ok(());
     }
     let request = PlaceRunRequest { action: Action::Catalog.into(), ..Default::default() };
-    let response = call_leader(
-        &service.node,
-        session,
-        GroupId::SYSTEM,
-        request,
-        &service.jobs.tracker.call_permits,
-    )
-    .boxed()
-    .await?;
+    let response = call_leader(service, session, GroupId::SYSTEM, request).await?;
     catch_up(service, session, response.serial).await
 }
 
 /// Waits until this node has applied the changes to the namespace's definitions up to `min_serial`.
-async fn catch_up(
-    service: &WorkflowService,
-    session: &Session,
-    min_serial: u64,
-) -> Result<(), Problem> {
+async fn catch_up(service: &Service, session: &Session, min_serial: u64) -> Result<(), Problem> {
     let namespace = session.caller.owner.namespace;
-    wait_for_registry(&service.jobs, namespace, || {
+    wait_for_registry(service, namespace, || {
         Ok(catalog_serial(&service.node, namespace)? >= min_serial)
     })
     .await
 }
 
 async fn call_slot_leader(
-    service: &Arc<WorkflowService>,
+    service: &Arc<Service>,
     session: &Arc<Session>,
     slot: Slot,
     action: Action,
     request: &PlaceRunRequest,
 ) -> Result<PlaceRunResponse, Problem> {
     let request = PlaceRunRequest { action: action.into(), slot: slot.0.into(), ..request.clone() };
-    call_leader(
-        &service.node,
-        session,
-        service.node.slots().group_of(slot),
-        request,
-        &service.jobs.tracker.call_permits,
-    )
-    .boxed()
-    .await
+    call_leader(service, session, service.node.slots().group_of(slot), request).await
 }
 
 /// Returns the run that `response` names. If `response` points to another slot instead, looks up
 /// the run there.
 async fn resolve_run(
-    service: &Arc<WorkflowService>,
+    service: &Arc<Service>,
     session: &Arc<Session>,
     request: &PlaceRunRequest,
     mut response: PlaceRunResponse,
@@ -267,7 +242,7 @@ async fn resolve_run(
 
 /// Finds the run with the request's idempotency key, if there is one.
 async fn find(
-    service: &Arc<WorkflowService>,
+    service: &Arc<Service>,
     session: &Arc<Session>,
     request: &PlaceRunRequest,
 ) -> Result<Option<CreateRunResponse>, Problem> {
@@ -278,7 +253,7 @@ async fn find(
 
 /// Starts a run from any node. `request` specifies what to run, and this function picks the slot.
 pub(crate) async fn start(
-    service: &Arc<WorkflowService>,
+    service: &Arc<Service>,
     session: &Arc<Session>,
     mut request: PlaceRunRequest,
 ) -> Result<CreateRunResponse, Problem> {
@@ -318,7 +293,7 @@ pub(crate) async fn start(
 }
 
 pub(crate) async fn by_request(
-    service: &Arc<WorkflowService>,
+    service: &Arc<Service>,
     session: &Arc<Session>,
     request: CreateRunRequest,
 ) -> Result<CreateRunResponse, Problem> {
@@ -360,7 +335,7 @@ pub(crate) async fn by_request(
 }
 
 pub(crate) async fn by_event(
-    service: &Arc<WorkflowService>,
+    service: &Arc<Service>,
     session: &Arc<Session>,
     request: proto::PublishWorkflowEventRequest,
 ) -> Result<proto::PublishWorkflowEventResponse, Problem> {
@@ -438,7 +413,7 @@ pub(crate) fn is_permanent_rejection(problem: &Problem) -> bool {
 /// Handles the part of a start that runs on a shard leader: reads the serial number of the latest
 /// definition change, looks up an idempotency key, or stores the run.
 pub(crate) async fn place_run(
-    service: &WorkflowService,
+    service: &Service,
     session: &Session,
     request: PlaceRunRequest,
 ) -> Result<PlaceRunResponse, Problem> {
@@ -485,7 +460,7 @@ pub(crate) async fn place_run(
 }
 
 async fn store(
-    service: &WorkflowService,
+    service: &Service,
     session: &Session,
     slot: Slot,
     request: PlaceRunRequest,
@@ -513,7 +488,7 @@ async fn store(
     } = validated.ok_or(RunRejection::Busy)?;
     let owner = session.caller.owner;
     let bytes = definition.bytes + input.as_str().len() + tags.bytes();
-    let mut quota = service.jobs.quotas.reserve_capacity(&service.node, owner, 1, bytes).await;
+    let mut quota = service.quotas.reserve_capacity(&service.node, owner, 1, bytes).await;
     let reservation = quota.take_task(bytes);
     if reservation.is_err() && request.precancelled {
         definition = Arc::new(ChunkedDefinition::from(

@@ -20,12 +20,13 @@ use boomerang_wire::problems::Code;
 use boomerang_workflow::{Step, StepNumber, Work};
 use tokio::time::{Instant, timeout_at};
 
-use super::access::{self, RunAccess};
+use super::access;
+use super::access::RunAccess;
+use crate::Service;
 use crate::auth::sessions::Session;
 use crate::jobs::JobTracker;
 use crate::node::Node;
 use crate::problem::Problem;
-use crate::workflows::WorkflowService;
 
 const BUSY_RETRY: Duration = Duration::from_millis(100);
 
@@ -82,10 +83,10 @@ pub(super) async fn propose(
     }
 }
 
-pub(super) fn quotas_of(service: &WorkflowService, owner: Owner) -> RunQuotas {
+pub(super) fn quotas_of(service: &Service, owner: Owner) -> RunQuotas {
     RunQuotas {
-        client: service.jobs.quotas.get(owner),
-        namespace: service.jobs.quotas.get(Owner::whole_namespace(owner.namespace)),
+        client: service.quotas.get(owner),
+        namespace: service.quotas.get(Owner::whole_namespace(owner.namespace)),
     }
 }
 

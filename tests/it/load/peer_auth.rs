@@ -17,7 +17,8 @@ use boomerang_testkit::{Certs, Signal, report_timing};
 use boomerang_wire::peer::nodes_client::NodesClient;
 use boomerang_wire::peer::requests_client::RequestsClient;
 use boomerang_wire::peer::{
-    ForwardRequest, IdentifyRequest, StatusRequest, forward_response, identify_request,
+    ForwardRequest, IdentifyRequest, StatusRequest, forward_request, forward_response,
+    identify_request,
 };
 use boomerang_wire::proto::boomerang_envelope::Payload;
 use boomerang_wire::proto::{self, BoomerangEnvelope, ClientRegistrationRequest};
@@ -78,8 +79,11 @@ fn forge_admin(peer: SocketAddr) -> Result<proto::Status, String> {
         request_id: 1,
         payload: Some(Payload::ClientRegistration(register)),
     };
-    let request =
-        ForwardRequest { caller: bytes.into(), envelope: envelope.encode_to_vec().into() };
+    let request = ForwardRequest {
+        caller: bytes.into(),
+        request: Some(forward_request::Request::Envelope(envelope.encode_to_vec().into())),
+        group: 0,
+    };
     block_on(async {
         // The cluster ID is no secret: any caller that gets this far can ask for it.
         let channel = channel(peer, None).await?;

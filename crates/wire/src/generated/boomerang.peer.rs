@@ -685,29 +685,49 @@ pub struct RecoveryResponse {
     #[prost(bytes = "bytes", tag = "1")]
     pub result: ::prost::bytes::Bytes,
 }
-/// A client request forwarded from another node. The receiver executes it if it leads the target
-/// shard, and never forwards it again.
+/// A request that a node sends to a shard's leader on behalf of a client. The receiver executes it if
+/// it leads the shard, and never forwards it again.
 #[allow(clippy::all)]
-#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+#[derive(Clone, PartialEq, ::prost::Message)]
 pub struct ForwardRequest {
     /// The encoded caller, as authenticated by the sender. See `service::routing::forward`.
     #[prost(bytes = "bytes", tag = "2")]
     pub caller: ::prost::bytes::Bytes,
-    /// An encoded `BoomerangEnvelope` with the request and no session ID.
-    #[prost(bytes = "bytes", tag = "3")]
-    pub envelope: ::prost::bytes::Bytes,
+    /// The group that the receiver must lead. Ignored for an `envelope`, which has its own target.
+    #[prost(uint32, tag = "7")]
+    pub group: u32,
+    /// Only nodes can send the requests other than `envelope`, so the receiver trusts their fields.
+    #[prost(oneof = "forward_request::Request", tags = "3, 4, 5, 6")]
+    pub request: ::core::option::Option<forward_request::Request>,
+}
+/// Nested message and enum types in `ForwardRequest`.
+pub mod forward_request {
+    /// Only nodes can send the requests other than `envelope`, so the receiver trusts their fields.
+    #[allow(clippy::all)]
+    #[derive(Clone, PartialEq, ::prost::Oneof)]
+    pub enum Request {
+        /// An encoded `BoomerangEnvelope` with the client's request and no session ID.
+        #[prost(bytes, tag = "3")]
+        Envelope(::prost::bytes::Bytes),
+        #[prost(message, tag = "4")]
+        Partition(super::PartitionRequest),
+        #[prost(message, tag = "5")]
+        PlaceRun(super::PlaceRunRequest),
+        #[prost(message, tag = "6")]
+        ShardFeed(super::ShardFeedRequest),
+    }
 }
 /// The result of a forwarded request.
 #[allow(clippy::all)]
-#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+#[derive(Clone, PartialEq, ::prost::Message)]
 pub struct ForwardResponse {
-    #[prost(oneof = "forward_response::Result", tags = "1, 2")]
+    #[prost(oneof = "forward_response::Result", tags = "1, 2, 3, 4, 5, 6")]
     pub result: ::core::option::Option<forward_response::Result>,
 }
 /// Nested message and enum types in `ForwardResponse`.
 pub mod forward_response {
     #[allow(clippy::all)]
-    #[derive(Clone, PartialEq, Eq, Hash, ::prost::Oneof)]
+    #[derive(Clone, PartialEq, ::prost::Oneof)]
     pub enum Result {
         /// An encoded `BoomerangEnvelope` with the response.
         #[prost(bytes, tag = "1")]
@@ -715,7 +735,341 @@ pub mod forward_response {
         /// The request was not executed.
         #[prost(message, tag = "2")]
         NotLeader(super::NotLeader),
+        #[prost(message, tag = "3")]
+        Rejection(super::Rejection),
+        #[prost(message, tag = "4")]
+        Partition(super::PartitionResponse),
+        #[prost(message, tag = "5")]
+        PlaceRun(super::PlaceRunResponse),
+        #[prost(message, tag = "6")]
+        ShardFeed(super::ShardFeedResponse),
     }
+}
+/// The error of a request other than an envelope. The fields are as in a client's response.
+#[allow(clippy::all)]
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct Rejection {
+    #[prost(enumeration = "super::Status", tag = "1")]
+    pub status: i32,
+    #[prost(string, tag = "2")]
+    pub error_message: ::prost::alloc::string::String,
+    #[prost(message, optional, tag = "3")]
+    pub detail: ::core::option::Option<super::Detail>,
+}
+/// The part of a queue operation that concerns one partition.
+#[allow(clippy::all)]
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct PartitionRequest {
+    #[prost(string, tag = "1")]
+    pub queue: ::prost::alloc::string::String,
+    #[prost(uint32, tag = "2")]
+    pub partition: u32,
+    /// The receiver must have at least this version of the queue settings before it responds.
+    #[prost(uint64, tag = "3")]
+    pub version: u64,
+    /// The partition count that the sender used to route jobs.
+    #[prost(uint32, tag = "13")]
+    pub partitions: u32,
+    /// The operation to perform.
+    #[prost(oneof = "partition_request::Action", tags = "4, 5, 6, 7, 8, 9, 11, 12, 14")]
+    pub action: ::core::option::Option<partition_request::Action>,
+}
+/// Nested message and enum types in `PartitionRequest`.
+pub mod partition_request {
+    /// Stores jobs in the partition.
+    #[allow(clippy::all)]
+    #[derive(Clone, PartialEq, ::prost::Message)]
+    pub struct Submit {
+        #[prost(message, repeated, tag = "1")]
+        pub jobs: ::prost::alloc::vec::Vec<super::super::NewJob>,
+        /// The task that submits the jobs, if any.
+        #[prost(string, tag = "2")]
+        pub task_id: ::prost::alloc::string::String,
+        /// For the job of a workflow step: the client number of the workflow's author.
+        #[prost(uint64, optional, tag = "4")]
+        pub author: ::core::option::Option<u64>,
+        /// The submitting task was cancelled. If a job's idempotency key is still unused, the job is
+        /// stored as already cancelled, so that a delayed submission with that key cannot start it.
+        #[prost(bool, tag = "5")]
+        pub precancelled: bool,
+        /// For the job of a workflow step: the workflow run.
+        #[prost(string, tag = "6")]
+        pub run_id: ::prost::alloc::string::String,
+    }
+    /// Claims jobs from the partition for a worker.
+    #[allow(clippy::all)]
+    #[derive(Clone, PartialEq, ::prost::Message)]
+    pub struct Claim {
+        #[prost(string, tag = "1")]
+        pub worker_id: ::prost::alloc::string::String,
+        /// Maximum number of jobs to claim. 0 claims none and only waits until a job is available.
+        #[prost(uint32, tag = "2")]
+        pub slots: u32,
+        #[prost(uint64, tag = "3")]
+        pub wait_ms: u64,
+        #[prost(message, optional, tag = "4")]
+        pub free: ::core::option::Option<super::super::Resources>,
+        #[prost(message, optional, tag = "5")]
+        pub capacity: ::core::option::Option<super::super::Resources>,
+    }
+    /// The operation to perform.
+    #[allow(clippy::all)]
+    #[derive(Clone, PartialEq, ::prost::Oneof)]
+    pub enum Action {
+        #[prost(message, tag = "4")]
+        Submit(Submit),
+        #[prost(message, tag = "5")]
+        Claim(Claim),
+        /// Returns the partition's job counts.
+        #[prost(bool, tag = "6")]
+        Count(bool),
+        #[prost(message, tag = "7")]
+        Purge(super::super::PurgeQueueRequest),
+        /// Sent to the system shard's leader: stores the queue settings.
+        #[prost(message, tag = "8")]
+        Put(super::super::QueueSettings),
+        /// Sent to the system shard's leader: returns the current settings version.
+        #[prost(bool, tag = "9")]
+        LookUp(bool),
+        /// Prepares a queue deletion. If the partition is empty, it from then on rejects submissions
+        /// made with settings version `version` or older. The response has `counts`.
+        #[prost(bool, tag = "11")]
+        Close(bool),
+        /// Sent to the system shard's leader: if the queue exists, gives its settings a version above
+        /// this value. This reopens a queue that `close` has closed to that version.
+        #[prost(uint64, tag = "12")]
+        Renew(u64),
+        /// Returns the ID of the caller's job that this `NewJob.key` refers to.
+        #[prost(string, tag = "14")]
+        FindKey(::prost::alloc::string::String),
+    }
+}
+/// The result of a `PartitionRequest`. Which fields are set depends on the operation.
+#[allow(clippy::all)]
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct PartitionResponse {
+    #[prost(message, repeated, tag = "1")]
+    pub submitted: ::prost::alloc::vec::Vec<super::JobCreated>,
+    #[prost(message, repeated, tag = "2")]
+    pub leases: ::prost::alloc::vec::Vec<super::Lease>,
+    /// The partition has reserved the worker for a job that needs more resources than the worker has
+    /// free. Until that job fits, the worker gets no other job that needs CPU or memory.
+    #[prost(bool, tag = "3")]
+    pub reserved: bool,
+    #[prost(message, optional, tag = "4")]
+    pub counts: ::core::option::Option<super::QueueCounts>,
+    #[prost(uint64, tag = "5")]
+    pub purged: u64,
+    /// After a purge, jobs remain.
+    #[prost(bool, tag = "6")]
+    pub more: bool,
+    /// The latest settings version of any queue in the namespace.
+    #[prost(uint64, tag = "7")]
+    pub version: u64,
+    /// As in `Queue`.
+    #[prost(uint64, optional, tag = "8")]
+    pub oldest_ms: ::core::option::Option<u64>,
+    /// With `find_key`: the job, or empty if there is none.
+    #[prost(string, tag = "9")]
+    pub job_id: ::prost::alloc::string::String,
+}
+/// The part of starting a workflow run that one shard's leader executes.
+#[allow(clippy::all)]
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct PlaceRunRequest {
+    #[prost(enumeration = "place_run_request::Action", tag = "1")]
+    pub action: i32,
+    #[prost(uint32, tag = "2")]
+    pub slot: u32,
+    /// With `FIND`, if the run is to be stored in a different slot than its idempotency key: the
+    /// run's slot. The receiver records it under the key, unless a slot is already recorded.
+    #[prost(uint32, optional, tag = "3")]
+    pub reserve: ::core::option::Option<u32>,
+    /// Sequence number of the latest change to the namespace's workflows that the sender has seen.
+    #[prost(uint64, tag = "4")]
+    pub serial: u64,
+    /// `name`, `version`, `input` and `idempotency_key` are as in `CreateRunRequest`.
+    #[prost(string, tag = "5")]
+    pub name: ::prost::alloc::string::String,
+    #[prost(uint64, tag = "6")]
+    pub version: u64,
+    #[prost(bytes = "bytes", tag = "7")]
+    pub input: ::prost::bytes::Bytes,
+    #[prost(string, tag = "8")]
+    pub idempotency_key: ::prost::alloc::string::String,
+    /// As in `Run`.
+    #[prost(string, tag = "9")]
+    pub started_by: ::prost::alloc::string::String,
+    /// Nesting depth: the number of ancestor runs.
+    #[prost(uint32, tag = "10")]
+    pub depth: u32,
+    /// The task or step that starts the run was cancelled. If the run does not exist yet, it is
+    /// created as already cancelled, so that a delayed start request with the same key cannot start
+    /// it.
+    #[prost(bool, tag = "11")]
+    pub precancelled: bool,
+    #[prost(message, optional, tag = "12")]
+    pub parent: ::core::option::Option<place_run_request::Parent>,
+    /// `run_name` to `on_conflict` are as in `CreateRunRequest`.
+    #[prost(string, tag = "13")]
+    pub run_name: ::prost::alloc::string::String,
+    #[prost(map = "string, string", tag = "14")]
+    pub labels: ::std::collections::HashMap<
+        ::prost::alloc::string::String,
+        ::prost::alloc::string::String,
+    >,
+    #[prost(uint64, tag = "15")]
+    pub delay_ms: u64,
+    #[prost(uint64, tag = "16")]
+    pub due_ms: u64,
+    #[prost(string, tag = "17")]
+    pub key: ::prost::alloc::string::String,
+    #[prost(enumeration = "super::OnConflict", tag = "18")]
+    pub on_conflict: i32,
+    /// As in `CreateRunRequest`.
+    #[prost(string, tag = "90")]
+    pub traceparent: ::prost::alloc::string::String,
+}
+/// Nested message and enum types in `PlaceRunRequest`.
+pub mod place_run_request {
+    /// What a child run inherits from its parent run.
+    #[allow(clippy::all)]
+    #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+    pub struct Parent {
+        /// Client number of the parent workflow's author.
+        #[prost(uint64, tag = "1")]
+        pub author: u64,
+        /// Whether the parent run may use its author's secrets.
+        #[prost(bool, tag = "2")]
+        pub may_sign: bool,
+        /// Maximum total number of steps for the new run and its child runs.
+        #[prost(uint64, tag = "3")]
+        pub steps: u64,
+        /// Byte budget for the new run and its child runs.
+        #[prost(uint64, tag = "4")]
+        pub bytes: u64,
+    }
+    /// The operation to perform.
+    #[allow(clippy::all)]
+    #[derive(
+        Clone,
+        Copy,
+        Debug,
+        PartialEq,
+        Eq,
+        Hash,
+        PartialOrd,
+        Ord,
+        ::prost::Enumeration
+    )]
+    #[repr(i32)]
+    pub enum Action {
+        /// Sent to the system shard's leader: returns the current `serial` of the namespace's workflows.
+        Catalog = 0,
+        /// Looks up the idempotency key in `slot`.
+        Find = 1,
+        /// Creates the run in `slot`.
+        Start = 2,
+    }
+    impl Action {
+        /// String value of the enum field names used in the ProtoBuf definition.
+        ///
+        /// The values are not transformed in any way and thus are considered stable
+        /// (if the ProtoBuf definition does not change) and safe for programmatic use.
+        pub fn as_str_name(&self) -> &'static str {
+            match self {
+                Self::Catalog => "CATALOG",
+                Self::Find => "FIND",
+                Self::Start => "START",
+            }
+        }
+        /// Creates an enum from field names used in the ProtoBuf definition.
+        pub fn from_str_name(value: &str) -> ::core::option::Option<Self> {
+            match value {
+                "CATALOG" => Some(Self::Catalog),
+                "FIND" => Some(Self::Find),
+                "START" => Some(Self::Start),
+                _ => None,
+            }
+        }
+    }
+}
+/// The result of a `PlaceRunRequest`.
+#[allow(clippy::all)]
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct PlaceRunResponse {
+    /// If a run was found or started, `run_id`, `version` and `duplicate` are as in
+    /// `CreateRunResponse`.
+    #[prost(string, tag = "1")]
+    pub run_id: ::prost::alloc::string::String,
+    #[prost(uint64, tag = "2")]
+    pub version: u64,
+    #[prost(bool, tag = "3")]
+    pub duplicate: bool,
+    /// The slot recorded for the run with this idempotency key.
+    #[prost(uint32, optional, tag = "4")]
+    pub reserved: ::core::option::Option<u32>,
+    /// With `CATALOG`: the sequence number of the latest change to the namespace's workflows.
+    #[prost(uint64, tag = "5")]
+    pub serial: u64,
+    /// `replaced`, `due_ms` and `state` are as in `CreateRunResponse`.
+    #[prost(bool, tag = "6")]
+    pub replaced: bool,
+    #[prost(uint64, tag = "7")]
+    pub due_ms: u64,
+    #[prost(enumeration = "super::run::State", tag = "8")]
+    pub state: i32,
+}
+/// Reads or configures one shard's history feed on its leader.
+#[allow(clippy::all)]
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct ShardFeedRequest {
+    /// The shard's Raft group.
+    #[prost(uint32, tag = "1")]
+    pub group: u32,
+    /// If not empty, stores these settings, which are encoded like a row, and reads nothing.
+    #[prost(bytes = "bytes", tag = "2")]
+    pub settings: ::prost::bytes::Bytes,
+    #[prost(message, optional, tag = "3")]
+    pub cursor: ::core::option::Option<ShardFeedCursor>,
+    /// The maximum number of records and gaps. May be 0.
+    #[prost(uint32, tag = "4")]
+    pub limit: u32,
+    /// The page ends with the first record that reaches this size.
+    #[prost(uint64, tag = "5")]
+    pub bytes_max: u64,
+}
+/// A reader's progress in one shard's history feed.
+#[allow(clippy::all)]
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct ShardFeedCursor {
+    /// With `number`, the position of the next entry to read.
+    #[prost(uint64, tag = "1")]
+    pub epoch: u64,
+    #[prost(uint64, tag = "2")]
+    pub number: u64,
+    /// The reader has seen everything before this time.
+    #[prost(uint64, tag = "3")]
+    pub read_until_ms: u64,
+}
+/// The result of a `ShardFeedRequest`.
+#[allow(clippy::all)]
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct ShardFeedResponse {
+    #[prost(message, repeated, tag = "1")]
+    pub records: ::prost::alloc::vec::Vec<super::FeedRecord>,
+    #[prost(message, repeated, tag = "2")]
+    pub gaps: ::prost::alloc::vec::Vec<super::FeedGap>,
+    #[prost(message, optional, tag = "3")]
+    pub cursor: ::core::option::Option<ShardFeedCursor>,
+    #[prost(bool, tag = "4")]
+    pub enabled: bool,
+    /// The number of entries after this page.
+    #[prost(uint64, tag = "5")]
+    pub backlog: u64,
+    /// The time of the first of them.
+    #[prost(uint64, tag = "6")]
+    pub unread_ms: u64,
 }
 /// Reports that this node does not lead the group, or cannot confirm that it does.
 #[allow(clippy::all)]

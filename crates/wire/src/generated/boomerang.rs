@@ -534,7 +534,7 @@ pub struct BoomerangEnvelope {
     pub request_id: u64,
     #[prost(
         oneof = "boomerang_envelope::Payload",
-        tags = "2, 3, 4, 5, 6, 7, 8, 9, 10, 11, 12, 13, 14, 15, 16, 17, 18, 19, 21, 22, 23, 24, 25, 26, 27, 28, 29, 30, 31, 32, 33, 34, 35, 36, 37, 38, 39, 40, 41, 42, 43, 44, 45, 46, 47, 48, 49, 50, 51, 52, 53, 54, 55, 56, 57, 58, 59, 60, 61, 110, 111, 112, 113, 114, 115, 118, 119, 120, 121, 122, 123, 62, 63, 64, 65, 66, 67, 68, 69, 170, 171, 172, 173, 174, 175, 176, 177, 70, 71, 72, 73, 74, 75, 76, 77, 78, 79, 80, 81, 82, 83, 84, 85, 86, 87, 88, 89, 90, 91, 92, 93, 94, 95, 96, 97, 98, 99, 100, 101, 178, 179, 102, 103, 104, 105, 106, 107, 108, 109, 130, 131, 132, 133, 134, 135, 136, 137, 138, 139, 140, 141, 142, 143, 144, 145, 146, 147, 148, 149, 150, 151, 152, 153, 154, 155, 156, 157, 158, 159, 160, 161, 162, 163, 180, 181, 182, 183, 184, 185, 186, 187, 188, 189, 190, 191, 192, 193, 194, 195, 196, 197, 210, 211, 212, 213, 198, 199"
+        tags = "2, 3, 4, 5, 6, 7, 8, 9, 10, 11, 12, 13, 14, 15, 16, 17, 18, 19, 21, 22, 23, 24, 25, 26, 27, 28, 29, 30, 31, 32, 33, 34, 35, 36, 37, 38, 39, 40, 41, 42, 43, 44, 45, 46, 47, 48, 49, 50, 51, 52, 53, 54, 55, 56, 57, 58, 59, 60, 61, 110, 111, 112, 113, 114, 115, 118, 119, 120, 121, 122, 123, 62, 63, 64, 65, 66, 67, 68, 69, 170, 171, 172, 173, 174, 175, 176, 177, 70, 71, 72, 73, 74, 75, 76, 77, 78, 79, 80, 81, 82, 83, 84, 85, 86, 87, 88, 89, 90, 91, 92, 93, 94, 95, 96, 97, 98, 99, 100, 101, 178, 179, 102, 103, 104, 105, 106, 107, 130, 131, 132, 133, 134, 135, 136, 137, 138, 139, 140, 141, 142, 143, 144, 145, 146, 147, 148, 149, 150, 151, 152, 153, 154, 155, 156, 157, 158, 159, 160, 161, 180, 181, 182, 183, 184, 185, 186, 187, 188, 189, 190, 191, 192, 193, 194, 195, 196, 197, 210, 211, 212, 213"
     )]
     pub payload: ::core::option::Option<boomerang_envelope::Payload>,
 }
@@ -798,10 +798,6 @@ pub mod boomerang_envelope {
         ListWorkersRequest(super::ListWorkersRequest),
         #[prost(message, tag = "107")]
         ListWorkersResponse(super::ListWorkersResponse),
-        #[prost(message, tag = "108")]
-        PartitionRequest(super::PartitionRequest),
-        #[prost(message, tag = "109")]
-        PartitionResponse(super::PartitionResponse),
         #[prost(message, tag = "130")]
         PutWorkflowRequest(super::PutWorkflowRequest),
         #[prost(message, tag = "131")]
@@ -866,10 +862,6 @@ pub mod boomerang_envelope {
         CompleteStepRequest(super::CompleteStepRequest),
         #[prost(message, tag = "161")]
         CompleteStepResponse(super::CompleteStepResponse),
-        #[prost(message, tag = "162")]
-        PlaceRunRequest(super::PlaceRunRequest),
-        #[prost(message, tag = "163")]
-        PlaceRunResponse(super::PlaceRunResponse),
         #[prost(message, tag = "180")]
         BackupRequest(super::BackupRequest),
         #[prost(message, tag = "181")]
@@ -914,10 +906,6 @@ pub mod boomerang_envelope {
         DeleteDeadLetterRequest(super::DeleteDeadLetterRequest),
         #[prost(message, tag = "213")]
         DeleteDeadLetterResponse(super::DeleteDeadLetterResponse),
-        #[prost(message, tag = "198")]
-        ShardFeedRequest(super::ShardFeedRequest),
-        #[prost(message, tag = "199")]
-        ShardFeedResponse(super::ShardFeedResponse),
     }
 }
 /// Machine-readable error details. Which fields are set depends on the response's status.
@@ -6576,129 +6564,6 @@ pub struct ListWorkersResponse {
     #[prost(string, tag = "4")]
     pub next_token: ::prost::alloc::string::String,
 }
-/// Internal, sent only between nodes: the part of a queue operation that concerns one partition.
-#[allow(clippy::all)]
-#[derive(Clone, PartialEq, ::prost::Message)]
-pub struct PartitionRequest {
-    #[prost(string, tag = "1")]
-    pub queue: ::prost::alloc::string::String,
-    #[prost(uint32, tag = "2")]
-    pub partition: u32,
-    /// The receiver must have at least this version of the queue settings before it responds.
-    #[prost(uint64, tag = "3")]
-    pub version: u64,
-    /// The partition count that the sender used to route jobs.
-    #[prost(uint32, tag = "13")]
-    pub partitions: u32,
-    /// The operation to perform.
-    #[prost(oneof = "partition_request::Action", tags = "4, 5, 6, 7, 8, 9, 11, 12, 14")]
-    pub action: ::core::option::Option<partition_request::Action>,
-}
-/// Nested message and enum types in `PartitionRequest`.
-pub mod partition_request {
-    /// Stores jobs in the partition.
-    #[allow(clippy::all)]
-    #[derive(Clone, PartialEq, ::prost::Message)]
-    pub struct Submit {
-        #[prost(message, repeated, tag = "1")]
-        pub jobs: ::prost::alloc::vec::Vec<super::NewJob>,
-        /// The task that submits the jobs, if any.
-        #[prost(string, tag = "2")]
-        pub task_id: ::prost::alloc::string::String,
-        /// For the job of a workflow step: the client number of the workflow's author.
-        #[prost(uint64, optional, tag = "4")]
-        pub author: ::core::option::Option<u64>,
-        /// The submitting task was cancelled. If a job's idempotency key is still unused, the job is
-        /// stored as already cancelled, so that a delayed submission with that key cannot start it.
-        #[prost(bool, tag = "5")]
-        pub precancelled: bool,
-        /// For the job of a workflow step: the workflow run.
-        #[prost(string, tag = "6")]
-        pub run_id: ::prost::alloc::string::String,
-    }
-    /// Claims jobs from the partition for a worker.
-    #[allow(clippy::all)]
-    #[derive(Clone, PartialEq, ::prost::Message)]
-    pub struct Claim {
-        #[prost(string, tag = "1")]
-        pub worker_id: ::prost::alloc::string::String,
-        /// Maximum number of jobs to claim. 0 claims none and only waits until a job is available.
-        #[prost(uint32, tag = "2")]
-        pub slots: u32,
-        #[prost(uint64, tag = "3")]
-        pub wait_ms: u64,
-        #[prost(message, optional, tag = "4")]
-        pub free: ::core::option::Option<super::Resources>,
-        #[prost(message, optional, tag = "5")]
-        pub capacity: ::core::option::Option<super::Resources>,
-    }
-    /// The operation to perform.
-    #[allow(clippy::all)]
-    #[derive(Clone, PartialEq, ::prost::Oneof)]
-    pub enum Action {
-        #[prost(message, tag = "4")]
-        Submit(Submit),
-        #[prost(message, tag = "5")]
-        Claim(Claim),
-        /// Returns the partition's job counts.
-        #[prost(bool, tag = "6")]
-        Count(bool),
-        #[prost(message, tag = "7")]
-        Purge(super::PurgeQueueRequest),
-        /// Sent to the system shard's leader: stores the queue settings.
-        #[prost(message, tag = "8")]
-        Put(super::QueueSettings),
-        /// Sent to the system shard's leader: returns the current settings version.
-        #[prost(bool, tag = "9")]
-        LookUp(bool),
-        /// Prepares a queue deletion. If the partition is empty, it from then on rejects submissions
-        /// made with settings version `version` or older. The response has `counts`.
-        #[prost(bool, tag = "11")]
-        Close(bool),
-        /// Sent to the system shard's leader: if the queue exists, gives its settings a version above
-        /// this value. This reopens a queue that `close` has closed to that version.
-        #[prost(uint64, tag = "12")]
-        Renew(u64),
-        /// Returns the ID of the caller's job that this `NewJob.key` refers to.
-        #[prost(string, tag = "14")]
-        FindKey(::prost::alloc::string::String),
-    }
-}
-/// Internal: the result of a `PartitionRequest`. Which fields are set depends on the operation.
-#[allow(clippy::all)]
-#[derive(Clone, PartialEq, ::prost::Message)]
-pub struct PartitionResponse {
-    #[prost(enumeration = "Status", tag = "1")]
-    pub status: i32,
-    #[prost(string, tag = "2")]
-    pub error_message: ::prost::alloc::string::String,
-    #[prost(message, optional, tag = "20")]
-    pub detail: ::core::option::Option<Detail>,
-    #[prost(message, repeated, tag = "3")]
-    pub submitted: ::prost::alloc::vec::Vec<JobCreated>,
-    #[prost(message, repeated, tag = "4")]
-    pub leases: ::prost::alloc::vec::Vec<Lease>,
-    /// The partition has reserved the worker for a job that needs more resources than the worker has
-    /// free. Until that job fits, the worker gets no other job that needs CPU or memory.
-    #[prost(bool, tag = "5")]
-    pub reserved: bool,
-    #[prost(message, optional, tag = "6")]
-    pub counts: ::core::option::Option<QueueCounts>,
-    #[prost(uint64, tag = "7")]
-    pub purged: u64,
-    /// After a purge, jobs remain.
-    #[prost(bool, tag = "8")]
-    pub more: bool,
-    /// The latest settings version of any queue in the namespace.
-    #[prost(uint64, tag = "9")]
-    pub version: u64,
-    /// As in `Queue`.
-    #[prost(uint64, optional, tag = "10")]
-    pub oldest_ms: ::core::option::Option<u64>,
-    /// With `find_key`: the job, or empty if there is none.
-    #[prost(string, tag = "13")]
-    pub job_id: ::prost::alloc::string::String,
-}
 /// The metadata of one version of a workflow definition.
 #[allow(clippy::all)]
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
@@ -6927,160 +6792,6 @@ pub struct CreateRunResponse {
     pub due_ms: u64,
     /// The run's current state.
     #[prost(enumeration = "run::State", tag = "8")]
-    pub state: i32,
-}
-/// Internal, sent only between nodes: the part of starting a workflow run that one shard's leader
-/// executes.
-#[allow(clippy::all)]
-#[derive(Clone, PartialEq, ::prost::Message)]
-pub struct PlaceRunRequest {
-    #[prost(enumeration = "place_run_request::Action", tag = "1")]
-    pub action: i32,
-    #[prost(uint32, tag = "2")]
-    pub slot: u32,
-    /// With `FIND`, if the run is to be stored in a different slot than its idempotency key: the
-    /// run's slot. The receiver records it under the key, unless a slot is already recorded.
-    #[prost(uint32, optional, tag = "3")]
-    pub reserve: ::core::option::Option<u32>,
-    /// Sequence number of the latest change to the namespace's workflows that the sender has seen.
-    #[prost(uint64, tag = "4")]
-    pub serial: u64,
-    /// `name`, `version`, `input` and `idempotency_key` are as in `CreateRunRequest`.
-    #[prost(string, tag = "5")]
-    pub name: ::prost::alloc::string::String,
-    #[prost(uint64, tag = "6")]
-    pub version: u64,
-    #[prost(bytes = "bytes", tag = "7")]
-    pub input: ::prost::bytes::Bytes,
-    #[prost(string, tag = "8")]
-    pub idempotency_key: ::prost::alloc::string::String,
-    /// As in `Run`.
-    #[prost(string, tag = "9")]
-    pub started_by: ::prost::alloc::string::String,
-    /// Nesting depth: the number of ancestor runs.
-    #[prost(uint32, tag = "10")]
-    pub depth: u32,
-    /// The task or step that starts the run was cancelled. If the run does not exist yet, it is
-    /// created as already cancelled, so that a delayed start request with the same key cannot start
-    /// it.
-    #[prost(bool, tag = "11")]
-    pub precancelled: bool,
-    #[prost(message, optional, tag = "12")]
-    pub parent: ::core::option::Option<place_run_request::Parent>,
-    /// `run_name` to `on_conflict` are as in `CreateRunRequest`.
-    #[prost(string, tag = "13")]
-    pub run_name: ::prost::alloc::string::String,
-    #[prost(map = "string, string", tag = "14")]
-    pub labels: ::std::collections::HashMap<
-        ::prost::alloc::string::String,
-        ::prost::alloc::string::String,
-    >,
-    #[prost(uint64, tag = "15")]
-    pub delay_ms: u64,
-    #[prost(uint64, tag = "16")]
-    pub due_ms: u64,
-    #[prost(string, tag = "17")]
-    pub key: ::prost::alloc::string::String,
-    #[prost(enumeration = "OnConflict", tag = "18")]
-    pub on_conflict: i32,
-    /// As in `CreateRunRequest`.
-    #[prost(string, tag = "90")]
-    pub traceparent: ::prost::alloc::string::String,
-}
-/// Nested message and enum types in `PlaceRunRequest`.
-pub mod place_run_request {
-    /// What a child run inherits from its parent run.
-    #[allow(clippy::all)]
-    #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
-    pub struct Parent {
-        /// Client number of the parent workflow's author.
-        #[prost(uint64, tag = "1")]
-        pub author: u64,
-        /// Whether the parent run may use its author's secrets.
-        #[prost(bool, tag = "2")]
-        pub may_sign: bool,
-        /// Maximum total number of steps for the new run and its child runs.
-        #[prost(uint64, tag = "3")]
-        pub steps: u64,
-        /// Byte budget for the new run and its child runs.
-        #[prost(uint64, tag = "4")]
-        pub bytes: u64,
-    }
-    /// The operation to perform.
-    #[allow(clippy::all)]
-    #[derive(
-        Clone,
-        Copy,
-        Debug,
-        PartialEq,
-        Eq,
-        Hash,
-        PartialOrd,
-        Ord,
-        ::prost::Enumeration
-    )]
-    #[repr(i32)]
-    pub enum Action {
-        /// Sent to the system shard's leader: returns the current `serial` of the namespace's workflows.
-        Catalog = 0,
-        /// Looks up the idempotency key in `slot`.
-        Find = 1,
-        /// Creates the run in `slot`.
-        Start = 2,
-    }
-    impl Action {
-        /// String value of the enum field names used in the ProtoBuf definition.
-        ///
-        /// The values are not transformed in any way and thus are considered stable
-        /// (if the ProtoBuf definition does not change) and safe for programmatic use.
-        pub fn as_str_name(&self) -> &'static str {
-            match self {
-                Self::Catalog => "CATALOG",
-                Self::Find => "FIND",
-                Self::Start => "START",
-            }
-        }
-        /// Creates an enum from field names used in the ProtoBuf definition.
-        pub fn from_str_name(value: &str) -> ::core::option::Option<Self> {
-            match value {
-                "CATALOG" => Some(Self::Catalog),
-                "FIND" => Some(Self::Find),
-                "START" => Some(Self::Start),
-                _ => None,
-            }
-        }
-    }
-}
-/// Internal: the result of a `PlaceRunRequest`.
-#[allow(clippy::all)]
-#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
-pub struct PlaceRunResponse {
-    #[prost(enumeration = "Status", tag = "1")]
-    pub status: i32,
-    #[prost(string, tag = "2")]
-    pub error_message: ::prost::alloc::string::String,
-    #[prost(message, optional, tag = "20")]
-    pub detail: ::core::option::Option<Detail>,
-    /// If a run was found or started, `run_id`, `version` and `duplicate` are as in
-    /// `CreateRunResponse`.
-    #[prost(string, tag = "3")]
-    pub run_id: ::prost::alloc::string::String,
-    #[prost(uint64, tag = "4")]
-    pub version: u64,
-    #[prost(bool, tag = "5")]
-    pub duplicate: bool,
-    /// The slot recorded for the run with this idempotency key.
-    #[prost(uint32, optional, tag = "6")]
-    pub reserved: ::core::option::Option<u32>,
-    /// With `CATALOG`: the sequence number of the latest change to the namespace's workflows.
-    #[prost(uint64, tag = "7")]
-    pub serial: u64,
-    /// `replaced`, `due_ms` and `state` are as in `CreateRunResponse`.
-    #[prost(bool, tag = "8")]
-    pub replaced: bool,
-    #[prost(uint64, tag = "9")]
-    pub due_ms: u64,
-    #[prost(enumeration = "run::State", tag = "10")]
     pub state: i32,
 }
 /// Starts a run of every workflow whose latest version subscribes to the event, provided that the
@@ -8120,63 +7831,6 @@ pub struct FeedShard {
     /// last up to date.
     #[prost(uint64, tag = "4")]
     pub lag_ms: u64,
-}
-/// Internal, sent only between nodes: reads or configures one shard's history feed on its leader.
-#[allow(clippy::all)]
-#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
-pub struct ShardFeedRequest {
-    /// The shard's Raft group.
-    #[prost(uint32, tag = "1")]
-    pub group: u32,
-    /// If not empty, stores these settings, which are encoded like a row, and reads nothing.
-    #[prost(bytes = "bytes", tag = "2")]
-    pub settings: ::prost::bytes::Bytes,
-    #[prost(message, optional, tag = "3")]
-    pub cursor: ::core::option::Option<ShardFeedCursor>,
-    /// The maximum number of records and gaps. May be 0.
-    #[prost(uint32, tag = "4")]
-    pub limit: u32,
-    /// The page ends with the first record that reaches this size.
-    #[prost(uint64, tag = "5")]
-    pub bytes_max: u64,
-}
-/// Internal: a reader's progress in one shard's history feed.
-#[allow(clippy::all)]
-#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
-pub struct ShardFeedCursor {
-    /// With `number`, the position of the next entry to read.
-    #[prost(uint64, tag = "1")]
-    pub epoch: u64,
-    #[prost(uint64, tag = "2")]
-    pub number: u64,
-    /// The reader has seen everything before this time.
-    #[prost(uint64, tag = "3")]
-    pub read_until_ms: u64,
-}
-/// Internal: the result of a `ShardFeedRequest`.
-#[allow(clippy::all)]
-#[derive(Clone, PartialEq, ::prost::Message)]
-pub struct ShardFeedResponse {
-    #[prost(enumeration = "Status", tag = "1")]
-    pub status: i32,
-    #[prost(string, tag = "2")]
-    pub error_message: ::prost::alloc::string::String,
-    #[prost(message, repeated, tag = "3")]
-    pub records: ::prost::alloc::vec::Vec<FeedRecord>,
-    #[prost(message, repeated, tag = "4")]
-    pub gaps: ::prost::alloc::vec::Vec<FeedGap>,
-    #[prost(message, optional, tag = "5")]
-    pub cursor: ::core::option::Option<ShardFeedCursor>,
-    #[prost(bool, tag = "6")]
-    pub enabled: bool,
-    /// The number of entries after this page.
-    #[prost(uint64, tag = "7")]
-    pub backlog: u64,
-    /// The time of the first of them.
-    #[prost(uint64, tag = "8")]
-    pub unread_ms: u64,
-    #[prost(message, optional, tag = "20")]
-    pub detail: ::core::option::Option<Detail>,
 }
 /// What a create request does if an unfinished item already has its key.
 #[allow(clippy::all)]

@@ -4,7 +4,6 @@
 mod tests;
 
 use std::cell::Cell;
-use std::sync::Arc;
 
 use boomerang_base::blocking;
 use boomerang_callback::broker;
@@ -29,11 +28,11 @@ use boomerang_wire::proto::{
 use prost::Message;
 use url::Url;
 
-use super::{AdminService, scan_page};
+use super::scan_page;
+use crate::Service;
 use crate::audit::caller_entry;
 use crate::auth::sessions::Session;
 use crate::node::Node;
-use crate::operation::{Operation, Respond};
 use crate::problem::Problem;
 use crate::references::{check_address, read_destination};
 use crate::routing::pages::page_bytes;
@@ -47,44 +46,12 @@ const ALLOWED_CLIENTS_MAX: usize = 100;
 const RATE_PERIOD_MS_DEFAULT: u64 = 1_000;
 const RATE_PERIOD_MS_MAX: u64 = 24 * 3_600_000;
 
-impl Operation<Node> for PutDestinationRequest {
-    async fn execute_local(self, node: &Arc<Node>, session: Arc<Session>, respond: Respond<Self>) {
-        respond(put(node, &session, self).await);
-    }
-}
-
-impl Operation<Node> for ListDestinationsRequest {
-    async fn execute_local(self, node: &Arc<Node>, session: Arc<Session>, respond: Respond<Self>) {
-        respond(blocking::in_place(|| list(node, &session, &self.name)));
-    }
-
-    fn response_bytes_max(&self, frame_bytes_max: usize) -> usize {
-        frame_bytes_max
-    }
-}
-
-impl Operation<AdminService> for PauseDestinationRequest {
-    async fn execute_local(
-        self,
-        service: &Arc<AdminService>,
-        session: Arc<Session>,
-        respond: Respond<Self>,
-    ) {
-        respond(pause(service, &session, self).await);
-    }
-}
-
-impl Operation<Node> for DeleteDestinationRequest {
-    async fn execute_local(self, node: &Arc<Node>, session: Arc<Session>, respond: Respond<Self>) {
-        respond(delete(node, &session, &self.name).await);
-    }
-}
-
-async fn put(
-    node: &Node,
+pub(crate) async fn put(
+    service: &Service,
     session: &Session,
     request: PutDestinationRequest,
 ) -> Result<PutDestinationResponse, Problem> {
+    let node = &service.node;
     let namespace = session.caller.owner.namespace;
     let name = request.name.parse::<DestinationName>()?;
     // A destination has a callback's fields at the top level.
@@ -404,8 +371,8 @@ async fn commit(
     Ok(reply != Reply::Stale)
 }
 
-async fn pause(
-    service: &AdminService,
+pub(crate) async fn pause(
+    service: &Service,
     session: &Session,
     request: PauseDestinationRequest,
 ) -> Result<PauseDestinationResponse, Problem> {
@@ -430,33 +397,38 @@ async fn pause(
     }
 }
 
-async fn delete(
-    node: &Node,
+pub(crate) async fn delete(
+    service: &Service,
     session: &Session,
-    name: &str,
+    request: DeleteDestinationRequest,
 ) -> Result<DeleteDestinationResponse, Problem> {
     let namespace = session.caller.owner.namespace;
-    let name = name.parse::<DestinationName>()?;
+    let name = request.name.parse::<DestinationName>()?;
     loop {
-        let old = read_destination(node, namespace, &name)?.ok_or_else(|| not_found(&name))?;
+        let old =
+            read_destination(&service.node, namespace, &name)?.ok_or_else(|| not_found(&name))?;
         let change = DestinationChange { namespace, name: name.clone(), old: Some(old), new: None };
-        if commit(node, session, change, "destination.delete", "").await? {
+        if commit(&service.node, session, change, "destination.delete", "").await? {
             return Ok(DeleteDestinationResponse::default());
         }
     }
 }
 
 /// A producer sees only the destinations that it may use.
-fn list(node: &Node, session: &Session, name: &str) -> Result<ListDestinationsResponse, Problem> {
+pub(crate) fn list(
+    service: &Service,
+    session: &Session,
+    request: &ListDestinationsRequest,
+) -> Result<ListDestinationsResponse, Problem> {
     let caller = &session.caller;
     let namespace = session.caller.owner.namespace;
     let sees_all = caller.roles.extent_of(Permission::Read) == Some(PermissionExtent::All);
     let is_visible = |row: &DestinationRow| sees_all || row.allows(&caller.client);
-    let destinations = if name.is_empty() {
-        scan(node, namespace, is_visible)?
+    let destinations = if request.name.is_empty() {
+        scan(&service.node, namespace, is_visible)?
     } else {
-        let name: DestinationName = name.parse()?;
-        let row = read_destination(node, namespace, &name)?.filter(is_visible);
+        let name: DestinationName = request.name.parse()?;
+        let row = read_destination(&service.node, namespace, &name)?.filter(is_visible);
         vec![to_proto(&name, &row.ok_or_else(|| not_found(&name))?)]
     };
     Ok(ListDestinationsResponse { destinations, ..Default::default() })

@@ -11,9 +11,10 @@ use std::time::Duration;
 
 use boomerang_core::{Grants, NamespaceId, Role};
 use boomerang_faults::Fault;
+use boomerang_wire::operations::OPERATIONS;
 use boomerang_wire::problems::Code;
+use boomerang_wire::proto;
 use boomerang_wire::proto::boomerang_envelope::Payload;
-use boomerang_wire::{for_each_operation, proto};
 use tokio::time::{sleep, timeout};
 
 use self::fixtures::{Fixture, Object, Relation, send, start_node};
@@ -243,12 +244,6 @@ fn table() -> Vec<Row> {
         "-----G"               Succeeds Nothing: UpgradeClusterRequest { dry_run: true };
         "-----G"               Succeeds Nothing: BackupRequest { step: Some(Step::Begin(proto::BeginBackup {})) };
         "-----G"               Succeeds Nothing: BackupRequest { step: Some(Step::End(proto::EndBackup::default())) };
-
-        // Between nodes only
-        "------"               Succeeds Nothing:
-            PartitionRequest { action: Some(proto::partition_request::Action::LookUp(true)) };
-        "------"               Succeeds Nothing: PlaceRunRequest {};
-        "------"               Succeeds Nothing: ShardFeedRequest { group: 1 };
     }
 }
 
@@ -261,14 +256,6 @@ fn paused() -> Option<proto::QueueSettings> {
 fn two_slots() -> Option<proto::WorkerProfile> {
     Some(proto::WorkerProfile { slots: 2, ..Default::default() })
 }
-
-macro_rules! message_names {
-    ($($request:ident: $message:ident => $response:ident $(($mark:ident))?, $effect:expr, $right:ident, $target:expr;)*) => {
-        const MESSAGES: &[&str] = &[$(stringify!($message)),*];
-    };
-}
-
-for_each_operation!(message_names);
 
 enum Actual {
     Allowed,
@@ -305,11 +292,9 @@ async fn run_cell(
         // The bulk runner is not started in the background, so that `Object::Bulk` stays in
         // progress.
         Ok(Payload::StartBulkChangeResponse(_)) => {
-            let _ = timeout(
-                BACKGROUND_WAIT,
-                Box::pin(crate::bulk::runner::run(node.service.bulk.clone())),
-            )
-            .await;
+            let _ =
+                timeout(BACKGROUND_WAIT, Box::pin(crate::bulk::runner::run(node.service.clone())))
+                    .await;
         }
         Ok(_) if row.check == Check::Changes => sleep(BACKGROUND_WAIT).await,
         _ => {}
@@ -384,8 +369,10 @@ async fn check_row(node: &TestNode, row: &Row) -> Vec<String> {
 async fn every_operation_follows_the_permission_table() {
     let node = Box::pin(start_node()).await;
     let rows = table();
-    let untested_messages =
-        MESSAGES.iter().filter(|message| !rows.iter().any(|row| row.message == **message));
+    let untested_messages = OPERATIONS
+        .iter()
+        .map(|operation| operation.message)
+        .filter(|message| !rows.iter().any(|row| row.message == *message));
     let mut failures: Vec<String> =
         untested_messages.map(|message| format!("{message}: no row in the table")).collect();
     for row in &rows {

@@ -25,7 +25,8 @@ use tokio::time::{Instant, timeout_at};
 
 use super::directory::LogDirectory;
 use super::{BYTES_MAX, LogId, LogSettings, QueueId, length};
-use crate::jobs::{JobService, queues};
+use crate::Service;
+use crate::jobs::queues;
 use crate::node::Node;
 use crate::problem::Problem;
 
@@ -119,7 +120,7 @@ fn settings(node: &Node, (namespace, name): &QueueId) -> Result<QueueSettings, P
 }
 
 /// Handles a request on this node's files: an append if it carries data, and otherwise a read.
-pub(crate) async fn serve(service: &JobService, request: LogRequest) -> Result<LogPiece, Problem> {
+pub(crate) async fn serve(service: &Service, request: LogRequest) -> Result<LogPiece, Problem> {
     let LogRequest {
         namespace, queue, job_id, claim, offset, append, limit_bytes, wait_ms, ..
     } = request;
@@ -165,7 +166,7 @@ async fn read(
 }
 
 /// Periodically deletes logs that exceed their retention or size limits, until the node stops.
-pub(crate) async fn rotate(service: Arc<JobService>) {
+pub(crate) async fn rotate(service: Arc<Service>) {
     loop {
         tokio::time::sleep(ROTATE_INTERVAL).await;
         let queues = service.logs.dir.lock().await.queues();
@@ -176,7 +177,7 @@ pub(crate) async fn rotate(service: Arc<JobService>) {
     }
 }
 
-async fn rotate_batch(service: &JobService, queue: QueueId) -> Result<bool, Problem> {
+async fn rotate_batch(service: &Service, queue: QueueId) -> Result<bool, Problem> {
     let settings = settings(&service.node, &queue)?;
     let now_ms = service.node.clock.now_ms();
     service.logs.with_dir(move |dir| dir.rotate(&queue, &settings, now_ms)).await

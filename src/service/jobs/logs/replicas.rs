@@ -13,9 +13,9 @@ use futures::future::{BoxFuture, join_all};
 use sha2::{Digest, Sha256};
 use tokio::time::{Instant, sleep_until, timeout};
 
-use super::LogId;
-use super::local::{self, RETRY_AFTER};
-use crate::jobs::JobService;
+use super::local::RETRY_AFTER;
+use super::{LogId, local};
+use crate::Service;
 use crate::node::Node;
 use crate::problem::Problem;
 use crate::routing::forward;
@@ -49,7 +49,7 @@ fn last_seen_at(node: &Node, node_id: u64) -> Option<Instant> {
     node.cluster.status(node_id).map(|status| status.received_at)
 }
 
-fn is_skipped(service: &JobService, node: u64) -> bool {
+fn is_skipped(service: &Service, node: u64) -> bool {
     let failed_at = service.logs.last_failure.lock().get(&node).copied();
     failed_at.is_some_and(|failed_at| {
         last_seen_at(&service.node, node)
@@ -70,7 +70,7 @@ fn request(log: &LogId, offset: u64) -> LogRequest {
 }
 
 fn call_node(
-    service: &JobService,
+    service: &Service,
     node: u64,
     request: LogRequest,
 ) -> BoxFuture<'_, Result<LogPiece, Problem>> {
@@ -98,7 +98,7 @@ fn call_node(
 /// Stores the chunks on the configured number of nodes, if possible. Fails only if no node accepts
 /// them.
 pub(crate) async fn append(
-    service: &JobService,
+    service: &Service,
     log: &LogId,
     offset: u64,
     chunks: Vec<LogChunk>,
@@ -126,7 +126,7 @@ pub(crate) async fn append(
 /// Reads up to `limit` bytes from `offset`. If no node has the data at `offset`, the read starts at
 /// the next offset that some node has.
 pub(crate) async fn read(
-    service: &JobService,
+    service: &Service,
     log: &LogId,
     offset: u64,
     limit: usize,
@@ -138,11 +138,7 @@ pub(crate) async fn read(
     if piece.offset > offset { search(service, log.job, &request).await } else { Ok(piece) }
 }
 
-async fn search(
-    service: &JobService,
-    job: TaskId,
-    request: &LogRequest,
-) -> Result<LogPiece, Problem> {
+async fn search(service: &Service, job: TaskId, request: &LogRequest) -> Result<LogPiece, Problem> {
     let nodes = ranked_nodes(&service.node, job);
     let copies = service.logs.replicas.min(nodes.len());
     let mut nearest_piece = LogPiece::default();
@@ -173,7 +169,7 @@ async fn search(
 }
 
 /// Waits up to `wait_max` for the highest-ranked available node to have data at or after `offset`.
-pub(crate) async fn wait(service: &JobService, log: &LogId, offset: u64, wait_max: Duration) {
+pub(crate) async fn wait(service: &Service, log: &LogId, offset: u64, wait_max: Duration) {
     let deadline = Instant::now() + wait_max;
     let first_node =
         ranked_nodes(&service.node, log.job).into_iter().find(|node| !is_skipped(service, *node));

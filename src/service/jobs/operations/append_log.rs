@@ -8,44 +8,43 @@ use boomerang_wire::proto::{
     AppendJobLogRequest, AppendJobLogResponse, GetJobRequest, LogChunk, job_attempt,
 };
 
+use crate::Service;
 use crate::auth::sessions::Session;
 use crate::jobs::logs::local::{RETRY_AFTER, check_append};
 use crate::jobs::logs::{LogId, length, replicas};
-use crate::jobs::{JobService, read};
-use crate::operation::{Operation, Respond};
+use crate::jobs::read;
+use crate::operation::Respond;
 use crate::problem::Problem;
 use crate::routing::leader::spawn_holding;
 
 /// Estimated memory of an in-progress append, excluding its chunks.
 const REQUEST_OVERHEAD_BYTES: usize = 16 * 1024;
 
-impl Operation<JobService> for AppendJobLogRequest {
-    async fn execute_local(
-        mut self,
-        service: &Arc<JobService>,
-        session: Arc<Session>,
-        respond: Respond<Self>,
-    ) {
-        if let Err(problem) = check_append(self.offset, &self.chunks) {
-            return respond(Err(problem));
-        }
-        self.chunks.retain(|chunk| !chunk.data.is_empty());
-        self.chunks.shrink_to_fit();
-        let bytes = REQUEST_OVERHEAD_BYTES
-            + length(&self.chunks)
-            + self.chunks.len() * size_of::<LogChunk>();
-        match service.logs.append_memory.clone().try_acquire_many_owned(bytes as u32) {
-            Ok(permit) => spawn_holding(permit, respond, append(service.clone(), session, self)),
-            Err(_) => respond(Err(Problem::overloaded(
-                "too many log appends are in progress; retry the request",
-                RETRY_AFTER,
-            ))),
-        }
+pub(crate) async fn append_log(
+    service: &Arc<Service>,
+    session: Arc<Session>,
+    mut request: AppendJobLogRequest,
+    respond: Respond<AppendJobLogResponse>,
+) {
+    if let Err(problem) = check_append(request.offset, &request.chunks) {
+        return respond(Err(problem));
+    }
+    request.chunks.retain(|chunk| !chunk.data.is_empty());
+    request.chunks.shrink_to_fit();
+    let bytes = REQUEST_OVERHEAD_BYTES
+        + length(&request.chunks)
+        + request.chunks.len() * size_of::<LogChunk>();
+    match service.logs.append_memory.clone().try_acquire_many_owned(bytes as u32) {
+        Ok(permit) => spawn_holding(permit, respond, append(service.clone(), session, request)),
+        Err(_) => respond(Err(Problem::overloaded(
+            "too many log appends are in progress; retry the request",
+            RETRY_AFTER,
+        ))),
     }
 }
 
 async fn append(
-    service: Arc<JobService>,
+    service: Arc<Service>,
     session: Arc<Session>,
     request: AppendJobLogRequest,
 ) -> Result<AppendJobLogResponse, Problem> {

@@ -6,33 +6,20 @@ use std::sync::Arc;
 use boomerang_core::{GroupId, QueueName};
 use boomerang_schema::rows::AuditRow;
 use boomerang_shard::jobs::{JobReply, JobRequest};
+use boomerang_wire::peer::PartitionResponse;
+use boomerang_wire::peer::partition_request::Action;
 use boomerang_wire::problems::Code;
-use boomerang_wire::proto::partition_request::Action;
-use boomerang_wire::proto::{
-    DeleteQueueRequest, DeleteQueueResponse, PartitionResponse, QueueCounts,
-};
+use boomerang_wire::proto::{DeleteQueueRequest, DeleteQueueResponse, QueueCounts};
 
+use crate::Service;
 use crate::audit::caller_entry;
 use crate::auth::sessions::Session;
-use crate::jobs::JobService;
 use crate::jobs::queues::{Queue, refresh, total_counts};
 use crate::jobs::state::propose_and_wait;
-use crate::operation::{Operation, Respond};
 use crate::problem::Problem;
 
-impl Operation<JobService> for DeleteQueueRequest {
-    async fn execute_local(
-        self,
-        service: &Arc<JobService>,
-        session: Arc<Session>,
-        respond: Respond<Self>,
-    ) {
-        respond(Box::pin(delete(service, &session, self)).await);
-    }
-}
-
-async fn delete(
-    service: &Arc<JobService>,
+pub(crate) async fn delete(
+    service: &Arc<Service>,
     session: &Arc<Session>,
     request: DeleteQueueRequest,
 ) -> Result<DeleteQueueResponse, Problem> {

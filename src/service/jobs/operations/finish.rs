@@ -9,11 +9,12 @@ use boomerang_shard::jobs::{Finish, JobRequest};
 use boomerang_wire::proto::finish_job_request::Outcome;
 use boomerang_wire::proto::{FinishJobRequest, FinishJobResponse, job};
 
+use crate::Service;
 use crate::auth::sessions::Session;
 use crate::jobs::check_field_size;
 use crate::jobs::read::{change_job, lease};
 use crate::node::Node;
-use crate::operation::{Operation, Respond};
+use crate::operation::Respond;
 use crate::problem::Problem;
 
 const RESULT_BYTES_MAX: usize = 64 * 1024;
@@ -21,10 +22,14 @@ const STORED_ERROR_BYTES_MAX: usize = 2 * 1024;
 const STORED_STACK_BYTES_MAX: usize = 8 * 1024;
 const STORED_LOG_TAIL_BYTES_MAX: usize = 4 * 1024;
 
-impl Operation<Node> for FinishJobRequest {
-    async fn execute_local(self, node: &Arc<Node>, session: Arc<Session>, respond: Respond<Self>) {
-        change_job(node, validate(node, &session, self), respond, to_response).await;
-    }
+pub(crate) async fn finish(
+    service: &Service,
+    session: Arc<Session>,
+    request: FinishJobRequest,
+    respond: Respond<FinishJobResponse>,
+) {
+    let node = &service.node;
+    change_job(node, validate(node, &session, request), respond, to_response).await;
 }
 
 fn validate(

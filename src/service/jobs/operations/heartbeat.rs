@@ -6,34 +6,32 @@ use std::sync::Arc;
 use boomerang_shard::jobs::{JobReply, JobRequest};
 use boomerang_wire::proto::{HeartbeatJobRequest, HeartbeatJobResponse};
 
+use crate::Service;
 use crate::auth::sessions::Session;
 use crate::jobs::check_field_size;
 use crate::jobs::read::lease;
 use crate::jobs::state::propose;
-use crate::node::Node;
-use crate::operation::{Operation, Respond};
-use crate::problem::Problem;
+use crate::operation::Respond;
 
 const PROGRESS_BYTES_MAX: usize = 4 * 1024;
 
-impl Operation<Node> for HeartbeatJobRequest {
-    async fn execute_local(self, node: &Arc<Node>, session: Arc<Session>, respond: Respond<Self>) {
-        let size_check = check_field_size(
-            "progress",
-            self.progress.as_ref().map_or(0, |progress| progress.len()),
-            PROGRESS_BYTES_MAX,
-        );
-        let lease = match size_check
-            .map_err(Problem::from)
-            .and_then(|()| lease(&session, &self.job_id, &self.token))
-        {
-            Ok(lease) => lease,
-            Err(problem) => return respond(Err(problem)),
-        };
-        let group = node.slots().group_of(lease.id.slot());
-        let request = JobRequest::Heartbeat(lease, self.progress);
-        propose(node, group, request, move |reply| respond(reply.map(to_response))).await;
+pub(crate) async fn heartbeat(
+    service: &Service,
+    session: Arc<Session>,
+    request: HeartbeatJobRequest,
+    respond: Respond<HeartbeatJobResponse>,
+) {
+    let progress_bytes = request.progress.as_ref().map_or(0, |progress| progress.len());
+    if let Err(invalid) = check_field_size("progress", progress_bytes, PROGRESS_BYTES_MAX) {
+        return respond(Err(invalid.into()));
     }
+    let lease = match lease(&session, &request.job_id, &request.token) {
+        Ok(lease) => lease,
+        Err(problem) => return respond(Err(problem)),
+    };
+    let group = service.node.slots().group_of(lease.id.slot());
+    let request = JobRequest::Heartbeat(lease, request.progress);
+    propose(&service.node, group, request, move |reply| respond(reply.map(to_response))).await;
 }
 
 fn to_response(reply: JobReply) -> HeartbeatJobResponse {

@@ -11,21 +11,16 @@ use boomerang_schema::rows::jobs::{JobRow, KeyHolderRow, KeyKind, PartitionRow};
 use boomerang_wire::proto::{Job, ListJobsRequest, ListJobsResponse, job};
 use prost::Message;
 
+use crate::Service;
 use crate::auth::sessions::Session;
-use crate::common::page_limit;
 use crate::jobs::read::{
     correlation_id, is_visible, job_to_proto, may_control, read_inputs, state_to_proto,
 };
 use crate::jobs::state::{read, scan};
 use crate::node::Node;
-use crate::operation::{Operation, PartFuture, Respond};
 use crate::problem::Problem;
-use crate::routing::leader::respond_in_background;
-use crate::routing::pages;
-use crate::routing::pages::{ITEM_OVERHEAD_BYTES, ScatterGather, gather, page_bytes, read_all};
-use crate::scan::{
-    IndexPosition, PageBudget, Part, Scan, ScanSpec, ShardRange, encode_page_token, position_after,
-};
+use crate::routing::pages::{ITEM_OVERHEAD_BYTES, collect, page_budget};
+use crate::scan::{IndexPosition, Part, Scan, ScanSpec, ShardRange, page_start};
 use crate::tasks::labels::LabelFilter;
 
 /// Identifies this index in page tokens.
@@ -35,99 +30,73 @@ const SCANNED_JOBS_MAX: usize = 5_000;
 
 type Partitions = BTreeMap<Partition, (GroupId, PartitionRow)>;
 
-impl Operation<Node> for ListJobsRequest {
-    async fn execute_local(self, node: &Arc<Node>, session: Arc<Session>, respond: Respond<Self>) {
-        let node = node.clone();
-        // Spawn, so that later requests on this connection are not blocked.
-        tokio::spawn(async move { respond(read_all(&node, session, self).await.map(to_response)) });
-    }
-
-    async fn execute_distributed(
-        self,
-        node: &Arc<Node>,
-        session: Arc<Session>,
-        respond: Respond<Self>,
-    ) {
-        let task_node = node.clone();
-        let work = async move { gather(&task_node, &session, &self).await.map(to_response) };
-        respond_in_background(node, respond, work).await;
-    }
-
-    fn read_part(
-        self,
-        node: &Arc<Node>,
-        session: Arc<Session>,
-        groups: Vec<GroupId>,
-    ) -> PartFuture {
-        pages::read_encoded_part(node, session, self, groups)
-    }
-
-    fn response_bytes_max(&self, frame_bytes_max: usize) -> usize {
-        frame_bytes_max
-    }
+pub(crate) async fn list(
+    service: &Service,
+    session: &Arc<Session>,
+    request: ListJobsRequest,
+) -> Result<ListJobsResponse, Problem> {
+    let budget = page_budget(&service.node, request.limit);
+    let page = collect(&service.node, session, &request, read_part, budget).await?;
+    Ok(ListJobsResponse {
+        next_token: page.next_token(INDEX),
+        jobs: page.into_items(),
+        ..Default::default()
+    })
 }
 
-impl ScatterGather for ListJobsRequest {
-    type Item = Job;
-
-    fn read(
-        &self,
-        node: &Node,
-        session: &Session,
-        groups: &[GroupId],
-    ) -> Result<Part<Job>, Problem> {
-        job::State::try_from(self.state)
-            .map_err(|_| Problem::invalid("state: unknown enum value"))?;
-        let labels = LabelFilter::parse_all(&self.labels)?;
-        let now_ms = node.clock.now_ms();
-        let client = (!self.client_id.is_empty())
-            .then(|| node.directory.scope(session, &self.client_id, Permission::Read))
-            .transpose()?;
-        let task: Option<TaskId> =
-            (!self.task_id.is_empty()).then(|| self.task_id.parse()).transpose()?;
-        let partitions = partitions(node, session, &self.queue, groups)?;
-        let mut part = Part::default();
-        let budget = self.page_budget(node);
-        let mut bytes = 0;
-        for (scanned_count, candidate) in candidates(node, self, &partitions)?.enumerate() {
-            if part.items.len() == budget.items || scanned_count == SCANNED_JOBS_MAX {
+pub(crate) fn read_part(
+    node: &Node,
+    session: &Session,
+    request: &ListJobsRequest,
+    groups: &[GroupId],
+) -> Result<Part<Job>, Problem> {
+    job::State::try_from(request.state)
+        .map_err(|_| Problem::invalid("state: unknown enum value"))?;
+    let labels = LabelFilter::parse_all(&request.labels)?;
+    let now_ms = node.clock.now_ms();
+    let client = (!request.client_id.is_empty())
+        .then(|| node.directory.scope(session, &request.client_id, Permission::Read))
+        .transpose()?;
+    let task: Option<TaskId> =
+        (!request.task_id.is_empty()).then(|| request.task_id.parse()).transpose()?;
+    let partitions = partitions(node, session, &request.queue, groups)?;
+    let mut part = Part::default();
+    let budget = page_budget(node, request.limit);
+    let mut bytes = 0;
+    for (scanned_count, candidate) in candidates(node, request, &partitions)?.enumerate() {
+        if part.items.len() == budget.items || scanned_count == SCANNED_JOBS_MAX {
+            return Ok(part);
+        }
+        let (group, id) = candidate?;
+        let position = inverted(id.as_bytes()).to_vec();
+        // A job that changes state during the scan may appear in the index under both states,
+        // so skip a repeated position.
+        if part.resume_after.as_ref() != Some(&position)
+            && let Some(job) =
+                read(&node.store, group, &JobKey::Job(id))?.filter(|job| is_visible(session, job))
+            && client.is_none_or(|client| client.contains(job.owner))
+            && task.is_none_or(|task| job.spec.task == Some(task))
+            && labels.iter().all(|label| label.matches(&job.spec.tags))
+            && [job::State::Any, state_to_proto(id, &job, now_ms)].contains(&request.state())
+            && matches(request, id, &job)
+        {
+            let (_, partition) = &partitions[&job.partition];
+            let input =
+                if request.with_input { read_inputs(node, group, [id])?.remove(0) } else { None };
+            let job = Job {
+                input,
+                may_control: may_control(session, &job),
+                ..job_to_proto(id, job, &partition.queue, partition.number, now_ms)
+            };
+            bytes += ITEM_OVERHEAD_BYTES + job.encoded_len();
+            if bytes > budget.bytes && !part.items.is_empty() {
                 return Ok(part);
             }
-            let (group, id) = candidate?;
-            let position = inverted(id.as_bytes()).to_vec();
-            // A job that changes state during the scan may appear in the index under both states,
-            // so skip a repeated position.
-            if part.resume_after.as_ref() != Some(&position)
-                && let Some(job) = read(&node.store, group, &JobKey::Job(id))?
-                    .filter(|job| is_visible(session, job))
-                && client.is_none_or(|client| client.contains(job.owner))
-                && task.is_none_or(|task| job.spec.task == Some(task))
-                && labels.iter().all(|label| label.matches(&job.spec.tags))
-                && [job::State::Any, state_to_proto(id, &job, now_ms)].contains(&self.state())
-                && matches(self, id, &job)
-            {
-                let (_, partition) = &partitions[&job.partition];
-                let input =
-                    if self.with_input { read_inputs(node, group, [id])?.remove(0) } else { None };
-                let job = Job {
-                    input,
-                    may_control: may_control(session, &job),
-                    ..job_to_proto(id, job, &partition.queue, partition.number, now_ms)
-                };
-                bytes += ITEM_OVERHEAD_BYTES + job.encoded_len();
-                if bytes > budget.bytes && !part.items.is_empty() {
-                    return Ok(part);
-                }
-                part.items.push((position.clone(), job));
-            }
-            part.resume_after = Some(position);
+            part.items.push((position.clone(), job));
         }
-        Ok(Part { resume_after: None, ..part })
+        part.resume_after = Some(position);
     }
-
-    fn page_budget(&self, node: &Node) -> PageBudget {
-        PageBudget { items: page_limit(self.limit), bytes: page_bytes(node) }
-    }
+    Ok(Part { resume_after: None, ..part })
 }
 
 /// Finds the partitions of the caller's namespace in the shards `groups`. If `queue` is not empty,
@@ -165,11 +134,7 @@ fn candidates<'a>(
     request: &ListJobsRequest,
     partitions: &Partitions,
 ) -> Result<Candidates<'a>, Problem> {
-    let from = match request.next_token.as_str() {
-        "" => IndexPosition::new(),
-        token => position_after(INDEX, token)
-            .ok_or_else(|| Problem::invalid("next_token: not a valid page token for this list"))?,
-    };
+    let from = page_start(INDEX, &request.next_token)?;
     if let Some(key) = KeyKind::Idempotency.hash_key(&request.idempotency_key) {
         let mut found = BTreeMap::new();
         for (partition, (group, _)) in partitions {
@@ -248,14 +213,4 @@ fn matches(request: &ListJobsRequest, id: TaskId, job: &JobRow) -> bool {
                 .as_ref()
                 .is_some_and(|attempt| attempt.worker.as_str() == worker_id))
         && (request.correlation_id.is_empty() || correlation_id(id, job) == request.correlation_id)
-}
-
-fn to_response(part: Part<Job>) -> ListJobsResponse {
-    let next_token =
-        part.resume_after.map_or_else(String::new, |position| encode_page_token(INDEX, &position));
-    ListJobsResponse {
-        jobs: part.items.into_iter().map(|(_, job)| job).collect(),
-        next_token,
-        ..Default::default()
-    }
 }

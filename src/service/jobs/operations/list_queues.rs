@@ -10,55 +10,37 @@ use boomerang_wire::problems::Code;
 use boomerang_wire::proto::{ListQueuesRequest, ListQueuesResponse};
 use futures::future::join_all;
 
+use crate::Service;
 use crate::auth::sessions::Session;
-use crate::jobs::JobService;
 use crate::jobs::queues::{Queue, refresh};
 use crate::jobs::state::scan;
 use crate::node::Node;
-use crate::operation::{Operation, Respond};
 use crate::problem::Problem;
-use crate::routing::leader::respond_in_background;
 
 /// Number of queues whose partitions are queried concurrently.
 const CONCURRENT_QUEUES_MAX: usize = 8;
 
-impl Operation<JobService> for ListQueuesRequest {
-    async fn execute_local(
-        self,
-        service: &Arc<JobService>,
-        session: Arc<Session>,
-        respond: Respond<Self>,
-    ) {
-        let task_service = service.clone();
-        let work = async move {
-            refresh(&task_service, &session).await?;
-            let mut queues = Vec::new();
-            for batch in
-                matching_queues(&task_service.node, session.caller.owner.namespace, &self.name)?
-                    .chunks(CONCURRENT_QUEUES_MAX)
-            {
-                for result in join_all(
-                    batch.iter().map(|queue| queue.clone().describe(&task_service, &session)),
-                )
-                .await
-                {
-                    match result {
-                        // Skip a queue that was deleted while the list was being read.
-                        Err(problem) if problem.code == Code::NotFound && self.name.is_empty() => {}
-                        result => queues.push(result?),
-                    }
-                }
+pub(crate) async fn list(
+    service: &Arc<Service>,
+    session: &Arc<Session>,
+    request: ListQueuesRequest,
+) -> Result<ListQueuesResponse, Problem> {
+    refresh(service, session).await?;
+    let mut queues = Vec::new();
+    for batch in matching_queues(&service.node, session.caller.owner.namespace, &request.name)?
+        .chunks(CONCURRENT_QUEUES_MAX)
+    {
+        for result in
+            join_all(batch.iter().map(|queue| queue.clone().describe(service, session))).await
+        {
+            match result {
+                // Skip a queue that was deleted while the list was being read.
+                Err(problem) if problem.code == Code::NotFound && request.name.is_empty() => {}
+                result => queues.push(result?),
             }
-            Ok(ListQueuesResponse { queues, ..Default::default() })
-        };
-        // `respond_in_background` waits for a forwarding permit, which could deadlock if this
-        // request already held one. It holds none, because this type of request is never forwarded.
-        respond_in_background(&service.node, respond, Box::pin(work)).await;
+        }
     }
-
-    fn response_bytes_max(&self, frame_bytes_max: usize) -> usize {
-        frame_bytes_max
-    }
+    Ok(ListQueuesResponse { queues, ..Default::default() })
 }
 
 fn matching_queues(node: &Node, namespace: NamespaceId, name: &str) -> Result<Vec<Queue>, Problem> {

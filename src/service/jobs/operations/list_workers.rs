@@ -11,25 +11,24 @@ use boomerang_wire::proto;
 use boomerang_wire::proto::{ListWorkersRequest, ListWorkersResponse};
 use prost::Message;
 
+use crate::Service;
 use crate::auth::sessions::Session;
 use crate::common::page_limit;
 use crate::jobs::state::scan;
 use crate::jobs::workers::{read_worker, resources_to_proto, state};
 use crate::node::Node;
-use crate::operation::{Operation, Respond};
 use crate::problem::Problem;
 use crate::routing::pages::{ITEM_OVERHEAD_BYTES, page_bytes};
 
-impl Operation<Node> for ListWorkersRequest {
-    async fn execute_local(self, node: &Arc<Node>, session: Arc<Session>, respond: Respond<Self>) {
-        respond(
-            node.read_page(session, move |node, session| list_page(node, session, &self)).await,
-        );
-    }
-
-    fn response_bytes_max(&self, frame_bytes_max: usize) -> usize {
-        frame_bytes_max
-    }
+pub(crate) async fn list(
+    service: &Service,
+    session: &Arc<Session>,
+    request: ListWorkersRequest,
+) -> Result<ListWorkersResponse, Problem> {
+    service
+        .node
+        .read_page(session.clone(), move |node, session| list_page(node, session, &request))
+        .await
 }
 
 fn list_page(

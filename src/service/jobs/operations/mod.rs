@@ -1,21 +1,17 @@
 //! Request handlers for jobs, queues, workers and job logs.
 
-mod append_log;
-mod cancel;
-mod delete_queue;
-mod drain_worker;
-mod finish;
-mod get;
-mod heartbeat;
-mod list;
-mod list_queues;
-mod list_workers;
-mod partition;
-mod poll;
-mod purge_queue;
-mod put_queue;
-mod read_log;
-mod retry;
-mod submit;
-mod update;
-mod worker_heartbeat;
+pub(crate) mod append_log;
+pub(crate) mod cancel;
+pub(crate) mod delete_queue;
+pub(crate) mod drain_worker;
+pub(crate) mod finish;
+pub(crate) mod heartbeat;
+pub(crate) mod list;
+pub(crate) mod list_queues;
+pub(crate) mod list_workers;
+pub(crate) mod purge_queue;
+pub(crate) mod put_queue;
+pub(crate) mod read_log;
+pub(crate) mod retry;
+pub(crate) mod update;
+pub(crate) mod worker_heartbeat;

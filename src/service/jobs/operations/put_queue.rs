@@ -3,70 +3,52 @@
 use std::sync::Arc;
 
 use boomerang_core::QueueName;
+use boomerang_wire::proto;
 use boomerang_wire::proto::{
-    self, PauseQueueRequest, PauseQueueResponse, PutQueueRequest, PutQueueResponse, QueueSettings,
+    PauseQueueRequest, PauseQueueResponse, PutQueueRequest, PutQueueResponse, QueueSettings,
 };
 
+use crate::Service;
 use crate::auth::sessions::Session;
-use crate::jobs::JobService;
-use crate::jobs::queues::{self, Queue};
-use crate::operation::{Operation, Respond};
+use crate::jobs::queues;
+use crate::jobs::queues::Queue;
 use crate::problem::Problem;
-use crate::routing::leader::respond_in_background;
 
-impl Operation<JobService> for PutQueueRequest {
-    async fn execute_local(
-        self,
-        service: &Arc<JobService>,
-        session: Arc<Session>,
-        respond: Respond<Self>,
-    ) {
-        let task_service = service.clone();
-        let work = async move {
-            let name: QueueName = self.name.parse()?;
-            let mut settings = self.settings.unwrap_or_default();
-            if self.replace {
-                let defaults = task_service.node.retry_defaults(session.caller.owner.namespace)?;
-                settings = queues::with_defaults(defaults, &settings)?;
-            }
-            if self.dry_run {
-                let queue =
-                    Box::pin(queues::preview(&task_service, &session, &name, &settings)).await?;
-                return Ok(PutQueueResponse { queue: Some(queue), ..Default::default() });
-            }
-            let queue = store(&task_service, &session, &name, settings).await?;
-            Ok(PutQueueResponse { queue: Some(queue), ..Default::default() })
-        };
-        // `respond_in_background` waits for a forwarding permit, which could deadlock if this
-        // request already held one. It holds none, because this type of request is never forwarded.
-        respond_in_background(&service.node, respond, Box::pin(work)).await;
+pub(crate) async fn put(
+    service: &Arc<Service>,
+    session: &Arc<Session>,
+    request: PutQueueRequest,
+) -> Result<PutQueueResponse, Problem> {
+    let name: QueueName = request.name.parse()?;
+    let mut settings = request.settings.unwrap_or_default();
+    if request.replace {
+        let defaults = service.node.retry_defaults(session.caller.owner.namespace)?;
+        settings = queues::with_defaults(defaults, &settings)?;
     }
+    if request.dry_run {
+        let queue = Box::pin(queues::preview(service, session, &name, &settings)).await?;
+        return Ok(PutQueueResponse { queue: Some(queue), ..Default::default() });
+    }
+    let queue = store(service, session, &name, settings).await?;
+    Ok(PutQueueResponse { queue: Some(queue), ..Default::default() })
 }
 
-impl Operation<JobService> for PauseQueueRequest {
-    async fn execute_local(
-        self,
-        service: &Arc<JobService>,
-        session: Arc<Session>,
-        respond: Respond<Self>,
-    ) {
-        let task_service = service.clone();
-        let work = async move {
-            let name: QueueName = self.name.parse()?;
-            // Otherwise a mistyped name would create a queue and appear to succeed.
-            queues::refresh(&task_service, &session).await?;
-            Queue::existing(&task_service.node, session.caller.owner.namespace, &name)?;
-            let settings = QueueSettings { paused: Some(self.paused), ..Default::default() };
-            let queue = store(&task_service, &session, &name, settings).await?;
-            Ok(PauseQueueResponse { queue: Some(queue), ..Default::default() })
-        };
-        // Like `PutQueueRequest`, this request is never forwarded.
-        respond_in_background(&service.node, respond, Box::pin(work)).await;
-    }
+pub(crate) async fn pause(
+    service: &Arc<Service>,
+    session: &Arc<Session>,
+    request: PauseQueueRequest,
+) -> Result<PauseQueueResponse, Problem> {
+    let name: QueueName = request.name.parse()?;
+    // Otherwise a mistyped name would create a queue and appear to succeed.
+    queues::refresh(service, session).await?;
+    Queue::existing(&service.node, session.caller.owner.namespace, &name)?;
+    let settings = QueueSettings { paused: Some(request.paused), ..Default::default() };
+    let queue = store(service, session, &name, settings).await?;
+    Ok(PauseQueueResponse { queue: Some(queue), ..Default::default() })
 }
 
 async fn store(
-    service: &Arc<JobService>,
+    service: &Arc<Service>,
     session: &Arc<Session>,
     name: &QueueName,
     settings: QueueSettings,

@@ -9,10 +9,10 @@ use boomerang_wire::proto::{
 use bytes::Bytes;
 use tokio::time::Instant;
 
+use crate::Service;
 use crate::auth::sessions::Session;
 use crate::jobs::logs::{BYTES_MAX, LogId, length, replicas};
-use crate::jobs::{JobService, keys, read};
-use crate::operation::{LongPoll, Operation, Respond};
+use crate::jobs::{keys, read};
 use crate::problem::Problem;
 use crate::routing::pages::page_bytes;
 
@@ -22,42 +22,19 @@ const POLL_INTERVAL: Duration = Duration::from_millis(500);
 /// Upper bound on a chunk's size in a response, excluding its data.
 const CHUNK_OVERHEAD_BYTES: usize = 64;
 
-impl Operation<JobService> for ReadJobLogRequest {
-    async fn execute_local(
-        self,
-        service: &Arc<JobService>,
-        session: Arc<Session>,
-        respond: Respond<Self>,
-    ) {
-        respond(Box::pin(read(service.clone(), session, self)).await);
-    }
-
-    fn long_poll(
-        self,
-        service: &Arc<JobService>,
-        session: &Arc<Session>,
-    ) -> Result<LongPoll<Self>, Self> {
-        Ok(Box::pin(read(service.clone(), session.clone(), self)))
-    }
-
-    fn response_bytes_max(&self, frame_bytes_max: usize) -> usize {
-        frame_bytes_max
-    }
-}
-
-async fn read(
-    service: Arc<JobService>,
-    session: Arc<Session>,
+pub(crate) async fn read_log(
+    service: &Arc<Service>,
+    session: &Session,
     mut request: ReadJobLogRequest,
 ) -> Result<ReadJobLogResponse, Problem> {
     crate::jobs::wait_duration(request.wait_ms)?;
     // Any node can serve this request, so the job lookup must not redirect the client to the job's
     // leader. An internal session is never redirected.
     let session = Arc::new(Session::internal(session.caller.clone(), None, session.limits));
-    request.job_id = Box::pin(keys::resolve(&service, &session, request.job_id)).await?;
+    request.job_id = Box::pin(keys::resolve(service, &session, request.job_id)).await?;
     let deadline = Instant::now() + Duration::from_millis(request.wait_ms);
     loop {
-        let (response, log) = read_once(&service, &session, &request).await?;
+        let (response, log) = read_once(service, &session, &request).await?;
         let wait = deadline.saturating_duration_since(Instant::now()).min(POLL_INTERVAL);
         if response.ended || !response.chunks.is_empty() || wait.is_zero() {
             return Ok(response);
@@ -67,7 +44,7 @@ async fn read(
                 // Keep reading this attempt even if a new one starts during the wait, because the
                 // offset refers to this attempt's log.
                 request.claim = log.claim;
-                replicas::wait(&service, &log, request.offset, wait).await;
+                replicas::wait(service, &log, request.offset, wait).await;
             }
             None => tokio::time::sleep(wait).await,
         }
@@ -76,7 +53,7 @@ async fn read(
 
 /// Fetches the job, including the requested attempt if it is still retained.
 async fn fetch_job(
-    service: &Arc<JobService>,
+    service: &Arc<Service>,
     session: &Arc<Session>,
     request: &ReadJobLogRequest,
 ) -> Result<Job, Problem> {
@@ -94,7 +71,7 @@ async fn fetch_job(
 
 /// Reads without waiting. Also returns the log's ID if the attempt has started.
 async fn read_once(
-    service: &Arc<JobService>,
+    service: &Arc<Service>,
     session: &Arc<Session>,
     request: &ReadJobLogRequest,
 ) -> Result<(ReadJobLogResponse, Option<LogId>), Problem> {
@@ -137,7 +114,7 @@ async fn read_once(
 /// It is `None` while the attempt is in progress, and `Some` (possibly empty) afterwards. If no
 /// node has the log, the response contains the tail instead.
 async fn fill_response(
-    service: &JobService,
+    service: &Service,
     log: &LogId,
     limit: usize,
     tail: Option<Bytes>,

@@ -9,55 +9,40 @@ use boomerang_shard::jobs::JobRequest;
 use boomerang_wire::proto::job::State;
 use boomerang_wire::proto::{RetryJobRequest, RetryJobResponse};
 
+use crate::Service;
 use crate::auth::sessions::Session;
-use crate::jobs::JobService;
-use crate::jobs::keys::route_by_key;
 use crate::jobs::read::{change_job, job_id};
 use crate::jobs::state::read;
-use crate::operation::{LongPoll, Operation, Respond};
+use crate::operation::Respond;
 use crate::problem::Problem;
 use crate::quotas::QuotaReservation;
 
-impl Operation<JobService> for RetryJobRequest {
-    async fn execute_local(
-        self,
-        service: &Arc<JobService>,
-        session: Arc<Session>,
-        respond: Respond<Self>,
-    ) {
-        let access_scope = session.caller.access_scope(Permission::Change);
-        let (id, reservation) =
-            match Box::pin(reserve_quota(service, &self.job_id, access_scope)).await {
-                Ok(found) => found,
-                Err(problem) => return respond(Err(problem)),
-            };
-        let respond: Respond<Self> = Box::new(move |response| {
-            drop(reservation);
-            respond(response);
-        });
-        change_job(&service.node, Ok(JobRequest::Retry(id, access_scope)), respond, |job, _, _| {
-            RetryJobResponse {
-                state: State::Queued.into(),
-                due_ms: job.due_ms,
-                ..Default::default()
-            }
-        })
-        .await;
-    }
-
-    fn long_poll(
-        self,
-        service: &Arc<JobService>,
-        session: &Arc<Session>,
-    ) -> Result<LongPoll<Self>, Self> {
-        route_by_key(service, session, self, |request| &mut request.job_id)
-    }
+pub(crate) async fn retry(
+    service: &Service,
+    session: Arc<Session>,
+    request: RetryJobRequest,
+    respond: Respond<RetryJobResponse>,
+) {
+    let access_scope = session.caller.access_scope(Permission::Change);
+    let (id, reservation) =
+        match Box::pin(reserve_quota(service, &request.job_id, access_scope)).await {
+            Ok(found) => found,
+            Err(problem) => return respond(Err(problem)),
+        };
+    let respond: Respond<_> = Box::new(move |response| {
+        drop(reservation);
+        respond(response);
+    });
+    change_job(&service.node, Ok(JobRequest::Retry(id, access_scope)), respond, |job, _, _| {
+        RetryJobResponse { state: State::Queued.into(), due_ms: job.due_ms, ..Default::default() }
+    })
+    .await;
 }
 
 /// Reserves quota for the requeued job, which counts as one of its owner's tasks. No bytes are
 /// reserved, because the job's bytes kept counting against the quota after it finished.
 async fn reserve_quota(
-    service: &JobService,
+    service: &Service,
     id: &str,
     access_scope: AccessScope,
 ) -> Result<(TaskId, QuotaReservation), Problem> {

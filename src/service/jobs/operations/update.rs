@@ -6,39 +6,28 @@ use boomerang_core::{Due, Permission};
 use boomerang_shard::jobs::JobRequest;
 use boomerang_wire::proto::{UpdateJobRequest, UpdateJobResponse};
 
+use crate::Service;
 use crate::auth::sessions::Session;
-use crate::jobs::JobService;
-use crate::jobs::keys::route_by_key;
 use crate::jobs::read::{change_job, job_id};
 use crate::jobs::state::conflict_is_too_late;
 use crate::node::Node;
-use crate::operation::{LongPoll, Operation, Respond};
+use crate::operation::Respond;
 use crate::problem::Problem;
 
-impl Operation<JobService> for UpdateJobRequest {
-    async fn execute_local(
-        self,
-        service: &Arc<JobService>,
-        session: Arc<Session>,
-        respond: Respond<Self>,
-    ) {
-        let request = validate(&service.node, &session, &self);
-        let respond: Respond<Self> =
-            Box::new(move |response| respond(response.map_err(conflict_is_too_late)));
-        change_job(&service.node, request, respond, |job, _, _| UpdateJobResponse {
-            due_ms: job.due_ms,
-            ..Default::default()
-        })
-        .await;
-    }
-
-    fn long_poll(
-        self,
-        service: &Arc<JobService>,
-        session: &Arc<Session>,
-    ) -> Result<LongPoll<Self>, Self> {
-        route_by_key(service, session, self, |request| &mut request.job_id)
-    }
+pub(crate) async fn update(
+    service: &Service,
+    session: Arc<Session>,
+    request: UpdateJobRequest,
+    respond: Respond<UpdateJobResponse>,
+) {
+    let request = validate(&service.node, &session, &request);
+    let respond: Respond<_> =
+        Box::new(move |response| respond(response.map_err(conflict_is_too_late)));
+    change_job(&service.node, request, respond, |job, _, _| UpdateJobResponse {
+        due_ms: job.due_ms,
+        ..Default::default()
+    })
+    .await;
 }
 
 fn validate(

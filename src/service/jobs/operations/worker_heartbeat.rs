@@ -1,7 +1,5 @@
 //! Handles worker registration, heartbeats and deregistration.
 
-use std::sync::Arc;
-
 use boomerang_base::events::{EventTarget, EventType};
 use boomerang_core::{GroupId, WorkerId};
 use boomerang_schema::rows::jobs::{Drain, WorkerLoad, WorkerProfile};
@@ -9,53 +7,51 @@ use boomerang_shard::jobs::{JobReply, JobRequest, WorkerAction};
 use boomerang_wire::proto;
 use boomerang_wire::proto::{HeartbeatWorkerRequest, HeartbeatWorkerResponse, worker};
 
+use crate::Service;
 use crate::auth::sessions::Session;
 use crate::jobs::check_field_size;
 use crate::jobs::read::job_id;
-use crate::jobs::state::propose;
+use crate::jobs::state::propose_pipelined;
 use crate::jobs::workers::{QUEUES_MAX, resources_from_proto};
-use crate::node::Node;
-use crate::operation::{Operation, Respond};
+use crate::operation::Pending;
 use crate::problem::Problem;
 
 const TEXT_BYTES_MAX: usize = 128;
 const STORED_JOB_IDS_MAX: usize = 256;
 
-impl Operation<Node> for HeartbeatWorkerRequest {
-    async fn execute_local(self, node: &Arc<Node>, session: Arc<Session>, respond: Respond<Self>) {
-        let (id, action) = match validate(&session, self) {
-            Ok(validated) => validated,
-            Err(problem) => return respond(Err(problem)),
-        };
-        let owner = session.caller.owner;
-        let callback_node = node.clone();
-        if let Some(virtual_time) = &node.virtual_time
-            && matches!(action, WorkerAction::Register(..) | WorkerAction::Heartbeat(_))
-        {
-            virtual_time.record_heartbeat(owner.namespace, &id);
-        }
-        let request = JobRequest::Worker(owner, id.clone(), action);
-        let to_response = move |reply| {
-            let JobReply::Alive { drain, became_alive } = reply else {
-                return HeartbeatWorkerResponse::default();
-            };
-            if became_alive {
-                callback_node.metrics.events.emit_unthrottled(
-                    callback_node.clock.now_ms(),
-                    EventType::WorkerUp,
-                    EventTarget::Worker(owner, id),
-                );
-            }
-            let state =
-                if drain.is_some() { worker::State::Draining } else { worker::State::Active };
-            HeartbeatWorkerResponse {
-                state: state.into(),
-                terminate: drain == Some(Drain::Exit),
-                ..Default::default()
-            }
-        };
-        propose(node, GroupId::SYSTEM, request, move |reply| respond(reply.map(to_response))).await;
+pub(crate) async fn heartbeat(
+    service: &Service,
+    session: &Session,
+    request: HeartbeatWorkerRequest,
+) -> Result<Pending<HeartbeatWorkerResponse>, Problem> {
+    let (id, action) = validate(session, request)?;
+    let owner = session.caller.owner;
+    let node = service.node.clone();
+    if let Some(virtual_time) = &node.virtual_time
+        && matches!(action, WorkerAction::Register(..) | WorkerAction::Heartbeat(_))
+    {
+        virtual_time.record_heartbeat(owner.namespace, &id);
     }
+    let request = JobRequest::Worker(owner, id.clone(), action);
+    let reply = propose_pipelined(&node, GroupId::SYSTEM, request).await;
+    Ok(Box::pin(async move {
+        let JobReply::Alive { drain, became_alive } = reply.await? else {
+            return Ok(HeartbeatWorkerResponse::default());
+        };
+        if became_alive {
+            node.metrics.events.emit_unthrottled(
+                node.clock.now_ms(),
+                EventType::WorkerUp,
+                EventTarget::Worker(owner, id),
+            );
+        }
+        let state = if drain.is_some() { worker::State::Draining } else { worker::State::Active };
+        Ok(HeartbeatWorkerResponse {
+            state: state.into(),
+            terminate: drain == Some(Drain::Exit),
+            ..Default::default()
+        })
+    }))
 }
 
 fn validate(

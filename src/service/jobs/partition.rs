@@ -11,40 +11,26 @@ use boomerang_schema::keys::jobs::{JobKey, JobPrefix};
 use boomerang_schema::keys::{Key, Parsed, parse_state};
 use boomerang_schema::rows::jobs::{ApplicationKeyRow, KeyKind, PartitionRow};
 use boomerang_shard::jobs::{JobReply, JobRequest};
+use boomerang_wire::peer::partition_request::Action;
+use boomerang_wire::peer::{PartitionRequest, PartitionResponse};
 use boomerang_wire::problems::Code;
-use boomerang_wire::proto::partition_request::Action;
-use boomerang_wire::proto::{PartitionRequest, PartitionResponse, QueueCounts};
+use boomerang_wire::proto::QueueCounts;
 use tokio::time::Instant;
 
+use crate::Service;
 use crate::auth::sessions::Session;
 use crate::jobs::queues::Queue;
 use crate::jobs::state::{key_after, propose_and_wait, read, scan};
-use crate::jobs::{JobService, matcher, queues, submit};
+use crate::jobs::{matcher, queues, submit};
 use crate::node::Node;
-use crate::operation::{Operation, Respond};
 use crate::problem::Problem;
 
 const PURGE_TIME_LIMIT: Duration = Duration::from_secs(3);
 const PURGE_BATCH_SIZE: usize = 512;
 
-impl Operation<JobService> for PartitionRequest {
-    async fn execute_local(
-        self,
-        service: &Arc<JobService>,
-        session: Arc<Session>,
-        respond: Respond<Self>,
-    ) {
-        respond(Box::pin(handle(service, &session, self)).await);
-    }
-
-    fn response_bytes_max(&self, frame_bytes_max: usize) -> usize {
-        frame_bytes_max
-    }
-}
-
 /// Returns the queue, and the shard and number of the requested partition.
 async fn find(
-    service: &JobService,
+    service: &Service,
     session: &Session,
     request: &PartitionRequest,
 ) -> Result<(Queue, GroupId, u8), Problem> {
@@ -69,7 +55,7 @@ async fn find(
 /// rejected, this function first gets the queue a new version. If the partition is closed after
 /// this check, the state machine still rejects the request.
 async fn find_open(
-    service: &Arc<JobService>,
+    service: &Arc<Service>,
     session: &Arc<Session>,
     request: &PartitionRequest,
 ) -> Result<(Queue, GroupId, u8), Problem> {
@@ -94,8 +80,8 @@ async fn find_open(
     Ok((queue, group, number))
 }
 
-async fn handle(
-    service: &Arc<JobService>,
+pub(crate) async fn handle(
+    service: &Arc<Service>,
     session: &Arc<Session>,
     mut request: PartitionRequest,
 ) -> Result<PartitionResponse, Problem> {

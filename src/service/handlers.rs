@@ -1,0 +1,294 @@
+//! The table of request handlers: which function handles each request, and how it is run.
+//!
+//! By the time a handler runs, [`crate::api`] has checked the caller's role and chosen the node.
+//! The handler validates the request and checks access to individual resources. Most handlers are
+//! `async fn(&Service, &Session, Request) -> Result<Response, Problem>`, and are run by one of the
+//! methods of [`Call`]: `in_order`, `spawned`, `self_routed`, `gathered` or `long_poll`. The other
+//! modes have their own signatures:
+//!
+//! - `blocking`: a plain `fn` that borrows its request and reads the store. Runs in order.
+//! - `pooled`: the same for a slow read. Runs on the read pool, and the connection does not wait.
+//! - `pipelined`: returns a [`Pending`](crate::operation::Pending) response once its write is
+//!   proposed. The connection waits only until then.
+//! - `callback`: like `pipelined`, but passes its response to a
+//!   [`Respond`](crate::operation::Respond), which saves a Tokio task. For the hot writes.
+//!
+//! A row can add these options, in this order:
+//!
+//! - `validate`: a check on the node that the client called, before the request is routed.
+//! - `waiting`: the `long_poll` handler for a request with a `wait_ms`.
+//! - `in_cluster`: the handler in a multi-node cluster, if the request has no single target shard.
+//! - `parts`: the [`ReadPart`](crate::routing::pages::ReadPart) of a scatter-gather request.
+//! - `response`: an upper bound on the size of the response, unless it is always small.
+
+use boomerang_base::blocking;
+use boomerang_core::GroupId;
+use boomerang_wire::operations::Request;
+use boomerang_wire::proto::boomerang_envelope::Payload;
+use bytes::Bytes;
+use futures::FutureExt;
+
+use crate::api::not_a_request;
+use crate::auth::sessions::Session;
+use crate::node::Node;
+use crate::operation::{AnyResponse, Call, Turn};
+use crate::problem::Problem;
+use crate::routing::pages::read_encoded_part;
+use crate::scan::Part;
+use crate::{admin, backup, bulk, dead_letters, events, feed, jobs, schedules, tasks, workflows};
+
+/// Selects one of a row's handlers. A row that lacks the option uses its main handler.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Variant {
+    Local,
+    Waiting,
+    InCluster,
+}
+
+/// Converts the response to a request of type `R`.
+type Erase<R> = fn(Result<<R as Request>::Response, Problem>) -> AnyResponse;
+
+/// Checks that a handler returns its request's response type. It also gives each handler's future a
+/// stack frame of its own; otherwise the frame of [`run`] would have room for all of them.
+fn start<'a, R: Request>(
+    call: Call<'a>,
+    request: R,
+    runner: fn(Call<'a>, R, Erase<R>) -> Turn<'a>,
+) -> Turn<'a> {
+    runner(call, request, |response| Ok(Box::new(response?.into())))
+}
+
+/// The closure that runs a handler in a mode.
+macro_rules! runner {
+    (callback, $handler:path) => {
+        |Call { service, session, respond, .. }, request, erase| {
+            let respond = Box::new(move |response| respond(erase(response)));
+            Some($handler(service, session, request, respond).boxed())
+        }
+    };
+    (pipelined, $handler:path) => {
+        |Call { service, session, respond, .. }, request, erase| {
+            Some(Box::pin(async move {
+                let pending = $handler(service, &session, request).boxed().await;
+                tokio::spawn(async move { respond(erase(async { pending?.await }.await)) }.boxed());
+            }))
+        }
+    };
+    (blocking, $handler:path) => {
+        runner!(in_order, |service, session, request| {
+            blocking::in_place(|| $handler(&service, &session, &request))
+        })
+    };
+    (pooled, $handler:path) => {
+        runner!(spawned, |service, session, request| {
+            let readers = service.node.readers.clone();
+            readers.read(move || $handler(&service, &session, &request)).await
+        })
+    };
+    ($mode:ident, |$service:ident, $session:ident, $request:ident| $response:expr) => {
+        |call, $request, erase| {
+            let $service = call.service.clone();
+            let $session = call.session.clone();
+            call.$mode(Box::pin(async move { erase($response) }))
+        }
+    };
+    ($mode:ident, $handler:path) => {
+        runner!($mode, |service, session, request| {
+            $handler(&service, &session, request).boxed().await
+        })
+    };
+}
+
+macro_rules! handlers {
+    ($(
+        $request:ident: $mode:ident($handler:path)
+        $(, validate: $validate:path)?
+        $(, waiting: $waiting:path)?
+        $(, in_cluster: $cluster_mode:ident($cluster_handler:path))?
+        $(, parts: $parts:path)?
+        $(, response: $response:path)?;
+    )*) => {
+        /// Runs the handler of an authorized request on this node.
+        pub(crate) fn run(call: Call<'_>, request: Box<Payload>, variant: Variant) -> Turn<'_> {
+            match *request {
+                $(
+                    $(Payload::$request(request) if variant == Variant::Waiting => {
+                        start(call, request, runner!(long_poll, $waiting))
+                    })?
+                    $(Payload::$request(request) if variant == Variant::InCluster => {
+                        start(call, request, runner!($cluster_mode, $cluster_handler))
+                    })?
+                    Payload::$request(request) => start(call, request, runner!($mode, $handler)),
+                )*
+                ref other => {
+                    (call.respond)(Err(not_a_request(other)));
+                    None
+                }
+            }
+        }
+
+        pub(crate) fn validate(
+            node: &Node,
+            session: &Session,
+            request: &Payload,
+        ) -> Result<(), Problem> {
+            match request {
+                $($(Payload::$request(request) => $validate(node, session, request),)?)*
+                _ => Ok(()),
+            }
+        }
+
+        /// Reads the data in `groups`: this node's partial result for a scatter-gather request.
+        pub(crate) fn read_part(
+            node: &Node,
+            session: &Session,
+            request: &Payload,
+            groups: &[GroupId],
+        ) -> Result<Part<Bytes>, Problem> {
+            match request {
+                $($(Payload::$request(request) => {
+                    read_encoded_part(node, session, request, groups, $parts)
+                })?)*
+                _ => Err(Problem::invalid("this request does not support partial reads")),
+            }
+        }
+
+        /// Upper bound on the size of the response to a request, or 0 if it is always small.
+        pub fn response_bytes_max(request: &Payload, frame_bytes_max: usize) -> usize {
+            match request {
+                $($(Payload::$request(request) => $response(request, frame_bytes_max),)?)*
+                _ => 0,
+            }
+        }
+    };
+}
+
+/// The bound of a response that can fill a frame.
+fn large<R>(_: &R, frame_bytes_max: usize) -> usize {
+    frame_bytes_max
+}
+
+handlers! {
+    // Tasks
+    RegistrationRequest: callback(tasks::create::create),
+        in_cluster: callback(tasks::create::create_in_cluster);
+    CreateTasksRequest: callback(tasks::create_batch::create),
+        in_cluster: callback(tasks::create_batch::create_in_cluster),
+        response: tasks::create_batch::response_bytes;
+    CancellationRequest: callback(tasks::cancel::cancel);
+    CancelTasksRequest: callback(tasks::cancel_batch::cancel),
+        in_cluster: callback(tasks::cancel_batch::cancel_in_cluster),
+        response: tasks::cancel_batch::response_bytes;
+    UpdateTaskRequest: pipelined(tasks::update::update);
+    PauseTaskRequest: pipelined(tasks::pause::pause);
+    TriggerTaskRequest: pipelined(tasks::trigger::trigger);
+    RetryTaskRequest: pipelined(tasks::retry::retry);
+    BackfillTaskRequest: pipelined(tasks::backfill::backfill);
+    GetTaskRequest: in_order(tasks::get::get), response: large;
+    ListTasksRequest: gathered(tasks::list::list), parts: tasks::list::read_part, response: large;
+    ListLabelsRequest: gathered(tasks::list_labels::list),
+        parts: tasks::list_labels::read_part, response: large;
+    CountTasksRequest: self_routed(tasks::count::count_all),
+        parts: tasks::count::read_part, response: large;
+    GetActivityRequest: self_routed(tasks::activity::get),
+        parts: tasks::activity::read_part, response: large;
+
+    // Schedules
+    PreviewScheduleRequest: in_order(schedules::preview::preview), response: large;
+    GetZonesRequest: blocking(schedules::zones::get), response: large;
+    UpdateZonesRequest: in_order(schedules::zones::update), response: large;
+    PutDateListRequest: in_order(schedules::date_lists::put), response: large;
+    ListDateListsRequest: blocking(schedules::date_lists::list), response: large;
+    DeleteDateListRequest: in_order(schedules::date_lists::delete);
+
+    // Dead letters
+    GetDeadLetterRequest: blocking(dead_letters::get::get), response: large;
+    ListDeadLettersRequest: gathered(dead_letters::list::list),
+        parts: dead_letters::list::read_part, response: large;
+    GroupDeadLettersRequest: self_routed(dead_letters::group::group),
+        parts: dead_letters::group::read_part, response: large;
+    ReplayDeadLettersRequest: in_order(dead_letters::replay::replay),
+        validate: dead_letters::replay::validate,
+        in_cluster: self_routed(dead_letters::replay::replay_in_cluster), response: large;
+    PurgeDeadLettersRequest: in_order(dead_letters::purge::purge),
+        in_cluster: self_routed(dead_letters::purge::purge_in_cluster),
+        parts: dead_letters::read_positions;
+    DeleteDeadLetterRequest: in_order(dead_letters::purge::delete);
+
+    // Jobs
+    CreateJobsRequest: self_routed(jobs::submit::create), response: jobs::submit::response_bytes;
+    GetJobRequest: in_order(jobs::read::get_local), waiting: jobs::read::wait, response: large;
+    ListJobsRequest: gathered(jobs::operations::list::list), parts: jobs::operations::list::read_part, response: large;
+    CancelJobRequest: callback(jobs::operations::cancel::cancel);
+    RetryJobRequest: callback(jobs::operations::retry::retry);
+    UpdateJobRequest: callback(jobs::operations::update::update);
+    PollQueuesRequest: long_poll(jobs::poll::poll), response: large;
+    HeartbeatJobRequest: callback(jobs::operations::heartbeat::heartbeat);
+    FinishJobRequest: callback(jobs::operations::finish::finish);
+    AppendJobLogRequest: callback(jobs::operations::append_log::append_log);
+    ReadJobLogRequest: long_poll(jobs::operations::read_log::read_log), response: large;
+
+    // Queues and workers
+    PutQueueRequest: self_routed(jobs::operations::put_queue::put);
+    PauseQueueRequest: self_routed(jobs::operations::put_queue::pause);
+    ListQueuesRequest: self_routed(jobs::operations::list_queues::list), response: large;
+    PurgeQueueRequest: self_routed(jobs::operations::purge_queue::purge);
+    DeleteQueueRequest: in_order(jobs::operations::delete_queue::delete);
+    HeartbeatWorkerRequest: pipelined(jobs::operations::worker_heartbeat::heartbeat);
+    DrainWorkerRequest: pipelined(jobs::operations::drain_worker::drain);
+    ListWorkersRequest: in_order(jobs::operations::list_workers::list), response: large;
+
+    // Workflows
+    PutWorkflowRequest: in_order(workflows::definitions::put), response: large;
+    GetWorkflowRequest: pooled(workflows::definitions::get), response: large;
+    ListWorkflowsRequest: pooled(workflows::definitions::list), response: large;
+    DeleteWorkflowRequest: in_order(workflows::definitions::delete);
+    CreateRunRequest: self_routed(workflows::start::by_request);
+    PublishWorkflowEventRequest: self_routed(workflows::start::by_event);
+    GetRunRequest: in_order(workflows::read::get_local),
+        waiting: workflows::read::get, response: workflows::read::response_bytes;
+    ListRunsRequest: gathered(workflows::list_runs::list),
+        parts: workflows::list_runs::read_part, response: large;
+    ListRunStepsRequest: pooled(workflows::read::steps), response: large;
+    GetRunHistoryRequest: pooled(workflows::read::history), response: large;
+    CancelRunRequest: in_order(workflows::control::cancel), response: large;
+    UpdateRunRequest: in_order(workflows::control::reschedule);
+    PauseRunRequest: in_order(workflows::control::pause), response: large;
+    RetryRunRequest: in_order(workflows::control::retry), response: large;
+    SignalRunRequest: in_order(workflows::control::signal);
+    ApproveStepRequest: in_order(workflows::control::approve);
+    CompleteStepRequest: in_order(workflows::control::complete);
+
+    // Bulk changes, events and the history feed
+    StartBulkChangeRequest: in_order(bulk::start::start);
+    ListBulkChangesRequest: blocking(bulk::list::list), response: large;
+    StopBulkChangeRequest: in_order(bulk::stop::stop);
+    ListEventsRequest: gathered(events::list), parts: events::read_part, response: large;
+    ReadHistoryFeedRequest: self_routed(feed::read), response: large;
+
+    // Clients and namespaces
+    ClientRegistration: in_order(admin::register_client::register), validate: admin::register_client::validate;
+    ClientDeregistration: in_order(admin::remove_client::remove), parts: admin::remove_client::read_part;
+    ListClientsRequest: blocking(admin::list_clients::list), response: large;
+    LogOutRequest: in_order(admin::log_out::log_out);
+    CreateApiKeyRequest: in_order(admin::create_key::create);
+    RevokeApiKeyRequest: in_order(admin::revoke_key::revoke);
+    ListApiKeysRequest: blocking(admin::list_keys::list), response: large;
+    PutNamespaceRequest: in_order(admin::put_namespace::put);
+    ListNamespacesRequest: blocking(admin::list_namespaces::list), response: large;
+    PutQuotaRequest: in_order(admin::put_quota::put);
+    GetStatsRequest: spawned(admin::usage::usage), response: admin::usage::response_bytes;
+    ListAuditRequest: in_order(admin::list_audit::list), response: large;
+
+    // Destinations
+    PutDestinationRequest: in_order(admin::destinations::put);
+    ListDestinationsRequest: blocking(admin::destinations::list), response: large;
+    PauseDestinationRequest: in_order(admin::destinations::pause);
+    DeleteDestinationRequest: in_order(admin::destinations::delete);
+
+    // The cluster
+    GetShardMapRequest: in_order(admin::cluster::shard_map);
+    ClusterRequest: in_order(admin::cluster::manage);
+    UpgradeClusterRequest: in_order(admin::upgrade::upgrade);
+    BackupRequest: spawned(backup::step), response: backup::response_bytes;
+}
